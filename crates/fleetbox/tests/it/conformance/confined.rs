@@ -65,11 +65,12 @@ pub(super) async fn monitor_and_holder_have_what_the_table_says(bed: &mut Bed) -
         if has_namespaces {
             sees_only_its_own(bed, monitor);
         }
-        // The monitor runs as the user of this process. Under root, it runs as a user of its own.
+        // The monitor runs as the user of this process. Under root, and in a root directory of its own, it has a user of its own.
         let uid =
             field(&read(monitor, "status"), "Uid:").split_whitespace().next().map(str::to_owned);
         let ours = rustix::process::geteuid();
-        assert_eq!(uid.as_deref() == Some(&ours.as_raw().to_string()), !ours.is_root(), "{uid:?}");
+        let has_own_user = ours.is_root() && has_namespaces;
+        assert_eq!(uid != Some(ours.as_raw().to_string()), has_own_user, "{uid:?}");
     }
     Ok(())
 }
