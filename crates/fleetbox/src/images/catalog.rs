@@ -44,6 +44,17 @@ static ENTRIES: LazyLock<BTreeMap<String, Distribution>> = LazyLock::new(|| {
     serde_json::from_str(CATALOG).expect("catalog.json is part of this build and covered by a test")
 });
 
+/// Short names for URLs, by architecture. Most of these publishers remove a dated image after some months, so their URLs
+/// lead to the latest one. No test boots these images.
+static LINKS: LazyLock<BTreeMap<&str, BTreeMap<&str, &str>>> = LazyLock::new(|| {
+    serde_json::from_str(include_str!("links.json")).expect("a test reads links.json")
+});
+
+/// The URL that a short name stands for.
+pub(super) fn link(name: &str, arch: Arch) -> Option<&'static str> {
+    LINKS.get(name)?.get(arch.as_str()).copied()
+}
+
 /// All aliases, in order.
 pub(super) fn aliases() -> impl Iterator<Item = &'static str> + use<> {
     ENTRIES.keys().map(String::as_str)
@@ -71,10 +82,13 @@ pub(super) fn find(alias: &str, arch: Arch) -> Option<Published> {
 pub(super) fn unknown(name: &str, local: &[String]) -> Error {
     let shown: String = name.chars().take(80).collect();
     let published = ENTRIES.iter().flat_map(|(alias, entry)| [alias, &entry.synonym]);
-    let hint = if let Some(near) = nearest(&shown, published.chain(local).map(String::as_str)) {
+    let links = || LINKS.keys().copied().filter(|link| *link != name);
+    let mut known: Vec<&str> = links().collect();
+    known.extend(published.chain(local).map(String::as_str));
+    let hint = if let Some(near) = nearest(&shown, known.into_iter()) {
         format!("did you mean {near}?")
     } else {
-        let all: Vec<&str> = aliases().collect();
+        let all: Vec<&str> = aliases().chain(links()).collect();
         format!("use one of {}, a URL, or a path with a slash in it", all.join(", "))
     };
     Error::new(ErrorKind::UnknownImage, format!("no image named \"{}\"", shown.escape_debug()))
@@ -99,6 +113,22 @@ mod tests {
             }
         }
         assert!(find(crate::model::spec::DEFAULT_IMAGE, Arch::X86_64).is_some());
+    }
+
+    #[test]
+    fn every_link_is_for_its_architecture_and_in_the_book() {
+        let book = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/src/images.md");
+        let book = std::fs::read_to_string(book).unwrap();
+        for (name, urls) in &*LINKS {
+            assert!(
+                book.contains(&format!("`{name}`")) && link(name, Arch::X86_64).is_some(),
+                "{name}"
+            );
+            assert!(
+                urls.iter().all(|(arch, url)| url.starts_with("https://") && url.contains(arch)),
+                "{name}"
+            );
+        }
     }
 
     #[test]

@@ -379,7 +379,7 @@ async fn remove_at(paths: &Paths, reference: &str, force: bool) -> Result<u64> {
     if let Some(freed_bytes) = layer::remove(paths, reference).await? {
         return Ok(freed_bytes);
     }
-    let name = catalog::canonical(reference);
+    let name = catalog::canonical(resolve::spelled_out(paths, reference, Arch::host()));
     let slots: Vec<Slot> = cache::all(paths)
         .into_iter()
         // A URL may be given as it is, or as a list shows it.

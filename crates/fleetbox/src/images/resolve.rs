@@ -70,7 +70,7 @@ pub(super) async fn resolve_with(
     arch: Arch,
     progress: &ProgressSink,
 ) -> Result<CachedImage> {
-    let reference = reference.trim();
+    let reference = spelled_out(paths, reference, arch);
     if is_url(reference) {
         let remote = remote_of_url(paths, reference, arch)?;
         return download::fetch(remote, settings, progress).await;
@@ -114,7 +114,7 @@ pub(super) async fn refresh(
     arch: Arch,
     progress: &ProgressSink,
 ) -> Result<CachedImage> {
-    let reference = reference.trim();
+    let reference = spelled_out(paths, reference, arch);
     if !is_url(reference) || reference.contains("#sha256=") {
         return resolve_with(paths, settings, reference, arch, progress).await;
     }
@@ -144,6 +144,14 @@ pub(super) async fn refresh(
     Ok(image)
 }
 
+/// The URL of a short name, unless the user has given that name to an image. Any other reference stays as it is.
+pub(super) fn spelled_out<'a>(paths: &Paths, reference: &'a str, arch: Arch) -> &'a str {
+    let name = reference.trim();
+    let is_taken =
+        || layer::is_reference(paths, name, arch) || cache::local(paths, name, arch).is_some();
+    catalog::link(name, arch).filter(|_| !is_taken()).unwrap_or(name)
+}
+
 fn is_url(reference: &str) -> bool {
     reference.starts_with("http://") || reference.starts_with("https://")
 }
@@ -162,7 +170,7 @@ fn unknown(paths: &Paths, reference: &str) -> Error {
 
 /// Refuses an unknown name before any work is done.
 pub(crate) fn check(paths: &Paths, reference: &str, arch: Arch) -> Result<()> {
-    let reference = reference.trim();
+    let reference = spelled_out(paths, reference, arch);
     let alias = catalog::canonical(reference);
     let is_known = reference.contains('/')
         || layer::is_reference(paths, reference, arch)
