@@ -1,5 +1,7 @@
 //! Owns the grammar of the command line. It must not run commands.
 
+pub(crate) mod additions;
+pub(crate) mod disk;
 mod examples;
 pub(crate) mod existing;
 pub(crate) mod fault;
@@ -16,7 +18,7 @@ use std::path::PathBuf;
 
 use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum};
 
-use self::existing::{Cp, Down, Inspect, Logs, Ls, Names, Port, Restart, Rm};
+use self::existing::{Console, Cp, Down, Dump, Inspect, Logs, Ls, Names, Port, Restart, Rm};
 use self::process::{Exec, Ssh};
 use self::start::{Run, Runner, Up};
 
@@ -70,6 +72,15 @@ pub(crate) enum Command {
     /// Print the console output of a machine
     #[command(after_help = examples::LOGS)]
     Logs(Logs),
+    /// Connect this terminal to the serial console of a machine; `~.` at the start of a line leaves
+    #[command(after_help = examples::CONSOLE)]
+    Console(Console),
+    /// Write the memory of a running machine to a file, for crash and drgn
+    #[command(after_help = examples::DUMP)]
+    Dump(Dump),
+    /// Attach, detach and grow the disks of a running machine
+    #[command(subcommand, after_help = examples::DISK)]
+    Disk(disk::DiskCommand),
     /// Forward an address of this host to a port of a machine
     #[command(after_help = examples::PORT)]
     Port(Port),
@@ -144,6 +155,7 @@ impl Command {
             Command::Ssh(_)
                 | Command::Exec(_)
                 | Command::Cp(_)
+                | Command::Console(_)
                 | Command::Port(_)
                 | Command::Proxy { .. }
         )

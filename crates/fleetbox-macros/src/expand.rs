@@ -6,13 +6,13 @@ use quote::{ToTokens, quote};
 use syn::parse::{ParseStream, Parser};
 use syn::{Attribute, Error, FnArg, Ident, ItemFn, LitStr, Meta, Pat, Result, ReturnType, Token};
 
-use crate::option::option;
+use crate::option::{machine_option, option, vm};
 
 /// The most VMs that a test can take: `fleetbox::testing::Machines` has no longer tuples.
 const ARGUMENTS_MAX: usize = 6;
 
 pub(crate) fn expand(options: Tokens, item: Tokens) -> Result<Tokens> {
-    let function: ItemFn = syn::parse2(item)?;
+    let mut function: ItemFn = syn::parse2(item)?;
     check(&function)?;
     let mut configure = quote!();
     let parser = syn::meta::parser(|meta| {
@@ -20,6 +20,7 @@ pub(crate) fn expand(options: Tokens, item: Tokens) -> Result<Tokens> {
         Ok(())
     });
     parser.parse2(options)?;
+    configure.extend(own_options(&mut function)?);
 
     let ItemFn { attrs, vis, sig, block } = &function;
     // libtest would take a failed start for the panic, and a skipped test for a body that did not panic.
@@ -59,6 +60,26 @@ pub(crate) fn expand(options: Tokens, item: Tokens) -> Result<Tokens> {
             .#run(#body)
         }
     })
+}
+
+/// Takes each `#[vm(…)]` off its argument, and returns the calls that give these options to that machine.
+fn own_options(function: &mut ItemFn) -> Result<Tokens> {
+    let (mut calls, is_alone) = (quote!(), function.sig.inputs.len() == 1);
+    for (place, input) in function.sig.inputs.iter_mut().enumerate() {
+        let FnArg::Typed(typed) = input else { continue };
+        for attribute in typed.attrs.extract_if(.., |attribute| attribute.path().is_ident("vm")) {
+            attribute.parse_nested_meta(|meta| {
+                let call = machine_option(&meta)?;
+                calls.extend(if is_alone {
+                    vm(&call)
+                } else {
+                    quote!(.vm_at(#place, |vm| vm #call))
+                });
+                Ok(())
+            })?;
+        }
+    }
+    Ok(calls)
 }
 
 fn check(function: &ItemFn) -> Result<()> {
@@ -136,7 +157,7 @@ mod tests {
         assert!(out.contains("# [ignore]"));
         assert!(out.contains("fn t () -> Result < () , E >"));
         assert!(out.contains(". warm (false)"));
-        assert!(out.contains(". memory_mib (512u32)") && out.contains(". image (\"x\")"));
+        assert!(out.contains(". memory_mib (512)") && out.contains(". image (\"x\")"));
         assert!(out.contains(". run (body)") && !out.contains("names"));
     }
 

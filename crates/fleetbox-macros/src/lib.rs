@@ -35,10 +35,16 @@ use proc_macro::TokenStream;
 /// | `nic_slots = 1` | slots for network cards that `Vm::attach_nic` attaches |
 /// | `mtu = 9000` | the size of the largest packet that guests send by their first network card, in bytes |
 /// | `allow_foreign_senders` | guests may send frames with addresses that are not their own |
+/// | `kernel = "bzImage"`, `initrd`, `modules`, `kernel_args`, `gdb`, `keep_failed` | your own kernel, like the methods of `VmBuilder` |
+/// | `disk = "data:10G,bus=scsi"`, `disk_slots = 1`, `mount("out", "/out")`, `mount_read_only(…)` | further disks and live mounts |
+/// | `firmware = "secure-boot"`, `tpm`, `smbios_string`, `rtc_base`, `cpu_model`, `cpu_topology(2, 2, 1)`, `numa_nodes`, `hugepages`, `qemu_args`, `cloud_hypervisor_args` | the hardware |
+/// | `user_data = include_str!("…")`, `vendor_data`, `packages = ["nginx"]`, `file("/etc/motd", "hi")`, `run_once`, `timezone`, `locale`, `console_login` | what the first boot does |
 /// | `timeout = "5m"` | time limit of the body; a number is seconds; default `FLEETBOX_TEST_TIMEOUT`, else no limit |
 /// | `requires(nested, netem, kvm)` | skip if the host lacks the feature; fail if `FLEETBOX_REQUIRE` names it |
-/// | `requires(disk_loss, disk_faults, hot_plug, snapshot)` | choose a backend with this `Capability`; skip if there is none |
+/// | `requires(disk_loss, disk_faults, hot_plug, snapshot, debug, console, …)` | choose a backend with this `Capability`; skip if there is none |
 /// | `allow_health = "regex"` | health problems that the test expects; may be repeated |
+///
+/// One machine of several gets options of its own at its argument: `#[vm(image = "debian-13", tpm)] db: Vm`.
 ///
 /// ```ignore
 /// #[fleetbox::test(memory_mib = 1024, timeout = "2m")]

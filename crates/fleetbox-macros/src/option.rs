@@ -2,53 +2,71 @@
 
 use std::time::Duration;
 
-use proc_macro2::{Span, TokenStream as Tokens};
+use proc_macro2::TokenStream as Tokens;
 use quote::quote;
 use syn::meta::ParseNestedMeta;
 use syn::punctuated::Punctuated;
-use syn::{Ident, Lit, LitInt, LitStr, Result, Token, parenthesized};
+use syn::{Expr, Lit, LitInt, LitStr, Result, Token, parenthesized};
 
 use crate::value;
 
-const KNOWN: &str = "unknown option; use image, cpus, memory_mib, disk_gib, backend, cold, durable, vms, fixture, \
-                     host_port, egress, nic, nic_slots, mtu, ca_certificate, proxy, allow_foreign_senders, timeout, requires(…) or allow_health";
+/// The methods of `VmBuilder` that are options as they are: `name = value`, `name(values…)`, or `name` for `true`.
+const METHODS: [&str; 38] = [
+    "image",
+    "cpus",
+    "memory_mib",
+    "disk_gib",
+    "durable",
+    "nic",
+    "nic_slots",
+    "mtu",
+    "ca_certificate",
+    "proxy",
+    "allow_foreign_senders",
+    "kernel",
+    "initrd",
+    "kernel_args",
+    "modules",
+    "gdb",
+    "keep_failed",
+    "disk",
+    "disk_slots",
+    "mount",
+    "mount_read_only",
+    "tpm",
+    "smbios_string",
+    "rtc_base",
+    "cpu_model",
+    "cpu_topology",
+    "numa_nodes",
+    "hugepages",
+    "qemu_args",
+    "cloud_hypervisor_args",
+    "user_data",
+    "vendor_data",
+    "timezone",
+    "locale",
+    "packages",
+    "file",
+    "run_once",
+    "console_login",
+];
+/// The options that may stand alone.
+const SWITCHES: [&str; 6] =
+    ["durable", "allow_foreign_senders", "gdb", "keep_failed", "tpm", "hugepages"];
 
-/// Turns `name`, `name = value` or `name(…)` into a method call.
+fn name(meta: &ParseNestedMeta<'_>) -> String {
+    meta.path.get_ident().map(ToString::to_string).unwrap_or_default()
+}
+
+/// Turns an option of a test into a call on `Test`.
 pub(crate) fn option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
-    let name = meta.path.get_ident().map(ToString::to_string).unwrap_or_default();
-    match name.as_str() {
-        "image" => {
-            let value: LitStr = meta.value()?.parse()?;
-            Ok(vm(&quote!(.image(#value))))
-        }
-        "ca_certificate" | "proxy" | "nic" => {
-            let value: LitStr = meta.value()?.parse()?;
-            let method = Ident::new(&name, Span::call_site());
-            Ok(vm(&quote!(.#method(#value))))
-        }
-        "cpus" | "memory_mib" | "disk_gib" | "mtu" => {
-            let value: LitInt = meta.value()?.parse()?;
-            let value: u32 = value.base10_parse()?;
-            let method = Ident::new(&name, Span::call_site());
-            Ok(vm(&quote!(.#method(#value))))
-        }
-        "backend" => backend(&meta.value()?.parse()?),
-        "cold" => Ok(vm(&quote!(.warm(false)))),
-        "durable" => Ok(vm(&quote!(.durable(true)))),
-        "nic_slots" => {
-            let value: LitInt = meta.value()?.parse()?;
-            let value: u8 = value.base10_parse()?;
-            Ok(vm(&quote!(.nic_slots(#value))))
-        }
-        "host_port" => host_port(meta),
-        "egress" => egress(meta),
-        "allow_foreign_senders" => Ok(vm(&quote!(.allow_foreign_senders(true)))),
+    match name(meta).as_str() {
         "vms" => {
             let value: LitInt = meta.value()?.parse()?;
             let value: usize = value.base10_parse()?;
             Ok(quote!(.vms(#value)))
         }
-        "fixture" => fixture(meta),
         "timeout" => {
             let limit = time(&meta.value()?.parse()?)?;
             let (seconds, ns) = (limit.as_secs(), limit.subsec_nanos());
@@ -59,12 +77,52 @@ pub(crate) fn option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
             let value: LitStr = meta.value()?.parse()?;
             Ok(quote!(.allow_health(#value)))
         }
-        _ => Err(meta.error(KNOWN)),
+        _ => machine_option(meta).map(|call| vm(&call)),
     }
 }
 
-fn vm(call: &Tokens) -> Tokens {
+/// Turns an option of a machine into a call on `VmBuilder`.
+pub(crate) fn machine_option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
+    let method = &meta.path;
+    match name(meta).as_str() {
+        "backend" => backend(&meta.value()?.parse()?),
+        "firmware" => firmware(&meta.value()?.parse()?),
+        "cold" => Ok(quote!(.warm(false))),
+        "host_port" => host_port(meta),
+        "egress" => egress(meta),
+        "fixture" => fixture(meta),
+        name if !METHODS.contains(&name) => Err(meta.error(format!(
+            "unknown option; a machine has {}, backend, firmware, cold, fixture, host_port and egress; a test also has \
+             vms, timeout, requires(…) and allow_health",
+            METHODS.join(", ")
+        ))),
+        _ if meta.input.peek(syn::token::Paren) => {
+            let content;
+            parenthesized!(content in meta.input);
+            let values: Tokens = content.parse()?;
+            Ok(quote!(.#method(#values)))
+        }
+        name if SWITCHES.contains(&name) && !meta.input.peek(Token![=]) => Ok(quote!(.#method(true))),
+        _ => {
+            let value: Expr = meta.value()?.parse()?;
+            Ok(quote!(.#method(#value)))
+        }
+    }
+}
+
+pub(crate) fn vm(call: &Tokens) -> Tokens {
     quote!(.vm(|vm| vm #call))
+}
+
+/// `firmware = "uefi"`.
+fn firmware(word: &LitStr) -> Result<Tokens> {
+    let firmware = match word.value().as_str() {
+        "uefi" => quote!(Uefi),
+        "secure-boot" => quote!(SecureBoot),
+        "bios" => quote!(Bios),
+        _ => return Err(syn::Error::new(word.span(), "use \"uefi\", \"secure-boot\" or \"bios\"")),
+    };
+    Ok(quote!(.firmware(::fleetbox::Firmware::#firmware)))
 }
 
 /// `backend = "qemu"`.
@@ -81,7 +139,7 @@ fn backend(word: &LitStr) -> Result<Tokens> {
             ));
         }
     };
-    Ok(vm(&quote!(.backend(::fleetbox::Backend::#backend))))
+    Ok(quote!(.backend(::fleetbox::Backend::#backend)))
 }
 
 /// `host_port = 5432`, or `host_port(5432, 6379)` for several.
@@ -100,7 +158,7 @@ fn host_port(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
             port => calls.extend(quote!(.host_port(#port))),
         }
     }
-    Ok(vm(&calls))
+    Ok(calls)
 }
 
 /// `egress = "deny"`, or `egress("deb.debian.org:80", "10.0.0.0/8")` for what is allowed.
@@ -109,14 +167,14 @@ fn egress(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
         let content;
         parenthesized!(content in meta.input);
         let allowed = Punctuated::<LitStr, Token![,]>::parse_separated_nonempty(&content)?;
-        return Ok(vm(&quote!(.egress(::fleetbox::Egress::only([#allowed])))));
+        return Ok(quote!(.egress(::fleetbox::Egress::only([#allowed]))));
     }
     let word: LitStr = meta.value()?.parse()?;
     if word.value() != "deny" {
         let wrong = "write egress = \"deny\", or egress(\"deb.debian.org:80\", …)";
         return Err(syn::Error::new(word.span(), wrong));
     }
-    Ok(vm(&quote!(.egress(::fleetbox::Egress::Deny))))
+    Ok(quote!(.egress(::fleetbox::Egress::Deny)))
 }
 
 /// `fixture = "host:guest"` or `fixture("host", "guest")`.
@@ -127,7 +185,7 @@ fn fixture(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
         let host: LitStr = content.parse()?;
         content.parse::<Token![,]>()?;
         let guest: LitStr = content.parse()?;
-        return Ok(vm(&quote!(.fixture(#host, #guest))));
+        return Ok(quote!(.fixture(#host, #guest)));
     }
     let value: LitStr = meta.value()?.parse()?;
     let text = value.value();
@@ -135,7 +193,7 @@ fn fixture(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     match text.rsplit_once(":/") {
         Some((host, guest)) if !host.is_empty() => {
             let guest = format!("/{guest}");
-            Ok(vm(&quote!(.fixture(#host, #guest))))
+            Ok(quote!(.fixture(#host, #guest)))
         }
         _ => Err(syn::Error::new(value.span(), "write a fixture as \"HOST:/GUEST\"")),
     }
@@ -155,8 +213,13 @@ fn requires(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
             Some("disk_loss") => capability(quote!(DiskLoss)),
             Some("hot_plug") => capability(quote!(HotPlug)),
             Some("snapshot") => capability(quote!(Snapshot)),
+Some("disks") => capability(quote!(Disks)),
+Some("hardware") => capability(quote!(Hardware)),
+Some("debug") => capability(quote!(Debug)),
+Some("console") => capability(quote!(Console)),
+Some("mounts") => capability(quote!(Mounts)),
             _ => {
-                let known = "nested, netem, kvm, disk_faults, disk_loss, hot_plug or snapshot";
+                let known = "nested, netem, kvm, disk_faults, disk_loss, hot_plug, snapshot, disks, hardware, debug, console or mounts";
                 return Err(word.error(format!("a test can require {known}")));
             }
         });
@@ -212,8 +275,10 @@ mod tests {
             (quote!(ca_certificate = "corp.pem"), ". ca_certificate (\"corp.pem\")"),
             (quote!(proxy = "http://p:1"), ". proxy (\"http://p:1\")"),
             (quote!(nic = "back"), ". nic (\"back\")"),
-            (quote!(mtu = 9000), ". mtu (9000u32)"),
-            (quote!(nic_slots = 1), ". nic_slots (1u8)"),
+            (quote!(mtu = 9000), ". mtu (9000)"),
+            (quote!(nic_slots = 1), ". nic_slots (1)"),
+            (quote!(tpm, gdb = false), ". tpm (true)) . vm (| vm | vm . gdb (false)"),
+            (quote!(cpu_topology(2, 2, 1)), ". cpu_topology (2 , 2 , 1)"),
             (quote!(allow_foreign_senders), ". allow_foreign_senders (true)"),
         ] {
             let out = said(options).unwrap();

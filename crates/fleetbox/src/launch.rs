@@ -1,6 +1,7 @@
 //! Owns the way from a request to a running VM, as a list of named steps: spec, prepared files,
 //! holder, boot, ready. It must not do a step's work itself.
 
+mod additions;
 pub(crate) mod admission;
 mod boot;
 mod create;
@@ -19,6 +20,7 @@ mod revert;
 pub(crate) mod session;
 mod spawn;
 
+pub(crate) use self::additions::make_disk;
 use self::boot::{RunningMachine, boot_or_join};
 pub(crate) use self::destroy::destroy;
 pub(crate) use self::fixtures::Packed;
@@ -46,12 +48,14 @@ pub(crate) struct Launched {
     pub session: Session,
     pub hold: Hold,
     pub timings: Timings,
+    pub detached: bool,
 }
 
 /// Starts a VM: creates it if it is missing, boots it if it is stopped, joins it if it runs.
 pub(crate) async fn start(request: StartRequest) -> Result<Launched> {
     let name = request.name.clone();
-    run(request).await.map_err(|e| e.vm(name.as_str()))
+    // The box keeps the futures of all callers small.
+    Box::pin(run(request)).await.map_err(|e| e.vm(name.as_str()))
 }
 
 async fn run(mut request: StartRequest) -> Result<Launched> {
@@ -95,7 +99,7 @@ async fn run(mut request: StartRequest) -> Result<Launched> {
     }
     request.progress.send(Progress::Ready);
     timings.finish();
-    Ok(Launched { record, cluster, client, session, hold, timings })
+    Ok(Launched { record, cluster, client, session, hold, timings, detached: request.detached })
 }
 
 async fn is_running(request: &StartRequest, client: &Client) -> bool {
@@ -128,28 +132,72 @@ async fn bring_up(
 
     let RunningMachine { record, mut hold, accel, restored } = running;
     let session = session::session(paths, &record, client)?;
+    if record.spec.hardware.gdb {
+        tell_gdb(request, client).await?;
+    }
+    let limit = ready::limit(request.timeout, accel)?;
     let guest = ready::AwaitedGuest {
         vm: &record.name,
         session: &session,
         console: cluster.member(&record.name).console(),
-        limit: ready::limit(request.timeout, accel)?,
+        limit,
         restored,
     };
     let mut ready = ready::wait(guest, &mut hold, &request.progress).await;
     if ready.is_ok() && accel.is_some() && !restored {
         ready = fixtures::has_mounted(&session, &record).await;
     }
+    let is_up = ready.is_ok();
+    if is_up && !restored {
+        ready = additions::user_data_is_done(&session, &record, limit).await;
+    }
     match ready {
         Ok(()) => Ok((record, session, hold)),
-        Err(error) => {
-            if accel.is_some() {
-                // The VM is removed with its hold in any case, but the caller must find it gone already. If the holder
-                // does not answer, there is nothing left to kill.
-                drop(client.act(&record.name, MemberAction::POWER_CUT).await);
-            }
-            Err(error)
-        }
+        Err(error) if accel.is_none() => Err(error),
+        Err(error) => Err(give_up(cluster, client, request, error, is_up).await),
     }
+}
+
+/// Ends the machine that this start has booted in vain, unless the caller wants to look at it. A guest that `is_up`
+/// has failed in its user data.
+async fn give_up(
+    cluster: &ClusterPaths,
+    client: &Client,
+    request: &StartRequest,
+    error: Error,
+    is_up: bool,
+) -> Error {
+    let vm = &request.name;
+    if request.keep_failed && client.act(vm, MemberAction::Detach).await.is_ok() {
+        request.trail.keeps(&cluster.member(vm));
+        return error.hint(format!(
+            "the machine still runs: `fleetbox console {vm}`, `fleetbox dump {vm} FILE`, `fleetbox rm -f {vm}`"
+        ));
+    }
+    // cloud-init tries each step once, so a second start would succeed without the steps that failed.
+    if request.trail.created() && is_up {
+        if let Err(e) = destroy(cluster, client, vm).await {
+            log::warn!("remove {vm}, whose start failed: {}", e.report());
+        }
+        return error;
+    }
+    // The VM is removed with its hold in any case, but the caller must find it gone already. If the holder does not
+    // answer, there is nothing left to kill.
+    drop(client.act(vm, MemberAction::POWER_CUT).await);
+    error
+}
+
+/// Notes how to connect gdb to the machine.
+async fn tell_gdb(request: &StartRequest, client: &Client) -> Result<()> {
+    let mut members = client.status().await?.members.into_iter();
+    if let Some(address) =
+        members.find(|member| member.vm == request.name).and_then(|member| member.gdb)
+    {
+        request
+            .progress
+            .note(format!("to debug the kernel: gdb vmlinux -ex 'target remote {address}'"));
+    }
+    Ok(())
 }
 
 /// Starts a holder without machines and stops it. `host` calls this to find out whether this host can run one.

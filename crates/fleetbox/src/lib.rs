@@ -59,6 +59,11 @@
 //! | `hot_plug` | no | yes | no | [`Vm::attach_nic`], [`Vm::detach_nic`] |
 //! | `disk_loss` | no | yes | yes | losing what was not flushed at a power cut, by [`VmBuilder::durable`] |
 //! | `snapshot` | yes | yes | yes | [`Vm::snapshot`], [`VmBuilder::warm`] |
+//! | `disks` | no | yes | no | [`VmBuilder::disk`], [`Vm::attach_disk`], [`Vm::grow_disk_gib`] |
+//! | `hardware` | no | yes | no | [`VmBuilder::tpm`], Secure Boot, [`VmBuilder::cpu_model`] and the like |
+//! | `debug` | no | yes | no | [`VmBuilder::gdb`], [`Vm::dump_memory`] |
+//! | `console` | no | yes | no | [`Console::write`] |
+//! | `mounts` | no | yes | no | [`VmBuilder::mount`] |
 //!
 //! By default fleetbox uses the first of these that works and has what the machine [needs](VmBuilder::needs):
 //! cloud-hypervisor on KVM, QEMU on KVM, QEMU's emulation.
@@ -188,11 +193,14 @@ pub use fault::FaultGuard;
 pub use fleetbox_macros::test;
 pub use health::{Ailment, Finding, HealthMark};
 pub use images::{ImageInfo, ImageState};
+pub use model::disk::{Bus, Disk};
 pub use model::egress::Egress;
 pub use model::fault::{FaultInfo, FaultKind};
 pub use model::fixture::Fixture;
+pub use model::hardware::Firmware;
 pub use model::impairment::{Direction, DiskImpairment, Impairment};
 pub use model::machine::{Backend, Capabilities, Capability, NetworkKind};
+pub use model::mount::LiveMount;
 pub use model::nic::{Nic, NicTraffic};
 pub use model::spec::{
     Arch, CPUS_MAX, DEFAULT_CPUS, DEFAULT_DISK_GIB, DEFAULT_IMAGE, DEFAULT_MEMORY_MIB,
@@ -210,9 +218,9 @@ pub use ssh::{
 pub use timeline::{TimelineEntry, TimelineEvent};
 pub use timings::Timings;
 pub use vm::builder::VmBuilder;
-pub use vm::info::{NicInfo, State, VmInfo};
+pub use vm::info::{DiskInfo, NicInfo, State, VmInfo};
 pub use vm::listing::{list, resolve};
-pub use vm::{Disk, Vm, pass_connection};
+pub use vm::{Console, Vm, VmDisk, pass_connection};
 
 /// Compiles the README's examples.
 #[cfg(doctest)]

@@ -30,7 +30,7 @@ fn variables(text: &str, mark: char) -> BTreeSet<&str> {
 }
 
 /// The public capabilities. A new one does not compile here until it is in this list.
-fn abilities(backend: Backend) -> [(&'static str, bool); 9] {
+fn abilities(backend: Backend) -> [(&'static str, bool); 14] {
     let Capabilities {
         pause,
         balloon,
@@ -41,6 +41,11 @@ fn abilities(backend: Backend) -> [(&'static str, bool); 9] {
         hot_plug,
         disk_loss,
         snapshot,
+        disks,
+        hardware,
+        debug,
+        console,
+        mounts,
         guest: _,
         holds_back_writes: _,
         firmware: _,
@@ -57,6 +62,11 @@ fn abilities(backend: Backend) -> [(&'static str, bool); 9] {
         ("hot_plug", hot_plug),
         ("disk_loss", disk_loss),
         ("snapshot", snapshot),
+        ("disks", disks),
+        ("hardware", hardware),
+        ("debug", debug),
+        ("console", console),
+        ("mounts", mounts),
     ]
 }
 

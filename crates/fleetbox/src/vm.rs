@@ -4,7 +4,10 @@
 pub(crate) mod builder;
 mod boot_report;
 mod clock;
+mod console;
 mod disk;
+mod disk_change;
+mod dump;
 mod evidence;
 mod fork;
 pub(crate) mod info;
@@ -38,10 +41,11 @@ use crate::store::record::VmRecord;
 use crate::timings::Timings;
 
 pub(crate) use self::clock::JUMP_MS_MAX;
-pub use self::disk::Disk;
+pub use self::console::Console;
+pub use self::disk::VmDisk;
 use crate::launch::held::WatchedHold;
 
-/// The most that [`Vm::console`] returns, in bytes. The holder frees the beginning of a larger console.
+/// The most that [`Vm::console_log`] returns, in bytes. The holder frees the beginning of a larger console.
 const CONSOLE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// A Linux machine with a real kernel, systemd and sshd. A test runs commands in it, copies files, opens connections
@@ -78,6 +82,8 @@ struct VmInner {
     session: Session,
     held: Mutex<Option<WatchedHold>>,
     timings: Timings,
+    /// Whether the machine is to outlive this handle if the handle starts it again.
+    detached: bool,
 }
 
 impl Vm {
@@ -113,14 +119,18 @@ impl Vm {
     pub(crate) fn placed(paths: &Paths, cluster: ClusterPaths, record: VmRecord) -> Result<Self> {
         let client = Client::new(cluster.socket());
         let session = session_of_found(paths, &record, &client)?;
-        let (held, timings) = (Mutex::new(None), Timings::start());
-        Ok(Self { inner: Arc::new(VmInner { record, cluster, client, session, held, timings }) })
+        let (held, timings, detached) = (Mutex::new(None), Timings::start(), true);
+        Ok(Self {
+            inner: Arc::new(VmInner { record, cluster, client, session, held, timings, detached }),
+        })
     }
 
     pub(crate) fn launched(launched: Launched) -> Result<Self> {
-        let Launched { record, cluster, client, session, hold, timings } = launched;
+        let Launched { record, cluster, client, session, hold, timings, detached } = launched;
         let held = Mutex::new(Some(WatchedHold::new(hold, record.name.clone(), &session)?));
-        Ok(Self { inner: Arc::new(VmInner { record, cluster, client, session, held, timings }) })
+        Ok(Self {
+            inner: Arc::new(VmInner { record, cluster, client, session, held, timings, detached }),
+        })
     }
 
     /// The VM's name.
@@ -171,7 +181,7 @@ impl Vm {
     /// If the holder does not answer.
     pub async fn info(&self) -> Result<VmInfo> {
         let status = self.inner.client.find().await.map_err(|e| self.mine(e))?;
-        Ok(info::info(&self.inner.record, status.as_ref()))
+        Ok(info::info(&self.current_record()?, status.as_ref()))
     }
 
     /// The VM's current state.
@@ -297,7 +307,7 @@ impl Vm {
     ///
     /// # Errors
     /// [`ErrorKind::Io`](crate::ErrorKind::Io). A VM that never ran has an empty console, which is no error.
-    pub async fn console(&self) -> Result<Vec<u8>> {
+    pub async fn console_log(&self) -> Result<Vec<u8>> {
         let path = self.member().console();
         let read = tokio::task::spawn_blocking({
             let path = path.clone();
@@ -307,7 +317,7 @@ impl Vm {
         read.map_err(|e| self.mine(Error::io("read", &path, e)))
     }
 
-    /// The file that [`Vm::console`] reads, for programs that follow it. If the console grows beyond 64 MiB, the disk
+    /// The file that [`Vm::console_log`] reads, for programs that follow it. If the console grows beyond 64 MiB, the disk
     /// space of its beginning is freed, and that part reads as zeros.
     #[must_use]
     pub fn console_path(&self) -> std::path::PathBuf {

@@ -52,6 +52,19 @@ pub(crate) const FIXTURE_LOOK: Duration = Duration::from_mins(3);
 pub(crate) const FIXTURE_MOUNT: Duration = Duration::from_secs(30);
 /// The pauses between these questions.
 pub(crate) const FIXTURE_POLL: Backoff = Backoff::from_millis(20, 250);
+/// The pause between a guest's looks for the result of its user data.
+pub(crate) const USER_DATA_LOOK: Duration = Duration::from_millis(250);
+/// How long a guest may take to show a disk that was attached, and the pause between its looks.
+pub(crate) const DISK_APPEARS: Duration = Duration::from_mins(1);
+pub(crate) const DISK_LOOK: Duration = Duration::from_millis(50);
+/// How long a console is read for an expected text, unless the caller sets a limit.
+pub(crate) const CONSOLE_EXPECT: Duration = Duration::from_mins(2);
+/// The pauses between looks at a console that is read. A person who types notices longer ones.
+pub(crate) const CONSOLE_POLL: Backoff = Backoff::from_millis(2, 30);
+/// How often the reader of a silent console asks whether the machine still runs.
+pub(crate) const CONSOLE_ALIVE: Duration = Duration::from_secs(1);
+/// How long input may wait for room, if the guest does not read its console.
+pub(crate) const CONSOLE_INPUT: Duration = Duration::from_secs(20);
 /// How long a golden machine may take from its first login until it is idle. A booted system settles in a minute even
 /// under emulation. A system that does not settle is saved as it is.
 pub(crate) const GOLDEN_SETTLE: Duration = Duration::from_mins(5);
@@ -139,8 +152,8 @@ pub(crate) const CLOCK_OFF_MAX: Duration = Duration::from_millis(25);
 pub(crate) const SNAPSHOT_LEFT: Duration = Duration::from_mins(30);
 /// How long after a lost connection the end of its machine may be told.
 pub(crate) const END_TOLD: Duration = Duration::from_secs(1);
-/// How long a guest may take to let a network card go that is detached.
-pub(crate) const NIC_LET_GO: Duration = Duration::from_secs(30);
+/// How long a guest may take to let a network card or a disk go that is detached.
+pub(crate) const DEVICE_LET_GO: Duration = Duration::from_secs(30);
 /// How long a golden machine that only another release of fleetbox can use stays after its last use.
 pub(crate) const FOREIGN_GOLDEN_LEFT: Duration = Duration::from_hours(7 * 24);
 /// The pauses before a question to the helper is sent again, because frames may be lost. The guest does what is asked

@@ -164,7 +164,7 @@ impl Machine {
         drop(std::fs::create_dir_all(&kept));
         let logs = "cd .fleetbox && tar -cz --exclude='*.qcow2' --exclude='*.sock' --exclude='seed.img' clusters";
         let sources = [
-            ("console.log", self.vm.console().await.map_err(|e| e.report())),
+            ("console.log", self.vm.console_log().await.map_err(|e| e.report())),
             ("dmesg.log", self.said("sudo dmesg").await),
             ("processes.log", self.said("ps -ef; free -m; df -h; lsmod").await),
             ("clusters.tar.gz", self.said(logs).await),

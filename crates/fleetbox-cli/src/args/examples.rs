@@ -34,6 +34,23 @@ Examples:
   fleetbox up node -n 3            The cluster node: node-1, node-2 and node-3
   fleetbox up copy --from before   A machine from the snapshot `before`";
 
+pub(super) const CONSOLE: &str = "\
+Examples:
+  fleetbox up web --console-login secret
+  fleetbox console web             Log in as the user fleetbox";
+
+pub(super) const DUMP: &str = "\
+Examples:
+  fleetbox up dev --kernel bzImage --keep-failed
+  fleetbox dump dev vmcore         Also after a panic";
+
+pub(super) const DISK: &str = "\
+Examples:
+  fleetbox up nas --add-disk data:10G --disk-slots 1
+  fleetbox disk attach nas spare:10G,bus=scsi
+  fleetbox disk detach nas data
+  fleetbox disk grow nas 40G";
+
 pub(super) const DOWN: &str = "\
 Examples:
   fleetbox down web

@@ -123,3 +123,19 @@ pub(crate) struct Rm {
     #[arg(short, long)]
     pub force: bool,
 }
+
+#[derive(Debug, ClapArgs)]
+pub(crate) struct Console {
+    /// Name of the machine
+    #[arg(add = ArgValueCompleter::new(complete::vms))]
+    pub name: String,
+}
+
+#[derive(Debug, ClapArgs)]
+pub(crate) struct Dump {
+    /// Name of the machine
+    #[arg(add = ArgValueCompleter::new(complete::vms))]
+    pub name: String,
+    /// The file to write: an ELF core, as large as the memory
+    pub file: std::path::PathBuf,
+}

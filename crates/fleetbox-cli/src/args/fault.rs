@@ -83,6 +83,12 @@ pub(crate) enum FaultCommand {
 pub(crate) struct Disk {
     #[command(flatten)]
     pub machines: Machines,
+    /// Name of the disk
+    #[arg(long = "disk", value_name = "DISK", default_value = "root", conflicts_with_all = ["leave", "heal"])]
+    pub which: String,
+    /// Impair only this controller of a multipath disk: 0 or 1
+    #[arg(long, value_name = "NUMBER", requires = "which")]
+    pub controller: Option<usize>,
     /// Limit the disk to this many requests per second
     #[arg(long, value_name = "NUMBER")]
     pub iops: Option<u64>,
@@ -98,7 +104,7 @@ pub(crate) struct Disk {
     /// Fill the root file system until this much is free; a number alone is MiB
     #[arg(long, alias = "leave-mib", value_name = "SIZE", value_parser = amount_mib)]
     pub leave: Option<u32>,
-    /// Heal all faults of the disk and free what `--leave` filled
+    /// Heal all faults of all disks and free what `--leave` filled
     #[arg(long, conflicts_with_all = ["iops", "kib_per_s", "read_errors", "write_errors", "leave"])]
     pub heal: bool,
 }

@@ -67,10 +67,12 @@ pub(crate) struct Machine {
     #[arg(long, help_heading = "Start")]
     pub backend: Option<Backend>,
     /// Choose a backend with these capabilities, separated by commas: `disk_faults`, `disk_loss`,
-    /// `hot_plug` or `snapshot`
+    /// `hot_plug`, `snapshot`, `disks`, `hardware`, `debug`, `console` or `mounts`
     #[arg(long, value_name = "CAPABILITIES", value_delimiter = ',', help_heading = "Start")]
     pub needs: Vec<Capability>,
     /// Give up if the guest is not ready after this time
     #[arg(long, value_name = "TIME", value_parser = time, help_heading = "Start")]
     pub timeout: Option<Duration>,
+    #[command(flatten)]
+    pub additions: super::additions::Additions,
 }

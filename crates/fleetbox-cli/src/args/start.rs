@@ -61,8 +61,8 @@ pub(crate) struct Run {
     /// Do not print the progress of the start
     #[arg(short, long, help_heading = "Output")]
     pub quiet: bool,
-    /// The program and its arguments, passed on unchanged; a single word is run as a shell command [default: a login
-    /// shell]
+    /// The program and its arguments, passed on unchanged; a single word is run as a shell command. A program
+    /// `./NAME` of this host is copied in first [default: a login shell]
     #[arg(trailing_var_arg = true, value_name = "COMMAND", value_hint = ValueHint::CommandWithArguments)]
     pub command: Vec<OsString>,
 }

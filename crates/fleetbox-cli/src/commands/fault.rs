@@ -3,7 +3,7 @@
 mod plan;
 mod timeline;
 
-use fleetbox::{Error, Vm};
+use fleetbox::{Error, VmDisk};
 
 use super::each;
 use crate::Outcome;
@@ -32,31 +32,42 @@ pub(super) async fn run(args: Fault) -> Outcome {
 
 /// Impairs disks until they are healed, or heals them.
 async fn disk(args: Disk) -> Outcome {
-    let Disk { machines, iops, kib_per_s, read_errors, write_errors, leave: leave_mib, heal } =
-        args;
-    each(&machines.names, move |vm| async move {
-        if heal {
-            return vm.heal_disk().await;
+    let Disk {
+        machines,
+        which,
+        controller,
+        iops,
+        kib_per_s,
+        read_errors,
+        write_errors,
+        leave: leave_mib,
+        heal,
+    } = args;
+    each(&machines.names, move |vm| {
+        let disk = controller.into_iter().fold(vm.disk(&which), VmDisk::controller);
+        async move {
+            if heal {
+                return vm.heal_disk().await;
+            }
+            // The disk is filled first: filling would fail on a disk that has errors.
+            if let Some(left_mib) = leave_mib {
+                vm.fill_disk(left_mib).await?;
+            }
+            if iops.is_some() || kib_per_s.is_some() || read_errors || write_errors {
+                bad(disk, (iops, kib_per_s), read_errors, write_errors).await?;
+            }
+            Ok(())
         }
-        // The disk is filled first: filling would fail on a disk that has errors.
-        if let Some(left_mib) = leave_mib {
-            vm.fill_disk(left_mib).await?;
-        }
-        if iops.is_some() || kib_per_s.is_some() || read_errors || write_errors {
-            bad(&vm, (iops, kib_per_s), read_errors, write_errors).await?;
-        }
-        Ok(())
     })
     .await
 }
 
 async fn bad(
-    vm: &Vm,
+    mut disk: VmDisk,
     (iops, kib_per_s): (Option<u64>, Option<u64>),
     read_errors: bool,
     write_errors: bool,
 ) -> Result<(), Error> {
-    let mut disk = vm.disk();
     if let Some(iops) = iops {
         disk = disk.iops(iops);
     }

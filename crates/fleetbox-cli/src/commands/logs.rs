@@ -18,7 +18,7 @@ const BEHIND_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 pub(super) async fn run(args: Logs) -> Outcome {
     let vm = Vm::find(&args.name)?;
-    let bytes = vm.console().await?;
+    let bytes = vm.console_log().await?;
     let text = harmless(&bytes);
     let text = args.tail.map_or(text.as_str(), |lines| last_lines(&text, lines));
     let written = std::io::stdout().write_all(text.as_bytes());

@@ -2,65 +2,86 @@
 
 use fleetbox::VmBuilder;
 
+use crate::args::additions::Additions;
 use crate::args::machine::Machine;
+
+/// A builder that gets only the options that the user gave. Any call would tell the library that the VM is to be so.
+struct GivenOptions(VmBuilder);
+
+impl GivenOptions {
+    fn each<T>(
+        self,
+        values: impl IntoIterator<Item = T>,
+        set: impl Fn(VmBuilder, T) -> VmBuilder,
+    ) -> Self {
+        Self(values.into_iter().fold(self.0, set))
+    }
+
+    fn flag(self, is_given: bool, set: fn(VmBuilder, bool) -> VmBuilder) -> Self {
+        self.each(is_given.then_some(true), set)
+    }
+}
 
 impl Machine {
     /// The builder with the options that the user gave; other settings keep their values.
-    pub(super) fn of(&self, mut builder: VmBuilder) -> VmBuilder {
-        if let Some(image) = &self.image {
-            builder = builder.image(image);
-        }
-        if let Some(cpus) = self.cpus {
-            builder = builder.cpus(cpus);
-        }
-        if let Some(memory_mib) = self.memory {
-            builder = builder.memory_mib(memory_mib);
-        }
-        if let Some(disk_gib) = self.disk {
-            builder = builder.disk_gib(disk_gib);
-        }
-        if let Some(arch) = self.arch {
-            builder = builder.arch(arch);
-        }
-        if !self.fixture.is_empty() {
-            builder = builder.fixtures(self.fixture.clone());
-        }
-        for port in &self.host_port {
-            builder = builder.host_port(*port);
-        }
-        if let Some(policy) = &self.egress {
-            builder = builder.egress(policy.clone());
-        }
-        for nic in &self.nic {
-            builder = builder.nic(nic.clone());
-        }
-        if let Some(slots) = self.nic_slots {
-            builder = builder.nic_slots(slots);
-        }
-        if let Some(bytes) = self.mtu {
-            builder = builder.mtu(bytes);
-        }
-        for path in &self.ca_certificate {
-            builder = builder.ca_certificate(path);
-        }
-        if let Some(url) = &self.proxy {
-            builder = builder.proxy(url);
-        }
-        if self.allow_foreign_senders {
-            builder = builder.allow_foreign_senders(true);
-        }
-        if self.nested {
-            builder = builder.nested_virt(true);
-        }
-        if let Some(backend) = self.backend {
-            builder = builder.backend(backend);
-        }
-        for capability in &self.needs {
-            builder = builder.needs(*capability);
-        }
-        if let Some(timeout) = self.timeout {
-            builder = builder.timeout(timeout);
-        }
-        builder
+    pub(super) fn of(&self, builder: VmBuilder) -> VmBuilder {
+        let given = GivenOptions(builder)
+            .each(&self.image, VmBuilder::image)
+            .each(self.cpus, VmBuilder::cpus)
+            .each(self.memory, VmBuilder::memory_mib)
+            .each(self.disk, VmBuilder::disk_gib)
+            .each(self.arch, VmBuilder::arch)
+            .each(&self.fixture, |vm, fixture| vm.fixtures([fixture.clone()]))
+            .each(self.host_port.clone(), VmBuilder::host_port)
+            .each(self.egress.clone(), VmBuilder::egress)
+            .each(self.nic.clone(), VmBuilder::nic)
+            .each(self.nic_slots, VmBuilder::nic_slots)
+            .each(self.mtu, VmBuilder::mtu)
+            .each(&self.ca_certificate, VmBuilder::ca_certificate)
+            .each(&self.proxy, VmBuilder::proxy)
+            .flag(self.allow_foreign_senders, VmBuilder::allow_foreign_senders)
+            .flag(self.nested, VmBuilder::nested_virt)
+            .each(self.backend, VmBuilder::backend)
+            .each(self.needs.clone(), VmBuilder::needs)
+            .each(self.timeout, VmBuilder::timeout);
+        self.additions.of(given).0
+    }
+}
+
+impl Additions {
+    fn of(&self, given: GivenOptions) -> GivenOptions {
+        given
+            .each(&self.kernel, VmBuilder::kernel)
+            .each(&self.initrd, VmBuilder::initrd)
+            .each(&self.modules, VmBuilder::modules)
+            .each(&self.kernel_args, |vm, args| vm.kernel_args(args))
+            .flag(self.gdb, VmBuilder::gdb)
+            .flag(self.keep_failed, VmBuilder::keep_failed)
+            .each(&self.add_disk, |vm, disk| vm.disk(disk.as_str()))
+            .each(self.disk_slots, VmBuilder::disk_slots)
+            .each(&self.mount, |vm, (host, guest)| match guest.strip_suffix(":ro") {
+                Some(guest) => vm.mount_read_only(host, guest),
+                None => vm.mount(host, guest),
+            })
+            .each(self.firmware, VmBuilder::firmware)
+            .flag(self.tpm, VmBuilder::tpm)
+            .each(&self.smbios_string, VmBuilder::smbios_string)
+            .each(self.rtc_base, VmBuilder::rtc_base)
+            .each(&self.cpu_model, VmBuilder::cpu_model)
+            .each(self.cpu_topology, |vm, [sockets, cores, threads]| {
+                vm.cpu_topology(sockets, cores, threads)
+            })
+            .each(self.numa_nodes, VmBuilder::numa_nodes)
+            .flag(self.hugepages, VmBuilder::hugepages)
+            .each(&self.qemu_arg, |vm, arg| vm.qemu_args([arg]))
+            .each(&self.cloud_hypervisor_arg, |vm, arg| vm.cloud_hypervisor_args([arg]))
+            .each(&self.user_data, VmBuilder::user_data)
+            .each(&self.vendor_data, VmBuilder::vendor_data)
+            .each(&self.timezone, VmBuilder::timezone)
+            .each(&self.locale, VmBuilder::locale)
+            .each(&self.packages, |vm, name| vm.packages([name]))
+            .each(&self.file, |vm, (path, content)| vm.file(path, content))
+            .each(&self.run_once, |vm, command| vm.run_once(command))
+            .each(&self.console_login, VmBuilder::console_login)
     }
 }

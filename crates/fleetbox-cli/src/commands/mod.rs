@@ -1,6 +1,8 @@
 //! Owns the dispatch from a parsed command to the module that runs it, and what several commands share.
 
+mod console;
 mod cp;
+mod disk;
 mod down;
 mod fault;
 mod image;
@@ -54,6 +56,9 @@ pub(crate) async fn run(command: Command) -> Outcome {
         Command::Cp(args) => cp::run(args).await,
         Command::SshConfig(args) => ssh_config(args).await,
         Command::Logs(args) => logs::run(args).await,
+        Command::Console(args) => console::run(&args.name).await,
+        Command::Dump(args) => Vm::find(&args.name)?.dump_memory(&args.file).await.map(|()| 0),
+        Command::Disk(command) => disk::run(command).await,
         Command::Port(args) => port::run(args).await,
         Command::Net(args) => net::run(args).await,
         Command::Fault(args) => fault::run(args).await,

@@ -244,6 +244,10 @@ struct LinkRow {
 
 #[derive(Debug, Serialize)]
 struct DiskRow {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    controller: Option<usize>,
     iops: Option<u64>,
     kib_per_s: Option<u64>,
     read_errors: bool,
@@ -265,8 +269,10 @@ impl Row {
         match info.what {
             FaultKind::Cut { from, to, .. } => Self { from: Some(from), to: Some(to), ..row },
             FaultKind::Partition { groups, .. } => Self { groups: Some(groups), ..row },
-            FaultKind::Disk { vm, disk, .. } => {
+            FaultKind::Disk { vm, disk, name, controller, .. } => {
                 let disk = DiskRow {
+                    name,
+                    controller,
                     iops: disk.iops,
                     kib_per_s: disk.kib_per_s,
                     read_errors: disk.read_errors,

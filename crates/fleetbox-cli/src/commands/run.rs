@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::hash::{BuildHasher, RandomState};
+use std::path::Path;
 
 use fleetbox::{Error, Vm};
 
@@ -18,12 +19,28 @@ pub(super) async fn run(args: Run) -> Outcome {
     let Some(vm) = start(&name, &args.machine, args.cold, args.quiet).await? else {
         return Ok(130);
     };
-    let outcome = ssh::in_vm(&vm, &args.process, &program(&args.command)).await;
+    let outcome = in_guest(&vm, &args).await;
     // The VM would be deleted when this process ends; doing it here means that the next command no longer sees it.
     if let Err(e) = vm.destroy().await {
         report::error(&e);
     }
     outcome
+}
+
+async fn in_guest(vm: &Vm, args: &Run) -> Outcome {
+    // The home of a new guest has no programs, so `./NAME` means one of this host.
+    let first = args.command.first().and_then(|word| word.to_str());
+    if let Some(path) = first.filter(|word| word.starts_with("./") && Path::new(word).is_file())
+        && args.process.workdir.is_none()
+    {
+        let mut absent = vm.command("sh");
+        absent.args(["-c", r#"[ ! -e "$0" ] && mkdir -p "${0%/*}" && pwd"#, path]);
+        let home = absent.output().await?;
+        if home.status.success() {
+            vm.copy_to(path, &format!("{}{}", home.stdout_text(), &path[1..])).await?;
+        }
+    }
+    ssh::in_vm(vm, &args.process, &program(&args.command)).await
 }
 
 /// A single word is run as a shell command line, several are passed on unchanged, and none means a login shell.

@@ -69,3 +69,14 @@ fn a_program_of_the_host_runs_in_a_vm_of_its_own() {
     assert!(listed.code == 9 && !listed.stdout.starts_with("runner-"), "{listed:?}");
     home.run(["runner", "-q", "/no/such/program"]).fails(2, &["no program"]);
 }
+
+#[test]
+fn run_copies_in_a_program_that_begins_with_a_dot() {
+    let (home, dir) = (Home::new(), tempfile::tempdir().unwrap());
+    std::fs::create_dir(dir.path().join("out")).unwrap();
+    std::fs::copy("/bin/sh", dir.path().join("out/sh")).unwrap();
+    let mut run =
+        home.command(["run", "-q", "--backend", "fake", "--", "./out/sh", "-c", "exit 9"]);
+    let ran = run.current_dir(dir.path()).output().unwrap();
+    assert_eq!(ran.status.code(), Some(9), "{ran:?}");
+}

@@ -3,6 +3,8 @@
 //!
 //! The table in `SECURITY.md` shows the result; a test compares it with running monitors.
 
+mod server;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{CString, OsStr};
 use std::fs::{File, Metadata, Permissions};
@@ -12,8 +14,10 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, Gid, Mode, OFlags};
+use rustix::thread::CapabilitySet;
 
-use super::{Backend, BootPlan};
+pub(super) use self::server::of_server;
+use super::{Backend, BootPlan, NOWHERE};
 use crate::absent::absent_is_none;
 use crate::env;
 use crate::model::machine::{Accel, Boot};
@@ -43,8 +47,6 @@ const STORES: [&str; 2] = ["/nix/store", "/gnu/store"];
 const LIBRARY_CACHE: [&str; 2] = ["/etc/ld.so.cache", "/etc/alternatives"];
 const DEVICES: [&str; 4] = ["/dev/null", "/dev/zero", "/dev/random", "/dev/urandom"];
 const KVM: &str = "/dev/kvm";
-/// The console of a monitor that only receives a machine in order to save it.
-const NOWHERE: &str = "/dev/null";
 /// Directories beside the `bin` of a program that was installed elsewhere.
 const INSTALLED: [&str; 4] = ["lib", "lib64", "share", "libexec"];
 /// cloud-hypervisor's own landlock rules name these, and it fails if they do not exist (`apply_landlock` in its
@@ -56,7 +58,7 @@ const CLOUD_HYPERVISOR: [&str; 2] = ["/dev/net/tun", "/sys/devices/system/cpu"];
 enum PathUse {
     Read,
     Write,
-    /// The monitor opens the file for writing, as other monitors do, but writes nothing.
+    /// The monitor opens the file for writing, as other monitors do.
     Share,
 }
 
@@ -81,23 +83,51 @@ pub(super) fn of(
         // A file that the monitor writes to must exist when the monitor's root is made.
         nofollow::open_file(&plan.console, OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND)?;
     }
-    let namespaces = confine::can_make_root();
     // Without a root directory of its own, a monitor of another user could not reach its files.
-    let user = if namespaces.is_ok() { monitor_user(plan) } else { None };
+    let user = confine::can_make_root().ok().and_then(|()| monitor_user(plan));
+    let has_arguments =
+        !(plan.hardware.qemu_args.is_empty() && plan.hardware.cloud_hypervisor_args.is_empty());
+    if has_arguments && user.is_none() && user::invoking_uid().is_some() {
+        // The arguments come from a record that the invoking user can change.
+        let why = "under sudo, further arguments need a monitor that does not run as root";
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
+    }
+    let own = opened(plan, own_files(plan, memory), user.as_ref())?;
+    let kvm = (plan.accel == Accel::Kvm).then_some((KVM.into(), PathUse::Write));
+    let more = env::monitor_files().into_iter().map(|path| (path, PathUse::Read)).chain(kvm);
+    with(plan, &seen(plan, program, more.collect(), own), user, directory)
+}
+
+/// Opens files of the machine for a process of that user.
+fn opened(
+    plan: &BootPlan,
+    files: Vec<(PathBuf, PathUse)>,
+    user: Option<&ChildUser>,
+) -> io::Result<Vec<VisiblePath>> {
     let mut own = Vec::new();
-    for (path, used) in own_files(plan, memory) {
-        let opened = open_own(&plan.state_root, &path, used, user.as_ref());
+    for (path, used) in files {
+        let opened = open_own(&plan.state_root, &path, used, user);
         // A file that is absent is made later.
         if let Some(file) = absent_is_none(opened)? {
             own.push(VisiblePath { path, used, file });
         }
     }
+    Ok(own)
+}
+
+/// The confinement of a process that sees these files and no others.
+fn with(
+    plan: &BootPlan,
+    seen: &[VisiblePath],
+    user: Option<ChildUser>,
+    directory: &Path,
+) -> io::Result<Confinement> {
+    let namespaces = confine::can_make_root();
     if let Err(why) = &namespaces {
         log::warn!("a monitor has no root directory and network of its own here: {why}");
     }
-    let seen = seen(plan, program, own);
     let files = match namespaces {
-        Ok(()) => Files::Root { stage: stage(plan)?, steps: steps(&seen)? },
+        Ok(()) => Files::Root { stage: stage(plan)?, steps: steps(seen)? },
         Err(_) if landlock::version() > 0 => Files::Landlock(landlock::rules(
             seen.iter().map(|seen| (&seen.file, seen.used != PathUse::Read)),
         )?),
@@ -110,6 +140,7 @@ pub(super) fn of(
         core_files: env::monitor_core_files(),
         descriptors_max: DESCRIPTORS_MAX,
         directory: text(directory)?,
+        kept: CapabilitySet::empty(),
         filter: seccomp::Filter::for_monitors(),
     })
 }
@@ -136,11 +167,20 @@ fn own_files(plan: &BootPlan, memory: Option<&Path>) -> Vec<(PathBuf, PathUse)> 
             files.push(read(&firmware.code));
             files.extend(firmware.variables.as_deref().map(write));
         }
-        Boot::Nothing => {}
+        Boot::Bios | Boot::Nothing => {}
     }
     files.push(read(&plan.image));
     files.extend(plan.layers.iter().map(|path| read(path)));
     files.extend(plan.fixtures.iter().map(|drive| read(&drive.image)));
+    for further in &plan.disks {
+        files.extend(further.layers.iter().chain(&further.base).map(|path| read(path)));
+        files.extend(match &further.placed.disk {
+            disk if disk.durable => None,
+            disk if disk.read_only => Some(read(&further.file)),
+            disk if disk.shared => Some((further.file.clone(), PathUse::Share)),
+            _ => Some(write(&further.file)),
+        });
+    }
     // QEMU before 8.2 opens a memory file for writing even if it maps the file privately (`file_ram_open`).
     files.extend(memory.map(|memory| (memory.to_owned(), PathUse::Share)));
     if plan.backend == Backend::CloudHypervisor {
@@ -157,18 +197,21 @@ fn own_files(plan: &BootPlan, memory: Option<&Path>) -> Vec<(PathBuf, PathUse)> 
 }
 
 /// All files that the monitor sees. Directories come before what is in them.
-fn seen(plan: &BootPlan, program: &Path, own: Vec<VisiblePath>) -> Vec<VisiblePath> {
+fn seen(
+    plan: &BootPlan,
+    program: &Path,
+    more: Vec<(PathBuf, PathUse)>,
+    own: Vec<VisiblePath>,
+) -> Vec<VisiblePath> {
     let mut system = program_files(program);
     system.extend(SYSTEM.into_iter().chain(LIBRARY_CACHE).map(PathBuf::from));
     if plan.backend == Backend::CloudHypervisor {
         system.extend(CLOUD_HYPERVISOR.map(PathBuf::from));
     }
-    system.extend(env::monitor_files());
     let system = system.into_iter().map(|path| (path, PathUse::Read));
-    let kvm = (plan.accel == Accel::Kvm).then_some(KVM);
-    let devices = DEVICES.into_iter().chain(kvm).map(|path| (path.into(), PathUse::Write));
+    let devices = DEVICES.into_iter().map(|path| (path.into(), PathUse::Write));
     // A path that does not exist is left out.
-    let others = system.chain(devices).filter_map(|(path, used)| {
+    let others = system.chain(devices).chain(more).filter_map(|(path, used)| {
         let file = rustix::fs::openat(CWD, &path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
         Some(VisiblePath { path, used, file: file.ok()?.into() })
     });

@@ -1,8 +1,9 @@
 //! Owns the contract between the holder and a virtual machine monitor: what a running machine can be asked to do.
 //! It must not know any particular monitor.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
+use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::pin::Pin;
@@ -11,6 +12,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use crate::error::{Error, ErrorKind, Result};
+use crate::model::disk::DiskPlan;
 use crate::model::impairment::DiskImpairment;
 use crate::model::saved::SavePlan;
 
@@ -49,6 +51,34 @@ pub(crate) trait Machine: Send + Sync {
     /// Takes out the attached card with that MAC address. Returns once the guest has let it go.
     fn detach_nic<'a>(&'a self, _mac: &'a str) -> MachineFuture<'a, ()> {
         Box::pin(async { Err(unable("detach network cards")) })
+    }
+    /// Impairs the further disks in these slots, and makes all others good again.
+    fn set_slots<'a>(&'a self, _slots: &'a BTreeMap<u8, DiskImpairment>) -> MachineFuture<'a, ()> {
+        Box::pin(async { Ok(()) })
+    }
+    /// Puts a further disk into its slots, which are free.
+    fn attach_disk<'a>(&'a self, _disk: &'a DiskPlan) -> MachineFuture<'a, ()> {
+        Box::pin(async { Err(unable("attach disks")) })
+    }
+    /// Takes out a further disk. Returns once the guest has let it go.
+    fn detach_disk<'a>(&'a self, _disk: &'a DiskPlan) -> MachineFuture<'a, ()> {
+        Box::pin(async { Err(unable("detach disks")) })
+    }
+    /// Gives the root disk a larger size.
+    fn grow_disk(&self, _bytes: u64) -> MachineFuture<'_, ()> {
+        Box::pin(async { Err(unable("grow disks")) })
+    }
+    /// Sends bytes to the guest's serial console.
+    fn type_in<'a>(&'a self, _bytes: &'a [u8]) -> MachineFuture<'a, ()> {
+        Box::pin(async { Err(unable("write to consoles")) })
+    }
+    /// Writes the guest's memory and registers to the file, as an ELF core. It is an error if the machine ends meanwhile.
+    fn dump_memory(&self, _file: OwnedFd) -> MachineFuture<'_, ()> {
+        Box::pin(async { Err(unable("dump memory")) })
+    }
+    /// Where its stub for gdb listens, if it has one.
+    fn gdb(&self) -> Option<SocketAddr> {
+        None
     }
     /// Saves the machine as it is at one instant, if the backend is [able](Capabilities) to, and then lets it run on
     /// unless it was `paused`. `ports` are as many spare ports as it has, which the guest does not see. When this returns, the files are

@@ -11,6 +11,7 @@ pub(crate) mod contract;
 pub(crate) mod fake;
 mod monitor;
 mod qemu;
+mod server;
 #[cfg(not(target_os = "linux"))]
 mod unconfined;
 mod vz;
@@ -29,6 +30,9 @@ pub(crate) use self::cloud_hypervisor::fuzz as fuzz_saved_machine;
 pub(crate) use self::vz::run_monitor as run_vz_monitor;
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) use self::{block::fuzz as fuzz_block_server, qemu::fuzz_qmp};
+
+/// The console of a monitor that only receives a machine in order to save it.
+const NOWHERE: &str = "/dev/null";
 
 /// The arguments that describe the machine to its monitor.
 pub(crate) fn command_line(plan: &BootPlan) -> Vec<String> {

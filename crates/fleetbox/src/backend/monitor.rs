@@ -8,11 +8,13 @@ use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use rustix::fs::OFlags;
 use tokio::process::{Child, Command};
 use tokio::sync::{mpsc, watch};
 
 use super::BootPlan;
+use super::server::{self, DeviceServer};
 use crate::backend::contract::{EndWatch, MachineFuture};
 use crate::error::{Error, ErrorKind, Result};
 use crate::images::space;
@@ -59,11 +61,12 @@ impl Monitor {
         arguments: &[String],
         variable: Option<(&str, String)>,
         memory: Option<&Path>,
-        fds: Vec<(OwnedFd, RawFd)>,
+        mut fds: Vec<(OwnedFd, RawFd)>,
     ) -> io::Result<(Self, MachineEvents)> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
         let log = nofollow::open_file(&plan.vmm_log, flags)?;
         writeln!(&log, "{} {}", plan.program.display(), arguments.join(" "))?;
+        let servers = server::start_all(plan, &log, &mut fds)?;
         let program = std::path::absolute(&plan.program)?;
         #[expect(clippy::disallowed_methods, reason = "a backend starts its monitor")]
         let mut command = std::process::Command::new(&program);
@@ -82,7 +85,7 @@ impl Monitor {
         let (ended_sender, ended) = watch::channel(None);
         let (resets_sender, resets) = watch::channel(0);
         let (events_sender, events) = mpsc::unbounded_channel();
-        tokio::spawn(reap(child, kill_asked, events, ended_sender, resets_sender));
+        tokio::spawn(reap(child, servers, kill_asked, events, ended_sender, resets_sender));
         Ok((Self { kill, ended, resets }, events_sender))
     }
 
@@ -127,9 +130,11 @@ impl Monitor {
     }
 }
 
-/// Waits until the child exits. Kills it when asked to, and when its [`Monitor`] was dropped.
+/// Waits until the child exits. Kills it when asked to, when its [`Monitor`] was dropped, and when one of its servers
+/// fails. The servers end with it.
 async fn reap(
     mut child: Child,
+    mut servers: Vec<DeviceServer>,
     mut kill_asked: mpsc::Receiver<()>,
     mut events: mpsc::UnboundedReceiver<MachineEvent>,
     ended: watch::Sender<Option<String>>,
@@ -137,6 +142,7 @@ async fn reap(
 ) {
     let mut killed = false;
     let mut guest_did_it = false;
+    let mut lost = None;
     let kills_before = memory::out_of_memory_kills();
     let status = loop {
         tokio::select! {
@@ -146,23 +152,46 @@ async fn reap(
                 // This fails only if the child is gone already, which `wait` reports.
                 drop(child.start_kill());
             }
+            Some(why) = first_failure(&mut servers), if !killed => {
+                (killed, lost) = (true, Some(why));
+                drop(child.start_kill());
+            }
             Some(event) = events.recv() => match event {
                 MachineEvent::GuestShutdown => guest_did_it = true,
                 MachineEvent::Reset => resets.send_modify(|resets| *resets += 1),
             },
         }
     };
+    for server in &mut servers {
+        // This fails only if the server is gone already.
+        drop(server.child.kill().await);
+    }
     // The monitor's last messages may still be on their way until their reader reaches the end and drops its sender.
     while !guest_did_it && let Some(event) = events.recv().await {
         guest_did_it = event == MachineEvent::GuestShutdown;
     }
     let memory_ran_out = memory::out_of_memory_kills() > kills_before;
     let why = if killed {
-        "it was cut off".to_owned()
+        lost.unwrap_or_else(|| "it was cut off".to_owned())
     } else {
         describe(status, guest_did_it, memory_ran_out)
     };
     ended.send_replace(Some(why));
+}
+
+/// Waits until a server fails, and says how. A server ends with success when its monitor has no more use for it.
+async fn first_failure(servers: &mut [DeviceServer]) -> Option<String> {
+    let mut ends = FuturesUnordered::new();
+    for DeviceServer { name, child } in servers {
+        ends.push(async move { (name, child.wait().await) });
+    }
+    loop {
+        match ends.next().await? {
+            (_, Ok(status)) if status.success() => {}
+            (name, Ok(status)) => return Some(format!("its {name} ended with {status}")),
+            (name, Err(e)) => return Some(format!("its {name} was lost: {e}")),
+        }
+    }
 }
 
 /// Why a monitor that nobody here killed has exited. Only the kernel's count of such kills, in all control groups, tells

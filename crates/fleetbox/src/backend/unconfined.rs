@@ -6,6 +6,7 @@ use std::path::Path;
 
 use rustix::fs::OFlags;
 
+use super::server::ServedDevice;
 use super::{Backend, BootPlan};
 use crate::env;
 use crate::sys::nofollow;
@@ -25,6 +26,23 @@ pub(super) fn of(
     let can_follow = plan.backend == Backend::Qemu && can_exit_with_parent(program)?;
     let arguments: &[&str] = if can_follow { &["-run-with", "exit-with-parent=on"] } else { &[] };
     Ok(Limits { arguments, core_files: env::monitor_core_files(), directory: directory.to_owned() })
+}
+
+/// The limits of a program that serves a device.
+pub(super) fn of_server(
+    _plan: &BootPlan,
+    _program: &Path,
+    served: ServedDevice<'_>,
+) -> io::Result<Limits> {
+    match served {
+        ServedDevice::Tpm(state) => {
+            Ok(Limits { arguments: &[], core_files: false, directory: state.to_owned() })
+        }
+        ServedDevice::Mount(mount) => {
+            let why = format!("this system cannot keep a guest inside {}", mount.host.display());
+            Err(io::Error::new(io::ErrorKind::PermissionDenied, why))
+        }
+    }
 }
 
 /// Whether this QEMU can end with its holder, even if the warden is killed, too. Older ones refuse the option.

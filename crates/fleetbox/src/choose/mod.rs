@@ -4,6 +4,7 @@
 pub(crate) mod nested;
 pub(crate) mod program;
 pub(crate) mod select;
+pub(crate) mod servers;
 mod signing;
 pub(crate) mod threads;
 pub(crate) mod vz;

@@ -67,7 +67,9 @@ impl Client {
         let wait = match &action {
             MemberAction::Stop { grace } => grace.saturating_add(waits::HOLDER_REPLY),
             MemberAction::CopyDisk { .. } => waits::HOLDER_SAVE,
-            MemberAction::DetachNic { .. } => waits::HOLDER_REPLY + waits::NIC_LET_GO,
+            MemberAction::DetachNic { .. } | MemberAction::DetachDisk { .. } => {
+                waits::HOLDER_REPLY + waits::DEVICE_LET_GO
+            }
             _ => waits::HOLDER_REPLY,
         };
         self.done(Request::Act { vm: vm.clone(), action }, wait).await.map_err(|e| about(vm, e))
@@ -166,6 +168,12 @@ impl Client {
         let request = Request::AttachNic { vm: vm.clone(), nic };
         let reply = self.ask(request, waits::HOLDER_REPLY).await.map_err(|e| about(vm, e))?.0;
         expect!(reply, Reply::Nic(nic) => nic)
+    }
+
+    pub(crate) async fn dump_memory(&self, vm: &Name, file: BorrowedFd<'_>) -> Result<()> {
+        let asked =
+            self.begin(Request::DumpMemory { vm: vm.clone() }, Some(file), waits::HOLDER_SAVE);
+        expect!(asked.await.map_err(|e| about(vm, e))?.0, Reply::Done => ())
     }
 
     pub(crate) async fn traffic(&self) -> Result<Vec<NicTraffic>> {

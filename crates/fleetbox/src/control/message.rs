@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::PROTOCOL;
 use crate::error::{Error, ErrorKind, TextCause};
+use crate::model::disk::DiskPlan;
 use crate::model::fault::{FaultFilter, FaultInfo, FaultKind};
 use crate::model::machine::{BootPlan, NetworkKind};
 use crate::model::nic::{Nic, NicTraffic, PlacedNic};
@@ -81,6 +82,8 @@ pub(crate) enum Request {
     Outage { vm: Name, outage: Outage },
     /// Attaches a network card to a running member.
     AttachNic { vm: Name, nic: Nic },
+    /// Writes a member's memory to the file whose fd comes with this message.
+    DumpMemory { vm: Name },
     /// Asks how many frames passed the members' network cards.
     Traffic,
     /// Gives present and later members addresses that the host reaches; does nothing if they have them already.
@@ -121,6 +124,14 @@ pub(crate) enum MemberAction {
     CopyDisk { target: PathBuf },
     /// Takes out the attached network card with that MAC address.
     DetachNic { mac: String },
+    /// Attaches a further disk, unless it is attached already.
+    AttachDisk { disk: Box<DiskPlan> },
+    /// Takes out the further disk with that name, if it is attached.
+    DetachDisk { name: Name },
+    /// Gives the root disk a larger size.
+    GrowDisk { bytes: u64 },
+    /// Sends bytes to the guest's serial console.
+    TypeIn { bytes: Vec<u8> },
     /// Records in the timeline that the caller moved the guest's wall clock.
     NoteClockJump { by_ms: i64 },
 }
@@ -183,6 +194,9 @@ pub(crate) struct MemberStatus {
     pub paused: bool,
     /// The address at which the host reaches it, if that was asked for.
     pub host_address: Option<Ipv4Addr>,
+    /// Where its stub for gdb listens, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gdb: Option<SocketAddr>,
 }
 
 /// The event on a hold connection: the monitor of a member exited.

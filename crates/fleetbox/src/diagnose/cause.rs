@@ -8,8 +8,11 @@ pub(super) const LINE_CHARS: usize = 300;
 
 /// The texts that show a cause. A line must contain all parts of an entry. If a console shows several causes, the first
 /// one in this list counts. The texts are from the kernel (`init/do_mounts.c`, `mm/oom_kill.c`, `kernel/panic.c`),
-/// initramfs-tools' `scripts/local`, dracut, systemd's units and cloud-init's log lines.
+/// initramfs-tools' `scripts/local`, dracut, EDK II, shim, GRUB, systemd's units and cloud-init's log lines.
 const SIGNS: &[(BootCause, &[&str])] = &[
+    (BootCause::SecureBoot, &["error: ", "bad shim", "signature"]),
+    (BootCause::SecureBoot, &["BdsDxe: failed to load", "Access Denied"]),
+    (BootCause::SecureBoot, &["Verification failed: (0x1A) Security Violation"]),
     (BootCause::NoRootDevice, &["VFS: Unable to mount root fs"]),
     (BootCause::NoRootDevice, &["VFS: Cannot open root device"]),
     (BootCause::NoRootDevice, &["Gave up waiting for root"]),
@@ -68,8 +71,10 @@ pub(super) struct Suspicion {
 impl Suspicion {
     pub(super) fn look(&mut self, line: &str) {
         let Some(cause) = causes(line).next() else { return };
-        // Neither ever continues, whatever its own cause is.
-        let ends = |cause| matches!(cause, BootCause::Panic | BootCause::EmergencyShell);
+        // None of these ever continues, whatever its own cause is.
+        let ends = |cause| {
+            matches!(cause, BootCause::Panic | BootCause::EmergencyShell | BootCause::SecureBoot)
+        };
         self.is_over |= causes(line).any(ends);
         let rank = |cause: BootCause| SIGNS.iter().position(|(known, _)| *known == cause);
         if self.shown.as_ref().is_none_or(|known| rank(cause) < rank(known.cause)) {

@@ -57,12 +57,19 @@ pub(super) async fn answer(
         Request::Heal { only } => state.heal(&only).await?,
         Request::Faults => reply = Reply::Faults(state.active_faults().await),
         Request::AttachNic { vm, nic } => reply = Reply::Nic(state.attach_nic(&vm, &nic).await?),
+        Request::DumpMemory { vm } => state.dump_memory(&vm, file_of(frames)?).await?,
         Request::Traffic => reply = Reply::Traffic(state.traffic().await?),
         Request::RouteToHost => state.route_to_host().await?,
         Request::Save { members } => reply = Reply::Saved(state.save(members).await?),
         Request::Close => state.close(),
     }
     Ok(Some((reply, socket)))
+}
+
+fn file_of(frames: &mut Frames) -> Result<OwnedFd> {
+    frames
+        .take_fd()
+        .ok_or_else(|| Error::new(ErrorKind::ProtocolMismatch, "a request came without its file"))
 }
 
 async fn act(state: &HolderState, vm: &Name, action: MemberAction) -> Result<()> {
@@ -75,6 +82,10 @@ async fn act(state: &HolderState, vm: &Name, action: MemberAction) -> Result<()>
         MemberAction::Balloon { mib } => state.set_balloon(vm, mib).await,
         MemberAction::CopyDisk { target } => state.copy_disk(vm, &target).await,
         MemberAction::DetachNic { mac } => state.detach_nic(vm, &mac).await,
+        MemberAction::AttachDisk { disk } => state.attach_disk(vm, *disk).await,
+        MemberAction::DetachDisk { name } => state.detach_disk(vm, &name).await,
+        MemberAction::GrowDisk { bytes } => state.grow_disk(vm, bytes).await,
+        MemberAction::TypeIn { bytes } => state.machine(vm)?.type_in(&bytes).await,
         MemberAction::NoteClockJump { by_ms } => {
             state.machine(vm)?;
             state.note(Some(vm), TimelineEvent::ClockJump { by_ms });
@@ -172,9 +183,7 @@ async fn capture(
     state: &HolderState,
     place: (Option<&Name>, Option<&Name>),
 ) -> Result<Reply> {
-    let no_file =
-        || Error::new(ErrorKind::ProtocolMismatch, "a request to capture came without a file");
-    let mut capture = state.capture(place, frames.take_fd().ok_or_else(no_file)?).await?;
+    let mut capture = state.capture(place, file_of(frames)?).await?;
     let mut process = None;
     let failed = match frames.send(&Reply::Done, None).await {
         Ok(()) => tokio::select! {

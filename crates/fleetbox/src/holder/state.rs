@@ -1,5 +1,5 @@
 //! Owns the holder's members, their boot and their end. The modules below it own the rest: `power` the buttons,
-//! `cards` network cards that come and go,
+//! `cards` and `disks` network cards and disks that come and go,
 //! `sockets` connections to members, `faults` and `together` what is broken, `outage` members that are away, `growth`
 //! the size of their logs, `holds` who keeps members alive, `timeline` what was done, `save` and `clock` saving and
 //! restoring.
@@ -11,6 +11,7 @@
 
 mod cards;
 mod clock;
+mod disks;
 mod faults;
 mod growth;
 mod holds;
@@ -486,6 +487,7 @@ impl Member {
             vm: self.plan.vm.clone(),
             running: !matches!(self.phase, Phase::Ended(_)),
             paused: self.paused && matches!(self.phase, Phase::Running(_)),
+            gdb: if let Phase::Running(machine) = &self.phase { machine.gdb() } else { None },
             host_address: match &self.plan.host_mac {
                 Some(mac) => leased_address(&self.plan.vm, mac),
                 None => subnet.map(|subnet| subnet.of(self.plan.address)),

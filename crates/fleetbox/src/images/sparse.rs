@@ -26,7 +26,7 @@ pub(crate) fn copy(from: &Path, to: &Path) -> Result<()> {
 
 /// Copies `file`, which is at `path`, into the empty file `copy`. `progress` gets the bytes done so far and the total.
 /// Its error ends the work.
-pub(super) fn copy_into(
+pub(crate) fn copy_into(
     file: &File,
     path: &Path,
     copy: &File,

@@ -6,7 +6,7 @@ use std::time::Instant;
 use super::permit::StartPermit;
 use super::plan::PlannedStart;
 use super::prepared::{Prepared, ignore_options, keys_for, prepare};
-use super::{Origin, StartRequest, create, fixtures, golden, host_card, ready, spawn};
+use super::{Origin, StartRequest, additions, create, fixtures, golden, host_card, ready, spawn};
 use crate::choose::threads;
 use crate::control::client::{self, Client, Hold};
 use crate::control::message::MemberAction;
@@ -64,6 +64,7 @@ pub(super) async fn boot_or_join(
     let is_new = known.is_none();
     if let Some(record) = &known {
         fixtures::check_known(paths, record)?;
+        additions::check(paths, &record.spec)?;
         // A VM whose key cannot be read could not be reached.
         keys::installation_key(paths, KeyKind::of(&record.host_key))?;
     }
@@ -80,6 +81,7 @@ pub(super) async fn boot_or_join(
                 request.progress.begin(Stage::Pack);
             }
             if let Some(record) = known {
+                additions::renew(cluster, &record).await?;
                 fixtures::renew(request, cluster, &record).await?;
                 return Ok((record, None));
             }
@@ -87,7 +89,7 @@ pub(super) async fn boot_or_join(
                 image: &image.0,
                 keys: match &saved {
                     Some(saved) => KeyKind::of(&saved.member.record.host_key),
-                    None => keys_for(&image),
+                    None => keys_for(&image, spec),
                 },
                 saved: saved.as_ref(),
             };
@@ -203,6 +205,6 @@ async fn boot_until_alive(
             began.elapsed().as_secs()
         ));
         client.act(&request.name, MemberAction::POWER_CUT).await?;
-        start = start.emulated(record.spec.arch)?;
+        start = start.emulated(&record.spec)?;
     }
 }

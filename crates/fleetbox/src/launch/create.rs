@@ -4,7 +4,7 @@
 use std::time::SystemTime;
 
 use super::restore::{self, SavedMachine};
-use super::{Origin, StartRequest, fixtures, host_card};
+use super::{Origin, StartRequest, additions, fixtures, host_card};
 use crate::choose::select::Choice;
 use crate::error::{Error, ErrorKind, Result};
 use crate::images::{self, CachedImage};
@@ -13,7 +13,8 @@ use crate::model::machine::Backend;
 use crate::model::nic;
 use crate::model::saved::Restore;
 use crate::model::spec::VmSpec;
-use crate::prepare::{disk, fixture, seed};
+use crate::prepare::kernel::given;
+use crate::prepare::{disk, seed};
 use crate::ssh::keys::{self, KeyKind, KeyPair};
 use crate::store::paths::{ClusterPaths, MemberPaths, Paths};
 use crate::store::place;
@@ -47,13 +48,16 @@ pub(super) async fn create(
     let half_made = half_made_dir(cluster.dir())?;
     let member = MemberPaths::at(half_made.path().to_owned());
     let client_key = keys::installation_key(paths, keys)?;
-    match saved {
-        Some(saved) => saved.link_files(&member)?,
-        None => images::layer::link(&image.layers, member.dir())?,
+    if let Some(saved) = saved {
+        saved.link_files(&member)?;
+    } else {
+        images::layer::link(&image.layers, member.dir())?;
+        additions::make(paths, &mut record, &member, &request.progress).await?;
     }
     disk::create_for(&record, &member.disk())?;
     let packs = saved.is_none_or(|saved| !saved.has_fixtures());
     if packs {
+        given::check_modules(&record.spec, &member.added())?;
         fixtures::pack(request, &record.spec.fixtures, &member).await?;
     }
     write_seed(&record, &member, &client_key, &host_key)?;
@@ -177,9 +181,12 @@ fn seed_spec<'a>(
         mtu: record.spec.mtu,
         nics: record.nics(),
         host_mac: record.host_mac.as_deref(),
-        mounts: fixture::mounts(&record.spec.fixtures),
+        mounts: fixtures::all_mounts(&record.spec),
         ca_certificates: &record.spec.ca_certificates,
         proxy: record.spec.proxy.as_deref(),
+        user_data: (*record.spec.user_data).clone(),
+        // Only a restored guest is given a machine-id.
+        is_restored: record.machine_id.is_some(),
     }
 }
 

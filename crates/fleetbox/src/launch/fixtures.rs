@@ -8,6 +8,8 @@ use super::StartRequest;
 use crate::error::{Error, ErrorKind, Result};
 use crate::images::work;
 use crate::model::fixture::FixtureSpec;
+use crate::model::kernel::MODULES;
+use crate::model::saved::Mount;
 use crate::model::spec::VmSpec;
 use crate::mutex::unpoisoned;
 use crate::prepare::fixture;
@@ -21,6 +23,7 @@ use crate::{console, waits};
 
 /// Prints the first path where nothing is mounted, and the end of cloud-init's log.
 const LACKS_MOUNT: &str = r#"for path; do
+    [ "$path" != '/lib/modules/$(uname -r)' ] || path=/lib/modules/$(uname -r)
     mountpoint -q "$path" && continue
     echo "nothing is mounted at $path"
     sudo -n tail -n 20 /var/log/cloud-init-output.log
@@ -132,9 +135,21 @@ fn link_all(count: usize, from: &MemberPaths, to: &MemberPaths) -> Result<bool> 
     Ok(true)
 }
 
+/// What a guest mounts when it boots: its fixtures and its live mounts, each before those inside it.
+pub(super) fn all_mounts(spec: &VmSpec) -> Vec<Mount> {
+    let mut mounts = fixture::mounts(&spec.fixtures);
+    let live = spec.mounts.iter().enumerate();
+    mounts.extend(
+        live.map(|(place, live)| Mount { serial: live.tag(place), path: live.guest.clone() }),
+    );
+    // A live mount may need one of the kernel's modules.
+    mounts.sort_by_key(|mount| (mount.path != MODULES, mount.path.clone()));
+    mounts
+}
+
 /// Waits until a booted guest has mounted its fixtures. In nearly all guests nobody can log in before that.
 pub(super) async fn has_mounted(session: &Session, record: &VmRecord) -> Result<()> {
-    let mounts = fixture::mounts(&record.spec.fixtures);
+    let mounts = all_mounts(&record.spec);
     if mounts.is_empty() {
         return Ok(());
     }
@@ -153,7 +168,9 @@ pub(super) async fn has_mounted(session: &Session, record: &VmRecord) -> Result<
             return Err(Error::new(ErrorKind::BootFailed, "the guest did not mount its fixtures")
                 .vm(record.name.as_str())
                 .detail(said)
-                .hint("the guest needs ext4, Python 3 and cloud-init, as cloud images have them"));
+                .hint(
+                    "the guest needs ext4, Python 3, cloud-init and, for live mounts, virtiofs",
+                ));
         }
         backoff.pause().await;
     }

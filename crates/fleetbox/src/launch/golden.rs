@@ -11,7 +11,7 @@ use super::held::WatchedHold;
 use super::plan::PlannedStart;
 use super::prepared::{Bootable, keys_for};
 use super::restore::SavedMachine;
-use super::{Launched, Origin, Packed, StartRequest, Trail, create, destroy, fixtures};
+use super::{Launched, Origin, Packed, StartRequest, Trail, additions, create, destroy, fixtures};
 use crate::error::{Error, ErrorKind, Result};
 use crate::images::CachedImage;
 use crate::model::spec::{Name, VmSpec};
@@ -67,8 +67,17 @@ async fn find_or_make(
         request.progress.note(format!("a cold boot, as {backend} cannot save machines here"));
         return Ok(None);
     }
-    let client_key = keys::installation_key(paths, keys_for(image))?;
-    let key = key(request, start, &image.0, &client_key)?;
+    if let Some(what) = request.spec.unsavable(request.spec.disks.iter()) {
+        request.progress.note(format!("a cold boot, as a machine with {what} cannot be saved"));
+        return Ok(None);
+    }
+    // The boot that may fail must be that of the caller's own machine.
+    if request.keep_failed {
+        return Ok(None);
+    }
+    let stamps = additions::stamps(paths, request).await?;
+    let client_key = keys::installation_key(paths, keys_for(image, &request.spec))?;
+    let key = key(request, start, &image.0, &client_key, &stamps)?;
     let dir = paths.golden(&key);
     if let Some(saved) = usable(&dir, request) {
         return Ok(Some(saved));
@@ -146,13 +155,15 @@ fn key(
     start: &PlannedStart,
     image: &CachedImage,
     client_key: &KeyPair,
+    stamps: &[String],
 ) -> Result<String> {
     let told = json!({
         "release": env!("CARGO_PKG_VERSION"),
         "maker": start.maker_of(&request.spec.machine())?,
-        "from": start.shape(request.spec.arch),
+        "from": start.shape(&request.spec)?,
         "spec": spec_of(request),
         "image": &image.digest,
+        "files": stamps,
         "seed": create::seed_shape(client_key)?,
         "waiter": snapshot::waiter_program(),
     });

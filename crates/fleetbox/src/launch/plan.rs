@@ -1,19 +1,25 @@
 //! Owns the boot plan that a backend gets. It is made from a VM's record, its image and the chosen backend. This file
 //! must not boot anything.
 
+use std::path::PathBuf;
+
 use super::prepared::Bootable;
-use crate::choose::select;
 use crate::choose::select::Choice;
+use crate::choose::{select, servers};
 use crate::error::{Error, Result};
-use crate::model::machine::{Boot, BootPlan, Drive, Turns};
-use crate::model::spec::{Arch, VmSpec};
+use crate::model::hardware::Firmware;
+use crate::model::machine::{Boot, BootPlan, Drive, TpmPlan, Turns};
+use crate::model::spec::{VmSpec, is_default};
 use crate::prepare::kernel::{self, BootFiles, BootSource};
-use crate::prepare::{firmware, fixture};
+use crate::prepare::{firmware, fixture, further_disk};
 use crate::progress::ProgressSink;
 use crate::snapshot::maker;
 use crate::store::paths::MemberPaths;
 use crate::store::record::VmRecord;
 use crate::store::snapshot::Maker;
+
+/// A kernel cuts off a longer command line (`COMMAND_LINE_SIZE`).
+const COMMAND_LINE_BYTES_MAX: usize = 2047;
 
 /// The monitor that runs the guest, and the kernel or firmware that starts it.
 pub(super) struct PlannedStart {
@@ -21,6 +27,9 @@ pub(super) struct PlannedStart {
     /// What starts the guest, without the files and arguments that only one machine has: the firmware's variables are
     /// the template, and the kernel's command line is the image's.
     boot: Boot,
+    /// The programs that serve the machine's TPM and its live mounts, if it has any.
+    swtpm: Option<PathBuf>,
+    virtiofsd: Option<PathBuf>,
 }
 
 /// Decides what starts the guest. An image that only its own boot loader can boot needs a firmware. If there is none
@@ -30,42 +39,75 @@ pub(super) struct PlannedStart {
 /// There is no firmware. The detail tells why one is needed.
 pub(super) fn start_of(
     choice: Choice,
-    (image, source): &Bootable,
+    spec: &VmSpec,
+    (_, source): &Bootable,
     progress: &ProgressSink,
 ) -> Result<PlannedStart> {
-    let why = match source {
-        BootSource::Nothing => return Ok(PlannedStart { choice, boot: Boot::Nothing }),
-        BootSource::Kernel(BootFiles { kernel, initrd, cmdline }) => {
-            let (kernel, initrd, cmdline) = (kernel.clone(), initrd.clone(), cmdline.clone());
-            return Ok(PlannedStart { choice, boot: Boot::Kernel { kernel, initrd, cmdline } });
+    let (choice, boot) = match (source, spec.hardware.firmware) {
+        (BootSource::Nothing, _) => (choice, Boot::Nothing),
+        (_, Some(Firmware::Bios)) => (choice, Boot::Bios),
+        (_, Some(_)) => with_firmware(choice, spec, "it was asked for", progress)?,
+        (BootSource::Kernel(files), None) => {
+            let BootFiles { kernel, initrd, cmdline } = files.clone();
+            (choice, Boot::Kernel { kernel, initrd, cmdline })
         }
-        BootSource::Loader { why } => why,
+        (BootSource::Loader { why }, None) if is_default(&spec.kernel) => {
+            with_firmware(choice, spec, why, progress)?
+        }
+        (BootSource::Loader { why }, None) => {
+            let Some(kernel) =
+                spec.kernel.file.clone().filter(|_| spec.kernel.args.contains(" root="))
+            else {
+                let message = "only the image's own boot loader knows its kernel and its root";
+                let hint = "give a kernel and `root=…` among its arguments, or use another image";
+                return Err(Error::refused(message, hint).because(why));
+            };
+            (choice, Boot::Kernel { kernel, initrd: None, cmdline: String::new() })
+        }
     };
+    let has_guest = choice.backend.capabilities().guest;
+    let swtpm = (has_guest && spec.hardware.tpm).then(servers::swtpm).transpose()?;
+    let virtiofsd = (has_guest && !spec.mounts.is_empty()).then(servers::virtiofsd).transpose()?;
+    Ok(PlannedStart { choice, boot, swtpm, virtiofsd })
+}
+
+fn with_firmware(
+    choice: Choice,
+    spec: &VmSpec,
+    why: &str,
+    progress: &ProgressSink,
+) -> Result<(Choice, Boot)> {
     let needed = |e: Error| e.detail(format!("a firmware is needed, because {why}"));
-    match firmware_for(&choice, image.arch) {
-        Ok(boot) => Ok(PlannedStart { choice, boot }),
+    match firmware_for(&choice, spec) {
+        Ok(boot) => Ok((choice, boot)),
         Err(lacking) if choice.only => Err(needed(lacking)),
         Err(lacking) => {
-            let qemu = select::qemu(image.arch).map_err(|_| needed(lacking))?;
+            let qemu = select::qemu(spec.arch).map_err(|_| needed(lacking))?;
             let qemu = Choice { network: choice.network, ..qemu };
-            let boot = firmware_for(&qemu, image.arch).map_err(needed)?;
+            let boot = firmware_for(&qemu, spec).map_err(needed)?;
             progress.note(format!(
                 "QEMU runs the guest, as its image needs a firmware and there is none for {}",
                 choice.backend
             ));
-            Ok(PlannedStart { choice: qemu, boot })
+            Ok((qemu, boot))
         }
     }
 }
 
-fn firmware_for(choice: &Choice, arch: Arch) -> Result<Boot> {
-    firmware::find(choice.backend.capabilities().firmware, arch).map(Boot::Firmware)
+fn firmware_for(choice: &Choice, spec: &VmSpec) -> Result<Boot> {
+    let asked = spec.hardware.firmware.unwrap_or(Firmware::Uefi);
+    firmware::find(choice.backend.capabilities().firmware, spec.arch, asked).map(Boot::Firmware)
+}
+
+/// The end of the kernel's command line. A debugger needs the kernel at the addresses that its file has.
+fn kernel_args(spec: &VmSpec) -> String {
+    format!("{}{}", if spec.hardware.gdb { " nokaslr" } else { "" }, spec.kernel.args)
 }
 
 impl PlannedStart {
     /// The monitor, machine and host that a snapshot of the recorded machine would depend on.
     pub(super) fn maker(&self, record: &VmRecord) -> Result<Maker> {
-        let boot = self.shape(record.spec.arch);
+        let boot = self.shape(&record.spec)?;
         maker::of(&self.plan_with(record, &MemberPaths::at("/".into()), boot))
     }
 
@@ -75,18 +117,34 @@ impl PlannedStart {
     }
 
     /// The kernel or firmware that starts the guest, without the files of one VM.
-    pub(super) fn shape(&self, arch: Arch) -> Boot {
-        let mut boot = self.boot.clone();
+    pub(super) fn shape(&self, spec: &VmSpec) -> Result<Boot> {
+        let (mut boot, Choice { backend, accel, .. }) = (self.boot.clone(), &self.choice);
         if let Boot::Kernel { cmdline, .. } = &mut boot {
-            *cmdline = kernel::command_line(cmdline, self.choice.backend, arch, self.choice.accel);
+            *cmdline =
+                kernel::command_line(cmdline, *backend, spec.arch, *accel) + &kernel_args(spec);
+            if cmdline.len() > COMMAND_LINE_BYTES_MAX {
+                let hint = format!("leave out {} bytes", cmdline.len() - COMMAND_LINE_BYTES_MAX);
+                return Err(Error::refused("the kernel's arguments are too long", hint));
+            }
         }
-        boot
+        Ok(boot)
     }
 
     /// The plan with everything that the backend needs to know.
     pub(super) fn plan(&self, record: &VmRecord, member: &MemberPaths) -> Result<BootPlan> {
-        let boot = match self.shape(record.spec.arch) {
+        let boot = match self.shape(&record.spec)? {
             Boot::Firmware(files) => Boot::Firmware(firmware::of_machine(files, member)?),
+            Boot::Kernel { kernel, initrd, cmdline } => {
+                let (given, copies) = (&record.spec.kernel, member.added());
+                // The image's initrd has the modules of the image's kernel.
+                let (kernel, initrd) =
+                    if given.file.is_some() { (copies.kernel(), None) } else { (kernel, initrd) };
+                Boot::Kernel {
+                    kernel,
+                    initrd: given.initrd.as_ref().map(|_| copies.initrd()).or(initrd),
+                    cmdline,
+                }
+            }
             boot => boot,
         };
         Ok(self.plan_with(record, member, boot))
@@ -130,17 +188,28 @@ impl PlannedStart {
             allow_foreign_senders: record.spec.allow_foreign_senders,
             egress: record.spec.egress.clone(),
             network: choice.network,
+            keeps_kernel: record.spec.kernel.files().next().is_some(),
+            kernel_args: kernel_args(&record.spec),
+            disks: record
+                .attached_disks()
+                .map(|disk| further_disk::plan(disk, &member.added()))
+                .collect(),
+            disk_slots: record.spec.all_disk_slots(),
+            hardware: record.spec.hardware.clone(),
+            tpm: self.swtpm.clone().map(|swtpm| TpmPlan { swtpm, state: member.tpm() }),
+            mounts: record.spec.mounts.clone(),
+            virtiofsd: self.virtiofsd.clone().unwrap_or_default(),
         }
     }
 
     /// The same guest with QEMU's emulation, after it made no progress on KVM.
-    pub(super) fn emulated(self, arch: Arch) -> Result<Self> {
-        let choice = Choice { network: self.choice.network, ..select::emulated(arch)? };
+    pub(super) fn emulated(self, spec: &VmSpec) -> Result<Self> {
+        let choice = Choice { network: self.choice.network, ..select::emulated(spec.arch)? };
         let boot = match self.boot {
-            Boot::Firmware(_) => firmware_for(&choice, arch)?,
+            Boot::Firmware(_) => firmware_for(&choice, spec)?,
             boot => boot,
         };
-        Ok(Self { choice, boot })
+        Ok(Self { choice, boot, ..self })
     }
 }
 

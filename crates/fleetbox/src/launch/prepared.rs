@@ -54,7 +54,13 @@ pub(super) async fn prepare(
         ignore_options(&request, record);
     }
     let image = image(paths, &request, known, named.as_ref(), &choice).await?;
-    let start = plan::start_of(choice, &image, &request.progress)?;
+    let spec = known.map_or(&request.spec, |record| &record.spec);
+    if let Some(firmware) = spec.hardware.firmware
+        && !image.0.is_without_disk()
+    {
+        kernel::check_loader(paths, &image.0, firmware)?;
+    }
+    let start = plan::start_of(choice, spec, &image, &request.progress)?;
     let mut saved = match named {
         None if known.is_none() && request.origin == Origin::Warm => {
             golden::of(paths, &request, &start, &image).await?
@@ -124,7 +130,7 @@ pub(super) fn ignore_options(request: &StartRequest, record: &VmRecord) {
     let asked = VmSpec { needs: record.spec.needs.clone(), ..request.spec.clone() };
     if request.spec_given && asked != record.spec {
         request.progress.note(format!(
-            "{} exists: it keeps its image {}, {} cpus, {} MiB, {} GiB, KVM inside {}, durable {}, {}, {}, foreign senders {}, egress {}, {}, {} slots for more, MTU {}; remove it to change them",
+            "{} exists: it keeps its image {}, {} cpus, {} MiB, {} GiB, KVM inside {}, durable {}, {}, {}, foreign senders {}, egress {}, {}, {} slots for more, MTU {}, and its kernel, disks, hardware, mounts and user data; remove it to change them",
             record.name, record.spec.image, record.spec.cpus, record.spec.memory_mib,
             record.spec.disk_gib, on_or_off(record.spec.nested_virt), on_or_off(record.spec.durable),
             fixtures::told(&record.spec.fixtures), host_ports(&record.spec.host_ports),
@@ -158,9 +164,11 @@ fn on_or_off(on: bool) -> &'static str {
 pub(super) type Bootable = (CachedImage, BootSource);
 
 /// The kind of the keys for a new machine that boots this image.
-pub(super) fn keys_for((_, source): &Bootable) -> KeyKind {
+pub(super) fn keys_for((_, source): &Bootable, spec: &VmSpec) -> KeyKind {
     match source {
-        BootSource::Kernel(files) => KeyKind::for_kernel(&files.cmdline),
+        BootSource::Kernel(files) => {
+            KeyKind::for_kernel(&(files.cmdline.clone() + &spec.kernel.args))
+        }
         // The kernel's arguments are not known here. Every sshd accepts ECDSA, also one in FIPS mode.
         BootSource::Loader { .. } => KeyKind::Ecdsa,
         BootSource::Nothing => KeyKind::default(),

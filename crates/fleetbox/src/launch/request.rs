@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use super::admission::GrantedMemory;
-use super::{Packed, fixtures, ready};
+use super::{Packed, additions, fixtures, ready};
 use crate::choose::select::{self, WantedBackend};
 use crate::error::Result;
 use crate::model::machine::{Backend, NetworkKind};
@@ -39,6 +39,8 @@ pub(crate) struct StartRequest {
     pub detached: bool,
     pub ephemeral: bool,
     pub host_routable: bool,
+    /// Whether a machine that does not come up is left running.
+    pub keep_failed: bool,
     pub timeout: Option<Duration>,
     pub progress: ProgressSink,
     pub trail: Trail,
@@ -59,6 +61,8 @@ impl StartRequest {
         CheckedEgress::try_from(&self.spec.egress)?;
         if !matches!(self.origin, Origin::Snapshot(_)) {
             fixtures::check(paths, &self.spec.fixtures)?;
+            additions::check(paths, &self.spec)?;
+            self.spec.disks.iter().try_for_each(additions::check_disk)?;
         }
         crate::env::memory_limit()?;
         crate::env::cache_bytes()?;
@@ -125,6 +129,15 @@ impl Trail {
 
     pub(super) fn boots(&self) {
         self.0.booted.store(true, Ordering::Relaxed);
+    }
+
+    /// Notes that nothing is to be undone, although the start has failed.
+    pub(super) fn keeps(&self, member: &MemberPaths) {
+        self.0.created.store(false, Ordering::Relaxed);
+        self.0.booted.store(false, Ordering::Relaxed);
+        if let Err(e) = crate::store::optional::remove_file(&member.unfinished()) {
+            log::warn!("the machine is removed when it ends: {}", e.report());
+        }
     }
 
     /// Notes that the VM runs already.

@@ -7,9 +7,11 @@ use std::path::PathBuf;
 use super::plan::PlannedStart;
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::address;
+use crate::model::disk::PlacedDisk;
 use crate::model::saved::{Identity, NicIdentity, Restore};
 use crate::model::spec::Name;
-use crate::prepare::fixture;
+use crate::prepare::kernel::given;
+use crate::prepare::{fixture, further_disk};
 use crate::snapshot;
 use crate::store::lock::{self, Lock};
 use crate::store::paths::{MemberPaths, Paths, SavedPaths, SnapshotPaths};
@@ -74,6 +76,7 @@ impl SavedMachine {
     /// Records in a new VM's record which snapshot it comes from.
     pub(super) fn describe(&self, record: &mut VmRecord) {
         record.layers.clone_from(&self.member.layers);
+        record.placed_disks = self.disks();
         record.snapshot.clone_from(&self.of);
         let alias = self.alias.iter().filter(|alias| **alias != record.name);
         record.aliases.extend(alias.cloned());
@@ -85,14 +88,22 @@ impl SavedMachine {
         self.member.layers.iter().map(|layer| saved.layer(layer)).collect()
     }
 
+    /// The further disks of a VM that is restored from this machine.
+    pub(super) fn disks(&self) -> Vec<PlacedDisk> {
+        self.member.record.placed_disks.iter().map(further_disk::restored).collect()
+    }
+
     pub(super) fn member_paths(&self) -> SavedPaths {
         self.paths.member(&self.member.record.name)
     }
 
-    /// Links the layers below the VM's disk, and the drives that the guest has mounted, into the VM's directory.
+    /// Links the layers below the VM's disks, its kernel, and the drives that the guest has mounted, into the VM's directory.
     pub(super) fn link_files(&self, member: &MemberPaths) -> Result<()> {
         let saved = self.member_paths();
         snapshot::link_into_member(&self.member.layers, &saved, member)?;
+        let (from, to) = (saved.added(), member.added());
+        given::link(&self.member.record.spec.kernel, &from, &to)?;
+        self.disks().iter().try_for_each(|placed| further_disk::restore(placed, &from, &to))?;
         snapshot::link_fixtures(&self.member, &saved, member)
     }
 

@@ -75,7 +75,9 @@ fn swap(
     let half_made = half_made_dir(cluster.dir())?;
     let fresh = MemberPaths::at(half_made.path().to_owned());
     let layers = saved.member.layers.clone();
-    let record = VmRecord { layers, ..record.clone() };
+    let mut record = VmRecord { layers, placed_disks: saved.disks(), ..record.clone() };
+    // The disk may have grown since.
+    record.spec.disk_gib = saved.member.record.spec.disk_gib;
     disk::create_for(&record, &fresh.disk())?;
     saved.link_files(&fresh)?;
     for (from, to) in [

@@ -91,6 +91,12 @@ pub enum FaultKind {
         vm: String,
         /// The disk's impairment.
         disk: DiskImpairment,
+        /// The name of a further disk; `None` is the root disk.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        name: Option<String>,
+        /// The only controller of the disk that is impaired, counted from 0; `None` is all.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        controller: Option<usize>,
     },
     /// [`Cluster::egress`](crate::Cluster::egress).
     #[non_exhaustive]
@@ -135,7 +141,11 @@ impl fmt::Display for FaultKind {
                 write!(f, " {impairment} --seed {seed}")
             }
             Self::Unplug { vm, nic } => write!(f, "unplug {vm} {nic}"),
-            Self::Disk { vm, disk } => write!(f, "disk {vm} {disk}"),
+            Self::Disk { vm, disk, name, controller } => {
+                write!(f, "disk {vm} {disk}")?;
+                name.iter().try_for_each(|name| write!(f, " --disk {name}"))?;
+                controller.iter().try_for_each(|number| write!(f, " --controller {number}"))
+            }
             Self::Egress { vm, policy } => {
                 write!(f, "egress ")?;
                 if let Some(vm) = vm {

@@ -114,9 +114,7 @@ pub(crate) struct FixtureSpec {
 impl FixtureSpec {
     pub(crate) fn of(fixture: Fixture) -> Self {
         let Fixture { host, guest, preserve_modes } = fixture;
-        // A path that cannot be made absolute is kept as it is; `check` refuses it.
-        let host = std::path::absolute(&host).unwrap_or(host);
-        Self { host, guest: tidy(&guest), preserve_modes }
+        Self { host: super::spec::absolute(host), guest: tidy(&guest), preserve_modes }
     }
 
     /// The fixture as the public API shows it; `None` for a placeholder drive.
@@ -153,8 +151,8 @@ pub(super) fn check(fixtures: &[FixtureSpec]) -> Result<()> {
         if fixture.is_blank() && fixture.host.as_os_str().is_empty() {
             continue;
         }
-        check_host(&fixture.host)?;
-        check_guest(&fixture.guest)?;
+        check_host("fixture", &fixture.host)?;
+        check_guest("fixture", &fixture.guest)?;
         if fixtures[..place].iter().any(|before| before.guest == fixture.guest) {
             let guest = fixture.guest.escape_debug();
             return Err(Error::refused(
@@ -166,7 +164,7 @@ pub(super) fn check(fixtures: &[FixtureSpec]) -> Result<()> {
     Ok(())
 }
 
-fn check_host(host: &Path) -> Result<()> {
+pub(super) fn check_host(what: &str, host: &Path) -> Result<()> {
     let problem = if host.as_os_str().is_empty() {
         "is empty"
     } else if host.to_str().is_none() {
@@ -177,12 +175,12 @@ fn check_host(host: &Path) -> Result<()> {
     let shown = host.to_string_lossy();
     Err(Error::new(
         ErrorKind::InvalidPath,
-        format!("a fixture's path \"{}\" on the host {problem}", shown.escape_debug()),
+        format!("a {what}'s path \"{}\" on the host {problem}", shown.escape_debug()),
     )
     .hint("give the path of a directory"))
 }
 
-fn check_guest(guest: &str) -> Result<()> {
+pub(super) fn check_guest(what: &str, guest: &str) -> Result<()> {
     let below = |dir: &&&str| Path::new(guest).starts_with(dir);
     let home = format!("/home/{DEFAULT_USER}");
     let problem = if !guest.starts_with('/') {
@@ -207,13 +205,13 @@ fn check_guest(guest: &str) -> Result<()> {
     };
     Err(Error::new(
         ErrorKind::InvalidPath,
-        format!("a fixture's path \"{}\" in the guest {problem}", guest.escape_debug()),
+        format!("a {what}'s path \"{}\" in the guest {problem}", guest.escape_debug()),
     )
     .hint("give an absolute path of its own, such as /srv/data"))
 }
 
 /// Removes repeated and trailing slashes from an absolute path.
-fn tidy(guest: &str) -> String {
+pub(crate) fn tidy(guest: &str) -> String {
     if !guest.starts_with('/') {
         return guest.to_owned();
     }

@@ -7,10 +7,13 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use super::disk::DiskPlan;
 use super::egress::Egress;
+use super::hardware::Hardware;
+use super::mount::LiveMount;
 use super::nic::PlacedNic;
 use super::saved::Restore;
-use super::spec::{Arch, Name};
+use super::spec::{Arch, Name, is_default};
 use crate::error::{Error, ErrorKind, Result};
 #[cfg(feature = "unstable-fuzz")]
 use crate::model::saved::Identity;
@@ -110,6 +113,18 @@ pub struct Capabilities {
     /// [`Vm::snapshot`](crate::Vm::snapshot), and what is made from snapshots: forks and
     /// [warm](crate::VmBuilder::warm) starts.
     pub snapshot: bool,
+    /// [`VmBuilder::disk`](crate::VmBuilder::disk), [`Vm::attach_disk`](crate::Vm::attach_disk) and
+    /// [`Vm::grow_disk_gib`](crate::Vm::grow_disk_gib).
+    pub disks: bool,
+    /// Secure Boot, a BIOS, a [TPM](crate::VmBuilder::tpm), SMBIOS strings, the real-time clock, the model and topology of
+    /// the CPUs, NUMA nodes and huge pages.
+    pub hardware: bool,
+    /// [`VmBuilder::gdb`](crate::VmBuilder::gdb) and [`Vm::dump_memory`](crate::Vm::dump_memory).
+    pub debug: bool,
+    /// [`Console::write`](crate::Console::write). Every backend's console can be read.
+    pub console: bool,
+    /// [`VmBuilder::mount`](crate::VmBuilder::mount).
+    pub mounts: bool,
     /// Its machines boot an image into an operating system of their own, in memory that they need.
     pub(crate) guest: bool,
     /// The disk's file may lack what the guest wrote until the guest flushes it.
@@ -142,6 +157,16 @@ words! {
         HotPlug = "hot_plug" => "network cards that are attached while a machine runs",
         /// [`Capabilities::snapshot`].
         Snapshot = "snapshot" => "snapshots",
+        /// [`Capabilities::disks`].
+        Disks = "disks" => "further disks",
+        /// [`Capabilities::hardware`].
+        Hardware = "hardware" => "settings for firmware, processors and TPM",
+        /// [`Capabilities::debug`].
+        Debug = "debug" => "ways to debug a kernel",
+        /// [`Capabilities::console`].
+        Console = "console" => "input to the console",
+        /// [`Capabilities::mounts`].
+        Mounts = "mounts" => "live mounts",
     }
 
     /// The name of its field in [`Capabilities`].
@@ -154,7 +179,7 @@ impl FromStr for Capability {
         Self::of_word(text).ok_or_else(|| {
             let message = format!("unknown capability \"{}\"", text.escape_debug());
             Error::new(ErrorKind::InvalidSetting, message)
-                .hint("use disk_faults, disk_loss, hot_plug or snapshot")
+                .hint("use disk_faults, disk_loss, hot_plug, snapshot, disks, hardware, debug, console or mounts")
         })
     }
 }
@@ -168,6 +193,11 @@ impl Capabilities {
             Capability::DiskLoss => self.disk_loss,
             Capability::HotPlug => self.hot_plug,
             Capability::Snapshot => self.snapshot,
+            Capability::Disks => self.disks,
+            Capability::Hardware => self.hardware,
+            Capability::Debug => self.debug,
+            Capability::Console => self.console,
+            Capability::Mounts => self.mounts,
         }
     }
 }
@@ -198,6 +228,11 @@ impl Backend {
                 hot_plug: false,
                 disk_loss: false,
                 snapshot: true,
+                disks: false,
+                hardware: false,
+                debug: false,
+                console: false,
+                mounts: false,
                 guest: true,
                 holds_back_writes: true,
                 firmware: FirmwareKind::CloudHypervisor,
@@ -209,27 +244,32 @@ impl Backend {
                 unplug: true,
                 hot_plug: true,
                 disk_loss: true,
+                disks: true,
+                hardware: true,
+                debug: true,
+                console: true,
+                mounts: true,
                 holds_back_writes: false,
                 firmware: FirmwareKind::Described,
                 ..Backend::CloudHypervisor.capabilities()
             },
             Backend::Vz => Capabilities {
-                unplug: false,
-                hot_plug: false,
+                disk_faults: true,
+                disk_loss: true,
+                holds_back_writes: false,
                 firmware: FirmwareKind::BuiltIn,
                 virtio_console: true,
                 host_card: true,
-                ..Backend::Qemu.capabilities()
+                ..Backend::CloudHypervisor.capabilities()
             },
             Backend::Fake => Capabilities {
                 balloon: false,
                 clock: false,
                 disk_fill: false,
-                unplug: false,
-                hot_plug: false,
-                disk_loss: false,
+                disk_faults: true,
                 guest: false,
-                ..Backend::Qemu.capabilities()
+                holds_back_writes: false,
+                ..Backend::CloudHypervisor.capabilities()
             },
         }
     }
@@ -276,6 +316,8 @@ pub(crate) enum Boot {
     Kernel { kernel: PathBuf, initrd: Option<PathBuf>, cmdline: String },
     /// A UEFI firmware that finds the boot loader on the disk.
     Firmware(FirmwareFiles),
+    /// The monitor's own BIOS, which starts the boot loader on the disk.
+    Bios,
     /// Nothing: there is no processor.
     Nothing,
 }
@@ -319,7 +361,7 @@ pub(crate) struct BootPlan {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nics: Vec<PlacedNic>,
     /// How many network cards can be attached later.
-    #[serde(default, skip_serializing_if = "super::spec::is_zero")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub nic_slots: u8,
     pub console: PathBuf,
     pub vmm_log: PathBuf,
@@ -357,6 +399,34 @@ pub(crate) struct BootPlan {
     /// The kind of the network that carries its frames.
     #[serde(default)]
     pub network: NetworkKind,
+    /// Whether the caller gave the kernel or its initrd, so that what the disk asks for does not count.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub keeps_kernel: bool,
+    /// The end of the command line of any kernel that it boots.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub kernel_args: String,
+    /// The further disks that are attached.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub disks: Vec<DiskPlan>,
+    /// The number of slots for further disks, whether they are free or not.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub disk_slots: u8,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub hardware: Box<Hardware>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tpm: Option<TpmPlan>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub mounts: Vec<LiveMount>,
+    /// The program that serves the mounts, if there are any.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub virtiofsd: PathBuf,
+}
+
+/// The program that is a machine's TPM, and the directory for its state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TpmPlan {
+    pub swtpm: PathBuf,
+    pub state: PathBuf,
 }
 
 /// A drive that a guest can only read.
@@ -421,6 +491,14 @@ impl BootPlan {
             allow_foreign_senders: false,
             egress: Egress::default(),
             network: NetworkKind::default(),
+            keeps_kernel: false,
+            kernel_args: String::new(),
+            disks: Vec::new(),
+            disk_slots: 0,
+            hardware: Box::default(),
+            tpm: None,
+            mounts: Vec::new(),
+            virtiofsd: PathBuf::new(),
         }
     }
 

@@ -2,12 +2,17 @@
 //! and their text forms only; it must not act on anything.
 
 pub(crate) mod address;
+pub(crate) mod disk;
 pub(crate) mod egress;
 pub(crate) mod fault;
 pub(crate) mod fixture;
+pub(crate) mod hardware;
 pub(crate) mod impairment;
+pub(crate) mod kernel;
 pub(crate) mod machine;
+pub(crate) mod mount;
 pub(crate) mod nic;
 pub(crate) mod saved;
 pub(crate) mod spec;
+pub(crate) mod user_data;
 pub(crate) mod vz;

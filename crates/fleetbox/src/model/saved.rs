@@ -28,6 +28,20 @@ pub(crate) struct SavePlan {
     pub vmm_log: PathBuf,
     /// The token for the message that tells the guest's helper to keep the guest's own identity.
     pub token: String,
+    /// The same two disks for each further disk that is attached.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disks: Vec<DiskSave>,
+    /// A directory that the backend may use for a TPM, if the machine has one. The caller removes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub spare_tpm: Option<PathBuf>,
+}
+
+/// Where to save one further disk.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct DiskSave {
+    pub name: Name,
+    pub copy: PathBuf,
+    pub spare: PathBuf,
 }
 
 /// The snapshot from which a machine is restored instead of booting.
@@ -44,7 +58,7 @@ pub(crate) struct Restore {
 /// A drive to mount in a guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Mount {
-    /// The drive's serial number.
+    /// The drive's serial number, or the tag of a live mount.
     pub serial: String,
     /// The absolute path in the guest.
     pub path: String,

@@ -3,14 +3,20 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::path::PathBuf;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use super::disk::{self, Disk};
 use super::egress::Egress;
 use super::fixture::{self, FixtureSpec};
+use super::hardware::{self, Hardware};
+use super::kernel::{KernelSpec, MODULES};
 use super::machine::Capability;
+use super::mount::{self, LiveMount};
 use super::nic::{self, Nic};
+use super::user_data::UserData;
 use crate::error::{Error, ErrorKind, Result};
 use crate::words::words;
 
@@ -196,7 +202,7 @@ pub(crate) struct VmSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
     /// How many network cards can be attached while the machine runs.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub nic_slots: u8,
     /// The capabilities that the caller named, besides those that follow from the other settings.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -207,6 +213,20 @@ pub(crate) struct VmSpec {
     /// The URL of the proxy that the guest's programs use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proxy: Option<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub kernel: KernelSpec,
+    /// The further disks that the VM is created with.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub disks: Vec<Disk>,
+    /// How many slots for disks the machine has besides those that these disks take.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub disk_slots: u8,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub hardware: Box<Hardware>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub user_data: Box<UserData>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub mounts: Vec<LiveMount>,
 }
 
 impl Default for VmSpec {
@@ -229,6 +249,12 @@ impl Default for VmSpec {
             needs: BTreeSet::new(),
             ca_certificates: Vec::new(),
             proxy: None,
+            kernel: KernelSpec::default(),
+            disks: Vec::new(),
+            disk_slots: 0,
+            hardware: Box::default(),
+            user_data: Box::default(),
+            mounts: Vec::new(),
         }
     }
 }
@@ -236,9 +262,45 @@ impl Default for VmSpec {
 impl VmSpec {
     /// The capabilities that the machine's backend must have.
     pub(crate) fn needed(&self) -> BTreeSet<Capability> {
-        let lossy = self.durable.then_some(Capability::DiskLoss);
-        let slots = (self.nic_slots > 0).then_some(Capability::HotPlug);
-        self.needs.iter().copied().chain(lossy).chain(slots).collect()
+        let implied = [
+            (self.durable, Capability::DiskLoss),
+            (self.nic_slots > 0, Capability::HotPlug),
+            (self.all_disk_slots() > 0, Capability::Disks),
+            (self.hardware.is_special(), Capability::Hardware),
+            (self.hardware.gdb, Capability::Debug),
+            (self.user_data.password.is_some(), Capability::Console),
+            (!self.mounts.is_empty(), Capability::Mounts),
+        ];
+        let implied = implied.into_iter().filter_map(|(is, need)| is.then_some(need));
+        self.needs.iter().copied().chain(implied).collect()
+    }
+
+    /// The number of the machine's slots for disks, whether they are free or not.
+    pub(crate) fn all_disk_slots(&self) -> u8 {
+        let taken: usize = self.disks.iter().map(Disk::controllers).sum();
+        u8::try_from(taken).unwrap_or(u8::MAX).saturating_add(self.disk_slots)
+    }
+
+    /// What keeps this machine from being saved while it has those disks, if anything does.
+    pub(crate) fn unsavable<'a>(
+        &self,
+        mut disks: impl Iterator<Item = &'a Disk>,
+    ) -> Option<&'static str> {
+        let reasons = [
+            // The memory of a restored machine is one private mapping of an ordinary file.
+            (!self.mounts.is_empty(), "a live mount"),
+            (self.hardware.numa_nodes.is_some(), "NUMA nodes"),
+            (self.hardware.hugepages, "huge pages"),
+            // A restored guest gets the host's time.
+            (self.hardware.rtc_base_s.is_some(), "a real-time clock of its own"),
+        ];
+        let reason = reasons.into_iter().find_map(|(has, what)| has.then_some(what));
+        reason.or_else(|| disks.find_map(Disk::unsavable))
+    }
+
+    /// The host's directory with the modules of the caller's kernel.
+    pub(crate) fn modules(&self) -> Option<&PathBuf> {
+        self.fixtures.iter().find(|fixture| fixture.guest == MODULES).map(|fixture| &fixture.host)
     }
 
     /// The indices of the fixtures that the guest mounts.
@@ -300,13 +362,37 @@ impl VmSpec {
         nic::check_slots(self.nic_slots)?;
         nic::check_mtu(self.mtu)?;
         nic::check(&self.nics)?;
-        fixture::check(&self.fixtures)
+        fixture::check(&self.fixtures)?;
+        self.check_additions()
+    }
+
+    /// Checks what the caller adds to the stock machine.
+    fn check_additions(&self) -> Result<()> {
+        disk::check(&self.disks)?;
+        if usize::from(self.all_disk_slots()) > disk::SLOTS_MAX {
+            let message = format!("a machine has at most {} slots for disks", disk::SLOTS_MAX);
+            return Err(Error::refused(message, "each disk takes one, or two with multipath"));
+        }
+        if self.modules().is_some() && self.kernel.file.is_none() {
+            return Err(Error::refused(
+                "modules are given without their kernel",
+                "give the kernel, too",
+            ));
+        }
+        self.kernel.check()?;
+        self.user_data.check()?;
+        mount::check(&self.mounts, &self.fixtures)?;
+        hardware::check(self)
     }
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-pub(super) fn is_zero(number: &u8) -> bool {
-    *number == 0
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// The path from the root. One that has no such form is kept as it is, and is refused when it is used.
+pub(crate) fn absolute(path: PathBuf) -> PathBuf {
+    std::path::absolute(&path).unwrap_or(path)
 }
 
 fn within(what: &str, value: u32, min: u32, max: u32) -> Result<()> {

@@ -96,6 +96,8 @@ words! {
     pub enum BootCause {
         /// The kernel or its initrd did not find the root file system.
         NoRootDevice = "no-root-device" => "the root file system was not found",
+        /// Secure Boot refused the boot loader or the kernel.
+        SecureBoot = "secure-boot" => "Secure Boot refused the boot loader or the kernel",
         /// The kernel panicked.
         Panic = "panic" => "the kernel panicked",
         /// The guest ran out of memory.
@@ -128,11 +130,12 @@ impl BootCause {
     /// The hint for the user of the VM `vm`.
     pub(crate) fn hint(self, vm: &str) -> String {
         match self {
-            Self::NoRootDevice => "check `root=` in the image's boot loader configuration, its fstab, and that its initrd has the module virtio_blk".to_owned(),
+            Self::NoRootDevice => "check `root=` in the image's boot loader configuration, its fstab, and that its initrd has the module virtio_blk; a kernel without an initrd needs CONFIG_VIRTIO_PCI, CONFIG_VIRTIO_BLK and CONFIG_EXT4_FS built in".to_owned(),
+            Self::SecureBoot => "the image needs shim, and a boot loader and a kernel that its distribution has signed".to_owned(),
             Self::Panic => format!("read the lines before the panic in `fleetbox logs {vm}`; more memory or another image may help"),
             Self::OutOfMemory => "give the VM more memory with memory_mib or `--memory`".to_owned(),
             Self::EmergencyShell => format!("look for \"Failed\" and \"Dependency failed\" in `fleetbox logs {vm}`; the usual reason is a bad line in the image's fstab"),
-            Self::CloudInit => format!("read cloud-init's lines in `fleetbox logs {vm}`; the image needs cloud-init with the NoCloud data source"),
+            Self::CloudInit => format!("read cloud-init's lines in `fleetbox logs {vm}`; the image needs cloud-init with the NoCloud data source, and the kernel CONFIG_VFAT_FS"),
             Self::NoCloudInit => "the image needs cloud-init with Python 3, started by systemd".to_owned(),
             Self::LoginRefused => format!("the image needs /bin/bash, and a cloud-init that makes the user: read its lines in `fleetbox logs {vm}`"),
             Self::NoAddress => format!("read `fleetbox logs {vm}`; the image needs the module virtio_net, and a network that cloud-init can configure (netplan, systemd-networkd or ifupdown)"),

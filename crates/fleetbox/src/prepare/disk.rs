@@ -63,6 +63,11 @@ pub(crate) fn create_overlay_on_layer(path: &Path, layer: &str, size_bytes: u64)
     write_atomic(path, &render(layer.as_bytes(), "qcow2", size_bytes))
 }
 
+/// The same without the name of a backing file. The monitor is told what is below it, if anything is.
+pub(crate) fn create_empty(path: &Path, size_bytes: u64) -> Result<()> {
+    write_atomic(path, &render(b"", "raw", size_bytes))
+}
+
 /// Renders the whole file, with the tables that the guest's first write needs. `format` is that of the backing file.
 fn render(backing: &[u8], format: &str, size_bytes: u64) -> Vec<u8> {
     let size_bytes = size_bytes.next_multiple_of(512);
@@ -72,7 +77,7 @@ fn render(backing: &[u8], format: &str, size_bytes: u64) -> Vec<u8> {
     let backing_offset = HEADER_BYTES + 8 + 8 + 8;
     file.extend(b"QFI\xfb");
     file.extend(3u32.to_be_bytes());
-    file.extend(u64::from(backing_offset).to_be_bytes());
+    file.extend(u64::from(if backing.is_empty() { 0 } else { backing_offset }).to_be_bytes());
     file.extend((backing.len() as u32).to_be_bytes());
     file.extend(CLUSTER_BITS.to_be_bytes());
     file.extend(size_bytes.to_be_bytes());

@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use crate::env;
 use crate::error::{Error, ErrorKind, Result};
+use crate::model::hardware::Firmware;
 use crate::model::machine::{FirmwareFiles, FirmwareKind};
 use crate::model::spec::Arch;
 use crate::store::paths::MemberPaths;
@@ -31,7 +32,7 @@ const FOR_CLOUD_HYPERVISOR: [&str; 4] = [
     "/usr/local/share/cloud-hypervisor/CLOUDHV.fd",
 ];
 
-/// Features of unwanted firmwares: they need more of a machine than it has, or refuse unknown boot loaders.
+/// Features that only Secure Boot wants: they need more of a machine than it has, or refuse unknown boot loaders.
 const UNWANTED: [&str; 2] = ["requires-smm", "enrolled-keys"];
 
 /// The firmware of that kind for guests of `arch`.
@@ -39,23 +40,28 @@ const UNWANTED: [&str; 2] = ["requires-smm", "enrolled-keys"];
 /// # Errors
 /// [`ErrorKind::BackendUnavailable`] if there is none; [`ErrorKind::InvalidSetting`] if the environment names a file
 /// that does not exist.
-pub(crate) fn find(kind: FirmwareKind, arch: Arch) -> Result<FirmwareFiles> {
+pub(crate) fn find(kind: FirmwareKind, arch: Arch, firmware: Firmware) -> Result<FirmwareFiles> {
     match kind {
         FirmwareKind::CloudHypervisor => for_cloud_hypervisor(),
         FirmwareKind::BuiltIn => {
             Ok(FirmwareFiles { code: PathBuf::new(), variables: None, format: String::new() })
         }
-        FirmwareKind::Described => described(&DESCRIPTIONS.map(Path::new), arch).ok_or_else(|| {
-            let package = match arch {
-                Arch::X86_64 => "ovmf",
-                Arch::Aarch64 => "qemu-efi-aarch64",
-            };
-            Error::new(
-                ErrorKind::BackendUnavailable,
-                format!("there is no UEFI firmware for {arch}"),
-            )
-            .hint(format!("install one, on Debian and Ubuntu: `sudo apt-get install {package}`"))
-        }),
+        FirmwareKind::Described => described(&DESCRIPTIONS.map(Path::new), arch, firmware)
+            .ok_or_else(|| {
+                let keys =
+                    if firmware == Firmware::SecureBoot { " with enrolled keys" } else { "" };
+                let package = match arch {
+                    Arch::X86_64 => "ovmf",
+                    Arch::Aarch64 => "qemu-efi-aarch64",
+                };
+                Error::new(
+                    ErrorKind::BackendUnavailable,
+                    format!("there is no UEFI firmware{keys} for {arch}"),
+                )
+                .hint(format!(
+                    "install one, on Debian and Ubuntu: `sudo apt-get install {package}`"
+                ))
+            }),
     }
 }
 
@@ -100,7 +106,7 @@ pub(crate) fn of_machine(mut files: FirmwareFiles, member: &MemberPaths) -> Resu
 }
 
 /// The first usable firmware, in the order of the descriptions' names.
-fn described(dirs: &[&Path], arch: Arch) -> Option<FirmwareFiles> {
+fn described(dirs: &[&Path], arch: Arch, firmware: Firmware) -> Option<FirmwareFiles> {
     let mut descriptions: BTreeMap<OsString, PathBuf> = BTreeMap::new();
     for dir in dirs {
         let Ok(entries) = std::fs::read_dir(dir) else { continue };
@@ -111,11 +117,11 @@ fn described(dirs: &[&Path], arch: Arch) -> Option<FirmwareFiles> {
     }
     descriptions.values().find_map(|path| {
         // An empty file hides others of its name. Descriptions that cannot be parsed are for other machines.
-        usable(&serde_json::from_slice(&std::fs::read(path).ok()?).ok()?, arch)
+        usable(&serde_json::from_slice(&std::fs::read(path).ok()?).ok()?, arch, firmware)
     })
 }
 
-fn usable(description: &Value, arch: Arch) -> Option<FirmwareFiles> {
+fn usable(description: &Value, arch: Arch, firmware: Firmware) -> Option<FirmwareFiles> {
     // These are the machine types of `backend/qemu/args.rs`; a version follows them.
     let machine = match arch {
         Arch::X86_64 => "pc-q35-",
@@ -124,10 +130,16 @@ fn usable(description: &Value, arch: Arch) -> Option<FirmwareFiles> {
     let has = |words: &Value, is_it: &dyn Fn(&str) -> bool| {
         words.as_array().into_iter().flatten().filter_map(Value::as_str).any(is_it)
     };
+    let has_features = match firmware {
+        Firmware::SecureBoot => {
+            has(&description["features"], &|feature| feature == "enrolled-keys")
+        }
+        _ => !has(&description["features"], &|feature| UNWANTED.contains(&feature)),
+    };
     let mapping = &description["mapping"];
     let fits = has(&description["interface-types"], &|kind| kind == "uefi")
         && mapping["device"] == "flash"
-        && !has(&description["features"], &|feature| UNWANTED.contains(&feature))
+        && has_features
         && description["targets"].as_array()?.iter().any(|target| {
             target["architecture"] == arch.as_str()
                 && has(&target["machines"], &|pattern| pattern.starts_with(machine))
@@ -171,7 +183,7 @@ mod tests {
     #[test]
     fn the_first_that_will_do_is_taken() {
         let dir = tempfile::tempdir().unwrap();
-        let find = |arch| described(&[dir.path()], arch);
+        let find = |arch| described(&[dir.path()], arch, Firmware::Uefi);
         assert_eq!(find(Arch::X86_64), None);
         describe(dir.path(), "10-secure.json", "pc-q35-*", "requires-smm");
         describe(dir.path(), "20-old.json", "pc-i440fx-*", "amd-sev");
@@ -191,7 +203,7 @@ mod tests {
         let (system, own) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         describe(system.path(), "60-x.json", "pc-q35-*", "amd-sev");
         std::fs::write(own.path().join("60-x.json"), "").unwrap();
-        assert_eq!(described(&[own.path(), system.path()], Arch::X86_64), None);
-        assert!(described(&[system.path()], Arch::X86_64).is_some());
+        assert_eq!(described(&[own.path(), system.path()], Arch::X86_64, Firmware::Uefi), None);
+        assert!(described(&[system.path()], Arch::X86_64, Firmware::Uefi).is_some());
     }
 }

@@ -4,5 +4,7 @@
 pub(crate) mod disk;
 pub(crate) mod firmware;
 pub(crate) mod fixture;
+pub(crate) mod further_disk;
+pub(crate) mod host_file;
 pub(crate) mod kernel;
 pub(crate) mod seed;

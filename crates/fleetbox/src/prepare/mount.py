@@ -1,9 +1,10 @@
 # Mounts fixtures in the guest and notes them in /etc/fstab for later boots. Each fixture is on a drive of its own,
 # which is found by its serial number. cloud-init runs this at each boot, with serial numbers and paths in turn as
-# arguments. The helper that waits in a saved guest contains it, too.
+# arguments. The helper that waits in a saved guest contains it, too. A live mount has a tag in place of a serial number.
 import fcntl, glob, os, subprocess, sys
 
 BLKFLSBUF = 0x1261  # mount.h
+MODULES = "/lib/modules/$(uname -r)"
 OPTIONS = "ro,nosuid,nodev"
 if os.path.exists("/sys/fs/selinux/enforce"):
     # The files of a fixture have no context, and confined services could not read them. mount(8) ignores the option where
@@ -35,7 +36,24 @@ def note_in_fstab(label, path):
             file.write(end + b"\t".join(fields) + b"\n")
 
 
+def must_run(*words):
+    done = subprocess.run(words, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, check=False)
+    if done.returncode != 0:
+        raise OSError(done.stderr.decode(errors="replace").strip())
+
+
+def mount_live(tag, path):
+    os.makedirs(path, exist_ok=True)
+    if not os.path.ismount(path):
+        must_run("mount", "-t", "virtiofs", "-o", tag[-2:] + ",nosuid,nodev", tag, path)
+
+
 def mount_fixture(serial, path):
+    if path == MODULES:
+        mount_fixture(serial, "/lib/modules/" + os.uname().release)
+        # Devices whose drivers are among these modules get them now.
+        must_run("udevadm", "trigger", "--action=add", "--subsystem-match=pci", "--subsystem-match=virtio")
+        return
     # A later boot would mount nothing on a path that has links in it (systemd.mount(5)).
     path = os.path.realpath(path)
     os.makedirs(path, exist_ok=True)
@@ -47,11 +65,8 @@ def mount_fixture(serial, path):
     # The blocks that the kernel has cached of the drive may be outdated.
     fcntl.ioctl(device, BLKFLSBUF)
     os.close(device)
-    done = subprocess.run(["mount", "-t", "ext4", "-o", OPTIONS, drive, path],
-                          stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, check=False)
-    if done.returncode != 0:
-        raise OSError(done.stderr.decode(errors="replace").strip())
+    must_run("mount", "-t", "ext4", "-o", OPTIONS, drive, path)
 
 
 for serial, path in zip(sys.argv[1::2], sys.argv[2::2]):
-    mount_fixture(serial, path)
+    (mount_live if serial.startswith("live-") else mount_fixture)(serial, path)

@@ -9,9 +9,11 @@
 //!   `apt_configure`, without which some images have no package sources. It leaves out modules that only act on
 //!   settings which this seed does not make (ntp, timezone, keyboard, locale, `disk_setup`, `ca_certs`, rsyslog,
 //!   snap, lxd, puppet, chef, …), `grub_dpkg`, because the guest's boot loader is not used, and the two modules
-//!   that print key fingerprints to the console.
+//!   that print key fingerprints to the console. A module comes back if the caller's user data needs it.
 //!
 //! Every cloud-init from 20.4 on knows all these modules. An unknown name would cause a warning and a degraded state.
+
+mod additions;
 
 use std::io::{Cursor, Read, Write};
 use std::net::Ipv4Addr;
@@ -23,6 +25,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::model::address;
 use crate::model::nic::PlacedNic;
 use crate::model::saved::Mount;
+use crate::model::user_data::UserData;
 use crate::ssh::keys::KeyKind;
 use crate::store::whole::write_atomic;
 
@@ -97,6 +100,10 @@ pub(crate) struct SeedSpec<'a> {
     pub ca_certificates: &'a [String],
     /// The URL of the proxy that the guest's programs use.
     pub proxy: Option<&'a str>,
+    /// What the caller adds.
+    pub user_data: UserData,
+    /// Whether the guest is restored from one that has done what the caller adds.
+    pub is_restored: bool,
 }
 
 /// Renders the files for a guest, each with its name. JSON is also YAML, and needs no escaping by hand.
@@ -107,7 +114,7 @@ pub(crate) fn render(spec: &SeedSpec<'_>) -> [(&'static str, String); 3] {
     });
     [
         ("meta-data", format!("{meta_data:#}\n")),
-        (USER_DATA, format!("#cloud-config\n{:#}\n", user_data(spec))),
+        (USER_DATA, additions::with(user_data(spec), spec)),
         ("network-config", format!("{:#}\n", network_config(spec))),
     ]
 }
@@ -238,19 +245,26 @@ fn ethernet(mac: &str, address: Option<Ipv4Addr>, mtu: Option<u32>) -> Value {
 
 /// Writes the volume at `path`, as a whole or not at all. Only its owner can read it, because it has a private key.
 pub(crate) fn write(path: &Path, spec: &SeedSpec<'_>) -> Result<()> {
-    let volume = volume(&render(spec)).map_err(|e| {
+    let vendor = spec.user_data.vendor_data.clone().map(|text| ("vendor-data", text));
+    let files: Vec<_> = render(spec).into_iter().chain(vendor).collect();
+    let volume = volume(&files).map_err(|e| {
         Error::new(ErrorKind::Internal, format!("cannot make the seed {}", path.display()))
             .source(e)
     })?;
     write_atomic(path, &volume)
 }
 
-/// Reads the user data from a guest's seed.
+/// Reads fleetbox's own user data from a guest's seed.
 pub(crate) fn read_user_data(path: &Path) -> std::io::Result<Value> {
     let volume = fatfs::FileSystem::new(std::fs::File::open(path)?, fatfs::FsOptions::new())?;
     let mut text = String::new();
     volume.root_dir().open_file(USER_DATA)?.read_to_string(&mut text)?;
-    Ok(serde_json::from_str(text.split_once('\n').map_or("", |(_, json)| json))?)
+    let read =
+        |text: &str| serde_json::from_str(text.split_once('\n').map_or("", |(_, json)| json));
+    let whole: Value = read(&text)?;
+    // The first part of an archive is fleetbox's own.
+    let first = whole[0]["content"].as_str().map(read);
+    Ok(first.transpose()?.unwrap_or(whole))
 }
 
 /// Reads the guest's private host key from its seed.
@@ -304,6 +318,8 @@ mod tests {
             mounts: Vec::new(),
             ca_certificates: &[],
             proxy: None,
+            user_data: UserData::default(),
+            is_restored: false,
         }
     }
 
@@ -369,6 +385,23 @@ mod tests {
         assert!(volume.root_dir().open_file("network-config").is_ok());
         assert!(volume.root_dir().open_file("meta-data").is_ok());
         assert_eq!(host_key_private_openssh(&path).unwrap(), spec().host_key_private_openssh);
+    }
+
+    #[test]
+    fn the_callers_data_gets_its_modules_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let parts = vec!["#cloud-config\nntp: {enabled: true}\nchpasswd: {}\n".to_owned()];
+        let added = UserData { parts, timezone: Some("UTC".into()), ..UserData::default() };
+        let modules = |is_restored| {
+            let path = dir.path().join("seed.img");
+            write(&path, &SeedSpec { user_data: added.clone(), is_restored, ..spec() }).unwrap();
+            read_user_data(&path).unwrap()["cloud_config_modules"].clone()
+        };
+        assert_eq!(
+            modules(false),
+            json!(["apt_configure", "set_passwords", "ntp", "timezone", "runcmd"])
+        );
+        assert_eq!(modules(true), json!(["apt_configure"]));
     }
 
     #[test]

@@ -9,6 +9,7 @@ use sha2::{Digest, Sha256};
 
 use crate::backend;
 use crate::error::{Error, Result};
+use crate::model::disk::DiskPlan;
 use crate::model::machine::{Accel, Boot, BootPlan, Drive, Turns};
 use crate::model::nic::PlacedNic;
 use crate::model::spec::{Arch, Name};
@@ -52,14 +53,23 @@ fn machine(plan: &BootPlan) -> Result<String> {
         Boot::Kernel { kernel, initrd, cmdline } => {
             (*kernel, *initrd, *cmdline) = ("/kernel".into(), None, String::new());
         }
-        Boot::Nothing => {}
+        Boot::Bios | Boot::Nothing => {}
     }
     // The number of drives counts, not their content.
     let drives = plan.fixtures.iter();
     let drives = drives.map(|drive| Drive { image: "/fixture".into(), ..drive.clone() }).collect();
     let nics = plan.nics.iter();
     let nics = nics.map(|nic| PlacedNic { mac: MAC.to_owned(), ..nic.clone() }).collect();
+    let without_files = |disk: &DiskPlan| DiskPlan {
+        file: "/further".into(),
+        layers: Vec::new(),
+        base: None,
+        ..disk.clone()
+    };
+    let mut disks: Vec<_> = plan.disks.iter().map(without_files).collect();
+    disks.sort_by_key(|disk| disk.placed.slots.clone());
     let plan = BootPlan {
+        disks,
         boot,
         fixtures: drives,
         vm: Name::new("x")?,

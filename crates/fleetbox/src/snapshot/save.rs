@@ -13,7 +13,8 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::images::work;
 use crate::model::saved::SavePlan;
 use crate::model::spec::Name;
-use crate::prepare::disk;
+use crate::prepare::kernel::given;
+use crate::prepare::{disk, further_disk};
 use crate::ssh::Session;
 use crate::store::optional;
 use crate::store::paths::{ClusterPaths, MemberPaths, SavedPaths, SnapshotPaths};
@@ -66,7 +67,7 @@ pub(crate) async fn save(
         sources.into_iter().zip(prepared).zip(tokens).zip(running)
     {
         let saved = paths.member(&source.record.name);
-        tidy(&saved)?;
+        tidy(&source.record, &saved)?;
         sync_fixtures(&source.record, &saved).await?;
         members.push(SavedMember {
             layers,
@@ -116,12 +117,27 @@ fn prepare(
     record: &VmRecord,
     paths: &SnapshotPaths,
 ) -> Result<Vec<String>> {
+    // A shared disk is the cluster's, whether it is attached or not.
+    let disks =
+        record.placed_disks.iter().filter(|placed| placed.is_attached() || placed.disk.shared);
+    if let Some(what) = record.spec.unsavable(disks.map(|placed| &placed.disk)) {
+        return Err(Error::new(
+            ErrorKind::Unsupported,
+            format!("a machine with {what} cannot be saved"),
+        )
+        .vm(record.name.as_str())
+        .hint("create the machine without that"));
+    }
     let saved = paths.member(&record.name);
     make_private_dir(saved.dir())?;
     let member = cluster.member(&record.name);
     for place in record.spec.mounted_fixtures() {
         // The drive never changes, because the next boot gets a new one.
         link(&member.fixture(place), &saved.fixture(place))?;
+    }
+    given::link(&record.spec.kernel, &member.added(), &saved.added())?;
+    for placed in &record.placed_disks {
+        further_disk::prepare_save(placed, &member.added(), &saved.added())?;
     }
     let top = format!("layer-{}.qcow2", random::hex::<8>()?);
     disk::create_for(record, &saved.layer(&top))?;
@@ -199,9 +215,18 @@ fn save_plan(record: &VmRecord, saved: &SavedPaths, layers: &[String], token: &s
         spare: saved.spare(),
         vmm_log: saved.vmm_log(),
         token: token.to_owned(),
+        disks: record
+            .attached_disks()
+            .map(|placed| further_disk::save_plan(placed, &saved.added()))
+            .collect(),
+        spare_tpm: record.spec.hardware.tpm.then(|| saved.spare_tpm()),
     }
 }
 
-fn tidy(saved: &SavedPaths) -> Result<()> {
-    [saved.spare(), saved.vmm_log()].iter().try_for_each(|path| optional::remove_file(path))
+fn tidy(record: &VmRecord, saved: &SavedPaths) -> Result<()> {
+    let spares = record.attached_disks().map(|placed| saved.added().spare(&placed.name));
+    spares
+        .chain([saved.spare(), saved.vmm_log()])
+        .try_for_each(|path| optional::remove_file(&path))?;
+    optional::remove_dir(&saved.spare_tpm())
 }

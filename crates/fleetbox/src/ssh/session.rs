@@ -156,6 +156,11 @@ impl Session {
         self.end_all(true, None);
     }
 
+    /// Undoes [`Session::close`], for a machine that runs again.
+    pub(crate) fn reopen(&self) {
+        self.inner.closed.send_replace(false);
+    }
+
     fn end_all(&self, close: bool, why: Option<&str>) {
         let mut open = unpoisoned(&self.inner.open);
         self.inner.closed.send_modify(|closed| *closed |= close);

@@ -233,13 +233,50 @@ directory! {
     firmware_variables = "firmware.fd",
     /// The directory with the kernel that the guest installed, if it is not that of the image.
     own_kernel = "kernel",
+    /// The directory with the state of the machine's TPM.
+    tpm = "tpm",
     known_hosts = "known_hosts",
     /// Marks a member that is made together with others, until all of them are up. The process that starts them has a
     /// lock on it; if it dies, the member goes.
     unfinished = "unfinished.lock",
 }
 
+directory! {
+    /// The files of what a caller has added to a machine. They have the same names in a VM and in a snapshot.
+    AddedPaths:
+    kernel = "given-kernel",
+    /// The release of that kernel, as text.
+    release = "given-release",
+    initrd = "given-initrd",
+}
+
+impl AddedPaths {
+    /// The overlay of a further disk that has so many layers below it. In a snapshot it is a layer itself.
+    pub(crate) fn overlay(&self, disk: &Name, below: u16) -> PathBuf {
+        self.dir.join(format!("disk-{disk}.{below}.qcow2"))
+    }
+
+    /// The copy of the file or image that a further disk was made from.
+    pub(crate) fn base(&self, disk: &Name) -> PathBuf {
+        self.dir.join(format!("disk-{disk}.raw"))
+    }
+
+    /// An overlay that is only needed while the machine is saved.
+    pub(crate) fn spare(&self, disk: &Name) -> PathBuf {
+        self.dir.join(format!("disk-{disk}.spare.qcow2"))
+    }
+
+    /// A disk that members share. It is in the directory of their cluster.
+    pub(crate) fn shared(&self, disk: &Name) -> PathBuf {
+        self.dir().with_file_name(format!("shared-{disk}.raw"))
+    }
+}
+
 impl MemberPaths {
+    pub(crate) fn added(&self) -> AddedPaths {
+        AddedPaths::at(self.dir.clone())
+    }
+
     /// The state root that the member is in.
     pub(crate) fn state_root(&self) -> &Path {
         self.dir.ancestors().nth(3).unwrap_or(&self.dir)
@@ -284,10 +321,16 @@ directory! {
     device = "device",
     /// A disk that is only needed while the machine is saved.
     spare = "spare.qcow2",
+    /// The same for the state of a TPM.
+    spare_tpm = "spare-tpm",
     vmm_log = "vmm.log",
 }
 
 impl SavedPaths {
+    pub(crate) fn added(&self) -> AddedPaths {
+        AddedPaths::at(self.dir.clone())
+    }
+
     pub(crate) fn layer(&self, layer: &str) -> PathBuf {
         self.dir.join(layer)
     }

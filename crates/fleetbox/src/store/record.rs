@@ -11,6 +11,7 @@ use super::paths::{ClusterPaths, MemberPaths, Paths};
 use super::whole::write_json;
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::address;
+use crate::model::disk::PlacedDisk;
 use crate::model::machine::Backend;
 use crate::model::nic::{self, PlacedNic};
 use crate::model::spec::{DEFAULT_USER, Name, VmSpec};
@@ -47,6 +48,9 @@ pub(crate) struct VmRecord {
     /// the last one on the image. Empty if the disk is based on the image directly.
     #[serde(deserialize_with = "file_name::read")]
     pub layers: Vec<String>,
+    /// The further disks as they are now, also the detached ones.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub placed_disks: Vec<PlacedDisk>,
     /// More names by which the other members reach it.
     pub aliases: Vec<Name>,
     /// The snapshot that it was last saved in, or was made from.
@@ -124,6 +128,7 @@ impl VmRecord {
             image_digest: String::new(),
             host_key: String::new(),
             layers: Vec::new(),
+            placed_disks: Vec::new(),
             host_mac: None,
             aliases: Vec::new(),
             snapshot: None,
@@ -137,6 +142,10 @@ impl VmRecord {
     /// Its further network cards.
     pub(crate) fn nics(&self) -> Vec<PlacedNic> {
         nic::placed(self.address, &self.spec.nics, &self.networks)
+    }
+
+    pub(crate) fn attached_disks(&self) -> impl Iterator<Item = &PlacedDisk> {
+        self.placed_disks.iter().filter(|placed| placed.is_attached())
     }
 
     /// The record in a member's directory, or `None` if there is none.

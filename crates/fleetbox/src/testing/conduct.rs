@@ -97,6 +97,15 @@ impl TestPlan {
         }
         let vms = takes.or(test.vms).unwrap_or(CLUSTER_VMS);
         let cluster_size = (takes != Some(1)).then_some(vms);
+        if let Some((place, _)) =
+            test.own.iter().find(|(place, _)| *place >= cluster_size.unwrap_or(0))
+        {
+            let message = format!("the test has no machine {place} among several");
+            return Err(Error::refused(
+                message,
+                "count from 0; give a single machine its options by `vm`",
+            ));
+        }
         let (required, keep) = (Required::from_env()?, env::keep_failed()?);
         let name = vm_name(&test.name)?;
         let builder = Vm::builder(&name).ephemeral(true).warm(true);
@@ -104,7 +113,7 @@ impl TestPlan {
         let nested = test.requires.contains(&Requirement::Nested);
         let builder = if nested { builder.nested_virt(true) } else { builder };
         let builder = test.options.into_iter().fold(builder, |builder, option| option(builder));
-        let start = TestStart { name, builder, aliases: test.names, cluster_size };
+        let start = TestStart { name, builder, own: test.own, aliases: test.names, cluster_size };
         let (requires, panics) = (test.requires, test.panics);
         Ok(Self { start, requires, required, timeout, panics, allowed, keep })
     }
@@ -147,6 +156,7 @@ struct TestStart {
     name: String,
     /// The VM, or the options of every member.
     builder: VmBuilder,
+    own: Vec<super::OwnOptions>,
     aliases: Vec<String>,
     /// The number of members; `None` for one VM alone.
     cluster_size: Option<usize>,
@@ -154,12 +164,15 @@ struct TestStart {
 
 impl TestStart {
     async fn fleet(self) -> Result<Fleet> {
-        let Self { name, builder, aliases, cluster_size } = self;
+        let Self { name, builder, own, aliases, cluster_size } = self;
         let Some(size) = cluster_size else { return builder.start().await.map(Fleet::Vm) };
         let mut cluster = Cluster::builder(&name).size(size).every(|_| builder);
         for (place, alias) in aliases.into_iter().enumerate().take(size) {
             let member = format!("{name}-{}", place + 1);
             cluster = cluster.member(member, move |vm| vm.alias(&alias));
+        }
+        for (place, options) in own {
+            cluster = cluster.member(format!("{name}-{}", place + 1), options);
         }
         cluster.start().await.map(Fleet::Cluster)
     }

@@ -27,6 +27,8 @@ use crate::vm::builder::VmBuilder;
 use crate::{background, env};
 
 type Options = Box<dyn FnOnce(VmBuilder) -> VmBuilder>;
+/// The place of one machine among those of a test, and its own options.
+type OwnOptions = (usize, Box<dyn Fn(VmBuilder) -> VmBuilder + Send + Sync>);
 
 /// A builder for a test with machines of its own. `#[fleetbox::test]` expands to it; use it directly to avoid the
 /// macro. The machines start [warm](VmBuilder::warm) and are [ephemeral](VmBuilder::ephemeral).
@@ -50,6 +52,7 @@ type Options = Box<dyn FnOnce(VmBuilder) -> VmBuilder>;
 pub struct Test {
     name: String,
     options: Vec<Options>,
+    own: Vec<OwnOptions>,
     names: Vec<String>,
     vms: Option<usize>,
     timeout: Option<Duration>,
@@ -65,6 +68,7 @@ impl Test {
         Self {
             name: name.into(),
             options: Vec::new(),
+            own: Vec::new(),
             names: Vec::new(),
             vms: None,
             timeout: None,
@@ -77,6 +81,17 @@ impl Test {
     /// Sets options of every machine. May be called several times.
     pub fn vm(mut self, options: impl FnOnce(VmBuilder) -> VmBuilder + 'static) -> Self {
         self.options.push(Box::new(options));
+        self
+    }
+
+    /// Sets options of only the machine at that place among several, counted from 0. They come after those of
+    /// [`Test::vm`]. The test fails if it has no such machine.
+    pub fn vm_at(
+        mut self,
+        place: usize,
+        options: impl Fn(VmBuilder) -> VmBuilder + Send + Sync + 'static,
+    ) -> Self {
+        self.own.push((place, Box::new(options)));
         self
     }
 

@@ -1,5 +1,10 @@
 //! Owns [`VmBuilder`], the options of a VM before its start. It must not start the VM itself: `launch` does.
 
+mod hardware;
+mod kernel;
+mod storage;
+mod user_data;
+
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Read};
@@ -10,7 +15,6 @@ use std::time::Duration;
 use crate::error::{Error, Result};
 use crate::launch::{self, Origin, Packed, StartRequest, Trail};
 use crate::model::egress::Egress;
-use crate::model::fixture::{Fixture, FixtureSpec};
 use crate::model::machine::{Backend, Capability, NetworkKind};
 use crate::model::nic::Nic;
 use crate::model::spec::{Arch, CA_BYTES_MAX, Name, VmSpec};
@@ -24,6 +28,7 @@ type SpecChange = Arc<dyn Fn(&mut VmSpec) + Send + Sync>;
 /// with, and a [progress event](VmBuilder::on_progress) says so if they differ.
 #[derive(Clone)]
 #[must_use = "nothing happens until `start`"]
+#[expect(clippy::struct_excessive_bools, reason = "independent options, each set by name")]
 pub struct VmBuilder {
     name: String,
     /// The spec without the caller's options: the default one, or that of a saved machine.
@@ -40,6 +45,7 @@ pub struct VmBuilder {
     detached: bool,
     ephemeral: bool,
     host_routable: bool,
+    keep_failed: bool,
     timeout: Option<Duration>,
     progress: ProgressSink,
 }
@@ -59,6 +65,7 @@ impl VmBuilder {
             detached: false,
             ephemeral: false,
             host_routable: false,
+            keep_failed: false,
             timeout: None,
             progress: ProgressSink::default(),
         }
@@ -67,6 +74,11 @@ impl VmBuilder {
     fn given(mut self, set: impl Fn(&mut VmSpec) + Send + Sync + 'static) -> Self {
         self.options.push(Arc::new(set));
         self
+    }
+
+    /// An option that gives the spec a value.
+    fn with<T: Clone + Send + Sync + 'static>(self, value: T, set: fn(&mut VmSpec, T)) -> Self {
+        self.given(move |spec| set(spec, value.clone()))
     }
 
     fn spec(&self) -> VmSpec {
@@ -119,53 +131,6 @@ impl VmBuilder {
     /// The option needs [`Capability::DiskLoss`], so a backend that has it runs the VM, as with [`VmBuilder::needs`].
     pub fn durable(self, durable: bool) -> Self {
         self.given(move |spec| spec.durable = durable)
-    }
-
-    /// Shows the guest a directory of the host, read-only, at the absolute path `guest`. Each call adds a directory.
-    /// [`Fixture`] describes what the guest sees, and [`VmBuilder::fixtures`] also takes fixtures that keep file modes.
-    ///
-    /// The list of fixtures is fixed when the VM is created. Their content is packed at each start that boots or
-    /// restores the VM, and does not change until the VM ends, even at reboots and resets. A snapshot contains the
-    /// packed content, and a fork has that content until it is started again. The golden machines of
-    /// [`VmBuilder::warm`] contain no fixtures, so a changed fixture needs no new golden machine.
-    ///
-    /// The start fails before any work with [`ErrorKind::InvalidPath`](crate::ErrorKind::InvalidPath) if `host` is not
-    /// a directory or contains the state root, or if `guest` is relative, contains `..` or is a directory that the
-    /// guest needs for itself, such as `/` or `/etc`. It fails with
-    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if there are more than 16 fixtures, or two at one
-    /// path; one fixture may be inside another. Before the boot it fails with `InvalidPath` if a fixture cannot be read
-    /// or contains a file of an unsupported type, and with [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if files
-    /// change while they are packed.
-    ///
-    /// ```no_run
-    /// # async fn example() -> fleetbox::Result<()> {
-    /// use fleetbox::Vm;
-    ///
-    /// let vm = Vm::builder("web").fixture("tests/site", "/srv/site").start().await?;
-    /// assert!(vm.ssh("ls /srv/site").await?.contains("index.html"));
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn fixture(self, host: impl Into<PathBuf>, guest: impl Into<String>) -> Self {
-        self.fixtures([Fixture::new(host, guest)])
-    }
-
-    /// Adds several [fixtures](VmBuilder::fixture), which may [keep their modes](Fixture::preserve_modes).
-    ///
-    /// ```no_run
-    /// # async fn example() -> fleetbox::Result<()> {
-    /// use fleetbox::{Fixture, Vm};
-    ///
-    /// let tools = Fixture::new("target/debug", "/opt/tools").preserve_modes();
-    /// let vm = Vm::builder("web").fixtures([tools]).start().await?;
-    /// vm.ssh("/opt/tools/server --version").await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn fixtures<I: IntoIterator<Item: Into<Fixture>>>(self, fixtures: I) -> Self {
-        let fixtures = fixtures.into_iter().map(|fixture| FixtureSpec::of(fixture.into()));
-        let fixtures: Vec<_> = fixtures.collect();
-        self.given(move |spec| spec.fixtures.extend_from_slice(&fixtures))
     }
 
     /// Lets the guest reach a port of the host's loopback at `host.fleetbox.internal`, over TCP and UDP. Each call adds a
@@ -326,7 +291,7 @@ impl VmBuilder {
     /// use fleetbox::{Capability, Vm};
     ///
     /// let vm = Vm::builder("web").needs(Capability::DiskFaults).start().await?;
-    /// let failing = vm.disk().write_errors().apply().await?;
+    /// let failing = vm.disk("root").write_errors().apply().await?;
     /// # drop(failing);
     /// # Ok(())
     /// # }
@@ -483,6 +448,7 @@ impl VmBuilder {
             detached: self.detached,
             ephemeral: self.ephemeral,
             host_routable: self.host_routable,
+            keep_failed: self.keep_failed,
             timeout: self.timeout,
             progress: self.progress,
             trail: Trail::default(),

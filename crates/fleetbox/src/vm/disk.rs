@@ -1,9 +1,10 @@
-//! Owns faults of a [`Vm`]'s disk: [`Disk`], which describes a slow or failing disk, and filling the disk. It must not
+//! Owns faults of a [`Vm`]'s disk: [`VmDisk`], which describes a slow or failing disk, and filling the disk. It must not
 //! know how a backend impairs a disk.
 
 use super::Vm;
 use crate::error::{Error, Result};
 use crate::fault::FaultGuard;
+use crate::model::disk::ROOT;
 use crate::model::fault::{FaultFilter, FaultKind};
 use crate::model::impairment::DiskImpairment;
 
@@ -15,30 +16,51 @@ const WRITTEN_MIB: u32 = 32;
 const IOPS_MAX: u64 = 10_000_000;
 const KIB_PER_S_MAX: u64 = 1 << 30;
 
-/// Describes a slow or failing disk. Made by [`Vm::disk`], put into effect by [`Disk::apply`].
+/// One disk of a VM, from [`Vm::disk`]. Its methods describe a slow or failing disk, which [`VmDisk::apply`] puts into
+/// effect.
 ///
 /// A guest caches: it does not read the same data from the disk twice, and its writes reach the disk later, or at a
 /// `sync`. A file system that meets errors may give up until the next boot; Debian's ext4 becomes read-only.
 ///
 /// ```no_run
 /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
-/// let slow = vm.disk().iops(20).kib_per_s(1024).apply().await?;
+/// let slow = vm.disk("root").iops(20).kib_per_s(1024).apply().await?;
 /// vm.ssh("sync").await?; // … takes its time …
 /// slow.heal().await?;
 ///
-/// let failing = vm.disk().write_errors().apply().await?;
+/// let failing = vm.disk("root").write_errors().apply().await?;
 /// vm.ssh("echo lost > file && sync file").await.unwrap_err();
 /// # Ok(())
 /// # }
 /// ```
 #[derive(Debug, Clone)]
 #[must_use = "nothing happens until it is applied"]
-pub struct Disk {
+pub struct VmDisk {
     vm: Vm,
+    name: String,
+    controller: Option<usize>,
     impairment: DiskImpairment,
 }
 
-impl Disk {
+impl VmDisk {
+    /// The disk's path in the guest, which is the same at each boot: a link in `/dev/disk/by-id`, or `/dev/vda` for the
+    /// root disk.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the VM has no disk of this name.
+    pub fn path(&self) -> Result<String> {
+        if self.name == ROOT {
+            return Ok("/dev/vda".to_owned());
+        }
+        Ok(self.vm.placed_disk(&self.name)?.disk.guest_path())
+    }
+
+    /// Impairs only one controller of a [multipath](crate::Disk::multipath) disk: 0 or 1. Default: both.
+    pub fn controller(mut self, number: usize) -> Self {
+        self.controller = Some(number);
+        self
+    }
+
     /// Limits the disk to this many requests a second, except for short bursts. Default: no limit.
     pub fn iops(mut self, iops: u64) -> Self {
         self.impairment.iops = Some(iops);
@@ -69,23 +91,39 @@ impl Disk {
     /// # Errors
     /// Before any work: [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if no impairment was set or a limit is out of range;
     /// [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported) if the backend lacks [`Capabilities::disk_faults`](crate::Capabilities);
+    /// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the VM has no disk of this name;
     /// [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning).
     pub async fn apply(self) -> Result<FaultGuard> {
-        let Self { vm, impairment } = self;
+        let Self { vm, name, controller, impairment } = self;
         check(&impairment).map_err(|e| vm.mine(e))?;
         vm.able("impair a disk", |can| can.disk_faults)?;
-        let fault = FaultKind::Disk { vm: vm.name().to_owned(), disk: impairment };
+        let name = (name != ROOT).then_some(name);
+        let placed = name.as_deref().map(|name| vm.placed_disk(name)).transpose()?;
+        let controllers = placed.map_or(1, |placed| placed.disk.controllers());
+        if let Some(number) = controller.filter(|number| *number >= controllers) {
+            let message = format!("the disk has no controller {number}");
+            return Err(
+                vm.mine(Error::refused(message, "a multipath disk has the controllers 0 and 1"))
+            );
+        }
+        let fault =
+            FaultKind::Disk { vm: vm.name().to_owned(), disk: impairment, name, controller };
         FaultGuard::cause(vm.inner.client.clone(), fault, None).await.map_err(|e| vm.mine(e))
     }
 }
 
 impl Vm {
-    /// Describes an impairment of the VM's disk. Nothing happens until [`Disk::apply`].
-    pub fn disk(&self) -> Disk {
-        Disk { vm: self.clone(), impairment: DiskImpairment::default() }
+    /// The VM's disk with that name: `root`, or that of a [further disk](crate::Disk).
+    pub fn disk(&self, name: &str) -> VmDisk {
+        VmDisk {
+            vm: self.clone(),
+            name: name.to_owned(),
+            controller: None,
+            impairment: DiskImpairment::default(),
+        }
     }
 
-    /// Heals all faults of the disk that [`Vm::disk`] caused in any process, [kept](FaultGuard::keep) ones included,
+    /// Heals all faults of disks that [`Vm::disk`] caused in any process, [kept](FaultGuard::keep) ones included,
     /// and frees the space that [`Vm::fill_disk`] took. Does nothing if there is no fault.
     ///
     /// # Errors

@@ -1,15 +1,18 @@
 //! Owns [`VmInfo`], [`State`] and a VM's entry for the OpenSSH client. It must not change anything.
 
-use std::net::Ipv4Addr;
-use std::path::Path;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
 use crate::control::message::HolderStatus;
 use crate::credentials::without_credentials;
 use crate::env;
+use crate::model::disk::{Bus, PlacedDisk};
 use crate::model::egress::Egress;
 use crate::model::fixture::{Fixture, FixtureSpec};
+use crate::model::hardware::Firmware;
+use crate::model::mount::LiveMount;
 use crate::model::nic::PlacedNic;
 use crate::model::spec::Arch;
 use crate::ssh::keys::KeyKind;
@@ -80,6 +83,21 @@ pub struct VmInfo {
     pub egress: Egress,
     /// The network cards on further networks of the cluster ([`VmBuilder::nic`](crate::VmBuilder::nic)).
     pub nics: Vec<NicInfo>,
+    /// The disks besides the root disk.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub disks: Vec<DiskInfo>,
+    /// The live mounts.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub mounts: Vec<LiveMount>,
+    /// The host's file with the kernel, unless the VM boots that of its image.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kernel: Option<PathBuf>,
+    /// The firmware that was asked for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub firmware: Option<Firmware>,
+    /// Where the [stub for gdb](crate::VmBuilder::gdb) listens while the VM runs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub gdb: Option<SocketAddr>,
     /// The guest's user that runs commands.
     #[serde(skip)]
     pub user: String,
@@ -100,6 +118,28 @@ pub struct NicInfo {
     pub address: Option<Ipv4Addr>,
     /// The card's MAC address, by which the guest finds its interface.
     pub mac: String,
+}
+
+/// A disk that a VM has besides its root disk.
+#[derive(Debug, Clone, Serialize)]
+#[non_exhaustive]
+pub struct DiskInfo {
+    /// The disk's name.
+    pub name: String,
+    /// Its size as the guest sees it.
+    pub size_bytes: u64,
+    /// How it is connected.
+    pub bus: Bus,
+    /// Its path in the guest; `None` while it is detached.
+    pub path: Option<String>,
+}
+
+impl DiskInfo {
+    fn of(placed: &PlacedDisk) -> Self {
+        let PlacedDisk { name, disk, size_bytes, .. } = placed;
+        let path = placed.is_attached().then(|| disk.guest_path());
+        Self { name: name.to_string(), size_bytes: *size_bytes, bus: disk.bus, path }
+    }
 }
 
 impl NicInfo {
@@ -136,6 +176,11 @@ pub(crate) fn info(record: &VmRecord, status: Option<&HolderStatus>) -> VmInfo {
         egress: record.spec.egress.clone(),
         fixtures: record.spec.fixtures.iter().filter_map(FixtureSpec::asked).collect(),
         nics: record.nics().into_iter().map(NicInfo::of).collect(),
+        disks: record.placed_disks.iter().map(DiskInfo::of).collect(),
+        mounts: record.spec.mounts.clone(),
+        kernel: record.spec.kernel.file.clone(),
+        firmware: record.spec.hardware.firmware,
+        gdb: running.and_then(|member| member.gdb),
         user: record.user.clone(),
         created_at: record.created_at.clone(),
         holder_pid,

@@ -1,17 +1,20 @@
 //! Owns what a user can do to a running [`Vm`] from outside: stop, power cut, reboot, reset, pause, resume, balloon and
-//! clock. It must not start or destroy a VM.
+//! clock. It must not create or destroy a VM.
 
 use std::time::{Duration, Instant};
 
 use super::{State, Vm};
 use crate::control::message::MemberAction;
 use crate::error::{Error, ErrorKind, Result};
+use crate::launch::held::WatchedHold;
 use crate::model::machine::{Backend, Capabilities};
 use crate::model::spec::MEMORY_MIB_MIN;
-use crate::waits;
+use crate::mutex::unpoisoned;
+use crate::{launch, waits};
+
 impl Vm {
-    /// Stops the VM politely: presses its power button, and cuts its power if it still runs after 60 s. The disk stays.
-    /// A paused VM is resumed first, so that it can react. Does nothing if the VM is stopped.
+    /// Stops the VM politely: presses its power button, and cuts its power if it still runs after 60 s. The disk stays
+    /// for [`Vm::power_on`]. A paused VM is resumed first, so that it can react. Does nothing if the VM is stopped.
     ///
     /// # Errors
     /// If the holder does not answer.
@@ -53,6 +56,42 @@ impl Vm {
     /// ```
     pub async fn power_cut(&self) -> Result<()> {
         self.stop_within(Duration::ZERO).await
+    }
+
+    /// Starts a VM that has ended again, from its disks, and waits until it answers. This handle and its clones work again
+    /// afterwards. The machine is [detached](crate::VmBuilder::detached) if this handle's start asked for that, or if the
+    /// handle was [found](Vm::find). A running VM is not booted again.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotFound`] if the VM was destroyed, and those of [`VmBuilder::start`](crate::VmBuilder::start).
+    ///
+    /// ```no_run
+    /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
+    /// vm.power_cut().await?;
+    /// vm.power_on().await?;
+    /// vm.ssh("systemctl is-active postgresql").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn power_on(&self) -> Result<()> {
+        Self::find(self.name())?;
+        let detached = self.inner.detached && self.state().await? == State::Stopped;
+        let launched =
+            launch::start(Self::builder(self.name()).detached(detached).request()?).await?;
+        let held = WatchedHold::new(launched.hold, launched.record.name, &self.inner.session)?;
+        *unpoisoned(&self.inner.held) = Some(held);
+        self.inner.session.reopen();
+        Ok(())
+    }
+
+    /// Does [`Vm::stop`] and then [`Vm::power_on`]. Unlike [`Vm::reboot`] this reads the VM's fixtures and its
+    /// [kernel](crate::VmBuilder::kernel) again.
+    ///
+    /// # Errors
+    /// Those of the two calls.
+    pub async fn restart(&self) -> Result<()> {
+        self.stop().await?;
+        self.power_on().await
     }
 
     /// Asks the guest to reboot and waits until it answers again. A paused VM is resumed first. If the guest does not

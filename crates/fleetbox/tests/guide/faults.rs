@@ -16,7 +16,7 @@ async fn single_faults(nodes: Cluster) -> fleetbox::Result<()> {
     let slow = nodes.link_between(one, two).latency(late).loss(0.01).apply().await?;
     println!("seed {:?}", slow.seed()); // `.seed(n)` repeats the same losses
 
-    let disk = vms[2].disk().iops(50).apply().await?;
+    let disk = vms[2].disk("root").iops(50).apply().await?;
     disk.heal().await?;
     vms[2].power_cut().await?;
     nodes.add(three).await?; // boots the same disk again

@@ -252,7 +252,7 @@ async fn the_console_is_there_and_stages_are_told_in_order() -> Result<()> {
         .await?;
     let stages = stages.lock().unwrap().clone();
     assert!(stages.is_sorted() && !stages.is_empty(), "{stages:?}");
-    assert!(String::from_utf8_lossy(&vm.console().await?).contains("Linux version"));
+    assert!(String::from_utf8_lossy(&vm.console_log().await?).contains("Linux version"));
     assert!(vm.timings().total() >= vm.timings().stages().iter().map(|(_, t)| *t).sum());
     vm.destroy().await
 }

@@ -1,4 +1,4 @@
-//! Owns the test of a boot by firmware. The image's kernel is on its EFI system partition, where fleetbox does not look
+//! Owns the tests of boots by firmware. The image's kernel is on its EFI system partition, where fleetbox does not look
 //! for kernels, beside the boot loader that stock images have.
 
 use std::ffi::OsStr;
@@ -7,7 +7,7 @@ use std::io::Write;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use fleetbox::{Backend, Result, State, Vm};
+use fleetbox::{Backend, ErrorKind, Firmware, Result, State, Vm};
 use gpt::mbr::ProtectiveMBR;
 use gpt::{GptConfig, partition_types};
 
@@ -15,6 +15,7 @@ use crate::{require, unique};
 
 /// The boot loader from Debian's package `grub-efi-amd64-signed`. It reads `/EFI/debian/grub.cfg`.
 const LOADER: &str = "/usr/lib/grub/x86_64-efi-signed/grubx64.efi.signed";
+const SHIM: &str = "/usr/lib/shim/shimx64.efi.signed";
 const FIRMWARE: &str = "/usr/share/OVMF/OVMF_CODE_4M.fd";
 const SECTOR_BYTES: u64 = 512;
 const MIB: u64 = 1 << 20;
@@ -32,7 +33,7 @@ async fn an_image_with_a_hidden_kernel_boots_by_its_loader() -> Result<()> {
         return Ok(());
     }
     let dir = tempfile::tempdir().unwrap();
-    let image = hidden(&plain_image().await, dir.path());
+    let image = hidden(&plain_image().await, dir.path(), |_| ());
     let name = unique("loader");
     // No package has a firmware for cloud-hypervisor, so this uses QEMU.
     let builder = Vm::builder(&name).backend(Backend::Qemu).memory_mib(1024);
@@ -45,6 +46,57 @@ async fn an_image_with_a_hidden_kernel_boots_by_its_loader() -> Result<()> {
     assert_eq!(vm.state().await?, State::Running);
     vm.reboot().await?;
     assert!(vm.ssh("cat /proc/cmdline").await?.contains(MARK));
+    vm.destroy().await
+}
+
+/// Puts shim before the boot loader, as a distribution does.
+fn with_shim(files: &mut Vec<(&str, Vec<u8>)>) {
+    let first = std::mem::replace(&mut files[0].0, "EFI/BOOT/grubx64.efi");
+    files.push((first, std::fs::read(SHIM).unwrap()));
+}
+
+#[tokio::test]
+#[ignore = "needs shim-signed, and takes minutes"]
+async fn secure_boot_starts_a_signed_kernel_only() -> Result<()> {
+    let (plain, [signed, changed]) =
+        (plain_image().await, [(); 2].map(|()| tempfile::tempdir().unwrap()));
+    let signed = hidden(&plain, signed.path(), with_shim);
+    let changed = hidden(&plain, changed.path(), |files| {
+        with_shim(files);
+        files[1].1[1 << 20] ^= 1;
+    });
+    let [signed, changed] = [&signed, &changed].map(|image| image.to_str().unwrap());
+    crate::recipes::secure_boot::only_the_signed_image_boots(signed, changed).await
+}
+
+#[tokio::test]
+#[ignore = "needs grub-pc-bin"]
+async fn a_bios_starts_the_boot_loader() -> Result<()> {
+    /// The first sector after the partition table.
+    const CORE_SECTOR: u8 = 34;
+    let dir = tempfile::tempdir().unwrap();
+    let (image, root, _) = copied(&plain_image().await, dir.path());
+    let vm = Vm::builder(unique("bios")).memory_mib(512).cpus(1).ephemeral(true);
+    let vm = vm.image(image.to_str().unwrap()).firmware(Firmware::Bios);
+    assert_eq!(vm.clone().start().await.unwrap_err().kind(), ErrorKind::InvalidSpec);
+
+    let [menu, core] = ["menu", "core"].map(|name| dir.path().join(name).display().to_string());
+    let linux = format!("linux /vmlinuz root=PARTUUID={} ro console=ttyS0 {MARK}", root.part_guid);
+    std::fs::write(&menu, format!("{linux}\ninitrd /initrd.img\nboot\n")).unwrap();
+    let words = "-O i386-pc -p (hd0,gpt1)/ biosdisk part_gpt ext2 linux".split(' ');
+    run(
+        "grub-mkimage",
+        &words.chain(["-c", &menu, "-o", &core]).map(OsStr::new).collect::<Vec<_>>(),
+    );
+    let [mut boot, mut core] =
+        ["/usr/lib/grub/i386-pc/boot.img", &core].map(|file| std::fs::read(file).unwrap());
+    // Each stage has the sector of the next one (GRUB's `boot.S` and `diskboot.S`).
+    (boot[0x5c], core[0x1f4]) = (CORE_SECTOR, CORE_SECTOR + 1);
+    let disk = File::options().write(true).open(&image).unwrap();
+    disk.write_all_at(&boot[..440], 0).unwrap();
+    disk.write_all_at(&core, u64::from(CORE_SECTOR) * SECTOR_BYTES).unwrap();
+    let vm = vm.start().await?;
+    assert!(vm.ssh("test ! -e /sys/firmware/efi && cat /proc/cmdline").await?.contains(MARK));
     vm.destroy().await
 }
 
@@ -67,8 +119,8 @@ pub(crate) fn copied(plain: &Path, dir: &Path) -> (PathBuf, gpt::partition::Part
     (image, root, ext4)
 }
 
-/// A copy of the image with its kernel moved to an EFI system partition.
-fn hidden(plain: &Path, dir: &Path) -> PathBuf {
+/// A copy of the image with its kernel moved to an EFI system partition. `change` gets that partition's files.
+fn hidden(plain: &Path, dir: &Path, change: fn(&mut Vec<(&str, Vec<u8>)>)) -> PathBuf {
     let (image, root, ext4) = copied(plain, dir);
     let boot = debugfs(&ext4, "ls -p /boot");
     let named = |prefix: &str| {
@@ -87,6 +139,7 @@ fn hidden(plain: &Path, dir: &Path) -> PathBuf {
         "linux /vmlinuz root=PARTUUID={root_uuid} ro console=ttyS0 {MARK}\ninitrd /initrd\nboot\n"
     );
     files.push(("EFI/debian/grub.cfg", menu.into_bytes()));
+    change(&mut files);
     let efi = partition(&image, root);
     write_efi(&image, efi, &files);
     image
@@ -135,7 +188,7 @@ pub(crate) fn debugfs(file_system: &str, request: &str) -> String {
     run("/usr/sbin/debugfs", &["-w", "-R", request, file_system].map(OsStr::new))
 }
 
-fn run(program: &str, args: &[&OsStr]) -> String {
+pub(crate) fn run(program: &str, args: &[&OsStr]) -> String {
     #[expect(clippy::disallowed_methods, reason = "the test makes an image with the host's tools")]
     let output = std::process::Command::new(program).args(args).output().unwrap();
     assert!(output.status.success(), "{program} {args:?}: {output:?}");

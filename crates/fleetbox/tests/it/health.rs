@@ -70,7 +70,7 @@ async fn a_bad_disk_is_found() -> Result<()> {
         .start()
         .await?;
     let mark = vm.health_mark().await?;
-    let bad = vm.disk().write_errors().apply().await?;
+    let bad = vm.disk("root").write_errors().apply().await?;
     // The guest may never answer, because it may not be able to read its shell from the disk any more.
     let write = "dd if=/dev/zero of=/var/tmp/x bs=1M count=1 conv=fsync; mkdir /var/tmp/y; sync";
     drop(vm.shell(write).timeout(Duration::from_secs(20)).output().await);

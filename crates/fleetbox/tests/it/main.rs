@@ -2,6 +2,7 @@
 //! real machines if this host can run them. `FLEETBOX_REQUIRE` turns a skipped test into a failure.
 #![expect(clippy::print_stderr, reason = "a skipped test says why")]
 
+mod additions;
 mod arm;
 mod attribute;
 #[path = "../../build.rs"]

@@ -11,8 +11,18 @@ mod commands;
 mod faults;
 #[path = "../guide/first.rs"]
 mod first;
+#[path = "../guide/first_boot.rs"]
+mod first_boot;
+#[path = "../guide/multipath.rs"]
+mod multipath;
+#[path = "../guide/oops.rs"]
+mod oops;
 #[path = "../guide/plan.rs"]
 mod plan;
+#[path = "../guide/raid.rs"]
+mod raid;
+#[path = "../guide/secure_boot.rs"]
+pub(crate) mod secure_boot;
 #[path = "../guide/snapshots.rs"]
 mod snapshots;
 #[path = "../guide/unit.rs"]

@@ -42,7 +42,7 @@ pub(super) fn arguments(plan: &BootPlan, landlock: bool) -> Vec<String> {
             add("--cmdline", cmdline.clone());
         }
         Boot::Firmware(firmware) => add("--firmware", text(&firmware.code)),
-        Boot::Nothing => {}
+        Boot::Bios | Boot::Nothing => {}
     }
     add("--cpus", cpus(plan));
     // Nothing shares this memory, but with `shared=on` only the memory that the guest ever wrote to is saved.
@@ -75,6 +75,7 @@ pub(super) fn arguments(plan: &BootPlan, landlock: bool) -> Vec<String> {
         let rule = |(path, access): (&Path, &str)| format!("path={},access={access}", text(path));
         args.extend(rules(plan).map(rule));
     }
+    args.extend_from_slice(&plan.hardware.cloud_hypervisor_args);
     args
 }
 

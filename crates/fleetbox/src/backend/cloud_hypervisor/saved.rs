@@ -111,7 +111,7 @@ fn payload(boot: &Boot) -> Value {
             json!({ "kernel": kernel, "initramfs": initrd, "cmdline": cmdline })
         }
         Boot::Firmware(files) => json!({ "firmware": files.code }),
-        Boot::Nothing => Value::Null,
+        Boot::Bios | Boot::Nothing => Value::Null,
     }
 }
 

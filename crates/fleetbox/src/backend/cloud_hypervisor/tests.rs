@@ -137,6 +137,8 @@ impl Lab {
         let dir = self.dir.path().join(name);
         std::fs::create_dir(&dir).unwrap();
         let plan = SavePlan {
+            disks: Vec::new(),
+            spare_tpm: None,
             vm: machine.plan.vm.clone(),
             memory: dir.join("memory"),
             device: dir.join("device"),
@@ -256,6 +258,8 @@ async fn one_that_cannot_be_saved_runs_on() {
     let machine = lab.boot(&plan, 1).await.unwrap();
     let to = lab.dir.path().join("absent");
     let save = SavePlan {
+        disks: Vec::new(),
+        spare_tpm: None,
         vm: plan.vm.clone(),
         memory: to.join("memory"),
         device: to.join("device"),

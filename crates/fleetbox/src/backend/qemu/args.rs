@@ -1,8 +1,12 @@
 //! Owns QEMU's command line: a plan in, arguments out. It must not do any I/O.
 
+mod hardware;
+pub(super) mod slots;
+
 use std::os::fd::RawFd;
 use std::path::Path;
 
+use crate::backend::NOWHERE;
 use crate::backend::confine::QEMU_CONFINEMENT;
 use crate::model::machine::{Accel, Boot, BootPlan, FirmwareFiles, NetworkKind, Turns};
 use crate::model::spec::Arch;
@@ -15,6 +19,8 @@ pub(super) const QMP_FD: RawFd = 11;
 pub(super) const DISK_FD: RawFd = 12;
 /// The descriptor of the first further network card; the others follow.
 pub(super) const NICS_FD: RawFd = 13;
+/// The descriptor of the listener for gdb.
+pub(super) const GDB_FD: RawFd = 29;
 /// The ids of the disk's device, and of the block node that it uses while it has no fault.
 pub(super) const DISK_DEVICE: &str = "vda";
 pub(super) const DISK_NODE: &str = "disk0";
@@ -51,7 +57,7 @@ pub(super) fn arguments(plan: &BootPlan, memory: MemoryBacking<'_>) -> Vec<Strin
     args.0.extend(QEMU_CONFINEMENT.map(str::to_owned));
     args.add("-display", "none");
     machine(&mut args, plan);
-    args.add("-smp", plan.cpus.to_string());
+    args.add("-smp", hardware::processors(plan));
     self::memory(&mut args, plan, memory);
     boot(&mut args, &plan.boot);
     disks(&mut args, plan);
@@ -72,13 +78,17 @@ pub(super) fn arguments(plan: &BootPlan, memory: MemoryBacking<'_>) -> Vec<Strin
         // Nothing can be attached to the root bus of these machines while they run.
         args.add("-device", format!("pcie-root-port,id={},chassis={}", slot_id(slot), slot + 1));
     }
+    // The console's file is QEMU's standard output. Only newer versions have input for a chardev `file`.
+    let is_heard = plan.console != Path::new(NOWHERE);
     args.add(
         "-chardev",
-        format!("file,id=console0,append=on,path={}", option(&path(&plan.console))),
+        if is_heard { "stdio,id=console0,signal=off" } else { "null,id=console0" },
     );
     args.add("-serial", "chardev:console0");
     args.add("-chardev", format!("socket,id=qmp0,fd={QMP_FD}"));
     args.add("-mon", "chardev=qmp0,mode=control");
+    slots::all(&mut args, plan);
+    hardware::all(&mut args, plan);
     args.0
 }
 
@@ -109,15 +119,23 @@ fn machine(args: &mut Args, plan: &BootPlan) {
     let machine = match plan.arch {
         // An emulated guest that its own loader boots does not get `tsc=reliable`. The HPET's counter wraps after 43 s, the
         // only other one after 4.7 s.
-        Arch::X86_64 if plan.accel == Accel::Tcg && matches!(plan.boot, Boot::Firmware(_)) => "q35",
+        Arch::X86_64
+            if plan.accel == Accel::Tcg && matches!(plan.boot, Boot::Firmware(_) | Boot::Bios) =>
+        {
+            "q35"
+        }
         Arch::X86_64 => "q35,hpet=off",
         Arch::Aarch64 => "virt",
     };
-    args.add("-machine", format!("{machine},memory-backend={MEMORY}"));
+    match plan.hardware.numa_nodes {
+        Some(_) => args.add("-machine", machine),
+        None => args.add("-machine", format!("{machine},memory-backend={MEMORY}")),
+    }
+    let model = plan.hardware.cpu_model.as_deref();
     match plan.accel {
         Accel::Kvm | Accel::Hvf => {
             args.add("-accel", if plan.accel == Accel::Kvm { "kvm" } else { "hvf" });
-            args.add("-cpu", "host");
+            args.add("-cpu", model.unwrap_or("host"));
         }
         Accel::Tcg => {
             let cache_mib =
@@ -137,7 +155,7 @@ fn machine(args: &mut Args, plan: &BootPlan) {
                 Arch::X86_64 => "max",
             };
             let slow = if plan.arch == Arch::X86_64 { SLOW_WHEN_EMULATED } else { "" };
-            args.add("-cpu", format!("{cpu}{slow}"));
+            args.add("-cpu", model.unwrap_or(&format!("{cpu}{slow}")));
         }
     }
 }
@@ -150,13 +168,16 @@ fn machine(args: &mut Args, plan: &BootPlan) {
 pub(super) fn memory_kib(plan: &BootPlan) -> u64 {
     let asked = u64::from(plan.memory_mib) << 10;
     match plan.accel {
-        Accel::Kvm | Accel::Hvf => asked,
-        Accel::Tcg => asked + 8,
+        Accel::Tcg if !hardware::has_own_memory(plan) => asked + 8,
+        _ => asked,
     }
 }
 
 /// The memory's id is the same for all three backings, because QEMU finds saved memory by the id.
 fn memory(args: &mut Args, plan: &BootPlan, memory: MemoryBacking<'_>) {
+    if hardware::has_own_memory(plan) {
+        return hardware::memory(args, plan);
+    }
     let file = |file: &Path, share: &str| {
         let file = option(&path(file));
         format!("memory-backend-file,mem-path={file},share={share}")
@@ -193,7 +214,7 @@ fn boot(args: &mut Args, boot: &Boot) {
                 args.add("-drive", flash(1, variables, ""));
             }
         }
-        Boot::Nothing => {}
+        Boot::Bios | Boot::Nothing => {}
     }
 }
 

@@ -59,31 +59,37 @@ impl Slots {
     pub(super) async fn detach(&mut self, machine: &QemuMachine, mac: &str) -> Result<()> {
         let Some((slot, _)) = self.0.iter().find(|(_, known)| *known == mac) else { return Ok(()) };
         let (slot, device) = (*slot, device(*slot));
-        let mut events = machine.qmp.events();
-        let asked = machine.qmp.execute_with("device_del", &json!({ "id": device })).await;
-        // The guest let it go after an earlier call had given up.
-        let is_gone = asked.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::NotFound);
-        if !is_gone {
-            machine.monitor.outcome("QEMU", "device_del", asked)?;
-            let deleted = async {
-                loop {
-                    match events.recv().await {
-                        Ok(event) if event.name != "DEVICE_DELETED" => {}
-                        Ok(event) if event.data["device"] != device.as_str() => {}
-                        Err(RecvError::Lagged(_)) => {}
-                        // The machine has ended, or the card is gone.
-                        Ok(_) | Err(RecvError::Closed) => return,
-                    }
-                }
-            };
-            tokio::time::timeout(waits::NIC_LET_GO, deleted).await.map_err(|_| {
-                Error::new(ErrorKind::TimedOut, "the guest does not let the network card go")
-                    .hint("a guest that boots cannot; try again once it runs")
-            })?;
-        }
+        take_out(machine, &device, "network card").await?;
         self.0.remove(&slot);
         machine.ask("netdev_del", json!({ "id": args::slot_id(slot) })).await
     }
+}
+
+/// Takes a device out of its slot, and waits until the guest has let it go.
+pub(super) async fn take_out(machine: &QemuMachine, device: &str, what: &str) -> Result<()> {
+    let mut events = machine.qmp.events();
+    let asked = machine.qmp.execute_with("device_del", &json!({ "id": device })).await;
+    // The guest let it go after an earlier call had given up.
+    let is_gone = asked.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::NotFound);
+    if !is_gone {
+        machine.monitor.outcome("QEMU", "device_del", asked)?;
+        let deleted = async {
+            loop {
+                match events.recv().await {
+                    Ok(event) if event.name != "DEVICE_DELETED" => {}
+                    Ok(event) if event.data["device"] != device => {}
+                    Err(RecvError::Lagged(_)) => {}
+                    // The machine has ended, or the device is gone.
+                    Ok(_) | Err(RecvError::Closed) => return,
+                }
+            }
+        };
+        tokio::time::timeout(waits::DEVICE_LET_GO, deleted).await.map_err(|_| {
+            Error::new(ErrorKind::TimedOut, format!("the guest does not let the {what} go"))
+                .hint("a guest that boots cannot; try again once it runs")
+        })?;
+    }
+    Ok(())
 }
 
 /// The id of the card in that slot.

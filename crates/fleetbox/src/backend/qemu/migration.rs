@@ -88,7 +88,7 @@ async fn set_capability(qmp: &Qmp, name: &str, state: bool) -> io::Result<()> {
 }
 
 /// The next event. Events that came too fast to be read are skipped.
-async fn next(events: &mut broadcast::Receiver<QmpEvent>) -> io::Result<QmpEvent> {
+pub(super) async fn next(events: &mut broadcast::Receiver<QmpEvent>) -> io::Result<QmpEvent> {
     loop {
         match events.recv().await {
             Err(RecvError::Lagged(_)) => {}

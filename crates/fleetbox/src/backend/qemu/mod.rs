@@ -4,13 +4,16 @@
 mod args;
 mod clock;
 mod disk;
+mod further_disks;
+mod inside;
 mod migration;
 mod qmp;
 mod save;
 mod hot_plug;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -25,7 +28,8 @@ pub(crate) use self::qmp::fuzz as fuzz_qmp;
 use super::monitor::{self, Monitor};
 use super::{BootPlan, Machine, block};
 use crate::backend::contract::{EndWatch, MachineFuture, SaveBarrier, SaveOutcome};
-use crate::error::Result;
+use crate::error::{Error, ErrorKind, Result};
+use crate::model::disk::{Bus, DiskPlan};
 use crate::model::impairment::DiskImpairment;
 use crate::model::saved::SavePlan;
 use crate::waits;
@@ -36,6 +40,8 @@ pub(crate) struct QemuMachine {
     plan: BootPlan,
     disk: tokio::sync::Mutex<disk::Filters>,
     slots: tokio::sync::Mutex<hot_plug::Slots>,
+    further: tokio::sync::Mutex<further_disks::FurtherDisks>,
+    ways_in: inside::WaysIn,
 }
 
 /// The command line for a machine that boots.
@@ -88,6 +94,13 @@ async fn start(
         let free = monitor::await_disk(&plan.disk).await;
         free.map_err(|e| monitor::failed(plan, "prepare the disk of", e))?;
     }
+    for DiskPlan { placed, file, .. } in plan.disks.iter().filter(|disk| disk.placed.disk.durable) {
+        let served = block::serve(file, placed.size_bytes).await;
+        let served = served.map_err(|e| monitor::failed(plan, "prepare a disk of", e))?;
+        fds.push((served.into(), args::slots::served_fd(placed)));
+    }
+    let ways_in =
+        inside::WaysIn::open(plan, &mut fds).map_err(|e| monitor::failed(plan, "prepare", e))?;
     let file = match memory {
         MemoryBacking::Anonymous => None,
         MemoryBacking::Received(file) | MemoryBacking::Restored(file) => Some(file),
@@ -99,10 +112,16 @@ async fn start(
         () = monitor.wait() => Err(io::Error::other("QEMU exited at once")),
     };
     match greeted {
-        Ok(qmp) => {
-            let (disk, slots) = (tokio::sync::Mutex::default(), tokio::sync::Mutex::default());
-            Ok(QemuMachine { qmp, monitor, plan: plan.clone(), disk, slots })
-        }
+        Ok(qmp) => Ok(QemuMachine {
+            qmp,
+            monitor,
+            plan: plan.clone(),
+            disk: disk::Filters::of(args::DISK_DEVICE.into(), args::DISK_NODE.into(), Bus::Virtio)
+                .into(),
+            slots: tokio::sync::Mutex::default(),
+            further: further_disks::FurtherDisks::of(plan.disks.clone()).into(),
+            ways_in,
+        }),
         Err(e) => {
             monitor.kill().await;
             Err(monitor::failed(plan, "start", e))
@@ -162,6 +181,39 @@ impl Machine for QemuMachine {
 
     fn detach_nic<'a>(&'a self, mac: &'a str) -> MachineFuture<'a, ()> {
         Box::pin(async move { self.slots.lock().await.detach(self, mac).await })
+    }
+
+    fn set_slots<'a>(&'a self, slots: &'a BTreeMap<u8, DiskImpairment>) -> MachineFuture<'a, ()> {
+        Box::pin(async { self.further.lock().await.impair(self, slots).await })
+    }
+
+    fn attach_disk<'a>(&'a self, disk: &'a DiskPlan) -> MachineFuture<'a, ()> {
+        Box::pin(async { self.further.lock().await.attach(self, disk).await })
+    }
+
+    fn detach_disk<'a>(&'a self, disk: &'a DiskPlan) -> MachineFuture<'a, ()> {
+        Box::pin(async { self.further.lock().await.detach(self, disk).await })
+    }
+
+    fn grow_disk(&self, bytes: u64) -> MachineFuture<'_, ()> {
+        Box::pin(self.ask("block_resize", json!({ "node-name": args::DISK_NODE, "size": bytes })))
+    }
+
+    fn type_in<'a>(&'a self, bytes: &'a [u8]) -> MachineFuture<'a, ()> {
+        Box::pin(self.ways_in.type_in(bytes))
+    }
+
+    fn dump_memory(&self, file: OwnedFd) -> MachineFuture<'_, ()> {
+        Box::pin(async {
+            let dumped =
+                monitor::within(waits::HOLDER_SAVE, inside::dump_memory(&self.qmp, file)).await;
+            dumped
+                .map_err(|e| Error::new(ErrorKind::Io, "cannot dump the guest's memory").source(e))
+        })
+    }
+
+    fn gdb(&self) -> Option<SocketAddr> {
+        self.ways_in.gdb
     }
 
     fn save<'a>(

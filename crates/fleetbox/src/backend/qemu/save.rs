@@ -21,10 +21,11 @@ use serde_json::json;
 use super::args::{self, DISK_NODE, MemoryBacking};
 use super::{QemuMachine, clock, migration, start};
 use crate::backend::contract::{SaveBarrier, SaveOutcome};
-use crate::backend::monitor;
-use crate::error::{Error, Result};
-use crate::model::machine::BootPlan;
-use crate::model::saved::SavePlan;
+use crate::backend::{NOWHERE, monitor};
+use crate::error::{Error, ErrorKind, Result};
+use crate::model::disk::DiskPlan;
+use crate::model::machine::{BootPlan, TpmPlan};
+use crate::model::saved::{DiskSave, SavePlan};
 use crate::sys::nofollow;
 
 pub(super) async fn save(
@@ -35,9 +36,10 @@ pub(super) async fn save(
     together: &SaveBarrier,
 ) -> Result<SaveOutcome> {
     let failed = |e| monitor::not_saved(&plan.vm, "machine", &plan.memory, e);
-    let receiver = receiver(machine, plan, ports).await.inspect_err(|_| together.fail())?;
+    let disks = further_disks(machine, plan).await.inspect_err(|_| together.fail())?;
+    let receiver = receiver(machine, plan, &disks, ports).await.inspect_err(|_| together.fail())?;
     let saved = tokio::select! {
-        saved = run(machine, &receiver, plan, paused, together) => saved,
+        saved = run(machine, &receiver, plan, &disks, paused, together) => saved,
         () = machine.monitor.wait() => Err(io::Error::other("the machine ended")),
         () = receiver.monitor.wait() => Err(io::Error::other("the monitor that receives the machine exited")),
     };
@@ -50,7 +52,9 @@ pub(super) async fn save(
             return Err(failed(e).detail(monitor::tail(&plan.vmm_log)));
         }
     };
-    let files = [&plan.device, &plan.memory, &plan.disk].map(Clone::clone);
+    let copies = plan.disks.iter().map(|disk| &disk.copy);
+    let files: Vec<_> =
+        [&plan.device, &plan.memory, &plan.disk].into_iter().chain(copies).cloned().collect();
     let finished = monitor::in_background(move || {
         clock::take_from_memory(&files[0])?;
         files.iter().try_for_each(|file| monitor::sync(file))
@@ -58,10 +62,28 @@ pub(super) async fn save(
     finished.await.map(|()| saved).map_err(failed)
 }
 
+/// Each further disk of the machine, and where to save it.
+async fn further_disks(
+    machine: &QemuMachine,
+    plan: &SavePlan,
+) -> Result<Vec<(DiskPlan, DiskSave)>> {
+    let attached = machine.further.lock().await.attached.clone();
+    let pair = |disk: DiskPlan| {
+        let save = plan.disks.iter().find(|save| save.name == disk.placed.name)?;
+        Some((disk, save.clone()))
+    };
+    let pairs: Option<Vec<_>> = attached.into_iter().map(pair).collect();
+    pairs.filter(|pairs| pairs.len() == plan.disks.len()).ok_or_else(|| {
+        Error::new(ErrorKind::Conflict, "a disk of the machine is being attached or detached")
+            .hint("repeat that call if it was interrupted, then save the machine")
+    })
+}
+
 /// Starts a QEMU like the machine's own, with the plan's file as its memory.
 async fn receiver(
     machine: &QemuMachine,
     plan: &SavePlan,
+    disks: &[(DiskPlan, DiskSave)],
     ports: Vec<OwnedFd>,
 ) -> Result<QemuMachine> {
     let room = || -> io::Result<()> {
@@ -70,9 +92,17 @@ async fn receiver(
         memory.set_len(args::memory_kib(&machine.plan) << 10)
     };
     room().map_err(|e| Error::io("make", &plan.memory, e))?;
-    let like = BootPlan {
+    let spare = |(disk, save): &(DiskPlan, DiskSave)| {
+        let mut spare = DiskPlan { file: save.spare.clone(), ..disk.clone() };
+        spare.placed.disk.durable = false;
+        spare
+    };
+    let tpm = machine.plan.tpm.clone().zip(plan.spare_tpm.clone());
+    let mut like = BootPlan {
+        disks: disks.iter().map(spare).collect(),
+        tpm: tpm.map(|(tpm, state)| TpmPlan { state, ..tpm }),
         disk: plan.spare.clone(),
-        console: "/dev/null".into(),
+        console: NOWHERE.into(),
         vmm_log: plan.vmm_log.clone(),
         ephemeral: true,
         durable: false,
@@ -80,6 +110,7 @@ async fn receiver(
         memory: None,
         ..machine.plan.clone()
     };
+    like.hardware.gdb = false;
     start(&like, MemoryBacking::Received(&plan.memory), ports).await
 }
 
@@ -87,6 +118,7 @@ async fn run(
     machine: &QemuMachine,
     receiver: &QemuMachine,
     plan: &SavePlan,
+    disks: &[(DiskPlan, DiskSave)],
     paused: bool,
     together: &SaveBarrier,
 ) -> io::Result<SaveOutcome> {
@@ -100,6 +132,11 @@ async fn run(
         Err(e) if migration::is_unknown(&e) => false,
         Err(e) => return Err(e),
     };
+    for (disk, save) in disks {
+        migration::begin_disk_copy(source, &args::slots::node_name(&disk.placed), &save.copy)
+            .await?;
+        migration::end_disk_copy(source, &mut events).await?;
+    }
     migration::begin_disk_copy(source, DISK_NODE, &plan.disk).await?;
     if !active {
         migration::end_disk_copy(source, &mut events).await?;

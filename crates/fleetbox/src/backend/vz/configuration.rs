@@ -18,7 +18,7 @@ pub(super) fn of(plan: &BootPlan, socket: &Path) -> VzConfiguration {
         Boot::Kernel { kernel, initrd, cmdline } => VzLoader::Linux { kernel, initrd, cmdline },
         Boot::Firmware(files) => VzLoader::Efi { variables: files.variables.unwrap_or_default() },
         // Only plans without a guest have this. The framework refuses the empty path.
-        Boot::Nothing => VzLoader::Efi { variables: PathBuf::new() },
+        Boot::Bios | Boot::Nothing => VzLoader::Efi { variables: PathBuf::new() },
     };
     let drive = |image: &Path, serial: &str| VzDrive { image: image.into(), serial: serial.into() };
     let fixtures = plan.fixtures.iter().map(|fixture| drive(&fixture.image, &fixture.serial));

@@ -7,7 +7,9 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::together::{ActiveFault, Seat, Seats, disks, named, places, rules, unplugged, wanted};
+use super::together::{
+    ActiveFault, Seat, Seats, named, on_disk, on_slots, places, rules, unplugged, wanted,
+};
 use super::{HolderState, Member, Phase};
 use crate::backend::contract::Machine;
 use crate::error::{Error, ErrorKind, Result};
@@ -32,6 +34,7 @@ pub(super) struct Faults {
 struct AskedDevices {
     machine: Arc<dyn Machine>,
     disk: Option<DiskImpairment>,
+    slots: Option<BTreeMap<u8, DiskImpairment>>,
     unplugged: Option<BTreeSet<usize>>,
 }
 
@@ -194,7 +197,6 @@ impl HolderState {
         faults: impl Fn() -> I,
         asked: &mut Vec<AskedDevices>,
     ) -> Result<()> {
-        let disks = disks(faults());
         let mut outcome = Ok(());
         let mut now = Vec::new();
         for (vm, machine) in self.running_machines() {
@@ -203,14 +205,23 @@ impl HolderState {
                 || AskedDevices {
                     machine,
                     disk: Some(<_>::default()),
+                    slots: Some(<_>::default()),
                     unplugged: Some(<_>::default()),
                 },
                 |at| asked.swap_remove(at),
             );
-            let disk = disks.get(vm.as_str()).copied().unwrap_or_default();
+            let disk = on_disk(faults(), (vm.as_str(), None, 0));
             if is.disk != Some(disk) {
                 let set = is.machine.set_disk(disk).await;
                 is.disk = set.is_ok().then_some(disk);
+                outcome = outcome.and(set.map_err(|e| e.vm(vm.as_str())));
+            }
+            let Ok(slots) = self.running(&vm, |member| on_slots(&faults, &member.plan)) else {
+                continue;
+            };
+            if is.slots.as_ref() != Some(&slots) {
+                let set = is.machine.set_slots(&slots).await;
+                is.slots = set.is_ok().then_some(slots);
                 outcome = outcome.and(set.map_err(|e| e.vm(vm.as_str())));
             }
             let cards = |member: &Member| unplugged(faults(), &vm, &member.planned_cards());

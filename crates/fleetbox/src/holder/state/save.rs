@@ -1,6 +1,7 @@
 //! Owns saving members as they are at one instant, and giving a restored guest its identity. It must not decide what is
 //! saved and which identity a guest gets (the plan does), or how to save (the backend does).
 
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -87,6 +88,11 @@ impl HolderState {
         // The turn allows one copy at a time, and none while the member is saved.
         let (machine, _turn) = self.machine_in_turn(vm).await?;
         machine.copy_disk(target).await
+    }
+
+    pub(in crate::holder) async fn dump_memory(&self, vm: &Name, file: OwnedFd) -> Result<()> {
+        let (machine, _turn) = self.machine_in_turn(vm).await?;
+        machine.dump_memory(file).await
     }
 
     /// Tells the helper in a guest that was saved to stop waiting: the guest keeps its identity.

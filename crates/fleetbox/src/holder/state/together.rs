@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use crate::model::address::{Mac, network_of};
 use crate::model::fault::FaultKind;
 use crate::model::impairment::{Direction, DiskImpairment};
+use crate::model::machine::BootPlan;
 use crate::model::spec::Name;
 use crate::net::{CheckedEgress, Port, Reach, RuleSet, Sender, StagePlan, WantedNetwork};
 
@@ -143,23 +144,45 @@ pub(super) fn wanted<'a>(
     wanted
 }
 
-/// The effect of all faults together on disks. Of several limits the lowest counts.
-pub(super) fn disks<'a>(
+/// The effect of all faults together on one controller of a member's disk. The root disk has no name. Of several limits the
+/// lowest counts.
+pub(super) fn on_disk<'a>(
     faults: impl Iterator<Item = &'a FaultKind>,
-) -> BTreeMap<&'a str, DiskImpairment> {
-    let mut disks: BTreeMap<&str, DiskImpairment> = BTreeMap::new();
+    (member, named, number): (&str, Option<&str>, usize),
+) -> DiskImpairment {
     let lowest = |one: Option<u64>, other: Option<u64>| one.into_iter().chain(other).min();
+    let mut all = DiskImpairment::default();
     for fault in faults {
-        let FaultKind::Disk { vm, disk } = fault else { continue };
-        let all = disks.entry(vm).or_default();
-        *all = DiskImpairment {
-            iops: lowest(all.iops, disk.iops),
-            kib_per_s: lowest(all.kib_per_s, disk.kib_per_s),
-            read_errors: all.read_errors || disk.read_errors,
-            write_errors: all.write_errors || disk.write_errors,
-        };
+        let FaultKind::Disk { vm, disk, name, controller } = fault else { continue };
+        if vm == member && name.as_deref() == named && controller.is_none_or(|only| only == number)
+        {
+            all = DiskImpairment {
+                iops: lowest(all.iops, disk.iops),
+                kib_per_s: lowest(all.kib_per_s, disk.kib_per_s),
+                read_errors: all.read_errors || disk.read_errors,
+                write_errors: all.write_errors || disk.write_errors,
+            };
+        }
     }
-    disks
+    all
+}
+
+/// The same for each slot of the machine's further disks that is impaired.
+pub(super) fn on_slots<'a, I: Iterator<Item = &'a FaultKind>>(
+    faults: impl Fn() -> I,
+    plan: &BootPlan,
+) -> BTreeMap<u8, DiskImpairment> {
+    let mut slots = BTreeMap::new();
+    for placed in plan.disks.iter().map(|disk| &disk.placed) {
+        for (number, slot) in placed.slots.iter().enumerate() {
+            slots.insert(
+                *slot,
+                on_disk(faults(), (plan.vm.as_str(), Some(placed.name.as_str()), number)),
+            );
+        }
+    }
+    slots.retain(|_, impairment| *impairment != DiskImpairment::default());
+    slots
 }
 
 /// Which network cards of a member have no cable. Its cards are given by their networks and MAC addresses.
@@ -385,7 +408,8 @@ mod tests {
 
     #[test]
     fn of_several_faults_of_a_disk_the_worst_counts() {
-        let fault = |vm: &str, disk| FaultKind::Disk { vm: vm.into(), disk };
+        let fault =
+            |vm: &str, disk| FaultKind::Disk { vm: vm.into(), disk, name: None, controller: None };
         let faults = [
             fault(
                 "a",
@@ -397,13 +421,14 @@ mod tests {
             ),
             fault("b", DiskImpairment { iops: Some(20), ..DiskImpairment::default() }),
         ];
-        let disks = disks(faults.iter());
+        let of = |vm, name| on_disk(faults.iter(), (vm, name, 0));
         let worst = DiskImpairment {
             iops: Some(5),
             kib_per_s: Some(9),
             write_errors: true,
             read_errors: false,
         };
-        assert_eq!((disks["a"], disks["b"].iops), (worst, Some(20)));
+        assert_eq!((of("a", None), of("b", None).iops), (worst, Some(20)));
+        assert_eq!(of("a", Some("data")), DiskImpairment::default());
     }
 }

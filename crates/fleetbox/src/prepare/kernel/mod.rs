@@ -7,6 +7,7 @@ mod entry;
 mod ext4;
 mod filesystem;
 mod find;
+pub(crate) mod given;
 mod grub;
 mod initrd;
 mod packed;
@@ -21,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::{Error, ErrorKind, Result};
 use crate::images::qcow2::DiskChain;
 use crate::images::{CachedImage, work};
+use crate::model::hardware::Firmware;
 use crate::model::machine::{Accel, Backend, Boot, BootPlan};
 use crate::model::spec::Arch;
 use crate::progress::{ProgressSink, Stage};
@@ -190,6 +192,27 @@ fn has_loader(error: &Error, partitions: &[Partition]) -> bool {
         && partitions.iter().any(|partition| partition.is_efi)
 }
 
+/// Refuses an image that has no boot loader for that firmware.
+pub(crate) fn check_loader(paths: &Paths, image: &CachedImage, firmware: Firmware) -> Result<()> {
+    let disk = DiskChain::open(paths.root(), &image.path, &image.layers)?;
+    let name = format!("the image {}", image.reference);
+    let has_loader = if firmware == Firmware::Bios {
+        // A BIOS runs the code before the partition table.
+        let mut code = [0; 440];
+        disk.read(&mut code, 0)?;
+        code != [0; 440]
+    } else {
+        find::partitions(&disk, &name)?.iter().any(|partition| partition.is_efi)
+    };
+    if has_loader {
+        return Ok(());
+    }
+    Err(Error::refused(
+        format!("{name} has no boot loader for the firmware {firmware}"),
+        "use a distribution's own cloud image; those of `fleetbox image build` have no boot loader",
+    ))
+}
+
 /// What the boot loader on the machine's own disk would start now: a guest may have installed another kernel, or changed
 /// its arguments. `None` if that is what the plan boots. Files that the plan does not have are taken out of the disk, and
 /// kept beside it.
@@ -197,6 +220,9 @@ fn has_loader(error: &Error, partitions: &[Partition]) -> bool {
 /// Nothing may write to the disk meanwhile.
 pub(crate) fn of_machine(plan: &BootPlan) -> Result<Option<Boot>> {
     let Boot::Kernel { kernel, initrd, cmdline } = &plan.boot else { return Ok(None) };
+    if plan.keeps_kernel {
+        return Ok(None);
+    }
     let member = MemberPaths::at(plan.disk.parent().unwrap_or(&plan.disk).to_owned());
     let overlays = std::iter::once(&plan.disk).chain(&plan.layers);
     let disk = DiskChain::open(&plan.state_root, &plan.image, overlays)?;
@@ -208,7 +234,8 @@ pub(crate) fn of_machine(plan: &BootPlan) -> Result<Option<Boot>> {
     let found = match find::find(&disk, &budget, &partitions, &name) {
         Err(e) if has_loader(&e, &partitions) => {
             let kind = plan.backend.capabilities().firmware;
-            let files = firmware::find(kind, plan.arch).map_err(|lacking| lacking.source(e))?;
+            let files = firmware::find(kind, plan.arch, Firmware::Uefi)
+                .map_err(|lacking| lacking.source(e))?;
             return Ok(Some(Boot::Firmware(firmware::of_machine(files, &member)?)));
         }
         found => found?,
@@ -223,7 +250,7 @@ pub(crate) fn of_machine(plan: &BootPlan) -> Result<Option<Boot>> {
         &own
     };
     let files = BootFiles::of(dir, found.initrd.is_some(), found.cmdline);
-    let new = command_line(&files.cmdline, plan.backend, plan.arch, plan.accel);
+    let new = command_line(&files.cmdline, plan.backend, plan.arch, plan.accel) + &plan.kernel_args;
     let is_same = (&files.kernel, &files.initrd, &new) == (kernel, initrd, cmdline);
     let BootFiles { kernel, initrd, .. } = files;
     Ok((!is_same).then_some(Boot::Kernel { kernel, initrd, cmdline: new }))

@@ -15,16 +15,28 @@ pub(super) fn unpacked(file: Vec<u8>) -> Result<Vec<u8>, String> {
         return Ok(file);
     };
     let kernel = match method {
-        b"gzip" => bounded(flate2::bufread::GzDecoder::new(payload)),
-        // The kernel's build puts the unpacked length behind the frame.
-        b"zstd" | b"zstd22" => zstd::stream::read::Decoder::with_buffer(payload)
-            .ok()
-            .and_then(|decoder| bounded(decoder.single_frame())),
+        b"gzip" | b"zstd" | b"zstd22" => by_magic(payload),
         other => {
             return Err(format!("is packed with \"{}\", not gzip or zstd", other.escape_ascii()));
         }
     };
     kernel.ok_or_else(|| "does not unpack".to_owned())
+}
+
+/// Unpacks the stream of gzip, xz or zstd with which the bytes begin. The kernel's build puts more behind such streams.
+pub(super) fn by_magic(bytes: &[u8]) -> Option<Vec<u8>> {
+    match bytes {
+        [0x1f, 0x8b, ..] => bounded(flate2::bufread::GzDecoder::new(bytes)),
+        [0xfd, b'7', b'z', ..] => {
+            let stream =
+                liblzma::stream::Stream::new_stream_decoder(2 * KERNEL_BYTES_MAX, 0).ok()?;
+            bounded(liblzma::bufread::XzDecoder::new_stream(bytes, stream))
+        }
+        [0x28, 0xb5, 0x2f, ..] => {
+            bounded(zstd::stream::read::Decoder::with_buffer(bytes).ok()?.single_frame())
+        }
+        _ => None,
+    }
 }
 
 /// The name of a zboot image's compression, and its packed kernel.

@@ -57,6 +57,8 @@ pub(crate) enum RootStep {
     Link { text: CString, at: CString },
     /// Mounts the source at the target, read-only unless `writable`. It must be the file `id`.
     Bind { source: CString, target: CString, id: FileId, writable: bool },
+    /// Mounts a part of the child's own directory in `/proc`, which does not exist before the fork.
+    BindOwn { source: CString, target: CString },
 }
 
 /// The identity of a file or directory. Its name may lead to another one by the time it is used.
@@ -96,6 +98,8 @@ pub(crate) struct Confinement {
     pub descriptors_max: u64,
     /// The child's working directory, in its own root.
     pub directory: CString,
+    /// The capabilities that the child has if its user is 0.
+    pub kept: CapabilitySet,
     pub filter: Filter,
 }
 
@@ -126,14 +130,14 @@ impl Confinement {
         }
         chdir(&*self.directory)?;
         // This needs capabilities, so it comes before the change of user.
-        capability::drop_bounding(CapabilitySet::empty())?;
+        capability::drop_bounding(self.kept)?;
         if let Some(ChildUser { uid, gid, groups }) = &self.user {
             let (uid, gid) = (Uid::from_raw(*uid), Gid::from_raw(*gid));
             thread::set_thread_groups(groups)?;
             thread::set_thread_res_gid(gid, gid, gid)?;
             thread::set_thread_res_uid(uid, uid, uid)?;
         }
-        capability::keep_only(CapabilitySet::empty())?;
+        capability::keep_only(self.kept)?;
         // Where its parent has no pid namespace, nothing else ends the child when the parent is killed. A change of user
         // would undo this.
         set_parent_process_death_signal(Some(Signal::KILL))?;
@@ -194,6 +198,7 @@ fn take(step: &RootStep) -> io::Result<()> {
             rustix::fs::mknodat(CWD, &**at, FileType::RegularFile, mode, 0)
         }
         RootStep::Link { text, at } => rustix::fs::symlink(&**text, &**at),
+        RootStep::BindOwn { source, target } => bind(source, target, true),
         RootStep::Bind { source, target, id, writable } => {
             bind(source, target, *writable)?;
             let stat = rustix::fs::stat(&**target)?;

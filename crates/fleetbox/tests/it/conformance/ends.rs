@@ -103,7 +103,7 @@ pub(super) async fn a_power_cut_keeps_what_was_synced(bed: &mut Bed) -> Result<(
 
 /// Makes writes fail for a moment. Afterwards the guest's file system refuses writes until the guest boots again.
 async fn writes_fail(vm: &Vm) -> Result<()> {
-    let failing = vm.disk().write_errors().apply().await?;
+    let failing = vm.disk("root").write_errors().apply().await?;
     let error = vm.ssh("echo after > after && sync after").await.unwrap_err();
     assert!(error.output().is_some(), "{}", error.report());
     failing.heal().await
@@ -165,7 +165,7 @@ pub(super) async fn a_stopped_one_refuses_calls_at_once(bed: &mut Bed) -> Result
     }
     assert!(began.elapsed() < Duration::from_secs(20), "calls to a stopped machine waited");
     // The console of a stopped machine can still be read.
-    assert!(!vm.console().await?.is_empty());
+    assert!(!vm.console_log().await?.is_empty());
     Ok(())
 }
 

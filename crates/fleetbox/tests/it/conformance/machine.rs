@@ -45,7 +45,7 @@ pub(super) async fn a_start_of_a_running_one_joins_it(bed: &mut Bed) -> Result<(
 }
 
 pub(super) async fn the_console_has_the_boot(bed: &mut Bed) -> Result<()> {
-    let console = bed.vm().console().await?;
+    let console = bed.vm().console_log().await?;
     // A virtio console begins when the guest has loaded its driver.
     let early = if bed.backend == fleetbox::Backend::Vz { "Cloud-init" } else { "Linux version" };
     assert!(String::from_utf8_lossy(&console).contains(early));
@@ -275,7 +275,7 @@ pub(super) async fn a_slow_disk_is_as_slow_as_asked(bed: &mut Bed) -> Result<()>
         return Ok(());
     }
     let free = read_disk(vm, 1024).await?;
-    let slow = vm.disk().kib_per_s(256).apply().await?;
+    let slow = vm.disk("root").kib_per_s(256).apply().await?;
     let slowed = read_disk(vm, 1024).await?;
     // Other programs in the guest may use the disk, too, and the limit does not apply to the first tenth of a second.
     assert!(slowed > 3.0 && slowed > free, "{slowed} s, and {free} s without");
@@ -292,7 +292,7 @@ pub(super) async fn a_disk_that_fails_reads_says_so(bed: &mut Bed) -> Result<()>
     }
     // This first read loads the command's own files into the guest's memory.
     read_disk(vm, 64).await?;
-    let failing = vm.disk().read_errors().apply().await?;
+    let failing = vm.disk("root").read_errors().apply().await?;
     let error = read_disk(vm, 64).await.unwrap_err();
     failing.heal().await?;
     assert!(error.output().is_some(), "{}", error.report());
@@ -315,13 +315,13 @@ pub(super) async fn a_full_disk_has_no_space(bed: &mut Bed) -> Result<()> {
 
 pub(super) async fn a_bad_disk_is_refused_or_listed(bed: &mut Bed) -> Result<()> {
     let vm = bed.vm();
-    let nothing = vm.disk().apply().await.unwrap_err();
+    let nothing = vm.disk("root").apply().await.unwrap_err();
     assert_eq!(nothing.kind(), ErrorKind::InvalidSpec);
     let can = bed.backend.capabilities();
     if !can.disk_fill {
         assert_eq!(vm.fill_disk(0).await.unwrap_err().kind(), ErrorKind::Unsupported);
     }
-    let bad = vm.disk().iops(1000).apply().await;
+    let bad = vm.disk("root").iops(1000).apply().await;
     if !can.disk_faults {
         assert_eq!(bad.unwrap_err().kind(), ErrorKind::Unsupported);
         return Ok(());

@@ -14,6 +14,7 @@ macro_rules! for_each_backend {
     )*};
 }
 
+mod additions;
 mod bed;
 mod clusters;
 mod commands;
@@ -33,6 +34,7 @@ use std::time::{Duration, Instant};
 
 use fleetbox::{Backend, ErrorKind, Result};
 
+pub(crate) use self::additions::kill_server;
 use self::bed::Bed;
 pub(crate) use self::ends::monitor;
 use crate::require;

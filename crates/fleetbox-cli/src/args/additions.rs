@@ -1,0 +1,147 @@
+//! Owns the grammar of what a user adds to a stock machine: a kernel, storage, hardware and user data. It must not run
+//! commands.
+
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::{Args as ClapArgs, ValueHint};
+use fleetbox::Firmware;
+use fleetbox::value::Refused;
+
+/// The most bytes of a file that are read. The library takes less.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+#[derive(Debug, ClapArgs)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag of the command line")]
+pub(crate) struct Additions {
+    /// Boot this kernel: a bzImage, vmlinux or Image [default: the image's]
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, help_heading = "Kernel")]
+    pub kernel: Option<PathBuf>,
+    /// Boot with this initrd [default: the image's, or none with --kernel]
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, help_heading = "Kernel")]
+    pub initrd: Option<PathBuf>,
+    /// Mount the kernel's installed modules at /lib/modules/RELEASE
+    #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath, help_heading = "Kernel")]
+    pub modules: Option<PathBuf>,
+    /// Add arguments to the kernel's command line (repeatable)
+    #[arg(long, value_name = "ARGS", help_heading = "Kernel")]
+    pub kernel_args: Vec<String>,
+    /// Listen for gdb on this host's loopback, where every user can connect, and boot with nokaslr
+    #[arg(long, help_heading = "Kernel")]
+    pub gdb: bool,
+    /// Leave the machine running if its boot fails, for `console` and `dump`
+    #[arg(long, help_heading = "Kernel")]
+    pub keep_failed: bool,
+    /// Add a disk: NAME:SIZE, NAME:file=PATH or NAME:image=IMAGE; after commas bus=virtio|scsi|nvme, serial=TEXT,
+    /// wwn=HEX, blocks=512/4096, rotational, no-discard, read-only, durable, shared, multipath (repeatable)
+    #[arg(long, value_name = "DISK", help_heading = "Storage")]
+    pub add_disk: Vec<String>,
+    /// Give the machine slots for disks that `disk attach` attaches while it runs
+    #[arg(long, value_name = "N", help_heading = "Storage")]
+    pub disk_slots: Option<u8>,
+    /// Share a directory of this host with the guest, live: HOST:GUEST, or HOST:GUEST:ro; needs virtiofsd (repeatable)
+    #[arg(long, value_name = "HOST:GUEST", value_parser = paths, value_hint = ValueHint::DirPath, help_heading = "Storage")]
+    pub mount: Vec<(PathBuf, String)>,
+    /// Boot by a firmware and the image's own boot loader [default: start the kernel directly]
+    #[arg(long, value_parser = firmware(), help_heading = "Hardware")]
+    pub firmware: Option<Firmware>,
+    /// Add a TPM 2; needs swtpm
+    #[arg(long, help_heading = "Hardware")]
+    pub tpm: bool,
+    /// Add an OEM string to the SMBIOS tables (repeatable)
+    #[arg(long, value_name = "TEXT", help_heading = "Hardware")]
+    pub smbios_string: Vec<String>,
+    /// Set the real-time clock at each start, in UTC, such as 2038-01-19T03:10:00
+    #[arg(long, value_name = "DATE", value_parser = date, help_heading = "Hardware")]
+    pub rtc_base: Option<SystemTime>,
+    /// Model of the CPUs, as QEMU names it
+    #[arg(long, value_name = "MODEL", help_heading = "Hardware")]
+    pub cpu_model: Option<String>,
+    /// Sockets, cores in each socket and threads in each core, such as 2,2,1
+    #[arg(long, value_name = "S,C,T", value_parser = topology, conflicts_with = "cpus", help_heading = "Hardware")]
+    pub cpu_topology: Option<[u32; 3]>,
+    /// Split the CPUs and the memory evenly into NUMA nodes
+    #[arg(long, value_name = "N", help_heading = "Hardware")]
+    pub numa_nodes: Option<u32>,
+    /// Back the memory with huge pages that this host has reserved
+    #[arg(long, help_heading = "Hardware")]
+    pub hugepages: bool,
+    /// Use QEMU, and pass an argument to it; unsupported (repeatable)
+    #[arg(long, value_name = "ARG", allow_hyphen_values = true, help_heading = "Hardware")]
+    pub qemu_arg: Vec<String>,
+    /// The same for cloud-hypervisor
+    #[arg(
+        long,
+        value_name = "ARG",
+        allow_hyphen_values = true,
+        conflicts_with = "qemu_arg",
+        help_heading = "Hardware"
+    )]
+    pub cloud_hypervisor_arg: Vec<String>,
+    /// Add user data for cloud-init: a cloud-config or a script (repeatable)
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, value_parser = text_of, help_heading = "First boot")]
+    pub user_data: Vec<String>,
+    /// Vendor data for cloud-init
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, value_parser = text_of, help_heading = "First boot")]
+    pub vendor_data: Option<String>,
+    /// Time zone, such as Europe/Lisbon
+    #[arg(long, value_name = "ZONE", help_heading = "First boot")]
+    pub timezone: Option<String>,
+    /// Locale, such as `de_DE.UTF-8`
+    #[arg(long, help_heading = "First boot")]
+    pub locale: Option<String>,
+    /// Install packages, separated by commas
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', help_heading = "First boot")]
+    pub packages: Vec<String>,
+    /// Write a small file of this host into the guest (repeatable)
+    #[arg(long, value_name = "HOST:GUEST", value_parser = file, value_hint = ValueHint::FilePath, help_heading = "First boot")]
+    pub file: Vec<(String, Vec<u8>)>,
+    /// Run a shell command as root (repeatable)
+    #[arg(long, value_name = "COMMAND", help_heading = "First boot")]
+    pub run_once: Vec<String>,
+    /// Give the guest's user a password, for a login at `console`
+    #[arg(long, value_name = "PASSWORD", help_heading = "First boot")]
+    pub console_login: Option<String>,
+}
+
+fn firmware() -> impl TypedValueParser<Value = Firmware> {
+    PossibleValuesParser::new(["uefi", "secure-boot", "bios"]).try_map(|word| word.parse())
+}
+
+fn date(text: &str) -> Result<SystemTime, Refused> {
+    humantime::parse_rfc3339_weak(text)
+        .map_err(|_| Refused::new("not a date", "write it as 2038-01-19T03:10:00"))
+}
+
+fn topology(text: &str) -> Result<[u32; 3], Refused> {
+    let numbers: Option<Vec<u32>> = text.split(',').map(|part| part.parse().ok()).collect();
+    let three = numbers.and_then(|numbers| numbers.try_into().ok());
+    three.ok_or_else(|| {
+        Refused::new("not three numbers", "write SOCKETS,CORES,THREADS, such as 2,2,1")
+    })
+}
+
+/// `HOST:GUEST`. The guest's path begins after the last colon that a slash follows.
+fn paths(text: &str) -> Result<(PathBuf, String), Refused> {
+    let parts = text.rsplit_once(":/").map(|(host, guest)| (host.into(), format!("/{guest}")));
+    parts.ok_or_else(|| Refused::new("not a pair of paths", "write HOST:GUEST, such as .:/src"))
+}
+
+/// The guest's path, and the content of the host's file.
+fn file(text: &str) -> Result<(String, Vec<u8>), Refused> {
+    let (host, guest) = paths(text)?;
+    Ok((guest, bytes_of(&host)?))
+}
+
+fn text_of(path: &str) -> Result<String, Refused> {
+    String::from_utf8(bytes_of(path.as_ref())?).map_err(|_| Refused::bare("not a file of text"))
+}
+
+fn bytes_of(path: &Path) -> Result<Vec<u8>, Refused> {
+    let mut bytes = Vec::new();
+    let read = std::fs::File::open(path)
+        .and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
+    read.map(|_| bytes).map_err(|e| Refused::new(format!("not readable: {e}"), "check the path"))
+}

@@ -1,0 +1,43 @@
+//! Owns the changes to the disks of a running member. Each is a change of its plan, too, so that the member keeps it when
+//! it is saved or boots again. It must not make or remove the files of a disk.
+
+use super::HolderState;
+use crate::error::Result;
+use crate::model::disk::DiskPlan;
+use crate::model::machine::BootPlan;
+use crate::model::spec::Name;
+
+impl HolderState {
+    pub(in crate::holder) async fn attach_disk(&self, vm: &Name, disk: DiskPlan) -> Result<()> {
+        let (machine, _turn) = self.machine_in_turn(vm).await?;
+        if self.running(vm, |member| member.plan.disks.contains(&disk))? {
+            return Ok(());
+        }
+        machine.attach_disk(&disk).await?;
+        self.change_plan(vm, |plan| plan.disks.push(disk)).await
+    }
+
+    pub(in crate::holder) async fn detach_disk(&self, vm: &Name, name: &Name) -> Result<()> {
+        let (machine, _turn) = self.machine_in_turn(vm).await?;
+        let disks = self.running(vm, |member| member.plan.disks.clone())?;
+        let Some(disk) = disks.iter().find(|disk| disk.placed.name == *name) else { return Ok(()) };
+        machine.detach_disk(disk).await?;
+        self.change_plan(vm, |plan| plan.disks.retain(|other| other != disk)).await
+    }
+
+    pub(in crate::holder) async fn grow_disk(&self, vm: &Name, bytes: u64) -> Result<()> {
+        let (machine, _turn) = self.machine_in_turn(vm).await?;
+        machine.grow_disk(bytes).await?;
+        self.change_plan(vm, |plan| plan.disk_bytes = bytes).await
+    }
+
+    /// Changes the plan, and applies the faults to its disks. Returns an error if the machine has ended meanwhile.
+    async fn change_plan(&self, vm: &Name, change: impl FnOnce(&mut BootPlan)) -> Result<()> {
+        self.machine(vm)?;
+        if let Some(member) = self.lock().members.get_mut(vm) {
+            change(&mut member.plan);
+        }
+        self.follow().await;
+        Ok(())
+    }
+}

@@ -1,0 +1,168 @@
+//! Owns the steps of a start for what a caller adds to a stock machine: a kernel, further disks, live mounts and user
+//! data. It must not know their formats; `prepare` does.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::StartRequest;
+use crate::error::{Error, ErrorKind, Result};
+use crate::images::{self, work};
+use crate::model::disk::{self, Disk, DiskSource, PlacedDisk};
+use crate::model::spec::{VmSpec, is_default};
+use crate::prepare::host_file::HostFile;
+use crate::prepare::kernel::given;
+use crate::prepare::{fixture, further_disk};
+use crate::progress::ProgressSink;
+use crate::ssh::{Command, Session};
+use crate::store::paths::{ClusterPaths, MemberPaths, Paths};
+use crate::store::record::VmRecord;
+use crate::store::whole::half_made_dir;
+use crate::sys::nofollow;
+use crate::{console, waits};
+
+/// Waits for the end of cloud-init. Prints its result, and to standard error the end of its steps' output.
+const RESULT: &str = r#"until [ -s /run/cloud-init/result.json ]; do sleep "$1"; done
+tail -c 65536 /run/cloud-init/result.json
+grep -v '^ci-info' /var/log/cloud-init-output.log | tail -n 40 | tail -c 8192 >&2"#;
+
+/// Refuses files and directories that each start needs, and that cannot be used.
+pub(super) fn check(paths: &Paths, spec: &VmSpec) -> Result<()> {
+    spec.kernel.files().try_for_each(|path| HostFile::open(path).map(drop))?;
+    for mount in &spec.mounts {
+        fixture::check_directory("mount", &mount.host, paths.root())?;
+        let real = mount.host.canonicalize().ok().zip(paths.root().canonicalize().ok());
+        if real.is_some_and(|(host, root)| host.starts_with(root)) {
+            let message = format!("the mount {} is in the state root", mount.host.display());
+            return Err(Error::new(ErrorKind::InvalidPath, message).hint("give another directory"));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses the file of a disk if it cannot be copied.
+pub(super) fn check_disk(disk: &Disk) -> Result<()> {
+    let DiskSource::File(path) = &disk.source else { return Ok(()) };
+    let file = HostFile::open(path)?;
+    file.check_unused()?;
+    disk.check_size(file.size_bytes)
+}
+
+/// Texts that differ once a file or image was changed that the machine is made from.
+pub(super) async fn stamps(paths: &Paths, request: &StartRequest) -> Result<Vec<String>> {
+    let StartRequest { spec, progress, .. } = request;
+    let stamp = |path: &PathBuf| Ok(HostFile::open(path)?.stamp);
+    let mut stamps = spec.kernel.files().map(stamp).collect::<Result<Vec<_>>>()?;
+    for disk in &spec.disks {
+        match &disk.source {
+            DiskSource::File(path) => stamps.push(stamp(path)?),
+            DiskSource::Image(image) => {
+                stamps.push(
+                    images::resolve_for(None, paths, image, spec.arch, progress).await?.digest,
+                );
+            }
+            DiskSource::Blank { .. } | DiskSource::Invalid(_) => {}
+        }
+    }
+    Ok(stamps)
+}
+
+/// Makes the files of a VM that is not restored, and records its disks.
+pub(super) async fn make(
+    paths: &Paths,
+    record: &mut VmRecord,
+    member: &MemberPaths,
+    progress: &ProgressSink,
+) -> Result<()> {
+    copy_kernel(&record.spec, member).await?;
+    for disk in record.spec.disks.clone() {
+        let slots = disk::free_slots(&disk, &record.placed_disks, record.spec.all_disk_slots())?;
+        let made = make_disk(paths, (record, member), disk, progress).await?;
+        record.placed_disks.push(PlacedDisk { slots, ..made });
+    }
+    Ok(())
+}
+
+/// Makes the files of a further disk of that VM. The caller has the cluster's lock.
+pub(crate) async fn make_disk(
+    paths: &Paths,
+    (record, member): (&VmRecord, &MemberPaths),
+    disk: Disk,
+    progress: &ProgressSink,
+) -> Result<PlacedDisk> {
+    check_disk(&disk)?;
+    // The image cannot be removed while it is held here.
+    let (source, _image) = match &disk.source {
+        DiskSource::File(path) => (path.clone(), None),
+        DiskSource::Image(image) => {
+            let image = images::resolve_for(None, paths, image, record.spec.arch, progress).await?;
+            // The guest could not tell its root partition from the copy.
+            if !image.layers.is_empty() || image.path == record.image_path {
+                let problem = "cannot be a derived image, or the image that the machine boots";
+                return Err(disk.refused(problem, "use another image"));
+            }
+            (image.path.clone(), Some(image))
+        }
+        DiskSource::Blank { .. } | DiskSource::Invalid(_) => (PathBuf::new(), None),
+    };
+    let added = member.added();
+    work::run("make a disk", move |cancel| further_disk::make(disk, &source, &added, cancel)).await
+}
+
+async fn copy_kernel(spec: &VmSpec, member: &MemberPaths) -> Result<()> {
+    if spec.kernel.files().next().is_none() {
+        return Ok(());
+    }
+    let (spec, added) = (spec.clone(), member.added());
+    work::run("copy a kernel", move |cancel| given::copy(&spec, &added, cancel)).await
+}
+
+/// Copies the caller's kernel again before an existing VM boots: it may have been rebuilt.
+pub(super) async fn renew(cluster: &ClusterPaths, record: &VmRecord) -> Result<()> {
+    let spec = &record.spec;
+    let copies = given::copies(&spec.kernel, &cluster.member(&record.name).added());
+    if copies.is_empty() {
+        return Ok(());
+    }
+    let half_made = half_made_dir(cluster.dir())?;
+    let fresh = MemberPaths::at(half_made.path().to_owned());
+    copy_kernel(spec, &fresh).await?;
+    given::check_modules(spec, &fresh.added())?;
+    let mut pairs = given::copies(&spec.kernel, &fresh.added()).into_iter().zip(copies);
+    pairs.try_for_each(|(from, to)| {
+        nofollow::rename(&from, &to).map_err(|e| Error::io("make", &to, e))
+    })
+}
+
+/// Waits until cloud-init has done what the caller added, which goes on after the first login.
+pub(super) async fn user_data_is_done(
+    session: &Session,
+    record: &VmRecord,
+    limit: Duration,
+) -> Result<()> {
+    if is_default(&record.spec.user_data) || !record.backend.capabilities().guest {
+        return Ok(());
+    }
+    let pause = waits::USER_DATA_LOOK.as_secs_f64().to_string();
+    let mut asking = Command::new(session.clone(), "sh");
+    let output =
+        match asking.args(["-c", RESULT, "sh", &pause]).sudo().timeout(limit).output().await {
+            Err(e) if e.kind() == ErrorKind::TimedOut => {
+                let message = format!("the user data was not done within {} s", limit.as_secs());
+                return Err(Error::new(ErrorKind::BootFailed, message)
+                    .hint("give the start a longer timeout"));
+            }
+            output => output?,
+        };
+    let result: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+    let why = match result["v1"]["errors"].as_array() {
+        Some(errors) if errors.is_empty() => return Ok(()),
+        Some(errors) => errors.iter().filter_map(Value::as_str).collect::<Vec<_>>().join("; "),
+        None => "the result of cloud-init cannot be read".to_owned(),
+    };
+    Err(Error::new(ErrorKind::BootFailed, "a step of the user data failed")
+        .because(&why)
+        .detail(format!("cloud-init's last lines:\n{}", console::harmless(&output.stderr)))
+        .hint("mend the step; to look around in the guest, start it with `keep_failed` or `up --keep-failed`"))
+}

@@ -1,0 +1,55 @@
+//! Owns reading the text form of a [`Disk`]. It must not judge the values.
+
+use std::str::FromStr;
+
+use super::{Bus, Disk, DiskSource};
+use crate::error::{Error, Result};
+use crate::words::Worded;
+
+pub(super) const HINT: &str =
+    "write NAME:SIZE, NAME:file=PATH or NAME:image=IMAGE, such as data:10G,bus=scsi";
+
+impl From<&str> for Disk {
+    /// Reads the text form. If it is invalid, the disk's use fails and says why.
+    fn from(text: &str) -> Self {
+        let (name, rest) = text.split_once(':').unwrap_or((text, ""));
+        let invalid = |problem| Self::of(name.to_owned(), DiskSource::Invalid(problem));
+        let mut parts = rest.split(',');
+        let source = parts.next().unwrap_or_default();
+        let disk = match source.split_once('=') {
+            Some(("file", path)) => Self::file(name, path),
+            Some(("image", image)) => Self::image(name, image),
+            _ if source.is_empty() => invalid("has no size".to_owned()),
+            _ => Self::blank(name, source),
+        };
+        let read = parts.try_fold(disk, |disk, part| with_option(disk, part).ok_or(part));
+        read.unwrap_or_else(|part| invalid(format!("has the invalid option {part:?}")))
+    }
+}
+
+fn with_option(disk: Disk, option: &str) -> Option<Disk> {
+    Some(match option.split_once('=').unwrap_or((option, "")) {
+        ("bus", word) => disk.bus(Bus::of_word(word)?),
+        ("serial", serial) => disk.serial(serial),
+        ("wwn", digits) => disk.wwn(u64::from_str_radix(digits.trim_start_matches("0x"), 16).ok()?),
+        ("blocks", sizes) => {
+            let (logical, physical) = sizes.split_once('/').unwrap_or((sizes, sizes));
+            disk.block_bytes(logical.parse().ok()?, physical.parse().ok()?)
+        }
+        ("rotational", "") => disk.rotational(),
+        ("no-discard", "") => disk.discard(false),
+        ("read-only", "") => disk.read_only(),
+        ("durable", "") => disk.durable(),
+        ("shared", "") => disk.shared(),
+        ("multipath", "") => disk.multipath(),
+        _ => return None,
+    })
+}
+
+impl FromStr for Disk {
+    type Err = Error;
+    fn from_str(text: &str) -> Result<Self> {
+        let disk = Self::from(text);
+        disk.check().map(|()| disk)
+    }
+}

@@ -1,0 +1,103 @@
+//! Owns the settings of a machine's firmware, processors and further devices. It must not know how a monitor gets them.
+
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use super::spec::{Arch, VmSpec};
+use crate::error::{Error, Result};
+use crate::words::{Worded, words};
+
+/// The first second of the year 10000, which no clock shows.
+const RTC_SECONDS_END: u64 = 253_402_300_800;
+
+words! {
+    /// The firmware that starts the boot loader of an image. See [`VmBuilder::firmware`](crate::VmBuilder::firmware).
+    ///
+    /// ```
+    /// assert_eq!("secure-boot".parse::<fleetbox::Firmware>().unwrap(), fleetbox::Firmware::SecureBoot);
+    /// ```
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+    #[serde(rename_all = "kebab-case")]
+    #[non_exhaustive]
+    pub enum Firmware {
+        /// UEFI without Secure Boot.
+        Uefi = "uefi",
+        /// UEFI with Secure Boot, and with the keys that the host's distribution has enrolled: usually Microsoft's.
+        SecureBoot = "secure-boot",
+        /// SeaBIOS, for x86 guests only.
+        Bios = "bios",
+    }
+
+    /// The word used by `--firmware`.
+    pub fn as_str;
+}
+
+impl FromStr for Firmware {
+    type Err = Error;
+    fn from_str(text: &str) -> Result<Self> {
+        Self::of_word(text).ok_or_else(|| {
+            Error::refused(format!("unknown firmware {text:?}"), "use uefi, secure-boot or bios")
+        })
+    }
+}
+
+/// How a machine differs from the usual one.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Hardware {
+    pub firmware: Option<Firmware>,
+    pub tpm: bool,
+    /// The strings of the SMBIOS table of type 11.
+    pub smbios_strings: Vec<String>,
+    /// The time of the real-time clock at each start, in seconds since 1970.
+    pub rtc_base_s: Option<u64>,
+    pub cpu_model: Option<String>,
+    /// The numbers of sockets, of cores in each, and of threads in each core.
+    pub topology: Option<[u32; 3]>,
+    pub numa_nodes: Option<u32>,
+    pub hugepages: bool,
+    /// Whether the monitor has a stub for gdb.
+    pub gdb: bool,
+    pub qemu_args: Vec<String>,
+    pub cloud_hypervisor_args: Vec<String>,
+}
+
+impl Hardware {
+    /// Whether it needs a backend with [`Capability::Hardware`](crate::Capability). Every backend has UEFI.
+    pub(super) fn is_special(&self) -> bool {
+        let firmware = self.firmware.filter(|firmware| *firmware != Firmware::Uefi);
+        Self { firmware, gdb: false, cloud_hypervisor_args: Vec::new(), ..self.clone() }
+            != Self::default()
+    }
+}
+
+/// Refuses hardware that does not fit the rest of the machine.
+pub(super) fn check(spec: &VmSpec) -> Result<()> {
+    let hardware = &spec.hardware;
+    let nodes = hardware.numa_nodes.unwrap_or(1);
+    let product = |parts: [u32; 3]| parts.into_iter().fold(1, u32::saturating_mul);
+    let is_odd = |text: &String| text.is_empty() || text.contains('\0');
+    let (problem, hint) = if hardware.topology.is_some_and(|parts| product(parts) != spec.cpus) {
+        ("the number of CPUs does not match their topology", "give only the topology")
+    } else if !spec.cpus.is_multiple_of(nodes) || !spec.memory_mib.is_multiple_of(nodes) {
+        (
+            "the CPUs and the memory cannot be split among the NUMA nodes",
+            "give each node the same share of both",
+        )
+    } else if hardware.firmware == Some(Firmware::Bios) && spec.arch != Arch::X86_64 {
+        ("only x86 guests have a BIOS", "use uefi")
+    } else if hardware.firmware.is_some() && !super::spec::is_default(&spec.kernel) {
+        (
+            "with a firmware the image's boot loader chooses the kernel and its arguments",
+            "give either the firmware or the kernel's options",
+        )
+    } else if hardware.smbios_strings.iter().chain(&hardware.cpu_model).any(is_odd) {
+        ("an SMBIOS string or the CPU model is empty or has a zero byte", "give plain text")
+    } else if hardware.rtc_base_s.is_some_and(|seconds| seconds >= RTC_SECONDS_END) {
+        ("the real-time clock cannot show that time", "give one of the years 1970 to 9999")
+    } else {
+        return Ok(());
+    };
+    Err(Error::refused(problem, hint))
+}

@@ -1,0 +1,73 @@
+//! Owns opening and copying the files of the host that a caller names for a machine. Under sudo they are read with the
+//! rights of the invoking user. It must not know what is in them.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use rustix::fs::{Mode, OFlags};
+
+use crate::error::{Error, ErrorKind, Result};
+use crate::images::sparse;
+use crate::images::work::Cancel;
+use crate::sys::{fd, nofollow, user};
+
+/// A regular file that is not empty.
+pub(crate) struct HostFile<'a> {
+    pub file: File,
+    path: &'a Path,
+    pub size_bytes: u64,
+    /// A text that differs once the file was changed or replaced.
+    pub stamp: String,
+}
+
+impl<'a> HostFile<'a> {
+    pub(crate) fn open(path: &'a Path) -> Result<Self> {
+        let refused =
+            |kind, problem| Error::new(kind, format!("the file {} {problem}", path.display()));
+        let invalid = |problem| refused(ErrorKind::InvalidPath, problem).hint("check the path");
+        let open = || -> io::Result<_> {
+            // A pipe in the file's place would make open(2) wait.
+            let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
+            let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+            Ok((file.metadata()?, file))
+        };
+        let opened = user::as_invoking(open).flatten();
+        let (metadata, file) = opened.map_err(|e| invalid("cannot be opened").source(e))?;
+        if path.to_str().is_none() {
+            return Err(invalid("has a path that is not valid UTF-8"));
+        } else if !metadata.is_file() {
+            return Err(invalid("is not a regular file"));
+        } else if metadata.len() == 0 {
+            return Err(invalid("is empty"));
+        }
+        let size_bytes = metadata.len();
+        let stamp = format!(
+            "{} {size_bytes} {}.{}",
+            metadata.ino(),
+            metadata.mtime(),
+            metadata.mtime_nsec()
+        );
+        Ok(Self { file, path, size_bytes, stamp })
+    }
+
+    /// Refuses a file that a monitor has locked: its copy might be inconsistent.
+    pub(crate) fn check_unused(&self) -> Result<()> {
+        // A file system may have no locks at all.
+        if !fd::is_locked(&self.file).unwrap_or(false) {
+            return Ok(());
+        }
+        let message = format!("the file {} is in use", self.path.display());
+        Err(Error::new(ErrorKind::Conflict, message).hint("stop the machine that has it first"))
+    }
+
+    /// Copies the file with its holes, and syncs the copy.
+    pub(crate) fn copy(&self, to: &Path, cancel: &Cancel) -> Result<()> {
+        let io = |e| Error::io("write", to, e);
+        let copy =
+            nofollow::open_file(to, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL).map_err(io)?;
+        sparse::copy_into(&self.file, self.path, &copy, |_, _| cancel.check())?;
+        copy.sync_all().map_err(io)
+    }
+}

@@ -1,0 +1,71 @@
+//! Owns the options of a [`VmBuilder`] for people who bring or debug a kernel. It must not check them.
+
+use std::path::PathBuf;
+
+use super::VmBuilder;
+use crate::model::kernel::MODULES;
+use crate::model::spec::absolute;
+
+impl VmBuilder {
+    /// Boots the image with this kernel: a bzImage or a vmlinux with `CONFIG_PVH` for x86, an Image for Arm, also packed with
+    /// gzip or as EFI zboot. Default: the image's own. It has no [initrd](VmBuilder::initrd) unless one is given.
+    ///
+    /// The file is read at each start, so [`Vm::restart`](crate::Vm::restart) boots a rebuilt kernel. Snapshots contain
+    /// the kernel, and each build has a golden machine of its own.
+    ///
+    /// The start fails with [`ErrorKind::InvalidPath`](crate::ErrorKind::InvalidPath) if the file cannot be read, and before
+    /// the boot with [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if it is no whole kernel for the guest's
+    /// architecture. Of a kernel with `CONFIG_IKCONFIG` that error also names missing options, such as `CONFIG_VIRTIO_BLK`.
+    ///
+    /// ```no_run
+    /// # async fn example() -> fleetbox::Result<()> {
+    /// let vm = fleetbox::Vm::builder("dev")
+    ///     .kernel("linux/arch/x86/boot/bzImage")
+    ///     .modules("installed/lib/modules/6.18.0")
+    ///     .kernel_args("slub_debug=FZP")
+    ///     .start()
+    ///     .await?;
+    /// vm.ssh("sudo modprobe dummy").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn kernel(self, path: impl Into<PathBuf>) -> Self {
+        self.with(absolute(path.into()), |spec, path| spec.kernel.file = Some(path))
+    }
+
+    /// Boots with this initrd, which is read as a [kernel](VmBuilder::kernel) is. Default: the image's own for the image's
+    /// kernel, and none for another one.
+    pub fn initrd(self, path: impl Into<PathBuf>) -> Self {
+        self.with(absolute(path.into()), |spec, path| spec.kernel.initrd = Some(path))
+    }
+
+    /// Adds arguments to the end of the command line of any kernel that the VM boots. Each call adds more. The start fails
+    /// with [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the line gets longer than 2047 bytes, or if the
+    /// image's own boot loader starts the kernel.
+    pub fn kernel_args(self, args: &str) -> Self {
+        self.with(format!(" {args}"), |spec, args| spec.kernel.args += &args)
+    }
+
+    /// Mounts the modules of the given [kernel](VmBuilder::kernel) at `/lib/modules/RELEASE`, as a
+    /// [fixture](VmBuilder::fixture). `dir` has the `modules.dep` of `make modules_install`. They are mounted after the
+    /// guest's network is up, so what the boot needs must be in the kernel or its initrd. The start fails with
+    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if they are for another release.
+    pub fn modules(self, dir: impl Into<PathBuf>) -> Self {
+        self.fixture(dir, MODULES)
+    }
+
+    /// Gives the machine a stub for gdb at a free port of the host's loopback, and boots with `nokaslr`. Default: no. A
+    /// progress event has the command that connects, and [`VmInfo::gdb`](crate::VmInfo) the address. This needs
+    /// [`Capability::Debug`](crate::Capability). Every user of the host can connect, and then controls the machine.
+    pub fn gdb(self, gdb: bool) -> Self {
+        self.given(move |spec| spec.hardware.gdb = gdb)
+    }
+
+    /// Leaves the machine running, [detached](VmBuilder::detached), if its boot or its user data fails. Default: no. The start
+    /// still fails. [`Vm::find`](crate::Vm::find) then leads to its console and its memory; destroy it afterwards. Such a
+    /// start is never [warm](VmBuilder::warm).
+    pub fn keep_failed(mut self, keep: bool) -> Self {
+        self.keep_failed = keep;
+        self
+    }
+}
