@@ -210,7 +210,9 @@ fn redirect(value: &str, [disk, seed, console]: [&Path; 3], tap: &str) -> Option
     Some(match value {
         _ if value.contains("node-name=file0,") => file("filename=", disk),
         _ if value.contains("node-name=seed0,") => file("filename=", seed),
-        _ if value.contains("id=console0,") => file("path=", console),
+        _ if value.contains("id=console0,") => {
+            format!("file,id=console0,path={}", console.display())
+        }
         _ if value.starts_with("tap,") || value.starts_with("dgram,") => {
             format!("tap,id=net0,ifname={tap},script=no,downscript=no,vhost=off")
         }
@@ -246,7 +248,7 @@ mod tests {
             (
                 "/bin/qemu -nodefaults -append root=/dev/vda1 console=ttyS0 quiet -machine q35,hpet=off \
                  -blockdev driver=file,filename=/x/disk.qcow2,node-name=file0,discard=unmap \
-                 -blockdev driver=qcow2,node-name=disk0,file=file0 -chardev file,id=console0,path=/x/c.log \
+                 -blockdev driver=qcow2,node-name=disk0,file=file0 -chardev stdio,id=console0,signal=off \
                  -netdev tap,id=net0,fd=10,vhost=off -chardev socket,id=qmp0,fd=11 -mon chardev=qmp0",
                 "/bin/qemu|-nodefaults|-append|root=/dev/vda1 console=ttyS0 quiet|-machine|q35,hpet=off|\
                  -blockdev|driver=file,filename=/d,node-name=file0,discard=unmap|\

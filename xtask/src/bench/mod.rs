@@ -8,6 +8,7 @@ mod fixture;
 mod image;
 mod kvm;
 mod net;
+mod own;
 mod report;
 mod sample;
 mod ssh;
@@ -45,6 +46,18 @@ const FIGURES: &[(&str, &str, Measure)] = &[
     ("fork-memory", "what a second fork takes of the host's memory", warm::more::memory),
     ("fork-pause", "how long a machine stands still to be saved", warm::more::pause),
     ("fork-run", "`fleetbox run -- true`, against a warm start", warm::more::run),
+    (
+        "own-kernel",
+        "a boot of a small kernel, against bare QEMU and the image's kernel",
+        own::kernel,
+    ),
+    ("own-run", "`fleetbox run --kernel`, against virtme-ng", own::run),
+    (
+        "own-devices",
+        "a warm start with disks, TPM and user data, and attaching a disk",
+        own::devices,
+    ),
+    ("own-mount", "5,000 small files of a live mount, against bare virtiofsd", own::mount),
     ("warm-command", "a command over the warm connection, against ssh", ssh::warm_command),
     ("copy-to-guest", "200 MB into the guest, against scp", ssh::copy_to_guest),
     ("copy-from-guest", "200 MB out of the guest, against scp", ssh::copy_from_guest),

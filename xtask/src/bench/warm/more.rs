@@ -67,11 +67,11 @@ pub(in crate::bench) fn memory(stage: &Stage) -> Outcome<Vec<Row>> {
 
 /// The memory of the VM's monitor in MiB, where shared pages count in proportion (Pss).
 fn pss_mib(vm: &Vm) -> Outcome<f64> {
-    let console = format!("path={}", vm.console_path().display());
+    let seed = vm.console_path().with_file_name("seed.img").display().to_string();
     let processes = std::fs::read_dir("/proc").map_err(Failure::io("list", "/proc".as_ref()))?;
     let is_monitor = |process: &PathBuf| {
         let told = std::fs::read(process.join("cmdline")).unwrap_or_default();
-        String::from_utf8_lossy(&told).contains(&console)
+        String::from_utf8_lossy(&told).contains(&seed)
     };
     let monitor = processes.flatten().map(|entry| entry.path()).find(is_monitor);
     let text = std::fs::read_to_string(monitor.unwrap_or_default().join("smaps_rollup"));
