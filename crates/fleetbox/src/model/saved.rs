@@ -36,6 +36,9 @@ pub(crate) struct SavePlan {
     pub spare_tpm: Option<PathBuf>,
 }
 
+/// The extension of the file beside the spare disk that the backend may use for a firmware's variables.
+pub(crate) const SPARE_VARIABLES: &str = "fd";
+
 /// Where to save one further disk.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct DiskSave {

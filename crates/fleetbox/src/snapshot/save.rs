@@ -11,7 +11,7 @@ use super::{maker, waiter};
 use crate::control::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::images::work;
-use crate::model::saved::SavePlan;
+use crate::model::saved::{SPARE_VARIABLES, SavePlan};
 use crate::model::spec::Name;
 use crate::prepare::kernel::given;
 use crate::prepare::{disk, further_disk};
@@ -226,7 +226,7 @@ fn save_plan(record: &VmRecord, saved: &SavedPaths, layers: &[String], token: &s
 fn tidy(record: &VmRecord, saved: &SavedPaths) -> Result<()> {
     let spares = record.attached_disks().map(|placed| saved.added().spare(&placed.name));
     spares
-        .chain([saved.spare(), saved.vmm_log()])
+        .chain([saved.spare(), saved.spare().with_extension(SPARE_VARIABLES), saved.vmm_log()])
         .try_for_each(|path| optional::remove_file(&path))?;
     optional::remove_dir(&saved.spare_tpm())
 }

@@ -44,9 +44,13 @@ async fn an_image_with_a_hidden_kernel_boots_by_its_loader() -> Result<()> {
         "0"
     );
     assert_eq!(vm.state().await?, State::Running);
-    vm.reboot().await?;
-    assert!(vm.ssh("cat /proc/cmdline").await?.contains(MARK));
-    vm.destroy().await
+    let saved = vm.snapshot(&name).await?;
+    vm.destroy().await?;
+    let fork = saved.fork(unique("loader"))?.ephemeral(true).start().await?;
+    fork.reboot().await?;
+    assert!(fork.ssh("cat /proc/cmdline").await?.contains(MARK));
+    fork.destroy().await?;
+    saved.remove()
 }
 
 /// Puts shim before the boot loader, as a distribution does.

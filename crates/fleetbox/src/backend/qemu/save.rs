@@ -23,9 +23,10 @@ use super::{QemuMachine, clock, migration, start};
 use crate::backend::contract::{SaveBarrier, SaveOutcome};
 use crate::backend::{NOWHERE, monitor};
 use crate::error::{Error, ErrorKind, Result};
+use crate::images::sparse;
 use crate::model::disk::DiskPlan;
-use crate::model::machine::{BootPlan, TpmPlan};
-use crate::model::saved::{DiskSave, SavePlan};
+use crate::model::machine::{Boot, BootPlan, FirmwareFiles, TpmPlan};
+use crate::model::saved::{DiskSave, SPARE_VARIABLES, SavePlan};
 use crate::sys::nofollow;
 
 pub(super) async fn save(
@@ -49,7 +50,8 @@ pub(super) async fn save(
         Err(e) => {
             together.fail();
             go_on(machine, paused).await;
-            return Err(failed(e).detail(monitor::tail(&plan.vmm_log)));
+            let logs = [&machine.plan.vmm_log, &plan.vmm_log].map(|log| monitor::tail(log));
+            return Err(failed(e).detail(logs.join("\n")));
         }
     };
     let copies = plan.disks.iter().map(|disk| &disk.copy);
@@ -111,6 +113,11 @@ async fn receiver(
         ..machine.plan.clone()
     };
     like.hardware.gdb = false;
+    // Each monitor needs a file of its own, which may belong to a user of its own. The content comes with the machine.
+    if let Boot::Firmware(FirmwareFiles { variables: Some(variables), .. }) = &mut like.boot {
+        let spare = plan.spare.with_extension(SPARE_VARIABLES);
+        sparse::copy(&std::mem::replace(variables, spare), variables)?;
+    }
     start(&like, MemoryBacking::Received(&plan.memory), ports).await
 }
 
