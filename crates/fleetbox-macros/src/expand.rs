@@ -3,97 +3,144 @@
 
 use proc_macro2::TokenStream as Tokens;
 use quote::{ToTokens, quote};
+use syn::meta::ParseNestedMeta;
 use syn::parse::{ParseStream, Parser};
-use syn::{Attribute, Error, FnArg, Ident, ItemFn, LitStr, Meta, Pat, Result, ReturnType, Token};
+use syn::{Attribute, Error, Expr, Ident, ItemFn, LitStr, Meta, Path, Result, ReturnType, Token};
 
-use crate::option::{machine_option, option, vm};
+use crate::argument::Arguments;
+use crate::matrix::Matrix;
+use crate::option::{duration, name, option, text, vm};
+use crate::setup;
 
-/// The most VMs that a test can take: `fleetbox::testing::Machines` has no longer tuples.
-const ARGUMENTS_MAX: usize = 6;
+/// The attributes that make several tests of a function, and give it further arguments.
+const WITH_CASES: [&str; 3] = ["rstest", "test_case", "test_matrix"];
 
-pub(crate) fn expand(options: Tokens, item: Tokens) -> Result<Tokens> {
-    let mut function: ItemFn = syn::parse2(item)?;
-    check(&function)?;
-    let mut configure = quote!();
-    let parser = syn::meta::parser(|meta| {
-        configure.extend(option(&meta)?);
+/// All options of the attribute.
+#[derive(Default)]
+struct TestOptions {
+    /// The calls on `Test`, and those on `Setup`.
+    calls: Tokens,
+    setup_calls: Tokens,
+    setup: Option<Path>,
+    matrix: Matrix,
+    library: Option<Path>,
+}
+
+impl TestOptions {
+    fn add(&mut self, meta: &ParseNestedMeta<'_>) -> Result<()> {
+        let value = || meta.value()?.parse::<Expr>();
+        match name(meta).as_str() {
+            "images" | "kernels" | "backends" => self.matrix.add(meta)?,
+            "setup" => self.setup = Some(meta.value()?.parse()?),
+            "setup_inputs" => {
+                self.setup_calls.extend(value().map(|paths| quote!(.inputs(#paths)))?)
+            }
+            "setup_timeout" => {
+                self.setup_calls.extend(duration(meta).map(|limit| quote!(.timeout(#limit)))?)
+            }
+            "crate" => {
+                let path = value()?;
+                self.library = Some(
+                    text(&path).map_or_else(|| syn::parse2(quote!(#path)), |path| path.parse())?,
+                );
+            }
+            _ => self.calls.extend(option(meta)?),
+        }
         Ok(())
-    });
-    parser.parse2(options)?;
-    configure.extend(own_options(&mut function)?);
-
-    let ItemFn { attrs, vis, sig, block } = &function;
-    // libtest would take a failed start for the panic, and a skipped test for a body that did not panic.
-    let (panics, attrs): (Vec<&Attribute>, Vec<&Attribute>) =
-        attrs.iter().partition(|attribute| attribute.path().is_ident("should_panic"));
-    for attribute in panics {
-        let expected = expected_panic(attribute)?;
-        configure.extend(quote!(.should_panic(#expected)));
     }
-    let (name, inputs) = (&sig.ident, &sig.inputs);
-    let output = match &sig.output {
-        ReturnType::Default => quote!(()),
-        ReturnType::Type(_, kind) => quote!(#kind),
-    };
-    let names: Vec<Ident> =
-        inputs.iter().enumerate().map(|(at, input)| argument(at, input)).collect();
-    let (named, body) = if names.len() == 1 {
-        (quote!(), quote!(body))
-    } else {
-        let words = names.iter().map(ToString::to_string);
-        (quote!(.names([#(#words),*])), quote!(|(#(#names),*)| body(#(#names),*)))
-    };
-    let (asyncness, run) = match sig.asyncness {
-        Some(_) => (quote!(async), quote!(run)),
-        None => (quote!(), quote!(run_blocking)),
-    };
-    Ok(quote! {
-        #(#attrs)*
-        #[::core::prelude::v1::test]
-        #vis fn #name() -> #output {
-            #asyncness fn body(#inputs) -> #output #block
-            ::fleetbox::testing::Test::new(
-                ::core::concat!(::core::module_path!(), "::", ::core::stringify!(#name)),
-            )
-            #named
-            #configure
-            .#run(#body)
-        }
-    })
+
+    /// The call that gives the test its set-up, if it has one.
+    fn setup(&self, arguments: &Arguments) -> Result<Tokens> {
+        let ((pattern, kind), machines, calls) =
+            (arguments.closure(), &arguments.machines, &self.setup_calls);
+        let function = match &self.setup {
+            Some(function) => function,
+            None if calls.is_empty() => return Ok(quote!()),
+            None => {
+                return Err(Error::new_spanned(calls, "name the set-up, too: `setup = function`"));
+            }
+        };
+        let version = setup::version(function)?;
+        Ok(quote!(.setup(__fleetbox::testing::Setup::new(
+            ::core::any::type_name_of_val(&#function),
+            #version,
+            |#pattern: #kind| #function(#(#machines),*),
+        ) #calls)))
+    }
 }
 
-/// Takes each `#[vm(…)]` off its argument, and returns the calls that give these options to that machine.
-fn own_options(function: &mut ItemFn) -> Result<Tokens> {
-    let (mut calls, is_alone) = (quote!(), function.sig.inputs.len() == 1);
-    for (place, input) in function.sig.inputs.iter_mut().enumerate() {
-        let FnArg::Typed(typed) = input else { continue };
-        for attribute in typed.attrs.extract_if(.., |attribute| attribute.path().is_ident("vm")) {
-            attribute.parse_nested_meta(|meta| {
-                let call = machine_option(&meta)?;
-                calls.extend(if is_alone {
-                    vm(&call)
-                } else {
-                    quote!(.vm_at(#place, |vm| vm #call))
-                });
-                Ok(())
-            })?;
-        }
-    }
-    Ok(calls)
+fn is_one_of(attribute: &Attribute, names: &[&str]) -> bool {
+    attribute.path().segments.last().is_some_and(|last| names.iter().any(|name| last.ident == name))
 }
 
-fn check(function: &ItemFn) -> Result<()> {
-    let sig = &function.sig;
-    if sig.inputs.is_empty() || sig.inputs.len() > ARGUMENTS_MAX {
-        return Err(Error::new_spanned(
-            &sig.ident,
-            "a fleetbox test takes its machines: `vm: Vm`, up to six VMs, or `nodes: Cluster`",
-        ));
-    }
+pub(crate) fn expand(given: Tokens, item: Tokens) -> Result<Tokens> {
+    let ItemFn { mut attrs, vis, mut sig, block } = syn::parse2(item)?;
     if !sig.generics.params.is_empty() {
         return Err(Error::new_spanned(&sig.generics, "a fleetbox test cannot be generic"));
     }
-    Ok(())
+    let mut options = TestOptions::default();
+    syn::meta::parser(|meta| options.add(&meta)).parse2(given)?;
+    let has_cases = attrs.iter().any(|attribute| is_one_of(attribute, &WITH_CASES));
+    let arguments = Arguments::take(&mut sig, has_cases)?;
+    // libtest would take a failed start for the panic, and a skipped test for a body that did not panic. An attribute before
+    // a case of rstest belongs to that case.
+    let after_cases =
+        attrs.iter().rposition(|attribute| is_one_of(attribute, &["case"])).unwrap_or(0);
+    for attribute in
+        attrs.extract_if(after_cases.., |attribute| is_one_of(attribute, &["should_panic"]))
+    {
+        let expected = expected_panic(&attribute)?;
+        options.calls.extend(quote!(.should_panic(#expected)));
+    }
+    if !has_cases && !attrs.iter().any(|attribute| is_one_of(attribute, &["test"])) {
+        attrs.push(syn::parse_quote!(#[::core::prelude::v1::test]));
+    }
+    let (name, inputs, asyncness, returns) = (&sig.ident, &sig.inputs, &sig.asyncness, &sig.output);
+    let output = if let ReturnType::Type(_, kind) = returns { quote!(#kind) } else { quote!(()) };
+    let library = options.library.as_ref().map_or(quote!(::fleetbox), ToTokens::to_token_stream);
+    let (setup, calls, (pattern, kind)) =
+        (options.setup(&arguments)?, &options.calls, arguments.closure());
+    let Arguments { plain, passed, calls: own, .. } = &arguments;
+    // `inner` is the body's function, if it is not beside the test.
+    let test = |name: &Ident, case: Tokens, inner: Tokens, body: Tokens| {
+        let run = match asyncness {
+            Some(_) => {
+                quote!(run::<#kind, #output, _>(move |#pattern| async move { #body(#(#passed),*).await }))
+            }
+            None => quote!(run_blocking::<#kind, #output>(move |#pattern| #body(#(#passed),*))),
+        };
+        let end = format!("::{name}\n");
+        quote!(#vis fn #name(#(#plain),*) #returns {
+            use #library as __fleetbox;
+            #inner
+            __fleetbox::testing::Test::marked(
+                ::core::concat!("a fleetbox test is named ", ::core::module_path!(), #end),
+                #has_cases,
+            ) #calls #case #own #setup .#run
+        })
+    };
+    if options.matrix.0.is_empty() {
+        let test = test(
+            name,
+            quote!(),
+            quote!(#asyncness fn __body(#inputs) #returns #block),
+            quote!(__body),
+        );
+        return Ok(quote!(#(#attrs)* #test));
+    }
+    let lints: Vec<_> = attrs
+        .extract_if(.., |attribute| is_one_of(attribute, &["allow", "expect", "warn", "deny"]))
+        .collect();
+    let tests = options
+        .matrix
+        .0
+        .iter()
+        .map(|(case, calls)| test(case, vm(calls), quote!(), quote!(super::#name)));
+    let attrs = quote!(#(#attrs)*);
+    Ok(quote! {
+        #[cfg(test)] #(#lints)* #asyncness fn #name(#inputs) #returns #block
+        #[cfg(test)] #vis mod #name { use super::*; #(#attrs #tests)* }
+    })
 }
 
 /// The text that the message of the panic must contain, from `#[should_panic]` in each of its three forms.
@@ -112,20 +159,6 @@ fn expected_panic(attribute: &Attribute) -> Result<String> {
     Ok(expected.value())
 }
 
-/// The name of an argument without leading underscores, or a made-up name if that is no name, as for a pattern.
-fn argument(at: usize, input: &FnArg) -> Ident {
-    if let FnArg::Typed(typed) = input
-        && let Pat::Ident(pattern) = &*typed.pat
-    {
-        let name = pattern.ident.to_string();
-        if let Ok(mut name) = syn::parse_str::<Ident>(name.trim_start_matches('_')) {
-            name.set_span(pattern.ident.span());
-            return name;
-        }
-    }
-    Ident::new(&format!("vm_{at}"), proc_macro2::Span::call_site())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -135,12 +168,17 @@ mod tests {
     }
 
     #[test]
-    fn an_argument_that_is_no_name_without_its_underscores_gets_one() {
-        for argument in ["_1", "__", "_type"] {
-            let argument = Ident::new(argument, proc_macro2::Span::call_site());
-            let out = text(quote!(), quote!(async fn t(a: Vm, #argument: Vm) {}));
-            assert!(out.contains("vm_1"), "{out}");
+    fn each_combination_has_a_name() {
+        let out = text(
+            quote!(images = ["debian-13", OLD], kernels = ["6.1/bzImage", next = path()]),
+            quote!(
+                fn t(vm: Vm) {}
+            ),
+        );
+        for case in ["debian_13_v6_1_bzimage", "debian_13_next", "old_v6_1_bzimage", "old_next"] {
+            assert!(out.contains(&format!("fn {case} ()")), "{out}");
         }
+        assert!(out.contains(". image (OLD) . kernel (path ())"), "{out}");
     }
 
     #[test]
@@ -158,7 +196,6 @@ mod tests {
         assert!(out.contains("fn t () -> Result < () , E >"));
         assert!(out.contains(". warm (false)"));
         assert!(out.contains(". memory_mib (512)") && out.contains(". image (\"x\")"));
-        assert!(out.contains(". run (body)") && !out.contains("names"));
     }
 
     #[test]
@@ -186,7 +223,6 @@ mod tests {
             ),
         );
         assert!(out.contains("names ([\"db\" , \"web\"])"), "{out}");
-        assert!(out.contains("| (db , web) | body (db , web)"), "{out}");
     }
 
     #[test]
@@ -197,7 +233,7 @@ mod tests {
                 fn t(vm: Vm) {}
             ),
         );
-        assert!(out.contains(". run_blocking (body)") && !out.contains("async"), "{out}");
+        assert!(out.contains(". run_blocking") && !out.contains("async"), "{out}");
     }
 
     #[test]
@@ -207,7 +243,7 @@ mod tests {
                 async fn t() {}
             ),
             quote!(
-                async fn t(a: Vm, b: Vm, c: Vm, d: Vm, e: Vm, f: Vm, g: Vm) {}
+                async fn t(self) {}
             ),
             quote!(
                 async fn t<T>(vm: T) {}

@@ -1,10 +1,16 @@
 //! Owns the entry point of the attribute `#[fleetbox::test]`. `expand` has what it expands to; everything that happens
 //! at run time is in `fleetbox::testing`.
 
+mod argument;
 mod expand;
+mod matrix;
 mod option;
+mod setup;
 // This is a link to the library's file. cargo packages the file itself.
-#[cfg_attr(not(test), expect(dead_code, reason = "the options of a test have no sizes"))]
+#[cfg_attr(
+    not(test),
+    expect(dead_code, reason = "the options of a test have no shares or bandwidths")
+)]
 mod value;
 
 use proc_macro::TokenStream;
@@ -13,8 +19,8 @@ use proc_macro::TokenStream;
 /// `fleetbox::blocking`. The machines start before its body and are destroyed after it, even if the body panics,
 /// returns an error or takes too long, or if the process is killed.
 ///
-/// The function takes `vm: Vm`; or two to six VMs, such as `db: Vm, web: Vm`, which share a network and reach each
-/// other by these names; or `nodes: Cluster`. It returns `()` or any `Result<(), E>` with `E: Debug`.
+/// The function takes `vm: Vm`; or up to 16 VMs, such as `db: Vm, web: Vm`, which share a network and reach each
+/// other by these names; or `nodes: Cluster`; each also by reference. It returns `()` or any `Result<(), E>` with `E: Debug`.
 ///
 /// The machines are restored from a golden machine, which boots once for all tests with equal machines; `cold` boots
 /// them instead. After the body, the test searches the machines' consoles and journals for problems, and fails if there
@@ -22,11 +28,17 @@ use proc_macro::TokenStream;
 ///
 /// | option | meaning |
 /// |---|---|
-/// | `image = "…"`, `cpus = …`, `memory_mib = …`, `disk_gib = …` | like the methods of `VmBuilder` |
+/// | `image = "…"`, `cpus = …`, `memory_mib = …`, `disk_gib = …` | like the methods of `VmBuilder`, with any expression |
+/// | `memory = "512M"` | the memory; default 1 GiB |
+/// | `setup = prepare` | an `async fn` of this package that takes the same machines. It runs once, and each test gets a fork; see `testing::Setup`. It runs again after a change of its source, or of the items of its file that it names |
+/// | `setup_inputs = ["migrations"]`, `setup_timeout = "1h"` | all other files that it depends on; its time limit, by default 30 minutes |
+/// | `from = "snapshot"` | the test gets forks of the machines in that snapshot |
+/// | `images = […]`, `kernels = […]`, `backends = […]` | a test for each combination, such as `name::debian_13`; `old = value` in a list names a value |
+/// | `flavor = "multi_thread"`, `crate = path` | tokio's runtime; where a renamed fleetbox is |
 /// | `backend = "qemu"` | the machines' backend; default: the best that works and has what the test needs |
 /// | `cold` | boot the machines instead of restoring them |
 /// | `durable` | a power cut loses exactly the writes that the guest did not flush |
-/// | `vms = 5` | number of machines in a `Cluster`; default 3 |
+/// | `vms = 5`, `vms = ["a", "b"]` | the machines in a `Cluster`; default `node-1` to `node-3` |
 /// | `fixture = "host:/guest"` | a host directory, mounted read-only; may be repeated |
 /// | `host_port = 5432`, `host_port(80, 5432)` | ports of the host's loopback, reached at `host.fleetbox.internal` |
 /// | `egress = "deny"`, `egress("deb.debian.org:80")` | what guests reach outside their network; default everything |
@@ -45,6 +57,7 @@ use proc_macro::TokenStream;
 /// | `allow_health = "regex"` | health problems that the test expects; may be repeated |
 ///
 /// One machine of several gets options of its own at its argument: `#[vm(image = "debian-13", tpm)] db: Vm`.
+/// The attributes of rstest and test-case go below this one; they give the arguments that are no machines.
 ///
 /// ```ignore
 /// #[fleetbox::test(memory_mib = 1024, timeout = "2m")]
@@ -56,7 +69,7 @@ use proc_macro::TokenStream;
 /// #[fleetbox::test(vms = 3)]
 /// async fn nodes_know_each_other(nodes: fleetbox::Cluster) -> fleetbox::Result<()> {
 ///     for node in &nodes {
-///         node.ssh(&format!("getent hosts {}-1", nodes.name())).await?;
+///         node.ssh("getent hosts node-1").await?;
 ///     }
 ///     Ok(())
 /// }

@@ -55,28 +55,29 @@ const METHODS: [&str; 38] = [
 const SWITCHES: [&str; 6] =
     ["durable", "allow_foreign_senders", "gdb", "keep_failed", "tpm", "hugepages"];
 
-fn name(meta: &ParseNestedMeta<'_>) -> String {
+pub(crate) fn name(meta: &ParseNestedMeta<'_>) -> String {
     meta.path.get_ident().map(ToString::to_string).unwrap_or_default()
 }
 
 /// Turns an option of a test into a call on `Test`.
 pub(crate) fn option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     match name(meta).as_str() {
-        "vms" => {
-            let value: LitInt = meta.value()?.parse()?;
-            let value: usize = value.base10_parse()?;
-            Ok(quote!(.vms(#value)))
-        }
-        "timeout" => {
-            let limit = time(&meta.value()?.parse()?)?;
-            let (seconds, ns) = (limit.as_secs(), limit.subsec_nanos());
-            Ok(quote!(.timeout(::core::time::Duration::new(#seconds, #ns))))
-        }
+        "vms" => match meta.value()?.parse()? {
+            Expr::Array(names) => Ok(quote!(.names(#names))),
+            count if text(&count).is_some() => Err(meta.error("give a number, or a list of names")),
+            count => Ok(quote!(.vms(#count))),
+        },
+        "timeout" => duration(meta).map(|limit| quote!(.timeout(#limit))),
         "requires" => requires(meta),
-        "allow_health" => {
-            let value: LitStr = meta.value()?.parse()?;
-            Ok(quote!(.allow_health(#value)))
+        "allow_health" | "from" => {
+            let (method, value) = (&meta.path, meta.value()?.parse::<Expr>()?);
+            Ok(quote!(.#method(#value)))
         }
+        "flavor" => match meta.value()?.parse::<LitStr>()?.value().as_str() {
+            "multi_thread" => Ok(quote!(.multi_thread())),
+            "current_thread" => Ok(quote!()),
+            _ => Err(meta.error("use \"multi_thread\" or \"current_thread\"")),
+        },
         _ => machine_option(meta).map(|call| vm(&call)),
     }
 }
@@ -87,13 +88,20 @@ pub(crate) fn machine_option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     match name(meta).as_str() {
         "backend" => backend(&meta.value()?.parse()?),
         "firmware" => firmware(&meta.value()?.parse()?),
+        "memory" => {
+            let size: LitStr = meta.value()?.parse()?;
+            let mib = value::whole(&size.value(), value::MIB, 1, u32::MAX);
+            let mib = mib.map_err(|why| syn::Error::new(size.span(), format!("the memory is {why}")))?;
+            Ok(quote!(.memory_mib(#mib)))
+        }
         "cold" => Ok(quote!(.warm(false))),
         "host_port" => host_port(meta),
         "egress" => egress(meta),
         "fixture" => fixture(meta),
         name if !METHODS.contains(&name) => Err(meta.error(format!(
-            "unknown option; a machine has {}, backend, firmware, cold, fixture, host_port and egress; a test also has \
-             vms, timeout, requires(…) and allow_health",
+            "unknown option; a machine has {}, memory, backend, firmware, cold, fixture, host_port and egress; a test also has \
+             vms, timeout, setup, setup_inputs, setup_timeout, from, images, kernels, backends, flavor, crate, \
+             requires(…) and allow_health",
             METHODS.join(", ")
         ))),
         _ if meta.input.peek(syn::token::Paren) => {
@@ -110,23 +118,39 @@ pub(crate) fn machine_option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     }
 }
 
+/// The value, if it is a string literal. `macro_rules` passes one on in a group.
+pub(crate) fn text(value: &Expr) -> Option<LitStr> {
+    syn::parse2(quote!(#value)).ok()
+}
+
+/// A time as a literal, or any expression that is a `Duration`.
+pub(crate) fn duration(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
+    let value: Expr = meta.value()?.parse()?;
+    let Ok(literal) = syn::parse2(quote!(#value)) else { return Ok(quote!(#value)) };
+    let limit = time(&literal)?;
+    let (seconds, ns) = (limit.as_secs(), limit.subsec_nanos());
+    Ok(quote!(::core::time::Duration::new(#seconds, #ns)))
+}
+
 pub(crate) fn vm(call: &Tokens) -> Tokens {
-    quote!(.vm(|vm| vm #call))
+    quote!(.vm(move |vm| vm #call))
 }
 
 /// `firmware = "uefi"`.
-fn firmware(word: &LitStr) -> Result<Tokens> {
+fn firmware(value: &Expr) -> Result<Tokens> {
+    let Some(word) = text(value) else { return Ok(quote!(.firmware(#value))) };
     let firmware = match word.value().as_str() {
         "uefi" => quote!(Uefi),
         "secure-boot" => quote!(SecureBoot),
         "bios" => quote!(Bios),
         _ => return Err(syn::Error::new(word.span(), "use \"uefi\", \"secure-boot\" or \"bios\"")),
     };
-    Ok(quote!(.firmware(::fleetbox::Firmware::#firmware)))
+    Ok(quote!(.firmware(__fleetbox::Firmware::#firmware)))
 }
 
 /// `backend = "qemu"`.
-fn backend(word: &LitStr) -> Result<Tokens> {
+pub(crate) fn backend(value: &Expr) -> Result<Tokens> {
+    let Some(word) = text(value) else { return Ok(quote!(.backend(#value))) };
     let backend = match word.value().as_str() {
         "cloud-hypervisor" => quote!(CloudHypervisor),
         "qemu" => quote!(Qemu),
@@ -139,7 +163,7 @@ fn backend(word: &LitStr) -> Result<Tokens> {
             ));
         }
     };
-    Ok(quote!(.backend(::fleetbox::Backend::#backend)))
+    Ok(quote!(.backend(__fleetbox::Backend::#backend)))
 }
 
 /// `host_port = 5432`, or `host_port(5432, 6379)` for several.
@@ -167,14 +191,14 @@ fn egress(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
         let content;
         parenthesized!(content in meta.input);
         let allowed = Punctuated::<LitStr, Token![,]>::parse_separated_nonempty(&content)?;
-        return Ok(quote!(.egress(::fleetbox::Egress::only([#allowed]))));
+        return Ok(quote!(.egress(__fleetbox::Egress::only([#allowed]))));
     }
     let word: LitStr = meta.value()?.parse()?;
     if word.value() != "deny" {
         let wrong = "write egress = \"deny\", or egress(\"deb.debian.org:80\", …)";
         return Err(syn::Error::new(word.span(), wrong));
     }
-    Ok(quote!(.egress(::fleetbox::Egress::Deny)))
+    Ok(quote!(.egress(__fleetbox::Egress::Deny)))
 }
 
 /// `fixture = "host:guest"` or `fixture("host", "guest")`.
@@ -203,8 +227,8 @@ fn fixture(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
 fn requires(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     let mut calls = quote!();
     meta.parse_nested_meta(|word| {
-        let feature = |kind| quote!(.requires(::fleetbox::testing::Requirement::#kind));
-        let capability = |kind| vm(&quote!(.needs(::fleetbox::Capability::#kind)));
+        let feature = |kind| quote!(.requires(__fleetbox::testing::Requirement::#kind));
+        let capability = |kind| vm(&quote!(.needs(__fleetbox::Capability::#kind)));
         calls.extend(match word.path.get_ident().map(ToString::to_string).as_deref() {
             Some("nested") => feature(quote!(Nested)),
             Some("netem") => feature(quote!(Netem)),
@@ -258,26 +282,26 @@ mod tests {
     #[test]
     fn options_become_calls() {
         for (options, call) in [
-            (quote!(vms = 3), ". vms (3usize)"),
+            (quote!(vms = 3), ". vms (3)"),
             (quote!(timeout = 90), "Duration :: new (90u64 , 0u32)"),
             (quote!(timeout = "1m30s"), "Duration :: new (90u64 , 0u32)"),
             (quote!(timeout = "500ms"), "Duration :: new (0u64 , 500000000u32)"),
             (quote!(requires(nested, kvm)), "Requirement :: Nested) . requires"),
-            (quote!(requires(disk_loss)), ". needs (:: fleetbox :: Capability :: DiskLoss)"),
+            (quote!(requires(disk_loss)), ". needs (__fleetbox :: Capability :: DiskLoss)"),
             (quote!(backend = "cloud-hypervisor"), "Backend :: CloudHypervisor)"),
             (quote!(allow_health = "segfault"), ". allow_health (\"segfault\")"),
             (quote!(fixture = "a:b:/c"), ". fixture (\"a:b\" , \"/c\")"),
             (quote!(fixture("a", "/c")), ". fixture (\"a\" , \"/c\")"),
             (quote!(host_port = 5432), ". host_port (5432u16)"),
             (quote!(host_port(80, 443)), ". host_port (80u16) . host_port (443u16)"),
-            (quote!(egress = "deny"), ". egress (:: fleetbox :: Egress :: Deny)"),
+            (quote!(egress = "deny"), ". egress (__fleetbox :: Egress :: Deny)"),
             (quote!(egress("a:80", "b")), "Egress :: only ([\"a:80\" , \"b\"])"),
             (quote!(ca_certificate = "corp.pem"), ". ca_certificate (\"corp.pem\")"),
             (quote!(proxy = "http://p:1"), ". proxy (\"http://p:1\")"),
             (quote!(nic = "back"), ". nic (\"back\")"),
             (quote!(mtu = 9000), ". mtu (9000)"),
             (quote!(nic_slots = 1), ". nic_slots (1)"),
-            (quote!(tpm, gdb = false), ". tpm (true)) . vm (| vm | vm . gdb (false)"),
+            (quote!(tpm, gdb = false), ". tpm (true)) . vm (move | vm | vm . gdb (false)"),
             (quote!(cpu_topology(2, 2, 1)), ". cpu_topology (2 , 2 , 1)"),
             (quote!(allow_foreign_senders), ". allow_foreign_senders (true)"),
         ] {
@@ -292,7 +316,13 @@ mod tests {
             quote!(wrong = 1),
             quote!(requires(gpu)),
             quote!(backend = "vmware"),
-            quote!(backend = qemu),
+            quote!(memory = "much"),
+            quote!(flavor = "sweet"),
+            quote!(images = []),
+            quote!(images = IMAGES),
+            quote!(images = ["a-1", "a.1"]),
+            quote!(setup_inputs = ["a"]),
+            quote!(setup = nowhere),
             quote!(timeout = "5 parsecs"),
             quote!(timeout = 0),
             quote!(timeout = true),

@@ -5,6 +5,7 @@
 mod builder;
 mod fault_plan;
 mod fork;
+mod index;
 mod link;
 mod network;
 mod snapshot;
@@ -66,6 +67,7 @@ struct ClusterInner {
     name: Name,
     template: Template,
     members: Mutex<Members>,
+    lent: index::LentVms,
 }
 
 struct Members {
@@ -125,7 +127,10 @@ impl Cluster {
 
     fn of_vms(name: Name, template: Template, vms: Vec<Vm>) -> Self {
         let members = Mutex::new(Members { vms, closed: false });
-        Self { inner: Arc::new(ClusterInner { name, template, members }), network: None }
+        Self {
+            inner: Arc::new(ClusterInner { name, template, members, lent: <_>::default() }),
+            network: None,
+        }
     }
 
     /// The cluster's name.
@@ -141,7 +146,7 @@ impl Cluster {
     /// after [`Cluster::close`].
     pub fn vm(&self, name: &str) -> Result<Vm> {
         let members = self.open()?;
-        match members.vms.iter().find(|vm| vm.name() == name) {
+        match members.vms.iter().find(|vm| vm.name() == name || vm.label() == name) {
             Some(vm) => Ok(vm.clone()),
             None => Err(self.no_member(name, &members.vms)),
         }
@@ -199,7 +204,7 @@ impl Cluster {
         name: &str,
         options: impl FnOnce(VmBuilder) -> VmBuilder,
     ) -> Result<Vm> {
-        let name = Name::new(name)?;
+        let name = Name::new(self.vm(name).as_ref().map_or(name, Vm::name))?;
         drop(self.open()?);
         let request = options(self.inner.template.builder(&name)).request()?;
         let plan = start::ClusterPlan {
@@ -228,7 +233,7 @@ impl Cluster {
     pub async fn remove(&self, name: &str) -> Result<()> {
         let vm = self.vm(name)?;
         vm.destroy().await?;
-        self.lock().vms.retain(|known| known.name() != name);
+        self.lock().vms.retain(|known| known.name() != vm.name());
         Ok(())
     }
 
@@ -293,7 +298,7 @@ impl Cluster {
     }
 
     fn no_member(&self, name: &str, vms: &[Vm]) -> Error {
-        let known: Vec<&str> = vms.iter().map(Vm::name).collect();
+        let known: Vec<&str> = vms.iter().map(Vm::label).collect();
         let hint = match crate::text::nearest(name, known.iter().copied()) {
             Some(nearest) => format!("did you mean {nearest}?"),
             None => format!("it has {}", known.join(", ")),

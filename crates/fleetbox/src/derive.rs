@@ -3,7 +3,7 @@
 
 mod build;
 mod guest;
-mod key;
+pub(crate) mod key;
 mod recipe;
 
 use std::fmt;

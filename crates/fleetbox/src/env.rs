@@ -29,6 +29,16 @@ pub(crate) const REQUIRE: &str = "FLEETBOX_REQUIRE";
 pub(crate) const TEST_TIMEOUT: &str = "FLEETBOX_TEST_TIMEOUT";
 /// `failed` leaves the machines of failed tests running.
 pub(crate) const KEEP: &str = "FLEETBOX_KEEP";
+/// Where tests stand still for a person.
+pub(crate) const PAUSE: &str = "FLEETBOX_PAUSE";
+/// Makes tests print each command.
+pub(crate) const TRACE: &str = "FLEETBOX_TRACE";
+/// Makes tests prepare their machines, and leave out their bodies.
+pub(crate) const WARM: &str = "FLEETBOX_WARM";
+/// The pattern for the names of coverage profiles.
+pub(crate) const LLVM_PROFILE_FILE: &str = "LLVM_PROFILE_FILE";
+/// The kind of the terminal.
+pub(crate) const TERM: &str = "TERM";
 /// Where failed tests leave their bundles. Default: `fleetbox` in cargo's target directory.
 pub(crate) const BUNDLE_DIR: &str = "FLEETBOX_BUNDLE_DIR";
 /// The package whose tests cargo runs.
@@ -102,7 +112,7 @@ pub(crate) fn monitor_files() -> Vec<PathBuf> {
     std::env::split_paths(&named).filter(|path| path.is_absolute()).collect()
 }
 
-fn is_on(name: &str) -> bool {
+pub(crate) fn is_on(name: &str) -> bool {
     os(name).is_some_and(|v| v != "0" && v != "false")
 }
 
@@ -133,7 +143,8 @@ pub(crate) fn keep_failed() -> Result<bool> {
 /// test's executable, the settings of monitors, and the proxy through which guests may have to go. A holder outlives that
 /// process and needs no other secrets, so it gets no others.
 pub(crate) fn for_holder() -> Vec<(String, OsString)> {
-    const PASSED: [&str; 15] = [
+    const PASSED: [&str; 16] = [
+        LLVM_PROFILE_FILE,
         HOME,
         NAMESPACES,
         "SUDO_UID",
@@ -154,7 +165,10 @@ pub(crate) fn for_holder() -> Vec<(String, OsString)> {
 }
 
 /// The settings whose values may appear in reports. Any other variable may be a secret.
-const TOLD: [&str; 19] = [
+const TOLD: [&str; 22] = [
+    PAUSE,
+    TRACE,
+    WARM,
     HOME,
     HOLDER,
     OFFLINE,

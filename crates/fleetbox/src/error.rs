@@ -122,6 +122,13 @@ impl Error {
         self
     }
 
+    /// Does the same for a VM that has a label, which also replaces its name.
+    #[must_use]
+    pub(crate) fn labelled(mut self, name: &str, label: &str) -> Self {
+        self.inner.vm.take_if(|vm| vm == name);
+        self.vm(label)
+    }
+
     /// Makes this error the cause of a larger failure, which `message` states. Kind, hint and evidence stay. The name of
     /// the VM is removed.
     #[must_use]

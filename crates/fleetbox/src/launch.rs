@@ -54,8 +54,28 @@ pub(crate) struct Launched {
 /// Starts a VM: creates it if it is missing, boots it if it is stopped, joins it if it runs.
 pub(crate) async fn start(request: StartRequest) -> Result<Launched> {
     let name = request.name.clone();
+    let label = request.label.clone().unwrap_or_else(|| name.clone());
     // The box keeps the futures of all callers small.
-    Box::pin(run(request)).await.map_err(|e| e.vm(name.as_str()))
+    Box::pin(run(request)).await.map_err(|e| e.labelled(name.as_str(), label.as_str()))
+}
+
+/// Does what all starts with this request share: it gets the image, and makes the golden machine for a warm start.
+pub(crate) async fn make_ready(request: &StartRequest) -> Result<()> {
+    Box::pin(prepare(&checked_root(request)?, request, None)).await.map(drop)
+}
+
+/// A text that differs once the request would lead to another machine: with another image, monitor or kernel.
+pub(crate) async fn machine_key(request: StartRequest) -> Result<String> {
+    let (paths, request) =
+        (checked_root(&request)?, StartRequest { origin: Origin::Golden, ..request });
+    let Prepared { start, image, .. } = Box::pin(prepare(&paths, &request, None)).await?;
+    golden::key(&paths, &request, &start, &image).await
+}
+
+fn checked_root(request: &StartRequest) -> Result<Paths> {
+    let paths = Paths::from_env()?;
+    request.check(&paths)?;
+    paths.prepare_root().map(|()| paths)
 }
 
 async fn run(mut request: StartRequest) -> Result<Launched> {

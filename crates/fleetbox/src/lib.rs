@@ -82,6 +82,9 @@
 //! | `FLEETBOX_CLOUD_HYPERVISOR_FIRMWARE` | where packages put it | its firmware, for images without a readable kernel |
 //! | `FLEETBOX_REQUIRE` | nothing | tests that cannot run fail instead of being skipped: `qemu` for all, or single features; see [`testing::required`] |
 //! | `FLEETBOX_TEST_TIMEOUT` | no limit | time for a test's body: seconds, or `90s`, `1m30s` |
+//! | `FLEETBOX_PAUSE` | breakpoints, if there is a terminal | tests stand still until `fleetbox resume`: at each `breakpoint`, and also at their `start` or once they have `failed`; or `no` |
+//! | `FLEETBOX_TRACE` | off | `1` makes tests print each command as it begins and ends |
+//! | `FLEETBOX_WARM` | off | `1` makes tests prepare their machines and leave out their bodies; `fleetbox warm` sets it |
 //! | `FLEETBOX_KEEP` | `no` | `failed` leaves the machines of failed tests running |
 //! | `FLEETBOX_BUNDLE_DIR` | `fleetbox` in cargo's target directory | where failed tests leave their bundles |
 //! | `FLEETBOX_OFFLINE` | off | on forbids every download |

@@ -4,6 +4,7 @@
 pub(crate) mod builder;
 mod boot_report;
 mod clock;
+mod collect;
 mod console;
 mod disk;
 mod disk_change;
@@ -137,6 +138,18 @@ impl Vm {
     #[must_use]
     pub fn name(&self) -> &str {
         self.inner.record.name.as_str()
+    }
+
+    /// What its test calls the VM, such as `db`. Errors and reports show the label, the guest has it as its host name, and
+    /// the other members reach the VM by it. Outside of a test it is the VM's [name](Vm::name), which is unique on this host.
+    #[must_use]
+    pub fn label(&self) -> &str {
+        self.inner.record.label().as_str()
+    }
+
+    /// Whether both are clones of one handle.
+    pub(crate) fn is_clone_of(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.inner, &other.inner)
     }
 
     /// The VM's address in its cluster's network. The host has no route to it: use
@@ -353,12 +366,12 @@ impl Vm {
         self.inner.record.index
     }
 
-    fn member(&self) -> MemberPaths {
+    pub(crate) fn member(&self) -> MemberPaths {
         self.inner.cluster.member(&self.inner.record.name)
     }
 
-    fn mine(&self, error: Error) -> Error {
-        error.vm(self.name())
+    pub(crate) fn mine(&self, error: Error) -> Error {
+        error.labelled(self.name(), self.label())
     }
 
     /// Gives up this handle's hold on the VM. A bound VM ends if no other handle holds it; a detached VM keeps running.
@@ -373,6 +386,13 @@ impl Vm {
     pub(crate) fn take_hold(&self) -> Option<WatchedHold> {
         self.inner.session.close();
         unpoisoned(&self.inner.held).take()
+    }
+}
+
+/// The VM's name, so that a [`Cluster`](crate::Cluster)'s faults take a VM in the place of a name.
+impl AsRef<str> for Vm {
+    fn as_ref(&self) -> &str {
+        self.name()
     }
 }
 

@@ -95,6 +95,17 @@ pub(crate) const RESTART_SILENCE: Duration = Duration::from_secs(90);
 pub(crate) const REBOOT_POLL: Backoff = Backoff::from_millis(100, 1_000);
 /// How long a guest may ignore the power button before it is pressed again: a guest early in its boot does not hear it.
 pub(crate) const POWER_BUTTON_AGAIN: Duration = Duration::from_secs(3);
+/// How long the set-up of tests may take, unless they set a limit.
+pub(crate) const SETUP: Duration = Duration::from_mins(30);
+/// How long the start of a test's machines is silent, unless it has work that is known to be long.
+pub(crate) const TEST_SILENT: Duration = Duration::from_secs(15);
+/// The pause between looks at that start, and between equal lines about it where there is no terminal.
+pub(crate) const TEST_PROGRESS_TICK: Duration = Duration::from_millis(100);
+pub(crate) const TEST_PROGRESS_REPEAT: Duration = Duration::from_secs(30);
+/// The pauses between looks at whether a test may leave its breakpoint.
+pub(crate) const BREAKPOINT_POLL: Backoff = Backoff::from_millis(10, 200);
+/// How long the files of a program may take to come back from a guest.
+pub(crate) const COLLECT: Duration = Duration::from_mins(10);
 /// How long the body of a test may take to yield after it was cancelled.
 pub(crate) const TEST_BODY_YIELD: Duration = Duration::from_secs(10);
 /// How long the removal of a test's VMs may take: each is a kill and the removal of a directory.

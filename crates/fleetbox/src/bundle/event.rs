@@ -101,6 +101,11 @@ fn done(record: &TestRecord) -> Vec<BundleEvent> {
     let mut clusters: Vec<&str> =
         record.members.iter().map(|vm| vm.record().cluster.as_str()).collect();
     clusters.dedup();
+    // The holder knows the members by their names, of which one may begin another.
+    let mut members: Vec<_> = record.members.iter().collect();
+    members.sort_by_key(|vm| std::cmp::Reverse(vm.name().len()));
+    let labelled =
+        |text: String| members.iter().fold(text, |text, vm| text.replace(vm.name(), vm.label()));
     let mut events = Vec::new();
     for name in clusters {
         let entries = Cluster::find(name).and_then(|cluster| cluster.timeline());
@@ -114,8 +119,11 @@ fn done(record: &TestRecord) -> Vec<BundleEvent> {
                 TimelineEvent::Heal { .. } => EventKind::Heal,
                 _ => EventKind::Machine,
             };
-            let text = harmless(entry.event.to_string().as_bytes());
-            events.push(BundleEvent { text, ..BundleEvent::new(entry.at, entry.vm, kind) });
+            let text = harmless(labelled(entry.event.to_string()).as_bytes());
+            events.push(BundleEvent {
+                text,
+                ..BundleEvent::new(entry.at, entry.vm.map(labelled), kind)
+            });
         }
     }
     events

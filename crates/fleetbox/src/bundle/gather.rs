@@ -97,7 +97,7 @@ impl Evidence {
 /// not asked.
 pub(super) async fn all(vms: &[Vm], dead: &[&str]) -> Vec<Evidence> {
     let asked = vms.iter().cloned().enumerate().map(|(place, vm)| {
-        let dead = dead.contains(&vm.name());
+        let dead = dead.contains(&vm.label());
         async move { (place, of(&vm, dead).await) }
     });
     let mut evidence = asked.collect::<JoinSet<_>>().join_all().await;
@@ -134,8 +134,8 @@ async fn of(vm: &Vm, dead: bool) -> Evidence {
         files.push((FileName::fixed("boot.txt"), boot.to_string().into()));
     }
     let timings = Some(vm.timings().clone());
-    let dir = FileName::of_member(&vm.record().name);
-    Evidence { vm: vm.name().to_owned(), dir, state, files, boot, timings, facts }
+    let dir = FileName::of_member(vm.record().label());
+    Evidence { vm: vm.label().to_owned(), dir, state, files, boot, timings, facts }
 }
 
 /// The file with the content, or a file that says why it is missing.

@@ -72,7 +72,7 @@ impl Cluster {
         for group in groups {
             let mut members = Vec::new();
             for vm in group {
-                let vm = String::from(self.member(vm.as_ref())?);
+                let vm = String::from(self.member(vm)?);
                 if named.iter().flatten().chain(&members).any(|known| *known == vm) {
                     return Err(refused(format!("{vm} is in the partition twice")));
                 }
@@ -101,7 +101,7 @@ impl Cluster {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn cut(&self, from: &str, to: &str) -> Result<FaultGuard> {
+    pub async fn cut(&self, from: impl AsRef<str>, to: impl AsRef<str>) -> Result<FaultGuard> {
         let (from, to) = (self.member(from)?, self.member(to)?);
         if from == to {
             return Err(with_itself(&from));
@@ -123,20 +123,20 @@ impl Cluster {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn isolate(&self, vm: &str) -> Result<FaultGuard> {
+    pub async fn isolate(&self, vm: impl AsRef<str>) -> Result<FaultGuard> {
         let vm = self.member(vm)?.into();
         self.cause(FaultKind::Isolate { vm }).await
     }
 
     /// Describes an impairment of a member's link to everything except the host: the other members and the world
     /// outside. Traffic between two members whose links are impaired suffers both impairments.
-    pub fn link(&self, vm: &str) -> Link {
-        Link::new(self.clone(), vm, None)
+    pub fn link(&self, vm: impl AsRef<str>) -> Link {
+        Link::new(self.clone(), vm.as_ref(), None)
     }
 
     /// Describes an impairment of the link between two members. Their traffic with others is not affected.
-    pub fn link_between(&self, one: &str, other: &str) -> Link {
-        Link::new(self.clone(), one, Some(other))
+    pub fn link_between(&self, one: impl AsRef<str>, other: impl AsRef<str>) -> Link {
+        Link::new(self.clone(), one.as_ref(), Some(other.as_ref()))
     }
 
     /// Sets what all members may reach outside the cluster. If several policies apply to a member, the newest counts,
@@ -165,7 +165,7 @@ impl Cluster {
     ///
     /// # Errors
     /// The errors of [`Cluster::egress`].
-    pub async fn egress_of(&self, vm: &str, policy: Egress) -> Result<FaultGuard> {
+    pub async fn egress_of(&self, vm: impl AsRef<str>, policy: Egress) -> Result<FaultGuard> {
         CheckedEgress::try_from(&policy)?;
         let vm = Some(self.member(vm)?.into());
         self.cause(FaultKind::Egress { vm, policy }).await
@@ -275,8 +275,8 @@ impl Cluster {
     }
 
     /// The checked name of a member; an error if there is no such member.
-    pub(super) fn member(&self, vm: &str) -> Result<Name> {
-        Name::new(self.vm(vm)?.name())
+    pub(super) fn member(&self, vm: impl AsRef<str>) -> Result<Name> {
+        Name::new(self.vm(vm.as_ref())?.name())
     }
 
     pub(super) fn client(&self) -> Result<Client> {

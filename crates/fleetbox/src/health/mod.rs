@@ -96,10 +96,10 @@ impl Vm {
     /// [`ErrorKind::Io`] if the console cannot be read; the errors of [`Command::run`](crate::Command::run) if a guest
     /// that answers cannot read its journal.
     pub async fn health(&self, mark: &HealthMark) -> Result<Vec<Finding>> {
-        let mut seen = SeenSoFar { vm: self.name().to_owned(), ..SeenSoFar::default() };
+        let mut seen = SeenSoFar { vm: self.label().to_owned(), ..SeenSoFar::default() };
         let path = self.console_path();
         read_console(&path, mark.console_bytes, &mut seen)
-            .map_err(|e| Error::io("read", &path, e).vm(self.name()))?;
+            .map_err(|e| Error::io("read", &path, e).vm(self.label()))?;
         let is_dead = seen.findings.iter().any(|finding| finding.ailment == Ailment::Panic);
         if let Some(journal) = mark.journal.as_ref().filter(|_| !is_dead)
             && self.state().await? == State::Running

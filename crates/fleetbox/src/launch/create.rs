@@ -120,7 +120,7 @@ fn new_record(
         image_digest: image.digest.clone(),
         host_key: host_key.public_openssh(),
         layers: image.layer_names(),
-        aliases: request.aliases.clone(),
+        label: request.label.clone(),
         ephemeral: request.ephemeral,
         golden: request.origin == Origin::Golden,
         created_at: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
@@ -171,7 +171,7 @@ fn seed_spec<'a>(
 ) -> seed::SeedSpec<'a> {
     seed::SeedSpec {
         instance_id,
-        hostname: record.name.as_str(),
+        hostname: record.label().as_str(),
         user: &record.user,
         authorized_key,
         host_key_private_openssh,

@@ -13,11 +13,10 @@ use super::prepared::{Bootable, keys_for};
 use super::restore::SavedMachine;
 use super::{Launched, Origin, Packed, StartRequest, Trail, additions, create, destroy, fixtures};
 use crate::error::{Error, ErrorKind, Result};
-use crate::images::CachedImage;
 use crate::model::spec::{Name, VmSpec};
 use crate::progress::{Progress, ProgressSink, Stage};
 use crate::snapshot::{self, SaveSource};
-use crate::ssh::keys::{self, KeyPair};
+use crate::ssh::keys;
 use crate::ssh::{Command, Session};
 use crate::store::lock;
 use crate::store::paths::{Paths, SnapshotPaths};
@@ -75,9 +74,7 @@ async fn find_or_make(
     if request.keep_failed {
         return Ok(None);
     }
-    let stamps = additions::stamps(paths, request).await?;
-    let client_key = keys::installation_key(paths, keys_for(image, &request.spec))?;
-    let key = key(request, start, &image.0, &client_key, &stamps)?;
+    let key = key(paths, request, start, image).await?;
     let dir = paths.golden(&key);
     if let Some(saved) = usable(&dir, request) {
         return Ok(Some(saved));
@@ -150,21 +147,22 @@ fn usable(dir: &SnapshotPaths, request: &StartRequest) -> Option<SavedMachine> {
 }
 
 /// The key of the golden machine: a hash of everything that shapes it.
-fn key(
+pub(super) async fn key(
+    paths: &Paths,
     request: &StartRequest,
     start: &PlannedStart,
-    image: &CachedImage,
-    client_key: &KeyPair,
-    stamps: &[String],
+    image: &Bootable,
 ) -> Result<String> {
+    let stamps = additions::stamps(paths, request).await?;
+    let client_key = keys::installation_key(paths, keys_for(image, &request.spec))?;
     let told = json!({
         "release": env!("CARGO_PKG_VERSION"),
         "maker": start.maker_of(&request.spec.machine())?,
         "from": start.shape(&request.spec)?,
         "spec": spec_of(request),
-        "image": &image.digest,
+        "image": &image.0.digest,
         "files": stamps,
-        "seed": create::seed_shape(client_key)?,
+        "seed": create::seed_shape(&client_key)?,
         "waiter": snapshot::waiter_program(),
     });
     Ok(hex(&Sha256::digest(told.to_string())[..16]))
@@ -195,6 +193,7 @@ async fn make(request: &StartRequest, start: &PlannedStart) -> Result<Launched> 
         name,
         cluster: None,
         index: None,
+        label: None,
         backend: Some(start.choice.backend),
         network: Some(start.choice.network),
         spec: spec_of(request),

@@ -177,7 +177,7 @@ impl PlannedStart {
             durable: record.spec.durable,
             disk_bytes: u64::from(record.spec.disk_gib) << 30,
             layers: record.layers.iter().map(|layer| member.layer(layer)).collect(),
-            aliases: record.aliases.clone(),
+            aliases: record.aliases.iter().chain(&record.label).cloned().collect(),
             scratch: member.scratch(),
             state_root: member.state_root().to_owned(),
             restore: None,

@@ -26,8 +26,8 @@ pub(crate) struct StartRequest {
     pub cluster: Option<Name>,
     /// The index of a VM that is made now, if no other member has it. The default is the lowest free one.
     pub index: Option<usize>,
-    /// Further names by which the other members know a VM that is made now.
-    pub aliases: Vec<Name>,
+    /// What its test calls a VM that is made now.
+    pub label: Option<Name>,
     pub spec: VmSpec,
     /// Whether the caller chose any value of the spec, so that a note is due if the spec is ignored.
     pub spec_given: bool,

@@ -131,8 +131,8 @@ impl SavedMachine {
             device: saved.device(),
             identity: Identity {
                 token: self.member.token.clone(),
-                hostname: record.name.to_string(),
-                fqdn: format!("{}.{}", record.name, address::DOMAIN),
+                hostname: record.label().to_string(),
+                fqdn: format!("{}.{}", record.label(), address::DOMAIN),
                 machine_id: record.machine_id.clone(),
                 host_key_private_openssh,
                 host_key_public: record.host_key.clone(),

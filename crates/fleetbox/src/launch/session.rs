@@ -39,7 +39,7 @@ fn watched_session(
     let (client, vm) = (client.clone(), record.name.clone());
     let client_key = keys::installation_key(paths, KeyKind::of(&record.host_key))?;
     Ok(Session::new(SshTarget {
-        vm: record.name.to_string(),
+        vm: record.label().to_string(),
         user: record.user.clone(),
         client_key,
         host_key: record.host_key.clone(),

@@ -26,6 +26,18 @@ struct Commands {
     first: u64,
     kept: VecDeque<TranscriptEntry>,
     captures: Vec<PathBuf>,
+    echo: Option<(String, Echo)>,
+}
+
+/// Gets a word of its own and each entry, when the entry begins and when it ends.
+type Echo = fn(&str, &TranscriptEntry);
+
+impl Commands {
+    fn echo(&self, index: usize) {
+        if let Some(((word, echo), entry)) = self.echo.as_ref().zip(self.kept.get(index)) {
+            echo(word, entry);
+        }
+    }
 }
 
 /// One command or copy.
@@ -59,6 +71,10 @@ pub(crate) struct TranscriptPlace {
 }
 
 impl Transcript {
+    pub(crate) fn echo_to(&self, word: &str, echo: Echo) {
+        self.lock().echo = Some((word.to_owned(), echo));
+    }
+
     pub(super) fn begin(&self, vm: &str, label: &str) -> TranscriptPlace {
         let mut commands = self.lock();
         if commands.kept.len() == COMMANDS_MAX {
@@ -75,6 +91,7 @@ impl Transcript {
             stdout: Vec::new(),
             stderr: Vec::new(),
         });
+        commands.echo(commands.kept.len() - 1);
         TranscriptPlace { transcript: self.clone(), number, since: Instant::now() }
     }
 
@@ -125,6 +142,7 @@ impl TranscriptPlace {
             spoken.took = Some(self.since.elapsed());
             write(spoken);
         }
+        commands.echo(index);
     }
 }
 

@@ -162,6 +162,11 @@ fn remove_locked(file: &File, path: &Path) -> Result<()> {
 }
 
 impl FileShare {
+    /// Whether the file is still at its path.
+    pub(crate) fn is_current(&self) -> bool {
+        is_current(&self.file, &self.path)
+    }
+
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }

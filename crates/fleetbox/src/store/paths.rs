@@ -66,6 +66,8 @@ paths! { Paths.root:
     /// The snapshots of golden machines, which warm starts make for themselves. Each is named by the hash of what it
     /// depends on.
     goldens = "cache/golden",
+    /// The locks and notes of the set-ups of tests. Their machines are snapshots.
+    setups = "cache/setups",
     /// The layers of derived images. Each is in a directory named by its key.
     layers = "cache/layers",
     /// The names of derived images.
@@ -235,6 +237,8 @@ directory! {
     own_kernel = "kernel",
     /// The directory with the state of the machine's TPM.
     tpm = "tpm",
+    /// A test that stands still at the machine has a share of this file, and goes on when the file is gone.
+    breakpoint = "breakpoint.lock",
     known_hosts = "known_hosts",
     /// Marks a member that is made together with others, until all of them are up. The process that starts them has a
     /// lock on it; if it dies, the member goes.

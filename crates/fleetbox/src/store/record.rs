@@ -53,6 +53,9 @@ pub(crate) struct VmRecord {
     pub placed_disks: Vec<PlacedDisk>,
     /// More names by which the other members reach it.
     pub aliases: Vec<Name>,
+    /// What its test calls it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub label: Option<Name>,
     /// The snapshot that it was last saved in, or was made from.
     pub snapshot: Option<SnapshotOf>,
     /// The machine-id(5) that the guest was given, if it did not choose one itself.
@@ -131,6 +134,7 @@ impl VmRecord {
             placed_disks: Vec::new(),
             host_mac: None,
             aliases: Vec::new(),
+            label: None,
             snapshot: None,
             machine_id: None,
             ephemeral: false,
@@ -142,6 +146,11 @@ impl VmRecord {
     /// Its further network cards.
     pub(crate) fn nics(&self) -> Vec<PlacedNic> {
         nic::placed(self.address, &self.spec.nics, &self.networks)
+    }
+
+    /// The guest's host name, and the VM's name in messages.
+    pub(crate) fn label(&self) -> &Name {
+        self.label.as_ref().unwrap_or(&self.name)
     }
 
     pub(crate) fn attached_disks(&self) -> impl Iterator<Item = &PlacedDisk> {

@@ -7,21 +7,21 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
 use std::time::Duration;
 
-use regex_lite::Regex;
 use tokio::runtime::{Handle, Runtime};
 use tokio::task::JoinSet;
 
-use super::end::{TimeoutWatch, destroy};
-use super::machines::{CLUSTER_VMS, Fleet, Machines};
-use super::name::vm_name;
+use super::breakpoint::{PauseAt, stand_still};
+use super::end::{BodyLimit, TimeoutWatch, destroy};
+use super::machines::{Fleet, Machines};
+use super::plan::{TestPlan, host_cannot};
 use super::skipped::skip;
-use super::{Outcome, Required, Requirement, Test, notes};
+use super::start::TestStart;
+use super::{Outcome, Test, voice};
 use crate::bundle::{self, TestRecord};
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind, Result};
 use crate::health::{Finding, HealthMark};
 use crate::vm::Vm;
-use crate::vm::builder::VmBuilder;
 use crate::{env, waits};
 
 /// The runtime that drives a test's machines.
@@ -39,158 +39,79 @@ impl Driver {
             Self::Shared(handle) => handle.block_on(future),
         }
     }
+
+    /// Drops the future, and returns nothing, if it takes too long.
+    pub(super) fn within<F: Future>(&self, limit: &BodyLimit, future: F) -> Option<F::Output> {
+        self.block_on(async {
+            tokio::select! {
+                biased;
+                outcome = future => Some(outcome),
+                () = limit.passed() => None,
+            }
+        })
+    }
 }
 
 /// Starts the machines and runs the test. Skips it if this host lacks a feature or cannot boot machines. The body returns
 /// nothing if it exceeded the timeout.
 pub(super) fn begin<M: Machines, T: Outcome>(
     test: Test,
-    driver: Driver,
-    body: impl FnOnce(&Driver, Option<Duration>, M) -> Option<T>,
+    driver: &Driver,
+    body: impl FnOnce(&BodyLimit, M) -> Option<T>,
 ) -> T {
     let name = test.name.clone();
-    let plan = TestPlan::of(test, M::VMS).unwrap_or_else(|e| panic!("{name}: {}", e.report()));
+    let plan = &TestPlan::of(test, M::VMS).unwrap_or_else(|e| panic!("{name}: {}", e.report()));
     if let Some(why) = plan.lacking() {
         return skip(&name, &why);
     }
-    let mut record = TestRecord::new(&name);
-    let TestPlan { start, required, timeout, panics, allowed, keep, .. } = plan;
-    let fleet = match driver.block_on(start.fleet()) {
-        Ok(fleet) => fleet,
-        Err(error) if host_cannot(&error) && !required.machines() => {
-            return skip(&name, &format!("this host cannot boot a VM: {}", error.report()));
+    if env::is_on(env::WARM) {
+        let ready = with_start(plan, driver, |start| driver.block_on(start.make_ready()));
+        ready.unwrap_or_else(|e| panic!("failed to prepare the test's machines: {}", e.report()));
+        voice::say(&format!("{name}: its machines are ready; the test itself is not run"));
+        return T::skipped();
+    }
+    let started = with_start(plan, driver, |start| {
+        Ok((TestRecord::new(&name), driver.block_on(start.fleet(&name))?))
+    });
+    match started {
+        Ok((record, fleet)) => RunningTest { driver, plan, fleet, record }.through(body),
+        Err(error) if host_cannot(&error) && !plan.required.machines() => {
+            skip(&name, &format!("this host cannot boot a VM: {}", error.report()))
         }
         Err(error) => {
             let failure = format!("failed to start the test's machines: {}", error.report());
+            let mut record = TestRecord::new(&name);
             record.boot = Some(error);
-            leave_bundle(&driver, &record, &failure);
+            leave_bundle(driver, &record, &failure);
             panic!("{failure}");
         }
-    };
-    RunningTest { driver, fleet, record, panics, allowed, keep }.through(timeout, body)
-}
-
-/// A validated test, before any work is done.
-struct TestPlan {
-    start: TestStart,
-    requires: Vec<Requirement>,
-    required: Required,
-    timeout: Option<Duration>,
-    panics: Option<String>,
-    allowed: Vec<Regex>,
-    keep: bool,
-}
-
-impl TestPlan {
-    fn of(test: Test, takes: Option<usize>) -> Result<Self> {
-        let allowed = test.allowed.iter().map(|it| allowed_pattern(it)).collect::<Result<_>>()?;
-        let timeout = match test.timeout {
-            Some(timeout) => Some(timeout),
-            None => env::duration(env::TEST_TIMEOUT)?,
-        };
-        if let (Some(takes), Some(vms)) = (takes, test.vms)
-            && takes != vms
-        {
-            let message = format!("the test takes {takes} machines, but `vms` is {vms}");
-            return Err(Error::new(ErrorKind::InvalidSpec, message)
-                .hint("`vms` is for tests that take a Cluster"));
-        }
-        let vms = takes.or(test.vms).unwrap_or(CLUSTER_VMS);
-        let cluster_size = (takes != Some(1)).then_some(vms);
-        if let Some((place, _)) =
-            test.own.iter().find(|(place, _)| *place >= cluster_size.unwrap_or(0))
-        {
-            let message = format!("the test has no machine {place} among several");
-            return Err(Error::refused(
-                message,
-                "count from 0; give a single machine its options by `vm`",
-            ));
-        }
-        let (required, keep) = (Required::from_env()?, env::keep_failed()?);
-        let name = vm_name(&test.name)?;
-        let builder = Vm::builder(&name).ephemeral(true).warm(true);
-        let builder = builder.on_progress(notes::of(&test.name));
-        let nested = test.requires.contains(&Requirement::Nested);
-        let builder = if nested { builder.nested_virt(true) } else { builder };
-        let builder = test.options.into_iter().fold(builder, |builder, option| option(builder));
-        let start = TestStart { name, builder, own: test.own, aliases: test.names, cluster_size };
-        let (requires, panics) = (test.requires, test.panics);
-        Ok(Self { start, requires, required, timeout, panics, allowed, keep })
-    }
-
-    /// Why this host cannot run the test, as far as that is known before the start.
-    ///
-    /// # Panics
-    /// If `FLEETBOX_REQUIRE` names what is missing.
-    fn lacking(&self) -> Option<String> {
-        for requirement in &self.requires {
-            let Some(why) = requirement.lacking() else { continue };
-            let required = self.required.requirements.contains(requirement);
-            assert!(!required, "{requirement} is required: {why}");
-            return Some(why);
-        }
-        // The start reports what is wrong with the request itself.
-        let request = self.start.builder.clone().request().ok()?;
-        let error = request.check_needs().err().filter(host_cannot)?;
-        assert!(!self.required.names_one_of(&request.spec.needed()), "{}", error.report());
-        Some(error.report())
     }
 }
 
-fn allowed_pattern(pattern: &str) -> Result<Regex> {
-    Regex::new(pattern).map_err(|e| {
-        let message = format!("cannot use allow_health = \"{}\"", pattern.escape_debug());
-        Error::new(ErrorKind::InvalidSpec, message).source(e).hint("it is a regular expression")
+/// Gives `work` the machines to start, once their set-up is saved. The progress is shown meanwhile.
+fn with_start<T>(
+    plan: &TestPlan,
+    driver: &Driver,
+    work: impl Fn(&TestStart) -> Result<T>,
+) -> Result<T> {
+    plan.status.shown(|| match &plan.setup {
+        Some(setup) => {
+            setup.with_snapshot(plan, driver, |snapshot| work(&plan.start.forked(snapshot)))
+        }
+        None => work(&plan.start),
     })
 }
 
-/// Whether this host cannot run the test. That is also so if the image is missing and `FLEETBOX_OFFLINE` forbids
-/// fetching it.
-fn host_cannot(error: &Error) -> bool {
-    use ErrorKind as K;
-    matches!(error.kind(), K::HostUnsupported | K::BackendUnavailable | K::Offline)
-}
-
-/// The machines to start.
-struct TestStart {
-    name: String,
-    /// The VM, or the options of every member.
-    builder: VmBuilder,
-    own: Vec<super::OwnOptions>,
-    aliases: Vec<String>,
-    /// The number of members; `None` for one VM alone.
-    cluster_size: Option<usize>,
-}
-
-impl TestStart {
-    async fn fleet(self) -> Result<Fleet> {
-        let Self { name, builder, own, aliases, cluster_size } = self;
-        let Some(size) = cluster_size else { return builder.start().await.map(Fleet::Vm) };
-        let mut cluster = Cluster::builder(&name).size(size).every(|_| builder);
-        for (place, alias) in aliases.into_iter().enumerate().take(size) {
-            let member = format!("{name}-{}", place + 1);
-            cluster = cluster.member(member, move |vm| vm.alias(&alias));
-        }
-        for (place, options) in own {
-            cluster = cluster.member(format!("{name}-{}", place + 1), options);
-        }
-        cluster.start().await.map(Fleet::Cluster)
-    }
-}
-
-/// A test with running machines.
-struct RunningTest {
-    driver: Driver,
-    fleet: Fleet,
-    record: TestRecord,
-    /// The message of the panic that the test expects.
-    panics: Option<String>,
-    allowed: Vec<Regex>,
-    keep: bool,
+/// A test, or its set-up, with running machines.
+pub(super) struct RunningTest<'a> {
+    pub driver: &'a Driver,
+    pub plan: &'a TestPlan,
+    pub fleet: Fleet,
+    pub record: TestRecord,
 }
 
 /// How a body ended.
-enum BodyEnd<T> {
+pub(super) enum BodyEnd<T> {
     Returned(T),
     Panicked(Box<dyn Any + Send>),
     /// It took too long, could not begin, or did not panic as expected.
@@ -212,59 +133,99 @@ impl<T: Outcome> BodyEnd<T> {
     }
 }
 
-impl RunningTest {
+impl RunningTest<'_> {
     fn through<M: Machines, T: Outcome>(
         mut self,
-        timeout: Option<Duration>,
-        body: impl FnOnce(&Driver, Option<Duration>, M) -> Option<T>,
+        body: impl FnOnce(&BodyLimit, M) -> Option<T>,
     ) -> T {
-        for vm in self.fleet.vms() {
-            vm.session().write_down(&self.record.transcript);
-        }
-        let marks = self.driver.block_on(mark(self.fleet.vms()));
-        let (ending, marks) = match marks {
-            Ok(marks) => (self.body(timeout, body), marks),
-            Err(e) => {
-                let text = format!("failed to inspect the test's machines: {}", e.report());
-                (BodyEnd::Failed(text), Vec::new())
-            }
-        };
-        let ending = match &self.panics {
-            Some(expected) => ending.of_panic(expected),
-            None => ending,
-        };
-        let examined = self.driver.block_on(examine(marks));
-        let failure = self.judge(&ending, examined);
-        let kept = match &failure {
-            Some(failure) => {
-                self.record.members = self.members();
-                leave_bundle(&self.driver, &self.record, failure);
-                self.keep()
-            }
-            None => false,
-        };
-        let destroyed = if kept { Ok(()) } else { self.destroy() };
+        let (plan, machines) = (self.plan, M::take(self.fleet.clone()));
+        self.pause_at(PauseAt::Start, "before its body");
+        let (ending, failure) =
+            self.judged(plan.timeout, plan.panics.as_deref(), |limit| body(limit, machines));
+        let destroyed = self.end(failure.as_deref());
         match (ending, failure) {
             (BodyEnd::Panicked(panic), _) => resume_unwind(panic),
             // The test returns its own error, which the harness prints.
             (BodyEnd::Returned(outcome), Some(_)) if outcome.failure().is_some() => outcome,
             (_, Some(failure)) => panic!("{failure}"),
             (BodyEnd::Returned(outcome), None) => {
-                destroyed.unwrap_or_else(|e| panic!("failed to destroy the test's machines: {e}"));
+                destroyed
+                    .unwrap_or_else(|e| panic!("failed to destroy the test's machines: {e:?}"));
                 outcome
             }
             (BodyEnd::Failed(why), None) => unreachable!("it is a failure: {why}"),
         }
     }
 
-    fn body<M: Machines, T>(
+    /// Runs a body, which may be expected to panic with a text. Returns its end, and why it has failed, if it has.
+    pub(super) fn judged<T: Outcome>(
+        &mut self,
+        timeout: Option<Duration>,
+        panics: Option<&str>,
+        body: impl FnOnce(&BodyLimit) -> Option<T>,
+    ) -> (BodyEnd<T>, Option<String>) {
+        if env::is_on(env::TRACE) {
+            self.record.transcript.echo_to(&self.plan.name, voice::trace);
+        }
+        for vm in self.fleet.vms() {
+            vm.session().write_down(&self.record.transcript);
+        }
+        let (ending, marks) = match self.driver.block_on(mark(self.fleet.vms())) {
+            Ok(marks) => (self.body(timeout, body), marks),
+            Err(e) => {
+                let text = format!("failed to inspect the test's machines: {}", e.report());
+                (BodyEnd::Failed(text), Vec::new())
+            }
+        };
+        let ending = match panics {
+            Some(expected) => ending.of_panic(expected),
+            None => ending,
+        };
+        let examined = self.driver.block_on(examine(marks));
+        let failure = self.judge(&ending, examined);
+        (ending, failure)
+    }
+
+    /// Reports the failure, if there is one, and destroys the machines unless they are kept for it.
+    pub(super) fn end(mut self, failure: Option<&str>) -> Result<()> {
+        if let Some(failure) = failure {
+            self.record.members = self.members();
+            leave_bundle(self.driver, &self.record, failure);
+            self.pause_at(PauseAt::Failure, &format!("after its failure: {failure}"));
+            if self.keep() {
+                return Ok(());
+            }
+        }
+        let late = |_| {
+            Error::new(
+                ErrorKind::TimedOut,
+                format!("the machines still exist after {:?}", waits::TEST_DESTROY),
+            )
+        };
+        self.driver.block_on(async {
+            tokio::time::timeout(waits::TEST_DESTROY, destroy(self.members()))
+                .await
+                .map_err(late)?
+        })
+    }
+
+    fn pause_at(&self, place: PauseAt, when: &str) {
+        if self.plan.pause == place {
+            self.driver.block_on(stand_still(
+                &self.members(),
+                &format!("{} stands still {when}", self.plan.name),
+            ));
+        }
+    }
+
+    fn body<T>(
         &self,
         timeout: Option<Duration>,
-        body: impl FnOnce(&Driver, Option<Duration>, M) -> Option<T>,
+        body: impl FnOnce(&BodyLimit) -> Option<T>,
     ) -> BodyEnd<T> {
-        let machines = M::take(self.fleet.clone());
-        let _watch = timeout.map(|timeout| TimeoutWatch::over(self.fleet.clone(), timeout));
-        match catch_unwind(AssertUnwindSafe(|| body(&self.driver, timeout, machines))) {
+        let limit = BodyLimit::from_now(&self.fleet.vms()[0], timeout.unwrap_or(Duration::MAX));
+        let _watch = timeout.map(|_| TimeoutWatch::over(self.fleet.clone(), limit.clone()));
+        match catch_unwind(AssertUnwindSafe(|| body(&limit))) {
             Ok(Some(outcome)) => BodyEnd::Returned(outcome),
             Ok(None) => {
                 let limit = humantime::format_duration(timeout.unwrap_or_default());
@@ -292,7 +253,8 @@ impl RunningTest {
                 return of_body.or(Some(unread));
             }
         };
-        let is_allowed = |line: &String| self.allowed.iter().any(|allowed| allowed.is_match(line));
+        let is_allowed =
+            |line: &String| self.plan.allowed.iter().any(|allowed| allowed.is_match(line));
         let lines = findings.iter().map(ToString::to_string);
         let ill: Vec<String> = lines.filter(|line| !is_allowed(line)).collect();
         self.record.findings = findings;
@@ -319,7 +281,7 @@ impl RunningTest {
     /// kept.
     #[expect(clippy::print_stderr, reason = "a failed test has no other voice")]
     fn keep(&self) -> bool {
-        if !self.keep {
+        if !self.plan.keep {
             return false;
         }
         let mut kept = Vec::new();
@@ -336,16 +298,6 @@ impl RunningTest {
             eprintln!("to delete the kept machines: fleetbox rm -f {}", kept.join(" "));
         }
         !kept.is_empty()
-    }
-
-    fn destroy(&self) -> Result<(), String> {
-        self.driver.block_on(async {
-            let destroy = destroy(self.members());
-            match tokio::time::timeout(waits::TEST_DESTROY, destroy).await {
-                Ok(destroyed) => destroyed.map_err(|e| e.report()),
-                Err(_) => Err(format!("they still exist after {:?}", waits::TEST_DESTROY)),
-            }
-        })
     }
 }
 
@@ -406,22 +358,5 @@ mod tests {
         assert_eq!(attached(page, Some(Path::new("/builds/me"))), relative);
         assert_eq!(attached(page, Some(Path::new("/builds/m"))), page);
         assert_eq!(attached(page, None), page);
-    }
-
-    #[test]
-    fn counts_and_patterns_that_cannot_be_are_refused_before_any_work() {
-        let refused = |test: Test, takes| {
-            let error = TestPlan::of(test, takes).err().expect("it is refused");
-            assert_eq!(error.kind(), ErrorKind::InvalidSpec);
-            assert!(error.hint_text().is_some());
-        };
-        refused(Test::new("x").vms(2), Some(1));
-        refused(Test::new("x").vms(2), Some(3));
-        refused(Test::new("x").allow_health("("), Some(1));
-        let size = |test: Test, takes| TestPlan::of(test, takes).unwrap().start.cluster_size;
-        assert_eq!(size(Test::new("x"), None), Some(CLUSTER_VMS));
-        assert_eq!(size(Test::new("x").vms(5), None), Some(5));
-        assert_eq!(size(Test::new("x").vms(1), None), Some(1));
-        assert_eq!(size(Test::new("x").vms(1), Some(1)), None);
     }
 }

@@ -1,13 +1,15 @@
-//! Owns destroying a test's machines: after the test, or by a watch if its body blocks its thread for too long.
+//! Owns the time limit of a test's body, and destroying its machines: after the test, or by a watch if its body blocks its thread for too long.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::task::JoinSet;
 
+use super::breakpoint::stood_still;
 use super::machines::Fleet;
 use crate::background;
 use crate::error::Result;
+use crate::model::spec::Name;
 use crate::vm::Vm;
 use crate::waits;
 
@@ -17,6 +19,34 @@ pub(super) async fn destroy(vms: Vec<Vm>) -> Result<()> {
     ends.collect::<JoinSet<_>>().join_all().await.into_iter().collect()
 }
 
+/// The time limit of a body. The time at breakpoints does not count.
+#[derive(Clone)]
+pub(super) struct BodyLimit {
+    cluster: Name,
+    began: Instant,
+    stood_before: Duration,
+    limit: Duration,
+}
+
+impl BodyLimit {
+    pub(super) fn from_now(vm: &Vm, limit: Duration) -> Self {
+        let cluster = vm.record().cluster.clone();
+        Self { stood_before: stood_still(&cluster), cluster, began: Instant::now(), limit }
+    }
+
+    /// The time that the body still has; `None` once it has taken too long.
+    pub(super) fn left(&self) -> Option<Duration> {
+        let elapsed = self.began.elapsed() + self.stood_before;
+        self.limit.saturating_add(stood_still(&self.cluster)).checked_sub(elapsed)
+    }
+
+    pub(super) async fn passed(&self) {
+        while let Some(left) = self.left() {
+            tokio::time::sleep(left).await;
+        }
+    }
+}
+
 /// Destroys the machines if the body exceeds its timeout and blocks its thread. Calls of the body to them then fail.
 pub(super) struct TimeoutWatch {
     /// Dropping the sender ends the watch.
@@ -24,14 +54,16 @@ pub(super) struct TimeoutWatch {
 }
 
 impl TimeoutWatch {
-    pub(super) fn over(fleet: Fleet, timeout: Duration) -> Self {
+    pub(super) fn over(fleet: Fleet, mut limit: BodyLimit) -> Self {
         let (over, ended) = mpsc::channel();
+        limit.limit = limit.limit.saturating_add(waits::TEST_BODY_YIELD);
         std::thread::spawn(move || {
-            if ended.recv_timeout(timeout + waits::TEST_BODY_YIELD)
-                == Err(RecvTimeoutError::Timeout)
-            {
-                end(&fleet);
+            while let Some(left) = limit.left() {
+                if ended.recv_timeout(left) != Err(RecvTimeoutError::Timeout) {
+                    return;
+                }
             }
+            end(&fleet);
         });
         Self { _over: over }
     }

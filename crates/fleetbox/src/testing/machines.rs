@@ -1,12 +1,14 @@
 //! Owns the arguments of a test: one VM, several, or a cluster. It must not start machines.
 
 use crate::cluster::Cluster;
+use crate::error::Result;
+use crate::snapshot::Snapshot;
 use crate::vm::Vm;
 
 /// The number of members in a test's [`Cluster`] if the test does not set it.
 pub(super) const CLUSTER_VMS: usize = 3;
 
-/// The argument of a test's body: one [`Vm`], a tuple of two to six VMs that share a network, or a [`Cluster`]. It
+/// The argument of a test's body: one [`Vm`], a tuple of two to sixteen VMs that share a network, or a [`Cluster`]. It
 /// cannot be implemented for other types.
 ///
 /// ```
@@ -15,8 +17,14 @@ pub(super) const CLUSTER_VMS: usize = 3;
 /// accepts::<(fleetbox::Vm, fleetbox::Vm)>();
 /// accepts::<fleetbox::Cluster>();
 /// ```
+#[diagnostic::on_unimplemented(
+    message = "a fleetbox test cannot take `{Self}`",
+    label = "this is no machine",
+    note = "a test takes up to 16 of `Vm` and `&Vm`, or one `Cluster`; other arguments need rstest or test-case"
+)]
 pub trait Machines: sealed::Take {}
 
+#[diagnostic::do_not_recommend]
 impl<T: sealed::Take> Machines for T {}
 
 /// The machines of a test.
@@ -29,6 +37,13 @@ pub enum Fleet {
 }
 
 impl Fleet {
+    pub(super) async fn snapshot(&self, name: &str) -> Result<Snapshot> {
+        match self {
+            Self::Vm(vm) => vm.snapshot(name).await,
+            Self::Cluster(cluster) => cluster.snapshot(name).await,
+        }
+    }
+
     pub(super) fn vms(&self) -> Vec<Vm> {
         match self {
             Self::Vm(vm) => vec![vm.clone()],
@@ -94,5 +109,15 @@ pub(super) mod sealed {
         4: a b c d;
         5: a b c d e;
         6: a b c d e f;
+        7: a b c d e f g;
+        8: a b c d e f g h;
+        9: a b c d e f g h i;
+        10: a b c d e f g h i j;
+        11: a b c d e f g h i j k;
+        12: a b c d e f g h i j k l;
+        13: a b c d e f g h i j k l m;
+        14: a b c d e f g h i j k l m n;
+        15: a b c d e f g h i j k l m n o;
+        16: a b c d e f g h i j k l m n o p;
     }
 }

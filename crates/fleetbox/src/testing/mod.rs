@@ -2,24 +2,31 @@
 //! `conduct` runs a test. Only this part of the library writes to standard error, because a test has no other way to
 //! report that it is skipped, waits or failed.
 
+mod breakpoint;
 mod conduct;
 mod end;
 mod machines;
 mod name;
-mod notes;
 mod outcome;
+mod plan;
 mod requirement;
+mod setup;
+mod setup_key;
 mod skipped;
+mod start;
+mod status;
+mod voice;
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::future::Future;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use self::conduct::Driver;
 pub use self::machines::Machines;
 pub use self::outcome::Outcome;
 pub use self::requirement::Requirement;
+pub use self::setup::Setup;
 use crate::error::Result;
 use crate::model::machine::{Backend, Capability};
 use crate::vm::Vm;
@@ -27,11 +34,14 @@ use crate::vm::builder::VmBuilder;
 use crate::{background, env};
 
 type Options = Box<dyn FnOnce(VmBuilder) -> VmBuilder>;
-/// The place of one machine among those of a test, and its own options.
-type OwnOptions = (usize, Box<dyn Fn(VmBuilder) -> VmBuilder + Send + Sync>);
+
+/// The attribute puts this before the name of each test, and a line break after it. So `fleetbox warm` finds the tests
+/// with machines in an executable.
+#[doc(hidden)]
+pub const MARK: &str = "a fleetbox test is named ";
 
 /// A builder for a test with machines of its own. `#[fleetbox::test]` expands to it; use it directly to avoid the
-/// macro. The machines start [warm](VmBuilder::warm) and are [ephemeral](VmBuilder::ephemeral).
+/// macro. The machines have 1 GiB by default, start [warm](VmBuilder::warm) and are [ephemeral](VmBuilder::ephemeral).
 ///
 /// ```no_run
 /// use fleetbox::Cluster;
@@ -52,7 +62,11 @@ type OwnOptions = (usize, Box<dyn Fn(VmBuilder) -> VmBuilder + Send + Sync>);
 pub struct Test {
     name: String,
     options: Vec<Options>,
-    own: Vec<OwnOptions>,
+    /// The options of single machines, each with its place.
+    own: Vec<(usize, Options)>,
+    setup: Option<Setup>,
+    from: Option<String>,
+    multi_thread: bool,
     names: Vec<String>,
     vms: Option<usize>,
     timeout: Option<Duration>,
@@ -69,6 +83,9 @@ impl Test {
             name: name.into(),
             options: Vec::new(),
             own: Vec::new(),
+            setup: None,
+            from: None,
+            multi_thread: false,
             names: Vec::new(),
             vms: None,
             timeout: None,
@@ -76,6 +93,37 @@ impl Test {
             panics: None,
             allowed: Vec::new(),
         }
+    }
+
+    /// Creates a test of the attribute. One with cases has the name that libtest has given to its thread.
+    #[doc(hidden)]
+    pub fn marked(marked: &'static str, has_cases: bool) -> Self {
+        // The whole text must stay in an optimised executable.
+        let name = std::hint::black_box(marked).trim_start_matches(MARK).trim_end();
+        let thread = std::thread::current();
+        match name
+            .split_once("::")
+            .zip(thread.name().filter(|case| has_cases && case.contains("::")))
+        {
+            Some(((krate, _), case)) => Self::new(format!("{krate}::{case}")),
+            None => Self::new(name),
+        }
+    }
+
+    /// Gives the test forks of the machines that a set-up has prepared.
+    pub fn setup(self, setup: Setup) -> Self {
+        Self { setup: Some(setup), ..self }
+    }
+
+    /// Gives the test forks of the machines in a [snapshot](crate::Snapshot), in the order in which they joined their cluster.
+    /// The test fails if there is no such snapshot, or if its options describe other machines.
+    pub fn from(self, snapshot: impl Into<String>) -> Self {
+        Self { from: Some(snapshot.into()), ..self }
+    }
+
+    /// Runs the body on a runtime with a thread for each processor. Default: it has only the test's thread.
+    pub fn multi_thread(self) -> Self {
+        Self { multi_thread: true, ..self }
     }
 
     /// Sets options of every machine. May be called several times.
@@ -89,7 +137,7 @@ impl Test {
     pub fn vm_at(
         mut self,
         place: usize,
-        options: impl Fn(VmBuilder) -> VmBuilder + Send + Sync + 'static,
+        options: impl FnOnce(VmBuilder) -> VmBuilder + 'static,
     ) -> Self {
         self.own.push((place, Box::new(options)));
         self
@@ -102,8 +150,8 @@ impl Test {
         self
     }
 
-    /// Sets additional names by which the machines reach each other, in the order of the body's arguments. Names that
-    /// are not valid host names are ignored.
+    /// Sets the machines' [labels](Vm::label), in the order of the body's arguments, and so the size of a cluster. Underscores
+    /// become hyphens. Default, and in the place of a name that is no host name: `node-1`, `node-2` and so on.
     pub fn names<N: Into<String>>(mut self, names: impl IntoIterator<Item = N>) -> Self {
         self.names = names.into_iter().map(Into::into).collect();
         self
@@ -161,19 +209,20 @@ impl Test {
         T: Outcome,
         F: Future<Output = T>,
     {
-        let runtime = tokio::runtime::Builder::new_current_thread()
+        use tokio::runtime::Builder;
+        let mut builder = if self.multi_thread {
+            Builder::new_multi_thread()
+        } else {
+            Builder::new_current_thread()
+        };
+        let runtime = builder
             .enable_all()
             .build()
             .unwrap_or_else(|e| panic!("failed to start a runtime for the test: {e}"));
-        conduct::begin::<M, T>(self, Driver::Own(runtime), |driver, timeout, machines| {
-            driver.block_on(async {
-                // The body is called inside the runtime, and where its panic is caught.
-                let body = body(machines);
-                match timeout {
-                    Some(timeout) => tokio::time::timeout(timeout, body).await.ok(),
-                    None => Some(body.await),
-                }
-            })
+        let driver = Driver::Own(runtime);
+        // The body is called inside the runtime, and where its panic is caught.
+        conduct::begin(self, &driver, |limit, machines| {
+            driver.within(limit, async { body(machines).await })
         })
     }
 
@@ -197,10 +246,9 @@ impl Test {
         T: Outcome,
     {
         let driver = Driver::Shared(background::runtime());
-        conduct::begin::<M, T>(self, driver, |_, timeout, machines| {
-            let began = Instant::now();
+        conduct::begin(self, &driver, |limit, machines| {
             let outcome = body(machines);
-            timeout.is_none_or(|timeout| began.elapsed() <= timeout).then_some(outcome)
+            limit.left().map(|_| outcome)
         })
     }
 }

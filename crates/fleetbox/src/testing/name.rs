@@ -10,6 +10,12 @@ const PART_LENGTH: usize = 48;
 /// Creates a VM's name from the test's name and a random suffix, so that tests, processes and checkouts never share a
 /// VM.
 pub(super) fn vm_name(test: &str) -> Result<String> {
+    // The letter prevents a suffix of digits from being read as the number of a cluster's member.
+    Ok(format!("{}-t{}", part_of(test, PART_LENGTH), random::hex::<3>()?))
+}
+
+/// The last part of a function's path, as a valid name of at most so many bytes.
+pub(super) fn part_of(test: &str, length: usize) -> String {
     let mut name = String::new();
     for c in test.rsplit("::").next().unwrap_or(test).chars() {
         let c = c.to_ascii_lowercase();
@@ -19,10 +25,8 @@ pub(super) fn vm_name(test: &str) -> Result<String> {
             name.push('-');
         }
     }
-    name.truncate(PART_LENGTH);
-    // The letter prevents a suffix of digits from being read as the number of a cluster's member.
-    let part = if name.is_empty() { "test" } else { name.trim_end_matches('-') };
-    Ok(format!("{part}-t{}", random::hex::<3>()?))
+    name.truncate(length);
+    if name.is_empty() { "test" } else { name.trim_end_matches('-') }.to_owned()
 }
 
 #[cfg(test)]

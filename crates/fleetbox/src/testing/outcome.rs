@@ -10,6 +10,11 @@ use std::fmt::Debug;
 /// accepts::<fleetbox::Result<()>>();
 /// accepts::<Result<(), Box<dyn std::error::Error>>>();
 /// ```
+#[diagnostic::on_unimplemented(
+    message = "a fleetbox test or set-up cannot return `{Self}`",
+    label = "this is no outcome",
+    note = "return `()`, or `Result<(), E>` with `E: Debug`"
+)]
 pub trait Outcome {
     /// The value that a skipped test returns.
     fn skipped() -> Self;

@@ -41,7 +41,7 @@ pub struct VmBuilder {
     network: Option<NetworkKind>,
     origin: Origin,
     index: Option<usize>,
-    aliases: Vec<Name>,
+    label: Option<Name>,
     detached: bool,
     ephemeral: bool,
     host_routable: bool,
@@ -61,7 +61,7 @@ impl VmBuilder {
             network: None,
             origin: Origin::Boot,
             index: None,
-            aliases: Vec::new(),
+            label: None,
             detached: false,
             ephemeral: false,
             host_routable: false,
@@ -347,9 +347,20 @@ impl VmBuilder {
         self
     }
 
-    /// Adds a name by which other members reach the VM. A name that is not a valid host name is left out.
-    pub(crate) fn alias(mut self, alias: &str) -> Self {
-        self.aliases.extend(Name::new(&alias.replace('_', "-")));
+    /// Sets the memory of a VM whose caller does not.
+    pub(crate) fn default_memory_mib(mut self, memory_mib: u32) -> Self {
+        self.base.memory_mib = memory_mib;
+        self
+    }
+
+    /// Forgets the options of the machine, for a fork of one that was made with them.
+    pub(crate) fn without_options(self) -> Self {
+        Self { options: Vec::new(), ca_certificates: Vec::new(), ..self }
+    }
+
+    /// Sets the VM's [label](Vm::label).
+    pub(crate) fn labelled(mut self, label: Name) -> Self {
+        self.label = Some(label);
         self
     }
 
@@ -441,7 +452,7 @@ impl VmBuilder {
             spec_given: !(self.options.is_empty() && self.ca_certificates.is_empty()),
             cluster: None,
             index: self.index,
-            aliases: self.aliases,
+            label: self.label,
             backend: self.backend,
             network: crate::net::named_kind(self.network)?,
             origin: self.origin,

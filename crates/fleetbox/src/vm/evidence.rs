@@ -46,6 +46,7 @@ impl Vm {
     pub(crate) fn facts(&self) -> Vec<(&'static str, String)> {
         let record = &self.inner.record;
         vec![
+            ("name", record.name.to_string()),
             ("image", without_credentials(&record.spec.image).into_owned()),
             ("digest", record.image_digest.clone()),
             ("backend", record.backend.to_string()),

@@ -254,14 +254,14 @@ impl IntoFuture for Wait {
     fn into_future(self) -> Self::IntoFuture {
         let Self { vm, condition, limit } = self;
         Box::pin(async move {
-            condition.check().map_err(|e| e.vm(vm.name()))?;
+            condition.check().map_err(|e| vm.mine(e))?;
             let place = vm.session().note(&format!("wait for {condition}"));
             let seen = LastSeen::default();
             let waited = match tokio::time::timeout(limit, condition.holds(&vm, &seen)).await {
                 Ok(waited) => waited.map_err(|e| condition.failed(e)),
                 Err(_) => Err(late(&condition, limit, &seen)),
             };
-            let waited = waited.map_err(|e| e.vm(vm.name()));
+            let waited = waited.map_err(|e| vm.mine(e));
             if let Some(place) = place {
                 place.finish(waited.as_ref().err().map(Error::report));
             }

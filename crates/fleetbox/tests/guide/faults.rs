@@ -6,19 +6,18 @@ use fleetbox::Cluster;
 
 #[fleetbox::test(memory_mib = 1024, requires(disk_faults))]
 async fn single_faults(nodes: Cluster) -> fleetbox::Result<()> {
-    let vms = nodes.vms();
-    let [one, two, three] = [0, 1, 2].map(|place| vms[place].name());
+    let [one, two, three] = [&nodes[0], &nodes[1], &nodes["node-3"]];
     let split = nodes.partition([vec![one], vec![two, three]]).await?;
-    vms[0].ssh("uptime").await?; // the host still reaches every member
+    one.ssh("uptime").await?; // the host still reaches every member
     split.heal().await?; // dropping the guard also heals
 
     let late = Duration::from_millis(50);
     let slow = nodes.link_between(one, two).latency(late).loss(0.01).apply().await?;
     println!("seed {:?}", slow.seed()); // `.seed(n)` repeats the same losses
 
-    let disk = vms[2].disk("root").iops(50).apply().await?;
+    let disk = three.disk("root").iops(50).apply().await?;
     disk.heal().await?;
-    vms[2].power_cut().await?;
-    nodes.add(three).await?; // boots the same disk again
+    three.power_cut().await?;
+    nodes.add("node-3").await?; // boots the same disk again
     Ok(())
 }

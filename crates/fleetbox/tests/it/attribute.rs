@@ -2,13 +2,13 @@
 
 use fleetbox::{State, Vm};
 
-#[fleetbox::test(memory_mib = 1024)]
+#[fleetbox::test]
 async fn a_test_has_a_machine_of_its_own(vm: Vm) -> fleetbox::Result<()> {
     assert!(vm.name().starts_with("a-test-has-a-machine-of-its-own-t"));
     assert_eq!(vm.state().await?, State::Running);
     assert_eq!(vm.ssh("echo $((6 * 7))").await?, "42");
     let output = vm.command("hostname").run().await?;
-    assert_eq!(output.stdout_text(), vm.name());
+    assert_eq!(output.stdout_text(), "vm");
     Ok(())
 }
 

@@ -15,6 +15,8 @@ mod build;
 mod child;
 #[cfg(feature = "unstable-fake")]
 mod cluster;
+#[cfg(feature = "unstable-fake")]
+mod combined;
 mod conformance;
 mod derived;
 mod diagnose;
@@ -30,11 +32,15 @@ mod health;
 mod input;
 mod kernels;
 #[cfg(feature = "unstable-fake")]
+mod looking;
+#[cfg(feature = "unstable-fake")]
 mod net_faults;
 mod readme;
 mod real;
 mod recipes;
 mod require;
+#[cfg(feature = "unstable-fake")]
+mod setups;
 #[cfg(feature = "unstable-fake")]
 mod testing;
 #[cfg(feature = "unstable-fake")]

@@ -23,6 +23,8 @@ mod plan;
 mod raid;
 #[path = "../guide/secure_boot.rs"]
 pub(crate) mod secure_boot;
+#[path = "../guide/setup.rs"]
+mod setup;
 #[path = "../guide/snapshots.rs"]
 mod snapshots;
 #[path = "../guide/unit.rs"]

@@ -9,12 +9,12 @@ use fleetbox::{Ailment, Backend, Cluster, Vm};
 
 use crate::child;
 
-fn test(name: &str) -> Test {
+pub(crate) fn test(name: &str) -> Test {
     Test::new(format!("testing::{name}")).vm(|vm| vm.backend(Backend::Fake))
 }
 
 /// The message of a test that fails.
-fn failure<T: Outcome>(run: impl FnOnce() -> T) -> String {
+pub(crate) fn failure<T: Outcome>(run: impl FnOnce() -> T) -> String {
     let panic = match std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)) {
         Ok(outcome) => return outcome.failure().expect("a failure"),
         Err(panic) => panic,
@@ -127,7 +127,11 @@ fn a_failure_leaves_all_that_is_known_of_it() {
         for file in ["console.log", "processes.txt", "journal.txt", "holder.log"] {
             assert!(member.join(file).exists(), "no {file} in {}", member.display());
         }
-        let name = member.file_name().unwrap().to_str().unwrap();
+        let label = member.file_name().unwrap().to_str().unwrap();
+        assert!(label.starts_with("node-") && timeline.contains(label), "{label}");
+        let name = reproduce.split(&format!("- {label} (`running`): name ")).nth(1).unwrap();
+        let name = name.split(',').next().unwrap();
+        assert!(!timeline.contains(name), "{timeline}");
         assert!(Vm::find(name).is_err(), "{name} is still there");
     }
 }

@@ -187,7 +187,7 @@ fn from_seed(plan: &BootPlan, paused: Paused) -> io::Result<FakeGuest> {
             .ok_or_else(|| io::Error::other("the seed has no host key"))?,
         authorized_key: text(&user["ssh_authorized_keys"][0])?,
         user: text(&user["name"])?,
-        hostname: plan.vm.to_string(),
+        hostname: text(&config["hostname"])?,
         home,
         mounted: fixture::mount(plan, &config)?,
         paused,

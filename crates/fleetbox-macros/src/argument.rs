@@ -1,0 +1,91 @@
+//! Owns the arguments of a test: which are machines, what they are called, and which come from the cases of rstest or
+//! test-case. It must not know the options of the test itself.
+
+use proc_macro2::TokenStream as Tokens;
+use quote::{format_ident, quote};
+use syn::ext::IdentExt;
+use syn::{Error, FnArg, Ident, Pat, PatType, Result, Signature, Type};
+
+use crate::option::machine_option;
+
+/// The most VMs that a test can take: `fleetbox::testing::Machines` has no longer tuples.
+const MACHINES_MAX: usize = 16;
+
+#[derive(Default)]
+pub(crate) struct Arguments {
+    /// A variable for each machine, and its type without a reference.
+    pub machines: Vec<Ident>,
+    pub types: Vec<Type>,
+    /// The declarations of the other arguments, with their attributes.
+    pub plain: Vec<Tokens>,
+    /// What the body is called with.
+    pub passed: Vec<Tokens>,
+    /// The calls on `Test` that give the machines their names and their own options.
+    pub calls: Tokens,
+}
+
+impl Arguments {
+    /// Takes the attributes off the arguments. Without cases every argument must be a machine.
+    pub(crate) fn take(signature: &mut Signature, has_cases: bool) -> Result<Self> {
+        let (mut all, mut names) = (Self::default(), Vec::new());
+        for (at, input) in signature.inputs.iter_mut().enumerate() {
+            let FnArg::Typed(PatType { attrs, pat, ty, .. }) = input else {
+                return Err(Error::new_spanned(input, "a fleetbox test cannot take `self`"));
+            };
+            let own: Vec<_> =
+                attrs.extract_if(.., |attribute| attribute.path().is_ident("vm")).collect();
+            let name = if let Pat::Ident(pattern) = &**pat { Some(&pattern.ident) } else { None };
+            let variable = format_ident!("argument_{at}");
+            let (owned, borrow) = match &**ty {
+                Type::Reference(reference) => (&*reference.elem, quote!(&)),
+                owned => (owned, quote!()),
+            };
+            if has_cases && own.is_empty() && !is(owned, "Vm") && !is(owned, "Cluster") {
+                let (attrs, name) = (std::mem::take(attrs), name.unwrap_or(&variable));
+                all.plain.push(quote!(#(#attrs)* #name: #ty));
+                all.passed.push(quote!(#name));
+                continue;
+            }
+            let place = all.machines.len();
+            for attribute in own {
+                attribute.parse_nested_meta(|meta| {
+                    let call = machine_option(&meta)?;
+                    let method = if is(owned, "Cluster") {
+                        quote!(vm(move |vm| vm #call))
+                    } else {
+                        quote!(vm_at(#place, move |vm| vm #call))
+                    };
+                    all.calls.extend(quote!(.#method));
+                    Ok(())
+                })?;
+            }
+            names.push(name.map_or_else(String::new, |name| {
+                name.unraw().to_string().trim_matches('_').to_owned()
+            }));
+            all.passed.push(quote!(#borrow #variable));
+            all.types.push(owned.clone());
+            all.machines.push(variable);
+        }
+        if !(1..=MACHINES_MAX).contains(&names.len()) {
+            let message =
+                "a fleetbox test takes its machines: `vm: Vm`, up to 16 VMs, or `nodes: Cluster`";
+            return Err(Error::new_spanned(&signature.ident, message));
+        }
+        if names.len() > 1 || is(&all.types[0], "Vm") {
+            all.calls.extend(quote!(.names([#(#names),*])));
+        }
+        Ok(all)
+    }
+
+    /// The pattern and the type of a closure's argument that has all machines.
+    pub(crate) fn closure(&self) -> (Tokens, Tokens) {
+        match (&self.machines[..], &self.types[..]) {
+            ([machine], [kind]) => (quote!(#machine), quote!(#kind)),
+            (machines, kinds) => (quote!((#(#machines),*)), quote!((#(#kinds),*))),
+        }
+    }
+}
+
+fn is(kind: &Type, name: &str) -> bool {
+    quote!(#kind).to_string().rsplit([' ', ':']).next() == Some(name)
+}

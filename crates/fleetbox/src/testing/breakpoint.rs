@@ -1,0 +1,161 @@
+//! Owns breakpoints: a test stands still until a person lets it go on, and its time limit stands still with it. It must
+//! not pause the machines.
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::panic::Location;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use super::voice;
+use crate::error::{Error, ErrorKind, Result};
+use crate::model::spec::Name;
+use crate::mutex::unpoisoned;
+use crate::store::{lock, optional};
+use crate::vm::Vm;
+use crate::{env, waits};
+
+/// When the test of each cluster has stood still.
+static STANDSTILLS: Mutex<BTreeMap<Name, Standstills>> = Mutex::new(BTreeMap::new());
+
+#[derive(Default)]
+struct Standstills {
+    before: Duration,
+    /// The number of breakpoints at which it stands now, and since when it does.
+    now: Option<(usize, Instant)>,
+}
+
+/// How long the test with this cluster has stood still so far.
+pub(super) fn stood_still(cluster: &Name) -> Duration {
+    let all = |stood: &Standstills| {
+        stood.before + stood.now.map_or(Duration::ZERO, |(_, since)| since.elapsed())
+    };
+    unpoisoned(&STANDSTILLS).get(cluster).map(all).unwrap_or_default()
+}
+
+/// The test with this cluster stands still while the value lives.
+struct Standing<'a>(&'a Name);
+
+impl<'a> Standing<'a> {
+    fn begin(cluster: &'a Name) -> Self {
+        unpoisoned(&STANDSTILLS)
+            .entry(cluster.clone())
+            .or_default()
+            .now
+            .get_or_insert((0, Instant::now()))
+            .0 += 1;
+        Self(cluster)
+    }
+}
+
+impl Drop for Standing<'_> {
+    fn drop(&mut self) {
+        if let Some(stood) = unpoisoned(&STANDSTILLS).get_mut(self.0)
+            && let Some((count, since)) = stood.now
+        {
+            stood.before += since.elapsed();
+            stood.now = (count > 1).then(|| (count - 1, Instant::now()));
+        }
+    }
+}
+
+/// Where tests stand still. The last two include breakpoints.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PauseAt {
+    Nowhere,
+    Breakpoint,
+    Start,
+    Failure,
+}
+
+impl PauseAt {
+    pub(super) fn from_env() -> Result<Self> {
+        match env::text(env::PAUSE)?.as_deref() {
+            None if voice::terminal().is_some() => Ok(Self::Breakpoint),
+            None | Some("no") => Ok(Self::Nowhere),
+            Some("breakpoint") => Ok(Self::Breakpoint),
+            Some("start") => Ok(Self::Start),
+            Some("failed") => Ok(Self::Failure),
+            Some(value) => Err(Error::new(
+                ErrorKind::InvalidSetting,
+                format!("{} cannot be {value:?}", env::PAUSE),
+            )
+            .hint("set it to breakpoint, start, failed or no")),
+        }
+    }
+}
+
+impl Vm {
+    /// Lets the test stand still until `fleetbox resume`, and prints how to get a shell and a console meanwhile. The machines
+    /// run on. The test's time limit stands still; those of its other tasks and of nextest do not.
+    ///
+    /// Without a terminal, as in CI, it prints a line and goes on, unless `FLEETBOX_PAUSE` is set. It does the same if it cannot
+    /// wait.
+    ///
+    /// ```no_run
+    /// # async fn example(vm: fleetbox::Vm) {
+    /// vm.breakpoint().await;
+    /// # }
+    /// ```
+    #[track_caller]
+    pub fn breakpoint(&self) -> impl Future<Output = ()> + Send + '_ {
+        let place = Location::caller();
+        async move {
+            let why = match PauseAt::from_env() {
+                Ok(PauseAt::Nowhere) => format!("{}=breakpoint stops there", env::PAUSE),
+                Ok(_) => {
+                    return stand_still(
+                        std::slice::from_ref(self),
+                        &format!("the test stands still at {place}"),
+                    )
+                    .await;
+                }
+                Err(e) => e.report(),
+            };
+            voice::say(&format!("the test passes its breakpoint at {place}; {why}"));
+        }
+    }
+
+    /// Lets a test of any process go on that stands at a [breakpoint](Vm::breakpoint) of this VM. Returns whether one did.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Io`].
+    pub fn leave_breakpoint(&self) -> Result<bool> {
+        let path = self.member().breakpoint();
+        let stands = lock::is_shared(&path).map_err(|e| self.mine(e))?;
+        if stands {
+            optional::remove_file(&path).map_err(|e| self.mine(e))?;
+        }
+        Ok(stands)
+    }
+}
+
+/// Says how to reach the machines, and waits until the test is resumed at any of them.
+pub(super) async fn stand_still(vms: &[Vm], headline: &str) {
+    // The test may have destroyed some.
+    let vms: Vec<&Vm> = vms.iter().filter(|vm| vm.member().config().exists()).collect();
+    let Some(first) = vms.first() else {
+        return voice::say("the test goes on, as its machines are gone");
+    };
+    let _standing = Standing::begin(&first.record().cluster);
+    let shares = match vms
+        .iter()
+        .map(|vm| lock::share(&vm.member().breakpoint()))
+        .collect::<Result<Vec<_>>>()
+    {
+        Ok(shares) => shares,
+        Err(e) => return voice::say(&format!("the test cannot stand still: {}", e.report())),
+    };
+    let mut text = format!("\n{headline}\n");
+    for vm in &vms {
+        let (label, name) = (vm.label(), vm.name());
+        // Writing to a String cannot fail.
+        let _ =
+            writeln!(text, "  {label:8} fleetbox ssh {name}\n  {:8} fleetbox console {name}", "");
+    }
+    voice::say(&format!("{text}  to go on: fleetbox resume {}", first.record().cluster));
+    let mut backoff = waits::BREAKPOINT_POLL;
+    while shares.iter().all(lock::FileShare::is_current) {
+        backoff.pause().await;
+    }
+}

@@ -1,0 +1,181 @@
+//! Owns the checked form of a [`Test`], and whether this host can run it. It must not do any work.
+
+use std::time::Duration;
+
+use regex_lite::Regex;
+
+use super::breakpoint::PauseAt;
+use super::machines::CLUSTER_VMS;
+use super::setup::Setup;
+use super::start::TestStart;
+use super::status::StartStatus;
+use super::{Required, Requirement, Test};
+use crate::env;
+use crate::error::{Error, ErrorKind, Result};
+use crate::model::spec::Name;
+use crate::snapshot::Snapshot;
+use crate::vm::Vm;
+
+/// The memory of a test's machine, unless the test sets it.
+const MEMORY_MIB: u32 = 1024;
+
+/// A validated test, before any work is done.
+pub(super) struct TestPlan {
+    pub name: String,
+    pub start: TestStart,
+    pub setup: Option<Setup>,
+    pub status: StartStatus,
+    requires: Vec<Requirement>,
+    pub required: Required,
+    pub timeout: Option<Duration>,
+    pub panics: Option<String>,
+    pub allowed: Vec<Regex>,
+    pub keep: bool,
+    pub pause: PauseAt,
+}
+
+/// The number of the test's machines. Its body `takes` so many, or else a cluster.
+fn count(test: &Test, takes: Option<usize>, from: Option<&Snapshot>) -> Result<usize> {
+    let saved = from.map(|snapshot| snapshot.members().len());
+    let named = (!test.names.is_empty()).then_some(test.names.len());
+    let vms = takes.or(test.vms).or(saved).or(named).unwrap_or(CLUSTER_VMS);
+    let (problem, hint) = if let Some(other) = test.vms.filter(|other| *other != vms) {
+        (format!("`vms` is {other}"), "`vms` is for tests that take a Cluster")
+    } else if let Some(other) = saved.filter(|other| *other != vms) {
+        (format!("its snapshot has {other}"), "take a Cluster, or as many VMs as were saved")
+    } else if let Some((place, _)) = test.own.iter().find(|(place, _)| *place >= vms) {
+        (format!("has options for machine {place}"), "count from 0")
+    } else if test.setup.as_ref().is_some_and(|setup| setup.takes != takes) {
+        ("its set-up takes others".to_owned(), "give both the same arguments")
+    } else {
+        return Ok(vms);
+    };
+    Err(Error::refused(format!("the test takes {vms} machines, but {problem}"), hint))
+}
+
+/// The label of each machine.
+fn labels(names: &[String], vms: usize) -> Result<Vec<Name>> {
+    let mut labels = Vec::new();
+    for place in 0..vms {
+        let given = names.get(place).and_then(|name| Name::new(&name.replace('_', "-")).ok());
+        let label = given.map_or_else(|| Name::new(&format!("node-{}", place + 1)), Ok)?;
+        if labels.contains(&label) {
+            return Err(Error::refused(
+                format!("two machines are called {label}"),
+                "give each its own name",
+            ));
+        }
+        labels.push(label);
+    }
+    Ok(labels)
+}
+
+impl TestPlan {
+    pub(super) fn of(test: Test, takes: Option<usize>) -> Result<Self> {
+        let allowed = test.allowed.iter().map(|it| allowed_pattern(it)).collect::<Result<_>>()?;
+        let timeout = match test.timeout {
+            Some(timeout) => Some(timeout),
+            None => env::duration(env::TEST_TIMEOUT)?,
+        };
+        if test.from.is_some() && test.setup.is_some() {
+            return Err(Error::refused(
+                "the test has both a snapshot and a set-up",
+                "give only one",
+            ));
+        }
+        let from = test.from.as_deref().map(Snapshot::find).transpose()?;
+        let labels = labels(&test.names, count(&test, takes, from.as_ref())?)?;
+        let (required, keep, pause) =
+            (Required::from_env()?, env::keep_failed()?, PauseAt::from_env()?);
+        let Test { name, options, own, requires, panics, setup, .. } = test;
+        let status = StartStatus::of(&name);
+        let (builder, heard) = (Vm::builder("test").ephemeral(true).warm(true), status.clone());
+        let builder =
+            builder.default_memory_mib(MEMORY_MIB).on_progress(move |event| heard.hear(event));
+        let builder = if requires.contains(&Requirement::Nested) {
+            builder.nested_virt(true)
+        } else {
+            builder
+        };
+        let every = options.into_iter().fold(builder, |builder, option| option(builder));
+        let mut members: Vec<_> =
+            labels.into_iter().map(|label| every.clone().labelled(label)).collect();
+        for (place, options) in own {
+            members[place] = options(members[place].clone());
+        }
+        let start = TestStart { every: (takes != Some(1)).then_some(every), members, from };
+        Ok(Self {
+            name,
+            start,
+            setup,
+            status,
+            requires,
+            required,
+            timeout,
+            panics,
+            allowed,
+            keep,
+            pause,
+        })
+    }
+
+    /// Why this host cannot run the test, as far as that is known before the start.
+    ///
+    /// # Panics
+    /// If `FLEETBOX_REQUIRE` names what is missing.
+    pub(super) fn lacking(&self) -> Option<String> {
+        for requirement in &self.requires {
+            let Some(why) = requirement.lacking() else { continue };
+            let required = self.required.requirements.contains(requirement);
+            assert!(!required, "{requirement} is required: {why}");
+            return Some(why);
+        }
+        // The start reports what is wrong with the request itself.
+        self.start.requests().ok()?.iter().find_map(|request| {
+            let error = request.check_needs().err().filter(host_cannot)?;
+            assert!(!self.required.names_one_of(&request.spec.needed()), "{}", error.report());
+            Some(error.report())
+        })
+    }
+}
+
+fn allowed_pattern(pattern: &str) -> Result<Regex> {
+    Regex::new(pattern).map_err(|e| {
+        let message = format!("cannot use allow_health = \"{}\"", pattern.escape_debug());
+        Error::new(ErrorKind::InvalidSpec, message).source(e).hint("it is a regular expression")
+    })
+}
+
+/// Whether this host cannot run the test. That is also so if the image is missing and `FLEETBOX_OFFLINE` forbids
+/// fetching it.
+pub(super) fn host_cannot(error: &Error) -> bool {
+    use ErrorKind as K;
+    matches!(error.kind(), K::HostUnsupported | K::BackendUnavailable | K::Offline)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counts_and_patterns_that_cannot_be_are_refused_before_any_work() {
+        let refused = |test: Test, takes| {
+            let error = TestPlan::of(test, takes).err().expect("it is refused");
+            assert_eq!(error.kind(), ErrorKind::InvalidSpec);
+            assert!(error.hint_text().is_some());
+        };
+        refused(Test::new("x").vms(2), Some(1));
+        refused(Test::new("x").vms(2), Some(3));
+        refused(Test::new("x").allow_health("("), Some(1));
+        refused(Test::new("x").names(["a_b", "a-b"]), None);
+        refused(Test::new("x").vm_at(2, |vm| vm), Some(2));
+        let size = |test: Test, takes| {
+            let start = TestPlan::of(test, takes).unwrap().start;
+            start.every.map(|_| start.members.len())
+        };
+        assert_eq!(size(Test::new("x"), None), Some(CLUSTER_VMS));
+        assert_eq!(size(Test::new("x").vms(5), None), Some(5));
+        assert_eq!(size(Test::new("x").vms(1), None), Some(1));
+        assert_eq!(size(Test::new("x").vms(1), Some(1)), None);
+    }
+}

@@ -1,0 +1,200 @@
+//! Owns [`Setup`], and making its snapshot once for all tests of all processes. `setup_key` owns when it is made again. It
+//! must not run the body of a test.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::pin::Pin;
+use std::time::{Duration, SystemTime};
+
+use super::conduct::{Driver, RunningTest};
+use super::machines::{Fleet, Machines};
+use super::plan::TestPlan;
+use super::setup_key::SetupKey;
+use super::{Outcome, voice};
+use crate::bundle::TestRecord;
+use crate::error::{Error, ErrorKind, Result};
+use crate::snapshot::Snapshot;
+use crate::store::whole::write_json;
+use crate::store::{lock, optional};
+use crate::vm::Vm;
+use crate::vm::info::State;
+use crate::waits;
+
+/// How often a test begins again if the inputs change while its set-up runs, or if the snapshot goes away before its use.
+const ATTEMPTS_MAX: usize = 3;
+
+type SetupFunction = Box<dyn Fn(Fleet) -> Pin<Box<dyn Future<Output = Result<(), SetupFailure>>>>>;
+
+/// What a set-up has returned as its error.
+struct SetupFailure(String);
+
+impl fmt::Debug for SetupFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// Work that is done once for many tests; `setup = …` in `#[fleetbox::test]` expands to it. The first test that needs it runs
+/// the function and saves the machines. Each test gets a fork of them, with their services and the connections between them.
+///
+/// The snapshot is made again, with a line that says why, when the function's version, an input, a fixture, the image or the
+/// monitor has changed. It replaces the one before. Nothing is saved if the function fails, takes too long, leaves a machine
+/// that is ill or does not run, or adds or removes members; the tests that have waited for it fail, too. Faults are not saved.
+///
+/// ```no_run
+/// use fleetbox::Vm;
+/// use fleetbox::testing::{Setup, Test};
+///
+/// async fn install(vm: Vm) -> fleetbox::Result<()> {
+///     vm.copy_to("site", "/var/tmp").await
+/// }
+///
+/// let setup = Setup::new("install", "1", install).inputs(["site"]);
+/// Test::new("has_the_site").setup(setup).run(async |vm: Vm| {
+///     vm.ssh("ls /var/tmp/site").await.unwrap();
+/// });
+/// ```
+#[must_use]
+pub struct Setup {
+    pub(super) name: String,
+    pub(super) version: String,
+    pub(super) inputs: Vec<PathBuf>,
+    pub(super) takes: Option<usize>,
+    timeout: Duration,
+    function: SetupFunction,
+}
+
+impl Setup {
+    /// Describes a set-up. Its name is unique in the package, such as the function's path. `version` is any text that
+    /// changes with the function. The function takes the same machines as the tests.
+    pub fn new<M, T, F>(name: &str, version: &str, function: impl Fn(M) -> F + 'static) -> Self
+    where
+        M: Machines,
+        T: Outcome,
+        F: Future<Output = T> + 'static,
+    {
+        Self {
+            name: name.to_owned(),
+            version: version.to_owned(),
+            inputs: Vec::new(),
+            takes: M::VMS,
+            timeout: waits::SETUP,
+            function: Box::new(move |fleet| {
+                let running = function(M::take(fleet));
+                Box::pin(async { running.await.failure().map(SetupFailure).map_or(Ok(()), Err) })
+            }),
+        }
+    }
+
+    /// Adds files and directories of the host whose content the set-up depends on. The test fails if one is missing.
+    pub fn inputs<I: IntoIterator<Item: Into<PathBuf>>>(mut self, paths: I) -> Self {
+        self.inputs.extend(paths.into_iter().map(Into::into));
+        self
+    }
+
+    /// Limits the time of the function. Default: 30 minutes.
+    pub fn timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    /// Gives the snapshot to `use_it`. If there is none, it is made first.
+    ///
+    /// # Panics
+    /// If the set-up fails.
+    pub(super) fn with_snapshot<T>(
+        &self,
+        plan: &TestPlan,
+        driver: &Driver,
+        use_it: impl Fn(Snapshot) -> Result<T>,
+    ) -> Result<T> {
+        let message = format!("the inputs of the set-up {} change while it runs", self.name);
+        let mut error =
+            Error::new(ErrorKind::Conflict, message).hint("a set-up must not write to its inputs");
+        for _ in 0..ATTEMPTS_MAX {
+            let key = driver.block_on(SetupKey::of(self, &plan.start))?;
+            let found = match key.find() {
+                Ok(None) => self.make_in_turn(&key, plan, driver),
+                found => found,
+            };
+            error = match found.transpose().map(|snapshot| use_it(snapshot?)) {
+                None => continue,
+                Some(Err(e)) if e.kind() == ErrorKind::SnapshotUnusable => {
+                    key.discard().map(|()| e)?
+                }
+                // Another version has replaced it.
+                Some(Err(e)) if e.kind() == ErrorKind::NotFound => e,
+                Some(outcome) => return outcome,
+            };
+        }
+        Err(error)
+    }
+
+    /// Returns `None` if the key has changed meanwhile.
+    fn make_in_turn(
+        &self,
+        key: &SetupKey,
+        plan: &TestPlan,
+        driver: &Driver,
+    ) -> Result<Option<Snapshot>> {
+        let (name, came) = (&self.name, SystemTime::now());
+        let waiting = || {
+            plan.status.set(format!("waiting for another test that runs the set-up {name}"), false)
+        };
+        let _turn = driver.block_on(lock::lock(&key.lock(), waiting))?;
+        let is_current =
+            || driver.block_on(SetupKey::of(self, &plan.start)).map(|now| now.name() == key.name());
+        if !is_current()? {
+            return Ok(None);
+        } else if let Some(snapshot) = key.find()? {
+            return Ok(Some(snapshot));
+        }
+        if let Some((of, at, failure)) =
+            optional::read_json::<(String, SystemTime, String)>(&key.failure())
+        {
+            assert!(of != key.name() || at < came, "{failure}");
+        }
+        voice::say(&format!("{}: the set-up {name} runs, because {}", plan.name, key.why()?));
+        let record = TestRecord::new(&plan.name);
+        let fleet = driver.block_on(plan.start.fleet(name))?;
+        plan.status.set(format!("running the set-up {name}"), true);
+        let mut running = RunningTest { driver, plan, fleet: fleet.clone(), record };
+        let (_, failure) = running.judged(Some(self.timeout), None, |limit| {
+            driver.within(limit, async {
+                let before = fleet.vms();
+                (self.function)(fleet.clone()).await?;
+                can_be_saved(&before, &fleet.vms()).await
+            })
+        });
+        if let Some(failure) = failure {
+            let failure = format!("the set-up {name} failed in {}: {failure}", plan.name);
+            // The set-up's failure is the one to report.
+            drop(running.end(Some(&failure)));
+            write_json(&key.failure(), &(key.name(), SystemTime::now(), &failure))?;
+            panic!("{failure}");
+        }
+        plan.status.set(format!("saving the set-up {name}"), true);
+        let saved = is_current()
+            .and_then(|is| is.then(|| driver.block_on(fleet.snapshot(&key.name()))).transpose());
+        running.end(None)?;
+        saved.and_then(|saved| key.remove_others().map(|()| saved))
+    }
+}
+
+async fn can_be_saved(before: &[Vm], now: &[Vm]) -> Result<(), SetupFailure> {
+    if before.iter().map(Vm::name).ne(now.iter().map(Vm::name)) {
+        return Err(SetupFailure("it has added or removed members".to_owned()));
+    }
+    for vm in now {
+        match vm.state().await.map_err(|e| SetupFailure(e.report()))? {
+            State::Running => {}
+            state => return Err(SetupFailure(format!("it has left {} {state}", vm.label()))),
+        }
+    }
+    Ok(())
+}
+
+impl fmt::Debug for Setup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Setup").field("name", &self.name).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,61 @@
+//! Owns starting the machines of a test, as new ones or from a snapshot. It must not know what the test does with them.
+
+use super::machines::Fleet;
+use super::name::vm_name;
+use crate::cluster::Cluster;
+use crate::error::Result;
+use crate::launch::{self, StartRequest};
+use crate::model::spec::Name;
+use crate::snapshot::Snapshot;
+use crate::vm::builder::VmBuilder;
+
+/// The machines to start.
+pub(super) struct TestStart {
+    /// The options of members that the test adds later; `None` for one VM without a cluster.
+    pub every: Option<VmBuilder>,
+    pub members: Vec<VmBuilder>,
+    /// The snapshot that has as many machines, in the same order.
+    pub from: Option<Snapshot>,
+}
+
+impl TestStart {
+    pub(super) fn requests(&self) -> Result<Vec<StartRequest>> {
+        self.members.iter().cloned().map(VmBuilder::request).collect()
+    }
+
+    /// The start of forks of these very machines.
+    pub(super) fn forked(&self, from: Snapshot) -> Self {
+        let members = self.members.iter().cloned().map(VmBuilder::without_options).collect();
+        Self { every: self.every.clone(), members, from: Some(from) }
+    }
+
+    /// Does the work that later starts need not repeat.
+    pub(super) async fn make_ready(&self) -> Result<()> {
+        for request in self.requests()?.iter().filter(|_| self.from.is_none()) {
+            launch::make_ready(request).await?;
+        }
+        Ok(())
+    }
+
+    /// Starts the machines under new names, which begin with that of the test.
+    pub(super) async fn fleet(&self, test: &str) -> Result<Fleet> {
+        let name = vm_name(test)?;
+        let Some(every) = &self.every else {
+            return self.member(0, &name)?.start().await.map(Fleet::Vm);
+        };
+        let mut cluster = Cluster::builder(&name).size(self.members.len()).every(|_| every.clone());
+        for place in 0..self.members.len() {
+            let name = format!("{name}-{}", place + 1);
+            let member = self.member(place, &name)?;
+            cluster = cluster.member(name, move |_| member.clone());
+        }
+        cluster.start().await.map(Fleet::Cluster)
+    }
+
+    fn member(&self, place: usize, name: &str) -> Result<VmBuilder> {
+        let builder = self.members[place].named(&Name::new(name)?);
+        let Some(snapshot) = &self.from else { return Ok(builder) };
+        let saved = &snapshot.record().members[place].record;
+        Ok(builder.restored(&saved.spec, snapshot.origin(&saved.name)?).at_index(saved.index))
+    }
+}

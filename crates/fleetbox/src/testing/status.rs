@@ -1,0 +1,110 @@
+//! Owns showing what the start of a test's machines is busy with: in one line on a terminal, else in a line for each change.
+//! It must be silent about a start that is quick, because a suite has thousands.
+
+use std::collections::HashSet;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Instant;
+
+use super::voice;
+use crate::mutex::unpoisoned;
+use crate::progress::{Progress, Stage};
+use crate::waits;
+
+/// The start that has the terminal's line: the one that has made progress last.
+static DRAWN: Mutex<Weak<Mutex<Doing>>> = Mutex::new(Weak::new());
+
+/// What the start of one test does now.
+#[derive(Clone)]
+pub(super) struct StartStatus(Arc<Mutex<Doing>>);
+
+#[derive(Default)]
+struct Doing {
+    test: String,
+    what: String,
+    /// How far that is, if it can be measured.
+    amount: String,
+    /// Whether it has begun work that is known to be long.
+    is_long: bool,
+    /// The notes that were printed. Several machines may send the same one.
+    told: HashSet<String>,
+}
+
+impl StartStatus {
+    pub(super) fn of(test: &str) -> Self {
+        let what = "starting its machines".to_owned();
+        Self(Arc::new(Mutex::new(Doing { test: test.to_owned(), what, ..Doing::default() })))
+    }
+
+    pub(super) fn set(&self, what: String, is_long: bool) {
+        let mut doing = unpoisoned(&self.0);
+        (doing.what, doing.amount) = (what, String::new());
+        doing.is_long |= is_long;
+    }
+
+    /// Takes an event of one of the machines. The harness shows the notes if the test fails.
+    #[expect(clippy::print_stderr, reason = "the harness captures only this way of printing")]
+    pub(super) fn hear(&self, event: Progress) {
+        match event {
+            Progress::Begin(Stage::Download) => self.set("downloading its image".to_owned(), true),
+            Progress::Begin(Stage::Golden) => {}
+            Progress::Begin(stage) => self.set(format!("starting its machines: {stage}"), false),
+            Progress::GoldenStage(stage) => {
+                self.set(format!("booting once for all tests: {stage}"), true)
+            }
+            Progress::Advance { done, total, .. } => {
+                let total = total.map_or_else(String::new, |total| format!(" of {}", total >> 20));
+                unpoisoned(&self.0).amount = format!("{}{total} MiB, ", done >> 20);
+            }
+            Progress::Note(note) => {
+                if note.starts_with("waiting") {
+                    self.set(note.clone(), false);
+                }
+                let mut doing = unpoisoned(&self.0);
+                if doing.told.insert(note.clone()) {
+                    eprintln!("{}: {note}", doing.test);
+                }
+            }
+            Progress::Step { .. } | Progress::Output(_) | Progress::Ready => {}
+        }
+    }
+
+    /// Shows the status while `work` runs.
+    pub(super) fn shown<T>(&self, work: impl FnOnce() -> T) -> T {
+        std::thread::scope(|scope| {
+            let (_running, ended) = mpsc::channel();
+            scope.spawn(move || self.show(&ended));
+            work()
+        })
+    }
+
+    fn show(&self, ended: &mpsc::Receiver<()>) {
+        let (began, own) = (Instant::now(), Arc::downgrade(&self.0));
+        let (mut said, mut said_at) = (String::new(), began);
+        while ended.recv_timeout(waits::TEST_PROGRESS_TICK) == Err(RecvTimeoutError::Timeout) {
+            let doing = unpoisoned(&self.0);
+            let Doing { test, what, amount, is_long, .. } = &*doing;
+            if !is_long && began.elapsed() < waits::TEST_SILENT {
+                continue;
+            }
+            let is_new = std::mem::replace(&mut said, what.clone()) != *what;
+            let state = format!("{what} ({amount}{} s)", began.elapsed().as_secs());
+            if voice::can_redraw() {
+                let mut drawn = unpoisoned(&DRAWN);
+                if is_new && *is_long || drawn.strong_count() == 0 || drawn.ptr_eq(&own) {
+                    drawn.clone_from(&own);
+                    // A narrow terminal cuts off the line's end.
+                    voice::draw(&format!("{state} {test}"));
+                }
+            } else if is_new || said_at.elapsed() > waits::TEST_PROGRESS_REPEAT {
+                said_at = Instant::now();
+                voice::say(&format!("{test}: {state}"));
+            }
+        }
+        let mut drawn = unpoisoned(&DRAWN);
+        if drawn.ptr_eq(&own) {
+            *drawn = Weak::new();
+            voice::draw("");
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! Owns bringing back files that programs have written in a guest, such as coverage profiles. It must not trust their
+//! names, sizes or number.
+
+use std::io::{self, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use super::Vm;
+use crate::error::{Error, ErrorKind, Result};
+use crate::sys::{random, user};
+use crate::{env, waits};
+
+const FILES_MAX: usize = 1000;
+const BYTES_MAX: u64 = 1 << 30;
+const NAMES_BYTES_MAX: u64 = 1 << 20;
+/// The beginning of a raw profile of a 64-bit program (LLVM's `InstrProfData.inc`).
+const PROFILE_MAGIC: &[u8] = b"\x81rforpl\xff";
+
+impl Vm {
+    /// Moves the coverage profiles (`*.profraw`) below a directory of the guest to where `cargo llvm-cov` merges them with
+    /// those of the host, and returns their paths. A program writes its profile when it exits: to its working directory,
+    /// unless it gets `LLVM_PROFILE_FILE`. This does nothing if that variable is not set here, so a test may always call it.
+    ///
+    /// # Errors
+    /// Those of [`Vm::collect_files`]; [`ErrorKind::Copy`] also if a file is no profile.
+    ///
+    /// ```no_run
+    /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
+    /// vm.ssh("cd /var/tmp && /opt/tool --check").await?;
+    /// vm.collect_coverage("/var/tmp").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn collect_coverage(&self, guest: &str) -> Result<Vec<PathBuf>> {
+        let Some(pattern) = env::path(env::LLVM_PROFILE_FILE) else { return Ok(Vec::new()) };
+        // The tool that merges may look for the pattern's beginning.
+        let name = pattern.file_name().unwrap_or_default().to_string_lossy();
+        let beginning = name.split('%').next().unwrap_or_default();
+        let place = |name: &str, content: &[u8]| {
+            if !content.starts_with(PROFILE_MAGIC) {
+                return Err(unacceptable(format!("the guest's {name:?} is no coverage profile")));
+            }
+            Ok(pattern.with_file_name(format!("{beginning}guest-{}.profraw", random::hex::<8>()?)))
+        };
+        self.collect(guest, &[".profraw"], place).await.map_err(|e| self.mine(e))
+    }
+
+    /// Moves the regular files below a directory of the guest whose names have one of these endings to the same places below
+    /// `host`, and returns their paths. It replaces files there, and makes directories. Empty files, hidden directories and
+    /// other file systems are left out. A hostile guest can write nothing else.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Copy`] if the guest names another file or more than 1,000; [`ErrorKind::CommandFailed`] if it lacks the
+    /// directory or sends more than 1 GiB; [`ErrorKind::TimedOut`] after ten minutes. The files that came until then stay.
+    ///
+    /// ```no_run
+    /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
+    /// vm.collect_files("/srv/app", &[".junit.xml"], "target/reports").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn collect_files(
+        &self,
+        guest: &str,
+        endings: &[&str],
+        host: impl AsRef<Path>,
+    ) -> Result<Vec<PathBuf>> {
+        let host = host.as_ref();
+        self.collect(guest, endings, |name, _| Ok(host.join(name))).await.map_err(|e| self.mine(e))
+    }
+
+    /// Moves each file to the path that `place` gives for its checked name and its content.
+    async fn collect(
+        &self,
+        dir: &str,
+        endings: &[&str],
+        place: impl Fn(&str, &[u8]) -> Result<PathBuf>,
+    ) -> Result<Vec<PathBuf>> {
+        let began = std::time::Instant::now();
+        let in_dir = |program: &str| {
+            let mut command = self.command(program);
+            command
+                .current_dir(dir)
+                .sudo()
+                .for_fleetbox()
+                .timeout(waits::COLLECT.saturating_sub(began.elapsed()));
+            command
+        };
+        let mut find = in_dir("find");
+        find.args(". -xdev -type d -name .?* -prune -o -type f -size +0 ( -false".split(' '));
+        for ending in endings {
+            find.args(["-o", "-name", &format!("*{ending}")]);
+        }
+        let found = find.args([")", "-print0"]).output_limit_bytes(NAMES_BYTES_MAX).run().await?;
+        let (names, mut left_bytes, mut written) =
+            (checked(&found.stdout, endings)?, BYTES_MAX, Vec::new());
+        for name in &names {
+            let content = in_dir("cat")
+                .arg(format!("./{name}"))
+                .output_limit_bytes(left_bytes)
+                .run()
+                .await?
+                .stdout;
+            left_bytes = left_bytes.saturating_sub(content.len() as u64);
+            let path = place(name, &content)?;
+            user::as_invoking(|| write(&path, &content))
+                .flatten()
+                .map_err(|e| Error::io("write", &path, e))?;
+            written.push(path);
+        }
+        if !names.is_empty() {
+            in_dir("xargs").args(["-0", "rm", "-f"]).stdin_bytes(found.stdout).run().await?;
+        }
+        Ok(written)
+    }
+}
+
+fn unacceptable(message: String) -> Error {
+    Error::new(ErrorKind::Copy, message).hint("name a directory that has only the program's files")
+}
+
+/// The relative paths in the output of `find -print0`.
+fn checked<'a>(found: &'a [u8], endings: &[&str]) -> Result<Vec<&'a str>> {
+    let plain = |name: &'a [u8]| {
+        let name = str::from_utf8(name).ok()?.strip_prefix("./")?;
+        let is_below = name.rsplit('/').skip(1).all(|dir| !dir.is_empty() && !dir.starts_with('.'));
+        let is_asked = endings.iter().any(|ending| name.ends_with(ending));
+        (is_below && is_asked && !name.contains(char::is_control)).then_some(name)
+    };
+    let names: Vec<_> = found.split(|byte| *byte == 0).filter(|name| !name.is_empty()).collect();
+    if names.len() > FILES_MAX {
+        return Err(unacceptable(format!("the guest has more than {FILES_MAX} such files")));
+    }
+    let odd = |name: &[u8]| {
+        unacceptable(format!(
+            "the guest names the file \"{:.200}\"",
+            name.escape_ascii().to_string()
+        ))
+    };
+    names.into_iter().map(|name| plain(name).ok_or_else(|| odd(name))).collect()
+}
+
+fn write(path: &Path, content: &[u8]) -> io::Result<()> {
+    let dir = path.parent().unwrap_or(path);
+    std::fs::DirBuilder::new().recursive(true).create(dir)?;
+    let mut file =
+        tempfile::Builder::new().permissions(PermissionsExt::from_mode(0o666)).tempfile_in(dir)?;
+    file.write_all(content)?;
+    file.persist(path).map(drop).map_err(|e| e.error)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_guest_names_only_files_that_were_asked_for() {
+        assert_eq!(
+            checked(b"./a.snap\0./b/.c.snap\0", &[".snap"]).unwrap(),
+            ["a.snap", "b/.c.snap"]
+        );
+        let many = "./a.snap\0".repeat(FILES_MAX + 1);
+        for hostile in [
+            "/a.snap",
+            ".//a.snap",
+            "./../a.snap",
+            "./.git/a.snap",
+            "./build.rs",
+            "./\x1b.snap",
+            &many,
+        ] {
+            assert_eq!(
+                checked(hostile.as_bytes(), &[".snap"]).unwrap_err().kind(),
+                ErrorKind::Copy
+            );
+        }
+    }
+}

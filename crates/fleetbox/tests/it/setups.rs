@@ -1,0 +1,151 @@
+//! Owns the tests of set-ups and of tests from snapshots, over the fake backend.
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use fleetbox::testing::Setup;
+use fleetbox::{Cluster, Result, Vm};
+
+use crate::testing::{failure, test};
+use crate::{child, unique};
+
+async fn write_names(db: Vm, web: Vm) -> Result<()> {
+    db.ssh("hostname >name").await?;
+    web.ssh("hostname >name").await.map(drop)
+}
+
+#[fleetbox::test(backend = "fake", setup = write_names, setup_inputs = ["Cargo.toml"], disk = "data:1G")]
+#[rstest::rstest]
+async fn each_test_has_forks_of_its_own(
+    db: Vm,
+    #[vm(cpus = 3)] web: &Vm,
+    #[values(1, 2)] number: u8,
+) -> Result<()> {
+    assert_eq!(db.ssh(&format!("echo {number} >>name; cat name")).await?, format!("db\n{number}"));
+    assert_eq!((&*web.ssh("cat name; hostname").await?, web.info().await?.cpus), ("web\nweb", 3));
+    Ok(())
+}
+
+#[test]
+fn a_test_begins_from_a_snapshot() {
+    let name = unique("from");
+    assert!(
+        failure(|| test("from").from(&name).run(async |_: Vm| ())).contains("no snapshot named")
+    );
+    test("from").vms(2).run(async |nodes: Cluster| {
+        nodes[1].ssh("touch second").await.unwrap();
+        nodes.snapshot(&name).await.unwrap();
+    });
+    test("from")
+        .from(&name)
+        .run(async |(_, b): (Vm, Vm)| b.ssh("rm second").await.map(drop))
+        .unwrap();
+    assert!(
+        failure(|| test("from").from(&name).run(async |_: Vm| ())).contains("its snapshot has 2")
+    );
+    fleetbox::Snapshot::find(&name).unwrap().remove().unwrap();
+}
+
+#[test]
+fn a_setup_that_goes_wrong_fails_its_test_and_is_not_saved() {
+    let with = |how: &'static str| {
+        Setup::new("wrong", how, move |vm: Vm| async move {
+            match how {
+                "fails" => vm.ssh("exit 3").await.map(drop),
+                "hangs" => std::future::pending().await,
+                "pauses" => vm.pause().await,
+                _ => panic!("on purpose"),
+            }
+        })
+    };
+    for (setup, expected) in [
+        (with("fails"), "exit code 3"),
+        (with("hangs").timeout(Duration::from_millis(50)), "within 50ms"),
+        (with("pauses"), "has left node-1 paused"),
+        (with("panics"), "on purpose"),
+        (with("lacks").inputs(["nowhere"]), "cannot find nowhere"),
+    ] {
+        let said =
+            failure(|| test("wrong_setup").setup(setup).should_panic("").run(async |_: Vm| ()));
+        assert!(said.contains("set-up") && said.contains(expected), "{said}");
+    }
+    assert!(
+        fleetbox::snapshots()
+            .unwrap()
+            .iter()
+            .flatten()
+            .all(|it| !it.name().starts_with("setup-wrong-"))
+    );
+}
+
+/// Runs 25 tests at once, whose set-up copies the file `input` and counts its runs. The file `next` replaces the input
+/// while the set-up runs.
+#[test]
+#[ignore = "the test below runs it"]
+fn twenty_five_tests() {
+    async fn copy(vm: Vm) -> Result<()> {
+        std::fs::File::options().append(true).open("runs")?.write_all(b"x")?;
+        vm.shell("cat >input").stdin_bytes(std::fs::read("input")?).run().await?;
+        if Path::new("next").exists() {
+            std::fs::rename("next", "input")?;
+        }
+        Ok(())
+    }
+    let one = || {
+        let setup = Setup::new("copy", &std::fs::read_to_string("version").unwrap(), copy)
+            .inputs(["input"]);
+        test("one_of_many").setup(setup).run(async |vm: Vm| {
+            assert_eq!(
+                vm.ssh("cat input").await.unwrap(),
+                std::fs::read_to_string("input").unwrap()
+            );
+        });
+    };
+    std::thread::scope(|scope| (0..25).for_each(|_| drop(scope.spawn(one))));
+}
+
+#[test]
+fn a_setup_runs_once_for_all_processes_and_again_after_a_change() {
+    let dir = tempfile::tempdir().unwrap();
+    let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
+    let saved = || -> Vec<PathBuf> {
+        dir.path()
+            .join("state/snapshots")
+            .read_dir()
+            .unwrap()
+            .map(|it| it.unwrap().path())
+            .collect()
+    };
+    let round = |runs: usize, why: &str| {
+        write("runs", "");
+        let mut tests = child::test("setups::twenty_five_tests");
+        tests
+            .current_dir(&dir)
+            .env("FLEETBOX_HOME", dir.path().join("state"))
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped());
+        let ends =
+            [(); 2].map(|()| tests.spawn().unwrap()).map(|tests| tests.wait_with_output().unwrap());
+        let said: String = ends.iter().map(|end| String::from_utf8_lossy(&end.stderr)).collect();
+        assert!(ends.iter().all(|end| end.status.success()) && said.contains(why), "{said}");
+        assert_eq!(
+            (std::fs::read(dir.path().join("runs")).unwrap().len(), saved().len()),
+            (runs, 1),
+            "{said}"
+        );
+    };
+    write("input", "one");
+    write("version", "1");
+    round(1, "because it is not saved yet");
+    write("input", "one");
+    round(0, "");
+    write("version", "2");
+    round(1, "because its function changed");
+    write("input", "two");
+    write("next", "three");
+    round(2, "because an input or fixture changed");
+    std::fs::write(saved()[0].join("snapshot.json"), "damaged").unwrap();
+    round(1, "runs, because");
+}
