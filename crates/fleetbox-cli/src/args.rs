@@ -18,7 +18,9 @@ use std::path::PathBuf;
 
 use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum};
 
-use self::existing::{Console, Cp, Down, Dump, Inspect, Logs, Ls, Names, Port, Restart, Rm};
+use self::existing::{
+    Console, Cp, Down, Dump, Inspect, Logs, Ls, Names, Port, Restart, Resume, Rm,
+};
 use self::process::{Exec, Ssh};
 use self::start::{Run, Runner, Up};
 
@@ -57,6 +59,19 @@ pub(crate) enum Command {
     /// Run a program of this host, such as a test binary, in a new machine; for cargo's `runner`
     #[command(after_help = examples::RUNNER)]
     Runner(Box<Runner>),
+    /// Prepare the images, golden machines and set-ups of a workspace's tests, without running the tests
+    #[command(after_help = examples::WARM)]
+    Warm {
+        /// Prepare only the tests with this text in their names (repeatable)
+        #[arg(long, value_name = "TEXT")]
+        only: Vec<String>,
+        /// Options for `cargo test`, such as --workspace
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "OPTION")]
+        options: Vec<String>,
+    },
+    /// Let tests go on that stand still at a breakpoint
+    #[command(after_help = examples::RESUME)]
+    Resume(Resume),
     /// Open a shell in a machine, or run a shell command there
     #[command(visible_alias = "shell", after_help = examples::SSH)]
     Ssh(Ssh),

@@ -39,6 +39,15 @@ Examples:
   fleetbox up web --console-login secret
   fleetbox console web             Log in as the user fleetbox";
 
+pub(super) const WARM: &str = "\
+Examples:
+  fleetbox warm --workspace
+  cargo fleetbox warm --only debian_13 -p server";
+
+pub(super) const RESUME: &str = "\
+Examples:
+  fleetbox resume                  After vm.breakpoint(), or with FLEETBOX_PAUSE=failed";
+
 pub(super) const DUMP: &str = "\
 Examples:
   fleetbox up dev --kernel bzImage --keep-failed

@@ -139,3 +139,10 @@ pub(crate) struct Dump {
     /// The file to write: an ELF core, as large as the memory
     pub file: std::path::PathBuf,
 }
+
+#[derive(Debug, ClapArgs)]
+pub(crate) struct Resume {
+    /// Names of the tests' machines or clusters [default: all]
+    #[arg(value_name = "NAME", add = ArgValueCompleter::new(complete::names))]
+    pub names: Vec<String>,
+}

@@ -81,6 +81,13 @@ pub(crate) struct Runner {
     /// Also pass this environment variable (repeatable). Rust, cargo and nextest variables are always passed
     #[arg(long, value_name = "NAME", help_heading = "Command")]
     pub env: Vec<String>,
+    /// Afterwards copy this file or directory of the guest to the same path on this host (repeatable). Coverage profiles
+    /// and new insta snapshots always come back
+    #[arg(long, value_name = "PATH", help_heading = "Command")]
+    pub collect: Vec<String>,
+    /// Do not copy the package's directory into the guest [default: under cargo, all but hidden files and builds]
+    #[arg(long, help_heading = "Command")]
+    pub no_sources: bool,
     /// Do not print the progress of the start
     #[arg(short, long, help_heading = "Output")]
     pub quiet: bool,

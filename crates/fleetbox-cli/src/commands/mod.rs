@@ -15,6 +15,7 @@ mod port;
 mod process;
 mod prune;
 mod restart;
+mod resume;
 mod rm;
 mod run;
 mod runner;
@@ -22,6 +23,7 @@ mod shell;
 mod snapshot;
 mod ssh;
 mod up;
+mod warm;
 
 use std::future::Future;
 use std::io::Write;
@@ -51,6 +53,8 @@ pub(crate) async fn run(command: Command) -> Outcome {
         Command::Inspect(args) => inspect::run(args).await,
         Command::Run(args) => run::run(*args).await,
         Command::Runner(args) => runner::run(*args).await,
+        Command::Warm { only, options } => warm::run(&only, &options).await,
+        Command::Resume(args) => resume::run(args.names).await,
         Command::Ssh(args) => ssh::run(args).await,
         Command::Exec(args) => ssh::exec(args).await,
         Command::Cp(args) => cp::run(args).await,

@@ -1,20 +1,31 @@
 //! Owns `runner`: runs a program of this host, such as a test binary that cargo built, in a new VM, with this
 //! process's standard streams and the program's exit code. cargo calls it (`target.<triple>.runner`).
 
+mod files;
+
 use std::hash::{BuildHasher, RandomState};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 
 use fleetbox::{Error, Vm};
 
+use self::files::GuestFiles;
 use super::run::start;
 use super::ssh;
 use crate::args::start::Runner;
 use crate::{Outcome, report};
 
 /// Prefixes of environment variables that are always passed on, because test binaries read them.
-const VARIABLES: &[&str] =
-    &["RUST_", "CARGO_PKG_", "CARGO_BIN_", "CARGO_CRATE_NAME", "NEXTEST", "PROPTEST_", "INSTA_"];
+const VARIABLES: &[&str] = &[
+    "RUST_",
+    "CARGO_PKG_",
+    "CARGO_BIN_",
+    "CARGO_CRATE_NAME",
+    "CARGO_MANIFEST_",
+    "NEXTEST",
+    "PROPTEST_",
+    "INSTA_",
+];
 /// The guest's directory for the program.
 const GUEST_DIR: &str = "/tmp/fleetbox-runner";
 
@@ -50,7 +61,7 @@ fn listed(args: &Runner) -> u8 {
 }
 
 async fn in_guest(vm: &Vm, args: &Runner, guest: &str) -> Outcome {
-    vm.command("mkdir").args(["-p", GUEST_DIR]).run().await?;
+    let files = GuestFiles::bring_in(vm, args).await?;
     vm.copy_to(&args.program, guest).await?;
     let mut command = vm.command(guest);
     command.args(&args.arguments);
@@ -61,12 +72,18 @@ async fn in_guest(vm: &Vm, args: &Runner, guest: &str) -> Outcome {
             command.env(word, value);
         }
     }
+    files.show_to(&mut command);
     if args.sudo {
         command.sudo();
     }
     let code = ssh::piped(&mut command).await?;
     if code == 1 || code == 127 {
         explain(vm, &args.program, guest).await?;
+    }
+    if let Err(e) = files.bring_back(vm, guest, &args.collect).await {
+        report::error(&e);
+        // The program's own failure tells more.
+        return Ok(if code == 0 { 255 } else { code });
     }
     Ok(code)
 }

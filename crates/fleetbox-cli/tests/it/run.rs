@@ -80,3 +80,15 @@ fn run_copies_in_a_program_that_begins_with_a_dot() {
     let ran = run.current_dir(dir.path()).output().unwrap();
     assert_eq!(ran.status.code(), Some(9), "{ran:?}");
 }
+
+#[test]
+fn resume_releases_whoever_stands_at_a_machine() {
+    let home = Home::new();
+    home.up("web");
+    let path = home.cluster("web").join("web/breakpoint.lock");
+    let standing = std::fs::File::create(&path).unwrap();
+    standing.lock_shared().unwrap();
+    assert_eq!((home.ok(["resume"]).trim(), path.exists()), ("web", false));
+    assert_eq!(home.ok(["resume", "web"]), "");
+    home.run(["resume", "wbe"]).fails(1, &["web"]);
+}

@@ -1,0 +1,90 @@
+//! Owns `warm`: builds the tests of a workspace, and lets those with machines prepare them. It must not run any other test.
+
+use std::ffi::OsStr;
+use std::path::Path;
+use std::process::Stdio;
+
+use fleetbox::testing::MARK;
+use serde_json::Value;
+use tokio::process::Command;
+
+use crate::{Outcome, report};
+
+fn command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
+    command
+}
+
+/// The program's output; `None` if it has failed, which is reported.
+async fn output(command: &mut Command) -> Option<String> {
+    let failed = format!("{} failed", command.as_std().get_program().display());
+    let output = async { command.spawn()?.wait_with_output().await }.await;
+    let output = output.map_err(|e| report::failed_by(&failed, e)).ok()?;
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    if !output.status.success() {
+        // libtest lists what the tests that failed have printed.
+        text.split("\nfailures:\n").nth(1).into_iter().for_each(report::nothing);
+        report::failed_by(&failed, output.status);
+    }
+    output.status.success().then_some(text)
+}
+
+pub(super) async fn run(only: &[String], options: &[String]) -> Outcome {
+    let mut cargo = command(std::env::var_os("CARGO").unwrap_or("cargo".into()));
+    cargo.args(["test", "--no-run", "--message-format=json-render-diagnostics"]).args(options);
+    let Some(built) = output(&mut cargo).await else { return Ok(1) };
+    let mut count = 0;
+    for artifact in built
+        .lines()
+        .flat_map(serde_json::from_str::<Value>)
+        .filter(|it| it["profile"]["test"] == true)
+    {
+        let package = artifact["manifest_path"].as_str().and_then(|path| Path::new(path).parent());
+        let Some((executable, package)) = artifact["executable"].as_str().zip(package) else {
+            continue;
+        };
+        let bytes = std::fs::read(executable)?;
+        match prepare(executable, package, &marked(&bytes), only).await {
+            Some(prepared) => count += prepared,
+            None => return Ok(1),
+        }
+    }
+    if count == 0 {
+        report::nothing("found no #[fleetbox::test]; --workspace looks in all packages");
+    }
+    Ok(0)
+}
+
+/// The paths of the functions with the attribute, without their crate.
+fn marked(executable: &[u8]) -> Vec<&str> {
+    let path = |at: usize| {
+        let line = executable[at + MARK.len()..].split(|byte| *byte == b'\n').next()?;
+        Some(str::from_utf8(line).ok()?.split_once("::")?.1)
+    };
+    memchr::memmem::find_iter(executable, MARK).filter_map(path).collect()
+}
+
+/// Runs these functions, with all their cases, where cargo would. Returns their number, unless one has failed.
+async fn prepare(
+    executable: &str,
+    package: &Path,
+    functions: &[&str],
+    only: &[String],
+) -> Option<usize> {
+    if functions.is_empty() {
+        return Some(0);
+    }
+    let listed = output(command(executable).args(["--list", "--format=terse"]).args(only)).await?;
+    let is_of = |test: &str, function| {
+        test.strip_prefix(function).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
+    };
+    let mut tests: Vec<_> = listed.lines().filter_map(|line| line.strip_suffix(": test")).collect();
+    tests.retain(|test| functions.iter().any(|function| is_of(test, *function)));
+    if !tests.is_empty() {
+        let mut run = command(executable);
+        run.current_dir(package).env("CARGO_MANIFEST_DIR", package).env("FLEETBOX_WARM", "1");
+        output(run.arg("--exact").args(&tests)).await?;
+    }
+    Some(tests.len())
+}
