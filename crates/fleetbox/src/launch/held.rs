@@ -16,6 +16,7 @@ use crate::waits;
 /// A hold that a task watches. Dropping it releases the hold.
 pub(crate) struct WatchedHold {
     socket: OwnedFd,
+    task: Option<tokio::task::JoinHandle<()>>,
 }
 
 impl WatchedHold {
@@ -23,8 +24,18 @@ impl WatchedHold {
     pub(crate) fn new(hold: Hold, vm: Name, session: &Session) -> Result<Self> {
         let socket = hold.socket()?;
         let _context = background::runtime().enter();
-        tokio::spawn(watch(hold.moved()?, vm, session.downgrade(), None));
-        Ok(Self { socket })
+        let task = tokio::spawn(watch(hold.moved()?, vm, session.downgrade(), None));
+        Ok(Self { socket, task: Some(task) })
+    }
+
+    /// Releases a hold that another one has replaced. Its task would take that for the holder's end, and cut off the
+    /// connections.
+    pub(crate) async fn retire(mut self) {
+        if let Some(task) = self.task.take() {
+            task.abort();
+            // The outcome only tells whether the task had ended before.
+            drop(task.await);
+        }
     }
 
     /// Releases the hold, and returns when the holder has noticed that or is gone. A holder that hangs is waited for no
@@ -92,7 +103,7 @@ impl FoundWatch {
         self.over.store(false, Ordering::Relaxed);
         let _context = background::runtime().enter();
         tokio::spawn(watch(hold.moved()?, self.vm.clone(), session, Some(self.over.clone())));
-        *watched = Some(WatchedHold { socket });
+        *watched = Some(WatchedHold { socket, task: None });
         Ok(())
     }
 }
@@ -112,7 +123,7 @@ async fn watch(mut hold: Hold, vm: Name, session: WeakSession, over: Option<Arc<
         if let Some(over) = &over {
             over.store(true, Ordering::Relaxed);
             if let Ok(socket) = hold.socket() {
-                drop(WatchedHold { socket });
+                drop(WatchedHold { socket, task: None });
             }
         }
         let why = why.map(|why| format!("the machine ended: {why}"));
@@ -144,7 +155,7 @@ mod tests {
                 forgotten.store(true, Ordering::SeqCst);
             }
         });
-        WatchedHold { socket: ours.into() }.let_go().await;
+        WatchedHold { socket: ours.into(), task: None }.let_go().await;
         assert!(forgotten.load(Ordering::SeqCst));
         holder.join().unwrap();
     }
@@ -153,6 +164,6 @@ mod tests {
     async fn letting_go_of_a_dead_holder_returns_at_once() {
         let (ours, theirs) = UnixStream::pair().unwrap();
         drop(theirs);
-        WatchedHold { socket: ours.into() }.let_go().await;
+        WatchedHold { socket: ours.into(), task: None }.let_go().await;
     }
 }

@@ -79,7 +79,10 @@ impl Vm {
         let launched =
             launch::start(Self::builder(self.name()).detached(detached).request()?).await?;
         let held = WatchedHold::new(launched.hold, launched.record.name, &self.inner.session)?;
-        *unpoisoned(&self.inner.held) = Some(held);
+        let before = unpoisoned(&self.inner.held).replace(held);
+        if let Some(before) = before {
+            before.retire().await;
+        }
         self.inner.session.reopen();
         Ok(())
     }

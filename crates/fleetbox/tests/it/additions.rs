@@ -156,3 +156,19 @@ async fn a_mount_is_live_in_both_directions() -> Result<()> {
     assert_eq!(vm.power_on().await.unwrap_err().kind(), ErrorKind::InvalidPath);
     vm.destroy().await
 }
+
+#[cfg(feature = "unstable-fake")]
+#[fleetbox::test(backend = "fake")]
+async fn a_handle_works_at_once_after_power_on(vm: Vm) -> Result<()> {
+    for _ in 0..20 {
+        vm.power_cut().await?;
+        vm.power_on().await?;
+        vm.ssh("true").await?;
+    }
+    // A machine that runs keeps its connections.
+    let mut reader = vm.shell("until [ -e go ]; do sleep 0.05; done").spawn().await?;
+    vm.power_on().await?;
+    vm.ssh("touch go").await?;
+    assert!(reader.wait().await?.success());
+    Ok(())
+}
