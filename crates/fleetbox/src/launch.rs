@@ -169,7 +169,7 @@ async fn bring_up(
     }
     let is_up = ready.is_ok();
     if is_up && !restored {
-        ready = additions::user_data_is_done(&session, &record, limit).await;
+        ready = additions::user_data_is_done(&session, &record, limit, &request.progress).await;
     }
     match ready {
         Ok(()) => Ok((record, session, hold)),

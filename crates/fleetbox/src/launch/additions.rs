@@ -140,10 +140,12 @@ pub(super) async fn user_data_is_done(
     session: &Session,
     record: &VmRecord,
     limit: Duration,
+    progress: &ProgressSink,
 ) -> Result<()> {
     if is_default(&record.spec.user_data) || !record.backend.capabilities().guest {
         return Ok(());
     }
+    progress.note("waiting until cloud-init has done the user data");
     let pause = waits::USER_DATA_LOOK.as_secs_f64().to_string();
     let mut asking = Command::new(session.clone(), "sh");
     let output =

@@ -117,7 +117,8 @@ async fn choose(paths: &Paths, request: &StartRequest, known: Option<&VmRecord>)
         }
     }
     if let Some(note) = &choice.note {
-        let boots = known.is_some() || request.origin == Origin::Boot;
+        let is_fork = matches!(request.origin, Origin::Snapshot(_));
+        let boots = known.is_some() && !is_fork || request.origin == Origin::Boot;
         let emulates = choice.accel == Accel::Tcg && arch == Arch::host();
         let time = if boots && emulates { "; its boot takes about a minute" } else { "" };
         request.progress.note(format!("{note}{time}"));
