@@ -29,6 +29,7 @@ use crate::model::spec::Name;
 use crate::mutex::unpoisoned;
 use crate::store::paths::Paths;
 use crate::store::{place, record};
+use crate::sys::random;
 use crate::vm::builder::VmBuilder;
 use crate::vm::{Vm, listing};
 use crate::waits;
@@ -204,9 +205,7 @@ impl Cluster {
         name: &str,
         options: impl FnOnce(VmBuilder) -> VmBuilder,
     ) -> Result<Vm> {
-        let name = Name::new(self.vm(name).as_ref().map_or(name, Vm::name))?;
-        drop(self.open()?);
-        let request = options(self.inner.template.builder(&name)).request()?;
+        let request = options(self.builder_of(name)?).request()?;
         let plan = start::ClusterPlan {
             cluster: self.inner.name.clone(),
             requests: vec![request],
@@ -279,6 +278,19 @@ impl Cluster {
         // The holds are taken before the first await, so all are given up even if this future is dropped.
         let holds: Vec<WatchedHold> = vms.iter().filter_map(Vm::take_hold).collect();
         join_all(holds.into_iter().map(WatchedHold::let_go)).await;
+    }
+
+    /// The options of a member that is added. In the cluster of a test a new name is a label, because other tests use it, too.
+    fn builder_of(&self, name: &str) -> Result<VmBuilder> {
+        let (asked, template) = (Name::new(name)?, &self.inner.template);
+        let has_labels = self.open()?.vms.iter().any(|vm| vm.label() != vm.name());
+        Ok(match self.vm(name) {
+            Ok(known) => template.builder(&known.record().name),
+            Err(_) if has_labels && !name.starts_with(self.name()) => template
+                .builder(&Name::new(&format!("{}-x{}", self.name(), random::hex::<2>()?))?)
+                .labelled(asked),
+            Err(_) => template.builder(&asked),
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, Members> {

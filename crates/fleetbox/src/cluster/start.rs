@@ -204,7 +204,9 @@ async fn undo(asked: &[StartRequest]) -> Vec<Error> {
 
 /// Adds to the failed member's error that its machine was removed, and what could not be undone.
 fn explain(mut error: Error, asked: &[StartRequest], failed: &[Error]) -> Error {
-    let member = asked.iter().find(|member| error.vm_name() == Some(member.name.as_str()));
+    let member = asked.iter().find(|member| {
+        error.vm_name() == Some(member.label.as_ref().unwrap_or(&member.name).as_str())
+    });
     if let Some(StartRequest { name, .. }) = member.filter(|member| member.trail.created())
         && error.kind() == ErrorKind::BootFailed
     {

@@ -185,6 +185,7 @@ fn seed_spec<'a>(
         ca_certificates: &record.spec.ca_certificates,
         proxy: record.spec.proxy.as_deref(),
         user_data: (*record.spec.user_data).clone(),
+        is_labelled: record.label.is_some(),
         // Only a restored guest is given a machine-id.
         is_restored: record.machine_id.is_some(),
     }

@@ -79,7 +79,14 @@ impl SavedMachine {
         record.placed_disks = self.disks();
         record.snapshot.clone_from(&self.of);
         let alias = self.alias.iter().filter(|alias| **alias != record.name);
-        record.aliases.extend(alias.cloned());
+        // The other members may know it by its label.
+        let label = self
+            .member
+            .record
+            .label
+            .iter()
+            .filter(|_| self.alias.is_some() && record.label.is_none());
+        record.aliases.extend(alias.chain(label).cloned());
     }
 
     /// The layers below the VM's disk. The first one is the saved disk.
@@ -132,6 +139,7 @@ impl SavedMachine {
             identity: Identity {
                 token: self.member.token.clone(),
                 hostname: record.label().to_string(),
+                named_address: record.label.as_ref().map(|_| record.address),
                 fqdn: format!("{}.{}", record.label(), address::DOMAIN),
                 machine_id: record.machine_id.clone(),
                 host_key_private_openssh,

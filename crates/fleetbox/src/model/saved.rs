@@ -74,6 +74,9 @@ pub(crate) struct Identity {
     pub token: String,
     pub hostname: String,
     pub fqdn: String,
+    /// The address that the guest's own names lead to, if that is not its loopback.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub named_address: Option<Ipv4Addr>,
     /// 32 hexadecimal digits (machine-id(5)); with `None` the guest keeps its own.
     pub machine_id: Option<String>,
     #[serde(rename = "host_key_private")]
@@ -155,6 +158,7 @@ impl Identity {
         Self {
             token: "token".into(),
             hostname: "web".into(),
+            named_address: None,
             fqdn: "web.fleetbox.internal".into(),
             machine_id: None,
             host_key_private_openssh: String::new(),

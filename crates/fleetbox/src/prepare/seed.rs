@@ -72,6 +72,10 @@ const NO_LLMNR: &str = r"dir=/etc/systemd/resolved.conf.d
 systemctl is-active -q systemd-resolved && [ ! -e $dir/fleetbox.conf ] || exit 0
 mkdir -p $dir && printf '[Resolve]\nLLMNR=no\n' >$dir/fleetbox.conf && systemctl restart systemd-resolved";
 
+/// Puts `$0` in the place of the line by which cloud-init leads the guest's name to its loopback. `waiter.py` knows the mark.
+const OWN_NAME: &str = r#"sed -i '/^127\.0\.1\.1[[:space:]]/d; / # this machine$/d' /etc/hosts
+echo "$0 # this machine" >>/etc/hosts"#;
+
 /// The content of one guest's seed.
 #[derive(Debug, Clone)]
 pub(crate) struct SeedSpec<'a> {
@@ -104,6 +108,8 @@ pub(crate) struct SeedSpec<'a> {
     pub user_data: UserData,
     /// Whether the guest is restored from one that has done what the caller adds.
     pub is_restored: bool,
+    /// Whether the host name is a label. A service that listens at it must be reached by the other members.
+    pub is_labelled: bool,
 }
 
 /// Renders the files for a guest, each with its name. JSON is also YAML, and needs no escaping by hand.
@@ -140,6 +146,11 @@ fn user_data(spec: &SeedSpec<'_>) -> Value {
         modules.insert(1, "ca_certs");
     }
     let kind = KeyKind::of(spec.host_key_public).name();
+    let own_name = format!("{} {1}.{2} {1}", spec.address, spec.hostname, address::DOMAIN);
+    let mut commands = boot_commands(&spec.mounts);
+    if spec.is_labelled {
+        commands.insert(commands.len() - 1, vec!["sh", "-c", OWN_NAME, &own_name]);
+    }
     let mut data = json!({
         "hostname": spec.hostname,
         "fqdn": format!("{}.{}", spec.hostname, address::DOMAIN),
@@ -159,7 +170,7 @@ fn user_data(spec: &SeedSpec<'_>) -> Value {
             format!("{kind}_private"): spec.host_key_private_openssh,
             format!("{kind}_public"): spec.host_key_public,
         },
-        "bootcmd": boot_commands(&spec.mounts),
+        "bootcmd": commands,
         "cloud_init_modules": modules,
         "cloud_config_modules": CONFIG_MODULES,
         "cloud_final_modules": FINAL_MODULES,
@@ -320,6 +331,7 @@ mod tests {
             proxy: None,
             user_data: UserData::default(),
             is_restored: false,
+            is_labelled: false,
         }
     }
 

@@ -164,8 +164,9 @@ def hostname(ask):
     with open("/proc/sys/kernel/hostname", "w") as file:
         file.write(ask["hostname"])
     lines = read("/etc/hosts").splitlines(True)
-    own = "127.0.1.1 %s %s\n" % (ask["fqdn"], ask["hostname"])
-    write("/etc/hosts", "".join(own if l.split()[:1] == ["127.0.1.1"] else l for l in lines))
+    names, mark = "%s %s" % (ask["fqdn"], ask["hostname"]), " # this machine\n"
+    own = ask["named_address"] + " " + names + mark if "named_address" in ask else "127.0.1.1 %s\n" % names
+    write("/etc/hosts", "".join(own if l.split()[:1] == ["127.0.1.1"] or l.endswith(mark) else l for l in lines))
 
 
 def machine_id(ask):

@@ -19,5 +19,6 @@ async fn single_faults(nodes: Cluster) -> fleetbox::Result<()> {
     disk.heal().await?;
     three.power_cut().await?;
     nodes.add("node-3").await?; // boots the same disk again
+    assert_eq!(nodes[2].ssh("hostname -i").await?, three.address().to_string());
     Ok(())
 }

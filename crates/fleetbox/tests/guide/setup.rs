@@ -17,6 +17,6 @@ async fn connect(web: Vm, db: Vm) -> Result<()> {
 #[fleetbox::test(setup = connect, images = ["debian-12"], timeout = "5m")]
 async fn the_connection_is_alive(web: &Vm, db: &Vm) -> Result<()> {
     web.ssh("hostname >/run/ask; until grep -x web /run/answers; do sleep 0.2; done").await?;
-    assert_eq!(db.ssh("hostname").await?, "db");
+    assert_eq!(db.ssh("hostname -i").await?, db.address().to_string());
     Ok(())
 }

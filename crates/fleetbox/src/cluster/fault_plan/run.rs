@@ -162,13 +162,13 @@ impl Cluster {
             }
             status => status?.members,
         };
-        for name in vms.keys() {
-            let member = members.iter().find(|member| member.vm.as_str() == *name);
+        for name in vms.values().map(Vm::name) {
+            let member = members.iter().find(|member| member.vm.as_str() == name);
             match member {
                 Some(MemberStatus { running: true, paused: false, .. }) => {}
                 Some(MemberStatus { running: true, .. }) => {
                     return Err(Error::new(ErrorKind::Conflict, "the machine is paused")
-                        .vm(*name)
+                        .vm(name)
                         .hint(format!("resume it: `fleetbox fault resume {name}`")));
                 }
                 _ => return Err(Error::not_running(name)),
