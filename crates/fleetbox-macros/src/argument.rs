@@ -6,7 +6,7 @@ use quote::{format_ident, quote};
 use syn::ext::IdentExt;
 use syn::{Error, FnArg, Ident, Pat, PatType, Result, Signature, Type};
 
-use crate::option::machine_option;
+use crate::option::{machine_option, vm};
 
 /// The most VMs that a test can take: `fleetbox::testing::Machines` has no longer tuples.
 const MACHINES_MAX: usize = 16;
@@ -16,8 +16,10 @@ pub(crate) struct Arguments {
     /// A variable for each machine, and its type without a reference.
     pub machines: Vec<Ident>,
     pub types: Vec<Type>,
-    /// The declarations of the other arguments, with their attributes.
-    pub plain: Vec<Tokens>,
+    /// The other arguments, their types, and their attributes.
+    pub plain: Vec<Ident>,
+    pub plain_types: Vec<Type>,
+    pub plain_attrs: Vec<Tokens>,
     /// What the body is called with.
     pub passed: Vec<Tokens>,
     /// The calls on `Test` that give the machines their names and their own options.
@@ -27,7 +29,7 @@ pub(crate) struct Arguments {
 impl Arguments {
     /// Takes the attributes off the arguments. Without cases every argument must be a machine.
     pub(crate) fn take(signature: &mut Signature, has_cases: bool) -> Result<Self> {
-        let (mut all, mut names) = (Self::default(), Vec::new());
+        let (mut all, mut names, mut options) = (Self::default(), Vec::new(), Vec::new());
         for (at, input) in signature.inputs.iter_mut().enumerate() {
             let FnArg::Typed(PatType { attrs, pat, ty, .. }) = input else {
                 return Err(Error::new_spanned(input, "a fleetbox test cannot take `self`"));
@@ -42,20 +44,16 @@ impl Arguments {
             };
             if has_cases && own.is_empty() && !is(owned, "Vm") && !is(owned, "Cluster") {
                 let (attrs, name) = (std::mem::take(attrs), name.unwrap_or(&variable));
-                all.plain.push(quote!(#(#attrs)* #name: #ty));
+                all.plain.push(name.clone());
+                all.plain_types.push((**ty).clone());
+                all.plain_attrs.push(quote!(#(#attrs)*));
                 all.passed.push(quote!(#name));
                 continue;
             }
             let place = all.machines.len();
             for attribute in own {
                 attribute.parse_nested_meta(|meta| {
-                    let call = machine_option(&meta)?;
-                    let method = if is(owned, "Cluster") {
-                        quote!(vm(move |vm| vm #call))
-                    } else {
-                        quote!(vm_at(#place, move |vm| vm #call))
-                    };
-                    all.calls.extend(quote!(.#method));
+                    options.push((place, machine_option(&meta)?));
                     Ok(())
                 })?;
             }
@@ -70,6 +68,14 @@ impl Arguments {
             let message =
                 "a fleetbox test takes its machines: `vm: Vm`, up to 16 VMs, or `nodes: Cluster`";
             return Err(Error::new_spanned(&signature.ident, message));
+        }
+        for (place, call) in options {
+            // A single argument may be a whole cluster.
+            all.calls.extend(if names.len() == 1 {
+                vm(&call)
+            } else {
+                quote!(.vm_at(#place, move |vm| vm #call))
+            });
         }
         if names.len() > 1 || is(&all.types[0], "Vm") {
             all.calls.extend(quote!(.names([#(#names),*])));

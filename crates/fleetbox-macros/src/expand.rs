@@ -2,7 +2,7 @@
 //! know what a VM is. `option` has the options of a test.
 
 use proc_macro2::TokenStream as Tokens;
-use quote::{ToTokens, quote};
+use quote::{ToTokens, format_ident, quote};
 use syn::meta::ParseNestedMeta;
 use syn::parse::{ParseStream, Parser};
 use syn::{Attribute, Error, Expr, Ident, ItemFn, LitStr, Meta, Path, Result, ReturnType, Token};
@@ -14,6 +14,7 @@ use crate::setup;
 
 /// The attributes that make several tests of a function, and give it further arguments.
 const WITH_CASES: [&str; 3] = ["rstest", "test_case", "test_matrix"];
+const LINTS: [&str; 4] = ["allow", "expect", "warn", "deny"];
 
 /// All options of the attribute.
 #[derive(Default)]
@@ -33,10 +34,10 @@ impl TestOptions {
             "images" | "kernels" | "backends" => self.matrix.add(meta)?,
             "setup" => self.setup = Some(meta.value()?.parse()?),
             "setup_inputs" => {
-                self.setup_calls.extend(value().map(|paths| quote!(.inputs(#paths)))?)
+                self.setup_calls.extend(value().map(|paths| quote!(.inputs(#paths)))?);
             }
             "setup_timeout" => {
-                self.setup_calls.extend(duration(meta).map(|limit| quote!(.timeout(#limit)))?)
+                self.setup_calls.extend(duration(meta).map(|limit| quote!(.timeout(#limit)))?);
             }
             "crate" => {
                 let path = value()?;
@@ -65,7 +66,7 @@ impl TestOptions {
             ::core::any::type_name_of_val(&#function),
             #version,
             |#pattern: #kind| #function(#(#machines),*),
-        ) #calls)))
+        ).of_crates([::core::env!("CARGO_CRATE_NAME"), ::core::env!("CARGO_PKG_NAME")]) #calls)))
     }
 }
 
@@ -100,47 +101,40 @@ pub(crate) fn expand(given: Tokens, item: Tokens) -> Result<Tokens> {
     let library = options.library.as_ref().map_or(quote!(::fleetbox), ToTokens::to_token_stream);
     let (setup, calls, (pattern, kind)) =
         (options.setup(&arguments)?, &options.calls, arguments.closure());
-    let Arguments { plain, passed, calls: own, .. } = &arguments;
-    // `inner` is the body's function, if it is not beside the test.
-    let test = |name: &Ident, case: Tokens, inner: Tokens, body: Tokens| {
-        let run = match asyncness {
-            Some(_) => {
-                quote!(run::<#kind, #output, _>(move |#pattern| async move { #body(#(#passed),*).await }))
-            }
-            None => quote!(run_blocking::<#kind, #output>(move |#pattern| #body(#(#passed),*))),
-        };
-        let end = format!("::{name}\n");
-        quote!(#vis fn #name(#(#plain),*) #returns {
-            use #library as __fleetbox;
-            #inner
-            __fleetbox::testing::Test::marked(
-                ::core::concat!("a fleetbox test is named ", ::core::module_path!(), #end),
-                #has_cases,
-            ) #calls #case #own #setup .#run
-        })
+    let Arguments { plain_attrs, plain, plain_types, passed, calls: own, .. } = &arguments;
+    let body = if options.matrix.0.is_empty() { quote!(__body) } else { quote!(#name) };
+    let run = if asyncness.is_some() {
+        quote!(run::<#kind, #output, _>(move |#pattern| async move { #body(#(#passed),*).await }))
+    } else {
+        quote!(run_blocking::<#kind, #output>(move |#pattern| #body(#(#passed),*)))
     };
+    let statements = |path: String, case: Tokens| {
+        quote! {
+            use #library as __fleetbox;
+            let __name = ::core::concat!("a fleetbox test is named ", ::core::module_path!(), #path, "\n");
+            __fleetbox::testing::Test::marked(__name, #has_cases) #calls #case #own #setup .#run
+        }
+    };
+    let (body, takes) = (
+        quote!(#asyncness fn #body(#inputs) #returns #block),
+        quote!((#(#plain_attrs #plain: #plain_types),*) #returns),
+    );
     if options.matrix.0.is_empty() {
-        let test = test(
-            name,
-            quote!(),
-            quote!(#asyncness fn __body(#inputs) #returns #block),
-            quote!(__body),
-        );
-        return Ok(quote!(#(#attrs)* #test));
+        let statements = statements(format!("::{name}"), quote!());
+        return Ok(quote!(#(#attrs)* #vis fn #name #takes { #body #statements }));
     }
-    let lints: Vec<_> = attrs
-        .extract_if(.., |attribute| is_one_of(attribute, &["allow", "expect", "warn", "deny"]))
-        .collect();
-    let tests = options
-        .matrix
-        .0
-        .iter()
-        .map(|(case, calls)| test(case, vm(calls), quote!(), quote!(super::#name)));
-    let attrs = quote!(#(#attrs)*);
-    Ok(quote! {
-        #[cfg(test)] #(#lints)* #asyncness fn #name(#inputs) #returns #block
-        #[cfg(test)] #vis mod #name { use super::*; #(#attrs #tests)* }
-    })
+    let lints: Vec<_> = attrs.extract_if(.., |attribute| is_one_of(attribute, &LINTS)).collect();
+    // The options are evaluated outside of the module, where their paths mean what the user has meant.
+    let (mut outside, mut tests) = (quote!(#[cfg(test)] #(#lints)* #body), quote!());
+    for (case, calls) in &options.matrix.0 {
+        let (start, statements) =
+            (format_ident!("__{name}_{case}"), statements(format!("::{name}::{case}"), vm(calls)));
+        outside.extend(
+            quote!(#[cfg(test)] fn #start(#(#plain: #plain_types),*) #returns { #statements }),
+        );
+        tests.extend(quote!(#(#attrs)* fn #case #takes { super::#start(#(#plain),*) }));
+    }
+    Ok(quote!(#outside #[cfg(test)] #vis mod #name { use super::*; #tests }))
 }
 
 /// The text that the message of the panic must contain, from `#[should_panic]` in each of its three forms.

@@ -22,6 +22,18 @@ pub(crate) fn version(function: &syn::Path) -> Result<String> {
     }
     let mut hash = DefaultHasher::new();
     sources.hash(&mut hash);
+    // This runs inside the compiler, which has the crate's features as arguments, and the variables of `env!`.
+    std::env::args_os()
+        .filter(|word| word.as_encoded_bytes().starts_with(b"feature="))
+        .for_each(|word| word.hash(&mut hash));
+    for source in &sources {
+        let pairs = words(source)
+            .zip(words(source).skip(1))
+            .filter(|(before, _)| ["env", "option_env"].contains(before));
+        pairs
+            .filter(|_| source.contains('!'))
+            .for_each(|(_, name)| std::env::var_os(name).hash(&mut hash));
+    }
     Ok(format!("{:016x}", hash.finish()))
 }
 
@@ -81,6 +93,7 @@ fn flatten(items: Vec<Item>, all: &mut Vec<(String, Item)>) {
             Item::Type(it) => it.ident.to_token_stream(),
             Item::Trait(it) => it.ident.to_token_stream(),
             Item::Macro(it) => it.ident.to_token_stream(),
+            Item::Use(it) => it.tree.to_token_stream(),
             Item::Impl(it) => it.self_ty.to_token_stream(),
             _ => continue,
         };

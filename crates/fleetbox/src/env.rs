@@ -37,6 +37,8 @@ pub(crate) const TRACE: &str = "FLEETBOX_TRACE";
 pub(crate) const WARM: &str = "FLEETBOX_WARM";
 /// The pattern for the names of coverage profiles.
 pub(crate) const LLVM_PROFILE_FILE: &str = "LLVM_PROFILE_FILE";
+/// Services for continuous integration set this.
+pub(crate) const CI: &str = "CI";
 /// The kind of the terminal.
 pub(crate) const TERM: &str = "TERM";
 /// Where failed tests leave their bundles. Default: `fleetbox` in cargo's target directory.

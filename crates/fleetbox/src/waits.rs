@@ -97,6 +97,8 @@ pub(crate) const REBOOT_POLL: Backoff = Backoff::from_millis(100, 1_000);
 pub(crate) const POWER_BUTTON_AGAIN: Duration = Duration::from_secs(3);
 /// How long the set-up of tests may take, unless they set a limit.
 pub(crate) const SETUP: Duration = Duration::from_mins(30);
+/// How long the snapshot of a set-up stays after its last use.
+pub(crate) const SETUP_LEFT: Duration = Duration::from_hours(7 * 24);
 /// How long the start of a test's machines is silent, unless it has work that is known to be long.
 pub(crate) const TEST_SILENT: Duration = Duration::from_secs(15);
 /// The pause between looks at that start, and between equal lines about it where there is no terminal.

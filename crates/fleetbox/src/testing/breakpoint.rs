@@ -34,9 +34,9 @@ pub(super) fn stood_still(cluster: &Name) -> Duration {
 }
 
 /// The test with this cluster stands still while the value lives.
-struct Standing<'a>(&'a Name);
+struct Standstill<'a>(&'a Name);
 
-impl<'a> Standing<'a> {
+impl<'a> Standstill<'a> {
     fn begin(cluster: &'a Name) -> Self {
         unpoisoned(&STANDSTILLS)
             .entry(cluster.clone())
@@ -48,7 +48,7 @@ impl<'a> Standing<'a> {
     }
 }
 
-impl Drop for Standing<'_> {
+impl Drop for Standstill<'_> {
     fn drop(&mut self) {
         if let Some(stood) = unpoisoned(&STANDSTILLS).get_mut(self.0)
             && let Some((count, since)) = stood.now
@@ -71,7 +71,7 @@ pub(super) enum PauseAt {
 impl PauseAt {
     pub(super) fn from_env() -> Result<Self> {
         match env::text(env::PAUSE)?.as_deref() {
-            None if voice::terminal().is_some() => Ok(Self::Breakpoint),
+            None if voice::terminal().is_some() && !env::is_on(env::CI) => Ok(Self::Breakpoint),
             None | Some("no") => Ok(Self::Nowhere),
             Some("breakpoint") => Ok(Self::Breakpoint),
             Some("start") => Ok(Self::Start),
@@ -89,7 +89,7 @@ impl Vm {
     /// Lets the test stand still until `fleetbox resume`, and prints how to get a shell and a console meanwhile. The machines
     /// run on. The test's time limit stands still; those of its other tasks and of nextest do not.
     ///
-    /// Without a terminal, as in CI, it prints a line and goes on, unless `FLEETBOX_PAUSE` is set. It does the same if it cannot
+    /// Without a terminal, or with the variable `CI`, it prints a line and goes on, unless `FLEETBOX_PAUSE` is set. It does the same if it cannot
     /// wait.
     ///
     /// ```no_run
@@ -137,7 +137,7 @@ pub(super) async fn stand_still(vms: &[Vm], headline: &str) {
     let Some(first) = vms.first() else {
         return voice::say("the test goes on, as its machines are gone");
     };
-    let _standing = Standing::begin(&first.record().cluster);
+    let _standing = Standstill::begin(&first.record().cluster);
     let shares = match vms
         .iter()
         .map(|vm| lock::share(&vm.member().breakpoint()))
@@ -153,7 +153,7 @@ pub(super) async fn stand_still(vms: &[Vm], headline: &str) {
         let _ =
             writeln!(text, "  {label:8} fleetbox ssh {name}\n  {:8} fleetbox console {name}", "");
     }
-    voice::say(&format!("{text}  to go on: fleetbox resume {}", first.record().cluster));
+    voice::call(&format!("{text}  to go on: fleetbox resume {}", first.record().cluster));
     let mut backoff = waits::BREAKPOINT_POLL;
     while shares.iter().all(lock::FileShare::is_current) {
         backoff.pause().await;

@@ -64,17 +64,18 @@ pub(super) fn begin<M: Machines, T: Outcome>(
     if let Some(why) = plan.lacking() {
         return skip(&name, &why);
     }
-    if env::is_on(env::WARM) {
-        let ready = with_start(plan, driver, |start| driver.block_on(start.make_ready()));
-        ready.unwrap_or_else(|e| panic!("failed to prepare the test's machines: {}", e.report()));
-        voice::say(&format!("{name}: its machines are ready; the test itself is not run"));
-        return T::skipped();
-    }
     let started = with_start(plan, driver, |start| {
-        Ok((TestRecord::new(&name), driver.block_on(start.fleet(&name))?))
+        if env::is_on(env::WARM) {
+            return driver.block_on(start.make_ready()).map(|()| None);
+        }
+        Ok(Some((TestRecord::new(&name), driver.block_on(start.fleet(&name))?)))
     });
     match started {
-        Ok((record, fleet)) => RunningTest { driver, plan, fleet, record }.through(body),
+        Ok(Some((record, fleet))) => RunningTest { driver, plan, fleet, record }.through(body),
+        Ok(None) => {
+            voice::say(&format!("{name}: its machines are ready; the test itself is not run"));
+            T::skipped()
+        }
         Err(error) if host_cannot(&error) && !plan.required.machines() => {
             skip(&name, &format!("this host cannot boot a VM: {}", error.report()))
         }

@@ -39,6 +39,9 @@ type Options = Box<dyn FnOnce(VmBuilder) -> VmBuilder>;
 /// with machines in an executable.
 #[doc(hidden)]
 pub const MARK: &str = "a fleetbox test is named ";
+/// The variable by which it lets them prepare their machines.
+#[doc(hidden)]
+pub const WARM: &str = env::WARM;
 
 /// A builder for a test with machines of its own. `#[fleetbox::test]` expands to it; use it directly to avoid the
 /// macro. The machines have 1 GiB by default, start [warm](VmBuilder::warm) and are [ephemeral](VmBuilder::ephemeral).

@@ -12,6 +12,7 @@ use super::status::StartStatus;
 use super::{Required, Requirement, Test};
 use crate::env;
 use crate::error::{Error, ErrorKind, Result};
+use crate::model::machine::Capability;
 use crate::model::spec::Name;
 use crate::snapshot::Snapshot;
 use crate::vm::Vm;
@@ -84,7 +85,10 @@ impl TestPlan {
             ));
         }
         let from = test.from.as_deref().map(Snapshot::find).transpose()?;
-        let labels = labels(&test.names, count(&test, takes, from.as_ref())?)?;
+        let saved = from.iter().flat_map(|snapshot| &snapshot.record().members);
+        let saved: Vec<_> = saved.map(|member| member.record.label().to_string()).collect();
+        let names = if test.names.is_empty() { &saved } else { &test.names };
+        let labels = labels(names, count(&test, takes, from.as_ref())?)?;
         let (required, keep, pause) =
             (Required::from_env()?, env::keep_failed()?, PauseAt::from_env()?);
         let Test { name, options, own, requires, panics, setup, .. } = test;
@@ -97,6 +101,7 @@ impl TestPlan {
         } else {
             builder
         };
+        let builder = if setup.is_some() { builder.needs(Capability::Snapshot) } else { builder };
         let every = options.into_iter().fold(builder, |builder, option| option(builder));
         let mut members: Vec<_> =
             labels.into_iter().map(|label| every.clone().labelled(label)).collect();

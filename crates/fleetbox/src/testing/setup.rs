@@ -38,7 +38,8 @@ impl fmt::Debug for SetupFailure {
 /// the function and saves the machines. Each test gets a fork of them, with their services and the connections between them.
 ///
 /// The snapshot is made again, with a line that says why, when the function's version, an input, a fixture, the image or the
-/// monitor has changed. It replaces the one before. Nothing is saved if the function fails, takes too long, leaves a machine
+/// monitor has changed. It replaces the one before, and set-ups that were not used for a week go, too.
+/// Nothing is saved if the function fails, takes too long, leaves a machine
 /// that is ill or does not run, or adds or removes members; the tests that have waited for it fail, too. Faults are not saved.
 ///
 /// ```no_run
@@ -92,6 +93,19 @@ impl Setup {
         self
     }
 
+    /// Fails a test whose function is of none of these crates: the attribute has not seen its source.
+    #[doc(hidden)]
+    pub fn of_crates(self, crates: [&str; 2]) -> Self {
+        let is_own =
+            crates.iter().any(|name| self.name.starts_with(&(name.replace('-', "_") + "::")));
+        assert!(
+            is_own,
+            "call the set-up {} from a function of this crate, and name its source in `setup_inputs`",
+            self.name
+        );
+        self
+    }
+
     /// Limits the time of the function. Default: 30 minutes.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
@@ -110,21 +124,22 @@ impl Setup {
         let message = format!("the inputs of the set-up {} change while it runs", self.name);
         let mut error =
             Error::new(ErrorKind::Conflict, message).hint("a set-up must not write to its inputs");
+        let mut damaged = None;
         for _ in 0..ATTEMPTS_MAX {
             let key = driver.block_on(SetupKey::of(self, &plan.start))?;
-            let found = match key.find() {
-                Ok(None) => self.make_in_turn(&key, plan, driver),
+            let found = match key.find(damaged.as_ref())? {
+                None => self.make_in_turn(&key, damaged.as_ref(), plan, driver)?,
                 found => found,
             };
-            error = match found.transpose().map(|snapshot| use_it(snapshot?)) {
-                None => continue,
-                Some(Err(e)) if e.kind() == ErrorKind::SnapshotUnusable => {
-                    key.discard().map(|()| e)?
+            let Some(snapshot) = found else { continue };
+            match use_it(snapshot.clone()) {
+                Err(e) if e.kind() == ErrorKind::SnapshotUnusable => {
+                    (error, damaged) = (e, Some(snapshot));
                 }
                 // Another version has replaced it.
-                Some(Err(e)) if e.kind() == ErrorKind::NotFound => e,
-                Some(outcome) => return outcome,
-            };
+                Err(e) if e.kind() == ErrorKind::NotFound => error = e,
+                outcome => return outcome,
+            }
         }
         Err(error)
     }
@@ -133,19 +148,20 @@ impl Setup {
     fn make_in_turn(
         &self,
         key: &SetupKey,
+        damaged: Option<&Snapshot>,
         plan: &TestPlan,
         driver: &Driver,
     ) -> Result<Option<Snapshot>> {
         let (name, came) = (&self.name, SystemTime::now());
         let waiting = || {
-            plan.status.set(format!("waiting for another test that runs the set-up {name}"), false)
+            plan.status.set(format!("waiting for another test that runs the set-up {name}"), false);
         };
         let _turn = driver.block_on(lock::lock(&key.lock(), waiting))?;
         let is_current =
             || driver.block_on(SetupKey::of(self, &plan.start)).map(|now| now.name() == key.name());
         if !is_current()? {
             return Ok(None);
-        } else if let Some(snapshot) = key.find()? {
+        } else if let Some(snapshot) = key.find(damaged)? {
             return Ok(Some(snapshot));
         }
         if let Some((of, at, failure)) =
@@ -153,7 +169,13 @@ impl Setup {
         {
             assert!(of != key.name() || at < came, "{failure}");
         }
-        voice::say(&format!("{}: the set-up {name} runs, because {}", plan.name, key.why()?));
+        let why = key.why()?;
+        key.discard()?;
+        // Other machines run on it, so it can be restored after all.
+        if let Some(snapshot) = key.find(None)? {
+            return Ok(Some(snapshot));
+        }
+        voice::say(&format!("{}: the set-up {name} runs, because {why}", plan.name));
         let record = TestRecord::new(&plan.name);
         let fleet = driver.block_on(plan.start.fleet(name))?;
         plan.status.set(format!("running the set-up {name}"), true);
@@ -176,6 +198,10 @@ impl Setup {
         let saved = is_current()
             .and_then(|is| is.then(|| driver.block_on(fleet.snapshot(&key.name()))).transpose());
         running.end(None)?;
+        if let Err(e) = &saved {
+            // The disk may be too full for this, too.
+            drop(write_json(&key.failure(), &(key.name(), SystemTime::now(), e.report())));
+        }
         saved.and_then(|saved| key.remove_others().map(|()| saved))
     }
 }

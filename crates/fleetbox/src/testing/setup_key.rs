@@ -19,11 +19,12 @@ use crate::derive::key;
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::spec::Name;
 use crate::snapshot::{self, Snapshot};
-use crate::store::optional;
 use crate::store::paths::Paths;
 use crate::store::whole::{make_private_dir, write_json};
-use crate::{env, launch};
+use crate::store::{lock, optional};
+use crate::{env, launch, waits};
 
+const INPUTS: &str = "inputs.json";
 const DIGITS: usize = 10;
 const PARTS: [&str; 3] = ["its image, kernel or monitor", "its function", "an input or fixture"];
 
@@ -69,7 +70,7 @@ impl SetupKey {
 
     /// The key of the inputs' content. They are read only after a change.
     fn content(&self, inputs: &[PathBuf]) -> Result<String> {
-        let (stamps, known) = (key::of_stamps(inputs)?, self.file("inputs.json"));
+        let (stamps, known) = (key::of_stamps(inputs)?, self.file(INPUTS));
         if let Some([_, content]) =
             optional::read_json::<[String; 2]>(&known).filter(|[of, _]| *of == stamps)
         {
@@ -98,10 +99,16 @@ impl SetupKey {
         format!("{}{}", self.family, self.digests)
     }
 
-    pub(super) fn find(&self) -> Result<Option<Snapshot>> {
+    /// The snapshot, unless it cannot be read or is the one that could not be restored.
+    pub(super) fn find(&self, damaged: Option<&Snapshot>) -> Result<Option<Snapshot>> {
         match Snapshot::find(&self.name()) {
-            Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
-            found => found.map(Some),
+            Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::SnapshotUnusable) => {
+                Ok(None)
+            }
+            found => {
+                Ok(Some(found?)
+                    .filter(|found| Some(found.record()) != damaged.map(Snapshot::record)))
+            }
         }
     }
 
@@ -116,7 +123,12 @@ impl SetupKey {
 
     /// Why the snapshot has to be made. The text reads on after "because".
     pub(super) fn why(&self) -> Result<String> {
-        let Some(other) = self.others()?.pop() else { return Ok("it is not saved yet".to_owned()) };
+        if self.paths.snapshots().join(self.name()).exists() {
+            return Ok("its snapshot is damaged".to_owned());
+        }
+        let Some(other) = self.others()?.pop() else {
+            return Ok("it is not saved yet for these machines".to_owned());
+        };
         let pairs = other.as_bytes()[self.family.len()..]
             .chunks(DIGITS)
             .zip(self.digests.as_bytes().chunks(DIGITS));
@@ -131,8 +143,27 @@ impl SetupKey {
         self.remove(&self.name())
     }
 
+    /// Removes the family's other snapshots, and all of the families that no test uses any more.
     pub(super) fn remove_others(&self) -> Result<()> {
-        self.others()?.iter().try_for_each(|name| self.remove(name))
+        self.others()?.iter().try_for_each(|name| self.remove(name))?;
+        for name in optional::subdirectories(&self.paths.snapshots())? {
+            let family = name.trim_end_matches(|c| c != '-').to_owned();
+            let other = Self { paths: self.paths.clone(), family, digests: String::new() };
+            let is_setup = other.file(INPUTS).exists();
+            if is_setup
+                && optional::is_older(
+                    &self.paths.snapshot(&Name::new(&name)?).used(),
+                    waits::SETUP_LEFT,
+                )
+                && let Some(_turn) = lock::try_lock(&other.lock())?
+            {
+                self.remove(&name)?;
+                [other.file(INPUTS), other.failure(), other.lock()]
+                    .iter()
+                    .try_for_each(|path| optional::remove_file(path))?;
+            }
+        }
+        Ok(())
     }
 
     /// A snapshot that machines run on stays until the next one is made.

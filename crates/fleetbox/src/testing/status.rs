@@ -11,6 +11,8 @@ use crate::mutex::unpoisoned;
 use crate::progress::{Progress, Stage};
 use crate::waits;
 
+const STARTING: &str = "starting its machines";
+
 /// The start that has the terminal's line: the one that has made progress last.
 static DRAWN: Mutex<Weak<Mutex<Doing>>> = Mutex::new(Weak::new());
 
@@ -32,7 +34,7 @@ struct Doing {
 
 impl StartStatus {
     pub(super) fn of(test: &str) -> Self {
-        let what = "starting its machines".to_owned();
+        let what = STARTING.to_owned();
         Self(Arc::new(Mutex::new(Doing { test: test.to_owned(), what, ..Doing::default() })))
     }
 
@@ -47,10 +49,13 @@ impl StartStatus {
     pub(super) fn hear(&self, event: Progress) {
         match event {
             Progress::Begin(Stage::Download) => self.set("downloading its image".to_owned(), true),
-            Progress::Begin(Stage::Golden) => {}
-            Progress::Begin(stage) => self.set(format!("starting its machines: {stage}"), false),
+            // The stages of a restore pass too quickly to be read.
+            Progress::Begin(Stage::Golden | Stage::Prepare | Stage::Restore | Stage::Ssh) => {
+                self.set(STARTING.to_owned(), false);
+            }
+            Progress::Begin(stage) => self.set(format!("{STARTING}: {stage}"), false),
             Progress::GoldenStage(stage) => {
-                self.set(format!("booting once for all tests: {stage}"), true)
+                self.set(format!("booting once for all tests: {stage}"), true);
             }
             Progress::Advance { done, total, .. } => {
                 let total = total.map_or_else(String::new, |total| format!(" of {}", total >> 20));

@@ -31,10 +31,20 @@ fn write(mut to: impl Write, text: &str) {
 
 /// Prints lines at once.
 pub(super) fn say(text: &str) {
+    // nextest keeps all output until the test's end.
+    tell(text, env::os(env::NEXTEST).is_some());
+}
+
+/// Prints lines that a person must see, wherever the output goes.
+pub(super) fn call(text: &str) {
+    tell(text, true);
+}
+
+fn tell(text: &str, at_terminal: bool) {
     let text = harmless(text.as_bytes()) + "\n";
     write(std::io::stderr(), &format!("{}{text}", if can_redraw() { ERASE } else { "" }));
-    // nextest keeps all output until the test's end. Its own bar may be in the cursor's line.
-    if env::os(env::NEXTEST).is_some()
+    // A progress bar may be in the cursor's line.
+    if at_terminal
         && !std::io::stderr().is_terminal()
         && let Some(terminal) = terminal()
     {

@@ -66,7 +66,17 @@ impl Vm {
         host: impl AsRef<Path>,
     ) -> Result<Vec<PathBuf>> {
         let host = host.as_ref();
-        self.collect(guest, endings, |name, _| Ok(host.join(name))).await.map_err(|e| self.mine(e))
+        let place = |name: &str, _: &[u8]| {
+            let mut dirs =
+                Path::new(name).ancestors().skip(1).filter(|dir| !dir.as_os_str().is_empty());
+            if dirs.any(|dir| host.join(dir).is_symlink()) {
+                return Err(unacceptable(format!(
+                    "the guest's {name:?} is behind a link of the host"
+                )));
+            }
+            Ok(host.join(name))
+        };
+        self.collect(guest, endings, place).await.map_err(|e| self.mine(e))
     }
 
     /// Moves each file to the path that `place` gives for its checked name and its content.

@@ -44,7 +44,8 @@ async fn with_test_case(place: usize, web: &Vm, name: &str, db_main: &Vm) -> Res
 #[test_log::test]
 #[serial_test::serial]
 #[should_panic(expected = "on another thread")]
-async fn with_several_others(_vm: Vm) {
+async fn with_several_others(vm: Vm) {
+    vm.ssh("true").await.unwrap();
     assert!(serial_test::is_locked_serially(None) && log::log_enabled!(log::Level::Error));
     tokio::task::block_in_place(|| panic!("the other tasks go on on another thread"));
 }
@@ -57,6 +58,7 @@ async fn members_have_the_names_of_the_test(nodes: &Cluster) -> Result<()> {
     assert_eq!(nodes["b"].pause().await.unwrap_err().vm_name(), Some("b"));
     nodes.add("b").await?;
     assert_eq!((nodes.len(), &*nodes["b"].ssh("hostname").await?), (2, "b"));
+    assert!(nodes.add("c").await?.name().starts_with(nodes.name()) && nodes[2].label() == "c");
     Ok(())
 }
 

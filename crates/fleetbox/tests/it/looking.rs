@@ -9,7 +9,7 @@ use tokio::process::{Child, ChildStderr, Command};
 
 use crate::child;
 
-const LIMIT: Duration = Duration::from_secs(4);
+const LIMIT: Duration = Duration::from_secs(8);
 
 #[fleetbox::test(backend = "fake", timeout = LIMIT)]
 #[ignore = "fails on purpose"]
@@ -94,6 +94,9 @@ async fn only_the_files_that_were_asked_for_come_back(vm: Vm) -> Result<()> {
     assert_eq!(collect().await?, [host.path().join("a/1.xml")]);
     assert_eq!(std::fs::read(host.path().join("a/1.xml"))?, b"x\n");
     assert!(collect().await?.is_empty());
+    std::os::unix::fs::symlink("a", host.path().join("link"))?;
+    vm.ssh("mkdir out/link; echo >out/link/5.xml").await?;
+    assert_eq!(collect().await.unwrap_err().kind(), ErrorKind::Copy);
     vm.ssh("printf '#!/bin/sh\\nprintf ./../out/4.xml' >.bin/find; chmod +x .bin/find").await?;
     assert_eq!(collect().await.unwrap_err().kind(), ErrorKind::Copy);
     Ok(())

@@ -147,5 +147,14 @@ fn a_setup_runs_once_for_all_processes_and_again_after_a_change() {
     write("next", "three");
     round(2, "because an input or fixture changed");
     std::fs::write(saved()[0].join("snapshot.json"), "damaged").unwrap();
-    round(1, "runs, because");
+    round(1, "because its snapshot is damaged");
+
+    // A set-up that nobody uses goes when another one is made.
+    std::fs::create_dir(dir.path().join("state/snapshots/setup-old-1-2")).unwrap();
+    write("state/cache/setups/setup-old-1-inputs.json", "");
+    let used =
+        std::fs::File::create(dir.path().join("state/snapshots/setup-old-1-2/used")).unwrap();
+    used.set_modified(std::time::UNIX_EPOCH).unwrap();
+    write("version", "3");
+    round(1, "");
 }
