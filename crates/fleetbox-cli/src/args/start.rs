@@ -68,6 +68,7 @@ pub(crate) struct Run {
 }
 
 #[derive(Debug, ClapArgs)]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct Runner {
     #[command(flatten)]
     pub machine: Machine,

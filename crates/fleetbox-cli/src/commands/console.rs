@@ -42,10 +42,11 @@ async fn type_in(console: Console) -> Outcome {
 /// A terminal gets the guest's control sequences, as with `ssh`: editors and boot menus need them.
 async fn show(mut console: Console, is_terminal: bool) -> Outcome {
     loop {
-        let bytes = console.read().await?;
+        let mut bytes = console.read().await?;
         if bytes.is_empty() {
             return Ok(0);
         }
+        bytes.retain(|byte| is_terminal || *byte != b'\r');
         let bytes = if is_terminal { bytes } else { harmless(&bytes).into_bytes() };
         let written = std::io::stdout().write_all(&bytes).and_then(|()| std::io::stdout().flush());
         if written.is_err() {

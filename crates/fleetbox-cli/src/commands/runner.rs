@@ -63,15 +63,20 @@ fn listed(args: &Runner) -> u8 {
 async fn in_guest(vm: &Vm, args: &Runner, guest: &str) -> Outcome {
     let files = GuestFiles::bring_in(vm, args).await?;
     vm.copy_to(&args.program, guest).await?;
-    let mut command = vm.command(guest);
-    command.args(&args.arguments);
+    let mut command = vm.command("env");
     for (name, value) in std::env::vars_os() {
         let Some(word) = name.to_str() else { continue };
         let wanted = VARIABLES.iter().any(|prefix| word.starts_with(prefix));
         if wanted || args.env.iter().any(|asked| asked == word) {
-            command.env(word, value);
+            if fleetbox::value::is_variable(word.as_bytes()) {
+                command.env(word, value);
+            } else {
+                // No shell can set a variable such as CARGO_BIN_EXE_my-tool.
+                command.arg([name.as_os_str(), &value].join("=".as_ref()));
+            }
         }
     }
+    command.arg(guest).args(&args.arguments);
     files.show_to(&mut command);
     if args.sudo {
         command.sudo();

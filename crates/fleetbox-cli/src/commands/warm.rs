@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::process::Stdio;
 
-use fleetbox::testing::MARK;
+use fleetbox::testing::{MARK, WARM};
 use serde_json::Value;
 use tokio::process::Command;
 
@@ -22,12 +22,15 @@ async fn output(command: &mut Command) -> Option<String> {
     let output = async { command.spawn()?.wait_with_output().await }.await;
     let output = output.map_err(|e| report::failed_by(&failed, e)).ok()?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    if !output.status.success() {
+    // A case that should panic does not, without its body.
+    let is_fine = output.status.success()
+        || text.contains("did not panic as expected") && !text.contains("panicked at");
+    if !is_fine {
         // libtest lists what the tests that failed have printed.
         text.split("\nfailures:\n").nth(1).into_iter().for_each(report::nothing);
         report::failed_by(&failed, output.status);
     }
-    output.status.success().then_some(text)
+    is_fine.then_some(text)
 }
 
 pub(super) async fn run(only: &[String], options: &[String]) -> Outcome {
@@ -83,7 +86,7 @@ async fn prepare(
     tests.retain(|test| functions.iter().any(|function| is_of(test, *function)));
     if !tests.is_empty() {
         let mut run = command(executable);
-        run.current_dir(package).env("CARGO_MANIFEST_DIR", package).env("FLEETBOX_WARM", "1");
+        run.current_dir(package).env("CARGO_MANIFEST_DIR", package).env(WARM, "1");
         output(run.arg("--exact").args(&tests)).await?;
     }
     Some(tests.len())

@@ -65,7 +65,7 @@ fn what_is_said_of_wrong_calls_is_kept() {
         &["frobnicate"],
         &["lss"],
         &["up"],
-        &["up", "web", "--kernel", "x"],
+        &["up", "web", "--yellow", "x"],
         &["up", "web", "--memry", "2G"],
         &["up", "web", "-x"],
         &["up", "web", "--cpus", "many"],

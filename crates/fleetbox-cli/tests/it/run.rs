@@ -90,5 +90,50 @@ fn resume_releases_whoever_stands_at_a_machine() {
     standing.lock_shared().unwrap();
     assert_eq!((home.ok(["resume"]).trim(), path.exists()), ("web", false));
     assert_eq!(home.ok(["resume", "web"]), "");
-    home.run(["resume", "wbe"]).fails(1, &["web"]);
+    home.run(["resume", "wbe"]).fails(1, &["no machine"]);
+}
+
+#[test]
+fn a_test_in_a_real_guest_has_its_package_and_its_new_files_come_back() {
+    use std::os::unix::fs::PermissionsExt;
+    if crate::real::image().is_none() {
+        return;
+    }
+    let package = tempfile::tempdir().unwrap();
+    let script = "#!/bin/sh -ex\ntest ! -e data/.env; touch target/tmp/scratch; $CARGO_BIN_EXE_tool >data/out\n\
+                  cp data/in data/a.snap.new; echo second >>data/.a.rs.pending-snap; touch unasked; exit 7\n";
+    for (name, text) in [
+        ("Cargo.toml", ""),
+        ("data/in", "input"),
+        ("data/.env", "secret"),
+        ("data/.a.rs.pending-snap", "first\n"),
+        ("target/debug/tool", "#!/bin/sh\nprintf tool"),
+        ("target/debug/deps/test", script),
+    ] {
+        let path = package.path().join(name);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(&path, text).unwrap();
+        std::fs::set_permissions(path, PermissionsExt::from_mode(0o755)).unwrap();
+    }
+    let changed_at = || package.path().join("data/in").metadata().unwrap().modified().unwrap();
+    let before = changed_at();
+    let mut runner = std::process::Command::new(crate::process::FLEETBOX);
+    runner.args(
+        "runner -q --memory 1G --collect data/. --collect absent target/debug/deps/test".split(' '),
+    );
+    for (name, _) in
+        std::env::vars_os().filter(|(name, _)| name.to_string_lossy().contains("_BIN_EXE_"))
+    {
+        runner.env_remove(name);
+    }
+    runner.env("CARGO_BIN_EXE_tool", package.path().join("target/debug/tool"));
+    let ran =
+        runner.current_dir(&package).env("CARGO_MANIFEST_DIR", package.path()).output().unwrap();
+    assert_eq!(ran.status.code(), Some(7), "{ran:?}");
+    let read =
+        |name| std::fs::read_to_string(package.path().join(name)).unwrap_or_else(|_| "-".into());
+    let back =
+        ["data/out", "data/a.snap.new", "data/.a.rs.pending-snap", "unasked", "out"].map(read);
+    assert_eq!(back, ["tool", "input", "first\nsecond\n", "-", "-"], "{ran:?}");
+    assert_eq!(changed_at(), before);
 }

@@ -150,7 +150,7 @@ impl Prepared {
         run_as(&home, Some(USER), &["down", "web"]).ok();
         let programs = tempfile::tempdir_in("/tmp").unwrap();
         let program = programs.path().join(format!("qemu-system-{}", std::env::consts::ARCH));
-        std::fs::write(&program, "#!/bin/sh\necho the program ran\n").unwrap();
+        std::fs::write(&program, "#!/bin/sh\necho the program ran >&2\n").unwrap();
         std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
         std::fs::write(outside.path().join("file"), [7; 512]).unwrap();
         std::fs::set_permissions(

@@ -7,6 +7,8 @@ use std::process::Command;
 #[ignore = "needs root, and changes the system"]
 fn a_full_disk_keeps_the_count() {
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    // A nextest archive does not bring this directory.
+    std::fs::create_dir_all(dir).unwrap();
     let mounted =
         Command::new("mount").args(["-t", "tmpfs", "-o", "size=8k", "small"]).arg(dir).status();
     assert!(mounted.unwrap().success());

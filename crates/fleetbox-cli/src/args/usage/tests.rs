@@ -180,7 +180,7 @@ fn messages_name_the_option_as_it_is_typed() {
             "--timeout x is not a time",
             "write a time as 30s, 5m or 1m30s; a number alone is seconds",
         ),
-        ("up web --kernel", "unknown option --kernel", "`fleetbox up --help` lists its options"),
+        ("up web --yellow", "unknown option --yellow", "`fleetbox up --help` lists its options"),
         ("up web --memry 1", "unknown option --memry", "did you mean --memory?"),
         ("frobnicate", "unknown command \"frobnicate\"", "`fleetbox --help` lists the commands"),
         ("up", "NAME is missing", "usage: fleetbox up <NAME>..."),

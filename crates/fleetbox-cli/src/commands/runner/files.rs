@@ -1,6 +1,8 @@
 //! Owns the files around a test binary in a guest. They are at the same paths as on the host, because tests have these paths
-//! compiled in. It must not replace anything that the guest has already, such as a mount.
+//! compiled in. It must not replace any file that the guest has already, such as those of a mount.
 
+use std::fs;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use fleetbox::{Command, Result, Vm};
@@ -9,17 +11,17 @@ use super::GUEST_DIR;
 use crate::args::start::Runner;
 use crate::report;
 
-/// Prints for each directory whether it is new, and the user's home. Then it makes the new ones for the user, and opens the
-/// way to them, which may lead through `/root`.
-const MAKE: &str = r#"for dir; do [ -e "$dir" ] && echo old || echo new; done
-pwd
-exec sudo -n sh -ec 'for dir; do
-    [ ! -e "$dir" ] || continue
-    install -d -o "$0" "$dir"
-    while dir=${dir%/*} && [ "$dir" ]; do [ "$dir" != /root ] || chmod o+x /root; done
+/// Prints the user's home, and for each directory whether it is free: no mount, and without files. It gives the free ones to the
+/// user, and opens the way to them, which may lead through `/root`.
+const MAKE: &str = r#"pwd; exec sudo -n sh -ec 'for dir; do
+    if [ -e "$dir" ] && { mountpoint -q "$dir" || [ "$(find "$dir/" -xdev -type f -print -quit)" ]; }; then echo taken; continue; fi
+    install -d -o "$0" "$dir" || { echo taken; continue; }
+    case $dir in /root/*) chmod o+x /root; esac
+    echo free
 done' "$(id -u)" "$@""#;
-/// The files in which insta proposes snapshots for `cargo insta review`.
-const PROPOSALS: [&str; 2] = [".snap.new", ".pending-snap"];
+/// insta proposes each snapshot in a file of its own, and the inline ones of a source file as the lines of one file.
+const PROPOSAL: &str = ".snap.new";
+const INLINE_PROPOSALS: &str = ".pending-snap";
 
 pub(super) struct GuestFiles {
     /// The program's working directory in the guest.
@@ -31,52 +33,37 @@ pub(super) struct GuestFiles {
 impl GuestFiles {
     /// Gives the guest what cargo gives a test: the package's directory, its binaries, and `CARGO_TARGET_TMPDIR`.
     pub(super) async fn bring_in(vm: &Vm, args: &Runner) -> Result<Self> {
-        let package = std::env::var("CARGO_MANIFEST_DIR").ok();
-        let variables =
-            std::env::vars_os().filter(|(name, _)| name.to_string_lossy().contains("_BIN_EXE_"));
-        let mut binaries: Vec<PathBuf> = variables.map(|(_, path)| path.into()).collect();
-        binaries.sort();
-        binaries.dedup();
-        binaries.retain(|path| path.is_file());
-        // Each directory comes with the files for it.
-        let mut dirs: Vec<(PathBuf, Vec<PathBuf>)> = Vec::new();
-        if let Some(package) = &package {
-            dirs.push((
-                package.into(),
-                if args.no_sources { Vec::new() } else { sources(package)? },
-            ));
-        }
+        let (package, binaries) = (std::env::var("CARGO_MANIFEST_DIR").ok(), binaries());
         let program = std::path::absolute(&args.program)?;
-        let target = program
-            .ancestors()
-            .find(|dir| dir.ends_with("deps"))
-            .and_then(|deps| deps.parent()?.parent());
-        dirs.extend(target.map(|target| (target.join("tmp"), Vec::new())));
-        dirs.extend(
-            binaries
-                .first()
-                .and_then(|first| first.parent())
-                .map(|dir| (dir.into(), binaries.clone())),
-        );
-        dirs.push((GUEST_DIR.into(), Vec::new()));
-
-        let said = vm
-            .command("sh")
-            .args(["-c", MAKE, "sh"])
-            .args(dirs.iter().map(|(dir, _)| dir))
+        let target = program.ancestors().skip_while(|dir| !dir.ends_with("deps")).nth(2);
+        let bin = binaries.first().and_then(|first| first.parent());
+        let mut make = vm.command("sh");
+        make.args(["-c", MAKE, "sh", package.as_deref().unwrap_or(GUEST_DIR)])
+            .arg(bin.unwrap_or(GUEST_DIR.as_ref()));
+        let said = make
+            .arg(GUEST_DIR)
+            .args(target.map(|target| target.join("tmp")))
             .run()
             .await?
             .stdout_text();
-        for ((dir, files), _) in dirs.iter().zip(said.lines()).filter(|(_, age)| *age == "new") {
-            for file in files {
-                vm.copy_to(file, &dir.to_string_lossy()).await?;
-            }
+        let line = |number| said.lines().nth(number).unwrap_or_default();
+        let is_copy = package.is_some() && line(1) == "free";
+        let dir = package.unwrap_or_else(|| line(0).to_owned());
+        if is_copy && !args.no_sources {
+            let info = vm.info().await?;
+            let mounts = info.mounts.iter().map(|mount| mount.guest.as_str());
+            let taken: Vec<_> = mounts
+                .chain(info.fixtures.iter().map(fleetbox::Fixture::guest))
+                .map(Path::new)
+                .collect();
+            let stage = tempfile::tempdir()?;
+            copy_sources(dir.as_ref(), stage.path(), &taken)?;
+            vm.copy_to(stage.path().join("."), &dir).await?;
         }
-        let is_copy = package.is_some() && said.starts_with("new");
-        Ok(Self {
-            dir: package.unwrap_or_else(|| said.lines().last().unwrap_or("/").to_owned()),
-            is_copy,
-        })
+        for binary in binaries.iter().filter(|_| line(2) == "free") {
+            vm.copy_to(binary, &binary.to_string_lossy()).await?;
+        }
+        Ok(Self { dir, is_copy })
     }
 
     /// Tells the program where its files are.
@@ -97,50 +84,97 @@ impl GuestFiles {
     /// Brings back what the program at that path of the guest has written.
     pub(super) async fn bring_back(&self, vm: &Vm, program: &str, asked: &[String]) -> Result<()> {
         vm.collect_coverage(GUEST_DIR).await?;
+        if self.is_copy {
+            // The copies of the host's files came before the program. They must not replace files that have changed since.
+            let mut unchanged = vm.command("find");
+            unchanged
+                .args([&self.dir, "-xdev", "!", "-type", "d", "!", "-newercc", program, "-delete"]);
+            unchanged.sudo().run().await?;
+            self.bring_proposals(vm).await?;
+        }
         for path in asked {
             let guest = Path::new(&self.dir).join(path).to_string_lossy().into_owned();
+            let mut kind = vm.command("stat");
+            let kind = kind.env("LC_ALL", "C").args(["-L", "-c", "%F", &guest]).output().await?;
             // Not every test binary writes it.
-            if !vm.command("test").args(["-e", &guest]).status().await?.success() {
+            if !kind.status.success() {
                 continue;
             }
-            let host = std::path::absolute(path)?;
-            let parent = host.parent().unwrap_or(&host);
-            std::fs::create_dir_all(parent)?;
-            for link in vm.copy_from(&guest, parent).await?.left_out {
+            let (is_dir, host) = (kind.stdout_text() == "directory", std::path::absolute(path)?);
+            fs::create_dir_all(host.parent().unwrap_or(&host))?;
+            for link in
+                vm.copy_from(&if is_dir { guest + "/." } else { guest }, host).await?.left_out
+            {
                 report::warning(&format!(
                     "left out the link {}, which leads out of {path}",
                     link.path
                 ));
             }
         }
-        if self.is_copy {
-            let updates = std::env::var("INSTA_UPDATE")
-                .is_ok_and(|how| ["always", "1", "force", "unseen"].contains(&&*how));
-            let endings: Vec<_> = PROPOSALS.into_iter().chain(updates.then_some(".snap")).collect();
-            // The copies of the host's files are older than the program's, and must not replace what other tests bring back.
-            let mut unchanged = vm.command("find");
-            unchanged.args([&self.dir, "-xdev", "-type", "f", "!", "-newercc", program, "-delete"]);
-            unchanged.sudo().run().await?;
-            vm.collect_files(&self.dir, &endings, &self.dir).await?;
+        Ok(())
+    }
+
+    async fn bring_proposals(&self, vm: &Vm) -> Result<()> {
+        let updates = std::env::var("INSTA_UPDATE")
+            .is_ok_and(|how| ["always", "1", "force", "unseen"].contains(&&*how));
+        let endings: Vec<_> = updates.then_some(".snap").into_iter().chain([PROPOSAL]).collect();
+        vm.collect_files(&self.dir, &endings, &self.dir).await?;
+        // Other tests add their lines to the same files.
+        let (stage, package) = (tempfile::tempdir()?, fs::canonicalize(&self.dir)?);
+        for staged in vm.collect_files(&self.dir, &[INLINE_PROPOSALS], &stage).await? {
+            let path = package.join(staged.strip_prefix(&stage).map_err(io::Error::other)?);
+            if path.parent().is_some_and(|dir| dir.canonicalize().is_ok_and(|real| real == dir)) {
+                fs::File::options()
+                    .append(true)
+                    .create(true)
+                    .open(path)?
+                    .write_all(&fs::read(staged)?)?;
+            } else {
+                report::warning(&format!("left out {}, which is beside no source", path.display()));
+            }
         }
         Ok(())
     }
 }
 
-/// The entries of the package's directory, without hidden ones, builds and other packages.
-fn sources(package: &str) -> std::io::Result<Vec<PathBuf>> {
-    let mut paths = Vec::new();
-    for entry in std::fs::read_dir(package)? {
+/// The package's binaries. cargo and nextest name them in variables.
+fn binaries() -> Vec<PathBuf> {
+    let variables =
+        std::env::vars_os().filter(|(name, _)| name.to_string_lossy().contains("_BIN_EXE_"));
+    let mut paths: Vec<_> =
+        variables.map(|(_, path)| PathBuf::from(path)).filter(|path| path.is_file()).collect();
+    paths.sort();
+    paths.dedup();
+    paths
+}
+
+/// Copies a directory without hidden and special files, builds, and the paths that are `taken` in the guest.
+fn copy_sources(from: &Path, to: &Path, taken: &[&Path]) -> io::Result<()> {
+    for entry in fs::read_dir(from)? {
         let entry = entry?;
-        let (name, path) = (entry.file_name(), entry.path());
-        let is_foreign = name == "target"
-            || ["CACHEDIR.TAG", "Cargo.toml"].iter().any(|mark| path.join(mark).exists());
-        if !is_foreign
-            && !name.as_encoded_bytes().starts_with(b".")
-            && (path.is_file() || path.is_dir())
-        {
-            paths.push(path);
+        let (name, path, kind) = (entry.file_name(), entry.path(), entry.file_type()?);
+        let is_build = path.join("CACHEDIR.TAG").exists()
+            || name == "target" && from.join("Cargo.toml").exists();
+        if is_build || name.as_encoded_bytes().starts_with(b".") || taken.contains(&&*path) {
+            continue;
+        }
+        let copy = to.join(name);
+        let copied = match kind {
+            _ if kind.is_dir() => {
+                fs::create_dir(&copy).and_then(|()| copy_sources(&path, &copy, taken))
+            }
+            _ if kind.is_symlink() => {
+                path.read_link().and_then(|text| std::os::unix::fs::symlink(text, copy))
+            }
+            _ if kind.is_file() => fs::copy(&path, copy).map(drop),
+            _ => Ok(()),
+        };
+        match copied {
+            Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {
+                report::warning(&format!("left out {}: {e}", path.display()));
+            }
+            copied => copied?,
         }
     }
-    Ok(paths)
+    Ok(())
 }
