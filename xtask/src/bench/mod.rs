@@ -13,6 +13,7 @@ mod report;
 mod sample;
 mod ssh;
 mod stage;
+mod suite;
 mod user;
 mod warm;
 
@@ -58,6 +59,7 @@ const FIGURES: &[(&str, &str, Measure)] = &[
         own::devices,
     ),
     ("own-mount", "5,000 small files of a live mount, against bare virtiofsd", own::mount),
+    ("suite", "a test with a set-up, a snapshot, and the bundle of a failure", suite::suite),
     ("warm-command", "a command over the warm connection, against ssh", ssh::warm_command),
     ("copy-to-guest", "200 MB into the guest, against scp", ssh::copy_to_guest),
     ("copy-from-guest", "200 MB out of the guest, against scp", ssh::copy_from_guest),

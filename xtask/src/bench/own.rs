@@ -87,7 +87,13 @@ pub(super) fn run(stage: &Stage) -> Outcome<Vec<Row>> {
     let peer = |_| {
         let mut vng = process::command("vng");
         vng.args(["--cpus", "2", "--memory", &memory, "--exec", "uname", "--run"]).arg(&kernel);
-        process::time(vng.args(is_emulated.then_some("--disable-kvm"))).map(seconds)
+        vng.arg("--verbose").args(is_emulated.then_some("--disable-kvm"));
+        let began = Instant::now();
+        let output = vng.output().map_err(Failure::by("cannot run vng"))?;
+        // The small kernel has no virtio-serial, so only the console tells the command's exit code.
+        let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        let took = said.contains("script exited with code 0").then(|| seconds(began.elapsed()));
+        took.ok_or_else(|| Failure::new(format!("vng did not run the command: {said}")))
     };
     let runs = stage.runs_or(BOOTS);
     let [peer, warm, cold] = in_turns(runs, [&peer, &|_| ours(&[]), &|_| ours(&["--cold"])])?;
