@@ -73,7 +73,8 @@ systemctl is-active -q systemd-resolved && [ ! -e $dir/fleetbox.conf ] || exit 0
 mkdir -p $dir && printf '[Resolve]\nLLMNR=no\n' >$dir/fleetbox.conf && systemctl restart systemd-resolved";
 
 /// Puts `$0` in the place of the line by which cloud-init leads the guest's name to its loopback. `waiter.py` knows the mark.
-const OWN_NAME: &str = r#"sed -i '/^127\.0\.1\.1[[:space:]]/d; / # this machine$/d' /etc/hosts
+/// At each boot cloud-init writes the file again, and leaves out the space before a comment.
+const OWN_NAME: &str = r#"sed -i '/^127\.0\.1\.1[[:space:]]/d; /# this machine$/d' /etc/hosts
 echo "$0 # this machine" >>/etc/hosts"#;
 
 /// The content of one guest's seed.

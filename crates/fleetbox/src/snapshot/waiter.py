@@ -164,8 +164,8 @@ def hostname(ask):
     with open("/proc/sys/kernel/hostname", "w") as file:
         file.write(ask["hostname"])
     lines = read("/etc/hosts").splitlines(True)
-    names, mark = "%s %s" % (ask["fqdn"], ask["hostname"]), " # this machine\n"
-    own = ask["named_address"] + " " + names + mark if "named_address" in ask else "127.0.1.1 %s\n" % names
+    names, mark = "%s %s" % (ask["fqdn"], ask["hostname"]), "# this machine\n"
+    own = " ".join((ask["named_address"], names, mark)) if "named_address" in ask else "127.0.1.1 %s\n" % names
     write("/etc/hosts", "".join(own if l.split()[:1] == ["127.0.1.1"] or l.endswith(mark) else l for l in lines))
 
 
