@@ -10,7 +10,7 @@ use std::ffi::{CString, OsStr};
 use std::fs::{File, Metadata, Permissions};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, Gid, Mode, OFlags};
@@ -265,6 +265,8 @@ fn steps(seen: &[VisiblePath]) -> io::Result<Vec<RootStep>> {
         let real = path.canonicalize()?;
         let metadata = file.metadata()?;
         let is_dir = metadata.is_dir();
+        // A device can be written on a read-only mount, too. Only its mode and owner cannot be changed there.
+        let writable = writable && !metadata.file_type().is_char_device();
         let parents: Vec<&Path> =
             path.ancestors().skip(1).filter(|p| p.parent().is_some()).collect();
         for parent in parents.into_iter().rev() {

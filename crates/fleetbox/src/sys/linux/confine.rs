@@ -215,7 +215,7 @@ fn take(step: &RootStep) -> io::Result<()> {
 
 fn bind(source: &CStr, target: &CStr, writable: bool) -> rustix::io::Result<()> {
     mount_bind_recursive(source, target)?;
-    if writable {
+    if writable || make_all_read_only(target) {
         return Ok(());
     }
     // In a user namespace the mount must keep the flags that it has (mount_namespaces(7)).
@@ -231,6 +231,23 @@ fn bind(source: &CStr, target: &CStr, writable: bool) -> rustix::io::Result<()> 
     let kept = kept.into_iter().filter(|(seen, _)| has.contains(*seen)).map(|(_, flag)| flag);
     let flags = kept.fold(MountFlags::BIND | MountFlags::RDONLY, |all, flag| all | flag);
     mount_remount(target, flags, c"")
+}
+
+/// Makes a mount and all mounts below it read-only (`mount_setattr(2)`). Returns false before Linux 5.12, where only a
+/// remount is left, which changes a single mount.
+fn make_all_read_only(target: &CStr) -> bool {
+    let change = libc::mount_attr {
+        attr_set: libc::MOUNT_ATTR_RDONLY,
+        attr_clr: 0,
+        propagation: 0,
+        userns_fd: 0,
+    };
+    let (call, size) = (libc::SYS_mount_setattr, size_of_val(&change));
+    // SAFETY: the path is a live C string, and `size` is that of the live structure.
+    unsafe {
+        let (path, change) = (target.as_ptr(), &raw const change);
+        libc::syscall(call, libc::AT_FDCWD, path, libc::AT_RECURSIVE, change, size) == 0
+    }
 }
 
 /// Whether a child of this process can have namespaces and a root directory of its own; if not, the error says why.
