@@ -218,6 +218,8 @@ pub use ssh::{
     Child, ChildOutput, ChildStdin, Command, CopyLimits, CopyReport, LeftOutLink, Signal, Stdio,
     Terminal,
 };
+#[doc(hidden)]
+pub use sys::user::{as_invoking, open_as_invoking};
 pub use timeline::{TimelineEntry, TimelineEvent};
 pub use timings::Timings;
 pub use vm::builder::VmBuilder;

@@ -141,7 +141,7 @@ fn text_of(path: &str) -> Result<String, Refused> {
 
 fn bytes_of(path: &Path) -> Result<Vec<u8>, Refused> {
     let mut bytes = Vec::new();
-    let read = std::fs::File::open(path)
+    let read = fleetbox::open_as_invoking(path)
         .and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
     read.map(|_| bytes).map_err(|e| Refused::new(format!("not readable: {e}"), "check the path"))
 }

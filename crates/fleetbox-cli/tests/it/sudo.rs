@@ -77,6 +77,25 @@ fn what_is_made_under_sudo_is_the_invoking_users() {
 }
 
 #[test]
+fn no_option_reads_a_file_of_root() {
+    if !is_root() {
+        crate::process::skipped("only root can be sudo");
+        return;
+    }
+    let (home, secret) = (Home::new(), tempfile::NamedTempFile::new().unwrap());
+    std::fs::write(&secret, "#!/bin/sh\n").unwrap();
+    chown(home.path(), Some(USER), Some(USER)).unwrap();
+    let path = secret.path().to_str().unwrap();
+    for option in
+        [["--user-data", path], ["--vendor-data", path], ["--file", &format!("{path}:/x")]]
+    {
+        let mut run = home.command(["run", "--backend", "fake"]);
+        run.args(option).arg("true").env("SUDO_UID", USER.to_string());
+        Ran::from(run.output().unwrap()).fails(2, &["Permission denied"]);
+    }
+}
+
+#[test]
 fn a_state_root_of_somebody_else_is_refused() {
     if !is_root() {
         crate::process::skipped("only root can give it to somebody else");

@@ -66,7 +66,7 @@ pub(crate) fn open_recorded(root: &Path, path: &Path) -> io::Result<File> {
     if is_below(root, path) {
         return open_file(path, OFlags::RDONLY);
     }
-    user::as_invoking(|| File::open(path))?
+    user::open_as_invoking(path)
 }
 
 /// Whether the path leads below `root` if there are no links in it.

@@ -2,9 +2,10 @@
 //! reading files with that user's rights. It must not change the user of the process.
 
 use std::ffi::{CStr, CString};
+use std::fs::File;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::system;
 use crate::error::{Error, ErrorKind, Result};
@@ -45,7 +46,7 @@ pub(crate) fn invoking_ids() -> Option<(u32, u32)> {
 
 /// Runs `work` with the rights to files that the user who called sudo has, and no more. Without sudo it only runs
 /// `work`.
-pub(crate) fn as_invoking<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
+pub fn as_invoking<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
     let Some((uid, gid)) = invoking_ids() else { return Ok(work()) };
     let groups = groups(uid, gid);
     // The user whose rights count for files belongs to a thread (setfsuid(2)).
@@ -56,6 +57,11 @@ pub(crate) fn as_invoking<T: Send>(work: impl FnOnce() -> T + Send) -> io::Resul
         });
         thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
+}
+
+/// Opens a file for reading, under sudo with the rights of the user who called sudo.
+pub fn open_as_invoking(path: &Path) -> io::Result<File> {
+    as_invoking(|| File::open(path))?
 }
 
 /// The groups of a user; only `gid` if the password database does not know the user.

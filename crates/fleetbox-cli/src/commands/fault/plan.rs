@@ -57,7 +57,7 @@ fn read(file: &Path) -> std::io::Result<String> {
     let bytes = if file.as_os_str() == "-" {
         std::io::stdin().take(FILE_BYTES_MAX + 1).read_to_string(&mut text)?
     } else {
-        std::fs::File::open(file)?.take(FILE_BYTES_MAX + 1).read_to_string(&mut text)?
+        fleetbox::open_as_invoking(file)?.take(FILE_BYTES_MAX + 1).read_to_string(&mut text)?
     };
     if bytes as u64 > FILE_BYTES_MAX {
         return Err(std::io::Error::other("the file is too large"));

@@ -39,7 +39,7 @@ fn of_mount(plan: &BootPlan, program: &Path, mount: &LiveMount) -> io::Result<Co
     let user = user::is_privileged().then(|| ChildUser { uid, gid, groups: Vec::new() });
     let used = if mount.read_only { PathUse::Read } else { PathUse::Write };
     // The dot makes sure that this is a directory.
-    let file = user::as_invoking(|| std::fs::File::open(mount.host.join(".")))??;
+    let file = user::open_as_invoking(&mount.host.join("."))?;
     let own = vec![VisiblePath { path: mount.host.clone(), used, file }];
     let limit = vec![("/proc/sys/fs/nr_open".into(), PathUse::Read)];
     let mut confinement = with(plan, &seen(plan, program, limit, own), user, Path::new("/"))?;
