@@ -11,7 +11,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::images::{self, work};
 use crate::model::disk::{self, Disk, DiskSource, PlacedDisk};
 use crate::model::spec::{VmSpec, is_default};
-use crate::prepare::host_file::HostFile;
+use crate::prepare::host_file::{self, HostFile};
 use crate::prepare::kernel::given;
 use crate::prepare::{fixture, further_disk};
 use crate::progress::ProgressSink;
@@ -29,6 +29,7 @@ grep -v '^ci-info' /var/log/cloud-init-output.log | tail -n 40 | tail -c 8192 >&
 
 /// Refuses files and directories that each start needs, and that cannot be used.
 pub(super) fn check(paths: &Paths, spec: &VmSpec) -> Result<()> {
+    host_file::check_links(spec)?;
     spec.kernel.files().try_for_each(|path| HostFile::open(path).map(drop))?;
     for mount in &spec.mounts {
         fixture::check_directory("mount", &mount.host, paths.root())?;

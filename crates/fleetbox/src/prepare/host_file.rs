@@ -11,6 +11,8 @@ use rustix::fs::{Mode, OFlags};
 use crate::error::{Error, ErrorKind, Result};
 use crate::images::sparse;
 use crate::images::work::Cancel;
+use crate::model::disk::DiskSource;
+use crate::model::spec::VmSpec;
 use crate::sys::{fd, nofollow, user};
 
 /// A regular file that is not empty.
@@ -69,5 +71,65 @@ impl<'a> HostFile<'a> {
             nofollow::open_file(to, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL).map_err(io)?;
         sparse::copy_into(&self.file, self.path, &copy, |_, _| cancel.check())?;
         copy.sync_all().map_err(io)
+    }
+}
+
+/// Refuses a path that leaves a writable mount by a link. A guest may have made the link, to get any file of the caller
+/// at the next start.
+pub(crate) fn check_links(spec: &VmSpec) -> Result<()> {
+    let disks = spec.disks.iter().filter_map(|disk| match &disk.source {
+        DiskSource::File(path) => Some(path),
+        _ => None,
+    });
+    let fixtures = spec.fixtures.iter().map(|fixture| &fixture.host);
+    let mounts = spec.mounts.iter().map(|mount| &mount.host);
+    let named: Vec<_> = spec.kernel.files().chain(disks).chain(fixtures).chain(mounts).collect();
+    let writable = spec.mounts.iter().filter(|mount| !mount.read_only);
+    for mount in writable.filter_map(|mount| mount.host.canonicalize().ok()) {
+        let is_inside =
+            |path: &Path| path.canonicalize().is_ok_and(|real| real.starts_with(&mount));
+        // With a slash at its end the path of a link would name its target.
+        let mut steps =
+            named.iter().flat_map(|path| path.ancestors()).map(|step| step.components().as_path());
+        if let Some(link) = steps.find(|step| {
+            step.is_symlink() && step.parent().is_some_and(is_inside) && !is_inside(step)
+        }) {
+            let message = format!(
+                "the link {} leads out of the writable mount {}",
+                link.display(),
+                mount.display()
+            );
+            return Err(Error::new(ErrorKind::InvalidPath, message)
+                .hint("a guest may have made it: remove it, or give the path that it leads to"));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::vm::builder::VmBuilder;
+
+    #[test]
+    fn no_path_leaves_a_writable_mount_by_a_link() {
+        let [work, secret] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let at = |name: &str| work.path().join(name);
+        std::fs::create_dir(at("build")).unwrap();
+        std::os::unix::fs::symlink(secret.path(), at("out")).unwrap();
+        std::os::unix::fs::symlink("build", at("latest")).unwrap();
+        let new = || VmBuilder::new("web".into());
+        let vm = || new().mount(work.path(), "/src");
+        for vm in [
+            vm().mount(at("out"), "/out"),
+            vm().fixture(at("out/"), "/out"),
+            vm().initrd(at("out/key")),
+        ] {
+            let error = vm.request().unwrap_err();
+            assert!(error.message().contains("/out leads out of"), "{error}");
+        }
+        let read_only = new().mount_read_only(work.path(), "/src").initrd(at("out/key"));
+        for vm in [read_only, vm().mount(at("latest"), "/out"), vm().kernel(at("../kernel"))] {
+            vm.request().unwrap();
+        }
     }
 }

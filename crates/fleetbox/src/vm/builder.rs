@@ -18,6 +18,7 @@ use crate::model::egress::Egress;
 use crate::model::machine::{Backend, Capability, NetworkKind};
 use crate::model::nic::Nic;
 use crate::model::spec::{Arch, CA_BYTES_MAX, Name, VmSpec};
+use crate::prepare::host_file;
 use crate::progress::{Progress, ProgressSink};
 use crate::sys::user;
 use crate::vm::Vm;
@@ -439,12 +440,17 @@ impl VmBuilder {
         Self { name: name.to_string(), ..self.clone() }
     }
 
-    /// Turns the options into a request. Only the name is checked here.
+    /// Turns the options into a request. Only the name and the links in paths are checked here.
     pub(crate) fn request(self) -> Result<StartRequest> {
         let name = Name::new(&self.name)?;
         let mut spec = self.spec();
         for path in &self.ca_certificates {
             spec.ca_certificates.push(certificates(path)?);
+        }
+        host_file::check_links(&spec)?;
+        for mount in &mut spec.mounts {
+            // The root of a mount's server has this path and no other, so the path must not lead through `..`.
+            mount.host = mount.host.canonicalize().unwrap_or_else(|_| mount.host.clone());
         }
         Ok(StartRequest {
             name,

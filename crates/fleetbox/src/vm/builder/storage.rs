@@ -63,7 +63,8 @@ impl VmBuilder {
     /// The guest can put anything there, also links and set-user-ID programs. A machine with a mount cannot be saved, so it
     /// always boots. For tests a [fixture](VmBuilder::fixture) is the better way.
     ///
-    /// The start fails before any work if a path would be wrong for a fixture, and with
+    /// The start fails before any work if a path would be wrong for a fixture, or if the path of a kernel, disk, fixture or
+    /// other mount leaves this directory by a link, which a guest may have made. It fails with
     /// [`ErrorKind::BackendUnavailable`](crate::ErrorKind::BackendUnavailable) if the host lacks virtiofsd 1.13, namespaces or
     /// a backend with [`Capability::Mounts`](crate::Capability). If virtiofsd dies, the machine ends and says so.
     ///
@@ -84,9 +85,7 @@ impl VmBuilder {
     }
 
     fn live_mount(self, host: PathBuf, guest: &str, read_only: bool) -> Self {
-        // The server's root has this path and no other, so the path must not lead through `..`.
-        let host = host.canonicalize().unwrap_or_else(|_| absolute(host));
-        let mount = LiveMount { host, guest: fixture::tidy(guest), read_only };
+        let mount = LiveMount { host: absolute(host), guest: fixture::tidy(guest), read_only };
         self.with(mount, |spec, mount| spec.mounts.push(mount))
     }
 
