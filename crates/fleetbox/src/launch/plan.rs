@@ -65,6 +65,9 @@ pub(super) fn start_of(
             (choice, Boot::Kernel { kernel, initrd: None, cmdline: String::new() })
         }
     };
+    if spec.hardware.gdb && matches!(boot, Boot::Firmware(_) | Boot::Bios) {
+        progress.note("gdb needs `nokaslr` in the configuration of the image's boot loader");
+    }
     let has_guest = choice.backend.capabilities().guest;
     let swtpm = (has_guest && spec.hardware.tpm).then(servers::swtpm).transpose()?;
     let virtiofsd = (has_guest && !spec.mounts.is_empty()).then(servers::virtiofsd).transpose()?;

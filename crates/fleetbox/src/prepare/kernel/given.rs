@@ -104,7 +104,21 @@ fn form(kernel: &[u8]) -> Option<(Arch, usize)> {
         let sections = number(kernel, 58, 2)? * number(kernel, 60, 2)?;
         return Some((arch, number(kernel, 40, 8)?.saturating_add(sections)));
     }
-    (kernel.get(56..60)? == b"ARM\x64").then_some((Arch::Aarch64, 0))
+    (kernel.get(56..60)? == b"ARM\x64").then(|| (Arch::Aarch64, pe_bytes(kernel).unwrap_or(0)))
+}
+
+/// Where the last section of a kernel with an EFI stub ends (Microsoft's "PE Format"). Its own header has no length.
+fn pe_bytes(kernel: &[u8]) -> Option<usize> {
+    let header = number(kernel, 60, 4).filter(|_| kernel.starts_with(b"MZ"))?;
+    let last = number(kernel, header + 6, 2)?.checked_sub(1)?;
+    let section = header + 24 + number(kernel, header + 20, 2)? + last * 40;
+    Some(number(kernel, section + 16, 4)? + number(kernel, section + 20, 4)?)
+}
+
+/// Whether a bzImage lacks `XLF_KERNEL_64`, which the boot protocol has since version 2.12.
+fn is_32_bit(kernel: &[u8]) -> bool {
+    let has_flags = bz_code(kernel).is_some() && number(kernel, 0x206, 2) >= Some(0x20c);
+    has_flags && kernel.get(0x236).is_some_and(|flags| flags & 1 == 0)
 }
 
 /// The error reads on after "the kernel".
@@ -115,6 +129,7 @@ fn check_form(kernel: &[u8], wanted: Arch) -> Result<(), String> {
         Some((Arch::Aarch64, _)) if kernel.starts_with(ELF) => {
             Err("is a vmlinux, which only x86 boots".to_owned())
         }
+        Some(_) if is_32_bit(kernel) => Err("was built without CONFIG_64BIT".to_owned()),
         Some((_, bytes)) if kernel.len() < bytes => Err("is cut off".to_owned()),
         Some(_) => Ok(()),
     }
@@ -218,11 +233,21 @@ mod tests {
     fn what_is_wrong_with_a_kernel_is_named() {
         let all = [&NEEDED[..], &["XFS_FS"]].concat();
         let (good, x86) = (bz_image(&all, 'y'), Arch::X86_64);
+        let mut narrow = good.clone();
+        (narrow[0x206], narrow[0x207]) = (0xf, 2);
+        // This has one section, of 256 bytes at 256.
+        let mut arm = vec![0; 512];
+        arm[..2].copy_from_slice(b"MZ");
+        arm[56..61].copy_from_slice(b"ARM\x64\x40");
+        (arm[64 + 6], arm[88 + 17], arm[88 + 21]) = (1, 1, 1);
         for (kernel, arch, module, said) in [
             (&good[..], x86, "vermagic=6.1.0 SMP", "fine"),
             (&good, x86, "vermagic=6.2.0 SMP", "are for 6.2.0, but the kernel is 6.1.0"),
             (&good, Arch::Aarch64, "x", "is for x86_64, not for aarch64"),
             (&good[..1030], x86, "x", "is cut off"),
+            (&narrow, x86, "x", "without CONFIG_64BIT"),
+            (&arm, Arch::Aarch64, "x", "fine"),
+            (&arm[..500], Arch::Aarch64, "x", "is cut off"),
             (b"text", x86, "x", "has no known format"),
             (&bz_image(&NEEDED[1..], 'y'), x86, "x", "lacks CONFIG_VIRTIO_PCI, CONFIG_EXT4_FS"),
             (&bz_image(&all, 'm'), x86, "x", "CONFIG_INET, CONFIG_EXT4_FS"),

@@ -54,7 +54,8 @@ impl VmBuilder {
         self.fixture(dir, MODULES)
     }
 
-    /// Gives the machine a stub for gdb at a free port of the host's loopback, and boots with `nokaslr`. Default: no. A
+    /// Gives the machine a stub for gdb at a free port of the host's loopback, and boots with `nokaslr`, unless a
+    /// [firmware](VmBuilder::firmware) and the image's boot loader start the kernel. Default: no. A
     /// progress event has the command that connects, and [`VmInfo::gdb`](crate::VmInfo) the address. This needs
     /// [`Capability::Debug`](crate::Capability). Every user of the host can connect, and then controls the machine.
     pub fn gdb(self, gdb: bool) -> Self {
