@@ -113,7 +113,9 @@ async fn run(mut request: StartRequest) -> Result<Launched> {
             .note("the machine ended while this start waited for it: it is started again");
         started = bring_up(place, &request, None).await;
     }
+    let ended = request.trail.ends(&cluster.member(&request.name), started.is_ok());
     let (record, session, hold) = started?;
+    ended?;
     if request.detached {
         client.act(&record.name, MemberAction::Detach).await.map_err(client::lost)?;
     }

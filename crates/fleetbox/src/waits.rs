@@ -235,6 +235,8 @@ pub(crate) const MONITOR_VERSION: Duration = Duration::from_secs(10);
 /// The pauses before a program that was just written is run again. Running it fails with "text file busy" until every
 /// child that inherited the descriptor has closed it.
 pub(crate) const MONITOR_BUSY_POLL: Backoff = Backoff::from_millis(5, 1_000);
+/// How long a monitor that ends may outlive the server of one of its devices.
+pub(crate) const MONITOR_AFTER_SERVER: Duration = Duration::from_secs(10);
 /// After a failed fetch of a monitor that QEMU can replace, no start tries to fetch it again for this long.
 pub(crate) const MONITOR_FETCH_GIVEN_UP: Duration = Duration::from_hours(1);
 

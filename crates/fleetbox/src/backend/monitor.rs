@@ -179,19 +179,21 @@ async fn reap(
     ended.send_replace(Some(why));
 }
 
-/// Waits until a server fails, and says how. A server ends with success when its monitor has no more use for it.
+/// Waits until a server fails, and says how. A server ends with success when its monitor has no more use for it, but
+/// swtpm also does on SIGTERM. So success is a failure if the monitor goes on.
 async fn first_failure(servers: &mut [DeviceServer]) -> Option<String> {
     let mut ends = FuturesUnordered::new();
     for DeviceServer { name, child } in servers {
         ends.push(async move { (name, child.wait().await) });
     }
-    loop {
-        match ends.next().await? {
-            (_, Ok(status)) if status.success() => {}
-            (name, Ok(status)) => return Some(format!("its {name} ended with {status}")),
-            (name, Err(e)) => return Some(format!("its {name} was lost: {e}")),
+    Some(match ends.next().await? {
+        (name, Ok(status)) if status.success() => {
+            tokio::time::sleep(waits::MONITOR_AFTER_SERVER).await;
+            format!("its {name} was asked to quit")
         }
-    }
+        (name, Ok(status)) => format!("its {name} ended with {status}"),
+        (name, Err(e)) => format!("its {name} was lost: {e}"),
+    })
 }
 
 /// Why a monitor that nobody here killed has exited. Only the kernel's count of such kills, in all control groups, tells

@@ -12,7 +12,7 @@ use crate::model::address;
 use crate::model::machine::Backend;
 use crate::model::nic;
 use crate::model::saved::Restore;
-use crate::model::spec::VmSpec;
+use crate::model::spec::{VmSpec, is_default};
 use crate::prepare::kernel::given;
 use crate::prepare::{disk, seed};
 use crate::ssh::keys::{self, KeyKind, KeyPair};
@@ -64,7 +64,7 @@ pub(super) async fn create(
     let known_host = keys::known_hosts_line(&[record.name.as_str()], &record.host_key);
     write_atomic(&member.known_hosts(), known_host.as_bytes())?;
     record.write(&member)?;
-    request.trail.mark(&member)?;
+    request.trail.mark(&member, saved.is_none() && !is_default(&record.spec.user_data))?;
     let target = cluster.member(&record.name);
     let _claim = place::claim(paths, &record.name, &record.cluster)?;
     nofollow::rename(half_made.path(), target.dir())

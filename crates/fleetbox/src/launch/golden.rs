@@ -70,6 +70,12 @@ async fn find_or_make(
         request.progress.note(format!("a cold boot, as a machine with {what} cannot be saved"));
         return Ok(None);
     }
+    if request.spec.user_data.has_scripts() && !request.spec.fixtures.is_empty() {
+        request
+            .progress
+            .note("a cold boot, as the user data may need fixtures, which golden machines lack");
+        return Ok(None);
+    }
     // The boot that may fail must be that of the caller's own machine.
     if request.keep_failed {
         return Ok(None);
@@ -170,11 +176,13 @@ pub(super) async fn key(
 
 /// The spec of the golden machine, without the settings that each VM has for itself: whether a power cut loses writes,
 /// and which files and ports of the host the VM has. The golden machine has the same number of fixture drives, but they
-/// are empty and not mounted. It boots the image, so the VM's egress policy is in force for it, too.
-fn spec_of(request: &StartRequest) -> VmSpec {
-    let fixtures = fixtures::blank(&request.spec);
-    let egress = request.spec.egress.clone();
-    VmSpec { durable: false, fixtures, egress, ..request.spec.machine() }
+/// are empty and not mounted. It boots the image, so the VM's egress policy is in force for it, too. It has the
+/// ports of the host only if its user data may need them, as for a proxy.
+fn spec_of(StartRequest { spec, .. }: &StartRequest) -> VmSpec {
+    let (fixtures, egress) = (fixtures::blank(spec), spec.egress.clone());
+    let connects = spec.user_data.has_scripts() || !spec.user_data.packages.is_empty();
+    let host_ports = if connects { spec.host_ports.clone() } else { Vec::new() };
+    VmSpec { durable: false, fixtures, egress, host_ports, ..spec.machine() }
 }
 
 /// Boots the golden machine, under a name that no other machine has.
@@ -258,5 +266,13 @@ mod tests {
         let vm = VmBuilder::new("web".to_owned()).host_port(80).egress(Egress::Deny);
         let golden = spec_of(&vm.request().unwrap());
         assert_eq!((golden.egress, golden.host_ports), (Egress::Deny, Vec::new()));
+    }
+
+    #[test]
+    fn user_data_reaches_the_ports_of_the_host() {
+        let vm = VmBuilder::new("web".to_owned()).host_port(80);
+        for vm in [vm.clone().packages(["nginx"]), vm.run_once("true")] {
+            assert_eq!(spec_of(&vm.request().unwrap()).host_ports, [80]);
+        }
     }
 }

@@ -14,6 +14,7 @@ use crate::mutex::unpoisoned;
 use crate::net::CheckedEgress;
 use crate::progress::ProgressSink;
 use crate::store::lock::{self, Lock};
+use crate::store::optional;
 use crate::store::paths::{MemberPaths, Paths};
 use crate::store::record::SnapshotOf;
 
@@ -115,12 +116,22 @@ impl Trail {
         Self(Arc::new(TrailMarks { of_several: true, ..TrailMarks::default() }))
     }
 
-    /// Marks a VM that is being made as unfinished, if others start with it.
-    pub(super) fn mark(&self, member: &MemberPaths) -> Result<()> {
-        if self.0.of_several {
+    /// Marks a VM that is being made as unfinished, if others start with it, or if its first boot runs user data: cloud-init
+    /// tries each step once, so a second start would succeed without the step that was interrupted.
+    pub(super) fn mark(&self, member: &MemberPaths, runs_user_data: bool) -> Result<()> {
+        if self.0.of_several || runs_user_data {
             *unpoisoned(&self.0.unfinished) = lock::try_lock(&member.unfinished())?;
         }
         Ok(())
+    }
+
+    /// Takes the mark off a VM whose start was not interrupted. That of one of several stays until all are up. A start that
+    /// succeeds also takes off the mark of another start, whose VM it has joined.
+    pub(super) fn ends(&self, member: &MemberPaths, is_up: bool) -> Result<()> {
+        if self.0.of_several || !(is_up || self.created()) {
+            return Ok(());
+        }
+        optional::remove_file(&member.unfinished())
     }
 
     pub(super) fn creates(&self) {
@@ -135,7 +146,7 @@ impl Trail {
     pub(super) fn keeps(&self, member: &MemberPaths) {
         self.0.created.store(false, Ordering::Relaxed);
         self.0.booted.store(false, Ordering::Relaxed);
-        if let Err(e) = crate::store::optional::remove_file(&member.unfinished()) {
+        if let Err(e) = optional::remove_file(&member.unfinished()) {
             log::warn!("the machine is removed when it ends: {}", e.report());
         }
     }

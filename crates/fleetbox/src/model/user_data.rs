@@ -32,6 +32,11 @@ impl UserData {
         self.texts().flat_map(|text| keys_of(text).unwrap_or_default()).collect()
     }
 
+    /// Whether it has cloud-configs or scripts, which may use anything that the guest has.
+    pub(crate) fn has_scripts(&self) -> bool {
+        self.texts().next().is_some()
+    }
+
     fn texts(&self) -> impl Iterator<Item = &String> {
         self.parts.iter().chain(&self.vendor_data)
     }

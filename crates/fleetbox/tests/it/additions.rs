@@ -5,10 +5,11 @@ use std::io::{Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, UNIX_EPOCH};
 
-use fleetbox::{Arch, BootCause, ErrorKind, Result, Vm, VmBuilder};
+use fleetbox::{Arch, BootCause, ErrorKind, Result, State, Vm, VmBuilder};
 #[cfg(feature = "unstable-fake")]
 use fleetbox::{Disk, Firmware};
 
+use crate::conformance::until;
 use crate::require::can_boot;
 use crate::unique;
 
@@ -115,6 +116,46 @@ async fn a_failing_step_fails_the_start_and_the_hardware_is_as_asked() {
     assert_eq!(Vm::find(&name).unwrap_err().kind(), ErrorKind::NotFound);
 }
 
+/// cloud-init would not try the step again.
+#[tokio::test]
+async fn an_interrupted_first_boot_with_user_data_leaves_no_machine() {
+    if !can_boot().await {
+        return;
+    }
+    let name = unique("interrupted");
+    let exists = || Vm::find(&name).is_ok();
+    let vm = small(&name).ephemeral(false).run_once("sleep 3600");
+    let runs = async || match Vm::find(&name) {
+        Ok(vm) => vm.state().await.is_ok_and(|state| state == State::Running),
+        Err(_) => false,
+    };
+    tokio::select! {
+        ended = vm.start() => panic!("the start has ended: {ended:?}"),
+        () = until("the boot", runs) => {}
+    }
+    until("the machine's removal", async || !exists()).await;
+}
+
+#[cfg(feature = "unstable-fake")]
+#[tokio::test]
+async fn a_machine_whose_user_data_is_done_stays() -> Result<()> {
+    let vm = small(&unique("done")).backend(fleetbox::Backend::Fake).ephemeral(false);
+    let vm = vm.run_once("true").start().await?;
+    vm.stop().await?;
+    Vm::find(vm.name())?.destroy().await
+}
+
+#[cfg(feature = "unstable-fake")]
+#[fleetbox::test(
+    backend = "fake",
+    fixture("tests/files", "/opt/files"),
+    run_once = "ls /opt/files/*"
+)]
+async fn a_script_does_not_run_without_its_fixtures(vm: Vm) -> Result<()> {
+    assert!(!vm.boot_report().await?.restored);
+    Ok(())
+}
+
 #[tokio::test]
 #[ignore = "needs the kernel of scripts/small-kernel"]
 async fn a_small_kernel_boots_warm_with_its_modules_and_is_read_again() -> Result<()> {
@@ -152,7 +193,7 @@ async fn a_mount_is_live_in_both_directions() -> Result<()> {
     gone.close().unwrap();
     vm.ssh("! touch /gone/out").await?;
     assert_eq!(vm.snapshot("never").await.unwrap_err().kind(), ErrorKind::Unsupported);
-    crate::conformance::kill_server(&vm, "virtiofsd").await?;
+    crate::conformance::kill_server(&vm, "virtiofsd", "-KILL", "SIGKILL").await?;
     assert_eq!(vm.power_on().await.unwrap_err().kind(), ErrorKind::InvalidPath);
     vm.destroy().await
 }

@@ -3,9 +3,10 @@
 use super::VmBuilder;
 
 /// cloud-init does these at the VM's first boot, and the start waits for it, at most for another
-/// [timeout](VmBuilder::timeout). For warm starts it does them once, in the golden machine. If a step fails, the start fails with
-/// [`ErrorKind::BootFailed`](crate::ErrorKind::BootFailed) and the step's output, and the VM is removed. All of them together
-/// have at most 256 KiB.
+/// [timeout](VmBuilder::timeout). For warm starts it does them once, in the golden machine. That has no fixtures, so a
+/// VM with fixtures and a script or cloud-config boots cold. If a step fails, the start fails with
+/// [`ErrorKind::BootFailed`](crate::ErrorKind::BootFailed) and the step's output, and the VM is removed. It is also removed if
+/// its first start is interrupted, because cloud-init tries each step once. All of them together have at most 256 KiB.
 impl VmBuilder {
     /// Adds user data: a text that begins with `#cloud-config`, or a script that begins with `#!`. Each call adds a part.
     /// cloud-init joins the lists of all parts. Of other values the first counts, and fleetbox's own part is the first.

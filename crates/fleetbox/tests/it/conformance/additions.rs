@@ -92,18 +92,18 @@ async fn the_first_boot_has_done_what_was_asked(backend: Backend) -> Result<()> 
     assert!(vm.ssh("cat /proc/cmdline").await?.ends_with(" fleetbox.own=yes"));
     vm.ssh("sudo grep -q rack=7,row=2 /sys/firmware/dmi/entries/11-0/raw").await?;
     // A machine does not run on without its TPM.
-    kill_server(&vm, "swtpm").await?;
+    kill_server(&vm, "swtpm", "-TERM", "was asked to quit").await?;
     vm.destroy().await
 }
 
-/// Kills the holder's children of that name, and checks that the machine ends and tells why.
-pub(crate) async fn kill_server(vm: &Vm, program: &str) -> Result<()> {
+/// Signals the holder's children of that name, and checks that the machine ends and tells why.
+pub(crate) async fn kill_server(vm: &Vm, program: &str, signal: &str, why: &str) -> Result<()> {
     let holder = vm.info().await?.holder_pid.expect("a holder").to_string();
-    crate::firmware::run("pkill", &["-9", "-x", "-P", &holder, program].map(AsRef::as_ref));
+    crate::firmware::run("pkill", &[signal, "-x", "-P", &holder, program].map(AsRef::as_ref));
     until("the machine's end", async || vm.state().await.is_ok_and(|is| is == State::Stopped))
         .await;
     let report = vm.ssh("true").await.unwrap_err().report();
-    assert!(report.contains(&format!("its {program} ")) && report.contains("SIGKILL"), "{report}");
+    assert!(report.contains(&format!("its {program} ")) && report.contains(why), "{report}");
     Ok(())
 }
 

@@ -93,7 +93,7 @@ impl Bed {
 }
 
 /// Waits until the condition holds, which must be soon.
-pub(super) async fn until(what: &str, holds: impl AsyncFnMut() -> bool) {
+pub(crate) async fn until(what: &str, holds: impl AsyncFnMut() -> bool) {
     until_within(SOON, what, holds).await;
 }
 

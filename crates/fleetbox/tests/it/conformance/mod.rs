@@ -36,6 +36,7 @@ use fleetbox::{Backend, ErrorKind, Result};
 
 pub(crate) use self::additions::kill_server;
 use self::bed::Bed;
+pub(crate) use self::bed::until;
 pub(crate) use self::ends::monitor;
 use crate::require;
 
