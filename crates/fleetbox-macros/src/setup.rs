@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
 
-use quote::ToTokens;
-use syn::{Error, Item, Result};
+use quote::{ToTokens, quote};
+use syn::{Error, ImplItem, Item, Result};
 
 pub(crate) fn version(function: &syn::Path) -> Result<String> {
     let name = function.segments.last().map(|last| last.ident.to_string()).unwrap_or_default();
@@ -92,9 +92,20 @@ fn flatten(items: Vec<Item>, all: &mut Vec<(String, Item)>) {
             Item::Enum(it) => it.ident.to_token_stream(),
             Item::Type(it) => it.ident.to_token_stream(),
             Item::Trait(it) => it.ident.to_token_stream(),
-            Item::Macro(it) => it.ident.to_token_stream(),
+            Item::Macro(it) if it.ident.is_some() => it.ident.to_token_stream(),
+            // The call of a macro may define any word in it.
+            Item::Macro(it) => it.mac.tokens.clone(),
             Item::Use(it) => it.tree.to_token_stream(),
-            Item::Impl(it) => it.self_ty.to_token_stream(),
+            Item::Impl(it) => {
+                // A caller need not name the type of a method.
+                let members = it.items.iter().filter_map(|member| match member {
+                    ImplItem::Fn(it) => Some(&it.sig.ident),
+                    ImplItem::Const(it) => Some(&it.ident),
+                    _ => None,
+                });
+                let own = &it.self_ty;
+                quote!(#own #(#members)*)
+            }
             _ => continue,
         };
         all.push((names.to_string(), item));
@@ -115,5 +126,15 @@ mod tests {
             differs("80", "81") && differs("format", "print") && differs("::line()", "::line();")
         );
         assert!(!differs("{ 1 }", "{ 2 }") && !differs("why", "because"));
+    }
+
+    #[test]
+    fn methods_and_what_macros_define_count() {
+        let file =
+            "impl Steps for Vm { fn install(&self) { 1 } } thread_local!(static PORT: u16 = 80);
+                    async fn prepare(nodes: Cluster) { nodes[0].install(PORT) }";
+        for (old, new) in [("{ 1 }", "{ 2 }"), ("80", "81")] {
+            assert_ne!(named_by(&file.replace(old, new), "prepare"), named_by(file, "prepare"));
+        }
     }
 }
