@@ -80,12 +80,9 @@ impl SavedMachine {
         record.snapshot.clone_from(&self.of);
         let alias = self.alias.iter().filter(|alias| **alias != record.name);
         // The other members may know it by its label.
-        let label = self
-            .member
-            .record
-            .label
-            .iter()
-            .filter(|_| self.alias.is_some() && record.label.is_none());
+        let label = self.member.record.label.iter();
+        let label =
+            label.filter(|label| self.alias.is_some() && Some(*label) != record.label.as_ref());
         record.aliases.extend(alias.chain(label).cloned());
     }
 

@@ -71,6 +71,18 @@ fn labels(names: &[String], vms: usize) -> Result<Vec<Name>> {
     Ok(labels)
 }
 
+/// Refuses a label that another saved machine has: the members still know that machine by it.
+fn check_order(labels: &[Name], saved: &[String]) -> Result<()> {
+    let mut pairs = labels.iter().map(Name::to_string).zip(saved);
+    match pairs.find(|(label, own)| label != *own && saved.contains(label)) {
+        Some((label, own)) => Err(Error::refused(
+            format!("the test gives the name {label} to the saved machine {own}"),
+            format!("take the machines in the snapshot's order: {}", saved.join(", ")),
+        )),
+        None => Ok(()),
+    }
+}
+
 impl TestPlan {
     pub(super) fn of(test: Test, takes: Option<usize>) -> Result<Self> {
         let allowed = test.allowed.iter().map(|it| allowed_pattern(it)).collect::<Result<_>>()?;
@@ -89,6 +101,7 @@ impl TestPlan {
         let saved: Vec<_> = saved.map(|member| member.record.label().to_string()).collect();
         let names = if test.names.is_empty() { &saved } else { &test.names };
         let labels = labels(names, count(&test, takes, from.as_ref())?)?;
+        check_order(&labels, &saved)?;
         let (required, keep, pause) =
             (Required::from_env()?, env::keep_failed()?, PauseAt::from_env()?);
         let Test { name, options, own, requires, panics, setup, .. } = test;

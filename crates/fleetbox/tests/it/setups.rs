@@ -45,6 +45,8 @@ fn a_test_begins_from_a_snapshot() {
     assert!(
         failure(|| test("from").from(&name).run(async |_: Vm| ())).contains("its snapshot has 2")
     );
+    let swapped = test("from").from(&name).names(["node-2", "node-1"]);
+    assert!(failure(|| swapped.run(async |_: (Vm, Vm)| ())).contains("order: node-1, node-2"));
     fleetbox::Snapshot::find(&name).unwrap().remove().unwrap();
 }
 
