@@ -85,7 +85,7 @@ async fn in_guest(vm: &Vm, args: &Runner, guest: &str) -> Outcome {
     if code == 1 || code == 127 {
         explain(vm, &args.program, guest).await?;
     }
-    if let Err(e) = files.bring_back(vm, guest, &args.collect).await {
+    if let Err(e) = files.bring_back(vm, &args.collect).await {
         report::error(&e);
         // The program's own failure tells more.
         return Ok(if code == 0 { 255 } else { code });

@@ -101,7 +101,8 @@ fn a_test_in_a_real_guest_has_its_package_and_its_new_files_come_back() {
     }
     let package = tempfile::tempdir().unwrap();
     let script = "#!/bin/sh -ex\ntest ! -e data/.env; touch target/tmp/scratch; $CARGO_BIN_EXE_tool >data/out\n\
-                  cp data/in data/a.snap.new; echo second >>data/.a.rs.pending-snap; touch unasked; exit 7\n";
+                  cp data/in data/a.snap.new; echo second >>data/.a.rs.pending-snap; touch unasked\n\
+                  chmod u+x $0; sudo sh -ec 'umask 077; mkdir own; date -s 2001-01-01; printf root >own/report'; exit 7\n";
     for (name, text) in [
         ("Cargo.toml", ""),
         ("data/in", "input"),
@@ -119,7 +120,7 @@ fn a_test_in_a_real_guest_has_its_package_and_its_new_files_come_back() {
     let before = changed_at();
     let mut runner = std::process::Command::new(crate::process::FLEETBOX);
     runner.args(
-        "runner -q --memory 1G --collect data/. --collect absent target/debug/deps/test".split(' '),
+        "runner -q --memory 1G --collect data/. --collect absent --collect own/report target/debug/deps/test".split(' '),
     );
     for (name, _) in
         std::env::vars_os().filter(|(name, _)| name.to_string_lossy().contains("_BIN_EXE_"))
@@ -135,5 +136,6 @@ fn a_test_in_a_real_guest_has_its_package_and_its_new_files_come_back() {
     let back =
         ["data/out", "data/a.snap.new", "data/.a.rs.pending-snap", "unasked", "out"].map(read);
     assert_eq!(back, ["tool", "input", "first\nsecond\n", "-", "-"], "{ran:?}");
+    assert_eq!(read("own/report"), "root", "{ran:?}");
     assert_eq!(changed_at(), before);
 }

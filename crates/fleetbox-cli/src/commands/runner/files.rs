@@ -5,7 +5,7 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use fleetbox::{Command, Result, Vm};
+use fleetbox::{Command, Result, Vm, as_invoking};
 
 use super::GUEST_DIR;
 use crate::args::start::Runner;
@@ -18,7 +18,17 @@ const MAKE: &str = r#"pwd; exec sudo -n sh -ec 'for dir; do
     install -d -o "$0" "$dir" || { echo taken; continue; }
     case $dir in /root/*) chmod o+x /root; esac
     echo free
-done' "$(id -u)" "$@""#;
+done; : >"$3/.before"' "$(id -u)" "$@""#;
+/// Prints the kind of a file, if it exists, and lets the user read it although root has written it.
+const OPEN: &str = r#"kind=$(sudo -n sh -c 'if [ -d "$0" ]; then echo directory; elif [ -e "$0" ]; then echo file; fi' "$1")
+[ "$kind" ] || exit 0
+dir=$1
+while [ ! -e "$1" ] && dir=${dir%/*} && [ "$dir" ]; do sudo -n chmod o+x "$dir"; done
+sudo -n chown -fRH "$(id -u)" "$1" || :
+echo "$kind""#;
+/// Deletes the files of a directory that were last changed between two other files. A test may set the clock back.
+const DELETE_COPIES: &str =
+    r#"exec find "$1" -xdev ! -type d -newercc "$2/.before" ! -newercc "$2/.after" -delete"#;
 /// insta proposes each snapshot in a file of its own, and the inline ones of a source file as the lines of one file.
 const PROPOSAL: &str = ".snap.new";
 const INLINE_PROPOSALS: &str = ".pending-snap";
@@ -28,6 +38,8 @@ pub(super) struct GuestFiles {
     dir: String,
     /// Whether that is the package's directory, and was made for this run.
     is_copy: bool,
+    /// Whether the package's files were copied there.
+    has_sources: bool,
 }
 
 impl GuestFiles {
@@ -49,7 +61,8 @@ impl GuestFiles {
         let line = |number| said.lines().nth(number).unwrap_or_default();
         let is_copy = package.is_some() && line(1) == "free";
         let dir = package.unwrap_or_else(|| line(0).to_owned());
-        if is_copy && !args.no_sources {
+        let has_sources = is_copy && !args.no_sources;
+        if has_sources {
             let info = vm.info().await?;
             let mounts = info.mounts.iter().map(|mount| mount.guest.as_str());
             let taken: Vec<_> = mounts
@@ -59,11 +72,12 @@ impl GuestFiles {
             let stage = tempfile::tempdir()?;
             copy_sources(dir.as_ref(), stage.path(), &taken)?;
             vm.copy_to(stage.path().join("."), &dir).await?;
+            vm.ssh(&format!(": >{GUEST_DIR}/.after")).await?;
         }
         for binary in binaries.iter().filter(|_| line(2) == "free") {
             vm.copy_to(binary, &binary.to_string_lossy()).await?;
         }
-        Ok(Self { dir, is_copy })
+        Ok(Self { dir, is_copy, has_sources })
     }
 
     /// Tells the program where its files are.
@@ -81,23 +95,22 @@ impl GuestFiles {
         }
     }
 
-    /// Brings back what the program at that path of the guest has written.
-    pub(super) async fn bring_back(&self, vm: &Vm, program: &str, asked: &[String]) -> Result<()> {
+    /// Brings back what the program has written.
+    pub(super) async fn bring_back(&self, vm: &Vm, asked: &[String]) -> Result<()> {
         vm.collect_coverage(GUEST_DIR).await?;
+        if self.has_sources {
+            // The copies of the host's files must not replace files that have changed since.
+            let words = ["-c", DELETE_COPIES, "sh", &self.dir, GUEST_DIR];
+            vm.command("sh").args(words).sudo().run().await?;
+        }
         if self.is_copy {
-            // The copies of the host's files came before the program. They must not replace files that have changed since.
-            let mut unchanged = vm.command("find");
-            unchanged
-                .args([&self.dir, "-xdev", "!", "-type", "d", "!", "-newercc", program, "-delete"]);
-            unchanged.sudo().run().await?;
             self.bring_proposals(vm).await?;
         }
         for path in asked {
             let guest = Path::new(&self.dir).join(path).to_string_lossy().into_owned();
-            let mut kind = vm.command("stat");
-            let kind = kind.env("LC_ALL", "C").args(["-L", "-c", "%F", &guest]).output().await?;
+            let kind = vm.command("sh").args(["-ec", OPEN, "sh", &guest]).run().await?;
             // Not every test binary writes it.
-            if !kind.status.success() {
+            if kind.stdout.is_empty() {
                 continue;
             }
             let (is_dir, host) = (kind.stdout_text() == "directory", std::path::absolute(path)?);
@@ -120,15 +133,14 @@ impl GuestFiles {
         let endings: Vec<_> = updates.then_some(".snap").into_iter().chain([PROPOSAL]).collect();
         vm.collect_files(&self.dir, &endings, &self.dir).await?;
         // Other tests add their lines to the same files.
-        let (stage, package) = (tempfile::tempdir()?, fs::canonicalize(&self.dir)?);
+        let (stage, package) = (as_invoking(tempfile::tempdir)??, fs::canonicalize(&self.dir)?);
         for staged in vm.collect_files(&self.dir, &[INLINE_PROPOSALS], &stage).await? {
             let path = package.join(staged.strip_prefix(&stage).map_err(io::Error::other)?);
             if path.parent().is_some_and(|dir| dir.canonicalize().is_ok_and(|real| real == dir)) {
-                fs::File::options()
-                    .append(true)
-                    .create(true)
-                    .open(path)?
-                    .write_all(&fs::read(staged)?)?;
+                as_invoking(|| {
+                    let mut file = fs::File::options().append(true).create(true).open(path)?;
+                    file.write_all(&fs::read(staged)?)
+                })??;
             } else {
                 report::warning(&format!("left out {}, which is beside no source", path.display()));
             }
