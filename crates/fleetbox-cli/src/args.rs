@@ -65,6 +65,9 @@ pub(crate) enum Command {
         /// Prepare only the tests with this text in their names (repeatable)
         #[arg(long, value_name = "TEXT")]
         only: Vec<String>,
+        /// Also prepare the tests that are ignored
+        #[arg(long)]
+        include_ignored: bool,
         /// Options for `cargo test`, such as --workspace
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "OPTION")]
         options: Vec<String>,

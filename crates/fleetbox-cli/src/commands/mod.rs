@@ -53,7 +53,9 @@ pub(crate) async fn run(command: Command) -> Outcome {
         Command::Inspect(args) => inspect::run(args).await,
         Command::Run(args) => run::run(*args).await,
         Command::Runner(args) => runner::run(*args).await,
-        Command::Warm { only, options } => warm::run(&only, &options).await,
+        Command::Warm { only, include_ignored, options } => {
+            warm::run(&only, include_ignored, &options).await
+        }
         Command::Resume(args) => resume::run(args.names).await,
         Command::Ssh(args) => ssh::run(args).await,
         Command::Exec(args) => ssh::exec(args).await,

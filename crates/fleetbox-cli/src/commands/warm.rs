@@ -33,7 +33,7 @@ async fn output(command: &mut Command) -> Option<String> {
     is_fine.then_some(text)
 }
 
-pub(super) async fn run(only: &[String], options: &[String]) -> Outcome {
+pub(super) async fn run(only: &[String], include_ignored: bool, options: &[String]) -> Outcome {
     let mut cargo = command(std::env::var_os("CARGO").unwrap_or("cargo".into()));
     cargo.args(["test", "--no-run", "--message-format=json-render-diagnostics"]).args(options);
     let Some(built) = output(&mut cargo).await else { return Ok(1) };
@@ -48,7 +48,7 @@ pub(super) async fn run(only: &[String], options: &[String]) -> Outcome {
             continue;
         };
         let bytes = std::fs::read(executable)?;
-        match prepare(executable, package, &marked(&bytes), only).await {
+        match prepare(executable, package, &marked(&bytes), only, include_ignored).await {
             Some(prepared) => count += prepared,
             None => return Ok(1),
         }
@@ -74,6 +74,7 @@ async fn prepare(
     package: &Path,
     functions: &[&str],
     only: &[String],
+    include_ignored: bool,
 ) -> Option<usize> {
     if functions.is_empty() {
         return Some(0);
@@ -87,7 +88,13 @@ async fn prepare(
     if !tests.is_empty() {
         let mut run = command(executable);
         run.current_dir(package).env("CARGO_MANIFEST_DIR", package).env(WARM, "1");
-        output(run.arg("--exact").args(&tests)).await?;
+        run.args(include_ignored.then_some("--include-ignored"));
+        let said = output(run.arg("--exact").args(&tests)).await?;
+        for test in
+            said.lines().filter_map(|line| line.strip_prefix("test ")?.split_once(" ... ignored"))
+        {
+            report::warning(&format!("left out {}; --include-ignored prepares it", test.0));
+        }
     }
     Some(tests.len())
 }
