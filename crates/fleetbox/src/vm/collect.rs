@@ -17,7 +17,7 @@ const NAMES_BYTES_MAX: u64 = 1 << 20;
 const PROFILE_MAGIC: &[u8] = b"\x81rforpl\xff";
 
 impl Vm {
-    /// Moves the coverage profiles (`*.profraw`) below a directory of the guest to where `cargo llvm-cov` merges them with
+    /// Moves the coverage profiles (`*.profraw`) below an absolute path of the guest to where `cargo llvm-cov` merges them with
     /// those of the host, and returns their paths. A program writes its profile when it exits: to its working directory,
     /// unless it gets `LLVM_PROFILE_FILE`. This does nothing if that variable is not set here, so a test may always call it.
     ///
@@ -45,7 +45,7 @@ impl Vm {
         self.collect(guest, &[".profraw"], place).await.map_err(|e| self.mine(e))
     }
 
-    /// Moves the regular files below a directory of the guest whose names have one of these endings to the same places below
+    /// Moves the regular files below an absolute path of the guest whose names have one of these endings to the same places below
     /// `host`, and returns their paths. It replaces files there, and makes directories. Empty files, hidden directories and
     /// other file systems are left out. A hostile guest can write nothing else.
     ///

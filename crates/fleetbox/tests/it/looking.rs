@@ -1,8 +1,9 @@
-//! Owns the tests of looking at a test while it runs, over the fake backend: breakpoints, traces, and files that come back.
+//! Owns the tests of looking at a test while it runs, over the fake backend: breakpoints, traces, progress, and files that come back.
 
 use std::process::Stdio;
 use std::time::Duration;
 
+use fleetbox::testing::Setup;
 use fleetbox::{ErrorKind, Result, Vm};
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStderr, Command};
@@ -23,7 +24,11 @@ struct Watched(Child, Lines<BufReader<ChildStderr>>);
 
 impl Watched {
     fn start(pause: &str) -> Self {
-        let test = child::test("looking::stops_and_fails");
+        Self::of("looking::stops_and_fails", pause)
+    }
+
+    fn of(test: &str, pause: &str) -> Self {
+        let test = child::test(test);
         // A new session has no terminal.
         let mut apart = Command::new("python3");
         apart.args(["-c", "import os, sys; os.setsid(); os.execv(sys.argv[1], sys.argv[1:])"]);
@@ -100,4 +105,41 @@ async fn only_the_files_that_were_asked_for_come_back(vm: Vm) -> Result<()> {
     vm.ssh("printf '#!/bin/sh\\nprintf ./../out/4.xml' >.bin/find; chmod +x .bin/find").await?;
     assert_eq!(collect().await.unwrap_err().kind(), ErrorKind::Copy);
     Ok(())
+}
+
+#[fleetbox::test(backend = "fake")]
+#[ignore = "the test below runs it"]
+async fn collects_profiles(vm: Vm) -> Result<()> {
+    let guest =
+        vm.ssh(r"mkdir out; cd out; printf '\201rforpl\377' >build.rs.profraw; pwd").await?;
+    vm.collect_coverage(&guest).await?;
+    vm.ssh("echo text >out/other.profraw").await?;
+    assert_eq!(vm.collect_coverage(&guest).await.unwrap_err().kind(), ErrorKind::Copy);
+    vm.ssh("rm out/*; truncate -s 1025M out/large.profraw").await?;
+    assert_eq!(vm.collect_coverage(&guest).await.unwrap_err().kind(), ErrorKind::CommandFailed);
+    Ok(())
+}
+
+#[test]
+fn a_guest_chooses_neither_name_nor_kind_nor_size_of_a_profile() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut test = child::test("looking::collects_profiles");
+    let ran = test.env("LLVM_PROFILE_FILE", dir.path().join("app-%p.profraw")).output().unwrap();
+    assert!(ran.status.success(), "{ran:?}");
+    let names: Vec<_> = dir.path().read_dir().unwrap().map(|it| it.unwrap().file_name()).collect();
+    assert!(names.len() == 1 && names[0].to_string_lossy().starts_with("app-guest-"), "{names:?}");
+}
+
+#[test]
+#[ignore = "the test below runs it"]
+fn waits_for_its_setup() {
+    let setup = Setup::new("endless", "1", |_: Vm| std::future::pending::<()>());
+    crate::testing::test("waits").setup(setup).run(async |_: Vm| ());
+}
+
+#[tokio::test]
+async fn long_work_is_told_while_it_runs() {
+    let mut test = Watched::of("looking::waits_for_its_setup", "");
+    let elapsed = test.after("testing::waits: running the set-up endless (").await;
+    assert!(elapsed.ends_with(" s)"), "{elapsed}");
 }

@@ -5,6 +5,8 @@ use std::path::Path;
 
 #[path = "../guide/blocking.rs"]
 mod blocking;
+#[path = "../guide/cases.rs"]
+mod cases;
 #[path = "../guide/commands.rs"]
 mod commands;
 #[path = "../guide/faults.rs"]
@@ -13,6 +15,8 @@ mod faults;
 mod first;
 #[path = "../guide/first_boot.rs"]
 mod first_boot;
+#[path = "../guide/looking.rs"]
+mod looking;
 #[path = "../guide/multipath.rs"]
 mod multipath;
 #[path = "../guide/oops.rs"]
