@@ -59,6 +59,7 @@ const FIGURES: &[(&str, &str, Measure)] = &[
         own::devices,
     ),
     ("own-mount", "5,000 small files of a live mount, against bare virtiofsd", own::mount),
+    ("machinery", "a test and a command over the fake backend", suite::machinery),
     ("suite", "a test with a set-up, a snapshot, and the bundle of a failure", suite::suite),
     ("warm-command", "a command over the warm connection, against ssh", ssh::warm_command),
     ("copy-to-guest", "200 MB into the guest, against scp", ssh::copy_to_guest),
@@ -134,7 +135,8 @@ fn choose(names: &[String]) -> Outcome<Vec<(&'static str, &'static str, Measure)
 /// Runs this program again as a release build, because a debug build would distort the results.
 fn run_release(root: &Path, args: &Args) -> Outcome<bool> {
     let mut cargo = process::cargo(root);
-    cargo.args(["run", "--quiet", "--release", "--package", "xtask", "--", "bench"]);
+    cargo.args(["run", "--quiet", "--release", "--package", "xtask"]);
+    cargo.args(["--features", "fleetbox/unstable-fake", "--", "bench"]);
     cargo.args(&args.names);
     if let Some(runs) = args.runs {
         cargo.arg("--runs").arg(runs.to_string());
