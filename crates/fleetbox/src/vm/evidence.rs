@@ -7,6 +7,7 @@ use super::Vm;
 use crate::control::message::MemberAction;
 use crate::credentials::without_credentials;
 use crate::error::{Error, Result};
+use crate::store::optional;
 
 impl Vm {
     /// Keeps the VM running when no handle holds it any more, as if it had been started
@@ -24,6 +25,8 @@ impl Vm {
     /// # }
     /// ```
     pub async fn detach(&self) -> Result<()> {
+        // A VM whose start was given up would lose its disk when it is stopped.
+        optional::remove_file(&self.member().unfinished()).map_err(|e| self.mine(e))?;
         self.act(MemberAction::Detach).await
     }
 

@@ -141,8 +141,10 @@ async fn an_interrupted_first_boot_with_user_data_leaves_no_machine() {
 async fn a_machine_whose_user_data_is_done_stays() -> Result<()> {
     let vm = small(&unique("done")).backend(fleetbox::Backend::Fake).ephemeral(false);
     let vm = vm.run_once("true").start().await?;
-    vm.stop().await?;
-    Vm::find(vm.name())?.destroy().await
+    let is_marked = vm.console_path().with_file_name("unfinished.lock").exists();
+    vm.destroy().await?;
+    assert!(!is_marked, "it would be removed when it stops");
+    Ok(())
 }
 
 #[cfg(feature = "unstable-fake")]
