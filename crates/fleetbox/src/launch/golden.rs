@@ -165,7 +165,8 @@ pub(super) async fn key(
         "release": env!("CARGO_PKG_VERSION"),
         "maker": start.maker_of(&request.spec.machine())?,
         "from": start.shape(&request.spec)?,
-        "spec": spec_of(request),
+        // A test's listener has another port at each run.
+        "spec": VmSpec { host_ports: Vec::new(), ..spec_of(request) },
         "image": &image.0.digest,
         "files": stamps,
         "seed": create::seed_shape(&client_key)?,
