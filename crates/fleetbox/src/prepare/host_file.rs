@@ -4,7 +4,7 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags};
 
@@ -14,6 +14,9 @@ use crate::images::work::Cancel;
 use crate::model::disk::DiskSource;
 use crate::model::spec::VmSpec;
 use crate::sys::{fd, nofollow, user};
+
+/// The longest chain of links that is followed.
+const LINKS_MAX: u8 = 8;
 
 /// A regular file that is not empty.
 pub(crate) struct HostFile<'a> {
@@ -86,14 +89,7 @@ pub(crate) fn check_links(spec: &VmSpec) -> Result<()> {
     let named: Vec<_> = spec.kernel.files().chain(disks).chain(fixtures).chain(mounts).collect();
     let writable = spec.mounts.iter().filter(|mount| !mount.read_only);
     for mount in writable.filter_map(|mount| mount.host.canonicalize().ok()) {
-        let is_inside =
-            |path: &Path| path.canonicalize().is_ok_and(|real| real.starts_with(&mount));
-        // With a slash at its end the path of a link would name its target.
-        let mut steps =
-            named.iter().flat_map(|path| path.ancestors()).map(|step| step.components().as_path());
-        if let Some(link) = steps.find(|step| {
-            step.is_symlink() && step.parent().is_some_and(is_inside) && !is_inside(step)
-        }) {
+        if let Some(link) = named.iter().find_map(|path| way_out(path, &mount, LINKS_MAX)) {
             let message = format!(
                 "the link {} leads out of the writable mount {}",
                 link.display(),
@@ -104,6 +100,19 @@ pub(crate) fn check_links(spec: &VmSpec) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// The link by which a path leaves a directory. The path may enter it by so many links.
+fn way_out(path: &Path, dir: &Path, links: u8) -> Option<PathBuf> {
+    let is_inside = |path: &Path| path.canonicalize().is_ok_and(|real| real.starts_with(dir));
+    // With a slash at its end the path of a link would name its target.
+    path.ancestors().map(|step| step.components().as_path()).find_map(|step| {
+        let (text, parent) = (step.read_link().ok()?, step.parent()?);
+        if is_inside(parent) {
+            return (!is_inside(step)).then(|| step.to_owned());
+        }
+        way_out(&parent.join(text), dir, links.checked_sub(1)?)
+    })
 }
 
 #[cfg(test)]
@@ -117,12 +126,14 @@ mod tests {
         std::fs::create_dir(at("build")).unwrap();
         std::os::unix::fs::symlink(secret.path(), at("out")).unwrap();
         std::os::unix::fs::symlink("build", at("latest")).unwrap();
+        std::os::unix::fs::symlink(at("out/key"), secret.path().join("own")).unwrap();
         let new = || VmBuilder::new("web".into());
         let vm = || new().mount(work.path(), "/src");
         for vm in [
             vm().mount(at("out"), "/out"),
             vm().fixture(at("out/"), "/out"),
             vm().initrd(at("out/key")),
+            vm().initrd(secret.path().join("own")),
         ] {
             let error = vm.request().unwrap_err();
             assert!(error.message().contains("/out leads out of"), "{error}");
