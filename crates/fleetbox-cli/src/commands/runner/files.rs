@@ -18,17 +18,18 @@ const MAKE: &str = r#"pwd; exec sudo -n sh -ec 'for dir; do
     install -d -o "$0" "$dir" || { echo taken; continue; }
     case $dir in /root/*) chmod o+x /root; esac
     echo free
-done; : >"$3/.before"' "$(id -u)" "$@""#;
-/// Prints the kind of a file, if it exists, and lets the user read it although root has written it.
-const OPEN: &str = r#"kind=$(sudo -n sh -c 'if [ -d "$0" ]; then echo directory; elif [ -e "$0" ]; then echo file; fi' "$1")
-[ "$kind" ] || exit 0
-dir=$1
-while [ ! -e "$1" ] && dir=${dir%/*} && [ "$dir" ]; do sudo -n chmod o+x "$dir"; done
-sudo -n chown -fRH "$(id -u)" "$1" || :
-echo "$kind""#;
+done; touch -d "1 second ago" "$3/.before"' "$(id -u)" "$@""#;
+/// Prints the kind of a file, if it exists. If the user cannot read all of it, this copies it to `$2`, and says so.
+const OPEN: &str = r#"path=$1
+if [ ! -e "$1" ] || [ "$(find -H "$1" ! -type l ! -readable -print -quit)" ]; then
+    sudo -n test -e "$1" || exit 0
+    sudo -n sh -ec 'cp -aH "$1" "$2"; chown -hR "$0" "$2"' "$(id -u)" "$1" "$2"
+    path=$2; echo copied
+fi
+if [ -d "$path" ]; then echo directory; else echo file; fi"#;
 /// Deletes the files of a directory that were last changed between two other files. A test may set the clock back.
 const DELETE_COPIES: &str =
-    r#"exec find "$1" -xdev ! -type d -newercc "$2/.before" ! -newercc "$2/.after" -delete"#;
+    r#"exec find "$1" -xdev ! -type d -newercm "$2/.before" ! -newercc "$2/.after" -delete"#;
 /// insta proposes each snapshot in a file of its own, and the inline ones of a source file as the lines of one file.
 const PROPOSAL: &str = ".snap.new";
 const INLINE_PROPOSALS: &str = ".pending-snap";
@@ -38,8 +39,6 @@ pub(super) struct GuestFiles {
     dir: String,
     /// Whether that is the package's directory, and was made for this run.
     is_copy: bool,
-    /// Whether the package's files were copied there.
-    has_sources: bool,
 }
 
 impl GuestFiles {
@@ -61,8 +60,7 @@ impl GuestFiles {
         let line = |number| said.lines().nth(number).unwrap_or_default();
         let is_copy = package.is_some() && line(1) == "free";
         let dir = package.unwrap_or_else(|| line(0).to_owned());
-        let has_sources = is_copy && !args.no_sources;
-        if has_sources {
+        if is_copy && !args.no_sources {
             let info = vm.info().await?;
             let mounts = info.mounts.iter().map(|mount| mount.guest.as_str());
             let taken: Vec<_> = mounts
@@ -72,12 +70,14 @@ impl GuestFiles {
             let stage = tempfile::tempdir()?;
             copy_sources(dir.as_ref(), stage.path(), &taken)?;
             vm.copy_to(stage.path().join("."), &dir).await?;
-            vm.ssh(&format!(": >{GUEST_DIR}/.after")).await?;
         }
         for binary in binaries.iter().filter(|_| line(2) == "free") {
             vm.copy_to(binary, &binary.to_string_lossy()).await?;
         }
-        Ok(Self { dir, is_copy, has_sources })
+        if is_copy {
+            vm.ssh(&format!(": >{GUEST_DIR}/.after")).await?;
+        }
+        Ok(Self { dir, is_copy })
     }
 
     /// Tells the program where its files are.
@@ -98,22 +98,27 @@ impl GuestFiles {
     /// Brings back what the program has written.
     pub(super) async fn bring_back(&self, vm: &Vm, asked: &[String]) -> Result<()> {
         vm.collect_coverage(GUEST_DIR).await?;
-        if self.has_sources {
+        if self.is_copy {
             // The copies of the host's files must not replace files that have changed since.
             let words = ["-c", DELETE_COPIES, "sh", &self.dir, GUEST_DIR];
             vm.command("sh").args(words).sudo().run().await?;
-        }
-        if self.is_copy {
             self.bring_proposals(vm).await?;
         }
-        for path in asked {
+        for (number, path) in asked.iter().enumerate() {
             let guest = Path::new(&self.dir).join(path).to_string_lossy().into_owned();
-            let kind = vm.command("sh").args(["-ec", OPEN, "sh", &guest]).run().await?;
+            let copy = format!("/var/tmp/fleetbox-collected-{number}");
+            let said = vm
+                .command("sh")
+                .args(["-ec", OPEN, "sh", &guest, &copy])
+                .run()
+                .await?
+                .stdout_text();
             // Not every test binary writes it.
-            if kind.stdout.is_empty() {
+            if said.is_empty() {
                 continue;
             }
-            let (is_dir, host) = (kind.stdout_text() == "directory", std::path::absolute(path)?);
+            let guest = if said.starts_with("copied") { copy } else { guest };
+            let (is_dir, host) = (said.ends_with("directory"), std::path::absolute(path)?);
             fs::create_dir_all(host.parent().unwrap_or(&host))?;
             for link in
                 vm.copy_from(&if is_dir { guest + "/." } else { guest }, host).await?.left_out
