@@ -34,6 +34,10 @@ async fn output(command: &mut Command) -> Option<String> {
 }
 
 pub(super) async fn run(only: &[String], include_ignored: bool, options: &[String]) -> Outcome {
+    // After the first option for cargo, clap takes all words for such options.
+    let (own, options): (Vec<_>, Vec<_>) =
+        options.iter().partition(|word| *word == "--include-ignored");
+    let include_ignored = include_ignored || !own.is_empty();
     let mut cargo = command(std::env::var_os("CARGO").unwrap_or("cargo".into()));
     cargo.args(["test", "--no-run", "--message-format=json-render-diagnostics"]).args(options);
     let Some(built) = output(&mut cargo).await else { return Ok(1) };
