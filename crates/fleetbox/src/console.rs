@@ -3,6 +3,8 @@
 
 use std::borrow::Cow;
 
+const ESCAPE: char = '\u{1b}';
+
 /// Makes every control character but newline and tab visible, so that the text cannot control a terminal: `ESC`
 /// becomes `^[`, and other control bytes are shown as `cat -v` shows them.
 #[must_use]
@@ -29,22 +31,24 @@ pub fn harmless(bytes: &[u8]) -> String {
     text
 }
 
-/// Removes the colour sequences of a line (ECMA-48, `ESC [ … letter`), so that its text can be searched.
+/// Removes the colours and the other escape sequences of a line (ECMA-48), so that its text can be searched and read.
+/// systemd also moves the cursor while it waits for a unit, and resets the terminal.
 pub(crate) fn uncoloured(line: &str) -> Cow<'_, str> {
-    if !line.contains("\u{1b}[") {
-        return Cow::Borrowed(line);
-    }
-    let mut text = String::with_capacity(line.len());
-    let mut rest = line;
-    while let Some((before, after)) = rest.split_once("\u{1b}[") {
-        text.push_str(before);
-        let end = after.find(|c: char| !(c.is_ascii_digit() || ";:?<=>".contains(c)));
-        rest = end.map_or("", |end| {
-            &after[end + after[end..].chars().next().map_or(0, char::len_utf8)..]
-        });
-    }
-    text.push_str(rest);
-    Cow::Owned(text)
+    let Some((text, rest)) = line.split_once(ESCAPE) else { return Cow::Borrowed(line) };
+    Cow::Owned(std::iter::once(text).chain(rest.split(ESCAPE).map(after_sequence)).collect())
+}
+
+/// The text that follows a sequence, which is given without its `ESC`.
+fn after_sequence(text: &str) -> &str {
+    let rest = if let Some(command) = text.strip_prefix(']') {
+        // An operating system command ends with BEL, or with the next sequence.
+        return command.split_once('\u{7}').map_or("", |(_, rest)| rest);
+    } else if let Some(control) = text.strip_prefix('[') {
+        control.trim_start_matches(|c| matches!(c, ' '..='?'))
+    } else {
+        text.trim_start_matches(|c| matches!(c, ' '..='/'))
+    };
+    rest.strip_prefix(|_| true).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -66,5 +70,11 @@ mod tests {
         assert_eq!(uncoloured("plain"), "plain");
         assert_eq!(uncoloured("cut \u{1b}[0;"), "cut ");
         assert_eq!(uncoloured("\u{1b}[3\u{e4}x"), "x");
+    }
+
+    #[test]
+    fn the_other_sequences_of_systemd_go_too() {
+        assert_eq!(uncoloured("\x1bM\r\x1b[K[  OK  ] Started"), "\r[  OK  ] Started");
+        assert_eq!(uncoloured("\x1b[!p\x1b]104\x07\x1b[?7h\x1b(B\x1b]8;;\x1b\\login"), "login");
     }
 }

@@ -207,13 +207,13 @@ mod tests {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         writeln!(file, "[ 1.0] BUG: old").unwrap();
         let mark = file.as_file().metadata().unwrap().len();
-        writeln!(file, "[ 2.0] BUG: new \x1b]0;x\x07").unwrap();
-        writeln!(file, "[ 3.0] BUG: new \x1b]0;x\x07").unwrap();
+        writeln!(file, "[ 2.0] BUG: new \x08x\x07").unwrap();
+        writeln!(file, "[ 3.0] BUG: new \x08x\x07").unwrap();
         let mut seen = SeenSoFar { vm: "web".to_owned(), ..SeenSoFar::default() };
         read_console(file.path(), mark, &mut seen).unwrap();
-        seen.look("[  2.000000] kernel: BUG: new \x1b]0;x\x07");
+        seen.look("[  2.000000] kernel: BUG: new \x08x\x07");
         let lines: Vec<String> = seen.findings.iter().map(ToString::to_string).collect();
-        assert_eq!(lines, ["web: a bug in the kernel: BUG: new ^[]0;x^G"]);
+        assert_eq!(lines, ["web: a bug in the kernel: BUG: new ^Hx^G"]);
     }
 
     #[test]
