@@ -3,6 +3,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::AsFd;
 
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpStream, UdpSocket};
@@ -15,14 +16,18 @@ use super::network::GuestRequests;
 use super::switch::{AnswerSender, stream_pair};
 use super::upstream::Transport;
 use crate::model::address;
+use crate::sys::system::sockets::report_errors;
 
 /// Answers until the gateway ends.
 pub(crate) async fn serve(requests: GuestRequests, proxy: Proxy) {
     let GuestRequests { mut asks, answers } = requests;
+    // Flows of datagrams stay long after their last use, and must not take the place of connections.
+    let of_datagrams = Proxy { budget: proxy.budget.twin(), ..proxy.clone() };
     while let Some(ask) = asks.recv().await {
+        let is_stream = matches!(ask.wanted, Wanted::Stream);
         let served = AskServer {
             answers: answers.clone(),
-            proxy: proxy.clone(),
+            proxy: if is_stream { &proxy } else { &of_datagrams }.clone(),
             ask: ask.asker,
             member: ask.member,
         };
@@ -78,7 +83,7 @@ impl AskServer {
         let (member, other) = (self.member, self.ask.flow.other);
         let to = SocketAddr::new(other.ip().to_canonical(), other.port());
         let Some(_share) = self.proxy.budget.take(member) else {
-            return self.tell(given(Err(io::ErrorKind::ConnectionReset.into())));
+            return self.tell(given(Err(io::ErrorKind::QuotaExceeded.into())));
         };
         let names = self.proxy.names(member, to).await;
         let reached = tokio::select! {
@@ -130,6 +135,7 @@ async fn datagrams(to: SocketAddr) -> io::Result<std::net::UdpSocket> {
             SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
         };
         let socket = UdpSocket::bind((any, 0)).await?;
+        report_errors(socket.as_fd(), to.is_ipv6())?;
         socket.connect(to).await?;
         socket
     };
@@ -140,6 +146,7 @@ async fn datagrams(to: SocketAddr) -> io::Result<std::net::UdpSocket> {
 fn echoes(to: SocketAddr) -> io::Result<std::net::UdpSocket> {
     let protocol = if to.is_ipv4() { Protocol::ICMPV4 } else { Protocol::ICMPV6 };
     let socket = Socket::new(Domain::for_address(to), Type::DGRAM, Some(protocol))?;
+    report_errors(socket.as_fd(), to.is_ipv6())?;
     socket.connect(&to.into())?;
     Ok(socket.into())
 }

@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 use crate::mutex::unpoisoned;
 use crate::waits;
 
-/// A flow has a socket on each side. A query has one to the name server, and over TCP one to the guest.
+/// An incoming flow has a socket on each side. An outgoing one has one, and the other is for the twin of its budget. A query has one to the name server, and over TCP one to the guest.
 const DESCRIPTORS_EACH: usize = 2;
 /// No test needs more flows than this, and their buffers take memory.
 const FLOWS_MAX: usize = 32_768;
@@ -71,6 +71,11 @@ impl Budgets {
 impl Budget {
     fn new(all: usize, each: usize) -> Self {
         Self(Arc::new(BudgetInner { all, each, taken: Mutex::default() }))
+    }
+
+    /// A budget with the same limits that counts on its own.
+    pub(crate) fn twin(&self) -> Self {
+        Self::new(self.0.all, self.0.each)
     }
 
     /// Accepts the next connection, which counts for the member `to`, or else for the member that it comes from. A

@@ -164,23 +164,4 @@ async fn guest(
 }
 
 #[cfg(test)]
-mod tests {
-    use std::net::TcpListener;
-
-    use super::*;
-
-    #[test]
-    fn guests_reach_the_hosts_port_on_both_networks() {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let port = listener.local_addr().unwrap().port();
-        for kind in ["kernel", "switch"] {
-            let lab = match NetLab::start(kind, 1, &[port]) {
-                Ok(lab) => lab,
-                Err(e) => return crate::skip::skipped(&e.report()),
-            };
-            let dial = format!("exec 3<>/dev/tcp/{}/{port}", address::GATEWAY);
-            let status = lab.guests()[0].command("bash").args(["-c", &dial]).status().unwrap();
-            assert!(status.success(), "{kind}");
-        }
-    }
-}
+mod tests;

@@ -7,7 +7,7 @@ use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 
 use tokio::net::{TcpStream, UnixStream};
-use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::sync::mpsc::Receiver;
 
 use super::capture::{FrameSource, MirrorSocket};
 use super::gateway::Ask;
@@ -34,7 +34,7 @@ pub(crate) struct Network {
 /// What the gateway asks of the holder, and where the answers go.
 #[derive(Debug)]
 pub(crate) struct GuestRequests {
-    pub asks: UnboundedReceiver<Ask>,
+    pub asks: Receiver<Ask>,
     pub answers: AnswerSender,
 }
 

@@ -6,6 +6,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsFd;
 use std::time::Duration;
 
 use mio::net::UdpSocket;
@@ -19,6 +20,7 @@ use super::segment::Carried;
 use super::tcp::FlowKey;
 use super::wire::Outbox;
 use super::{Asker, GatewayLink, Hop, Refusal, Wanted, is_name_server};
+use crate::sys::system::sockets::forget_errors;
 use crate::waits;
 
 /// The most flows of all guests together, and of one of them.
@@ -50,7 +52,11 @@ struct DatagramFlow {
     end: DatagramEnd,
     /// The first packet's beginning, which an error message quotes.
     quote: Vec<u8>,
+    /// When the last datagram passed.
+    used: Duration,
     until: Duration,
+    /// The error that a send has returned. The socket reports each error once, to a send or to a receive.
+    failure: Option<io::Error>,
     /// Dropped when the flow ends.
     guard: Option<oneshot::Sender<()>>,
 }
@@ -139,8 +145,12 @@ impl Datagrams {
                 }
                 DatagramEnd::Open(socket) | DatagramEnd::OfHost(socket) => {
                     flow.until = flow.until.max(now + waits::DATAGRAMS_SILENT);
+                    flow.used = now;
                     // What cannot be sent now is lost, as on any network.
-                    drop(socket.send(payload));
+                    if let Err(e) = socket.send(payload) {
+                        flow.failure = Some(e);
+                        self.ready.insert(flow.token);
+                    }
                 }
                 DatagramEnd::Awaited(_) | DatagramEnd::Refused => {}
             }
@@ -151,13 +161,29 @@ impl Datagrams {
         if self.flows.len() >= FLOWS_MAX
             || (self.flows.len() >= FLOWS_EACH_MAX && of_port() >= FLOWS_EACH_MAX)
         {
+            self.make_room(key.port);
+        }
+        if self.flows.len() >= FLOWS_MAX {
             return None;
         }
         let end = DatagramEnd::Awaited(vec![payload.to_vec()]);
-        let until = now + waits::DATAGRAMS_SILENT;
-        let id = self.insert(key, hop, end, until, carried.quote());
+        let id = self.insert(key, hop, end, (now, waits::DATAGRAMS_SILENT), carried.quote());
         let wanted = if key.is_echo() { Wanted::Echo } else { Wanted::Datagrams };
         Some((Asker { hop, flow: key, id }, wanted))
+    }
+
+    /// Ends the quarter of a guest's flows that it has not used for the longest time. Nothing tells when a flow is over, and
+    /// most flows are a single question and its answer.
+    fn make_room(&mut self, port: u32) {
+        let own = self
+            .flows
+            .iter()
+            .filter(|(key, flow)| key.port == port && !matches!(flow.end, DatagramEnd::OfHost(_)));
+        let mut own: Vec<_> = own.map(|(key, flow)| (flow.used, *key)).collect();
+        own.sort_unstable();
+        for (_, key) in &own[..own.len().div_ceil(4)] {
+            self.remove(key);
+        }
     }
 
     /// The socket for a pair of ends is there, or cannot be.
@@ -177,12 +203,16 @@ impl Datagrams {
         match socket {
             Ok(socket) => {
                 if let DatagramEnd::Awaited(waiting) = &flow.end {
-                    for datagram in waiting {
-                        drop(socket.send(datagram));
-                    }
+                    let failures =
+                        waiting.iter().filter_map(|datagram| socket.send(datagram).err());
+                    flow.failure = failures.reduce(|first, _| first);
                 }
                 flow.end = DatagramEnd::Open(socket);
                 self.ready.insert(flow.token);
+            }
+            Err(e) if e.kind() == io::ErrorKind::QuotaExceeded => {
+                self.remove(key);
+                self.make_room(key.port);
             }
             Err(e) => {
                 let why = match Refusal::of(&e) {
@@ -212,7 +242,7 @@ impl Datagrams {
     ) -> io::Result<FlowKey> {
         let key = FlowKey { port: hop.port, guest, other: from };
         let end = DatagramEnd::OfHost(registered(registry, Token(self.next_token), socket)?);
-        self.insert(key, hop, end, now + waits::DATAGRAMS_OF_HOST, Vec::new());
+        self.insert(key, hop, end, (now, waits::DATAGRAMS_OF_HOST), Vec::new());
         Ok(key)
     }
 
@@ -254,15 +284,19 @@ impl Datagrams {
     fn receive(&mut self, now: Duration, key: FlowKey, out: &mut Outbox) -> bool {
         let Some(flow) = self.flows.get_mut(&key) else { return false };
         for _ in 0..BURST {
+            let failure = flow.failure.take();
             let Some(socket) = flow.socket() else { return false };
-            match socket.recv(&mut self.buffer) {
+            let is_receiving = failure.is_none();
+            match failure.map_or_else(|| socket.recv(&mut self.buffer), Err) {
                 Ok(length) => {
+                    flow.used = now;
                     flow.until = flow.until.max(now + waits::DATAGRAMS_ANSWERED);
                     deliver(self.link, flow.hop, &key, &self.buffer[..length], out);
                 }
-                Err(e) if e.kind() == io::ErrorKind::WouldBlock => return false,
+                Err(e) if e.kind() == io::ErrorKind::WouldBlock && is_receiving => return false,
                 // An error is reported once, and what comes after it can be read.
                 Err(e) => {
+                    forget_errors(socket.as_fd());
                     let why = match Refusal::of(&e) {
                         Refusal::Unreachable(why) => why,
                         _ if e.kind() == io::ErrorKind::ConnectionRefused => Unreachable::Port,
@@ -303,14 +337,18 @@ impl Datagrams {
         key: FlowKey,
         hop: Hop,
         end: DatagramEnd,
-        until: Duration,
+        (used, lifetime): (Duration, Duration),
         quote: Vec<u8>,
     ) -> usize {
+        let until = used + lifetime;
         let token = Token(self.next_token);
         self.next_token += 1;
         self.tokens.insert(token, key);
         self.next_end = self.next_end.into_iter().chain([until]).min();
-        self.flows.insert(key, DatagramFlow { hop, token, end, quote, until, guard: None });
+        self.flows.insert(
+            key,
+            DatagramFlow { hop, token, end, quote, used, until, failure: None, guard: None },
+        );
         token.0
     }
 
@@ -354,7 +392,10 @@ pub(super) fn deliver(
 ) {
     let (from, to) = (key.other, key.guest);
     if key.is_echo() {
-        return local::echo(link, hop, (from.ip(), to), payload, out);
+        if let Some(reply) = local::echo_reply(payload, to) {
+            local::echo(link, hop, (from.ip(), to), reply, out);
+        }
+        return;
     }
     let mut datagram = vec![0; UDP_HEADER_BYTES + payload.len()];
     let udp = UdpRepr { src_port: from.port(), dst_port: to.port() };

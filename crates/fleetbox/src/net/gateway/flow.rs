@@ -1,6 +1,7 @@
 //! Owns one TCP connection of a guest: smoltcp's state machine on the guest's side, a socket of the host on the other
 //! side, and the bytes between them. It must not know where its packets go.
 
+use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr};
 use std::time::Duration;
@@ -18,7 +19,9 @@ use crate::waits;
 /// The memory for each direction of a connection. It bounds how much is under way, and is only used as data passes. With
 /// one byte more, smoltcp would scale its window by 16, and a guest could fill 65,535 × 16 bytes before it knows the
 /// scale.
-const BUFFER_BYTES: usize = 512 * 1024 - 1;
+pub(super) const LARGE_BUFFER_BYTES: usize = 512 * 1024 - 1;
+/// The same for a guest that has many connections. A hostile guest fills each of them, and leaves it full.
+pub(super) const SMALL_BUFFER_BYTES: usize = 32 * 1024;
 
 /// One connection. It has its own set of sockets, so that a packet is compared with this connection only.
 pub(super) struct Flow {
@@ -46,6 +49,11 @@ struct HostStream {
     told_host: bool,
     /// Whether the host's side has failed. The guest still gets what came before.
     failed: bool,
+    /// Whether the guest has ended its direction in an orderly way, and not by a reset.
+    guest_finished: bool,
+    /// The guest's last bytes. smoltcp empties its buffer ten seconds after both sides have ended (TIME-WAIT), whether the
+    /// host's peer has taken them or not.
+    rest: VecDeque<u8>,
 }
 
 /// How a connection stands.
@@ -62,8 +70,8 @@ pub(super) enum Standing {
 
 impl Flow {
     /// A connection that the guest opens to `to`. It gets no answer before [`Flow::accept`].
-    pub(super) fn from_guest(to: SocketAddr) -> Option<Self> {
-        Self::new(|socket| {
+    pub(super) fn from_guest(to: SocketAddr, buffer_bytes: usize) -> Option<Self> {
+        Self::new(buffer_bytes, |socket| {
             socket.pause_synack(true);
             socket.listen(IpEndpoint::from(to)).is_ok()
         })
@@ -75,18 +83,19 @@ impl Flow {
         from: SocketAddr,
         guest: SocketAddr,
         stream: TcpStream,
+        buffer_bytes: usize,
     ) -> Option<Self> {
         let context = stack.context();
         let connect = |socket: &mut Socket<'_>| {
             socket.connect(context, guest, IpEndpoint::from(from)).is_ok()
         };
-        let mut flow = Self::new(connect)?;
+        let mut flow = Self::new(buffer_bytes, connect)?;
         flow.host = HostEnd::Open(HostStream::new(stream));
         Some(flow)
     }
 
-    fn new(begin: impl FnOnce(&mut Socket<'_>) -> bool) -> Option<Self> {
-        let buffer = || SocketBuffer::new(vec![0; BUFFER_BYTES]);
+    fn new(buffer_bytes: usize, begin: impl FnOnce(&mut Socket<'_>) -> bool) -> Option<Self> {
+        let buffer = || SocketBuffer::new(vec![0; buffer_bytes]);
         let mut socket = Socket::new(buffer(), buffer());
         socket.set_nagle_enabled(false);
         socket.set_congestion_control(CongestionControl::Cubic);
@@ -100,6 +109,10 @@ impl Flow {
         let mut sockets = SocketSet::new(Vec::with_capacity(1));
         let handle = sockets.add(socket);
         Some(Self { sockets, handle, host: HostEnd::Awaited })
+    }
+
+    pub(super) fn is_large(&self) -> bool {
+        self.sockets.get::<Socket<'_>>(self.handle).recv_capacity() > SMALL_BUFFER_BYTES
     }
 
     /// Answers the guest that the connection is open.
@@ -176,7 +189,9 @@ impl Flow {
         let socket: &mut Socket<'static> = self.sockets.get_mut(self.handle);
         match socket.state() {
             State::Listen | State::SynSent | State::SynReceived => return false,
-            State::Closed if socket.recv(|_| (0, ())) == Err(RecvError::InvalidState) => {
+            State::Closed
+                if !host.guest_finished && ending(socket) == Some(RecvError::InvalidState) =>
+            {
                 // The guest has reset the connection, or is gone.
                 self.host = HostEnd::Gone;
                 return true;
@@ -200,6 +215,11 @@ impl Flow {
     }
 }
 
+/// How the guest has ended its direction, once all of its bytes are taken.
+fn ending(socket: &mut Socket<'_>) -> Option<RecvError> {
+    socket.recv(|_| (0, ())).err()
+}
+
 impl HostStream {
     fn new(stream: TcpStream) -> Self {
         Self {
@@ -209,6 +229,8 @@ impl HostStream {
             told_guest: false,
             told_host: false,
             failed: false,
+            guest_finished: false,
+            rest: VecDeque::new(),
         }
     }
 
@@ -237,12 +259,20 @@ impl HostStream {
 
     fn write_from(&mut self, socket: &mut Socket<'_>) -> io::Result<bool> {
         let mut carried = false;
-        while self.writable && socket.can_recv() {
+        while socket.state() == State::TimeWait && socket.can_recv() {
+            let _ = socket.recv(|bytes| (bytes.len(), self.rest.extend(&*bytes)));
+        }
+        while self.writable && (socket.can_recv() || !self.rest.is_empty()) {
             let stream = &mut self.stream;
-            let written = socket.recv(|bytes| match stream.write(bytes) {
-                Ok(count) => (count, Ok(())),
-                Err(e) => (0, Err(e)),
-            });
+            let written = if self.rest.is_empty() {
+                socket.recv(|bytes| match stream.write(bytes) {
+                    Ok(count) => (count, Ok(())),
+                    Err(e) => (0, Err(e)),
+                })
+            } else {
+                let written = stream.write(self.rest.as_slices().0);
+                Ok(written.map(|count| drop(self.rest.drain(..count))))
+            };
             match written.unwrap_or(Ok(())) {
                 Ok(()) => carried = true,
                 Err(e) if e.kind() == ErrorKind::WouldBlock => self.writable = false,
@@ -250,7 +280,8 @@ impl HostStream {
                 Err(e) => return Err(e),
             }
         }
-        if !self.told_host && !socket.may_recv() {
+        self.guest_finished |= ending(socket) == Some(RecvError::Finished);
+        if !self.told_host && self.guest_finished && self.rest.is_empty() {
             self.told_host = true;
             // The peer may have closed its end already.
             drop(self.stream.shutdown(Shutdown::Write));
@@ -269,3 +300,6 @@ impl Drop for HostStream {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

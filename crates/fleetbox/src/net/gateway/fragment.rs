@@ -25,7 +25,7 @@ pub(super) struct Fragment {
     pub more: bool,
 }
 
-#[derive(Debug, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Whole {
     port: u32,
     from: IpAddr,
@@ -65,16 +65,21 @@ impl Fragments {
             return None;
         }
         self.0.retain(|_, incomplete| incomplete.until > now);
-        let of_port = self.0.keys().filter(|whole| whole.port == port).count();
-        if !self.0.contains_key(&whole) && of_port >= PACKETS_MAX {
-            return None;
+        let of_port = self.0.iter().filter(|(whole, _)| whole.port == port);
+        // On a link that loses parts, the packets that never become whole must not keep out all others.
+        if !self.0.contains_key(&whole)
+            && of_port.clone().count() >= PACKETS_MAX
+            && let Some((&oldest, _)) = of_port.min_by_key(|(_, incomplete)| incomplete.until)
+        {
+            self.0.remove(&oldest);
         }
         let until = now + waits::FRAGMENTS;
         let new = || Incomplete { bytes: Vec::new(), parts: BTreeMap::new(), length: None, until };
         let all = self.0.entry(whole).or_insert_with(new);
         let before = all.parts.range(..end).next_back();
         let overlaps = before.is_some_and(|(at, length)| at + length > part.offset);
-        if overlaps || all.length.is_some_and(|length| !part.more || end > length) {
+        let ends_early = !part.more && all.bytes.len() > end;
+        if overlaps || ends_early || all.length.is_some_and(|length| !part.more || end > length) {
             // Overlapping parts are an attack on whoever reads one or the other (RFC 5722).
             return None;
         }
@@ -87,7 +92,6 @@ impl Fragments {
             all.length = Some(end);
         }
         let is_whole = all.length == Some(all.parts.values().sum());
-        let whole = Whole { port, from, to, protocol: protocol.into(), id: part.id };
         is_whole.then(|| self.0.remove(&whole)).flatten().map(|all| all.bytes)
     }
 }
@@ -186,6 +190,12 @@ mod tests {
             assert_eq!(fragments.join(Duration::ZERO, 1, &part, carried(id)), None);
         }
         assert_eq!(fragments.0.len(), PACKETS_MAX);
+        let mut join = |id, offset, more| {
+            fragments.join(Duration::ZERO, 1, &part, Fragment { id, offset, more })
+        };
+        assert_eq!((join(2000, 0, true), join(2000, 8, false)), (None, Some(vec![0; 16])));
+        // These parts are as long as the last one says, but the first is missing.
+        assert_eq!((join(3000, 16, true), join(3000, 8, false)), (None, None));
         fragments.join(waits::FRAGMENTS, 1, &part, carried(5000));
         assert_eq!(fragments.0.len(), 1);
     }

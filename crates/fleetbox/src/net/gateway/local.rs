@@ -85,7 +85,7 @@ pub(super) fn solicited(
     let Ok(Icmpv6Repr::Ndisc(NdiscRepr::NeighborSolicit { target_addr, .. })) = asked else {
         return false;
     };
-    // Who asks without an address wants to take that one, and the gateway's are never free.
+    // A sender without an address probes whether it may take one; the gateway's addresses are never free.
     let Some(mac) = link.owner(target_addr.into()) else { return true };
     if from.is_unspecified() {
         return true;
@@ -121,6 +121,18 @@ pub(super) fn echo_ident(carried: &Carried<'_>) -> Option<u16> {
         return None;
     }
     Some(u16::from_be_bytes([message[4], message[5]]))
+}
+
+/// The echo reply for that guest in what a ping socket has received. Linux passes on only the replies to that socket's
+/// requests, under an identifier of its own. macOS passes on every message from the other end, in IPv4 with the packet's
+/// header, and leaves the guest's identifier as it is (icmp(4)).
+pub(super) fn echo_reply(received: &[u8], guest: SocketAddr) -> Option<&[u8]> {
+    let first = *received.first()?;
+    let has_header = guest.is_ipv4() && first >> 4 == 4;
+    let message = received.get(if has_header { usize::from(first & 15) * 4 } else { 0 }..)?;
+    let [_, answers] = if guest.is_ipv4() { ECHO4 } else { ECHO6 };
+    let is_own = !has_header || message.get(ECHO_IDENT)? == guest.port().to_be_bytes();
+    (is_own && message.first() == Some(&answers)).then_some(message)
 }
 
 /// Answers an echo request. `message` is the request, or an answer to it that came by a socket of the host, which has
@@ -180,4 +192,22 @@ fn send(
         IpProtocol::Icmp
     };
     out.send(hop, link.mtu, (from, to), protocol, &message);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_reply_to_a_guests_echo_request_is_passed_on() {
+        let guest = "10.213.77.10:258".parse().unwrap();
+        let reply = [0, 0, 0, 0, 1, 2, 0, 1, b'x'];
+        let of_macos = |message: &[u8]| [&[0x45; 20], message].concat();
+        assert_eq!(echo_reply(&reply, guest), Some(&reply[..]));
+        assert_eq!(echo_reply(&of_macos(&reply), guest), Some(&reply[..]));
+        for other in [[0, 0, 0, 0, 9, 9, 0, 1], [3, 1, 0, 0, 1, 2, 0, 1]] {
+            assert_eq!(echo_reply(&of_macos(&other), guest), None);
+        }
+        assert_eq!(echo_reply(&[0x4f; 20], guest), None);
+    }
 }

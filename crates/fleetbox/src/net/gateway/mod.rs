@@ -14,9 +14,10 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use mio::{Registry, Token};
+use rustix::io::Errno;
 use smoltcp::time::Instant;
 use smoltcp::wire::IpProtocol;
-use tokio::sync::mpsc::UnboundedSender;
+use tokio::sync::mpsc::Sender;
 use tokio::sync::oneshot;
 
 use self::datagrams::Datagrams;
@@ -46,7 +47,7 @@ pub(crate) struct Ask {
     pub wanted: Wanted,
 }
 
-/// Whom an answer is for.
+/// The recipient of an answer.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Asker {
     pub flow: FlowKey,
@@ -77,7 +78,7 @@ pub(crate) struct GatewayAnswer {
 pub(crate) enum Given {
     /// The connection, and a guard that is dropped with it.
     Stream(io::Result<(std::net::TcpStream, oneshot::Sender<()>)>),
-    /// The socket, for datagrams or for echo requests.
+    /// The socket, for datagrams or for echo requests. `QuotaExceeded` says that the guest has too many.
     Datagrams(io::Result<(std::net::UdpSocket, oneshot::Sender<()>)>),
     Names(Vec<u8>),
     /// The guest may not reach the other end any more.
@@ -94,9 +95,14 @@ enum Refusal {
 
 impl Refusal {
     fn of(error: &io::Error) -> Self {
+        let lacks_family = Errno::from_io_error(error) == Some(Errno::AFNOSUPPORT);
         match error.kind() {
-            io::ErrorKind::TimedOut => Self::Silence,
-            io::ErrorKind::NetworkUnreachable => Self::Unreachable(Unreachable::Net),
+            io::ErrorKind::TimedOut | io::ErrorKind::QuotaExceeded => Self::Silence,
+            // A host whose IPv6 is switched off has no address to send from, or no such sockets.
+            io::ErrorKind::NetworkUnreachable | io::ErrorKind::AddrNotAvailable => {
+                Self::Unreachable(Unreachable::Net)
+            }
+            _ if lacks_family => Self::Unreachable(Unreachable::Net),
             io::ErrorKind::HostUnreachable => Self::Unreachable(Unreachable::Host),
             _ => Self::Reset,
         }
@@ -113,11 +119,13 @@ pub(crate) struct GatewayLink {
 }
 
 const NAMES_PORT: u16 = 53;
+/// How many questions wait for the holder. The packet that would cause a further one is lost.
+pub(crate) const ASKS_MAX: usize = 2048;
 
 pub(crate) struct Gateway {
     link: GatewayLink,
     registry: Registry,
-    asks: UnboundedSender<Ask>,
+    asks: Sender<Ask>,
     connections: Connections,
     datagrams: Datagrams,
     fragments: Fragments,
@@ -128,7 +136,7 @@ pub(crate) const FIRST_TOKEN: usize = 1 << 32;
 const FIRST_DATAGRAMS: usize = 1 << 48;
 
 impl Gateway {
-    pub(crate) fn new(link: GatewayLink, registry: Registry, asks: UnboundedSender<Ask>) -> Self {
+    pub(crate) fn new(link: GatewayLink, registry: Registry, asks: Sender<Ask>) -> Self {
         Self {
             link,
             registry,
@@ -176,9 +184,17 @@ impl Gateway {
             IpProtocol::Icmp | IpProtocol::Icmpv6 => self.take_message(now, hop, &carried, out),
             _ => None,
         };
-        if let Some((asker, wanted)) = asked {
-            // The holder ends before this thread only if everything ends.
-            drop(self.asks.send(Ask { member, asker, wanted }));
+        if let Some((asker, wanted)) = asked
+            && let Err(unasked) = self.asks.try_send(Ask { member, asker, wanted })
+        {
+            match unasked.into_inner().wanted {
+                Wanted::Stream => {
+                    let silence = Err(io::ErrorKind::TimedOut.into());
+                    self.connections.dialled(&self.registry, &asker, silence, out);
+                }
+                Wanted::Datagrams | Wanted::Echo => self.datagrams.close(&asker),
+                Wanted::Names(_) => {}
+            }
         }
     }
 
@@ -294,7 +310,7 @@ fn instant(now: Duration) -> Instant {
 pub(crate) fn fuzz(data: &[u8]) {
     const MTU: usize = 1500;
     let Some((kind, mut rest)) = data.split_first() else { return };
-    let (asks, mut asked) = tokio::sync::mpsc::unbounded_channel();
+    let (asks, mut asked) = tokio::sync::mpsc::channel(ASKS_MAX);
     let poll = mio::Poll::new().expect("a poller");
     let registry = poll.registry().try_clone().expect("its registry");
     let link = GatewayLink { mtu: MTU, is_bridge: kind & 1 == 1 };
@@ -329,7 +345,8 @@ fn fuzzed_answer(wanted: Wanted, choice: u8) -> Given {
     let (ours, theirs) = std::os::unix::net::UnixStream::pair().expect("two sockets");
     let error = match choice % 4 {
         0 => None,
-        1 => Some(io::ErrorKind::TimedOut),
+        1 if choice & 8 == 0 => Some(io::ErrorKind::TimedOut),
+        1 => Some(io::ErrorKind::QuotaExceeded),
         2 => Some(io::ErrorKind::HostUnreachable),
         _ => Some(io::ErrorKind::ConnectionRefused),
     };

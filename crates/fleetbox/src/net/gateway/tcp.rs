@@ -13,7 +13,7 @@ use smoltcp::time::{Duration as StackDuration, Instant};
 use smoltcp::wire::HardwareAddress;
 use tokio::sync::oneshot;
 
-use super::flow::{Flow, Standing};
+use super::flow::{Flow, LARGE_BUFFER_BYTES, SMALL_BUFFER_BYTES, Standing};
 use super::segment::Segment;
 use super::wire::{Outbox, Wire};
 use super::{Asker, GatewayLink, Hop, Refusal, Wanted, local};
@@ -34,13 +34,25 @@ impl FlowKey {
     }
 }
 
-/// The most connections of all guests together.
+/// The most connections that all guests together may open, and one of them. A further one gets no answer, as from a router
+/// whose table is full.
 const FLOWS_MAX: usize = 16_384;
+const FLOWS_EACH_MAX: usize = 4096;
+/// How many connections of one guest have large buffers.
+const LARGE_FLOWS_EACH_MAX: usize = 64;
+
+/// How many connections one guest has.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct FlowCount {
+    all: usize,
+    large: usize,
+}
 
 pub(super) struct Connections {
     stack: Interface,
     link: GatewayLink,
     flows: HashMap<FlowKey, Served>,
+    counts: HashMap<u32, FlowCount>,
     tokens: HashMap<Token, FlowKey>,
     next_token: usize,
     /// When each connection must be served without any news.
@@ -81,6 +93,7 @@ impl Connections {
             stack,
             link,
             flows: HashMap::new(),
+            counts: HashMap::new(),
             tokens: HashMap::new(),
             next_token: first_token,
             due: BTreeSet::new(),
@@ -108,8 +121,13 @@ impl Connections {
         }
         let mut question = None;
         if !self.flows.contains_key(&key) {
-            let opened = segment.opens && self.flows.len() < FLOWS_MAX;
-            let Some(flow) = opened.then(|| Flow::from_guest(key.other)).flatten() else {
+            let is_full =
+                self.flows.len() >= FLOWS_MAX || self.count(key.port).all >= FLOWS_EACH_MAX;
+            if segment.opens && is_full {
+                return None;
+            }
+            let flow = || Flow::from_guest(key.other, self.buffer_bytes(key.port));
+            let Some(flow) = segment.opens.then(flow).flatten() else {
                 if !segment.resets {
                     segment.refuse(hop, self.link, out);
                 }
@@ -181,7 +199,8 @@ impl Connections {
             return Err(io::ErrorKind::AddrInUse.into());
         }
         let stream = registered(registry, Token(self.next_token), stream)?;
-        let flow = Flow::to_guest(&mut self.stack, from, guest, stream);
+        let buffer_bytes = self.buffer_bytes(key.port);
+        let flow = Flow::to_guest(&mut self.stack, from, guest, stream, buffer_bytes);
         self.insert(key, flow.ok_or(io::ErrorKind::InvalidInput)?, hop, None, Vec::new());
         self.wake(&key);
         Ok(key)
@@ -205,6 +224,19 @@ impl Connections {
         {
             served.flow.host_is_ready(readable, writable);
             self.wake(&key);
+        }
+    }
+
+    fn count(&self, port: u32) -> FlowCount {
+        self.counts.get(&port).copied().unwrap_or_default()
+    }
+
+    /// The memory for each direction of the guest's next connection.
+    fn buffer_bytes(&self, port: u32) -> usize {
+        if self.count(port).large < LARGE_FLOWS_EACH_MAX {
+            LARGE_BUFFER_BYTES
+        } else {
+            SMALL_BUFFER_BYTES
         }
     }
 
@@ -259,7 +291,7 @@ impl Connections {
         if standing == Standing::Opening
             && served.opened.as_ref().is_some_and(oneshot::Sender::is_closed)
         {
-            // Whoever opened it has given up.
+            // The side that opened the connection has given up.
             return self.remove(key);
         }
         if standing != Standing::Opening
@@ -310,6 +342,8 @@ impl Connections {
             self.remove(key);
         }
         self.ready.remove(&port);
+        let count = self.counts.remove(&port);
+        debug_assert_eq!(count.unwrap_or_default(), FlowCount::default());
     }
 
     #[cfg(feature = "unstable-fuzz")]
@@ -329,6 +363,9 @@ impl Connections {
         let token = Token(self.next_token);
         self.next_token += 1;
         self.tokens.insert(token, key);
+        let count = self.counts.entry(key.port).or_default();
+        count.all += 1;
+        count.large += usize::from(flow.is_large());
         let served = Served {
             flow,
             hop,
@@ -347,6 +384,9 @@ impl Connections {
     fn remove(&mut self, key: &FlowKey) {
         let Some(served) = self.flows.remove(key) else { return };
         self.tokens.remove(&served.token);
+        let count = self.counts.entry(key.port).or_default();
+        count.all -= 1;
+        count.large -= usize::from(served.flow.is_large());
         if let Some(due) = served.due {
             self.due.remove(&(due, *key));
         }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token, Waker};
-use tokio::sync::mpsc::UnboundedSender;
+use tokio::sync::mpsc::Sender;
 
 use super::mirror::Mirrors;
 use super::port::GuestPort;
@@ -52,7 +52,7 @@ impl SwitchEngine {
         link: GatewayLink,
         bridge: Option<OwnedFd>,
         orders: Receiver<SwitchOrder>,
-        asks: UnboundedSender<Ask>,
+        asks: Sender<Ask>,
     ) -> io::Result<(Self, Waker)> {
         let poll = Poll::new()?;
         let waker = Waker::new(poll.registry(), WAKE)?;
@@ -139,6 +139,7 @@ impl SwitchEngine {
         let number = token.0.wrapping_sub(1) as u32;
         let Some(port) = self.ports.get_mut(&number) else { return };
         port.readable |= readable;
+        port.hung_up |= event.is_read_closed();
         if writable {
             self.drain(number);
         }

@@ -18,11 +18,11 @@ use std::sync::{Arc, Weak, mpsc};
 use std::thread;
 
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{mpsc::UnboundedReceiver, oneshot};
+use tokio::sync::{mpsc::Receiver, oneshot};
 
 use self::engine::SwitchEngine;
 use self::port::frame_pair;
-use super::gateway::{Ask, GatewayAnswer, GatewayLink};
+use super::gateway::{ASKS_MAX, Ask, GatewayAnswer, GatewayLink};
 use super::port::{CapturePoint, Port, PortChange, PortCounts};
 use super::wanted::WantedNetwork;
 use crate::model::address;
@@ -99,9 +99,9 @@ enum HostSocket {
 impl Switch {
     /// Starts the thread. What its gateway asks must be answered by [`Switch::answers`]. With the tap of a bridge, all
     /// guests are behind that bridge, and the switch only carries frames between it and the gateway.
-    pub(crate) fn start(bridge: Option<OwnedFd>) -> io::Result<(Self, UnboundedReceiver<Ask>)> {
+    pub(crate) fn start(bridge: Option<OwnedFd>) -> io::Result<(Self, Receiver<Ask>)> {
         let (sender, orders) = mpsc::channel();
-        let (asks, asked) = tokio::sync::mpsc::unbounded_channel();
+        let (asks, asked) = tokio::sync::mpsc::channel(ASKS_MAX);
         let link = GatewayLink { mtu: address::MTU as usize, is_bridge: bridge.is_some() };
         let (engine, waker) = SwitchEngine::new(link, bridge, orders, asks)?;
         thread::Builder::new().name(THREAD.into()).spawn(move || engine.run())?;
@@ -140,7 +140,7 @@ impl Switch {
         self.obeyed(|done| SwitchOrder::Want(wanted, done)).await
     }
 
-    /// What takes the answers to the gateway's questions.
+    /// The sender for answers to the gateway's questions.
     pub(crate) fn answers(&self) -> AnswerSender {
         AnswerSender(Arc::downgrade(&self.orders))
     }

@@ -31,6 +31,7 @@ pub(super) fn frame_pair() -> io::Result<(OwnedFd, OwnedFd)> {
 
 /// The switch's end of a port.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a fact of its own")]
 pub(super) struct GuestPort {
     end: OwnedFd,
     /// Whether it is a tap, with a header before each frame.
@@ -40,6 +41,8 @@ pub(super) struct GuestPort {
     pub counts: PortCounts,
     /// Whether a read may succeed.
     pub readable: bool,
+    /// Whether the other end is closed. Until then a read of no bytes is an empty frame.
+    pub hung_up: bool,
     /// Whether its guest is not connected to the others yet.
     pub apart: bool,
 }
@@ -53,6 +56,7 @@ impl GuestPort {
             waiting_bytes: 0,
             counts: PortCounts::default(),
             readable: true,
+            hung_up: false,
             apart,
         }
     }
@@ -77,8 +81,8 @@ impl GuestPort {
             rustix::io::read(&self.end, buffer)
         };
         match read {
-            // A guest has no empty frame to send.
-            Ok(0) => Err(io::ErrorKind::UnexpectedEof.into()),
+            Ok(0) if self.hung_up => Err(io::ErrorKind::UnexpectedEof.into()),
+            Ok(0) | Err(Errno::INTR) => Ok(None),
             Ok(length) => {
                 self.counts.sent += 1;
                 Ok(Some((length, header.is_checked())))
@@ -87,7 +91,6 @@ impl GuestPort {
                 self.readable = false;
                 Ok(None)
             }
-            Err(Errno::INTR) => Ok(None),
             Err(e) => Err(e.into()),
         }
     }

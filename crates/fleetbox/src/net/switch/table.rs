@@ -22,7 +22,7 @@ pub(super) struct Table {
     links: BTreeMap<u32, Queue>,
 }
 
-/// Whom a frame is for.
+/// The recipients of a frame.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum FrameTarget {
     Gateway,
@@ -92,8 +92,9 @@ impl Table {
             {
                 return false;
             }
-            if self.ports.len() < LEARNED_MAX {
-                self.ports.insert((network_of(port), from), port);
+            let known = (network_of(port), from);
+            if self.ports.len() < LEARNED_MAX || self.ports.contains_key(&known) {
+                self.ports.insert(known, port);
             }
         } else if !sender.may_send(frame) {
             return false;
@@ -102,7 +103,7 @@ impl Table {
         true
     }
 
-    /// Whom a frame from that port is for. Only the first network has a gateway.
+    /// The recipients of a frame from that port. Only the first network has a gateway.
     pub(super) fn target(&self, from: u32, frame: &[u8]) -> FrameTarget {
         let Some(to) = frame.first_chunk::<6>() else { return FrameTarget::Open };
         let network = network_of(from);
@@ -161,6 +162,10 @@ mod tests {
         let frame = |from: Mac| [&mac(3)[..], &from, &[0x81, 0, 0, 7, 8, 0]].concat();
         let to_first = [&mac(1)[..], &mac(3), &[8, 0]].concat();
         assert_eq!(table.target(3, &to_first), FrameTarget::Port(1));
+        for [high, low] in (0..u16::MAX).map(u16::to_be_bytes) {
+            assert!(table.admit(1, &mut frame([6, 0, 0, 0, high, low])));
+        }
+        assert_eq!(table.ports.len(), LEARNED_MAX);
         assert!(table.admit(2, &mut frame(mac(1))));
         assert_eq!(table.target(3, &to_first), FrameTarget::Port(2));
         assert!(!table.admit(2, &mut frame(mac(3))) && !table.admit(2, &mut frame(GATEWAY_MAC)));

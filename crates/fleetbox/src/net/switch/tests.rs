@@ -14,7 +14,7 @@ use smoltcp::wire::{
     Icmpv4Packet, Icmpv6Packet, IpProtocol, IpRepr, Ipv4Packet, UdpPacket, UdpRepr,
 };
 use tokio::runtime::Runtime;
-use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::sync::mpsc::Receiver;
 use tokio::sync::oneshot;
 
 use self::guest::{FrameDevice, Guest};
@@ -68,7 +68,7 @@ impl Lab {
         lab
     }
 
-    fn start() -> (Self, UnboundedReceiver<Ask>) {
+    fn start() -> (Self, Receiver<Ask>) {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
         let (switch, asks) = Switch::start(None).unwrap();
         (Self { runtime, switch }, asks)
@@ -86,7 +86,7 @@ impl Lab {
     }
 }
 
-async fn answer_all(mut asks: UnboundedReceiver<Ask>, answers: AnswerSender) {
+async fn answer_all(mut asks: Receiver<Ask>, answers: AnswerSender) {
     while let Some(Ask { asker, wanted, .. }) = asks.recv().await {
         let to = (Ipv4Addr::LOCALHOST, asker.flow.other.port());
         let given = match wanted {
@@ -104,6 +104,9 @@ async fn answer_all(mut asks: UnboundedReceiver<Ask>, answers: AnswerSender) {
                 thread::spawn(move || {
                     let mut bytes = vec![0; 65_535];
                     let (length, from) = echo.recv_from(&mut bytes).unwrap();
+                    if asker.flow.other.port() == 0 {
+                        bytes[0] = if asker.flow.other.is_ipv4() { 0 } else { 129 };
+                    }
                     echo.send_to(&bytes[..length], from).unwrap();
                 });
                 Given::Datagrams(Ok((socket, oneshot::channel().0)))
@@ -245,6 +248,10 @@ fn frames_go_to_whom_they_are_for_unless_they_are_cut_or_have_another_sender() {
     let sends = |from: usize, bytes: &[u8]| {
         assert_eq!(rustix::io::write(&guests[from - 1].frames.0, bytes), Ok(bytes.len()));
     };
+    // Frames that are empty, too short or as long as they can be do not end the port.
+    for length in [0, 1, 13, 70_000] {
+        sends(1, &vec![0; length]);
+    }
     sends(1, &frame(1, member(2).mac, 1));
     assert!(arrives(&guests[1], 1, PATIENCE) && !arrives(&guests[2], 1, SILENCE));
     sends(1, &frame(1, [0xff; 6], 2));

@@ -36,3 +36,11 @@ pub(crate) fn set_silence(socket: BorrowedFd<'_>, silence: Duration) -> io::Resu
     };
     if set < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
+
+/// macOS has no option for errors that routers report.
+pub(crate) fn report_errors(_: BorrowedFd<'_>, _is_ipv6: bool) -> io::Result<()> {
+    Ok(())
+}
+
+/// macOS keeps no reports at a socket.
+pub(crate) fn forget_errors(_: BorrowedFd<'_>) {}

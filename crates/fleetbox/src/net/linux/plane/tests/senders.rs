@@ -3,7 +3,7 @@
 
 use std::net::{Ipv6Addr, SocketAddr};
 
-use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::sync::mpsc::Receiver;
 
 use super::*;
 use crate::model::address::{GATEWAY, GATEWAY_MAC, HOST_MAC};
@@ -323,7 +323,7 @@ fn a_request_for_the_host_carries_nothing_to_others() {
 /// The gateway, and what it asks.
 struct Door {
     _switch: Switch,
-    asks: UnboundedReceiver<Ask>,
+    asks: Receiver<Ask>,
 }
 
 impl Door {

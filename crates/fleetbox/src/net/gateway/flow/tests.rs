@@ -1,0 +1,120 @@
+//! Owns the tests of how a connection ends. The guest is a second TCP stack, and the clock is the test's own.
+
+use std::net::{Ipv4Addr, TcpListener};
+
+use smoltcp::iface::Config;
+use smoltcp::wire::{HardwareAddress, IpCidr};
+
+use super::super::wire::{ETHERNET_BYTES, Outbox, Wire};
+use super::super::{GatewayLink, Hop};
+use super::*;
+
+const LINK: GatewayLink = GatewayLink { mtu: 1500, is_bridge: false };
+const PATIENCE: Duration = Duration::from_secs(30);
+
+fn wire<'a>(packet: Option<&'a [u8]>, out: &'a mut Outbox) -> Wire<'a> {
+    Wire { packet, hop: Hop::default(), link: LINK, out }
+}
+
+fn stack(address: Ipv4Addr) -> Interface {
+    let mut out = Outbox::default();
+    let config = Config::new(HardwareAddress::Ip);
+    let mut stack = Interface::new(config, &mut wire(None, &mut out), Instant::ZERO);
+    stack.update_ip_addrs(|all| all.push(IpCidr::new(address.into(), 24)).unwrap());
+    stack
+}
+
+/// An open connection between a guest and a peer on this host.
+struct OpenConnection {
+    now: Instant,
+    flow: Flow,
+    gateway: Interface,
+    /// A flow without a host's end is a plain socket.
+    guest: Flow,
+    guest_stack: Interface,
+    peer: std::net::TcpStream,
+}
+
+impl OpenConnection {
+    fn new() -> Self {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        sockopt::set_socket_recv_buffer_size(&listener, 4096).unwrap();
+        let ours = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        sockopt::set_socket_send_buffer_size(&ours, 4096).unwrap();
+        ours.set_nonblocking(true).unwrap();
+        let (peer, _) = listener.accept().unwrap();
+        peer.set_nonblocking(true).unwrap();
+
+        let (to, from) = (Ipv4Addr::new(192, 0, 2, 1), Ipv4Addr::new(192, 0, 2, 2));
+        let mut flow = Flow::from_guest((to, 80).into(), LARGE_BUFFER_BYTES).unwrap();
+        flow.accept(TcpStream::from_std(ours));
+        let mut guest_stack = stack(from);
+        let connect =
+            |socket: &mut Socket<'_>| socket.connect(guest_stack.context(), (to, 80), 9).is_ok();
+        let guest = Flow::new(LARGE_BUFFER_BYTES, connect).unwrap();
+        let mut new =
+            Self { now: Instant::ZERO, flow, gateway: stack(to), guest, guest_stack, peer };
+        new.until(|new| new.flow.standing() == Standing::Open);
+        new
+    }
+
+    /// Carries all that the guest has to send, and then all that the gateway has.
+    fn turn(&mut self) {
+        self.now += StackDuration::from_millis(1);
+        let (mut there, mut back) = (Outbox::default(), Outbox::default());
+        self.guest.serve(&mut self.guest_stack, self.now, &mut wire(None, &mut there));
+        for frame in there.frames {
+            let packet = Some(&frame.bytes[ETHERNET_BYTES..]);
+            self.flow.take(&mut self.gateway, self.now, &mut wire(packet, &mut back));
+        }
+        self.flow.host_is_ready(true, true);
+        self.flow.serve(&mut self.gateway, self.now, &mut wire(None, &mut back));
+        for frame in back.frames {
+            let (packet, mut lost) = (Some(&frame.bytes[ETHERNET_BYTES..]), Outbox::default());
+            self.guest.take(&mut self.guest_stack, self.now, &mut wire(packet, &mut lost));
+        }
+    }
+
+    fn until(&mut self, mut done: impl FnMut(&mut Self) -> bool) {
+        let began = std::time::Instant::now();
+        while !done(self) {
+            assert!(began.elapsed() < PATIENCE, "{:?}", self.flow.socket().state());
+            self.turn();
+        }
+    }
+
+    /// How many bytes the peer reads until the connection ends, and how it ends.
+    fn read_to_end(&mut self) -> (usize, Result<(), ErrorKind>) {
+        let (mut heard, mut end) = (Vec::new(), Ok(()));
+        self.until(|this| {
+            end = this.peer.read_to_end(&mut heard).map(drop).map_err(|e| e.kind());
+            end != Err(ErrorKind::WouldBlock)
+        });
+        (heard.len(), end)
+    }
+}
+
+#[test]
+fn a_peer_that_reads_late_gets_all_that_the_guest_has_sent() {
+    const BYTES: usize = 300_000;
+    let mut open = OpenConnection::new();
+    open.peer.shutdown(Shutdown::Write).unwrap();
+    open.until(|open| open.guest.socket().state() == State::CloseWait);
+    assert_eq!(open.guest.socket().send_slice(&vec![7; BYTES]), Ok(BYTES));
+    open.guest.socket().close();
+    open.until(|open| open.flow.socket().state() == State::TimeWait);
+    open.now += StackDuration::from_secs(3600);
+    open.turn();
+    assert_eq!(open.flow.standing(), Standing::Open);
+    assert_eq!(open.read_to_end(), (BYTES, Ok(())));
+    assert_eq!(open.flow.standing(), Standing::Over);
+}
+
+#[test]
+fn a_reset_of_the_guest_is_no_orderly_end_for_the_peer() {
+    let mut open = OpenConnection::new();
+    open.guest.socket().send_slice(&vec![7; 300_000]).unwrap();
+    open.until(|open| open.guest.socket().send_queue() == 0);
+    open.guest.socket().abort();
+    assert_eq!(open.read_to_end().1, Err(ErrorKind::ConnectionReset));
+}
