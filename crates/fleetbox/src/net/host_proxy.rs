@@ -157,6 +157,15 @@ pub(super) mod tests {
         HostProxy::new(Proxy::new(&format!("http://me:word@127.0.0.1:{port}")).unwrap(), None)
     }
 
+    #[tokio::test]
+    async fn an_address_in_disguise_is_no_name_for_the_proxy() {
+        let proxy = proxy("200 OK").await;
+        for address in ["169.254.169.0xfe", "127.0.0.0X1", "0x7f.1", "127.0.0.01"] {
+            assert_eq!(proxy.stand_in(address, true), None, "{address}");
+        }
+        assert!(proxy.stand_in("0xfe.example.org", true).is_some());
+    }
+
     #[test]
     fn a_proxy_on_this_host_is_known_by_its_address() {
         for host in ["localhost", "127.0.0.1", "127.1.2.3", "::1", "[::1]"] {

@@ -243,8 +243,8 @@ fn at_network(text: &str, network: IpNet, port: Option<u16>) -> Result<Destinati
     Ok(Destination { place: DestinationPlace::Network(network), port })
 }
 
-/// Whether the name is a host name (RFC 1123), also with the underscores of service names. A last label of digits would
-/// be a mistyped address.
+/// Whether the name is a host name (RFC 1123), also with the underscores of service names. A last label that is a number
+/// would be a mistyped address, or one in disguise: the C library reads `169.254.169.0xfe` as an address (inet(3)).
 pub(super) fn is_host_name(name: &str) -> bool {
     let label = |label: &str| {
         !label.is_empty()
@@ -253,9 +253,13 @@ pub(super) fn is_host_name(name: &str) -> bool {
             && !label.starts_with('-')
             && !label.ends_with('-')
     };
+    let is_number = |label: &str| match label.as_bytes() {
+        [b'0', b'x' | b'X', digits @ ..] => digits.iter().all(u8::is_ascii_hexdigit),
+        digits => digits.iter().all(u8::is_ascii_digit),
+    };
     name.len() <= 253
         && name.split('.').all(label)
-        && !name.rsplit('.').next().is_some_and(|last| last.bytes().all(|b| b.is_ascii_digit()))
+        && !name.rsplit('.').next().is_some_and(is_number)
 }
 
 #[cfg(test)]
