@@ -17,6 +17,7 @@ use rustix::fs::{CWD, Gid, Mode, OFlags};
 use rustix::thread::CapabilitySet;
 
 pub(super) use self::server::of_server;
+use super::cloud_hypervisor::RESTORED_FROM;
 use super::{Backend, BootPlan, NOWHERE};
 use crate::absent::absent_is_none;
 use crate::env;
@@ -133,15 +134,16 @@ fn with(
         )?),
         Err(_) => Files::Host,
     };
+    let namespaces = matches!(files, Files::Root { .. });
     Ok(Confinement {
-        namespaces: matches!(files, Files::Root { .. }),
+        namespaces,
         files,
         user,
         core_files: env::monitor_core_files(),
         descriptors_max: DESCRIPTORS_MAX,
         directory: text(directory)?,
         kept: CapabilitySet::empty(),
-        filter: seccomp::Filter::for_monitors(),
+        filter: seccomp::Filter::for_monitors(namespaces),
     })
 }
 
@@ -185,9 +187,8 @@ fn own_files(plan: &BootPlan, memory: Option<&Path>) -> Vec<(PathBuf, PathUse)> 
     files.extend(memory.map(|memory| (memory.to_owned(), PathUse::Share)));
     if plan.backend == Backend::CloudHypervisor {
         files.push(write(&plan.scratch));
-        // The holder has put files there for the monitor to restore from.
-        let entries = std::fs::read_dir(&plan.scratch).into_iter().flatten().flatten();
-        files.extend(entries.map(|entry| write(&entry.path())));
+        // The holder has just made these. Any other name there may be a link that an earlier monitor has left.
+        files.extend(RESTORED_FROM.map(|name| write(&plan.scratch.join(name))));
     }
     if plan.backend == Backend::Vz {
         files.push(write(&plan.scratch));

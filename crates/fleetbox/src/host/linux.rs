@@ -42,9 +42,9 @@ pub(super) fn confinement(unconfined: Option<String>, landlock: bool) -> Result<
         return Ok("each monitor sees only its own files, and has no network".to_owned());
     };
     let detail = if landlock {
-        "landlock keeps monitors to their files, but they share the host's network"
+        "landlock keeps monitors to their files, but they run as this user"
     } else {
-        "monitors can reach the files and the network of the user who runs them"
+        "monitors can reach the files of the user who runs them"
     };
     let fix = "allow mount namespaces for the user who runs fleetbox; in a container, use `--security-opt seccomp=unconfined --security-opt apparmor=unconfined`";
     Err(lacking(format!("{detail}: {why}"), fix))

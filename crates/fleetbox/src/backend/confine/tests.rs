@@ -105,3 +105,13 @@ fn a_layer_with_several_names_is_shared_in_roots_own_tree() {
     lab.open("root/vm/layer", PathUse::Read).unwrap();
     assert_eq!(lab.rights("root/vm/layer"), (0, USER, 0o640));
 }
+
+#[test]
+fn a_link_that_a_monitor_left_in_its_directory_is_not_shown_to_the_next() {
+    let scratch = tempfile::tempdir().unwrap();
+    symlink("/home", scratch.path().join("left")).unwrap();
+    let sample = BootPlan::sample(Backend::CloudHypervisor, Accel::Kvm);
+    let files = own_files(&BootPlan { scratch: scratch.path().to_owned(), ..sample }, None);
+    assert!(files.iter().any(|(path, _)| path.ends_with("state.json")), "{files:?}");
+    assert!(!files.iter().any(|(path, _)| path.ends_with("left")), "{files:?}");
+}

@@ -67,6 +67,35 @@ const REFUSED: &[libc::c_long] = &[
     libc::SYS_quotactl,
 ];
 
+/// Further calls that are refused to a process without namespaces, because landlock does not concern them. A monitor gets all
+/// of its sockets from the holder, and must not reach the user's D-Bus, ssh-agent or Docker, or the holder's own socket.
+const REFUSED_IN_HOST: &[libc::c_long] = &[
+    libc::SYS_connect,
+    libc::SYS_bind,
+    // A ring makes calls that no filter sees.
+    libc::SYS_io_uring_setup,
+    libc::SYS_truncate,
+    libc::SYS_fchmodat,
+    libc::SYS_fchown,
+    libc::SYS_fchownat,
+    libc::SYS_setxattr,
+    libc::SYS_lsetxattr,
+    libc::SYS_fsetxattr,
+    libc::SYS_removexattr,
+    libc::SYS_lremovexattr,
+    libc::SYS_fremovexattr,
+    // `fchmodat2`, `setxattrat` and `removexattrat` have these numbers on all architectures.
+    452,
+    463,
+    466,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_chmod,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_chown,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_lchown,
+];
+
 /// The flags of clone(2) that make namespaces. A thread needs none of them.
 const NEW_NAMESPACES: libc::c_int = libc::CLONE_NEWNS
     | libc::CLONE_NEWCGROUP
@@ -82,7 +111,7 @@ pub(crate) struct Filter(Vec<libc::sock_filter>);
 
 impl Filter {
     /// A filter that refuses the calls above, and kills a process that makes calls of another architecture.
-    pub(crate) fn for_monitors() -> Self {
+    pub(crate) fn for_monitors(has_namespaces: bool) -> Self {
         let load = |offset| statement(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, offset);
         let end = |action| statement(libc::BPF_RET | libc::BPF_K, action);
         let fail = |errno: libc::c_int| end(libc::SECCOMP_RET_ERRNO | errno.cast_unsigned());
@@ -100,6 +129,22 @@ impl Filter {
         }
         for number in REFUSED {
             program.extend([is(*number, 1), fail(libc::EPERM)]);
+        }
+        if !has_namespaces {
+            for number in REFUSED_IN_HOST {
+                program.extend([is(*number, 1), fail(libc::EPERM)]);
+            }
+            program.extend([
+                // swtpm ends if this fails, so it does nothing and reports success.
+                is(libc::SYS_fchmod, 1),
+                fail(0),
+                // cloud-hypervisor asks a tap for its MTU by a local socket.
+                is(libc::SYS_socket, 4),
+                load(ARGUMENT_OFFSET),
+                jump(libc::BPF_JEQ, libc::AF_UNIX.cast_unsigned(), 1, 0),
+                fail(libc::EPERM),
+                end(libc::SECCOMP_RET_ALLOW),
+            ]);
         }
         program.extend([
             // A filter cannot read the flags of clone3, which are in memory. Without that call the C library uses clone.
@@ -147,6 +192,32 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_monitor_without_namespaces_reaches_no_socket_and_changes_no_mode() {
+        use std::os::unix::fs::PermissionsExt;
+        use std::os::unix::net::{UnixListener, UnixStream};
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("agent");
+        let _agent = UnixListener::bind(&path).unwrap();
+        for has_namespaces in [true, false] {
+            let tried = || {
+                crate::sys::linux::confine::no_new_privileges().unwrap();
+                Filter::for_monitors(has_namespaces).install().unwrap();
+                UnixStream::pair().unwrap();
+                let file = tempfile::tempfile().unwrap();
+                file.set_permissions(PermissionsExt::from_mode(0o777)).unwrap();
+                [
+                    file.metadata().unwrap().permissions().mode() & 0o777 == 0o777,
+                    UnixStream::connect(&path).is_ok(),
+                    socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::DGRAM, None).is_ok(),
+                    std::fs::set_permissions(&path, PermissionsExt::from_mode(0o777)).is_ok(),
+                ]
+            };
+            let worked = std::thread::scope(|scope| scope.spawn(tried).join().unwrap());
+            assert_eq!(worked, [has_namespaces; 4]);
+        }
+    }
+
+    #[test]
     fn what_is_refused_fails_and_all_else_works() {
         let error = |status: libc::c_long| {
             assert_eq!(status, -1);
@@ -154,7 +225,7 @@ mod tests {
         };
         std::thread::spawn(move || {
             crate::sys::linux::confine::no_new_privileges().unwrap();
-            Filter::for_monitors().install().unwrap();
+            Filter::for_monitors(true).install().unwrap();
             // SAFETY: signal 0 only checks the process.
             let killed = unsafe { libc::syscall(libc::SYS_kill, std::process::id(), 0) };
             assert_eq!(error(killed), Some(libc::EPERM));
