@@ -219,7 +219,10 @@ pub use ssh::{
     Terminal,
 };
 #[doc(hidden)]
-pub use sys::user::{as_invoking, open_as_invoking};
+pub use sys::{
+    nofollow::append_below,
+    user::{as_invoking, open_as_invoking},
+};
 pub use timeline::{TimelineEntry, TimelineEvent};
 pub use timings::Timings;
 pub use vm::builder::VmBuilder;

@@ -69,6 +69,34 @@ pub(crate) fn open_recorded(root: &Path, path: &Path) -> io::Result<File> {
     user::open_as_invoking(path)
 }
 
+/// Opens the directory of `file`, a relative path without `..` below `base`, and returns it with the file's name. No link below
+/// `base` is followed, because a guest with a live mount may make one at any time. `make` makes missing directories.
+pub(crate) fn parent_below<'f>(
+    base: &Path,
+    file: &'f Path,
+    make: bool,
+) -> io::Result<(OwnedFd, &'f OsStr)> {
+    let mut dir = plain(base)?;
+    for part in file.parent().unwrap_or(file).components() {
+        let Component::Normal(name) = part else { return Err(io::ErrorKind::InvalidInput.into()) };
+        if make
+            && let Err(e) = rustix::fs::mkdirat(&dir, name, Mode::from_raw_mode(0o777))
+            && e != Errno::EXIST
+        {
+            return Err(e.into());
+        }
+        dir = open_child_dir(&dir, name)?;
+    }
+    Ok((dir, file.file_name().ok_or(io::ErrorKind::InvalidInput)?))
+}
+
+/// Opens or makes a regular file below `base` in order to append to it. No link below `base` is followed.
+pub fn append_below(base: &Path, file: &Path) -> io::Result<File> {
+    let (dir, name) = parent_below(base, file, false)?;
+    let flags = OFlags::WRONLY | OFlags::APPEND | OFlags::CREATE;
+    open_checked(&dir, name, flags, |file, _| file.st_nlink == 1)
+}
+
 /// Whether the path leads below `root` if there are no links in it.
 pub(crate) fn is_below(root: &Path, path: &Path) -> bool {
     path.starts_with(root) && !path.components().any(|part| part == Component::ParentDir)

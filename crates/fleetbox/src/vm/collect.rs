@@ -2,12 +2,13 @@
 //! names, sizes or number.
 
 use std::io::{self, Write};
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, Mode, OFlags};
 
 use super::Vm;
 use crate::error::{Error, ErrorKind, Result};
-use crate::sys::{random, user};
+use crate::sys::{nofollow, random, user};
 use crate::{env, waits};
 
 const FILES_MAX: usize = 1000;
@@ -22,7 +23,7 @@ impl Vm {
     /// unless it gets `LLVM_PROFILE_FILE`. This does nothing if that variable is not set here, so a test may always call it.
     ///
     /// # Errors
-    /// Those of [`Vm::collect_files`]; [`ErrorKind::Copy`] also if a file is no profile.
+    /// The errors of [`Vm::collect_files`]; [`ErrorKind::Copy`] also if a file is no profile.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
@@ -40,9 +41,10 @@ impl Vm {
             if !content.starts_with(PROFILE_MAGIC) {
                 return Err(unacceptable(format!("the guest's {name:?} is no coverage profile")));
             }
-            Ok(pattern.with_file_name(format!("{beginning}guest-{}.profraw", random::hex::<8>()?)))
+            Ok(format!("{beginning}guest-{}.profraw", random::hex::<8>()?))
         };
-        self.collect(guest, &[".profraw"], place).await.map_err(|e| self.mine(e))
+        let host = pattern.parent().unwrap_or(&pattern);
+        self.collect(guest, &[".profraw"], host, place).await.map_err(|e| self.mine(e))
     }
 
     /// Moves the regular files below an absolute path of the guest whose names have one of these endings to the same places below
@@ -74,17 +76,18 @@ impl Vm {
                     "the guest's {name:?} is behind a link of the host"
                 )));
             }
-            Ok(host.join(name))
+            Ok(name.to_owned())
         };
-        self.collect(guest, endings, place).await.map_err(|e| self.mine(e))
+        self.collect(guest, endings, host, place).await.map_err(|e| self.mine(e))
     }
 
-    /// Moves each file to the path that `place` gives for its checked name and its content.
+    /// Moves each file to the path below `host` that `place` gives for its checked name and its content.
     async fn collect(
         &self,
         dir: &str,
         endings: &[&str],
-        place: impl Fn(&str, &[u8]) -> Result<PathBuf>,
+        host: &Path,
+        place: impl Fn(&str, &[u8]) -> Result<String>,
     ) -> Result<Vec<PathBuf>> {
         let began = std::time::Instant::now();
         let in_dir = |program: &str| {
@@ -112,8 +115,9 @@ impl Vm {
                 .await?
                 .stdout;
             left_bytes = left_bytes.saturating_sub(content.len() as u64);
-            let path = place(name, &content)?;
-            user::as_invoking(|| write(&path, &content))
+            let file = place(name, &content)?;
+            let path = host.join(&file);
+            user::as_invoking(|| write(host, file.as_ref(), &content))
                 .flatten()
                 .map_err(|e| Error::io("write", &path, e))?;
             written.push(path);
@@ -150,18 +154,47 @@ fn checked<'a>(found: &'a [u8], endings: &[&str]) -> Result<Vec<&'a str>> {
     names.into_iter().map(|name| plain(name).ok_or_else(|| odd(name))).collect()
 }
 
-fn write(path: &Path, content: &[u8]) -> io::Result<()> {
-    let dir = path.parent().unwrap_or(path);
-    std::fs::DirBuilder::new().recursive(true).create(dir)?;
-    let mut file =
-        tempfile::Builder::new().permissions(PermissionsExt::from_mode(0o666)).tempfile_in(dir)?;
-    file.write_all(content)?;
-    file.persist(path).map(drop).map_err(|e| e.error)
+/// Replaces a file below `host` as a whole.
+fn write(host: &Path, file: &Path, content: &[u8]) -> io::Result<()> {
+    // The dot stands for an empty path.
+    let host = Path::new(".").join(host);
+    std::fs::DirBuilder::new().recursive(true).create(&host)?;
+    let (dir, name) = nofollow::parent_below(&host, file, true)?;
+    let unfinished = format!(".fleetbox-{}", random::hex::<8>().map_err(io::Error::other)?);
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+    let made = rustix::fs::openat(&dir, &unfinished, flags, Mode::from_raw_mode(0o666))?;
+    let written = std::fs::File::from(made).write_all(content);
+    written.and_then(|()| Ok(rustix::fs::renameat(&dir, &unfinished, &dir, name)?)).inspect_err(
+        |_| {
+            // The error that is returned tells more than this one would.
+            let _ = rustix::fs::unlinkat(&dir, &unfinished, AtFlags::empty());
+        },
+    )
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_link_that_a_guest_has_made_is_followed() {
+        let (host, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (host, secret) = (host.path(), outside.path().join("secret"));
+        std::fs::write(&secret, "mine").unwrap();
+        std::os::unix::fs::symlink(outside.path(), host.join("dir")).unwrap();
+        std::os::unix::fs::symlink(&secret, host.join("file")).unwrap();
+        for name in ["file", "dir/secret", "dir/new"] {
+            assert!(nofollow::append_below(host, name.as_ref()).is_err(), "{name}");
+        }
+        assert!(write(host, "dir/secret".as_ref(), b"theirs").is_err());
+        for name in ["file", "new/below/file"] {
+            write(host, name.as_ref(), b"a").unwrap();
+            nofollow::append_below(host, name.as_ref()).unwrap().write_all(b"b").unwrap();
+            assert_eq!(std::fs::read(host.join(name)).unwrap(), b"ab");
+        }
+        assert_eq!(std::fs::read(&secret).unwrap(), b"mine");
+        assert_eq!(std::fs::read_dir(outside.path()).unwrap().count(), 1);
+    }
 
     #[test]
     fn a_guest_names_only_files_that_were_asked_for() {

@@ -5,7 +5,7 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use fleetbox::{Command, Result, Vm, as_invoking};
+use fleetbox::{Command, Result, Vm, append_below, as_invoking};
 
 use super::GUEST_DIR;
 use crate::args::start::Runner;
@@ -138,16 +138,12 @@ impl GuestFiles {
         let endings: Vec<_> = updates.then_some(".snap").into_iter().chain([PROPOSAL]).collect();
         vm.collect_files(&self.dir, &endings, &self.dir).await?;
         // Other tests add their lines to the same files.
-        let (stage, package) = (as_invoking(tempfile::tempdir)??, fs::canonicalize(&self.dir)?);
+        let stage = as_invoking(tempfile::tempdir)??;
         for staged in vm.collect_files(&self.dir, &[INLINE_PROPOSALS], &stage).await? {
-            let path = package.join(staged.strip_prefix(&stage).map_err(io::Error::other)?);
-            if path.parent().is_some_and(|dir| dir.canonicalize().is_ok_and(|real| real == dir)) {
-                as_invoking(|| {
-                    let mut file = fs::File::options().append(true).create(true).open(path)?;
-                    file.write_all(&fs::read(staged)?)
-                })??;
-            } else {
-                report::warning(&format!("left out {}, which is beside no source", path.display()));
+            let file = staged.strip_prefix(&stage).map_err(io::Error::other)?;
+            match as_invoking(|| append_below(self.dir.as_ref(), file))? {
+                Ok(mut file) => file.write_all(&fs::read(&staged)?)?,
+                Err(e) => report::warning(&format!("left out {}: {e}", file.display())),
             }
         }
         Ok(())
