@@ -195,7 +195,10 @@ pub(crate) fn until_waited_for(path: &Path) {
     let inode = format!(":{} ", path.metadata().unwrap().ino());
     let began = std::time::Instant::now();
     loop {
-        let locks = std::fs::read_to_string("/proc/locks").unwrap();
+        // macOS does not tell. The caller then tests whichever order the threads happen to take.
+        let Some(locks) = absent_is_none(std::fs::read_to_string("/proc/locks")).unwrap() else {
+            return;
+        };
         if locks.lines().any(|line| line.contains(" -> FLOCK ") && line.contains(&inode)) {
             return;
         }

@@ -130,6 +130,7 @@ async fn listen(
     loop {
         let socket = listener.accept().await?.0.into_std()?;
         socket.set_nonblocking(false)?;
+        super::widen(&socket)?;
         shared.replace_connection(Some(socket.try_clone()?));
         let shared = shared.clone();
         // A late write of the connection before must not overtake those of this one.

@@ -34,6 +34,15 @@ const TABLES_SHARE: u64 = 4096;
 const TABLES_RESERVE_BYTES: u64 = 64 << 20;
 const EXPORT_ALIGNMENT_BYTES: u64 = 64 << 10;
 
+/// The room of a socket that carries a disk. macOS gives a socket 8 KiB, which two blocks fill.
+const SOCKET_BYTES: usize = 256 << 10;
+
+fn widen(socket: &UnixStream) -> io::Result<()> {
+    let socket = socket2::SockRef::from(socket);
+    socket.set_send_buffer_size(SOCKET_BYTES)?;
+    socket.set_recv_buffer_size(SOCKET_BYTES)
+}
+
 /// Serves the qcow2 file at `path`, in which the guest sees a disk of `disk_bytes`, on a thread until the other end of
 /// the returned socket is closed. If another thread still serves the file, this waits until that thread has written
 /// its cache and exited.
@@ -41,6 +50,7 @@ pub(super) async fn serve(path: &Path, disk_bytes: u64) -> io::Result<UnixStream
     let file = nofollow::open_file(path, OFlags::RDWR)?;
     lock(&file).await?;
     let (ours, theirs) = UnixStream::pair()?;
+    widen(&ours).and_then(|()| widen(&theirs))?;
     let size_bytes = export_bytes(disk_bytes);
     let name = path.display().to_string();
     thread::Builder::new().name("disk".into()).spawn(move || {

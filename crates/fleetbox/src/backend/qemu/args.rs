@@ -164,11 +164,14 @@ fn machine(args: &mut Args, plan: &BootPlan) {
 /// guest writes while its memory is copied, if the memory is a multiple of 64 pages. When QEMU collects the dirty marks
 /// page by page, it makes the emulated processors' TLBs notice writes again; when it collects them for 64 pages at
 /// once, it forgets to (`cpu_physical_memory_sync_dirty_bitmap`; fixed by "physmem: Fix migration dirty bitmap
-/// coherency with TCG memory access").
+/// coherency with TCG memory access"). QEMU refuses a memory file that does not end at a page of the host, which has 16 KiB on
+/// Apple silicon.
 pub(super) fn memory_kib(plan: &BootPlan) -> u64 {
     let asked = u64::from(plan.memory_mib) << 10;
     match plan.accel {
-        Accel::Tcg if !hardware::has_own_memory(plan) => asked + 8,
+        Accel::Tcg if !hardware::has_own_memory(plan) => {
+            asked + (rustix::param::page_size() as u64 >> 10).max(8)
+        }
         _ => asked,
     }
 }
@@ -360,19 +363,21 @@ mod tests {
         let kib = |accel| memory_kib(&BootPlan { accel, ..plan() });
         assert_eq!(kib(Accel::Kvm), 1 << 20);
         assert!(!kib(Accel::Tcg).is_multiple_of(TOGETHER_KIB));
-        assert!(line(&plan()).contains("-m 1048584K -object"));
+        assert!((kib(Accel::Tcg) << 10).is_multiple_of(rustix::param::page_size() as u64));
+        assert!(line(&plan()).contains(&format!("-m {}K -object", kib(Accel::Tcg))));
     }
 
     #[test]
     fn a_machine_that_comes_in_has_its_memory_in_a_file() {
         let file = Path::new("/m,m");
         let restored = arguments(&plan(), MemoryBacking::Restored(file)).join(" ");
-        assert!(restored.contains(
-            "-object memory-backend-file,mem-path=/m,,m,share=off,id=ram0,size=1048584K -S -incoming defer"
-        ));
+        let size = format!("id=ram0,size={}K", memory_kib(&plan()));
+        assert!(restored.contains(&format!(
+            "-object memory-backend-file,mem-path=/m,,m,share=off,{size} -S -incoming defer"
+        )));
         let received = arguments(&plan(), MemoryBacking::Received(file)).join(" ");
         assert!(received.contains("mem-path=/m,,m,share=on"), "{received}");
-        assert!(line(&plan()).contains("-object memory-backend-ram,id=ram0,size=1048584K -kernel"));
+        assert!(line(&plan()).contains(&format!("-object memory-backend-ram,{size} -kernel")));
     }
 
     #[test]

@@ -50,7 +50,7 @@ fn make(name: &str, flags: libc::c_int) -> io::Result<OwnedFd> {
         return Err(io::Error::from_raw_os_error(libc::ENAMETOOLONG));
     }
     for (slot, byte) in request.ifr_name.iter_mut().zip(name.as_bytes()) {
-        *slot = byte.cast_signed();
+        *slot = libc::c_char::from_ne_bytes([*byte]);
     }
     request.ifr_ifru.ifru_flags = (libc::IFF_TAP | libc::IFF_NO_PI | flags) as libc::c_short;
     // SAFETY: the fd is open and the request lives through the call.

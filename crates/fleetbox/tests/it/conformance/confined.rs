@@ -33,6 +33,10 @@ fn quoted(cell: &str) -> Vec<&str> {
 }
 
 pub(super) async fn monitor_and_holder_have_what_the_table_says(bed: &mut Bed) -> Result<()> {
+    // The table is about Linux.
+    if !cfg!(target_os = "linux") {
+        return Ok(());
+    }
     let holder = bed.vm().info().await?.holder_pid.expect("a holder");
     let mut compared = 0;
     // A host that forbids namespaces gives no rights to have or to drop.

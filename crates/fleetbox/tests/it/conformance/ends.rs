@@ -1,6 +1,5 @@
 //! Owns the scenarios that reboot or end the machine, and check what is left of it.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use fleetbox::{ErrorKind, Result, State, Vm};
@@ -183,10 +182,7 @@ pub(super) async fn a_destroyed_one_leaves_nothing(bed: &mut Bed) -> Result<()> 
     assert_eq!(Vm::find(&bed.name).unwrap_err().kind(), ErrorKind::NotFound);
     drop(vm);
     until("the holder's end", async || {
-        !processes().iter().any(|pid| {
-            let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            String::from_utf8_lossy(&line).contains(&bed.name)
-        })
+        !processes().iter().any(|process| process.line.contains(&bed.name))
     })
     .await;
     until("the cluster directory's end", async || !directory.parent().unwrap().exists()).await;
@@ -195,18 +191,34 @@ pub(super) async fn a_destroyed_one_leaves_nothing(bed: &mut Bed) -> Result<()> 
 
 /// The monitor, which is the holder's only child.
 pub(crate) fn monitor(holder: u32) -> rustix::process::Pid {
-    let mut children = processes().into_iter().filter(|pid| parent(*pid) == Some(holder));
+    let mut children = processes()
+        .into_iter()
+        .filter(|process| process.parent == holder)
+        .map(|process| process.pid);
     let monitor = children.next().expect("a monitor");
     assert_eq!(children.next(), None, "the holder has other children");
     rustix::process::Pid::from_raw(monitor.cast_signed()).unwrap()
 }
 
-fn processes() -> Vec<u32> {
-    let entries = std::fs::read_dir("/proc").unwrap().flatten();
-    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
+pub(super) struct HostProcess {
+    pub pid: u32,
+    parent: u32,
+    line: String,
 }
 
-fn parent(pid: u32) -> Option<u32> {
-    let stat = std::fs::read_to_string(Path::new("/proc").join(pid.to_string()).join("stat"));
-    stat.ok()?.rsplit(')').next()?.split_whitespace().nth(1)?.parse().ok()
+/// All processes of the host. A Mac has no `/proc`, so `ps` lists them.
+#[expect(clippy::disallowed_methods, reason = "`ps` only looks")]
+pub(super) fn processes() -> Vec<HostProcess> {
+    let words = ["-Aww", "-o", "pid=", "-o", "ppid=", "-o", "args="];
+    let listed = std::process::Command::new("ps").args(words).output().unwrap();
+    assert!(listed.status.success(), "{listed:?}");
+    let process = |line: &str| {
+        let mut numbers = line.split_whitespace().map(|word| word.parse().unwrap());
+        HostProcess {
+            pid: numbers.next().unwrap(),
+            parent: numbers.next().unwrap(),
+            line: line.to_owned(),
+        }
+    };
+    String::from_utf8_lossy(&listed.stdout).lines().map(process).collect()
 }

@@ -26,7 +26,7 @@ pub(super) async fn a_start_returns_what_was_asked_for(bed: &mut Bed) -> Result<
     assert_eq!(info.image, fleetbox::DEFAULT_IMAGE);
     assert_eq!(info.arch, fleetbox::Arch::host());
     let holder = info.holder_pid.expect("a holder");
-    assert!(Path::new(&format!("/proc/{holder}")).exists());
+    assert!(super::ends::processes().iter().any(|process| process.pid == holder));
     let listed: Vec<_> = fleetbox::list().await?.into_iter().flatten().collect();
     let listed = listed.iter().find(|listed| listed.name == bed.name).expect("a row in the list");
     assert_eq!((listed.state, listed.address), (State::Running, info.address));

@@ -15,9 +15,9 @@ const CREATE_VCPU: Opcode = opcode::none(KVMIO, 0x41);
 /// # Safety
 /// The use that the request makes of its argument, which may be an address, must be sound.
 unsafe fn ioctl(fd: &impl AsRawFd, request: Opcode, argument: usize) -> io::Result<i32> {
-    // SAFETY: the caller guarantees it.
-    let answer = unsafe { libc::ioctl(fd.as_raw_fd(), request.into(), argument) };
-    if answer < 0 { Err(io::Error::last_os_error()) } else { Ok(answer) }
+    // SAFETY: the caller guarantees it. The C libraries differ in the type of a request, so none is asked.
+    let answer = unsafe { libc::syscall(libc::SYS_ioctl, fd.as_raw_fd(), request, argument) };
+    if answer < 0 { Err(io::Error::last_os_error()) } else { Ok(answer as i32) }
 }
 
 /// The same for requests whose argument, if they have one, is a plain number.
