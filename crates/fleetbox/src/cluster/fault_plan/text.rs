@@ -229,8 +229,9 @@ fn read<T>(text: &str, parse: fn(&str) -> std::result::Result<T, Refused>) -> Re
 
 /// Reads how long a fault lasts.
 fn length(text: &str) -> Result<Duration> {
-    let length = text.strip_prefix('+');
-    let length = length.ok_or_else(|| bad(format!("\"{}\" has no +", text.escape_debug())))?;
+    let length = text.strip_prefix('+').filter(|length| !length.is_empty());
+    let length =
+        length.ok_or_else(|| bad(format!("\"{}\" is not + and a time", text.escape_debug())))?;
     read(length, time_or_zero)
 }
 
@@ -279,7 +280,8 @@ mod tests {
     fn what_is_wrong_is_said_with_its_line() {
         for (line, said) in [
             ("1s", "incomplete"),
-            ("1s 2s isolate a", "has no +"),
+            ("1s 2s isolate a", "is not + and a time"),
+            ("1s + isolate a", "\"+\" is not + and a time"),
             ("1x +2s isolate a", "not a time"),
             ("-1s +2s isolate a", "not a time"),
             ("1.s.2s +2s isolate a", "not a time"),
