@@ -38,6 +38,8 @@ pub(super) struct Datagrams {
     flows: HashMap<FlowKey, DatagramFlow>,
     tokens: HashMap<Token, FlowKey>,
     next_token: usize,
+    /// For each port, the first token after room was last made there. Flows before it were refused before that.
+    room_made: HashMap<u32, usize>,
     /// Sockets of the host that may have more datagrams.
     ready: BTreeSet<Token>,
     /// No flow ends before this.
@@ -99,6 +101,7 @@ impl Datagrams {
             flows: HashMap::new(),
             tokens: HashMap::new(),
             next_token: first_token,
+            room_made: HashMap::new(),
             ready: BTreeSet::new(),
             next_end: None,
             buffer: vec![0; DATAGRAM_BYTES_MAX],
@@ -175,6 +178,7 @@ impl Datagrams {
     /// Ends the quarter of a guest's flows that it has not used for the longest time. Nothing tells when a flow is over, and
     /// most flows are a single question and its answer.
     fn make_room(&mut self, port: u32) {
+        self.room_made.insert(port, self.next_token);
         let own = self
             .flows
             .iter()
@@ -212,7 +216,9 @@ impl Datagrams {
             }
             Err(e) if e.kind() == io::ErrorKind::QuotaExceeded => {
                 self.remove(key);
-                self.make_room(key.port);
+                if self.room_made.get(&key.port).is_none_or(|first| id >= first) {
+                    self.make_room(key.port);
+                }
             }
             Err(e) => {
                 let why = match Refusal::of(&e) {
@@ -319,6 +325,7 @@ impl Datagrams {
     }
 
     pub(super) fn forget(&mut self, port: u32) {
+        self.room_made.remove(&port);
         let gone: Vec<FlowKey> =
             self.flows.keys().filter(|key| key.port == port).copied().collect();
         for key in &gone {

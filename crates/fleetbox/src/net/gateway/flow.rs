@@ -260,6 +260,7 @@ impl HostStream {
     fn write_from(&mut self, socket: &mut Socket<'_>) -> io::Result<bool> {
         let mut carried = false;
         while socket.state() == State::TimeWait && socket.can_recv() {
+            self.rest.reserve_exact(socket.recv_queue());
             let _ = socket.recv(|bytes| (bytes.len(), self.rest.extend(&*bytes)));
         }
         while self.writable && (socket.can_recv() || !self.rest.is_empty()) {
@@ -291,10 +292,10 @@ impl HostStream {
     }
 }
 
-/// An end before both sides have finished is a reset for the host's peer, which must not take a part for the whole.
+/// An end before the guest has finished is a reset for the host's peer, which must not take a part for the whole.
 impl Drop for HostStream {
     fn drop(&mut self) {
-        if !(self.told_guest && self.told_host) {
+        if !self.told_host {
             // Without it the peer sees an orderly end instead.
             let _ = sockopt::set_socket_linger(&self.stream, Some(Duration::ZERO));
         }

@@ -118,3 +118,26 @@ fn a_reset_of_the_guest_is_no_orderly_end_for_the_peer() {
     open.guest.socket().abort();
     assert_eq!(open.read_to_end().1, Err(ErrorKind::ConnectionReset));
 }
+
+#[test]
+fn a_guest_that_has_closed_and_forgotten_the_connection_has_sent_all_the_same() {
+    let mut open = OpenConnection::new();
+    open.guest.socket().send_slice(&vec![7; 300_000]).unwrap();
+    open.guest.socket().close();
+    open.until(|open| open.flow.socket().state() == State::CloseWait);
+    open.guest.socket().abort();
+    // The gateway drops a flow that is over, while the kernel still has its last bytes.
+    let mut heard = Vec::new();
+    open.until(|open| {
+        let is_over = open.flow.standing() == Standing::Over;
+        if !is_over {
+            drop((&open.peer).take(512).read_to_end(&mut heard));
+        }
+        is_over
+    });
+    let OpenConnection { flow, mut peer, .. } = open;
+    drop(flow);
+    peer.set_nonblocking(false).unwrap();
+    peer.read_to_end(&mut heard).unwrap();
+    assert_eq!(heard.len(), 300_000);
+}
