@@ -17,7 +17,7 @@ use rustix::fs::{CWD, Gid, Mode, OFlags};
 use rustix::thread::CapabilitySet;
 
 pub(super) use self::server::of_server;
-use super::cloud_hypervisor::RESTORED_FROM;
+use super::contract::RESTORED_FROM;
 use super::{Backend, BootPlan, NOWHERE};
 use crate::absent::absent_is_none;
 use crate::env;
@@ -143,7 +143,8 @@ fn with(
         descriptors_max: DESCRIPTORS_MAX,
         directory: text(directory)?,
         kept: CapabilitySet::empty(),
-        filter: seccomp::Filter::for_monitors(namespaces),
+        // On Linux vz has only the stand-in of the tests, which must connect to the socket of its disk.
+        filter: seccomp::Filter::for_monitors(namespaces || plan.backend == Backend::Vz),
     })
 }
 

@@ -16,6 +16,9 @@ use crate::model::disk::DiskPlan;
 use crate::model::impairment::DiskImpairment;
 use crate::model::saved::SavePlan;
 
+/// The files in the scratch directory that the holder writes for a monitor which restores a machine from a directory.
+pub(super) const RESTORED_FROM: [&str; 2] = ["config.json", "state.json"];
+
 pub(crate) type MachineFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
 
 /// Why a machine is no longer running; `None` while it is.

@@ -29,9 +29,6 @@ use crate::model::saved::SavePlan;
 use crate::net::Network;
 use crate::waits;
 
-/// The files in the scratch directory from which the monitor restores a machine.
-pub(super) const RESTORED_FROM: [&str; 2] = [saved::CONFIG, saved::STATE];
-
 /// The version of landlock that cloud-hypervisor needs to confine itself to files (its `landlock.rs`).
 const LANDLOCK_VERSION: u32 = 3;
 /// Longer than any event: more unread bytes than this are not an event.

@@ -10,6 +10,7 @@ use std::io;
 use serde_json::{Map, Value, json};
 
 use super::args::{self, DISK_ID, SEED_ID};
+use crate::backend::contract::RESTORED_FROM;
 use crate::model::machine::{Boot, BootPlan};
 
 /// The monitor's name for memory that has no other, and for the part of its state that describes memory
@@ -18,8 +19,8 @@ const MEMORY_ZONE: &str = "mem0";
 const MEMORY_STATE: &str = "memory-manager";
 
 /// The files that cloud-hypervisor writes and reads.
-pub(super) const CONFIG: &str = "config.json";
-pub(super) const STATE: &str = "state.json";
+pub(super) const CONFIG: &str = RESTORED_FROM[0];
+pub(super) const STATE: &str = RESTORED_FROM[1];
 pub(super) const MEMORY: &str = "memory-ranges";
 
 /// Makes one file of both, ready to be restored. Refuses a state that is not like that of version 53.

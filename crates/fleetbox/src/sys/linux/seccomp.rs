@@ -110,8 +110,9 @@ const NEW_NAMESPACES: libc::c_int = libc::CLONE_NEWNS
 pub(crate) struct Filter(Vec<libc::sock_filter>);
 
 impl Filter {
-    /// A filter that refuses the calls above, and kills a process that makes calls of another architecture.
-    pub(crate) fn for_monitors(has_namespaces: bool) -> Self {
+    /// A filter that refuses the calls above, and kills a process that makes calls of another architecture. Without
+    /// `may_connect` it also refuses [`REFUSED_IN_HOST`].
+    pub(crate) fn for_monitors(may_connect: bool) -> Self {
         let load = |offset| statement(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, offset);
         let end = |action| statement(libc::BPF_RET | libc::BPF_K, action);
         let fail = |errno: libc::c_int| end(libc::SECCOMP_RET_ERRNO | errno.cast_unsigned());
@@ -130,7 +131,7 @@ impl Filter {
         for number in REFUSED {
             program.extend([is(*number, 1), fail(libc::EPERM)]);
         }
-        if !has_namespaces {
+        if !may_connect {
             for number in REFUSED_IN_HOST {
                 program.extend([is(*number, 1), fail(libc::EPERM)]);
             }
