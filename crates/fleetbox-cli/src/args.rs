@@ -69,10 +69,10 @@ pub(crate) enum Command {
         #[arg(long)]
         include_ignored: bool,
         /// Options for `cargo test`, such as --workspace
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "OPTION")]
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "CARGO_OPTION")]
         options: Vec<String>,
     },
-    /// Let tests go on that stand still at a breakpoint
+    /// Resume tests that are paused at a breakpoint
     #[command(after_help = examples::RESUME)]
     Resume(Resume),
     /// Open a shell in a machine, or run a shell command there

@@ -39,12 +39,12 @@ pub(crate) struct Additions {
     #[arg(long, value_name = "DISK", help_heading = "Storage")]
     pub add_disk: Vec<String>,
     /// Give the machine slots for disks that `disk attach` attaches while it runs
-    #[arg(long, value_name = "N", help_heading = "Storage")]
+    #[arg(long, value_name = "N", value_parser = super::value::slots, help_heading = "Storage")]
     pub disk_slots: Option<u8>,
     /// Share a directory of this host with the guest, live: HOST:GUEST, or HOST:GUEST:ro; needs virtiofsd (repeatable)
     #[arg(long, value_name = "HOST:GUEST", value_parser = paths, value_hint = ValueHint::DirPath, help_heading = "Storage")]
     pub mount: Vec<(PathBuf, String)>,
-    /// Boot by a firmware and the image's own boot loader [default: start the kernel directly]
+    /// Boot through firmware and the image's boot loader [default: start the kernel directly]
     #[arg(long, value_parser = firmware(), help_heading = "Hardware")]
     pub firmware: Option<Firmware>,
     /// Add a TPM 2; needs swtpm
@@ -71,7 +71,7 @@ pub(crate) struct Additions {
     /// Use QEMU, and pass an argument to it; unsupported (repeatable)
     #[arg(long, value_name = "ARG", allow_hyphen_values = true, help_heading = "Hardware")]
     pub qemu_arg: Vec<String>,
-    /// The same for cloud-hypervisor
+    /// Use cloud-hypervisor, and pass an argument to it; unsupported (repeatable)
     #[arg(
         long,
         value_name = "ARG",
@@ -126,7 +126,9 @@ fn topology(text: &str) -> Result<[u32; 3], Refused> {
 /// `HOST:GUEST`. The guest's path begins after the last colon that a slash follows.
 fn paths(text: &str) -> Result<(PathBuf, String), Refused> {
     let parts = text.rsplit_once(":/").map(|(host, guest)| (host.into(), format!("/{guest}")));
-    parts.ok_or_else(|| Refused::new("not a pair of paths", "write HOST:GUEST, such as .:/src"))
+    parts.ok_or_else(|| {
+        Refused::new("not HOST:GUEST with an absolute GUEST", "write two paths, such as .:/src")
+    })
 }
 
 /// The guest's path, and the content of the host's file.

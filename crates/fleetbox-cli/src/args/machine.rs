@@ -8,7 +8,7 @@ use clap_complete::engine::ArgValueCompleter;
 use fleetbox::{Arch, Backend, Capability, Egress, Fixture, Nic};
 
 use super::net::policy;
-use super::value::{cpus, disk_gib, fixture, memory_mib, nic, port, time};
+use super::value::{cpus, disk_gib, fixture, memory_mib, nic, port, slots, time};
 use crate::complete;
 
 /// The options of a machine to start.
@@ -40,16 +40,16 @@ pub(crate) struct Machine {
     /// Let the guest reach a port of this host's loopback, at host.fleetbox.internal (repeatable)
     #[arg(long, value_name = "PORT", value_parser = port, help_heading = "Network")]
     pub host_port: Vec<u16>,
-    /// Limit what the guest reaches outside its cluster, from its first frame on: `deny`, or destinations as in `net
+    /// Limit what the guest reaches outside its cluster, from the start of its boot: `deny`, or destinations as in `net
     /// egress`, separated by commas [default: allow]
     #[arg(long, value_name = "POLICY", value_parser = policy, help_heading = "Network")]
     pub egress: Option<Egress>,
-    /// Add a network card on a further network of the cluster: NETWORK, or NETWORK:bare for a card without an address;
-    /// with mtu=BYTES and mac=ADDRESS after further commas (repeatable)
+    /// Add a network card on a further network of the cluster: NETWORK[:OPTION,…]; the options are bare (no
+    /// address), mtu=BYTES and mac=ADDRESS (repeatable)
     #[arg(long, value_name = "NETWORK", value_parser = nic, help_heading = "Network")]
     pub nic: Vec<Nic>,
     /// Give the machine slots for network cards that `net attach` attaches while it runs
-    #[arg(long, value_name = "N", help_heading = "Network")]
+    #[arg(long, value_name = "N", value_parser = slots, help_heading = "Network")]
     pub nic_slots: Option<u8>,
     /// Size of the largest packet that the guest sends by its first network card, in bytes [default: 1500]
     #[arg(long, value_name = "BYTES", help_heading = "Network")]

@@ -23,7 +23,7 @@ pub(crate) enum NetCommand {
     #[command(after_help = examples::NET_ISOLATE)]
     Isolate {
         /// Name of the machine
-        #[arg(add = ArgValueCompleter::new(complete::vms))]
+        #[arg(value_name = "NAME", add = ArgValueCompleter::new(complete::vms))]
         vm: String,
         #[command(flatten)]
         on: OnNetwork,
@@ -53,7 +53,7 @@ pub(crate) enum NetCommand {
     #[command(after_help = examples::NET_UNPLUG)]
     Unplug {
         /// Name of the machine
-        #[arg(add = ArgValueCompleter::new(complete::vms))]
+        #[arg(value_name = "NAME", add = ArgValueCompleter::new(complete::vms))]
         vm: String,
         /// A network, for the machine's cards there, or the MAC address of a card
         #[arg(default_value = "main")]
@@ -69,7 +69,7 @@ pub(crate) enum NetCommand {
     #[command(after_help = examples::NET_ATTACH)]
     Attach {
         /// Name of the machine
-        #[arg(add = ArgValueCompleter::new(complete::vms))]
+        #[arg(value_name = "NAME", add = ArgValueCompleter::new(complete::vms))]
         vm: String,
         /// A further network of its cluster; with `:mac=ADDRESS` as in `up --nic`
         #[arg(value_parser = nic, value_name = "NETWORK")]
@@ -79,7 +79,7 @@ pub(crate) enum NetCommand {
     #[command(after_help = examples::NET_DETACH)]
     Detach {
         /// Name of the machine
-        #[arg(add = ArgValueCompleter::new(complete::vms))]
+        #[arg(value_name = "NAME", add = ArgValueCompleter::new(complete::vms))]
         vm: String,
         /// The card's MAC address
         mac: String,
@@ -129,7 +129,7 @@ pub(crate) struct OnNetwork {
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Link {
     /// Name of the machine
-    #[arg(add = ArgValueCompleter::new(complete::vms))]
+    #[arg(value_name = "NAME", add = ArgValueCompleter::new(complete::vms))]
     pub vm: String,
     /// Name of the machine at the other end [default: all other machines and the outside world]
     #[arg(add = ArgValueCompleter::new(complete::vms))]

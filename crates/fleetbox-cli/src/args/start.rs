@@ -86,7 +86,7 @@ pub(crate) struct Runner {
     /// and new insta snapshots always come back
     #[arg(long, value_name = "PATH", help_heading = "Command")]
     pub collect: Vec<String>,
-    /// Do not copy the package's directory into the guest [default: under cargo, all but hidden files and builds]
+    /// Do not copy the package's directory into the guest [default: under cargo, copy it without hidden files and build output]
     #[arg(long, help_heading = "Command")]
     pub no_sources: bool,
     /// Do not print the progress of the start

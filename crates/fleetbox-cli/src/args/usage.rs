@@ -26,7 +26,11 @@ pub(crate) fn wrong(error: &clap::Error, words: &[OsString]) -> Wrong {
         ErrorKind::UnknownArgument => unknown(error, &option, words, help),
         ErrorKind::InvalidSubcommand => {
             let word = string(error, Kind::InvalidSubcommand);
-            let hint = meant(error, Kind::SuggestedSubcommand)
+            // The command may be one level further down, as `pause` is.
+            let above = command.get_subcommands().find(|sub| sub.find_subcommand(&word).is_some());
+            let hint = above
+                .map(|above| format!("did you mean `{path} {} {word}`?", above.get_name()))
+                .or_else(|| meant(error, Kind::SuggestedSubcommand))
                 .unwrap_or_else(|| format!("`{path} --help` lists the commands"));
             (format!("unknown command {word:?}"), hint)
         }
@@ -34,7 +38,13 @@ pub(crate) fn wrong(error: &clap::Error, words: &[OsString]) -> Wrong {
             let word = string(error, Kind::InvalidValue);
             value(error, &typed(&command, &option, &word, words), &word, help)
         }
-        ErrorKind::MissingRequiredArgument => (format!("{option} is missing"), usage(error, help)),
+        ErrorKind::MissingRequiredArgument => match option.rsplit_once(", ") {
+            // Of a group of options only one is missing.
+            Some((first, last)) if !option.contains(" or ") => {
+                (format!("{first} and {last} are missing"), usage(error, help))
+            }
+            _ => (format!("{option} is missing"), usage(error, help)),
+        },
         ErrorKind::ArgumentConflict => {
             let prior = arguments(error, Kind::PriorArg);
             if prior == option || prior.is_empty() {

@@ -95,8 +95,14 @@ pub(crate) fn fixture(text: &str) -> Result<Fixture, Refused> {
 
 /// `back`, `back:bare`.
 pub(super) fn nic(text: &str) -> Result<Nic, Refused> {
-    let hint = "write a network's name in lowercase letters, such as back, or back:bare";
+    let hint = "write a network's name in lowercase letters, and options after a colon: back:bare,mtu=9000";
     text.parse().map_err(|_| Refused::new("not a network card", hint))
+}
+
+/// How many devices can be attached later. The library knows the limit.
+pub(super) fn slots(text: &str) -> Result<u8, Refused> {
+    text.parse()
+        .map_err(|_| Refused::new("not a number of slots", "write a small number, such as 2"))
 }
 
 /// One side of a copy.

@@ -23,7 +23,9 @@ pub(super) async fn run(names: Vec<String>) -> Outcome {
         }
     }
     if resumed.is_empty() {
-        report::nothing("no test stands still; `fleetbox fault resume` is for a paused machine");
+        report::nothing(
+            "no test is paused at a breakpoint; `fleetbox fault resume` is for a paused machine",
+        );
     }
     Ok(printed(resumed.iter().try_for_each(|cluster| writeln!(std::io::stdout(), "{cluster}"))))
 }

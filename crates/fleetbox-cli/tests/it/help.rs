@@ -64,6 +64,9 @@ fn what_is_said_of_wrong_calls_is_kept() {
     let calls: &[&[&str]] = &[
         &["frobnicate"],
         &["lss"],
+        &["pause", "web"],
+        &["disk", "attach"],
+        &["up", "web", "--nic-slots", "999"],
         &["up"],
         &["up", "web", "--yellow", "x"],
         &["up", "web", "--memry", "2G"],
