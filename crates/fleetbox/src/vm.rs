@@ -140,7 +140,7 @@ impl Vm {
         self.inner.record.name.as_str()
     }
 
-    /// What its test calls the VM, such as `db`. Errors and reports show the label, the guest has it as its host name, and
+    /// The VM's label in its test, such as `db`. Errors and reports show the label, the guest has it as its host name, and
     /// the other members reach the VM by it. Outside of a test it is the VM's [name](Vm::name), which is unique on this host.
     #[must_use]
     pub fn label(&self) -> &str {

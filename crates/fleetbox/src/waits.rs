@@ -363,7 +363,7 @@ pub(crate) const IMAGE_BUILD_CLEANUP: Duration = Duration::from_secs(15);
 pub(crate) const FLOW_PROBE: Duration = Duration::from_mins(1);
 /// How long the guest may be silent then. It may stand still for minutes, for example while its monitor is stopped.
 pub(crate) const FLOW_SILENCE: Duration = Duration::from_mins(5);
-/// What is later than this after a connection's end is only the time in which late packets may come.
+/// An ended connection is dropped if its next timer is further away than this: that timer only waits for late packets.
 pub(crate) const FLOW_LAST_ANSWER: Duration = Duration::from_secs(1);
 
 // Guests' datagrams.
@@ -376,5 +376,8 @@ pub(crate) const DATAGRAMS_SILENT: Duration = Duration::from_secs(30);
 pub(crate) const DATAGRAMS_REFUSED: Duration = Duration::from_secs(1);
 /// How often the gateway looks whether a caller's socket for a guest still exists.
 pub(crate) const DATAGRAMS_OF_HOST: Duration = Duration::from_mins(1);
-/// The same after an answer (RFC 4787, REQ-5).
+/// How long a guest's datagrams to one place are remembered after an answer (RFC 4787, REQ-5).
 pub(crate) const DATAGRAMS_ANSWERED: Duration = Duration::from_mins(2);
+/// The pause after which the fake backend looks again whether all output of a command that has ended is sent.
+#[cfg(feature = "unstable-fake")]
+pub(crate) const FAKE_OUTPUT_POLL: Duration = Duration::from_millis(2);

@@ -11,6 +11,7 @@ use crate::env;
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::machine::{Accel, Backend, Capability, NetworkKind};
 use crate::model::spec::Arch;
+use crate::model::spec::VmSpec;
 use crate::net::best_kind;
 use crate::progress::ProgressSink;
 use crate::store::paths::Paths;
@@ -128,6 +129,12 @@ pub(crate) fn check_needs(
 /// The backend that the environment, the caller or the record names.
 pub(crate) fn named(wanted: WantedBackend) -> Result<Option<Backend>> {
     Ok(only(wanted)?.or(wanted.recorded))
+}
+
+/// The backend that the options ask for without naming it. On a Mac only the system's own framework has a route from the
+/// host and KVM inside guests.
+pub(crate) fn implied(spec: &VmSpec, host_routable: bool) -> Option<Backend> {
+    ((host_routable || spec.nested_virt) && vz::is_native(spec.arch)).then_some(Backend::Vz)
 }
 
 /// The only backend that may be used, if there is one.

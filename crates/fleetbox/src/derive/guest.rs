@@ -3,13 +3,13 @@
 
 use std::collections::VecDeque;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use crate::console::harmless;
 use crate::error::{Error, ErrorKind, Result};
-use crate::mutex::unpoisoned;
+use crate::mutex::{recovered, unpoisoned};
 use crate::outcome::output::Output;
 use crate::progress::{Progress, ProgressSink};
 use crate::ssh::copy::{self, GuestUser};
@@ -119,7 +119,7 @@ pub(super) async fn run(
     if status.success() {
         return Ok(());
     }
-    let lines = last.lines.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let lines = recovered(last.lines.into_inner());
     let message = format!("the command ended with {status}");
     let error = Error::new(ErrorKind::CommandFailed, message).with_output(Output {
         status,

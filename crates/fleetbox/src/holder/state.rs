@@ -234,7 +234,7 @@ impl HolderState {
                 let event = if restored { TimelineEvent::Restore } else { TimelineEvent::Boot };
                 self.note(Some(&vm), event);
                 self.has_booted(&vm, ports, machine.into(), memory);
-                // Nothing was there to be killed when its starter went. Whoever ends an outage checks this later.
+                // If the starter left during the boot, no machine existed to kill. After an outage, the task that ends it checks this.
                 if !was_away {
                     self.kill_if_let_go(&vm);
                 }
@@ -368,7 +368,7 @@ impl HolderState {
             return;
         }
         let removed = async {
-            // Whoever starts the member has this lock until it is held.
+            // The caller that starts the member keeps this lock until it holds the member.
             let _cluster = lock::lock(&self.dir.lock(), || ()).await?;
             let is_needed = {
                 let inner = self.lock();

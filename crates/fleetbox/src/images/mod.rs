@@ -179,7 +179,7 @@ pub async fn pull(
 /// older one keep it.
 ///
 /// # Errors
-/// Those of [`pull`].
+/// The errors of [`pull`].
 ///
 /// ```no_run
 /// # async fn example() -> fleetbox::Result<()> {
@@ -249,7 +249,7 @@ pub async fn import(
 /// the guest can read.
 ///
 /// # Errors
-/// Those of [`import`]; [`ErrorKind::ImageUnreadable`] if a file is based on one in another directory.
+/// The errors of [`import`]; [`ErrorKind::ImageUnreadable`] if a file is based on one in another directory.
 ///
 /// ```no_run
 /// # async fn example() -> fleetbox::Result<()> {

@@ -14,12 +14,12 @@ fn home() -> (tempfile::TempDir, Paths) {
 async fn get(paths: &Paths, reference: &str) -> Result<CachedImage> {
     let settings = Settings { offline: true, mirror: None };
     let sink = ProgressSink::default();
-    resolve::resolve_with(paths, &settings, reference, Arch::X86_64, &sink).await
+    resolve::resolve_with(paths, &settings, reference, Arch::host(), &sink).await
 }
 
 async fn add(paths: &Paths, file: &Path, alias: &str) -> Result<CachedImage> {
     let sink = ProgressSink::default();
-    import::import_at(paths, file, alias, Arch::X86_64, download::store, &sink).await
+    import::import_at(paths, file, alias, Arch::host(), download::store, &sink).await
 }
 
 fn use_by_vm(paths: &Paths, vm: &str, image: &Path) {

@@ -2,11 +2,11 @@
 //! awaited any more. It must not know what the work is.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::mutex::unpoisoned;
+use crate::mutex::{recovered, unpoisoned};
 
 /// Tells a thread that its result is no longer wanted.
 #[derive(Debug, Default)]
@@ -34,22 +34,18 @@ impl Cancel {
     /// Waits until the flag is raised (true), or until `ended` is set and [`Cancel::wake`] is called (false).
     pub(crate) fn raised_before(&self, ended: &AtomicBool) -> bool {
         let gate = unpoisoned(&self.gate);
-        let _gate = self
-            .changed
-            .wait_while(gate, |()| {
-                !self.raised.load(Ordering::Relaxed) && !ended.load(Ordering::Relaxed)
-            })
-            .unwrap_or_else(PoisonError::into_inner);
+        let _gate = recovered(self.changed.wait_while(gate, |()| {
+            !self.raised.load(Ordering::Relaxed) && !ended.load(Ordering::Relaxed)
+        }));
         !ended.load(Ordering::Relaxed)
     }
 
     /// Waits up to `limit` until `ended` is set, and returns whether it is.
     pub(crate) fn ended_within(&self, ended: &AtomicBool, limit: Duration) -> bool {
         let gate = unpoisoned(&self.gate);
-        let _gate = self
-            .changed
-            .wait_timeout_while(gate, limit, |()| !ended.load(Ordering::Relaxed))
-            .unwrap_or_else(PoisonError::into_inner);
+        let _gate = recovered(
+            self.changed.wait_timeout_while(gate, limit, |()| !ended.load(Ordering::Relaxed)),
+        );
         ended.load(Ordering::Relaxed)
     }
 
@@ -62,10 +58,9 @@ impl Cancel {
     /// Waits for `delay`. Ends early with an error if the flag is raised.
     pub(crate) fn wait(&self, delay: Duration) -> Result<()> {
         let gate = unpoisoned(&self.gate);
-        let waited = self
-            .changed
-            .wait_timeout_while(gate, delay, |()| !self.raised.load(Ordering::Relaxed))
-            .unwrap_or_else(PoisonError::into_inner);
+        let waited = recovered(
+            self.changed.wait_timeout_while(gate, delay, |()| !self.raised.load(Ordering::Relaxed)),
+        );
         drop(waited);
         self.check()
     }

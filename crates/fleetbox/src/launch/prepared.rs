@@ -7,11 +7,11 @@ use super::plan::{self, PlannedStart};
 use super::restore::{self, SavedMachine};
 use super::{Origin, StartRequest, fixtures, golden, host_card};
 use crate::choose::select::{Choice, WantedBackend};
-use crate::choose::{nested, select, vz};
+use crate::choose::{nested, select};
 use crate::error::{Error, ErrorKind, Result};
 use crate::images::{self, CachedImage};
 use crate::model::address;
-use crate::model::machine::{Accel, Backend};
+use crate::model::machine::Accel;
 use crate::model::nic::Nic;
 use crate::model::spec::{Arch, VmSpec};
 use crate::prepare::kernel::{self, BootSource};
@@ -95,12 +95,9 @@ fn as_saved(request: &StartRequest, saved: Option<&SavedMachine>) -> Result<Star
 }
 
 async fn choose(paths: &Paths, request: &StartRequest, known: Option<&VmRecord>) -> Result<Choice> {
-    // On a Mac only the system's own framework has these.
-    let needs_vz =
-        (request.host_routable || request.spec.nested_virt) && vz::is_native(request.spec.arch);
     let wanted = WantedBackend {
         recorded: known.map(|record| record.backend),
-        asked: request.backend.or(needs_vz.then_some(Backend::Vz)),
+        asked: request.backend.or_else(|| select::implied(&request.spec, request.host_routable)),
         network: request.network,
     };
     let spec = known.map_or(&request.spec, |record| &record.spec);

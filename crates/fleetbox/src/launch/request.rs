@@ -27,7 +27,7 @@ pub(crate) struct StartRequest {
     pub cluster: Option<Name>,
     /// The index of a VM that is made now, if no other member has it. The default is the lowest free one.
     pub index: Option<usize>,
-    /// What its test calls a VM that is made now.
+    /// The label of a new VM in its test.
     pub label: Option<Name>,
     pub spec: VmSpec,
     /// Whether the caller chose any value of the spec, so that a note is due if the spec is ignored.
@@ -125,7 +125,7 @@ impl Trail {
         Ok(())
     }
 
-    /// Takes the mark off a VM whose start was not interrupted. That of one of several stays until all are up. A start that
+    /// Takes the mark off a VM whose start was not interrupted. A VM in a group keeps its mark until all are up. A start that
     /// succeeds also takes off the mark of another start, whose VM it has joined.
     pub(super) fn ends(&self, member: &MemberPaths, is_up: bool) -> Result<()> {
         if self.0.of_several || !(is_up || self.created()) {

@@ -30,7 +30,7 @@ pub(crate) type Mac = [u8; 6];
 /// The MAC addresses of the gateway and of the interface from which the host connects to members.
 pub(crate) const GATEWAY_MAC: Mac = [0x52, 0x54, 0x00, 0xfb, 0x00, 0x01];
 pub(crate) const HOST_MAC: Mac = [0x52, 0x54, 0x00, 0xfb, 0x00, 0x02];
-/// What both begin with. No guest may send from such an address.
+/// The prefix of [`GATEWAY_MAC`] and [`HOST_MAC`]. No guest may send from such an address.
 pub(crate) const HOST_MAC_PREFIX: [u8; 5] = [0x52, 0x54, 0x00, 0xfb, 0x00];
 /// The first bytes of the MAC addresses that name a member to the gateway.
 pub(crate) const DOOR_PREFIX: [u8; 2] = [0x52, 0x56];

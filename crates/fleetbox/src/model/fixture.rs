@@ -66,11 +66,6 @@ impl Fixture {
     pub fn guest(&self) -> &str {
         &self.guest
     }
-
-    /// Whether permission bits are [kept](Self::preserve_modes).
-    pub fn preserves_modes(&self) -> bool {
-        self.preserve_modes
-    }
 }
 
 impl<H: Into<PathBuf>, G: Into<String>> From<(H, G)> for Fixture {

@@ -78,14 +78,19 @@ pub(super) fn check(spec: &VmSpec) -> Result<()> {
     let nodes = hardware.numa_nodes.unwrap_or(1);
     let product = |parts: [u32; 3]| parts.into_iter().fold(1, u32::saturating_mul);
     let is_odd = |text: &String| text.is_empty() || text.contains('\0');
-    let (problem, hint) = if hardware.topology.is_some_and(|parts| product(parts) != spec.cpus) {
-        ("the number of CPUs does not match their topology", "give only the topology")
-    } else if !spec.cpus.is_multiple_of(nodes) || !spec.memory_mib.is_multiple_of(nodes) {
-        (
-            "the CPUs and the memory cannot be split among the NUMA nodes",
-            "give each node the same share of both",
-        )
-    } else if hardware.firmware == Some(Firmware::Bios) && spec.arch != Arch::X86_64 {
+    let (cpus, memory_mib) = (spec.cpus, spec.memory_mib);
+    if let Some(other) = hardware.topology.map(product).filter(|other| *other != cpus) {
+        let message = format!("the machine has {cpus} CPUs, but their topology has {other}");
+        return Err(Error::refused(message, "give only the topology"));
+    }
+    if !cpus.is_multiple_of(nodes) || !memory_mib.is_multiple_of(nodes) {
+        let message = format!(
+            "{cpus} CPUs and {memory_mib} MiB cannot be split evenly among {nodes} NUMA nodes"
+        );
+        return Err(Error::refused(message, "use a number of nodes that divides both"));
+    }
+    let (problem, hint) = if hardware.firmware == Some(Firmware::Bios) && spec.arch != Arch::X86_64
+    {
         ("only x86 guests have a BIOS", "use uefi")
     } else if hardware.firmware.is_some() && !super::spec::is_default(&spec.kernel) {
         (

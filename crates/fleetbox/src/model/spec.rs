@@ -345,7 +345,7 @@ impl VmSpec {
         }
         if self.ca_certificates.iter().any(|text| !text.contains("-----BEGIN CERTIFICATE-----")) {
             return Err(Error::refused(
-                "a file of certificates has none in PEM form",
+                "a CA certificate file contains no PEM certificate",
                 "convert it: openssl x509 -inform der -in FILE -out FILE.pem",
             ));
         }
@@ -375,7 +375,7 @@ impl VmSpec {
         }
         if self.modules().is_some() && self.kernel.file.is_none() {
             return Err(Error::refused(
-                "modules are given without their kernel",
+                "kernel modules are given without a kernel",
                 "give the kernel, too",
             ));
         }

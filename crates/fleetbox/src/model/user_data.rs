@@ -9,7 +9,7 @@ use crate::error::{Error, Result};
 const BYTES_MAX: usize = 256 * 1024;
 pub(crate) const CLOUD_CONFIG: &str = "#cloud-config";
 
-/// What cloud-init does for the caller.
+/// The caller's settings for cloud-init.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct UserData {
@@ -52,15 +52,15 @@ impl UserData {
             let message = format!("the path {path:?} of a file in the guest is not absolute");
             return Err(Error::refused(message, "begin it with a slash"));
         }
-        let lines = [&self.timezone, &self.locale, &self.password].into_iter().flatten();
-        if lines
-            .chain(&self.packages)
-            .any(|line| line.is_empty() || line.contains(char::is_control))
+        let named =
+            [("time zone", &self.timezone), ("locale", &self.locale), ("password", &self.password)];
+        let lines = named.into_iter().filter_map(|(what, line)| Some((what, line.as_ref()?)));
+        let mut lines = lines.chain(self.packages.iter().map(|name| ("name of a package", name)));
+        if let Some((what, _)) =
+            lines.find(|(_, line)| line.is_empty() || line.contains(char::is_control))
         {
-            return Err(Error::refused(
-                "a time zone, locale, package or password is empty or has a control character",
-                "give one line of text",
-            ));
+            let message = format!("the {what} is empty or has a control character");
+            return Err(Error::refused(message, "give one line of text"));
         }
         self.texts().try_for_each(|text| keys_of(text).map(drop))
     }

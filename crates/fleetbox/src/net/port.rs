@@ -18,20 +18,20 @@ pub(crate) struct Port {
 /// How many frames passed a port.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct PortCounts {
-    /// Those of the guest.
+    /// The frames that the guest sent.
     pub sent: u64,
-    /// Those for the guest.
+    /// The frames for the guest.
     pub received: u64,
-    /// Those that the guest did not take.
+    /// The frames that the guest did not take.
     pub lost: u64,
 }
 
 /// The place whose frames a capture gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CapturePoint {
-    /// Those of the port with this number.
+    /// The port with this number.
     Port(u32),
-    /// Those of the network with this number.
+    /// The network with this number.
     Network(u8),
 }
 

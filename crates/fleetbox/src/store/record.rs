@@ -53,7 +53,7 @@ pub(crate) struct VmRecord {
     pub placed_disks: Vec<PlacedDisk>,
     /// More names by which the other members reach it.
     pub aliases: Vec<Name>,
-    /// What its test calls it.
+    /// The VM's label in its test.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub label: Option<Name>,
     /// The snapshot that it was last saved in, or was made from.

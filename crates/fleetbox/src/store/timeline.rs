@@ -71,7 +71,7 @@ pub enum TimelineEvent {
     /// The helper that prepared the guest for a snapshot ended, and could not do all its work.
     #[non_exhaustive]
     HelperFailed {
-        /// What it could not do, and why.
+        /// The step that failed, and the reason.
         why: String,
     },
     /// The machine ended, for any reason.

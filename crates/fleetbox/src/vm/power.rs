@@ -91,7 +91,7 @@ impl Vm {
     /// [kernel](crate::VmBuilder::kernel) again.
     ///
     /// # Errors
-    /// Those of the two calls.
+    /// The errors of [`Vm::stop`] and [`Vm::power_on`].
     pub async fn restart(&self) -> Result<()> {
         self.stop().await?;
         self.power_on().await

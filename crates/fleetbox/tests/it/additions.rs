@@ -30,7 +30,7 @@ async fn impossible_additions_are_refused_and_leave_nothing() {
         (vm().kernel("/no/such"), InvalidPath, "cannot be opened"),
         (vm().kernel("Cargo.toml"), InvalidSpec, "has no known format"),
         (vm().initrd("/dev/zero"), InvalidPath, "not a regular file"),
-        (vm().modules("src"), InvalidSpec, "without their kernel"),
+        (vm().modules("src"), InvalidSpec, "without a kernel"),
         (vm().kernel_args("a\nb"), InvalidSpec, "printable"),
         (vm().kernel_args("quiet").firmware(Firmware::Uefi), InvalidSpec, "boot loader chooses"),
         (vm().disk(Disk::file("data", "src")), InvalidPath, "not a regular file"),

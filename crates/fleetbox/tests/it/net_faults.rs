@@ -26,8 +26,12 @@ async fn words(cluster: &Cluster) -> Result<Vec<&'static str>> {
 }
 
 async fn until_healed(cluster: &Cluster) -> Result<()> {
+    until_only(cluster, &[]).await
+}
+
+async fn until_only(cluster: &Cluster, faults: &[&str]) -> Result<()> {
     let began = Instant::now();
-    while !cluster.faults().await?.is_empty() {
+    while words(cluster).await? != faults {
         assert!(began.elapsed() < Duration::from_mins(2), "{:?}", cluster.faults().await?);
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -55,15 +59,11 @@ async fn each_fault_lasts_as_long_as_its_guard() -> Result<()> {
     // Each fault can be healed alone.
     alone.heal().await?;
     drop(split);
-    while words(&cluster).await? != ["cut", "egress", "link"] {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    until_only(&cluster, &["cut", "egress", "link"]).await?;
     // A kept fault stays without its guard.
     cut.keep().await?;
     drop((offline, link));
-    while words(&cluster).await? != ["cut"] {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    until_only(&cluster, &["cut"]).await?;
     let kept = cluster.faults().await?.remove(0);
     assert!(kept.kept);
     assert!(matches!(&kept.what, FaultKind::Cut { from, .. } if *from == vm[0]));

@@ -5,7 +5,6 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use bytes::Bytes;
 use russh::server::{self, Msg};
@@ -20,8 +19,6 @@ use super::gate::Paused;
 const STDERR: u32 = 1;
 /// How much of a command's output is sent at once.
 const CHUNK_BYTES: usize = 32 * 1024;
-/// The pause between looks at whether all output of a command that has ended is sent.
-const LOOK: Duration = Duration::from_millis(2);
 
 /// A command and all processes in its process group. Dropping it kills them.
 struct ProcessGroup {
@@ -67,7 +64,7 @@ pub(super) async fn run(
     let mut input = Some(input);
     let mut ended = None;
     let mut reported = false;
-    let mut look = tokio::time::interval(LOOK);
+    let mut look = tokio::time::interval(crate::waits::FAKE_OUTPUT_POLL);
     {
         let pumping = async {
             tokio::join!(

@@ -58,7 +58,7 @@ impl Command {
             );
         }
         let mark = CommandMark::new();
-        // Those who write to standard input set their pipe afterwards.
+        // Callers that write to standard input set their pipe afterwards.
         let input = match &self.stdin {
             Some(Stdin::Bytes(bytes)) => Some(Box::new(Cursor::new(bytes.clone())) as Input),
             _ => None,

@@ -16,7 +16,7 @@ use crate::waits;
 
 /// How guests use the host's processor here.
 pub(crate) const ACCEL: Accel = Accel::Kvm;
-/// What provides it.
+/// The provider of hardware virtualization.
 pub(crate) const NAME: &str = "KVM";
 
 /// A user other than root.

@@ -8,7 +8,7 @@ use crate::model::machine::Accel;
 
 /// How guests use the host's processor here.
 pub(crate) const ACCEL: Accel = Accel::Hvf;
-/// What provides it.
+/// The provider of hardware virtualization.
 pub(crate) const NAME: &str = "Hypervisor.framework";
 
 /// Why the framework cannot be used.
