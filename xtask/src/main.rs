@@ -1,7 +1,8 @@
 //! Owns the project's chores: `tidy` checks rules about the source, `bench` measures performance, `campaign` kills processes
 //! at random moments, `catalog` refreshes the pinned images, `fuzz` runs the fuzz targets, `nested` runs the tests on a
-//! working KVM, and `check-macos` and `release` build for Macs. Nothing here is part of a release.
+//! working KVM, `check-arm` tests for aarch64 Linux, and `check-macos` and `release` build for Macs. Nothing here is part of a release.
 
+mod arm;
 mod bench;
 mod campaign;
 mod catalog;
@@ -43,6 +44,8 @@ enum Task {
     Fuzz(fuzz::Args),
     /// Run fleetbox's own tests on a working KVM, inside a machine that fleetbox emulates
     Nested(nested::Args),
+    /// Lint and link the crates for aarch64 Linux, and run their unit tests under qemu-user
+    CheckArm(arm::Args),
     /// Lint and link the crates and their tests for macOS, sign the command, and read it back
     CheckMacos(macos::Args),
     /// Build and sign the command for macOS, below target/macos
@@ -56,6 +59,7 @@ fn main() -> ExitCode {
         Task::Campaign(args) => campaign::run(&root(), &args),
         Task::Catalog(args) => catalog::run(&root(), &args),
         Task::Fuzz(args) => fuzz::run(&root(), &args),
+        Task::CheckArm(args) => arm::check(&root(), &args),
         Task::CheckMacos(args) => macos::check(&root(), &args),
         Task::Release(args) => macos::release(&root(), &args),
         Task::Nested(args) => nested::run(&root(), &args),

@@ -10,12 +10,15 @@ use std::path::{Path, PathBuf};
 
 use sha2::{Digest, Sha256};
 
-use self::toolchain::Toolchain;
+pub(crate) use self::toolchain::Toolchain;
 use crate::failure::{Failure, Outcome};
 
 const TARGETS: [&str; 2] = ["aarch64-apple-darwin", "x86_64-apple-darwin"];
 /// The oldest macOS on which the command starts.
 const DEPLOYMENT_TARGET: &str = "13.0";
+/// With clippy as the compiler of the workspace's crates, one pass lints and links.
+pub(crate) const LINTING: [(&str, &str); 2] =
+    [("RUSTC_WORKSPACE_WRAPPER", "clippy-driver"), ("CLIPPY_ARGS", "-Dwarnings")];
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -33,9 +36,7 @@ pub(crate) fn check(root: &Path, args: &Args) -> Outcome<bool> {
         let mut cargo = tools.cargo(target)?;
         cargo.args(["--workspace", "--exclude", "xtask", "--all-targets", "--keep-going"]);
         // The features for fuzzing and measuring are for Linux.
-        cargo.args(["--features", "unstable-fake"]);
-        // With clippy as the compiler of the workspace's crates, one pass lints and links.
-        cargo.env("RUSTC_WORKSPACE_WRAPPER", "clippy-driver").env("CLIPPY_ARGS", "-Dwarnings");
+        cargo.args(["--features", "unstable-fake"]).envs(LINTING);
         signed(tools, &mut cargo, target, "debug")
     })
 }

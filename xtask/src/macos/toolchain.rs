@@ -14,13 +14,13 @@ pub(super) const LIBRARIES: &str = include_str!("libraries.txt");
 const RUST_SOURCE: &str = "lib/rustlib/src/rust/library";
 const HINT: &str = "run scripts/macos-tools, and install llvm";
 
-pub(super) struct Toolchain {
+pub(crate) struct Toolchain {
     pub root: PathBuf,
     rust_source: PathBuf,
 }
 
 impl Toolchain {
-    pub(super) fn find(root: &Path) -> Outcome<Self> {
+    pub(crate) fn find(root: &Path) -> Outcome<Self> {
         let ask = |question: &str| -> Outcome<String> {
             let said = process::run(process::command("rustc").arg(question))?.stdout;
             Ok(String::from_utf8_lossy(&said).trim().to_owned())
@@ -56,14 +56,25 @@ impl Toolchain {
         command
     }
 
-    /// The beginning of a build for the target.
+    /// The beginning of a command of cargo for any target that zig knows.
+    pub(crate) fn cross(&self, verb: &str, target: &str) -> Command {
+        let mut cargo = self.command("cargo-zigbuild");
+        cargo.args([verb, "--locked", "-Zbuild-std", "--target", target]);
+        cargo
+            .env("CARGO_TARGET_DIR", self.build_dir())
+            .env("CARGO_PROFILE_DEV_DEBUG", "0")
+            // These let the stable compiler build its own standard library, from a source outside of its directory.
+            .env("RUSTC_BOOTSTRAP", "1")
+            .env("__CARGO_TESTS_ONLY_SRC_ROOT", &self.rust_source);
+        cargo
+    }
+
+    /// The beginning of a build for a Mac.
     pub(super) fn cargo(&self, target: &str) -> Outcome<Command> {
         let stubs = self.build_dir().join("stubs");
         write_stubs(&stubs)?;
-        let mut cargo = self.command("cargo-zigbuild");
-        cargo.args(["zigbuild", "--locked", "-Zbuild-std", "--target", target]);
+        let mut cargo = self.cross("zigbuild", target);
         cargo
-            .env("CARGO_TARGET_DIR", self.build_dir())
             .env(
                 "CARGO_ENCODED_RUSTFLAGS",
                 format!(
@@ -71,11 +82,7 @@ impl Toolchain {
                     stubs.display()
                 ),
             )
-            .env("CARGO_PROFILE_DEV_DEBUG", "0")
-            .env("MACOSX_DEPLOYMENT_TARGET", DEPLOYMENT_TARGET)
-            // These let the stable compiler build its own standard library, from a source outside of its directory.
-            .env("RUSTC_BOOTSTRAP", "1")
-            .env("__CARGO_TESTS_ONLY_SRC_ROOT", &self.rust_source);
+            .env("MACOSX_DEPLOYMENT_TARGET", DEPLOYMENT_TARGET);
         Ok(cargo)
     }
 }

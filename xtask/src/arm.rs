@@ -1,0 +1,52 @@
+//! Owns the check for aarch64 Linux on another host: it lints and links the library and the command, and runs their unit tests
+//! under qemu-user, which the kernel must know (`binfmt_misc`). It must not install anything.
+//!
+//! The target with glibc needs that library in its usual place (Debian's `libc6:arm64`). `QEMU_LD_PREFIX` would also redirect `/`.
+
+use std::path::Path;
+
+use crate::failure::{Failure, Outcome};
+use crate::macos::{LINTING, Toolchain};
+
+const TARGETS: [&str; 2] = ["aarch64-unknown-linux-gnu", "aarch64-unknown-linux-musl"];
+/// The tests of what qemu-user does not emulate: user namespaces, nftables, seccomp, and the error of a failed `exec`.
+const NOT_EMULATED: &[&str] =
+    &["net::linux::", "net::lab::", "seccomp::", "what_is_no_usable_cloud_hypervisor"];
+/// The tests that take minutes there, or that have a time limit. Not even the standard library is optimized.
+const TOO_SLOW: &[&str] = &[
+    "ssh::tests::",
+    "flipped_bits",
+    "no_bit_of_a_small_one",
+    "every_kind_",
+    "what_leads_astray",
+    "two_copies_into_one",
+    "sizes_around_a_block",
+    "a_flood_is_bounded",
+    "a_packed_disk_is_unpacked",
+    "what_is_not_understood_is_left_alone",
+    "what_cannot_be_unpacked_is_named",
+    "hostile_scripts_end",
+    "a_warm_resolve_takes_no_time",
+    "while_others_do_the_opposite",
+];
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// The targets to build for
+    #[arg(value_name = "TARGET", default_values = TARGETS, value_parser = TARGETS)]
+    targets: Vec<String>,
+}
+
+/// Returns whether all tests pass.
+pub(crate) fn check(root: &Path, args: &Args) -> Outcome<bool> {
+    let tools = Toolchain::find(root)?;
+    let mut passed = true;
+    for target in &args.targets {
+        let mut cargo = tools.cross("test", target);
+        cargo.args(["--workspace", "--exclude", "xtask", "--features", "unstable-fake"]);
+        cargo.args(["--lib", "--bins", "--no-fail-fast", "--"]).envs(LINTING);
+        cargo.args(NOT_EMULATED.iter().chain(TOO_SLOW).flat_map(|test| ["--skip", test]));
+        passed &= cargo.status().map_err(Failure::by("cannot run cargo-zigbuild"))?.success();
+    }
+    Ok(passed)
+}
