@@ -275,6 +275,8 @@ pub(crate) const CONDITION_POLL: Backoff = Backoff::from_millis(20, 500);
 pub(crate) const CONDITION_GUEST_FIRST_PAUSES: &str = "0.02 0.05 0.1 0.2";
 pub(crate) const CONDITION_GUEST_PAUSES: &str =
     "0.2 0.2 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3";
+/// How long only the new lines of a journal are read, before all of it is read again. The time doubles with each round.
+pub(crate) const CONDITION_JOURNAL_AGAIN: Duration = Duration::from_secs(3);
 /// How long an HTTP server may take to answer before it is asked again.
 pub(crate) const CONDITION_HTTP_ANSWER: Duration = Duration::from_secs(10);
 /// How long a script may take beyond its own pauses, on a slow guest.
@@ -361,6 +363,9 @@ pub(crate) const IMAGE_BUILD_CLEANUP: Duration = Duration::from_secs(15);
 
 /// How long a guest's connection through the gateway may be silent before the guest is probed.
 pub(crate) const FLOW_PROBE: Duration = Duration::from_mins(1);
+/// How long a guest may acknowledge nothing before its connection gets congestion control. It is shorter than the second
+/// after which smoltcp sends again.
+pub(crate) const FLOW_STALL: Duration = Duration::from_millis(500);
 /// How long the guest may be silent then. It may stand still for minutes, for example while its monitor is stopped.
 pub(crate) const FLOW_SILENCE: Duration = Duration::from_mins(5);
 /// An ended connection is dropped if its next timer is further away than this: that timer only waits for late packets.

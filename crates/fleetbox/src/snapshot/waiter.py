@@ -379,6 +379,8 @@ def journal():
             if time.monotonic() > deadline:
                 break
             time.sleep(0.005)
+        # The new daemon listens before it renames the old one's file, which journalctl would miss meanwhile.
+        settle(JOURNAL)
     finally:
         thaw()
 

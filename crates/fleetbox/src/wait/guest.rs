@@ -101,19 +101,46 @@ const JOURNAL: &str = "look() {
 }
 ";
 
+/// journalctl silently leaves out a file that journald renames at that moment, as it does when it rotates or restarts. A
+/// cursor would skip those lines for ever, so the whole journal is read again, ever more rarely.
 pub(super) async fn journal(vm: &Vm, pattern: &Regex, seen: &LastSeen) -> Result<()> {
-    let mut cursor = String::new();
+    let mut again = waits::CONDITION_JOURNAL_AGAIN;
     loop {
-        let output = ask(vm, JOURNAL, &[&cursor], seen).await?;
-        let text = output.stdout_text();
-        for line in text.lines() {
-            match line.strip_prefix("-- cursor: ") {
-                Some(place) => place.clone_into(&mut cursor),
-                None if pattern.is_match(line) => return Ok(()),
-                None => seen.set(line),
+        let mut cursor = String::new();
+        if journal_matches(vm, pattern, &mut cursor, seen).await? {
+            return Ok(());
+        }
+        let follow = async {
+            // sudo logs each look, so there are always new lines and the script never pauses by itself.
+            let mut backoff = waits::CONDITION_POLL;
+            while !journal_matches(vm, pattern, &mut cursor, seen).await? {
+                backoff.pause().await;
             }
+            Ok(())
+        };
+        if let Ok(followed) = tokio::time::timeout(again, follow).await {
+            return followed;
+        }
+        again *= 2;
+    }
+}
+
+/// Waits for lines after the cursor, and moves the cursor behind them. Returns whether one of them matches.
+async fn journal_matches(
+    vm: &Vm,
+    pattern: &Regex,
+    cursor: &mut String,
+    seen: &LastSeen,
+) -> Result<bool> {
+    let output = ask(vm, JOURNAL, &[cursor], seen).await?;
+    for line in output.stdout_text().lines() {
+        match line.strip_prefix("-- cursor: ") {
+            Some(place) => place.clone_into(cursor),
+            None if pattern.is_match(line) => return Ok(true),
+            None => seen.set(line),
         }
     }
+    Ok(false)
 }
 
 pub(super) async fn command(vm: &Vm, line: &str, seen: &LastSeen) -> Result<()> {

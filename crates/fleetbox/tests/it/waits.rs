@@ -56,6 +56,10 @@ async fn a_wait_says_what_it_saw_last() -> Result<()> {
     vm.wait(all([command("test -e ~/there").succeeds(), file("/dev/null")])).await?;
     vm.ssh("echo 'web[1]: ready' >> ~/journal").await?;
     vm.wait(journal("ready$")?).await?;
+    // This line turns up before the cursor, like one in a file that journalctl has missed.
+    vm.ssh("(timeout 1 tail -f /dev/null; echo 'web[1]: missed' > ~/journal) >/dev/null 2>&1 &")
+        .await?;
+    vm.wait(journal("missed$")?).await?;
     vm.destroy().await?;
     let gone = vm.wait(port(22)).await.unwrap_err();
     assert_ne!(gone.kind(), ErrorKind::TimedOut, "{gone:?}");
