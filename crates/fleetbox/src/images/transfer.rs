@@ -191,7 +191,9 @@ impl Transfer<'_> {
                 .because("the server redirects from https to http")
                 .hint("use a server that does not, or fetch the file and give its path")
                 .into(),
-            ureq::Error::LargeResponseHeader(..) => {
+            // Which of these limits an endless head meets first depends on how much of it one read returns.
+            ureq::Error::LargeResponseHeader(..)
+            | ureq::Error::Protocol(ureq_proto::Error::HttpParseTooManyHeaders) => {
                 self.error().because("the headers of the server's answer are too long").into()
             }
             ureq::Error::BadUri(_)

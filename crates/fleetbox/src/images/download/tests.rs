@@ -120,10 +120,15 @@ fn endless(_: usize, _: Option<usize>, _: &[u8], out: &mut TcpStream) {
     }
 }
 
-fn endless_head(_: usize, _: Option<usize>, _: &[u8], out: &mut TcpStream) {
+fn endless_head<const LINE_BYTES: usize>(
+    _: usize,
+    _: Option<usize>,
+    _: &[u8],
+    out: &mut TcpStream,
+) {
     let mut alive = write!(out, "HTTP/1.1 200 OK\r\n");
     while alive.is_ok() {
-        alive = write!(out, "X-Long: {}\r\n", "x".repeat(1000));
+        alive = write!(out, "X-Long: {}\r\n", "x".repeat(LINE_BYTES));
     }
 }
 
@@ -253,11 +258,16 @@ fn a_file_without_a_length_ends_at_its_bound() {
 
 #[tokio::test]
 async fn a_head_without_an_end_is_no_answer() {
-    let (home, server) = (home(), serve(content(), endless_head));
-    let error = get(&home, &server.url).await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Download);
-    assert!(error.report().contains("headers of the server's answer are too long"), "{error:?}");
-    assert_eq!(server.requests.load(Ordering::SeqCst), 1);
+    for answer in [endless_head::<1>, endless_head::<4000>] {
+        let (home, server) = (home(), serve(content(), answer));
+        let error = get(&home, &server.url).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Download);
+        assert!(
+            error.report().contains("headers of the server's answer are too long"),
+            "{error:?}"
+        );
+        assert_eq!(server.requests.load(Ordering::SeqCst), 1);
+    }
 }
 
 #[tokio::test]
