@@ -19,8 +19,9 @@ use std::process::ExitCode;
 use clap::error::ErrorKind as Usage;
 use clap::{CommandFactory, Parser};
 use fleetbox::{Blame, Error, ErrorKind};
+use tokio::runtime::{Builder, Runtime};
 
-use crate::args::Args;
+use crate::args::{Args, Command};
 
 /// The outcome of a command: the process's exit code, or an error to report.
 type Outcome = Result<u8, Error>;
@@ -34,14 +35,13 @@ fn main() -> ExitCode {
         Err(error) => return ExitCode::from(refuse(&error, &words)),
     };
     start_log(args.verbose);
-    let runtime =
-        match tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build() {
-            Ok(runtime) => runtime,
-            Err(e) => {
-                report::failed_by("cannot start a runtime", &e);
-                return ExitCode::from(70);
-            }
-        };
+    let runtime = match runtime(&args.command) {
+        Ok(runtime) => runtime,
+        Err(e) => {
+            report::failed_by("cannot start a runtime", &e);
+            return ExitCode::from(70);
+        }
+    };
     let has_guest_code = args.command.has_guest_code();
     let needs_a_machine = args.command.needs_a_machine();
     let takes_signals = has_guest_code || args.command.ends_by_interrupt();
@@ -71,6 +71,15 @@ fn main() -> ExitCode {
     let limit = if has_guest_code { waits::CLEANUP_OF_GUEST_COMMAND } else { waits::CLEANUP };
     runtime.shutdown_timeout(limit);
     ExitCode::from(code)
+}
+
+/// Starting and ending worker threads would take a sixth of the time of `ls`, which scripts call often.
+fn runtime(command: &Command) -> std::io::Result<Runtime> {
+    if matches!(command, Command::Ls(_)) {
+        Builder::new_current_thread().enable_all().build()
+    } else {
+        Builder::new_multi_thread().worker_threads(2).enable_all().build()
+    }
 }
 
 /// Prints help or the version if the user asked for it, otherwise what is wrong with the command line.

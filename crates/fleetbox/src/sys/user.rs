@@ -6,6 +6,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::system;
 use crate::error::{Error, ErrorKind, Result};
@@ -92,10 +93,18 @@ pub(crate) fn is_privileged() -> bool {
     if !rustix::process::geteuid().is_root() {
         return false;
     }
+    if HAS_SEVERAL_USERS.load(Ordering::Relaxed) {
+        return true;
+    }
     // Without this file there are no user namespaces.
-    let Ok(map) = std::fs::read_to_string("/proc/self/uid_map") else { return true };
-    several_users(&map)
+    let has = std::fs::read_to_string("/proc/self/uid_map").map_or(true, |map| several_users(&map));
+    HAS_SEVERAL_USERS.store(has, Ordering::Relaxed);
+    has
 }
+
+/// Whether the process's user namespace is known to have several users. Each opening of a file asks for that. Whoever enters
+/// another user namespace must clear it.
+pub(super) static HAS_SEVERAL_USERS: AtomicBool = AtomicBool::new(false);
 
 /// The last number of each line is the number of users (`user_namespaces(7)`).
 fn several_users(map: &str) -> bool {

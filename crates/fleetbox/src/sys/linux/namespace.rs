@@ -57,6 +57,7 @@ fn enter_as(tier: Tier) -> Result<(), StepError> {
     let unshared = unsafe { unshare_unsafe(flags) };
     step(what, Some(limit), unshared.map_err(io::Error::from))?;
     if tier == Tier::User {
+        crate::sys::user::HAS_SEVERAL_USERS.store(false, std::sync::atomic::Ordering::Relaxed);
         for (what, path, text) in &become_root(uid, gid) {
             step(what, None, write(path, text))?;
         }
