@@ -20,7 +20,10 @@ use crate::waits;
 /// one byte more, smoltcp would scale its window by 16, and a guest could fill 65,535 × 16 bytes before it knows the
 /// scale.
 pub(super) const LARGE_BUFFER_BYTES: usize = 512 * 1024 - 1;
-/// The same for a guest that has many connections. A hostile guest fills each of them, and leaves it full.
+/// What such a connection has instead towards the guest, if it uses IPv4: an emulated guest takes megabytes in one turn. With
+/// IPv6 a segment is one frame, and so many frames would not fit into a tap's queue of 1,000.
+const LONG_SEND_BYTES: usize = 2 * 1024 * 1024;
+/// The memory for each direction if the guest has many connections. A hostile guest fills each of them, and leaves it full.
 pub(super) const SMALL_BUFFER_BYTES: usize = 32 * 1024;
 
 /// One connection. It has its own set of sockets, so that a packet is compared with this connection only.
@@ -28,6 +31,8 @@ pub(super) struct Flow {
     sockets: SocketSet<'static>,
     handle: SocketHandle,
     host: HostEnd,
+    /// When the guest last acknowledged bytes, or had none to acknowledge.
+    moved: Instant,
 }
 
 /// The host's side of a connection.
@@ -71,7 +76,7 @@ pub(super) enum Standing {
 impl Flow {
     /// A connection that the guest opens to `to`. It gets no answer before [`Flow::accept`].
     pub(super) fn from_guest(to: SocketAddr, buffer_bytes: usize) -> Option<Self> {
-        Self::new(buffer_bytes, |socket| {
+        Self::new(buffer_bytes, to.is_ipv4(), |socket| {
             socket.pause_synack(true);
             socket.listen(IpEndpoint::from(to)).is_ok()
         })
@@ -89,16 +94,23 @@ impl Flow {
         let connect = |socket: &mut Socket<'_>| {
             socket.connect(context, guest, IpEndpoint::from(from)).is_ok()
         };
-        let mut flow = Self::new(buffer_bytes, connect)?;
+        let mut flow = Self::new(buffer_bytes, guest.is_ipv4(), connect)?;
         flow.host = HostEnd::Open(HostStream::new(stream));
         Some(flow)
     }
 
-    fn new(buffer_bytes: usize, begin: impl FnOnce(&mut Socket<'_>) -> bool) -> Option<Self> {
-        let buffer = || SocketBuffer::new(vec![0; buffer_bytes]);
-        let mut socket = Socket::new(buffer(), buffer());
+    fn new(
+        buffer_bytes: usize,
+        is_ipv4: bool,
+        begin: impl FnOnce(&mut Socket<'_>) -> bool,
+    ) -> Option<Self> {
+        let is_long = is_ipv4 && buffer_bytes == LARGE_BUFFER_BYTES;
+        let send_bytes = if is_long { LONG_SEND_BYTES } else { buffer_bytes };
+        let buffer = |bytes| SocketBuffer::new(vec![0; bytes]);
+        let mut socket = Socket::new(buffer(buffer_bytes), buffer(send_bytes));
         socket.set_nagle_enabled(false);
-        socket.set_congestion_control(CongestionControl::Cubic);
+        // Until `Flow::notice_stall` says otherwise, only the guest's window limits what is under way.
+        socket.set_congestion_control(CongestionControl::None);
         // Without probes a connection whose guest has vanished would stay for ever.
         let stack = |duration: Duration| StackDuration::from_millis(duration.as_millis() as u64);
         socket.set_keep_alive(Some(stack(waits::FLOW_PROBE)));
@@ -108,7 +120,7 @@ impl Flow {
         }
         let mut sockets = SocketSet::new(Vec::with_capacity(1));
         let handle = sockets.add(socket);
-        Some(Self { sockets, handle, host: HostEnd::Awaited })
+        Some(Self { sockets, handle, host: HostEnd::Awaited, moved: Instant::ZERO })
     }
 
     pub(super) fn is_large(&self) -> bool {
@@ -138,13 +150,18 @@ impl Flow {
 
     /// Takes in the packet that the device has, and sends the answer if there is one.
     pub(super) fn take(&mut self, stack: &mut Interface, now: Instant, device: &mut impl Device) {
+        let waiting = self.socket().send_queue();
         while stack.poll_ingress_single(now, device, &mut self.sockets)
             != PollIngressSingleResult::None
         {}
+        if self.socket().send_queue() < waiting {
+            self.moved = now;
+        }
     }
 
     /// Carries bytes both ways and sends packets, until either side has to wait.
     pub(super) fn serve(&mut self, stack: &mut Interface, now: Instant, device: &mut impl Device) {
+        self.notice_stall(now);
         loop {
             let carried = self.carry();
             let mut sent = false;
@@ -154,6 +171,20 @@ impl Flow {
             if !carried && !sent {
                 return;
             }
+        }
+    }
+
+    /// Turns congestion control on once the connection has stalled, as on an impaired link. A healthy link needs none, and
+    /// smoltcp's is slow there: its window grows by one segment for each acknowledgement, and Linux sends only one for hundreds
+    /// of segments that arrive together.
+    fn notice_stall(&mut self, now: Instant) {
+        let socket: &mut Socket<'_> = self.sockets.get_mut(self.handle);
+        if socket.send_queue() == 0 {
+            self.moved = now;
+        } else if now > self.moved + waits::FLOW_STALL.into()
+            && socket.congestion_control() == CongestionControl::None
+        {
+            socket.set_congestion_control(CongestionControl::Cubic);
         }
     }
 

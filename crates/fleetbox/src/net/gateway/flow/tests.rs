@@ -1,4 +1,4 @@
-//! Owns the tests of how a connection ends. The guest is a second TCP stack, and the clock is the test's own.
+//! Owns the tests of how a connection stalls and ends. The guest is a second TCP stack, and the clock is the test's own.
 
 use std::net::{Ipv4Addr, TcpListener};
 
@@ -51,7 +51,7 @@ impl OpenConnection {
         let mut guest_stack = stack(from);
         let connect =
             |socket: &mut Socket<'_>| socket.connect(guest_stack.context(), (to, 80), 9).is_ok();
-        let guest = Flow::new(LARGE_BUFFER_BYTES, connect).unwrap();
+        let guest = Flow::new(LARGE_BUFFER_BYTES, true, connect).unwrap();
         let mut new =
             Self { now: Instant::ZERO, flow, gateway: stack(to), guest, guest_stack, peer };
         new.until(|new| new.flow.standing() == Standing::Open);
@@ -140,4 +140,22 @@ fn a_guest_that_has_closed_and_forgotten_the_connection_has_sent_all_the_same() 
     peer.set_nonblocking(false).unwrap();
     peer.read_to_end(&mut heard).unwrap();
     assert_eq!(heard.len(), 300_000);
+}
+
+#[test]
+fn only_a_connection_that_has_stalled_holds_bytes_back() {
+    const BYTES: usize = 60_000;
+    let mut open = OpenConnection::new();
+    // The frames are lost. Before them the connection was idle, which is no stall.
+    let mut sent_after = |seconds, bytes| {
+        let mut lost = Outbox::default();
+        open.now += StackDuration::from_secs(seconds);
+        open.flow.serve(&mut open.gateway, open.now, &mut wire(None, &mut lost));
+        assert_eq!(open.flow.socket().send_slice(&vec![7; bytes]), Ok(bytes));
+        open.flow.serve(&mut open.gateway, open.now, &mut wire(None, &mut lost));
+        lost.frames.iter().map(|frame| frame.bytes.len()).sum::<usize>()
+    };
+    assert!(sent_after(2, BYTES) > BYTES);
+    assert!((1..=LINK.mtu + ETHERNET_BYTES).contains(&sent_after(2, 0)));
+    open.until(|open| open.guest.socket().recv_queue() == BYTES);
 }
