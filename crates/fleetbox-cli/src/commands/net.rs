@@ -344,9 +344,10 @@ async fn traffic(names: Vec<String>, output: &Output) -> Outcome {
         Format::Json => render::json(&cards),
         Format::Text if cards.is_empty() => Ok(()),
         Format::Text => render::rows(
-            &["NAME", "NETWORK", "MAC", "SENT", "RECEIVED", "LOST"],
+            &["NAME", "NETWORK", "MAC", "SENT", "RECEIVED", "LOST", "DROPPED"],
             cards.into_iter().map(|card| {
-                let counts = [card.sent, card.received, card.lost].map(|count| count.to_string());
+                let counts = [card.sent, card.received, card.lost, card.dropped]
+                    .map(|count| count.to_string());
                 [card.vm, card.network, card.mac].into_iter().chain(counts).collect()
             }),
         ),

@@ -10,7 +10,9 @@ use std::time::Duration;
 use tokio::net::UnixStream;
 
 use super::frame::Frames;
-use super::message::{Envelope, HolderStatus, MemberAction, MemberEnded, Outage, Reply, Request};
+use super::message::{
+    Envelope, HolderStatus, MemberAction, MemberEnded, Outage, Reply, Request, SocketKind,
+};
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::fault::{FaultFilter, FaultInfo, FaultKind};
 use crate::model::machine::{BootPlan, NetworkKind};
@@ -98,8 +100,8 @@ impl Client {
     }
 
     /// A socket connected to the guest's port from inside the cluster's network, for a stream or for datagrams.
-    pub(crate) async fn connect(&self, vm: &Name, port: u16, datagrams: bool) -> Result<OwnedFd> {
-        let request = Request::Connect { vm: vm.clone(), port, datagrams };
+    pub(crate) async fn connect(&self, vm: &Name, port: u16, kind: SocketKind) -> Result<OwnedFd> {
+        let request = Request::Connect { vm: vm.clone(), port, kind };
         match self.ask(request, waits::HOLDER_REPLY).await.map_err(|e| about(vm, e))? {
             (Reply::Connected, Some(fd)) => Ok(fd),
             (other, _) => Err(unexpected(&other)),

@@ -52,7 +52,7 @@ pub(crate) enum Request {
     /// Asks for the holder's members and their state.
     Status,
     /// Asks for a connected socket, for a stream or for datagrams. The reply carries the fd.
-    Connect { vm: Name, port: u16, datagrams: bool },
+    Connect { vm: Name, port: u16, kind: SocketKind },
     /// Listens at an address of the host for a port of the guest. Only a published port may be at another address than
     /// the loopback's.
     Forward { vm: Name, port: u16, listen: SocketAddr, published: bool },
@@ -102,6 +102,16 @@ pub(crate) enum Outage {
     Paused,
     /// Its power is cut, and it boots again later.
     Off,
+}
+
+/// The protocol of a socket to a guest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum SocketKind {
+    Tcp,
+    Udp,
+    /// UDP to the guest's IPv6 address. TCP tries that address by itself, because it learns of a closed port.
+    Udp6,
 }
 
 /// What is done to a member.

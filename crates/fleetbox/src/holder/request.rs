@@ -35,8 +35,8 @@ pub(super) async fn answer(
             }
             return Ok(None);
         }
-        Request::Connect { vm, port, datagrams } => {
-            socket = Some(state.connect(&vm, port, datagrams).await?);
+        Request::Connect { vm, port, kind } => {
+            socket = Some(state.connect(&vm, port, kind).await?);
             reply = Reply::Connected;
         }
         Request::Fault { fault, network } => {

@@ -6,6 +6,7 @@ use tokio::net::TcpStream;
 
 use super::held::FoundWatch;
 use crate::control::client::Client;
+use crate::control::message::SocketKind;
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::spec::Name;
 use crate::ssh::keys::{self, KeyKind};
@@ -59,7 +60,7 @@ fn watched_session(
 }
 
 pub(crate) async fn dial(client: &Client, vm: &Name, port: u16) -> Result<TcpStream> {
-    let fd = client.connect(vm, port, false).await?;
+    let fd = client.connect(vm, port, SocketKind::Tcp).await?;
     let stream = std::net::TcpStream::from(fd);
     stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)).map_err(|e| {
         Error::new(ErrorKind::Connect, format!("cannot use the connection to port {port}"))

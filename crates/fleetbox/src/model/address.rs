@@ -98,6 +98,11 @@ pub(crate) fn is_host_side(address: IpAddr) -> bool {
     is_gateway(address) || address == HOST || address == HOST6
 }
 
+/// The address from which the host connects to that address of a guest.
+pub(crate) fn host_for(guest: IpAddr) -> IpAddr {
+    if guest.is_ipv4() { HOST.into() } else { HOST6.into() }
+}
+
 /// Reads a MAC address in its usual form, `52:54:00:0a:d5:0a`.
 pub(crate) fn mac(text: &str) -> Option<Mac> {
     let mut mac = Mac::default();

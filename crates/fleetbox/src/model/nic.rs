@@ -230,6 +230,9 @@ pub struct NicTraffic {
     pub received: u64,
     /// How many frames were lost because the guest did not take them.
     pub lost: u64,
+    /// How many of the guest's packets the gateway dropped for lack of room, for example because the guest has too many
+    /// connections.
+    pub dropped: u64,
 }
 
 /// The further cards of the member with that address. `numbers` has the network's number for each.

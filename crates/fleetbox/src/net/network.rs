@@ -138,10 +138,10 @@ impl Network {
     }
 
     /// Makes a datagram socket that is connected to a guest, from the host's address.
-    pub(crate) async fn connect_udp(&self, to: SocketAddrV4) -> io::Result<OwnedFd> {
+    pub(crate) async fn connect_udp(&self, to: SocketAddr) -> io::Result<OwnedFd> {
         match &self.kernel {
-            Some(kernel) => kernel.connect_udp(to.into()).await,
-            None => self.switch.connect_udp(to.into()).await,
+            Some(kernel) => kernel.connect_udp(to).await,
+            None => self.switch.connect_udp(to).await,
         }
     }
 
@@ -156,9 +156,12 @@ impl Network {
 
     /// How many frames passed the port with that number.
     pub(crate) async fn counts(&self, port: u32) -> io::Result<PortCounts> {
+        let counts = self.switch.counts(port).await?;
         match &self.kernel {
-            Some(kernel) => kernel.counts(port).await,
-            None => self.switch.counts(port).await,
+            Some(kernel) => {
+                Ok(PortCounts { dropped: counts.dropped, ..kernel.counts(port).await? })
+            }
+            None => Ok(counts),
         }
     }
 

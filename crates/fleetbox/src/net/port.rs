@@ -24,6 +24,8 @@ pub(crate) struct PortCounts {
     pub received: u64,
     /// The frames that the guest did not take.
     pub lost: u64,
+    /// The guest's packets that the gateway had no room for.
+    pub dropped: u64,
 }
 
 /// The place whose frames a capture gets.

@@ -10,7 +10,7 @@ use tokio::net::UdpSocket;
 use super::info::NicInfo;
 use super::{State, Vm};
 use crate::capture::Capture;
-use crate::control::message::MemberAction;
+use crate::control::message::{MemberAction, SocketKind};
 use crate::error::{Error, ErrorKind, Result};
 use crate::fault::FaultGuard;
 use crate::model::fault::FaultKind;
@@ -40,8 +40,8 @@ impl Vm {
         Ok(info.host_address.map(IpAddr::V4))
     }
 
-    /// Returns a UDP socket that is connected to a port of the guest. It sends to that port and receives only from
-    /// there. UDP does not tell whether anything listens: if the port is closed, a later call on the socket fails with
+    /// Returns a UDP socket that is connected to a port at the guest's IPv4 address. It sends to that port and receives only
+    /// from there. UDP does not tell whether anything listens: if the port is closed, a later call on the socket fails with
     /// [`ConnectionRefused`](std::io::ErrorKind::ConnectionRefused).
     ///
     /// # Errors
@@ -57,7 +57,19 @@ impl Vm {
     /// # }
     /// ```
     pub async fn connect_udp(&self, port: u16) -> Result<UdpSocket> {
-        let fd = self.inner.client.connect(&self.inner.record.name, port, true).await;
+        self.udp_socket(port, SocketKind::Udp).await
+    }
+
+    /// [`Vm::connect_udp`] for the guest's IPv6 address.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotRunning`].
+    pub async fn connect_udp6(&self, port: u16) -> Result<UdpSocket> {
+        self.udp_socket(port, SocketKind::Udp6).await
+    }
+
+    async fn udp_socket(&self, port: u16, kind: SocketKind) -> Result<UdpSocket> {
+        let fd = self.inner.client.connect(&self.inner.record.name, port, kind).await;
         let socket = std::net::UdpSocket::from(fd.map_err(|e| self.mine(e))?);
         socket.set_nonblocking(true).and_then(|()| UdpSocket::from_std(socket)).map_err(|e| {
             self.mine(

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use tokio::net::{TcpListener, TcpStream};
 
 use super::{Forward, HolderState, Member};
+use crate::control::message::SocketKind;
 use crate::error::{Error, ErrorKind, Result};
+use crate::model::address::in_ipv6;
 use crate::model::nic::NicTraffic;
 use crate::model::spec::Name;
 use crate::net::{Budget, CAPTURE_BYTES_MAX, CapturePoint, FrameCapture, Network, PortCounts};
@@ -21,14 +23,16 @@ impl HolderState {
         &self,
         vm: &Name,
         port: u16,
-        datagrams: bool,
+        kind: SocketKind,
     ) -> Result<OwnedFd> {
         let to = self.address(vm, port)?;
-        let connected = if datagrams {
-            self.network.connect_udp(to).await
-        } else {
-            let stream = self.network.connect(to).await;
-            stream.and_then(TcpStream::into_std).map(OwnedFd::from)
+        let connected = match kind {
+            SocketKind::Tcp => {
+                let stream = self.network.connect(to).await;
+                stream.and_then(TcpStream::into_std).map(OwnedFd::from)
+            }
+            SocketKind::Udp => self.network.connect_udp(to.into()).await,
+            SocketKind::Udp6 => self.network.connect_udp((in_ipv6(*to.ip()), port).into()).await,
         };
         connected.map_err(|e| unreachable_port(vm, port, e))
     }
@@ -66,8 +70,7 @@ impl HolderState {
             };
             for ((network, mac), port) in self.running(&vm, cards).unwrap_or_default() {
                 // A machine that has just ended has no port any more, and the fake backend never has any.
-                let PortCounts { sent, received, lost } = match self.network.counts(port.tap).await
-                {
+                let counts = match self.network.counts(port.tap).await {
                     Err(e) if e.raw_os_error() == Some(libc::ENODEV) => PortCounts::default(),
                     counts => counts.map_err(|e| {
                         Error::new(ErrorKind::Internal, "cannot count frames")
@@ -75,7 +78,8 @@ impl HolderState {
                             .source(e)
                     })?,
                 };
-                traffic.push(NicTraffic { vm: vm.to_string(), network, mac, sent, received, lost });
+                let (vm, PortCounts { sent, received, lost, dropped }) = (vm.to_string(), counts);
+                traffic.push(NicTraffic { vm, network, mac, sent, received, lost, dropped });
             }
         }
         Ok(traffic)

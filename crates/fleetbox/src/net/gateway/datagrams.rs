@@ -115,6 +115,7 @@ impl Datagrams {
         hop: Hop,
         carried: &Carried<'_>,
         is_checked: bool,
+        out: &mut Outbox,
     ) -> Option<(Asker, Wanted)> {
         let (from, to) = (carried.from, carried.to);
         let packet = UdpPacket::new_checked(carried.payload).ok()?;
@@ -129,7 +130,7 @@ impl Datagrams {
             // Each query is a question of its own.
             return Some((Asker { hop, flow, id: 0 }, Wanted::Names(payload.to_vec())));
         }
-        self.pass(now, hop, flow, carried, payload)
+        self.pass(now, hop, flow, carried, payload, out)
     }
 
     /// Passes a datagram or an echo request on, or keeps it until there is a socket for it.
@@ -140,6 +141,7 @@ impl Datagrams {
         key: FlowKey,
         carried: &Carried<'_>,
         payload: &[u8],
+        out: &mut Outbox,
     ) -> Option<(Asker, Wanted)> {
         if let Some(flow) = self.flows.get_mut(&key).filter(|flow| flow.until > now) {
             match &mut flow.end {
@@ -155,7 +157,8 @@ impl Datagrams {
                         self.ready.insert(flow.token);
                     }
                 }
-                DatagramEnd::Awaited(_) | DatagramEnd::Refused => {}
+                DatagramEnd::Awaited(_) => out.count_drop(key.port),
+                DatagramEnd::Refused => {}
             }
             return None;
         }
@@ -167,6 +170,7 @@ impl Datagrams {
             self.make_room(key.port);
         }
         if self.flows.len() >= FLOWS_MAX {
+            out.count_drop(key.port);
             return None;
         }
         let end = DatagramEnd::Awaited(vec![payload.to_vec()]);
@@ -215,6 +219,7 @@ impl Datagrams {
                 self.ready.insert(flow.token);
             }
             Err(e) if e.kind() == io::ErrorKind::QuotaExceeded => {
+                out.count_drop(key.port);
                 self.remove(key);
                 if self.room_made.get(&key.port).is_none_or(|first| id >= first) {
                     self.make_room(key.port);

@@ -180,13 +180,14 @@ impl Gateway {
             // TCP makes segments that fit, and the stack reads the packet as it came.
             IpProtocol::Tcp if is_whole => Segment::of(packet, carried, is_checked)
                 .and_then(|segment| self.connections.take(instant(now), hop, &segment, out)),
-            IpProtocol::Udp => self.datagrams.take(now, hop, &carried, is_checked),
+            IpProtocol::Udp => self.datagrams.take(now, hop, &carried, is_checked, out),
             IpProtocol::Icmp | IpProtocol::Icmpv6 => self.take_message(now, hop, &carried, out),
             _ => None,
         };
         if let Some((asker, wanted)) = asked
             && let Err(unasked) = self.asks.try_send(Ask { member, asker, wanted })
         {
+            out.count_drop(port);
             match unasked.into_inner().wanted {
                 Wanted::Stream => {
                     let silence = Err(io::ErrorKind::TimedOut.into());
@@ -216,7 +217,7 @@ impl Gateway {
             return None;
         }
         let flow = FlowKey { port: hop.port, guest, other: SocketAddr::new(carried.to, 0) };
-        self.datagrams.pass(now, hop, flow, carried, carried.payload)
+        self.datagrams.pass(now, hop, flow, carried, carried.payload, out)
     }
 
     pub(crate) fn answered(&mut self, now: Duration, answer: GatewayAnswer, out: &mut Outbox) {

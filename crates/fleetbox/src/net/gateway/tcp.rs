@@ -39,7 +39,7 @@ impl FlowKey {
 const FLOWS_MAX: usize = 16_384;
 const FLOWS_EACH_MAX: usize = 4096;
 /// How many connections of one guest have large buffers.
-const LARGE_FLOWS_EACH_MAX: usize = 64;
+const LARGE_FLOWS_EACH_MAX: usize = 32;
 
 /// How many connections one guest has.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -124,6 +124,7 @@ impl Connections {
             let is_full =
                 self.flows.len() >= FLOWS_MAX || self.count(key.port).all >= FLOWS_EACH_MAX;
             if segment.opens && is_full {
+                out.count_drop(key.port);
                 return None;
             }
             let flow = || Flow::from_guest(key.other, self.buffer_bytes(key.port));
@@ -166,7 +167,12 @@ impl Connections {
         match stream {
             Ok(stream) => served.flow.accept(stream),
             Err(e) => match Refusal::of(&e) {
-                Refusal::Silence => return self.remove(key),
+                Refusal::Silence => {
+                    if e.kind() == io::ErrorKind::QuotaExceeded {
+                        out.count_drop(key.port);
+                    }
+                    return self.remove(key);
+                }
                 Refusal::Unreachable(why) => {
                     let ends = (key.guest.ip(), key.other.ip());
                     local::unreachable(self.link, served.hop, ends, &served.quote, why, out);

@@ -1,7 +1,7 @@
 //! Owns the frames that the gateway sends, and the device through which the TCP stack takes in and sends packets. It
 //! must not know any connection.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::num::NonZeroUsize;
 
@@ -43,12 +43,19 @@ pub(crate) struct Outbox {
     pub full: BTreeSet<u32>,
     /// Buffers of frames that were sent.
     pub spare: Vec<Vec<u8>>,
+    /// For each port, how many of its packets the gateway had no room for.
+    pub dropped: BTreeMap<u32, u64>,
 }
 
 /// The number that no guest's port has: that of the port to a bridge of the kernel.
 pub(crate) const BRIDGE: u32 = 0;
 
 impl Outbox {
+    /// Counts a packet of that port for which the gateway has no room.
+    pub(super) fn count_drop(&mut self, port: u32) {
+        *self.dropped.entry(port).or_default() += 1;
+    }
+
     /// Whether the port takes nothing more until these frames are sent.
     pub(super) fn is_full(&self, port: u32) -> bool {
         self.frames.len() >= BURST || self.full.contains(&port) || self.full.contains(&BRIDGE)

@@ -32,7 +32,8 @@ pub(super) fn index(netlink: &mut NetlinkSocket, name: &str) -> io::Result<u32> 
 pub(super) fn counts(netlink: &mut NetlinkSocket, name: &str) -> io::Result<PortCounts> {
     look_at(netlink, name, |_, link| {
         let seen = link.get_stats64().map_err(io::Error::other)?;
-        Ok(PortCounts { sent: seen.rx_packets, received: seen.tx_packets, lost: seen.tx_dropped })
+        let (sent, received) = (seen.rx_packets, seen.tx_packets);
+        Ok(PortCounts { sent, received, lost: seen.tx_dropped, dropped: 0 })
     })
 }
 

@@ -161,7 +161,7 @@ impl KernelNetwork {
     /// Makes a datagram socket that is connected to a guest, from the host's address.
     pub(crate) async fn connect_udp(&self, to: SocketAddr) -> io::Result<OwnedFd> {
         self.run(move |_| {
-            let socket = UdpSocket::bind((address::HOST, 0))?;
+            let socket = UdpSocket::bind((address::host_for(to.ip()), 0))?;
             socket.connect(to)?;
             Ok(socket.into())
         })

@@ -20,7 +20,7 @@ use crate::net::gateway::{
     Ask, BRIDGE, FIRST_TOKEN, FlowKey, Gateway, GatewayLink, Hop, Outbox, SentFrame,
 };
 use crate::net::impairment::Way;
-use crate::net::port::PortChange;
+use crate::net::port::{PortChange, PortCounts};
 use crate::net::vnet::VnetHeader;
 use crate::sys::system::process::give_up_privileges;
 use crate::sys::system::sockets::REPORTS_ROOM;
@@ -190,6 +190,7 @@ impl SwitchEngine {
             SwitchOrder::Change(PortChange::Remove, port, done) => {
                 self.table.remove(port.tap);
                 self.gateway.forget(port.tap);
+                self.out.dropped.remove(&port.tap);
                 self.mirrors.forget(port.tap);
                 let _ = done.send(());
             }
@@ -209,7 +210,8 @@ impl SwitchEngine {
             SwitchOrder::Mirror(point, socket, lost) => self.mirrors.capture(point, socket, lost),
             SwitchOrder::Count(number, told) => {
                 let counts = self.ports.get(&number).map(|port| port.counts);
-                let _ = told.send(counts.unwrap_or_default());
+                let dropped = self.out.dropped.get(&number).copied().unwrap_or_default();
+                let _ = told.send(PortCounts { dropped, ..counts.unwrap_or_default() });
             }
             SwitchOrder::End => return false,
             SwitchOrder::Line(port, socket) => {
@@ -244,9 +246,7 @@ impl SwitchEngine {
     ) -> io::Result<FlowKey> {
         let member = self.table.member_at(guest.ip()).ok_or(io::ErrorKind::HostUnreachable)?;
         let hop = Hop { port: member.tap, guest: member.mac, gateway: HOST_MAC };
-        let own: IpAddr =
-            if guest.is_ipv4() { address::HOST.into() } else { address::HOST6.into() };
-        let from = SocketAddr::new(own, self.next_local_port);
+        let from = SocketAddr::new(address::host_for(guest.ip()), self.next_local_port);
         self.next_local_port = self.next_local_port.checked_add(1).unwrap_or(FIRST_LOCAL_PORT);
         match host {
             HostSocket::Stream(stream) => self.gateway.connect(hop, from, guest, stream),

@@ -382,6 +382,21 @@ fn a_datagram_that_is_larger_than_a_frame_comes_back_whole() {
 }
 
 #[test]
+fn datagrams_that_the_gateway_has_no_room_for_are_counted() {
+    // Nobody answers the gateway's question for a socket, for which 16 datagrams may wait.
+    let (lab, _asks) = Lab::start();
+    let guest = lab.guest(1);
+    // The ports, the length, and no checksum.
+    let datagram = packet(outside(7).ip(), IpProtocol::Udp, &[0, 9, 0, 7, 0, 8, 0, 0]);
+    for _ in 0..20 {
+        rustix::io::write(&guest.frames.0, &datagram).unwrap();
+    }
+    let counts = || lab.runtime.block_on(lab.switch.counts(1)).unwrap();
+    let counts = std::iter::repeat_with(counts).take(1_000_000).find(|counts| counts.sent == 20);
+    assert_eq!(counts.unwrap().dropped, 4);
+}
+
+#[test]
 fn a_guests_idle_connections_are_bounded_and_hinder_no_other() {
     // Of 256 descriptors a guest may have 4 queries and 16 connections.
     let budgets = Budgets::of(256);

@@ -358,9 +358,16 @@ async fn others(lab: &Lab) -> Result<()> {
     half.heal().await
 }
 
-/// Datagrams reach the host's port that was asked for, and the gateway answers echo requests.
+/// Datagrams of the host reach both addresses of a guest, those of a guest reach the host's port that was asked for, and
+/// the gateway answers echo requests.
 async fn datagrams(lab: &Lab) -> Result<()> {
-    let Lab { a, host_ports: [port, _], .. } = lab;
+    let Lab { a, b, host_ports: [port, _], .. } = lab;
+    for socket in [b.connect_udp(9007).await?, b.connect_udp6(9007).await?] {
+        socket.send(b"there").await.expect("a datagram is sent");
+        let mut back = [0; 9];
+        let length = tokio::time::timeout(Duration::from_mins(1), socket.recv(&mut back)).await;
+        assert_eq!(&back[..length.expect("an answer in time").expect("an answer")], b"there");
+    }
     let socket = tokio::net::UdpSocket::bind(("127.0.0.1", *port)).await.expect("the port");
     let echo = tokio::spawn(async move {
         let mut bytes = [0; 4096];

@@ -1,4 +1,4 @@
 import socket
-s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.bind(('', 9007))
+s = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM); s.bind(('', 9007))
 while True:
     data, peer = s.recvfrom(2048); s.sendto(data, peer)
