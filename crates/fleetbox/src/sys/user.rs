@@ -97,7 +97,8 @@ pub(crate) fn is_privileged() -> bool {
         return true;
     }
     // Without this file there are no user namespaces.
-    let has = std::fs::read_to_string("/proc/self/uid_map").map_or(true, |map| several_users(&map));
+    let Ok(map) = std::fs::read_to_string("/proc/self/uid_map") else { return true };
+    let has = several_users(&map);
     HAS_SEVERAL_USERS.store(has, Ordering::Relaxed);
     has
 }
