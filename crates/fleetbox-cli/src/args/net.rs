@@ -110,7 +110,7 @@ pub(crate) enum NetCommand {
         /// Names of clusters, or of machines in them [default: all clusters]
         #[arg(value_name = "CLUSTER", add = ArgValueCompleter::new(complete::vms))]
         names: Vec<String>,
-        /// List the machines' network cards instead, with the frames that passed them and those that were lost
+        /// List the machines' network cards instead, with the frames that passed them, were lost, or were dropped by the gateway
         #[arg(long)]
         traffic: bool,
         #[command(flatten)]

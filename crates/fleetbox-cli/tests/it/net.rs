@@ -184,6 +184,7 @@ fn one_network_of_several_is_broken_alone() {
     assert!(unable.stderr.contains("cannot pull a network cable"), "{}", unable.stderr);
     let cards = home.ok(["net", "show", "--traffic", "node"]);
     assert_eq!(cards.lines().count(), 5, "{cards}");
+    assert!(cards.contains("DROPPED") && cards.trim_end().ends_with(" 0"), "{cards}");
 }
 
 #[test]

@@ -203,8 +203,8 @@ impl Cluster {
         }
     }
 
-    /// Returns how many frames passed the network cards of the running members, and how many were lost there. Frames that a
-    /// fault loses do not count as lost.
+    /// Returns how many frames passed the network cards of the running members, how many were lost there, and how many
+    /// the gateway dropped. Frames that a fault loses count as neither.
     ///
     /// # Errors
     /// If the holder does not answer.

@@ -231,7 +231,7 @@ pub struct NicTraffic {
     /// How many frames were lost because the guest did not take them.
     pub lost: u64,
     /// How many of the guest's packets the gateway dropped for lack of room, for example because the guest has too many
-    /// connections.
+    /// connections. Name queries beyond the guest's share are not counted.
     pub dropped: u64,
 }
 

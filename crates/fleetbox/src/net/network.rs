@@ -247,24 +247,23 @@ fn no_port(source: io::Error) -> Error {
 
 /// Brings about how frames between members are treated.
 #[derive(Debug)]
-pub(crate) enum Plane {
-    Kernel(KernelPlane),
-    Switch(Switch),
+pub(crate) struct Plane {
+    kernel: Option<KernelPlane>,
+    switch: Switch,
 }
 
 impl Plane {
     pub(crate) fn new(network: Network) -> Self {
-        match network.kernel {
-            Some(kernel) => kernel.plane(),
-            None => Self::Switch(network.switch),
-        }
+        Self { kernel: network.kernel.map(KernelPlane::new), switch: network.switch }
     }
 
     /// Applies what is wanted. After an error it is applied in part; another call tries the rest again.
     pub(crate) async fn bring_about(&mut self, wanted: &WantedNetwork) -> io::Result<()> {
-        match self {
-            Self::Kernel(plane) => plane.bring_about(wanted).await,
-            Self::Switch(switch) => switch.bring_about(wanted.clone()).await,
+        // Behind a bridge the switch treats no frames, but its gateway must know which links are impaired.
+        self.switch.bring_about(wanted.clone()).await?;
+        match &mut self.kernel {
+            Some(plane) => plane.bring_about(wanted).await,
+            None => Ok(()),
         }
     }
 }

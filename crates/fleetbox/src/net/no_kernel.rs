@@ -11,7 +11,6 @@ use tokio::net::{TcpStream, UnixStream};
 
 use super::capture::FrameSource;
 use super::line::GuestLine;
-use super::network::Plane;
 use super::port::{CapturePoint, Port, PortChange, PortCounts};
 use super::wanted::WantedNetwork;
 use crate::error::{Error, ErrorKind, Result};
@@ -44,6 +43,9 @@ pub(crate) enum KernelNetwork {}
 pub(crate) enum KernelPlane {}
 
 impl KernelPlane {
+    pub(crate) fn new(network: KernelNetwork) -> Self {
+        match network {}
+    }
     pub(crate) async fn bring_about(&mut self, _wanted: &WantedNetwork) -> io::Result<()> {
         match *self {}
     }
@@ -52,9 +54,6 @@ impl KernelPlane {
 impl KernelNetwork {
     pub(crate) fn start() -> Result<(Self, OwnedFd)> {
         Err(absent())
-    }
-    pub(crate) fn plane(self) -> Plane {
-        match self {}
     }
     pub(crate) async fn tap(&self, _: u32) -> Result<OwnedFd> {
         match *self {}

@@ -60,7 +60,7 @@ impl Vm {
         self.udp_socket(port, SocketKind::Udp).await
     }
 
-    /// [`Vm::connect_udp`] for the guest's IPv6 address.
+    /// [`Vm::connect_udp`] for the guest's IPv6 address. The guests of the fake backend have none.
     ///
     /// # Errors
     /// [`ErrorKind::NotRunning`].

@@ -219,7 +219,11 @@ impl Datagrams {
                 self.ready.insert(flow.token);
             }
             Err(e) if e.kind() == io::ErrorKind::QuotaExceeded => {
-                out.count_drop(key.port);
+                if let DatagramEnd::Awaited(waiting) = &flow.end {
+                    for _ in waiting {
+                        out.count_drop(key.port);
+                    }
+                }
                 self.remove(key);
                 if self.room_made.get(&key.port).is_none_or(|first| id >= first) {
                     self.make_room(key.port);

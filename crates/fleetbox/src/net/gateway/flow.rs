@@ -33,6 +33,7 @@ pub(super) struct Flow {
     host: HostEnd,
     /// When the guest last acknowledged bytes, or had none to acknowledge.
     moved: Instant,
+    guest_has_room: bool,
 }
 
 /// The host's side of a connection.
@@ -109,7 +110,7 @@ impl Flow {
         let buffer = |bytes| SocketBuffer::new(vec![0; bytes]);
         let mut socket = Socket::new(buffer(buffer_bytes), buffer(send_bytes));
         socket.set_nagle_enabled(false);
-        // Until `Flow::notice_stall` says otherwise, only the guest's window limits what is under way.
+        // Until `Flow::control_congestion`, only the guest's window limits what is under way.
         socket.set_congestion_control(CongestionControl::None);
         // Without probes a connection whose guest has vanished would stay for ever.
         let stack = |duration: Duration| StackDuration::from_millis(duration.as_millis() as u64);
@@ -120,7 +121,13 @@ impl Flow {
         }
         let mut sockets = SocketSet::new(Vec::with_capacity(1));
         let handle = sockets.add(socket);
-        Some(Self { sockets, handle, host: HostEnd::Awaited, moved: Instant::ZERO })
+        Some(Self {
+            sockets,
+            handle,
+            host: HostEnd::Awaited,
+            moved: Instant::ZERO,
+            guest_has_room: true,
+        })
     }
 
     pub(super) fn is_large(&self) -> bool {
@@ -174,17 +181,28 @@ impl Flow {
         }
     }
 
-    /// Turns congestion control on once the connection has stalled, as on an impaired link. A healthy link needs none, and
-    /// smoltcp's is slow there: its window grows by one segment for each acknowledgement, and Linux sends only one for hundreds
-    /// of segments that arrive together.
-    fn notice_stall(&mut self, now: Instant) {
-        let socket: &mut Socket<'_> = self.sockets.get_mut(self.handle);
-        if socket.send_queue() == 0 {
+    /// Turns congestion control on for good. A healthy link needs none, and smoltcp's is slow there: its window grows by one
+    /// segment for each acknowledgement, and Linux sends only one for hundreds of segments that arrive together.
+    pub(super) fn control_congestion(&mut self) {
+        if self.socket().congestion_control() == CongestionControl::None {
+            self.socket().set_congestion_control(CongestionControl::Cubic);
+        }
+    }
+
+    /// Notes the window in the guest's latest packet. A program that reads slowly is no sign of a bad link.
+    pub(super) fn note_window(&mut self, now: Instant, has_room: bool) {
+        if !self.guest_has_room {
             self.moved = now;
-        } else if now > self.moved + waits::FLOW_STALL.into()
-            && socket.congestion_control() == CongestionControl::None
-        {
-            socket.set_congestion_control(CongestionControl::Cubic);
+        }
+        self.guest_has_room = has_room;
+    }
+
+    /// A stall shows a bad link that the gateway knows nothing of, such as one that the guest shapes itself.
+    fn notice_stall(&mut self, now: Instant) {
+        if self.socket().send_queue() == 0 {
+            self.moved = now;
+        } else if self.guest_has_room && now > self.moved + waits::FLOW_STALL.into() {
+            self.control_congestion();
         }
     }
 

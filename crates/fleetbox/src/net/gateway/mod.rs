@@ -9,6 +9,7 @@ mod segment;
 mod tcp;
 mod wire;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -288,6 +289,11 @@ impl Gateway {
         let connections = self.connections.patience(instant(now), out);
         let datagrams = self.datagrams.patience(now, out);
         connections.into_iter().chain(datagrams).min()
+    }
+
+    /// Notes the ports whose links are impaired.
+    pub(crate) fn set_impaired(&mut self, ports: BTreeSet<u32>) {
+        self.connections.set_impaired(ports);
     }
 
     /// Ends everything of a port whose guest is gone.

@@ -81,6 +81,8 @@ pub(super) struct Segment<'a> {
     /// Whether it opens a connection.
     pub opens: bool,
     pub resets: bool,
+    /// Whether its sender's window is open.
+    pub has_room: bool,
     /// The number of its first byte.
     pub number: u32,
     /// The whole packet.
@@ -100,6 +102,7 @@ impl<'a> Segment<'a> {
             to: SocketAddr::new(carried.to, header.dst_port()),
             opens: header.syn() && !header.ack(),
             resets: header.rst(),
+            has_room: header.window_len() > 0,
             number: header.seq_number().0.cast_unsigned(),
             packet,
             carried,

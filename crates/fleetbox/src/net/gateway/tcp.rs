@@ -61,6 +61,8 @@ pub(super) struct Connections {
     ready: BTreeMap<u32, VecDeque<FlowKey>>,
     /// The port that is served first next time, so that a busy guest does not keep others waiting.
     next_port: u32,
+    /// The ports whose links are impaired. Their connections have congestion control from the start.
+    impaired: BTreeSet<u32>,
 }
 
 struct Served {
@@ -99,6 +101,7 @@ impl Connections {
             due: BTreeSet::new(),
             ready: BTreeMap::new(),
             next_port: 0,
+            impaired: BTreeSet::new(),
         }
     }
 
@@ -140,6 +143,7 @@ impl Connections {
         let served = self.flows.get_mut(&key)?;
         let mut wire = Wire { packet: Some(segment.packet), hop, link: self.link, out };
         served.flow.take(&mut self.stack, now, &mut wire);
+        served.flow.note_window(now, segment.has_room);
         if question.is_some() && served.flow.standing() == Standing::Over {
             self.remove(&key);
             return None;
@@ -340,6 +344,13 @@ impl Connections {
         Some(Duration::from_micros((*at - now.min(*at)).total_micros()))
     }
 
+    pub(super) fn set_impaired(&mut self, ports: BTreeSet<u32>) {
+        for (_, served) in self.flows.iter_mut().filter(|(key, _)| ports.contains(&key.port)) {
+            served.flow.control_congestion();
+        }
+        self.impaired = ports;
+    }
+
     /// Ends all connections of a port whose guest is gone.
     pub(super) fn forget(&mut self, port: u32) {
         let gone: Vec<FlowKey> =
@@ -361,11 +372,14 @@ impl Connections {
     fn insert(
         &mut self,
         key: FlowKey,
-        flow: Flow,
+        mut flow: Flow,
         hop: Hop,
         number: Option<u32>,
         quote: Vec<u8>,
     ) -> usize {
+        if self.impaired.contains(&key.port) {
+            flow.control_congestion();
+        }
         let token = Token(self.next_token);
         self.next_token += 1;
         self.tokens.insert(token, key);

@@ -9,7 +9,6 @@ use super::{Cut, KernelNetwork};
 use crate::model::address;
 use crate::model::impairment::Impairment;
 use crate::net::impairment::{Sender, StagePlan};
-use crate::net::network::Plane;
 use crate::net::port::PortChange;
 use crate::net::wanted::WantedNetwork;
 
@@ -29,14 +28,8 @@ struct Relayed {
     plans: Vec<StagePlan>,
 }
 
-impl KernelNetwork {
-    pub(crate) fn plane(self) -> Plane {
-        Plane::Kernel(KernelPlane::new(self))
-    }
-}
-
 impl KernelPlane {
-    fn new(network: KernelNetwork) -> Self {
+    pub(crate) fn new(network: KernelNetwork) -> Self {
         Self { network, kernel_cuts: None, cuts: BTreeSet::new(), relays: BTreeMap::new() }
     }
 

@@ -195,6 +195,7 @@ impl SwitchEngine {
                 let _ = done.send(());
             }
             SwitchOrder::Want(wanted, done) => {
+                self.gateway.set_impaired(wanted.links.keys().copied().collect());
                 self.table.set(wanted);
                 let _ = done.send(());
             }

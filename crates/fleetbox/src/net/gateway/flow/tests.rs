@@ -159,3 +159,21 @@ fn only_a_connection_that_has_stalled_holds_bytes_back() {
     assert!((1..=LINK.mtu + ETHERNET_BYTES).contains(&sent_after(2, 0)));
     open.until(|open| open.guest.socket().recv_queue() == BYTES);
 }
+
+#[test]
+fn neither_a_long_download_nor_a_slow_reader_is_a_stall() {
+    let mut open = OpenConnection::new();
+    for _ in 0..100 {
+        open.flow.socket().send_slice(&[7; 3000]).unwrap();
+        open.now += StackDuration::from_millis(20);
+        open.turn();
+    }
+    open.flow.socket().send_slice(&[7; 3000]).unwrap();
+    open.flow.note_window(open.now, false);
+    for has_room in [false, true] {
+        open.now += StackDuration::from_secs(2);
+        open.flow.note_window(open.now, has_room);
+        open.flow.notice_stall(open.now);
+    }
+    assert_eq!(open.flow.socket().congestion_control(), CongestionControl::None);
+}
