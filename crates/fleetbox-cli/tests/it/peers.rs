@@ -71,7 +71,7 @@ fn garbage_does_not_hurt_a_holder() {
     // The holder reads this request, but the machine in it does not exist.
     let stranger = error(
         &home,
-        b"{\"protocol\":1,\"version\":\"0.1.0\",\"op\":\"connect\",\"vm\":\"nobody\",\"port\":1,\"datagrams\":false}\n",
+        b"{\"protocol\":1,\"version\":\"0.1.0\",\"op\":\"connect\",\"vm\":\"nobody\",\"port\":1,\"kind\":\"tcp\"}\n",
     );
     assert_eq!(stranger["kind"], "not_running", "{stranger}");
     let again =
