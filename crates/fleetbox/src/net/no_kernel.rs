@@ -43,6 +43,7 @@ pub(crate) enum KernelNetwork {}
 pub(crate) enum KernelPlane {}
 
 impl KernelPlane {
+    #[expect(clippy::needless_pass_by_value, reason = "Linux keeps the network")]
     pub(crate) fn new(network: KernelNetwork) -> Self {
         match network {}
     }
