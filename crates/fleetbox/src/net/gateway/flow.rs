@@ -20,8 +20,8 @@ use crate::waits;
 /// one byte more, smoltcp would scale its window by 16, and a guest could fill 65,535 × 16 bytes before it knows the
 /// scale.
 pub(super) const LARGE_BUFFER_BYTES: usize = 512 * 1024 - 1;
-/// What such a connection has instead towards the guest, if it uses IPv4: an emulated guest takes megabytes in one turn. With
-/// IPv6 a segment is one frame, and so many frames would not fit into a tap's queue of 1,000.
+/// An IPv4 connection with large buffers has this much memory towards the guest, because an emulated guest takes megabytes
+/// in one turn. IPv6 sends each segment as a frame, and so many frames would not fit into a tap's queue of 1,000.
 const LONG_SEND_BYTES: usize = 2 * 1024 * 1024;
 /// The memory for each direction if the guest has many connections. A hostile guest fills each of them, and leaves it full.
 pub(super) const SMALL_BUFFER_BYTES: usize = 32 * 1024;
