@@ -73,7 +73,7 @@ fn main() -> ExitCode {
     ExitCode::from(code)
 }
 
-/// Starting and ending worker threads would take a sixth of the time of `ls`, which scripts call often.
+/// Scripts call `ls` often, and it is over so soon that starting and ending worker threads would slow it down.
 fn runtime(command: &Command) -> std::io::Result<Runtime> {
     if matches!(command, Command::Ls(_)) {
         Builder::new_current_thread().enable_all().build()
