@@ -56,6 +56,8 @@ pub struct HealthMark {
 const MARK: &str =
     "cat /proc/sys/kernel/random/boot_id; exec sudo -n journalctl -q -n 1 -o cat --show-cursor";
 const CURSOR: &str = "-- cursor: ";
+/// The patterns of the journal's files (systemd-journald.service(8)).
+const JOURNAL_FILES: &str = "/run/log/journal/*/* /var/log/journal/*/*";
 
 impl Vm {
     /// Marks the present moment, from which [`Vm::health`] then looks for problems. This runs a command in the guest.
@@ -112,13 +114,7 @@ impl Vm {
 
     /// The journal's lines that may show a problem; none if the guest does not answer.
     async fn journal_since(&self, boot_id: Option<&str>, cursor: &str) -> Result<String> {
-        let script = format!(
-            "read -r boot </proc/sys/kernel/random/boot_id\n\
-             if [ \"$boot\" = \"$1\" ]; then set -- \"--after-cursor=$2\"; else set -- -b; fi\n\
-             journalctl -q -o short-monotonic --no-hostname \"$@\" _TRANSPORT=kernel + _PID=1 | \
-             LC_ALL=C grep -m {LINES_MAX} -aF -e {}; true",
-            signs::needles().iter().map(|needle| quoted(needle)).collect::<Vec<_>>().join(" -e ")
-        );
+        let script = journal_script(JOURNAL_FILES);
         let mut ask = self.command("sh");
         ask.args(["-c", &script, "sh", boot_id.unwrap_or_default(), cursor]);
         ask.sudo()
@@ -134,6 +130,27 @@ impl Vm {
             Err(e) => Err(e),
         }
     }
+}
+
+/// Returns a script that prints the suspicious lines. Its arguments are the boot id and the cursor of a mark.
+///
+/// journalctl silently leaves out a file that journald renames at that moment, so the script reads again if the names of
+/// the `files` have changed. It succeeds even if journalctl fails: a guest with a failing disk still has a console.
+fn journal_script(files: &str) -> String {
+    let needles: Vec<String> = signs::needles().iter().map(|needle| quoted(needle)).collect();
+    format!(
+        r#"read -r boot </proc/sys/kernel/random/boot_id
+if [ "$boot" = "$1" ]; then since=--after-cursor=$2; else since=-b; fi
+set -- {files}
+for attempt in 1 2 3; do
+    before=$*
+    journalctl -q -o short-monotonic --no-hostname "$since" _TRANSPORT=kernel + _PID=1 |
+        LC_ALL=C grep -m {LINES_MAX} -aF -e {}
+    set -- {files}
+    [ "$*" != "$before" ] || break
+done"#,
+        needles.join(" -e ")
+    )
 }
 
 /// Whether the error means that the guest has ended or does not answer.
@@ -226,6 +243,21 @@ mod tests {
         read_console(file.path(), 0, &mut seen).unwrap();
         assert_eq!(seen.findings.len(), FINDINGS_MAX);
         assert!(seen.findings.iter().all(|f| f.line.len() <= 8192));
+    }
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "the test runs the guest's script")]
+    fn a_journal_is_read_again_if_a_file_was_renamed_meanwhile() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("system.journal"), "[ 1.0] kernel: BUG: seen\n").unwrap();
+        // The first reading meets the renaming, and shows nothing.
+        let journalctl =
+            "journalctl() { mv system.journal system@1.journal 2>/dev/null || cat *.journal; }";
+        let script = format!("{journalctl}\n{}", journal_script("*.journal"));
+        let mut shell = std::process::Command::new("sh");
+        let output = shell.args(["-c", &script]).current_dir(&dir).output().unwrap();
+        assert!(output.status.success());
+        assert_eq!(String::from_utf8_lossy(&output.stdout), "[ 1.0] kernel: BUG: seen\n");
     }
 
     #[test]
