@@ -1,6 +1,7 @@
 //! Owns the tests of the switch and its gateway: guests with a TCP stack of their own at both ends, real sockets on the
 //! host, and a real clock. No machine runs.
 
+mod congestion;
 mod guest;
 
 use std::collections::BTreeSet;
@@ -394,6 +395,22 @@ fn datagrams_that_the_gateway_has_no_room_for_are_counted() {
     let counts = || lab.runtime.block_on(lab.switch.counts(1)).unwrap();
     let counts = std::iter::repeat_with(counts).take(1_000_000).find(|counts| counts.sent == 20);
     assert_eq!(counts.unwrap().dropped, 4);
+}
+
+#[test]
+fn a_connection_beyond_the_guests_share_is_counted() {
+    let (lab, mut asks) = Lab::start();
+    let mut guest = lab.guest(1);
+    let handle = guest.connect(outside(80));
+    let is_counted = |_: &mut Socket<'_>| {
+        if let Ok(Ask { asker, .. }) = asks.try_recv() {
+            let given = Given::Stream(Err(io::ErrorKind::QuotaExceeded.into()));
+            lab.switch.answers().give(GatewayAnswer { asker, given });
+        }
+        lab.runtime.block_on(lab.switch.counts(1)).unwrap().dropped > 0
+    };
+    assert!(guest.until(handle, PATIENCE, is_counted));
+    assert_eq!(guest.sockets.get::<Socket<'_>>(handle).state(), State::SynSent);
 }
 
 #[test]
