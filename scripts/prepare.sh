@@ -73,7 +73,7 @@ install_missing() {
     fi
 }
 
-# Distributions ship /dev/net/tun for everybody to open; where no udev runs it is root's alone.
+# The tests of the kernel's network need /dev/net/tun. Distributions let everybody open it; without udev only root may.
 open_tun() {
     if [ ! -e /dev/net/tun ]; then
         as_root modprobe tun 2>/dev/null || true
@@ -98,7 +98,6 @@ open_tun() {
 
 prepare_host() {
     install_packages
-    open_tun
     if ! command -v cargo >/dev/null; then
         say 'there is no cargo'
         say 'hint: install Rust from https://rustup.rs, then run this again'

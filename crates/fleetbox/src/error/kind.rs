@@ -31,7 +31,7 @@ words! {
         NoSpace = "no_space",
         /// The state root cannot be used: it is not writable, or its path is too long for a socket.
         StateRoot = "state_root",
-        /// The host lacks something that fleetbox needs: user namespaces, `/dev/net/tun`, …
+        /// The host lacks something that fleetbox needs, such as `/dev/net/tun` for the kernel's network.
         HostUnsupported = "host_unsupported",
         /// The virtual machine monitor is missing, has the wrong version, or does not start.
         BackendUnavailable = "backend_unavailable",
