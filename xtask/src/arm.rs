@@ -28,6 +28,7 @@ const TOO_SLOW: &[&str] = &[
     "hostile_scripts_end",
     "a_warm_resolve_takes_no_time",
     "while_others_do_the_opposite",
+    "no_word_makes_a_parser_panic",
 ];
 
 #[derive(Debug, clap::Args)]
