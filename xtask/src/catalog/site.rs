@@ -32,7 +32,10 @@ impl Site {
             return Err(Failure::new(format!("cannot use the mirror {mirror}"))
                 .hint("give a base URL such as http://mirror.example/images"));
         }
+        let ring = rustls::crypto::ring::default_provider().into();
+        let tls = ureq::tls::TlsConfig::builder().unversioned_rustls_crypto_provider(ring);
         let config = ureq::Agent::config_builder()
+            .tls_config(tls.build())
             .user_agent(concat!("fleetbox/", env!("CARGO_PKG_VERSION")))
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .timeout_recv_response(Some(STALL_TIMEOUT))

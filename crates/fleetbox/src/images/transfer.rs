@@ -324,6 +324,8 @@ fn text(headers: &HeaderMap, name: HeaderName) -> Option<String> {
 }
 
 fn agent(url: &str) -> Result<ureq::Agent> {
+    let ring = rustls::crypto::ring::default_provider().into();
+    let tls = TlsConfig::builder().unversioned_rustls_crypto_provider(ring);
     let config = ureq::Agent::config_builder()
         .http_status_as_error(false)
         // This also applies to each redirect.
@@ -336,7 +338,7 @@ fn agent(url: &str) -> Result<ureq::Agent> {
         .timeout_recv_response(Some(waits::DOWNLOAD_STALL))
         .timeout_per_read(Some(waits::DOWNLOAD_STALL))
         .proxy(proxy(url)?)
-        .tls_config(TlsConfig::builder().root_certs(trusted()).build())
+        .tls_config(tls.root_certs(trusted()).build())
         .build();
     Ok(config.new_agent())
 }

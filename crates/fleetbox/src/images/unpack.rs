@@ -6,8 +6,6 @@ use std::io::{self, BufReader, Cursor, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use liblzma::stream::{CONCATENATED, Stream};
-
 use super::content::{Content, HEAD_BYTES, Packing};
 use super::work::Cancel;
 use super::{space, sparse};
@@ -15,8 +13,8 @@ use crate::error::{Error, ErrorKind, Result};
 
 /// How often one file may be packed in another: a disk in an archive that is compressed.
 const DEPTH_MAX: usize = 2;
-/// The memory that unpacking may take, in bytes. `xz -9` needs 65 MiB.
-const MEMORY_BYTES_MAX: u64 = 256 << 20;
+/// The memory that unpacking may take, in KiB. `xz -9` needs 65 MiB.
+const MEMORY_KIB_MAX: u32 = 256 << 10;
 const BLOCK_BYTES: u64 = 1 << 20;
 
 /// Why a file has no disk that can be used.
@@ -116,10 +114,7 @@ impl Packing {
     fn unpacked<'a>(self, packed: impl io::BufRead + 'a) -> io::Result<Box<dyn Read + 'a>> {
         Ok(match self {
             Self::Gzip => Box::new(flate2::bufread::MultiGzDecoder::new(packed)),
-            Self::Xz => {
-                let stream = Stream::new_stream_decoder(MEMORY_BYTES_MAX, CONCATENATED)?;
-                Box::new(liblzma::bufread::XzDecoder::new_stream(packed, stream))
-            }
+            Self::Xz => Box::new(lzma_rust2::XzReader::new_mem_limit(packed, true, MEMORY_KIB_MAX)),
             // The decoder refuses to use more than 128 MiB.
             Self::Zstd => Box::new(zstd::Decoder::with_buffer(packed)?),
         })

@@ -406,7 +406,8 @@ async fn an_archive_that_ends_early_is_no_shorter_disk() {
 
 #[tokio::test]
 async fn a_packed_disk_is_unpacked() {
-    let mut xz = liblzma::write::XzEncoder::new(Vec::new(), 1);
+    let mut xz =
+        lzma_rust2::XzWriter::new(Vec::new(), lzma_rust2::XzOptions::with_preset(1)).unwrap();
     xz.write_all(&content()).unwrap();
     let packed = [
         gzip(&content()),

@@ -28,9 +28,8 @@ pub(super) fn by_magic(bytes: &[u8]) -> Option<Vec<u8>> {
     match bytes {
         [0x1f, 0x8b, ..] => bounded(flate2::bufread::GzDecoder::new(bytes)),
         [0xfd, b'7', b'z', ..] => {
-            let stream =
-                liblzma::stream::Stream::new_stream_decoder(2 * KERNEL_BYTES_MAX, 0).ok()?;
-            bounded(liblzma::bufread::XzDecoder::new_stream(bytes, stream))
+            let memory_kib = (2 * KERNEL_BYTES_MAX / 1024) as u32;
+            bounded(lzma_rust2::XzReader::new_mem_limit(bytes, false, memory_kib))
         }
         [0x28, 0xb5, 0x2f, ..] => {
             bounded(zstd::stream::read::Decoder::with_buffer(bytes).ok()?.single_frame())
