@@ -46,10 +46,18 @@ struct Entry {
 }
 
 #[derive(Debug, Deserialize, Serialize)]
-#[serde(deny_unknown_fields)]
 struct Pinned {
     url: String,
-    sha256: String,
+    #[serde(flatten)]
+    checksum: Checksum,
+}
+
+/// A checksum as its publisher lists it.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Checksum {
+    Sha256(String),
+    Sha512(String),
 }
 
 /// Refreshes the catalog. Returns false if `--check` finds newer images.
@@ -71,7 +79,7 @@ fn refresh(file: &Path, args: &Args, out: &mut impl Write) -> Outcome<bool> {
                 current = false;
                 let said = format!("{alias}: {} → {}", entry.snapshot, release.snapshot);
                 if !args.check {
-                    entry.pin(&site, release)?;
+                    entry.pin(release);
                 }
                 said
             }
@@ -99,13 +107,11 @@ fn chosen<'a>(
 }
 
 impl Entry {
-    fn pin(&mut self, site: &Site, release: Release) -> Outcome<()> {
+    fn pin(&mut self, release: Release) {
         for (pinned, file) in [&mut self.amd64, &mut self.arm64].into_iter().zip(release.files) {
-            pinned.sha256 = file.sha256(site)?;
-            pinned.url = file.url;
+            *pinned = file;
         }
         self.snapshot = release.snapshot;
-        Ok(())
     }
 }
 

@@ -23,6 +23,8 @@ pub(crate) const BACKEND: &str = "FLEETBOX_BACKEND";
 pub(crate) const CLOUD_HYPERVISOR: &str = "FLEETBOX_CLOUD_HYPERVISOR";
 /// The firmware with which cloud-hypervisor boots images whose kernel fleetbox cannot read.
 pub(crate) const CLOUD_HYPERVISOR_FIRMWARE: &str = "FLEETBOX_CLOUD_HYPERVISOR_FIRMWARE";
+/// The QEMU for guests of the host's architecture, instead of the one on `PATH`.
+pub(crate) const QEMU: &str = "FLEETBOX_QEMU";
 /// Backends that a test run must have, separated by commas. If one is missing, tests fail instead of being skipped.
 pub(crate) const REQUIRE: &str = "FLEETBOX_REQUIRE";
 /// The time limit for the body of a test that does not set its own.
@@ -167,7 +169,7 @@ pub(crate) fn for_holder() -> Vec<(String, OsString)> {
 }
 
 /// The settings whose values may appear in reports. Any other variable may be a secret.
-const TOLD: [&str; 22] = [
+const TOLD: [&str; 23] = [
     PAUSE,
     TRACE,
     WARM,
@@ -177,6 +179,7 @@ const TOLD: [&str; 22] = [
     BACKEND,
     CLOUD_HYPERVISOR,
     CLOUD_HYPERVISOR_FIRMWARE,
+    QEMU,
     REQUIRE,
     TEST_TIMEOUT,
     GUEST_SILENCE,

@@ -109,6 +109,13 @@ impl Error {
             .hint(format!("start it: `fleetbox up {vm}`"))
     }
 
+    /// Changes the kind, and nothing else.
+    #[must_use]
+    pub(crate) fn of_kind(mut self, kind: ErrorKind) -> Self {
+        self.inner.kind = kind;
+        self
+    }
+
     #[must_use]
     pub(crate) fn hint(mut self, hint: impl Into<String>) -> Self {
         self.inner.hint = Some(harmless(hint.into().as_bytes()));
@@ -259,14 +266,15 @@ impl Error {
         cause::os_error(self)
     }
 
+    /// The message and the causes.
+    pub(crate) fn line(&self) -> String {
+        [vec![self.to_string()], self.causes()].concat().join(": ")
+    }
+
     /// The full report for a person: message, causes, evidence and hint.
     #[must_use]
     pub fn report(&self) -> String {
-        let mut text = self.to_string();
-        for cause in self.causes() {
-            text.push_str(": ");
-            text.push_str(&cause);
-        }
+        let mut text = self.line();
         if let Some(detail) = &self.inner.detail {
             text.push('\n');
             text.push_str(detail.trim_end());

@@ -6,15 +6,18 @@ mod linux;
 #[cfg(target_os = "macos")]
 mod macos;
 
+use std::fmt::Display;
+
 use serde::Serialize;
 
 #[cfg(target_os = "linux")]
 use self::linux as system;
 #[cfg(target_os = "macos")]
 use self::macos as system;
-use crate::choose::{nested, select, vz};
+use crate::choose::select::Choice;
+use crate::choose::{nested, qemu, select, vz};
 use crate::error::{Error, ErrorKind, Result};
-use crate::launch;
+use crate::launch::probe::Probe;
 use crate::model::machine::{Accel, NetworkKind};
 use crate::model::spec::Arch;
 use crate::store::paths::Paths;
@@ -22,6 +25,8 @@ use crate::words::words;
 
 /// With less free space than this, a boot or an image may fail.
 const FREE_GIB_WANTED: u64 = 10;
+/// The end of the detail of a monitor that works.
+const STARTS: &str = "starts";
 
 words! {
     /// The result of a check.
@@ -62,7 +67,9 @@ impl Check {
             Ok(detail) => Self { name, verdict: Verdict::Good, detail, fix: None },
             Err(e) => {
                 let fix = Some(e.hint_text().unwrap_or("see the message").to_owned());
-                let detail = [vec![e.to_string()], e.causes()].concat().join(": ");
+                // The first line of a monitor's log is its command line, and the last one tells most.
+                let said = e.detail_text().and_then(|log| log.lines().skip(1).last());
+                let detail = said.map_or(e.line(), |said| format!("{}: {said}", e.line()));
                 Self { name, verdict: otherwise, detail, fix }
             }
         }
@@ -75,7 +82,7 @@ fn lacking(detail: impl Into<String>, fix: &str) -> Error {
 }
 
 /// Checks everything that VMs need on this host, by using it: namespaces by creating them, KVM by running a few
-/// instructions. Takes well under a second.
+/// instructions, each monitor by starting it in its sandbox. Takes about a second.
 ///
 /// ```no_run
 /// # async fn example() {
@@ -90,8 +97,10 @@ pub async fn check() -> Vec<Check> {
         vec![Check::of("state", Missing, state_root()), Check::of("disk", Limited, disk_space())];
     // A holder tries everything that a cluster needs, and reports how it would confine monitors and filter frames with
     // foreign senders.
-    match launch::try_holder().await {
-        Ok(tried) => {
+    let mut probe = None;
+    match Probe::start().await {
+        Ok((started, tried)) => {
+            probe = Some(started);
             let root = rustix::process::geteuid().is_root();
             let how = if root { "as root" } else { "as an ordinary user" };
             let network = Ok(match tried.network {
@@ -112,10 +121,19 @@ pub async fn check() -> Vec<Check> {
         }
         Err(e) => checks.push(Check::of("namespaces", Missing, Err(e))),
     }
-    checks.extend(system::checks().await);
-    let without_qemu = if vz::is_native(Arch::host()) { Limited } else { Missing };
+    checks.extend(system::checks(probe.as_ref()).await);
+    let has_other = checks
+        .iter()
+        .any(|check| check.name == "cloud-hypervisor" && check.detail.ends_with(STARTS));
+    let without_qemu = if has_other || vz::is_native(Arch::host()) { Limited } else { Missing };
+    let qemu = check_qemu(probe.as_ref(), without_qemu).await;
+    if let Some(probe) = probe
+        && let Err(e) = probe.end().await
+    {
+        log::warn!("end the holder of the checks: {}", e.report());
+    }
     checks.extend([
-        Check::of("qemu", without_qemu, qemu()),
+        qemu,
         Check::of("qemu-other", Limited, other_qemu()),
         Check::of("nested", Limited, nested_virt()),
         Check::of("image-build", Limited, build_tools()),
@@ -161,8 +179,34 @@ fn senders(filters: bool, network: NetworkKind) -> Result<String> {
     ))
 }
 
-fn qemu() -> Result<String> {
-    Ok(select::qemu_program(Arch::host())?.display().to_string())
+/// `otherwise` is the verdict if QEMU cannot run guests.
+async fn check_qemu(probe: Option<&Probe>, otherwise: Verdict) -> Check {
+    let checked = async {
+        let choice = select::qemu(Arch::host())?;
+        let program = choice.program.clone();
+        let version = qemu::version(&program).await?;
+        let (started, age) =
+            (start_monitor(probe, choice, version).await, qemu::check_age(&program).await);
+        Ok(match (started, age) {
+            (started, Ok(())) => Check::of("qemu", otherwise, started),
+            // It runs guests on the kernel's network only.
+            (Ok(_), Err(old)) => Check::of("qemu", Verdict::Limited, Err(old)),
+            (Err(_), Err(old)) => Check::of("qemu", otherwise, Err(old)),
+        })
+    };
+    checked.await.unwrap_or_else(|e| Check::of("qemu", otherwise, Err(e)))
+}
+
+/// Starts the monitor, if there is a holder to run it.
+async fn start_monitor(
+    probe: Option<&Probe>,
+    choice: Choice,
+    version: impl Display,
+) -> Result<String> {
+    let named = format!("{}, version {version}", choice.program.display());
+    let Some(probe) = probe else { return Ok(format!("{named}, is installed")) };
+    probe.monitor(choice).await.map_err(|e| e.within("it does not start"))?;
+    Ok(format!("{named}, {STARTS}"))
 }
 
 fn other_qemu() -> Result<String> {
@@ -170,8 +214,7 @@ fn other_qemu() -> Result<String> {
         Arch::X86_64 => Arch::Aarch64,
         Arch::Aarch64 => Arch::X86_64,
     };
-    let program =
-        select::qemu_program(other).map_err(|e| e.within(format!("no {other} guests")))?;
+    let program = qemu::program(other).map_err(|e| e.within(format!("no {other} guests")))?;
     Ok(format!("{other} guests run on {}", program.display()))
 }
 

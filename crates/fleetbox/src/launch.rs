@@ -13,6 +13,7 @@ mod host_card;
 mod permit;
 mod plan;
 mod prepared;
+pub(crate) mod probe;
 mod ready;
 mod request;
 mod restore;
@@ -30,9 +31,8 @@ use self::prepared::{Prepared, prepare};
 pub(crate) use self::request::{Origin, StartRequest, Trail};
 pub(crate) use self::revert::revert;
 use crate::control::client::{self, Client, Hold};
-use crate::control::message::{HolderStatus, MemberAction};
+use crate::control::message::MemberAction;
 use crate::error::{Error, ErrorKind, Result};
-use crate::net::{best_kind, named_kind};
 use crate::progress::Progress;
 use crate::ssh::Session;
 use crate::store::paths::{ClusterPaths, Paths};
@@ -138,9 +138,11 @@ async fn bring_up(
 ) -> Result<(VmRecord, Session, Hold)> {
     let (paths, cluster, client) = place;
     let mut permit = StartPermit::new(cluster, request).await?;
+    let mut not_restored = None;
     let running = match boot_or_join(place, request, prepared, &mut permit).await {
         Err(e) if e.kind() == ErrorKind::SnapshotUnusable && request.origin == Origin::Warm => {
             request.progress.note(format!("a cold boot: {}", e.report()));
+            not_restored = request.trail.take_not_restored().map(|golden| (golden, e));
             let request = StartRequest { origin: Origin::Boot, ..request.clone() };
             // Another process may start the VM in between. Then this start joins it.
             drop(permit);
@@ -172,6 +174,9 @@ async fn bring_up(
     let is_up = ready.is_ok();
     if is_up && !restored {
         ready = additions::user_data_is_done(&session, &record, limit, &request.progress).await;
+    }
+    if let (true, Some((golden, error))) = (is_up, &not_restored) {
+        golden::give_up(golden, error)?;
     }
     match ready {
         Ok(()) => Ok((record, session, hold)),
@@ -220,22 +225,4 @@ async fn tell_gdb(request: &StartRequest, client: &Client) -> Result<()> {
             .note(format!("to debug the kernel: gdb vmlinux -ex 'target remote {address}'"));
     }
     Ok(())
-}
-
-/// Starts a holder without machines and stops it. `host` calls this to find out whether this host can run one.
-pub(crate) async fn try_holder() -> Result<HolderStatus> {
-    let paths = Paths::from_env()?;
-    crate::store::whole::make_private_dir(paths.root())?;
-    let dir = tempfile::Builder::new()
-        .prefix(".probe-")
-        .tempdir_in(paths.root())
-        .map_err(|e| Error::io("make a directory in", paths.root(), e))?;
-    let cluster = ClusterPaths::at(dir.path().to_owned());
-    let network = named_kind(None)?.unwrap_or_else(best_kind);
-    let hold = spawn::holder(&cluster, network).await?;
-    let client = Client::new(cluster.socket());
-    let status = client.status().await;
-    let closed = client.close().await;
-    drop(hold);
-    closed.and(status)
 }

@@ -32,7 +32,7 @@
 //!
 //! # Image aliases
 //!
-//! [`VmBuilder::image`] takes these aliases, or a URL, or a path. Each has a pinned SHA-256 for x86-64 and for aarch64.
+//! [`VmBuilder::image`] takes these aliases, or a URL, or a path. Each has a pinned checksum for x86-64 and for aarch64.
 //!
 //! | alias | release |
 //! |---|---|
@@ -78,6 +78,7 @@
 //! | `FLEETBOX_BACKEND` | the best that works | `cloud-hypervisor`, `qemu` or `vz` |
 //! | `FLEETBOX_NETWORK` | the kernel's, where it can be had | `kernel` or `switch`: what carries the frames of clusters |
 //! | `FLEETBOX_NAMESPACES` | on, where the host allows them | `off` runs holders and monitors without namespaces, which confines monitors less |
+//! | `FLEETBOX_QEMU` | the one on `PATH`, else `/usr/libexec/qemu-kvm` | the QEMU to use |
 //! | `FLEETBOX_CLOUD_HYPERVISOR` | the one on `PATH`, else the pinned release | the cloud-hypervisor to use |
 //! | `FLEETBOX_CLOUD_HYPERVISOR_FIRMWARE` | where packages put it | its firmware, for images without a readable kernel |
 //! | `FLEETBOX_REQUIRE` | nothing | tests that cannot run fail instead of being skipped: `qemu` for all, or single features; see [`testing::required`] |

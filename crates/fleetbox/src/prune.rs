@@ -48,6 +48,7 @@ fn sweep_all(paths: &Paths) -> Result<Vec<PathBuf>> {
         removed.extend(snapshot::remove_half_made(&dir)?);
     }
     removed.extend(snapshot::remove_unreadable_goldens(paths)?);
+    removed.extend(snapshot::given_up::remove_old(&paths.goldens())?);
     for entry in optional::entries(paths.root())? {
         let is_probe = entry.file_name().to_string_lossy().starts_with(".probe-");
         if is_probe && optional::is_older(&entry.path(), waits::PROBE_LEFT) {

@@ -2,6 +2,7 @@
 //! in the guest, `maker` the facts that a snapshot depends on. It must not restore a machine: restoring is a start,
 //! which `launch` owns.
 
+pub(crate) mod given_up;
 pub(crate) mod maker;
 mod save;
 mod waiter;

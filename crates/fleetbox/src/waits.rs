@@ -167,6 +167,8 @@ pub(crate) const SNAPSHOT_LEFT: Duration = Duration::from_mins(30);
 pub(crate) const END_TOLD: Duration = Duration::from_secs(1);
 /// How long a guest may take to let a network card or a disk go that is detached.
 pub(crate) const DEVICE_LET_GO: Duration = Duration::from_secs(30);
+/// After a golden machine could not be saved or restored, starts with its key boot cold for this long.
+pub(crate) const GOLDEN_GIVEN_UP: Duration = Duration::from_hours(24);
 /// How long a golden machine that only another release of fleetbox can use stays after its last use.
 pub(crate) const FOREIGN_GOLDEN_LEFT: Duration = Duration::from_hours(7 * 24);
 /// The pauses before a question to the helper is sent again, because frames may be lost. The guest does what is asked
@@ -229,6 +231,8 @@ pub(crate) const CLOUD_HYPERVISOR_ANSWER: Duration = Duration::from_secs(20);
 pub(crate) const CLOUD_HYPERVISOR_SAVE: Duration = Duration::from_mins(3);
 /// How long a probe of KVM may take: long enough for a busy host. A dead KVM never returns at all.
 pub(crate) const KVM_PROBE: Duration = Duration::from_secs(2);
+/// How long after a monitor's sockets have closed its exit and the end of its output may arrive.
+pub(crate) const MONITOR_EXIT_TOLD: Duration = Duration::from_secs(1);
 /// How long a monitor may take to print its version. It does that at once, but a file that is not a monitor may do
 /// anything.
 pub(crate) const MONITOR_VERSION: Duration = Duration::from_secs(10);

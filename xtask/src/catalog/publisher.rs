@@ -1,7 +1,8 @@
 //! Owns the structure of the publishers' sites: how dated snapshots are named and listed, and where their checksums
 //! are. It must not change the catalog.
 
-use super::site::{Digests, Site};
+use super::site::Site;
+use super::{Checksum, Pinned};
 use crate::failure::{Failure, Outcome};
 
 /// A publisher, which decides how snapshots are named.
@@ -26,15 +27,7 @@ struct Snapshot {
 #[derive(Debug)]
 pub(super) struct Release {
     pub snapshot: String,
-    pub files: Vec<PublishedFile>,
-}
-
-/// A file and its published checksum.
-#[derive(Debug)]
-pub(super) struct PublishedFile {
-    pub url: String,
-    publisher: Publisher,
-    sum: String,
+    pub files: Vec<Pinned>,
 }
 
 /// The newest snapshot after `current` that has all files. `urls` are the files of `current`.
@@ -71,7 +64,7 @@ fn files(
     current: &Snapshot,
     snapshot: &Snapshot,
     urls: [&str; 2],
-) -> Outcome<Option<Vec<PublishedFile>>> {
+) -> Outcome<Option<Vec<Pinned>>> {
     let publisher = snapshot.publisher;
     let Some(sums) = site.text(&format!("{base}/{}/{}", snapshot.name, publisher.sums()))? else {
         return Ok(None);
@@ -79,7 +72,11 @@ fn files(
     let file = |url: &str| {
         let url = url.replace(&current.name, &snapshot.name);
         let sum = published_sum(&sums, url.rsplit('/').next()?, publisher.sum_digits())?;
-        Some(PublishedFile { url, publisher, sum })
+        let checksum = match publisher {
+            Publisher::Debian => Checksum::Sha512(sum),
+            Publisher::Ubuntu => Checksum::Sha256(sum),
+        };
+        Some(Pinned { url, checksum })
     };
     Ok(urls.into_iter().map(file).collect())
 }
@@ -131,25 +128,6 @@ impl Snapshot {
             return None;
         };
         Some(Self { publisher, date, serial, name: name.to_owned() })
-    }
-}
-
-impl PublishedFile {
-    /// The sha256 of the file. If only a sha512 is published, the file is downloaded to verify the one and compute the
-    /// other.
-    pub(super) fn sha256(&self, site: &Site) -> Outcome<String> {
-        if self.publisher == Publisher::Ubuntu {
-            return Ok(self.sum.clone());
-        }
-        let Digests { sha256, sha512 } = site.digests(&self.url)?;
-        if sha512 == self.sum {
-            return Ok(sha256);
-        }
-        Err(Failure::new(format!(
-            "{} has the sha512 {sha512}, not the published {}",
-            self.url, self.sum
-        ))
-        .hint("try again; if it stays so, the site or the mirror serves another file"))
     }
 }
 

@@ -1,27 +1,16 @@
 //! Owns downloads over HTTP from the publishers or a mirror. It must not store the files, nor know their content.
 
-use std::fmt::Write as _;
-use std::io::{Read, Write as _};
 use std::time::Duration;
-
-use sha2::{Digest, Sha256, Sha512};
 
 use crate::failure::{Failure, Outcome};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-const BUFFER_BYTES: usize = 256 << 10;
 
 /// The source of the files.
 pub(super) struct Site {
     agent: ureq::Agent,
     mirror: Option<String>,
-}
-
-/// The digests of a file, in hex.
-pub(super) struct Digests {
-    pub sha256: String,
-    pub sha512: String,
 }
 
 impl Site {
@@ -32,6 +21,10 @@ impl Site {
             return Err(Failure::new(format!("cannot use the mirror {mirror}"))
                 .hint("give a base URL such as http://mirror.example/images"));
         }
+        #[expect(
+            deprecated,
+            reason = "ring lacks post-quantum key exchange, which public files do not need; aws-lc is a second library"
+        )]
         let ring = rustls::crypto::ring::default_provider().into();
         let tls = ureq::tls::TlsConfig::builder().unversioned_rustls_crypto_provider(ring);
         let config = ureq::Agent::config_builder()
@@ -58,26 +51,6 @@ impl Site {
         Ok(Some(text))
     }
 
-    /// Downloads a large file to compute its digests, without storing it.
-    pub(super) fn digests(&self, url: &str) -> Outcome<Digests> {
-        let url = self.address(url);
-        // The download takes minutes, so this prints a note. It does not matter if that fails.
-        let _ = writeln!(std::io::stderr(), "reads {url}");
-        let answer = self.agent.get(&url).call().map_err(|e| unfetched(&url, &e))?;
-        let mut body = answer.into_body().into_reader();
-        let (mut sha256, mut sha512) = (Sha256::new(), Sha512::new());
-        let mut buffer = vec![0; BUFFER_BYTES];
-        loop {
-            let count = body.read(&mut buffer).map_err(|e| unfetched(&url, &e))?;
-            if count == 0 {
-                break;
-            }
-            sha256.update(&buffer[..count]);
-            sha512.update(&buffer[..count]);
-        }
-        Ok(Digests { sha256: hex(&sha256.finalize()), sha512: hex(&sha512.finalize()) })
-    }
-
     /// The URL; with a mirror, the mirror's address followed by the URL's path.
     fn address(&self, url: &str) -> String {
         match &self.mirror {
@@ -92,12 +65,4 @@ impl Site {
 fn unfetched(url: &str, cause: &dyn std::error::Error) -> Failure {
     Failure::by(format!("cannot fetch {url}"))(cause)
         .hint("try again later, or give --mirror a copy of the site")
-}
-
-pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        // Writing to a String cannot fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
 }

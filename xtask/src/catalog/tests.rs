@@ -6,9 +6,6 @@ use std::net::TcpListener;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use sha2::{Digest, Sha256, Sha512};
-
-use super::site::hex;
 use super::*;
 
 const OLD: &str = "20260601-2496";
@@ -34,17 +31,15 @@ impl Pages {
         let dir = format!("/images/cloud/bookworm/{snapshot}");
         let mut sums = String::new();
         for architecture in architectures {
-            let name = format!("debian-12-generic-{architecture}-{snapshot}.raw");
-            let content = content(architecture, snapshot);
-            sums.extend([&hex(&Sha512::digest(&content)), "  ", &name, "\n"]);
-            self.add(&format!("{dir}/{name}"), content);
+            let name = format!("debian-12-generic-{architecture}-{snapshot}.qcow2");
+            sums.extend([&sha512(architecture), "  ", &name, "\n"]);
         }
         self.add(&format!("{dir}/SHA512SUMS"), sums);
     }
 }
 
-fn content(architecture: &str, snapshot: &str) -> Vec<u8> {
-    format!("{architecture} {snapshot} ").repeat(50_000).into_bytes()
+fn sha512(architecture: &str) -> String {
+    if architecture == "amd64" { "c" } else { "d" }.repeat(128)
 }
 
 /// A running server, a catalog to refresh, and the requests that the server got.
@@ -111,7 +106,7 @@ impl Stage {
 
 fn catalog() -> String {
     let entry = |synonym: &str, snapshot: &str, url: &dyn Fn(&str) -> String| {
-        let pinned = |arch| Pinned { url: url(arch), sha256: "0".repeat(64) };
+        let pinned = |arch| Pinned { url: url(arch), checksum: Checksum::Sha256("0".repeat(64)) };
         Entry {
             synonym: synonym.to_owned(),
             snapshot: snapshot.to_owned(),
@@ -121,7 +116,7 @@ fn catalog() -> String {
     };
     let debian = |arch: &str| {
         let site = "https://cloud.debian.org/images/cloud/bookworm";
-        format!("{site}/{OLD}/debian-12-generic-{arch}-{OLD}.raw")
+        format!("{site}/{OLD}/debian-12-generic-{arch}-{OLD}.qcow2")
     };
     let ubuntu = |arch: &str| {
         let site = "https://cloud-images.ubuntu.com/releases/noble/release-20260518";
@@ -171,25 +166,14 @@ fn a_newer_snapshot_is_pinned_and_the_rest_of_the_file_stays() {
     );
     let mut expected =
         catalog().replace(OLD, NEW).replace("release-20260518", "release-20260518.1");
-    let sha256 = |architecture| hex(&Sha256::digest(content(architecture, NEW)));
-    for sum in [sha256("amd64"), sha256("arm64"), sum("a"), sum("b")] {
-        expected = expected.replacen(&"0".repeat(64), &sum, 1);
+    for (kind, sum) in
+        [(512, sha512("amd64")), (512, sha512("arm64")), (256, sum("a")), (256, sum("b"))]
+    {
+        let old = format!("sha256\": \"{}", "0".repeat(64));
+        expected = expected.replacen(&old, &format!("sha{kind}\": \"{sum}"), 1);
     }
     assert_eq!(stage.text(), expected);
-    assert!(!stage.asked_for("cloudimg"));
-}
-
-#[test]
-fn a_file_that_is_not_the_published_one_is_refused_and_the_catalog_stays() {
-    let mut pages = pages(&[NEW]);
-    pages.debian(NEW, &["amd64", "arm64"]);
-    let path = format!("/images/cloud/bookworm/{NEW}/debian-12-generic-arm64-{NEW}.raw");
-    pages.add(&path, "something else");
-    let stage = Stage::new(pages);
-    let failure = stage.refresh(&[], false).0.unwrap_err().to_string();
-    assert!(failure.contains("sha512") && failure.contains("\nhint: "), "{failure}");
-    assert_eq!(stage.text(), catalog());
-    assert_eq!(std::fs::read_dir(stage.file.parent().unwrap()).unwrap().count(), 1);
+    assert!(!stage.asked_for("cloudimg") && !stage.asked_for("generic"));
 }
 
 #[test]

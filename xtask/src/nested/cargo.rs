@@ -36,31 +36,37 @@ struct Message {
     executable: Option<PathBuf>,
     #[serde(default)]
     target: Target,
+    #[serde(default)]
+    profile: Profile,
 }
 
 #[derive(Default, Deserialize)]
 struct Target {
-    name: String,
-    kind: Vec<String>,
+    src_path: PathBuf,
+}
+
+#[derive(Default, Deserialize)]
+struct Profile {
+    test: bool,
 }
 
 /// Builds the executables. Debug builds are enough for tests, because the machines take most of the time, and `./check`
 /// has made them already. Measurements need release builds.
 pub(super) fn build(root: &Path, figures: bool) -> Outcome<Built> {
-    let cli = ["build", "--package", "fleetbox-cli"];
-    let tests = ["test", "--no-run", "--package", "fleetbox", "--test", "it", "--all-features"];
+    // With other packages or features than those of `./check`, cargo would compile the library again.
+    let tests = ["test", "--no-run", "--workspace", "--all-features"];
     let bench = ["build", "--release", "--package", "xtask"];
     Ok(Built {
-        cli: executable(root, &cli, "fleetbox", "bin")?,
+        cli: executable(root, &tests, "crates/fleetbox-cli/src/main.rs", false)?,
         task: if figures {
-            Task::Figures(executable(root, &bench, "xtask", "bin")?)
+            Task::Figures(executable(root, &bench, "xtask/src/main.rs", false)?)
         } else {
-            Task::Tests(executable(root, &tests, "it", "test")?)
+            Task::Tests(executable(root, &tests, "crates/fleetbox/tests/it/main.rs", true)?)
         },
     })
 }
 
-fn executable(root: &Path, args: &[&str], name: &str, kind: &str) -> Outcome<PathBuf> {
+fn executable(root: &Path, args: &[&str], source: &str, is_test: bool) -> Outcome<PathBuf> {
     let mut cargo = process::cargo(root);
     cargo.args(args).args(["--locked", "--quiet", "--message-format", "json-render-diagnostics"]);
     let output =
@@ -72,8 +78,8 @@ fn executable(root: &Path, args: &[&str], name: &str, kind: &str) -> Outcome<Pat
         .lines()
         .filter_map(|line| serde_json::from_str::<Message>(line).ok())
         .filter(|message| {
-            message.target.name == name && message.target.kind.iter().any(|k| k == kind)
+            message.target.src_path.ends_with(source) && message.profile.test == is_test
         })
         .find_map(|message| message.executable)
-        .ok_or_else(|| Failure::new(format!("cargo does not tell where it built {name}")))
+        .ok_or_else(|| Failure::new(format!("cargo does not tell where it built {source}")))
 }

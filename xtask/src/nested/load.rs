@@ -1,9 +1,12 @@
 //! Owns the directory that is copied into the machine: stripped executables and the guests' image. It must not contain
 //! anything that is not needed: the emulated machine decrypts every byte of the copy, which is slow.
 
-use std::path::{Path, PathBuf};
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 
 use fleetbox::{Arch, Progress};
+use tempfile::TempDir;
 
 use super::Clock;
 use super::cargo::Built;
@@ -18,21 +21,19 @@ pub(super) const TASK: &str = "task";
 pub(super) const MONITOR: &str = "cloud-hypervisor";
 pub(super) const GUEST_DISK: &str = "debian-12.qcow2";
 
-/// Fills the directory and returns its path.
+/// Makes the directory, below `dir`.
 pub(super) async fn pack(
     dir: &Path,
     built: &Built,
     monitor: &Path,
     clock: &Clock,
-) -> Outcome<PathBuf> {
-    let load = dir.join("load");
-    match std::fs::remove_dir_all(&load) {
-        Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-            return Err(Failure::io("remove", &load)(e));
-        }
-        _ => {}
-    }
-    std::fs::create_dir_all(&load).map_err(Failure::io("make", &load))?;
+) -> Outcome<TempDir> {
+    let made = tempfile::Builder::new()
+        .prefix("load-")
+        .permissions(Permissions::from_mode(0o755))
+        .tempdir_in(dir);
+    let made = made.map_err(Failure::io("make a directory in", dir))?;
+    let load = made.path();
     strip(&built.cli, &load.join(CLI))?;
     strip(built.task.executable(), &load.join(TASK))?;
     let to = load.join(MONITOR);
@@ -41,7 +42,7 @@ pub(super) async fn pack(
     let image = fleetbox::images::pull(GUEST_IMAGE, Arch::host(), silent).await?;
     let raw = image.path.ok_or_else(|| Failure::new(format!("{GUEST_IMAGE} has no disk")))?;
     compress(&raw, dir, &load.join(GUEST_DISK), clock)?;
-    Ok(load)
+    Ok(made)
 }
 
 /// A progress sink that prints nothing.
@@ -67,8 +68,5 @@ fn compress(raw: &Path, dir: &Path, to: &Path, clock: &Clock) -> Outcome<()> {
         process::run(convert.arg(raw).arg(&half_made))?;
         std::fs::rename(&half_made, &kept).map_err(Failure::io("rename", &half_made))?;
     }
-    match std::fs::remove_file(to) {
-        Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(Failure::io("remove", to)(e)),
-        _ => std::fs::hard_link(&kept, to).map_err(Failure::io("link", &kept)),
-    }
+    std::fs::hard_link(&kept, to).map_err(Failure::io("link", &kept))
 }

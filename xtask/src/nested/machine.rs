@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use fleetbox::images::{self, BuildOptions};
-use fleetbox::{Arch, Progress, Vm};
+use fleetbox::{Arch, Backend, Command, Progress, Vm};
 use serde::Deserialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -14,8 +14,9 @@ use super::Clock;
 use super::load::{self, silent};
 use crate::failure::{Failure, Outcome};
 
-/// The machine's own image: debian-12 with the packages below.
-const IMAGE: &str = "nested-debian-12-qemu";
+/// The machine's own image: debian-13 with the packages below. Its kernel has the version of landlock with which
+/// cloud-hypervisor confines itself, as users' kernels have.
+const IMAGE: &str = "nested-debian-13-qemu";
 const PACKAGES: [&str; 2] = ["qemu-system-x86", "qemu-utils"];
 /// Only one virtual CPU: with more of them, guests inside an emulated machine crash it within minutes. QEMU delivers
 /// interrupts between processors while they are disabled (seen with 7.2, 10.0 and 11.1).
@@ -42,13 +43,15 @@ pub(super) async fn ensure_image(clock: &Clock) -> Outcome<()> {
     }
     clock.say(&format!("building the image {IMAGE}, once"));
     let options = PACKAGES.iter().fold(BuildOptions::default().name(IMAGE), |o, p| o.package(*p));
-    images::build("debian-12", Arch::host(), options, silent).await?;
+    images::build("debian-13", Arch::host(), options, silent).await?;
     Ok(())
 }
 
 /// The running machine. Dropping this value ends it.
 pub(super) struct Machine {
     vm: Vm,
+    /// Whether fleetbox runs as root there, with a `/dev/kvm` that only root may open.
+    as_root: bool,
 }
 
 /// A row of `doctor -o json`.
@@ -60,7 +63,7 @@ struct Check {
 }
 
 impl Machine {
-    pub(super) async fn boot(clock: &Clock) -> Outcome<Self> {
+    pub(super) async fn boot(as_root: bool, clock: &Clock) -> Outcome<Self> {
         let began = clock.0;
         let vm = Vm::builder(format!("nested-p{}x", std::process::id()))
             .image(IMAGE)
@@ -77,7 +80,19 @@ impl Machine {
             })
             .start()
             .await?;
-        Ok(Self { vm })
+        Ok(Self { vm, as_root })
+    }
+
+    /// A command that runs a program of the load, with its errors on standard output.
+    fn loaded(&self, program: &str) -> Command {
+        let mut run = self.vm.command("sh");
+        let line = "unset SUDO_UID SUDO_GID SUDO_USER; exec \"$0\" \"$@\" 2>&1";
+        run.args(["-c", line, &format!("{PLACE}/{program}")]);
+        run.env(super::CLOUD_HYPERVISOR, format!("{PLACE}/{}", load::MONITOR));
+        if self.as_root {
+            run.sudo().env("HOME", "/root");
+        }
+        run
     }
 
     /// Copies the directory into the machine.
@@ -87,22 +102,25 @@ impl Machine {
 
     /// Loads KVM and sets the permissions of its devices, which udev does on other machines. Then checks with `fleetbox
     /// doctor` that KVM works.
-    pub(super) async fn prepare(&self) -> Outcome<()> {
-        let devices = "modprobe -a kvm_amd tun && chmod 666 /dev/kvm /dev/net/tun";
-        self.vm.command("sh").args(["-c", devices]).sudo().run().await?;
+    pub(super) async fn prepare(&self, clock: &Clock) -> Outcome<()> {
+        let mode = if self.as_root { 600 } else { 666 };
+        let devices = format!(
+            "modprobe -a kvm_amd tun && udevadm settle && chmod 666 /dev/net/tun && chmod {mode} /dev/kvm"
+        );
+        self.vm.command("sh").args(["-c", &devices]).sudo().run().await?;
         // The exit code is ignored: the output says more precisely what is missing.
-        let said = self
-            .vm
-            .command(format!("{PLACE}/{}", load::CLI))
-            .args(["doctor", "-o", "json"])
-            .output()
-            .await?;
+        let said = self.loaded(load::CLI).args(["doctor", "-o", "json"]).output().await?;
         let checks: Vec<Check> = serde_json::from_slice(&said.stdout)
             .map_err(Failure::by(format!("doctor's output is not JSON: {said:?}")))?;
+        let is_needed = |check: &Check| ["kvm", "cloud-hypervisor", "qemu"].contains(&&*check.name);
+        clock.say(&format!("Linux {}", self.vm.ssh("uname -r").await?));
+        for Check { name, detail, .. } in checks.iter().filter(|check| is_needed(check)) {
+            clock.say(&format!("{name}: {}", fleetbox::harmless(detail.as_bytes())));
+        }
         let bad: Vec<String> = checks
             .iter()
             .filter(|check| {
-                check.verdict == "missing" || check.name == "kvm" && check.verdict != "good"
+                check.verdict == "missing" || is_needed(check) && check.verdict != "good"
             })
             .map(|check| format!("{}: {}", check.name, check.detail))
             .collect();
@@ -114,23 +132,28 @@ impl Machine {
 
     pub(super) async fn import_image(&self) -> Outcome<()> {
         let disk = format!("{PLACE}/{}", load::GUEST_DISK);
-        let mut import = self.vm.command(format!("{PLACE}/{}", load::CLI));
-        import.args(["image", "import", &disk, load::GUEST_IMAGE]).run().await?;
+        self.loaded(load::CLI).args(["image", "import", &disk, load::GUEST_IMAGE]).run().await?;
         self.vm.command("rm").arg(&disk).run().await?;
         Ok(())
     }
 
-    /// Runs the task as the ordinary user, with one test at a time. Its output goes to standard output and to `log`
+    /// Runs the task with one test at a time. Its output goes to standard output and to `log`
     /// immediately.
-    pub(super) async fn run_task(&self, arguments: &[String], log: &Path) -> Outcome<bool> {
-        let mut run = self.vm.command("sh");
-        run.args(["-c", "exec \"$0\" \"$@\" 2>&1", &format!("{PLACE}/{}", load::TASK)])
-            .args(arguments);
+    pub(super) async fn run_task(
+        &self,
+        backend: Option<Backend>,
+        arguments: &[String],
+        log: &Path,
+    ) -> Outcome<bool> {
+        let mut run = self.loaded(load::TASK);
+        run.args(arguments);
         run.env("RUST_TEST_THREADS", "1")
             .env("RUST_TEST_NOCAPTURE", "1")
             .env("RUST_BACKTRACE", "1");
         run.env(REQUIRE, std::env::var(REQUIRE).unwrap_or_else(|_| BACKENDS.to_owned()));
-        run.env(super::CLOUD_HYPERVISOR, format!("{PLACE}/{}", load::MONITOR));
+        if let Some(backend) = backend {
+            run.env("FLEETBOX_BACKEND", backend.to_string());
+        }
         run.env("FLEETBOX_IP_WAIT_TIMEOUT", GUEST_LIMIT);
         let mut child = run.spawn().await?;
         let mut output = child.stdout.take().ok_or_else(|| Failure::new("the task is mute"))?;
@@ -162,12 +185,15 @@ impl Machine {
         let kept = dir.join(format!("evidence-p{}", std::process::id()));
         // If this fails, writing to the directory fails, too, and reports the error.
         drop(std::fs::create_dir_all(&kept));
-        let logs = "cd .fleetbox && tar -cz --exclude='*.qcow2' --exclude='*.sock' --exclude='seed.img' clusters";
+        let home = if self.as_root { "/root" } else { "." };
+        let logs = format!(
+            "sudo tar -C {home}/.fleetbox -cz --exclude='*.qcow2' --exclude='*.sock' --exclude='seed.img' clusters"
+        );
         let sources = [
             ("console.log", self.vm.console_log().await.map_err(|e| e.report())),
             ("dmesg.log", self.said("sudo dmesg").await),
             ("processes.log", self.said("ps -ef; free -m; df -h; lsmod").await),
-            ("clusters.tar.gz", self.said(logs).await),
+            ("clusters.tar.gz", self.said(&logs).await),
         ];
         for (name, content) in sources {
             let bytes = content.unwrap_or_else(String::into_bytes);

@@ -31,6 +31,12 @@ pub(crate) struct Args {
     /// Run the measurements of `xtask bench kvm` in the machine instead of tests
     #[arg(long)]
     figures: bool,
+    /// Allow only this backend in the machine [default: fleetbox chooses]
+    #[arg(long, value_name = "BACKEND")]
+    backend: Option<fleetbox::Backend>,
+    /// Run as root, with a /dev/kvm that only root may open, as in many containers
+    #[arg(long)]
+    root: bool,
     /// Arguments of the test binary [default: conformance], or of `xtask bench kvm`
     #[arg(last = true, value_name = "ARGUMENT")]
     arguments: Vec<String>,
@@ -45,7 +51,6 @@ pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
         ));
     }
     qemu_is_sound()?;
-    let arguments = arguments(args);
     let dir = root.join("target/nested");
     std::fs::create_dir_all(&dir).map_err(Failure::io("make", &dir))?;
     let clock = Clock::start();
@@ -61,7 +66,7 @@ pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
             // Polled first, so that signals are handled before anything is created.
             biased;
             () = interrupted() => Err(Failure::new("interrupted; the machine is ended")),
-            outcome = on_kvm(&dir, &built, &monitor, &arguments, &clock) => outcome,
+            outcome = on_kvm(&dir, &built, &monitor, args, &clock) => outcome,
         }
     });
     runtime.shutdown_timeout(TIDY_WAIT);
@@ -83,15 +88,15 @@ async fn on_kvm(
     dir: &Path,
     built: &cargo::Built,
     monitor: &Path,
-    arguments: &[String],
+    args: &Args,
     clock: &Clock,
 ) -> Outcome<bool> {
     let load = load::pack(dir, built, monitor, clock).await?;
     machine::ensure_image(clock).await?;
     clock.say("booting the machine, by emulation");
-    let machine = Machine::boot(clock).await?;
+    let machine = Machine::boot(args.root, clock).await?;
     // Dropping the machine ends it at once; nothing else has to be cleaned up.
-    let outcome = in_machine(&machine, &load, dir, arguments, clock).await;
+    let outcome = in_machine(&machine, load.path(), dir, args, clock).await;
     if !matches!(outcome, Ok(true)) {
         let kept = machine.keep_evidence(dir).await;
         clock.say(&format!("what the machine leaves is in {}", kept.display()));
@@ -104,17 +109,24 @@ async fn in_machine(
     machine: &Machine,
     load: &Path,
     dir: &Path,
-    arguments: &[String],
+    args: &Args,
     clock: &Clock,
 ) -> Outcome<bool> {
     clock.say("copying the executables and the guests' image into it");
     machine.take_in(load).await?;
     clock.say("asking it whether KVM works");
-    machine.prepare().await?;
+    machine.prepare(clock).await?;
     clock.say("taking the image in there");
     machine.import_image().await?;
+    let arguments = arguments(args);
     clock.say(&format!("running there: {}", arguments.join(" ")));
-    machine.run_task(arguments, &dir.join("output.log")).await
+    machine
+        .run_task(
+            args.backend,
+            &arguments,
+            &dir.join(format!("output-p{}.log", std::process::id())),
+        )
+        .await
 }
 
 /// Checks the version of QEMU, because guests inside a machine that an older one emulates crash (`choose/nested.rs` of
@@ -123,7 +135,11 @@ fn qemu_is_sound() -> Outcome<()> {
     if Path::new("/sys/module/kvm_intel").exists() || Path::new("/sys/module/kvm_amd").exists() {
         return Ok(());
     }
-    let said = process::run(process::command("qemu-system-x86_64").arg("--version"))?.stdout;
+    let qemu = std::env::var_os("FLEETBOX_QEMU").filter(|named| !named.is_empty());
+    let said = process::run(
+        process::command(qemu.unwrap_or("qemu-system-x86_64".into())).arg("--version"),
+    )?
+    .stdout;
     let said = String::from_utf8_lossy(&said);
     let line = said.lines().next().unwrap_or_default();
     let major = line.split_once("version ").and_then(|(_, v)| v.split('.').next()?.parse().ok());
@@ -132,7 +148,7 @@ fn qemu_is_sound() -> Outcome<()> {
     }
     Err(Failure::new(format!(
         "{line} crashes guests inside an emulated machine\n\
-         hint: put QEMU {SOUND_QEMU} or newer first on PATH, or use a host with KVM"
+         hint: point FLEETBOX_QEMU at QEMU {SOUND_QEMU} or newer, or use a host with KVM"
     )))
 }
 

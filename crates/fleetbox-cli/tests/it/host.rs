@@ -47,7 +47,7 @@ fn a_state_root_that_is_read_only_is_refused() {
 }
 
 /// The command in a new mount namespace, where the shell line `prepare` runs first.
-fn in_mounts(home: &Home, prepare: &str) -> Option<Command> {
+pub(crate) fn in_mounts(home: &Home, prepare: &str) -> Option<Command> {
     let build = |last: &str| {
         let mut command = home.program("unshare");
         command.args(["-m", "sh", "-c", &format!("{prepare} && {last}"), FLEETBOX]);
@@ -162,7 +162,7 @@ fn without_qemu_the_package_is_named() {
     assert!(qemu["fix"].as_str().unwrap().contains("apt-get install"), "{qemu}");
 }
 
-fn check(doctor: &Ran, name: &str) -> serde_json::Value {
+pub(crate) fn check(doctor: &Ran, name: &str) -> serde_json::Value {
     let checks: Vec<serde_json::Value> = serde_json::from_str(&doctor.stdout).unwrap();
     checks.into_iter().find(|check| check["name"] == name).unwrap()
 }

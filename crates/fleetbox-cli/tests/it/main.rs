@@ -36,6 +36,7 @@ mod kill;
 mod life;
 #[cfg(feature = "unstable-fake")]
 mod memory;
+mod monitors;
 #[cfg(feature = "unstable-fake")]
 mod net;
 #[cfg(feature = "unstable-fake")]

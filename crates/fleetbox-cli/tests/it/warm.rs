@@ -141,6 +141,60 @@ fn a_damaged_one_that_is_in_use_is_passed_over() {
     golden(&home);
 }
 
+#[test]
+fn one_that_cannot_be_saved_or_restored_costs_once_and_is_told_in_the_monitors_words() {
+    for step in ["save", "restore"] {
+        let home = Home::new();
+        let fault = home.path().join(format!("fake-{step}"));
+        std::fs::write(&fault, "its own words").unwrap();
+        let said = || {
+            let ran = ran(&mut warm(&home));
+            assert_eq!(ran.code, 0, "{step}: {}", ran.stderr);
+            ran.stderr
+        };
+        let (first, second) = (said(), said());
+        for said in [&first, &second] {
+            assert!(
+                said.contains("a cold boot") && said.contains("its own words"),
+                "{step}: {said}"
+            );
+        }
+        assert!(first.contains("boots once") && !second.contains("boots once"), "{step}: {second}");
+        assert_eq!(snapshots(&home), []);
+        // The hint works.
+        let file = second.split_whitespace().find(|word| word.ends_with(".given-up")).unwrap();
+        for file in [&fault, &PathBuf::from(file)] {
+            std::fs::remove_file(file).unwrap();
+        }
+        assert!(!said().contains("a cold boot"), "{step}");
+        golden(&home);
+    }
+}
+
+#[test]
+fn a_kill_says_nothing_about_a_golden_machine() {
+    let home = Home::new();
+    for (step, is_kept) in [("save", false), ("restore", true)] {
+        let fault = home.path().join(format!("fake-{step}"));
+        std::fs::write(&fault, "killed").unwrap();
+        let killed = ran(&mut warm(&home));
+        assert!(killed.code != 0 && killed.stderr.contains("killed by signal 9"), "{killed:?}");
+        std::fs::remove_file(fault).unwrap();
+        let next = ran(&mut warm(&home));
+        assert!(next.code == 0 && !next.stderr.contains("a cold boot"), "{step}: {next:?}");
+        assert_eq!(next.stderr.contains("boots once"), !is_kept, "{step}: {next:?}");
+    }
+}
+
+#[test]
+fn a_fork_that_fails_has_the_monitors_words() {
+    let home = Home::new();
+    home.up("web");
+    home.ok(["snapshot", "save", "web", "one"]);
+    std::fs::write(home.path().join("fake-restore"), "its own words").unwrap();
+    home.run(["up", "copy", "--from", "one"]).fails(3, &["cannot restore", "its own words"]);
+}
+
 /// The directory of the first golden machine, even if its record cannot be read.
 fn dir_of_any(home: &Home) -> PathBuf {
     let entries = std::fs::read_dir(home.path().join("cache/golden")).unwrap().flatten();

@@ -3,6 +3,8 @@
 //!
 //! The table in `SECURITY.md` shows the result; a test compares it with running monitors.
 
+mod installation;
+mod kvm;
 mod server;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,13 +18,16 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{CWD, Gid, Mode, OFlags};
 use rustix::thread::CapabilitySet;
 
+use self::kvm::KvmAccess;
 pub(super) use self::server::of_server;
 use super::contract::RESTORED_FROM;
 use super::{Backend, BootPlan, NOWHERE};
 use crate::absent::absent_is_none;
 use crate::env;
 use crate::model::machine::{Accel, Boot};
-use crate::sys::linux::confine::{self, ChildUser, Confinement, FileId, Files, OLD_ROOT, RootStep};
+use crate::sys::linux::confine::{
+    self, ChildUser, Confinement, DeviceNode, FileId, Files, OLD_ROOT, RootStep,
+};
 use crate::sys::linux::{landlock, seccomp};
 use crate::sys::{nofollow, user};
 
@@ -43,13 +48,8 @@ pub(super) const QEMU_CONFINEMENT: [&str; 2] =
 
 /// Directories that every monitor may read, for its libraries and firmware.
 const SYSTEM: [&str; 6] = ["/usr", "/lib", "/lib64", "/lib32", "/bin", "/sbin"];
-/// Directories of distributions that keep their programs outside `/usr`.
-const STORES: [&str; 2] = ["/nix/store", "/gnu/store"];
 const LIBRARY_CACHE: [&str; 2] = ["/etc/ld.so.cache", "/etc/alternatives"];
 const DEVICES: [&str; 4] = ["/dev/null", "/dev/zero", "/dev/random", "/dev/urandom"];
-const KVM: &str = "/dev/kvm";
-/// Directories beside the `bin` of a program that was installed elsewhere.
-const INSTALLED: [&str; 4] = ["lib", "lib64", "share", "libexec"];
 /// cloud-hypervisor's own landlock rules name these, and it fails if they do not exist (`apply_landlock` in its
 /// `vm_config.rs`). It cannot make a tap with them: it has no network and no capability for that.
 const CLOUD_HYPERVISOR: [&str; 2] = ["/dev/net/tun", "/sys/devices/system/cpu"];
@@ -86,6 +86,13 @@ pub(super) fn of(
     }
     // Without a root directory of its own, a monitor of another user could not reach its files.
     let user = confine::can_make_root().ok().and_then(|()| monitor_user(plan));
+    let needs_access = user.is_some() && plan.accel == Accel::Kvm;
+    let access = if needs_access { KvmAccess::of_this_host() } else { KvmAccess::Open };
+    let user = user.and_then(|user| match access {
+        KvmAccess::Open | KvmAccess::OwnNode(_) => Some(user),
+        KvmAccess::Group(gid) => Some(ChildUser { groups: vec![Gid::from_raw(gid)], ..user }),
+        KvmAccess::AsRoot => None,
+    });
     let has_arguments =
         !(plan.hardware.qemu_args.is_empty() && plan.hardware.cloud_hypervisor_args.is_empty());
     if has_arguments && user.is_none() && user::invoking_uid().is_some() {
@@ -94,9 +101,21 @@ pub(super) fn of(
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
     }
     let own = opened(plan, own_files(plan, memory), user.as_ref())?;
-    let kvm = (plan.accel == Accel::Kvm).then_some((KVM.into(), PathUse::Write));
+    let kvm = (plan.accel == Accel::Kvm).then_some((kvm::PATH.into(), PathUse::Write));
     let more = env::monitor_files().into_iter().map(|path| (path, PathUse::Read)).chain(kvm);
-    with(plan, &seen(plan, program, more.collect(), own), user, directory)
+    let mut confinement = with(plan, &seen(plan, program, more.collect(), own), user, directory)?;
+    if let Files::Root { steps, .. } = &mut confinement.files {
+        if installation::is_relocatable(program) {
+            // The loader finds `$ORIGIN` by this link.
+            steps.extend([c"/proc", c"/proc/self"].map(|dir| RootStep::Dir(dir.into())));
+            steps.push(RootStep::Link { text: text(program)?, at: c"/proc/self/exe".into() });
+        }
+        if let (KvmAccess::OwnNode(number), Some(user)) = (access, &confinement.user) {
+            let at = text(Path::new(kvm::PATH))?;
+            steps.push(RootStep::Device(DeviceNode { at, number, uid: user.uid }));
+        }
+    }
+    Ok(confinement)
 }
 
 /// Opens files of the machine for a process of that user.
@@ -205,7 +224,7 @@ fn seen(
     more: Vec<(PathBuf, PathUse)>,
     own: Vec<VisiblePath>,
 ) -> Vec<VisiblePath> {
-    let mut system = program_files(program);
+    let mut system = installation::files(program, &plan.program);
     system.extend(SYSTEM.into_iter().chain(LIBRARY_CACHE).map(PathBuf::from));
     if plan.backend == Backend::CloudHypervisor {
         system.extend(CLOUD_HYPERVISOR.map(PathBuf::from));
@@ -225,20 +244,6 @@ fn seen(
         all.insert(seen.path.clone(), VisiblePath { used, ..seen });
     }
     all.into_values().collect()
-}
-
-/// The program, and the files that were installed with it if they are not below `/usr`.
-fn program_files(program: &Path) -> Vec<PathBuf> {
-    let mut files = vec![program.to_owned()];
-    let real = program.canonicalize().unwrap_or_else(|_| program.to_owned());
-    files.extend(STORES.iter().map(PathBuf::from).filter(|store| real.starts_with(store)));
-    let bin = real.parent().filter(|dir| dir.ends_with("bin") && !dir.starts_with("/usr"));
-    if let Some(prefix) =
-        bin.and_then(Path::parent).filter(|prefix| prefix.join("share/qemu").is_dir())
-    {
-        files.extend(INSTALLED.iter().map(|part| prefix.join(part)));
-    }
-    files
 }
 
 /// The directory over which the new root is mounted for a moment. Any directory of the host would do; the directory of
@@ -299,7 +304,7 @@ fn monitor_user(plan: &BootPlan) -> Option<ChildUser> {
     if !rustix::process::geteuid().is_root() || !confine::is_mapped(NOBODY) {
         return None;
     }
-    let groups = kvm_group(plan);
+    let groups = Vec::new();
     if let Some((uid, gid)) = user::invoking_ids() {
         return Some(ChildUser { uid, gid, groups });
     }
@@ -310,20 +315,6 @@ fn monitor_user(plan: &BootPlan) -> Option<ChildUser> {
     let number =
         crc::Crc::<u32>::new(&crc::CRC_32_ISO_HDLC).checksum(plan.disk.as_os_str().as_bytes());
     Some(ChildUser { uid: FIRST_UID + number % UIDS, gid: GID, groups })
-}
-
-/// The group that may open `/dev/kvm`, if other users may not.
-fn kvm_group(plan: &BootPlan) -> Vec<Gid> {
-    if plan.accel != Accel::Kvm {
-        return Vec::new();
-    }
-    let Ok(device) = Path::new(KVM).metadata() else { return Vec::new() };
-    let for_all = device.mode() & 0o006 == 0o006;
-    if for_all || device.mode() & 0o060 != 0o060 {
-        Vec::new()
-    } else {
-        vec![Gid::from_raw(device.gid())]
-    }
 }
 
 /// Opens a file of the machine, and makes sure that `user` can use it: the user then owns a file that the monitor

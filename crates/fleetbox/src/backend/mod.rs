@@ -7,9 +7,11 @@ mod cloud_hypervisor;
 #[cfg(target_os = "linux")]
 mod confine;
 pub(crate) mod contract;
+pub(crate) mod exit;
 #[cfg(feature = "unstable-fake")]
 pub(crate) mod fake;
 mod monitor;
+mod noise;
 mod qemu;
 mod server;
 #[cfg(not(target_os = "linux"))]
@@ -27,6 +29,7 @@ use self::unconfined as confine;
 
 #[cfg(all(feature = "unstable-fuzz", target_os = "linux"))]
 pub(crate) use self::cloud_hypervisor::fuzz as fuzz_saved_machine;
+pub(crate) use self::monitor::tail as log_tail;
 pub(crate) use self::vz::run_monitor as run_vz_monitor;
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) use self::{block::fuzz as fuzz_block_server, qemu::fuzz_qmp};
@@ -34,7 +37,7 @@ pub(crate) use self::{block::fuzz as fuzz_block_server, qemu::fuzz_qmp};
 /// The console of a monitor that only receives a machine in order to save it.
 const NOWHERE: &str = "/dev/null";
 
-/// The arguments that describe the machine to its monitor.
+/// The arguments that describe the machine. A snapshot fits a machine with the same ones.
 pub(crate) fn command_line(plan: &BootPlan) -> Vec<String> {
     match plan.backend {
         Backend::Qemu => qemu::command_line(plan),

@@ -3,18 +3,18 @@
 
 use std::io::{self, Write};
 use std::os::fd::{OwnedFd, RawFd};
-use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::process::{ExitStatus, Stdio};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use rustix::fs::OFlags;
 use tokio::process::{Child, Command};
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
 
-use super::BootPlan;
 use super::server::{self, DeviceServer};
+use super::{BootPlan, exit, noise};
 use crate::backend::contract::{EndWatch, MachineFuture};
 use crate::error::{Error, ErrorKind, Result};
 use crate::images::space;
@@ -24,6 +24,16 @@ use crate::{console, logs, waits};
 
 /// How much of the monitor's log an error shows.
 const LOG_TAIL_BYTES: u64 = 2048;
+/// What glibc's loader, a wrapper's shell and QEMU say of a file of the installation that they do not find.
+const NOT_IN_SANDBOX: [&str; 4] = [
+    "error while loading shared libraries",
+    ": exec: ",
+    "could not load PC BIOS",
+    "failed to find romfile",
+];
+const SANDBOX_HINT: &str = "a monitor's sandbox shows only /usr and the monitor's own prefix: name the other directories \
+    that it needs in FLEETBOX_MONITOR_FILES, separated by colons";
+const DOCTOR_HINT: &str = "`fleetbox doctor` checks the monitor and what it needs";
 
 /// A running monitor. Dropping it kills the process.
 pub(super) struct Monitor {
@@ -67,10 +77,13 @@ impl Monitor {
         let log = nofollow::open_file(&plan.vmm_log, flags)?;
         writeln!(&log, "{} {}", plan.program.display(), arguments.join(" "))?;
         let servers = server::start_all(plan, &log, &mut fds)?;
-        let program = std::path::absolute(&plan.program)?;
+        // A program looks for its libraries and firmware beside its file, not beside a link to it.
+        let program = plan.program.canonicalize()?;
         #[expect(clippy::disallowed_methods, reason = "a backend starts its monitor")]
         let mut command = std::process::Command::new(&program);
-        command.args(arguments).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        let noise = noise::of(plan.backend);
+        let errors = if noise.is_empty() { log.try_clone()?.into() } else { Stdio::piped() };
+        command.args(arguments).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(errors);
         // The holder has the caller's environment variables, and a monitor needs none of them.
         command.env_clear().envs(variable);
         fd::inherit(&mut command, fds);
@@ -80,12 +93,14 @@ impl Monitor {
             _ => Path::new("/"),
         };
         super::confine::of(plan, &program, directory, memory)?.apply(&mut command);
-        let child = Command::from(command).kill_on_drop(true).spawn()?;
+        let mut child = Command::from(command).kill_on_drop(true).spawn()?;
+        let copy = |errors| tokio::spawn(noise::copy_without(noise, errors, log));
+        let copy = child.stderr.take().map(copy);
         let (kill, kill_asked) = mpsc::channel(1);
         let (ended_sender, ended) = watch::channel(None);
         let (resets_sender, resets) = watch::channel(0);
         let (events_sender, events) = mpsc::unbounded_channel();
-        tokio::spawn(reap(child, servers, kill_asked, events, ended_sender, resets_sender));
+        tokio::spawn(reap((child, copy), servers, kill_asked, events, ended_sender, resets_sender));
         Ok((Self { kill, ended, resets }, events_sender))
     }
 
@@ -96,7 +111,15 @@ impl Monitor {
         self.wait().await;
     }
 
-    /// Does the same for [`Machine::kill`](super::Machine::kill).
+    /// Ends a monitor that could not `what` its machine, and returns the error.
+    pub(super) async fn give_up(&self, plan: &BootPlan, what: &str, source: io::Error) -> Error {
+        let killed = exit::killed(&plan.vm, self.ended()).await;
+        self.kill().await;
+        killed
+            .map_or_else(|| failed(plan, what, source), |killed| killed.detail(tail(&plan.vmm_log)))
+    }
+
+    /// Does the same as [`Monitor::kill`] for [`Machine::kill`](super::Machine::kill).
     pub(super) fn cut_off(&self) -> MachineFuture<'_, ()> {
         Box::pin(async {
             self.kill().await;
@@ -131,9 +154,9 @@ impl Monitor {
 }
 
 /// Waits until the child exits. Kills it when asked to, when its [`Monitor`] was dropped, and when one of its servers
-/// fails. The servers end with it.
+/// fails. The servers end with it. `copy` is the task that writes its log, if there is one.
 async fn reap(
-    mut child: Child,
+    (mut child, copy): (Child, Option<JoinHandle<()>>),
     mut servers: Vec<DeviceServer>,
     mut kill_asked: mpsc::Receiver<()>,
     mut events: mpsc::UnboundedReceiver<MachineEvent>,
@@ -166,6 +189,10 @@ async fn reap(
         // This fails only if the server is gone already.
         drop(server.child.kill().await);
     }
+    if let Some(copy) = copy {
+        // A child of the monitor may keep the pipe open.
+        drop(tokio::time::timeout(waits::MONITOR_EXIT_TOLD, copy).await);
+    }
     // The monitor's last messages may still be on their way until their reader reaches the end and drops its sender.
     while !guest_did_it && let Some(event) = events.recv().await {
         guest_did_it = event == MachineEvent::GuestShutdown;
@@ -174,7 +201,7 @@ async fn reap(
     let why = if killed {
         lost.unwrap_or_else(|| "it was cut off".to_owned())
     } else {
-        describe(status, guest_did_it, memory_ran_out)
+        exit::describe(status, guest_did_it, memory_ran_out)
     };
     ended.send_replace(Some(why));
 }
@@ -196,31 +223,6 @@ async fn first_failure(servers: &mut [DeviceServer]) -> Option<String> {
     })
 }
 
-/// Why a monitor that nobody here killed has exited. Only the kernel's count of such kills, in all control groups, tells
-/// whether memory ran out while the monitor ran.
-pub(super) fn describe(
-    status: io::Result<ExitStatus>,
-    guest_did_it: bool,
-    memory_ran_out: bool,
-) -> String {
-    let status = match status {
-        Ok(status) => status,
-        Err(e) => return format!("its monitor was lost: {e}"),
-    };
-    match (status.code(), status.signal()) {
-        (Some(0), _) if guest_did_it => "the guest shut down".to_owned(),
-        (Some(0), _) => "its monitor was asked to quit".to_owned(),
-        (Some(code), _) => format!("its monitor failed with status {code}"),
-        (None, Some(libc::SIGKILL)) if memory_ran_out => {
-            "its monitor was killed by signal 9, as the kernel does when \
-             memory runs out, which happened while it ran: start fewer or smaller machines"
-                .to_owned()
-        }
-        (None, Some(signal)) => format!("its monitor was killed by signal {signal}"),
-        (None, None) => "its monitor ended".to_owned(),
-    }
-}
-
 /// Waits until no other monitor has locked the machine's disk: a monitor whose holder was killed exits a moment later.
 /// If it does not exit, this returns after a while, and the new monitor reports the lock.
 pub(super) async fn await_disk(disk: &Path) -> io::Result<()> {
@@ -239,27 +241,48 @@ pub(super) fn failed(plan: &BootPlan, what: &str, source: io::Error) -> Error {
     let said = tail(&plan.vmm_log);
     // Both monitors lock their disks (fcntl(2), open file description locks).
     let taken = said.contains("\"write\" lock") || said.to_ascii_lowercase().contains("disklock");
-    // A host without a usable monitor skips its tests. A monitor that ran and failed must fail them.
-    let is_absent =
-        matches!(source.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied);
-    let kind = match (taken, is_absent) {
-        (true, _) => ErrorKind::Conflict,
-        (false, true) => ErrorKind::BackendUnavailable,
-        (false, false) => ErrorKind::BootFailed,
-    };
-    let error = Error::new(kind, format!("cannot {what} {}", plan.program.display()))
-        .vm(plan.vm.as_str())
-        .source(source)
-        .detail(said);
-    if taken {
-        error.hint("another monitor uses the VM's disk: stop it first")
+    let (kind, hint) = if taken {
+        (ErrorKind::Conflict, "another monitor uses the VM's disk: stop it first")
+    } else if NOT_IN_SANDBOX.iter().any(|text| said.contains(text)) {
+        (ErrorKind::MonitorUnusable, SANDBOX_HINT)
     } else {
-        error.hint("`fleetbox doctor` checks the monitor and what it needs")
+        (ErrorKind::BootFailed, DOCTOR_HINT)
+    };
+    error_of(plan, kind, what, source).detail(said).hint(hint)
+}
+
+/// The error of a monitor whose process could not be made.
+pub(super) fn not_run(plan: &BootPlan, source: io::Error) -> Error {
+    let error = |kind, source| error_of(plan, kind, "run", source);
+    match source.kind() {
+        // The host lacks what a device needs. Only this skips a test: the monitor itself is installed.
+        io::ErrorKind::Unsupported => {
+            error(ErrorKind::BackendUnavailable, source).hint(DOCTOR_HINT)
+        }
+        io::ErrorKind::NotFound if plan.program.exists() => {
+            let why = "its loader or interpreter is missing, or outside its sandbox";
+            error(ErrorKind::MonitorUnusable, io::Error::other(why)).hint(SANDBOX_HINT)
+        }
+        io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied => {
+            error(ErrorKind::MonitorUnusable, source).hint(DOCTOR_HINT)
+        }
+        _ => failed(plan, "run", source),
     }
 }
 
+fn error_of(plan: &BootPlan, kind: ErrorKind, what: &str, source: io::Error) -> Error {
+    let message = format!("cannot {what} {}", plan.program.display());
+    Error::new(kind, message).vm(plan.vm.as_str()).source(source)
+}
+
+/// The machine's console as the monitor's standard output.
+pub(super) fn console(plan: &BootPlan) -> io::Result<(OwnedFd, RawFd)> {
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND;
+    Ok((nofollow::open_file(&plan.console, flags)?.into(), libc::STDOUT_FILENO))
+}
+
 /// The end of a monitor's log; empty if the monitor has not written one.
-pub(super) fn tail(path: &Path) -> String {
+pub(crate) fn tail(path: &Path) -> String {
     match logs::end(path, LOG_TAIL_BYTES) {
         Ok(bytes) => console::harmless(&bytes),
         Err(e) => format!("(no log: {e})"),

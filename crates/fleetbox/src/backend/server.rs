@@ -47,7 +47,7 @@ pub(super) fn start_all(
 ) -> io::Result<Vec<DeviceServer>> {
     let mut servers = Vec::new();
     let mut start = |program: &Path, served, socket: OwnedFd, name| -> io::Result<()> {
-        let program = std::path::absolute(program)?;
+        let program = program.canonicalize()?;
         #[expect(
             clippy::disallowed_methods,
             reason = "a backend starts the servers of its devices"

@@ -40,7 +40,7 @@ pub(super) fn of_server(
         }
         ServedDevice::Mount(mount) => {
             let why = format!("this system cannot keep a guest inside {}", mount.host.display());
-            Err(io::Error::new(io::ErrorKind::PermissionDenied, why))
+            Err(io::Error::new(io::ErrorKind::Unsupported, why))
         }
     }
 }

@@ -1,8 +1,10 @@
 //! Owns the choice of monitor, acceleration and executable for a machine, and whether guests can have KVM. It must not
 //! start a machine.
 
+mod executable;
 pub(crate) mod nested;
 pub(crate) mod program;
+pub(crate) mod qemu;
 pub(crate) mod select;
 pub(crate) mod servers;
 mod signing;

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use super::qemu::{self, Version};
 use super::{select, vz};
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::machine::{Accel, Backend};
@@ -57,14 +58,11 @@ pub(crate) async fn doubts(program: &Path, cpus: u32) -> Option<String> {
             "an emulated guest with several processors may crash while it runs guests: give it one";
         return Some(why.to_owned());
     }
-    let asked = tokio::process::Command::new(program).arg("--version").output().await;
     // A QEMU that does not run is reported later, when it has to run the guest.
-    doubt(program, &String::from_utf8_lossy(&asked.ok()?.stdout))
+    doubt(program, qemu::version(program).await.ok()?)
 }
 
-/// The warning, from a text such as `QEMU emulator version 7.2.22 (Debian …)`.
-fn doubt(program: &Path, said: &str) -> Option<String> {
-    let major: u32 = said.split_once("version ")?.1.split('.').next()?.parse().ok()?;
+fn doubt(program: &Path, Version(major, _): Version) -> Option<String> {
     (major < SOUND_QEMU).then(|| {
         format!(
             "{} is older than QEMU {SOUND_QEMU}: it may hang or crash with guests inside the guest",
@@ -140,11 +138,10 @@ mod tests {
 
     #[test]
     fn an_old_qemu_is_doubted() {
-        let doubted = |said| doubt(Path::new("/q"), said).is_some();
-        assert!(doubted("QEMU emulator version 7.2.22 (Debian 1:7.2+dfsg-7)\n"));
-        assert!(doubted("QEMU emulator version 10.0.2\nCopyright"));
-        assert!(!doubted("QEMU emulator version 11.1.3\nCopyright"));
-        assert!(!doubted("something else"));
+        let doubted = |version| doubt(Path::new("/q"), version).is_some();
+        assert!(doubted(Version(7, 2)));
+        assert!(doubted(Version(10, 0)));
+        assert!(!doubted(Version(11, 1)));
     }
 
     #[test]

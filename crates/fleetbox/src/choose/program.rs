@@ -7,13 +7,15 @@ use std::time::SystemTime;
 
 use rustix::fs::OFlags;
 
+use super::executable;
 use crate::error::{Error, ErrorKind, Result};
-use crate::images::{Settings, Transfer, TransferFailure, mirrored, with_retries, work};
+use crate::images::{Checksum, Settings, Transfer, TransferFailure, mirrored, with_retries, work};
 use crate::model::spec::Arch;
 use crate::progress::{ProgressSink, Stage};
 use crate::store::lock;
 use crate::store::paths::Paths;
 use crate::store::whole::{make_private_dir, write_atomic};
+use crate::sys::system::files;
 use crate::sys::which::which;
 use crate::sys::{nofollow, user};
 use crate::{env, waits};
@@ -69,7 +71,7 @@ pub(crate) async fn cloud_hypervisor(
 ) -> Result<PathBuf> {
     if let Some(named) = env::path(env::CLOUD_HYPERVISOR) {
         return match usable(&named).await {
-            Ok(()) => Ok(named),
+            Ok(_) => Ok(named),
             Err(why) => Err(Error::new(
                 ErrorKind::InvalidSetting,
                 format!("cannot use FLEETBOX_CLOUD_HYPERVISOR={}", named.display()),
@@ -78,13 +80,31 @@ pub(crate) async fn cloud_hypervisor(
             .hint(format!("point it at cloud-hypervisor v{VERSION}.0 or newer, or unset it"))),
         };
     }
-    if let Some(installed) = which(NAME) {
+    let mut unusable = None;
+    if let Some(installed) = executable::installed(NAME) {
         match usable(&installed).await {
-            Ok(()) => return Ok(installed),
-            Err(why) => progress.note(format!("{} is not used: {why}", installed.display())),
+            Ok(_) => return Ok(installed),
+            Err(why) => {
+                progress.note(format!("{} is not used: {why}", installed.display()));
+                unusable = Some(cannot_run(&installed, &why));
+            }
         }
     }
-    fetched(paths, pinned(Arch::host()), want, progress).await
+    let fetched = fetched(paths, pinned(Arch::host()), want, progress).await;
+    // That the host is offline must not hide a monitor that is installed.
+    fetched
+        .map_err(|error| unusable.filter(|_| error.kind() == ErrorKind::Offline).unwrap_or(error))
+}
+
+/// The major version of a program that can be used.
+pub(crate) async fn version_of(program: &Path) -> Result<u32> {
+    usable(program).await.map_err(|why| cannot_run(program, &why))
+}
+
+fn cannot_run(program: &Path, why: &str) -> Error {
+    Error::new(ErrorKind::MonitorUnusable, format!("cannot run {}", program.display())).because(why).hint(format!(
+        "point FLEETBOX_CLOUD_HYPERVISOR at {NAME} v{VERSION}.0 or newer that can be run; FLEETBOX_BACKEND=qemu does not need it"
+    ))
 }
 
 /// The program that is on this host already. It is not checked.
@@ -92,45 +112,22 @@ pub(crate) fn at_hand(paths: &Paths) -> Option<PathBuf> {
     let place = root::place(paths).ok();
     let files = [Some(paths), place.as_ref()].into_iter().flatten();
     let file = files.map(|paths| paths.monitor(&file_name())).find(|file| file.is_file());
-    env::path(env::CLOUD_HYPERVISOR).or_else(|| which(NAME)).or(file)
+    env::path(env::CLOUD_HYPERVISOR)
+        .or_else(|| which(NAME))
+        .or(file)
+        .or_else(|| executable::installed(NAME))
 }
 
 fn file_name() -> String {
     format!("{NAME}-v{VERSION}.0-{}", Arch::host().debian())
 }
 
-/// Checks that the file can be used; the error is the reason why not.
-async fn usable(program: &Path) -> std::result::Result<(), String> {
-    if !program.is_file() {
-        return Err("there is no such file".to_owned());
-    }
-    if rustix::fs::access(program, rustix::fs::Access::EXEC_OK).is_err() {
-        return Err("it is not executable".to_owned());
-    }
-    let said = match tokio::time::timeout(waits::MONITOR_VERSION, ask_version(program)).await {
-        Ok(Ok(said)) => said,
-        Ok(Err(e)) => return Err(format!("it does not run: {e}")),
-        Err(_) => return Err("it does not report its version".to_owned()),
-    };
-    match version(&said) {
-        Some(version) if version >= VERSION => Ok(()),
+/// Checks that the file can be used, and returns its version. The error is the reason why not.
+async fn usable(program: &Path) -> std::result::Result<u32, String> {
+    match version(&executable::version_text(program).await?) {
+        Some(version) if version >= VERSION => Ok(version),
         Some(version) => Err(format!("it is v{version}, older than v{VERSION}.0")),
         None => Err("it is not cloud-hypervisor".to_owned()),
-    }
-}
-
-pub(super) async fn ask_version(program: &Path) -> std::io::Result<String> {
-    let mut backoff = waits::MONITOR_BUSY_POLL;
-    loop {
-        let mut command = tokio::process::Command::new(program);
-        command.arg("--version").stdin(std::process::Stdio::null()).kill_on_drop(true);
-        match command.output().await {
-            // A process has just written the file, and a child forked from it still has it open for writing.
-            Err(e) if e.kind() == std::io::ErrorKind::ExecutableFileBusy => {
-                backoff.pause().await;
-            }
-            output => return Ok(String::from_utf8_lossy(&output?.stdout).into_owned()),
-        }
     }
 }
 
@@ -149,8 +146,11 @@ async fn fetched(
     let theirs = paths.monitor(&file_name());
     let paths = &root::place(paths)?;
     let file = paths.monitor(&file_name());
+    if file.ancestors().find(|dir| dir.exists()).is_some_and(files::is_noexec) {
+        return Err(cannot_run(&file, executable::NOEXEC));
+    }
     if is_ready(&theirs, &file, pinned, progress)? {
-        return Ok(file);
+        return let_run(&file).map(|()| file.clone());
     }
     let settings = Settings::from_env()?;
     if settings.offline {
@@ -176,8 +176,11 @@ async fn fetched(
     let outcome = work::run("fetch a monitor", move |cancel| {
         let _held = held;
         let advance = |done, total| sink.advance(Stage::Download, done, total);
+        let checksum = Checksum::Sha256(pinned.sha256.to_owned());
         let transfer = Transfer {
             url: &url,
+            checksum: Some(&checksum),
+            if_aged: ELSEWHERE,
             part: target.with_added_extension("part"),
             part_record: target.with_added_extension("part.json"),
             bytes_max: BYTES_MAX,
@@ -185,13 +188,14 @@ async fn fetched(
             progress: &advance,
             check_head: &|_| Ok(()),
         };
-        let fetched = match want {
+        match want {
             Want::Only => with_retries(&transfer, cancel)?,
             Want::Rather => transfer.run().map_err(|failure| match failure {
                 TransferFailure::Transient(error) | TransferFailure::Final(error) => error,
             })?,
         };
-        put_in_place(&transfer, &fetched.sha256, pinned.sha256, &target)
+        install(&transfer.part, &target)?;
+        transfer.discard()
     })
     .await;
     match outcome {
@@ -235,24 +239,24 @@ fn is_ready(
 const ELSEWHERE: &str = "install cloud-hypervisor, or point FLEETBOX_CLOUD_HYPERVISOR at it; \
     FLEETBOX_BACKEND=qemu does not need it";
 
-fn put_in_place(
-    transfer: &Transfer<'_>,
-    digest: &str,
-    promised: &str,
-    target: &Path,
-) -> Result<()> {
-    transfer.check(digest, Some(promised))?;
-    install(&transfer.part, target)?;
-    transfer.discard()
-}
-
 /// Makes a complete file executable and gives it its final name.
 fn install(half: &Path, target: &Path) -> Result<()> {
-    let mode = std::fs::Permissions::from_mode(0o700);
+    let_run(half)?;
     nofollow::open_file(half, OFlags::RDONLY)
-        .and_then(|file| file.set_permissions(mode).and_then(|()| file.sync_all()))
+        .and_then(|file| file.sync_all())
         .and_then(|()| nofollow::rename(half, target))
         .map_err(|e| Error::io("make", target, e))
+}
+
+/// Lets every user run the file, because root's monitors run as other users. Its directory is private.
+fn let_run(path: &Path) -> Result<()> {
+    const MODE: u32 = 0o755;
+    if path.metadata().is_ok_and(|metadata| metadata.permissions().mode() & 0o777 == MODE) {
+        return Ok(());
+    }
+    nofollow::open_file(path, OFlags::RDONLY)
+        .and_then(|file| file.set_permissions(std::fs::Permissions::from_mode(MODE)))
+        .map_err(|e| Error::io("change the mode of", path, e))
 }
 
 fn is_recent(path: &Path) -> bool {

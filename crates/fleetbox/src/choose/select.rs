@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use crate::backend::fake_is_off;
 use crate::choose::program::{self, Want};
-use crate::choose::vz;
+use crate::choose::{qemu, vz};
 use crate::env;
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::machine::{Accel, Backend, Capability, NetworkKind};
@@ -16,7 +16,6 @@ use crate::net::best_kind;
 use crate::progress::ProgressSink;
 use crate::store::paths::Paths;
 use crate::sys::hypervisor;
-use crate::sys::which::which;
 
 /// The choice, and the note about it for the user.
 #[derive(Debug, Clone)]
@@ -28,6 +27,8 @@ pub(crate) struct Choice {
     pub network: NetworkKind,
     /// Whether the caller asked for this backend, so that no other may be used.
     pub only: bool,
+    /// The backend that takes over if this one's monitor fails before its guest runs.
+    pub next: Option<Backend>,
     /// The reason if the choice is second best; reported once per start.
     pub note: Option<String>,
 }
@@ -39,9 +40,9 @@ impl Choice {
         self.backend.capabilities().snapshot && !is_intel_mac
     }
 
-    fn of(backend: Backend, program: PathBuf, accel: Accel) -> Self {
+    pub(crate) fn of(backend: Backend, program: PathBuf, accel: Accel) -> Self {
         let network = NetworkKind::default();
-        Self { backend, program, accel, network, only: false, note: None }
+        Self { backend, program, accel, network, only: false, next: None, note: None }
     }
 }
 
@@ -68,7 +69,7 @@ pub(crate) async fn choose(
     check_needs(wanted, arch, needs)?;
     let network = wanted.network.unwrap_or_else(best_kind);
     let chosen = match (only(wanted)?, wanted.recorded) {
-        (None, None) if vz::is_native(arch) && qemu_program(arch).is_err() => {
+        (None, None) if vz::is_native(arch) && qemu::program(arch).is_err() => {
             return choose_vz(paths, wanted, arch).await;
         }
         (Some(Backend::Vz), _) | (None, Some(Backend::Vz)) => {
@@ -77,6 +78,10 @@ pub(crate) async fn choose(
         (Some(Backend::CloudHypervisor), _) if network == NetworkKind::Switch => {
             Err(Error::new(ErrorKind::BackendUnavailable, "cloud-hypervisor needs taps")
                 .hint("use qemu, or a host with /dev/net/tun and FLEETBOX_NETWORK=kernel"))
+        }
+        (None, None) if vz::is_native(arch) => {
+            let next = lacking(Backend::Vz, needs).is_none().then_some(Backend::Vz);
+            qemu(arch).map(|chosen| Choice { next, ..chosen })
         }
         (None, Some(Backend::CloudHypervisor) | None) if network == NetworkKind::Switch => {
             qemu(arch)
@@ -90,7 +95,22 @@ pub(crate) async fn choose(
         (Some(Backend::Qemu), _) | (None, Some(Backend::Qemu)) => qemu(arch),
         (Some(Backend::Fake), _) | (None, Some(Backend::Fake)) => choose_fake(),
     };
-    Ok(Choice { network, ..chosen? })
+    on_network(chosen?, network).await
+}
+
+/// The choice of the backend that takes over from `failed`, if there is one.
+pub(crate) async fn instead(paths: &Paths, failed: &Choice, arch: Arch) -> Option<Choice> {
+    match failed.next? {
+        Backend::Vz => choose_vz(paths, WantedBackend::default(), arch).await.ok(),
+        _ => on_network(qemu(arch).ok()?, failed.network).await.ok(),
+    }
+}
+
+async fn on_network(choice: Choice, network: NetworkKind) -> Result<Choice> {
+    if choice.backend == Backend::Qemu && network == NetworkKind::Switch {
+        qemu::check_age(&choice.program).await?;
+    }
+    Ok(Choice { network, ..choice })
 }
 
 /// The first need that the backend does not meet. A backend without guests meets all: it is for tests of coordination,
@@ -113,7 +133,7 @@ pub(crate) fn check_needs(
     let Some(named) = only(wanted)? else {
         let other = if vz::is_native(arch) { Backend::Vz } else { Backend::CloudHypervisor };
         let Some(need) = lacking(other, needs) else { return Ok(()) };
-        let found = qemu_program(arch).map(drop);
+        let found = qemu::program(arch).map(drop);
         return found.map_err(|e| e.within(format!("only QEMU has {need}")));
     };
     let Some(need) = lacking(named, needs) else { return Ok(()) };
@@ -160,16 +180,23 @@ async fn best(
     if preferred(kvm_for(arch).is_ok(), needs) == Backend::Qemu {
         return qemu(arch);
     }
-    let want = if qemu_program(arch).is_ok() { Want::Rather } else { Want::Only };
+    let want = if qemu::program(arch).is_ok() { Want::Rather } else { Want::Only };
     match choose_cloud_hypervisor(paths, want, progress).await {
+        // A QEMU that is installed and cannot be run is the greater fault.
+        Err(e) if e.kind() == ErrorKind::Offline && want == Want::Only => Err(qemu::program(arch)
+            .err()
+            .filter(|e| e.kind() != ErrorKind::BackendUnavailable)
+            .unwrap_or(e)),
         Err(e) if want == Want::Rather && e.kind() != ErrorKind::InvalidSetting => {
             let qemu = qemu(arch)?;
-            let why =
-                format!("QEMU runs the guest, because cloud-hypervisor is not available: {e}");
+            let why = format!(
+                "QEMU runs the guest, because cloud-hypervisor is not available: {}",
+                e.line()
+            );
             let note = Some(qemu.note.map_or(why.clone(), |note| format!("{why}; {note}")));
             Ok(Choice { note, ..qemu })
         }
-        chosen => chosen,
+        chosen => Ok(Choice { next: (want == Want::Rather).then_some(Backend::Qemu), ..chosen? }),
     }
 }
 
@@ -204,31 +231,14 @@ fn choose_fake() -> Result<Choice> {
 
 /// QEMU, with KVM if that works.
 pub(crate) fn qemu(arch: Arch) -> Result<Choice> {
-    let program = qemu_program(arch)?;
+    let program = qemu::program(arch)?;
     let (accel, note) = accel(arch);
     Ok(Choice { note, ..Choice::of(Backend::Qemu, program, accel) })
 }
 
 /// QEMU's emulation, for a guest that made no progress on KVM.
 pub(crate) fn emulated(arch: Arch) -> Result<Choice> {
-    Ok(Choice::of(Backend::Qemu, qemu_program(arch)?, Accel::Tcg))
-}
-
-/// QEMU's binary for `arch`, from PATH.
-pub(crate) fn qemu_program(arch: Arch) -> Result<PathBuf> {
-    let name = format!("qemu-system-{arch}");
-    which(&name).ok_or_else(|| {
-        let package = match arch {
-            Arch::X86_64 => "qemu-system-x86",
-            Arch::Aarch64 => "qemu-system-arm",
-        };
-        Error::new(ErrorKind::BackendUnavailable, format!("there is no {name} on PATH")).hint(
-            match hypervisor::ACCEL {
-                Accel::Hvf => "install it: `brew install qemu`".to_owned(),
-                _ => format!("install it, on Debian and Ubuntu: `sudo apt-get install {package}`"),
-            },
-        )
-    })
+    Ok(Choice::of(Backend::Qemu, qemu::program(arch)?, Accel::Tcg))
 }
 
 /// KVM if a guest really makes progress on it, else emulation and the reason.
@@ -272,7 +282,7 @@ mod tests {
     #[tokio::test]
     async fn without_kvm_cloud_hypervisor_is_refused_to_who_asks_and_replaced_for_who_had_it() {
         if hypervisor::probe().is_ok()
-            || qemu_program(Arch::host()).is_err()
+            || qemu::program(Arch::host()).is_err()
             || env::os(env::BACKEND).is_some()
         {
             // This test needs a host without KVM; on other hosts the conformance list boots the backends.
@@ -310,7 +320,7 @@ mod tests {
         check(Some(Backend::CloudHypervisor), needs(&[Capability::Snapshot])).unwrap();
         check(Some(Backend::Qemu), lossy.clone()).unwrap();
         check(Some(Backend::Fake), lossy.clone()).unwrap();
-        assert_eq!(check(None, lossy.clone()).is_ok(), qemu_program(Arch::host()).is_ok());
+        assert_eq!(check(None, lossy.clone()).is_ok(), qemu::program(Arch::host()).is_ok());
 
         assert_eq!(preferred(true, &lossy), Backend::Qemu);
         assert_eq!(preferred(true, &needs(&[Capability::Snapshot])), Backend::CloudHypervisor);

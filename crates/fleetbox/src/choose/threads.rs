@@ -1,44 +1,21 @@
 //! Owns whether a QEMU may emulate each processor in a thread of its own. It must not know how busy the host is.
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-use std::sync::Mutex;
-
-use super::program;
+use super::qemu::{self, Version};
 use crate::model::machine::{Accel, Backend, BootPlan, Turns};
-use crate::mutex::unpoisoned;
-use crate::waits;
 
 /// Before this version, a thread of QEMU may keep running its translation of code that another thread has changed (fixed
 /// by "accel/tcg: Always lock pages before translation"). Linux changes its own code whenever a static key flips, and
 /// then dies with "Oops: int3".
-const SAFE_SINCE: (u32, u32) = (8, 1);
+const SAFE_SINCE: Version = Version(8, 1);
 
 /// Lets the plan's processors take turns if its monitor cannot run them side by side correctly.
 pub(crate) async fn limit(plan: &mut BootPlan) {
     let is_emulated = plan.backend == Backend::Qemu && plan.accel == Accel::Tcg;
     let has_threads = is_emulated && plan.cpus > 1 && plan.turns == Turns::SideBySide;
-    if has_threads && !is_safe(&plan.program).await {
+    // A program that does not tell its version counts as old.
+    if has_threads && qemu::version(&plan.program).await.ok() < Some(SAFE_SINCE) {
         plan.turns = Turns::InTurn;
     }
-}
-
-/// Asks the program, and remembers its answer. A program that does not tell its version counts as old.
-async fn is_safe(qemu: &Path) -> bool {
-    static KNOWN: Mutex<BTreeMap<PathBuf, bool>> = Mutex::new(BTreeMap::new());
-    if let Some(is_safe) = unpoisoned(&KNOWN).get(qemu) {
-        return *is_safe;
-    }
-    let said = tokio::time::timeout(waits::MONITOR_VERSION, program::ask_version(qemu)).await;
-    let is_safe = matches!(said, Ok(Ok(said)) if version(&said) >= Some(SAFE_SINCE));
-    unpoisoned(&KNOWN).insert(qemu.to_owned(), is_safe);
-    is_safe
-}
-
-/// The major and the minor version in the output of `--version`.
-fn version(said: &str) -> Option<(u32, u32)> {
-    let mut numbers = said.strip_prefix("QEMU emulator version ")?.split('.');
-    Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }
 
 #[cfg(test)]

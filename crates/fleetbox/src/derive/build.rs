@@ -14,7 +14,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::images::layer::{self, Layer};
 use crate::images::{CachedImage, ImageInfo, work};
 use crate::model::spec::DEFAULT_DISK_GIB;
-use crate::prepare::{disk, kernel};
+use crate::prepare::{disk, kernel, layers};
 use crate::progress::{Progress, ProgressSink};
 use crate::store::lock::{self, Lock};
 use crate::store::paths::Paths;
@@ -229,7 +229,7 @@ impl<'a> BuildPlan<'a> {
         let is_same = guest::boot_files(vm).await? == builder.boot;
         guest::forget(vm).await?;
         let dir = layer::half_made(self.paths, key)?;
-        let top = format!("layer-{}.qcow2", random::hex::<8>()?);
+        let top = layers::new_name()?;
         let member = vm.cluster_paths().member(&vm.record().name);
         let below: Vec<_> = vm.record().layers.iter().map(|layer| member.layer(layer)).collect();
         layer::link(&below, &dir)?;
@@ -243,6 +243,7 @@ impl<'a> BuildPlan<'a> {
             guest::remember(vm).await?;
         }
         let record = builder.vm.record();
+        let chain = std::iter::once(top.clone()).chain(record.layers.clone()).collect();
         let layer = Layer {
             format: layer::FORMAT,
             digest: hex(&Sha256::digest(format!("{key} {top}"))),
@@ -254,7 +255,7 @@ impl<'a> BuildPlan<'a> {
             disk_gib: record.spec.disk_gib,
             image_path: record.image_path.clone(),
             image_stamp: record.image_stamp.clone(),
-            layers: std::iter::once(top).chain(record.layers.clone()).collect(),
+            layers: layers::shorten(self.paths.root(), &record.image_path, &dir, chain).await?,
             created_at: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
         };
         layer.write(self.paths)?;

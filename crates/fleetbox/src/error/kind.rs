@@ -33,7 +33,7 @@ words! {
         StateRoot = "state_root",
         /// The host lacks something that fleetbox needs, such as `/dev/net/tun` for the kernel's network.
         HostUnsupported = "host_unsupported",
-        /// The virtual machine monitor is missing, has the wrong version, or does not start.
+        /// The virtual machine monitor is not installed, or this host lacks what it needs. A test is skipped.
         BackendUnavailable = "backend_unavailable",
         /// The VM's backend does not support this. [`Backend::capabilities`](crate::Backend::capabilities) says what it
         /// supports.
@@ -76,6 +76,9 @@ words! {
         Io = "io",
         /// This is a defect of fleetbox.
         Internal = "internal",
+        /// The monitor is installed, but cannot be run: it is too old, not executable, or misses files in its sandbox.
+        /// A test fails.
+        MonitorUnusable = "monitor_unusable",
     }
 
     /// The stable name of the kind in `snake_case`, as `--output json` prints it.
@@ -176,6 +179,7 @@ mod tests {
         Copy copy Guest
         Io io Host
         Internal internal Internal
+        MonitorUnusable monitor_unusable Host
 ";
 
     #[test]
@@ -186,8 +190,8 @@ mod tests {
             let kind = ErrorKind::from_word(word);
             assert_eq!(format!("{kind:?} {} {:?}", kind.as_str(), kind.blame()), *row);
         }
-        // `Internal` is the last variant.
-        assert_eq!(written.len(), ErrorKind::Internal as usize + 1);
+        // `MonitorUnusable` is the last variant.
+        assert_eq!(written.len(), ErrorKind::MonitorUnusable as usize + 1);
         assert_eq!(ErrorKind::from_word("something_newer"), ErrorKind::Internal);
     }
 }

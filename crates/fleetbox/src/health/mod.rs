@@ -89,7 +89,7 @@ impl Vm {
     /// Returns the guest's problems since `mark`, as shown by its console and by the lines of the kernel and systemd in
     /// its journal: panics, oopses, lockups, hung tasks, processes killed for lack of memory, crashes, failed units,
     /// ordering cycles, I/O errors and file systems that became read-only. Each problem is reported once, and at most a
-    /// hundred are.
+    /// hundred are. Failures of the distribution's own upkeep, such as `apt-daily` and `fwupd-refresh`, are left out.
     ///
     /// The journal is read from a running guest; after a reboot it is that of the new boot. If the guest does not run
     /// or does not answer, only the console is checked.
@@ -137,7 +137,6 @@ impl Vm {
 /// journalctl silently leaves out a file that journald renames at that moment, so the script reads again if the names of
 /// the `files` have changed. It succeeds even if journalctl fails: a guest with a failing disk still has a console.
 fn journal_script(files: &str) -> String {
-    let needles: Vec<String> = signs::needles().iter().map(|needle| quoted(needle)).collect();
     format!(
         r#"read -r boot </proc/sys/kernel/random/boot_id
 if [ "$boot" = "$1" ]; then since=--after-cursor=$2; else since=-b; fi
@@ -145,11 +144,11 @@ set -- {files}
 for attempt in 1 2 3; do
     before=$*
     journalctl -q -o short-monotonic --no-hostname "$since" _TRANSPORT=kernel + _PID=1 |
-        LC_ALL=C grep -m {LINES_MAX} -aF -e {}
+        LC_ALL=C grep -m {LINES_MAX} -aE -e {}
     set -- {files}
     [ "$*" != "$before" ] || break
 done"#,
-        needles.join(" -e ")
+        quoted(&signs::selection())
     )
 }
 
@@ -249,7 +248,10 @@ mod tests {
     #[expect(clippy::disallowed_methods, reason = "the test runs the guest's script")]
     fn a_journal_is_read_again_if_a_file_was_renamed_meanwhile() {
         let dir = tempfile::tempdir().unwrap();
-        std::fs::write(dir.path().join("system.journal"), "[ 1.0] kernel: BUG: seen\n").unwrap();
+        // Lines that only look alike do not use up the limit.
+        let lines =
+            "[ 0.5] kernel: DEBUG: no bug\n".repeat(LINES_MAX) + "[ 1.0] kernel: BUG: seen\n";
+        std::fs::write(dir.path().join("system.journal"), lines).unwrap();
         // The first reading meets the renaming, and shows nothing.
         let journalctl =
             "journalctl() { mv system.journal system@1.journal 2>/dev/null || cat *.journal; }";
@@ -261,10 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn needles_survive_a_shell() {
-        for needle in signs::needles() {
-            assert!(!needle.contains('\n') && !needle.is_empty());
-        }
+    fn a_quote_survives_a_shell() {
         assert_eq!(quoted("a'b"), r"'a'\''b'");
     }
 }

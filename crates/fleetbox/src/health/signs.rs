@@ -1,5 +1,10 @@
 //! Owns the recognition of problems in single lines of a console or journal. It must not read either.
 
+use std::sync::LazyLock;
+
+use regex_lite::Regex;
+
+use crate::model::upkeep;
 use crate::words::words;
 
 words! {
@@ -79,19 +84,37 @@ const SIGNS: &[(Ailment, &[&str])] = &[
     (Ailment::FailedUnit, &[": Failed with result '"]),
 ];
 
-/// The texts by which `grep -F` selects the journal's lines in the guest.
-pub(super) fn needles() -> Vec<&'static str> {
-    SIGNS
-        .iter()
-        .filter_map(|(_, parts)| parts.iter().max_by_key(|part| part.len()).copied())
-        .collect()
+/// The failure of a unit of the distribution's upkeep, which runs at times of its own and often needs the internet.
+static UPKEEP_FAILED: LazyLock<Regex> = LazyLock::new(|| {
+    Regex::new(&format!("^{}[.](service|timer): Failed with result '", upkeep::UNITS))
+        .expect("a test uses the pattern")
+});
+
+/// The extended regular expression by which `grep` selects the journal's lines in the guest.
+pub(super) fn selection() -> String {
+    let needles = SIGNS.iter().filter_map(|(_, parts)| parts.iter().max_by_key(|part| part.len()));
+    let pattern = |needle: &&str| {
+        let before = if needle.starts_with(is_of_word) { "(^|[^[:alnum:]_])" } else { "" };
+        format!("{before}{}", needle.replace('(', "[(]"))
+    };
+    needles.map(pattern).collect::<Vec<_>>().join("|")
 }
 
 /// The problem that the line shows, and the part of the line that is the same in the console and the journal.
 pub(super) fn sign(line: &str) -> Option<(Ailment, &str)> {
-    let fits = |parts: &[&str]| parts.iter().all(|part| line.contains(part));
-    let (ailment, _) = SIGNS.iter().find(|(_, parts)| fits(parts))?;
-    Some((*ailment, essence(line)))
+    let (ailment, _) = SIGNS.iter().find(|(_, parts)| parts.iter().all(|part| has(line, part)))?;
+    let essence = essence(line);
+    (!UPKEEP_FAILED.is_match(essence)).then_some((*ailment, essence))
+}
+
+/// Whether the line has the text, and not as the end of a longer word: `DEBUG: ` is no `BUG: `.
+fn has(line: &str, text: &str) -> bool {
+    line.match_indices(text)
+        .any(|(at, _)| !(text.starts_with(is_of_word) && line[..at].ends_with(is_of_word)))
+}
+
+fn is_of_word(c: char) -> bool {
+    c.is_ascii_alphanumeric() || c == '_'
 }
 
 /// The line without the prefixes that a console or journal adds: times, `kernel:`, `systemd[1]:`.
@@ -132,17 +155,23 @@ mod tests {
             ("WARNING: CPU: 0 PID: 1 at kernel/x.c:1 y+0x1/0x2", Ailment::Bug),
             ("[ 3.5] WARNING: fs/ext4/inode.c:4242 at ext4_x+0x1/0x2, CPU#0: cp/77", Ailment::Bug),
             ("web.service: Failed with result 'exit-code'.", Ailment::FailedUnit),
+            ("my-logrotate.service: Failed with result 'exit-code'.", Ailment::FailedUnit),
+            ("DEBUG: then BUG: scheduling while atomic", Ailment::Bug),
+            ("EXT4-fs error (device vda1): bad", Ailment::IoError),
             ("a.service: Found ordering cycle on b.service/start", Ailment::OrderingCycle),
             ("I/O error, dev vda, sector 2048 op 0x1:(WRITE)", Ailment::IoError),
             ("EXT4-fs (vda1): Remounting filesystem read-only", Ailment::ReadOnly),
         ] {
             assert_eq!(sign(line).map(|(ailment, _)| ailment), Some(ailment), "{line}");
-            assert!(needles().iter().any(|needle| line.contains(needle)), "{line}");
+            assert!(Regex::new(&selection()).unwrap().is_match(line), "{line}");
         }
         for line in [
             "EXT4-fs (vda1): mounted filesystem",
             "Started web.service",
             "debugging",
+            "[  3.1] cloud-init[412]: DEBUG: reading the seed",
+            "[ 9.0] systemd[1]: fwupd-refresh.service: Failed with result 'exit-code'.",
+            "apt-daily-upgrade.service: Failed with result 'exit-code'.",
             "WARNING: the clock is unsynchronized at boot",
         ] {
             assert_eq!(sign(line), None, "{line}");

@@ -15,7 +15,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::sys::linux::{capability, confine};
 
 /// These allow giving files to monitors' users and still reading them, killing those users' processes, switching to
-/// those users, making namespaces, and listening on a low port.
+/// those users, making namespaces and a monitor's own `/dev/kvm`, and listening on a low port.
 const HOLDER: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::DAC_OVERRIDE)
     .union(CapabilitySet::FOWNER)
@@ -24,6 +24,7 @@ const HOLDER: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::SETUID)
     .union(CapabilitySet::SETPCAP)
     .union(CapabilitySet::NET_BIND_SERVICE)
+    .union(CapabilitySet::MKNOD)
     .union(CapabilitySet::SYS_ADMIN);
 const NETWORK: CapabilitySet = HOLDER.union(CapabilitySet::NET_ADMIN).union(CapabilitySet::NET_RAW);
 const WARDEN: CapabilitySet = CapabilitySet::DAC_OVERRIDE

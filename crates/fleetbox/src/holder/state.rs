@@ -301,12 +301,8 @@ impl HolderState {
         }
         let numbers: Vec<u32> = ports.iter().map(|port| port.tap).collect();
         let machine = backend::boot(plan, &self.network, &numbers).await?;
-        if let Some(restore) = &plan.restore
-            && !restore.identity.token.is_empty()
-            && let Err(error) = self.become_itself(&plan.vm, &numbers, restore).await
-        {
-            machine.kill().await?;
-            return Err(error);
+        if let Some(restore) = plan.restore.as_ref().filter(|it| !it.identity.token.is_empty()) {
+            self.identify(&plan.vm, &*machine, &numbers, restore).await?;
         }
         Ok(machine)
     }

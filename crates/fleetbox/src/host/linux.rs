@@ -1,16 +1,17 @@
 //! Owns the checks of what only Linux hosts have. It must leave nothing behind.
 
-use super::{Check, Verdict, lacking};
+use super::{Check, Probe, Verdict, lacking, start_monitor};
+use crate::choose::program;
+use crate::choose::select::Choice;
 use crate::env;
 use crate::error::Result;
-use crate::model::machine::NetworkKind;
+use crate::model::machine::{Accel, Backend, NetworkKind};
 use crate::net;
 use crate::store::paths::Paths;
 use crate::sys::hypervisor;
 use crate::sys::linux::tun;
 
-#[expect(clippy::unused_async, reason = "the checks of other systems wait")]
-pub(super) async fn checks() -> [Check; 4] {
+pub(super) async fn checks(probe: Option<&Probe>) -> [Check; 4] {
     // Without the device a switch carries the frames, unless the kernel was asked to.
     let wants_tun = matches!(net::named_kind(None), Ok(Some(NetworkKind::Kernel)));
     let without_tun = if wants_tun { Verdict::Missing } else { Verdict::Limited };
@@ -18,7 +19,7 @@ pub(super) async fn checks() -> [Check; 4] {
         Check::of("network", Verdict::Limited, network()),
         Check::of("tun", without_tun, tun()),
         Check::of("kvm", Verdict::Limited, kvm()),
-        Check::of("cloud-hypervisor", Verdict::Limited, cloud_hypervisor()),
+        Check::of("cloud-hypervisor", Verdict::Limited, cloud_hypervisor(probe).await),
     ]
 }
 
@@ -31,7 +32,8 @@ fn network() -> Result<String> {
         }
         NetworkKind::Switch => Err(lacking(
             "a switch in the holder carries guests' frames: slower, on QEMU only, and members cannot be made routable",
-            "allow namespaces and /dev/net/tun for the kernel's network",
+            "allow namespaces and /dev/net/tun for the kernel's network; on Ubuntu: \
+             `sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0`",
         )),
     }
 }
@@ -68,13 +70,20 @@ fn kvm() -> Result<String> {
         .map_err(|why| lacking(format!("{why}; guests are emulated"), why.hint()))
 }
 
-/// Whether cloud-hypervisor is installed. If not, a start downloads it.
-fn cloud_hypervisor() -> Result<String> {
+/// Whether cloud-hypervisor starts. If it is not installed, a start downloads it.
+async fn cloud_hypervisor(probe: Option<&Probe>) -> Result<String> {
     if hypervisor::probe().is_err() {
         return Ok("not used: it needs KVM".to_owned());
     }
-    match crate::choose::program::at_hand(&Paths::from_env()?) {
-        Some(program) => Ok(program.display().to_string()),
+    if net::named_kind(None)?.unwrap_or_else(net::best_kind) == NetworkKind::Switch {
+        return Ok("not used: it needs the kernel's network".to_owned());
+    }
+    match program::at_hand(&Paths::from_env()?) {
+        Some(program) => {
+            let version = program::version_of(&program).await?;
+            start_monitor(probe, Choice::of(Backend::CloudHypervisor, program, Accel::Kvm), version)
+                .await
+        }
         None if env::offline() => Err(lacking(
             "it is not installed, and FLEETBOX_OFFLINE forbids downloading it; QEMU is used",
             "install it, or point FLEETBOX_CLOUD_HYPERVISOR at it",

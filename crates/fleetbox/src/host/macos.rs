@@ -12,7 +12,7 @@ use crate::sys::system::virtualization;
 const NETWORK: &str = "a switch in the holder carries guests' frames; only --host-routable needs the permission \
     Local Network, which a terminal gets in System Settings, Privacy & Security";
 
-pub(super) async fn checks() -> [Check; 4] {
+pub(super) async fn checks(_probe: Option<&super::Probe>) -> [Check; 4] {
     let release = virtualization::mac().map_or(0, |mac| mac.release);
     [
         Check::of(

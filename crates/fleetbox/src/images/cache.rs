@@ -312,7 +312,7 @@ pub(super) fn local(paths: &Paths, name: &str, arch: Arch) -> Option<(Slot, Imag
     })
 }
 
-/// The newest version of the image that was fetched from a URL, whose files begin with `name`.
+/// The newest version of the image that was fetched for a URL or an alias, whose files begin with `name`.
 pub(super) fn fetched(paths: &Paths, name: &str, url: &str, arch: Arch) -> Option<Slot> {
     let mut versions = scan(paths, &format!("{name}-")).into_iter();
     let newest = versions.find(|(_, record)| record.reference == url && record.arch == arch);

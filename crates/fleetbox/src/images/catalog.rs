@@ -6,12 +6,13 @@ use std::sync::LazyLock;
 
 use serde::Deserialize;
 
+use super::Checksum;
 use crate::error::{Error, ErrorKind};
 use crate::model::spec::Arch;
 use crate::text::nearest;
 
 /// The catalog is a file of its own, so that a refresh (`cargo xtask catalog`) changes no code. Each image is pinned to
-/// a dated snapshot and to the sha256 of the file at its URL.
+/// a dated snapshot and to the published checksum of the file at its URL.
 const CATALOG: &str = include_str!("catalog.json");
 
 /// One published distribution.
@@ -25,10 +26,10 @@ struct Distribution {
 }
 
 #[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
 struct PinnedImage {
     url: String,
-    sha256: String,
+    #[serde(flatten)]
+    checksum: Checksum,
 }
 
 /// A published image for one architecture.
@@ -37,7 +38,7 @@ pub(super) struct Published {
     pub alias: &'static str,
     pub snapshot: &'static str,
     pub url: &'static str,
-    pub sha256: &'static str,
+    pub checksum: &'static Checksum,
 }
 
 static ENTRIES: LazyLock<BTreeMap<String, Distribution>> = LazyLock::new(|| {
@@ -75,7 +76,12 @@ pub(super) fn find(alias: &str, arch: Arch) -> Option<Published> {
         Arch::X86_64 => &entry.amd64,
         Arch::Aarch64 => &entry.arm64,
     };
-    Some(Published { alias, snapshot: &entry.snapshot, url: &pinned.url, sha256: &pinned.sha256 })
+    Some(Published {
+        alias,
+        snapshot: &entry.snapshot,
+        url: &pinned.url,
+        checksum: &pinned.checksum,
+    })
 }
 
 /// The error for a name that no image has. The hint suggests a similar name from the catalog or from `local`.
@@ -108,8 +114,16 @@ mod tests {
                 assert!(published.url.starts_with("https://"), "{alias}");
                 assert!(published.url.contains(published.snapshot), "{alias}");
                 assert!(published.url.contains(arch.debian()), "{alias}");
-                assert_eq!(published.sha256.len(), 64);
-                assert!(published.sha256.bytes().all(|b| b.is_ascii_hexdigit()));
+                let (kind, digits) = published.checksum.parts();
+                assert_eq!(
+                    Checksum::parse(&format!("{kind}={digits}")).as_ref(),
+                    Some(published.checksum)
+                );
+                assert_ne!(
+                    published.url.rsplit('.').next(),
+                    Some("raw"),
+                    "{alias} is gigabytes on the wire"
+                );
             }
         }
         assert!(find(crate::model::spec::DEFAULT_IMAGE, Arch::X86_64).is_some());

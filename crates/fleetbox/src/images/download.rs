@@ -13,7 +13,7 @@ use super::content::{Content, HEAD_BYTES};
 use super::transfer::{Fetched, Transfer, TransferFailure};
 use super::unpack::{self, NoDisk, Watched};
 use super::work::{self, Cancel};
-use super::{CachedImage, Settings, qcow2, space, sparse};
+use super::{CachedImage, Checksum, Settings, qcow2, space, sparse};
 use crate::error::{Error, ErrorKind, Result};
 use crate::progress::{ProgressSink, Stage};
 use crate::text::hex;
@@ -26,7 +26,7 @@ pub(super) struct Remote {
     pub record: ImageRecord,
     pub url: String,
     /// The expected checksum of the file at `url`.
-    pub sha256: Option<String>,
+    pub checksum: Option<Checksum>,
     /// The place of the image, of its lock and of its partial file.
     pub slot: Slot,
     /// The place of a newer version, if the image is cached already.
@@ -54,7 +54,7 @@ pub(super) async fn fetch(
     if let Some(image) = cached() {
         return Ok(image);
     }
-    if remote.sha256.is_none() && remote.url.starts_with("http://") {
+    if remote.checksum.is_none() && remote.url.starts_with("http://") {
         progress.note(format!(
             "{reference} is fetched over http without a checksum: anybody on the way can change it. Use https, or \
              append #sha256= and the checksum"
@@ -94,8 +94,17 @@ fn fetch_blocking(
     cancel: &Cancel,
 ) -> Result<CachedImage> {
     let advance = |done, total| progress.advance(Stage::Download, done, total);
+    let if_aged = match super::catalog::find(&remote.record.reference, remote.record.arch) {
+        Some(_) => format!(
+            "the pin has aged: update fleetbox, or name a newer image by its URL; {}",
+            otherwise(&remote.record.reference, "set FLEETBOX_MIRROR to a site that has it")
+        ),
+        None => "check the URL; if it is right, the pin has aged: name a newer image by its URL and checksum".to_owned(),
+    };
     let transfer = Transfer {
+        if_aged: &if_aged,
         url: &remote.url,
+        checksum: remote.checksum.as_ref(),
         part: remote.slot.part(),
         part_record: remote.slot.part_record(),
         bytes_max: space::DATA_BYTES_MAX,
@@ -104,7 +113,6 @@ fn fetch_blocking(
         check_head: &|head| unpack::check_head(head, &remote.url),
     };
     let Fetched { sha256: digest, server_version } = with_retries(&transfer, cancel)?;
-    transfer.check(&digest, remote.sha256.as_deref())?;
     let record = ImageRecord { digest, server_version, ..remote.record.clone() };
     let target = remote.newer.as_ref().unwrap_or(&remote.slot);
     let image = store(target, &transfer.part, record, progress, cancel);

@@ -4,11 +4,13 @@
 mod build;
 mod cache;
 mod catalog;
+mod checksum;
 mod content;
 mod download;
 mod import;
 pub(crate) mod layer;
 pub(crate) mod qcow2;
+mod request;
 mod resolve;
 pub(crate) mod space;
 pub(crate) mod sparse;
@@ -30,6 +32,7 @@ use crate::store::paths::Paths;
 
 pub use build::BuildOptions;
 use cache::{DiskOrigin, ImageRecord, Slot};
+pub(crate) use checksum::Checksum;
 pub(crate) use download::with_retries;
 pub(crate) use import::check_derived_name;
 pub(crate) use resolve::{check, mirrored, resolve, resolve_for};
@@ -150,7 +153,8 @@ pub async fn list() -> Result<Vec<ImageInfo>> {
     work::run("list images", move |_| Ok(list_at(&paths))).await
 }
 
-/// Fetches an image, unless it is cached. `reference` is an alias, a URL (with an optional `#sha256=…`) or a path.
+/// Fetches an image, unless it is cached. `reference` is an alias, a URL (with an optional `#sha256=…` or
+/// `#sha512=…`) or a path.
 /// Dropping the future ends the transfer; the next call continues it.
 ///
 /// # Errors
@@ -170,7 +174,8 @@ pub async fn pull(
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<ImageInfo> {
     let paths = Paths::from_env()?;
-    let image = resolve(&paths, reference, arch, &ProgressSink::new(progress)).await?;
+    let (settings, sink) = (Settings::from_env()?, ProgressSink::new(progress));
+    let image = resolve::resolve_with(&paths, &settings, reference, arch, &sink).await?;
     Ok(info(&paths, &image))
 }
 

@@ -14,7 +14,7 @@ use super::content::Content;
 use super::download::{self, Remote};
 use super::import::snapshot_of;
 use super::work::{self, Cancel};
-use super::{CachedImage, Settings, catalog, layer, transfer};
+use super::{CachedImage, Checksum, Settings, catalog, layer, transfer};
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::machine::Backend;
 use crate::model::spec::Arch;
@@ -32,11 +32,35 @@ pub(crate) async fn resolve(
 ) -> Result<CachedImage> {
     let settings = Settings::from_env()?;
     loop {
-        let image = resolve_with(paths, &settings, reference, arch, progress).await?;
+        let image = resolve_with(paths, &settings, reference, arch, progress).await;
+        let image = image.or_else(|error| earlier_pin(paths, reference, arch, error, progress))?;
         if let Some(image) = image.shared(paths)? {
             return Ok(image);
         }
     }
+}
+
+/// The image that an earlier catalog pinned for this alias, if it is cached and today's cannot be fetched. Otherwise
+/// this returns the error.
+pub(super) fn earlier_pin(
+    paths: &Paths,
+    reference: &str,
+    arch: Arch,
+    error: Error,
+    progress: &ProgressSink,
+) -> Result<CachedImage> {
+    let alias = catalog::canonical(reference.trim());
+    let is_unreachable = matches!(error.kind(), ErrorKind::Offline | ErrorKind::Download);
+    let slot = cache::fetched(paths, alias, alias, arch).filter(|_| is_unreachable);
+    let Some((record, slot)) = slot.and_then(|slot| Some((slot.load()?, slot))) else {
+        return Err(error);
+    };
+    progress.note(format!(
+        "{alias} is the cached image {}, not the newest: {}",
+        record.snapshot,
+        error.line()
+    ));
+    Ok(slot.image(record))
 }
 
 /// The image for machines of that backend, or of the one that the host has if there is none. Machines that boot no
@@ -93,7 +117,7 @@ pub(super) async fn resolve_with(
         let remote = Remote {
             record: ImageRecord::new(DiskOrigin::Fetched, name, snapshot, arch),
             url: mirrored(published.url, settings.mirror.as_deref())?,
-            sha256: Some(published.sha256.to_owned()),
+            checksum: Some(published.checksum.clone()),
             slot: Slot::new(paths, name, snapshot, arch),
             newer: None,
         };
@@ -115,7 +139,7 @@ pub(super) async fn refresh(
     progress: &ProgressSink,
 ) -> Result<CachedImage> {
     let reference = spelled_out(paths, reference, arch);
-    if !is_url(reference) || reference.contains("#sha256=") {
+    if !is_url(reference) || reference.contains("#sha") {
         return resolve_with(paths, settings, reference, arch, progress).await;
     }
     let mut remote = remote_of_url(paths, reference, arch)?;
@@ -210,19 +234,18 @@ pub(crate) fn mirrored(url: &str, mirror: Option<&str>) -> Result<String> {
 
 fn remote_of_url(paths: &Paths, reference: &str, arch: Arch) -> Result<Remote> {
     let (url, fragment) = reference.split_once('#').unwrap_or((reference, ""));
-    let sha256 = fragment.strip_prefix("sha256=").map(str::to_ascii_lowercase);
-    if !fragment.is_empty() && !sha256.as_deref().is_some_and(cache::is_digest) {
+    let checksum = Checksum::parse(fragment);
+    if !fragment.is_empty() && checksum.is_none() {
         let what = format!("the fragment of the image {} is not a checksum", url.escape_debug());
-        return Err(
-            Error::new(ErrorKind::InvalidSpec, what).hint("write #sha256= and 64 hex digits")
-        );
+        return Err(Error::new(ErrorKind::InvalidSpec, what)
+            .hint("write #sha256= and 64 hex digits, or #sha512= and 128"));
     }
     let name = url_name(reference);
     let cached = cache::fetched(paths, &name, reference, arch);
     Ok(Remote {
         record: ImageRecord::new(DiskOrigin::Fetched, reference, "", arch),
         url: url.to_owned(),
-        sha256,
+        checksum,
         slot: cached.unwrap_or_else(|| Slot::new(paths, &name, "", arch)),
         newer: None,
     })
@@ -322,7 +345,11 @@ mod tests {
         let url = format!("https://h/x.img#sha256={pin}");
         let remote = remote_of_url(&paths, &url, Arch::X86_64).unwrap();
         assert_eq!(remote.url, "https://h/x.img");
-        assert_eq!(remote.sha256.as_deref(), Some(pin.to_lowercase().as_str()));
+        assert_eq!(remote.checksum, Some(Checksum::Sha256(pin.to_lowercase())));
+        let remote =
+            remote_of_url(&paths, &format!("https://h/x#sha512={pin}{pin}"), Arch::X86_64).unwrap();
+        assert_eq!(remote.checksum, Some(Checksum::Sha512("ab".repeat(64))));
+        assert!(remote_of_url(&paths, &format!("https://h/x#sha512={pin}"), Arch::X86_64).is_err());
         for bad in ["https://h/x#sha256=12", "https://h/x#md5=1", "https://h/x#frag"] {
             let error = remote_of_url(&paths, bad, Arch::X86_64).unwrap_err();
             assert_eq!(error.kind(), ErrorKind::InvalidSpec);

@@ -9,23 +9,20 @@ use std::time::Instant;
 
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
-use ureq::http::{HeaderMap, HeaderName, StatusCode, Uri, header};
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use ureq::http::{HeaderMap, HeaderName, Method, StatusCode, header};
 
+use super::checksum::{Checksum, Hasher};
 use super::content::HEAD_BYTES;
+use super::request::{self, NoAnswer};
 use super::space;
 use super::work::Cancel;
 use crate::error::{Error, ErrorKind, Result};
 use crate::store::optional;
 use crate::store::whole::write_json;
 use crate::sys::nofollow;
-use crate::text::hex;
-use crate::{env, waits};
+use crate::waits;
 
 const BUFFER_BYTES: usize = 256 << 10;
-const HEAD_BYTES_MAX: usize = 64 << 10;
-const REDIRECTS_MAX: u32 = 10;
 /// The number of bytes that arrive between two checks of the file's size and of the disk's free space.
 const LOOK_BYTES: u64 = 64 << 20;
 
@@ -46,6 +43,10 @@ impl From<Error> for TransferFailure {
 /// One file to fetch.
 pub(crate) struct Transfer<'a> {
     pub url: &'a str,
+    /// The checksum that the file must have. A file with another one is refused, and discarded.
+    pub checksum: Option<&'a Checksum>,
+    /// The hint if the server does not have a file with a checksum. Publishers remove dated files after some months.
+    pub if_aged: &'a str,
     pub part: PathBuf,
     pub part_record: PathBuf,
     /// The maximum size of the file, in bytes, whether or not the server tells its length.
@@ -75,19 +76,21 @@ struct PartRecord {
 /// The partial file, and the checksum of its bytes so far.
 struct PartialFile {
     file: File,
-    hash: Sha256,
+    hash: Hasher,
     length: u64,
     validator: Option<String>,
 }
 
 impl Transfer<'_> {
     /// Makes one attempt. On success the partial file is the whole file. After a failure the partial file stays for the
-    /// next attempt, unless the disk is full.
+    /// next attempt, unless it is empty or the disk is full.
     pub(crate) fn run(&self) -> Result<Fetched, TransferFailure> {
         self.fetch().inspect_err(|failure| {
             let (TransferFailure::Final(error) | TransferFailure::Transient(error)) = failure;
-            if error.kind() == ErrorKind::NoSpace && self.discard().is_err() {
-                log::warn!("{} could not be removed from a full disk", self.part.display());
+            let is_empty =
+                self.part.symlink_metadata().is_ok_and(|it| it.is_file() && it.len() == 0);
+            if (is_empty || error.kind() == ErrorKind::NoSpace) && self.discard().is_err() {
+                log::warn!("{} could not be removed", self.part.display());
             }
         })
     }
@@ -99,11 +102,15 @@ impl Transfer<'_> {
         Ok(())
     }
 
-    /// Refuses the fetched file, and discards it, if its checksum is not the promised one.
-    pub(crate) fn check(&self, digest: &str, promised: Option<&str>) -> Result<()> {
-        let Some(promised) = promised.filter(|promised| *promised != digest) else { return Ok(()) };
+    /// Refuses the whole file, and discards it, if its checksum is not the promised one.
+    fn finish(&self, part: PartialFile, server_version: Option<String>) -> Result<Fetched> {
+        let (sha256, found) = part.hash.finish();
+        let Some(promised) = self.checksum.filter(|promised| **promised != found) else {
+            return Ok(Fetched { sha256, server_version });
+        };
         self.discard()?;
-        let what = format!("{} has the sha256 {digest}, not {promised}", self.url);
+        let ((kind, found), (_, promised)) = (found.parts(), promised.parts());
+        let what = format!("{} has the {kind} {found}, not {promised}", self.url);
         Err(Error::new(ErrorKind::ChecksumMismatch, what)
             .hint("try again; if it fails again, distrust the mirror or proxy (nothing was kept)"))
     }
@@ -124,12 +131,16 @@ impl Transfer<'_> {
                 if whole_length(response.headers()) == Some(part.length) =>
             {
                 let server_version = version(response.headers());
-                return Ok(Fetched { sha256: hex(&part.hash.finalize()), server_version });
+                return Ok(self.finish(part, server_version)?);
             }
             StatusCode::RANGE_NOT_SATISFIABLE => {
                 self.discard()?;
                 return Err(self
                     .transient("the server's file is shorter than the part that is already here"));
+            }
+            status @ (StatusCode::NOT_FOUND | StatusCode::GONE) if self.checksum.is_some() => {
+                let why = format!("the server answered {status}");
+                return Err(self.error().because(&why).hint(self.if_aged).into());
             }
             status => {
                 let why = format!("the server answered {status}");
@@ -148,7 +159,7 @@ impl Transfer<'_> {
         self.check_room(&part, total, rest)?;
         let server_version = version(response.headers());
         self.receive(&mut part, response.into_body().into_reader(), total)?;
-        Ok(Fetched { sha256: hex(&part.hash.finalize()), server_version })
+        Ok(self.finish(part, server_version)?)
     }
 
     /// Opens the partial file of an earlier attempt, and empties it unless its record names this URL.
@@ -159,7 +170,7 @@ impl Transfer<'_> {
         let more = if record.is_none() { OFlags::TRUNC } else { OFlags::empty() };
         let flags = OFlags::RDWR | OFlags::CREATE | more;
         let mut file = nofollow::open_file(&self.part, flags).map_err(io)?;
-        let mut hash = Sha256::new();
+        let mut hash = Hasher::new(self.checksum);
         let mut length = 0;
         let mut buffer = vec![0; BUFFER_BYTES];
         loop {
@@ -179,29 +190,15 @@ impl Transfer<'_> {
         &self,
         part: &PartialFile,
     ) -> Result<ureq::http::Response<ureq::Body>, TransferFailure> {
-        let mut request = agent(self.url)?.get(self.url);
-        if let Some(validator) = part.validator.as_deref().filter(|_| part.length > 0) {
-            request = request
-                .header(header::RANGE, format!("bytes={}-", part.length))
-                .header(header::IF_RANGE, validator);
+        let mut headers = Vec::new();
+        if let Some(validator) = part.validator.clone().filter(|_| part.length > 0) {
+            headers.extend([
+                (header::RANGE, format!("bytes={}-", part.length)),
+                (header::IF_RANGE, validator),
+            ]);
         }
-        request.call().map_err(|e| match e {
-            ureq::Error::RequireHttpsOnly(_) => self
-                .error()
-                .because("the server redirects from https to http")
-                .hint("use a server that does not, or fetch the file and give its path")
-                .into(),
-            // Which of these limits an endless head meets first depends on how much of it one read returns.
-            ureq::Error::LargeResponseHeader(..)
-            | ureq::Error::Protocol(ureq_proto::Error::HttpParseTooManyHeaders) => {
-                self.error().because("the headers of the server's answer are too long").into()
-            }
-            ureq::Error::BadUri(_)
-            | ureq::Error::Http(_)
-            | ureq::Error::TooManyRedirects
-            | ureq::Error::InvalidProxyUrl => self.error().source(e).into(),
-            _ => TransferFailure::Transient(self.error().source(e)),
-        })
+        request::send(&Method::GET, self.url, &headers, self.checksum.is_some())
+            .map_err(|why| failure(self.error(), why))
     }
 
     /// Begins again, as the server sends the whole file, and records the server's identifier for it.
@@ -210,7 +207,7 @@ impl Transfer<'_> {
         optional::remove_file(&self.part_record)?;
         part.file.set_len(0).map_err(io)?;
         std::io::Seek::rewind(&mut part.file).map_err(io)?;
-        part.hash = Sha256::new();
+        part.hash = Hasher::new(self.checksum);
         part.length = 0;
         // A weak validator may stand for other bytes, and If-Range does not take one (RFC 9110).
         let validator = text(headers, header::ETAG)
@@ -307,12 +304,34 @@ impl Transfer<'_> {
 pub(super) fn is_current(url: &str, fetched: &str) -> Result<bool> {
     let condition =
         if fetched.contains('"') { header::IF_NONE_MATCH } else { header::IF_MODIFIED_SINCE };
-    let answer = agent(url)?.head(url).header(condition, fetched).call().map_err(|e| {
-        Error::new(ErrorKind::Download, format!("cannot ask for a newer version of {url}"))
-            .source(e)
-    })?;
+    let answer = request::send(&Method::HEAD, url, &[(condition, fetched.to_owned())], false)
+        .map_err(|why| {
+            let error =
+                Error::new(ErrorKind::Download, format!("cannot ask for a newer version of {url}"));
+            let (TransferFailure::Transient(error) | TransferFailure::Final(error)) =
+                failure(error, why);
+            error
+        })?;
     let is_same = version(answer.headers()).as_deref() == Some(fetched);
     Ok(answer.status() == StatusCode::NOT_MODIFIED || answer.status().is_success() && is_same)
+}
+
+/// Gives `error` its cause, and decides whether another attempt may get an answer.
+fn failure(error: Error, why: NoAnswer) -> TransferFailure {
+    use ureq::Error as E;
+    match why {
+        NoAnswer::Setting(error) => error.into(),
+        NoAnswer::Downgrade => error
+            .because("the server redirects from https to http")
+            .hint("append #sha256= or #sha512= and the file's checksum to the URL, which makes that safe")
+            .into(),
+        // Which of these limits an endless head meets first depends on how much of it one read returns.
+        NoAnswer::Http(E::LargeResponseHeader(..) | E::Protocol(ureq_proto::Error::HttpParseTooManyHeaders)) => {
+            error.because("the headers of the server's answer are too long").into()
+        }
+        NoAnswer::Http(e @ (E::BadUri(_) | E::Http(_) | E::TooManyRedirects | E::InvalidProxyUrl)) => error.source(e).into(),
+        NoAnswer::Http(e) => TransferFailure::Transient(error.source(e)),
+    }
 }
 
 fn version(headers: &HeaderMap) -> Option<String> {
@@ -321,65 +340,6 @@ fn version(headers: &HeaderMap) -> Option<String> {
 
 fn text(headers: &HeaderMap, name: HeaderName) -> Option<String> {
     headers.get(name)?.to_str().ok().map(str::to_owned)
-}
-
-fn agent(url: &str) -> Result<ureq::Agent> {
-    let ring = rustls::crypto::ring::default_provider().into();
-    let tls = TlsConfig::builder().unversioned_rustls_crypto_provider(ring);
-    let config = ureq::Agent::config_builder()
-        .http_status_as_error(false)
-        // This also applies to each redirect.
-        .https_only(url.starts_with("https://"))
-        .max_redirects(REDIRECTS_MAX)
-        .max_response_header_size(HEAD_BYTES_MAX)
-        .user_agent(concat!("fleetbox/", env!("CARGO_PKG_VERSION")))
-        .timeout_resolve(Some(waits::DOWNLOAD_CONNECT))
-        .timeout_connect(Some(waits::DOWNLOAD_CONNECT))
-        .timeout_recv_response(Some(waits::DOWNLOAD_STALL))
-        .timeout_per_read(Some(waits::DOWNLOAD_STALL))
-        .proxy(proxy(url)?)
-        .tls_config(tls.root_certs(trusted()).build())
-        .build();
-    Ok(config.new_agent())
-}
-
-/// The certificate authorities that the host trusts, such as a company's own, or those that `SSL_CERT_FILE` names. A host
-/// without any, such as a small container, trusts those of Mozilla.
-fn trusted() -> RootCerts {
-    let found = rustls_native_certs::load_native_certs();
-    for error in &found.errors {
-        log::warn!("cannot read the host's certificate authorities: {error}");
-    }
-    if found.certs.is_empty() {
-        return RootCerts::WebPki;
-    }
-    found.certs.iter().map(|certificate| Certificate::from_der(certificate).to_owned()).into()
-}
-
-/// The proxy for the URL's scheme, as is customary. ureq itself would use the first proxy variable for all URLs.
-fn proxy(url: &str) -> Result<Option<ureq::Proxy>> {
-    let Ok(uri) = url.parse::<Uri>() else { return Ok(None) };
-    let excepted = env::no_proxy()?.unwrap_or_default();
-    if is_excepted(uri.host().unwrap_or_default(), &excepted) {
-        return Ok(None);
-    }
-    let Some(value) = env::proxy(uri.scheme_str().unwrap_or("https"))? else { return Ok(None) };
-    ureq::Proxy::new(&value).map(Some).map_err(|e| {
-        Error::new(ErrorKind::InvalidSetting, "cannot use the proxy named in the environment")
-            .hint("write it as http://host:port in http_proxy, https_proxy or all_proxy")
-            .source(e)
-    })
-}
-
-/// Whether the list of `NO_PROXY` has the host, a domain that it belongs to, or `*`.
-fn is_excepted(host: &str, list: &str) -> bool {
-    let host = host.to_ascii_lowercase();
-    list.to_ascii_lowercase().split(',').map(str::trim).any(|entry| {
-        let domain = entry.trim_start_matches('*').trim_start_matches('.');
-        let above =
-            host.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
-        entry == "*" || !domain.is_empty() && above
-    })
 }
 
 fn content_length(headers: &HeaderMap) -> Option<u64> {
@@ -402,30 +362,6 @@ fn whole_length(headers: &HeaderMap) -> Option<u64> {
 mod tests {
     use super::*;
 
-    /// A transfer that begins over https stays on https: each redirect is checked before its connection is made.
-    #[test]
-    fn a_transfer_that_began_by_https_goes_nowhere_else() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        listener.set_nonblocking(true).unwrap();
-        let elsewhere = format!("http://{}/image", listener.local_addr().unwrap());
-        let answer = agent("https://name.invalid/image").unwrap().get(&elsewhere).call();
-        assert!(matches!(answer, Err(ureq::Error::RequireHttpsOnly(_))), "{answer:?}");
-        assert_eq!(listener.accept().unwrap_err().kind(), std::io::ErrorKind::WouldBlock);
-        assert!(!agent("http://name.invalid/").unwrap().config().https_only());
-    }
-
-    #[test]
-    fn a_domain_is_excepted_with_all_its_hosts() {
-        let list = "localhost, .corp.example,10.0.0.1 ,*.Internal";
-        for host in ["localhost", "corp.example", "a.b.corp.example", "10.0.0.1", "x.internal"] {
-            assert!(is_excepted(host, list), "{host}");
-        }
-        for host in ["example", "notcorp.example", "110.0.0.1", ""] {
-            assert!(!is_excepted(host, list), "{host}");
-        }
-        assert!(is_excepted("any", "*") && !is_excepted("any", "") && !is_excepted("any", ","));
-    }
-
     #[test]
     fn root_empties_no_file_through_a_link_in_the_place_of_the_partial_file() {
         if !crate::sys::user::is_privileged() {
@@ -441,6 +377,8 @@ mod tests {
         let transfer = Transfer {
             // The partial file is opened first, so nothing is asked for.
             url: "http://name.invalid/x",
+            checksum: None,
+            if_aged: "",
             part: cache.join("x.part"),
             part_record: cache.join("x.part.json"),
             bytes_max: 1,

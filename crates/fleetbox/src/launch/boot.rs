@@ -6,7 +6,7 @@ use std::time::Instant;
 use super::permit::StartPermit;
 use super::plan::PlannedStart;
 use super::prepared::{Prepared, ignore_options, keys_for, prepare};
-use super::{Origin, StartRequest, additions, create, fixtures, golden, host_card, ready, spawn};
+use super::{Origin, StartRequest, additions, create, fixtures, host_card, ready, restore, spawn};
 use crate::choose::threads;
 use crate::control::client::{self, Client, Hold};
 use crate::control::message::MemberAction;
@@ -106,7 +106,7 @@ pub(super) async fn boot_or_join(
         let restored = restore.is_some();
         let vm = (&record, &member);
         let (accel, backend) =
-            boot_until_alive(request, client, &mut hold, vm, start, restore).await?;
+            boot_until_alive((paths, client), request, &mut hold, vm, start, restore).await?;
         // The record names the backend that runs the VM now: the VM's capabilities and its snapshots depend on it.
         let is_other = record.backend != backend;
         let record = VmRecord { backend, ..record };
@@ -125,7 +125,7 @@ pub(super) async fn boot_or_join(
             && error.kind() == ErrorKind::SnapshotUnusable
             && let Some(saved) = saved
         {
-            golden::discard(saved)?;
+            request.trail.fails_to_restore(saved.paths);
         }
         holder_ended(cluster, alive.is_some()).await;
     }
@@ -172,10 +172,11 @@ async fn hold_or_spawn(
 }
 
 /// Boots or restores the machine, and returns how the monitor runs the guest, and which backend's monitor it is. A
-/// booting guest that writes nothing on KVM is booted again with emulation, and a note says so.
+/// monitor that cannot start gives way to the next backend. A booting guest that writes nothing on KVM is booted again with
+/// emulation. A note says so.
 async fn boot_until_alive(
+    (paths, client): (&Paths, &Client),
     request: &StartRequest,
-    client: &Client,
     hold: &mut Hold,
     (record, member): (&VmRecord, &MemberPaths),
     mut start: PlannedStart,
@@ -193,8 +194,15 @@ async fn boot_until_alive(
         if restored {
             request.progress.begin(Stage::Restore);
         }
-        let booted = client.boot(plan).await;
-        booted.map_err(|e| if restored { golden::unusable(e) } else { e })?;
+        match client.boot(plan).await {
+            Ok(()) => {}
+            Err(error) if restored => return Err(restore::unusable(error)),
+            Err(error) => {
+                let next = start.give_way(paths, &record.spec, error, &request.progress).await;
+                start = next.inspect_err(|_| request.trail.loses_monitor())?;
+                continue;
+            }
+        }
         request.memory.as_ref().map_or(Ok(()), |granted| granted.runs_under(hold))?;
         request.progress.begin(if restored { Stage::Ssh } else { Stage::Firmware });
         if restored || accel != Accel::Kvm || !ready::is_silent(hold, &console).await? {

@@ -15,7 +15,7 @@ use super::{Launched, Origin, Packed, StartRequest, Trail, additions, create, de
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::spec::{Name, VmSpec};
 use crate::progress::{Progress, ProgressSink, Stage};
-use crate::snapshot::{self, SaveSource};
+use crate::snapshot::{self, SaveSource, given_up};
 use crate::ssh::keys;
 use crate::ssh::{Command, Session};
 use crate::store::lock;
@@ -43,14 +43,22 @@ while [ $calm -lt 2 ] && [ $tries -gt 0 ]; do
     tries=$((tries - 1))
 done"#;
 
-/// The saved golden machine for this request. It is made now if there is none. `None` if there cannot be one: a note
-/// tells the reason, and the VM boots cold.
+/// The outcome of looking for a golden machine.
+pub(super) enum Golden {
+    Saved(Box<SavedMachine>),
+    /// There cannot be one: a note has told the reason, and the VM boots cold.
+    None,
+    /// The monitor failed before the golden machine's guest ran.
+    MonitorFailed(Error),
+}
+
+/// The saved golden machine for this request. It is made now if there is none.
 pub(super) fn of<'a>(
     paths: &'a Paths,
     request: &'a StartRequest,
     start: &'a PlannedStart,
     image: &'a Bootable,
-) -> Pin<Box<dyn Future<Output = Result<Option<SavedMachine>>> + Send + 'a>> {
+) -> Pin<Box<dyn Future<Output = Result<Golden>> + Send + 'a>> {
     // A golden machine is made by a start within this start. The box keeps the future's type from containing itself.
     Box::pin(find_or_make(paths, request, start, image))
 }
@@ -60,38 +68,38 @@ async fn find_or_make(
     request: &StartRequest,
     start: &PlannedStart,
     image: &Bootable,
-) -> Result<Option<SavedMachine>> {
+) -> Result<Golden> {
     if !start.choice.can_save() {
         let backend = start.choice.backend;
         request.progress.note(format!("a cold boot, as {backend} cannot save machines here"));
-        return Ok(None);
+        return Ok(Golden::None);
     }
     if let Some(what) = request.spec.unsavable(request.spec.disks.iter()) {
         request.progress.note(format!("a cold boot, as a machine with {what} cannot be saved"));
-        return Ok(None);
+        return Ok(Golden::None);
     }
     if request.spec.user_data.has_scripts() && !request.spec.fixtures.is_empty() {
         request
             .progress
             .note("a cold boot, as the user data may need fixtures, which golden machines lack");
-        return Ok(None);
+        return Ok(Golden::None);
     }
     // The boot that may fail must be that of the caller's own machine.
     if request.keep_failed {
-        return Ok(None);
+        return Ok(Golden::None);
     }
     let key = key(paths, request, start, image).await?;
     let dir = paths.golden(&key);
-    if let Some(saved) = usable(&dir, request) {
-        return Ok(Some(saved));
+    if let Some(known) = known(&dir, request) {
+        return Ok(known);
     }
     crate::store::whole::make_private_dir(&paths.goldens())?;
     let waiting = || {
         request.progress.note("waiting for another process that makes the same machine ready");
     };
     let _making = lock::lock(&paths.golden_lock(&key), waiting).await?;
-    if let Some(saved) = usable(&dir, request) {
-        return Ok(Some(saved));
+    if let Some(known) = known(&dir, request) {
+        return Ok(known);
     }
     request.progress.begin(Stage::Golden);
     snapshot::remove_half_made(&paths.goldens())?;
@@ -100,32 +108,40 @@ async fn find_or_make(
         // The golden machine is damaged, but other machines still run on it.
         Err(e) if e.kind() == ErrorKind::Conflict => {
             request.progress.note(format!("a cold boot: {}", e.report()));
-            return Ok(None);
+            return Ok(Golden::None);
         }
         removed => removed?,
     }
-    let golden = make(request, start).await?;
-    let saved = save(golden, &dir).await;
-    match saved {
-        Ok(()) => {
-            // The golden machine is in use from here on, so it is not removed.
-            let made = usable(&dir, request);
-            snapshot::keep_within_budget(paths, dir.dir())?;
-            Ok(made)
-        }
-        Err(e) if matches!(e.kind(), ErrorKind::NoSpace | ErrorKind::Unsupported) => {
-            request.progress.note(format!("a cold boot: {}", e.report()));
-            Ok(None)
-        }
-        Err(e) => Err(e),
+    let trail = Trail::default();
+    let golden = match make(request, start, &trail).await {
+        Err(error) if trail.monitor_failed() => return Ok(Golden::MonitorFailed(error)),
+        golden => golden?,
+    };
+    if let Some(refusal) = save(golden, &dir).await? {
+        request.progress.note(format!("a cold boot: {}", refusal.report()));
+        given_up::remember(&dir, &refusal);
+        return Ok(Golden::None);
     }
+    // The golden machine is in use from here on, so it is not removed.
+    let made = usable(&dir, request);
+    snapshot::keep_within_budget(paths, dir.dir())?;
+    Ok(made.map_or(Golden::None, |made| Golden::Saved(made.into())))
 }
 
-/// Removes the golden machine from which a restore failed, unless other machines run on it.
-pub(super) fn discard(saved: SavedMachine) -> Result<()> {
-    let paths = saved.paths.clone();
-    drop(saved);
-    match snapshot::remove(&paths) {
+/// What earlier starts have left under this key, if anything.
+fn known(dir: &SnapshotPaths, request: &StartRequest) -> Option<Golden> {
+    if let Some(why) = given_up::why(dir) {
+        request.progress.note(why);
+        return Some(Golden::None);
+    }
+    usable(dir, request).map(|saved| Golden::Saved(saved.into()))
+}
+
+/// Gives up the golden machine from which a VM could not be restored, after that VM has booted cold: so the fault is not
+/// the VM's own. The files stay while other machines run on them.
+pub(super) fn give_up(dir: &SnapshotPaths, error: &Error) -> Result<()> {
+    given_up::remember(dir, error);
+    match snapshot::remove(dir) {
         Err(e) if e.kind() == ErrorKind::Conflict => Ok(()),
         removed => removed,
     }
@@ -187,7 +203,7 @@ fn spec_of(StartRequest { spec, .. }: &StartRequest) -> VmSpec {
 }
 
 /// Boots the golden machine, under a name that no other machine has.
-async fn make(request: &StartRequest, start: &PlannedStart) -> Result<Launched> {
+async fn make(request: &StartRequest, start: &PlannedStart, trail: &Trail) -> Result<Launched> {
     request
         .progress
         .note(format!("{} boots once, to be ready for every later start", request.spec.image));
@@ -211,7 +227,7 @@ async fn make(request: &StartRequest, start: &PlannedStart) -> Result<Launched> 
         ephemeral: true,
         host_routable: false,
         progress: ProgressSink::new(progress),
-        trail: Trail::default(),
+        trail: trail.clone(),
         queue: std::sync::Arc::default(),
         packed: Packed::default(),
         ..request.clone()
@@ -219,7 +235,8 @@ async fn make(request: &StartRequest, start: &PlannedStart) -> Result<Launched> 
     super::start(golden).await
 }
 
-async fn save(golden: Launched, dir: &SnapshotPaths) -> Result<()> {
+/// Saves the golden machine and removes it. Returns the refusal of a host, monitor or guest that cannot save it.
+async fn save(golden: Launched, dir: &SnapshotPaths) -> Result<Option<Error>> {
     let Launched { record, cluster, client, session, hold, .. } = golden;
     let name = record.name.clone();
     let _held = WatchedHold::new(hold, name.clone(), &session)?;
@@ -229,9 +246,20 @@ async fn save(golden: Launched, dir: &SnapshotPaths) -> Result<()> {
     let source = SaveSource { record, session: session.clone() };
     let saved = snapshot::save(&cluster, vec![source], None, true, dir).await;
     session.close();
+    let holder_lives = matches!(client.find().await, Ok(Some(_)));
     let destroyed = destroy(&cluster, &client, &name).await;
-    saved?;
-    destroyed
+    match saved {
+        Ok(_) => destroyed.map(|()| None),
+        Err(error) if holder_lives && is_refusal(&error) => Ok(Some(error)),
+        Err(error) => Err(error),
+    }
+}
+
+/// Whether another attempt to save would end in the same way. It would not if somebody killed the machine.
+fn is_refusal(error: &Error) -> bool {
+    use ErrorKind as K;
+    !error.is_of_ended_machine()
+        && !matches!(error.kind(), K::NotRunning | K::ConnectionLost | K::Connect)
 }
 
 /// Runs a script that ends when the guest has settled. A guest that takes longer than `limit` is used as it is.
@@ -243,17 +271,6 @@ pub(crate) async fn settle(session: &Session, script: &str, limit: Duration) -> 
         }
         settled => settled.map(drop),
     }
-}
-
-/// The error of a VM that could not be restored. If the holder is gone, the error says nothing about the snapshot and
-/// stays as it is.
-pub(super) fn unusable(error: Error) -> Error {
-    if matches!(error.kind(), ErrorKind::HolderUnavailable | ErrorKind::HolderDied) {
-        return error;
-    }
-    Error::new(ErrorKind::SnapshotUnusable, "cannot restore the machine")
-        .hint("it may be damaged: remove the snapshot and make it again")
-        .source(error)
 }
 
 #[cfg(test)]

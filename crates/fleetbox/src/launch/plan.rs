@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use super::prepared::Bootable;
 use crate::choose::select::Choice;
 use crate::choose::{select, servers};
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::model::hardware::Firmware;
 use crate::model::machine::{Boot, BootPlan, Drive, TpmPlan, Turns};
 use crate::model::spec::{VmSpec, is_default};
@@ -14,7 +14,7 @@ use crate::prepare::kernel::{self, BootFiles, BootSource};
 use crate::prepare::{firmware, fixture, further_disk};
 use crate::progress::ProgressSink;
 use crate::snapshot::maker;
-use crate::store::paths::MemberPaths;
+use crate::store::paths::{MemberPaths, Paths};
 use crate::store::record::VmRecord;
 use crate::store::snapshot::Maker;
 
@@ -99,7 +99,8 @@ fn with_firmware(
 
 fn firmware_for(choice: &Choice, spec: &VmSpec) -> Result<Boot> {
     let asked = spec.hardware.firmware.unwrap_or(Firmware::Uefi);
-    firmware::find(choice.backend.capabilities().firmware, spec.arch, asked).map(Boot::Firmware)
+    firmware::find(choice.backend.capabilities().firmware, &choice.program, spec.arch, asked)
+        .map(Boot::Firmware)
 }
 
 /// The end of the kernel's command line. A debugger needs the kernel at the addresses that its file has.
@@ -206,13 +207,46 @@ impl PlannedStart {
     }
 
     /// The same guest with QEMU's emulation, after it made no progress on KVM.
-    pub(super) fn emulated(self, spec: &VmSpec) -> Result<Self> {
-        let choice = Choice { network: self.choice.network, ..select::emulated(spec.arch)? };
-        let boot = match self.boot {
+    pub(super) fn emulated(&self, spec: &VmSpec) -> Result<Self> {
+        self.on(Choice { network: self.choice.network, ..select::emulated(spec.arch)? }, spec)
+    }
+
+    /// The same guest on the next backend, after this one's monitor failed with `error` before the guest ran. A note
+    /// says so. If no other backend can run the guest, this returns the error.
+    pub(super) async fn give_way(
+        &self,
+        paths: &Paths,
+        spec: &VmSpec,
+        error: Error,
+        progress: &ProgressSink,
+    ) -> Result<Self> {
+        let is_monitors =
+            matches!(error.kind(), ErrorKind::BootFailed | ErrorKind::MonitorUnusable);
+        // Another monitor would ignore these.
+        let has_arguments =
+            !(spec.hardware.cloud_hypervisor_args.is_empty() && spec.hardware.qemu_args.is_empty());
+        if !is_monitors || has_arguments {
+            return Err(error);
+        }
+        let next = select::instead(paths, &self.choice, spec.arch).await;
+        let Some(next) = next.and_then(|next| self.on(next, spec).ok()) else { return Err(error) };
+        let (taking, failed) = (next.choice.backend, self.choice.backend);
+        progress
+            .note(format!("{taking} runs the guest, because {failed} failed: {}", error.report()));
+        Ok(next)
+    }
+
+    fn on(&self, choice: Choice, spec: &VmSpec) -> Result<Self> {
+        let boot = match &self.boot {
             Boot::Firmware(_) => firmware_for(&choice, spec)?,
-            boot => boot,
+            boot => boot.clone(),
         };
-        Ok(Self { choice, boot, ..self })
+        Ok(Self { choice, boot, swtpm: self.swtpm.clone(), virtiofsd: self.virtiofsd.clone() })
+    }
+
+    /// A start of that boot, without further programs.
+    pub(super) fn plain(choice: Choice, boot: Boot) -> Self {
+        Self { choice, boot, swtpm: None, virtiofsd: None }
     }
 }
 

@@ -3,6 +3,7 @@
 
 use std::path::PathBuf;
 
+use super::golden::Golden;
 use super::plan::{self, PlannedStart};
 use super::restore::{self, SavedMachine};
 use super::{Origin, StartRequest, fixtures, golden, host_card};
@@ -60,11 +61,17 @@ pub(super) async fn prepare(
     {
         kernel::check_loader(paths, &image.0, firmware)?;
     }
-    let start = plan::start_of(choice, spec, &image, &request.progress)?;
+    let mut start = plan::start_of(choice, spec, &image, &request.progress)?;
     let mut saved = match named {
-        None if known.is_none() && request.origin == Origin::Warm => {
-            golden::of(paths, &request, &start, &image).await?
-        }
+        None if known.is_none() && request.origin == Origin::Warm => loop {
+            match golden::of(paths, &request, &start, &image).await? {
+                Golden::Saved(saved) => break Some(*saved),
+                Golden::None => break None,
+                Golden::MonitorFailed(error) => {
+                    start = start.give_way(paths, spec, error, &request.progress).await?;
+                }
+            }
+        },
         named => named,
     };
     if let Some(Err(error)) = saved.as_ref().map(|saved| saved.check(&start)) {

@@ -15,7 +15,7 @@ use crate::net::CheckedEgress;
 use crate::progress::ProgressSink;
 use crate::store::lock::{self, Lock};
 use crate::store::optional;
-use crate::store::paths::{MemberPaths, Paths};
+use crate::store::paths::{MemberPaths, Paths, SnapshotPaths};
 use crate::store::record::SnapshotOf;
 
 /// The arguments of a start.
@@ -104,6 +104,9 @@ struct TrailMarks {
     created: AtomicBool,
     booted: AtomicBool,
     joined: AtomicBool,
+    monitor_failed: AtomicBool,
+    /// The golden machine from which the VM could not be restored.
+    not_restored: Mutex<Option<SnapshotPaths>>,
     /// Whether the VM is one of several that all start or none.
     of_several: bool,
     /// Marks the VM as unfinished, until this is dropped.
@@ -159,6 +162,24 @@ impl Trail {
     /// Whether the last attempt joined a running VM. The next call returns `false`.
     pub(super) fn take_joined(&self) -> bool {
         self.0.joined.swap(false, Ordering::Relaxed)
+    }
+
+    /// Notes that the monitor failed before the guest ran.
+    pub(super) fn loses_monitor(&self) {
+        self.0.monitor_failed.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn monitor_failed(&self) -> bool {
+        self.0.monitor_failed.load(Ordering::Relaxed)
+    }
+
+    /// Notes the golden machine from which the VM could not be restored.
+    pub(super) fn fails_to_restore(&self, golden: SnapshotPaths) {
+        *unpoisoned(&self.0.not_restored) = Some(golden);
+    }
+
+    pub(super) fn take_not_restored(&self) -> Option<SnapshotPaths> {
+        unpoisoned(&self.0.not_restored).take()
     }
 
     /// Whether the start made the VM.

@@ -153,6 +153,18 @@ impl SavedMachine {
     }
 }
 
+/// The error of a VM whose restore has failed. Only a monitor that ran and refused, or a guest that did not go on, says
+/// something about the snapshot. Any other error, such as that of a holder or monitor that was killed, stays as it is.
+pub(super) fn unusable(error: Error) -> Error {
+    if error.kind() != ErrorKind::BootFailed {
+        return error;
+    }
+    error
+        .within("cannot restore the machine")
+        .of_kind(ErrorKind::SnapshotUnusable)
+        .hint("`fleetbox doctor` checks the monitor; if it is good, remove the snapshot and make it again")
+}
+
 /// A new machine-id: a random UUID of version 4, as systemd makes one (machine-id(5)).
 pub(super) fn machine_id() -> Result<String> {
     Ok(crate::text::hex(&random::uuid()?.0))

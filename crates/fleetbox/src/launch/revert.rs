@@ -52,7 +52,7 @@ pub(crate) async fn revert(
         let mut plan = BootPlan { restore, memory, turns, ..start.plan(&record, &member)? };
         threads::limit(&mut plan).await;
         let accel = plan.accel;
-        client.boot(plan).await.map_err(super::golden::unusable)?;
+        client.boot(plan).await.map_err(restore::unusable)?;
         Ok::<_, Error>(accel)
     };
     let booted = booted.await;

@@ -14,5 +14,6 @@ pub(crate) mod mount;
 pub(crate) mod nic;
 pub(crate) mod saved;
 pub(crate) mod spec;
+pub(crate) mod upkeep;
 pub(crate) mod user_data;
 pub(crate) mod vz;

@@ -35,18 +35,24 @@ const FOR_CLOUD_HYPERVISOR: [&str; 4] = [
 /// Features that only Secure Boot wants: they need more of a machine than it has, or refuse unknown boot loaders.
 const UNWANTED: [&str; 2] = ["requires-smm", "enrolled-keys"];
 
-/// The firmware of that kind for guests of `arch`.
+/// The firmware of that kind for guests of `arch`. `monitor` may have been installed with one.
 ///
 /// # Errors
 /// [`ErrorKind::BackendUnavailable`] if there is none; [`ErrorKind::InvalidSetting`] if the environment names a file
 /// that does not exist.
-pub(crate) fn find(kind: FirmwareKind, arch: Arch, firmware: Firmware) -> Result<FirmwareFiles> {
+pub(crate) fn find(
+    kind: FirmwareKind,
+    monitor: &Path,
+    arch: Arch,
+    firmware: Firmware,
+) -> Result<FirmwareFiles> {
     match kind {
         FirmwareKind::CloudHypervisor => for_cloud_hypervisor(),
         FirmwareKind::BuiltIn => {
             Ok(FirmwareFiles { code: PathBuf::new(), variables: None, format: String::new() })
         }
         FirmwareKind::Described => described(&DESCRIPTIONS.map(Path::new), arch, firmware)
+            .or_else(|| described(&[&beside(monitor)?], arch, firmware))
             .ok_or_else(|| {
                 let keys =
                     if firmware == Firmware::SecureBoot { " with enrolled keys" } else { "" };
@@ -63,6 +69,11 @@ pub(crate) fn find(kind: FirmwareKind, arch: Arch, firmware: Firmware) -> Result
                 ))
             }),
     }
+}
+
+/// The directory with descriptions in the prefix of that QEMU.
+fn beside(qemu: &Path) -> Option<PathBuf> {
+    Some(qemu.canonicalize().ok()?.parent()?.parent()?.join("share/qemu/firmware"))
 }
 
 fn for_cloud_hypervisor() -> Result<FirmwareFiles> {

@@ -7,4 +7,5 @@ pub(crate) mod fixture;
 pub(crate) mod further_disk;
 pub(crate) mod host_file;
 pub(crate) mod kernel;
+pub(crate) mod layers;
 pub(crate) mod seed;

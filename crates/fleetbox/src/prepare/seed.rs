@@ -72,6 +72,11 @@ const NO_LLMNR: &str = r"dir=/etc/systemd/resolved.conf.d
 systemctl is-active -q systemd-resolved && [ ! -e $dir/fleetbox.conf ] || exit 0
 mkdir -p $dir && printf '[Resolve]\nLLMNR=no\n' >$dir/fleetbox.conf && systemctl restart systemd-resolved";
 
+/// Adds the default route of IPv6 through `$0` if it is missing. Without netplan, older versions of cloud-init write `::/0`
+/// as `::/64`.
+const ROUTE6: &str =
+    r#"[ -n "$(ip -6 route show default)" ] || ip -6 route add default via "$0" || true"#;
+
 /// Puts `$0` in the place of the line by which cloud-init leads the guest's name to its loopback. `waiter.py` knows the mark.
 /// At each boot cloud-init writes the file again, and leaves out the space before a comment.
 const OWN_NAME: &str = r#"sed -i '/^127\.0\.1\.1[[:space:]]/d; /# this machine$/d' /etc/hosts
@@ -127,13 +132,14 @@ pub(crate) fn render(spec: &SeedSpec<'_>) -> [(&'static str, String); 3] {
 }
 
 /// The commands that the guest runs at each boot, after its user and its SSH keys are made.
-fn boot_commands(mounts: &[Mount]) -> Vec<Vec<&str>> {
+fn boot_commands<'a>(mounts: &'a [Mount], gateway6: &'a str) -> Vec<Vec<&'a str>> {
     let mut commands = Vec::new();
     if !mounts.is_empty() {
         let mut mount = vec!["sh", "-c", PYTHON, MOUNT_PROGRAM];
         mount.extend(mounts.iter().flat_map(|m| [m.serial.as_str(), m.path.as_str()]));
         commands.push(mount);
     }
+    commands.push(vec!["sh", "-c", ROUTE6, gateway6]);
     commands.push(vec!["sh", "-c", NO_LLMNR]);
     // cloud-init writes the host key once and does not flush it. After a power cut soon after the first boot the key would
     // be an empty file, and no sshd would start again.
@@ -148,7 +154,8 @@ fn user_data(spec: &SeedSpec<'_>) -> Value {
     }
     let kind = KeyKind::of(spec.host_key_public).name();
     let own_name = format!("{} {1}.{2} {1}", spec.address, spec.hostname, address::DOMAIN);
-    let mut commands = boot_commands(&spec.mounts);
+    let gateway6 = address::GATEWAY6.to_string();
+    let mut commands = boot_commands(&spec.mounts, &gateway6);
     if spec.is_labelled {
         commands.insert(commands.len() - 1, vec!["sh", "-c", OWN_NAME, &own_name]);
     }
@@ -208,9 +215,11 @@ fn proxy_files(url: &str, address: Ipv4Addr) -> Value {
 fn network_config(spec: &SeedSpec<'_>) -> Value {
     let mut ethernets = json!({ "primary": ethernet(spec.mac, Some(spec.address), spec.mtu) });
     let primary = &mut ethernets["primary"];
-    // Older versions of cloud-init do not know "default" here, and take ::/0 for ::/64.
-    primary["routes"] = json!([{ "to": "0.0.0.0/0", "via": address::GATEWAY }]);
-    primary["gateway6"] = json!(address::GATEWAY6);
+    // Older versions of cloud-init do not know "default" here. Newer ones deprecate `gateway6`, which degrades their state.
+    primary["routes"] = json!([
+        { "to": "0.0.0.0/0", "via": address::GATEWAY },
+        { "to": "::/0", "via": address::GATEWAY6 },
+    ]);
     // Newer ones write an empty list for a protocol without name servers, which ifupdown refuses.
     primary["nameservers"] = json!({
         "addresses": [address::GATEWAY.to_string(), address::GATEWAY6.to_string()],
@@ -338,7 +347,8 @@ mod tests {
 
     #[test]
     fn fixtures_are_mounted_and_keys_flushed_when_the_user_has_a_home() {
-        let rest = [json!(["sh", "-c", NO_LLMNR]), json!(["sync"])];
+        let route = json!(["sh", "-c", ROUTE6, address::GATEWAY6]);
+        let rest = [route, json!(["sh", "-c", NO_LLMNR]), json!(["sync"])];
         let data = user_data(&spec());
         assert_eq!(data["cloud_init_modules"].as_array().unwrap().last().unwrap(), "bootcmd");
         assert_eq!(data["bootcmd"], json!(rest));

@@ -92,3 +92,26 @@ fn machine(plan: &BootPlan) -> Result<String> {
     let told = json!({ "arguments": backend::command_line(&plan), "disk_bytes": plan.disk_bytes });
     Ok(hex(&Sha256::digest(told.to_string())))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::machine::Backend;
+
+    /// Stored snapshots have these hashes. With another one they could not be restored.
+    #[test]
+    fn released_snapshots_still_fit_their_machines() {
+        if std::env::consts::OS != "linux" {
+            return crate::skip::skipped("these are the hashes of Linux hosts");
+        }
+        let hash =
+            |backend| machine(&BootPlan::sample(backend, Accel::Kvm).with_fixture()).unwrap();
+        assert_eq!(
+            [Backend::Qemu, Backend::CloudHypervisor].map(hash),
+            [
+                "68f5f043a1c3142e1dc749a0842d416b7f7e2783061086fc3c23e626279cdb25",
+                "1c3d505ef9df6172c827a6f9dfe2a0146ef14e066f1a8fad9cbad6f2aa4782c8"
+            ]
+        );
+    }
+}

@@ -14,14 +14,14 @@ use crate::images::work;
 use crate::model::saved::{SPARE_VARIABLES, SavePlan};
 use crate::model::spec::Name;
 use crate::prepare::kernel::given;
-use crate::prepare::{disk, further_disk};
+use crate::prepare::{disk, further_disk, layers};
 use crate::ssh::Session;
 use crate::store::optional;
 use crate::store::paths::{ClusterPaths, MemberPaths, SavedPaths, SnapshotPaths};
 use crate::store::record::{ImageStamp, VmRecord};
 use crate::store::snapshot::{SavedMember, SnapshotRecord, digest};
 use crate::store::whole::{HalfMade, half_made_dir, make_private_dir};
-use crate::sys::{nofollow, random};
+use crate::sys::nofollow;
 
 /// One running machine that is to be saved.
 pub(crate) struct SaveSource {
@@ -69,6 +69,7 @@ pub(crate) async fn save(
         let saved = paths.member(&source.record.name);
         tidy(&source.record, &saved)?;
         sync_fixtures(&source.record, &saved).await?;
+        let layers = layers::shorten(&plan.state_root, &plan.image, saved.dir(), layers).await?;
         members.push(SavedMember {
             layers,
             token,
@@ -139,7 +140,7 @@ fn prepare(
     for placed in &record.placed_disks {
         further_disk::prepare_save(placed, &member.added(), &saved.added())?;
     }
-    let top = format!("layer-{}.qcow2", random::hex::<8>()?);
+    let top = layers::new_name()?;
     disk::create_for(record, &saved.layer(&top))?;
     disk::create_for(record, &saved.spare())?;
     record.layers.iter().try_for_each(|layer| link(&member.layer(layer), &saved.layer(layer)))?;

@@ -5,7 +5,8 @@
 # The helper is two processes. One does the work. The other waits for the first one's end, however that comes about,
 # completes what the guest cannot do without, and tells the holder what failed.
 # These are set before this text: TOKEN, the token of valid messages; MAC, the MAC address of the guest's interface;
-# WRITE_THROUGH, whether the monitor's files get a disk's writes only when they are flushed; and the limits, in seconds.
+# WRITE_THROUGH, whether the monitor's files get a disk's writes only when they are flushed; UPKEEP, the pattern of the
+# timers of the distributions' own maintenance, which nobody waits for; and the limits, in seconds.
 import errno, fcntl, glob, json, os, re, signal, socket, struct, subprocess, sys, time
 
 ETHERTYPE = 0x88B5
@@ -14,11 +15,6 @@ SSHD_SESSIONS = [
     "/usr/lib/openssh/sshd-session", "/usr/libexec/openssh/sshd-session",
     "/usr/lib/ssh/sshd-session", "/usr/libexec/sshd-session",
 ]
-# The timers of the distributions' own maintenance, which nobody waits for.
-UPKEEP = re.compile(
-    "(apt-daily|apt-daily-upgrade|dnf-.*|dpkg-db-backup|e2scrub_all|esm-cache|fstrim|fwupd-refresh|"
-    "logrotate|man-db|mlocate-updatedb|motd-news|packagekit-.*|plocate-updatedb|snapd\\..*|sysstat-.*|"
-    "systemd-tmpfiles-clean|ua-timer|unbound-anchor|update-notifier-.*|xfs_scrub_all)\\.timer$")
 TIMER_STAMPS = "/var/lib/systemd/timers/stamp-*"
 RANDOM_SEED = "/var/lib/systemd/random-seed"
 FREEZER = "/sys/fs/cgroup/user.slice/cgroup.freeze"
@@ -498,10 +494,10 @@ def work(line, timers, disks):
             os.utime(stamp)
 
     def needed_timers():
-        start_timers([timer for timer in timers if not UPKEEP.match(timer)])
+        start_timers([timer for timer in timers if not re.match(UPKEEP, timer)])
 
     def upkeep_timers():
-        start_timers([timer for timer in timers if UPKEEP.match(timer)])
+        start_timers([timer for timer in timers if re.match(UPKEEP, timer)])
 
     is_restored = serve(line, disks)
     # Only what a restored machine can do without for a moment comes after it is idle.

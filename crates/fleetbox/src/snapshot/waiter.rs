@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::machine::{Backend, Capabilities};
+use crate::model::upkeep;
 use crate::ssh::{Command, Session};
 use crate::sys::random;
 use crate::waits;
@@ -39,7 +40,8 @@ pub(super) async fn start(session: &Session, mac: &str, backend: Backend) -> Res
     let write_through = if holds_back_writes { "True" } else { "False" };
     let limits = LIMITS.map(|(name, limit)| format!("{name} = {}\n", limit.as_secs())).concat();
     let program = format!(
-        "TOKEN = '{token}'\nMAC = '{mac}'\nWRITE_THROUGH = {write_through}\n{limits}{PROGRAM}"
+        "TOKEN = '{token}'\nMAC = '{mac}'\nWRITE_THROUGH = {write_through}\n{}{limits}{PROGRAM}",
+        upkeep_setting()
     );
     let output = Command::shell(session.clone(), START)
         .sudo()
@@ -52,6 +54,10 @@ pub(super) async fn start(session: &Session, mac: &str, backend: Backend) -> Res
     Err(Error::new(ErrorKind::Unsupported, "the guest cannot be prepared for a snapshot")
         .hint("the guest needs Python 3 and sudo, as cloud images have them")
         .detail(crate::console::harmless(&output.stdout)))
+}
+
+fn upkeep_setting() -> String {
+    format!("UPKEEP = '{}[.]timer$'\n", upkeep::UNITS)
 }
 
 #[cfg(test)]
@@ -78,7 +84,8 @@ mod tests {
     /// the helper reports.
     fn killed_in(step: &str, place: &std::path::Path) -> Option<String> {
         let (definitions, _) = PROGRAM.split_once(RUNS).unwrap();
-        let setting = format!("PLACE, STEP = {:?}, {step:?}\n", place.to_str().unwrap());
+        let setting =
+            format!("PLACE, STEP = {:?}, {step:?}\n{}", place.to_str().unwrap(), upkeep_setting());
         let script = [definitions, &setting, include_str!("waiter_test.py")].concat();
         let file = place.join("helper.py");
         std::fs::write(&file, script).unwrap();

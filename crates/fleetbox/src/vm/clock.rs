@@ -8,6 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::Vm;
 use crate::control::message::MemberAction;
 use crate::error::{Error, ErrorKind, Result};
+use crate::model::upkeep::PACKAGE_TIMERS;
 use crate::prepare::seed::PYTHON;
 use crate::ssh::Stdio;
 use crate::waits;
@@ -33,7 +34,9 @@ time.clock_settime(time.CLOCK_REALTIME, float(sys.stdin.readline()) + lead)";
 impl Vm {
     /// Moves the guest's wall clock by `by_ms` milliseconds, back if negative, as a wrong time correction would. The
     /// guest's monotonic clocks are not changed. systemd's time service might correct the clock, so it is switched off
-    /// first (`timedatectl set-ntp false`). By default the guest has no other time service and reaches no time server.
+    /// first (`timedatectl set-ntp false`). Another time service, such as chrony, may correct it if the guest reaches
+    /// a time server. The distribution's timers that update packages are stopped until the next boot, because a jump
+    /// would fire them under the test.
     ///
     /// The guest's Python sets the clock, as root, which makes the jump inexact by a few milliseconds. It lasts until the
     /// next jump or the next boot, which takes the host's time again.
@@ -62,7 +65,9 @@ impl Vm {
         let script = format!(
             "import time; time.clock_settime(time.CLOCK_REALTIME, time.time() + {by_ms} / 1000)"
         );
-        let line = format!("timedatectl set-ntp false 2>/dev/null; {PYTHON}");
+        let line = format!(
+            "timedatectl set-ntp false 2>/dev/null; systemctl stop {PACKAGE_TIMERS} 2>/dev/null; {PYTHON}"
+        );
         self.command("sh").args(["-c", &line, &script]).sudo().run().await?;
         self.act(MemberAction::NoteClockJump { by_ms }).await
     }

@@ -45,6 +45,7 @@ mod setups;
 mod testing;
 #[cfg(feature = "unstable-fake")]
 mod timeline;
+mod user_path;
 mod waits;
 
 /// The memory of machines in tests that need no certain amount. Equal machines start warm from one golden machine, so

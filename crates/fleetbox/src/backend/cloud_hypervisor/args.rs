@@ -31,6 +31,16 @@ pub(super) fn fixture_id(number: usize) -> String {
 
 /// The arguments of a machine that boots. `landlock` is whether the host's kernel can confine the monitor to its files.
 pub(super) fn arguments(plan: &BootPlan, landlock: bool) -> Vec<String> {
+    // The console's file is the monitor's standard output. With `file=` the monitor would empty it at each reset.
+    with_serial(plan, "tty".to_owned(), landlock)
+}
+
+/// The arguments as far as the guest can tell them. Snapshots store their hash, so this text must never change.
+pub(super) fn description(plan: &BootPlan) -> Vec<String> {
+    with_serial(plan, format!("file={}", text(&plan.console)), false)
+}
+
+fn with_serial(plan: &BootPlan, serial: String, landlock: bool) -> Vec<String> {
     let mut args = connections();
     let mut add = |flag: &str, value: String| args.extend([flag.to_owned(), value]);
     match &plan.boot {
@@ -65,13 +75,13 @@ pub(super) fn arguments(plan: &BootPlan, landlock: bool) -> Vec<String> {
         nics.map(|(number, (mac, fd))| format!("fd=[{fd}],mac={mac},id={}", nic_id(number))),
     );
     let mut add = |flag: &str, value: String| args.extend([flag.to_owned(), value]);
-    add("--serial", format!("file={}", text(&plan.console)));
+    add("--serial", serial);
     add("--console", "off".to_owned());
     // Memory that the guest frees is given back to the host. The balloon keeps its memory when the guest runs out of
     // memory, as with QEMU.
     add("--balloon", "size=0,deflate_on_oom=off,free_page_reporting=on".to_owned());
     if landlock {
-        args.extend([LANDLOCK, "--landlock-rules"].map(str::to_owned));
+        args.extend(["--landlock", "--landlock-rules"].map(str::to_owned));
         let rule = |(path, access): (&Path, &str)| format!("path={},access={access}", text(path));
         args.extend(rules(plan).map(rule));
     }
@@ -79,17 +89,15 @@ pub(super) fn arguments(plan: &BootPlan, landlock: bool) -> Vec<String> {
     args
 }
 
-const LANDLOCK: &str = "--landlock";
-
-/// The command line for a machine that is restored: everything else is in that directory.
-pub(super) fn restored(source: &Path, nics: usize, landlock: bool) -> Vec<String> {
+/// The command line for a machine that is restored: everything else is in that directory. That includes landlock,
+/// because the monitor takes `--landlock` only together with `--kernel` or `--firmware`.
+pub(super) fn restored(source: &Path, nics: usize) -> Vec<String> {
     let mut args = connections();
     let source = text(Path::new(&url(source)));
     let fds = nic_fds().take(nics).enumerate();
     let fds: Vec<String> = fds.map(|(number, fd)| format!("{}@[{fd}]", nic_id(number))).collect();
     let restore = format!("source_url={source},net_fds=[{}],resume=on", fds.join(","));
     args.extend(["--restore".to_owned(), restore]);
-    args.extend(landlock.then(|| LANDLOCK.to_owned()));
     args
 }
 
@@ -131,6 +139,7 @@ fn text(path: &Path) -> String {
 mod tests {
     use super::*;
     use crate::model::machine::{Accel, Backend, FirmwareFiles};
+    use crate::model::nic::PlacedNic;
 
     fn plan() -> BootPlan {
         BootPlan::sample(Backend::CloudHypervisor, Accel::Kvm)
@@ -167,13 +176,12 @@ mod tests {
 
     #[test]
     fn one_that_comes_back_is_told_where_from_and_gets_its_tap() {
-        let args = restored(Path::new("/a,b/scratch"), 1, true);
+        let args = restored(Path::new("/a,b/scratch"), 1);
         assert_eq!(
             args.join(" "),
             "--api-socket fd=11 --event-monitor fd=12 --restore \
-             source_url=\"file:///a,b/scratch\",net_fds=[net0@[10]],resume=on --landlock"
+             source_url=\"file:///a,b/scratch\",net_fds=[net0@[10]],resume=on"
         );
-        assert!(!restored(Path::new("/a"), 1, false).contains(&"--landlock".to_owned()));
     }
 
     #[test]
@@ -194,5 +202,62 @@ mod tests {
         let line = arguments(&BootPlan { boot, ..plan() }, false).join(" ");
         assert!(line.contains("--firmware /CLOUDHV.fd"), "{line}");
         assert!(!line.contains("--kernel") && !line.contains("--cmdline"), "{line}");
+    }
+
+    /// Returns the monitor's exit code and its message. No kernel, disk or snapshot of the arguments exists, so the monitor
+    /// ends after it has parsed them.
+    fn parsed_by(program: &Path, args: &[String]) -> (Option<i32>, String) {
+        #[expect(clippy::disallowed_methods, reason = "only the monitor knows its grammar")]
+        let output = std::process::Command::new(program).args(args).output().unwrap();
+        (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
+    }
+
+    #[test]
+    fn the_real_monitor_parses_every_form_of_the_command_line() {
+        let Some(program) = crate::env::path(crate::env::CLOUD_HYPERVISOR) else {
+            return crate::skip::skipped("FLEETBOX_CLOUD_HYPERVISOR is not set");
+        };
+        // The paths of landlock's rules must exist.
+        let dir = tempfile::tempdir().unwrap();
+        let [image, scratch, first, second] = ["image", "scratch", "a,b", "x=[y]"].map(|name| {
+            std::fs::write(dir.path().join(name), "").unwrap();
+            dir.path().join(name)
+        });
+        let plain = BootPlan { arch: Arch::host(), image, scratch, ..plan() };
+        let code = "/a,b/CLOUDHV.fd".into();
+        let boots = [
+            plain.boot.clone(),
+            Boot::Kernel { kernel: "/k".into(), initrd: None, cmdline: String::new() },
+            Boot::Firmware(FirmwareFiles { code, variables: None, format: "raw".into() }),
+        ];
+        let (network, mac) = ("storage".to_owned(), "52:54:00:00:01:01".to_owned());
+        let nic = PlacedNic { network, number: 1, mac, address: None, mtu: None };
+        let full = BootPlan {
+            layers: vec![first, second],
+            nics: vec![nic],
+            nested_virt: true,
+            ..plain.clone().with_fixture()
+        };
+        let mut forms = vec![restored(Path::new("/a,b/none"), 1), restored(Path::new("/none"), 3)];
+        for (boot, plan) in boots.iter().flat_map(|boot| [(boot, &plain), (boot, &full)]) {
+            let plan = BootPlan { boot: boot.clone(), ..plan.clone() };
+            forms.extend([false, true].map(|landlock| arguments(&plan, landlock)));
+        }
+        let is_refused = |args: &[String]| {
+            // Without these descriptors the monitor would end before it reads the values of other options.
+            let (code, said) = parsed_by(&program, &args[connections().len()..]);
+            let values = said.contains("Error parsing") || said.contains("Error validating");
+            (values || code == Some(2) || parsed_by(&program, args).0 == Some(2)).then_some(said)
+        };
+        for args in &forms {
+            assert_eq!(is_refused(args), None, "{args:?}");
+        }
+        // The check notices a flag out of place, and an unknown key.
+        assert!(is_refused(&[&forms[0][..], &["--landlock".to_owned()]].concat()).is_some());
+        for form in [&forms[0], &forms[2]] {
+            let mut odd = form.clone();
+            odd.last_mut().unwrap().push_str(",odd=on");
+            assert!(is_refused(&odd).is_some(), "{odd:?}");
+        }
     }
 }

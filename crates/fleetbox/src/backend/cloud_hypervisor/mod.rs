@@ -40,10 +40,9 @@ pub(crate) struct CloudHypervisor {
     plan: BootPlan,
 }
 
-/// The command line for a machine that boots.
+/// The arguments that describe the machine.
 pub(crate) fn command_line(plan: &BootPlan) -> Vec<String> {
-    // The guest does not see whether the host confines the monitor.
-    args::arguments(plan, false)
+    args::description(plan)
 }
 
 /// Starts cloud-hypervisor and waits until its guest runs.
@@ -59,11 +58,13 @@ pub(crate) async fn boot(
     let listener = network.listen_local(&name).await.map_err(failed("prepare"))?;
     let (event_sender, events) = pipe::pipe().map_err(failed("prepare"))?;
     let event_sender = event_sender.into_blocking_fd().map_err(failed("prepare"))?;
-    let mut fds = vec![(listener, args::API_FD), (event_sender, args::EVENTS_FD)];
+    let console = monitor::console(plan).map_err(failed("prepare"))?;
+    let mut fds = vec![(listener, args::API_FD), (event_sender, args::EVENTS_FD), console];
     fds.extend(ports.into_iter().zip(args::nic_fds()));
     let arguments = arguments(plan).map_err(failed("prepare"))?;
     let memory = plan.restore.as_deref().map(|restore| restore.memory.as_path());
-    let (monitor, told) = Monitor::spawn(plan, &arguments, memory, fds).map_err(failed("run"))?;
+    let (monitor, told) =
+        Monitor::spawn(plan, &arguments, memory, fds).map_err(|e| monitor::not_run(plan, e))?;
     let (runs_sender, mut runs) = watch::channel(false);
     tokio::spawn(read_events(events, runs_sender, told));
     // The events end when the monitor exits.
@@ -77,9 +78,8 @@ pub(crate) async fn boot(
         Err(_) => Err(io::ErrorKind::TimedOut.into()),
     };
     if let Err(e) = outcome {
-        monitor.kill().await;
         let what = if plan.restore.is_some() { "restore a machine with" } else { "start" };
-        return Err(monitor::failed(plan, what, e));
+        return Err(monitor.give_up(plan, what, e).await);
     }
     save::clear(&plan.scratch).map_err(failed("clean up after"))?;
     let api = Api::new(network.clone(), name, waits::CLOUD_HYPERVISOR_ANSWER);
@@ -89,11 +89,7 @@ pub(crate) async fn boot(
 fn arguments(plan: &BootPlan) -> io::Result<Vec<String>> {
     let landlock = crate::sys::linux::landlock::version() >= LANDLOCK_VERSION;
     if let Some(restore) = &plan.restore {
-        return Ok(args::restored(
-            &save::lay_out(plan, restore, landlock)?,
-            1 + plan.nics.len(),
-            landlock,
-        ));
+        return Ok(args::restored(&save::lay_out(plan, restore, landlock)?, 1 + plan.nics.len()));
     }
     save::clear(&plan.scratch)?;
     Ok(args::arguments(plan, landlock))

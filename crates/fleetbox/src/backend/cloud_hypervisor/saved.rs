@@ -84,7 +84,8 @@ fn configure(config: &mut Map<String, Value>, plan: &BootPlan) -> Option<()> {
     for (number, mac) in macs.enumerate() {
         named(config, "net", &args::nic_id(number))?.insert("mac".to_owned(), json!(mac));
     }
-    config.get_mut("serial")?.as_object_mut()?.insert("file".to_owned(), json!(plan.console));
+    // The console is the monitor's standard output, also if the saved machine had a file.
+    *config.get_mut("serial")? = json!({ "mode": "Tty" });
     let memory = config.get_mut("memory")?.as_object_mut()?;
     let file = &plan.restore.as_ref()?.memory;
     let size_bytes = u64::from(plan.memory_mib) << 20;
@@ -292,7 +293,7 @@ mod tests {
         assert_eq!(config["disks"][1]["path"], "/a,b/disk.qcow2");
         assert_eq!(config["disks"][1]["backing_files"], true);
         assert_eq!(config["net"][0]["mac"], "52:54:00:00:00:01");
-        assert_eq!(config["serial"], json!({ "mode": "File", "file": "/console.log" }));
+        assert_eq!(config["serial"], json!({ "mode": "Tty" }));
         assert_eq!(config["memory"]["size"], 0);
         assert_eq!(config["memory"]["thp"], true);
         let zone =

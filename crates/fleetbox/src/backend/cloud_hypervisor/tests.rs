@@ -59,7 +59,7 @@ impl Lab {
             crate::prepare::disk::create_overlay(&file("disk.qcow2"), &image, 1 << 20).unwrap();
         }
         std::fs::write(file("seed.img"), vec![0; 1 << 20]).unwrap();
-        std::fs::write(file("kernel"), kernel()).unwrap();
+        std::fs::write(file("kernel"), crate::prepare::kernel::idle(Arch::host())).unwrap();
         BootPlan {
             program: self.program.clone(),
             arch: Arch::host(),
@@ -82,27 +82,12 @@ impl Lab {
     }
 }
 
-/// The smallest bzImage that is loaded (Documentation/arch/x86/boot.rst): one sector of set-up, and code that halts
-/// for ever.
-fn kernel() -> Vec<u8> {
-    let mut kernel = vec![0; 4096];
-    kernel[0x1f1] = 1;
-    kernel[0x1fe..0x200].copy_from_slice(&[0x55, 0xaa]);
-    kernel[0x202..0x206].copy_from_slice(b"HdrS");
-    kernel[0x206..0x208].copy_from_slice(&0x20f_u16.to_le_bytes());
-    // The flag that the code is loaded high, at 1 MiB.
-    kernel[0x211] = 1;
-    kernel[0x214..0x218].copy_from_slice(&0x10_0000_u32.to_le_bytes());
-    kernel[1024..].fill(0xf4);
-    kernel
-}
-
-/// The monitor's pid: that of the process with `console` in its arguments.
-fn pid(console: &Path) -> rustix::process::Pid {
-    let console = console.to_str().unwrap();
+/// The monitor's pid: that of the process with `disk` in its arguments.
+fn pid(disk: &Path) -> rustix::process::Pid {
+    let disk = disk.to_str().unwrap();
     let is_it = |pid: &str| {
         let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        String::from_utf8_lossy(&line).contains(console)
+        String::from_utf8_lossy(&line).contains(disk)
     };
     let entries = std::fs::read_dir("/proc").unwrap().map(|e| e.unwrap().file_name());
     let pid = entries.map(|name| name.to_string_lossy().into_owned()).find(|name| is_it(name));
@@ -193,7 +178,7 @@ impl Lab {
 
 /// The permissions of each mapping of the file in the monitor.
 fn mappings(console: &Path, file: &Path) -> Vec<String> {
-    // A restored monitor does not have the console in its arguments, but has it open.
+    // A restored monitor has no file of the machine in its arguments, but has the console open.
     let opens = |pid: &str| {
         let fds = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
         fds.filter_map(|fd| fd.path().read_link().ok()).any(|path| path == console)
@@ -285,7 +270,7 @@ async fn its_death_is_noticed_at_once() {
     let plan = lab.plan();
     let machine = lab.boot(&plan, 1).await.unwrap();
     let mut ended = machine.ended();
-    rustix::process::kill_process(pid(&plan.console), rustix::process::Signal::KILL).unwrap();
+    rustix::process::kill_process(pid(&plan.disk), rustix::process::Signal::KILL).unwrap();
     let why = tokio::time::timeout(Duration::from_secs(10), ended.wait_for(Option::is_some));
     let why = why.await.unwrap().unwrap().clone();
     assert_eq!(why.as_deref(), Some("its monitor was killed by signal 9"));
@@ -296,7 +281,7 @@ async fn one_that_hangs_is_told_and_can_still_be_ended() {
     let Some(lab) = lab() else { return };
     let plan = lab.plan();
     let mut machine = lab.boot(&plan, 1).await.unwrap();
-    rustix::process::kill_process(pid(&plan.console), rustix::process::Signal::STOP).unwrap();
+    rustix::process::kill_process(pid(&plan.disk), rustix::process::Signal::STOP).unwrap();
     machine.api = machine.api.answering_within(Duration::from_millis(300));
     let hangs = machine.ask("vm.pause", None).await.unwrap_err();
     assert!(hangs.report().contains("did not carry out vm.pause"), "{}", hangs.report());

@@ -47,7 +47,7 @@ fn of_mount(plan: &BootPlan, program: &Path, mount: &LiveMount) -> io::Result<Co
     let Files::Root { steps, .. } = &mut confinement.files else {
         let why =
             "a live mount needs user namespaces or root, to keep the guest inside its directory";
-        return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
+        return Err(io::Error::new(io::ErrorKind::Unsupported, why));
     };
     steps.extend([c"/proc", c"/proc/self"].map(|dir| RootStep::Dir(dir.into())));
     for name in OWN_DIRECTORIES.into_iter().chain(OWN_FILES) {

@@ -3,6 +3,7 @@
 //! proof of anything about machines.
 
 mod command;
+mod fault;
 mod fixture;
 mod gate;
 pub(crate) mod guest;
@@ -25,7 +26,7 @@ use tokio::task::JoinHandle;
 
 use self::gate::{PausableStream, Paused};
 use self::guest::FakeGuest;
-use super::{BootPlan, Machine, monitor};
+use super::{BootPlan, Machine, exit};
 use crate::backend::contract::{EndWatch, MachineFuture, SaveBarrier, SaveOutcome};
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::impairment::DiskImpairment;
@@ -44,6 +45,7 @@ struct FakeMachine {
     reboot: Box<dyn Fn() + Send + Sync>,
     paused: watch::Sender<bool>,
     home: PathBuf,
+    state_root: PathBuf,
 }
 
 /// Boots the fake machine. Its guest answers when this returns.
@@ -57,6 +59,9 @@ pub(super) async fn boot(
             Error::new(ErrorKind::BackendUnavailable, format!("cannot {step}")).source(e)
         }
     };
+    if plan.restore.is_some() {
+        fault::before(&plan.state_root, &plan.vm, "restore").await?;
+    }
     let at = |port| SocketAddrV4::new(plan.address, port);
     let ssh = network.listen_at(at(SSH_PORT)).await.map_err(failed("listen as the fake guest"))?;
     let echo = network.listen_at(at(ECHO_PORT)).await.and_then(TcpListener::from_std);
@@ -111,7 +116,7 @@ pub(super) async fn boot(
             log::warn!("write the fake console: {e}");
         }
     });
-    Ok(FakeMachine { end, ended, reboot, paused, home })
+    Ok(FakeMachine { end, ended, reboot, paused, home, state_root: plan.state_root.clone() })
 }
 
 fn serve(ssh: &std::net::TcpListener, guest: &FakeGuest) -> JoinHandle<()> {
@@ -155,7 +160,7 @@ async fn reap(mut child: Child, mut end_asked: mpsc::Receiver<&'static str>) -> 
     loop {
         tokio::select! {
             status = child.wait() => {
-                return asked.map_or_else(|| monitor::describe(status, false, false), str::to_owned);
+                return asked.map_or_else(|| exit::describe(status, false, false), str::to_owned);
             }
             why = end_asked.recv(), if asked.is_none() => {
                 asked = Some(why.unwrap_or("it was cut off"));
@@ -255,6 +260,7 @@ impl Machine for FakeMachine {
         together: &'a SaveBarrier,
     ) -> MachineFuture<'a, SaveOutcome> {
         Box::pin(async move {
+            fault::before(&self.state_root, &plan.vm, "save").await?;
             let began = Instant::now();
             self.paused.send_replace(true);
             let all_still = together.wait().await;

@@ -50,6 +50,16 @@ pub(super) enum MemoryBacking<'a> {
 }
 
 pub(super) fn arguments(plan: &BootPlan, memory: MemoryBacking<'_>) -> Vec<String> {
+    // QEMU 11.1 deprecates `-mon`; every version takes this form.
+    with_qmp(plan, memory, ("-qmp", "chardev:qmp0"))
+}
+
+/// The arguments as far as the guest can tell them. Snapshots store their hash, so this text must never change.
+pub(super) fn description(plan: &BootPlan) -> Vec<String> {
+    with_qmp(plan, MemoryBacking::Anonymous, ("-mon", "chardev=qmp0,mode=control"))
+}
+
+fn with_qmp(plan: &BootPlan, memory: MemoryBacking<'_>, qmp: (&str, &str)) -> Vec<String> {
     let mut args = Args(Vec::new());
     args.add("-name", format!("guest={},debug-threads=on", plan.vm));
     args.flag("-nodefaults");
@@ -86,7 +96,7 @@ pub(super) fn arguments(plan: &BootPlan, memory: MemoryBacking<'_>) -> Vec<Strin
     );
     args.add("-serial", "chardev:console0");
     args.add("-chardev", format!("socket,id=qmp0,fd={QMP_FD}"));
-    args.add("-mon", "chardev=qmp0,mode=control");
+    args.add(qmp.0, qmp.1);
     slots::all(&mut args, plan);
     hardware::all(&mut args, plan);
     args.0

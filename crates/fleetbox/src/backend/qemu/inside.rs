@@ -6,17 +6,15 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::os::fd::{AsFd, OwnedFd, RawFd};
 use std::path::Path;
 
-use rustix::fs::OFlags;
 use serde_json::json;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 
 use super::qmp::Qmp;
 use super::{args, migration};
-use crate::backend::NOWHERE;
+use crate::backend::{NOWHERE, monitor};
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::machine::BootPlan;
-use crate::sys::nofollow;
 use crate::waits;
 
 /// The holder's ends of the ways in.
@@ -30,14 +28,7 @@ impl WaysIn {
     pub(super) fn open(plan: &BootPlan, fds: &mut Vec<(OwnedFd, RawFd)>) -> io::Result<Self> {
         let (ours, theirs) = UnixStream::pair()?;
         if plan.console != Path::new(NOWHERE) {
-            let output = nofollow::open_file(
-                &plan.console,
-                OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND,
-            )?;
-            fds.extend([
-                (theirs.into_std()?.into(), libc::STDIN_FILENO),
-                (output.into(), libc::STDOUT_FILENO),
-            ]);
+            fds.extend([(theirs.into_std()?.into(), libc::STDIN_FILENO), monitor::console(plan)?]);
         }
         let listener =
             plan.hardware.gdb.then(|| TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).transpose()?;

@@ -44,9 +44,9 @@ pub(crate) struct QemuMachine {
     ways_in: inside::WaysIn,
 }
 
-/// The command line for a machine that boots.
+/// The arguments that describe the machine.
 pub(crate) fn command_line(plan: &BootPlan) -> Vec<String> {
-    args::arguments(plan, MemoryBacking::Anonymous)
+    args::description(plan)
 }
 
 /// Starts QEMU and waits for its greeting. A restored machine runs when this returns.
@@ -70,10 +70,7 @@ pub(crate) async fn boot(plan: &BootPlan, ports: Vec<OwnedFd>) -> Result<QemuMac
     };
     match restored {
         Ok(()) => Ok(machine),
-        Err(e) => {
-            machine.monitor.kill().await;
-            Err(monitor::failed(plan, "restore a machine with", e))
-        }
+        Err(e) => Err(machine.monitor.give_up(plan, "restore a machine with", e).await),
     }
 }
 
@@ -106,7 +103,7 @@ async fn start(
         MemoryBacking::Received(file) | MemoryBacking::Restored(file) => Some(file),
     };
     let (monitor, events) = Monitor::spawn(plan, &args::arguments(plan, memory), file, fds)
-        .map_err(|e| monitor::failed(plan, "run", e))?;
+        .map_err(|e| monitor::not_run(plan, e))?;
     let greeted = tokio::select! {
         greeted = monitor::within(waits::QEMU_GREETING, greet(ours, events)) => greeted,
         () = monitor.wait() => Err(io::Error::other("QEMU exited at once")),
@@ -122,10 +119,7 @@ async fn start(
             further: further_disks::FurtherDisks::of(plan.disks.clone()).into(),
             ways_in,
         }),
-        Err(e) => {
-            monitor.kill().await;
-            Err(monitor::failed(plan, "start", e))
-        }
+        Err(e) => Err(monitor.give_up(plan, "start", e).await),
     }
 }
 

@@ -21,7 +21,7 @@ use serde_json::json;
 use super::args::{self, DISK_NODE, MemoryBacking};
 use super::{QemuMachine, clock, migration, start};
 use crate::backend::contract::{SaveBarrier, SaveOutcome};
-use crate::backend::{NOWHERE, monitor};
+use crate::backend::{NOWHERE, exit, monitor};
 use crate::error::{Error, ErrorKind, Result};
 use crate::images::sparse;
 use crate::model::disk::DiskPlan;
@@ -44,6 +44,10 @@ pub(super) async fn save(
         () = machine.monitor.wait() => Err(io::Error::other("the machine ended")),
         () = receiver.monitor.wait() => Err(io::Error::other("the monitor that receives the machine exited")),
     };
+    let killed = match saved {
+        Ok(_) => None,
+        Err(_) => exit::killed(&plan.vm, receiver.monitor.ended()).await,
+    };
     receiver.monitor.kill().await;
     let saved = match saved {
         Ok(saved) => saved,
@@ -51,7 +55,7 @@ pub(super) async fn save(
             together.fail();
             go_on(machine, paused).await;
             let logs = [&machine.plan.vmm_log, &plan.vmm_log].map(|log| monitor::tail(log));
-            return Err(failed(e).detail(logs.join("\n")));
+            return Err(killed.unwrap_or_else(|| failed(e).detail(logs.join("\n"))));
         }
     };
     let copies = plan.disks.iter().map(|disk| &disk.copy);

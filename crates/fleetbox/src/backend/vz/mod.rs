@@ -61,15 +61,15 @@ pub(crate) async fn boot(plan: &BootPlan, ports: Vec<OwnedFd>) -> Result<VzMachi
         GuestDisk::serve(plan).await
     };
     let disk = served.await.map_err(|e| monitor::failed(plan, "prepare the disk of", e))?;
-    let machine =
-        spawn(plan, Arc::new(disk), ports).map_err(|e| monitor::failed(plan, "run", e))?;
+    let machine = spawn(plan, Arc::new(disk), ports).map_err(|e| monitor::not_run(plan, e))?;
     let started = match &plan.restore {
         Some(restore) => save::restore(&machine, restore).await,
         None => machine.running.driver.boot().await,
     };
     if let Err(e) = started {
+        let killed = super::exit::killed(&plan.vm, machine.ended()).await;
         machine.kill().await?;
-        return Err(monitor::failed(plan, "start", e));
+        return Err(killed.unwrap_or_else(|| monitor::failed(plan, "start", e)));
     }
     Ok(machine)
 }

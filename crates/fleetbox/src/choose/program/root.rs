@@ -109,7 +109,7 @@ mod tests {
         assert!(!take_over(&from, &to, &sha256).unwrap() && !to.exists());
         std::fs::write(&from, "published").unwrap();
         assert!(take_over(&from, &to, &sha256).unwrap());
-        assert_eq!(to.metadata().unwrap().permissions().mode() & 0o777, 0o700);
+        assert_eq!(to.metadata().unwrap().permissions().mode() & 0o777, 0o755);
         assert!(is_published(&to, &sha256));
         // The file is changed after the copy.
         std::fs::write(&to, "evil").unwrap();

@@ -64,7 +64,10 @@ async fn the_release_is_fetched_once_checked_and_executable() {
     usable(&file).await.unwrap();
     // The second call uses no server.
     let nowhere = PinnedProgram { url: "http://127.0.0.1:1/x", ..pinned };
+    std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o700)).unwrap();
     assert_eq!(fetched(&paths, nowhere, Want::Only, &sink).await.unwrap(), file);
+    let mode = file.metadata().unwrap().permissions().mode();
+    assert_eq!(mode & 0o005, 0o005, "root's monitor runs as another user");
 }
 
 #[tokio::test]

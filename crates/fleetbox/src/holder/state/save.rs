@@ -10,7 +10,8 @@ use serde_json::{Value, json};
 
 use super::clock::ClockSetting;
 use super::{HolderState, Member};
-use crate::backend::contract::{SaveBarrier, SaveOutcome};
+use crate::backend::contract::{Machine, SaveBarrier, SaveOutcome};
+use crate::backend::{self, exit};
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::machine::BootPlan;
 use crate::model::saved::{Identity, Mount, Restore, SavePlan};
@@ -78,7 +79,14 @@ impl HolderState {
             spares.push(self.network.port_apart(number).await?);
         }
         let paused = self.is_paused(&plan.vm);
-        let SaveOutcome { paused } = machine.save(plan, paused, spares, together).await?;
+        let SaveOutcome { paused } = match machine.save(plan, paused, spares, together).await {
+            Ok(saved) => saved,
+            Err(error) => {
+                // The others must not stand still while the cause is found out.
+                together.fail();
+                return Err(exit::killed(&plan.vm, machine.ended()).await.unwrap_or(error));
+            }
+        };
         self.note(Some(&plan.vm), TimelineEvent::Save { paused });
         Ok(())
     }
@@ -139,8 +147,34 @@ impl HolderState {
         }
     }
 
+    /// Gives a restored machine its identity, or ends it.
+    pub(super) async fn identify(
+        self: &Arc<Self>,
+        vm: &Name,
+        machine: &dyn Machine,
+        ports: &[u32],
+        restore: &Restore,
+    ) -> Result<()> {
+        let mut ended = machine.ended();
+        let end = async { ended.wait_for(Option::is_some).await.ok().and_then(|why| why.clone()) };
+        let error = tokio::select! {
+            became = self.become_itself(vm, ports, restore) => match became {
+                Ok(()) => return Ok(()),
+                Err(error) => error,
+            },
+            why = end => Error::new(ErrorKind::BootFailed, "the restored machine ended at once")
+                .because(&why.unwrap_or_default()),
+        };
+        let killed = exit::killed(vm, machine.ended()).await;
+        machine.kill().await?;
+        let log = self.lock().members.get(vm).map(|member| member.plan.vmm_log.clone());
+        Err(killed.unwrap_or_else(|| {
+            error.detail(log.map(|log| backend::log_tail(&log)).unwrap_or_default())
+        }))
+    }
+
     /// Gives the restored guest behind those ports its new identity, and lets it into its networks.
-    pub(super) async fn become_itself(
+    async fn become_itself(
         self: &Arc<Self>,
         vm: &Name,
         ports: &[u32],

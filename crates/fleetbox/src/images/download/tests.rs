@@ -241,6 +241,8 @@ fn a_file_without_a_length_ends_at_its_bound() {
     std::fs::create_dir_all(home.paths.images()).unwrap();
     let (cancel, part) = (Cancel::default(), home.paths.images().join("x.part"));
     let transfer = Transfer {
+        checksum: None,
+        if_aged: "",
         url: &server.url,
         part: part.clone(),
         part_record: home.paths.images().join("x.part.json"),

@@ -58,6 +58,19 @@ impl DiskChain {
         self.overlays.iter().flat_map(|overlay| &overlay.tables).all(|table| *table == 0)
     }
 
+    /// Whether one of the `upper` topmost overlays has the disk's offset `at`, and for how many bytes that holds at least.
+    pub(crate) fn is_in_upper(&self, upper: usize, at: u64) -> Result<(bool, u64)> {
+        let mut length = u64::MAX;
+        for overlay in self.overlays.iter().take(upper) {
+            let (piece, within) = overlay.find(at)?;
+            length = length.min((piece.bytes - within) as u64);
+            if piece.mapping != ClusterMapping::Absent {
+                return Ok((true, length));
+            }
+        }
+        Ok((false, length))
+    }
+
     /// Fills `bytes`. What is beyond the end of the disk or of its base reads as zeros.
     pub(crate) fn read(&self, mut bytes: &mut [u8], mut at: u64) -> Result<()> {
         while !bytes.is_empty() {
@@ -123,6 +136,13 @@ impl Overlay {
                 }
                 within -= piece.bytes;
             }
+        } else {
+            // Nothing of what the table would map is there.
+            let bytes = cluster_bytes * self.header.l2_entries();
+            return Ok((
+                Piece { mapping: ClusterMapping::Absent, bytes },
+                (at % bytes as u64) as usize,
+            ));
         }
         Ok((Piece { mapping: ClusterMapping::Absent, bytes: cluster_bytes }, within))
     }

@@ -9,6 +9,7 @@ mod filesystem;
 mod find;
 pub(crate) mod given;
 mod grub;
+mod idle;
 mod initrd;
 mod packed;
 mod partition;
@@ -19,6 +20,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::idle::idle;
 use crate::error::{Error, ErrorKind, Result};
 use crate::images::qcow2::DiskChain;
 use crate::images::{CachedImage, work};
@@ -56,7 +58,8 @@ const BOOT_ARGS: [&str; 6] = [
     // configuration by different names.
     "cloud-init=enabled",
     "ci.di.policy=search",
-    "ci.ds=NoCloud",
+    // For versions before 23.2. Newer ones deprecate `ci.ds=`, and a deprecation makes `cloud-init status` exit with 2.
+    "cc:datasource_list:%20[NoCloud]end_cc",
     "ds=nocloud",
     // The disk is new, or its journal is replayed when it is mounted. A check would read the whole disk for nothing.
     "fsck.mode=skip",
@@ -234,7 +237,7 @@ pub(crate) fn of_machine(plan: &BootPlan) -> Result<Option<Boot>> {
     let found = match find::find(&disk, &budget, &partitions, &name) {
         Err(e) if has_loader(&e, &partitions) => {
             let kind = plan.backend.capabilities().firmware;
-            let files = firmware::find(kind, plan.arch, Firmware::Uefi)
+            let files = firmware::find(kind, &plan.program, plan.arch, Firmware::Uefi)
                 .map_err(|lacking| lacking.source(e))?;
             return Ok(Some(Boot::Firmware(firmware::of_machine(files, &member)?)));
         }

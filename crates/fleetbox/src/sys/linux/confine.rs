@@ -59,6 +59,16 @@ pub(crate) enum RootStep {
     Bind { source: CString, target: CString, id: FileId, writable: bool },
     /// Mounts a part of the child's own directory in `/proc`, which does not exist before the fork.
     BindOwn { source: CString, target: CString },
+    /// Mounts a new device node over a file.
+    Device(DeviceNode),
+}
+
+/// A character device that only one user may open.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct DeviceNode {
+    pub at: CString,
+    pub number: u64,
+    pub uid: u32,
 }
 
 /// The identity of a file or directory. Its name may lead to another one by the time it is used.
@@ -199,6 +209,7 @@ fn take(step: &RootStep) -> io::Result<()> {
         }
         RootStep::Link { text, at } => rustix::fs::symlink(&**text, &**at),
         RootStep::BindOwn { source, target } => bind(source, target, true),
+        RootStep::Device(node) => make_device(node),
         RootStep::Bind { source, target, id, writable } => {
             bind(source, target, *writable)?;
             let stat = rustix::fs::stat(&**target)?;
@@ -211,6 +222,18 @@ fn take(step: &RootStep) -> io::Result<()> {
         Err(Errno::EXIST) => Ok(()),
         made => Ok(made?),
     }
+}
+
+/// The root directory's file system allows no devices, so the node is on one of its own, of which nothing else stays.
+fn make_device(DeviceNode { at, number, uid }: &DeviceNode) -> rustix::io::Result<()> {
+    let (dir, node) = (c"/.device", c"/.device/node");
+    rustix::fs::mkdir(dir, Mode::RWXU)?;
+    mount(c"tmpfs", dir, c"tmpfs", MountFlags::NOSUID | MountFlags::NOEXEC, c"size=4k")?;
+    rustix::fs::mknodat(CWD, node, FileType::CharacterDevice, Mode::RUSR | Mode::WUSR, *number)?;
+    rustix::fs::chown(node, Some(Uid::from_raw(*uid)), None)?;
+    bind(node, at, false)?;
+    unmount(dir, UnmountFlags::DETACH)?;
+    rustix::fs::rmdir(dir)
 }
 
 fn bind(source: &CStr, target: &CStr, writable: bool) -> rustix::io::Result<()> {
@@ -257,14 +280,19 @@ pub(crate) fn can_make_root() -> Result<(), String> {
     if env::without_namespaces() {
         return Err(format!("{}=off", env::NAMESPACES));
     }
-    TRIED.get_or_init(|| try_root().map_err(|e| e.to_string())).clone()
+    TRIED.get_or_init(|| try_root(Vec::new()).map_err(|e| e.to_string())).clone()
+}
+
+/// Whether a child's root directory can have that node. It cannot without `CAP_MKNOD` in the host's user namespace.
+pub(crate) fn can_make_device(node: DeviceNode) -> bool {
+    try_root(vec![RootStep::File(node.at.clone()), RootStep::Device(node)]).is_ok()
 }
 
 /// Tries it on a thread: an unshared mount namespace belongs to the thread alone, so no process is needed.
-fn try_root() -> io::Result<()> {
-    let attempt = || -> io::Result<()> {
+fn try_root(steps: Vec<RootStep>) -> io::Result<()> {
+    let attempt = move || -> io::Result<()> {
         enter_namespaces()?;
-        make_root(c"/proc", &[])
+        make_root(c"/proc", &steps)
     };
     std::thread::Builder::new()
         .name("confine".into())

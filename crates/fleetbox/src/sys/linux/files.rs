@@ -40,3 +40,9 @@ impl ShortPath {
         Ok(Self { path: Path::new("/proc/self/fd").join(dir.as_raw_fd().to_string()), _dir: dir })
     }
 }
+
+/// Whether the path is on a file system that is mounted with `noexec`.
+pub(crate) fn is_noexec(path: &Path) -> bool {
+    rustix::fs::statvfs(path)
+        .is_ok_and(|stat| stat.f_flag.contains(rustix::fs::StatVfsMountFlags::NOEXEC))
+}

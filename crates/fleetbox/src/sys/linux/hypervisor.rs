@@ -3,14 +3,12 @@
 
 mod guest;
 
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::{OnceLock, mpsc};
 use std::{fmt, io};
 
 use sha2::{Digest, Sha256};
 
-use super::confine;
 use crate::model::machine::Accel;
 use crate::waits;
 
@@ -19,16 +17,11 @@ pub(crate) const ACCEL: Accel = Accel::Kvm;
 /// The provider of hardware virtualization.
 pub(crate) const NAME: &str = "KVM";
 
-/// A user other than root.
-const NOBODY: u32 = 65_534;
-
 /// Why KVM cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Unusable {
     Absent,
     NotPermitted,
-    /// This process is root's, but monitors run as another user.
-    OnlyRoot,
     /// The device exists, but no guest makes progress on it.
     Useless(String),
 }
@@ -38,9 +31,6 @@ impl fmt::Display for Unusable {
         match self {
             Unusable::Absent => f.write_str("this host has no /dev/kvm"),
             Unusable::NotPermitted => f.write_str("/dev/kvm may not be opened by this user"),
-            Unusable::OnlyRoot => {
-                f.write_str("only root may open /dev/kvm, and monitors do not run as root")
-            }
             Unusable::Useless(why) => write!(f, "/dev/kvm exists but {why}"),
         }
     }
@@ -54,9 +44,6 @@ impl Unusable {
             }
             Unusable::NotPermitted => {
                 "add the user to the group kvm, or run `sudo chmod 666 /dev/kvm`"
-            }
-            Unusable::OnlyRoot => {
-                "run `chmod 666 /dev/kvm`, or give the device to the group kvm with mode 660"
             }
             Unusable::Useless(_) => "ask the host's provider for nested virtualization",
         }
@@ -90,13 +77,7 @@ fn probe_now() -> Result<(), Unusable> {
 
 fn open(device: &Path) -> Result<(), Unusable> {
     match std::fs::OpenOptions::new().read(true).write(true).open(device) {
-        Ok(file) => {
-            // A monitor gets the group that may open the device.
-            let is_for_others = |mode: u32| mode & 0o006 == 0o006 || mode & 0o060 == 0o060;
-            let mode = file.metadata().map_or(0, |metadata| metadata.mode());
-            let as_other = rustix::process::geteuid().is_root() && confine::is_mapped(NOBODY);
-            if as_other && !is_for_others(mode) { Err(Unusable::OnlyRoot) } else { Ok(()) }
-        }
+        Ok(_) => Ok(()),
         Err(e) if e.kind() == io::ErrorKind::PermissionDenied => Err(Unusable::NotPermitted),
         // The file may exist without the kernel module (ENODEV, ENXIO).
         Err(_) => Err(Unusable::Absent),
@@ -156,13 +137,9 @@ mod tests {
             std::fs::set_permissions(&device, std::fs::Permissions::from_mode(mode)).unwrap();
             open(&device)
         };
-        assert_eq!((with(0o666), with(0o660)), (Ok(()), Ok(())));
-        // Root may open anything, but monitors do not run as root.
-        let is_root = rustix::process::geteuid().is_root();
-        if is_root && confine::is_mapped(NOBODY) {
-            assert_eq!(with(0o600), Err(Unusable::OnlyRoot));
-        } else if !is_root {
-            assert_eq!((with(0o600), with(0o000)), (Ok(()), Err(Unusable::NotPermitted)));
+        assert_eq!((with(0o666), with(0o660), with(0o600)), (Ok(()), Ok(()), Ok(())));
+        if !rustix::process::geteuid().is_root() {
+            assert_eq!(with(0o000), Err(Unusable::NotPermitted));
         }
     }
 
@@ -182,7 +159,6 @@ mod tests {
         for (reason, fix) in [
             (Unusable::Absent, "enable virtualization"),
             (Unusable::NotPermitted, "add the user to the group kvm"),
-            (Unusable::OnlyRoot, "run `chmod 666 /dev/kvm`"),
             (Unusable::Useless("it stands still".into()), "ask the host's provider"),
         ] {
             assert!(reason.hint().starts_with(fix), "{reason}: {}", reason.hint());

@@ -132,6 +132,11 @@ fn sees_only_its_own(bed: &Bed, monitor: u32) {
     let home =
         std::path::absolute(bed.vm().console_path().ancestors().nth(4).expect("the state root"))
             .unwrap();
+    // The program, and the directories of its prefix.
+    let program = std::fs::read(format!("/proc/{monitor}/cmdline")).unwrap();
+    let program = String::from_utf8_lossy(program.split(|byte| *byte == 0).next().unwrap());
+    let program = Path::new(&*program);
+    let is_installed = |path: &Path| path == program || path.parent() == program.ancestors().nth(2);
     let mut own_writable = BTreeSet::new();
     for line in read(monitor, "mountinfo").lines() {
         let fields: Vec<&str> = line.split_whitespace().collect();
@@ -144,7 +149,7 @@ fn sees_only_its_own(bed: &Bed, monitor: u32) {
         } else {
             let known = readable.contains(place) || path.starts_with(&home);
             let firmware = path.starts_with("/usr");
-            assert!(known || firmware, "the monitor sees {place}");
+            assert!(known || firmware || is_installed(path), "the monitor sees {place}");
         }
     }
     let expected = ["disk.qcow2", "console.log", "memory", "scratch", "firmware.fd"];

@@ -27,7 +27,9 @@ pub(super) async fn a_reboot_is_a_new_boot_of_the_same_disk(bed: &mut Bed) -> Re
     let (vm, holder) = (bed.vm(), bed.vm().info().await?.holder_pid);
     let before = boot_id(vm).await?;
     vm.ssh("echo rebooted > kept").await?;
+    let console = vm.console_log().await?;
     vm.reboot().await?;
+    assert!(vm.console_log().await?.starts_with(&console), "the reboot has erased the console");
     assert_ne!(boot_id(vm).await?, before);
     assert_eq!(vm.ssh("cat kept").await?, "rebooted");
     assert_eq!(vm.info().await?.holder_pid, holder);

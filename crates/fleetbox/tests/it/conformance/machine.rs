@@ -83,6 +83,9 @@ pub(super) async fn the_user_has_the_name_and_sudo(bed: &mut Bed) -> Result<()> 
 
 pub(super) async fn the_system_is_whole(bed: &mut Bed) -> Result<()> {
     assert_eq!(bed.vm().ssh("systemctl is-system-running --wait").await?, "running");
+    // A deprecation or a warning would make this exit with 2.
+    bed.vm().ssh("sudo cloud-init status --wait --long").await?;
+    assert!(bed.vm().ssh("ip -6 route show default").await?.starts_with("default via "));
     Ok(())
 }
 

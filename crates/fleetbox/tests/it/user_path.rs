@@ -1,0 +1,136 @@
+//! Owns the tests of what nearly every user does, on whichever backend fleetbox chooses. Each fails if a start that is to
+//! be warm boots instead. `scripts/user-path` runs them, also on a working KVM.
+
+use std::os::unix::fs::PermissionsExt;
+use std::time::Duration;
+
+use fleetbox::testing::Test;
+use fleetbox::{Result, Snapshot, Vm};
+
+use crate::{MEMORY_MIB, child, require, unique};
+
+/// Forks of one machine have the same.
+const BOOT_ID: &str = "cat /proc/sys/kernel/random/boot_id";
+
+async fn note_the_boot(vm: Vm) -> Result<()> {
+    vm.ssh(&format!("{BOOT_ID} >noted")).await.map(drop)
+}
+
+#[fleetbox::test(setup = note_the_boot)]
+#[ignore = "scripts/user-path runs it"]
+async fn a_test_is_a_fork_of_its_setup(vm: Vm) -> Result<()> {
+    assert_eq!(vm.ssh(BOOT_ID).await?, vm.ssh("cat noted").await?);
+    Ok(())
+}
+
+#[fleetbox::test]
+#[ignore = "scripts/user-path runs it"]
+async fn a_cluster_of_two_is_warm(web: Vm, db: Vm) -> Result<()> {
+    assert_eq!(web.ssh(BOOT_ID).await?, db.ssh(BOOT_ID).await?);
+    web.ssh("ping -c 1 -W 60 db").await?;
+    let mtu = "cat /sys/class/net/$(ip -o route show default | cut -d ' ' -f 5)/mtu";
+    assert_eq!(web.ssh(mtu).await?, "1500", "not that of the tap");
+    Ok(())
+}
+
+#[test]
+#[ignore = "scripts/user-path runs it"]
+fn a_panic_before_a_reboot_fails_its_test() {
+    let body = async |vm: Vm| -> Result<()> {
+        let before = vm.ssh(BOOT_ID).await?;
+        let crash = "echo 1 >/proc/sys/kernel/panic; (sleep 0.5; echo c >/proc/sysrq-trigger) >/dev/null 2>&1 &";
+        vm.command("sh").args(["-c", crash]).sudo().run().await?;
+        let is_back = format!("[ $({BOOT_ID}) != {before} ]");
+        vm.wait(fleetbox::wait::command(&is_back).succeeds()).within(Duration::from_mins(20)).await
+    };
+    let ran = std::panic::catch_unwind(|| Test::new("user_path::panic").run(body));
+    let panic = ran.expect_err("the test has passed, or its body has failed");
+    let said = panic.downcast_ref::<String>().unwrap();
+    assert!(said.contains("Kernel panic - not syncing: sysrq"), "{said}");
+}
+
+#[fleetbox::test]
+#[ignore = "scripts/user-path runs it"]
+async fn the_balloon_of_a_fork_leaves_the_log_small(vm: Vm) -> Result<()> {
+    let total = "awk '/^MemAvailable/ { print $2 }' /proc/meminfo";
+    let before_kib: u64 = vm.ssh(total).await?.parse().unwrap();
+    vm.set_balloon_mib(64).await?;
+    let is_taken = format!("[ $({total}) -lt {} ]", before_kib - (48 << 10));
+    vm.wait(fleetbox::wait::command(&is_taken).succeeds()).within(Duration::from_mins(10)).await?;
+    let log = std::fs::read_to_string(vm.console_path().with_file_name("vmm.log"))?;
+    assert!(log.lines().count() < 20 && !log.contains("deprecated"), "{log:.4000}");
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "scripts/user-path runs it"]
+async fn a_fork_of_the_eleventh_generation_has_the_files_of_all() -> Result<()> {
+    let first = Vm::builder(unique("chain")).memory_mib(MEMORY_MIB).warm(true);
+    let mut vm = first.ephemeral(true).start().await?;
+    let mut before: Option<Snapshot> = None;
+    for generation in 1..=11 {
+        vm.ssh(&format!("touch generation-{generation} && sync")).await?;
+        let snapshot = vm.snapshot(&unique("chain")).await?;
+        vm.destroy().await?;
+        vm = snapshot.fork(unique("chain"))?.ephemeral(true).start().await?;
+        before.replace(snapshot).iter().try_for_each(Snapshot::remove)?;
+    }
+    let files = "sudo sysctl -q vm.drop_caches=3 && ls generation-* | wc -l";
+    assert_eq!(vm.ssh(files).await?, "11");
+    vm.destroy().await?;
+    before.iter().try_for_each(Snapshot::remove)
+}
+
+/// Runs [`with_another_monitor`] with a shell script in the place of the monitor that the variable names. Returns
+/// whether it has passed, and its output.
+fn with_monitor(variable: &str, script: &str, backend: &str) -> (bool, String) {
+    let dir = tempfile::tempdir().unwrap();
+    let program = dir.path().join("monitor");
+    std::fs::write(&program, script).unwrap();
+    std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
+    let mut test = child::test("user_path::with_another_monitor");
+    test.env(variable, program).env("FLEETBOX_BACKEND", backend).env_remove("FLEETBOX_REQUIRE");
+    let output = test.env("FLEETBOX_BUNDLE_DIR", dir.path()).output().unwrap();
+    (
+        output.status.success(),
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned(),
+    )
+}
+
+#[fleetbox::test]
+#[ignore = "other tests run it with a monitor of theirs"]
+async fn with_another_monitor(vm: Vm) {
+    let log = std::fs::read_to_string(vm.console_path().with_file_name("vmm.log")).unwrap();
+    eprintln!("runs on {}", if log.contains(" -accel ") { "qemu" } else { "another monitor" });
+}
+
+#[tokio::test]
+async fn a_monitor_that_is_installed_and_cannot_start_fails_a_test() {
+    if !require::can_boot().await {
+        return;
+    }
+    let (passed, said) = with_monitor("FLEETBOX_QEMU", "#!/outside/the/sandbox\n", "qemu");
+    assert!(
+        !passed && said.contains("FLEETBOX_MONITOR_FILES") && !said.contains("skipped"),
+        "{said}"
+    );
+}
+
+#[tokio::test]
+#[ignore = "scripts/user-path runs it"]
+async fn a_cloud_hypervisor_that_fails_gives_way_to_qemu() {
+    let checks = fleetbox::host::check().await;
+    if !checks
+        .iter()
+        .any(|check| check.name == "kvm" && check.verdict == fleetbox::host::Verdict::Good)
+    {
+        return require::skipped("without KVM cloud-hypervisor is not tried");
+    }
+    let script = "#!/bin/sh\necho cloud-hypervisor v53.0; echo its own words >&2; exit 1\n";
+    let (passed, said) = with_monitor("FLEETBOX_CLOUD_HYPERVISOR", script, "");
+    assert!(passed && said.contains("runs on qemu") && !said.contains("a cold boot"), "{said}");
+    assert!(
+        said.contains("because cloud-hypervisor failed") && said.contains("its own words"),
+        "{said}"
+    );
+}
