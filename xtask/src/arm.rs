@@ -47,10 +47,6 @@ pub(crate) fn check(root: &Path, args: &Args) -> Outcome<bool> {
         cargo.args(["--workspace", "--exclude", "xtask", "--features", "unstable-fake"]);
         cargo.args(["--lib", "--bins", "--no-fail-fast", "--"]).envs(LINTING);
         cargo.args(NOT_EMULATED.iter().chain(TOO_SLOW).flat_map(|test| ["--skip", test]));
-        if target.ends_with("musl") {
-            // A standard library that is built from its source comes without musl's start files; zig has them.
-            cargo.env("CARGO_ENCODED_RUSTFLAGS", "-Clink-self-contained=no");
-        }
         passed &= cargo.status().map_err(Failure::by("cannot run cargo-zigbuild"))?.success();
     }
     Ok(passed)

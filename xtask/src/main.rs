@@ -1,6 +1,7 @@
 //! Owns the project's chores: `tidy` checks rules about the source, `bench` measures performance, `campaign` kills processes
 //! at random moments, `catalog` refreshes the pinned images, `fuzz` runs the fuzz targets, `nested` runs the tests on a
-//! working KVM, `check-arm` tests for aarch64 Linux, and `check-macos` and `release` build for Macs. Nothing here is part of a release.
+//! working KVM, `likeness` builds images like published ones, `check-arm` tests for aarch64 Linux, `check-macos` links for
+//! Macs, and `release` builds what users install. Nothing here is part of a release.
 
 mod arm;
 mod bench;
@@ -10,9 +11,11 @@ mod failure;
 mod floors;
 mod fuzz;
 mod imports;
+mod likeness;
 mod macos;
 mod nested;
 mod process;
+mod release;
 mod tidy;
 
 use std::path::PathBuf;
@@ -48,8 +51,10 @@ enum Task {
     CheckArm(arm::Args),
     /// Lint and link the crates and their tests for macOS, sign the command, and read it back
     CheckMacos(macos::Args),
-    /// Build and sign the command for macOS, below target/macos
-    Release(macos::Args),
+    /// Build the commands for Linux and macOS and the Debian packages, with checksums, in target/dist
+    Release(release::Args),
+    /// Build an image like a published one from Debian's packages, in target/likeness
+    Likeness(likeness::Args),
 }
 
 fn main() -> ExitCode {
@@ -61,7 +66,8 @@ fn main() -> ExitCode {
         Task::Fuzz(args) => fuzz::run(&root(), &args),
         Task::CheckArm(args) => arm::check(&root(), &args),
         Task::CheckMacos(args) => macos::check(&root(), &args),
-        Task::Release(args) => macos::release(&root(), &args),
+        Task::Release(args) => release::run(&root(), &args),
+        Task::Likeness(args) => likeness::run(&root(), &args),
         Task::Nested(args) => nested::run(&root(), &args),
     };
     conclude(outcome)

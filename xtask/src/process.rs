@@ -1,5 +1,6 @@
 //! Owns running other programs, and the errors if they fail.
 
+use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -37,4 +38,9 @@ pub(crate) fn time(command: &mut Command) -> Outcome<Duration> {
     let began = Instant::now();
     run(command)?;
     Ok(began.elapsed())
+}
+
+/// Prints a line to standard output.
+pub(crate) fn say(text: &str) -> Outcome<()> {
+    writeln!(std::io::stdout(), "{text}").map_err(Failure::by("cannot print"))
 }

@@ -30,18 +30,23 @@ impl Toolchain {
         let places = [PathBuf::from(ask("--print=sysroot")?), root.join(own)];
         let rust_source =
             places.map(|place| place.join(RUST_SOURCE)).into_iter().find(|dir| dir.is_dir());
-        let missing = |what: &str| Failure::new(format!("{what} is not installed")).hint(HINT);
-        let tools = Self {
-            root: root.to_owned(),
-            rust_source: rust_source.ok_or_else(|| missing("rust-src"))?,
-        };
-        for program in ["cargo-zigbuild", "rcodesign", "llvm-objdump"] {
-            process::run(tools.command(program).arg("--version")).map_err(|_| missing(program))?;
-        }
-        Ok(tools)
+        let rust_source = rust_source.ok_or_else(|| missing("rust-src"))?;
+        Self { root: root.to_owned(), rust_source }.with(&["cargo-zigbuild"])
     }
 
-    pub(super) fn build_dir(&self) -> PathBuf {
+    /// Checks that the programs are there that sign for macOS and read the result back.
+    pub(crate) fn for_macs(self) -> Outcome<Self> {
+        self.with(&["rcodesign", "llvm-objdump"])
+    }
+
+    fn with(self, programs: &[&str]) -> Outcome<Self> {
+        for program in programs {
+            process::run(self.command(program).arg("--version")).map_err(|_| missing(program))?;
+        }
+        Ok(self)
+    }
+
+    pub(crate) fn build_dir(&self) -> PathBuf {
         self.root.join("target/macos")
     }
 
@@ -66,6 +71,10 @@ impl Toolchain {
             // These let the stable compiler build its own standard library, from a source outside of its directory.
             .env("RUSTC_BOOTSTRAP", "1")
             .env("__CARGO_TESTS_ONLY_SRC_ROOT", &self.rust_source);
+        if target.ends_with("musl") {
+            // A standard library that is built from its source comes without musl's start files; zig has them.
+            cargo.env("CARGO_ENCODED_RUSTFLAGS", "-Clink-self-contained=no");
+        }
         cargo
     }
 
@@ -85,6 +94,10 @@ impl Toolchain {
             .env("MACOSX_DEPLOYMENT_TARGET", DEPLOYMENT_TARGET);
         Ok(cargo)
     }
+}
+
+fn missing(what: &str) -> Failure {
+    Failure::new(format!("{what} is not installed")).hint(HINT)
 }
 
 /// Writes a text stub (TAPI, version 4) for each library.

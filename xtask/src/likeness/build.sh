@@ -1,0 +1,101 @@
+#!/usr/bin/env bash
+# Makes disk.qcow2 in the working directory, from the facts in the environment (see mod.rs). It needs no loop device.
+set -euo pipefail
+umask 022
+: "${SUITE:?}" "${PACKAGES:?}" "${ROOT_OPTIONS:?}" "${ESP_OPTIONS:?}" "${RESOLV_CONF:?}" "${MIRROR:?}"
+PATH=$PATH:/usr/sbin:/sbin
+for tool in mmdebstrap sfdisk mke2fs mkfs.vfat mcopy qemu-img; do
+    command -v $tool >/dev/null || { echo "there is no $tool on PATH" >&2 && exit 1; }
+done
+uuid() { cat /proc/sys/kernel/random/uuid; }
+root_partition=$(uuid) esp_partition=$(uuid) root_uuid=$(uuid)
+
+# The partitions, in sectors: GRUB's core for a BIOS, the ESP, and the root, which is the last on the disk and number 1.
+bios=2048 esp=8192 root=262144 end=$(((3 << 21) - 2048))
+truncate -s 3G disk.raw
+sfdisk --quiet disk.raw <<END
+label: gpt
+disk.raw1 : start=$root, size=$((end - root)), type=4F68BCE3-E8CD-4DB1-96E7-FBCAF984B709, uuid=$root_partition
+disk.raw14 : start=$bios, size=$((esp - bios)), type=21686148-6449-6E6F-744E-656564454649
+disk.raw15 : start=$esp, size=$((root - esp)), type=C12A7328-F81F-11D2-BA4B-00A0C93EC93B, uuid=$esp_partition
+END
+
+mmdebstrap --mode=root --variant=minbase --include="$PACKAGES" --dpkgopt=force-unsafe-io "$SUITE" root "$MIRROR"
+
+# put PATH: writes standard input to a file of the image.
+put() { install -D -m 644 /dev/stdin "root$1"; }
+put /etc/fstab <<END
+PARTUUID=$root_partition / ext4 $ROOT_OPTIONS
+PARTUUID=$esp_partition /boot/efi vfat $ESP_OPTIONS
+END
+echo https://deb.debian.org/debian | put /etc/apt/mirrors/debian.list
+echo https://deb.debian.org/debian-security | put /etc/apt/mirrors/debian-security.list
+source_of() {
+    printf 'Types: deb deb-src\nURIs: mirror+file:///etc/apt/mirrors/%s.list\nSuites: %s\nComponents: main\n' "$1" "$2"
+    printf 'Signed-By: /usr/share/keyrings/debian-archive-keyring.gpg\n\n'
+}
+{
+    source_of debian "$SUITE $SUITE-updates $SUITE-backports"
+    source_of debian-security "$SUITE-security"
+} | put /etc/apt/sources.list.d/debian.sources
+put /etc/apt/sources.list </dev/null
+put /etc/cloud/cloud.cfg.d/01_debian_cloud.cfg <<END
+apt: {generate_mirrorlists: true}
+system_info: {default_user: {name: debian, shell: /bin/bash, lock_passwd: true, sudo: ["ALL=(ALL) NOPASSWD:ALL"]}}
+END
+printf 'GRUB_DISABLE_LINUX_UUID=true\nGRUB_DISABLE_LINUX_PARTUUID=\nGRUB_TIMEOUT=0\n' | put /etc/default/grub.d/10_cloud.cfg
+put /etc/grub.d/enable_cloud </dev/null
+printf 'blacklist %s\n' pcspkr floppy | put /etc/modprobe.d/blacklist.conf
+echo 'do_symlinks = no' | put /etc/kernel-img.conf
+echo LANG=C.UTF-8 >root/etc/default/locale
+printf 'PasswordAuthentication no\nClientAliveInterval 120\n' >>root/etc/ssh/sshd_config
+chroot root systemctl enable systemd-networkd.service systemd-resolved.service
+
+# GRUB writes its own menu. There is no device to probe, so a script gives the answers of the finished disk.
+mkdir -p root/boot/efi root/boot/grub
+mount --rbind /dev root/dev
+mount -t proc proc root/proc
+cat >probe <<END
+#!/bin/sh
+case "\$*" in
+*=device*) echo PARTUUID=$root_partition ;;
+*=partuuid*) echo $root_partition ;;
+*=fs_uuid*) echo $root_uuid ;;
+*=fs*) echo ext2 ;;
+*=partmap*) echo gpt ;;
+*=compatibility_hint*) echo hd0,gpt1 ;;
+esac
+END
+chmod +x probe
+mount --bind probe root/usr/sbin/grub-probe
+chroot root grub-mkconfig -o /boot/grub/grub.cfg
+cp -r root/usr/lib/grub/i386-pc root/usr/lib/grub/x86_64-efi root/boot/grub/
+chroot root grub-mkimage -O i386-pc -p '(,gpt1)/boot/grub' -o /boot/grub/i386-pc/core.img biosdisk part_gpt ext2
+umount --lazy root/usr/sbin/grub-probe root/proc root/dev
+
+# write_at BYTE: writes standard input into the disk.
+write_at() { dd of=disk.raw bs=1M seek="$1" oflag=seek_bytes conv=notrunc,sparse status=none; }
+# The boot sector and the core's first sector each have the number of the sector to load next (GRUB's boot.S, diskboot.S).
+head -c 440 root/boot/grub/i386-pc/boot.img | write_at 0
+printf '\x00\x08' | write_at $((0x5c))
+write_at $((bios * 512)) <root/boot/grub/i386-pc/core.img
+printf '\x01\x08' | write_at $((bios * 512 + 500))
+
+mkdir -p esp/EFI/BOOT esp/EFI/debian
+cp root/usr/lib/shim/shimx64.efi.signed esp/EFI/BOOT/BOOTX64.EFI
+cp root/usr/lib/grub/x86_64-efi-signed/grubx64.efi.signed esp/EFI/BOOT/grubx64.efi
+tee esp/EFI/BOOT/grub.cfg >esp/EFI/debian/grub.cfg <<END
+search.fs_uuid $root_uuid root
+set prefix=(\$root)/boot/grub
+configfile \$prefix/grub.cfg
+END
+mkfs.vfat -C esp.raw $(((root - esp) / 2)) >/dev/null
+mcopy -s -i esp.raw esp/EFI ::
+write_at $((esp * 512)) <esp.raw
+
+ln -sfn "$RESOLV_CONF" root/etc/resolv.conf
+truncate -s 0 root/etc/hostname root/etc/machine-id
+rm -f root/etc/ssh/ssh_host_* root/var/lib/dbus/machine-id root/etc/{apt/apt.conf.d,dpkg/dpkg.cfg.d}/99mmdebstrap
+echo "$(grep -c '^Package: ' root/var/lib/dpkg/status) packages" >&2
+mke2fs -q -t ext4 -U "$root_uuid" -E offset=$((root * 512)) -d root disk.raw $(((end - root) / 2))k
+qemu-img convert -c -O qcow2 disk.raw disk.qcow2
