@@ -41,7 +41,7 @@ use proc_macro::TokenStream;
 /// | `vms = 5`, `vms = ["a", "b"]` | the machines in a `Cluster`; default `node-1` to `node-3` |
 /// | `fixture = "host:/guest"` | a host directory, mounted read-only; may be repeated |
 /// | `host_port = 5432`, `host_port(80, 5432)` | ports of the host's loopback, reached at `host.fleetbox.internal` |
-/// | `egress = "deny"`, `egress("deb.debian.org:80")` | what guests reach outside their network; default everything |
+/// | `egress = "deny"`, `egress("deb.debian.org")` | what guests reach outside their network; default everything |
 /// | `ca_certificate = "corp.pem"`, `proxy = "http://proxy:3128"` | certificates that guests trust, and the proxy of their programs |
 /// | `nic = "back"`, `nic = "back:mtu=9000"` | a network card on a further network of the test's cluster (repeatable) |
 /// | `nic_slots = 1` | slots for network cards that `Vm::attach_nic` attaches |

@@ -185,7 +185,7 @@ fn host_port(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     Ok(calls)
 }
 
-/// `egress = "deny"`, or `egress("deb.debian.org:80", "10.0.0.0/8")` for what is allowed.
+/// `egress = "deny"`, or `egress("deb.debian.org", "10.0.0.0/8")` for what is allowed.
 fn egress(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     if meta.input.peek(syn::token::Paren) {
         let content;
@@ -195,7 +195,7 @@ fn egress(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     }
     let word: LitStr = meta.value()?.parse()?;
     if word.value() != "deny" {
-        let wrong = "write egress = \"deny\", or egress(\"deb.debian.org:80\", …)";
+        let wrong = "write egress = \"deny\", or egress(\"deb.debian.org\", …)";
         return Err(syn::Error::new(word.span(), wrong));
     }
     Ok(quote!(.egress(__fleetbox::Egress::Deny)))

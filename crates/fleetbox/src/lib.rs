@@ -233,5 +233,5 @@ pub use vm::{Console, Vm, VmDisk, pass_connection};
 
 /// Compiles the README's examples.
 #[cfg(doctest)]
-#[doc = include_str!("../../../README.md")]
+#[doc = include_str!(concat!("../", env!("CARGO_PKG_README")))]
 struct Readme;

@@ -172,7 +172,7 @@ Examples:
 pub(super) const NET_EGRESS: &str = "\
 Examples:
   fleetbox net egress web deny
-  fleetbox net egress web only deb.debian.org:80 10.0.0.0/8";
+  fleetbox net egress web only deb.debian.org 10.0.0.0/8";
 
 pub(super) const NET_CAPTURE: &str = "\
 Examples:

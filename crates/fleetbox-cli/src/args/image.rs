@@ -24,7 +24,7 @@ pub(crate) enum ImageCommand {
     /// Fetch an image
     #[command(after_help = examples::IMAGE_PULL)]
     Pull {
-        /// An alias, or a URL; append `#sha256=…` to pin its content
+        /// An alias, or a URL; append `#sha256=…` or `#sha512=…` to pin its content
         #[arg(add = ArgValueCompleter::new(complete::images))]
         image: String,
         /// Architecture [default: the host's]

@@ -202,7 +202,7 @@ pub(super) fn policy(text: &str) -> Result<fleetbox::Egress, Refused> {
     }
     let destinations: Vec<&str> = text.split(',').collect();
     if destinations.iter().any(|text| text.is_empty() || word(text).is_some()) {
-        let hint = "write deny, allow, or destinations such as deb.debian.org:80,10.0.0.0/8";
+        let hint = "write deny, allow, or destinations such as deb.debian.org,10.0.0.0/8";
         return Err(Refused::new("not a policy", hint));
     }
     Ok(fleetbox::Egress::only(destinations))

@@ -26,6 +26,20 @@ fn a_state_root_that_cannot_be_is_refused() {
     home.assert_untouched();
 }
 
+#[cfg(feature = "unstable-fake")]
+#[test]
+fn the_recipe_for_gitlab_survives_its_own_cache() {
+    let home = Home::below(".fleetbox");
+    let shell =
+        |line: &str| Ran::from(home.program("sh").args(["-c", line]).output().unwrap()).ok();
+    shell("umask 0 && mkdir -p \"$FLEETBOX_HOME/cache/images\"");
+    home.run(UP_FAKE).refused(3, &["everybody can write to it"]);
+    let book = include_str!("../../../../docs/src/tests.md").split("## GitLab").nth(1).unwrap();
+    let steps = book.lines().filter_map(|line| line.strip_prefix("    - "));
+    steps.filter(|step| step.contains("FLEETBOX_HOME")).for_each(|step| drop(shell(step)));
+    home.ok(UP_FAKE);
+}
+
 #[test]
 fn a_state_root_that_is_read_only_is_refused() {
     if !is_root() || !has_tool("unshare") {

@@ -59,10 +59,18 @@ fn absent(name: &str, arch: Arch) -> Error {
     };
     let install = match hypervisor::ACCEL {
         Accel::Hvf => "`brew install qemu`".to_owned(),
-        _ => format!("`sudo apt-get install {package}` or `sudo dnf install qemu-kvm`"),
+        _ if arch == Arch::host() => {
+            format!("`sudo apt-get install {package}` or `sudo dnf install qemu-kvm`")
+        }
+        _ => format!("`sudo apt-get install {package}`"),
+    };
+    let named = if arch == Arch::host() {
+        format!(", or point {} at it", env::QEMU)
+    } else {
+        String::new()
     };
     Error::new(ErrorKind::BackendUnavailable, format!("there is no {name} on PATH"))
-        .hint(format!("install it with {install}, or point {} at it", env::QEMU))
+        .hint(format!("install it with {install}{named}"))
 }
 
 fn cannot_run(program: &Path, why: &str) -> Error {

@@ -152,7 +152,7 @@ impl Cluster {
     /// use fleetbox::Egress;
     ///
     /// let offline = cluster.egress(Egress::Deny).await?;
-    /// let mirror = cluster.egress(Egress::only(["deb.debian.org:80"])).await?;
+    /// let mirror = cluster.egress(Egress::only(["deb.debian.org"])).await?;
     /// # Ok(())
     /// # }
     /// ```

@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 ///
 /// ```
 /// use fleetbox::Egress;
-/// let mirror = Egress::only(["deb.debian.org:80", "*.example.org", "192.0.2.0/24", "192.0.2.7:443"]);
-/// assert_eq!(mirror.to_string(), "only deb.debian.org:80 *.example.org 192.0.2.0/24 192.0.2.7:443");
+/// let mirror = Egress::only(["deb.debian.org", "*.example.org", "192.0.2.0/24", "192.0.2.7:443"]);
+/// assert_eq!(mirror.to_string(), "only deb.debian.org *.example.org 192.0.2.0/24 192.0.2.7:443");
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

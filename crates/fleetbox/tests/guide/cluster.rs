@@ -12,7 +12,7 @@ async fn example() -> fleetbox::Result<()> {
         .await?;
     cluster.vm("node-1")?.ssh("getent hosts node-2").await?;
 
-    let allowed = cluster.egress(Egress::only(["deb.debian.org:80"])).await?;
+    let allowed = cluster.egress(Egress::only(["deb.debian.org"])).await?;
     let capture = cluster.capture("cluster.pcap").await?;
     cluster.vm("node-2")?.ssh("sudo apt-get update").await?;
     drop((allowed, capture)); // ends the policy and the capture

@@ -15,7 +15,8 @@ async fn the_module_loads_and_unloads(vm: Vm) -> fleetbox::Result<()> {
 /// Run this once, or use `fleetbox image build -f FILE --as module-base`.
 async fn module_base() -> fleetbox::Result<()> {
     Image::from("debian-12")
-        .run("apt-get update && apt-get install -y build-essential linux-headers-cloud-amd64")
+        // The archive has the headers of its own kernel, which is newer than the image's.
+        .run("apt-get update && apt-get install -y build-essential linux-image-cloud-amd64 linux-headers-cloud-amd64")
         .name("module-base")
         .build()
         .await?;

@@ -81,6 +81,21 @@ async fn a_fork_of_the_eleventh_generation_has_the_files_of_all() -> Result<()> 
     before.iter().try_for_each(Snapshot::remove)
 }
 
+#[fleetbox::test(egress = "deny")]
+#[ignore = "scripts/user-path runs it"]
+async fn a_stock_system_is_healthy_also_two_days_later(vm: Vm) -> Result<()> {
+    // A deprecation or a warning would make this exit with 2.
+    vm.ssh("sudo cloud-init status --wait --long").await?;
+    assert_eq!(vm.ssh("systemctl is-system-running --wait").await?, "running");
+    vm.ssh("echo 'probe: DEBUG: no bug' | sudo tee /dev/kmsg").await?;
+    vm.ssh("sudo systemd-run -q --wait --unit fwupd-refresh false || true").await?;
+    vm.clock_jump(2 * 24 * 3600 * 1000).await?;
+    vm.wait(fleetbox::wait::command("[ -z \"$(systemctl list-jobs --no-legend)\" ]").succeeds())
+        .await?;
+    assert_eq!(vm.ssh("systemctl is-active apt-daily-upgrade.timer || true").await?, "inactive");
+    Ok(())
+}
+
 /// Runs [`with_another_monitor`] with a shell script in the place of the monitor that the variable names. Returns
 /// whether it has passed, and its output.
 fn with_monitor(variable: &str, script: &str, backend: &str) -> (bool, String) {
