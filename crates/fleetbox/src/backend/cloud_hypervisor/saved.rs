@@ -68,7 +68,28 @@ pub(super) fn come_back(kept: &[u8], plan: &BootPlan, landlock: bool) -> io::Res
     let config = config.ok_or_else(|| odd("its configuration"))?;
     configure(config, plan).ok_or_else(|| odd("its configuration"))?;
     confine(config, plan, landlock);
+    // A monitor that has saved no clock sets none.
+    let _ = stop_clock(&mut kept["state"]);
     Ok(["config", "state"].map(|part| kept[part].to_string().into_bytes()))
+}
+
+/// Lets the guest's monotonic clock go on from where it stood, as on other monitors. cloud-hypervisor would advance it by
+/// the snapshot's age (its `restore_clock`), which ends every timeout in the guest at once, also that of the helper.
+fn stop_clock(state: &mut Value) -> Option<()> {
+    /// The place of the flags among the bytes of `struct kvm_clock_data`, and the flag `KVM_CLOCK_REALTIME`.
+    const FLAGS: &str = "/Kvm/8";
+    const REALTIME: u64 = 1 << 2;
+    let text = state.pointer_mut("/snapshot_data/state")?;
+    let mut machine: Value = serde_json::from_str(text.as_str()?).ok()?;
+    let clock = machine.get_mut("clock")?;
+    if let Some(flags) = clock.pointer_mut(FLAGS) {
+        *flags = json!(flags.as_u64()? & !REALTIME);
+    } else {
+        // On aarch64 the monitor computes the age itself. That of a snapshot from the future is zero.
+        *clock.get_mut("host_realtime_ns")? = json!(u64::MAX);
+    }
+    *text = Value::String(machine.to_string());
+    Some(())
 }
 
 fn configure(config: &mut Map<String, Value>, plan: &BootPlan) -> Option<()> {
@@ -237,6 +258,26 @@ mod tests {
         assert_eq!(memory["boot_ram"], u64::MAX, "the rest stays as it is");
         let whole: Value = serde_json::from_slice(&state).unwrap();
         assert_eq!(whole["snapshots"]["cpu-manager"]["snapshot_data"]["state"], r#"{"tsc":1}"#);
+    }
+
+    #[test]
+    fn the_age_of_a_snapshot_does_not_pass_in_its_guest() {
+        let restored = |clock: Value| {
+            let state =
+                json!({ "snapshot_data": { "state": json!({ "clock": clock }).to_string() } });
+            let config: Value = serde_json::from_slice(&config()).unwrap();
+            let kept = json!({ "config": config, "state": state }).to_string();
+            let [_, state] = come_back(kept.as_bytes(), &plan(), false).unwrap();
+            let state: Value = serde_json::from_slice(&state).unwrap();
+            serde_json::from_str::<Value>(state["snapshot_data"]["state"].as_str().unwrap())
+                .unwrap()["clock"]
+                .take()
+        };
+        // The beginning of a clock that version 53 has saved on x86-64.
+        let x86 = |flags| json!({ "Kvm": [174, 123, 179, 142, 93, 1, 0, 0, flags, 0, 0, 0, 0, 0, 0, 0, 150, 239] });
+        assert_eq!(restored(x86(14)), x86(10));
+        let arm = |saved_at: u64| json!({ "cntvct": 7, "host_realtime_ns": saved_at, "cntfrq": 25_000_000 });
+        assert_eq!(restored(arm(1 << 60)), arm(u64::MAX));
     }
 
     #[test]
