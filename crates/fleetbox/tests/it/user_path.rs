@@ -114,7 +114,7 @@ fn with_monitor(variable: &str, script: &str, backend: &str) -> (bool, String) {
 
 #[fleetbox::test]
 #[ignore = "other tests run it with a monitor of theirs"]
-async fn with_another_monitor(vm: Vm) {
+fn with_another_monitor(vm: Vm) {
     let log = std::fs::read_to_string(vm.console_path().with_file_name("vmm.log")).unwrap();
     eprintln!("runs on {}", if log.contains(" -accel ") { "qemu" } else { "another monitor" });
 }

@@ -58,6 +58,6 @@ impl ShortPath {
 }
 
 /// Whether the path is on a file system that is mounted with `noexec`.
-pub(crate) fn is_noexec(path: &std::path::Path) -> bool {
+pub(crate) fn is_noexec(path: &Path) -> bool {
     rustix::fs::statfs(path).is_ok_and(|stat| stat.f_flags & libc::MNT_NOEXEC.cast_unsigned() != 0)
 }
