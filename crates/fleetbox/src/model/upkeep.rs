@@ -5,6 +5,6 @@ pub(crate) const UNITS: &str = "(apt-daily|apt-daily-upgrade|apt-listchanges|dnf
     fwupd-refresh|logrotate|man-db|mlocate-updatedb|motd-news|packagekit-.*|plocate-updatedb|snapd[.].*|sysstat-.*|\
     systemd-tmpfiles-clean|ua-timer|unbound-anchor|update-notifier-.*|xfs_scrub_all)";
 
-/// Patterns of `systemctl` for the timers among them that install packages, or hold the package manager's lock.
+/// Patterns of `systemctl` for the timers among them that install packages, or keep the package manager busy.
 pub(crate) const PACKAGE_TIMERS: &str =
-    "'apt-daily*.timer' 'dnf-*.timer' 'packagekit-*.timer' 'update-notifier-*.timer'";
+    "'apt-*.timer' 'dnf-*.timer' 'packagekit-*.timer' 'update-notifier-*.timer'";
