@@ -15,6 +15,7 @@ mod disks;
 mod faults;
 mod growth;
 mod holds;
+mod identity;
 mod outage;
 mod power;
 mod reboot;

@@ -18,6 +18,8 @@ use crate::waits;
 pub(crate) const ETHERTYPE: u16 = 0x88b5;
 /// A question must fit into one frame.
 const FRAME_BYTES_MAX: usize = 1500;
+/// The rest of a frame is for the token and the number.
+pub(crate) const QUESTION_BYTES_MAX: usize = FRAME_BYTES_MAX - 80;
 
 /// A socket for the payloads of frames of [`ETHERTYPE`] to and from one guest.
 #[derive(Debug)]

@@ -42,7 +42,7 @@ pub(crate) use self::host_proxy::HostProxy;
 pub(crate) use self::impairment::{Sender, StagePlan};
 pub(crate) use self::kind::{best_kind, named_kind};
 pub(crate) use self::leases::leased_address;
-pub(crate) use self::line::IdentityLine;
+pub(crate) use self::line::{IdentityLine, QUESTION_BYTES_MAX};
 pub(crate) use self::linux::{check_host_routable, remove_host_links};
 pub(crate) use self::names::ResolvedNames;
 pub(crate) use self::network::{GuestRequests, Network, Plane};

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use serde_json::{Value, json};
 
 use super::clock::ClockSetting;
-use super::{HolderState, Member};
+use super::{HolderState, Member, identity};
 use crate::backend::contract::{Machine, SaveBarrier, SaveOutcome};
 use crate::backend::{self, exit};
 use crate::error::{Error, ErrorKind, Result};
@@ -18,14 +18,11 @@ use crate::model::saved::{Identity, Mount, Restore, SavePlan};
 use crate::model::spec::Name;
 use crate::net::IdentityLine;
 use crate::store::timeline::TimelineEvent;
-use crate::sys::random;
 use crate::text::hex;
 use crate::waits;
 
 /// How often the clock is set before the result is accepted as it is, on a host that is too busy.
 const CLOCK_TRIES: u32 = 64;
-/// Twice as much as the kernel's random generator takes in (random(4)).
-const ENTROPY_BYTES: usize = 64;
 
 impl HolderState {
     /// Saves the members, all as they are at one instant. Returns their plans.
@@ -188,19 +185,20 @@ impl HolderState {
         let (began, port) = (Instant::now(), ports.first().copied().unwrap_or_default());
         let Identity { token, .. } = &restore.identity;
         let mut line = IdentityLine::open(&self.network, port, token).await.map_err(unheard)?;
-        let question = become_question(&restore.identity)?;
-        let answer = line.ask(&question, waits::IDENTITY_TAKEN).await.map_err(unheard)?;
-        let steps = answer["failed"]
-            .as_object()
-            .ok_or_else(|| nameless().because("the guest's answer has an unexpected form"))?;
-        for (step, why) in steps {
-            let why = crate::console::harmless(why.as_str().unwrap_or_default().as_bytes());
-            // A program with a dead connection notices when it next uses the connection.
-            if step == "connections" {
-                log::warn!("{vm} keeps connections to peers that are gone: {why}");
-                continue;
+        for (question, steps) in identity::questions(&restore.identity)? {
+            let answer = line.ask(&question, waits::IDENTITY_TAKEN).await.map_err(unheard)?;
+            let failed = answer["failed"]
+                .as_object()
+                .ok_or_else(|| nameless().because("the guest's answer has an unexpected form"))?;
+            for (step, why) in failed.iter().filter(|(step, _)| steps.contains(&step.as_str())) {
+                let why = crate::console::harmless(why.as_str().unwrap_or_default().as_bytes());
+                // A program with a dead connection notices when it next uses the connection.
+                if step == "connections" {
+                    log::warn!("{vm} keeps connections to peers that are gone: {why}");
+                    continue;
+                }
+                return Err(nameless().because(&format!("{step}: {why}")));
             }
-            return Err(nameless().because(&format!("{}: {why}", step.escape_debug())));
         }
         for Mount { serial, path } in &restore.mounts {
             let question =
@@ -246,16 +244,6 @@ impl HolderState {
         log::warn!("the clock of {vm} may be off: the host is too busy to set it exactly");
         Ok(())
     }
-}
-
-/// The message by which a restored guest gets its identity. Its helper reads the identity's fields.
-fn become_question(identity: &Identity) -> Result<Value> {
-    let mut question = json!(identity);
-    // A question must fit into one frame, and each has the token already.
-    question.as_object_mut().and_then(|question| question.remove("token"));
-    question["what"] = "become".into();
-    question["entropy"] = random::hex::<ENTROPY_BYTES>()?.into();
-    Ok(question)
 }
 
 fn since_1970() -> Duration {

@@ -1,0 +1,85 @@
+//! Owns the questions by which a restored guest gets its identity. It must not send them.
+//!
+//! A question must fit into one frame, and the helper that answers was saved with the guest, maybe by an earlier release.
+//! That helper tries all steps for each question, and a step whose fields are missing fails before it changes anything. So
+//! a large identity is sent in parts, each with the steps whose failures count.
+
+use serde_json::{Value, json};
+
+use crate::error::Result;
+use crate::model::saved::Identity;
+use crate::net::QUESTION_BYTES_MAX;
+use crate::sys::random;
+
+/// Twice as much as the kernel's random generator takes in (random(4)).
+const ENTROPY_BYTES: usize = 64;
+/// The helper's steps, in its order.
+const STEPS: &[&str] = &["entropy", "host_key", "hostname", "machine_id", "network", "connections"];
+
+fn fits(question: &Value) -> bool {
+    question.to_string().len() <= QUESTION_BYTES_MAX
+}
+
+/// The questions in their order, each with the steps that it is for.
+pub(super) fn questions(identity: &Identity) -> Result<Vec<(Value, &'static [&'static str])>> {
+    let mut whole = json!(identity);
+    let remove = |question: &mut Value, field| question.as_object_mut()?.remove(field);
+    // Each frame has the token already.
+    remove(&mut whole, "token");
+    whole["what"] = "become".into();
+    whole["entropy"] = random::hex::<ENTROPY_BYTES>()?.into();
+    if fits(&whole) {
+        return Ok(vec![(whole, STEPS)]);
+    }
+    remove(&mut whole, "nics");
+    remove(&mut whole, "fellows");
+    let mut questions = vec![(whole, &STEPS[..4])];
+    let nics = identity.nics.iter();
+    questions
+        .extend(nics.clone().map(|nic| (json!({ "what": "become", "nics": [nic] }), &STEPS[4..5])));
+
+    // Of the NICs, this step needs only the IPv6 networks.
+    let own = nics.flat_map(|nic| &nic.addresses).filter(|own| own.address.is_ipv6());
+    let own: Vec<_> = own.map(|own| json!({ "address": own.address })).collect();
+    let last =
+        json!({ "what": "become", "nics": [{ "addresses": own }], "fellows": identity.fellows });
+    if fits(&last) {
+        questions.push((last, &STEPS[5..]));
+    } else {
+        log::warn!(
+            "{} keeps connections to peers that are gone: its cluster is too large",
+            identity.hostname
+        );
+    }
+    Ok(questions)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+    use crate::model::address::MEMBERS_MAX;
+    use crate::model::saved::NicIdentity;
+
+    #[test]
+    fn each_question_fits_into_a_frame_with_many_nics_and_members() {
+        let member = ("52:54:00:0a:d5:0a", Ipv4Addr::new(10, 213, 77, 100));
+        for (nics, fellows, count) in [(1, 1, 1), (2, 2, 4), (9, 40, 11), (1, MEMBERS_MAX, 2)] {
+            let identity = Identity {
+                token: String::new(),
+                hostname: "x".repeat(63),
+                fqdn: "x".repeat(81),
+                named_address: Some(member.1),
+                machine_id: Some("0".repeat(32)),
+                host_key_private_openssh: "k".repeat(420),
+                host_key_public: "k".repeat(110),
+                nics: vec![NicIdentity::primary(member, member); nics],
+                fellows: vec![member.1; fellows],
+            };
+            let questions = questions(&identity).unwrap();
+            assert!(questions.iter().all(|(question, _)| fits(question)), "{questions:?}");
+            assert_eq!(questions.len(), count, "{nics} NICs, {fellows} members");
+        }
+    }
+}
