@@ -104,6 +104,11 @@ pub(super) fn of(
     let kvm = (plan.accel == Accel::Kvm).then_some((kvm::PATH.into(), PathUse::Write));
     let more = env::monitor_files().into_iter().map(|path| (path, PathUse::Read)).chain(kvm);
     let mut confinement = with(plan, &seen(plan, program, more.collect(), own), user, directory)?;
+    if plan.backend == Backend::Qemu && memory.is_some() {
+        // For each page that a guest gives to its balloon, QEMU punches a hole into the memory's file, also if it maps the
+        // file privately (`ram_block_discard_range`). That would zero the page in the snapshot and in all its forks.
+        confinement.filter = confinement.filter.keeping_pages();
+    }
     if let Files::Root { steps, .. } = &mut confinement.files {
         if installation::is_relocatable(program) {
             // The loader finds `$ORIGIN` by this link.

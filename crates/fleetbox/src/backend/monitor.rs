@@ -81,7 +81,7 @@ impl Monitor {
         let program = plan.program.canonicalize()?;
         #[expect(clippy::disallowed_methods, reason = "a backend starts its monitor")]
         let mut command = std::process::Command::new(&program);
-        let noise = noise::of(plan.backend);
+        let noise = noise::of(plan.backend, memory.is_some());
         let errors = if noise.is_empty() { log.try_clone()?.into() } else { Stdio::piped() };
         command.args(arguments).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(errors);
         // The holder has the caller's environment variables, and a monitor needs none of them.

@@ -9,7 +9,7 @@ use crate::logs::LineCutter;
 use crate::model::machine::Backend;
 
 /// The texts of the lines to leave out.
-pub(super) fn of(backend: Backend) -> &'static [&'static str] {
+pub(super) fn of(backend: Backend, has_memory_file: bool) -> &'static [&'static str] {
     match backend {
         // It has no level below warnings.
         Backend::CloudHypervisor => &[
@@ -20,6 +20,8 @@ pub(super) fn of(backend: Backend) -> &'static [&'static str] {
             // The tap is in another network namespace. So the guest has an MTU of 1500, not the tap's 65,521.
             "Failed to query tap MTU",
         ],
+        // The same for its balloon, which `confine` keeps from changing that file.
+        Backend::Qemu if has_memory_file => &["Failed to fallocate"],
         _ => &[],
     }
 }
@@ -53,7 +55,8 @@ mod tests {
                     memory for PFN 0x1234: Fallocate fail.\n";
         let said = format!("first\n{}Error: the last words", page.repeat(2000));
         let log = tempfile::NamedTempFile::new().unwrap();
-        copy_without(of(Backend::CloudHypervisor), said.as_bytes(), log.reopen().unwrap()).await;
+        copy_without(of(Backend::CloudHypervisor, true), said.as_bytes(), log.reopen().unwrap())
+            .await;
         assert_eq!(std::fs::read_to_string(log.path()).unwrap(), "first\nError: the last words\n");
     }
 }

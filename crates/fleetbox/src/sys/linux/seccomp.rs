@@ -160,6 +160,24 @@ impl Filter {
         Self(program)
     }
 
+    /// Also refuses to punch a hole of one page into a file, as a file system without holes does. Larger holes, such as
+    /// the clusters of a disk, are still made.
+    pub(crate) fn keeping_pages(self) -> Self {
+        let load = |offset| statement(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, offset);
+        let refuse = libc::SECCOMP_RET_ERRNO | libc::EOPNOTSUPP.cast_unsigned();
+        let (mode, length) = (ARGUMENT_OFFSET + 8, ARGUMENT_OFFSET + 3 * 8);
+        let first = [
+            load(NUMBER_OFFSET),
+            jump(libc::BPF_JEQ, u32::try_from(libc::SYS_fallocate).unwrap_or(u32::MAX), 0, 5),
+            load(mode),
+            jump(libc::BPF_JSET, libc::FALLOC_FL_PUNCH_HOLE.cast_unsigned(), 0, 3),
+            load(length),
+            jump(libc::BPF_JEQ, rustix::param::page_size() as u32, 0, 1),
+            statement(libc::BPF_RET | libc::BPF_K, refuse),
+        ];
+        Self([&first, &self.0[..]].concat())
+    }
+
     /// Installs the filter for this thread and what it starts. The thread must have given up new privileges before.
     /// Safe between fork and exec.
     pub(super) fn install(&self) -> io::Result<()> {
@@ -248,5 +266,21 @@ mod tests {
         })
         .join()
         .unwrap();
+    }
+
+    #[test]
+    fn a_page_is_kept_and_a_larger_hole_is_made() {
+        use crate::sys::linux::files::make_hole;
+        let page = rustix::param::page_size() as u64;
+        let tried = move || {
+            crate::sys::linux::confine::no_new_privileges().unwrap();
+            Filter::for_monitors(true).keeping_pages().install().unwrap();
+            let file = tempfile::tempfile().unwrap();
+            [page, 16 * page].map(|bytes| make_hole(&file, 0, bytes).map_err(|e| e.raw_os_error()))
+        };
+        assert_eq!(
+            std::thread::spawn(tried).join().unwrap(),
+            [Err(Some(libc::EOPNOTSUPP)), Ok(())]
+        );
     }
 }
