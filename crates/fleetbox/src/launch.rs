@@ -160,10 +160,11 @@ async fn bring_up(
         tell_gdb(request, client).await?;
     }
     let limit = ready::limit(request.timeout, accel)?;
+    let console = cluster.member(&record.name).console();
     let guest = ready::AwaitedGuest {
         vm: &record.name,
         session: &session,
-        console: cluster.member(&record.name).console(),
+        console: console.clone(),
         limit,
         restored,
     };
@@ -173,7 +174,8 @@ async fn bring_up(
     }
     let is_up = ready.is_ok();
     if is_up && !restored {
-        ready = additions::user_data_is_done(&session, &record, limit, &request.progress).await;
+        let late = limit.passed(&console);
+        ready = additions::user_data_is_done(&session, &record, late, &request.progress).await;
     }
     if let (true, Some((golden, error))) = (is_up, &not_restored) {
         golden::give_up(golden, error)?;

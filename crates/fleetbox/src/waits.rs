@@ -18,7 +18,8 @@ use crate::backoff::Backoff;
 
 // Boots and restores.
 
-/// How long a guest on a working KVM may take from its start to its first login.
+/// How long a guest on a working KVM may take from its start to its first login. Progress on its console extends
+/// this time, the next one and [`REBOOT`] (`diagnose/timeout.rs`).
 pub(crate) const BOOT: Duration = Duration::from_mins(3);
 /// The same for a guest that is emulated, or whose host is a virtual machine itself. It is generous because several
 /// such guests may boot side by side on a laptop.

@@ -30,6 +30,8 @@ pub(crate) struct Follower {
     unconfigured: Option<ShownCause>,
     /// When the console last had something new.
     heard: Instant,
+    /// The number of lines that show progress.
+    steps: u64,
 }
 
 impl Follower {
@@ -45,6 +47,7 @@ impl Follower {
             last_word: None,
             unconfigured: None,
             heard: Instant::now(),
+            steps: 0,
         }
     }
 
@@ -93,6 +96,10 @@ impl Follower {
         self.seen.iter().any(|seen| stages.contains(&seen.stage))
     }
 
+    pub(super) fn steps(&self) -> u64 {
+        self.steps
+    }
+
     pub(crate) fn has_read_nothing(&self) -> bool {
         self.offset == 0
     }
@@ -128,6 +135,10 @@ impl Follower {
     }
 
     fn line(&mut self, line: &str) {
+        // systemd repeats one of these while it waits for a job, with the time in parentheses.
+        let is_waiting =
+            ["A start job is running", " running ("].iter().any(|it| line.contains(it));
+        self.steps += u64::from(!is_waiting && !line.trim().is_empty());
         self.suspicion.look(line);
         self.note_end(line);
         let Some(mark) = marks::mark(line) else { return };

@@ -1,13 +1,15 @@
 //! Owns the analysis of a boot: [`BootReport`], the stages with their times, and the likely cause of a failure. It must
-//! not boot or wait: `launch` does.
+//! not boot: `launch` does.
 
 mod cause;
 mod follow;
 mod guest;
 mod marks;
+mod timeout;
 
 pub(crate) use self::follow::Follower;
 pub(crate) use self::guest::Units;
+pub(crate) use self::timeout::BootTimeout;
 use crate::outcome::boot::BootReport;
 use crate::progress::Stage;
 use crate::ssh::Session;

@@ -140,7 +140,7 @@ pub(super) async fn renew(cluster: &ClusterPaths, record: &VmRecord) -> Result<(
 pub(super) async fn user_data_is_done(
     session: &Session,
     record: &VmRecord,
-    limit: Duration,
+    late: impl Future<Output = Duration>,
     progress: &ProgressSink,
 ) -> Result<()> {
     if is_default(&record.spec.user_data) || !record.backend.capabilities().guest {
@@ -149,15 +149,14 @@ pub(super) async fn user_data_is_done(
     progress.note("waiting until cloud-init has done the user data");
     let pause = waits::USER_DATA_LOOK.as_secs_f64().to_string();
     let mut asking = Command::new(session.clone(), "sh");
-    let output =
-        match asking.args(["-c", RESULT, "sh", &pause]).sudo().timeout(limit).output().await {
-            Err(e) if e.kind() == ErrorKind::TimedOut => {
-                let message = format!("the user data was not done within {} s", limit.as_secs());
-                return Err(Error::new(ErrorKind::BootFailed, message)
-                    .hint("give the start a longer timeout"));
-            }
-            output => output?,
-        };
+    let output = tokio::select! {
+        output = asking.args(["-c", RESULT, "sh", &pause]).sudo().output() => output?,
+        time = late => {
+            let message = format!("the user data was not done within {} s", time.as_secs());
+            return Err(Error::new(ErrorKind::BootFailed, message)
+                .hint("give the start a longer timeout"));
+        }
+    };
     let result: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
     let why = match result["v1"]["errors"].as_array() {
         Some(errors) if errors.is_empty() => return Ok(()),

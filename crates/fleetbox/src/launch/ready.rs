@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::choose::nested;
 use crate::control::client::Hold;
-use crate::diagnose::Follower;
+use crate::diagnose::{BootTimeout, Follower};
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::machine::Accel;
 use crate::model::spec::Name;
@@ -23,14 +23,13 @@ const CONSOLE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// How long a guest may take to come up: the caller's limit, else `FLEETBOX_IP_WAIT_TIMEOUT`, else a default for the
 /// way in which the guest runs.
-pub(super) fn limit(asked: Option<Duration>, accel: Option<Accel>) -> Result<Duration> {
-    Ok(match (asked, env::ip_wait_timeout()?) {
-        (Some(asked), _) => asked,
-        (None, Some(set)) => set,
-        (None, None) if accel == Some(hypervisor::ACCEL) && !nested::host_is_virtual() => {
-            waits::BOOT
+pub(super) fn limit(asked: Option<Duration>, accel: Option<Accel>) -> Result<BootTimeout> {
+    Ok(match asked.or(env::ip_wait_timeout()?) {
+        Some(set) => BootTimeout::Set(set),
+        None if accel == Some(hypervisor::ACCEL) && !nested::host_is_virtual() => {
+            BootTimeout::Default(waits::BOOT)
         }
-        (None, None) => waits::BOOT_EMULATED,
+        None => BootTimeout::Default(waits::BOOT_EMULATED),
     })
 }
 
@@ -58,7 +57,7 @@ pub(super) struct AwaitedGuest<'a> {
     pub vm: &'a Name,
     pub session: &'a Session,
     pub console: PathBuf,
-    pub limit: Duration,
+    pub limit: BootTimeout,
     /// Whether the guest was restored. Its console then does not show how far it is.
     pub restored: bool,
 }
@@ -79,7 +78,7 @@ pub(super) async fn wait(
         outcome = log_in(session, &refusal) => outcome,
         ended = machine_ended(vm, hold) => Err(ended),
         why = follow(&mut follower, told, &refusal) => Err(Error::new(ErrorKind::BootFailed, why)),
-        () = tokio::time::sleep(limit) => Err(late(limit)),
+        time = limit.passed(&console) => Err(late(time)),
     };
     match outcome {
         Ok(()) => Ok(()),

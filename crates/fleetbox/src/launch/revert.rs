@@ -62,7 +62,7 @@ pub(crate) async fn revert(
     back?;
     let mut hold = client.hold(Some(&request.name)).await.map_err(client::lost)?;
     let limit = ready::limit(request.timeout, Some(accel))?;
-    ready::answers(&request.name, session, &mut hold, limit).await
+    ready::answers(&request.name, session, &mut hold, limit.least()).await
 }
 
 /// Gives the member the snapshot's disk. The member's directory is replaced as a whole.

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::{State, Vm};
 use crate::control::message::MemberAction;
+use crate::diagnose::BootTimeout;
 use crate::error::{Error, ErrorKind, Result};
 use crate::launch::held::WatchedHold;
 use crate::model::machine::{Backend, Capabilities};
@@ -144,11 +145,22 @@ impl Vm {
 
     /// Waits until the guest answers and its boot id is not `before`.
     async fn booted_again(&self, before: Option<&str>) -> Result<()> {
+        let console = self.member().console();
+        tokio::select! {
+            answered = self.answers_again(before) => answered,
+            _ = BootTimeout::Default(waits::REBOOT).passed(&console) => Err(self.mine(
+                Error::new(ErrorKind::TimedOut, "the guest did not answer after the reboot")
+                    .detail(crate::logs::tail(&console))
+                    .hint(format!("read `fleetbox logs {}`", self.name())),
+            )),
+        }
+    }
+
+    async fn answers_again(&self, before: Option<&str>) -> Result<()> {
         self.inner.session.reset();
-        let deadline = Instant::now() + waits::REBOOT;
         let mut backoff = waits::REBOOT_POLL;
         let mut restart = RestartWatch::default();
-        while Instant::now() < deadline {
+        loop {
             backoff.pause().await;
             if restart.hangs(&crate::logs::tail(&self.member().console()), Instant::now()) {
                 log::warn!("{} hangs between its shutdown and its boot, and is reset", self.name());
@@ -165,11 +177,6 @@ impl Vm {
                 _ => self.inner.session.reset(),
             }
         }
-        Err(self.mine(
-            Error::new(ErrorKind::TimedOut, "the guest did not answer after the reboot")
-                .detail(crate::logs::tail(&self.member().console()))
-                .hint(format!("read `fleetbox logs {}`", self.name())),
-        ))
     }
 
     /// An id that the kernel draws at each boot (random(4)).

@@ -1,0 +1,90 @@
+//! Owns when a boot has taken too long. It must not know what ends a boot.
+
+use std::path::Path;
+use std::time::Duration;
+
+use super::follow::Follower;
+
+/// A default timeout is divided into so many spans. After it, each span with progress earns another.
+const SPANS: u32 = 3;
+/// A guest that writes for ever is given up after so many spans.
+const SPANS_MAX: u32 = 4 * SPANS;
+
+/// How long a boot may take.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum BootTimeout {
+    /// The user has set it.
+    Set(Duration),
+    /// It is a guess about the host, which may be starved.
+    Default(Duration),
+}
+
+impl BootTimeout {
+    /// The time for a guest that shows no progress.
+    pub(crate) fn least(self) -> Duration {
+        let (Self::Set(time) | Self::Default(time)) = self;
+        time
+    }
+
+    /// Waits until the boot that writes to the console is to be given up. Returns the time that it has had.
+    pub(crate) async fn passed(self, console: &Path) -> Duration {
+        let span = match self {
+            Self::Default(time) => time / SPANS,
+            Self::Set(time) => {
+                tokio::time::sleep(time).await;
+                return time;
+            }
+        };
+        let mut follower = Follower::new(console.to_owned());
+        for spans in 1..=SPANS_MAX {
+            tokio::time::sleep(span).await;
+            let before = follower.steps();
+            if let Err(e) = follower.advance() {
+                log::debug!("the console cannot be read: {e}");
+            }
+            if spans >= SPANS && follower.steps() == before {
+                return span * spans;
+            }
+        }
+        span * SPANS_MAX
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+
+    const TIME: Duration = Duration::from_millis(90);
+
+    /// The time that a boot gets whose console has the line again and again.
+    async fn time_for(timeout: BootTimeout, line: &str) -> Duration {
+        let (mut console, path) = tempfile::NamedTempFile::new().unwrap().into_parts();
+        let mut passed = std::pin::pin!(timeout.passed(&path));
+        // The line is written before each look, however slow this host is.
+        std::future::poll_fn(|context| {
+            console.write_all(line.as_bytes()).unwrap();
+            passed.as_mut().poll(context)
+        })
+        .await
+    }
+
+    #[tokio::test]
+    async fn progress_extends_only_a_default_timeout_and_not_for_ever() {
+        let line = "[  OK  ] Started systemd-journald.service - Journal Service.\r\n";
+        assert_eq!(time_for(BootTimeout::Default(TIME), line).await, 4 * TIME);
+        assert_eq!(time_for(BootTimeout::Set(TIME), line).await, TIME);
+    }
+
+    #[tokio::test]
+    async fn silence_and_a_job_that_hangs_are_no_progress() {
+        for line in [
+            "",
+            "[  *** ] A start job is running for Wait for Network to be Configured (9s / no limit)\r\n",
+            "[ ***  ] Job systemd-networkd-wait-online.service/start running (9s / no limit)\r\n",
+        ] {
+            assert_eq!(time_for(BootTimeout::Default(TIME), line).await, TIME, "{line}");
+        }
+    }
+}
