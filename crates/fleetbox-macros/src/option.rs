@@ -69,6 +69,7 @@ pub(crate) fn option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
         },
         "timeout" => duration(meta).map(|limit| quote!(.timeout(#limit))),
         "requires" => requires(meta),
+        "with" => meta.value()?.parse::<Expr>().map(|options| quote!(.vm(#options))),
         "allow_health" | "from" => {
             let (method, value) = (&meta.path, meta.value()?.parse::<Expr>()?);
             Ok(quote!(.#method(#value)))
@@ -100,7 +101,7 @@ pub(crate) fn machine_option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
         "fixture" => fixture(meta),
         name if !METHODS.contains(&name) => Err(meta.error(format!(
             "unknown option; a machine has {}, memory, backend, firmware, cold, fixture, host_port and egress; a test also has \
-             vms, timeout, setup, setup_inputs, setup_timeout, from, images, kernels, backends, flavor, crate, \
+             vms, with, timeout, setup, setup_inputs, setup_timeout, from, images, kernels, backends, flavor, crate, \
              requires(…) and allow_health",
             METHODS.join(", ")
         ))),

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::credentials::without_credentials;
 use crate::error::{Error, ErrorKind, Result};
+use crate::model::egress::Egress;
 use crate::value::{self, Refused};
 
 /// The directory of all state. Default: `~/.fleetbox`.
@@ -71,6 +72,8 @@ pub(crate) const CACHE_GIB: &str = "FLEETBOX_CACHE_GIB";
 const MONITOR_CORE: &str = "FLEETBOX_MONITOR_CORE";
 /// More files and directories that monitors may read, separated by colons.
 const MONITOR_FILES: &str = "FLEETBOX_MONITOR_FILES";
+/// The egress policy of new machines that are given none: `allow` or `deny`.
+const EGRESS: &str = "FLEETBOX_EGRESS";
 /// The one-time token that the process which starts a holder passes to it.
 pub(crate) const HOLDER_TOKEN: &str = "FLEETBOX_HOLDER_TOKEN";
 /// The directories of programs, separated by colons.
@@ -128,6 +131,19 @@ pub(crate) fn ip_wait_timeout() -> Result<Option<Duration>> {
 /// How long a guest may stand still, from [`GUEST_SILENCE`].
 pub(crate) fn guest_silence() -> Result<Option<Duration>> {
     duration(GUEST_SILENCE)
+}
+
+/// The policy of a new machine that is given none.
+pub(crate) fn egress() -> Result<Egress> {
+    match text(EGRESS)?.as_deref() {
+        None | Some("allow") => Ok(Egress::Allow),
+        Some("deny") => Ok(Egress::Deny),
+        Some(value) => Err(Error::new(
+            ErrorKind::InvalidSetting,
+            format!("{EGRESS} cannot be \"{}\"", value.escape_debug()),
+        )
+        .hint("set it to allow or deny")),
+    }
 }
 
 /// Whether the machines of a failed test are left running.

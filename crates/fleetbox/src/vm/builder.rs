@@ -202,8 +202,8 @@ impl VmBuilder {
         self.given(move |spec| spec.nic_slots = slots)
     }
 
-    /// Sets what the guest may reach outside its cluster. Default: [`Egress::Allow`]. The policy is in force from the
-    /// guest's first frame until the VM ends, at every start. A policy of [`Cluster::egress`](crate::Cluster::egress)
+    /// Sets what the guest may reach outside its cluster. Default: `FLEETBOX_EGRESS`, else [`Egress::Allow`]. The policy
+    /// is in force from the guest's first frame until the VM ends, at every start. A policy of [`Cluster::egress`](crate::Cluster::egress)
     /// replaces it for as long as its guard lives.
     ///
     /// The policy is fixed when the VM is created. A fork has that of its snapshot unless another is set. If a
@@ -397,7 +397,8 @@ impl VmBuilder {
 
     /// How long the guest may take until it answers over SSH. Default: `FLEETBOX_IP_WAIT_TIMEOUT`, or else three
     /// minutes with KVM and ten without. The time counts from the start of the guest's boot, so it does not include
-    /// waiting for memory. A boot that can no longer succeed is given up earlier.
+    /// waiting for memory. A boot that can no longer succeed is given up earlier. Where neither this nor the variable
+    /// is set, a boot whose console still makes progress may take four times as long.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self
@@ -441,8 +442,12 @@ impl VmBuilder {
     }
 
     /// Turns the options into a request. Only the name and the links in paths are checked here.
-    pub(crate) fn request(self) -> Result<StartRequest> {
+    pub(crate) fn request(mut self) -> Result<StartRequest> {
         let name = Name::new(&self.name)?;
+        // A fork has the policy that was saved.
+        if !matches!(self.origin, Origin::Snapshot(_)) {
+            self.base.egress = crate::env::egress()?;
+        }
         let mut spec = self.spec();
         for path in &self.ca_certificates {
             spec.ca_certificates.push(certificates(path)?);

@@ -12,6 +12,7 @@ use crate::model::disk::{Bus, PlacedDisk};
 use crate::model::egress::Egress;
 use crate::model::fixture::{Fixture, FixtureSpec};
 use crate::model::hardware::Firmware;
+use crate::model::machine::Backend;
 use crate::model::mount::LiveMount;
 use crate::model::nic::PlacedNic;
 use crate::model::spec::Arch;
@@ -98,6 +99,9 @@ pub struct VmInfo {
     /// Where the [stub for gdb](crate::VmBuilder::gdb) listens while the VM runs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gdb: Option<SocketAddr>,
+    /// The backend that runs the VM, or ran it last.
+    #[serde(skip)]
+    pub backend: Backend,
     /// The guest's user that runs commands.
     #[serde(skip)]
     pub user: String,
@@ -166,6 +170,7 @@ pub(crate) fn info(record: &VmRecord, status: Option<&HolderStatus>) -> VmInfo {
         host_address: running.and_then(|member| member.host_address),
         image: without_credentials(&record.spec.image).into_owned(),
         arch: record.spec.arch,
+        backend: record.backend,
         cpus: record.spec.cpus,
         memory_mib: record.spec.memory_mib,
         disk_gib: record.spec.disk_gib,
