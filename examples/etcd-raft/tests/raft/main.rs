@@ -2,8 +2,8 @@
 //! be lost.
 //!
 //! ```console
-//! $ fleetbox image build debian-12 --include etcd-server,etcd-client --as debian-12-etcd
-//! $ cargo test                    # or: cargo nextest run
+//! $ cargo run -p fleetbox-cli -- image build debian-12 --include etcd-server,etcd-client --as debian-12-etcd
+//! $ cargo test -p etcd-raft -- --ignored
 //! ```
 
 mod acts;
@@ -20,6 +20,7 @@ use fleetbox::Cluster;
     durable,
     timeout = "40m"
 )]
+#[ignore = "needs the image debian-12-etcd"]
 async fn nothing_acknowledged_is_lost(nodes: Cluster) -> etcd::Outcome<()> {
     etcd::form(&nodes).await?;
     let leader = etcd::leader_of(&nodes.vms()).await?;
