@@ -89,7 +89,6 @@ fn disk() -> Vec<u8> {
 /// Serves the directory over https, and returns its URL. With `-WWW` a file is a body, with `-HTTP` a whole answer.
 fn https(home: &Home, dir: &Path, mode: &str) -> Option<(Server, String)> {
     if !has_tool("openssl") {
-        process::skipped("no openssl on PATH");
         return None;
     }
     let made = home.program("sh").args(["-c", CERTIFICATES]).current_dir(dir).output();
@@ -250,7 +249,6 @@ fn downloads_and_builds_use_the_proxies_of_the_host() {
     let asked = try_with("HTTPS_PROXY", &["image", "pull", "https://name.invalid/x.raw"]);
     assert!(asked.is_some_and(|line| line.starts_with("CONNECT name.invalid:443")));
     if !has_tool("mmdebstrap") {
-        process::skipped("no mmdebstrap on PATH");
         return;
     }
     let build = ["image", "build", "debian-12", "--mirror", "http://name.invalid/debian"];

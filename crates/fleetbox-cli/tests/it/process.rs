@@ -148,12 +148,19 @@ pub(crate) fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
-/// Whether a tool is installed; if not, prints that the test is skipped.
+/// Skips a test that needs a program which `./check` installs. A run that requires QEMU has it, so there the test fails.
+pub(crate) fn missing(program: &str) {
+    let is_required = fleetbox::testing::required(fleetbox::Backend::Qemu).unwrap();
+    assert!(!is_required, "FLEETBOX_REQUIRE names qemu, but {program} is not installed");
+    skipped(&format!("{program} is not installed"));
+}
+
+/// Whether a tool is installed; if not, it is [`missing`].
 pub(crate) fn has_tool(tool: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let found = std::env::split_paths(&path).any(|dir| dir.join(tool).is_file());
     if !found {
-        skipped(&format!("there is no {tool} here"));
+        missing(tool);
     }
     found
 }

@@ -15,18 +15,20 @@ use crate::process::{self, FLEETBOX, Ran, has_tool, is_root, until};
 /// The uid of `nobody`, an account without privileges that every Linux has.
 const NOBODY: u32 = 65534;
 
-/// The disk of debian-12 in the state root of the user who runs the tests. `None` if it is missing, which is an error
+/// The disk of debian-12 in the state root of the tests, the small one if it is there. `None` if it is missing, which is an error
 /// if QEMU is required.
 pub(crate) fn image() -> Option<PathBuf> {
     let required = fleetbox::testing::required(fleetbox::Backend::Qemu).unwrap();
     let ran: Ran =
         Command::new(FLEETBOX).args(["image", "ls", "-o", "json"]).output().unwrap().into();
     let rows: Vec<serde_json::Value> = serde_json::from_str(&ran.ok()).unwrap();
-    let found = rows.iter().find(|row| row["reference"] == "debian-12" && row["path"].is_string());
+    let found = ["debian-12-small", "debian-12"].iter().find_map(|name| {
+        rows.iter().find(|row| row["reference"] == *name && row["path"].is_string())
+    });
     let path = found.map(|row| PathBuf::from(row["path"].as_str().unwrap()));
     assert!(path.is_some() || !required, "QEMU is required, but debian-12 is not here: {rows:?}");
     if path.is_none() {
-        process::skipped("debian-12 is not here; `fleetbox image build debian-12` makes it");
+        process::skipped("the image is not here; ./check makes it");
     }
     path
 }
@@ -126,7 +128,7 @@ fn an_ordinary_user_boots_works_loses_the_holder_boots_again_and_leaves_nothing(
     let before = interfaces();
     let user = Account::new(&image);
     let image = user.image.to_str().unwrap();
-    let printed = user.ok(&["up", "web", "--image", image, "--memory", "1024"]);
+    let printed = user.ok(&["up", "web", "--image", image, "--memory", "1024", "--egress", "deny"]);
     assert!(printed.starts_with("web running "), "{printed}");
     assert_eq!(interfaces(), before, "the host's network was touched");
     let uname = user.ok(&["ssh", "web", "--", "uname", "-a"]);

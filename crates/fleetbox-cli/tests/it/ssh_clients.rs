@@ -104,12 +104,12 @@ impl Target {
 
 /// Whether the client is here. Each is part of the packages that `./check` installs.
 fn has(client: &str) -> bool {
-    let is_here = match client {
-        "paramiko" => Path::new("/usr/lib/python3/dist-packages/paramiko").is_dir(),
-        program => has_tool(program),
-    };
+    if client != "paramiko" {
+        return has_tool(client);
+    }
+    let is_here = Path::new("/usr/lib/python3/dist-packages/paramiko").is_dir();
     if !is_here {
-        process::skipped(&format!("{client} is not installed"));
+        process::missing(client);
     }
     is_here
 }

@@ -291,8 +291,7 @@ fn a_state_root_of_somebody_else_or_for_everybody_is_refused() {
     }
     assert_eq!(std::fs::read_dir(home.path()).unwrap().count(), 0);
     if !is_root() {
-        eprintln!("skipped the rest: only root can give a directory to another user");
-        return;
+        return crate::process::skipped("only root can give a directory to another user");
     }
     std::fs::set_permissions(home.path(), std::fs::Permissions::from_mode(0o700)).unwrap();
     chown(home.path(), Some(USER + 1), Some(USER + 1)).unwrap();

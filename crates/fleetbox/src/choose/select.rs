@@ -285,8 +285,7 @@ mod tests {
             || qemu::program(Arch::host()).is_err()
             || env::os(env::BACKEND).is_some()
         {
-            // This test needs a host without KVM; on other hosts the conformance list boots the backends.
-            return;
+            return crate::skip::skipped("it needs QEMU, no KVM and no FLEETBOX_BACKEND");
         }
         let refused = chosen(None, Some(Backend::CloudHypervisor)).await.unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::BackendUnavailable);

@@ -164,6 +164,8 @@ mod tests {
     async fn letting_go_of_a_dead_holder_returns_at_once() {
         let (ours, theirs) = UnixStream::pair().unwrap();
         drop(theirs);
-        WatchedHold { socket: ours.into(), task: None }.let_go().await;
+        let let_go = WatchedHold { socket: ours.into(), task: None }.let_go();
+        let waited = tokio::time::timeout(waits::HOLDER_REPLY / 2, let_go).await;
+        assert!(waited.is_ok(), "it waits for an answer of the holder");
     }
 }

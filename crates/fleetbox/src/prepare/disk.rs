@@ -128,7 +128,7 @@ mod tests {
             create_overlay(&disk, &base, size_bytes).unwrap();
             assert_eq!(disk.metadata().unwrap().permissions().mode() & 0o777, 0o600);
             let Ok(check) = Command::new("qemu-img").arg("check").arg(&disk).output() else {
-                crate::skip::skipped("no qemu-img on PATH");
+                crate::skip::missing("qemu-img");
                 return;
             };
             assert!(check.status.success(), "{check:?}");
@@ -157,7 +157,7 @@ mod tests {
             qemu_io.args(["-c", step]);
         }
         let Ok(said) = qemu_io.args(["-c", "write -P 3 0 256M"]).arg(&disk).output() else {
-            crate::skip::skipped("no qemu-io on PATH");
+            crate::skip::missing("qemu-io");
             return;
         };
         assert!(said.status.success(), "{said:?}");

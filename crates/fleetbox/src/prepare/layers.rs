@@ -101,7 +101,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (dir, image) = (dir.path(), dir.path().join("image.raw"));
         if run(dir, "qemu-io", &["--version"]).is_none() {
-            return crate::skip::skipped("qemu-io is not installed");
+            return crate::skip::missing("qemu-io");
         }
         std::fs::write(&image, vec![0xee; 4 << 20]).unwrap();
         let mut layers: Vec<String> = Vec::new();

@@ -90,7 +90,7 @@ mod tests {
         let file = place.join("helper.py");
         std::fs::write(&file, script).unwrap();
         let Ok(said) = Command::new("python3").args(["-I", "-S"]).arg(&file).output() else {
-            crate::skip::skipped("no python3 on PATH");
+            crate::skip::missing("python3");
             return None;
         };
         assert!(said.status.success(), "{step}: {said:?}");

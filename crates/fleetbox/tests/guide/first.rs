@@ -3,10 +3,9 @@
 use fleetbox::{Cluster, Vm};
 
 #[fleetbox::test(memory_mib = 1024, timeout = "10m")]
-async fn a_file_survives_a_reboot(vm: Vm) -> fleetbox::Result<()> {
-    vm.ssh("echo kept > kept && sync").await?;
-    vm.reboot().await?;
-    assert_eq!(vm.ssh("cat kept").await?, "kept");
+async fn the_kernel_has_loop_devices(vm: Vm) -> fleetbox::Result<()> {
+    vm.ssh("sudo modprobe loop").await?;
+    assert!(vm.ssh("cat /proc/devices").await?.contains("loop"));
     Ok(())
 }
 
@@ -19,7 +18,7 @@ async fn the_web_server_finds_its_database(web: Vm, db: Vm) -> fleetbox::Result<
 #[fleetbox::test(vms = 5, memory_mib = 1024, requires(netem))]
 async fn all_five_answer(nodes: Cluster) -> fleetbox::Result<()> {
     for node in &nodes {
-        node.ssh("true").await?;
+        assert_eq!(node.ssh("hostname").await?, node.label());
     }
     Ok(())
 }

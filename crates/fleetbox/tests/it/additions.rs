@@ -1,23 +1,24 @@
 //! Owns the tests of additions to a stock machine that need a boot of their own, or that are refused before any.
-//! `conformance` has the others. `scripts/more-machines` prepares and runs the ignored ones.
+//! `conformance` has the others. `./check --part machines` prepares and runs the ignored ones.
 
 use std::io::{Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, UNIX_EPOCH};
 
-use fleetbox::{Arch, BootCause, ErrorKind, Result, State, Vm, VmBuilder};
+use fleetbox::{BootCause, ErrorKind, Result, State, Vm, VmBuilder};
 #[cfg(feature = "unstable-fake")]
 use fleetbox::{Disk, Firmware};
 
+use crate::conformance::shapes::SMALL_IMAGE;
 use crate::conformance::until;
-use crate::require::can_boot;
+use crate::require::{can_boot, can_boot_x86};
 use crate::unique;
 
 /// The directory of `scripts/small-kernel`, from that of this crate.
 const KERNEL: &str = "../../target/small-kernel";
 
 fn small(name: &str) -> VmBuilder {
-    Vm::builder(name).memory_mib(512).cpus(1).ephemeral(true)
+    Vm::builder(name).image(*SMALL_IMAGE).memory_mib(512).cpus(1).ephemeral(true)
 }
 
 #[cfg(feature = "unstable-fake")]
@@ -98,7 +99,7 @@ async fn a_machine_that_does_not_boot_is_kept_for_the_debugger() -> Result<()> {
 /// The failing step tells what the guest sees, which saves a second boot.
 #[tokio::test]
 async fn a_failing_step_fails_the_start_and_the_hardware_is_as_asked() {
-    if !can_boot().await || Arch::host() != Arch::X86_64 {
+    if !can_boot_x86().await {
         return;
     }
     let name = unique("hardware");

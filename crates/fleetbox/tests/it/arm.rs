@@ -1,5 +1,5 @@
 //! Owns the tests of aarch64 guests, as a Mac with Apple silicon has them. On other processors their image takes long to
-//! build, so only `scripts/other-hosts arm` runs them.
+//! build, so only `./check --part arm` runs them.
 
 use fleetbox::{Arch, Backend, Result, Vm};
 

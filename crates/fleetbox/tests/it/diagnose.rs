@@ -5,24 +5,27 @@ use std::time::{Duration, Instant};
 
 use fleetbox::{Backend, BootCause, ErrorKind, Result, Stage, Vm};
 
-use crate::require::can_boot;
+use crate::conformance::shapes::{SMALL_IMAGE, small};
+use crate::require::{can_boot, can_boot_x86};
 use crate::unique;
 
 /// The time limit of each boot, which fails by itself soon after its end. An emulated guest that booted beside four others
 /// on two cores was seen to need more than 230 s until its login prompt.
 const PATIENCE: Duration = Duration::from_mins(8);
 
-/// Breaks a guest's disk and boots the guest again. Returns the cause that the error names; `None` if this host cannot
-/// boot machines.
-async fn told(part: &str, breaking: &str) -> Result<Option<BootCause>> {
+/// Breaks a guest's disk and boots the guest again. The error must name the cause, long before the timeout.
+async fn is_told(cause: BootCause, breaking: &str) -> Result<()> {
     if !can_boot().await {
-        return Ok(None);
+        return Ok(());
     }
-    let vm = Vm::builder(unique(part)).memory_mib(crate::MEMORY_MIB).warm(true).start().await?;
+    let vm = small(Vm::builder(unique("broken"))).start().await?;
     // Without its disk the shell may never exit.
     vm.shell(format!("{breaking}; sync")).sudo().timeout(Duration::from_mins(5)).output().await?;
     vm.power_cut().await?;
+    let began = Instant::now();
     let outcome = Vm::builder(vm.name()).timeout(PATIENCE).start().await;
+    vm.destroy().await?;
+    assert!(began.elapsed() < PATIENCE * 3 / 4, "the start waited for its timeout: {outcome:?}");
     let error = outcome.expect_err("a broken guest booted");
     eprintln!("{}\n", error.report());
     assert_eq!(error.kind(), ErrorKind::BootFailed, "{error:?}");
@@ -32,41 +35,26 @@ async fn told(part: &str, breaking: &str) -> Result<Option<BootCause>> {
     let report = error.boot_report().expect("a boot that fails has a report").clone();
     assert!(report.stages.iter().any(|stage| stage.stage == Stage::Kernel), "{report}");
     assert!(!error.boot_console().unwrap_or_default().is_empty());
-    vm.destroy().await?;
-    Ok(Some(report.cause.unwrap_or_else(|| panic!("no cause: {}", error.report()))))
-}
-
-fn is(told: Option<BootCause>, cause: BootCause) {
-    // `told` is `None` if this host cannot boot machines.
-    if let Some(told) = told {
-        assert_eq!(told, cause);
-    }
+    assert_eq!(report.cause, Some(cause), "{}", error.report());
+    Ok(())
 }
 
 #[tokio::test]
 async fn a_root_that_is_not_there_is_told() -> Result<()> {
     let zap = "dd if=/dev/zero of=/dev/vda bs=512 count=34 oflag=direct; \
                dd if=/dev/zero of=/dev/vda bs=512 count=34 oflag=direct seek=$(( $(cat /sys/block/vda/size) - 34 ))";
-    is(told("rootless", zap).await?, BootCause::NoRootDevice);
-    Ok(())
+    is_told(BootCause::NoRootDevice, zap).await
 }
 
 #[tokio::test]
 async fn a_panic_is_told_long_before_the_time_is_up() -> Result<()> {
-    let began = Instant::now();
-    is(told("panic", "ln -sf /bin/false /sbin/init").await?, BootCause::Panic);
-    eprintln!("after {:?}", began.elapsed());
-    Ok(())
+    is_told(BootCause::Panic, "ln -sf /bin/false /sbin/init").await
 }
 
 #[tokio::test]
 async fn an_emergency_shell_is_told() -> Result<()> {
     let line = "UUID=dead-beef /mnt ext4 defaults,x-systemd.device-timeout=1s 0 2";
-    is(
-        told("emergency", &format!("echo '{line}' >> /etc/fstab")).await?,
-        BootCause::EmergencyShell,
-    );
-    Ok(())
+    is_told(BootCause::EmergencyShell, &format!("echo '{line}' >> /etc/fstab")).await
 }
 
 #[tokio::test]
@@ -75,6 +63,7 @@ async fn too_little_memory_is_told() -> Result<()> {
         return Ok(());
     }
     let outcome = Vm::builder(unique("small"))
+        .image(*SMALL_IMAGE)
         .memory_mib(128)
         .ephemeral(true)
         .timeout(PATIENCE)
@@ -90,38 +79,33 @@ async fn too_little_memory_is_told() -> Result<()> {
 async fn a_cloud_init_that_fails_is_told() -> Result<()> {
     let fail =
         "printf '#!/bin/sh\\nexit 1\\n' > /usr/bin/cloud-init; rm -f /home/*/.ssh/authorized_keys";
-    is(told("cloudless", fail).await?, BootCause::CloudInit);
-    Ok(())
+    is_told(BootCause::CloudInit, fail).await
 }
 
 #[tokio::test]
 async fn an_image_without_cloud_init_is_told() -> Result<()> {
     let remove = "rm -rf /usr/bin/cloud-init /lib/systemd/system/cloud-* /home/*/.ssh \
                   /lib/systemd/system-generators/cloud-init-generator";
-    is(told("unconfigured", remove).await?, BootCause::NoCloudInit);
-    Ok(())
+    is_told(BootCause::NoCloudInit, remove).await
 }
 
 #[tokio::test]
 async fn a_missing_shell_is_told() -> Result<()> {
     // sshd refuses users whose shell does not exist.
     let gone = "sed -i 's,/bin/bash$,/bin/gone,' /etc/passwd";
-    is(told("shell-less", gone).await?, BootCause::LoginRefused);
-    Ok(())
+    is_told(BootCause::LoginRefused, gone).await
 }
 
 #[tokio::test]
 async fn a_guest_without_an_address_is_told() -> Result<()> {
     let cut = "echo 'network: {config: disabled}' > /etc/cloud/cloud.cfg.d/99-none.cfg; \
                rm -rf /etc/netplan/* /run/systemd/network/* /etc/systemd/network/* /etc/network/interfaces.d/*";
-    is(told("addressless", cut).await?, BootCause::NoAddress);
-    Ok(())
+    is_told(BootCause::NoAddress, cut).await
 }
 
 #[tokio::test]
 async fn an_sshd_that_is_down_is_told() -> Result<()> {
-    is(told("sshless", "systemctl mask ssh.service ssh.socket").await?, BootCause::SshDown);
-    Ok(())
+    is_told(BootCause::SshDown, "systemctl mask ssh.service ssh.socket").await
 }
 
 /// A kernel whose first instructions stop the processor: `cli; hlt; jmp -3`, where a boot loader enters it
@@ -142,7 +126,7 @@ fn mute_kernel() -> Vec<u8> {
 
 #[tokio::test]
 async fn a_guest_that_says_nothing_is_told() -> Result<()> {
-    if !can_boot().await || fleetbox::Arch::host() != fleetbox::Arch::X86_64 {
+    if !can_boot_x86().await {
         return Ok(());
     }
     let dir = tempfile::tempdir()?;
@@ -168,21 +152,12 @@ async fn a_guest_that_says_nothing_is_told() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test]
-async fn a_boot_that_goes_well_is_reported_too() -> Result<()> {
-    if !can_boot().await {
-        return Ok(());
-    }
-    let vm = Vm::builder(unique("well"))
-        .memory_mib(crate::MEMORY_MIB)
-        .ephemeral(true)
-        .warm(true)
-        .start()
-        .await?;
+#[fleetbox::test]
+async fn a_boot_that_goes_well_is_reported_too(vm: Vm) -> Result<()> {
     let report = vm.boot_report().await?;
     assert!(report.restored, "{report}");
     let stages: Vec<Stage> = report.stages.iter().map(|stage| stage.stage).collect();
     assert!(stages.contains(&Stage::Init) && stages.contains(&Stage::Ssh), "{report}");
     assert!(!report.units.is_empty() && report.cause.is_none(), "{report}");
-    vm.destroy().await
+    Ok(())
 }

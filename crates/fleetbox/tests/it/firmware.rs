@@ -11,6 +11,7 @@ use fleetbox::{Backend, ErrorKind, Firmware, Result, State, Vm};
 use gpt::mbr::ProtectiveMBR;
 use gpt::{GptConfig, partition_types};
 
+use crate::conformance::shapes::SMALL_IMAGE;
 use crate::{require, unique};
 
 /// The boot loader from Debian's package `grub-efi-amd64-signed`. It reads `/EFI/debian/grub.cfg`.
@@ -25,7 +26,7 @@ const MARK: &str = "fleetbox.booted_by=grub";
 
 #[tokio::test]
 async fn an_image_with_a_hidden_kernel_boots_by_its_loader() -> Result<()> {
-    if !require::can_boot().await || fleetbox::Arch::host() != fleetbox::Arch::X86_64 {
+    if !require::can_boot_x86().await {
         return Ok(());
     }
     if let Some(missing) = [LOADER, FIRMWARE].iter().find(|file| !Path::new(file).is_file()) {
@@ -106,8 +107,8 @@ async fn a_bios_starts_the_boot_loader() -> Result<()> {
 
 pub(crate) async fn plain_image() -> PathBuf {
     let images = fleetbox::images::list().await.unwrap();
-    let image = images.into_iter().find(|image| image.reference == fleetbox::DEFAULT_IMAGE);
-    image.and_then(|image| image.path).expect("the default image is in the cache")
+    let image = images.into_iter().find(|image| image.reference == *SMALL_IMAGE);
+    image.and_then(|image| image.path).expect("the image is in the cache")
 }
 
 /// A copy of the image, its partition with the root file system, and the name of that file system for [`debugfs`].

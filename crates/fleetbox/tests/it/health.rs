@@ -6,12 +6,9 @@ use std::time::Duration;
 
 use fleetbox::{Ailment, Result, Vm};
 
-use crate::require::can_boot;
-use crate::{child, unique};
-
-async fn start(part: &str) -> Result<Vm> {
-    Vm::builder(unique(part)).memory_mib(crate::MEMORY_MIB).ephemeral(true).warm(true).start().await
-}
+use crate::child;
+#[cfg(feature = "unstable-fake")]
+use crate::unique;
 
 /// Provokes the ailment with the shell command `how`, and waits until it is found.
 async fn provoked(vm: &Vm, ailment: Ailment, how: &str) -> Result<()> {
@@ -30,12 +27,8 @@ async fn provoked(vm: &Vm, ailment: Ailment, how: &str) -> Result<()> {
     panic!("{ailment} is not found after `{how}`: {:?}", vm.health(&mark).await?);
 }
 
-#[tokio::test]
-async fn what_ails_a_guest_is_found() -> Result<()> {
-    if !can_boot().await {
-        return Ok(());
-    }
-    let vm = start("ill").await?;
+#[fleetbox::test(allow_health = ".")]
+async fn what_ails_a_guest_is_found(vm: Vm) -> Result<()> {
     let mark = vm.health_mark().await?;
     assert_eq!(vm.health(&mark).await?, [], "a healthy guest has findings");
     provoked(&vm, Ailment::FailedUnit, "sudo systemd-run -q --unit broken false").await?;
@@ -56,19 +49,8 @@ async fn what_ails_a_guest_is_found() -> Result<()> {
     vm.destroy().await
 }
 
-#[tokio::test]
-async fn a_bad_disk_is_found() -> Result<()> {
-    if !can_boot().await {
-        return Ok(());
-    }
-    // Only QEMU can make a disk fail.
-    let vm = Vm::builder(unique("bad"))
-        .backend(fleetbox::Backend::Qemu)
-        .memory_mib(crate::MEMORY_MIB)
-        .ephemeral(true)
-        .warm(true)
-        .start()
-        .await?;
+#[fleetbox::test(requires(disk_faults), allow_health = ".")]
+async fn a_bad_disk_is_found(vm: Vm) -> Result<()> {
     let mark = vm.health_mark().await?;
     let bad = vm.disk("root").write_errors().apply().await?;
     // The guest may never answer, because it may not be able to read its shell from the disk any more.
@@ -95,12 +77,8 @@ async fn a_bad_disk_is_found() -> Result<()> {
     vm.destroy().await
 }
 
-#[tokio::test]
-async fn a_panic_is_found_on_the_console_of_a_dead_guest() -> Result<()> {
-    if !can_boot().await {
-        return Ok(());
-    }
-    let vm = start("dead").await?;
+#[fleetbox::test(allow_health = ".")]
+async fn a_panic_is_found_on_the_console_of_a_dead_guest(vm: Vm) -> Result<()> {
     let mark = vm.health_mark().await?;
     let crash = "sudo sh -c '(sleep 0.5; echo c > /proc/sysrq-trigger) >/dev/null 2>&1 &'";
     vm.ssh(crash).await?;

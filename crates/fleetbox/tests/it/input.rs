@@ -85,3 +85,25 @@ fn a_vm_that_is_not_there_is_not_found() {
     assert_eq!(error.kind(), ErrorKind::NotFound);
     assert!(error.hint_text().is_some());
 }
+
+#[cfg(feature = "unstable-fake")]
+#[fleetbox::test(backend = "fake")]
+#[ignore = "the test below runs it"]
+async fn tells_its_policies(plain: Vm, #[vm(egress("192.0.2.1"))] own: Vm) -> fleetbox::Result<()> {
+    eprintln!("policies: {}, {}", plain.info().await?.egress, own.info().await?.egress);
+    Ok(())
+}
+
+#[cfg(feature = "unstable-fake")]
+#[test]
+fn the_environment_sets_the_policy_of_machines_without_one() {
+    for (value, expected) in [
+        ("", "policies: allow, only 192.0.2.1"),
+        ("deny", "policies: deny, only 192.0.2.1"),
+        ("off", "FLEETBOX_EGRESS cannot be \"off\""),
+    ] {
+        let mut test = crate::child::test("input::tells_its_policies");
+        let output = test.env("FLEETBOX_EGRESS", value).output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stderr).contains(expected), "{output:?}");
+    }
+}

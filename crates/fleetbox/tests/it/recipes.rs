@@ -1,5 +1,5 @@
 //! Owns running the recipes of the book in `docs/src/` on real guests: each `#[fleetbox::test]` in the files below is a
-//! test of this binary. Recipes that this host cannot run are only compiled, and are counted as skipped.
+//! test of this binary. The others are only compiled, and each is counted as skipped.
 
 use std::path::Path;
 
@@ -33,40 +33,46 @@ mod setup;
 mod snapshots;
 #[path = "../guide/unit.rs"]
 mod unit;
+#[cfg(target_os = "linux")]
 #[path = "../guide/untrusted.rs"]
-mod untrusted;
+pub(crate) mod untrusted;
 #[path = "../guide/waiting.rs"]
 mod waiting;
 #[path = "../guide/wireguard.rs"]
 mod wireguard;
 
-/// The recipes that are not run, and why. `tests/guide/main.rs` compiles them.
-const LEFT_OUT: &[(&str, &str)] = &[
-    ("cluster", "its machines install packages from the network"),
-    ("derived", "its image needs packages from the network"),
-    ("fixtures", "it runs a program that only its readers have"),
-    ("machine", "its machine has a name that a machine of this host may have"),
-    ("module", "its image needs packages from the network"),
-    ("networks", "its machines have names that machines of this host may have"),
-    ("nftables", "its image needs packages from the network"),
-    (
-        "raft",
-        "its image has a program that only its readers have; examples/etcd-raft is run instead",
-    ),
-    ("upgrade", "its machine installs packages from the network"),
-];
+/// Makes a test that is skipped for each recipe that only `tests/guide/main.rs` compiles.
+macro_rules! not_run {
+    ($($recipe:ident: $why:literal,)*) => {
+        const NOT_RUN: &[&str] = &[$(stringify!($recipe)),*];
+        $(
+            #[test]
+            fn $recipe() {
+                crate::require::skipped(concat!("the recipe is only compiled: ", $why));
+            }
+        )*
+    };
+}
+
+not_run! {
+    cluster: "its machines install packages from the network",
+    derived: "its image needs packages from the network",
+    fixtures: "it runs a program that only its readers have",
+    machine: "its machine has a name that a machine of this host may have",
+    module: "its image needs packages from the network",
+    networks: "its machines have names that machines of this host may have",
+    nftables: "its image needs packages from the network",
+    raft: "its image has a program that only its readers have; examples/etcd-raft is run instead",
+    upgrade: "its machine installs packages from the network",
+}
 
 #[test]
-fn a_recipe_is_run_or_says_why_not() {
+fn each_recipe_is_a_test() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/guide");
     for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_stem().unwrap().to_str().unwrap();
         let is_run = include_str!("recipes.rs").contains(&format!("\"../guide/{name}.rs\""));
-        let left_out = LEFT_OUT.iter().find(|(recipe, _)| *recipe == name);
-        assert!(name == "main" || is_run != left_out.is_some(), "{name}");
-        if let Some((recipe, why)) = left_out {
-            crate::require::skipped(&format!("the recipe {recipe}: {why}"));
-        }
+        assert!(name == "main" || is_run != NOT_RUN.contains(&name), "{name}");
     }
 }

@@ -3,10 +3,7 @@
 
 use std::io::Write;
 
-use fleetbox::Backend;
-
-/// The image that real machines boot.
-const IMAGE: &str = "debian-12";
+use fleetbox::{Backend, ErrorKind, Result};
 
 /// Prints why a test is skipped, even though the test harness captures the test's output.
 pub(crate) fn skipped(reason: &str) {
@@ -31,32 +28,42 @@ pub(crate) fn is_on_switch() -> bool {
     named || is_bare || !std::path::Path::new("/dev/net/tun").exists()
 }
 
-/// Whether the default image is in the cache. Tests do not download images.
-pub(crate) async fn has_image() -> bool {
-    has(IMAGE).await
-}
-
-/// Whether this image is in the cache.
-pub(crate) async fn has(reference: &str) -> bool {
-    fleetbox::images::list()
-        .await
-        .unwrap()
-        .iter()
-        .any(|image| image.reference == reference && image.state != fleetbox::ImageState::Available)
-}
-
-/// Whether this host can run real machines.
-pub(crate) async fn can_boot() -> bool {
-    let lacks: Vec<String> = fleetbox::host::check()
-        .await
-        .into_iter()
-        .filter(|check| check.verdict == fleetbox::host::Verdict::Missing)
-        .map(|check| format!("{}: {}", check.name, check.detail))
-        .collect();
-    let has_image = has_image().await;
-    let can = lacks.is_empty() && has_image;
-    if !can {
-        missing(Backend::Qemu, &format!("no machine boots: {lacks:?}, image here: {has_image}"));
+/// The result of a start; `None` if this host cannot run the machine.
+pub(crate) fn started<T>(start: Result<T>) -> Result<Option<T>> {
+    use ErrorKind::{BackendUnavailable, HostUnsupported, Offline};
+    match start {
+        Err(e) if matches!(e.kind(), HostUnsupported | BackendUnavailable | Offline) => {
+            for backend in [Backend::Qemu, Backend::CloudHypervisor, Backend::Vz] {
+                let is_required = fleetbox::testing::required(backend)?;
+                assert!(!is_required, "{backend} is required, but {}", e.report());
+            }
+            skipped(&format!("this host cannot boot a VM: {}", e.report()));
+            Ok(None)
+        }
+        start => start.map(Some),
     }
-    can
+}
+
+/// Whether this host can run real machines, and has the default image.
+pub(crate) async fn can_boot() -> bool {
+    let images = fleetbox::images::list().await.unwrap();
+    if !images.iter().any(|it| it.reference == fleetbox::DEFAULT_IMAGE && it.path.is_some()) {
+        missing(Backend::Qemu, "the image is not here; ./check makes it");
+        return false;
+    }
+    let checks = fleetbox::host::check().await;
+    let lacks = checks.iter().find(|check| check.verdict == fleetbox::host::Verdict::Missing);
+    if let Some(check) = lacks {
+        missing(Backend::Qemu, &format!("no machine boots: {}: {}", check.name, check.detail));
+    }
+    lacks.is_none()
+}
+
+/// Like [`can_boot`], for a test with a firmware, a kernel or a CPU of x86-64.
+pub(crate) async fn can_boot_x86() -> bool {
+    let is_x86 = fleetbox::Arch::host() == fleetbox::Arch::X86_64;
+    if !is_x86 {
+        skipped("this host is no x86-64");
+    }
+    is_x86 && can_boot().await
 }

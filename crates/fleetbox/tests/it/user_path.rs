@@ -1,5 +1,5 @@
 //! Owns the tests of what nearly every user does, on whichever backend fleetbox chooses. Each fails if a start that is to
-//! be warm boots instead. `scripts/user-path` runs them, also on a working KVM.
+//! be warm boots instead. `scripts/user-path` runs all of them, also on a working KVM.
 
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
@@ -17,14 +17,12 @@ async fn note_the_boot(vm: Vm) -> Result<()> {
 }
 
 #[fleetbox::test(setup = note_the_boot)]
-#[ignore = "scripts/user-path runs it"]
 async fn a_test_is_a_fork_of_its_setup(vm: Vm) -> Result<()> {
     assert_eq!(vm.ssh(BOOT_ID).await?, vm.ssh("cat noted").await?);
     Ok(())
 }
 
 #[fleetbox::test]
-#[ignore = "scripts/user-path runs it"]
 async fn a_cluster_of_two_is_warm(web: Vm, db: Vm) -> Result<()> {
     assert_eq!(web.ssh(BOOT_ID).await?, db.ssh(BOOT_ID).await?);
     web.ssh("ping -c 1 -W 60 db").await?;
@@ -49,19 +47,6 @@ fn a_panic_before_a_reboot_fails_its_test() {
     assert!(said.contains("Kernel panic - not syncing: sysrq"), "{said}");
 }
 
-#[fleetbox::test]
-#[ignore = "scripts/user-path runs it"]
-async fn the_balloon_of_a_fork_leaves_the_log_small(vm: Vm) -> Result<()> {
-    let total = "awk '/^MemAvailable/ { print $2 }' /proc/meminfo";
-    let before_kib: u64 = vm.ssh(total).await?.parse().unwrap();
-    vm.set_balloon_mib(64).await?;
-    let is_taken = format!("[ $({total}) -lt {} ]", before_kib - (48 << 10));
-    vm.wait(fleetbox::wait::command(&is_taken).succeeds()).within(Duration::from_mins(10)).await?;
-    let log = std::fs::read_to_string(vm.console_path().with_file_name("vmm.log"))?;
-    assert!(log.lines().count() < 20 && !log.contains("deprecated"), "{log:.4000}");
-    Ok(())
-}
-
 #[tokio::test]
 #[ignore = "scripts/user-path runs it"]
 async fn a_fork_of_the_eleventh_generation_has_the_files_of_all() -> Result<()> {
@@ -82,7 +67,6 @@ async fn a_fork_of_the_eleventh_generation_has_the_files_of_all() -> Result<()> 
 }
 
 #[fleetbox::test(egress = "deny")]
-#[ignore = "scripts/user-path runs it"]
 async fn a_stock_system_is_healthy_also_two_days_later(vm: Vm) -> Result<()> {
     // A deprecation or a warning would make this exit with 2.
     vm.ssh("sudo cloud-init status --wait --long").await?;

@@ -8,15 +8,11 @@ use fleetbox::wait::{
 };
 use fleetbox::{Error, ErrorKind, Result, Vm};
 
-use crate::require::can_boot;
+#[cfg(feature = "unstable-fake")]
 use crate::unique;
 
 #[cfg(feature = "unstable-fake")]
 const SOON: Duration = Duration::from_secs(5);
-
-async fn start(part: &str) -> Result<Vm> {
-    Vm::builder(unique(part)).memory_mib(crate::MEMORY_MIB).ephemeral(true).warm(true).start().await
-}
 
 fn late(error: &Error) -> String {
     assert_eq!(error.kind(), ErrorKind::TimedOut, "{error:?}");
@@ -66,12 +62,8 @@ async fn a_wait_says_what_it_saw_last() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test]
-async fn every_condition_comes_true_in_a_real_guest() -> Result<()> {
-    if !can_boot().await {
-        return Ok(());
-    }
-    let vm = start("waits").await?;
+#[fleetbox::test]
+async fn every_condition_comes_true_in_a_real_guest(vm: Vm) -> Result<()> {
     vm.wait(boot_finished()).await?;
     let server = "mkdir -p /tmp/www && echo ok > /tmp/www/health && \
         sudo systemd-run -q --unit web --no-block -p WorkingDirectory=/tmp/www python3 -m http.server 8080";
@@ -95,15 +87,11 @@ async fn every_condition_comes_true_in_a_real_guest() -> Result<()> {
     let absent = vm.wait(unit("absent").active()).within(Duration::from_secs(30)).await;
     let absent = late(&absent.unwrap_err());
     assert!(absent.contains("LoadState=not-found"), "{absent}");
-    vm.destroy().await
+    Ok(())
 }
 
-#[tokio::test]
-async fn a_unit_that_failed_ends_the_wait_at_once() -> Result<()> {
-    if !can_boot().await {
-        return Ok(());
-    }
-    let vm = start("failed").await?;
+#[fleetbox::test(allow_health = "broken")]
+async fn a_unit_that_failed_ends_the_wait_at_once(vm: Vm) -> Result<()> {
     vm.ssh("sudo systemd-run -q --unit broken sh -c 'echo no such luck; exit 7'").await?;
     let began = Instant::now();
     let error = vm.wait(unit("broken").active()).within(Duration::from_mins(5)).await.unwrap_err();
@@ -113,5 +101,5 @@ async fn a_unit_that_failed_ends_the_wait_at_once() -> Result<()> {
     for expected in ["unit broken active", "no such luck", "journalctl -u broken"] {
         assert!(report.contains(expected), "no {expected} in {report}");
     }
-    vm.destroy().await
+    Ok(())
 }

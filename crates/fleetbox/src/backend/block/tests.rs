@@ -201,7 +201,7 @@ fn qemu_takes_it_for_a_disk() {
     let made =
         Command::new("qemu-img").args(["create", "-qf", "qcow2"]).arg(&disk).arg("1G").status();
     if made.is_err() {
-        crate::skip::skipped("no qemu-img on PATH");
+        crate::skip::missing("qemu-img");
         return;
     }
     let write = ["-c", "write -P 5 100M 3M", "-c", "flush", "-c", "write -z 200M 70000"];

@@ -215,7 +215,10 @@ mod tests {
     #[test]
     fn the_real_monitor_parses_every_form_of_the_command_line() {
         let Some(program) = crate::env::path(crate::env::CLOUD_HYPERVISOR) else {
-            return crate::skip::skipped("FLEETBOX_CLOUD_HYPERVISOR is not set");
+            return crate::skip::unless_required(
+                Backend::CloudHypervisor,
+                "FLEETBOX_CLOUD_HYPERVISOR is not set",
+            );
         };
         // The paths of landlock's rules must exist.
         let dir = tempfile::tempdir().unwrap();

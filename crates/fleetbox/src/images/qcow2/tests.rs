@@ -79,7 +79,7 @@ fn every_kind_qemu_img_writes_reads_back_bit_for_bit() {
         }
     }
     if tried == 0 {
-        crate::skip::skipped("no qemu-img on PATH");
+        crate::skip::missing("qemu-img");
     }
 }
 
@@ -101,7 +101,7 @@ fn a_disk_that_needs_another_file_is_refused() {
     let top = dir.path().join("top.qcow2");
     let (base_text, top_text) = (base.to_str().unwrap(), top.to_str().unwrap());
     if !qemu_img(&["create", "-f", "qcow2", base_text, "4M"]) {
-        crate::skip::skipped("no qemu-img on PATH");
+        crate::skip::missing("qemu-img");
         return;
     }
     assert!(qemu_img(&["create", "-f", "qcow2", "-b", base_text, "-F", "qcow2", top_text]));
@@ -118,7 +118,7 @@ fn a_chain_in_one_directory_is_read_on_demand() {
     let raw = sample_disk(dir.path());
     let at = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     if !qemu_img(&["convert", "-f", "raw", "-O", "qcow2", raw.to_str().unwrap(), &at("base")]) {
-        crate::skip::skipped("no qemu-img on PATH");
+        crate::skip::missing("qemu-img");
         return;
     }
     let extended = "extended_l2=on,cluster_size=128k";

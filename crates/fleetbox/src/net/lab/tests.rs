@@ -121,6 +121,32 @@ fn a_guest_learns_of_a_place_what_the_host_would() {
 }
 
 #[test]
+fn no_packet_of_a_guest_reaches_a_forbidden_address() {
+    const FORBIDDEN: [&str; 5] =
+        ["169.254.169.254", "198.19.0.10", "168.63.129.16", "100.100.100.200", "192.0.0.192"];
+    in_world(|guests, port| {
+        // Only this test's world has that address, so the gateway is in it.
+        assert_learns(&guests[0], &format!("tcp 198.51.100.1 {port}"), "answer");
+        let gateway = address::GATEWAY.to_string();
+        let places = FORBIDDEN.map(|address| (address, address));
+        for (dialled, own) in places.into_iter().chain([(&*gateway, "127.0.0.1")]) {
+            #[expect(clippy::disallowed_methods, reason = "the test makes its world with `ip`")]
+            run(Command::new("ip").args(["address", "replace", own, "dev", "lo"]));
+            let tcp = TcpListener::bind((own, 0)).unwrap();
+            let udp = std::net::UdpSocket::bind(tcp.local_addr().unwrap()).unwrap();
+            let port = tcp.local_addr().unwrap().port();
+            for protocol in ["tcp", "udp"] {
+                assert_learns(&guests[0], &format!("{protocol} {dialled} {port}"), "ECONNREFUSED");
+            }
+            tcp.set_nonblocking(true).unwrap();
+            udp.set_nonblocking(true).unwrap();
+            let arrived = (tcp.accept().is_ok(), udp.recv(&mut [0; 99]).is_ok());
+            assert_eq!(arrived, (false, false), "a connection or a datagram at {own}");
+        }
+    });
+}
+
+#[test]
 fn a_flood_of_one_guest_hinders_no_other_and_closes_no_port() {
     in_world(|guests, port| {
         let open = format!("198.51.100.1 {port}");

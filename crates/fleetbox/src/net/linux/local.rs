@@ -49,8 +49,7 @@ mod tests {
     #[tokio::test]
     async fn a_listener_is_found_by_name_in_its_own_network_only() {
         let Ok((network, _listeners)) = KernelNetwork::start() else {
-            // Without privileges only a holder can make the namespace, not a test.
-            return;
+            return crate::skip::skipped("only root makes a network namespace here");
         };
         let listener = network.listen_local("vmm-1").await.unwrap();
         network.connect_local("vmm-1").await.unwrap();

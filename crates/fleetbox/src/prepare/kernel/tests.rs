@@ -31,7 +31,7 @@ fn image(dir: &Path, arch: Arch, files: &[(&str, &[u8])]) -> Option<CachedImage>
     let path = dir.join("image.raw");
     let mke2fs = ["/usr/sbin/mke2fs", "/sbin/mke2fs"].iter().find(|p| Path::new(p).exists());
     let Some(mke2fs) = mke2fs else {
-        crate::skip::skipped("no mke2fs");
+        crate::skip::missing("mke2fs");
         return None;
     };
     let status = Command::new(mke2fs)
@@ -349,7 +349,7 @@ async fn a_machine_boots_what_its_own_disk_asks_for() {
     if changed_overlay(&image.path, &disk, &[("/boot/grub/grub.cfg", &menu(0, "mark=new"))])
         .is_none()
     {
-        return crate::skip::skipped("no debugfs or qemu-img");
+        return crate::skip::missing("debugfs or qemu-img");
     }
     let Some(Boot::Kernel { kernel: same, cmdline, .. }) = of_machine(&plan).unwrap() else {
         panic!("the new arguments are not seen");

@@ -174,9 +174,8 @@ pub(super) fn keys() -> (KeyPair, KeyPair) {
     )
 }
 
-#[expect(clippy::print_stderr, reason = "a skipped test says why")]
 fn skip(reason: &str) -> Option<Lab> {
-    eprintln!("skipped, no usable sshd: {}", reason.trim());
+    crate::skip::skipped(&format!("no usable sshd: {reason}"));
     None
 }
 

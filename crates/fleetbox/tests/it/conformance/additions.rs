@@ -3,13 +3,12 @@
 
 mod disks;
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use fleetbox::{Backend, Bus, Disk, ErrorKind, Result, State, Vm, VmBuilder};
+use fleetbox::{Bus, Disk, ErrorKind, Result, State, Vm, VmBuilder};
 
-use super::bed::until;
-use super::{chosen, require, runtime, said, told};
+use super::shapes::SMALL_IMAGE;
+use super::{has_guest, until};
 use crate::unique;
 
 /// This calls for a module that the seed leaves out otherwise, and adds to lists that the seed has.
@@ -26,21 +25,8 @@ tpm.write(struct.pack('>HI', 0x8002, 6 + len(body)) + body)
 assert tpm.read(64)[6:10] == bytes(4)";
 const PCR: &str = "cat /sys/class/tpm/tpm0/pcr-sha256/16";
 
-for_each_backend!(conforms: qemu);
-
-type Scenario = (&'static str, fn(&Backend) -> super::Running<'_>);
-
-#[rustfmt::skip]
-const SCENARIOS: &[Scenario] = &[
-    ("the_first_boot_has_done_what_was_asked", |on| Box::pin(the_first_boot_has_done_what_was_asked(*on))),
-    ("the_console_takes_a_login", |on| Box::pin(the_console_takes_a_login(*on))),
-    ("disks_are_as_described_and_fail_one_by_one", |on| Box::pin(disks::are_as_described(*on))),
-    ("disks_come_and_go_and_members_share_one", |on| Box::pin(disks::come_and_go(*on))),
-    ("a_fork_has_it_all_also_after_a_power_cut", |on| Box::pin(a_fork_has_it_all(*on))),
-];
-
-fn with_everything(vm: VmBuilder, backend: Backend) -> VmBuilder {
-    let vm = vm.backend(backend).memory_mib(512).cpus(1).ephemeral(true).warm(true);
+fn everything(vm: VmBuilder) -> VmBuilder {
+    let vm = vm.image(*SMALL_IMAGE).memory_mib(512).cpus(1);
     vm.disk(Disk::blank("data", "64T").block_bytes(4096, 4096).discard(false))
         .disk(Disk::blank("twice", "64M").multipath().rotational().wwn(0x5000_c500_15ea_71ad))
         .disk(Disk::blank("log", "64M").bus(Bus::Scsi).block_bytes(512, 4096).durable())
@@ -56,36 +42,9 @@ fn with_everything(vm: VmBuilder, backend: Backend) -> VmBuilder {
         .console_login("it's secret")
 }
 
-async fn start(backend: Backend) -> Result<Vm> {
-    with_everything(Vm::builder(unique("added")), backend).start().await
-}
-
-fn conforms(word: &str) {
-    let Some(backend) = chosen(word) else { return };
-    let runtime = runtime();
-    if !runtime.block_on(require::can_boot()) {
-        return;
-    }
-    match runtime.block_on(async { start(backend).await?.destroy().await }) {
-        Err(e) if e.kind() == ErrorKind::BackendUnavailable => {
-            return require::missing(backend, &e.report());
-        }
-        started => started.unwrap(),
-    }
-    let mut failures = Vec::new();
-    for (name, scenario) in SCENARIOS {
-        let began = Instant::now();
-        let ran = catch_unwind(AssertUnwindSafe(|| runtime.block_on(scenario(&backend))));
-        let failure = ran
-            .map_or_else(|panic| Some(said(panic.as_ref())), |ran| ran.err().map(|e| e.report()));
-        told(backend, name, began, if failure.is_none() { "ok" } else { "FAILED" });
-        failures.extend(failure.map(|failure| format!("- {name}: {failure}")));
-    }
-    assert!(failures.is_empty(), "{backend}:\n{}", failures.join("\n"));
-}
-
-async fn the_first_boot_has_done_what_was_asked(backend: Backend) -> Result<()> {
-    let vm = start(backend).await?;
+#[fleetbox::test(with = everything)]
+async fn the_first_boot_has_done_what_was_asked(vm: Vm) -> Result<()> {
+    needs!(has_guest(&vm).await?, "guest");
     assert!(vm.boot_report().await?.restored);
     assert_eq!(vm.ssh("cat /etc/steps").await?, "file\nvendor\nfirst\nsecond");
     assert_eq!(vm.ssh("stat -c %U /etc/deferred; cat /etc/deferred").await?, "alice\ngrüße");
@@ -93,7 +52,7 @@ async fn the_first_boot_has_done_what_was_asked(backend: Backend) -> Result<()> 
     vm.ssh("sudo grep -q rack=7,row=2 /sys/firmware/dmi/entries/11-0/raw").await?;
     // A machine does not run on without its TPM.
     kill_server(&vm, "swtpm", "-TERM", "was asked to quit").await?;
-    vm.destroy().await
+    Ok(())
 }
 
 /// Signals the holder's children of that name, and checks that the machine ends and tells why.
@@ -107,8 +66,9 @@ pub(crate) async fn kill_server(vm: &Vm, program: &str, signal: &str, why: &str)
     Ok(())
 }
 
-async fn the_console_takes_a_login(backend: Backend) -> Result<()> {
-    let vm = start(backend).await?;
+#[fleetbox::test(with = everything)]
+async fn the_console_takes_a_login(vm: Vm) -> Result<()> {
+    needs!(has_guest(&vm).await?, "guest");
     // Nobody reads this one, which must not matter.
     let stalled = vm.console();
     let mut console = vm.console();
@@ -128,12 +88,13 @@ async fn the_console_takes_a_login(backend: Backend) -> Result<()> {
     console.expect("42 /dev/tty").await?;
     assert_eq!(console.expect("never").await.unwrap_err().kind(), ErrorKind::NotRunning);
     assert_eq!(console.write("\n").await.unwrap_err().kind(), ErrorKind::NotRunning);
-    vm.destroy().await
+    Ok(())
 }
 
-async fn a_fork_has_it_all(backend: Backend) -> Result<()> {
+#[fleetbox::test(with = everything)]
+async fn a_fork_has_it_all_also_after_a_power_cut(vm: Vm) -> Result<()> {
     const NAMES: [&str; 4] = ["data", "twice", "log", "late"];
-    let vm = start(backend).await?;
+    needs!(has_guest(&vm).await?, "guest");
     vm.attach_disk("late:64M").await?;
     vm.attach_disk("away:64M").await?;
     for name in NAMES.into_iter().chain(["away"]) {

@@ -2,43 +2,47 @@
 
 use std::time::{Duration, Instant};
 
-use fleetbox::{ErrorKind, Result, Signal, Stdio};
+use fleetbox::{ErrorKind, Result, Signal, Stdio, Vm};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::bed::{Bed, until};
+use super::shapes::any_system;
+use super::{has_guest, until};
 
-pub(super) async fn output_and_code_are_told_apart(bed: &mut Bed) -> Result<()> {
-    let output = bed.vm().shell("echo out; echo err >&2; exit 3").output().await?;
+#[fleetbox::test(with = any_system)]
+async fn output_and_code_are_told_apart(vm: &Vm) -> Result<()> {
+    let output = vm.shell("echo out; echo err >&2; exit 3").output().await?;
     assert_eq!(output.stdout, b"out\n");
     assert_eq!(output.stderr, b"err\n");
     assert_eq!((output.status.code(), output.status.signal()), (Some(3), None));
-    assert_eq!(bed.vm().ssh("printf ' both  \\n\\n'").await?, " both");
+    assert_eq!(vm.ssh("printf ' both  \\n\\n'").await?, " both");
     Ok(())
 }
 
-pub(super) async fn a_signal_that_ends_it_is_named(bed: &mut Bed) -> Result<()> {
+#[fleetbox::test(with = any_system)]
+async fn a_signal_that_ends_it_is_named(vm: &Vm) -> Result<()> {
     // `exec` makes it one process. Otherwise the signal could end the shell while it starts its child, and the child
     // would be left.
-    let mut child = bed.vm().shell("exec sleep 600").spawn().await?;
+    let mut child = vm.shell("exec sleep 600").spawn().await?;
     child.signal(Signal::Int).await?;
     let status = child.wait().await?;
     assert_eq!((status.code(), status.signal()), (None, Some("INT")));
     Ok(())
 }
 
-pub(super) async fn a_failure_carries_its_output(bed: &mut Bed) -> Result<()> {
-    let error = bed.vm().ssh("echo said; echo why >&2; exit 4").await.unwrap_err();
+#[fleetbox::test(with = any_system)]
+async fn a_failure_carries_its_output(vm: &Vm) -> Result<()> {
+    let error = vm.ssh("echo said; echo why >&2; exit 4").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::CommandFailed);
-    assert_eq!(error.vm_name(), Some(bed.name.as_str()));
+    assert_eq!(error.vm_name(), Some(vm.label()));
     assert!(error.report().contains("why"), "{}", error.report());
     let output = error.output().expect("the output");
     assert_eq!((output.stdout.as_slice(), output.status.code()), (&b"said\n"[..], Some(4)));
     Ok(())
 }
 
-pub(super) async fn input_environment_and_directory_arrive(bed: &mut Bed) -> Result<()> {
-    let output = bed
-        .vm()
+#[fleetbox::test(with = any_system)]
+async fn input_environment_and_directory_arrive(vm: &Vm) -> Result<()> {
+    let output = vm
         .command("sh")
         .args(["-c", "cat; echo \"$A\"; pwd"])
         .env("A", "b  c")
@@ -50,9 +54,10 @@ pub(super) async fn input_environment_and_directory_arrive(bed: &mut Bed) -> Res
     Ok(())
 }
 
-pub(super) async fn words_arrive_as_they_are(bed: &mut Bed) -> Result<()> {
+#[fleetbox::test(with = any_system)]
+async fn words_arrive_as_they_are(vm: &Vm) -> Result<()> {
     let words = ["", "a b", "'", "\"", "$HOME", "*", "\\", "new\nline", "ünï"];
-    let output = bed.vm().command("printf").arg("%s|").args(words).run().await?;
+    let output = vm.command("printf").arg("%s|").args(words).run().await?;
     let expected: String = words.map(|word| format!("{word}|")).concat();
     assert_eq!(String::from_utf8_lossy(&output.stdout), expected);
     Ok(())
@@ -60,8 +65,8 @@ pub(super) async fn words_arrive_as_they_are(bed: &mut Bed) -> Result<()> {
 
 /// The start-up file of a login shell may print text. That text must appear neither in a command's output nor in a
 /// copy.
-pub(super) async fn a_login_shell_may_print(bed: &mut Bed) -> Result<()> {
-    let vm = bed.vm();
+#[fleetbox::test(with = any_system)]
+async fn a_login_shell_may_print(vm: &Vm) -> Result<()> {
     vm.ssh("touch .bashrc; cp -p .bashrc kept; { echo 'echo welcome'; cat kept; } > .bashrc")
         .await?;
     assert_eq!(vm.shell("echo own").output().await?.stdout, b"own\n");
@@ -76,36 +81,38 @@ pub(super) async fn a_login_shell_may_print(bed: &mut Bed) -> Result<()> {
     vm.copy_from(&format!("{home}/kept"), &dir.path().join("back")).await?;
     let kept = vm.command("cat").arg("kept").run().await?;
     assert!(std::fs::read(dir.path().join("back"))? == kept.stdout);
-    vm.ssh("mv kept .bashrc").await.map(drop)
+    Ok(())
 }
 
 /// A command ends with its own end, also if it leaves a process that holds its output.
-pub(super) async fn a_background_job_is_not_waited_for(bed: &mut Bed) -> Result<()> {
+#[fleetbox::test(with = any_system)]
+async fn a_background_job_is_not_waited_for(vm: &Vm) -> Result<()> {
     let began = Instant::now();
     let text = "sleep 600 & echo $! >job; head -c 3000000 /dev/zero; echo end";
-    let output = bed.vm().shell(text).output().await?;
+    let output = vm.shell(text).output().await?;
     assert_eq!(output.stdout.len(), 3_000_004);
-    let mut child = bed.vm().shell(text).spawn().await?;
+    let mut child = vm.shell(text).spawn().await?;
     let mut stdout = Vec::new();
     child.stdout.take().unwrap().read_to_end(&mut stdout).await?;
     assert_eq!(stdout.len(), 3_000_004);
     assert!(child.wait().await?.success());
     assert!(began.elapsed() < Duration::from_mins(2), "{:?}", began.elapsed());
     // The job goes on.
-    bed.vm().ssh("kill $(cat job)").await.map(drop)
+    vm.ssh("kill $(cat job)").await.map(drop)
 }
 
-pub(super) async fn a_timeout_ends_it(bed: &mut Bed) -> Result<()> {
+#[fleetbox::test(with = any_system)]
+async fn a_timeout_ends_it(vm: &Vm) -> Result<()> {
     let began = Instant::now();
     let timeout = Duration::from_secs(1);
-    let error = bed.vm().command("sleep").arg("600").timeout(timeout).run().await.unwrap_err();
+    let error = vm.command("sleep").arg("600").timeout(timeout).run().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::TimedOut);
     assert!(began.elapsed() < Duration::from_mins(1));
     Ok(())
 }
 
-pub(super) async fn a_dropped_one_is_ended(bed: &mut Bed) -> Result<()> {
-    let vm = bed.vm();
+#[fleetbox::test(with = any_system)]
+async fn a_dropped_one_is_ended(vm: &Vm) -> Result<()> {
     // This must also end commands of root. The command writes its pid, so that `kill -0` can check whether it runs.
     let mut child =
         vm.command("sh").args(["-c", "echo $$; sleep 600; true"]).sudo().spawn().await?;
@@ -123,8 +130,9 @@ pub(super) async fn a_dropped_one_is_ended(bed: &mut Bed) -> Result<()> {
     Ok(())
 }
 
-pub(super) async fn streams_flow_both_ways(bed: &mut Bed) -> Result<()> {
-    let mut child = bed.vm().command("cat").stdin(Stdio::Piped).spawn().await?;
+#[fleetbox::test(with = any_system)]
+async fn streams_flow_both_ways(vm: &Vm) -> Result<()> {
+    let mut child = vm.command("cat").stdin(Stdio::Piped).spawn().await?;
     let (mut stdin, mut stdout) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
     for part in [&b"first"[..], b"then"] {
         stdin.write_all(part).await?;
@@ -137,19 +145,21 @@ pub(super) async fn streams_flow_both_ways(bed: &mut Bed) -> Result<()> {
     assert!(child.wait().await?.success());
 
     let much = vec![b'x'; 3 << 20];
-    let output = bed.vm().command("cat").stdin_bytes(much.clone()).run().await?;
+    let output = vm.command("cat").stdin_bytes(much.clone()).run().await?;
     assert!(output.stdout == much, "{} bytes came back", output.stdout.len());
     Ok(())
 }
 
 /// The stall is longer than the limit for silent TCP connections, and than the period of the ACPI timer.
-pub(super) async fn a_command_and_the_clock_outlast_a_stall(bed: &mut Bed) -> Result<()> {
+#[fleetbox::test(with = any_system, allow_health = "soft lockup|rcu")]
+async fn a_command_and_the_clock_outlast_a_stall(vm: &Vm) -> Result<()> {
     use rustix::process::{Signal, kill_process};
 
     const STALL_S: u64 = 40;
-    let monitor = super::monitor(bed.vm().info().await?.holder_pid.expect("a holder"));
+    needs!(has_guest(vm).await?, "guest");
+    let monitor = super::monitor(vm.info().await?.holder_pid.expect("a holder"));
     let script = "began=$(date +%s); echo; read -r _; sleep 1; echo $(($(date +%s) - began))";
-    let mut child = bed.vm().shell(script).stdin(Stdio::Piped).spawn().await?;
+    let mut child = vm.shell(script).stdin(Stdio::Piped).spawn().await?;
     let (mut stdin, mut stdout) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
     stdout.read_u8().await?;
     kill_process(monitor, Signal::STOP).unwrap();
@@ -163,10 +173,11 @@ pub(super) async fn a_command_and_the_clock_outlast_a_stall(bed: &mut Bed) -> Re
     Ok(())
 }
 
-pub(super) async fn many_run_at_once(bed: &mut Bed) -> Result<()> {
+#[fleetbox::test(with = any_system)]
+async fn many_run_at_once(vm: &Vm) -> Result<()> {
     let runs: Vec<_> = (0..12)
         .map(|n| {
-            let vm = bed.vm().clone();
+            let vm = vm.clone();
             tokio::spawn(async move { vm.ssh(&format!("sleep 0.2; echo {n}")).await })
         })
         .collect();

@@ -4,9 +4,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use fleetbox::{Backend, Result};
+use fleetbox::{Backend, Result, Vm};
 
-use super::bed::Bed;
 use super::ends::monitor;
 
 const SECURITY: &str = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../SECURITY.md"));
@@ -32,12 +31,11 @@ fn quoted(cell: &str) -> Vec<&str> {
     cell.split('`').skip(1).step_by(2).collect()
 }
 
-pub(super) async fn monitor_and_holder_have_what_the_table_says(bed: &mut Bed) -> Result<()> {
-    // The table is about Linux.
-    if !cfg!(target_os = "linux") {
-        return Ok(());
-    }
-    let holder = bed.vm().info().await?.holder_pid.expect("a holder");
+#[fleetbox::test]
+async fn monitor_and_holder_have_what_the_table_says(vm: &Vm) -> Result<()> {
+    needs!(cfg!(target_os = "linux"), "sandbox on this system");
+    let backend = vm.info().await?.backend;
+    let holder = vm.info().await?.holder_pid.expect("a holder");
     let mut compared = 0;
     // A host that forbids namespaces gives no rights to have or to drop.
     let has_namespaces = namespace(&holder.to_string()) != namespace("self");
@@ -50,24 +48,24 @@ pub(super) async fn monitor_and_holder_have_what_the_table_says(bed: &mut Bed) -
         }
         compared += compare(holder, what, of_holder);
         // The fake backend has no monitor. The holder's child is then a shell, which no guest attacks.
-        if bed.backend != Backend::Fake {
+        if backend != Backend::Fake {
             let monitor = monitor(holder).as_raw_nonzero().get().cast_unsigned();
-            let has_token = bed.backend == Backend::Vz && what == "`environ`";
+            let has_token = backend == Backend::Vz && what == "`environ`";
             let of_monitor = if has_token { "`FLEETBOX_HOLDER_TOKEN`" } else { of_monitor };
             compared += compare(monitor, what, of_monitor);
         }
     }
-    let least = match (has_namespaces, bed.backend) {
+    let least = match (has_namespaces, backend) {
         (true, Backend::Fake) => 10,
         (true, _) => 22,
         (false, Backend::Fake) => 7,
         (false, _) => 15,
     };
     assert!(compared >= least, "{compared} cells");
-    if bed.backend != Backend::Fake {
+    if backend != Backend::Fake {
         let monitor = monitor(holder).as_raw_nonzero().get().cast_unsigned();
         if has_namespaces {
-            sees_only_its_own(bed, monitor);
+            sees_only_its_own(vm, monitor);
         }
         // The monitor runs as the user of this process. Under root, and in a root directory of its own, it has a user of its own.
         let uid =
@@ -123,15 +121,14 @@ fn compare(pid: u32, what: &str, cell: &str) -> usize {
 }
 
 /// Checks that each file system in the monitor's view is in the table or belongs to the machine.
-fn sees_only_its_own(bed: &Bed, monitor: u32) {
+fn sees_only_its_own(vm: &Vm, monitor: u32) {
     let cell = |what: &str| {
         let row = rows().into_iter().find(|[name, ..]| *name == what).expect("the row");
         quoted(row[1]).into_iter().map(str::to_owned).collect::<BTreeSet<_>>()
     };
     let (writable, readable) = (cell("`mountinfo`, writable"), cell("`mountinfo`, read-only"));
     let home =
-        std::path::absolute(bed.vm().console_path().ancestors().nth(4).expect("the state root"))
-            .unwrap();
+        std::path::absolute(vm.console_path().ancestors().nth(4).expect("the state root")).unwrap();
     // The program, and the directories of its prefix.
     let program = std::fs::read(format!("/proc/{monitor}/cmdline")).unwrap();
     let program = String::from_utf8_lossy(program.split(|byte| *byte == 0).next().unwrap());

@@ -3,9 +3,9 @@
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 
-use fleetbox::{ErrorKind, Result};
+use fleetbox::{ErrorKind, Result, Vm};
 
-use super::bed::Bed;
+use super::shapes::any_system;
 
 /// Bytes that a text conversion or a lost block would change.
 fn bytes(count: u32) -> Vec<u8> {
@@ -16,25 +16,27 @@ fn mode(path: &Path) -> u32 {
     path.metadata().unwrap().permissions().mode() & 0o7777
 }
 
-pub(super) async fn a_file_comes_back_exact(bed: &mut Bed) -> Result<()> {
-    let home = bed.vm().ssh("pwd").await?;
+#[fleetbox::test(with = any_system)]
+async fn a_file_comes_back_exact(vm: &Vm) -> Result<()> {
+    let home = vm.ssh("pwd").await?;
     let dir = tempfile::tempdir()?;
     let (file, back) = (dir.path().join("file"), dir.path().join("back"));
     let content = bytes(1 << 18);
     std::fs::write(&file, &content)?;
-    bed.vm().copy_to(&file, &format!("{home}/renamed")).await?;
-    assert_eq!(bed.vm().ssh("wc -c < renamed").await?.trim(), content.len().to_string());
-    bed.vm().copy_from(&format!("{home}/renamed"), &back).await?;
+    vm.copy_to(&file, &format!("{home}/renamed")).await?;
+    assert_eq!(vm.ssh("wc -c < renamed").await?.trim(), content.len().to_string());
+    vm.copy_from(&format!("{home}/renamed"), &back).await?;
     assert!(std::fs::read(&back)? == content, "the copy differs from the file");
     // This copy replaces an existing file.
     std::fs::write(&file, "short")?;
-    bed.vm().copy_to(&file, &format!("{home}/renamed")).await?;
-    assert_eq!(bed.vm().ssh("cat renamed").await?, "short");
+    vm.copy_to(&file, &format!("{home}/renamed")).await?;
+    assert_eq!(vm.ssh("cat renamed").await?, "short");
     Ok(())
 }
 
-pub(super) async fn a_directory_keeps_names_modes_and_links(bed: &mut Bed) -> Result<()> {
-    let home = bed.vm().ssh("pwd").await?;
+#[fleetbox::test(with = any_system)]
+async fn a_directory_keeps_names_modes_and_links(vm: &Vm) -> Result<()> {
+    let home = vm.ssh("pwd").await?;
     let dir = tempfile::tempdir()?;
     let tree = dir.path().join("tree");
     std::fs::create_dir_all(tree.join("inner/empty"))?;
@@ -44,11 +46,11 @@ pub(super) async fn a_directory_keeps_names_modes_and_links(bed: &mut Bed) -> Re
     std::fs::set_permissions(tree.join("inner/a b"), PermissionsExt::from_mode(0o604))?;
     std::os::unix::fs::symlink("inner/a b", tree.join("link"))?;
     // The destination is an existing directory, so the copy is made inside it under the source's name.
-    bed.vm().copy_to(&tree, &home).await?;
-    assert_eq!(bed.vm().ssh("tree/run && cat tree/link").await?, "ran\nspaces");
+    vm.copy_to(&tree, &home).await?;
+    assert_eq!(vm.ssh("tree/run && cat tree/link").await?, "ran\nspaces");
 
     let back = dir.path().join("back");
-    bed.vm().copy_from(&format!("{home}/tree"), &back).await?;
+    vm.copy_from(&format!("{home}/tree"), &back).await?;
     assert_eq!(std::fs::read(back.join("inner/a b"))?, b"spaces");
     assert_eq!(mode(&back.join("run")), 0o750);
     assert_eq!(mode(&back.join("inner/a b")), 0o604);
@@ -58,8 +60,9 @@ pub(super) async fn a_directory_keeps_names_modes_and_links(bed: &mut Bed) -> Re
 }
 
 /// The first copy brings a link that leads out of the destination. Later copies must not write through it.
-pub(super) async fn what_a_guest_sends_stays_in_its_place(bed: &mut Bed) -> Result<()> {
-    let home = bed.vm().ssh("pwd").await?;
+#[fleetbox::test(with = any_system)]
+async fn what_a_guest_sends_stays_in_its_place(vm: &Vm) -> Result<()> {
+    let home = vm.ssh("pwd").await?;
     let dir = tempfile::tempdir()?;
     let (back, outside) = (dir.path().join("back"), dir.path().join("outside"));
     std::fs::create_dir(&outside)?;
@@ -68,27 +71,28 @@ pub(super) async fn what_a_guest_sends_stays_in_its_place(bed: &mut Bed) -> Resu
         "mkdir -p planted && ln -s {} planted/l && ln -s . planted/here",
         outside.display()
     );
-    bed.vm().ssh(&plant).await?;
-    let report = bed.vm().copy_from(&format!("{home}/planted"), &back).await?;
+    vm.ssh(&plant).await?;
+    let report = vm.copy_from(&format!("{home}/planted"), &back).await?;
     assert_eq!((report.left_out_count, report.left_out[0].path.as_str()), (1, "l"));
     assert_eq!(std::fs::read_link(back.join("planted/here"))?, Path::new("."));
-    bed.vm().ssh("rm planted/l && mkdir planted/l && echo evil > planted/l/evil").await?;
-    bed.vm().copy_from(&format!("{home}/planted/l"), back.join("planted")).await?;
-    bed.vm().copy_from(&format!("{home}/planted"), &back).await?;
+    vm.ssh("rm planted/l && mkdir planted/l && echo evil > planted/l/evil").await?;
+    vm.copy_from(&format!("{home}/planted/l"), back.join("planted")).await?;
+    vm.copy_from(&format!("{home}/planted"), &back).await?;
     assert_eq!(std::fs::read(back.join("planted/l/evil"))?, b"evil\n");
     assert_eq!(std::fs::read_dir(&outside)?.count(), 0);
 
     let limits = fleetbox::CopyLimits::default().bytes(3);
-    let much = bed.vm().copy_from_within(&format!("{home}/planted"), &back, limits).await;
+    let much = vm.copy_from_within(&format!("{home}/planted"), &back, limits).await;
     assert_eq!(much.unwrap_err().kind(), ErrorKind::Copy);
     let soon = fleetbox::CopyLimits::default().time(std::time::Duration::from_millis(1));
-    let late = bed.vm().copy_from_within(&format!("{home}/planted"), &back, soon).await;
+    let late = vm.copy_from_within(&format!("{home}/planted"), &back, soon).await;
     assert_eq!(late.unwrap_err().kind(), ErrorKind::TimedOut);
-    bed.vm().ssh("rm -r planted").await.map(drop)
+    Ok(())
 }
 
-pub(super) async fn holes_and_links_with_several_names_survive(bed: &mut Bed) -> Result<()> {
-    let home = bed.vm().ssh("pwd").await?;
+#[fleetbox::test(with = any_system)]
+async fn holes_and_links_with_several_names_survive(vm: &Vm) -> Result<()> {
+    let home = vm.ssh("pwd").await?;
     let dir = tempfile::tempdir()?;
     let (tree, back) = (dir.path().join("holed"), dir.path().join("back"));
     std::fs::create_dir(&tree)?;
@@ -96,39 +100,39 @@ pub(super) async fn holes_and_links_with_several_names_survive(bed: &mut Bed) ->
     file.write_at(b"end", 9 << 30)?;
     std::os::unix::fs::symlink("file", tree.join("link"))?;
     std::fs::hard_link(tree.join("link"), tree.join("link again"))?;
-    bed.vm().copy_to(&tree, &home).await?;
-    let blocks = bed.vm().ssh("cd holed && ln link third && stat -c '%s %b' file").await?;
+    vm.copy_to(&tree, &home).await?;
+    let blocks = vm.ssh("cd holed && ln link third && stat -c '%s %b' file").await?;
     let (bytes, blocks) = blocks.split_once(' ').unwrap();
     assert_eq!(bytes, ((9_u64 << 30) + 3).to_string());
     assert!(blocks.parse::<u64>().unwrap() < 1000, "{blocks} blocks");
-    bed.vm().copy_from(&format!("{home}/holed"), &back).await?;
+    vm.copy_from(&format!("{home}/holed"), &back).await?;
     let copy = std::fs::File::open(back.join("third"))?;
     let mut end = [0; 3];
     copy.read_exact_at(&mut end, 9 << 30)?;
     assert_eq!((&end, copy.metadata()?.blocks() < 1000), (b"end", true));
-    bed.vm().ssh("rm -r holed").await.map(drop)
+    Ok(())
 }
 
-pub(super) async fn what_cannot_be_copied_is_named_and_the_rest_arrives(
-    bed: &mut Bed,
-) -> Result<()> {
-    let home = bed.vm().ssh("pwd").await?;
+#[fleetbox::test(with = any_system)]
+async fn what_cannot_be_copied_is_named_and_the_rest_arrives(vm: &Vm) -> Result<()> {
+    let home = vm.ssh("pwd").await?;
     let dir = tempfile::tempdir()?;
-    bed.vm().ssh("mkdir odd && mkfifo odd/a-pipe && echo x >odd/z").await?;
-    let error = bed.vm().copy_from(&format!("{home}/odd"), dir.path()).await.unwrap_err();
+    vm.ssh("mkdir odd && mkfifo odd/a-pipe && echo x >odd/z").await?;
+    let error = vm.copy_from(&format!("{home}/odd"), dir.path()).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Copy);
     assert!(error.report().contains("a-pipe"), "{}", error.report());
     assert_eq!(std::fs::read(dir.path().join("odd/z"))?, b"x\n");
-    bed.vm().ssh("rm -r odd").await.map(drop)
+    Ok(())
 }
 
-pub(super) async fn bad_paths_are_refused_before_any_work(bed: &mut Bed) -> Result<()> {
+#[fleetbox::test(with = any_system)]
+async fn bad_paths_are_refused_before_any_work(vm: &Vm) -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let error = bed.vm().copy_to(dir.path(), "relative").await.unwrap_err();
+    let error = vm.copy_to(dir.path(), "relative").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidPath);
-    let error = bed.vm().copy_to(dir.path().join("none"), "/tmp").await.unwrap_err();
+    let error = vm.copy_to(dir.path().join("none"), "/tmp").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidPath);
-    let error = bed.vm().copy_from("/no/such/file", dir.path().join("x")).await.unwrap_err();
+    let error = vm.copy_from("/no/such/file", dir.path().join("x")).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Copy);
     assert!(!dir.path().join("x").exists());
     Ok(())

@@ -1,22 +1,22 @@
-//! Owns the scenarios for the promises of fixtures, run against every backend. They share a machine, so their order
-//! counts. If the backend can save machines, the last ones start machines from a golden machine and boot them later.
+//! Owns the scenarios for the promises of fixtures, and the machine that has them. `boots` tests them across boots.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{PermissionsExt, symlink};
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Instant;
 
-use fleetbox::{Backend, Cluster, ErrorKind, Fixture, Result, Vm, VmBuilder};
+use fleetbox::testing::Test;
+use fleetbox::{Fixture, Result, Vm, VmBuilder};
 
-use super::{chosen, require, runtime, told};
+use super::shapes::SMALL_IMAGE;
+use super::{boot_id, booted, has_guest};
 use crate::unique;
 
-/// Memory and processors are those of the snapshot scenarios, so both share a golden machine.
-const MEMORY_MIB: u32 = 512;
-const CPUS: u32 = 1;
+/// These differ from the defaults, but do not make the boot slower.
+pub(super) const CPUS: u32 = 1;
+pub(super) const MEMORY_MIB: u32 = 640;
+pub(super) const DISK_GIB: u32 = 7;
 
 const PLAIN: &str = "/srv/plain";
 /// A path with characters that need escapes in fstab or in a systemd unit.
@@ -27,44 +27,16 @@ const INNER: &str = "/srv/plain/in/side";
 /// A path through a link of the guest: `/bin` is one.
 const LINKED: &str = "/bin/fleetbox-fixture";
 
-for_each_backend!(conforms: fake, qemu, cloud_hypervisor, vz);
-
-fn conforms(word: &str) {
-    let Some(backend) = chosen(word) else { return };
-    let runtime = runtime();
-    let bed = Bed::new(backend);
-    let vm = match runtime.block_on(first(&bed)) {
-        Ok(vm) => vm,
-        Err(why) => return require::missing(backend, &why),
-    };
-    let ran = catch_unwind(AssertUnwindSafe(|| runtime.block_on(run(&bed, vm))));
-    // If all scenarios succeed, the machine is gone already.
-    if let Ok(left) = Vm::find(&bed.name) {
-        runtime.block_on(left.destroy()).unwrap();
-    }
-    match ran {
-        Ok(Ok(())) => {}
-        Ok(Err(e)) => panic!("{backend}: {}", e.report()),
-        Err(panic) => resume_unwind(panic),
-    }
-}
-
 /// The directories on the host that become fixtures.
-struct Bed {
-    backend: Backend,
+pub(super) struct HostFiles {
     dir: tempfile::TempDir,
-    name: String,
 }
 
-impl Bed {
-    fn new(backend: Backend) -> Self {
-        let bed = Self { backend, dir: tempfile::tempdir().unwrap(), name: unique("fixtures") };
-        bed.fill();
-        bed
-    }
-
-    fn has_guests(&self) -> bool {
-        self.backend != Backend::Fake
+impl HostFiles {
+    pub(super) fn new() -> Self {
+        let files = Self { dir: tempfile::tempdir().unwrap() };
+        files.fill();
+        files
     }
 
     fn plain(&self) -> PathBuf {
@@ -76,7 +48,7 @@ impl Bed {
     }
 
     /// Writes the file that changes from start to start.
-    fn say(&self, word: &str) {
+    pub(super) fn say(&self, word: &str) {
         std::fs::write(self.plain().join("word"), word).unwrap();
     }
 
@@ -107,55 +79,26 @@ impl Bed {
         self.say("first");
     }
 
-    fn builder(&self, name: &str) -> VmBuilder {
-        let vm = Vm::builder(name).backend(self.backend).memory_mib(MEMORY_MIB).cpus(CPUS);
-        vm.fixture(self.plain(), PLAIN)
-            .fixtures([Fixture::new(self.tools(), ODD).preserve_modes()])
-            .fixtures([(self.tools(), HOME), (self.tools(), INNER), (self.tools(), LINKED)])
-    }
-}
-
-/// The first machine. The error is the reason why this host cannot run it.
-async fn first(bed: &Bed) -> Result<Vm, String> {
-    if bed.has_guests() && !require::has_image().await {
-        return Err("the image is not here; `fleetbox image build debian-12` makes it".to_owned());
-    }
-    let warm = bed.backend.capabilities().snapshot;
-    match bed.builder(&bed.name).warm(warm).start().await {
-        Err(e)
-            if matches!(e.kind(), ErrorKind::HostUnsupported | ErrorKind::BackendUnavailable) =>
-        {
-            Err(e.report())
+    fn options(&self) -> impl FnOnce(VmBuilder) -> VmBuilder + use<> {
+        let (plain, tools) = (self.plain(), self.tools());
+        move |vm| {
+            let vm = vm.image(*SMALL_IMAGE).cpus(CPUS).memory_mib(MEMORY_MIB).disk_gib(DISK_GIB);
+            vm.fixture(plain, PLAIN)
+                .fixtures([Fixture::new(&tools, ODD).preserve_modes()])
+                .fixtures([HOME, INNER, LINKED].map(|at| (tools.clone(), at)))
         }
-        started => Ok(started.unwrap_or_else(|e| panic!("{}", e.report()))),
     }
-}
 
-async fn run(bed: &Bed, vm: Vm) -> Result<()> {
-    let began = Instant::now();
-    let done = |what: &str| told(bed.backend, what, began, "ok");
-    what_the_host_has_is_there(bed, &vm).await?;
-    nobody_writes_to_it(bed, &vm).await?;
-    done("what_the_host_has_is_there_and_nobody_writes_to_it");
-    content_stays_over_a_reboot(bed, &vm).await?;
-    done("content_stays_over_a_reboot");
-    if bed.backend.capabilities().snapshot {
-        a_snapshot_has_its_own(bed, vm).await?;
-        done("a_snapshot_has_its_own");
-    } else {
-        vm.destroy().await?;
+    /// A test whose machines have these fixtures.
+    pub(super) fn test(&self, name: &str) -> Test {
+        Test::new(format!("conformance::{name}")).vm(self.options())
     }
-    if bed.backend.capabilities().snapshot {
-        warm_starts_have_new_content(bed).await?;
-        done("warm_starts_have_new_content");
-    }
-    Ok(())
 }
 
 /// A shell command that prints two checksums of a directory: one of the names, kinds, sizes and links, one of all
 /// content. The number of hard links is left out for the fake backend, which does not keep hard links.
-fn survey(bed: &Bed, dir: &str) -> String {
-    let links = if bed.has_guests() { "%n" } else { "" };
+fn survey(has_guest: bool, dir: &str) -> String {
+    let links = if has_guest { "%n" } else { "" };
     format!(
         "cd '{dir}' && {{ find . -type f -printf '%p %s {links}\\0'; find . ! -type f -printf '%y %p %l\\0'; }} \
          | LC_ALL=C sort -z | sha256sum; find . -type f -print0 | LC_ALL=C sort -z | xargs -0 cat | sha256sum"
@@ -171,17 +114,24 @@ fn here(program: &str) -> Command {
     Command::new(program)
 }
 
-async fn what_the_host_has_is_there(bed: &Bed, vm: &Vm) -> Result<()> {
+#[test]
+fn what_the_host_has_is_there() -> Result<()> {
+    let files = HostFiles::new();
+    files.test("fixtures::same").run(async |vm: Vm| is_as_on_the_host(&files, &vm).await)
+}
+
+async fn is_as_on_the_host(files: &HostFiles, vm: &Vm) -> Result<()> {
+    let has_guest = has_guest(vm).await?;
     // In the guest the outer fixture has a directory for the inner one. The host gets it only for the comparison.
-    let (inner, outer) = (bed.plain().join("in/side"), bed.plain().join("in"));
+    let (inner, outer) = (files.plain().join("in/side"), files.plain().join("in"));
     std::fs::create_dir_all(inner).unwrap();
-    let line = survey(bed, bed.plain().to_str().unwrap());
+    let line = survey(has_guest, files.plain().to_str().unwrap());
     let asked = here("sh").args(["-c", &line]).output().unwrap();
     std::fs::remove_dir_all(outer).unwrap();
     assert!(asked.status.success(), "{asked:?}");
     let asked = String::from_utf8(asked.stdout).unwrap();
-    let look = survey(bed, PLAIN).replace("find .", "find . -path ./in/side/run -prune -o");
-    let look = if bed.has_guests() { look } else { survey(bed, PLAIN) };
+    let look = survey(has_guest, PLAIN).replace("find .", "find . -path ./in/side/run -prune -o");
+    let look = if has_guest { look } else { survey(has_guest, PLAIN) };
     assert_eq!(vm.ssh(&look).await?.trim(), asked.trim());
     assert_eq!(vm.ssh(&format!("cat {PLAIN}/word")).await?, "first");
     for (at, kept) in [(ODD, true), (HOME, false), (INNER, false), (LINKED, false)] {
@@ -193,10 +143,14 @@ async fn what_the_host_has_is_there(bed: &Bed, vm: &Vm) -> Result<()> {
     Ok(())
 }
 
-async fn nobody_writes_to_it(bed: &Bed, vm: &Vm) -> Result<()> {
-    if !bed.has_guests() {
-        return Ok(());
-    }
+#[test]
+fn nobody_writes_to_it() -> Result<()> {
+    let files = HostFiles::new();
+    files.test("fixtures::read_only").run(async |vm: Vm| is_read_only(&vm).await)
+}
+
+pub(super) async fn is_read_only(vm: &Vm) -> Result<()> {
+    needs!(has_guest(vm).await?, "guest");
     let modes = "stat -c '%a %U:%G %F' . noise empty empty/7";
     let asked = "555 root:root directory\n444 root:root regular file\n\
                  555 root:root directory\n444 root:root regular file";
@@ -217,97 +171,50 @@ async fn nobody_writes_to_it(bed: &Bed, vm: &Vm) -> Result<()> {
     Ok(())
 }
 
-async fn word(vm: &Vm) -> Result<String> {
+/// The word that the host [said](HostFiles::say), if all fixtures are there.
+pub(super) async fn word(vm: &Vm) -> Result<String> {
     let all = format!("[ -f {HOME}/run ] && [ -f {INNER}/run ] && [ -f {LINKED}/run ]");
+    assert_eq!(vm.command(format!("{ODD}/run")).run().await?.stdout_text(), "ran");
     vm.ssh(&format!("{all} && cat {PLAIN}/word")).await
 }
 
-async fn content_stays_over_a_reboot(bed: &Bed, vm: &Vm) -> Result<()> {
-    bed.say("second");
-    vm.reboot().await?;
-    assert_eq!(word(vm).await?, "first", "a reboot changed the fixture");
-    assert_eq!(vm.command(format!("{ODD}/run")).run().await?.stdout_text(), "ran");
-    is_whole(bed, vm).await
+#[test]
+fn a_snapshot_has_its_own() -> Result<()> {
+    let files = HostFiles::new();
+    files.test("fixtures::saved").run(async |vm: Vm| {
+        let saved = vm.snapshot(&unique("snap")).await?;
+        files.say("second");
+        let fork = saved.fork(unique("fork"))?.ephemeral(true).start().await?;
+        vm.revert().await?;
+        for vm in [&vm, &fork] {
+            assert_eq!(word(vm).await?, "first");
+            // This file was not read before the snapshot, so it is not in the guest's memory.
+            let sum = vm.ssh(&format!("sha256sum < {PLAIN}/noise")).await?;
+            let noise = std::fs::File::open(files.plain().join("noise"))?;
+            let asked = here("sha256sum").stdin(noise).output()?;
+            assert_eq!(sum.as_bytes(), asked.stdout.trim_ascii());
+        }
+        fork.destroy().await?;
+        // The reverted machine runs on the snapshot's memory, so it must end before the snapshot is removed.
+        vm.destroy().await?;
+        saved.remove()
+    })
 }
 
-/// Checks that the guest's fstab has each fixture once, and that no unit failed.
-async fn is_whole(bed: &Bed, vm: &Vm) -> Result<()> {
-    if bed.has_guests() {
-        assert_eq!(vm.ssh("grep -c ^LABEL=fleetbox /etc/fstab").await?, "5");
-        assert_eq!(vm.ssh("systemctl is-system-running --wait").await?, "running");
-    }
-    Ok(())
-}
-
-async fn a_snapshot_has_its_own(bed: &Bed, vm: Vm) -> Result<()> {
-    let saved = vm.snapshot(&unique("snap")).await?;
-    bed.say("third");
-    let fork = saved.fork(unique("fork"))?.ephemeral(true).start().await?;
-    vm.revert().await?;
-    for vm in [&vm, &fork] {
-        assert_eq!(word(vm).await?, "first");
-        // This file was not read before the snapshot, so it is not in the guest's memory.
-        let sum = vm.ssh(&format!("sha256sum < {PLAIN}/noise")).await?;
-        let noise = std::fs::File::open(bed.plain().join("noise"))?;
-        let asked = here("sha256sum").stdin(noise).output()?;
-        assert_eq!(sum.as_bytes(), asked.stdout.trim_ascii());
-    }
-    fork.destroy().await?;
-    // The reverted machine runs on the snapshot's memory, so it must end before the snapshot is removed.
-    vm.destroy().await?;
-    saved.remove()
-}
-
-/// The golden machines of this state root. It may have snapshots whose records another release wrote.
-fn goldens() -> Vec<String> {
-    let all = fleetbox::snapshots().unwrap().into_iter().flatten();
-    all.filter(fleetbox::Snapshot::is_golden).map(|golden| golden.name().to_owned()).collect()
-}
-
-async fn warm_starts_have_new_content(bed: &Bed) -> Result<()> {
-    let warm = |name: &str| bed.builder(name).warm(true);
-    bed.say("warm");
-    let first = warm(&unique("warm")).ephemeral(true).start().await?;
-    assert_eq!(word(&first).await?, "warm");
-    let before = goldens();
-    bed.say("warmer");
-    let name = unique("warm");
-    let second = warm(&name).start().await?;
-    let booted = second.timings().stages().iter().any(|(stage, _)| stage.as_str() == "firmware");
-    assert!(!booted, "a machine booted because a fixture's content changed");
-    assert_eq!(goldens(), before, "a fixture's content made another golden machine");
-    assert_eq!(word(&second).await?, "warmer");
-    assert_eq!(word(&first).await?, "warm", "the fixture of a running machine changed");
-    assert_eq!(second.command(format!("{ODD}/run")).run().await?.stdout_text(), "ran");
-    nobody_writes_to_it(bed, &second).await?;
-    first.destroy().await?;
-
-    // The next start boots the machine, with the fixture's new content.
-    bed.say("booted");
-    second.stop().await?;
-    let second = Vm::start(&name).await?;
-    assert_eq!(word(&second).await?, "booted");
-    assert_eq!(second.command(format!("{ODD}/run")).run().await?.stdout_text(), "ran");
-    is_whole(bed, &second).await?;
-    second.destroy().await?;
-    members_have_the_same(bed).await
-}
-
-async fn members_have_the_same(bed: &Bed) -> Result<()> {
-    let cluster = Cluster::builder(unique("alike"))
-        .size(2)
-        .backend(bed.backend)
-        .memory_mib(MEMORY_MIB)
-        .cpus(CPUS)
-        .warm(true)
-        .every(|vm| vm.ephemeral(true))
-        .fixture(bed.plain(), PLAIN)
-        .fixtures([(bed.tools(), ODD), (bed.tools(), HOME), (bed.tools(), INNER)])
-        .fixture(bed.tools(), LINKED)
-        .start()
-        .await?;
-    for vm in &cluster {
-        assert_eq!(word(&vm).await?, "booted", "{}", vm.name());
-    }
-    cluster.destroy().await
+#[test]
+fn warm_starts_have_new_content() -> Result<()> {
+    let files = HostFiles::new();
+    files.test("fixtures::warm").run(async |first: Vm| {
+        files.say("second");
+        let second = files.options()(Vm::builder(unique("warm"))).warm(true);
+        let second = second.ephemeral(true).start().await?;
+        assert!(!booted(&second), "a machine booted because a fixture's content changed");
+        if has_guest(&first).await? {
+            let boots = (boot_id(&first).await?, boot_id(&second).await?);
+            assert_eq!(boots.0, boots.1, "a fixture's content made another golden machine");
+        }
+        assert_eq!(word(&second).await?, "second");
+        assert_eq!(word(&first).await?, "first", "the fixture of a running machine changed");
+        second.destroy().await
+    })
 }

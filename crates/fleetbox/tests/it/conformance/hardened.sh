@@ -48,7 +48,17 @@ linux /boot/vmlinuz-$release
 initrd /boot/initrd.img-$release
 options ro fips=1 security=selinux
 END
-# Debian's policy does not let cloud-init make a user, so the test enforces it after the first boot only.
+# Debian's policy does not let cloud-init make a user, so it is enforced once cloud-init is done.
+cat >/etc/systemd/system/enforce.service <<'END'
+[Unit]
+After=cloud-final.service
+[Service]
+Type=oneshot
+ExecStart=/usr/sbin/setenforce 1
+[Install]
+WantedBy=cloud-init.target
+END
+systemctl enable enforce
 sed -i 's/^SELINUX=.*/SELINUX=permissive/' /etc/selinux/config
 setfiles -F /etc/selinux/default/contexts/files/file_contexts /
 # A boot without SELinux has asked for new labels and one more boot.

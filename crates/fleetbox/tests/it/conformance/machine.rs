@@ -1,11 +1,12 @@
-//! Owns the scenarios for a running machine: its identity and size, pause, balloon, clock and disk faults.
+//! Owns the scenarios for a running machine: its identity and size, pause, balloon and clock.
 
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use fleetbox::{ErrorKind, Result, State, Vm};
 
-use super::bed::{Bed, CPUS, DISK_GIB, MEMORY_MIB, until, until_within};
+use super::fixtures::{CPUS, DISK_GIB, HostFiles, MEMORY_MIB};
+use super::{boot_id, can, has_guest, until, until_within};
 
 /// A guest that is not paused answers within this time.
 const STANDS_STILL: Duration = Duration::from_secs(2);
@@ -15,106 +16,112 @@ const STANDS_LONG: Duration = Duration::from_secs(5);
 /// each page.
 const BALLOON_WAIT: Duration = Duration::from_mins(3);
 
-pub(super) async fn a_start_returns_what_was_asked_for(bed: &mut Bed) -> Result<()> {
-    let vm = bed.vm();
-    assert_eq!(vm.name(), bed.name);
+#[fleetbox::test]
+async fn a_start_returns_what_was_asked_for(vm: &Vm) -> Result<()> {
     assert_eq!(vm.state().await?, State::Running);
     let info = vm.info().await?;
     assert_eq!((info.name.as_str(), info.state), (vm.name(), State::Running));
     assert_eq!(std::net::IpAddr::V4(info.address), vm.address());
-    assert_eq!((info.cpus, info.memory_mib, info.disk_gib), (CPUS, MEMORY_MIB, DISK_GIB));
+    assert_eq!((info.cpus, info.memory_mib, info.disk_gib), (2, crate::MEMORY_MIB, 20));
     assert_eq!(info.image, fleetbox::DEFAULT_IMAGE);
     assert_eq!(info.arch, fleetbox::Arch::host());
     let holder = info.holder_pid.expect("a holder");
     assert!(super::ends::processes().iter().any(|process| process.pid == holder));
     let listed: Vec<_> = fleetbox::list().await?.into_iter().flatten().collect();
-    let listed = listed.iter().find(|listed| listed.name == bed.name).expect("a row in the list");
+    let listed = listed.iter().find(|listed| listed.name == vm.name()).expect("a row in the list");
     assert_eq!((listed.state, listed.address), (State::Running, info.address));
     Ok(())
 }
 
-pub(super) async fn a_start_of_a_running_one_joins_it(bed: &mut Bed) -> Result<()> {
-    let before = boot_id(bed.vm()).await?;
-    let joined = bed.builder().start().await?;
-    assert_eq!(joined.info().await?.holder_pid, bed.vm().info().await?.holder_pid);
+#[fleetbox::test]
+async fn a_start_of_a_running_one_joins_it(vm: &Vm) -> Result<()> {
+    let before = boot_id(vm).await?;
+    let joined = Vm::start(vm.name()).await?;
+    assert_eq!(joined.info().await?.holder_pid, vm.info().await?.holder_pid);
     assert_eq!(boot_id(&joined).await?, before);
     // The machine runs on without the second handle.
     joined.release().await;
-    assert_eq!(bed.vm().ssh("echo here").await?, "here");
+    assert_eq!(vm.ssh("echo here").await?, "here");
     Ok(())
 }
 
-pub(super) async fn the_console_has_the_boot(bed: &mut Bed) -> Result<()> {
-    let console = bed.vm().console_log().await?;
-    // A virtio console begins when the guest has loaded its driver.
-    let early = if bed.backend == fleetbox::Backend::Vz { "Cloud-init" } else { "Linux version" };
-    assert!(String::from_utf8_lossy(&console).contains(early));
-    assert!(std::fs::read(bed.vm().console_path())?.starts_with(&console));
+#[fleetbox::test]
+async fn the_console_has_what_the_guest_writes(vm: &Vm) -> Result<()> {
+    needs!(has_guest(vm).await?, "guest");
+    vm.ssh("echo written | sudo tee /dev/console").await?;
+    vm.wait(fleetbox::wait::console("written")?).await?;
+    let console = vm.console_log().await?;
+    assert!(String::from_utf8_lossy(&console).contains("written"));
+    assert!(std::fs::read(vm.console_path())?.starts_with(&console));
     Ok(())
 }
 
-pub(super) async fn the_host_key_is_the_pinned_one(bed: &mut Bed) -> Result<()> {
-    let config = bed.vm().ssh_config(Path::new("/usr/bin/fleetbox"))?;
+#[fleetbox::test]
+async fn the_host_key_is_the_pinned_one(vm: &Vm) -> Result<()> {
+    let config = vm.ssh_config(Path::new("/usr/bin/fleetbox"))?;
     assert!(config.contains("StrictHostKeyChecking yes"), "{config}");
     let line = config.lines().find_map(|line| line.trim().strip_prefix("UserKnownHostsFile "));
     let known_hosts = std::fs::read_to_string(line.expect("the file").trim_matches('"'))?;
     let pinned: Vec<_> = known_hosts.split_whitespace().take(3).collect();
-    assert_eq!(pinned[..2], [bed.name.as_str(), "ssh-ed25519"]);
-    if bed.has_guest() {
-        let keys = bed.vm().ssh("sudo sh -c 'cat /etc/ssh/ssh_host_*_key.pub'").await?;
+    assert_eq!(pinned[..2], [vm.name(), "ssh-ed25519"]);
+    if has_guest(vm).await? {
+        let keys = vm.ssh("sudo sh -c 'cat /etc/ssh/ssh_host_*_key.pub'").await?;
         assert!(keys.contains(pinned[2]) && keys.lines().count() == 1, "{keys}");
     }
     Ok(())
 }
 
-pub(super) async fn the_user_has_the_name_and_sudo(bed: &mut Bed) -> Result<()> {
-    let vm = bed.vm();
-    assert_eq!(vm.ssh("hostname").await?, vm.name());
+#[fleetbox::test]
+async fn the_user_has_the_name_and_sudo(vm: &Vm) -> Result<()> {
+    assert_eq!(vm.ssh("hostname").await?, vm.label());
     assert_eq!(vm.ssh("echo $USER").await?, fleetbox::DEFAULT_USER);
     let home = vm.ssh("echo ~").await?;
     assert_eq!(vm.ssh("pwd").await?, home);
     assert_eq!(vm.command("echo").arg("root's").sudo().run().await?.stdout_text(), "root's");
-    if bed.has_guest() {
+    if has_guest(vm).await? {
         assert_eq!(vm.ssh("id -un").await?, vm.info().await?.user);
         assert_eq!(vm.command("id").arg("-u").sudo().run().await?.stdout_text(), "0");
     }
     Ok(())
 }
 
-pub(super) async fn the_system_is_whole(bed: &mut Bed) -> Result<()> {
-    assert_eq!(bed.vm().ssh("systemctl is-system-running --wait").await?, "running");
+#[fleetbox::test]
+async fn the_system_is_whole(vm: &Vm) -> Result<()> {
+    needs!(has_guest(vm).await?, "guest");
+    assert_eq!(vm.ssh("systemctl is-system-running --wait").await?, "running");
     // A deprecation or a warning would make this exit with 2.
-    bed.vm().ssh("sudo cloud-init status --wait --long").await?;
-    assert!(bed.vm().ssh("ip -6 route show default").await?.starts_with("default via "));
+    vm.ssh("sudo cloud-init status --wait --long").await?;
+    assert!(vm.ssh("ip -6 route show default").await?.starts_with("default via "));
     Ok(())
 }
 
-pub(super) async fn cpus_memory_and_disk_are_as_asked(bed: &mut Bed) -> Result<()> {
-    assert_eq!(bed.vm().ssh("nproc").await?, CPUS.to_string());
+#[test]
+fn cpus_memory_and_disk_are_as_asked() -> Result<()> {
+    HostFiles::new().test("sizes").run(async |vm: Vm| has_its_sizes(&vm).await)
+}
+
+async fn has_its_sizes(vm: &Vm) -> Result<()> {
+    let info = vm.info().await?;
+    assert_eq!((info.cpus, info.memory_mib, info.disk_gib), (CPUS, MEMORY_MIB, DISK_GIB));
+    needs!(has_guest(vm).await?, "guest");
+    assert_eq!(vm.ssh("nproc").await?, CPUS.to_string());
     // The kernel and the firmware keep some memory for themselves.
-    let total_mib = memory_mib(bed.vm(), "MemTotal").await?;
+    let total_mib = memory_mib(vm, "MemTotal").await?;
     assert!((MEMORY_MIB * 3 / 4..=MEMORY_MIB).contains(&total_mib), "{total_mib} MiB");
-    let disk = bed.vm().ssh("cat /sys/class/block/vda/size").await?;
+    let disk = vm.ssh("cat /sys/class/block/vda/size").await?;
     assert_eq!(
         disk,
         (u64::from(DISK_GIB) << 21).to_string(),
         "the disk's size in sectors of 512 bytes"
     );
     // The root file system fills the disk.
-    let root_mib = number(&bed.vm().ssh("df -BM --output=size / | tail -n 1").await?);
+    let root_mib = number(&vm.ssh("df -BM --output=size / | tail -n 1").await?);
     assert!(root_mib > DISK_GIB * 1024 * 4 / 5, "{root_mib} MiB of {DISK_GIB} GiB");
     Ok(())
 }
 
-pub(super) async fn a_paused_one_stands_still_and_goes_on(bed: &mut Bed) -> Result<()> {
-    let vm = bed.vm();
-    if !bed.backend.capabilities().pause {
-        for refused in [vm.pause().await, vm.resume().await] {
-            assert_eq!(refused.unwrap_err().kind(), ErrorKind::Unsupported);
-        }
-        assert_eq!(vm.ssh("echo here").await?, "here");
-        return Ok(());
-    }
+#[fleetbox::test]
+async fn a_paused_one_stands_still_and_goes_on(vm: &Vm) -> Result<()> {
     let boot = boot_id(vm).await?;
     // The guest counts, so that a pause can be seen.
     let ticking = "echo 0 > ticks; while sleep 0.1; do echo $(($(cat ticks) + 1)) > ticks.new && \
@@ -140,12 +147,10 @@ pub(super) async fn a_paused_one_stands_still_and_goes_on(bed: &mut Bed) -> Resu
 }
 
 /// The clock had jumped before the pause, and still has the jump afterwards.
-pub(super) async fn a_paused_one_has_the_right_clock_again(bed: &mut Bed) -> Result<()> {
+#[fleetbox::test]
+async fn a_paused_one_has_the_right_clock_again(vm: &Vm) -> Result<()> {
     const JUMP_MS: i64 = -60_000;
-    let vm = bed.vm();
-    if !(bed.backend.capabilities().pause && bed.backend.capabilities().clock) {
-        return Ok(());
-    }
+    needs!(can(vm).await?.clock, "clock");
     vm.clock_jump(JUMP_MS).await?;
     let before_s = lead_s(vm).await?;
     vm.pause().await?;
@@ -153,7 +158,7 @@ pub(super) async fn a_paused_one_has_the_right_clock_again(bed: &mut Bed) -> Res
     vm.resume().await?;
     let moved_s = lead_s(vm).await? - before_s;
     assert!(moved_s.abs() < 1.0, "the clock is off by {moved_s} s after a pause");
-    vm.clock_jump(-JUMP_MS).await
+    Ok(())
 }
 
 /// How far the guest's clock is ahead of the host's, in seconds, from the quickest of several answers.
@@ -171,26 +176,25 @@ async fn lead_s(vm: &Vm) -> Result<f64> {
     Ok(quickest.1)
 }
 
-pub(super) async fn a_start_of_a_paused_one_resumes_it(bed: &mut Bed) -> Result<()> {
-    if bed.backend.capabilities().pause {
-        bed.vm().pause().await?;
-        let joined = bed.builder().start().await?;
-        assert_eq!(joined.state().await?, State::Running);
-        assert_eq!(joined.ssh("echo here").await?, "here");
-    }
+#[fleetbox::test]
+async fn a_start_of_a_paused_one_resumes_it(vm: &Vm) -> Result<()> {
+    vm.pause().await?;
+    let joined = Vm::start(vm.name()).await?;
+    assert_eq!(joined.state().await?, State::Running);
+    assert_eq!(joined.ssh("echo here").await?, "here");
     Ok(())
 }
 
-pub(super) async fn a_balloon_takes_memory_and_gives_it_back(bed: &mut Bed) -> Result<()> {
+#[fleetbox::test]
+async fn a_balloon_takes_memory_gives_it_back_and_leaves_the_snapshot_whole(
+    saved: &Vm,
+) -> Result<()> {
     const TAKEN_MIB: u32 = 256;
-    let vm = bed.vm();
-    if !bed.backend.capabilities().balloon {
-        let error = vm.set_balloon_mib(TAKEN_MIB).await.unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Unsupported);
-        assert!(error.hint_text().is_some());
-        assert_eq!(vm.ssh("echo here").await?, "here");
-        return Ok(());
-    }
+    needs!(can(saved).await?.balloon, "balloon");
+    // If the balloon damages a snapshot, it must not be the golden machine of other tests.
+    let snapshot = saved.snapshot(&crate::unique("snap")).await?;
+    saved.destroy().await?;
+    let vm = &snapshot.fork(crate::unique("fork"))?.ephemeral(true).start().await?;
     let before_mib = memory_mib(vm, "MemTotal").await?;
     vm.set_balloon_mib(TAKEN_MIB).await?;
     until_within(BALLOON_WAIT, "the balloon's growth", async || {
@@ -202,31 +206,52 @@ pub(super) async fn a_balloon_takes_memory_and_gives_it_back(bed: &mut Bed) -> R
         memory_mib(vm, "MemTotal").await.is_ok_and(|mib| mib == before_mib)
     })
     .await;
-    Ok(())
+    let log = std::fs::read_to_string(vm.console_path().with_file_name("vmm.log"))?;
+    assert!(log.lines().count() < 20 && !log.contains("deprecated"), "{log:.4000}");
+    // A snapshot whose memory has changed is refused.
+    vm.revert().await?;
+    vm.destroy().await?;
+    snapshot.remove()
 }
 
-pub(super) async fn too_large_a_balloon_is_refused(bed: &mut Bed) -> Result<()> {
-    let began = Instant::now();
-    let error = bed.vm().set_balloon_mib(MEMORY_MIB - 64).await.unwrap_err();
-    let can = bed.backend.capabilities().balloon;
-    let expected = if can { ErrorKind::InvalidSpec } else { ErrorKind::Unsupported };
-    assert_eq!(error.kind(), expected);
-    assert!(
-        began.elapsed() < Duration::from_secs(1),
-        "the refusal came too late to be the first step"
-    );
-    Ok(())
-}
-
-pub(super) async fn a_clock_jumps_both_ways(bed: &mut Bed) -> Result<()> {
-    const HOUR_MS: i64 = 3_600_000;
-    let vm = bed.vm();
-    let absurd = vm.clock_jump(i64::MIN).await.unwrap_err();
-    assert_eq!(absurd.kind(), ErrorKind::InvalidSpec);
-    if !bed.backend.capabilities().clock {
-        assert_eq!(vm.clock_jump(HOUR_MS).await.unwrap_err().kind(), ErrorKind::Unsupported);
-        return Ok(());
+#[fleetbox::test]
+async fn what_the_backend_or_the_machine_cannot_do_is_refused_at_once(vm: &Vm) -> Result<()> {
+    use ErrorKind::{InvalidSpec, Unsupported};
+    let (can, began) = (can(vm).await?, Instant::now());
+    let too_large = vm.set_balloon_mib(crate::MEMORY_MIB - 64).await;
+    let mut refusals = vec![
+        (too_large, if can.balloon { InvalidSpec } else { Unsupported }),
+        (vm.clock_jump(i64::MIN).await, InvalidSpec),
+        (vm.disk("root").apply().await.map(drop), InvalidSpec),
+    ];
+    if !can.clock {
+        refusals.push((vm.clock_jump(1000).await, Unsupported));
     }
+    if !can.disk_fill {
+        refusals.push((vm.fill_disk(0).await, Unsupported));
+    }
+    if !can.disk_faults {
+        refusals.push((vm.disk("root").iops(1000).apply().await.map(drop), Unsupported));
+    }
+    if !can.unplug {
+        refusals.push((vm.unplug("main").await.map(drop), Unsupported));
+    }
+    if !can.hot_plug {
+        refusals.push((vm.attach_nic("main").await.map(drop), Unsupported));
+    }
+    assert!(began.elapsed() < Duration::from_secs(5), "a refusal was not the first step");
+    for (refused, kind) in refusals {
+        let error = refused.unwrap_err();
+        assert!(error.kind() == kind && error.hint_text().is_some(), "{}", error.report());
+    }
+    assert_eq!(vm.ssh("echo here").await?, "here");
+    Ok(())
+}
+
+#[fleetbox::test]
+async fn a_clock_jumps_both_ways(vm: &Vm) -> Result<()> {
+    const HOUR_MS: i64 = 3_600_000;
+    needs!(can(vm).await?.clock, "clock");
     // How far the wall clock is ahead of the monotonic one, in milliseconds. Of several readings the quickest counts,
     // because a busy guest may stand still between two clocks.
     let ahead_ms = async || -> Result<i64> {
@@ -246,10 +271,6 @@ pub(super) async fn a_clock_jumps_both_ways(bed: &mut Bed) -> Result<()> {
     Ok(())
 }
 
-pub(super) async fn boot_id(vm: &Vm) -> Result<String> {
-    vm.ssh("cat /proc/sys/kernel/random/boot_id").await
-}
-
 /// A line of the guest's meminfo.
 async fn memory_mib(vm: &Vm, key: &str) -> Result<u32> {
     let line = vm.command("grep").arg(format!("^{key}:")).arg("/proc/meminfo").run().await?;
@@ -260,84 +281,4 @@ async fn memory_mib(vm: &Vm, key: &str) -> Result<u32> {
 fn number(text: &str) -> u32 {
     let digits: String = text.chars().filter(char::is_ascii_digit).collect();
     digits.parse().unwrap_or_else(|e| panic!("no number in {text:?}: {e}"))
-}
-
-/// Reads from the disk without the guest's cache. Returns the time in seconds.
-async fn read_disk(vm: &Vm, kib: u32) -> Result<f64> {
-    let count = kib / 64;
-    let dd = format!("dd if=/dev/vda of=/dev/null bs=64k count={count} iflag=direct status=none");
-    let line = format!("s=$(date +%s%N); {dd} && echo $((($(date +%s%N) - s) / 1000))");
-    let output = vm.command("sh").args(["-c", &line]).sudo().run().await?;
-    let us: f64 = String::from_utf8_lossy(&output.stdout).trim().parse().expect("microseconds");
-    Ok(us / 1e6)
-}
-
-pub(super) async fn a_slow_disk_is_as_slow_as_asked(bed: &mut Bed) -> Result<()> {
-    let vm = bed.vm();
-    if !bed.backend.capabilities().disk_faults {
-        return Ok(());
-    }
-    let free = read_disk(vm, 1024).await?;
-    let slow = vm.disk("root").kib_per_s(256).apply().await?;
-    let slowed = read_disk(vm, 1024).await?;
-    // Other programs in the guest may use the disk, too, and the limit does not apply to the first tenth of a second.
-    assert!(slowed > 3.0 && slowed > free, "{slowed} s, and {free} s without");
-    slow.heal().await?;
-    let healed = read_disk(vm, 1024).await?;
-    assert!(healed < slowed, "{healed} s, and {slowed} s before");
-    Ok(())
-}
-
-pub(super) async fn a_disk_that_fails_reads_says_so(bed: &mut Bed) -> Result<()> {
-    let vm = bed.vm();
-    if !bed.backend.capabilities().disk_faults {
-        return Ok(());
-    }
-    // This first read loads the command's own files into the guest's memory.
-    read_disk(vm, 64).await?;
-    let failing = vm.disk("root").read_errors().apply().await?;
-    let error = read_disk(vm, 64).await.unwrap_err();
-    failing.heal().await?;
-    assert!(error.output().is_some(), "{}", error.report());
-    read_disk(vm, 64).await.map(drop)
-}
-
-pub(super) async fn a_full_disk_has_no_space(bed: &mut Bed) -> Result<()> {
-    let vm = bed.vm();
-    vm.fill_disk(0).await?;
-    let refused = vm.ssh("head -c 1M /dev/zero > more").await.unwrap_err();
-    assert!(refused.report().contains("No space left"), "{}", refused.report());
-    vm.fill_disk(64).await?;
-    vm.ssh("head -c 40M /dev/zero > more").await?;
-    let refused = vm.ssh("head -c 40M /dev/zero > again").await.unwrap_err();
-    assert!(refused.report().contains("No space left"), "{}", refused.report());
-    vm.ssh("rm more again").await?;
-    vm.heal_disk().await?;
-    vm.ssh("head -c 100M /dev/zero > more && rm more").await.map(drop)
-}
-
-pub(super) async fn a_bad_disk_is_refused_or_listed(bed: &mut Bed) -> Result<()> {
-    let vm = bed.vm();
-    let nothing = vm.disk("root").apply().await.unwrap_err();
-    assert_eq!(nothing.kind(), ErrorKind::InvalidSpec);
-    let can = bed.backend.capabilities();
-    if !can.disk_fill {
-        assert_eq!(vm.fill_disk(0).await.unwrap_err().kind(), ErrorKind::Unsupported);
-    }
-    let bad = vm.disk("root").iops(1000).apply().await;
-    if !can.disk_faults {
-        assert_eq!(bad.unwrap_err().kind(), ErrorKind::Unsupported);
-        return Ok(());
-    }
-    let cluster = fleetbox::Cluster::find(&vm.info().await?.cluster)?;
-    let bad = bad?;
-    // Healing the cluster's network does not heal disks.
-    cluster.heal().await?;
-    let faults = cluster.faults().await?;
-    assert_eq!(faults.len(), 1);
-    assert_eq!(faults[0].what.to_string(), format!("disk {} --iops 1000", vm.name()));
-    bad.keep().await?;
-    vm.heal_disk().await?;
-    assert!(cluster.faults().await?.is_empty());
-    Ok(())
 }

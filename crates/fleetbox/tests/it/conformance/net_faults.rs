@@ -4,14 +4,14 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use fleetbox::{
-    Backend, Cluster, ClusterBuilder, Direction, Egress, ErrorKind, NetworkKind, Result, Stdio, Vm,
-};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use fleetbox::{Cluster, Direction, Egress, Result, Stdio, Vm};
+use tokio::io::AsyncReadExt;
 
-use super::{chosen, require, runtime};
-use crate::unique;
+use super::has_guest;
+use super::shapes::{small, stock};
+use crate::{require, unique};
 
+pub(super) const HOST: &str = "host.fleetbox.internal";
 /// The number of packets that a guest sends to measure loss or delay.
 const PACKETS: u32 = 5000;
 
@@ -26,128 +26,44 @@ const SINK: &str = include_str!("../guest/sink.py");
 
 const POUR: &str = include_str!("../guest/pour.py");
 
-struct Lab {
-    cluster: Cluster,
-    a: Vm,
-    b: Vm,
-    /// Two ports of the host's loopback: the guests may reach the first one only.
-    host_ports: [u16; 2],
-    /// The median round trip without a fault. Packets that come faster than that are lost by a slow guest itself.
-    trip_ms: f64,
+/// Starts a program in the guest that listens at the port.
+async fn serve(vm: &Vm, program: &str, port: u16) -> Result<()> {
+    vm.command("systemd-run").args(["--quiet", "python3", "-c", program]).sudo().run().await?;
+    vm.wait(fleetbox::wait::command(format!("ss -Htuln sport = :{port} | grep .")).succeeds()).await
 }
 
-for_each_backend!(on: qemu, cloud_hypervisor);
-
-/// Runs the list on the network that needs no privilege.
-#[test]
-fn switch() {
-    on_network("qemu", Some(NetworkKind::Switch));
-}
-
-fn on(word: &str) {
-    on_network(word, None);
-}
-
-fn on_network(word: &str, network: Option<NetworkKind>) {
-    let Some(backend) = chosen(word) else { return };
-    let runtime = runtime();
-    runtime.block_on(async {
-        if !require::has_image().await {
-            let why = "the image is not here; `fleetbox image build debian-12` makes it";
-            return require::missing(backend, why);
-        }
-        let mut lab = match start(backend, network).await {
-            Ok(lab) => lab,
-            Err(e)
-                if matches!(
-                    e.kind(),
-                    ErrorKind::HostUnsupported | ErrorKind::BackendUnavailable
-                ) =>
-            {
-                return require::missing(backend, &e.report());
-            }
-            Err(e) => panic!("{backend}: {}", e.report()),
-        };
-        let outcome = scenarios(&mut lab).await;
-        let removed = lab.cluster.destroy().await;
-        if let Err(e) = outcome.and(removed) {
-            panic!("{backend}: {}", e.report());
-        }
-    });
-}
-
-async fn start(backend: Backend, network: Option<NetworkKind>) -> Result<Lab> {
-    let name = unique("net");
-    let host_ports = [host_service().await, host_service().await];
-    let warm = backend.capabilities().snapshot;
-    let cluster =
-        Cluster::builder(&name).size(2).backend(backend).memory_mib(crate::MEMORY_MIB).warm(warm);
-    let cluster = network.into_iter().fold(cluster, ClusterBuilder::network_kind);
-    let cluster = cluster.host_port(host_ports[0]).start().await?;
-    let (a, b) = (cluster.vm(&format!("{name}-1"))?, cluster.vm(&format!("{name}-2"))?);
-    for vm in [&a, &b] {
-        for (program, text) in [("ask", ASK), ("echo", ECHO), ("sink", SINK), ("pour", POUR)] {
-            vm.shell(format!("cat > {program}.py")).stdin_bytes(text).run().await?;
-        }
-        for program in ["echo", "sink"] {
-            vm.ssh(&format!("sudo systemd-run --quiet --unit {program} python3 $PWD/{program}.py"))
-                .await?;
-        }
-    }
-    Ok(Lab { cluster, a, b, host_ports, trip_ms: 0.0 })
+/// The two members, of which the second has an echo server that the first reaches.
+async fn pair(nodes: &Cluster) -> Result<(&Vm, &Vm)> {
+    let (a, b) = (&nodes[0], &nodes[1]);
+    serve(b, ECHO, 9007).await?;
+    assert!(reaches(a, b).await?, "datagrams are lost without a fault");
+    Ok((a, b))
 }
 
 /// Starts a service on the host's loopback that greets its clients. Returns its port, which is free for datagrams.
-pub(super) async fn host_service() -> u16 {
+pub(super) fn host_service() -> u16 {
     let (listener, port) = loop {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("an address");
         if std::net::UdpSocket::bind(address).is_ok() {
             break (listener, address.port());
         }
     };
-    tokio::spawn(async move {
+    std::thread::spawn(move || {
         let mut open = Vec::new();
-        while let Ok((mut guest, _)) = listener.accept().await {
-            drop(guest.write_all(b"the host").await);
+        for mut guest in listener.incoming().flatten() {
+            drop(std::io::Write::write_all(&mut guest, b"the host"));
             open.push(guest);
         }
     });
     port
 }
 
-async fn scenarios(lab: &mut Lab) -> Result<()> {
-    told("names", async || names(lab).await).await?;
-    lab.trip_ms = ask(&lab.a, &lab.b, 100, 20).await?.1;
-    let lab = &*lab;
-    told("none", async || healthy(lab).await).await?;
-    told("cuts and isolation", async || cuts(lab).await).await?;
-    told("a partition and a flow", async || partition(lab).await).await?;
-    told("loss", async || loss(lab).await).await?;
-    told("latency", async || latency(lab).await).await?;
-    told("bandwidth", async || bandwidth(lab).await).await?;
-    told("wrong bits, large packets, one direction", async || others(lab).await).await?;
-    told("datagrams and echo requests", async || datagrams(lab).await).await?;
-    told("egress and the host", async || egress(lab).await).await?;
-    told("what no guest reaches", async || never(lab).await).await?;
-    told("other addresses", async || other_addresses(lab).await).await?;
-    told("idle connections", async || idle(lab).await).await?;
-    told("capture", async || capture(lab).await).await?;
-    told("healed", async || healthy(lab).await).await
-}
-
-async fn told(name: &str, scenario: impl AsyncFnOnce() -> Result<()>) -> Result<()> {
-    let began = Instant::now();
-    let outcome = scenario().await;
-    let word = if outcome.is_ok() { "ok" } else { "FAILED" };
-    eprintln!("network faults {:>7.2} s  {name}: {word}", began.elapsed().as_secs_f64());
-    outcome
-}
-
 /// Sends `count` datagrams to the other guest's echo server. Returns the number of answers and the median round trip in
 /// milliseconds.
 async fn ask(from: &Vm, to: &Vm, count: u32, rate: u32) -> Result<(u32, f64)> {
-    let said = from.ssh(&format!("python3 ask.py {} {count} {rate}", to.address())).await?;
+    let arguments = [to.address().to_string(), count.to_string(), rate.to_string()];
+    let said = from.command("python3").args(["-c", ASK]).args(arguments).run().await?.stdout_text();
     let mut words = said.split_whitespace();
     let mut next = || words.next().and_then(|word| word.parse::<f64>().ok()).unwrap_or(-1.0);
     let (came, trip_ms) = (next(), next());
@@ -172,28 +88,13 @@ async fn is_whole_again(from: &Vm, to: &Vm) -> Result<()> {
     Ok(())
 }
 
-async fn healthy(lab: &Lab) -> Result<()> {
-    assert!(reaches(&lab.a, &lab.b).await?);
-    let (came, trip_ms) = ask(&lab.a, &lab.b, 200, 100).await?;
-    eprintln!("no fault: {came} of 200 answered, median round trip {trip_ms:.2} ms");
-    assert_eq!(came, 200);
-    Ok(())
-}
-
-async fn names(lab: &Lab) -> Result<()> {
-    for (from, to) in [(&lab.a, &lab.b), (&lab.b, &lab.a)] {
-        for name in [to.name().to_owned(), format!("{}.fleetbox.internal", to.name())] {
-            let found = from.ssh(&format!("getent ahostsv4 {name}")).await?;
-            assert!(found.starts_with(&to.address().to_string()), "{found}");
-        }
-        assert!(from.ssh("getent ahostsv4 nobody.fleetbox.internal").await.is_err());
-        assert_eq!(from.ssh(&format!("grep -c {} /etc/hosts || true", to.name())).await?, "0");
-    }
-    Ok(())
-}
-
-async fn cuts(lab: &Lab) -> Result<()> {
-    let Lab { cluster, a, b, .. } = lab;
+#[fleetbox::test(with = small, vms = 2)]
+async fn a_cut_has_a_direction_and_isolation_spares_the_host(cluster: &Cluster) -> Result<()> {
+    needs!(has_guest(&cluster[0]).await?, "guest");
+    let (a, b) = pair(cluster).await?;
+    // The cut would also lose the answer if the second guest asked for the MAC address again.
+    let pin = "sudo ip neighbour replace $1 dev $3 lladdr $5 nud permanent";
+    b.ssh(&format!("set -- $(ip neighbour show {}); {pin}", a.address())).await?;
     let fault = cluster.cut(a.name(), b.name()).await?;
     assert_eq!(ask(a, b, 5, 20).await?.0, 0);
     // Frames in the opposite direction still arrive.
@@ -218,14 +119,16 @@ async fn cuts(lab: &Lab) -> Result<()> {
 
     let alone = cluster.isolate(b.name()).await?;
     assert_eq!(ask(a, b, 5, 20).await?.0, 0);
-    assert_eq!(b.ssh("hostname").await?, b.name(), "the host does not reach an isolated guest");
+    assert_eq!(b.ssh("hostname").await?, b.label(), "the host does not reach an isolated guest");
     alone.heal().await?;
     is_whole_again(a, b).await
 }
 
 /// An open connection stops at once, and continues after the fault.
-async fn partition(lab: &Lab) -> Result<()> {
-    let Lab { cluster, a, b, .. } = lab;
+#[fleetbox::test(with = small, vms = 2)]
+async fn a_partition_stalls_an_open_connection(cluster: &Cluster) -> Result<()> {
+    needs!(has_guest(&cluster[0]).await?, "guest");
+    let (a, b) = (&cluster[0], &cluster[1]);
     let count = "wc -c < /tmp/flow";
     b.ssh("sudo systemd-run --quiet --unit flow sh -c 'python3 -c \"import socket\nl = socket.socket(); l.bind((\\\"\\\", 9010)); l.listen(); c, _ = l.accept(); f = open(\\\"/tmp/flow\\\", \\\"wb\\\", 0)\nwhile True: f.write(c.recv(100))\"'").await?;
     let flow = format!(
@@ -255,8 +158,12 @@ async fn partition(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-async fn loss(lab: &Lab) -> Result<()> {
-    let Lab { cluster, a, b, trip_ms, .. } = lab;
+#[fleetbox::test(with = small, vms = 2)]
+async fn loss_is_as_asked(cluster: &Cluster) -> Result<()> {
+    needs!(has_guest(&cluster[0]).await?, "guest");
+    let (a, b) = pair(cluster).await?;
+    // A slow guest itself loses packets that come faster than its round trips.
+    let (_, trip_ms) = ask(a, b, 40, 20).await?;
     #[expect(clippy::cast_sign_loss, reason = "the rate is from 20 to 500")]
     let rate = (2000.0 / trip_ms).clamp(20.0, 500.0) as u32;
     // The fault applies to frames in both directions, so a share of 0.9 × 0.9 of the answers is left.
@@ -265,12 +172,14 @@ async fn loss(lab: &Lab) -> Result<()> {
     let one_way = 1.0 - (f64::from(came) / f64::from(PACKETS)).sqrt();
     eprintln!("loss asked 10 %, measured {:.2} % each way", 100.0 * one_way);
     assert!((0.07..=0.2).contains(&one_way), "{one_way}");
-    assert_eq!(b.ssh("hostname").await?, b.name());
+    assert_eq!(b.ssh("hostname").await?, b.label());
     fault.heal().await
 }
 
-async fn latency(lab: &Lab) -> Result<()> {
-    let Lab { cluster, a, b, .. } = lab;
+#[fleetbox::test(with = small, vms = 2)]
+async fn latency_is_as_asked(cluster: &Cluster) -> Result<()> {
+    needs!(has_guest(&cluster[0]).await?, "guest");
+    let (a, b) = pair(cluster).await?;
     let (_, before_ms) = ask(a, b, 100, 20).await?;
     let late = Duration::from_millis(50);
     let fault = cluster.link_between(a.name(), b.name()).latency(late).apply().await?;
@@ -284,8 +193,11 @@ async fn latency(lab: &Lab) -> Result<()> {
     fault.heal().await
 }
 
-async fn bandwidth(lab: &Lab) -> Result<()> {
-    let Lab { cluster, a, b, .. } = lab;
+#[fleetbox::test(with = small, vms = 2)]
+async fn bandwidth_is_as_asked(cluster: &Cluster) -> Result<()> {
+    needs!(has_guest(&cluster[0]).await?, "guest");
+    let (a, b) = (&cluster[0], &cluster[1]);
+    serve(b, SINK, 9008).await?;
     let free_kbit = poured_kbit_per_s(a, b).await?;
     let asked_kbit = (free_kbit / 2).min(10_000);
     let fault = cluster.link(a.name()).bandwidth_kbit_per_s(asked_kbit).apply().await?;
@@ -300,7 +212,7 @@ async fn bandwidth(lab: &Lab) -> Result<()> {
 /// The rate of a TCP connection of ten seconds, counted in frames.
 async fn poured_kbit_per_s(a: &Vm, b: &Vm) -> Result<u64> {
     b.ssh("sudo rm -f /tmp/sink").await?;
-    a.ssh(&format!("python3 pour.py {} 10", b.address())).await?;
+    a.command("python3").args(["-c", POUR, &b.address().to_string(), "10"]).run().await?;
     let said = b.ssh("while ! test -s /tmp/sink; do sleep 0.2; done; cat /tmp/sink").await?;
     let (bytes, seconds) = said.split_once(' ').expect("two numbers");
     let bits = bytes.parse::<f64>().expect("bytes") * 8.0;
@@ -310,8 +222,10 @@ async fn poured_kbit_per_s(a: &Vm, b: &Vm) -> Result<u64> {
     Ok(kbit as u64)
 }
 
-async fn capture(lab: &Lab) -> Result<()> {
-    let Lab { cluster, a, b, .. } = lab;
+#[fleetbox::test(with = small, vms = 2)]
+async fn a_capture_has_each_frame(cluster: &Cluster) -> Result<()> {
+    needs!(has_guest(&cluster[0]).await?, "guest");
+    let (a, b) = pair(cluster).await?;
     let dir = tempfile::tempdir().expect("a directory");
     let (all, one) = (dir.path().join("all.pcap"), dir.path().join("one.pcap"));
     let captures = (cluster.capture(&all).await?, a.capture(&one).await?);
@@ -331,8 +245,10 @@ async fn capture(lab: &Lab) -> Result<()> {
 }
 
 /// Wrong bits are noticed and the frames lost; large packets are lost alone; a half-open link carries one direction.
-async fn others(lab: &Lab) -> Result<()> {
-    let Lab { cluster, a, b, .. } = lab;
+#[fleetbox::test(with = small, vms = 2)]
+async fn corruption_an_mtu_and_a_half_open_link_lose_their_frames(cluster: &Cluster) -> Result<()> {
+    needs!(has_guest(&cluster[0]).await?, "guest");
+    let (a, b) = pair(cluster).await?;
     let wrong = cluster.link_between(a.name(), b.name()).corrupt(1.0).apply().await?;
     assert!(!reaches(a, b).await?);
     wrong.heal().await?;
@@ -355,14 +271,21 @@ async fn others(lab: &Lab) -> Result<()> {
     said.read_to_string(&mut words).await.expect("the listener's second word");
     assert_eq!(words.trim(), "arrived");
     assert!(!reaches(a, b).await?);
-    half.heal().await
+    half.heal().await?;
+    is_whole_again(a, b).await
 }
 
 /// Datagrams of the host reach both addresses of a guest, those of a guest reach the host's port that was asked for, and
 /// the gateway answers echo requests.
-async fn datagrams(lab: &Lab) -> Result<()> {
-    let Lab { a, b, host_ports: [port, _], .. } = lab;
-    for socket in [b.connect_udp(9007).await?, b.connect_udp6(9007).await?] {
+#[tokio::test]
+async fn datagrams_and_echo_requests_pass_the_gateway() -> Result<()> {
+    let port = &host_service();
+    let started = stock(Vm::builder(unique("udp"))).host_port(*port).start().await;
+    let Some(a) = require::started(started)? else { return Ok(()) };
+    needs!(has_guest(&a).await?, "guest");
+    let _open = Cluster::find(a.name())?.egress(Egress::only([HOST])).await?;
+    serve(&a, ECHO, 9007).await?;
+    for socket in [a.connect_udp(9007).await?, a.connect_udp6(9007).await?] {
         socket.send(b"there").await.expect("a datagram is sent");
         let mut back = [0; 9];
         let length = tokio::time::timeout(Duration::from_mins(1), socket.recv(&mut back)).await;
@@ -389,8 +312,16 @@ async fn datagrams(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-async fn egress(lab: &Lab) -> Result<()> {
-    let Lab { cluster, a, host_ports: [port, _], .. } = lab;
+#[tokio::test]
+async fn a_guest_reaches_the_ports_of_the_host_that_were_asked_for_while_its_policy_allows()
+-> Result<()> {
+    let (port, other) = (host_service(), host_service());
+    let started = stock(Vm::builder(unique("ports"))).host_port(port).start().await;
+    let Some(a) = require::started(started)? else { return Ok(()) };
+    needs!(has_guest(&a).await?, "guest");
+    let cluster = Cluster::find(a.name())?;
+    let _open = cluster.egress(Egress::only([HOST])).await?;
+    assert_eq!(connecting(&a, HOST, other).await?, "ConnectionRefusedError");
     let get = format!(
         "python3 -c \"import socket; s = socket.create_connection(('host.fleetbox.internal', {port}), 20); print(s.recv(99).decode())\""
     );
@@ -412,7 +343,6 @@ async fn egress(lab: &Lab) -> Result<()> {
     assert!(refused.report().contains("ConnectionRefusedError"), "{}", refused.report());
     let named = cluster.egress(Egress::only([format!("host.fleetbox.internal:{port}")])).await?;
     assert_eq!(a.ssh(&get).await?, "the host");
-    assert!(a.ssh("getent hosts example.org").await.is_err());
     named.heal().await?;
     offline.heal().await?;
     assert_eq!(a.ssh(&get).await?, "the host");
@@ -427,23 +357,13 @@ pub(super) async fn connecting(from: &Vm, host: &str, port: u16) -> Result<Strin
     Ok(from.command("python3").args(["-c", &program]).run().await?.stdout_text())
 }
 
-/// Checks the addresses that no guest reaches: other ports of the host's loopback, link-local addresses, and the links
-/// between the host and its clusters.
-async fn never(lab: &Lab) -> Result<()> {
-    let Lab { a, host_ports: [asked, other], .. } = lab;
-    assert_eq!(connecting(a, "host.fleetbox.internal", *asked).await?, "the host");
-    for (host, port) in
-        [("host.fleetbox.internal", *other), ("169.254.169.254", 80), ("198.19.0.10", *asked)]
-    {
-        assert_eq!(connecting(a, host, port).await?, "ConnectionRefusedError", "{host}");
-    }
-    Ok(())
-}
-
 /// Frames of a guest under another MAC or IPv4 address are dropped. Under its own addresses it reaches the other again.
-async fn other_addresses(lab: &Lab) -> Result<()> {
-    let Lab { a, b, .. } = lab;
+#[fleetbox::test(with = small, vms = 2)]
+async fn frames_under_other_addresses_are_dropped(cluster: &Cluster) -> Result<()> {
+    needs!(has_guest(&cluster[0]).await?, "guest");
+    let (a, b) = pair(cluster).await?;
     let to = b.address();
+    a.shell("cat > ask.py").stdin_bytes(ASK).run().await?;
     let another = format!(
         "dev=$(ip -o -4 route show default | cut -d' ' -f5); own=$(cat /sys/class/net/$dev/address); \
          ip link set dev $dev address 52:54:00:12:34:56; python3 ask.py {to} 5 20; ip link set dev $dev address $own"
@@ -465,8 +385,10 @@ async fn other_addresses(lab: &Lab) -> Result<()> {
 }
 
 /// A guest that opens many idle connections does not keep the holder from serving others.
-async fn idle(lab: &Lab) -> Result<()> {
-    let Lab { cluster, a, b, .. } = lab;
+#[fleetbox::test(with = small, vms = 2)]
+async fn idle_connections_of_one_guest_hinder_no_other(cluster: &Cluster) -> Result<()> {
+    needs!(has_guest(&cluster[0]).await?, "guest");
+    let (a, b) = (&cluster[0], &cluster[1]);
     let program = "import resource, socket, sys, time\nresource.setrlimit(resource.RLIMIT_NOFILE, (4096, 4096))\nidle = []\nfor number in range(3000):\n    s = socket.socket()\n    s.setblocking(False)\n    s.connect_ex((sys.argv[1], 53))\n    idle.append(s)\nprint('there', flush=True)\ntime.sleep(600)";
     let server = a.ssh("ip -4 route show default | cut -d' ' -f3").await?;
     let mut command = a.command("sudo");

@@ -1,11 +1,11 @@
 //! Owns the scenarios for connections to a guest, and for names in it. They connect to the SSH server, which every
 //! backend's guest has and which sends the first bytes.
 
-use fleetbox::{ErrorKind, Result};
+use fleetbox::{ErrorKind, Result, Vm};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::TcpStream;
 
-use super::bed::Bed;
+use super::has_guest;
 
 const SSH_PORT: u16 = 22;
 /// The discard port (RFC 863), on which no guest listens.
@@ -17,36 +17,36 @@ async fn greets(mut stream: impl AsyncRead + Unpin) {
     assert_eq!(&banner, b"SSH-");
 }
 
-pub(super) async fn a_port_is_reached_through_a_socket(bed: &mut Bed) -> Result<()> {
-    greets(bed.vm().connect(SSH_PORT).await?).await;
+#[fleetbox::test]
+async fn a_port_is_reached_through_a_socket(vm: &Vm) -> Result<()> {
+    greets(vm.connect(SSH_PORT).await?).await;
     Ok(())
 }
 
-pub(super) async fn a_port_nobody_listens_at_is_a_connect_error(bed: &mut Bed) -> Result<()> {
-    let error = bed.vm().connect(REFUSED_PORT).await.unwrap_err();
+#[fleetbox::test]
+async fn a_port_nobody_listens_at_is_a_connect_error(vm: &Vm) -> Result<()> {
+    let error = vm.connect(REFUSED_PORT).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Connect);
     assert!(error.hint_text().is_some());
     Ok(())
 }
 
-pub(super) async fn a_port_is_reached_through_a_loopback_address(bed: &mut Bed) -> Result<()> {
-    let address = bed.vm().forward(SSH_PORT).await?;
+#[fleetbox::test]
+async fn a_port_is_reached_through_a_loopback_address(vm: &Vm) -> Result<()> {
+    let address = vm.forward(SSH_PORT).await?;
     assert!(address.ip().is_loopback());
-    assert_eq!(
-        bed.vm().forward(SSH_PORT).await?,
-        address,
-        "a second call returned another address"
-    );
+    assert_eq!(vm.forward(SSH_PORT).await?, address, "a second call returned another address");
     greets(TcpStream::connect(address).await?).await;
     let everywhere = ([0, 0, 0, 0], 0).into();
-    let error = bed.vm().forward_at(SSH_PORT, everywhere).await.unwrap_err();
+    let error = vm.forward_at(SSH_PORT, everywhere).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidSpec);
     Ok(())
 }
 
-pub(super) async fn connections_at_once_do_not_mix(bed: &mut Bed) -> Result<()> {
-    let address = bed.vm().forward(SSH_PORT).await?;
-    let (one, two) = tokio::join!(bed.vm().connect(SSH_PORT), bed.vm().connect(SSH_PORT));
+#[fleetbox::test]
+async fn connections_at_once_do_not_mix(vm: &Vm) -> Result<()> {
+    let address = vm.forward(SSH_PORT).await?;
+    let (one, two) = tokio::join!(vm.connect(SSH_PORT), vm.connect(SSH_PORT));
     let three = TcpStream::connect(address).await?;
     let (one, two) = (one?, two?);
     assert_ne!(one.local_addr()?, two.local_addr()?);
@@ -66,12 +66,13 @@ asking.sendto(b"\x12\x34\1\0\0\1\0\0\0\0\0\0" + labels + b"\0\0\1\0\1", (server,
 print(socket.inet_ntoa(asking.recv(512)[-4:]))
 "#;
 
-pub(super) async fn the_guest_resolves_its_own_name(bed: &mut Bed) -> Result<()> {
-    let vm = bed.vm();
-    assert!(vm.ssh("getent hosts \"$(hostname)\"").await?.contains(vm.name()));
+#[fleetbox::test]
+async fn the_guest_resolves_its_own_name(vm: &Vm) -> Result<()> {
+    needs!(has_guest(vm).await?, "guest");
+    assert!(vm.ssh("getent hosts \"$(hostname)\"").await?.contains(vm.label()));
     let server = vm.ssh("ip -4 route show default | cut -d' ' -f3").await?;
     let full = format!("{}.fleetbox.internal", vm.name());
-    for name in [vm.name(), &full] {
+    for name in [vm.name(), vm.label(), &full] {
         let asked = vm.command("python3").args(["-c", LOOK_UP, &server, name]).run().await?;
         assert_eq!(asked.stdout_text(), vm.address().to_string(), "{name} by {server}");
     }

@@ -1,22 +1,17 @@
-//! Owns the scenarios for the promises of snapshots, forks and warm starts, run against every backend that can save
-//! machines. Each scenario has machines of its own, all restored from one golden machine.
+//! Owns the scenarios for the promises of snapshots, forks and warm starts.
 
 mod memory;
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use fleetbox::{Backend, Cluster, Egress, ErrorKind, Result, Snapshot, Stdio, Vm, VmBuilder};
+use fleetbox::{Cluster, Egress, ErrorKind, Result, Snapshot, Stdio, Vm};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
-use super::bed::{until, until_within};
-use super::net_faults::{connecting, host_service};
-use super::{chosen, require, runtime, said, told};
-use crate::unique;
+use super::net_faults::{HOST, connecting, host_service};
+use super::shapes::stock;
+use super::{boot_id, booted, has_guest, until, until_within};
+use crate::{require, unique};
 
-/// Memory and processors are those of the fixture scenarios, so both share a golden machine.
-const MEMORY_MIB: u32 = 512;
-const CPUS: u32 = 1;
 /// The most by which a guest's clock may differ from the host's.
 const CLOCK_OFF_MAX_MS: i128 = 50;
 /// The clock is read after this time, because a clock that was set correctly but stands still would be right before.
@@ -27,104 +22,6 @@ const SETTLED: Duration = Duration::from_mins(2);
 /// Prints the guest's addresses, IPv4 first.
 const ADDRESSES: &str = "echo $(ip -o addr show scope global | awk '{print $4}')";
 
-for_each_backend!(conforms: fake, qemu, cloud_hypervisor, vz);
-
-/// Machines of one backend.
-struct Bed {
-    backend: Backend,
-}
-
-impl Bed {
-    fn warm(&self, name: &str) -> VmBuilder {
-        let vm = Vm::builder(name).backend(self.backend).memory_mib(MEMORY_MIB).cpus(CPUS);
-        vm.ephemeral(true).warm(true)
-    }
-
-    fn has_guests(&self) -> bool {
-        self.backend != Backend::Fake
-    }
-}
-
-type Scenario = (&'static str, fn(&Bed) -> super::Running<'_>);
-
-#[rustfmt::skip]
-const SCENARIOS: &[Scenario] = &[
-    ("two_of_one_golden_machine_are_two", |bed| Box::pin(two_of_one_golden_machine_are_two(bed))),
-    ("a_warm_start_is_one_without_a_boot", |bed| Box::pin(a_warm_start_is_one_without_a_boot(bed))),
-    ("a_cluster_of_one_golden_machine_has_its_addresses", |bed| Box::pin(a_cluster_has_its_addresses(bed))),
-    ("a_fork_goes_on_where_it_was_saved", |bed| Box::pin(a_fork_goes_on_where_it_was_saved(bed))),
-    ("memory_is_that_of_one_instant", |bed| Box::pin(memory::it_is_that_of_one_instant(bed))),
-    ("a_reverted_one_is_as_it_was", |bed| Box::pin(a_reverted_one_is_as_it_was(bed))),
-    ("a_formed_cluster_goes_on_elsewhere", |bed| Box::pin(a_formed_cluster_goes_on_elsewhere(bed))),
-    ("what_cannot_be_is_refused", |bed| Box::pin(what_cannot_be_is_refused(bed))),
-];
-
-/// A fork on this backend has the network card of its golden machine, and needs its own for each boot.
-#[test]
-fn vz_boots_a_fork_with_its_own_card() {
-    let Some(backend) = chosen("vz") else { return };
-    let (bed, runtime) = (Bed { backend }, runtime());
-    if let Some(why) = runtime.block_on(cannot_start(&bed)) {
-        return require::missing(backend, &why);
-    }
-    let rebooted = runtime.block_on(async {
-        // The first member has the golden machine's address.
-        let name = unique("pair");
-        let pair =
-            Cluster::builder(&name).size(2).backend(backend).memory_mib(MEMORY_MIB).cpus(CPUS);
-        let pair = pair.ephemeral(true).warm(true).start().await?;
-        pair.vm(&format!("{name}-2"))?.reboot().await?;
-        pair.destroy().await
-    });
-    rebooted.unwrap();
-}
-
-fn conforms(word: &str) {
-    let Some(backend) = chosen(word) else { return };
-    let runtime = runtime();
-    if !backend.capabilities().snapshot {
-        return require::skipped(&format!("{backend} cannot save machines"));
-    }
-    let bed = Bed { backend };
-    if let Some(why) = runtime.block_on(cannot_start(&bed)) {
-        return require::missing(backend, &why);
-    }
-    let mut failures = Vec::new();
-    for (name, scenario) in SCENARIOS {
-        let began = Instant::now();
-        let ran = catch_unwind(AssertUnwindSafe(|| runtime.block_on(scenario(&bed))));
-        let failure = match ran {
-            Ok(Ok(())) => None,
-            Ok(Err(e)) => Some(e.report()),
-            Err(panic) => Some(said(panic.as_ref())),
-        };
-        told(backend, name, began, if failure.is_none() { "ok" } else { "FAILED" });
-        failures.extend(failure.map(|failure| format!("- {name}: {failure}")));
-    }
-    assert!(failures.is_empty(), "{backend}:\n{}", failures.join("\n"));
-}
-
-/// Makes the golden machine. Returns the reason if this host cannot run it.
-async fn cannot_start(bed: &Bed) -> Option<String> {
-    if bed.has_guests() && !require::has_image().await {
-        return Some("the image is not here; `fleetbox image build` makes it".to_owned());
-    }
-    let began = Instant::now();
-    match bed.warm(&unique("golden")).start().await {
-        Err(e)
-            if matches!(e.kind(), ErrorKind::HostUnsupported | ErrorKind::BackendUnavailable) =>
-        {
-            Some(e.report())
-        }
-        started => {
-            let destroyed = started.unwrap().destroy().await;
-            destroyed.unwrap();
-            told(bed.backend, "(a first warm start)", began, "ok");
-            None
-        }
-    }
-}
-
 /// The properties that tell one machine from another.
 async fn identity(vm: &Vm) -> Result<Vec<String>> {
     let line = "hostname; cat /etc/machine-id; cut -d ' ' -f 2 /etc/ssh/ssh_host_ed25519_key.pub; \
@@ -132,20 +29,21 @@ async fn identity(vm: &Vm) -> Result<Vec<String>> {
     Ok(vm.ssh(line).await?.lines().map(str::to_owned).collect())
 }
 
-async fn two_of_one_golden_machine_are_two(bed: &Bed) -> Result<()> {
-    let (first, second) = (unique("fork"), unique("fork"));
-    let (first, second) = tokio::try_join!(bed.warm(&first).start(), bed.warm(&second).start())?;
+#[fleetbox::test]
+async fn two_of_one_golden_machine_are_two(first: Vm) -> Result<()> {
+    let second = stock(Vm::builder(unique("fork"))).start().await?;
     assert!(!booted(&first) && !booted(&second), "a warm start booted");
-    if bed.has_guests() {
+    if has_guest(&first).await? {
+        assert_eq!(boot_id(&first).await?, boot_id(&second).await?, "one of them has booted");
         let (one, other) = tokio::try_join!(identity(&first), identity(&second))?;
-        assert_eq!((one[0].as_str(), other[0].as_str()), (first.name(), second.name()));
+        assert_eq!((one[0].as_str(), other[0].as_str()), (first.label(), second.name()));
         for (what, (one, other)) in
             ["host name", "machine-id", "host key", "randomness"].iter().zip(one.iter().zip(&other))
         {
             assert_ne!(one, other, "{what}");
         }
         // The guest's helper restarts the journal daemon. Until it has ended, journalctl must always get an answer.
-        let asks = "while pgrep -x python3; do sudo journalctl --sync || exit; done";
+        let asks = "while pgrep -f '[p]ython3 -I -S'; do sudo journalctl --sync || exit; done";
         first.ssh(asks).await?;
         for vm in [&first, &second] {
             its_clock_is_right(vm).await?;
@@ -156,35 +54,7 @@ async fn two_of_one_golden_machine_are_two(bed: &Bed) -> Result<()> {
         let (one, other) = tokio::try_join!(first.ssh(since), second.ssh(since))?;
         assert_eq!(one, other, "the user's systemd is not the golden machine's");
     }
-    tokio::try_join!(first.destroy(), second.destroy())?;
-    Ok(())
-}
-
-fn booted(vm: &Vm) -> bool {
-    vm.timings().stages().iter().any(|(stage, _)| stage.as_str() == "firmware")
-}
-
-/// Prints the time of a warm start and of a cold start, each with no other machine running.
-async fn a_warm_start_is_one_without_a_boot(bed: &Bed) -> Result<()> {
-    let mut took = Vec::new();
-    // Without KVM this takes long, and the benchmarks measure it.
-    let kvm = fleetbox::host::check()
-        .await
-        .iter()
-        .any(|check| check.name == "kvm" && check.verdict == fleetbox::host::Verdict::Good);
-    if bed.has_guests() && !kvm {
-        return Ok(());
-    }
-    for warm in [true, false] {
-        let began = Instant::now();
-        let vm = bed.warm(&unique("alone")).warm(warm).start().await?;
-        took.push(began.elapsed().as_secs_f64());
-        assert_eq!(booted(&vm), !warm);
-        vm.destroy().await?;
-    }
-    let backend = bed.backend;
-    eprintln!("{backend} warm start: {:.2} s, cold start of the same: {:.2} s", took[0], took[1]);
-    Ok(())
+    second.destroy().await
 }
 
 async fn its_clock_is_right(vm: &Vm) -> Result<()> {
@@ -258,20 +128,11 @@ fn both(vm: &Vm) -> String {
     format!("{four}/24 fdc5:2eca:8db9::{last}/64")
 }
 
-async fn a_cluster_has_its_addresses(bed: &Bed) -> Result<()> {
-    let name = unique("warm");
-    let cluster = Cluster::builder(&name)
-        .size(2)
-        .backend(bed.backend)
-        .memory_mib(MEMORY_MIB)
-        .cpus(CPUS)
-        .warm(true)
-        .every(|vm| vm.ephemeral(true))
-        .start()
-        .await?;
+#[fleetbox::test(vms = 2)]
+async fn a_cluster_of_one_golden_machine_has_its_addresses(cluster: Cluster) -> Result<()> {
     let vms = cluster.vms();
     assert_ne!(vms[0].address(), vms[1].address());
-    if bed.has_guests() {
+    if has_guest(&vms[0]).await? {
         for vm in &vms {
             let addresses = vm.ssh(ADDRESSES).await?;
             assert_eq!(addresses, both(vm), "{}", vm.name());
@@ -292,15 +153,16 @@ async fn a_cluster_has_its_addresses(bed: &Bed) -> Result<()> {
         let addresses = vms[1].ssh(ADDRESSES).await?;
         assert_eq!(addresses, both(&vms[1]));
     }
-    cluster.destroy().await
+    Ok(())
 }
 
-async fn a_fork_goes_on_where_it_was_saved(bed: &Bed) -> Result<()> {
-    let (name, snapshot) = (unique("saved"), unique("snap"));
-    let port = host_service().await;
-    let vm = bed.warm(&name).host_port(port).start().await?;
+#[tokio::test]
+async fn a_fork_goes_on_where_it_was_saved() -> Result<()> {
+    let (snapshot, port) = (unique("snap"), host_service());
+    let started = stock(Vm::builder(unique("saved"))).egress(Egress::Deny).host_port(port).start();
+    let Some(vm) = require::started(started.await)? else { return Ok(()) };
     vm.ssh("echo before > file").await?;
-    if bed.has_guests() {
+    if has_guest(&vm).await? {
         vm.ssh("sudo systemd-run -q --unit lasting sleep infinity").await?;
     }
     let saved = vm.snapshot(&snapshot).await?;
@@ -312,21 +174,20 @@ async fn a_fork_goes_on_where_it_was_saved(bed: &Bed) -> Result<()> {
         Snapshot::find(&snapshot)?
             .fork(&second)?
             .host_port(80)
-            .egress(Egress::Deny)
+            .egress(Egress::only([HOST]))
             .ephemeral(true)
             .start(),
     )?;
     assert_eq!(forks.0.info().await?.host_ports, [port]);
     assert_eq!(forks.1.info().await?.host_ports, [80, port]);
-    if bed.has_guests() {
-        let reached = async |fork| connecting(fork, "host.fleetbox.internal", port).await;
-        assert_eq!(reached(&forks.0).await?, "the host");
-        assert_ne!(reached(&forks.1).await?, "the host");
+    if has_guest(&vm).await? {
+        assert_eq!(connecting(&forks.0, HOST, port).await?, "ConnectionRefusedError");
+        assert_eq!(connecting(&forks.1, HOST, port).await?, "the host");
     }
     for fork in [&forks.0, &forks.1] {
         assert_eq!(fork.ssh("cat file").await?, "before");
         assert_eq!(fork.ssh("hostname").await?, fork.name());
-        if bed.has_guests() {
+        if has_guest(&vm).await? {
             assert_eq!(fork.ssh("systemctl is-active lasting").await?, "active");
             // The SSH connection that was open when the machine was saved is gone.
             let open = "ss -Htn state established sport = :22 | wc -l";
@@ -336,7 +197,7 @@ async fn a_fork_goes_on_where_it_was_saved(bed: &Bed) -> Result<()> {
         }
     }
     assert_eq!(vm.ssh("cat file").await?, "after");
-    if bed.has_guests() {
+    if has_guest(&vm).await? {
         let pid = "systemctl show -P MainPID lasting";
         assert_eq!(vm.ssh(pid).await?, forks.0.ssh(pid).await?, "the fork has another process");
         is_whole(&vm).await?;
@@ -349,9 +210,9 @@ async fn a_fork_goes_on_where_it_was_saved(bed: &Bed) -> Result<()> {
     Ok(())
 }
 
-async fn a_reverted_one_is_as_it_was(bed: &Bed) -> Result<()> {
+#[fleetbox::test]
+async fn a_reverted_one_is_as_it_was(vm: Vm) -> Result<()> {
     let snapshot = unique("snap");
-    let vm = bed.warm(&unique("reverted")).start().await?;
     vm.ssh("echo before > file && sync").await?;
     let id = vm.ssh("cat /etc/machine-id").await?;
     let saved = vm.snapshot(&snapshot).await?;
@@ -359,17 +220,18 @@ async fn a_reverted_one_is_as_it_was(bed: &Bed) -> Result<()> {
         vm.ssh("echo after > file && sync").await?;
         vm.revert().await?;
         assert_eq!(vm.ssh("cat file").await?, "before");
-        assert_eq!(vm.ssh("hostname").await?, vm.name());
+        assert_eq!(vm.ssh("hostname").await?, vm.label());
         assert_eq!(vm.ssh("cat /etc/machine-id").await?, id);
     }
-    if bed.has_guests() {
+    if has_guest(&vm).await? {
         its_clock_is_right(&vm).await?;
         is_whole(&vm).await?;
     }
     // The disk is based on the first snapshot now, so a second one needs that layer, too.
     let second = vm.snapshot(&unique("snap")).await?;
     vm.revert().await?;
-    let read = if bed.has_guests() { "dd if=file iflag=direct status=none" } else { "cat file" };
+    let read =
+        if has_guest(&vm).await? { "dd if=file iflag=direct status=none" } else { "cat file" };
     assert_eq!(vm.ssh(read).await?, "before");
     vm.destroy().await?;
     second.remove()?;
@@ -392,19 +254,13 @@ const CLIENT: &str = "import socket, sys, time\n\
      open('/tmp/count', 'w').write(str(n))\n \
      time.sleep(0.05)\n";
 
-async fn a_formed_cluster_goes_on_elsewhere(bed: &Bed) -> Result<()> {
+#[tokio::test]
+async fn a_formed_cluster_goes_on_elsewhere() -> Result<()> {
     let (name, other, snapshot) = (unique("formed"), unique("other"), unique("snap"));
-    let cluster = Cluster::builder(&name)
-        .size(2)
-        .backend(bed.backend)
-        .memory_mib(MEMORY_MIB)
-        .cpus(CPUS)
-        .warm(true)
-        .every(|vm| vm.ephemeral(true))
-        .start()
-        .await?;
+    let started = Cluster::builder(&name).size(2).every(stock).start().await;
+    let Some(cluster) = require::started(started)? else { return Ok(()) };
     let vms = cluster.vms();
-    if bed.has_guests() {
+    if has_guest(&vms[0]).await? {
         let run = ["-q", "--unit", "talk", "python3", "-c"];
         vms[0].command("systemd-run").args(run).arg(SERVER).sudo().run().await?;
         let client = ["-q", "--unit", "talk", "-p", "Restart=on-failure", "python3", "-c", CLIENT];
@@ -423,7 +279,7 @@ async fn a_formed_cluster_goes_on_elsewhere(bed: &Bed) -> Result<()> {
         assert_eq!(vm.address(), copy.address());
         assert_eq!(copy.ssh("hostname").await?, copy.name());
     }
-    if bed.has_guests() {
+    if has_guest(&vms[0]).await? {
         for cluster in [&copies, &vms] {
             let before = count(&cluster[1]).await;
             until("more of it", async || count(&cluster[1]).await > before + 3).await;
@@ -450,15 +306,15 @@ async fn count(vm: &Vm) -> u64 {
     vm.ssh("cat /tmp/count").await.ok().and_then(|count| count.parse().ok()).unwrap_or(0)
 }
 
-async fn what_cannot_be_is_refused(bed: &Bed) -> Result<()> {
+#[fleetbox::test(with = |vm| vm.ephemeral(false))]
+async fn what_cannot_be_is_refused(vm: Vm) -> Result<()> {
     let kind = |refused: fleetbox::Error| refused.kind();
     let snapshot = unique("snap");
-    let vm = bed.warm(&unique("refused")).ephemeral(false).start().await?;
     assert_eq!(kind(vm.snapshot("No name").await.unwrap_err()), ErrorKind::InvalidName);
     assert_eq!(kind(vm.revert().await.unwrap_err()), ErrorKind::NotFound);
     let saved = vm.snapshot(&snapshot).await?;
     assert_eq!(kind(vm.snapshot(&snapshot).await.unwrap_err()), ErrorKind::Conflict);
-    let resized = saved.fork(unique("resized"))?.memory_mib(MEMORY_MIB * 2).start().await;
+    let resized = saved.fork(unique("resized"))?.memory_mib(crate::MEMORY_MIB * 2).start().await;
     assert_eq!(kind(resized.unwrap_err()), ErrorKind::InvalidSpec);
     vm.stop_within(Duration::ZERO).await?;
     let stopped = Vm::find(vm.name())?;

@@ -13,7 +13,7 @@ const IMAGE_BYTES: usize = 3 << 20;
 /// A plan with an empty overlay on an image that is full of ones. `None` without QEMU's tools.
 fn plan(durable: bool) -> Option<(TempDir, BootPlan)> {
     if crate::sys::which::which("qemu-io").is_none() {
-        crate::skip::skipped("no qemu-io on PATH");
+        crate::skip::missing("qemu-io");
         return None;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -156,8 +156,7 @@ async fn the_kernels_client_keeps_a_file_system_on_the_disk() -> crate::Result<(
     let mut here =
         images.iter().filter(|image| image.path.is_some() && image.arch == crate::Arch::host());
     if !here.any(|image| image.reference == crate::DEFAULT_IMAGE) {
-        assert!(!crate::testing::required(Backend::Qemu)?, "the image is not here");
-        crate::skip::skipped("the image is not here");
+        crate::skip::unless_required(Backend::Qemu, "the image is not here");
         return Ok(());
     }
     let disk = GuestDisk::serve(&plan).await.unwrap();
@@ -171,6 +170,8 @@ async fn the_kernels_client_keeps_a_file_system_on_the_disk() -> crate::Result<(
     });
     let vm = crate::Vm::builder(format!("nbd-p{port}x")).memory_mib(1024).host_port(port);
     let vm = vm.ephemeral(true).warm(true).start().await?;
+    let cluster = crate::Cluster::find(vm.name())?;
+    let _open = cluster.egress(crate::Egress::only(["host.fleetbox.internal"])).await?;
     let client = ["-c", include_str!("kernel_client.py"), &port.to_string()];
     vm.command("python3").args(client).sudo().timeout(Duration::from_mins(5)).run().await?;
     // The power is cut, so only what the kernel has flushed is in the overlay.

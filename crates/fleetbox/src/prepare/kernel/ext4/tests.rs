@@ -35,7 +35,7 @@ impl Lab {
         std::fs::create_dir(lab.root()).unwrap();
         for name in ["mke2fs", "debugfs", "e2fsck"] {
             if tool(name).arg("-V").stderr(Stdio::null()).status().is_err() {
-                crate::skip::skipped(&format!("no {name}"));
+                crate::skip::missing(name);
                 return None;
             }
         }

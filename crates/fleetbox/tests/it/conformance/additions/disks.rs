@@ -1,9 +1,8 @@
 //! Owns the scenarios for further disks. Their reads and writes go past the guest's cache.
 
-use fleetbox::{Backend, Cluster, Disk, ErrorKind, Result, Vm};
+use fleetbox::{Disk, ErrorKind, Result, Vm};
 
-use super::{start, with_everything};
-use crate::unique;
+use super::{everything, has_guest};
 
 /// udev may still be making a disk's links after a boot.
 const SETTLE: &str = "udevadm settle";
@@ -23,8 +22,9 @@ pub(super) async fn read(vm: &Vm, disk: &str) -> Result<String> {
     Ok(block.trim_end_matches('\0').to_owned())
 }
 
-pub(super) async fn are_as_described(backend: Backend) -> Result<()> {
-    let vm = start(backend).await?;
+#[fleetbox::test(with = everything, allow_health = "I/O error")]
+async fn are_as_described_and_fail_one_by_one(vm: Vm) -> Result<()> {
+    needs!(has_guest(&vm).await?, "guest");
     for (name, columns, values) in [
         ("data", "SIZE,LOG-SEC,PHY-SEC,DISC-MAX,SERIAL", "64T 4096 4096 0B data"),
         ("twice", "SIZE,ROTA,WWN", "64M 1 0x5000c50015ea71ad"),
@@ -50,13 +50,12 @@ pub(super) async fn are_as_described(backend: Backend) -> Result<()> {
     assert_eq!(vm.ssh(working).await?, "1");
     failing.heal().await?;
     assert_eq!(vm.ssh(working).await?, "2");
-    vm.destroy().await
+    Ok(())
 }
 
-pub(super) async fn come_and_go(backend: Backend) -> Result<()> {
-    let pair = Cluster::builder(unique("pair")).size(2).every(|vm| with_everything(vm, backend));
-    let pair = pair.start().await?;
-    let [one, two] = &pair.vms()[..] else { panic!("a pair has two members") };
+#[fleetbox::test(with = everything, allow_health = "I/O error")]
+async fn come_and_go_and_members_share_one(one: &Vm, two: &Vm) -> Result<()> {
+    needs!(has_guest(one).await?, "guest");
     let kind = |refused: Result<String>| refused.unwrap_err().kind();
 
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -85,5 +84,5 @@ pub(super) async fn come_and_go(backend: Backend) -> Result<()> {
     two.attach_disk("both:64M,shared").await?;
     write(one, "both", "hello", false).await?;
     assert_eq!(read(two, "both").await?, "hello");
-    pair.destroy().await
+    Ok(())
 }

@@ -1,11 +1,10 @@
-//! Owns the test that a fork's memory is that of one instant, although the guest keeps writing while it is saved.
+//! Owns the scenarios for the memory of forks.
 
 use std::time::Duration;
 
 use fleetbox::{Result, Vm};
 
-use super::super::bed::until_within;
-use super::Bed;
+use crate::conformance::{has_guest, until_within};
 use crate::unique;
 
 /// The time limit for one round of the writer. An emulated guest needs some seconds for it.
@@ -30,11 +29,10 @@ while True:
         break
 ";
 
-pub(super) async fn it_is_that_of_one_instant(bed: &Bed) -> Result<()> {
-    if !bed.has_guests() {
-        return Ok(());
-    }
-    let vm = bed.warm(&unique("writes")).start().await?;
+/// The guest keeps writing while it is saved.
+#[fleetbox::test]
+async fn it_is_that_of_one_instant(vm: Vm) -> Result<()> {
+    needs!(has_guest(&vm).await?, "guest");
     vm.command("systemd-run")
         .args(["--quiet", "--unit=writes", "--property=RemainAfterExit=yes"])
         .args(["python3", "-c", WRITER])
@@ -48,8 +46,7 @@ pub(super) async fn it_is_that_of_one_instant(bed: &Bed) -> Result<()> {
         fork.destroy().await?;
         saved.remove()?;
     }
-    ends_well(&vm).await?;
-    vm.destroy().await
+    ends_well(&vm).await
 }
 
 async fn ends_well(vm: &Vm) -> Result<()> {

@@ -1,0 +1,178 @@
+//! Owns the scenarios that boot a fork again. A boot is slow, so each checks all that must outlast it. The machine is the
+//! second member of a cluster, whose address and NIC are not those of its golden machine.
+
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use fleetbox::{Backend, Cluster, Result, State, Vm};
+use tokio::net::TcpStream;
+
+use super::clusters::{forgets, greets};
+use super::fixtures::{HostFiles, is_read_only, word};
+use super::shapes::available;
+use super::{boot_id, booted, can, has_guest, until};
+
+/// Installs a copy of the newest kernel as the default of a new menu, as an upgrade does. Leaves a line in the journal,
+/// and a unit that records a polite shutdown.
+const PREPARE: &str = r#"set -e
+version=$(ls /boot | sed -n 's/^vmlinuz-//p' | sort -V | tail -n 1)
+cp "/boot/vmlinuz-$version" "/boot/vmlinuz-$version-copy"
+mkdir -p /boot/grub /var/log/journal
+cat >/boot/grub/grub.cfg <<END
+set default="new"
+menuentry 'old' --id old {
+    linux /boot/vmlinuz-$version ro
+    initrd /boot/initrd.img-$version
+}
+menuentry 'new' --id new {
+    linux /boot/vmlinuz-$version-copy ro fleetbox.mark=new
+    initrd /boot/initrd.img-$version
+}
+END
+systemd-run -q --unit stops --remain-after-exit -p 'ExecStop=/bin/sh -c "touch /var/lib/polite; sync"' true
+logger -t boots noted
+journalctl --flush
+journalctl --sync"#;
+
+/// What a machine was before its boot.
+struct Before {
+    boot_id: String,
+    machine_id: String,
+    address: IpAddr,
+    created_at: String,
+}
+
+impl Before {
+    /// Writes and syncs all that must outlast the boot.
+    async fn of(vm: &Vm) -> Result<Self> {
+        assert_eq!(word(vm).await?, "first");
+        if has_guest(vm).await? {
+            vm.command("sh").args(["-c", PREPARE]).sudo().run().await?;
+        }
+        Ok(Self {
+            boot_id: boot_id(vm).await?,
+            machine_id: vm.ssh("echo kept > kept; sync; cat /etc/machine-id").await?,
+            address: vm.address(),
+            created_at: vm.info().await?.created_at,
+        })
+    }
+
+    /// Checks identity, disk, fixtures, kernel and journal, and whether the guest was shut down.
+    async fn outlasts(&self, vm: &Vm, fixture: &str, was_polite: bool) -> Result<()> {
+        let info = vm.info().await?;
+        assert_eq!((info.state, &info.created_at), (State::Running, &self.created_at));
+        assert_eq!(vm.address(), self.address);
+        assert_ne!(boot_id(vm).await?, self.boot_id);
+        // The login itself checks that the host key is the same.
+        let found = vm.ssh("hostname; cat kept /etc/machine-id").await?;
+        assert_eq!(found, format!("node-2\nkept\n{}", self.machine_id));
+        assert_eq!(word(vm).await?, fixture);
+        if has_guest(vm).await? {
+            is_read_only(vm).await?;
+            assert_eq!(vm.ssh("grep -c ^LABEL=fleetbox /etc/fstab").await?, "5");
+            let arguments = vm.ssh("cat /proc/cmdline").await?;
+            assert!(arguments.contains("fleetbox.mark=new"), "not the default kernel: {arguments}");
+            assert_eq!(vm.ssh("sudo journalctl -q -t boots -o cat").await?, "noted");
+            assert_eq!(vm.ssh("test -e /var/lib/polite").await.is_ok(), was_polite);
+        }
+        Ok(())
+    }
+}
+
+/// Runs a scenario with two machines that stay when they stop.
+fn on_pair(name: &str, body: impl AsyncFnOnce(&Cluster, &HostFiles) -> Result<()>) -> Result<()> {
+    let files = HostFiles::new();
+    let is_durable = name == "power_cut" && available().disk_loss;
+    let test = files.test(&format!("boots::{name}")).vms(2);
+    test.vm(move |vm| vm.ephemeral(false).durable(is_durable))
+        .run(async |nodes: Cluster| body(&nodes, &files).await)
+}
+
+#[test]
+fn a_reboot_keeps_all_and_the_console() -> Result<()> {
+    on_pair("reboot", async |nodes, files| {
+        let vm = &nodes[1];
+        let before = Before::of(vm).await?;
+        let (holder, console) = (vm.info().await?.holder_pid, vm.console_log().await?);
+        vm.ssh("echo unsynced > unsynced").await?;
+        files.say("second");
+        vm.reboot().await?;
+        assert!(vm.console_log().await?.starts_with(&console), "the reboot has erased the console");
+        assert_eq!(vm.info().await?.holder_pid, holder);
+        assert_eq!(vm.ssh("cat unsynced").await?, "unsynced");
+        before.outlasts(vm, "first", true).await?;
+        greets(&nodes[0], &["node-2"]).await
+    })
+}
+
+#[test]
+fn a_reset_keeps_all_that_was_synced_and_resumes_a_paused_one() -> Result<()> {
+    on_pair("reset", async |nodes, _| {
+        let vm = &nodes[1];
+        let (before, boot) = (Before::of(vm).await?, boot_id(&nodes[0]).await?);
+        vm.pause().await?;
+        vm.reset().await?;
+        // The monitor goes on, with the kernel that it has loaded.
+        assert_ne!(boot_id(vm).await?, before.boot_id);
+        assert_eq!(vm.ssh("hostname; cat kept; test ! -e /var/lib/polite").await?, "node-2\nkept");
+        assert_eq!((vm.address(), word(vm).await?), (before.address, "first".to_owned()));
+        assert_eq!(boot_id(&nodes[0]).await?, boot);
+        Ok(())
+    })
+}
+
+#[test]
+fn a_stop_is_polite_even_to_a_paused_one_and_a_start_brings_all_back() -> Result<()> {
+    on_pair("stop", async |nodes, files| {
+        let (first, vm) = (&nodes[0], &nodes[1]);
+        let before = Before::of(vm).await?;
+        let forwarded = vm.forward(22).await?;
+        vm.pause().await?;
+        // An emulated guest needs long to shut down.
+        vm.stop_within(Duration::from_mins(3)).await?;
+        assert_eq!((vm.state().await?, first.state().await?), (State::Stopped, State::Running));
+        vm.stop().await?;
+        assert!(!vm.console_log().await?.is_empty(), "the console has gone with the machine");
+        until("the forwarded port's end", async || TcpStream::connect(forwarded).await.is_err())
+            .await;
+        forgets(first, "node-2").await?;
+        nodes.stop_within(Duration::ZERO).await?;
+        assert_eq!((first.state().await?, nodes.len()), (State::Stopped, 2));
+
+        files.say("second");
+        let again = Vm::start(vm.name()).await?;
+        assert!(booted(&again));
+        // A virtio console begins when the guest has loaded its driver.
+        let is_vz = again.info().await?.backend == Backend::Vz;
+        let early = if is_vz { "Cloud-init" } else { "Linux version" };
+        assert!(String::from_utf8_lossy(&again.console_log().await?).contains(early));
+        before.outlasts(&again, "second", true).await?;
+        again.destroy().await
+    })
+}
+
+#[test]
+fn a_power_cut_takes_one_alone_and_keeps_only_what_was_synced() -> Result<()> {
+    on_pair("power_cut", async |nodes, _| {
+        let (first, vm) = (&nodes[0], &nodes[1].clone());
+        if has_guest(vm).await? {
+            // Otherwise the file system flushes every five seconds.
+            vm.ssh("sudo mount -o remount,commit=600 /").await?;
+        }
+        let before = Before::of(vm).await?;
+        vm.ssh("sync; echo lost > lost").await?;
+        let began = Instant::now();
+        vm.power_cut().await?;
+        assert_eq!(vm.state().await?, State::Stopped);
+        assert!(began.elapsed() < Duration::from_secs(25), "the power cut waited for the guest");
+        vm.power_cut().await?;
+        forgets(first, "node-2").await?;
+
+        let back = nodes.add("node-2").await?;
+        before.outlasts(&back, "first", false).await?;
+        if can(vm).await?.disk_loss {
+            assert_eq!(back.ssh("cat lost || true").await?, "", "a write survived without a flush");
+        }
+        greets(first, &["node-2"]).await
+    })
+}

@@ -1,0 +1,45 @@
+//! Owns the kinds of machines that several tests use. Each kind has one golden machine, so a new kind costs a boot.
+
+use std::sync::LazyLock;
+
+use fleetbox::blocking::Block;
+use fleetbox::{Backend, Capabilities, Nic, VmBuilder};
+
+/// The network that [`small`] machines are on besides the main one, and its MTU.
+pub(super) const BACK: &str = "back";
+pub(super) const BACK_MTU: u32 = 9000;
+/// Where a machine of `CONFORMANCE_IMAGE` has `tests/files`.
+pub(super) const FILES: &str = "/srv/fixture";
+
+/// The image for boots: Debian with few packages, if `./check` has built it.
+pub(crate) static SMALL_IMAGE: LazyLock<&str> = LazyLock::new(|| {
+    let name = "debian-12-small";
+    // The caller's thread may be that of a runtime.
+    let images = std::thread::spawn(|| fleetbox::images::list().block()).join().unwrap().unwrap();
+    if images.iter().any(|image| image.reference == name) { name } else { fleetbox::DEFAULT_IMAGE }
+});
+
+/// What a machine may ask for: fleetbox chooses QEMU for it, unless the environment names a backend.
+pub(super) fn available() -> Capabilities {
+    let named = std::env::var("FLEETBOX_BACKEND").ok().and_then(|word| word.parse().ok());
+    named.unwrap_or(Backend::Qemu).capabilities()
+}
+
+/// A fork like those of `#[fleetbox::test]`.
+pub(crate) fn stock(vm: VmBuilder) -> VmBuilder {
+    vm.memory_mib(crate::MEMORY_MIB).ephemeral(true).warm(true)
+}
+
+/// A machine that boots quickly, with a second NIC and a slot for a third.
+pub(crate) fn small(vm: VmBuilder) -> VmBuilder {
+    let vm = vm.image(*SMALL_IMAGE).memory_mib(512).cpus(1).warm(true);
+    vm.nic(Nic::on(BACK).mtu(BACK_MTU)).nic_slots(available().hot_plug.into())
+}
+
+/// A stock machine, or one of `CONFORMANCE_IMAGE` with a fixture.
+pub(super) fn any_system(vm: VmBuilder) -> VmBuilder {
+    match std::env::var("CONFORMANCE_IMAGE") {
+        Ok(image) => vm.image(image).fixture("tests/files", FILES),
+        Err(_) => vm,
+    }
+}
