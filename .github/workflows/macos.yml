@@ -22,9 +22,9 @@ jobs:
       FLEETBOX_REQUIRE: fake
     steps:
       - uses: actions/checkout@v4
-      - run: cargo clippy --locked --workspace --exclude xtask --all-targets --features unstable-fake -- -D warnings
-      - run: cargo test --locked --workspace --exclude xtask --features unstable-fake --lib --bins
-      - run: cargo test --locked --package fleetbox --features unstable-fake --test it -- ::fake
+      - run: cargo clippy --locked -p fleetbox -p fleetbox-cli -p fleetbox-macros --all-targets --features unstable-fake -- -D warnings
+      - run: cargo test --locked -p fleetbox -p fleetbox-cli -p fleetbox-macros --features unstable-fake --lib --bins
+      - run: FLEETBOX_BACKEND=fake cargo test --locked --package fleetbox --features unstable-fake --test it -- conformance::
       - name: Sign the command, and read the entitlement back
         run: |
           cargo build --locked --package fleetbox-cli
@@ -36,10 +36,9 @@ jobs:
     if: github.event_name == 'workflow_dispatch'
     runs-on: [self-hosted, macOS, ARM64]
     timeout-minutes: 90
-    env:
-      FLEETBOX_REQUIRE: qemu,vz
     steps:
       - uses: actions/checkout@v4
       - run: cargo run --locked --package fleetbox-cli -- doctor
       - run: cargo run --locked --package fleetbox-cli -- image pull debian-12
-      - run: cargo test --locked --package fleetbox --features unstable-fake --test it -- ::qemu ::vz
+      - run: FLEETBOX_BACKEND=qemu FLEETBOX_REQUIRE=qemu cargo test --locked --package fleetbox --test it -- conformance::
+      - run: FLEETBOX_BACKEND=vz FLEETBOX_REQUIRE=vz cargo test --locked --package fleetbox --test it -- conformance::

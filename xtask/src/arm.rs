@@ -44,7 +44,7 @@ pub(crate) fn check(root: &Path, args: &Args) -> Outcome<bool> {
     let mut passed = true;
     for target in &args.targets {
         let mut cargo = tools.cross("test", target);
-        cargo.args(["--workspace", "--exclude", "xtask", "--features", "unstable-fake"]);
+        cargo.args(crate::macos::PRODUCT).args(["--features", "unstable-fake"]);
         cargo.args(["--lib", "--bins", "--no-fail-fast", "--"]).envs(LINTING);
         cargo.args(NOT_EMULATED.iter().chain(TOO_SLOW).flat_map(|test| ["--skip", test]));
         passed &= cargo.status().map_err(Failure::by("cannot run cargo-zigbuild"))?.success();

@@ -4,6 +4,7 @@
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::thread::ScopedJoinHandle;
 
 use crate::failure::{Failure, Outcome};
 use crate::process;
@@ -25,11 +26,8 @@ pub(crate) struct Args {
     /// The targets to run [default: all]
     targets: Vec<String>,
     /// How long to run each target, in minutes
-    #[arg(long, value_name = "N", default_value_t = 1.0)]
+    #[arg(long, value_name = "N", default_value_t = 2.0)]
     minutes: f64,
-    /// If there is no nightly compiler, print a message and succeed
-    #[arg(long)]
-    where_possible: bool,
 }
 
 /// The result of one run.
@@ -51,21 +49,25 @@ pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
         return Err(Failure::new(format!("no target {unknown}; use one of {}", known.join(", "))));
     }
     if process::run(nightly("rustc").arg("--version")).is_err() {
-        let missing = "fuzzing needs a nightly compiler: `rustup toolchain install nightly`";
-        return if args.where_possible {
-            say(&format!("left out: {missing}")).map(|()| true)
-        } else {
-            Err(Failure::new(missing))
-        };
+        return Err(Failure::new("fuzzing needs a nightly compiler")
+            .hint("rustup toolchain install nightly"));
     }
     let chosen = if args.targets.is_empty() { known } else { args.targets.clone() };
     build(root)?;
     say(&row(["target", "executions", "a second", "coverage"], "finding"))?;
     let mut clean = true;
-    for target in chosen {
-        let run = run_one(root, &target, args.minutes)?;
-        clean &= run.finding.is_none();
-        report(&run)?;
+    // A target keeps one processor busy.
+    for targets in chosen.chunks(std::thread::available_parallelism().map_or(1, usize::from)) {
+        let runs: Vec<_> = std::thread::scope(|scope| {
+            let start = |target| scope.spawn(move || run_one(root, target, args.minutes));
+            let threads: Vec<_> = targets.iter().map(String::as_str).map(start).collect();
+            threads.into_iter().map(ScopedJoinHandle::join).collect()
+        });
+        for run in runs {
+            let run = run.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+            clean &= run.finding.is_none();
+            report(&run)?;
+        }
     }
     Ok(clean)
 }

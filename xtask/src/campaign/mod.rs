@@ -63,7 +63,13 @@ pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
 /// Builds the command, with the features that the tests use, and returns its path.
 fn build(root: &Path) -> Outcome<PathBuf> {
     let mut cargo = process::cargo(root);
-    process::run(cargo.args(["build", "--locked", "--workspace", "--all-features", "--bins"]))?;
+    process::run(cargo.args([
+        "build",
+        "--locked",
+        "--workspace",
+        "--all-features",
+        "--all-targets",
+    ]))?;
     let own = std::env::current_exe().map_err(Failure::by("cannot find this program"))?;
     Ok(own.with_file_name("fleetbox"))
 }

@@ -11,6 +11,9 @@ use crate::failure::{Failure, Outcome};
 use crate::process::say;
 
 pub(crate) const TARGETS: [&str; 2] = ["aarch64-apple-darwin", "x86_64-apple-darwin"];
+/// The packages that users build.
+pub(crate) const PRODUCT: [&str; 3] =
+    ["--package=fleetbox", "--package=fleetbox-cli", "--package=fleetbox-macros"];
 /// The oldest macOS on which the command starts.
 const DEPLOYMENT_TARGET: &str = "13.0";
 /// With clippy as the compiler of the workspace's crates, one pass lints and links.
@@ -22,26 +25,37 @@ pub(crate) struct Args {
     /// The targets to build for
     #[arg(value_name = "TARGET", default_values = TARGETS, value_parser = TARGETS)]
     targets: Vec<String>,
-    /// Where a tool is missing, say so and succeed
+    /// Only lint and link the command, which needs no rcodesign
     #[arg(long)]
-    where_possible: bool,
+    link_only: bool,
 }
 
 /// Lints and links the library, the command and their tests, and signs the command.
 pub(crate) fn check(root: &Path, args: &Args) -> Outcome<bool> {
-    let tools = match Toolchain::find(root).and_then(Toolchain::for_macs) {
-        Err(why) if args.where_possible => return say(&format!("skipped: {why}")).map(|()| true),
-        found => found?,
-    };
+    let tools = Toolchain::find(root)?;
+    let tools = if args.link_only { tools } else { tools.for_macs()? };
     for target in &args.targets {
         let mut cargo = tools.cargo(target)?;
-        cargo.args(["--workspace", "--exclude", "xtask", "--all-targets", "--keep-going"]);
         // The features for fuzzing and measuring are for Linux.
-        cargo.args(["--features", "unstable-fake"]).envs(LINTING);
-        let program = signed(&tools, &mut cargo, target, "debug")?;
-        say(&format!("{} is linked, signed and read back", program.display()))?;
+        cargo.args(PRODUCT).args(["--keep-going", "--features", "unstable-fake"]).envs(LINTING);
+        if args.link_only {
+            build(&mut cargo, target)?;
+            say(&format!("the command is linked for {target}"))?;
+        } else {
+            let program = signed(&tools, cargo.arg("--all-targets"), target, "debug")?;
+            say(&format!("{} is linked, signed and read back", program.display()))?;
+        }
     }
     Ok(true)
+}
+
+fn build(cargo: &mut std::process::Command, target: &str) -> Outcome<()> {
+    let status = cargo.status().map_err(Failure::by("cannot run cargo-zigbuild"))?;
+    if status.success() {
+        Ok(())
+    } else {
+        Err(Failure::new(format!("the build for {target} has failed")))
+    }
 }
 
 /// Makes the command for the target, which also serves as `FLEETBOX_HELPER`.
@@ -58,9 +72,7 @@ fn signed(
     target: &str,
     profile: &str,
 ) -> Outcome<PathBuf> {
-    if !cargo.status().map_err(Failure::by("cannot run cargo-zigbuild"))?.success() {
-        return Err(Failure::new(format!("the build for {target} has failed")));
-    }
+    build(cargo, target)?;
     let (dir, name) = (tools.build_dir().join(target).join(profile), format!("fleetbox-{target}"));
     let program = dir.join(&name);
     binary::sign(tools, &dir.join("fleetbox"), &program)?;

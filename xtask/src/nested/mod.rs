@@ -17,9 +17,8 @@ use crate::{bench, process};
 
 /// The variable with the path of the tested cloud-hypervisor, which is not downloaded here.
 const CLOUD_HYPERVISOR: &str = "FLEETBOX_CLOUD_HYPERVISOR";
-/// The tests that run by default: the conformance tests of all backends. The machine does not have the image of the
-/// hardened guest.
-const DEFAULT_TESTS: [&str; 3] = ["conformance", "--skip", "hardened"];
+/// The tests that run by default: the scenarios of every backend.
+const DEFAULT_TESTS: [&str; 1] = ["conformance"];
 /// The oldest major version of QEMU that emulates the virtualization extension well enough.
 const SOUND_QEMU: u32 = 11;
 /// How long an interrupted build of an image may take to clean up.

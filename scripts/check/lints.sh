@@ -1,0 +1,60 @@
+# shellcheck shell=bash
+# The checks of ./check that run no test.
+
+# scripts_in LANGUAGE: prints the files of sh or python that are not exempt.
+scripts_in() {
+    local file
+    git ls-files --cached --others --exclude-standard ':!fuzz/corpus' ':!*.rs' | grep -vxFf scripts/check/exempt.txt |
+        while read -r file; do
+            case $1:$file in
+            sh:*.sh | python:*.py) [ ! -f "$file" ] || echo "$file" ;;
+            *) if head -n 1 "$file" 2>/dev/null | grep -aq "^#!.*$1"; then echo "$file"; fi ;;
+            esac
+        done
+}
+
+# These take seconds, and need no build.
+check_sources() {
+    step 'format and scripts'
+    cargo fmt --all --check
+    cargo fmt --manifest-path fuzz/Cargo.toml --check
+    # It has a lock file of its own, which must match the library's dependencies.
+    cargo metadata --locked --format-version 1 --manifest-path fuzz/Cargo.toml >/dev/null
+    if [ ! -e .git ]; then
+        left_out 'the lints of scripts' 'this is no git checkout'
+        return
+    fi
+    # The files of ./check share variables, so they are checked as a whole, from the one that reads the others.
+    scripts_in sh | grep -v '^scripts/check/' | xargs shellcheck --external-sources
+    shellcheck --external-sources --check-sourced scripts/check/main.sh
+    get_python_linters
+    local -x PYTHONPATH=$tools/linters
+    scripts_in python | xargs "$tools/linters/bin/ruff" check --quiet --no-cache
+    scripts_in python | grep -vE '(^|/)tests/|_test\.py$' |
+        xargs python3 -m mypy --strict --scripts-are-modules --no-error-summary --cache-dir "$tools/linters/cache"
+}
+
+check_code() {
+    step 'tidy and clippy'
+    "$xtask" tidy
+    cargo clippy --locked --workspace --all-targets --all-features -- -D warnings
+}
+
+check_documentation() {
+    step licences
+    get_cargo_tool deny 0.20.2
+    cargo deny --all-features check bans licenses sources
+    # The advisories are on GitHub, which not every host reaches. An old copy is better than none.
+    step advisories
+    if cargo deny fetch db; then
+        cargo deny --all-features check advisories
+    elif compgen -G "${CARGO_HOME:-$HOME/.cargo}/advisory-dbs/*/crates" >/dev/null; then
+        left_out 'new advisories' 'they cannot be fetched'
+        cargo deny --offline --all-features check advisories
+    else
+        left_out advisories 'they cannot be fetched, and none are here'
+    fi
+    step documentation
+    RUSTDOCFLAGS='-D warnings' cargo doc --quiet --locked --workspace --all-features --no-deps
+    libtest documentation cargo test --locked --workspace --all-features --doc
+}

@@ -1,0 +1,105 @@
+# shellcheck shell=bash
+# The parts of ./check, which its header describes.
+
+PARTS=(hardened macos slow switch boots container vz arm nested machines campaign fuzz fresh)
+
+part_slow() {
+    get_test_images
+    step 'the slow boots'
+    FLEETBOX_REQUIRE=qemu nextest slow "$SLOW"
+}
+
+part_boots() {
+    get_test_images
+    build_image debian-12-etcd debian-12 --include etcd-server,etcd-client
+    step 'more boots, and etcd'
+    FLEETBOX_REQUIRE=qemu nextest boots "$BOOTS | package(etcd-raft)" --run-ignored all
+}
+
+part_switch() {
+    get_test_images
+    step 'clusters and their faults on the switch'
+    # One scenario for each job of the switch. The part `container` runs all of them on it.
+    local jobs='members_reach|a_network_breaks|a_nic_comes|a_cut_has|latency_is|a_capture|datagrams_and|other_addresses|a_policy_opens'
+    FLEETBOX_NETWORK=switch FLEETBOX_REQUIRE=qemu nextest switch "$SCENARIOS & test(/$jobs/)"
+}
+
+part_hardened() {
+    step 'the hardened guest'
+    build_image debian-13-hardened debian-13 \
+        --include sudo-rs,rust-coreutils,nftables,locales,selinux-policy-default,selinux-utils,policycoreutils
+    "$fleetbox" image build --file crates/fleetbox/tests/it/conformance/hardened.image --as hardened --memory 1G
+    CONFORMANCE_IMAGE=hardened FLEETBOX_REQUIRE=qemu \
+        nextest hardened "$SCENARIOS & test(/::(hardened|commands|files)::/)" --run-ignored all
+}
+
+part_macos() {
+    step 'the link for macOS'
+    scripts/macos-tools --link-only
+    "$xtask" check-macos --link-only aarch64-apple-darwin
+}
+
+part_container() {
+    if [ "$(id -u)" != 0 ]; then
+        say 'only root makes the sandbox of the part container'
+        return 1
+    fi
+    get_test_images
+    step 'the scenarios as in a container'
+    libtest container-qemu scripts/other-hosts container
+}
+
+part_vz() {
+    get_test_images
+    step 'the backend vz, with QEMU in the place of the framework'
+    FLEETBOX_HELPER=$PWD/scripts/emulated-vz FLEETBOX_NAMESPACES=off FLEETBOX_NETWORK=switch \
+        FLEETBOX_BACKEND=vz FLEETBOX_REQUIRE=vz nextest vz "$SCENARIOS"
+    step 'the tests and the signed command for macOS'
+    more_packages=/usr/bin/llvm-objdump:llvm install_packages
+    scripts/macos-tools
+    "$xtask" check-macos aarch64-apple-darwin
+}
+
+part_arm() {
+    step 'aarch64 guests'
+    more_packages="/usr/bin/qemu-system-aarch64:qemu-system-arm /usr/bin/qemu-aarch64-static:qemu-user-static" install_packages
+    libtest arm-guests scripts/other-hosts arm
+    step 'aarch64 hosts'
+    if [ -e /lib/ld-linux-aarch64.so.1 ]; then
+        libtest arm-hosts scripts/other-hosts linux
+    else
+        left_out 'aarch64 hosts' 'they need libc6:arm64'
+    fi
+}
+
+part_nested() {
+    get_test_images
+    step 'both monitors on KVM'
+    libtest nested scripts/user-path kvm
+}
+
+part_machines() {
+    get_test_images
+    step 'own kernels, live mounts, Secure Boot, RAID and multipath'
+    libtest machines scripts/more-machines ${assume_yes:+--yes}
+    step "Debian 13, long chains of forks, and the compiler's errors"
+    build_image debian-13 debian-13
+    FLEETBOX_REQUIRE=qemu nextest more "$DEBIAN_13 | test(/mistakes_are_named|eleventh_generation|a_panic_before_a_reboot/)" \
+        --run-ignored all
+}
+
+part_campaign() {
+    get_test_images
+    step 'kills at random moments'
+    "$xtask" campaign
+}
+
+part_fuzz() {
+    step 'fuzzing, each target for two minutes'
+    "$xtask" fuzz --minutes 2
+}
+
+part_fresh() {
+    step 'a new project, the packaged crates and the installed command'
+    FLEETBOX_EGRESS='' libtest fresh scripts/user-path likeness crates project commands
+}

@@ -1,0 +1,66 @@
+# shellcheck shell=bash
+# The runs of tests in ./check. Each leaves its report in $results, for count.py.
+
+SCENARIOS='binary_id(fleetbox::it) & test(/^conformance::/)'
+# The tests that boot for a single promise, in the parts `slow` and `boots`.
+SLOW='test(/an_ordinary_user_boots|a_hidden_kernel|^diagnose::(an_emergency|a_cloud_init)/)'
+BOOTS='test(/a_reset_keeps|also_after_a_power_cut|single_faults|another_cloud/)
+    | test(/^diagnose::(an_image_without|a_missing_shell|a_guest_without|an_sshd)/)'
+# The example's cases for another image. The part `machines` runs them.
+DEBIAN_13='package(tallyd) & test(debian_13)'
+
+# nextest NAME FILTERSET [OPTION...]: runs tests. Guests often wait, so one test more than there are processors keeps all busy.
+nextest() {
+    printf '[profile.default.junit]\npath = "%s"\nstore-success-output = true\n' "$results/$1.xml" >"$results/$1.toml"
+    cargo nextest run --locked --cargo-quiet --workspace --all-features --tool-config-file "check:$results/$1.toml" \
+        --test-threads $(($(getconf _NPROCESSORS_ONLN) + 1)) --final-status-level fail -E "$2" "${@:3}"
+}
+
+# libtest NAME COMMAND...: runs a command whose tests report as those of `cargo test` do.
+libtest() { "${@:2}" 2>&1 | tee "$results/$1.log"; }
+
+test_without_machines() {
+    step 'tests without machines'
+    # An empty state root has no image. The tests of the API would fetch one; all others download from local servers.
+    local api='binary_id(fleetbox::it) | package(tallyd)'
+    export FLEETBOX_HOME=$results/state FLEETBOX_REQUIRE=fake
+    nextest units "not ($api)" --status-level fail
+    FLEETBOX_OFFLINE=1 nextest api "($api) - ($SCENARIOS)" --status-level fail
+}
+
+# test_scenarios_on BACKEND
+test_scenarios_on() {
+    step "the scenarios on $1"
+    FLEETBOX_BACKEND=$1 FLEETBOX_REQUIRE=$1 nextest "$1" "$SCENARIOS" --status-level fail
+}
+
+test_features() {
+    step tests
+    FLEETBOX_REQUIRE=fake,qemu nextest tests "not ($SLOW | $BOOTS | $DEBIAN_13)"
+    # With KVM fleetbox has chosen cloud-hypervisor for most scenarios.
+    if "$fleetbox" doctor -o json | tr -d ' \n' | grep -q '"name":"kvm","verdict":"good"'; then test_scenarios_on qemu; fi
+}
+
+# Runs tests as `cargo test` does, in the ways of a team and of users without root.
+test_as_others() {
+    step 'the workspace of a team'
+    get_coverage || left_out coverage 'cargo-llvm-cov is not installed'
+    FLEETBOX_REQUIRE=qemu PATH=${fleetbox%/*}:$PATH libtest team examples/team/test debian_12
+
+    step 'one golden machine for all processes'
+    local booted
+    FLEETBOX_HOME=$results/state FLEETBOX_BACKEND=fake FLEETBOX_REQUIRE=fake \
+        nextest attribute 'binary_id(fleetbox::it) & test(/^attribute::/)' --status-level fail
+    booted=$(grep -c 'boots once, to be ready' "$results/attribute.xml" || true)
+    [ "$booted" = 1 ] || { say "$booted machines booted to be ready for others, not 1" && false; }
+
+    step 'the scenarios on fake, without root'
+    # An empty state root has no images, which would be copied.
+    export FLEETBOX_HOME=$results/empty FLEETBOX_BACKEND=fake FLEETBOX_REQUIRE=fake
+    if [ "$(id -u)" = 0 ] && scripts/sandbox --desktop /bin/true && scripts/sandbox /bin/true; then
+        libtest desktop scripts/other-hosts desktop
+        libtest container scripts/other-hosts container
+    else
+        left_out 'the scenarios of other users' 'only root makes their sandboxes'
+    fi
+}

@@ -1,0 +1,83 @@
+# shellcheck shell=bash
+# What ./check needs of a host: packages, tools in the target directory, and images in the state root of the tests.
+
+# prepare QUICK: installs the packages, and sets the variables of all steps.
+prepare() {
+    more_packages="/bin/ps:procps /bin/ip:iproute2 /usr/bin/python3:python3 /usr/bin/shellcheck:shellcheck /usr/bin/openssl:openssl"
+    python3 -m pip --version >/dev/null 2>&1 || more_packages+=" /usr/bin/pip3:python3-pip"
+    # Unit tests run sshd on sockets of their own. Where systemd runs, the package would also start it on port 22.
+    [ -d /run/systemd/system ] || more_packages+=" /usr/sbin/sshd:openssh-server"
+    if [ -z "$1" ]; then
+        more_packages+=" /usr/bin/rsync:rsync /usr/bin/ansible:ansible-core /usr/lib/python3/dist-packages/paramiko:python3-paramiko"
+        more_packages+=" /usr/lib/openssh/sftp-server:openssh-sftp-server /usr/sbin/nft:nftables /usr/bin/swtpm:swtpm"
+    fi
+    if [ -z "$1" ] && [ "$(uname -m)" = x86_64 ]; then
+        more_packages+=" /usr/share/OVMF/OVMF_CODE_4M.fd:ovmf /usr/lib/grub/x86_64-efi-signed/grubx64.efi.signed:grub-efi-amd64-signed"
+        more_packages+=" /usr/sbin/sfdisk:fdisk /usr/sbin/mkfs.vfat:dosfstools /usr/bin/mcopy:mtools"
+    fi
+    prepare_host
+    open_tun
+    # Root's sshd needs this directory, which its service would make.
+    [ "$(id -u)" != 0 ] || mkdir -p /run/sshd
+    local target
+    target=$(target_dir)
+    tools=$target/tools fleetbox=$target/debug/fleetbox xtask=$target/debug/xtask
+    # These are the settings of .cargo/config.toml, for the programs that cargo does not run.
+    export PATH=$tools/bin:$PATH FLEETBOX_HOME=$PWD/target/state FLEETBOX_EGRESS=deny FLEETBOX_PAUSE=no
+    unset FLEETBOX_BACKEND FLEETBOX_NETWORK CONFORMANCE_IMAGE
+    if [ -z "$1" ] && [ "$(id -u)" != 0 ] && [ ! -d "$FLEETBOX_HOME/cache/images" ]; then
+        agreed 'use sudo to build an image like the published debian-12?' && as_root true && may_sudo=1
+    fi
+    get_cargo_tool nextest 0.9.132
+}
+
+# get_cargo_tool NAME VERSION: unless the host has cargo-NAME, gets conda-forge's, or else builds it, which takes minutes.
+get_cargo_tool() {
+    cargo "$1" --version >/dev/null 2>&1 && return
+    if command -v micromamba >/dev/null && micromamba create -q -y -p "$tools/$1" -c conda-forge "cargo-$1"; then
+        mkdir -p "$tools/bin" && ln -sf "../$1/bin/cargo-$1" "$tools/bin/" && return
+    fi
+    cargo install --quiet --locked --debug --version "$2" --root "$tools" --target-dir "$tools/build" "cargo-$1"
+    rm -rf "$tools/build"
+}
+
+get_python_linters() {
+    [ -x "$tools/linters/bin/mypy" ] ||
+        python3 -m pip install --quiet --disable-pip-version-check --target "$tools/linters" 'ruff==0.14.*' 'mypy==1.18.*'
+}
+
+# The tools that merge coverage must be of the compiler's LLVM.
+get_coverage() {
+    cargo llvm-cov --version >/dev/null 2>&1 && return
+    local llvm bin
+    llvm=$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
+    bin=$tools/llvm-$llvm/bin
+    if [ ! -x "$bin/llvm-cov" ]; then
+        command -v micromamba >/dev/null || return
+        micromamba create -q -y -p "${bin%/bin}" -c conda-forge cargo-llvm-cov "llvm-tools=$llvm" || return
+    fi
+    export PATH=$PATH:$bin LLVM_COV=$bin/llvm-cov LLVM_PROFDATA=$bin/llvm-profdata
+}
+
+# build_image NAME ARGUMENT...: builds the image unless it is here.
+build_image() {
+    has_image "$fleetbox" "$1" || "$fleetbox" image build --as "$@"
+}
+
+# No image is downloaded, so that all hosts test the same ones. debian-12 is the likeness of the published image.
+get_test_images() {
+    step images
+    build_image debian-12-small debian-12 &
+    local small=$!
+    if has_image "$fleetbox" debian-12; then
+        :
+    elif [ "$(uname -m)" = x86_64 ] && [[ $(id -u) = 0 || ${may_sudo:-} ]] && as_root true; then
+        as_root "$xtask" likeness debian-12
+        as_root chown -R "$(id -u):$(id -g)" target/likeness
+        "$fleetbox" image import target/likeness/debian-12.qcow2 debian-12
+    else
+        "$fleetbox" image build debian-12
+    fi
+    wait "$small"
+    [ -e target/likeness/debian-12.qcow2 ] || left_out 'the likeness of the published image' 'only root builds it, on x86-64'
+}
