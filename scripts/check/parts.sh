@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # The parts of ./check, which its header describes.
 
-PARTS=(hardened macos slow switch boots container vz arm nested machines campaign fuzz fresh)
+PARTS=(hardened macos slow switch long container vz arm nested machines campaign fuzz fresh)
 
 part_slow() {
     get_test_images
@@ -9,11 +9,11 @@ part_slow() {
     FLEETBOX_REQUIRE=qemu nextest slow "$SLOW"
 }
 
-part_boots() {
+part_long() {
     get_test_images
     build_image debian-12-etcd debian-12 --include etcd-server,etcd-client
-    step 'more boots, and etcd'
-    FLEETBOX_REQUIRE=qemu nextest boots "$BOOTS | package(etcd-raft)" --run-ignored all
+    step 'more boots, long recipes, and etcd'
+    FLEETBOX_REQUIRE=qemu nextest long "$LONG | package(etcd-raft)" --run-ignored all
 }
 
 part_switch() {

@@ -2,10 +2,11 @@
 # The runs of tests in ./check. Each leaves its report in $results, for count.py.
 
 SCENARIOS='binary_id(fleetbox::it) & test(/^conformance::/)'
-# The tests that boot for a single promise, in the parts `slow` and `boots`.
+# The parts `slow` and `long` run these: tests that boot for a single promise, and long ones that scenarios overlap.
 SLOW='test(/an_ordinary_user_boots|a_hidden_kernel|^diagnose::(an_emergency|a_cloud_init)/)'
-BOOTS='test(/a_reset_keeps|also_after_a_power_cut|single_faults|another_cloud/)
-    | test(/^diagnose::(an_image_without|a_missing_shell|a_guest_without|an_sshd)/)'
+LONG='test(/a_reset_keeps|also_after_a_power_cut|single_faults|another_cloud/)
+    | test(/^diagnose::(an_image_without|a_missing_shell|a_guest_without|an_sshd)/)
+    | test(/^recipes::(first::all_five|plan::|setup::|snapshots::|wireguard::)|^user_path::(a_test_is|a_cluster_of)/)'
 # The example's cases for another image. The part `machines` runs them.
 DEBIAN_13='package(tallyd) & test(debian_13)'
 
@@ -36,7 +37,7 @@ test_scenarios_on() {
 
 test_features() {
     step tests
-    FLEETBOX_REQUIRE=fake,qemu nextest tests "not ($SLOW | $BOOTS | $DEBIAN_13)"
+    FLEETBOX_REQUIRE=fake,qemu nextest tests "not ($SLOW | $LONG | $DEBIAN_13)"
     # With KVM fleetbox has chosen cloud-hypervisor for most scenarios.
     if "$fleetbox" doctor -o json | tr -d ' \n' | grep -q '"name":"kvm","verdict":"good"'; then test_scenarios_on qemu; fi
 }

@@ -21,6 +21,9 @@ prepare() {
     [ "$(id -u)" != 0 ] || mkdir -p /run/sshd
     local target
     target=$(target_dir)
+    # cargo marks the directory only if it makes it itself, and fleetbox finds the place for bundles by the mark.
+    mkdir -p "$target"
+    [ -e "$target/CACHEDIR.TAG" ] || echo 'Signature: 8a477f597d28d172789f06886806bc55' >"$target/CACHEDIR.TAG"
     tools=$target/tools fleetbox=$target/debug/fleetbox xtask=$target/debug/xtask
     # These are the settings of .cargo/config.toml, for the programs that cargo does not run.
     export PATH=$tools/bin:$PATH FLEETBOX_HOME=$PWD/target/state FLEETBOX_EGRESS=deny FLEETBOX_PAUSE=no

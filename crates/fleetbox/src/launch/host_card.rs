@@ -50,7 +50,7 @@ mod tests {
 
     #[test]
     fn a_card_is_refused_where_it_would_break_a_promise() {
-        let request = VmBuilder::new("web".to_owned()).request().unwrap();
+        let request = VmBuilder::new("web".to_owned()).egress(Egress::Allow).request().unwrap();
         let mut request = StartRequest { host_routable: true, ..request };
         assert!(is_asked(&request, Backend::Vz) && !is_asked(&request, Backend::Qemu));
         check(&request, None).unwrap();

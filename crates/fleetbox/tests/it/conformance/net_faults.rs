@@ -12,8 +12,8 @@ use super::shapes::{small, stock};
 use crate::{require, unique};
 
 pub(super) const HOST: &str = "host.fleetbox.internal";
-/// The number of packets that a guest sends to measure loss or delay.
-const PACKETS: u32 = 5000;
+/// The number of packets that a guest sends to measure loss. The bounds of the test are five standard deviations away.
+const PACKETS: u32 = 1500;
 
 /// Sends numbered datagrams to the echo server of another guest. Prints the number of answers and the median round trip
 /// in milliseconds.
