@@ -19,8 +19,8 @@ part_long() {
 part_switch() {
     get_test_images
     step 'clusters and their faults on the switch'
-    # One scenario for each job of the switch. The part `container` runs all of them on it.
-    local jobs='members_reach|a_network_breaks|a_nic_comes|a_cut_has|latency_is|a_capture|datagrams_and|other_addresses|a_policy_opens'
+    # These share a golden machine, which is not that of the other network. The part `container` runs all on the switch.
+    local jobs='members_reach|a_network_breaks|a_nic_comes|a_cut_has|latency_is|a_capture|other_addresses'
     FLEETBOX_NETWORK=switch FLEETBOX_REQUIRE=qemu nextest switch "$SCENARIOS & test(/$jobs/)"
 }
 
