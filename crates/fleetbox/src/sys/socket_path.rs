@@ -4,6 +4,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use super::short_link::ShortLink;
 use super::system::files::ShortPath;
 
 /// The size of `sockaddr_un.sun_path` without its final NUL, in bytes: 107 on Linux, 103 on macOS.
@@ -13,20 +14,32 @@ const ADDRESS_BYTES_MAX: usize =
 /// A path by which the kernel finds a socket while this exists.
 pub(crate) struct SocketPath {
     path: PathBuf,
-    _dir: Option<ShortPath>,
+    _dir: Option<Box<dyn Send + Sync>>,
 }
 
 impl SocketPath {
-    /// The path itself if it is short enough, else a short way to the same place.
+    /// The path itself if it is short enough, else a short way to the same place for this process.
     pub(crate) fn of(path: &Path) -> io::Result<Self> {
+        Self::by(path, |dir| ShortPath::to(dir).map(|short| (short.path.clone(), short)))
+    }
+
+    /// The same for other processes, too.
+    pub(crate) fn for_monitor(path: &Path) -> io::Result<Self> {
+        Self::by(path, |dir| ShortLink::to(dir).map(|short| (short.path.clone(), short)))
+    }
+
+    fn by<T: Send + Sync + 'static>(
+        path: &Path,
+        shorten: fn(&Path) -> io::Result<(PathBuf, T)>,
+    ) -> io::Result<Self> {
         let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(io::ErrorKind::InvalidInput.into());
         };
         if path.as_os_str().len() <= ADDRESS_BYTES_MAX {
             return Ok(Self { path: path.to_owned(), _dir: None });
         }
-        let dir = ShortPath::to(dir)?;
-        Ok(Self { path: dir.path.join(name), _dir: Some(dir) })
+        let (short, dir) = shorten(dir)?;
+        Ok(Self { path: short.join(name), _dir: Some(Box::new(dir)) })
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -50,6 +63,9 @@ mod tests {
             let path = dir.join("holder.sock");
             let listener = UnixListener::bind(SocketPath::of(&path).unwrap().path()).unwrap();
             assert!(path.exists(), "{length}");
+            let short = SocketPath::for_monitor(&path).unwrap();
+            let seen = std::process::Command::new("test").arg("-S").arg(short.path()).status();
+            assert!(seen.unwrap().success(), "another process does not find it: {length}");
             let mut ours = UnixStream::connect(SocketPath::of(&path).unwrap().path()).unwrap();
             ours.write_all(b"x").unwrap();
             let mut byte = [0];

@@ -52,7 +52,7 @@ impl GuestDisk {
         nofollow::make_dirs(&plan.scratch)?;
         let path = plan.scratch.join("nbd");
         absent_is_none(nofollow::remove_file(&path))?;
-        let socket = SocketPath::of(&path)?;
+        let socket = SocketPath::for_monitor(&path)?;
         let listener = UnixListener::bind(socket.path())?;
         let shared = Arc::new(SharedDisk {
             cache: Mutex::new(Some(Cache::new(disk, size_bytes))),

@@ -2,11 +2,12 @@
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustix::fs::OFlags;
 use rustix::process::{Resource, getrlimit};
-use tempfile::TempDir;
+
+pub(crate) use crate::sys::short_link::ShortLink as ShortPath;
 
 /// Opens a directory in order to reach its entries.
 pub(crate) const PLACE: OFlags = OFlags::RDONLY;
@@ -39,22 +40,6 @@ pub(crate) fn make_hole(file: impl AsFd, offset: u64, bytes: u64) -> io::Result<
     // SAFETY: the fd is open, and the structure lives through the call.
     let made = unsafe { libc::fcntl(file.as_fd().as_raw_fd(), libc::F_PUNCHHOLE, &raw const hole) };
     if made < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
-}
-
-/// A short path to a directory, which works while this exists.
-pub(crate) struct ShortPath {
-    pub path: PathBuf,
-    _link: TempDir,
-}
-
-impl ShortPath {
-    /// The way through a link in a private directory. The directory for temporary files would have a long path, too.
-    pub(crate) fn to(dir: &Path) -> io::Result<Self> {
-        let link = tempfile::Builder::new().prefix("fleetbox").tempdir_in("/tmp")?;
-        let path = link.path().join("d");
-        std::os::unix::fs::symlink(dir, &path)?;
-        Ok(Self { path, _link: link })
-    }
 }
 
 /// Whether the path is on a file system that is mounted with `noexec`.
