@@ -51,6 +51,8 @@ const FLOORS: &[&str] = &[
     "derive",
     "timeline",
     "prune",
+    "unusable",
+    "deprecated",
     "health",
     "wait",
     "bundle",

@@ -102,7 +102,7 @@ impl Crate {
         place: &Place,
     ) -> Outcome<()> {
         self.modules.entry(place.clone()).or_default();
-        for item in items.iter().filter(|item| !is_for_tests(item)) {
+        for item in items.iter().filter(|item| !is_for_tests(item) && !is_former_name(item)) {
             if let Some(name) = name_of(item) {
                 self.name(place, name, Named::Item);
             }
@@ -321,6 +321,11 @@ fn name_of(item: &Item) -> Option<String> {
         _ => return None,
     };
     Some(ident.to_string())
+}
+
+/// Whether the item keeps a path that a release had, wherever its type is now.
+fn is_former_name(item: &Item) -> bool {
+    matches!(item, Item::Type(alias) if alias.attrs.iter().any(|attr| attr.path().is_ident("deprecated")))
 }
 
 /// Whether the item exists only in tests.

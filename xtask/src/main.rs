@@ -1,7 +1,8 @@
 //! Owns the project's chores: `tidy` checks rules about the source, `bench` measures performance, `campaign` kills processes
 //! at random moments, `catalog` refreshes the pinned images, `fuzz` runs the fuzz targets, `nested` runs the tests on a
 //! working KVM, `likeness` builds images like published ones, `check-arm` tests for aarch64 Linux, `check-macos` links for
-//! Macs, and `release` builds what users install. Nothing here is part of a release.
+//! Macs, `release` builds what users install, and `releases` holds today's code against the releases.
+//! Nothing here is part of a release.
 
 mod arm;
 mod bench;
@@ -16,6 +17,7 @@ mod macos;
 mod nested;
 mod process;
 mod release;
+mod releases;
 mod tidy;
 
 use std::path::PathBuf;
@@ -53,6 +55,9 @@ enum Task {
     CheckMacos(macos::Args),
     /// Build the commands for Linux and macOS and the Debian packages, with checksums, in target/dist
     Release(release::Args),
+    /// Keep samples of a release in `releases/`, and hold today's code against them
+    #[command(subcommand)]
+    Releases(releases::Task),
     /// Build an image like a published one from Debian's packages, in target/likeness
     Likeness(likeness::Args),
 }
@@ -67,6 +72,7 @@ fn main() -> ExitCode {
         Task::CheckArm(args) => arm::check(&root(), &args),
         Task::CheckMacos(args) => macos::check(&root(), &args),
         Task::Release(args) => release::run(&root(), &args),
+        Task::Releases(task) => releases::run(&root(), &task),
         Task::Likeness(args) => likeness::run(&root(), &args),
         Task::Nested(args) => nested::run(&root(), &args),
     };

@@ -221,7 +221,8 @@ fn check_type_names(sources: &[Source], findings: &mut Findings) {
     for Source { path, text } in sources.iter().filter(|source| counts(&source.path)) {
         // Associated types are indented, and so are the enums in `words!`.
         let is_type = |(at, line): &(usize, &str)| {
-            text_line(text, *at).starts_with(line) || line.contains("enum ")
+            let is_former = *at > 1 && text_line(text, at - 1).starts_with("#[deprecated");
+            !is_former && (text_line(text, *at).starts_with(line) || line.contains("enum "))
         };
         for (number, line) in code(text).filter(is_type) {
             if let Some(name) = type_name(line) {

@@ -9,6 +9,8 @@ pub(crate) mod image;
 pub(crate) mod machine;
 pub(crate) mod net;
 pub(crate) mod process;
+#[cfg(test)]
+mod released;
 pub(crate) mod snapshot;
 pub(crate) mod start;
 pub(crate) mod usage;
@@ -111,7 +113,7 @@ pub(crate) enum Command {
     /// Delete machines and their disks
     #[command(visible_aliases = ["remove", "destroy", "delete"], after_help = examples::RM)]
     Rm(Rm),
-    /// Clean up leftovers of killed processes and list what was removed
+    /// Remove and list leftovers of killed processes, and unusable golden machines
     #[command(after_help = examples::PRUNE)]
     Prune(Output),
     /// Save running machines and revert them; list and delete snapshots

@@ -22,7 +22,7 @@ impl Display {
     }
 
     /// The progress sink for the machine or image called `name`.
-    pub(crate) fn sink(&self, name: &str) -> impl Fn(Progress) + Send + Sync + 'static {
+    pub(crate) fn sink(&self, name: &str) -> impl Fn(Progress) + Send + Sync + use<> {
         let line = Arc::new(Mutex::new(Line::new(self.bars.clone(), name.to_owned())));
         move |event| line.lock().unwrap_or_else(PoisonError::into_inner).take(event)
     }

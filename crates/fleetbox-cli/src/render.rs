@@ -6,8 +6,11 @@ use std::time::{Duration, SystemTime};
 
 use comfy_table::{Table, presets};
 use fleetbox::host::Check;
-use fleetbox::{ImageInfo, ImageState, VmInfo};
+use fleetbox::{ImageInfo, ImageState, Unusable, VmInfo};
 use serde::Serialize;
+
+/// The state of what is stored but cannot be used.
+pub(crate) const UNUSABLE: &str = "unusable";
 
 /// Prints `value` as JSON, indented, with a final newline.
 pub(crate) fn json(value: &impl Serialize) -> io::Result<()> {
@@ -16,7 +19,7 @@ pub(crate) fn json(value: &impl Serialize) -> io::Result<()> {
     writeln!(out)
 }
 
-pub(crate) fn vms_table(vms: &[VmInfo]) -> io::Result<()> {
+pub(crate) fn vms_table(vms: &[VmInfo], unusable: &[Unusable]) -> io::Result<()> {
     let mut table =
         table(&["NAME", "STATE", "ADDRESS", "CLUSTER", "IMAGE", "CPUS", "MEMORY", "DISK", "AGE"]);
     for vm in vms {
@@ -35,6 +38,9 @@ pub(crate) fn vms_table(vms: &[VmInfo]) -> io::Result<()> {
             age(&vm.created_at),
         ]);
     }
+    for vm in unusable {
+        table.add_row([&vm.name, UNUSABLE, "-", vm.cluster.as_deref().unwrap_or("-")]);
+    }
     print_table(&table)
 }
 
@@ -47,6 +53,7 @@ pub(crate) fn images_table(images: &[ImageInfo]) -> io::Result<()> {
             ImageState::Imported => "imported",
             ImageState::Derived => "derived",
             ImageState::Available => "can be fetched",
+            ImageState::Unusable => UNUSABLE,
             _ => "unknown",
         };
         table.add_row([

@@ -28,7 +28,7 @@ pub(crate) use self::fixtures::Packed;
 pub(crate) use self::golden::settle;
 use self::permit::StartPermit;
 use self::prepared::{Prepared, prepare};
-pub(crate) use self::request::{Origin, StartRequest, Trail};
+pub(crate) use self::request::{Forking, Origin, StartRequest, Trail};
 pub(crate) use self::revert::revert;
 use crate::control::client::{self, Client, Hold};
 use crate::control::message::MemberAction;
@@ -139,22 +139,30 @@ async fn bring_up(
     let (paths, cluster, client) = place;
     let mut permit = StartPermit::new(cluster, request).await?;
     let mut not_restored = None;
-    let running = match boot_or_join(place, request, prepared, &mut permit).await {
-        Err(e) if e.kind() == ErrorKind::SnapshotUnusable && request.origin == Origin::Warm => {
-            request.progress.note(format!("a cold boot: {}", e.report()));
-            not_restored = request.trail.take_not_restored().map(|golden| (golden, e));
-            let request = StartRequest { origin: Origin::Boot, ..request.clone() };
-            // Another process may start the VM in between. Then this start joins it.
-            drop(permit);
-            permit = StartPermit::new(cluster, &request).await?;
-            boot_or_join(place, &request, None, &mut permit).await?
-        }
-        running => running?,
-    };
+    let mut running = boot_or_join(place, request, prepared, &mut permit).await;
+    if let Err(e) = running {
+        let origin = match (&request.origin, request.trail.take_not_restored()) {
+            (Origin::Warm, golden) if e.kind() == ErrorKind::SnapshotUnusable => {
+                request.progress.note(format!("a cold boot: {}", e.report()));
+                not_restored = golden.map(|golden| (golden, e));
+                Origin::Boot
+            }
+            (Origin::Snapshot(of, _), Some(_)) => {
+                request.progress.note(restore::boots_instead(&e));
+                Origin::Snapshot(of.clone(), Forking::Boot)
+            }
+            _ => return Err(e),
+        };
+        let request = StartRequest { origin, ..request.clone() };
+        // Another process may start the VM in between. Then this start joins it.
+        drop(permit);
+        permit = StartPermit::new(cluster, &request).await?;
+        running = boot_or_join(place, &request, None, &mut permit).await;
+    }
     // From here on another start of the same name finds the VM running and also waits for it.
     drop(permit);
 
-    let RunningMachine { record, mut hold, accel, restored } = running;
+    let RunningMachine { record, mut hold, accel, restored } = running?;
     let session = session::session(paths, &record, client)?;
     if record.spec.hardware.gdb {
         tell_gdb(request, client).await?;

@@ -142,6 +142,8 @@ mod vm;
 mod capture;
 mod progress;
 mod prune;
+mod unusable;
+mod deprecated;
 mod derive;
 mod snapshot;
 mod timeline;
@@ -192,6 +194,8 @@ pub use cluster::{
 };
 pub use console::harmless;
 pub use control::PROTOCOL;
+#[expect(deprecated, reason = "programs of earlier releases use these names")]
+pub use deprecated::{ChildStderr, ChildStdout, Fault, NetworkFault};
 pub use derive::Image;
 pub use error::{Blame, Error, ErrorKind, Result};
 pub use fault::FaultGuard;
@@ -227,6 +231,7 @@ pub use sys::{
 };
 pub use timeline::{TimelineEntry, TimelineEvent};
 pub use timings::Timings;
+pub use unusable::{Unusable, UnusableKind, unusable};
 pub use vm::builder::VmBuilder;
 pub use vm::info::{DiskInfo, NicInfo, State, VmInfo};
 pub use vm::listing::{list, resolve};

@@ -11,7 +11,7 @@ use crate::{images, snapshot, waits};
 
 /// Removes leftovers of killed processes from the state root: sockets without a listener, half-made or half-removed
 /// VMs, ephemeral VMs whose holder is gone, members of clusters whose start was given up, clusters without members,
-/// memory reserved for machines that are gone, half-made images, golden machines of another release
+/// memory reserved for machines that are gone, half-made images, [unusable](crate::unusable) golden machines
 /// that nothing has used for a week. Returns the paths it removed.
 ///
 /// Usually there is nothing to remove: the kernel kills a dead holder's machines and removes its interfaces, the
@@ -47,7 +47,7 @@ fn sweep_all(paths: &Paths) -> Result<Vec<PathBuf>> {
     for dir in [paths.snapshots(), paths.goldens()] {
         removed.extend(snapshot::remove_half_made(&dir)?);
     }
-    removed.extend(snapshot::remove_unreadable_goldens(paths)?);
+    removed.extend(snapshot::remove_unusable_goldens(paths)?);
     removed.extend(snapshot::given_up::remove_old(&paths.goldens())?);
     for entry in optional::entries(paths.root())? {
         let is_probe = entry.file_name().to_string_lossy().starts_with(".probe-");

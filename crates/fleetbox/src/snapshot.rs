@@ -21,7 +21,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::images::layer;
 use crate::model::spec::Name;
 use crate::store::paths::{Paths, SnapshotPaths};
-use crate::store::snapshot::SnapshotRecord;
+use crate::store::snapshot::{FORMAT, SnapshotRecord};
 use crate::store::whole::{GONE, HALF_MADE};
 use crate::store::{lock, optional};
 use crate::sys::nofollow;
@@ -35,7 +35,8 @@ use crate::{env, waits};
 /// A snapshot stays in the state root until it is [removed](Snapshot::remove). If all snapshots and image layers
 /// together take more than `FLEETBOX_CACHE_GIB`, the least recently used ones are removed, too. A forked VM needs the
 /// snapshot only until the VM is stopped for the first time. Only the same version of the same monitor can restore a
-/// snapshot, on a processor and kernel of the same kind.
+/// snapshot's memory, on a processor and kernel of the same kind. Elsewhere a fork boots from the snapshot's disks, as
+/// after a power cut, and a [note](crate::Progress::Note) says why.
 ///
 /// ```no_run
 /// # async fn example() -> fleetbox::Result<()> {
@@ -55,6 +56,8 @@ pub struct Snapshot {
     paths: SnapshotPaths,
     record: SnapshotRecord,
     golden: bool,
+    /// Whether a fork may boot if the memory cannot be restored.
+    pub(crate) may_boot: bool,
 }
 
 impl Snapshot {
@@ -79,7 +82,7 @@ impl Snapshot {
         record: SnapshotRecord,
         golden: bool,
     ) -> Self {
-        Self { name, paths, record, golden }
+        Self { name, paths, record, golden, may_boot: true }
     }
 
     pub(crate) fn record(&self) -> &SnapshotRecord {
@@ -148,7 +151,8 @@ impl Snapshot {
 }
 
 /// Lists all snapshots of this state root: those with a name, then the golden machines. If the record of a snapshot
-/// with a name cannot be read, the list has the error in its place. Golden machines of other releases are left out.
+/// with a name cannot be read, the list has the error in its place. Golden machines that cannot be used are left
+/// out. [`unusable`](crate::unusable) has both.
 ///
 /// # Errors
 /// The state root itself cannot be read.
@@ -173,26 +177,42 @@ fn all(dir: &Path, golden: bool) -> Result<Vec<Result<Snapshot>>> {
     let mut found = Vec::new();
     for name in optional::subdirectories(dir)? {
         let paths = SnapshotPaths::at(dir.join(&name));
-        match SnapshotRecord::read(&paths) {
+        match read(&paths, golden) {
             Ok(Some(record)) => found.push(Ok(Snapshot::of(name, paths, record, golden))),
-            Ok(None) => {}
-            Err(e) if golden && e.kind() == ErrorKind::SnapshotUnusable => {}
-            Err(e) => found.push(Err(e)),
+            Err(e) if !golden => found.push(Err(e)),
+            Ok(None) | Err(_) => {}
         }
     }
     Ok(found)
 }
 
-/// Removes golden machines whose records this release cannot read, because its own warm starts never use them. Another
-/// release may still use them, so they stay until they were not used for a while.
-pub(crate) fn remove_unreadable_goldens(paths: &Paths) -> Result<Vec<PathBuf>> {
+/// The record of a snapshot. That of a golden machine is an error, too, if no warm start can use it any more.
+pub(crate) fn read(paths: &SnapshotPaths, golden: bool) -> Result<Option<SnapshotRecord>> {
+    let record = SnapshotRecord::read(paths)?;
+    let Some(saved) = record.as_ref().filter(|_| golden) else { return Ok(record) };
+    let why = if saved.format < FORMAT.newest {
+        "an earlier release made it"
+    } else if saved.members.iter().any(|member| member.record.check_base_image().is_err()) {
+        "its image was changed or removed"
+    } else if !saved.members.iter().all(|member| maker::is_installed(&member.maker)) {
+        "its monitor was changed or removed"
+    } else {
+        return Ok(record);
+    };
+    let message = format!("the golden machine {} cannot be used", paths.dir().display());
+    Err(Error::new(ErrorKind::SnapshotUnusable, message)
+        .because(why)
+        .hint("`fleetbox prune` removes it"))
+}
+
+/// Removes golden machines that this release cannot use. Another release may, so they stay until they were not used for a
+/// while.
+pub(crate) fn remove_unusable_goldens(paths: &Paths) -> Result<Vec<PathBuf>> {
     let mut removed = Vec::new();
     for name in optional::subdirectories(&paths.goldens())? {
         let saved = SnapshotPaths::at(paths.goldens().join(name));
-        let unreadable =
-            SnapshotRecord::read(&saved).is_err_and(|e| e.kind() == ErrorKind::SnapshotUnusable);
         let unused = last_used(&saved).elapsed().is_ok_and(|age| age > waits::FOREIGN_GOLDEN_LEFT);
-        if !unreadable || !unused {
+        if !unused || read(&saved, true).is_ok() {
             continue;
         }
         match remove(&saved) {
@@ -224,13 +244,13 @@ pub(crate) fn touch(paths: &SnapshotPaths) -> Result<()> {
     touched.map_err(|e| Error::io("write", &path, e))
 }
 
-fn last_used(paths: &SnapshotPaths) -> SystemTime {
+pub(crate) fn last_used(paths: &SnapshotPaths) -> SystemTime {
     let modified = |path: &Path| path.metadata().and_then(|metadata| metadata.modified());
     modified(&paths.used()).or_else(|_| modified(&paths.record())).unwrap_or(SystemTime::UNIX_EPOCH)
 }
 
 /// The space that the directory's files take, in bytes. A file with several names counts once.
-fn disk_bytes(dir: &Path, seen: &mut HashSet<(u64, u64)>) -> Result<u64> {
+pub(crate) fn disk_bytes(dir: &Path, seen: &mut HashSet<(u64, u64)>) -> Result<u64> {
     let mut bytes = 0;
     for entry in std::fs::read_dir(dir).map_err(|e| Error::io("list", dir, e))?.flatten() {
         let Ok(metadata) = entry.path().symlink_metadata() else { continue };
@@ -264,25 +284,25 @@ fn in_use(name: &str) -> Error {
 }
 
 /// If `FLEETBOX_CACHE_GIB` is set, removes snapshots and image layers until they take no more than that together. The
-/// least recently used ones go first. Those in use, layers with a name, and the new entry `made` stay.
+/// least recently used ones go first. Those in use, layers with a name, snapshots whose records cannot be read,
+/// and the new entry `made` stay.
 pub(crate) fn keep_within_budget(paths: &Paths, made: &Path) -> Result<()> {
     let Some(budget_bytes) = env::cache_bytes()? else { return Ok(()) };
     let mut kept = Vec::new();
-    for dir in [paths.snapshots(), paths.goldens()] {
-        let saved = optional::subdirectories(&dir)?
-            .into_iter()
-            .map(|name| SnapshotPaths::at(dir.join(name)));
-        kept.extend(
-            saved.map(|saved| (last_used(&saved), saved.dir().to_owned(), ReplaceableEntry::Saved)),
-        );
+    for (dir, golden) in [(paths.snapshots(), false), (paths.goldens(), true)] {
+        for name in optional::subdirectories(&dir)? {
+            let saved = SnapshotPaths::at(dir.join(name));
+            let may_go = golden || SnapshotRecord::read(&saved).is_ok();
+            kept.push((last_used(&saved), saved.dir().to_owned(), may_go, ReplaceableEntry::Saved));
+        }
     }
     let layers = layer::kept(paths).into_iter();
-    kept.extend(layers.map(|(dir, used, may_go)| (used, dir, ReplaceableEntry::Layer { may_go })));
+    kept.extend(layers.map(|(dir, used, may_go)| (used, dir, may_go, ReplaceableEntry::Layer)));
     kept.sort_by_key(|(used, ..)| std::cmp::Reverse(*used));
     let (mut seen, mut bytes) = (HashSet::new(), 0);
-    for (_, dir, kind) in kept {
+    for (_, dir, may_go, kind) in kept {
         bytes += disk_bytes(&dir, &mut seen)?;
-        if bytes <= budget_bytes || dir == made {
+        if bytes <= budget_bytes || dir == made || !may_go {
             continue;
         }
         match kind {
@@ -290,8 +310,7 @@ pub(crate) fn keep_within_budget(paths: &Paths, made: &Path) -> Result<()> {
                 Err(e) if e.kind() == ErrorKind::Conflict => {}
                 removed => removed?,
             },
-            ReplaceableEntry::Layer { may_go: true } => layer::evict(paths, &dir)?,
-            ReplaceableEntry::Layer { may_go: false } => {}
+            ReplaceableEntry::Layer => layer::evict(paths, &dir)?,
         }
     }
     Ok(())
@@ -300,7 +319,7 @@ pub(crate) fn keep_within_budget(paths: &Paths, made: &Path) -> Result<()> {
 /// A kind of cache entry that can be made again.
 enum ReplaceableEntry {
     Saved,
-    Layer { may_go: bool },
+    Layer,
 }
 
 /// Removes what killed processes left of snapshots that they were making or removing. A half-made snapshot stays while

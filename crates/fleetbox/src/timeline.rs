@@ -32,6 +32,7 @@ impl TimelineEvent {
             Self::ClockJump { .. } => "clock_jump",
             Self::Fault { .. } => "fault",
             Self::Heal { .. } => "heal",
+            Self::Unreadable { .. } => "unreadable",
         }
     }
 }
@@ -47,6 +48,7 @@ impl fmt::Display for TimelineEvent {
                 write!(f, "saved in a snapshot, paused for {} ms", paused.as_millis())
             }
             Self::HelperFailed { why } => write!(f, "the helper in the guest failed: {why}"),
+            Self::Unreadable { why } => write!(f, "a line cannot be read: {why}"),
             Self::End { why } => write!(f, "end: {why}"),
             Self::LetGo => f.write_str("let go: no process holds it"),
             Self::StopAsked { grace } => {

@@ -3,9 +3,9 @@
 use std::io::Write;
 
 use fleetbox::images::{self, BuildOptions};
-use fleetbox::{Arch, Error, ErrorKind, Image, ImageInfo};
+use fleetbox::{Arch, Error, ErrorKind, Image, ImageInfo, UnusableKind};
 
-use super::printed;
+use super::{printed, reported, unusable};
 use crate::args::Format;
 use crate::args::image::{ImageBuild, ImageCommand};
 use crate::progress::Display;
@@ -16,10 +16,12 @@ pub(super) async fn run(command: ImageCommand) -> Outcome {
     match command {
         ImageCommand::Ls(args) => {
             let images = images::list().await?;
-            Ok(printed(match args.output {
+            let worst =
+                reported(unusable(&[UnusableKind::Image])?.iter().map(|image| &image.error));
+            Ok(worst.max(printed(match args.output {
                 Format::Json => render::json(&images),
                 Format::Text => render::images_table(&images),
-            }))
+            })))
         }
         ImageCommand::Pull { image, arch, refresh } => {
             let (arch, sink) = (arch.unwrap_or_else(Arch::host), display.sink(&image));

@@ -2,40 +2,57 @@
 
 use std::io::Write;
 
-use fleetbox::VmInfo;
+use fleetbox::UnusableKind;
+use serde::Serialize;
 
-use super::{printed, resolve_all};
+use super::{Chosen, printed, reported, unusable};
 use crate::args::Format;
 use crate::args::existing::Ls;
 use crate::{Outcome, render, report};
 
+/// A row of `ls -o json`.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Row<'a> {
+    Vm(&'a fleetbox::VmInfo),
+    Unusable { name: &'a str, cluster: Option<&'a str>, state: &'a str, error: String },
+}
+
 pub(super) async fn run(args: Ls) -> Outcome {
-    let asked = resolve_all(&args.names)?;
-    let is_asked = |name: &str| args.names.is_empty() || asked.iter().any(|vm| vm.name() == name);
-    let mut vms: Vec<VmInfo> = Vec::new();
-    let mut worst = 0;
+    let chosen = Chosen::of(&args.names, false)?;
+    let is_asked = |name: &str| args.names.is_empty() || chosen.names().contains(&name);
+    let (mut vms, mut worst) = (Vec::new(), 0);
     for listed in fleetbox::list().await? {
         match listed {
             Ok(vm) if is_asked(&vm.name) => vms.push(vm),
-            Err(error) if !error.vm_name().is_none_or(is_asked) => {}
-            Ok(_) => {}
-            Err(error) => {
-                report::error(&error);
-                worst = worst.max(crate::code_of(&error));
+            Err(error) if error.vm_name().is_none_or(is_asked) => {
+                worst = worst.max(reported([&error]));
             }
+            _ => {}
         }
     }
+    let mut unusable = unusable(&[UnusableKind::Vm])?;
+    unusable.retain(|vm| is_asked(&vm.name));
     if vms.is_empty() && worst == 0 && !args.quiet {
         report::nothing("no machines; `fleetbox up NAME` creates one");
     }
     let code = printed(match args.output.output {
         _ if args.quiet => {
             let mut out = std::io::stdout().lock();
-            vms.iter().try_for_each(|vm| writeln!(out, "{}", vm.name))
+            let mut names = vms.iter().map(|vm| &vm.name).chain(unusable.iter().map(|vm| &vm.name));
+            names.try_for_each(|name| writeln!(out, "{name}"))
         }
-        Format::Json => render::json(&vms),
-        Format::Text if vms.is_empty() => Ok(()),
-        Format::Text => render::vms_table(&vms),
+        Format::Json => {
+            let unusable = unusable.iter().map(|vm| Row::Unusable {
+                name: &vm.name,
+                cluster: vm.cluster.as_deref(),
+                state: render::UNUSABLE,
+                error: vm.error.message().to_owned(),
+            });
+            render::json(&vms.iter().map(Row::Vm).chain(unusable).collect::<Vec<_>>())
+        }
+        Format::Text if vms.is_empty() && unusable.is_empty() => Ok(()),
+        Format::Text => render::vms_table(&vms, &unusable),
     });
     Ok(worst.max(code))
 }

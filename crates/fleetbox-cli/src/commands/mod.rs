@@ -29,7 +29,7 @@ use std::future::Future;
 use std::io::Write;
 
 use clap::CommandFactory;
-use fleetbox::{Error, Vm};
+use fleetbox::{Error, ErrorKind, Unusable, UnusableKind, Vm};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
@@ -80,17 +80,61 @@ pub(crate) async fn run(command: Command) -> Outcome {
     }
 }
 
-/// The VMs that the names of VMs and clusters stand for, in order and without duplicates.
-fn resolve_all(names: &[String]) -> Result<Vec<Vm>, Error> {
-    let mut vms: Vec<Vm> = Vec::new();
-    for name in names {
-        for vm in fleetbox::resolve(name)? {
-            if vms.iter().all(|known| known.name() != vm.name()) {
-                vms.push(vm);
+/// The machines that names of VMs and clusters stand for, in order and without duplicates.
+#[derive(Default)]
+struct Chosen {
+    vms: Vec<Vm>,
+    unusable: Vec<Unusable>,
+}
+
+impl Chosen {
+    /// With `lenient`, a name that stands for nothing is no error.
+    fn of(names: &[String], lenient: bool) -> Result<Self, Error> {
+        let (mut chosen, mut unusable) = (Self::default(), unusable(&[UnusableKind::Vm])?);
+        for name in names {
+            let is_vm = !Vm::find(name).is_err_and(|e| e.kind() == ErrorKind::NotFound);
+            let is_named =
+                |vm: &Unusable| vm.name == *name || !is_vm && vm.cluster.as_ref() == Some(name);
+            chosen.unusable.extend(unusable.extract_if(.., |vm| is_named(vm)));
+            let vms = match fleetbox::resolve(name) {
+                Err(e) if lenient && e.kind() == ErrorKind::NotFound => continue,
+                Err(e) if chosen.unusable.iter().any(|vm| e.vm_name() == Some(&vm.name)) => {
+                    continue;
+                }
+                vms => vms?,
+            };
+            for vm in vms {
+                if chosen.vms.iter().all(|known| known.name() != vm.name()) {
+                    chosen.vms.push(vm);
+                }
             }
         }
+        Ok(chosen)
     }
-    Ok(vms)
+
+    fn names(&self) -> Vec<&str> {
+        self.vms
+            .iter()
+            .map(Vm::name)
+            .chain(self.unusable.iter().map(|vm| vm.name.as_str()))
+            .collect()
+    }
+}
+
+/// The VMs that the names stand for. One that is unusable is the error.
+fn resolve_all(names: &[String]) -> Result<Vec<Vm>, Error> {
+    let Chosen { vms, unusable } = Chosen::of(names, false)?;
+    unusable.into_iter().next().map_or(Ok(vms), |vm| Err(vm.error))
+}
+
+/// What is stored, of those kinds, but cannot be used.
+fn unusable(kinds: &[UnusableKind]) -> Result<Vec<Unusable>, Error> {
+    Ok(fleetbox::unusable()?.into_iter().filter(|found| kinds.contains(&found.kind)).collect())
+}
+
+/// Reports each error, and returns the highest exit code.
+fn reported<'a>(errors: impl IntoIterator<Item = &'a Error>) -> u8 {
+    errors.into_iter().inspect(|error| report::error(error)).map(crate::code_of).max().unwrap_or(0)
 }
 
 /// Runs `act` on all machines at once. Reports each failure and returns the highest exit code.
@@ -99,10 +143,11 @@ where
     F: Future<Output = Result<(), Error>> + Send + 'static,
 {
     let mut acts = JoinSet::new();
-    for vm in resolve_all(names)? {
+    let Chosen { vms, unusable } = Chosen::of(names, false)?;
+    for vm in vms {
         acts.spawn(act(vm));
     }
-    let mut worst = 0;
+    let mut worst = reported(unusable.iter().map(|vm| &vm.error));
     while let Some(joined) = acts.join_next().await {
         match joined {
             Ok(Ok(())) => {}
@@ -129,16 +174,20 @@ pub(crate) fn printed(written: std::io::Result<()>) -> u8 {
 }
 
 async fn ssh_config(args: Names) -> Outcome {
+    let mut worst = 0;
     let vms = if args.names.is_empty() {
         let mut vms = Vec::new();
         for info in fleetbox::list().await? {
-            vms.push(Vm::find(&info?.name)?);
+            match info {
+                Ok(info) => vms.push(Vm::find(&info.name)?),
+                Err(error) => worst = worst.max(reported([&error])),
+            }
         }
         vms
     } else {
         resolve_all(&args.names)?
     };
-    if vms.is_empty() {
+    if vms.is_empty() && worst == 0 {
         report::nothing("no machines; `fleetbox up NAME` creates one");
     }
     let own = std::env::current_exe().unwrap_or_else(|_| "fleetbox".into());
@@ -146,7 +195,7 @@ async fn ssh_config(args: Names) -> Outcome {
     for vm in &vms {
         text.push_str(&vm.ssh_config(&own)?);
     }
-    Ok(printed(std::io::stdout().write_all(text.as_bytes())))
+    Ok(worst.max(printed(std::io::stdout().write_all(text.as_bytes()))))
 }
 
 async fn doctor(args: &Output) -> Outcome {

@@ -317,7 +317,13 @@ async fn named(names: Vec<String>) -> Result<Vec<Cluster>, Error> {
     let names = if names.is_empty() {
         let mut clusters = Vec::new();
         for info in fleetbox::list().await? {
-            clusters.push(info?.cluster);
+            match info {
+                Ok(info) => clusters.push(info.cluster),
+                Err(error) if error.kind() == ErrorKind::StateRoot => {
+                    report::warning(&error.to_string());
+                }
+                Err(error) => return Err(error),
+            }
         }
         clusters
     } else {

@@ -1,13 +1,23 @@
-//! Owns `prune`: removes the leftovers of killed processes and lists them.
+//! Owns `prune`: removes the leftovers of killed processes and unusable golden machines, and lists them.
 
 use std::io::Write;
 
-use super::printed;
+use fleetbox::{ErrorKind, UnusableKind};
+
+use super::{printed, unusable};
 use crate::args::{Format, Output};
 use crate::{Outcome, report};
 
 pub(super) async fn run(args: &Output) -> Outcome {
-    let removed = fleetbox::prune().await?;
+    let mut removed = fleetbox::prune().await?;
+    for golden in unusable(&[UnusableKind::Golden])? {
+        match golden.remove().await {
+            Ok(()) => removed.push(golden.path),
+            // Machines run on it.
+            Err(e) if e.kind() == ErrorKind::Conflict => {}
+            Err(e) => return Err(e),
+        }
+    }
     if removed.is_empty() {
         report::nothing("nothing to remove");
     }

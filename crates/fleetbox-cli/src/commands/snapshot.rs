@@ -2,13 +2,16 @@
 
 use std::io::Write;
 
-use fleetbox::{Cluster, Error, ErrorKind, Snapshot, Vm};
+use fleetbox::{Cluster, Error, ErrorKind, Progress, Snapshot, Unusable, UnusableKind, Vm};
 use serde::Serialize;
 
-use super::printed;
+use super::{printed, reported, unusable};
 use crate::args::Format;
 use crate::args::snapshot::SnapshotCommand;
+use crate::progress::Display;
 use crate::{Outcome, render, report};
+
+const KINDS: [UnusableKind; 2] = [UnusableKind::Snapshot, UnusableKind::Golden];
 
 pub(super) async fn run(command: SnapshotCommand) -> Outcome {
     match command {
@@ -19,10 +22,21 @@ pub(super) async fn run(command: SnapshotCommand) -> Outcome {
             Ok(printed(writeln!(std::io::stdout(), "{name} {members} {mib} MiB")))
         }
         SnapshotCommand::Revert { names } => {
-            super::each(&names, |vm| async move { vm.revert().await }).await
+            let display = Display::new();
+            super::each(&names, |vm| {
+                let sink = display.sink(vm.name());
+                // The stages of a revert are too short to show.
+                let notes = move |event| {
+                    if matches!(event, Progress::Note(_)) {
+                        sink(event);
+                    }
+                };
+                async move { vm.revert_with_progress(notes).await }
+            })
+            .await
         }
         SnapshotCommand::Ls(args) => list(args.output),
-        SnapshotCommand::Rm { names, force } => remove(&names, force),
+        SnapshotCommand::Rm { names, force } => remove(&names, force).await,
     }
 }
 
@@ -50,6 +64,9 @@ struct Row {
     disk_bytes: u64,
     created_at: String,
     last_used_at: String,
+    /// Why it cannot be used. Its members and its image are not known then.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unusable: Option<String>,
 }
 
 fn list(format: Format) -> Outcome {
@@ -57,12 +74,10 @@ fn list(format: Format) -> Outcome {
     for snapshot in fleetbox::snapshots()? {
         match snapshot.and_then(|snapshot| row(&snapshot)) {
             Ok(row) => rows.push(row),
-            Err(error) => {
-                report::error(&error);
-                worst = worst.max(crate::code_of(&error));
-            }
+            Err(error) => worst = worst.max(reported([&error])),
         }
     }
+    rows.extend(unusable(&KINDS)?.iter().map(unusable_row));
     if rows.is_empty() && worst == 0 {
         report::nothing("no snapshots; `fleetbox snapshot save NAME SNAPSHOT` creates one");
     }
@@ -84,7 +99,23 @@ fn row(snapshot: &Snapshot) -> Result<Row, Error> {
         disk_bytes: snapshot.disk_bytes()?,
         created_at: snapshot.created_at().to_owned(),
         last_used_at: humantime::format_rfc3339_seconds(snapshot.last_used()).to_string(),
+        unusable: None,
     })
+}
+
+fn unusable_row(found: &Unusable) -> Row {
+    let last_used_at = humantime::format_rfc3339_seconds(found.last_used).to_string();
+    Row {
+        name: found.name.clone(),
+        kind: if found.kind == UnusableKind::Golden { "golden" } else { "snapshot" },
+        members: Vec::new(),
+        cluster: None,
+        image: String::new(),
+        disk_bytes: found.disk_bytes,
+        created_at: last_used_at.clone(),
+        last_used_at,
+        unusable: Some([vec![found.error.to_string()], found.error.causes()].concat().join(": ")),
+    }
 }
 
 fn table(rows: &[Row]) -> std::io::Result<()> {
@@ -94,7 +125,10 @@ fn table(rows: &[Row]) -> std::io::Result<()> {
             let members = if row.kind == "golden" { "-".to_owned() } else { row.members.join(" ") };
             vec![
                 row.name.clone(),
-                row.kind.to_owned(),
+                match row.unusable {
+                    Some(_) => format!("{} {}", render::UNUSABLE, row.kind),
+                    None => row.kind.to_owned(),
+                },
                 row.image.clone(),
                 (row.disk_bytes >> 20).to_string(),
                 render::age(&row.created_at),
@@ -106,30 +140,30 @@ fn table(rows: &[Row]) -> std::io::Result<()> {
 }
 
 /// Deletes snapshots. With `force`, snapshots that do not exist are ignored.
-fn remove(names: &[String], force: bool) -> Outcome {
+async fn remove(names: &[String], force: bool) -> Outcome {
     let mut worst = 0;
     for name in names {
-        let removed = found(name).and_then(|snapshot| snapshot.remove());
-        if let Err(error) = removed
-            && !(force && error.kind() == ErrorKind::NotFound)
-        {
-            report::error(&error);
-            worst = worst.max(crate::code_of(&error));
-        }
+        let failed =
+            remove_one(name).await.err().filter(|e| !(force && e.kind() == ErrorKind::NotFound));
+        worst = worst.max(reported(&failed));
     }
     Ok(worst)
 }
 
-/// Finds a snapshot by its name, or a golden machine by at least the first 4 digits of its number.
-fn found(name: &str) -> Result<Snapshot, Error> {
-    match Snapshot::find(name) {
-        Err(e) if e.kind() == ErrorKind::NotFound => {
-            let golden = fleetbox::snapshots()?
-                .into_iter()
-                .flatten()
-                .find(|s| s.is_golden() && name.len() >= 4 && s.name().starts_with(name));
-            golden.ok_or(e)
-        }
-        found => found,
+/// Deletes a snapshot by its name, or a golden machine by at least the first 4 digits of its number.
+async fn remove_one(name: &str) -> Result<(), Error> {
+    let error = match Snapshot::find(name) {
+        Ok(snapshot) => return snapshot.remove(),
+        Err(error) => error,
+    };
+    let is_named = |own: &str, is_golden: bool| {
+        own == name || is_golden && name.len() >= 4 && own.starts_with(name)
+    };
+    if let Some(found) =
+        unusable(&KINDS)?.iter().find(|it| is_named(&it.name, it.kind == UnusableKind::Golden))
+    {
+        return found.remove().await;
     }
+    let mut all = fleetbox::snapshots()?.into_iter().flatten();
+    all.find(|it| is_named(it.name(), it.is_golden())).ok_or(error)?.remove()
 }

@@ -48,6 +48,10 @@ mod plan;
 mod process;
 mod real;
 #[cfg(feature = "unstable-fake")]
+mod records;
+#[cfg(feature = "unstable-fake")]
+mod releases;
+#[cfg(feature = "unstable-fake")]
 mod routable;
 mod run;
 mod setuid;

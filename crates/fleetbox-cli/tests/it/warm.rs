@@ -257,27 +257,40 @@ fn a_budget_is_kept_but_not_with_what_is_used() {
 }
 
 #[test]
-fn a_snapshot_of_another_monitor_is_refused_before_any_work() {
+fn a_snapshot_of_another_monitor_boots_from_its_disks_and_says_so() {
     let home = Home::new();
     home.up("web");
     home.ok(["snapshot", "save", "web", "one"]);
     let record = home.path().join("snapshots/one/snapshot.json");
     let text = std::fs::read_to_string(&record).unwrap();
+    let fork = |vm: &str| {
+        let said = home.run(["up", vm, "--from", "one"]).fails(0, &[]);
+        let is_restored = home.ok(["fault", "timeline", vm]).contains("restored");
+        assert_ne!(is_restored, said.contains("boots from the snapshot's disks"), "{said}");
+        said
+    };
     for (from, to, told) in [
         ("\"program\": \"", "\"program\": \"/other", "the monitor is /"),
         ("\"host\": \"", "\"host\": \"another", "the processor or kernel is "),
         ("\"machine\": \"", "\"machine\": \"0", "build a different machine"),
     ] {
         std::fs::write(&record, text.replace(from, to)).unwrap();
-        let refused = home.run(["up", "copy", "--from", "one"]);
-        assert_eq!(refused.code, 3, "{}", refused.stderr);
-        assert!(refused.stderr.contains(told), "{}", refused.stderr);
-        assert!(refused.stderr.contains("hint: "), "{}", refused.stderr);
-        assert_eq!(home.state("copy"), None);
+        assert!(fork("copy").contains(told), "{told}");
+        home.run(["snapshot", "revert", "copy"])
+            .fails(0, &["boots from the snapshot's disks", told]);
+        home.ok(["rm", "-f", "copy"]);
     }
-    std::fs::write(&record, text).unwrap();
-    home.ok(["up", "copy", "--from", "one"]);
-    home.ok(["rm", "-f", "web", "copy"]);
+    // Format 1 describes the machine in another way, so only an attempt tells.
+    let first = text
+        .replacen("\"format\": 2", "\"format\": 1", 1)
+        .replace("\"machine\": \"", "\"machine\": \"0");
+    let mut first: serde_json::Value = serde_json::from_str(&first).unwrap();
+    first["members"][0]["maker"]["host"] = "".into();
+    std::fs::write(&record, first.to_string()).unwrap();
+    assert!(!fork("restored").contains("boots from"));
+    std::fs::write(home.path().join("fake-restore"), "its own words").unwrap();
+    assert!(fork("refused").contains("its own words"));
+    home.run(["snapshot", "revert", "refused"]).fails(0, &["boots from the snapshot's disks"]);
 }
 
 #[test]

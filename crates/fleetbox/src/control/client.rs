@@ -7,12 +7,16 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 use tokio::net::UnixStream;
 
 use super::frame::Frames;
 use super::message::{
     Envelope, HolderStatus, MemberAction, MemberEnded, Outage, Reply, Request, SocketKind,
 };
+use super::released;
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::fault::{FaultFilter, FaultInfo, FaultKind};
 use crate::model::machine::{BootPlan, NetworkKind};
@@ -219,14 +223,42 @@ impl Client {
         fd: Option<BorrowedFd<'_>>,
         wait: Duration,
     ) -> Result<(Reply, Frames)> {
-        let mut frames = self.dial().await?;
-        let asked = exchange(&mut frames, request, fd, &self.socket);
-        let reply = tokio::time::timeout(wait, asked).await.map_err(|_| {
+        let envelope = Envelope::new(request);
+        let asked = async {
+            let mut frames = self.dial().await?;
+            match exchange(&mut frames, &envelope, fd, &self.socket).await.and_then(accepted) {
+                Err(e) if e.kind() == ErrorKind::ProtocolMismatch => {
+                    self.begin_released(&envelope, fd).await?.ok_or(e)
+                }
+                reply => Ok((reply?, frames)),
+            }
+        };
+        tokio::time::timeout(wait, asked).await.map_err(|_| {
             let at = self.socket.display();
             Error::new(ErrorKind::HolderUnavailable, format!("no reply from the holder at {at}"))
                 .hint("see holder.log beside the socket; kill a hanging holder by its pid")
-        })??;
-        Ok((reply, frames))
+        })?
+    }
+
+    /// Does the same in protocol 1. Returns `None` if the holder does not speak that either.
+    async fn begin_released(
+        &self,
+        envelope: &Envelope,
+        fd: Option<BorrowedFd<'_>>,
+    ) -> Result<Option<(Reply, Frames)>> {
+        let mut frames = self.dial().await?;
+        let status: Value = exchange(&mut frames, &released::status(), None, &self.socket).await?;
+        let Ok(reply @ Reply::Status(_)) = serde_json::from_value(released::reply(status.clone()))
+        else {
+            return Ok(None);
+        };
+        if matches!(envelope.request, Request::Status) {
+            return Ok(Some((reply, frames)));
+        }
+        let request = released::request(envelope, &status)?;
+        let mut frames = self.dial().await?;
+        let reply = accepted(exchange(&mut frames, &request, fd, &self.socket).await?)?;
+        Ok(Some((reply, frames)))
     }
 
     async fn dial(&self) -> Result<Frames> {
@@ -303,7 +335,7 @@ impl Hold {
     pub(crate) async fn open(socket: UnixStream, dir: &Path, network: NetworkKind) -> Result<Self> {
         let mut frames = Frames::new(socket);
         let request = Request::Open { dir: dir.to_owned(), network };
-        let reply = exchange(&mut frames, request, None, dir).await?;
+        let reply = accepted(exchange(&mut frames, &Envelope::new(request), None, dir).await?)?;
         expect!(reply, Reply::Done => Self { frames })
     }
 
@@ -366,24 +398,29 @@ fn died(source: Option<io::Error>) -> Error {
 async fn last_reply(frames: &mut Frames) -> Result<Reply> {
     frames.end().map_err(|e| died(Some(e)))?;
     match frames.receive().await {
-        Ok(Some(Reply::Error(wire))) => Err(wire.into()),
-        Ok(Some(reply)) => Ok(reply),
+        Ok(Some(reply)) => accepted(reply),
         Ok(None) => Err(died(None)),
         Err(e) => Err(died(Some(e))),
     }
 }
 
-async fn exchange(
+/// The reply, unless it is an error.
+fn accepted(reply: Reply) -> Result<Reply> {
+    match reply {
+        Reply::Error(wire) => Err(wire.into()),
+        reply => Ok(reply),
+    }
+}
+
+async fn exchange<T: DeserializeOwned>(
     frames: &mut Frames,
-    request: Request,
+    request: &impl Serialize,
     fd: Option<BorrowedFd<'_>>,
     at: &Path,
-) -> Result<Reply> {
-    let envelope = Envelope::new(request);
+) -> Result<T> {
     // A holder that refuses early closes its end during this write; its reply says why.
-    let sent = frames.send(&envelope, fd).await;
+    let sent = frames.send(request, fd).await;
     match frames.receive().await {
-        Ok(Some(Reply::Error(wire))) => Err(wire.into()),
         Ok(Some(reply)) => Ok(reply),
         Ok(None) => Err(died(sent.err())),
         Err(e) if e.kind() == io::ErrorKind::InvalidData => Err(Error::new(

@@ -1,4 +1,4 @@
-//! Owns the wire types. From the first release on, every change of the wire raises [`super::PROTOCOL`]; the samples
+//! Owns the wire types. Every change of the wire raises [`super::PROTOCOL`]; the samples
 //! show such a change. It must not have any behaviour.
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -314,6 +314,26 @@ mod tests {
         let opening = r#"{"protocol":1,"version":"0.1.0","op":"status"}"#;
         let envelope: Envelope = serde_json::from_str(opening).expect(CHANGED);
         assert_eq!(serde_json::to_string(&envelope).unwrap(), opening);
+    }
+
+    /// A caller and a holder of such a release are spoken to in today's messages.
+    #[test]
+    fn the_messages_of_each_release_are_a_part_of_todays() {
+        fn holds<T: Serialize + for<'de> Deserialize<'de>>(file: PathBuf) -> usize {
+            let samples = std::fs::read_to_string(file).unwrap_or_default();
+            for line in samples.lines() {
+                let message: T = serde_json::from_str(line).expect(line);
+                assert_eq!(serde_json::to_value(message).unwrap(), line.parse::<Value>().unwrap());
+            }
+            samples.lines().count()
+        }
+        let releases = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../releases"));
+        let wires = releases.unwrap().map(|release| release.unwrap().path().join("wire"));
+        let count = |wire: PathBuf| {
+            holds::<Request>(wire.join("requests.jsonl"))
+                + holds::<Reply>(wire.join("replies.jsonl"))
+        };
+        assert!(wires.map(count).sum::<usize>() > 50);
     }
 
     #[test]

@@ -4,7 +4,8 @@
 pub(crate) mod client;
 pub(crate) mod frame;
 pub(crate) mod message;
+mod released;
 
-/// The version of the protocol between a caller and a holder. A peer with another version is refused, with a hint
-/// that names the fix.
-pub const PROTOCOL: u32 = 1;
+/// The version of the protocol between a caller and a holder. A peer with a newer version is refused, with a hint that
+/// names the fix. The machines of an older holder can be listed, reached and stopped.
+pub const PROTOCOL: u32 = 2;

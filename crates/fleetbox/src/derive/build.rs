@@ -116,6 +116,8 @@ impl<'a> BuildPlan<'a> {
             let first = self.first_missing();
             let mut locks = Vec::new();
             for step in &self.steps[first..] {
+                // A layer whose record cannot be read is not replaced.
+                Layer::read(&layer::dir(self.paths, &step.key))?;
                 let waiting = || {
                     if !std::mem::replace(&mut told, true) {
                         self.progress.note("waiting for another process that builds the same");
@@ -245,7 +247,7 @@ impl<'a> BuildPlan<'a> {
         let record = builder.vm.record();
         let chain = std::iter::once(top.clone()).chain(record.layers.clone()).collect();
         let layer = Layer {
-            format: layer::FORMAT,
+            format: layer::FORMAT.newest,
             digest: hex(&Sha256::digest(format!("{key} {top}"))),
             key: key.clone(),
             parent,

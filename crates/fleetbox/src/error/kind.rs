@@ -50,7 +50,7 @@ words! {
         NotFound = "not_found",
         /// The VM is not running.
         NotRunning = "not_running",
-        /// The snapshot cannot be restored here: it is damaged, or another monitor or processor made it.
+        /// The snapshot cannot be restored here: it is damaged or of a newer release, or the monitor refuses it.
         SnapshotUnusable = "snapshot_unusable",
         /// The VM exists, but in a state that forbids this call. For example, another holder runs it.
         Conflict = "conflict",

@@ -97,8 +97,11 @@ fn raise_descriptors() {
 
 /// Parses a request after checking its protocol version: a request of another release may have any form.
 fn envelope(said: serde_json::Value) -> Result<Envelope> {
+    // The requests of release 0d87953, which has protocol 1, are a part of today's.
     let protocol = said["protocol"].as_u64();
-    if let Some(protocol) = protocol.filter(|protocol| *protocol != u64::from(PROTOCOL)) {
+    if let Some(protocol) =
+        protocol.filter(|protocol| !(1..=u64::from(PROTOCOL)).contains(protocol))
+    {
         return Err(other_protocol(
             protocol,
             said["version"].as_str().unwrap_or("of another release"),

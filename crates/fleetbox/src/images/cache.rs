@@ -12,19 +12,32 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::build::scratch;
+use super::unusable::{self, UnusableImage};
 use super::{CachedImage, work};
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::model::spec::Arch;
 use crate::progress::ProgressSink;
+use crate::store::format::Format;
 use crate::store::lock::{self, Lock};
 use crate::store::optional::{self, is_same};
 use crate::store::paths::Paths;
+use crate::store::record;
 use crate::store::whole::{HALF_MADE, write_json};
 use crate::sys::nofollow;
 use crate::text::hex;
 use crate::waits;
 
-const RECORD_VERSION: u32 = 1;
+const FORMAT: Format = Format {
+    field: "version",
+    newest: 1,
+    kind: ErrorKind::ImageUnreadable,
+    // Release 1d7dc80 noted where an image came from, which nothing reads.
+    upgrade: |_, record| {
+        if let Some(record) = record.as_object_mut() {
+            record.retain(|field, _| !["source", "made_on", "suite"].contains(&field.as_str()));
+        }
+    },
+};
 /// The prefix of the names of disks that are being written. Each is locked. Half-written records have another prefix and
 /// no lock.
 const UNFINISHED_DISK: &str = ".disk-";
@@ -70,7 +83,7 @@ impl ImageRecord {
     /// The record of an image whose disk has no content yet.
     pub(super) fn new(origin: DiskOrigin, reference: &str, snapshot: &str, arch: Arch) -> Self {
         Self {
-            version: RECORD_VERSION,
+            version: FORMAT.newest,
             reference: reference.to_owned(),
             arch,
             snapshot: snapshot.to_owned(),
@@ -142,6 +155,8 @@ impl Slot {
 
     /// Takes the lock of whoever fills the slot. `what` tells what another process may be doing, such as "fetches x".
     pub(super) async fn hold(&self, what: &str, progress: &ProgressSink) -> Result<Lock> {
+        // The disk of a record that cannot be read is not replaced: machines may be based on it.
+        self.read()?;
         // What killed processes left may take the room that is needed.
         let dir = self.dir.clone();
         let removed = work::run("remove what killed processes left", move |_| {
@@ -155,14 +170,16 @@ impl Slot {
         lock::lock(&self.lock(), waiting).await
     }
 
-    /// The record, if the disk is cached. A damaged record or a disk of the wrong length counts as absent.
+    fn read(&self) -> Result<Option<ImageRecord>> {
+        FORMAT.read(&self.record(), &format!("fleetbox image rm {}", self.stem))
+    }
+
+    /// The record, if the disk is cached: its record can be read, and it has the right length.
     pub(super) fn load(&self) -> Option<ImageRecord> {
-        let record: ImageRecord = optional::read_json(&self.record())?;
+        let record = self.read().ok()??;
         let metadata = self.raw().symlink_metadata().ok()?;
-        let fits = record.version == RECORD_VERSION
-            && metadata.is_file()
-            && metadata.len() == record.size_bytes
-            && is_digest(&record.digest);
+        let fits =
+            metadata.is_file() && metadata.len() == record.size_bytes && is_digest(&record.digest);
         fits.then_some(record)
     }
 
@@ -232,26 +249,19 @@ impl Slot {
         Ok(freed_bytes)
     }
 
-    /// The VMs whose disks are backed by this one, and the derived images and snapshots that are based on it. Golden
-    /// machines do not count: they can be made again.
+    /// The VMs whose disks are backed by this one, and the derived images and snapshots that are based on it. Whatever
+    /// has a record that cannot be read may be. Golden machines do not count: they can be made again.
     pub(super) fn users(&self, paths: &Paths) -> Result<Vec<String>> {
         let raw = self.raw();
         let mut users = Vec::new();
-        for cluster in optional::subdirectories(&paths.clusters())? {
-            let cluster = paths.clusters().join(cluster);
-            for member in optional::subdirectories(&cluster)? {
-                let record = cluster.join(&member).join("config.json");
-                if optional::read_json(&record)
-                    .is_some_and(|vm: BackedBy| is_same(&vm.image_path, &raw))
-                {
-                    users.push(format!("the disk of {member}"));
-                }
-            }
+        for vm in record::all(paths)? {
+            users.extend(match vm {
+                Ok(vm) => is_same(&vm.image_path, &raw).then(|| format!("the disk of {}", vm.name)),
+                Err(e) => e.vm_name().map(|name| format!("perhaps the unusable machine {name}")),
+            });
         }
-        let images = super::layer::on_image(paths, &raw);
-        users.extend(images.into_iter().map(|image| format!("the image {image}")));
-        let snapshots = crate::store::snapshot::on_image(paths, &raw);
-        users.extend(snapshots.into_iter().map(|name| format!("the snapshot {name}")));
+        users.extend(super::layer::on_image(paths, &raw));
+        users.extend(crate::store::snapshot::on_image(paths, &raw)?);
         if lock::is_shared(&self.file(super::IN_USE))? {
             users.push("a machine that is being started".to_owned());
         }
@@ -260,10 +270,30 @@ impl Slot {
     }
 }
 
-/// The one field of a VM's record that concerns images.
-#[derive(Deserialize)]
-struct BackedBy {
-    image_path: PathBuf,
+/// The disks whose records cannot be read.
+pub(super) fn unusable(paths: &Paths) -> Vec<(Slot, UnusableImage)> {
+    let unusable = |slot: Slot| {
+        let (error, record) = (slot.read().err()?, slot.record());
+        let reference = unusable::field(&record, "reference").unwrap_or_else(|| slot.stem.clone());
+        let (alias, disk_bytes) = (slot.stem.clone(), disk_bytes(&slot.raw()));
+        Some((slot, UnusableImage { reference, alias, record, disk_bytes, error }))
+    };
+    slots(paths, "").filter_map(unusable).collect()
+}
+
+/// Returns an error if a record that cannot be read may be that of the newest image of this name.
+pub(super) fn check_readable(paths: &Paths, name: &str, arch: Arch) -> Result<()> {
+    let newest = local(paths, name, arch).map(|(slot, _)| slot.stem);
+    let (prefix, suffix) = (format!("{name}-"), format!("-{}", arch.debian()));
+    for slot in slots(paths, &prefix) {
+        // The version of an image that was made here, as `import::snapshot_of` writes it.
+        let is_version = |text: &str| text.split('-').map(str::len).eq([8, 6]);
+        let is_it = slot.stem[prefix.len()..].strip_suffix(&suffix).is_some_and(is_version);
+        if is_it && Some(&slot.stem) > newest.as_ref() {
+            slot.read()?;
+        }
+    }
+    Ok(())
 }
 
 /// All cached disks, sorted by reference; the newest snapshot comes first.
@@ -319,20 +349,24 @@ pub(super) fn fetched(paths: &Paths, name: &str, url: &str, arch: Arch) -> Optio
     newest.map(|(slot, _)| slot)
 }
 
-fn scan(paths: &Paths, prefix: &str) -> Vec<(Slot, ImageRecord)> {
+/// The slots that have a record, and whose names begin with `prefix`.
+fn slots<'a>(paths: &Paths, prefix: &'a str) -> impl Iterator<Item = Slot> + use<'a> {
     let dir = paths.images();
     // Without a readable directory there are no images. A writer reports an error about it.
     let entries = optional::entries(&dir).unwrap_or_default().into_iter();
-    let mut found: Vec<(Slot, ImageRecord)> = entries
+    entries
         .filter_map(|entry| entry.file_name().into_string().ok())
-        .filter(|name| name.starts_with(prefix) && !name.starts_with('.'))
-        .filter_map(|name| {
-            // The record of a partial transfer also ends in .json, but does not parse as a disk's record.
-            let slot = Slot { dir: dir.clone(), stem: name.strip_suffix(".json")?.to_owned() };
-            let record = slot.load()?;
-            Some((slot, record))
+        .filter(move |name| {
+            name.starts_with(prefix) && !name.starts_with('.') && !name.ends_with(".part.json")
         })
-        .collect();
+        .filter_map(move |name| {
+            Some(Slot { dir: dir.clone(), stem: name.strip_suffix(".json")?.to_owned() })
+        })
+}
+
+fn scan(paths: &Paths, prefix: &str) -> Vec<(Slot, ImageRecord)> {
+    let mut found: Vec<_> =
+        slots(paths, prefix).filter_map(|slot| slot.load().map(|record| (slot, record))).collect();
     found.sort_by(|(_, a), (_, b)| (&a.reference, &b.snapshot).cmp(&(&b.reference, &a.snapshot)));
     found
 }
@@ -361,8 +395,12 @@ pub(super) fn file_identity(path: &Path, metadata: &std::fs::Metadata) -> String
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::io::Write;
+
+    use super::*;
+    use crate::model::machine::Backend;
+    use crate::model::spec::{Name, VmSpec};
+    use crate::store::paths::MemberPaths;
 
     fn committed(paths: &Paths, name: &str, snapshot: &str, origin: DiskOrigin) -> Slot {
         let slot = Slot::new(paths, name, snapshot, Arch::X86_64);
@@ -417,8 +455,10 @@ mod tests {
         for (vm, path) in [("web-1", slot.raw()), ("web-2", "/elsewhere".into())] {
             let member = paths.clusters().join("web").join(vm);
             std::fs::create_dir_all(&member).unwrap();
-            let config = serde_json::json!({ "image_path": path, "other": 1 });
-            std::fs::write(member.join("config.json"), config.to_string()).unwrap();
+            let described = record::VmRecord::described(&VmSpec::default(), Backend::Qemu).unwrap();
+            let vm =
+                record::VmRecord { name: Name::new(vm).unwrap(), image_path: path, ..described };
+            vm.write(&MemberPaths::at(member)).unwrap();
         }
         assert_eq!(slot.users(&paths).unwrap(), ["the disk of web-1"]);
         slot.remove(&paths).unwrap();

@@ -21,10 +21,12 @@ use std::time::SystemTime;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
+use super::unusable::UnusableImage;
 use super::{CachedImage, ImageInfo, ImageState};
 use crate::credentials::without_credentials;
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::spec::Arch;
+use crate::store::format::Format;
 use crate::store::paths::Paths;
 use crate::store::record::ImageStamp;
 use crate::store::whole::{HALF_MADE, make_private_dir, write_json};
@@ -32,11 +34,16 @@ use crate::store::{file_name, optional};
 use crate::sys::nofollow;
 
 pub(crate) use self::name::{PREFIX, resolve, set_name};
-pub(super) use self::name::{all_names, for_guests, has_name, info, is_reference, list, on_image};
+pub(super) use self::name::{
+    all_names, for_guests, has_name, info, is_reference, list, on_image, unusable_names,
+};
 pub(crate) use self::remove::{evict, kept, remove_half_made};
 pub(super) use self::remove::{remove, remove_on_image};
 
-pub(crate) const FORMAT: u32 = 1;
+/// The format of a layer's record and of its name's.
+pub(crate) const FORMAT: Format =
+    Format { field: "format", newest: 1, kind: ErrorKind::ImageUnreadable, upgrade: |_, _| () };
+const RECORD: &str = "layer.json";
 /// The number of a key's digits that are shown.
 const SHOWN_DIGITS: usize = 16;
 
@@ -71,13 +78,17 @@ pub(crate) struct Layer {
 impl Layer {
     /// The layer with that key, if all its files exist and the raw image below it is unchanged.
     pub(crate) fn find(paths: &Paths, key: &str) -> Option<Self> {
-        let layer = Self::read(&dir(paths, key))?;
+        let layer = Self::read(&dir(paths, key)).ok()??;
         (layer.key == key && layer.is_usable(paths)).then_some(layer)
     }
 
-    fn read(dir: &Path) -> Option<Self> {
-        let layer: Self = optional::read_json(&dir.join("layer.json"))?;
-        (layer.format == FORMAT && !layer.layers.is_empty()).then_some(layer)
+    pub(crate) fn read(dir: &Path) -> Result<Option<Self>> {
+        let removal = format!(
+            "fleetbox image rm {}",
+            reference(&dir.file_name().unwrap_or_default().to_string_lossy())
+        );
+        let layer: Option<Self> = FORMAT.read(&dir.join(RECORD), &removal)?;
+        Ok(layer.filter(|layer| !layer.layers.is_empty()))
     }
 
     fn is_usable(&self, paths: &Paths) -> bool {
@@ -107,7 +118,7 @@ impl Layer {
     }
 
     pub(crate) fn reference(&self) -> String {
-        format!("{PREFIX}{}", &self.key[..SHOWN_DIGITS.min(self.key.len())])
+        reference(&self.key)
     }
 
     pub(crate) fn describe(&self, paths: &Paths, reference: &str) -> ImageInfo {
@@ -129,7 +140,7 @@ impl Layer {
     /// is never finished, the record tells which kernel to remove with it. The caller holds the layer's lock.
     pub(crate) fn write(&self, paths: &Paths) -> Result<()> {
         let half_made = half_made_dir(paths, &self.key);
-        write_json(&half_made.join("layer.json"), self)?;
+        write_json(&half_made.join(RECORD), self)?;
         touch(&half_made)
     }
 
@@ -141,6 +152,10 @@ impl Layer {
         nofollow::rename(&half_made_dir(paths, &self.key), &dir)
             .map_err(|e| Error::io("make", &dir, e))
     }
+}
+
+fn reference(key: &str) -> String {
+    PREFIX.chars().chain(key.chars().take(SHOWN_DIGITS)).collect()
 }
 
 pub(crate) fn dir(paths: &Paths, key: &str) -> PathBuf {
@@ -183,7 +198,20 @@ fn keys(paths: &Paths) -> Vec<String> {
 }
 
 fn all(paths: &Paths) -> Vec<Layer> {
-    keys(paths).iter().filter_map(|key| Layer::read(&dir(paths, key))).collect()
+    keys(paths).iter().filter_map(|key| Layer::read(&dir(paths, key)).ok()?).collect()
+}
+
+/// The layers whose records cannot be read, each with its key.
+pub(super) fn unusable(paths: &Paths) -> Vec<(String, UnusableImage)> {
+    let unusable = |key: String| {
+        let (dir, alias) = (dir(paths, &key), reference(&key));
+        let error = Layer::read(&dir).err()?;
+        let named = name::names(paths).into_iter().find(|named| named.key == key);
+        let reference = named.map_or_else(|| alias.clone(), |named| named.name);
+        let (record, disk_bytes) = (dir.join(RECORD), bytes(&dir, |_| true));
+        Some((key, UnusableImage { reference, alias, record, disk_bytes, error }))
+    };
+    keys(paths).into_iter().filter_map(unusable).collect()
 }
 
 /// The disk space of the directory's files that `counted` accepts, in bytes.

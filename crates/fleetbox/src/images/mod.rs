@@ -16,6 +16,7 @@ pub(crate) mod space;
 pub(crate) mod sparse;
 mod transfer;
 mod unpack;
+pub(crate) mod unusable;
 pub(crate) mod work;
 
 use std::path::{Path, PathBuf};
@@ -37,6 +38,10 @@ pub(crate) use download::with_retries;
 pub(crate) use import::check_derived_name;
 pub(crate) use resolve::{check, mirrored, resolve, resolve_for};
 pub(crate) use transfer::{Transfer, TransferFailure};
+
+/// The former path of [`Image`](crate::Image).
+#[deprecated(note = "use `fleetbox::Image`")]
+pub type Image = crate::derive::Image;
 
 /// The extension of the file in which starts that use an image have shares.
 const IN_USE: &str = "use";
@@ -135,6 +140,8 @@ pub enum ImageState {
     Derived,
     /// It is published, and is fetched when it is first used.
     Available,
+    /// Its record cannot be read; [`unusable`](crate::unusable) says why.
+    Unusable,
 }
 
 /// Lists the images that can be used: those in the cache, and the published ones for this host's architecture. The list
@@ -208,8 +215,8 @@ pub async fn refresh(
 ///
 /// # Errors
 /// [`ErrorKind::NotFound`] if the image is not in the cache; [`ErrorKind::UnknownImage`] for a `derived:` reference
-/// that fits no image; [`ErrorKind::Conflict`] if a VM, a snapshot or a derived image is based on it, unless `force` is
-/// set. With `force` such a VM or snapshot can never start again, and such derived images are removed, too.
+/// that fits no image; [`ErrorKind::Conflict`] if a VM, a snapshot or a derived image is based on it or has a record that cannot be
+/// read, unless `force` is set. With `force` such a VM or snapshot can never start again, and such derived images are removed, too.
 ///
 /// ```no_run
 /// # async fn example() -> fleetbox::Result<()> {
@@ -340,6 +347,7 @@ fn list_at(paths: &Paths) -> Vec<ImageInfo> {
         }
     }
     list.extend(layer::list(paths));
+    list.extend(unusable::all(paths).iter().map(unusable::UnusableImage::info));
     // The sort is stable: of one reference, the cached images stay first and in their order.
     list.sort_by(|a, b| a.reference.cmp(&b.reference));
     list
@@ -381,7 +389,7 @@ fn info(paths: &Paths, image: &CachedImage) -> ImageInfo {
 }
 
 async fn remove_at(paths: &Paths, reference: &str, force: bool) -> Result<u64> {
-    if let Some(freed_bytes) = layer::remove(paths, reference).await? {
+    if let Some(freed_bytes) = layer::remove(paths, reference, force).await? {
         return Ok(freed_bytes);
     }
     let name = catalog::canonical(resolve::spelled_out(paths, reference, Arch::host()));
@@ -392,6 +400,11 @@ async fn remove_at(paths: &Paths, reference: &str, force: bool) -> Result<u64> {
             record.reference == name || without_credentials(&record.reference) == name
         })
         .map(|(slot, _)| slot)
+        .chain(
+            cache::unusable(paths)
+                .into_iter()
+                .filter_map(|(slot, image)| image.is_named(name).then_some(slot)),
+        )
         .collect();
     if slots.is_empty() {
         return Err(Error::new(
@@ -407,7 +420,9 @@ async fn remove_at(paths: &Paths, reference: &str, force: bool) -> Result<u64> {
                 ErrorKind::Conflict,
                 format!("the image {name} is in use by {}", users.join(", ")),
             )
-            .hint("remove those first, or force the removal and lose them"));
+            .hint(
+                "`fleetbox ls` and `fleetbox snapshot ls` show them; with --force they are lost",
+            ));
         }
     }
     let mut freed_bytes = 0;

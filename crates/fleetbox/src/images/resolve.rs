@@ -106,6 +106,7 @@ pub(super) async fn resolve_with(
         return layer::for_guests(image);
     }
     let alias = catalog::canonical(reference);
+    cache::check_readable(paths, alias, arch)?;
     if let Some((slot, record)) = cache::local(paths, alias, arch) {
         if record.origin == DiskOrigin::Built && catalog::find(alias, arch).is_some() {
             say_once(&slot, &record, progress);
@@ -171,9 +172,13 @@ pub(super) async fn refresh(
 /// The URL of a short name, unless the user has given that name to an image. Any other reference stays as it is.
 pub(super) fn spelled_out<'a>(paths: &Paths, reference: &'a str, arch: Arch) -> &'a str {
     let name = reference.trim();
-    let is_taken =
-        || layer::is_reference(paths, name, arch) || cache::local(paths, name, arch).is_some();
+    let is_taken = || layer::is_reference(paths, name, arch) || is_local(paths, name, arch);
     catalog::link(name, arch).filter(|_| !is_taken()).unwrap_or(name)
+}
+
+/// Whether an image that was made here has that name, or may have it.
+fn is_local(paths: &Paths, name: &str, arch: Arch) -> bool {
+    cache::local(paths, name, arch).is_some() || cache::check_readable(paths, name, arch).is_err()
 }
 
 fn is_url(reference: &str) -> bool {
@@ -199,7 +204,7 @@ pub(crate) fn check(paths: &Paths, reference: &str, arch: Arch) -> Result<()> {
     let is_known = reference.contains('/')
         || layer::is_reference(paths, reference, arch)
         || catalog::find(alias, arch).is_some()
-        || cache::local(paths, alias, arch).is_some()
+        || is_local(paths, alias, arch)
         || Path::new(reference).exists();
     if is_known { Ok(()) } else { Err(unknown(paths, reference)) }
 }

@@ -4,6 +4,10 @@ use std::time::{Duration, Instant};
 
 use super::content::disk_of;
 use super::*;
+use crate::model::machine::Backend;
+use crate::model::spec::{Name, VmSpec};
+use crate::store::paths::MemberPaths;
+use crate::store::record::VmRecord;
 
 fn home() -> (tempfile::TempDir, Paths) {
     let dir = tempfile::tempdir().unwrap();
@@ -25,8 +29,10 @@ async fn add(paths: &Paths, file: &Path, alias: &str) -> Result<CachedImage> {
 fn use_by_vm(paths: &Paths, vm: &str, image: &Path) {
     let member = paths.clusters().join(vm).join(vm);
     std::fs::create_dir_all(&member).unwrap();
-    let config = serde_json::json!({ "image_path": image });
-    std::fs::write(member.join("config.json"), config.to_string()).unwrap();
+    let described = VmRecord::described(&VmSpec::default(), Backend::Qemu).unwrap();
+    let record =
+        VmRecord { name: Name::new(vm).unwrap(), image_path: image.to_owned(), ..described };
+    record.write(&MemberPaths::at(member)).unwrap();
 }
 
 #[tokio::test]

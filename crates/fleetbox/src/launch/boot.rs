@@ -121,9 +121,9 @@ pub(super) async fn boot_or_join(
             // The VM never ran. It is removed, so that a second try may have other options.
             optional::remove_whole_dir(member.dir())?;
         }
-        if request.origin == Origin::Warm
-            && error.kind() == ErrorKind::SnapshotUnusable
+        if error.kind() == ErrorKind::SnapshotUnusable
             && let Some(saved) = saved
+            && (request.origin == Origin::Warm || saved.is_of_format_1)
         {
             request.trail.fails_to_restore(saved.paths);
         }

@@ -60,7 +60,8 @@ pub(super) async fn create(
         given::check_modules(&record.spec, &member.added())?;
         fixtures::pack(request, &record.spec.fixtures, &member).await?;
     }
-    write_seed(&record, &member, &client_key, &host_key)?;
+    let boots = saved.is_some_and(|saved| saved.boots);
+    write_seed(&record, &member, (&client_key, &host_key), boots)?;
     let known_host = keys::known_hosts_line(&[record.name.as_str()], &record.host_key);
     write_atomic(&member.known_hosts(), known_host.as_bytes())?;
     record.write(&member)?;
@@ -74,7 +75,8 @@ pub(super) async fn create(
         request.packed.note(&record.spec.fixtures, &target);
     }
     half_made.keep();
-    let restore = saved.map(|saved| saved.restore(&record, host_key.private_openssh()));
+    let restore =
+        saved.filter(|_| !boots).map(|saved| saved.restore(&record, host_key.private_openssh()));
     Ok((record, restore))
 }
 
@@ -102,8 +104,8 @@ fn new_record(
     (image, saved): (&CachedImage, Option<&SavedMachine>),
     host_key: &KeyPair,
 ) -> Result<VmRecord> {
-    let members = record::members(cluster)?.into_iter().collect::<Result<Vec<_>>>()?;
-    let index = free_index(&members, request.index);
+    let members: Vec<_> = record::members(cluster)?.into_iter().flatten().collect();
+    let index = free_index(&record::indices(cluster)?, request.index);
     let known = members.iter().flat_map(VmRecord::nics).map(|nic| (nic.network, nic.number));
     let preferred = saved.map_or(&[][..], |saved| &saved.member.record.networks);
     let place = address::place(index)?;
@@ -146,21 +148,23 @@ fn macs(record: &VmRecord) -> Vec<String> {
 }
 
 /// The wanted index if it is free, else the lowest free one.
-fn free_index(members: &[VmRecord], asked: Option<usize>) -> usize {
-    let taken: Vec<usize> = members.iter().map(|member| member.index).collect();
-    asked.filter(|index| !taken.contains(index)).unwrap_or_else(|| record::lowest_free(&taken))
+fn free_index(taken: &[usize], asked: Option<usize>) -> usize {
+    asked.filter(|index| !taken.contains(index)).unwrap_or_else(|| record::lowest_free(taken))
 }
 
+/// `boots_a_copy` is whether the VM boots from the disk of a snapshot, which has another machine's id.
 fn write_seed(
     record: &VmRecord,
     member: &MemberPaths,
-    client_key: &KeyPair,
-    host_key: &KeyPair,
+    (client_key, host_key): (&KeyPair, &KeyPair),
+    boots_a_copy: bool,
 ) -> Result<()> {
     let authorized_key = client_key.public_openssh();
     let private = host_key.private_openssh();
     let instance_id = format!("{}-{}", record.name, record.created_at);
-    seed::write(&member.seed(), &seed_spec(record, &instance_id, &authorized_key, &private))
+    let machine_id = record.machine_id.as_deref().filter(|_| boots_a_copy);
+    let spec = seed_spec(record, &instance_id, &authorized_key, &private);
+    seed::write(&member.seed(), &seed::SeedSpec { machine_id, ..spec })
 }
 
 fn seed_spec<'a>(
@@ -186,7 +190,8 @@ fn seed_spec<'a>(
         proxy: record.spec.proxy.as_deref(),
         user_data: (*record.spec.user_data).clone(),
         is_labelled: record.label.is_some(),
-        // Only a restored guest is given a machine-id.
+        machine_id: None,
+        // Only a fork is given a machine-id.
         is_restored: record.machine_id.is_some(),
     }
 }

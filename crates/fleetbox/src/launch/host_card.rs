@@ -20,7 +20,7 @@ pub(super) fn check(request: &StartRequest, known: Option<&VmRecord>) -> Result<
         Some(record) if record.host_mac.is_none() => {
             ("the VM was made without a network card for the host", "remove it, and make it again")
         }
-        None if matches!(request.origin, Origin::Snapshot(_)) => (
+        None if matches!(request.origin, Origin::Snapshot(..)) => (
             "a snapshot has no network card for the host",
             "boot an image, or publish single ports",
         ),

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use super::golden::Golden;
 use super::plan::{self, PlannedStart};
 use super::restore::{self, SavedMachine};
-use super::{Origin, StartRequest, fixtures, golden, host_card};
+use super::{Forking, Origin, StartRequest, fixtures, golden, host_card};
 use crate::choose::select::{Choice, WantedBackend};
 use crate::choose::{nested, select};
 use crate::error::{Error, ErrorKind, Result};
@@ -36,7 +36,7 @@ pub(super) async fn prepare(
     known: Option<&VmRecord>,
 ) -> Result<Prepared> {
     let named = match &request.origin {
-        Origin::Snapshot(of) if known.is_none() => Some(restore::named(paths, of)?),
+        Origin::Snapshot(of, _) if known.is_none() => Some(restore::named(paths, of)?),
         _ => None,
     };
     let mut request = as_saved(request, named.as_ref())?;
@@ -74,13 +74,23 @@ pub(super) async fn prepare(
         },
         named => named,
     };
-    if let Some(Err(error)) = saved.as_ref().map(|saved| saved.check(&start)) {
-        if request.origin != Origin::Warm {
-            return Err(error);
+    if let Some(machine) = &mut saved {
+        match (&request.origin, machine.check(&start)) {
+            (Origin::Snapshot(_, Forking::Boot), _) => machine.boots = true,
+            (_, Ok(())) => {}
+            (Origin::Snapshot(_, Forking::RestoreOrBoot), Err(error)) => {
+                request.progress.note(restore::boots_instead(&error));
+                machine.boots = true;
+            }
+            // The golden machine ran in another way than was planned, because the guest made no progress on KVM.
+            (Origin::Warm, Err(error)) => {
+                request
+                    .progress
+                    .note(format!("boots instead of being restored: {}", error.message()));
+                saved = None;
+            }
+            (_, Err(error)) => return Err(error),
         }
-        // The golden machine ran in another way than was planned, because the guest made no progress on KVM.
-        request.progress.note(format!("boots instead of being restored: {}", error.message()));
-        saved = None;
     }
     Ok(Prepared { request, image, start, saved })
 }
@@ -121,7 +131,7 @@ async fn choose(paths: &Paths, request: &StartRequest, known: Option<&VmRecord>)
         }
     }
     if let Some(note) = &choice.note {
-        let is_fork = matches!(request.origin, Origin::Snapshot(_));
+        let is_fork = matches!(request.origin, Origin::Snapshot(..));
         let boots = known.is_some() && !is_fork || request.origin == Origin::Boot;
         let emulates = choice.accel == Accel::Tcg && arch == Arch::host();
         let time = if boots && emulates { "; its boot takes about a minute" } else { "" };

@@ -60,7 +60,7 @@ impl StartRequest {
         self.spec.check()?;
         self.check_needs()?;
         CheckedEgress::try_from(&self.spec.egress)?;
-        if !matches!(self.origin, Origin::Snapshot(_)) {
+        if !matches!(self.origin, Origin::Snapshot(..)) {
             fixtures::check(paths, &self.spec.fixtures)?;
             additions::check(paths, &self.spec)?;
             self.spec.disks.iter().try_for_each(additions::check_disk)?;
@@ -91,8 +91,17 @@ pub(crate) enum Origin {
     Golden,
     /// The VM is restored from a golden machine, which was booted once for all that want the same.
     Warm,
-    /// The VM is restored from a snapshot.
-    Snapshot(SnapshotOf),
+    /// The VM is a fork of a snapshot.
+    Snapshot(SnapshotOf, Forking),
+}
+
+/// How a fork comes to run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Forking {
+    Restore,
+    /// It boots from the snapshot's disks if its memory cannot be restored here.
+    RestoreOrBoot,
+    Boot,
 }
 
 /// The steps that a start has done so far. The caller can undo them, even if the start was dropped.
@@ -105,7 +114,7 @@ struct TrailMarks {
     booted: AtomicBool,
     joined: AtomicBool,
     monitor_failed: AtomicBool,
-    /// The golden machine from which the VM could not be restored.
+    /// The snapshot from which the VM could not be restored.
     not_restored: Mutex<Option<SnapshotPaths>>,
     /// Whether the VM is one of several that all start or none.
     of_several: bool,
@@ -173,9 +182,9 @@ impl Trail {
         self.0.monitor_failed.load(Ordering::Relaxed)
     }
 
-    /// Notes the golden machine from which the VM could not be restored.
-    pub(super) fn fails_to_restore(&self, golden: SnapshotPaths) {
-        *unpoisoned(&self.0.not_restored) = Some(golden);
+    /// Notes the snapshot from which the VM could not be restored, if the VM is to boot instead.
+    pub(super) fn fails_to_restore(&self, saved: SnapshotPaths) {
+        *unpoisoned(&self.0.not_restored) = Some(saved);
     }
 
     pub(super) fn take_not_restored(&self) -> Option<SnapshotPaths> {

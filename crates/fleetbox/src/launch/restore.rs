@@ -8,6 +8,7 @@ use super::plan::PlannedStart;
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::address;
 use crate::model::disk::PlacedDisk;
+use crate::model::machine::Accel;
 use crate::model::saved::{Identity, NicIdentity, Restore};
 use crate::model::spec::Name;
 use crate::prepare::kernel::given;
@@ -25,6 +26,10 @@ pub(crate) struct SavedMachine {
     pub member: SavedMember,
     /// The snapshot's name, if it has one.
     pub of: Option<SnapshotOf>,
+    /// Whether the snapshot has format 1. Only an attempt then shows whether the monitor builds the same machine.
+    pub is_of_format_1: bool,
+    /// Whether a VM that is made of it boots from its disks, without its memory.
+    pub boots: bool,
     fellows: Vec<Ipv4Addr>,
     /// The name that the machine had when it was saved. The other saved machines know it by that name.
     alias: Option<Name>,
@@ -60,12 +65,20 @@ impl SavedMachine {
             .hint("make it again"));
         };
         snapshot::touch(&paths)?;
-        Ok(Self { paths, member, of, fellows, alias, _used: used })
+        let is_of_format_1 = record.format == 1;
+        Ok(Self { paths, member, of, is_of_format_1, boots: false, fellows, alias, _used: used })
     }
 
     /// Refuses a machine that this monitor, machine type or host cannot restore.
     pub(super) fn check(&self, start: &PlannedStart) -> Result<()> {
-        let here = start.maker(&self.member.record)?;
+        let mut here = start.maker(&self.member.record)?;
+        if self.is_of_format_1 {
+            here.machine.clone_from(&self.member.maker.machine);
+            // That format says nothing about the host of an emulated machine.
+            if start.choice.accel == Accel::Tcg {
+                here.host.clear();
+            }
+        }
         let Some(why) = here.differs(&self.member.maker) else { return Ok(()) };
         let name = self.of.as_ref().map_or("a snapshot", |of| of.snapshot.as_str());
         Err(Error::new(ErrorKind::SnapshotUnusable, format!("cannot restore {name}"))
@@ -143,6 +156,7 @@ impl SavedMachine {
                 host_key_public: record.host_key.clone(),
                 nics: self.nics(record),
                 fellows: self.fellows.clone(),
+                has_first_helper: self.is_of_format_1,
             },
             mounts: if self.has_fixtures() {
                 Vec::new()
@@ -162,7 +176,14 @@ pub(super) fn unusable(error: Error) -> Error {
     error
         .within("cannot restore the machine")
         .of_kind(ErrorKind::SnapshotUnusable)
-        .hint("`fleetbox doctor` checks the monitor; if it is good, remove the snapshot and make it again")
+        .hint("`fleetbox doctor` checks the monitor; if it is good, save another snapshot")
+}
+
+/// The note of a machine whose memory cannot be restored.
+pub(super) fn boots_instead(error: &Error) -> String {
+    let words =
+        error.detail_text().map(|words| format!("\n{}", words.trim_end())).unwrap_or_default();
+    format!("boots from the snapshot's disks, as after a power cut: {}", error.line()) + &words
 }
 
 /// A new machine-id: a random UUID of version 4, as systemd makes one (machine-id(5)).

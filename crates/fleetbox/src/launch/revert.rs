@@ -36,23 +36,37 @@ pub(crate) async fn revert(
     let saved = restore::named(&paths, of)?;
     let request = StartRequest { network: Some(client.status().await?.network), ..request };
     let Prepared { start, .. } = prepare(&paths, &request, Some(&record)).await?;
-    saved.check(&start)?;
+    let mut refusal = saved.check(&start).err();
 
     let away = client.outage(&request.name, Outage::Off).await?;
+    // After a restore that failed, the holder has forgotten that the machine is away, and ends it unless it is held.
+    let _kept = client.hold(Some(&request.name)).await.map_err(client::lost)?;
     let booted = async {
         // Other processes that start or remove the VM wait for this lock, and then find the VM running or stopped.
         let _starter = lock::lock(&cluster.lock(), || ()).await?;
         let record = swap(cluster, &member, &record, &saved)?;
         let key = seed::host_key_private_openssh(&member.seed())?;
-        let restore = Some(Box::new(saved.restore(&record, key)));
         // The machine keeps its reservation of memory.
         let memory = paths.memory_of(&record.cluster, &record.name);
         let memory = memory.exists().then_some(memory);
         let turns = admission::turns(&paths, &record.spec)?;
-        let mut plan = BootPlan { restore, memory, turns, ..start.plan(&record, &member)? };
+        let mut plan = BootPlan { memory, turns, ..start.plan(&record, &member)? };
         threads::limit(&mut plan).await;
         let accel = plan.accel;
-        client.boot(plan).await.map_err(restore::unusable)?;
+        if refusal.is_none() {
+            let restore = Some(Box::new(saved.restore(&record, key)));
+            match client.boot(BootPlan { restore, ..plan.clone() }).await.map_err(restore::unusable)
+            {
+                Err(e) if saved.is_of_format_1 && e.kind() == ErrorKind::SnapshotUnusable => {
+                    refusal = Some(e);
+                }
+                restored => restored?,
+            }
+        }
+        if let Some(refusal) = &refusal {
+            request.progress.note(restore::boots_instead(refusal));
+            client.boot(plan).await?;
+        }
         Ok::<_, Error>(accel)
     };
     let booted = booted.await;

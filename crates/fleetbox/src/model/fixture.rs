@@ -66,6 +66,12 @@ impl Fixture {
     pub fn guest(&self) -> &str {
         &self.guest
     }
+
+    /// Whether files and directories keep their permission bits.
+    #[must_use]
+    pub fn preserves_modes(&self) -> bool {
+        self.preserve_modes
+    }
 }
 
 impl<H: Into<PathBuf>, G: Into<String>> From<(H, G)> for Fixture {

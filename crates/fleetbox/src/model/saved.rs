@@ -86,6 +86,9 @@ pub(crate) struct Identity {
     /// The IPv4 addresses of members that were saved at the same instant and are restored with it. Connections with them
     /// stay open, also over IPv6.
     pub fellows: Vec<Ipv4Addr>,
+    /// Whether the guest has the helper of release 1d7dc80, which knows one NIC and IPv4, and makes no last report.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_first_helper: bool,
 }
 
 /// The new addresses of one of a guest's interfaces, which is found by the MAC address that it was saved with.
@@ -165,6 +168,7 @@ impl Identity {
             host_key_public: String::new(),
             nics: Vec::new(),
             fellows: Vec::new(),
+            has_first_helper: false,
         }
     }
 }

@@ -82,6 +82,17 @@ const ROUTE6: &str =
 const OWN_NAME: &str = r#"sed -i '/^127\.0\.1\.1[[:space:]]/d; /# this machine$/d' /etc/hosts
 echo "$0 # this machine" >>/etc/hosts"#;
 
+/// Makes `$0` the machine-id, and moves the journal, whose directory has the id as its name.
+const MACHINE_ID: &str = r#"old=$(cat /etc/machine-id)
+[ "$old" != "$0" ] || exit 0
+echo "$0" >/etc/machine-id
+dbus=/var/lib/dbus/machine-id
+[ ! -f $dbus ] || [ -L $dbus ] || echo "$0" >$dbus
+for dir in /var/log/journal /run/log/journal; do
+    [ -z "$old" ] || [ ! -d "$dir/$old" ] || mv "$dir/$old" "$dir/$0"
+done
+systemctl try-restart systemd-journald || true"#;
+
 /// The content of one guest's seed.
 #[derive(Debug, Clone)]
 pub(crate) struct SeedSpec<'a> {
@@ -114,6 +125,8 @@ pub(crate) struct SeedSpec<'a> {
     pub user_data: UserData,
     /// Whether the guest is restored from one that has done what the caller adds.
     pub is_restored: bool,
+    /// The machine-id that replaces the one on the guest's disk.
+    pub machine_id: Option<&'a str>,
     /// Whether the host name is a label. A service that listens at it must be reached by the other members.
     pub is_labelled: bool,
 }
@@ -158,6 +171,9 @@ fn user_data(spec: &SeedSpec<'_>) -> Value {
     let mut commands = boot_commands(&spec.mounts, &gateway6);
     if spec.is_labelled {
         commands.insert(commands.len() - 1, vec!["sh", "-c", OWN_NAME, &own_name]);
+    }
+    if let Some(id) = spec.machine_id {
+        commands.insert(commands.len() - 1, vec!["sh", "-c", MACHINE_ID, id]);
     }
     let mut data = json!({
         "hostname": spec.hostname,
@@ -341,6 +357,7 @@ mod tests {
             proxy: None,
             user_data: UserData::default(),
             is_restored: false,
+            machine_id: None,
             is_labelled: false,
         }
     }

@@ -36,6 +36,12 @@ pub(crate) fn of(plan: &BootPlan) -> Result<Maker> {
     })
 }
 
+/// Whether the maker's program is still there, unchanged.
+pub(crate) fn is_installed(maker: &Maker) -> bool {
+    let path = maker.program.rsplit_once(" (").map_or("", |(path, _)| path);
+    program(Path::new(path)).is_ok_and(|now| now == maker.program)
+}
+
 fn program(path: &Path) -> Result<String> {
     let metadata = path.metadata().map_err(|e| Error::io("find", path, e))?;
     Ok(format!("{} ({} bytes, {})", path.display(), metadata.len(), metadata.mtime()))

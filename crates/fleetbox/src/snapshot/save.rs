@@ -19,7 +19,7 @@ use crate::ssh::Session;
 use crate::store::optional;
 use crate::store::paths::{ClusterPaths, MemberPaths, SavedPaths, SnapshotPaths};
 use crate::store::record::{ImageStamp, VmRecord};
-use crate::store::snapshot::{SavedMember, SnapshotRecord, digest};
+use crate::store::snapshot::{FORMAT, SavedMember, SnapshotRecord, digest};
 use crate::store::whole::{HalfMade, half_made_dir, make_private_dir};
 use crate::sys::nofollow;
 
@@ -82,7 +82,7 @@ pub(crate) async fn save(
     }
     members.sort_by_key(|member| member.record.index);
     let record = SnapshotRecord {
-        format: SnapshotRecord::FORMAT,
+        format: FORMAT.newest,
         cluster: whole,
         created_at: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
         members,

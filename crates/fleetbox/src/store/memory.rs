@@ -64,7 +64,15 @@ pub(crate) struct MemoryEntry {
 impl MemoryEntry {
     /// Reads an entry. If the file cannot be read or is just being written, its values are 0 or `None`.
     fn read(path: &Path) -> Self {
-        optional::read_json(path).unwrap_or_default()
+        optional::read_json(path).or_else(|| Self::of_lines(path)).unwrap_or_default()
+    }
+
+    /// Reads the entry of a holder of release 1d7dc80, which has lines such as `mib=1024`.
+    fn of_lines(path: &Path) -> Option<Self> {
+        let text = String::from_utf8(optional::read(path).ok()??).ok()?;
+        let number = |key| text.lines().find_map(|line| line.strip_prefix(key)?.parse().ok());
+        let holder = number("holder=").and_then(|pid: u64| u32::try_from(pid).ok());
+        Some(Self { memory_mib: number("mib=")?, cpus: number("cpus=")?, holder })
     }
 }
 
@@ -243,5 +251,14 @@ mod tests {
         std::fs::write(&left, "{}").unwrap();
         assert_eq!(sweep(&paths).unwrap(), [left]);
         assert!(held.path().exists());
+    }
+
+    #[test]
+    fn the_memory_of_a_holder_of_1d7dc80_counts() {
+        let (dir, _) = root();
+        let path = dir.path().join("web.web");
+        std::fs::write(&path, "mib=1024\ncpus=2\nholder=7\n").unwrap();
+        let expected = MemoryEntry { memory_mib: 1024, cpus: 2, holder: Some(7) };
+        assert_eq!(MemoryEntry::read(&path), expected);
     }
 }

@@ -2,6 +2,7 @@
 //! format or SSH is.
 
 pub(crate) mod file_name;
+pub(crate) mod format;
 pub(crate) mod lock;
 pub(crate) mod memory;
 pub(crate) mod optional;
@@ -17,16 +18,18 @@ pub(crate) mod whole;
 /// Fuzzes the records of machines and snapshots.
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz(data: &[u8]) {
-    if let Ok(record) = serde_json::from_slice::<record::VmRecord>(data) {
-        let again = serde_json::to_vec(&record).expect("what was read can be written");
-        let read = serde_json::from_slice::<record::VmRecord>(&again);
-        assert_eq!(read.expect("what was written can be read"), record);
+    fn again<T>(format: &format::Format, data: &[u8])
+    where
+        T: serde::Serialize + serde::de::DeserializeOwned + PartialEq + std::fmt::Debug,
+    {
+        let parse = |data: &[u8]| format.parse::<T>(data, std::path::Path::new("record"), "");
+        if let Ok(record) = parse(data) {
+            let written = serde_json::to_vec(&record).expect("what was read can be written");
+            assert_eq!(parse(&written).expect("what was written can be read"), record);
+        }
     }
-    if let Ok(record) = serde_json::from_slice::<snapshot::SnapshotRecord>(data) {
-        let again = serde_json::to_vec(&record).expect("what was read can be written");
-        let read = serde_json::from_slice::<snapshot::SnapshotRecord>(&again);
-        assert_eq!(read.expect("what was written can be read"), record);
-    }
+    again::<record::VmRecord>(&record::FORMAT, data);
+    again::<snapshot::SnapshotRecord>(&snapshot::FORMAT, data);
 }
 
 #[cfg(all(test, feature = "unstable-fuzz"))]

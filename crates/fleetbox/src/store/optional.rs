@@ -18,7 +18,8 @@ use crate::sys::nofollow;
 /// The maximum size of a record, in bytes. A larger file is damaged, and is not read into memory.
 const RECORD_BYTES_MAX: u64 = 16 << 20;
 
-/// The value in a file of JSON. A missing or damaged file has none.
+/// The value in a file of JSON that can be made again. A missing or damaged file has none. Records are read by
+/// [`Format::read`](super::format::Format::read).
 pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Option<T> {
     serde_json::from_slice(&read(path).ok()??).ok()
 }

@@ -79,10 +79,8 @@ fn elsewhere(vm: &Name, asked: &Name, has: &Name) -> Error {
 
 /// The error for a name that no VM has. It suggests the most similar name.
 pub(crate) fn not_found(paths: &Paths, name: &Name) -> Error {
-    let clusters = record::clusters(paths).unwrap_or_default();
-    let members = clusters.iter().map(|cluster| record::members(&paths.cluster(cluster)));
-    let known: Vec<String> =
-        members.flatten().flatten().flatten().map(|record| record.name.to_string()).collect();
+    let records = record::all(paths).unwrap_or_default().into_iter().flatten();
+    let known: Vec<String> = records.map(|record| record.name.to_string()).collect();
     let hint = match nearest(name.as_str(), known.iter().map(String::as_str)) {
         Some(nearest) => format!("did you mean {nearest}? `fleetbox ls` lists all machines"),
         None if known.is_empty() => "there are no machines".to_owned(),

@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
+use super::format::{self, Format};
 use super::paths::{ClusterPaths, MemberPaths, Paths};
 use super::whole::write_json;
 use crate::error::{Error, ErrorKind, Result};
@@ -16,6 +18,26 @@ use crate::model::machine::Backend;
 use crate::model::nic::{self, PlacedNic};
 use crate::model::spec::{DEFAULT_USER, Name, VmSpec};
 use crate::store::{file_name, optional};
+
+/// Format 1 has two forms. That of release 0d87953 is the same as format 2.
+pub(super) const FORMAT: Format =
+    Format { field: "format", newest: 2, kind: ErrorKind::StateRoot, upgrade };
+
+/// The number stays 1, so that a holder of 0d87953 that runs the VM still reads its record after a change.
+pub(super) fn upgrade(number: u32, record: &mut Value) {
+    if number > 1 {
+        return;
+    }
+    // The guests of 1d7dc80 reached every port of the host's loopback and could send as others. Both holes stay closed.
+    let defaults = json!({
+        "layers": [], "aliases": [], "fixtures": [], "nested_virt": false, "durable": false,
+        "host_ports": [], "allow_foreign_senders": false,
+    });
+    format::fill(record, &defaults);
+    for fixture in format::each(record, "fixtures") {
+        format::fill(fixture, &json!({ "preserve_modes": false }));
+    }
+}
 
 /// A VM as it was created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,15 +130,12 @@ impl ImageStamp {
 }
 
 impl VmRecord {
-    /// The version of the record's format. Newer formats are refused, older ones are read.
-    pub(crate) const FORMAT: u32 = 1;
-
     /// A record of a VM that does not exist, with the values of the first member of a cluster.
     pub(crate) fn described(spec: &VmSpec, backend: Backend) -> Result<Self> {
         let address::MemberAddress { address, mac } = address::place(0)?;
         let name = Name::new("described")?;
         Ok(Self {
-            format: Self::FORMAT,
+            format: FORMAT.newest,
             cluster: name.clone(),
             name,
             index: 0,
@@ -159,25 +178,8 @@ impl VmRecord {
 
     /// The record in a member's directory, or `None` if there is none.
     pub(crate) fn read(member: &MemberPaths) -> Result<Option<Self>> {
-        let path = member.config();
-        let Some(bytes) = optional::read(&path)? else { return Ok(None) };
-        let damaged = |e: serde_json::Error| {
-            Error::new(ErrorKind::StateRoot, format!("cannot read the record {}", path.display()))
-                .hint(format!(
-                    "it was changed by hand or by a newer release; to give the VM up, delete {}",
-                    member.dir().display()
-                ))
-                .source(e)
-        };
-        let record: Self = serde_json::from_slice(&bytes).map_err(damaged)?;
-        if record.format > Self::FORMAT {
-            return Err(Error::new(
-                ErrorKind::StateRoot,
-                format!("a newer release of fleetbox wrote the record {}", path.display()),
-            )
-            .hint("update fleetbox"));
-        }
-        Ok(Some(record))
+        let name = member.dir().file_name().unwrap_or_default().to_string_lossy();
+        FORMAT.read(&member.config(), &format!("fleetbox rm {name}")).map_err(|e| e.vm(name))
     }
 
     pub(crate) fn write(&self, member: &MemberPaths) -> Result<()> {
@@ -214,9 +216,32 @@ pub(crate) fn members(cluster: &ClusterPaths) -> Result<Vec<Result<VmRecord>>> {
     Ok(names.iter().filter_map(|name| VmRecord::read(&cluster.member(name)).transpose()).collect())
 }
 
-/// The indices of a cluster's members.
+/// The indices of a cluster's members. A record that cannot be used keeps its index.
+///
+/// # Errors
+/// A record does not even tell its index. A new member might get the address of that VM.
 pub(crate) fn indices(cluster: &ClusterPaths) -> Result<Vec<usize>> {
-    members(cluster)?.into_iter().map(|record| Ok(record?.index)).collect()
+    #[derive(Deserialize)]
+    struct Indexed {
+        index: usize,
+    }
+    let mut indices = Vec::new();
+    for member in names(cluster.dir())?.iter().map(|name| cluster.member(name)) {
+        match optional::read_json(&member.config()) {
+            Some(Indexed { index }) => indices.push(index),
+            None => indices.extend(VmRecord::read(&member)?.map(|record| record.index)),
+        }
+    }
+    Ok(indices)
+}
+
+/// The VMs of all clusters. The error of a record that cannot be read names its VM.
+pub(crate) fn all(paths: &Paths) -> Result<Vec<Result<VmRecord>>> {
+    let mut all = Vec::new();
+    for cluster in clusters(paths)? {
+        all.extend(members(&paths.cluster(&cluster))?);
+    }
+    Ok(all)
 }
 
 /// The lowest index that is not in use.
@@ -241,7 +266,7 @@ mod tests {
 
     /// A record in the current format.
     const SAMPLE: &str = r#"{
-      "format": 1, "name": "web-1", "cluster": "web", "index": 0,
+      "format": 2, "name": "web-1", "cluster": "web", "index": 0,
       "address": "10.213.77.10", "mac": "52:54:00:d5:4d:0a", "user": "fleetbox",
       "image": "debian-12", "arch": "x86_64", "cpus": 2, "memory_mib": 4096, "disk_gib": 20,
       "nested_virt": false, "durable": false,
@@ -261,7 +286,7 @@ mod tests {
         let record = VmRecord::read(&MemberPaths::at(dir.path().to_owned())).unwrap().unwrap();
         assert_eq!((record.spec.memory_mib, record.cluster.as_str()), (4096, "web"));
         let written = serde_json::to_value(&record).unwrap();
-        let sample: serde_json::Value = serde_json::from_str(SAMPLE).unwrap();
+        let sample: Value = serde_json::from_str(SAMPLE).unwrap();
         assert_eq!(written, sample, "raise FORMAT if a release has written it");
     }
 
@@ -274,7 +299,7 @@ mod tests {
             VmRecord::read(&MemberPaths::at(dir.path().to_owned())).unwrap_err().kind(),
             ErrorKind::StateRoot
         );
-        let newer = SAMPLE.replace("\"format\": 1", "\"format\": 99");
+        let newer = SAMPLE.replace("\"format\": 2", "\"format\": 99");
         std::fs::write(dir.path().join("config.json"), newer).unwrap();
         let error = VmRecord::read(&MemberPaths::at(dir.path().to_owned())).unwrap_err();
         assert!(error.report().contains("newer release"));

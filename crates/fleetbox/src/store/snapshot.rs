@@ -8,8 +8,9 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use super::format::{self, Format};
 use super::paths::{Paths, SavedPaths, SnapshotPaths};
-use super::record::{ImageStamp, VmRecord};
+use super::record::{self, ImageStamp, VmRecord};
 use super::whole::write_json;
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::machine::Backend;
@@ -17,6 +18,21 @@ use crate::model::spec::Name;
 use crate::store::{file_name, optional};
 use crate::sys::nofollow;
 use crate::text::hex;
+
+/// The record of format 1 differs only in its machines' records. Its guests have an earlier helper, and its
+/// [`Maker::machine`] is a hash of another description.
+pub(crate) const FORMAT: Format = Format {
+    field: "format",
+    newest: 2,
+    kind: ErrorKind::SnapshotUnusable,
+    upgrade: |_, snapshot| {
+        for vm in format::each(snapshot, "members").filter_map(|member| member.get_mut("record")) {
+            if vm["format"] == 1 {
+                record::upgrade(1, vm);
+            }
+        }
+    },
+};
 
 /// A snapshot as it was made.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,24 +98,10 @@ impl Maker {
 }
 
 impl SnapshotRecord {
-    /// The version of the record's format. Other versions are refused.
-    pub(crate) const FORMAT: u32 = 2;
-
     /// The record of a snapshot, or `None` if there is none.
     pub(crate) fn read(paths: &SnapshotPaths) -> Result<Option<Self>> {
-        let path = paths.record();
-        let Some(bytes) = optional::read(&path)? else { return Ok(None) };
-        let unusable = |what: &str| {
-            let message = format!("{what} the record {}", path.display());
-            Error::new(ErrorKind::SnapshotUnusable, message)
-                .hint("remove the snapshot and make a new one")
-        };
-        let record: Self =
-            serde_json::from_slice(&bytes).map_err(|e| unusable("cannot read").source(e))?;
-        if record.format != Self::FORMAT {
-            return Err(unusable("another release of fleetbox wrote"));
-        }
-        Ok(Some(record))
+        let name = paths.dir().file_name().unwrap_or_default().to_string_lossy();
+        FORMAT.read(&paths.record(), &format!("fleetbox snapshot rm {name}"))
     }
 
     pub(crate) fn write(&self, paths: &SnapshotPaths) -> Result<()> {
@@ -114,7 +116,7 @@ impl SavedMember {
         let unusable = |path: &Path, problem: &str| {
             let message = format!("the snapshot's file {} {problem}", path.display());
             Error::new(ErrorKind::SnapshotUnusable, message)
-                .hint("remove the snapshot and make a new one")
+                .hint("restore the file with its time from a backup, or save another snapshot")
         };
         let (memory, device) = (saved.memory(), saved.device());
         match ImageStamp::of(&memory) {
@@ -148,17 +150,15 @@ pub(crate) fn digest(path: &Path) -> io::Result<String> {
     }
 }
 
-/// The names of the named snapshots that are based on that raw image.
-pub(crate) fn on_image(paths: &Paths, raw: &Path) -> Vec<String> {
+/// Describes the named snapshots that are based on that raw image, or may be.
+pub(crate) fn on_image(paths: &Paths, raw: &Path) -> Result<Vec<String>> {
     let dir = paths.snapshots();
-    let lies = |name: &String| {
-        let record = SnapshotRecord::read(&SnapshotPaths::at(dir.join(name)));
-        // A snapshot whose record cannot be read cannot be restored either, so it does not need the image.
-        record.ok().flatten().is_some_and(|record| {
-            record.members.iter().any(|member| optional::is_same(&member.record.image_path, raw))
-        })
+    let is_based = |member: &SavedMember| optional::is_same(&member.record.image_path, raw);
+    let describe = |name: String| match SnapshotRecord::read(&SnapshotPaths::at(dir.join(&name))) {
+        Ok(record) => record?.members.iter().any(is_based).then(|| format!("the snapshot {name}")),
+        Err(_) => Some(format!("perhaps the unusable snapshot {name}")),
     };
-    optional::subdirectories(&dir).unwrap_or_default().into_iter().filter(lies).collect()
+    Ok(optional::subdirectories(&dir)?.into_iter().filter_map(describe).collect())
 }
 
 #[cfg(test)]

@@ -1,26 +1,68 @@
 //! Owns the file of a cluster's timeline: the format of its lines, its maximum size, appending and reading. It must not
 //! decide which events are recorded.
 //!
-//! A line is one [`TimelineEntry`] as a JSON object. The format is frozen: a new field needs a default, and readers skip
-//! lines that they do not understand. When the file has reached [`BYTES_MAX`], it replaces the older file, and a new one
+//! A line is one [`TimelineEntry`] as a JSON object, with the number of its format.
+//! When the file has reached [`BYTES_MAX`], it replaces the older file, and a new one
 //! begins. So at least the last [`BYTES_MAX`] of lines are kept, and at most twice that.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
+use super::format::{self, Format};
 use super::paths::ClusterPaths;
 use crate::absent::absent_is_none;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::model::spec::Name;
 use crate::sys::nofollow;
 
 /// The maximum size of one file, in bytes: some twenty thousand lines.
 const BYTES_MAX: u64 = 4 * 1024 * 1024;
+
+/// Lines without a number count as format 1, in the form of either release. That of 0d87953 is the same as format 2.
+const FORMAT: Format = Format { field: "format", newest: 2, kind: ErrorKind::StateRoot, upgrade };
+
+#[derive(Serialize, Deserialize)]
+struct TimelineLine {
+    format: u32,
+    #[serde(flatten)]
+    entry: TimelineEntry,
+}
+
+/// Release 1d7dc80 wrote times as numbers, and had other names for two fields.
+fn upgrade(number: u32, line: &mut Value) {
+    let Some(line) = line.as_object_mut().filter(|line| number == 1 && line.contains_key("at_us"))
+    else {
+        return;
+    };
+    let wall: fn(u64) -> Value = |us| json!(SystemTime::UNIX_EPOCH + Duration::from_micros(us));
+    let micros: fn(u64) -> Value = |us| json!(Duration::from_micros(us));
+    let millis: fn(u64) -> Value = |ms| json!(Duration::from_millis(ms));
+    let times = [
+        ("at_us", "at", wall),
+        ("holder_us", "holder_started", wall),
+        ("since_start_us", "since_start", micros),
+        ("paused_us", "paused", micros),
+        ("lasted_us", "lasted", micros),
+        ("grace_ms", "grace", millis),
+    ];
+    for (old, new, time) in times {
+        if let Some(count) = line.remove(old).and_then(|count| count.as_u64()) {
+            line.insert(new.to_owned(), time(count));
+        }
+    }
+    for (old, new) in [("what", "event"), ("fault", "what")] {
+        if let Some(value) = line.remove(old) {
+            line.insert(new.to_owned(), value);
+        }
+    }
+}
 
 /// An event in the life of a cluster or one of its members, from
 /// [`Cluster::timeline`](crate::Cluster::timeline).
@@ -126,6 +168,13 @@ pub enum TimelineEvent {
         /// How long the fault lasted.
         lasted: Duration,
     },
+    /// A line of the timeline cannot be read, for example one of a newer release. The entry has the times of the one
+    /// before it.
+    #[non_exhaustive]
+    Unreadable {
+        /// The file, and what is wrong with the line.
+        why: String,
+    },
 }
 
 /// Appends to a cluster's timeline.
@@ -162,14 +211,14 @@ impl Appender {
 
     /// Appends a line with the current time.
     pub(crate) fn append(&mut self, vm: Option<&Name>, event: TimelineEvent) -> io::Result<()> {
-        let line = TimelineEntry {
+        let entry = TimelineEntry {
             at: SystemTime::now(),
             since_start: self.start.elapsed(),
             holder_started: self.holder_started,
             vm: vm.map(Name::to_string),
             event,
         };
-        let mut bytes = serde_json::to_vec(&line)?;
+        let mut bytes = serde_json::to_vec(&TimelineLine { format: FORMAT.newest, entry })?;
         bytes.push(b'\n');
         if self.torn {
             // A full disk or a killed holder may leave an incomplete line. A newline separates it from this one; readers
@@ -188,11 +237,11 @@ impl Appender {
     }
 }
 
-fn open(path: &std::path::Path) -> io::Result<File> {
+fn open(path: &Path) -> io::Result<File> {
     nofollow::open_file(path, OFlags::RDWR | OFlags::APPEND | OFlags::CREATE)
 }
 
-/// All lines, the oldest first. What is not a valid line is skipped, such as an incomplete line of a killed holder.
+/// All lines, the oldest first. A line that a killed holder or a full disk cut short is skipped.
 pub(crate) fn read(paths: &ClusterPaths) -> Result<Vec<TimelineEntry>> {
     // The newer file is opened first. If a holder renames it meanwhile, both descriptors are of that file.
     let newer = open_to_read(&paths.timeline())?;
@@ -200,16 +249,32 @@ pub(crate) fn read(paths: &ClusterPaths) -> Result<Vec<TimelineEntry>> {
     let older = older.filter(|older| newer.as_ref().and_then(inode) != inode(older));
     let mut lines = Vec::new();
     for (file, path) in [(older, paths.timeline_before()), (newer, paths.timeline())] {
-        let Some(mut file) = file else { continue };
+        let Some(file) = file else { continue };
         let mut bytes = Vec::new();
-        file.read_to_end(&mut bytes).map_err(|e| Error::io("read", &path, e))?;
-        let read = bytes.split(|byte| *byte == b'\n');
-        lines.extend(read.filter_map(|line| serde_json::from_slice(line).ok()));
+        file.take(2 * BYTES_MAX)
+            .read_to_end(&mut bytes)
+            .map_err(|e| Error::io("read", &path, e))?;
+        for line in bytes.split(|byte| *byte == b'\n') {
+            let Ok(mut line) = serde_json::from_slice(line) else { continue };
+            format::fill(&mut line, &json!({ FORMAT.field: 1 }));
+            lines.push(match FORMAT.of_value(line, &path, "") {
+                Ok(TimelineLine { entry, .. }) => entry,
+                Err(error) => unreadable(&error, lines.last()),
+            });
+        }
     }
     Ok(lines)
 }
 
-fn open_to_read(path: &std::path::Path) -> Result<Option<File>> {
+fn unreadable(error: &Error, before: Option<&TimelineEntry>) -> TimelineEntry {
+    let unknown = (SystemTime::UNIX_EPOCH, Duration::ZERO, SystemTime::UNIX_EPOCH);
+    let (at, since_start, holder_started) =
+        before.map_or(unknown, |entry| (entry.at, entry.since_start, entry.holder_started));
+    let event = TimelineEvent::Unreadable { why: error.line() };
+    TimelineEntry { at, since_start, holder_started, vm: None, event }
+}
+
+fn open_to_read(path: &Path) -> Result<Option<File>> {
     absent_is_none(nofollow::open_file(path, OFlags::RDONLY))
         .map_err(|e| Error::io("read", path, e))
 }
@@ -260,8 +325,8 @@ mod tests {
             r#""event":"fault","id":1,"what":"cut a b""#,
             r#""event":"heal","id":1,"what":"cut a b","lasted":{"secs":0,"nanos":5000}"#,
         ] {
-            let text = format!("{{{stamp},{event}}}");
-            let line: TimelineEntry = serde_json::from_str(&text).unwrap();
+            let text = format!("{{\"format\":{},{stamp},{event}}}", FORMAT.newest);
+            let line: TimelineLine = serde_json::from_str(&text).unwrap();
             assert_eq!(serde_json::to_string(&line).unwrap(), text);
         }
     }
@@ -309,5 +374,17 @@ mod tests {
     fn where_nothing_was_done_nothing_is_read() {
         let (_dir, paths) = place();
         assert!(read(&paths).unwrap().is_empty());
+    }
+
+    #[test]
+    fn a_line_of_a_newer_format_is_named_and_costs_no_other() {
+        let (_dir, paths) = place();
+        let mut appender = Appender::open(&paths).unwrap();
+        appender.file.write_all(b"{\"format\":3,\"when\":1}\n").unwrap();
+        appender.append(None, TimelineEvent::Boot).unwrap();
+        let [_, TimelineEvent::Unreadable { why }, TimelineEvent::Boot] = &kinds(&paths)[..] else {
+            panic!("{:?}", kinds(&paths));
+        };
+        assert!(why.contains("timeline.jsonl was written by a newer release"), "{why}");
     }
 }

@@ -106,7 +106,10 @@ impl SetupKey {
                 Ok(None)
             }
             found => {
-                Ok(Some(found?)
+                // Tests count on the set-up's processes, so it runs again if its memory cannot be restored.
+                let mut found = found?;
+                found.may_boot = false;
+                Ok(Some(found)
                     .filter(|found| Some(found.record()) != damaged.map(Snapshot::record)))
             }
         }

@@ -445,7 +445,7 @@ impl VmBuilder {
     pub(crate) fn request(mut self) -> Result<StartRequest> {
         let name = Name::new(&self.name)?;
         // A fork has the policy that was saved.
-        if !matches!(self.origin, Origin::Snapshot(_)) {
+        if !matches!(self.origin, Origin::Snapshot(..)) {
             self.base.egress = crate::env::egress()?;
         }
         let mut spec = self.spec();

@@ -2,7 +2,7 @@
 //! start does.
 
 use crate::error::{Error, Result};
-use crate::launch::Origin;
+use crate::launch::{Forking, Origin};
 use crate::model::spec::Name;
 use crate::snapshot::Snapshot;
 use crate::store::record::SnapshotOf;
@@ -35,6 +35,7 @@ impl Snapshot {
             ));
         }
         let snapshot = Name::new(self.name())?;
-        Ok(Origin::Snapshot(SnapshotOf { snapshot, vm: vm.clone() }))
+        let forking = if self.may_boot { Forking::RestoreOrBoot } else { Forking::Restore };
+        Ok(Origin::Snapshot(SnapshotOf { snapshot, vm: vm.clone() }, forking))
     }
 }

@@ -15,6 +15,7 @@ use crate::vm::info::{VmInfo, info};
 /// Lists all VMs of the state root, sorted by cluster and name.
 ///
 /// If a VM's record cannot be read, or its holder does not answer, the list has an error in that VM's place.
+/// [`unusable`](crate::unusable) can remove the former.
 ///
 /// # Errors
 /// If the state root cannot be read.
@@ -68,10 +69,19 @@ pub fn resolve(name: &str) -> Result<Vec<Vm>> {
     if vms.is_empty() { Err(not_found(&paths, &checked)) } else { Ok(vms) }
 }
 
-/// The members of a cluster in the order of their addresses. The list is empty if there is no such cluster.
+/// The members of a cluster in the order of their addresses. The list is empty if there is no such cluster. A member whose
+/// record cannot be read is left out with a warning; if there is no other, that is the error.
 pub(crate) fn members(paths: &Paths, cluster: &Name) -> Result<Vec<Vm>> {
     let cluster = paths.cluster(cluster);
-    let mut records = record::members(&cluster)?.into_iter().collect::<Result<Vec<_>>>()?;
+    let read = record::members(&cluster)?;
+    let has_others = read.iter().any(Result::is_ok);
+    let mut records = Vec::new();
+    for record in read {
+        match record {
+            Err(e) if has_others => log::warn!("a member is left out: {}", e.line()),
+            record => records.push(record?),
+        }
+    }
     records.sort_by_key(|record| record.index);
     records.into_iter().map(|record| Vm::placed(paths, cluster.clone(), record)).collect()
 }

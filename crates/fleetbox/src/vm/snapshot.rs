@@ -6,10 +6,11 @@ use std::slice;
 use super::{State, Vm};
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::spec::Name;
+use crate::progress::Progress;
 use crate::snapshot::{self, SaveSource, Snapshot};
 use crate::ssh::Session;
 use crate::store::paths::{ClusterPaths, Paths};
-use crate::store::record::{SnapshotOf, VmRecord};
+use crate::store::record::{self, SnapshotOf, VmRecord};
 use crate::{env, launch};
 
 impl Vm {
@@ -29,7 +30,8 @@ impl Vm {
 
     /// Takes the VM back to the moment when it was last [saved](Vm::snapshot), or else to the snapshot that it was made
     /// from. Its disk and memory are as they were then; its name, address, keys and clock do not change. Running
-    /// commands and open connections are lost, but this handle stays valid. The snapshot must still exist.
+    /// commands and open connections are lost, but this handle stays valid. The snapshot must still exist. If its memory
+    /// cannot be restored here, the VM boots from its disks, as after a power cut, and a warning is logged.
     ///
     /// If the future is dropped early, the VM runs, either reverted or not.
     ///
@@ -46,8 +48,19 @@ impl Vm {
     /// # }
     /// ```
     pub async fn revert(&self) -> Result<()> {
+        self.revert_with_progress(|_| ()).await
+    }
+
+    /// [`Vm::revert`] with a function that gets its notes, such as why the VM boots instead of being restored.
+    ///
+    /// # Errors
+    /// The errors of [`Vm::revert`].
+    pub async fn revert_with_progress(
+        &self,
+        progress: impl Fn(Progress) + Send + Sync + 'static,
+    ) -> Result<()> {
         self.ready_to_save().await?;
-        let request = Vm::builder(self.name()).request()?;
+        let request = Vm::builder(self.name()).on_progress(progress).request()?;
         let (cluster, client) = (self.cluster_paths(), &self.inner.client);
         let reverted = launch::revert(request, cluster, client, self.session()).await;
         reverted.map_err(|e| self.mine(e))
@@ -99,6 +112,12 @@ pub(crate) async fn save(vms: &[Vm], whole: Option<Name>, name: &str) -> Result<
     let Some(first) = vms.first() else {
         return Err(Error::new(ErrorKind::NotFound, "the cluster has no members to save"));
     };
+    if whole.is_some() {
+        // No handle has a member whose record cannot be read, and the snapshot would lack it.
+        record::members(first.cluster_paths())?
+            .into_iter()
+            .try_for_each(|member| member.map(drop))?;
+    }
     let paths = Paths::from_env()?;
     let target = paths.snapshot(&name);
     let source =

@@ -52,7 +52,9 @@ impl Row {
         };
         match entry.event {
             TimelineEvent::HolderStarted { version, .. } => Self { version: Some(version), ..row },
-            TimelineEvent::End { why, .. } => Self { why: Some(why), ..row },
+            TimelineEvent::End { why, .. } | TimelineEvent::Unreadable { why, .. } => {
+                Self { why: Some(why), ..row }
+            }
             TimelineEvent::StopAsked { grace, .. } => {
                 let grace_ms = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
                 Self { grace_ms: Some(grace_ms), ..row }

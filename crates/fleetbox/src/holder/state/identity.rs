@@ -28,6 +28,22 @@ pub(super) fn questions(identity: &Identity) -> Result<Vec<(Value, &'static [&'s
     remove(&mut whole, "token");
     whole["what"] = "become".into();
     whole["entropy"] = random::hex::<ENTROPY_BYTES>()?.into();
+    if identity.has_first_helper {
+        remove(&mut whole, "has_first_helper");
+        remove(&mut whole, "nics");
+        let mut addresses =
+            identity.nics.iter().flat_map(|nic| nic.addresses.iter().map(move |own| (nic, own)));
+        if let Some((nic, own)) = addresses.next() {
+            whole["mac"] = json!(nic.mac);
+            whole["saved_mac"] = json!(nic.saved_mac);
+            whole["address"] = json!(own.address);
+            whole["saved_address"] = json!(own.saved);
+            whole["prefix_length"] = json!(own.prefix_length);
+            whole["gateway"] = json!(own.gateway);
+        }
+        // That release could not restore more than fits either.
+        return Ok(vec![(whole, STEPS)]);
+    }
     if fits(&whole) {
         return Ok(vec![(whole, STEPS)]);
     }
@@ -76,10 +92,28 @@ mod tests {
                 host_key_public: "k".repeat(110),
                 nics: vec![NicIdentity::primary(member, member); nics],
                 fellows: vec![member.1; fellows],
+                has_first_helper: false,
             };
             let questions = questions(&identity).unwrap();
             assert!(questions.iter().all(|(question, _)| fits(question)), "{questions:?}");
             assert_eq!(questions.len(), count, "{nics} NICs, {fellows} members");
+        }
+    }
+
+    #[test]
+    fn the_helper_of_1d7dc80_gets_the_fields_that_it_reads() {
+        let (new, saved) = (Ipv4Addr::new(10, 213, 77, 11), Ipv4Addr::new(10, 213, 77, 10));
+        let nics = vec![NicIdentity::primary(("new", new), ("saved", saved))];
+        let identity = Identity { nics, has_first_helper: true, ..Identity::sample() };
+        let [(question, _)] = &questions(&identity).unwrap()[..] else {
+            panic!("several questions")
+        };
+        let expected = json!({
+            "mac": "new", "saved_mac": "saved", "address": new, "saved_address": saved,
+            "prefix_length": 24, "gateway": "10.213.77.1", "fellows": [], "hostname": "web",
+        });
+        for (field, value) in expected.as_object().unwrap() {
+            assert_eq!(&question[field], value, "{field}");
         }
     }
 }

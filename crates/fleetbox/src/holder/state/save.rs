@@ -222,10 +222,12 @@ impl HolderState {
             joined.map_err(|e| failed("connect the restored guest to the network").source(e))?;
         }
         // The guest has all it needs; nothing waits for its helper to clean up.
-        let (state, vm) = (self.clone(), vm.clone());
+        let (state, vm, reports) = (self.clone(), vm.clone(), !restore.identity.has_first_helper);
         tokio::spawn(async move {
             drop(line.ask(&json!({ "what": "end" }), waits::IDENTITY_KEPT).await);
-            state.hear_the_end(vm, port, line).await;
+            if reports {
+                state.hear_the_end(vm, port, line).await;
+            }
         });
         Ok(())
     }

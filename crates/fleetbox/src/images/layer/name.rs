@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{FORMAT, Layer, all, dir, keys, touch_key};
 use crate::error::{Error, ErrorKind, Result};
 use crate::images::import::check_alias;
+use crate::images::unusable::UnusableImage;
 use crate::images::{CachedImage, ImageInfo};
 use crate::model::spec::Arch;
 use crate::store::paths::Paths;
@@ -36,7 +37,7 @@ pub(super) struct LayerName {
 /// or the raw image below it was changed or removed.
 pub(crate) fn resolve(paths: &Paths, reference: &str, arch: Arch) -> Result<Option<CachedImage>> {
     let Some(key) = key_of(paths, reference, arch)? else { return Ok(None) };
-    let Some(layer) = Layer::read(&dir(paths, &key)) else {
+    let Some(layer) = Layer::read(&dir(paths, &key))? else {
         return Err(broken(reference, "its layer is gone"));
     };
     if !layer.has_base() {
@@ -53,7 +54,7 @@ pub(crate) fn resolve(paths: &Paths, reference: &str, arch: Arch) -> Result<Opti
 
 /// Whether the reference names a derived image, or begins like a reference by key.
 pub(in crate::images) fn is_reference(paths: &Paths, reference: &str, arch: Arch) -> bool {
-    reference.starts_with(PREFIX) || named(paths, reference, arch).is_some()
+    reference.starts_with(PREFIX) || !matches!(named(paths, reference, arch), Ok(None))
 }
 
 /// Refuses an image that fake machines made, because it has no disk.
@@ -72,7 +73,7 @@ fn broken(reference: &str, why: &str) -> Error {
 
 pub(super) fn key_of(paths: &Paths, reference: &str, arch: Arch) -> Result<Option<String>> {
     let Some(digits) = reference.strip_prefix(PREFIX) else {
-        return Ok(named(paths, reference, arch).map(|named| named.key));
+        return Ok(named(paths, reference, arch)?.map(|named| named.key));
     };
     let unknown = |what: &str| {
         let message = format!("{what} \"{}\"", reference.escape_debug());
@@ -94,32 +95,39 @@ fn name_path(paths: &Paths, name: &str, arch: Arch) -> PathBuf {
     paths.derived().join(format!("{name}-{}.json", arch.debian()))
 }
 
-fn named(paths: &Paths, name: &str, arch: Arch) -> Option<LayerName> {
+fn named(paths: &Paths, name: &str, arch: Arch) -> Result<Option<LayerName>> {
     if check_alias(name).is_err() {
-        return None;
+        return Ok(None);
     }
-    read_name(&name_path(paths, name, arch)).filter(|named| named.name == name)
+    Ok(read_name(&name_path(paths, name, arch))?.filter(|named| named.name == name))
 }
 
-fn read_name(path: &Path) -> Option<LayerName> {
-    let named: LayerName = optional::read_json(path)?;
-    (named.format == FORMAT).then_some(named)
+fn read_name(path: &Path) -> Result<Option<LayerName>> {
+    FORMAT.read(path, &format!("fleetbox image rm {}", name_of(path)))
+}
+
+/// The reverse of [`name_path`].
+fn name_of(path: &Path) -> String {
+    let stem = path.file_stem().unwrap_or_default().to_string_lossy();
+    stem.rsplit_once('-').map_or(&*stem, |(name, _)| name).to_owned()
 }
 
 /// Whether a derived image of any architecture has that name.
 pub(in crate::images) fn has_name(paths: &Paths, name: &str) -> bool {
-    names(paths).iter().any(|named| named.name == name)
+    records(paths).any(|record| name_of(&record) == name)
 }
 
 /// Gives the layer that name. If another layer has the name, it loses it.
 pub(crate) fn set_name(paths: &Paths, name: &str, layer: &Layer) -> Result<()> {
     let named = LayerName {
-        format: FORMAT,
+        format: FORMAT.newest,
         name: name.to_owned(),
         arch: layer.arch,
         key: layer.key.clone(),
     };
     make_private_dir(&paths.derived())?;
+    // A record that cannot be read is not replaced.
+    read_name(&name_path(paths, name, layer.arch))?;
     write_json(&name_path(paths, name, layer.arch), &named)
 }
 
@@ -129,13 +137,24 @@ impl LayerName {
     }
 }
 
+/// The files of all names.
+fn records(paths: &Paths) -> impl Iterator<Item = PathBuf> + use<> {
+    let entries = optional::entries(&paths.derived()).unwrap_or_default().into_iter();
+    let records = entries.filter(|entry| !entry.file_name().to_string_lossy().starts_with('.'));
+    records.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|it| it == "json"))
+}
+
+/// The names whose records cannot be read. Each may stand for any layer.
+pub(in crate::images) fn unusable_names(paths: &Paths) -> Vec<UnusableImage> {
+    let unusable = |record: PathBuf| {
+        let (error, alias) = (read_name(&record).err()?, name_of(&record));
+        Some(UnusableImage { reference: alias.clone(), alias, record, disk_bytes: 0, error })
+    };
+    records(paths).filter_map(unusable).collect()
+}
+
 pub(super) fn names(paths: &Paths) -> Vec<LayerName> {
-    let mut names: Vec<LayerName> = optional::entries(&paths.derived())
-        .unwrap_or_default()
-        .into_iter()
-        .filter(|entry| !entry.file_name().to_string_lossy().starts_with('.'))
-        .filter_map(|entry| read_name(&entry.path()))
-        .collect();
+    let mut names: Vec<_> = records(paths).filter_map(|record| read_name(&record).ok()?).collect();
     names.sort_by(|a, b| a.name.cmp(&b.name));
     names
 }
@@ -169,9 +188,12 @@ fn images(paths: &Paths) -> Vec<(String, Layer)> {
     named.chain(others.map(|layer| (layer.reference(), layer.clone()))).collect()
 }
 
-/// The references of the derived images that are based on the raw image at `path`.
+/// Describes the derived images that are based on the raw image at `path`, or may be.
 pub(in crate::images) fn on_image(paths: &Paths, path: &Path) -> Vec<String> {
     let images =
         images(paths).into_iter().filter(|(_, layer)| optional::is_same(&layer.image_path, path));
-    images.map(|(reference, _)| reference).collect()
+    let unusable = super::unusable(paths).into_iter();
+    let unusable =
+        unusable.map(|(_, image)| format!("perhaps the unusable image {}", image.reference));
+    images.map(|(reference, _)| format!("the image {reference}")).chain(unusable).collect()
 }

@@ -6,9 +6,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use super::name::{PREFIX, key_of, names};
+use super::name::{PREFIX, key_of, names, unusable_names};
 use super::{Layer, all, bytes, dir, keys, lock_path};
-use crate::error::Result;
+use crate::error::{Error, ErrorKind, Result};
 use crate::model::spec::Arch;
 use crate::store::paths::Paths;
 use crate::store::whole::{GONE, HALF_MADE};
@@ -28,9 +28,24 @@ pub(in crate::images) async fn remove_on_image(paths: &Paths, path: &Path) -> Re
 
 /// Removes the derived image with that name or key, and the layers below it that nothing else needs. Returns `None` if
 /// there is no such image. Machines that were made from it keep all the files they need.
-pub(in crate::images) async fn remove(paths: &Paths, reference: &str) -> Result<Option<u64>> {
+pub(in crate::images) async fn remove(
+    paths: &Paths,
+    reference: &str,
+    force: bool,
+) -> Result<Option<u64>> {
+    let (own, others): (Vec<_>, Vec<_>) =
+        unusable_names(paths).into_iter().partition(|name| name.is_named(reference));
+    let named: Vec<_> = names(paths).into_iter().filter(|named| named.name == reference).collect();
+    let is_derived = !named.is_empty() || reference.starts_with(PREFIX);
+    if let Some(other) = others.first().filter(|_| is_derived && !force) {
+        let message =
+            format!("the unusable image {} may need the layers of {reference}", other.reference);
+        return Err(Error::new(ErrorKind::Conflict, message)
+            .hint("`fleetbox image ls` says why; with --force they are lost"));
+    }
+    own.iter().try_for_each(|name| optional::remove_file(&name.record))?;
     let mut doomed = Vec::new();
-    for named in names(paths).into_iter().filter(|named| named.name == reference) {
+    for named in named {
         named.forget(paths)?;
         doomed.push(named.key);
     }
@@ -38,7 +53,7 @@ pub(in crate::images) async fn remove(paths: &Paths, reference: &str) -> Result<
         // A reference by key is the same for all architectures.
         doomed.extend(key_of(paths, reference, Arch::host())?);
     }
-    if doomed.is_empty() {
+    if doomed.is_empty() && own.is_empty() {
         return Ok(None);
     }
     let mut freed_bytes = 0;
@@ -78,7 +93,7 @@ fn remove_locked(paths: &Paths, key: &str) -> Result<u64> {
 
 /// Removes a layer's directory, and the kernel that was extracted from the layer unless a machine needs it.
 pub(super) fn clear(paths: &Paths, dir: &Path) -> Result<()> {
-    if let Some(layer) = Layer::read(dir)
+    if let Ok(Some(layer)) = Layer::read(dir)
         && !has_machines(paths, &layer.digest)?
     {
         optional::remove_dir(&paths.kernels().join(layer.digest))?;
@@ -86,21 +101,19 @@ pub(super) fn clear(paths: &Paths, dir: &Path) -> Result<()> {
     optional::remove_dir(dir)
 }
 
-/// Whether a VM was made from the layer with that digest. Such a VM boots the layer's kernel.
+/// Whether a VM was or may have been made from the layer with that digest. Such a VM boots the layer's kernel.
 fn has_machines(paths: &Paths, digest: &str) -> Result<bool> {
-    for cluster in record::clusters(paths)? {
-        let members = record::members(&paths.cluster(&cluster))?;
-        if members.into_iter().flatten().any(|vm| vm.image_digest == digest) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+    Ok(record::all(paths)?.into_iter().any(|vm| vm.ok().is_none_or(|vm| vm.image_digest == digest)))
 }
 
-/// The directories of all layers, with the time of the last use and whether the layer may go: it has no name.
+/// The directories of all layers, with the time of the last use and whether the layer may go: it has no name,
+/// and its record and those of all names can be read.
 pub(crate) fn kept(paths: &Paths) -> Vec<(PathBuf, SystemTime, bool)> {
     let named: HashSet<String> = names(paths).into_iter().map(|named| named.key).collect();
-    let dirs = keys(paths).into_iter().map(|key| (dir(paths, &key), !named.contains(&key)));
+    let knows_all = unusable_names(paths).is_empty();
+    let may_go =
+        |key: &String| knows_all && !named.contains(key) && Layer::read(&dir(paths, key)).is_ok();
+    let dirs = keys(paths).into_iter().map(|key| (dir(paths, &key), may_go(&key)));
     dirs.map(|(dir, may_go)| (dir.clone(), last_used(&dir), may_go)).collect()
 }
 

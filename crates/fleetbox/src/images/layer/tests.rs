@@ -42,7 +42,7 @@ impl Home {
         link(&below, &dir).unwrap();
         let names = parent.map(|parent| parent.layers.clone()).unwrap_or_default();
         let layer = Layer {
-            format: FORMAT,
+            format: FORMAT.newest,
             digest: format!("{}{}", &key[..32], "f".repeat(32)),
             key,
             parent: parent.map(|parent| parent.key.clone()),
@@ -76,11 +76,11 @@ const SAMPLE: &str = r#"{"format": 1, "key": "abc", "digest": "def", "parent": n
 fn a_record_is_read_as_its_sample_is() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("layer.json"), SAMPLE).unwrap();
-    let layer = Layer::read(dir.path()).unwrap();
+    let layer = Layer::read(dir.path()).unwrap().unwrap();
     assert_eq!((layer.from.as_str(), layer.layers.len()), ("debian-12", 1));
     assert_eq!(layer.reference(), "derived:abc");
     std::fs::write(dir.path().join("layer.json"), SAMPLE.replace(": 1,", ": 2,")).unwrap();
-    assert_eq!(Layer::read(dir.path()), None, "of a newer release");
+    assert!(Layer::read(dir.path()).unwrap_err().message().contains("newer release"));
 }
 
 #[test]

@@ -19,44 +19,44 @@ pub(crate) const NAME: &str = "KVM";
 
 /// Why KVM cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Unusable {
+pub(crate) enum NoHypervisor {
     Absent,
     NotPermitted,
     /// The device exists, but no guest makes progress on it.
     Useless(String),
 }
 
-impl fmt::Display for Unusable {
+impl fmt::Display for NoHypervisor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Unusable::Absent => f.write_str("this host has no /dev/kvm"),
-            Unusable::NotPermitted => f.write_str("/dev/kvm may not be opened by this user"),
-            Unusable::Useless(why) => write!(f, "/dev/kvm exists but {why}"),
+            NoHypervisor::Absent => f.write_str("this host has no /dev/kvm"),
+            NoHypervisor::NotPermitted => f.write_str("/dev/kvm may not be opened by this user"),
+            NoHypervisor::Useless(why) => write!(f, "/dev/kvm exists but {why}"),
         }
     }
 }
 
-impl Unusable {
+impl NoHypervisor {
     pub(crate) fn hint(&self) -> &'static str {
         match self {
-            Unusable::Absent => {
+            NoHypervisor::Absent => {
                 "enable virtualization in the firmware, or nested virtualization in the outer hypervisor"
             }
-            Unusable::NotPermitted => {
+            NoHypervisor::NotPermitted => {
                 "add the user to the group kvm, or run `sudo chmod 666 /dev/kvm`"
             }
-            Unusable::Useless(_) => "ask the host's provider for nested virtualization",
+            NoHypervisor::Useless(_) => "ask the host's provider for nested virtualization",
         }
     }
 }
 
 /// Whether KVM works for guests of this host's architecture. It is tried once in each process.
-pub(crate) fn probe() -> Result<(), Unusable> {
-    static ANSWER: OnceLock<Result<(), Unusable>> = OnceLock::new();
+pub(crate) fn probe() -> Result<(), NoHypervisor> {
+    static ANSWER: OnceLock<Result<(), NoHypervisor>> = OnceLock::new();
     ANSWER.get_or_init(probe_now).clone()
 }
 
-fn probe_now() -> Result<(), Unusable> {
+fn probe_now() -> Result<(), NoHypervisor> {
     open(Path::new("/dev/kvm"))?;
     let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     cpu_can_virtualize(&cpuinfo)?;
@@ -66,21 +66,21 @@ fn probe_now() -> Result<(), Unusable> {
         .name("fleetbox-kvm-probe".into())
         .spawn(move || sender.send(guest::run()));
     if let Err(e) = spawned {
-        return Err(Unusable::Useless(format!("the probe could not start: {e}")));
+        return Err(NoHypervisor::Useless(format!("the probe could not start: {e}")));
     }
     match receiver.recv_timeout(waits::KVM_PROBE) {
         Ok(Ok(())) => Ok(()),
-        Ok(Err(e)) => Err(Unusable::Useless(format!("a guest cannot run: {e}"))),
-        Err(_) => Err(Unusable::Useless("a guest instruction makes no progress".into())),
+        Ok(Err(e)) => Err(NoHypervisor::Useless(format!("a guest cannot run: {e}"))),
+        Err(_) => Err(NoHypervisor::Useless("a guest instruction makes no progress".into())),
     }
 }
 
-fn open(device: &Path) -> Result<(), Unusable> {
+fn open(device: &Path) -> Result<(), NoHypervisor> {
     match std::fs::OpenOptions::new().read(true).write(true).open(device) {
         Ok(_) => Ok(()),
-        Err(e) if e.kind() == io::ErrorKind::PermissionDenied => Err(Unusable::NotPermitted),
+        Err(e) if e.kind() == io::ErrorKind::PermissionDenied => Err(NoHypervisor::NotPermitted),
         // The file may exist without the kernel module (ENODEV, ENXIO).
-        Err(_) => Err(Unusable::Absent),
+        Err(_) => Err(NoHypervisor::Absent),
     }
 }
 
@@ -109,7 +109,7 @@ fn field<'a>(cpuinfo: &'a str, name: &str) -> &'a str {
 
 /// On x86-64 the processor itself must have the feature (flags of /proc/cpuinfo): a paravirtual KVM may run a few
 /// instructions but no kernel.
-fn cpu_can_virtualize(cpuinfo: &str) -> Result<(), Unusable> {
+fn cpu_can_virtualize(cpuinfo: &str) -> Result<(), NoHypervisor> {
     if !cfg!(target_arch = "x86_64") {
         return Ok(());
     }
@@ -117,7 +117,7 @@ fn cpu_can_virtualize(cpuinfo: &str) -> Result<(), Unusable> {
     if flags.split_whitespace().any(|f| f == "vmx" || f == "svm") {
         Ok(())
     } else {
-        Err(Unusable::Useless("the processor shows neither vmx nor svm".into()))
+        Err(NoHypervisor::Useless("the processor shows neither vmx nor svm".into()))
     }
 }
 
@@ -131,7 +131,7 @@ mod tests {
     fn absent_and_forbidden_devices_are_told_apart() {
         let dir = tempfile::tempdir().unwrap();
         let device = dir.path().join("kvm");
-        assert_eq!(open(&device), Err(Unusable::Absent));
+        assert_eq!(open(&device), Err(NoHypervisor::Absent));
         std::fs::write(&device, "").unwrap();
         let with = |mode| {
             std::fs::set_permissions(&device, std::fs::Permissions::from_mode(mode)).unwrap();
@@ -139,7 +139,7 @@ mod tests {
         };
         assert_eq!((with(0o666), with(0o660), with(0o600)), (Ok(()), Ok(()), Ok(())));
         if !rustix::process::geteuid().is_root() {
-            assert_eq!(with(0o000), Err(Unusable::NotPermitted));
+            assert_eq!(with(0o000), Err(NoHypervisor::NotPermitted));
         }
     }
 
@@ -150,21 +150,21 @@ mod tests {
             |flags: &str| cpu_can_virtualize(&format!("processor: 0\nflags : fpu {flags}\n"));
         assert_eq!(flags("vmx"), Ok(()));
         assert_eq!(flags("svm lahf_lm"), Ok(()));
-        assert!(matches!(flags("svm_lock"), Err(Unusable::Useless(_))));
-        assert!(matches!(cpu_can_virtualize(""), Err(Unusable::Useless(_))));
+        assert!(matches!(flags("svm_lock"), Err(NoHypervisor::Useless(_))));
+        assert!(matches!(cpu_can_virtualize(""), Err(NoHypervisor::Useless(_))));
     }
 
     #[test]
     fn each_reason_names_its_fix() {
         for (reason, fix) in [
-            (Unusable::Absent, "enable virtualization"),
-            (Unusable::NotPermitted, "add the user to the group kvm"),
-            (Unusable::Useless("it stands still".into()), "ask the host's provider"),
+            (NoHypervisor::Absent, "enable virtualization"),
+            (NoHypervisor::NotPermitted, "add the user to the group kvm"),
+            (NoHypervisor::Useless("it stands still".into()), "ask the host's provider"),
         ] {
             assert!(reason.hint().starts_with(fix), "{reason}: {}", reason.hint());
         }
         assert!(
-            Unusable::Useless("it stands still".into()).to_string().contains("it stands still")
+            NoHypervisor::Useless("it stands still".into()).to_string().contains("it stands still")
         );
     }
 }

@@ -13,14 +13,14 @@ pub(crate) const NAME: &str = "Hypervisor.framework";
 
 /// Why the framework cannot be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Unusable {
+pub(crate) enum NoHypervisor {
     /// The processor or an outer hypervisor does not allow it.
     Absent,
     /// This process is an x86-64 program on Apple silicon.
     Translated,
 }
 
-impl fmt::Display for Unusable {
+impl fmt::Display for NoHypervisor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Absent => {
@@ -31,7 +31,7 @@ impl fmt::Display for Unusable {
     }
 }
 
-impl Unusable {
+impl NoHypervisor {
     pub(crate) fn hint(self) -> &'static str {
         match self {
             Self::Absent => {
@@ -43,13 +43,13 @@ impl Unusable {
 }
 
 /// Whether the kernel says that hypervisors work, and for programs such as this one.
-pub(crate) fn probe() -> Result<(), Unusable> {
+pub(crate) fn probe() -> Result<(), NoHypervisor> {
     if sysctl::number(c"sysctl.proc_translated") == Some(1) {
-        return Err(Unusable::Translated);
+        return Err(NoHypervisor::Translated);
     }
     match sysctl::number(c"kern.hv_support") {
         Some(1) => Ok(()),
-        _ => Err(Unusable::Absent),
+        _ => Err(NoHypervisor::Absent),
     }
 }
 

@@ -1,0 +1,189 @@
+//! Owns `releases`: the samples of each release in `releases/`, and holding today's code against them. The tests of the
+//! command and of the wire read the samples, too.
+
+mod api;
+mod programs;
+mod rustdoc;
+mod session;
+mod words;
+
+use std::path::{Path, PathBuf};
+
+use clap::Subcommand;
+use sha2::{Digest, Sha256};
+
+use crate::failure::{Failure, Outcome};
+use crate::process::{cargo, command, run as output, say};
+
+/// The checksums of a release's samples.
+const SUMS: &str = "SHA256SUMS";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Task {
+    /// Make a commit a release: build it, and keep samples of what it stores, prints and offers
+    Add { commit: String },
+    /// Build the command of a commit, and print its path
+    Build { commit: String },
+    /// Check that the samples are unchanged, and that the API, the variables and the programs of each release still work
+    Check,
+}
+
+pub(crate) fn run(root: &Path, task: &Task) -> Outcome<bool> {
+    match task {
+        Task::Add { commit } => add(root, commit).map(|()| true),
+        Task::Build { commit } => {
+            say(&Checkout::of(root, commit)?.build()?.display().to_string()).map(|()| true)
+        }
+        Task::Check => check(root),
+    }
+}
+
+/// The source of a commit, below `target/releases`. All commits share one build directory.
+struct Checkout {
+    source: PathBuf,
+    target: PathBuf,
+}
+
+impl Checkout {
+    fn of(root: &Path, commit: &str) -> Outcome<Self> {
+        if commit.len() < 7 || !commit.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return Err(Failure::new(format!("{commit} is not the id of a commit"))
+                .hint("see `git rev-parse --short HEAD`"));
+        }
+        let all = root.join("target/releases");
+        let source = all.join(commit);
+        if !source.exists() {
+            std::fs::create_dir_all(&all).map_err(Failure::io("make", &all))?;
+            let half = tempfile::tempdir_in(&all).map_err(Failure::io("write to", &all))?;
+            let archive = half.path().join("source.tar");
+            output(command("git").current_dir(root).args(["archive", commit, "-o"]).arg(&archive))
+                .map_err(|e| e.hint("this needs the history: `git fetch --unshallow`"))?;
+            // cargo goes by the times of files, and must not take one commit's for another's.
+            output(command("tar").current_dir(half.path()).arg("-xmf").arg(&archive))?;
+            std::fs::rename(half.keep(), &source).map_err(Failure::io("make", &source))?;
+        }
+        Ok(Self { source, target: all.join("target") })
+    }
+
+    fn cargo(&self, subcommand: &str) -> std::process::Command {
+        // In its own directory, cargo would merge this workspace's configuration with the commit's.
+        let mut cargo = cargo(Path::new("/"));
+        cargo.args([subcommand, "--manifest-path"]).arg(self.source.join("Cargo.toml"));
+        cargo.env("CARGO_TARGET_DIR", &self.target).env("CARGO_INCREMENTAL", "0");
+        cargo
+    }
+
+    /// Returns the path of the command.
+    fn build(&self) -> Outcome<PathBuf> {
+        let (built, kept) = (self.target.join("debug/fleetbox"), self.source.join("bin/fleetbox"));
+        if !kept.exists() {
+            let arguments =
+                ["--locked", "--package", "fleetbox-cli", "--features", "unstable-fake"];
+            output(self.cargo("build").args(arguments))?;
+            let bin = self.source.join("bin");
+            std::fs::create_dir_all(&bin)
+                .and_then(|()| std::fs::rename(built, &kept))
+                .map_err(Failure::io("make", &kept))?;
+        }
+        Ok(kept)
+    }
+}
+
+fn add(root: &Path, commit: &str) -> Outcome<()> {
+    let (checkout, all) = (Checkout::of(root, commit)?, root.join("releases"));
+    let dir = all.join(commit);
+    if dir.exists() {
+        return Err(Failure::new(format!("{} exists", dir.display()))
+            .hint("the samples of a release never change"));
+    }
+    let half =
+        tempfile::tempdir_in(root.join("target")).map_err(Failure::io("write below", root))?;
+    let (out, fleetbox) = (half.path(), checkout.build()?);
+    let listed =
+        rustdoc::list(checkout.cargo("doc").args(["--package", "fleetbox"]), &checkout.target)?;
+    write(&out.join(api::FILE), &lines(listed))?;
+    write(&out.join(words::FILE), &lines(words::of(&fleetbox, &checkout.source)?))?;
+    programs::keep(&checkout.source, &out.join(programs::DIR))?;
+    session::record(&fleetbox, out)?;
+    let wire = checkout.source.join("crates/fleetbox/src/control/samples");
+    for file in files(&wire)? {
+        write(&out.join("wire").join(&file), &read(&wire.join(&file))?)?;
+    }
+    write(&out.join(SUMS), &sums(out)?)?;
+    std::fs::create_dir_all(&all)
+        .and_then(|()| std::fs::rename(half.keep(), &dir))
+        .map_err(Failure::io("make", &dir))?;
+    say(&format!("commit {}", dir.display()))
+}
+
+fn check(root: &Path) -> Outcome<bool> {
+    let target = std::env::current_exe().map_err(Failure::by("cannot find this program"))?;
+    let target = target.ancestors().nth(2).unwrap_or(root);
+    // These are the features of the lints, so no dependency is compiled again.
+    let today =
+        rustdoc::list(cargo(root).args(["doc", "--workspace", "--all-features", "--lib"]), target)?;
+    let libraries = programs::libraries(root)?;
+    let all = root.join("releases");
+    let releases: Vec<_> = files(&all)?.into_iter().filter(|file| file.ends_with(SUMS)).collect();
+    let mut is_good = !releases.is_empty();
+    for name in releases.iter().filter_map(|file| file.parent()) {
+        let dir = all.join(name);
+        let (kept, found) = (read(&dir.join(SUMS))?, sums(&dir)?);
+        let changed = kept
+            .lines()
+            .filter(|line| !found.contains(line))
+            .chain(found.lines().filter(|line| !kept.contains(line)));
+        let mut broken: Vec<_> =
+            changed.map(|line| format!("a sample was changed: {line}")).collect();
+        broken.extend(api::broken(&dir, &today)?);
+        broken.extend(words::broken(&dir, root)?);
+        broken.extend(programs::broken(&dir.join(programs::DIR), &libraries)?);
+        is_good &= broken.is_empty();
+        let said = if broken.is_empty() { vec!["ok".to_owned()] } else { broken };
+        said.iter().try_for_each(|line| say(&format!("release {}: {line}", name.display())))?;
+    }
+    Ok(is_good)
+}
+
+/// The checksums of the samples, as `sha256sum` prints them.
+fn sums(dir: &Path) -> Outcome<String> {
+    let is_sample = |file: &PathBuf| !(file.ends_with(SUMS) || file.ends_with(api::DIFFERENCES));
+    let line = |file: PathBuf| {
+        let digest = Sha256::digest(read(&dir.join(&file))?);
+        Ok(format!(
+            "{}  {}",
+            digest.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat(),
+            file.display()
+        ))
+    };
+    Ok(lines(files(dir)?.into_iter().filter(is_sample).map(line).collect::<Outcome<Vec<_>>>()?))
+}
+
+/// The files below a directory, sorted and relative to it. A missing directory has none.
+fn files(dir: &Path) -> Outcome<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for entry in dir.read_dir().into_iter().flatten() {
+        let entry = entry.map_err(Failure::io("list", dir))?;
+        let name = PathBuf::from(entry.file_name());
+        if entry.path().is_dir() {
+            found.extend(files(&entry.path())?.into_iter().map(|file| name.join(file)));
+        } else {
+            found.push(name);
+        }
+    }
+    found.sort();
+    Ok(found)
+}
+
+fn lines(lines: impl IntoIterator<Item = String>) -> String {
+    lines.into_iter().map(|line| line + "\n").collect()
+}
+
+fn read(path: &Path) -> Outcome<String> {
+    std::fs::read_to_string(path).map_err(Failure::io("read", path))
+}
+
+fn write(path: &Path, text: &str) -> Outcome<()> {
+    let made = path.parent().map_or(Ok(()), std::fs::create_dir_all);
+    made.and_then(|()| std::fs::write(path, text)).map_err(Failure::io("write", path))
+}

@@ -1,0 +1,129 @@
+//! Owns the programs of a release: its examples, the recipes of its book, and a use of each word of its attribute. They are
+//! checked against today's library by the compiler alone, as neither lints nor rustfmt may change them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+
+use super::{files, read, write};
+use crate::failure::{Failure, Outcome};
+use crate::process::{cargo, command, run};
+
+pub(super) const DIR: &str = "programs";
+/// Options of the attribute, one on each line.
+const OPTIONS: &str = include_str!("options.txt");
+/// The crates that the programs may use.
+const LIBRARIES: [&str; 5] = ["fleetbox", "rstest", "serde_json", "test_case", "tokio"];
+
+/// Copies the programs of that source to `out`.
+pub(super) fn keep(source: &Path, out: &Path) -> Outcome<()> {
+    let guide = source.join("crates/fleetbox/tests/guide");
+    for file in files(&guide)? {
+        write(&out.join("guide").join(&file), &read(&guide.join(&file))?)?;
+    }
+    let examples = source.join("examples");
+    for file in
+        files(&examples)?.into_iter().filter(|file| file.extension().is_some_and(|it| it == "rs"))
+    {
+        let text = read(&examples.join(&file))?;
+        if text.contains("fleetbox::") {
+            write(&out.join(&file), &text)?;
+        }
+    }
+    let manual = read(&source.join("crates/fleetbox-macros/src/lib.rs"))?;
+    write(&out.join("attribute/main.rs"), &attribute(&manual)?)
+}
+
+/// The option's name, or the word inside `requires(…)`.
+fn words(option: &str) -> Vec<&str> {
+    let is_word = |c: char| c.is_ascii_lowercase() || c == '_';
+    match option.strip_prefix("requires(") {
+        Some(inner) => inner.split(|c| !is_word(c)).filter(|word| !word.is_empty()).collect(),
+        None => option.split(|c| !is_word(c)).take(1).collect(),
+    }
+}
+
+/// A test for each option that the table in the attribute's documentation has.
+fn attribute(manual: &str) -> Outcome<String> {
+    let cells = manual.lines().filter_map(|line| line.strip_prefix("/// | ")?.split(" | ").next());
+    let mut documented: BTreeSet<_> =
+        cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).flat_map(words).collect();
+    let uses: Vec<_> =
+        OPTIONS.lines().filter(|option| documented.contains(words(option)[0])).collect();
+    for option in &uses {
+        documented.remove(words(option)[0]);
+    }
+    if let Some(word) = documented.first() {
+        return Err(Failure::new(format!("the option {word} has no sample"))
+            .hint("add one to xtask/src/releases/options.txt"));
+    }
+    let mut program = vec!["async fn prepare(_: fleetbox::Vm) {}".to_owned()];
+    for (number, option) in uses.iter().enumerate() {
+        let machines = if option.starts_with("vms") { "Cluster" } else { "Vm" };
+        program.push(format!("\n#[fleetbox::test({option})]\nasync fn test_{number}(_machines: fleetbox::{machines}) {{}}"));
+    }
+    Ok(super::lines(program))
+}
+
+/// Builds the workspace, and returns the file of each crate that the programs may use.
+pub(super) fn libraries(root: &Path) -> Outcome<BTreeMap<String, PathBuf>> {
+    let arguments = [
+        "build",
+        "--locked",
+        "--workspace",
+        "--all-features",
+        "--all-targets",
+        "--message-format=json",
+    ];
+    let said = run(cargo(root).args(arguments))?.stdout;
+    let library = |message: Value| {
+        let name = message["target"]["name"].as_str().filter(|name| LIBRARIES.contains(name))?;
+        // A program or a test has no such file.
+        let file =
+            message["filenames"].as_array()?.iter().filter_map(Value::as_str).map(PathBuf::from);
+        let mut file = file.filter(|file| file.extension().is_some_and(|it| it == "rmeta"));
+        Some((name.to_owned(), file.next()?))
+    };
+    Ok(serde_json::Deserializer::from_slice(&said)
+        .into_iter()
+        .flatten()
+        .filter_map(library)
+        .collect())
+}
+
+/// Returns the compiler's errors for the programs in `dir`.
+pub(super) fn broken(dir: &Path, libraries: &BTreeMap<String, PathBuf>) -> Outcome<Vec<String>> {
+    let out = tempfile::tempdir().map_err(Failure::by("cannot make a directory"))?;
+    let is_root = |file: &PathBuf| {
+        file.ends_with("main.rs") || file.parent().is_some_and(|dir| dir.ends_with("tests"))
+    };
+    let mut broken = Vec::new();
+    for program in files(dir)?.into_iter().filter(is_root).map(|file| dir.join(file)) {
+        let mut rustc = command("rustc");
+        rustc.args([
+            "--test",
+            "--edition=2024",
+            "--emit=metadata",
+            "--cap-lints=allow",
+            "--crate-name=program",
+        ]);
+        for (name, file) in libraries {
+            rustc
+                .arg(format!("--extern={name}={}", file.display()))
+                .arg("-L")
+                .arg(file.with_file_name(""));
+        }
+        rustc
+            .env("CARGO_MANIFEST_DIR", program.with_file_name(""))
+            .env("CARGO_BIN_EXE_tallyd", "tallyd");
+        rustc.envs(
+            ["CARGO_PKG_NAME", "CARGO_CRATE_NAME", "CARGO_TARGET_TMPDIR"]
+                .map(|name| (name, "program")),
+        );
+        if let Err(errors) = run(rustc.arg("--out-dir").arg(out.path()).arg(&program)) {
+            broken.push(format!("{} does not compile: {errors}", program.display()));
+        }
+    }
+    Ok(broken)
+}
