@@ -38,6 +38,13 @@ check_code() {
     step 'tidy and clippy'
     "$xtask" tidy
     cargo clippy --locked --workspace --all-targets --all-features -- -D warnings
+    # `--all-targets` leaves out a test that is not run.
+    cargo clippy --locked --workspace --test guide --all-features -- -D warnings
+}
+
+check_releases() {
+    step 'the API and the programs of the releases'
+    "$xtask" releases check
 }
 
 check_documentation() {

@@ -92,7 +92,7 @@ main() {
     trap 'exit 130' INT TERM
     if [ -n "$quick" ]; then
         check_quickly
-        left_out 'real machines, the documentation and its tests' './check runs them'
+        left_out 'real machines, the documentation, the API of the releases' './check runs them'
         return
     fi
     if [ -n "$whole" ]; then check_all; else build; fi
@@ -125,6 +125,7 @@ check_all() {
     beside get_test_images
     attempt check_code
     attempt check_documentation
+    attempt check_releases
     gather
     # A lint that fails is told now, not after the machines.
     [ ! -e "$results/failed-steps" ] || exit 1

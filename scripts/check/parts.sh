@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # The parts of ./check, which its header describes.
 
-PARTS=(hardened macos slow switch long container vz arm nested machines campaign fuzz fresh)
+PARTS=(hardened macos slow switch long releases container vz arm nested machines campaign fuzz fresh)
 
 part_slow() {
     get_test_images
@@ -14,6 +14,21 @@ part_long() {
     build_image debian-12-etcd debian-12 --include etcd-server,etcd-client
     step 'more boots, long recipes, and etcd'
     FLEETBOX_REQUIRE=qemu nextest long "$LONG | package(etcd-raft)" --run-ignored all
+}
+
+part_releases() {
+    build_image debian-12-small debian-12
+    local image sums release released apart=(unshare --net)
+    image=$("$fleetbox" image pull debian-12-small | cut -d ' ' -f 2-)
+    # A release cannot be told to deny its guests the way out.
+    [ "$(id -u)" = 0 ] || apart+=(--map-current-user)
+    for sums in releases/*/SHA256SUMS; do
+        release=$(basename "$(dirname "$sums")")
+        step "what release $release stored"
+        released=$("$xtask" releases build "$release")
+        attempt libtest "release-$release" "${apart[@]}" scripts/use-release "$released" "$fleetbox" "$image" &
+    done
+    wait
 }
 
 part_switch() {
