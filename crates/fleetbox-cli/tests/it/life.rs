@@ -126,9 +126,9 @@ fn a_record_that_cannot_be_read_does_not_hide_the_others() {
     let kept = std::fs::read(&record).unwrap();
     std::fs::write(&record, b"{").unwrap();
     let ran = home.run(["ls", "-q"]);
-    assert_eq!((ran.code, ran.stdout.as_str()), (3, "good\n"), "{}", ran.stderr);
+    assert_eq!((ran.code, ran.stdout.as_str()), (3, "good\nhurt\n"), "{}", ran.stderr);
     ran.refused(3, &["config.json"]);
-    // The hint names the right directory.
+    // The error names the right directory.
     let said = home.run(["up", "hurt"]).refused(3, &["config.json"]);
     assert!(said.contains(home.cluster("hurt").join("hurt").to_str().unwrap()), "{said}");
     std::fs::write(&record, kept).unwrap();

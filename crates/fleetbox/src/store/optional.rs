@@ -98,7 +98,15 @@ pub(crate) fn read(path: &Path) -> Result<Option<Vec<u8>>> {
         }
         Ok(Some(bytes))
     };
-    read().map_err(|e| Error::io("read", path, e))
+    match read() {
+        // A state root that is a file has no records. Whoever writes to it reports what is wrong.
+        Err(e) if e.kind() == io::ErrorKind::NotADirectory && is_below_a_file(path) => Ok(None),
+        read => read.map_err(|e| Error::io("read", path, e)),
+    }
+}
+
+fn is_below_a_file(path: &Path) -> bool {
+    path.ancestors().skip(1).any(Path::is_file)
 }
 
 /// Whether both paths lead to the same file. A state root may be spelled in several ways, for example through a link.
