@@ -26,7 +26,7 @@ prepare() {
     [ -e "$target/CACHEDIR.TAG" ] || echo 'Signature: 8a477f597d28d172789f06886806bc55' >"$target/CACHEDIR.TAG"
     tools=$target/tools fleetbox=$target/debug/fleetbox xtask=$target/debug/xtask
     # These are the settings of .cargo/config.toml, for the programs that cargo does not run.
-    export PATH=$tools/bin:$PATH FLEETBOX_HOME=$PWD/target/state FLEETBOX_EGRESS=deny FLEETBOX_PAUSE=no
+    export PATH=$tools/bin:$PATH FLEETBOX_HOME=$PWD/target/state FLEETBOX_EGRESS=deny FLEETBOX_PAUSE=no FLEETBOX_ASLR=off
     unset FLEETBOX_BACKEND FLEETBOX_NETWORK CONFORMANCE_IMAGE
     if [ -z "$1" ] && [ "$(id -u)" != 0 ] && [ ! -d "$FLEETBOX_HOME/cache/images" ]; then
         agreed 'use sudo to build an image like the published debian-12?' && as_root true && may_sudo=1

@@ -74,6 +74,8 @@ const MONITOR_CORE: &str = "FLEETBOX_MONITOR_CORE";
 const MONITOR_FILES: &str = "FLEETBOX_MONITOR_FILES";
 /// The egress policy of new machines that are given none: `allow` or `deny`.
 const EGRESS: &str = "FLEETBOX_EGRESS";
+/// `off` boots emulated guests without address space randomization.
+const ASLR: &str = "FLEETBOX_ASLR";
 /// The one-time token that the process which starts a holder passes to it.
 pub(crate) const HOLDER_TOKEN: &str = "FLEETBOX_HOLDER_TOKEN";
 /// The directories of programs, separated by colons.
@@ -106,6 +108,11 @@ pub(crate) fn offline() -> bool {
 /// Whether namespaces must not be used, although the host may allow them.
 pub(crate) fn without_namespaces() -> bool {
     os(NAMESPACES).is_some_and(|value| value == "off")
+}
+
+/// Whether emulated guests boot without address space randomization.
+pub(crate) fn without_aslr() -> bool {
+    os(ASLR).is_some_and(|value| value == "off")
 }
 
 /// Whether monitors may leave core files.
@@ -163,7 +170,8 @@ pub(crate) fn keep_failed() -> Result<bool> {
 /// test's executable, the settings of monitors, and the proxy through which guests may have to go. A holder outlives that
 /// process and needs no other secrets, so it gets no others.
 pub(crate) fn for_holder() -> Vec<(String, OsString)> {
-    const PASSED: [&str; 16] = [
+    const PASSED: [&str; 17] = [
+        ASLR,
         LLVM_PROFILE_FILE,
         HOME,
         NAMESPACES,
@@ -185,7 +193,9 @@ pub(crate) fn for_holder() -> Vec<(String, OsString)> {
 }
 
 /// The settings whose values may appear in reports. Any other variable may be a secret.
-const TOLD: [&str; 23] = [
+const TOLD: [&str; 25] = [
+    ASLR,
+    EGRESS,
     PAUSE,
     TRACE,
     WARM,

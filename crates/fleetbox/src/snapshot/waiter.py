@@ -130,11 +130,6 @@ def entropy(ask):
                 raise
 
 
-def started(pid):
-    """The address at which the process's stack begins. An exec changes it (proc(5))."""
-    return read("/proc/%d/stat" % pid).rsplit(") ", 1)[1].split()[25]
-
-
 def host_key(ask):
     kind = "ecdsa" if ask["host_key_public"].startswith("ecdsa-") else "ed25519"
     path = "/etc/ssh/ssh_host_%s_key" % kind
@@ -145,14 +140,15 @@ def host_key(ask):
     # Up to OpenSSH 9.7 each connection reads the keys from the files. Since then it gets them from the daemon.
     if SSHD is None or not any(map(os.path.exists, SSHD_SESSIONS)):
         return
-    before = started(SSHD)
-    os.kill(SSHD, signal.SIGHUP)
-    # Until the daemon has restarted, a connection might still see the old key.
-    deadline = time.monotonic() + SSHD_S
-    while started(SSHD) == before:
-        if time.monotonic() > deadline:
-            raise OSError("sshd does not restart")
-        time.sleep(0.001)
+    # This file belongs to the address space, and is empty after an exec.
+    with open("/proc/%d/maps" % SSHD, "rb", buffering=0) as before:
+        os.kill(SSHD, signal.SIGHUP)
+        # Until the daemon has restarted, a connection might still see the old key.
+        deadline = time.monotonic() + SSHD_S
+        while os.pread(before.fileno(), 1, 0):
+            if time.monotonic() > deadline:
+                raise OSError("sshd does not restart")
+            time.sleep(0.001)
 
 
 def hostname(ask):

@@ -278,6 +278,8 @@ pub(crate) fn command_line(own: &str, backend: Backend, arch: Arch, accel: Accel
     words.extend(BOOT_ARGS);
     if accel == Accel::Tcg {
         words.extend(EMULATED_BOOT_ARGS);
+        // QEMU translates a library's code again for each address at which a process maps it.
+        words.extend(crate::env::without_aslr().then_some("norandmaps"));
         if arch == Arch::X86_64 {
             words.extend(EMULATED_X86_BOOT_ARGS);
         }
