@@ -4,6 +4,9 @@
 # prepare QUICK: installs the packages, and sets the variables of all steps.
 prepare() {
     more_packages="/bin/ps:procps /bin/ip:iproute2 /usr/bin/python3:python3 /usr/bin/shellcheck:shellcheck /usr/bin/openssl:openssl"
+    local module
+    for module in yaml jsonschema jinja2 requests configobj; do more_packages+=" /usr/lib/python3/dist-packages/$module:python3-$module"; done
+    more_packages+=" /usr/lib/python3/dist-packages/jsonpatch.py:python3-jsonpatch"
     python3 -m pip --version >/dev/null 2>&1 || more_packages+=" /usr/bin/pip3:python3-pip"
     # Unit tests run sshd on sockets of their own. Where systemd runs, the package would also start it on port 22.
     [ -d /run/systemd/system ] || more_packages+=" /usr/sbin/sshd:openssh-server"
@@ -32,6 +35,16 @@ prepare() {
         agreed 'use sudo to build an image like the published debian-12?' && as_root true && may_sudo=1
     fi
     get_cargo_tool nextest 0.9.132
+    get_cloud_init || true
+}
+
+# Tests hold user data against cloud-init's own reader. The package is only unpacked: installed, it would configure this host.
+get_cloud_init() {
+    [ ! -d "$tools/cloud-init" ] || return 0
+    local new=$tools/cloud-init.new
+    rm -rf "$new" && mkdir -p "$new" &&
+        (cd "$new" && apt-get download -qq cloud-init 2>/dev/null && dpkg -x ./*.deb .) &&
+        [ -d "$new/usr/lib/python3" ] && mv "$new" "$tools/cloud-init"
 }
 
 # get_cargo_tool NAME VERSION: unless the host has cargo-NAME, gets conda-forge's, or else builds it, which takes minutes.

@@ -29,6 +29,7 @@ const FLOORS: &[&str] = &[
     "env",
     "timings",
     "sys",
+    "user_file",
     "logs",
     "store",
     "control",

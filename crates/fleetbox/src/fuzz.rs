@@ -6,6 +6,7 @@ use std::path::Path;
 use crate::cluster::FaultPlan;
 use crate::derive::recipe_of_text;
 use crate::error::Result;
+use crate::model::user_data::{self, UserData, mime};
 use crate::net::Destination;
 
 /// A target: its name, and the function that takes one input and panics on a finding.
@@ -31,6 +32,7 @@ pub const TARGETS: &[Target] = &[
     ("records", crate::store::fuzz),
     ("relay", crate::net::fuzz::relay),
     ("saved_machine", crate::backend::fuzz_saved_machine),
+    ("user_data", user_data),
     ("words", words),
 ];
 
@@ -42,6 +44,29 @@ pub fn run(target: &str, data: &[u8]) {
     let found = TARGETS.iter().find(|(name, _)| *name == target);
     let (_, take) = found.unwrap_or_else(|| panic!("there is no target {target}"));
     take(data);
+}
+
+/// Reads user data. The message that the guest gets has the same parts.
+fn user_data(data: &[u8]) {
+    let Ok(Ok(text)) = user_data::unpacked(data.to_vec()).map(|bytes| crate::text::decoded(&bytes))
+    else {
+        return;
+    };
+    match (UserData { parts: vec![text], ..UserData::default() }).read() {
+        Ok(parts) => {
+            let message = mime::message(&parts.user);
+            let again = mime::MimeEntity::of(&message).parts().expect("the message has parts");
+            assert!(
+                again
+                    .iter()
+                    .flat_map(mime::MimeEntity::content)
+                    .eq(parts.user.into_iter().map(|part| part.content))
+            );
+        }
+        Err(error) => {
+            assert!(error.hint_text().is_some() && !error.report().contains('\u{1b}'), "{error:?}")
+        }
+    }
 }
 
 /// Parses what users write: a recipe, a fault plan or a destination of egress, by the first byte. An error names a word
@@ -108,6 +133,19 @@ mod tests {
                 let text: String = (0..below(8)).map(|_| pieces[below(pieces.len())]).collect();
                 words(&[&[kind], text.as_bytes()].concat());
             }
+        }
+        let forms = [
+            "#cloud-config\n",
+            "#cloud-config-archive\n",
+            "## template: jinja\n",
+            "Content-Type: multipart/mixed; boundary=B\n\n--B\n",
+        ];
+        let pieces = "a: ~- ~content: ~&a ~*a ~<<: ~[~]~{~}~'~\"~|\n ~\n~\r~\t~é~\u{1b}~!!binary ~\n--B\n~\n#!~=4~\
+                      Content-Transfer-Encoding: quoted-printable\n";
+        let pieces: Vec<&str> = pieces.split('~').chain(forms).collect();
+        for form in forms.iter().cycle().take(20_000) {
+            let text: String = (0..below(12)).map(|_| pieces[below(pieces.len())]).collect();
+            user_data(format!("{form}{text}").as_bytes());
         }
     }
 }

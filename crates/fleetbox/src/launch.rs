@@ -20,6 +20,7 @@ mod restore;
 mod revert;
 pub(crate) mod session;
 mod spawn;
+mod user_data;
 
 pub(crate) use self::additions::make_disk;
 use self::boot::{RunningMachine, boot_or_join};
@@ -183,7 +184,7 @@ async fn bring_up(
     let is_up = ready.is_ok();
     if is_up && !restored {
         let late = limit.passed(&console);
-        ready = additions::user_data_is_done(&session, &record, late, &request.progress).await;
+        ready = user_data::is_done(request, (&record, &session, &mut hold), late).await;
     }
     if let (true, Some((golden, error))) = (is_up, &not_restored) {
         golden::give_up(golden, error)?;

@@ -143,6 +143,7 @@ mod capture;
 mod progress;
 mod prune;
 mod unusable;
+mod user_file;
 mod deprecated;
 mod derive;
 mod snapshot;
@@ -232,6 +233,7 @@ pub use sys::{
 pub use timeline::{TimelineEntry, TimelineEvent};
 pub use timings::Timings;
 pub use unusable::{Unusable, UnusableKind, unusable};
+pub use user_file::read_user_data;
 pub use vm::builder::VmBuilder;
 pub use vm::info::{DiskInfo, NicInfo, State, VmInfo};
 pub use vm::listing::{list, resolve};

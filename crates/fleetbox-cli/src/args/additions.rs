@@ -80,7 +80,7 @@ pub(crate) struct Additions {
         help_heading = "Hardware"
     )]
     pub cloud_hypervisor_arg: Vec<String>,
-    /// Add user data for cloud-init: a cloud-config or a script (repeatable)
+    /// Add user data for cloud-init: a cloud-config, a script, or any other of its forms (repeatable)
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, value_parser = text_of, help_heading = "First boot")]
     pub user_data: Vec<String>,
     /// Vendor data for cloud-init
@@ -137,8 +137,8 @@ fn file(text: &str) -> Result<(String, Vec<u8>), Refused> {
     Ok((guest, bytes_of(&host)?))
 }
 
-fn text_of(path: &str) -> Result<String, Refused> {
-    String::from_utf8(bytes_of(path.as_ref())?).map_err(|_| Refused::bare("not a file of text"))
+fn text_of(path: &str) -> Result<String, fleetbox::Error> {
+    fleetbox::read_user_data(path)
 }
 
 fn bytes_of(path: &Path) -> Result<Vec<u8>, Refused> {

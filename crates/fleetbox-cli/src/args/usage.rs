@@ -110,7 +110,8 @@ fn value(error: &clap::Error, option: &str, word: &str, help: String) -> (String
     }
     // This message names the value.
     if let Some(source) = source.downcast_ref::<fleetbox::Error>() {
-        return (source.to_string(), source.hint_text().map_or(help, str::to_owned));
+        let message = [vec![source.to_string()], source.causes()].concat().join(": ");
+        return (message, source.hint_text().map_or(help, str::to_owned));
     }
     if source.is::<ParseIntError>() {
         return (format!("{option} {shown} is not a valid number"), help);

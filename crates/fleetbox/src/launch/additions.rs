@@ -1,31 +1,21 @@
-//! Owns the steps of a start for what a caller adds to a stock machine: a kernel, further disks, live mounts and user
-//! data. It must not know their formats; `prepare` does.
+//! Owns the steps of a start for what a caller adds to a stock machine: a kernel, extra disks and live mounts.
+//! It must not know their formats; `prepare` does.
 
 use std::path::PathBuf;
-use std::time::Duration;
-
-use serde_json::Value;
 
 use super::StartRequest;
 use crate::error::{Error, ErrorKind, Result};
 use crate::images::{self, work};
 use crate::model::disk::{self, Disk, DiskSource, PlacedDisk};
-use crate::model::spec::{VmSpec, is_default};
+use crate::model::spec::VmSpec;
 use crate::prepare::host_file::{self, HostFile};
 use crate::prepare::kernel::given;
 use crate::prepare::{fixture, further_disk};
 use crate::progress::ProgressSink;
-use crate::ssh::{Command, Session};
 use crate::store::paths::{ClusterPaths, MemberPaths, Paths};
 use crate::store::record::VmRecord;
 use crate::store::whole::half_made_dir;
 use crate::sys::nofollow;
-use crate::{console, waits};
-
-/// Waits for the end of cloud-init. Prints its result, and to standard error the end of its steps' output.
-const RESULT: &str = r#"until [ -s /run/cloud-init/result.json ]; do sleep "$1"; done
-tail -c 65536 /run/cloud-init/result.json
-grep -v '^ci-info' /var/log/cloud-init-output.log | tail -n 40 | tail -c 8192 >&2"#;
 
 /// Refuses files and directories that each start needs, and that cannot be used.
 pub(super) fn check(paths: &Paths, spec: &VmSpec) -> Result<()> {
@@ -134,37 +124,4 @@ pub(super) async fn renew(cluster: &ClusterPaths, record: &VmRecord) -> Result<(
     pairs.try_for_each(|(from, to)| {
         nofollow::rename(&from, &to).map_err(|e| Error::io("make", &to, e))
     })
-}
-
-/// Waits until cloud-init has done what the caller added, which goes on after the first login.
-pub(super) async fn user_data_is_done(
-    session: &Session,
-    record: &VmRecord,
-    late: impl Future<Output = Duration>,
-    progress: &ProgressSink,
-) -> Result<()> {
-    if is_default(&record.spec.user_data) || !record.backend.capabilities().guest {
-        return Ok(());
-    }
-    progress.note("waiting until cloud-init has done the user data");
-    let pause = waits::USER_DATA_LOOK.as_secs_f64().to_string();
-    let mut asking = Command::new(session.clone(), "sh");
-    let output = tokio::select! {
-        output = asking.args(["-c", RESULT, "sh", &pause]).sudo().output() => output?,
-        time = late => {
-            let message = format!("the user data was not done within {} s", time.as_secs());
-            return Err(Error::new(ErrorKind::BootFailed, message)
-                .hint("give the start a longer timeout"));
-        }
-    };
-    let result: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-    let why = match result["v1"]["errors"].as_array() {
-        Some(errors) if errors.is_empty() => return Ok(()),
-        Some(errors) => errors.iter().filter_map(Value::as_str).collect::<Vec<_>>().join("; "),
-        None => "the result of cloud-init cannot be read".to_owned(),
-    };
-    Err(Error::new(ErrorKind::BootFailed, "a step of the user data failed")
-        .because(&why)
-        .detail(format!("cloud-init's last lines:\n{}", console::harmless(&output.stderr)))
-        .hint("mend the step; to look around in the guest, start it with `keep_failed` or `up --keep-failed`"))
 }

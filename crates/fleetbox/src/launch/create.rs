@@ -62,6 +62,11 @@ pub(super) async fn create(
     }
     let boots = saved.is_some_and(|saved| saved.boots);
     write_seed(&record, &member, (&client_key, &host_key), boots)?;
+    if matches!(request.origin, Origin::Boot | Origin::Warm) {
+        for warning in seed::warnings(&seed_spec(&record, "", "", "")) {
+            request.progress.note(warning);
+        }
+    }
     let known_host = keys::known_hosts_line(&[record.name.as_str()], &record.host_key);
     write_atomic(&member.known_hosts(), known_host.as_bytes())?;
     record.write(&member)?;
@@ -196,9 +201,13 @@ fn seed_spec<'a>(
     }
 }
 
-/// The part of the seed that all VMs of this installation share.
-pub(super) fn seed_shape(client_key: &KeyPair) -> Result<String> {
-    let record = VmRecord::described(&VmSpec::default(), Backend::Qemu)?;
+/// The part of the seed that all VMs of this installation share which have this user data.
+pub(super) fn seed_shape(
+    client_key: &KeyPair,
+    VmSpec { user_data, .. }: &VmSpec,
+) -> Result<String> {
+    let spec = VmSpec { user_data: user_data.clone(), ..VmSpec::default() };
+    let record = VmRecord::described(&spec, Backend::Qemu)?;
     let files = seed::render(&seed_spec(&record, "", &client_key.public_openssh(), ""));
-    Ok(files.map(|(_, text)| text).concat())
+    Ok(files.into_iter().map(|(_, text)| text).collect())
 }

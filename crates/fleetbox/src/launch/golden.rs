@@ -185,7 +185,7 @@ pub(super) async fn key(
         "spec": VmSpec { host_ports: Vec::new(), ..spec_of(request) },
         "image": &image.0.digest,
         "files": stamps,
-        "seed": create::seed_shape(&client_key)?,
+        "seed": create::seed_shape(&client_key, &request.spec)?,
         "waiter": snapshot::waiter_program(),
     });
     Ok(hex(&Sha256::digest(told.to_string())[..16]))

@@ -10,6 +10,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::model::hardware::Firmware;
 use crate::model::machine::{Boot, BootPlan, Drive, TpmPlan, Turns};
 use crate::model::spec::{VmSpec, is_default};
+use crate::model::user_data::UserPart;
 use crate::prepare::kernel::{self, BootFiles, BootSource};
 use crate::prepare::{firmware, fixture, further_disk};
 use crate::progress::ProgressSink;
@@ -105,7 +106,10 @@ fn firmware_for(choice: &Choice, spec: &VmSpec) -> Result<Boot> {
 
 /// The end of the kernel's command line. A debugger needs the kernel at the addresses that its file has.
 fn kernel_args(spec: &VmSpec) -> String {
-    format!("{}{}", if spec.hardware.gdb { " nokaslr" } else { "" }, spec.kernel.args)
+    // With `ds=nocloud` alone, cloud-init runs its stage `init` before the network is up (`DataSourceNoCloud.py`).
+    let needs_network = spec.user_data.read_stored().all().any(UserPart::runs_early);
+    let network = if needs_network { " ds=nocloud;dsmode=net" } else { "" };
+    format!("{}{network}{}", if spec.hardware.gdb { " nokaslr" } else { "" }, spec.kernel.args)
 }
 
 impl PlannedStart {

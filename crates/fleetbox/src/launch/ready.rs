@@ -168,7 +168,7 @@ async fn log_in(session: &Session, refusal: &LastTry) -> Result<()> {
     }
 }
 
-async fn machine_ended(vm: &Name, hold: &mut Hold) -> Error {
+pub(super) async fn machine_ended(vm: &Name, hold: &mut Hold) -> Error {
     loop {
         match hold.next().await {
             Ok(ended) if ended.vm == *vm => return ended_early(&ended.why),

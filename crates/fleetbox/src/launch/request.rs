@@ -61,6 +61,7 @@ impl StartRequest {
         self.check_needs()?;
         CheckedEgress::try_from(&self.spec.egress)?;
         if !matches!(self.origin, Origin::Snapshot(..)) {
+            self.spec.user_data.read().map_err(|e| e.within("cannot use the user data"))?;
             fixtures::check(paths, &self.spec.fixtures)?;
             additions::check(paths, &self.spec)?;
             self.spec.disks.iter().try_for_each(additions::check_disk)?;

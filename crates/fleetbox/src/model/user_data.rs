@@ -1,19 +1,43 @@
 //! Owns what a caller adds to a guest's seed, and its checks. It must not know the seed's own content.
 
-use serde::{Deserialize, Serialize};
-use yaml_rust2::YamlLoader;
+pub(crate) mod mime;
+mod part;
+mod yaml;
 
+use serde::{Deserialize, Serialize};
+
+use self::part::PartReader;
+pub(crate) use self::part::{CLOUD_CONFIG, UserPart, unpacked};
 use crate::error::{Error, Result};
 
-/// The most bytes of everything together, as JSON. The seed has room for twice as much beside the certificates.
-const BYTES_MAX: usize = 256 * 1024;
-pub(crate) const CLOUD_CONFIG: &str = "#cloud-config";
+/// The most bytes of everything together, as JSON and unpacked. The seed has room for twice as much beside the certificates.
+pub(crate) const BYTES_MAX: usize = 256 * 1024;
+
+fn too_large() -> Error {
+    Error::refused(
+        "the user data is too large: the limit is 256 KiB, unpacked and with its files",
+        "put large files into a fixture",
+    )
+}
+
+/// User data and vendor data as cloud-init handles them: without containers.
+#[derive(Debug, Default)]
+pub(crate) struct UserParts {
+    pub user: Vec<UserPart>,
+    pub vendor: Vec<UserPart>,
+}
+
+impl UserParts {
+    pub(crate) fn all(&self) -> impl Iterator<Item = &UserPart> {
+        self.user.iter().chain(&self.vendor)
+    }
+}
 
 /// The caller's settings for cloud-init.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct UserData {
-    /// Each is a cloud-config or a script.
+    /// Each is a text in one of the forms of cloud-init, as it was given.
     pub parts: Vec<String>,
     pub vendor_data: Option<String>,
     pub timezone: Option<String>,
@@ -26,27 +50,45 @@ pub(crate) struct UserData {
 }
 
 impl UserData {
-    /// The top-level keys of all cloud-configs.
-    pub(crate) fn keys(&self) -> Vec<String> {
-        // A part that cannot be read was refused before.
-        self.texts().flat_map(|text| keys_of(text).unwrap_or_default()).collect()
+    /// Reads all texts, and refuses what cloud-init would drop.
+    pub(crate) fn read(&self) -> Result<UserParts> {
+        self.read_with(PartReader::read)
+    }
+
+    /// Reads the texts of a record. One that only an earlier release has accepted is left to cloud-init.
+    pub(crate) fn read_stored(&self) -> UserParts {
+        let lenient = |reader: &mut PartReader, text: &str| {
+            reader.read(text).or_else(|_| Ok(vec![UserPart::unread(text)]))
+        };
+        self.read_with(lenient).unwrap_or_default()
+    }
+
+    fn read_with(
+        &self,
+        read: fn(&mut PartReader, &str) -> Result<Vec<UserPart>>,
+    ) -> Result<UserParts> {
+        let files = self.files.iter().map(|(_, content)| content.len());
+        let (mut reader, mut parts) = (PartReader::beside(files.sum()), UserParts::default());
+        for text in &self.parts {
+            parts.user.extend(read(&mut reader, text)?);
+        }
+        if let Some(text) = &self.vendor_data {
+            reader.scripts.clear();
+            parts.vendor = read(&mut reader, text)?;
+        }
+        Ok(parts)
     }
 
     /// Whether it has cloud-configs or scripts, which may use anything that the guest has.
     pub(crate) fn has_scripts(&self) -> bool {
-        self.texts().next().is_some()
+        !self.parts.is_empty() || self.vendor_data.is_some()
     }
 
-    fn texts(&self) -> impl Iterator<Item = &String> {
-        self.parts.iter().chain(&self.vendor_data)
-    }
-
+    /// Checks all but the texts, which only a new machine must pass.
     pub(super) fn check(&self) -> Result<()> {
-        if serde_json::json!(self).to_string().len() > BYTES_MAX {
-            return Err(Error::refused(
-                "the user data and its files are longer than 256 KiB together",
-                "put large files into a fixture",
-            ));
+        let bytes: usize = self.parts.iter().chain(&self.vendor_data).map(String::len).sum();
+        if bytes > BYTES_MAX || serde_json::json!(self).to_string().len() > BYTES_MAX {
+            return Err(too_large());
         }
         if let Some((path, _)) = self.files.iter().find(|(path, _)| !path.starts_with('/')) {
             let message = format!("the path {path:?} of a file in the guest is not absolute");
@@ -62,27 +104,9 @@ impl UserData {
             let message = format!("the {what} is empty or has a control character");
             return Err(Error::refused(message, "give one line of text"));
         }
-        self.texts().try_for_each(|text| keys_of(text).map(drop))
+        Ok(())
     }
 }
 
-/// The top-level keys of a cloud-config. A script has none.
-fn keys_of(text: &str) -> Result<Vec<String>> {
-    if text.starts_with("#!") {
-        return Ok(Vec::new());
-    }
-    if text.lines().next().map(str::trim_end) != Some(CLOUD_CONFIG) {
-        return Err(Error::refused(
-            "the user data is neither a cloud-config nor a script",
-            "begin it with the line #cloud-config or #!/bin/sh",
-        ));
-    }
-    let invalid = |what: &str| {
-        let hint = "`cloud-init schema --config-file FILE` checks it in detail";
-        Error::refused(format!("the cloud-config is not {what}"), hint)
-    };
-    let documents = YamlLoader::load_from_str(text).map_err(|e| invalid("valid YAML").source(e))?;
-    let only = documents.first().filter(|_| documents.len() == 1);
-    let map = only.and_then(|only| only.as_hash()).ok_or_else(|| invalid("one map of keys"))?;
-    Ok(map.keys().filter_map(|key| Some(key.as_str()?.to_owned())).collect())
-}
+#[cfg(test)]
+mod tests;

@@ -14,6 +14,9 @@
 //! Every cloud-init from 20.4 on knows all these modules. An unknown name would cause a warning and a degraded state.
 
 mod additions;
+mod modules;
+#[cfg(test)]
+mod cloud_init_tests;
 
 use std::io::{Cursor, Read, Write};
 use std::net::Ipv4Addr;
@@ -21,11 +24,14 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
+use self::additions::SeedAdditions;
+pub(crate) use self::additions::called_modules;
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::address;
 use crate::model::nic::PlacedNic;
 use crate::model::saved::Mount;
 use crate::model::user_data::UserData;
+use crate::model::user_data::mime::MimeEntity;
 use crate::ssh::keys::KeyKind;
 use crate::store::whole::write_atomic;
 
@@ -132,16 +138,24 @@ pub(crate) struct SeedSpec<'a> {
 }
 
 /// Renders the files for a guest, each with its name. JSON is also YAML, and needs no escaping by hand.
-pub(crate) fn render(spec: &SeedSpec<'_>) -> [(&'static str, String); 3] {
+pub(crate) fn render(spec: &SeedSpec<'_>) -> Vec<(&'static str, String)> {
     let meta_data = json!({
         "instance-id": spec.instance_id,
         "local-hostname": spec.hostname,
     });
-    [
+    let added = SeedAdditions::to(user_data(spec), spec);
+    let mut files = vec![
         ("meta-data", format!("{meta_data:#}\n")),
-        (USER_DATA, additions::with(user_data(spec), spec)),
+        (USER_DATA, added.user_data()),
         ("network-config", format!("{:#}\n", network_config(spec))),
-    ]
+    ];
+    files.extend(added.vendor_data().map(|text| ("vendor-data", text)));
+    files
+}
+
+/// What the caller must know about keys that will not count.
+pub(crate) fn warnings(spec: &SeedSpec<'_>) -> Vec<String> {
+    SeedAdditions::to(user_data(spec), spec).warnings()
 }
 
 /// The commands that the guest runs at each boot, after its user and its SSH keys are made.
@@ -282,9 +296,7 @@ fn ethernet(mac: &str, address: Option<Ipv4Addr>, mtu: Option<u32>) -> Value {
 
 /// Writes the volume at `path`, as a whole or not at all. Only its owner can read it, because it has a private key.
 pub(crate) fn write(path: &Path, spec: &SeedSpec<'_>) -> Result<()> {
-    let vendor = spec.user_data.vendor_data.clone().map(|text| ("vendor-data", text));
-    let files: Vec<_> = render(spec).into_iter().chain(vendor).collect();
-    let volume = volume(&files).map_err(|e| {
+    let volume = volume(&render(spec)).map_err(|e| {
         Error::new(ErrorKind::Internal, format!("cannot make the seed {}", path.display()))
             .source(e)
     })?;
@@ -296,10 +308,14 @@ pub(crate) fn read_user_data(path: &Path) -> std::io::Result<Value> {
     let volume = fatfs::FileSystem::new(std::fs::File::open(path)?, fatfs::FsOptions::new())?;
     let mut text = String::new();
     volume.root_dir().open_file(USER_DATA)?.read_to_string(&mut text)?;
+    let parts = MimeEntity::of(&text).parts().unwrap_or_default();
+    if let Some(own) = parts.iter().rfind(|part| part.filename() == Some(additions::OWN_PART)) {
+        text = String::from_utf8_lossy(&own.content().map_err(std::io::Error::other)?).into_owned();
+    }
     let read =
         |text: &str| serde_json::from_str(text.split_once('\n').map_or("", |(_, json)| json));
     let whole: Value = read(&text)?;
-    // The first part of an archive is fleetbox's own.
+    // Release 0d87953 wrote an archive, whose first part is fleetbox's own.
     let first = whole[0]["content"].as_str().map(read);
     Ok(first.transpose()?.unwrap_or(whole))
 }
@@ -339,7 +355,7 @@ mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt;
 
-    fn spec() -> SeedSpec<'static> {
+    pub(super) fn spec() -> SeedSpec<'static> {
         SeedSpec {
             instance_id: "web-1",
             hostname: "web",
@@ -396,7 +412,7 @@ mod tests {
     #[test]
     fn what_was_given_reads_back_whatever_its_characters() {
         let spec = spec();
-        let [(_, meta), (_, user), (_, network)] = render(&spec);
+        let [(_, meta), (_, user), (_, network)] = render(&spec).try_into().unwrap();
         let text = user.strip_prefix("#cloud-config\n").unwrap();
         let user: Value = serde_json::from_str(text).unwrap();
         assert_eq!(user["users"][0]["ssh_authorized_keys"][0], spec.authorized_key);

@@ -48,7 +48,7 @@ async fn impossible_additions_are_refused_and_leave_nothing() {
         (vm().cpu_topology(2, 2, 1).cpus(3), InvalidSpec, "topology"),
     ] {
         let error = vm.start().await.unwrap_err();
-        assert!(error.kind() == kind && error.message().contains(said), "{said}: {error:?}");
+        assert!(error.kind() == kind && error.report().contains(said), "{said}: {error:?}");
         assert_eq!(Vm::find(&name).unwrap_err().kind(), ErrorKind::NotFound, "{said}");
     }
 }

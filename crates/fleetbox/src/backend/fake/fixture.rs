@@ -18,7 +18,13 @@ pub(super) type Mounted = (String, PathBuf);
 /// Unpacks the drives that the seed mounts, as a real guest mounts them at each boot.
 pub(super) fn mount(plan: &BootPlan, config: &Value) -> io::Result<Vec<Mounted>> {
     let mut mounted = Vec::new();
-    let words = config["bootcmd"][0].as_array().map(Vec::as_slice).unwrap_or_default();
+    let words = config["bootcmd"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .find_map(Value::as_array)
+        .map(Vec::as_slice)
+        .unwrap_or_default();
     let words: Vec<&str> = words.iter().filter_map(Value::as_str).collect();
     // The first words are a shell, its command line, and the program that the line runs.
     for pair in words.get(4..).unwrap_or_default().chunks(2) {

@@ -8,11 +8,12 @@ use super::VmBuilder;
 /// [`ErrorKind::BootFailed`](crate::ErrorKind::BootFailed) and the step's output, and the VM is removed. It is also removed if
 /// its first start is interrupted, because cloud-init tries each step once. All of them together have at most 256 KiB.
 impl VmBuilder {
-    /// Adds user data: a text that begins with `#cloud-config`, or a script that begins with `#!`. Each call adds a part.
-    /// cloud-init joins the lists of all parts. Of other values the first counts, and fleetbox's own part is the first.
+    /// Adds user data in any form of cloud-init: a cloud-config, a script, a jinja template, a boothook, `#include`, an archive
+    /// or a MIME message. [`read_user_data`](crate::read_user_data) reads it from a file. cloud-init joins the lists of all
+    /// calls. Of other values the first counts, and fleetbox's own are the first; a note names the keys that they overrule.
     ///
-    /// The start fails before any work with [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the text is neither,
-    /// or no valid YAML.
+    /// The start fails before any work with [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the text has no such
+    /// form or is invalid, and after the boot if cloud-init warns about it. It waits for a reboot that the data asks for.
     ///
     /// ```no_run
     /// # async fn example() -> fleetbox::Result<()> {
