@@ -213,15 +213,18 @@ fn fixture(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
         return Ok(quote!(.fixture(#host, #guest)));
     }
     let value: LitStr = meta.value()?.parse()?;
-    let text = value.value();
-    // The guest's path begins with a slash. The host's path may contain colons, so the last `:/` separates them.
-    match text.rsplit_once(":/") {
-        Some((host, guest)) if !host.is_empty() => {
-            let guest = format!("/{guest}");
-            Ok(quote!(.fixture(#host, #guest)))
-        }
-        _ => Err(syn::Error::new(value.span(), "write a fixture as \"HOST:/GUEST\"")),
+    let wrong = |what: String| syn::Error::new(value.span(), what);
+    let volume = value::Volume::fixture(&value.value())
+        .map_err(|why| wrong(format!("the fixture is {why}; {}", why.hint.unwrap_or_default())))?;
+    let (host, guest) = (&volume.host, &volume.guest);
+    if host.is_empty() || !guest.starts_with('/') {
+        return Err(wrong("write a fixture as \"HOST:/GUEST\"".to_owned()));
     }
+    Ok(if volume.has("modes") {
+        quote!(.fixtures([__fleetbox::Fixture::new(#host, #guest).preserve_modes()]))
+    } else {
+        quote!(.fixture(#host, #guest))
+    })
 }
 
 /// `requires(kvm, disk_faults)`: features of the host, and capabilities of the machines' backend.
@@ -293,6 +296,7 @@ mod tests {
             (quote!(allow_health = "segfault"), ". allow_health (\"segfault\")"),
             (quote!(fixture = "a:b:/c"), ". fixture (\"a:b\" , \"/c\")"),
             (quote!(fixture("a", "/c")), ". fixture (\"a\" , \"/c\")"),
+            (quote!(fixture = "a:/c:ro,modes"), "(\"a\" , \"/c\") . preserve_modes"),
             (quote!(host_port = 5432), ". host_port (5432u16)"),
             (quote!(host_port(80, 443)), ". host_port (80u16) . host_port (443u16)"),
             (quote!(egress = "deny"), ". egress (__fleetbox :: Egress :: Deny)"),

@@ -285,6 +285,10 @@ impl Cluster {
         let (asked, template) = (Name::new(name)?, &self.inner.template);
         let has_labels = self.open()?.vms.iter().any(|vm| vm.label() != vm.name());
         Ok(match self.vm(name) {
+            // A member may have been added with other options than the template's.
+            Ok(known) if Vm::find(known.name()).is_ok() => {
+                template.builder(&known.record().name).without_options()
+            }
             Ok(known) => template.builder(&known.record().name),
             Err(_) if has_labels && !name.starts_with(self.name()) => template
                 .builder(&Name::new(&format!("{}-x{}", self.name(), random::hex::<2>()?))?)

@@ -76,6 +76,8 @@ const MONITOR_FILES: &str = "FLEETBOX_MONITOR_FILES";
 const EGRESS: &str = "FLEETBOX_EGRESS";
 /// `off` boots emulated guests without address space randomization.
 const ASLR: &str = "FLEETBOX_ASLR";
+/// Lets guests cache the files of live mounts, unless it is empty, `0` or `false`.
+const MOUNT_CACHE: &str = "FLEETBOX_MOUNT_CACHE";
 /// The one-time token that the process which starts a holder passes to it.
 pub(crate) const HOLDER_TOKEN: &str = "FLEETBOX_HOLDER_TOKEN";
 /// The directories of programs, separated by colons.
@@ -113,6 +115,11 @@ pub(crate) fn without_namespaces() -> bool {
 /// Whether emulated guests boot without address space randomization.
 pub(crate) fn without_aslr() -> bool {
     os(ASLR).is_some_and(|value| value == "off")
+}
+
+/// Whether guests may cache the files of live mounts.
+pub(crate) fn mount_cache() -> bool {
+    is_on(MOUNT_CACHE)
 }
 
 /// Whether monitors may leave core files.
@@ -170,7 +177,8 @@ pub(crate) fn keep_failed() -> Result<bool> {
 /// test's executable, the settings of monitors, and the proxy through which guests may have to go. A holder outlives that
 /// process and needs no other secrets, so it gets no others.
 pub(crate) fn for_holder() -> Vec<(String, OsString)> {
-    const PASSED: [&str; 17] = [
+    const PASSED: [&str; 18] = [
+        MOUNT_CACHE,
         ASLR,
         LLVM_PROFILE_FILE,
         HOME,
@@ -193,7 +201,8 @@ pub(crate) fn for_holder() -> Vec<(String, OsString)> {
 }
 
 /// The settings whose values may appear in reports. Any other variable may be a secret.
-const TOLD: [&str; 25] = [
+const TOLD: [&str; 26] = [
+    MOUNT_CACHE,
     ASLR,
     EGRESS,
     PAUSE,

@@ -6,6 +6,7 @@ pub(crate) mod admission;
 mod boot;
 mod create;
 mod destroy;
+mod existing;
 mod fixtures;
 mod golden;
 pub(crate) mod held;
@@ -29,7 +30,7 @@ pub(crate) use self::fixtures::Packed;
 pub(crate) use self::golden::settle;
 use self::permit::StartPermit;
 use self::prepared::{Prepared, prepare};
-pub(crate) use self::request::{Forking, Origin, StartRequest, Trail};
+pub(crate) use self::request::{Forking, Origin, SpecOptions, StartRequest, Trail};
 pub(crate) use self::revert::revert;
 use crate::control::client::{self, Client, Hold};
 use crate::control::message::MemberAction;
@@ -39,6 +40,7 @@ use crate::ssh::Session;
 use crate::store::paths::{ClusterPaths, Paths};
 use crate::store::place;
 use crate::store::record::VmRecord;
+use crate::store::whole::write_atomic;
 use crate::timings::Timings;
 
 /// A VM that runs and answers.
@@ -86,6 +88,10 @@ async fn run(mut request: StartRequest) -> Result<Launched> {
     request.check(&paths)?;
     let cluster = place::cluster_for(&paths, &request.name, request.cluster.as_ref())?;
     paths.prepare_root()?;
+    if request.origin != Origin::Golden {
+        request.note_closed_ports()?;
+    }
+    existing::replace_failed(&paths.cluster(&cluster), &request).await?;
     let client = Client::new(paths.cluster(&cluster).socket());
     if let Some(there) = client.find().await? {
         // New members join the network that the cluster has.
@@ -213,7 +219,7 @@ async fn give_up(
         ));
     }
     // cloud-init tries each step once, so a second start would succeed without the steps that failed.
-    if request.trail.created() && is_up {
+    if request.trail.is_first_boot() && is_up {
         if let Err(e) = destroy(cluster, client, vm).await {
             log::warn!("remove {vm}, whose start failed: {}", e.report());
         }
@@ -222,6 +228,11 @@ async fn give_up(
     // The VM is removed with its hold in any case, but the caller must find it gone already. If the holder does not
     // answer, there is nothing left to kill.
     drop(client.act(vm, MemberAction::POWER_CUT).await);
+    if request.trail.is_first_boot()
+        && let Err(e) = write_atomic(&cluster.member(vm).never_up(), b"")
+    {
+        log::debug!("{vm} keeps the options of its failed boot: {}", e.report());
+    }
     error
 }
 

@@ -1,4 +1,4 @@
-//! Owns the grammar of the values that users write: times, sizes, shares and bandwidths. Environment variables, fault
+//! Owns the grammar of the values that users write: times, sizes, shares, bandwidths and volumes. Environment variables, fault
 //! plans, the command's options and `#[fleetbox::test]` all use it. It must not know what a value is for, and it must
 //! import nothing but `std`, because `fleetbox-macros` compiles this file, too.
 
@@ -44,6 +44,64 @@ impl fmt::Display for Refused {
 }
 
 impl std::error::Error for Refused {}
+
+/// `HOST:GUEST`, with options after another colon.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Volume {
+    pub host: String,
+    pub guest: String,
+    options: Vec<String>,
+}
+
+impl Volume {
+    /// Docker's options that ask for nothing here: no label keeps a guest out, and no view is less consistent than asked.
+    const WITHOUT_EFFECT: [&str; 7] =
+        ["z", "Z", "cached", "delegated", "consistent", "nocopy", "rprivate"];
+
+    pub fn mount(text: &str) -> Result<Self, Refused> {
+        let hint = "write HOST:GUEST, or HOST:GUEST:ro, such as .:/src";
+        let mount = Self::of(text, &["ro", "readonly", "rw"], hint)?;
+        if mount.is_read_only() && mount.has("rw") {
+            return Err(Refused::new("both read-only and writable", hint));
+        }
+        Ok(mount)
+    }
+
+    pub fn fixture(text: &str) -> Result<Self, Refused> {
+        let hint = "write HOST:GUEST, or HOST:GUEST:modes, such as ./site:/srv/site; only a mount is writable";
+        Self::of(text, &["ro", "readonly", "modes"], hint)
+    }
+
+    pub fn file(text: &str) -> Result<Self, Refused> {
+        Self::of(text, &[], "write HOST:GUEST, such as motd:/etc/motd")
+    }
+
+    fn of(text: &str, known: &[&str], hint: &'static str) -> Result<Self, Refused> {
+        // The host's path may have colons. Whoever uses the guest's path refuses a relative one.
+        let at = text.rfind(":/").or_else(|| text.find(':'));
+        let at = at.ok_or_else(|| Refused::new("not a pair of paths", hint))?;
+        let (guest, options) = text[at + 1..].split_once(':').unwrap_or((&text[at + 1..], ""));
+        let options = options
+            .split([',', ':'])
+            .filter(|word| !word.is_empty() && !Self::WITHOUT_EFFECT.contains(word));
+        if let Some(word) = options.clone().find(|word| !known.contains(word)) {
+            return Err(Refused::new(format!("not possible with the option {word:?}"), hint));
+        }
+        Ok(Self {
+            host: text[..at].into(),
+            guest: guest.into(),
+            options: options.map(Into::into).collect(),
+        })
+    }
+
+    pub fn has(&self, option: &str) -> bool {
+        self.options.iter().any(|own| own == option)
+    }
+
+    pub fn is_read_only(&self) -> bool {
+        self.has("ro") || self.has("readonly")
+    }
+}
 
 /// Parses a time that is not zero.
 pub fn time(text: &str) -> Result<Duration, Refused> {
@@ -308,5 +366,26 @@ mod tests {
         for bad in ["", "10", "0mbit", "-1mbit", "10mb", "99999999999999gbit"] {
             assert!(kbit_per_s(bad).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn an_option_of_docker_is_never_part_of_a_path() {
+        for (text, is_read_only) in [
+            ("a:b:/x:ro,z", true),
+            ("a:b:/x:Z,readonly", true),
+            ("a:b:/x:rw", false),
+            ("a:b:/x:", false),
+        ] {
+            let mount = Volume::mount(text).unwrap();
+            assert_eq!(
+                (&*mount.host, &*mount.guest, mount.is_read_only()),
+                ("a:b", "/x", is_read_only)
+            );
+        }
+        assert!(Volume::fixture("d:/x:modes,ro").unwrap().has("modes"));
+        for text in ["d:/x:ro,rw", "d:/x:rshared", "d:/x:RO", "type=bind,src=d,dst=/x"] {
+            assert!(Volume::mount(text).is_err(), "{text}");
+        }
+        assert!(Volume::fixture("d:/x:rw").is_err() && Volume::file("d:/x:0600").is_err());
     }
 }

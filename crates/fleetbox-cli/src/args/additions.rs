@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args as ClapArgs, ValueHint};
 use fleetbox::Firmware;
-use fleetbox::value::Refused;
+use fleetbox::value::{Refused, Volume};
 
 /// The most bytes of a file that are read. The library takes less.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -34,7 +34,7 @@ pub(crate) struct Additions {
     /// Leave the machine running if its boot fails, for `console` and `dump`
     #[arg(long, help_heading = "Kernel")]
     pub keep_failed: bool,
-    /// Add a disk: NAME:SIZE, NAME:file=PATH or NAME:image=IMAGE; after commas bus=virtio|scsi|nvme, serial=TEXT,
+    /// Add a disk: NAME:SIZE, NAME:file=PATH (raw or qcow2) or NAME:image=IMAGE; after commas bus=virtio|scsi|nvme, serial=TEXT,
     /// wwn=HEX, blocks=512/4096, rotational, no-discard, read-only, durable, shared, multipath (repeatable)
     #[arg(long, value_name = "DISK", help_heading = "Storage")]
     pub add_disk: Vec<String>,
@@ -42,8 +42,8 @@ pub(crate) struct Additions {
     #[arg(long, value_name = "N", value_parser = super::value::slots, help_heading = "Storage")]
     pub disk_slots: Option<u8>,
     /// Share a directory of this host with the guest, live: HOST:GUEST, or HOST:GUEST:ro; needs virtiofsd (repeatable)
-    #[arg(long, value_name = "HOST:GUEST", value_parser = paths, value_hint = ValueHint::DirPath, help_heading = "Storage")]
-    pub mount: Vec<(PathBuf, String)>,
+    #[arg(long, value_name = "HOST:GUEST", value_parser = Volume::mount, value_hint = ValueHint::DirPath, help_heading = "Storage")]
+    pub mount: Vec<Volume>,
     /// Boot through firmware and the image's boot loader [default: start the kernel directly]
     #[arg(long, value_parser = firmware(), help_heading = "Hardware")]
     pub firmware: Option<Firmware>,
@@ -123,18 +123,10 @@ fn topology(text: &str) -> Result<[u32; 3], Refused> {
     })
 }
 
-/// `HOST:GUEST`. The guest's path begins after the last colon that a slash follows.
-fn paths(text: &str) -> Result<(PathBuf, String), Refused> {
-    let parts = text.rsplit_once(":/").map(|(host, guest)| (host.into(), format!("/{guest}")));
-    parts.ok_or_else(|| {
-        Refused::new("not HOST:GUEST with an absolute GUEST", "write two paths, such as .:/src")
-    })
-}
-
 /// The guest's path, and the content of the host's file.
 fn file(text: &str) -> Result<(String, Vec<u8>), Refused> {
-    let (host, guest) = paths(text)?;
-    Ok((guest, bytes_of(&host)?))
+    let Volume { host, guest, .. } = Volume::file(text)?;
+    Ok((guest, bytes_of(host.as_ref())?))
 }
 
 fn text_of(path: &str) -> Result<String, fleetbox::Error> {

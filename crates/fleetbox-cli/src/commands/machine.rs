@@ -59,9 +59,13 @@ impl Additions {
             .flag(self.keep_failed, VmBuilder::keep_failed)
             .each(&self.add_disk, |vm, disk| vm.disk(disk.as_str()))
             .each(self.disk_slots, VmBuilder::disk_slots)
-            .each(&self.mount, |vm, (host, guest)| match guest.strip_suffix(":ro") {
-                Some(guest) => vm.mount_read_only(host, guest),
-                None => vm.mount(host, guest),
+            .each(&self.mount, |vm, mount| {
+                let add = if mount.is_read_only() {
+                    VmBuilder::mount_read_only
+                } else {
+                    VmBuilder::mount
+                };
+                add(vm, &mount.host, &mount.guest)
             })
             .each(self.firmware, VmBuilder::firmware)
             .flag(self.tpm, VmBuilder::tpm)

@@ -109,6 +109,11 @@ fn arguments(served: ServedDevice<'_>) -> Vec<String> {
          --modcaps=-chown:-dac_override:-fowner:-fsetid:-setgid:-setuid:-mknod:-setfcap"
     ));
     arguments.push(format!("--shared-dir={}", mount.host.display()));
+    if !crate::env::mount_cache() {
+        // By default a guest reads a file anew at each open, but keeps its length for a second. virtiofsd has no option for
+        // that time alone. Linux maps such files shared from 6.7 on.
+        arguments.extend(["--cache=never", "--allow-mmap"].map(str::to_owned));
+    }
     arguments.extend(mount.read_only.then(|| "--readonly".to_owned()));
     let (uid, gid) = caller();
     for (kind, id) in [("uid", uid), ("gid", gid)] {

@@ -26,8 +26,10 @@ pub(super) enum Packing {
     Zstd,
 }
 
+/// So many of the first [`FILES`] may hold a disk.
+const CONTAINERS: usize = 17;
 /// The marks of files that are no raw disks, each with its place.
-const FILES: [(usize, &[u8], Content); 20] = [
+const FILES: [(usize, &[u8], Content); 21] = [
     (0, &qcow2::MAGIC, Content::Qcow2),
     (0, b"\x1f\x8b", Content::Packed(Packing::Gzip)),
     (0, b"\xfd7zXZ\0", Content::Packed(Packing::Xz)),
@@ -40,6 +42,7 @@ const FILES: [(usize, &[u8], Content); 20] = [
     (0x40, b"\x7f\x10\xda\xbe", Content::Other("a VDI disk")),
     (0, b"KDMV", Content::Other("a VMDK disk")),
     (0, b"# Disk DescriptorFile", Content::Other("the description of a VMDK disk")),
+    (0, b"QED\0", Content::Other("a QED disk")),
     (0, b"vhdxfile", Content::Other("a VHDX disk")),
     (0, b"conectix", Content::Other("a VHD disk")),
     (0, b"WithoutFreeSpace", Content::Other("a Parallels disk")),
@@ -96,6 +99,25 @@ impl Content {
         } else {
             "no disk, as it has no partition table and no known file system"
         })
+    }
+}
+
+/// The name of the format that a file with these first bytes has, if it may hold a disk and is not qcow2.
+pub(crate) fn foreign_container(head: &[u8]) -> Option<&'static str> {
+    match Content::of(head) {
+        Content::Packed(Packing::Gzip) => Some("a gzip file"),
+        Content::Packed(Packing::Xz) => Some("an xz file"),
+        Content::Packed(Packing::Zstd) => Some("a zstd file"),
+        // A guest may read any other tar archive straight from its device.
+        Content::Tar if head.split(|byte| *byte == 0).next()?.ends_with(b".ovf") => {
+            Some("an OVA archive")
+        }
+        Content::Other(what)
+            if FILES[..CONTAINERS].iter().any(|(.., known)| *known == Content::Other(what)) =>
+        {
+            Some(what)
+        }
+        _ => None,
     }
 }
 

@@ -5,7 +5,7 @@ mod build;
 mod cache;
 mod catalog;
 mod checksum;
-mod content;
+pub(crate) mod content;
 mod download;
 mod import;
 pub(crate) mod layer;

@@ -35,7 +35,7 @@ pub(super) fn check(paths: &Paths, spec: &VmSpec) -> Result<()> {
 /// Refuses the file of a disk if it cannot be copied.
 pub(super) fn check_disk(disk: &Disk) -> Result<()> {
     let DiskSource::File(path) = &disk.source else { return Ok(()) };
-    let file = HostFile::open(path)?;
+    let file = HostFile::open_disk(path)?;
     file.check_unused()?;
     disk.check_size(file.size_bytes)
 }

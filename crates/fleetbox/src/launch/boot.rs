@@ -5,8 +5,10 @@ use std::time::Instant;
 
 use super::permit::StartPermit;
 use super::plan::PlannedStart;
-use super::prepared::{Prepared, ignore_options, keys_for, prepare};
-use super::{Origin, StartRequest, additions, create, fixtures, host_card, ready, restore, spawn};
+use super::prepared::{Prepared, keys_for, prepare};
+use super::{
+    Origin, StartRequest, additions, create, existing, fixtures, host_card, ready, restore, spawn,
+};
 use crate::choose::threads;
 use crate::control::client::{self, Client, Hold};
 use crate::control::message::MemberAction;
@@ -45,11 +47,11 @@ pub(super) async fn boot_or_join(
         cleanup::sweep(cluster)?;
     }
     let known = VmRecord::read(&member)?;
+    known.iter().try_for_each(|record| existing::compare(request, record))?;
     let mut members = alive.iter().flat_map(|status| &status.members);
     let running = members.find(|member| member.vm == request.name && member.running);
     if let (Some(running), Some(record)) = (running, &known) {
         request.trail.joins();
-        ignore_options(request, record);
         let hold = client.hold(Some(&request.name)).await?;
         route_to_host(request, record, client).await?;
         // A paused guest would never answer.
@@ -81,6 +83,10 @@ pub(super) async fn boot_or_join(
                 request.progress.begin(Stage::Pack);
             }
             if let Some(record) = known {
+                if existing::was_never_up(&member) {
+                    request.trail.retries();
+                }
+                optional::remove_file(&member.never_up())?;
                 additions::renew(cluster, &record).await?;
                 fixtures::renew(request, cluster, &record).await?;
                 return Ok((record, None));

@@ -69,18 +69,6 @@ pub(super) fn blank(spec: &VmSpec) -> Vec<FixtureSpec> {
     spec.fixtures.iter().map(|_| FixtureSpec::blank()).collect()
 }
 
-/// Describes the fixtures for a note.
-pub(super) fn told(fixtures: &[FixtureSpec]) -> String {
-    if fixtures.is_empty() {
-        return "no fixtures".to_owned();
-    }
-    let all: Vec<_> = fixtures
-        .iter()
-        .map(|fixture| format!("{} at {}", fixture.host.display(), fixture.guest.escape_debug()))
-        .collect();
-    format!("the fixtures {}", all.join(", "))
-}
-
 /// Packs the fixtures into the directory of a member that is being made.
 pub(super) async fn pack(
     request: &StartRequest,

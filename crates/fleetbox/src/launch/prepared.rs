@@ -6,14 +6,12 @@ use std::path::PathBuf;
 use super::golden::Golden;
 use super::plan::{self, PlannedStart};
 use super::restore::{self, SavedMachine};
-use super::{Forking, Origin, StartRequest, fixtures, golden, host_card};
+use super::{Forking, Origin, StartRequest, golden, host_card};
 use crate::choose::select::{Choice, WantedBackend};
 use crate::choose::{nested, select};
 use crate::error::{Error, ErrorKind, Result};
 use crate::images::{self, CachedImage};
-use crate::model::address;
 use crate::model::machine::Accel;
-use crate::model::nic::Nic;
 use crate::model::spec::{Arch, VmSpec};
 use crate::prepare::kernel::{self, BootSource};
 use crate::ssh::keys::KeyKind;
@@ -50,9 +48,6 @@ pub(super) async fn prepare(
                 .note("a cold boot, as saved machines have no network card for the host");
             request.origin = Origin::Boot;
         }
-    }
-    if let Some(record) = known {
-        ignore_options(&request, record);
     }
     let image = image(paths, &request, known, named.as_ref(), &choice).await?;
     let spec = known.map_or(&request.spec, |record| &record.spec);
@@ -99,7 +94,7 @@ pub(super) async fn prepare(
 fn as_saved(request: &StartRequest, saved: Option<&SavedMachine>) -> Result<StartRequest> {
     let Some(saved) = saved else { return Ok(request.clone()) };
     let spec = &saved.member.record.spec;
-    if request.spec_given && request.spec.machine() != spec.machine() {
+    if !request.given.is_empty() && request.spec.machine() != spec.machine() {
         return Err(Error::new(
             ErrorKind::InvalidSpec,
             "a machine from a snapshot keeps the image, processors, memory, disk and fixtures that it was saved with",
@@ -107,7 +102,7 @@ fn as_saved(request: &StartRequest, saved: Option<&SavedMachine>) -> Result<Star
         .hint("leave these options out"));
     }
     // The settings for the network around the machine may differ.
-    let spec = if request.spec_given { request.spec.clone() } else { spec.clone() };
+    let spec = if request.given.is_empty() { spec.clone() } else { request.spec.clone() };
     Ok(StartRequest { spec, ..request.clone() })
 }
 
@@ -138,41 +133,6 @@ async fn choose(paths: &Paths, request: &StartRequest, known: Option<&VmRecord>)
         request.progress.note(format!("{note}{time}"));
     }
     Ok(choice)
-}
-
-/// Notes that an existing VM keeps its own options if the caller asked for others.
-pub(super) fn ignore_options(request: &StartRequest, record: &VmRecord) {
-    let asked = VmSpec { needs: record.spec.needs.clone(), ..request.spec.clone() };
-    if request.spec_given && asked != record.spec {
-        request.progress.note(format!(
-            "{} exists: it keeps its image {}, {} cpus, {} MiB, {} GiB, KVM inside {}, durable {}, {}, {}, foreign senders {}, egress {}, {}, {} slots for more, MTU {}, and its kernel, disks, hardware, mounts and user data; remove it to change them",
-            record.name, record.spec.image, record.spec.cpus, record.spec.memory_mib,
-            record.spec.disk_gib, on_or_off(record.spec.nested_virt), on_or_off(record.spec.durable),
-            fixtures::told(&record.spec.fixtures), host_ports(&record.spec.host_ports),
-            on_or_off(record.spec.allow_foreign_senders), record.spec.egress, nics(&record.spec.nics),
-            record.spec.nic_slots, record.spec.mtu.unwrap_or(address::MTU)
-        ));
-    }
-}
-
-fn host_ports(ports: &[u16]) -> String {
-    let ports: Vec<String> = ports.iter().map(ToString::to_string).collect();
-    match ports.as_slice() {
-        [] => "no port of the host".to_owned(),
-        ports => format!("port {} of the host", ports.join(", ")),
-    }
-}
-
-fn nics(nics: &[Nic]) -> String {
-    let nics: Vec<String> = nics.iter().map(ToString::to_string).collect();
-    match nics.as_slice() {
-        [] => "no further network".to_owned(),
-        nics => format!("further networks {}", nics.join(", ")),
-    }
-}
-
-fn on_or_off(on: bool) -> &'static str {
-    if on { "on" } else { "off" }
 }
 
 /// An image and what boots it.

@@ -18,6 +18,33 @@ use crate::store::optional;
 use crate::store::paths::{MemberPaths, Paths, SnapshotPaths};
 use crate::store::record::SnapshotOf;
 
+type SpecChange = Arc<dyn Fn(&mut VmSpec) + Send + Sync>;
+
+/// The caller's own options, in their order. Unlike a spec, they tell a default from the same value that was asked for.
+#[derive(Clone, Default)]
+pub(crate) struct SpecOptions(Vec<SpecChange>);
+
+impl SpecOptions {
+    pub(crate) fn push(&mut self, set: impl Fn(&mut VmSpec) + Send + Sync + 'static) {
+        self.0.push(Arc::new(set));
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn applied_to(&self, mut spec: VmSpec) -> VmSpec {
+        self.0.iter().for_each(|set| set(&mut spec));
+        spec
+    }
+}
+
+impl std::fmt::Debug for SpecOptions {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} options", self.0.len())
+    }
+}
+
 /// The arguments of a start.
 #[derive(Debug, Clone)]
 #[expect(clippy::struct_excessive_bools, reason = "independent options, each set by name")]
@@ -30,8 +57,7 @@ pub(crate) struct StartRequest {
     /// The label of a new VM in its test.
     pub label: Option<Name>,
     pub spec: VmSpec,
-    /// Whether the caller chose any value of the spec, so that a note is due if the spec is ignored.
-    pub spec_given: bool,
+    pub given: SpecOptions,
     pub backend: Option<Backend>,
     /// The kind of network that the cluster gets, if this start makes it.
     pub network: Option<NetworkKind>,
@@ -75,6 +101,17 @@ impl StartRequest {
         Ok(())
     }
 
+    /// Names the ports of the host that the caller opens, and that the egress policy closes again.
+    pub(super) fn note_closed_ports(&self) -> Result<()> {
+        let (policy, checked) = (&self.spec.egress, CheckedEgress::try_from(&self.spec.egress)?);
+        for port in self.spec.host_ports.iter().filter(|port| !checked.allows_host_port(**port)) {
+            self.progress.note(format!(
+                "egress {policy} closes port {port} of the host, too; the destination host.fleetbox.internal:{port} in the policy opens it"
+            ));
+        }
+        Ok(())
+    }
+
     /// Refuses needs that no backend meets which may be used here.
     pub(crate) fn check_needs(&self) -> Result<()> {
         let wanted = WantedBackend { recorded: None, asked: self.backend, network: None };
@@ -114,6 +151,7 @@ struct TrailMarks {
     created: AtomicBool,
     booted: AtomicBool,
     joined: AtomicBool,
+    retried: AtomicBool,
     monitor_failed: AtomicBool,
     /// The snapshot from which the VM could not be restored.
     not_restored: Mutex<Option<SnapshotPaths>>,
@@ -149,6 +187,15 @@ impl Trail {
 
     pub(super) fn creates(&self) {
         self.0.created.store(true, Ordering::Relaxed);
+    }
+
+    /// Notes that the VM exists, but has never been up.
+    pub(super) fn retries(&self) {
+        self.0.retried.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_first_boot(&self) -> bool {
+        self.created() || self.0.retried.load(Ordering::Relaxed)
     }
 
     pub(super) fn boots(&self) {

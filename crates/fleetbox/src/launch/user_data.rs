@@ -58,7 +58,7 @@ pub(super) async fn is_done(
         }
     };
     // The logs of a machine that has been up are no news, and must not keep it from starting.
-    if !request.trail.created() || matches!(request.origin, Origin::Snapshot(..)) {
+    if !request.trail.is_first_boot() || matches!(request.origin, Origin::Snapshot(..)) {
         outcome = CloudInitOutcome {
             result: outcome.result,
             output: outcome.output,

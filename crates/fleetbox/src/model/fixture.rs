@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::spec::DEFAULT_USER;
+use crate::value::Volume;
 
 /// The maximum number of fixtures of a VM. Each is a drive, and every backend has room for this many.
 pub(crate) const FIXTURES_MAX: usize = 16;
@@ -81,23 +82,15 @@ impl<H: Into<PathBuf>, G: Into<String>> From<(H, G)> for Fixture {
 }
 
 /// `HOST:GUEST`, or `HOST:GUEST:modes` to [preserve modes](Fixture::preserve_modes). The guest's path
-/// begins after the last `:` that a `/` follows.
+/// begins after the last `:` that a `/` follows. Docker's `ro` and `z` are accepted; `rw` is refused.
 impl FromStr for Fixture {
     type Err = Error;
     fn from_str(text: &str) -> Result<Self> {
-        let (paths, preserve_modes) = match text.strip_suffix(":modes") {
-            Some(paths) => (paths, true),
-            None => (text, false),
-        };
-        let at = paths.rfind(":/").or_else(|| paths.rfind(':'));
-        let Some((host, guest)) = at.map(|at| (&paths[..at], &paths[at + 1..])) else {
-            return Err(Error::new(
-                ErrorKind::InvalidPath,
-                format!("\"{}\" is not a fixture", text.escape_debug()),
-            )
-            .hint("give HOST:GUEST, such as ./site:/srv/site"));
-        };
-        Ok(Self { preserve_modes, ..Self::new(host, guest) })
+        let volume = Volume::fixture(text).map_err(|refused| {
+            Error::new(ErrorKind::InvalidPath, format!("the fixture {text:?} is {refused}"))
+                .hint(refused.hint.unwrap_or_default())
+        })?;
+        Ok(Self { preserve_modes: volume.has("modes"), ..Self::new(volume.host, volume.guest) })
     }
 }
 

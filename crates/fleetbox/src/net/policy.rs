@@ -125,6 +125,14 @@ impl Reach {
     }
 }
 
+impl CheckedEgress {
+    /// Whether a guest that was given this port of the host reaches it.
+    pub(crate) fn allows_host_port(&self, port: u16) -> bool {
+        let reach = Reach { egress: self.clone(), host_ports: vec![port] };
+        reach.allow((address::GATEWAY, port).into(), &[format!("host.{}", address::DOMAIN)].into())
+    }
+}
+
 impl TryFrom<&Egress> for CheckedEgress {
     type Error = Error;
 

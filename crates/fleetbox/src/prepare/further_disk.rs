@@ -22,7 +22,7 @@ use crate::store::optional;
 use crate::store::paths::AddedPaths;
 use crate::sys::nofollow;
 
-/// Makes the files of a disk, which is not attached yet. `source` is the raw file that it is a copy of, unless it is
+/// Makes the files of a disk, which is not attached yet. `source` is the file that it is a copy of, unless it is
 /// blank. The caller has the cluster's lock.
 pub(crate) fn make(
     disk: Disk,
@@ -34,7 +34,7 @@ pub(crate) fn make(
     let size_bytes = if let DiskSource::Blank { bytes } = disk.source {
         bytes
     } else {
-        let source = HostFile::open(source)?;
+        let source = HostFile::open_disk(source)?;
         disk.check_size(source.size_bytes)?;
         // A process that was killed while it made this disk may have left a part.
         optional::remove_file(&paths.base(&name))?;

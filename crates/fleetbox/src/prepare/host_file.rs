@@ -1,16 +1,16 @@
 //! Owns opening and copying the files of the host that a caller names for a machine. Under sudo they are read with the
-//! rights of the invoking user. It must not know what is in them.
+//! rights of the invoking user.
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags};
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::images::sparse;
 use crate::images::work::Cancel;
+use crate::images::{content, qcow2, sparse};
 use crate::model::disk::DiskSource;
 use crate::model::spec::VmSpec;
 use crate::sys::{fd, nofollow, user};
@@ -22,7 +22,9 @@ const LINKS_MAX: u8 = 8;
 pub(crate) struct HostFile<'a> {
     pub file: File,
     path: &'a Path,
+    /// The size of its copy.
     pub size_bytes: u64,
+    is_qcow2: bool,
     /// A text that differs once the file was changed or replaced.
     pub stamp: String,
 }
@@ -54,7 +56,28 @@ impl<'a> HostFile<'a> {
             metadata.mtime(),
             metadata.mtime_nsec()
         );
-        Ok(Self { file, path, size_bytes, stamp })
+        Ok(Self { file, path, size_bytes, is_qcow2: false, stamp })
+    }
+
+    /// Opens a raw or qcow2 disk, whose copy is raw.
+    pub(crate) fn open_disk(path: &'a Path) -> Result<Self> {
+        let opened = Self::open(path)?;
+        let mut head = vec![0; opened.size_bytes.min(512) as usize];
+        opened.file.read_exact_at(&mut head, 0).map_err(|e| Error::io("read", path, e))?;
+        if let Some(what) = content::foreign_container(&head) {
+            let message = format!("the file {} is {what}, not a raw or qcow2 disk", path.display());
+            return Err(Error::refused(
+                message,
+                "unpack it, or convert it if you trust its maker: `qemu-img convert -O raw`",
+            ));
+        } else if head.starts_with(&qcow2::MAGIC) {
+            return Ok(Self {
+                size_bytes: qcow2::disk_bytes(&opened.file, path)?,
+                is_qcow2: true,
+                ..opened
+            });
+        }
+        Ok(opened)
     }
 
     /// Refuses a file that a monitor has locked: its copy might be inconsistent.
@@ -72,7 +95,11 @@ impl<'a> HostFile<'a> {
         let io = |e| Error::io("write", to, e);
         let copy =
             nofollow::open_file(to, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL).map_err(io)?;
-        sparse::copy_into(&self.file, self.path, &copy, |_, _| cancel.check())?;
+        if self.is_qcow2 {
+            qcow2::convert_open(&self.file, self.path, &copy, cancel)?;
+        } else {
+            sparse::copy_into(&self.file, self.path, &copy, |_, _| cancel.check())?;
+        }
         copy.sync_all().map_err(io)
     }
 }

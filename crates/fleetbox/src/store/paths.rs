@@ -227,6 +227,8 @@ directory! {
     seed = "seed.img",
     /// The output of the guest's serial console since the last boot.
     console = "console.log",
+    /// Marks a VM whose first boot has failed.
+    never_up = "never.up",
     /// The log of the monitor.
     vmm_log = "vmm.log",
     /// The directory in which the monitor writes files on request, before they are moved to their place.

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::{Error, Result};
-use crate::launch::{self, Origin, Packed, StartRequest, Trail};
+use crate::launch::{self, Origin, Packed, SpecOptions, StartRequest, Trail};
 use crate::model::egress::Egress;
 use crate::model::machine::{Backend, Capability, NetworkKind};
 use crate::model::nic::Nic;
@@ -23,10 +23,8 @@ use crate::progress::{Progress, ProgressSink};
 use crate::sys::user;
 use crate::vm::Vm;
 
-type SpecChange = Arc<dyn Fn(&mut VmSpec) + Send + Sync>;
-
 /// Describes a VM to start. Most options take effect when the VM is created. An existing VM keeps those it was created
-/// with, and a [progress event](VmBuilder::on_progress) says so if they differ.
+/// with, and a [progress event](VmBuilder::on_progress) names each that differs. A VM whose first boot has failed is made anew.
 #[derive(Clone)]
 #[must_use = "nothing happens until `start`"]
 #[expect(clippy::struct_excessive_bools, reason = "independent options, each set by name")]
@@ -34,8 +32,7 @@ pub struct VmBuilder {
     name: String,
     /// The spec without the caller's options: the default one, or that of a saved machine.
     base: VmSpec,
-    /// The caller's options, in the order in which they were given.
-    options: Vec<SpecChange>,
+    options: SpecOptions,
     /// Files with certificates.
     ca_certificates: Vec<PathBuf>,
     backend: Option<Backend>,
@@ -56,7 +53,7 @@ impl VmBuilder {
         Self {
             name,
             base: VmSpec::default(),
-            options: Vec::new(),
+            options: SpecOptions::default(),
             ca_certificates: Vec::new(),
             backend: None,
             network: None,
@@ -73,7 +70,7 @@ impl VmBuilder {
     }
 
     fn given(mut self, set: impl Fn(&mut VmSpec) + Send + Sync + 'static) -> Self {
-        self.options.push(Arc::new(set));
+        self.options.push(set);
         self
     }
 
@@ -83,9 +80,7 @@ impl VmBuilder {
     }
 
     fn spec(&self) -> VmSpec {
-        let mut spec = self.base.clone();
-        self.options.iter().for_each(|set| set(&mut spec));
-        spec
+        self.options.applied_to(self.base.clone())
     }
 
     /// The image: an alias such as `debian-12`, a URL or a path. Default: `debian-12`.
@@ -206,7 +201,8 @@ impl VmBuilder {
     /// is in force from the guest's first frame until the VM ends, at every start. A policy of [`Cluster::egress`](crate::Cluster::egress)
     /// replaces it for as long as its guard lives.
     ///
-    /// The policy is fixed when the VM is created. A fork has that of its snapshot unless another is set. If a
+    /// The policy is fixed when the VM is created; the start of an existing VM that reaches more fails with
+    /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict). A fork has that of its snapshot unless another is set. If a
     /// destination is invalid, the start fails before any work with
     /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec).
     ///
@@ -356,7 +352,7 @@ impl VmBuilder {
 
     /// Forgets the options of the machine, for a fork of one that was made with them.
     pub(crate) fn without_options(self) -> Self {
-        Self { options: Vec::new(), ca_certificates: Vec::new(), ..self }
+        Self { options: SpecOptions::default(), ca_certificates: Vec::new(), ..self }
     }
 
     /// Sets the VM's [label](Vm::label).
@@ -448,10 +444,11 @@ impl VmBuilder {
         if !matches!(self.origin, Origin::Snapshot(..)) {
             self.base.egress = crate::env::egress()?;
         }
-        let mut spec = self.spec();
         for path in &self.ca_certificates {
-            spec.ca_certificates.push(certificates(path)?);
+            let text = certificates(path)?;
+            self.options.push(move |spec| spec.ca_certificates.push(text.clone()));
         }
+        let mut spec = self.spec();
         host_file::check_links(&spec)?;
         for mount in &mut spec.mounts {
             // The root of a mount's server has this path and no other, so the path must not lead through `..`.
@@ -460,7 +457,7 @@ impl VmBuilder {
         Ok(StartRequest {
             name,
             spec,
-            spec_given: !(self.options.is_empty() && self.ca_certificates.is_empty()),
+            given: self.options,
             cluster: None,
             index: self.index,
             label: self.label,

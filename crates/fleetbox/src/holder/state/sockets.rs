@@ -139,17 +139,26 @@ async fn relay_all(listener: TcpListener, network: Network, to: SocketAddrV4, bu
         let (mut host, _, share) = budget.accept(&listener, Some(*to.ip())).await;
         let network = network.clone();
         tokio::spawn(async move {
-            match network.connect(to).await {
-                // When one side ends, so does the other; there is nobody to report an error to.
-                Ok(mut guest) => drop(tokio::io::copy_bidirectional(&mut host, &mut guest).await),
-                Err(e) => {
-                    log::debug!("forward to {to}: {e}");
-                    drop(host.set_zero_linger());
-                }
+            if let Err(e) = relay(&mut host, &network, to).await {
+                log::debug!("forward to {to}: {e}");
             }
             drop(share);
         });
     }
+}
+
+/// Carries one connection. Unless both sides have closed it, each gets a reset, also if the holder dies: half an answer must
+/// not look whole.
+async fn relay(host: &mut TcpStream, network: &Network, to: SocketAddrV4) -> io::Result<()> {
+    host.set_zero_linger()?;
+    // A reset discards what waits to be sent.
+    host.set_nodelay(true)?;
+    let mut guest = network.connect(to).await?;
+    guest.set_zero_linger()?;
+    tokio::io::copy_bidirectional(host, &mut guest).await?;
+    // macOS refuses options of a socket whose connection is over, and then nothing is left to send.
+    let [one, other] = [&*host, &guest].map(|side| socket2::SockRef::from(side).set_linger(None));
+    one.and(other)
 }
 
 fn unreachable_port(vm: &Name, port: u16, source: io::Error) -> Error {

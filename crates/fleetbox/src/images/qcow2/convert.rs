@@ -39,6 +39,17 @@ pub(crate) fn convert(
     write_over(&source, &QcowHeader::read(&source)?, raw, progress, cancel)
 }
 
+/// The size of the disk in an open qcow2 file that names no other file.
+pub(crate) fn disk_bytes(file: &File, path: &Path) -> Result<u64> {
+    Ok(QcowHeader::read(&QcowSource::new(file, path)?)?.disk_bytes())
+}
+
+/// Like [`convert`], for a file that is open.
+pub(crate) fn convert_open(file: &File, path: &Path, raw: &File, cancel: &Cancel) -> Result<()> {
+    let source = QcowSource::new(file, path)?;
+    write_over(&source, &QcowHeader::read(&source)?, raw, |_, _| {}, cancel)
+}
+
 /// Like [`convert`], but reads the files that the image is based on, too, if they are in its directory. The caller trusts
 /// whoever made the image.
 pub(crate) fn convert_chain(path: &Path, raw: &File, cancel: &Cancel) -> Result<()> {

@@ -15,7 +15,7 @@ use self::header::Backing;
 use crate::error::{Error, ErrorKind, Result};
 
 pub(crate) use chain::{DiskChain, WritableChain};
-pub(crate) use convert::{convert, convert_chain};
+pub(crate) use convert::{convert, convert_chain, convert_open, disk_bytes};
 
 /// The first four bytes of every qcow2 file.
 pub(crate) const MAGIC: [u8; 4] = *b"QFI\xfb";

@@ -2,7 +2,7 @@
 //! backend's guest has and which sends the first bytes.
 
 use fleetbox::{ErrorKind, Result, Vm};
-use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::has_guest;
@@ -75,6 +75,38 @@ async fn the_guest_resolves_its_own_name(vm: &Vm) -> Result<()> {
     for name in [vm.name(), vm.label(), &full] {
         let asked = vm.command("python3").args(["-c", LOOK_UP, &server, name]).run().await?;
         assert_eq!(asked.stdout_text(), vm.address().to_string(), "{name} by {server}");
+    }
+    Ok(())
+}
+
+/// Sends half an answer to each client, and resets the connection once the client has it.
+const RESETS: &str = r#"
+import socket, struct
+server = socket.create_server(("", 7004))
+print(flush=True)
+while True:
+    client, _ = server.accept()
+    client.send(b"partial")
+    client.recv(1)
+    client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    client.close()
+"#;
+
+#[fleetbox::test(with = super::shapes::small)]
+async fn a_reset_of_the_guest_arrives_as_one(vm: &Vm) -> Result<()> {
+    needs!(has_guest(vm).await?, "guest");
+    let mut server = vm.command("python3").args(["-c", RESETS]).spawn().await?;
+    server.stdout.as_mut().unwrap().read_u8().await?;
+    let published = vm.publish(7004, ([127, 0, 0, 1], 0).into()).await?;
+    for address in [None, Some(vm.forward(7004).await?), Some(published)] {
+        let mut stream = match address {
+            Some(address) => TcpStream::connect(address).await?,
+            None => vm.connect(7004).await?,
+        };
+        stream.read_exact(&mut [0; 7]).await?;
+        stream.write_u8(0).await?;
+        let end = stream.read(&mut [0]).await.map_err(|e| e.kind());
+        assert_eq!(end, Err(std::io::ErrorKind::ConnectionReset), "{address:?}");
     }
     Ok(())
 }
