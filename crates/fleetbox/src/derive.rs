@@ -5,6 +5,7 @@ mod build;
 mod guest;
 pub(crate) mod key;
 mod recipe;
+mod variables;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -13,6 +14,7 @@ use std::path::{Path, PathBuf};
 pub(crate) use self::recipe::of_text as recipe_of_text;
 use crate::error::{Error, ErrorKind, Result};
 use crate::images::{self, ImageInfo};
+use crate::model::egress::Egress;
 use crate::model::machine::Backend;
 use crate::model::spec::{Arch, VmSpec};
 use crate::progress::{Progress, ProgressSink};
@@ -55,6 +57,10 @@ pub struct Image {
     steps: Vec<DeriveStep>,
     /// The environment of the steps that are added from now on.
     env: Vec<(String, String)>,
+    /// Shell commands that change that environment, for values that only the guest can expand.
+    exports: String,
+    recipe: Option<recipe::RecipeLines>,
+    egress: Option<Egress>,
     name: Option<String>,
     backend: Option<Backend>,
     progress: ProgressSink,
@@ -63,7 +69,7 @@ pub struct Image {
 /// One step, with everything that decides its result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum DeriveStep {
-    Run { line: String, env: Vec<(String, String)> },
+    Run { line: String, env: Vec<(String, String)>, exports: String },
     Copy { host: PathBuf, guest: String },
 }
 
@@ -93,6 +99,9 @@ impl Image {
             disk_gib: None,
             steps: Vec::new(),
             env: Vec::new(),
+            exports: String::new(),
+            recipe: None,
+            egress: None,
             name: None,
             backend: None,
             progress: ProgressSink::default(),
@@ -110,7 +119,8 @@ impl Image {
     /// copy site /var/www/html
     /// ```
     ///
-    /// Paths of the host are relative to the file's directory. A path with spaces needs quotes.
+    /// Paths of the host are relative to the file's directory. A path with spaces needs quotes. `env` takes several pairs
+    /// and expands variables, as in a Dockerfile.
     ///
     /// # Errors
     /// [`ErrorKind::InvalidPath`] if the file cannot be read, [`ErrorKind::InvalidSpec`] with the line number if a
@@ -122,7 +132,11 @@ impl Image {
     /// Adds a line of shell, run by `sh -e` as root in `/`. If it fails, the build fails, and the layers of the
     /// steps before it are kept.
     pub fn run(mut self, line: impl Into<String>) -> Self {
-        self.steps.push(DeriveStep::Run { line: line.into(), env: self.env.clone() });
+        self.steps.push(DeriveStep::Run {
+            line: line.into(),
+            env: self.env.clone(),
+            exports: self.exports.clone(),
+        });
         self
     }
 
@@ -136,9 +150,13 @@ impl Image {
 
     /// Sets an environment variable for the lines of shell that follow. The variable is not part of the image.
     pub fn env(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
-        let name = name.into();
+        let (name, value) = (name.into(), value.into());
+        if !self.exports.is_empty() && is_variable(name.as_bytes()) {
+            self.exports.extend(["export ", &name, "=", &crate::ssh::shell_word(&value), "; "]);
+            return self;
+        }
         self.env.retain(|(known, _)| *known != name);
-        self.env.push((name, value.into()));
+        self.env.push((name, value));
         self
     }
 
@@ -175,6 +193,13 @@ impl Image {
         self
     }
 
+    /// Sets what the building VM reaches, as [`VmBuilder::egress`](crate::VmBuilder::egress) does. Layers that are in the cache
+    /// are used, whatever policy they were made with.
+    pub fn egress(mut self, policy: Egress) -> Self {
+        self.egress = Some(policy);
+        self
+    }
+
     /// Sets the backend of the building VM, as [`VmBuilder::backend`](crate::VmBuilder::backend) does.
     pub fn backend(mut self, backend: Backend) -> Self {
         self.backend = Some(backend);
@@ -207,6 +232,20 @@ impl Image {
         self.name.clone().unwrap_or_else(|| format!("from {}", self.spec.image))
     }
 
+    /// Adds to an error where the step with that number is written. 0 is `from`.
+    fn at_step(&self, number: usize, error: Error) -> Error {
+        match self
+            .recipe
+            .as_ref()
+            .and_then(|recipe| Some((recipe.lines.get(number)?, recipe.path.display())))
+        {
+            Some((line, path)) => {
+                error.within(format!("cannot build line {line} of the image file {path}"))
+            }
+            None => error,
+        }
+    }
+
     /// Refuses a wrong description before any work.
     fn check(&self, paths: &Paths) -> Result<()> {
         let bad =
@@ -215,8 +254,12 @@ impl Image {
         if let Some(name) = &self.name {
             images::check_derived_name(paths, name)?;
         }
+        self.egress.as_ref().map(crate::net::CheckedEgress::try_from).transpose()?;
         if self.steps.is_empty() {
-            return bad("the image has no step".to_owned(), "add one with `run` or `copy`");
+            return Err(self.at_step(
+                0,
+                Error::refused("the image has no step", "add one with `run` or `copy`"),
+            ));
         }
         for (step, number) in self.steps.iter().zip(1..) {
             match step {

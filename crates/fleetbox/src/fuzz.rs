@@ -92,12 +92,15 @@ fn names_a_word<T>(text: &str, parsed: Result<T>) {
     let report = error.report();
     assert!(!report.contains(|c: char| c.is_control() && c != '\n'), "{report:?}");
     assert!(error.hint_text().is_some(), "{report}");
-    let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
+    let lines = text.split(['\n', '\r']).filter(|line| !line.trim_start().starts_with('#'));
     let words = lines.flat_map(|line| line.split(|c: char| c.is_whitespace() || c == '='));
     let mut words = words.filter(|word| !word.is_empty()).peekable();
     // An error shows these characters in another form, and it hides credentials.
     let is_shown = |c: char| c.is_ascii_graphic() && !"\"'\\".contains(c);
-    if text.contains("://") || !text.chars().all(|c| is_shown(c) || c.is_ascii_whitespace()) {
+    if text.contains("://")
+        || report.contains("too large")
+        || !text.chars().all(|c| is_shown(c) || c.is_ascii_whitespace())
+    {
         return;
     }
     // A long word is shown in part.

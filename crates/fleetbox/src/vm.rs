@@ -41,7 +41,7 @@ use crate::store::place::{self, FoundVm};
 use crate::store::record::VmRecord;
 use crate::timings::Timings;
 
-pub(crate) use self::clock::JUMP_MS_MAX;
+pub(crate) use self::clock::{BEFORE_JUMP, JUMP_MS_MAX};
 pub use self::console::Console;
 pub use self::disk::VmDisk;
 use crate::launch::held::WatchedHold;

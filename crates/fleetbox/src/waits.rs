@@ -88,6 +88,8 @@ pub(crate) const DERIVE_STOP_GRACE: Duration = Duration::from_mins(2);
 pub(crate) const STOP_GRACE: Duration = Duration::from_mins(1);
 /// How long the guest may take to read or to set its clock around a pause.
 pub(crate) const CLOCK_ANSWER: Duration = Duration::from_secs(30);
+/// A step of a fault plan that begins so long after its time is reported as late.
+pub(crate) const PLAN_LATE: Duration = Duration::from_secs(1);
 /// How long a guest may take from the request to reboot to its next login.
 pub(crate) const REBOOT: Duration = Duration::from_mins(10);
 /// How long the console may be silent between a kernel's last line and the next boot. An emulated firmware takes some seconds.

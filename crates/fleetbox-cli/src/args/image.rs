@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args as ClapArgs, Subcommand, ValueHint};
 use clap_complete::engine::ArgValueCompleter;
-use fleetbox::Arch;
+use fleetbox::{Arch, Egress};
 
 use super::value::{cpus, disk_gib, memory_mib};
 use super::{Output, examples};
@@ -104,4 +104,7 @@ pub(crate) struct ImageBuild {
     /// Size of the image's disk; its machines cannot have a smaller one. A number alone is GiB [default: 20G]
     #[arg(long, value_name = "SIZE", value_parser = disk_gib, conflicts_with = "alias", help_heading = "With -f")]
     pub disk: Option<u32>,
+    /// Limit what the steps reach: `deny`, or destinations as in `net egress`, separated by commas [default: allow]
+    #[arg(long, value_name = "POLICY", value_parser = super::net::policy, conflicts_with = "alias", help_heading = "With -f")]
+    pub egress: Option<Egress>,
 }

@@ -54,7 +54,7 @@ pub(super) async fn run(command: ImageCommand) -> Outcome {
 }
 
 async fn build(args: ImageBuild, display: &Display) -> Result<ImageInfo, Error> {
-    let ImageBuild { alias, file, name, arch, packages, mirror, cpus, memory, disk } = args;
+    let ImageBuild { alias, file, name, arch, packages, mirror, cpus, memory, disk, egress } = args;
     let arch = arch.unwrap_or_else(Arch::host);
     let Some(file) = file else {
         let alias = alias.unwrap_or_default();
@@ -85,7 +85,7 @@ async fn build(args: ImageBuild, display: &Display) -> Result<ImageInfo, Error> 
     if let Some(disk_gib) = disk {
         image = image.disk_gib(disk_gib);
     }
-    image.build().await
+    egress.into_iter().fold(image, Image::egress).build().await
 }
 
 fn tell(image: &ImageInfo) -> Outcome {

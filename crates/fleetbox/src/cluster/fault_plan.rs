@@ -1,6 +1,7 @@
 //! Owns [`FaultPlan`], a schedule of faults, and its checks. `draw` makes a plan from a seed, `text` writes and reads
 //! it, and `run` carries it out on a cluster. It must not cause a fault.
 
+mod clock;
 mod draw;
 mod run;
 mod suffer;
@@ -25,7 +26,7 @@ const STEPS_MAX: usize = 10_000;
 /// ([`FaultPlan::builder`]), written by hand ([`FaultPlan::of`]) or read from text.
 ///
 /// `Display` writes one fault a line: when it begins, how long it lasts, and what it is. `FromStr` reads that text back
-/// to an equal plan. It skips empty lines and lines that begin with `#`. The first line is a comment that has the seed
+/// to an equal plan. It skips empty lines and lines that begin with `#`, and refuses a text without a step. The first line is a comment that has the seed
 /// of a drawn plan.
 ///
 /// ```
@@ -260,7 +261,7 @@ impl FaultPlan {
         for step in &steps {
             check(step)?;
         }
-        check_together(&steps)?;
+        check_together(&steps).map_err(|(_, error)| error)?;
         Ok(Self { seed: None, steps })
     }
 
@@ -309,20 +310,23 @@ fn check(step: &PlanStep) -> Result<()> {
     }
 }
 
-/// Checks that no step, of those in their order, conflicts with an earlier one.
-fn check_together(steps: &[PlanStep]) -> Result<()> {
+/// Checks that no step, of those in their order, conflicts with an earlier one. The error has the step's place.
+fn check_together(steps: &[PlanStep]) -> Result<(), (usize, Error)> {
     let mut busy: BTreeMap<&str, &PlanStep> = BTreeMap::new();
-    for step in steps {
+    for (place, step) in steps.iter().enumerate() {
         let of_machine = step.fault.kind().is_of_machine();
         for vm in step.fault.members() {
             let Some(earlier) = busy.get(vm).filter(|earlier| earlier.end() > step.at) else {
                 continue;
             };
             if of_machine || earlier.fault.kind() == PlanKind::PowerCut {
-                return Err(refused(
-                    step,
-                    &format!("begins while {vm} still suffers `{earlier}`"),
-                    "let one end before the other begins",
+                return Err((
+                    place,
+                    refused(
+                        step,
+                        &format!("begins while {vm} still suffers `{earlier}`"),
+                        "let one end before the other begins",
+                    ),
                 ));
             }
         }

@@ -84,15 +84,14 @@ struct Builder {
 
 impl<'a> BuildPlan<'a> {
     async fn of(paths: &'a Paths, image: Image) -> Result<Self> {
-        let base = base(paths, &image).await?;
+        let base = base(paths, &image).await.map_err(|e| image.at_step(0, e))?;
         let disk_gib = disk_gib(&image, &base)?;
-        let (root, steps) =
-            (key::root(&base.digest, image.spec.arch, disk_gib), image.steps.clone());
+        let (root, described) = (key::root(&base.digest, image.spec.arch, disk_gib), image.clone());
         let steps = work::run("read what an image copies", move |cancel| {
             let mut parent = root;
-            let keyed = steps.into_iter().map(|step| {
+            let keyed = described.steps.iter().cloned().zip(1..).map(|(step, number)| {
                 cancel.check()?;
-                let key = key::of_step(&parent, &step)?;
+                let key = key::of_step(&parent, &step).map_err(|e| described.at_step(number, e))?;
                 Ok(KeyedStep { step, parent: std::mem::replace(&mut parent, key.clone()), key })
             });
             keyed.collect()
@@ -195,12 +194,14 @@ impl<'a> BuildPlan<'a> {
         if let Some(backend) = self.image.backend {
             builder = builder.backend(backend);
         }
-        builder
+        self.image.egress.clone().into_iter().fold(builder, VmBuilder::egress)
     }
 
     async fn run(&self, vm: &Vm, at: usize) -> Result<()> {
         match &self.steps[at].step {
-            DeriveStep::Run { line, env } => guest::run(vm, line, env, &self.progress).await,
+            DeriveStep::Run { line, env, exports } => {
+                guest::run(vm, &format!("{exports}{line}"), env, &self.progress).await
+            }
             DeriveStep::Copy { host, guest } => {
                 guest::copy(vm, host, guest).await?;
                 self.check_unchanged(at).await
@@ -302,10 +303,9 @@ impl<'a> BuildPlan<'a> {
     /// The error, with the step at which it happened.
     fn failed(&self, at: usize, error: Error) -> Error {
         let (number, total, step) = (at + 1, self.steps.len(), &self.steps[at].step);
-        error.within(format!(
-            "step {number} of {total} of the image {}, `{step}`, failed",
-            self.label
-        ))
+        let what =
+            format!("step {number} of {total} of the image {}, `{step}`, failed", self.label);
+        self.image.at_step(number, error.within(what))
     }
 }
 

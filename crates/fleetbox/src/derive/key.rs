@@ -33,9 +33,9 @@ pub(super) fn of_step(parent: &str, step: &DeriveStep) -> Result<String> {
     let mut hash = Sha256::new();
     add(&mut hash, parent.as_bytes());
     match step {
-        DeriveStep::Run { line, env } => {
+        DeriveStep::Run { line, env, exports } => {
             add(&mut hash, b"run");
-            add(&mut hash, line.as_bytes());
+            add(&mut hash, format!("{exports}{line}").as_bytes());
             for (name, value) in env {
                 add(&mut hash, name.as_bytes());
                 add(&mut hash, value.as_bytes());
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     fn run(line: &str) -> DeriveStep {
-        DeriveStep::Run { line: line.to_owned(), env: Vec::new() }
+        DeriveStep::Run { exports: String::new(), line: line.to_owned(), env: Vec::new() }
     }
 
     fn key(parent: &str, step: &DeriveStep) -> String {
@@ -184,6 +184,7 @@ mod tests {
         assert_ne!(step, key(&others[0], &run("true")));
         assert_ne!(step, key(&first, &run("true ")));
         let env = |name: &str, value: &str| DeriveStep::Run {
+            exports: String::new(),
             line: "true".to_owned(),
             env: vec![(name.to_owned(), value.to_owned())],
         };

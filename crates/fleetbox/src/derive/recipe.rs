@@ -1,33 +1,32 @@
 //! Owns the file that describes a derived image: its grammar and the line numbers of its errors. It must not look at
 //! the files and images that the file names.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use super::Image;
+use super::{Image, variables};
 use crate::error::{Error, ErrorKind, Result};
-use crate::value::is_variable;
+use crate::user_file::UserFile;
 
-/// A longer file is refused: it is not an image file.
-const BYTES_MAX: u64 = 1 << 20;
+const BYTES_MAX: usize = 1 << 20;
+/// Each step has a copy of all variables, so these two bound a recipe's memory.
+const LINES_MAX: usize = 1000;
+const VARIABLES_BYTES_MAX: usize = 64 << 10;
+
+/// Where the steps of an image are written.
+#[derive(Debug, Clone)]
+pub(super) struct RecipeLines {
+    pub path: PathBuf,
+    /// The line of `from`, then that of each step.
+    pub lines: Vec<usize>,
+}
 
 pub(super) fn read(path: &Path) -> Result<Image> {
-    let unreadable = || {
-        Error::new(ErrorKind::InvalidPath, format!("cannot read the image file {}", path.display()))
-            .hint("give the path of a file with lines such as `from debian-12` and `run …`")
-    };
-    let metadata = path.metadata().map_err(|e| unreadable().source(e))?;
-    if !metadata.is_file() || metadata.len() > BYTES_MAX {
-        return Err(unreadable().because("it is not a text file"));
-    }
-    let text = std::fs::read(path).map_err(|e| unreadable().source(e))?;
-    let text = String::from_utf8(text).map_err(|_| unreadable().because("it is not UTF-8"))?;
-    of_text(&text, path)
+    of_text(&UserFile { path, what: "image file", bytes_max: BYTES_MAX }.text()?, path)
 }
 
 /// The image that the text of the file at `path` describes.
 pub(crate) fn of_text(text: &str, path: &Path) -> Result<Image> {
-    let dir = path.parent().unwrap_or(Path::new(""));
-    parse(text, dir).map_err(|RecipeMistake { line, what, hint }| {
+    parse(&crate::text::unix(text), path).map_err(|RecipeMistake { line, what, hint }| {
         Error::new(
             ErrorKind::InvalidSpec,
             format!("cannot read line {line} of the image file {}", path.display()),
@@ -47,13 +46,15 @@ struct RecipeMistake {
 
 const HINT_WORDS: &str = "lines are `from IMAGE`, `run LINE OF SHELL`, `copy HOST GUEST`, `env NAME=VALUE` and `# comments`";
 
-fn parse(text: &str, dir: &Path) -> Result<Image, RecipeMistake> {
-    let mut image: Option<Image> = None;
+fn parse(text: &str, path: &Path) -> Result<Image, RecipeMistake> {
+    let dir = path.parent().unwrap_or(Path::new(""));
+    let (mut image, mut lines) = (None, Vec::new());
     for (line, text) in logical_lines(text)? {
         let wrong = |(what, hint): (String, &'static str)| RecipeMistake { line, what, hint };
         let text = text.trim();
         let (word, rest) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
         let rest = rest.trim();
+        lines.extend((word != "env").then_some(line));
         image = Some(match (word, image.take()) {
             ("from", None) => from(rest).map_err(wrong)?,
             ("from", Some(_)) => {
@@ -76,7 +77,8 @@ fn parse(text: &str, dir: &Path) -> Result<Image, RecipeMistake> {
     }
     let line = text.lines().count().max(1);
     let what = "there is no `from`".to_owned();
-    image.ok_or(RecipeMistake { line, what, hint: "begin with `from debian-12`" })
+    let image = image.ok_or(RecipeMistake { line, what, hint: "begin with `from debian-12`" })?;
+    Ok(Image { recipe: Some(RecipeLines { path: path.to_owned(), lines }), ..image })
 }
 
 /// An image, or the mistake in a line and its fix.
@@ -96,11 +98,23 @@ fn run(image: Image, rest: &str) -> ParsedLine {
     Ok(image.run(rest))
 }
 
-fn env(image: Image, rest: &str) -> ParsedLine {
-    match rest.split_once('=') {
-        Some((name, value)) if is_variable(name.as_bytes()) => Ok(image.env(name, unquoted(value))),
-        _ => Err(("`env` takes NAME=VALUE".to_owned(), "write `env LANG=C.UTF-8`")),
+fn env(mut image: Image, rest: &str) -> ParsedLine {
+    // A pair also costs memory besides its text.
+    let size = |image: &Image| {
+        image.exports.len()
+            + image.env.iter().map(|(name, value)| name.len() + value.len() + 64).sum::<usize>()
+    };
+    if size(&image) + rest.len() > VARIABLES_BYTES_MAX {
+        return Err((
+            "`env` is too large: the limit is 64 KiB for all variables".to_owned(),
+            "copy a file instead",
+        ));
     }
+    match variables::read(rest).map_err(|what| (format!("`env` {what}"), variables::HINT))? {
+        variables::EnvLine::Plain(name, value) => return Ok(image.env(name, value)),
+        variables::EnvLine::Export(command) => image.exports.push_str(&command),
+    }
+    Ok(image)
 }
 
 fn copy(image: Image, rest: &str, dir: &Path) -> ParsedLine {
@@ -131,9 +145,25 @@ fn logical_lines(text: &str) -> Result<Vec<(usize, String)>, RecipeMistake> {
     let mut lines = Vec::new();
     let mut open: Option<(usize, String)> = None;
     for (text, number) in text.lines().zip(1..) {
-        let trimmed = text.trim_start();
+        let trimmed = text.trim();
+        // A comment would hide the line after a lone CR.
+        if trimmed.contains('\0') || trimmed.starts_with('#') && trimmed.contains('\r') {
+            let what = format!("\"{}\" has a control character", shown(trimmed));
+            return Err(RecipeMistake {
+                line: number,
+                what,
+                hint: "save the file as UTF-8, with one kind of line end",
+            });
+        }
         if trimmed.starts_with('#') || trimmed.is_empty() {
             continue;
+        }
+        if lines.len() == LINES_MAX {
+            let what = format!(
+                "the file is too large at \"{}\": the limit is {LINES_MAX} instructions",
+                shown(trimmed)
+            );
+            return Err(RecipeMistake { line: number, what, hint: "join commands with &&" });
         }
         let (begun, mut whole) = open.take().unwrap_or((number, String::new()));
         if let Some(more) = text.trim_end().strip_suffix('\\') {
@@ -173,12 +203,6 @@ fn words(text: &str) -> Option<Vec<String>> {
     quote.is_none().then_some(words)
 }
 
-/// Removes the quotes around a value, if there are any.
-fn unquoted(value: &str) -> &str {
-    let inner = |quote| value.strip_prefix(quote).and_then(|rest: &str| rest.strip_suffix(quote));
-    inner('"').or_else(|| inner('\'')).unwrap_or(value)
-}
-
 fn shown(word: &str) -> String {
     word.chars().take(60).collect::<String>().escape_debug().to_string()
 }
@@ -191,11 +215,11 @@ mod tests {
     #[test]
     fn every_word_is_read_and_lines_go_on() {
         let text = "# made for tests\n\nfrom debian-12\nenv A=1\nenv B=\"x y\"\n  run apt-get update && \\\n# between\n  apt-get install -y nginx\ncopy 'my site' /var/www\nenv A=2\nrun true";
-        let image = parse(text, Path::new("/dir")).unwrap();
+        let image = parse(text, Path::new("/dir/file")).unwrap();
         assert_eq!(image.spec.image, "debian-12");
         let env =
             |a: &str| vec![("B".to_owned(), "x y".to_owned()), ("A".to_owned(), a.to_owned())];
-        let [DeriveStep::Run { line, env: first }, copy, DeriveStep::Run { env: second, .. }] =
+        let [DeriveStep::Run { line, env: first, .. }, copy, DeriveStep::Run { env: second, .. }] =
             &image.steps[..]
         else {
             panic!("{:?}", image.steps)
@@ -228,6 +252,11 @@ mod tests {
             ("from a\ncopy 'x /y", 2, "not closed"),
             ("from a\nenv 1A=b", 2, "NAME=VALUE"),
             ("from a\nenv A", 2, "NAME=VALUE"),
+            ("from a\nenv A=${B%x}", 2, "${B%x}"),
+            ("from a\nenv A=\"$B", 2, "not closed"),
+            ("from a\n# b\rrun c", 2, "control"),
+            (&format!("from a\n{}", "run b\n".repeat(9999)), 1001, "too large"),
+            (&format!("from a\nenv {}", "B=$B ".repeat(99999)), 2, "too large"),
             ("from a\n\u{1b}[2J", 2, "not a keyword"),
         ] {
             let wrong = parse(text, Path::new("")).unwrap_err();
@@ -253,5 +282,18 @@ mod tests {
         let error = read(&file).unwrap_err();
         assert!(error.report().contains("line 2 of"), "{}", error.report());
         assert!(error.report().contains("\"what\" is not"), "{}", error.report());
+    }
+
+    #[test]
+    fn a_recipe_is_the_same_however_it_was_saved() {
+        let text = include_str!("../../tests/cases/env.recipe");
+        let steps = |text: &str| of_text(text, Path::new("")).unwrap().steps;
+        for saved in crate::text::as_people_save(text) {
+            assert_eq!(steps(&saved), steps(text), "{saved:?}");
+        }
+        assert_eq!(
+            read(Path::new("tests/cases/bom.recipe")).unwrap().steps,
+            steps("from a\nrun true")
+        );
     }
 }

@@ -502,8 +502,22 @@ def work(line, timers, disks):
     return attempt((idle_priority, stamps, needed_timers, *tidying, upkeep_timers))
 
 
+def understudy(timers, disks):
+    """Starts a shell that completes the work if both processes end early, as they do if a test kills every Python."""
+    script = """read -r _ && exit
+    echo 0 >"$1"
+    for disk in $2; do echo write back >"$disk"; done
+    shift 2
+    systemctl start --no-block "$@"
+    systemctl try-restart systemd-journald
+    networkctl reload
+    logger -p warning -t fleetbox 'the helper of a snapshot was killed; its timers are started again'"""
+    return subprocess.Popen(["sh", "-c", script, "sh", FREEZER, " ".join(disks), *timers], stdin=subprocess.PIPE)
+
+
 def guard(line, timers, disks):
     """Lets another process do the work, and completes it if that process ends early."""
+    shell = understudy(timers, disks)
     told, tells = os.pipe()
     worker = os.fork()
     if worker == 0:
@@ -530,6 +544,7 @@ def guard(line, timers, disks):
 
         failed.setdefault("helper", "it was ended by signal %s" % signal_number)
         failed.update(attempt((thaw, forget_kept_network, cache_mode, all_timers)))
+    shell.communicate(b"\n")
     line.settimeout(REPORT_S)
     for number, what, _ in questions(line):
         reply(line, number, {"failed": failed} if what == "done" else {})

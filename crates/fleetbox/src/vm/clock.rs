@@ -1,6 +1,7 @@
 //! Owns the guest's wall clock: jumps, and setting it right after the machine has stood still. It must not know how a
 //! backend pauses a machine.
 
+use std::sync::LazyLock;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -15,6 +16,11 @@ use crate::waits;
 
 /// The largest jump: a hundred years.
 pub(crate) const JUMP_MS_MAX: u64 = 100 * 366 * 24 * 3600 * 1000;
+
+/// Shell commands that stop what would undo a jump, or be fired by it.
+pub(crate) static BEFORE_JUMP: LazyLock<String> = LazyLock::new(|| {
+    format!("timedatectl set-ntp false 2>/dev/null; systemctl stop {PACKAGE_TIMERS} 2>/dev/null; ")
+});
 
 /// Writes down how far the guest's clock is ahead of the host's. Like [`SET_RIGHT`], this program first reports that it
 /// runs, and then reads the host's time, so that its own start takes no part in the result.
@@ -65,21 +71,24 @@ impl Vm {
         let script = format!(
             "import time; time.clock_settime(time.CLOCK_REALTIME, time.time() + {by_ms} / 1000)"
         );
-        let line = format!(
-            "timedatectl set-ntp false 2>/dev/null; systemctl stop {PACKAGE_TIMERS} 2>/dev/null; {PYTHON}"
-        );
+        let line = format!("{}{PYTHON}", *BEFORE_JUMP);
         self.command("sh").args(["-c", &line, &script]).sudo().run().await?;
+        self.note_jump(by_ms).await
+    }
+
+    /// Puts a jump on the timeline.
+    pub(crate) async fn note_jump(&self, by_ms: i64) -> Result<()> {
         self.act(MemberAction::NoteClockJump { by_ms }).await
     }
 
     /// Prepares the guest for [`Vm::set_clock_right`], before the machine stands still.
-    pub(crate) async fn note_clock(&self) {
+    pub(super) async fn note_clock(&self) {
         self.with_time(NOTE_LEAD).await;
     }
 
     /// Moves the guest's clock forward by the time for which the machine stood still, if the clock stood still, too.
     /// Jumps that the clock had made before stay.
-    pub(crate) async fn set_clock_right(&self) {
+    pub(super) async fn set_clock_right(&self) {
         self.with_time(SET_RIGHT).await;
     }
 

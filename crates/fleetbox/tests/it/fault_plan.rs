@@ -217,6 +217,6 @@ async fn a_plan_for_others_is_refused_before_any_work() -> Result<()> {
     let done = cluster.timeline()?.into_iter().filter(|entry| entry.event.word() == "fault");
     assert_eq!(done.count(), 0);
     // An empty plan succeeds.
-    assert!(cluster.run_plan(&plan(&cluster, "")).await?.outcomes.is_empty());
+    assert!(cluster.run_plan(&FaultPlan::of([])?).await?.outcomes.is_empty());
     cluster.destroy().await
 }

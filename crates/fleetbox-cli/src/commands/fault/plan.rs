@@ -2,7 +2,7 @@
 //! Only the schedule goes to standard output; progress goes to standard error.
 
 use std::hash::{BuildHasher, RandomState};
-use std::io::{Read, Write};
+use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
@@ -11,9 +11,6 @@ use fleetbox::{Cluster, FaultPlan, PlanEvent};
 use crate::args::fault::Plan;
 use crate::commands::{net, printed};
 use crate::{Outcome, report};
-
-/// The maximum size of a schedule that is read, in bytes: far more than the longest schedule needs.
-const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 pub(super) async fn run(args: Plan) -> Outcome {
     let cluster = net::clusters(&args.name).await?;
@@ -35,38 +32,18 @@ pub(super) async fn run(args: Plan) -> Outcome {
 }
 
 pub(super) async fn replay(name: &str, file: &Path) -> Outcome {
-    let from = file.to_owned();
+    let from = if file == "-" { Path::new("/dev/stdin") } else { file }.to_owned();
     // Reading from a terminal may never end, so it runs on a thread of its own: Ctrl-C still ends the command.
-    let read = tokio::task::spawn_blocking(move || read(&from)).await;
-    let text = match read.map_err(std::io::Error::other).flatten() {
-        Ok(text) => text,
-        Err(e) => {
-            report::failed_by(&format!("cannot read the plan {}", file.display()), &e);
-            report::hint(
-                "give a file with the output of `fleetbox fault plan`, or - for standard input",
-            );
-            return Ok(2);
-        }
-    };
-    let plan: FaultPlan = text.parse()?;
+    let read = tokio::task::spawn_blocking(|| FaultPlan::from_file(from)).await;
+    let plan = read.map_err(std::io::Error::other)??;
     carry_out(&net::clusters(name).await?, &plan).await
-}
-
-fn read(file: &Path) -> std::io::Result<String> {
-    let mut text = String::new();
-    let bytes = if file.as_os_str() == "-" {
-        std::io::stdin().take(FILE_BYTES_MAX + 1).read_to_string(&mut text)?
-    } else {
-        fleetbox::open_as_invoking(file)?.take(FILE_BYTES_MAX + 1).read_to_string(&mut text)?
-    };
-    if bytes as u64 > FILE_BYTES_MAX {
-        return Err(std::io::Error::other("the file is too large"));
-    }
-    Ok(text)
 }
 
 async fn carry_out(cluster: &Cluster, plan: &FaultPlan) -> Outcome {
     let report = cluster.run_plan_with(plan, tell).await?;
+    for late in report.late() {
+        report::warning(&format!("`{}` began {:.1} s late", late.step, late.delay().as_secs_f64()));
+    }
     let count = report.outcomes.len();
     say(&format!("{}  done: {count} faults, all healed", time(report.took)));
     Ok(0)

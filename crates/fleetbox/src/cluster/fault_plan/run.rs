@@ -9,12 +9,14 @@ use futures_util::future::join_all;
 use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard, watch};
 use tokio::time::{Instant, sleep_until};
 
+use super::clock::PlanClock;
 use super::{FaultPlan, PlanKind, PlanStep, PlannedFault, suffer};
 use crate::cluster::Cluster;
 use crate::control::client::Hold;
 use crate::control::message::MemberStatus;
 use crate::error::{Error, ErrorKind, Result};
 use crate::vm::Vm;
+use crate::waits;
 
 /// The result of a plan that was carried out.
 #[derive(Debug, Clone, PartialEq)]
@@ -37,6 +39,21 @@ pub struct PlanOutcome {
     /// The time from the start of the run until the fault was healed. After a power cut the member answers again by
     /// then.
     pub healed: Duration,
+}
+
+impl PlanReport {
+    /// The faults that began a second or more after their time. Each was logged as a warning.
+    pub fn late(&self) -> impl Iterator<Item = &PlanOutcome> {
+        self.outcomes.iter().filter(|outcome| outcome.delay() >= waits::PLAN_LATE)
+    }
+}
+
+impl PlanOutcome {
+    /// How long after its planned time the fault was active.
+    #[must_use]
+    pub fn delay(&self) -> Duration {
+        self.began.saturating_sub(self.step.at)
+    }
 }
 
 /// An event that [`Cluster::run_plan_with`] reports while the plan runs.
@@ -65,6 +82,7 @@ impl Cluster {
     /// Carries out a plan: causes each fault at its time and heals it at its end. Returns when all faults are healed;
     /// every member that was off or paused then runs and answers. All of this is on the [timeline](Cluster::timeline).
     ///
+    /// A busy guest delays no fault but the jump of its own clock. [`PlanReport::late`] has the faults that were late.
     /// A member that was off may boot more slowly than the plan expects. Faults that need this member then wait until
     /// it answers, and last as long as planned from that moment. The report has the actual times. This handle holds the
     /// members that the plan started again, as [`Cluster::add`] does; get new handles to them with [`Cluster::vm`].
@@ -113,9 +131,13 @@ impl Cluster {
         }
         // Without this hold the holder would exit while all members are off.
         let mut hold = self.client()?.hold(None).await?;
+        let gates = gates(plan);
+        let vms = gates.keys().map(|name| self.vm(name)).collect::<Result<Vec<_>>>()?;
+        join_all(gates.values().zip(&vms).map(|(gate, vm)| gate.clock.prepare(vm))).await;
         let run = PlanRun {
             cluster: self,
-            gates: gates(plan),
+            gates,
+            span: plan.span(),
             start: Instant::now(),
             failed: watch::Sender::new(None),
             told: &on_event,
@@ -129,10 +151,11 @@ impl Cluster {
             }
         };
         let took = run.start.elapsed();
-        match run.failed.send_replace(None) {
-            Some(error) => Err(error),
-            None => Ok(PlanReport { outcomes: outcomes.into_iter().flatten().collect(), took }),
+        let report = PlanReport { outcomes: outcomes.into_iter().flatten().collect(), took };
+        for late in report.late() {
+            log::warn!("`{}` began {:.1} s late", late.step, late.delay().as_secs_f64());
         }
+        run.failed.send_replace(None).map_or(Ok(report), Err)
     }
 
     /// The kinds of faults that the backends of all members can cause.
@@ -202,11 +225,19 @@ struct Gate {
     turn: Mutex<()>,
     /// Write-locked while the member is off, read-locked by faults that need the member to run.
     on: RwLock<()>,
+    clock: PlanClock,
 }
 
 fn gates(plan: &FaultPlan) -> BTreeMap<String, Gate> {
-    let names = plan.steps.iter().flat_map(|step| step.fault.members());
-    names.map(|name| (name.to_owned(), Gate::default())).collect()
+    let mut gates = BTreeMap::<_, Gate>::new();
+    for PlanStep { fault, .. } in &plan.steps {
+        for name in fault.members() {
+            let clock = &mut gates.entry(name.to_owned()).or_default().clock;
+            clock.pauses |= fault.kind() == PlanKind::Pause;
+            clock.jumps |= fault.kind() == PlanKind::ClockJump;
+        }
+    }
+    gates
 }
 
 /// The locks that a fault holds while it lasts, so that no other fault of the machine comes between.
@@ -217,6 +248,7 @@ struct PlanRun<'a> {
     cluster: &'a Cluster,
     gates: BTreeMap<String, Gate>,
     start: Instant,
+    span: Duration,
     /// The first failure, which stops the plan.
     failed: watch::Sender<Option<Error>>,
     told: &'a (dyn Fn(&PlanEvent) + Send + Sync),
@@ -250,15 +282,31 @@ impl PlanRun<'_> {
             () = self.stopped() => return Ok(None),
             passed = self.pass(&step.fault) => passed,
         };
-        let suffering = suffer::begin(self.cluster, &step.fault).await?;
+        // Only the guest can move its clock, and no later fault may wait for that.
+        let machine = machine.filter(|_| step.fault.kind() != PlanKind::ClockJump);
+        let first = step.fault.members()[0];
+        let clock = &self.gates[first].clock;
+        let suffering = suffer::begin(self.cluster, &step.fault, clock).await?;
         drop(needed_on);
         let began = self.start.elapsed();
         (self.told)(&PlanEvent::Began { step: step.clone(), at: began });
         self.wait_until(self.start + began + step.length).await;
-        suffering.heal(self.cluster).await?;
+        suffering.heal(self.cluster, clock).await?;
         drop(machine);
         let healed = self.start.elapsed();
         (self.told)(&PlanEvent::Healed { step: step.clone(), at: healed });
+        if step.fault.kind() == PlanKind::Pause {
+            let vm = self.cluster.vm(first)?;
+            // A guest that never answers must not hold up a plan that has failed.
+            let given_up = async {
+                self.stopped().await;
+                tokio::time::sleep(waits::CLOCK_ANSWER).await;
+            };
+            tokio::select! {
+                () = clock.catch_up(&vm, self.start + self.span) => {}
+                () = given_up => {}
+            }
+        }
         Ok(Some(PlanOutcome { step: step.clone(), began, healed }))
     }
 

@@ -2,6 +2,7 @@
 //! that is possible without waiting. It must not know when a fault begins or ends.
 
 use super::PlannedFault;
+use super::clock::PlanClock;
 use crate::cluster::{Cluster, Link};
 use crate::control::client::OutageHold;
 use crate::control::message::Outage;
@@ -12,10 +13,7 @@ use crate::vm::Vm;
 /// A fault that is active.
 pub(super) enum ActivePlanFault {
     Network(FaultGuard),
-    Paused {
-        vm: Vm,
-        outage: OutageHold,
-    },
+    Paused(OutageHold),
     /// A member whose power is cut. The holder boots it when this is dropped.
     Off {
         vm: String,
@@ -24,8 +22,12 @@ pub(super) enum ActivePlanFault {
     Clock(ClockOff),
 }
 
-/// Causes the fault, and returns when it is active.
-pub(super) async fn begin(cluster: &Cluster, fault: &PlannedFault) -> Result<ActivePlanFault> {
+/// Causes the fault, and returns when it is active. `clock` is that of its first member.
+pub(super) async fn begin(
+    cluster: &Cluster,
+    fault: &PlannedFault,
+    clock: &PlanClock,
+) -> Result<ActivePlanFault> {
     let network = match fault {
         PlannedFault::Cut { from, to } => cluster.cut(from, to).await?,
         PlannedFault::Partition { groups } => cluster.partition(groups).await?,
@@ -36,19 +38,19 @@ pub(super) async fn begin(cluster: &Cluster, fault: &PlannedFault) -> Result<Act
             link.apply().await?
         }
         PlannedFault::Pause { vm } => {
-            let vm = cluster.vm(vm)?;
-            vm.note_clock().await;
-            let outage = cluster.client()?.outage(&vm.record().name, Outage::Paused).await?;
-            return Ok(ActivePlanFault::Paused { vm, outage });
+            let outage = cluster.client()?.outage(&cluster.member(vm)?, Outage::Paused).await?;
+            return Ok(ActivePlanFault::Paused(outage));
         }
         PlannedFault::PowerCut { vm } => {
+            clock.loses_power();
             let outage = cluster.client()?.outage(&cluster.member(vm)?, Outage::Off).await?;
             return Ok(ActivePlanFault::Off { vm: vm.clone(), outage });
         }
         PlannedFault::ClockJump { vm, by_ms } => {
             let vm = cluster.vm(vm)?;
-            vm.clock_jump(*by_ms).await?;
-            return Ok(ActivePlanFault::Clock(ClockOff { vm, by_ms: *by_ms, is_off: true }));
+            let cuts = clock.cuts();
+            clock.jump(&vm, *by_ms, cuts).await?;
+            return Ok(ActivePlanFault::Clock(ClockOff { vm, by_ms: *by_ms, cuts, is_off: true }));
         }
     };
     Ok(ActivePlanFault::Network(network))
@@ -56,22 +58,19 @@ pub(super) async fn begin(cluster: &Cluster, fault: &PlannedFault) -> Result<Act
 
 impl ActivePlanFault {
     /// Heals the fault and returns when that is done. A member that was off then answers again.
-    pub(super) async fn heal(self, cluster: &Cluster) -> Result<()> {
+    pub(super) async fn heal(self, cluster: &Cluster, clock: &PlanClock) -> Result<()> {
         match self {
             Self::Network(fault) => fault.heal().await,
-            Self::Paused { vm, outage } => {
-                outage.end().await?;
-                vm.set_clock_right().await;
-                Ok(())
-            }
+            Self::Paused(outage) => outage.end().await,
             Self::Off { vm, outage } => {
                 let answers = restart(cluster, &vm).await;
                 // The holder detaches the member again if it was detached before, and boots it if the restart failed.
                 let over = outage.end().await;
-                answers.and(over)
+                clock.prepare(&answers?).await;
+                over
             }
             Self::Clock(mut off) => {
-                off.vm.clock_jump(-off.by_ms).await?;
+                clock.jump(&off.vm, -off.by_ms, off.cuts).await?;
                 off.is_off = false;
                 Ok(())
             }
@@ -79,16 +78,18 @@ impl ActivePlanFault {
     }
 }
 
-async fn restart(cluster: &Cluster, vm: &str) -> Result<()> {
+async fn restart(cluster: &Cluster, vm: &str) -> Result<Vm> {
     // `add` would create a member again that was removed meanwhile.
-    Vm::find(vm)?;
-    cluster.add(vm).await.map(drop)
+    Vm::find(cluster.vm(vm)?.name())?;
+    cluster.add(vm).await
 }
 
 /// A guest whose clock was moved. Dropping this moves the clock back.
 pub(super) struct ClockOff {
     vm: Vm,
     by_ms: i64,
+    /// The power cuts before the jump.
+    cuts: u64,
     is_off: bool,
 }
 

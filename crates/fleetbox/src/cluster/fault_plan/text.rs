@@ -2,16 +2,21 @@
 //! out the plan.
 
 use std::fmt;
+use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::{FaultPlan, PlanKind, PlanStep, PlannedFault};
+use super::{FaultPlan, PlanKind, PlanStep, PlannedFault, STEPS_MAX};
 use crate::error::{Error, Result};
 use crate::model::impairment::Impairment;
+use crate::user_file::UserFile;
 use crate::value::{Refused, jump_ms, kbit_per_s, share, time_or_zero};
 use crate::words::Worded;
 
 const TITLE: &str = "# fleetbox fault plan";
+const BYTES_MAX: usize = 4 << 20;
+/// Twice as long as a partition of the largest cluster with the longest names.
+const LINE_BYTES_MAX: usize = 32 << 10;
 
 impl fmt::Display for FaultPlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -91,18 +96,59 @@ impl FromStr for FaultPlan {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let mut steps = Vec::new();
-        let mut seed = None;
-        for (number, line) in (1..).zip(text.lines()) {
-            let line = line.trim();
+        Self::of_text(text, "the fault plan")
+    }
+}
+
+impl FaultPlan {
+    /// Reads a plan from a file of at most 4 MiB.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidPath`](crate::ErrorKind::InvalidPath) if the file cannot be read, and the errors of `FromStr`. All
+    /// name the file.
+    ///
+    /// ```no_run
+    /// let plan = fleetbox::FaultPlan::from_file("tests/split-brain.plan")?;
+    /// # Ok::<(), fleetbox::Error>(())
+    /// ```
+    pub fn from_file(path: impl AsRef<Path>) -> Result<Self> {
+        let file = UserFile { path: path.as_ref(), what: "fault plan", bytes_max: BYTES_MAX };
+        Self::of_text(&file.text()?, &file.name())
+    }
+
+    fn of_text(text: &str, name: &str) -> Result<Self> {
+        let too_large = |limit: &str| {
+            Error::refused(format!("{name} is too large: the limit is {limit}"), "plan less")
+        };
+        if text.len() > BYTES_MAX {
+            return Err(too_large("4 MiB"));
+        }
+        let at_line = |number: usize, error: Error| {
+            error.within(format!("cannot read line {number} of {name}"))
+        };
+        let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
+        let (mut steps, mut seed) = (Vec::new(), None);
+        for (number, line) in (1..).zip(text.split(['\n', '\r']).map(str::trim)) {
             if let Some(title) = line.strip_prefix(TITLE) {
                 let told = title.strip_prefix(", seed ").and_then(|seed| seed.parse().ok());
                 seed = seed.or(told);
             } else if !line.is_empty() && !line.starts_with('#') {
-                steps.push(line.parse::<PlanStep>().map_err(|e| at_line(number, e))?);
+                if steps.len() == STEPS_MAX || line.len() > LINE_BYTES_MAX {
+                    return Err(at_line(
+                        number,
+                        too_large(&format!("{STEPS_MAX} steps of 32 KiB")),
+                    ));
+                }
+                steps.push((line.parse::<PlanStep>().map_err(|e| at_line(number, e))?, number));
             }
         }
-        Ok(Self { seed, ..Self::of(steps)? })
+        if steps.is_empty() {
+            return Err(bad(format!("{name} has no step")));
+        }
+        steps.sort_by_key(|(step, _)| step.at);
+        let (steps, lines): (Vec<_>, Vec<_>) = steps.into_iter().unzip();
+        super::check_together(&steps).map_err(|(place, error)| at_line(lines[place], error))?;
+        Ok(Self { seed, steps })
     }
 }
 
@@ -123,10 +169,6 @@ impl FromStr for PlanStep {
         super::check(&step)?;
         Ok(step)
     }
-}
-
-fn at_line(number: usize, error: Error) -> Error {
-    error.within(format!("cannot read line {number} of the fault plan"))
 }
 
 fn bad(what: String) -> Error {
@@ -273,7 +315,13 @@ mod tests {
              2.500s +1.000s partition a,b / c\n\
              300.000s +5400.000s clock a --by=1m30s\n"
         );
-        assert_eq!(written(""), "# fleetbox fault plan\n");
+        for saved in crate::text::as_people_save(text) {
+            assert_eq!(written(&saved), written(text), "{saved:?}");
+        }
+        assert_eq!(FaultPlan::from_file("tests/cases/cr.plan").unwrap().steps().len(), 1);
+        for (text, said) in [(TITLE, "no step"), (&"1 +1 cut a b\n".repeat(99_999), "too large")] {
+            assert!(text.parse::<FaultPlan>().unwrap_err().line().contains(said));
+        }
     }
 
     #[test]
@@ -329,7 +377,7 @@ mod tests {
         ] {
             let error = text.parse::<FaultPlan>().unwrap_err();
             assert_eq!(error.kind(), ErrorKind::InvalidSpec);
-            assert!(error.message().contains(said), "{}", error.report());
+            assert!(error.message().contains("line ") && error.line().contains(said), "{error:?}");
         }
         for text in [
             "1s +5s power-cut a\n6s +1s pause a",
