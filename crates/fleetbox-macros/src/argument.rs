@@ -65,8 +65,8 @@ impl Arguments {
             all.machines.push(variable);
         }
         if !(1..=MACHINES_MAX).contains(&names.len()) {
-            let message =
-                "a fleetbox test takes its machines: `vm: Vm`, up to 16 VMs, or `nodes: Cluster`";
+            let message = "a fleetbox test takes its machines: `vm: Vm`, up to 16 VMs, or `nodes: Cluster`; if it does, an \
+                 attribute such as #[rstest] or #[serial] has removed them: put #[fleetbox::test] first";
             return Err(Error::new_spanned(&signature.ident, message));
         }
         for (place, call) in options {
@@ -92,6 +92,6 @@ impl Arguments {
     }
 }
 
-fn is(kind: &Type, name: &str) -> bool {
+pub(crate) fn is(kind: &Type, name: &str) -> bool {
     quote!(#kind).to_string().rsplit([' ', ':']).next() == Some(name)
 }

@@ -10,7 +10,7 @@ use syn::{Attribute, Error, Expr, Ident, ItemFn, LitStr, Meta, Path, Result, Ret
 use crate::argument::Arguments;
 use crate::matrix::Matrix;
 use crate::option::{duration, name, option, text, vm};
-use crate::setup;
+use crate::{mistake, setup};
 
 /// The attributes that make several tests of a function, and give it further arguments.
 const WITH_CASES: [&str; 3] = ["rstest", "test_case", "test_matrix"];
@@ -25,6 +25,7 @@ struct TestOptions {
     setup: Option<Path>,
     matrix: Matrix,
     library: Option<Path>,
+    vms: Option<Expr>,
 }
 
 impl TestOptions {
@@ -45,6 +46,11 @@ impl TestOptions {
                     text(&path).map_or_else(|| syn::parse2(quote!(#path)), |path| path.parse())?,
                 );
             }
+            "vms" => {
+                let ahead = meta.input.fork();
+                self.vms = ahead.parse::<Token![=]>().and_then(|_| ahead.parse()).ok();
+                self.calls.extend(option(meta)?);
+            }
             _ => self.calls.extend(option(meta)?),
         }
         Ok(())
@@ -62,10 +68,13 @@ impl TestOptions {
             }
         };
         let version = setup::version(function)?;
-        Ok(quote!(.setup(__fleetbox::testing::Setup::new(
+        Ok(quote!(.setup(__fleetbox::testing::Setup::called(
             ::core::any::type_name_of_val(&#function),
             #version,
-            |#pattern: #kind| #function(#(#machines),*),
+            |#pattern: #kind, __call| __fleetbox::testing::setup_call::SetupReturn::finish(
+                #function(#(__fleetbox::testing::setup_call::SetupArgument::of(&#machines)),*),
+                __call,
+            ),
         ).of_crates([::core::env!("CARGO_CRATE_NAME"), ::core::env!("CARGO_PKG_NAME")]) #calls)))
     }
 }
@@ -83,6 +92,11 @@ pub(crate) fn expand(given: Tokens, item: Tokens) -> Result<Tokens> {
     syn::meta::parser(|meta| options.add(&meta)).parse2(given)?;
     let has_cases = attrs.iter().any(|attribute| is_one_of(attribute, &WITH_CASES));
     let arguments = Arguments::take(&mut sig, has_cases)?;
+    mistake::second_runtime(&attrs)?;
+    options.vms.iter().try_for_each(|vms| mistake::other_count(vms, &arguments))?;
+    if options.library.is_none() {
+        mistake::renamed_library(std::env::args_os())?;
+    }
     // libtest would take a failed start for the panic, and a skipped test for a body that did not panic. An attribute before
     // a case of rstest belongs to that case.
     let after_cases =

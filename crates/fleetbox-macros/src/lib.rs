@@ -4,6 +4,7 @@
 mod argument;
 mod expand;
 mod matrix;
+mod mistake;
 mod option;
 mod setup;
 // This is a link to the library's file. cargo packages the file itself.
@@ -31,7 +32,7 @@ use proc_macro::TokenStream;
 /// | `image = "…"`, `cpus = …`, `memory_mib = …`, `disk_gib = …` | like the methods of `VmBuilder`, with any expression |
 /// | `memory = "512M"` | the memory; default 1 GiB |
 /// | `with = small` | a function or closure from `VmBuilder` to `VmBuilder`, for options that several tests share |
-/// | `setup = prepare` | an `async fn` of this package that takes the same machines. It runs once, and each test gets a fork; see `testing::Setup`. It runs again after a change of its source, or of the items of its file that it names |
+/// | `setup = prepare` | a function of this package, `async` or not, that takes the same machines by value or by reference. It runs once, and each test gets a fork; see `testing::Setup`. It runs again after a change of its source, or of the items of its file that it names |
 /// | `setup_inputs = ["migrations"]`, `setup_timeout = "1h"` | all other files that it depends on; its time limit, by default 30 minutes |
 /// | `from = "snapshot"` | the test gets forks of the machines in that snapshot |
 /// | `images = […]`, `kernels = […]`, `backends = […]` | a test for each combination, such as `name::debian_13`; `old = value` in a list names a value |

@@ -241,11 +241,11 @@ fn requires(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
             Some("disk_loss") => capability(quote!(DiskLoss)),
             Some("hot_plug") => capability(quote!(HotPlug)),
             Some("snapshot") => capability(quote!(Snapshot)),
-Some("disks") => capability(quote!(Disks)),
-Some("hardware") => capability(quote!(Hardware)),
-Some("debug") => capability(quote!(Debug)),
-Some("console") => capability(quote!(Console)),
-Some("mounts") => capability(quote!(Mounts)),
+            Some("disks") => capability(quote!(Disks)),
+            Some("hardware") => capability(quote!(Hardware)),
+            Some("debug") => capability(quote!(Debug)),
+            Some("console") => capability(quote!(Console)),
+            Some("mounts") => capability(quote!(Mounts)),
             _ => {
                 let known = "nested, netem, kvm, disk_faults, disk_loss, hot_plug, snapshot, disks, hardware, debug, console or mounts";
                 return Err(word.error(format!("a test can require {known}")));
@@ -286,7 +286,7 @@ mod tests {
     #[test]
     fn options_become_calls() {
         for (options, call) in [
-            (quote!(vms = 3), ". vms (3)"),
+            (quote!(vms = 1), ". vms (1)"),
             (quote!(timeout = 90), "Duration :: new (90u64 , 0u32)"),
             (quote!(timeout = "1m30s"), "Duration :: new (90u64 , 0u32)"),
             (quote!(timeout = "500ms"), "Duration :: new (0u64 , 500000000u32)"),

@@ -329,6 +329,23 @@ impl Cluster {
     }
 }
 
+impl Vm {
+    /// The cluster that the VM is in, with the members that it has now. A VM that was started alone is in a cluster of one.
+    ///
+    /// # Errors
+    /// Those of [`Cluster::find`].
+    ///
+    /// ```no_run
+    /// # async fn example(web: fleetbox::Vm, db: fleetbox::Vm) -> fleetbox::Result<()> {
+    /// let apart = web.cluster()?.partition([[&web], [&db]]).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn cluster(&self) -> Result<Cluster> {
+        Cluster::find(self.record().cluster.as_str())
+    }
+}
+
 impl std::fmt::Debug for Cluster {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Cluster").field("name", &self.name()).field("members", &self.vms()).finish()

@@ -177,7 +177,7 @@ async fn bring_up(
     let limit = ready::limit(request.timeout, accel)?;
     let console = cluster.member(&record.name).console();
     let guest = ready::AwaitedGuest {
-        vm: &record.name,
+        record: &record,
         session: &session,
         console: console.clone(),
         limit,

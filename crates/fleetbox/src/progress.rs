@@ -1,10 +1,12 @@
 //! Owns the events that long operations report: which stage of a start is running, and how far it is. It must not
 //! decide how they are displayed.
 
+use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use crate::credentials::without_credentials;
+use crate::mutex::unpoisoned;
 use crate::words::words;
 
 words! {
@@ -109,6 +111,16 @@ impl ProgressSink {
 
     pub(crate) fn advance(&self, stage: Stage, done: u64, total: Option<u64>) {
         self.send(Progress::Advance { stage, done, total });
+    }
+
+    /// Sends a note with a fact about this host. The log of a process has each fact once.
+    pub(crate) fn note_of_host(&self, fact: &str, more: &str) {
+        static LOGGED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+        let text = without_credentials(&format!("{fact}{more}")).into_owned();
+        if unpoisoned(&LOGGED).insert(fact.to_owned()) {
+            log::warn!("{text}");
+        }
+        self.send(Progress::Note(text));
     }
 
     /// Sends a note, and logs it as a warning for users without a receiver.

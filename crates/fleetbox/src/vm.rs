@@ -33,6 +33,7 @@ use crate::launch::session::{dial, session_of_found};
 use crate::launch::{self, Launched};
 use crate::model::spec::Name;
 use crate::mutex::unpoisoned;
+use crate::progress::ProgressSink;
 use crate::ssh::copy::{self, GuestUser};
 use crate::ssh::keys::{self, KeyKind};
 use crate::ssh::{self, Command, CopyLimits, CopyReport, Session};
@@ -85,6 +86,8 @@ struct VmInner {
     timings: Timings,
     /// Whether the machine is to outlive this handle if the handle starts it again.
     detached: bool,
+    /// The receiver of the events of later boots.
+    progress: Mutex<ProgressSink>,
 }
 
 impl Vm {
@@ -122,7 +125,16 @@ impl Vm {
         let session = session_of_found(paths, &record, &client)?;
         let (held, timings, detached) = (Mutex::new(None), Timings::start(), true);
         Ok(Self {
-            inner: Arc::new(VmInner { record, cluster, client, session, held, timings, detached }),
+            inner: Arc::new(VmInner {
+                record,
+                cluster,
+                client,
+                session,
+                held,
+                timings,
+                detached,
+                progress: Mutex::default(),
+            }),
         })
     }
 
@@ -130,7 +142,16 @@ impl Vm {
         let Launched { record, cluster, client, session, hold, timings, detached } = launched;
         let held = Mutex::new(Some(WatchedHold::new(hold, record.name.clone(), &session)?));
         Ok(Self {
-            inner: Arc::new(VmInner { record, cluster, client, session, held, timings, detached }),
+            inner: Arc::new(VmInner {
+                record,
+                cluster,
+                client,
+                session,
+                held,
+                timings,
+                detached,
+                progress: Mutex::default(),
+            }),
         })
     }
 
@@ -292,6 +313,16 @@ impl Vm {
     /// [`ErrorKind::Connect`](crate::ErrorKind::Connect) if nothing listens on the port;
     /// [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning).
     pub async fn connect(&self, port: u16) -> Result<TcpStream> {
+        let row = self.inner.session.note(&format!("connect to port {port}"));
+        let connected = self.dial(port).await;
+        if let Some(row) = row {
+            row.finish(connected.as_ref().err().map(Error::report));
+        }
+        connected
+    }
+
+    /// [`Vm::connect`] without a row in a test's report.
+    pub(crate) async fn dial(&self, port: u16) -> Result<TcpStream> {
         dial(&self.inner.client, &self.inner.record.name, port).await.map_err(|e| self.mine(e))
     }
 
@@ -393,6 +424,21 @@ impl Vm {
 impl AsRef<str> for Vm {
     fn as_ref(&self) -> &str {
         self.name()
+    }
+}
+
+/// The VM's [label](Vm::label), which is the same in each run of a test. So a [`FaultPlan`](crate::FaultPlan) takes
+/// `members(&nodes)`, and its text can be replayed.
+impl From<&Vm> for String {
+    fn from(vm: &Vm) -> Self {
+        vm.label().to_owned()
+    }
+}
+
+/// The VM's [label](Vm::label).
+impl From<Vm> for String {
+    fn from(vm: Vm) -> Self {
+        (&vm).into()
     }
 }
 

@@ -5,16 +5,20 @@ use fleetbox::{Error, State, Vm};
 use super::each;
 use crate::Outcome;
 use crate::args::existing::Restart;
+use crate::progress::Display;
 
 pub(super) async fn run(args: Restart) -> Outcome {
-    each(&args.names, restart).await
+    let display = Display::new();
+    each(&args.names, |vm| restart(vm, display.clone())).await
 }
 
-async fn restart(vm: Vm) -> Result<(), Error> {
+async fn restart(vm: Vm, display: Display) -> Result<(), Error> {
+    let progress = display.sink(vm.name());
     if vm.state().await? != State::Stopped {
+        vm.on_progress(progress);
         return vm.reboot().await;
     }
-    let vm = Vm::builder(vm.name()).detached(true).start().await?;
+    let vm = Vm::builder(vm.name()).detached(true).on_progress(progress).start().await?;
     vm.release().await;
     Ok(())
 }

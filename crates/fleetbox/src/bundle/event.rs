@@ -7,6 +7,7 @@ use super::TestRecord;
 use super::gather::Evidence;
 use crate::cluster::Cluster;
 use crate::console::harmless;
+use crate::credentials::without_credentials;
 use crate::ssh::End;
 use crate::timeline::TimelineEvent;
 use crate::words::words;
@@ -20,6 +21,7 @@ words! {
         Fault = "fault",
         Heal = "heal",
         Finding = "finding",
+        Failure = "failure",
     }
 
     pub(super) fn as_str;
@@ -46,8 +48,12 @@ pub(super) fn all(record: &TestRecord, evidence: &[Evidence]) -> Vec<BundleEvent
     let mut events: Vec<BundleEvent> =
         record.transcript.commands().into_iter().map(command).collect();
     events.extend(done(record));
-    events.sort_by_key(|event| event.at);
-    // Findings have no time of the host, so they are listed last.
+    events.extend(record.body_failure.iter().map(|(at, text)| BundleEvent {
+        text: harmless(without_credentials(text).as_bytes()),
+        failed: true,
+        ..BundleEvent::new(*at, None, EventKind::Failure)
+    }));
+    // A finding without a time is listed last.
     let now = SystemTime::now();
     let finding = |vm: &str, text: String| BundleEvent {
         text: harmless(text.as_bytes()),
@@ -55,10 +61,14 @@ pub(super) fn all(record: &TestRecord, evidence: &[Evidence]) -> Vec<BundleEvent
         ..BundleEvent::new(now, Some(vm.to_owned()), EventKind::Finding)
     };
     let found = record.findings.iter();
-    events.extend(found.map(|it| finding(&it.vm, format!("{}: {}", it.ailment, it.line))));
+    events.extend(found.map(|it| BundleEvent {
+        at: it.at.unwrap_or(now),
+        ..finding(&it.vm, format!("{}: {}", it.ailment, it.line))
+    }));
     events.extend(evidence.iter().filter_map(|member| {
         Some(finding(&member.vm, format!("the boot failed: {}", member.boot.as_ref()?.cause?)))
     }));
+    events.sort_by_key(|event| event.at);
     events
 }
 

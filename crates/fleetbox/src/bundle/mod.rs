@@ -35,10 +35,12 @@ pub(crate) const PAGE: &str = "index.html";
 /// The events and failures of a test, recorded while it runs.
 pub(crate) struct TestRecord {
     test: String,
-    began: SystemTime,
+    pub began: SystemTime,
     pub transcript: Transcript,
     pub members: Vec<Vm>,
     pub findings: Vec<Finding>,
+    /// When and why the body failed.
+    pub body_failure: Option<(SystemTime, String)>,
     /// Why the test's machines did not start.
     pub boot: Option<Error>,
 }
@@ -51,6 +53,7 @@ impl TestRecord {
             transcript: Transcript::default(),
             members: Vec::new(),
             findings: Vec::new(),
+            body_failure: None,
             boot: None,
         }
     }

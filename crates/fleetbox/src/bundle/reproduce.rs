@@ -73,7 +73,7 @@ fn command(test: &str) -> String {
     let is_library = package.as_ref().is_some_and(|package| package.replace('-', "_") == binary);
     let target = if is_library { "--lib".to_owned() } else { format!("--test {binary}") };
     let package = package.map_or_else(String::new, |package| format!(" -p {package}"));
-    format!("cargo test{package} {target} -- --exact {name}")
+    format!("cargo test{package} {target} -- --include-ignored --exact {name}")
 }
 
 fn host() -> String {

@@ -387,7 +387,7 @@ pub(crate) fn lost(error: Error) -> Error {
 
 fn died(source: Option<io::Error>) -> Error {
     let error = Error::new(ErrorKind::HolderDied, "the holder died, and its VMs with it")
-        .hint("see holder.log in the cluster's directory, then start the VM again");
+        .hint("start the VM again; unless it was ephemeral, holder.log in its cluster's directory may have the cause");
     match source {
         Some(e) => error.source(e),
         None => error,

@@ -32,6 +32,8 @@ pub(crate) struct Follower {
     heard: Instant,
     /// The number of lines that show progress.
     steps: u64,
+    /// Whether the lines are still those of the boot before.
+    is_early: bool,
 }
 
 impl Follower {
@@ -48,6 +50,16 @@ impl Follower {
             unconfigured: None,
             heard: Instant::now(),
             steps: 0,
+            is_early: false,
+        }
+    }
+
+    /// Follows the boot that has not begun yet on this console.
+    pub(crate) fn of_next_boot(path: PathBuf) -> Self {
+        Self {
+            offset: path.metadata().map_or(0, |file| file.len()),
+            is_early: true,
+            ..Self::new(path)
         }
     }
 
@@ -135,6 +147,12 @@ impl Follower {
     }
 
     fn line(&mut self, line: &str) {
+        // systemd also speaks while it shuts down.
+        self.is_early =
+            self.is_early && marks::mark(line).is_none_or(|mark| mark.stage == Stage::Init);
+        if self.is_early {
+            return;
+        }
         // systemd repeats one of these while it waits for a job, with the time in parentheses.
         let is_waiting =
             ["A start job is running", " running ("].iter().any(|it| line.contains(it));

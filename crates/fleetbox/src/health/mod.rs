@@ -3,9 +3,11 @@
 
 mod signs;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
 use std::path::Path;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 pub use self::signs::Ailment;
 use crate::console::{harmless, uncoloured};
@@ -26,7 +28,7 @@ const JOURNAL_BYTES_MAX: u64 = 8 * 1024 * 1024;
 const FINDINGS_MAX: usize = 100;
 
 /// A problem of a machine, from [`Vm::health`]. `Display` shows it on one line.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Eq)]
 #[non_exhaustive]
 pub struct Finding {
     /// The machine's name.
@@ -35,6 +37,15 @@ pub struct Finding {
     pub ailment: Ailment,
     /// The guest's own message, without its time. Control characters are made visible.
     pub line: String,
+    /// When it happened, if the guest's clocks tell.
+    pub at: Option<SystemTime>,
+}
+
+/// The time is an estimate, and does not count.
+impl PartialEq for Finding {
+    fn eq(&self, other: &Self) -> bool {
+        (&self.vm, self.ailment, &self.line) == (&other.vm, other.ailment, &other.line)
+    }
 }
 
 impl fmt::Display for Finding {
@@ -46,15 +57,17 @@ impl fmt::Display for Finding {
 /// A moment in a machine's life, from [`Vm::health_mark`].
 #[derive(Debug, Clone)]
 pub struct HealthMark {
+    at: SystemTime,
+    /// When the guest's kernel began to count, by the host's clock.
+    booted: Option<SystemTime>,
     console_bytes: u64,
     boot_id: Option<String>,
     /// The journal's cursor; `None` if the guest has no journal.
     journal: Option<String>,
 }
 
-/// Prints the boot id and the journal's cursor. `--show-cursor` prints the cursor of the last entry shown.
-const MARK: &str =
-    "cat /proc/sys/kernel/random/boot_id; exec sudo -n journalctl -q -n 1 -o cat --show-cursor";
+/// Prints the boot id, the journal's cursor and the uptime. `--show-cursor` prints the cursor of the last entry shown.
+const MARK: &str = "cat /proc/sys/kernel/random/boot_id; sudo -n journalctl -q -n 1 -o cat --show-cursor; cat /proc/uptime";
 const CURSOR: &str = "-- cursor: ";
 /// The patterns of the journal's files (systemd-journald.service(8)).
 const JOURNAL_FILES: &str = "/run/log/journal/*/* /var/log/journal/*/*";
@@ -76,14 +89,17 @@ impl Vm {
     /// # }
     /// ```
     pub async fn health_mark(&self) -> Result<HealthMark> {
+        let at = SystemTime::now();
         let console_bytes = self.console_path().metadata().map_or(0, |m| m.len());
         let output = self.shell(MARK).for_fleetbox().timeout(waits::HEALTH_ANSWER).output().await?;
         let text = output.stdout_text();
         let boot_id = text.lines().next().map(str::to_owned);
+        let uptime = text.lines().next_back().and_then(seconds);
+        let booted = uptime.and_then(|uptime| SystemTime::now().checked_sub(uptime));
         // The cursor follows the entry, which may be any text.
-        let journal = text.lines().next_back().and_then(|line| line.strip_prefix(CURSOR));
+        let journal = text.lines().rev().take(2).find_map(|line| line.strip_prefix(CURSOR));
         let journal = journal.map(str::to_owned);
-        Ok(HealthMark { console_bytes, boot_id, journal })
+        Ok(HealthMark { at, booted, console_bytes, boot_id, journal })
     }
 
     /// Returns the guest's problems since `mark`, as shown by its console and by the lines of the kernel and systemd in
@@ -98,7 +114,12 @@ impl Vm {
     /// [`ErrorKind::Io`] if the console cannot be read; the errors of [`Command::run`](crate::Command::run) if a guest
     /// that answers cannot read its journal.
     pub async fn health(&self, mark: &HealthMark) -> Result<Vec<Finding>> {
-        let mut seen = SeenSoFar { vm: self.label().to_owned(), ..SeenSoFar::default() };
+        let mut seen = SeenSoFar {
+            vm: self.label().to_owned(),
+            zero: mark.booted,
+            since: Some(mark.at),
+            ..SeenSoFar::default()
+        };
         let path = self.console_path();
         read_console(&path, mark.console_bytes, &mut seen)
             .map_err(|e| Error::io("read", &path, e).vm(self.label()))?;
@@ -107,6 +128,7 @@ impl Vm {
             && self.state().await? == State::Running
         {
             let journal = self.journal_since(mark.boot_id.as_deref(), journal).await?;
+            seen.zero = Some(UNIX_EPOCH);
             journal.lines().for_each(|line| seen.look(line));
         }
         Ok(seen.findings)
@@ -143,7 +165,7 @@ if [ "$boot" = "$1" ]; then since=--after-cursor=$2; else since=-b; fi
 set -- {files}
 for attempt in 1 2 3; do
     before=$*
-    journalctl -q -o short-monotonic --no-hostname "$since" _TRANSPORT=kernel + _PID=1 |
+    journalctl -q -o short-unix --no-hostname "$since" _TRANSPORT=kernel + _PID=1 |
         LC_ALL=C grep -m {LINES_MAX} -aE -e {}
     set -- {files}
     [ "$*" != "$before" ] || break
@@ -170,8 +192,19 @@ fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
+/// The seconds that a line begins with, in brackets or not.
+fn seconds(line: &str) -> Option<Duration> {
+    let number = line.trim_start_matches(['[', ' ']).split([']', ' ']).next()?;
+    Duration::try_from_secs_f64(number.parse().ok()?).ok()
+}
+
 #[derive(Default)]
 struct SeenSoFar {
+    /// The time from which the stamps of the lines count.
+    zero: Option<SystemTime>,
+    since: Option<SystemTime>,
+    /// The lines that the journal has shown.
+    timed: BTreeSet<String>,
     vm: String,
     findings: Vec<Finding>,
 }
@@ -179,10 +212,22 @@ struct SeenSoFar {
 impl SeenSoFar {
     fn look(&mut self, line: &str) {
         let line = uncoloured(line);
+        // Another boot counts from another time.
+        self.zero.take_if(|_| line.contains("] Linux version "));
         let Some((ailment, essence)) = signs::sign(&line) else { return };
-        let line = harmless(essence.as_bytes());
-        let finding = Finding { vm: self.vm.clone(), ailment, line };
-        if self.findings.len() < FINDINGS_MAX && !self.findings.contains(&finding) {
+        let at = self.zero.zip(seconds(&line)).and_then(|(zero, stamp)| zero.checked_add(stamp));
+        // The guest's clock may have jumped.
+        let at = at.filter(|at| self.since <= Some(*at) && *at <= SystemTime::now());
+        let finding =
+            Finding { vm: self.vm.clone(), ailment, line: harmless(essence.as_bytes()), at };
+        if let Some(known) = self.findings.iter_mut().find(|known| **known == finding) {
+            // The journal's first time counts: unlike the console's, its clock is set right after a pause.
+            let is_journal = self.zero == Some(UNIX_EPOCH);
+            if is_journal && self.timed.insert(finding.line) {
+                known.at = at.or(known.at);
+            }
+        } else if self.findings.len() < FINDINGS_MAX {
+            self.timed.extend((self.zero == Some(UNIX_EPOCH)).then(|| finding.line.clone()));
             self.findings.push(finding);
         }
     }

@@ -125,12 +125,13 @@ async fn choose(paths: &Paths, request: &StartRequest, known: Option<&VmRecord>)
             request.progress.note(doubts);
         }
     }
-    if let Some(note) = &choice.note {
+    // The start that needs a golden machine has said it.
+    if let Some(note) = choice.note.as_ref().filter(|_| request.origin != Origin::Golden) {
         let is_fork = matches!(request.origin, Origin::Snapshot(..));
         let boots = known.is_some() && !is_fork || request.origin == Origin::Boot;
         let emulates = choice.accel == Accel::Tcg && arch == Arch::host();
         let time = if boots && emulates { "; its boot takes about a minute" } else { "" };
-        request.progress.note(format!("{note}{time}"));
+        request.progress.note_of_host(note, time);
     }
     Ok(choice)
 }

@@ -15,6 +15,7 @@ use crate::mutex::unpoisoned;
 use crate::outcome::boot::{BootCause, BootReport};
 use crate::progress::{ProgressSink, Stage};
 use crate::ssh::Session;
+use crate::store::record::VmRecord;
 use crate::sys::hypervisor;
 use crate::{env, logs, waits};
 
@@ -54,7 +55,7 @@ pub(super) async fn is_silent(hold: &mut Hold, console: &Path) -> Result<bool> {
 
 /// The guest to wait for, and how long.
 pub(super) struct AwaitedGuest<'a> {
-    pub vm: &'a Name,
+    pub record: &'a VmRecord,
     pub session: &'a Session,
     pub console: PathBuf,
     pub limit: BootTimeout,
@@ -69,7 +70,8 @@ pub(super) async fn wait(
     hold: &mut Hold,
     progress: &ProgressSink,
 ) -> Result<()> {
-    let AwaitedGuest { vm, session, console, limit, restored } = guest;
+    let AwaitedGuest { record, session, console, limit, restored } = guest;
+    let vm = &record.name;
     let began = Instant::now();
     let mut follower = Follower::new(console.clone());
     let refusal = LastTry::default();
@@ -89,7 +91,7 @@ pub(super) async fn wait(
                 log::debug!("the console cannot be read: {e}");
             }
             let failed = FailedStart {
-                vm,
+                record,
                 restored,
                 after: began.elapsed(),
                 refusal: unpoisoned(&refusal).clone(),
@@ -223,7 +225,7 @@ fn ended_early(why: &str) -> Error {
 
 /// The facts about a guest that did not come up.
 struct FailedStart<'a> {
-    vm: &'a Name,
+    record: &'a VmRecord,
     restored: bool,
     after: Duration,
     refusal: Option<LoginRefusal>,
@@ -255,7 +257,7 @@ impl FailedStart<'_> {
             Vec::new()
         });
         let failed = Error::new(error.kind(), message)
-            .vm(self.vm.as_str())
+            .vm(self.record.name.as_str())
             .detail(detail)
             .hint(self.hint(error, stage, cause))
             .with_boot(report, words);
@@ -286,17 +288,18 @@ impl FailedStart<'_> {
     }
 
     fn hint(&self, error: &Error, stage: Stage, cause: Option<BootCause>) -> String {
-        let vm = self.vm;
+        let console = self.record.console_place();
         match (error.kind(), stage, cause) {
+            (ErrorKind::HolderDied, ..) if self.record.ephemeral => "start the VM again".to_owned(),
             (ErrorKind::HolderDied, ..) => {
                 "see holder.log in the cluster's directory; start the VM again".to_owned()
             }
-            (_, _, Some(cause)) => cause.hint(vm.as_str()),
+            (_, _, Some(cause)) => cause.hint(&console),
             (_, stage, None) if stage < Stage::Init => format!(
-                "the kernel did not start systemd: look for a missing root device or a panic in `fleetbox logs {vm}`"
+                "the kernel did not start systemd: look for a missing root device or a panic in {console}"
             ),
             _ => format!(
-                "read `fleetbox logs {vm}`; give a slow host more time with FLEETBOX_IP_WAIT_TIMEOUT=900"
+                "read {console}; give a slow host more time with FLEETBOX_IP_WAIT_TIMEOUT=900"
             ),
         }
     }

@@ -128,18 +128,18 @@ words! {
 
 impl BootCause {
     /// The hint for the user of the VM `vm`.
-    pub(crate) fn hint(self, vm: &str) -> String {
+    pub(crate) fn hint(self, console: &str) -> String {
         match self {
             Self::NoRootDevice => "check `root=` in the image's boot loader configuration, its fstab, and that its initrd has the module virtio_blk; a kernel without an initrd needs CONFIG_VIRTIO_PCI, CONFIG_VIRTIO_BLK and CONFIG_EXT4_FS built in".to_owned(),
             Self::SecureBoot => "the image needs shim, and a boot loader and a kernel that its distribution has signed".to_owned(),
-            Self::Panic => format!("read the lines before the panic in `fleetbox logs {vm}`; more memory or another image may help"),
+            Self::Panic => format!("read the lines before the panic in {console}; more memory or another image may help"),
             Self::OutOfMemory => "give the VM more memory with memory_mib or `--memory`".to_owned(),
-            Self::EmergencyShell => format!("look for \"Failed\" and \"Dependency failed\" in `fleetbox logs {vm}`; the usual reason is a bad line in the image's fstab"),
-            Self::CloudInit => format!("read cloud-init's lines in `fleetbox logs {vm}`; the image needs cloud-init with the NoCloud data source, and the kernel CONFIG_VFAT_FS"),
+            Self::EmergencyShell => format!("look for \"Failed\" and \"Dependency failed\" in {console}; the usual reason is a bad line in the image's fstab"),
+            Self::CloudInit => format!("read cloud-init's lines in {console}; the image needs cloud-init with the NoCloud data source, and the kernel CONFIG_VFAT_FS"),
             Self::NoCloudInit => "the image needs cloud-init with Python 3, started by systemd".to_owned(),
-            Self::LoginRefused => format!("the image needs /bin/bash, and a cloud-init that makes the user: read its lines in `fleetbox logs {vm}`"),
-            Self::NoAddress => format!("read `fleetbox logs {vm}`; the image needs the module virtio_net, and a network that cloud-init can configure (netplan, systemd-networkd or ifupdown)"),
-            Self::SshDown => format!("look for sshd in `fleetbox logs {vm}`; the image needs openssh-server, and its service must be enabled"),
+            Self::LoginRefused => format!("the image needs /bin/bash, and a cloud-init that makes the user: read its lines in {console}"),
+            Self::NoAddress => format!("read {console}; the image needs the module virtio_net, and a network that cloud-init can configure (netplan, systemd-networkd or ifupdown)"),
+            Self::SshDown => format!("look for sshd in {console}; the image needs openssh-server, and its service must be enabled"),
             Self::Silent => "the kernel writes to this console only with console=ttyS0 (ttyAMA0 on aarch64, hvc0 with vz) on its command line".to_owned(),
         }
     }

@@ -172,6 +172,14 @@ impl VmRecord {
         self.label.as_ref().unwrap_or(&self.name)
     }
 
+    /// Where a hint may send a reader for the console of a failed boot.
+    pub(crate) fn console_place(&self) -> String {
+        if self.ephemeral {
+            return "the console above (the machine's log goes with it; a test's report has a copy)".to_owned();
+        }
+        format!("`fleetbox logs {}`", self.name)
+    }
+
     pub(crate) fn attached_disks(&self) -> impl Iterator<Item = &PlacedDisk> {
         self.placed_disks.iter().filter(|placed| placed.is_attached())
     }

@@ -5,7 +5,7 @@ use std::any::Any;
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use tokio::runtime::{Handle, Runtime};
 use tokio::task::JoinSet;
@@ -16,7 +16,7 @@ use super::machines::{Fleet, Machines};
 use super::plan::{TestPlan, host_cannot};
 use super::skipped::skip;
 use super::start::TestStart;
-use super::{Outcome, Test, voice};
+use super::{Outcome, Test, panic_place, voice};
 use crate::bundle::{self, TestRecord};
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind, Result};
@@ -37,6 +37,13 @@ impl Driver {
         match self {
             Self::Own(runtime) => runtime.block_on(future),
             Self::Shared(handle) => handle.block_on(future),
+        }
+    }
+
+    pub(super) fn handle(&self) -> &Handle {
+        match self {
+            Self::Own(runtime) => runtime.handle(),
+            Self::Shared(handle) => handle,
         }
     }
 
@@ -120,6 +127,17 @@ pub(super) enum BodyEnd<T> {
 }
 
 impl<T: Outcome> BodyEnd<T> {
+    fn failure(&self) -> Option<String> {
+        match self {
+            Self::Returned(outcome) => outcome.failure(),
+            Self::Panicked(panic) => {
+                let place = panic_place::take().map(|place| place + ": ");
+                Some(place.unwrap_or_default() + &words(panic.as_ref()))
+            }
+            Self::Failed(why) => Some(why.clone()),
+        }
+    }
+
     /// The end of a body that must panic with a message that contains `expected`.
     fn of_panic(self, expected: &str) -> Self {
         let BodyEnd::Panicked(panic) = self else {
@@ -170,7 +188,9 @@ impl RunningTest<'_> {
         }
         for vm in self.fleet.vms() {
             vm.session().write_down(&self.record.transcript);
+            vm.on_progress(self.plan.status.of_later_boots(vm.label()));
         }
+        panic_place::watch();
         let (ending, marks) = match self.driver.block_on(mark(self.fleet.vms())) {
             Ok(marks) => (self.body(timeout, body), marks),
             Err(e) => {
@@ -182,8 +202,9 @@ impl RunningTest<'_> {
             Some(expected) => ending.of_panic(expected),
             None => ending,
         };
+        self.record.body_failure = ending.failure().map(|why| (SystemTime::now(), why));
         let examined = self.driver.block_on(examine(marks));
-        let failure = self.judge(&ending, examined);
+        let failure = self.judge(examined);
         (ending, failure)
     }
 
@@ -237,16 +258,9 @@ impl RunningTest<'_> {
     }
 
     /// Why the test failed, if it did.
-    fn judge<T: Outcome>(
-        &mut self,
-        ending: &BodyEnd<T>,
-        examined: Result<Vec<Finding>>,
-    ) -> Option<String> {
-        let of_body = match ending {
-            BodyEnd::Returned(outcome) => outcome.failure(),
-            BodyEnd::Panicked(panic) => Some(words(panic.as_ref())),
-            BodyEnd::Failed(why) => Some(why.clone()),
-        };
+    #[expect(clippy::print_stderr, reason = "a failed test has no other voice")]
+    fn judge(&mut self, examined: Result<Vec<Finding>>) -> Option<String> {
+        let of_body = self.record.body_failure.clone().map(|(_, why)| why);
         let findings = match examined {
             Ok(findings) => findings,
             Err(e) => {
@@ -258,6 +272,14 @@ impl RunningTest<'_> {
             |line: &String| self.plan.allowed.iter().any(|allowed| allowed.is_match(line));
         let lines = findings.iter().map(ToString::to_string);
         let ill: Vec<String> = lines.filter(|line| !is_allowed(line)).collect();
+        // The harness shows only the body's own failure, which these may have caused.
+        for finding in
+            findings.iter().filter(|it| of_body.is_some() && !is_allowed(&it.to_string()))
+        {
+            let after = finding.at.and_then(|at| at.duration_since(self.record.began).ok());
+            let when = after.map(|after| format!(" at {:.1} s", after.as_secs_f64()));
+            eprintln!("problem{}: {finding}", when.unwrap_or_default());
+        }
         self.record.findings = findings;
         let problems = || {
             let hint = "if the test expects them, allow them: allow_health = \"…\"";

@@ -8,9 +8,12 @@ mod end;
 mod machines;
 mod name;
 mod outcome;
+mod panic_place;
 mod plan;
 mod requirement;
 mod setup;
+#[doc(hidden)]
+pub mod setup_call;
 mod setup_key;
 mod skipped;
 mod start;

@@ -3,12 +3,12 @@
 
 use std::fmt;
 use std::path::PathBuf;
-use std::pin::Pin;
 use std::time::{Duration, SystemTime};
 
 use super::conduct::{Driver, RunningTest};
 use super::machines::{Fleet, Machines};
 use super::plan::TestPlan;
+use super::setup_call::{SetupCall, SetupEnd, SetupReturn};
 use super::setup_key::SetupKey;
 use super::{Outcome, voice};
 use crate::bundle::TestRecord;
@@ -23,7 +23,7 @@ use crate::waits;
 /// How often a test begins again if the inputs change while its set-up runs, or if the snapshot goes away before its use.
 const ATTEMPTS_MAX: usize = 3;
 
-type SetupFunction = Box<dyn Fn(Fleet) -> Pin<Box<dyn Future<Output = Result<(), SetupFailure>>>>>;
+type SetupFunction = Box<dyn Fn(Fleet, &SetupCall<'_>) -> SetupEnd>;
 
 /// What a set-up has returned as its error.
 struct SetupFailure(String);
@@ -74,16 +74,25 @@ impl Setup {
         T: Outcome,
         F: Future<Output = T> + 'static,
     {
+        Self::called(name, version, move |machines, call| {
+            SetupReturn::<true>::finish(function(machines), call)
+        })
+    }
+
+    /// Describes a set-up of the attribute.
+    #[doc(hidden)]
+    pub fn called<M: Machines>(
+        name: &str,
+        version: &str,
+        function: impl Fn(M, &SetupCall<'_>) -> SetupEnd + 'static,
+    ) -> Self {
         Self {
             name: name.to_owned(),
             version: version.to_owned(),
             inputs: Vec::new(),
             takes: M::VMS,
             timeout: waits::SETUP,
-            function: Box::new(move |fleet| {
-                let running = function(M::take(fleet));
-                Box::pin(async { running.await.failure().map(SetupFailure).map_or(Ok(()), Err) })
-            }),
+            function: Box::new(move |fleet, call| function(M::take(fleet), call)),
         }
     }
 
@@ -181,9 +190,11 @@ impl Setup {
         plan.status.set(format!("running the set-up {name}"), true);
         let mut running = RunningTest { driver, plan, fleet: fleet.clone(), record };
         let (_, failure) = running.judged(Some(self.timeout), None, |limit| {
+            // The function is called beside the runtime, so that it may block.
+            let (before, _context) = (fleet.vms(), driver.handle().enter());
+            let ended = (self.function)(fleet.clone(), &SetupCall { driver, limit })?;
             driver.within(limit, async {
-                let before = fleet.vms();
-                (self.function)(fleet.clone()).await?;
+                ended.map_err(SetupFailure)?;
                 can_be_saved(&before, &fleet.vms()).await
             })
         });

@@ -66,11 +66,29 @@ impl StartStatus {
                     self.set(note.clone(), false);
                 }
                 let mut doing = unpoisoned(&self.0);
-                if doing.told.insert(note.clone()) {
+                if doing
+                    .told
+                    .insert(note.split("; its boot takes").next().unwrap_or_default().to_owned())
+                {
                     eprintln!("{}: {note}", doing.test);
                 }
             }
             Progress::Step { .. } | Progress::Output(_) | Progress::Ready => {}
+        }
+    }
+
+    /// The receiver for the boots of a machine during the test. It prints the stages of one that takes long.
+    pub(super) fn of_later_boots(&self, vm: &str) -> impl Fn(Progress) + Send + Sync + use<> {
+        let (whose, began) = (format!("{}: {vm}", unpoisoned(&self.0).test), Mutex::new(None));
+        move |event| match event {
+            Progress::Begin(stage) => {
+                let took = unpoisoned(&began).get_or_insert_with(Instant::now).elapsed();
+                if took >= waits::TEST_SILENT {
+                    voice::say(&format!("{whose} boots: {stage} ({} s)", took.as_secs()));
+                }
+            }
+            Progress::Ready => *unpoisoned(&began) = None,
+            _ => {}
         }
     }
 

@@ -5,15 +5,33 @@ use std::time::{Duration, Instant};
 
 use super::{State, Vm};
 use crate::control::message::MemberAction;
-use crate::diagnose::BootTimeout;
+use crate::diagnose::{BootTimeout, Follower};
 use crate::error::{Error, ErrorKind, Result};
 use crate::launch::held::WatchedHold;
 use crate::model::machine::{Backend, Capabilities};
 use crate::model::spec::MEMORY_MIB_MIN;
 use crate::mutex::unpoisoned;
+use crate::progress::{Progress, ProgressSink, Stage};
 use crate::{launch, waits};
 
 impl Vm {
+    /// Calls `f` with the events of each later [reboot](Vm::reboot), [reset](Vm::reset) and [`power_on`](Vm::power_on) by this
+    /// handle and its clones. `f` must return quickly.
+    ///
+    /// ```no_run
+    /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
+    /// vm.on_progress(|event| eprintln!("{event:?}"));
+    /// vm.reboot().await
+    /// # }
+    /// ```
+    pub fn on_progress(&self, f: impl Fn(Progress) + Send + Sync + 'static) {
+        *unpoisoned(&self.inner.progress) = ProgressSink::new(f);
+    }
+
+    fn progress(&self) -> ProgressSink {
+        unpoisoned(&self.inner.progress).clone()
+    }
+
     /// Stops the VM politely: presses its power button, and cuts its power if it still runs after 60 s. The disk stays
     /// for [`Vm::power_on`]. A paused VM is resumed first, so that it can react. Does nothing if the VM is stopped.
     ///
@@ -77,8 +95,9 @@ impl Vm {
     pub async fn power_on(&self) -> Result<()> {
         Self::find(self.name())?;
         let detached = self.inner.detached && self.state().await? == State::Stopped;
-        let launched =
-            launch::start(Self::builder(self.name()).detached(detached).request()?).await?;
+        let mut request = Self::builder(self.name()).detached(detached).request()?;
+        request.progress = self.progress();
+        let launched = launch::start(request).await?;
         let held = WatchedHold::new(launched.hold, launched.record.name, &self.inner.session)?;
         let before = unpoisoned(&self.inner.held).replace(held);
         if let Some(before) = before {
@@ -146,12 +165,24 @@ impl Vm {
     /// Waits until the guest answers and its boot id is not `before`.
     async fn booted_again(&self, before: Option<&str>) -> Result<()> {
         let console = self.member().console();
+        let (progress, mut follower) = (self.progress(), Follower::of_next_boot(console.clone()));
+        progress.begin(Stage::Firmware);
+        let shown = async {
+            let mut backoff = waits::READY_POLL;
+            loop {
+                if let Ok(Some(stage)) = follower.advance() {
+                    progress.begin(stage);
+                }
+                backoff.pause().await;
+            }
+        };
         tokio::select! {
-            answered = self.answers_again(before) => answered,
+            answered = self.answers_again(before) => answered.inspect(|()| progress.send(Progress::Ready)),
+            never = shown => never,
             _ = BootTimeout::Default(waits::REBOOT).passed(&console) => Err(self.mine(
                 Error::new(ErrorKind::TimedOut, "the guest did not answer after the reboot")
                     .detail(crate::logs::tail(&console))
-                    .hint(format!("read `fleetbox logs {}`", self.name())),
+                    .hint(format!("read {}", self.inner.record.console_place())),
             )),
         }
     }

@@ -43,7 +43,7 @@ pub(super) fn passing(error: Error, seen: &LastSeen) -> Result<()> {
 }
 
 pub(super) async fn port(vm: &Vm, port: u16, seen: &LastSeen) -> Result<()> {
-    until(seen, || async move { vm.connect(port).await.map(|_| None) }).await
+    until(seen, || async move { vm.dial(port).await.map(|_| None) }).await
 }
 
 pub(super) fn check(http: &Http) -> Result<()> {
@@ -75,7 +75,7 @@ pub(super) async fn http(vm: &Vm, wanted: &Http, seen: &LastSeen) -> Result<()> 
 
 /// The status of the answer, or why there is none although the port is open.
 async fn ask(vm: &Vm, wanted: &Http) -> Result<std::result::Result<u16, String>> {
-    let stream = vm.connect(wanted.port).await?;
+    let stream = vm.dial(wanted.port).await?;
     let request = Request::get(format!("http://{}:{}{}", vm.address(), wanted.port, wanted.path))
         .header("user-agent", "fleetbox")
         .body(())

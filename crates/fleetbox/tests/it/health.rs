@@ -32,7 +32,12 @@ async fn what_ails_a_guest_is_found(vm: Vm) -> Result<()> {
     let mark = vm.health_mark().await?;
     assert_eq!(vm.health(&mark).await?, [], "a healthy guest has findings");
     provoked(&vm, Ailment::FailedUnit, "sudo systemd-run -q --unit broken false").await?;
+    let between = Some(std::time::SystemTime::now());
     provoked(&vm, Ailment::Segfault, "python3 -c 'import ctypes; ctypes.string_at(0)'").await?;
+    for finding in vm.health(&mark).await? {
+        let is_first = finding.ailment == Ailment::FailedUnit;
+        assert!(finding.at.is_some() && (finding.at < between) == is_first, "{finding:?}");
+    }
     let hog = "sudo systemd-run -q --wait -p MemoryMax=30M -p MemorySwapMax=0 python3 -c 'x = bytearray(1 << 28)'";
     provoked(&vm, Ailment::OomKill, hog).await?;
     let cycle = "for pair in 'one two' 'two one'; do set -- $pair; \

@@ -11,7 +11,7 @@ use fleetbox::{Cluster, Result, Vm};
 use crate::testing::{failure, test};
 use crate::{child, unique};
 
-async fn write_names(db: Vm, web: Vm) -> Result<()> {
+async fn write_names(db: &Vm, web: Vm) -> Result<()> {
     db.ssh("hostname >name").await?;
     web.ssh("hostname >name").await.map(drop)
 }
@@ -26,6 +26,24 @@ async fn each_test_has_forks_of_its_own(
     assert_eq!(db.ssh(&format!("echo {number} >>name; cat name")).await?, format!("db\n{number}"));
     assert_eq!((&*web.ssh("cat name; hostname").await?, web.info().await?.cpus), ("web\nweb", 3));
     Ok(())
+}
+
+fn write_blocking(web: &Vm, _db: &Vm) -> Result<()> {
+    fleetbox::blocking::Block::block(web.ssh("echo set >up")).map(drop)
+}
+
+#[fleetbox::test(backend = "fake", setup = write_blocking, setup_timeout = "1m")]
+async fn a_setup_may_block_and_a_vm_knows_its_cluster(web: Vm, db: Vm) -> Result<()> {
+    assert_eq!(web.ssh("cat up").await?, "set");
+    let nodes = web.cluster()?;
+    let apart = nodes.partition([[&web], [&db]]).await?;
+    assert_eq!(db.cluster()?.faults().await?.len(), 1);
+    apart.heal().await?;
+    let drawn = fleetbox::FaultPlan::builder(1);
+    assert_eq!(drawn.clone().members(&nodes).build()?, drawn.members(["web", "db"]).build()?);
+    nodes.run_plan(&"0s +10ms power-cut db".parse()?).await?;
+    drop(nodes);
+    db.ssh("true").await.map(drop)
 }
 
 #[test]

@@ -116,7 +116,7 @@ fn a_failure_leaves_all_that_is_known_of_it() {
     let timeline = read(&bundle.join("timeline.jsonl"));
     assert!(timeline.lines().count() >= 5, "{timeline}");
     let reproduce = read(&bundle.join("REPRODUCE.md"));
-    assert!(reproduce.contains("--exact a_failure_leaves"), "{reproduce}");
+    assert!(reproduce.contains("--include-ignored --exact a_failure_leaves"), "{reproduce}");
     let members: Vec<PathBuf> = std::fs::read_dir(&bundle)
         .unwrap()
         .map(|entry| entry.unwrap().path())
@@ -361,4 +361,26 @@ async fn a_guest_that_panics_fails_its_test_in_little_time() {
     assert!(took < Duration::from_secs(40), "{took:?}");
     let page = read(&bundle("panics").join("index.html"));
     assert!(page.contains("its kernel is dead") && page.contains("Kernel panic"));
+}
+
+#[test]
+#[ignore = "fails on purpose"]
+fn crashes_and_fails_later() {
+    test("crashes").run(async |vm: Vm| {
+        let crash = r#"sleep 0.1; echo "[$(cut -d ' ' -f 1 /proc/uptime)] db[7]: segfault at 0 ip 1 sp 2" >>"$0"; sleep 2"#;
+        vm.command("sh").args(["-c", crash]).arg(vm.console_path()).run().await.unwrap();
+        assert!(vm.connect(9).await.is_ok());
+    });
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_crash_is_named_and_comes_before_the_assertion_that_it_fails() {
+    let said = child::test("testing::crashes_and_fails_later").output().unwrap();
+    let said = String::from_utf8_lossy(&[said.stdout, said.stderr].concat()).into_owned();
+    assert!(said.contains("problem at ") && said.contains("segfault"), "{said}");
+    let rows = read(&bundle("crashes").join("timeline.jsonl"));
+    let places = ["a process crashed", "connect to port 9", concat!(file!(), ":")]
+        .map(|text| rows.find(text).expect(text));
+    assert!(places.is_sorted(), "{rows}");
 }

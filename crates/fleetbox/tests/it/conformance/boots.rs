@@ -96,7 +96,14 @@ fn a_reboot_keeps_all_and_the_console() -> Result<()> {
         let (holder, console) = (vm.info().await?.holder_pid, vm.console_log().await?);
         vm.ssh("echo unsynced > unsynced").await?;
         files.say("second");
+        let (sender, events) = std::sync::mpsc::channel();
+        vm.on_progress(move |event| drop(sender.send(format!("{event:?}"))));
         vm.reboot().await?;
+        let events: String = events.try_iter().collect();
+        assert!(
+            events.ends_with("Ready") && (events.contains("CloudInit") || !has_guest(vm).await?),
+            "{events}"
+        );
         assert!(vm.console_log().await?.starts_with(&console), "the reboot has erased the console");
         assert_eq!(vm.info().await?.holder_pid, holder);
         assert_eq!(vm.ssh("cat unsynced").await?, "unsynced");

@@ -1,0 +1,27 @@
+//! Owns finding out where a body has panicked. Only a panic hook learns that.
+
+use std::cell::Cell;
+use std::sync::Once;
+
+thread_local! {
+    static LAST: Cell<Option<String>> = const { Cell::new(None) };
+}
+
+/// Notes the place of this thread's panics from now on. The hook that the process has goes on to print them.
+pub(super) fn watch() {
+    static HOOKED: Once = Once::new();
+    HOOKED.call_once(|| {
+        let earlier = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            // A thread that ends has no such variable any more.
+            let _ = LAST.try_with(|last| last.set(panic.location().map(ToString::to_string)));
+            earlier(panic);
+        }));
+    });
+    LAST.set(None);
+}
+
+/// The file, line and column of this thread's last panic.
+pub(super) fn take() -> Option<String> {
+    LAST.take()
+}
