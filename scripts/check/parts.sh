@@ -5,8 +5,9 @@ PARTS=(hardened macos slow switch long releases container vz arm nested machines
 
 part_slow() {
     get_test_images
+    get_virtiofsd
     step 'the slow boots'
-    FLEETBOX_REQUIRE=qemu nextest slow "$SLOW"
+    FLEETBOX_REQUIRE=qemu nextest slow "$SLOW" --run-ignored all
 }
 
 part_long() {

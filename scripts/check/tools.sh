@@ -57,6 +57,13 @@ get_cargo_tool() {
     rm -rf "$tools/build"
 }
 
+# Debian 12 has none that is new enough.
+get_virtiofsd() {
+    [ ! -x "$tools/bin/virtiofsd" ] || return 0
+    more_packages="/usr/include/seccomp.h:libseccomp-dev /usr/include/cap-ng.h:libcap-ng-dev /usr/bin/qemu-img:qemu-utils" install_packages
+    CARGO_PROFILE_DEV_DEBUG=0 cargo install --quiet --locked --debug --version 1.14.0 --root "$tools" virtiofsd
+}
+
 get_python_linters() {
     [ -x "$tools/linters/bin/mypy" ] ||
         python3 -m pip install --quiet --disable-pip-version-check --target "$tools/linters" 'ruff==0.14.*' 'mypy==1.18.*'

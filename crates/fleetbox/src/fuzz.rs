@@ -64,7 +64,7 @@ fn user_data(data: &[u8]) {
             );
         }
         Err(error) => {
-            assert!(error.hint_text().is_some() && !error.report().contains('\u{1b}'), "{error:?}")
+            assert!(error.hint_text().is_some() && !error.report().contains('\u{1b}'), "{error:?}");
         }
     }
 }

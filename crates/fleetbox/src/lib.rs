@@ -78,6 +78,8 @@
 //! | `FLEETBOX_BACKEND` | the best that works | `cloud-hypervisor`, `qemu` or `vz` |
 //! | `FLEETBOX_NETWORK` | the kernel's, where it can be had | `kernel` or `switch`: what carries the frames of clusters |
 //! | `FLEETBOX_EGRESS` | `allow` | `deny` gives no way out to new machines that have no [`Egress`] of their own |
+//! | `FLEETBOX_ASLR` | on | `off` boots emulated guests without address space randomization, which is faster |
+//! | `FLEETBOX_MOUNT_CACHE` | off | lets guests cache live mounts |
 //! | `FLEETBOX_NAMESPACES` | on, where the host allows them | `off` runs holders and monitors without namespaces, which confines monitors less |
 //! | `FLEETBOX_QEMU` | the one on `PATH`, else `/usr/libexec/qemu-kvm` | the QEMU to use |
 //! | `FLEETBOX_CLOUD_HYPERVISOR` | the one on `PATH`, else the pinned release | the cloud-hypervisor to use |

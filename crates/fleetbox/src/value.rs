@@ -78,11 +78,20 @@ impl Volume {
 
     fn of(text: &str, known: &[&str], hint: &'static str) -> Result<Self, Refused> {
         // The host's path may have colons. Whoever uses the guest's path refuses a relative one.
-        let at = text.rfind(":/").or_else(|| text.find(':'));
+        let at = text
+            .rfind(":/")
+            .or_else(|| text.find(':').filter(|at| !Self::is_options(&text[at + 1..])));
         let at = at.ok_or_else(|| Refused::new("not a pair of paths", hint))?;
-        let (guest, options) = text[at + 1..].split_once(':').unwrap_or((&text[at + 1..], ""));
+        let (mut guest, mut options) = (&text[at + 1..], Vec::new());
+        // The guest's path may have colons, too, as `ifcfg-eth0:1` has.
+        while let Some((path, suffix)) =
+            guest.rsplit_once(':').filter(|(_, suffix)| Self::is_options(suffix))
+        {
+            guest = path;
+            options.extend(suffix.split(','));
+        }
         let options = options
-            .split([',', ':'])
+            .into_iter()
             .filter(|word| !word.is_empty() && !Self::WITHOUT_EFFECT.contains(word));
         if let Some(word) = options.clone().find(|word| !known.contains(word)) {
             return Err(Refused::new(format!("not possible with the option {word:?}"), hint));
@@ -92,6 +101,16 @@ impl Volume {
             guest: guest.into(),
             options: options.map(Into::into).collect(),
         })
+    }
+
+    fn is_options(suffix: &str) -> bool {
+        let others = "ro rw r w readonly read-only read_only readwrite read-write mode modes shared rshared slave rslave private \
+                      unbindable runbindable bind rbind copy exec noexec suid nosuid dev nodev U O idmap";
+        let mut words = others.split(' ').chain(Self::WITHOUT_EFFECT).chain([""]);
+        let is_mode = (3..=4).contains(&suffix.len()) && u32::from_str_radix(suffix, 8).is_ok();
+        is_mode
+            || suffix.contains([',', '=']) && !suffix.contains('/')
+            || words.any(|word| word.eq_ignore_ascii_case(suffix.trim()))
     }
 
     pub fn has(&self, option: &str) -> bool {

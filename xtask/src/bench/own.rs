@@ -159,6 +159,7 @@ pub(super) fn mount(stage: &Stage) -> Outcome<Vec<Row>> {
             ))
         });
     let mut server = process::command("virtiofsd");
+    server.args(std::env::var_os("FLEETBOX_MOUNT_CACHE").is_none().then_some("--cache=never"));
     server.args(["--log-level=error", "--shared-dir"]).arg(&dir).arg("--socket-path").arg(&socket);
     let mut server = Monitor(server.spawn().map_err(Failure::by("cannot run virtiofsd"))?);
     while !socket.exists() && matches!(server.0.try_wait(), Ok(None)) {

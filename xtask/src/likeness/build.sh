@@ -47,6 +47,8 @@ printf 'GRUB_DISABLE_LINUX_UUID=true\nGRUB_DISABLE_LINUX_PARTUUID=\nGRUB_TIMEOUT
 put /etc/grub.d/enable_cloud </dev/null
 printf 'blacklist %s\n' pcspkr floppy | put /etc/modprobe.d/blacklist.conf
 echo 'do_symlinks = no' | put /etc/kernel-img.conf
+# The published image lacks this. On a starved host, udev needs more than 90 s to find /boot/efi, which ends the boot.
+printf '[Manager]\nDefaultDeviceTimeoutSec=15min\nDefaultTimeoutStartSec=15min\n' | put /etc/systemd/system.conf.d/slow.conf
 echo LANG=C.UTF-8 >root/etc/default/locale
 printf 'PasswordAuthentication no\nClientAliveInterval 120\n' >>root/etc/ssh/sshd_config
 chroot root systemctl enable systemd-networkd.service systemd-resolved.service

@@ -63,9 +63,9 @@ fn what_a_machine_reaches_of_the_host_is_asked_for_and_stays_its_own() {
     assert_eq!(said(&home), kept);
     home.ok(["down", "web", "--grace", "0"]);
     let again = home.run(["up", "web", "--backend", "fake", "--host-port", "22"]);
-    assert!(again.stderr.contains("port 80, 5432 of the host"), "{again:?}");
+    assert!(again.stderr.contains("host_ports [80,5432], not [22]"), "{again:?}");
     assert_eq!(said(&home), kept);
-    assert!(again.stderr.contains("egress only deb.debian.org:80 10.0.0.0/8"), "{again:?}");
+    assert!(!again.stderr.contains("egress"), "{again:?}");
     home.run(["up", "db", "--backend", "fake", "--host-port", "0"]).fails(2, &["--host-port"]);
     home.run(["up", "db", "--backend", "fake", "--egress", "deny,x.org"]).fails(2, &["--egress"]);
     home.run(["up", "db", "--backend", "fake", "--egress", "::1"]).fails(2, &["::1", "host_port"]);

@@ -12,6 +12,7 @@
     expect(dead_code, reason = "without the fake backend few tests are left")
 )]
 
+mod brought;
 #[cfg(feature = "unstable-fake")]
 mod cluster;
 #[cfg(feature = "unstable-fake")]

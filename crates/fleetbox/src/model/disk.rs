@@ -113,7 +113,7 @@ impl Disk {
         Self::of(name.into(), source)
     }
 
-    /// A private copy of a file of the host, byte by byte. The copy is made with the disk; the file never changes.
+    /// A private copy of a raw or qcow2 file of the host. The copy is made with the disk; the file never changes.
     pub fn file(name: impl Into<String>, path: impl Into<PathBuf>) -> Self {
         Self::of(name.into(), DiskSource::File(super::spec::absolute(path.into())))
     }

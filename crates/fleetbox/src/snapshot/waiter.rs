@@ -108,6 +108,7 @@ mod tests {
             ("random_seed", "signal 9"),
             ("reload_network", "signal 9"),
             ("start_timers", "signal 9"),
+            ("both", "no report"),
             ("failing process", "journal"),
         ] {
             let dir = tempfile::tempdir().unwrap();

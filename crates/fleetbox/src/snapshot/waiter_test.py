@@ -10,6 +10,10 @@ for path, text in ((FREEZER, "0"), (JOURNAL, ""), (RANDOM_SEED, ""), (DISK, "wri
     with open(path, "w") as file:
         file.write(text)
 guards = []
+# The helper's shell must not reach the services of this host.
+os.environ["PATH"] = PLACE + ":" + os.environ["PATH"]
+for name in ("systemctl", "networkctl", "logger"):
+    write(PLACE + "/" + name, '#!/bin/sh\necho "$@" >>%s/commands\n' % PLACE, 0o755)
 
 
 def quietly(*words):
@@ -33,6 +37,9 @@ def listens(path):
 
 def settle(path):
     assert read(FREEZER) == "1"
+    if STEP == "both":
+        for pid in (*guards, os.getpid()):
+            os.kill(pid, signal.SIGKILL)
 
 
 def reply(line, number, answer):
@@ -57,8 +64,11 @@ if os.fork() == 0:
     guard(theirs, ["backup.timer", "fstrim.timer"], [DISK])
     os._exit(0)
 theirs.close()
-for number, what in ((1, "end"), (2, "done")):
+for number, what in ((1, "end"), (2, "done"))[:1 if STEP == "both" else 2]:
     ours.send(json.dumps({"token": TOKEN, "number": number, "ask": {"what": what}}).encode())
+if STEP == "both":
+    os.wait()
+    sys.exit(print("no report"))
 ours.settimeout(PATIENCE_S)
 while True:
     said = json.loads(ours.recv(65536).decode())

@@ -52,7 +52,7 @@ async fn options_are_frozen_at_creation_and_ignoring_them_is_said() -> Result<()
         .await?;
     assert_eq!(again.info().await?.memory_mib, 512);
     let notes = notes.lock().unwrap().join("\n");
-    assert!(notes.contains("512 MiB"), "{notes:?}");
+    assert!(notes.contains("memory_mib 512, not 2048"), "{notes:?}");
     vm.destroy().await
 }
 

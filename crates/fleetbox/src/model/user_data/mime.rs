@@ -29,10 +29,10 @@ impl<'a> MimeEntity<'a> {
             match (header, headers.last_mut()) {
                 _ if line.trim().is_empty() => return Self { headers, body: &body[line.len()..] },
                 (_, Some((_, value))) if line.starts_with([' ', '\t']) => {
-                    value.push_str(line.trim_end())
+                    value.push_str(line.trim_end());
                 }
                 (Some((name, value)), _) => {
-                    headers.push((name.to_ascii_lowercase(), value.trim().to_owned()))
+                    headers.push((name.to_ascii_lowercase(), value.trim().to_owned()));
                 }
                 // Python writes this line of a mailbox.
                 (_, None) if line.starts_with("From ") => {}

@@ -231,7 +231,7 @@ impl PartReader {
                 ARCHIVE => return self.archive(&text, depth),
                 CLOUD_CONFIG => part.config = self.config(&text)?,
                 TEMPLATE if text.to_ascii_lowercase().contains("#cloud-config") => {
-                    part.config = keys(&text)
+                    part.config = keys(&text);
                 }
                 _ => {}
             }

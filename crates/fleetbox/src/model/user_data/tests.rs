@@ -34,7 +34,7 @@ fn each_form_is_read_however_it_was_saved() {
             match read(&saved) {
                 Ok(parts) => assert_eq!(parts[0].config, config, "{saved:?}"),
                 Err(e) => {
-                    assert!(saved.contains('\t') && e.line().contains("tab"), "{saved:?}: {e:?}")
+                    assert!(saved.contains('\t') && e.line().contains("tab"), "{saved:?}: {e:?}");
                 }
             }
         }

@@ -91,6 +91,7 @@ impl YamlReader<'_> {
             match e.info() {
                 "recursion limit exceeded" => too_deep(*e.marker()),
                 why if why.starts_with("invalid indentation") => Unread::Lax(error),
+                "tab cannot be used as indentation" => Unread::Lax(error),
                 _ => Unread::Refused(error),
             }
         })

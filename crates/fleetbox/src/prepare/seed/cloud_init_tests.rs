@@ -55,8 +55,14 @@ fn an_example_means_in_a_seed_what_it_means_alone() {
         "#cloud-config\npackages: [\na,\n]\nfinal_message: \"a\nb\"".to_owned(),
     ];
     for file in files.filter(|file| file.is_file()) {
-        let excuses =
-            ["neither", "comes twice", "not one map", "aliases.yaml", "trailing-tab.yaml"];
+        let excuses = [
+            "neither",
+            "comes twice",
+            "would end",
+            "not one map",
+            "aliases.yaml",
+            "trailing-tab.yaml",
+        ];
         match crate::read_user_data(&file) {
             Ok(text) => texts.push(crate::text::unix(&text)),
             Err(e) => assert!(excuses.iter().any(|why| e.line().contains(why)), "{e:?}"),

@@ -165,7 +165,8 @@ async fn a_nic_comes_and_goes(nodes: &Cluster) -> Result<()> {
         let card = vm.attach_nic(BACK).await?;
         assert_eq!(vm.attach_nic(BACK).await.unwrap_err().kind(), ErrorKind::Conflict);
         until("the interface", async || vm.ssh(&interface(&card.mac)).await.is_ok()).await;
-        let name = vm.ssh(&interface(&card.mac)).await?;
+        // udev renames the interface.
+        let name = vm.ssh(&format!("sudo udevadm settle; {}", interface(&card.mac))).await?;
         let up = format!("ip address add {address} dev {name} && ip link set {name} up");
         vm.command("sudo").args(["sh", "-c", &up]).run().await?;
         cards.push((vm, card.mac));

@@ -161,6 +161,37 @@ async fn a_paused_one_has_the_right_clock_again(vm: &Vm) -> Result<()> {
     Ok(())
 }
 
+#[fleetbox::test(with = super::shapes::small)]
+async fn a_plan_needs_no_answer_of_a_guest_and_leaves_its_clock_right(vm: &Vm) -> Result<()> {
+    needs!(can(vm).await?.clock, "clock");
+    let before_s = lead_s(vm).await?;
+    // Once the clock has jumped, all Python stands still until the machine has been paused.
+    let stall = "now=$(date +%s); echo; until [ $(date +%s) -gt $((now + 3000)) ]; do sleep 0.2; done; \
+                 pkill -STOP -f '[m]onotonic'; read -r _; pkill -CONT -f '[m]onotonic'";
+    let mut stall = vm.shell(stall).sudo().stdin(fleetbox::Stdio::Piped).spawn().await?;
+    tokio::io::AsyncReadExt::read_u8(stall.stdout.as_mut().unwrap()).await?;
+    let input = std::sync::Mutex::new(stall.stdin.take());
+    let plan = "0s +4s clock vm --by 1h\n4s +3s pause vm\n7s +3s pause vm".parse()?;
+    let go_on = move |event: &fleetbox::PlanEvent| {
+        if matches!(event, fleetbox::PlanEvent::Healed { step, .. } if step.at.as_secs() == 7) {
+            input.lock().unwrap().take();
+        }
+    };
+    let report = vm.cluster()?.run_plan_with(&plan, go_on).await?;
+    assert!(report.outcomes[2].delay() < Duration::from_secs(20), "{report:?}");
+    assert!(stall.wait().await?.success());
+    let moved_s = lead_s(vm).await? - before_s;
+    assert!(moved_s.abs() < 3.0, "the clock is off by {moved_s} s after the plan");
+    Ok(())
+}
+
+#[fleetbox::test(with = super::shapes::small)]
+async fn a_fork_has_its_timers_although_all_python_is_killed(vm: &Vm) -> Result<()> {
+    needs!(has_guest(vm).await?, "guest");
+    vm.ssh("sudo pkill -KILL python; true").await?;
+    vm.wait(fleetbox::wait::command("systemctl is-active apt-daily.timer").succeeds()).await
+}
+
 /// How far the guest's clock is ahead of the host's, in seconds, from the quickest of several answers.
 async fn lead_s(vm: &Vm) -> Result<f64> {
     let now_s = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs_f64();
