@@ -36,7 +36,7 @@ part_switch() {
     get_test_images
     step 'clusters and their faults on the switch'
     # These share a golden machine, which is not that of the other network. The part `container` runs all on the switch.
-    local jobs='members_reach|a_network_breaks|a_nic_comes|a_cut_has|latency_is|a_capture|other_addresses|a_reset_of_the_guest'
+    local jobs='members_reach|a_network_breaks|latency_is|other_addresses|a_reset_of_the_guest'
     FLEETBOX_NETWORK=switch FLEETBOX_REQUIRE=qemu nextest switch "$SCENARIOS & test(/$jobs/)"
 }
 

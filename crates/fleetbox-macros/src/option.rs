@@ -214,13 +214,13 @@ fn fixture(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     }
     let value: LitStr = meta.value()?.parse()?;
     let wrong = |what: String| syn::Error::new(value.span(), what);
-    let volume = value::Volume::fixture(&value.value())
+    let pair = value::PathPair::fixture(&value.value())
         .map_err(|why| wrong(format!("the fixture is {why}; {}", why.hint.unwrap_or_default())))?;
-    let (host, guest) = (&volume.host, &volume.guest);
+    let (host, guest) = (&pair.host, &pair.guest);
     if host.is_empty() || !guest.starts_with('/') {
         return Err(wrong("write a fixture as \"HOST:/GUEST\"".to_owned()));
     }
-    Ok(if volume.has("modes") {
+    Ok(if pair.has("modes") {
         quote!(.fixtures([__fleetbox::Fixture::new(#host, #guest).preserve_modes()]))
     } else {
         quote!(.fixture(#host, #guest))

@@ -1,4 +1,4 @@
-//! Owns the grammar of the values that users write: times, sizes, shares, bandwidths and volumes. Environment variables, fault
+//! Owns the grammar of the values that users write: times, sizes, shares, bandwidths and pairs of paths. Environment variables, fault
 //! plans, the command's options and `#[fleetbox::test]` all use it. It must not know what a value is for, and it must
 //! import nothing but `std`, because `fleetbox-macros` compiles this file, too.
 
@@ -47,13 +47,13 @@ impl std::error::Error for Refused {}
 
 /// `HOST:GUEST`, with options after another colon.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Volume {
+pub struct PathPair {
     pub host: String,
     pub guest: String,
     options: Vec<String>,
 }
 
-impl Volume {
+impl PathPair {
     /// Docker's options that ask for nothing here: no label keeps a guest out, and no view is less consistent than asked.
     const WITHOUT_EFFECT: [&str; 7] =
         ["z", "Z", "cached", "delegated", "consistent", "nocopy", "rprivate"];
@@ -395,16 +395,16 @@ mod tests {
             ("a:b:/x:rw", false),
             ("a:b:/x:", false),
         ] {
-            let mount = Volume::mount(text).unwrap();
+            let mount = PathPair::mount(text).unwrap();
             assert_eq!(
                 (&*mount.host, &*mount.guest, mount.is_read_only()),
                 ("a:b", "/x", is_read_only)
             );
         }
-        assert!(Volume::fixture("d:/x:modes,ro").unwrap().has("modes"));
+        assert!(PathPair::fixture("d:/x:modes,ro").unwrap().has("modes"));
         for text in ["d:/x:ro,rw", "d:/x:rshared", "d:/x:RO", "type=bind,src=d,dst=/x"] {
-            assert!(Volume::mount(text).is_err(), "{text}");
+            assert!(PathPair::mount(text).is_err(), "{text}");
         }
-        assert!(Volume::fixture("d:/x:rw").is_err() && Volume::file("d:/x:0600").is_err());
+        assert!(PathPair::fixture("d:/x:rw").is_err() && PathPair::file("d:/x:0600").is_err());
     }
 }

@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args as ClapArgs, ValueHint};
 use fleetbox::Firmware;
-use fleetbox::value::{Refused, Volume};
+use fleetbox::value::{PathPair, Refused};
 
 /// The most bytes of a file that are read. The library takes less.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -42,8 +42,8 @@ pub(crate) struct Additions {
     #[arg(long, value_name = "N", value_parser = super::value::slots, help_heading = "Storage")]
     pub disk_slots: Option<u8>,
     /// Share a directory of this host with the guest, live: HOST:GUEST, or HOST:GUEST:ro; needs virtiofsd (repeatable)
-    #[arg(long, value_name = "HOST:GUEST", value_parser = Volume::mount, value_hint = ValueHint::DirPath, help_heading = "Storage")]
-    pub mount: Vec<Volume>,
+    #[arg(long, value_name = "HOST:GUEST", value_parser = PathPair::mount, value_hint = ValueHint::DirPath, help_heading = "Storage")]
+    pub mount: Vec<PathPair>,
     /// Boot through firmware and the image's boot loader [default: start the kernel directly]
     #[arg(long, value_parser = firmware(), help_heading = "Hardware")]
     pub firmware: Option<Firmware>,
@@ -125,7 +125,7 @@ fn topology(text: &str) -> Result<[u32; 3], Refused> {
 
 /// The guest's path, and the content of the host's file.
 fn file(text: &str) -> Result<(String, Vec<u8>), Refused> {
-    let Volume { host, guest, .. } = Volume::file(text)?;
+    let PathPair { host, guest, .. } = PathPair::file(text)?;
     Ok((guest, bytes_of(host.as_ref())?))
 }
 

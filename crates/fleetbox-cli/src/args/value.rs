@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use fleetbox::value::{GIB, KIB, MIB, Volume, is_variable, whole};
+use fleetbox::value::{GIB, KIB, MIB, PathPair, is_variable, whole};
 pub(super) use fleetbox::value::{Refused, jump_ms, kbit_per_s, share, time, time_or_zero};
 use fleetbox::{CPUS_MAX, DISK_GIB_MAX, Fixture, MEMORY_MIB_MAX, MEMORY_MIB_MIN, Nic};
 
@@ -89,9 +89,9 @@ pub(crate) fn directory(text: &str) -> Result<String, Refused> {
 
 /// `./site:/srv/site`, `./tools:/opt/tools:modes`.
 pub(crate) fn fixture(text: &str) -> Result<Fixture, Refused> {
-    let volume = Volume::fixture(text)?;
-    let fixture = Fixture::new(&volume.host, &volume.guest);
-    Ok(if volume.has("modes") { fixture.preserve_modes() } else { fixture })
+    let pair = PathPair::fixture(text)?;
+    let fixture = Fixture::new(&pair.host, &pair.guest);
+    Ok(if pair.has("modes") { fixture.preserve_modes() } else { fixture })
 }
 
 /// `back`, `back:bare`.

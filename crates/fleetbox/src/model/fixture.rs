@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::spec::DEFAULT_USER;
-use crate::value::Volume;
+use crate::value::PathPair;
 
 /// The maximum number of fixtures of a VM. Each is a drive, and every backend has room for this many.
 pub(crate) const FIXTURES_MAX: usize = 16;
@@ -86,11 +86,11 @@ impl<H: Into<PathBuf>, G: Into<String>> From<(H, G)> for Fixture {
 impl FromStr for Fixture {
     type Err = Error;
     fn from_str(text: &str) -> Result<Self> {
-        let volume = Volume::fixture(text).map_err(|refused| {
+        let pair = PathPair::fixture(text).map_err(|refused| {
             Error::new(ErrorKind::InvalidPath, format!("the fixture {text:?} is {refused}"))
                 .hint(refused.hint.unwrap_or_default())
         })?;
-        Ok(Self { preserve_modes: volume.has("modes"), ..Self::new(volume.host, volume.guest) })
+        Ok(Self { preserve_modes: pair.has("modes"), ..Self::new(pair.host, pair.guest) })
     }
 }
 

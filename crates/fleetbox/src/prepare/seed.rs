@@ -15,8 +15,6 @@
 
 mod additions;
 mod modules;
-#[cfg(test)]
-mod cloud_init_tests;
 
 use std::io::{Cursor, Read, Write};
 use std::net::Ipv4Addr;

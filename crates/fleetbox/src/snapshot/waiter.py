@@ -505,8 +505,8 @@ def work(line, timers, disks):
 def understudy(timers, disks):
     """Starts a shell that completes the work if both processes end early, as they do if a test kills every Python."""
     script = """read -r _ && exit
-    echo 0 >"$1"
-    for disk in $2; do echo write back >"$disk"; done
+    printf 0 >"$1"
+    for disk in $2; do printf 'write back' >"$disk"; done
     shift 2
     systemctl start --no-block "$@"
     systemctl try-restart systemd-journald

@@ -1,4 +1,4 @@
-//! Owns the tests of reading user data. `prepare/seed/cloud_init_tests.rs` holds it against cloud-init itself.
+//! Owns the tests of reading user data. `prepare/seed/additions/tests.rs` holds it against cloud-init itself.
 
 use std::io::Write;
 

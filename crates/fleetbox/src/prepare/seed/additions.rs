@@ -23,7 +23,7 @@ const ONCE: [&str; 5] =
 const EARLY_KEYS: [&str; 5] = ["random_seed", "disk_setup", "resolv_conf", "ca_certs", "rsyslog"];
 /// The most keys that a warning names.
 const NAMED_MAX: usize = 20;
-pub(super) const WATCH: &str = include_str!("watch.sh");
+const WATCH: &str = include_str!("watch.sh");
 
 /// fleetbox's own cloud-config as it fits the caller's parts, and those parts.
 pub(super) struct SeedAdditions {
@@ -254,3 +254,6 @@ fn add_settings(own: &mut Value, added: &UserData) {
         own["users"][0]["plain_text_passwd"] = json!(password);
     }
 }
+
+#[cfg(test)]
+mod tests;

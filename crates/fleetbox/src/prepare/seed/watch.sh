@@ -1,5 +1,6 @@
 # shellcheck shell=sh
 # Runs the rest of cloud-init's script, and tells each command that fails. cloud-init reports only the last one.
+# shellcheck disable=SC2317 # eval calls it.
 fleetbox_ran() {
     set -- $? "$1"
     [ "$1" = 0 ] || printf 'fleetbox: exit code %s: %s\n' "$1" "$(sed -n "$2p" "$0")" >&2

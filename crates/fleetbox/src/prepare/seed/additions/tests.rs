@@ -1,12 +1,13 @@
 //! Owns the tests that hold seeds against cloud-init's own reader, schema and examples. `./check` unpacks the distribution's
 //! package, and `CLOUD_INIT_ROOT` names another tree of that form.
 
-use std::io::Seek;
+use std::io::{Seek, Write};
 use std::path::PathBuf;
 use std::process::Command;
 
-use super::tests::spec;
 use super::*;
+use crate::prepare::seed::tests::spec;
+use crate::prepare::seed::{render, warnings};
 
 fn root() -> PathBuf {
     std::env::var_os("CLOUD_INIT_ROOT").unwrap_or("../../target/tools/cloud-init".into()).into()
@@ -100,7 +101,7 @@ fn a_tab_is_refused_only_where_cloud_init_refuses_it() {
 fn keys_that_do_not_count_are_named() {
     let said = |text| warnings(&with(text)).join("\n");
     assert!(
-        said(include_str!("../../../tests/cases/hostname.yaml"))
+        said(include_str!("../../../../tests/cases/hostname.yaml"))
             .ends_with(": fqdn, hostname, manage_etc_hosts")
     );
     assert!(
@@ -108,14 +109,14 @@ fn keys_that_do_not_count_are_named() {
             .ends_with(": chpasswd.expire, ssh_keys")
     );
     assert!(said("#cloud-config\nruncmds: []").ends_with("runcmds (did you mean runcmd?)"));
-    assert_eq!(said(include_str!("../../../tests/cases/default-user.yaml")), "");
+    assert_eq!(said(include_str!("../../../../tests/cases/default-user.yaml")), "");
 }
 
 #[test]
 fn watched_commands_do_the_same_and_each_failure_is_told() {
     let commands = "cd /\n# why\nfalse\necho $? $PWD\nif true; then\ncat <<E\n}\nE\nfi\necho a \\\n b |\ncat\nset -e\nfalse && :\necho on\n(exit 3)\necho off\n";
     for shell in ["sh", "bash"] {
-        let [plain, watched] = ["", additions::WATCH].map(|before| {
+        let [plain, watched] = ["", WATCH].map(|before| {
             let script = tempfile::NamedTempFile::new().unwrap();
             std::fs::write(&script, format!("{before}\n{commands}")).unwrap();
             Command::new(shell).arg(script.path()).output().unwrap()
