@@ -14,6 +14,7 @@ from xml.etree import ElementTree
 SKIPPED = re.compile(r"([\w:]+) skipped: (.*)")
 TOTALS = re.compile(r"^test result: \w+\. (\d+) passed; (\d+) failed", re.MULTILINE)
 SLOWEST = 5
+LAST_LINES = 15
 
 
 @dataclass
@@ -47,7 +48,7 @@ class Count:
 
 
 def lines(path: Path) -> list[str]:
-    return path.read_text().splitlines() if path.exists() else []
+    return path.read_text(errors="replace").splitlines() if path.exists() else []
 
 
 def main(results: Path, status: int) -> int:
@@ -65,6 +66,10 @@ def main(results: Path, status: int) -> int:
     for line in dict.fromkeys(lines(results / "left-out")):
         print(line)
     steps = lines(results / "failed-steps") or (["the last one above"] if status else [])
+    # The output of a step that ran beside others is far above.
+    for step in steps:
+        for line in lines(results / f"{step.split()[0]}.beside")[-LAST_LINES:]:
+            print(f"{step}: {line}")
     for what in count.failed + [f"the step {step}" for step in steps]:
         print(f"FAILED: {what}")
 

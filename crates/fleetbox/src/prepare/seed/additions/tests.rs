@@ -1,5 +1,5 @@
 //! Owns the tests that hold seeds against cloud-init's own reader, schema and examples. `./check` unpacks the distribution's
-//! package, and `CLOUD_INIT_ROOT` names another tree of that form.
+//! package.
 
 use std::io::{Seek, Write};
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use crate::prepare::seed::tests::spec;
 use crate::prepare::seed::{render, warnings};
 
 fn root() -> PathBuf {
-    std::env::var_os("CLOUD_INIT_ROOT").unwrap_or("../../target/tools/cloud-init".into()).into()
+    "../../target/tools/cloud-init".into()
 }
 
 /// What cloud-init makes of each text.
