@@ -124,35 +124,17 @@ impl Vm {
         let client = Client::new(cluster.socket());
         let session = session_of_found(paths, &record, &client)?;
         let (held, timings, detached) = (Mutex::new(None), Timings::start(), true);
-        Ok(Self {
-            inner: Arc::new(VmInner {
-                record,
-                cluster,
-                client,
-                session,
-                held,
-                timings,
-                detached,
-                progress: Mutex::default(),
-            }),
-        })
+        let progress = Mutex::default();
+        let inner = VmInner { record, cluster, client, session, held, timings, detached, progress };
+        Ok(Self { inner: Arc::new(inner) })
     }
 
     pub(crate) fn launched(launched: Launched) -> Result<Self> {
         let Launched { record, cluster, client, session, hold, timings, detached } = launched;
         let held = Mutex::new(Some(WatchedHold::new(hold, record.name.clone(), &session)?));
-        Ok(Self {
-            inner: Arc::new(VmInner {
-                record,
-                cluster,
-                client,
-                session,
-                held,
-                timings,
-                detached,
-                progress: Mutex::default(),
-            }),
-        })
+        let progress = Mutex::default();
+        let inner = VmInner { record, cluster, client, session, held, timings, detached, progress };
+        Ok(Self { inner: Arc::new(inner) })
     }
 
     /// The VM's name.

@@ -273,6 +273,7 @@ mod tests {
         let mut seen = SeenSoFar { vm: "web".to_owned(), ..SeenSoFar::default() };
         read_console(file.path(), mark, &mut seen).unwrap();
         seen.look("[  2.000000] kernel: BUG: new \x08x\x07");
+        seen.look("1798345678.000000 BUG: new \x08x\x07");
         let lines: Vec<String> = seen.findings.iter().map(ToString::to_string).collect();
         assert_eq!(lines, ["web: a bug in the kernel: BUG: new ^Hx^G"]);
     }

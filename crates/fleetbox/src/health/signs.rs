@@ -125,6 +125,11 @@ fn essence(line: &str) -> &str {
         && time.trim().bytes().all(|b| b.is_ascii_digit() || b == b'.')
     {
         rest = after.trim_start();
+    } else if let Some((time, after)) = rest.split_once(' ')
+        && time.contains('.')
+        && time.parse::<f64>().is_ok()
+    {
+        rest = after;
     }
     for tag in ["kernel: ", "systemd[1]: "] {
         if let Some((before, after)) = rest.split_once(tag)

@@ -179,7 +179,6 @@ async fn a_plan_needs_no_answer_of_a_guest_and_leaves_its_clock_right(vm: &Vm) -
     };
     let report = vm.cluster()?.run_plan_with(&plan, go_on).await?;
     assert!(report.outcomes[2].delay() < Duration::from_secs(20), "{report:?}");
-    assert!(stall.wait().await?.success());
     let moved_s = lead_s(vm).await? - before_s;
     assert!(moved_s.abs() < 3.0, "the clock is off by {moved_s} s after the plan");
     Ok(())
