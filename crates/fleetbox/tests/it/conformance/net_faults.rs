@@ -92,9 +92,10 @@ async fn is_whole_again(from: &Vm, to: &Vm) -> Result<()> {
 async fn a_cut_has_a_direction_and_isolation_spares_the_host(cluster: &Cluster) -> Result<()> {
     needs!(has_guest(&cluster[0]).await?, "guest");
     let (a, b) = pair(cluster).await?;
-    // The cut would also lose the answer if the second guest asked for the MAC address again.
-    let pin = "sudo ip neighbour replace $1 dev $3 lladdr $5 nud permanent";
-    b.ssh(&format!("set -- $(ip neighbour show {}); {pin}", a.address())).await?;
+    // The cut would also lose the answer if the second guest asked for the MAC address again. The address is pinned for each
+    // datagram, because the networkd of a new fork drops such entries when it reloads.
+    let pin = "echo ip neighbour replace $1 dev $3 lladdr $5 nud permanent";
+    let pin = b.ssh(&format!("set -- $(ip neighbour show {}); {pin}", a.address())).await?;
     let fault = cluster.cut(a.name(), b.name()).await?;
     assert_eq!(ask(a, b, 5, 20).await?.0, 0);
     // Frames in the opposite direction still arrive.
@@ -105,10 +106,10 @@ async fn a_cut_has_a_direction_and_isolation_spares_the_host(cluster: &Cluster) 
         async move { a.ssh(heard).await }
     });
     let say = format!(
-        "for n in $(seq 600); do echo -n word > /dev/udp/{}/9009; sleep 0.2; done",
+        "for n in $(seq 600); do {pin}; echo -n word > /dev/udp/{}/9009; sleep 0.2; done",
         a.address()
     );
-    let mut says = b.shell(format!("bash -c '{say}'"));
+    let mut says = b.shell(format!("sudo bash -c '{say}'"));
     let heard = tokio::select! {
         heard = hears => heard,
         said = says.run() => panic!("no datagram arrived: {said:?}"),
