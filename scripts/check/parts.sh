@@ -45,8 +45,10 @@ part_hardened() {
     build_image debian-13-hardened debian-13 \
         --include sudo-rs,rust-coreutils,nftables,locales,selinux-policy-default,selinux-utils,policycoreutils
     "$fleetbox" image build --file crates/fleetbox/tests/it/conformance/hardened.image --as hardened --memory 1G
+    # What these promise does not depend on the guest's programs or rules.
+    local plain='outlast_a_stall|a_failure_carries|bad_paths_are|told_apart|streams_flow|stays_in_its_place'
     CONFORMANCE_IMAGE=hardened FLEETBOX_REQUIRE=qemu \
-        nextest hardened "$SCENARIOS & test(/::(hardened|commands|files)::/)" --run-ignored all
+        nextest hardened "$SCENARIOS & test(/::(hardened|commands|files)::/) - test(/$plain/)" --run-ignored all
 }
 
 part_macos() {
