@@ -27,7 +27,9 @@ def note_in_fstab(label, path):
         return b"".join(b"\\%03o" % byte if byte in odd else bytes([byte]) for byte in text)
 
     device = b"LABEL=" + os.fsencode(label)
-    fields = [device, word(os.fsencode(path)), b"ext4", os.fsencode(OPTIONS), b"0", b"0"]
+    # On a starved host udev needs more than systemd's 90 s to find the drive, and the boot would end in an emergency shell.
+    options = OPTIONS + ",x-systemd.device-timeout=15min,x-systemd.mount-timeout=15min"
+    fields = [device, word(os.fsencode(path)), b"ext4", os.fsencode(options), b"0", b"0"]
     with open("/etc/fstab", "ab+") as file:
         file.seek(0)
         text = file.read()

@@ -67,9 +67,14 @@ const BOOT_ARGS: [&str; 6] = [
     "systemd.mask=e2scrub_reap.service",
 ];
 
-/// Additional kernel arguments of an emulated guest. An emulated processor does not speculate, so protecting the
-/// guest's processes from each other's speculation only costs time. On a real processor the protection stays on.
-const EMULATED_BOOT_ARGS: [&str; 1] = ["mitigations=off"];
+/// Additional kernel arguments of an emulated guest.
+const EMULATED_BOOT_ARGS: [&str; 2] = [
+    // On a starved host udev needs more than 90 s to find the devices of fstab. systemd reads this from version 254 on.
+    "systemd.default_device_timeout_sec=5min",
+    // An emulated processor does not speculate, so protecting the guest's processes from each other's speculation only
+    // costs time.
+    "mitigations=off",
+];
 
 /// Additional kernel arguments of an emulated x86 guest.
 const EMULATED_X86_BOOT_ARGS: [&str; 2] = [

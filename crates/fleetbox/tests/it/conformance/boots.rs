@@ -70,6 +70,9 @@ impl Before {
         if has_guest(vm).await? {
             is_read_only(vm).await?;
             assert_eq!(vm.ssh("grep -c ^LABEL=fleetbox /etc/fstab").await?, "5");
+            let drive =
+                "systemctl show --value -p JobRunningTimeoutUSec /dev/disk/by-label/fleetbox-0";
+            assert_eq!(vm.ssh(drive).await?, "15min", "a slow udev would end the boot");
             let arguments = vm.ssh("cat /proc/cmdline").await?;
             assert!(arguments.contains("fleetbox.mark=new"), "not the default kernel: {arguments}");
             assert_eq!(vm.ssh("sudo journalctl -q -t boots -o cat").await?, "noted");
