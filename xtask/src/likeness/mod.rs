@@ -10,9 +10,10 @@ use serde::Deserialize;
 use crate::failure::{Failure, Outcome};
 use crate::process::{self, say};
 
-/// The rows are facts from the recipe of Debian's cloud team (`debian-cloud-images`, variant `genericcloud`).
+/// The rows of Debian 12 and 13 are facts from the recipe of Debian's cloud team (`debian-cloud-images`, variant
+/// `genericcloud`). The others have only the traits of their models that fleetbox depends on.
 const ROWS: &str = include_str!("rows.json");
-const BUILD: &str = include_str!("build.sh");
+const BUILD: &str = concat!(include_str!("traits.sh"), include_str!("build.sh"));
 
 /// The facts about one published image.
 #[derive(Debug, Deserialize)]
@@ -26,11 +27,15 @@ struct Row {
     esp_options: String,
     /// The target of the link `/etc/resolv.conf`.
     resolv_conf: String,
+    /// `one-root` or `separate-boot`, on ext4 with GRUB; or `bls`, on btrfs and for UEFI alone.
+    layout: String,
+    /// Names from `traits.sh`.
+    traits: String,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The alias of the published image: debian-12 or debian-13
+    /// debian-11, debian-12, debian-13, debian-sid, fedora-like or ubuntu-like
     name: String,
     /// The Debian mirror to take packages from
     #[arg(long, value_name = "URL", default_value = "http://deb.debian.org/debian")]
@@ -55,11 +60,13 @@ pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
         ("ROOT_OPTIONS", &row.root_options),
         ("ESP_OPTIONS", &row.esp_options),
         ("RESOLV_CONF", &row.resolv_conf),
+        ("LAYOUT", &row.layout),
+        ("TRAITS", &row.traits),
         ("MIRROR", &args.mirror),
     ]);
     if !build.status().map_err(Failure::by("cannot run unshare"))?.success() {
         return Err(Failure::new(format!("cannot build the likeness of {}", args.name)).hint(
-            "it needs: apt-get install mmdebstrap fdisk e2fsprogs dosfstools mtools qemu-utils",
+            "it needs: apt-get install mmdebstrap fdisk e2fsprogs btrfs-progs dosfstools mtools qemu-utils",
         ));
     }
     let image = dir.join(format!("{}.qcow2", args.name));

@@ -1,0 +1,58 @@
+# shellcheck shell=bash
+# The traits that a row of rows.json may name. build.sh runs them in that order, on the installed system in `root`.
+
+trait_compressed() { export compress=1; }
+
+trait_networkd() { chroot root systemctl enable systemd-networkd.service systemd-resolved.service; }
+
+# Debian 11: a NIC that ifupdown does not know when it appears gets DHCP.
+trait_ifupdown() {
+    printf 'source-directory /%s/network/interfaces.d\n' etc run | put /etc/network/interfaces
+    echo 'ACTION=="add", SUBSYSTEM=="net", KERNEL=="e*", RUN+="/bin/sh /etc/network/fallback"' | put /etc/udev/rules.d/75-dhcp.rules
+    put /etc/network/fallback <<'END'
+ifquery "$INTERFACE" && exit
+printf '%s\n' "auto $INTERFACE" "allow-hotplug $INTERFACE" "iface $INTERFACE inet dhcp" |
+    install -D /dev/stdin "/run/network/interfaces.d/$INTERFACE"
+systemctl start --no-block "ifup@$INTERFACE"
+END
+}
+
+# Ubuntu from 22.10 on.
+trait_ssh_socket() {
+    chroot root systemctl disable ssh.service
+    chroot root systemctl enable ssh.socket
+}
+
+# Ubuntu's procps.
+trait_quiet_console() { echo 'kernel.printk = 4 4 1 7' | put /etc/sysctl.d/10-console-messages.conf; }
+
+# Fedora, Rocky and Alma: cloud-init's class for them writes the host name and /etc/hosts in its own way.
+trait_network_manager() {
+    put /etc/cloud/cloud.cfg.d/02_fedora.cfg <<END
+system_info: {distro: fedora, network: {renderers: [network-manager], activators: [network-manager]}}
+END
+    sed -i 's/^Before=sysinit.target/After=NetworkManager-wait-online.service/' root/usr/lib/systemd/system/cloud-init-network.service
+}
+
+# Debian's policy is not made for cloud-init, so it is permissive. This must be the last trait, because it labels all files.
+trait_selinux() {
+    export kernel_arguments='security=selinux audit=0'
+    rm -f root/.autorelabel
+    chroot root setfiles -F -e /proc -e /dev /etc/selinux/default/contexts/files/file_contexts /
+}
+
+# openSUSE.
+trait_moved_sshd() {
+    mkdir -p root/usr/libexec/ssh
+    mv root/usr/lib{/openssh,exec/ssh}/sshd-session
+    echo 'SshdSessionPath /usr/libexec/ssh/sshd-session' | put /etc/ssh/sshd_config.d/session.conf
+}
+
+# Arch, whose pacman-init.service stands between the two.
+trait_sshd_after_time_sync() {
+    printf '[Unit]\nAfter=time-sync.target\n' | put /etc/systemd/system/ssh.service.d/time.conf
+    chroot root systemctl enable systemd-time-wait-sync.service
+}
+
+# Debian's cloud kernel for arm64.
+trait_no_power_button() { echo 'blacklist button' | put /etc/modprobe.d/button.conf; }
