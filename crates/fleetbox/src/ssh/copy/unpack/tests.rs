@@ -393,3 +393,25 @@ fn a_single_file_is_kept_whole_or_not_at_all() {
     assert_eq!(fs::read_dir(place.dst()).unwrap().count(), 1);
     place.untouched();
 }
+
+#[test]
+fn names_that_the_host_takes_for_one_are_told() {
+    /// Lets the second name lead to the first file, as a file system does that ignores case.
+    struct CaseFolding(PathBuf);
+
+    impl Read for CaseFolding {
+        fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+            drop(fs::hard_link(self.0.join("xt_MARK.h"), self.0.join("xt_mark.h")));
+            Ok(0)
+        }
+    }
+
+    let place = Place::new();
+    let stream =
+        Hostile::default().file("xt_MARK.h", "upper").file("xt_mark.h", "lower").stream("d");
+    let (first, second) = stream.split_at(2 + 1024);
+    let stream = first.chain(CaseFolding(place.dst())).chain(second);
+    let failure = unpack(stream, &place.dst(), None, CopyLimits::default()).unwrap_err();
+    assert!(failure.into_error("copy").report().contains("\"xt_mark.h\" would replace another"));
+    assert_eq!(place.read("xt_MARK.h"), "upper");
+}

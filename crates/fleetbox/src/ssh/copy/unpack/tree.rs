@@ -4,6 +4,7 @@
 use std::collections::HashSet;
 use std::ffi::OsStr;
 use std::fs::File;
+use std::hash::BuildHasher;
 use std::io::Read;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
@@ -34,6 +35,8 @@ pub(super) struct DestinationTree {
     current: OwnedFd,
     /// The files of this copy. `None` if this copy has made the root, which then has no other files.
     ours: Option<HashSet<(i128, u64)>>,
+    /// The hashes of the paths of this copy's files and links, as the guest spells them.
+    spelled: HashSet<u64>,
 }
 
 /// A directory on the way to the open one. Its attributes are set when the copy leaves it, because its mode may forbid
@@ -56,7 +59,16 @@ impl DestinationTree {
         let current = rustix::io::fcntl_dupfd_cloexec(&root, 0)
             .map_err(|e| UnpackFailure::Write { path: path.clone(), source: e.into() })?;
         let ours = (!made).then(HashSet::new);
-        Ok(Self { path, root, made, root_attributes: None, levels: Vec::new(), current, ours })
+        Ok(Self {
+            path,
+            root,
+            made,
+            root_attributes: None,
+            levels: Vec::new(),
+            current,
+            ours,
+            spelled: HashSet::new(),
+        })
     }
 
     pub(super) fn add<R: Read>(
@@ -205,16 +217,28 @@ impl DestinationTree {
 
     /// Makes a new file or link called `name`, and first removes an existing one of this name.
     fn replace<T>(
-        &self,
+        &mut self,
         name: &[u8],
         make: impl Fn(&OwnedFd) -> Result<T, Errno>,
     ) -> UnpackResult<T> {
+        let is_new = self.spelled.insert(self.spelled.hasher().hash_one(self.path(name)));
         let made = match make(&self.current) {
+            Err(Errno::EXIST) if is_new && self.is_own_file(name) => {
+                let rule = "would replace another one of the copy, because the host's file system ignores letter case";
+                return Err(self.refused(name, rule));
+            }
             Err(Errno::EXIST) => fs::unlinkat(&self.current, name, AtFlags::empty())
                 .and_then(|()| make(&self.current)),
             made => made,
         };
         made.map_err(|e| self.failed(name, e))
+    }
+
+    fn is_own_file(&self, name: &[u8]) -> bool {
+        fs::statat(&self.current, name, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|stat| {
+            !fs::FileType::from_raw_mode(stat.st_mode).is_dir()
+                && self.ours.as_ref().is_none_or(|ours| ours.contains(&identity(&stat)))
+        })
     }
 
     /// Opens the directory with these components, and leaves those that are not on its path.
@@ -276,13 +300,17 @@ impl DestinationTree {
     /// Describes an error. If a component that should be a directory is a link or a file, the kernel returns `ENOTDIR`
     /// or `ELOOP`.
     fn failed(&self, name: &[u8], errno: Errno) -> UnpackFailure {
-        let path = self.path(name);
         let rule = match errno {
             Errno::NOTDIR | Errno::LOOP => "leads through something that is not a directory",
             Errno::ISDIR => "would replace a directory",
             Errno::NOENT => "lies in a directory that the copy does not have",
-            _ => return UnpackFailure::Write { path, source: errno.into() },
+            _ => return UnpackFailure::Write { path: self.path(name), source: errno.into() },
         };
+        self.refused(name, rule)
+    }
+
+    fn refused(&self, name: &[u8], rule: &'static str) -> UnpackFailure {
+        let path = self.path(name);
         let entry = path.strip_prefix(&self.path).unwrap_or(&path);
         UnpackFailure::Refused { entry: entry.as_os_str().as_bytes().to_vec(), rule }
     }
