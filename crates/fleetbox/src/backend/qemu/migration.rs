@@ -14,6 +14,7 @@ use tokio::sync::broadcast::error::RecvError;
 
 use super::qmp::{Qmp, QmpEvent};
 use crate::backend::monitor::within;
+use crate::model::machine::Accel;
 use crate::sys::nofollow;
 use crate::waits;
 
@@ -26,7 +27,11 @@ const BYTES_PER_S_MAX: u64 = 1 << 40;
 
 /// Copies the running machine of `source` into `receiver`, which waits for a machine. Returns when the machine stands
 /// still and is copied completely, with the time at which it stopped, if it ran before.
-pub(super) async fn copy(source: &Qmp, receiver: &Qmp) -> io::Result<Option<Instant>> {
+pub(super) async fn copy(
+    source: &Qmp,
+    receiver: &Qmp,
+    accel: Accel,
+) -> io::Result<Option<Instant>> {
     let (to, from) = UnixStream::pair()?;
     let mut incoming = tell_events(receiver).await?;
     transfer(receiver, "migrate-incoming", from.as_fd()).await?;
@@ -37,6 +42,11 @@ pub(super) async fn copy(source: &Qmp, receiver: &Qmp) -> io::Result<Option<Inst
     let parameters = json!({ "max-bandwidth": BYTES_PER_S_MAX, "downtime-limit": still_ms });
     source.execute_with("migrate-set-parameters", &parameters).await?;
     let mut still = None;
+    // QEMU's tracking of written pages under HVF aborts up to 11.0.0, and misses parts of pages afterwards
+    // (`hvf_handle_exception`).
+    if accel == Accel::Hvf {
+        source.execute("stop").await?;
+    }
     transfer(source, "migrate", to.as_fd()).await?;
     // From here on only the two QEMUs have the sockets, so that each notices when the other exits.
     drop((to, from));
@@ -182,4 +192,42 @@ pub(super) async fn end_disk_copy(
     };
     let_go(qmp).await?;
     outcome
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+    use tokio::sync::mpsc;
+
+    use super::*;
+
+    /// A QEMU that completes each migration at once, and the commands that it gets.
+    async fn recorded() -> (Qmp, std::sync::mpsc::Receiver<String>) {
+        let (ours, theirs) = tokio::net::UnixStream::pair().unwrap();
+        let (record, commands) = std::sync::mpsc::channel();
+        tokio::spawn(async move {
+            let mut lines = BufReader::new(theirs).lines();
+            lines.get_mut().write_all(b"{\"QMP\": {}}\n").await.unwrap();
+            while let Ok(Some(line)) = lines.next_line().await {
+                let asked: Value = serde_json::from_str(&line).unwrap();
+                drop(record.send(asked["execute"].as_str().unwrap().to_owned()));
+                let mut said = format!("{}\n", json!({ "return": {}, "id": asked["id"] }));
+                if asked["arguments"]["uri"].is_string() {
+                    said += "{\"event\": \"MIGRATION\", \"data\": {\"status\": \"completed\"}}\n";
+                }
+                lines.get_mut().write_all(said.as_bytes()).await.unwrap();
+            }
+        });
+        (Qmp::connect(ours, mpsc::unbounded_channel().0).await.unwrap(), commands)
+    }
+
+    #[tokio::test]
+    async fn no_running_guest_is_migrated_under_hvf() {
+        for (accel, expected) in [(Accel::Hvf, "stop migrate"), (Accel::Kvm, "migrate")] {
+            let ((source, commands), (receiver, _)) = (recorded().await, recorded().await);
+            copy(&source, &receiver, accel).await.unwrap();
+            let commands = commands.try_iter().filter(|name| name == "stop" || name == "migrate");
+            assert_eq!(commands.collect::<Vec<_>>().join(" "), expected);
+        }
+    }
 }

@@ -134,7 +134,7 @@ async fn run(
     together: &SaveBarrier,
 ) -> io::Result<SaveOutcome> {
     let (source, mut events) = (&machine.qmp, machine.qmp.events());
-    let still = migration::copy(source, &receiver.qmp).await?;
+    let still = migration::copy(source, &receiver.qmp, machine.plan.accel).await?;
     // A machine whose state was sent has released its disk. QEMU 10 can take the disk back while the machine stands
     // still. Older versions cannot, so the disk is copied completely before the machine runs on.
     let active = match source.execute_with("blockdev-set-active", &json!({ "active": true })).await
