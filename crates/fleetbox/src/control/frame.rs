@@ -18,6 +18,7 @@ pub(crate) struct Frames {
     socket: UnixStream,
     buffer: Vec<u8>,
     fd: Option<OwnedFd>,
+    peer_pid: Option<u32>,
 }
 
 impl AsFd for Frames {
@@ -28,7 +29,9 @@ impl AsFd for Frames {
 
 impl Frames {
     pub(crate) fn new(socket: UnixStream) -> Self {
-        Self { socket, buffer: Vec::new(), fd: None }
+        // macOS tells it only until the peer closes, which a holder does with its reply.
+        let pid = socket.peer_cred().ok().and_then(|peer| u32::try_from(peer.pid()?).ok());
+        Self { socket, buffer: Vec::new(), fd: None, peer_pid: pid.filter(|pid| *pid > 0) }
     }
 
     /// Moves the connection to the current runtime.
@@ -44,8 +47,7 @@ impl Frames {
 
     /// The pid of the process that made the peer's end, as this process sees it.
     pub(crate) fn peer_pid(&self) -> Option<u32> {
-        let pid = self.socket.peer_cred().ok()?.pid()?;
-        u32::try_from(pid).ok().filter(|pid| *pid > 0)
+        self.peer_pid
     }
 
     /// A duplicate of the socket's descriptor.

@@ -47,15 +47,30 @@ pub(crate) fn ignore_sigpipe() {
 
 /// Waits until the child has exited, and reaps it.
 pub(crate) fn await_child(child: Pid) {
-    while let Err(rustix::io::Errno::INTR) = waitid(WaitId::Pid(child), WaitIdOptions::EXITED) {}
+    await_exit(child, WaitIdOptions::empty());
+}
+
+/// macOS reports a stopped child whether it is asked to or not (xnu's `kern_exit.c`). So all systems are asked to.
+#[expect(clippy::disallowed_methods, reason = "a warden has no runtime")]
+fn await_exit(child: Pid, options: WaitIdOptions) {
+    let wait = |options| waitid(WaitId::Pid(child), options | WaitIdOptions::STOPPED);
+    let mut backoff = crate::waits::READY_POLL;
+    loop {
+        match wait(options | WaitIdOptions::EXITED) {
+            Err(rustix::io::Errno::INTR) => {}
+            // With `NOWAIT` the same stop is reported until the child goes on.
+            Ok(Some(status)) if status.stopped() || status.continued() => {
+                std::thread::sleep(backoff.step());
+            }
+            _ => return,
+        }
+    }
 }
 
 /// Waits until the child has exited, and then kills all processes of the group that it led. The child is reaped last: as
 /// long as it is not, no other group can have its number.
 pub(crate) fn await_leader(child: Pid) {
-    while let Err(rustix::io::Errno::INTR) =
-        waitid(WaitId::Pid(child), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT)
-    {}
+    await_exit(child, WaitIdOptions::NOWAIT);
     // The group may be empty.
     let _ = kill_process_group(child, Signal::KILL);
     await_child(child);
@@ -68,6 +83,9 @@ pub(crate) fn ended_child() -> Option<Pid> {
     let options = libc::WEXITED | libc::WNOHANG | libc::WNOWAIT;
     // SAFETY: the pointer is to a live local.
     if unsafe { libc::waitid(libc::P_ALL, 0, &raw mut info, options) } != 0 {
+        return None;
+    }
+    if matches!(info.si_code, libc::CLD_STOPPED | libc::CLD_CONTINUED) {
         return None;
     }
     // SAFETY: waitid filled in the fields for an exited child, or left si_pid zero.
@@ -91,5 +109,16 @@ mod tests {
         let mut leader = leader.spawn().unwrap();
         await_leader(Pid::from_child(&leader));
         assert_eq!(leader.stdout.take().unwrap().read(&mut [0]).unwrap(), 0);
+    }
+
+    #[test]
+    #[expect(clippy::zombie_processes, reason = "`await_leader` reaps the child")]
+    fn a_leader_that_is_stopped_has_not_ended() {
+        let script = "while sleep 0.2; do kill -s CONT $$; done & kill -s STOP $$; echo on";
+        let mut leader = Command::new("sh");
+        let mut leader =
+            leader.args(["-c", script]).stdout(Stdio::piped()).process_group(0).spawn().unwrap();
+        await_leader(Pid::from_child(&leader));
+        assert_eq!(io::read_to_string(leader.stdout.take().unwrap()).unwrap(), "on\n");
     }
 }
