@@ -1,5 +1,6 @@
 //! Owns unpacking kernels for Arm, which cannot unpack themselves without a firmware: gzip files, and EFI zboot images
-//! (the kernel's `drivers/firmware/efi/libstub/zboot-header.S`). It must not judge the kernel inside.
+//! (the kernel's `drivers/firmware/efi/libstub/zboot-header.S`), also inside an EFI stub. It must not judge the kernel
+//! inside.
 
 use std::io::Read;
 
@@ -7,6 +8,9 @@ use super::KERNEL_BYTES_MAX;
 
 /// The kernel inside the file, or the file itself if it is not packed. The error reads on after "a kernel that".
 pub(super) fn unpacked(file: Vec<u8>) -> Result<Vec<u8>, String> {
+    // Ubuntu's stub only adds device trees. One with an initrd is more than a kernel.
+    let inner = section(&file, *b".linux\0\0").filter(|_| section(&file, *b".initrd\0").is_none());
+    let file = inner.map(<[u8]>::to_vec).unwrap_or(file);
     let (method, payload) = if file.starts_with(&[0x1f, 0x8b]) {
         (&b"gzip"[..], &file[..])
     } else if file.starts_with(b"MZ") && file.get(4..8) == Some(b"zimg") {
@@ -36,6 +40,21 @@ pub(super) fn by_magic(bytes: &[u8]) -> Option<Vec<u8>> {
         }
         _ => None,
     }
+}
+
+/// The content of a section of a PE file (Microsoft's "PE Format").
+fn section(file: &[u8], name: [u8; 8]) -> Option<&[u8]> {
+    let number =
+        |of: &[u8], at: usize| Some(u32::from_le_bytes(*of.get(at..)?.first_chunk()?) as usize);
+    let header = file.get(number(file, 0x3c)?..)?;
+    if !file.starts_with(b"MZ") || !header.starts_with(b"PE\0\0") {
+        return None;
+    }
+    let (count, optional_bytes) = (number(header, 6)? & 0xffff, number(header, 20)? & 0xffff);
+    let mut rows = header.get(24 + optional_bytes..)?.chunks_exact(40).take(count);
+    let row = rows.find(|row| row.starts_with(&name))?;
+    // Its size in the file is rounded up, and that in memory may have room for the kernel's variables.
+    file.get(number(row, 20)?..)?.get(..number(row, 8)?.min(number(row, 16)?))
 }
 
 /// The name of a zboot image's compression, and its packed kernel.
@@ -83,5 +102,19 @@ mod tests {
         assert_eq!(why(image("gzip", &[0; 100])[..100].to_vec()), "is cut off");
         let bomb = zstd::encode_all(std::io::repeat(0).take(KERNEL_BYTES_MAX + 1), 1).unwrap();
         assert_eq!(why(image("zstd", &bomb)), "does not unpack");
+    }
+
+    #[test]
+    fn a_kernel_is_taken_out_of_a_stub_that_binutils_has_made() {
+        let (dir, zstd) = (tempfile::tempdir().unwrap(), zstd::encode_all(KERNEL, 1).unwrap());
+        std::fs::write(dir.path().join("kernel"), image("zstd", &zstd)).unwrap();
+        let wrap = "objcopy -I binary -O pei-x86-64 --add-section .linux=kernel kernel stub";
+        let made = std::process::Command::new("sh").args(["-c", wrap]).current_dir(&dir).output();
+        if !made.unwrap().status.success() {
+            return crate::skip::skipped("there is no objcopy that writes PE files");
+        }
+        let stub = std::fs::read(dir.path().join("stub")).unwrap();
+        assert_eq!(unpacked(stub[..400].to_vec()).unwrap(), stub[..400]);
+        assert_eq!(unpacked(stub).unwrap(), KERNEL);
     }
 }
