@@ -11,10 +11,6 @@ import errno, fcntl, glob, json, os, re, signal, socket, struct, subprocess, sys
 
 ETHERTYPE = 0x88B5
 RNDADDENTROPY, RNDRESEEDCRNG = 0x40085203, 0x5207  # random(4)
-SSHD_SESSIONS = [
-    "/usr/lib/openssh/sshd-session", "/usr/libexec/openssh/sshd-session",
-    "/usr/lib/ssh/sshd-session", "/usr/libexec/sshd-session",
-]
 TIMER_STAMPS = "/var/lib/systemd/timers/stamp-*"
 RANDOM_SEED = "/var/lib/systemd/random-seed"
 FREEZER = "/sys/fs/cgroup/user.slice/cgroup.freeze"
@@ -35,7 +31,7 @@ def read(path):
 
 
 def write(path, text, mode=None):
-    """Replaces the file as a whole, and keeps its owner and mode."""
+    """Replaces the file as a whole, and keeps its owner, mode and SELinux label."""
     new = path + ".fleetbox"
     try:
         old = os.stat(path)
@@ -46,6 +42,8 @@ def write(path, text, mode=None):
     if old is not None:
         os.chown(new, old.st_uid, old.st_gid)
         os.chmod(new, old.st_mode & 0o7777)
+        if os.path.exists("/sys/fs/selinux/enforce"):
+            os.setxattr(new, "security.selinux", os.getxattr(path, "security.selinux"))
     if mode is not None:
         os.chmod(new, mode)
     os.rename(new, path)
@@ -130,6 +128,26 @@ def entropy(ask):
                 raise
 
 
+def sshd_signal():
+    """The signal after which connections get new host keys, if one is needed."""
+    if SSHD is None:
+        return None
+    # Up to OpenSSH 9.7 each connection reads the keys from the files. Since then, and since sshd knows this option, it gets
+    # them from the daemon.
+    with open("/proc/%d/exe" % SSHD, "rb") as program:
+        if b"sshdsessionpath" not in program.read().lower():
+            return None
+
+    def sockets_of(pid):
+        links = set()
+        for path in glob.glob("/proc/%d/fd/*" % pid):
+            attempt((lambda: links.add(os.readlink(path)),))
+        return {link for link in links if link.startswith("socket:")}
+
+    # A daemon whose sockets are systemd's may lose them when it restarts. systemd starts another for the next connection.
+    return signal.SIGTERM if sockets_of(SSHD) & sockets_of(1) else signal.SIGHUP
+
+
 def host_key(ask):
     kind = "ecdsa" if ask["host_key_public"].startswith("ecdsa-") else "ed25519"
     path = "/etc/ssh/ssh_host_%s_key" % kind
@@ -137,18 +155,20 @@ def host_key(ask):
         return
     write(path, ask["host_key_private"], 0o600)
     write(path + ".pub", ask["host_key_public"] + "\n", 0o644)
-    # Up to OpenSSH 9.7 each connection reads the keys from the files. Since then it gets them from the daemon.
-    if SSHD is None or not any(map(os.path.exists, SSHD_SESSIONS)):
+    if SSHD_SIGNAL is None:
         return
     # This file belongs to the address space, and is empty after an exec.
     with open("/proc/%d/maps" % SSHD, "rb", buffering=0) as before:
-        os.kill(SSHD, signal.SIGHUP)
+        os.kill(SSHD, SSHD_SIGNAL)
         # Until the daemon has restarted, a connection might still see the old key.
         deadline = time.monotonic() + SSHD_S
-        while os.pread(before.fileno(), 1, 0):
-            if time.monotonic() > deadline:
-                raise OSError("sshd does not restart")
-            time.sleep(0.001)
+        try:
+            while os.pread(before.fileno(), 1, 0):
+                if time.monotonic() > deadline:
+                    raise OSError("sshd does not restart")
+                time.sleep(0.001)
+        except ProcessLookupError:
+            pass
 
 
 def hostname(ask):
@@ -158,7 +178,14 @@ def hostname(ask):
     lines = read("/etc/hosts").splitlines(True)
     names, mark = "%s %s" % (ask["fqdn"], ask["hostname"]), "# this machine\n"
     own = " ".join((ask["named_address"], names, mark)) if "named_address" in ask else "127.0.1.1 %s\n" % names
-    write("/etc/hosts", "".join(own if l.split()[:1] == ["127.0.1.1"] or l.endswith(mark) else l for l in lines))
+
+    def is_own(line):
+        # cloud-init's class for the distribution chooses the address. 127.0.0.1 has other lines, too.
+        words = line.split() or [""]
+        domain = ask["fqdn"][len(ask["hostname"]):]
+        return words[0] == "127.0.1.1" or words == ["127.0.0.1", words[-1] + domain, words[-1]] or line.endswith(mark)
+
+    write("/etc/hosts", "".join(own if is_own(l) else l for l in lines))
 
 
 def machine_id(ask):
@@ -193,8 +220,16 @@ def has_address6(address):
 
 
 def network(ask):
-    for nic in ask["nics"]:
-        change_interface(nic)
+    devices = [device for device in map(change_interface, ask["nics"]) if device]
+    # NetworkManager never reads a profile again by itself, and may bring the old address back at any time.
+    if devices and HAS_NETWORK_MANAGER:
+        quietly("nmcli", "connection", "reload")
+        for device in devices:
+            quietly("nmcli", "device", "reapply", device)
+    # networkd lets go of an interface whose MAC address its file no longer matches, and removes its routes.
+    if any(path.endswith(".network") and re.search(r"^\s*MACAddress\s*=", read(path), re.M) for path in changed_configuration):
+        reload_network()
+        changed_configuration.clear()
 
 
 def change_interface(nic):
@@ -240,6 +275,7 @@ def change_interface(nic):
         if new != text:
             write(path, new)
             changed_configuration.append(path)
+    return device
 
 
 # Closes the connections whose other ends do not exist any more (sock_diag(7)).
@@ -555,6 +591,8 @@ def guard(line, timers, disks):
 os.umask(0o022)
 INTERFACE = interface(MAC)
 SSHD = process("sshd", "[listener]")
+SSHD_SIGNAL = sshd_signal()
+HAS_NETWORK_MANAGER = os.path.isdir("/run/NetworkManager") and process("NetworkManager")
 line = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(ETHERTYPE))
 line.bind((INTERFACE, ETHERTYPE))
 line.settimeout(PATIENCE_S)
