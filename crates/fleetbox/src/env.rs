@@ -78,6 +78,8 @@ const EGRESS: &str = "FLEETBOX_EGRESS";
 const ASLR: &str = "FLEETBOX_ASLR";
 /// Lets guests cache the files of live mounts, unless it is empty, `0` or `false`.
 const MOUNT_CACHE: &str = "FLEETBOX_MOUNT_CACHE";
+/// Gives a switch the datagram sockets of macOS, unless it is empty, `0` or `false`.
+const DATAGRAM_PORTS: &str = "FLEETBOX_DATAGRAM_PORTS";
 /// The one-time token that the process which starts a holder passes to it.
 pub(crate) const HOLDER_TOKEN: &str = "FLEETBOX_HOLDER_TOKEN";
 /// The directories of programs, separated by colons.
@@ -120,6 +122,11 @@ pub(crate) fn without_aslr() -> bool {
 /// Whether guests may cache the files of live mounts.
 pub(crate) fn mount_cache() -> bool {
     is_on(MOUNT_CACHE)
+}
+
+/// Whether a switch has the sockets of macOS on any host.
+pub(crate) fn datagram_ports() -> bool {
+    is_on(DATAGRAM_PORTS)
 }
 
 /// Whether monitors may leave core files.
@@ -177,7 +184,8 @@ pub(crate) fn keep_failed() -> Result<bool> {
 /// test's executable, the settings of monitors, and the proxy through which guests may have to go. A holder outlives that
 /// process and needs no other secrets, so it gets no others.
 pub(crate) fn for_holder() -> Vec<(String, OsString)> {
-    const PASSED: [&str; 18] = [
+    const PASSED: [&str; 21] = [
+        DATAGRAM_PORTS,
         MOUNT_CACHE,
         ASLR,
         LLVM_PROFILE_FILE,
@@ -186,6 +194,8 @@ pub(crate) fn for_holder() -> Vec<(String, OsString)> {
         "SUDO_UID",
         "SUDO_GID",
         "LD_LIBRARY_PATH",
+        "DYLD_LIBRARY_PATH",
+        "DYLD_FALLBACK_LIBRARY_PATH",
         SEARCH_PATH,
         TEMPORARY_DIR,
         MONITOR_CORE,
@@ -201,7 +211,8 @@ pub(crate) fn for_holder() -> Vec<(String, OsString)> {
 }
 
 /// The settings whose values may appear in reports. Any other variable may be a secret.
-const TOLD: [&str; 26] = [
+const TOLD: [&str; 27] = [
+    DATAGRAM_PORTS,
     MOUNT_CACHE,
     ASLR,
     EGRESS,

@@ -57,7 +57,7 @@
 //! | `disk_faults` | no | yes | yes | [`Vm::disk`] |
 //! | `unplug` | no | yes | no | [`Vm::unplug`] |
 //! | `hot_plug` | no | yes | no | [`Vm::attach_nic`], [`Vm::detach_nic`] |
-//! | `disk_loss` | no | yes | yes | losing what was not flushed at a power cut, by [`VmBuilder::durable`] |
+//! | `disk_loss` | no | yes | no | losing what was not flushed at a power cut, by [`VmBuilder::durable`] |
 //! | `snapshot` | yes | yes | yes | [`Vm::snapshot`], [`VmBuilder::warm`] |
 //! | `disks` | no | yes | no | [`VmBuilder::disk`], [`Vm::attach_disk`], [`Vm::grow_disk_gib`] |
 //! | `hardware` | no | yes | no | [`VmBuilder::tpm`], Secure Boot, [`VmBuilder::cpu_model`] and the like |
@@ -79,6 +79,7 @@
 //! | `FLEETBOX_NETWORK` | the kernel's, where it can be had | `kernel` or `switch`: what carries the frames of clusters |
 //! | `FLEETBOX_EGRESS` | `allow` | `deny` gives no way out to new machines that have no [`Egress`] of their own |
 //! | `FLEETBOX_ASLR` | on | `off` boots emulated guests without address space randomization, which is faster |
+//! | `FLEETBOX_DATAGRAM_PORTS` | off | gives a switch the sockets of macOS, to test them on Linux |
 //! | `FLEETBOX_MOUNT_CACHE` | off | lets guests cache live mounts |
 //! | `FLEETBOX_NAMESPACES` | on, where the host allows them | `off` runs holders and monitors without namespaces, which confines monitors less |
 //! | `FLEETBOX_QEMU` | the one on `PATH`, else `/usr/libexec/qemu-kvm` | the QEMU to use |

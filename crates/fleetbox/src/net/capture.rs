@@ -33,7 +33,8 @@ pub(crate) struct CaptureTotals {
 /// A socket that gets copies of frames.
 pub(crate) trait FrameSource: Send {
     fn socket(&self) -> BorrowedFd<'_>;
-    /// The next frame; `WouldBlock` if there is none, `NetworkDown` if no more will come.
+    /// The next frame; `WouldBlock` if there is none, `NetworkDown` if its interface has gone, and `ConnectionReset` if its
+    /// sender has.
     fn receive(&self, buffer: &mut [u8]) -> io::Result<ReceivedFrame>;
     /// How many frames the socket had no room for.
     fn lost(&self) -> io::Result<u64>;
@@ -53,7 +54,7 @@ impl FrameSource for MirrorSocket {
     fn receive(&self, buffer: &mut [u8]) -> io::Result<ReceivedFrame> {
         let length = rustix::io::read(&self.socket, &mut *buffer)?;
         if length == 0 {
-            return Err(io::ErrorKind::NetworkDown.into());
+            return Err(io::ErrorKind::ConnectionReset.into());
         }
         let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Ok(ReceivedFrame { bytes: length, length, at })
@@ -131,15 +132,17 @@ fn run(
     let mut captured = CaptureTotals::default();
     let mut frame = vec![0; FRAME_BYTES_MAX];
     let mut records = Vec::new();
+    let mut has_ended = false;
     loop {
         let socket = source.socket();
         let mut fds = [PollFd::new(&socket, PollFlags::IN), PollFd::new(stop, PollFlags::IN)];
-        match poll(&mut fds, None) {
+        // A socket without a sender is always ready.
+        match poll(&mut fds[usize::from(has_ended)..], None) {
             Ok(_) | Err(Errno::INTR) => {}
             Err(e) => return Err(e.into()),
         }
         let stopping = !fds[1].revents().is_empty();
-        let mut more = true;
+        let mut more = !has_ended;
         while more {
             let mut read = 0;
             while read < WRITE_BYTES {
@@ -165,6 +168,10 @@ fn run(
                     // The machine has ended, and its tap is gone.
                     Err(e) if e.kind() == io::ErrorKind::NetworkDown => {
                         more = false;
+                        break;
+                    }
+                    Err(e) if e.kind() == io::ErrorKind::ConnectionReset => {
+                        (more, has_ended) = (false, true);
                         break;
                     }
                     Err(e) => return Err(e),
@@ -196,4 +203,23 @@ fn write_whole(file: &mut std::fs::File, records: &[u8]) -> io::Result<()> {
         file.set_len(before)?;
     }
     written
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixStream;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_reset_is_the_end_and_loses_no_frame() {
+        // A stream whose peer leaves unread bytes behind is reset on Linux, too.
+        let (mut socket, mut switch) = UnixStream::pair().unwrap();
+        socket.write_all(b"unread").unwrap();
+        switch.write_all(&[0; 60]).unwrap();
+        drop(switch);
+        let source = Box::new(MirrorSocket { socket: socket.into(), lost: Arc::default() });
+        let capture = FrameCapture::start(source, "a", tempfile::tempfile().unwrap().into(), 4096);
+        assert_eq!(capture.unwrap().stop().await.unwrap().frames, 1);
+    }
 }

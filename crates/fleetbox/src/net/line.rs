@@ -11,6 +11,7 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use super::network::Network;
+use super::switch::LineGuard;
 use crate::sys::{fd, random};
 use crate::waits;
 
@@ -28,6 +29,7 @@ pub(crate) struct GuestLine {
     /// Sends a payload by the socket to the port with that number.
     pub send: fn(BorrowedFd<'_>, u32, &[u8]) -> io::Result<()>,
     pub port: u32,
+    pub guard: Option<LineGuard>,
 }
 
 /// An open line.
@@ -40,18 +42,19 @@ pub(crate) struct IdentityLine {
     token: String,
     /// The number of the last question.
     asked: u64,
+    _guard: Option<LineGuard>,
 }
 
 impl IdentityLine {
     /// A line into the tap with this number.
     pub(crate) async fn open(network: &Network, tap: u32, token: &str) -> io::Result<Self> {
-        let GuestLine { socket, send, port } = network.line(tap).await?;
+        let GuestLine { socket, send, port, guard } = network.line(tap).await?;
         let socket = fd::waited_for(socket)?;
         // All machines of one snapshot have the same token, and every line receives the answers of all of them. A
         // random first number for each line tells the answers apart.
         let beginning = random::bytes::<4>().map_err(io::Error::other)?;
         let asked = u64::from(u32::from_le_bytes(beginning)) << 16;
-        Ok(Self { socket, send, port, token: token.to_owned(), asked })
+        Ok(Self { socket, send, port, token: token.to_owned(), asked, _guard: guard })
     }
 
     /// Sends the question until there is an answer or the time is over.

@@ -173,7 +173,13 @@ impl Network {
         let send = |socket: BorrowedFd<'_>, _, payload: &[u8]| {
             rustix::io::write(socket, payload).map(drop).map_err(io::Error::from)
         };
-        Ok(GuestLine { socket: self.switch.line(port)?, send, port })
+        let (socket, guard) = self.switch.line(port)?;
+        Ok(GuestLine { socket, send, port, guard: Some(guard) })
+    }
+
+    /// Frees a port that stayed apart. A tap goes with its last descriptor.
+    pub(crate) fn close_port(&self, number: u32) {
+        self.switch.close_port(number);
     }
 
     /// Gives members addresses that the host reaches.

@@ -2,14 +2,17 @@
 //! which guest may ask for what.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 
 use simple_dns::rdata::RData;
-use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, TYPE};
+use simple_dns::{
+    CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, ResourceRecord, TYPE,
+};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 
 use crate::sys::random;
+use crate::sys::system::sockets::HAS_SCOPED_RESOLVERS;
 use crate::waits;
 
 const PORT: u16 = 53;
@@ -35,11 +38,16 @@ pub(super) struct Resolved {
 
 /// The first answer of the host's name servers to a query, both unchanged.
 pub(super) async fn relay(query: &[u8], by: Transport) -> Option<Vec<u8>> {
+    // The system would append its search domains to a name without a dot.
+    if HAS_SCOPED_RESOLVERS && let Some(answer) = by_system(query, |name| name.contains('.')).await
+    {
+        return Some(answer);
+    }
     for server in host_servers() {
         let asked = async {
             match by {
-                Transport::Udp => ask_by_datagram((server, PORT).into(), query).await,
-                Transport::Tcp => ask_by_stream((server, PORT).into(), query).await,
+                Transport::Udp => ask_by_datagram(server, query).await,
+                Transport::Tcp => ask_by_stream(server, query).await,
             }
         };
         if let Ok(Ok(answer)) = tokio::time::timeout(waits::DNS_UPSTREAM, asked).await {
@@ -47,6 +55,31 @@ pub(super) async fn relay(query: &[u8], by: Transport) -> Option<Vec<u8>> {
         }
     }
     None
+}
+
+/// The answer of getaddrinfo(3) to a query for addresses, if it knows the name.
+async fn by_system(query: &[u8], is_asked: fn(&str) -> bool) -> Option<Vec<u8>> {
+    /// So many fit into 512 bytes after the longest question.
+    const ADDRESSES_MAX: usize = 8;
+    /// The system does not tell how long an answer holds.
+    const TTL_SECONDS: u32 = 30;
+    let query = Packet::parse(query).ok()?;
+    let question = query.questions.first()?;
+    let QTYPE::TYPE(kind @ (TYPE::A | TYPE::AAAA)) = question.qtype else { return None };
+    let name = Some(text(&question.qname)).filter(|name| is_asked(name))?;
+    let found = tokio::time::timeout(waits::DNS_UPSTREAM, tokio::net::lookup_host((name, 0)));
+    let found = found.await.ok()?.ok()?.map(|address| match address.ip() {
+        IpAddr::V4(address) => RData::A(address.into()),
+        IpAddr::V6(address) => RData::AAAA(address.into()),
+    });
+    let mut reply = Packet::new_reply(query.id());
+    reply.set_flags(PacketFlag::RECURSION_DESIRED | PacketFlag::RECURSION_AVAILABLE);
+    reply.questions.push(question.clone());
+    let record = |data| ResourceRecord::new(question.qname.clone(), CLASS::IN, TTL_SECONDS, data);
+    reply
+        .answers
+        .extend(found.filter(|data| data.type_code() == kind).take(ADDRESSES_MAX).map(record));
+    reply.build_bytes_vec_compressed().ok()
 }
 
 /// Asks the host's name servers for the addresses of a name, of the kind A or AAAA.
@@ -151,15 +184,20 @@ pub(super) async fn write_framed(stream: &mut TcpStream, message: &[u8]) -> io::
 }
 
 /// The host's name servers, read for each query because a laptop changes networks.
-fn host_servers() -> Vec<IpAddr> {
+fn host_servers() -> Vec<SocketAddr> {
     servers_of(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default())
 }
 
-fn servers_of(resolv_conf: &str) -> Vec<IpAddr> {
+fn servers_of(resolv_conf: &str) -> Vec<SocketAddr> {
     resolv_conf
         .lines()
         .filter_map(|line| line.trim().strip_prefix("nameserver"))
-        .filter_map(|rest| rest.split('%').next()?.trim().parse().ok())
+        .filter_map(|rest| {
+            let server = rest.split_whitespace().next()?;
+            server.split('%').next()?.parse::<IpAddr>().ok()?;
+            // The libc reads the zone of a link-local address, and asks no server about a number.
+            (server, PORT).to_socket_addrs().ok()?.next()
+        })
         .take(3)
         .collect()
 }
@@ -167,16 +205,13 @@ fn servers_of(resolv_conf: &str) -> Vec<IpAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use simple_dns::ResourceRecord;
     use simple_dns::rdata::{A, CNAME};
 
     #[test]
     fn resolv_conf_is_read_as_the_libc_does() {
-        let text =
-            "# x\nsearch a\nnameserver 10.1.1.1\n nameserver fe80::1%eth0\nnameserver junk\n";
+        let text = "# x\nsearch a\nnameserver 10.1.1.1\n nameserver fe80::1%1\nnameserver junk\n";
         let servers = servers_of(text);
-        assert_eq!(servers.len(), 2);
-        assert_eq!(servers[0], IpAddr::V4(Ipv4Addr::new(10, 1, 1, 1)));
+        assert_eq!(servers, ["10.1.1.1:53", "[fe80::1%1]:53"].map(|at| at.parse().unwrap()));
     }
 
     fn answer(records: Vec<ResourceRecord<'static>>) -> Vec<u8> {
@@ -218,5 +253,16 @@ mod tests {
         let own = RData::CNAME(CNAME(Name::new("app.example.org").unwrap()));
         let looped = found("app.example.org", &answer(vec![record("app.example.org", 9, own)]));
         assert!(looped.unwrap().addresses.is_empty());
+    }
+
+    #[tokio::test]
+    async fn the_system_answers_for_a_name_of_the_hosts_file() {
+        let ask = async |kind| by_system(&question("localhost", kind).unwrap(), |_| true).await;
+        let addresses = found("localhost", &ask(TYPE::A).await.unwrap()).unwrap().addresses;
+        assert!(
+            addresses.contains(&Ipv4Addr::LOCALHOST.into())
+                && addresses.iter().all(IpAddr::is_ipv4)
+        );
+        assert_eq!(ask(TYPE::MX).await, None);
     }
 }

@@ -70,13 +70,19 @@ impl HolderState {
         if attached > 0 {
             return Err(has_attached(&plan.vm));
         }
-        let mut spares = Vec::new();
-        for _ in 0..cards {
-            let number = self.lock().new_port(0);
-            spares.push(self.network.port_apart(number).await?);
+        let numbers: Vec<_> = (0..cards).map(|_| self.lock().new_port(0)).collect();
+        let saved = async {
+            let mut spares = Vec::new();
+            for number in &numbers {
+                spares.push(self.network.port_apart(*number).await?);
+            }
+            machine.save(plan, self.is_paused(&plan.vm), spares, together).await
+        };
+        let saved = saved.await;
+        for number in numbers {
+            self.network.close_port(number);
         }
-        let paused = self.is_paused(&plan.vm);
-        let SaveOutcome { paused } = match machine.save(plan, paused, spares, together).await {
+        let SaveOutcome { paused } = match saved {
             Ok(saved) => saved,
             Err(error) => {
                 // The others must not stand still while the cause is found out.

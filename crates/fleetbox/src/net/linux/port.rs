@@ -144,6 +144,7 @@ impl KernelNetwork {
     pub(crate) async fn line(&self, number: u32) -> io::Result<GuestLine> {
         self.run(move |netlink| {
             Ok(GuestLine {
+                guard: None,
                 socket: packet::of_type(ETHERTYPE)?,
                 send: |socket, tap, payload| packet::send_to_all(socket, tap, ETHERTYPE, payload),
                 port: link::index(netlink, &address::tap_name(number))?,

@@ -12,7 +12,7 @@ use mio::{Events, Interest, Poll, Token, Waker};
 use tokio::sync::mpsc::Sender;
 
 use super::mirror::Mirrors;
-use super::port::GuestPort;
+use super::port::{GuestPort, has_datagrams};
 use super::table::{FrameTarget, Table};
 use super::{HostSocket, SwitchOrder};
 use crate::model::address::{self, GATEWAY_MAC, HOST_MAC};
@@ -23,7 +23,6 @@ use crate::net::impairment::Way;
 use crate::net::port::{PortChange, PortCounts};
 use crate::net::vnet::VnetHeader;
 use crate::sys::system::process::give_up_privileges;
-use crate::sys::system::sockets::REPORTS_ROOM;
 use crate::waits;
 
 const WAKE: Token = Token(0);
@@ -45,6 +44,8 @@ pub(super) struct SwitchEngine {
     gateway: Gateway,
     out: Outbox,
     next_local_port: u16,
+    /// Whether an event tells that a full port has room again.
+    hears_of_room: bool,
 }
 
 impl SwitchEngine {
@@ -67,6 +68,7 @@ impl SwitchEngine {
             gateway,
             out: Outbox::default(),
             next_local_port: FIRST_LOCAL_PORT,
+            hears_of_room: !has_datagrams(),
         };
         if let Some(tap) = bridge {
             engine.add_port(BRIDGE, GuestPort::of_bridge(tap));
@@ -94,7 +96,7 @@ impl SwitchEngine {
             for event in &events {
                 self.note(event, &mut buffer);
             }
-            if !REPORTS_ROOM {
+            if !self.hears_of_room {
                 self.out.full.clone().into_iter().for_each(|number| self.drain(number));
             }
             if !self.obey(now) {
@@ -118,7 +120,8 @@ impl SwitchEngine {
         }
         let now = self.began.elapsed();
         let due = self.table.next_due().map(|at| at.saturating_sub(now));
-        let retry = (!REPORTS_ROOM && !self.out.full.is_empty()).then_some(waits::FULL_PORT_RETRY);
+        let retry =
+            (!self.hears_of_room && !self.out.full.is_empty()).then_some(waits::FULL_PORT_RETRY);
         due.into_iter().chain(retry).chain(self.gateway.patience(now, &self.out)).min()
     }
 
@@ -140,7 +143,7 @@ impl SwitchEngine {
         let Some(port) = self.ports.get_mut(&number) else { return };
         port.readable |= readable;
         port.hung_up |= event.is_read_closed();
-        if writable {
+        if writable && self.hears_of_room {
             self.drain(number);
         }
     }
@@ -188,6 +191,7 @@ impl SwitchEngine {
                 let _ = done.send(());
             }
             SwitchOrder::Change(PortChange::Remove, port, done) => {
+                self.close_port(port.tap);
                 self.table.remove(port.tap);
                 self.gateway.forget(port.tap);
                 self.out.dropped.remove(&port.tap);
@@ -215,8 +219,10 @@ impl SwitchEngine {
                 let _ = told.send(PortCounts { dropped, ..counts.unwrap_or_default() });
             }
             SwitchOrder::End => return false,
-            SwitchOrder::Line(port, socket) => {
-                let (number, raw) = self.mirrors.add_line(port, socket);
+            SwitchOrder::ClosePort(number) => self.close_port(number),
+            SwitchOrder::CloseLine(number) => self.mirrors.close_line(number),
+            SwitchOrder::Line(number, port, socket) => {
+                let raw = self.mirrors.add_line(number, port, socket);
                 self.listen(raw, Token(FIRST_LINE + number));
             }
         }
@@ -227,6 +233,11 @@ impl SwitchEngine {
         if self.listen(port.raw(), Token(number as usize + 1)) {
             self.ports.insert(number, port);
         }
+    }
+
+    fn close_port(&mut self, number: u32) {
+        self.ports.remove(&number);
+        self.out.full.remove(&number);
     }
 
     /// Asks the poller for news of a descriptor.

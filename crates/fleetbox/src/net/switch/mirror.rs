@@ -19,7 +19,6 @@ const BROADCAST: Mac = [0xff; 6];
 pub(super) struct Mirrors {
     captures: Vec<CaptureSocket>,
     lines: Vec<LineSocket>,
-    next_line: usize,
 }
 
 #[derive(Debug)]
@@ -73,13 +72,15 @@ impl Mirrors {
         });
     }
 
-    /// Adds a line to the guest at that port. Returns its number and the descriptor to wait for.
-    pub(super) fn add_line(&mut self, port: u32, socket: OwnedFd) -> (usize, i32) {
-        let number = self.next_line;
-        self.next_line += 1;
+    /// Adds a line to the guest at that port. Returns the descriptor to wait for.
+    pub(super) fn add_line(&mut self, number: usize, port: u32, socket: OwnedFd) -> i32 {
         let raw = socket.as_raw_fd();
         self.lines.push(LineSocket { number, port, socket });
-        (number, raw)
+        raw
+    }
+
+    pub(super) fn close_line(&mut self, number: usize) {
+        self.lines.retain(|line| line.number != number);
     }
 
     /// Passes a guest's frame to its lines, if it is for them.
@@ -97,26 +98,17 @@ impl Mirrors {
         true
     }
 
-    /// The next frame that a line sends, and its port. A line whose owner is gone is removed.
-    pub(super) fn read(
-        &mut self,
-        number: usize,
-        from: Mac,
-        buffer: &mut [u8],
-    ) -> Option<(u32, usize)> {
+    /// The next frame that a line sends, and its port.
+    pub(super) fn read(&self, number: usize, from: Mac, buffer: &mut [u8]) -> Option<(u32, usize)> {
         let at = self.lines.iter().position(|line| line.number == number)?;
         match rustix::io::read(&self.lines[at].socket, &mut buffer[ETHERNET_BYTES..]) {
-            Ok(0) => {
-                self.lines.remove(at);
-                None
-            }
+            Ok(0) | Err(_) => None,
             Ok(length) => {
                 buffer[..6].copy_from_slice(&BROADCAST);
                 buffer[6..12].copy_from_slice(&from);
                 buffer[12..ETHERNET_BYTES].copy_from_slice(&ETHERTYPE.to_be_bytes());
                 Some((self.lines[at].port, ETHERNET_BYTES + length))
             }
-            Err(_) => None,
         }
     }
 }

@@ -13,7 +13,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddrV4};
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::os::fd::OwnedFd;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak, mpsc};
 use std::thread;
 
@@ -71,6 +71,16 @@ impl AnswerSender {
     }
 }
 
+/// Dropping this closes the switch's end of a line.
+#[derive(Debug)]
+pub(crate) struct LineGuard(Weak<Orders>, usize);
+
+impl Drop for LineGuard {
+    fn drop(&mut self) {
+        self.0.upgrade().map(|orders| orders.give(SwitchOrder::CloseLine(self.1)));
+    }
+}
+
 enum SwitchOrder {
     /// Connects a port; the flag says whether it is apart from the others.
     Port(u32, OwnedFd, bool),
@@ -85,7 +95,11 @@ enum SwitchOrder {
     },
     /// Copies the frames of one port, or of one network.
     Mirror(CapturePoint, OwnedFd, Arc<AtomicU64>),
-    Line(u32, OwnedFd),
+    /// Opens the line with this number to a port.
+    Line(usize, u32, OwnedFd),
+    /// The switch's end of a datagram socket never learns that the other one is closed.
+    CloseLine(usize),
+    ClosePort(u32),
     Count(u32, oneshot::Sender<PortCounts>),
     End,
 }
@@ -124,6 +138,12 @@ impl Switch {
     #[cfg(feature = "unstable-bench")]
     pub(crate) fn attach(&self, number: u32, end: OwnedFd) -> io::Result<()> {
         self.order(SwitchOrder::Port(number, end, false))
+    }
+
+    /// Closes a port that no member was admitted at.
+    pub(crate) fn close_port(&self, number: u32) {
+        // A switch that is gone has no ports.
+        drop(self.order(SwitchOrder::ClosePort(number)));
     }
 
     /// Connects a port that was apart.
@@ -198,10 +218,11 @@ impl Switch {
     }
 
     /// A socket for the payloads of identity frames to and from the guest at that port.
-    pub(crate) fn line(&self, port: u32) -> io::Result<OwnedFd> {
-        let (ours, theirs) = frame_pair()?;
-        self.order(SwitchOrder::Line(port, ours))?;
-        Ok(theirs)
+    pub(crate) fn line(&self, port: u32) -> io::Result<(OwnedFd, LineGuard)> {
+        static LINES: AtomicUsize = AtomicUsize::new(0);
+        let ((ours, theirs), number) = (frame_pair()?, LINES.fetch_add(1, Ordering::Relaxed));
+        self.order(SwitchOrder::Line(number, port, ours))?;
+        Ok((theirs, LineGuard(Arc::downgrade(&self.orders), number)))
     }
 
     /// Gives an order, and waits until the thread has carried it out.

@@ -6,7 +6,7 @@ use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
 use rustix::io::Errno;
-use socket2::{Domain, Socket};
+use socket2::{Domain, Socket, Type};
 
 use crate::net::port::PortCounts;
 use crate::net::vnet::{VNET_HEADER_BYTES, VnetHeader};
@@ -17,9 +17,15 @@ const SOCKET_BYTES: usize = 4 << 20;
 /// How many bytes wait for a guest. More are lost, as in a real switch.
 const WAITING_BYTES_MAX: usize = 1 << 20;
 
-/// A pair of sockets that keep frames apart and notice the end of the other side.
+/// Whether frames go over sockets as macOS has them: no event tells of a peer's end, or of room.
+pub(super) fn has_datagrams() -> bool {
+    FRAME_SOCKET == Type::DGRAM || crate::env::datagram_ports()
+}
+
+/// A pair of sockets that keep frames apart.
 pub(super) fn frame_pair() -> io::Result<(OwnedFd, OwnedFd)> {
-    let (ours, theirs) = Socket::pair(Domain::UNIX, FRAME_SOCKET, None)?;
+    let kind = if has_datagrams() { Type::DGRAM } else { FRAME_SOCKET };
+    let (ours, theirs) = Socket::pair(Domain::UNIX, kind, None)?;
     for end in [&ours, &theirs] {
         end.set_nonblocking(true)?;
         end.set_send_buffer_size(SOCKET_BYTES / SEND_BUFFER_DIVISOR)?;

@@ -446,3 +446,14 @@ fn a_guests_idle_connections_are_bounded_and_hinder_no_other() {
     }));
     assert!(!was_open);
 }
+
+#[test]
+fn ports_and_lines_are_closed_without_an_event_of_their_peers() {
+    let Lab { runtime, switch } = Lab::new();
+    let (line, guard) = switch.line(1).unwrap();
+    let ends = [switch.port(1, false).unwrap(), switch.port(2, true).unwrap(), line];
+    drop(guard);
+    switch.close_port(2);
+    runtime.block_on(switch.change_port(PortChange::Remove, member(1))).unwrap();
+    assert_eq!(ends.map(|end| rustix::io::write(end, b"x").is_err()), [true; 3]);
+}

@@ -14,8 +14,8 @@ pub(crate) const RECEIVE_FLAGS: RecvFlags = RecvFlags::CMSG_CLOEXEC;
 pub(crate) const FRAME_SOCKET: Type = Type::SEQPACKET;
 /// Frames that wait count against the sender's buffer, so that buffer is as large as the receiver's.
 pub(crate) const SEND_BUFFER_DIVISOR: usize = 1;
-/// An event tells when a full socket of frames has room again.
-pub(crate) const REPORTS_ROOM: bool = true;
+/// resolv.conf has the name servers for all names.
+pub(crate) const HAS_SCOPED_RESOLVERS: bool = false;
 /// A socket lives while a message refers to it.
 pub(crate) const SENT_SOCKET_NEEDS_OWNER: bool = false;
 

@@ -10,12 +10,13 @@ use socket2::Type;
 /// The standard library makes sockets that cause no signal when their peer is gone (`SO_NOSIGPIPE`).
 pub(crate) const SEND_FLAGS: SendFlags = SendFlags::empty();
 pub(crate) const RECEIVE_FLAGS: RecvFlags = RecvFlags::empty();
-/// A local socket that keeps messages apart. Once its peer is gone, it reports a reset connection.
+/// A local socket that keeps messages apart. No event tells that its peer is gone, or that it has room again after
+/// `ENOBUFS`. A read after the peer's end reports a reset (xnu's `unp_drop`).
 pub(crate) const FRAME_SOCKET: Type = Type::DGRAM;
 /// Virtualization.framework wants a receive buffer this many times as large as the send buffer.
 pub(crate) const SEND_BUFFER_DIVISOR: usize = 4;
-/// A full socket of frames fails with `ENOBUFS`, and no event tells when it has room again.
-pub(crate) const REPORTS_ROOM: bool = false;
+/// resolv.conf lacks the name servers of single domains, such as a VPN's.
+pub(crate) const HAS_SCOPED_RESOLVERS: bool = true;
 /// The kernel may take a socket for garbage while only a message refers to it.
 pub(crate) const SENT_SOCKET_NEEDS_OWNER: bool = true;
 /// `TCP_RXT_CONNDROPTIME` of `netinet/tcp.h`.
