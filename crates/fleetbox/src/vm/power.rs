@@ -12,6 +12,7 @@ use crate::model::machine::{Backend, Capabilities};
 use crate::model::spec::MEMORY_MIB_MIN;
 use crate::mutex::unpoisoned;
 use crate::progress::{Progress, ProgressSink, Stage};
+use crate::ssh::Command;
 use crate::{launch, waits};
 
 impl Vm {
@@ -32,7 +33,8 @@ impl Vm {
         unpoisoned(&self.inner.progress).clone()
     }
 
-    /// Stops the VM politely: presses its power button, and cuts its power if it still runs after 60 s. The disk stays
+    /// Stops the VM politely: presses its power button, and cuts its power if it still runs after 60 s. A guest that shows
+    /// no reaction within a tenth of that time is also asked over SSH. The disk stays
     /// for [`Vm::power_on`]. A paused VM is resumed first, so that it can react. Does nothing if the VM is stopped.
     ///
     /// # Errors
@@ -48,10 +50,35 @@ impl Vm {
     pub async fn stop_within(&self, grace: Duration) -> Result<()> {
         self.inner.session.close();
         let name = &self.inner.record.name;
-        match self.inner.client.act(name, MemberAction::Stop { grace }).await {
+        let asks = !grace.is_zero() && self.is_able(|can| can.guest);
+        let asked = async {
+            if let Err(e) = self.power_off_if_deaf(grace).await {
+                log::debug!("{name} was not asked to power off: {}", e.report());
+            }
+            std::future::pending().await
+        };
+        let stopped = tokio::select! {
+            biased;
+            never = Box::pin(asked), if asks => never,
+            stopped = self.inner.client.act(name, MemberAction::Stop { grace }) => stopped,
+        };
+        match stopped {
             Err(e) if is_gone(&e) => Ok(()),
             stopped => stopped.map_err(|e| self.mine(e)),
         }
+    }
+
+    /// Some kernels have no driver for the power button, such as Debian's cloud kernel for arm64.
+    async fn power_off_if_deaf(&self, grace: Duration) -> Result<()> {
+        let console = self.member().console();
+        let mut offset = console.metadata().map_or(0, |file| file.len());
+        tokio::time::sleep((grace / 10).min(waits::STOP_GRACE)).await;
+        let said = crate::logs::from(&console, &mut offset, 1 << 20).unwrap_or_default();
+        if memchr::memmem::find(&said, b"Stopping ").is_some() {
+            return Ok(());
+        }
+        let session = self.inner.session.another();
+        Command::shell(session, "sudo -n systemctl poweroff").output().await.map(drop)
     }
 
     /// Cuts the power: ends the VM at once, as if its plug were pulled. Data that the guest synced is on the disk. Data
