@@ -2,23 +2,24 @@
 //! the user names. It must not change the running executable.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Read};
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use rustix::fs::OFlags;
 use sha2::{Digest, Sha256};
 
-use crate::env;
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::spec::Arch;
-use crate::model::vz::ENTITLEMENT;
+use crate::model::vz::{ENTITLEMENT, VzReport};
 use crate::store::paths::Paths;
 use crate::store::whole::{half_made_dir, make_private_dir, write_atomic};
-use crate::sys::nofollow;
+use crate::sys::reexec::{self, Invitation, Role};
 use crate::sys::system::files::QUARANTINE;
+use crate::sys::{fd, nofollow};
 use crate::text::hex;
+use crate::{console, env, waits};
 
 const ENTITLEMENTS: &str = include_str!("entitlements.plist");
 const FILE: &str = "fleetbox-monitor";
@@ -41,8 +42,14 @@ const CODE_SIGNATURE: u32 = 0x1d;
 const COMMANDS_MAX: u32 = 4096;
 const SIGNATURE_BYTES_MAX: u32 = 64 << 20;
 
-/// The signed copy of `executable`. It is made now if there is none.
-pub(super) fn copy(paths: &Paths, executable: &Path, codesign: &Path) -> Result<PathBuf> {
+/// The signed copy of `executable`. It is made now if there is none that `runs`: that of another project may need a library
+/// which is gone.
+pub(super) fn copy(
+    paths: &Paths,
+    executable: &Path,
+    codesign: &Path,
+    runs: fn(&Path) -> io::Result<()>,
+) -> Result<PathBuf> {
     if crate::sys::user::invoking_uid().is_some() {
         let message = "root does not run a monitor from the directory of another user";
         return Err(
@@ -51,21 +58,28 @@ pub(super) fn copy(paths: &Paths, executable: &Path, codesign: &Path) -> Result<
     }
     let dir = paths.monitor(&format!("vz-{}", hex(&Sha256::digest(PARTS.concat())[..8])));
     let signed = dir.join(FILE);
-    if signed.is_file() {
+    let was_there = signed.is_file();
+    if was_there && runs(&signed).is_ok() {
         return Ok(signed);
     }
     make_private_dir(&paths.monitors())?;
     let new = half_made_dir(&paths.monitors())?;
     let (program, entitlements) = (new.path().join(FILE), new.path().join("entitlements.plist"));
     write_atomic(&entitlements, ENTITLEMENTS.as_bytes())?;
-    sign(executable, &program, &entitlements, codesign).map_err(|e| {
-        Error::new(
-            ErrorKind::BackendUnavailable,
-            format!("cannot sign a copy of {}", executable.display()),
-        )
-        .source(e)
-        .hint(format!("set {} to a signed fleetbox command", env::HELPER))
-    })?;
+    sign(executable, &program, &entitlements, codesign).and_then(|()| runs(&program)).map_err(
+        |e| {
+            Error::new(
+                ErrorKind::BackendUnavailable,
+                format!("cannot make a monitor of {}", executable.display()),
+            )
+            .source(e)
+            .hint(format!("set {} to a signed fleetbox command", env::HELPER))
+        },
+    )?;
+    if was_there {
+        nofollow::rename(&program, &signed).map_err(|e| Error::io("replace", &signed, e))?;
+        return Ok(signed);
+    }
     match nofollow::rename(new.path(), &dir) {
         Ok(()) => new.keep(),
         // Another process was faster.
@@ -73,6 +87,30 @@ pub(super) fn copy(paths: &Paths, executable: &Path, codesign: &Path) -> Result<
         Err(e) => return Err(Error::io("make", &dir, e)),
     }
     Ok(signed)
+}
+
+/// Starts the program as a holder starts a monitor, without any environment, and waits for its greeting.
+pub(super) fn greets(program: &Path) -> io::Result<()> {
+    let Invitation { ours, theirs, variable } = Invitation::new(Role::Monitor)?;
+    ours.set_read_timeout(Some(waits::VZ_ANSWER))?;
+    let log = tempfile::tempfile()?;
+    #[expect(clippy::disallowed_methods, reason = "only a start shows what the loader misses")]
+    let mut command = Command::new(program);
+    command.args(reexec::ARGUMENTS).env_clear().envs([variable]).current_dir("/");
+    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log.try_clone()?);
+    fd::inherit(&mut command, vec![theirs]);
+    let mut child = command.spawn()?;
+    drop(command);
+    let first = serde_json::Deserializer::from_reader(ours.take(1024)).into_iter().next();
+    child.kill()?;
+    child.wait()?;
+    if let Some(Ok(VzReport::Hello { .. })) = first {
+        return Ok(());
+    }
+    let mut said = [0; 1024];
+    let length = log.read_at(&mut said, 0)?;
+    let why = format!("it does not start as a monitor: {}", console::harmless(&said[..length]));
+    Err(io::Error::other(why.trim_end_matches([':', ' ', '\n'])))
 }
 
 fn sign(executable: &Path, copy: &Path, entitlements: &Path, codesign: &Path) -> io::Result<()> {
@@ -98,13 +136,14 @@ fn sign(executable: &Path, copy: &Path, entitlements: &Path, codesign: &Path) ->
 }
 
 /// Checks the monitor that the user names, and removes the mark with which macOS refuses to run a download.
-pub(super) fn accept(named: &Path) -> Result<PathBuf> {
+pub(super) fn accept(named: &Path, runs: fn(&Path) -> io::Result<()>) -> Result<PathBuf> {
     let accepted = File::open(named).and_then(|file| {
         check(&file, Arch::host())?;
         if rustix::fs::fgetxattr(&file, QUARANTINE, &mut [0; 1024]).is_ok() {
             rustix::fs::fremovexattr(&file, QUARANTINE)?;
         }
-        std::path::absolute(named)
+        let named = std::path::absolute(named)?;
+        runs(&named).map(|()| named)
     });
     accepted.map_err(|e| {
         let message = format!("{}={} cannot be the monitor", env::HELPER, named.display());
@@ -167,12 +206,12 @@ mod tests {
     #[test]
     fn a_named_monitor_is_refused_for_what_it_lacks() {
         let (dir, own) = (tempfile::tempdir().unwrap(), processor(Arch::host()));
-        let why = |path: &Path| accept(path).unwrap_err().report();
+        let why = |path: &Path| accept(path, |_| Ok(())).unwrap_err().report();
         assert!(why(&program(dir.path(), own, "by the linker")).contains("not signed with"));
         assert!(why(&program(dir.path(), 18, ENTITLEMENTS)).contains("not built for"));
         assert!(why(&dir.path().join("none")).contains("No such file"));
         let good = program(dir.path(), own, ENTITLEMENTS);
-        assert_eq!(accept(&good).unwrap(), good);
+        assert_eq!(accept(&good, |_| Ok(())).unwrap(), good);
         File::options().write(true).open(&good).unwrap().set_len(42).unwrap();
         assert!(why(&good).contains("no whole program"));
     }
@@ -186,7 +225,7 @@ mod tests {
         {
             return crate::skip::skipped("this file system has no extended attributes");
         }
-        accept(&good).unwrap();
+        accept(&good, |_| Ok(())).unwrap();
         rustix::fs::getxattr(&good, QUARANTINE, &mut [0; 64]).unwrap_err();
     }
 
@@ -195,7 +234,7 @@ mod tests {
         let (dir, own) = (tempfile::tempdir().unwrap(), processor(Arch::host()));
         let paths = Paths::at(dir.path()).unwrap();
         let made = |signature, codesign| {
-            copy(&paths, &program(dir.path(), own, signature), Path::new(codesign))
+            copy(&paths, &program(dir.path(), own, signature), Path::new(codesign), |_| Ok(()))
         };
         if crate::sys::user::invoking_uid().is_some() {
             return assert!(made("", "true").unwrap_err().report().contains("without sudo"));
@@ -204,5 +243,28 @@ mod tests {
         assert!(made("", "true").unwrap_err().report().contains("not signed with"));
         assert_eq!(std::fs::read_dir(paths.monitors()).unwrap().count(), 0);
         assert_eq!(made(ENTITLEMENTS, "true").unwrap(), made("", "false").unwrap());
+    }
+
+    #[test]
+    fn a_copy_that_does_not_start_is_not_kept() {
+        if crate::sys::user::invoking_uid().is_some() {
+            return crate::skip::skipped("no monitor is signed under sudo");
+        }
+        greets(&std::env::current_exe().unwrap()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let (paths, script) = (Paths::at(dir.path()).unwrap(), dir.path().join("script"));
+        let made = |library: &str| {
+            let hello = r#"echo '{"report":"hello","wire":2,"version":""}' >&3; cat <&3"#;
+            let library = dir.path().join(library);
+            std::fs::write(&script, format!("#!/bin/sh\n. '{}'\n{hello}", library.display()))
+                .unwrap();
+            copy(&paths, &script, Path::new("true"), greets)
+        };
+        assert!(made("first.dylib").unwrap_err().report().contains("first.dylib"));
+        std::fs::write(dir.path().join("first.dylib"), "").unwrap();
+        let kept = made("first.dylib").unwrap();
+        std::fs::rename(dir.path().join("first.dylib"), dir.path().join("second.dylib")).unwrap();
+        assert_eq!(made("second.dylib").unwrap(), kept);
+        greets(&kept).unwrap();
     }
 }

@@ -33,12 +33,15 @@ pub(crate) async fn monitor(paths: &Paths, arch: Arch) -> Result<(PathBuf, Accel
         check(mac, arch).map(|()| Accel::Hvf)?
     };
     if let Some(named) = named {
-        return Ok((signing::accept(&named)?, accel));
+        let accepted =
+            work::run("try a monitor", move |_| signing::accept(&named, signing::greets));
+        return Ok((accepted.await?, accel));
     }
     let own = env::path(env::HOLDER).unwrap_or_else(process::own_executable);
     let paths = paths.clone();
-    let sign =
-        work::run("sign a monitor", move |_| signing::copy(&paths, &own, Path::new(CODESIGN)));
+    let sign = work::run("sign a monitor", move |_| {
+        signing::copy(&paths, &own, Path::new(CODESIGN), signing::greets)
+    });
     Ok((sign.await?, accel))
 }
 

@@ -34,7 +34,10 @@ fn processor() -> Result<String> {
 
 async fn framework() -> Result<String> {
     let (monitor, _) = vz::monitor(&Paths::from_env()?, Arch::host()).await?;
-    Ok(format!("{} has the entitlement for Virtualization.framework", monitor.display()))
+    Ok(format!(
+        "{} has the entitlement for Virtualization.framework, and starts",
+        monitor.display()
+    ))
 }
 
 pub(super) fn confinement(_unconfined: Option<String>, _landlock: bool) -> Result<String> {

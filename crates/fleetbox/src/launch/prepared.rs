@@ -12,6 +12,7 @@ use crate::choose::{nested, select};
 use crate::error::{Error, ErrorKind, Result};
 use crate::images::{self, CachedImage};
 use crate::model::machine::Accel;
+use crate::model::machine::{Backend, Capability};
 use crate::model::spec::{Arch, VmSpec};
 use crate::prepare::kernel::{self, BootSource};
 use crate::ssh::keys::KeyKind;
@@ -115,7 +116,15 @@ async fn choose(paths: &Paths, request: &StartRequest, known: Option<&VmRecord>)
     let spec = known.map_or(&request.spec, |record| &record.spec);
     let arch = spec.arch;
     // What the caller needs now counts for an existing VM, too: its next start may use another backend.
-    let needs = spec.needed().into_iter().chain(request.spec.needs.iter().copied()).collect();
+    let mut needs = spec.needed();
+    needs.extend(&request.spec.needs);
+    // Release 0d87953 made such VMs, and no other backend runs them.
+    if wanted.recorded == Some(Backend::Vz) && spec.needed().contains(&Capability::DiskLoss) {
+        needs.remove(&Capability::DiskLoss);
+        request
+            .progress
+            .note("vz is not told of flushes, so this disk loses no writes at a power cut");
+    }
     let choice = select::choose(paths, wanted, arch, &needs, &request.progress).await?;
     if spec.nested_virt && choice.backend.capabilities().guest {
         nested::check(choice.backend, choice.accel, arch)?;

@@ -255,7 +255,6 @@ impl Backend {
             },
             Backend::Vz => Capabilities {
                 disk_faults: true,
-                disk_loss: true,
                 holds_back_writes: false,
                 firmware: FirmwareKind::BuiltIn,
                 virtio_console: true,

@@ -6,8 +6,10 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-/// The version of these messages. A monitor must have the holder's.
-pub(crate) const WIRE: u32 = 1;
+/// The version of these messages. A monitor of version 1 serves, too: it exits by itself when its guest stops.
+pub(crate) const WIRE: u32 = 2;
+/// A guest writes this to its console before it reboots, which the framework does not tell.
+pub(crate) const REBOOT_MARK: &str = "fleetbox: the guest reboots";
 /// The entitlement without which a process cannot use the framework.
 pub(crate) const ENTITLEMENT: &str = "com.apple.security.virtualization";
 
@@ -94,9 +96,11 @@ pub(crate) enum VzCall {
     Restore {
         file: PathBuf,
     },
+    /// Ends the monitor, without an answer.
+    Exit,
 }
 
-/// A monitor's message: first `Hello`, then an answer for each call, and at most one end.
+/// A monitor's message: first `Hello`, then an answer for each call, and the machine's ends.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "report", rename_all = "snake_case")]
 pub(crate) enum VzReport {
@@ -115,7 +119,7 @@ pub(crate) enum VzReport {
     Unable {
         why: String,
     },
-    /// The guest has shut down, and the monitor exits.
+    /// The guest has stopped the machine, for good or to reboot.
     GuestStopped,
     /// The framework has stopped the machine, and the monitor exits.
     Crashed {

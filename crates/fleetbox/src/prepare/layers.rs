@@ -83,7 +83,7 @@ fn merge(
         }
         at += length;
     }
-    short.commit().and_then(|()| file.sync_all()).map_err(io)
+    file.sync_all().map_err(io)
 }
 
 #[cfg(test)]

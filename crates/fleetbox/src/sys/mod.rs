@@ -19,7 +19,6 @@ pub(crate) mod random;
 pub(crate) mod reexec;
 #[cfg(feature = "unstable-fake")]
 pub(crate) mod session;
-mod short_link;
 pub(crate) mod socket_path;
 pub(crate) mod user;
 pub(crate) mod which;

@@ -2,9 +2,9 @@
 //! socket.
 
 use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use super::short_link::ShortLink;
 use super::system::files::ShortPath;
 
 /// The size of `sockaddr_un.sun_path` without its final NUL, in bytes: 107 on Linux, 103 on macOS.
@@ -20,31 +20,35 @@ pub(crate) struct SocketPath {
 impl SocketPath {
     /// The path itself if it is short enough, else a short way to the same place for this process.
     pub(crate) fn of(path: &Path) -> io::Result<Self> {
-        Self::by(path, |dir| ShortPath::to(dir).map(|short| (short.path.clone(), short)))
-    }
-
-    /// The same for other processes, too.
-    pub(crate) fn for_monitor(path: &Path) -> io::Result<Self> {
-        Self::by(path, |dir| ShortLink::to(dir).map(|short| (short.path.clone(), short)))
-    }
-
-    fn by<T: Send + Sync + 'static>(
-        path: &Path,
-        shorten: fn(&Path) -> io::Result<(PathBuf, T)>,
-    ) -> io::Result<Self> {
-        let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else {
-            return Err(io::ErrorKind::InvalidInput.into());
-        };
+        let (dir, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
         if path.as_os_str().len() <= ADDRESS_BYTES_MAX {
             return Ok(Self { path: path.to_owned(), _dir: None });
         }
-        let (short, dir) = shorten(dir)?;
-        Ok(Self { path: short.join(name), _dir: Some(Box::new(dir)) })
+        let short = ShortPath::to(dir)?;
+        Ok(Self { path: short.path.join(name), _dir: Some(Box::new(short)) })
+    }
+
+    /// The place for a new socket that another process dials, which may resolve links first: the path itself if it is short
+    /// enough, else one in a private directory.
+    pub(crate) fn for_monitor(path: &Path) -> io::Result<Self> {
+        let (dir, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
+        let lengths = [path, &dir.canonicalize()?.join(name)].map(|path| path.as_os_str().len());
+        if lengths.iter().all(|length| *length <= ADDRESS_BYTES_MAX) {
+            return Ok(Self { path: path.to_owned(), _dir: None });
+        }
+        let short = short_dir()?;
+        Ok(Self { path: short.path().join(name), _dir: Some(Box::new(short)) })
     }
 
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
+}
+
+/// A private directory with a short path. On a Mac the directory for temporary files has a long one.
+pub(super) fn short_dir() -> io::Result<tempfile::TempDir> {
+    let private = PermissionsExt::from_mode(0o700);
+    tempfile::Builder::new().prefix("fleetbox").permissions(private).tempdir_in("/tmp")
 }
 
 #[cfg(test)]
@@ -63,7 +67,9 @@ mod tests {
             let path = dir.join("holder.sock");
             let listener = UnixListener::bind(SocketPath::of(&path).unwrap().path()).unwrap();
             assert!(path.exists(), "{length}");
-            let short = SocketPath::for_monitor(&path).unwrap();
+            let short = SocketPath::for_monitor(&dir.join("nbd")).unwrap();
+            let _served = UnixListener::bind(short.path()).unwrap();
+            assert!(short.path().canonicalize().unwrap().as_os_str().len() <= ADDRESS_BYTES_MAX);
             let seen = std::process::Command::new("test").arg("-S").arg(short.path()).status();
             assert!(seen.unwrap().success(), "another process does not find it: {length}");
             let mut ours = UnixStream::connect(SocketPath::of(&path).unwrap().path()).unwrap();

@@ -49,6 +49,6 @@ impl BlockDevice for WritableChain {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.commit()
+        self.sync()
     }
 }

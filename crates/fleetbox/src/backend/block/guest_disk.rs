@@ -1,5 +1,7 @@
 //! Owns serving a machine's disk as its guest sees it, at a socket, with the faults that a test asks for. The monitor may
 //! connect again at any time. It must not know the monitor.
+//!
+//! Apple's client sends no flush and no goodbye. So there is no cache: a write is in the overlay when it is answered.
 
 use std::fs::File;
 use std::io;
@@ -13,7 +15,6 @@ use rustix::fs::OFlags;
 use tokio::net::UnixListener;
 use tokio::task::AbortHandle;
 
-use super::cache::Cache;
 use super::device::BlockDevice;
 use super::protocol;
 use crate::absent::absent_is_none;
@@ -24,26 +25,25 @@ use crate::mutex::unpoisoned;
 use crate::sys::nofollow;
 use crate::sys::socket_path::SocketPath;
 
-/// A disk that is being served. Dropping it loses what was not flushed.
+/// A disk that is being served.
 pub(in crate::backend) struct GuestDisk {
     shared: Arc<SharedDisk>,
     socket: SocketPath,
     listening: AbortHandle,
     overlay: PathBuf,
-    durable: bool,
 }
 
 /// The thread of a connection shares this state with the disk's owner.
 struct SharedDisk {
     /// `None` once the disk is closed.
-    cache: Mutex<Option<Cache>>,
+    chain: Mutex<Option<WritableChain>>,
     connection: Mutex<Option<UnixStream>>,
     impairment: Mutex<DiskImpairment>,
     impaired: Condvar,
 }
 
 impl GuestDisk {
-    /// Serves the plan's disk at a socket in its scratch directory. If a former server still has the disk, this waits.
+    /// Serves the plan's disk at a socket. If a former server still has the disk, this waits.
     pub(in crate::backend) async fn serve(plan: &BootPlan) -> io::Result<Self> {
         let file = nofollow::open_file(&plan.disk, OFlags::RDWR)?;
         super::lock(&file).await?;
@@ -55,7 +55,7 @@ impl GuestDisk {
         let socket = SocketPath::for_monitor(&path)?;
         let listener = UnixListener::bind(socket.path())?;
         let shared = Arc::new(SharedDisk {
-            cache: Mutex::new(Some(Cache::new(disk, size_bytes))),
+            chain: Mutex::new(Some(disk)),
             connection: Mutex::default(),
             impairment: Mutex::default(),
             impaired: Condvar::new(),
@@ -66,7 +66,7 @@ impl GuestDisk {
             log::warn!("the disk of {vm} accepts no more connections: {e}");
         });
         let (listening, overlay) = (listening.abort_handle(), plan.disk.clone());
-        Ok(Self { shared, socket, listening, overlay, durable: plan.durable })
+        Ok(Self { shared, socket, listening, overlay })
     }
 
     pub(in crate::backend) fn socket(&self) -> &Path {
@@ -81,23 +81,18 @@ impl GuestDisk {
     /// Gives the file at `target` the content of the overlay, with all that the guest wrote. Requests wait meanwhile.
     pub(in crate::backend) fn copy_to(&self, target: &Path) -> io::Result<()> {
         let mut target = nofollow::open_file(target, OFlags::WRONLY | OFlags::TRUNC)?;
-        self.shared.with_cache(|cache| {
-            cache.flush()?;
+        self.shared.with_chain(|_| {
             io::copy(&mut nofollow::open_file(&self.overlay, OFlags::RDONLY)?, &mut target)
         })?;
         target.sync_all()
     }
 
-    /// Ends the service, and unlocks the overlay. Only a durable disk loses what was not flushed. A second call does
-    /// nothing.
+    /// Ends the service, and unlocks the overlay. A second call does nothing.
     pub(in crate::backend) fn close(&self) -> io::Result<()> {
         self.disconnect();
         // The mutex stays locked, so that a second call does not return before the overlay is complete.
-        let mut cache = unpoisoned(&self.shared.cache);
-        match cache.take() {
-            Some(mut cache) if !self.durable => cache.flush(),
-            _ => Ok(()),
-        }
+        let mut chain = unpoisoned(&self.shared.chain);
+        chain.take().map_or(Ok(()), |mut chain| chain.flush())
     }
 
     fn disconnect(&self) {
@@ -128,9 +123,15 @@ async fn listen(
 ) -> io::Result<std::convert::Infallible> {
     let turn = Arc::new(tokio::sync::Mutex::new(()));
     loop {
-        let socket = listener.accept().await?.0.into_std()?;
-        socket.set_nonblocking(false)?;
-        super::widen(&socket)?;
+        let socket = match listener.accept().await {
+            Err(e) if e.kind() == io::ErrorKind::ConnectionAborted => continue,
+            accepted => accepted?.0.into_std()?,
+        };
+        // macOS refuses options for a client that has left already.
+        if let Err(e) = socket.set_nonblocking(false).and_then(|()| super::widen(&socket)) {
+            log::debug!("a client of a disk is not served: {e}");
+            continue;
+        }
         shared.replace_connection(Some(socket.try_clone()?));
         let shared = shared.clone();
         // A late write of the connection before must not overtake those of this one.
@@ -154,9 +155,12 @@ impl SharedDisk {
         }
     }
 
-    fn with_cache<T>(&self, work: impl FnOnce(&mut Cache) -> io::Result<T>) -> io::Result<T> {
+    fn with_chain<T>(
+        &self,
+        work: impl FnOnce(&mut WritableChain) -> io::Result<T>,
+    ) -> io::Result<T> {
         let closed = || io::Error::other("the machine has ended");
-        work(unpoisoned(&self.cache).as_mut().ok_or_else(closed)?)
+        work(unpoisoned(&self.chain).as_mut().ok_or_else(closed)?)
     }
 
     /// Fails a request of that length, or holds it back, as the impairment says. A new impairment ends the wait.
@@ -186,16 +190,16 @@ fn service_time(limits: &DiskImpairment, bytes: u64) -> Duration {
 impl BlockDevice for &SharedDisk {
     fn read(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
         self.admit(into.len(), |disk| disk.read_errors)?;
-        self.with_cache(|cache| cache.read(offset, into))
+        self.with_chain(|chain| chain.read(offset, into))
     }
 
     fn write(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.admit(bytes.len(), |disk| disk.write_errors)?;
-        self.with_cache(|cache| cache.write(offset, bytes))
+        self.with_chain(|chain| chain.write(offset, bytes))
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.with_cache(Cache::flush)
+        self.with_chain(BlockDevice::flush)
     }
 }
 

@@ -1,9 +1,9 @@
-//! Owns disks that the holder serves to a monitor by the network block device protocol. They have a write cache that
-//! does not survive a power cut: what the monitor wrote since its last flush is in memory, and is lost with the monitor
-//! unless the monitor disconnects properly. It must not know what is on a disk.
+//! Owns disks that the holder serves to a monitor by the network block device protocol. It must not know what is on a
+//! disk.
 //!
-//! [`serve`] serves the bytes of an overlay's file, for a monitor that reads qcow2 itself. [`GuestDisk`] serves the
-//! disk as the guest sees it.
+//! [`serve`] serves the bytes of an overlay's file, for a monitor that reads qcow2 itself. Its write cache does not survive a
+//! power cut: what the monitor wrote since its last flush is in memory, and is lost with the monitor unless the monitor
+//! disconnects properly. [`GuestDisk`] serves the disk as the guest sees it.
 
 mod cache;
 mod device;

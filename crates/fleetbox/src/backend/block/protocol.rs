@@ -24,6 +24,7 @@ const REPLY_ACK: u32 = 1;
 const REPLY_INFO: u32 = 3;
 const REPLY_UNSUPPORTED: u32 = (1 << 31) + 1;
 const INFO_EXPORT: u16 = 0;
+const INFO_BLOCK_SIZE: u16 = 3;
 
 const HAS_FLAGS: u16 = 1;
 const SENDS_FLUSH: u16 = 1 << 2;
@@ -116,11 +117,19 @@ impl<R: Read, W: Write> BlockClient<R, W> {
             if length > OPTION_BYTES_MAX {
                 return Err(nonsense("an option's length"));
             }
-            io::copy(&mut (&mut self.from).take(length.into()), &mut io::sink())?;
+            let mut data = vec![0; length as usize];
+            self.from.read_exact(&mut data)?;
             match option {
                 OPTION_INFO | OPTION_GO => {
                     let info = [&INFO_EXPORT.to_be_bytes()[..], &export].concat();
                     self.reply_option(option, REPLY_INFO, &info)?;
+                    let asked = INFO_BLOCK_SIZE.to_be_bytes();
+                    if wanted_infos(&data).is_some_and(|wanted| wanted.contains(&asked)) {
+                        // The smallest, the best and the largest request.
+                        let sizes = [1, 4096, PAYLOAD_BYTES_MAX].map(u32::to_be_bytes);
+                        let info = [&asked[..], sizes.as_flattened()].concat();
+                        self.reply_option(option, REPLY_INFO, &info)?;
+                    }
                     self.reply_option(option, REPLY_ACK, &[])?;
                     if option == OPTION_GO {
                         return Ok(None);
@@ -204,6 +213,12 @@ impl<R: Read, W: Write> BlockClient<R, W> {
         self.from.read_exact(&mut bytes)?;
         Ok(bytes)
     }
+}
+
+/// The kinds of information that an option asks for. They follow the export's name and their own number.
+fn wanted_infos(option: &[u8]) -> Option<&[[u8; 2]]> {
+    let (name_bytes, rest) = option.split_first_chunk()?;
+    Some(rest.get(u32::from_be_bytes(*name_bytes) as usize..)?.get(2..)?.as_chunks().0)
 }
 
 /// The protocol's error numbers (its section "Error values").

@@ -10,10 +10,14 @@ use rustix::fs::OFlags;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 
+use crate::model::vz::REBOOT_MARK;
 use crate::sys::nofollow;
 
-/// systemd prints this when it has synced the disks. The kernel's own line comes after it has shut the console's device down.
-const REBOOT: &[u8] = b"systemd-shutdown[1]: Rebooting.";
+/// The second is for guests without the seed's hook. systemd prints it when it has synced the disks, unless the console is
+/// quiet. The kernel's own line comes after it has shut the console's device down.
+const MARKS: [&str; 2] = [REBOOT_MARK, "systemd-shutdown[1]: Rebooting."];
+/// No mark is longer.
+const TAIL_BYTES: usize = 64;
 /// A pipe holds this much.
 const PIPE_BYTES: usize = 64 << 10;
 
@@ -43,12 +47,10 @@ impl ConsoleCopy {
         std::future::pending::<()>().await;
     }
 
-    /// Copies what is in the pipe now.
-    pub(super) fn copy_the_rest(&mut self) {
+    /// Copies what is in the pipe now. Returns whether that announces a reboot.
+    pub(super) fn copy_the_rest(&mut self) -> bool {
         let mut bytes = vec![0; PIPE_BYTES];
-        if let Ok(count) = rustix::io::read(&self.pipe, &mut bytes[..]) {
-            self.take(&bytes[..count]);
-        }
+        rustix::io::read(&self.pipe, &mut bytes[..]).is_ok_and(|count| self.take(&bytes[..count]))
     }
 
     /// Writes the bytes to the file. Returns whether they complete the line.
@@ -58,8 +60,9 @@ impl ConsoleCopy {
             log::debug!("a part of a console is lost: {e}");
         }
         self.tail.extend(bytes);
-        let reboots = self.tail.windows(REBOOT.len()).any(|window| window == REBOOT);
-        self.tail.drain(..self.tail.len().saturating_sub(REBOOT.len() - 1));
+        let reboots =
+            MARKS.iter().any(|mark| memchr::memmem::find(&self.tail, mark.as_bytes()).is_some());
+        self.tail.drain(..self.tail.len().saturating_sub(if reboots { 0 } else { TAIL_BYTES }));
         reboots
     }
 }

@@ -64,10 +64,22 @@ impl<F: Framework> VzDriver<F> {
     /// The framework has no reset button. The machine is made again, so that a fork boots with its own addresses.
     pub(super) async fn reset(&self) -> io::Result<()> {
         let mut state = self.state.lock().await;
-        self.call(VzCall::Stop).await?;
+        match self.call(VzCall::Stop).await {
+            Err(e) if e.kind() == io::ErrorKind::TimedOut => return Err(e),
+            // A guest that reboots may have stopped the machine already.
+            Err(e) => log::debug!("a machine is not stopped for its reset: {e}"),
+            Ok(()) => {}
+        }
         let identifier = state.hardware.identifier.clone();
         *state = self.create(VzConfiguration { identifier, ..self.own.clone() }).await?;
         self.call(VzCall::Start).await
+    }
+
+    /// Tells the monitor to exit if its machine is still stopped when no reset is under way. Returns whether it did.
+    pub(super) async fn exit_if(&self, is_stopped: impl FnOnce() -> bool) -> bool {
+        let _state = self.state.lock().await;
+        // The monitor's exit is the call's error.
+        is_stopped() && self.call(VzCall::Exit).await.is_err()
     }
 
     /// Does nothing to a paused machine, for which the framework refuses the call.

@@ -4,7 +4,7 @@
 use std::io;
 use std::os::unix::net::UnixStream;
 
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use super::driver::Framework;
 use crate::backend::monitor::{self, MachineEvent, MachineEvents};
@@ -18,6 +18,8 @@ type VzAnswer = oneshot::Sender<io::Result<Vec<u8>>>;
 /// Dropping it closes the connection, and the monitor then exits.
 pub(super) struct MonitorLine {
     calls: mpsc::UnboundedSender<(VzCall, VzAnswer)>,
+    /// Whether the guest has stopped the machine that was made last.
+    pub stopped: watch::Receiver<bool>,
 }
 
 impl MonitorLine {
@@ -25,9 +27,12 @@ impl MonitorLine {
         socket.set_nonblocking(true)?;
         let frames = Frames::new(tokio::net::UnixStream::from_std(socket)?);
         let (calls, mut asked) = mpsc::unbounded_channel();
+        let (stops, stopped) = watch::channel(false);
         tokio::spawn(async move {
             let mut waiting = None;
-            let Err(why) = converse(frames, &mut asked, &mut waiting, events).await else { return };
+            let Err(why) = converse(frames, &mut asked, &mut waiting, events, stops).await else {
+                return;
+            };
             // The call that is under way gets the reason, and so do all later ones.
             let refuse =
                 |answer: VzAnswer| drop(answer.send(Err(io::Error::other(why.to_string()))));
@@ -36,7 +41,7 @@ impl MonitorLine {
                 refuse(answer);
             }
         });
-        Ok(Self { calls })
+        Ok(Self { calls, stopped })
     }
 }
 
@@ -44,7 +49,7 @@ impl Framework for MonitorLine {
     async fn call(&self, call: VzCall) -> io::Result<Vec<u8>> {
         let limit = match call {
             VzCall::Save { .. } | VzCall::Restore { .. } => waits::VZ_DISK,
-            VzCall::Stop => waits::VZ_STOP,
+            VzCall::Stop | VzCall::Exit => waits::VZ_STOP,
             _ => waits::VZ_ANSWER,
         };
         let (answer, answered) = oneshot::channel();
@@ -59,6 +64,7 @@ async fn converse(
     asked: &mut mpsc::UnboundedReceiver<(VzCall, VzAnswer)>,
     waiting: &mut Option<VzAnswer>,
     events: MachineEvents,
+    stopped: watch::Sender<bool>,
 ) -> io::Result<()> {
     check_greeting(frames.receive().await.ok().flatten())?;
     loop {
@@ -78,11 +84,15 @@ async fn converse(
         let failed = |kind, why: String| io::Error::new(kind, harmless(why.as_bytes()));
         let outcome = match report {
             VzReport::Done => Ok(Vec::new()),
-            VzReport::Created { identifier } => Ok(identifier),
+            VzReport::Created { identifier } => {
+                stopped.send_replace(false);
+                Ok(identifier)
+            }
             VzReport::Failed { why } => Err(failed(io::ErrorKind::Other, why)),
             VzReport::Unable { why } => Err(failed(io::ErrorKind::Unsupported, why)),
             VzReport::GuestStopped => {
                 drop(events.send(MachineEvent::GuestShutdown));
+                stopped.send_replace(true);
                 continue;
             }
             VzReport::Crashed { why } => {
@@ -101,7 +111,7 @@ async fn converse(
 fn check_greeting(first: Option<VzReport>) -> io::Result<()> {
     let ours = env!("CARGO_PKG_VERSION");
     Err(io::Error::other(match first {
-        Some(VzReport::Hello { wire: WIRE, .. }) => return Ok(()),
+        Some(VzReport::Hello { wire: 1..=WIRE, .. }) => return Ok(()),
         Some(VzReport::Hello { version, .. }) => {
             format!("the monitor is fleetbox {}, which {ours} cannot use", version.escape_debug())
         }

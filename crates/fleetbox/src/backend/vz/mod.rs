@@ -31,6 +31,7 @@ use crate::error::Result;
 use crate::model::impairment::DiskImpairment;
 use crate::model::saved::SavePlan;
 use crate::sys::reexec::{self, Invitation, Role};
+use crate::waits;
 
 const NAME: &str = "Virtualization.framework";
 
@@ -83,38 +84,54 @@ fn spawn(plan: &BootPlan, disk: Arc<GuestDisk>, ports: Vec<OwnedFd>) -> io::Resu
     let state = plan.restore.as_ref().map(|restore| restore.memory.as_path());
     let (process, events) = Monitor::spawn_with(plan, &arguments, Some(variable), state, fds)?;
     let exited = process.ended();
-    let driver =
-        VzDriver::new(MonitorLine::open(ours, events)?, configuration::of(plan, disk.socket()));
+    let line = MonitorLine::open(ours, events)?;
+    let stopped = line.stopped.clone();
+    let driver = VzDriver::new(line, configuration::of(plan, disk.socket()));
     let running = Arc::new(VzMonitor { process, driver, resets: watch::Sender::new(0) });
     let (end, ended) = watch::channel(None);
     let (watched, closed) = (Arc::downgrade(&running), disk.clone());
     tokio::spawn(async move {
-        let why = follow(console, exited, watched).await;
+        let why = follow(console, exited, stopped, watched).await;
         close(closed).await;
         end.send_replace(Some(why));
     });
     Ok(VzMachine { running, disk, ended, plan: plan.clone() })
 }
 
-/// Copies the console until the monitor has exited, and resets a guest that reboots. Returns why the monitor exited.
+/// Copies the console until the monitor has exited, and returns why it has. Resets a guest that reboots, and ends the monitor
+/// of one that stops. Apple does not say whether a reboot stops the machine, so a stop after the mark is a reboot, too.
 async fn follow(
     mut console: ConsoleCopy,
     mut exited: EndWatch,
+    mut stopped: watch::Receiver<bool>,
     running: Weak<VzMonitor>,
 ) -> String {
-    let mut resetting = tokio::task::JoinSet::new();
+    let mut acting = tokio::task::JoinSet::new();
     loop {
-        tokio::select! {
+        let is_idle = acting.is_empty() && running.strong_count() > 0;
+        let reboots = tokio::select! {
             why = exited.wait_for(Option::is_some) => {
                 console.copy_the_rest();
                 return why.ok().and_then(|why| why.clone()).unwrap_or_default();
             }
-            () = console.until_reboot() => {
-                while resetting.try_join_next().is_some() {}
-                if resetting.is_empty() && let Some(running) = running.upgrade() {
-                    resetting.spawn(async move { running.reset().await });
-                }
+            () = console.until_reboot() => true,
+            Some(_) = acting.join_next() => {
+                // A second mark is of the boot before.
+                console.copy_the_rest();
+                false
             }
+            Ok(_) = stopped.wait_for(|stopped| *stopped), if is_idle => console.copy_the_rest(),
+        };
+        if is_idle && let Some(running) = running.upgrade() {
+            let stopped = stopped.clone();
+            acting.spawn(async move {
+                if reboots {
+                    // A failure ends the machine.
+                    drop(running.reset().await);
+                } else {
+                    running.end_if(&stopped).await;
+                }
+            });
         }
     }
 }
@@ -126,6 +143,14 @@ async fn close(disk: Arc<GuestDisk>) {
 }
 
 impl VzMonitor {
+    async fn end_if(&self, stopped: &watch::Receiver<bool>) {
+        if self.driver.exit_if(|| *stopped.borrow()).await
+            && tokio::time::timeout(waits::VZ_STOP, self.process.wait()).await.is_err()
+        {
+            self.process.kill().await;
+        }
+    }
+
     /// A machine that does not boot again ends.
     async fn reset(&self) -> Result<()> {
         let outcome = self.process.outcome(NAME, "a reset", self.driver.reset().await);

@@ -1,5 +1,5 @@
 //! Owns the life of a monitor: it is entered before `main` in a signed copy of the executable, passes the holder's calls to
-//! the framework, and exits with its holder or its guest. It must not decide anything.
+//! the framework, and exits with its holder. It must not decide anything.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
@@ -15,10 +15,8 @@ pub(crate) fn run(control: UnixStream) -> ! {
     let Ok(reports) = control.try_clone().map(Mutex::new) else { exit_now(1) };
     let report = move |report: VzReport| {
         let sent = writeln!(unpoisoned(&reports), "{}", serde_json::json!(report));
-        match (report, sent) {
-            (VzReport::GuestStopped, _) => exit_now(0),
-            (VzReport::Crashed { .. }, _) | (_, Err(_)) => exit_now(1),
-            _ => {}
+        if sent.is_err() || matches!(report, VzReport::Crashed { .. }) {
+            exit_now(1);
         }
     };
     report(VzReport::Hello { wire: WIRE, version: env!("CARGO_PKG_VERSION").to_owned() });

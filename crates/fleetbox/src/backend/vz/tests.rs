@@ -174,6 +174,13 @@ async fn a_machine_runs_on_after_a_save_that_failed() {
     }
 }
 
+#[tokio::test]
+async fn a_machine_that_its_guest_has_stopped_is_reset_all_the_same() {
+    let framework = Recorded { fails: "stop", ..Recorded::default() };
+    driver(&framework).reset().await.unwrap();
+    assert_eq!(framework.taken(), "stop, create [] own, start");
+}
+
 /// The error of a first call to a monitor that says `first`, and `then` after the call. Also whether its guest shut down.
 async fn refusal(first: &'static str, then: &'static str) -> (io::Error, bool) {
     let (ours, mut theirs) = UnixStream::pair().unwrap();

@@ -2,12 +2,12 @@
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::OFlags;
 use rustix::process::{Resource, getrlimit};
 
-pub(crate) use crate::sys::short_link::ShortLink as ShortPath;
+use crate::sys::{nofollow, socket_path};
 
 /// Opens a directory in order to reach its entries.
 pub(crate) const PLACE: OFlags = OFlags::RDONLY;
@@ -40,6 +40,23 @@ pub(crate) fn make_hole(file: impl AsFd, offset: u64, bytes: u64) -> io::Result<
     // SAFETY: the fd is open, and the structure lives through the call.
     let made = unsafe { libc::fcntl(file.as_fd().as_raw_fd(), libc::F_PUNCHHOLE, &raw const hole) };
     if made < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
+/// A short path to a directory, which works while this exists.
+pub(crate) struct ShortPath {
+    pub path: PathBuf,
+    _link: tempfile::TempDir,
+}
+
+impl ShortPath {
+    /// The way through a link in a private directory.
+    pub(crate) fn to(dir: &Path) -> io::Result<Self> {
+        nofollow::open_dir(dir)?;
+        let link = socket_path::short_dir()?;
+        let path = link.path().join("d");
+        std::os::unix::fs::symlink(dir, &path)?;
+        Ok(Self { path, _link: link })
+    }
 }
 
 /// Whether the path is on a file system that is mounted with `noexec`.

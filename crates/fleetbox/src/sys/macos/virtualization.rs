@@ -12,8 +12,9 @@ use objc2::runtime::{NSObject, NSObjectProtocol, ProtocolObject};
 use objc2::{AllocAnyThread, DefinedClass, define_class, msg_send};
 use objc2_foundation::NSError;
 use objc2_virtualization::{
-    VZGenericPlatformConfiguration, VZVirtioTraditionalMemoryBalloonDevice, VZVirtualMachine,
-    VZVirtualMachineConfiguration, VZVirtualMachineDelegate,
+    VZGenericPlatformConfiguration, VZNetworkBlockDeviceStorageDeviceAttachment,
+    VZNetworkBlockDeviceStorageDeviceAttachmentDelegate, VZVirtioTraditionalMemoryBalloonDevice,
+    VZVirtualMachine, VZVirtualMachineConfiguration, VZVirtualMachineDelegate,
 };
 
 use self::devices::{failed, file_url};
@@ -56,6 +57,15 @@ define_class!(
         #[unsafe(method(virtualMachine:didStopWithError:))]
         fn crashed(&self, _machine: &VZVirtualMachine, error: &NSError) {
             self.ivars()(VzReport::Crashed { why: error.to_string() });
+        }
+    }
+
+    // SAFETY: the method has the signature that the protocol declares.
+    unsafe impl VZNetworkBlockDeviceStorageDeviceAttachmentDelegate for EndDelegate {
+        // The client has given up for good, but the framework lets the machine run on.
+        #[unsafe(method(attachment:didEncounterError:))]
+        fn disk_lost(&self, _disk: &VZNetworkBlockDeviceStorageDeviceAttachment, error: &NSError) {
+            self.ivars()(VzReport::Crashed { why: format!("its disk is lost: {error}") });
         }
     }
 );
@@ -113,6 +123,7 @@ impl MachineQueue {
                     *made = Some(machine);
                     return Ok(Some(VzReport::Created { identifier }));
                 }
+                VzCall::Exit => crate::sys::process::exit_now(0),
                 VzCall::Start => current()?.machine.startWithCompletionHandler(&done),
                 VzCall::Stop => current()?.machine.stopWithCompletionHandler(&done),
                 VzCall::Pause => current()?.machine.pauseWithCompletionHandler(&done),
@@ -151,6 +162,12 @@ impl MachineQueue {
         // SAFETY: the configuration is valid, the queue is serial, and this runs on it.
         unsafe {
             let delegate: Retained<EndDelegate> = msg_send![super(delegate), init];
+            let disk = configuration.storageDevices().firstObject().map(|disk| disk.attachment());
+            if let Some(Ok(disk)) =
+                disk.map(Retained::downcast::<VZNetworkBlockDeviceStorageDeviceAttachment>)
+            {
+                disk.setDelegate(Some(ProtocolObject::from_ref(&*delegate)));
+            }
             let machine = VZVirtualMachine::initWithConfiguration_queue(
                 VZVirtualMachine::alloc(),
                 &configuration,

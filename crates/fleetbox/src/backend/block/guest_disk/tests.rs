@@ -11,7 +11,7 @@ use crate::prepare::disk::create_overlay;
 const IMAGE_BYTES: usize = 3 << 20;
 
 /// A plan with an empty overlay on an image that is full of ones. `None` without QEMU's tools.
-fn plan(durable: bool) -> Option<(TempDir, BootPlan)> {
+fn plan() -> Option<(TempDir, BootPlan)> {
     if crate::sys::which::which("qemu-io").is_none() {
         crate::skip::missing("qemu-io");
         return None;
@@ -21,7 +21,7 @@ fn plan(durable: bool) -> Option<(TempDir, BootPlan)> {
     std::fs::write(&image, vec![1; IMAGE_BYTES]).unwrap();
     create_overlay(&disk, &image, 4 << 30).unwrap();
     let sample = BootPlan::sample(Backend::Qemu, Accel::Tcg);
-    Some((dir, BootPlan { disk, image, durable, scratch, ..sample }))
+    Some((dir, BootPlan { disk, image, scratch, ..sample }))
 }
 
 /// Whether `qemu-io` carries out all commands.
@@ -42,7 +42,7 @@ async fn assert_is_sound(overlay: &Path) {
 
 #[tokio::test]
 async fn qemu_and_the_server_take_turns_on_one_overlay() {
-    let Some((dir, plan)) = plan(false) else { return };
+    let Some((dir, plan)) = plan() else { return };
     let first = ["write -P 2 0 1k", "write -P 9 64k 64k", "write -z 64k 128k"];
     assert!(does("qcow2", &plan.disk, &first).await);
     let disk = GuestDisk::serve(&plan).await.unwrap();
@@ -77,7 +77,7 @@ async fn qemu_and_the_server_take_turns_on_one_overlay() {
 
 #[tokio::test]
 async fn random_writes_read_back_also_beyond_the_first_block_of_counts() {
-    let Some((_dir, plan)) = plan(false) else { return };
+    let Some((_dir, plan)) = plan() else { return };
     let file = || nofollow::open_file(&plan.disk, OFlags::RDWR).unwrap();
     // One block counts the clusters of the file's first 2 GiB.
     file().set_len((2 << 30) - (1 << 20)).unwrap();
@@ -102,24 +102,35 @@ async fn random_writes_read_back_also_beyond_the_first_block_of_counts() {
 }
 
 #[tokio::test]
-async fn only_a_durable_disk_loses_what_was_not_flushed() {
-    for (durable, last) in [(true, "read -P 1 1M 512"), (false, "read -P 3 1M 512")] {
-        let Some((_dir, plan)) = plan(durable) else { return };
-        let disk = GuestDisk::serve(&plan).await.unwrap();
-        let mut guest = &*disk.shared;
-        guest.write(0, &[2; 512]).unwrap();
-        guest.flush().unwrap();
-        guest.write(1 << 20, &[3; 512]).unwrap();
-        disk.close().unwrap();
-        assert!(guest.flush().is_err(), "a monitor that outlives the cut saves nothing");
-        let again = GuestDisk::serve(&plan).await.unwrap();
-        assert!(client_does(&again, &["read -P 2 0 512", last]).await);
-    }
+async fn a_write_needs_no_flush_to_outlast_the_server() {
+    let Some((dir, plan)) = plan() else { return };
+    let disk = GuestDisk::serve(&plan).await.unwrap();
+    let mut guest = &*disk.shared;
+    guest.write(1 << 20, &[3; 512]).unwrap();
+    // This is what a killed holder leaves, and what the search for a kernel reads.
+    let left = dir.path().join("left");
+    std::fs::copy(&plan.disk, &left).unwrap();
+    assert!(does("qcow2", &left, &["read -P 3 1M 512"]).await);
+    assert_is_sound(&left).await;
+    assert!(guest.read(u64::MAX, &mut [0; 2]).is_err());
+    disk.close().unwrap();
+    assert!(guest.write(0, &[2; 512]).is_err(), "a monitor that outlives the cut saves nothing");
+}
+
+#[tokio::test]
+async fn a_client_that_asks_learns_the_block_sizes() {
+    let Some((_dir, plan)) = plan() else { return };
+    let disk = GuestDisk::serve(&plan).await.unwrap();
+    let mut io = Command::new("qemu-io");
+    io.args(["--trace", "nbd_opt_info_block_size", "-f", "raw", "-c", "length"]);
+    let said = io.arg(format!("nbd+unix:///?socket={}", disk.socket().display())).output();
+    let said = String::from_utf8(said.await.unwrap().stderr).unwrap();
+    assert!(said.contains("0x1, 0x1000, 0x2000000"), "{said}");
 }
 
 #[tokio::test]
 async fn requests_fail_as_asked() {
-    let Some((_dir, plan)) = plan(false) else { return };
+    let Some((_dir, plan)) = plan() else { return };
     let disk = GuestDisk::serve(&plan).await.unwrap();
     // A client that stays keeps no other out.
     let _idle = UnixStream::connect(disk.socket()).unwrap();
@@ -141,7 +152,7 @@ fn the_stricter_limit_decides_the_time() {
 
 #[tokio::test]
 async fn an_overlay_that_shares_clusters_is_refused() {
-    let Some((_dir, plan)) = plan(false) else { return };
+    let Some((_dir, plan)) = plan() else { return };
     let made = Command::new("qemu-img").args(["snapshot", "-c", "a"]).arg(&plan.disk).status();
     assert!(made.await.unwrap().success());
     let refused = GuestDisk::serve(&plan).await.err().unwrap();
@@ -151,7 +162,7 @@ async fn an_overlay_that_shares_clusters_is_refused() {
 /// Few hosts have the kernel's client, so a guest's kernel is the client.
 #[tokio::test]
 async fn the_kernels_client_keeps_a_file_system_on_the_disk() -> crate::Result<()> {
-    let Some((dir, plan)) = plan(true) else { return Ok(()) };
+    let Some((dir, plan)) = plan() else { return Ok(()) };
     let images = crate::images::list().await?;
     let mut here =
         images.iter().filter(|image| image.path.is_some() && image.arch == crate::Arch::host());
@@ -174,7 +185,6 @@ async fn the_kernels_client_keeps_a_file_system_on_the_disk() -> crate::Result<(
     let _open = cluster.egress(crate::Egress::only(["host.fleetbox.internal"])).await?;
     let client = ["-c", include_str!("kernel_client.py"), &port.to_string()];
     vm.command("python3").args(client).sudo().timeout(Duration::from_mins(5)).run().await?;
-    // The power is cut, so only what the kernel has flushed is in the overlay.
     disk.close().unwrap();
     vm.destroy().await?;
 

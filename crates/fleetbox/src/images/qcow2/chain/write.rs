@@ -21,10 +21,8 @@ const ENTRIES_PER_TABLE: u64 = CLUSTER_BYTES / 8;
 const COUNTS_PER_BLOCK: u64 = CLUSTER_BYTES / 2;
 /// Marks the entry of a cluster that nothing else refers to.
 const FLAG_COPIED: u64 = 1 << 63;
-/// With more new clusters than this, the tables are written without a flush.
-const UNNAMED_MAX: usize = 16_384;
 
-/// A disk whose topmost overlay takes writes. Dropping it loses the clusters that were added since the last commit.
+/// A disk whose topmost overlay takes writes. Each is in the file when it returns.
 pub(crate) struct WritableChain {
     chain: DiskChain,
     file: File,
@@ -59,7 +57,13 @@ impl WritableChain {
         self.chain.length_bytes()
     }
 
+    fn check_range(&self, at: u64, length: usize) -> io::Result<()> {
+        let fits = at.checked_add(length as u64).is_some_and(|end| end <= self.length_bytes());
+        if fits { Ok(()) } else { Err(io::ErrorKind::InvalidInput.into()) }
+    }
+
     pub(crate) fn read_at(&self, bytes: &mut [u8], at: u64) -> io::Result<()> {
+        self.check_range(at, bytes.len())?;
         for (at, part) in parts(at, bytes.len()) {
             let bytes = &mut bytes[part];
             match self.unnamed.get(&(at / CLUSTER_BYTES)) {
@@ -71,9 +75,7 @@ impl WritableChain {
     }
 
     pub(crate) fn write_at(&mut self, bytes: &[u8], at: u64) -> io::Result<()> {
-        if at.checked_add(bytes.len() as u64).is_none_or(|end| end > self.length_bytes()) {
-            return Err(io::ErrorKind::InvalidInput.into());
-        }
+        self.check_range(at, bytes.len())?;
         for (at, part) in parts(at, bytes.len()) {
             let (bytes, within) = (&bytes[part], at % CLUSTER_BYTES);
             if let Some(offset) = self.own_cluster(at)? {
@@ -82,27 +84,26 @@ impl WritableChain {
             }
             let mut cluster = vec![0; CLUSTER_BYTES as usize];
             if bytes.len() < cluster.len() {
-                self.read_at(&mut cluster, at - within)?;
+                self.chain.read(&mut cluster, at - within).map_err(io::Error::other)?;
             }
             cluster[within as usize..][..bytes.len()].copy_from_slice(bytes);
             let offset = self.add_cluster(&cluster)?;
             self.unnamed.insert(at / CLUSTER_BYTES, offset);
         }
-        if self.unnamed.len() > UNNAMED_MAX { self.commit() } else { Ok(()) }
+        self.name_clusters()
     }
 
     /// Names the new clusters in the tables. After an error it can be called again.
-    pub(crate) fn commit(&mut self) -> io::Result<()> {
-        self.sync()?;
-        if self.unnamed.is_empty() {
-            return Ok(());
+    fn name_clusters(&mut self) -> io::Result<()> {
+        if !self.unnamed.is_empty() {
+            self.sync()?;
         }
         while let Some((&cluster, &offset)) = self.unnamed.first_key_value() {
             let table = self.table(cluster / ENTRIES_PER_TABLE)?;
             self.put(table + cluster % ENTRIES_PER_TABLE * 8, offset | FLAG_COPIED)?;
             self.unnamed.remove(&cluster);
         }
-        self.sync()
+        Ok(())
     }
 
     /// The offset of the overlay's own cluster for that place of the disk, if it has one that can be changed.
@@ -187,8 +188,9 @@ impl WritableChain {
         self.file.write_all_at(&entry.to_be_bytes(), offset)
     }
 
-    fn sync(&self) -> io::Result<()> {
-        if self.syncs { self.file.sync_data() } else { Ok(()) }
+    /// On a Mac `File::sync_data` also empties the drive's cache, which takes 5 ms, and a client may force every write.
+    pub(crate) fn sync(&self) -> io::Result<()> {
+        if self.syncs { Ok(rustix::fs::fsync(&self.file)?) } else { Ok(()) }
     }
 }
 

@@ -136,7 +136,7 @@ fn served_disk(url: &str) -> Built<VZStorageDeviceConfiguration> {
             &url,
             waits::VZ_DISK.as_secs_f64(),
             false,
-            // The server must see each flush of the guest.
+            // macOS 26 sends no flush even so.
             VZDiskSynchronizationMode::Full,
         );
         let server = server.map_err(failed)?;
