@@ -38,6 +38,7 @@ const SIGNS: &[(BootCause, &[&str])] = &[
     (BootCause::CloudInit, &["cloud-init[", "CRITICAL"]),
     (BootCause::CloudInit, &["cloud-init[", "[WARNING]: Failed"]),
     (BootCause::CloudInit, &["cloud-init[", "failed to parse"]),
+    (BootCause::CloudInit, &["Cloud-init v. ", "DataSourceNone"]),
     (BootCause::NoAddress, &["Failed to start", "systemd-networkd"]),
     (BootCause::NoAddress, &["Failed to start", "networking.service"]),
     (BootCause::NoAddress, &["Failed to start", "NetworkManager"]),
@@ -114,6 +115,10 @@ mod tests {
             ("You are in emergency mode. After logging in, type", BootCause::EmergencyShell),
             ("[ 9.9] Out of memory: Killed process 99 (systemd)", BootCause::OutOfMemory),
             ("[FAILED] Failed to start cloud-init.service - Initial", BootCause::CloudInit),
+            (
+                "Cloud-init v. 20.4.1 finished at x. Datasource DataSourceNone.",
+                BootCause::CloudInit,
+            ),
             ("[FAILED] Failed to start ssh.service - OpenBSD", BootCause::SshDown),
             ("[FAILED] Failed to start systemd-networkd-wait-online.service", BootCause::NoAddress),
         ] {

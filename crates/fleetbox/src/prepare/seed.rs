@@ -14,6 +14,7 @@
 //! Every cloud-init from 20.4 on knows all these modules. An unknown name would cause a warning and a degraded state.
 
 mod additions;
+mod commands;
 mod modules;
 
 use std::io::{Cursor, Read, Write};
@@ -68,34 +69,6 @@ pub(crate) const MOUNT_PROGRAM: &str = include_str!("mount.py");
 /// of PATH.
 pub(crate) const PYTHON: &str =
     "exec \"$(command -v python3 || echo /usr/libexec/platform-python)\" -I -S -c \"$0\" \"$@\"";
-
-/// Turns off LLMNR, the second way in which systemd-resolved asks for short names: each other member would answer it
-/// with a link-local IPv6 address, which `getent hosts` prefers to the IPv4 address of the cluster's name server. Only
-/// the first boot needs the restart.
-const NO_LLMNR: &str = r"dir=/etc/systemd/resolved.conf.d
-systemctl is-active -q systemd-resolved && [ ! -e $dir/fleetbox.conf ] || exit 0
-mkdir -p $dir && printf '[Resolve]\nLLMNR=no\n' >$dir/fleetbox.conf && systemctl restart systemd-resolved";
-
-/// Adds the default route of IPv6 through `$0` if it is missing. Without netplan, older versions of cloud-init write `::/0`
-/// as `::/64`.
-const ROUTE6: &str =
-    r#"[ -n "$(ip -6 route show default)" ] || ip -6 route add default via "$0" || true"#;
-
-/// Puts `$0` in the place of the line by which cloud-init leads the guest's name to its loopback. `waiter.py` knows the mark.
-/// At each boot cloud-init writes the file again, and leaves out the space before a comment.
-const OWN_NAME: &str = r#"sed -i '/^127\.0\.1\.1[[:space:]]/d; /# this machine$/d' /etc/hosts
-echo "$0 # this machine" >>/etc/hosts"#;
-
-/// Makes `$0` the machine-id, and moves the journal, whose directory has the id as its name.
-const MACHINE_ID: &str = r#"old=$(cat /etc/machine-id)
-[ "$old" != "$0" ] || exit 0
-echo "$0" >/etc/machine-id
-dbus=/var/lib/dbus/machine-id
-[ ! -f $dbus ] || [ -L $dbus ] || echo "$0" >$dbus
-for dir in /var/log/journal /run/log/journal; do
-    [ -z "$old" ] || [ ! -d "$dir/$old" ] || mv "$dir/$old" "$dir/$0"
-done
-systemctl try-restart systemd-journald || true"#;
 
 /// The content of one guest's seed.
 #[derive(Debug, Clone)]
@@ -156,40 +129,17 @@ pub(crate) fn warnings(spec: &SeedSpec<'_>) -> Vec<String> {
     SeedAdditions::to(user_data(spec), spec).warnings()
 }
 
-/// The commands that the guest runs at each boot, after its user and its SSH keys are made.
-fn boot_commands<'a>(mounts: &'a [Mount], gateway6: &'a str) -> Vec<Vec<&'a str>> {
-    let mut commands = Vec::new();
-    if !mounts.is_empty() {
-        let mut mount = vec!["sh", "-c", PYTHON, MOUNT_PROGRAM];
-        mount.extend(mounts.iter().flat_map(|m| [m.serial.as_str(), m.path.as_str()]));
-        commands.push(mount);
-    }
-    commands.push(vec!["sh", "-c", ROUTE6, gateway6]);
-    commands.push(vec!["sh", "-c", NO_LLMNR]);
-    // cloud-init writes the host key once and does not flush it. After a power cut soon after the first boot the key would
-    // be an empty file, and no sshd would start again.
-    commands.push(vec!["sync"]);
-    commands
-}
-
 fn user_data(spec: &SeedSpec<'_>) -> Value {
     let mut modules = INIT_MODULES.to_vec();
     if !spec.ca_certificates.is_empty() {
         modules.insert(1, "ca_certs");
     }
     let kind = KeyKind::of(spec.host_key_public).name();
-    let own_name = format!("{} {1}.{2} {1}", spec.address, spec.hostname, address::DOMAIN);
-    let gateway6 = address::GATEWAY6.to_string();
-    let mut commands = boot_commands(&spec.mounts, &gateway6);
-    if spec.is_labelled {
-        commands.insert(commands.len() - 1, vec!["sh", "-c", OWN_NAME, &own_name]);
-    }
-    if let Some(id) = spec.machine_id {
-        commands.insert(commands.len() - 1, vec!["sh", "-c", MACHINE_ID, id]);
-    }
     let mut data = json!({
         "hostname": spec.hostname,
         "fqdn": format!("{}.{}", spec.hostname, address::DOMAIN),
+        // Red Hat's family would take the FQDN as the host name.
+        "prefer_fqdn_over_hostname": false,
         // cloud-init adds the guest's own name to /etc/hosts and leaves the rest of the file alone.
         "manage_etc_hosts": "localhost",
         "users": [{
@@ -206,7 +156,7 @@ fn user_data(spec: &SeedSpec<'_>) -> Value {
             format!("{kind}_private"): spec.host_key_private_openssh,
             format!("{kind}_public"): spec.host_key_public,
         },
-        "bootcmd": commands,
+        "bootcmd": commands::of(spec),
         "cloud_init_modules": modules,
         "cloud_config_modules": CONFIG_MODULES,
         "cloud_final_modules": FINAL_MODULES,
@@ -378,11 +328,10 @@ mod tests {
 
     #[test]
     fn fixtures_are_mounted_and_keys_flushed_when_the_user_has_a_home() {
-        let route = json!(["sh", "-c", ROUTE6, address::GATEWAY6]);
-        let rest = [route, json!(["sh", "-c", NO_LLMNR]), json!(["sync"])];
         let data = user_data(&spec());
         assert_eq!(data["cloud_init_modules"].as_array().unwrap().last().unwrap(), "bootcmd");
-        assert_eq!(data["bootcmd"], json!(rest));
+        let rest = data["bootcmd"].as_array().unwrap().clone();
+        assert_eq!(rest.last().unwrap(), &json!(["sync"]));
         let mount = Mount { serial: "fleetbox-0".into(), path: "/srv/it's \"odd\"\n".into() };
         let data = user_data(&SeedSpec { mounts: vec![mount.clone()], ..spec() });
         let words = data["bootcmd"][0].as_array().unwrap();

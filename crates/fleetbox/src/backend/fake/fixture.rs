@@ -22,7 +22,10 @@ pub(super) fn mount(plan: &BootPlan, config: &Value) -> io::Result<Vec<Mounted>>
         .as_array()
         .into_iter()
         .flatten()
-        .find_map(Value::as_array)
+        .find(|words| {
+            words[3].as_str().is_some_and(|program| program.contains("def mount_fixture"))
+        })
+        .and_then(Value::as_array)
         .map(Vec::as_slice)
         .unwrap_or_default();
     let words: Vec<&str> = words.iter().filter_map(Value::as_str).collect();

@@ -16,6 +16,8 @@ pub(super) const OWN_PART: &str = "fleetbox";
 /// The keys that the guest's name and its pinned host key depend on.
 const IDENTITY: [&str; 6] =
     ["hostname", "fqdn", "manage_etc_hosts", "ssh_deletekeys", "ssh_genkeytypes", "ssh_keys"];
+/// The one own value that gives way to the caller's.
+const PREFERS_FQDN: &str = "prefer_fqdn_over_hostname";
 /// The modules of every seed that would do the caller's steps again at the first boot of a restored guest.
 const ONCE: [&str; 5] =
     ["write_files", "runcmd", "package_update_upgrade_install", "scripts_vendor", "scripts_user"];
@@ -36,6 +38,11 @@ impl SeedAdditions {
         add_settings(&mut own, &spec.user_data);
         let mut all = Self { own, parts: spec.user_data.read_stored() };
         all.add_default_user(spec);
+        if all.may_have(PREFERS_FQDN)
+            && let Some(own) = all.own.as_object_mut()
+        {
+            own.remove(PREFERS_FQDN);
+        }
         if !spec.is_restored {
             all.add_modules();
         } else if !is_default(&spec.user_data) {
