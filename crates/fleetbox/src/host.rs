@@ -21,6 +21,7 @@ use crate::launch::probe::Probe;
 use crate::model::machine::{Accel, NetworkKind};
 use crate::model::spec::Arch;
 use crate::store::paths::Paths;
+use crate::sys::packages::HostPackage;
 use crate::words::words;
 
 /// With less free space than this, a boot or an image may fail.
@@ -236,6 +237,6 @@ fn build_tools() -> Result<String> {
     }
     Err(lacking(
         format!("`fleetbox image build` lacks {}", missing.join(" and ")),
-        "on Debian and Ubuntu: `sudo apt-get install mmdebstrap e2fsprogs`",
+        &HostPackage::ImageTools.hint(),
     ))
 }

@@ -11,6 +11,7 @@ mod fixtures;
 mod golden;
 pub(crate) mod held;
 mod host_card;
+mod host_sleep;
 mod permit;
 mod plan;
 mod prepared;

@@ -8,10 +8,9 @@ use std::sync::Mutex;
 use super::executable;
 use crate::env;
 use crate::error::{Error, ErrorKind, Result};
-use crate::model::machine::Accel;
 use crate::model::spec::Arch;
 use crate::mutex::unpoisoned;
-use crate::sys::hypervisor;
+use crate::sys::packages::HostPackage;
 
 /// Enterprise Linux has only this QEMU, for guests of the host's architecture.
 const QEMU_KVM: &str = "/usr/libexec/qemu-kvm";
@@ -53,24 +52,13 @@ pub(crate) fn program(arch: Arch) -> Result<PathBuf> {
 }
 
 fn absent(name: &str, arch: Arch) -> Error {
-    let package = match arch {
-        Arch::X86_64 => "qemu-system-x86",
-        Arch::Aarch64 => "qemu-system-arm",
-    };
-    let install = match hypervisor::ACCEL {
-        Accel::Hvf => "`brew install qemu`".to_owned(),
-        _ if arch == Arch::host() => {
-            format!("`sudo apt-get install {package}` or `sudo dnf install qemu-kvm`")
-        }
-        _ => format!("`sudo apt-get install {package}`"),
-    };
     let named = if arch == Arch::host() {
         format!(", or point {} at it", env::QEMU)
     } else {
         String::new()
     };
     Error::new(ErrorKind::BackendUnavailable, format!("there is no {name} on PATH"))
-        .hint(format!("install it with {install}{named}"))
+        .hint(format!("{}{named}", HostPackage::Qemu(arch).hint()))
 }
 
 fn cannot_run(program: &Path, why: &str) -> Error {

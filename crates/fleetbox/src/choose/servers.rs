@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use crate::error::{Error, ErrorKind, Result};
+use crate::sys::packages::HostPackage;
 use crate::sys::which::which;
 
 /// Where distributions install virtiofsd outside of PATH.
@@ -11,7 +12,7 @@ const VIRTIOFSD: [&str; 2] = ["/usr/libexec/virtiofsd", "/usr/lib/virtiofsd"];
 pub(crate) fn swtpm() -> Result<PathBuf> {
     which("swtpm").ok_or_else(|| {
         Error::new(ErrorKind::BackendUnavailable, "a TPM needs swtpm, which is not on PATH")
-            .hint("install it, on Debian and Ubuntu: `sudo apt-get install swtpm`")
+            .hint(HostPackage::Swtpm.hint())
     })
 }
 

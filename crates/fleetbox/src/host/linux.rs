@@ -1,5 +1,7 @@
 //! Owns the checks of what only Linux hosts have. It must leave nothing behind.
 
+use std::path::Path;
+
 use super::{Check, Probe, Verdict, lacking, start_monitor};
 use crate::choose::program;
 use crate::choose::select::Choice;
@@ -9,7 +11,7 @@ use crate::model::machine::{Accel, Backend, NetworkKind};
 use crate::net;
 use crate::store::paths::Paths;
 use crate::sys::hypervisor;
-use crate::sys::linux::tun;
+use crate::sys::linux::{namespace, tun};
 
 pub(super) async fn checks(probe: Option<&Probe>) -> [Check; 4] {
     // Without the device a switch carries the frames, unless the kernel was asked to.
@@ -32,10 +34,34 @@ fn network() -> Result<String> {
         }
         NetworkKind::Switch => Err(lacking(
             "a switch in the holder carries guests' frames: slower, on QEMU only, and members cannot be made routable",
-            "allow namespaces and /dev/net/tun for the kernel's network; on Ubuntu: \
-             `sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0`",
+            &namespace_fix()
+                .unwrap_or("allow namespaces and /dev/net/tun for the kernel's network".to_owned()),
         )),
     }
+}
+
+/// How to change the setting that keeps this process from namespaces, if one does.
+fn namespace_fix() -> Option<String> {
+    if env::without_namespaces() {
+        return Some(format!("unset {}", env::NAMESPACES));
+    }
+    sysctl_fix(Path::new("/proc/sys")).filter(|_| !namespace::is_usable())
+}
+
+fn sysctl_fix(dir: &Path) -> Option<String> {
+    /// Each setting, the value that restricts, and one that does not.
+    const SETTINGS: [(&str, &str, &str); 5] = [
+        ("kernel.apparmor_restrict_unprivileged_userns", "1", "0"),
+        ("kernel.unprivileged_userns_clone", "0", "1"),
+        ("user.max_user_namespaces", "0", "15000"),
+        ("user.max_pid_namespaces", "0", "15000"),
+        ("user.max_net_namespaces", "0", "15000"),
+    ];
+    SETTINGS.iter().find_map(|(name, bad, good)| {
+        let value = std::fs::read_to_string(dir.join(name.replace('.', "/"))).ok()?;
+        (value.trim() == *bad)
+            .then(|| format!("this host restricts namespaces: run `sudo sysctl {name}={good}`"))
+    })
 }
 
 /// Whether monitors are isolated from the host's files and network.
@@ -49,7 +75,7 @@ pub(super) fn confinement(unconfined: Option<String>, landlock: bool) -> Result<
         "monitors can reach the files of the user who runs them"
     };
     let fix = "allow mount namespaces for the user who runs fleetbox; in a container, use `--security-opt seccomp=unconfined --security-opt apparmor=unconfined`";
-    Err(lacking(format!("{detail}: {why}"), fix))
+    Err(lacking(format!("{detail}: {why}"), namespace_fix().as_deref().unwrap_or(fix)))
 }
 
 fn tun() -> Result<String> {
@@ -89,5 +115,23 @@ async fn cloud_hypervisor(probe: Option<&Probe>) -> Result<String> {
             "install it, or point FLEETBOX_CLOUD_HYPERVISOR at it",
         )),
         None => Ok("it will be downloaded at the first start".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_setting_that_restricts_is_named() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("kernel")).unwrap();
+        let fix = |value| {
+            std::fs::write(dir.path().join("kernel/apparmor_restrict_unprivileged_userns"), value)
+                .unwrap();
+            sysctl_fix(dir.path())
+        };
+        assert_eq!(fix("0\n"), None);
+        assert!(fix("1\n").unwrap().ends_with("kernel.apparmor_restrict_unprivileged_userns=0`"));
     }
 }

@@ -1,16 +1,18 @@
-//! Owns the SSH session of a VM: its keys, and how its connections are dialled. It must not run anything over it.
+//! Owns the SSH session of a VM: its keys, and how its connections are dialled.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use tokio::net::TcpStream;
 
 use super::held::FoundWatch;
+use super::host_sleep;
 use crate::control::client::Client;
 use crate::control::message::SocketKind;
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::spec::Name;
 use crate::ssh::keys::{self, KeyKind};
-use crate::ssh::{Session, SshTarget};
+use crate::ssh::{Dial, Session, SshTarget};
 use crate::store::paths::Paths;
 use crate::store::record::VmRecord;
 
@@ -39,7 +41,7 @@ fn watched_session(
 ) -> Result<Session> {
     let (client, vm) = (client.clone(), record.name.clone());
     let client_key = keys::installation_key(paths, KeyKind::of(&record.host_key))?;
-    Ok(Session::new(SshTarget {
+    let target = SshTarget {
         vm: record.label().to_string(),
         user: record.user.clone(),
         client_key,
@@ -56,7 +58,28 @@ fn watched_session(
                 dial(&client, &vm, port).await
             })
         }),
-    }))
+    };
+    if !record.backend.capabilities().clock {
+        return Ok(Session::new(target));
+    }
+    let file = paths.cluster(&record.cluster).member(&record.name).host_slept();
+    Ok(Session::new(SshTarget { dial: after_sleep(target.clone(), file), ..target }))
+}
+
+/// Dials like the target. The first connection after a sleep of the host finds the guest's clock set.
+fn after_sleep(target: SshTarget, file: PathBuf) -> Dial {
+    Arc::new(move |port| {
+        let (target, slept_s) = (target.clone(), host_sleep::since_last(&file));
+        Box::pin(async move {
+            if let Some(slept_s) = slept_s
+                && let Err(e) = host_sleep::catch_up(Session::new(target.clone()), slept_s).await
+            {
+                // A guest that is still booting has the host's time.
+                log::info!("the clock of {} is not set after a sleep: {}", target.vm, e.report());
+            }
+            (target.dial)(port).await
+        })
+    })
 }
 
 pub(crate) async fn dial(client: &Client, vm: &Name, port: u16) -> Result<TcpStream> {

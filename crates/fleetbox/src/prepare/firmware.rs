@@ -14,6 +14,7 @@ use crate::model::machine::{FirmwareFiles, FirmwareKind};
 use crate::model::spec::Arch;
 use crate::store::paths::MemberPaths;
 use crate::store::whole::write_atomic;
+use crate::sys::packages::HostPackage;
 
 /// The directories with descriptions of QEMU's firmwares. Of several descriptions with one name the first counts
 /// (QEMU's `docs/interop/firmware.json`). The last two directories are those of local builds and of Homebrew.
@@ -56,17 +57,11 @@ pub(crate) fn find(
             .ok_or_else(|| {
                 let keys =
                     if firmware == Firmware::SecureBoot { " with enrolled keys" } else { "" };
-                let package = match arch {
-                    Arch::X86_64 => "ovmf",
-                    Arch::Aarch64 => "qemu-efi-aarch64",
-                };
                 Error::new(
                     ErrorKind::BackendUnavailable,
                     format!("there is no UEFI firmware{keys} for {arch}"),
                 )
-                .hint(format!(
-                    "install one, on Debian and Ubuntu: `sudo apt-get install {package}`"
-                ))
+                .hint(HostPackage::Uefi(arch).hint())
             }),
     }
 }

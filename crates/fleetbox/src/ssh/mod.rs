@@ -29,9 +29,7 @@ mod tests;
 pub use child::{Child, ChildOutput, ChildStdin};
 pub(crate) use command::ssh;
 pub use command::{Command, Signal, Stdio, Terminal};
-#[cfg(all(test, feature = "unstable-fake"))]
-pub(crate) use connection::Dial;
-pub(crate) use connection::SshTarget;
+pub(crate) use connection::{Dial, SshTarget};
 pub use copy::{CopyLimits, CopyReport, LeftOutLink};
 pub(crate) use quote::shell_word;
 pub(crate) use session::{Session, WeakSession};

@@ -229,6 +229,8 @@ directory! {
     console = "console.log",
     /// Marks a VM whose first boot has failed.
     never_up = "never.up",
+    /// The seconds that the host had slept when the guest was last dialled.
+    host_slept = "host-slept",
     /// The log of the monitor.
     vmm_log = "vmm.log",
     /// The directory in which the monitor writes files on request, before they are moved to their place.

@@ -14,11 +14,13 @@ pub(crate) mod macos;
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) mod memory_file;
 pub(crate) mod nofollow;
+pub(crate) mod packages;
 pub(crate) mod process;
 pub(crate) mod random;
 pub(crate) mod reexec;
 #[cfg(feature = "unstable-fake")]
 pub(crate) mod session;
+pub(crate) mod sleep;
 pub(crate) mod socket_path;
 pub(crate) mod user;
 pub(crate) mod which;

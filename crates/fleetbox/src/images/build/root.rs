@@ -13,6 +13,7 @@ use super::{Recipe, apt, child, temporary};
 use crate::env;
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::spec::Arch;
+use crate::sys::packages::HostPackage;
 
 /// The packages that are installed beside the essential packages and the kernel. Some are not needed to boot or by
 /// cloud-init itself: sudo is for the user, libpam-systemd makes logins sessions, locales is there because cloud-init
@@ -114,7 +115,7 @@ impl Tools {
                         ErrorKind::HostUnsupported,
                         format!("there is no {program} on PATH to build an image with"),
                     )
-                    .hint("apt-get install mmdebstrap e2fsprogs")
+                    .hint(HostPackage::ImageTools.hint())
                 })
         };
         let mmdebstrap = find("mmdebstrap")?;
@@ -124,7 +125,10 @@ impl Tools {
                 ErrorKind::HostUnsupported,
                 format!("this host cannot run programs for {arch}, which building an image needs"),
             )
-            .hint("apt-get install qemu-user-static binfmt-support, or build on such a host"));
+            .hint(format!(
+                "an emulator runs them: {}, or build on such a host",
+                HostPackage::UserEmulation.hint()
+            )));
         }
         let is_root = rustix::process::geteuid().is_root();
         let mode = if is_root { BuildRights::Root } else { BuildRights::Unshare };
@@ -150,7 +154,7 @@ impl Tools {
         }
         let probed = child::run(command, "become root in a user namespace", cancel, &|_| {});
         probed.map_err(|error| {
-            error.hint("apt-get install uidmap, and give the user ids: usermod --add-subuids 100000-165535 --add-subgids 100000-165535 USER; or build as root")
+            error.hint(format!("this needs newuidmap: {}, and give the user ids: usermod --add-subuids 100000-165535 --add-subgids 100000-165535 USER; or build as root", HostPackage::IdMaps.hint()))
         })
     }
 

@@ -9,6 +9,9 @@ use rustix::thread::CapabilitySet;
 
 use super::capability;
 
+/// A clock that runs on while the host sleeps, and the same without that time (`clock_gettime(2)`).
+pub(crate) const SLEEP_CLOCKS: [libc::clockid_t; 2] = [libc::CLOCK_BOOTTIME, libc::CLOCK_MONOTONIC];
+
 /// This executable, even if its file was replaced meanwhile, for example by a rebuild.
 pub(crate) fn own_executable() -> PathBuf {
     PathBuf::from("/proc/self/exe")

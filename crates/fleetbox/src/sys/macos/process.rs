@@ -13,6 +13,10 @@ unsafe extern "C" {
     fn pthread_setugid_np(uid: libc::uid_t, gid: libc::gid_t) -> libc::c_int;
 }
 
+/// A clock that runs on while the host sleeps, and the same without that time (`clock_gettime(2)`).
+pub(crate) const SLEEP_CLOCKS: [libc::clockid_t; 2] =
+    [libc::CLOCK_MONOTONIC_RAW, libc::CLOCK_UPTIME_RAW];
+
 /// This executable.
 pub(crate) fn own_executable() -> PathBuf {
     std::env::current_exe().unwrap_or_default()
