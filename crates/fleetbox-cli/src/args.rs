@@ -124,7 +124,7 @@ pub(crate) enum Command {
     Image(image::Image),
     /// Check whether this host can run machines, and say how to fix what is missing
     #[command(after_help = examples::DOCTOR)]
-    Doctor(Output),
+    Doctor(Doctor),
     /// Print the version
     #[command(after_help = examples::VERSION)]
     Version(Output),
@@ -202,6 +202,16 @@ pub(crate) struct Output {
     /// Format of the result on standard output
     #[arg(short, long, value_name = "FORMAT", default_value = "text", help_heading = "Output")]
     pub output: Format,
+}
+
+#[derive(Debug, ClapArgs)]
+pub(crate) struct Doctor {
+    /// Also boot, fork, reboot, cut and stop throw-away machines of this image [default: debian-12]
+    #[arg(long, value_name = "IMAGE", num_args = 0..=1, default_missing_value = fleetbox::DEFAULT_IMAGE)]
+    #[arg(add = clap_complete::ArgValueCompleter::new(crate::complete::images))]
+    pub boot: Option<String>,
+    #[command(flatten)]
+    pub output: Output,
 }
 
 #[cfg(test)]

@@ -5,7 +5,6 @@ use std::io::{self, Write};
 use std::time::{Duration, SystemTime};
 
 use comfy_table::{Table, presets};
-use fleetbox::host::Check;
 use fleetbox::{ImageInfo, ImageState, Unusable, VmInfo};
 use serde::Serialize;
 
@@ -67,17 +66,6 @@ pub(crate) fn images_table(images: &[ImageInfo]) -> io::Result<()> {
         ]);
     }
     print_table(&table)
-}
-
-pub(crate) fn checks_table(checks: &[Check]) -> io::Result<()> {
-    let mut out = io::stdout().lock();
-    for check in checks {
-        writeln!(out, "{:<12} {:<8} {}", check.name, check.verdict.as_str(), check.detail)?;
-        if let Some(fix) = &check.fix {
-            writeln!(out, "{:<12} {:<8} {fix}", "", "fix:")?;
-        }
-    }
-    Ok(())
 }
 
 /// How long ago an RFC 3339 time was, in the largest whole unit.

@@ -9,3 +9,5 @@ pub(crate) const CLEANUP: Duration = Duration::from_secs(2);
 pub(crate) const CLEANUP_OF_GUEST_COMMAND: Duration = Duration::from_millis(100);
 /// The pause before a followed console is read again.
 pub(crate) const CONSOLE_POLL: Duration = Duration::from_millis(200);
+/// How long the guest of `doctor --boot` may take to shut down, also if it is emulated.
+pub(crate) const DOCTOR_STOP: Duration = Duration::from_mins(3);

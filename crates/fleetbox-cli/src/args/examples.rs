@@ -314,7 +314,8 @@ Examples:
 pub(super) const DOCTOR: &str = "\
 Examples:
   fleetbox doctor
-  fleetbox doctor -o json";
+  fleetbox doctor --boot
+  fleetbox doctor --boot ubuntu-24.04 -o json";
 
 pub(super) const VERSION: &str = "\
 Examples:

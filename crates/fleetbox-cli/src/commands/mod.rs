@@ -3,6 +3,7 @@
 mod console;
 mod cp;
 mod disk;
+mod doctor;
 mod down;
 mod fault;
 mod image;
@@ -72,7 +73,7 @@ pub(crate) async fn run(command: Command) -> Outcome {
         Command::Prune(args) => prune::run(&args).await,
         Command::Snapshot(args) => snapshot::run(args.command).await,
         Command::Image(args) => image::run(args.command).await,
-        Command::Doctor(args) => doctor(&args).await,
+        Command::Doctor(args) => doctor::run(&args).await,
         Command::Version(args) => version(&args),
         Command::Completion { shell } => shell::completion(shell),
         Command::Man { directory } => shell::man(&directory),
@@ -196,16 +197,6 @@ async fn ssh_config(args: Names) -> Outcome {
         text.push_str(&vm.ssh_config(&own)?);
     }
     Ok(worst.max(printed(std::io::stdout().write_all(text.as_bytes()))))
-}
-
-async fn doctor(args: &Output) -> Outcome {
-    let checks = fleetbox::host::check().await;
-    let missing = checks.iter().any(|c| c.verdict == fleetbox::host::Verdict::Missing);
-    let code = printed(match args.output {
-        Format::Text => render::checks_table(&checks),
-        Format::Json => render::json(&checks),
-    });
-    Ok(if missing { 3 } else { code })
 }
 
 #[derive(Serialize)]

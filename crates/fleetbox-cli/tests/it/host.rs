@@ -252,5 +252,35 @@ fn without_namespaces_the_setting_is_named() {
         let namespaces = check(&doctor, "namespaces");
         assert_eq!(namespaces["verdict"], "missing");
         assert!(namespaces["fix"].as_str().unwrap().contains(hint), "{namespaces}");
+        let network =
+            check(&build(&[FLEETBOX, "doctor", "-o", "json"]).output().unwrap().into(), "network");
+        assert!(network["fix"].as_str().unwrap().contains(hint), "{network}");
     }
+}
+
+#[cfg(feature = "unstable-fake")]
+#[test]
+fn the_doctors_trial_has_a_row_for_each_step_and_leaves_no_machine() {
+    let home = Home::new();
+    let trial = |backend, words: &[&str]| {
+        let ran = home
+            .command(words)
+            .args(["-o", "json"])
+            .env("FLEETBOX_BACKEND", backend)
+            .output()
+            .unwrap();
+        let rows: Vec<serde_json::Value> = serde_json::from_slice(&ran.stdout).unwrap();
+        let timed = rows.iter().filter(|row| row["seconds"].is_number());
+        let steps: Vec<_> =
+            timed.map(|row| format!("{} {}", row["name"], row["verdict"])).collect();
+        (ran.status.success(), steps.join(", ").replace('"', ""))
+    };
+    let all = "boot good, stop good, fork good, cluster limited, reboot good, health good, power-cut good";
+    assert_eq!(trial("fake", &["doctor", "--boot"]).1, all);
+    assert_eq!(trial("fake", &["doctor"]).1, "");
+    assert_eq!(
+        trial("qemu", &["doctor", "--boot", "./none.qcow2"]),
+        (false, "boot missing".to_owned())
+    );
+    assert!(home.rows().is_empty());
 }

@@ -1,0 +1,193 @@
+//! Owns `doctor`: the checks of the host, and with `--boot` a trial with real machines, as one table.
+
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, Write};
+use std::time::Instant;
+
+use fleetbox::host::{self, Verdict};
+use fleetbox::{Backend, Cluster, Error, Stage, Vm, VmBuilder};
+use serde::Serialize;
+
+use super::printed;
+use crate::args::{Doctor, Format};
+use crate::progress::Display;
+use crate::{Outcome, render, report, waits};
+
+const MEMORY_MIB: u32 = 1024;
+/// The steps of a trial. Each needs the one before.
+const STEPS: [&str; 7] = ["boot", "stop", "fork", "cluster", "reboot", "health", "power-cut"];
+const VERSIONS: &str = r#". /etc/os-release; echo "$PRETTY_NAME"; uname -sr
+systemctl --version | head -n 1; ssh -V 2>&1 | cut -d , -f 1; cloud-init --version 2>&1 | sed 's|.*/||'"#;
+const DETAIL_CHARS_MAX: usize = 400;
+
+/// A check of the host, or a step of the trial.
+#[derive(Serialize)]
+struct DoctorRow {
+    name: &'static str,
+    verdict: Verdict,
+    detail: String,
+    fix: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    seconds: Option<f64>,
+}
+
+pub(super) async fn run(args: &Doctor) -> Outcome {
+    let row = |host::Check { name, verdict, detail, fix, .. }| DoctorRow {
+        name,
+        verdict,
+        detail,
+        fix,
+        seconds: None,
+    };
+    let mut rows: Vec<_> = host::check().await.into_iter().map(row).collect();
+    let is_missing = |rows: &[DoctorRow]| rows.iter().any(|row| row.verdict == Verdict::Missing);
+    let mut code = if is_missing(&rows) { 3 } else { 0 };
+    if let Some(image) = &args.boot {
+        let mut trial = Trial { rows: Vec::new(), began: Instant::now() };
+        let failed = match trial.run(image).await {
+            Ok(()) if is_missing(&trial.rows) => 4,
+            Ok(()) => 0,
+            Err(error) => trial.fail(&error),
+        };
+        code = code.max(failed);
+        rows.insert(0, own_version());
+        rows.extend(trial.rows);
+    }
+    Ok(code.max(printed(match args.output.output {
+        Format::Text => table(&rows),
+        Format::Json => render::json(&rows),
+    })))
+}
+
+fn own_version() -> DoctorRow {
+    let (os, arch) = (std::env::consts::OS, std::env::consts::ARCH);
+    // A Mac has no such file, and a row of its own.
+    let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let detail = format!("{} on {arch} {os} {kernel}", env!("CARGO_PKG_VERSION")).trim().to_owned();
+    DoctorRow { name: "fleetbox", verdict: Verdict::Good, detail, fix: None, seconds: None }
+}
+
+fn table(rows: &[DoctorRow]) -> io::Result<()> {
+    let mut out = io::stdout().lock();
+    for row in rows {
+        let time = row.seconds.map(|seconds| format!("{seconds:.1} s: ")).unwrap_or_default();
+        writeln!(out, "{:<16} {:<8} {time}{}", row.name, row.verdict.as_str(), row.detail)?;
+        if let Some(fix) = &row.fix {
+            writeln!(out, "{:<16} {:<8} {fix}", "", "fix:")?;
+        }
+    }
+    Ok(())
+}
+
+/// The steps that are done, and when the next one began.
+struct Trial {
+    rows: Vec<DoctorRow>,
+    began: Instant,
+}
+
+impl Trial {
+    /// The machines are ephemeral, so they go with this process, however it ends.
+    async fn run(&mut self, image: &str) -> Result<(), Error> {
+        use Verdict::{Good, Limited, Missing};
+        let (display, random) = (Display::new(), RandomState::new().hash_one(0) as u32);
+        let shape = |vm: VmBuilder| vm.image(image).memory_mib(MEMORY_MIB).ephemeral(true);
+        let cold = shape(Vm::builder(format!("doctor-{random:08x}x")));
+        let cold = cold.on_progress(display.sink("boot")).start().await?;
+        let backend = cold.info().await?.backend;
+        let has_guest = backend != Backend::Fake;
+        let versions = if has_guest { cold.ssh(VERSIONS).await? } else { "no guest".to_owned() };
+        self.done(Good, &format!("{image} on {backend}: {}", versions.replace('\n', "; ")));
+
+        cold.stop_within(waits::DOCTOR_STOP).await?;
+        if self.began.elapsed() < waits::DOCTOR_STOP {
+            self.done(Good, "the guest shuts down when it is asked to");
+        } else {
+            self.done(Missing, "the guest did not shut down, and its power was cut");
+        }
+        cold.destroy().await?;
+
+        let forks =
+            Cluster::builder(format!("doctor-{random:08x}y")).size(2).every(shape).warm(true);
+        let forks = forks.on_progress(display.sinks()).start().await?;
+        // The second member has another address than the machine that was saved.
+        let (first, vm) = (&forks[0], &forks[1]);
+        let stages = vm.timings().stages();
+        let is_restored = stages.iter().all(|(stage, _)| *stage != Stage::Firmware);
+        let own = stages.iter().skip_while(|(stage, _)| *stage != Stage::Restore);
+        let own_s: f64 = own.map(|(_, time)| time.as_secs_f64()).sum();
+        if is_restored {
+            self.done(Good, &format!("two warm starts; a restore and its login take {own_s:.1} s"));
+        } else {
+            self.done(
+                Limited,
+                "warm starts boot instead; their progress on standard error says why",
+            );
+        }
+
+        let mark = vm.health_mark().await?;
+        if has_guest {
+            let dial = format!("timeout 60 bash -c 'head -c 4 </dev/tcp/{}/22'", vm.name());
+            first.ssh(&dial).await?;
+            self.done(Good, "one member reaches the other by its name");
+        } else {
+            self.done(Limited, "members without guests have no network");
+        }
+
+        vm.on_progress(display.sink("reboot"));
+        vm.reboot().await?;
+        self.done(Good, "the guest answers in a new boot");
+
+        match vm.health(&mark).await?.first() {
+            None => self.done(Good, "console and journal show no problem"),
+            Some(finding) => self.done(Missing, &format!("a test would fail: {finding}")),
+        }
+
+        vm.ssh("echo kept > kept && sync").await?;
+        vm.on_progress(display.sink("power-cut"));
+        vm.power_cut().await?;
+        vm.power_on().await?;
+        let kept = vm.ssh("cat kept || true").await?;
+        forks.destroy().await?;
+        match kept.as_str() {
+            "kept" => self.done(Good, "the guest boots again, with what it had synced"),
+            _ => self.done(Missing, "a file is lost that the guest had synced"),
+        }
+        Ok(())
+    }
+
+    /// Ends the current step. The detail may have a guest's words.
+    fn done(&mut self, verdict: Verdict, detail: &str) {
+        let detail = detail.chars().filter(|c| !c.is_control()).take(DETAIL_CHARS_MAX).collect();
+        let time = std::mem::replace(&mut self.began, Instant::now()).elapsed();
+        let seconds = Some((time.as_secs_f64() * 10.0).round() / 10.0);
+        self.rows.push(DoctorRow {
+            name: STEPS[self.rows.len()],
+            verdict,
+            detail,
+            fix: None,
+            seconds,
+        });
+    }
+
+    /// Ends the current step with that error, and the trial. Returns the exit code.
+    fn fail(&mut self, error: &Error) -> u8 {
+        report::error(error);
+        let step = self.rows.len();
+        self.done(
+            Verdict::Missing,
+            &[vec![error.message().to_owned()], error.causes()].concat().join(": "),
+        );
+        self.rows[step].fix = error.hint_text().map(str::to_owned);
+        for name in &STEPS[step + 1..] {
+            let detail = "not tried".to_owned();
+            self.rows.push(DoctorRow {
+                name,
+                verdict: Verdict::Missing,
+                detail,
+                fix: None,
+                seconds: None,
+            });
+        }
+        crate::code_of(error)
+    }
+}
