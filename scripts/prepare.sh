@@ -8,6 +8,8 @@ for word in "$@"; do [ "$word" = --yes ] && assume_yes=1; done
 
 say() { printf '%s\n' "$*" >&2; }
 
+is_mac() { [ "$(uname -s)" = Darwin ]; }
+
 # agreed QUESTION: whether the user, if there is one, says yes.
 agreed() {
     [ -n "$assume_yes" ] && return 0
@@ -97,7 +99,14 @@ open_tun() {
 }
 
 prepare_host() {
-    install_packages
+    if ! is_mac; then
+        install_packages
+    elif ! cc --version >/dev/null 2>&1; then
+        # Every Mac has a cc, which only offers to install the real one.
+        say 'there is no C compiler'
+        say 'hint: run `xcode-select --install`, then run this again'
+        exit 3
+    fi
     if ! command -v cargo >/dev/null; then
         say 'there is no cargo'
         say 'hint: install Rust from https://rustup.rs, then run this again'
@@ -121,6 +130,7 @@ has_image() {
 get_image() {
     has_image "$1" "$2" && return
     if ! "$1" image pull "$2"; then
+        is_mac && return 1
         say "$2 cannot be fetched; building it from Debian's packages instead"
         "$1" image build "$2"
     fi

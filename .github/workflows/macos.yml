@@ -15,16 +15,12 @@ jobs:
   without-machines:
     strategy:
       matrix:
-        runner: [macos-14, macos-15]
+        runner: [macos-15, macos-26]
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
-    env:
-      FLEETBOX_REQUIRE: fake
     steps:
       - uses: actions/checkout@v4
-      - run: cargo clippy --locked -p fleetbox -p fleetbox-cli -p fleetbox-macros --all-targets --features unstable-fake -- -D warnings
-      - run: cargo test --locked -p fleetbox -p fleetbox-cli -p fleetbox-macros --features unstable-fake --lib --bins
-      - run: FLEETBOX_BACKEND=fake cargo test --locked --package fleetbox --features unstable-fake --test it -- conformance::
+      - run: ./check --quick
       - name: Sign the command, and read the entitlement back
         run: |
           cargo build --locked --package fleetbox-cli
@@ -38,7 +34,8 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
-      - run: cargo run --locked --package fleetbox-cli -- doctor
-      - run: cargo run --locked --package fleetbox-cli -- image pull debian-12
-      - run: FLEETBOX_BACKEND=qemu FLEETBOX_REQUIRE=qemu cargo test --locked --package fleetbox --test it -- conformance::
-      - run: FLEETBOX_BACKEND=vz FLEETBOX_REQUIRE=vz cargo test --locked --package fleetbox --test it -- conformance::
+      - run: ./quickstart
+      - run: FLEETBOX_BACKEND=qemu cargo run --locked --package fleetbox-cli -- doctor --boot
+      - run: FLEETBOX_BACKEND=vz cargo run --locked --package fleetbox-cli -- doctor --boot
+      - run: FLEETBOX_BACKEND=qemu FLEETBOX_REQUIRE=qemu cargo test --locked --package fleetbox --test it -- conformance
+      - run: FLEETBOX_BACKEND=vz FLEETBOX_REQUIRE=vz cargo test --locked --package fleetbox --test it -- conformance

@@ -24,6 +24,10 @@ check_sources() {
         left_out 'the lints of scripts' 'this is no git checkout'
         return
     fi
+    if is_mac && ! command -v shellcheck >/dev/null; then
+        left_out 'the lints of scripts' 'they need: brew install shellcheck'
+        return
+    fi
     # The files of ./check share variables, so they are checked as a whole, from the one that reads the others.
     scripts_in sh | grep -v '^scripts/check/' | xargs shellcheck --external-sources
     shellcheck --external-sources --check-sourced scripts/check/main.sh
@@ -36,10 +40,10 @@ check_sources() {
 
 check_code() {
     step 'tidy and clippy'
-    "$xtask" tidy
-    cargo clippy --locked --workspace --all-targets --all-features -- -D warnings
+    if is_mac; then left_out tidy 'xtask is for Linux'; else "$xtask" tidy; fi
+    cargo clippy --locked "${crates[@]}" --all-targets -- -D warnings
     # `--all-targets` leaves out a test that is not run.
-    cargo clippy --locked --workspace --test guide --all-features -- -D warnings
+    cargo clippy --locked "${crates[@]}" --test guide -- -D warnings
 }
 
 check_releases() {

@@ -8,6 +8,10 @@
 . scripts/check/tests.sh
 . scripts/check/parts.sh
 
+crates=(--workspace --all-features)
+# xtask, and the features for fuzzing and measuring, are for Linux.
+if is_mac; then crates=(--package fleetbox --package fleetbox-cli --package fleetbox-macros --features unstable-fake); fi
+
 step() { printf '\n== %s (at %d:%02d)\n' "$*" $((SECONDS / 60)) $((SECONDS % 60)); }
 
 # left_out WHAT WHY: notes what is not done, for the last lines.
@@ -77,13 +81,17 @@ main() {
             parts+=("$2")
             shift
             ;;
-        -h | --help) exec sed -n '2,/^set/s/^# \?//p' check ;;
+        -h | --help) exec sed -n '2,/^set/s/^# \{0,1\}//p' check ;;
         *) refuse "unknown argument \"$1\"" ;;
         esac
         shift
     done
     [ -z "$quick" ] || [ ${#parts[@]} = 0 ] || refuse '--quick goes with neither --part nor --full'
     [ ${#parts[@]} != 0 ] || whole=1
+
+    if is_mac && [ -z "$quick" ]; then
+        refuse "on a Mac only --quick runs; 'fleetbox doctor --boot' tests real machines there"
+    fi
 
     prepare "$quick"
     results=$(mktemp -d)
@@ -107,7 +115,7 @@ main() {
 build() {
     step build
     # Each later step finds the library compiled. `--bins` alone would compile it with other features.
-    cargo build --locked --workspace --all-features --all-targets
+    cargo build --locked "${crates[@]}" --all-targets
 }
 
 check_quickly() {
@@ -116,6 +124,7 @@ check_quickly() {
     attempt check_code
     attempt test_without_machines
     attempt test_scenarios_on fake
+    attempt test_datagram_ports
 }
 
 check_all() {
@@ -130,6 +139,7 @@ check_all() {
     # A lint that fails is told now, not after the machines.
     [ ! -e "$results/failed-steps" ] || exit 1
     attempt test_scenarios_on fake
+    attempt test_datagram_ports
     beside test_as_others
     attempt test_features
     gather

@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # The parts of ./check, which its header describes.
 
-PARTS=(hardened macos slow switch long releases container vz arm nested machines campaign fuzz fresh)
+PARTS=(hardened macos slow switch long releases container likenesses qemus vz vz-modes macs arm nested machines campaign fuzz fresh)
 
 part_slow() {
     get_test_images
@@ -67,15 +67,54 @@ part_container() {
     libtest container-qemu scripts/other-hosts container
 }
 
+part_likenesses() {
+    step 'guests like those of other distributions'
+    more_packages=/usr/bin/btrfs:btrfs-progs install_packages
+    local name
+    for name in debian-11 debian-sid fedora-like ubuntu-like; do get_likeness $name; done
+    FLEETBOX_REQUIRE=qemu nextest likenesses 'test(/^likenesses::/)' --run-ignored all
+}
+
+part_qemus() {
+    get_test_images
+    local suite test='test(/^hosts::qemu_/)'
+    step "the host's QEMU"
+    FLEETBOX_REQUIRE=qemu attempt nextest qemu-host "$test" --run-ignored all
+    for suite in trixie sid; do
+        get_qemu $suite
+        step "$("$tools/qemu-$suite/qemu" --version | head -n 1)"
+        FLEETBOX_QEMU=$tools/qemu-$suite/qemu FLEETBOX_MONITOR_FILES=$tools/qemu-$suite FLEETBOX_REQUIRE=qemu \
+            attempt nextest "qemu-$suite" "$test" --run-ignored all
+    done
+}
+
+# test_vz MODES FILTERSET [OPTION...]: runs tests as on a Mac, with scripts/emulated-vz in these modes.
+test_vz() {
+    step "the backend vz, with QEMU in the place of the framework: $1"
+    mkdir -p "$tools"
+    cp -p scripts/emulated-vz "$tools/vz.$1"
+    FLEETBOX_HELPER=$tools/vz.$1 FLEETBOX_NAMESPACES=off FLEETBOX_NETWORK=switch FLEETBOX_DATAGRAM_PORTS=1 \
+        FLEETBOX_BACKEND=vz FLEETBOX_REQUIRE=vz nextest "vz.$1" "${@:2}"
+}
+
 part_vz() {
     get_test_images
-    step 'the backend vz, with QEMU in the place of the framework'
-    FLEETBOX_HELPER=$PWD/scripts/emulated-vz FLEETBOX_NAMESPACES=off FLEETBOX_NETWORK=switch \
-        FLEETBOX_BACKEND=vz FLEETBOX_REQUIRE=vz nextest vz "$SCENARIOS"
+    test_vz no-flush "$SCENARIOS"
+}
+
+part_vz-modes() {
+    get_test_images
+    attempt test_vz fua.stops 'test(/^conformance::boots::a_(reboot|stop|power)/)'
+    attempt test_vz no-save 'test(/^hosts::a_refusal/)' --run-ignored all &
+    attempt test_vz no-restore 'test(/^hosts::a_refusal/)' --run-ignored all
+    wait
+}
+
+part_macs() {
     step 'the tests and the signed command for macOS'
     more_packages=/usr/bin/llvm-objdump:llvm install_packages
     scripts/macos-tools
-    "$xtask" check-macos aarch64-apple-darwin
+    "$xtask" check-macos aarch64-apple-darwin x86_64-apple-darwin
 }
 
 part_arm() {

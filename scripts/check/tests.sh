@@ -13,7 +13,7 @@ DEBIAN_13='package(tallyd) & test(debian_13)'
 # nextest NAME FILTERSET [OPTION...]: runs tests. Guests often wait, so one test more than there are processors keeps all busy.
 nextest() {
     printf '[profile.default.junit]\npath = "%s"\nstore-success-output = true\n' "$results/$1.xml" >"$results/$1.toml"
-    cargo nextest run --locked --cargo-quiet --workspace --all-features --tool-config-file "check:$results/$1.toml" \
+    cargo nextest run --locked --cargo-quiet "${crates[@]}" --tool-config-file "check:$results/$1.toml" \
         --test-threads $(($(getconf _NPROCESSORS_ONLN) + 1)) --final-status-level fail -E "$2" "${@:3}"
 }
 
@@ -27,6 +27,11 @@ test_without_machines() {
     export FLEETBOX_HOME=$results/state FLEETBOX_REQUIRE=fake
     nextest units "not ($api)" --status-level fail
     FLEETBOX_OFFLINE=1 nextest api "($api) - ($SCENARIOS)" --status-level fail
+}
+
+test_datagram_ports() {
+    step 'the switch with the sockets of macOS'
+    FLEETBOX_DATAGRAM_PORTS=1 nextest datagrams 'test(/^net::switch::tests::/)' --status-level fail
 }
 
 # test_scenarios_on BACKEND

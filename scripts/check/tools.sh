@@ -19,9 +19,11 @@ prepare() {
         more_packages+=" /usr/sbin/sfdisk:fdisk /usr/sbin/mkfs.vfat:dosfstools /usr/bin/mcopy:mtools"
     fi
     prepare_host
-    open_tun
-    # Root's sshd needs this directory, which its service would make.
-    [ "$(id -u)" != 0 ] || mkdir -p /run/sshd
+    if ! is_mac; then
+        open_tun
+        # Root's sshd needs this directory, which its service would make.
+        [ "$(id -u)" != 0 ] || mkdir -p /run/sshd
+    fi
     local target
     target=$(target_dir)
     # cargo marks the directory only if it makes it itself, and fleetbox finds the place for bundles by the mark.
@@ -87,6 +89,30 @@ build_image() {
     has_image "$fleetbox" "$1" || "$fleetbox" image build --as "$@"
 }
 
+# get_likeness NAME: builds and imports it unless it is here.
+get_likeness() {
+    has_image "$fleetbox" "$1" && return
+    as_root "$xtask" likeness "$1"
+    as_root chown -R "$(id -u):$(id -g)" target/likeness
+    "$fleetbox" image import "target/likeness/$1.qcow2" "$1"
+}
+
+# get_qemu SUITE: unpacks that suite's QEMU with its libraries, and writes $tools/qemu-SUITE/qemu, which runs it.
+get_qemu() {
+    local root=$tools/qemu-$1 libraries=$tools/qemu-$1/usr/lib/x86_64-linux-gnu options=()
+    [ ! -x "$root/qemu" ] || return 0
+    # sid's index expires in a week, and a mirror may be an older snapshot. Its signature is checked all the same.
+    [ "$1" != sid ] || options=('--aptopt=Acquire::Check-Valid-Until "false"')
+    rm -rf "$root"
+    mmdebstrap --quiet --mode=chrootless --variant=extract --include=qemu-system-x86 "${options[@]}" \
+        "$1" "$root" http://deb.debian.org/debian
+    install /dev/stdin "$root/qemu" <<END
+#!/bin/sh
+QEMU_MODULE_DIR='$libraries/qemu' exec '$libraries/ld-linux-x86-64.so.2' --library-path '$libraries' \\
+    '$root/usr/bin/qemu-system-x86_64' -L '$root/usr/share/qemu' -L '$root/usr/share/seabios' "\$@"
+END
+}
+
 # No image is downloaded, so that all hosts test the same ones. debian-12 is the likeness of the published image.
 get_test_images() {
     step images
@@ -95,9 +121,7 @@ get_test_images() {
     if has_image "$fleetbox" debian-12; then
         :
     elif [ "$(uname -m)" = x86_64 ] && [[ $(id -u) = 0 || ${may_sudo:-} ]] && as_root true; then
-        as_root "$xtask" likeness debian-12
-        as_root chown -R "$(id -u):$(id -g)" target/likeness
-        "$fleetbox" image import target/likeness/debian-12.qcow2 debian-12
+        get_likeness debian-12
     else
         "$fleetbox" image build debian-12
     fi

@@ -55,6 +55,7 @@ mod releases;
 #[cfg(feature = "unstable-fake")]
 mod routable;
 mod run;
+mod scripts;
 mod setuid;
 mod shell;
 mod ssh_clients;

@@ -29,8 +29,10 @@ mod firmware;
 mod fuzz;
 mod guide;
 mod health;
+mod hosts;
 mod input;
 mod kernels;
+mod likenesses;
 #[cfg(feature = "unstable-fake")]
 mod looking;
 #[cfg(feature = "unstable-fake")]

@@ -97,6 +97,10 @@ fn a_reboot_keeps_all_and_the_console() -> Result<()> {
         let vm = &nodes[1];
         let before = Before::of(vm).await?;
         let (holder, console) = (vm.info().await?.holder_pid, vm.console_log().await?);
+        if has_guest(vm).await? {
+            // Ubuntu's console is as quiet.
+            vm.ssh("sudo dmesg --console-level 4").await?;
+        }
         vm.ssh("echo unsynced > unsynced").await?;
         files.say("second");
         let (sender, events) = std::sync::mpsc::channel();

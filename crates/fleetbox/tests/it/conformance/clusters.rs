@@ -10,7 +10,7 @@ use super::{can, has_guest, until};
 use crate::{require, unique};
 
 /// Checks that the guest, if there is one, reaches sshd at these hosts.
-pub(super) async fn greets(from: &Vm, hosts: &[&str]) -> Result<()> {
+pub(crate) async fn greets(from: &Vm, hosts: &[&str]) -> Result<()> {
     if has_guest(from).await? {
         let dial = r"for host; do exec 3<>/dev/tcp/$host/22 && read -rn 4 -t 60 -u 3 && echo $host $REPLY; done";
         let said = from.command("bash").args(["-c", dial, "bash"]).args(hosts).output().await?;

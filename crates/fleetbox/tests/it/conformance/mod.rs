@@ -35,6 +35,7 @@ use std::time::{Duration, Instant};
 use fleetbox::{Backend, Capabilities, Result, Vm};
 
 pub(crate) use self::additions::kill_server;
+pub(crate) use self::clusters::greets;
 pub(crate) use self::ends::monitor;
 
 /// The timeout for events that normally follow at once, on a busy host.
@@ -54,7 +55,7 @@ async fn boot_id(vm: &Vm) -> Result<String> {
 }
 
 /// Whether the start of this handle was a boot, not a restore.
-fn booted(vm: &Vm) -> bool {
+pub(crate) fn booted(vm: &Vm) -> bool {
     vm.timings().stages().iter().any(|(stage, _)| stage.as_str() == "firmware")
 }
 
