@@ -32,6 +32,11 @@ trait_network_manager() {
 system_info: {distro: fedora, network: {renderers: [network-manager], activators: [network-manager]}}
 END
     sed -i 's/^Before=sysinit.target/After=NetworkManager-wait-online.service/' root/usr/lib/systemd/system/cloud-init-network.service
+    install /dev/stdin root/usr/sbin/update-ca-trust <<'END'
+#!/bin/sh
+cp /etc/pki/ca-trust/source/anchors/* /usr/share/pki/ca-trust-source/anchors/* /usr/local/share/ca-certificates/ 2>/dev/null
+cat /usr/local/share/ca-certificates/* >>/etc/ssl/certs/ca-certificates.crt
+END
 }
 
 # Debian's policy is not made for cloud-init, so it is permissive. This must be the last trait, because it labels all files.

@@ -254,7 +254,8 @@ fn without_namespaces_the_setting_is_named() {
         assert!(namespaces["fix"].as_str().unwrap().contains(hint), "{namespaces}");
         let network =
             check(&build(&[FLEETBOX, "doctor", "-o", "json"]).output().unwrap().into(), "network");
-        assert!(network["fix"].as_str().unwrap().contains(hint), "{network}");
+        // The limit of an outer namespace cannot be read.
+        assert_eq!(network["fix"].as_str().unwrap().contains(hint), prefix.is_empty(), "{network}");
     }
 }
 

@@ -16,7 +16,8 @@ ip -o address show scope global | awk '{ print $4 }'
 grep fleetbox.internal /etc/hosts | awk '{ print $1, $3 }'
 ip -4 route show default | grep -q via && ip -6 route show default | grep -q via || ip route show table all
 systemctl is-system-running --wait >/dev/null || systemctl --failed
-cloud-init status >/dev/null || cloud-init status --long
+# cloud-init's class for Fedora tries the host name once before D-Bus runs.
+grep -E '\[(WARNING|ERROR|DEPRECATED)\]' /var/log/cloud-init.log | grep -v 'Failed to set the hostname' || true
 grep -qF "$0" /etc/ssl/certs/ca-certificates.crt || echo the certificate is not trusted
 journalctl -q -b -u ssh -p err | grep -i bind || true"#;
 
@@ -62,9 +63,9 @@ fn lives(image: &'static str, likeness: &str) -> Result<()> {
 
         let pulled = vm.unplug("main").await?;
         // NetworkManager gives up a NIC after 6 s without a carrier.
-        first.ssh(&format!("sleep 10; ! ping -c 1 -W 5 {}", vm.address())).await?;
+        first.ssh(&format!("sleep 10; ! sudo ping -c 1 -W 5 {}", vm.address())).await?;
         pulled.heal().await?;
-        let ping = "ping -c 1 -W 2 node-2 && ping -c 1 -W 2 node-2.ip6.fleetbox.internal";
+        let ping = "sudo ping -c 1 -W 2 node-2 && sudo ping -c 1 -W 2 node-2.ip6.fleetbox.internal";
         until("the link's return", async || first.ssh(ping).await.is_ok()).await;
         is_itself(&nodes).await?;
 

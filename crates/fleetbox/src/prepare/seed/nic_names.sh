@@ -11,7 +11,8 @@ while [ $# != 0 ]; do
     name=$(grep -lix "$2" /sys/class/net/*/address | cut -d / -f 5)
     sed -Ei "s/^(auto|iface) $1( |\$)/\\1 $name\\2/" "$file"
     # The image may have fallen back to DHCP for it, by a unit that raises only NICs of this class.
-    if rm "/run/network/interfaces.d/$name" 2>/dev/null; then echo "allow-hotplug $name" >>"$file"; fi
+    rm -f "/run/network/interfaces.d/$name"
+    echo "allow-hotplug $name" >>"$file"
     shift 2
 done
 rm -f /etc/udev/rules.d/70-persistent-net.rules
