@@ -357,6 +357,16 @@ mod tests {
     }
 
     #[test]
+    fn the_largest_bundle_of_certificates_fits_a_command_line() {
+        let own = [format!("{}\n", "A".repeat(63)).repeat(crate::model::spec::CA_BYTES_MAX / 64)];
+        let data = user_data(&SeedSpec { ca_certificates: &own, ..spec() });
+        for command in data["bootcmd"].as_array().unwrap() {
+            let words = command.as_array().unwrap().iter().map(|word| word.as_str().unwrap());
+            assert!(std::process::Command::new("true").args(words).status().unwrap().success());
+        }
+    }
+
+    #[test]
     fn what_was_given_reads_back_whatever_its_characters() {
         let spec = spec();
         let [(_, meta), (_, user), (_, network)] = render(&spec).try_into().unwrap();

@@ -60,8 +60,11 @@ impl ConsoleCopy {
             log::debug!("a part of a console is lost: {e}");
         }
         self.tail.extend(bytes);
-        let reboots =
-            MARKS.iter().any(|mark| memchr::memmem::find(&self.tail, mark.as_bytes()).is_some());
+        // A guest that prints its user data shows a mark in the middle of a line.
+        let reboots = MARKS.iter().any(|mark| {
+            memchr::memmem::find_iter(&self.tail, mark.as_bytes())
+                .any(|at| matches!(self.tail.get(at + mark.len()), Some(b'\r' | b'\n')))
+        });
         self.tail.drain(..self.tail.len().saturating_sub(if reboots { 0 } else { TAIL_BYTES }));
         reboots
     }
@@ -75,7 +78,8 @@ mod tests {
     async fn a_reboot_is_noticed_once_also_in_pieces() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let (mut console, guest_end) = ConsoleCopy::to(file.path()).unwrap();
-        let pieces = ["Rebooting.\n[ 9.1] systemd-shut", "down[1]: Rebooting.", "\n"];
+        let quoted = format!("{REBOOT_MARK:?}\nRebooting.\n[ 9.1] systemd-shut");
+        let pieces = [&quoted, "down[1]: Rebooting.\r", "\n"];
         assert_eq!(pieces.map(|piece| console.take(piece.as_bytes())), [false, true, false]);
         File::from(guest_end).write_all(b"last words").unwrap();
         console.copy_the_rest();

@@ -51,11 +51,11 @@ hook=/lib/systemd/system-shutdown/fleetbox
 mkdir -p ${hook%/*} &&
     printf '#!/bin/sh\n[ "$1" != reboot ] || { sync; echo "%s" >/dev/hvc0; }\n' "$0" >$hook && chmod 755 $hook || true"#;
 
-/// Trusts the certificates `$0` if cloud-init has not: before 22.1 it knows the key only as `ca-certs`, which newer versions
-/// deprecate.
+/// Trusts the certificates if cloud-init has not: before 22.1 it knows the key only as `ca-certs`, which newer versions
+/// deprecate. Each line is an argument, since Linux takes none above 128 KiB.
 const CERTIFICATES: &str = r#"cd /usr/local/share/ca-certificates 2>/dev/null || exit 0
 for file in cloud-init-* /usr/share/ca-certificates/cloud-init-*; do [ ! -e "$file" ] || exit 0; done
-echo "$0" >cloud-init-fleetbox.crt && update-ca-certificates"#;
+printf '%s\n' "$0" "$@" >cloud-init-fleetbox.crt && update-ca-certificates"#;
 
 const NIC_NAMES: &str = include_str!("nic_names.sh");
 
@@ -81,7 +81,8 @@ pub(super) fn of(spec: &SeedSpec<'_>) -> Vec<Value> {
         shell(MARK_REBOOTS, &[REBOOT_MARK]),
     ]);
     if !spec.ca_certificates.is_empty() {
-        commands.push(shell(CERTIFICATES, &[&spec.ca_certificates.join("\n")]));
+        let lines: Vec<_> = spec.ca_certificates.iter().flat_map(|text| text.lines()).collect();
+        commands.push(shell(CERTIFICATES, &lines));
     }
     if spec.is_labelled {
         let line = format!("{} {1}.{2} {1}", spec.address, spec.hostname, address::DOMAIN);
