@@ -1,8 +1,8 @@
 //! Owns moving a machine's state between two QEMUs, or between QEMU and a file (QEMU's docs/devel/migration): the QMP
 //! commands, and waiting until they are done. It must not know the purpose of a move.
 
-use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::io::{self, Read};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Instant;
@@ -13,7 +13,7 @@ use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
 
 use super::qmp::{Qmp, QmpEvent};
-use crate::backend::monitor::within;
+use crate::backend::monitor::{in_background, within};
 use crate::model::machine::Accel;
 use crate::sys::nofollow;
 use crate::waits;
@@ -22,6 +22,8 @@ use crate::waits;
 const NAME: &str = "state";
 /// The capability that leaves out memory in shared files.
 const WITHOUT_MEMORY: &str = "x-ignore-shared";
+/// Far more than devices and firmware have.
+const DEVICE_BYTES_MAX: u64 = 1 << 30;
 /// In effect unlimited.
 const BYTES_PER_S_MAX: u64 = 1 << 40;
 
@@ -64,20 +66,33 @@ pub(super) async fn copy(
 
 /// Writes the state that is not in the machine's memory file.
 pub(super) async fn save_device(receiver: &Qmp, device: &Path) -> io::Result<()> {
-    let file = nofollow::open_file(device, OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC)?;
+    let mut file = nofollow::open_file(device, OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC)?;
     let mut events = tell_events(receiver).await?;
     set_capability(receiver, WITHOUT_MEMORY, true).await?;
-    transfer(receiver, "migrate", file.as_fd()).await?;
+    let mut state = socket(receiver, "migrate").await?.take(DEVICE_BYTES_MAX);
+    let written = in_background(move || match io::copy(&mut state, &mut file)? {
+        DEVICE_BYTES_MAX => Err(io::ErrorKind::FileTooLarge.into()),
+        _ => Ok(()),
+    });
+    within(waits::QEMU_RESTORE, written).await?;
     within(waits::QEMU_RESTORE, ended(receiver, &mut events, &mut None)).await
 }
 
 /// Loads that state into a machine that has the memory file already.
 pub(super) async fn restore(qmp: &Qmp, device: &Path) -> io::Result<()> {
-    let file = OwnedFd::from(nofollow::open_file(device, OFlags::RDONLY)?);
+    let mut file = nofollow::open_file(device, OFlags::RDONLY)?;
     let mut events = tell_events(qmp).await?;
     set_capability(qmp, WITHOUT_MEMORY, true).await?;
-    transfer(qmp, "migrate-incoming", file.as_fd()).await?;
+    let mut state = socket(qmp, "migrate-incoming").await?;
+    // QEMU tells whether it got all that it needs, and why it has stopped reading.
+    tokio::task::spawn_blocking(move || io::copy(&mut file, &mut state));
     within(waits::QEMU_RESTORE, ended(qmp, &mut events, &mut None)).await
+}
+
+/// Begins a transfer, and returns its other end. QEMU 11 refuses the fd of a file, and 7.2 has no other way to name one.
+async fn socket(qmp: &Qmp, command: &str) -> io::Result<UnixStream> {
+    let (ours, theirs) = UnixStream::pair()?;
+    transfer(qmp, command, theirs.as_fd()).await.map(|()| ours)
 }
 
 /// Begins to send or receive the state through `fd`.
