@@ -18,7 +18,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - id: list
-        run: echo "images=$(jq -cs 'add | keys' crates/fleetbox/src/images/{catalog,links}.json)" >>"$GITHUB_OUTPUT"
+        run: echo "images=$(jq -cs 'add | keys' crates/fleetbox/src/engine/images/{catalog,links}.json)" >>"$GITHUB_OUTPUT"
       - run: cargo build --release --locked --package fleetbox-cli
       - uses: actions/upload-artifact@v4
         with: { name: fleetbox, path: target/release/fleetbox }

@@ -24,7 +24,7 @@ jobs:
       - name: Sign the command, and read the entitlement back
         run: |
           cargo build --locked --package fleetbox-cli
-          codesign --force --sign - --entitlements crates/fleetbox/src/choose/entitlements.plist target/debug/fleetbox
+          codesign --force --sign - --entitlements crates/fleetbox/src/engine/choose/entitlements.plist target/debug/fleetbox
           codesign --display --entitlements - target/debug/fleetbox | grep com.apple.security.virtualization
 
   # This needs a physical Mac with Rust and QEMU. Pull requests must not start it, because it runs their code there.

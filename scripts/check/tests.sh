@@ -31,7 +31,7 @@ test_without_machines() {
 
 test_datagram_ports() {
     step 'the switch with the sockets of macOS'
-    FLEETBOX_DATAGRAM_PORTS=1 nextest datagrams 'test(/^net::switch::tests::/)' --status-level fail
+    FLEETBOX_DATAGRAM_PORTS=1 nextest datagrams 'test(/^holder::net::switch::tests::/)' --status-level fail
 }
 
 # test_scenarios_on BACKEND

@@ -16,7 +16,7 @@ use self::publisher::Release;
 use self::site::Site;
 use crate::failure::{Failure, Outcome};
 
-const CATALOG: &str = "crates/fleetbox/src/images/catalog.json";
+const CATALOG: &str = "crates/fleetbox/src/engine/images/catalog.json";
 
 /// The options of `catalog`.
 #[derive(Debug, Default, clap::Args)]

@@ -43,7 +43,7 @@ enum Task {
     Bench(bench::Args),
     /// Kill processes of fleetbox at random moments, and check that nothing is left and nothing is lost
     Campaign(campaign::Args),
-    /// Pin the newest published images in crates/fleetbox/src/images/catalog.json
+    /// Pin the newest published images in crates/fleetbox/src/engine/images/catalog.json
     Catalog(catalog::Args),
     /// Run the fuzz targets of `fuzz/`, each for a limited time
     Fuzz(fuzz::Args),

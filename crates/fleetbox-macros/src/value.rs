@@ -1,1 +1,1 @@
-../../fleetbox/src/value.rs
+../../fleetbox/src/base/value.rs

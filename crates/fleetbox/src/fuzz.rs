@@ -3,35 +3,35 @@
 
 use std::path::Path;
 
-use crate::cluster::FaultPlan;
-use crate::derive::recipe_of_text;
-use crate::error::Result;
+use crate::api::cluster::FaultPlan;
+use crate::api::derive::recipe_of_text;
+use crate::base::error::Result;
+use crate::model::policy::Destination;
 use crate::model::user_data::{self, UserData, mime};
-use crate::net::Destination;
 
 /// A target: its name, and the function that takes one input and panics on a finding.
 pub type Target = (&'static str, fn(&[u8]));
 
 /// All targets, sorted by name.
 pub const TARGETS: &[Target] = &[
-    ("block_server", crate::backend::fuzz_block_server),
-    ("boot_files", crate::prepare::kernel::fuzz_boot_files),
-    ("bundle", crate::bundle::fuzz),
-    ("console", crate::diagnose::fuzz),
+    ("block_server", crate::holder::backend::fuzz_block_server),
+    ("boot_files", crate::disk::kernel::fuzz_boot_files),
+    ("bundle", crate::testing::bundle::fuzz),
+    ("console", crate::engine::diagnose::fuzz),
     ("control", crate::control::frame::fuzz),
     ("copies", crate::ssh::copy::fuzz),
-    ("dns", crate::net::fuzz::dns),
-    ("frame", crate::net::fuzz::frame),
-    ("gateway", crate::net::fuzz::gateway),
-    ("health", crate::health::fuzz),
-    ("http", crate::http::fuzz),
-    ("identity_line", crate::net::fuzz::identity_line),
-    ("image", crate::prepare::kernel::fuzz_image),
-    ("qcow2", crate::images::qcow2::fuzz),
-    ("qmp", crate::backend::fuzz_qmp),
+    ("dns", crate::holder::net::fuzz::dns),
+    ("frame", crate::holder::net::fuzz::frame),
+    ("gateway", crate::holder::net::fuzz::gateway),
+    ("health", crate::api::health::fuzz),
+    ("http", crate::base::http::fuzz),
+    ("identity_line", crate::holder::net::fuzz::identity_line),
+    ("image", crate::disk::kernel::fuzz_image),
+    ("qcow2", crate::disk::qcow2::fuzz),
+    ("qmp", crate::holder::backend::fuzz_qmp),
     ("records", crate::store::fuzz),
-    ("relay", crate::net::fuzz::relay),
-    ("saved_machine", crate::backend::fuzz_saved_machine),
+    ("relay", crate::holder::net::fuzz::relay),
+    ("saved_machine", crate::holder::backend::fuzz_saved_machine),
     ("user_data", user_data),
     ("words", words),
 ];
@@ -48,7 +48,8 @@ pub fn run(target: &str, data: &[u8]) {
 
 /// Reads user data. The message that the guest gets has the same parts.
 fn user_data(data: &[u8]) {
-    let Ok(Ok(text)) = user_data::unpacked(data.to_vec()).map(|bytes| crate::text::decoded(&bytes))
+    let Ok(Ok(text)) =
+        user_data::unpacked(data.to_vec()).map(|bytes| crate::base::text::decoded(&bytes))
     else {
         return;
     };
@@ -128,7 +129,7 @@ mod tests {
         let mut drawn = 0;
         let mut below = |end: usize| {
             drawn += 1;
-            usize::try_from(crate::dice::after(7, drawn) % end as u64).unwrap()
+            usize::try_from(crate::base::splitmix::after(7, drawn) % end as u64).unwrap()
         };
         for (kind, pieces) in (0..).zip(PIECES) {
             let pieces: Vec<&str> = pieces.split('|').collect();

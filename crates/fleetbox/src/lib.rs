@@ -126,86 +126,62 @@
 )]
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests start what they test against"))]
 
-mod words;
-mod absent;
-mod background;
-mod backoff;
-mod dice;
-mod text;
-#[doc(hidden)]
-pub mod value;
-mod waits;
-mod mutex;
-mod outcome;
-mod error;
+mod base;
 mod model;
-mod fault;
-mod cluster;
-mod vm;
-mod capture;
-mod progress;
-mod prune;
-mod unusable;
-mod user_file;
-mod deprecated;
-mod derive;
-mod snapshot;
-mod timeline;
-mod timings;
-mod launch;
-mod prepare;
-mod choose;
-pub mod images;
-mod control;
-mod holder;
-mod backend;
-mod net;
+mod sys;
 mod store;
+mod control;
+mod disk;
 mod ssh;
-mod credentials;
-mod guest_text;
-mod http;
-mod console;
-mod logs;
-mod diagnose;
-mod health;
-mod bundle;
-pub mod host;
-pub mod blocking;
+mod holder;
+mod engine;
+mod api;
 pub mod testing;
-pub mod wait;
-mod env;
 /// A network without machines, for measurements.
 #[cfg(feature = "unstable-bench")]
 #[doc(hidden)]
 pub mod bench {
-    pub use crate::net::lab::{LabGuest, NetLab};
+    pub use crate::holder::net::lab::{LabGuest, NetLab};
 }
 #[cfg(feature = "unstable-fuzz")]
 #[doc(hidden)]
 pub mod fuzz;
-mod sys;
-#[cfg(test)]
-mod skip;
+
 #[cfg(test)]
 mod tables;
 
-pub use capture::{Capture, Captured};
-pub use choose::nested::nested_virt_supported;
-pub use cluster::{
+pub use api::capture::{Capture, Captured};
+pub use api::cluster::timeline::{TimelineEntry, TimelineEvent};
+pub use api::cluster::{
     Cluster, ClusterBuilder, FaultPlan, FaultPlanBuilder, Link, PlanEvent, PlanKind, PlanOutcome,
     PlanReport, PlanStep, PlannedFault,
 };
-pub use console::harmless;
-pub use control::PROTOCOL;
 #[expect(deprecated, reason = "programs of earlier releases use these names")]
-pub use deprecated::{ChildStderr, ChildStdout, Fault, NetworkFault};
-pub use derive::Image;
-pub use error::{Blame, Error, ErrorKind, Result};
-pub use fault::FaultGuard;
+pub use api::deprecated::{ChildStderr, ChildStdout, Fault, NetworkFault};
+pub use api::derive::Image;
+pub use api::fault::FaultGuard;
+pub use api::health::{Ailment, Finding, HealthMark};
+pub use api::vm::builder::VmBuilder;
+pub use api::vm::info::{DiskInfo, NicInfo, State, VmInfo};
+pub use api::vm::listing::{list, resolve};
+pub use api::vm::{Console, Vm, VmDisk, pass_connection};
+pub use api::{blocking, wait};
+pub use base::error::{Blame, Error, ErrorKind, Result};
+pub use base::outcome::boot::{BootCause, BootReport, BootStage, BootUnit};
+pub use base::outcome::output::{ExitStatus, Output};
+pub use base::progress::{Progress, Stage};
+pub use base::timings::Timings;
+pub use base::untrusted::console::harmless;
+#[doc(hidden)]
+pub use base::value;
+pub use control::PROTOCOL;
+pub use engine::choose::nested::nested_virt_supported;
+pub use engine::images::{ImageInfo, ImageState};
+pub use engine::prune::prune;
+pub use engine::snapshot::{Snapshot, snapshots};
+pub use engine::unusable::{Unusable, UnusableKind, unusable};
+pub use engine::{doctor as host, images};
 pub use fleetbox_macros::test;
-pub use health::{Ailment, Finding, HealthMark};
-pub use images::{ImageInfo, ImageState};
 pub use model::disk::{Bus, Disk};
 pub use model::egress::Egress;
 pub use model::fault::{FaultInfo, FaultKind};
@@ -219,28 +195,16 @@ pub use model::spec::{
     Arch, CPUS_MAX, DEFAULT_CPUS, DEFAULT_DISK_GIB, DEFAULT_IMAGE, DEFAULT_MEMORY_MIB,
     DEFAULT_USER, DISK_GIB_MAX, MEMORY_MIB_MAX, MEMORY_MIB_MIN,
 };
-pub use outcome::boot::{BootCause, BootReport, BootStage, BootUnit};
-pub use outcome::output::{ExitStatus, Output};
-pub use progress::{Progress, Stage};
-pub use prune::prune;
-pub use snapshot::{Snapshot, snapshots};
 pub use ssh::{
     Child, ChildOutput, ChildStdin, Command, CopyLimits, CopyReport, LeftOutLink, Signal, Stdio,
     Terminal,
 };
+pub use sys::user_file::read_user_data;
 #[doc(hidden)]
 pub use sys::{
     nofollow::append_below,
     user::{as_invoking, open_as_invoking},
 };
-pub use timeline::{TimelineEntry, TimelineEvent};
-pub use timings::Timings;
-pub use unusable::{Unusable, UnusableKind, unusable};
-pub use user_file::read_user_data;
-pub use vm::builder::VmBuilder;
-pub use vm::info::{DiskInfo, NicInfo, State, VmInfo};
-pub use vm::listing::{list, resolve};
-pub use vm::{Console, Vm, VmDisk, pass_connection};
 
 /// Compiles the README's examples.
 #[cfg(doctest)]

@@ -72,7 +72,7 @@ fn abilities(backend: Backend) -> [(&'static str, bool); 14] {
 
 #[test]
 fn the_tables_on_the_crates_page_are_true() {
-    let catalog: Value = serde_json::from_str(include_str!("images/catalog.json")).unwrap();
+    let catalog: Value = serde_json::from_str(include_str!("engine/images/catalog.json")).unwrap();
     let published = catalog.as_object().unwrap().iter();
     let published: Vec<_> = published
         .map(|(alias, image)| (alias.clone(), image["synonym"].as_str().unwrap().to_owned()))
@@ -93,10 +93,10 @@ fn the_tables_on_the_crates_page_are_true() {
     let table = rows("What a backend can do");
     assert_eq!(table.iter().map(|row| &row[..4]).collect::<Vec<_>>(), able.collect::<Vec<_>>());
 
-    let constants = include_str!("env.rs").lines().filter(|line| line.contains("const "));
+    let constants = include_str!("base/env.rs").lines().filter(|line| line.contains("const "));
     let mut read: BTreeSet<_> = constants.flat_map(|line| variables(line, '"')).collect();
     // fleetbox sets this one itself.
-    assert!(read.remove(crate::env::HOLDER_TOKEN));
+    assert!(read.remove(crate::base::env::HOLDER_TOKEN));
     let table = rows("Environment variables");
     let page: BTreeSet<_> = table.iter().flat_map(|row| variables(&row[0], '`')).collect();
     assert_eq!(page, read);

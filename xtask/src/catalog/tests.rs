@@ -131,7 +131,7 @@ fn catalog() -> String {
 
 #[test]
 fn our_own_file_is_as_a_refresh_would_write_it() {
-    let text = include_str!("../../../crates/fleetbox/src/images/catalog.json");
+    let text = include_str!("../../../crates/fleetbox/src/engine/images/catalog.json");
     assert_eq!(written(&serde_json::from_str(text).unwrap()).unwrap(), text);
 }
 

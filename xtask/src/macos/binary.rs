@@ -9,7 +9,7 @@ use crate::failure::{Failure, Outcome};
 use crate::process;
 
 /// The library signs its own copies with the same file.
-const ENTITLEMENTS: &str = "crates/fleetbox/src/choose/entitlements.plist";
+const ENTITLEMENTS: &str = "crates/fleetbox/src/engine/choose/entitlements.plist";
 /// Every Rust program may link these.
 const BASIC: [&str; 3] =
     ["/usr/lib/libSystem.B.dylib", "/usr/lib/libiconv.2.dylib", "/usr/lib/libcharset.1.dylib"];

@@ -128,7 +128,7 @@ async fn in_machine(
         .await
 }
 
-/// Checks the version of QEMU, because guests inside a machine that an older one emulates crash (`choose/nested.rs` of
+/// Checks the version of QEMU, because guests inside a machine that an older one emulates crash (`engine/choose/nested.rs` of
 /// the library). If the host has KVM, the version does not matter.
 fn qemu_is_sound() -> Outcome<()> {
     if Path::new("/sys/module/kvm_intel").exists() || Path::new("/sys/module/kvm_amd").exists() {

@@ -24,7 +24,7 @@ pub(super) fn broken(dir: &Path, root: &Path) -> Outcome<Vec<String>> {
 }
 
 fn variables(source: &Path) -> Outcome<BTreeSet<String>> {
-    let text = super::read(&source.join("crates/fleetbox/src/env.rs"))?;
+    let text = super::read(&source.join("crates/fleetbox/src/base/env.rs"))?;
     let names = text
         .lines()
         .filter_map(|line| line.split_once(": &str = \"FLEETBOX_")?.1.strip_suffix("\";"));

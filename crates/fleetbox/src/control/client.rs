@@ -17,7 +17,8 @@ use super::message::{
     Envelope, HolderStatus, MemberAction, MemberEnded, Outage, Reply, Request, SocketKind,
 };
 use super::released;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::timeouts;
 use crate::model::fault::{FaultFilter, FaultInfo, FaultKind};
 use crate::model::machine::{BootPlan, NetworkKind};
 use crate::model::nic::{Nic, NicTraffic, PlacedNic};
@@ -25,7 +26,6 @@ use crate::model::saved::SavePlan;
 use crate::model::spec::Name;
 use crate::sys::socket_path::SocketPath;
 use crate::sys::system;
-use crate::waits;
 
 /// The value of the reply, if the reply is of the kind that answers the request.
 macro_rules! expect {
@@ -59,24 +59,24 @@ impl Client {
     }
 
     pub(crate) async fn status(&self) -> Result<HolderStatus> {
-        let (reply, frames) = self.begin(Request::Status, None, waits::HOLDER_REPLY).await?;
+        let (reply, frames) = self.begin(Request::Status, None, timeouts::HOLDER_REPLY).await?;
         expect!(reply, Reply::Status(status) => HolderStatus { pid: frames.peer_pid(), ..status })
     }
 
     /// Boots a member, or does nothing if it runs.
     pub(crate) async fn boot(&self, plan: BootPlan) -> Result<()> {
-        self.done(Request::Boot { plan: Box::new(plan) }, waits::HOLDER_BOOT).await.map_err(lost)
+        self.done(Request::Boot { plan: Box::new(plan) }, timeouts::HOLDER_BOOT).await.map_err(lost)
     }
 
     /// Does something to a member, and returns when that is done.
     pub(crate) async fn act(&self, vm: &Name, action: MemberAction) -> Result<()> {
         let wait = match &action {
-            MemberAction::Stop { grace } => grace.saturating_add(waits::HOLDER_REPLY),
-            MemberAction::CopyDisk { .. } => waits::HOLDER_SAVE,
+            MemberAction::Stop { grace } => grace.saturating_add(timeouts::HOLDER_REPLY),
+            MemberAction::CopyDisk { .. } => timeouts::HOLDER_SAVE,
             MemberAction::DetachNic { .. } | MemberAction::DetachDisk { .. } => {
-                waits::HOLDER_REPLY + waits::DEVICE_LET_GO
+                timeouts::HOLDER_REPLY + timeouts::DEVICE_LET_GO
             }
-            _ => waits::HOLDER_REPLY,
+            _ => timeouts::HOLDER_REPLY,
         };
         self.done(Request::Act { vm: vm.clone(), action }, wait).await.map_err(|e| about(vm, e))
     }
@@ -90,23 +90,23 @@ impl Client {
     }
 
     pub(crate) async fn route_to_host(&self) -> Result<()> {
-        self.done(Request::RouteToHost, waits::HOLDER_REPLY).await
+        self.done(Request::RouteToHost, timeouts::HOLDER_REPLY).await
     }
 
     /// Saves the members as they are at one instant. Returns their plans.
     pub(crate) async fn save(&self, members: Vec<SavePlan>) -> Result<Vec<BootPlan>> {
-        let reply = self.ask(Request::Save { members }, waits::HOLDER_SAVE).await?.0;
+        let reply = self.ask(Request::Save { members }, timeouts::HOLDER_SAVE).await?.0;
         expect!(reply, Reply::Saved(plans) => plans)
     }
 
     pub(crate) async fn close(&self) -> Result<()> {
-        self.done(Request::Close, waits::HOLDER_REPLY).await
+        self.done(Request::Close, timeouts::HOLDER_REPLY).await
     }
 
     /// A socket connected to the guest's port from inside the cluster's network, for a stream or for datagrams.
     pub(crate) async fn connect(&self, vm: &Name, port: u16, kind: SocketKind) -> Result<OwnedFd> {
         let request = Request::Connect { vm: vm.clone(), port, kind };
-        match self.ask(request, waits::HOLDER_REPLY).await.map_err(|e| about(vm, e))? {
+        match self.ask(request, timeouts::HOLDER_REPLY).await.map_err(|e| about(vm, e))? {
             (Reply::Connected, Some(fd)) => Ok(fd),
             (other, _) => Err(unexpected(&other)),
         }
@@ -122,7 +122,7 @@ impl Client {
         published: bool,
     ) -> Result<SocketAddr> {
         let request = Request::Forward { vm: vm.clone(), port, listen, published };
-        let asked = self.ask(request, waits::HOLDER_REPLY).await.map_err(|e| about(vm, e))?;
+        let asked = self.ask(request, timeouts::HOLDER_REPLY).await.map_err(|e| about(vm, e))?;
         expect!(asked.0, Reply::Forwarded { address } => address)
     }
 
@@ -158,32 +158,32 @@ impl Client {
     }
 
     pub(crate) async fn keep_fault(&self, id: u64) -> Result<()> {
-        self.done(Request::KeepFault { id }, waits::HOLDER_REPLY).await
+        self.done(Request::KeepFault { id }, timeouts::HOLDER_REPLY).await
     }
 
     pub(crate) async fn heal(&self, only: FaultFilter) -> Result<()> {
-        self.done(Request::Heal { only }, waits::HOLDER_REPLY).await
+        self.done(Request::Heal { only }, timeouts::HOLDER_REPLY).await
     }
 
     pub(crate) async fn faults(&self) -> Result<Vec<FaultInfo>> {
-        let reply = self.ask(Request::Faults, waits::HOLDER_REPLY).await?.0;
+        let reply = self.ask(Request::Faults, timeouts::HOLDER_REPLY).await?.0;
         expect!(reply, Reply::Faults(faults) => faults)
     }
 
     pub(crate) async fn attach_nic(&self, vm: &Name, nic: Nic) -> Result<PlacedNic> {
         let request = Request::AttachNic { vm: vm.clone(), nic };
-        let reply = self.ask(request, waits::HOLDER_REPLY).await.map_err(|e| about(vm, e))?.0;
+        let reply = self.ask(request, timeouts::HOLDER_REPLY).await.map_err(|e| about(vm, e))?.0;
         expect!(reply, Reply::Nic(nic) => nic)
     }
 
     pub(crate) async fn dump_memory(&self, vm: &Name, file: BorrowedFd<'_>) -> Result<()> {
         let asked =
-            self.begin(Request::DumpMemory { vm: vm.clone() }, Some(file), waits::HOLDER_SAVE);
+            self.begin(Request::DumpMemory { vm: vm.clone() }, Some(file), timeouts::HOLDER_SAVE);
         expect!(asked.await.map_err(|e| about(vm, e))?.0, Reply::Done => ())
     }
 
     pub(crate) async fn traffic(&self) -> Result<Vec<NicTraffic>> {
-        let reply = self.ask(Request::Traffic, waits::HOLDER_REPLY).await?.0;
+        let reply = self.ask(Request::Traffic, timeouts::HOLDER_REPLY).await?.0;
         expect!(reply, Reply::Traffic(cards) => cards)
     }
 
@@ -204,7 +204,7 @@ impl Client {
         request: Request,
         fd: Option<BorrowedFd<'_>>,
     ) -> Result<(Reply, Frames)> {
-        let (reply, mut frames) = self.begin(request, fd, waits::HOLDER_REPLY).await?;
+        let (reply, mut frames) = self.begin(request, fd, timeouts::HOLDER_REPLY).await?;
         let told = match system::process::own_end() {
             Ok(Some(end)) => frames.send(&(), Some(end.as_fd())).await,
             Ok(None) => Ok(()),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::PROTOCOL;
-use crate::error::{Error, ErrorKind, TextCause};
+use crate::base::error::{Error, ErrorKind, TextCause};
 use crate::model::disk::DiskPlan;
 use crate::model::fault::{FaultFilter, FaultInfo, FaultKind};
 use crate::model::machine::{BootPlan, NetworkKind};

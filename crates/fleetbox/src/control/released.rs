@@ -6,7 +6,7 @@
 use serde_json::{Value, json};
 
 use super::message::{Envelope, MemberAction, Request, SocketKind};
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::machine::NetworkKind;
 use crate::store::format::fill;
 

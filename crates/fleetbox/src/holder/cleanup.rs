@@ -4,7 +4,7 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use crate::error::{Error, Result};
+use crate::base::error::{Error, Result};
 use crate::store::paths::{ClusterPaths, MemberPaths};
 use crate::store::record::VmRecord;
 use crate::store::whole::{GONE, HALF_MADE};
@@ -13,7 +13,7 @@ use crate::store::{lock, optional};
 /// Cleans up after a holder that has ended.
 pub(super) fn after(dir: &ClusterPaths, label: &str) {
     // The warden does not write to the log any more, so errors are dropped; the next command sweeps again.
-    drop(crate::net::remove_host_links(label));
+    drop(crate::holder::net::remove_host_links(label));
     drop(sweep_if_free(dir));
 }
 
@@ -45,7 +45,7 @@ pub(crate) fn sweep(dir: &ClusterPaths) -> Result<()> {
 /// Removes the host's link to a dead holder's network: a socket that a program still has open keeps the network
 /// alive, and with it the link. A failure is only logged: a process that may not remove the link did not make it.
 fn remove_links(dir: &ClusterPaths) {
-    if let Err(e) = crate::net::remove_host_links(&dir.link_label()) {
+    if let Err(e) = crate::holder::net::remove_host_links(&dir.link_label()) {
         log::warn!("remove the host's links to {}: {e}", dir.dir().display());
     }
 }

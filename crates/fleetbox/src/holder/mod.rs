@@ -8,9 +8,11 @@
 //!                       └─ waits, then removes what the holder left on disk
 //! ```
 
+pub(crate) mod backend;
 pub(crate) mod cleanup;
 pub(crate) mod entry;
 mod log;
+pub(crate) mod net;
 #[cfg(target_os = "linux")]
 mod privileges;
 #[cfg(not(target_os = "linux"))]
@@ -25,23 +27,23 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::time::Instant;
 
-use crate::absent::absent_is_none;
+use self::warden::{Begun, Opening};
+use crate::base::absent::absent_is_none;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::timeouts;
 use crate::control::PROTOCOL;
 use crate::control::message::{Envelope, Reply, WireError};
-use crate::error::{Error, ErrorKind, Result};
 use crate::model::machine::NetworkKind;
-use crate::net::Network;
 use crate::store::lock::{self, Lock};
 use crate::store::paths::ClusterPaths;
 use crate::store::timeline::Appender;
 use crate::sys::reexec::Role;
 use crate::sys::socket_path::SocketPath;
 use crate::sys::{nofollow, process, system};
-use crate::waits;
+use net::Network;
 
 #[cfg(not(target_os = "linux"))]
 use self::no_privileges as privileges;
-use self::warden::{Begun, Opening};
 
 /// Runs in that role and never returns. It must be called before `main`, while the process has one thread.
 pub(crate) fn enter(role: Role, mut control: UnixStream) -> ! {
@@ -49,7 +51,7 @@ pub(crate) fn enter(role: Role, mut control: UnixStream) -> ! {
     let begin: fn(Opening, &UnixStream) -> Result<Begun> = match role {
         Role::Warden => warden::begin,
         Role::Holder => |opening, _| warden::take_over(opening),
-        Role::Monitor => crate::backend::run_vz_monitor(control),
+        Role::Monitor => backend::run_vz_monitor(control),
     };
     system::files::close_from(4);
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
@@ -166,7 +168,7 @@ struct HolderParts {
     lock: Lock,
     listener: UnixListener,
     network: Network,
-    requests: crate::net::GuestRequests,
+    requests: net::GuestRequests,
     timeline: Appender,
 }
 
@@ -176,12 +178,12 @@ async fn make_ready(
     began: Instant,
 ) -> Result<HolderParts> {
     let lock_path = dir.holder_lock();
-    let lock = tokio::time::timeout(waits::HOLDER_LOCK, lock::lock(&lock_path, || ()))
+    let lock = tokio::time::timeout(timeouts::HOLDER_LOCK, lock::lock(&lock_path, || ()))
         .await
         .map_err(|_| {
-            Error::new(ErrorKind::Conflict, format!("another holder runs {}", dir.dir().display()))
-                .hint("it may be hanging: see holder.log, and stop it with `fleetbox down`")
-        })??;
+        Error::new(ErrorKind::Conflict, format!("another holder runs {}", dir.dir().display()))
+            .hint("it may be hanging: see holder.log, and stop it with `fleetbox down`")
+    })??;
     let (network, requests) = Network::start(network)?;
     privileges::limit_thread()?;
     // `xtask bench` reads this line, and that of a tap.

@@ -1,7 +1,7 @@
 //! Owns the functions of `privileges.rs` for systems without capabilities. There a holder has the rights of its user, and
 //! nothing to give up.
 
-use crate::error::Result;
+use crate::base::error::Result;
 
 #[expect(clippy::unnecessary_wraps, reason = "the functions of other systems can fail")]
 pub(super) fn limit_holder() -> Result<()> {

@@ -11,7 +11,7 @@
 
 use rustix::thread::CapabilitySet;
 
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::sys::linux::{capability, confine};
 
 /// These allow giving files to monitors' users and still reading them, killing those users' processes, switching to

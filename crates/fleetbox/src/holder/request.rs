@@ -7,12 +7,12 @@ use std::sync::Arc;
 use tokio::io::unix::AsyncFd;
 
 use super::state::{HolderState, Holding};
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::control::frame::Frames;
 use crate::control::message::{MemberAction, Outage, Reply, Request};
-use crate::error::{Error, ErrorKind, Result};
+use crate::holder::net::CaptureTotals;
 use crate::model::fault::FaultKind;
 use crate::model::spec::Name;
-use crate::net::CaptureTotals;
 use crate::store::timeline::TimelineEvent;
 use crate::sys::{fd, system};
 

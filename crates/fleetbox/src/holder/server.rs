@@ -8,18 +8,18 @@ use rustix::process::{Resource, WaitOptions, getrlimit, waitpid};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::HolderParts;
 use super::state::HolderState;
-use super::{cleanup, request};
+use super::{HolderParts, cleanup, request};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::timeouts;
 use crate::control::frame::Frames;
 use crate::control::message::{Reply, WireError};
-use crate::error::{Error, ErrorKind, Result};
-use crate::net::{self, Budgets, GuestRequests, Names, Proxy, Resolver, Rules};
+use crate::holder::net::{self, Budgets, GuestRequests, Names, Proxy, Resolver};
+use crate::model::policy::Rules;
 use crate::store::paths::ClusterPaths;
 use crate::store::timeline::TimelineEvent;
 use crate::sys::nofollow;
 use crate::sys::process::ended_child;
-use crate::waits;
 
 /// Serves until the holder's life is over, then kills its machines.
 pub(super) async fn serve(
@@ -55,7 +55,7 @@ pub(super) async fn serve(
                 }
                 Err(e) => {
                     log::warn!("accept: {e}");
-                    tokio::time::sleep(waits::ACCEPT_PAUSE).await;
+                    tokio::time::sleep(timeouts::ACCEPT_PAUSE).await;
                 }
             },
             _ = life.wait_for(|life| life.is_over()) => break,
@@ -70,7 +70,7 @@ pub(super) async fn serve(
     state.kill_all().await;
     state.leave_host().await;
     state.note(None, TimelineEvent::HolderEnded);
-    tokio::time::sleep(waits::HOLDER_FAREWELL).await;
+    tokio::time::sleep(timeouts::HOLDER_FAREWELL).await;
     // The warden does the same afterwards, unless it was killed. The lock is free before, so that of this process and one
     // that removes the last member the later one finds both locks free.
     drop(lock);
@@ -101,7 +101,7 @@ async fn reap_orphans() {
     let Ok(mut children) = signal(SignalKind::child()) else { return };
     while children.recv().await.is_some() {
         while let Some(pid) = ended_child() {
-            tokio::time::sleep(waits::HOLDER_ORPHAN).await;
+            tokio::time::sleep(timeouts::HOLDER_ORPHAN).await;
             if ended_child() == Some(pid) {
                 // It may be reaped already, which is as good.
                 let _ = waitpid(Some(pid), WaitOptions::NOHANG);
@@ -116,7 +116,7 @@ async fn connection(mut frames: Frames, state: Arc<HolderState>) {
     if frames.peer_uid().ok() != Some(own) {
         return;
     }
-    let said = match tokio::time::timeout(waits::HOLDER_REQUEST, frames.receive()).await {
+    let said = match tokio::time::timeout(timeouts::HOLDER_REQUEST, frames.receive()).await {
         Ok(Ok(Some(said))) => super::envelope(said),
         Ok(Err(e)) => Err(super::not_understood(e)),
         Ok(Ok(None)) | Err(_) => return,
@@ -134,6 +134,6 @@ async fn connection(mut frames: Frames, state: Arc<HolderState>) {
         log::debug!("a caller left before its reply: {e}");
     } else if fd.is_some() && crate::sys::system::sockets::SENT_SOCKET_NEEDS_OWNER {
         // The caller closes the connection when it has the socket.
-        drop(tokio::time::timeout(waits::HOLDER_REQUEST, frames.receive::<()>()).await);
+        drop(tokio::time::timeout(timeouts::HOLDER_REQUEST, frames.receive::<()>()).await);
     }
 }

@@ -13,15 +13,15 @@ use std::time::Instant;
 use rustix::process::Pid;
 
 use super::{cleanup, envelope, not_understood, privileges};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::timeouts;
 use crate::control::message::{Envelope, Request};
-use crate::error::{Error, ErrorKind, Result};
 use crate::model::machine::NetworkKind;
 use crate::store::paths::ClusterPaths;
 use crate::sys::fd;
 use crate::sys::process::{self, Forked, StepError};
 use crate::sys::reexec::{self, Role};
 use crate::sys::system::{self, namespace};
-use crate::waits;
 
 /// The opening message is a few hundred bytes.
 const OPENING_BYTES_MAX: usize = 64 * 1024;
@@ -61,7 +61,7 @@ impl Opening {
 
 /// Reads a line and the descriptor that came with it.
 fn read_line(control: &UnixStream) -> io::Result<(Vec<u8>, Option<UnixStream>)> {
-    control.set_read_timeout(Some(waits::HOLDER_REQUEST))?;
+    control.set_read_timeout(Some(timeouts::HOLDER_REQUEST))?;
     let (mut line, mut passed) = (Vec::new(), None);
     while line.last() != Some(&b'\n') {
         let mut part = [0; 4096];
@@ -117,7 +117,7 @@ fn start_apart(opening: &Opening, control: &UnixStream) -> io::Result<Pid> {
     }
     // The holder closes its end when it has the connection. Before that, macOS would refuse it any option of a socket whose
     // peer is gone. A holder that is late or dead is its caller's to report.
-    if socket.set_read_timeout(Some(waits::HOLDER_REQUEST)).is_ok() {
+    if socket.set_read_timeout(Some(timeouts::HOLDER_REQUEST)).is_ok() {
         drop(io::copy(&mut &socket, &mut io::sink()));
     }
     Ok(Pid::from_child(&child))

@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crate::error::{Error, Result};
+use crate::base::error::{Error, Result};
 
 /// This network avoids the ranges that homes, offices, Docker (172.17.0.0/16) and libvirt (192.168.122.0/24) use,
 /// because guests must reach those.

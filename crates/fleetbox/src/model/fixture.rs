@@ -6,9 +6,9 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::value::PathPair;
 use crate::model::spec::DEFAULT_USER;
-use crate::value::PathPair;
 
 /// The maximum number of fixtures of a VM. Each is a drive, and every backend has room for this many.
 pub(crate) const FIXTURES_MAX: usize = 16;

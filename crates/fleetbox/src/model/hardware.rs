@@ -5,8 +5,8 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::spec::{Arch, VmSpec};
-use crate::error::{Error, Result};
-use crate::words::{Worded, words};
+use crate::base::error::{Error, Result};
+use crate::base::words::{Worded, words};
 
 /// The first second of the year 10000, which no clock shows.
 const RTC_SECONDS_END: u64 = 253_402_300_800;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::error::{Error, ErrorKind, Result};
-use crate::words::{Worded, words};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::words::{Worded, words};
 
 words! {
     /// A direction of a link, as the machine sees it.

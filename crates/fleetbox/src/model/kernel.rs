@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use crate::error::{Error, Result};
+use crate::base::error::{Error, Result};
 
 /// The guest's path of the fixture with the kernel's modules. The guest puts in the release, which may differ at each
 /// start.

@@ -14,10 +14,11 @@ use super::mount::LiveMount;
 use super::nic::PlacedNic;
 use super::saved::Restore;
 use super::spec::{Arch, Name, is_default};
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::words::{Worded, words};
+
 #[cfg(feature = "unstable-fuzz")]
 use crate::model::saved::Identity;
-use crate::words::{Worded, words};
 
 words! {
     /// The program that runs machines.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use super::fixture::{self, FixtureSpec};
-use crate::error::{Error, Result};
+use crate::base::error::{Error, Result};
 
 /// The most live mounts of a VM. They are the functions of one PCI device.
 const MOUNTS_MAX: usize = 8;

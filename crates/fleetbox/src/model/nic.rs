@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::address::{self, DOOR_PREFIX, HOST_MAC_PREFIX, IPV6, MAIN_NETWORK, MemberAddress};
 use super::spec::Name;
-use crate::error::{Error, Result};
+use crate::base::error::{Error, Result};
 
 /// The most further cards of one VM.
 const NICS_MAX: usize = 7;

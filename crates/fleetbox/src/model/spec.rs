@@ -17,8 +17,8 @@ use super::machine::Capability;
 use super::mount::{self, LiveMount};
 use super::nic::{self, Nic};
 use super::user_data::UserData;
-use crate::error::{Error, ErrorKind, Result};
-use crate::words::words;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::words::words;
 
 /// The image of a VM if the caller names none.
 pub const DEFAULT_IMAGE: &str = "debian-12";

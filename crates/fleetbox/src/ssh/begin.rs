@@ -6,7 +6,7 @@ use tokio::sync::oneshot;
 
 use super::command::Terminal;
 use super::session::{Channel, ChannelUse, Lease, Session};
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 
 /// Opens a channel in a task of its own, because russh cannot cancel a request to open one. If the future is dropped,
 /// that task closes the channel: an open channel would keep its place in the guest for as long as the connection lives.

@@ -16,9 +16,9 @@ use super::end::{self, CommandMark};
 use super::running::{Control, RunningCommand};
 use super::session::Session;
 use super::sink::Sink;
-use crate::background;
-use crate::error::{Error, ErrorKind, Result};
-use crate::outcome::output::{ExitStatus, Output};
+use crate::base::background;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::outcome::output::{ExitStatus, Output};
 
 /// How many bytes a writer to standard input may be ahead of the connection.
 const STDIN_BYTES: usize = 256 * 1024;

@@ -16,9 +16,9 @@ use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, SetOnce};
 
 use super::keys::{KeyPair, parse_public};
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::{env, timeouts};
 use crate::sys::system::sockets::set_silence;
-use crate::{env, waits};
 
 /// The port of the guest's sshd.
 const PORT: u16 = 22;
@@ -127,7 +127,7 @@ impl Connection {
     /// Why the connection was lost, as far as it is known. The end of the machine may be told a moment after its connections
     /// are gone.
     pub(super) async fn loss(&self) -> &str {
-        let told = tokio::time::timeout(waits::END_TOLD, self.loss.wait()).await;
+        let told = tokio::time::timeout(timeouts::END_TOLD, self.loss.wait()).await;
         told.map_or("the guest closed the connection", String::as_str)
     }
 }
@@ -151,7 +151,7 @@ impl Drop for OwnSocket {
 
 /// Makes one attempt to connect: dialling, key exchange, check of the host key, login. The caller sets the time limit.
 pub(super) async fn connect(target: &SshTarget) -> Result<Connection> {
-    let silence = env::guest_silence()?.unwrap_or(waits::GUEST_SILENCE);
+    let silence = env::guest_silence()?.unwrap_or(timeouts::GUEST_SILENCE);
     let pinned = parse_public(&target.host_key).map_err(|e| e.vm(&target.vm))?;
     let stream = (target.dial)(PORT).await.map_err(|e| e.vm(&target.vm))?;
     let os = |e: std::io::Error| {

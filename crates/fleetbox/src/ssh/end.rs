@@ -15,8 +15,8 @@ use super::begin::begin;
 use super::command::Signal;
 use super::quote;
 use super::session::{ChannelUse, Session};
-use crate::error::{Error, ErrorKind, Result};
-use crate::waits;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::timeouts;
 
 /// Finds and signals the processes of a command. The arguments are the mark, two numbers of looks, ten a second, and
 /// the signals. The first number is for finding any process, the second for the end of all after each of several
@@ -103,13 +103,13 @@ impl CommandMark {
 }
 
 /// Sends the signals to all processes of the command. A single signal is only sent. After each of several, the
-/// processes have [`waits::COMMAND_SIGNAL`] to end, and this returns when they are gone.
+/// processes have [`timeouts::COMMAND_SIGNAL`] to end, and this returns when they are gone.
 pub(super) async fn signal(
     session: &Session,
     mark: &CommandMark,
     signals: &[Signal],
 ) -> Result<()> {
-    let looks = [waits::COMMAND_BEGIN, waits::COMMAND_SIGNAL]
+    let looks = [timeouts::COMMAND_BEGIN, timeouts::COMMAND_SIGNAL]
         .map(|wait| (wait.as_millis() / 100).to_string());
     let mut words: Vec<&[u8]> = vec![b"sh", b"-c", SCRIPT.as_bytes(), b"sh", mark.0.as_bytes()];
     words.extend(looks.iter().map(String::as_bytes));
@@ -132,7 +132,7 @@ pub(super) async fn signal(
             begun => begun,
         }
     };
-    let begun = tokio::time::timeout(waits::COMMAND_END, begun).await;
+    let begun = tokio::time::timeout(timeouts::COMMAND_END, begun).await;
     let (mut channel, mut lease) = begun.map_err(|_| failed("the guest does not answer"))??;
     let work = async {
         channel.exec(false, text).await.map_err(|e| failed(&e.to_string()))?;
@@ -150,10 +150,10 @@ pub(super) async fn signal(
             None => Err(failed(lease.connection.loss().await)),
         }
     };
-    if let Ok(result) = tokio::time::timeout(waits::COMMAND_END, work).await {
+    if let Ok(result) = tokio::time::timeout(timeouts::COMMAND_END, work).await {
         return result;
     }
     // An open channel would keep its place on the connection.
-    let _ = tokio::time::timeout(waits::COMMAND_END_CLOSE, channel.close()).await;
-    Err(failed(&format!("the guest took longer than {:?}", waits::COMMAND_END)))
+    let _ = tokio::time::timeout(timeouts::COMMAND_END_CLOSE, channel.close()).await;
+    Err(failed(&format!("the guest took longer than {:?}", timeouts::COMMAND_END)))
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use russh::keys::ssh_key::LineEnding;
 use russh::keys::{Algorithm, EcdsaCurve, PrivateKey, PublicKey};
 
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::store::optional;
 use crate::store::paths::Paths;
 use crate::store::whole::{make_private_dir, write_atomic};

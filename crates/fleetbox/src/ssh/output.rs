@@ -1,8 +1,8 @@
 //! Owns how the status and output of a finished command are shown to a person. It must not run anything.
 
-use crate::credentials::without_credentials;
-use crate::error::{Error, ErrorKind};
-use crate::outcome::output::Output;
+use crate::base::error::{Error, ErrorKind};
+use crate::base::outcome::output::Output;
+use crate::base::untrusted::credentials::without_credentials;
 
 /// How many lines of stderr are shown with a failure.
 const TAIL_LINES: usize = 12;
@@ -61,7 +61,7 @@ pub(super) fn label(bytes: &[u8], chars: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::outcome::output::ExitStatus;
+    use crate::base::outcome::output::ExitStatus;
 
     fn failed(stderr: &[u8]) -> Error {
         let status = ExitStatus::from_code(3);

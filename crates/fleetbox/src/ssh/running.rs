@@ -28,10 +28,9 @@ use super::input::{Feeder, Input};
 use super::preamble::Preamble;
 use super::session::{ChannelUse, Lease, Session};
 use super::sink::{HeldOutput, Sink};
-use crate::background;
-use crate::error::{Error, ErrorKind, Result};
-use crate::outcome::output::ExitStatus;
-use crate::waits;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::outcome::output::ExitStatus;
+use crate::base::{background, timeouts};
 
 /// A command that is ready to be sent.
 pub(super) struct CommandRequest {
@@ -359,13 +358,13 @@ impl Task<'_> {
                     let _ = self.write.signal(signal.clone()).await;
                     self.read_to_close().await;
                 };
-                let _ = tokio::time::timeout(waits::COMMAND_CLOSE, asking).await;
+                let _ = tokio::time::timeout(timeouts::COMMAND_CLOSE, asking).await;
             }
         }
-        let _ = tokio::time::timeout(waits::COMMAND_CLOSE, self.read_to_close()).await;
+        let _ = tokio::time::timeout(timeouts::COMMAND_CLOSE, self.read_to_close()).await;
         if !self.closed {
             // The lease shuts down a lone connection. On a shared connection, the channel must be closed.
-            let _ = tokio::time::timeout(waits::COMMAND_CLOSE, self.write.close()).await;
+            let _ = tokio::time::timeout(timeouts::COMMAND_CLOSE, self.write.close()).await;
         }
     }
 
@@ -385,7 +384,7 @@ impl Task<'_> {
             let _ = self.write.close().await;
             self.read_to_close().await;
         };
-        let _ = tokio::time::timeout(waits::COMMAND_CLOSE, leaving).await;
+        let _ = tokio::time::timeout(timeouts::COMMAND_CLOSE, leaving).await;
     }
 
     async fn ended(mut self) -> Result<CommandEnd> {

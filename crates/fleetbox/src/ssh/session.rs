@@ -17,10 +17,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::connection::{self, Connection, SshTarget};
 use super::transcript::{Transcript, TranscriptPlace};
-use crate::background;
-use crate::error::{Error, ErrorKind, Result};
-use crate::mutex::unpoisoned;
-use crate::waits;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::mutex::unpoisoned;
+use crate::base::{background, timeouts};
 
 /// How many commands share connections at once; the others wait. That makes four connections.
 const SHARED_COMMANDS: usize = 32;
@@ -232,7 +231,7 @@ impl Session {
         }
         let (connection, permit) = match found {
             Some(found) => found,
-            None => self.limited(waits::SSH_CONNECT, self.dial(wanted)).await?,
+            None => self.limited(timeouts::SSH_CONNECT, self.dial(wanted)).await?,
         };
         let session = self.clone();
         Ok(Lease { connection, session, reusable: false, _places: (place, permit) })

@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime};
 
 use super::running::CommandEnd;
-use crate::error::{Error, Result};
-use crate::mutex::unpoisoned;
-use crate::outcome::output::ExitStatus;
+use crate::base::error::{Error, Result};
+use crate::base::mutex::unpoisoned;
+use crate::base::outcome::output::ExitStatus;
 
 /// How many commands are kept. The oldest are dropped first.
 const COMMANDS_MAX: usize = 2000;

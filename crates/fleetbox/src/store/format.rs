@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::optional;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 
 /// How many fields are examined that a record has and its type does not write. Records that fleetbox wrote have none.
 const EXAMINED_MAX: usize = 64;

@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::OFlags;
 
-use crate::absent::absent_is_none;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::absent::absent_is_none;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::timeouts;
 use crate::store::optional;
 use crate::sys::nofollow;
-use crate::waits;
 
 /// A lock that this process has, exclusive or shared. It is released when this is dropped or the process exits.
 #[derive(Debug)]
@@ -114,7 +114,7 @@ pub(crate) async fn lock(path: &Path, waiting: impl FnOnce()) -> Result<Lock> {
         Error::new(ErrorKind::Internal, "cannot start a thread that waits for a lock").source(e)
     })?;
     // A process that only looks for leftovers has the lock for an instant, which is not worth a word.
-    let soon = tokio::time::timeout(waits::LOCK_SILENCE, &mut locked).await;
+    let soon = tokio::time::timeout(timeouts::LOCK_SILENCE, &mut locked).await;
     let locked = if let Ok(locked) = soon {
         locked
     } else {

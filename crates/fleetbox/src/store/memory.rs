@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::lock::{self, FileShare, Lock};
 use super::paths::{self, Paths};
-use crate::error::{Error, Result};
+use crate::base::error::{Error, Result};
 use crate::model::spec::Name;
 use crate::store::optional;
 

@@ -1,9 +1,9 @@
 //! Owns the files below the state root: their paths, records and locks. It must not know what a backend, an image
 //! format or SSH is.
 
-pub(crate) mod file_name;
 pub(crate) mod format;
 pub(crate) mod lock;
+pub(crate) mod logs;
 pub(crate) mod memory;
 pub(crate) mod optional;
 mod owner;

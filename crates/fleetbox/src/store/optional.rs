@@ -10,8 +10,8 @@ use std::time::{Duration, SystemTime};
 use rustix::fs::OFlags;
 use serde::de::DeserializeOwned;
 
-use crate::absent::absent_is_none;
-use crate::error::{Error, Result};
+use crate::base::absent::absent_is_none;
+use crate::base::error::{Error, Result};
 use crate::store::whole::GONE;
 use crate::sys::nofollow;
 
@@ -118,7 +118,7 @@ pub(crate) fn is_same(one: &Path, other: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::ErrorKind;
+    use crate::base::error::ErrorKind;
 
     #[test]
     fn what_is_not_there_is_removed_listed_and_read_without_an_error() {

@@ -144,7 +144,7 @@ mod tests {
     #[test]
     fn what_links_lead_to_and_what_has_another_name_stays_roots() {
         if !rustix::process::geteuid().is_root() {
-            crate::skip::skipped("only root can give files away");
+            crate::base::skip::skipped("only root can give files away");
             return;
         }
         let base = tempfile::tempdir().unwrap();

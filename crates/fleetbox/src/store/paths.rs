@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use super::owner::Handover;
 use super::whole::make_private_dir;
-use crate::env;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::env;
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::spec::Name;
 
 /// Defines a method for each path that has a fixed name below the directory of the type.

@@ -1,12 +1,12 @@
 //! Owns which cluster's directory a VM is in, or belongs in. No other file may derive a cluster from a VM's name. It
 //! must not create anything but a lock.
 
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::text::nearest;
 use crate::model::spec::Name;
 use crate::store::lock::{self, Lock};
 use crate::store::paths::{ClusterPaths, Paths};
 use crate::store::record::{self, VmRecord};
-use crate::text::nearest;
 
 /// An existing VM, and its cluster.
 #[derive(Debug)]

@@ -11,13 +11,13 @@ use serde_json::{Value, json};
 use super::format::{self, Format};
 use super::paths::{ClusterPaths, MemberPaths, Paths};
 use super::whole::write_json;
-use crate::error::{Error, ErrorKind, Result};
-use crate::model::address;
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::disk::PlacedDisk;
 use crate::model::machine::Backend;
 use crate::model::nic::{self, PlacedNic};
 use crate::model::spec::{DEFAULT_USER, Name, VmSpec};
-use crate::store::{file_name, optional};
+use crate::model::{address, file_name};
+use crate::store::optional;
 
 /// Format 1 has two forms. That of release 0d87953 is the same as format 2.
 pub(super) const FORMAT: Format =

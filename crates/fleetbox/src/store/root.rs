@@ -6,7 +6,7 @@ use std::path::Path;
 
 use rustix::fs::{FileType, Mode, Stat};
 
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::sys::{nofollow, user};
 
 /// The user who wants to use a state root.
@@ -128,7 +128,7 @@ mod tests {
     #[test]
     fn root_uses_no_state_root_behind_a_link_of_a_users() {
         if !user::is_privileged() {
-            crate::skip::skipped("only root can make files of other users");
+            crate::base::skip::skipped("only root can make files of other users");
             return;
         }
         let base = tempfile::tempdir().unwrap();

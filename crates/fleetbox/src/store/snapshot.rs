@@ -12,12 +12,13 @@ use super::format::{self, Format};
 use super::paths::{Paths, SavedPaths, SnapshotPaths};
 use super::record::{self, ImageStamp, VmRecord};
 use super::whole::write_json;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::text::hex;
+use crate::model::file_name;
 use crate::model::machine::Backend;
 use crate::model::spec::Name;
-use crate::store::{file_name, optional};
+use crate::store::optional;
 use crate::sys::nofollow;
-use crate::text::hex;
 
 /// The record of format 1 differs only in its machines' records. Its guests have an earlier helper, and its
 /// [`Maker::machine`] is a hash of another description.

@@ -17,8 +17,8 @@ use serde_json::{Value, json};
 
 use super::format::{self, Format};
 use super::paths::ClusterPaths;
-use crate::absent::absent_is_none;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::absent::absent_is_none;
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::spec::Name;
 use crate::sys::nofollow;
 

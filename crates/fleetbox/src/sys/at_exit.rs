@@ -2,7 +2,7 @@
 
 use std::sync::Mutex;
 
-use crate::mutex::unpoisoned;
+use crate::base::mutex::unpoisoned;
 
 static CALLS: Mutex<Vec<fn()>> = Mutex::new(Vec::new());
 

@@ -23,6 +23,7 @@ pub(crate) mod session;
 pub(crate) mod sleep;
 pub(crate) mod socket_path;
 pub(crate) mod user;
+pub(crate) mod user_file;
 pub(crate) mod which;
 
 #[cfg(target_os = "linux")]

@@ -54,7 +54,7 @@ pub(crate) fn await_child(child: Pid) {
 #[expect(clippy::disallowed_methods, reason = "a warden has no runtime")]
 fn await_exit(child: Pid, options: WaitIdOptions) {
     let wait = |options| waitid(WaitId::Pid(child), options | WaitIdOptions::STOPPED);
-    let mut backoff = crate::waits::READY_POLL;
+    let mut backoff = crate::base::timeouts::READY_POLL;
     loop {
         match wait(options | WaitIdOptions::EXITED) {
             Err(rustix::io::Errno::INTR) => {}

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::{self, Read};
 
-use crate::error::{Error, Result};
+use crate::base::error::{Error, Result};
 
 const SOURCE: &str = "/dev/urandom";
 
@@ -19,7 +19,7 @@ pub(crate) fn bytes<const N: usize>() -> Result<[u8; N]> {
 
 /// `N` random bytes as hexadecimal text.
 pub(crate) fn hex<const N: usize>() -> Result<String> {
-    bytes::<N>().map(|bytes| crate::text::hex(&bytes))
+    bytes::<N>().map(|bytes| crate::base::text::hex(&bytes))
 }
 
 /// A UUID of version 4 (RFC 9562, section 5.4), with the bytes in the order of its text form.
@@ -45,7 +45,7 @@ impl Uuid {
 
 impl std::fmt::Display for Uuid {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let hex = crate::text::hex(&self.0);
+        let hex = crate::base::text::hex(&self.0);
         let (a, rest) = hex.split_at(8);
         write!(f, "{a}-{}-{}-{}-{}", &rest[..4], &rest[4..8], &rest[8..12], &rest[12..])
     }

@@ -14,8 +14,8 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use super::system;
+use crate::base::{env, timeouts};
 use crate::sys::{fd, random};
-use crate::{env, waits};
 
 /// The descriptor of the child's end of the control connection.
 const CONTROL_FD: RawFd = 3;
@@ -75,7 +75,7 @@ fn genuine(token: &str) -> Option<UnixStream> {
     let mut control = UnixStream::from(fd::adopt(CONTROL_FD));
     let mut seen = [0; TOKEN_BYTES];
     let read = control
-        .set_read_timeout(Some(waits::HOLDER_TOKEN))
+        .set_read_timeout(Some(timeouts::HOLDER_TOKEN))
         .and_then(|()| control.read_exact(&mut seen))
         .and_then(|()| control.set_read_timeout(None));
     if read.is_ok() && seen == token.as_bytes() {

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::env;
+use crate::base::env;
 
 /// The first executable file of that name on PATH.
 pub(crate) fn which(name: &str) -> Option<PathBuf> {

@@ -8,12 +8,12 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use super::voice;
-use crate::error::{Error, ErrorKind, Result};
+use crate::api::vm::Vm;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::mutex::unpoisoned;
+use crate::base::{env, timeouts};
 use crate::model::spec::Name;
-use crate::mutex::unpoisoned;
 use crate::store::{lock, optional};
-use crate::vm::Vm;
-use crate::{env, waits};
 
 /// When the test of each cluster has stood still.
 static STANDSTILLS: Mutex<BTreeMap<Name, Standstills>> = Mutex::new(BTreeMap::new());
@@ -154,7 +154,7 @@ pub(super) async fn stand_still(vms: &[Vm], headline: &str) {
             writeln!(text, "  {label:8} fleetbox ssh {name}\n  {:8} fleetbox console {name}", "");
     }
     voice::call(&format!("{text}  to go on: fleetbox resume {}", first.record().cluster));
-    let mut backoff = waits::BREAKPOINT_POLL;
+    let mut backoff = timeouts::BREAKPOINT_POLL;
     while shares.iter().all(lock::FileShare::is_current) {
         backoff.pause().await;
     }

@@ -17,12 +17,12 @@ use super::plan::{TestPlan, host_cannot};
 use super::skipped::skip;
 use super::start::TestStart;
 use super::{Outcome, Test, panic_place, voice};
-use crate::bundle::{self, TestRecord};
-use crate::cluster::Cluster;
-use crate::error::{Error, ErrorKind, Result};
-use crate::health::{Finding, HealthMark};
-use crate::vm::Vm;
-use crate::{env, waits};
+use crate::api::cluster::Cluster;
+use crate::api::health::{Finding, HealthMark};
+use crate::api::vm::Vm;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::{env, timeouts};
+use crate::testing::bundle::{self, TestRecord};
 
 /// The runtime that drives a test's machines.
 pub(super) enum Driver {
@@ -221,11 +221,11 @@ impl RunningTest<'_> {
         let late = |_| {
             Error::new(
                 ErrorKind::TimedOut,
-                format!("the machines still exist after {:?}", waits::TEST_DESTROY),
+                format!("the machines still exist after {:?}", timeouts::TEST_DESTROY),
             )
         };
         self.driver.block_on(async {
-            tokio::time::timeout(waits::TEST_DESTROY, destroy(self.members()))
+            tokio::time::timeout(timeouts::TEST_DESTROY, destroy(self.members()))
                 .await
                 .map_err(late)?
         })

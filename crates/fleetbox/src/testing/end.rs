@@ -7,11 +7,10 @@ use tokio::task::JoinSet;
 
 use super::breakpoint::stood_still;
 use super::machines::Fleet;
-use crate::background;
-use crate::error::Result;
+use crate::api::vm::Vm;
+use crate::base::error::Result;
+use crate::base::{background, timeouts};
 use crate::model::spec::Name;
-use crate::vm::Vm;
-use crate::waits;
 
 /// Destroys the machines concurrently.
 pub(super) async fn destroy(vms: Vec<Vm>) -> Result<()> {
@@ -56,7 +55,7 @@ pub(super) struct TimeoutWatch {
 impl TimeoutWatch {
     pub(super) fn over(fleet: Fleet, mut limit: BodyLimit) -> Self {
         let (over, ended) = mpsc::channel();
-        limit.limit = limit.limit.saturating_add(waits::TEST_BODY_YIELD);
+        limit.limit = limit.limit.saturating_add(timeouts::TEST_BODY_YIELD);
         std::thread::spawn(move || {
             while let Some(left) = limit.left() {
                 if ended.recv_timeout(left) != Err(RecvTimeoutError::Timeout) {

@@ -3,6 +3,7 @@
 //! report that it is skipped, waits or failed.
 
 mod breakpoint;
+pub(crate) mod bundle;
 mod conduct;
 mod end;
 mod machines;
@@ -30,11 +31,11 @@ pub use self::machines::Machines;
 pub use self::outcome::Outcome;
 pub use self::requirement::Requirement;
 pub use self::setup::Setup;
-use crate::error::Result;
+use crate::api::vm::Vm;
+use crate::api::vm::builder::VmBuilder;
+use crate::base::error::Result;
+use crate::base::{background, env};
 use crate::model::machine::{Backend, Capability};
-use crate::vm::Vm;
-use crate::vm::builder::VmBuilder;
-use crate::{background, env};
 
 type Options = Box<dyn FnOnce(VmBuilder) -> VmBuilder>;
 

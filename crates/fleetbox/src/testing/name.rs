@@ -1,6 +1,6 @@
 //! Owns the names of a test's machines.
 
-use crate::error::Result;
+use crate::base::error::Result;
 use crate::sys::random;
 
 /// The maximum length of the part of a VM's name that comes from the test, in bytes. It leaves room for a unique

@@ -10,12 +10,12 @@ use super::setup::Setup;
 use super::start::TestStart;
 use super::status::StartStatus;
 use super::{Required, Requirement, Test};
-use crate::env;
-use crate::error::{Error, ErrorKind, Result};
+use crate::api::vm::Vm;
+use crate::base::env;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::engine::snapshot::Snapshot;
 use crate::model::machine::Capability;
 use crate::model::spec::Name;
-use crate::snapshot::Snapshot;
-use crate::vm::Vm;
 
 /// The memory of a test's machine, unless the test sets it.
 const MEMORY_MIB: u32 = 1024;

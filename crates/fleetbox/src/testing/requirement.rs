@@ -4,13 +4,13 @@
 use std::path::Path;
 use std::str::FromStr;
 
-use crate::choose::nested::nested_virt_supported;
-use crate::choose::select;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::words::{Worded, words};
+use crate::engine::choose::nested::nested_virt_supported;
+use crate::engine::choose::network::best_kind;
+use crate::engine::choose::select;
 use crate::model::machine::{Accel, NetworkKind};
 use crate::model::spec::Arch;
-use crate::net::best_kind;
-use crate::words::{Worded, words};
 
 words! {
     /// A feature of the host that a test needs. A test is skipped where the host does not have it, or fails if

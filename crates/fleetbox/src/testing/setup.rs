@@ -11,14 +11,14 @@ use super::plan::TestPlan;
 use super::setup_call::{SetupCall, SetupEnd, SetupReturn};
 use super::setup_key::SetupKey;
 use super::{Outcome, voice};
-use crate::bundle::TestRecord;
-use crate::error::{Error, ErrorKind, Result};
-use crate::snapshot::Snapshot;
+use crate::api::vm::Vm;
+use crate::api::vm::info::State;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::timeouts;
+use crate::engine::snapshot::Snapshot;
 use crate::store::whole::write_json;
 use crate::store::{lock, optional};
-use crate::vm::Vm;
-use crate::vm::info::State;
-use crate::waits;
+use crate::testing::bundle::TestRecord;
 
 /// How often a test begins again if the inputs change while its set-up runs, or if the snapshot goes away before its use.
 const ATTEMPTS_MAX: usize = 3;
@@ -91,7 +91,7 @@ impl Setup {
             version: version.to_owned(),
             inputs: Vec::new(),
             takes: M::VMS,
-            timeout: waits::SETUP,
+            timeout: timeouts::SETUP,
             function: Box::new(move |fleet, call| function(M::take(fleet), call)),
         }
     }

@@ -4,8 +4,8 @@
 use super::Outcome;
 use super::conduct::Driver;
 use super::end::BodyLimit;
-use crate::cluster::Cluster;
-use crate::vm::Vm;
+use crate::api::cluster::Cluster;
+use crate::api::vm::Vm;
 
 #[diagnostic::on_unimplemented(
     message = "a set-up cannot take `{Self}` where its test takes `{M}`",

@@ -15,14 +15,15 @@ use sha2::{Digest, Sha256};
 use super::name::part_of;
 use super::setup::Setup;
 use super::start::TestStart;
-use crate::derive::key;
-use crate::error::{Error, ErrorKind, Result};
+use crate::api::derive::key;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::{env, timeouts};
+use crate::engine::launch;
+use crate::engine::snapshot::{self, Snapshot};
 use crate::model::spec::Name;
-use crate::snapshot::{self, Snapshot};
 use crate::store::paths::Paths;
 use crate::store::whole::{make_private_dir, write_json};
 use crate::store::{lock, optional};
-use crate::{env, launch, waits};
 
 const INPUTS: &str = "inputs.json";
 const DIGITS: usize = 10;
@@ -35,7 +36,7 @@ pub(super) struct SetupKey {
 }
 
 fn digest(value: &Value) -> String {
-    crate::text::hex(&Sha256::digest(value.to_string())[..DIGITS / 2])
+    crate::base::text::hex(&Sha256::digest(value.to_string())[..DIGITS / 2])
 }
 
 impl SetupKey {
@@ -156,7 +157,7 @@ impl SetupKey {
             if is_setup
                 && optional::is_older(
                     &self.paths.snapshot(&Name::new(&name)?).used(),
-                    waits::SETUP_LEFT,
+                    timeouts::SETUP_LEFT,
                 )
                 && let Some(_turn) = lock::try_lock(&other.lock())?
             {

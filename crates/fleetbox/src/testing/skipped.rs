@@ -6,8 +6,8 @@ use std::io::Write;
 use std::sync::Mutex;
 
 use super::Outcome;
-use crate::env;
-use crate::mutex::unpoisoned;
+use crate::base::env;
+use crate::base::mutex::unpoisoned;
 use crate::sys::at_exit;
 
 /// The tests that were skipped so far, by the reason.

@@ -2,12 +2,12 @@
 
 use super::machines::Fleet;
 use super::name::vm_name;
-use crate::cluster::Cluster;
-use crate::error::Result;
-use crate::launch::{self, StartRequest};
+use crate::api::cluster::Cluster;
+use crate::api::vm::builder::VmBuilder;
+use crate::base::error::Result;
+use crate::engine::launch::{self, StartRequest};
+use crate::engine::snapshot::Snapshot;
 use crate::model::spec::Name;
-use crate::snapshot::Snapshot;
-use crate::vm::builder::VmBuilder;
 
 /// The machines to start.
 pub(super) struct TestStart {

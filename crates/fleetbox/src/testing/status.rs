@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Instant;
 
 use super::voice;
-use crate::mutex::unpoisoned;
-use crate::progress::{Progress, Stage};
-use crate::waits;
+use crate::base::mutex::unpoisoned;
+use crate::base::progress::{Progress, Stage};
+use crate::base::timeouts;
 
 const STARTING: &str = "starting its machines";
 
@@ -83,7 +83,7 @@ impl StartStatus {
         move |event| match event {
             Progress::Begin(stage) => {
                 let took = unpoisoned(&began).get_or_insert_with(Instant::now).elapsed();
-                if took >= waits::TEST_SILENT {
+                if took >= timeouts::TEST_SILENT {
                     voice::say(&format!("{whose} boots: {stage} ({} s)", took.as_secs()));
                 }
             }
@@ -104,10 +104,10 @@ impl StartStatus {
     fn show(&self, ended: &mpsc::Receiver<()>) {
         let (began, own) = (Instant::now(), Arc::downgrade(&self.0));
         let (mut said, mut said_at) = (String::new(), began);
-        while ended.recv_timeout(waits::TEST_PROGRESS_TICK) == Err(RecvTimeoutError::Timeout) {
+        while ended.recv_timeout(timeouts::TEST_PROGRESS_TICK) == Err(RecvTimeoutError::Timeout) {
             let doing = unpoisoned(&self.0);
             let Doing { test, what, amount, is_long, .. } = &*doing;
-            if !is_long && began.elapsed() < waits::TEST_SILENT {
+            if !is_long && began.elapsed() < timeouts::TEST_SILENT {
                 continue;
             }
             let is_new = std::mem::replace(&mut said, what.clone()) != *what;
@@ -119,7 +119,7 @@ impl StartStatus {
                     // A narrow terminal cuts off the line's end.
                     voice::draw(&format!("{state} {test}"));
                 }
-            } else if is_new || said_at.elapsed() > waits::TEST_PROGRESS_REPEAT {
+            } else if is_new || said_at.elapsed() > timeouts::TEST_PROGRESS_REPEAT {
                 said_at = Instant::now();
                 voice::say(&format!("{test}: {state}"));
             }

@@ -5,8 +5,8 @@ use std::io::{IsTerminal, Write};
 
 use rustix::fs::{Mode, OFlags};
 
-use crate::console::harmless;
-use crate::env;
+use crate::base::env;
+use crate::base::untrusted::console::harmless;
 use crate::ssh::{End, TranscriptEntry};
 
 /// Erases everything after the cursor (ECMA-48).

@@ -4,12 +4,12 @@
 use std::sync::Arc;
 
 use super::{HolderState, Member, Phase, faults};
-use crate::backend::contract::Machine;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::holder::backend::contract::Machine;
+use crate::holder::net::Port;
 use crate::model::address::MAIN_NETWORK;
 use crate::model::nic::{self, Nic, PlacedNic};
 use crate::model::spec::Name;
-use crate::net::Port;
 
 /// A network card that was attached to a running machine. It is gone with the machine.
 #[derive(Debug, Clone)]

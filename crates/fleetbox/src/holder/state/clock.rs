@@ -1,8 +1,9 @@
 //! Owns the arithmetic of setting a guest's clock by messages that take time: which time to send, and how far off the
 //! clock may be afterwards. It must not do any I/O.
 
-use crate::waits;
 use std::time::Duration;
+
+use crate::base::timeouts;
 
 /// The state of setting one clock. All times are the host's or the guest's, since 1970.
 #[derive(Debug, Default)]
@@ -22,7 +23,7 @@ impl ClockSetting {
     pub(super) fn is_right(&mut self, sent: Duration, there: Duration, came: Duration) -> bool {
         // On a busy host a message may take longer than the clock may be off, and so may the next one.
         self.way = came.saturating_sub(sent) / 2;
-        there.abs_diff(sent).max(there.abs_diff(came)) <= waits::CLOCK_OFF_MAX
+        there.abs_diff(sent).max(there.abs_diff(came)) <= timeouts::CLOCK_OFF_MAX
     }
 }
 

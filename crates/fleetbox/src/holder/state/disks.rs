@@ -2,7 +2,7 @@
 //! it is saved or boots again. It must not make or remove the files of a disk.
 
 use super::HolderState;
-use crate::error::Result;
+use crate::base::error::Result;
 use crate::model::disk::DiskPlan;
 use crate::model::machine::BootPlan;
 use crate::model::spec::Name;

@@ -11,15 +11,16 @@ use super::together::{
     ActiveFault, Seat, Seats, named, on_disk, on_slots, places, rules, unplugged, wanted,
 };
 use super::{HolderState, Member, Phase};
-use crate::backend::contract::Machine;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::timeouts;
+use crate::holder::backend::contract::Machine;
+use crate::holder::net::{Network, Plane, Port};
 use crate::model::address::{self, MAIN_NETWORK, UNADDRESSED};
 use crate::model::fault::{FaultFilter, FaultInfo, FaultKind};
 use crate::model::impairment::DiskImpairment;
 use crate::model::machine::BootPlan;
+use crate::model::policy::{CheckedEgress, Reach};
 use crate::model::spec::Name;
-use crate::net::{CheckedEgress, Network, Plane, Port, Reach};
-use crate::waits;
 
 /// The active faults, and what was done to cause them.
 pub(super) struct Faults {
@@ -180,8 +181,8 @@ impl HolderState {
         });
         let mut network = plane.bring_about(&wanted(active(), &seats)).await;
         // The tap of a machine that ends is gone before its end is recorded.
-        let (mut backoff, began) = (waits::GONE_POLL, Instant::now());
-        while is_gone(&network) && began.elapsed() < waits::GONE {
+        let (mut backoff, began) = (timeouts::GONE_POLL, Instant::now());
+        while is_gone(&network) && began.elapsed() < timeouts::GONE {
             backoff.pause().await;
             network = plane.bring_about(&wanted(active(), &self.seats())).await;
         }
@@ -344,9 +345,9 @@ fn failed(what: &str, source: io::Error) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::holder::net::{Budgets, Names};
     use crate::model::egress::Egress;
     use crate::model::machine::{Accel, Backend};
-    use crate::net::{Budgets, Names};
     use crate::store::paths::ClusterPaths;
     use crate::store::timeline::Appender;
 
@@ -354,7 +355,7 @@ mod tests {
     async fn a_members_own_policy_is_in_force_while_it_boots_and_after_a_fault() {
         let Ok((network, _listeners)) = Network::start(crate::model::machine::NetworkKind::Kernel)
         else {
-            return crate::skip::skipped("only root makes a network namespace here");
+            return crate::base::skip::skipped("only root makes a network namespace here");
         };
         let dir = tempfile::tempdir().unwrap();
         let paths = ClusterPaths::at(dir.path().to_owned());

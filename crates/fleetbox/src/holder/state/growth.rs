@@ -7,10 +7,10 @@ use std::path::PathBuf;
 
 use rustix::fs::OFlags;
 
-use crate::absent::absent_is_none;
-use crate::backend::contract::EndWatch;
-use crate::sys::nofollow;
-use crate::{sys, waits};
+use crate::base::absent::absent_is_none;
+use crate::base::timeouts;
+use crate::holder::backend::contract::EndWatch;
+use crate::sys::{self, nofollow};
 
 /// The most disk space that a file may take, and how much of its end is kept once it takes more.
 const BYTES_MAX: u64 = 64 * 1024 * 1024;
@@ -26,7 +26,7 @@ pub(super) async fn keep_bounded(files: Vec<PathBuf>, mut ended: EndWatch) {
         tokio::select! {
             // An error means that the machine is gone.
             _ = ended.wait_for(Option::is_some) => return,
-            () = tokio::time::sleep(waits::GROWTH_LOOK) => {}
+            () = tokio::time::sleep(timeouts::GROWTH_LOOK) => {}
         }
         for file in &files {
             match absent_is_none(bound(file)) {
@@ -77,7 +77,7 @@ mod tests {
         let after = file.as_file().metadata().unwrap();
         assert_eq!(after.len(), before);
         assert!(after.blocks() * BLOCK_BYTES <= BYTES_LEFT + 2 * PAGE_BYTES);
-        let end = crate::logs::end(file.path(), 5).unwrap();
+        let end = crate::store::logs::end(file.path(), 5).unwrap();
         assert_eq!(end, b"last\n");
     }
 }

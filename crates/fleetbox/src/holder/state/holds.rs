@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{HolderState, Member, Phase};
-use crate::error::{Error, Result};
+use crate::base::error::{Error, Result};
 use crate::model::spec::Name;
 use crate::store::timeline::TimelineEvent;
 

@@ -6,9 +6,9 @@
 
 use serde_json::{Value, json};
 
-use crate::error::Result;
+use crate::base::error::Result;
+use crate::holder::net::QUESTION_BYTES_MAX;
 use crate::model::saved::Identity;
-use crate::net::QUESTION_BYTES_MAX;
 use crate::sys::random;
 
 /// Twice as much as the kernel's random generator takes in (random(4)).

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{HolderState, Holding, reservation};
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::control::message::Outage;
-use crate::error::{Error, ErrorKind, Result};
 use crate::holder::cleanup;
 use crate::model::machine::BootPlan;
 use crate::model::spec::Name;

@@ -7,11 +7,11 @@ use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
 
 use super::HolderState;
-use crate::backend::contract::Machine;
-use crate::error::{ErrorKind, Result};
+use crate::base::error::{ErrorKind, Result};
+use crate::base::timeouts;
+use crate::holder::backend::contract::Machine;
 use crate::model::spec::Name;
 use crate::store::timeline::TimelineEvent;
-use crate::waits;
 
 /// The right to pause, resume, reset, save or copy one machine.
 type PowerTurn = OwnedMutexGuard<()>;
@@ -49,7 +49,7 @@ impl HolderState {
             self.run_on(vm).await?;
             machine.power_button().await?;
             let ended = ended.wait_for(Option::is_some);
-            if tokio::time::timeout(waits::POWER_BUTTON_AGAIN, ended).await.is_ok() {
+            if tokio::time::timeout(timeouts::POWER_BUTTON_AGAIN, ended).await.is_ok() {
                 return Ok(());
             }
         }

@@ -5,12 +5,12 @@
 use std::sync::Arc;
 
 use super::{HolderState, Phase, faults};
-use crate::backend::contract::Machine;
-use crate::error::Error;
-use crate::images::work;
+use crate::base::error::Error;
+use crate::base::work;
+use crate::disk::kernel;
+use crate::holder::backend::contract::Machine;
 use crate::model::machine::{Boot, BootPlan};
 use crate::model::spec::Name;
-use crate::prepare::kernel;
 use crate::store::memory::Reservation;
 use crate::store::timeline::TimelineEvent;
 

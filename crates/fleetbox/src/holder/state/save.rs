@@ -10,16 +10,16 @@ use serde_json::{Value, json};
 
 use super::clock::ClockSetting;
 use super::{HolderState, Member, identity};
-use crate::backend::contract::{Machine, SaveBarrier, SaveOutcome};
-use crate::backend::{self, exit};
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::text::hex;
+use crate::base::timeouts;
+use crate::holder::backend::contract::{Machine, SaveBarrier, SaveOutcome};
+use crate::holder::backend::{self, exit};
+use crate::holder::net::IdentityLine;
 use crate::model::machine::BootPlan;
 use crate::model::saved::{Identity, Mount, Restore, SavePlan};
 use crate::model::spec::Name;
-use crate::net::IdentityLine;
 use crate::store::timeline::TimelineEvent;
-use crate::text::hex;
-use crate::waits;
 
 /// How often the clock is set before the result is accepted as it is, on a host that is too busy.
 const CLOCK_TRIES: u32 = 64;
@@ -115,7 +115,7 @@ impl HolderState {
         let Ok(tap) = self.running(&plan.vm, Member::main_port) else { return };
         let told = async {
             let mut line = IdentityLine::open(&self.network, tap, &plan.token).await?;
-            line.ask(&json!({ "what": "stay" }), waits::IDENTITY_KEPT).await.map(|_| line)
+            line.ask(&json!({ "what": "stay" }), timeouts::IDENTITY_KEPT).await.map(|_| line)
         };
         match told.await {
             Ok(line) => drop(tokio::spawn(self.clone().hear_the_end(plan.vm.clone(), tap, line))),
@@ -131,7 +131,7 @@ impl HolderState {
 
     /// Waits until the helper has ended, and records what it could not do. The guest and its users need not wait.
     async fn hear_the_end(self: Arc<Self>, vm: Name, tap: u32, mut line: IdentityLine) {
-        let why = match line.ask(&json!({ "what": "done" }), waits::HELPER_DONE).await {
+        let why = match line.ask(&json!({ "what": "done" }), timeouts::HELPER_DONE).await {
             Ok(answer) => {
                 let steps = answer["failed"].as_object().into_iter().flatten();
                 let say = |(step, why): (&String, &Value)| {
@@ -144,7 +144,7 @@ impl HolderState {
             Err(e) => e.to_string(),
         };
         if !why.is_empty() {
-            let why = crate::console::harmless(why.as_bytes());
+            let why = crate::base::untrusted::console::harmless(why.as_bytes());
             log::warn!("the helper in {vm} failed: {why}");
             self.note(Some(&vm), TimelineEvent::HelperFailed { why });
         }
@@ -192,12 +192,14 @@ impl HolderState {
         let Identity { token, .. } = &restore.identity;
         let mut line = IdentityLine::open(&self.network, port, token).await.map_err(unheard)?;
         for (question, steps) in identity::questions(&restore.identity)? {
-            let answer = line.ask(&question, waits::IDENTITY_TAKEN).await.map_err(unheard)?;
+            let answer = line.ask(&question, timeouts::IDENTITY_TAKEN).await.map_err(unheard)?;
             let failed = answer["failed"]
                 .as_object()
                 .ok_or_else(|| nameless().because("the guest's answer has an unexpected form"))?;
             for (step, why) in failed.iter().filter(|(step, _)| steps.contains(&step.as_str())) {
-                let why = crate::console::harmless(why.as_str().unwrap_or_default().as_bytes());
+                let why = crate::base::untrusted::console::harmless(
+                    why.as_str().unwrap_or_default().as_bytes(),
+                );
                 // A program with a dead connection notices when it next uses the connection.
                 if step == "connections" {
                     log::warn!("{vm} keeps connections to peers that are gone: {why}");
@@ -209,9 +211,9 @@ impl HolderState {
         for Mount { serial, path } in &restore.mounts {
             let question =
                 json!({ "what": "mount", "serial": serial, "path": hex(path.as_bytes()) });
-            let answer = line.ask(&question, waits::IDENTITY_TAKEN).await.map_err(unheard)?;
+            let answer = line.ask(&question, timeouts::IDENTITY_TAKEN).await.map_err(unheard)?;
             if let Some(why) = answer["failed"].as_str() {
-                let why = crate::console::harmless(why.as_bytes());
+                let why = crate::base::untrusted::console::harmless(why.as_bytes());
                 return Err(
                     failed(&format!("mount a fixture at {}", path.escape_debug())).because(&why)
                 );
@@ -230,7 +232,7 @@ impl HolderState {
         // The guest has all it needs; nothing waits for its helper to clean up.
         let (state, vm, reports) = (self.clone(), vm.clone(), !restore.identity.has_first_helper);
         tokio::spawn(async move {
-            drop(line.ask(&json!({ "what": "end" }), waits::IDENTITY_KEPT).await);
+            drop(line.ask(&json!({ "what": "end" }), timeouts::IDENTITY_KEPT).await);
             if reports {
                 state.hear_the_end(vm, port, line).await;
             }
@@ -243,7 +245,7 @@ impl HolderState {
         for _ in 0..CLOCK_TRIES {
             let sent = since_1970();
             let question = json!({ "what": "clock", "now_ns": nanos(setting.told(sent)) });
-            let answer = line.ask(&question, waits::IDENTITY_TAKEN).await?;
+            let answer = line.ask(&question, timeouts::IDENTITY_TAKEN).await?;
             let there = Duration::from_nanos(answer["now_ns"].as_u64().unwrap_or(0));
             if setting.is_right(sent, there, since_1970()) {
                 return Ok(());

@@ -9,12 +9,14 @@ use std::sync::Arc;
 use tokio::net::{TcpListener, TcpStream};
 
 use super::{Forward, HolderState, Member};
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::control::message::SocketKind;
-use crate::error::{Error, ErrorKind, Result};
+use crate::holder::net::{
+    Budget, CAPTURE_BYTES_MAX, CapturePoint, FrameCapture, Network, PortCounts,
+};
 use crate::model::address::in_ipv6;
 use crate::model::nic::NicTraffic;
 use crate::model::spec::Name;
-use crate::net::{Budget, CAPTURE_BYTES_MAX, CapturePoint, FrameCapture, Network, PortCounts};
 
 impl HolderState {
     /// A socket connected to the guest, for a stream or for datagrams. For datagrams nothing is sent yet, so the guest

@@ -2,9 +2,9 @@
 //! records: the machines matter more.
 
 use super::HolderState;
+use crate::base::mutex::unpoisoned;
 use crate::model::fault::{FaultInfo, FaultKind};
 use crate::model::spec::Name;
-use crate::mutex::unpoisoned;
 use crate::store::timeline::TimelineEvent;
 
 impl HolderState {

@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
+use crate::holder::net::{Port, Sender, StagePlan, WantedNetwork};
 use crate::model::address::{Mac, network_of};
 use crate::model::fault::FaultKind;
 use crate::model::impairment::{Direction, DiskImpairment};
 use crate::model::machine::BootPlan;
+use crate::model::policy::{CheckedEgress, Reach, RuleSet};
 use crate::model::spec::Name;
-use crate::net::{CheckedEgress, Port, Reach, RuleSet, Sender, StagePlan, WantedNetwork};
 
 /// A fault that is active, as the functions here take it.
 #[derive(Debug, Clone, Copy)]

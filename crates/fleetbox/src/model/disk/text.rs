@@ -3,8 +3,8 @@
 use std::str::FromStr;
 
 use super::{Bus, Disk, DiskSource};
-use crate::error::{Error, Result};
-use crate::words::Worded;
+use crate::base::error::{Error, Result};
+use crate::base::words::Worded;
 
 pub(super) const HINT: &str =
     "write NAME:SIZE, NAME:file=PATH or NAME:image=IMAGE, such as data:10G,bus=scsi";

@@ -3,7 +3,7 @@
 use data_encoding::{BASE64, BASE64_MIME, HEXUPPER_PERMISSIVE};
 
 use super::UserPart;
-use crate::error::{Error, Result};
+use crate::base::error::{Error, Result};
 
 /// No line of Base64 begins with a hyphen.
 const BOUNDARY: &str = "fleetbox";

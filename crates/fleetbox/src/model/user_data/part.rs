@@ -9,8 +9,8 @@ use serde_json::{Map, Value};
 use super::mime::{self, MimeEntity};
 use super::yaml::{self, Unread};
 use super::{BYTES_MAX, too_large};
-use crate::error::{Error, Result};
-use crate::text;
+use crate::base::error::{Error, Result};
+use crate::base::text;
 
 pub(crate) const CLOUD_CONFIG: &str = "text/cloud-config";
 const ARCHIVE: &str = "text/cloud-config-archive";

@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use yaml_rust2::parser::{Event, Parser};
 use yaml_rust2::scanner::{Marker, ScanError, TScalarStyle};
 
-use crate::error::Error;
+use crate::base::error::Error;
 
 const DEPTH_MAX: usize = 64;
 /// The most values of all user data, with its aliases expanded. A text counts once more for each [`VALUE_BYTES`].

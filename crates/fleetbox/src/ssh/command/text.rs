@@ -3,14 +3,14 @@
 use std::io::Cursor;
 
 use super::{Command, Program, Stdin, Stdio};
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::value::is_variable;
 use crate::ssh::end::CommandMark;
 use crate::ssh::input::Input;
 use crate::ssh::preamble::Preamble;
 use crate::ssh::running::CommandRequest;
 use crate::ssh::sink::Sink;
 use crate::ssh::{output, quote};
-use crate::value::is_variable;
 
 /// The longest single argument that Linux accepts (`MAX_ARG_STRLEN`), without its NUL. sshd passes the whole text to
 /// the user's shell as one argument.

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use crate::base::timeouts;
 use crate::ssh::output;
-use crate::waits;
 
 /// The limits of a copy from a guest. The guest decides what it sends, so each copy is limited. The default has the
 /// limits of [`Vm::copy_from`](crate::Vm::copy_from); each can be changed.
@@ -29,8 +29,8 @@ impl Default for CopyLimits {
         Self {
             bytes: 64 << 30,
             entries: 1_000_000,
-            time: waits::COPY,
-            silence: waits::COPY_SILENCE,
+            time: timeouts::COPY,
+            silence: timeouts::COPY_SILENCE,
         }
     }
 }

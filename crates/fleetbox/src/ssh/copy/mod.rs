@@ -52,9 +52,8 @@ use super::output;
 use super::running::{CommandEnd, CommandRequest, Control, RunningCommand};
 use super::session::Session;
 use super::sink::Sink;
-use crate::background;
-use crate::error::{Error, ErrorKind, Result};
-use crate::waits;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::{background, timeouts};
 
 /// The size of a chunk on the way to the guest, in bytes.
 const CHUNK_BYTES: usize = 256 * 1024;
@@ -118,7 +117,7 @@ pub(crate) async fn copy_to(
 /// Whether the guest's tar is GNU's, which restores holes.
 fn is_gnu(tar: &Command) -> bool {
     let mut tar = tar.clone();
-    tar.arg("--version").timeout(waits::COPY_END).for_fleetbox();
+    tar.arg("--version").timeout(timeouts::COPY_END).for_fleetbox();
     // A guest that does not answer gets the holes as zeros.
     let answer = background::runtime().block_on(tar.output());
     answer.is_ok_and(|output| output.stdout.starts_with(b"tar (GNU tar)"))

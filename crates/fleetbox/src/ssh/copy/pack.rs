@@ -12,7 +12,7 @@ use tar::{Builder, EntryType, Header};
 use super::destination::{CopyKind, base_name};
 use super::holes::HoledFile;
 use super::skipped::Skipped;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 
 /// The name of a single file in its archive. The guest renames it to its destination.
 const FILE_NAME: &[u8] = b"f";

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | sends data | [`CopyLimits::time`] from the beginning of the copy |
 //! | sends nothing before the end of the archive | [`CopyLimits::silence`] |
-//! | keeps running after the end of the archive | [`waits::COPY_END`] |
+//! | keeps running after the end of the archive | [`timeouts::COPY_END`] |
 
 use std::ffi::OsStr;
 use std::future::Future;
@@ -19,18 +19,17 @@ use humantime::format_duration;
 use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc;
 
-use super::destination::{CopyKind, base_name};
+use super::destination::{self, CopyKind, base_name};
 use super::limits::{CopyLimits, CopyReport};
 use super::unpack::{self, UnpackFailure, Unpacked};
-use super::{LABEL_CHARS, blocking, check, destination, partly, place, request};
-use crate::background;
-use crate::error::{Error, ErrorKind, Result};
+use super::{LABEL_CHARS, blocking, check, partly, place, request};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::{background, timeouts};
 use crate::ssh::child::ChildOutput;
 use crate::ssh::output;
 use crate::ssh::running::RunningCommand;
 use crate::ssh::session::Session;
 use crate::ssh::sink::Sink;
-use crate::waits;
 
 /// How many packets the connection may be ahead of the disk.
 const PACKETS_AHEAD: usize = 64;
@@ -104,7 +103,7 @@ async fn received(
     let ended = tokio::select! {
         ended = running.ended() => Some(ended?),
         () = &mut late => return Err(stopped(ReceiveStop::Late(limits.time))),
-        () = tokio::time::sleep(waits::COPY_END) => None,
+        () = tokio::time::sleep(timeouts::COPY_END) => None,
     };
     // What the guest reports explains more than an incomplete archive does.
     if let Some(ended) = &ended {
@@ -149,7 +148,7 @@ impl ReceiveStop {
                 ErrorKind::Copy,
                 format!(
                     "the guest did not end within {} of the end of its archive",
-                    format_duration(waits::COPY_END)
+                    format_duration(timeouts::COPY_END)
                 ),
                 "look at what the guest runs as `tar`",
             ),

@@ -1,6 +1,6 @@
 //! Owns the list of what a copy cannot carry: sockets, pipes and devices. It must not stop the copy.
 
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::ssh::output;
 
 /// How many names the error has. All of them are counted.

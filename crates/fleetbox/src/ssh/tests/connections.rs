@@ -139,7 +139,7 @@ async fn attempts_that_may_pass_with_time() {
 /// Connections do not belong to the runtime that made them.
 #[test]
 fn a_connection_outlives_the_runtime_that_made_it() {
-    let lab = crate::background::runtime().block_on(Lab::fake());
+    let lab = crate::base::background::runtime().block_on(Lab::fake());
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let mut child = runtime().block_on(async {
         lab.ssh("true").await;

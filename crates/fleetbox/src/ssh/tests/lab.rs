@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
-use crate::backend::fake::guest::{FakeGuest, serve};
+use crate::holder::backend::fake::guest::{FakeGuest, serve};
 use crate::ssh::command::Command;
 use crate::ssh::keys::{KeyKind, KeyPair};
 use crate::ssh::{Dial, Session, SshTarget};
@@ -175,7 +175,7 @@ pub(super) fn keys() -> (KeyPair, KeyPair) {
 }
 
 fn skip(reason: &str) -> Option<Lab> {
-    crate::skip::skipped(&format!("no usable sshd: {reason}"));
+    crate::base::skip::skipped(&format!("no usable sshd: {reason}"));
     None
 }
 

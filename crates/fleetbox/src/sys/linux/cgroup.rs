@@ -184,7 +184,9 @@ mod tests {
     #[expect(clippy::disallowed_methods, reason = "only a new process can be in another group")]
     fn the_kernels_own_limit_is_read() {
         let Some((group, enter)) = limited_group("limit") else {
-            return crate::skip::skipped("this process may not make a control group with a limit");
+            return crate::base::skip::skipped(
+                "this process may not make a control group with a limit",
+            );
         };
         let told = std::process::Command::new("sh")
             .args(["-c", &enter, "sh", std::env::current_exe().unwrap().to_str().unwrap()])
@@ -202,7 +204,9 @@ mod tests {
     fn a_kill_for_lack_of_memory_is_counted() {
         use std::os::unix::process::ExitStatusExt;
         let Some((group, enter)) = limited_group("kill") else {
-            return crate::skip::skipped("this process may not make a control group with a limit");
+            return crate::base::skip::skipped(
+                "this process may not make a control group with a limit",
+            );
         };
         let before = crate::sys::memory::out_of_memory_kills().unwrap();
         // `tail` keeps the whole line, which never ends.

@@ -30,7 +30,7 @@ use rustix::thread::{self, CapabilitySet, Gid, Uid, UnshareFlags, unshare_unsafe
 
 use super::capability;
 use super::seccomp::Filter;
-use crate::env;
+use crate::base::env;
 
 /// A limit of one byte keeps the kernel from writing a core file, and also from starting the program of a `|` pattern:
 /// `do_coredump` takes exactly this value for a crash of that program. 0 would only mean that the file may have no

@@ -117,7 +117,7 @@ mod tests {
     #[test]
     fn a_thread_signals_no_other_process() {
         if version() < 6 {
-            crate::skip::skipped("this kernel's landlock does not know signals");
+            crate::base::skip::skipped("this kernel's landlock does not know signals");
             return;
         }
         #[expect(clippy::disallowed_methods, reason = "the process only waits for a signal")]
@@ -137,7 +137,7 @@ mod tests {
     #[test]
     fn a_thread_is_kept_to_its_files() {
         if version() == 0 {
-            crate::skip::skipped("this kernel has no landlock");
+            crate::base::skip::skipped("this kernel has no landlock");
             return;
         }
         let (open, closed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());

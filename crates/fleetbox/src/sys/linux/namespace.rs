@@ -9,7 +9,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, getgid, getuid};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
-use crate::env;
+use crate::base::env;
 use crate::sys::process::{self, StepError};
 
 /// The rights with which the holder makes its namespaces.

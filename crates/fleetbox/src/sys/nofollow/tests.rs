@@ -9,7 +9,7 @@ const USER: u32 = 54_321;
 fn is_root() -> bool {
     let root = is_privileged();
     if !root {
-        crate::skip::skipped("only root can make files of other users");
+        crate::base::skip::skipped("only root can make files of other users");
     }
     root
 }

@@ -22,8 +22,8 @@ use objc2_virtualization::{
     VZVirtualMachineConfiguration,
 };
 
+use crate::base::timeouts;
 use crate::model::vz::{VzCard, VzConfiguration, VzDrive, VzLoader, VzReport};
-use crate::waits;
 
 type Built<T> = Result<Retained<T>, VzReport>;
 
@@ -134,7 +134,7 @@ fn served_disk(url: &str) -> Built<VZStorageDeviceConfiguration> {
         let server = NbdAttachment::initWithURL_timeout_forcedReadOnly_synchronizationMode_error(
             NbdAttachment::alloc(),
             &url,
-            waits::VZ_DISK.as_secs_f64(),
+            timeouts::VZ_DISK.as_secs_f64(),
             false,
             // macOS 26 sends no flush even so.
             VZDiskSynchronizationMode::Full,

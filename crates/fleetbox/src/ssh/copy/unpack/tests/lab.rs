@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use tar::{EntryType, Header};
 
-use crate::error::ErrorKind;
+use crate::base::error::ErrorKind;
 use crate::ssh::copy::limits::CopyLimits;
 use crate::ssh::copy::unpack::{UnpackResult, Unpacked, UnpackedFiles, unpack};
 

@@ -1,0 +1,87 @@
+//! Owns [`Capture`], the handle to a running packet capture. It must not read packets; the holder does.
+
+use std::os::fd::{AsFd, BorrowedFd};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::OFlags;
+
+use crate::base::error::{Error, Result};
+use crate::control::client::{CaptureHold, Client};
+use crate::model::spec::Name;
+use crate::store::optional;
+use crate::sys::nofollow;
+
+/// A packet capture, made by [`Vm::capture`](crate::Vm::capture) or [`Cluster::capture`](crate::Cluster::capture). It
+/// runs until it is [stopped](Capture::stop) or dropped, or until its process exits.
+#[derive(Debug)]
+#[must_use = "the capture ends when this is dropped"]
+pub struct Capture {
+    hold: CaptureHold,
+    /// The path of the file, or `None` if the caller opened it.
+    path: Option<PathBuf>,
+}
+
+/// The size of a capture, in frames.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Captured {
+    /// The number of frames in the file.
+    pub frames: u64,
+    /// The number of frames that are missing because they came faster than they could be written, or because the file
+    /// was full.
+    pub lost: u64,
+}
+
+impl Capture {
+    /// Captures at a member's port, or everywhere; on one network, or on the main one.
+    pub(crate) async fn to_path(
+        client: &Client,
+        place: (Option<&Name>, Option<&Name>),
+        path: &Path,
+    ) -> Result<Self> {
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
+        let file = nofollow::open_file(path, flags).map_err(|e| Error::io("write", path, e))?;
+        let capture = Self::to_file(client, place, file.as_fd()).await?;
+        Ok(Self { path: Some(path.to_owned()), ..capture })
+    }
+
+    pub(crate) async fn to_file(
+        client: &Client,
+        place: (Option<&Name>, Option<&Name>),
+        file: BorrowedFd<'_>,
+    ) -> Result<Self> {
+        Ok(Self { hold: client.capture(place, file).await?, path: None })
+    }
+
+    /// Writes the frames that were captured so far, and ends the capture.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Io`](crate::ErrorKind::Io) if not all frames could be written;
+    /// [`ErrorKind::HolderDied`](crate::ErrorKind::HolderDied) if the last VM of the cluster ended before this call.
+    /// The file has only complete records in either case.
+    pub async fn stop(self) -> Result<Captured> {
+        let (frames, lost) = self.hold.stop().await?;
+        Ok(Captured { frames, lost })
+    }
+
+    /// Ends the capture and removes its file. Call this at the end of a test that succeeded. If the test fails before,
+    /// by a panic or by `?`, the capture is dropped instead, and its file stays, with complete records only. A file
+    /// that the caller opened is not removed.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Io`](crate::ErrorKind::Io) if the file cannot be removed.
+    ///
+    /// ```no_run
+    /// # async fn example(cluster: fleetbox::Cluster) -> fleetbox::Result<()> {
+    /// let capture = cluster.capture("target/election.pcap").await?;
+    /// cluster.vm("node-1")?.ssh("./elect").await?; // what fails here leaves the packets to look at
+    /// capture.discard().await
+    /// # }
+    /// ```
+    pub async fn discard(self) -> Result<()> {
+        let Self { hold, path } = self;
+        // An error of writing does not matter, because the file is removed.
+        drop(hold.stop().await);
+        path.map_or(Ok(()), |path| optional::remove_file(&path))
+    }
+}

@@ -1,0 +1,401 @@
+//! Owns [`ClusterBuilder`], the options of a cluster before its start, and the checks that need neither disk nor
+//! holder. It must not start anything: `start` does.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Cluster;
+use crate::api::vm::builder::VmBuilder;
+use crate::base::error::{Error, Result};
+use crate::base::progress::Progress;
+use crate::engine::launch::cluster::ClusterPlan;
+use crate::engine::launch::{StartRequest, cluster as start};
+use crate::model::address::MEMBERS_MAX;
+use crate::model::egress::Egress;
+use crate::model::fixture::Fixture;
+use crate::model::machine::{Backend, NetworkKind};
+use crate::model::nic::Nic;
+use crate::model::spec::{Arch, Name};
+
+type BuilderChange = Arc<dyn Fn(VmBuilder) -> VmBuilder + Send + Sync>;
+type ProgressCallback = Arc<dyn Fn(&str, Progress) + Send + Sync>;
+
+/// Describes a cluster to start. Options apply to every member when it is created. An existing member keeps those it
+/// was created with, and a [progress event](ClusterBuilder::on_progress) says so if they differ.
+///
+/// ```no_run
+/// # async fn example() -> fleetbox::Result<()> {
+/// use fleetbox::Cluster;
+///
+/// let shop = Cluster::builder("shop")
+///     .members(["db", "web"])
+///     .memory_mib(1024)
+///     .member("db", |vm| vm.memory_mib(4096).disk_gib(100))
+///     .start()
+///     .await?;
+/// assert_eq!(shop.vm("web")?.ssh("getent hosts db | wc -l").await?, "1");
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
+#[must_use = "nothing happens until `start`"]
+pub struct ClusterBuilder {
+    name: String,
+    size: Option<usize>,
+    members: Option<Vec<String>>,
+    template: Template,
+    boots_at_once: Option<usize>,
+}
+
+/// The options for members, including those that are added later.
+#[derive(Clone)]
+pub(super) struct Template {
+    every: VmBuilder,
+    /// Changes for single members by name, in the order in which they were given.
+    one: Vec<(String, BuilderChange)>,
+    told: Option<ProgressCallback>,
+}
+
+impl Default for Template {
+    fn default() -> Self {
+        Self { every: VmBuilder::new(String::new()), one: Vec::new(), told: None }
+    }
+}
+
+impl Template {
+    /// The member's builder, with the changes for this member.
+    pub(super) fn builder(&self, member: &Name) -> VmBuilder {
+        let mut builder = self.every.named(member);
+        if let Some(told) = self.told.clone() {
+            let name = member.to_string();
+            builder = builder.on_progress(move |event| told(&name, event));
+        }
+        let changes = self.one.iter().filter(|(name, _)| name == member.as_str());
+        changes.fold(builder, |builder, (_, change)| change(builder))
+    }
+}
+
+impl ClusterBuilder {
+    pub(super) fn new(name: String) -> Self {
+        let template = Template::default();
+        Self { name, size: None, members: None, template, boots_at_once: None }
+    }
+
+    /// Gives the cluster this many members, named `NAME-1`, `NAME-2` and so on after the cluster.
+    pub fn size(mut self, size: usize) -> Self {
+        self.size = Some(size);
+        self
+    }
+
+    /// Names the members, in the order of their addresses. A member's name is unique among all VMs, not only in its
+    /// cluster.
+    pub fn members<I: IntoIterator<Item: Into<String>>>(mut self, members: I) -> Self {
+        self.members = Some(members.into_iter().map(Into::into).collect());
+        self
+    }
+
+    /// Sets options of every member with a [`VmBuilder`].
+    pub fn every(mut self, options: impl FnOnce(VmBuilder) -> VmBuilder) -> Self {
+        self.template.every = options(self.template.every);
+        self
+    }
+
+    /// Sets further options of one member, on top of those for every member. They also apply to a member that is added
+    /// later.
+    pub fn member(
+        mut self,
+        name: impl Into<String>,
+        options: impl Fn(VmBuilder) -> VmBuilder + Send + Sync + 'static,
+    ) -> Self {
+        self.template.one.push((name.into(), Arc::new(options)));
+        self
+    }
+
+    /// Adds several fixtures for each member, as [`VmBuilder::fixtures`].
+    pub fn fixtures<I: IntoIterator<Item: Into<Fixture>>>(self, fixtures: I) -> Self {
+        self.every(|vm| vm.fixtures(fixtures))
+    }
+
+    /// The number of members that may boot at the same time. Default: the number of the host's cores, at least two. A
+    /// member that has to wait reports this as a progress event.
+    pub fn boots_at_once(mut self, boots: usize) -> Self {
+        self.boots_at_once = Some(boots);
+        self
+    }
+
+    /// Calls `f` with the member's name and each event of its start. `f` runs on the runtime's threads, for several
+    /// members at the same time, and must return quickly.
+    pub fn on_progress(mut self, f: impl Fn(&str, Progress) + Send + Sync + 'static) -> Self {
+        self.template.told = Some(Arc::new(f));
+        self
+    }
+
+    /// Starts all members or none, and returns when all of them answer over SSH. Missing members are created, stopped
+    /// ones are booted, and running ones are joined.
+    ///
+    /// If one member fails, the start is undone: members that this call created are destroyed, members that it booted
+    /// are stopped, and members that ran before keep running.
+    ///
+    /// The start waits until the host has memory for all members together, as [`VmBuilder::start`] does for one. Two
+    /// clusters therefore never wait for each other with half of their members running. If only this cluster runs, or
+    /// other clusters that wait for more memory, the members start all the same, and a progress event says so.
+    ///
+    /// If the future is dropped early, only members that ran before keep running. Members that this call created are
+    /// removed with their disks.
+    ///
+    /// # Errors
+    /// The error of the member that failed, with its name, as from [`VmBuilder::start`]. Before any work:
+    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind) if there are no members or more than 240, if a name is given twice, or if
+    /// both a size and names are set; [`ErrorKind::Conflict`](crate::ErrorKind) if another cluster has a VM with a member's
+    /// name.
+    pub async fn start(self) -> Result<Cluster> {
+        let template = self.template.clone();
+        let plan = self.plan()?;
+        let cluster = plan.cluster.clone();
+        let vms = start::start(plan).await?;
+        Ok(Cluster::of_vms(cluster, template, vms))
+    }
+
+    /// Checks everything that can be checked without looking at the host.
+    fn plan(self) -> Result<ClusterPlan> {
+        let cluster = Name::new(&self.name)?;
+        let names = self.names(&cluster)?;
+        for (name, _) in &self.template.one {
+            if !names.iter().any(|member| member.as_str() == name) {
+                return Err(stranger(name, &names));
+            }
+        }
+        if self.boots_at_once == Some(0) {
+            return Err(Error::refused(
+                "boots_at_once = 0 lets no member boot",
+                "give boots_at_once 1 or more, or leave it out",
+            ));
+        }
+        let requests: Vec<StartRequest> = names
+            .iter()
+            .map(|name| self.template.builder(name).request())
+            .collect::<Result<Vec<_>>>()?;
+        for request in &requests {
+            request.spec.check().map_err(|e| e.vm(request.name.as_str()))?;
+        }
+        Ok(ClusterPlan { cluster, requests, boots_at_once: self.boots_at_once })
+    }
+
+    fn names(&self, cluster: &Name) -> Result<Vec<Name>> {
+        let count = match (self.size, &self.members) {
+            (Some(_), Some(_)) => {
+                return Err(Error::refused(
+                    format!("the cluster {cluster} has both a size and names of members"),
+                    "give either, not both",
+                ));
+            }
+            (Some(size), None) => size,
+            (None, Some(members)) => members.len(),
+            (None, None) => 0,
+        };
+        if count == 0 {
+            return Err(nobody());
+        }
+        if count > MEMBERS_MAX {
+            return Err(too_many(cluster, count));
+        }
+        let names = match &self.members {
+            Some(members) => members.iter().map(|name| Name::new(name)).collect::<Result<_>>()?,
+            None => (1..=count)
+                .map(|number| Name::new(&format!("{cluster}-{number}")))
+                .collect::<Result<Vec<_>>>()?,
+        };
+        for (place, name) in names.iter().enumerate() {
+            if names[..place].contains(name) {
+                return Err(Error::refused(
+                    format!("the cluster {cluster} has {name} twice"),
+                    "name each member once",
+                ));
+            }
+        }
+        Ok(names)
+    }
+}
+
+/// Options of [`VmBuilder`] that a cluster's builder has, too, for every member.
+macro_rules! options_of_every_member {
+    ($($(#[$doc:meta])* fn $option:ident($($value:ident: $kind:ty),+);)+) => {
+        impl ClusterBuilder {
+            $(
+                $(#[$doc])*
+                pub fn $option(self, $($value: $kind),+) -> Self {
+                    self.every(|vm| vm.$option($($value),+))
+                }
+            )+
+        }
+    };
+}
+
+options_of_every_member! {
+    /// The members' image, as [`VmBuilder::image`].
+    fn image(image: impl Into<String>);
+
+    /// The members' architecture, as [`VmBuilder::arch`].
+    fn arch(arch: Arch);
+
+    /// The number of virtual CPUs of each member, as [`VmBuilder::cpus`].
+    fn cpus(cpus: u32);
+
+    /// The memory of each member in MiB, as [`VmBuilder::memory_mib`].
+    fn memory_mib(memory_mib: u32);
+
+    /// The disk size of each member in GiB, as [`VmBuilder::disk_gib`].
+    fn disk_gib(disk_gib: u32);
+
+    /// Shows each member a directory of the host, as [`VmBuilder::fixture`]. Members that start together get the same
+    /// content.
+    fn fixture(host: impl Into<PathBuf>, guest: impl Into<String>);
+
+    /// Creates the members from a golden machine instead of booting them, as [`VmBuilder::warm`].
+    fn warm(warm: bool);
+
+    /// Enables KVM inside the members, as [`VmBuilder::nested_virt`].
+    fn nested_virt(nested_virt: bool);
+
+    /// Lets the members reach a port of the host's loopback, as [`VmBuilder::host_port`].
+    fn host_port(port: u16);
+
+    /// Adds a network card on a further network of the cluster to each member, as [`VmBuilder::nic`].
+    fn nic(nic: impl Into<Nic>);
+
+    /// Gives the members slots for network cards, as [`VmBuilder::nic_slots`].
+    fn nic_slots(slots: u8);
+
+    /// Sets the MTU of the members' first network card, as [`VmBuilder::mtu`].
+    fn mtu(bytes: u32);
+
+    /// Sets what the members may reach outside the cluster from their first frame on, as [`VmBuilder::egress`].
+    fn egress(policy: Egress);
+
+    /// Makes the members trust the certificates in a file, as [`VmBuilder::ca_certificate`].
+    fn ca_certificate(path: impl Into<PathBuf>);
+
+    /// Makes the members' programs use an HTTP proxy, as [`VmBuilder::proxy`].
+    fn proxy(url: impl Into<String>);
+
+    /// Lets the members send with addresses that are not their own, as [`VmBuilder::allow_foreign_senders`].
+    fn allow_foreign_senders(allow: bool);
+
+    /// The members' backend, as [`VmBuilder::backend`].
+    fn backend(backend: Backend);
+
+    /// Chooses what carries the members' frames, as [`VmBuilder::network_kind`].
+    fn network_kind(kind: NetworkKind);
+
+    /// Keeps the members running when no handle holds them any more, as [`VmBuilder::detached`].
+    fn detached(detached: bool);
+
+    /// Makes the members' disks treat flushes as real disks do, as [`VmBuilder::durable`].
+    fn durable(durable: bool);
+
+    /// Deletes the members with their disks when no handle holds them any more, as [`VmBuilder::ephemeral`].
+    fn ephemeral(ephemeral: bool);
+
+    /// Gives the members addresses that the host reaches directly, as [`VmBuilder::host_routable`].
+    fn host_routable(host_routable: bool);
+
+    /// How long each guest may take until it answers, as [`VmBuilder::timeout`]. The time counts from the start of the
+    /// guest's boot, so it does not include waiting for other members.
+    fn timeout(timeout: Duration);
+}
+
+impl fmt::Debug for ClusterBuilder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ClusterBuilder")
+            .field("name", &self.name)
+            .field("size", &self.size)
+            .field("members", &self.members)
+            .field("every", &self.template.every)
+            .finish_non_exhaustive()
+    }
+}
+
+pub(super) fn nobody() -> Error {
+    Error::refused(
+        "a cluster needs at least one member",
+        "give a size of 1 or more, or names of members",
+    )
+}
+
+pub(crate) fn too_many(cluster: &Name, count: usize) -> Error {
+    Error::refused(
+        format!("{count} members are too many for the cluster {cluster}: {MEMBERS_MAX} fit"),
+        "use several clusters; each has a network of its own",
+    )
+}
+
+/// The error for options of a member that is not part of this start.
+fn stranger(name: &str, members: &[Name]) -> Error {
+    let nearest = crate::base::text::nearest(name, members.iter().map(Name::as_str));
+    let hint = match nearest {
+        Some(nearest) => format!("did you mean {nearest}?"),
+        None => "give options only for members that this call starts".to_owned(),
+    };
+    let shown = name.escape_debug();
+    Error::refused(format!("\"{shown}\" has options but is not a member"), hint)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::error::ErrorKind;
+
+    fn names(builder: ClusterBuilder) -> Vec<String> {
+        builder.plan().unwrap().requests.iter().map(|r| r.name.to_string()).collect()
+    }
+
+    fn refused(builder: ClusterBuilder, word: &str) {
+        let error = builder.plan().err().expect("it is refused");
+        assert_eq!(error.kind(), ErrorKind::InvalidSpec, "{error:?}");
+        assert!(error.hint_text().is_some(), "{error:?}");
+        assert!(error.report().contains(word), "no {word} in {}", error.report());
+    }
+
+    #[test]
+    fn a_size_numbers_the_members_and_names_are_kept() {
+        assert_eq!(names(Cluster::builder("node").size(3)), ["node-1", "node-2", "node-3"]);
+        assert_eq!(names(Cluster::builder("shop").members(["web", "db-7"])), ["web", "db-7"]);
+        assert_eq!(names(Cluster::builder("node").size(MEMBERS_MAX)).len(), MEMBERS_MAX);
+    }
+
+    #[test]
+    fn what_cannot_be_is_refused() {
+        let builder = || Cluster::builder("node");
+        refused(builder(), "at least one member");
+        refused(builder().size(0), "at least one member");
+        refused(builder().members(Vec::<String>::new()), "at least one member");
+        refused(builder().size(300), "240 fit");
+        refused(builder().size(usize::MAX), "240 fit");
+        refused(builder().size(2).members(["a"]), "both");
+        refused(builder().members(["a", "b", "a"]), "a twice");
+        refused(builder().size(2).member("node-3", |vm| vm), "node-2?");
+        refused(builder().size(2).boots_at_once(0), "boots_at_once");
+        refused(builder().size(2).cpus(0), "node-1: cpus = 0");
+        refused(builder().size(2).member("node-2", |vm| vm.memory_mib(1)), "node-2: memory_mib");
+        for bad in ["", "UPPER", "a.b", &"x".repeat(62)] {
+            let error = Cluster::builder(bad).size(1).plan().err().unwrap();
+            assert_eq!(error.kind(), ErrorKind::InvalidName, "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn a_members_own_options_come_last() {
+        let plan = Cluster::builder("node")
+            .size(2)
+            .member("node-2", |vm| vm.memory_mib(2048))
+            .memory_mib(512)
+            .cpus(1)
+            .plan()
+            .unwrap();
+        let specs: Vec<_> =
+            plan.requests.iter().map(|r| (r.spec.memory_mib, r.spec.cpus)).collect();
+        assert_eq!(specs, [(512, 1), (2048, 1)]);
+    }
+}

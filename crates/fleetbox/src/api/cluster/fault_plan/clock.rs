@@ -1,0 +1,141 @@
+//! Owns a member's wall clock while a plan runs. A program that was started before the plan moves it, so that a jump costs
+//! one line, and a pause needs nothing of the guest.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout_at};
+
+use crate::api::vm::{BEFORE_JUMP, Vm};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::timeouts;
+use crate::engine::prepare::seed::PYTHON;
+use crate::ssh::{Child, Stdio};
+
+/// Moves the wall clock by the seconds in each line, and answers with the monotonic time.
+const PROGRAM: &str = "import sys, time
+for line in sys.stdin:
+    if float(line):
+        time.clock_settime(time.CLOCK_REALTIME, time.time() + float(line))
+    print(time.monotonic(), flush=True)";
+const ANSWER_BYTES_MAX: u64 = 64;
+
+#[derive(Default)]
+pub(super) struct PlanClock {
+    /// Whether the plan pauses the member, and whether it lets the clock jump.
+    pub pauses: bool,
+    pub jumps: bool,
+    /// How often the plan has cut the power. A boot ends the program and all jumps.
+    cuts: AtomicU64,
+    setter: Mutex<Option<ClockSetter>>,
+}
+
+/// The running program.
+struct ClockSetter {
+    child: Child,
+    /// The host's and the guest's monotonic time when the wall clock was last right.
+    right_at: (Instant, f64),
+}
+
+impl ClockSetter {
+    async fn start(vm: &Vm, jumps: bool) -> Result<Self> {
+        let line = format!("{}{PYTHON}", if jumps { &BEFORE_JUMP } else { "" });
+        let mut command = vm.command("sh");
+        command
+            .args(["-c", &line, PROGRAM])
+            .sudo()
+            .for_fleetbox()
+            .stdin(Stdio::Piped)
+            .stdout(Stdio::Piped);
+        let mut setter = Self { child: command.spawn().await?, right_at: (Instant::now(), 0.0) };
+        setter.right_at = setter.move_by(0.0).await?;
+        Ok(setter)
+    }
+
+    async fn move_by(&mut self, seconds: f64) -> Result<(Instant, f64)> {
+        let mut answer = String::new();
+        if let (Some(input), Some(output)) = (&mut self.child.stdin, &mut self.child.stdout) {
+            input.write_all(format!("{seconds}\n").as_bytes()).await?;
+            BufReader::new(output.take(ANSWER_BYTES_MAX)).read_line(&mut answer).await?;
+        }
+        let ended = |_| {
+            Error::new(
+                ErrorKind::CommandFailed,
+                "the program that sets the guest's clock has ended",
+            )
+        };
+        Ok((Instant::now(), answer.trim().parse().map_err(ended)?))
+    }
+
+    async fn catch_up(&mut self) -> Result<()> {
+        let now = self.move_by(0.0).await?;
+        let (host, guest) = std::mem::replace(&mut self.right_at, now);
+        self.move_by((now.0 - host).as_secs_f64() - (now.1 - guest)).await.map(drop)
+    }
+}
+
+impl PlanClock {
+    /// Starts the program in a guest that has booted. One that does not answer can still be paused.
+    pub(super) async fn prepare(&self, vm: &Vm) {
+        if (self.pauses || self.jumps) && vm.is_able(|can| can.clock) {
+            let started = ClockSetter::start(vm, self.jumps);
+            let started = self.or_warning(vm, Instant::now(), started).await;
+            *self.setter.lock().await = started;
+        }
+    }
+
+    pub(super) fn cuts(&self) -> u64 {
+        self.cuts.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn loses_power(&self) {
+        self.cuts.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Makes up for the time that the guest has stood still. It may be paused again until `plan_end`.
+    pub(super) async fn catch_up(&self, vm: &Vm, plan_end: Instant) {
+        let mut slot = self.setter.lock().await;
+        if let Some(setter) = &mut *slot
+            && self.or_warning(vm, plan_end, setter.catch_up()).await.is_none()
+        {
+            *slot = None;
+        }
+    }
+
+    /// Moves the clock of the boot that follows so many `cuts`, unless that boot is over.
+    pub(super) async fn jump(&self, vm: &Vm, by_ms: i64, cuts: u64) -> Result<()> {
+        let mut slot = self.setter.lock().await;
+        if self.cuts() != cuts {
+            return Ok(());
+        }
+        #[expect(clippy::cast_precision_loss, reason = "a hundred years have 42 bits")]
+        let has_jumped = match &mut *slot {
+            Some(setter) => setter.move_by(by_ms as f64 / 1000.0).await.is_ok(),
+            None => false,
+        };
+        // A test may have killed the program.
+        let jumped =
+            if has_jumped { vm.note_jump(by_ms).await } else { vm.clock_jump(by_ms).await };
+        jumped.or_else(|error| if self.cuts() == cuts { Err(error) } else { Ok(()) })
+    }
+
+    /// Gives the guest its time to answer, counted from `since` at the earliest.
+    async fn or_warning<T>(
+        &self,
+        vm: &Vm,
+        since: Instant,
+        work: impl Future<Output = Result<T>>,
+    ) -> Option<T> {
+        let cuts = self.cuts();
+        let why = match timeout_at(since.max(Instant::now()) + timeouts::CLOCK_ANSWER, work).await {
+            Ok(Ok(done)) => return Some(done),
+            Ok(Err(e)) => e.line(),
+            Err(_) => "no answer in time".to_owned(),
+        };
+        if self.cuts() == cuts {
+            log::warn!("the clock of {} may be off: {why}", vm.label());
+        }
+        None
+    }
+}

@@ -1,0 +1,342 @@
+//! Owns [`FaultPlan`], a schedule of faults, and its checks. `draw` makes a plan from a seed, `text` writes and reads
+//! it, and `run` carries it out on a cluster. It must not cause a fault.
+
+mod clock;
+mod draw;
+mod run;
+mod suffer;
+mod text;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+pub use self::draw::FaultPlanBuilder;
+pub use self::run::{PlanEvent, PlanOutcome, PlanReport};
+use super::link;
+use crate::api::vm::JUMP_MS_MAX;
+use crate::base::error::{Error, Result};
+use crate::base::timeouts;
+use crate::base::words::words;
+use crate::model::impairment::Impairment;
+use crate::model::spec::Name;
+
+const STEPS_MAX: usize = 10_000;
+
+/// A schedule of faults for [`Cluster::run_plan`](crate::Cluster::run_plan). A plan is drawn from a seed
+/// ([`FaultPlan::builder`]), written by hand ([`FaultPlan::of`]) or read from text.
+///
+/// `Display` writes one fault a line: when it begins, how long it lasts, and what it is. `FromStr` reads that text back
+/// to an equal plan. It skips empty lines and lines that begin with `#`, and refuses a text without a step. The first line is a comment that has the seed
+/// of a drawn plan.
+///
+/// ```
+/// use fleetbox::FaultPlan;
+///
+/// let plan: FaultPlan = "
+///     ## Split, and one of them is slow; then a power cut.
+///     1.200s +3.400s partition node-1 / node-2,node-3
+///     2s     +1s     link node-3 --latency 300ms --loss 5% --seed 7
+///     5s     +2s     isolate node-2
+///     6s     +500ms  pause node-1
+///     8s     +10s    power-cut node-3
+///     8s     +1m     clock node-1 --by=-1h
+///     9s     +1s     cut node-1 node-2
+/// "
+/// .parse()?;
+/// assert_eq!(plan.steps().len(), 7);
+/// assert_eq!(plan.to_string().parse::<FaultPlan>()?, plan);
+/// # Ok::<(), fleetbox::Error>(())
+/// ```
+#[derive(Debug, Clone, PartialEq)]
+pub struct FaultPlan {
+    seed: Option<u64>,
+    /// The steps, in the order in which they begin.
+    steps: Vec<PlanStep>,
+}
+
+/// A fault of a plan, with its time.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct PlanStep {
+    /// The time from the plan's start to the beginning of the fault.
+    pub at: Duration,
+    /// The time from the beginning of the fault to its end.
+    pub length: Duration,
+    /// The fault.
+    pub fault: PlannedFault,
+}
+
+impl PlanStep {
+    /// A fault that begins `at` after the plan's start and lasts for `length`.
+    #[must_use]
+    pub fn new(at: Duration, length: Duration, fault: PlannedFault) -> Self {
+        Self { at, length, fault }
+    }
+}
+
+/// A fault that a plan can cause.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub enum PlannedFault {
+    /// [`Cluster::cut`](crate::Cluster::cut).
+    Cut {
+        /// The member whose frames do not arrive.
+        from: String,
+        /// The member that does not get those frames.
+        to: String,
+    },
+    /// [`Cluster::partition`](crate::Cluster::partition).
+    Partition {
+        /// The groups of members. The members of a group still reach one another.
+        groups: Vec<Vec<String>>,
+    },
+    /// [`Cluster::isolate`](crate::Cluster::isolate).
+    Isolate {
+        /// The member that reaches no other.
+        vm: String,
+    },
+    /// [`Cluster::link`](crate::Cluster::link), or with a peer
+    /// [`Cluster::link_between`](crate::Cluster::link_between).
+    Link {
+        /// The member.
+        vm: String,
+        /// The member at the other end; `None` is everything but the host.
+        peer: Option<String>,
+        /// The link's impairment.
+        impairment: Impairment,
+        /// The seed of the link's random choices; with `None` a seed is drawn when the fault begins.
+        seed: Option<u64>,
+    },
+    /// [`Vm::power_cut`](crate::Vm::power_cut) at the beginning, a start at the end.
+    PowerCut {
+        /// The member.
+        vm: String,
+    },
+    /// [`Vm::pause`](crate::Vm::pause) at the beginning, [`Vm::resume`](crate::Vm::resume) at the end.
+    Pause {
+        /// The member.
+        vm: String,
+    },
+    /// [`Vm::clock_jump`](crate::Vm::clock_jump) at the beginning, and the opposite jump at the end.
+    ClockJump {
+        /// The member.
+        vm: String,
+        /// The size of the jump in milliseconds; negative is back.
+        by_ms: i64,
+    },
+}
+
+words! {
+    /// A kind of [`PlannedFault`]. `Display` and `FromStr` use the kind's word in a plan's text.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+    #[non_exhaustive]
+    pub enum PlanKind {
+        /// `cut`; needs two members.
+        Cut = "cut",
+        /// `partition`; needs two members.
+        Partition = "partition",
+        /// `isolate`.
+        Isolate = "isolate",
+        /// `link`.
+        Link = "link",
+        /// `power-cut`.
+        PowerCut = "power-cut",
+        /// `pause`; needs [`Capabilities::pause`](crate::Capabilities::pause).
+        Pause = "pause",
+        /// `clock`; needs [`Capabilities::clock`](crate::Capabilities::clock).
+        ClockJump = "clock",
+    }
+
+    /// The kind's word in a plan's text.
+    pub fn as_str;
+}
+
+impl PlanKind {
+    /// All kinds.
+    pub const ALL: [Self; 7] = [
+        Self::Cut,
+        Self::Partition,
+        Self::Isolate,
+        Self::Link,
+        Self::PowerCut,
+        Self::Pause,
+        Self::ClockJump,
+    ];
+
+    /// Whether the fault concerns a machine and not the network. A member has at most one such fault at a time.
+    fn is_of_machine(self) -> bool {
+        matches!(self, Self::PowerCut | Self::Pause | Self::ClockJump)
+    }
+}
+
+impl PlannedFault {
+    /// The kind of this fault.
+    #[must_use]
+    pub fn kind(&self) -> PlanKind {
+        match self {
+            Self::Cut { .. } => PlanKind::Cut,
+            Self::Partition { .. } => PlanKind::Partition,
+            Self::Isolate { .. } => PlanKind::Isolate,
+            Self::Link { .. } => PlanKind::Link,
+            Self::PowerCut { .. } => PlanKind::PowerCut,
+            Self::Pause { .. } => PlanKind::Pause,
+            Self::ClockJump { .. } => PlanKind::ClockJump,
+        }
+    }
+
+    /// The members that the fault names.
+    #[must_use]
+    pub fn members(&self) -> Vec<&str> {
+        match self {
+            Self::Cut { from, to } => vec![from, to],
+            Self::Partition { groups } => groups.iter().flatten().map(String::as_str).collect(),
+            Self::Link { vm, peer, .. } => {
+                std::iter::once(vm).chain(peer).map(String::as_str).collect()
+            }
+            Self::Isolate { vm }
+            | Self::PowerCut { vm }
+            | Self::Pause { vm }
+            | Self::ClockJump { vm, .. } => vec![vm],
+        }
+    }
+
+    /// Why the fault is impossible, and a hint; `None` if it is possible.
+    fn nonsense(&self) -> Option<(String, &'static str)> {
+        let mut names = self.members();
+        names.sort_unstable();
+        let mut pairs = names.iter().zip(names.iter().skip(1));
+        if let Some((name, _)) = pairs.find(|(one, other)| one == other) {
+            return Some((format!("names {name} twice"), "name each member once"));
+        }
+        match self {
+            Self::Partition { groups } if groups.len() < 2 || groups.iter().any(Vec::is_empty) => {
+                Some((
+                    "needs two groups with members".to_owned(),
+                    "separate groups by `/` and their members by `,`",
+                ))
+            }
+            Self::ClockJump { by_ms, .. } if *by_ms == 0 || by_ms.unsigned_abs() > JUMP_MS_MAX => {
+                Some((
+                    format!("cannot jump by {by_ms} ms"),
+                    "use at least a millisecond and at most a hundred years",
+                ))
+            }
+            _ => None,
+        }
+    }
+}
+
+impl FaultPlan {
+    /// Describes a plan to draw from a seed. The same seed and settings give the same plan in every release and on
+    /// every host.
+    pub fn builder(seed: u64) -> FaultPlanBuilder {
+        FaultPlanBuilder::new(seed)
+    }
+
+    /// Makes a plan from steps, which may be in any order.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the plan has more than 10,000 steps; if a step has no length, ends after more than
+    /// a week or has an impossible fault; if a member has two faults of its machine (power cut, pause, clock) at the
+    /// same time; or if a fault of the network begins while the plan has one of its members switched off.
+    /// [`ErrorKind::InvalidName`](crate::ErrorKind::InvalidName).
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use fleetbox::{FaultPlan, PlanStep, PlannedFault};
+    ///
+    /// let isolate = PlannedFault::Isolate { vm: "node-2".into() };
+    /// let (at, length) = (Duration::from_millis(1200), Duration::from_secs(3));
+    /// let plan = FaultPlan::of([PlanStep::new(at, length, isolate)])?;
+    /// assert_eq!(plan.to_string(), "# fleetbox fault plan\n1.200s +3.000s isolate node-2\n");
+    /// # Ok::<(), fleetbox::Error>(())
+    /// ```
+    pub fn of(steps: impl IntoIterator<Item = PlanStep>) -> Result<Self> {
+        let mut steps: Vec<PlanStep> = steps.into_iter().take(STEPS_MAX + 1).collect();
+        if steps.len() > STEPS_MAX {
+            let message = format!("a fault plan has at most {STEPS_MAX} faults");
+            return Err(Error::refused(message, "plan fewer"));
+        }
+        steps.sort_by_key(|step| step.at);
+        for step in &steps {
+            check(step)?;
+        }
+        check_together(&steps).map_err(|(_, error)| error)?;
+        Ok(Self { seed: None, steps })
+    }
+
+    /// The seed that the plan was drawn from, if it was drawn.
+    #[must_use]
+    pub fn seed(&self) -> Option<u64> {
+        self.seed
+    }
+
+    /// The plan's steps, in the order in which they begin.
+    #[must_use]
+    pub fn steps(&self) -> &[PlanStep] {
+        &self.steps
+    }
+
+    /// The time from the plan's start to the end of its last fault.
+    #[must_use]
+    pub fn span(&self) -> Duration {
+        self.steps.iter().map(PlanStep::end).max().unwrap_or_default()
+    }
+}
+
+impl PlanStep {
+    fn end(&self) -> Duration {
+        self.at.saturating_add(self.length)
+    }
+}
+
+/// Checks a step by itself.
+fn check(step: &PlanStep) -> Result<()> {
+    for name in step.fault.members() {
+        Name::new(name)?;
+    }
+    if step.length.is_zero() {
+        return Err(refused(step, "has no length", "give a length above zero"));
+    }
+    if step.end() > timeouts::FAULT_PLAN_SPAN_MAX {
+        return Err(refused(step, "ends after more than a week", "plan at most a week"));
+    }
+    if let Some((what, hint)) = step.fault.nonsense() {
+        return Err(refused(step, &what, hint));
+    }
+    match &step.fault {
+        PlannedFault::Link { impairment, .. } => link::check(impairment),
+        _ => Ok(()),
+    }
+}
+
+/// Checks that no step, of those in their order, conflicts with an earlier one. The error has the step's place.
+fn check_together(steps: &[PlanStep]) -> Result<(), (usize, Error)> {
+    let mut busy: BTreeMap<&str, &PlanStep> = BTreeMap::new();
+    for (place, step) in steps.iter().enumerate() {
+        let of_machine = step.fault.kind().is_of_machine();
+        for vm in step.fault.members() {
+            let Some(earlier) = busy.get(vm).filter(|earlier| earlier.end() > step.at) else {
+                continue;
+            };
+            if of_machine || earlier.fault.kind() == PlanKind::PowerCut {
+                return Err((
+                    place,
+                    refused(
+                        step,
+                        &format!("begins while {vm} still suffers `{earlier}`"),
+                        "let one end before the other begins",
+                    ),
+                ));
+            }
+        }
+        if of_machine {
+            busy.extend(step.fault.members().into_iter().map(|vm| (vm, step)));
+        }
+    }
+    Ok(())
+}
+
+fn refused(step: &PlanStep, what: &str, hint: &str) -> Error {
+    Error::refused(format!("the fault `{step}` {what}"), hint)
+}

@@ -1,0 +1,358 @@
+//! Owns carrying out a plan: the checks before it, when each step begins and ends, which steps wait for others, and
+//! that all faults are healed in the end. It must not know how a fault is caused: `suffer` does.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard, watch};
+use tokio::time::{Instant, sleep_until};
+
+use super::clock::PlanClock;
+use super::{FaultPlan, PlanKind, PlanStep, PlannedFault, suffer};
+use crate::api::cluster::Cluster;
+use crate::api::vm::Vm;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::timeouts;
+use crate::control::client::Hold;
+use crate::control::message::MemberStatus;
+
+/// The result of a plan that was carried out.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct PlanReport {
+    /// The outcome of each fault, in the order of the plan.
+    pub outcomes: Vec<PlanOutcome>,
+    /// The time that the whole plan took.
+    pub took: Duration,
+}
+
+/// The times at which a fault of a plan was active.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct PlanOutcome {
+    /// The step of the plan.
+    pub step: PlanStep,
+    /// The time from the start of the run until the fault was active.
+    pub began: Duration,
+    /// The time from the start of the run until the fault was healed. After a power cut the member answers again by
+    /// then.
+    pub healed: Duration,
+}
+
+impl PlanReport {
+    /// The faults that began a second or more after their time. Each was logged as a warning.
+    pub fn late(&self) -> impl Iterator<Item = &PlanOutcome> {
+        self.outcomes.iter().filter(|outcome| outcome.delay() >= timeouts::PLAN_LATE)
+    }
+}
+
+impl PlanOutcome {
+    /// How long after its planned time the fault was active.
+    #[must_use]
+    pub fn delay(&self) -> Duration {
+        self.began.saturating_sub(self.step.at)
+    }
+}
+
+/// An event that [`Cluster::run_plan_with`] reports while the plan runs.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub enum PlanEvent {
+    /// A fault is active.
+    #[non_exhaustive]
+    Began {
+        /// The step of the plan.
+        step: PlanStep,
+        /// When, from the start of the run.
+        at: Duration,
+    },
+    /// A fault is healed.
+    #[non_exhaustive]
+    Healed {
+        /// The step of the plan.
+        step: PlanStep,
+        /// When, from the start of the run.
+        at: Duration,
+    },
+}
+
+impl Cluster {
+    /// Carries out a plan: causes each fault at its time and heals it at its end. Returns when all faults are healed;
+    /// every member that was off or paused then runs and answers. All of this is on the [timeline](Cluster::timeline).
+    ///
+    /// A busy guest delays no fault but the jump of its own clock. [`PlanReport::late`] has the faults that were late.
+    /// A member that was off may boot more slowly than the plan expects. Faults that need this member then wait until
+    /// it answers, and last as long as planned from that moment. The report has the actual times. This handle holds the
+    /// members that the plan started again, as [`Cluster::add`] does; get new handles to them with [`Cluster::vm`].
+    /// Several plans may run at once if they do not switch off or pause the same members.
+    ///
+    /// If a step fails, no further step begins, all active faults are healed, and the call returns the step's error.
+    /// The faults are also healed, a little later, if the future is dropped or the process is killed. The holder then
+    /// restores the network, resumes paused members, and boots members that are off if they are detached or another
+    /// handle holds them. After a kill of the process only a clock that was moved stays wrong until the guest's next
+    /// boot.
+    ///
+    /// # Errors
+    /// Before any work: [`ErrorKind::NotFound`] for an unknown member, with the nearest name in the hint;
+    /// [`ErrorKind::NotRunning`] for a member that does not run; [`ErrorKind::Conflict`] for a paused member;
+    /// [`ErrorKind::Unsupported`] for a fault that a member's backend cannot cause. Later: the errors of the call that
+    /// causes the fault, and [`ErrorKind::HolderDied`].
+    ///
+    /// ```no_run
+    /// # async fn example(cluster: fleetbox::Cluster) -> fleetbox::Result<()> {
+    /// use fleetbox::FaultPlan;
+    ///
+    /// let members = cluster.iter().map(|vm| vm.name().to_owned());
+    /// let plan = FaultPlan::builder(42).members(members).build()?;
+    /// println!("{plan}"); // parses back, to be run again
+    /// let report = cluster.run_plan(&plan).await?;
+    /// assert_eq!(report.outcomes.len(), plan.steps().len());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn run_plan(&self, plan: &FaultPlan) -> Result<PlanReport> {
+        self.run_plan_with(plan, |_| ()).await
+    }
+
+    /// [`Cluster::run_plan`] that also calls `on_event` when a fault becomes active and when it is healed.
+    ///
+    /// # Errors
+    /// The errors of [`Cluster::run_plan`].
+    pub async fn run_plan_with(
+        &self,
+        plan: &FaultPlan,
+        on_event: impl Fn(&PlanEvent) + Send + Sync + 'static,
+    ) -> Result<PlanReport> {
+        self.check_plan(plan).await?;
+        if plan.steps.is_empty() {
+            return Ok(PlanReport { outcomes: Vec::new(), took: Duration::ZERO });
+        }
+        // Without this hold the holder would exit while all members are off.
+        let mut hold = self.client()?.hold(None).await?;
+        let gates = gates(plan);
+        let vms = gates.keys().map(|name| self.vm(name)).collect::<Result<Vec<_>>>()?;
+        join_all(gates.values().zip(&vms).map(|(gate, vm)| gate.clock.prepare(vm))).await;
+        let run = PlanRun {
+            cluster: self,
+            gates,
+            span: plan.span(),
+            start: Instant::now(),
+            failed: watch::Sender::new(None),
+            told: &on_event,
+        };
+        let mut steps = pin!(join_all(plan.steps.iter().map(|step| run.step(step))));
+        let outcomes = tokio::select! {
+            outcomes = &mut steps => outcomes,
+            error = lost(&mut hold) => {
+                run.fail(error);
+                steps.await
+            }
+        };
+        let took = run.start.elapsed();
+        let report = PlanReport { outcomes: outcomes.into_iter().flatten().collect(), took };
+        for late in report.late() {
+            log::warn!("`{}` began {:.1} s late", late.step, late.delay().as_secs_f64());
+        }
+        run.failed.send_replace(None).map_or(Ok(report), Err)
+    }
+
+    /// The kinds of faults that the backends of all members can cause.
+    #[must_use]
+    pub fn plan_kinds(&self) -> Vec<PlanKind> {
+        let vms = self.vms();
+        let can = |kind: &PlanKind| vms.iter().all(|vm| able(vm, *kind).is_ok());
+        PlanKind::ALL.into_iter().filter(can).collect()
+    }
+
+    /// Checks that every member in the plan exists, runs, and has a backend that can cause the planned faults.
+    async fn check_plan(&self, plan: &FaultPlan) -> Result<()> {
+        let mut vms: BTreeMap<&str, Vm> = BTreeMap::new();
+        for step in &plan.steps {
+            for name in step.fault.members() {
+                let vm = self.vm(name)?;
+                able(&vm, step.fault.kind())?;
+                vms.insert(name, vm);
+            }
+        }
+        if vms.is_empty() {
+            return Ok(());
+        }
+        let members = match self.client()?.status().await {
+            Err(e) if matches!(e.kind(), ErrorKind::NotRunning | ErrorKind::HolderDied) => {
+                Vec::new()
+            }
+            status => status?.members,
+        };
+        for name in vms.values().map(Vm::name) {
+            let member = members.iter().find(|member| member.vm.as_str() == name);
+            match member {
+                Some(MemberStatus { running: true, paused: false, .. }) => {}
+                Some(MemberStatus { running: true, .. }) => {
+                    return Err(Error::new(ErrorKind::Conflict, "the machine is paused")
+                        .vm(name)
+                        .hint(format!("resume it: `fleetbox fault resume {name}`")));
+                }
+                _ => return Err(Error::not_running(name)),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn able(vm: &Vm, kind: PlanKind) -> Result<()> {
+    match kind {
+        PlanKind::Pause => vm.able("pause", |can| can.pause),
+        PlanKind::ClockJump => vm.able("change a guest's clock", |can| can.clock),
+        _ => Ok(()),
+    }
+}
+
+/// Waits until the holder is gone.
+async fn lost(hold: &mut Hold) -> Error {
+    loop {
+        if let Err(error) = hold.next().await {
+            return error;
+        }
+    }
+}
+
+/// The locks that a member's faults wait for.
+#[derive(Default)]
+struct Gate {
+    /// Held by the machine's current fault. The faults take it in the order of the plan.
+    turn: Mutex<()>,
+    /// Write-locked while the member is off, read-locked by faults that need the member to run.
+    on: RwLock<()>,
+    clock: PlanClock,
+}
+
+fn gates(plan: &FaultPlan) -> BTreeMap<String, Gate> {
+    let mut gates = BTreeMap::<_, Gate>::new();
+    for PlanStep { fault, .. } in &plan.steps {
+        for name in fault.members() {
+            let clock = &mut gates.entry(name.to_owned()).or_default().clock;
+            clock.pauses |= fault.kind() == PlanKind::Pause;
+            clock.jumps |= fault.kind() == PlanKind::ClockJump;
+        }
+    }
+    gates
+}
+
+/// The locks that a fault holds while it lasts, so that no other fault of the machine comes between.
+type MachineTurn<'a> = (MutexGuard<'a, ()>, Option<RwLockWriteGuard<'a, ()>>);
+
+/// The data that each step of a running plan shares.
+struct PlanRun<'a> {
+    cluster: &'a Cluster,
+    gates: BTreeMap<String, Gate>,
+    start: Instant,
+    span: Duration,
+    /// The first failure, which stops the plan.
+    failed: watch::Sender<Option<Error>>,
+    told: &'a (dyn Fn(&PlanEvent) + Send + Sync),
+}
+
+impl PlanRun<'_> {
+    /// Causes one fault at its time and heals it at its end. Returns `None` if the plan was stopped before, or if this
+    /// step stops it.
+    async fn step(&self, step: &PlanStep) -> Option<PlanOutcome> {
+        match self.carry_out(step).await {
+            Ok(outcome) => outcome,
+            Err(error) => {
+                self.fail(explained(error, step));
+                None
+            }
+        }
+    }
+
+    fn fail(&self, error: Error) {
+        self.failed.send_modify(|first| {
+            first.get_or_insert(error);
+        });
+    }
+
+    async fn carry_out(&self, step: &PlanStep) -> Result<Option<PlanOutcome>> {
+        if self.wait_until(self.start + step.at).await {
+            return Ok(None);
+        }
+        let (machine, needed_on) = tokio::select! {
+            biased;
+            () = self.stopped() => return Ok(None),
+            passed = self.pass(&step.fault) => passed,
+        };
+        // Only the guest can move its clock, and no later fault may wait for that.
+        let machine = machine.filter(|_| step.fault.kind() != PlanKind::ClockJump);
+        let first = step.fault.members()[0];
+        let clock = &self.gates[first].clock;
+        let suffering = suffer::begin(self.cluster, &step.fault, clock).await?;
+        drop(needed_on);
+        let began = self.start.elapsed();
+        (self.told)(&PlanEvent::Began { step: step.clone(), at: began });
+        self.wait_until(self.start + began + step.length).await;
+        suffering.heal(self.cluster, clock).await?;
+        drop(machine);
+        let healed = self.start.elapsed();
+        (self.told)(&PlanEvent::Healed { step: step.clone(), at: healed });
+        if step.fault.kind() == PlanKind::Pause {
+            let vm = self.cluster.vm(first)?;
+            // A guest that never answers must not hold up a plan that has failed.
+            let given_up = async {
+                self.stopped().await;
+                tokio::time::sleep(timeouts::CLOCK_ANSWER).await;
+            };
+            tokio::select! {
+                () = clock.catch_up(&vm, self.start + self.span) => {}
+                () = given_up => {}
+            }
+        }
+        Ok(Some(PlanOutcome { step: step.clone(), began, healed }))
+    }
+
+    /// Waits until no other fault of the plan conflicts with this one.
+    async fn pass(
+        &self,
+        fault: &PlannedFault,
+    ) -> (Option<MachineTurn<'_>>, Vec<RwLockReadGuard<'_, ()>>) {
+        let mut machine = None;
+        let mut on = Vec::new();
+        for gate in fault.members().into_iter().filter_map(|name| self.gates.get(name)) {
+            if fault.kind().is_of_machine() {
+                let turn = gate.turn.lock().await;
+                let off = match fault.kind() {
+                    PlanKind::PowerCut => Some(gate.on.write().await),
+                    _ => None,
+                };
+                machine = Some((turn, off));
+            } else {
+                on.push(gate.on.read().await);
+            }
+        }
+        (machine, on)
+    }
+
+    /// Waits until `at`. Returns whether the plan was stopped before.
+    async fn wait_until(&self, at: Instant) -> bool {
+        tokio::select! {
+            biased;
+            () = self.stopped() => true,
+            () = sleep_until(at) => false,
+        }
+    }
+
+    async fn stopped(&self) {
+        let mut failed = self.failed.subscribe();
+        // The sender lives longer than this future, so there is no other error.
+        drop(failed.wait_for(Option::is_some).await);
+    }
+}
+
+fn explained(error: Error, step: &PlanStep) -> Error {
+    let line = format!("the step of the plan was `{step}`");
+    let detail = match error.detail_text() {
+        Some(detail) => format!("{}\n{line}", detail.trim_end()),
+        None => line,
+    };
+    error.detail(detail)
+}

@@ -1,0 +1,110 @@
+//! Owns causing and healing a single planned fault. Dropping an [`ActivePlanFault`] also heals the fault, as far as
+//! that is possible without waiting. It must not know when a fault begins or ends.
+
+use super::PlannedFault;
+use super::clock::PlanClock;
+use crate::api::cluster::{Cluster, Link};
+use crate::api::fault::FaultGuard;
+use crate::api::vm::Vm;
+use crate::base::error::Result;
+use crate::control::client::OutageHold;
+use crate::control::message::Outage;
+
+/// A fault that is active.
+pub(super) enum ActivePlanFault {
+    Network(FaultGuard),
+    Paused(OutageHold),
+    /// A member whose power is cut. The holder boots it when this is dropped.
+    Off {
+        vm: String,
+        outage: OutageHold,
+    },
+    Clock(ClockOff),
+}
+
+/// Causes the fault, and returns when it is active. `clock` is that of its first member.
+pub(super) async fn begin(
+    cluster: &Cluster,
+    fault: &PlannedFault,
+    clock: &PlanClock,
+) -> Result<ActivePlanFault> {
+    let network = match fault {
+        PlannedFault::Cut { from, to } => cluster.cut(from, to).await?,
+        PlannedFault::Partition { groups } => cluster.partition(groups).await?,
+        PlannedFault::Isolate { vm } => cluster.isolate(vm).await?,
+        PlannedFault::Link { vm, peer, impairment, seed } => {
+            let mut link = Link::new(cluster.clone(), vm, peer.as_deref());
+            (link.impairment, link.seed) = (*impairment, *seed);
+            link.apply().await?
+        }
+        PlannedFault::Pause { vm } => {
+            let outage = cluster.client()?.outage(&cluster.member(vm)?, Outage::Paused).await?;
+            return Ok(ActivePlanFault::Paused(outage));
+        }
+        PlannedFault::PowerCut { vm } => {
+            clock.loses_power();
+            let outage = cluster.client()?.outage(&cluster.member(vm)?, Outage::Off).await?;
+            return Ok(ActivePlanFault::Off { vm: vm.clone(), outage });
+        }
+        PlannedFault::ClockJump { vm, by_ms } => {
+            let vm = cluster.vm(vm)?;
+            let cuts = clock.cuts();
+            clock.jump(&vm, *by_ms, cuts).await?;
+            return Ok(ActivePlanFault::Clock(ClockOff { vm, by_ms: *by_ms, cuts, is_off: true }));
+        }
+    };
+    Ok(ActivePlanFault::Network(network))
+}
+
+impl ActivePlanFault {
+    /// Heals the fault and returns when that is done. A member that was off then answers again.
+    pub(super) async fn heal(self, cluster: &Cluster, clock: &PlanClock) -> Result<()> {
+        match self {
+            Self::Network(fault) => fault.heal().await,
+            Self::Paused(outage) => outage.end().await,
+            Self::Off { vm, outage } => {
+                let answers = restart(cluster, &vm).await;
+                // The holder detaches the member again if it was detached before, and boots it if the restart failed.
+                let over = outage.end().await;
+                clock.prepare(&answers?).await;
+                over
+            }
+            Self::Clock(mut off) => {
+                clock.jump(&off.vm, -off.by_ms, off.cuts).await?;
+                off.is_off = false;
+                Ok(())
+            }
+        }
+    }
+}
+
+async fn restart(cluster: &Cluster, vm: &str) -> Result<Vm> {
+    // `add` would create a member again that was removed meanwhile.
+    Vm::find(cluster.vm(vm)?.name())?;
+    cluster.add(vm).await
+}
+
+/// A guest whose clock was moved. Dropping this moves the clock back.
+pub(super) struct ClockOff {
+    vm: Vm,
+    by_ms: i64,
+    /// The power cuts before the jump.
+    cuts: u64,
+    is_off: bool,
+}
+
+impl Drop for ClockOff {
+    fn drop(&mut self) {
+        if !self.is_off {
+            return;
+        }
+        // Without a runtime the clock cannot be moved back.
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        let (vm, by_ms) = (self.vm.clone(), self.by_ms);
+        runtime.spawn(async move {
+            if let Err(e) = vm.clock_jump(-by_ms).await {
+                log::warn!("failed to move the clock back: {}", e.report());
+            }
+        });
+    }
+}

@@ -1,0 +1,391 @@
+//! Owns a plan's text form. A plan that is written and read again is equal, and errors name the line. It must not carry
+//! out the plan.
+
+use std::fmt;
+use std::path::Path;
+use std::str::FromStr;
+use std::time::Duration;
+
+use super::{FaultPlan, PlanKind, PlanStep, PlannedFault, STEPS_MAX};
+use crate::base::error::{Error, Result};
+use crate::base::value::{Refused, jump_ms, kbit_per_s, share, time_or_zero};
+use crate::base::words::Worded;
+use crate::model::impairment::Impairment;
+use crate::sys::user_file::UserFile;
+
+const TITLE: &str = "# fleetbox fault plan";
+const BYTES_MAX: usize = 4 << 20;
+/// Twice as long as a partition of the largest cluster with the longest names.
+const LINE_BYTES_MAX: usize = 32 << 10;
+
+impl fmt::Display for FaultPlan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(TITLE)?;
+        if let Some(seed) = self.seed {
+            write!(f, ", seed {seed}")?;
+        }
+        writeln!(f)?;
+        self.steps.iter().try_for_each(|step| writeln!(f, "{step}"))
+    }
+}
+
+/// A line of a plan's text.
+impl fmt::Display for PlanStep {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} +{} {}", Seconds(self.at), Seconds(self.length), self.fault)
+    }
+}
+
+/// Prints the arguments of `fleetbox net` and `fleetbox fault`.
+impl fmt::Display for PlannedFault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.kind().as_str())?;
+        match self {
+            Self::Cut { from, to } => write!(f, " {from} {to}"),
+            Self::Partition { groups } => {
+                let groups: Vec<String> = groups.iter().map(|group| group.join(",")).collect();
+                write!(f, " {}", groups.join(" / "))
+            }
+            Self::Isolate { vm } | Self::PowerCut { vm } | Self::Pause { vm } => write!(f, " {vm}"),
+            Self::Link { vm, peer, impairment, seed } => {
+                write!(f, " {vm}")?;
+                if let Some(peer) = peer {
+                    write!(f, " {peer}")?;
+                }
+                write!(f, " {impairment}")?;
+                seed.map_or(Ok(()), |seed| write!(f, " --seed {seed}"))
+            }
+            Self::ClockJump { vm, by_ms } => {
+                let by = humantime::format_duration(Duration::from_millis(by_ms.unsigned_abs()));
+                let sign = if *by_ms < 0 { "-" } else { "" };
+                write!(f, " {vm} --by={sign}{}", by.to_string().replace(' ', ""))
+            }
+        }
+    }
+}
+
+/// Seconds with three decimal places, or with nine if three are not exact.
+struct Seconds(Duration);
+
+impl fmt::Display for Seconds {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (seconds, ns) = (self.0.as_secs(), self.0.subsec_nanos());
+        if ns.is_multiple_of(1_000_000) {
+            write!(f, "{seconds}.{:03}s", ns / 1_000_000)
+        } else {
+            write!(f, "{seconds}.{ns:09}s")
+        }
+    }
+}
+
+/// The error is [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec); its hint lists all kinds.
+impl FromStr for PlanKind {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        Self::of_word(text).ok_or_else(|| {
+            let words: Vec<&str> = Self::ALL.iter().map(|kind| kind.as_str()).collect();
+            let message = format!("\"{}\" is not a kind of fault", text.escape_debug());
+            Error::refused(message, format!("use {}", words.join(", ")))
+        })
+    }
+}
+
+/// The error is [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) or [`ErrorKind::InvalidName`](crate::ErrorKind::InvalidName) and names the line.
+impl FromStr for FaultPlan {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        Self::of_text(text, "the fault plan")
+    }
+}
+
+impl FaultPlan {
+    /// Reads a plan from a file of at most 4 MiB.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidPath`](crate::ErrorKind::InvalidPath) if the file cannot be read, and the errors of `FromStr`. All
+    /// name the file.
+    ///
+    /// ```no_run
+    /// let plan = fleetbox::FaultPlan::from_file("tests/split-brain.plan")?;
+    /// # Ok::<(), fleetbox::Error>(())
+    /// ```
+    pub fn from_file(path: impl AsRef<Path>) -> Result<Self> {
+        let file = UserFile { path: path.as_ref(), what: "fault plan", bytes_max: BYTES_MAX };
+        Self::of_text(&file.text()?, &file.name())
+    }
+
+    fn of_text(text: &str, name: &str) -> Result<Self> {
+        let too_large = |limit: &str| {
+            Error::refused(format!("{name} is too large: the limit is {limit}"), "plan less")
+        };
+        if text.len() > BYTES_MAX {
+            return Err(too_large("4 MiB"));
+        }
+        let at_line = |number: usize, error: Error| {
+            error.within(format!("cannot read line {number} of {name}"))
+        };
+        let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
+        let (mut steps, mut seed) = (Vec::new(), None);
+        for (number, line) in (1..).zip(text.split(['\n', '\r']).map(str::trim)) {
+            if let Some(title) = line.strip_prefix(TITLE) {
+                let told = title.strip_prefix(", seed ").and_then(|seed| seed.parse().ok());
+                seed = seed.or(told);
+            } else if !line.is_empty() && !line.starts_with('#') {
+                if steps.len() == STEPS_MAX || line.len() > LINE_BYTES_MAX {
+                    return Err(at_line(
+                        number,
+                        too_large(&format!("{STEPS_MAX} steps of 32 KiB")),
+                    ));
+                }
+                steps.push((line.parse::<PlanStep>().map_err(|e| at_line(number, e))?, number));
+            }
+        }
+        if steps.is_empty() {
+            return Err(bad(format!("{name} has no step")));
+        }
+        steps.sort_by_key(|(step, _)| step.at);
+        let (steps, lines): (Vec<_>, Vec<_>) = steps.into_iter().unzip();
+        super::check_together(&steps).map_err(|(place, error)| at_line(lines[place], error))?;
+        Ok(Self { seed, steps })
+    }
+}
+
+/// A line of a plan's text.
+impl FromStr for PlanStep {
+    type Err = Error;
+
+    fn from_str(line: &str) -> Result<Self> {
+        let mut words = line.split_whitespace();
+        let at = words.next().map(|at| read(at, time_or_zero)).transpose()?;
+        let length = words.next().map(length).transpose()?;
+        let kind = words.next().map(str::parse).transpose()?;
+        let (Some(at), Some(length), Some(kind)) = (at, length, kind) else {
+            return Err(bad(format!("\"{}\" is incomplete", line.escape_debug())));
+        };
+        let fault = fault(kind, &words.collect::<Vec<_>>())?;
+        let step = Self { at, length, fault };
+        super::check(&step)?;
+        Ok(step)
+    }
+}
+
+fn bad(what: String) -> Error {
+    Error::refused(
+        what,
+        "write as `1.200s +3.400s isolate node-2`: when it begins, how long it lasts, what it is",
+    )
+}
+
+fn fault(kind: PlanKind, words: &[&str]) -> Result<PlannedFault> {
+    let name = |name: &str| name.to_owned();
+    let wrong = || {
+        Err(bad(format!(
+            "the arguments of {kind} cannot be \"{}\"",
+            words.join(" ").escape_debug()
+        )))
+    };
+    Ok(match (kind, words) {
+        (PlanKind::Cut, [from, to]) => PlannedFault::Cut { from: name(from), to: name(to) },
+        (PlanKind::Isolate, [vm]) => PlannedFault::Isolate { vm: name(vm) },
+        (PlanKind::PowerCut, [vm]) => PlannedFault::PowerCut { vm: name(vm) },
+        (PlanKind::Pause, [vm]) => PlannedFault::Pause { vm: name(vm) },
+        (PlanKind::Partition, words) => {
+            let line = words.join(" ");
+            let members = |group: &str| {
+                group.split([',', ' ']).filter(|vm| !vm.is_empty()).map(name).collect()
+            };
+            PlannedFault::Partition { groups: line.split('/').map(members).collect() }
+        }
+        (PlanKind::ClockJump, [vm, by @ ..]) => match options(by)?[..] {
+            [("--by", by)] => PlannedFault::ClockJump { vm: name(vm), by_ms: read(by, jump_ms)? },
+            _ => return wrong(),
+        },
+        (PlanKind::Link, [vm, rest @ ..]) => {
+            let (peer, rest) = match rest {
+                [peer, rest @ ..] if !peer.starts_with("--") => (Some(name(peer)), rest),
+                rest => (None, rest),
+            };
+            let (impairment, seed) = link(&options(rest)?)?;
+            PlannedFault::Link { vm: name(vm), peer, impairment, seed }
+        }
+        _ => return wrong(),
+    })
+}
+
+/// Reads options of the forms `--name value` and `--name=value`.
+fn options<'a>(words: &[&'a str]) -> Result<Vec<(&'a str, &'a str)>> {
+    let mut options = Vec::new();
+    let mut words = words.iter();
+    while let Some(word) = words.next() {
+        let option = word.split_once('=').or_else(|| Some((*word, *words.next()?)));
+        let wrong = |why| Err(bad(format!("\"{}\" {why}", word.escape_debug())));
+        match option {
+            _ if !word.starts_with("--") => return wrong("is out of place"),
+            None | Some((_, "")) => return wrong("has no value"),
+            Some((name, _)) if options.iter().any(|(known, _)| *known == name) => {
+                return wrong("is given more than once");
+            }
+            Some(option) => options.push(option),
+        }
+    }
+    Ok(options)
+}
+
+fn link(options: &[(&str, &str)]) -> Result<(Impairment, Option<u64>)> {
+    let mut impairment = Impairment::default();
+    let mut seed = None;
+    for (option, value) in options {
+        match *option {
+            "--latency" => impairment.latency = read(value, time_or_zero)?,
+            "--jitter" => impairment.jitter = read(value, time_or_zero)?,
+            "--loss" => impairment.loss = read(value, share)?,
+            "--duplicate" => impairment.duplicate = read(value, share)?,
+            "--reorder" => impairment.reorder = read(value, share)?,
+            "--corrupt" => impairment.corrupt = read(value, share)?,
+            "--mtu" => impairment.mtu = Some(plain(value, "an mtu")?),
+            "--direction" => {
+                impairment.direction = Some(plain(value, "a direction: use out or in")?);
+            }
+            "--bandwidth" => impairment.bandwidth_kbit_per_s = Some(read(value, kbit_per_s)?),
+            "--seed" => seed = Some(plain(value, "a seed")?),
+            other => return Err(bad(format!("a link has no \"{}\"", other.escape_debug()))),
+        }
+    }
+    Ok((impairment, seed))
+}
+
+/// Reads a value that has only one form.
+fn plain<T: FromStr>(text: &str, what: &str) -> Result<T> {
+    text.parse().map_err(|_| bad(format!("\"{}\" is not {what}", text.escape_debug())))
+}
+
+/// Reads a value as the command does.
+fn read<T>(text: &str, parse: fn(&str) -> std::result::Result<T, Refused>) -> Result<T> {
+    parse(text).map_err(|refused| {
+        let error = bad(format!("\"{}\" is {refused}", text.escape_debug()));
+        refused.hint.into_iter().fold(error, Error::hint)
+    })
+}
+
+/// Reads how long a fault lasts.
+fn length(text: &str) -> Result<Duration> {
+    let length = text.strip_prefix('+').filter(|length| !length.is_empty());
+    let length =
+        length.ok_or_else(|| bad(format!("\"{}\" is not + and a time", text.escape_debug())))?;
+    read(length, time_or_zero)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::error::ErrorKind;
+
+    fn written(text: &str) -> String {
+        text.parse::<FaultPlan>().unwrap_or_else(|e| panic!("{}", e.report())).to_string()
+    }
+
+    #[test]
+    fn what_is_written_is_read_again() {
+        let text = "# fleetbox fault plan, seed 18446744073709551615\n\
+                    0.000s +0.000000001s cut a b\n\
+                    1.200s +3.400s partition a,b / c / d\n\
+                    1.200s +1.000s isolate a\n\
+                    2.000s +90.000s link a b --latency 1s500ms --jitter 1ms --loss 10% \
+                    --duplicate 0.123456789012 --reorder 3% --corrupt 1% --bandwidth 1500kbit \
+                    --mtu 1400 --direction out --seed 7\n\
+                    2.000s +90.000s link a --bandwidth 2gbit\n\
+                    3.000s +1.000s power-cut a\n\
+                    3.000s +1.000s pause b\n\
+                    3.000s +1.000s clock c --by=-1h30m\n\
+                    4.000s +1.000s clock c --by=1s5ms\n";
+        assert_eq!(written(text), text);
+        assert_eq!(text.parse::<FaultPlan>().unwrap().seed(), Some(u64::MAX));
+    }
+
+    #[test]
+    fn hands_write_in_other_ways() {
+        let text = "\n # my own\n  5m +1h30m clock a --by +90s\n 1 +250ms link a --loss=0.5\n\
+                    2.5s  +1s partition a, b/c\n";
+        assert_eq!(
+            written(text),
+            "# fleetbox fault plan\n\
+             1.000s +0.250s link a --loss 50%\n\
+             2.500s +1.000s partition a,b / c\n\
+             300.000s +5400.000s clock a --by=1m30s\n"
+        );
+        for saved in crate::base::text::as_people_save(text) {
+            assert_eq!(written(&saved), written(text), "{saved:?}");
+        }
+        assert_eq!(FaultPlan::from_file("tests/cases/cr.plan").unwrap().steps().len(), 1);
+        for (text, said) in [(TITLE, "no step"), (&"1 +1 cut a b\n".repeat(99_999), "too large")] {
+            assert!(text.parse::<FaultPlan>().unwrap_err().line().contains(said));
+        }
+    }
+
+    #[test]
+    fn what_is_wrong_is_said_with_its_line() {
+        for (line, said) in [
+            ("1s", "incomplete"),
+            ("1s 2s isolate a", "is not + and a time"),
+            ("1s + isolate a", "\"+\" is not + and a time"),
+            ("1x +2s isolate a", "not a time"),
+            ("-1s +2s isolate a", "not a time"),
+            ("1.s.2s +2s isolate a", "not a time"),
+            ("99999999999999999999s +2s isolate a", "too long"),
+            ("1s +0s isolate a", "no length"),
+            ("1s +200h isolate a", "a week"),
+            ("1s +2s explode a", "not a kind of fault"),
+            ("1s +2s isolate a b", "isolate cannot be"),
+            ("1s +2s isolate", "isolate cannot be"),
+            ("1s +2s cut a a", "names a twice"),
+            ("1s +2s partition a,b", "two groups"),
+            ("1s +2s partition a / b,a", "names a twice"),
+            ("1s +2s link a", "no impairment"),
+            ("1s +2s link a --loss 110%", "not a share"),
+            ("1s +2s link a --loss nan", "not a share"),
+            ("1s +2s link a --latency 2h", "a latency of 2h"),
+            ("1s +2s link a --fire 2h", "has no \"--fire\""),
+            ("1s +2s link a --loss 1% --loss 2%", "more than once"),
+            ("1s +2s link a loss 1%", "out of place"),
+            ("1s +2s link a --latency", "\"--latency\" has no value"),
+            ("1s +2s link a --bandwidth 5", "not a bandwidth"),
+            ("1s +2s link a --loss 1% --seed x", "not a seed"),
+            ("1s +2s link a --mtu -1", "not an mtu"),
+            ("1s +2s link a --loss 1% --direction up", "not a direction"),
+            ("1s +2s clock a", "clock cannot be"),
+            ("1s +2s clock a --by 0s", "jump by 0 ms"),
+            ("1s +2s clock a --by 120years", "jump by"),
+            ("1s +2s isolate ../a", "../a"),
+        ] {
+            let error = format!("# x\n\n{line}").parse::<FaultPlan>().unwrap_err();
+            assert!(error.message().contains("line 3"), "{line}: {}", error.report());
+            assert!(error.causes().concat().contains(said), "{line}: {}", error.report());
+            assert!(error.hint_text().is_some(), "{line}: {}", error.report());
+        }
+    }
+
+    #[test]
+    fn steps_that_do_not_get_along_are_refused() {
+        for (text, said) in [
+            ("1s +5s power-cut a\n3s +1s pause a", "still suffers"),
+            ("1s +5s pause a\n3s +1s clock a --by 1s", "still suffers"),
+            ("1s +5s clock a --by 1s\n3s +1s power-cut a", "still suffers"),
+            ("3s +1s isolate a\n1s +5s power-cut a", "still suffers `1.000s +5.000s power-cut a`"),
+            ("1s +5s power-cut a\n3s +1s cut b a", "still suffers"),
+        ] {
+            let error = text.parse::<FaultPlan>().unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::InvalidSpec);
+            assert!(error.message().contains("line ") && error.line().contains(said), "{error:?}");
+        }
+        for text in [
+            "1s +5s power-cut a\n6s +1s pause a",
+            "1s +5s isolate a\n3s +1s power-cut a",
+            "1s +5s pause a\n3s +1s isolate a",
+            "1s +5s power-cut a\n3s +1s power-cut b",
+        ] {
+            assert!(text.parse::<FaultPlan>().is_ok(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,233 @@
+//! Owns [`Link`], the description of an impaired link, and its check. It must not impair the link itself: the holder
+//! does.
+
+use std::hash::{BuildHasher, RandomState};
+use std::time::Duration;
+
+use super::Cluster;
+use crate::api::fault::FaultGuard;
+use crate::base::error::{Error, Result};
+use crate::base::timeouts;
+use crate::model::fault::FaultKind;
+use crate::model::impairment::{Direction, Impairment};
+
+/// Every host takes packets of the first size (RFC 791), and no packet is larger than the second.
+const MTU_MIN: u32 = 68;
+const MTU_MAX: u32 = 65_535;
+
+/// Describes an impaired link. Made by [`Cluster::link`] and [`Cluster::link_between`], put into effect by
+/// [`Link::apply`].
+///
+/// The impairment applies to each direction separately and to every frame, broadcasts and ARP included. The host's own
+/// traffic with the guest (SSH, connections, copies, name queries) is not affected.
+///
+/// ```no_run
+/// # async fn example(cluster: fleetbox::Cluster) -> fleetbox::Result<()> {
+/// use std::time::Duration;
+///
+/// let satellite = cluster
+///     .link("node-1")
+///     .latency(Duration::from_millis(300))
+///     .jitter(Duration::from_millis(20))
+///     .loss(0.01)
+///     .bandwidth_kbit_per_s(10_000)
+///     .apply()
+///     .await?;
+/// println!("again with seed {:?}", satellite.seed());
+/// satellite.heal().await
+/// # }
+/// ```
+#[derive(Debug, Clone)]
+#[must_use = "nothing happens until it is applied"]
+pub struct Link {
+    cluster: Cluster,
+    vm: String,
+    peer: Option<String>,
+    pub(super) impairment: Impairment,
+    pub(super) seed: Option<u64>,
+}
+
+impl Link {
+    pub(super) fn new(cluster: Cluster, vm: &str, peer: Option<&str>) -> Self {
+        Self {
+            cluster,
+            vm: vm.to_owned(),
+            peer: peer.map(str::to_owned),
+            impairment: Impairment::default(),
+            seed: None,
+        }
+    }
+
+    /// Delays each frame by this time, so a round trip takes twice as much longer. At most an hour. Default: no delay.
+    pub fn latency(mut self, latency: Duration) -> Self {
+        self.impairment.latency = latency;
+        self
+    }
+
+    /// Varies the latency evenly by up to this time in both directions. At most the latency itself. Frames stay in
+    /// order; use [`Link::reorder`] to change that. Default: no variation.
+    pub fn jitter(mut self, jitter: Duration) -> Self {
+        self.impairment.jitter = jitter;
+        self
+    }
+
+    /// Loses this share of the frames: 0.1 is one in ten, 1.0 is all. Default: 0.
+    pub fn loss(mut self, share: f64) -> Self {
+        self.impairment.loss = share;
+        self
+    }
+
+    /// Duplicates this share of the frames. Default: 0.
+    pub fn duplicate(mut self, share: f64) -> Self {
+        self.impairment.duplicate = share;
+        self
+    }
+
+    /// Holds this share of the frames back until the next frame has overtaken them, or for 100 ms if none follows.
+    /// Default: 0.
+    pub fn reorder(mut self, share: f64) -> Self {
+        self.impairment.reorder = share;
+        self
+    }
+
+    /// Delivers this share of the frames with one wrong bit. The addresses in a frame stay right. Default: 0.
+    pub fn corrupt(mut self, share: f64) -> Self {
+        self.impairment.corrupt = share;
+        self
+    }
+
+    /// Loses IP packets of more than this many bytes, and tells nobody, as a router does that drops the messages of path
+    /// MTU discovery. From 68 to 65,535. Default: no limit.
+    pub fn mtu(mut self, bytes: u32) -> Self {
+        self.impairment.mtu = Some(bytes);
+        self
+    }
+
+    /// Impairs only what the member sends or only what it gets: with a loss of 1, connections are half open. Default:
+    /// both directions.
+    pub fn only(mut self, direction: Direction) -> Self {
+        self.impairment.direction = Some(direction);
+        self
+    }
+
+    /// Limits the link to this many thousand bits a second, counted over whole Ethernet frames. Frames worth up to 200
+    /// ms wait in a queue; further frames are lost. Default: no limit.
+    pub fn bandwidth_kbit_per_s(mut self, kbit_per_s: u64) -> Self {
+        self.impairment.bandwidth_kbit_per_s = Some(kbit_per_s);
+        self
+    }
+
+    /// Sets the seed of the random choices. With the same seed the n-th frame in each direction is treated the same.
+    /// Default: a random seed, which [`FaultGuard::seed`] returns.
+    pub fn seed(mut self, seed: u64) -> Self {
+        self.seed = Some(seed);
+        self
+    }
+
+    /// Impairs the link until the returned guard is healed or dropped.
+    ///
+    /// # Errors
+    /// Before any work: [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if no impairment is set, a value is out of range, or both ends are
+    /// the same member; [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if a member is unknown, with the nearest name in the hint;
+    /// [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning) if a member does not run.
+    pub async fn apply(self) -> Result<FaultGuard> {
+        check(&self.impairment)?;
+        let vm = self.cluster.member(&self.vm)?;
+        let peer = self.peer.as_deref().map(|peer| self.cluster.member(peer)).transpose()?;
+        if peer.as_ref() == Some(&vm) {
+            return Err(super::network::with_itself(&vm));
+        }
+        let (vm, peer) = (vm.into(), peer.map(String::from));
+        let seed = self.seed.unwrap_or_else(|| RandomState::new().hash_one(0));
+        let impairment = self.impairment;
+        self.cluster.cause(FaultKind::Link { vm, peer, impairment, seed }).await
+    }
+}
+
+pub(super) fn check(impairment: &Impairment) -> Result<()> {
+    if (Impairment { direction: None, ..*impairment }) == Impairment::default() {
+        return Err(Error::refused(
+            "no impairment of the link is set",
+            "set a latency, loss, duplicate, reorder, corrupt, mtu or bandwidth",
+        ));
+    }
+    if let Some(mtu) = impairment.mtu.filter(|mtu| !(MTU_MIN..=MTU_MAX).contains(mtu)) {
+        return Err(Error::refused(
+            format!("a link cannot have an mtu of {mtu}"),
+            format!("use bytes from {MTU_MIN} to {MTU_MAX}"),
+        ));
+    }
+    for (name, share) in [
+        ("loss", impairment.loss),
+        ("duplicate", impairment.duplicate),
+        ("reorder", impairment.reorder),
+        ("corrupt", impairment.corrupt),
+    ] {
+        if !(0.0..=1.0).contains(&share) {
+            return Err(Error::refused(
+                format!("a link cannot have a {name} of {share}"),
+                "use a share from 0 to 1",
+            ));
+        }
+    }
+    let latency = humantime::format_duration(impairment.latency);
+    if impairment.latency > timeouts::LINK_LATENCY_MAX {
+        return Err(Error::refused(
+            format!("a link cannot have a latency of {latency}"),
+            "use an hour at most",
+        ));
+    }
+    if impairment.jitter > impairment.latency {
+        let jitter = humantime::format_duration(impairment.jitter);
+        return Err(Error::refused(
+            format!("a link cannot have a jitter of {jitter} around a latency of {latency}"),
+            "use a latency that is at least as large as the jitter",
+        ));
+    }
+    if impairment.bandwidth_kbit_per_s == Some(0) {
+        return Err(Error::refused(
+            "a link cannot have a bandwidth of 0",
+            "use a loss of 1, or cut the link",
+        ));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::error::ErrorKind;
+
+    fn good() -> Impairment {
+        Impairment { latency: Duration::from_millis(50), loss: 0.1, ..Impairment::default() }
+    }
+
+    #[test]
+    fn what_no_link_can_be_is_refused() {
+        assert!(check(&good()).is_ok());
+        let ms = Duration::from_millis;
+        for bad in [
+            Impairment::default(),
+            Impairment { loss: -0.1, ..good() },
+            Impairment { loss: f64::NAN, ..good() },
+            Impairment { duplicate: 1.1, ..good() },
+            Impairment { reorder: f64::INFINITY, ..good() },
+            Impairment { latency: timeouts::LINK_LATENCY_MAX + ms(1), ..good() },
+            Impairment { jitter: ms(51), ..good() },
+            Impairment { bandwidth_kbit_per_s: Some(0), ..good() },
+            Impairment { corrupt: 2.0, ..good() },
+            Impairment { mtu: Some(67), ..good() },
+            Impairment { direction: Some(Direction::In), ..Impairment::default() },
+        ] {
+            let error = check(&bad).unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::InvalidSpec, "{bad:?}");
+            assert!(error.hint_text().is_some());
+        }
+    }
+
+    #[test]
+    fn it_is_the_same_after_the_wire() {
+        let wire = serde_json::to_string(&good()).unwrap();
+        assert_eq!(serde_json::from_str::<Impairment>(&wire).unwrap(), good());
+    }
+}

@@ -1,0 +1,253 @@
+//! Owns the keys of layers: a hash of a step, of all steps before it, and of the files they copy. It must not know
+//! which layers exist.
+
+use std::fs::File;
+use std::io::Read;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use sha2::{Digest, Sha256};
+
+use super::DeriveStep;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::text::hex;
+use crate::model::spec::Arch;
+
+/// Is part of every key. Change it if layers are made in another way, so that all are made again.
+const GENERATION: &[u8] = b"1";
+const BLOCK_BYTES: usize = 1 << 20;
+
+/// The key below all steps, for an image's content on a disk of the given size.
+pub(super) fn root(image_digest: &str, arch: Arch, disk_gib: u32) -> String {
+    let mut hash = Sha256::new();
+    for part in [GENERATION, image_digest.as_bytes(), arch.as_str().as_bytes()] {
+        add(&mut hash, part);
+    }
+    add(&mut hash, &disk_gib.to_le_bytes());
+    hex(&hash.finalize())
+}
+
+/// The key of a step that comes after the step with the key `parent`. Reads the files that the step copies.
+pub(super) fn of_step(parent: &str, step: &DeriveStep) -> Result<String> {
+    let mut hash = Sha256::new();
+    add(&mut hash, parent.as_bytes());
+    match step {
+        DeriveStep::Run { line, env, exports } => {
+            add(&mut hash, b"run");
+            add(&mut hash, format!("{exports}{line}").as_bytes());
+            for (name, value) in env {
+                add(&mut hash, name.as_bytes());
+                add(&mut hash, value.as_bytes());
+            }
+        }
+        DeriveStep::Copy { host, guest } => {
+            add(&mut hash, b"copy");
+            add(&mut hash, guest.as_bytes());
+            // If the destination is an existing directory, the copy gets its own name below it.
+            add(&mut hash, host.file_name().unwrap_or_default().as_bytes());
+            add_source(&mut hash, host, add_file)?;
+        }
+    }
+    Ok(hex(&hash.finalize()))
+}
+
+/// How a regular file is added to a hash.
+type AddFile = fn(&mut Sha256, &Path) -> Result<()>;
+
+/// The key of these files and directories, by their content.
+pub(crate) fn of_content(paths: &[PathBuf]) -> Result<String> {
+    of_files(paths, add_file)
+}
+
+/// A key that differs once one of the files was written to. It reads none of them.
+pub(crate) fn of_stamps(paths: &[PathBuf]) -> Result<String> {
+    of_files(paths, |hash, path| {
+        let file = path.metadata().map_err(|e| Error::io("read", path, e))?;
+        let stamp = (file.ino(), file.len(), file.mtime(), file.mtime_nsec(), file.ctime());
+        add(hash, format!("{stamp:?}").as_bytes());
+        Ok(())
+    })
+}
+
+fn of_files(paths: &[PathBuf], add_file: AddFile) -> Result<String> {
+    let mut hash = Sha256::new();
+    paths.iter().try_for_each(|path| add_source(&mut hash, path, add_file))?;
+    Ok(hex(&hash.finalize()))
+}
+
+/// Adds a part with its length, so that no two lists of parts give the same bytes.
+fn add(hash: &mut Sha256, part: &[u8]) {
+    hash.update((part.len() as u64).to_le_bytes());
+    hash.update(part);
+}
+
+/// Adds the copied files. A link given as the path itself is followed; links below it count as links.
+fn add_source(hash: &mut Sha256, path: &Path, add_file: AddFile) -> Result<()> {
+    let metadata = path.metadata().map_err(|e| {
+        Error::new(ErrorKind::InvalidPath, format!("cannot find {}", path.display()))
+            .hint("files that an image copies must exist on the host")
+            .source(e)
+    })?;
+    add_mode(hash, &metadata);
+    if metadata.is_dir() {
+        return add_tree(hash, path, add_file);
+    }
+    if !metadata.is_file() {
+        return Err(special(path));
+    }
+    add_file(hash, path)
+}
+
+fn add_tree(hash: &mut Sha256, dir: &Path, add_file: AddFile) -> Result<()> {
+    add(hash, b"directory");
+    let read = std::fs::read_dir(dir).map_err(|e| Error::io("list", dir, e))?;
+    let mut entries =
+        read.collect::<std::io::Result<Vec<_>>>().map_err(|e| Error::io("list", dir, e))?;
+    entries.sort_by_key(std::fs::DirEntry::file_name);
+    for entry in entries {
+        let path = entry.path();
+        let metadata = path.symlink_metadata().map_err(|e| Error::io("read", &path, e))?;
+        add(hash, entry.file_name().as_bytes());
+        if metadata.is_symlink() {
+            let target = std::fs::read_link(&path).map_err(|e| Error::io("read", &path, e))?;
+            add(hash, b"link");
+            add(hash, target.as_os_str().as_bytes());
+            continue;
+        }
+        add_mode(hash, &metadata);
+        if metadata.is_dir() {
+            add_tree(hash, &path, add_file)?;
+        } else if metadata.is_file() {
+            add_file(hash, &path)?;
+        } else {
+            return Err(special(&path));
+        }
+    }
+    add(hash, b"end");
+    Ok(())
+}
+
+fn add_mode(hash: &mut Sha256, metadata: &std::fs::Metadata) {
+    add(hash, &(metadata.permissions().mode() & 0o7777).to_le_bytes());
+}
+
+fn add_file(hash: &mut Sha256, path: &Path) -> Result<()> {
+    let io = |e| Error::io("read", path, e);
+    let (mut file, mut content) = (File::open(path).map_err(io)?, Sha256::new());
+    let mut block = vec![0; BLOCK_BYTES];
+    loop {
+        match file.read(&mut block).map_err(io)? {
+            0 => break,
+            length => content.update(&block[..length]),
+        }
+    }
+    add(hash, b"file");
+    add(hash, &content.finalize());
+    Ok(())
+}
+
+fn special(path: &Path) -> Error {
+    Error::new(
+        ErrorKind::InvalidPath,
+        format!("{} is a socket, pipe or device, which no image can copy", path.display()),
+    )
+    .hint("copy files and directories")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    fn run(line: &str) -> DeriveStep {
+        DeriveStep::Run { exports: String::new(), line: line.to_owned(), env: Vec::new() }
+    }
+
+    fn key(parent: &str, step: &DeriveStep) -> String {
+        of_step(parent, step).unwrap()
+    }
+
+    #[test]
+    fn a_key_changes_with_all_that_shapes_the_layer() {
+        let first = root("a", Arch::X86_64, 20);
+        assert_eq!(first, root("a", Arch::X86_64, 20));
+        let others = [
+            root("b", Arch::X86_64, 20),
+            root("a", Arch::Aarch64, 20),
+            root("a", Arch::X86_64, 21),
+        ];
+        assert!(!others.contains(&first));
+        let step = key(&first, &run("true"));
+        assert_eq!(step, key(&first, &run("true")));
+        assert_ne!(step, key(&others[0], &run("true")));
+        assert_ne!(step, key(&first, &run("true ")));
+        let env = |name: &str, value: &str| DeriveStep::Run {
+            exports: String::new(),
+            line: "true".to_owned(),
+            env: vec![(name.to_owned(), value.to_owned())],
+        };
+        assert_ne!(step, key(&first, &env("A", "b")));
+        assert_ne!(key(&first, &env("A", "b")), key(&first, &env("Ab", "")), "parts are apart");
+        assert!(step.len() == 64);
+    }
+
+    #[test]
+    fn a_copys_key_goes_by_names_modes_and_content_and_not_by_place_or_time() {
+        let dir = tempfile::tempdir().unwrap();
+        let tree = |at: &str| {
+            let tree = dir.path().join(at).join("site");
+            std::fs::create_dir_all(tree.join("sub")).unwrap();
+            std::fs::write(tree.join("index"), "hello").unwrap();
+            std::fs::write(tree.join("sub/run"), "#!").unwrap();
+            symlink("index", tree.join("link")).unwrap();
+            tree
+        };
+        let of = |host: &Path| {
+            key("p", &DeriveStep::Copy { host: host.to_owned(), guest: "/srv".to_owned() })
+        };
+        let (one, two) = (tree("one"), tree("two"));
+        File::open(one.join("index")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        let same = of(&one);
+        assert_eq!(same, of(&two));
+        let mut seen = vec![same];
+        let mut changes: Vec<Box<dyn Fn()>> = Vec::new();
+        let at = two.clone();
+        changes.push(Box::new(move || std::fs::write(at.join("index"), "hellO").unwrap()));
+        let at = two.clone();
+        changes.push(Box::new(move || {
+            let mode = std::fs::Permissions::from_mode(0o700);
+            std::fs::set_permissions(at.join("sub/run"), mode).unwrap();
+        }));
+        let at = two.clone();
+        changes.push(Box::new(move || std::fs::rename(at.join("sub"), at.join("zub")).unwrap()));
+        let at = two.clone();
+        changes.push(Box::new(move || {
+            std::fs::remove_file(at.join("link")).unwrap();
+            symlink("zub", at.join("link")).unwrap();
+        }));
+        for change in changes {
+            change();
+            let now = of(&two);
+            assert!(!seen.contains(&now));
+            seen.push(now);
+        }
+        let elsewhere = DeriveStep::Copy { host: one, guest: "/opt".to_owned() };
+        assert!(!seen.contains(&key("p", &elsewhere)));
+    }
+
+    #[test]
+    fn what_cannot_be_copied_is_refused_by_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let copy = |host: &Path| {
+            of_step("p", &DeriveStep::Copy { host: host.to_owned(), guest: "/x".to_owned() })
+        };
+        let absent = copy(&dir.path().join("absent")).unwrap_err();
+        assert_eq!(absent.kind(), ErrorKind::InvalidPath);
+        assert!(absent.report().contains("absent"), "{}", absent.report());
+        let _socket = std::os::unix::net::UnixListener::bind(dir.path().join("socket")).unwrap();
+        let special = copy(dir.path()).unwrap_err();
+        assert!(special.report().contains("socket, pipe or device"), "{}", special.report());
+    }
+}

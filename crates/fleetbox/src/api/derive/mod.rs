@@ -1,0 +1,296 @@
+//! Owns [`Image`], the description of a derived image. It must not build one: `build` does, with the work in the
+//! guest in `guest`. `key` owns the keys of the steps, `recipe` the text form, `images::layer` the cache of layers.
+
+mod build;
+mod guest;
+pub(crate) mod key;
+mod recipe;
+mod variables;
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::progress::{Progress, ProgressSink};
+use crate::base::value::is_variable;
+use crate::engine::images::{self, ImageInfo};
+use crate::model::egress::Egress;
+use crate::model::machine::Backend;
+use crate::model::spec::{Arch, VmSpec};
+use crate::store::paths::Paths;
+
+#[cfg(feature = "unstable-fuzz")]
+pub(crate) use self::recipe::of_text as recipe_of_text;
+
+/// Describes an image made from another by steps, as a Dockerfile does. The changes that a step made to the disk are
+/// a layer. The cache finds a layer by the text of its step and of all steps before, so an unchanged step does not
+/// run again.
+///
+/// ```no_run
+/// # async fn example() -> fleetbox::Result<()> {
+/// use fleetbox::{Image, Vm};
+///
+/// let web = Image::from("debian-12")
+///     .run("apt-get update && apt-get install -y nginx")
+///     .copy("site", "/var/www/html")
+///     .name("web-base")
+///     .build()
+///     .await?;
+/// let vm = Vm::builder("web").image(web.reference).warm(true).start().await?;
+/// # drop(vm);
+/// # Ok(())
+/// # }
+/// ```
+///
+/// The steps run one after another as root in a separate VM. A layer holds the disk only; processes that still run
+/// are not part of the image. The image does not contain the building VM's identity: each VM made from the image
+/// has its own name, machine-id, host key and address.
+///
+/// A VM made from the image has links to all the files it needs, so the image can be removed at any time. The
+/// VM's disk must not be smaller than the building VM's.
+#[derive(Debug, Clone)]
+#[must_use = "nothing happens until `build`"]
+pub struct Image {
+    /// The spec of the building VM, but for the size of its disk.
+    spec: VmSpec,
+    /// The disk's size, if the caller asked for one.
+    disk_gib: Option<u32>,
+    steps: Vec<DeriveStep>,
+    /// The environment of the steps that are added from now on.
+    env: Vec<(String, String)>,
+    /// Shell commands that change that environment, for values that only the guest can expand.
+    exports: String,
+    recipe: Option<recipe::RecipeLines>,
+    egress: Option<Egress>,
+    name: Option<String>,
+    backend: Option<Backend>,
+    progress: ProgressSink,
+}
+
+/// One step, with everything that decides its result.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum DeriveStep {
+    Run { line: String, env: Vec<(String, String)>, exports: String },
+    Copy { host: PathBuf, guest: String },
+}
+
+/// The number of characters of a step that messages show.
+const LABEL_CHARS: usize = 100;
+
+impl fmt::Display for DeriveStep {
+    /// Writes the step as a recipe file has it, on one line.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let text = match self {
+            DeriveStep::Run { line, .. } => format!("run {}", line.trim()),
+            DeriveStep::Copy { host, guest } => format!("copy {} {guest}", host.display()),
+        };
+        let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
+        match text.char_indices().nth(LABEL_CHARS) {
+            Some((end, _)) => write!(f, "{}…", &text[..end]),
+            None => f.write_str(&text),
+        }
+    }
+}
+
+impl Image {
+    /// Starts from an image: an alias, a URL, a path, or the name of a derived image.
+    pub fn from(reference: impl Into<String>) -> Self {
+        Self {
+            spec: VmSpec { image: reference.into(), ..VmSpec::default() },
+            disk_gib: None,
+            steps: Vec::new(),
+            env: Vec::new(),
+            exports: String::new(),
+            recipe: None,
+            egress: None,
+            name: None,
+            backend: None,
+            progress: ProgressSink::default(),
+        }
+    }
+
+    /// Reads a description from a file with one step on each line; `\` at a line's end continues it:
+    ///
+    /// ```text
+    /// # How the web servers of our tests are made
+    /// from debian-12
+    /// env DEBIAN_FRONTEND=noninteractive
+    /// run apt-get update && \
+    ///     apt-get install -y nginx
+    /// copy site /var/www/html
+    /// ```
+    ///
+    /// Paths of the host are relative to the file's directory. A path with spaces needs quotes. `env` takes several pairs
+    /// and expands variables, as in a Dockerfile.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidPath`] if the file cannot be read, [`ErrorKind::InvalidSpec`] with the line number if a
+    /// line cannot be understood.
+    pub fn from_file(path: impl AsRef<Path>) -> Result<Self> {
+        recipe::read(path.as_ref())
+    }
+
+    /// Adds a line of shell, run by `sh -e` as root in `/`. If it fails, the build fails, and the layers of the
+    /// steps before it are kept.
+    pub fn run(mut self, line: impl Into<String>) -> Self {
+        self.steps.push(DeriveStep::Run {
+            line: line.into(),
+            env: self.env.clone(),
+            exports: self.exports.clone(),
+        });
+        self
+    }
+
+    /// Adds a copy of a file or directory of the host, by the rules of
+    /// [`Vm::copy_to`](crate::Vm::copy_to), but as root and owned by root. The step runs again if a name,
+    /// mode or content in the directory has changed.
+    pub fn copy(mut self, host: impl Into<PathBuf>, guest: impl Into<String>) -> Self {
+        self.steps.push(DeriveStep::Copy { host: host.into(), guest: guest.into() });
+        self
+    }
+
+    /// Sets an environment variable for the lines of shell that follow. The variable is not part of the image.
+    pub fn env(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+        let (name, value) = (name.into(), value.into());
+        if !self.exports.is_empty() && is_variable(name.as_bytes()) {
+            self.exports.extend(["export ", &name, "=", &crate::ssh::shell_word(&value), "; "]);
+            return self;
+        }
+        self.env.retain(|(known, _)| *known != name);
+        self.env.push((name, value));
+        self
+    }
+
+    /// Gives the image a name, from which VMs and further images can be made. A derived image that had the name
+    /// before loses it. Without a name the image has a number only. A name has lowercase letters, digits, dots,
+    /// hyphens and underscores, and must not be the name of another kind of image.
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        self.name = Some(name.into());
+        self
+    }
+
+    /// Sets the architecture. Default: the host's.
+    pub fn arch(mut self, arch: Arch) -> Self {
+        self.spec.arch = arch;
+        self
+    }
+
+    /// Sets the number of virtual CPUs of the building VM. Default: 2.
+    pub fn cpus(mut self, cpus: u32) -> Self {
+        self.spec.cpus = cpus;
+        self
+    }
+
+    /// Sets the memory of the building VM in MiB. Default: 4096.
+    pub fn memory_mib(mut self, memory_mib: u32) -> Self {
+        self.spec.memory_mib = memory_mib;
+        self
+    }
+
+    /// Sets the disk size of the building VM in GiB. Default: the disk size of the derived image it starts from,
+    /// otherwise 20 or the size that the image needs. No VM made from the image can have a smaller disk.
+    pub fn disk_gib(mut self, disk_gib: u32) -> Self {
+        self.disk_gib = Some(disk_gib);
+        self
+    }
+
+    /// Sets what the building VM reaches, as [`VmBuilder::egress`](crate::VmBuilder::egress) does. Layers that are in the cache
+    /// are used, whatever policy they were made with.
+    pub fn egress(mut self, policy: Egress) -> Self {
+        self.egress = Some(policy);
+        self
+    }
+
+    /// Sets the backend of the building VM, as [`VmBuilder::backend`](crate::VmBuilder::backend) does.
+    pub fn backend(mut self, backend: Backend) -> Self {
+        self.backend = Some(backend);
+        self
+    }
+
+    /// Calls `f` with each event of the build. `f` runs on the runtime's threads and must return quickly.
+    pub fn on_progress(mut self, f: impl Fn(Progress) + Send + Sync + 'static) -> Self {
+        self.progress = ProgressSink::new(f);
+        self
+    }
+
+    /// Builds the layers that are not in the cache. Pass the result's [reference](ImageInfo::reference) to
+    /// [`VmBuilder::image`](crate::VmBuilder::image). If two processes build the same image at once, the second
+    /// waits for the first and uses its layers.
+    ///
+    /// If the future is dropped, the build stops, and the layers of the finished steps are kept.
+    ///
+    /// # Errors
+    /// Bad input is refused before any work ([`ErrorKind::InvalidSpec`], [`ErrorKind::InvalidPath`],
+    /// [`ErrorKind::InvalidName`], [`ErrorKind::Conflict`] for a name that another kind of image has). Then come
+    /// the errors of a start; [`ErrorKind::CommandFailed`] for a line that did not succeed, with its step and
+    /// the end of its [output](Error::output); [`ErrorKind::Copy`].
+    pub async fn build(self) -> Result<ImageInfo> {
+        build::build(self).await
+    }
+
+    /// The image's name in messages.
+    fn label(&self) -> String {
+        self.name.clone().unwrap_or_else(|| format!("from {}", self.spec.image))
+    }
+
+    /// Adds to an error where the step with that number is written. 0 is `from`.
+    fn at_step(&self, number: usize, error: Error) -> Error {
+        match self
+            .recipe
+            .as_ref()
+            .and_then(|recipe| Some((recipe.lines.get(number)?, recipe.path.display())))
+        {
+            Some((line, path)) => {
+                error.within(format!("cannot build line {line} of the image file {path}"))
+            }
+            None => error,
+        }
+    }
+
+    /// Refuses a wrong description before any work.
+    fn check(&self, paths: &Paths) -> Result<()> {
+        let bad =
+            |what: String, hint: &str| Err(Error::new(ErrorKind::InvalidSpec, what).hint(hint));
+        VmSpec { disk_gib: self.disk_gib.unwrap_or(1), ..self.spec.clone() }.check()?;
+        if let Some(name) = &self.name {
+            images::check_derived_name(paths, name)?;
+        }
+        self.egress.as_ref().map(crate::model::policy::CheckedEgress::try_from).transpose()?;
+        if self.steps.is_empty() {
+            return Err(self.at_step(
+                0,
+                Error::refused("the image has no step", "add one with `run` or `copy`"),
+            ));
+        }
+        for (step, number) in self.steps.iter().zip(1..) {
+            match step {
+                DeriveStep::Run { line, .. } if line.trim().is_empty() || line.contains('\0') => {
+                    let what = format!("step {number} of the image has no valid line of shell");
+                    return bad(what, "give a line of shell, such as `apt-get update`");
+                }
+                DeriveStep::Run { env, .. } => {
+                    let is_bad = |(name, value): &&(String, String)| {
+                        !is_variable(name.as_bytes()) || value.contains('\0')
+                    };
+                    if let Some((name, _)) = env.iter().find(is_bad) {
+                        let name = name.escape_debug();
+                        let what = format!("\"{name}\" cannot be an environment variable");
+                        return bad(what, "use letters, digits and underscores, no digit first");
+                    }
+                }
+                DeriveStep::Copy { guest, .. }
+                    if !guest.starts_with('/') || guest.contains('\0') =>
+                {
+                    let guest = guest.escape_debug();
+                    let what = format!(
+                        "the guest path {guest} in step {number} of the image is not absolute"
+                    );
+                    return Err(Error::new(ErrorKind::InvalidPath, what)
+                        .hint("write the path from the guest's root, such as /opt/data"));
+                }
+                DeriveStep::Copy { .. } => {}
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,201 @@
+//! Owns the recognition of problems in single lines of a console or journal. It must not read either.
+
+use std::sync::LazyLock;
+
+use regex_lite::Regex;
+
+use crate::base::words::words;
+use crate::model::upkeep;
+
+words! {
+    /// A problem of a machine. `Display` shows it in words.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    #[non_exhaustive]
+    pub enum Ailment {
+        /// The kernel panicked.
+        Panic = "panic" => "kernel panic",
+        /// The kernel accessed a bad address or ran a bad instruction.
+        Oops = "oops" => "kernel oops",
+        /// A check inside the kernel failed: `BUG` or `WARNING`.
+        Bug = "bug" => "a bug in the kernel",
+        /// A CPU was stuck in the kernel for too long.
+        SoftLockup = "soft-lockup" => "a processor locked up",
+        /// A task was blocked in the kernel for too long.
+        HungTask = "hung-task" => "a task hung in the kernel",
+        /// The kernel killed a process because memory ran out.
+        OomKill = "oom-kill" => "out of memory, a process was killed",
+        /// A process crashed.
+        Segfault = "segfault" => "a process crashed",
+        /// A unit failed.
+        FailedUnit = "failed-unit" => "a unit failed",
+        /// Units wait for one another in a cycle, so systemd left one out.
+        OrderingCycle = "ordering-cycle" => "an ordering cycle of units",
+        /// A disk failed to read or write.
+        IoError = "io-error" => "an I/O error",
+        /// A file system became read-only because of an error.
+        ReadOnly = "read-only" => "a file system went read-only",
+    }
+
+    /// The stable name of this kind, in kebab-case.
+    ///
+    /// ```
+    /// assert_eq!(fleetbox::Ailment::OomKill.as_str(), "oom-kill");
+    /// ```
+    pub fn as_str;
+}
+
+/// The texts that show a problem. A line must contain all parts of an entry, and the first entry that matches counts.
+/// The texts are from the kernel (`kernel/panic.c`, `kernel/watchdog.c`, `kernel/hung_task.c`, `mm/oom_kill.c`,
+/// `arch/*/mm/fault.c`, `block/blk-core.c`, `fs/ext4/super.c`, `fs/xfs`, `fs/btrfs`) and systemd (`src/core/unit.c`,
+/// `transaction.c`).
+const SIGNS: &[(Ailment, &[&str])] = &[
+    (Ailment::Panic, &["Kernel panic - not syncing"]),
+    (Ailment::SoftLockup, &["soft lockup - CPU#"]),
+    (Ailment::SoftLockup, &["detected stalls on CPUs"]),
+    (Ailment::SoftLockup, &["self-detected stall on CPU"]),
+    (Ailment::SoftLockup, &["hard LOCKUP on cpu"]),
+    (Ailment::Oops, &["BUG: unable to handle"]),
+    (Ailment::Oops, &["BUG: kernel NULL pointer dereference"]),
+    (Ailment::Oops, &["Unable to handle kernel"]),
+    (Ailment::Oops, &["Oops: "]),
+    (Ailment::Oops, &["general protection fault, "]),
+    (Ailment::Oops, &["Internal error: Oops"]),
+    (Ailment::Bug, &["kernel BUG at "]),
+    (Ailment::Bug, &["BUG: "]),
+    (Ailment::Bug, &["WARNING: CPU: ", " at "]),
+    // The form since Linux 6.19.
+    (Ailment::Bug, &["WARNING: ", " at ", ", CPU#"]),
+    (Ailment::HungTask, &["INFO: task ", " blocked for more than "]),
+    (Ailment::OomKill, &["Out of memory: Killed process"]),
+    (Ailment::OomKill, &["Memory cgroup out of memory: Killed process"]),
+    (Ailment::OomKill, &["A process of this unit has been killed by the OOM killer"]),
+    (Ailment::Segfault, &["segfault at ", " ip ", " sp "]),
+    (Ailment::Segfault, &["traps: ", " ip:", " sp:"]),
+    (Ailment::Segfault, &["unhandled signal 11"]),
+    (Ailment::OrderingCycle, &["Found ordering cycle on "]),
+    (Ailment::OrderingCycle, &[" deleted to break ordering cycle"]),
+    (Ailment::ReadOnly, &["Remounting filesystem read-only"]),
+    (Ailment::ReadOnly, &["forced readonly"]),
+    (Ailment::IoError, &["I/O error, dev "]),
+    (Ailment::IoError, &["Buffer I/O error on dev"]),
+    (Ailment::IoError, &["EXT4-fs error (device "]),
+    (Ailment::IoError, &["XFS (", "metadata I/O error"]),
+    (Ailment::IoError, &["BTRFS error (device "]),
+    (Ailment::FailedUnit, &[": Failed with result '"]),
+];
+
+/// The failure of a unit of the distribution's upkeep, which runs at times of its own and often needs the internet.
+static UPKEEP_FAILED: LazyLock<Regex> = LazyLock::new(|| {
+    Regex::new(&format!("^{}[.](service|timer): Failed with result '", upkeep::UNITS))
+        .expect("a test uses the pattern")
+});
+
+/// The extended regular expression by which `grep` selects the journal's lines in the guest.
+pub(super) fn selection() -> String {
+    let needles = SIGNS.iter().filter_map(|(_, parts)| parts.iter().max_by_key(|part| part.len()));
+    let pattern = |needle: &&str| {
+        let before = if needle.starts_with(is_of_word) { "(^|[^[:alnum:]_])" } else { "" };
+        format!("{before}{}", needle.replace('(', "[(]"))
+    };
+    needles.map(pattern).collect::<Vec<_>>().join("|")
+}
+
+/// The problem that the line shows, and the part of the line that is the same in the console and the journal.
+pub(super) fn sign(line: &str) -> Option<(Ailment, &str)> {
+    let (ailment, _) = SIGNS.iter().find(|(_, parts)| parts.iter().all(|part| has(line, part)))?;
+    let essence = essence(line);
+    (!UPKEEP_FAILED.is_match(essence)).then_some((*ailment, essence))
+}
+
+/// Whether the line has the text, and not as the end of a longer word: `DEBUG: ` is no `BUG: `.
+fn has(line: &str, text: &str) -> bool {
+    line.match_indices(text)
+        .any(|(at, _)| !(text.starts_with(is_of_word) && line[..at].ends_with(is_of_word)))
+}
+
+fn is_of_word(c: char) -> bool {
+    c.is_ascii_alphanumeric() || c == '_'
+}
+
+/// The line without the prefixes that a console or journal adds: times, `kernel:`, `systemd[1]:`.
+fn essence(line: &str) -> &str {
+    let mut rest = line.trim();
+    if let Some(inner) = rest.strip_prefix('[')
+        && let Some((time, after)) = inner.split_once(']')
+        && time.trim().bytes().all(|b| b.is_ascii_digit() || b == b'.')
+    {
+        rest = after.trim_start();
+    } else if let Some((time, after)) = rest.split_once(' ')
+        && time.contains('.')
+        && time.parse::<f64>().is_ok()
+    {
+        rest = after;
+    }
+    for tag in ["kernel: ", "systemd[1]: "] {
+        if let Some((before, after)) = rest.split_once(tag)
+            && before.len() < 40
+        {
+            rest = after;
+        }
+    }
+    rest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_are_told_by_what_they_say() {
+        for (line, ailment) in [
+            ("[  12.3] Kernel panic - not syncing: sysrq triggered crash", Ailment::Panic),
+            ("BUG: kernel NULL pointer dereference, address: 0000000000000000", Ailment::Oops),
+            ("[ 1.0] watchdog: BUG: soft lockup - CPU#1 stuck for 22s! [x:1]", Ailment::SoftLockup),
+            ("INFO: task dd:99 blocked for more than 120 seconds.", Ailment::HungTask),
+            ("Out of memory: Killed process 77 (stress) total-vm:1kB", Ailment::OomKill),
+            (
+                "crash[812]: segfault at 0 ip 0000 sp 0000 error 6 in crash[5000+1000]",
+                Ailment::Segfault,
+            ),
+            ("WARNING: CPU: 0 PID: 1 at kernel/x.c:1 y+0x1/0x2", Ailment::Bug),
+            ("[ 3.5] WARNING: fs/ext4/inode.c:4242 at ext4_x+0x1/0x2, CPU#0: cp/77", Ailment::Bug),
+            ("web.service: Failed with result 'exit-code'.", Ailment::FailedUnit),
+            ("my-logrotate.service: Failed with result 'exit-code'.", Ailment::FailedUnit),
+            ("DEBUG: then BUG: scheduling while atomic", Ailment::Bug),
+            ("EXT4-fs error (device vda1): bad", Ailment::IoError),
+            ("a.service: Found ordering cycle on b.service/start", Ailment::OrderingCycle),
+            ("I/O error, dev vda, sector 2048 op 0x1:(WRITE)", Ailment::IoError),
+            ("EXT4-fs (vda1): Remounting filesystem read-only", Ailment::ReadOnly),
+        ] {
+            assert_eq!(sign(line).map(|(ailment, _)| ailment), Some(ailment), "{line}");
+            assert!(Regex::new(&selection()).unwrap().is_match(line), "{line}");
+        }
+        for line in [
+            "EXT4-fs (vda1): mounted filesystem",
+            "Started web.service",
+            "debugging",
+            "[  3.1] cloud-init[412]: DEBUG: reading the seed",
+            "[ 9.0] systemd[1]: fwupd-refresh.service: Failed with result 'exit-code'.",
+            "apt-daily-upgrade.service: Failed with result 'exit-code'.",
+            "WARNING: the clock is unsynchronized at boot",
+        ] {
+            assert_eq!(sign(line), None, "{line}");
+        }
+    }
+
+    #[test]
+    fn console_and_journal_agree_on_the_same_line() {
+        let line = "EXT4-fs (vda1): Remounting filesystem read-only";
+        for whole in [
+            format!("[   12.345678] {line}\r"),
+            format!("1700000000.123 kernel: {line}"),
+            format!("[12345.000001] kernel: {line}"),
+        ] {
+            assert_eq!(sign(&whole).unwrap().1, line);
+        }
+        assert_eq!(
+            sign("[ 5.0] systemd[1]: x.service: Failed with result 'signal'.").unwrap().1,
+            "x.service: Failed with result 'signal'."
+        );
+    }
+}

@@ -1,0 +1,11 @@
+//! Owns what a caller holds: hosts, machines, clusters, snapshots and images. It reaches them through an engine only.
+
+pub mod blocking;
+pub(crate) mod capture;
+pub(crate) mod cluster;
+pub(crate) mod deprecated;
+pub(crate) mod derive;
+pub(crate) mod fault;
+pub(crate) mod health;
+pub(crate) mod vm;
+pub mod wait;

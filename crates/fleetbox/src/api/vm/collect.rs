@@ -1,0 +1,221 @@
+//! Owns bringing back files that programs have written in a guest, such as coverage profiles. It must not trust their
+//! names, sizes or number.
+
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, Mode, OFlags};
+
+use super::Vm;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::{env, timeouts};
+use crate::sys::{nofollow, random, user};
+
+const FILES_MAX: usize = 1000;
+const BYTES_MAX: u64 = 1 << 30;
+const NAMES_BYTES_MAX: u64 = 1 << 20;
+/// The beginning of a raw profile of a 64-bit program (LLVM's `InstrProfData.inc`).
+const PROFILE_MAGIC: &[u8] = b"\x81rforpl\xff";
+
+impl Vm {
+    /// Moves the coverage profiles (`*.profraw`) below an absolute path of the guest to where `cargo llvm-cov` merges them with
+    /// those of the host, and returns their paths. A program writes its profile when it exits: to its working directory,
+    /// unless it gets `LLVM_PROFILE_FILE`. This does nothing if that variable is not set here, so a test may always call it.
+    ///
+    /// # Errors
+    /// The errors of [`Vm::collect_files`]; [`ErrorKind::Copy`] also if a file is no profile.
+    ///
+    /// ```no_run
+    /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
+    /// vm.ssh("cd /var/tmp && /opt/tool --check").await?;
+    /// vm.collect_coverage("/var/tmp").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn collect_coverage(&self, guest: &str) -> Result<Vec<PathBuf>> {
+        let Some(pattern) = env::path(env::LLVM_PROFILE_FILE) else { return Ok(Vec::new()) };
+        // The tool that merges may look for the pattern's beginning.
+        let name = pattern.file_name().unwrap_or_default().to_string_lossy();
+        let beginning = name.split('%').next().unwrap_or_default();
+        let place = |name: &str, content: &[u8]| {
+            if !content.starts_with(PROFILE_MAGIC) {
+                return Err(unacceptable(format!("the guest's {name:?} is no coverage profile")));
+            }
+            Ok(format!("{beginning}guest-{}.profraw", random::hex::<8>()?))
+        };
+        let host = pattern.parent().unwrap_or(&pattern);
+        self.collect(guest, &[".profraw"], host, place).await.map_err(|e| self.mine(e))
+    }
+
+    /// Moves the regular files below an absolute path of the guest whose names have one of these endings to the same places below
+    /// `host`, and returns their paths. It replaces files there, and makes directories. Empty files, hidden directories and
+    /// other file systems are left out. A hostile guest can write nothing else.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Copy`] if the guest names another file or more than 1,000; [`ErrorKind::CommandFailed`] if it lacks the
+    /// directory or sends more than 1 GiB; [`ErrorKind::TimedOut`] after ten minutes. The files that came until then stay.
+    ///
+    /// ```no_run
+    /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
+    /// vm.collect_files("/srv/app", &[".junit.xml"], "target/reports").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn collect_files(
+        &self,
+        guest: &str,
+        endings: &[&str],
+        host: impl AsRef<Path>,
+    ) -> Result<Vec<PathBuf>> {
+        let host = host.as_ref();
+        let place = |name: &str, _: &[u8]| {
+            let mut dirs =
+                Path::new(name).ancestors().skip(1).filter(|dir| !dir.as_os_str().is_empty());
+            if dirs.any(|dir| host.join(dir).is_symlink()) {
+                return Err(unacceptable(format!(
+                    "the guest's {name:?} is behind a link of the host"
+                )));
+            }
+            Ok(name.to_owned())
+        };
+        self.collect(guest, endings, host, place).await.map_err(|e| self.mine(e))
+    }
+
+    /// Moves each file to the path below `host` that `place` gives for its checked name and its content.
+    async fn collect(
+        &self,
+        dir: &str,
+        endings: &[&str],
+        host: &Path,
+        place: impl Fn(&str, &[u8]) -> Result<String>,
+    ) -> Result<Vec<PathBuf>> {
+        let began = std::time::Instant::now();
+        let in_dir = |program: &str| {
+            let mut command = self.command(program);
+            command
+                .current_dir(dir)
+                .sudo()
+                .for_fleetbox()
+                .timeout(timeouts::COLLECT.saturating_sub(began.elapsed()));
+            command
+        };
+        let mut find = in_dir("find");
+        find.args(". -xdev -type d -name .?* -prune -o -type f -size +0 ( -false".split(' '));
+        for ending in endings {
+            find.args(["-o", "-name", &format!("*{ending}")]);
+        }
+        let found = find.args([")", "-print0"]).output_limit_bytes(NAMES_BYTES_MAX).run().await?;
+        let (names, mut left_bytes, mut written) =
+            (checked(&found.stdout, endings)?, BYTES_MAX, Vec::new());
+        for name in &names {
+            let content = in_dir("cat")
+                .arg(format!("./{name}"))
+                .output_limit_bytes(left_bytes)
+                .run()
+                .await?
+                .stdout;
+            left_bytes = left_bytes.saturating_sub(content.len() as u64);
+            let file = place(name, &content)?;
+            let path = host.join(&file);
+            user::as_invoking(|| write(host, file.as_ref(), &content))
+                .flatten()
+                .map_err(|e| Error::io("write", &path, e))?;
+            written.push(path);
+        }
+        if !names.is_empty() {
+            in_dir("xargs").args(["-0", "rm", "-f"]).stdin_bytes(found.stdout).run().await?;
+        }
+        Ok(written)
+    }
+}
+
+fn unacceptable(message: String) -> Error {
+    Error::new(ErrorKind::Copy, message).hint("name a directory that has only the program's files")
+}
+
+/// The relative paths in the output of `find -print0`.
+fn checked<'a>(found: &'a [u8], endings: &[&str]) -> Result<Vec<&'a str>> {
+    let plain = |name: &'a [u8]| {
+        let name = str::from_utf8(name).ok()?.strip_prefix("./")?;
+        let is_below = name.rsplit('/').skip(1).all(|dir| !dir.is_empty() && !dir.starts_with('.'));
+        let is_asked = endings.iter().any(|ending| name.ends_with(ending));
+        (is_below && is_asked && !name.contains(char::is_control)).then_some(name)
+    };
+    let names: Vec<_> = found.split(|byte| *byte == 0).filter(|name| !name.is_empty()).collect();
+    if names.len() > FILES_MAX {
+        return Err(unacceptable(format!("the guest has more than {FILES_MAX} such files")));
+    }
+    let odd = |name: &[u8]| {
+        unacceptable(format!(
+            "the guest names the file \"{:.200}\"",
+            name.escape_ascii().to_string()
+        ))
+    };
+    names.into_iter().map(|name| plain(name).ok_or_else(|| odd(name))).collect()
+}
+
+/// Replaces a file below `host` as a whole.
+fn write(host: &Path, file: &Path, content: &[u8]) -> io::Result<()> {
+    // The dot stands for an empty path.
+    let host = Path::new(".").join(host);
+    std::fs::DirBuilder::new().recursive(true).create(&host)?;
+    let (dir, name) = nofollow::parent_below(&host, file, true)?;
+    let unfinished = format!(".fleetbox-{}", random::hex::<8>().map_err(io::Error::other)?);
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+    let made = rustix::fs::openat(&dir, &unfinished, flags, Mode::from_raw_mode(0o666))?;
+    let written = std::fs::File::from(made).write_all(content);
+    written.and_then(|()| Ok(rustix::fs::renameat(&dir, &unfinished, &dir, name)?)).inspect_err(
+        |_| {
+            // The error that is returned tells more than this one would.
+            let _ = rustix::fs::unlinkat(&dir, &unfinished, AtFlags::empty());
+        },
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_link_that_a_guest_has_made_is_followed() {
+        let (host, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (host, secret) = (host.path(), outside.path().join("secret"));
+        std::fs::write(&secret, "mine").unwrap();
+        std::os::unix::fs::symlink(outside.path(), host.join("dir")).unwrap();
+        std::os::unix::fs::symlink(&secret, host.join("file")).unwrap();
+        for name in ["file", "dir/secret", "dir/new"] {
+            assert!(nofollow::append_below(host, name.as_ref()).is_err(), "{name}");
+        }
+        assert!(write(host, "dir/secret".as_ref(), b"theirs").is_err());
+        for name in ["file", "new/below/file"] {
+            write(host, name.as_ref(), b"a").unwrap();
+            nofollow::append_below(host, name.as_ref()).unwrap().write_all(b"b").unwrap();
+            assert_eq!(std::fs::read(host.join(name)).unwrap(), b"ab");
+        }
+        assert_eq!(std::fs::read(&secret).unwrap(), b"mine");
+        assert_eq!(std::fs::read_dir(outside.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn a_guest_names_only_files_that_were_asked_for() {
+        assert_eq!(
+            checked(b"./a.snap\0./b/.c.snap\0", &[".snap"]).unwrap(),
+            ["a.snap", "b/.c.snap"]
+        );
+        let many = "./a.snap\0".repeat(FILES_MAX + 1);
+        for hostile in [
+            "/a.snap",
+            ".//a.snap",
+            "./../a.snap",
+            "./.git/a.snap",
+            "./build.rs",
+            "./\x1b.snap",
+            &many,
+        ] {
+            assert_eq!(
+                checked(hostile.as_bytes(), &[".snap"]).unwrap_err().kind(),
+                ErrorKind::Copy
+            );
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! Owns [`Console`], a conversation with a guest's serial console. It reads the console's file, so a reader that stalls
+//! holds up neither the guest nor other readers. It must not print what the guest writes.
+
+use std::time::{Duration, Instant};
+
+use regex_lite::Regex;
+
+use super::{State, Vm};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::timeouts;
+use crate::base::untrusted::console::uncoloured;
+use crate::control::message::MemberAction;
+use crate::store::logs;
+
+/// The most bytes that are read or sent at once.
+const CHUNK_BYTES: usize = 16 << 10;
+/// The most bytes that are kept while a text is expected.
+const PENDING_BYTES_MAX: usize = 64 << 10;
+
+/// The serial console of a VM, from [`Vm::console`]. It works without SSH: in a boot loader, in an emergency shell, or while
+/// the network is down. Any number of them can be open; each reads everything.
+///
+/// ```no_run
+/// # async fn example() -> fleetbox::Result<()> {
+/// let vm = fleetbox::Vm::builder("web").console_login("secret").start().await?;
+/// let mut console = vm.console();
+/// console.write("\n").await?;
+/// console.expect("login: ").await?;
+/// console.write("fleetbox\n").await?;
+/// console.expect("Password: ").await?;
+/// console.write("secret\n").await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug)]
+#[must_use]
+pub struct Console {
+    vm: Vm,
+    offset: u64,
+    /// What was read from the file, and has not been returned yet.
+    pending: Vec<u8>,
+    timeout: Duration,
+}
+
+impl Vm {
+    /// Opens the guest's serial console. It reads what the guest writes from now on, until the VM ends.
+    pub fn console(&self) -> Console {
+        // A VM that never ran has no file.
+        let offset = self.console_path().metadata().map_or(0, |file| file.len());
+        Console { vm: self.clone(), offset, pending: Vec::new(), timeout: timeouts::CONSOLE_EXPECT }
+    }
+}
+
+impl Console {
+    /// Reads from the VM's last start on instead.
+    pub fn since_start(self) -> Self {
+        Self { offset: 0, pending: Vec::new(), ..self }
+    }
+
+    /// Sets how long each [`Console::expect`] waits. Default: two minutes.
+    pub fn timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    /// Sends the bytes as if they were typed. A guest may drop what comes before its prompt.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Unsupported`] if the backend lacks [`Capability::Console`](crate::Capability);
+    /// [`ErrorKind::NotRunning`]; [`ErrorKind::TimedOut`] if the guest has not read earlier input for a long time.
+    pub async fn write(&self, bytes: impl AsRef<[u8]>) -> Result<()> {
+        self.vm.able("write to a console", |can| can.console)?;
+        let mut chunks = bytes.as_ref().chunks(CHUNK_BYTES);
+        // Without any bytes the holder still tells whether the machine runs.
+        for chunk in [chunks.next().unwrap_or_default()].into_iter().chain(chunks) {
+            self.vm.act(MemberAction::TypeIn { bytes: chunk.to_vec() }).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits for the guest's next bytes; none means that the VM has ended. They may contain control characters: use
+    /// [`crate::harmless`] to show them. If the future is dropped early, nothing is lost.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Io`].
+    pub async fn read(&mut self) -> Result<Vec<u8>> {
+        if self.pending.is_empty() {
+            self.fill().await?;
+        }
+        Ok(std::mem::take(&mut self.pending))
+    }
+
+    /// Reads until the text matches the regular expression, and returns the text up to the end of the match: its last 64 KiB,
+    /// without colours. The next call goes on from there. Lines end with `\r\n`.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidSpec`] if the pattern is invalid; [`ErrorKind::TimedOut`] and [`ErrorKind::NotRunning`], which
+    /// show the end of the console.
+    pub async fn expect(&mut self, pattern: &str) -> Result<String> {
+        let regex = Regex::new(pattern).map_err(|e| {
+            Error::refused(
+                format!("cannot use the pattern {pattern:?}"),
+                "it is a regular expression",
+            )
+            .source(e)
+        })?;
+        let (kind, why) = match tokio::time::timeout(self.timeout, self.until(&regex)).await {
+            Ok(found) => match found? {
+                Some(text) => return Ok(text),
+                None => (ErrorKind::NotRunning, "before the machine ended".to_owned()),
+            },
+            Err(_) => (
+                ErrorKind::TimedOut,
+                format!("within {}", humantime::format_duration(self.timeout)),
+            ),
+        };
+        let error = Error::new(kind, format!("the console did not show {pattern:?} {why}"))
+            .detail(logs::tail(&self.vm.console_path()))
+            .hint("open the console before the guest writes the text, or use `since_start`");
+        Err(self.vm.mine(error))
+    }
+
+    async fn until(&mut self, regex: &Regex) -> Result<Option<String>> {
+        loop {
+            let mut text = uncoloured(&String::from_utf8_lossy(&self.pending)).into_owned();
+            if let Some(end) = regex.find(&text).map(|found| found.end()) {
+                self.pending = text.split_off(end).into_bytes();
+                return Ok(Some(text));
+            }
+            self.pending
+                .drain(..self.pending.len().saturating_sub(PENDING_BYTES_MAX - CHUNK_BYTES));
+            // A guest that writes without a pause must not keep the time limit from being seen.
+            tokio::task::yield_now().await;
+            if !self.fill().await? {
+                return Ok(None);
+            }
+        }
+    }
+
+    /// Waits until more bytes are pending. Returns false if the VM has ended and all were read.
+    async fn fill(&mut self) -> Result<bool> {
+        let path = self.vm.console_path();
+        let (mut backoff, mut asked, mut runs) = (timeouts::CONSOLE_POLL, Instant::now(), true);
+        loop {
+            let read = logs::from(&path, &mut self.offset, CHUNK_BYTES as u64);
+            let bytes = read.map_err(|e| self.vm.mine(Error::io("read", &path, e)))?;
+            if !bytes.is_empty() || !runs {
+                self.pending.extend_from_slice(&bytes);
+                return Ok(!bytes.is_empty());
+            }
+            if asked.elapsed() > timeouts::CONSOLE_ALIVE {
+                (runs, asked) = (self.vm.state().await? != State::Stopped, Instant::now());
+            }
+            backoff.pause().await;
+        }
+    }
+}

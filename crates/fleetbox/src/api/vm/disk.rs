@@ -1,0 +1,240 @@
+//! Owns faults of a [`Vm`]'s disk: [`VmDisk`], which describes a slow or failing disk, and filling the disk. It must not
+//! know how a backend impairs a disk.
+
+use super::Vm;
+use crate::api::fault::FaultGuard;
+use crate::base::error::{Error, Result};
+use crate::model::disk::ROOT;
+use crate::model::fault::{FaultFilter, FaultKind};
+use crate::model::impairment::DiskImpairment;
+
+/// The file in the guest that [`Vm::fill_disk`] makes.
+const FILL: &str = "/.fleetbox-fill";
+/// The most MiB that are written, rather than reserved, when the disk is filled completely.
+const WRITTEN_MIB: u32 = 32;
+/// No disk serves more requests, and QEMU's own limit is not much higher.
+const IOPS_MAX: u64 = 10_000_000;
+const KIB_PER_S_MAX: u64 = 1 << 30;
+
+/// One disk of a VM, from [`Vm::disk`]. Its methods describe a slow or failing disk, which [`VmDisk::apply`] puts into
+/// effect.
+///
+/// A guest caches: it does not read the same data from the disk twice, and its writes reach the disk later, or at a
+/// `sync`. A file system that meets errors may give up until the next boot; Debian's ext4 becomes read-only.
+///
+/// ```no_run
+/// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
+/// let slow = vm.disk("root").iops(20).kib_per_s(1024).apply().await?;
+/// vm.ssh("sync").await?; // … takes its time …
+/// slow.heal().await?;
+///
+/// let failing = vm.disk("root").write_errors().apply().await?;
+/// vm.ssh("echo lost > file && sync file").await.unwrap_err();
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug, Clone)]
+#[must_use = "nothing happens until it is applied"]
+pub struct VmDisk {
+    vm: Vm,
+    name: String,
+    controller: Option<usize>,
+    impairment: DiskImpairment,
+}
+
+impl VmDisk {
+    /// The disk's path in the guest, which is the same at each boot: a link in `/dev/disk/by-id`, or `/dev/vda` for the
+    /// root disk.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the VM has no disk of this name.
+    pub fn path(&self) -> Result<String> {
+        if self.name == ROOT {
+            return Ok("/dev/vda".to_owned());
+        }
+        Ok(self.vm.placed_disk(&self.name)?.disk.guest_path())
+    }
+
+    /// Impairs only one controller of a [multipath](crate::Disk::multipath) disk: 0 or 1. Default: both.
+    pub fn controller(mut self, number: usize) -> Self {
+        self.controller = Some(number);
+        self
+    }
+
+    /// Limits the disk to this many requests a second, except for short bursts. Default: no limit.
+    pub fn iops(mut self, iops: u64) -> Self {
+        self.impairment.iops = Some(iops);
+        self
+    }
+
+    /// Limits reads and writes together to this many KiB a second, except for short bursts. Default: no limit.
+    pub fn kib_per_s(mut self, kib_per_s: u64) -> Self {
+        self.impairment.kib_per_s = Some(kib_per_s);
+        self
+    }
+
+    /// Makes every read fail with an input/output error. Default: no read fails.
+    pub fn read_errors(mut self) -> Self {
+        self.impairment.read_errors = true;
+        self
+    }
+
+    /// Makes every write fail with an input/output error. Default: no write fails.
+    pub fn write_errors(mut self) -> Self {
+        self.impairment.write_errors = true;
+        self
+    }
+
+    /// Impairs the disk until the returned guard is healed or dropped. Several impairments of a disk add up: the lowest
+    /// limit counts, and reads or writes fail if any of the impairments makes them fail.
+    ///
+    /// # Errors
+    /// Before any work: [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if no impairment was set or a limit is out of range;
+    /// [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported) if the backend lacks [`Capabilities::disk_faults`](crate::Capabilities);
+    /// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the VM has no disk of this name;
+    /// [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning).
+    pub async fn apply(self) -> Result<FaultGuard> {
+        let Self { vm, name, controller, impairment } = self;
+        check(&impairment).map_err(|e| vm.mine(e))?;
+        vm.able("impair a disk", |can| can.disk_faults)?;
+        let name = (name != ROOT).then_some(name);
+        let placed = name.as_deref().map(|name| vm.placed_disk(name)).transpose()?;
+        let controllers = placed.map_or(1, |placed| placed.disk.controllers());
+        if let Some(number) = controller.filter(|number| *number >= controllers) {
+            let message = format!("the disk has no controller {number}");
+            return Err(
+                vm.mine(Error::refused(message, "a multipath disk has the controllers 0 and 1"))
+            );
+        }
+        let fault =
+            FaultKind::Disk { vm: vm.name().to_owned(), disk: impairment, name, controller };
+        FaultGuard::cause(vm.inner.client.clone(), fault, None).await.map_err(|e| vm.mine(e))
+    }
+}
+
+impl Vm {
+    /// The VM's disk with that name: `root`, or that of a [further disk](crate::Disk).
+    pub fn disk(&self, name: &str) -> VmDisk {
+        VmDisk {
+            vm: self.clone(),
+            name: name.to_owned(),
+            controller: None,
+            impairment: DiskImpairment::default(),
+        }
+    }
+
+    /// Heals all faults of disks that [`Vm::disk`] caused in any process, [kept](FaultGuard::keep) ones included,
+    /// and frees the space that [`Vm::fill_disk`] took. Does nothing if there is no fault.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning); [`ErrorKind::CommandFailed`](crate::ErrorKind::CommandFailed) if the guest cannot remove the file that fills the disk,
+    /// for example because its file system became read-only.
+    pub async fn heal_disk(&self) -> Result<()> {
+        let vm = self.inner.record.name.clone();
+        let healed = self.inner.client.heal(FaultFilter::Disk { vm }).await;
+        healed.map_err(|e| self.mine(e))?;
+        if !self.is_able(|can| can.disk_fill) {
+            return Ok(());
+        }
+        self.command("rm").args(["-f", FILL]).sudo().run().await.map(drop)
+    }
+
+    /// Fills the guest's root file system until `left_mib` MiB are free for ordinary users, so that larger writes fail
+    /// with "no space left". With 0 nothing is free, not even for root, and hardly anything works in the guest.
+    /// `left_mib` counts against the whole free space, whatever an earlier call took. The disk stays full until
+    /// [`Vm::heal_disk`], even across reboots.
+    ///
+    /// The space is taken by the file `/.fleetbox-fill`, which root makes in the guest. Nearly all of it is reserved
+    /// and not written.
+    ///
+    /// If the future is dropped early, the disk may be partly filled.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported) before any work if the backend lacks
+    /// [`Capabilities::disk_fill`](crate::Capabilities); [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning); [`ErrorKind::CommandFailed`](crate::ErrorKind::CommandFailed) if the
+    /// guest cannot do it.
+    ///
+    /// ```no_run
+    /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
+    /// vm.fill_disk(0).await?;
+    /// let error = vm.ssh("head -c 1M /dev/zero > more").await.unwrap_err();
+    /// assert!(error.report().contains("No space left"));
+    /// vm.heal_disk().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn fill_disk(&self, left_mib: u32) -> Result<()> {
+        self.able("fill a disk", |can| can.disk_fill)?;
+        // `%f` counts all free blocks, `%a` those for ordinary users (statfs(2)). The last blocks of all are written: a
+        // file system refuses to reserve some of them (ext4: 16 MiB, its `s_resv_clusters`).
+        let (count, written_mib) = if left_mib == 0 { ("%f", WRITTEN_MIB) } else { ("%a", 0) };
+        // The space of a removed file becomes free when the removal is synced.
+        let line = format!(
+            "rm -f {FILL}; sync -f /; set -- $(stat -f -c '{count} %S' /); umask 077
+             take=$(($1 * $2 - ({left_mib} + {written_mib}) * 1048576))
+             [ $take -le 0 ] || fallocate -l $take {FILL} || exit 1
+             [ {left_mib} -gt 0 ] ||
+             dd if=/dev/zero of={FILL} bs=64k oflag=append conv=notrunc status=none 2>/dev/null
+             sync -f /; set -- $(stat -f -c '{count} %S' /); left=$(($1 * $2 / 1048576))
+             [ $left -le $(({left_mib} + 16)) ] || {{ echo \"$left MiB are left\" >&2; exit 1; }}"
+        );
+        self.command("sh").args(["-c", &line]).sudo().run().await.map(drop)
+    }
+}
+
+fn check(impairment: &DiskImpairment) -> Result<()> {
+    if *impairment == DiskImpairment::default() {
+        return Err(Error::refused(
+            "no impairment of the disk is set",
+            "limit requests or KiB a second, or make reads or writes fail",
+        ));
+    }
+    for (what, limit, max) in
+        [("requests", impairment.iops, IOPS_MAX), ("KiB", impairment.kib_per_s, KIB_PER_S_MAX)]
+    {
+        if limit.is_some_and(|limit| !(1..=max).contains(&limit)) {
+            return Err(Error::refused(
+                format!(
+                    "a disk cannot have a limit of {} {what} a second",
+                    limit.unwrap_or_default()
+                ),
+                "use 1 or more; to stop the disk, make reads and writes fail",
+            ));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::error::ErrorKind;
+
+    #[test]
+    fn what_no_disk_can_be_is_refused() {
+        let good = DiskImpairment { iops: Some(1), ..DiskImpairment::default() };
+        assert!(check(&good).is_ok());
+        for bad in [
+            DiskImpairment::default(),
+            DiskImpairment { iops: Some(0), ..good },
+            DiskImpairment { kib_per_s: Some(u64::MAX), ..good },
+        ] {
+            let error = check(&bad).unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::InvalidSpec, "{bad:?}");
+            assert!(error.hint_text().is_some());
+        }
+    }
+
+    #[test]
+    fn it_is_the_same_after_the_wire_and_said_as_it_is_typed() {
+        let all = DiskImpairment {
+            iops: Some(20),
+            kib_per_s: Some(512),
+            read_errors: true,
+            write_errors: true,
+        };
+        let wire = serde_json::to_string(&all).unwrap();
+        assert_eq!(serde_json::from_str::<DiskImpairment>(&wire).unwrap(), all);
+        assert_eq!(all.to_string(), "--iops 20 --kib-per-s 512 --read-errors --write-errors");
+    }
+}

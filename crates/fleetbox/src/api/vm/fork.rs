@@ -1,0 +1,41 @@
+//! Owns [`Snapshot::fork`], which describes a VM that is made from a snapshot. It must not restore the machine: its
+//! start does.
+
+use crate::api::vm::builder::VmBuilder;
+use crate::base::error::{Error, Result};
+use crate::engine::launch::{Forking, Origin};
+use crate::engine::snapshot::Snapshot;
+use crate::model::spec::Name;
+use crate::store::record::SnapshotOf;
+
+impl Snapshot {
+    /// Describes a new VM that is restored from the snapshot's only machine when it is started. It has the CPUs, memory
+    /// and disk size of that machine; its start fails with [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if other sizes are set.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the snapshot has several machines: use [`Snapshot::fork_cluster`] for those.
+    pub fn fork(&self, vm: impl Into<String>) -> Result<VmBuilder> {
+        let [member] = self.record().members.as_slice() else {
+            let members = self.members().join(", ");
+            return Err(Error::refused(
+                format!("the snapshot {} has more than one machine: {members}", self.name()),
+                "fork it as a cluster",
+            ));
+        };
+        let origin = self.origin(&member.record.name)?;
+        Ok(VmBuilder::new(vm.into()).restored(&member.record.spec, origin))
+    }
+
+    /// The origin for a fork of the snapshot's machine `vm`.
+    pub(crate) fn origin(&self, vm: &Name) -> Result<Origin> {
+        if self.is_golden() {
+            return Err(Error::refused(
+                format!("{} is a golden machine, which cannot be forked", self.name()),
+                "warm starts use golden machines automatically",
+            ));
+        }
+        let snapshot = Name::new(self.name())?;
+        let forking = if self.may_boot { Forking::RestoreOrBoot } else { Forking::Restore };
+        Ok(Origin::Snapshot(SnapshotOf { snapshot, vm: vm.clone() }, forking))
+    }
+}

@@ -1,0 +1,449 @@
+//! Owns [`Vm`], the handle to one machine. Its methods are spread over the files in `vm/`. It must not do the work
+//! itself: every method calls the module that does.
+
+pub(crate) mod boot_units;
+pub(crate) mod builder;
+mod boot_report;
+mod clock;
+mod collect;
+mod console;
+mod disk;
+mod disk_change;
+mod dump;
+mod evidence;
+mod fork;
+pub(crate) mod info;
+pub(crate) mod listing;
+mod network;
+mod power;
+pub(crate) mod snapshot;
+
+use std::ffi::OsStr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::AsFd;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+
+use tokio::net::TcpStream;
+
+use self::builder::VmBuilder;
+pub(crate) use self::clock::{BEFORE_JUMP, JUMP_MS_MAX};
+pub use self::console::Console;
+pub use self::disk::VmDisk;
+use self::info::{State, VmInfo};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::mutex::unpoisoned;
+use crate::base::progress::ProgressSink;
+use crate::base::timings::Timings;
+use crate::control::client::Client;
+use crate::engine::held::WatchedHold;
+use crate::engine::launch::{self, Launched};
+use crate::engine::session::{dial, session_of_found};
+use crate::model::spec::Name;
+use crate::ssh::copy::{self, GuestUser};
+use crate::ssh::keys::{self, KeyKind};
+use crate::ssh::{self, Command, CopyLimits, CopyReport, Session};
+use crate::store::paths::{ClusterPaths, MemberPaths, Paths};
+use crate::store::place::{self, FoundVm};
+use crate::store::record::VmRecord;
+
+/// The most that [`Vm::console_log`] returns, in bytes. The holder frees the beginning of a larger console.
+const CONSOLE_BYTES_MAX: u64 = 64 * 1024 * 1024;
+
+/// A Linux machine with a real kernel, systemd and sshd. A test runs commands in it, copies files, opens connections
+/// and breaks it.
+///
+/// A handle is cheap to clone. A VM started by a library call is *bound*: it ends when the last handle to it in any
+/// process is gone, because the handle was dropped or its process died, even by `kill -9`. Its disk stays for the next
+/// start unless the VM is [ephemeral](VmBuilder::ephemeral). A [detached](VmBuilder::detached) VM runs until it is
+/// stopped.
+///
+/// The future of any `async` call may be dropped at any time. A command that it runs in the guest then ends, too.
+///
+/// ```no_run
+/// # async fn example() -> fleetbox::Result<()> {
+/// use fleetbox::Vm;
+///
+/// let vm = Vm::builder("web").memory_mib(1024).start().await?;
+/// println!("{}", vm.ssh("uname -a").await?);
+/// vm.command("systemctl").args(["restart", "nginx"]).sudo().run().await?;
+/// vm.copy_from("/var/log", "logs").await?;
+/// vm.destroy().await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct Vm {
+    inner: Arc<VmInner>,
+}
+
+struct VmInner {
+    record: VmRecord,
+    cluster: ClusterPaths,
+    client: Client,
+    session: Session,
+    held: Mutex<Option<WatchedHold>>,
+    timings: Timings,
+    /// Whether the machine is to outlive this handle if the handle starts it again.
+    detached: bool,
+    /// The receiver of the events of later boots.
+    progress: Mutex<ProgressSink>,
+}
+
+impl Vm {
+    /// Describes a VM to start. Nothing happens until [`VmBuilder::start`].
+    pub fn builder(name: impl Into<String>) -> VmBuilder {
+        VmBuilder::new(name.into())
+    }
+
+    /// Starts the VM with this name and default options. A missing VM is created, a stopped one is booted, and a
+    /// running one is joined.
+    ///
+    /// # Errors
+    /// The errors of [`VmBuilder::start`].
+    pub async fn start(name: impl Into<String>) -> Result<Self> {
+        Self::builder(name).start().await
+    }
+
+    /// Returns a handle to an existing VM, running or not. The handle does not keep the VM running: it may end at any
+    /// time.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if there is no such VM; the hint has the nearest names.
+    pub fn find(name: &str) -> Result<Self> {
+        let name = Name::new(name)?;
+        let paths = Paths::from_env()?;
+        match place::find(&paths, &name)? {
+            Some(FoundVm { cluster, record }) => Self::placed(&paths, cluster, record),
+            None => Err(place::not_found(&paths, &name)),
+        }
+    }
+
+    /// A handle to the VM of this record. It does not keep the VM running.
+    pub(crate) fn placed(paths: &Paths, cluster: ClusterPaths, record: VmRecord) -> Result<Self> {
+        let client = Client::new(cluster.socket());
+        let session = session_of_found(paths, &record, &client)?;
+        let (held, timings, detached) = (Mutex::new(None), Timings::start(), true);
+        let progress = Mutex::default();
+        let inner = VmInner { record, cluster, client, session, held, timings, detached, progress };
+        Ok(Self { inner: Arc::new(inner) })
+    }
+
+    pub(crate) fn launched(launched: Launched) -> Result<Self> {
+        let Launched { record, cluster, client, session, hold, timings, detached } = launched;
+        let held = Mutex::new(Some(WatchedHold::new(hold, record.name.clone(), &session)?));
+        let progress = Mutex::default();
+        let inner = VmInner { record, cluster, client, session, held, timings, detached, progress };
+        Ok(Self { inner: Arc::new(inner) })
+    }
+
+    /// The VM's name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        self.inner.record.name.as_str()
+    }
+
+    /// The VM's label in its test, such as `db`. Errors and reports show the label, the guest has it as its host name, and
+    /// the other members reach the VM by it. Outside of a test it is the VM's [name](Vm::name), which is unique on this host.
+    #[must_use]
+    pub fn label(&self) -> &str {
+        self.inner.record.label().as_str()
+    }
+
+    /// Whether both are clones of one handle.
+    pub(crate) fn is_clone_of(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.inner, &other.inner)
+    }
+
+    /// The VM's address in its cluster's network. The host has no route to it: use
+    /// [`Vm::connect`] or [`Vm::forward`], or as root [`Vm::host_address`].
+    #[must_use]
+    pub fn address(&self) -> IpAddr {
+        IpAddr::V4(self.inner.record.address)
+    }
+
+    /// The VM's address on a further network of its cluster, which [`VmBuilder::nic`] put it on.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotFound`] if the VM has no address on a network with that name.
+    ///
+    /// ```no_run
+    /// # async fn example() -> fleetbox::Result<()> {
+    /// use fleetbox::Cluster;
+    ///
+    /// let pair = Cluster::builder("pair").size(2).nic("back").start().await?;
+    /// let there = pair.vm("pair-2")?.address_on("back")?;
+    /// pair.vm("pair-1")?.ssh(&format!("ping -c 1 {there}")).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn address_on(&self, network: &str) -> Result<IpAddr> {
+        let nics = self.inner.record.nics();
+        let there = nics.iter().filter(|nic| nic.network == network).find_map(|nic| nic.address);
+        there.map(IpAddr::V4).ok_or_else(|| {
+            let known: Vec<&str> = nics.iter().map(|nic| nic.network.as_str()).collect();
+            let hint = match crate::base::text::nearest(network, known.iter().copied()) {
+                Some(nearest) => format!("did you mean {nearest}?"),
+                None => format!("its further networks: {}", known.join(", ")),
+            };
+            let message = format!("no address on a network \"{}\"", network.escape_debug());
+            self.mine(Error::new(ErrorKind::NotFound, message).hint(hint))
+        })
+    }
+
+    /// The VM's fixed properties and its current state.
+    ///
+    /// # Errors
+    /// If the holder does not answer.
+    pub async fn info(&self) -> Result<VmInfo> {
+        let status = self.inner.client.find().await.map_err(|e| self.mine(e))?;
+        Ok(info::info(&self.current_record()?, status.as_ref()))
+    }
+
+    /// The VM's current state.
+    ///
+    /// # Errors
+    /// If the holder does not answer.
+    pub async fn state(&self) -> Result<State> {
+        self.info().await.map(|info| info.state)
+    }
+
+    /// The duration of each stage of the start that returned this handle.
+    #[must_use]
+    pub fn timings(&self) -> &Timings {
+        &self.inner.timings
+    }
+
+    /// Runs a line of shell in the guest and returns its standard output, without white space at the end. Bytes that
+    /// are not UTF-8 are replaced.
+    ///
+    /// # Errors
+    /// [`ErrorKind::CommandFailed`](crate::ErrorKind::CommandFailed) with the [output](Error::output) if the command
+    /// fails.
+    pub async fn ssh(&self, command: &str) -> Result<String> {
+        ssh::ssh(&self.inner.session, command).await.map_err(|e| self.mine(e))
+    }
+
+    /// Describes a program to run in the guest, in the manner of [`std::process::Command`].
+    #[must_use]
+    pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
+        Command::new(self.inner.session.clone(), program)
+    }
+
+    /// Describes a line of shell to run in the guest, with all options of [`Command`].
+    #[must_use]
+    pub fn shell(&self, line: impl AsRef<OsStr>) -> Command {
+        Command::shell(self.inner.session.clone(), line)
+    }
+
+    /// Copies a file or directory from the host into the guest. If `guest` is an existing directory, the copy is placed
+    /// in it under its own name. Otherwise `guest` is the name of the copy, and its parent directory must exist. Modes
+    /// and times are kept, owners are not.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidPath`](crate::ErrorKind::InvalidPath) before any work if `guest` is relative or `host` is
+    /// missing; [`ErrorKind::Copy`](crate::ErrorKind::Copy) if the guest refuses the copy.
+    pub async fn copy_to(&self, host: impl AsRef<Path>, guest: &str) -> Result<()> {
+        copy::copy_to(&self.inner.session, host.as_ref(), guest, GuestUser::Own)
+            .await
+            .map_err(|e| self.mine(e))
+    }
+
+    /// Copies a file or directory from the guest to the host by the same rules as [`Vm::copy_to`], within the default
+    /// [`CopyLimits`]. A hostile guest cannot write outside the destination, whatever earlier copies left there:
+    /// symbolic links that lead out of it are left out and listed in the report. Modes are subject to the umask and
+    /// lose their setuid, setgid and sticky bits.
+    ///
+    /// # Errors
+    /// The errors of [`Vm::copy_to`], and [`ErrorKind::Copy`](crate::ErrorKind::Copy) if the guest sends more than the
+    /// limits allow. The part of a directory that was copied until then stays.
+    pub async fn copy_from(&self, guest: &str, host: impl AsRef<Path>) -> Result<CopyReport> {
+        self.copy_from_within(guest, host, CopyLimits::default()).await
+    }
+
+    /// [`Vm::copy_from`] with limits of the caller's choice.
+    ///
+    /// ```no_run
+    /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
+    /// let limits = fleetbox::CopyLimits::default().bytes(1 << 30);
+    /// let report = vm.copy_from_within("/etc", "etc", limits).await?;
+    /// for link in &report.left_out {
+    ///     println!("{} -> {} was left out", link.path, link.target);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// The errors of [`Vm::copy_from`], and [`ErrorKind::TimedOut`](crate::ErrorKind::TimedOut) after the time in
+    /// `limits`.
+    pub async fn copy_from_within(
+        &self,
+        guest: &str,
+        host: impl AsRef<Path>,
+        limits: CopyLimits,
+    ) -> Result<CopyReport> {
+        copy::copy_from(&self.inner.session, guest, host.as_ref(), limits)
+            .await
+            .map_err(|e| self.mine(e))
+    }
+
+    /// Connects to a TCP port of the guest. This needs no route: the holder opens the connection inside the cluster's
+    /// network and passes it to this process.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Connect`](crate::ErrorKind::Connect) if nothing listens on the port;
+    /// [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning).
+    pub async fn connect(&self, port: u16) -> Result<TcpStream> {
+        let row = self.inner.session.note(&format!("connect to port {port}"));
+        let connected = self.dial(port).await;
+        if let Some(row) = row {
+            row.finish(connected.as_ref().err().map(Error::report));
+        }
+        connected
+    }
+
+    /// [`Vm::connect`] without a row in a test's report.
+    pub(crate) async fn dial(&self, port: u16) -> Result<TcpStream> {
+        dial(&self.inner.client, &self.inner.record.name, port).await.map_err(|e| self.mine(e))
+    }
+
+    /// Forwards a loopback address of the host to a TCP port of the guest, and returns that address. It works until the
+    /// VM ends. Further calls for the same port return the same address.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning).
+    pub async fn forward(&self, port: u16) -> Result<SocketAddr> {
+        self.forward_at(port, (Ipv4Addr::LOCALHOST, 0).into()).await
+    }
+
+    /// [`Vm::forward`] from a loopback address of the caller's choice. Port 0 selects a free port.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the port is taken;
+    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the address is not a loopback address.
+    pub async fn forward_at(&self, port: u16, listen: SocketAddr) -> Result<SocketAddr> {
+        let name = &self.inner.record.name;
+        self.inner.client.forward(name, port, listen, false).await.map_err(|e| self.mine(e))
+    }
+
+    /// The bytes that the guest wrote to its serial console since its last start, at most the last 64 MiB. If the guest
+    /// wrote more, all but the last 16 MiB may be zeros. The bytes may contain control characters: use
+    /// [`crate::harmless`] to show them.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Io`](crate::ErrorKind::Io). A VM that never ran has an empty console, which is no error.
+    pub async fn console_log(&self) -> Result<Vec<u8>> {
+        let path = self.member().console();
+        let read = tokio::task::spawn_blocking({
+            let path = path.clone();
+            move || crate::store::logs::end(&path, CONSOLE_BYTES_MAX)
+        });
+        let read = read.await.unwrap_or_else(|e| Err(std::io::Error::other(e)));
+        read.map_err(|e| self.mine(Error::io("read", &path, e)))
+    }
+
+    /// The file that [`Vm::console_log`] reads, for programs that follow it. If the console grows beyond 64 MiB, the disk
+    /// space of its beginning is freed, and that part reads as zeros.
+    #[must_use]
+    pub fn console_path(&self) -> std::path::PathBuf {
+        self.member().console()
+    }
+
+    /// The configuration of this VM for the OpenSSH client: an entry for `ssh -F` or `~/.ssh/config`, with the pinned
+    /// host key. `fleetbox` is the path of the `fleetbox` command, through which OpenSSH connects.
+    ///
+    /// # Errors
+    /// If the installation's key cannot be read.
+    pub fn ssh_config(&self, fleetbox: &Path) -> Result<String> {
+        let paths = Paths::from_env()?;
+        // Other programs read the key's file.
+        keys::installation_key(&paths, KeyKind::of(&self.inner.record.host_key))?;
+        Ok(info::ssh_config(&self.inner.record, &self.member(), &paths, fleetbox))
+    }
+
+    /// Ends the VM at once and deletes it with its disk. Does nothing if the VM does not exist any more.
+    ///
+    /// # Errors
+    /// If its files cannot be removed.
+    pub async fn destroy(&self) -> Result<()> {
+        self.inner.session.close();
+        let name = &self.inner.record.name;
+        launch::destroy(&self.inner.cluster, &self.inner.client, name)
+            .await
+            .map_err(|e| self.mine(e))
+    }
+
+    /// The VM's index among the members of its cluster, which determines its address.
+    pub(crate) fn index(&self) -> usize {
+        self.inner.record.index
+    }
+
+    pub(crate) fn member(&self) -> MemberPaths {
+        self.inner.cluster.member(&self.inner.record.name)
+    }
+
+    pub(crate) fn mine(&self, error: Error) -> Error {
+        error.labelled(self.name(), self.label())
+    }
+
+    /// Gives up this handle's hold on the VM. A bound VM ends if no other handle holds it; a detached VM keeps running.
+    /// Dropping the handle does the same, but this call returns only when the holder has noticed it.
+    pub async fn release(self) {
+        if let Some(held) = self.take_hold() {
+            held.let_go().await;
+        }
+    }
+
+    /// Takes the hold away from this handle and all its clones.
+    pub(crate) fn take_hold(&self) -> Option<WatchedHold> {
+        self.inner.session.close();
+        unpoisoned(&self.inner.held).take()
+    }
+}
+
+/// The VM's name, so that a [`Cluster`](crate::Cluster)'s faults take a VM in the place of a name.
+impl AsRef<str> for Vm {
+    fn as_ref(&self) -> &str {
+        self.name()
+    }
+}
+
+/// The VM's [label](Vm::label), which is the same in each run of a test. So a [`FaultPlan`](crate::FaultPlan) takes
+/// `members(&nodes)`, and its text can be replayed.
+impl From<&Vm> for String {
+    fn from(vm: &Vm) -> Self {
+        vm.label().to_owned()
+    }
+}
+
+/// The VM's [label](Vm::label).
+impl From<Vm> for String {
+    fn from(vm: Vm) -> Self {
+        (&vm).into()
+    }
+}
+
+impl std::fmt::Debug for Vm {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Vm").field("name", &self.name()).field("address", &self.address()).finish()
+    }
+}
+
+/// Sends a connection over a unix socket to the process at its other end. The OpenSSH client expects this of a
+/// `ProxyCommand` with `ProxyUseFdpass yes` (`ssh_config(5)`).
+///
+/// # Errors
+/// If `socket` is not a unix socket, or its other end is closed.
+///
+/// ```no_run
+/// # async fn example(vm: fleetbox::Vm) -> Result<(), Box<dyn std::error::Error>> {
+/// let connection = vm.connect(22).await?;
+/// fleetbox::pass_connection(std::io::stdout(), &connection)?;
+/// # Ok(())
+/// # }
+/// ```
+pub fn pass_connection(socket: impl AsFd, connection: &TcpStream) -> std::io::Result<()> {
+    // A file descriptor can only be sent together with at least one byte of data (unix(7)).
+    crate::sys::fd::send(socket.as_fd(), &[0], Some(connection.as_fd())).map(|_| ())
+}

@@ -1,0 +1,165 @@
+//! Owns the conditions that are checked inside the guest: units, files, commands, the journal and the end of the boot.
+//! It must not change anything in the guest.
+//!
+//! A check is a script that repeats itself in the guest. It ends when it has an answer, or after a few seconds with
+//! what it saw last. So one SSH channel serves many checks.
+
+use regex_lite::Regex;
+
+use super::outside::{passing, until};
+use super::{LastSeen, never};
+use crate::api::vm::Vm;
+use crate::base::error::{Error, Result};
+use crate::base::outcome::output::Output;
+use crate::base::timeouts;
+
+/// Calls `look` again after each pause in the first argument. `look` ends the script when it has an answer. Exit codes:
+/// 0 the condition holds, 1 it can no longer come true, 2 not yet.
+const LOOP: &str = "pauses=$1
+shift
+for pause in $pauses; do
+    look \"$@\"
+    sleep $pause
+done
+exit 2
+";
+const HOLDS: Option<i32> = Some(0);
+const NEVER: Option<i32> = Some(1);
+const OUTPUT_BYTES_MAX: u64 = 16 * 1024 * 1024;
+
+const UNIT: &str = "look() {
+    state=$(systemctl show -p LoadState -p ActiveState -p SubState -p Result -- \"$1\" | tr '\\n' ' ')
+    case $state in
+    *\"ActiveState=$2 \"*) exit 0;;
+    *'ActiveState=failed '*) systemctl status --no-pager -l -n 20 -- \"$1\"; exit 1;;
+    esac
+    last=$state
+}
+trap 'echo \"$last\"' EXIT
+";
+
+const PATH: &str = "look() { if [ \"$1\" \"$2\" ]; then exit 0; fi; }
+trap 'echo the path does not exist' EXIT
+";
+
+/// Runs the script until the condition holds or can no longer come true. `seen` gets what the script saw last.
+async fn ask(vm: &Vm, script: &str, args: &[&str], seen: &LastSeen) -> Result<Output> {
+    let script = format!("{script}{LOOP}");
+    let mut backoff = timeouts::CONDITION_POLL;
+    let mut pauses = timeouts::CONDITION_GUEST_FIRST_PAUSES;
+    loop {
+        let mut command = vm.command("sh");
+        command.args(["-c", &script, "sh", pauses]).args(args).sudo().for_fleetbox();
+        command.timeout(timeouts::CONDITION_GUEST_ANSWER).output_limit_bytes(OUTPUT_BYTES_MAX);
+        match command.output().await {
+            Ok(output) if output.status.code() == HOLDS => return Ok(output),
+            Ok(output) if output.status.code() == NEVER => return Err(refused(&output)),
+            Ok(output) => {
+                // A script that has nothing to tell leaves what was seen before.
+                let text = told(&output);
+                if !text.is_empty() {
+                    seen.set(&text);
+                }
+                pauses = timeouts::CONDITION_GUEST_PAUSES;
+            }
+            Err(e) => {
+                // The guest may be rebooting.
+                passing(e, seen)?;
+                backoff.pause().await;
+            }
+        }
+    }
+}
+
+fn told(output: &Output) -> String {
+    [output.stdout_text(), output.stderr_text()].concat()
+}
+
+fn refused(output: &Output) -> Error {
+    never("the unit failed")
+        .detail(crate::base::untrusted::console::harmless(told(output).as_bytes()))
+}
+
+pub(super) async fn unit(vm: &Vm, name: &str, state: &str, seen: &LastSeen) -> Result<()> {
+    let hint = format!("see `fleetbox ssh {} -- journalctl -u {name}`", vm.name());
+    ask(vm, UNIT, &[name, state], seen)
+        .await
+        .map(drop)
+        .map_err(|e| if e.kind() == crate::ErrorKind::WaitFailed { e.hint(hint) } else { e })
+}
+
+pub(super) async fn path(vm: &Vm, test: &str, path: &str, seen: &LastSeen) -> Result<()> {
+    ask(vm, PATH, &[test, path], seen).await.map(drop)
+}
+
+/// Prints the journal's new lines since the cursor in the first argument, and then the new cursor.
+const JOURNAL: &str = "look() {
+    text=$(journalctl -q -b -o short --no-pager --show-cursor ${1:+\"--after-cursor=$1\"} | tail -c 8000000)
+    case $text in
+    ''|'-- cursor: '*) ;;
+    *) printf '%s\\n' \"$text\"; exit 0;;
+    esac
+}
+";
+
+/// journalctl silently leaves out a file that journald renames at that moment, as it does when it rotates or restarts. A
+/// cursor would skip those lines for ever, so the whole journal is read again, ever more rarely.
+pub(super) async fn journal(vm: &Vm, pattern: &Regex, seen: &LastSeen) -> Result<()> {
+    let mut again = timeouts::CONDITION_JOURNAL_AGAIN;
+    loop {
+        let mut cursor = String::new();
+        if journal_matches(vm, pattern, &mut cursor, seen).await? {
+            return Ok(());
+        }
+        let follow = async {
+            // sudo logs each look, so there are always new lines and the script never pauses by itself.
+            let mut backoff = timeouts::CONDITION_POLL;
+            while !journal_matches(vm, pattern, &mut cursor, seen).await? {
+                backoff.pause().await;
+            }
+            Ok(())
+        };
+        if let Ok(followed) = tokio::time::timeout(again, follow).await {
+            return followed;
+        }
+        again *= 2;
+    }
+}
+
+/// Waits for lines after the cursor, and moves the cursor behind them. Returns whether one of them matches.
+async fn journal_matches(
+    vm: &Vm,
+    pattern: &Regex,
+    cursor: &mut String,
+    seen: &LastSeen,
+) -> Result<bool> {
+    let output = ask(vm, JOURNAL, &[cursor], seen).await?;
+    for line in output.stdout_text().lines() {
+        match line.strip_prefix("-- cursor: ") {
+            Some(place) => place.clone_into(cursor),
+            None if pattern.is_match(line) => return Ok(true),
+            None => seen.set(line),
+        }
+    }
+    Ok(false)
+}
+
+pub(super) async fn command(vm: &Vm, line: &str, seen: &LastSeen) -> Result<()> {
+    until(seen, || async move {
+        let mut command = vm.shell(line);
+        let output = command.unwritten().output_limit_bytes(OUTPUT_BYTES_MAX).output().await?;
+        let text = [output.stdout_text(), output.stderr_text()].join("\n");
+        let failed = !output.status.success();
+        Ok(failed.then(|| format!("{}\n{}", output.status, text.trim())))
+    })
+    .await
+}
+
+/// Both commands wait by themselves. Their exit codes do not matter: the boot has ended in any case.
+const BOOT: &str = "systemctl is-system-running --wait
+if command -v cloud-init >/dev/null; then cloud-init status --wait; fi
+true";
+
+pub(super) async fn boot_finished(vm: &Vm, seen: &LastSeen) -> Result<()> {
+    until(seen, || async move { vm.shell(BOOT).for_fleetbox().run().await.map(|_| None) }).await
+}

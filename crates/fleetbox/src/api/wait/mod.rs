@@ -1,0 +1,439 @@
+//! Owns waiting for a [`Condition`] in a guest, such as [`unit()`], [`port()`] or [`journal()`]. `guest` and `outside`
+//! check the conditions. It must not change anything in the guest.
+//!
+//! ```no_run
+//! # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
+//! use std::time::Duration;
+//! use fleetbox::wait::{any, console, file, http, port, unit};
+//!
+//! vm.wait(unit("nginx").active()).await?;
+//! vm.wait(http(80, "/health").status(204)).within(Duration::from_secs(30)).await?;
+//! vm.wait(any([port(5432), file("/run/failed"), console("panic|BUG")?])).await?;
+//! # Ok(())
+//! # }
+//! ```
+
+mod guest;
+mod outside;
+
+use std::fmt;
+use std::future::IntoFuture;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use regex_lite::Regex;
+use tokio::task::JoinSet;
+
+use crate::api::vm::Vm;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::mutex::unpoisoned;
+use crate::base::timeouts;
+
+/// The most characters of the last observation that an error shows.
+const SEEN_CHARS: usize = 2000;
+
+/// A condition that may come true in a guest. `Display` describes it in words.
+#[derive(Debug, Clone)]
+#[must_use = "nothing is waited for until `Vm::wait`"]
+pub struct Condition(ConditionKind);
+
+/// The state of a unit is systemd's word for it. A path fulfils `test` of the shell with the option `-e` or `-S`.
+#[derive(Debug, Clone)]
+enum ConditionKind {
+    Unit { name: String, state: &'static str },
+    Port(u16),
+    Path { test: &'static str, path: String },
+    Http(Http),
+    Command(String),
+    Console(Regex),
+    Journal(Regex),
+    BootFinished,
+    All(Vec<Condition>),
+    Any(Vec<Condition>),
+}
+
+/// A unit of the guest's systemd, from [`unit()`].
+#[derive(Debug, Clone)]
+#[must_use = "say which state is waited for"]
+pub struct Unit(String);
+
+/// Names a unit of the guest's systemd; `nginx` means `nginx.service`. Call [`Unit::active`] or [`Unit::inactive`] on
+/// it.
+pub fn unit(name: impl Into<String>) -> Unit {
+    Unit(name.into())
+}
+
+impl Unit {
+    /// The unit is active. If it has failed, the wait fails at once and shows the unit's last log lines.
+    pub fn active(self) -> Condition {
+        Condition(ConditionKind::Unit { name: self.0, state: "active" })
+    }
+
+    /// The unit is inactive. If it has failed, the wait fails at once.
+    pub fn inactive(self) -> Condition {
+        Condition(ConditionKind::Unit { name: self.0, state: "inactive" })
+    }
+}
+
+/// A program listens on this TCP port at the guest's own address.
+pub fn port(port: u16) -> Condition {
+    Condition(ConditionKind::Port(port))
+}
+
+/// There is a unix socket at this absolute path.
+pub fn socket(path: impl Into<String>) -> Condition {
+    Condition(ConditionKind::Path { test: "-S", path: path.into() })
+}
+
+/// There is a file of any type at this absolute path.
+pub fn file(path: impl Into<String>) -> Condition {
+    Condition(ConditionKind::Path { test: "-e", path: path.into() })
+}
+
+/// The expected answer of an HTTP server in the guest, from [`http()`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[must_use = "nothing is waited for until `Vm::wait`"]
+pub struct Http {
+    port: u16,
+    path: String,
+    status: u16,
+}
+
+/// An HTTP server on this port of the guest answers `GET path` with status 200, or with another [status](Http::status).
+pub fn http(port: u16, path: impl Into<String>) -> Http {
+    Http { port, path: path.into(), status: 200 }
+}
+
+impl Http {
+    /// Sets the expected status. Default: 200.
+    pub fn status(mut self, status: u16) -> Self {
+        self.status = status;
+        self
+    }
+}
+
+impl From<Http> for Condition {
+    fn from(http: Http) -> Self {
+        Self(ConditionKind::Http(http))
+    }
+}
+
+/// A line of shell, from [`command()`].
+#[derive(Debug, Clone)]
+#[must_use = "say what is waited for"]
+pub struct Line(String);
+
+/// Names a line of shell that is run repeatedly as the guest's user. Call [`Line::succeeds`] on it.
+pub fn command(line: impl Into<String>) -> Line {
+    Line(line.into())
+}
+
+impl Line {
+    /// The line ends with exit code 0.
+    pub fn succeeds(self) -> Condition {
+        Condition(ConditionKind::Command(self.0))
+    }
+}
+
+/// A line of the console matches the regular expression. All lines since the machine's start count. Colour codes are
+/// removed before matching.
+///
+/// # Errors
+/// [`ErrorKind::InvalidSpec`] if it is none.
+pub fn console(pattern: &str) -> Result<Condition> {
+    Ok(Condition(ConditionKind::Console(regex(pattern)?)))
+}
+
+/// A line of the current boot's journal matches the regular expression. The lines have the form of `journalctl -o
+/// short`.
+///
+/// # Errors
+/// [`ErrorKind::InvalidSpec`] if it is none.
+pub fn journal(pattern: &str) -> Result<Condition> {
+    Ok(Condition(ConditionKind::Journal(regex(pattern)?)))
+}
+
+/// systemd has finished starting units, and cloud-init has ended. Failures of either do not matter.
+pub fn boot_finished() -> Condition {
+    Condition(ConditionKind::BootFinished)
+}
+
+/// All conditions have come true, not necessarily at the same time.
+pub fn all<C: Into<Condition>>(conditions: impl IntoIterator<Item = C>) -> Condition {
+    Condition(ConditionKind::All(conditions.into_iter().map(Into::into).collect()))
+}
+
+/// One of the conditions has come true. The wait fails when none of them can come true any more.
+pub fn any<C: Into<Condition>>(conditions: impl IntoIterator<Item = C>) -> Condition {
+    Condition(ConditionKind::Any(conditions.into_iter().map(Into::into).collect()))
+}
+
+fn regex(pattern: &str) -> Result<Regex> {
+    Regex::new(pattern).map_err(|e| {
+        let message = format!("cannot use the pattern \"{}\"", pattern.escape_debug());
+        Error::new(ErrorKind::InvalidSpec, message).source(e).hint("give a regular expression")
+    })
+}
+
+impl fmt::Display for Condition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let texts = |all: &[Condition]| all.iter().map(ToString::to_string).collect::<Vec<_>>();
+        match &self.0 {
+            ConditionKind::Unit { name, state } => {
+                write!(f, "unit {} {state}", name.escape_debug())
+            }
+            ConditionKind::Port(port) => write!(f, "port {port}"),
+            ConditionKind::Path { test, path } => {
+                let kind = if *test == "-S" { "socket" } else { "file" };
+                write!(f, "{kind} {}", path.escape_debug())
+            }
+            ConditionKind::Http(http) => write!(
+                f,
+                "status {} of http port {} {}",
+                http.status,
+                http.port,
+                http.path.escape_debug()
+            ),
+            ConditionKind::Command(line) => write!(f, "success of `{}`", line.escape_debug()),
+            ConditionKind::Console(pattern) => write!(f, "\"{pattern}\" on the console"),
+            ConditionKind::Journal(pattern) => write!(f, "\"{pattern}\" in the journal"),
+            ConditionKind::BootFinished => f.write_str("the end of the boot"),
+            ConditionKind::All(all) => f.write_str(&texts(all).join(" and ")),
+            ConditionKind::Any(any) => f.write_str(&texts(any).join(" or ")),
+        }
+    }
+}
+
+/// A wait for a [`Condition`]. Made by [`Vm::wait`]; it begins when it is awaited.
+#[derive(Debug)]
+#[must_use = "it waits when it is awaited"]
+pub struct Wait {
+    vm: Vm,
+    condition: Condition,
+    limit: Duration,
+}
+
+impl Vm {
+    /// Waits until the condition holds, by default for at most two minutes; [`Wait::within`] changes that. The
+    /// condition is checked in the guest where possible, and otherwise again after short, growing pauses.
+    ///
+    /// # Errors
+    /// The awaited wait fails with [`ErrorKind::TimedOut`], which shows the last observation; with
+    /// [`ErrorKind::WaitFailed`] as soon as the condition can no longer come true; with [`ErrorKind::InvalidSpec`]
+    /// before any work if the condition is invalid; and with [`ErrorKind::NotRunning`] if the machine has ended.
+    ///
+    /// Dropping the wait ends its commands in the guest.
+    ///
+    /// ```no_run
+    /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
+    /// use fleetbox::wait;
+    /// vm.ssh("sudo systemctl start --no-block nginx").await?;
+    /// vm.wait(wait::unit("nginx").active()).await?;
+    /// vm.wait(wait::command("curl -sf localhost").succeeds()).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn wait(&self, condition: impl Into<Condition>) -> Wait {
+        Wait { vm: self.clone(), condition: condition.into(), limit: timeouts::CONDITION }
+    }
+}
+
+impl Wait {
+    /// Sets the time limit. Default: two minutes.
+    pub fn within(mut self, limit: Duration) -> Self {
+        self.limit = limit;
+        self
+    }
+}
+
+impl IntoFuture for Wait {
+    type Output = Result<()>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Result<()>> + Send>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        let Self { vm, condition, limit } = self;
+        Box::pin(async move {
+            condition.check().map_err(|e| vm.mine(e))?;
+            let place = vm.session().note(&format!("wait for {condition}"));
+            let seen = LastSeen::default();
+            let waited = match tokio::time::timeout(limit, condition.holds(&vm, &seen)).await {
+                Ok(waited) => waited.map_err(|e| condition.failed(e)),
+                Err(_) => Err(late(&condition, limit, &seen)),
+            };
+            let waited = waited.map_err(|e| vm.mine(e));
+            if let Some(place) = place {
+                place.finish(waited.as_ref().err().map(Error::report));
+            }
+            waited
+        })
+    }
+}
+
+fn late(condition: &Condition, limit: Duration, seen: &LastSeen) -> Error {
+    let limit = humantime::format_duration(limit);
+    let error = Error::new(
+        ErrorKind::TimedOut,
+        format!("the wait for {condition} took longer than {limit}"),
+    )
+    .hint("if this host needs more time, set a longer limit with `.within(…)`");
+    match seen.last() {
+        Some(last) => error.detail(format!("seen last: {last}")),
+        None => error,
+    }
+}
+
+/// The last observation, with control characters made visible.
+#[derive(Debug, Clone, Default)]
+struct LastSeen(Arc<Mutex<Option<String>>>);
+
+impl LastSeen {
+    fn set(&self, text: &str) {
+        let text = crate::base::untrusted::console::harmless(text.trim().as_bytes());
+        let from = text.char_indices().rev().nth(SEEN_CHARS).map_or(0, |(at, _)| at);
+        *unpoisoned(&self.0) = Some(text[from..].to_owned());
+    }
+
+    fn last(&self) -> Option<String> {
+        unpoisoned(&self.0).clone().filter(|text| !text.is_empty())
+    }
+}
+
+/// The error for a condition that can no longer come true.
+fn never(why: impl Into<String>) -> Error {
+    Error::new(ErrorKind::WaitFailed, why)
+}
+
+impl Condition {
+    /// Names the condition in the error that ended the wait for it.
+    fn failed(&self, error: Error) -> Error {
+        error.within(format!("the wait for {self} failed"))
+    }
+
+    /// Refuses invalid conditions before any work.
+    fn check(&self) -> Result<()> {
+        let (what, hint) = match &self.0 {
+            ConditionKind::Unit { name, .. }
+                if name.is_empty() || name.starts_with('-') || name.contains('\0') =>
+            {
+                let what = format!("\"{}\" is not the name of a unit", name.escape_debug());
+                (what, "give a unit's name, such as nginx")
+            }
+            ConditionKind::Path { path, .. } if !path.starts_with('/') || path.contains('\0') => {
+                let what = format!("the path \"{}\" is not absolute", path.escape_debug());
+                (what, "give an absolute path")
+            }
+            ConditionKind::Port(0) => ("0 is not a port".into(), "give a port from 1 to 65535"),
+            ConditionKind::Http(http) => return outside::check(http),
+            ConditionKind::All(all) | ConditionKind::Any(all) if all.is_empty() => {
+                ("`all` and `any` need at least one condition".into(), "give one or more")
+            }
+            ConditionKind::All(all) | ConditionKind::Any(all) => {
+                return all.iter().try_for_each(Condition::check);
+            }
+            _ => return Ok(()),
+        };
+        Err(Error::new(ErrorKind::InvalidSpec, what).hint(hint))
+    }
+
+    /// Returns when the condition holds, or with an error when it can no longer come true.
+    fn holds<'a>(
+        &'a self,
+        vm: &'a Vm,
+        seen: &'a LastSeen,
+    ) -> Pin<Box<dyn Future<Output = Result<()>> + Send + 'a>> {
+        Box::pin(async move {
+            match &self.0 {
+                ConditionKind::Unit { name, state } => guest::unit(vm, name, state, seen).await,
+                ConditionKind::Port(port) => outside::port(vm, *port, seen).await,
+                ConditionKind::Path { test, path } => guest::path(vm, test, path, seen).await,
+                ConditionKind::Http(http) => outside::http(vm, http, seen).await,
+                ConditionKind::Command(line) => guest::command(vm, line, seen).await,
+                ConditionKind::Console(pattern) => outside::console(vm, pattern, seen).await,
+                ConditionKind::Journal(pattern) => guest::journal(vm, pattern, seen).await,
+                ConditionKind::BootFinished => guest::boot_finished(vm, seen).await,
+                ConditionKind::All(all) => join(all, vm, seen, true).await,
+                ConditionKind::Any(any) => join(any, vm, seen, false).await,
+            }
+        })
+    }
+}
+
+/// Waits for all conditions at the same time or, if `all` is false, for the first that holds.
+async fn join(conditions: &[Condition], vm: &Vm, seen: &LastSeen, all: bool) -> Result<()> {
+    let own: Vec<LastSeen> = conditions.iter().map(|_| LastSeen::default()).collect();
+    let mut waits = JoinSet::new();
+    for (condition, own) in conditions.iter().cloned().zip(own.iter().cloned()) {
+        let vm = vm.clone();
+        waits.spawn(async move {
+            let held = condition.holds(&vm, &own).await;
+            held.map_err(|e| condition.failed(e))
+        });
+    }
+    let mut failed = None;
+    let mut tell = tokio::time::interval(timeouts::CONDITION_POLL.longest());
+    loop {
+        tokio::select! {
+            next = waits.join_next() => match next {
+                None => return failed.map_or(Ok(()), Err),
+                Some(Err(e)) => return Err(Error::new(ErrorKind::Internal, "the task of a wait died").source(e)),
+                Some(Ok(Ok(()))) if !all => return Ok(()),
+                Some(Ok(Err(e))) if all => return Err(e),
+                Some(Ok(held)) => failed = held.err().or(failed),
+            },
+            _ = tell.tick() => {
+                let words: Vec<String> = conditions.iter().zip(&own)
+                    .filter_map(|(condition, own)| Some(format!("{condition}: {}", own.last()?)))
+                    .collect();
+                seen.set(&words.join("; "));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn conditions_say_themselves_in_words() {
+        let all = all([unit("nginx").active(), port(80), http(80, "/x").status(204).into()]);
+        assert_eq!(
+            all.to_string(),
+            "unit nginx active and port 80 and status 204 of http port 80 /x"
+        );
+        assert_eq!(any([file("/a"), socket("/b")]).to_string(), "file /a or socket /b");
+        assert_eq!(command("a\nb").succeeds().to_string(), "success of `a\\nb`");
+    }
+
+    #[test]
+    fn what_cannot_be_is_refused_before_any_work() {
+        let none: [Condition; 0] = [];
+        for condition in [
+            unit("").active(),
+            unit("-x").active(),
+            port(0),
+            file("relative"),
+            socket("x\0"),
+            all(none.clone()),
+            any([port(1), all(none)]),
+            http(80, "no-slash").into(),
+            http(80, "/a b\r\nX: y").into(),
+            http(0, "/").into(),
+        ] {
+            let error = condition.check().unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::InvalidSpec, "{condition}");
+            assert!(error.hint_text().is_some());
+        }
+        assert_eq!(console("(").unwrap_err().kind(), ErrorKind::InvalidSpec);
+    }
+
+    #[test]
+    fn what_was_seen_last_is_bounded_and_harmless() {
+        let seen = LastSeen::default();
+        assert_eq!(seen.last(), None);
+        seen.set(&format!("{}\x1b[2J", "ä".repeat(10_000)));
+        let last = seen.last().unwrap();
+        assert!(last.chars().count() <= SEEN_CHARS + 1 && last.ends_with("^[[2J"));
+    }
+}

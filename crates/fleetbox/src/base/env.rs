@@ -1,0 +1,372 @@
+//! Owns every environment variable that fleetbox reads. No other file may name one. It must not cache the values,
+//! because tests and callers may change them between calls.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::untrusted::credentials::without_credentials;
+use crate::base::value::{self, Refused};
+use crate::model::egress::Egress;
+
+/// The directory of all state. Default: `~/.fleetbox`.
+pub(crate) const HOME: &str = "FLEETBOX_HOME";
+/// The executable that runs as holder. Default: the running one.
+pub(crate) const HOLDER: &str = "FLEETBOX_HOLDER";
+/// A signed executable that runs as the monitor of Virtualization.framework. Default: a copy of the running one.
+pub(crate) const HELPER: &str = "FLEETBOX_HELPER";
+/// Forbids downloads, unless it is empty, `0` or `false`.
+pub(crate) const OFFLINE: &str = "FLEETBOX_OFFLINE";
+/// The backend to use: `cloud-hypervisor`, `qemu`, `vz` or, with the unstable feature, `fake`.
+pub(crate) const BACKEND: &str = "FLEETBOX_BACKEND";
+/// The cloud-hypervisor program to use, instead of the one on `PATH` or the pinned release.
+pub(crate) const CLOUD_HYPERVISOR: &str = "FLEETBOX_CLOUD_HYPERVISOR";
+/// The firmware with which cloud-hypervisor boots images whose kernel fleetbox cannot read.
+pub(crate) const CLOUD_HYPERVISOR_FIRMWARE: &str = "FLEETBOX_CLOUD_HYPERVISOR_FIRMWARE";
+/// The QEMU for guests of the host's architecture, instead of the one on `PATH`.
+pub(crate) const QEMU: &str = "FLEETBOX_QEMU";
+/// Backends that a test run must have, separated by commas. If one is missing, tests fail instead of being skipped.
+pub(crate) const REQUIRE: &str = "FLEETBOX_REQUIRE";
+/// The time limit for the body of a test that does not set its own.
+pub(crate) const TEST_TIMEOUT: &str = "FLEETBOX_TEST_TIMEOUT";
+/// `failed` leaves the machines of failed tests running.
+pub(crate) const KEEP: &str = "FLEETBOX_KEEP";
+/// Where tests stand still for a person.
+pub(crate) const PAUSE: &str = "FLEETBOX_PAUSE";
+/// Makes tests print each command.
+pub(crate) const TRACE: &str = "FLEETBOX_TRACE";
+/// Makes tests prepare their machines, and leave out their bodies.
+pub(crate) const WARM: &str = "FLEETBOX_WARM";
+/// The pattern for the names of coverage profiles.
+pub(crate) const LLVM_PROFILE_FILE: &str = "LLVM_PROFILE_FILE";
+/// Services for continuous integration set this.
+pub(crate) const CI: &str = "CI";
+/// The kind of the terminal.
+pub(crate) const TERM: &str = "TERM";
+/// Where failed tests leave their bundles. Default: `fleetbox` in cargo's target directory.
+pub(crate) const BUNDLE_DIR: &str = "FLEETBOX_BUNDLE_DIR";
+/// The package whose tests cargo runs.
+pub(crate) const CARGO_PACKAGE: &str = "CARGO_PKG_NAME";
+/// The directory of the project, set by GitLab's runner.
+pub(crate) const CI_PROJECT_DIR: &str = "CI_PROJECT_DIR";
+/// This variable is set by cargo-nextest in the tests that it runs.
+pub(crate) const NEXTEST: &str = "NEXTEST";
+/// How long a guest may take until it answers: a time.
+pub(crate) const IP_WAIT_TIMEOUT: &str = "FLEETBOX_IP_WAIT_TIMEOUT";
+/// How long a guest may stand still before its connections are given up: a time.
+pub(crate) const GUEST_SILENCE: &str = "FLEETBOX_GUEST_SILENCE";
+/// The memory for all machines of the state root together, a size, or `unlimited`. A number alone is MiB.
+pub(crate) const MEMORY_MIB: &str = "FLEETBOX_MEMORY_MIB";
+/// The kind of network that new clusters get: `kernel` or `switch`. Without it they get the kernel's, if the host allows
+/// that.
+pub(crate) const NETWORK: &str = "FLEETBOX_NETWORK";
+/// `off` runs holders and monitors without namespaces, as on a host that forbids them.
+pub(crate) const NAMESPACES: &str = "FLEETBOX_NAMESPACES";
+/// A base URL that replaces the scheme and host of every URL in the catalog.
+pub(crate) const MIRROR: &str = "FLEETBOX_MIRROR";
+/// The maximum size of all snapshots and image layers together. A number alone is GiB. The least recently used ones are
+/// removed.
+pub(crate) const CACHE_GIB: &str = "FLEETBOX_CACHE_GIB";
+/// Lets a monitor that crashes write a core file, which has its guest's memory, unless it is empty, `0` or `false`.
+const MONITOR_CORE: &str = "FLEETBOX_MONITOR_CORE";
+/// More files and directories that monitors may read, separated by colons.
+const MONITOR_FILES: &str = "FLEETBOX_MONITOR_FILES";
+/// The egress policy of new machines that are given none: `allow` or `deny`.
+const EGRESS: &str = "FLEETBOX_EGRESS";
+/// `off` boots emulated guests without address space randomization.
+const ASLR: &str = "FLEETBOX_ASLR";
+/// Lets guests cache the files of live mounts, unless it is empty, `0` or `false`.
+const MOUNT_CACHE: &str = "FLEETBOX_MOUNT_CACHE";
+/// Gives a switch the datagram sockets of macOS, unless it is empty, `0` or `false`.
+const DATAGRAM_PORTS: &str = "FLEETBOX_DATAGRAM_PORTS";
+/// The one-time token that the process which starts a holder passes to it.
+pub(crate) const HOLDER_TOKEN: &str = "FLEETBOX_HOLDER_TOKEN";
+/// The directories of programs, separated by colons.
+pub(crate) const SEARCH_PATH: &str = "PATH";
+/// The directory for large temporary files.
+pub(crate) const TEMPORARY_DIR: &str = "TMPDIR";
+
+pub(crate) fn os(name: &str) -> Option<OsString> {
+    std::env::var_os(name).filter(|v| !v.is_empty())
+}
+
+pub(crate) fn text(name: &str) -> Result<Option<String>> {
+    os(name)
+        .map(|v| {
+            v.into_string().map_err(|_| {
+                Error::new(ErrorKind::InvalidSetting, format!("{name} is not valid UTF-8"))
+            })
+        })
+        .transpose()
+}
+
+pub(crate) fn path(name: &str) -> Option<PathBuf> {
+    os(name).map(PathBuf::from)
+}
+
+pub(crate) fn offline() -> bool {
+    is_on(OFFLINE)
+}
+
+/// Whether namespaces must not be used, although the host may allow them.
+pub(crate) fn without_namespaces() -> bool {
+    os(NAMESPACES).is_some_and(|value| value == "off")
+}
+
+/// Whether emulated guests boot without address space randomization.
+pub(crate) fn without_aslr() -> bool {
+    os(ASLR).is_some_and(|value| value == "off")
+}
+
+/// Whether guests may cache the files of live mounts.
+pub(crate) fn mount_cache() -> bool {
+    is_on(MOUNT_CACHE)
+}
+
+/// Whether a switch has the sockets of macOS on any host.
+pub(crate) fn datagram_ports() -> bool {
+    is_on(DATAGRAM_PORTS)
+}
+
+/// Whether monitors may leave core files.
+pub(crate) fn monitor_core_files() -> bool {
+    is_on(MONITOR_CORE)
+}
+
+/// Files that monitors may read, in addition to those that fleetbox knows they need. Relative paths are ignored.
+pub(crate) fn monitor_files() -> Vec<PathBuf> {
+    let named = os(MONITOR_FILES).unwrap_or_default();
+    std::env::split_paths(&named).filter(|path| path.is_absolute()).collect()
+}
+
+pub(crate) fn is_on(name: &str) -> bool {
+    os(name).is_some_and(|v| v != "0" && v != "false")
+}
+
+/// How long a guest may take to answer, from [`IP_WAIT_TIMEOUT`].
+pub(crate) fn ip_wait_timeout() -> Result<Option<Duration>> {
+    duration(IP_WAIT_TIMEOUT)
+}
+
+/// How long a guest may stand still, from [`GUEST_SILENCE`].
+pub(crate) fn guest_silence() -> Result<Option<Duration>> {
+    duration(GUEST_SILENCE)
+}
+
+/// The policy of a new machine that is given none.
+pub(crate) fn egress() -> Result<Egress> {
+    match text(EGRESS)?.as_deref() {
+        None | Some("allow") => Ok(Egress::Allow),
+        Some("deny") => Ok(Egress::Deny),
+        Some(value) => Err(Error::new(
+            ErrorKind::InvalidSetting,
+            format!("{EGRESS} cannot be \"{}\"", value.escape_debug()),
+        )
+        .hint("set it to allow or deny")),
+    }
+}
+
+/// Whether the machines of a failed test are left running.
+pub(crate) fn keep_failed() -> Result<bool> {
+    match text(KEEP)?.as_deref() {
+        None | Some("no") => Ok(false),
+        Some("failed") => Ok(true),
+        Some(value) => Err(Error::new(
+            ErrorKind::InvalidSetting,
+            format!("{KEEP} cannot be \"{}\"", value.escape_debug()),
+        )
+        .hint("set it to failed or no")),
+    }
+}
+
+/// The variables that a holder gets from the process that starts it: the owner of the files, the library path of a
+/// test's executable, the settings of monitors, and the proxy through which guests may have to go. A holder outlives that
+/// process and needs no other secrets, so it gets no others.
+pub(crate) fn for_holder() -> Vec<(String, OsString)> {
+    const PASSED: [&str; 21] = [
+        DATAGRAM_PORTS,
+        MOUNT_CACHE,
+        ASLR,
+        LLVM_PROFILE_FILE,
+        HOME,
+        NAMESPACES,
+        "SUDO_UID",
+        "SUDO_GID",
+        "LD_LIBRARY_PATH",
+        "DYLD_LIBRARY_PATH",
+        "DYLD_FALLBACK_LIBRARY_PATH",
+        SEARCH_PATH,
+        TEMPORARY_DIR,
+        MONITOR_CORE,
+        MONITOR_FILES,
+        "https_proxy",
+        "HTTPS_PROXY",
+        "all_proxy",
+        "ALL_PROXY",
+        "no_proxy",
+        "NO_PROXY",
+    ];
+    PASSED.iter().filter_map(|name| Some(((*name).to_owned(), os(name)?))).collect()
+}
+
+/// The settings whose values may appear in reports. Any other variable may be a secret.
+const TOLD: [&str; 27] = [
+    DATAGRAM_PORTS,
+    MOUNT_CACHE,
+    ASLR,
+    EGRESS,
+    PAUSE,
+    TRACE,
+    WARM,
+    HOME,
+    HOLDER,
+    OFFLINE,
+    BACKEND,
+    CLOUD_HYPERVISOR,
+    CLOUD_HYPERVISOR_FIRMWARE,
+    QEMU,
+    REQUIRE,
+    TEST_TIMEOUT,
+    GUEST_SILENCE,
+    KEEP,
+    BUNDLE_DIR,
+    IP_WAIT_TIMEOUT,
+    MEMORY_MIB,
+    NETWORK,
+    NAMESPACES,
+    MIRROR,
+    CACHE_GIB,
+    MONITOR_CORE,
+    MONITOR_FILES,
+];
+
+/// A setting that is needed to reproduce a run.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Setting {
+    pub name: String,
+    /// The value, without the credentials of URLs. `None` if the variable is not in [`TOLD`], because it may be a
+    /// secret.
+    pub value: Option<String>,
+}
+
+/// All variables of fleetbox that are set, sorted by name.
+pub(crate) fn settings() -> Vec<Setting> {
+    settings_of(std::env::vars_os())
+}
+
+fn settings_of(variables: impl Iterator<Item = (OsString, OsString)>) -> Vec<Setting> {
+    let mut settings: Vec<Setting> = variables
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value)))
+        .filter(|(name, _)| name.starts_with("FLEETBOX_") && name != HOLDER_TOKEN)
+        .map(|(name, value)| {
+            let told = TOLD.contains(&name.as_str());
+            let value = value.into_string().ok().filter(|_| told);
+            Setting { name, value: value.map(|v| without_credentials(&v).into_owned()) }
+        })
+        .collect();
+    settings.sort_by(|one, other| one.name.cmp(&other.name));
+    settings
+}
+
+/// The variable's value as `parse` reads it, or `None` if the variable is not set.
+fn parsed<T>(
+    name: &str,
+    hint: &str,
+    parse: impl FnOnce(&str) -> std::result::Result<T, Refused>,
+) -> Result<Option<T>> {
+    let Some(value) = text(name)? else { return Ok(None) };
+    parse(&value).map(Some).map_err(|refused| {
+        let what = format!("{name}={} is {refused}", value.escape_debug());
+        Error::new(ErrorKind::InvalidSetting, what).hint(hint)
+    })
+}
+
+/// The time that the variable sets, if it is set.
+pub(crate) fn duration(name: &str) -> Result<Option<Duration>> {
+    parsed(name, "give a time such as 300, 5m or 1m30s; a number alone is seconds", value::time)
+}
+
+/// The maximum size of all snapshots and image layers together, in bytes, from [`CACHE_GIB`].
+pub(crate) fn cache_bytes() -> Result<Option<u64>> {
+    let hint = "give a size such as 20G, or unset it; a number alone is GiB";
+    parsed(CACHE_GIB, hint, |text| value::bytes(text, value::GIB))
+}
+
+/// The memory that all machines of the state root may have together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MemoryLimit {
+    Mib(u64),
+    /// There is no limit, and no start waits for memory.
+    Unlimited,
+}
+
+/// The limit from [`MEMORY_MIB`]. If it is not set, the host's available memory is the limit.
+pub(crate) fn memory_limit() -> Result<Option<MemoryLimit>> {
+    let hint = "give a size such as 8G, or unlimited; a number alone is MiB";
+    parsed(MEMORY_MIB, hint, memory_limit_of)
+}
+
+fn memory_limit_of(text: &str) -> std::result::Result<MemoryLimit, Refused> {
+    if text == "unlimited" {
+        return Ok(MemoryLimit::Unlimited);
+    }
+    value::whole(text, value::MIB, 1, u32::MAX).map(|mib| MemoryLimit::Mib(mib.into()))
+}
+
+/// The proxy for URLs of `scheme`, from the usual variables. curl ignores `HTTP_PROXY` in capitals, because under CGI a
+/// client can set it. fleetbox does not run under CGI, so it accepts both spellings.
+pub(crate) fn proxy(scheme: &str) -> Result<Option<String>> {
+    for name in [format!("{scheme}_proxy"), "all_proxy".to_owned()] {
+        for spelling in [name.clone(), name.to_uppercase()] {
+            if let Some(value) = text(&spelling)? {
+                return Ok(Some(value));
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// The hosts that are reached without a proxy, separated by commas.
+pub(crate) fn no_proxy() -> Result<Option<String>> {
+    Ok(text("no_proxy")?.or(text("NO_PROXY")?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_are_told_without_secrets() {
+        let variables = [
+            ("FLEETBOX_MIRROR", "https://me:word@mirror/x"),
+            ("FLEETBOX_REGISTRY_PASSWORD", "word"),
+            ("FLEETBOX_HOLDER_TOKEN", "word"),
+            ("AWS_SECRET_ACCESS_KEY", "word"),
+            ("https_proxy", "http://me:word@proxy"),
+            ("FLEETBOX_BACKEND", "qemu"),
+        ];
+        let told = settings_of(variables.map(|(n, v)| (n.into(), v.into())).into_iter());
+        let told: Vec<(&str, Option<&str>)> =
+            told.iter().map(|setting| (setting.name.as_str(), setting.value.as_deref())).collect();
+        assert_eq!(
+            told,
+            [
+                ("FLEETBOX_BACKEND", Some("qemu")),
+                ("FLEETBOX_MIRROR", Some("https://***@mirror/x")),
+                ("FLEETBOX_REGISTRY_PASSWORD", None),
+            ]
+        );
+    }
+
+    #[test]
+    fn a_memory_limit_is_a_size_or_none() {
+        for (text, mib) in [("5500", 5500), ("4G", 4096), ("1.5G", 1536)] {
+            assert_eq!(memory_limit_of(text), Ok(MemoryLimit::Mib(mib)));
+        }
+        assert_eq!(memory_limit_of("unlimited"), Ok(MemoryLimit::Unlimited));
+        for bad in ["0", "-1", "+1", "1.5", " 5", "99999999999999999999", "Unlimited"] {
+            assert!(memory_limit_of(bad).is_err(), "{bad:?}");
+        }
+    }
+}

@@ -1,0 +1,398 @@
+//! Owns the public error type: its kind, its message, and the hint that names the fix. It must not print, and no error
+//! type of a dependency may appear in a signature.
+
+mod cause;
+mod kind;
+
+use std::error::Error as StdError;
+use std::fmt;
+
+pub(crate) use self::cause::TextCause;
+pub use self::kind::{Blame, ErrorKind};
+use crate::base::outcome::boot::BootReport;
+use crate::base::outcome::output::Output;
+use crate::base::untrusted::console::harmless;
+use crate::base::untrusted::credentials::without_credentials;
+
+/// The result of every fallible call in this crate.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// Why a call failed: a [kind](ErrorKind) to match on, a message to read, usually a hint that names the fix, and the
+/// cause as [`source`](StdError::source).
+///
+/// `Display` prints the message without the causes: a statement in lowercase that reads on after "error: ", such as
+/// `no machine named "web"` or `cannot read /x`. [`Error::report`] prints all of it.
+///
+/// ```
+/// # async fn example() {
+/// use fleetbox::{ErrorKind, Vm};
+/// match Vm::start("no/such/name").await {
+///     Err(e) if e.kind() == ErrorKind::InvalidName => eprintln!("{}", e.report()),
+///     other => drop(other),
+/// }
+/// # }
+/// ```
+pub struct Error {
+    inner: Box<ErrorInner>,
+}
+
+struct ErrorInner {
+    kind: ErrorKind,
+    message: String,
+    vm: Option<String>,
+    hint: Option<String>,
+    detail: Option<String>,
+    output: Option<Output>,
+    boot: Option<Box<FailedBoot>>,
+    /// Whether a machine was asked for something after it had ended. The cause then is the reason for its end.
+    of_ended_machine: bool,
+    source: Option<Box<dyn StdError + Send + Sync>>,
+}
+
+/// The evidence of a boot that failed.
+struct FailedBoot {
+    report: BootReport,
+    console: Vec<u8>,
+}
+
+impl Error {
+    /// The message is a statement in lowercase without a full stop that reads on after "error: ". It says what is wrong
+    /// (`a cluster needs at least one member`), or `cannot ACTION OBJECT` if an action failed; then the cause follows as
+    /// [`Error::source`] or [`Error::because`], never in the message.
+    ///
+    /// The message may contain text from a guest, an image or a monitor. As in the hint and the detail, its control
+    /// characters are made visible. Credentials of URLs are hidden.
+    pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+        Self {
+            inner: Box::new(ErrorInner {
+                kind,
+                message: clean(&message.into()),
+                vm: None,
+                hint: None,
+                detail: None,
+                output: None,
+                boot: None,
+                of_ended_machine: false,
+                source: None,
+            }),
+        }
+    }
+
+    /// The error for a value that cannot be used, with a hint that says which values can.
+    pub(crate) fn refused(message: impl Into<String>, hint: impl Into<String>) -> Self {
+        Self::new(ErrorKind::InvalidSpec, message).hint(hint)
+    }
+
+    /// An error of the operating system about `path`. The message is "cannot", then `action` (a verb), then the path. A
+    /// full disk, a read-only file system and a refused permission get hints of their own.
+    pub(crate) fn io(action: &str, path: &std::path::Path, source: std::io::Error) -> Self {
+        let message = format!("cannot {action} {}", path.display());
+        let error = match source.kind() {
+            std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => {
+                Self::new(ErrorKind::NoSpace, message)
+                    .hint("free some space, remove unused images with `fleetbox image rm`, or point FLEETBOX_HOME at a larger disk")
+            }
+            std::io::ErrorKind::ReadOnlyFilesystem => Self::new(ErrorKind::StateRoot, message)
+                .hint("set FLEETBOX_HOME to a directory you can write to"),
+            std::io::ErrorKind::PermissionDenied => {
+                Self::new(ErrorKind::Io, message).hint("check who owns the path and its mode")
+            }
+            _ => Self::new(ErrorKind::Io, message),
+        };
+        error.source(source)
+    }
+
+    /// The error for a request to a VM that is not running.
+    pub(crate) fn not_running(vm: &str) -> Self {
+        Self::new(ErrorKind::NotRunning, "the machine is not running")
+            .vm(vm)
+            .hint(format!("start it: `fleetbox up {vm}`"))
+    }
+
+    /// Changes the kind, and nothing else.
+    #[must_use]
+    pub(crate) fn of_kind(mut self, kind: ErrorKind) -> Self {
+        self.inner.kind = kind;
+        self
+    }
+
+    #[must_use]
+    pub(crate) fn hint(mut self, hint: impl Into<String>) -> Self {
+        self.inner.hint = Some(harmless(hint.into().as_bytes()));
+        self
+    }
+
+    /// Names the VM, unless an inner call has already named one.
+    #[must_use]
+    pub(crate) fn vm(mut self, vm: impl Into<String>) -> Self {
+        self.inner.vm.get_or_insert_with(|| harmless(vm.into().as_bytes()));
+        self
+    }
+
+    /// Does the same for a VM that has a label, which also replaces its name.
+    #[must_use]
+    pub(crate) fn labelled(mut self, name: &str, label: &str) -> Self {
+        self.inner.vm.take_if(|vm| vm == name);
+        self.vm(label)
+    }
+
+    /// Makes this error the cause of a larger failure, which `message` states. Kind, hint and evidence stay. The name of
+    /// the VM is removed.
+    #[must_use]
+    pub(crate) fn within(mut self, message: impl Into<String>) -> Self {
+        self.inner.vm = None;
+        self.inner.source = Some(TextCause::of(&self).into());
+        self.inner.message = clean(&message.into());
+        self
+    }
+
+    /// Adds lines to show below the message, such as the end of a console or of a monitor's log.
+    #[must_use]
+    pub(crate) fn detail(mut self, detail: impl Into<String>) -> Self {
+        self.inner.detail = Some(harmless(detail.into().as_bytes()));
+        self
+    }
+
+    #[must_use]
+    pub(crate) fn with_output(mut self, output: Output) -> Self {
+        self.inner.output = Some(output);
+        self
+    }
+
+    #[must_use]
+    pub(crate) fn with_boot(mut self, report: BootReport, console: Vec<u8>) -> Self {
+        self.inner.boot = Some(Box::new(FailedBoot { report, console }));
+        self
+    }
+
+    /// Notes that the machine that the error is about had run and ended. The error's cause must be the reason.
+    #[must_use]
+    pub(crate) fn of_ended_machine(mut self) -> Self {
+        self.inner.of_ended_machine = true;
+        self
+    }
+
+    /// Adds a cause of which only the text is known. It may come from a guest, as the message may.
+    #[must_use]
+    pub(crate) fn because(self, why: &str) -> Self {
+        self.source(clean(why))
+    }
+
+    #[must_use]
+    pub(crate) fn source(mut self, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
+        self.inner.source = Some(source.into());
+        self
+    }
+
+    /// The kind of the failure, to match on.
+    #[must_use]
+    pub fn kind(&self) -> ErrorKind {
+        self.inner.kind
+    }
+
+    /// The message alone, without the VM's name.
+    #[must_use]
+    pub fn message(&self) -> &str {
+        &self.inner.message
+    }
+
+    /// The name of the VM that the error is about, if any.
+    #[must_use]
+    pub fn vm_name(&self) -> Option<&str> {
+        self.inner.vm.as_deref()
+    }
+
+    /// One line that names the fix, if there is one.
+    #[must_use]
+    pub fn hint_text(&self) -> Option<&str> {
+        self.inner.hint.as_deref()
+    }
+
+    /// More lines of evidence, such as the end of the console. Control characters from the guest are already made
+    /// visible.
+    #[must_use]
+    pub fn detail_text(&self) -> Option<&str> {
+        self.inner.detail.as_deref()
+    }
+
+    /// The output and the status of a failed command. It is set for [`ErrorKind::CommandFailed`].
+    #[must_use]
+    pub fn output(&self) -> Option<&Output> {
+        self.inner.output.as_ref()
+    }
+
+    /// The stage that a failed boot reached, and the likely cause. It is set for [`ErrorKind::BootFailed`].
+    #[must_use]
+    pub fn boot_report(&self) -> Option<&BootReport> {
+        self.inner.boot.as_ref().map(|boot| &boot.report)
+    }
+
+    /// The end of the guest's console of a failed boot, unchanged, at most 1 MiB. Use [`harmless`](crate::harmless) to
+    /// show it.
+    #[must_use]
+    pub fn boot_console(&self) -> Option<&[u8]> {
+        self.inner.boot.as_ref().map(|boot| boot.console.as_slice())
+    }
+
+    /// The text of each cause, the nearest first. Control characters are made visible, and credentials of URLs are
+    /// hidden. A cause that only repeats the end of the text before it is left out.
+    ///
+    /// ```
+    /// let error = fleetbox::Error::from(std::io::Error::other("the disk is gone"));
+    /// assert_eq!(error.causes(), ["the disk is gone"]);
+    /// ```
+    #[must_use]
+    pub fn causes(&self) -> Vec<String> {
+        let mut causes: Vec<String> = Vec::new();
+        let mut before = self.to_string();
+        let mut source = StdError::source(self);
+        while let Some(cause) = source {
+            let text = harmless(without_credentials(&cause.to_string()).as_bytes());
+            if !before.ends_with(&text) {
+                causes.push(text.clone());
+                before = text;
+            }
+            source = cause.source();
+        }
+        causes
+    }
+
+    pub(crate) fn is_of_ended_machine(&self) -> bool {
+        self.inner.of_ended_machine
+    }
+
+    /// The number of the operating system's error among the causes (errno(3)).
+    pub(crate) fn os_error(&self) -> Option<i32> {
+        cause::os_error(self)
+    }
+
+    /// The message and the causes.
+    pub(crate) fn line(&self) -> String {
+        [vec![self.to_string()], self.causes()].concat().join(": ")
+    }
+
+    /// The full report for a person: message, causes, evidence and hint.
+    #[must_use]
+    pub fn report(&self) -> String {
+        let mut text = self.line();
+        if let Some(detail) = &self.inner.detail {
+            text.push('\n');
+            text.push_str(detail.trim_end());
+        }
+        if let Some(hint) = &self.inner.hint {
+            text.push_str("\nhint: ");
+            text.push_str(hint);
+        }
+        // A cause from another library may contain a URL, too.
+        without_credentials(&text).into_owned()
+    }
+}
+
+/// Makes control characters visible and hides the credentials of URLs.
+fn clean(text: &str) -> String {
+    harmless(without_credentials(text).as_bytes())
+}
+
+/// For callers that also use the operating system themselves. The kind is [`ErrorKind::Io`].
+impl From<std::io::Error> for Error {
+    fn from(source: std::io::Error) -> Self {
+        Self::new(ErrorKind::Io, "the operating system returned an error").source(source)
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(vm) = &self.inner.vm
+            && !self.inner.message.contains(&format!("\"{vm}\""))
+        {
+            write!(f, "{vm}: ")?;
+        }
+        f.write_str(&self.inner.message)
+    }
+}
+
+// `unwrap()` and a test that returns `Err` print `Debug`, so `Debug` prints the readable report.
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ({:?})", self.report(), self.inner.kind)
+    }
+}
+
+impl StdError for Error {
+    fn source(&self) -> Option<&(dyn StdError + 'static)> {
+        self.inner.source.as_deref().map(|s| s as _)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_report_prints_each_cause_once_and_the_hint_last() {
+        let cause = std::io::Error::other("disk on fire");
+        let error = Error::new(ErrorKind::Io, "cannot read /x")
+            .vm("web")
+            .source(cause)
+            .detail("line one\nline two\n")
+            .hint("put it out");
+        assert_eq!(
+            error.report(),
+            "web: cannot read /x: disk on fire\nline one\nline two\nhint: put it out"
+        );
+    }
+
+    #[test]
+    fn no_part_of_an_error_can_act_on_a_terminal() {
+        let hostile = "a\u{1b}[2Jb\u{9b}m\rc";
+        let cause = std::io::Error::other(hostile);
+        let path = std::path::Path::new(hostile);
+        let error = Error::io("read", path, cause).detail(hostile).hint(hostile).vm(hostile);
+        let error = error.within(hostile).vm(hostile);
+        for text in [error.to_string(), error.report(), format!("{error:?}")] {
+            assert!(!text.contains(|c: char| c.is_control() && c != '\n'), "{text:?}");
+            assert!(text.contains("a^[[2Jb\\u{9b}m^Mc"), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn credentials_of_urls_are_in_no_message_and_no_report() {
+        let cause = std::io::Error::other("proxy http://me:word@proxy:3128 refused");
+        let error =
+            Error::new(ErrorKind::Download, "cannot fetch https://me:word@h/x?token=word now");
+        let error = error.source(cause).hint("see https://me:word@h");
+        for text in [error.report(), format!("{error:?}")] {
+            assert!(text.contains("fetch https://***@h/x?token=*** now"), "{text}");
+            assert!(text.contains("proxy http://***@proxy:3128 refused"), "{text}");
+            assert!(!text.contains("word"), "{text}");
+        }
+        assert!(!error.to_string().contains("word"));
+    }
+
+    #[test]
+    fn a_larger_failure_keeps_the_smaller_one_as_its_cause() {
+        let full = std::io::Error::from_raw_os_error(libc::ENOSPC);
+        let error = Error::io("write", std::path::Path::new("/x"), full).vm("builder");
+        let error = error.within("step 2 of the image web failed");
+        assert_eq!(error.to_string(), "step 2 of the image web failed");
+        assert_eq!(error.causes(), ["cannot write /x", "No space left on device (os error 28)"]);
+        assert_eq!((error.kind(), error.os_error()), (ErrorKind::NoSpace, Some(libc::ENOSPC)));
+        assert!(error.hint_text().is_some());
+        let error = Error::new(ErrorKind::Copy, "cannot copy a to b").because("tar: \u{1b}[2J");
+        assert_eq!(error.report(), "cannot copy a to b: tar: ^[[2J");
+    }
+
+    #[test]
+    fn the_innermost_vm_name_stays() {
+        let error = Error::new(ErrorKind::NotFound, "x").vm("inner").vm("outer");
+        assert_eq!(error.vm_name(), Some("inner"));
+    }
+
+    #[test]
+    fn a_full_disk_keeps_its_kind() {
+        let full = std::io::Error::from(std::io::ErrorKind::StorageFull);
+        let error = Error::io("write", std::path::Path::new("/x"), full);
+        assert_eq!(error.kind(), ErrorKind::NoSpace);
+        assert!(error.hint_text().is_some());
+    }
+}

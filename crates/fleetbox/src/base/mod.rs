@@ -1,0 +1,21 @@
+//! Owns what every other directory uses: errors, progress, variables, timeouts and text.
+
+pub(crate) mod absent;
+pub(crate) mod background;
+pub(crate) mod backoff;
+pub(crate) mod env;
+pub(crate) mod error;
+pub(crate) mod http;
+pub(crate) mod mutex;
+pub(crate) mod outcome;
+pub(crate) mod progress;
+#[cfg(test)]
+pub(crate) mod skip;
+pub(crate) mod splitmix;
+pub(crate) mod text;
+pub(crate) mod timeouts;
+pub(crate) mod timings;
+pub(crate) mod untrusted;
+pub mod value;
+pub(crate) mod words;
+pub(crate) mod work;

@@ -1,0 +1,138 @@
+//! Owns the events that long operations report: which stage of a start is running, and how far it is. It must not
+//! decide how they are displayed.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::{Arc, Mutex};
+
+use crate::base::mutex::unpoisoned;
+use crate::base::untrusted::credentials::without_credentials;
+use crate::base::words::words;
+
+words! {
+    /// A stage of starting a VM. The order is that in which they happen.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    #[non_exhaustive]
+    pub enum Stage {
+        /// The image is found, or built from packages.
+        Image = "image",
+        /// The image or a monitor is downloaded.
+        Download = "download",
+        /// The golden machine, from which warm starts restore, is booted once and saved.
+        Golden = "golden",
+        /// The disk, the seed, the kernel and the holder are prepared.
+        Prepare = "prepare",
+        /// The fixtures are packed, if there are any.
+        Pack = "pack",
+        /// A saved machine is restored, and gets a new identity.
+        Restore = "restore",
+        /// The monitor runs, and the guest's kernel has not written anything yet.
+        Firmware = "firmware",
+        /// The guest's kernel starts.
+        Kernel = "kernel",
+        /// The guest's initrd looks for the root file system.
+        Initrd = "initrd",
+        /// The root file system is mounted.
+        Root = "root",
+        /// systemd runs in the guest.
+        Init = "init",
+        /// cloud-init reads its seed, before there is a network.
+        CloudInitLocal = "cloud-init-local",
+        /// The network is up.
+        Network = "network",
+        /// cloud-init configures the guest.
+        CloudInit = "cloud-init",
+        /// fleetbox waits until it can log in to the guest's sshd.
+        Ssh = "ssh",
+    }
+
+    /// The name of the stage, in lowercase.
+    ///
+    /// ```
+    /// assert_eq!(fleetbox::Stage::CloudInit.as_str(), "cloud-init");
+    /// ```
+    pub fn as_str;
+}
+
+/// An event of a long operation. Events arrive in order. A stage that has nothing to do may be skipped.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub enum Progress {
+    /// This stage begins, and the one before it is over.
+    Begin(Stage),
+    /// The progress of a stage, in bytes.
+    Advance {
+        /// The stage.
+        stage: Stage,
+        /// The number of bytes that are done.
+        done: u64,
+        /// The total number of bytes, if it is known.
+        total: Option<u64>,
+    },
+    /// A stage of the golden machine that is being made, within [`Stage::Golden`], begins.
+    GoldenStage(Stage),
+    /// A message to show to the user, such as a fallback, an ignored option, or a wait for another process.
+    Note(String),
+    /// A step of a derived image begins, or is skipped because its layer exists.
+    Step {
+        /// The number of the step, counted from 1.
+        number: usize,
+        /// The total number of steps.
+        total: usize,
+        /// The step on one line, as it is written in an image file.
+        text: String,
+        /// Whether the step is skipped because its layer exists.
+        cached: bool,
+    },
+    /// A line of a step's output. It is safe to print to a terminal.
+    Output(String),
+    /// The VM or the derived image is ready. No more events follow.
+    Ready,
+}
+
+/// The receiver of events. It may be called from any thread, and must be quick and not panic.
+#[derive(Clone, Default)]
+pub(crate) struct ProgressSink(Option<Arc<dyn Fn(Progress) + Send + Sync>>);
+
+impl ProgressSink {
+    pub(crate) fn new(f: impl Fn(Progress) + Send + Sync + 'static) -> Self {
+        Self(Some(Arc::new(f)))
+    }
+
+    pub(crate) fn send(&self, event: Progress) {
+        if let Some(f) = &self.0 {
+            f(event);
+        }
+    }
+
+    pub(crate) fn begin(&self, stage: Stage) {
+        self.send(Progress::Begin(stage));
+    }
+
+    pub(crate) fn advance(&self, stage: Stage, done: u64, total: Option<u64>) {
+        self.send(Progress::Advance { stage, done, total });
+    }
+
+    /// Sends a note with a fact about this host. The log of a process has each fact once.
+    pub(crate) fn note_of_host(&self, fact: &str, more: &str) {
+        static LOGGED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+        let text = without_credentials(&format!("{fact}{more}")).into_owned();
+        if unpoisoned(&LOGGED).insert(fact.to_owned()) {
+            log::warn!("{text}");
+        }
+        self.send(Progress::Note(text));
+    }
+
+    /// Sends a note, and logs it as a warning for users without a receiver.
+    pub(crate) fn note(&self, text: impl Into<String>) {
+        let text = without_credentials(&text.into()).into_owned();
+        log::warn!("{text}");
+        self.send(Progress::Note(text));
+    }
+}
+
+impl fmt::Debug for ProgressSink {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if self.0.is_some() { "ProgressSink(set)" } else { "ProgressSink(none)" })
+    }
+}

@@ -1,0 +1,63 @@
+//! Owns [`GuestText`], bytes that came from a guest. It must not let them become a path, a file name or a command's
+//! argument, because a guest chooses them.
+
+use std::fmt;
+use std::io::{self, Write};
+
+use crate::base::untrusted::console::harmless;
+
+/// Bytes that came from a guest and may be anything. They can be stored, and shown as harmless text. They cannot be
+/// borrowed as a string or a path: code that needs a name for them uses one that the host chose.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(crate) struct GuestText(Vec<u8>);
+
+impl GuestText {
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// The number of lines, including an unfinished last one.
+    pub(crate) fn line_count(&self) -> usize {
+        self.0.split_inclusive(|byte| *byte == b'\n').count()
+    }
+
+    /// Writes the first `bytes_max` bytes, or all if there are fewer, unchanged.
+    pub(crate) fn write_to(&self, mut target: impl Write, bytes_max: usize) -> io::Result<()> {
+        target.write_all(&self.0[..self.0.len().min(bytes_max)])
+    }
+}
+
+impl<T: Into<Vec<u8>>> From<T> for GuestText {
+    fn from(bytes: T) -> Self {
+        Self(bytes.into())
+    }
+}
+
+/// Prints the text with every control byte made visible.
+impl fmt::Display for GuestText {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&harmless(&self.0))
+    }
+}
+
+impl fmt::Debug for GuestText {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "GuestText({:?})", String::from_utf8_lossy(&self.0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_shown_is_harmless_and_what_is_stored_is_unchanged() {
+        let text = GuestText::from(b"a\x1b[2J\n\xff".to_vec());
+        assert_eq!(text.to_string(), "a^[[2J\n\u{fffd}");
+        assert_eq!((text.len(), text.line_count()), (7, 2));
+        assert_eq!(GuestText::default().line_count(), 0);
+        let mut stored = Vec::new();
+        text.write_to(&mut stored, 6).unwrap();
+        assert_eq!(stored, b"a\x1b[2J\n");
+    }
+}

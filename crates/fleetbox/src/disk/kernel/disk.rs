@@ -1,0 +1,155 @@
+//! Owns the disk that an image is read from, and the limits for reading it: bytes, steps, time and memory. It must not
+//! know partitions or file systems.
+
+use std::cell::Cell;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::time::Instant;
+
+use crate::base::timeouts;
+use crate::disk::qcow2::DiskChain;
+
+/// A disk that an image can be read from at any offset.
+pub(crate) trait ImageDisk {
+    fn length_bytes(&self) -> io::Result<u64>;
+
+    /// Fills `bytes`, or fails if the disk ends before.
+    fn read_exact_at(&self, bytes: &mut [u8], at: u64) -> io::Result<()>;
+}
+
+impl ImageDisk for File {
+    fn length_bytes(&self) -> io::Result<u64> {
+        Ok(self.metadata()?.len())
+    }
+
+    fn read_exact_at(&self, bytes: &mut [u8], at: u64) -> io::Result<()> {
+        FileExt::read_exact_at(self, bytes, at)
+    }
+}
+
+impl ImageDisk for DiskChain {
+    fn length_bytes(&self) -> io::Result<u64> {
+        Ok(DiskChain::length_bytes(self))
+    }
+
+    fn read_exact_at(&self, bytes: &mut [u8], at: u64) -> io::Result<()> {
+        self.read(bytes, at).map_err(io::Error::other)
+    }
+}
+
+/// The reason why something on a disk cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ReadFault {
+    #[error("{0}")]
+    Io(#[from] io::Error),
+    #[error("it is damaged: {0}")]
+    Damaged(&'static str),
+    #[error("it has {0}, which cannot be read here")]
+    Unsupported(&'static str),
+    #[error("reading it takes more {0} than the kernel of any image needs")]
+    TooMuch(&'static str),
+}
+
+impl ReadFault {
+    /// Whether another try may succeed, so that the fault tells nothing about the image.
+    pub(super) fn is_passing(&self) -> bool {
+        match self {
+            Self::Io(error) => error.kind() != io::ErrorKind::UnexpectedEof,
+            Self::TooMuch(what) => *what == TIME,
+            Self::Damaged(_) | Self::Unsupported(_) => false,
+        }
+    }
+}
+
+const TIME: &str = "time";
+
+/// The remaining budget for reading one image. An image's own data decides how much of it is read, in which order and
+/// how often, so even a small image could keep a reader busy for ever.
+#[derive(Debug)]
+pub(super) struct ReadBudget {
+    left_bytes: Cell<u64>,
+    left_records: Cell<usize>,
+    end: Instant,
+    is_spent: Cell<bool>,
+}
+
+impl ReadBudget {
+    /// This is enough for a kernel and an initrd of the maximum size, read in the smallest blocks.
+    const READ_BYTES: u64 = 8 << 30;
+    /// The cost of a step in addition to the bytes that it reads. The budget allows two million steps.
+    const STEP_BYTES: u64 = 4096;
+    /// The maximum number of journal records. Each takes some dozens of bytes of memory.
+    const RECORDS: usize = 1 << 20;
+
+    pub(super) fn new() -> Self {
+        Self {
+            left_bytes: Cell::new(Self::READ_BYTES),
+            left_records: Cell::new(Self::RECORDS),
+            end: Instant::now() + timeouts::IMAGE_KERNEL,
+            is_spent: Cell::new(false),
+        }
+    }
+
+    /// Pays for one step that reads that number of bytes, which may be 0.
+    pub(super) fn step(&self, bytes: usize) -> Result<(), ReadFault> {
+        let cost = Self::STEP_BYTES.saturating_add(bytes as u64);
+        if self.is_spent.get() || cost > self.left_bytes.get() {
+            return Err(self.spent("steps"));
+        }
+        self.left_bytes.set(self.left_bytes.get() - cost);
+        if Instant::now() > self.end {
+            return Err(self.spent(TIME));
+        }
+        Ok(())
+    }
+
+    /// Pays for one record that is kept in memory.
+    pub(super) fn keep_record(&self) -> Result<(), ReadFault> {
+        let left = self.left_records.get().checked_sub(1).ok_or_else(|| self.spent("memory"))?;
+        self.left_records.set(left);
+        Ok(())
+    }
+
+    fn spent(&self, what: &'static str) -> ReadFault {
+        self.is_spent.set(true);
+        ReadFault::TooMuch(what)
+    }
+}
+
+/// A part of a disk. Nothing outside of it can be read.
+#[derive(Clone, Copy)]
+pub(super) struct DiskRange<'a> {
+    pub disk: &'a dyn ImageDisk,
+    pub offset_bytes: u64,
+    pub length_bytes: u64,
+    pub budget: &'a ReadBudget,
+}
+
+impl DiskRange<'_> {
+    pub(super) fn read(&self, bytes: &mut [u8], at: u64) -> Result<(), ReadFault> {
+        self.budget.step(bytes.len())?;
+        let end = at.checked_add(bytes.len() as u64);
+        if end.is_none_or(|end| end > self.length_bytes) {
+            return Err(ReadFault::Damaged("it refers to a place beyond its end"));
+        }
+        Ok(self.disk.read_exact_at(bytes, self.offset_bytes.saturating_add(at))?)
+    }
+}
+
+/// All these functions expect `at` within `bytes`: callers pass constants and slices of known length.
+pub(super) fn le16(bytes: &[u8], at: usize) -> u16 {
+    bytes[at..at + 2].iter().rev().fold(0, |n, b| n << 8 | u16::from(*b))
+}
+
+pub(super) fn le32(bytes: &[u8], at: usize) -> u32 {
+    bytes[at..at + 4].iter().rev().fold(0, |n, b| n << 8 | u32::from(*b))
+}
+
+pub(super) fn le64(bytes: &[u8], at: usize) -> u64 {
+    u64::from(le32(bytes, at)) | u64::from(le32(bytes, at + 4)) << 32
+}
+
+pub(super) fn be32(bytes: &[u8], at: usize) -> u32 {
+    le32(bytes, at).swap_bytes()
+}

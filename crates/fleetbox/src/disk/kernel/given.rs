@@ -1,0 +1,259 @@
+//! Owns the kernel that a caller gives: finding out whether it can boot a guest, and the VM's copy of it. It must not
+//! change the caller's files.
+//!
+//! The offsets are from the kernel's Documentation (arch/x86/boot.rst, arch/arm64/booting.rst) and from elf(5).
+
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use memchr::memmem;
+
+use super::packed;
+use crate::base::error::{Error, Result};
+use crate::base::work::Cancel;
+use crate::disk::host_file::HostFile;
+use crate::model::kernel::KernelSpec;
+use crate::model::spec::{Arch, VmSpec};
+use crate::store::optional;
+use crate::store::paths::AddedPaths;
+use crate::store::whole::write_atomic;
+use crate::sys::nofollow;
+
+/// The most bytes of a file that is read. A vmlinux with debugging information is that large.
+const BYTES_MAX: u64 = 2 << 30;
+/// Without these options a guest finds no disk, no seed or no network.
+const NEEDED: [&str; 7] =
+    ["VIRTIO_PCI", "VIRTIO_BLK", "VIRTIO_NET", "VFAT_FS", "DEVTMPFS", "UNIX", "INET"];
+/// A kernel needs one of these for the root.
+const ROOT_FILE_SYSTEMS: [&str; 3] = ["EXT4_FS", "XFS_FS", "BTRFS_FS"];
+const ELF: &[u8] = b"\x7fELF";
+
+/// The VM's copies of the caller's files.
+pub(crate) fn copies(kernel: &KernelSpec, paths: &AddedPaths) -> Vec<PathBuf> {
+    let of_kernel = kernel.file.iter().flat_map(|_| [paths.kernel(), paths.release()]);
+    of_kernel.chain(kernel.initrd.iter().map(|_| paths.initrd())).collect()
+}
+
+/// Links these copies into another directory. They never change, because the next start makes new ones.
+pub(crate) fn link(kernel: &KernelSpec, from: &AddedPaths, to: &AddedPaths) -> Result<()> {
+    let mut pairs = copies(kernel, from).into_iter().zip(copies(kernel, to));
+    pairs.try_for_each(|(from, to)| {
+        nofollow::hard_link(&from, &to).map_err(|e| Error::io("link", &from, e))
+    })
+}
+
+/// Checks the caller's files, and makes the copies in a directory that is being made.
+pub(crate) fn copy(spec: &VmSpec, paths: &AddedPaths, cancel: &Cancel) -> Result<()> {
+    if let Some(path) = &spec.kernel.file {
+        let refused = |problem: &str, hint: &str| {
+            Error::refused(format!("the kernel {} {problem}", path.display()), hint)
+        };
+        let hint = format!("give a whole bzImage, vmlinux or Image for {}", spec.arch);
+        let kernel = packed::unpacked(read(path)?).map_err(|why| refused(&why, &hint))?;
+        check_form(&kernel, spec.arch).map_err(|why| refused(&why, &hint))?;
+        let lacking =
+            configuration(&kernel).map(|text| lacking(&text, spec.kernel.initrd.is_some()));
+        if let Some(lacking) = lacking.filter(|lacking| !lacking.is_empty()) {
+            let hint = "build these into the kernel, or give an initrd that loads their modules";
+            return Err(refused(&format!("lacks CONFIG_{}", lacking.join(", CONFIG_")), hint));
+        }
+        write_atomic(&paths.release(), release(&kernel).unwrap_or_default())?;
+        write_atomic(&paths.kernel(), &kernel)?;
+    }
+    spec.kernel
+        .initrd
+        .iter()
+        .try_for_each(|path| HostFile::open(path)?.copy(&paths.initrd(), cancel))
+}
+
+fn read(path: &Path) -> Result<Vec<u8>> {
+    let HostFile { mut file, size_bytes, .. } = HostFile::open(path)?;
+    if size_bytes > BYTES_MAX {
+        let message = format!("the file {} is larger than 2 GiB", path.display());
+        return Err(Error::refused(message, "strip its debugging information"));
+    }
+    let mut bytes = Vec::new();
+    file.read_to_end(&mut bytes).map_err(|e| Error::io("read", path, e))?;
+    Ok(bytes)
+}
+
+/// The little-endian number of so many bytes at that offset.
+fn number(kernel: &[u8], at: usize, bytes: usize) -> Option<usize> {
+    Some(
+        kernel.get(at..at + bytes)?.iter().rev().fold(0, |sum, byte| sum << 8 | usize::from(*byte)),
+    )
+}
+
+/// Where the 32-bit code of a bzImage begins. `None` for other files.
+fn bz_code(kernel: &[u8]) -> Option<usize> {
+    (kernel.get(0x202..0x206)? == b"HdrS").then_some((number(kernel, 0x1f1, 1)? + 1) * 512)
+}
+
+/// The kernel's architecture, and the length that its header promises.
+fn form(kernel: &[u8]) -> Option<(Arch, usize)> {
+    if let Some(code) = bz_code(kernel) {
+        // The length is rounded up to 16 bytes.
+        return Some((Arch::X86_64, code + number(kernel, 0x1f4, 4)? * 16 - 15));
+    }
+    if kernel.starts_with(ELF) {
+        let arch = match number(kernel, 18, 2)? {
+            62 => Arch::X86_64,
+            183 => Arch::Aarch64,
+            _ => return None,
+        };
+        let sections = number(kernel, 58, 2)? * number(kernel, 60, 2)?;
+        return Some((arch, number(kernel, 40, 8)?.saturating_add(sections)));
+    }
+    (kernel.get(56..60)? == b"ARM\x64").then(|| (Arch::Aarch64, pe_bytes(kernel).unwrap_or(0)))
+}
+
+/// Where the last section of a kernel with an EFI stub ends (Microsoft's "PE Format"). Its own header has no length.
+fn pe_bytes(kernel: &[u8]) -> Option<usize> {
+    let header = number(kernel, 60, 4).filter(|_| kernel.starts_with(b"MZ"))?;
+    let last = number(kernel, header + 6, 2)?.checked_sub(1)?;
+    let section = header + 24 + number(kernel, header + 20, 2)? + last * 40;
+    Some(number(kernel, section + 16, 4)? + number(kernel, section + 20, 4)?)
+}
+
+/// Whether a bzImage lacks `XLF_KERNEL_64`, which the boot protocol has since version 2.12.
+fn is_32_bit(kernel: &[u8]) -> bool {
+    let has_flags = bz_code(kernel).is_some() && number(kernel, 0x206, 2) >= Some(0x20c);
+    has_flags && kernel.get(0x236).is_some_and(|flags| flags & 1 == 0)
+}
+
+/// The error reads on after "the kernel".
+fn check_form(kernel: &[u8], wanted: Arch) -> Result<(), String> {
+    match form(kernel) {
+        None => Err("has no known format".to_owned()),
+        Some((arch, _)) if arch != wanted => Err(format!("is for {arch}, not for {wanted}")),
+        Some((Arch::Aarch64, _)) if kernel.starts_with(ELF) => {
+            Err("is a vmlinux, which only x86 boots".to_owned())
+        }
+        Some(_) if is_32_bit(kernel) => Err("was built without CONFIG_64BIT".to_owned()),
+        Some((_, bytes)) if kernel.len() < bytes => Err("is cut off".to_owned()),
+        Some(_) => Ok(()),
+    }
+}
+
+/// What `uname -r` prints under this kernel.
+fn release(kernel: &[u8]) -> Option<&[u8]> {
+    match bz_code(kernel) {
+        Some(_) => first_word(kernel.get(number(kernel, 0x20e, 2)? + 0x200..)?),
+        None => first_word(after(kernel, b"Linux version ")?),
+    }
+}
+
+fn after<'a>(bytes: &'a [u8], mark: &[u8]) -> Option<&'a [u8]> {
+    bytes.get(memmem::find(bytes, mark)? + mark.len()..)
+}
+
+fn first_word(bytes: &[u8]) -> Option<&[u8]> {
+    bytes.split(|byte| !byte.is_ascii_graphic()).next()
+}
+
+/// The kernel's `.config`, if it was built with `CONFIG_IKCONFIG` (its `kernel/configs.c`).
+fn configuration(kernel: &[u8]) -> Option<String> {
+    let inside = |flat: &[u8]| packed::by_magic(after(flat, b"IKCFG_ST")?);
+    let text = match bz_code(kernel) {
+        Some(code) => inside(&packed::by_magic(kernel.get(code + number(kernel, 0x248, 4)?..)?)?),
+        None => inside(kernel),
+    };
+    String::from_utf8(text?).ok()
+}
+
+/// The needed options that a configuration lacks. Only an initrd loads modules early enough.
+fn lacking(configuration: &str, has_initrd: bool) -> Vec<&'static str> {
+    let is =
+        |option: &str, value: char| configuration.contains(&format!("\nCONFIG_{option}={value}\n"));
+    let has = |option: &str| is(option, 'y') || has_initrd && is(option, 'm');
+    let root = (!ROOT_FILE_SYSTEMS.into_iter().any(has)).then_some(ROOT_FILE_SYSTEMS[0]);
+    NEEDED.into_iter().filter(|option| !has(option)).chain(root).collect()
+}
+
+/// Refuses modules that are not installed ones, or are for another release than the VM's kernel.
+pub(crate) fn check_modules(spec: &VmSpec, paths: &AddedPaths) -> Result<()> {
+    let Some(dir) = spec.modules() else { return Ok(()) };
+    let hint =
+        "give DIR/lib/modules/RELEASE of this kernel's `make modules_install INSTALL_MOD_PATH=DIR`";
+    let list = dir.join("modules.dep");
+    if list.metadata().is_ok_and(|list| list.len() == 0) {
+        return Ok(());
+    }
+    let list = read(&list).map_err(|e| e.hint(hint))?;
+    let first =
+        String::from_utf8_lossy(list.split(|byte| *byte == b':').next().unwrap_or_default());
+    let module = read(&dir.join(&*first)).map_err(|e| e.hint(hint))?;
+    let module = packed::by_magic(&module).unwrap_or(module);
+    let ours = optional::read(&paths.release())?.unwrap_or_default();
+    match after(&module, b"vermagic=").and_then(first_word) {
+        Some(theirs) if !ours.is_empty() && theirs != ours => {
+            let (dir, theirs, ours) = (dir.display(), theirs.escape_ascii(), ours.escape_ascii());
+            Err(Error::refused(
+                format!("the modules in {dir} are for {theirs}, but the kernel is {ours}"),
+                hint,
+            ))
+        }
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::vm::builder::VmBuilder;
+
+    /// A bzImage of the release 6.1.0 with these options.
+    fn bz_image(options: &[&str], value: char) -> Vec<u8> {
+        let pack = |bytes: &[u8]| zstd::encode_all(bytes, 1).unwrap();
+        let lines: Vec<_> =
+            options.iter().map(|option| format!("\nCONFIG_{option}={value}\n")).collect();
+        let code = pack(&[b"IKCFG_ST".to_vec(), pack(lines.concat().as_bytes())].concat());
+        let mut kernel = vec![0; 1024];
+        (kernel[0x1f1], kernel[0x1f4], kernel[0x20f]) = (1, code.len().div_ceil(16) as u8, 1);
+        kernel[0x202..0x206].copy_from_slice(b"HdrS");
+        kernel[0x300..0x306].copy_from_slice(b"6.1.0 ");
+        [kernel, code].concat()
+    }
+
+    fn outcome(kernel: &[u8], arch: Arch, module: &str) -> String {
+        let dir = tempfile::tempdir().unwrap();
+        let files = [("kernel", kernel), ("modules.dep", b"a.ko:\n"), ("a.ko", module.as_bytes())];
+        for (name, content) in files {
+            std::fs::write(dir.path().join(name), content).unwrap();
+        }
+        let vm = VmBuilder::new("web".into()).arch(arch).kernel(dir.path().join("kernel"));
+        let spec = vm.modules(dir.path()).request().unwrap().spec;
+        let paths = AddedPaths::at(dir.path().to_owned());
+        let copied =
+            copy(&spec, &paths, &Cancel::default()).and_then(|()| check_modules(&spec, &paths));
+        copied.map_or_else(|e| e.message().to_owned(), |()| "fine".to_owned())
+    }
+
+    #[test]
+    fn what_is_wrong_with_a_kernel_is_named() {
+        let all = [&NEEDED[..], &["XFS_FS"]].concat();
+        let (good, x86) = (bz_image(&all, 'y'), Arch::X86_64);
+        let mut narrow = good.clone();
+        (narrow[0x206], narrow[0x207]) = (0xf, 2);
+        // This has one section, of 256 bytes at 256.
+        let mut arm = vec![0; 512];
+        arm[..2].copy_from_slice(b"MZ");
+        arm[56..61].copy_from_slice(b"ARM\x64\x40");
+        (arm[64 + 6], arm[88 + 17], arm[88 + 21]) = (1, 1, 1);
+        for (kernel, arch, module, said) in [
+            (&good[..], x86, "vermagic=6.1.0 SMP", "fine"),
+            (&good, x86, "vermagic=6.2.0 SMP", "are for 6.2.0, but the kernel is 6.1.0"),
+            (&good, Arch::Aarch64, "x", "is for x86_64, not for aarch64"),
+            (&good[..1030], x86, "x", "is cut off"),
+            (&narrow, x86, "x", "without CONFIG_64BIT"),
+            (&arm, Arch::Aarch64, "x", "fine"),
+            (&arm[..500], Arch::Aarch64, "x", "is cut off"),
+            (b"text", x86, "x", "has no known format"),
+            (&bz_image(&NEEDED[1..], 'y'), x86, "x", "lacks CONFIG_VIRTIO_PCI, CONFIG_EXT4_FS"),
+            (&bz_image(&all, 'm'), x86, "x", "CONFIG_INET, CONFIG_EXT4_FS"),
+        ] {
+            let outcome = outcome(kernel, arch, module);
+            assert!(outcome.ends_with(said), "{outcome}");
+        }
+    }
+}

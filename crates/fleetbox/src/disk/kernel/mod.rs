@@ -1,0 +1,426 @@
+//! Owns a guest's kernel, initrd and command line. They are extracted from the image once, and kept under the image's
+//! digest. If that is impossible, the image is left to its own boot loader. This file must not decide on consoles or
+//! devices, which belong to the backend.
+
+mod disk;
+mod entry;
+mod ext4;
+mod filesystem;
+mod find;
+pub(crate) mod given;
+mod grub;
+mod idle;
+mod initrd;
+mod packed;
+mod partition;
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::OFlags;
+use serde::{Deserialize, Serialize};
+
+pub(crate) use self::idle::idle;
+use super::firmware;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::progress::{ProgressSink, Stage};
+use crate::base::work;
+use crate::disk::qcow2::DiskChain;
+use crate::engine::images::CachedImage;
+use crate::model::hardware::Firmware;
+use crate::model::machine::{Accel, Backend, Boot, BootPlan};
+use crate::model::spec::Arch;
+use crate::store::paths::{MemberPaths, Paths};
+use crate::store::whole::{half_made_dir, make_private_dir, write_atomic, write_json};
+use crate::store::{lock, optional};
+use crate::sys::nofollow;
+use disk::ReadBudget;
+use find::FoundBoot;
+use partition::Partition;
+
+const RECORD_VERSION: u32 = 2;
+/// The files of a directory with a kernel.
+const RECORD: &str = "boot.json";
+const KERNEL: &str = "vmlinuz";
+const INITRD: &str = "initrd";
+/// The maximum size of a kernel, packed or unpacked, in bytes. A kernel is held in memory as a whole.
+const KERNEL_BYTES_MAX: u64 = 128 << 20;
+/// The maximum size of an initrd in the image, in bytes. Only an initrd that can be unpacked is held in memory.
+const INITRD_BYTES_MAX: u64 = 512 << 20;
+
+/// Kernel arguments that every guest gets. The arguments after cloud-init's make the boot shorter, and no test misses what
+/// they leave out. They were chosen by the monitor's processor time until the first login of an emulated Debian 12, with one boot each on a busy
+/// host: 50.6 s without arguments, 47.5 s with these, 41.3 s with [`EMULATED_BOOT_ARGS`], too. `audit=0`, `nokaslr` and
+/// `loglevel=4` showed no gain.
+const BOOT_ARGS: [&str; 6] = [
+    // cloud-init runs and reads the seed, whatever the image's own settings are. Its versions know the source of the
+    // configuration by different names.
+    "cloud-init=enabled",
+    "ci.di.policy=search",
+    // For versions before 23.2. Newer ones deprecate `ci.ds=`, and a deprecation makes `cloud-init status` exit with 2.
+    "cc:datasource_list:%20[NoCloud]end_cc",
+    "ds=nocloud",
+    // The disk is new, or its journal is replayed when it is mounted. A check would read the whole disk for nothing.
+    "fsck.mode=skip",
+    // This service looks for old LVM snapshots of e2scrub, which a cloud image does not have.
+    "systemd.mask=e2scrub_reap.service",
+];
+
+/// Additional kernel arguments of an emulated guest.
+const EMULATED_BOOT_ARGS: [&str; 2] = [
+    // On a starved host udev needs more than 90 s to find the devices of fstab. systemd reads this from version 254 on.
+    "systemd.default_device_timeout_sec=5min",
+    // An emulated processor does not speculate, so protecting the guest's processes from each other's speculation only
+    // costs time.
+    "mitigations=off",
+];
+
+/// Additional kernel arguments of an emulated x86 guest.
+const EMULATED_X86_BOOT_ARGS: [&str; 2] = [
+    // Early in its boot the kernel waits for some timer ticks, measured by its processor's own time, and panics if none
+    // comes: "IO-APIC + timer doesn't work" (`check_timer` in its `io_apic.c`). This happened to an emulated guest on a
+    // host with two cores and four other guests. Under KVM the kernel skips the check by itself.
+    "no_timer_check",
+    // The kernel would distrust the processor's counter and keep its time by one that wraps within seconds. If the guest
+    // then stands still for that long, it loses time, and the clock of Linux 6.12 may run in a circle for ever.
+    "tsc=reliable",
+];
+
+/// How a guest of an image is booted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum BootSource {
+    /// The monitor starts the image's kernel directly.
+    Kernel(BootFiles),
+    /// A firmware starts the image's own boot loader, because no kernel can be read here.
+    Loader { why: String },
+    /// The image has no disk.
+    Nothing,
+}
+
+/// The files of the image that a direct boot needs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct BootFiles {
+    pub kernel: PathBuf,
+    pub initrd: Option<PathBuf>,
+    /// The root device, and the image's own arguments without consoles.
+    pub cmdline: String,
+}
+
+#[derive(Serialize, Deserialize)]
+struct KernelRecord {
+    version: u32,
+    /// The [stamp](FoundBoot::stamp) of the files.
+    stamp: String,
+    has_initrd: bool,
+    /// The arguments without those of [`command_line`], which may differ in another version of fleetbox.
+    cmdline: String,
+    /// The reason why no kernel was extracted. There are no files then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    loader: Option<String>,
+}
+
+/// How `image` is booted. The result comes from the cache, or the kernel is extracted now.
+pub(crate) async fn extract(
+    paths: &Paths,
+    image: &CachedImage,
+    progress: &ProgressSink,
+) -> Result<BootSource> {
+    if image.is_without_disk() {
+        return Ok(BootSource::Nothing);
+    }
+    let dir = paths.kernels().join(&image.digest);
+    if let Some(source) = cached(&dir) {
+        return Ok(source);
+    }
+    make_private_dir(&paths.kernels())?;
+    let lock_path = paths.kernels().join(format!("{}.lock", image.digest));
+    let held = lock::lock(&lock_path, || {
+        progress.note(format!(
+            "waiting for another process that takes the kernel out of {}",
+            image.reference
+        ));
+    })
+    .await?;
+    if let Some(source) = cached(&dir) {
+        return Ok(source);
+    }
+    progress.begin(Stage::Prepare);
+    let (paths, image) = (paths.clone(), image.clone());
+    work::run("extract a kernel", move |_| {
+        let _held = held;
+        of_image(&paths, &dir, &image)
+    })
+    .await
+}
+
+/// The record of a directory whose files are complete.
+fn record(dir: &Path) -> Option<KernelRecord> {
+    let record: KernelRecord = optional::read_json(&dir.join(RECORD))?;
+    let is_whole = record.loader.is_some()
+        || dir.join(KERNEL).is_file() && (!record.has_initrd || dir.join(INITRD).is_file());
+    (record.version == RECORD_VERSION && is_whole).then_some(record)
+}
+
+fn cached(dir: &Path) -> Option<BootSource> {
+    let record = record(dir)?;
+    Some(match record.loader {
+        Some(why) => BootSource::Loader { why },
+        None => BootSource::Kernel(BootFiles::of(dir, record.has_initrd, record.cmdline)),
+    })
+}
+
+fn of_image(paths: &Paths, dir: &Path, image: &CachedImage) -> Result<BootSource> {
+    let disk = DiskChain::open(paths.root(), &image.path, &image.layers)?;
+    let (name, budget) = (format!("the image {}", image.reference), ReadBudget::new());
+    let partitions = find::partitions(&disk, &name)?;
+    let taken =
+        find::find(&disk, &budget, &partitions, &name).and_then(|found| match found.lacks {
+            Some(lacks) => Err(closed(&name, &lacks)),
+            None => take_out(&found, &name, image.arch, dir),
+        });
+    match taken {
+        // The image's own boot loader may be able to boot it.
+        Err(e) if has_loader(&e, &partitions) => keep(dir, |_| {
+            let loader = Some(e.message().to_owned());
+            let (stamp, cmdline) = (String::new(), String::new());
+            let version = RECORD_VERSION;
+            Ok(KernelRecord { version, stamp, has_initrd: false, cmdline, loader })
+        })?,
+        taken => taken?,
+    }
+    cached(dir).ok_or_else(|| {
+        Error::new(ErrorKind::Internal, format!("the kernel in {} is not complete", dir.display()))
+    })
+}
+
+/// Whether a disk from which no kernel can be read may have a boot loader of its own.
+fn has_loader(error: &Error, partitions: &[Partition]) -> bool {
+    matches!(error.kind(), ErrorKind::ImageWithoutKernel | ErrorKind::ImageUnreadable)
+        && partitions.iter().any(|partition| partition.is_efi)
+}
+
+/// Refuses an image that has no boot loader for that firmware.
+pub(crate) fn check_loader(paths: &Paths, image: &CachedImage, firmware: Firmware) -> Result<()> {
+    let disk = DiskChain::open(paths.root(), &image.path, &image.layers)?;
+    let name = format!("the image {}", image.reference);
+    let has_loader = if firmware == Firmware::Bios {
+        // A BIOS runs the code before the partition table.
+        let mut code = [0; 440];
+        disk.read(&mut code, 0)?;
+        code != [0; 440]
+    } else {
+        find::partitions(&disk, &name)?.iter().any(|partition| partition.is_efi)
+    };
+    if has_loader {
+        return Ok(());
+    }
+    Err(Error::refused(
+        format!("{name} has no boot loader for the firmware {firmware}"),
+        "use a distribution's own cloud image; those of `fleetbox image build` have no boot loader",
+    ))
+}
+
+/// What the boot loader on the machine's own disk would start now: a guest may have installed another kernel, or changed
+/// its arguments. `None` if that is what the plan boots. Files that the plan does not have are taken out of the disk, and
+/// kept beside it.
+///
+/// Nothing may write to the disk meanwhile.
+pub(crate) fn of_machine(plan: &BootPlan) -> Result<Option<Boot>> {
+    let Boot::Kernel { kernel, initrd, cmdline } = &plan.boot else { return Ok(None) };
+    if plan.keeps_kernel {
+        return Ok(None);
+    }
+    let member = MemberPaths::at(plan.disk.parent().unwrap_or(&plan.disk).to_owned());
+    let overlays = std::iter::once(&plan.disk).chain(&plan.layers);
+    let disk = DiskChain::open(&plan.state_root, &plan.image, overlays)?;
+    if disk.is_as_its_base() {
+        return Ok(None);
+    }
+    let (name, budget) = (format!("the disk of {}", plan.vm), ReadBudget::new());
+    let partitions = find::partitions(&disk, &name)?;
+    let found = match find::find(&disk, &budget, &partitions, &name) {
+        Err(e) if has_loader(&e, &partitions) => {
+            let kind = plan.backend.capabilities().firmware;
+            let files = firmware::find(kind, &plan.program, plan.arch, Firmware::Uefi)
+                .map_err(|lacking| lacking.source(e))?;
+            return Ok(Some(Boot::Firmware(firmware::of_machine(files, &member)?)));
+        }
+        found => found?,
+    };
+    let (stamp, own) = (found.stamp(), member.own_kernel());
+    let has_it = |dir: &&Path| record(dir).is_some_and(|record| record.stamp == stamp);
+    let mut places = kernel.parent().into_iter().chain([own.as_path()]);
+    let dir = if let Some(dir) = places.find(has_it) {
+        dir
+    } else {
+        take_out(&found, &name, plan.arch, &own)?;
+        &own
+    };
+    let files = BootFiles::of(dir, found.initrd.is_some(), found.cmdline);
+    let new = command_line(&files.cmdline, plan.backend, plan.arch, plan.accel) + &plan.kernel_args;
+    let is_same = (&files.kernel, &files.initrd, &new) == (kernel, initrd, cmdline);
+    let BootFiles { kernel, initrd, .. } = files;
+    Ok((!is_same).then_some(Boot::Kernel { kernel, initrd, cmdline: new }))
+}
+
+impl BootFiles {
+    fn of(dir: &Path, has_initrd: bool, cmdline: String) -> Self {
+        Self { kernel: dir.join(KERNEL), initrd: has_initrd.then(|| dir.join(INITRD)), cmdline }
+    }
+}
+
+/// The whole command line of a guest whose disk asks for the arguments `own`.
+pub(crate) fn command_line(own: &str, backend: Backend, arch: Arch, accel: Accel) -> String {
+    let console = match arch {
+        // Debian's initrd lacks the driver of hvc0, and fails without any console. hvc0 takes over when the guest loads the
+        // driver from its root file system.
+        _ if backend.capabilities().virtio_console => "tty0 console=hvc0",
+        Arch::X86_64 => "ttyS0",
+        Arch::Aarch64 => "ttyAMA0",
+    };
+    let mut words = vec![own];
+    words.extend(BOOT_ARGS);
+    if accel == Accel::Tcg {
+        words.extend(EMULATED_BOOT_ARGS);
+        // QEMU translates a library's code again for each address at which a process maps it.
+        words.extend(crate::base::env::without_aslr().then_some("norandmaps"));
+        if arch == Arch::X86_64 {
+            words.extend(EMULATED_X86_BOOT_ARGS);
+        }
+    }
+    format!("console={console} {}", words.join(" "))
+}
+
+/// Takes the kernel and the initrd out of the disk into `dir`.
+fn take_out(found: &FoundBoot<'_>, disk: &str, arch: Arch, dir: &Path) -> Result<()> {
+    keep(dir, |new| {
+        write_kernel(found, disk, arch, &new.join(KERNEL))?;
+        if let Some(initrd) = &found.initrd {
+            write_initrd(found, initrd, &new.join(INITRD))?;
+        }
+        Ok(KernelRecord {
+            version: RECORD_VERSION,
+            stamp: found.stamp(),
+            has_initrd: found.initrd.is_some(),
+            cmdline: found.cmdline.clone(),
+            loader: None,
+        })
+    })
+}
+
+/// Makes the directory under a temporary name, and renames it when `fill` has made it complete.
+fn keep(dir: &Path, fill: impl FnOnce(&Path) -> Result<KernelRecord>) -> Result<()> {
+    let parent = dir.parent().unwrap_or(dir);
+    let new = half_made_dir(parent)?;
+    let record = fill(new.path())?;
+    write_json(&new.path().join(RECORD), &record)?;
+    optional::remove_dir(dir)?;
+    nofollow::rename(new.path(), dir).map_err(|e| Error::io("write", parent, e))?;
+    new.keep();
+    Ok(())
+}
+
+/// Links the kernel files of the image with the digest `of` for the image with the digest `to`: both have the same
+/// kernel.
+pub(crate) fn share(paths: &Paths, of: &str, to: &str) -> Result<()> {
+    let (kernels, target) = (paths.kernels(), paths.kernels().join(to));
+    let from = kernels.join(of);
+    if cached(&target).is_some() || cached(&from).is_none() {
+        return Ok(());
+    }
+    let io = |e| Error::io("write", &kernels, e);
+    let new = half_made_dir(&kernels)?;
+    for entry in std::fs::read_dir(&from).map_err(|e| Error::io("list", &from, e))? {
+        let entry = entry.map_err(|e| Error::io("list", &from, e))?;
+        nofollow::hard_link(&entry.path(), &new.path().join(entry.file_name())).map_err(io)?;
+    }
+    match nofollow::rename(new.path(), &target) {
+        Err(e) if !target.exists() => return Err(io(e)),
+        // The existing directory is as good.
+        Err(_) => return Ok(()),
+        Ok(()) => {}
+    }
+    new.keep();
+    Ok(())
+}
+
+fn write_initrd(found: &FoundBoot<'_>, initrd: &str, path: &Path) -> Result<()> {
+    if found.boot.length_bytes(initrd) > initrd::BYTES_MAX as u64 {
+        let io = |e| Error::io("write", path, e);
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
+        let mut file = nofollow::open_file(path, flags).map_err(io)?;
+        found.boot.copy(initrd, INITRD_BYTES_MAX, |piece| file.write_all(piece).map_err(io))?;
+        return file.sync_data().map_err(io);
+    }
+    let packed = found.boot.read(initrd, initrd::BYTES_MAX as u64)?;
+    let content = initrd::unpacked(&packed).unwrap_or(packed);
+    write_atomic(path, &content)
+}
+
+fn write_kernel(found: &FoundBoot<'_>, disk: &str, arch: Arch, path: &Path) -> Result<()> {
+    let kernel = packed::unpacked(found.boot.read(&found.kernel, KERNEL_BYTES_MAX)?)
+        .map_err(|why| unbootable(disk, &format!("has a kernel that {why}")))?;
+    // The offsets are from the kernel's Documentation: arch/x86/boot.rst and arch/arm64/booting.rst.
+    let is_bootable = match arch {
+        Arch::X86_64 => kernel.get(0x202..0x206) == Some(b"HdrS"),
+        Arch::Aarch64 => kernel.get(56..60) == Some(b"ARM\x64"),
+    };
+    if !is_bootable {
+        return Err(unbootable(
+            disk,
+            &format!("has in {} no kernel for {arch}", found.kernel.escape_debug()),
+        ));
+    }
+    write_atomic(path, &kernel)
+}
+
+/// The error of an image whose guests nobody could log in to.
+fn closed(disk: &str, lacks: &str) -> Error {
+    Error::new(ErrorKind::BootFailed, format!("{disk} {lacks}, so nobody could log in"))
+        .hint("use a cloud image, or change this one")
+}
+
+fn unbootable(disk: &str, what: &str) -> Error {
+    Error::new(ErrorKind::ImageWithoutKernel, format!("{disk} {what}"))
+        .hint("use an image with a kernel in /boot of an ext4 root, such as debian-12, or one with an EFI system partition")
+}
+
+/// Reads an image: its partitions, file system, boot loader's text, kernel and initrd.
+#[cfg(feature = "unstable-fuzz")]
+pub(crate) fn fuzz_image(data: &[u8]) {
+    const FILE_BYTES_MAX: u64 = 1 << 20;
+    let (disk, budget) = (crate::sys::memory_file::sparse_file(data), ReadBudget::new());
+    if let Ok(partitions) = find::partitions(&disk, "fuzz")
+        && let Ok(found) = find::find(&disk, &budget, &partitions, "fuzz")
+    {
+        assert!(found.cmdline.chars().all(|c| c == ' ' || c.is_ascii_graphic()));
+        for path in [Some(found.kernel), found.initrd].into_iter().flatten() {
+            if let Ok(bytes) = found.boot.read(&path, FILE_BYTES_MAX) {
+                assert!(bytes.len() as u64 <= FILE_BYTES_MAX);
+                initrd::unpacked(&bytes);
+            }
+        }
+    }
+}
+
+/// Reads the texts and archives of an image.
+#[cfg(feature = "unstable-fuzz")]
+pub(crate) fn fuzz_boot_files(data: &[u8]) {
+    if let Some(archive) = initrd::unpacked(data) {
+        assert!(archive.len() <= data.len() + (128 << 20));
+    }
+    drop(packed::unpacked(data.to_vec()));
+    let text = String::from_utf8_lossy(data);
+    let grub = grub::GrubMenu::read(&text, &text).entry().cloned();
+    for entry in [grub, entry::from_bls(&text)].into_iter().flatten() {
+        let kept = entry::kept_args(&entry.args);
+        // An argument with a space is in quotes.
+        assert!(kept.iter().all(|arg| arg.chars().all(|c| c == ' ' || c.is_ascii_graphic())));
+    }
+    entry::fstab_has_root(&text);
+    let (a, b) = text.split_once('\n').unwrap_or((&text, ""));
+    assert_eq!(entry::compare_versions(a, b), entry::compare_versions(b, a).reverse());
+}
+
+#[cfg(test)]
+mod tests;

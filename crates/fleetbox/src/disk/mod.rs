@@ -1,0 +1,10 @@
+//! Owns the formats of disks and of what is on them, which both an engine and a holder read.
+
+pub(crate) mod content;
+pub(crate) mod firmware;
+pub(crate) mod fixture;
+pub(crate) mod host_file;
+pub(crate) mod kernel;
+pub(crate) mod qcow2;
+pub(crate) mod space;
+pub(crate) mod sparse;

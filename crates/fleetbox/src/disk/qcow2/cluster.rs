@@ -1,0 +1,70 @@
+//! Owns getting the bytes of one cluster: reading them as they are, or decompressing them to exactly one cluster. It
+//! must not write anything.
+
+use libdeflater::Decompressor;
+use zstd::zstd_safe;
+
+use super::QcowSource;
+use super::header::Compression;
+use crate::base::error::Result;
+
+/// Decompresses clusters. Each thread has its own and uses its buffers again.
+pub(super) struct Inflater {
+    engine: Engine,
+    input: Vec<u8>,
+}
+
+enum Engine {
+    Deflate(Decompressor),
+    Zstd(zstd_safe::DCtx<'static>),
+}
+
+impl Inflater {
+    pub(super) fn new(compression: Compression) -> Self {
+        let engine = match compression {
+            Compression::Deflate => Engine::Deflate(Decompressor::new()),
+            Compression::Zstd => Engine::Zstd(zstd_safe::DCtx::create()),
+        };
+        Self { engine, input: Vec::new() }
+    }
+
+    /// Fills `cluster` from the stream at `offset`. A stream that does not fill exactly one cluster is damaged.
+    pub(super) fn inflate(
+        &mut self,
+        source: &QcowSource<'_>,
+        (offset, length): (u64, usize),
+        cluster: &mut [u8],
+    ) -> Result<()> {
+        // `length` is at most 2^(cluster_bits - 8) sectors, twice a cluster.
+        let rest = source.length_bytes.saturating_sub(offset);
+        self.input.resize(length.min(usize::try_from(rest).unwrap_or(usize::MAX)), 0);
+        source.read_at(&mut self.input, offset)?;
+        let filled = match &mut self.engine {
+            Engine::Deflate(inflater) => {
+                inflater.deflate_decompress(&self.input, cluster).unwrap_or(0)
+            }
+            Engine::Zstd(context) => zstd_frames(context, &self.input, cluster),
+        };
+        if filled == cluster.len() {
+            return Ok(());
+        }
+        Err(source.damaged("compressed data does not decompress to a cluster"))
+    }
+}
+
+/// Decompresses one frame after another until the cluster is full, and returns the number of bytes written. The input
+/// is padded to a sector, so the end of the data is found by the length of each frame.
+fn zstd_frames(context: &mut zstd_safe::DCtx<'_>, input: &[u8], cluster: &mut [u8]) -> usize {
+    let (mut read, mut filled) = (0, 0);
+    while filled < cluster.len() {
+        let Ok(frame) = zstd_safe::find_frame_compressed_size(&input[read..]) else { break };
+        let frame_end = read.saturating_add(frame);
+        let Some(bytes) = input.get(read..frame_end).filter(|bytes| !bytes.is_empty()) else {
+            break;
+        };
+        let Ok(written) = context.decompress(&mut cluster[filled..], bytes) else { break };
+        read = frame_end;
+        filled += written;
+    }
+    filled
+}

@@ -1,0 +1,56 @@
+//! Owns finding out whether a monitor's file can be run, and what it says of its version. Its errors are reasons, which
+//! read on after the file's name.
+
+use std::path::{Path, PathBuf};
+
+use crate::base::{env, timeouts};
+use crate::sys::system::files;
+use crate::sys::which::which;
+
+pub(super) const NOEXEC: &str = "its file system is mounted with noexec";
+
+/// The program on PATH. If none of that name can be run, the first that cannot: it is installed all the same.
+pub(super) fn installed(name: &str) -> Option<PathBuf> {
+    which(name).or_else(|| {
+        let path = env::os(env::SEARCH_PATH)?;
+        std::env::split_paths(&path).map(|dir| dir.join(name)).find(|file| file.is_file())
+    })
+}
+
+/// Checks the file without running it.
+pub(super) fn check(program: &Path) -> Result<(), String> {
+    if !program.is_file() {
+        Err("there is no such file".to_owned())
+    } else if rustix::fs::access(program, rustix::fs::Access::EXEC_OK).is_ok() {
+        Ok(())
+    } else if files::is_noexec(program) {
+        Err(NOEXEC.to_owned())
+    } else {
+        Err("it is not executable".to_owned())
+    }
+}
+
+/// What the program prints for `--version`.
+pub(super) async fn version_text(program: &Path) -> Result<String, String> {
+    check(program)?;
+    match tokio::time::timeout(timeouts::MONITOR_VERSION, ask_version(program)).await {
+        Ok(Ok(said)) => Ok(said),
+        Ok(Err(e)) => Err(format!("it does not run: {e}")),
+        Err(_) => Err("it does not report its version".to_owned()),
+    }
+}
+
+async fn ask_version(program: &Path) -> std::io::Result<String> {
+    let mut backoff = timeouts::MONITOR_BUSY_POLL;
+    loop {
+        let mut command = tokio::process::Command::new(program);
+        command.arg("--version").stdin(std::process::Stdio::null()).kill_on_drop(true);
+        match command.output().await {
+            // A process has just written the file, and a child forked from it still has it open for writing.
+            Err(e) if e.kind() == std::io::ErrorKind::ExecutableFileBusy => {
+                backoff.pause().await;
+            }
+            output => return Ok(String::from_utf8_lossy(&output?.stdout).into_owned()),
+        }
+    }
+}

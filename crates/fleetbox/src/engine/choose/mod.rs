@@ -1,0 +1,13 @@
+//! Owns the choice of monitor, acceleration and executable for a machine, and whether guests can have KVM. It must not
+//! start a machine.
+
+mod executable;
+pub(crate) mod nested;
+pub(crate) mod network;
+pub(crate) mod program;
+pub(crate) mod qemu;
+pub(crate) mod select;
+pub(crate) mod servers;
+mod signing;
+pub(crate) mod threads;
+pub(crate) mod vz;

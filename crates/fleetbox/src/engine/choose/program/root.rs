@@ -1,0 +1,141 @@
+//! Owns the directory of the executables that root fetched: no other user can change it, and each file is checked
+//! before each use. It must not fetch.
+//!
+//! Under sudo the state root belongs to another user, who can replace a file in it at any time, also between a check
+//! and the start of the program. Root therefore runs no fetched file from there. It runs a copy below root's
+//! own home directory, where every directory on the path is root's alone. A file that the user has already is copied
+//! if it is the published file; its digest is computed from the very bytes that are written.
+
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Mode, OFlags, Stat};
+use sha2::{Digest, Sha256};
+
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::store::paths::Paths;
+use crate::store::whole::{make_private_dir, write_atomic};
+use crate::sys::{nofollow, user};
+
+/// The published executables have some 5 MiB.
+const BYTES_MAX: u64 = 64 << 20;
+
+/// The paths below which this process keeps fetched executables: the state root, unless the process is root and
+/// others could change the state root.
+pub(super) fn place(paths: &Paths) -> Result<Paths> {
+    if !user::is_privileged() || is_roots_alone(paths.root()) {
+        return Ok(paths.clone());
+    }
+    let refused = |why: &str| {
+        Error::new(ErrorKind::StateRoot, "cannot keep a monitor for root")
+            .because(why)
+            .hint("install cloud-hypervisor, or set FLEETBOX_HOME to a directory that only root can change")
+    };
+    let home = user::own_home().ok_or_else(|| refused("root has no home directory"))?;
+    // The home directory may be a link that the distribution made, such as from /root to /var/roothome.
+    let home = home.canonicalize().map_err(|e| Error::io("find", &home, e))?;
+    let own = Paths::at(&home.join(".fleetbox"))?;
+    make_private_dir(own.root())?;
+    if !is_roots_alone(own.root()) {
+        return Err(refused(&format!("others can change {}", own.root().display())));
+    }
+    Ok(own)
+}
+
+/// Whether root alone can change the file and every directory on its path, and none of them is a link. A path that
+/// does not exist yet passes, because root will make it.
+fn is_roots_alone(path: &Path) -> bool {
+    path.ancestors().all(|part| match rustix::fs::lstat(part) {
+        Ok(stat) => is_roots(&stat),
+        Err(e) => e == rustix::io::Errno::NOENT,
+    })
+}
+
+fn is_roots(stat: &Stat) -> bool {
+    let mode = Mode::from_raw_mode(stat.st_mode);
+    // In a directory with the sticky bit, such as /tmp, other users cannot remove root's files.
+    let shared = mode.intersects(Mode::WGRP | Mode::WOTH) && !mode.contains(Mode::SVTX);
+    let is_link = rustix::fs::FileType::from_raw_mode(stat.st_mode).is_symlink();
+    stat.st_uid == 0 && !shared && !is_link
+}
+
+/// Whether root may run the file: it exists and is the published one. No other user can change it, because [`place`]
+/// checked its directory.
+pub(super) fn is_published(file: &Path, sha256: &str) -> bool {
+    read(file).is_ok_and(|bytes| digest(&bytes) == sha256)
+}
+
+/// Copies the user's file to root's directory if it is the published one. Returns whether it is.
+pub(super) fn take_over(from: &Path, to: &Path, sha256: &str) -> Result<bool> {
+    // The user's file may be absent, and may be anything.
+    let Ok(bytes) = read(from) else { return Ok(false) };
+    if digest(&bytes) != sha256 {
+        return Ok(false);
+    }
+    if let Some(dir) = to.parent() {
+        make_private_dir(dir)?;
+    }
+    let half: PathBuf = to.with_added_extension("new");
+    write_atomic(&half, &bytes)?;
+    super::install(&half, to)?;
+    Ok(true)
+}
+
+fn read(file: &Path) -> std::io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    nofollow::open_file(file, OFlags::RDONLY)?.take(BYTES_MAX).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+fn digest(bytes: &[u8]) -> String {
+    crate::base::text::hex(&Sha256::digest(bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{PermissionsExt, chown, symlink};
+
+    use super::*;
+
+    const USER: u32 = 54_321;
+
+    #[test]
+    fn only_the_published_file_is_taken_over() {
+        let dir = tempfile::tempdir().unwrap();
+        let (from, to) = (dir.path().join("theirs"), dir.path().join("cache/monitors/ours"));
+        let sha256 = digest(b"published");
+        assert!(!take_over(&from, &to, &sha256).unwrap());
+        std::fs::write(&from, "evil").unwrap();
+        assert!(!take_over(&from, &to, &sha256).unwrap() && !to.exists());
+        std::fs::write(&from, "published").unwrap();
+        assert!(take_over(&from, &to, &sha256).unwrap());
+        assert_eq!(to.metadata().unwrap().permissions().mode() & 0o777, 0o755);
+        assert!(is_published(&to, &sha256));
+        // The file is changed after the copy.
+        std::fs::write(&to, "evil").unwrap();
+        assert!(!is_published(&to, &sha256));
+        assert!(!is_published(&dir.path().join("none"), &sha256));
+    }
+
+    #[test]
+    fn a_place_that_a_user_can_change_is_not_roots_alone() {
+        if !user::is_privileged() {
+            crate::base::skip::skipped("only root has such a place");
+            return;
+        }
+        let base = tempfile::tempdir().unwrap();
+        let root = base.path().join("home/.fleetbox");
+        std::fs::create_dir_all(&root).unwrap();
+        assert!(is_roots_alone(&root) && is_roots_alone(&root.join("not/there")));
+        let paths = Paths::at(&root).unwrap();
+        assert_eq!(place(&paths).unwrap().root(), root);
+        chown(base.path().join("home"), Some(USER), Some(USER)).unwrap();
+        assert!(!is_roots_alone(&root), "a user could rename it");
+        chown(base.path().join("home"), Some(0), Some(0)).unwrap();
+        std::fs::set_permissions(&root, std::fs::Permissions::from_mode(0o770)).unwrap();
+        assert!(!is_roots_alone(&root), "a group could write to it");
+        std::fs::set_permissions(&root, std::fs::Permissions::from_mode(0o700)).unwrap();
+        symlink(&root, base.path().join("link")).unwrap();
+        assert!(!is_roots_alone(&base.path().join("link")));
+    }
+}

@@ -1,0 +1,100 @@
+//! Owns finding QEMU's executable, and its version. It must not start a machine with it.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+
+use super::executable;
+use crate::base::env;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::mutex::unpoisoned;
+use crate::model::spec::Arch;
+use crate::sys::packages::HostPackage;
+
+/// Enterprise Linux has only this QEMU, for guests of the host's architecture.
+const QEMU_KVM: &str = "/usr/libexec/qemu-kvm";
+/// The first version with `-netdev dgram`, which a switch needs.
+const OLDEST: Version = Version(7, 2);
+
+/// A major and a minor version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Version(pub u32, pub u32);
+
+impl fmt::Display for Version {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.0, self.1)
+    }
+}
+
+/// The QEMU for guests of `arch`: the one that `FLEETBOX_QEMU` names or that is beside it, else the installed one.
+///
+/// # Errors
+/// [`ErrorKind::BackendUnavailable`] if there is none; [`ErrorKind::MonitorUnusable`] or [`ErrorKind::InvalidSetting`]
+/// if it cannot be run.
+pub(crate) fn program(arch: Arch) -> Result<PathBuf> {
+    let (name, is_native) = (format!("qemu-system-{arch}"), arch == Arch::host());
+    let named = env::path(env::QEMU).map(|named| std::path::absolute(&named).unwrap_or(named));
+    if let Some(named) = named.clone().filter(|_| is_native) {
+        return executable::check(&named).map(|()| named.clone()).map_err(|why| {
+            let message = format!("cannot use {}={}", env::QEMU, named.display());
+            Error::new(ErrorKind::InvalidSetting, message)
+                .because(&why)
+                .hint(format!("point it at {name}, or unset it"))
+        });
+    }
+    let beside = named.map(|named| named.with_file_name(&name)).filter(|file| file.is_file());
+    let packaged = || Some(PathBuf::from(QEMU_KVM)).filter(|file| is_native && file.is_file());
+    let found = beside.or_else(|| executable::installed(&name)).or_else(packaged);
+    let found = found.ok_or_else(|| absent(&name, arch))?;
+    executable::check(&found).map_err(|why| cannot_run(&found, &why))?;
+    Ok(found)
+}
+
+fn absent(name: &str, arch: Arch) -> Error {
+    let named = if arch == Arch::host() {
+        format!(", or point {} at it", env::QEMU)
+    } else {
+        String::new()
+    };
+    Error::new(ErrorKind::BackendUnavailable, format!("there is no {name} on PATH"))
+        .hint(format!("{}{named}", HostPackage::Qemu(arch).hint()))
+}
+
+fn cannot_run(program: &Path, why: &str) -> Error {
+    Error::new(ErrorKind::MonitorUnusable, format!("cannot run {}", program.display()))
+        .because(why)
+        .hint(format!(
+            "install QEMU {OLDEST} or newer where it can be run, or point {} at one",
+            env::QEMU
+        ))
+}
+
+/// Asks the program for its version, and remembers an answer.
+pub(crate) async fn version(program: &Path) -> Result<Version> {
+    static KNOWN: Mutex<BTreeMap<PathBuf, Version>> = Mutex::new(BTreeMap::new());
+    if let Some(version) = unpoisoned(&KNOWN).get(program) {
+        return Ok(*version);
+    }
+    let said = executable::version_text(program).await.map_err(|why| cannot_run(program, &why))?;
+    let version =
+        parse(&said).ok_or_else(|| cannot_run(program, "it does not report a version of QEMU"))?;
+    unpoisoned(&KNOWN).insert(program.to_owned(), version);
+    Ok(version)
+}
+
+/// Refuses a QEMU that reports too old a version. One that reports none fails when it is started, in its own words.
+pub(crate) async fn check_age(program: &Path) -> Result<()> {
+    match version(program).await {
+        Ok(version) if version < OLDEST => {
+            Err(cannot_run(program, &format!("it is QEMU {version}, older than {OLDEST}")))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The version in a text such as `QEMU emulator version 7.2.22 (Debian …)`.
+fn parse(said: &str) -> Option<Version> {
+    let mut numbers = said.strip_prefix("QEMU emulator version ")?.split('.');
+    Some(Version(numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
+}

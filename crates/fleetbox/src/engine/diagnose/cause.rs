@@ -1,0 +1,152 @@
+//! Owns finding the likely cause of a failed boot in what the guest wrote to its console. It must not wait or read
+//! files: `follow` gives it lines.
+
+use crate::base::outcome::boot::BootCause;
+
+/// The most characters of a line that are shown.
+pub(super) const LINE_CHARS: usize = 300;
+
+/// The texts that show a cause. A line must contain all parts of an entry. If a console shows several causes, the first
+/// one in this list counts. The texts are from the kernel (`init/do_mounts.c`, `mm/oom_kill.c`, `kernel/panic.c`),
+/// initramfs-tools' `scripts/local`, dracut, EDK II, shim, GRUB, systemd's units and cloud-init's log lines.
+const SIGNS: &[(BootCause, &[&str])] = &[
+    (BootCause::SecureBoot, &["error: ", "bad shim", "signature"]),
+    (BootCause::SecureBoot, &["BdsDxe: failed to load", "Access Denied"]),
+    (BootCause::SecureBoot, &["Verification failed: (0x1A) Security Violation"]),
+    (BootCause::NoRootDevice, &["VFS: Unable to mount root fs"]),
+    (BootCause::NoRootDevice, &["VFS: Cannot open root device"]),
+    (BootCause::NoRootDevice, &["Gave up waiting for root"]),
+    (BootCause::NoRootDevice, &["ALERT!", "does not exist"]),
+    (BootCause::NoRootDevice, &["dracut", "Could not boot"]),
+    (BootCause::OutOfMemory, &["System is deadlocked on memory"]),
+    (BootCause::OutOfMemory, &["Out of memory and no killable processes"]),
+    (BootCause::OutOfMemory, &["Out of memory: Killed process"]),
+    (BootCause::OutOfMemory, &["Memory cgroup out of memory"]),
+    (BootCause::OutOfMemory, &["Initramfs unpacking failed: write error"]),
+    (BootCause::Panic, &["Kernel panic - not syncing"]),
+    (BootCause::EmergencyShell, &["You are in emergency mode"]),
+    (BootCause::EmergencyShell, &["You are in rescue mode"]),
+    (BootCause::EmergencyShell, &["Entering emergency mode"]),
+    (BootCause::EmergencyShell, &["Cannot open access to console, the root account is locked"]),
+    (BootCause::EmergencyShell, &["(initramfs)"]),
+    (BootCause::EmergencyShell, &["Dropping to a shell!"]),
+    (BootCause::CloudInit, &["Failed to start", "cloud-init"]),
+    (BootCause::CloudInit, &["Failed to start", "cloud-config"]),
+    (BootCause::CloudInit, &["Failed to start", "cloud-final"]),
+    (BootCause::CloudInit, &["cloud-init[", "Traceback"]),
+    (BootCause::CloudInit, &["cloud-init[", "[ERROR]"]),
+    (BootCause::CloudInit, &["cloud-init[", "CRITICAL"]),
+    (BootCause::CloudInit, &["cloud-init[", "[WARNING]: Failed"]),
+    (BootCause::CloudInit, &["cloud-init[", "failed to parse"]),
+    (BootCause::CloudInit, &["Cloud-init v. ", "DataSourceNone"]),
+    (BootCause::NoAddress, &["Failed to start", "systemd-networkd"]),
+    (BootCause::NoAddress, &["Failed to start", "networking.service"]),
+    (BootCause::NoAddress, &["Failed to start", "NetworkManager"]),
+    (BootCause::NoAddress, &["systemd-networkd-wait-online", "Timeout occurred"]),
+    (BootCause::SshDown, &["Failed to start", "ssh.service"]),
+    (BootCause::SshDown, &["Failed to start", "sshd.service"]),
+    (BootCause::SshDown, &["Failed to start", "OpenBSD Secure Shell"]),
+    (BootCause::SshDown, &["Failed to start", "OpenSSH server"]),
+];
+
+/// A cause and the line that shows it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ShownCause {
+    pub cause: BootCause,
+    pub line: String,
+}
+
+/// The causes that the line shows, the most likely one first.
+fn causes(line: &str) -> impl Iterator<Item = BootCause> {
+    let shown = SIGNS.iter().filter(|(_, parts)| parts.iter().all(|part| line.contains(part)));
+    shown.map(|(cause, _)| *cause)
+}
+
+/// Keeps the line that shows the most likely cause so far.
+#[derive(Debug, Default)]
+pub(super) struct Suspicion {
+    shown: Option<ShownCause>,
+    is_over: bool,
+}
+
+impl Suspicion {
+    pub(super) fn look(&mut self, line: &str) {
+        let Some(cause) = causes(line).next() else { return };
+        // None of these ever continues, whatever its own cause is.
+        let ends = |cause| {
+            matches!(cause, BootCause::Panic | BootCause::EmergencyShell | BootCause::SecureBoot)
+        };
+        self.is_over |= causes(line).any(ends);
+        let rank = |cause: BootCause| SIGNS.iter().position(|(known, _)| *known == cause);
+        if self.shown.as_ref().is_none_or(|known| rank(cause) < rank(known.cause)) {
+            let line = line.trim().chars().take(LINE_CHARS).collect();
+            self.shown = Some(ShownCause { cause, line });
+        }
+    }
+
+    pub(super) fn shown(&self) -> Option<&ShownCause> {
+        self.shown.as_ref()
+    }
+
+    /// Whether the boot cannot come up any more.
+    pub(super) fn is_over(&self) -> bool {
+        self.is_over
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn cause(lines: &[&str]) -> Option<BootCause> {
+        let mut suspicion = Suspicion::default();
+        for line in lines {
+            suspicion.look(line);
+        }
+        suspicion.shown().map(|shown| shown.cause)
+    }
+
+    #[test]
+    fn lines_show_causes() {
+        for (line, expected) in [
+            ("[ 3.1] VFS: Unable to mount root fs on unknown-block(0,0)", BootCause::NoRootDevice),
+            ("ALERT!  LABEL=nope does not exist.  Dropping to a shell!", BootCause::NoRootDevice),
+            ("[ 3.1] Kernel panic - not syncing: Attempted to kill init!", BootCause::Panic),
+            ("You are in emergency mode. After logging in, type", BootCause::EmergencyShell),
+            ("[ 9.9] Out of memory: Killed process 99 (systemd)", BootCause::OutOfMemory),
+            ("[FAILED] Failed to start cloud-init.service - Initial", BootCause::CloudInit),
+            (
+                "Cloud-init v. 20.4.1 finished at x. Datasource DataSourceNone.",
+                BootCause::CloudInit,
+            ),
+            ("[FAILED] Failed to start ssh.service - OpenBSD", BootCause::SshDown),
+            ("[FAILED] Failed to start systemd-networkd-wait-online.service", BootCause::NoAddress),
+        ] {
+            assert_eq!(cause(&[line]), Some(expected), "{line}");
+        }
+        assert_eq!(cause(&["[  OK  ] Started ssh.service", "Linux version 6"]), None);
+    }
+
+    #[test]
+    fn the_root_cause_comes_before_what_follows_from_it() {
+        let panic =
+            "Kernel panic - not syncing: VFS: Unable to mount root fs on unknown-block(0,0)";
+        assert_eq!(cause(&[panic]), Some(BootCause::NoRootDevice));
+        let failed = "[FAILED] Failed to start ssh.service";
+        assert_eq!(cause(&[failed, "You are in emergency mode"]), Some(BootCause::EmergencyShell));
+        assert_eq!(cause(&["You are in emergency mode", failed]), Some(BootCause::EmergencyShell));
+    }
+
+    #[test]
+    fn only_what_cannot_mend_itself_ends_a_boot() {
+        let is_over = |line: &str| {
+            let mut suspicion = Suspicion::default();
+            suspicion.look(line);
+            suspicion.is_over()
+        };
+        assert!(is_over("Kernel panic - not syncing: System is deadlocked on memory"));
+        assert!(is_over("(initramfs) "));
+        assert!(!is_over("[FAILED] Failed to start cloud-init.service"));
+        assert!(!is_over("[ 9.9] Out of memory: Killed process 99 (dpkg)"));
+    }
+}

@@ -1,0 +1,137 @@
+//! Owns the checks of what only Linux hosts have. It must leave nothing behind.
+
+use std::path::Path;
+
+use super::{Check, Probe, Verdict, lacking, start_monitor};
+use crate::base::env;
+use crate::base::error::Result;
+use crate::engine::choose::network::{best_kind, named_kind};
+use crate::engine::choose::program;
+use crate::engine::choose::select::Choice;
+use crate::model::machine::{Accel, Backend, NetworkKind};
+use crate::store::paths::Paths;
+use crate::sys::hypervisor;
+use crate::sys::linux::{namespace, tun};
+
+pub(super) async fn checks(probe: Option<&Probe>) -> [Check; 4] {
+    // Without the device a switch carries the frames, unless the kernel was asked to.
+    let wants_tun = matches!(named_kind(None), Ok(Some(NetworkKind::Kernel)));
+    let without_tun = if wants_tun { Verdict::Missing } else { Verdict::Limited };
+    [
+        Check::of("network", Verdict::Limited, network()),
+        Check::of("tun", without_tun, tun()),
+        Check::of("kvm", Verdict::Limited, kvm()),
+        Check::of("cloud-hypervisor", Verdict::Limited, cloud_hypervisor(probe).await),
+    ]
+}
+
+/// Tells which kind of network carries guests' frames on this host.
+fn network() -> Result<String> {
+    match named_kind(None)?.unwrap_or_else(best_kind) {
+        NetworkKind::Kernel => Ok("the kernel is to carry guests' frames".to_owned()),
+        NetworkKind::Switch if env::os(env::NETWORK).is_some() => {
+            Ok("a switch in the holder carries guests' frames, as FLEETBOX_NETWORK says".to_owned())
+        }
+        NetworkKind::Switch => Err(lacking(
+            "a switch in the holder carries guests' frames: slower, on QEMU only, and members cannot be made routable",
+            &namespace_fix()
+                .unwrap_or("allow namespaces and /dev/net/tun for the kernel's network".to_owned()),
+        )),
+    }
+}
+
+/// How to change the setting that keeps this process from namespaces, if one does.
+fn namespace_fix() -> Option<String> {
+    if env::without_namespaces() {
+        return Some(format!("unset {}", env::NAMESPACES));
+    }
+    sysctl_fix(Path::new("/proc/sys")).filter(|_| !namespace::is_usable())
+}
+
+fn sysctl_fix(dir: &Path) -> Option<String> {
+    /// Each setting, the value that restricts, and one that does not.
+    const SETTINGS: [(&str, &str, &str); 5] = [
+        ("kernel.apparmor_restrict_unprivileged_userns", "1", "0"),
+        ("kernel.unprivileged_userns_clone", "0", "1"),
+        ("user.max_user_namespaces", "0", "15000"),
+        ("user.max_pid_namespaces", "0", "15000"),
+        ("user.max_net_namespaces", "0", "15000"),
+    ];
+    SETTINGS.iter().find_map(|(name, bad, good)| {
+        let value = std::fs::read_to_string(dir.join(name.replace('.', "/"))).ok()?;
+        (value.trim() == *bad)
+            .then(|| format!("this host restricts namespaces: run `sudo sysctl {name}={good}`"))
+    })
+}
+
+/// Whether monitors are isolated from the host's files and network.
+pub(super) fn confinement(unconfined: Option<String>, landlock: bool) -> Result<String> {
+    let Some(why) = unconfined else {
+        return Ok("each monitor sees only its own files, and has no network".to_owned());
+    };
+    let detail = if landlock {
+        "landlock keeps monitors to their files, but they run as this user"
+    } else {
+        "monitors can reach the files of the user who runs them"
+    };
+    let fix = "allow mount namespaces for the user who runs fleetbox; in a container, use `--security-opt seccomp=unconfined --security-opt apparmor=unconfined`";
+    Err(lacking(format!("{detail}: {why}"), namespace_fix().as_deref().unwrap_or(fix)))
+}
+
+fn tun() -> Result<String> {
+    let path = tun::PATH;
+    match tun::open() {
+        Ok(_) => Ok(format!("{path} can be opened")),
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Err(lacking(
+            format!("there is no {path}"),
+            "run `sudo modprobe tun`; in a container start it with `--device /dev/net/tun`",
+        )),
+        Err(e) => Err(lacking(format!("open {path}: {e}"), "run `sudo chmod 666 /dev/net/tun`")),
+    }
+}
+
+fn kvm() -> Result<String> {
+    hypervisor::probe()
+        .map(|()| "a guest runs on /dev/kvm".to_owned())
+        .map_err(|why| lacking(format!("{why}; guests are emulated"), why.hint()))
+}
+
+/// Whether cloud-hypervisor starts. If it is not installed, a start downloads it.
+async fn cloud_hypervisor(probe: Option<&Probe>) -> Result<String> {
+    if hypervisor::probe().is_err() {
+        return Ok("not used: it needs KVM".to_owned());
+    }
+    if named_kind(None)?.unwrap_or_else(best_kind) == NetworkKind::Switch {
+        return Ok("not used: it needs the kernel's network".to_owned());
+    }
+    match program::at_hand(&Paths::from_env()?) {
+        Some(program) => {
+            let version = program::version_of(&program).await?;
+            start_monitor(probe, Choice::of(Backend::CloudHypervisor, program, Accel::Kvm), version)
+                .await
+        }
+        None if env::offline() => Err(lacking(
+            "it is not installed, and FLEETBOX_OFFLINE forbids downloading it; QEMU is used",
+            "install it, or point FLEETBOX_CLOUD_HYPERVISOR at it",
+        )),
+        None => Ok("it will be downloaded at the first start".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_setting_that_restricts_is_named() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("kernel")).unwrap();
+        let fix = |value| {
+            std::fs::write(dir.path().join("kernel/apparmor_restrict_unprivileged_userns"), value)
+                .unwrap();
+            sysctl_fix(dir.path())
+        };
+        assert_eq!(fix("0\n"), None);
+        assert!(fix("1\n").unwrap().ends_with("kernel.apparmor_restrict_unprivileged_userns=0`"));
+    }
+}

@@ -1,0 +1,243 @@
+//! Owns the checks of what this host can do. Each requirement is tested by using it, and a failed check names the fix.
+//! It must leave nothing behind.
+
+#[cfg(target_os = "linux")]
+mod linux;
+#[cfg(target_os = "macos")]
+mod macos;
+
+use std::fmt::Display;
+
+use serde::Serialize;
+
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::words::words;
+use crate::engine::choose::select::{self, Choice};
+use crate::engine::choose::{nested, qemu, vz};
+use crate::engine::launch::probe::Probe;
+use crate::model::machine::{Accel, NetworkKind};
+use crate::model::spec::Arch;
+use crate::store::paths::Paths;
+use crate::sys::packages::HostPackage;
+
+#[cfg(target_os = "linux")]
+use self::linux as system;
+#[cfg(target_os = "macos")]
+use self::macos as system;
+
+/// With less free space than this, a boot or an image may fail.
+const FREE_GIB_WANTED: u64 = 10;
+/// The end of the detail of a monitor that works.
+const STARTS: &str = "starts";
+
+words! {
+    /// The result of a check.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]
+    #[serde(rename_all = "lowercase")]
+    #[non_exhaustive]
+    pub enum Verdict {
+        /// The requirement is met.
+        Good = "good",
+        /// VMs boot, but more slowly or with fewer features.
+        Limited = "limited",
+        /// No VM boots until this is fixed.
+        Missing = "missing",
+    }
+
+    /// `good`, `limited` or `missing`.
+    pub fn as_str;
+}
+
+/// A requirement of fleetbox, and whether the host meets it.
+#[derive(Debug, Clone, Serialize)]
+#[non_exhaustive]
+pub struct Check {
+    /// The name of the check, in a word or two.
+    pub name: &'static str,
+    /// The result.
+    pub verdict: Verdict,
+    /// The result of the check, as a sentence for people.
+    pub detail: String,
+    /// How to fix it. `None` if the requirement is met.
+    pub fix: Option<String>,
+}
+
+impl Check {
+    /// The verdict on a failed check is `otherwise`, and the error's hint is the fix.
+    fn of(name: &'static str, otherwise: Verdict, checked: Result<String>) -> Self {
+        match checked {
+            Ok(detail) => Self { name, verdict: Verdict::Good, detail, fix: None },
+            Err(e) => {
+                let fix = Some(e.hint_text().unwrap_or("see the message").to_owned());
+                // The first line of a monitor's log is its command line, and the last one tells most.
+                let said = e.detail_text().and_then(|log| log.lines().skip(1).last());
+                let detail = said.map_or(e.line(), |said| format!("{}: {said}", e.line()));
+                Self { name, verdict: otherwise, detail, fix }
+            }
+        }
+    }
+}
+
+/// The error of a check that failed.
+fn lacking(detail: impl Into<String>, fix: &str) -> Error {
+    Error::new(ErrorKind::HostUnsupported, detail).hint(fix)
+}
+
+/// Checks everything that VMs need on this host, by using it: namespaces by creating them, KVM by running a few
+/// instructions, each monitor by starting it in its sandbox. Takes about a second.
+///
+/// ```no_run
+/// # async fn example() {
+/// for check in fleetbox::host::check().await {
+///     println!("{:<12} {:<8} {}", check.name, check.verdict.as_str(), check.detail);
+/// }
+/// # }
+/// ```
+pub async fn check() -> Vec<Check> {
+    use Verdict::{Limited, Missing};
+    let mut checks =
+        vec![Check::of("state", Missing, state_root()), Check::of("disk", Limited, disk_space())];
+    // A holder tries everything that a cluster needs, and reports how it would confine monitors and filter frames with
+    // foreign senders.
+    let mut probe = None;
+    match Probe::start().await {
+        Ok((started, tried)) => {
+            probe = Some(started);
+            let root = rustix::process::geteuid().is_root();
+            let how = if root { "as root" } else { "as an ordinary user" };
+            let network = Ok(match tried.network {
+                NetworkKind::Kernel => format!("a cluster's network can be made {how}"),
+                NetworkKind::Switch => {
+                    "not needed for the switch that carries guests' frames".to_owned()
+                }
+            });
+            checks.extend([
+                Check::of("namespaces", Missing, network),
+                Check::of("senders", Limited, senders(tried.filters, tried.network)),
+                Check::of(
+                    "confinement",
+                    Limited,
+                    system::confinement(tried.unconfined, tried.landlock),
+                ),
+            ]);
+        }
+        Err(e) => checks.push(Check::of("namespaces", Missing, Err(e))),
+    }
+    checks.extend(system::checks(probe.as_ref()).await);
+    let has_other = checks
+        .iter()
+        .any(|check| check.name == "cloud-hypervisor" && check.detail.ends_with(STARTS));
+    let without_qemu = if has_other || vz::is_native(Arch::host()) { Limited } else { Missing };
+    let qemu = check_qemu(probe.as_ref(), without_qemu).await;
+    if let Some(probe) = probe
+        && let Err(e) = probe.end().await
+    {
+        log::warn!("end the holder of the checks: {}", e.report());
+    }
+    checks.extend([
+        qemu,
+        Check::of("qemu-other", Limited, other_qemu()),
+        Check::of("nested", Limited, nested_virt()),
+        Check::of("image-build", Limited, build_tools()),
+    ]);
+    checks
+}
+
+fn state_root() -> Result<String> {
+    let paths = Paths::from_env()?;
+    crate::store::whole::make_private_dir(paths.root())?;
+    tempfile::tempfile_in(paths.root()).map_err(|e| Error::io("write in", paths.root(), e))?;
+    Ok(paths.root().display().to_string())
+}
+
+fn disk_space() -> Result<String> {
+    let paths = Paths::from_env()?;
+    let root = paths.root();
+    let existing = root.ancestors().find(|a| a.exists()).unwrap_or(root);
+    let stat =
+        rustix::fs::statvfs(existing).map_err(|e| Error::io("measure", existing, e.into()))?;
+    let free_gib = (stat.f_bavail * stat.f_frsize) >> 30;
+    let detail = format!("{free_gib} GiB free at {}", existing.display());
+    if free_gib < FREE_GIB_WANTED {
+        let fix = "free some space, remove unused images with `fleetbox image rm`, or set FLEETBOX_HOME to a larger disk";
+        return Err(lacking(detail, fix));
+    }
+    Ok(detail)
+}
+
+/// Whether the kernel drops frames that a guest sends with another sender's address.
+fn senders(filters: bool, network: NetworkKind) -> Result<String> {
+    if filters {
+        let who = match network {
+            NetworkKind::Kernel => "the kernel",
+            NetworkKind::Switch => "the switch",
+        };
+        return Ok(format!("{who} drops frames that a guest sends with a foreign address"));
+    }
+    Err(lacking(
+        "the kernel has no nftables for bridges: a relay in front of each guest drops frames with a foreign \
+         address, so guests' networks are slower, and no guest can be allowed foreign senders",
+        "run `sudo modprobe nf_tables`, or use a kernel with CONFIG_NF_TABLES_BRIDGE",
+    ))
+}
+
+/// `otherwise` is the verdict if QEMU cannot run guests.
+async fn check_qemu(probe: Option<&Probe>, otherwise: Verdict) -> Check {
+    let checked = async {
+        let choice = select::qemu(Arch::host())?;
+        let program = choice.program.clone();
+        let version = qemu::version(&program).await?;
+        let (started, age) =
+            (start_monitor(probe, choice, version).await, qemu::check_age(&program).await);
+        Ok(match (started, age) {
+            (started, Ok(())) => Check::of("qemu", otherwise, started),
+            // It runs guests on the kernel's network only.
+            (Ok(_), Err(old)) => Check::of("qemu", Verdict::Limited, Err(old)),
+            (Err(_), Err(old)) => Check::of("qemu", otherwise, Err(old)),
+        })
+    };
+    checked.await.unwrap_or_else(|e| Check::of("qemu", otherwise, Err(e)))
+}
+
+/// Starts the monitor, if there is a holder to run it.
+async fn start_monitor(
+    probe: Option<&Probe>,
+    choice: Choice,
+    version: impl Display,
+) -> Result<String> {
+    let named = format!("{}, version {version}", choice.program.display());
+    let Some(probe) = probe else { return Ok(format!("{named}, is installed")) };
+    probe.monitor(choice).await.map_err(|e| e.within("it does not start"))?;
+    Ok(format!("{named}, {STARTS}"))
+}
+
+fn other_qemu() -> Result<String> {
+    let other = match Arch::host() {
+        Arch::X86_64 => Arch::Aarch64,
+        Arch::Aarch64 => Arch::X86_64,
+    };
+    let program = qemu::program(other).map_err(|e| e.within(format!("no {other} guests")))?;
+    Ok(format!("{other} guests run on {}", program.display()))
+}
+
+/// Whether KVM works inside guests.
+fn nested_virt() -> Result<String> {
+    let how = match nested::of_this_host()? {
+        Accel::Kvm => "by the host's KVM",
+        Accel::Hvf => "by Virtualization.framework",
+        Accel::Tcg => "by emulation",
+    };
+    Ok(format!("KVM can work inside guests, {how}"))
+}
+
+fn build_tools() -> Result<String> {
+    let mut missing = vec!["mmdebstrap", "mke2fs"];
+    missing.retain(|tool| crate::sys::which::which(tool).is_none());
+    if missing.is_empty() {
+        return Ok("mmdebstrap and mke2fs are installed".to_owned());
+    }
+    Err(lacking(
+        format!("`fleetbox image build` lacks {}", missing.join(" and ")),
+        &HostPackage::ImageTools.hint(),
+    ))
+}

@@ -1,0 +1,271 @@
+//! Owns building a Debian image from the host's own packages: the steps and the record. The programs of those packages
+//! must run only inside mmdebstrap.
+
+mod apt;
+mod child;
+mod disk;
+mod root;
+pub(super) mod scratch;
+
+use std::fs::File;
+use std::io::{Seek, Write};
+use std::path::{Path, PathBuf};
+use std::time::{Instant, SystemTime};
+
+use sha2::{Digest, Sha256};
+
+use super::cache::{self, DiskOrigin, ImageRecord, Slot};
+use super::import::{check_not_derived, forget_older, snapshot_of};
+use super::{CachedImage, catalog};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::progress::{Progress, ProgressSink, Stage};
+use crate::base::text::hex;
+use crate::base::work::{self, Cancel};
+use crate::disk::space;
+use crate::model::spec::Arch;
+use crate::store::paths::Paths;
+
+/// The aliases that can be built, with the names that Debian gives their releases.
+const SUITES: [(&str, &str); 2] = [("debian-12", "bookworm"), ("debian-13", "trixie")];
+
+/// The space that a build needs for its files besides the image, in bytes. More packages need more.
+const WORK_BYTES: u64 = 1536 << 20;
+
+/// The options of [`build`](super::build). By default the disk is as large as the published image's.
+///
+/// ```
+/// use fleetbox::images::BuildOptions;
+/// let options = BuildOptions::default().package("nginx").name("web-base");
+/// ```
+#[derive(Debug, Clone, Default)]
+#[must_use]
+pub struct BuildOptions {
+    name: Option<String>,
+    packages: Vec<String>,
+    mirror: Option<String>,
+}
+
+impl BuildOptions {
+    /// Sets the alias of the built image; the default is the alias that is built. It may have lowercase letters,
+    /// digits, dots, hyphens and underscores, and must not be the name of a published image.
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        self.name = Some(name.into());
+        self
+    }
+
+    /// Installs one more Debian package and its dependencies. The image then needs a [`name`](Self::name) of its own,
+    /// because the name of a release stands for the plain release. The disk has about 3 GiB more room.
+    pub fn package(mut self, name: impl Into<String>) -> Self {
+        self.packages.push(name.into());
+        self
+    }
+
+    /// Takes all packages from this Debian mirror instead of the host's sources.
+    pub fn mirror(mut self, url: impl Into<String>) -> Self {
+        self.mirror = Some(url.into());
+        self
+    }
+
+    fn check(&self) -> Result<()> {
+        match &self.name {
+            Some(name) => check_name(name)?,
+            None if !self.packages.is_empty() => {
+                return Err(Error::new(
+                    ErrorKind::InvalidSpec,
+                    "an image with additional packages needs a name of its own",
+                )
+                .hint("give it one, with `--as NAME` or BuildOptions::name"));
+            }
+            None => {}
+        }
+        let good = |name: &str| {
+            name.starts_with(|c: char| c.is_ascii_lowercase() || c.is_ascii_digit())
+                && name
+                    .chars()
+                    .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "+-.".contains(c))
+        };
+        if let Some(bad) = self.packages.iter().find(|name| !good(name)) {
+            return Err(Error::new(
+                ErrorKind::InvalidSpec,
+                format!("\"{}\" is not the name of a package", bad.escape_debug()),
+            )
+            .hint("give names as in `apt-get install`"));
+        }
+        let is_url = |url: &String| {
+            ["http://", "https://", "file:/"].iter().any(|scheme| url.starts_with(scheme))
+                && !url.contains(|c: char| c.is_whitespace() || c.is_control())
+        };
+        match self.mirror.as_ref().filter(|url| !is_url(url)) {
+            Some(bad) => Err(Error::new(
+                ErrorKind::InvalidSpec,
+                format!("\"{}\" is not the URL of a Debian mirror", bad.escape_debug()),
+            )
+            .hint("give a URL such as http://deb.debian.org/debian")),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Refuses the name of a published image, which could not be fetched any more, and names that cannot be an alias.
+pub(super) fn check_name(name: &str) -> Result<()> {
+    super::import::check_alias(name)?;
+    if catalog::aliases().all(|alias| alias != catalog::canonical(name)) {
+        return Ok(());
+    }
+    Err(Error::new(ErrorKind::InvalidName, format!("the name {name} belongs to a published image"))
+        .hint("choose another name, such as my-debian-12"))
+}
+
+/// Debian's name for the release behind an alias; `None` if the alias cannot be built.
+pub(super) fn suite(alias: &str) -> Option<&'static str> {
+    SUITES.iter().find(|(name, _)| *name == alias).map(|(_, suite)| *suite)
+}
+
+pub(super) async fn build_at(
+    paths: &Paths,
+    alias: &str,
+    arch: Arch,
+    options: BuildOptions,
+    progress: &ProgressSink,
+) -> Result<CachedImage> {
+    let Some(suite) = suite(alias) else {
+        return Err(Error::new(
+            ErrorKind::UnknownImage,
+            format!("there is no recipe for the image \"{}\"", alias.escape_debug()),
+        )
+        .hint("debian-12 and debian-13 can be built; others are fetched or imported"));
+    };
+    options.check()?;
+    let snapshot = snapshot_of(SystemTime::now());
+    let name = options.name.as_deref().unwrap_or(alias).to_owned();
+    check_not_derived(paths, &name)?;
+    let slot = Slot::new(paths, &name, &snapshot, arch);
+    let held = Slot::new(paths, &name, "build", arch);
+    let held = held.hold(&format!("builds {name}"), progress).await?;
+    let record = ImageRecord::new(DiskOrigin::Built, &name, &snapshot, arch);
+    let recipe = Recipe { suite, arch, options };
+    let (thread_slot, sink) = (slot.clone(), progress.clone());
+    let image = work::run("build an image", move |cancel| {
+        let _held = held;
+        recipe.run(&thread_slot, record, &sink, cancel)
+    })
+    .await?;
+    forget_older(paths, &name, arch, &slot)?;
+    Ok(image)
+}
+
+struct Recipe {
+    suite: &'static str,
+    arch: Arch,
+    options: BuildOptions,
+}
+
+impl Recipe {
+    fn run(
+        &self,
+        slot: &Slot,
+        record: ImageRecord,
+        progress: &ProgressSink,
+        cancel: &Cancel,
+    ) -> Result<CachedImage> {
+        let began = Instant::now();
+        let tools = root::Tools::find(self.arch, cancel)?;
+        let parent = scratch::parent();
+        let dir = File::open(&parent).map_err(|e| Error::io("open", &parent, e))?;
+        space::check_room(dir, &parent, "build an image", WORK_BYTES)?;
+        let say = |text: String| {
+            log::info!("{text}");
+            progress.send(Progress::Note(text));
+        };
+        progress.begin(Stage::Image);
+        say(format!(
+            "building {} from this host's Debian packages: it takes about a minute, and {} MiB in {} meanwhile",
+            record.reference,
+            WORK_BYTES >> 20,
+            parent.display()
+        ));
+        let mut tar = slot.temporary()?;
+        root::make(&tools, self, tar.as_file(), &say, cancel)?;
+        tar.rewind().map_err(|e| Error::io("read", tar.path(), e))?;
+
+        progress.begin(Stage::Prepare);
+        say(format!("writing the disk of {}", record.reference));
+        let disk = slot.temporary()?;
+        let extra = !self.options.packages.is_empty();
+        let layout = disk::partition(disk.as_file(), disk.path(), extra)?;
+        root::write_file_system(&tools, tar.as_file(), disk.as_file(), &layout, cancel)?;
+        let digest = self.identity(&layout, &record.snapshot);
+        let image = slot.commit(disk.as_file(), disk.path(), ImageRecord { digest, ..record })?;
+        say(format!(
+            "{} takes {} MiB on the disk; it was built in {} s",
+            image.reference,
+            cache::disk_bytes(&image.path) >> 20,
+            began.elapsed().as_secs()
+        ));
+        Ok(image)
+    }
+
+    /// The identity of the image's content. Each build has a partition with a random UUID, so the UUID identifies it.
+    fn identity(&self, layout: &disk::Layout, snapshot: &str) -> String {
+        let mut hash = Sha256::new();
+        for part in [self.suite, self.arch.as_str(), &layout.partition_uuid, snapshot] {
+            hash.update(part);
+            hash.update([0]);
+        }
+        hex(&hash.finalize())
+    }
+}
+
+/// A temporary file for a tool that reads it by name. It is removed when dropped.
+fn temporary(
+    dir: &Path,
+    extension: &str,
+    content: &str,
+) -> Result<(tempfile::NamedTempFile, PathBuf)> {
+    let io = |e| Error::io("write a file in", dir, e);
+    let mut file = tempfile::Builder::new();
+    let mut file = file.prefix("fleetbox-").suffix(extension).tempfile_in(dir).map_err(io)?;
+    file.write_all(content.as_bytes()).map_err(io)?;
+    let path = file.path().to_owned();
+    Ok((file, path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn options_that_could_smuggle_arguments_are_refused() {
+        let named = || BuildOptions::default().name("mine");
+        named().package("g++-12").mirror("http://x/debian").check().unwrap();
+        for bad in ["", "-y", "a b", "a;b", "A", "../x", "a,b", "?essential", "a/sid", "a=1", "a*"]
+        {
+            let error = named().package(bad).check().unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::InvalidSpec);
+        }
+        for bad in ["x", "--help", "http://x y", "http://x\ny"] {
+            assert!(BuildOptions::default().mirror(bad).check().is_err());
+        }
+    }
+
+    #[test]
+    fn what_goes_by_a_published_name_is_the_plain_release() {
+        let error = BuildOptions::default().package("nginx").check().unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::InvalidSpec);
+        for bad in ["debian-12", "bookworm", "ubuntu-24.04", "", "-x", "../x", "A", "a/b"] {
+            let error = BuildOptions::default().name(bad).package("nginx").check().unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::InvalidName, "{bad}");
+        }
+    }
+
+    #[tokio::test]
+    async fn an_alias_without_recipe_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let paths = Paths::at(dir.path()).unwrap();
+        let options = BuildOptions::default();
+        let sink = ProgressSink::default();
+        let error =
+            build_at(&paths, "ubuntu-24.04", Arch::X86_64, options, &sink).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::UnknownImage);
+    }
+}

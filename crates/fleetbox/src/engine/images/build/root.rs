@@ -1,0 +1,286 @@
+//! Owns making the image's root file system: mmdebstrap installs it, mke2fs packs it. Only root or a user namespace can
+//! give the files their owners. It must not choose where the result is kept.
+
+use std::fs::File;
+use std::io::{Seek, SeekFrom};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use super::disk::Layout;
+use super::scratch::{self, Scratch};
+use super::{Recipe, apt, child, temporary};
+use crate::base::env;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::work::Cancel;
+use crate::model::spec::Arch;
+use crate::sys::packages::HostPackage;
+
+/// The packages that are installed beside the essential packages and the kernel. Some are not needed to boot or by
+/// cloud-init itself: sudo is for the user, libpam-systemd makes logins sessions, locales is there because cloud-init
+/// asks for it, and fdisk and cloud-guest-utils grow the root partition.
+const PACKAGES: &[&str] = &[
+    "ca-certificates",
+    "cloud-guest-utils",
+    "cloud-init",
+    "dbus",
+    "e2fsprogs",
+    "fdisk",
+    "initramfs-tools",
+    "iproute2",
+    "iputils-ping",
+    "kmod",
+    "libpam-systemd",
+    "locales",
+    "netbase",
+    "netplan.io",
+    "openssh-server",
+    "procps",
+    "sudo",
+    "systemd-resolved",
+    "systemd-sysv",
+    "tar",
+    "udev",
+];
+
+/// The last step. It removes all traces of the build (host names, keys, apt's state) and packs the root as ext4.
+const FINISH: &str = r#"
+set -eu
+umask 022
+exec 3>&1 >&2
+partuuid=$1 blocks=$2
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+trap 'exit 143' TERM INT HUP
+root=$work/root
+mkdir "$root"
+# Device nodes are left out: a user namespace may not make them, and the kernel brings its own /dev.
+tar -C "$root" --exclude='./dev/*' --numeric-owner --xattrs --xattrs-include='*' -xf -
+cd "$root"
+echo "PARTUUID=$partuuid / ext4 rw,discard,errors=remount-ro 0 1" >etc/fstab
+echo 'LANG=C.UTF-8' >etc/default/locale
+echo 'localhost' >etc/hostname
+printf '127.0.0.1\tlocalhost\n::1\t\tlocalhost ip6-localhost ip6-loopback\n' >etc/hosts
+: >etc/machine-id
+rm -f var/lib/dbus/machine-id var/lib/systemd/random-seed etc/ssh/ssh_host_*
+rm -f etc/apt/apt.conf.d/99mmdebstrap etc/resolv.conf
+ln -s ../run/systemd/resolve/stub-resolv.conf etc/resolv.conf
+for kind in list sources; do
+    for file in etc/apt/sources.list.d/*fleetbox-*.$kind; do
+        if [ -e "$file" ]; then mv "$file" etc/apt/sources.list.d/debian.$kind; fi
+    done
+done
+rm -rf var/lib/apt/lists/* var/cache/apt/*.bin var/cache/apt/archives/*.deb var/log/apt/* \
+    var/log/dpkg.log var/log/bootstrap.log var/log/alternatives.log var/cache/ldconfig/aux-cache
+mkdir -p var/lib/apt/lists/partial var/cache/apt/archives/partial
+cd /
+# The file system has only features that the oldest supported kernel knows, and needs no work at the first boot.
+mke2fs -q -t ext4 -L root -m 1 -O ^orphan_file,^metadata_csum_seed \
+    -E lazy_itable_init=0,lazy_journal_init=0 -d "$root" "$work/fs" "${blocks}k"
+rm -rf "$root"
+dd if="$work/fs" bs=64K conv=sparse,notrunc status=none >&3
+"#;
+
+/// How a step gets the right to give files to any user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum BuildRights {
+    Root,
+    /// As root of a host, such as a container, that forbids new namespaces.
+    RootWithoutNamespaces,
+    /// As root of a user namespace with subordinate ids, which mmdebstrap makes.
+    Unshare,
+}
+
+/// The programs that the build needs. They are found before it begins.
+#[derive(Debug)]
+pub(super) struct Tools {
+    mmdebstrap: PathBuf,
+    mode: BuildRights,
+    /// The directory for the files of root's build. For other users mmdebstrap makes one that belongs to their
+    /// subordinate ids, and removes it.
+    scratch: Option<Scratch>,
+    search_path: std::ffi::OsString,
+}
+
+impl Tools {
+    pub(super) fn find(arch: Arch, cancel: &Cancel) -> Result<Self> {
+        // An ordinary user's PATH lacks the sbin directories, where mke2fs is.
+        let mut search_path = env::os(env::SEARCH_PATH).unwrap_or_default();
+        search_path.push(":/usr/local/sbin:/usr/sbin:/sbin");
+        let find = |program: &str| {
+            std::env::split_paths(&search_path)
+                .map(|dir| dir.join(program))
+                .find(|path| path.is_file())
+                .ok_or_else(|| {
+                    Error::new(
+                        ErrorKind::HostUnsupported,
+                        format!("there is no {program} on PATH to build an image with"),
+                    )
+                    .hint(HostPackage::ImageTools.hint())
+                })
+        };
+        let mmdebstrap = find("mmdebstrap")?;
+        find("mke2fs")?;
+        if arch != Arch::host() && !can_emulate(arch) {
+            return Err(Error::new(
+                ErrorKind::HostUnsupported,
+                format!("this host cannot run programs for {arch}, which building an image needs"),
+            )
+            .hint(format!(
+                "an emulator runs them: {}, or build on such a host",
+                HostPackage::UserEmulation.hint()
+            )));
+        }
+        let is_root = rustix::process::geteuid().is_root();
+        let mode = if is_root { BuildRights::Root } else { BuildRights::Unshare };
+        let scratch = is_root.then(Scratch::new).transpose()?;
+        let mut tools = Self { mmdebstrap, mode, scratch, search_path };
+        if let Err(error) = tools.probe(cancel) {
+            cancel.check()?;
+            if !is_root {
+                return Err(error);
+            }
+            log::warn!("{}; if fleetbox is killed, the build leaves its mounts", error.report());
+            tools.mode = BuildRights::RootWithoutNamespaces;
+        }
+        Ok(tools)
+    }
+
+    /// Checks that the namespaces can be made, before the build spends a minute.
+    fn probe(&self, cancel: &Cancel) -> Result<()> {
+        let mut command = self.privileged("true")?;
+        command.stdin(Stdio::null()).stdout(Stdio::null());
+        if self.mode == BuildRights::Root {
+            return child::run(command, "make namespaces for a build", cancel, &|_| {});
+        }
+        let probed = child::run(command, "become root in a user namespace", cancel, &|_| {});
+        probed.map_err(|error| {
+            error.hint(format!("this needs newuidmap: {}, and give the user ids: usermod --add-subuids 100000-165535 --add-subgids 100000-165535 USER; or build as root", HostPackage::IdMaps.hint()))
+        })
+    }
+
+    fn temporary_dir(&self) -> PathBuf {
+        self.scratch.as_ref().map_or_else(scratch::parent, |scratch| scratch.path().to_owned())
+    }
+
+    fn command(&self, program: &Path) -> Result<Command> {
+        #[expect(clippy::disallowed_methods, reason = "mmdebstrap and its kin do the work")]
+        let mut command = match self.mode {
+            BuildRights::Root => scratch::confined(program),
+            BuildRights::RootWithoutNamespaces | BuildRights::Unshare => Command::new(program),
+        };
+        command.env("PATH", &self.search_path).env("LC_ALL", "C.UTF-8").current_dir("/");
+        command.env("TMPDIR", self.temporary_dir());
+        // apt knows these variables in lowercase only.
+        for scheme in ["http", "https"] {
+            command.envs(env::proxy(scheme)?.map(|proxy| (format!("{scheme}_proxy"), proxy)));
+        }
+        command.envs(env::no_proxy()?.map(|hosts| ("no_proxy", hosts)));
+        Ok(command)
+    }
+
+    /// A command that runs `script` as root, or as root of a user namespace in which the image's root can be unpacked.
+    fn privileged(&self, script: &str) -> Result<Command> {
+        let mut command = if self.mode == BuildRights::Unshare {
+            let mut command = self.command(&self.mmdebstrap)?;
+            command.args(["--unshare-helper", "sh"]);
+            command
+        } else {
+            self.command(Path::new("sh"))?
+        };
+        command.args(["-c", script, "fleetbox-build"]);
+        Ok(command)
+    }
+}
+
+fn can_emulate(arch: Arch) -> bool {
+    Path::new("/proc/sys/fs/binfmt_misc").join(format!("qemu-{}", arch.as_str())).exists()
+}
+
+/// Installs the packages and writes the root to `tar`.
+pub(super) fn make(
+    tools: &Tools,
+    recipe: &Recipe,
+    tar: &File,
+    say: &(dyn Fn(String) + Sync),
+    cancel: &Cancel,
+) -> Result<()> {
+    let sources =
+        apt::sources(Path::new("/etc/apt"), recipe.suite, recipe.options.mirror.as_deref());
+    let files = [(".list", &sources.lines), (".sources", &sources.stanzas)];
+    let files: Vec<_> = files
+        .into_iter()
+        .filter(|(_, text)| !text.is_empty())
+        .map(|(extension, text)| temporary(&tools.temporary_dir(), extension, text))
+        .collect::<Result<_>>()?;
+    let kernel = format!("linux-image-cloud-{}", recipe.arch.debian());
+    let mut packages: Vec<&str> = PACKAGES.to_vec();
+    packages.push(&kernel);
+    packages.extend(recipe.options.packages.iter().map(String::as_str));
+
+    let mut command = tools.command(&tools.mmdebstrap)?;
+    command
+        .arg(if tools.mode == BuildRights::Unshare { "--mode=unshare" } else { "--mode=root" })
+        .args(["--variant=apt", "--format=tar"])
+        .arg(format!("--architectures={}", recipe.arch.debian()))
+        // `Tools::find` has checked that the programs can run. mmdebstrap would need arch-test for that.
+        .args((recipe.arch != Arch::host()).then_some("--skip=check/qemu"))
+        .arg(format!("--include={}", packages.join(",")))
+        .args(host_proxies())
+        .args([recipe.suite, "-"])
+        .args(files.iter().map(|(_, path)| path))
+        .stdin(Stdio::null())
+        .stdout(
+            tar.try_clone()
+                .map_err(|e| Error::new(ErrorKind::Io, "cannot build an image").source(e))?,
+        );
+    let line = |text: &str| {
+        let steps = ["downloading packages", "extracting", "installing", "creating tarball"];
+        if let Some(step) = text.strip_prefix("I: ")
+            && steps.iter().any(|known| step.starts_with(known))
+        {
+            say(step.trim_end_matches('.').to_owned());
+        }
+    };
+    child::run(command, "install the image's packages", cancel, &line)
+}
+
+/// The proxy settings of the host's apt, which may reach its mirrors only through a proxy. mmdebstrap does not read
+/// them by itself. They are removed from the image again.
+fn host_proxies() -> Vec<String> {
+    // Without apt-config there is no apt, and no proxy setting.
+    #[expect(clippy::disallowed_methods, reason = "only apt knows its own settings")]
+    let Ok(dump) = Command::new("apt-config").arg("dump").stderr(Stdio::null()).output() else {
+        return Vec::new();
+    };
+    String::from_utf8_lossy(&dump.stdout)
+        .lines()
+        .filter(|line| {
+            ["Acquire::http::Proxy", "Acquire::https::Proxy"]
+                .iter()
+                .any(|key| line.starts_with(key))
+                && !line.ends_with("\"\";")
+        })
+        .map(|line| format!("--aptopt={}", line.trim_end_matches(';')))
+        .collect()
+}
+
+/// Unpacks `tar`, runs the last step, and writes the root as ext4 into its partition of `disk`.
+pub(super) fn write_file_system(
+    tools: &Tools,
+    tar: &File,
+    disk: &File,
+    layout: &Layout,
+    cancel: &Cancel,
+) -> Result<()> {
+    let io = |e| Error::new(ErrorKind::Io, "cannot write the image's file system").source(e);
+    // The step gets the open file at the place of the partition, as it may have no access to the file's name.
+    let mut partition = disk.try_clone().map_err(io)?;
+    partition.seek(SeekFrom::Start(layout.offset_bytes)).map_err(io)?;
+    let mut command = tools.privileged(FINISH)?;
+    command
+        .arg(&layout.partition_uuid)
+        .arg((layout.length_bytes >> 10).to_string())
+        .stdin(tar.try_clone().map_err(io)?)
+        .stdout(partition);
+    child::run(command, "write the image's file system", cancel, &|_| {})
+}

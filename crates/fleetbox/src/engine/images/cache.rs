@@ -1,0 +1,467 @@
+//! Owns the cache of raw disks: the record beside each disk, when a record is valid, and who uses a disk. A disk counts
+//! as cached only if its record is valid and fits it. The record is written last, and a recorded disk is never changed,
+//! only removed. This file must not fetch, build or convert a disk.
+
+use std::fs::File;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use rustix::fs::OFlags;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use super::CachedImage;
+use super::build::scratch;
+use super::unusable::{self, UnusableImage};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::progress::ProgressSink;
+use crate::base::text::hex;
+use crate::base::{timeouts, work};
+use crate::model::spec::Arch;
+use crate::store::format::Format;
+use crate::store::lock::{self, Lock};
+use crate::store::optional::{self, is_same};
+use crate::store::paths::Paths;
+use crate::store::record;
+use crate::store::whole::{HALF_MADE, write_json};
+use crate::sys::nofollow;
+
+const FORMAT: Format = Format {
+    field: "version",
+    newest: 1,
+    kind: ErrorKind::ImageUnreadable,
+    // Release 1d7dc80 noted where an image came from, which nothing reads.
+    upgrade: |_, record| {
+        if let Some(record) = record.as_object_mut() {
+            record.retain(|field, _| !["source", "made_on", "suite"].contains(&field.as_str()));
+        }
+    },
+};
+/// The prefix of the names of disks that are being written. Each is locked. Half-written records have another prefix and
+/// no lock.
+const UNFINISHED_DISK: &str = ".disk-";
+
+/// Where a cached disk came from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum DiskOrigin {
+    /// It was fetched from the catalog or a URL.
+    Fetched,
+    /// It was built from packages on this host.
+    Built,
+    /// The user imported it under an alias.
+    Imported,
+    /// It was unpacked from a local file, which its reference names by path.
+    Unpacked,
+}
+
+impl DiskOrigin {
+    /// Whether the disk was made on this host, and given its name here.
+    pub(super) fn is_local(self) -> bool {
+        matches!(self, Self::Built | Self::Imported)
+    }
+}
+
+/// The record beside each cached disk.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct ImageRecord {
+    pub version: u32,
+    pub reference: String,
+    pub arch: Arch,
+    pub snapshot: String,
+    pub origin: DiskOrigin,
+    /// The identity of the content: 64 hex digits.
+    pub digest: String,
+    pub size_bytes: u64,
+    /// What the server told this version of the file apart by.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub server_version: Option<String>,
+}
+
+impl ImageRecord {
+    /// The record of an image whose disk has no content yet.
+    pub(super) fn new(origin: DiskOrigin, reference: &str, snapshot: &str, arch: Arch) -> Self {
+        Self {
+            version: FORMAT.newest,
+            reference: reference.to_owned(),
+            arch,
+            snapshot: snapshot.to_owned(),
+            origin,
+            digest: String::new(),
+            size_bytes: 0,
+            server_version: None,
+        }
+    }
+}
+
+/// The files of one cached disk, whether or not they exist.
+#[derive(Debug, Clone)]
+pub(super) struct Slot {
+    dir: PathBuf,
+    stem: String,
+}
+
+impl Slot {
+    pub(super) fn new(paths: &Paths, name: &str, snapshot: &str, arch: Arch) -> Self {
+        let stem = if snapshot.is_empty() {
+            format!("{name}-{}", arch.debian())
+        } else {
+            format!("{name}-{snapshot}-{}", arch.debian())
+        };
+        Self { dir: paths.images(), stem }
+    }
+
+    fn file(&self, extension: &str) -> PathBuf {
+        self.dir.join(format!("{}.{extension}", self.stem))
+    }
+
+    pub(super) fn raw(&self) -> PathBuf {
+        self.file("raw")
+    }
+
+    pub(super) fn record(&self) -> PathBuf {
+        self.file("json")
+    }
+
+    pub(super) fn lock(&self) -> PathBuf {
+        self.file("lock")
+    }
+
+    /// The partial file of an unfinished transfer.
+    pub(super) fn part(&self) -> PathBuf {
+        self.file("part")
+    }
+
+    /// Whether the file is a partial file of the cache that this slot belongs to.
+    pub(super) fn owns_part(&self, path: &Path) -> bool {
+        path.parent() == Some(&self.dir) && path.extension().is_some_and(|kind| kind == "part")
+    }
+
+    /// The record of the image that the partial file belongs to.
+    pub(super) fn part_record(&self) -> PathBuf {
+        self.file("part.json")
+    }
+
+    /// The time at which the disk was put into the cache, or last confirmed.
+    pub(super) fn made_at(&self) -> Option<SystemTime> {
+        self.record().metadata().and_then(|metadata| metadata.modified()).ok()
+    }
+
+    /// Records that the disk still is the server's newest one.
+    pub(super) fn confirm(&self, record: &ImageRecord) -> Result<()> {
+        write_json(&self.record(), record)
+    }
+
+    /// Takes the lock of whoever fills the slot. `what` tells what another process may be doing, such as "fetches x".
+    pub(super) async fn hold(&self, what: &str, progress: &ProgressSink) -> Result<Lock> {
+        // The disk of a record that cannot be read is not replaced: machines may be based on it.
+        self.read()?;
+        // What killed processes left may take the room that is needed.
+        let dir = self.dir.clone();
+        let removed = work::run("remove what killed processes left", move |_| {
+            remove_half_made(&dir)?;
+            scratch::remove_left()
+        });
+        if let Err(error) = removed.await {
+            log::warn!("{}", error.report());
+        }
+        let waiting = || progress.note(format!("waiting for another process that {what}"));
+        lock::lock(&self.lock(), waiting).await
+    }
+
+    fn read(&self) -> Result<Option<ImageRecord>> {
+        FORMAT.read(&self.record(), &format!("fleetbox image rm {}", self.stem))
+    }
+
+    /// The record, if the disk is cached: its record can be read, and it has the right length.
+    pub(super) fn load(&self) -> Option<ImageRecord> {
+        let record = self.read().ok()??;
+        let metadata = self.raw().symlink_metadata().ok()?;
+        let fits =
+            metadata.is_file() && metadata.len() == record.size_bytes && is_digest(&record.digest);
+        fits.then_some(record)
+    }
+
+    /// The cached image, if it is for `arch`.
+    pub(super) fn cached(&self, arch: Arch) -> Option<CachedImage> {
+        let record = self.load().filter(|record| record.arch == arch)?;
+        Some(self.image(record))
+    }
+
+    pub(super) fn image(&self, record: ImageRecord) -> CachedImage {
+        CachedImage {
+            _in_use: None,
+            reference: record.reference,
+            path: self.raw(),
+            digest: record.digest,
+            size_bytes: record.size_bytes,
+            arch: record.arch,
+            layers: Vec::new(),
+        }
+    }
+
+    /// Makes the finished disk at `path` the cached one: the data is synced, the disk gets its name, the record is
+    /// written.
+    pub(super) fn commit(
+        &self,
+        disk: &File,
+        path: &Path,
+        mut record: ImageRecord,
+    ) -> Result<CachedImage> {
+        let raw = self.raw();
+        let io = |e| Error::io("write the image", &raw, e);
+        disk.sync_all().map_err(io)?;
+        record.size_bytes = disk.metadata().map_err(io)?.len();
+        nofollow::rename(path, &raw).map_err(io)?;
+        write_json(&self.record(), &record)?;
+        Ok(self.image(record))
+    }
+
+    /// A temporary file in the cache. It is readable by its owner only, and removed when dropped. Its lock tells that
+    /// somebody works on it.
+    pub(super) fn temporary(&self) -> Result<tempfile::NamedTempFile> {
+        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL;
+        tempfile::Builder::new()
+            .prefix(UNFINISHED_DISK)
+            .make_in(&self.dir, |path| {
+                let file = nofollow::open_file(path, flags)?;
+                // Another process may have removed the file before it had its lock. Then another name is tried.
+                match file.try_lock() {
+                    Ok(()) if file.metadata()?.nlink() > 0 => Ok(file),
+                    _ => Err(std::io::ErrorKind::AlreadyExists.into()),
+                }
+            })
+            .map_err(|e| Error::io("make a file in", &self.dir, e))
+    }
+
+    /// Removes the disk and its kernel, and returns the bytes of disk that this frees. The record is removed first, so
+    /// that a disk which a crash leaves behind does not count as cached.
+    pub(super) fn remove(&self, paths: &Paths) -> Result<u64> {
+        let raw = self.raw();
+        let freed_bytes = disk_bytes(&raw);
+        if let Some(record) = self.load() {
+            optional::remove_dir(&paths.kernels().join(record.digest))?;
+        }
+        for path in [self.record(), raw, self.part(), self.part_record()] {
+            optional::remove_file(&path)?;
+        }
+        Ok(freed_bytes)
+    }
+
+    /// The VMs whose disks are backed by this one, and the derived images and snapshots that are based on it. Whatever
+    /// has a record that cannot be read may be. Golden machines do not count: they can be made again.
+    pub(super) fn users(&self, paths: &Paths) -> Result<Vec<String>> {
+        let raw = self.raw();
+        let mut users = Vec::new();
+        for vm in record::all(paths)? {
+            users.extend(match vm {
+                Ok(vm) => is_same(&vm.image_path, &raw).then(|| format!("the disk of {}", vm.name)),
+                Err(e) => e.vm_name().map(|name| format!("perhaps the unusable machine {name}")),
+            });
+        }
+        users.extend(super::layer::on_image(paths, &raw));
+        users.extend(crate::store::snapshot::on_image(paths, &raw)?);
+        if lock::is_shared(&self.file(super::IN_USE))? {
+            users.push("a machine that is being started".to_owned());
+        }
+        users.sort();
+        Ok(users)
+    }
+}
+
+/// The disks whose records cannot be read.
+pub(super) fn unusable(paths: &Paths) -> Vec<(Slot, UnusableImage)> {
+    let unusable = |slot: Slot| {
+        let (error, record) = (slot.read().err()?, slot.record());
+        let reference = unusable::field(&record, "reference").unwrap_or_else(|| slot.stem.clone());
+        let (alias, disk_bytes) = (slot.stem.clone(), disk_bytes(&slot.raw()));
+        Some((slot, UnusableImage { reference, alias, record, disk_bytes, error }))
+    };
+    slots(paths, "").filter_map(unusable).collect()
+}
+
+/// Returns an error if a record that cannot be read may be that of the newest image of this name.
+pub(super) fn check_readable(paths: &Paths, name: &str, arch: Arch) -> Result<()> {
+    let newest = local(paths, name, arch).map(|(slot, _)| slot.stem);
+    let (prefix, suffix) = (format!("{name}-"), format!("-{}", arch.debian()));
+    for slot in slots(paths, &prefix) {
+        // The version of an image that was made here, as `import::snapshot_of` writes it.
+        let is_version = |text: &str| text.split('-').map(str::len).eq([8, 6]);
+        let is_it = slot.stem[prefix.len()..].strip_suffix(&suffix).is_some_and(is_version);
+        if is_it && Some(&slot.stem) > newest.as_ref() {
+            slot.read()?;
+        }
+    }
+    Ok(())
+}
+
+/// All cached disks, sorted by reference; the newest snapshot comes first.
+pub(super) fn all(paths: &Paths) -> Vec<(Slot, ImageRecord)> {
+    scan(paths, "")
+}
+
+/// Removes the outdated disks, except those that are in use or locked.
+pub(super) fn forget(
+    paths: &Paths,
+    is_outdated: impl Fn(&Slot, &ImageRecord) -> bool,
+) -> Result<()> {
+    for (slot, record) in all(paths) {
+        if is_outdated(&slot, &record)
+            && slot.users(paths)?.is_empty()
+            && let Some(_held) = lock::try_lock(&slot.lock())?
+        {
+            slot.remove(paths)?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes the temporary files that killed processes left. Returns the removed files.
+pub(super) fn remove_half_made(dir: &Path) -> Result<Vec<PathBuf>> {
+    let mut removed = Vec::new();
+    for entry in optional::entries(dir)? {
+        let (name, path) = (entry.file_name(), entry.path());
+        let name = name.to_string_lossy();
+        let is_disk = name.starts_with(UNFINISHED_DISK);
+        // Whoever makes such a disk must not get its lock between the look at it and its removal.
+        let held = if is_disk { lock::try_lock(&path)? } else { None };
+        let is_record = name.starts_with(HALF_MADE);
+        if held.is_some() || is_record && optional::is_older(&path, timeouts::SNAPSHOT_LEFT) {
+            optional::remove_file(&path)?;
+            removed.push(path);
+        }
+    }
+    Ok(removed)
+}
+
+/// The newest built or imported image of this name and architecture.
+pub(super) fn local(paths: &Paths, name: &str, arch: Arch) -> Option<(Slot, ImageRecord)> {
+    scan(paths, &format!("{name}-")).into_iter().find(|(_, record)| {
+        record.reference == name && record.arch == arch && record.origin.is_local()
+    })
+}
+
+/// The newest version of the image that was fetched for a URL or an alias, whose files begin with `name`.
+pub(super) fn fetched(paths: &Paths, name: &str, url: &str, arch: Arch) -> Option<Slot> {
+    let mut versions = scan(paths, &format!("{name}-")).into_iter();
+    let newest = versions.find(|(_, record)| record.reference == url && record.arch == arch);
+    newest.map(|(slot, _)| slot)
+}
+
+/// The slots that have a record, and whose names begin with `prefix`.
+fn slots<'a>(paths: &Paths, prefix: &'a str) -> impl Iterator<Item = Slot> + use<'a> {
+    let dir = paths.images();
+    // Without a readable directory there are no images. A writer reports an error about it.
+    let entries = optional::entries(&dir).unwrap_or_default().into_iter();
+    entries
+        .filter_map(|entry| entry.file_name().into_string().ok())
+        .filter(move |name| {
+            name.starts_with(prefix) && !name.starts_with('.') && !name.ends_with(".part.json")
+        })
+        .filter_map(move |name| {
+            Some(Slot { dir: dir.clone(), stem: name.strip_suffix(".json")?.to_owned() })
+        })
+}
+
+fn scan(paths: &Paths, prefix: &str) -> Vec<(Slot, ImageRecord)> {
+    let mut found: Vec<_> =
+        slots(paths, prefix).filter_map(|slot| slot.load().map(|record| (slot, record))).collect();
+    found.sort_by(|(_, a), (_, b)| (&a.reference, &b.snapshot).cmp(&(&b.reference, &a.snapshot)));
+    found
+}
+
+/// The space that a file takes on the disk, in bytes.
+pub(super) fn disk_bytes(path: &Path) -> u64 {
+    path.symlink_metadata().map_or(0, |metadata| metadata.blocks().saturating_mul(512))
+}
+
+/// Whether the text is the identity of a content, such as a sha256.
+pub(super) fn is_digest(text: &str) -> bool {
+    text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// The identity of a local file, without reading it: a hash of its path, size, times and inode, as 64 hex digits.
+pub(super) fn file_identity(path: &Path, metadata: &std::fs::Metadata) -> String {
+    let mut hash = Sha256::new();
+    hash.update(path.as_os_str().as_encoded_bytes());
+    hash.update(
+        [metadata.len(), metadata.dev(), metadata.ino()].map(u64::to_le_bytes).as_flattened(),
+    );
+    let times = [metadata.mtime(), metadata.mtime_nsec(), metadata.ctime(), metadata.ctime_nsec()];
+    hash.update(times.map(i64::to_le_bytes).as_flattened());
+    hex(&hash.finalize())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+    use crate::model::machine::Backend;
+    use crate::model::spec::{Name, VmSpec};
+    use crate::store::paths::MemberPaths;
+
+    fn committed(paths: &Paths, name: &str, snapshot: &str, origin: DiskOrigin) -> Slot {
+        let slot = Slot::new(paths, name, snapshot, Arch::X86_64);
+        std::fs::create_dir_all(paths.images()).unwrap();
+        let mut disk = slot.temporary().unwrap();
+        disk.write_all(&[7; 4096]).unwrap();
+        let record = ImageRecord {
+            digest: hex(&Sha256::digest(snapshot)),
+            ..ImageRecord::new(origin, name, snapshot, Arch::X86_64)
+        };
+        slot.commit(disk.as_file(), disk.path(), record).unwrap();
+        slot
+    }
+
+    #[test]
+    fn only_a_whole_record_with_its_disk_is_cached() {
+        let dir = tempfile::tempdir().unwrap();
+        let paths = Paths::at(dir.path()).unwrap();
+        let slot = committed(&paths, "debian-12", "1", DiskOrigin::Fetched);
+        assert!(slot.cached(Arch::X86_64).is_some());
+        assert!(slot.cached(Arch::Aarch64).is_none());
+        let json = std::fs::read(slot.record()).unwrap();
+        for length in 0..json.len() {
+            std::fs::write(slot.record(), &json[..length]).unwrap();
+            assert!(slot.load().is_none(), "cut at {length}");
+        }
+        std::fs::write(slot.record(), &json).unwrap();
+        std::fs::OpenOptions::new().write(true).open(slot.raw()).unwrap().set_len(10).unwrap();
+        assert!(slot.load().is_none());
+        assert!(all(&paths).is_empty());
+    }
+
+    #[test]
+    fn the_newest_local_image_is_found_and_published_ones_are_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let paths = Paths::at(dir.path()).unwrap();
+        committed(&paths, "debian-12", "20991231", DiskOrigin::Fetched);
+        committed(&paths, "debian-12", "20260102", DiskOrigin::Built);
+        committed(&paths, "debian-12", "20260103", DiskOrigin::Built);
+        committed(&paths, "debian-12-mine", "20990101", DiskOrigin::Imported);
+        let (_, record) = local(&paths, "debian-12", Arch::X86_64).unwrap();
+        assert_eq!(record.snapshot, "20260103");
+        assert!(local(&paths, "debian-12", Arch::Aarch64).is_none());
+        assert_eq!(all(&paths).len(), 4);
+    }
+
+    #[test]
+    fn users_are_the_vms_that_name_the_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let paths = Paths::at(dir.path()).unwrap();
+        let slot = committed(&paths, "debian-12", "1", DiskOrigin::Fetched);
+        for (vm, path) in [("web-1", slot.raw()), ("web-2", "/elsewhere".into())] {
+            let member = paths.clusters().join("web").join(vm);
+            std::fs::create_dir_all(&member).unwrap();
+            let described = record::VmRecord::described(&VmSpec::default(), Backend::Qemu).unwrap();
+            let vm =
+                record::VmRecord { name: Name::new(vm).unwrap(), image_path: path, ..described };
+            vm.write(&MemberPaths::at(member)).unwrap();
+        }
+        assert_eq!(slot.users(&paths).unwrap(), ["the disk of web-1"]);
+        slot.remove(&paths).unwrap();
+        assert!(!slot.raw().exists());
+    }
+}

@@ -1,0 +1,160 @@
+//! Owns the published images that have an alias: a pinned URL and checksum for each architecture. It must not fetch
+//! anything, nor know what is cached.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use serde::Deserialize;
+
+use super::Checksum;
+use crate::base::error::{Error, ErrorKind};
+use crate::base::text::nearest;
+use crate::model::spec::Arch;
+
+/// The catalog is a file of its own, so that a refresh (`cargo xtask catalog`) changes no code. Each image is pinned to
+/// a dated snapshot and to the published checksum of the file at its URL.
+const CATALOG: &str = include_str!("catalog.json");
+
+/// One published distribution.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Distribution {
+    synonym: String,
+    snapshot: String,
+    amd64: PinnedImage,
+    arm64: PinnedImage,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+struct PinnedImage {
+    url: String,
+    #[serde(flatten)]
+    checksum: Checksum,
+}
+
+/// A published image for one architecture.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Published {
+    pub alias: &'static str,
+    pub snapshot: &'static str,
+    pub url: &'static str,
+    pub checksum: &'static Checksum,
+}
+
+static ENTRIES: LazyLock<BTreeMap<String, Distribution>> = LazyLock::new(|| {
+    serde_json::from_str(CATALOG).expect("catalog.json is part of this build and covered by a test")
+});
+
+/// Short names for URLs, by architecture. Most of these publishers remove a dated image after some months, so their URLs
+/// lead to the latest one. No test boots these images.
+static LINKS: LazyLock<BTreeMap<&str, BTreeMap<&str, &str>>> = LazyLock::new(|| {
+    serde_json::from_str(include_str!("links.json")).expect("a test reads links.json")
+});
+
+/// The URL that a short name stands for.
+pub(super) fn link(name: &str, arch: Arch) -> Option<&'static str> {
+    LINKS.get(name)?.get(arch.as_str()).copied()
+}
+
+/// All aliases, in order.
+pub(super) fn aliases() -> impl Iterator<Item = &'static str> + use<> {
+    ENTRIES.keys().map(String::as_str)
+}
+
+/// The alias that a name stands for: `bookworm` is `debian-12`. An unknown name is returned as it is.
+pub(super) fn canonical(name: &str) -> &str {
+    ENTRIES
+        .iter()
+        .find(|(_, entry)| entry.synonym == name)
+        .map_or(name, |(alias, _)| alias.as_str())
+}
+
+/// The published image of a canonical alias.
+pub(super) fn find(alias: &str, arch: Arch) -> Option<Published> {
+    let (alias, entry) = ENTRIES.get_key_value(alias)?;
+    let pinned = match arch {
+        Arch::X86_64 => &entry.amd64,
+        Arch::Aarch64 => &entry.arm64,
+    };
+    Some(Published {
+        alias,
+        snapshot: &entry.snapshot,
+        url: &pinned.url,
+        checksum: &pinned.checksum,
+    })
+}
+
+/// The error for a name that no image has. The hint suggests a similar name from the catalog or from `local`.
+pub(super) fn unknown(name: &str, local: &[String]) -> Error {
+    let shown: String = name.chars().take(80).collect();
+    let published = ENTRIES.iter().flat_map(|(alias, entry)| [alias, &entry.synonym]);
+    let links = || LINKS.keys().copied().filter(|link| *link != name);
+    let mut known: Vec<&str> = links().collect();
+    known.extend(published.chain(local).map(String::as_str));
+    let hint = if let Some(near) = nearest(&shown, known.into_iter()) {
+        format!("did you mean {near}?")
+    } else {
+        let all: Vec<&str> = aliases().chain(links()).collect();
+        format!("use one of {}, a URL, or a path with a slash in it", all.join(", "))
+    };
+    Error::new(ErrorKind::UnknownImage, format!("no image named \"{}\"", shown.escape_debug()))
+        .hint(hint)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_entry_is_pinned_and_carries_its_snapshot() {
+        assert_eq!(aliases().count(), 6);
+        for alias in aliases() {
+            for arch in [Arch::X86_64, Arch::Aarch64] {
+                let published = find(alias, arch).unwrap();
+                assert!(published.url.starts_with("https://"), "{alias}");
+                assert!(published.url.contains(published.snapshot), "{alias}");
+                assert!(published.url.contains(arch.debian()), "{alias}");
+                let (kind, digits) = published.checksum.parts();
+                assert_eq!(
+                    Checksum::parse(&format!("{kind}={digits}")).as_ref(),
+                    Some(published.checksum)
+                );
+                assert_ne!(
+                    published.url.rsplit('.').next(),
+                    Some("raw"),
+                    "{alias} is gigabytes on the wire"
+                );
+            }
+        }
+        assert!(find(crate::model::spec::DEFAULT_IMAGE, Arch::X86_64).is_some());
+    }
+
+    #[test]
+    fn every_link_is_for_its_architecture_and_in_the_book() {
+        let book = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/src/images.md");
+        let book = std::fs::read_to_string(book).unwrap();
+        for (name, urls) in &*LINKS {
+            assert!(
+                book.contains(&format!("`{name}`")) && link(name, Arch::X86_64).is_some(),
+                "{name}"
+            );
+            assert!(
+                urls.iter().all(|(arch, url)| url.starts_with("https://") && url.contains(arch)),
+                "{name}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_typing_error_gets_the_right_name_in_the_hint() {
+        assert_eq!(canonical("bookworm"), "debian-12");
+        let error = unknown("debain-12", &[]);
+        assert_eq!(error.kind(), ErrorKind::UnknownImage);
+        assert!(error.hint_text().unwrap().contains("debian-12"), "{error:?}");
+        let twice = unknown("debain-12", &["debian-12".into()]);
+        assert_eq!(twice.hint_text().unwrap().matches("debian-12").count(), 1, "{twice:?}");
+        assert!(unknown("mine2", &["mine".into()]).hint_text().unwrap().contains("mine"));
+        assert!(unknown("\u{1b}[2J", &[]).hint_text().unwrap().contains("ubuntu-24.04"));
+        assert!(!unknown("\u{1b}[2J", &[]).report().contains('\u{1b}'));
+    }
+}

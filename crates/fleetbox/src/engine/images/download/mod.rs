@@ -1,0 +1,251 @@
+//! Owns getting a remote image into the cache: one process per host fetches it, resumes a partial file, retries, and
+//! checks the result. It must not choose what to fetch.
+
+use std::fs::File;
+use std::io::{Read, Seek};
+use std::path::Path;
+
+use sha2::{Digest, Sha256};
+use tempfile::NamedTempFile;
+
+use super::cache::{ImageRecord, Slot};
+use super::transfer::{Fetched, Transfer, TransferFailure};
+use super::unpack::{self, NoDisk, Watched};
+use super::{CachedImage, Checksum, Settings};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::progress::{ProgressSink, Stage};
+use crate::base::text::hex;
+use crate::base::timeouts;
+use crate::base::work::{self, Cancel};
+use crate::disk::content::{Content, HEAD_BYTES};
+use crate::disk::{qcow2, space, sparse};
+
+/// A remote image and the slot it goes into.
+#[derive(Debug, Clone)]
+pub(super) struct Remote {
+    /// The record of the image. Its content is known once it is fetched.
+    pub record: ImageRecord,
+    pub url: String,
+    /// The expected checksum of the file at `url`.
+    pub checksum: Option<Checksum>,
+    /// The place of the image, of its lock and of its partial file.
+    pub slot: Slot,
+    /// The place of a newer version, if the image is cached already.
+    pub newer: Option<Slot>,
+}
+
+/// Returns the cached image, or fetches it.
+pub(super) async fn fetch(
+    remote: Remote,
+    settings: &Settings,
+    progress: &ProgressSink,
+) -> Result<CachedImage> {
+    let (reference, arch) = (remote.record.reference.clone(), remote.record.arch);
+    let cached = || remote.slot.cached(arch).filter(|_| remote.newer.is_none());
+    if let Some(image) = cached() {
+        return Ok(image);
+    }
+    if settings.offline {
+        let what =
+            format!("the image {reference} is not in the cache, and FLEETBOX_OFFLINE is set");
+        return Err(Error::new(ErrorKind::Offline, what)
+            .hint(otherwise(&reference, "unset FLEETBOX_OFFLINE")));
+    }
+    let held = remote.slot.hold(&format!("fetches {reference}"), progress).await?;
+    if let Some(image) = cached() {
+        return Ok(image);
+    }
+    if remote.checksum.is_none() && remote.url.starts_with("http://") {
+        progress.note(format!(
+            "{reference} is fetched over http without a checksum: anybody on the way can change it. Use https, or \
+             append #sha256= and the checksum"
+        ));
+    }
+    progress.begin(Stage::Download);
+    let progress = progress.clone();
+    work::run("fetch an image", move |cancel| {
+        // The thread keeps the lock: it may still write after the future was dropped.
+        let _held = held;
+        fetch_blocking(&remote, &progress, cancel).map_err(|error| {
+            if error.kind() == ErrorKind::Download && error.hint_text().is_none() {
+                error.hint(otherwise(&reference, "set FLEETBOX_MIRROR"))
+            } else {
+                error
+            }
+        })
+    })
+    .await
+}
+
+/// How to get the image without its server, or to reach the server after all.
+fn otherwise(reference: &str, setting: &str) -> String {
+    match super::build::suite(reference) {
+        Some(_) => {
+            format!(
+                "`fleetbox image build {reference}` makes one from Debian packages; or {setting}"
+            )
+        }
+        None => format!("fetch the file elsewhere and `fleetbox image import` it; or {setting}"),
+    }
+}
+
+fn fetch_blocking(
+    remote: &Remote,
+    progress: &ProgressSink,
+    cancel: &Cancel,
+) -> Result<CachedImage> {
+    let advance = |done, total| progress.advance(Stage::Download, done, total);
+    let if_aged = match super::catalog::find(&remote.record.reference, remote.record.arch) {
+        Some(_) => format!(
+            "the pin has aged: update fleetbox, or name a newer image by its URL; {}",
+            otherwise(&remote.record.reference, "set FLEETBOX_MIRROR to a site that has it")
+        ),
+        None => "check the URL; if it is right, the pin has aged: name a newer image by its URL and checksum".to_owned(),
+    };
+    let transfer = Transfer {
+        if_aged: &if_aged,
+        url: &remote.url,
+        checksum: remote.checksum.as_ref(),
+        part: remote.slot.part(),
+        part_record: remote.slot.part_record(),
+        bytes_max: space::DATA_BYTES_MAX,
+        cancel,
+        progress: &advance,
+        check_head: &|head| unpack::check_head(head, &remote.url),
+    };
+    let Fetched { sha256: digest, server_version } = with_retries(&transfer, cancel)?;
+    let record = ImageRecord { digest, server_version, ..remote.record.clone() };
+    let target = remote.newer.as_ref().unwrap_or(&remote.slot);
+    let image = store(target, &transfer.part, record, progress, cancel);
+    // A whole file that is not an image is discarded: the next try would only fail on it again.
+    if image.is_ok() || image.as_ref().is_err_and(|e| e.kind() == ErrorKind::ImageUnreadable) {
+        transfer.discard()?;
+    }
+    image
+}
+
+/// Retries after transient failures, with growing delays.
+pub(crate) fn with_retries(transfer: &Transfer<'_>, cancel: &Cancel) -> Result<Fetched> {
+    let mut delays = timeouts::DOWNLOAD_RETRIES.iter();
+    loop {
+        match transfer.run() {
+            Ok(fetched) => return Ok(fetched),
+            Err(TransferFailure::Final(error)) => return Err(error),
+            Err(TransferFailure::Transient(error)) => {
+                let Some(delay) = delays.next() else { return Err(error) };
+                log::warn!("{}; trying again in {delay:?}", error.report());
+                cancel.wait(*delay)?;
+            }
+        }
+    }
+}
+
+/// What the file at `path` is by its first bytes.
+pub(super) fn content(file: &File, path: &Path) -> Result<Content> {
+    let mut head = Vec::new();
+    file.take(HEAD_BYTES as u64)
+        .read_to_end(&mut head)
+        .and_then(|_| (&mut &*file).rewind())
+        .map_err(|e| Error::io("read the image", path, e))?;
+    match Content::of(&head) {
+        Content::Other(what) => Err(NoDisk::Is(what.to_owned()).error(&path.display().to_string())),
+        content => Ok(content),
+    }
+}
+
+/// Refuses a raw disk that is too large, or was cut off.
+pub(super) fn check_length(length_bytes: u64, path: &Path) -> Result<()> {
+    if !length_bytes.is_multiple_of(512) {
+        let path = path.display();
+        let what = format!("the length of the image {path} is not a multiple of 512 bytes");
+        return Err(Error::new(ErrorKind::ImageUnreadable, what)
+            .hint("give a raw or qcow2 disk; was the transfer complete?"));
+    }
+    space::check_disk_bytes(length_bytes, path)
+}
+
+/// Puts the image file at `source` into the slot as a sparse raw disk. A partial file of the cache is not kept.
+pub(super) fn store(
+    slot: &Slot,
+    source: &Path,
+    record: ImageRecord,
+    progress: &ProgressSink,
+    cancel: &Cancel,
+) -> Result<CachedImage> {
+    let read = |e| Error::io("read the image", source, e);
+    let file = File::open(source).map_err(read)?;
+    let content = content(&file, source)?;
+    let length = file.metadata().map_err(read)?.len();
+    if content == Content::Raw {
+        check_length(length, source)?;
+        if slot.owns_part(source) {
+            return slot.commit(&file, source, record);
+        }
+    }
+    let disk = slot.temporary()?;
+    let advance = |done, total| progress.advance(Stage::Prepare, done, Some(total));
+    progress.begin(Stage::Prepare);
+    match content {
+        Content::Qcow2 => qcow2::convert(source, disk.as_file(), advance, cancel)?,
+        Content::Raw => sparse::copy_into(&file, source, disk.as_file(), |done, total| {
+            advance(done, total);
+            cancel.check()
+        })?,
+        _ => {
+            let shown = |done| advance(done, length);
+            let packed = Watched { file: &file, done_bytes: 0, cancel, progress: &shown };
+            let unpacked = unpack_into(&disk, slot, packed, source, cancel);
+            // The reader of a packed file cannot tell why the file ended early.
+            cancel.check()?;
+            unpacked?;
+        }
+    }
+    slot.commit(disk.as_file(), disk.path(), record)
+}
+
+/// Like [`store`], but for a qcow2 file and the files that it is based on.
+pub(super) fn store_chain(
+    slot: &Slot,
+    source: &Path,
+    record: ImageRecord,
+    progress: &ProgressSink,
+    cancel: &Cancel,
+) -> Result<CachedImage> {
+    let disk = slot.temporary()?;
+    progress.begin(Stage::Prepare);
+    qcow2::convert_chain(source, disk.as_file(), cancel)?;
+    let read = |e| Error::io("read the image", source, e);
+    let whole = File::open(disk.path()).map_err(read)?;
+    if content(&whole, source)? != Content::Raw {
+        let what = "packed, or based on a packed file".to_owned();
+        return Err(NoDisk::Is(what).error(&source.display().to_string()));
+    }
+    check_length(whole.metadata().map_err(read)?.len(), source)?;
+    // The file's own identity does not tell whether a file below it has changed.
+    let digest = hex(&Sha256::digest(format!("{} {}", record.digest, record.snapshot)));
+    slot.commit(disk.as_file(), disk.path(), ImageRecord { digest, ..record })
+}
+
+/// Writes the disk in a packed file to `disk`.
+fn unpack_into(
+    disk: &NamedTempFile,
+    slot: &Slot,
+    packed: Watched<'_>,
+    source: &Path,
+    cancel: &Cancel,
+) -> Result<()> {
+    let unpacked = unpack::with_disk(Box::new(packed), 0, &mut |content, bytes| {
+        if content == Content::Raw {
+            let length = unpack::write(bytes, disk.as_file(), source)?;
+            return check_length(length, source);
+        }
+        // The clusters of a qcow2 file are in any order, so the file is needed whole.
+        let whole = slot.temporary()?;
+        unpack::write(bytes, whole.as_file(), source)?;
+        qcow2::convert(whole.path(), disk.as_file(), |_, _| {}, cancel)
+    });
+    unpacked.map_err(|e| e.error(&source.display().to_string()))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,108 @@
+//! Owns the names and versions of images that are imported or built on this host, and replacing an older one by a newer
+//! one. It must not read the content of an image.
+
+use std::path::Path;
+use std::time::SystemTime;
+
+use super::cache::{self, DiskOrigin, ImageRecord, Slot};
+use super::{CachedImage, build, catalog, layer, resolve};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::progress::ProgressSink;
+use crate::base::work::{self, Cancel};
+use crate::model::spec::Arch;
+use crate::store::paths::Paths;
+
+/// Puts an image file into a slot, with that record.
+pub(super) type Store =
+    fn(&Slot, &Path, ImageRecord, &ProgressSink, &Cancel) -> Result<CachedImage>;
+
+pub(super) async fn import_at(
+    paths: &Paths,
+    path: &Path,
+    alias: &str,
+    arch: Arch,
+    store: Store,
+    progress: &ProgressSink,
+) -> Result<CachedImage> {
+    let alias = catalog::canonical(alias);
+    check_alias(alias)?;
+    check_not_derived(paths, alias)?;
+    let (path, metadata) = resolve::local_file(path)?;
+    let snapshot = snapshot_of(SystemTime::now());
+    let slot = Slot::new(paths, alias, &snapshot, arch);
+    let held = slot.hold(&format!("imports {alias}"), progress).await?;
+    let digest = cache::file_identity(&path, &metadata);
+    let record = ImageRecord::new(DiskOrigin::Imported, alias, &snapshot, arch);
+    let (thread_slot, sink) = (slot.clone(), progress.clone());
+    let image = work::run("import an image", move |cancel| {
+        let _held = held;
+        store(&thread_slot, &path, ImageRecord { digest, ..record }, &sink, cancel)
+    })
+    .await?;
+    forget_older(paths, alias, arch, &slot)?;
+    Ok(image)
+}
+
+/// Removes the local images that a newer one of the same name replaces, except those in use.
+pub(super) fn forget_older(paths: &Paths, alias: &str, arch: Arch, newest: &Slot) -> Result<()> {
+    cache::forget(paths, |slot, record| {
+        record.origin.is_local()
+            && record.reference == alias
+            && record.arch == arch
+            && slot.raw() != newest.raw()
+    })
+}
+
+/// Refuses a name that a derived image has: the derived image would hide the other one.
+pub(super) fn check_not_derived(paths: &Paths, alias: &str) -> Result<()> {
+    check_free(alias, "a derived image", !layer::has_name(paths, alias))
+}
+
+/// Refuses a name for a derived image if a cached or published image has it.
+pub(crate) fn check_derived_name(paths: &Paths, name: &str) -> Result<()> {
+    build::check_name(name)?;
+    let is_free = cache::all(paths).iter().all(|(_, record)| record.reference != name);
+    check_free(name, "another image", is_free)
+}
+
+fn check_free(name: &str, owner: &str, is_free: bool) -> Result<()> {
+    if is_free {
+        return Ok(());
+    }
+    Err(Error::new(ErrorKind::Conflict, format!("the name {name} belongs to {owner}"))
+        .hint(format!("choose another name, or `fleetbox image rm {name}` first")))
+}
+
+pub(super) fn check_alias(alias: &str) -> Result<()> {
+    let good = !alias.is_empty()
+        && alias.len() <= 63
+        && alias.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && alias.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "-._".contains(c));
+    if good {
+        return Ok(());
+    }
+    let shown: String = alias.chars().take(80).collect();
+    Err(Error::new(
+        ErrorKind::InvalidName,
+        format!("\"{}\" is not a valid name of an image", shown.escape_debug()),
+    )
+    .hint("use up to 63 lowercase letters, digits, dots, hyphens and underscores"))
+}
+
+/// The version of an image made on this host, such as 20261123-201500. Each image has a file of its own, so no VM's
+/// image is ever changed.
+pub(super) fn snapshot_of(time: SystemTime) -> String {
+    let time = humantime::format_rfc3339_seconds(time).to_string();
+    time.replace(['-', ':', 'Z'], "").replace('T', "-")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_image_is_named_by_the_second_it_was_made_in() {
+        let time = SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(951_782_405);
+        assert_eq!(snapshot_of(time), "20000229-000005");
+    }
+}

@@ -1,0 +1,129 @@
+//! Owns the steps of a start for what a caller adds to a stock machine: a kernel, extra disks and live mounts.
+//! It must not know their formats; `prepare` does.
+
+use std::path::PathBuf;
+
+use super::StartRequest;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::progress::ProgressSink;
+use crate::base::work;
+use crate::disk::fixture;
+use crate::disk::host_file::{self, HostFile};
+use crate::disk::kernel::given;
+use crate::engine::images;
+use crate::engine::prepare::further_disk;
+use crate::model::disk::{self, Disk, DiskSource, PlacedDisk};
+use crate::model::spec::VmSpec;
+use crate::store::paths::{ClusterPaths, MemberPaths, Paths};
+use crate::store::record::VmRecord;
+use crate::store::whole::half_made_dir;
+use crate::sys::nofollow;
+
+/// Refuses files and directories that each start needs, and that cannot be used.
+pub(super) fn check(paths: &Paths, spec: &VmSpec) -> Result<()> {
+    host_file::check_links(spec)?;
+    spec.kernel.files().try_for_each(|path| HostFile::open(path).map(drop))?;
+    for mount in &spec.mounts {
+        fixture::check_directory("mount", &mount.host, paths.root())?;
+        let real = mount.host.canonicalize().ok().zip(paths.root().canonicalize().ok());
+        if real.is_some_and(|(host, root)| host.starts_with(root)) {
+            let message = format!("the mount {} is in the state root", mount.host.display());
+            return Err(Error::new(ErrorKind::InvalidPath, message).hint("give another directory"));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses the file of a disk if it cannot be copied.
+pub(super) fn check_disk(disk: &Disk) -> Result<()> {
+    let DiskSource::File(path) = &disk.source else { return Ok(()) };
+    let file = HostFile::open_disk(path)?;
+    file.check_unused()?;
+    disk.check_size(file.size_bytes)
+}
+
+/// Texts that differ once a file or image was changed that the machine is made from.
+pub(super) async fn stamps(paths: &Paths, request: &StartRequest) -> Result<Vec<String>> {
+    let StartRequest { spec, progress, .. } = request;
+    let stamp = |path: &PathBuf| Ok(HostFile::open(path)?.stamp);
+    let mut stamps = spec.kernel.files().map(stamp).collect::<Result<Vec<_>>>()?;
+    for disk in &spec.disks {
+        match &disk.source {
+            DiskSource::File(path) => stamps.push(stamp(path)?),
+            DiskSource::Image(image) => {
+                stamps.push(
+                    images::resolve_for(None, paths, image, spec.arch, progress).await?.digest,
+                );
+            }
+            DiskSource::Blank { .. } | DiskSource::Invalid(_) => {}
+        }
+    }
+    Ok(stamps)
+}
+
+/// Makes the files of a VM that is not restored, and records its disks.
+pub(super) async fn make(
+    paths: &Paths,
+    record: &mut VmRecord,
+    member: &MemberPaths,
+    progress: &ProgressSink,
+) -> Result<()> {
+    copy_kernel(&record.spec, member).await?;
+    for disk in record.spec.disks.clone() {
+        let slots = disk::free_slots(&disk, &record.placed_disks, record.spec.all_disk_slots())?;
+        let made = make_disk(paths, (record, member), disk, progress).await?;
+        record.placed_disks.push(PlacedDisk { slots, ..made });
+    }
+    Ok(())
+}
+
+/// Makes the files of a further disk of that VM. The caller has the cluster's lock.
+pub(crate) async fn make_disk(
+    paths: &Paths,
+    (record, member): (&VmRecord, &MemberPaths),
+    disk: Disk,
+    progress: &ProgressSink,
+) -> Result<PlacedDisk> {
+    check_disk(&disk)?;
+    // The image cannot be removed while it is held here.
+    let (source, _image) = match &disk.source {
+        DiskSource::File(path) => (path.clone(), None),
+        DiskSource::Image(image) => {
+            let image = images::resolve_for(None, paths, image, record.spec.arch, progress).await?;
+            // The guest could not tell its root partition from the copy.
+            if !image.layers.is_empty() || image.path == record.image_path {
+                let problem = "cannot be a derived image, or the image that the machine boots";
+                return Err(disk.refused(problem, "use another image"));
+            }
+            (image.path.clone(), Some(image))
+        }
+        DiskSource::Blank { .. } | DiskSource::Invalid(_) => (PathBuf::new(), None),
+    };
+    let added = member.added();
+    work::run("make a disk", move |cancel| further_disk::make(disk, &source, &added, cancel)).await
+}
+
+async fn copy_kernel(spec: &VmSpec, member: &MemberPaths) -> Result<()> {
+    if spec.kernel.files().next().is_none() {
+        return Ok(());
+    }
+    let (spec, added) = (spec.clone(), member.added());
+    work::run("copy a kernel", move |cancel| given::copy(&spec, &added, cancel)).await
+}
+
+/// Copies the caller's kernel again before an existing VM boots: it may have been rebuilt.
+pub(super) async fn renew(cluster: &ClusterPaths, record: &VmRecord) -> Result<()> {
+    let spec = &record.spec;
+    let copies = given::copies(&spec.kernel, &cluster.member(&record.name).added());
+    if copies.is_empty() {
+        return Ok(());
+    }
+    let half_made = half_made_dir(cluster.dir())?;
+    let fresh = MemberPaths::at(half_made.path().to_owned());
+    copy_kernel(spec, &fresh).await?;
+    given::check_modules(spec, &fresh.added())?;
+    let mut pairs = given::copies(&spec.kernel, &fresh.added()).into_iter().zip(copies);
+    pairs.try_for_each(|(from, to)| {
+        nofollow::rename(&from, &to).map_err(|e| Error::io("make", &to, e))
+    })
+}

@@ -1,0 +1,342 @@
+//! Owns deciding whether machines may have their memory now, beside all other machines of the state root in any
+//! process, and waiting until they may. `store::memory` records what was promised. This file must not start anything.
+//!
+//! The first start in the queue is served first. Members of a cluster that are started together get their memory
+//! together, so that no two clusters wait for each other half started.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use super::StartRequest;
+use crate::base::env::{self, MemoryLimit};
+use crate::base::error::Result;
+use crate::base::progress::ProgressSink;
+use crate::base::timeouts;
+use crate::control::client::{Client, Hold};
+use crate::engine::choose::select::{self, WantedBackend};
+use crate::engine::images;
+use crate::model::machine::{BootPlan, Turns};
+use crate::model::spec::{Name, VmSpec};
+use crate::store::memory::{Ledger, Promise, QueueTurn, Reservation, WaitingStart};
+use crate::store::paths::Paths;
+use crate::store::record::VmRecord;
+use crate::sys::memory;
+
+/// The memory that a start was given, until the start is over. The machine's holder has a share of its own.
+#[derive(Debug, Clone)]
+pub(crate) struct GrantedMemory {
+    reservation: Arc<Reservation>,
+    turns: Turns,
+}
+
+impl GrantedMemory {
+    /// Adds the machine's reservation, and how its processors run, to the boot plan.
+    pub(super) fn give(&self, plan: &mut BootPlan) {
+        plan.memory = Some(self.reservation.path().to_owned());
+        plan.turns = self.turns;
+    }
+
+    /// Records the holder's process in the reservation, which shows how much of the memory its machines have taken.
+    pub(super) fn runs_under(&self, hold: &Hold) -> Result<()> {
+        hold.holder_pid().map_or(Ok(()), |pid| self.reservation.runs_under(pid))
+    }
+}
+
+/// A machine that is to be started, and the memory it will have.
+#[derive(Debug, Clone)]
+struct MemoryRequest {
+    vm: Name,
+    memory_mib: u32,
+    cpus: u32,
+    /// Whether the machine runs already. It then needs no further memory, even if it has no reservation.
+    runs: bool,
+}
+
+/// Waits until all these starts may have their memory, and gives it to each that does not have it already. `grows` says
+/// that they are starts of a cluster, whose running machines will not end before these run.
+pub(crate) async fn all(
+    paths: &Paths,
+    requests: &mut [StartRequest],
+    cluster: &Name,
+    grows: bool,
+) -> Result<()> {
+    let asks = asks(paths, requests, cluster).await?;
+    let teller = requests.first().map(|request| request.progress.clone()).unwrap_or_default();
+    let granted = admit(paths, cluster, &asks, &teller, grows).await?;
+    for (ask, granted) in asks.iter().zip(granted) {
+        if let Some(request) = requests.iter_mut().find(|request| request.name == ask.vm) {
+            request.memory = Some(granted);
+        }
+    }
+    Ok(())
+}
+
+/// The memory that these starts ask for. Machines of the fake backend need hardly any memory. They are only counted if
+/// a limit is set, which lets tests check the limit.
+async fn asks(
+    paths: &Paths,
+    requests: &[StartRequest],
+    cluster: &Name,
+) -> Result<Vec<MemoryRequest>> {
+    let is_limited = env::memory_limit()?.is_some();
+    let cluster = paths.cluster(cluster);
+    let mut asks = Vec::new();
+    for request in requests {
+        let known = VmRecord::read(&cluster.member(&request.name))?;
+        let recorded = known.as_ref().map(|known| known.backend);
+        let named =
+            select::named(WantedBackend { recorded, asked: request.backend, network: None })?;
+        let has_guest = named.is_none_or(|backend| backend.capabilities().guest);
+        if has_guest && known.is_none() {
+            // An unknown image is an error before the wait for memory, not after it.
+            images::check(paths, &request.spec.image, request.spec.arch)
+                .map_err(|e| e.vm(request.name.as_str()))?;
+        }
+        if is_limited || has_guest {
+            let spec = known.as_ref().map_or(&request.spec, |known| &known.spec);
+            let VmSpec { memory_mib, cpus, .. } = *spec;
+            asks.push(MemoryRequest { vm: request.name.clone(), memory_mib, cpus, runs: false });
+        }
+    }
+    if !asks.is_empty() {
+        let status = Client::new(cluster.socket()).find().await?;
+        for member in status.into_iter().flat_map(|status| status.members) {
+            if let Some(ask) = asks.iter_mut().find(|ask| ask.vm == member.vm) {
+                ask.runs = member.running;
+            }
+        }
+    }
+    Ok(asks)
+}
+
+async fn admit(
+    paths: &Paths,
+    cluster: &Name,
+    asks: &[MemoryRequest],
+    progress: &ProgressSink,
+    grows: bool,
+) -> Result<Vec<GrantedMemory>> {
+    if asks.is_empty() {
+        return Ok(Vec::new());
+    }
+    let limit = env::memory_limit()?;
+    let mut turn: Option<QueueTurn> = None;
+    let mut backoff = timeouts::ADMISSION_POLL;
+    loop {
+        {
+            let ledger = Ledger::open(paths)?;
+            let case = AdmissionCase::of(&ledger, cluster, asks, limit, turn.as_ref(), grows);
+            let verdict = case.verdict();
+            if let Some(why) = verdict.note(&case, turn.is_some()) {
+                progress.note(why);
+            }
+            match (verdict, &turn) {
+                (AdmissionVerdict::Wait { .. }, Some(_)) => {}
+                (AdmissionVerdict::Wait { .. }, None) => {
+                    turn = Some(ledger.queue_up(grows.then_some(cluster))?);
+                }
+                (AdmissionVerdict::Fits | AdmissionVerdict::Anyway(_), _) => {
+                    let new = asks.iter().filter(|ask| !ledger.has(cluster, &ask.vm));
+                    let all = cpus(&ledger) + new.map(|ask| u64::from(ask.cpus)).sum::<u64>();
+                    let reserve = |ask: &MemoryRequest| {
+                        let reserved =
+                            ledger.reserve(cluster, &ask.vm, ask.memory_mib, ask.cpus)?;
+                        let turns = turns_of(cores(), ask.cpus.into(), all);
+                        Ok(GrantedMemory { reservation: Arc::new(reserved), turns })
+                    };
+                    return asks.iter().map(reserve).collect();
+                }
+            }
+        }
+        backoff.pause().await;
+    }
+}
+
+/// All facts that the decision depends on.
+struct AdmissionCase<'a> {
+    wanted_mib: u64,
+    machines: usize,
+    limit: Option<MemoryLimit>,
+    /// The memory that is free; `None` if there is no limit, or if the system does not tell.
+    free_mib: Option<u64>,
+    /// Whether that is what a control group leaves, and not what the host has.
+    of_group: bool,
+    promises: &'a [Promise],
+    /// The waiting starts, including the one to decide about.
+    queue: Vec<WaitingStart>,
+    own_number: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum AdmissionVerdict {
+    Fits,
+    /// The memory is not free, but waiting would not help, for this reason.
+    Anyway(&'static str),
+    Wait {
+        ahead: usize,
+    },
+}
+
+/// No other machine has memory that it could give back.
+const ALONE: &str = "no other machine runs that could end, and guests often need less";
+/// All machines that have memory belong to clusters that wait for more.
+const ALL_WAIT: &str =
+    "all clusters with running machines wait for memory, too, and guests often need less";
+
+impl<'a> AdmissionCase<'a> {
+    fn of(
+        ledger: &'a Ledger,
+        cluster: &Name,
+        asks: &[MemoryRequest],
+        limit: Option<MemoryLimit>,
+        turn: Option<&QueueTurn>,
+        grows: bool,
+    ) -> Self {
+        // A machine that a sibling start already has a reservation for is not counted again.
+        let new = || asks.iter().filter(|ask| !ask.runs && !ledger.has(cluster, &ask.vm));
+        let mut queue = ledger.queue.clone();
+        let own_number = turn.map_or(u64::MAX, |turn| turn.number);
+        if turn.is_none() {
+            let cluster = grows.then(|| cluster.clone());
+            queue.push(WaitingStart { number: own_number, cluster });
+        }
+        let available = if limit.is_none() { memory::available() } else { None };
+        Self {
+            wanted_mib: new().map(|ask| u64::from(ask.memory_mib)).sum(),
+            machines: new().count(),
+            limit,
+            free_mib: match limit {
+                Some(MemoryLimit::Unlimited) => None,
+                Some(MemoryLimit::Mib(mib)) => Some(mib.saturating_sub(promised(&ledger.promises))),
+                None => available
+                    .map(|now| free_of(now.mib, &ledger.promises, memory::children_resident_mib)),
+            },
+            of_group: available.is_some_and(|available| available.of_group),
+            promises: &ledger.promises,
+            queue,
+            own_number,
+        }
+    }
+
+    fn verdict(&self) -> AdmissionVerdict {
+        let unlimited = self.limit == Some(MemoryLimit::Unlimited);
+        if self.machines == 0 || unlimited {
+            return AdmissionVerdict::Fits;
+        }
+        let fits = self.free_mib.is_none_or(|free_mib| free_mib >= self.wanted_mib);
+        let ahead = self.queue.iter().filter(|waiting| waiting.number < self.own_number).count();
+        match self.hopeless(ahead) {
+            hopeless if fits && (ahead == 0 || hopeless.is_some()) => AdmissionVerdict::Fits,
+            Some(why) => AdmissionVerdict::Anyway(why),
+            None => AdmissionVerdict::Wait { ahead },
+        }
+    }
+
+    /// Why waiting would not help, if it is this start's turn to go on without free memory.
+    fn hopeless(&self, ahead: usize) -> Option<&'static str> {
+        if self.promises.is_empty() {
+            return (ahead == 0).then_some(ALONE);
+        }
+        let has = |waiting: &WaitingStart, promise: &Promise| {
+            waiting.cluster.as_ref() == Some(&promise.cluster)
+        };
+        let all_wait =
+            self.promises.iter().all(|promise| self.queue.iter().any(|w| has(w, promise)));
+        let mut owners = self.queue.iter().filter(|w| self.promises.iter().any(|p| has(w, p)));
+        let first = owners.next().map(|waiting| waiting.number);
+        (all_wait && first == Some(self.own_number)).then_some(ALL_WAIT)
+    }
+
+    fn free(&self) -> String {
+        match (self.limit, self.free_mib) {
+            (Some(MemoryLimit::Mib(mib)), Some(free_mib)) => {
+                format!("{free_mib} of the {mib} MiB that {} allows are free", env::MEMORY_MIB)
+            }
+            (_, free_mib) => {
+                let whose = if self.of_group { "this control group's" } else { "the host's" };
+                format!(
+                    "{} MiB of {whose} memory are free beside what running machines may still take",
+                    free_mib.unwrap_or_default()
+                )
+            }
+        }
+    }
+}
+
+impl AdmissionVerdict {
+    /// The note for the user. It is only given once.
+    fn note(self, case: &AdmissionCase<'_>, waited: bool) -> Option<String> {
+        let wanted = match case.machines {
+            0 | 1 => format!("{} MiB wanted", case.wanted_mib),
+            machines => format!("{} MiB wanted for {machines} machines", case.wanted_mib),
+        };
+        let free = case.free();
+        match self {
+            AdmissionVerdict::Fits => None,
+            AdmissionVerdict::Anyway(why) => {
+                Some(format!("starts although {wanted}, {free}: {why}"))
+            }
+            AdmissionVerdict::Wait { .. } if waited => None,
+            AdmissionVerdict::Wait { ahead } => {
+                let behind = match ahead {
+                    0 => String::new(),
+                    1 => ", and one start is before it".to_owned(),
+                    ahead => format!(", and {ahead} starts are before it"),
+                };
+                Some(format!(
+                    "waits for memory: {wanted}, {free}{behind}; set {} to change what may be used",
+                    env::MEMORY_MIB
+                ))
+            }
+        }
+    }
+}
+
+/// How the processors of a machine run that has its memory already.
+pub(super) fn turns(paths: &Paths, spec: &VmSpec) -> Result<Turns> {
+    Ok(turns_of(cores(), spec.cpus.into(), cpus(&Ledger::open(paths)?)))
+}
+
+/// The number of processors of all machines that run or start.
+fn cpus(ledger: &Ledger) -> u64 {
+    ledger.promises.iter().map(|promise| promise.entry.cpus).sum()
+}
+
+fn cores() -> u64 {
+    std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64)
+}
+
+/// Decides how a machine's processors run. They take turns if the machine's share of the host's cores, with all
+/// processors busy, is nearer to one core than to two: a processor that waits for another one without a core would keep
+/// its own core busy.
+fn turns_of(cores: u64, cpus: u64, all_cpus: u64) -> Turns {
+    if 2 * cores * cpus < 3 * all_cpus { Turns::InTurn } else { Turns::SideBySide }
+}
+
+fn promised(promises: &[Promise]) -> u64 {
+    promises.iter().map(|promise| promise.entry.memory_mib).sum()
+}
+
+/// The host's memory that would be left if each running machine had taken all that it was promised. The memory already
+/// taken is only known per holder, for all its machines together.
+fn free_of(
+    available_mib: u64,
+    promises: &[Promise],
+    resident_mib: impl FnOnce() -> HashMap<u32, u64>,
+) -> u64 {
+    let mut by_holder: HashMap<Option<u32>, u64> = HashMap::new();
+    for Promise { entry, .. } in promises {
+        *by_holder.entry(entry.holder).or_default() += entry.memory_mib;
+    }
+    let taken_mib =
+        if by_holder.keys().any(Option::is_some) { resident_mib() } else { HashMap::new() };
+    let taken = |holder: Option<u32>| holder.and_then(|pid| taken_mib.get(&pid)).copied();
+    let left: u64 = by_holder
+        .iter()
+        .map(|(holder, mib)| mib.saturating_sub(taken(*holder).unwrap_or_default()))
+        .sum();
+    available_mib.saturating_sub(left)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,212 @@
+//! Owns making a VM that does not exist yet: its record, disk, seed and pinned host key, in a directory
+//! that appears whole or not at all. It must not start anything.
+
+use std::time::SystemTime;
+
+use super::restore::{self, SavedMachine};
+use super::{Origin, StartRequest, additions, fixtures, host_card};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::disk::kernel::given;
+use crate::engine::choose::select::Choice;
+use crate::engine::images::{self, CachedImage};
+use crate::engine::prepare::{disk, seed};
+use crate::model::machine::Backend;
+use crate::model::saved::Restore;
+use crate::model::spec::{VmSpec, is_default};
+use crate::model::{address, nic};
+use crate::ssh::keys::{self, KeyKind, KeyPair};
+use crate::store::paths::{ClusterPaths, MemberPaths, Paths};
+use crate::store::place;
+use crate::store::record::{self, ImageStamp, VmRecord};
+use crate::store::whole::{half_made_dir, write_atomic};
+use crate::sys::nofollow;
+
+/// The image or snapshot that a VM is made of.
+#[derive(Clone, Copy)]
+pub(super) struct VmSource<'a> {
+    pub image: &'a CachedImage,
+    pub keys: KeyKind,
+    pub saved: Option<&'a SavedMachine>,
+}
+
+/// Makes the VM's directory, whole or not at all.
+pub(super) async fn create(
+    paths: &Paths,
+    request: &StartRequest,
+    cluster: &ClusterPaths,
+    choice: &Choice,
+    VmSource { image, keys, saved }: VmSource<'_>,
+) -> Result<(VmRecord, Option<Restore>)> {
+    let host_key = KeyPair::generate(keys, request.name.as_str())?;
+    check_size(image, request.spec.disk_gib)?;
+    let mut record = new_record(request, cluster, choice, (image, saved), &host_key)?;
+    if let Some(saved) = saved {
+        saved.describe(&mut record);
+        record.machine_id = Some(restore::machine_id()?);
+    }
+    let half_made = half_made_dir(cluster.dir())?;
+    let member = MemberPaths::at(half_made.path().to_owned());
+    let client_key = keys::installation_key(paths, keys)?;
+    if let Some(saved) = saved {
+        saved.link_files(&member)?;
+    } else {
+        images::layer::link(&image.layers, member.dir())?;
+        additions::make(paths, &mut record, &member, &request.progress).await?;
+    }
+    disk::create_for(&record, &member.disk())?;
+    let packs = saved.is_none_or(|saved| !saved.has_fixtures());
+    if packs {
+        given::check_modules(&record.spec, &member.added())?;
+        fixtures::pack(request, &record.spec.fixtures, &member).await?;
+    }
+    let boots = saved.is_some_and(|saved| saved.boots);
+    write_seed(&record, &member, (&client_key, &host_key), boots)?;
+    if matches!(request.origin, Origin::Boot | Origin::Warm) {
+        for warning in seed::warnings(&seed_spec(&record, "", "", "")) {
+            request.progress.note(warning);
+        }
+    }
+    let known_host = keys::known_hosts_line(&[record.name.as_str()], &record.host_key);
+    write_atomic(&member.known_hosts(), known_host.as_bytes())?;
+    record.write(&member)?;
+    request.trail.mark(&member, saved.is_none() && !is_default(&record.spec.user_data))?;
+    let target = cluster.member(&record.name);
+    let _claim = place::claim(paths, &record.name, &record.cluster)?;
+    nofollow::rename(half_made.path(), target.dir())
+        .map_err(|e| Error::io("make", target.dir(), e))?;
+    request.trail.creates();
+    if packs {
+        request.packed.note(&record.spec.fixtures, &target);
+    }
+    half_made.keep();
+    let restore =
+        saved.filter(|_| !boots).map(|saved| saved.restore(&record, host_key.private_openssh()));
+    Ok((record, restore))
+}
+
+/// Refuses a disk that is smaller than the one a derived image was built on, because the image's file systems fill
+/// that.
+fn check_size(image: &CachedImage, disk_gib: u32) -> Result<()> {
+    if image.layers.is_empty() || u64::from(disk_gib) << 30 >= image.size_bytes {
+        return Ok(());
+    }
+    let image_gib = image.size_bytes.div_ceil(1 << 30);
+    Err(Error::new(
+        ErrorKind::InvalidSpec,
+        format!(
+            "a disk of {disk_gib} GiB is too small for the image {}, which was built on one of {image_gib} GiB",
+            image.reference
+        ),
+    )
+    .hint(format!("give the disk {image_gib} GiB or more, or build the image on a smaller one")))
+}
+
+fn new_record(
+    request: &StartRequest,
+    cluster: &ClusterPaths,
+    choice: &Choice,
+    (image, saved): (&CachedImage, Option<&SavedMachine>),
+    host_key: &KeyPair,
+) -> Result<VmRecord> {
+    let members: Vec<_> = record::members(cluster)?.into_iter().flatten().collect();
+    let index = free_index(&record::indices(cluster)?, request.index);
+    let known = members.iter().flat_map(VmRecord::nics).map(|nic| (nic.network, nic.number));
+    let preferred = saved.map_or(&[][..], |saved| &saved.member.record.networks);
+    let place = address::place(index)?;
+    let record = VmRecord {
+        name: request.name.clone(),
+        cluster: cluster.name()?,
+        index,
+        address: place.address,
+        mac: place.mac,
+        host_mac: host_card::mac(request, choice)?,
+        networks: nic::numbers(known.collect(), &request.spec.nics, preferred)?,
+        image_path: image.path.clone(),
+        image_stamp: ImageStamp::of(&image.path)?,
+        image_digest: image.digest.clone(),
+        host_key: host_key.public_openssh(),
+        layers: image.layer_names(),
+        label: request.label.clone(),
+        ephemeral: request.ephemeral,
+        golden: request.origin == Origin::Golden,
+        created_at: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
+        ..VmRecord::described(&request.spec, choice.backend)?
+    };
+    let own = macs(&record);
+    let twice = own.iter().enumerate().find(|(at, mac)| own[..*at].contains(mac));
+    let shared = members.iter().flat_map(macs).find(|mac| own.contains(mac));
+    match shared.or(twice.map(|(_, mac)| mac.clone())) {
+        None => Ok(record),
+        Some(mac) => Err(Error::new(
+            ErrorKind::Conflict,
+            format!("two network cards of the cluster have the MAC address {mac}"),
+        )
+        .vm(record.name.as_str())
+        .hint("give each network card an address of its own")),
+    }
+}
+
+fn macs(record: &VmRecord) -> Vec<String> {
+    let further = record.nics().into_iter().map(|nic| nic.mac);
+    std::iter::once(record.mac.clone()).chain(further).collect()
+}
+
+/// The wanted index if it is free, else the lowest free one.
+fn free_index(taken: &[usize], asked: Option<usize>) -> usize {
+    asked.filter(|index| !taken.contains(index)).unwrap_or_else(|| record::lowest_free(taken))
+}
+
+/// `boots_a_copy` is whether the VM boots from the disk of a snapshot, which has another machine's id.
+fn write_seed(
+    record: &VmRecord,
+    member: &MemberPaths,
+    (client_key, host_key): (&KeyPair, &KeyPair),
+    boots_a_copy: bool,
+) -> Result<()> {
+    let authorized_key = client_key.public_openssh();
+    let private = host_key.private_openssh();
+    let instance_id = format!("{}-{}", record.name, record.created_at);
+    let machine_id = record.machine_id.as_deref().filter(|_| boots_a_copy);
+    let spec = seed_spec(record, &instance_id, &authorized_key, &private);
+    seed::write(&member.seed(), &seed::SeedSpec { machine_id, ..spec })
+}
+
+fn seed_spec<'a>(
+    record: &'a VmRecord,
+    instance_id: &'a str,
+    authorized_key: &'a str,
+    host_key_private_openssh: &'a str,
+) -> seed::SeedSpec<'a> {
+    seed::SeedSpec {
+        instance_id,
+        hostname: record.label().as_str(),
+        user: &record.user,
+        authorized_key,
+        host_key_private_openssh,
+        host_key_public: &record.host_key,
+        mac: &record.mac,
+        address: record.address,
+        mtu: record.spec.mtu,
+        nics: record.nics(),
+        host_mac: record.host_mac.as_deref(),
+        mounts: fixtures::all_mounts(&record.spec),
+        ca_certificates: &record.spec.ca_certificates,
+        proxy: record.spec.proxy.as_deref(),
+        user_data: (*record.spec.user_data).clone(),
+        is_labelled: record.label.is_some(),
+        machine_id: None,
+        // Only a fork is given a machine-id.
+        is_restored: record.machine_id.is_some(),
+    }
+}
+
+/// The part of the seed that all VMs of this installation share which have this user data.
+pub(super) fn seed_shape(
+    client_key: &KeyPair,
+    VmSpec { user_data, .. }: &VmSpec,
+) -> Result<String> {
+    let spec = VmSpec { user_data: user_data.clone(), ..VmSpec::default() };
+    let record = VmRecord::described(&spec, Backend::Qemu)?;
+    let files = seed::render(&seed_spec(&record, "", &client_key.public_openssh(), ""));
+    Ok(files.into_iter().map(|(_, text)| text).collect())
+}

@@ -1,0 +1,125 @@
+//! Owns what becomes of a caller's options if the machine exists already.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use serde_json::{Value, json};
+
+use super::{Origin, StartRequest};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::model::egress::Egress;
+use crate::model::spec::VmSpec;
+use crate::store::paths::{ClusterPaths, MemberPaths};
+use crate::store::record::VmRecord;
+use crate::store::{lock, optional};
+
+/// A longer value is not shown.
+const VALUE_BYTES_MAX: usize = 200;
+
+/// Whether the VM's first boot has failed, and nothing has used its disk since.
+pub(super) fn was_never_up(member: &MemberPaths) -> bool {
+    let changed = |path: PathBuf| path.symlink_metadata().and_then(|file| file.modified()).ok();
+    // An earlier release would boot the VM without removing the mark.
+    changed(member.never_up()).is_some_and(|marked| changed(member.disk()) <= Some(marked))
+}
+
+/// Removes a VM that was only kept for the console of its failed first boot, if the caller describes it anew.
+pub(super) async fn replace_failed(cluster: &ClusterPaths, request: &StartRequest) -> Result<()> {
+    let (member, name) = (cluster.member(&request.name), &request.name);
+    if !was_never_up(&member) {
+        return Ok(());
+    }
+    if request.given.is_empty() {
+        request.progress.note(format!(
+            "it boots with the options of its failed first boot; `fleetbox rm {name}` forgets them"
+        ));
+        return Ok(());
+    }
+    let _alone = lock::lock(&cluster.lock(), || ()).await?;
+    if was_never_up(&member) {
+        request.progress.note("its first boot failed, so it is made anew with these options");
+        optional::remove_whole_dir(member.dir())?;
+    }
+    Ok(())
+}
+
+/// Names each option that the VM does not get. Refuses to start a VM that would reach more than the caller allows.
+pub(super) fn compare(request: &StartRequest, record: &VmRecord) -> Result<()> {
+    let (name, has) = (&record.name, &record.spec);
+    let changed = request.given.applied_to(has.clone());
+    if !is_within(&has.egress, &changed.egress) {
+        let (has, asked) = (&has.egress, &changed.egress);
+        let message =
+            format!("the machine exists with egress {has}, and cannot start with egress {asked}");
+        return Err(Error::new(ErrorKind::Conflict, message).hint(format!(
+            "make it anew after `fleetbox rm {name}`, or limit it while it runs: `fleetbox net egress {name} {asked}`"
+        )));
+    }
+    let [has, changed, asked] = [has, &changed, &request.spec].map(settings);
+    let differs = |(key, value): &(&String, &Value)| {
+        // An option that adds to a list changes it even if the list is the same.
+        *key != "needs" && changed.get(*key) != has.get(*key) && Some(*value) != has.get(*key)
+    };
+    let mut kept: Vec<String> =
+        asked.iter().filter(differs).map(|(key, value)| told(key, has.get(key), value)).collect();
+    if let Origin::Snapshot(of, _) = &request.origin {
+        kept.push(format!("disk, not that of the snapshot {}", of.snapshot));
+    }
+    for what in kept {
+        request.progress.note(format!(
+            "{name} exists: it keeps its {what}; `fleetbox rm {name}` first to change that"
+        ));
+    }
+    Ok(())
+}
+
+/// Whether `outer` plainly allows all that `inner` does.
+fn is_within(inner: &Egress, outer: &Egress) -> bool {
+    match (inner, outer) {
+        (Egress::Deny, _) | (_, Egress::Allow) => true,
+        (Egress::Only(inner), Egress::Only(outer)) => inner.iter().all(|it| outer.contains(it)),
+        _ => false,
+    }
+}
+
+/// Each setting by its name in the record, such as `kernel.initrd`.
+fn settings(spec: &VmSpec) -> BTreeMap<String, Value> {
+    let mut all: BTreeMap<String, Value> = serde_json::from_value(json!(spec)).unwrap_or_default();
+    let groups = [
+        ("kernel", json!(spec.kernel)),
+        ("hardware", json!(spec.hardware)),
+        ("user_data", json!(spec.user_data)),
+    ];
+    for (group, fields) in groups {
+        all.remove(group);
+        all.extend(
+            fields
+                .as_object()
+                .into_iter()
+                .flatten()
+                .map(|(key, value)| (format!("{group}.{key}"), value.clone())),
+        );
+    }
+    let fixtures = spec.fixtures.iter().map(|it| {
+        format!(
+            "{} at {}{}",
+            it.host.display(),
+            it.guest,
+            if it.preserve_modes { " with modes" } else { "" }
+        )
+    });
+    all.insert("fixtures".to_owned(), fixtures.collect());
+    all
+}
+
+fn told(key: &str, has: Option<&Value>, asked: &Value) -> String {
+    let shown = |value: Option<&Value>| {
+        value.filter(|it| !it.is_null()).map_or("none".to_owned(), Value::to_string)
+    };
+    let (has, asked) = (shown(has), shown(Some(asked)));
+    // User data may have passwords.
+    if key.starts_with("user_data") || has.len().max(asked.len()) > VALUE_BYTES_MAX {
+        return key.to_owned();
+    }
+    format!("{key} {has}, not {asked}")
+}

@@ -1,0 +1,165 @@
+//! Owns getting the drives of a VM's fixtures, which are packed for each boot or linked from a sibling, and checking
+//! that the guest has mounted them. It must not know what the fixtures contain.
+
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use super::StartRequest;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::mutex::unpoisoned;
+use crate::base::untrusted::console;
+use crate::base::{timeouts, work};
+use crate::disk::fixture;
+use crate::model::fixture::FixtureSpec;
+use crate::model::kernel::MODULES;
+use crate::model::saved::Mount;
+use crate::model::spec::VmSpec;
+use crate::ssh::{Command, Session};
+use crate::store::optional;
+use crate::store::paths::{ClusterPaths, MemberPaths, Paths};
+use crate::store::record::VmRecord;
+use crate::store::whole::half_made_dir;
+use crate::sys::nofollow;
+
+/// Prints the first path where nothing is mounted, and the end of cloud-init's log.
+const LACKS_MOUNT: &str = r#"for path; do
+    [ "$path" != '/lib/modules/$(uname -r)' ] || path=/lib/modules/$(uname -r)
+    mountpoint -q "$path" && continue
+    echo "nothing is mounted at $path"
+    sudo -n tail -n 20 /var/log/cloud-init-output.log
+    exit 1
+done"#;
+
+/// The fixtures that were packed by the starts which share this. Other members of a cluster get links to them.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Packed(Arc<Mutex<Vec<PackedMember>>>);
+
+/// Fixtures, and a member that has their drives.
+type PackedMember = (Vec<FixtureSpec>, MemberPaths);
+
+impl Packed {
+    /// Notes that the member has the drives of these fixtures.
+    pub(super) fn note(&self, fixtures: &[FixtureSpec], member: &MemberPaths) {
+        let mut packed = unpoisoned(&self.0);
+        packed.push((fixtures.to_vec(), member.clone()));
+    }
+
+    fn find(&self, fixtures: &[FixtureSpec]) -> Option<MemberPaths> {
+        let packed = unpoisoned(&self.0);
+        let found = packed.iter().find(|(those, _)| those == fixtures);
+        found.map(|(_, member)| member.clone())
+    }
+}
+
+/// Refuses fixtures that cannot be packed, before any work is done.
+pub(super) fn check(paths: &Paths, fixtures: &[FixtureSpec]) -> Result<()> {
+    fixtures.iter().try_for_each(|fixture| fixture::check_host(fixture, paths.root()))
+}
+
+/// The same check for a VM that exists.
+pub(super) fn check_known(paths: &Paths, record: &VmRecord) -> Result<()> {
+    check(paths, &record.spec.fixtures).map_err(|e| {
+        let name = &record.name;
+        e.hint(format!("put the directory back, or `fleetbox rm {name}` and make it again"))
+    })
+}
+
+/// As many fixtures as the spec has, without any content.
+pub(super) fn blank(spec: &VmSpec) -> Vec<FixtureSpec> {
+    spec.fixtures.iter().map(|_| FixtureSpec::blank()).collect()
+}
+
+/// Packs the fixtures into the directory of a member that is being made.
+pub(super) async fn pack(
+    request: &StartRequest,
+    fixtures: &[FixtureSpec],
+    member: &MemberPaths,
+) -> Result<()> {
+    if let Some(sibling) = request.packed.find(fixtures)
+        && link_all(fixtures.len(), &sibling, member)?
+    {
+        return Ok(());
+    }
+    let (fixtures, member) = (fixtures.to_vec(), member.clone());
+    work::run("pack fixtures", move |cancel| {
+        (0..fixtures.len())
+            .try_for_each(|place| fixture::pack(&fixtures, place, &member.fixture(place), cancel))
+    })
+    .await
+}
+
+/// Packs the fixtures of an existing VM again before it boots. Each drive is replaced as a whole.
+pub(super) async fn renew(
+    request: &StartRequest,
+    cluster: &ClusterPaths,
+    record: &VmRecord,
+) -> Result<()> {
+    let fixtures = &record.spec.fixtures;
+    if fixtures.is_empty() {
+        return Ok(());
+    }
+    let half_made = half_made_dir(cluster.dir())?;
+    let fresh = MemberPaths::at(half_made.path().to_owned());
+    pack(request, fixtures, &fresh).await?;
+    let member = cluster.member(&record.name);
+    for place in 0..fixtures.len() {
+        let (from, to) = (fresh.fixture(place), member.fixture(place));
+        nofollow::rename(&from, &to).map_err(|e| Error::io("make", &to, e))?;
+    }
+    request.packed.note(fixtures, &member);
+    Ok(())
+}
+
+/// Links a sibling's drives into the member's directory; false if the sibling's drives are gone.
+fn link_all(count: usize, from: &MemberPaths, to: &MemberPaths) -> Result<bool> {
+    for place in 0..count {
+        if !optional::link(&from.fixture(place), &to.fixture(place))? {
+            for made in 0..place {
+                optional::remove_file(&to.fixture(made))?;
+            }
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// What a guest mounts when it boots: its fixtures and its live mounts, each before those inside it.
+pub(super) fn all_mounts(spec: &VmSpec) -> Vec<Mount> {
+    let mut mounts = fixture::mounts(&spec.fixtures);
+    let live = spec.mounts.iter().enumerate();
+    mounts.extend(
+        live.map(|(place, live)| Mount { serial: live.tag(place), path: live.guest.clone() }),
+    );
+    // A live mount may need one of the kernel's modules.
+    mounts.sort_by_key(|mount| (mount.path != MODULES, mount.path.clone()));
+    mounts
+}
+
+/// Waits until a booted guest has mounted its fixtures. In nearly all guests nobody can log in before that.
+pub(super) async fn has_mounted(session: &Session, record: &VmRecord) -> Result<()> {
+    let mounts = all_mounts(&record.spec);
+    if mounts.is_empty() {
+        return Ok(());
+    }
+    let deadline = Instant::now() + timeouts::FIXTURE_MOUNT;
+    let mut backoff = timeouts::FIXTURE_POLL;
+    loop {
+        let looks = ["-c", LACKS_MOUNT, "sh"].into_iter().map(str::to_owned);
+        let paths = mounts.iter().map(|mount| mount.path.clone());
+        let mut look = Command::new(session.clone(), "sh");
+        let output = look.args(looks.chain(paths)).timeout(timeouts::FIXTURE_LOOK).output().await?;
+        if output.status.success() {
+            return Ok(());
+        }
+        if Instant::now() > deadline {
+            let said = console::harmless(&output.stdout);
+            return Err(Error::new(ErrorKind::BootFailed, "the guest did not mount its fixtures")
+                .vm(record.name.as_str())
+                .detail(said)
+                .hint(
+                    "the guest needs ext4, Python 3, cloud-init and, for live mounts, virtiofs",
+                ));
+        }
+        backoff.pause().await;
+    }
+}

@@ -1,0 +1,295 @@
+//! Owns the golden machine of warm starts: it is booted once for all starts that want the same machine, saved when it
+//! is idle after its boot, and restored by each of these starts. It must not know what is restored from it.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use serde_json::json;
+use sha2::{Digest, Sha256};
+
+use super::plan::PlannedStart;
+use super::prepared::{Bootable, keys_for};
+use super::restore::SavedMachine;
+use super::{Launched, Origin, Packed, StartRequest, Trail, additions, create, destroy, fixtures};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::progress::{Progress, ProgressSink, Stage};
+use crate::base::text::hex;
+use crate::base::timeouts;
+use crate::engine::held::WatchedHold;
+use crate::engine::snapshot::{self, SaveSource, given_up};
+use crate::model::spec::{Name, VmSpec};
+use crate::ssh::{Command, Session, keys};
+use crate::store::lock;
+use crate::store::paths::{Paths, SnapshotPaths};
+use crate::store::snapshot::SnapshotRecord;
+use crate::sys::random;
+
+/// Waits for the end of the boot, then until the processors were nearly idle in two looks, one after the other. The
+/// arguments are the number of looks and the pause of each, in seconds. Where no system manager runs, nothing boots.
+const SETTLE: &str = r#"[ "$(systemctl is-system-running --wait)" != offline ] || exit 0
+calm=0 tries=$1 pause=$2
+set -- $(head -n 1 /proc/stat)
+while [ $calm -lt 2 ] && [ $tries -gt 0 ]; do
+    idle=$5 all=0
+    shift
+    for part; do all=$((all + part)); done
+    sleep $pause
+    set -- $(head -n 1 /proc/stat)
+    now=0
+    for part in $2 $3 $4 $5 $6 $7 $8 $9; do now=$((now + part)); done
+    spent=$((now - all)) rested=$(($5 - idle))
+    if [ $((rested * 100)) -ge $((spent * 90)) ]; then calm=$((calm + 1)); else calm=0; fi
+    tries=$((tries - 1))
+done"#;
+
+/// The outcome of looking for a golden machine.
+pub(super) enum Golden {
+    Saved(Box<SavedMachine>),
+    /// There cannot be one: a note has told the reason, and the VM boots cold.
+    None,
+    /// The monitor failed before the golden machine's guest ran.
+    MonitorFailed(Error),
+}
+
+/// The saved golden machine for this request. It is made now if there is none.
+pub(super) fn of<'a>(
+    paths: &'a Paths,
+    request: &'a StartRequest,
+    start: &'a PlannedStart,
+    image: &'a Bootable,
+) -> Pin<Box<dyn Future<Output = Result<Golden>> + Send + 'a>> {
+    // A golden machine is made by a start within this start. The box keeps the future's type from containing itself.
+    Box::pin(find_or_make(paths, request, start, image))
+}
+
+async fn find_or_make(
+    paths: &Paths,
+    request: &StartRequest,
+    start: &PlannedStart,
+    image: &Bootable,
+) -> Result<Golden> {
+    if !start.choice.can_save() {
+        let backend = start.choice.backend;
+        request.progress.note(format!("a cold boot, as {backend} cannot save machines here"));
+        return Ok(Golden::None);
+    }
+    if let Some(what) = request.spec.unsavable(request.spec.disks.iter()) {
+        request.progress.note(format!("a cold boot, as a machine with {what} cannot be saved"));
+        return Ok(Golden::None);
+    }
+    if request.spec.user_data.has_scripts() && !request.spec.fixtures.is_empty() {
+        request
+            .progress
+            .note("a cold boot, as the user data may need fixtures, which golden machines lack");
+        return Ok(Golden::None);
+    }
+    // The boot that may fail must be that of the caller's own machine.
+    if request.keep_failed {
+        return Ok(Golden::None);
+    }
+    let key = key(paths, request, start, image).await?;
+    let dir = paths.golden(&key);
+    if let Some(known) = known(&dir, request) {
+        return Ok(known);
+    }
+    crate::store::whole::make_private_dir(&paths.goldens())?;
+    let waiting = || {
+        request.progress.note("waiting for another process that makes the same machine ready");
+    };
+    let _making = lock::lock(&paths.golden_lock(&key), waiting).await?;
+    if let Some(known) = known(&dir, request) {
+        return Ok(known);
+    }
+    request.progress.begin(Stage::Golden);
+    snapshot::remove_half_made(&paths.goldens())?;
+    // Whatever is left in the directory is not a usable golden machine.
+    match snapshot::remove(&dir) {
+        // The golden machine is damaged, but other machines still run on it.
+        Err(e) if e.kind() == ErrorKind::Conflict => {
+            request.progress.note(format!("a cold boot: {}", e.report()));
+            return Ok(Golden::None);
+        }
+        removed => removed?,
+    }
+    let trail = Trail::default();
+    let golden = match make(request, start, &trail).await {
+        Err(error) if trail.monitor_failed() => return Ok(Golden::MonitorFailed(error)),
+        golden => golden?,
+    };
+    if let Some(refusal) = save(golden, &dir).await? {
+        request.progress.note(format!("a cold boot: {}", refusal.report()));
+        given_up::remember(&dir, &refusal);
+        return Ok(Golden::None);
+    }
+    // The golden machine is in use from here on, so it is not removed.
+    let made = usable(&dir, request);
+    snapshot::keep_within_budget(paths, dir.dir())?;
+    Ok(made.map_or(Golden::None, |made| Golden::Saved(made.into())))
+}
+
+/// What earlier starts have left under this key, if anything.
+fn known(dir: &SnapshotPaths, request: &StartRequest) -> Option<Golden> {
+    if let Some(why) = given_up::why(dir) {
+        request.progress.note(why);
+        return Some(Golden::None);
+    }
+    usable(dir, request).map(|saved| Golden::Saved(saved.into()))
+}
+
+/// Gives up the golden machine from which a VM could not be restored, after that VM has booted cold: so the fault is not
+/// the VM's own. The files stay while other machines run on them.
+pub(super) fn give_up(dir: &SnapshotPaths, error: &Error) -> Result<()> {
+    given_up::remember(dir, error);
+    match snapshot::remove(dir) {
+        Err(e) if e.kind() == ErrorKind::Conflict => Ok(()),
+        removed => removed,
+    }
+}
+
+/// The golden machine in the directory, unless it is damaged; a damaged one is removed, and the reason is logged.
+fn usable(dir: &SnapshotPaths, request: &StartRequest) -> Option<SavedMachine> {
+    let opened = SnapshotRecord::read(dir).and_then(|record| {
+        let Some(record) = record else { return Ok(None) };
+        let Some(vm) = record.members.first().map(|member| member.record.name.clone()) else {
+            return Ok(None);
+        };
+        SavedMachine::open(dir.clone(), record, &vm, None).map(Some)
+    });
+    match opened {
+        Ok(saved) => saved,
+        Err(e) => {
+            request.progress.note(format!("the golden machine is made again: {}", e.report()));
+            if let Err(e) = snapshot::remove(dir) {
+                log::warn!("remove {}: {}", dir.dir().display(), e.report());
+            }
+            None
+        }
+    }
+}
+
+/// The key of the golden machine: a hash of everything that shapes it.
+pub(super) async fn key(
+    paths: &Paths,
+    request: &StartRequest,
+    start: &PlannedStart,
+    image: &Bootable,
+) -> Result<String> {
+    let stamps = additions::stamps(paths, request).await?;
+    let client_key = keys::installation_key(paths, keys_for(image, &request.spec))?;
+    let told = json!({
+        "release": env!("CARGO_PKG_VERSION"),
+        "maker": start.maker_of(&request.spec.machine())?,
+        "from": start.shape(&request.spec)?,
+        // A test's listener has another port at each run.
+        "spec": VmSpec { host_ports: Vec::new(), ..spec_of(request) },
+        "image": &image.0.digest,
+        "files": stamps,
+        "seed": create::seed_shape(&client_key, &request.spec)?,
+        "waiter": snapshot::waiter_program(),
+    });
+    Ok(hex(&Sha256::digest(told.to_string())[..16]))
+}
+
+/// The spec of the golden machine, without the settings that each VM has for itself: whether a power cut loses writes,
+/// and which files and ports of the host the VM has. The golden machine has the same number of fixture drives, but they
+/// are empty and not mounted. It boots the image, so the VM's egress policy is in force for it, too. It has the
+/// ports of the host only if its user data may need them, as for a proxy.
+fn spec_of(StartRequest { spec, .. }: &StartRequest) -> VmSpec {
+    let (fixtures, egress) = (fixtures::blank(spec), spec.egress.clone());
+    let connects = spec.user_data.has_scripts() || !spec.user_data.packages.is_empty();
+    let host_ports = if connects { spec.host_ports.clone() } else { Vec::new() };
+    VmSpec { durable: false, fixtures, egress, host_ports, ..spec.machine() }
+}
+
+/// Boots the golden machine, under a name that no other machine has.
+async fn make(request: &StartRequest, start: &PlannedStart, trail: &Trail) -> Result<Launched> {
+    request
+        .progress
+        .note(format!("{} boots once, to be ready for every later start", request.spec.image));
+    let name = Name::new(&format!("golden-{}x", random::hex::<4>()?))?;
+    let outer = request.progress.clone();
+    let progress = move |event| match event {
+        Progress::Begin(stage) => outer.send(Progress::GoldenStage(stage)),
+        Progress::Note(_) => outer.send(event),
+        _ => {}
+    };
+    let golden = StartRequest {
+        name,
+        cluster: None,
+        index: None,
+        label: None,
+        backend: Some(start.choice.backend),
+        network: Some(start.choice.network),
+        spec: spec_of(request),
+        origin: Origin::Golden,
+        detached: false,
+        ephemeral: true,
+        host_routable: false,
+        progress: ProgressSink::new(progress),
+        trail: trail.clone(),
+        queue: std::sync::Arc::default(),
+        packed: Packed::default(),
+        ..request.clone()
+    };
+    super::start(golden).await
+}
+
+/// Saves the golden machine and removes it. Returns the refusal of a host, monitor or guest that cannot save it.
+async fn save(golden: Launched, dir: &SnapshotPaths) -> Result<Option<Error>> {
+    let Launched { record, cluster, client, session, hold, .. } = golden;
+    let name = record.name.clone();
+    let _held = WatchedHold::new(hold, name.clone(), &session)?;
+    let looks = timeouts::GOLDEN_BUSY.as_millis() / timeouts::GOLDEN_LOOK.as_millis();
+    let pause = timeouts::GOLDEN_LOOK.as_secs_f64();
+    settle(&session, &format!("set -- {looks} {pause}\n{SETTLE}"), timeouts::GOLDEN_SETTLE).await?;
+    let source = SaveSource { record, session: session.clone() };
+    let saved = snapshot::save(&cluster, vec![source], None, true, dir).await;
+    session.close();
+    let holder_lives = matches!(client.find().await, Ok(Some(_)));
+    let destroyed = destroy(&cluster, &client, &name).await;
+    match saved {
+        Ok(_) => destroyed.map(|()| None),
+        Err(error) if holder_lives && is_refusal(&error) => Ok(Some(error)),
+        Err(error) => Err(error),
+    }
+}
+
+/// Whether another attempt to save would end in the same way. It would not if somebody killed the machine.
+fn is_refusal(error: &Error) -> bool {
+    use ErrorKind as K;
+    !error.is_of_ended_machine()
+        && !matches!(error.kind(), K::NotRunning | K::ConnectionLost | K::Connect)
+}
+
+/// Runs a script that ends when the guest has settled. A guest that takes longer than `limit` is used as it is.
+pub(crate) async fn settle(session: &Session, script: &str, limit: Duration) -> Result<()> {
+    match Command::shell(session.clone(), script).timeout(limit).output().await {
+        Err(e) if e.kind() == ErrorKind::TimedOut => {
+            log::warn!("{} does not settle; it is used as it is", session.vm());
+            Ok(())
+        }
+        settled => settled.map(drop),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::vm::builder::VmBuilder;
+    use crate::model::egress::Egress;
+
+    #[test]
+    fn an_image_boots_under_the_policy_of_its_vms() {
+        let vm = VmBuilder::new("web".to_owned()).host_port(80).egress(Egress::Deny);
+        let golden = spec_of(&vm.request().unwrap());
+        assert_eq!((golden.egress, golden.host_ports), (Egress::Deny, Vec::new()));
+    }
+
+    #[test]
+    fn user_data_reaches_the_ports_of_the_host() {
+        let vm = VmBuilder::new("web".to_owned()).host_port(80);
+        for vm in [vm.clone().packages(["nginx"]), vm.run_once("true")] {
+            assert_eq!(spec_of(&vm.request().unwrap()).host_ports, [80]);
+        }
+    }
+}

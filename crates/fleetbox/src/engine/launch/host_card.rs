@@ -1,0 +1,64 @@
+//! Owns the rules for the network card by which a Mac reaches a guest directly. The card is on the NAT of
+//! Virtualization.framework, outside the cluster's switch. This file must not look for the card's address.
+
+use super::{Origin, StartRequest};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::engine::choose::select::Choice;
+use crate::model::egress::Egress;
+use crate::model::machine::Backend;
+use crate::store::record::VmRecord;
+use crate::sys::random;
+
+/// Whether the request asks for such a card on that backend.
+pub(super) fn is_asked(request: &StartRequest, backend: Backend) -> bool {
+    request.host_routable && backend.capabilities().host_card
+}
+
+/// Refuses a card that the VM cannot have.
+pub(super) fn check(request: &StartRequest, known: Option<&VmRecord>) -> Result<()> {
+    let (why, hint) = match known {
+        Some(record) if record.host_mac.is_none() => {
+            ("the VM was made without a network card for the host", "remove it, and make it again")
+        }
+        None if matches!(request.origin, Origin::Snapshot(..)) => (
+            "a snapshot has no network card for the host",
+            "boot an image, or publish single ports",
+        ),
+        None if request.spec.egress != Egress::default() => (
+            "a guest could leave by that network card, whatever its egress policy says",
+            "leave the policy out, or publish single ports",
+        ),
+        _ => return Ok(()),
+    };
+    let error = Error::new(ErrorKind::Unsupported, "cannot make the VM routable from this Mac");
+    Err(error.because(why).hint(hint))
+}
+
+/// A MAC address for the card of a new VM, if it gets one. All guests of the Mac share that network, so it is random.
+pub(super) fn mac(request: &StartRequest, choice: &Choice) -> Result<Option<String>> {
+    if !is_asked(request, choice.backend) {
+        return Ok(None);
+    }
+    let parts = (0..5).map(|_| random::hex::<1>()).collect::<Result<Vec<_>>>()?;
+    Ok(Some(format!("56:{}", parts.join(":"))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::vm::builder::VmBuilder;
+
+    #[test]
+    fn a_card_is_refused_where_it_would_break_a_promise() {
+        let request = VmBuilder::new("web".to_owned()).egress(Egress::Allow).request().unwrap();
+        let mut request = StartRequest { host_routable: true, ..request };
+        assert!(is_asked(&request, Backend::Vz) && !is_asked(&request, Backend::Qemu));
+        check(&request, None).unwrap();
+        let mut record = VmRecord::described(&request.spec, Backend::Vz).unwrap();
+        assert!(check(&request, Some(&record)).unwrap_err().report().contains("made without"));
+        record.host_mac = Some("56:00:00:00:00:01".to_owned());
+        check(&request, Some(&record)).unwrap();
+        request.spec.egress = Egress::Deny;
+        assert!(check(&request, None).unwrap_err().report().contains("egress"));
+    }
+}

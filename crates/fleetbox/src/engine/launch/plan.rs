@@ -1,0 +1,261 @@
+//! Owns the boot plan that a backend gets. It is made from a VM's record, its image and the chosen backend. This file
+//! must not boot anything.
+
+use std::path::PathBuf;
+
+use super::prepared::Bootable;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::progress::ProgressSink;
+use crate::disk::kernel::{self, BootFiles, BootSource};
+use crate::disk::{firmware, fixture};
+use crate::engine::choose::select::{self, Choice};
+use crate::engine::choose::servers;
+use crate::engine::prepare::further_disk;
+use crate::engine::snapshot::maker;
+use crate::model::hardware::Firmware;
+use crate::model::machine::{Boot, BootPlan, Drive, TpmPlan, Turns};
+use crate::model::spec::{VmSpec, is_default};
+use crate::model::user_data::UserPart;
+use crate::store::paths::{MemberPaths, Paths};
+use crate::store::record::VmRecord;
+use crate::store::snapshot::Maker;
+
+/// A kernel cuts off a longer command line (`COMMAND_LINE_SIZE`).
+const COMMAND_LINE_BYTES_MAX: usize = 2047;
+
+/// The monitor that runs the guest, and the kernel or firmware that starts it.
+pub(super) struct PlannedStart {
+    pub choice: Choice,
+    /// What starts the guest, without the files and arguments that only one machine has: the firmware's variables are
+    /// the template, and the kernel's command line is the image's.
+    boot: Boot,
+    /// The programs that serve the machine's TPM and its live mounts, if it has any.
+    swtpm: Option<PathBuf>,
+    virtiofsd: Option<PathBuf>,
+}
+
+/// Decides what starts the guest. An image that only its own boot loader can boot needs a firmware. If there is none
+/// for the chosen backend, QEMU runs the guest, unless the caller asked for that backend.
+///
+/// # Errors
+/// There is no firmware. The detail tells why one is needed.
+pub(super) fn start_of(
+    choice: Choice,
+    spec: &VmSpec,
+    (_, source): &Bootable,
+    progress: &ProgressSink,
+) -> Result<PlannedStart> {
+    let (choice, boot) = match (source, spec.hardware.firmware) {
+        (BootSource::Nothing, _) => (choice, Boot::Nothing),
+        (_, Some(Firmware::Bios)) => (choice, Boot::Bios),
+        (_, Some(_)) => with_firmware(choice, spec, "it was asked for", progress)?,
+        (BootSource::Kernel(files), None) => {
+            let BootFiles { kernel, initrd, cmdline } = files.clone();
+            (choice, Boot::Kernel { kernel, initrd, cmdline })
+        }
+        (BootSource::Loader { why }, None) if is_default(&spec.kernel) => {
+            with_firmware(choice, spec, why, progress)?
+        }
+        (BootSource::Loader { why }, None) => {
+            let Some(kernel) =
+                spec.kernel.file.clone().filter(|_| spec.kernel.args.contains(" root="))
+            else {
+                let message = "only the image's own boot loader knows its kernel and its root";
+                let hint = "give a kernel and `root=…` among its arguments, or use another image";
+                return Err(Error::refused(message, hint).because(why));
+            };
+            (choice, Boot::Kernel { kernel, initrd: None, cmdline: String::new() })
+        }
+    };
+    if spec.hardware.gdb && matches!(boot, Boot::Firmware(_) | Boot::Bios) {
+        progress.note("gdb needs `nokaslr` in the configuration of the image's boot loader");
+    }
+    let has_guest = choice.backend.capabilities().guest;
+    let swtpm = (has_guest && spec.hardware.tpm).then(servers::swtpm).transpose()?;
+    let virtiofsd = (has_guest && !spec.mounts.is_empty()).then(servers::virtiofsd).transpose()?;
+    Ok(PlannedStart { choice, boot, swtpm, virtiofsd })
+}
+
+fn with_firmware(
+    choice: Choice,
+    spec: &VmSpec,
+    why: &str,
+    progress: &ProgressSink,
+) -> Result<(Choice, Boot)> {
+    let needed = |e: Error| e.detail(format!("a firmware is needed, because {why}"));
+    match firmware_for(&choice, spec) {
+        Ok(boot) => Ok((choice, boot)),
+        Err(lacking) if choice.only => Err(needed(lacking)),
+        Err(lacking) => {
+            let qemu = select::qemu(spec.arch).map_err(|_| needed(lacking))?;
+            let qemu = Choice { network: choice.network, ..qemu };
+            let boot = firmware_for(&qemu, spec).map_err(needed)?;
+            progress.note(format!(
+                "QEMU runs the guest, as its image needs a firmware and there is none for {}",
+                choice.backend
+            ));
+            Ok((qemu, boot))
+        }
+    }
+}
+
+fn firmware_for(choice: &Choice, spec: &VmSpec) -> Result<Boot> {
+    let asked = spec.hardware.firmware.unwrap_or(Firmware::Uefi);
+    firmware::find(choice.backend.capabilities().firmware, &choice.program, spec.arch, asked)
+        .map(Boot::Firmware)
+}
+
+/// The end of the kernel's command line. A debugger needs the kernel at the addresses that its file has.
+fn kernel_args(spec: &VmSpec) -> String {
+    // With `ds=nocloud` alone, cloud-init runs its stage `init` before the network is up (`DataSourceNoCloud.py`).
+    let needs_network = spec.user_data.read_stored().all().any(UserPart::runs_early);
+    let network = if needs_network { " ds=nocloud;dsmode=net" } else { "" };
+    format!("{}{network}{}", if spec.hardware.gdb { " nokaslr" } else { "" }, spec.kernel.args)
+}
+
+impl PlannedStart {
+    /// The monitor, machine and host that a snapshot of the recorded machine would depend on.
+    pub(super) fn maker(&self, record: &VmRecord) -> Result<Maker> {
+        let boot = self.shape(&record.spec)?;
+        maker::of(&self.plan_with(record, &MemberPaths::at("/".into()), boot))
+    }
+
+    /// The same for a machine that has a spec but no record.
+    pub(super) fn maker_of(&self, spec: &VmSpec) -> Result<Maker> {
+        self.maker(&VmRecord::described(spec, self.choice.backend)?)
+    }
+
+    /// The kernel or firmware that starts the guest, without the files of one VM.
+    pub(super) fn shape(&self, spec: &VmSpec) -> Result<Boot> {
+        let (mut boot, Choice { backend, accel, .. }) = (self.boot.clone(), &self.choice);
+        if let Boot::Kernel { cmdline, .. } = &mut boot {
+            *cmdline =
+                kernel::command_line(cmdline, *backend, spec.arch, *accel) + &kernel_args(spec);
+            if cmdline.len() > COMMAND_LINE_BYTES_MAX {
+                let hint = format!("leave out {} bytes", cmdline.len() - COMMAND_LINE_BYTES_MAX);
+                return Err(Error::refused("the kernel's arguments are too long", hint));
+            }
+        }
+        Ok(boot)
+    }
+
+    /// The plan with everything that the backend needs to know.
+    pub(super) fn plan(&self, record: &VmRecord, member: &MemberPaths) -> Result<BootPlan> {
+        let boot = match self.shape(&record.spec)? {
+            Boot::Firmware(files) => Boot::Firmware(firmware::of_machine(files, member)?),
+            Boot::Kernel { kernel, initrd, cmdline } => {
+                let (given, copies) = (&record.spec.kernel, member.added());
+                // The image's initrd has the modules of the image's kernel.
+                let (kernel, initrd) =
+                    if given.file.is_some() { (copies.kernel(), None) } else { (kernel, initrd) };
+                Boot::Kernel {
+                    kernel,
+                    initrd: given.initrd.as_ref().map(|_| copies.initrd()).or(initrd),
+                    cmdline,
+                }
+            }
+            boot => boot,
+        };
+        Ok(self.plan_with(record, member, boot))
+    }
+
+    fn plan_with(&self, record: &VmRecord, member: &MemberPaths, boot: Boot) -> BootPlan {
+        let choice = &self.choice;
+        BootPlan {
+            vm: record.name.clone(),
+            backend: choice.backend,
+            program: choice.program.clone(),
+            accel: choice.accel,
+            arch: record.spec.arch,
+            cpus: record.spec.cpus,
+            memory_mib: record.spec.memory_mib,
+            boot,
+            disk: member.disk(),
+            image: record.image_path.clone(),
+            seed: member.seed(),
+            mac: record.mac.clone(),
+            address: record.address,
+            mtu: record.spec.mtu,
+            host_mac: record.host_mac.clone(),
+            nics: record.nics(),
+            nic_slots: record.spec.nic_slots,
+            console: member.console(),
+            vmm_log: member.vmm_log(),
+            ephemeral: record.ephemeral,
+            nested_virt: record.spec.nested_virt,
+            durable: record.spec.durable,
+            disk_bytes: u64::from(record.spec.disk_gib) << 30,
+            layers: record.layers.iter().map(|layer| member.layer(layer)).collect(),
+            aliases: record.aliases.iter().chain(&record.label).cloned().collect(),
+            scratch: member.scratch(),
+            state_root: member.state_root().to_owned(),
+            restore: None,
+            memory: None,
+            fixtures: drives(record, member),
+            turns: Turns::default(),
+            host_ports: record.spec.host_ports.clone(),
+            allow_foreign_senders: record.spec.allow_foreign_senders,
+            egress: record.spec.egress.clone(),
+            network: choice.network,
+            keeps_kernel: record.spec.kernel.files().next().is_some(),
+            kernel_args: kernel_args(&record.spec),
+            disks: record
+                .attached_disks()
+                .map(|disk| further_disk::plan(disk, &member.added()))
+                .collect(),
+            disk_slots: record.spec.all_disk_slots(),
+            hardware: record.spec.hardware.clone(),
+            tpm: self.swtpm.clone().map(|swtpm| TpmPlan { swtpm, state: member.tpm() }),
+            mounts: record.spec.mounts.clone(),
+            virtiofsd: self.virtiofsd.clone().unwrap_or_default(),
+        }
+    }
+
+    /// The same guest with QEMU's emulation, after it made no progress on KVM.
+    pub(super) fn emulated(&self, spec: &VmSpec) -> Result<Self> {
+        self.on(Choice { network: self.choice.network, ..select::emulated(spec.arch)? }, spec)
+    }
+
+    /// The same guest on the next backend, after this one's monitor failed with `error` before the guest ran. A note
+    /// says so. If no other backend can run the guest, this returns the error.
+    pub(super) async fn give_way(
+        &self,
+        paths: &Paths,
+        spec: &VmSpec,
+        error: Error,
+        progress: &ProgressSink,
+    ) -> Result<Self> {
+        let is_monitors =
+            matches!(error.kind(), ErrorKind::BootFailed | ErrorKind::MonitorUnusable);
+        // Another monitor would ignore these.
+        let has_arguments =
+            !(spec.hardware.cloud_hypervisor_args.is_empty() && spec.hardware.qemu_args.is_empty());
+        if !is_monitors || has_arguments {
+            return Err(error);
+        }
+        let next = select::instead(paths, &self.choice, spec.arch).await;
+        let Some(next) = next.and_then(|next| self.on(next, spec).ok()) else { return Err(error) };
+        let (taking, failed) = (next.choice.backend, self.choice.backend);
+        progress
+            .note(format!("{taking} runs the guest, because {failed} failed: {}", error.report()));
+        Ok(next)
+    }
+
+    fn on(&self, choice: Choice, spec: &VmSpec) -> Result<Self> {
+        let boot = match &self.boot {
+            Boot::Firmware(_) => firmware_for(&choice, spec)?,
+            boot => boot.clone(),
+        };
+        Ok(Self { choice, boot, swtpm: self.swtpm.clone(), virtiofsd: self.virtiofsd.clone() })
+    }
+
+    /// A start of that boot, without further programs.
+    pub(super) fn plain(choice: Choice, boot: Boot) -> Self {
+        Self { choice, boot, swtpm: None, virtiofsd: None }
+    }
+}
+
+fn drives(record: &VmRecord, member: &MemberPaths) -> Vec<Drive> {
+    let drive = |place| Drive { image: member.fixture(place), serial: fixture::label(place) };
+    (0..record.spec.fixtures.len()).map(drive).collect()
+}

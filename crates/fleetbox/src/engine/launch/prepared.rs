@@ -1,0 +1,196 @@
+//! Owns the facts that are needed before a machine is made or booted: the backend that runs it, its image and kernel,
+//! and the snapshot it is restored from. It must not make or boot the machine.
+
+use std::path::PathBuf;
+
+use super::golden::{self, Golden};
+use super::plan::{self, PlannedStart};
+use super::restore::{self, SavedMachine};
+use super::{Forking, Origin, StartRequest, host_card};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::disk::kernel::{self, BootSource};
+use crate::engine::choose::nested;
+use crate::engine::choose::select::{self, Choice, WantedBackend};
+use crate::engine::images::{self, CachedImage};
+use crate::model::machine::{Accel, Backend, Capability};
+use crate::model::spec::{Arch, VmSpec};
+use crate::ssh::keys::KeyKind;
+use crate::store::paths::Paths;
+use crate::store::record::VmRecord;
+
+/// The facts that are needed before a machine is made or booted.
+pub(super) struct Prepared {
+    pub request: StartRequest,
+    pub image: Bootable,
+    pub start: PlannedStart,
+    /// The snapshot that the machine is restored from, if it is made now.
+    pub saved: Option<SavedMachine>,
+}
+
+/// Decides what runs the machine and what it is made from, and fetches or makes what is missing for that.
+pub(super) async fn prepare(
+    paths: &Paths,
+    request: &StartRequest,
+    known: Option<&VmRecord>,
+) -> Result<Prepared> {
+    let named = match &request.origin {
+        Origin::Snapshot(of, _) if known.is_none() => Some(restore::named(paths, of)?),
+        _ => None,
+    };
+    let mut request = as_saved(request, named.as_ref())?;
+    let like = known.or(named.as_ref().map(|saved| &saved.member.record));
+    let choice = choose(paths, &request, like).await?;
+    if host_card::is_asked(&request, choice.backend) {
+        host_card::check(&request, known)?;
+        if known.is_none() && request.origin == Origin::Warm {
+            request
+                .progress
+                .note("a cold boot, as saved machines have no network card for the host");
+            request.origin = Origin::Boot;
+        }
+    }
+    let image = image(paths, &request, known, named.as_ref(), &choice).await?;
+    let spec = known.map_or(&request.spec, |record| &record.spec);
+    if let Some(firmware) = spec.hardware.firmware
+        && !image.0.is_without_disk()
+    {
+        kernel::check_loader(paths, &image.0, firmware)?;
+    }
+    let mut start = plan::start_of(choice, spec, &image, &request.progress)?;
+    let mut saved = match named {
+        None if known.is_none() && request.origin == Origin::Warm => loop {
+            match golden::of(paths, &request, &start, &image).await? {
+                Golden::Saved(saved) => break Some(*saved),
+                Golden::None => break None,
+                Golden::MonitorFailed(error) => {
+                    start = start.give_way(paths, spec, error, &request.progress).await?;
+                }
+            }
+        },
+        named => named,
+    };
+    if let Some(machine) = &mut saved {
+        match (&request.origin, machine.check(&start)) {
+            (Origin::Snapshot(_, Forking::Boot), _) => machine.boots = true,
+            (_, Ok(())) => {}
+            (Origin::Snapshot(_, Forking::RestoreOrBoot), Err(error)) => {
+                request.progress.note(restore::boots_instead(&error));
+                machine.boots = true;
+            }
+            // The golden machine ran in another way than was planned, because the guest made no progress on KVM.
+            (Origin::Warm, Err(error)) => {
+                request
+                    .progress
+                    .note(format!("boots instead of being restored: {}", error.message()));
+                saved = None;
+            }
+            (_, Err(error)) => return Err(error),
+        }
+    }
+    Ok(Prepared { request, image, start, saved })
+}
+
+/// The request with the spec of the saved machine, because a restored machine is as it was saved.
+fn as_saved(request: &StartRequest, saved: Option<&SavedMachine>) -> Result<StartRequest> {
+    let Some(saved) = saved else { return Ok(request.clone()) };
+    let spec = &saved.member.record.spec;
+    if !request.given.is_empty() && request.spec.machine() != spec.machine() {
+        return Err(Error::new(
+            ErrorKind::InvalidSpec,
+            "a machine from a snapshot keeps the image, processors, memory, disk and fixtures that it was saved with",
+        )
+        .hint("leave these options out"));
+    }
+    // The settings for the network around the machine may differ.
+    let spec = if request.given.is_empty() { spec.clone() } else { request.spec.clone() };
+    Ok(StartRequest { spec, ..request.clone() })
+}
+
+async fn choose(paths: &Paths, request: &StartRequest, known: Option<&VmRecord>) -> Result<Choice> {
+    let wanted = WantedBackend {
+        recorded: known.map(|record| record.backend),
+        asked: request.backend.or_else(|| select::implied(&request.spec, request.host_routable)),
+        network: request.network,
+    };
+    let spec = known.map_or(&request.spec, |record| &record.spec);
+    let arch = spec.arch;
+    // What the caller needs now counts for an existing VM, too: its next start may use another backend.
+    let mut needs = spec.needed();
+    needs.extend(&request.spec.needs);
+    // Release 0d87953 made such VMs, and no other backend runs them.
+    if wanted.recorded == Some(Backend::Vz) && spec.needed().contains(&Capability::DiskLoss) {
+        needs.remove(&Capability::DiskLoss);
+        request
+            .progress
+            .note("vz is not told of flushes, so this disk loses no writes at a power cut");
+    }
+    let choice = select::choose(paths, wanted, arch, &needs, &request.progress).await?;
+    if spec.nested_virt && choice.backend.capabilities().guest {
+        nested::check(choice.backend, choice.accel, arch)?;
+        if choice.accel == Accel::Tcg
+            && let Some(doubts) = nested::doubts(&choice.program, spec.cpus).await
+        {
+            request.progress.note(doubts);
+        }
+    }
+    // The start that needs a golden machine has said it.
+    if let Some(note) = choice.note.as_ref().filter(|_| request.origin != Origin::Golden) {
+        let is_fork = matches!(request.origin, Origin::Snapshot(..));
+        let boots = known.is_some() && !is_fork || request.origin == Origin::Boot;
+        let emulates = choice.accel == Accel::Tcg && arch == Arch::host();
+        let time = if boots && emulates { "; its boot takes about a minute" } else { "" };
+        request.progress.note_of_host(note, time);
+    }
+    Ok(choice)
+}
+
+/// An image and what boots it.
+pub(super) type Bootable = (CachedImage, BootSource);
+
+/// The kind of the keys for a new machine that boots this image.
+pub(super) fn keys_for((_, source): &Bootable, spec: &VmSpec) -> KeyKind {
+    match source {
+        BootSource::Kernel(files) => {
+            KeyKind::for_kernel(&(files.cmdline.clone() + &spec.kernel.args))
+        }
+        // The kernel's arguments are not known here. Every sshd accepts ECDSA, also one in FIPS mode.
+        BootSource::Loader { .. } => KeyKind::Ecdsa,
+        BootSource::Nothing => KeyKind::default(),
+    }
+}
+
+/// The VM's image: of an existing VM or a saved machine the one that its disk is based on, else the requested one.
+async fn image(
+    paths: &Paths,
+    request: &StartRequest,
+    known: Option<&VmRecord>,
+    saved: Option<&SavedMachine>,
+    choice: &Choice,
+) -> Result<Bootable> {
+    let (progress, spec) = (&request.progress, &request.spec);
+    let on = |record: &VmRecord, layers: Vec<PathBuf>| -> Result<CachedImage> {
+        record.check_image()?;
+        Ok(CachedImage {
+            _in_use: None,
+            reference: record.spec.image.clone(),
+            path: record.image_path.clone(),
+            digest: record.image_digest.clone(),
+            size_bytes: record.image_stamp.size_bytes,
+            arch: record.spec.arch,
+            layers,
+        })
+    };
+    let image = match (known, saved) {
+        (Some(record), _) => {
+            let member = paths.cluster(&record.cluster).member(&record.name);
+            on(record, record.layers.iter().map(|layer| member.layer(layer)).collect())?
+        }
+        (None, Some(saved)) => on(&saved.member.record, saved.layers())?,
+        (None, None) => {
+            let backend = Some(choice.backend);
+            images::resolve_for(backend, paths, &spec.image, spec.arch, progress).await?
+        }
+    };
+    let source = kernel::extract(paths, &image, progress).await?;
+    Ok((image, source))
+}

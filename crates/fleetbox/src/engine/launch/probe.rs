@@ -1,0 +1,80 @@
+//! Owns trying a holder and monitors on this host, the way a start runs them, but without a guest. It must leave nothing
+//! behind.
+
+use tempfile::TempDir;
+
+use super::plan::PlannedStart;
+use super::spawn;
+use crate::base::error::{Error, Result};
+use crate::control::client::{Client, Hold};
+use crate::control::message::{HolderStatus, MemberAction};
+use crate::disk::kernel;
+use crate::engine::choose::network::{best_kind, named_kind};
+use crate::engine::choose::select::Choice;
+use crate::engine::prepare::disk;
+use crate::model::machine::{Backend, Boot, BootPlan, NetworkKind};
+use crate::model::spec::{Name, VmSpec};
+use crate::store::paths::{ClusterPaths, Paths};
+use crate::store::record::VmRecord;
+use crate::store::whole::{make_private_dir, write_atomic};
+
+const MEMORY_MIB: u32 = 128;
+/// The content of the machine's image and seed.
+const SECTOR: [u8; 512] = [0; 512];
+
+/// A holder of its own, in a temporary directory.
+pub(crate) struct Probe {
+    paths: Paths,
+    cluster: ClusterPaths,
+    client: Client,
+    network: NetworkKind,
+    _hold: Hold,
+    _dir: TempDir,
+}
+
+impl Probe {
+    pub(crate) async fn start() -> Result<(Self, HolderStatus)> {
+        let paths = Paths::from_env()?;
+        make_private_dir(paths.root())?;
+        let dir = tempfile::Builder::new()
+            .prefix(".probe-")
+            .tempdir_in(paths.root())
+            .map_err(|e| Error::io("make a directory in", paths.root(), e))?;
+        let cluster = ClusterPaths::at(dir.path().to_owned());
+        let network = named_kind(None)?.unwrap_or_else(best_kind);
+        let hold = spawn::holder(&cluster, network).await?;
+        let client = Client::new(cluster.socket());
+        let status = client.status().await?;
+        Ok((Self { paths, cluster, client, network, _hold: hold, _dir: dir }, status))
+    }
+
+    /// Runs that monitor in its sandbox, with a machine that does nothing, and ends it.
+    pub(crate) async fn monitor(&self, choice: Choice) -> Result<()> {
+        let spec = VmSpec { cpus: 1, memory_mib: MEMORY_MIB, disk_gib: 1, ..VmSpec::default() };
+        let mut record = VmRecord::described(&spec, choice.backend)?;
+        record.name = Name::new(&choice.backend.to_string())?;
+        let member = self.cluster.member(&record.name);
+        make_private_dir(member.dir())?;
+        record.image_path = member.dir().join("image.raw");
+        write_atomic(&record.image_path, &SECTOR)?;
+        write_atomic(&member.seed(), &SECTOR)?;
+        disk::create_for(&record, &member.disk())?;
+        // QEMU starts its own BIOS, and so shows whether it finds its files.
+        let mut boot = Boot::Nothing;
+        if choice.backend == Backend::CloudHypervisor {
+            let kernel = member.dir().join("kernel");
+            write_atomic(&kernel, &kernel::idle(spec.arch))?;
+            boot = Boot::Kernel { kernel, initrd: None, cmdline: String::new() };
+        }
+        let start = PlannedStart::plain(Choice { network: self.network, ..choice }, boot);
+        let state_root = self.paths.root().to_owned();
+        let plan = BootPlan { state_root, keeps_kernel: true, ..start.plan(&record, &member)? };
+        let _hold = self.client.hold(Some(&record.name)).await?;
+        self.client.boot(plan).await?;
+        self.client.act(&record.name, MemberAction::POWER_CUT).await
+    }
+
+    pub(crate) async fn end(self) -> Result<()> {
+        self.client.close().await
+    }
+}

@@ -1,0 +1,310 @@
+//! Owns waiting for a booted guest: the stages that its console shows, the first SSH login, and the error if the guest
+//! does not come up. It must not boot anything.
+
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::mutex::unpoisoned;
+use crate::base::outcome::boot::{BootCause, BootReport};
+use crate::base::progress::{ProgressSink, Stage};
+use crate::base::{env, timeouts};
+use crate::control::client::Hold;
+use crate::engine::choose::nested;
+use crate::engine::diagnose::{BootTimeout, Follower};
+use crate::model::machine::Accel;
+use crate::model::spec::Name;
+use crate::ssh::Session;
+use crate::store::logs;
+use crate::store::record::VmRecord;
+use crate::sys::hypervisor;
+
+/// The maximum of the console's output that the error of a failed boot keeps, in bytes.
+const CONSOLE_BYTES_MAX: u64 = 1024 * 1024;
+
+/// How long a guest may take to come up: the caller's limit, else `FLEETBOX_IP_WAIT_TIMEOUT`, else a default for the
+/// way in which the guest runs.
+pub(super) fn limit(asked: Option<Duration>, accel: Option<Accel>) -> Result<BootTimeout> {
+    Ok(match asked.or(env::ip_wait_timeout()?) {
+        Some(set) => BootTimeout::Set(set),
+        None if accel == Some(hypervisor::ACCEL) && !nested::host_is_virtual() => {
+            BootTimeout::Default(timeouts::BOOT)
+        }
+        None => BootTimeout::Default(timeouts::BOOT_EMULATED),
+    })
+}
+
+/// Whether the guest has written nothing to its console for too long.
+pub(super) async fn is_silent(hold: &mut Hold, console: &Path) -> Result<bool> {
+    let mut backoff = timeouts::READY_POLL;
+    let silence = if nested::host_is_virtual() {
+        timeouts::BOOT_SILENCE_NESTED
+    } else {
+        timeouts::BOOT_SILENCE
+    };
+    let deadline = Instant::now() + silence;
+    while Instant::now() < deadline {
+        if console.metadata().is_ok_and(|m| m.len() > 0) {
+            return Ok(false);
+        }
+        tokio::select! {
+            // If the machine has ended, the following wait reports it, because the holder refuses to dial.
+            event = hold.next() => drop(event?),
+            () = backoff.pause() => {}
+        }
+    }
+    Ok(true)
+}
+
+/// The guest to wait for, and how long.
+pub(super) struct AwaitedGuest<'a> {
+    pub record: &'a VmRecord,
+    pub session: &'a Session,
+    pub console: PathBuf,
+    pub limit: BootTimeout,
+    /// Whether the guest was restored. Its console then does not show how far it is.
+    pub restored: bool,
+}
+
+/// Waits until the guest accepts a login. Reports each boot stage that the console shows, and ends early if the console
+/// shows that the guest will not come up.
+pub(super) async fn wait(
+    guest: AwaitedGuest<'_>,
+    hold: &mut Hold,
+    progress: &ProgressSink,
+) -> Result<()> {
+    let AwaitedGuest { record, session, console, limit, restored } = guest;
+    let vm = &record.name;
+    let began = Instant::now();
+    let mut follower = Follower::new(console.clone());
+    let refusal = LastTry::default();
+    let told = (!restored).then_some(progress);
+    let outcome = tokio::select! {
+        outcome = log_in(session, &refusal) => outcome,
+        ended = machine_ended(vm, hold) => Err(ended),
+        why = follow(&mut follower, told, &refusal) => Err(Error::new(ErrorKind::BootFailed, why)),
+        time = limit.passed(&console) => Err(late(time)),
+    };
+    match outcome {
+        Ok(()) => Ok(()),
+        Err(e) if e.kind() == ErrorKind::HostKeyMismatch => Err(e),
+        Err(e) => {
+            // The guest's last output may not have been read yet.
+            if let Err(e) = follower.advance() {
+                log::debug!("the console cannot be read: {e}");
+            }
+            let failed = FailedStart {
+                record,
+                restored,
+                after: began.elapsed(),
+                refusal: unpoisoned(&refusal).clone(),
+            };
+            Err(failed.explain(&e, &follower, &console))
+        }
+    }
+}
+
+/// Waits until a guest that runs already accepts a login. Ends early if the machine or its holder ends.
+pub(super) async fn answers(
+    vm: &Name,
+    session: &Session,
+    hold: &mut Hold,
+    limit: Duration,
+) -> Result<()> {
+    let refusal = LastTry::default();
+    let answered = async {
+        tokio::select! {
+            answered = log_in(session, &refusal) => answered,
+            ended = machine_ended(vm, hold) => Err(ended),
+        }
+    };
+    tokio::time::timeout(limit, answered).await.unwrap_or_else(|_| {
+        let error = late(limit);
+        Err(match &*unpoisoned(&refusal) {
+            Some(LoginRefusal { last, .. }) => error.detail(format!("the last try: {last}")),
+            None => error,
+        })
+    })
+}
+
+/// The reason why an attempt to log in failed.
+#[derive(Clone)]
+struct LoginRefusal {
+    kind: ErrorKind,
+    os_error: Option<i32>,
+    last: String,
+    at: Instant,
+}
+
+impl LoginRefusal {
+    /// Whether the guest refused the login recently, instead of just being slow. An sshd without host keys accepts
+    /// connections and drops them.
+    fn is_plain(&self) -> bool {
+        let is_refusal = matches!(
+            self.kind,
+            ErrorKind::Connect | ErrorKind::Authentication | ErrorKind::ConnectionLost
+        );
+        is_refusal && self.at.elapsed() < timeouts::BOOT_REFUSAL_AGE_MAX
+    }
+}
+
+/// The last refusal, if there was any.
+type LastTry = Mutex<Option<LoginRefusal>>;
+
+async fn log_in(session: &Session, refusal: &LastTry) -> Result<()> {
+    let mut backoff = timeouts::READY_POLL;
+    loop {
+        match session.try_connect(timeouts::BOOT_LOGIN).await {
+            Ok(()) => return Ok(()),
+            // Another machine answers, or somebody intercepts the connection: waiting cannot help.
+            Err(e) if e.kind() == ErrorKind::HostKeyMismatch => return Err(e),
+            // If the holder is gone instead, the connection to it tells that.
+            Err(e) if e.is_of_ended_machine() => return Err(ended_early(&e.causes().join(": "))),
+            Err(e) => {
+                log::debug!("not yet: {}", e.report());
+                let (kind, os_error) = (e.kind(), e.os_error());
+                // The hint of this error is no hint for a boot that fails.
+                let last = [vec![e.to_string()], e.causes()].concat().join(": ");
+                *unpoisoned(refusal) =
+                    Some(LoginRefusal { kind, os_error, last, at: Instant::now() });
+            }
+        }
+        backoff.pause().await;
+    }
+}
+
+pub(super) async fn machine_ended(vm: &Name, hold: &mut Hold) -> Error {
+    loop {
+        match hold.next().await {
+            Ok(ended) if ended.vm == *vm => return ended_early(&ended.why),
+            Ok(_) => {}
+            Err(e) => return e,
+        }
+    }
+}
+
+/// Follows the console. Returns what is wrong as soon as it is certain that the guest will not come up.
+async fn follow(
+    follower: &mut Follower,
+    told: Option<&ProgressSink>,
+    refusal: &LastTry,
+) -> &'static str {
+    let mut backoff = timeouts::READY_POLL;
+    loop {
+        match follower.advance() {
+            Ok(Some(stage)) => {
+                if let Some(progress) = told {
+                    progress.begin(stage);
+                }
+                backoff = timeouts::READY_POLL;
+            }
+            Ok(None) => {}
+            Err(e) => log::debug!("the console cannot be read: {e}"),
+        }
+        if follower.is_over() {
+            // A kernel writes more lines after the one that announces its end.
+            tokio::time::sleep(timeouts::BOOT_LAST_WORDS).await;
+            return "the machine did not come up";
+        }
+        if let Some(refusal) = unpoisoned(refusal).as_ref().filter(|refusal| refusal.is_plain()) {
+            let is_sure = refusal.kind == ErrorKind::Authentication || follower.shown().is_some();
+            let rest = if is_sure { timeouts::BOOT_REST_REFUSED } else { timeouts::BOOT_REST };
+            if follower.rests_for(rest) {
+                return "the guest accepts no login, although its boot is over";
+            }
+        }
+        backoff.pause().await;
+    }
+}
+
+fn late(limit: Duration) -> Error {
+    let message = format!("the machine did not come up within {} s", limit.as_secs());
+    Error::new(ErrorKind::BootFailed, message)
+}
+
+fn ended_early(why: &str) -> Error {
+    Error::new(ErrorKind::BootFailed, "the machine ended before it was up").because(why)
+}
+
+/// The facts about a guest that did not come up.
+struct FailedStart<'a> {
+    record: &'a VmRecord,
+    restored: bool,
+    after: Duration,
+    refusal: Option<LoginRefusal>,
+}
+
+impl FailedStart<'_> {
+    /// The error with the stage that the guest reached, the likely cause, and the console's last lines.
+    fn explain(self, error: &Error, follower: &Follower, console: &Path) -> Error {
+        let stage = if self.restored { Stage::Ssh } else { follower.stage() };
+        let (cause, line) = match follower.shown() {
+            Some(shown) => (Some(shown.cause), Some(shown.line.as_str())),
+            None => (self.cause(error, stage, follower), None),
+        };
+        let message = format!(
+            "{}; the guest had reached the stage {stage} after {} s",
+            error.message(),
+            self.after.as_secs()
+        );
+        let why = cause.map_or_else(|| error.causes().join("; "), |cause| cause.to_string());
+        let report = BootReport::failed(follower.seen().to_vec(), cause, line);
+        let refusal = self.refusal.as_ref();
+        let last_try = refusal.map_or_else(String::new, |refusal| {
+            format!("the last try to log in: {}\n", refusal.last)
+        });
+        let tail = logs::tail(console);
+        let detail = format!("{report}{last_try}the console's last lines:\n{tail}");
+        let words = logs::end(console, CONSOLE_BYTES_MAX).unwrap_or_else(|e| {
+            log::debug!("the console cannot be read: {e}");
+            Vec::new()
+        });
+        let failed = Error::new(error.kind(), message)
+            .vm(self.record.name.as_str())
+            .detail(detail)
+            .hint(self.hint(error, stage, cause))
+            .with_boot(report, words);
+        if why.is_empty() { failed } else { failed.because(&why) }
+    }
+
+    /// The likely cause if the console shows none.
+    fn cause(&self, error: &Error, stage: Stage, follower: &Follower) -> Option<BootCause> {
+        if error.kind() != ErrorKind::BootFailed {
+            return None;
+        }
+        if follower.has_read_nothing() && !self.restored {
+            return Some(BootCause::Silent);
+        }
+        match self.refusal.as_ref()?.kind {
+            // The guest may still be on its way to that point.
+            _ if stage < Stage::CloudInit && !self.restored && !follower.has_finished() => None,
+            // A guest whose port is closed or silent has an address; a guest that cannot be reached at all has none.
+            ErrorKind::Connect if self.is_unreachable() => Some(BootCause::NoAddress),
+            ErrorKind::Authentication => Some(BootCause::LoginRefused),
+            _ => Some(BootCause::SshDown),
+        }
+    }
+
+    fn is_unreachable(&self) -> bool {
+        let os_error = self.refusal.as_ref().and_then(|refusal| refusal.os_error);
+        matches!(os_error, Some(libc::EHOSTUNREACH | libc::ENETUNREACH))
+    }
+
+    fn hint(&self, error: &Error, stage: Stage, cause: Option<BootCause>) -> String {
+        let console = self.record.console_place();
+        match (error.kind(), stage, cause) {
+            (ErrorKind::HolderDied, ..) if self.record.ephemeral => "start the VM again".to_owned(),
+            (ErrorKind::HolderDied, ..) => {
+                "see holder.log in the cluster's directory; start the VM again".to_owned()
+            }
+            (_, _, Some(cause)) => cause.hint(&console),
+            (_, stage, None) if stage < Stage::Init => format!(
+                "the kernel did not start systemd: look for a missing root device or a panic in {console}"
+            ),
+            _ => format!(
+                "read {console}; give a slow host more time with FLEETBOX_IP_WAIT_TIMEOUT=900"
+            ),
+        }
+    }
+}

@@ -1,0 +1,202 @@
+//! Owns the saved machine that a new VM is restored from: finding it, refusing it if it cannot be restored here, and
+//! the data that the backend and the guest get. It must not save or boot.
+
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+
+use super::plan::PlannedStart;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::disk::fixture;
+use crate::disk::kernel::given;
+use crate::engine::prepare::further_disk;
+use crate::engine::snapshot;
+use crate::model::address;
+use crate::model::disk::PlacedDisk;
+use crate::model::machine::Accel;
+use crate::model::saved::{Identity, NicIdentity, Restore};
+use crate::model::spec::Name;
+use crate::store::lock::{self, Lock};
+use crate::store::paths::{MemberPaths, Paths, SavedPaths, SnapshotPaths};
+use crate::store::record::{SnapshotOf, VmRecord};
+use crate::store::snapshot::{SavedMember, SnapshotRecord};
+use crate::sys::random;
+
+/// A machine of a snapshot. Its files cannot be removed while this value exists.
+pub(crate) struct SavedMachine {
+    pub paths: SnapshotPaths,
+    pub member: SavedMember,
+    /// The snapshot's name, if it has one.
+    pub of: Option<SnapshotOf>,
+    /// Whether the snapshot has format 1. Only an attempt then shows whether the monitor builds the same machine.
+    pub is_of_format_1: bool,
+    /// Whether a VM that is made of it boots from its disks, without its memory.
+    pub boots: bool,
+    fellows: Vec<Ipv4Addr>,
+    /// The name that the machine had when it was saved. The other saved machines know it by that name.
+    alias: Option<Name>,
+    _used: Lock,
+}
+
+impl SavedMachine {
+    /// Opens the machine `vm` of that snapshot, and marks the snapshot as used.
+    pub(super) fn open(
+        paths: SnapshotPaths,
+        record: SnapshotRecord,
+        vm: &Name,
+        of: Option<SnapshotOf>,
+    ) -> Result<Self> {
+        let addresses =
+            record.members.iter().map(|member| (&member.record.name, member.record.address));
+        let others = addresses.filter(|(name, _)| *name != vm);
+        let fellows = others.map(|(_, address)| address).collect();
+        let alias = (record.members.len() > 1).then(|| vm.clone());
+        let Some(member) = record.members.into_iter().find(|m| m.record.name == *vm) else {
+            return Err(Error::new(
+                ErrorKind::NotFound,
+                format!("no machine named \"{vm}\" in the snapshot"),
+            ));
+        };
+        let saved = paths.member(vm);
+        member.check(&saved)?;
+        let Some(used) = lock::try_share(&saved.memory())? else {
+            return Err(Error::new(
+                ErrorKind::SnapshotUnusable,
+                format!("the saved machine {} is being removed", saved.dir().display()),
+            )
+            .hint("make it again"));
+        };
+        snapshot::touch(&paths)?;
+        let is_of_format_1 = record.format == 1;
+        Ok(Self { paths, member, of, is_of_format_1, boots: false, fellows, alias, _used: used })
+    }
+
+    /// Refuses a machine that this monitor, machine type or host cannot restore.
+    pub(super) fn check(&self, start: &PlannedStart) -> Result<()> {
+        let mut here = start.maker(&self.member.record)?;
+        if self.is_of_format_1 {
+            here.machine.clone_from(&self.member.maker.machine);
+            // That format says nothing about the host of an emulated machine.
+            if start.choice.accel == Accel::Tcg {
+                here.host.clear();
+            }
+        }
+        let Some(why) = here.differs(&self.member.maker) else { return Ok(()) };
+        let name = self.of.as_ref().map_or("a snapshot", |of| of.snapshot.as_str());
+        Err(Error::new(ErrorKind::SnapshotUnusable, format!("cannot restore {name}"))
+            .because(&why)
+            .hint("restore it where it was made, or make it again here"))
+    }
+
+    /// Records in a new VM's record which snapshot it comes from.
+    pub(super) fn describe(&self, record: &mut VmRecord) {
+        record.layers.clone_from(&self.member.layers);
+        record.placed_disks = self.disks();
+        record.snapshot.clone_from(&self.of);
+        let alias = self.alias.iter().filter(|alias| **alias != record.name);
+        // The other members may know it by its label.
+        let label = self.member.record.label.iter();
+        let label =
+            label.filter(|label| self.alias.is_some() && Some(*label) != record.label.as_ref());
+        record.aliases.extend(alias.chain(label).cloned());
+    }
+
+    /// The layers below the VM's disk. The first one is the saved disk.
+    pub(super) fn layers(&self) -> Vec<PathBuf> {
+        let saved = self.member_paths();
+        self.member.layers.iter().map(|layer| saved.layer(layer)).collect()
+    }
+
+    /// The further disks of a VM that is restored from this machine.
+    pub(super) fn disks(&self) -> Vec<PlacedDisk> {
+        self.member.record.placed_disks.iter().map(further_disk::restored).collect()
+    }
+
+    pub(super) fn member_paths(&self) -> SavedPaths {
+        self.paths.member(&self.member.record.name)
+    }
+
+    /// Links the layers below the VM's disks, its kernel, and the drives that the guest has mounted, into the VM's directory.
+    pub(super) fn link_files(&self, member: &MemberPaths) -> Result<()> {
+        let saved = self.member_paths();
+        snapshot::link_into_member(&self.member.layers, &saved, member)?;
+        let (from, to) = (saved.added(), member.added());
+        given::link(&self.member.record.spec.kernel, &from, &to)?;
+        self.disks().iter().try_for_each(|placed| further_disk::restore(placed, &from, &to))?;
+        snapshot::link_fixtures(&self.member, &saved, member)
+    }
+
+    /// Whether the guest was saved with fixtures mounted. They are still mounted when it is restored.
+    pub(super) fn has_fixtures(&self) -> bool {
+        self.member.record.spec.mounted_fixtures().next().is_some()
+    }
+
+    /// The new identity of each network card of the saved machine, in a VM with this record.
+    fn nics(&self, record: &VmRecord) -> Vec<NicIdentity> {
+        let saved = &self.member.record;
+        let first =
+            NicIdentity::primary((&record.mac, record.address), (&saved.mac, saved.address));
+        let further = record.nics().into_iter().zip(saved.nics());
+        std::iter::once(first)
+            .chain(further.map(|(nic, saved)| NicIdentity::further(&nic, &saved)))
+            .collect()
+    }
+
+    /// The files that the backend restores from, and the guest's new identity.
+    pub(super) fn restore(&self, record: &VmRecord, host_key_private_openssh: String) -> Restore {
+        let saved = self.member_paths();
+        Restore {
+            memory: saved.memory(),
+            device: saved.device(),
+            identity: Identity {
+                token: self.member.token.clone(),
+                hostname: record.label().to_string(),
+                named_address: record.label.as_ref().map(|_| record.address),
+                fqdn: format!("{}.{}", record.label(), address::DOMAIN),
+                machine_id: record.machine_id.clone(),
+                host_key_private_openssh,
+                host_key_public: record.host_key.clone(),
+                nics: self.nics(record),
+                fellows: self.fellows.clone(),
+                has_first_helper: self.is_of_format_1,
+            },
+            mounts: if self.has_fixtures() {
+                Vec::new()
+            } else {
+                fixture::mounts(&record.spec.fixtures)
+            },
+        }
+    }
+}
+
+/// The error of a VM whose restore has failed. Only a monitor that ran and refused, or a guest that did not go on, says
+/// something about the snapshot. Any other error, such as that of a holder or monitor that was killed, stays as it is.
+pub(super) fn unusable(error: Error) -> Error {
+    if error.kind() != ErrorKind::BootFailed {
+        return error;
+    }
+    error
+        .within("cannot restore the machine")
+        .of_kind(ErrorKind::SnapshotUnusable)
+        .hint("`fleetbox doctor` checks the monitor; if it is good, save another snapshot")
+}
+
+/// The note of a machine whose memory cannot be restored.
+pub(super) fn boots_instead(error: &Error) -> String {
+    let words =
+        error.detail_text().map(|words| format!("\n{}", words.trim_end())).unwrap_or_default();
+    format!("boots from the snapshot's disks, as after a power cut: {}", error.line()) + &words
+}
+
+/// A new machine-id: a random UUID of version 4, as systemd makes one (machine-id(5)).
+pub(super) fn machine_id() -> Result<String> {
+    Ok(crate::base::text::hex(&random::uuid()?.0))
+}
+
+/// The machine of a snapshot that has a name.
+pub(super) fn named(paths: &Paths, of: &SnapshotOf) -> Result<SavedMachine> {
+    let dir = paths.snapshot(&of.snapshot);
+    let Some(record) = SnapshotRecord::read(&dir)? else {
+        return Err(snapshot::not_found(paths, &of.snapshot));
+    };
+    SavedMachine::open(dir, record, &of.vm, Some(of.clone()))
+}

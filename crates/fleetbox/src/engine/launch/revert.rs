@@ -1,0 +1,108 @@
+//! Owns taking a running VM back to a snapshot of it: the VM keeps its identity, and gets the disk and memory that it
+//! had then. It must not make a VM.
+
+use super::prepared::{Prepared, prepare};
+use super::restore::{self, SavedMachine};
+use super::{StartRequest, admission, ready};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::control::client::{self, Client};
+use crate::control::message::Outage;
+use crate::engine::choose::threads;
+use crate::engine::prepare::{disk, seed};
+use crate::model::machine::BootPlan;
+use crate::ssh::Session;
+use crate::store::paths::{ClusterPaths, MemberPaths, Paths};
+use crate::store::record::VmRecord;
+use crate::store::whole::half_made_dir;
+use crate::store::{lock, optional};
+use crate::sys::nofollow;
+
+/// Takes the VM of the request back to the snapshot that its record names, and waits until it answers.
+pub(crate) async fn revert(
+    request: StartRequest,
+    cluster: &ClusterPaths,
+    client: &Client,
+    session: &Session,
+) -> Result<()> {
+    let paths = Paths::from_env()?;
+    let member = cluster.member(&request.name);
+    let Some(record) = VmRecord::read(&member)? else {
+        return Err(Error::not_running(request.name.as_str()));
+    };
+    let Some(of) = &record.snapshot else {
+        return Err(Error::new(ErrorKind::NotFound, "there is no snapshot of the machine")
+            .hint("save it first: `fleetbox snapshot save VM NAME`"));
+    };
+    let saved = restore::named(&paths, of)?;
+    let request = StartRequest { network: Some(client.status().await?.network), ..request };
+    let Prepared { start, .. } = prepare(&paths, &request, Some(&record)).await?;
+    let mut refusal = saved.check(&start).err();
+
+    let away = client.outage(&request.name, Outage::Off).await?;
+    // After a restore that failed, the holder has forgotten that the machine is away, and ends it unless it is held.
+    let _kept = client.hold(Some(&request.name)).await.map_err(client::lost)?;
+    let booted = async {
+        // Other processes that start or remove the VM wait for this lock, and then find the VM running or stopped.
+        let _starter = lock::lock(&cluster.lock(), || ()).await?;
+        let record = swap(cluster, &member, &record, &saved)?;
+        let key = seed::host_key_private_openssh(&member.seed())?;
+        // The machine keeps its reservation of memory.
+        let memory = paths.memory_of(&record.cluster, &record.name);
+        let memory = memory.exists().then_some(memory);
+        let turns = admission::turns(&paths, &record.spec)?;
+        let mut plan = BootPlan { memory, turns, ..start.plan(&record, &member)? };
+        threads::limit(&mut plan).await;
+        let accel = plan.accel;
+        if refusal.is_none() {
+            let restore = Some(Box::new(saved.restore(&record, key)));
+            match client.boot(BootPlan { restore, ..plan.clone() }).await.map_err(restore::unusable)
+            {
+                Err(e) if saved.is_of_format_1 && e.kind() == ErrorKind::SnapshotUnusable => {
+                    refusal = Some(e);
+                }
+                restored => restored?,
+            }
+        }
+        if let Some(refusal) = &refusal {
+            request.progress.note(restore::boots_instead(refusal));
+            client.boot(plan).await?;
+        }
+        Ok::<_, Error>(accel)
+    };
+    let booted = booted.await;
+    // If the machine could not be restored, it boots from its disk now.
+    let back = away.end().await;
+    let accel = booted?;
+    back?;
+    let mut hold = client.hold(Some(&request.name)).await.map_err(client::lost)?;
+    let limit = ready::limit(request.timeout, Some(accel))?;
+    ready::answers(&request.name, session, &mut hold, limit.least()).await
+}
+
+/// Gives the member the snapshot's disk. The member's directory is replaced as a whole.
+fn swap(
+    cluster: &ClusterPaths,
+    member: &MemberPaths,
+    record: &VmRecord,
+    saved: &SavedMachine,
+) -> Result<VmRecord> {
+    let half_made = half_made_dir(cluster.dir())?;
+    let fresh = MemberPaths::at(half_made.path().to_owned());
+    let layers = saved.member.layers.clone();
+    let mut record = VmRecord { layers, placed_disks: saved.disks(), ..record.clone() };
+    // The disk may have grown since.
+    record.spec.disk_gib = saved.member.record.spec.disk_gib;
+    disk::create_for(&record, &fresh.disk())?;
+    saved.link_files(&fresh)?;
+    for (from, to) in [
+        (member.seed(), fresh.seed()),
+        (member.known_hosts(), fresh.known_hosts()),
+        (member.firmware_variables(), fresh.firmware_variables()),
+    ] {
+        optional::link(&from, &to)?;
+    }
+    record.write(&fresh)?;
+    nofollow::exchange(fresh.dir(), member.dir())
+        .map_err(|e| Error::io("make", member.dir(), e))?;
+    Ok(record)
+}

@@ -1,0 +1,79 @@
+//! Owns starting a holder: choosing its executable, and the handshake with it. It must not know what the holder boots.
+
+use std::path::PathBuf;
+
+use rustix::fs::OFlags;
+
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::{env, timeouts};
+use crate::control::client::Hold;
+use crate::model::machine::NetworkKind;
+use crate::store::paths::ClusterPaths;
+use crate::sys::reexec::{self, Role};
+use crate::sys::which::which;
+use crate::sys::{nofollow, system};
+
+/// Starts a holder for the cluster and waits until it serves.
+pub(super) async fn holder(cluster: &ClusterPaths, network: NetworkKind) -> Result<Hold> {
+    let name = cluster.dir().file_name().unwrap_or_default().to_string_lossy();
+    let executable = executable()?;
+    let log_path = cluster.holder_log();
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
+    let log =
+        nofollow::open_file(&log_path, flags).map_err(|e| Error::io("write", &log_path, e))?;
+    let unavailable = |what: &str| {
+        Error::new(
+            ErrorKind::HolderUnavailable,
+            format!("{what} the holder {}", executable.display()),
+        )
+    };
+    let (mut child, socket) =
+        reexec::spawn(&executable, Role::Warden, &format!("fleetbox-holder {name}"), log.into())
+            .map_err(|e| {
+                unavailable("cannot start")
+                    .hint("set FLEETBOX_HOLDER to a fleetbox executable")
+                    .source(e)
+            })?;
+    // The child is the warden, which lives as long as the holder. The thread reaps it if this process lives longer.
+    std::thread::Builder::new()
+        .name("fleetbox-warden".into())
+        .spawn(move || child.wait())
+        .map_err(|e| unavailable("cannot watch").source(e))?;
+    let socket = socket
+        .set_nonblocking(true)
+        .and_then(|()| tokio::net::UnixStream::from_std(socket))
+        .map_err(|e| unavailable("cannot talk to").source(e))?;
+    let opened = Hold::open(socket, cluster.dir(), network);
+    match tokio::time::timeout(timeouts::HOLDER_HANDSHAKE, opened).await {
+        Ok(Ok(hold)) => Ok(hold),
+        Ok(Err(e)) if e.kind() == ErrorKind::HolderDied => Err(unavailable(
+            "there is no answer from",
+        )
+        .hint("this executable does not start holders; set FLEETBOX_HOLDER to the fleetbox command")
+        .detail(crate::store::logs::tail(&log_path))),
+        Ok(Err(e)) => Err(e),
+        Err(_) => Err(unavailable("there is no timely answer from")
+            .detail(crate::store::logs::tail(&log_path))),
+    }
+}
+
+/// `FLEETBOX_HOLDER`, else this executable if it has the hook that runs before `main`, else `fleetbox` on PATH.
+fn executable() -> Result<PathBuf> {
+    if let Some(named) = env::path(env::HOLDER) {
+        if !named.is_file() {
+            return Err(Error::new(
+                ErrorKind::InvalidSetting,
+                format!("FLEETBOX_HOLDER={} is not a file", named.display()),
+            )
+            .hint("unset it, or point it at the fleetbox command"));
+        }
+        return Ok(named);
+    }
+    if crate::holder::entry::hooked() {
+        return Ok(system::process::own_executable());
+    }
+    which("fleetbox").ok_or_else(|| {
+        Error::new(ErrorKind::HolderUnavailable, "there is no executable that can be the holder")
+            .hint("install the fleetbox command, or set FLEETBOX_HOLDER to it")
+    })
+}

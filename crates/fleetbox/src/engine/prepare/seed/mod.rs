@@ -1,0 +1,424 @@
+//! Owns the seed: the `NoCloud` volume that tells a stock guest its name, user, keys and address.
+//! It must not depend on the distribution: one seed serves all.
+//!
+//! # What a first boot does not do
+//! With emulation Python is slow, and most of a first boot is cloud-init importing modules that find nothing to do. So
+//! the seed
+//! * has the host key, so that the guest generates no keys of any kind;
+//! * names the modules to run: those that this seed needs, those that run scripts of a user or an image, and
+//!   `apt_configure`, without which some images have no package sources. It leaves out modules that only act on
+//!   settings which this seed does not make (ntp, timezone, keyboard, locale, `disk_setup`, `ca_certs`, rsyslog,
+//!   snap, lxd, puppet, chef, …), `grub_dpkg`, because the guest's boot loader is not used, and the two modules
+//!   that print key fingerprints to the console. A module comes back if the caller's user data needs it.
+//!
+//! Every cloud-init from 20.4 on knows all these modules. An unknown name would cause a warning and a degraded state.
+
+mod additions;
+mod commands;
+mod modules;
+
+use std::io::{Cursor, Read, Write};
+use std::net::Ipv4Addr;
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use self::additions::SeedAdditions;
+pub(crate) use self::additions::called_modules;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::model::address;
+use crate::model::nic::PlacedNic;
+use crate::model::saved::Mount;
+use crate::model::user_data::UserData;
+use crate::model::user_data::mime::MimeEntity;
+use crate::ssh::keys::KeyKind;
+use crate::store::whole::write_atomic;
+
+const USER_DATA: &str = "user-data";
+const VOLUME_BYTES: usize = 1 << 20;
+/// The label that cloud-init looks for, in upper or lower case.
+const VOLUME_LABEL: [u8; 11] = *b"CIDATA     ";
+
+const INIT_MODULES: &[&str] = &[
+    "write_files",
+    "growpart",
+    "resizefs",
+    "mounts",
+    "set_hostname",
+    "update_hostname",
+    "update_etc_hosts",
+    "users_groups",
+    "ssh",
+    // Fixtures are mounted when the user has a home, which a fixture may be in, and before anyone can log in.
+    "bootcmd",
+];
+const CONFIG_MODULES: &[&str] = &["apt_configure", "runcmd"];
+const FINAL_MODULES: &[&str] = &[
+    "package_update_upgrade_install",
+    "scripts_vendor",
+    "scripts_per_once",
+    "scripts_per_boot",
+    "scripts_per_instance",
+    "scripts_user",
+    "final_message",
+];
+
+/// The program that mounts fixtures in the guest. It runs in the Python that cloud-init needs in every guest.
+pub(crate) const MOUNT_PROGRAM: &str = include_str!("../mount.py");
+/// A line of shell that runs `$0` in the Python that cloud-init needs in every guest. Enterprise Linux 8 has it outside
+/// of PATH.
+pub(crate) const PYTHON: &str =
+    "exec \"$(command -v python3 || echo /usr/libexec/platform-python)\" -I -S -c \"$0\" \"$@\"";
+
+/// The content of one guest's seed.
+#[derive(Debug, Clone)]
+pub(crate) struct SeedSpec<'a> {
+    /// A new id makes cloud-init configure the guest again.
+    pub instance_id: &'a str,
+    pub hostname: &'a str,
+    pub user: &'a str,
+    /// One line in the form of `authorized_keys`.
+    pub authorized_key: &'a str,
+    /// The guest's private host key, in OpenSSH's PEM form.
+    pub host_key_private_openssh: &'a str,
+    /// The public half of the host key, in one line.
+    pub host_key_public: &'a str,
+    /// The MAC address of the guest's first interface.
+    pub mac: &'a str,
+    pub address: Ipv4Addr,
+    /// The MTU of the guest's first interface, if it is not the usual one.
+    pub mtu: Option<u32>,
+    /// The guest's further interfaces.
+    pub nics: Vec<PlacedNic>,
+    /// The MAC address of the interface by which a Mac reaches the guest, if it has one.
+    pub host_mac: Option<&'a str>,
+    /// The mounts, in the order in which they are made.
+    pub mounts: Vec<Mount>,
+    /// Certificates in PEM form that the guest trusts, too.
+    pub ca_certificates: &'a [String],
+    /// The URL of the proxy that the guest's programs use.
+    pub proxy: Option<&'a str>,
+    /// What the caller adds.
+    pub user_data: UserData,
+    /// Whether the guest is restored from one that has done what the caller adds.
+    pub is_restored: bool,
+    /// The machine-id that replaces the one on the guest's disk.
+    pub machine_id: Option<&'a str>,
+    /// Whether the host name is a label. A service that listens at it must be reached by the other members.
+    pub is_labelled: bool,
+}
+
+/// Renders the files for a guest, each with its name. JSON is also YAML, and needs no escaping by hand.
+pub(crate) fn render(spec: &SeedSpec<'_>) -> Vec<(&'static str, String)> {
+    let meta_data = json!({
+        "instance-id": spec.instance_id,
+        "local-hostname": spec.hostname,
+    });
+    let added = SeedAdditions::to(user_data(spec), spec);
+    let mut files = vec![
+        ("meta-data", format!("{meta_data:#}\n")),
+        (USER_DATA, added.user_data()),
+        ("network-config", format!("{:#}\n", network_config(spec))),
+    ];
+    files.extend(added.vendor_data().map(|text| ("vendor-data", text)));
+    files
+}
+
+/// What the caller must know about keys that will not count.
+pub(crate) fn warnings(spec: &SeedSpec<'_>) -> Vec<String> {
+    SeedAdditions::to(user_data(spec), spec).warnings()
+}
+
+fn user_data(spec: &SeedSpec<'_>) -> Value {
+    let mut modules = INIT_MODULES.to_vec();
+    if !spec.ca_certificates.is_empty() {
+        modules.insert(1, "ca_certs");
+    }
+    let kind = KeyKind::of(spec.host_key_public).name();
+    let mut data = json!({
+        "hostname": spec.hostname,
+        "fqdn": format!("{}.{}", spec.hostname, address::DOMAIN),
+        // Red Hat's family would take the FQDN as the host name.
+        "prefer_fqdn_over_hostname": false,
+        // cloud-init adds the guest's own name to /etc/hosts and leaves the rest of the file alone.
+        "manage_etc_hosts": "localhost",
+        "users": [{
+            "name": spec.user,
+            "gecos": spec.user,
+            "shell": "/bin/bash",
+            "sudo": "ALL=(ALL) NOPASSWD:ALL",
+            "lock_passwd": true,
+            "ssh_authorized_keys": [spec.authorized_key],
+        }],
+        "ssh_deletekeys": true,
+        "ssh_genkeytypes": [kind],
+        "ssh_keys": {
+            format!("{kind}_private"): spec.host_key_private_openssh,
+            format!("{kind}_public"): spec.host_key_public,
+        },
+        "bootcmd": commands::of(spec),
+        "cloud_init_modules": modules,
+        "cloud_config_modules": CONFIG_MODULES,
+        "cloud_final_modules": FINAL_MODULES,
+    });
+    if !spec.ca_certificates.is_empty() {
+        data["ca_certs"] = json!({ "trusted": spec.ca_certificates });
+    }
+    if let Some(url) = spec.proxy {
+        data["apt"] = json!({ "http_proxy": url, "https_proxy": url });
+        data["write_files"] = proxy_files(url, spec.address);
+    }
+    data
+}
+
+/// The files that give commands the proxy's variables. sudo keeps only variables that it is told to keep.
+fn proxy_files(url: &str, address: Ipv4Addr) -> Value {
+    let members = format!("{address}/{}", address::PREFIX_LENGTH);
+    let members6 = format!("{}/{}", address::in_ipv6(address), address::PREFIX_LENGTH6);
+    let direct = format!("localhost,127.0.0.1,{members},{members6},.{}", address::DOMAIN);
+    let (mut variables, mut names) = (String::new(), Vec::new());
+    for (name, value) in [("http_proxy", url), ("https_proxy", url), ("no_proxy", &direct)] {
+        for name in [name.to_owned(), name.to_uppercase()] {
+            variables.extend([&name, "=", value, "\n"]);
+            names.push(name);
+        }
+    }
+    let kept = format!("Defaults env_keep += \"{}\"\n", names.join(" "));
+    json!([
+        { "path": "/etc/environment", "content": variables, "append": true },
+        { "path": "/etc/sudoers.d/fleetbox-proxy", "content": kept, "permissions": "0440" },
+    ])
+}
+
+fn network_config(spec: &SeedSpec<'_>) -> Value {
+    let mut ethernets = json!({ "primary": ethernet(spec.mac, Some(spec.address), spec.mtu) });
+    let primary = &mut ethernets["primary"];
+    // Older versions of cloud-init do not know "default" here. Newer ones deprecate `gateway6`, which degrades their state.
+    primary["routes"] = json!([
+        { "to": "0.0.0.0/0", "via": address::GATEWAY },
+        { "to": "::/0", "via": address::GATEWAY6 },
+    ]);
+    // Newer ones write an empty list for a protocol without name servers, which ifupdown refuses.
+    primary["nameservers"] = json!({
+        "addresses": [address::GATEWAY.to_string(), address::GATEWAY6.to_string()],
+        "search": [address::DOMAIN],
+    });
+    for (place, nic) in (1..).zip(&spec.nics) {
+        let further = &mut ethernets[format!("nic{place}")];
+        *further = ethernet(&nic.mac, nic.address, nic.mtu);
+        // No boot waits for an interface that a test may use in its own way.
+        further["optional"] = json!(true);
+    }
+    if let Some(mac) = spec.host_mac {
+        // The Mac gives it an address. Names and other networks are still reached through the cluster's gateway.
+        ethernets["host"] = json!({
+            "match": { "macaddress": mac },
+            "dhcp4": true,
+            "dhcp-identifier": "mac",
+            "dhcp4-overrides": { "use-routes": false, "use-dns": false },
+            "accept-ra": false,
+        });
+    }
+    json!({ "version": 2, "ethernets": ethernets })
+}
+
+/// An interface with that address in both protocols.
+fn ethernet(mac: &str, address: Option<Ipv4Addr>, mtu: Option<u32>) -> Value {
+    let mut interface = json!({
+        "match": { "macaddress": mac.to_ascii_lowercase() },
+        "dhcp4": false,
+        "dhcp6": false,
+        "accept-ra": false,
+    });
+    if let Some(address) = address {
+        interface["addresses"] = json!([
+            format!("{address}/{}", address::PREFIX_LENGTH),
+            format!("{}/{}", address::in_ipv6(address), address::PREFIX_LENGTH6),
+        ]);
+    }
+    if let Some(mtu) = mtu {
+        interface["mtu"] = json!(mtu);
+    }
+    interface
+}
+
+/// Writes the volume at `path`, as a whole or not at all. Only its owner can read it, because it has a private key.
+pub(crate) fn write(path: &Path, spec: &SeedSpec<'_>) -> Result<()> {
+    let volume = volume(&render(spec)).map_err(|e| {
+        Error::new(ErrorKind::Internal, format!("cannot make the seed {}", path.display()))
+            .source(e)
+    })?;
+    write_atomic(path, &volume)
+}
+
+/// Reads fleetbox's own user data from a guest's seed.
+pub(crate) fn read_user_data(path: &Path) -> std::io::Result<Value> {
+    let volume = fatfs::FileSystem::new(std::fs::File::open(path)?, fatfs::FsOptions::new())?;
+    let mut text = String::new();
+    volume.root_dir().open_file(USER_DATA)?.read_to_string(&mut text)?;
+    let parts = MimeEntity::of(&text).parts().unwrap_or_default();
+    if let Some(own) = parts.iter().rfind(|part| part.filename() == Some(additions::OWN_PART)) {
+        text = String::from_utf8_lossy(&own.content().map_err(std::io::Error::other)?).into_owned();
+    }
+    let read =
+        |text: &str| serde_json::from_str(text.split_once('\n').map_or("", |(_, json)| json));
+    let whole: Value = read(&text)?;
+    // Release 0d87953 wrote an archive, whose first part is fleetbox's own.
+    let first = whole[0]["content"].as_str().map(read);
+    Ok(first.transpose()?.unwrap_or(whole))
+}
+
+/// Reads the guest's private host key from its seed.
+pub(crate) fn host_key_private_openssh(path: &Path) -> Result<String> {
+    let config = read_user_data(path).map_err(|e| Error::io("read the seed", path, e))?;
+    host_key_private(&config).ok_or_else(|| {
+        let message = format!("there is no host key in the seed {}", path.display());
+        Error::new(ErrorKind::StateRoot, message)
+    })
+}
+
+/// The guest's private host key in its user data.
+pub(crate) fn host_key_private(config: &Value) -> Option<String> {
+    let keys = config["ssh_keys"].as_object()?;
+    let (_, key) = keys.iter().find(|(name, _)| name.ends_with("_private"))?;
+    key.as_str().map(str::to_owned)
+}
+
+fn volume(files: &[(&str, String)]) -> std::io::Result<Vec<u8>> {
+    let mut disk = Cursor::new(vec![0; VOLUME_BYTES]);
+    let options = fatfs::FormatVolumeOptions::new().volume_label(VOLUME_LABEL);
+    fatfs::format_volume(&mut disk, options)?;
+    let volume = fatfs::FileSystem::new(&mut disk, fatfs::FsOptions::new())?;
+    for (name, text) in files {
+        let mut file = volume.root_dir().create_file(name)?;
+        file.write_all(text.as_bytes())?;
+        file.flush()?;
+    }
+    volume.unmount()?;
+    Ok(disk.into_inner())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::PermissionsExt;
+
+    pub(super) fn spec() -> SeedSpec<'static> {
+        SeedSpec {
+            instance_id: "web-1",
+            hostname: "web",
+            user: "fleetbox",
+            authorized_key: "ssh-ed25519 AAAA it's: \"odd\" #key",
+            host_key_private_openssh: "-----BEGIN OPENSSH PRIVATE KEY-----\nabc\n-----END\n",
+            host_key_public: "ssh-ed25519 BBBB",
+            mac: "52:54:00:AB:CD:01",
+            address: Ipv4Addr::new(10, 0, 2, 15),
+            mtu: None,
+            nics: Vec::new(),
+            host_mac: None,
+            mounts: Vec::new(),
+            ca_certificates: &[],
+            proxy: None,
+            user_data: UserData::default(),
+            is_restored: false,
+            machine_id: None,
+            is_labelled: false,
+        }
+    }
+
+    #[test]
+    fn fixtures_are_mounted_and_keys_flushed_when_the_user_has_a_home() {
+        let data = user_data(&spec());
+        assert_eq!(data["cloud_init_modules"].as_array().unwrap().last().unwrap(), "bootcmd");
+        let rest = data["bootcmd"].as_array().unwrap().clone();
+        assert_eq!(rest.last().unwrap(), &json!(["sync"]));
+        let mount = Mount { serial: "fleetbox-0".into(), path: "/srv/it's \"odd\"\n".into() };
+        let data = user_data(&SeedSpec { mounts: vec![mount.clone()], ..spec() });
+        let words = data["bootcmd"][0].as_array().unwrap();
+        assert_eq!(words[words.len() - 2..], [mount.serial, mount.path]);
+        assert_eq!(data["bootcmd"].as_array().unwrap()[1..], rest);
+    }
+
+    #[test]
+    fn certificates_and_a_proxy_reach_the_modules_that_use_them() {
+        let plain = user_data(&spec());
+        assert!(!plain["cloud_init_modules"].as_array().unwrap().contains(&json!("ca_certs")));
+        assert_eq!((&plain["apt"], &plain["write_files"]), (&json!(null), &json!(null)));
+        let (own, url) = (["PEM".to_owned()], "http://proxy:3128");
+        let data = user_data(&SeedSpec { ca_certificates: &own, proxy: Some(url), ..spec() });
+        assert!(data["cloud_init_modules"].as_array().unwrap().contains(&json!("ca_certs")));
+        assert_eq!(data["ca_certs"]["trusted"], json!(own));
+        assert_eq!(data["apt"]["http_proxy"], url);
+        let environment = data["write_files"][0]["content"].as_str().unwrap();
+        assert!(environment.contains("HTTPS_PROXY=http://proxy:3128\n"), "{environment}");
+        assert!(environment.contains(
+            "no_proxy=localhost,127.0.0.1,10.0.2.15/24,fdc5:2eca:8db9::15/64,.fleetbox.internal\n"
+        ));
+    }
+
+    #[test]
+    fn the_largest_bundle_of_certificates_fits_a_command_line() {
+        let own = [format!("{}\n", "A".repeat(63)).repeat(crate::model::spec::CA_BYTES_MAX / 64)];
+        let data = user_data(&SeedSpec { ca_certificates: &own, ..spec() });
+        for command in data["bootcmd"].as_array().unwrap() {
+            let words = command.as_array().unwrap().iter().map(|word| word.as_str().unwrap());
+            assert!(std::process::Command::new("true").args(words).status().unwrap().success());
+        }
+    }
+
+    #[test]
+    fn what_was_given_reads_back_whatever_its_characters() {
+        let spec = spec();
+        let [(_, meta), (_, user), (_, network)] = render(&spec).try_into().unwrap();
+        let text = user.strip_prefix("#cloud-config\n").unwrap();
+        let user: Value = serde_json::from_str(text).unwrap();
+        assert_eq!(user["users"][0]["ssh_authorized_keys"][0], spec.authorized_key);
+        assert_eq!(user["ssh_keys"]["ed25519_private"], spec.host_key_private_openssh);
+        assert_eq!(user["fqdn"], "web.fleetbox.internal");
+        let network: Value = serde_json::from_str(&network).unwrap();
+        let primary = &network["ethernets"]["primary"];
+        assert_eq!(primary["match"]["macaddress"], "52:54:00:ab:cd:01");
+        assert_eq!(primary["addresses"], json!(["10.0.2.15/24", "fdc5:2eca:8db9::15/64"]));
+        let meta: Value = serde_json::from_str(&meta).unwrap();
+        assert_eq!(meta["instance-id"], "web-1");
+    }
+
+    #[test]
+    fn the_volume_has_its_label_and_files_and_is_private() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("seed.img");
+        write(&path, &spec()).unwrap();
+        assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+        let file = std::fs::OpenOptions::new().read(true).write(true).open(&path).unwrap();
+        let volume = fatfs::FileSystem::new(file, fatfs::FsOptions::new()).unwrap();
+        assert_eq!(volume.volume_label_as_bytes(), b"CIDATA");
+        let mut text = String::new();
+        volume.root_dir().open_file("user-data").unwrap().read_to_string(&mut text).unwrap();
+        assert_eq!(text, render(&spec())[1].1);
+        assert!(volume.root_dir().open_file("network-config").is_ok());
+        assert!(volume.root_dir().open_file("meta-data").is_ok());
+        assert_eq!(host_key_private_openssh(&path).unwrap(), spec().host_key_private_openssh);
+    }
+
+    #[test]
+    fn the_callers_data_gets_its_modules_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let parts = vec!["#cloud-config\nntp: {enabled: true}\nchpasswd: {}\n".to_owned()];
+        let added = UserData { parts, timezone: Some("UTC".into()), ..UserData::default() };
+        let modules = |is_restored| {
+            let path = dir.path().join("seed.img");
+            write(&path, &SeedSpec { user_data: added.clone(), is_restored, ..spec() }).unwrap();
+            read_user_data(&path).unwrap()["cloud_config_modules"].clone()
+        };
+        assert_eq!(
+            modules(false),
+            json!(["apt_configure", "set_passwords", "ntp", "timezone", "runcmd"])
+        );
+        assert_eq!(modules(true), json!(["apt_configure"]));
+    }
+
+    #[test]
+    fn the_same_guest_gets_the_same_bytes() {
+        assert_eq!(volume(&render(&spec())).unwrap(), volume(&render(&spec())).unwrap());
+    }
+}

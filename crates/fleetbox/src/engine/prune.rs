@@ -1,0 +1,100 @@
+//! Owns removing leftovers of killed processes from the state root. It must not touch anything that a living
+//! process works on.
+
+use std::path::PathBuf;
+
+use crate::base::error::{Error, Result};
+use crate::base::timeouts;
+use crate::engine::{images, snapshot};
+use crate::holder::cleanup;
+use crate::store::paths::{ClusterPaths, Paths};
+use crate::store::{memory, optional, record};
+
+/// Removes leftovers of killed processes from the state root: sockets without a listener, half-made or half-removed
+/// VMs, ephemeral VMs whose holder is gone, members of clusters whose start was given up, clusters without members,
+/// memory reserved for machines that are gone, half-made images, [unusable](crate::unusable) golden machines
+/// that nothing has used for a week. Returns the paths it removed.
+///
+/// Usually there is nothing to remove: the kernel kills a dead holder's machines and removes its interfaces, the
+/// holder cleans up when it ends, its warden does if the holder was killed, and the command `fleetbox` does before it
+/// looks at machines. Leftovers remain only if holder and warden were killed. Files that a living process works on, and
+/// VMs that are merely stopped, stay.
+///
+/// # Errors
+/// If the state root cannot be read, or something in it cannot be removed.
+///
+/// ```no_run
+/// # async fn example() -> fleetbox::Result<()> {
+/// for path in fleetbox::prune().await? {
+///     println!("removed {}", path.display());
+/// }
+/// # Ok(())
+/// # }
+/// ```
+pub async fn prune() -> Result<Vec<PathBuf>> {
+    let paths = Paths::from_env()?;
+    let swept = tokio::task::spawn_blocking(move || sweep_all(&paths)).await;
+    swept.map_err(|e| {
+        Error::new(crate::ErrorKind::Internal, "the task that sweeps the state root died").source(e)
+    })?
+}
+
+fn sweep_all(paths: &Paths) -> Result<Vec<PathBuf>> {
+    let mut removed = memory::sweep(paths)?;
+    removed.extend(cleanup::remove_half_made(&paths.clusters())?);
+    for cluster in record::clusters(paths)? {
+        removed.extend(cleanup::sweep_if_free(&paths.cluster(&cluster))?);
+    }
+    for dir in [paths.snapshots(), paths.goldens()] {
+        removed.extend(snapshot::remove_half_made(&dir)?);
+    }
+    removed.extend(snapshot::remove_unusable_goldens(paths)?);
+    removed.extend(snapshot::given_up::remove_old(&paths.goldens())?);
+    for entry in optional::entries(paths.root())? {
+        let is_probe = entry.file_name().to_string_lossy().starts_with(".probe-");
+        if is_probe && optional::is_older(&entry.path(), timeouts::PROBE_LEFT) {
+            removed.extend(cleanup::sweep_if_free(&ClusterPaths::at(entry.path()))?);
+        }
+    }
+    removed.extend(images::remove_half_made(paths)?);
+    Ok(removed)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::SystemTime;
+
+    use super::*;
+    use crate::store::lock;
+
+    #[test]
+    fn leftovers_go_and_what_is_worked_on_stays() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::at(root.path()).unwrap();
+        let make = |path: &str| {
+            let dir = paths.clusters().join(path);
+            std::fs::create_dir_all(&dir).unwrap();
+            dir
+        };
+        let (left, busy) = (make("left/.new-x1"), make("busy/.gone-y"));
+        let kept = make("kept/kept");
+        std::fs::write(kept.join("config.json"), "{").unwrap();
+        std::fs::write(paths.clusters().join("kept/holder.sock"), "").unwrap();
+        let holder = ClusterPaths::at(paths.clusters().join("busy")).holder_lock();
+        let golden = paths.goldens().join("key");
+        std::fs::create_dir_all(&golden).unwrap();
+        std::fs::write(golden.join("snapshot.json"), "{}").unwrap();
+        let fresh = paths.goldens().join("fresh");
+        std::fs::create_dir_all(&fresh).unwrap();
+        std::fs::copy(golden.join("snapshot.json"), fresh.join("snapshot.json")).unwrap();
+        let used = std::fs::File::create(golden.join("used")).unwrap();
+        used.set_modified(SystemTime::now() - timeouts::FOREIGN_GOLDEN_LEFT * 2).unwrap();
+        let _held = lock::try_lock(&holder).unwrap().unwrap();
+        let removed = sweep_all(&paths).unwrap();
+        assert!(removed.contains(&left) && removed.contains(&golden), "{removed:?}");
+        assert!(!paths.clusters().join("left").exists());
+        assert!(busy.exists() && kept.exists() && fresh.exists(), "{removed:?}");
+        assert!(!paths.clusters().join("kept/holder.sock").exists());
+        assert_eq!(sweep_all(&paths).unwrap(), Vec::<PathBuf>::new(), "the second time");
+    }
+}

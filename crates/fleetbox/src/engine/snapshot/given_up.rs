@@ -1,0 +1,50 @@
+//! Owns the memory that a golden machine could not be saved or restored, so that later starts do not boot twice. It
+//! must not decide which failures count.
+
+use std::path::{Path, PathBuf};
+
+use crate::base::error::{Error, Result};
+use crate::base::timeouts;
+use crate::base::untrusted::console;
+use crate::store::paths::SnapshotPaths;
+use crate::store::whole::write_atomic;
+use crate::store::{logs, optional};
+
+/// The file is beside the golden machine's directory, under the same key, and has the error's text.
+const EXTENSION: &str = "given-up";
+const TEXT_BYTES_MAX: u64 = 16 << 10;
+
+fn file(golden: &SnapshotPaths) -> PathBuf {
+    golden.dir().with_extension(EXTENSION)
+}
+
+pub(crate) fn remember(golden: &SnapshotPaths, error: &Error) {
+    let text = format!("{}\n{}", error.line(), error.detail_text().unwrap_or_default());
+    // The disk may be full. The start goes on all the same.
+    if let Err(e) = write_atomic(&file(golden), text.trim_end().as_bytes()) {
+        log::warn!("the next start tries the golden machine again: {}", e.report());
+    }
+}
+
+/// The note for a start that boots cold, if this golden machine was given up a short while ago.
+pub(crate) fn why(golden: &SnapshotPaths) -> Option<String> {
+    let file = file(golden);
+    if !file.exists() || optional::is_older(&file, timeouts::GOLDEN_GIVEN_UP) {
+        return None;
+    }
+    let text = console::harmless(&logs::end(&file, TEXT_BYTES_MAX).ok()?);
+    Some(format!(
+        "a cold boot, as an earlier warm start failed: {text}\nhint: it is tried again after a day, or once {} is removed",
+        file.display()
+    ))
+}
+
+/// Removes the files in the directory of golden machines whose time is over. Returns them.
+pub(crate) fn remove_old(dir: &Path) -> Result<Vec<PathBuf>> {
+    let files = optional::entries(dir)?.into_iter().map(|entry| entry.path());
+    let is_old = |file: &PathBuf| {
+        file.extension().is_some_and(|it| it == EXTENSION)
+            && optional::is_older(file, timeouts::GOLDEN_GIVEN_UP)
+    };
+    files.filter(is_old).map(|file| optional::remove_file(&file).map(|()| file)).collect()
+}

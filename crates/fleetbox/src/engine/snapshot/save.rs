@@ -1,0 +1,233 @@
+//! Owns saving running machines as a snapshot: preparing the guests, asking the holder to save, and writing the record.
+//! A snapshot appears as a whole or not at all. This file must not restore a machine.
+
+use std::path::Path;
+use std::time::SystemTime;
+
+use rustix::fs::OFlags;
+use tokio::task::JoinSet;
+
+use super::{maker, waiter};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::work;
+use crate::control::client::Client;
+use crate::disk::kernel::given;
+use crate::engine::prepare::{disk, further_disk, layers};
+use crate::model::saved::{SPARE_VARIABLES, SavePlan};
+use crate::model::spec::Name;
+use crate::ssh::Session;
+use crate::store::optional;
+use crate::store::paths::{ClusterPaths, MemberPaths, SavedPaths, SnapshotPaths};
+use crate::store::record::{ImageStamp, VmRecord};
+use crate::store::snapshot::{FORMAT, SavedMember, SnapshotRecord, digest};
+use crate::store::whole::{HalfMade, half_made_dir, make_private_dir};
+use crate::sys::nofollow;
+
+/// One running machine that is to be saved.
+pub(crate) struct SaveSource {
+    pub record: VmRecord,
+    pub session: Session,
+}
+
+/// Saves the machines, which all belong to one cluster, as they are at one instant. They keep running. `whole` is the
+/// cluster if these are all its members. `alone` means that only the caller has connections to the guests, which are
+/// closed then.
+pub(crate) async fn save(
+    cluster: &ClusterPaths,
+    sources: Vec<SaveSource>,
+    whole: Option<Name>,
+    alone: bool,
+    target: &SnapshotPaths,
+) -> Result<SnapshotRecord> {
+    if target.record().exists() {
+        return Err(exists(target));
+    }
+    let parent = target.dir().parent().unwrap_or(target.dir());
+    make_private_dir(parent)?;
+    let half_made = half_made_dir(parent)?;
+    let paths = SnapshotPaths::at(half_made.path().to_owned());
+    let mut prepared = Vec::new();
+    for source in &sources {
+        prepared.push(prepare(cluster, &source.record, &paths)?);
+    }
+    let tokens = wait_all(&sources).await?;
+    if alone {
+        // A restored guest must not have one end of a connection whose other end is gone.
+        for source in &sources {
+            source.session.close();
+        }
+    }
+    let plans = sources.iter().zip(&prepared).zip(&tokens);
+    let plans = plans.map(|((source, layers), token)| {
+        save_plan(&source.record, &paths.member(&source.record.name), layers, token)
+    });
+    let running = Client::new(cluster.socket()).save(plans.collect()).await?;
+    let mut members = Vec::new();
+    for (((source, layers), token), plan) in
+        sources.into_iter().zip(prepared).zip(tokens).zip(running)
+    {
+        let saved = paths.member(&source.record.name);
+        tidy(&source.record, &saved)?;
+        sync_fixtures(&source.record, &saved).await?;
+        let layers = layers::shorten(&plan.state_root, &plan.image, saved.dir(), layers).await?;
+        members.push(SavedMember {
+            layers,
+            token,
+            maker: maker::of(&plan)?,
+            memory: ImageStamp::of(&saved.memory())?,
+            device_digest: digest(&saved.device())
+                .map_err(|e| Error::io("read", &saved.device(), e))?,
+            record: source.record,
+        });
+    }
+    members.sort_by_key(|member| member.record.index);
+    let record = SnapshotRecord {
+        format: FORMAT.newest,
+        cluster: whole,
+        created_at: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
+        members,
+    };
+    super::touch(&paths)?;
+    record.write(&paths)?;
+    appear(half_made, target)?;
+    Ok(record)
+}
+
+/// Gives the snapshot its final name, unless that name is taken.
+fn appear(half_made: HalfMade, target: &SnapshotPaths) -> Result<()> {
+    match nofollow::rename(half_made.path(), target.dir()) {
+        Ok(()) => {
+            half_made.keep();
+            Ok(())
+        }
+        Err(_) if target.dir().exists() => Err(exists(target)),
+        Err(e) => Err(Error::io("make", target.dir(), e)),
+    }
+}
+
+fn exists(target: &SnapshotPaths) -> Error {
+    let name = target.dir().file_name().unwrap_or_default().to_string_lossy();
+    Error::new(ErrorKind::Conflict, format!("there is already a snapshot named \"{name}\""))
+        .hint(format!("choose another name, or `fleetbox snapshot rm {name}` first"))
+}
+
+/// Makes the directory of one machine, with the empty disks that are filled while it is saved, and with the layers
+/// below them. Returns the names of the machine's layers; the first one is still to be filled.
+fn prepare(
+    cluster: &ClusterPaths,
+    record: &VmRecord,
+    paths: &SnapshotPaths,
+) -> Result<Vec<String>> {
+    // A shared disk is the cluster's, whether it is attached or not.
+    let disks =
+        record.placed_disks.iter().filter(|placed| placed.is_attached() || placed.disk.shared);
+    if let Some(what) = record.spec.unsavable(disks.map(|placed| &placed.disk)) {
+        return Err(Error::new(
+            ErrorKind::Unsupported,
+            format!("a machine with {what} cannot be saved"),
+        )
+        .vm(record.name.as_str())
+        .hint("create the machine without that"));
+    }
+    let saved = paths.member(&record.name);
+    make_private_dir(saved.dir())?;
+    let member = cluster.member(&record.name);
+    for place in record.spec.mounted_fixtures() {
+        // The drive never changes, because the next boot gets a new one.
+        link(&member.fixture(place), &saved.fixture(place))?;
+    }
+    given::link(&record.spec.kernel, &member.added(), &saved.added())?;
+    for placed in &record.placed_disks {
+        further_disk::prepare_save(placed, &member.added(), &saved.added())?;
+    }
+    let top = layers::new_name()?;
+    disk::create_for(record, &saved.layer(&top))?;
+    disk::create_for(record, &saved.spare())?;
+    record.layers.iter().try_for_each(|layer| link(&member.layer(layer), &saved.layer(layer)))?;
+    let below = record.layers.iter().cloned();
+    Ok([top].into_iter().chain(below).collect())
+}
+
+/// Links the drives of a saved machine into the directory of a machine that is made from it.
+pub(crate) fn link_fixtures(
+    saved_member: &SavedMember,
+    saved: &SavedPaths,
+    member: &MemberPaths,
+) -> Result<()> {
+    let mut places = saved_member.record.spec.mounted_fixtures();
+    places.try_for_each(|place| link(&saved.fixture(place), &member.fixture(place)))
+}
+
+/// Syncs the drives of the fixtures. A boot does not need that, as it packs them again.
+async fn sync_fixtures(record: &VmRecord, saved: &SavedPaths) -> Result<()> {
+    let drives: Vec<_> = record.spec.mounted_fixtures().map(|place| saved.fixture(place)).collect();
+    work::run("write fixtures to the disk", move |_| {
+        drives.iter().try_for_each(|drive| {
+            let synced =
+                nofollow::open_file(drive, OFlags::RDONLY).and_then(|file| file.sync_all());
+            synced.map_err(|e| Error::io("write", drive, e))
+        })
+    })
+    .await
+}
+
+/// Links the layers of a saved machine into the directory of a machine that is made from it. A layer is one file with a
+/// name in each directory that needs it.
+pub(crate) fn link_into_member(
+    layers: &[String],
+    saved: &SavedPaths,
+    member: &MemberPaths,
+) -> Result<()> {
+    layers.iter().try_for_each(|layer| link(&saved.layer(layer), &member.layer(layer)))
+}
+
+fn link(from: &Path, to: &Path) -> Result<()> {
+    nofollow::hard_link(from, to).map_err(|e| Error::io("link", from, e))
+}
+
+/// Starts the helper in all guests, and returns the token that each helper waits for.
+async fn wait_all(sources: &[SaveSource]) -> Result<Vec<String>> {
+    let mut waits = JoinSet::new();
+    for (place, source) in sources.iter().enumerate() {
+        let (session, mac) = (source.session.clone(), source.record.mac.clone());
+        let (name, backend) = (source.record.name.clone(), source.record.backend);
+        waits.spawn(async move {
+            let token = waiter::start(&session, &mac, backend).await;
+            Ok((place, token.map_err(|e| e.vm(name.as_str()))?))
+        });
+    }
+    let mut tokens = vec![String::new(); sources.len()];
+    while let Some(joined) = waits.join_next().await {
+        let waited: Result<(usize, String)> = joined.map_err(|e| {
+            Error::new(ErrorKind::Internal, "a task that waits for a guest died").source(e)
+        })?;
+        let (place, token) = waited?;
+        tokens[place] = token;
+    }
+    Ok(tokens)
+}
+
+fn save_plan(record: &VmRecord, saved: &SavedPaths, layers: &[String], token: &str) -> SavePlan {
+    SavePlan {
+        vm: record.name.clone(),
+        memory: saved.memory(),
+        device: saved.device(),
+        disk: saved.layer(&layers[0]),
+        spare: saved.spare(),
+        vmm_log: saved.vmm_log(),
+        token: token.to_owned(),
+        disks: record
+            .attached_disks()
+            .map(|placed| further_disk::save_plan(placed, &saved.added()))
+            .collect(),
+        spare_tpm: record.spec.hardware.tpm.then(|| saved.spare_tpm()),
+    }
+}
+
+fn tidy(record: &VmRecord, saved: &SavedPaths) -> Result<()> {
+    let spares = record.attached_disks().map(|placed| saved.added().spare(&placed.name));
+    spares
+        .chain([saved.spare(), saved.spare().with_extension(SPARE_VARIABLES), saved.vmm_log()])
+        .try_for_each(|path| optional::remove_file(&path))?;
+    optional::remove_dir(&saved.spare_tpm())
+}

@@ -1,0 +1,127 @@
+//! Owns starting the helper: a program that waits in a guest while the guest is saved, until the holder tells it the
+//! guest's identity. The helper must not run any longer than that.
+
+use std::time::Duration;
+
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::timeouts;
+use crate::model::machine::{Backend, Capabilities};
+use crate::model::upkeep;
+use crate::ssh::{Command, Session};
+use crate::sys::random;
+
+/// The helper. It runs in the Python that cloud-init needs in every guest, and mounts fixtures as a boot does.
+pub(super) const PROGRAM: &str =
+    concat!(include_str!("../prepare/mount.py"), "\n\n", include_str!("waiter.py"));
+/// Enterprise Linux 8 has its Python outside of PATH.
+const START: &str =
+    "exec \"$(command -v python3 || echo /usr/libexec/platform-python)\" -I -S - 2>&1";
+/// The limits that the helper keeps, by their names in its text.
+const LIMITS: [(&str, Duration); 6] = [
+    ("PATIENCE_S", timeouts::HELPER_PATIENCE),
+    ("SSHD_S", timeouts::HELPER_SSHD),
+    ("TIDY_S", timeouts::HELPER_TIDY),
+    ("JOURNAL_ANSWER_S", timeouts::HELPER_JOURNAL_ANSWER),
+    ("JOURNAL_S", timeouts::HELPER_JOURNAL),
+    ("REPORT_S", timeouts::HELPER_REPORT),
+];
+/// The line that the helper prints when it waits.
+const WAITS: &str = "waits";
+
+/// Starts the helper in the guest with that MAC address, and returns the token of the messages that the helper accepts.
+/// If the backend holds back writes, the guest flushes each write while the helper waits. A backend without guests has
+/// no helper, and the token is empty.
+pub(super) async fn start(session: &Session, mac: &str, backend: Backend) -> Result<String> {
+    let Capabilities { guest: true, holds_back_writes, .. } = backend.capabilities() else {
+        return Ok(String::new());
+    };
+    let token = random::hex::<16>()?;
+    let mac = mac.to_ascii_lowercase();
+    let write_through = if holds_back_writes { "True" } else { "False" };
+    let limits = LIMITS.map(|(name, limit)| format!("{name} = {}\n", limit.as_secs())).concat();
+    let program = format!(
+        "TOKEN = '{token}'\nMAC = '{mac}'\nWRITE_THROUGH = {write_through}\n{}{limits}{PROGRAM}",
+        upkeep_setting()
+    );
+    let output = Command::shell(session.clone(), START)
+        .sudo()
+        .stdin_bytes(program.into_bytes())
+        .output()
+        .await?;
+    if output.stdout.trim_ascii() == WAITS.as_bytes() {
+        return Ok(token);
+    }
+    Err(Error::new(ErrorKind::Unsupported, "the guest cannot be prepared for a snapshot")
+        .hint("the guest needs Python 3 and sudo, as cloud images have them")
+        .detail(crate::base::untrusted::console::harmless(&output.stdout)))
+}
+
+fn upkeep_setting() -> String {
+    format!("UPKEEP = '{}[.]timer$'\n", upkeep::UNITS)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    fn the_helper_gets_each_limit_that_it_uses() {
+        let words = PROGRAM.split(|c: char| !c.is_ascii_uppercase() && c != '_');
+        let mut used: Vec<&str> = words.filter(|word| word.ends_with("_S")).collect();
+        used.sort_unstable();
+        used.dedup();
+        let mut set = LIMITS.map(|(name, _)| name);
+        set.sort_unstable();
+        assert_eq!(used, set);
+    }
+
+    /// The beginning of the part that needs a guest.
+    const RUNS: &str = "# From here on the program runs.";
+
+    /// Runs the helper on files of its own in place of a guest's, and kills its working process in a step. Returns what
+    /// the helper reports.
+    fn killed_in(step: &str, place: &std::path::Path) -> Option<String> {
+        let (definitions, _) = PROGRAM.split_once(RUNS).unwrap();
+        let setting =
+            format!("PLACE, STEP = {:?}, {step:?}\n{}", place.to_str().unwrap(), upkeep_setting());
+        let script = [definitions, &setting, include_str!("waiter_test.py")].concat();
+        let file = place.join("helper.py");
+        std::fs::write(&file, script).unwrap();
+        let Ok(said) = Command::new("python3").args(["-I", "-S"]).arg(&file).output() else {
+            crate::base::skip::missing("python3");
+            return None;
+        };
+        assert!(said.status.success(), "{step}: {said:?}");
+        Some(String::from_utf8(said.stdout).unwrap())
+    }
+
+    #[test]
+    fn wherever_the_helper_is_killed_the_guest_is_whole_and_the_holder_hears_of_it() {
+        for (step, cause) in [
+            ("nowhere", ""),
+            ("do", "signal 9"),
+            ("rest", "signal 9"),
+            // The users are frozen during this step.
+            ("settle", "signal 9"),
+            ("random_seed", "signal 9"),
+            ("reload_network", "signal 9"),
+            ("start_timers", "signal 9"),
+            ("both", "no report"),
+            ("failing process", "journal"),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let Some(report) = killed_in(step, dir.path()) else { return };
+            assert!(report.contains(cause), "{step}: {report}");
+            assert_eq!(report.trim() == "{}", cause.is_empty(), "{step}: {report}");
+            let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap();
+            assert_eq!(read("freezer"), "0", "{step}");
+            assert_eq!(read("cache_type"), "write back", "{step}");
+            let started = read("commands");
+            for timer in ["backup.timer", "fstrim.timer"] {
+                assert!(started.contains(timer), "{step}: {started}");
+            }
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! Owns the cloud-hypervisor backend: its command line, its REST interface and its events. It is made for version 53,
+//! and must not turn off that version's seccomp filter, nor its landlock if the kernel has it.
+
+mod api;
+mod args;
+mod save;
+mod saved;
+mod sparse;
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+use serde::Deserialize;
+use serde_json::json;
+use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::net::unix::pipe;
+use tokio::sync::watch;
+
+use self::api::Api;
+use super::monitor::{self, MachineEvent, MachineEvents, Monitor};
+use super::{BootPlan, Machine};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::timeouts;
+use crate::holder::backend::contract::{EndWatch, MachineFuture, SaveBarrier, SaveOutcome};
+use crate::holder::net::Network;
+use crate::model::impairment::DiskImpairment;
+use crate::model::saved::SavePlan;
+
+#[cfg(feature = "unstable-fuzz")]
+pub(crate) use self::saved::fuzz;
+
+/// The version of landlock that cloud-hypervisor needs to confine itself to files (its `landlock.rs`).
+const LANDLOCK_VERSION: u32 = 3;
+/// Longer than any event: more unread bytes than this are not an event.
+const EVENT_BYTES_MAX: usize = 64 << 10;
+
+pub(crate) struct CloudHypervisor {
+    api: Api,
+    monitor: Monitor,
+    plan: BootPlan,
+}
+
+/// The arguments that describe the machine.
+pub(crate) fn command_line(plan: &BootPlan) -> Vec<String> {
+    args::description(plan)
+}
+
+/// Starts cloud-hypervisor and waits until its guest runs.
+pub(crate) async fn boot(
+    plan: &BootPlan,
+    network: &Network,
+    number: u32,
+    ports: Vec<OwnedFd>,
+) -> Result<CloudHypervisor> {
+    let failed = |what| move |e: io::Error| monitor::failed(plan, what, e);
+    monitor::await_disk(&plan.disk).await.map_err(failed("prepare the disk of"))?;
+    let name = format!("vmm-{number}");
+    let listener = network.listen_local(&name).await.map_err(failed("prepare"))?;
+    let (event_sender, events) = pipe::pipe().map_err(failed("prepare"))?;
+    let event_sender = event_sender.into_blocking_fd().map_err(failed("prepare"))?;
+    let console = monitor::console(plan).map_err(failed("prepare"))?;
+    let mut fds = vec![(listener, args::API_FD), (event_sender, args::EVENTS_FD), console];
+    fds.extend(ports.into_iter().zip(args::nic_fds()));
+    let arguments = arguments(plan).map_err(failed("prepare"))?;
+    let memory = plan.restore.as_deref().map(|restore| restore.memory.as_path());
+    let (monitor, told) =
+        Monitor::spawn(plan, &arguments, memory, fds).map_err(|e| monitor::not_run(plan, e))?;
+    let (runs_sender, mut runs) = watch::channel(false);
+    tokio::spawn(read_events(events, runs_sender, told));
+    // The events end when the monitor exits.
+    let said = async { runs.wait_for(|it| *it).await.map(|_| ()) };
+    let outcome = match tokio::time::timeout(timeouts::CLOUD_HYPERVISOR_BOOTED, said).await {
+        Ok(Ok(())) => Ok(()),
+        Ok(Err(_)) => {
+            monitor.wait().await;
+            Err(io::Error::other("cloud-hypervisor exited at once"))
+        }
+        Err(_) => Err(io::ErrorKind::TimedOut.into()),
+    };
+    if let Err(e) = outcome {
+        let what = if plan.restore.is_some() { "restore a machine with" } else { "start" };
+        return Err(monitor.give_up(plan, what, e).await);
+    }
+    save::clear(&plan.scratch).map_err(failed("clean up after"))?;
+    let api = Api::new(network.clone(), name, timeouts::CLOUD_HYPERVISOR_ANSWER);
+    Ok(CloudHypervisor { api, monitor, plan: plan.clone() })
+}
+
+fn arguments(plan: &BootPlan) -> io::Result<Vec<String>> {
+    let landlock = crate::sys::linux::landlock::version() >= LANDLOCK_VERSION;
+    if let Some(restore) = &plan.restore {
+        return Ok(args::restored(&save::lay_out(plan, restore, landlock)?, 1 + plan.nics.len()));
+    }
+    save::clear(&plan.scratch)?;
+    Ok(args::arguments(plan, landlock))
+}
+
+/// An event of the monitor (`event_monitor` in its source): JSON values one after another.
+#[derive(Debug, Deserialize)]
+struct MonitorEvent {
+    source: String,
+    event: String,
+}
+
+async fn read_events(
+    mut events: impl AsyncRead + Unpin,
+    runs: watch::Sender<bool>,
+    told: MachineEvents,
+) {
+    let mut unread = Vec::new();
+    loop {
+        match events.read_buf(&mut unread).await {
+            Ok(0) | Err(_) => return,
+            Ok(_) => {}
+        }
+        let mut values = serde_json::Deserializer::from_slice(&unread).into_iter::<MonitorEvent>();
+        let mut read_to = 0;
+        while let Some(Ok(MonitorEvent { source, event })) = values.next() {
+            read_to = values.byte_offset();
+            log::debug!("cloud-hypervisor's event {source} {event}");
+            match (source.as_str(), event.as_str()) {
+                ("vm", "booted" | "resumed") => drop(runs.send_replace(true)),
+                // There is no receiver any more once the machine is gone.
+                ("vm", "shutdown") => drop(told.send(MachineEvent::GuestShutdown)),
+                ("vm", "rebooted") => drop(told.send(MachineEvent::Reset)),
+                _ => {}
+            }
+        }
+        unread.drain(..read_to);
+        if unread.len() > EVENT_BYTES_MAX {
+            log::warn!("cloud-hypervisor's events cannot be read");
+            return;
+        }
+    }
+}
+
+impl Machine for CloudHypervisor {
+    fn power_button(&self) -> MachineFuture<'_, ()> {
+        Box::pin(self.ask("vm.power-button", None))
+    }
+
+    fn reset(&self) -> MachineFuture<'_, ()> {
+        Box::pin(self.ask("vm.reboot", None))
+    }
+
+    fn pause(&self) -> MachineFuture<'_, ()> {
+        Box::pin(self.ask("vm.pause", None))
+    }
+
+    fn resume(&self) -> MachineFuture<'_, ()> {
+        Box::pin(self.ask("vm.resume", None))
+    }
+
+    fn set_balloon(&self, mib: u32) -> MachineFuture<'_, ()> {
+        let balloon_bytes = u64::from(mib) << 20;
+        Box::pin(self.ask("vm.resize", Some(json!({ "desired_balloon": balloon_bytes }))))
+    }
+
+    fn set_disk(&self, disk: DiskImpairment) -> MachineFuture<'_, ()> {
+        Box::pin(async move {
+            if disk == DiskImpairment::default() {
+                return Ok(());
+            }
+            Err(Error::new(ErrorKind::Unsupported, "cloud-hypervisor cannot impair a disk"))
+        })
+    }
+
+    fn save<'a>(
+        &'a self,
+        plan: &'a SavePlan,
+        paused: bool,
+        _ports: Vec<OwnedFd>,
+        together: &'a SaveBarrier,
+    ) -> MachineFuture<'a, SaveOutcome> {
+        Box::pin(save::save(self, plan, paused, together))
+    }
+
+    fn copy_disk<'a>(&'a self, _target: &'a Path) -> MachineFuture<'a, ()> {
+        Box::pin(async {
+            let what = "the disk of a running machine cannot be copied: cloud-hypervisor holds back writes";
+            Err(Error::new(ErrorKind::Unsupported, what))
+        })
+    }
+
+    fn kill(&self) -> MachineFuture<'_, ()> {
+        self.monitor.cut_off()
+    }
+
+    fn ended(&self) -> EndWatch {
+        self.monitor.ended()
+    }
+
+    fn resets(&self) -> watch::Receiver<u32> {
+        self.monitor.resets()
+    }
+}
+
+impl CloudHypervisor {
+    async fn ask(&self, action: &str, body: Option<serde_json::Value>) -> Result<()> {
+        let asked = self.api.put(action, body).await;
+        self.monitor.outcome("cloud-hypervisor", action, asked)
+    }
+}
+
+#[cfg(test)]
+mod tests;

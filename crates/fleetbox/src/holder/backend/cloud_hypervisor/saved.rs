@@ -1,0 +1,390 @@
+//! Owns the configuration and the state that cloud-hypervisor writes for a saved machine, both JSON: they are kept in
+//! one file, and adapted to the machine that is restored from it. It must not do any I/O.
+//!
+//! The memory of the restored machine is the saved machine's file, mapped privately: pages are read when they are
+//! needed and shared with all other machines, and pages that the machine writes are its own. Version 53 offers this for
+//! memory with a file; the saved state must then have no memory left to load.
+
+use std::io;
+
+use serde_json::{Map, Value, json};
+
+use super::args::{self, DISK_ID, SEED_ID};
+use crate::holder::backend::contract::RESTORED_FROM;
+use crate::model::machine::{Boot, BootPlan};
+
+/// The monitor's name for memory that has no other, and for the part of its state that describes memory
+/// (`DEFAULT_MEMORY_ZONE` and `MEMORY_MANAGER_SNAPSHOT_ID` in its source).
+const MEMORY_ZONE: &str = "mem0";
+const MEMORY_STATE: &str = "memory-manager";
+
+/// The files that cloud-hypervisor writes and reads.
+pub(super) const CONFIG: &str = RESTORED_FROM[0];
+pub(super) const STATE: &str = RESTORED_FROM[1];
+pub(super) const MEMORY: &str = "memory-ranges";
+
+/// Makes one file of both, ready to be restored. Refuses a state that is not like that of version 53.
+pub(super) fn keep(config: &[u8], state: &[u8]) -> io::Result<Vec<u8>> {
+    let config: Value = serde_json::from_slice(config)?;
+    let mut state: Value = serde_json::from_slice(state)?;
+    memory_from_file(&mut state).ok_or_else(|| odd("its state of memory"))?;
+    Ok(json!({ "config": config, "state": state }).to_string().into_bytes())
+}
+
+/// Changes the state so that all memory is mapped from the file, and none is loaded. The file has all memory without
+/// the gaps in the guest's addresses.
+fn memory_from_file(state: &mut Value) -> Option<()> {
+    let text = state.pointer_mut(&format!("/snapshots/{MEMORY_STATE}/snapshot_data/state"))?;
+    let mut memory: Value = serde_json::from_str(text.as_str()?).ok()?;
+    let ranges = memory.pointer("/memory_ranges/data")?.as_array()?.clone();
+    let mut mapped = Vec::new();
+    let mut file_offset: u64 = 0;
+    for range in &ranges {
+        let (gpa, length) = (range["gpa"].as_u64()?, range["length"].as_u64()?);
+        mapped.push((gpa, length, file_offset));
+        file_offset = file_offset.checked_add(length)?;
+    }
+    let mappings = memory["guest_ram_mappings"].as_array_mut()?;
+    if mappings.len() != mapped.len() || mappings.is_empty() {
+        return None;
+    }
+    for mapping in mappings {
+        let (gpa, size) = (mapping["gpa"].as_u64()?, mapping["size"].as_u64()?);
+        let (.., offset) = mapped.iter().find(|(at, length, _)| (*at, *length) == (gpa, size))?;
+        if mapping["zone_id"] != MEMORY_ZONE || mapping["virtio_mem"] != false {
+            return None;
+        }
+        mapping["file_offset"] = json!(offset);
+    }
+    memory["memory_ranges"]["data"] = json!([]);
+    *text = Value::String(memory.to_string());
+    Some(())
+}
+
+/// The configuration and the state from which the plan's machine is restored.
+pub(super) fn come_back(kept: &[u8], plan: &BootPlan, landlock: bool) -> io::Result<[Vec<u8>; 2]> {
+    let mut kept: Value = serde_json::from_slice(kept)?;
+    let config = kept.get_mut("config").and_then(Value::as_object_mut);
+    let config = config.ok_or_else(|| odd("its configuration"))?;
+    configure(config, plan).ok_or_else(|| odd("its configuration"))?;
+    confine(config, plan, landlock);
+    // A monitor that has saved no clock sets none.
+    let _ = stop_clock(&mut kept["state"]);
+    Ok(["config", "state"].map(|part| kept[part].to_string().into_bytes()))
+}
+
+/// Lets the guest's monotonic clock go on from where it stood, as on other monitors. cloud-hypervisor would advance it by
+/// the snapshot's age (its `restore_clock`), which ends every timeout in the guest at once, also that of the helper.
+fn stop_clock(state: &mut Value) -> Option<()> {
+    /// The place of the flags among the bytes of `struct kvm_clock_data`, and the flag `KVM_CLOCK_REALTIME`.
+    const FLAGS: &str = "/Kvm/8";
+    const REALTIME: u64 = 1 << 2;
+    let text = state.pointer_mut("/snapshot_data/state")?;
+    let mut machine: Value = serde_json::from_str(text.as_str()?).ok()?;
+    let clock = machine.get_mut("clock")?;
+    if let Some(flags) = clock.pointer_mut(FLAGS) {
+        *flags = json!(flags.as_u64()? & !REALTIME);
+    } else {
+        // On aarch64 the monitor computes the age itself. That of a snapshot from the future is zero.
+        *clock.get_mut("host_realtime_ns")? = json!(u64::MAX);
+    }
+    *text = Value::String(machine.to_string());
+    Some(())
+}
+
+fn configure(config: &mut Map<String, Value>, plan: &BootPlan) -> Option<()> {
+    config.insert("payload".to_owned(), payload(&plan.boot));
+    named(config, "disks", DISK_ID)?.insert("path".to_owned(), json!(plan.disk));
+    named(config, "disks", SEED_ID)?.insert("path".to_owned(), json!(plan.seed));
+    for (number, drive) in plan.fixtures.iter().enumerate() {
+        let disk = named(config, "disks", &args::fixture_id(number))?;
+        disk.insert("path".to_owned(), json!(drive.image));
+    }
+    // Until the machine boots again, the MAC in its state counts.
+    let macs = std::iter::once(&plan.mac).chain(plan.nics.iter().map(|nic| &nic.mac));
+    for (number, mac) in macs.enumerate() {
+        named(config, "net", &args::nic_id(number))?.insert("mac".to_owned(), json!(mac));
+    }
+    // The console is the monitor's standard output, also if the saved machine had a file.
+    *config.get_mut("serial")? = json!({ "mode": "Tty" });
+    let memory = config.get_mut("memory")?.as_object_mut()?;
+    let file = &plan.restore.as_ref()?.memory;
+    let size_bytes = u64::from(plan.memory_mib) << 20;
+    memory.insert("size".to_owned(), json!(0));
+    memory.insert("shared".to_owned(), json!(false));
+    memory.insert(
+        "zones".to_owned(),
+        json!([{ "id": MEMORY_ZONE, "size": size_bytes, "file": file, "shared": false }]),
+    );
+    Some(())
+}
+
+/// Sets the landlock rules: this host may lack what the host of the save had, or the other way round.
+fn confine(config: &mut Map<String, Value>, plan: &BootPlan, landlock: bool) {
+    let rule = |(path, access)| json!({ "path": path, "access": access });
+    let rules: Vec<Value> = args::rules(plan).map(rule).collect();
+    config.insert("landlock_enable".to_owned(), json!(landlock));
+    config.insert("landlock_rules".to_owned(), if landlock { json!(rules) } else { Value::Null });
+}
+
+/// The kernel or firmware that the machine boots when it is reset.
+fn payload(boot: &Boot) -> Value {
+    match boot {
+        Boot::Kernel { kernel, initrd, cmdline } => {
+            json!({ "kernel": kernel, "initramfs": initrd, "cmdline": cmdline })
+        }
+        Boot::Firmware(files) => json!({ "firmware": files.code }),
+        Boot::Bios | Boot::Nothing => Value::Null,
+    }
+}
+
+fn named<'a>(
+    config: &'a mut Map<String, Value>,
+    devices: &str,
+    id: &str,
+) -> Option<&'a mut Map<String, Value>> {
+    let devices = config.get_mut(devices)?.as_array_mut()?;
+    devices.iter_mut().find(|device| device["id"] == id)?.as_object_mut()
+}
+
+/// The error of a monitor that wrote something else than version 53 does.
+pub(super) fn odd(what: &str) -> io::Error {
+    let text = format!("{what} is not like that of cloud-hypervisor 53");
+    io::Error::new(io::ErrorKind::InvalidData, text)
+}
+
+/// The files that a monitor saved of its machine: its configuration, a zero byte, its state; or one file with both.
+#[cfg(feature = "unstable-fuzz")]
+pub(crate) fn fuzz(data: &[u8]) {
+    let plan = BootPlan::fuzzed();
+    let mut all = vec![data.to_vec()];
+    if let Some(middle) = data.iter().position(|byte| *byte == 0)
+        && let Ok(kept) = keep(&data[..middle], &data[middle + 1..])
+    {
+        all.push(kept);
+    }
+    for kept in all {
+        let Ok([config, state]) = come_back(&kept, &plan, true) else { continue };
+        let config: Value = serde_json::from_slice(&config).expect("JSON");
+        serde_json::from_slice::<Value>(&state).expect("JSON");
+        // Whatever the input is, the machine has the plan's files and may open no others.
+        assert_eq!(config["landlock_enable"], true);
+        assert_eq!(
+            config["landlock_rules"].as_array().map(Vec::len),
+            Some(args::rules(&plan).count())
+        );
+        assert_eq!(named_path(&config, DISK_ID), Some(json!(plan.disk)));
+        assert_eq!(config["memory"]["zones"].as_array().map(Vec::len), Some(1));
+    }
+}
+
+/// The file of the first disk with that id, which is the disk that counts.
+#[cfg(feature = "unstable-fuzz")]
+fn named_path(config: &Value, id: &str) -> Option<Value> {
+    let disk = config["disks"].as_array()?.iter().find(|disk| disk["id"] == id)?;
+    Some(disk["path"].clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::machine::{Accel, Backend, FirmwareFiles};
+    use crate::model::saved::{Identity, Restore};
+
+    fn state(ranges: &Value, mappings: &Value) -> Vec<u8> {
+        let memory = json!({
+            "memory_ranges": { "data": ranges },
+            "guest_ram_mappings": mappings,
+            "boot_ram": u64::MAX,
+        });
+        let leaf = |state: Value| json!({ "snapshot_data": { "state": state.to_string() }, "snapshots": {} });
+        let parts = json!({ MEMORY_STATE: leaf(memory), "cpu-manager": leaf(json!({ "tsc": 1 })) });
+        json!({ "snapshot_data": null, "snapshots": parts }).to_string().into_bytes()
+    }
+
+    fn mapping(gpa: u64, size: u64) -> Value {
+        json!({
+            "slot": 0, "gpa": gpa, "size": size, "zone_id": "mem0", "virtio_mem": false,
+            "file_offset": 0,
+        })
+    }
+
+    fn config() -> Vec<u8> {
+        json!({
+            "cpus": { "boot_vcpus": 2 },
+            "memory": { "size": 1 << 30, "shared": true, "thp": true, "zones": null },
+            "payload": { "kernel": "/old-kernel", "cmdline": "old" },
+            "disks": [
+                { "id": "seed0", "path": "/old-seed", "readonly": true },
+                { "id": "disk0", "path": "/old-disk", "backing_files": true },
+            ],
+            "net": [{ "id": "net0", "mac": "52:54:00:00:00:09", "fds": [10] }],
+            "serial": { "mode": "File", "file": "/old-console" },
+            "landlock_enable": true,
+            "landlock_rules": [{ "path": "/old-image", "access": "r" }],
+        })
+        .to_string()
+        .into_bytes()
+    }
+
+    fn plan() -> BootPlan {
+        let identity = Identity::sample();
+        let (memory, device) = ("/m/memory".into(), "/m/device".into());
+        let restore = Restore { memory, device, identity, mounts: Vec::new() };
+        BootPlan {
+            restore: Some(Box::new(restore)),
+            ..BootPlan::sample(Backend::CloudHypervisor, Accel::Kvm)
+        }
+    }
+
+    fn memory_of(state: &[u8]) -> Value {
+        let state: Value = serde_json::from_slice(state).unwrap();
+        let memory = &state["snapshots"][MEMORY_STATE]["snapshot_data"]["state"];
+        serde_json::from_str(memory.as_str().unwrap()).unwrap()
+    }
+
+    #[test]
+    fn memory_lies_in_its_file_without_the_hole_in_the_guests_addresses() {
+        let (low, high) = ((0, 3 << 30), (4_u64 << 30, 1 << 30));
+        let range = |(gpa, length): (u64, u64)| json!({ "gpa": gpa, "length": length });
+        let ranges = json!([range(low), range(high)]);
+        let mappings = json!([mapping(high.0, high.1), mapping(low.0, low.1)]);
+        let kept = keep(&config(), &state(&ranges, &mappings)).unwrap();
+        let [_, state] = come_back(&kept, &plan(), false).unwrap();
+        let memory = memory_of(&state);
+        assert_eq!(memory["guest_ram_mappings"][0]["file_offset"], 3_u64 << 30);
+        assert_eq!(memory["guest_ram_mappings"][1]["file_offset"], 0);
+        assert_eq!(memory["memory_ranges"]["data"], json!([]), "nothing is to be loaded");
+        assert_eq!(memory["boot_ram"], u64::MAX, "the rest stays as it is");
+        let whole: Value = serde_json::from_slice(&state).unwrap();
+        assert_eq!(whole["snapshots"]["cpu-manager"]["snapshot_data"]["state"], r#"{"tsc":1}"#);
+    }
+
+    #[test]
+    fn the_age_of_a_snapshot_does_not_pass_in_its_guest() {
+        let restored = |clock: Value| {
+            let state =
+                json!({ "snapshot_data": { "state": json!({ "clock": clock }).to_string() } });
+            let config: Value = serde_json::from_slice(&config()).unwrap();
+            let kept = json!({ "config": config, "state": state }).to_string();
+            let [_, state] = come_back(kept.as_bytes(), &plan(), false).unwrap();
+            let state: Value = serde_json::from_slice(&state).unwrap();
+            serde_json::from_str::<Value>(state["snapshot_data"]["state"].as_str().unwrap())
+                .unwrap()["clock"]
+                .take()
+        };
+        // The beginning of a clock that version 53 has saved on x86-64.
+        let x86 = |flags| json!({ "Kvm": [174, 123, 179, 142, 93, 1, 0, 0, flags, 0, 0, 0, 0, 0, 0, 0, 150, 239] });
+        assert_eq!(restored(x86(14)), x86(10));
+        let arm = |saved_at: u64| json!({ "cntvct": 7, "host_realtime_ns": saved_at, "cntfrq": 25_000_000 });
+        assert_eq!(restored(arm(1 << 60)), arm(u64::MAX));
+    }
+
+    #[test]
+    fn a_state_of_another_kind_is_refused() {
+        let range = |gpa: u64, length: u64| json!({ "gpa": gpa, "length": length });
+        let ranges = json!([range(0, 4096)]);
+        let zone = |zone: &str, moved: bool| {
+            let mut mapping = mapping(0, 4096);
+            mapping["zone_id"] = json!(zone);
+            mapping["virtio_mem"] = json!(moved);
+            state(&ranges, &json!([mapping]))
+        };
+        for (what, state) in [
+            ("nothing", state(&json!([]), &json!([]))),
+            ("memory that is not saved", state(&json!([]), &json!([mapping(0, 4096)]))),
+            (
+                "more memory than there is",
+                state(&json!([range(0, u64::MAX), range(1, u64::MAX)]), &json!([mapping(0, 4096)])),
+            ),
+            ("another place", state(&ranges, &json!([mapping(4096, 4096)]))),
+            ("another zone", zone("mine", false)),
+            ("memory that comes and goes", zone("mem0", true)),
+            ("no parts", b"{}".to_vec()),
+            (
+                "more memory than there is",
+                state(
+                    &json!([{ "gpa": 0, "length": u64::MAX }, { "gpa": 1, "length": u64::MAX }]),
+                    &json!([mapping(0, 4096)]),
+                ),
+            ),
+        ] {
+            let refused = keep(&config(), &state).unwrap_err();
+            assert_eq!(refused.kind(), io::ErrorKind::InvalidData, "{what}");
+        }
+        assert!(keep(&config(), &zone("mem0", false)).is_ok());
+    }
+
+    #[test]
+    fn a_list_where_a_configuration_was_kept_is_refused() {
+        for kept in ["[]", "7", "null", r#""config""#, r#"{"config": []}"#] {
+            let refused = come_back(kept.as_bytes(), &plan(), true).unwrap_err();
+            assert_eq!(refused.kind(), io::ErrorKind::InvalidData, "{kept}");
+        }
+    }
+
+    #[test]
+    fn it_has_its_own_files_and_the_saved_memory() {
+        let ranges = json!([{ "gpa": 0, "length": 4096 }]);
+        let kept = keep(&config(), &state(&ranges, &json!([mapping(0, 4096)]))).unwrap();
+        let [config, _] = come_back(&kept, &plan(), false).unwrap();
+        assert!(!String::from_utf8_lossy(&config).contains("old"), "something is another's");
+        let config: Value = serde_json::from_slice(&config).unwrap();
+        assert_eq!(config["disks"][0]["path"], "/seed.img");
+        assert_eq!(config["disks"][1]["path"], "/a,b/disk.qcow2");
+        assert_eq!(config["disks"][1]["backing_files"], true);
+        assert_eq!(config["net"][0]["mac"], "52:54:00:00:00:01");
+        assert_eq!(config["serial"], json!({ "mode": "Tty" }));
+        assert_eq!(config["memory"]["size"], 0);
+        assert_eq!(config["memory"]["thp"], true);
+        let zone =
+            json!([{ "id": "mem0", "size": 1_u64 << 30, "file": "/m/memory", "shared": false }]);
+        assert_eq!(config["memory"]["zones"], zone);
+        assert_eq!(config["payload"]["cmdline"], "root=/dev/vda1 console=ttyS0");
+        assert_eq!(config["landlock_enable"], false);
+
+        let code = "/CLOUDHV.fd".into();
+        let boot = Boot::Firmware(FirmwareFiles { code, variables: None, format: "raw".into() });
+        let layers = vec!["/a,b/layer-1.qcow2".into()];
+        let [config, _] = come_back(&kept, &BootPlan { boot, layers, ..plan() }, true).unwrap();
+        let config: Value = serde_json::from_slice(&config).unwrap();
+        assert_eq!(config["payload"], json!({ "firmware": "/CLOUDHV.fd" }));
+        assert_eq!(
+            config["landlock_rules"],
+            json!([
+                { "path": "/a,b/layer-1.qcow2", "access": "r" },
+                { "path": "/cache/debian.raw", "access": "r" },
+                { "path": "/scratch", "access": "rw" },
+            ])
+        );
+    }
+
+    #[test]
+    fn it_has_its_own_fixtures_and_as_many_as_were_saved() {
+        let ranges = json!([{ "gpa": 0, "length": 4096 }]);
+        let state = state(&ranges, &json!([mapping(0, 4096)]));
+        let mut with: Value = serde_json::from_slice(&config()).unwrap();
+        let fixture = json!({ "id": "fixture0", "path": "/old-fixture", "readonly": true });
+        with["disks"].as_array_mut().unwrap().push(fixture);
+        let kept = keep(with.to_string().as_bytes(), &state).unwrap();
+        let [with, _] = come_back(&kept, &plan().with_fixture(), false).unwrap();
+        let with: Value = serde_json::from_slice(&with).unwrap();
+        assert_eq!(with["disks"][2]["path"], "/f,f/fixture-0.img");
+        let without = keep(&config(), &state).unwrap();
+        let refused = come_back(&without, &plan().with_fixture(), false).unwrap_err();
+        assert_eq!(refused.kind(), io::ErrorKind::InvalidData);
+    }
+
+    #[test]
+    fn a_configuration_without_its_devices_is_refused() {
+        let ranges = json!([{ "gpa": 0, "length": 4096 }]);
+        let mut without: Value = serde_json::from_slice(&config()).unwrap();
+        without["disks"] = json!([]);
+        let state = state(&ranges, &json!([mapping(0, 4096)]));
+        let kept = keep(without.to_string().as_bytes(), &state).unwrap();
+        assert_eq!(
+            come_back(&kept, &plan(), false).unwrap_err().kind(),
+            io::ErrorKind::InvalidData
+        );
+    }
+}

@@ -1,0 +1,62 @@
+//! Owns the confinement of a program that serves a device: it is that of a monitor, with one directory in place of the
+//! machine's files. It must not start the program.
+
+use std::io;
+use std::path::Path;
+
+use rustix::thread::CapabilitySet;
+
+use super::{BootPlan, PathUse, VisiblePath, monitor_user, opened, seen, text, with};
+use crate::holder::backend::server::{ServedDevice, caller};
+use crate::model::mount::LiveMount;
+use crate::sys::linux::confine::{self, ChildUser, Confinement, Files, OLD_ROOT, RootStep};
+use crate::sys::user;
+
+/// virtiofsd keeps each file open that the guest has in its cache.
+const MOUNT_DESCRIPTORS_MAX: u64 = 1_000_000;
+/// The directories and files of `/proc/self` that virtiofsd reads. It must not see other processes.
+const OWN_DIRECTORIES: [&str; 2] = ["fd", "ns"];
+const OWN_FILES: [&str; 3] = ["uid_map", "gid_map", "setgroups"];
+
+pub(in crate::holder::backend) fn of_server(
+    plan: &BootPlan,
+    program: &Path,
+    served: ServedDevice<'_>,
+) -> io::Result<Confinement> {
+    match served {
+        ServedDevice::Tpm(state) => {
+            let user = confine::can_make_root().ok().and_then(|()| monitor_user(plan));
+            let own = opened(plan, vec![(state.to_owned(), PathUse::Write)], user.as_ref())?;
+            with(plan, &seen(plan, program, Vec::new(), own), user, state)
+        }
+        ServedDevice::Mount(mount) => of_mount(plan, program, mount),
+    }
+}
+
+/// The program runs as the caller, so that the guest's files are the caller's.
+fn of_mount(plan: &BootPlan, program: &Path, mount: &LiveMount) -> io::Result<Confinement> {
+    let (uid, gid) = caller();
+    let user = user::is_privileged().then(|| ChildUser { uid, gid, groups: Vec::new() });
+    let used = if mount.read_only { PathUse::Read } else { PathUse::Write };
+    // The dot makes sure that this is a directory.
+    let file = user::open_as_invoking(&mount.host.join("."))?;
+    let own = vec![VisiblePath { path: mount.host.clone(), used, file }];
+    let limit = vec![("/proc/sys/fs/nr_open".into(), PathUse::Read)];
+    let mut confinement = with(plan, &seen(plan, program, limit, own), user, Path::new("/"))?;
+    // A guest can ask virtiofsd for `..`, and landlock does not keep it from changing modes there.
+    let Files::Root { steps, .. } = &mut confinement.files else {
+        let why =
+            "a live mount needs user namespaces or root, to keep the guest inside its directory";
+        return Err(io::Error::new(io::ErrorKind::Unsupported, why));
+    };
+    steps.extend([c"/proc", c"/proc/self"].map(|dir| RootStep::Dir(dir.into())));
+    for name in OWN_DIRECTORIES.into_iter().chain(OWN_FILES) {
+        let below = |root: &str| text(&Path::new(root).join("proc/self").join(name));
+        let (source, target) = (below(OLD_ROOT)?, below("/")?);
+        let make = if OWN_FILES.contains(&name) { RootStep::File } else { RootStep::Dir };
+        steps.extend([make(target.clone()), RootStep::BindOwn { source, target }]);
+    }
+    // As user 0 virtiofsd empties its bounding set before it serves, and fails if it may not.
+    let kept = if uid == 0 { CapabilitySet::SETPCAP } else { CapabilitySet::empty() };
+    Ok(Confinement { kept, descriptors_max: MOUNT_DESCRIPTORS_MAX, ..confinement })
+}

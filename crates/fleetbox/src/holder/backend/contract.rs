@@ -1,0 +1,161 @@
+//! Owns the contract between the holder and a virtual machine monitor: what a running machine can be asked to do.
+//! It must not know any particular monitor.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::Future;
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::pin::Pin;
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::model::disk::DiskPlan;
+use crate::model::impairment::DiskImpairment;
+use crate::model::saved::SavePlan;
+
+/// The files in the scratch directory that the holder writes for a monitor which restores a machine from a directory.
+pub(super) const RESTORED_FROM: [&str; 2] = ["config.json", "state.json"];
+
+pub(crate) type MachineFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
+
+/// Why a machine is no longer running; `None` while it is.
+pub(crate) type EndWatch = watch::Receiver<Option<String>>;
+
+/// A running machine. Every method may be called at any time and more than once. After the machine has ended, the
+/// methods do nothing and succeed. Dropping the machine kills the monitor.
+pub(crate) trait Machine: Send + Sync {
+    /// Presses the power button; the guest decides how to react.
+    fn power_button(&self) -> MachineFuture<'_, ()>;
+    /// Presses the reset button. A paused machine runs again afterwards.
+    fn reset(&self) -> MachineFuture<'_, ()>;
+    /// Stops the processors, if the backend is [able](Capabilities) to. Not called on a paused machine.
+    fn pause(&self) -> MachineFuture<'_, ()>;
+    /// Starts the processors again. Not called on a machine that is not paused.
+    fn resume(&self) -> MachineFuture<'_, ()>;
+    /// Asks the guest to give up that much of its memory, if the backend is [able](Capabilities) to; 0 gives all of it
+    /// back. The guest decides when it follows.
+    fn set_balloon(&self, mib: u32) -> MachineFuture<'_, ()>;
+    /// Impairs the disk or makes it good again, if the backend is [able](Capabilities) to.
+    fn set_disk(&self, disk: DiskImpairment) -> MachineFuture<'_, ()>;
+    /// Pulls the cables of these network cards, and plugs those of all others in, if the backend is [able](Capabilities)
+    /// to. The first card is number 0.
+    fn set_unplugged<'a>(&'a self, cards: &'a BTreeSet<usize>) -> MachineFuture<'a, ()> {
+        let able = if cards.is_empty() { Ok(()) } else { Err(unable("pull network cables")) };
+        Box::pin(async { able })
+    }
+    /// Puts a network card with that MAC address into a free slot, if the backend is [able](Capabilities) to. `port` is the
+    /// end of its port.
+    fn attach_nic<'a>(&'a self, _mac: &'a str, _port: OwnedFd) -> MachineFuture<'a, ()> {
+        Box::pin(async { Err(unable("attach network cards")) })
+    }
+    /// Takes out the attached card with that MAC address. Returns once the guest has let it go.
+    fn detach_nic<'a>(&'a self, _mac: &'a str) -> MachineFuture<'a, ()> {
+        Box::pin(async { Err(unable("detach network cards")) })
+    }
+    /// Impairs the further disks in these slots, and makes all others good again.
+    fn set_slots<'a>(&'a self, _slots: &'a BTreeMap<u8, DiskImpairment>) -> MachineFuture<'a, ()> {
+        Box::pin(async { Ok(()) })
+    }
+    /// Puts a further disk into its slots, which are free.
+    fn attach_disk<'a>(&'a self, _disk: &'a DiskPlan) -> MachineFuture<'a, ()> {
+        Box::pin(async { Err(unable("attach disks")) })
+    }
+    /// Takes out a further disk. Returns once the guest has let it go.
+    fn detach_disk<'a>(&'a self, _disk: &'a DiskPlan) -> MachineFuture<'a, ()> {
+        Box::pin(async { Err(unable("detach disks")) })
+    }
+    /// Gives the root disk a larger size.
+    fn grow_disk(&self, _bytes: u64) -> MachineFuture<'_, ()> {
+        Box::pin(async { Err(unable("grow disks")) })
+    }
+    /// Sends bytes to the guest's serial console.
+    fn type_in<'a>(&'a self, _bytes: &'a [u8]) -> MachineFuture<'a, ()> {
+        Box::pin(async { Err(unable("write to consoles")) })
+    }
+    /// Writes the guest's memory and registers to the file, as an ELF core. It is an error if the machine ends meanwhile.
+    fn dump_memory(&self, _file: OwnedFd) -> MachineFuture<'_, ()> {
+        Box::pin(async { Err(unable("dump memory")) })
+    }
+    /// Where its stub for gdb listens, if it has one.
+    fn gdb(&self) -> Option<SocketAddr> {
+        None
+    }
+    /// Saves the machine as it is at one instant, if the backend is [able](Capabilities) to, and then lets it run on
+    /// unless it was `paused`. `ports` are as many spare ports as it has, which the guest does not see. When this returns, the files are
+    /// complete and on the host's disk.
+    fn save<'a>(
+        &'a self,
+        plan: &'a SavePlan,
+        paused: bool,
+        ports: Vec<OwnedFd>,
+        together: &'a SaveBarrier,
+    ) -> MachineFuture<'a, SaveOutcome>;
+    /// Copies the machine's own disk as it is at one instant, without its backing files, to `target`, an empty overlay
+    /// on the same backing file. Fails if the backend [holds back writes](crate::Capabilities::holds_back_writes). The machine runs
+    /// on meanwhile. When this returns, the file is complete and on the host's disk.
+    fn copy_disk<'a>(&'a self, target: &'a Path) -> MachineFuture<'a, ()>;
+    /// Kills the monitor at once, as a power cut would.
+    fn kill(&self) -> MachineFuture<'_, ()>;
+    /// A channel that gets the reason when the machine has ended.
+    fn ended(&self) -> EndWatch;
+    /// Counts how often the machine was reset, by its guest or by [`Machine::reset`].
+    fn resets(&self) -> watch::Receiver<u32>;
+}
+
+fn unable(what: &str) -> Error {
+    Error::new(ErrorKind::Unsupported, format!("this backend cannot {what}"))
+}
+
+/// The outcome of a save.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SaveOutcome {
+    /// How long the guest stood still.
+    pub paused: Duration,
+}
+
+/// Keeps machines that are saved together paused until all of them stand still: a frame that one sent to another is
+/// then in the state of both, or of neither.
+#[derive(Debug)]
+pub(crate) struct SaveBarrier {
+    members: usize,
+    /// The number of machines that stand still; `None` once one has failed.
+    still: watch::Sender<Option<usize>>,
+}
+
+impl SaveBarrier {
+    pub(crate) fn of(members: usize) -> Self {
+        Self { members, still: watch::Sender::new(Some(0)) }
+    }
+
+    /// Reports that one more machine stands still. Waits until all do or one has failed; returns whether all do.
+    pub(crate) async fn wait(&self) -> bool {
+        self.still.send_modify(|still| *still = still.map(|still| still + 1));
+        let mut still = self.still.subscribe();
+        let all = |still: &Option<usize>| still.is_none_or(|still| still >= self.members);
+        // `self` has the sender, so waiting cannot fail.
+        still.wait_for(all).await.is_ok_and(|still| still.is_some())
+    }
+
+    /// Reports that one machine failed, so that the others do not wait for it.
+    pub(crate) fn fail(&self) {
+        self.still.send_replace(None);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn all_wait_for_the_last_and_none_for_one_that_failed() {
+        let together = SaveBarrier::of(2);
+        let (first, second) = tokio::join!(together.wait(), together.wait());
+        assert!(first && second);
+        let together = SaveBarrier::of(2);
+        let (first, ()) = tokio::join!(together.wait(), async { together.fail() });
+        assert!(!first);
+    }
+}

@@ -1,0 +1,113 @@
+//! Owns the list of backends, and starting a machine on one of them. A backend sees a [`BootPlan`] and fds; it must
+//! not see the store.
+
+mod block;
+#[cfg(target_os = "linux")]
+mod cloud_hypervisor;
+#[cfg(target_os = "linux")]
+mod confine;
+pub(crate) mod contract;
+pub(crate) mod exit;
+#[cfg(feature = "unstable-fake")]
+pub(crate) mod fake;
+mod monitor;
+mod noise;
+mod qemu;
+mod server;
+#[cfg(not(target_os = "linux"))]
+mod unconfined;
+mod vz;
+
+use std::os::fd::OwnedFd;
+
+use self::contract::Machine;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::model::machine::{Backend, BootPlan};
+
+#[cfg(not(target_os = "linux"))]
+use self::unconfined as confine;
+
+#[cfg(all(feature = "unstable-fuzz", target_os = "linux"))]
+pub(crate) use self::cloud_hypervisor::fuzz as fuzz_saved_machine;
+pub(crate) use self::monitor::tail as log_tail;
+pub(crate) use self::vz::run_monitor as run_vz_monitor;
+#[cfg(feature = "unstable-fuzz")]
+pub(crate) use self::{block::fuzz as fuzz_block_server, qemu::fuzz_qmp};
+
+/// The console of a monitor that only receives a machine in order to save it.
+const NOWHERE: &str = "/dev/null";
+
+/// The arguments that describe the machine. A snapshot fits a machine with the same ones.
+pub(crate) fn command_line(plan: &BootPlan) -> Vec<String> {
+    match plan.backend {
+        Backend::Qemu => qemu::command_line(plan),
+        Backend::Vz => vz::command_line(plan),
+        #[cfg(target_os = "linux")]
+        Backend::CloudHypervisor => cloud_hypervisor::command_line(plan),
+        backend => vec![format!("{backend} {} {} {}", plan.arch, plan.cpus, plan.memory_mib)],
+    }
+}
+
+/// Starts the machine of `plan` on the ports with those numbers, one for each network card. Returns once the monitor
+/// answers. A restored machine runs then, and its ports are not connected to the network yet.
+pub(crate) async fn boot(
+    plan: &BootPlan,
+    network: &crate::holder::net::Network,
+    ports: &[u32],
+) -> Result<Box<dyn Machine>> {
+    match plan.backend {
+        #[cfg(target_os = "linux")]
+        Backend::CloudHypervisor => {
+            let ends = guest_ends(plan, network, ports).await?;
+            let number = ports.first().copied().unwrap_or_default();
+            Ok(Box::new(cloud_hypervisor::boot(plan, network, number, ends).await?))
+        }
+        Backend::Qemu => {
+            Ok(Box::new(qemu::boot(plan, guest_ends(plan, network, ports).await?).await?))
+        }
+        Backend::Vz => Ok(Box::new(vz::boot(plan, guest_ends(plan, network, ports).await?).await?)),
+        #[cfg(not(target_os = "linux"))]
+        Backend::CloudHypervisor => {
+            let message = "cloud-hypervisor runs on Linux only";
+            Err(Error::new(ErrorKind::BackendUnavailable, message).hint("use qemu"))
+        }
+        #[cfg(feature = "unstable-fake")]
+        Backend::Fake => Ok(Box::new(fake::boot(plan, network, ports).await?)),
+        #[cfg(not(feature = "unstable-fake"))]
+        Backend::Fake => Err(fake_is_off()),
+    }
+}
+
+/// Makes the ports. Returns the guest's end of each.
+async fn guest_ends(
+    plan: &BootPlan,
+    network: &crate::holder::net::Network,
+    ports: &[u32],
+) -> Result<Vec<OwnedFd>> {
+    if plan.network != network.kind() {
+        let message =
+            format!("the cluster's network is of kind {}, not {}", network.kind(), plan.network);
+        return Err(Error::new(ErrorKind::Conflict, message).hint(
+            "stop all machines of the cluster, or set FLEETBOX_NETWORK as they were started",
+        ));
+    }
+    let mut ends = Vec::new();
+    for number in ports {
+        ends.push(match plan.restore {
+            None => network.port(*number).await?,
+            Some(_) => network.port_apart(*number).await?,
+        });
+    }
+    Ok(ends)
+}
+
+/// Why monitors cannot have a root directory of their own here, if so, and whether landlock can keep them to their
+/// files.
+pub(crate) fn confinement_limits() -> (Option<String>, bool) {
+    confine::limits()
+}
+
+pub(crate) fn fake_is_off() -> Error {
+    Error::new(ErrorKind::BackendUnavailable, "the fake backend is not built in")
+        .hint("enable the feature `unstable-fake`, or unset FLEETBOX_BACKEND")
+}

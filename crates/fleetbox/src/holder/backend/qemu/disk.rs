@@ -1,0 +1,90 @@
+//! Owns making QEMU's disk slow or failing while the guest runs: limits on the device, and a node above the disk's own
+//! that fails requests. It must not decide how a disk is impaired.
+
+use serde_json::json;
+
+use super::QemuMachine;
+use crate::base::error::Result;
+use crate::model::disk::Bus;
+use crate::model::impairment::DiskImpairment;
+
+/// The QOM path of devices with an id.
+const DEVICE_PATH: &str = "/machine/peripheral/";
+
+/// The filters between the device and its disk now.
+pub(super) struct Filters {
+    /// The id of the device, and the node that it uses while it has no fault.
+    device: String,
+    node: String,
+    bus: Bus,
+    /// The node that fails requests, if there is one.
+    failing: Option<String>,
+    /// The number of nodes made so far, so that no name is used twice.
+    made: u32,
+}
+
+impl Filters {
+    pub(super) fn of(device: String, node: String, bus: Bus) -> Self {
+        Self { device, node, bus, failing: None, made: 0 }
+    }
+
+    /// The node that is left over when the device is gone, if there is one.
+    pub(super) fn into_node(self) -> Option<String> {
+        self.failing
+    }
+
+    /// Makes the disk behave exactly as `disk` says.
+    pub(super) async fn set(&mut self, machine: &QemuMachine, disk: DiskImpairment) -> Result<()> {
+        // The inner half of a virtio device has the drive (QEMU's qom-tree); 0 means no limit.
+        let half = if self.bus == Bus::Virtio { "/virtio-backend" } else { "" };
+        let limits = json!({
+            "id": format!("{DEVICE_PATH}{}{half}", self.device),
+            "iops": disk.iops.unwrap_or(0), "iops_rd": 0, "iops_wr": 0,
+            "bps": disk.kib_per_s.map_or(0, |kib| kib << 10), "bps_rd": 0, "bps_wr": 0,
+        });
+        machine.ask("block_set_io_throttle", limits).await?;
+        if !disk.read_errors && !disk.write_errors {
+            if let Some(failing) = self.failing.take() {
+                // The device must never be moved to the node it already uses: QEMU 7.2 crashes then.
+                stand(machine, &self.device, &self.node).await?;
+                remove(machine, &failing).await?;
+            }
+            return Ok(());
+        }
+        self.made += 1;
+        let node = format!("{}-failing{}", self.device, self.made);
+        machine.ask("blockdev-add", failing(&node, &self.node, &disk)).await?;
+        if let Err(e) = stand(machine, &self.device, &node).await {
+            remove(machine, &node).await?;
+            return Err(e);
+        }
+        match self.failing.replace(node) {
+            Some(before) => remove(machine, &before).await,
+            None => Ok(()),
+        }
+    }
+}
+
+/// Moves the device to a node.
+async fn stand(machine: &QemuMachine, device: &str, node: &str) -> Result<()> {
+    let path = format!("{DEVICE_PATH}{device}");
+    machine.ask("qom-set", json!({ "path": path, "property": "drive", "value": node })).await
+}
+
+async fn remove(machine: &QemuMachine, node: &str) -> Result<()> {
+    machine.ask("blockdev-del", json!({ "node-name": node })).await
+}
+
+/// A node of QEMU's blkdebug (docs/devel/blkdebug.rst), where the event `none` matches every request.
+fn failing(node: &str, below: &str, disk: &DiskImpairment) -> serde_json::Value {
+    const EIO: i32 = 5;
+    let kinds: [(bool, &[&str]); 2] =
+        [(disk.read_errors, &["read"]), (disk.write_errors, &["write", "write-zeroes", "discard"])];
+    let rules: Vec<_> = kinds
+        .iter()
+        .filter(|(fails, _)| *fails)
+        .flat_map(|(_, kinds)| *kinds)
+        .map(|kind| json!({ "event": "none", "iotype": kind, "errno": EIO }))
+        .collect();
+    json!({ "driver": "blkdebug", "node-name": node, "image": below, "inject-error": rules })
+}

@@ -1,0 +1,127 @@
+//! Owns the further disks of a running QEMU machine: attaching, detaching and impairing them. It must not make or remove
+//! their files.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use rustix::fs::OFlags;
+use serde_json::json;
+
+use super::args::slots;
+use super::disk::Filters;
+use super::{QemuMachine, hot_plug};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::timeouts;
+use crate::holder::backend::block;
+use crate::model::disk::DiskPlan;
+use crate::model::impairment::DiskImpairment;
+use crate::sys::nofollow;
+
+/// The disks that the machine has now.
+pub(super) struct FurtherDisks {
+    pub attached: Vec<DiskPlan>,
+    /// The filters of each slot that was ever impaired.
+    filters: BTreeMap<u8, Filters>,
+    /// The number of the last set of descriptors. The lower ones are for copies.
+    last_set: u32,
+}
+
+impl FurtherDisks {
+    pub(super) fn of(attached: Vec<DiskPlan>) -> Self {
+        Self { attached, filters: BTreeMap::new(), last_set: 100 }
+    }
+
+    pub(super) async fn impair(
+        &mut self,
+        machine: &QemuMachine,
+        wanted: &BTreeMap<u8, DiskImpairment>,
+    ) -> Result<()> {
+        for DiskPlan { placed, .. } in &self.attached {
+            for slot in &placed.slots {
+                if wanted.contains_key(slot) || self.filters.contains_key(slot) {
+                    let bus = placed.disk.bus;
+                    let new =
+                        || Filters::of(slots::drive_id(bus, *slot), slots::node_name(placed), bus);
+                    let filters = self.filters.entry(*slot).or_insert_with(new);
+                    filters.set(machine, wanted.get(slot).copied().unwrap_or_default()).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn attach(&mut self, machine: &QemuMachine, disk: &DiskPlan) -> Result<()> {
+        let mut sets = BTreeMap::new();
+        let opened = self.open(machine, disk, &mut sets).await;
+        for set in sets.into_values() {
+            // QEMU keeps the descriptors that it has opened.
+            machine.ask("remove-fd", json!({ "fdset-id": set })).await?;
+        }
+        opened.map_err(|e| {
+            Error::new(ErrorKind::Io, format!("cannot open {}", disk.file.display())).source(e)
+        })?;
+        for device in slots::devices(&disk.placed) {
+            if let Err(e) = machine.ask("device_add", device).await {
+                self.detach(machine, disk).await?;
+                return Err(e);
+            }
+        }
+        self.attached.push(disk.clone());
+        Ok(())
+    }
+
+    /// Makes the disk's block nodes. A confined monitor cannot open files by their names, so each comes in a set of
+    /// descriptors, which is added to `sets`.
+    async fn open(
+        &mut self,
+        machine: &QemuMachine,
+        disk: &DiskPlan,
+        sets: &mut BTreeMap<PathBuf, u32>,
+    ) -> io::Result<()> {
+        let (qmp, placed) = (&machine.qmp, &disk.placed);
+        let server = slots::node_name(placed);
+        let mut files: Vec<_> =
+            disk.layers.iter().chain(&disk.base).map(|file| (file, OFlags::RDONLY)).collect();
+        if placed.disk.durable {
+            let served = block::serve(&disk.file, placed.size_bytes).await?;
+            qmp.pass("getfd", &json!({ "fdname": server }), served.as_fd()).await?;
+        } else {
+            files.push((
+                &disk.file,
+                if placed.disk.read_only { OFlags::RDONLY } else { OFlags::RDWR },
+            ));
+        }
+        for (path, access) in files {
+            self.last_set += 1;
+            let file = nofollow::open_file(path, access)?;
+            qmp.pass("add-fd", &json!({ "fdset-id": self.last_set }), file.as_fd()).await?;
+            sets.insert(path.clone(), self.last_set);
+        }
+        let name = |path: &Path| format!("/dev/fdset/{}", sets[path]);
+        let node = slots::node(disk, machine.plan.ephemeral, &server, &name);
+        qmp.execute_with("blockdev-add", &node).await
+    }
+
+    pub(super) async fn detach(&mut self, machine: &QemuMachine, disk: &DiskPlan) -> Result<()> {
+        for slot in &disk.placed.slots {
+            hot_plug::take_out(machine, &slots::controller_id(*slot), "disk").await?;
+        }
+        self.attached.retain(|other| other != disk);
+        let filters = disk.placed.slots.iter().filter_map(|slot| self.filters.remove(slot));
+        let failing: Vec<String> = filters.filter_map(Filters::into_node).collect();
+        for node in failing.into_iter().chain([slots::node_name(&disk.placed)]) {
+            // QEMU frees a SCSI disk a moment after it has reported its controller as gone.
+            let (mut backoff, began) = (timeouts::DISK_LOCK_POLL, Instant::now());
+            while let Err(e) = machine.ask("blockdev-del", json!({ "node-name": node })).await {
+                if began.elapsed() > timeouts::MONITOR_EXIT {
+                    return Err(e);
+                }
+                backoff.pause().await;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,98 @@
+//! Owns the slots of a QEMU machine for network cards that are attached while it runs. It must not know what is behind
+//! a card.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+
+use serde_json::json;
+use tokio::sync::broadcast::error::RecvError;
+
+use super::{QemuMachine, args};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::timeouts;
+use crate::model::machine::NetworkKind;
+
+/// The MAC address of the card in each slot that is taken.
+#[derive(Debug, Default)]
+pub(super) struct Slots(BTreeMap<u8, String>);
+
+impl Slots {
+    pub(super) async fn attach(
+        &mut self,
+        machine: &QemuMachine,
+        mac: &str,
+        port: OwnedFd,
+    ) -> Result<()> {
+        let free = (0..machine.plan.nic_slots).find(|slot| !self.0.contains_key(slot));
+        let slot = free.ok_or_else(|| {
+            let message = match machine.plan.nic_slots {
+                0 => "the machine has no slot for a network card".to_owned(),
+                slots => format!("no slot for a network card is free: the machine has {slots}"),
+            };
+            Error::new(ErrorKind::Conflict, message)
+                .hint("create the machine with more: `nic_slots` of the builder, `up --nic-slots`")
+        })?;
+        let (bus, device) = (args::slot_id(slot), device(slot));
+        // The network behind the card has the id of the slot's bus, which is another kind of id.
+        let named = json!({ "fdname": bus });
+        let passed = machine.qmp.pass("getfd", &named, port.as_fd()).await;
+        machine.monitor.outcome("QEMU", "getfd", passed)?;
+        let network = match machine.plan.network {
+            NetworkKind::Kernel => json!({ "type": "tap", "id": bus, "fd": bus, "vhost": false }),
+            NetworkKind::Switch => {
+                json!({ "type": "dgram", "id": bus, "local": { "type": "fd", "str": bus } })
+            }
+        };
+        machine.ask("netdev_add", network).await?;
+        let card = json!({
+            "driver": "virtio-net-pci", "id": device, "bus": bus, "netdev": bus, "mac": mac, "romfile": "",
+        });
+        if let Err(e) = machine.ask("device_add", card).await {
+            machine.ask("netdev_del", json!({ "id": bus })).await?;
+            return Err(e);
+        }
+        self.0.insert(slot, mac.to_owned());
+        Ok(())
+    }
+
+    pub(super) async fn detach(&mut self, machine: &QemuMachine, mac: &str) -> Result<()> {
+        let Some((slot, _)) = self.0.iter().find(|(_, known)| *known == mac) else { return Ok(()) };
+        let (slot, device) = (*slot, device(*slot));
+        take_out(machine, &device, "network card").await?;
+        self.0.remove(&slot);
+        machine.ask("netdev_del", json!({ "id": args::slot_id(slot) })).await
+    }
+}
+
+/// Takes a device out of its slot, and waits until the guest has let it go.
+pub(super) async fn take_out(machine: &QemuMachine, device: &str, what: &str) -> Result<()> {
+    let mut events = machine.qmp.events();
+    let asked = machine.qmp.execute_with("device_del", &json!({ "id": device })).await;
+    // The guest let it go after an earlier call had given up.
+    let is_gone = asked.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::NotFound);
+    if !is_gone {
+        machine.monitor.outcome("QEMU", "device_del", asked)?;
+        let deleted = async {
+            loop {
+                match events.recv().await {
+                    Ok(event) if event.name != "DEVICE_DELETED" => {}
+                    Ok(event) if event.data["device"] != device => {}
+                    Err(RecvError::Lagged(_)) => {}
+                    // The machine has ended, or the device is gone.
+                    Ok(_) | Err(RecvError::Closed) => return,
+                }
+            }
+        };
+        tokio::time::timeout(timeouts::DEVICE_LET_GO, deleted).await.map_err(|_| {
+            Error::new(ErrorKind::TimedOut, format!("the guest does not let the {what} go"))
+                .hint("a guest that boots cannot; try again once it runs")
+        })?;
+    }
+    Ok(())
+}
+
+/// The id of the card in that slot.
+fn device(slot: u8) -> String {
+    format!("card{slot}")
+}

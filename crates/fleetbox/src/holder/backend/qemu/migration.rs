@@ -1,0 +1,248 @@
+//! Owns moving a machine's state between two QEMUs, or between QEMU and a file (QEMU's docs/devel/migration): the QMP
+//! commands, and waiting until they are done. It must not know the purpose of a move.
+
+use std::io::{self, Read};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::time::Instant;
+
+use rustix::fs::OFlags;
+use serde_json::{Value, json};
+use tokio::sync::broadcast;
+use tokio::sync::broadcast::error::RecvError;
+
+use super::qmp::{Qmp, QmpEvent};
+use crate::base::timeouts;
+use crate::holder::backend::monitor::{in_background, within};
+use crate::model::machine::Accel;
+use crate::sys::nofollow;
+
+/// QEMU's name for the fd that the state goes through.
+const NAME: &str = "state";
+/// The capability that leaves out memory in shared files.
+const WITHOUT_MEMORY: &str = "x-ignore-shared";
+/// Far more than devices and firmware have.
+const DEVICE_BYTES_MAX: u64 = 1 << 30;
+/// In effect unlimited.
+const BYTES_PER_S_MAX: u64 = 1 << 40;
+
+/// Copies the running machine of `source` into `receiver`, which waits for a machine. Returns when the machine stands
+/// still and is copied completely, with the time at which it stopped, if it ran before.
+pub(super) async fn copy(
+    source: &Qmp,
+    receiver: &Qmp,
+    accel: Accel,
+) -> io::Result<Option<Instant>> {
+    let (to, from) = UnixStream::pair()?;
+    let mut incoming = tell_events(receiver).await?;
+    transfer(receiver, "migrate-incoming", from.as_fd()).await?;
+    let mut events = tell_events(source).await?;
+    // The source may have been restored itself, which set this capability.
+    set_capability(source, WITHOUT_MEMORY, false).await?;
+    let still_ms = timeouts::QEMU_STILL.as_millis() as u64;
+    let parameters = json!({ "max-bandwidth": BYTES_PER_S_MAX, "downtime-limit": still_ms });
+    source.execute_with("migrate-set-parameters", &parameters).await?;
+    let mut still = None;
+    // QEMU's tracking of written pages under HVF aborts up to 11.0.0, and misses parts of pages afterwards
+    // (`hvf_handle_exception`).
+    if accel == Accel::Hvf {
+        source.execute("stop").await?;
+    }
+    transfer(source, "migrate", to.as_fd()).await?;
+    // From here on only the two QEMUs have the sockets, so that each notices when the other exits.
+    drop((to, from));
+    if let Ok(outcome) =
+        tokio::time::timeout(timeouts::QEMU_LIVE_SAVE, ended(source, &mut events, &mut still)).await
+    {
+        outcome?;
+    } else {
+        source.execute("stop").await?;
+        within(timeouts::QEMU_STILL_SAVE, ended(source, &mut events, &mut still)).await?;
+    }
+    within(timeouts::QEMU_STILL_SAVE, ended(receiver, &mut incoming, &mut None)).await?;
+    Ok(still)
+}
+
+/// Writes the state that is not in the machine's memory file.
+pub(super) async fn save_device(receiver: &Qmp, device: &Path) -> io::Result<()> {
+    let mut file = nofollow::open_file(device, OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC)?;
+    let mut events = tell_events(receiver).await?;
+    set_capability(receiver, WITHOUT_MEMORY, true).await?;
+    let mut state = socket(receiver, "migrate").await?.take(DEVICE_BYTES_MAX);
+    let written = in_background(move || match io::copy(&mut state, &mut file)? {
+        DEVICE_BYTES_MAX => Err(io::ErrorKind::FileTooLarge.into()),
+        _ => Ok(()),
+    });
+    within(timeouts::QEMU_RESTORE, written).await?;
+    within(timeouts::QEMU_RESTORE, ended(receiver, &mut events, &mut None)).await
+}
+
+/// Loads that state into a machine that has the memory file already.
+pub(super) async fn restore(qmp: &Qmp, device: &Path) -> io::Result<()> {
+    let mut file = nofollow::open_file(device, OFlags::RDONLY)?;
+    let mut events = tell_events(qmp).await?;
+    set_capability(qmp, WITHOUT_MEMORY, true).await?;
+    let mut state = socket(qmp, "migrate-incoming").await?;
+    // QEMU tells whether it got all that it needs, and why it has stopped reading.
+    tokio::task::spawn_blocking(move || io::copy(&mut file, &mut state));
+    within(timeouts::QEMU_RESTORE, ended(qmp, &mut events, &mut None)).await
+}
+
+/// Begins a transfer, and returns its other end. QEMU 11 refuses the fd of a file, and 7.2 has no other way to name one.
+async fn socket(qmp: &Qmp, command: &str) -> io::Result<UnixStream> {
+    let (ours, theirs) = UnixStream::pair()?;
+    transfer(qmp, command, theirs.as_fd()).await.map(|()| ours)
+}
+
+/// Begins to send or receive the state through `fd`.
+async fn transfer(qmp: &Qmp, command: &str, fd: BorrowedFd<'_>) -> io::Result<()> {
+    qmp.pass("getfd", &json!({ "fdname": NAME }), fd).await?;
+    qmp.execute_with(command, &json!({ "uri": format!("fd:{NAME}") })).await
+}
+
+async fn tell_events(qmp: &Qmp) -> io::Result<broadcast::Receiver<QmpEvent>> {
+    let events = qmp.events();
+    set_capability(qmp, "events", true).await?;
+    Ok(events)
+}
+
+async fn set_capability(qmp: &Qmp, name: &str, state: bool) -> io::Result<()> {
+    let capabilities = json!({ "capabilities": [{ "capability": name, "state": state }] });
+    qmp.execute_with("migrate-set-capabilities", &capabilities).await
+}
+
+/// The next event. Events that came too fast to be read are skipped.
+pub(super) async fn next(events: &mut broadcast::Receiver<QmpEvent>) -> io::Result<QmpEvent> {
+    loop {
+        match events.recv().await {
+            Err(RecvError::Lagged(_)) => {}
+            received => return received.map_err(|_| io::ErrorKind::NotConnected.into()),
+        }
+    }
+}
+
+/// Waits until the move is done, and notes when the guest was stopped.
+async fn ended(
+    qmp: &Qmp,
+    events: &mut broadcast::Receiver<QmpEvent>,
+    still: &mut Option<Instant>,
+) -> io::Result<()> {
+    loop {
+        let QmpEvent { name, data, at } = next(events).await?;
+        match (name.as_str(), data["status"].as_str()) {
+            ("STOP", _) => *still = Some(at),
+            ("MIGRATION", Some("completed")) => return Ok(()),
+            ("MIGRATION", Some("failed" | "cancelled")) => return Err(why(qmp).await),
+            _ => {}
+        }
+    }
+}
+
+async fn why(qmp: &Qmp) -> io::Error {
+    match qmp.ask("query-migrate", &json!({})).await {
+        Ok(told) => {
+            let why = told["error-desc"].as_str().unwrap_or("QEMU gives no reason; see its log");
+            io::Error::other(why.to_owned())
+        }
+        Err(e) => e,
+    }
+}
+
+/// Whether QEMU does not know the command: some commands exist in some releases only.
+pub(super) fn is_unknown(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::Unsupported
+}
+
+/// Starts copying the content of the disk's overlay, as it is now, to the empty overlay at `target`. The copy runs on
+/// after this returns; [`end_disk_copy`] waits for it.
+pub(super) async fn begin_disk_copy(qmp: &Qmp, node: &str, target: &Path) -> io::Result<()> {
+    let file = nofollow::open_file(target, OFlags::RDWR)?;
+    // A confined monitor cannot open files by their names on the host.
+    qmp.pass("add-fd", &json!({ "fdset-id": COPY_FILE }), file.as_fd()).await?;
+    let target = json!({
+        "driver": "qcow2", "node-name": COPY, "discard": "unmap",
+        "file": { "driver": "file", "filename": format!("/dev/fdset/{COPY_FILE}") },
+        // Only the overlay's own content is written.
+        "backing": Value::Null,
+    });
+    qmp.execute_with("blockdev-add", &target).await?;
+    let job = json!({ "job-id": COPY, "device": node, "target": COPY, "sync": "top" });
+    match qmp.execute_with("blockdev-backup", &job).await {
+        Ok(()) => Ok(()),
+        Err(e) => {
+            // The first error is the one to report.
+            drop(let_go(qmp).await);
+            Err(e)
+        }
+    }
+}
+
+/// The id of a disk copy's job and node, and the number of its file.
+const COPY: &str = "copy";
+const COPY_FILE: u32 = 1;
+
+async fn let_go(qmp: &Qmp) -> io::Result<()> {
+    qmp.execute_with("blockdev-del", &json!({ "node-name": COPY })).await?;
+    // QEMU keeps the descriptors it has opened, but cannot open the file again.
+    qmp.execute_with("remove-fd", &json!({ "fdset-id": COPY_FILE })).await
+}
+
+/// Waits until the copy is done, and then closes its file.
+pub(super) async fn end_disk_copy(
+    qmp: &Qmp,
+    events: &mut broadcast::Receiver<QmpEvent>,
+) -> io::Result<()> {
+    let outcome = loop {
+        let QmpEvent { name, data, .. } = next(events).await?;
+        if data["device"] != COPY {
+            continue;
+        }
+        match (name.as_str(), data["error"].as_str()) {
+            ("BLOCK_JOB_COMPLETED", None) => break Ok(()),
+            ("BLOCK_JOB_COMPLETED", Some(why)) => break Err(io::Error::other(why.to_owned())),
+            ("BLOCK_JOB_CANCELLED", _) => break Err(io::Error::other("the copy was cancelled")),
+            _ => {}
+        }
+    };
+    let_go(qmp).await?;
+    outcome
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+    use tokio::sync::mpsc;
+
+    use super::*;
+
+    /// A QEMU that completes each migration at once, and the commands that it gets.
+    async fn recorded() -> (Qmp, std::sync::mpsc::Receiver<String>) {
+        let (ours, theirs) = tokio::net::UnixStream::pair().unwrap();
+        let (record, commands) = std::sync::mpsc::channel();
+        tokio::spawn(async move {
+            let mut lines = BufReader::new(theirs).lines();
+            lines.get_mut().write_all(b"{\"QMP\": {}}\n").await.unwrap();
+            while let Ok(Some(line)) = lines.next_line().await {
+                let asked: Value = serde_json::from_str(&line).unwrap();
+                drop(record.send(asked["execute"].as_str().unwrap().to_owned()));
+                let mut said = format!("{}\n", json!({ "return": {}, "id": asked["id"] }));
+                if asked["arguments"]["uri"].is_string() {
+                    said += "{\"event\": \"MIGRATION\", \"data\": {\"status\": \"completed\"}}\n";
+                }
+                lines.get_mut().write_all(said.as_bytes()).await.unwrap();
+            }
+        });
+        (Qmp::connect(ours, mpsc::unbounded_channel().0).await.unwrap(), commands)
+    }
+
+    #[tokio::test]
+    async fn no_running_guest_is_migrated_under_hvf() {
+        for (accel, expected) in [(Accel::Hvf, "stop migrate"), (Accel::Kvm, "migrate")] {
+            let ((source, commands), (receiver, _)) = (recorded().await, recorded().await);
+            copy(&source, &receiver, accel).await.unwrap();
+            let commands = commands.try_iter().filter(|name| name == "stop" || name == "migrate");
+            assert_eq!(commands.collect::<Vec<_>>().join(" "), expected);
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! Owns the QEMU backend: its command line, its QMP connection, and the commands sent over it. The oldest supported
+//! version is QEMU 7.2, which Debian 12 has. It must not see the store.
+
+mod args;
+mod clock;
+mod disk;
+mod further_disks;
+mod inside;
+mod migration;
+mod qmp;
+mod save;
+mod hot_plug;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+
+use serde_json::{Value, json};
+use tokio::sync::watch;
+
+use self::args::MemoryBacking;
+use self::qmp::Qmp;
+use super::monitor::{self, Monitor};
+use super::{BootPlan, Machine, block};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::timeouts;
+use crate::holder::backend::contract::{EndWatch, MachineFuture, SaveBarrier, SaveOutcome};
+use crate::model::disk::{Bus, DiskPlan};
+use crate::model::impairment::DiskImpairment;
+use crate::model::saved::SavePlan;
+
+#[cfg(feature = "unstable-fuzz")]
+pub(crate) use self::qmp::fuzz as fuzz_qmp;
+
+pub(crate) struct QemuMachine {
+    qmp: Qmp,
+    monitor: Monitor,
+    plan: BootPlan,
+    disk: tokio::sync::Mutex<disk::Filters>,
+    slots: tokio::sync::Mutex<hot_plug::Slots>,
+    further: tokio::sync::Mutex<further_disks::FurtherDisks>,
+    ways_in: inside::WaysIn,
+}
+
+/// The arguments that describe the machine.
+pub(crate) fn command_line(plan: &BootPlan) -> Vec<String> {
+    args::description(plan)
+}
+
+/// Starts QEMU and waits for its greeting. A restored machine runs when this returns.
+pub(crate) async fn boot(plan: &BootPlan, ports: Vec<OwnedFd>) -> Result<QemuMachine> {
+    let Some(restore) = &plan.restore else {
+        return start(plan, MemoryBacking::Anonymous, ports).await;
+    };
+    let machine = start(plan, MemoryBacking::Restored(&restore.memory), ports).await?;
+    let restored = async {
+        migration::restore(&machine.qmp, &restore.device).await?;
+        // A cable that was pulled when the machine was saved is pulled in the saved state, too.
+        for card in 0..=plan.nics.len() {
+            let link = json!({ "name": args::nic_id(card), "up": true });
+            machine.qmp.execute_with("set_link", &link).await?;
+        }
+        machine.qmp.execute("cont").await
+    };
+    let restored = tokio::select! {
+        restored = restored => restored,
+        () = machine.monitor.wait() => Err(io::Error::other("QEMU exited")),
+    };
+    match restored {
+        Ok(()) => Ok(machine),
+        Err(e) => Err(machine.monitor.give_up(plan, "restore a machine with", e).await),
+    }
+}
+
+/// Starts QEMU with that memory.
+async fn start(
+    plan: &BootPlan,
+    memory: MemoryBacking<'_>,
+    ports: Vec<OwnedFd>,
+) -> Result<QemuMachine> {
+    let (ours, theirs) = UnixStream::pair().map_err(|e| monitor::failed(plan, "prepare", e))?;
+    let mut fds = vec![(theirs.into(), args::QMP_FD)];
+    fds.extend(ports.into_iter().zip(std::iter::once(args::TAP_FD).chain(args::NICS_FD..)));
+    if plan.durable {
+        let served = block::serve(&plan.disk, plan.disk_bytes).await;
+        let served = served.map_err(|e| monitor::failed(plan, "prepare the disk of", e))?;
+        fds.push((served.into(), args::DISK_FD));
+    } else {
+        let free = monitor::await_disk(&plan.disk).await;
+        free.map_err(|e| monitor::failed(plan, "prepare the disk of", e))?;
+    }
+    for DiskPlan { placed, file, .. } in plan.disks.iter().filter(|disk| disk.placed.disk.durable) {
+        let served = block::serve(file, placed.size_bytes).await;
+        let served = served.map_err(|e| monitor::failed(plan, "prepare a disk of", e))?;
+        fds.push((served.into(), args::slots::served_fd(placed)));
+    }
+    let ways_in =
+        inside::WaysIn::open(plan, &mut fds).map_err(|e| monitor::failed(plan, "prepare", e))?;
+    let file = match memory {
+        MemoryBacking::Anonymous => None,
+        MemoryBacking::Received(file) | MemoryBacking::Restored(file) => Some(file),
+    };
+    let (monitor, events) = Monitor::spawn(plan, &args::arguments(plan, memory), file, fds)
+        .map_err(|e| monitor::not_run(plan, e))?;
+    let greeted = tokio::select! {
+        greeted = monitor::within(timeouts::QEMU_GREETING, greet(ours, events)) => greeted,
+        () = monitor.wait() => Err(io::Error::other("QEMU exited at once")),
+    };
+    match greeted {
+        Ok(qmp) => Ok(QemuMachine {
+            qmp,
+            monitor,
+            plan: plan.clone(),
+            disk: disk::Filters::of(args::DISK_DEVICE.into(), args::DISK_NODE.into(), Bus::Virtio)
+                .into(),
+            slots: tokio::sync::Mutex::default(),
+            further: further_disks::FurtherDisks::of(plan.disks.clone()).into(),
+            ways_in,
+        }),
+        Err(e) => Err(monitor.give_up(plan, "start", e).await),
+    }
+}
+
+async fn greet(socket: UnixStream, events: monitor::MachineEvents) -> io::Result<Qmp> {
+    socket.set_nonblocking(true)?;
+    Qmp::connect(tokio::net::UnixStream::from_std(socket)?, events).await
+}
+
+impl Machine for QemuMachine {
+    fn power_button(&self) -> MachineFuture<'_, ()> {
+        Box::pin(self.ask("system_powerdown", json!({})))
+    }
+
+    fn reset(&self) -> MachineFuture<'_, ()> {
+        Box::pin(async {
+            self.ask("system_reset", json!({})).await?;
+            // A reset leaves a stopped machine stopped. `cont` does nothing to a running machine.
+            self.ask("cont", json!({})).await
+        })
+    }
+
+    fn pause(&self) -> MachineFuture<'_, ()> {
+        Box::pin(self.ask("stop", json!({})))
+    }
+
+    fn resume(&self) -> MachineFuture<'_, ()> {
+        Box::pin(self.ask("cont", json!({})))
+    }
+
+    fn set_balloon(&self, mib: u32) -> MachineFuture<'_, ()> {
+        // QEMU expects the amount of memory that is left to the guest.
+        let left_kib = args::memory_kib(&self.plan).saturating_sub(u64::from(mib) << 10);
+        Box::pin(self.ask("balloon", json!({ "value": left_kib << 10 })))
+    }
+
+    fn set_disk(&self, disk: DiskImpairment) -> MachineFuture<'_, ()> {
+        Box::pin(async move { self.disk.lock().await.set(self, disk).await })
+    }
+
+    fn set_unplugged<'a>(&'a self, cards: &'a BTreeSet<usize>) -> MachineFuture<'a, ()> {
+        Box::pin(async move {
+            for card in 0..=self.plan.nics.len() {
+                let link = json!({ "name": args::nic_id(card), "up": !cards.contains(&card) });
+                self.ask("set_link", link).await?;
+            }
+            Ok(())
+        })
+    }
+
+    fn attach_nic<'a>(&'a self, mac: &'a str, port: OwnedFd) -> MachineFuture<'a, ()> {
+        Box::pin(async move { self.slots.lock().await.attach(self, mac, port).await })
+    }
+
+    fn detach_nic<'a>(&'a self, mac: &'a str) -> MachineFuture<'a, ()> {
+        Box::pin(async move { self.slots.lock().await.detach(self, mac).await })
+    }
+
+    fn set_slots<'a>(&'a self, slots: &'a BTreeMap<u8, DiskImpairment>) -> MachineFuture<'a, ()> {
+        Box::pin(async { self.further.lock().await.impair(self, slots).await })
+    }
+
+    fn attach_disk<'a>(&'a self, disk: &'a DiskPlan) -> MachineFuture<'a, ()> {
+        Box::pin(async { self.further.lock().await.attach(self, disk).await })
+    }
+
+    fn detach_disk<'a>(&'a self, disk: &'a DiskPlan) -> MachineFuture<'a, ()> {
+        Box::pin(async { self.further.lock().await.detach(self, disk).await })
+    }
+
+    fn grow_disk(&self, bytes: u64) -> MachineFuture<'_, ()> {
+        Box::pin(self.ask("block_resize", json!({ "node-name": args::DISK_NODE, "size": bytes })))
+    }
+
+    fn type_in<'a>(&'a self, bytes: &'a [u8]) -> MachineFuture<'a, ()> {
+        Box::pin(self.ways_in.type_in(bytes))
+    }
+
+    fn dump_memory(&self, file: OwnedFd) -> MachineFuture<'_, ()> {
+        Box::pin(async {
+            let dumped =
+                monitor::within(timeouts::HOLDER_SAVE, inside::dump_memory(&self.qmp, file)).await;
+            dumped
+                .map_err(|e| Error::new(ErrorKind::Io, "cannot dump the guest's memory").source(e))
+        })
+    }
+
+    fn gdb(&self) -> Option<SocketAddr> {
+        self.ways_in.gdb
+    }
+
+    fn save<'a>(
+        &'a self,
+        plan: &'a SavePlan,
+        paused: bool,
+        ports: Vec<OwnedFd>,
+        together: &'a SaveBarrier,
+    ) -> MachineFuture<'a, SaveOutcome> {
+        Box::pin(save::save(self, plan, paused, ports, together))
+    }
+
+    fn copy_disk<'a>(&'a self, target: &'a Path) -> MachineFuture<'a, ()> {
+        Box::pin(save::copy_disk(self, target))
+    }
+
+    fn kill(&self) -> MachineFuture<'_, ()> {
+        self.monitor.cut_off()
+    }
+
+    fn ended(&self) -> EndWatch {
+        self.monitor.ended()
+    }
+
+    fn resets(&self) -> watch::Receiver<u32> {
+        self.monitor.resets()
+    }
+}
+
+impl QemuMachine {
+    async fn ask(&self, command: &str, arguments: Value) -> Result<()> {
+        let asked = self.qmp.execute_with(command, &arguments).await;
+        self.monitor.outcome("QEMU", command, asked)
+    }
+}

@@ -1,0 +1,353 @@
+//! Owns the QEMU Machine Protocol: JSON lines, commands answered by id, events in between
+//! (qemu-qmp-ref(7)). It must not know what the commands mean.
+
+use std::collections::HashMap;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Interest};
+use tokio::net::UnixStream;
+use tokio::net::unix::OwnedWriteHalf;
+use tokio::sync::{broadcast, oneshot};
+
+use crate::base::mutex::unpoisoned;
+use crate::base::timeouts;
+use crate::holder::backend::monitor::{MachineEvent, MachineEvents};
+use crate::sys;
+
+/// Far above any real message. The limit keeps QEMU, or an attacker in it, from filling the holder's memory.
+const LINE_BYTES_MAX: u64 = 256 << 10;
+
+/// Far more events than come before the receiver reads them.
+const EVENTS_KEPT: usize = 256;
+
+type WaitingReplies = Arc<Mutex<PendingReplies>>;
+
+/// An event of QEMU.
+#[derive(Debug, Clone)]
+pub(super) struct QmpEvent {
+    pub name: String,
+    pub data: Value,
+    /// When the event was read.
+    pub at: Instant,
+}
+
+#[derive(Default)]
+struct PendingReplies {
+    next_id: u64,
+    by_id: HashMap<u64, oneshot::Sender<io::Result<Value>>>,
+    closed: bool,
+}
+
+pub(super) struct Qmp {
+    writer: tokio::sync::Mutex<OwnedWriteHalf>,
+    waiting: WaitingReplies,
+    /// Only the task that reads the connection has the sender, so that all who wait hear the connection's end.
+    events: broadcast::WeakSender<QmpEvent>,
+}
+
+impl Qmp {
+    /// Reads the greeting and leaves negotiation mode.
+    pub(super) async fn connect(stream: UnixStream, told: MachineEvents) -> io::Result<Self> {
+        let (reader, writer) = stream.into_split();
+        let mut reader = BufReader::new(reader);
+        if read_line(&mut reader, &mut String::new()).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        let waiting = WaitingReplies::default();
+        let events = broadcast::channel(EVENTS_KEPT).0;
+        let weak = events.downgrade();
+        tokio::spawn(read_all(reader, waiting.clone(), told, events));
+        let qmp = Self { writer: tokio::sync::Mutex::new(writer), waiting, events: weak };
+        qmp.execute("qmp_capabilities").await?;
+        Ok(qmp)
+    }
+
+    /// Runs a command without arguments and waits for its answer.
+    pub(super) async fn execute(&self, command: &str) -> io::Result<()> {
+        self.execute_with(command, &json!({})).await
+    }
+
+    /// Runs a command and waits for its answer.
+    pub(super) async fn execute_with(&self, command: &str, arguments: &Value) -> io::Result<()> {
+        self.ask(command, arguments).await.map(drop)
+    }
+
+    /// Runs a command that gives QEMU a copy of `fd`.
+    pub(super) async fn pass(
+        &self,
+        command: &str,
+        arguments: &Value,
+        fd: BorrowedFd<'_>,
+    ) -> io::Result<()> {
+        self.say(command, arguments, Some(fd)).await.map(drop)
+    }
+
+    /// QEMU's events from now on, until the connection ends.
+    pub(super) fn events(&self) -> broadcast::Receiver<QmpEvent> {
+        match self.events.upgrade() {
+            Some(events) => events.subscribe(),
+            // A closed channel: the connection has ended already.
+            None => broadcast::channel(1).1,
+        }
+    }
+
+    /// Runs a command and returns its answer.
+    pub(super) async fn ask(&self, command: &str, arguments: &Value) -> io::Result<Value> {
+        self.say(command, arguments, None).await
+    }
+
+    async fn say(
+        &self,
+        command: &str,
+        arguments: &Value,
+        fd: Option<BorrowedFd<'_>>,
+    ) -> io::Result<Value> {
+        let (sender, receiver) = oneshot::channel();
+        let id = {
+            let mut pending = unpoisoned(&self.waiting);
+            if pending.closed {
+                return Err(io::ErrorKind::NotConnected.into());
+            }
+            pending.next_id += 1;
+            let id = pending.next_id;
+            pending.by_id.insert(id, sender);
+            id
+        };
+        let mut line = json!({ "execute": command, "arguments": arguments, "id": id }).to_string();
+        line.push('\n');
+        {
+            let mut writer = self.writer.lock().await;
+            let sent = match fd {
+                Some(fd) => send_with(&writer, line.as_bytes(), fd).await?,
+                None => 0,
+            };
+            writer.write_all(&line.as_bytes()[sent..]).await?;
+        }
+        let answer = tokio::time::timeout(timeouts::QEMU_ANSWER, receiver).await;
+        unpoisoned(&self.waiting).by_id.remove(&id);
+        match answer {
+            Ok(Ok(answer)) => answer,
+            Ok(Err(_)) => Err(io::ErrorKind::NotConnected.into()),
+            Err(_) => Err(io::ErrorKind::TimedOut.into()),
+        }
+    }
+}
+
+/// Sends at least the first byte, and the fd with it. Returns how many bytes were sent.
+async fn send_with(writer: &OwnedWriteHalf, line: &[u8], fd: BorrowedFd<'_>) -> io::Result<usize> {
+    let socket: &UnixStream = writer.as_ref();
+    loop {
+        socket.writable().await?;
+        let sent = || sys::fd::send(socket.as_fd(), line, Some(fd));
+        match socket.try_io(Interest::WRITABLE, sent) {
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}
+            sent => return sent,
+        }
+    }
+}
+
+/// Reads a line; 0 bytes at the end of the connection. A line without an end is an error.
+async fn read_line(
+    reader: &mut (impl tokio::io::AsyncBufRead + Unpin),
+    line: &mut String,
+) -> io::Result<usize> {
+    let length = reader.take(LINE_BYTES_MAX).read_line(line).await?;
+    if length as u64 == LINE_BYTES_MAX && !line.ends_with('\n') {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "a message of QEMU is too long"));
+    }
+    Ok(length)
+}
+
+async fn read_all(
+    mut reader: impl tokio::io::AsyncBufRead + Unpin,
+    waiting: WaitingReplies,
+    told: MachineEvents,
+    events: broadcast::Sender<QmpEvent>,
+) {
+    let mut line = String::new();
+    loop {
+        match read_line(&mut reader, &mut line).await {
+            Ok(0) => break,
+            Ok(_) => {}
+            Err(e) => {
+                log::warn!("QEMU's messages are not read any more: {e}");
+                break;
+            }
+        }
+        match serde_json::from_str::<Value>(&line) {
+            Ok(message) => take(message, &waiting, &told, &events),
+            Err(e) => log::warn!("a line from QEMU is not JSON: {e}"),
+        }
+        line.clear();
+    }
+    let mut pending = unpoisoned(&waiting);
+    pending.closed = true;
+    // Dropping the senders wakes all callers that wait.
+    pending.by_id.clear();
+}
+
+fn take(
+    mut message: Value,
+    waiting: &WaitingReplies,
+    told: &MachineEvents,
+    events: &broadcast::Sender<QmpEvent>,
+) {
+    if let Some(name) = message["event"].as_str() {
+        log::debug!("QEMU event {name}");
+        let told_event = match name {
+            "SHUTDOWN" if message["data"]["guest"] == true => Some(MachineEvent::GuestShutdown),
+            "RESET" => Some(MachineEvent::Reset),
+            _ => None,
+        };
+        if let Some(event) = told_event {
+            // There is no receiver any more once the machine is gone.
+            drop(told.send(event));
+        }
+        let name = name.to_owned();
+        // Usually there is no receiver.
+        drop(events.send(QmpEvent { name, data: message["data"].take(), at: Instant::now() }));
+        return;
+    }
+    let Some(sender) = message["id"].as_u64().and_then(|id| unpoisoned(waiting).by_id.remove(&id))
+    else {
+        return;
+    };
+    let error = &message["error"];
+    let answer = match error["desc"].as_str() {
+        Some(description) => Err(io::Error::new(kind(&error["class"]), description)),
+        None => Ok(message["return"].take()),
+    };
+    // The caller may have given up.
+    drop(sender.send(answer));
+}
+
+/// The kind for a class of QEMU's errors. Other classes have no meaning of their own (QEMU's qapi/error.json).
+fn kind(class: &Value) -> io::ErrorKind {
+    match class.as_str() {
+        Some("CommandNotFound") => io::ErrorKind::Unsupported,
+        Some("DeviceNotFound") => io::ErrorKind::NotFound,
+        _ => io::ErrorKind::Other,
+    }
+}
+
+/// Fuzzes a monitor that may send anything.
+#[cfg(feature = "unstable-fuzz")]
+pub(crate) fn fuzz(data: &[u8]) {
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    runtime.block_on(async {
+        let (ours, mut theirs) = UnixStream::pair().expect("sockets");
+        let greeting = b"{\"QMP\": {}}\r\n{\"return\": {}, \"id\": 1}\r\n";
+        let said = [greeting, &data[..data.len().min(1 << 16)]].concat();
+        let (sender, _shutdown) = tokio::sync::mpsc::unbounded_channel();
+        let (written, qmp) = tokio::join!(
+            async {
+                let written = theirs.write_all(&said).await;
+                theirs.shutdown().await.and(written)
+            },
+            Qmp::connect(ours, sender)
+        );
+        drop(written);
+        if let Ok(qmp) = qmp {
+            // The monitor is gone, so this must fail without waiting.
+            let answer = tokio::time::timeout(timeouts::QEMU_ANSWER / 2, qmp.execute("stop")).await;
+            drop(answer.expect("an answer or an error"));
+        }
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::migration;
+    use super::*;
+    use tokio::sync::mpsc;
+
+    async fn talk(
+        script: &'static [(&'static str, &'static str)],
+    ) -> (Qmp, mpsc::UnboundedReceiver<MachineEvent>) {
+        let (ours, mut theirs) = UnixStream::pair().unwrap();
+        tokio::spawn(async move {
+            theirs.write_all(b"{\"QMP\": {}}\r\n").await.unwrap();
+            let mut buffer = [0; 1024];
+            for (expected, answer) in script {
+                let n = theirs.read(&mut buffer).await.unwrap();
+                let text = std::str::from_utf8(&buffer[..n]).unwrap();
+                assert!(text.contains(expected), "{text}");
+                theirs.write_all(answer.as_bytes()).await.unwrap();
+            }
+        });
+        let (sender, events) = mpsc::unbounded_channel();
+        (Qmp::connect(ours, sender).await.unwrap(), events)
+    }
+
+    #[tokio::test]
+    async fn answers_find_their_command_past_events_and_noise() {
+        let (qmp, mut events) = talk(&[
+            ("qmp_capabilities", "{\"return\": {}, \"id\": 1}\r\n"),
+            (
+                "system_powerdown",
+                "noise\r\n{\"event\": \"SHUTDOWN\", \"data\": {\"guest\": true}}\r\n{\"return\": {}, \"id\": 2}\r\n",
+            ),
+        ])
+        .await;
+        qmp.execute("system_powerdown").await.unwrap();
+        assert_eq!(events.recv().await, Some(MachineEvent::GuestShutdown));
+    }
+
+    #[tokio::test]
+    async fn a_refusal_and_a_hang_up_are_errors() {
+        let (qmp, _events) = talk(&[
+            ("qmp_capabilities", "{\"return\": {}, \"id\": 1}\r\n"),
+            ("bad", "{\"error\": {\"class\": \"X\", \"desc\": \"no such thing\"}, \"id\": 2}\r\n"),
+            (
+                "new",
+                "{\"error\": {\"class\": \"CommandNotFound\", \"desc\": \"x\"}, \"id\": 3}\r\n",
+            ),
+        ])
+        .await;
+        let refused = qmp.execute("bad").await.unwrap_err();
+        assert_eq!(refused.to_string(), "no such thing");
+        assert!(!migration::is_unknown(&refused));
+        assert!(migration::is_unknown(&qmp.execute("new").await.unwrap_err()));
+        assert!(qmp.execute("anything").await.is_err());
+    }
+    /// A monitor can close the connection and live on: no caller may wait for its events then.
+    #[tokio::test]
+    async fn the_end_of_the_connection_ends_the_wait_for_events() {
+        let (qmp, _shutdown) = talk(&[(
+            "qmp_capabilities",
+            "{\"return\": {}, \"id\": 1}\r\n{\"event\": \"STOP\"}\r\n",
+        )])
+        .await;
+        let mut events = qmp.events();
+        let ended = async {
+            while !matches!(events.recv().await, Err(broadcast::error::RecvError::Closed)) {}
+            // A caller that begins to wait afterwards must not wait, either.
+            qmp.events().recv().await
+        };
+        let ended = tokio::time::timeout(timeouts::QEMU_ANSWER, ended).await.expect("an end");
+        assert_eq!(ended.unwrap_err(), broadcast::error::RecvError::Closed);
+    }
+
+    #[tokio::test]
+    async fn a_line_without_an_end_ends_the_connection() {
+        let (ours, mut theirs) = UnixStream::pair().unwrap();
+        let flood = tokio::spawn(async move {
+            theirs.write_all(b"{\"QMP\": {}}\r\n").await.unwrap();
+            let mut sent = 0;
+            while theirs.write_all(&[b'x'; 4096]).await.is_ok() {
+                sent += 4096;
+            }
+            sent
+        });
+        let (sender, _events) = mpsc::unbounded_channel();
+        let Err(error) = Qmp::connect(ours, sender).await else { panic!("it has answered") };
+        assert_eq!(error.kind(), io::ErrorKind::NotConnected);
+        // Bytes that are already in the socket count, too.
+        assert!(flood.await.unwrap() < 8 * LINE_BYTES_MAX);
+    }
+}

@@ -1,0 +1,244 @@
+//! Owns the backend for Apple's Virtualization.framework: a monitor process, the disk that the holder serves to it, and its
+//! console. It must not call the framework; the monitor does, by `sys`.
+//!
+//! ```text
+//! plan ─► configuration ─► driver ─► line ══ a JSON line for each call ══► process ─► sys ─► the framework
+//! ```
+
+mod configuration;
+mod console;
+mod driver;
+mod line;
+mod process;
+mod save;
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::sync::{Arc, Weak};
+
+use tokio::sync::watch;
+
+use self::console::ConsoleCopy;
+use self::driver::VzDriver;
+use self::line::MonitorLine;
+pub(crate) use self::process::run as run_monitor;
+use super::block::GuestDisk;
+use super::contract::{EndWatch, MachineFuture, SaveBarrier, SaveOutcome};
+use super::monitor::{self, Monitor};
+use super::{BootPlan, Machine};
+use crate::base::error::Result;
+use crate::base::timeouts;
+use crate::model::impairment::DiskImpairment;
+use crate::model::saved::SavePlan;
+use crate::sys::reexec::{self, Invitation, Role};
+
+const NAME: &str = "Virtualization.framework";
+
+pub(crate) struct VzMachine {
+    running: Arc<VzMonitor>,
+    disk: Arc<GuestDisk>,
+    /// It gets the reason only when the disk's file is complete.
+    ended: EndWatch,
+    plan: BootPlan,
+}
+
+/// A monitor, and the machine in it.
+struct VzMonitor {
+    process: Monitor,
+    driver: VzDriver<MonitorLine>,
+    resets: watch::Sender<u32>,
+}
+
+/// The machine as the monitor gets it.
+pub(crate) fn command_line(plan: &BootPlan) -> Vec<String> {
+    vec![serde_json::json!(configuration::of(plan, &plan.scratch)).to_string()]
+}
+
+/// Starts a monitor, which boots or restores the machine.
+pub(crate) async fn boot(plan: &BootPlan, ports: Vec<OwnedFd>) -> Result<VzMachine> {
+    let served = async {
+        monitor::await_disk(&plan.disk).await?;
+        GuestDisk::serve(plan).await
+    };
+    let disk = served.await.map_err(|e| monitor::failed(plan, "prepare the disk of", e))?;
+    let machine = spawn(plan, Arc::new(disk), ports).map_err(|e| monitor::not_run(plan, e))?;
+    let started = match &plan.restore {
+        Some(restore) => save::restore(&machine, restore).await,
+        None => machine.running.driver.boot().await,
+    };
+    if let Err(e) = started {
+        let killed = super::exit::killed(&plan.vm, machine.ended()).await;
+        machine.kill().await?;
+        return Err(killed.unwrap_or_else(|| monitor::failed(plan, "start", e)));
+    }
+    Ok(machine)
+}
+
+fn spawn(plan: &BootPlan, disk: Arc<GuestDisk>, ports: Vec<OwnedFd>) -> io::Result<VzMachine> {
+    let Invitation { ours, theirs, variable } = Invitation::new(Role::Monitor)?;
+    let (console, guest_end) = ConsoleCopy::to(&plan.console)?;
+    let mut fds = vec![theirs, (guest_end, configuration::CONSOLE_FD)];
+    fds.extend(ports.into_iter().zip(configuration::CARDS_FD..));
+    let arguments = reexec::ARGUMENTS.map(str::to_owned);
+    let state = plan.restore.as_ref().map(|restore| restore.memory.as_path());
+    let (process, events) = Monitor::spawn_with(plan, &arguments, Some(variable), state, fds)?;
+    let exited = process.ended();
+    let line = MonitorLine::open(ours, events)?;
+    let stopped = line.stopped.clone();
+    let driver = VzDriver::new(line, configuration::of(plan, disk.socket()));
+    let running = Arc::new(VzMonitor { process, driver, resets: watch::Sender::new(0) });
+    let (end, ended) = watch::channel(None);
+    let (watched, closed) = (Arc::downgrade(&running), disk.clone());
+    tokio::spawn(async move {
+        let why = follow(console, exited, stopped, watched).await;
+        close(closed).await;
+        end.send_replace(Some(why));
+    });
+    Ok(VzMachine { running, disk, ended, plan: plan.clone() })
+}
+
+/// Copies the console until the monitor has exited, and returns why it has. Resets a guest that reboots, and ends the monitor
+/// of one that stops. Apple does not say whether a reboot stops the machine, so a stop after the mark is a reboot, too.
+async fn follow(
+    mut console: ConsoleCopy,
+    mut exited: EndWatch,
+    mut stopped: watch::Receiver<bool>,
+    running: Weak<VzMonitor>,
+) -> String {
+    let mut acting = tokio::task::JoinSet::new();
+    loop {
+        let is_idle = acting.is_empty() && running.strong_count() > 0;
+        let reboots = tokio::select! {
+            why = exited.wait_for(Option::is_some) => {
+                console.copy_the_rest();
+                return why.ok().and_then(|why| why.clone()).unwrap_or_default();
+            }
+            () = console.until_reboot() => true,
+            Some(_) = acting.join_next() => {
+                // A second mark is of the boot before.
+                console.copy_the_rest();
+                false
+            }
+            Ok(_) = stopped.wait_for(|stopped| *stopped), if is_idle => console.copy_the_rest(),
+        };
+        if is_idle && let Some(running) = running.upgrade() {
+            let stopped = stopped.clone();
+            acting.spawn(async move {
+                if reboots {
+                    // A failure ends the machine.
+                    drop(running.reset().await);
+                } else {
+                    running.end_if(&stopped).await;
+                }
+            });
+        }
+    }
+}
+
+async fn close(disk: Arc<GuestDisk>) {
+    if let Err(e) = monitor::in_background(move || disk.close()).await {
+        log::warn!("the last writes to a disk are lost: {e}");
+    }
+}
+
+impl VzMonitor {
+    async fn end_if(&self, stopped: &watch::Receiver<bool>) {
+        if self.driver.exit_if(|| *stopped.borrow()).await
+            && tokio::time::timeout(timeouts::VZ_STOP, self.process.wait()).await.is_err()
+        {
+            self.process.kill().await;
+        }
+    }
+
+    /// A machine that does not boot again ends.
+    async fn reset(&self) -> Result<()> {
+        let outcome = self.process.outcome(NAME, "a reset", self.driver.reset().await);
+        match &outcome {
+            Ok(()) => self.resets.send_modify(|resets| *resets += 1),
+            Err(e) => {
+                log::warn!("{}", e.report());
+                self.process.kill().await;
+            }
+        }
+        outcome
+    }
+}
+
+impl VzMachine {
+    fn asked<'a>(
+        &'a self,
+        what: &'a str,
+        call: impl Future<Output = io::Result<()>> + Send + 'a,
+    ) -> MachineFuture<'a, ()> {
+        Box::pin(async move { self.running.process.outcome(NAME, what, call.await) })
+    }
+
+    async fn copy_overlay(&self, target: &Path) -> io::Result<()> {
+        let (disk, target) = (self.disk.clone(), target.to_owned());
+        monitor::in_background(move || disk.copy_to(&target)).await
+    }
+}
+
+impl Machine for VzMachine {
+    fn power_button(&self) -> MachineFuture<'_, ()> {
+        self.asked("a request to stop", self.running.driver.power_button())
+    }
+
+    fn reset(&self) -> MachineFuture<'_, ()> {
+        Box::pin(self.running.reset())
+    }
+
+    fn pause(&self) -> MachineFuture<'_, ()> {
+        self.asked("a pause", self.running.driver.set_paused(true))
+    }
+
+    fn resume(&self) -> MachineFuture<'_, ()> {
+        self.asked("the end of a pause", self.running.driver.set_paused(false))
+    }
+
+    fn set_balloon(&self, mib: u32) -> MachineFuture<'_, ()> {
+        self.asked("a change of the balloon", self.running.driver.set_balloon(mib))
+    }
+
+    fn set_disk(&self, disk: DiskImpairment) -> MachineFuture<'_, ()> {
+        self.disk.impair(disk);
+        Box::pin(async { Ok(()) })
+    }
+
+    fn save<'a>(
+        &'a self,
+        plan: &'a SavePlan,
+        paused: bool,
+        _ports: Vec<OwnedFd>,
+        together: &'a SaveBarrier,
+    ) -> MachineFuture<'a, SaveOutcome> {
+        Box::pin(save::save(self, plan, paused, together))
+    }
+
+    fn copy_disk<'a>(&'a self, target: &'a Path) -> MachineFuture<'a, ()> {
+        let failed = |e| monitor::not_saved(&self.plan.vm, "disk", target, e);
+        Box::pin(async move { self.copy_overlay(target).await.map_err(failed) })
+    }
+
+    fn kill(&self) -> MachineFuture<'_, ()> {
+        Box::pin(async {
+            // The guest runs in a service of macOS, which outlives the monitor by a moment. So the disk goes first.
+            close(self.disk.clone()).await;
+            self.running.process.kill().await;
+            drop(self.ended().wait_for(Option::is_some).await);
+            Ok(())
+        })
+    }
+
+    fn ended(&self) -> EndWatch {
+        self.ended.clone()
+    }
+
+    fn resets(&self) -> watch::Receiver<u32> {
+        self.running.resets.subscribe()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,30 @@
+//! Owns the life of a monitor: it is entered before `main` in a signed copy of the executable, passes the holder's calls to
+//! the framework, and exits with its holder. It must not decide anything.
+
+use std::io::{self, BufRead, BufReader, Write};
+use std::os::unix::net::UnixStream;
+use std::sync::{Arc, Mutex};
+
+use crate::base::mutex::unpoisoned;
+use crate::model::vz::{VzCall, VzReport, WIRE};
+use crate::sys::process::exit_now;
+use crate::sys::system::virtualization::MachineQueue;
+
+/// Serves the holder at the other end of `control`. The machine ends when this process does.
+pub(crate) fn run(control: UnixStream) -> ! {
+    let Ok(reports) = control.try_clone().map(Mutex::new) else { exit_now(1) };
+    let report = move |report: VzReport| {
+        let sent = writeln!(unpoisoned(&reports), "{}", serde_json::json!(report));
+        if sent.is_err() || matches!(report, VzReport::Crashed { .. }) {
+            exit_now(1);
+        }
+    };
+    report(VzReport::Hello { wire: WIRE, version: env!("CARGO_PKG_VERSION").to_owned() });
+    let queue = MachineQueue::new(Arc::new(report));
+    // No call is waited for, so the holder's end is noticed even while the framework hangs.
+    let served = BufReader::new(control).lines().try_for_each(|line| -> io::Result<()> {
+        queue.call(serde_json::from_str::<VzCall>(&line?)?);
+        Ok(())
+    });
+    exit_now(i32::from(served.is_err()))
+}

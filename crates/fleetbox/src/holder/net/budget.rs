@@ -1,0 +1,167 @@
+//! Owns the limits on how many connections and queries of guests are served at once, so that no guest takes the
+//! descriptors that the others and the holder's callers need. It must not know what is served.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::{Arc, Mutex};
+
+use tokio::net::{TcpListener, TcpStream};
+
+use crate::base::mutex::unpoisoned;
+use crate::base::timeouts;
+
+/// An incoming flow has a socket on each side. An outgoing one has one, and the other is for the twin of its budget. A query has one to the name server, and over TCP one to the guest.
+const DESCRIPTORS_EACH: usize = 2;
+/// No test needs more flows than this, and their buffers take memory.
+const FLOWS_MAX: usize = 32_768;
+const FLOWS_EACH_MAX: usize = 8_192;
+const QUERIES_MAX: usize = 256;
+
+/// How many connections or queries may be served at once. Clones count together.
+#[derive(Debug, Clone)]
+pub(crate) struct Budget(Arc<BudgetInner>);
+
+#[derive(Debug)]
+struct BudgetInner {
+    all: usize,
+    each: usize,
+    taken: Mutex<Taken>,
+}
+
+#[derive(Debug, Default)]
+struct Taken {
+    all: usize,
+    by: HashMap<Ipv4Addr, usize>,
+}
+
+/// Counts one connection or query until it is dropped.
+#[derive(Debug)]
+pub(crate) struct BudgetShare {
+    of: Arc<BudgetInner>,
+    member: Ipv4Addr,
+}
+
+/// The budgets of a holder.
+#[derive(Debug, Clone)]
+pub(crate) struct Budgets {
+    /// Connections of guests to the outside.
+    pub outgoing: Budget,
+    /// Connections to guests through ports of the host.
+    pub incoming: Budget,
+    /// Name queries.
+    pub queries: Budget,
+}
+
+impl Budgets {
+    /// The budgets of a process that may have so many descriptors. Of every eight, two are for outgoing flows, two for
+    /// incoming flows, one for queries, and three for the holder itself.
+    pub(crate) fn of(descriptors: u64) -> Self {
+        let descriptors = usize::try_from(descriptors).unwrap_or(usize::MAX);
+        let flows = (descriptors / 4 / DESCRIPTORS_EACH).clamp(1, FLOWS_MAX);
+        let queries = (descriptors / 8 / DESCRIPTORS_EACH).clamp(1, QUERIES_MAX);
+        let flows = || Budget::new(flows, (flows / 2).clamp(1, FLOWS_EACH_MAX));
+        Self {
+            outgoing: flows(),
+            incoming: flows(),
+            queries: Budget::new(queries, (queries / 4).max(1)),
+        }
+    }
+}
+
+impl Budget {
+    fn new(all: usize, each: usize) -> Self {
+        Self(Arc::new(BudgetInner { all, each, taken: Mutex::default() }))
+    }
+
+    /// A budget with the same limits that counts on its own.
+    pub(crate) fn twin(&self) -> Self {
+        Self::new(self.0.all, self.0.each)
+    }
+
+    /// Accepts the next connection, which counts for the member `to`, or else for the member that it comes from. A
+    /// connection beyond the member's share is reset at once.
+    pub(crate) async fn accept(
+        &self,
+        listener: &TcpListener,
+        to: Option<Ipv4Addr>,
+    ) -> (TcpStream, Ipv4Addr, BudgetShare) {
+        loop {
+            let (stream, from) = match listener.accept().await {
+                Ok(accepted) => accepted,
+                Err(e) => {
+                    log::warn!("accept a connection: {e}");
+                    tokio::time::sleep(timeouts::ACCEPT_PAUSE).await;
+                    continue;
+                }
+            };
+            let from = match from.ip() {
+                IpAddr::V4(from) => Some(from),
+                IpAddr::V6(_) => None,
+            };
+            let Some(member) = to.or(from) else { continue };
+            match self.take(member) {
+                Some(share) => return (stream, member, share),
+                None => drop(stream.set_zero_linger()),
+            }
+        }
+    }
+
+    /// Takes a share for the member; `None` if the member or all members together have reached their limit.
+    pub(crate) fn take(&self, member: Ipv4Addr) -> Option<BudgetShare> {
+        let mut taken = unpoisoned(&self.0.taken);
+        let own = taken.by.get(&member).copied().unwrap_or_default();
+        if taken.all >= self.0.all || own >= self.0.each {
+            return None;
+        }
+        taken.all += 1;
+        taken.by.insert(member, own + 1);
+        Some(BudgetShare { of: self.0.clone(), member })
+    }
+}
+
+impl Drop for BudgetShare {
+    fn drop(&mut self) {
+        let mut taken = unpoisoned(&self.of.taken);
+        taken.all -= 1;
+        if let Some(own) = taken.by.get_mut(&self.member) {
+            *own -= 1;
+            if *own == 0 {
+                taken.by.remove(&self.member);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ONE: Ipv4Addr = Ipv4Addr::new(10, 213, 77, 10);
+    const OTHER: Ipv4Addr = Ipv4Addr::new(10, 213, 77, 11);
+
+    #[test]
+    fn one_member_cannot_take_what_others_need() {
+        let budget = Budget::new(5, 3);
+        let mut ones: Vec<BudgetShare> = (0..3).map(|_| budget.take(ONE).unwrap()).collect();
+        assert!(budget.take(ONE).is_none());
+        let others = [budget.take(OTHER).unwrap(), budget.take(OTHER).unwrap()];
+        assert!(budget.take(OTHER).is_none(), "all together");
+        ones.pop();
+        drop(others);
+        assert!(budget.take(ONE).is_some());
+        drop(ones);
+        assert!(budget.0.taken.lock().unwrap().by.is_empty());
+    }
+
+    #[test]
+    fn the_holder_keeps_descriptors_whatever_its_limit() {
+        for limit in [16, 256, 1024, 4096, 20_000, 1 << 20, u64::MAX] {
+            let budgets = Budgets::of(limit);
+            let most = [&budgets.outgoing, &budgets.incoming, &budgets.queries]
+                .map(|budget| (DESCRIPTORS_EACH * budget.0.all) as u64);
+            let most: u64 = most.iter().sum();
+            assert!(most <= limit / 8 * 5 + 4, "{most} of {limit}");
+        }
+        assert_eq!(Budgets::of(1024).outgoing.0.each, 64);
+    }
+}

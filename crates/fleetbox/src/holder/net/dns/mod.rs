@@ -1,0 +1,368 @@
+//! Owns the guests' name server. It answers for members and the host itself. Other names that the policy allows are
+//! relayed to the host's name servers byte for byte or, under a policy of names, looked up by the holder. It must not
+//! return addresses that no guest may reach, and it must not cache.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::{Arc, RwLock};
+use std::time::Duration;
+
+use simple_dns::rdata::{A, AAAA, PTR, RData, SVCB, SVCParam};
+use simple_dns::{
+    CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, ResourceRecord, TYPE,
+};
+use tokio::net::TcpStream;
+
+use super::budget::Budget;
+use super::host_proxy::HostProxy;
+use super::names::ResolvedNames;
+use super::upstream::{self, Resolved, Transport, read_framed, text, write_framed};
+use crate::base::timeouts;
+use crate::model::policy::{Reach, Rules};
+use crate::model::{address, special};
+
+/// How many seconds a guest may cache a member's address: members come and go.
+const TTL_SECONDS: u32 = 5;
+/// How many addresses fit into 512 bytes, which every guest accepts (RFC 1035, 4.2.1).
+const ADDRESSES_MAX: usize = 13;
+/// The names of the host below the members' domain.
+const HOST: &str = "host";
+const HOST6: &str = "host.ip6";
+
+/// The members' addresses by their names below the members' domain, shared with the holder.
+pub(crate) type Names = Arc<RwLock<HashMap<String, IpAddr>>>;
+
+/// The sources that queries are answered from.
+#[derive(Debug, Clone)]
+pub(crate) struct Resolver {
+    pub names: Names,
+    /// Which members may resolve which names of the world.
+    pub rules: Rules,
+    /// The addresses of names that are in a policy.
+    pub known: ResolvedNames,
+    /// Limits how many queries are answered at once.
+    pub budget: Budget,
+    /// Resolves what the host cannot.
+    pub host_proxy: Option<HostProxy>,
+}
+
+impl Resolver {
+    /// The answer to a query from a member; `None` if the query is not even a DNS message.
+    pub(super) async fn answer(
+        &self,
+        bytes: &[u8],
+        member: Ipv4Addr,
+        by: Transport,
+    ) -> Option<Vec<u8>> {
+        let query = Packet::parse(bytes).ok()?;
+        let refuse = |why| reply(&query, PacketFlag::empty(), why, &[], 0);
+        let Some(reach) = self.rules.borrow().of(member).cloned() else {
+            return refuse(RCODE::Refused);
+        };
+        let Some((name, question)) = asked(&query) else { return refuse(RCODE::FormatError) };
+        if let Some(answer) = answer_member(&query, question, &name, &self.names) {
+            return Some(answer);
+        }
+        if !reach.allow_name(&name) {
+            return refuse(RCODE::Refused);
+        }
+        if reach.is_limited()
+            && let Some(kind) = wanted_address(question)
+        {
+            let Some(found) = self.learn(member, &reach, &name, kind).await else {
+                return refuse(RCODE::ServerFailure);
+            };
+            let addresses = &found.addresses[..found.addresses.len().min(ADDRESSES_MAX)];
+            let flags = PacketFlag::RECURSION_AVAILABLE;
+            return reply(&query, flags, found.rcode, addresses, found.seconds);
+        }
+        let answer = match self.stand_in(&name, false) {
+            Some(_) => None,
+            None => upstream::relay(bytes, by).await,
+        };
+        let answer = answer.and_then(|answer| harmless(&query, answer));
+        // A question for anything else than an address makes no new stand-in.
+        let wants_address = wanted_address(question) == Some(TYPE::A);
+        if answer.as_deref().is_none_or(is_failure)
+            && let Some(address) = self.stand_in(&name, wants_address)
+        {
+            let addresses = if wants_address { vec![address.into()] } else { Vec::new() };
+            let flags = PacketFlag::RECURSION_AVAILABLE;
+            return reply(&query, flags, RCODE::NoError, &addresses, TTL_SECONDS);
+        }
+        answer.or_else(|| refuse(RCODE::ServerFailure))
+    }
+
+    /// The address that stands for a name in guests if only the host's proxy can resolve it.
+    fn stand_in(&self, name: &str, make: bool) -> Option<Ipv4Addr> {
+        self.host_proxy.as_ref()?.stand_in(name, make)
+    }
+
+    async fn lookup(&self, name: &str, kind: TYPE) -> Option<Resolved> {
+        let mut address = self.stand_in(name, false);
+        if address.is_none() {
+            let found = upstream::lookup(name, kind).await;
+            if found.as_ref().is_none_or(|found| found.rcode != RCODE::NoError) {
+                address = self.stand_in(name, kind == TYPE::A);
+            }
+            if address.is_none() {
+                return found;
+            }
+        }
+        let addresses = address.into_iter().filter(|_| kind == TYPE::A).map(IpAddr::V4).collect();
+        Some(Resolved { rcode: RCODE::NoError, addresses, seconds: TTL_SECONDS })
+    }
+
+    /// Resolves a name, and remembers the addresses that it may have for the member.
+    async fn learn(
+        &self,
+        member: Ipv4Addr,
+        reach: &Reach,
+        name: &str,
+        kind: TYPE,
+    ) -> Option<Resolved> {
+        let mut found = self.lookup(name, kind).await?;
+        found.addresses.retain(|address| {
+            let may = reach.may_lead(name, *address);
+            if !may {
+                log::info!("{name} resolves to {address}, which the policy does not allow for it");
+            }
+            may
+        });
+        for address in &found.addresses {
+            self.known.note(member, name, *address, Duration::from_secs(found.seconds.into()));
+        }
+        Some(found)
+    }
+
+    /// Finds out whether names of the member's policy with that port resolve to the address: the guest may know the
+    /// address without having asked for the name.
+    pub(crate) async fn find_out(&self, member: Ipv4Addr, address: IpAddr, port: u16) {
+        let kind = if address.is_ipv4() { TYPE::A } else { TYPE::AAAA };
+        let rules = self.rules.borrow().clone();
+        let Some(reach) = rules.of(member) else { return };
+        let Some(_share) = self.budget.take(member) else { return };
+        for name in rules.names_for(member, port) {
+            if name == address::HOST_NAME {
+                continue;
+            }
+            let led = self.learn(member, reach, &name, kind).await;
+            if led.is_some_and(|found| found.addresses.contains(&address)) {
+                return;
+            }
+        }
+    }
+}
+
+/// The one name that a query asks for, and its question. `None` if the query asks for several names, or if a label
+/// contains a dot: the policy would read such a name differently than name servers do.
+fn asked<'q, 'a>(query: &'q Packet<'a>) -> Option<(String, &'q Question<'a>)> {
+    let [question] = query.questions.as_slice() else { return None };
+    let dotted = question.qname.as_bytes().any(|label| label.contains(&b'.'));
+    (!dotted).then(|| (text(&question.qname), question))
+}
+
+/// Whether a name server could not resolve the name.
+fn is_failure(answer: &[u8]) -> bool {
+    Packet::parse(answer).is_ok_and(|answer| answer.rcode() != RCODE::NoError)
+}
+
+/// The kind of address that a question asks for, if it asks for any.
+fn wanted_address(question: &Question<'_>) -> Option<TYPE> {
+    let kind = match question.qtype {
+        QTYPE::TYPE(TYPE::A) | QTYPE::ANY => TYPE::A,
+        QTYPE::TYPE(TYPE::AAAA) => TYPE::AAAA,
+        _ => return None,
+    };
+    matches!(question.qclass, QCLASS::CLASS(CLASS::IN) | QCLASS::ANY).then_some(kind)
+}
+
+/// Answers queries over TCP until the guest sends no more. Programs ask for both kinds of addresses on one connection.
+pub(super) async fn serve_stream(
+    mut guest: TcpStream,
+    member: Ipv4Addr,
+    resolver: &Resolver,
+) -> io::Result<()> {
+    loop {
+        let query = match tokio::time::timeout(timeouts::DNS_GUEST, read_framed(&mut guest)).await?
+        {
+            Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
+            query => query?,
+        };
+        let answer = resolver.answer(&query, member, Transport::Tcp).await.unwrap_or_default();
+        tokio::time::timeout(timeouts::DNS_GUEST, write_framed(&mut guest, &answer)).await??;
+    }
+}
+
+/// The answer to a query for a member or the host, or for any other name below the members' domain: such names are
+/// never asked of the host's name servers, and neither are the names of the cluster's own addresses.
+fn answer_member(
+    query: &Packet<'_>,
+    question: &Question<'_>,
+    asked: &str,
+    names: &Names,
+) -> Option<Vec<u8>> {
+    let flags = PacketFlag::RECURSION_AVAILABLE | PacketFlag::AUTHORITATIVE_ANSWER;
+    if let Some(address) = reversed(asked).filter(|address| address::is_ours(*address)) {
+        let name = name_of(address, names);
+        let rcode = if name.is_some() { RCODE::NoError } else { RCODE::NameError };
+        let wanted = matches!(question.qtype, QTYPE::TYPE(TYPE::PTR) | QTYPE::ANY);
+        let name = name.filter(|_| wanted);
+        let record = name.as_deref().and_then(|name| Some(RData::PTR(PTR(Name::new(name).ok()?))));
+        return reply_with(query, flags, rcode, record, TTL_SECONDS);
+    }
+    let in_domain = asked.strip_suffix(address::DOMAIN).and_then(|s| s.strip_suffix('.'));
+    let known = match in_domain {
+        Some(HOST) => Some(address::GATEWAY.into()),
+        Some(HOST6) => Some(address::GATEWAY6.into()),
+        _ => names.read().ok()?.get(in_domain.unwrap_or(asked)).copied(),
+    };
+    let rcode = match (known, in_domain) {
+        (Some(_), _) => RCODE::NoError,
+        (None, Some(_)) => RCODE::NameError,
+        (None, None) => return None,
+    };
+    let is_wanted = |address: &IpAddr| {
+        let kind = if address.is_ipv4() { TYPE::A } else { TYPE::AAAA };
+        question.qtype == QTYPE::ANY || wanted_address(question) == Some(kind)
+    };
+    let addresses: Vec<IpAddr> = known.into_iter().filter(is_wanted).collect();
+    reply(query, flags, rcode, &addresses, TTL_SECONDS)
+}
+
+/// The full name of the member or host with that address.
+fn name_of(address: IpAddr, names: &Names) -> Option<String> {
+    let relative = if address::is_gateway(address) {
+        HOST.to_owned()
+    } else {
+        let names = names.read().ok()?;
+        let own = names.iter().filter(|(_, known)| **known == address);
+        // An alias may be longer or shorter than the name, but the answer should not change from query to query.
+        own.map(|(name, _)| name.clone()).min()?
+    };
+    Some(format!("{relative}.{}", address::DOMAIN))
+}
+
+/// The address that a name in the trees for reverse lookups stands for (RFC 1035, 3.5; RFC 3596, 2.5).
+fn reversed(name: &str) -> Option<IpAddr> {
+    if let Some(digits) = name.strip_suffix(".in-addr.arpa") {
+        let mut address: Vec<&str> = digits.split('.').collect();
+        address.reverse();
+        return address.join(".").parse().ok().map(IpAddr::V4);
+    }
+    let digits: Vec<&str> = name.strip_suffix(".ip6.arpa")?.split('.').collect();
+    if digits.len() != 32 || digits.iter().any(|digit| digit.len() != 1) {
+        return None;
+    }
+    let digits: String = digits.into_iter().rev().collect();
+    u128::from_str_radix(&digits, 16).ok().map(|bits| Ipv6Addr::from_bits(bits).into())
+}
+
+/// A reply with the query's question and with these addresses.
+fn reply(
+    query: &Packet<'_>,
+    flags: PacketFlag,
+    rcode: RCODE,
+    addresses: &[IpAddr],
+    seconds: u32,
+) -> Option<Vec<u8>> {
+    let records = addresses.iter().map(|address| match address {
+        IpAddr::V4(address) => RData::A(A { address: (*address).into() }),
+        IpAddr::V6(address) => RData::AAAA(AAAA { address: (*address).into() }),
+    });
+    reply_with(query, flags, rcode, records, seconds)
+}
+
+fn reply_with<'a>(
+    query: &Packet<'a>,
+    flags: PacketFlag,
+    rcode: RCODE,
+    records: impl IntoIterator<Item = RData<'a>>,
+    seconds: u32,
+) -> Option<Vec<u8>> {
+    let mut reply = query.clone().into_reply();
+    reply.set_flags(flags);
+    *reply.rcode_mut() = rcode;
+    // Records in a query come from its sender and must not be returned as answers.
+    reply.name_servers.clear();
+    reply.additional_records.clear();
+    reply.answers.clear();
+    if let Some(Question { qname, .. }) = query.questions.first() {
+        let record = |rdata| ResourceRecord::new(qname.clone(), CLASS::IN, seconds, rdata);
+        reply.answers.extend(records.into_iter().map(record));
+    }
+    reply.build_bytes_vec_compressed().ok()
+}
+
+/// The answer without records that no guest may get. `None` if it cannot be parsed, unless it was only truncated.
+fn harmless(query: &Packet<'_>, answer: Vec<u8>) -> Option<Vec<u8>> {
+    let Ok(mut packet) = Packet::parse(&answer) else {
+        let flags = PacketFlag::RECURSION_AVAILABLE | PacketFlag::TRUNCATION;
+        let truncated = || reply(query, flags, RCODE::NoError, &[], 0);
+        return upstream::is_truncated(&answer).then(truncated).flatten();
+    };
+    let parts = [&packet.answers, &packet.name_servers, &packet.additional_records];
+    if parts.iter().all(|records| records.iter().all(may_be_told)) {
+        return Some(answer);
+    }
+    log::debug!("a name has an address that no guest may reach; the record is removed");
+    packet.answers.retain(may_be_told);
+    packet.name_servers.retain(may_be_told);
+    packet.additional_records.retain(may_be_told);
+    packet.build_bytes_vec_compressed().ok()
+}
+
+fn may_be_told(record: &ResourceRecord<'_>) -> bool {
+    match &record.rdata {
+        RData::A(a) => special::may_be_told(Ipv4Addr::from(a.address).into()),
+        RData::AAAA(aaaa) => special::may_be_told(Ipv6Addr::from(aaaa.address).into()),
+        RData::SVCB(service) => service.iter_params().all(hint_may_be_told),
+        RData::HTTPS(service) => {
+            let service: &SVCB<'_> = &service.0;
+            service.iter_params().all(hint_may_be_told)
+        }
+        _ => true,
+    }
+}
+
+fn hint_may_be_told(param: &SVCParam<'_>) -> bool {
+    match param {
+        SVCParam::Ipv4Hint(hints) => {
+            hints.iter().all(|hint| special::may_be_told(Ipv4Addr::from(*hint).into()))
+        }
+        SVCParam::Ipv6Hint(hints) => {
+            hints.iter().all(|hint| special::may_be_told(Ipv6Addr::from(*hint).into()))
+        }
+        _ => true,
+    }
+}
+
+/// Fuzzes queries and answers.
+#[cfg(feature = "unstable-fuzz")]
+pub(crate) fn fuzz(data: &[u8]) {
+    let names = Names::default();
+    if let Ok(mut names) = names.write() {
+        names.insert("a".to_owned(), Ipv4Addr::new(10, 213, 77, 10).into());
+    }
+    if let Ok(query) = Packet::parse(data) {
+        let told = asked(&query).and_then(|(name, of)| answer_member(&query, of, &name, &names));
+        let refused =
+            reply(&query, PacketFlag::empty(), RCODE::Refused, &[Ipv4Addr::LOCALHOST.into()], 1);
+        for made in [told, refused].into_iter().flatten() {
+            assert!(Packet::parse(&made).is_ok());
+        }
+    }
+    let (query, answer) = data.split_at(data.len() / 2);
+    let Ok(query) = Packet::parse(query) else { return };
+    for answer in [answer, data] {
+        let Some(told) = harmless(&query, answer.to_vec()) else { continue };
+        let packet = Packet::parse(&told).expect("what a guest is told can be read");
+        for records in [&packet.answers, &packet.name_servers, &packet.additional_records] {
+            assert!(records.iter().all(may_be_told));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,160 @@
+//! Owns the way from the holder to what guests connect to outside, as long as the policy allows it. It must not touch
+//! the host's forwarding or firewall.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use rustix::net::sockopt;
+use tokio::net::TcpStream;
+
+use super::budget::Budget;
+use super::dns::Resolver;
+use crate::base::timeouts;
+use crate::model::address;
+use crate::model::policy::RuleSet;
+
+const PROBES: u32 = 10;
+
+/// The rules and limits that guests are served by.
+#[derive(Debug, Clone)]
+pub(crate) struct Proxy {
+    pub resolver: Resolver,
+    /// Limits how many connections are served at once.
+    pub budget: Budget,
+}
+
+impl Proxy {
+    /// Waits until the policy refuses a connection. The names that allowed it count as long as it lasts, even after their
+    /// records have expired.
+    pub(super) async fn refused(
+        &self,
+        member: Ipv4Addr,
+        destination: SocketAddr,
+        names: &BTreeSet<String>,
+    ) {
+        let mut rules = self.resolver.rules.clone();
+        let refuses = |rules: &RuleSet| !rules.allow(member, destination, names);
+        if rules.wait_for(refuses).await.is_err() {
+            // The holder is exiting.
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// The names that resolve to the destination for the member. They are looked up if the policy would otherwise
+    /// refuse the connection.
+    pub(super) async fn names(
+        &self,
+        member: Ipv4Addr,
+        destination: SocketAddr,
+    ) -> BTreeSet<String> {
+        let Resolver { known, rules, .. } = &self.resolver;
+        let address = destination.ip();
+        let names = known.names(member, address);
+        if rules.borrow().allow(member, destination, &names) {
+            return names;
+        }
+        self.resolver.find_out(member, address, destination.port()).await;
+        known.names(member, address)
+    }
+
+    /// Connects to the destination within a time limit.
+    pub(super) async fn reach(&self, destination: SocketAddr) -> io::Result<TcpStream> {
+        let world = tokio::time::timeout(timeouts::EGRESS_DIAL, self.dial(destination))
+            .await
+            .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
+        keep_alive(&world)?;
+        Ok(world)
+    }
+
+    /// Connects to the destination, through the host's proxy if there is no direct way. The gateway stands for the
+    /// host.
+    async fn dial(&self, destination: SocketAddr) -> io::Result<TcpStream> {
+        let (address, port) = (destination.ip(), destination.port());
+        if address::is_gateway(address) {
+            return dial_host(port).await;
+        }
+        let Some(proxy) = &self.resolver.host_proxy else {
+            return TcpStream::connect(destination).await;
+        };
+        if let IpAddr::V4(address) = address
+            && let Some(name) = proxy.name_of(address)
+        {
+            return proxy.connect(&name, port).await;
+        }
+        let host = match address {
+            IpAddr::V4(address) => address.to_string(),
+            // Brackets tell the address from the port after it.
+            IpAddr::V6(address) => format!("[{address}]"),
+        };
+        let direct = tokio::time::timeout(timeouts::EGRESS_DIRECT, TcpStream::connect(destination));
+        let direct = direct.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        match direct {
+            Ok(world) => Ok(world),
+            Err(e) => proxy.connect(&host, port).await.map_err(|why| {
+                log::debug!("no way to {destination} through the host's proxy: {why}");
+                e
+            }),
+        }
+    }
+}
+
+/// The error of a destination that the policy does not allow.
+pub(super) fn refusal() -> io::Error {
+    io::Error::new(io::ErrorKind::PermissionDenied, "the egress policy refuses the connection")
+}
+
+/// Makes the end of a connection known, also if its peer has vanished.
+fn keep_alive(end: &TcpStream) -> io::Result<()> {
+    end.set_nodelay(true)?;
+    sockopt::set_socket_keepalive(end, true)?;
+    sockopt::set_tcp_keepidle(end, timeouts::EGRESS_PROBE_AFTER)?;
+    sockopt::set_tcp_keepintvl(end, timeouts::EGRESS_PROBE_EACH)?;
+    sockopt::set_tcp_keepcnt(end, PROBES)?;
+    Ok(())
+}
+
+/// Connects to the host's loopback, which the policy has allowed for that port.
+async fn dial_host(port: u16) -> io::Result<TcpStream> {
+    match TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await {
+        Ok(host) => Ok(host),
+        Err(e) => TcpStream::connect((Ipv6Addr::LOCALHOST, port)).await.map_err(|_| e),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt;
+    use tokio::net::TcpListener;
+
+    use super::super::budget::Budgets;
+    use super::super::host_proxy;
+    use super::super::names::ResolvedNames;
+    use super::*;
+
+    #[tokio::test]
+    async fn a_name_of_the_hosts_proxy_is_dialled_by_name_and_the_rest_directly() {
+        let host_proxy = host_proxy::tests::proxy("200 OK").await;
+        let name = host_proxy.stand_in("deb.example.org", true).unwrap();
+        let (_rules, rules) = tokio::sync::watch::channel(RuleSet::default());
+        let budgets = Budgets::of(1024);
+        let (known, budget) = (ResolvedNames::default(), budgets.queries);
+        let names = super::super::Names::default();
+        let resolver = Resolver { names, rules, known, budget, host_proxy: Some(host_proxy) };
+        let proxy = Proxy { resolver, budget: budgets.outgoing };
+        let mut told = String::new();
+        let to = SocketAddr::new(name.into(), 80);
+        proxy.dial(to).await.unwrap().read_to_string(&mut told).await.unwrap();
+        assert!(told.starts_with("CONNECT deb.example.org:80 "), "{told}");
+
+        let service = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = service.local_addr().unwrap().port();
+        let direct = proxy.dial(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port)).await.unwrap();
+        assert_eq!(direct.peer_addr().unwrap().port(), port);
+        drop(service);
+        let to = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port);
+        told.clear();
+        proxy.dial(to).await.unwrap().read_to_string(&mut told).await.unwrap();
+        assert!(told.starts_with(&format!("CONNECT 127.0.0.1:{port} ")), "{told}");
+    }
+}

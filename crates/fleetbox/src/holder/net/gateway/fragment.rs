@@ -1,0 +1,202 @@
+//! Owns splitting packets that are larger than the link, and joining those of guests (RFC 791, RFC 8200, 4.5). It must
+//! not trust what a guest says about its fragments.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use smoltcp::phy::ChecksumCapabilities;
+use smoltcp::wire::{IpProtocol, IpRepr, Ipv4Packet};
+
+use super::segment::Carried;
+use crate::base::timeouts;
+
+/// How many packets of one guest may be incomplete. Each takes at most 64 KiB.
+const PACKETS_MAX: usize = 16;
+const PACKET_BYTES_MAX: usize = 65_535;
+/// The header of a fragment in IPv6.
+pub(super) const HEADER6_BYTES: usize = 8;
+
+/// What a packet says of itself as a part of a larger one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Fragment {
+    pub id: u32,
+    pub offset: usize,
+    pub more: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct Whole {
+    port: u32,
+    from: IpAddr,
+    to: IpAddr,
+    protocol: u8,
+    id: u32,
+}
+
+#[derive(Debug)]
+struct Incomplete {
+    bytes: Vec<u8>,
+    /// The parts that are there: where each begins, and its length.
+    parts: BTreeMap<usize, usize>,
+    /// The length of the whole, once the last part has come.
+    length: Option<usize>,
+    until: Duration,
+}
+
+/// The packets of guests of which parts are still to come.
+#[derive(Debug, Default)]
+pub(super) struct Fragments(HashMap<Whole, Incomplete>);
+
+impl Fragments {
+    /// Takes in a part. Returns the whole that it completes.
+    pub(super) fn join(
+        &mut self,
+        now: Duration,
+        port: u32,
+        carried: &Carried<'_>,
+        part: Fragment,
+    ) -> Option<Vec<u8>> {
+        let Carried { from, to, protocol, payload, .. } = *carried;
+        let whole = Whole { port, from, to, protocol: protocol.into(), id: part.id };
+        let end = part.offset + payload.len();
+        // All parts but the last end where the next can begin.
+        if payload.is_empty() || end > PACKET_BYTES_MAX || (part.more && !end.is_multiple_of(8)) {
+            return None;
+        }
+        self.0.retain(|_, incomplete| incomplete.until > now);
+        let of_port = self.0.iter().filter(|(whole, _)| whole.port == port);
+        // On a link that loses parts, the packets that never become whole must not keep out all others.
+        if !self.0.contains_key(&whole)
+            && of_port.clone().count() >= PACKETS_MAX
+            && let Some((&oldest, _)) = of_port.min_by_key(|(_, incomplete)| incomplete.until)
+        {
+            self.0.remove(&oldest);
+        }
+        let until = now + timeouts::FRAGMENTS;
+        let new = || Incomplete { bytes: Vec::new(), parts: BTreeMap::new(), length: None, until };
+        let all = self.0.entry(whole).or_insert_with(new);
+        let before = all.parts.range(..end).next_back();
+        let overlaps = before.is_some_and(|(at, length)| at + length > part.offset);
+        let ends_early = !part.more && all.bytes.len() > end;
+        if overlaps || ends_early || all.length.is_some_and(|length| !part.more || end > length) {
+            // Overlapping parts are an attack on whoever reads one or the other (RFC 5722).
+            return None;
+        }
+        if all.bytes.len() < end {
+            all.bytes.resize(end, 0);
+        }
+        all.bytes[part.offset..end].copy_from_slice(payload);
+        all.parts.insert(part.offset, payload.len());
+        if !part.more {
+            all.length = Some(end);
+        }
+        let is_whole = all.length == Some(all.parts.values().sum());
+        is_whole.then(|| self.0.remove(&whole)).flatten().map(|all| all.bytes)
+    }
+}
+
+/// Splits what a packet carries into packets that fit, and passes each to `send`.
+pub(super) fn split(ip: &IpRepr, payload: &[u8], mtu: usize, mut send: impl FnMut(&[u8])) {
+    let id: u16 = crate::sys::random::bytes().map_or(0, u16::from_ne_bytes);
+    let protocol = ip.next_header();
+    let checksums = ChecksumCapabilities::default();
+    let (is_ipv6, header) = match ip {
+        IpRepr::Ipv4(_) => (false, 0),
+        IpRepr::Ipv6(_) => (true, HEADER6_BYTES),
+    };
+    let room = (mtu - ip.header_len() - header) & !7;
+    for (number, part) in payload.chunks(room).enumerate() {
+        let (offset, more) = (number * room, (number + 1) * room < payload.len());
+        let mut own = ip.clone();
+        own.set_payload_len(header + part.len());
+        if let IpRepr::Ipv6(six) = &mut own {
+            six.next_header = IpProtocol::Ipv6Frag;
+        }
+        let mut packet = vec![0; own.buffer_len()];
+        own.emit(&mut packet[..], &checksums);
+        let begins = own.header_len();
+        if is_ipv6 {
+            packet[begins] = protocol.into();
+            let place = (offset | usize::from(more)) as u16;
+            packet[begins + 2..begins + 4].copy_from_slice(&place.to_be_bytes());
+            packet[begins + 6..begins + 8].copy_from_slice(&id.to_be_bytes());
+        } else {
+            let mut packet = Ipv4Packet::new_unchecked(&mut packet[..]);
+            packet.set_ident(id);
+            packet.set_dont_frag(false);
+            packet.set_more_frags(more);
+            packet.set_frag_offset(offset as u16);
+            packet.fill_checksum();
+        }
+        packet[begins + header..].copy_from_slice(part);
+        send(&packet);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parts(from: &str, to: &str, payload: &[u8]) -> Vec<Vec<u8>> {
+        let [from, to] = [from, to].map(|text| text.parse::<IpAddr>().unwrap().into());
+        let ip = IpRepr::new(from, to, IpProtocol::Udp, payload.len(), 64);
+        let mut parts = Vec::new();
+        split(&ip, payload, 1500, |part| parts.push(part.to_vec()));
+        assert!(parts.iter().all(|part| part.len() <= 1500));
+        parts
+    }
+
+    fn join(parts: &[Vec<u8>]) -> Option<Vec<u8>> {
+        let mut fragments = Fragments::default();
+        let mut whole = None;
+        for part in parts {
+            let carried = Carried::of(part).unwrap();
+            let joined = fragments.join(Duration::ZERO, 1, &carried, carried.part.unwrap());
+            whole = whole.or(joined);
+        }
+        whole
+    }
+
+    #[test]
+    fn what_was_split_is_joined_in_any_order_and_never_with_holes() {
+        let payload: Vec<u8> = (0..9000u32).map(|n| n as u8 ^ (n >> 8) as u8).collect();
+        for (from, to) in [("192.0.2.1", "10.213.77.10"), ("2001:db8::1", "fdc5:2eca:8db9::10")] {
+            let mut parts = parts(from, to, &payload);
+            assert_eq!(parts.len(), 7);
+            assert_eq!(join(&parts).as_ref(), Some(&payload));
+            parts.reverse();
+            assert_eq!(join(&parts).as_ref(), Some(&payload));
+            parts.swap(0, 3);
+            assert_eq!(join(&parts).as_ref(), Some(&payload));
+            assert_eq!(join(&parts[1..]), None);
+            let again = [parts[2].clone(), parts[2].clone()];
+            assert_eq!(join(&again), None);
+        }
+    }
+
+    #[test]
+    fn a_flood_of_parts_is_bounded_and_forgotten() {
+        let mut fragments = Fragments::default();
+        let carried = |id: u32| Fragment { id, offset: 0, more: true };
+        let part = Carried {
+            from: "10.213.77.10".parse().unwrap(),
+            to: "192.0.2.1".parse().unwrap(),
+            protocol: IpProtocol::Udp,
+            part: None,
+            payload: &[0; 8],
+        };
+        for id in 0..1000 {
+            assert_eq!(fragments.join(Duration::ZERO, 1, &part, carried(id)), None);
+        }
+        assert_eq!(fragments.0.len(), PACKETS_MAX);
+        let mut join = |id, offset, more| {
+            fragments.join(Duration::ZERO, 1, &part, Fragment { id, offset, more })
+        };
+        assert_eq!((join(2000, 0, true), join(2000, 8, false)), (None, Some(vec![0; 16])));
+        // These parts are as long as the last one says, but the first is missing.
+        assert_eq!((join(3000, 16, true), join(3000, 8, false)), (None, None));
+        fragments.join(timeouts::FRAGMENTS, 1, &part, carried(5000));
+        assert_eq!(fragments.0.len(), 1);
+    }
+}

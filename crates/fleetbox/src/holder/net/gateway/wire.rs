@@ -1,0 +1,187 @@
+//! Owns the frames that the gateway sends, and the device through which the TCP stack takes in and sends packets. It
+//! must not know any connection.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::num::NonZeroUsize;
+
+use smoltcp::phy::{
+    Checksum, ChecksumCapabilities, Device, DeviceCapabilities, Medium, PacketMeta, RxToken,
+    TxToken,
+};
+use smoltcp::time::Instant;
+use smoltcp::wire::{IpProtocol, IpRepr};
+
+use super::{GatewayLink, Hop, fragment};
+use crate::holder::net::vnet::VnetHeader;
+
+/// The most frames that are sent before anything else is done.
+const BURST: usize = 256;
+/// The largest packet that a bridge of the kernel takes to split it itself.
+const SEGMENT_BYTES_MAX: usize = 65_000;
+const HOP_LIMIT: u8 = 64;
+pub(super) const ETHERNET_BYTES: usize = 14;
+const TYPE_IPV4: [u8; 2] = [0x08, 0x00];
+pub(super) const TYPE_ARP: [u8; 2] = [0x08, 0x06];
+const TYPE_IPV6: [u8; 2] = [0x86, 0xdd];
+
+/// A frame that is to be sent.
+#[derive(Debug)]
+pub(crate) struct SentFrame {
+    /// The port of the guest that it is for.
+    pub port: u32,
+    /// What a bridge of the kernel is to do with it.
+    pub header: VnetHeader,
+    pub bytes: Vec<u8>,
+}
+
+/// The frames that are to be sent.
+#[derive(Debug, Default)]
+pub(crate) struct Outbox {
+    pub frames: Vec<SentFrame>,
+    /// Ports that take no more now. With [`BRIDGE`] no guest does.
+    pub full: BTreeSet<u32>,
+    /// Buffers of frames that were sent.
+    pub spare: Vec<Vec<u8>>,
+    /// For each port, how many of its packets the gateway had no room for.
+    pub dropped: BTreeMap<u32, u64>,
+}
+
+/// The number that no guest's port has: that of the port to a bridge of the kernel.
+pub(crate) const BRIDGE: u32 = 0;
+
+impl Outbox {
+    /// Counts a packet of that port for which the gateway has no room.
+    pub(super) fn count_drop(&mut self, port: u32) {
+        *self.dropped.entry(port).or_default() += 1;
+    }
+
+    /// Whether the port takes nothing more until these frames are sent.
+    pub(super) fn is_full(&self, port: u32) -> bool {
+        self.frames.len() >= BURST || self.full.contains(&port) || self.full.contains(&BRIDGE)
+    }
+
+    /// Adds a frame with `bytes` after the Ethernet header, which `fill` writes.
+    pub(super) fn push<T>(
+        &mut self,
+        hop: Hop,
+        bytes: usize,
+        fill: impl FnOnce(&mut [u8]) -> T,
+    ) -> T {
+        let mut frame = self.spare.pop().unwrap_or_default();
+        frame.resize(ETHERNET_BYTES + bytes, 0);
+        frame[..6].copy_from_slice(&hop.guest);
+        frame[6..12].copy_from_slice(&hop.gateway);
+        let filled = fill(&mut frame[ETHERNET_BYTES..]);
+        let version = frame.get(ETHERNET_BYTES).map_or(0, |byte| byte >> 4);
+        frame[12..14].copy_from_slice(match version {
+            4 => &TYPE_IPV4,
+            6 => &TYPE_IPV6,
+            _ => &TYPE_ARP,
+        });
+        self.frames.push(SentFrame { port: hop.port, header: VnetHeader::default(), bytes: frame });
+        filled
+    }
+
+    /// Sends what an IP packet carries, in as many packets as it takes.
+    pub(super) fn send(
+        &mut self,
+        hop: Hop,
+        mtu: usize,
+        (from, to): (IpAddr, IpAddr),
+        protocol: IpProtocol,
+        payload: &[u8],
+    ) {
+        let ip = IpRepr::new(from.into(), to.into(), protocol, payload.len(), HOP_LIMIT);
+        if ip.buffer_len() > mtu {
+            return fragment::split(&ip, payload, mtu, |packet| {
+                self.push(hop, packet.len(), |room| room.copy_from_slice(packet));
+            });
+        }
+        self.push(hop, ip.buffer_len(), |room| {
+            ip.emit(&mut *room, &ChecksumCapabilities::default());
+            room[ip.header_len()..].copy_from_slice(payload);
+        });
+    }
+}
+
+/// The way to one guest, for packets of one connection.
+pub(super) struct Wire<'a> {
+    /// The packet that the stack is to take in.
+    pub packet: Option<&'a [u8]>,
+    pub hop: Hop,
+    pub link: GatewayLink,
+    pub out: &'a mut Outbox,
+}
+
+pub(super) struct Packet<'a>(&'a [u8]);
+
+pub(super) struct Room<'a> {
+    hop: Hop,
+    is_bridge: bool,
+    segment_bytes: u16,
+    out: &'a mut Outbox,
+}
+
+impl Wire<'_> {
+    fn room(&mut self) -> Room<'_> {
+        Room { hop: self.hop, is_bridge: self.link.is_bridge, segment_bytes: 0, out: self.out }
+    }
+}
+
+impl Device for Wire<'_> {
+    type RxToken<'a>
+        = Packet<'a>
+    where
+        Self: 'a;
+    type TxToken<'a>
+        = Room<'a>
+    where
+        Self: 'a;
+
+    fn receive(&mut self, _: Instant) -> Option<(Packet<'_>, Room<'_>)> {
+        let packet = self.packet.take()?;
+        Some((Packet(packet), self.room()))
+    }
+
+    fn transmit(&mut self, _: Instant) -> Option<Room<'_>> {
+        (!self.out.is_full(self.hop.port)).then(|| self.room())
+    }
+
+    fn capabilities(&self) -> DeviceCapabilities {
+        let mut capabilities = DeviceCapabilities::default();
+        capabilities.medium = Medium::Ip;
+        capabilities.max_transmission_unit = self.link.mtu;
+        // What comes in was checked before.
+        capabilities.checksum.ipv4 = Checksum::Tx;
+        capabilities.checksum.tcp = Checksum::Tx;
+        if self.link.is_bridge {
+            capabilities.checksum.tcp = Checksum::None;
+            // smoltcp 0.14 drops IPv6 packets above the MTU, also those that are to be split.
+            capabilities.segmentation.tcpv4 = NonZeroUsize::new(SEGMENT_BYTES_MAX);
+        }
+        capabilities
+    }
+}
+
+impl RxToken for Packet<'_> {
+    fn consume<R, F: FnOnce(&[u8]) -> R>(self, f: F) -> R {
+        f(self.0)
+    }
+}
+
+impl TxToken for Room<'_> {
+    fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, len: usize, f: F) -> R {
+        let filled = self.out.push(self.hop, len, f);
+        if self.is_bridge
+            && let Some(frame) = self.out.frames.last_mut()
+        {
+            frame.header = VnetHeader::of_tcp(&mut frame.bytes, self.segment_bytes);
+        }
+        filled
+    }
+
+    fn set_meta(&mut self, meta: PacketMeta) {
+        self.segment_bytes = meta.segmentation_offload_size.map_or(0, u16::from);
+    }
+}

@@ -1,0 +1,205 @@
+//! Owns the way out of a host that reaches the world only through an HTTP proxy: names that only the proxy can resolve,
+//! and connections by `CONNECT` (RFC 9110, 9.3.6). It must not decide what a guest may reach.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::{Arc, Mutex};
+
+use data_encoding::BASE64;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use ureq::{Proxy, ProxyProtocol};
+
+use crate::base::env;
+use crate::base::mutex::unpoisoned;
+use crate::model::policy::is_host_name;
+use crate::model::special::is_public;
+
+/// Names that the host cannot resolve stand in guests for addresses from here on. The network 198.18.0.0/16 is reserved
+/// for measurements (RFC 2544), so nothing outside has these addresses.
+const FIRST_STAND_IN: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
+/// The most names with a stand-in, far more than a test asks for.
+const NAMES_MAX: usize = 4096;
+/// The head of the proxy's answer is at most this long.
+const HEAD_BYTES_MAX: usize = 16 * 1024;
+
+/// The host's proxy for outgoing connections. Clones share the names.
+#[derive(Debug, Clone)]
+pub(crate) struct HostProxy(Arc<HostProxyInner>);
+
+#[derive(Debug)]
+struct HostProxyInner {
+    proxy: Proxy,
+    /// The settings with the host's exceptions (`NO_PROXY`).
+    exceptions: Option<Proxy>,
+    /// The names with stand-ins, in the order of their addresses.
+    names: Mutex<Vec<String>>,
+}
+
+fn is_loopback(host: &str) -> bool {
+    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    host.eq_ignore_ascii_case("localhost") || address.is_ok_and(|address| address.is_loopback())
+}
+
+impl HostProxy {
+    /// The proxy that the environment names for encrypted connections. One that cannot be used is logged.
+    pub(crate) fn from_env() -> Option<Self> {
+        let url = env::proxy("https").unwrap_or_else(|e| {
+            log::warn!("guests do not use the host's proxy: {}", e.report());
+            None
+        })?;
+        match Proxy::new(&url) {
+            // It resolves names for guests, and would lead them to this host's loopback.
+            Ok(proxy) if is_loopback(proxy.host()) => {
+                log::warn!(
+                    "guests do not use the host's proxy, because it runs on the host itself; give them its port by `host_port` and its address by `proxy`"
+                );
+                None
+            }
+            Ok(proxy) if proxy.protocol() == ProxyProtocol::Http => {
+                Some(Self::new(proxy, Proxy::try_from_env()))
+            }
+            _ => {
+                log::warn!(
+                    "guests do not use the host's proxy: its URL is not of the form http://host:port"
+                );
+                None
+            }
+        }
+    }
+
+    fn new(proxy: Proxy, exceptions: Option<Proxy>) -> Self {
+        Self(Arc::new(HostProxyInner { proxy, exceptions, names: Mutex::default() }))
+    }
+
+    /// Whether the host's exceptions have the name or address.
+    fn is_excepted(&self, host: &str) -> bool {
+        let Ok(uri) = format!("https://{host}/").parse() else { return true };
+        self.0.exceptions.as_ref().is_some_and(|exceptions| exceptions.is_no_proxy(&uri))
+    }
+
+    /// The address by which guests know a name that only the proxy can resolve. `make` says that the name gets one now
+    /// if it has none.
+    pub(super) fn stand_in(&self, name: &str, make: bool) -> Option<Ipv4Addr> {
+        let mut names = unpoisoned(&self.0.names);
+        let known = names.iter().position(|known| known == name);
+        let place = known.or_else(|| {
+            let may = make && names.len() < NAMES_MAX && is_public(name) && is_host_name(name);
+            (may && !self.is_excepted(name)).then(|| {
+                names.push(name.to_owned());
+                names.len() - 1
+            })
+        });
+        Some(Ipv4Addr::from_bits(FIRST_STAND_IN.to_bits() + u32::try_from(place?).ok()?))
+    }
+
+    /// The name that an address stands for.
+    pub(super) fn name_of(&self, address: Ipv4Addr) -> Option<String> {
+        let place = address.to_bits().checked_sub(FIRST_STAND_IN.to_bits())?;
+        unpoisoned(&self.0.names).get(usize::try_from(place).ok()?).cloned()
+    }
+
+    /// Connects to a host and port through the proxy.
+    pub(super) async fn connect(&self, host: &str, port: u16) -> io::Result<TcpStream> {
+        if self.is_excepted(host) {
+            return Err(io::Error::other("the host's NO_PROXY excepts it"));
+        }
+        let proxy = &self.0.proxy;
+        let mut stream = TcpStream::connect((proxy.host(), proxy.port())).await?;
+        let mut request = format!("CONNECT {host}:{port} HTTP/1.1\r\nHost: {host}:{port}\r\n");
+        if let Some(user) = proxy.username() {
+            let word = format!("{user}:{}", proxy.password().unwrap_or_default());
+            let word = BASE64.encode(word.as_bytes());
+            request.extend(["Proxy-Authorization: Basic ", &word, "\r\n"]);
+        }
+        stream.write_all((request + "\r\n").as_bytes()).await?;
+        let mut head = Vec::new();
+        // What follows the head belongs to the guest, so no byte after it may be read here.
+        while !head.ends_with(b"\r\n\r\n") {
+            if head.len() == HEAD_BYTES_MAX {
+                return Err(io::Error::other("the proxy's answer does not end"));
+            }
+            head.push(stream.read_u8().await?);
+        }
+        let head = String::from_utf8_lossy(&head);
+        match head.split_whitespace().nth(1) {
+            Some(status) if status.starts_with('2') => Ok(stream),
+            _ => {
+                let line = head.lines().next().unwrap_or_default().escape_debug().to_string();
+                Err(io::Error::other(format!("the proxy answers \"{line}\"")))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use tokio::net::TcpListener;
+
+    /// A proxy that answers each `CONNECT` with the status, and then sends back its request line.
+    pub(in crate::holder::net) async fn proxy(status: &'static str) -> HostProxy {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        tokio::spawn(async move {
+            while let Ok((mut client, _)) = listener.accept().await {
+                let mut head = Vec::new();
+                while !head.ends_with(b"\r\n\r\n") {
+                    head.push(client.read_u8().await.unwrap());
+                }
+                let head = String::from_utf8(head).unwrap();
+                let told =
+                    head.lines().filter(|line| !line.starts_with("Host")).collect::<Vec<_>>();
+                let answer = format!("HTTP/1.1 {status}\r\nVia: test\r\n\r\n{}", told.concat());
+                client.write_all(answer.as_bytes()).await.unwrap();
+            }
+        });
+        HostProxy::new(Proxy::new(&format!("http://me:word@127.0.0.1:{port}")).unwrap(), None)
+    }
+
+    #[tokio::test]
+    async fn an_address_in_disguise_is_no_name_for_the_proxy() {
+        let proxy = proxy("200 OK").await;
+        for address in ["169.254.169.0xfe", "127.0.0.0X1", "0x7f.1", "127.0.0.01"] {
+            assert_eq!(proxy.stand_in(address, true), None, "{address}");
+        }
+        assert!(proxy.stand_in("0xfe.example.org", true).is_some());
+    }
+
+    #[test]
+    fn a_proxy_on_this_host_is_known_by_its_address() {
+        for host in ["localhost", "127.0.0.1", "127.1.2.3", "::1", "[::1]"] {
+            assert!(is_loopback(host), "{host}");
+        }
+        assert!(!is_loopback("proxy.example.org") && !is_loopback("10.0.0.1"));
+    }
+
+    #[tokio::test]
+    async fn what_follows_the_proxys_answer_is_the_guests() {
+        let proxy = proxy("200 OK").await;
+        let mut told = String::new();
+        proxy.connect("example.org", 80).await.unwrap().read_to_string(&mut told).await.unwrap();
+        assert_eq!(told, "CONNECT example.org:80 HTTP/1.1Proxy-Authorization: Basic bWU6d29yZA==");
+    }
+
+    #[tokio::test]
+    async fn a_refusal_is_an_error_that_shows_the_answer() {
+        let error = proxy("403 No").await.connect("example.org", 80).await.unwrap_err();
+        assert!(error.to_string().contains("403 No"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn only_public_host_names_get_stand_ins_and_each_keeps_its_own() {
+        let proxy = proxy("200 OK").await;
+        assert_eq!(proxy.stand_in("a.example.org", false), None);
+        let one = proxy.stand_in("a.example.org", true).unwrap();
+        let other = proxy.stand_in("b.example.org", true).unwrap();
+        assert_ne!(one, other);
+        assert_eq!(proxy.stand_in("a.example.org", false), Some(one));
+        assert_eq!(proxy.name_of(other).as_deref(), Some("b.example.org"));
+        assert_eq!(proxy.name_of(Ipv4Addr::new(192, 0, 2, 1)), None);
+        for bad in ["node", "db.internal", "a b.org", "a\r\nx: y.example.org"] {
+            assert_eq!(proxy.stand_in(bad, true), None, "{bad:?}");
+        }
+    }
+}

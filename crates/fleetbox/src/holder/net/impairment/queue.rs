@@ -1,0 +1,347 @@
+//! Owns the frames under way in a relay, in the order in which they leave. It must not read a clock: the caller passes
+//! the time, as a `Duration` since the relay began.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::Duration;
+
+use super::frame::{Peer, Way, peer};
+use super::stage::{LinkStage, StagePlan};
+
+/// The bytes that one relay keeps at most; a guest that sends faster than its link loses the rest.
+const BYTES_MAX: usize = 32 * 1024 * 1024;
+/// The size that a frame is counted with besides its bytes, so that a flood of small frames is bounded, too.
+const FRAME_OVERHEAD_BYTES: usize = 256;
+
+/// The time at which a frame is due, and its order among all frames.
+type Due = (Duration, u64);
+
+#[derive(Debug)]
+pub(crate) struct Queue {
+    /// The stages, sorted by id.
+    stages: Vec<LinkStage>,
+    frames: BTreeMap<Due, Frame>,
+    /// The frames that wait to be overtaken.
+    held: BTreeSet<Due>,
+    next: u64,
+    bytes: usize,
+}
+
+#[derive(Debug, Clone)]
+struct Frame {
+    way: Way,
+    peer: Peer,
+    bytes: Vec<u8>,
+    /// The last stage that the frame has passed.
+    stage: u64,
+}
+
+impl Queue {
+    pub(crate) fn new(plans: Vec<StagePlan>) -> Self {
+        let mut queue = Self {
+            stages: Vec::new(),
+            frames: BTreeMap::new(),
+            held: BTreeSet::new(),
+            next: 0,
+            bytes: 0,
+        };
+        queue.set(plans);
+        queue
+    }
+
+    /// Changes the stages. A stage that stays keeps its state. A frame under way leaves its present stage at the time
+    /// that was set.
+    pub(crate) fn set(&mut self, mut plans: Vec<StagePlan>) {
+        plans.sort_by_key(|plan| plan.id);
+        let mut old: HashMap<u64, LinkStage> =
+            self.stages.drain(..).map(|stage| (stage.plan.id, stage)).collect();
+        self.stages = plans
+            .into_iter()
+            .map(|plan| match old.remove(&plan.id) {
+                Some(stage) if stage.plan == plan => stage,
+                _ => LinkStage::new(plan),
+            })
+            .collect();
+    }
+
+    /// Takes a frame in. Returns false if no stage applies to it, so that it can be delivered at once.
+    pub(crate) fn take(&mut self, now: Duration, way: Way, bytes: &[u8]) -> bool {
+        let peer = peer(bytes, way);
+        if !self.stages.iter().any(|stage| stage.plan.applies(way, peer)) {
+            return false;
+        }
+        self.go_on(Frame { way, peer, bytes: bytes.to_vec(), stage: 0 }, now);
+        true
+    }
+
+    /// When the next frame leaves a stage.
+    pub(crate) fn next_due(&self) -> Option<Duration> {
+        self.frames.keys().next().map(|(at, _)| *at)
+    }
+
+    /// The next frame that has left the last stage by `now`.
+    pub(crate) fn leave(&mut self, now: Duration) -> Option<(Way, Vec<u8>)> {
+        while self.next_due().is_some_and(|at| at <= now) {
+            let (due, frame) = self.frames.pop_first()?;
+            // If every frame is held, none overtakes, so a frame that is still held leaves here.
+            self.held.remove(&due);
+            self.bytes -= cost(&frame.bytes);
+            if self.next_stage(&frame).is_none() {
+                return Some((frame.way, frame.bytes));
+            }
+            self.go_on(frame, due.0);
+        }
+        None
+    }
+
+    fn next_stage(&self, frame: &Frame) -> Option<usize> {
+        self.stages.iter().position(|stage| {
+            stage.plan.id > frame.stage && stage.plan.applies(frame.way, frame.peer)
+        })
+    }
+
+    /// Sends the frame through its next stage, which it reaches at `at`. Copies for which the queue has no room are
+    /// lost.
+    fn go_on(&mut self, mut frame: Frame, at: Duration) {
+        let Some(stage) = self.next_stage(&frame) else {
+            self.insert(frame, at);
+            return;
+        };
+        let stage = &mut self.stages[stage];
+        let id = stage.plan.id;
+        for leave in stage.fate(frame.way, &mut frame.bytes, at).into_iter().flatten() {
+            if self.bytes + cost(&frame.bytes) > BYTES_MAX {
+                return;
+            }
+            let due = self.insert(Frame { stage: id, ..frame.clone() }, leave.at);
+            if leave.held {
+                self.held.insert(due);
+            } else {
+                self.overtake(id, frame.way, leave.at);
+            }
+        }
+    }
+
+    /// Lets the frames held in a stage follow the frame that just overtook them.
+    fn overtake(&mut self, stage: u64, way: Way, at: Duration) {
+        let follows = |due: &Due| {
+            self.frames.get(due).is_some_and(|frame| (frame.stage, frame.way) == (stage, way))
+        };
+        let following: Vec<Due> = self.held.iter().copied().filter(follows).collect();
+        for due in following {
+            self.held.remove(&due);
+            if let Some(frame) = self.frames.remove(&due) {
+                self.bytes -= cost(&frame.bytes);
+                self.insert(frame, at);
+            }
+        }
+    }
+
+    fn insert(&mut self, frame: Frame, at: Duration) -> Due {
+        let due = (at, self.next);
+        self.next += 1;
+        self.bytes += cost(&frame.bytes);
+        self.frames.insert(due, frame);
+        due
+    }
+}
+
+fn cost(frame: &[u8]) -> usize {
+    frame.len() + FRAME_OVERHEAD_BYTES
+}
+
+/// Fuzzes frames of guests that pass several impaired links at the same time.
+#[cfg(feature = "unstable-fuzz")]
+pub(crate) fn fuzz(data: &[u8]) {
+    use crate::model::impairment::Impairment;
+    let Some((head, frames)) = data.split_first_chunk::<16>() else { return };
+    let plan = |id: u64, from, [latency, jitter, loss, duplicate, reorder, bits, ..]: [u8; 8]| {
+        let [loss, duplicate, reorder] = [loss, duplicate, reorder].map(|n| f64::from(n) / 255.0);
+        let (latency, jitter) =
+            (Duration::from_millis(latency.into()), Duration::from_millis(jitter.into()));
+        let bandwidth_kbit_per_s = (bits > 0).then(|| 1 << (bits % 30));
+        let mtu = (bits > 128).then_some(u32::from(bits));
+        let corrupt = loss;
+        let impairment = Impairment {
+            latency,
+            jitter,
+            loss,
+            duplicate,
+            reorder,
+            corrupt,
+            mtu,
+            direction: None,
+            bandwidth_kbit_per_s,
+        };
+        StagePlan { id, from, impairment, seed: 1 }
+    };
+    let (halves, _) = head.as_chunks::<8>();
+    let plans = vec![plan(1, None, halves[0]), plan(2, Some([6; 6]), halves[1])];
+    let mut queue = Queue::new(plans.clone());
+    let (mut now, mut rest, mut left) = (Duration::ZERO, frames, Duration::ZERO);
+    while let Some(([length, delay, order], more)) = rest.split_first_chunk::<3>() {
+        let (frame, more) = more.split_at(more.len().min(usize::from(*length)));
+        now += Duration::from_millis((delay % 64).into());
+        match order % 16 {
+            0 => queue.set(Vec::new()),
+            1 => queue.set(plans.clone()),
+            _ => {}
+        }
+        let way = if order & 16 == 0 { Way::FromGuest } else { Way::ToGuest };
+        queue.take(now, way, frame);
+        while queue.leave(now).is_some() {}
+        let sum: usize = queue.frames.values().map(|frame| cost(&frame.bytes)).sum();
+        assert_eq!(queue.bytes, sum);
+        assert!(
+            queue.bytes <= BYTES_MAX && queue.held.iter().all(|key| queue.frames.contains_key(key))
+        );
+        rest = more;
+    }
+    while let Some(at) = queue.next_due() {
+        assert!(at >= left, "time goes on");
+        left = at;
+        queue.leave(at);
+    }
+    assert_eq!((queue.bytes, queue.frames.len(), queue.held.len()), (0, 0, 0));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::timeouts;
+    use crate::model::address::{HOST_MAC, Mac};
+    use crate::model::impairment::Impairment;
+
+    const PEER: Mac = [6; 6];
+
+    fn plan(id: u64, impairment: Impairment) -> StagePlan {
+        StagePlan { id, from: None, impairment, seed: 3 }
+    }
+
+    fn late(by: Duration) -> Impairment {
+        Impairment { latency: by, ..Impairment::default() }
+    }
+
+    fn frame_from(from: Mac, number: u8) -> Vec<u8> {
+        let mut frame = vec![0; 60];
+        frame[6..12].copy_from_slice(&from);
+        frame[59] = number;
+        frame
+    }
+
+    fn ms(count: u64) -> Duration {
+        Duration::from_millis(count)
+    }
+
+    /// All frames that leave, each with the time at which it leaves.
+    fn drain(queue: &mut Queue) -> Vec<(Duration, u8)> {
+        let mut left = Vec::new();
+        while let Some(at) = queue.next_due() {
+            if let Some((_, bytes)) = queue.leave(at) {
+                left.push((at, bytes[59]));
+            }
+        }
+        assert_eq!((queue.bytes, queue.frames.len()), (0, 0));
+        left
+    }
+
+    #[test]
+    fn delays_of_several_faults_add_up() {
+        let mut queue = Queue::new(vec![plan(2, late(ms(20))), plan(1, late(ms(30)))]);
+        assert!(queue.take(ms(5), Way::ToGuest, &frame_from(PEER, 1)));
+        assert!(queue.leave(ms(54)).is_none());
+        assert!(queue.leave(ms(55)).is_some());
+    }
+
+    #[test]
+    fn the_hosts_frames_and_those_of_other_pairs_go_at_once() {
+        let only = StagePlan { from: Some(PEER), ..plan(1, late(ms(10))) };
+        let mut queue = Queue::new(vec![only]);
+        assert!(!queue.take(ms(0), Way::ToGuest, &frame_from(HOST_MAC, 1)));
+        assert!(!queue.take(ms(0), Way::ToGuest, &frame_from([8; 6], 1)));
+        assert!(queue.take(ms(0), Way::ToGuest, &frame_from(PEER, 1)));
+        assert!(!queue.take(ms(0), Way::FromGuest, &frame_from(PEER, 1)));
+    }
+
+    #[test]
+    fn a_fault_that_ends_delivers_what_is_under_way() {
+        let mut queue = Queue::new(vec![plan(1, late(ms(30))), plan(2, late(ms(500)))]);
+        queue.take(ms(0), Way::ToGuest, &frame_from(PEER, 1));
+        queue.set(vec![]);
+        assert_eq!(drain(&mut queue), [(ms(30), 1)]);
+    }
+
+    #[test]
+    fn a_fault_that_stays_goes_on_with_its_dice() {
+        let lossy = plan(1, Impairment { loss: 0.5, ..Impairment::default() });
+        let survivors = |disturb: bool| {
+            let mut queue = Queue::new(vec![lossy.clone()]);
+            for n in 0..100 {
+                if disturb && n == 50 {
+                    queue.set(vec![lossy.clone(), plan(2, Impairment::default())]);
+                }
+                queue.take(ms(u64::from(n)), Way::ToGuest, &frame_from(PEER, n));
+            }
+            drain(&mut queue).into_iter().map(|(_, n)| n).collect::<Vec<_>>()
+        };
+        assert_eq!(survivors(false), survivors(true));
+    }
+
+    #[test]
+    fn a_reordered_frame_is_overtaken_by_the_next_or_goes_late() {
+        let reorder = plan(1, Impairment { reorder: 0.3, ..late(ms(5)) });
+        let mut queue = Queue::new(vec![reorder]);
+        for n in 0..100 {
+            queue.take(ms(u64::from(n)), Way::ToGuest, &frame_from(PEER, n));
+        }
+        let left = drain(&mut queue);
+        assert_eq!(left.len(), 100);
+        let overtaken = left.windows(2).filter(|pair| pair[0].1 > pair[1].1).count();
+        assert!((10..=40).contains(&overtaken), "{overtaken}");
+        assert!(
+            left.iter()
+                .all(|(at, n)| *at <= ms(u64::from(*n) + 5) + timeouts::LINK_OVERTAKEN_WITHIN)
+        );
+    }
+
+    #[test]
+    fn duplicates_are_there_twice() {
+        let twice = plan(1, Impairment { duplicate: 1.0, ..Impairment::default() });
+        let mut queue = Queue::new(vec![twice]);
+        queue.take(ms(0), Way::FromGuest, &frame_from(PEER, 1));
+        assert_eq!(drain(&mut queue), [(ms(0), 1), (ms(0), 1)]);
+    }
+
+    #[test]
+    fn a_flood_does_not_take_all_memory() {
+        let mut queue = Queue::new(vec![plan(1, late(ms(3_600_000)))]);
+        let frame = vec![0; 1_000_000];
+        for _ in 0..100 {
+            queue.take(ms(0), Way::FromGuest, &frame);
+        }
+        assert!(queue.bytes <= BYTES_MAX);
+    }
+
+    #[test]
+    fn doubling_a_flood_again_and_again_does_not_take_all_memory() {
+        let twice = |id| plan(id, Impairment { duplicate: 1.0, ..late(ms(1)) });
+        let mut queue = Queue::new((1..=5).map(twice).collect());
+        let frame = vec![0; 1_000_000];
+        for _ in 0..100 {
+            queue.take(ms(0), Way::FromGuest, &frame);
+        }
+        while let Some(at) = queue.next_due() {
+            queue.leave(at);
+            assert!(queue.bytes <= BYTES_MAX);
+        }
+    }
+
+    #[test]
+    fn frames_that_nothing_overtakes_leave_nothing_behind() {
+        let mut queue = Queue::new(vec![plan(1, Impairment { reorder: 1.0, ..late(ms(1)) })]);
+        for n in 0..100 {
+            queue.take(ms(u64::from(n)), Way::ToGuest, &frame_from(PEER, n));
+        }
+        assert_eq!(drain(&mut queue).len(), 100);
+        assert!(queue.held.is_empty());
+    }
+}

@@ -1,0 +1,275 @@
+//! Owns what one link fault does to each frame: losing, duplicating, delaying or holding it back. It must not read a
+//! clock: the caller passes the time. With the same seed, the n-th frame in a direction has the same fate.
+
+use std::time::Duration;
+
+use super::frame::{Peer, Way};
+use crate::base::{splitmix, timeouts};
+use crate::model::address::Mac;
+use crate::model::impairment::{Direction, Impairment};
+
+const ETHERNET_BYTES: usize = 14;
+
+/// One link fault, at one end of the link.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct StagePlan {
+    /// Frames pass the stages in the order of their ids.
+    pub id: u64,
+    /// The stage applies only to frames that this member sends to the guest. Without it, the stage applies to all of
+    /// the guest's traffic except for the host's.
+    pub from: Option<Mac>,
+    pub impairment: Impairment,
+    pub seed: u64,
+}
+
+impl StagePlan {
+    pub(super) fn applies(&self, way: Way, peer: Peer) -> bool {
+        match (self.from, peer) {
+            (_, Peer::Host) | (Some(_), Peer::World) => false,
+            (None, _) => match self.impairment.direction {
+                None => true,
+                Some(Direction::Out) => way == Way::FromGuest,
+                Some(Direction::In) => way == Way::ToGuest,
+            },
+            (Some(from), Peer::Member(mac)) => way == Way::ToGuest && mac == from,
+        }
+    }
+}
+
+/// When a copy of a frame leaves the stage.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Departure {
+    pub at: Duration,
+    /// Whether the copy waits to be overtaken by the next frame.
+    pub held: bool,
+}
+
+/// A stage with its state.
+#[derive(Debug)]
+pub(super) struct LinkStage {
+    pub plan: StagePlan,
+    ways: [WayState; 2],
+}
+
+#[derive(Debug, Default)]
+struct WayState {
+    frames: u64,
+    /// When the slow link has sent all frames before.
+    busy_until: Duration,
+    /// When the latest frame leaves: jitter never makes a frame overtake another.
+    last: Duration,
+}
+
+#[derive(Clone, Copy)]
+enum Dice {
+    Loss = 1,
+    Duplicate = 2,
+    Jitter = 3,
+    Reorder = 4,
+    Corrupt = 5,
+    /// Which bit is wrong.
+    Bit = 6,
+}
+
+impl LinkStage {
+    pub(super) fn new(plan: StagePlan) -> Self {
+        Self { plan, ways: Default::default() }
+    }
+
+    /// The fate of a frame that comes at `now`: when each copy of it leaves, with which bytes. A lost frame has no
+    /// copies.
+    pub(super) fn fate(
+        &mut self,
+        way: Way,
+        frame: &mut [u8],
+        now: Duration,
+    ) -> [Option<Departure>; 2] {
+        let bytes = frame.len();
+        let plan = &self.plan;
+        let state = &mut self.ways[way as usize];
+        let number = state.frames;
+        state.frames += 1;
+        let dice = |dice| roll(plan.seed, way, number, dice);
+        let packet_bytes = bytes.saturating_sub(ETHERNET_BYTES);
+        let is_too_large = plan.impairment.mtu.is_some_and(|mtu| packet_bytes > mtu as usize);
+        if is_too_large || dice(Dice::Loss) < plan.impairment.loss {
+            return [None, None];
+        }
+        if dice(Dice::Corrupt) < plan.impairment.corrupt {
+            // The addresses stay right, so that the frame arrives.
+            #[expect(clippy::cast_precision_loss, reason = "a frame has far fewer bits")]
+            #[expect(
+                clippy::cast_sign_loss,
+                clippy::cast_possible_truncation,
+                reason = "it is an index"
+            )]
+            let bit = (dice(Dice::Bit) * (packet_bytes * 8) as f64) as usize;
+            if let Some(byte) = frame.get_mut(ETHERNET_BYTES + bit / 8) {
+                *byte ^= 1 << (bit % 8);
+            }
+        }
+        let held = dice(Dice::Reorder) < plan.impairment.reorder;
+        let spread = 2.0 * dice(Dice::Jitter) - 1.0;
+        let first = leave(&plan.impairment, state, bytes, now, spread, held);
+        if first.is_some() && dice(Dice::Duplicate) < plan.impairment.duplicate {
+            return [first, leave(&plan.impairment, state, bytes, now, spread, held)];
+        }
+        [first, None]
+    }
+}
+
+fn leave(
+    impairment: &Impairment,
+    state: &mut WayState,
+    bytes: usize,
+    now: Duration,
+    spread: f64,
+    held: bool,
+) -> Option<Departure> {
+    let mut at = now;
+    if let Some(kbit_per_s) = impairment.bandwidth_kbit_per_s {
+        let begins = state.busy_until.max(now);
+        if begins.saturating_sub(now) > timeouts::LINK_BACKLOG_MAX {
+            return None;
+        }
+        let bits = 8 * u128::from(u64::try_from(bytes).unwrap_or(u64::MAX));
+        let nanoseconds = bits * 1_000_000 / u128::from(kbit_per_s.max(1));
+        let takes = Duration::from_nanos(u64::try_from(nanoseconds).unwrap_or(u64::MAX));
+        state.busy_until = begins.saturating_add(takes);
+        at = state.busy_until;
+    }
+    let jitter = impairment.jitter.mul_f64(spread.abs());
+    let delay = if spread < 0.0 {
+        impairment.latency.saturating_sub(jitter)
+    } else {
+        impairment.latency + jitter
+    };
+    at = at.saturating_add(delay).max(state.last);
+    if held {
+        return Some(Departure { at: at.saturating_add(timeouts::LINK_OVERTAKEN_WITHIN), held });
+    }
+    state.last = at;
+    Some(Departure { at, held })
+}
+
+/// A number from 0 up to 1 that depends only on its arguments. It must never change, because recorded seeds are
+/// replayed.
+fn roll(seed: u64, way: Way, number: u64, dice: Dice) -> f64 {
+    let stream = (way as u64) << 8 | dice as u64;
+    let mixed = splitmix::after(splitmix::after(seed, stream), number);
+    #[expect(clippy::cast_precision_loss, reason = "53 bits are what a double has")]
+    let unit = (mixed >> 11) as f64 / (1u64 << 53) as f64;
+    unit
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn stage(impairment: Impairment) -> LinkStage {
+        LinkStage::new(StagePlan { id: 1, from: None, impairment, seed: 7 })
+    }
+
+    fn ms(count: u64) -> Duration {
+        Duration::from_millis(count)
+    }
+
+    #[test]
+    fn dice_are_even_and_never_change() {
+        let count = 10_000;
+        let sum: f64 = (0..count).map(|n| roll(1, Way::ToGuest, n, Dice::Loss)).sum();
+        assert!((sum / 10_000.0 - 0.5).abs() < 0.01, "{sum}");
+        // These values were recorded once: a seed must always mean the same.
+        assert_eq!(roll(42, Way::FromGuest, 0, Dice::Loss).to_bits(), 0x3fef_9323_7943_4354);
+    }
+
+    #[test]
+    fn loss_is_as_asked_and_repeats_with_the_seed() {
+        let lost = |seed| -> Vec<u64> {
+            let mut stage = stage(Impairment { loss: 0.1, ..Impairment::default() });
+            stage.plan.seed = seed;
+            (0..5000)
+                .filter(|_| stage.fate(Way::ToGuest, &mut [0; 100], ms(0)) == [None, None])
+                .collect()
+        };
+        let first = lost(1);
+        assert!((425..=575).contains(&first.len()), "{}", first.len());
+        assert_eq!(first, lost(1));
+        assert_ne!(first, lost(2));
+    }
+
+    #[test]
+    fn one_way_does_not_change_the_other() {
+        let plan = Impairment { loss: 0.5, ..Impairment::default() };
+        let (mut quiet, mut busy) = (stage(plan), stage(plan));
+        for _ in 0..100 {
+            busy.fate(Way::FromGuest, &mut [0; 100], ms(0));
+            let fate = |stage: &mut LinkStage| stage.fate(Way::ToGuest, &mut [0; 100], ms(0));
+            assert_eq!(fate(&mut quiet), fate(&mut busy));
+        }
+    }
+
+    #[test]
+    fn jitter_stays_within_bounds_and_overtakes_nothing() {
+        let mut stage =
+            stage(Impairment { latency: ms(50), jitter: ms(10), ..Impairment::default() });
+        let mut last = Duration::ZERO;
+        let mut seen = Vec::new();
+        for n in 0..1000 {
+            let now = ms(30 * n);
+            let [Some(leave), None] = stage.fate(Way::ToGuest, &mut [0; 100], now) else {
+                panic!()
+            };
+            assert!(leave.at >= last && leave.at >= now + ms(40) && leave.at <= now + ms(60));
+            last = leave.at;
+            seen.push(leave.at.saturating_sub(now));
+        }
+        let (least, most) = (seen.iter().min().unwrap(), seen.iter().max().unwrap());
+        assert!(*least < ms(42) && *most > ms(58), "{least:?} {most:?}");
+    }
+
+    #[test]
+    fn a_slow_link_spaces_frames_and_its_queue_is_finite() {
+        let mut stage =
+            stage(Impairment { bandwidth_kbit_per_s: Some(10_000), ..Impairment::default() });
+        let leaves: Vec<_> = (0..500)
+            .filter_map(|_| stage.fate(Way::ToGuest, &mut [0; 1250], ms(0))[0])
+            .map(|leave| leave.at)
+            .collect();
+        // Each frame takes a millisecond; the queue holds 200 of them, and one is on the wire.
+        assert_eq!(leaves.len(), 201);
+        assert_eq!(leaves[0], ms(1));
+        assert_eq!(leaves[200], ms(201));
+    }
+
+    #[test]
+    fn a_wrong_bit_is_in_the_packet_and_the_rest_arrives_as_it_was() {
+        let mut stage = stage(Impairment { corrupt: 0.5, ..Impairment::default() });
+        let mut wrong = 0;
+        for _ in 0..1000 {
+            let mut frame = [0; 100];
+            assert!(stage.fate(Way::ToGuest, &mut frame, ms(0))[0].is_some());
+            assert_eq!(frame[..ETHERNET_BYTES], [0; ETHERNET_BYTES]);
+            let bits: u32 = frame.iter().map(|byte: &u8| byte.count_ones()).sum();
+            assert!(bits <= 1);
+            wrong += bits;
+        }
+        assert!((400..=600).contains(&wrong), "{wrong}");
+    }
+
+    #[test]
+    fn a_packet_above_the_mtu_is_lost_and_one_direction_is_left_alone() {
+        let impairment = Impairment { mtu: Some(1400), ..Impairment::default() };
+        let mut stage = stage(impairment);
+        assert!(stage.fate(Way::ToGuest, &mut [0; 1414], ms(0))[0].is_some());
+        assert!(stage.fate(Way::ToGuest, &mut [0; 1415], ms(0))[0].is_none());
+        let applies = |direction, way| {
+            let impairment = Impairment { direction, ..impairment };
+            StagePlan { id: 1, from: None, impairment, seed: 7 }.applies(way, Peer::World)
+        };
+        assert!(applies(None, Way::ToGuest) && applies(None, Way::FromGuest));
+        assert!(applies(Some(Direction::Out), Way::FromGuest));
+        assert!(!applies(Some(Direction::Out), Way::ToGuest));
+        assert!(!applies(Some(Direction::In), Way::FromGuest));
+    }
+}

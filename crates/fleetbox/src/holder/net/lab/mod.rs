@@ -1,0 +1,164 @@
+//! Owns a network whose guests are network namespaces in place of machines, to measure what carries frames and the
+//! gateway alone. It needs root and the program `ip`. It must not be used for anything else.
+
+use std::fs::File;
+use std::net::Ipv4Addr;
+use std::os::fd::AsRawFd;
+use std::process::Command;
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+use tokio::runtime::Runtime;
+
+use super::network::Network;
+use super::{Budgets, Names, Port, PortChange, Proxy, ResolvedNames, Resolver, serve_asks};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::model::address;
+use crate::model::machine::NetworkKind;
+use crate::model::policy::{CheckedEgress, Reach, RuleSet};
+use crate::sys;
+
+const INTERFACE: &str = "guest0";
+
+/// A network and its guests.
+#[derive(Debug)]
+pub struct NetLab {
+    guests: Vec<LabGuest>,
+    /// The gateway ends with it.
+    _network: Network,
+    _runtime: Runtime,
+}
+
+/// A namespace that is connected as a machine would be.
+#[derive(Debug)]
+pub struct LabGuest {
+    address: Ipv4Addr,
+    namespace: File,
+}
+
+impl LabGuest {
+    /// The guest's address.
+    #[must_use]
+    pub fn address(&self) -> Ipv4Addr {
+        self.address
+    }
+
+    /// A command that runs a program in the guest.
+    #[must_use]
+    #[expect(clippy::disallowed_methods, reason = "a measurement runs programs in the guest")]
+    pub fn command(&self, program: &str) -> Command {
+        let mut command = Command::new("nsenter");
+        let namespace = format!("/proc/{}/fd/{}", std::process::id(), self.namespace.as_raw_fd());
+        command.arg(format!("--net={namespace}")).args(["--", program]);
+        command
+    }
+}
+
+impl NetLab {
+    /// Starts a network with so many guests. `kind` is a word of `FLEETBOX_NETWORK`. The guests reach these ports of
+    /// the host's loopback at the gateway, and everything outside.
+    ///
+    /// # Errors
+    /// If this process may not make the network or the namespaces.
+    pub fn start(kind: &str, guests: usize, host_ports: &[u16]) -> Result<Self> {
+        let kind: NetworkKind = kind.parse()?;
+        let failed =
+            |e| Error::new(ErrorKind::HostUnsupported, "cannot make the network").source(e);
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .map_err(failed)?;
+        let places = (0..guests).map(address::place).collect::<Result<Vec<_>>>()?;
+        let reach = Reach { egress: CheckedEgress::Allow, host_ports: host_ports.to_vec() };
+        let members = places.iter().map(|place| (place.address, reach.clone())).collect();
+        let (guests, network) = runtime.block_on(async {
+            let (network, requests) = Network::start(kind)?;
+            let (rules, subscribed) = tokio::sync::watch::channel(RuleSet { members });
+            let budgets = Budgets::of(1 << 16);
+            let (names, known) = (Names::default(), ResolvedNames::default());
+            let budget = budgets.queries;
+            let resolver = Resolver { names, rules: subscribed, known, budget, host_proxy: None };
+            tokio::spawn(async move {
+                serve_asks(requests, Proxy { resolver, budget: budgets.outgoing }).await;
+                drop(rules);
+            });
+            let mut guests = Vec::new();
+            for (number, place) in (1..).zip(places) {
+                admit(&network, number, &place).await.map_err(failed)?;
+                guests.push(guest(&network, kind, number, &place).await.map_err(failed)?);
+            }
+            Ok::<_, Error>((guests, network))
+        })?;
+        Ok(Self { guests, _network: network, _runtime: runtime })
+    }
+
+    /// How long it takes to make a network with ports for so many members.
+    ///
+    /// # Errors
+    /// If this process may not make the network.
+    pub fn time_to_connect(kind: &str, members: usize) -> Result<Duration> {
+        let kind: NetworkKind = kind.parse()?;
+        let failed =
+            |e| Error::new(ErrorKind::HostUnsupported, "cannot make the network").source(e);
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.map_err(failed)?.block_on(async {
+            let began = Instant::now();
+            let (network, _requests) = Network::start(kind)?;
+            let mut ends = Vec::new();
+            for (number, index) in (1..).zip(0..members) {
+                let place = address::place(index)?;
+                admit(&network, number, &place).await.map_err(failed)?;
+                ends.push(network.port(number).await?);
+            }
+            Ok(began.elapsed())
+        })
+    }
+
+    /// The guests, in the order of their addresses.
+    #[must_use]
+    pub fn guests(&self) -> &[LabGuest] {
+        &self.guests
+    }
+}
+
+/// Lets the frames of the member at that place in at the port with that number.
+async fn admit(network: &Network, number: u32, place: &address::MemberAddress) -> io::Result<()> {
+    let mac = address::mac(&place.mac).ok_or(io::ErrorKind::InvalidData)?;
+    let port = Port { tap: number, mac, address: place.address, open: false };
+    network.change_port(PortChange::Add, port).await
+}
+
+/// Makes a guest whose interface is the port with that number.
+async fn guest(
+    network: &Network,
+    kind: NetworkKind,
+    number: u32,
+    place: &address::MemberAddress,
+) -> io::Result<LabGuest> {
+    // Only a thread of its own may leave this process's network.
+    let made = thread::spawn(move || {
+        sys::linux::namespace::enter_network()?;
+        let tap = (kind == NetworkKind::Switch).then(|| sys::linux::tun::plain_tap(INTERFACE));
+        Ok::<_, io::Error>((tap.transpose()?, File::open("/proc/thread-self/ns/net")?))
+    });
+    let made = made.join().map_err(|_| io::Error::other("the guest's thread died"))?;
+    let (tap, namespace) = made?;
+    match tap {
+        Some(tap) => network.attach(number, tap)?,
+        None => network.attach_namespace(number, namespace.try_clone()?, INTERFACE).await?,
+    }
+    let guest = LabGuest { address: place.address, namespace };
+    let script = format!(
+        "ip link set lo up && ip link set {INTERFACE} address {} up && \
+         ip address add {}/24 dev {INTERFACE} && ip route add default via {}",
+        place.mac,
+        place.address,
+        address::GATEWAY
+    );
+    let status = guest.command("sh").args(["-c", &script]).status()?;
+    if status.success() { Ok(guest) } else { Err(io::Error::other("`ip` failed")) }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,115 @@
+//! Owns a channel to one guest that works without its network: questions and answers are frames of a type of their own,
+//! sent directly to the guest's tap. No address, route or rule of the guest or the cluster affects it. It must not know
+//! what is asked.
+
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+
+use super::network::Network;
+use super::switch::LineGuard;
+use crate::base::timeouts;
+use crate::sys::{fd, random};
+
+/// The type that is reserved for experiments in a local network (IEEE 802, local experimental ethertype 1).
+pub(crate) const ETHERTYPE: u16 = 0x88b5;
+/// A question must fit into one frame.
+const FRAME_BYTES_MAX: usize = 1500;
+/// The rest of a frame is for the token and the number.
+pub(crate) const QUESTION_BYTES_MAX: usize = FRAME_BYTES_MAX - 80;
+
+/// A socket for the payloads of frames of [`ETHERTYPE`] to and from one guest.
+#[derive(Debug)]
+pub(crate) struct GuestLine {
+    pub socket: OwnedFd,
+    /// Sends a payload by the socket to the port with that number.
+    pub send: fn(BorrowedFd<'_>, u32, &[u8]) -> io::Result<()>,
+    pub port: u32,
+    pub guard: Option<LineGuard>,
+}
+
+/// An open line.
+#[derive(Debug)]
+pub(crate) struct IdentityLine {
+    socket: AsyncFd<OwnedFd>,
+    send: fn(BorrowedFd<'_>, u32, &[u8]) -> io::Result<()>,
+    port: u32,
+    /// The token by which the host and the guest's helper know each other.
+    token: String,
+    /// The number of the last question.
+    asked: u64,
+    _guard: Option<LineGuard>,
+}
+
+impl IdentityLine {
+    /// A line into the tap with this number.
+    pub(crate) async fn open(network: &Network, tap: u32, token: &str) -> io::Result<Self> {
+        let GuestLine { socket, send, port, guard } = network.line(tap).await?;
+        let socket = fd::waited_for(socket)?;
+        // All machines of one snapshot have the same token, and every line receives the answers of all of them. A
+        // random first number for each line tells the answers apart.
+        let beginning = random::bytes::<4>().map_err(io::Error::other)?;
+        let asked = u64::from(u32::from_le_bytes(beginning)) << 16;
+        Ok(Self { socket, send, port, token: token.to_owned(), asked, _guard: guard })
+    }
+
+    /// Sends the question until there is an answer or the time is over.
+    pub(crate) async fn ask(&mut self, question: &Value, within: Duration) -> io::Result<Value> {
+        self.asked += 1;
+        let frame = json!({ "token": self.token, "number": self.asked, "ask": question });
+        let frame = frame.to_string();
+        if frame.len() > FRAME_BYTES_MAX {
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the question is too long"));
+        }
+        let deadline = tokio::time::Instant::now() + within;
+        let mut patience = timeouts::IDENTITY_ASK;
+        loop {
+            (self.send)(self.socket.get_ref().as_fd(), self.port, frame.as_bytes())?;
+            let until = deadline.min(tokio::time::Instant::now() + patience.step());
+            match tokio::time::timeout_at(until, self.answer()).await {
+                Ok(answered) => return answered,
+                Err(_) if tokio::time::Instant::now() >= deadline => {
+                    return Err(io::Error::new(
+                        io::ErrorKind::TimedOut,
+                        "the guest does not answer",
+                    ));
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// The answer to the last question; all other frames are ignored.
+    async fn answer(&self) -> io::Result<Value> {
+        let mut frame = vec![0; 65_536];
+        loop {
+            let receive = |socket: &OwnedFd| Ok(rustix::io::read(socket, &mut *frame)?);
+            let length = self.socket.async_io(Interest::READABLE, receive).await?;
+            if let Some(answer) = answer_in(&frame[..length], &self.token, self.asked) {
+                return Ok(answer);
+            }
+        }
+    }
+}
+
+/// The answer in a frame, if the frame answers that question and has the token.
+fn answer_in(frame: &[u8], token: &str, asked: u64) -> Option<Value> {
+    // Short frames are padded.
+    let bytes = frame.trim_ascii_end();
+    let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    let mut said: Value = serde_json::from_slice(&bytes[..end]).ok()?;
+    (said["token"] == token && said["answers"] == asked).then(|| said["answer"].take())
+}
+
+/// Fuzzes frames of others in the network of a machine that gets its identity.
+#[cfg(feature = "unstable-fuzz")]
+pub(crate) fn fuzz(data: &[u8]) {
+    let token = "a secret word";
+    let knows =
+        data.contains(&b'\\') || data.windows(token.len()).any(|word| word == token.as_bytes());
+    assert!(answer_in(data, token, 1).is_none() || knows, "a frame without the token is accepted");
+}

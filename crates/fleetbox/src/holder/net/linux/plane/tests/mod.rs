@@ -1,0 +1,501 @@
+//! Owns the tests of the data plane: real taps on a real bridge, real frames, a real clock. No machine runs; a test
+//! plays the guests at both ends. `senders` tests which frames a guest may send.
+
+mod senders;
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::os::fd::OwnedFd;
+use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+
+use super::*;
+use crate::holder::net::{CAPTURE_BYTES_MAX, CapturePoint, FrameCapture, Port};
+
+/// The size of the `virtio_net_hdr` that the kernel puts and expects before each frame.
+const VNET_HEADER_BYTES: usize = 10;
+/// A filter that matches no test. It marks a run that is inside a user namespace already.
+const INSIDE: &str = "(inside-a-user-namespace)";
+
+/// Long enough for a frame to arrive even on a busy host. A lost frame is waited for as long.
+const ARRIVES: Duration = Duration::from_millis(400);
+/// How long a frame is waited for that must arrive.
+const PATIENCE: Duration = Duration::from_secs(30);
+/// How often a frame is sent that should pass.
+const TRIES: u32 = 20;
+/// Larger than the numbers that tests give their own frames.
+const FIRST_PROBE: u32 = 1_000_000;
+
+/// Runs `test` with three guests, where a network namespace can be made.
+fn with_rights(name: &str, test: impl AsyncFnOnce(Lab)) {
+    in_network(name, async |network, _gateway| test(Lab::new(network, &[]).await).await);
+}
+
+/// Runs `test` where a network namespace can be made: in this process, else in a second run in a user namespace. It gets
+/// the network and the gateway's port.
+fn in_network(name: &str, test: impl AsyncFnOnce(KernelNetwork, OwnedFd)) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    match KernelNetwork::start() {
+        Ok((network, gateway)) => runtime.block_on(test(network, gateway)),
+        // There is never a third run.
+        Err(e) if std::env::args().all(|word| word != INSIDE) => {
+            let status = std::process::Command::new("unshare")
+                .args(["--user", "--map-root-user", "--"])
+                .arg(std::env::current_exe().unwrap())
+                .args([
+                    "--exact",
+                    &format!("holder::net::linux::plane::tests::{name}"),
+                    "--nocapture",
+                    INSIDE,
+                ])
+                .status();
+            match status {
+                Ok(status) => assert!(status.success(), "it failed in a user namespace"),
+                Err(_) => {
+                    crate::base::skip::skipped(&format!("no network namespace ({})", e.report()))
+                }
+            }
+        }
+        Err(e) => crate::base::skip::skipped(&format!("no network namespace ({})", e.report())),
+    }
+}
+
+/// Three guests on a bridge, numbered from 1.
+struct Lab {
+    plane: KernelPlane,
+    taps: Vec<OwnedFd>,
+    /// The number of the next frame that only tests whether frames arrive.
+    sent: Cell<u32>,
+}
+
+struct Arrival {
+    number: u32,
+    at: Instant,
+}
+
+impl Lab {
+    /// Makes the lab. The ports with the numbers `open` accept any sender.
+    async fn new(network: KernelNetwork, open: &[u32]) -> Self {
+        let mut taps = Vec::new();
+        for number in 1..=3 {
+            let Sender { mac, address } = sender(number);
+            let port = Port { tap: number, mac, address, open: open.contains(&number) };
+            network.change_port(PortChange::Add, port).await.unwrap();
+            taps.push(network.tap(number).await.unwrap());
+        }
+        let mut lab = Self { plane: KernelPlane::new(network), taps, sent: Cell::new(FIRST_PROBE) };
+        lab.want(WantedNetwork::default()).await;
+        lab
+    }
+
+    async fn want(&mut self, wanted: WantedNetwork) {
+        let senders = (1..=3).map(|number| (number, sender(number))).collect();
+        self.plane.bring_about(&WantedNetwork { senders, ..wanted }).await.unwrap();
+        // The kernel sends frames of its own when a tap comes up; a guest's frames are recognized by their type.
+        for number in 1..=3 {
+            self.drain(number);
+        }
+    }
+
+    fn tap(&self, number: u32) -> &OwnedFd {
+        &self.taps[number as usize - 1]
+    }
+
+    fn send(&self, from: u32, to: [u8; 6], number: u32, length: usize) {
+        let mut frame = vec![0; VNET_HEADER_BYTES];
+        frame.extend(to);
+        frame.extend(mac(from));
+        frame.extend([0x88, 0xb5]);
+        frame.extend(number.to_be_bytes());
+        frame.resize(VNET_HEADER_BYTES + length.max(60), 0);
+        assert_eq!(rustix::io::write(self.tap(from), &frame), Ok(frame.len()));
+    }
+
+    /// The next frame of a test for a guest.
+    fn receive(&self, at: u32, within: Duration) -> Option<Arrival> {
+        let until = Instant::now() + within;
+        loop {
+            let mut bytes = vec![0; 70_000];
+            match rustix::io::read(self.tap(at), &mut bytes) {
+                Ok(length) if length >= VNET_HEADER_BYTES + 18 => {
+                    let frame = &bytes[VNET_HEADER_BYTES..];
+                    // A bridge may flood frames; a guest's network card takes only those for it.
+                    let ours = frame[..6] == mac(at) || frame[..6] == [0xff; 6];
+                    if ours && frame[12..14] == [0x88, 0xb5] {
+                        let number = u32::from_be_bytes(frame[14..18].try_into().unwrap());
+                        return Some(Arrival { number, at: Instant::now() });
+                    }
+                }
+                Ok(_) => {}
+                Err(Errno::AGAIN) => {
+                    let left = until.checked_duration_since(Instant::now())?;
+                    let mut fds = [PollFd::new(self.tap(at), PollFlags::IN)];
+                    let left = Timespec::try_from(left).unwrap();
+                    poll(&mut fds, Some(&left)).unwrap();
+                }
+                Err(e) => panic!("{e}"),
+            }
+        }
+    }
+
+    fn drain(&mut self, at: u32) {
+        while self.receive(at, Duration::ZERO).is_some() {}
+    }
+
+    /// Whether frames arrive. Several are sent, because on a busy host a relay may be slow and a tap may drop some.
+    fn passes(&self, from: u32, to: u32) -> bool {
+        (0..TRIES).any(|_| self.arrives_once(from, to))
+    }
+
+    fn loses(&self, from: u32, to: u32) -> bool {
+        !self.arrives_once(from, to)
+    }
+
+    /// Sends a frame with a unique number, and waits for exactly that frame.
+    fn arrives_once(&self, from: u32, to: u32) -> bool {
+        let number = self.sent.get();
+        self.sent.set(number + 1);
+        self.send(from, mac(to), number, 60);
+        let until = Instant::now() + ARRIVES;
+        while let Some(left) = until.checked_duration_since(Instant::now()) {
+            match self.receive(to, left) {
+                Some(arrival) if arrival.number == number => return true,
+                Some(_) => {}
+                None => return false,
+            }
+        }
+        false
+    }
+}
+
+fn mac(number: u32) -> [u8; 6] {
+    [0x52, 0x54, 0, 0, 0, number as u8]
+}
+
+fn sender(number: u32) -> Sender {
+    let address = Ipv4Addr::new(10, 213, 77, 9 + number as u8);
+    Sender { mac: mac(number), address }
+}
+
+fn plan(id: u64, impairment: Impairment) -> StagePlan {
+    StagePlan { id, from: None, impairment, seed: 1 }
+}
+
+fn link(number: u32, impairment: Impairment) -> WantedNetwork {
+    WantedNetwork {
+        links: BTreeMap::from([(number, vec![plan(1, impairment)])]),
+        ..WantedNetwork::default()
+    }
+}
+
+#[test]
+fn cuts_hold_in_their_direction_at_once_and_heal() {
+    with_rights("cuts_hold_in_their_direction_at_once_and_heal", async |mut lab| {
+        for kernel in [None, Some(false)] {
+            lab.plane.kernel_cuts = kernel;
+            assert!(lab.passes(1, 2) && lab.passes(2, 1) && lab.passes(3, 1));
+            lab.want(WantedNetwork { cuts: BTreeSet::from([(1, 2)]), ..WantedNetwork::default() })
+                .await;
+            // A kernel that filters senders can cut, too, and needs no relay.
+            let by_kernel = kernel.is_none() && lab.plane.network.filters();
+            assert_eq!(lab.plane.kernel_cuts, Some(by_kernel));
+            assert_eq!(lab.plane.relays.is_empty(), by_kernel);
+            assert!(lab.loses(1, 2));
+            assert!(lab.passes(2, 1) && lab.passes(1, 3) && lab.passes(3, 2));
+            // A broadcast reaches all guests but that one.
+            lab.send(1, [0xff; 6], 9, 60);
+            assert!(lab.receive(3, PATIENCE).is_some());
+            assert!(lab.receive(2, Duration::from_millis(50)).is_none());
+            lab.want(WantedNetwork { isolated: BTreeSet::from([3]), ..WantedNetwork::default() })
+                .await;
+            assert!(lab.passes(1, 2) && lab.passes(2, 1), "{kernel:?}");
+            assert!(lab.loses(1, 3) && lab.loses(2, 3), "{kernel:?}");
+            assert!(lab.loses(3, 1) && lab.loses(3, 2), "{kernel:?}");
+            lab.want(WantedNetwork::default()).await;
+            assert!(lab.passes(1, 2) && lab.passes(1, 3) && lab.passes(3, 2));
+        }
+        assert_eq!(lab.plane.kernel_cuts, Some(false));
+    });
+}
+
+#[test]
+fn a_partition_loses_every_frame_also_of_members_with_slow_links() {
+    with_rights(
+        "a_partition_loses_every_frame_also_of_members_with_slow_links",
+        async |mut lab| {
+            let slow = Impairment { latency: Duration::from_millis(5), ..Impairment::default() };
+            let mut wanted = link(1, slow);
+            wanted.cuts = BTreeSet::from([(1, 2), (2, 1)]);
+            lab.want(wanted).await;
+            for number in 0..1000 {
+                lab.send(1, mac(2), number, 60);
+                lab.send(2, mac(1), number, 60);
+            }
+            assert!(lab.receive(2, Duration::from_millis(100)).is_none());
+            assert!(lab.receive(1, Duration::from_millis(100)).is_none());
+            assert!(lab.passes(1, 3) && lab.passes(3, 1));
+        },
+    );
+}
+
+#[test]
+fn loss_is_as_asked() {
+    with_rights("loss_is_as_asked", async |mut lab| {
+        lab.want(link(2, Impairment { loss: 0.1, ..Impairment::default() })).await;
+        let mut arrived = 0;
+        for number in 0..5000 {
+            lab.send(1, mac(2), number, 60);
+            // Frames are read in steps, because a tap holds 500 frames.
+            if number % 100 == 99 {
+                while lab.receive(2, Duration::from_millis(20)).is_some() {
+                    arrived += 1;
+                }
+            }
+        }
+        while lab.receive(2, ARRIVES).is_some() {
+            arrived += 1;
+        }
+        let lost = 1.0 - f64::from(arrived) / 5000.0;
+        eprintln!("loss asked 10 %, measured {:.2} %", 100.0 * lost);
+        assert!((0.085..=0.115).contains(&lost), "{lost}");
+    });
+}
+
+#[test]
+fn latency_is_as_asked_each_way() {
+    with_rights("latency_is_as_asked_each_way", async |mut lab| {
+        let late = Duration::from_millis(50);
+        lab.want(link(2, Impairment { latency: late, ..Impairment::default() })).await;
+        for (from, to) in [(1, 2), (2, 1)] {
+            let mut took = Vec::new();
+            for number in 0..20 {
+                let sent = Instant::now();
+                lab.send(from, mac(to), number, 60);
+                let arrival = lab.receive(to, PATIENCE).unwrap();
+                assert_eq!(arrival.number, number);
+                took.push(arrival.at - sent);
+            }
+            took.sort();
+            // The median is checked, and not to the millisecond, because this host may be busy.
+            let median = took[took.len() / 2];
+            eprintln!("latency asked {late:?}, measured {median:?}");
+            assert!(took[0] >= late && median < late * 2, "{took:?}");
+        }
+        // Links between other guests have no latency.
+        let is_quick = |number| {
+            let sent = Instant::now();
+            lab.send(1, mac(3), number, 60);
+            lab.receive(3, PATIENCE).unwrap().at - sent < late
+        };
+        assert!((0..TRIES).any(is_quick));
+    });
+}
+
+#[test]
+fn bandwidth_is_as_asked() {
+    with_rights("bandwidth_is_as_asked", async |mut lab| {
+        let bits_per_s = 10_000_000;
+        lab.want(link(
+            2,
+            Impairment { bandwidth_kbit_per_s: Some(bits_per_s / 1000), ..Impairment::default() },
+        ))
+        .await;
+        // 1 Mbit at a time fits into the queue.
+        let began = Instant::now();
+        let (mut sent, mut arrived, mut last) = (0, 0u32, began);
+        while began.elapsed() < Duration::from_secs(2) {
+            while sent - arrived < 80 {
+                lab.send(1, mac(2), sent, 1500);
+                sent += 1;
+            }
+            let arrival = lab.receive(2, PATIENCE).unwrap();
+            arrived += 1;
+            last = arrival.at;
+        }
+        let measured = f64::from(arrived) * 1500.0 * 8.0 / (last - began).as_secs_f64();
+        eprintln!("bandwidth asked 10 Mbit/s, measured {:.2} Mbit/s", measured / 1e6);
+        // It is never more; it is less if this host is too busy to keep the queue filled.
+        assert!((0.3e7..=1.1e7).contains(&measured), "{measured}");
+    });
+}
+
+#[test]
+fn a_pairs_link_leaves_others_alone_and_counts_broadcasts() {
+    with_rights("a_pairs_link_leaves_others_alone_and_counts_broadcasts", async |mut lab| {
+        let lost = Impairment { loss: 1.0, ..Impairment::default() };
+        let from = |number| vec![StagePlan { from: Some(mac(number)), ..plan(1, lost) }];
+        let links = BTreeMap::from([(1, from(2)), (2, from(1))]);
+        lab.want(WantedNetwork { links, ..WantedNetwork::default() }).await;
+        assert!(lab.loses(1, 2) && lab.loses(2, 1));
+        assert!(lab.passes(1, 3) && lab.passes(3, 1) && lab.passes(2, 3) && lab.passes(3, 2));
+        lab.send(1, [0xff; 6], 9, 60);
+        assert!(lab.receive(3, PATIENCE).is_some());
+        assert!(lab.receive(2, Duration::from_millis(50)).is_none());
+    });
+}
+
+#[test]
+fn what_is_under_way_arrives_when_a_fault_ends() {
+    with_rights("what_is_under_way_arrives_when_a_fault_ends", async |mut lab| {
+        let late = Duration::from_hours(1);
+        lab.want(link(2, Impairment { latency: late, ..Impairment::default() })).await;
+        for number in 0..10 {
+            lab.send(1, mac(2), number, 60);
+        }
+        assert!(lab.receive(2, Duration::from_millis(50)).is_none());
+        lab.plane.bring_about(&WantedNetwork::default()).await.unwrap();
+        for number in 0..10 {
+            assert_eq!(lab.receive(2, PATIENCE).unwrap().number, number);
+        }
+        assert!(lab.passes(1, 2) && lab.passes(2, 1));
+        // A second fault uses the same interface names again.
+        lab.want(link(2, Impairment { loss: 1.0, ..Impairment::default() })).await;
+        assert!(lab.loses(1, 2));
+    });
+}
+
+#[test]
+fn a_capture_has_every_frame_once() {
+    with_rights("a_capture_has_every_frame_once", async |mut lab| {
+        lab.want(WantedNetwork::default()).await;
+        // This lets the bridge learn the port of guest 2.
+        assert!(lab.passes(2, 1));
+        let captures = [None, Some(2), Some(3)];
+        let mut running = Vec::new();
+        for tap in captures {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            let socket = lab
+                .plane
+                .network
+                .packets(tap.map_or(CapturePoint::Network(0), CapturePoint::Port))
+                .await
+                .unwrap();
+            let fd = file.reopen().unwrap().into();
+            let capture = FrameCapture::start(socket, "lab", fd, CAPTURE_BYTES_MAX);
+            running.push((capture.unwrap(), file));
+        }
+        for number in 0..100 {
+            lab.send(1, mac(2), number, 60 + number as usize);
+        }
+        let ours = |file: &tempfile::NamedTempFile| {
+            let bytes = std::fs::read(file.path()).unwrap();
+            let mut rest = &bytes[..];
+            let mut numbers = Vec::new();
+            while !rest.is_empty() {
+                let word = |at: usize| u32::from_ne_bytes(rest[at..at + 4].try_into().unwrap());
+                // The first two blocks describe the file.
+                if word(0) == 6 && rest[40..42] == [0x88, 0xb5] {
+                    numbers.push(u32::from_be_bytes(rest[42..46].try_into().unwrap()));
+                }
+                rest = &rest[word(4) as usize..];
+            }
+            numbers
+        };
+        let mut seen = Vec::new();
+        for (capture, file) in running {
+            assert_eq!(capture.stop().await.unwrap().lost, 0);
+            seen.push(ours(&file));
+        }
+        let all: Vec<u32> = (0..100).collect();
+        assert_eq!(seen[0], all, "of the bridge");
+        assert_eq!(seen[1], all, "of the receiver");
+        assert!(seen[2].is_empty(), "of a third: {:?}", seen[2]);
+    });
+}
+
+#[test]
+fn a_flood_fills_no_disk_by_a_capture() {
+    with_rights("a_flood_fills_no_disk_by_a_capture", async |lab| {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let socket = lab.plane.network.packets(CapturePoint::Port(1)).await.unwrap();
+        let capture =
+            FrameCapture::start(socket, "lab", file.reopen().unwrap().into(), 2000).unwrap();
+        for number in 0..100 {
+            lab.send(1, mac(2), number, 60);
+        }
+        let captured = capture.stop().await.unwrap();
+        let bytes = file.path().metadata().unwrap().len();
+        assert!((1000..=2000).contains(&bytes), "{bytes}");
+        assert!(captured.frames < 30 && captured.frames + captured.lost >= 100, "{captured:?}");
+    });
+}
+
+/// Prints what a relay carries, with `--ignored --nocapture`.
+#[test]
+#[ignore = "a measurement, for a quiet host"]
+fn throughput() {
+    with_rights("throughput", async |mut lab| {
+        for relayed in [false, true] {
+            let late = Impairment { latency: Duration::from_micros(1), ..Impairment::default() };
+            lab.want(if relayed { link(2, late) } else { WantedNetwork::default() }).await;
+            let began = Instant::now();
+            let mut arrived = 0u32;
+            while began.elapsed() < Duration::from_secs(3) {
+                for number in 0..64 {
+                    lab.send(1, mac(2), number, 1514);
+                }
+                while lab.receive(2, Duration::from_millis(1)).is_some() {
+                    arrived += 1;
+                }
+            }
+            let rate = f64::from(arrived) / began.elapsed().as_secs_f64();
+            eprintln!("relayed {relayed}: {rate:.0} frames/s, {:.0} Mbit/s", rate * 1514.0 * 8e-6);
+        }
+    });
+}
+
+#[test]
+fn a_large_segment_counts_as_the_frames_it_is() {
+    with_rights("a_large_segment_counts_as_the_frames_it_is", async |mut lab| {
+        lab.want(link(2, Impairment::default())).await;
+        // 20,000 bytes of TCP in one write, as from a guest with segmentation offload.
+        let payload = 20_000;
+        let mut frame = segment(payload);
+        let header = &mut frame[..VNET_HEADER_BYTES];
+        // VIRTIO_NET_HDR_F_NEEDS_CSUM and VIRTIO_NET_HDR_GSO_TCPV4; the lengths are little-endian.
+        header[0] = 1;
+        header[1] = 1;
+        header[2..4].copy_from_slice(&54u16.to_le_bytes());
+        header[4..6].copy_from_slice(&1448u16.to_le_bytes());
+        header[6..8].copy_from_slice(&34u16.to_le_bytes());
+        header[8..10].copy_from_slice(&16u16.to_le_bytes());
+        assert_eq!(rustix::io::write(lab.tap(1), &frame), Ok(frame.len()));
+        let mut lengths = Vec::new();
+        let until = Instant::now() + PATIENCE;
+        while lengths.len() < payload.div_ceil(1448) && Instant::now() < until {
+            let mut bytes = vec![0; 70_000];
+            match rustix::io::read(lab.tap(2), &mut bytes) {
+                Ok(length) if bytes[VNET_HEADER_BYTES + 12..][..2] == [8, 0] => {
+                    lengths.push(length - VNET_HEADER_BYTES);
+                }
+                Ok(_) => {}
+                Err(_) => std::thread::yield_now(),
+            }
+        }
+        assert_eq!(lengths.len(), payload.div_ceil(1448), "{lengths:?}");
+        assert!(lengths.iter().all(|length| *length <= 1514), "{lengths:?}");
+        assert_eq!(lengths.iter().map(|length| length - 54).sum::<usize>(), payload);
+    });
+}
+
+/// A frame with a TCP segment of that many bytes from guest 1 to guest 2, after an empty header.
+fn segment(payload: usize) -> Vec<u8> {
+    let mut frame = vec![0; VNET_HEADER_BYTES];
+    frame.extend(mac(2));
+    frame.extend(mac(1));
+    frame.extend([8, 0]);
+    let total = u16::try_from(20 + 20 + payload).unwrap();
+    let mut ip = vec![0x45, 0];
+    ip.extend(total.to_be_bytes());
+    ip.extend([0, 0, 0x40, 0, 64, 6, 0, 0, 10, 213, 77, 10, 10, 213, 77, 11]);
+    let sum: u32 = ip.chunks(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]]))).sum();
+    let sum = !u16::try_from((sum & 0xffff) + (sum >> 16)).unwrap();
+    ip[10..12].copy_from_slice(&sum.to_be_bytes());
+    frame.extend(ip);
+    frame.extend([0x10, 0, 0x20, 0, 0, 0, 0, 1, 0, 0, 0, 1, 0x50, 0x10, 0xff, 0xff, 0, 0, 0, 0]);
+    frame.resize(VNET_HEADER_BYTES + 54 + payload, 0x61);
+    frame
+}

@@ -1,0 +1,221 @@
+//! Owns the relay of a member whose link is impaired: a thread that carries frames between two taps, at the times that
+//! the queue says. It must not know how the taps are connected or which fault caused the relay.
+
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+
+use crate::holder::net::impairment::{Queue, Sender, StagePlan, Way, take_request};
+use crate::holder::net::wake::Wake;
+
+/// The largest frame that a tap delivers.
+const FRAME_BYTES_MAX: usize = 65_536;
+/// How many frames are read from one tap before the thread does anything else.
+const BURST: usize = 64;
+
+/// The two taps of a relay. Neither has offloads, so each read returns one frame as on a wire.
+#[derive(Debug)]
+pub(crate) struct Taps {
+    pub guest: OwnedFd,
+    pub bridge: OwnedFd,
+}
+
+/// A running relay. Dropping it delivers the frames under way, and ends the thread.
+#[derive(Debug)]
+pub(crate) struct Relay {
+    orders: mpsc::Sender<Order>,
+    wake: Arc<Wake>,
+    thread: Option<JoinHandle<()>>,
+}
+
+/// An order for the relay's thread, with the channel that confirms it.
+enum Order {
+    Set(Vec<StagePlan>, mpsc::Sender<()>),
+    /// Delivers the frames under way at once.
+    Flush(mpsc::Sender<()>),
+    End,
+}
+
+impl Relay {
+    /// Starts a relay. It drops frames from the guest that `sender` may not send; without a `sender` it drops none.
+    pub(crate) fn start(
+        taps: Taps,
+        sender: Option<Sender>,
+        plans: Vec<StagePlan>,
+    ) -> io::Result<Self> {
+        let wake = Arc::new(Wake::new()?);
+        let (orders, inbox) = mpsc::channel();
+        let runner = Runner {
+            taps,
+            inbox,
+            sender,
+            wake: wake.clone(),
+            began: Instant::now(),
+            queue: Queue::new(plans),
+        };
+        let thread = thread::Builder::new().name("relay".into()).spawn(move || runner.run())?;
+        Ok(Self { orders, wake, thread: Some(thread) })
+    }
+
+    /// Changes the stages. Every frame that comes after this returns passes the new stages.
+    pub(crate) fn set(&self, plans: Vec<StagePlan>) {
+        self.obeyed(|done| Order::Set(plans, done));
+    }
+
+    /// Removes all stages, and delivers the frames under way.
+    pub(crate) fn flush(&self) {
+        self.set(Vec::new());
+        self.obeyed(Order::Flush);
+    }
+
+    /// Sends an order and waits until the thread has carried it out. A relay that has ended has nothing left to do.
+    fn obeyed(&self, order: impl FnOnce(mpsc::Sender<()>) -> Order) {
+        let (done, obeyed) = mpsc::channel();
+        self.order(order(done));
+        let _ = obeyed.recv();
+    }
+
+    fn order(&self, order: Order) {
+        // The thread ends only by order, or when a tap is gone and there is nothing left to relay.
+        drop(self.orders.send(order));
+        self.wake.wake();
+    }
+}
+
+impl Drop for Relay {
+    fn drop(&mut self) {
+        self.flush();
+        self.order(Order::End);
+        if let Some(thread) = self.thread.take() {
+            drop(thread.join());
+        }
+    }
+}
+
+struct Runner {
+    taps: Taps,
+    inbox: Receiver<Order>,
+    sender: Option<Sender>,
+    wake: Arc<Wake>,
+    began: Instant,
+    queue: Queue,
+}
+
+impl Runner {
+    fn run(mut self) {
+        let mut buffer = vec![0; FRAME_BYTES_MAX];
+        loop {
+            let ready = match self.wait() {
+                Ok(ready) => ready,
+                Err(e) => {
+                    log::warn!("a relay ended: {e}");
+                    return;
+                }
+            };
+            if !self.obey() {
+                return;
+            }
+            for (way, readable) in [(Way::FromGuest, ready.0), (Way::ToGuest, ready.1)] {
+                if readable && let Err(e) = self.read(way, &mut buffer) {
+                    log::warn!("a relay's tap is gone: {e}");
+                    return;
+                }
+            }
+            let now = self.began.elapsed();
+            while let Some((way, bytes)) = self.queue.leave(now) {
+                self.write(way, &bytes);
+            }
+        }
+    }
+
+    /// Waits until a tap has a frame, an order has come, or a frame is due. Returns which taps are readable.
+    fn wait(&self) -> io::Result<(bool, bool)> {
+        let timeout = self.queue.next_due().map(|at| at.saturating_sub(self.began.elapsed()));
+        let timeout = timeout.map(timespec);
+        let mut fds = [
+            PollFd::new(&self.taps.guest, PollFlags::IN),
+            PollFd::new(&self.taps.bridge, PollFlags::IN),
+            PollFd::new(&*self.wake, PollFlags::IN),
+        ];
+        match poll(&mut fds, timeout.as_ref()) {
+            Ok(_) | Err(Errno::INTR) => {}
+            Err(e) => return Err(e.into()),
+        }
+        let ready = fds.each_ref().map(|fd| !fd.revents().is_empty());
+        if ready[2] {
+            self.wake.clear();
+        }
+        Ok((ready[0], ready[1]))
+    }
+
+    /// Carries out all orders. Returns false if the thread must end.
+    fn obey(&mut self) -> bool {
+        while let Ok(order) = self.inbox.try_recv() {
+            match order {
+                // The relay's owner may not wait any more.
+                Order::Set(plans, done) => {
+                    self.queue.set(plans);
+                    let _ = done.send(());
+                }
+                Order::Flush(done) => {
+                    while let Some((way, bytes)) = self.queue.leave(Duration::MAX) {
+                        self.write(way, &bytes);
+                    }
+                    let _ = done.send(());
+                }
+                Order::End => return false,
+            }
+        }
+        true
+    }
+
+    fn read(&mut self, way: Way, buffer: &mut [u8]) -> io::Result<()> {
+        for _ in 0..BURST {
+            let tap = match way {
+                Way::FromGuest => &self.taps.guest,
+                Way::ToGuest => &self.taps.bridge,
+            };
+            let length = match rustix::io::read(tap, &mut *buffer) {
+                Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+                Ok(length) => length,
+                Err(Errno::AGAIN | Errno::INTR) => break,
+                Err(e) => return Err(e.into()),
+            };
+            let frame = &mut buffer[..length];
+            if way == Way::FromGuest {
+                if self.sender.is_some_and(|sender| !sender.may_send(frame)) {
+                    continue;
+                }
+                take_request(frame);
+            }
+            if !self.queue.take(self.began.elapsed(), way, frame) {
+                self.write(way, frame);
+            }
+        }
+        Ok(())
+    }
+
+    fn write(&self, way: Way, frame: &[u8]) {
+        let tap = match way {
+            Way::FromGuest => &self.taps.bridge,
+            Way::ToGuest => &self.taps.guest,
+        };
+        // A full tap loses the frame, as a network card does.
+        if let Err(e) = rustix::io::write(tap.as_fd(), frame) {
+            log::debug!("a relay lost a frame: {e}");
+        }
+    }
+}
+
+fn timespec(duration: Duration) -> Timespec {
+    Timespec {
+        tv_sec: i64::try_from(duration.as_secs()).unwrap_or(i64::MAX),
+        tv_nsec: i64::from(duration.subsec_nanos()),
+    }
+}

@@ -1,0 +1,225 @@
+//! Owns the nftables rules that tie each port of the bridge to its member (nft(8), family `bridge`): a frame with
+//! another sender is dropped, and a frame to the gateway is given the MAC address that names its member. It must only
+//! act on the calling thread's network namespace.
+//!
+//! ```text
+//! table bridge fleetbox-senders {
+//!     map members { type ifname : mark; }        # fbtapN
+//!     set open { type ifname; }                  # any sender is allowed
+//!     set macs { type ifname . ether_addr; }
+//!     set addresses { type ifname . ipv4_addr; } # the member's own, and 0.0.0.0 before it has one
+//!     set addresses6 { type ifname . ipv6_addr; } # the same
+//!     chain senders {
+//!         type filter hook prerouting priority dstnat
+//!         iifname != "fbtap*" accept
+//!         meta mark set iifname map @members
+//!         meta mark 0 drop
+//!         ether saddr & ff:ff:ff:ff:ff:00 == 52:54:00:fb:00:00 drop   # the host's own addresses
+//!         ether saddr, ether daddr & ff:ff:00:00:00:00 == 52:56:00:00:00:00 drop   # by which the gateway knows members
+//!         ether daddr GATEWAY ether daddr set 52:56:MARK
+//!         iifname @open accept
+//!         iifname . ether saddr != @macs drop
+//!         meta protocol { 8021q, 8021ad } drop
+//!         ether type { 8021q, 8021ad } vlan type { 8021q, 8021ad } drop
+//!         meta protocol ip iifname . ip saddr != @addresses drop
+//!         meta protocol arp iifname . arp saddr ether != @macs drop
+//!         meta protocol arp iifname . arp saddr ip != @addresses drop
+//!         meta protocol ip6 ip6 saddr & ff00:: != fe00:: iifname . ip6 saddr != @addresses6 drop
+//!         icmpv6 type { nd-router-advert, nd-redirect } drop
+//!         icmpv6 type nd-neighbor-advert icmpv6 taddr & ff00:: != fe00:: iifname . icmpv6 taddr != @addresses6 drop
+//!     }
+//! }
+//! ```
+//!
+//! The mark is the member's IPv4 address. The kernel removes one VLAN tag before these rules see a frame, so `meta
+//! protocol` and the network header are those inside the tag. A frame that still has a tag had two, and is dropped
+//! without looking inside. On Linux 7.3 `meta protocol` does not show the second tag, so the frame's bytes are compared, too.
+
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use netlink_bindings::nftables::{CmpOps, MetaKeys, PayloadBase};
+use netlink_socket2::NetlinkSocket;
+
+use super::nft::{begin, end};
+use super::rule::{
+    Chain, Element, FAMILY_BRIDGE, FIRST, Rule, RuleTable, SECOND, Set, TYPE_ETHER, TYPE_IFNAME,
+    TYPE_IPV4, TYPE_IPV6, TYPE_MARK, padded,
+};
+use crate::holder::net::port::{Port, PortChange};
+use crate::model::address::{self, DOOR_PREFIX, GATEWAY_MAC, HOST_MAC_PREFIX};
+
+pub(super) const TABLE: RuleTable = RuleTable { name: c"fleetbox-senders", family: FAMILY_BRIDGE };
+/// `NF_BR_PRE_ROUTING`, `NF_BR_PRI_NAT_DST_BRIDGED`.
+const SENDERS: Chain = Chain { name: c"senders", kind: c"filter", hook: 0, priority: -300 };
+const MEMBERS: Set = Set { name: c"members", id: 1, key: &[TYPE_IFNAME], value: Some(TYPE_MARK) };
+const OPEN: Set = Set { name: c"open", id: 2, key: &[TYPE_IFNAME], value: None };
+const MACS: Set = Set { name: c"macs", id: 3, key: &[TYPE_IFNAME, TYPE_ETHER], value: None };
+const ADDRESSES: Set =
+    Set { name: c"addresses", id: 4, key: &[TYPE_IFNAME, TYPE_IPV4], value: None };
+const ADDRESSES6: Set =
+    Set { name: c"addresses6", id: 5, key: &[TYPE_IFNAME, TYPE_IPV6], value: None };
+/// The beginning of the names of all members' taps.
+const TAP_PREFIX: &[u8] = b"fbtap";
+/// The offsets of the sender in an Ethernet header, an IPv4 header (RFC 791), an IPv6 header (RFC 8200) and an ARP
+/// message (RFC 826).
+const ETHERNET_SOURCE: u32 = 6;
+const IPV4_SOURCE: u32 = 12;
+const IPV6_SOURCE: u32 = 8;
+const IPV6_NEXT: u32 = 6;
+const ARP_SENDER_MAC: u32 = 8;
+const ARP_SENDER_ADDRESS: u32 = 14;
+/// The types of VLAN tags (IEEE 802.1Q), and the offsets of a frame's first two tags.
+const CUSTOMER_TAG: [u8; 2] = [0x81, 0];
+const SERVICE_TAG: [u8; 2] = [0x88, 0xa8];
+const OUTER_TAG: u32 = 12;
+const INNER_TAG: u32 = 16;
+/// Neighbour discovery after an IPv6 header (RFC 4861, 4).
+const NEIGHBOUR_TYPE: u32 = 40;
+const NEIGHBOUR_TARGET: u32 = NEIGHBOUR_TYPE + 8;
+const ROUTER_ADVERTISEMENT: u8 = 134;
+const ADVERTISEMENT: u8 = 136;
+const REDIRECT: u8 = 137;
+/// The first byte of all link-local IPv6 addresses, which guests choose for themselves.
+const LINK_LOCAL6: u8 = 0xfe;
+
+/// Makes the table, without members. Fails if the kernel has no nftables for bridges.
+pub(super) fn make(netlink: &mut NetlinkSocket) -> io::Result<()> {
+    let mut batch = begin(netlink, 40)?;
+    TABLE.make(&mut batch);
+    for set in [MEMBERS, OPEN, MACS, ADDRESSES, ADDRESSES6] {
+        TABLE.add_set(&mut batch, set);
+    }
+    TABLE.add_chain(&mut batch, SENDERS);
+    let mut add = |rule: fn(Rule<'_>) -> Rule<'_>| TABLE.add_rule(&mut batch, SENDERS.name, rule);
+    add(|rule| rule.meta(MetaKeys::Iifname, FIRST).compare(CmpOps::Neq, TAP_PREFIX).accept());
+    add(|rule| rule.meta(MetaKeys::Iifname, FIRST).map(MEMBERS).set_mark());
+    add(|rule| rule.meta(MetaKeys::Mark, FIRST).equal(&[0; 4]).drop());
+    add(|rule| ethernet(rule, ETHERNET_SOURCE, 5, FIRST).equal(&HOST_MAC_PREFIX).drop());
+    add(|rule| ethernet(rule, 0, 2, FIRST).equal(&DOOR_PREFIX).drop());
+    add(|rule| ethernet(rule, ETHERNET_SOURCE, 2, FIRST).equal(&DOOR_PREFIX).drop());
+    add(|rule| {
+        let rule = ethernet(rule, 0, 6, FIRST).equal(&GATEWAY_MAC).immediate(FIRST, &DOOR_PREFIX);
+        rule.overwrite(PayloadBase::LinkLayerHeader, 0, 2).meta(MetaKeys::Mark, FIRST).overwrite(
+            PayloadBase::LinkLayerHeader,
+            2,
+            4,
+        )
+    });
+    add(|rule| rule.meta(MetaKeys::Iifname, FIRST).within(OPEN).accept());
+    add(|rule| {
+        let rule = rule.meta(MetaKeys::Iifname, FIRST);
+        ethernet(rule, ETHERNET_SOURCE, 6, SECOND).outside(MACS).drop()
+    });
+    add(|rule| of_protocol(rule, libc::ETH_P_8021Q).drop());
+    add(|rule| of_protocol(rule, libc::ETH_P_8021AD).drop());
+    add(|rule| with_tags(rule, CUSTOMER_TAG, CUSTOMER_TAG).drop());
+    add(|rule| with_tags(rule, CUSTOMER_TAG, SERVICE_TAG).drop());
+    add(|rule| with_tags(rule, SERVICE_TAG, CUSTOMER_TAG).drop());
+    add(|rule| with_tags(rule, SERVICE_TAG, SERVICE_TAG).drop());
+    add(|rule| foreign(of_protocol(rule, libc::ETH_P_IP), IPV4_SOURCE, 4, ADDRESSES));
+    add(|rule| foreign(of_protocol(rule, libc::ETH_P_ARP), ARP_SENDER_MAC, 6, MACS));
+    add(|rule| foreign(of_protocol(rule, libc::ETH_P_ARP), ARP_SENDER_ADDRESS, 4, ADDRESSES));
+    add(|rule| foreign6(of_protocol(rule, libc::ETH_P_IPV6), IPV6_SOURCE));
+    add(|rule| neighbour(rule, ROUTER_ADVERTISEMENT).drop());
+    add(|rule| neighbour(rule, REDIRECT).drop());
+    add(|rule| foreign6(neighbour(rule, ADVERTISEMENT), NEIGHBOUR_TARGET));
+    end(netlink, batch)
+}
+
+/// Continues the rule for a message of neighbour discovery.
+fn neighbour(rule: Rule<'_>, kind: u8) -> Rule<'_> {
+    of_protocol(rule, libc::ETH_P_IPV6)
+        .payload(PayloadBase::NetworkHeader, IPV6_NEXT, 1, FIRST)
+        .equal(&[libc::IPPROTO_ICMPV6 as u8])
+        .payload(PayloadBase::NetworkHeader, NEIGHBOUR_TYPE, 1, FIRST)
+        .equal(&[kind])
+}
+
+/// Drops the packet if the IPv6 address there is neither the member's own nor link-local.
+fn foreign6(rule: Rule<'_>, offset: u32) -> Rule<'_> {
+    let rule = rule.payload(PayloadBase::NetworkHeader, offset, 1, FIRST);
+    foreign(rule.compare(CmpOps::Neq, &[LINK_LOCAL6]), offset, 16, ADDRESSES6)
+}
+
+fn ethernet(rule: Rule<'_>, offset: u32, bytes: usize, into: u32) -> Rule<'_> {
+    rule.payload(PayloadBase::LinkLayerHeader, offset, bytes, into)
+}
+
+/// Continues the rule for frames with these two tags. The link layer's header reads as if no tag was removed.
+fn with_tags(rule: Rule<'_>, outer: [u8; 2], inner: [u8; 2]) -> Rule<'_> {
+    let rule = ethernet(rule, OUTER_TAG, 2, FIRST).equal(&outer);
+    ethernet(rule, INNER_TAG, 2, FIRST).equal(&inner)
+}
+
+/// Continues the rule for packets of this protocol.
+fn of_protocol(rule: Rule<'_>, kind: libc::c_int) -> Rule<'_> {
+    // The register has the protocol as it is in the frame.
+    let kind = (kind.cast_unsigned() as u16).to_be_bytes();
+    rule.meta(MetaKeys::Protocol, FIRST).equal(&kind)
+}
+
+/// Drops the packet if what it has there is not among what is known of the interface.
+fn foreign(rule: Rule<'_>, offset: u32, bytes: usize, known: Set) -> Rule<'_> {
+    rule.meta(MetaKeys::Iifname, FIRST)
+        .payload(PayloadBase::NetworkHeader, offset, bytes, SECOND)
+        .outside(known)
+        .drop()
+}
+
+/// Lets frames in at the port from now on, or no more. Before this, none of the tap's frames pass.
+pub(super) fn change(
+    netlink: &mut NetlinkSocket,
+    change: PortChange,
+    port: Port,
+) -> io::Result<()> {
+    let mut batch = begin(netlink, 8)?;
+    for (set, elements) in elements(port) {
+        TABLE.change_elements(&mut batch, change, set.name, &elements);
+    }
+    end(netlink, batch)
+}
+
+/// What the sets have of a port.
+fn elements(port: Port) -> Vec<(Set, Vec<Element>)> {
+    let tap = padded(&address::tap_name(port.tap)).to_vec();
+    let members = vec![(tap.clone(), port.address.octets().to_vec())];
+    if port.open {
+        return vec![(MEMBERS, members), (OPEN, vec![(tap, Vec::new())])];
+    }
+    let key = |rest: &[u8]| ([tap.as_slice(), rest].concat(), Vec::new());
+    let mut mac = [0; TYPE_ETHER.1];
+    mac[..6].copy_from_slice(&port.mac);
+    let addresses = [port.address, Ipv4Addr::UNSPECIFIED];
+    let addresses = addresses.iter().map(|address| key(&address.octets())).collect();
+    let addresses6 = [address::in_ipv6(port.address), Ipv6Addr::UNSPECIFIED];
+    let addresses6 = addresses6.iter().map(|address| key(&address.octets())).collect();
+    vec![
+        (MEMBERS, members),
+        (MACS, vec![key(&mac)]),
+        (ADDRESSES, addresses),
+        (ADDRESSES6, addresses6),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_is_checked_unless_it_is_open() {
+        let address = Ipv4Addr::new(10, 213, 77, 10);
+        let port = Port { tap: 7, mac: [2, 3, 4, 5, 6, 7], address, open: false };
+        let of = |set: Set, port| {
+            let found = elements(port).into_iter().find(|(of, _)| of.name == set.name);
+            found.map(|(_, elements)| elements).unwrap_or_default()
+        };
+        assert_eq!(of(MEMBERS, port), [(padded("fbtap7").to_vec(), vec![10, 213, 77, 10])]);
+        let mac = [&padded("fbtap7")[..], &[2, 3, 4, 5, 6, 7, 0, 0]].concat();
+        assert_eq!(of(MACS, port), [(mac, vec![])]);
+        assert_eq!((of(ADDRESSES, port).len(), of(ADDRESSES6, port).len()), (2, 2));
+        assert!(of(OPEN, port).is_empty());
+        let open = Port { open: true, ..port };
+        assert!(of(MACS, open).is_empty() && !of(OPEN, open).is_empty());
+    }
+}

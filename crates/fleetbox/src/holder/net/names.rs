@@ -1,0 +1,111 @@
+//! Owns the memory of the addresses to which the names in a policy resolve, for each member separately and for as long
+//! as the records hold. It must not ask name servers.
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use crate::base::mutex::unpoisoned;
+use crate::base::timeouts;
+use crate::model::address;
+
+/// How many addresses are remembered for one member; the oldest are dropped first.
+const ADDRESSES_MAX: usize = 1024;
+/// How many names are remembered for one address.
+const NAMES_MAX: usize = 64;
+
+/// The names that members resolved, and their addresses.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ResolvedNames(Arc<Mutex<HashMap<Ipv4Addr, NameMemory>>>);
+
+#[derive(Debug, Default)]
+struct NameMemory {
+    /// For each address, the names that resolve to it, and until when.
+    names: HashMap<IpAddr, HashMap<String, Instant>>,
+    order: VecDeque<IpAddr>,
+}
+
+impl ResolvedNames {
+    /// Remembers that `name` resolves to `address` for so long.
+    pub(crate) fn note(&self, member: Ipv4Addr, name: &str, address: IpAddr, holds: Duration) {
+        let mut known = unpoisoned(&self.0);
+        let memory = known.entry(member).or_default();
+        if !memory.names.contains_key(&address) {
+            if memory.order.len() >= ADDRESSES_MAX
+                && let Some(oldest) = memory.order.pop_front()
+            {
+                memory.names.remove(&oldest);
+            }
+            memory.order.push_back(address);
+        }
+        let now = Instant::now();
+        let names = memory.names.entry(address).or_default();
+        names.retain(|_, until| *until > now);
+        if names.len() < NAMES_MAX {
+            names.insert(
+                name.to_owned(),
+                now + holds.clamp(timeouts::DNS_HOLDS_MIN, timeouts::DNS_HOLDS_MAX),
+            );
+        }
+    }
+
+    /// The names that resolve to the address now, for the member.
+    pub(crate) fn names(&self, member: Ipv4Addr, address: IpAddr) -> BTreeSet<String> {
+        self.names_at(member, address, Instant::now())
+    }
+
+    fn names_at(&self, member: Ipv4Addr, address: IpAddr, now: Instant) -> BTreeSet<String> {
+        if address::is_gateway(address) {
+            return BTreeSet::from([address::HOST_NAME.to_owned()]);
+        }
+        let known = unpoisoned(&self.0);
+        let names = known.get(&member).and_then(|memory| memory.names.get(&address));
+        let held = names.into_iter().flatten().filter(|(_, until)| **until > now);
+        held.map(|(name, _)| name.clone()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MEMBER: Ipv4Addr = Ipv4Addr::new(10, 213, 77, 10);
+    const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+
+    #[test]
+    fn a_name_holds_for_its_records_time_and_for_the_member_that_asked() {
+        let known = ResolvedNames::default();
+        known.note(MEMBER, "a.example.org", ADDRESS, Duration::from_mins(5));
+        known.note(MEMBER, "b.example.org", ADDRESS, Duration::ZERO);
+        let at = |seconds| {
+            known.names_at(MEMBER, ADDRESS, Instant::now() + Duration::from_secs(seconds))
+        };
+        assert_eq!(at(30).len(), 2);
+        assert_eq!(at(100), BTreeSet::from(["a.example.org".to_owned()]));
+        assert!(at(301).is_empty());
+        assert!(known.names(Ipv4Addr::new(10, 213, 77, 11), ADDRESS).is_empty());
+    }
+
+    #[test]
+    fn the_memory_of_names_is_finite_and_each_members_own() {
+        let known = ResolvedNames::default();
+        let other = Ipv4Addr::new(10, 213, 77, 11);
+        known.note(other, "a.example.org", ADDRESS, timeouts::DNS_HOLDS_MIN);
+        for number in 0..2 * ADDRESSES_MAX as u32 {
+            known.note(
+                MEMBER,
+                "a.example.org",
+                Ipv4Addr::from(0x0900_0000 + number).into(),
+                timeouts::DNS_HOLDS_MIN,
+            );
+        }
+        for number in 0..2 * NAMES_MAX {
+            known.note(MEMBER, &format!("{number}.example.org"), ADDRESS, timeouts::DNS_HOLDS_MIN);
+        }
+        assert!(known.names(MEMBER, Ipv4Addr::from(0x0900_0000).into()).is_empty());
+        assert_eq!(known.names(MEMBER, ADDRESS).len(), NAMES_MAX);
+        assert_eq!(known.0.lock().unwrap()[&MEMBER].names.len(), ADDRESSES_MAX);
+        assert_eq!(known.names(other, ADDRESS).len(), 1);
+    }
+}

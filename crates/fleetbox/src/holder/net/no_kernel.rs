@@ -1,0 +1,118 @@
+//! Owns the names of `linux/` for systems whose kernel has no such network. No value of these types exists, so none of
+//! their functions is ever called.
+#![expect(clippy::unused_async, reason = "the functions of Linux wait")]
+
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+
+use tokio::net::{TcpStream, UnixStream};
+
+use super::capture::FrameSource;
+use super::line::GuestLine;
+use super::port::{CapturePoint, Port, PortChange, PortCounts};
+use super::wanted::WantedNetwork;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::model::address::HostSubnet;
+
+pub(crate) fn is_usable() -> bool {
+    false
+}
+
+fn absent() -> Error {
+    Error::new(ErrorKind::Unsupported, "only Linux can carry guests' frames in its kernel")
+        .hint("unset FLEETBOX_NETWORK, or set it to switch")
+}
+
+/// No right is needed: a monitor connects a card of the guest to the host.
+pub(crate) fn check_host_routable() -> Result<()> {
+    Ok(())
+}
+
+/// There are none.
+#[expect(clippy::unnecessary_wraps, reason = "the function of Linux can fail")]
+pub(crate) fn remove_host_links(_label: &str) -> io::Result<()> {
+    Ok(())
+}
+
+#[derive(Debug, Clone)]
+pub(crate) enum KernelNetwork {}
+
+#[derive(Debug)]
+pub(crate) enum KernelPlane {}
+
+impl KernelPlane {
+    #[expect(clippy::needless_pass_by_value, reason = "Linux keeps the network")]
+    pub(crate) fn new(network: KernelNetwork) -> Self {
+        match network {}
+    }
+    pub(crate) async fn bring_about(&mut self, _wanted: &WantedNetwork) -> io::Result<()> {
+        match *self {}
+    }
+}
+
+impl KernelNetwork {
+    pub(crate) fn start() -> Result<(Self, OwnedFd)> {
+        Err(absent())
+    }
+    pub(crate) async fn tap(&self, _: u32) -> Result<OwnedFd> {
+        match *self {}
+    }
+    pub(crate) async fn tap_apart(&self, _: u32) -> Result<OwnedFd> {
+        match *self {}
+    }
+    pub(crate) async fn join(&self, _: u32) -> io::Result<()> {
+        match *self {}
+    }
+    pub(crate) fn filters(&self) -> bool {
+        match *self {}
+    }
+    pub(crate) async fn change_port(&self, _: PortChange, _: Port) -> io::Result<()> {
+        match *self {}
+    }
+    pub(crate) async fn connect(&self, _: SocketAddr) -> io::Result<TcpStream> {
+        match *self {}
+    }
+    pub(crate) async fn connect_udp(&self, _: SocketAddr) -> io::Result<OwnedFd> {
+        match *self {}
+    }
+    pub(crate) async fn packets(&self, _: CapturePoint) -> io::Result<Box<dyn FrameSource>> {
+        match *self {}
+    }
+    pub(crate) async fn counts(&self, _: u32) -> io::Result<PortCounts> {
+        match *self {}
+    }
+    pub(crate) async fn line(&self, _: u32) -> io::Result<GuestLine> {
+        match *self {}
+    }
+    pub(crate) async fn route_to_host(&self, _: String, _: u8, _: PathBuf) -> Result<HostSubnet> {
+        match *self {}
+    }
+    pub(crate) async fn leave_host(&self) -> io::Result<()> {
+        match *self {}
+    }
+    pub(crate) async fn listen_local(&self, _: &str) -> io::Result<OwnedFd> {
+        match *self {}
+    }
+    pub(crate) async fn connect_local(&self, _: &str) -> io::Result<UnixStream> {
+        match *self {}
+    }
+}
+
+/// For guests that are processes of the holder.
+#[cfg(feature = "unstable-fake")]
+impl KernelNetwork {
+    pub(crate) async fn bind_udp_at(
+        &self,
+        _: std::net::SocketAddrV4,
+    ) -> io::Result<std::net::UdpSocket> {
+        match *self {}
+    }
+    pub(crate) async fn listen_at(
+        &self,
+        _: std::net::SocketAddrV4,
+    ) -> io::Result<std::net::TcpListener> {
+        match *self {}
+    }
+}

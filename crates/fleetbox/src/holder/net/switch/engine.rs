@@ -1,0 +1,408 @@
+//! Owns the switch's thread: what it waits for, and in which order it does what has come. It must not look into frames.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::OwnedFd;
+use std::sync::mpsc::{Receiver, TryRecvError};
+use std::time::{Duration, Instant};
+
+use mio::unix::SourceFd;
+use mio::{Events, Interest, Poll, Token, Waker};
+use tokio::sync::mpsc::Sender;
+
+use super::mirror::Mirrors;
+use super::port::{GuestPort, has_datagrams};
+use super::table::{FrameTarget, Table};
+use super::{HostSocket, SwitchOrder};
+use crate::base::timeouts;
+use crate::holder::net::gateway::{
+    Ask, BRIDGE, FIRST_TOKEN, FlowKey, Gateway, GatewayLink, Hop, Outbox, SentFrame,
+};
+use crate::holder::net::impairment::Way;
+use crate::holder::net::port::{PortChange, PortCounts};
+use crate::holder::net::vnet::VnetHeader;
+use crate::model::address::{self, GATEWAY_MAC, HOST_MAC};
+use crate::sys::system::process::give_up_privileges;
+
+const WAKE: Token = Token(0);
+/// The first token of lines. Those below it belong to ports.
+const FIRST_LINE: usize = 1 << 31;
+/// How many frames of one port are carried before those of others.
+const BURST: usize = 64;
+const FRAME_BYTES_MAX: usize = 65_536 + 14;
+/// The ports of the gateway's own connections (IANA's dynamic ports).
+const FIRST_LOCAL_PORT: u16 = 49_152;
+
+pub(super) struct SwitchEngine {
+    poll: Poll,
+    orders: Receiver<SwitchOrder>,
+    began: Instant,
+    ports: BTreeMap<u32, GuestPort>,
+    table: Table,
+    mirrors: Mirrors,
+    gateway: Gateway,
+    out: Outbox,
+    next_local_port: u16,
+    /// Whether an event tells that a full port has room again.
+    hears_of_room: bool,
+}
+
+impl SwitchEngine {
+    pub(super) fn new(
+        link: GatewayLink,
+        bridge: Option<OwnedFd>,
+        orders: Receiver<SwitchOrder>,
+        asks: Sender<Ask>,
+    ) -> io::Result<(Self, Waker)> {
+        let poll = Poll::new()?;
+        let waker = Waker::new(poll.registry(), WAKE)?;
+        let gateway = Gateway::new(link, poll.registry().try_clone()?, asks);
+        let mut engine = Self {
+            poll,
+            orders,
+            began: Instant::now(),
+            ports: BTreeMap::new(),
+            table: Table::default(),
+            mirrors: Mirrors::default(),
+            gateway,
+            out: Outbox::default(),
+            next_local_port: FIRST_LOCAL_PORT,
+            hears_of_room: !has_datagrams(),
+        };
+        if let Some(tap) = bridge {
+            engine.add_port(BRIDGE, GuestPort::of_bridge(tap));
+        }
+        Ok((engine, waker))
+    }
+
+    /// Runs until nobody can give orders any more.
+    pub(super) fn run(mut self) {
+        // It has all sockets that it needs. A failure leaves it with the rights of the holder's other threads.
+        if let Err(e) = give_up_privileges() {
+            log::warn!("the switch keeps its privileges: {e}");
+        }
+        let mut events = Events::with_capacity(1024);
+        let mut buffer = vec![0; FRAME_BYTES_MAX];
+        loop {
+            match self.poll.poll(&mut events, self.patience()) {
+                Err(e) if e.kind() != io::ErrorKind::Interrupted => {
+                    log::error!("the switch ends: {e}");
+                    return;
+                }
+                _ => {}
+            }
+            let now = self.began.elapsed();
+            for event in &events {
+                self.note(event, &mut buffer);
+            }
+            if !self.hears_of_room {
+                self.out.full.clone().into_iter().for_each(|number| self.drain(number));
+            }
+            if !self.obey(now) {
+                return;
+            }
+            self.carry(now, &mut buffer);
+            while let Some((port, way, frame)) = self.table.leave(now) {
+                match way {
+                    Way::FromGuest => self.switch(now, port, &frame),
+                    Way::ToGuest => self.deliver(port, &frame),
+                }
+            }
+            self.gateway.serve(now, &mut self.out);
+            self.flush(now);
+        }
+    }
+
+    fn patience(&self) -> Option<Duration> {
+        if self.ports.values().any(|port| port.readable) {
+            return Some(Duration::ZERO);
+        }
+        let now = self.began.elapsed();
+        let due = self.table.next_due().map(|at| at.saturating_sub(now));
+        let retry =
+            (!self.hears_of_room && !self.out.full.is_empty()).then_some(timeouts::FULL_PORT_RETRY);
+        due.into_iter().chain(retry).chain(self.gateway.patience(now, &self.out)).min()
+    }
+
+    fn note(&mut self, event: &mio::event::Event, buffer: &mut [u8]) {
+        let token = event.token();
+        let readable = event.is_readable() || event.is_read_closed() || event.is_error();
+        let writable = event.is_writable() || event.is_write_closed();
+        if token.0 >= FIRST_TOKEN {
+            self.gateway.host_is_ready(token, (readable, writable));
+            return;
+        }
+        if let Some(line) = token.0.checked_sub(FIRST_LINE) {
+            while let Some((port, length)) = self.mirrors.read(line, GATEWAY_MAC, buffer) {
+                self.write(port, VnetHeader::default(), &buffer[..length]);
+            }
+            return;
+        }
+        let number = token.0.wrapping_sub(1) as u32;
+        let Some(port) = self.ports.get_mut(&number) else { return };
+        port.readable |= readable;
+        port.hung_up |= event.is_read_closed();
+        if writable && self.hears_of_room {
+            self.drain(number);
+        }
+    }
+
+    /// Sends the frames that wait at a port.
+    fn drain(&mut self, number: u32) {
+        if let Some(port) = self.ports.get_mut(&number) {
+            port.drain();
+            if port.is_full() {
+                return;
+            }
+        }
+        self.out.full.remove(&number);
+    }
+
+    /// Carries out all orders. Returns false if there can be no more.
+    fn obey(&mut self, now: Duration) -> bool {
+        loop {
+            match self.orders.try_recv() {
+                Ok(order) => {
+                    if !self.obey_one(now, order) {
+                        return false;
+                    }
+                }
+                Err(TryRecvError::Empty) => return true,
+                Err(TryRecvError::Disconnected) => return false,
+            }
+        }
+    }
+
+    /// Carries out an order. Whoever gave it may not wait any more. Returns false if it is the last one.
+    fn obey_one(&mut self, now: Duration, order: SwitchOrder) -> bool {
+        match order {
+            SwitchOrder::Port(number, socket, apart) => {
+                self.add_port(number, GuestPort::new(socket, apart));
+            }
+            SwitchOrder::Join(number, done) => {
+                if let Some(port) = self.ports.get_mut(&number) {
+                    port.apart = false;
+                }
+                let _ = done.send(());
+            }
+            SwitchOrder::Change(PortChange::Add, port, done) => {
+                self.table.add(port);
+                let _ = done.send(());
+            }
+            SwitchOrder::Change(PortChange::Remove, port, done) => {
+                self.close_port(port.tap);
+                self.table.remove(port.tap);
+                self.gateway.forget(port.tap);
+                self.out.dropped.remove(&port.tap);
+                self.mirrors.forget(port.tap);
+                let _ = done.send(());
+            }
+            SwitchOrder::Want(wanted, done) => {
+                self.gateway.set_impaired(wanted.links.keys().copied().collect());
+                self.table.set(wanted);
+                let _ = done.send(());
+            }
+            SwitchOrder::Answer(answer) => self.gateway.answered(now, answer, &mut self.out),
+            SwitchOrder::Connect { guest, host, opened } => {
+                let outcome = self.connect(now, guest, host);
+                match outcome {
+                    // The gateway tells the outcome when the guest has answered.
+                    Ok(flow) => self.gateway.opening(flow, opened),
+                    Err(e) => drop(opened.send(Err(e))),
+                }
+            }
+            SwitchOrder::Mirror(point, socket, lost) => self.mirrors.capture(point, socket, lost),
+            SwitchOrder::Count(number, told) => {
+                let counts = self.ports.get(&number).map(|port| port.counts);
+                let dropped = self.out.dropped.get(&number).copied().unwrap_or_default();
+                let _ = told.send(PortCounts { dropped, ..counts.unwrap_or_default() });
+            }
+            SwitchOrder::End => return false,
+            SwitchOrder::ClosePort(number) => self.close_port(number),
+            SwitchOrder::CloseLine(number) => self.mirrors.close_line(number),
+            SwitchOrder::Line(number, port, socket) => {
+                let raw = self.mirrors.add_line(number, port, socket);
+                self.listen(raw, Token(FIRST_LINE + number));
+            }
+        }
+        true
+    }
+
+    fn add_port(&mut self, number: u32, port: GuestPort) {
+        if self.listen(port.raw(), Token(number as usize + 1)) {
+            self.ports.insert(number, port);
+        }
+    }
+
+    fn close_port(&mut self, number: u32) {
+        self.ports.remove(&number);
+        self.out.full.remove(&number);
+    }
+
+    /// Asks the poller for news of a descriptor.
+    fn listen(&self, raw: i32, token: Token) -> bool {
+        let interest = Interest::READABLE | Interest::WRITABLE;
+        let listening = self.poll.registry().register(&mut SourceFd(&raw), token, interest);
+        if let Err(e) = &listening {
+            log::error!("wait for {token:?} of the switch: {e}");
+        }
+        listening.is_ok()
+    }
+
+    fn connect(
+        &mut self,
+        now: Duration,
+        guest: SocketAddr,
+        host: HostSocket,
+    ) -> io::Result<FlowKey> {
+        let member = self.table.member_at(guest.ip()).ok_or(io::ErrorKind::HostUnreachable)?;
+        let hop = Hop { port: member.tap, guest: member.mac, gateway: HOST_MAC };
+        let from = SocketAddr::new(address::host_for(guest.ip()), self.next_local_port);
+        self.next_local_port = self.next_local_port.checked_add(1).unwrap_or(FIRST_LOCAL_PORT);
+        match host {
+            HostSocket::Stream(stream) => self.gateway.connect(hop, from, guest, stream),
+            HostSocket::Datagrams(socket) => {
+                self.gateway.connect_datagrams(now, hop, from, guest, socket)
+            }
+        }
+    }
+
+    /// Reads frames of all guests, and carries them on.
+    fn carry(&mut self, now: Duration, buffer: &mut [u8]) {
+        let readable: Vec<u32> = self
+            .ports
+            .iter()
+            .filter(|(_, port)| port.readable)
+            .map(|(number, _)| *number)
+            .collect();
+        for number in readable {
+            for _ in 0..BURST {
+                let Some(port) = self.ports.get_mut(&number) else { break };
+                match port.read(buffer) {
+                    Ok(Some((length, is_checked))) if number == BRIDGE => {
+                        self.take_bridged(now, &buffer[..length], is_checked);
+                    }
+                    Ok(Some((length, _))) => self.take(now, number, &mut buffer[..length]),
+                    Ok(None) => break,
+                    Err(_) => {
+                        // The holder tells the machine's end first, and then removes the member. Its connections end with that.
+                        self.ports.remove(&number);
+                        break;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Takes in a frame of a guest.
+    fn take(&mut self, now: Duration, number: u32, frame: &mut [u8]) {
+        let apart = self.ports.get(&number).is_none_or(|port| port.apart);
+        if self.mirrors.take(number, frame) || apart || !self.table.admit(number, frame) {
+            return;
+        }
+        self.mirrors.show(number, frame);
+        if !self.table.delays(now, number, Way::FromGuest, frame) {
+            self.switch(now, number, frame);
+        }
+    }
+
+    /// Takes in a frame that a bridge of the kernel passes to the gateway. Its destination tells which member it comes
+    /// from. If the kernel cannot write that there, it is known by its sender, which was checked.
+    fn take_bridged(&mut self, now: Duration, frame: &[u8], is_checked: bool) {
+        let to = frame.first_chunk().copied().unwrap_or_default();
+        let door = address::behind_door(to);
+        // The bridge floods frames for whom it does not know yet.
+        if door.is_none() && to != GATEWAY_MAC && to[0] & 1 == 0 {
+            return;
+        }
+        let from = door.map(IpAddr::V4).or_else(|| source(frame));
+        let member = from.and_then(|from| self.table.member_at(from));
+        let member = member.map_or((BRIDGE, Ipv4Addr::UNSPECIFIED), |m| (m.tap, m.address));
+        self.gateway.take(now, member, (frame, is_checked), &mut self.out);
+    }
+
+    /// Sends a guest's frame to whom it is for.
+    fn switch(&mut self, now: Duration, from: u32, frame: &[u8]) {
+        let network = address::network_of(from);
+        self.mirrors.show_all(network, frame);
+        let member = self.table.member(from).filter(|_| network == 0);
+        let member = member.map(|member| (from, member.address));
+        match self.table.target(from, frame) {
+            FrameTarget::Gateway => {
+                if let Some(member) = member {
+                    self.gateway.take(now, member, (frame, false), &mut self.out);
+                }
+            }
+            FrameTarget::Port(to) => self.pass(now, from, to, frame),
+            FrameTarget::All => {
+                let others: Vec<u32> = self.ports.keys().copied().collect();
+                for to in others {
+                    self.pass(now, from, to, frame);
+                }
+                if let Some(member) = member {
+                    self.gateway.take(now, member, (frame, false), &mut self.out);
+                }
+            }
+            FrameTarget::Open => {
+                for to in self.table.open_ports() {
+                    self.pass(now, from, to, frame);
+                }
+            }
+        }
+    }
+
+    fn pass(&mut self, now: Duration, from: u32, to: u32, frame: &[u8]) {
+        if self.table.passes(from, to) && !self.table.delays(now, to, Way::ToGuest, frame) {
+            self.deliver(to, frame);
+        }
+    }
+
+    /// Gives a guest a frame of the network, unless the guest is apart.
+    fn deliver(&mut self, number: u32, frame: &[u8]) {
+        if self.ports.get(&number).is_some_and(|port| !port.apart) {
+            self.mirrors.show(number, frame);
+            self.write(number, VnetHeader::default(), frame);
+        }
+    }
+
+    fn write(&mut self, number: u32, header: VnetHeader, frame: &[u8]) {
+        if let Some(port) = self.ports.get_mut(&number) {
+            port.write(header, frame);
+            if port.is_full() {
+                self.out.full.insert(number);
+            }
+        }
+    }
+
+    /// Sends the gateway's frames.
+    fn flush(&mut self, now: Duration) {
+        let mut frames = std::mem::take(&mut self.out.frames);
+        let is_bridge = self.ports.contains_key(&BRIDGE);
+        for SentFrame { port, header, bytes } in frames.drain(..) {
+            if is_bridge {
+                self.write(BRIDGE, header, &bytes);
+            } else {
+                self.mirrors.show_all(0, &bytes);
+                if !self.table.delays(now, port, Way::ToGuest, &bytes) {
+                    self.deliver(port, &bytes);
+                }
+            }
+            self.out.spare.push(bytes);
+        }
+        self.out.frames = frames;
+        self.out.spare.truncate(SPARE_MAX);
+    }
+}
+
+/// How many buffers are kept for later frames.
+const SPARE_MAX: usize = 512;
+
+/// The address that an IP packet in a frame comes from.
+fn source(frame: &[u8]) -> Option<IpAddr> {
+    let packet = frame.get(14..)?;
+    match packet.first()? >> 4 {
+        4 => packet.get(12..)?.first_chunk::<4>().map(|from| Ipv4Addr::from(*from).into()),
+        _ => packet.get(8..)?.first_chunk::<16>().map(|from| Ipv6Addr::from(*from).into()),
+    }
+}

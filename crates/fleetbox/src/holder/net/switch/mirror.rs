@@ -1,0 +1,114 @@
+//! Owns who gets copies of frames: captures, and the lines by which a guest is told its identity. It must not change or
+//! route frames.
+
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use rustix::io::Errno;
+
+use crate::holder::net::line::ETHERTYPE;
+use crate::holder::net::port::CapturePoint;
+use crate::model::address::Mac;
+
+const ETHERNET_BYTES: usize = 14;
+const BROADCAST: Mac = [0xff; 6];
+
+/// The sockets that get copies.
+#[derive(Debug, Default)]
+pub(super) struct Mirrors {
+    captures: Vec<CaptureSocket>,
+    lines: Vec<LineSocket>,
+}
+
+#[derive(Debug)]
+struct CaptureSocket {
+    point: CapturePoint,
+    socket: OwnedFd,
+    lost: Arc<AtomicU64>,
+}
+
+#[derive(Debug)]
+struct LineSocket {
+    number: usize,
+    port: u32,
+    socket: OwnedFd,
+}
+
+impl Mirrors {
+    pub(super) fn capture(&mut self, point: CapturePoint, socket: OwnedFd, lost: Arc<AtomicU64>) {
+        self.captures.push(CaptureSocket { point, socket, lost });
+    }
+
+    /// Ends the captures of a port that is gone.
+    pub(super) fn forget(&mut self, port: u32) {
+        self.captures.retain(|capture| capture.point != CapturePoint::Port(port));
+    }
+
+    /// Copies a frame that a port sends or gets to the captures of that port.
+    pub(super) fn show(&mut self, port: u32, frame: &[u8]) {
+        self.copy(CapturePoint::Port(port), frame);
+    }
+
+    /// Copies a frame to the captures of a whole network. It is called once for each frame.
+    pub(super) fn show_all(&mut self, network: u8, frame: &[u8]) {
+        self.copy(CapturePoint::Network(network), frame);
+    }
+
+    fn copy(&mut self, point: CapturePoint, frame: &[u8]) {
+        self.captures.retain(|capture| {
+            if capture.point != point {
+                return true;
+            }
+            match rustix::io::write(&capture.socket, frame) {
+                Err(Errno::AGAIN | Errno::NOBUFS | Errno::INTR) => {
+                    capture.lost.fetch_add(1, Ordering::Relaxed);
+                    true
+                }
+                // Its reader is gone.
+                Err(_) => false,
+                Ok(_) => true,
+            }
+        });
+    }
+
+    /// Adds a line to the guest at that port. Returns the descriptor to wait for.
+    pub(super) fn add_line(&mut self, number: usize, port: u32, socket: OwnedFd) -> i32 {
+        let raw = socket.as_raw_fd();
+        self.lines.push(LineSocket { number, port, socket });
+        raw
+    }
+
+    pub(super) fn close_line(&mut self, number: usize) {
+        self.lines.retain(|line| line.number != number);
+    }
+
+    /// Passes a guest's frame to its lines, if it is for them.
+    pub(super) fn take(&self, port: u32, frame: &[u8]) -> bool {
+        let Some((header, payload)) = frame.split_first_chunk::<ETHERNET_BYTES>() else {
+            return false;
+        };
+        if header[12..] != ETHERTYPE.to_be_bytes() {
+            return false;
+        }
+        for line in self.lines.iter().filter(|line| line.port == port) {
+            // A question without an answer is asked again.
+            let _ = rustix::io::write(&line.socket, payload);
+        }
+        true
+    }
+
+    /// The next frame that a line sends, and its port.
+    pub(super) fn read(&self, number: usize, from: Mac, buffer: &mut [u8]) -> Option<(u32, usize)> {
+        let at = self.lines.iter().position(|line| line.number == number)?;
+        match rustix::io::read(&self.lines[at].socket, &mut buffer[ETHERNET_BYTES..]) {
+            Ok(0) | Err(_) => None,
+            Ok(length) => {
+                buffer[..6].copy_from_slice(&BROADCAST);
+                buffer[6..12].copy_from_slice(&from);
+                buffer[12..ETHERNET_BYTES].copy_from_slice(&ETHERTYPE.to_be_bytes());
+                Some((self.lines[at].port, ETHERNET_BYTES + length))
+            }
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! Owns the tests of the gateway's TCP on an impaired link.
+
+use super::*;
+use crate::holder::net::impairment::StagePlan;
+use crate::model::impairment::{Direction, Impairment};
+
+/// Lets a guest download so many bytes over such a link, and checks them. Returns the time from the first to the last.
+fn download(impairment: Impairment, length: usize) -> Duration {
+    let lab = Lab::new();
+    let mut guest = lab.guest(1);
+    let impairment = Impairment { direction: Some(Direction::In), ..impairment };
+    let links = [(1, vec![StagePlan { id: 1, from: None, impairment, seed: 7 }])].into();
+    lab.want(WantedNetwork { links, ..WantedNetwork::default() });
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    let handle = guest.connect(outside(listener.local_addr().unwrap().port()));
+    let bytes: Vec<u8> = (0..length).map(|index| (index % 251) as u8).collect();
+    let sent = bytes.clone();
+    let served = thread::spawn(move || listener.accept()?.0.write_all(&sent));
+    let (mut heard, mut first) = (Vec::new(), None);
+    let ended = guest.until(handle, 2 * PATIENCE, |socket| {
+        while socket.can_recv() {
+            first.get_or_insert_with(Instant::now);
+            heard.extend(socket.recv(|piece| (piece.len(), piece.to_vec())).unwrap());
+        }
+        socket.state() == State::CloseWait
+    });
+    assert!(ended && heard == bytes, "{} of {length} bytes have arrived", heard.len());
+    served.join().unwrap().unwrap();
+    first.unwrap().elapsed()
+}
+
+#[test]
+fn a_download_over_a_bad_link_arrives_whole() {
+    let latency = Duration::from_millis(2);
+    let (loss, duplicate, reorder, corrupt) = (0.02, 0.02, 0.02, 0.02);
+    download(
+        Impairment { latency, loss, duplicate, reorder, corrupt, ..Impairment::default() },
+        200_000,
+    );
+}
+
+#[test]
+fn a_download_over_an_impaired_link_starts_slowly() {
+    // The guest's window has room for all bytes, so without congestion control they would arrive together.
+    let latency = Duration::from_millis(40);
+    let taken = download(Impairment { latency, ..Impairment::default() }, 60_000);
+    assert!(taken >= 2 * latency, "{taken:?}");
+}

@@ -1,0 +1,268 @@
+//! Owns asking the host's name servers: a guest's query byte for byte, or a query of the holder. It must not decide
+//! which guest may ask for what.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+
+use simple_dns::rdata::RData;
+use simple_dns::{
+    CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, ResourceRecord, TYPE,
+};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpStream, UdpSocket};
+
+use crate::base::timeouts;
+use crate::sys::random;
+use crate::sys::system::sockets::HAS_SCOPED_RESOLVERS;
+
+const PORT: u16 = 53;
+/// The largest answer over UDP with EDNS (RFC 6891).
+pub(super) const UDP_BYTES_MAX: usize = 65_535;
+/// A longer chain of aliases than any name has.
+const ALIASES_MAX: usize = 16;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Transport {
+    Udp,
+    Tcp,
+}
+
+/// The result of resolving a name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Resolved {
+    pub rcode: RCODE,
+    pub addresses: Vec<IpAddr>,
+    /// How long the result holds.
+    pub seconds: u32,
+}
+
+/// The first answer of the host's name servers to a query, both unchanged.
+pub(super) async fn relay(query: &[u8], by: Transport) -> Option<Vec<u8>> {
+    // The system would append its search domains to a name without a dot.
+    if HAS_SCOPED_RESOLVERS && let Some(answer) = by_system(query, |name| name.contains('.')).await
+    {
+        return Some(answer);
+    }
+    for server in host_servers() {
+        let asked = async {
+            match by {
+                Transport::Udp => ask_by_datagram(server, query).await,
+                Transport::Tcp => ask_by_stream(server, query).await,
+            }
+        };
+        if let Ok(Ok(answer)) = tokio::time::timeout(timeouts::DNS_UPSTREAM, asked).await {
+            return Some(answer);
+        }
+    }
+    None
+}
+
+/// The answer of getaddrinfo(3) to a query for addresses, if it knows the name.
+async fn by_system(query: &[u8], is_asked: fn(&str) -> bool) -> Option<Vec<u8>> {
+    /// So many fit into 512 bytes after the longest question.
+    const ADDRESSES_MAX: usize = 8;
+    /// The system does not tell how long an answer holds.
+    const TTL_SECONDS: u32 = 30;
+    let query = Packet::parse(query).ok()?;
+    let question = query.questions.first()?;
+    let QTYPE::TYPE(kind @ (TYPE::A | TYPE::AAAA)) = question.qtype else { return None };
+    let name = Some(text(&question.qname)).filter(|name| is_asked(name))?;
+    let found = tokio::time::timeout(timeouts::DNS_UPSTREAM, tokio::net::lookup_host((name, 0)));
+    let found = found.await.ok()?.ok()?.map(|address| match address.ip() {
+        IpAddr::V4(address) => RData::A(address.into()),
+        IpAddr::V6(address) => RData::AAAA(address.into()),
+    });
+    let mut reply = Packet::new_reply(query.id());
+    reply.set_flags(PacketFlag::RECURSION_DESIRED | PacketFlag::RECURSION_AVAILABLE);
+    reply.questions.push(question.clone());
+    let record = |data| ResourceRecord::new(question.qname.clone(), CLASS::IN, TTL_SECONDS, data);
+    reply
+        .answers
+        .extend(found.filter(|data| data.type_code() == kind).take(ADDRESSES_MAX).map(record));
+    reply.build_bytes_vec_compressed().ok()
+}
+
+/// Asks the host's name servers for the addresses of a name, of the kind A or AAAA.
+pub(super) async fn lookup(name: &str, kind: TYPE) -> Option<Resolved> {
+    let query = question(name, kind)?;
+    let mut answer = relay(&query, Transport::Udp).await?;
+    if is_truncated(&answer) {
+        answer = relay(&query, Transport::Tcp).await?;
+    }
+    found(name, &answer)
+}
+
+fn question(name: &str, kind: TYPE) -> Option<Vec<u8>> {
+    let id = u16::from_ne_bytes(random::bytes().ok()?);
+    let mut packet = Packet::new_query(id);
+    packet.set_flags(PacketFlag::RECURSION_DESIRED);
+    let (kind, class) = (QTYPE::TYPE(kind), QCLASS::CLASS(CLASS::IN));
+    packet.questions.push(Question::new(Name::new(name).ok()?, kind, class, false));
+    packet.build_bytes_vec().ok()
+}
+
+/// The addresses that an answer gives for the name, through its aliases; none if it answers another question.
+fn found(name: &str, answer: &[u8]) -> Option<Resolved> {
+    let packet = Packet::parse(answer).ok()?;
+    if !packet.has_flags(PacketFlag::RESPONSE) || text(&packet.questions.first()?.qname) != name {
+        return None;
+    }
+    let (mut owner, mut seconds) = (name.to_owned(), u32::MAX);
+    for _ in 0..ALIASES_MAX {
+        let alias = packet.answers.iter().find_map(|record| match &record.rdata {
+            RData::CNAME(alias) if text(&record.name) == owner => {
+                Some((text(&alias.0), record.ttl))
+            }
+            _ => None,
+        });
+        let Some((next, ttl)) = alias else { break };
+        (owner, seconds) = (next, seconds.min(ttl));
+    }
+    let mut addresses = Vec::new();
+    for record in &packet.answers {
+        let address = match &record.rdata {
+            RData::A(a) => Ipv4Addr::from(a.address).into(),
+            RData::AAAA(aaaa) => Ipv6Addr::from(aaaa.address).into(),
+            _ => continue,
+        };
+        if text(&record.name) == owner {
+            addresses.push(address);
+            seconds = seconds.min(record.ttl);
+        }
+    }
+    Some(Resolved { rcode: packet.rcode(), addresses, seconds })
+}
+
+/// A name in lower case, without the final dot.
+pub(super) fn text(name: &Name<'_>) -> String {
+    name.to_string().to_ascii_lowercase().trim_end_matches('.').to_owned()
+}
+
+/// Whether the message was truncated (RFC 1035, 4.1.1).
+pub(super) fn is_truncated(message: &[u8]) -> bool {
+    message.get(2).is_some_and(|flags| flags & 0x02 != 0)
+}
+
+async fn ask_by_datagram(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+    let any: SocketAddr = match server {
+        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
+        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
+    };
+    let socket = UdpSocket::bind(any).await?;
+    socket.connect(server).await?;
+    socket.send(query).await?;
+    let mut answer = vec![0; UDP_BYTES_MAX];
+    loop {
+        let length = socket.recv(&mut answer).await?;
+        // An answer to another query may be an attacker's guess.
+        if length >= 2 && answer.get(..2) == query.get(..2) {
+            answer.truncate(length);
+            return Ok(answer);
+        }
+    }
+}
+
+async fn ask_by_stream(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+    let mut upstream = TcpStream::connect(server).await?;
+    write_framed(&mut upstream, query).await?;
+    read_framed(&mut upstream).await
+}
+
+/// Reads a message with a 16-bit length before it, as DNS over TCP has it (RFC 1035, 4.2.2).
+pub(super) async fn read_framed(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
+    let length = stream.read_u16().await?;
+    let mut message = vec![0; usize::from(length)];
+    stream.read_exact(&mut message).await?;
+    Ok(message)
+}
+
+pub(super) async fn write_framed(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
+    let length = u16::try_from(message.len()).map_err(io::Error::other)?;
+    let mut framed = length.to_be_bytes().to_vec();
+    framed.extend_from_slice(message);
+    stream.write_all(&framed).await
+}
+
+/// The host's name servers, read for each query because a laptop changes networks.
+fn host_servers() -> Vec<SocketAddr> {
+    servers_of(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default())
+}
+
+fn servers_of(resolv_conf: &str) -> Vec<SocketAddr> {
+    resolv_conf
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("nameserver"))
+        .filter_map(|rest| {
+            let server = rest.split_whitespace().next()?;
+            server.split('%').next()?.parse::<IpAddr>().ok()?;
+            // The libc reads the zone of a link-local address, and asks no server about a number.
+            (server, PORT).to_socket_addrs().ok()?.next()
+        })
+        .take(3)
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use simple_dns::rdata::{A, CNAME};
+
+    #[test]
+    fn resolv_conf_is_read_as_the_libc_does() {
+        let text = "# x\nsearch a\nnameserver 10.1.1.1\n nameserver fe80::1%1\nnameserver junk\n";
+        let servers = servers_of(text);
+        assert_eq!(servers, ["10.1.1.1:53", "[fe80::1%1]:53"].map(|at| at.parse().unwrap()));
+    }
+
+    fn answer(records: Vec<ResourceRecord<'static>>) -> Vec<u8> {
+        let query = question("app.example.org", TYPE::A).unwrap();
+        let mut packet = Packet::parse(&query).unwrap().into_reply();
+        packet.answers = records;
+        packet.build_bytes_vec_compressed().unwrap()
+    }
+
+    fn record(name: &'static str, ttl: u32, rdata: RData<'static>) -> ResourceRecord<'static> {
+        ResourceRecord::new(Name::new(name).unwrap(), CLASS::IN, ttl, rdata)
+    }
+
+    fn a(last: u8) -> RData<'static> {
+        RData::A(A { address: Ipv4Addr::new(192, 0, 2, last).into() })
+    }
+
+    #[test]
+    fn a_name_leads_where_its_aliases_do_and_nowhere_else() {
+        let alias = RData::CNAME(CNAME(Name::new("cdn.example.net").unwrap()));
+        let records = vec![
+            record("other.example.org", 1, a(9)),
+            record("cdn.example.net", 60, a(1)),
+            record("cdn.example.net", 40, a(2)),
+            record("APP.example.org", 300, alias),
+        ];
+        let found = found("app.example.org", &answer(records)).unwrap();
+        let led: Vec<IpAddr> = ["192.0.2.1", "192.0.2.2"].map(|a| a.parse().unwrap()).into();
+        assert_eq!((found.addresses, found.seconds, found.rcode), (led, 40, RCODE::NoError));
+    }
+
+    #[test]
+    fn what_was_not_asked_is_no_answer() {
+        let bytes = answer(vec![record("app.example.org", 1, a(1))]);
+        assert!(found("app.example.org", &bytes).is_some());
+        assert!(found("www.example.org", &bytes).is_none());
+        assert!(found("app.example.org", &question("app.example.org", TYPE::A).unwrap()).is_none());
+        assert!(found("app.example.org", b"\xff\x00").is_none());
+        let own = RData::CNAME(CNAME(Name::new("app.example.org").unwrap()));
+        let looped = found("app.example.org", &answer(vec![record("app.example.org", 9, own)]));
+        assert!(looped.unwrap().addresses.is_empty());
+    }
+
+    #[tokio::test]
+    async fn the_system_answers_for_a_name_of_the_hosts_file() {
+        let ask = async |kind| by_system(&question("localhost", kind).unwrap(), |_| true).await;
+        let addresses = found("localhost", &ask(TYPE::A).await.unwrap()).unwrap().addresses;
+        assert!(
+            addresses.contains(&Ipv4Addr::LOCALHOST.into())
+                && addresses.iter().all(IpAddr::is_ipv4)
+        );
+        assert_eq!(ask(TYPE::MX).await, None);
+    }
+}

@@ -1,0 +1,351 @@
+//! Owns [`Disk`], a disk that a VM has besides its root disk, and its forms in records and plans. It must not look at
+//! the host's files: every check here is pure.
+
+mod text;
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use super::spec::{DISK_GIB_MAX, Name};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::value;
+use crate::base::words::words;
+
+/// The name by which callers mean the disk with the root file system.
+pub(crate) const ROOT: &str = "root";
+/// The most slots that a machine has for disks. Each path to a disk takes one.
+pub(crate) const SLOTS_MAX: usize = 16;
+/// The most bytes in the serial number of a virtio or NVMe disk.
+const SERIAL_BYTES_MAX: usize = 20;
+const GIB: u64 = 1 << 30;
+
+words! {
+    /// How a [`Disk`] is connected to its machine.
+    #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    #[non_exhaustive]
+    pub enum Bus {
+        /// virtio-blk: `/dev/vdX`.
+        #[default]
+        Virtio = "virtio",
+        /// virtio-scsi: `/dev/sdX`. The disk has no persistent reservations.
+        Scsi = "scsi",
+        /// NVMe: `/dev/nvmeXn1`. A machine with such a disk cannot be saved.
+        Nvme = "nvme",
+    }
+
+    /// The word after `bus=`.
+    pub fn as_str;
+}
+
+/// What a disk has on it at first.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum DiskSource {
+    Blank {
+        bytes: u64,
+    },
+    File(PathBuf),
+    Image(String),
+    /// The description could not be read, for this reason. The start reports it.
+    Invalid(String),
+}
+
+/// A disk that a VM has besides its root disk, for [`VmBuilder::disk`](crate::VmBuilder::disk) and
+/// [`Vm::attach_disk`](crate::Vm::attach_disk). It keeps its content until the VM is destroyed, and snapshots contain it.
+///
+/// Its name has lowercase letters, digits and inner hyphens, and is not `root`. All values are checked when the disk is
+/// used. The text form is `NAME:SIZE`, `NAME:file=PATH` or `NAME:image=IMAGE`, with options after commas: `bus=`,
+/// `serial=`, `wwn=`, `blocks=LOGICAL/PHYSICAL`, `rotational`, `no-discard`, `read-only`, `durable`, `shared`, `multipath`.
+///
+/// ```
+/// use fleetbox::{Bus, Disk};
+///
+/// let data = Disk::blank("data", "10G").bus(Bus::Scsi).block_bytes(512, 4096);
+/// assert_eq!("data:10G,bus=scsi,blocks=512/4096".parse::<Disk>().unwrap(), data);
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[must_use]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
+pub struct Disk {
+    pub(crate) name: String,
+    pub(crate) source: DiskSource,
+    pub(crate) bus: Bus,
+    pub(crate) serial: String,
+    wwn: Option<u64>,
+    pub(crate) logical_block_bytes: u32,
+    pub(crate) physical_block_bytes: u32,
+    pub(crate) rotational: bool,
+    pub(crate) discard: bool,
+    pub(crate) read_only: bool,
+    pub(crate) durable: bool,
+    pub(crate) shared: bool,
+    multipath: bool,
+}
+
+impl Disk {
+    fn of(name: String, source: DiskSource) -> Self {
+        Self {
+            serial: name.clone(),
+            name,
+            source,
+            bus: Bus::default(),
+            wwn: None,
+            logical_block_bytes: 512,
+            physical_block_bytes: 512,
+            rotational: false,
+            discard: true,
+            read_only: false,
+            durable: false,
+            shared: false,
+            multipath: false,
+        }
+    }
+
+    /// A disk full of zeros. The size is such as `512M` or `10G`, in units of 1024, and at most `64T`; a number alone is
+    /// GiB. The disk takes only as much space on the host as the guest writes.
+    pub fn blank(name: impl Into<String>, size: &str) -> Self {
+        let source = match value::bytes(size, GIB) {
+            Ok(bytes) => DiskSource::Blank { bytes },
+            Err(why) => DiskSource::Invalid(format!("has the size {size:?}, which is {why}")),
+        };
+        Self::of(name.into(), source)
+    }
+
+    /// A private copy of a raw or qcow2 file of the host. The copy is made with the disk; the file never changes.
+    pub fn file(name: impl Into<String>, path: impl Into<PathBuf>) -> Self {
+        Self::of(name.into(), DiskSource::File(super::spec::absolute(path.into())))
+    }
+
+    /// A private copy of an image: an alias, a URL or a path, in any format that
+    /// [`VmBuilder::image`](crate::VmBuilder::image) reads. It cannot be a derived image, or the one that the VM boots.
+    pub fn image(name: impl Into<String>, image: impl Into<String>) -> Self {
+        Self::of(name.into(), DiskSource::Image(image.into()))
+    }
+
+    /// Sets how the disk is connected. Default: [`Bus::Virtio`].
+    pub fn bus(self, bus: Bus) -> Self {
+        Self { bus, ..self }
+    }
+
+    /// Sets the serial number: at most 20 letters, digits, hyphens and underscores. Default: the disk's name.
+    pub fn serial(self, serial: impl Into<String>) -> Self {
+        Self { serial: serial.into(), ..self }
+    }
+
+    /// Sets the world wide name of a SCSI disk. Default: one that follows from the serial number.
+    pub fn wwn(self, wwn: u64) -> Self {
+        Self { wwn: Some(wwn), ..self }
+    }
+
+    /// Sets the sizes of logical and physical blocks: 512 or 4096 each. Default: 512 for both.
+    pub fn block_bytes(self, logical: u32, physical: u32) -> Self {
+        Self { logical_block_bytes: logical, physical_block_bytes: physical, ..self }
+    }
+
+    /// Makes a SCSI disk report that it spins. It does not get slower. Default: it reports that it does not.
+    pub fn rotational(self) -> Self {
+        Self { rotational: true, ..self }
+    }
+
+    /// Sets whether the guest can discard blocks. Default: yes. NVMe disks always can.
+    pub fn discard(self, discard: bool) -> Self {
+        Self { discard, ..self }
+    }
+
+    /// Keeps the guest from writing to the disk.
+    pub fn read_only(self) -> Self {
+        Self { read_only: true, ..self }
+    }
+
+    /// Makes a power cut lose the writes that the guest did not flush, as
+    /// [`VmBuilder::durable`](crate::VmBuilder::durable) does for the root disk.
+    pub fn durable(self) -> Self {
+        Self { durable: true, ..self }
+    }
+
+    /// Gives all members of a cluster that have a shared disk of this name the same one. It must be blank, and keeps its
+    /// content until the cluster's last member is destroyed. A machine with such a disk cannot be saved.
+    pub fn shared(self) -> Self {
+        Self { shared: true, ..self }
+    }
+
+    /// Connects the disk by two SCSI controllers. [`VmDisk::controller`](crate::VmDisk::controller) lets one of them fail.
+    pub fn multipath(self) -> Self {
+        Self { multipath: true, bus: Bus::Scsi, ..self }
+    }
+
+    /// The number of its controllers.
+    pub(crate) fn controllers(&self) -> usize {
+        1 + usize::from(self.multipath)
+    }
+
+    /// The first digit 3 marks a name that was assigned locally (SPC-4, "NAA designator format").
+    pub(crate) fn world_wide_name(&self) -> u64 {
+        let sum = || crc::Crc::<u32>::new(&crc::CRC_32_ISO_HDLC).checksum(self.serial.as_bytes());
+        self.wwn.unwrap_or_else(|| 3 << 60 | u64::from(sum()))
+    }
+
+    /// The link to the disk that udev makes in a guest (systemd's `60-persistent-storage.rules`).
+    pub(crate) fn guest_path(&self) -> String {
+        match self.bus {
+            Bus::Virtio => format!("/dev/disk/by-id/virtio-{}", self.serial),
+            Bus::Scsi => format!("/dev/disk/by-id/wwn-{:#018x}", self.world_wide_name()),
+            Bus::Nvme => format!("/dev/disk/by-id/nvme-QEMU_NVMe_Ctrl_{}", self.serial),
+        }
+    }
+
+    /// What keeps a machine with this disk from being saved, if anything does.
+    pub(crate) fn unsavable(&self) -> Option<&'static str> {
+        let nvme = (self.bus == Bus::Nvme).then_some("an NVMe disk");
+        nvme.or(self.shared.then_some("a shared disk"))
+    }
+
+    /// An error that says what is wrong with this disk.
+    pub(crate) fn refused(&self, problem: &str, hint: &str) -> Error {
+        Error::refused(format!("the disk \"{}\" {problem}", self.name.escape_debug()), hint)
+    }
+
+    /// Refuses a size that this disk cannot have.
+    pub(crate) fn check_size(&self, bytes: u64) -> Result<()> {
+        let block_bytes = u64::from(self.logical_block_bytes);
+        if (1..=u64::from(DISK_GIB_MAX) * GIB).contains(&bytes) && bytes.is_multiple_of(block_bytes)
+        {
+            return Ok(());
+        }
+        let hint =
+            format!("give it whole blocks of {block_bytes} bytes: at least one, at most 64T");
+        Err(self.refused(&format!("cannot have {bytes} bytes"), &hint))
+    }
+
+    fn check(&self) -> Result<()> {
+        if let DiskSource::Invalid(problem) = &self.source {
+            return Err(self.refused(problem, text::HINT));
+        }
+        Name::new(&self.name)?;
+        let is_plain = |b: u8| b.is_ascii_alphanumeric() || b"-_".contains(&b);
+        let blocks = (self.logical_block_bytes, self.physical_block_bytes);
+        let is_blank = matches!(self.source, DiskSource::Blank { .. });
+        let (problem, hint) = if self.name == ROOT {
+            ("has the name of the root disk", "give it another name")
+        } else if !(1..=SERIAL_BYTES_MAX).contains(&self.serial.len())
+            || !self.serial.bytes().all(is_plain)
+        {
+            ("has an invalid serial number", "give it one of 1 to 20 letters, digits, - and _")
+        } else if self.serial.starts_with("fleetbox-") {
+            ("has the serial number of a fixture's drive", "give it another one")
+        } else if !matches!(blocks, (512, 512 | 4096) | (4096, 4096)) {
+            ("has impossible sizes of blocks", "use 512/512, 512/4096 or 4096/4096")
+        } else if self.bus != Bus::Scsi && (self.wwn.is_some() || self.rotational || self.multipath)
+        {
+            (
+                "is no SCSI disk, and only those spin, or have a WWN or two controllers",
+                "use the bus scsi",
+            )
+        } else if self.wwn == Some(0) {
+            ("has the WWN 0", "give it one such as 0x5000c50015ea71ad")
+        } else if self.bus == Bus::Nvme && !self.discard {
+            ("is an NVMe disk, which can always discard blocks", "use the bus virtio or scsi")
+        } else if self.shared && (self.durable || !is_blank) {
+            ("is shared, so it must be blank and cannot be durable", "let a member fill it")
+        } else if self.read_only && self.durable {
+            ("is read-only, so it cannot be durable", "leave one of the two out")
+        } else if let DiskSource::Blank { bytes } = self.source {
+            return self.check_size(bytes);
+        } else {
+            return Ok(());
+        };
+        Err(self.refused(problem, hint))
+    }
+}
+
+/// Refuses disks that no machine can have together.
+pub(crate) fn check(disks: &[Disk]) -> Result<()> {
+    for (place, disk) in disks.iter().enumerate() {
+        disk.check()?;
+        let is_twin = |other: &&Disk| {
+            other.name == disk.name
+                || other.serial == disk.serial
+                || other.world_wide_name() == disk.world_wide_name()
+        };
+        if let Some(twin) = disks[..place].iter().find(is_twin) {
+            let problem =
+                format!("has the name, serial number or WWN of the disk \"{}\"", twin.name);
+            return Err(disk.refused(&problem, "give each disk its own"));
+        }
+    }
+    Ok(())
+}
+
+/// A disk in its VM's record.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PlacedDisk {
+    /// The disk's name in a form that is safe in the names of files.
+    pub name: Name,
+    pub disk: Disk,
+    pub size_bytes: u64,
+    /// The slot of each controller. A detached disk has none.
+    pub slots: Vec<u8>,
+    /// The number of layers below the disk's overlay. Each snapshot that it comes from adds one.
+    pub layers: u16,
+}
+
+impl PlacedDisk {
+    pub(crate) fn is_attached(&self) -> bool {
+        !self.slots.is_empty()
+    }
+}
+
+/// The slots for the disk's controllers, in a machine with `all` slots that has the `others` already.
+pub(crate) fn free_slots(disk: &Disk, others: &[PlacedDisk], all: u8) -> Result<Vec<u8>> {
+    let free = (0..all).filter(|slot| others.iter().all(|other| !other.slots.contains(slot)));
+    let slots: Vec<u8> = free.take(disk.controllers()).collect();
+    if slots.len() == disk.controllers() {
+        return Ok(slots);
+    }
+    Err(Error::new(ErrorKind::Conflict, format!("no slot is free for the disk \"{}\"", disk.name))
+        .hint(
+            "detach a disk, or create the machine with more slots: `disk_slots`, `up --disk-slots`",
+        ))
+}
+
+/// An attached disk with its files, for a backend.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DiskPlan {
+    pub placed: PlacedDisk,
+    /// The file that gets the guest's writes: a qcow2 overlay, or the raw file of a shared disk.
+    pub file: PathBuf,
+    /// The overlays below it, the lowest first.
+    pub layers: Vec<PathBuf>,
+    /// The raw file below all overlays, unless the disk began blank.
+    pub base: Option<PathBuf>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn impossible_disks_are_refused_with_the_reason() {
+        for (text, reason) in [
+            ("data:0", "cannot have 0 bytes"),
+            ("data:65T", "cannot have"),
+            ("data:1K,blocks=4096/4096", "cannot have 1024 bytes"),
+            ("data:big", "has the size \"big\""),
+            ("data", "has no size"),
+            ("data:1G,bus=ide", "\"bus=ide\""),
+            ("../data:1G", "the name"),
+            ("root:1G", "root disk"),
+            ("data:1G,serial=a b", "serial number"),
+            ("fleetbox-0:1G", "fixture"),
+            ("data:1G,blocks=4096/512", "blocks"),
+            ("data:1G,rotational", "no SCSI disk"),
+            ("data:file=/x,shared", "must be blank"),
+            ("other:1G,serial=first", "of the disk \"first\""),
+        ] {
+            let error = check(&["first:64T".into(), text.into()]).unwrap_err();
+            assert!(error.message().contains(reason), "{text}: {error}");
+        }
+    }
+}

@@ -1,0 +1,370 @@
+//! Owns how a guest's archive becomes files of the host. The guest is treated as hostile: nothing it sends may reach
+//! outside the destination, or use much memory.
+//!
+//! Every name is split into components. Each component is opened relative to the one before it, beginning at the
+//! destination's descriptor, without following links. So a link that the archive has made never leads anywhere.
+
+mod pending;
+mod tree;
+
+use std::cell::Cell;
+use std::collections::HashMap;
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, Read, Seek, Write};
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use rustix::fs::{self, Mode, OFlags, Timespec, Timestamps};
+use rustix::io::Errno;
+use tar::{Archive, Entry, EntryType};
+
+use self::pending::PendingFile;
+use self::tree::DestinationTree;
+use super::destination::CopyKind;
+use super::limits::{CopyLimits, CopyReport, TOLD_MAX};
+use super::place::{self, CopyTarget, DIR_FLAGS, TargetDir};
+use super::skipped::Skipped;
+use crate::base::error::{Error, ErrorKind};
+use crate::ssh::output;
+
+/// The maximum size of headers, long names and lists of holes between the data of two entries, in bytes. A disk image has
+/// many holes.
+const HEADER_BYTES_MAX: u64 = 16 * 1024 * 1024;
+/// The maximum length of an entry's name or a link's target, in bytes: that of a path in Linux (`PATH_MAX`).
+pub(super) const PATH_BYTES_MAX: usize = 4096;
+const BUFFER_BYTES: usize = 64 * 1024;
+static ZEROS: [u8; BUFFER_BYTES] = [0; BUFFER_BYTES];
+/// These flags only open new files. An existing link, pipe or device is never opened.
+const CREATE_FLAGS: OFlags = OFlags::WRONLY
+    .union(OFlags::CREATE)
+    .union(OFlags::EXCL)
+    .union(OFlags::NOFOLLOW)
+    .union(OFlags::CLOEXEC);
+
+/// Why unpacking stopped.
+#[derive(Debug)]
+pub(super) enum UnpackFailure {
+    /// The destination cannot be used.
+    Destination(Error),
+    /// The archive is incomplete, or is not an archive.
+    Incomplete(io::Error),
+    /// The guest sends more than the limits allow.
+    TooMuch { what: &'static str, limit: u64 },
+    /// The entry breaks a rule.
+    Refused { entry: Vec<u8>, rule: &'static str },
+    /// The host could not write a file.
+    Write { path: PathBuf, source: io::Error },
+}
+
+type UnpackResult<T, E = UnpackFailure> = Result<T, E>;
+
+impl UnpackFailure {
+    pub(super) fn into_error(self, what: &str) -> Error {
+        let failed = || Error::new(ErrorKind::Copy, format!("cannot {what}"));
+        match self {
+            UnpackFailure::Destination(error) => error,
+            UnpackFailure::Incomplete(source) => {
+                Error::new(ErrorKind::Copy, "the guest's archive is not complete")
+                    .source(source)
+                    .within(format!("cannot {what}"))
+            }
+            UnpackFailure::TooMuch { what: unit, limit } => failed()
+                .because(&format!("the guest sends more than {limit} {unit}"))
+                .hint("copy less, or allow more (`CopyLimits`; `fleetbox cp --max-bytes`, `--max-entries`)")
+                .detail("what was copied before stays"),
+            UnpackFailure::Refused { entry, rule } => failed()
+                .because(&format!("the entry \"{}\" {rule}", output::label(&entry, 1000)))
+                .hint("the copy stopped at this entry; what was copied before stays"),
+            UnpackFailure::Write { path, source } => Error::io("write", &path, source)
+                .within(format!("cannot {what}"))
+                .detail("what was copied before stays"),
+        }
+    }
+}
+
+/// What has arrived, and what has not.
+#[derive(Debug)]
+pub(super) struct Unpacked {
+    pub done: UnpackedFiles,
+    pub report: CopyReport,
+    pub skipped: Skipped,
+}
+
+/// The unpacked files. A single file is removed unless [`UnpackedFiles::keep`] is called.
+#[derive(Debug)]
+pub(super) enum UnpackedFiles {
+    File(PendingFile),
+    Dir,
+}
+
+impl UnpackedFiles {
+    pub(super) fn kind(&self) -> CopyKind {
+        match self {
+            UnpackedFiles::File(_) => CopyKind::File,
+            UnpackedFiles::Dir => CopyKind::Dir,
+        }
+    }
+
+    pub(super) fn keep(self) -> UnpackResult<()> {
+        match self {
+            UnpackedFiles::Dir => Ok(()),
+            UnpackedFiles::File(file) => file.keep(),
+        }
+    }
+}
+
+/// Counts how much of a copy has arrived, and checks it against the limits.
+#[derive(Debug)]
+struct Tally {
+    limits: CopyLimits,
+    entries: u64,
+    bytes: u64,
+    /// The report so far.
+    report: CopyReport,
+    skipped: Skipped,
+    /// The names that were left out, with the targets of links, because later hard links may name them. At most as many
+    /// as the report lists.
+    absent: HashMap<Vec<u8>, Option<Vec<u8>>>,
+    /// The permission bits that new files of this process do not get (umask(2)).
+    mask: Mode,
+}
+
+impl Tally {
+    fn new(limits: CopyLimits) -> Self {
+        let mask = Mode::from_raw_mode(crate::sys::system::process::umask() as fs::RawMode);
+        Self {
+            limits,
+            entries: 0,
+            bytes: 0,
+            report: CopyReport::default(),
+            skipped: Skipped::default(),
+            absent: HashMap::new(),
+            mask,
+        }
+    }
+
+    /// Notes that a link, or something that is neither a file nor a directory, is not made.
+    fn leave_out(&mut self, name: Vec<u8>, link: Option<Vec<u8>>) {
+        match &link {
+            Some(target) => self.report.leave_out(&name, target),
+            None => self.skipped.add(&name),
+        }
+        if self.absent.len() < TOLD_MAX {
+            self.absent.insert(name, link);
+        }
+    }
+
+    /// Counts one more entry with the size that its header claims, before any of its data is read. Every entry counts,
+    /// whatever its kind, and also if it is left out.
+    fn count<R: Read>(&mut self, entry: &Entry<'_, R>) -> UnpackResult<()> {
+        self.entries += 1;
+        if self.entries > self.limits.entries {
+            let limit = self.limits.entries;
+            return Err(UnpackFailure::TooMuch { what: "files, directories and links", limit });
+        }
+        self.bytes = self.bytes.saturating_add(entry.size());
+        if self.bytes > self.limits.bytes {
+            return Err(UnpackFailure::TooMuch { what: "bytes", limit: self.limits.bytes });
+        }
+        if entry.path_bytes().len() > PATH_BYTES_MAX {
+            return Err(refuse(entry, "has a name longer than 4096 bytes"));
+        }
+        Ok(())
+    }
+}
+
+/// Reads the kind and the archive from `stream`, and unpacks the archive to `host`.
+pub(super) fn unpack(
+    mut stream: impl Read,
+    host: &Path,
+    base: Option<&OsStr>,
+    limits: CopyLimits,
+) -> UnpackResult<Unpacked> {
+    let mut line = [0; 2];
+    stream.read_exact(&mut line).map_err(UnpackFailure::Incomplete)?;
+    let kind = match &line {
+        b"d\n" => CopyKind::Dir,
+        b"f\n" => CopyKind::File,
+        _ => {
+            return Err(UnpackFailure::Incomplete(io::Error::other(
+                "there is other output before the archive",
+            )));
+        }
+    };
+    let gauge = Rc::new(Gauge { budget: Cell::new(u64::MAX), ended: Cell::new(false) });
+    let mut archive = Archive::new(Metered { stream, gauge: gauge.clone() });
+    let mut tally = Tally::new(limits);
+    let done = match kind {
+        CopyKind::File => {
+            let target = place::for_file(host, base).map_err(UnpackFailure::Destination)?;
+            unpack_file(&mut archive, &gauge, target, &mut tally)?
+        }
+        CopyKind::Dir => {
+            let dir = place::for_dir(host, base).map_err(UnpackFailure::Destination)?;
+            unpack_dir(&mut archive, &gauge, dir, &mut tally)?
+        }
+    };
+    Ok(Unpacked { done, report: tally.report, skipped: tally.skipped })
+}
+
+fn unpack_file(
+    archive: &mut Archive<impl Read>,
+    gauge: &Gauge,
+    target: CopyTarget,
+    tally: &mut Tally,
+) -> UnpackResult<UnpackedFiles> {
+    let mut entries = archive.entries().map_err(UnpackFailure::Incomplete)?;
+    let Some(mut entry) = next(&mut entries, gauge, tally)? else {
+        return Err(UnpackFailure::Incomplete(io::ErrorKind::UnexpectedEof.into()));
+    };
+    if !is_file(entry.header().entry_type()) {
+        return Err(refuse(&entry, "is not a file, but a file was requested"));
+    }
+    let path = target.path.clone();
+    let (pending, mut file) = PendingFile::create(target)?;
+    fill(&mut entry, &mut file, &path, tally)?;
+    drop(entry);
+    if let Some(entry) = next(&mut entries, gauge, tally)? {
+        return Err(refuse(&entry, "follows the only file that was requested"));
+    }
+    Ok(UnpackedFiles::File(pending))
+}
+
+fn unpack_dir(
+    archive: &mut Archive<impl Read>,
+    gauge: &Gauge,
+    dir: TargetDir,
+    tally: &mut Tally,
+) -> UnpackResult<UnpackedFiles> {
+    let mut entries = archive.entries().map_err(UnpackFailure::Incomplete)?;
+    let mut tree = DestinationTree::new(dir)?;
+    while let Some(mut entry) = next(&mut entries, gauge, tally)? {
+        tree.add(&mut entry, tally)?;
+    }
+    tree.finish()?;
+    Ok(UnpackedFiles::Dir)
+}
+
+/// Returns the next entry. It is within the limits, and its data has not been read.
+fn next<'a, R: Read>(
+    entries: &mut tar::Entries<'a, R>,
+    gauge: &Gauge,
+    tally: &mut Tally,
+) -> UnpackResult<Option<Entry<'a, R>>> {
+    gauge.budget.set(HEADER_BYTES_MAX);
+    let entry = entries.next().transpose().map_err(UnpackFailure::Incomplete)?;
+    gauge.budget.set(u64::MAX);
+    match &entry {
+        Some(entry) => tally.count(entry)?,
+        // A whole archive ends with empty blocks, and one of a directory has at least the directory itself.
+        None if gauge.ended.get() || tally.entries == 0 => {
+            return Err(UnpackFailure::Incomplete(io::ErrorKind::UnexpectedEof.into()));
+        }
+        None => {}
+    }
+    Ok(entry)
+}
+
+fn is_file(kind: EntryType) -> bool {
+    matches!(kind, EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse)
+}
+
+fn refuse<R: Read>(entry: &Entry<'_, R>, rule: &'static str) -> UnpackFailure {
+    UnpackFailure::Refused { entry: entry.path_bytes().into_owned(), rule }
+}
+
+/// Writes all of the entry's data to the file, and sets its mode and time.
+fn fill<R: Read>(
+    entry: &mut Entry<'_, R>,
+    file: &mut File,
+    path: &Path,
+    tally: &mut Tally,
+) -> UnpackResult<()> {
+    let attributes = Attributes::of(entry, tally.mask)?;
+    let write = |source| UnpackFailure::Write { path: path.to_owned(), source };
+    let mut left = entry.size();
+    let mut buffer = vec![0; BUFFER_BYTES.min(usize::try_from(left).unwrap_or(BUFFER_BYTES))];
+    while left > 0 {
+        let most = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
+        let piece = &mut buffer[..most];
+        entry.read_exact(piece).map_err(UnpackFailure::Incomplete)?;
+        // Zeros become holes. The archive reader makes them out of holes, too.
+        if *piece == ZEROS[..most] {
+            let end = entry.size() - left + most as u64;
+            file.seek(io::SeekFrom::Start(end)).map_err(write)?;
+        } else {
+            file.write_all(piece).map_err(write)?;
+        }
+        left -= most as u64;
+    }
+    file.set_len(entry.size()).map_err(write)?;
+    tally.report.bytes += entry.size();
+    tally.report.entries += 1;
+    attributes.apply(file).map_err(|e| write(e.into()))
+}
+
+/// The attributes of an entry that are kept in addition to its content.
+#[derive(Debug, Clone, Copy)]
+struct Attributes {
+    /// The mode, or `None` for a directory that already existed: the guest must not open it to other users.
+    mode: Option<Mode>,
+    mtime: i64,
+}
+
+impl Attributes {
+    fn of<R: Read>(entry: &Entry<'_, R>, mask: Mode) -> UnpackResult<Self> {
+        let header = entry.header();
+        let mode = header.mode().map_err(UnpackFailure::Incomplete)?;
+        let mtime = header.mtime().map_err(UnpackFailure::Incomplete)?;
+        Ok(Self {
+            // The setuid, setgid and sticky bits are dropped.
+            mode: Some(Mode::from_raw_mode((mode & 0o777) as fs::RawMode).difference(mask)),
+            mtime: i64::try_from(mtime).unwrap_or(0),
+        })
+    }
+
+    fn apply(self, file: impl std::os::fd::AsFd) -> Result<(), Errno> {
+        if let Some(mode) = self.mode {
+            fs::fchmod(&file, mode)?;
+        }
+        fs::futimens(&file, &self.times())
+    }
+
+    fn times(self) -> Timestamps {
+        let time = Timespec { tv_sec: self.mtime, tv_nsec: 0 };
+        Timestamps { last_access: time, last_modification: time }
+    }
+}
+
+/// What the archive's reader and the stream below it tell each other.
+struct Gauge {
+    /// How many bytes may be read. This limits the memory that the archive reader uses for long names.
+    budget: Cell<u64>,
+    /// Whether the stream has ended.
+    ended: Cell<bool>,
+}
+
+struct Metered<R> {
+    stream: R,
+    gauge: Rc<Gauge>,
+}
+
+impl<R: Read> Read for Metered<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let budget = self.gauge.budget.get();
+        if budget == 0 {
+            return Err(io::Error::other("a header is larger than 16 MiB"));
+        }
+        let most = buffer.len().min(usize::try_from(budget).unwrap_or(usize::MAX));
+        let count = self.stream.read(&mut buffer[..most])?;
+        self.gauge.ended.set(count == 0 && most > 0);
+        if budget != u64::MAX {
+            self.gauge.budget.set(budget - count as u64);
+        }
+        Ok(count)
+    }
+}
+
+#[cfg(test)]
+mod tests;

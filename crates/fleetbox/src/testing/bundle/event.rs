@@ -1,0 +1,140 @@
+//! Owns the list of events of a failed test, ordered by time: commands, events of machines and network, findings. It
+//! must not ask guests or holders.
+
+use std::time::{Duration, SystemTime};
+
+use super::TestRecord;
+use super::gather::Evidence;
+use crate::api::cluster::Cluster;
+use crate::api::cluster::timeline::TimelineEvent;
+use crate::base::untrusted::console::harmless;
+use crate::base::untrusted::credentials::without_credentials;
+use crate::base::words::words;
+use crate::ssh::End;
+
+words! {
+    /// The kind of an event.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    pub(super) enum EventKind {
+        Command = "command",
+        Machine = "machine",
+        Fault = "fault",
+        Heal = "heal",
+        Finding = "finding",
+        Failure = "failure",
+    }
+
+    pub(super) fn as_str;
+}
+
+/// One event. All its text is harmless.
+#[derive(Debug, Clone)]
+pub(super) struct BundleEvent {
+    pub at: SystemTime,
+    /// The member, if the event concerns only one.
+    pub vm: Option<String>,
+    pub kind: EventKind,
+    pub text: String,
+    pub took: Option<Duration>,
+    /// How a command ended.
+    pub end: Option<String>,
+    pub failed: bool,
+    pub stdout: String,
+    pub stderr: String,
+}
+
+/// All events, the oldest first.
+pub(super) fn all(record: &TestRecord, evidence: &[Evidence]) -> Vec<BundleEvent> {
+    let mut events: Vec<BundleEvent> =
+        record.transcript.commands().into_iter().map(command).collect();
+    events.extend(done(record));
+    events.extend(record.body_failure.iter().map(|(at, text)| BundleEvent {
+        text: harmless(without_credentials(text).as_bytes()),
+        failed: true,
+        ..BundleEvent::new(*at, None, EventKind::Failure)
+    }));
+    // A finding without a time is listed last.
+    let now = SystemTime::now();
+    let finding = |vm: &str, text: String| BundleEvent {
+        text: harmless(text.as_bytes()),
+        failed: true,
+        ..BundleEvent::new(now, Some(vm.to_owned()), EventKind::Finding)
+    };
+    let found = record.findings.iter();
+    events.extend(found.map(|it| BundleEvent {
+        at: it.at.unwrap_or(now),
+        ..finding(&it.vm, format!("{}: {}", it.ailment, it.line))
+    }));
+    events.extend(evidence.iter().filter_map(|member| {
+        Some(finding(&member.vm, format!("the boot failed: {}", member.boot.as_ref()?.cause?)))
+    }));
+    events.sort_by_key(|event| event.at);
+    events
+}
+
+impl BundleEvent {
+    fn new(at: SystemTime, vm: Option<String>, kind: EventKind) -> Self {
+        Self {
+            at,
+            vm,
+            kind,
+            text: String::new(),
+            took: None,
+            end: None,
+            failed: false,
+            stdout: String::new(),
+            stderr: String::new(),
+        }
+    }
+}
+
+fn command(spoken: crate::ssh::TranscriptEntry) -> BundleEvent {
+    let (end, failed) = match &spoken.end {
+        End::None => ("it runs".to_owned(), false),
+        End::Done => ("done".to_owned(), false),
+        End::Status(status) => (status.to_string(), !status.success()),
+        End::Error(error) => (harmless(error.as_bytes()), true),
+    };
+    BundleEvent {
+        text: harmless(spoken.label.as_bytes()),
+        took: spoken.took,
+        end: Some(end),
+        failed,
+        stdout: harmless(&spoken.stdout),
+        stderr: harmless(&spoken.stderr),
+        ..BundleEvent::new(spoken.began, Some(spoken.vm), EventKind::Command)
+    }
+}
+
+/// The events in the clusters' timelines since the test began.
+fn done(record: &TestRecord) -> Vec<BundleEvent> {
+    let mut clusters: Vec<&str> =
+        record.members.iter().map(|vm| vm.record().cluster.as_str()).collect();
+    clusters.dedup();
+    // The holder knows the members by their names, of which one may begin another.
+    let mut members: Vec<_> = record.members.iter().collect();
+    members.sort_by_key(|vm| std::cmp::Reverse(vm.name().len()));
+    let labelled =
+        |text: String| members.iter().fold(text, |text, vm| text.replace(vm.name(), vm.label()));
+    let mut events = Vec::new();
+    for name in clusters {
+        let entries = Cluster::find(name).and_then(|cluster| cluster.timeline());
+        let entries = entries.unwrap_or_else(|e| {
+            log::debug!("no timeline of {name}: {}", e.report());
+            Vec::new()
+        });
+        for entry in entries.into_iter().filter(|entry| entry.at >= record.began) {
+            let kind = match &entry.event {
+                TimelineEvent::Fault { .. } => EventKind::Fault,
+                TimelineEvent::Heal { .. } => EventKind::Heal,
+                _ => EventKind::Machine,
+            };
+            let text = harmless(labelled(entry.event.to_string()).as_bytes());
+            events.push(BundleEvent {
+                text,
+                ..BundleEvent::new(entry.at, entry.vm.map(labelled), kind)
+            });
+        }
+    }
+    events
+}

@@ -1,0 +1,272 @@
+//! Owns collecting evidence from a machine after a failure: its console, the guest's own state, the monitor's log. It
+//! must not fail if a machine does not answer: that is evidence, too.
+
+use std::fmt::Write;
+
+use tokio::task::JoinSet;
+
+use super::tree::FileName;
+use crate::api::vm::Vm;
+use crate::api::vm::info::State;
+use crate::base::error::{Error, Result};
+use crate::base::outcome::boot::BootReport;
+use crate::base::timeouts;
+use crate::base::timings::Timings;
+use crate::base::untrusted::console::harmless;
+use crate::base::untrusted::guest_text::GuestText;
+use crate::engine::diagnose::Units;
+use crate::model::spec::Name;
+use crate::sys::random;
+
+const ANSWER_BYTES_MAX: u64 = 32 * 1024 * 1024;
+const CONSOLE_BYTES_MAX: u64 = 4 * 1024 * 1024;
+const LOG_BYTES_MAX: u64 = 1024 * 1024;
+const CORES_MAX: usize = 4;
+const CORE_BYTES_MAX: u64 = 64 * 1024 * 1024;
+
+/// The parts of a guest's evidence: the file for each part, and the commands whose output it has.
+const PARTS: &[(FileName, &str)] = &[
+    (FileName::fixed("processes.txt"), "ps auxww"),
+    (FileName::fixed("network.txt"), "ip -br address; ip route; ip neighbour; ss -tuanp"),
+    (
+        FileName::fixed("units.txt"),
+        "systemctl --no-pager --plain --failed; systemctl --no-pager list-jobs",
+    ),
+    (FileName::fixed("memory-and-disks.txt"), "free -m; df -h; mount"),
+    (FileName::fixed("kernel.txt"), "dmesg | tail -n 3000"),
+    (FileName::fixed("journal.txt"), "journalctl -q -b -n 5000 -o short-iso-precise --no-pager"),
+    (
+        FileName::fixed("cloud-init.txt"),
+        "tail -n 1000 /var/log/cloud-init.log; tail -n 200 /var/log/cloud-init-output.log",
+    ),
+    (CORES, FIND_CORES),
+];
+/// Lists the paths of core dumps in the guest, one per line, in the order in which they are copied.
+const CORES: FileName = FileName::fixed("cores.txt");
+const FIND_CORES: &str = "find /var/lib/systemd/coredump /var/crash -type f -size -65536k 2>/dev/null \
+                          | sort | head -n 4";
+/// Lists lines of the guest's answer that look like separators but are not valid.
+const NOTES: FileName = FileName::fixed("guest-notes.txt");
+const NOTES_MAX: usize = 100;
+const GUEST: FileName = FileName::fixed("guest");
+
+/// The evidence of one machine.
+#[derive(Debug)]
+pub(super) struct Evidence {
+    pub vm: String,
+    /// The directory of its files.
+    pub dir: FileName,
+    /// The state of the machine after the failure, on one line.
+    pub state: String,
+    pub files: Vec<(FileName, GuestText)>,
+    pub boot: Option<BootReport>,
+    pub timings: Option<Timings>,
+    /// The machine's image, sizes and backend, as pairs of name and value.
+    pub facts: Vec<(&'static str, String)>,
+}
+
+impl Evidence {
+    /// The evidence of a machine whose boot failed, which comes from the error.
+    pub(super) fn of_failed_boot(error: &Error) -> Option<Self> {
+        let report = error.boot_report()?;
+        let files = vec![
+            (FileName::fixed("error.txt"), error.report().into()),
+            (FileName::fixed("console.log"), error.boot_console().unwrap_or_default().into()),
+            (FileName::fixed("boot.txt"), report.to_string().into()),
+        ];
+        let vm = error.vm_name().unwrap_or("machine");
+        Some(Self {
+            vm: vm.to_owned(),
+            dir: Name::new(vm).map_or(FileName::fixed("machine"), |vm| FileName::of_member(&vm)),
+            state: "did not boot".to_owned(),
+            files,
+            boot: Some(report.clone()),
+            timings: None,
+            facts: Vec::new(),
+        })
+    }
+
+    /// The text of a file, made harmless.
+    pub(super) fn text(&self, file: &str) -> Option<String> {
+        let (_, text) = self.files.iter().find(|(name, _)| name.as_str() == file)?;
+        Some(text.to_string())
+    }
+}
+
+/// Collects the evidence of all machines concurrently, and returns it in their order. Guests of the `dead` machines are
+/// not asked.
+pub(super) async fn all(vms: &[Vm], dead: &[&str]) -> Vec<Evidence> {
+    let asked = vms.iter().cloned().enumerate().map(|(place, vm)| {
+        let dead = dead.contains(&vm.label());
+        async move { (place, of(&vm, dead).await) }
+    });
+    let mut evidence = asked.collect::<JoinSet<_>>().join_all().await;
+    evidence.sort_by_key(|(place, _)| *place);
+    evidence.into_iter().map(|(_, evidence)| evidence).collect()
+}
+
+async fn of(vm: &Vm, dead: bool) -> Evidence {
+    let mut files = vec![
+        noted(FileName::fixed("console.log"), vm.console_end(CONSOLE_BYTES_MAX)),
+        noted(FileName::fixed("monitor.log"), vm.monitor_log(LOG_BYTES_MAX)),
+        noted(FileName::fixed("holder.log"), vm.holder_log(LOG_BYTES_MAX)),
+    ];
+    let mut facts = vm.facts();
+    let (state, boot) = match vm.info().await {
+        Ok(info) => {
+            facts.push(("holder", info.holder_pid.map_or("-".to_owned(), |pid| pid.to_string())));
+            let state = if dead { "its kernel is dead".to_owned() } else { info.state.to_string() };
+            (state, info.state == State::Running && !dead)
+        }
+        Err(e) => (format!("unknown: {}", e.report()), false),
+    };
+    let boot = if boot {
+        let (told, boot) = tokio::join!(ask(vm), vm.report_boot(Units::Stages));
+        match told {
+            Ok(told) => files.extend(told),
+            Err(e) => files.push((GUEST.missing(), e.report().into())),
+        }
+        boot.map_err(|e| log::debug!("no report of the boot: {}", e.report())).ok()
+    } else {
+        None
+    };
+    if let Some(boot) = &boot {
+        files.push((FileName::fixed("boot.txt"), boot.to_string().into()));
+    }
+    let timings = Some(vm.timings().clone());
+    let dir = FileName::of_member(vm.record().label());
+    Evidence { vm: vm.label().to_owned(), dir, state, files, boot, timings, facts }
+}
+
+/// The file with the content, or a file that says why it is missing.
+fn noted(name: FileName, content: Result<Vec<u8>>) -> (FileName, GuestText) {
+    match content {
+        Ok(content) => (name, content.into()),
+        Err(e) => (name.missing(), e.report().into()),
+    }
+}
+
+/// Reads the guest's own state with one command, and then copies its core dumps.
+async fn ask(vm: &Vm) -> Result<Vec<(FileName, GuestText)>> {
+    let mark = format!("fleetbox-{}", random::hex::<16>()?);
+    let mut command = vm.command("sh");
+    command.args(["-c", &script(), "sh", &mark]).sudo().for_fleetbox();
+    command.timeout(timeouts::BUNDLE_ANSWER).output_limit_bytes(ANSWER_BYTES_MAX);
+    let output = command.output().await?;
+    let mut files = parts(&output.stdout, &mark);
+    let cores = files.iter().find(|(name, _)| *name == CORES);
+    let cores = cores.map_or(0, |(_, names)| names.line_count());
+    for number in 1..=cores.min(CORES_MAX) {
+        let name = FileName::numbered("core-", number, "");
+        files.push(noted(name, core(vm, number).await));
+    }
+    Ok(files)
+}
+
+/// Copies one core dump. The guest finds the file by its number, so the host never uses a path that the guest chose.
+async fn core(vm: &Vm, number: usize) -> Result<Vec<u8>> {
+    let script = format!(r#"path=$({FIND_CORES} | sed -n "$1p"); exec cat -- "$path""#);
+    let mut command = vm.command("sh");
+    command.args(["-c", &script, "sh", &number.to_string()]).sudo().for_fleetbox();
+    command.timeout(timeouts::BUNDLE_ANSWER).output_limit_bytes(CORE_BYTES_MAX);
+    Ok(command.run().await?.stdout)
+}
+
+/// The shell script that runs the commands of all parts. Before each part it prints a line with a random word and the
+/// part's number.
+fn script() -> String {
+    let mut script = "exec 2>&1\n".to_owned();
+    for (number, (_, commands)) in PARTS.iter().enumerate() {
+        // Writing to a String cannot fail.
+        let _ = writeln!(script, "printf '\\n%s %s\\n' \"$1\" {number}; {commands}");
+    }
+    script
+}
+
+/// Splits the script's output into its parts. A hostile guest can read the random word from the command line of the
+/// shell that runs the script, and can print any line. So a line with the word begins a part only if the part's number
+/// is higher than the last one, and the names of files come from [`PARTS`]. Any other line with the word is noted, and
+/// stays in the current part.
+fn parts(output: &[u8], mark: &str) -> Vec<(FileName, GuestText)> {
+    let mut files: Vec<(usize, Vec<u8>)> = Vec::new();
+    let mut notes = Vec::new();
+    for line in output.split_inclusive(|byte| *byte == b'\n') {
+        let marked = line.strip_prefix(mark.as_bytes());
+        let number = marked.and_then(|rest| std::str::from_utf8(rest).ok()?.trim().parse().ok());
+        let last = files.last().map(|(number, _)| *number);
+        match number.filter(|number| last.is_none_or(|last| *number > last)) {
+            Some(number) if number < PARTS.len() => files.push((number, Vec::new())),
+            _ => {
+                if marked.is_some() && notes.len() < NOTES_MAX {
+                    notes.push(format!("unexpected separator: {}", harmless(line).trim_end()));
+                }
+                if let Some((_, content)) = files.last_mut() {
+                    content.extend_from_slice(line);
+                }
+            }
+        }
+    }
+    let named =
+        files.into_iter().map(|(number, content)| (PARTS[number].0.clone(), content.into()));
+    let mut files: Vec<(FileName, GuestText)> = named.collect();
+    if !notes.is_empty() {
+        files.push((NOTES, (notes.join("\n") + "\n").into()));
+    }
+    files
+}
+
+/// A guest's answer, with the mark that a hostile one knows.
+#[cfg(feature = "unstable-fuzz")]
+pub(super) fn fuzz(data: &[u8]) {
+    assert!(parts(data, "mark").len() <= PARTS.len() + 1);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn text(files: &[(FileName, GuestText)], name: &str) -> String {
+        let (_, text) = files.iter().find(|(file, _)| file.as_str() == name).expect(name);
+        text.to_string()
+    }
+
+    #[test]
+    fn an_answer_is_cut_into_the_parts_that_were_asked_for() {
+        let files = parts(b"before\nm-1 0\none\nm-2 1\n\n\nm-1 1\nm-1 5\nlast", "m-1");
+        assert_eq!(files.len(), 3);
+        assert_eq!(text(&files, "processes.txt"), "one\nm-2 1\n\n\n");
+        assert_eq!(text(&files, "network.txt"), "");
+        assert_eq!(text(&files, "journal.txt"), "last");
+        assert!(parts(b"", "mark").is_empty());
+    }
+
+    #[test]
+    fn a_guest_that_knows_the_word_names_no_file() {
+        let hostile = b"m 0\nm /tmp/evil\nx\nm ../../evil\nm 99\nm 18446744073709551616\nm \xff\nm 1\ny\nm 0\nm 1\n";
+        let files = parts(hostile, "m");
+        let names: Vec<&str> = files.iter().map(|(name, _)| name.as_str()).collect();
+        assert_eq!(names, ["processes.txt", "network.txt", "guest-notes.txt"]);
+        assert!(text(&files, "processes.txt").contains("m /tmp/evil\nx\n"));
+        assert_eq!(text(&files, "network.txt"), "y\nm 0\nm 1\n");
+        assert_eq!(text(&files, "guest-notes.txt").lines().count(), 7);
+        // A guest that prints many separators does not cause many files or notes.
+        let files = parts("m ../x\n".repeat(10_000).as_bytes(), "m");
+        assert_eq!(files.len(), 1);
+        assert_eq!(files[0].1.line_count(), NOTES_MAX);
+    }
+
+    #[test]
+    fn the_script_has_each_part_after_its_mark() {
+        #[expect(clippy::disallowed_methods, reason = "it stands for a guest's shell")]
+        let mut shell = std::process::Command::new("sh");
+        let script = script().replace("ps auxww", "printf %s all").replace("systemctl", "echo");
+        let out = shell.args(["-c", &script, "sh", "mark-1"]).output().unwrap();
+        let files = parts(&out.stdout, "mark-1");
+        assert_eq!(text(&files, "processes.txt"), "all\n");
+        assert_eq!(
+            text(&files, "units.txt"),
+            "--no-pager --plain --failed\n--no-pager list-jobs\n\n"
+        );
+        assert_eq!(files.len(), PARTS.len());
+    }
+}

@@ -1,0 +1,115 @@
+//! Owns the bundle of a failed test: a directory with all evidence of the failure, and a page that shows it. It must
+//! not decide whether a test failed; `testing` does.
+//!
+//! ```text
+//! TestRecord ──gather──► Evidence of each member ──┬─► files
+//!                                                  ├─► REPRODUCE.md
+//!                                                  └─► index.html
+//! ```
+
+mod event;
+mod gather;
+mod page;
+mod place;
+mod reproduce;
+mod tree;
+
+use std::path::PathBuf;
+use std::time::SystemTime;
+
+use serde_json::json;
+
+use self::event::BundleEvent;
+use self::gather::Evidence;
+use self::tree::FileName;
+use crate::api::health::{Ailment, Finding};
+use crate::api::vm::Vm;
+use crate::base::error::{Error, Result};
+use crate::base::untrusted::console::harmless;
+use crate::base::untrusted::credentials::without_credentials;
+use crate::ssh::Transcript;
+
+/// The name of the page that shows the other files.
+pub(crate) const PAGE: &str = "index.html";
+
+/// The events and failures of a test, recorded while it runs.
+pub(crate) struct TestRecord {
+    test: String,
+    pub began: SystemTime,
+    pub transcript: Transcript,
+    pub members: Vec<Vm>,
+    pub findings: Vec<Finding>,
+    /// When and why the body failed.
+    pub body_failure: Option<(SystemTime, String)>,
+    /// Why the test's machines did not start.
+    pub boot: Option<Error>,
+}
+
+impl TestRecord {
+    pub(crate) fn new(test: &str) -> Self {
+        Self {
+            test: test.to_owned(),
+            began: SystemTime::now(),
+            transcript: Transcript::default(),
+            members: Vec::new(),
+            findings: Vec::new(),
+            body_failure: None,
+            boot: None,
+        }
+    }
+}
+
+/// Collects evidence from all members concurrently and writes the bundle. Its directory appears complete or not at all.
+/// If a member does not answer, the bundle says so and has the rest.
+pub(crate) async fn write(record: &TestRecord, failure: &str) -> Result<PathBuf> {
+    let place = place::BundleDir::of(&record.test)?;
+    let failure = &*without_credentials(failure);
+    let panics = record.findings.iter().filter(|finding| finding.ailment == Ailment::Panic);
+    let dead: Vec<&str> = panics.map(|finding| finding.vm.as_str()).collect();
+    let mut evidence = gather::all(&record.members, &dead).await;
+    evidence.extend(record.boot.as_ref().and_then(Evidence::of_failed_boot));
+    let events = event::all(record, &evidence);
+    let mut half = place.begin()?;
+    let tree = &mut half.tree;
+    for member in &evidence {
+        tree.fill(&member.dir, &member.files)?;
+    }
+    for (number, path) in record.transcript.captures().iter().enumerate() {
+        tree.copy(&FileName::numbered("capture-", number + 1, ".pcap"), path)?;
+    }
+    let page =
+        page::page(&page::PageContent { record, failure, evidence: &evidence, events: &events });
+    for (name, content) in [
+        ("failure.txt", harmless(failure.as_bytes())),
+        ("timeline.jsonl", lines(&events)),
+        ("REPRODUCE.md", reproduce::text(record, failure, &evidence)),
+        (PAGE, page),
+    ] {
+        tree.put(&FileName::fixed(name), &content.into())?;
+    }
+    place.finish(half)
+}
+
+/// The events as JSON, one object per line.
+fn lines(events: &[BundleEvent]) -> String {
+    let line = |event: &BundleEvent| {
+        let line = json!({
+            "at": humantime::format_rfc3339_micros(event.at).to_string(),
+            "vm": event.vm,
+            "what": event.kind.as_str(),
+            "text": event.text,
+            "took_us": event.took.map(|took| u64::try_from(took.as_micros()).unwrap_or(u64::MAX)),
+            "end": event.end,
+            "stdout": event.stdout,
+            "stderr": event.stderr,
+        });
+        format!("{line}\n")
+    };
+    events.iter().map(line).collect()
+}
+
+/// Fuzzes the parser of a guest's answer; `data` may contain the separator that a hostile guest knows.
+#[cfg(feature = "unstable-fuzz")]
+pub(crate) fn fuzz(data: &[u8]) {
+    gather::fuzz(data);
+}

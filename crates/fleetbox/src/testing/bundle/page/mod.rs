@@ -1,0 +1,151 @@
+//! Owns the page of a bundle: a single HTML file without scripts. It must show everything that comes from a guest as
+//! text, never as markup.
+
+mod timeline;
+
+use std::fmt::Write;
+use std::time::Duration;
+
+use data_encoding::BASE64;
+use sha2::{Digest, Sha256};
+
+use super::TestRecord;
+use super::event::BundleEvent;
+use super::gather::Evidence;
+use crate::base::timings::Timings;
+use crate::base::untrusted::console::harmless;
+
+/// How much of each file the page shows, in bytes. The complete files are in the same directory.
+const FILE_BYTES_MAX: usize = 256 * 1024;
+/// The files that the page shows, in this order.
+const FILES: &[&str] = &[
+    "error.txt",
+    "console.log",
+    "journal.txt",
+    "kernel.txt",
+    "units.txt",
+    "processes.txt",
+    "network.txt",
+    "memory-and-disks.txt",
+    "cloud-init.txt",
+    "monitor.log",
+    "holder.log",
+];
+
+const STYLE: &str = include_str!("style.css");
+
+/// The content of a page.
+pub(super) struct PageContent<'a> {
+    pub record: &'a TestRecord,
+    pub failure: &'a str,
+    pub evidence: &'a [Evidence],
+    pub events: &'a [BundleEvent],
+}
+
+// Writing to a String cannot fail, so its results are dropped throughout.
+pub(super) fn page(told: &PageContent<'_>) -> String {
+    let mut html = String::with_capacity(1 << 16);
+    let test = escaped(&harmless(told.record.test.as_bytes()));
+    let _ = write!(
+        html,
+        "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\">\
+         <meta http-equiv=\"Content-Security-Policy\" content=\"{}\">\
+         <meta name=\"viewport\" content=\"width=device-width\"><title>{test}</title>\
+         <style>{}</style>\n<h1>{test}</h1>\n<p class=\"dim\">began {}, fleetbox {}</p>\n\
+         <div class=\"failure\">{}</div>\n",
+        policy(),
+        STYLE,
+        humantime::format_rfc3339_seconds(told.record.began),
+        env!("CARGO_PKG_VERSION"),
+        escaped(&harmless(told.failure.as_bytes())),
+    );
+    html.push_str("<nav><a href=\"REPRODUCE.md\">run it again</a>");
+    for (number, member) in told.evidence.iter().enumerate() {
+        let _ = write!(html, "<a href=\"#m{number}\">{}</a>", escaped(&member.vm));
+    }
+    html.push_str("</nav>\n<h2>Timeline</h2>\n");
+    timeline::draw(&mut html, told);
+    for (number, evidence) in told.evidence.iter().enumerate() {
+        member(&mut html, number, evidence);
+    }
+    html.push_str("</html>\n");
+    html
+}
+
+/// The Content Security Policy (Level 3) of the page. It allows only the page's own style: no scripts, not even inline
+/// ones, no forms, and no change of the base URL.
+fn policy() -> String {
+    let digest = BASE64.encode(&Sha256::digest(STYLE.as_bytes()));
+    format!("default-src 'none'; style-src 'sha256-{digest}'; base-uri 'none'; form-action 'none'")
+}
+
+fn member(html: &mut String, number: usize, member: &Evidence) {
+    let (vm, state) = (escaped(&member.vm), escaped(&member.state));
+    let _ = writeln!(html, "<h2 id=\"m{number}\">{vm} <span class=\"dim\">{state}</span></h2>");
+    let facts: Vec<String> = member
+        .facts
+        .iter()
+        .filter(|(_, value)| !value.is_empty())
+        .map(|(what, value)| escaped(&format!("{what} {value}")))
+        .collect();
+    let _ = writeln!(html, "<p class=\"dim\">{}</p>", facts.join(" · "));
+    boot(html, member);
+    for file in FILES {
+        let Some(text) = member.text(file).filter(|text| !text.trim().is_empty()) else { continue };
+        let open = if *file == "error.txt" { " open" } else { "" };
+        let _ = writeln!(
+            html,
+            "<details{open}><summary>{file}</summary><pre>{}</pre></details>",
+            escaped(last(&text))
+        );
+    }
+    for (name, content) in member.files.iter().filter(|(name, _)| name.is_missing()) {
+        let (name, why) = (escaped(name.as_str()), escaped(&content.to_string()));
+        let _ = writeln!(html, "<p><b>{name}</b>: {why}</p>");
+    }
+}
+
+/// Shows the stages of the start as bars, and the boot report.
+fn boot(html: &mut String, member: &Evidence) {
+    let stages = member.timings.as_ref().map(Timings::stages).unwrap_or_default();
+    let longest = stages.iter().map(|(_, took)| *took).max().unwrap_or_default();
+    if longest > Duration::ZERO {
+        html.push_str("<h3>Start</h3><div class=\"bars\">");
+        for (stage, took) in stages.iter().filter(|(_, took)| !took.is_zero()) {
+            let percent = 100.0 * took.as_secs_f64() / longest.as_secs_f64();
+            let seconds = took.as_secs_f64();
+            let _ = write!(
+                html,
+                "<span>{stage}</span><svg viewBox=\"0 0 100 1\" preserveAspectRatio=\"none\">\
+                 <rect width=\"{percent:.1}\" height=\"1\"/></svg><span>{seconds:.2} s</span>"
+            );
+        }
+        html.push_str("</div>\n");
+    }
+    if let Some(report) = &member.boot {
+        let _ = writeln!(
+            html,
+            "<details><summary>boot</summary><pre>{}</pre></details>",
+            escaped(&report.to_string())
+        );
+    }
+}
+
+/// The last part of a text that is too long.
+fn last(text: &str) -> &str {
+    &text[text.ceil_char_boundary(text.len().saturating_sub(FILE_BYTES_MAX))..]
+}
+
+/// Escapes text for use between tags or in a double-quoted attribute. Control characters become visible, and markup
+/// becomes text.
+pub(super) fn escaped(text: &str) -> String {
+    harmless(text.as_bytes())
+        .replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;")
+        .replace('"', "&quot;")
+        .replace('\'', "&#39;")
+}
+
+#[cfg(test)]
+mod tests;

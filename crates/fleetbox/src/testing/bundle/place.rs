@@ -1,0 +1,266 @@
+//! Owns the directories of bundles: one directory per test, which has one per failure. The oldest ones are deleted. It
+//! must not know the content of bundles.
+
+use std::ffi::{CString, OsStr};
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat};
+use rustix::io::Errno;
+
+use super::tree::BundleTree;
+use crate::base::env;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::store::paths::Paths;
+use crate::sys::nofollow::{make_dirs, open_child_dir, open_dir, remove_below};
+use crate::sys::{random, user};
+
+/// The number of bundles that are kept per test.
+const KEPT: usize = 5;
+/// A file that marks cargo's target directory, wherever that is (Cache Directory Tagging Specification).
+const TARGET_MARK: &str = "CACHEDIR.TAG";
+/// A file that marks a bundle: a directory without it is never removed.
+const BUNDLE_MARK: &str = ".fleetbox-bundle";
+const HALF_MADE: &str = ".half-";
+const NAME_CHARS: usize = 150;
+
+/// The directory of one test's bundles. It is held open, and its owner is checked: in a place where everybody can
+/// create directories, another user might have prepared it.
+#[derive(Debug)]
+pub(super) struct BundleDir {
+    dir: OwnedFd,
+    /// The path, only for the caller and for errors: files are created relative to the open directory.
+    path: PathBuf,
+}
+
+/// A bundle that is being written. Dropping it deletes it, unless it is finished.
+#[derive(Debug)]
+pub(super) struct UnfinishedBundle<'a> {
+    place: &'a BundleDir,
+    name: String,
+    pub tree: BundleTree,
+}
+
+impl BundleDir {
+    /// Opens the test's directory in `FLEETBOX_BUNDLE_DIR`, else in cargo's target directory, else in the state root.
+    pub(super) fn of(test: &str) -> Result<Self> {
+        let root = match env::path(env::BUNDLE_DIR) {
+            Some(root) => root,
+            None => match target() {
+                Some(target) => own_dir(&target, OsStr::new("fleetbox"))?.path,
+                None => Paths::from_env()?.bundles(),
+            },
+        };
+        own_dir(&root, OsStr::new(&name(test)))
+    }
+
+    /// Creates a temporary directory for a new bundle.
+    pub(super) fn begin(&self) -> Result<UnfinishedBundle<'_>> {
+        let name = format!("{HALF_MADE}{}", random::hex::<8>()?);
+        let path = self.path.join(&name);
+        let io = |e: Errno| Error::io("make", &path, e.into());
+        rustix::fs::mkdirat(&self.dir, &name, Mode::RWXU).map_err(io)?;
+        let dir = open_child_dir(&self.dir, &name).map_err(io)?;
+        let mark = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        rustix::fs::openat(&dir, BUNDLE_MARK, mark, Mode::RUSR | Mode::WUSR).map_err(io)?;
+        Ok(UnfinishedBundle { place: self, name, tree: BundleTree::new(dir, path) })
+    }
+
+    pub(super) fn finish(&self, mut half: UnfinishedBundle<'_>) -> Result<PathBuf> {
+        half.tree.finish()?;
+        let now = humantime::format_rfc3339_nanos(SystemTime::now()).to_string();
+        let stamp: String = now.chars().filter(char::is_ascii_alphanumeric).collect();
+        let name = format!("{stamp}-{}", std::process::id());
+        let path = self.path.join(&name);
+        rustix::fs::renameat(&self.dir, &half.name, &self.dir, &name)
+            .map_err(|e| Error::io("make", &path, e.into()))?;
+        // The temporary name no longer exists, so there is nothing to delete on drop.
+        half.name.clear();
+        self.forget_oldest();
+        Ok(path)
+    }
+
+    /// Deletes the oldest bundles. If that fails, the next failure of the test tries again.
+    fn forget_oldest(&self) {
+        let Ok(entries) = Dir::read_from(&self.dir) else { return };
+        let mut bundles: Vec<CString> = entries
+            .filter_map(|entry| Some(entry.ok()?.file_name().to_owned()))
+            .filter(|name| !name.to_bytes().starts_with(b".") && self.is_bundle(name))
+            .collect();
+        // The names begin with the time of the failure.
+        bundles.sort();
+        for old in &bundles[..bundles.len().saturating_sub(KEPT)] {
+            if let Err(e) = remove_below(&self.dir, old) {
+                log::warn!("remove {old:?} in {}: {e}", self.path.display());
+            }
+        }
+    }
+
+    /// Whether this is a directory that belongs to this user and has fleetbox's mark.
+    fn is_bundle(&self, name: &CString) -> bool {
+        let marked = || {
+            let dir = open_child_dir(&self.dir, name.as_c_str())?;
+            let mark = rustix::fs::statat(&dir, BUNDLE_MARK, AtFlags::SYMLINK_NOFOLLOW)?;
+            let is_file = FileType::from_raw_mode(mark.st_mode) == FileType::RegularFile;
+            Ok::<_, Errno>(is_file && is_ours(&mark) && is_ours(&rustix::fs::fstat(&dir)?))
+        };
+        marked().unwrap_or(false)
+    }
+}
+
+impl Drop for UnfinishedBundle<'_> {
+    fn drop(&mut self) {
+        if self.name.is_empty() {
+            return;
+        }
+        let removed = CString::new(self.name.as_bytes())
+            .map_err(std::io::Error::from)
+            .and_then(|name| remove_below(&self.place.dir, &name));
+        if let Err(e) = removed {
+            log::warn!("remove {} in {}: {e}", self.name, self.place.path.display());
+        }
+    }
+}
+
+/// Opens or creates a directory in `root` that belongs to this user and that nobody else can write to.
+fn own_dir(root: &Path, name: &OsStr) -> Result<BundleDir> {
+    let root = std::path::absolute(root).map_err(|e| Error::io("find", root, e))?;
+    make_dirs(&root).map_err(|e| Error::io("make", &root, e))?;
+    let above = open_dir(&root).map_err(|e| Error::io("open", &root, e))?;
+    let path = root.join(name);
+    let io = |e: Errno| Error::io("make", &path, e.into());
+    match rustix::fs::mkdirat(&above, name.as_bytes(), Mode::RWXU) {
+        Ok(()) | Err(Errno::EXIST) => {}
+        Err(e) => return Err(io(e)),
+    }
+    let dir = open_child_dir(&above, name.as_bytes())
+        .map_err(|_| refused(&path, "it is not a directory, or it is a symbolic link"))?;
+    let stat = rustix::fs::fstat(&dir).map_err(io)?;
+    if !is_ours(&stat) {
+        return Err(refused(&path, &format!("it belongs to user {}", stat.st_uid)));
+    }
+    let mode = Mode::from_raw_mode(stat.st_mode);
+    if mode.intersects(Mode::WGRP | Mode::WOTH) {
+        // Earlier versions created the directory with the mode that the umask allowed.
+        rustix::fs::fchmod(&dir, mode - Mode::WGRP - Mode::WOTH).map_err(io)?;
+    }
+    Ok(BundleDir { dir, path })
+}
+
+/// Whether the file belongs to this user or, under sudo, to the invoking user.
+fn is_ours(stat: &Stat) -> bool {
+    stat.st_uid == rustix::process::geteuid().as_raw() || Some(stat.st_uid) == user::invoking_uid()
+}
+
+fn refused(path: &Path, why: &str) -> Error {
+    Error::new(ErrorKind::InvalidPath, format!("cannot keep bundles in {}", path.display()))
+        .because(why)
+        .hint("set FLEETBOX_BUNDLE_DIR to a directory of your own")
+}
+
+/// The target directory into which cargo built this executable.
+fn target() -> Option<PathBuf> {
+    let exe = std::env::current_exe().ok()?;
+    exe.ancestors().find(|dir| dir.join(TARGET_MARK).exists()).map(Path::to_owned)
+}
+
+/// The test's name as the name of a directory.
+fn name(test: &str) -> String {
+    let name: String = test
+        .replace("::", ".")
+        .chars()
+        .map(|c| if c.is_alphanumeric() || "._-".contains(c) { c } else { '_' })
+        .take(NAME_CHARS)
+        .collect();
+    let name = name.trim_matches('.').to_owned();
+    if name.is_empty() { "test".to_owned() } else { name }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{PermissionsExt, chown, symlink};
+
+    use super::super::tree::FileName;
+    use super::*;
+
+    fn place(root: &Path) -> BundleDir {
+        own_dir(root, OsStr::new("test")).unwrap()
+    }
+
+    #[test]
+    fn names_of_tests_are_names_of_directories() {
+        assert_eq!(name("it::attribute::boots"), "it.attribute.boots");
+        assert_eq!(name("../../etc"), "_.._etc");
+        assert_eq!(name("::"), "test");
+        assert_eq!(name(&"x".repeat(1000)).len(), NAME_CHARS);
+    }
+
+    #[test]
+    fn a_bundle_appears_whole_and_only_the_newest_stay() {
+        let root = tempfile::tempdir().unwrap();
+        let place = place(root.path());
+        let count = || std::fs::read_dir(root.path().join("test")).unwrap().count();
+        drop(place.begin().unwrap());
+        assert_eq!(count(), 0);
+        for _ in 0..KEPT + 3 {
+            let mut half = place.begin().unwrap();
+            half.tree.put(&FileName::fixed("x"), &"x".into()).unwrap();
+            let path = place.finish(half).unwrap();
+            assert!(path.join("x").exists());
+        }
+        assert_eq!(count(), KEPT);
+    }
+
+    #[test]
+    fn only_what_fleetbox_marked_is_removed_and_no_link_is_followed() {
+        let root = tempfile::tempdir().unwrap();
+        let place = place(root.path());
+        let (dir, outside) = (root.path().join("test"), root.path().join("outside"));
+        std::fs::create_dir_all(dir.join("0-not-ours/sub")).unwrap();
+        std::fs::create_dir(&outside).unwrap();
+        std::fs::write(outside.join(BUNDLE_MARK), "").unwrap();
+        symlink(&outside, dir.join("1-link")).unwrap();
+        std::fs::create_dir(dir.join("2-marked-by-a-link")).unwrap();
+        let mark = dir.join("2-marked-by-a-link").join(BUNDLE_MARK);
+        symlink(outside.join(BUNDLE_MARK), mark).unwrap();
+        for _ in 0..=KEPT {
+            let half = place.begin().unwrap();
+            let path = place.finish(half).unwrap();
+            symlink(&outside, path.join("link")).unwrap();
+        }
+        assert_eq!(std::fs::read_dir(&dir).unwrap().count(), KEPT + 3);
+        assert!(dir.join("0-not-ours/sub").exists() && outside.join(BUNDLE_MARK).exists());
+    }
+
+    #[test]
+    fn a_directory_that_somebody_else_prepared_is_refused() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join("test");
+        symlink("/tmp", &dir).unwrap();
+        let refused = own_dir(root.path(), OsStr::new("test")).unwrap_err();
+        assert_eq!(refused.kind(), ErrorKind::InvalidPath);
+        assert!(refused.hint_text().is_some());
+        std::fs::remove_file(&dir).unwrap();
+
+        std::fs::create_dir(&dir).unwrap();
+        std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o777)).unwrap();
+        place(root.path());
+        assert_eq!(dir.metadata().unwrap().permissions().mode() & 0o777, 0o755);
+
+        if !rustix::process::geteuid().is_root() {
+            crate::base::skip::skipped("only root can make another user's directory");
+            return;
+        }
+        chown(&dir, Some(54_321), None).unwrap();
+        let refused = own_dir(root.path(), OsStr::new("test")).unwrap_err();
+        assert!(refused.report().contains("54321"), "{}", refused.report());
+    }
+
+    #[test]
+    fn tests_find_cargos_target_directory() {
+        let target = target().expect("cargo builds tests into one");
+        assert!(std::env::current_exe().unwrap().starts_with(target));
+    }
+}

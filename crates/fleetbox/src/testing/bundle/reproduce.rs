@@ -1,0 +1,112 @@
+//! Owns `REPRODUCE.md`: how to run the failed test again, and the environment in which it ran. It must not contain
+//! secrets.
+
+use std::fmt::Write;
+
+use super::TestRecord;
+use super::gather::Evidence;
+use crate::base::env::{self, Setting};
+use crate::base::untrusted::console::harmless;
+use crate::base::untrusted::credentials::without_credentials;
+
+pub(super) fn text(record: &TestRecord, failure: &str, evidence: &[Evidence]) -> String {
+    with_settings(record, failure, evidence, &env::settings())
+}
+
+fn with_settings(
+    record: &TestRecord,
+    failure: &str,
+    evidence: &[Evidence],
+    settings: &[Setting],
+) -> String {
+    let mut text = format!("# {}\n\n", record.test);
+    let first = failure.lines().next().unwrap_or_default();
+    // Writing to a String cannot fail.
+    let _ = writeln!(text, "Failed on {} with:\n", humantime::format_rfc3339_seconds(record.began));
+    let _ = writeln!(text, "    {}\n", harmless(first.as_bytes()));
+    let _ = writeln!(text, "## Run it again\n\n```sh\n{}\n```\n", command(&record.test));
+    text.push_str(
+        "With `FLEETBOX_KEEP=failed` before it, the command keeps the machines of a failed test running.\n\n## Environment\n\n",
+    );
+    let _ = writeln!(text, "- fleetbox {}, host {}", env!("CARGO_PKG_VERSION"), host());
+    for member in evidence {
+        let facts: Vec<String> =
+            member.facts.iter().map(|(what, value)| format!("{what} {value}")).collect();
+        let state = quoted(&member.state);
+        let _ = writeln!(text, "- {} ({state}): {}", member.vm, facts.join(", "));
+    }
+    if !settings.is_empty() {
+        text.push_str("\n## Settings\n\n```sh\n");
+        for Setting { name, value } in settings {
+            let _ = match value {
+                Some(value) => writeln!(text, "{name}={}", one_line(value)),
+                None => writeln!(text, "# {name} is set, too; its value may be secret"),
+            };
+        }
+        text.push_str("```\n");
+    }
+    text.push_str(
+        "\n## Files\n\n`index.html` shows everything. Each member has a directory with its console, the guest's \
+         journal, processes, network and units, and the monitor's log, which begins with the monitor's \
+         command line. `timeline.jsonl` has every command and fault, with the seeds of random faults.\n",
+    );
+    without_credentials(&text).into_owned()
+}
+
+/// The text on one line and without markup, because it may come from a guest.
+fn quoted(text: &str) -> String {
+    format!("`{}`", one_line(text).replace('`', "'"))
+}
+
+fn one_line(text: &str) -> String {
+    harmless(text.as_bytes()).replace(['\n', '\t'], " ")
+}
+
+/// The command that runs the test alone.
+fn command(test: &str) -> String {
+    let (krate, name) = test.split_once("::").unwrap_or((test, test));
+    let package = env::text(env::CARGO_PACKAGE).ok().flatten();
+    let exe = std::env::current_exe().ok();
+    let file = exe.as_deref().and_then(|exe| exe.file_stem()?.to_str());
+    // Cargo adds a hash to the name. The binary of a library's unit tests has the library's name.
+    let binary = file.and_then(|file| Some(file.rsplit_once('-')?.0)).unwrap_or(krate);
+    let is_library = package.as_ref().is_some_and(|package| package.replace('-', "_") == binary);
+    let target = if is_library { "--lib".to_owned() } else { format!("--test {binary}") };
+    let package = package.map_or_else(String::new, |package| format!(" -p {package}"));
+    format!("cargo test{package} {target} -- --include-ignored --exact {name}")
+}
+
+fn host() -> String {
+    let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let cores = std::thread::available_parallelism().map_or(0, usize::from);
+    format!("{} {}, {cores} cores", std::env::consts::ARCH, kernel.trim())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tree::FileName;
+    use super::*;
+
+    #[test]
+    fn no_secret_and_no_markup_of_a_guest_is_in_it() {
+        let evidence = Evidence {
+            vm: "web".to_owned(),
+            dir: FileName::fixed("web"),
+            state: "unknown: it said\n# `[x](javascript:y)` \x1b[2J".to_owned(),
+            files: Vec::new(),
+            boot: None,
+            timings: None,
+            facts: vec![("image", "https://me:word@h/x.img?token=word".to_owned())],
+        };
+        let settings = [
+            Setting { name: "FLEETBOX_BACKEND".to_owned(), value: Some("qemu".to_owned()) },
+            Setting { name: "FLEETBOX_PASSWORD".to_owned(), value: None },
+        ];
+        let failure = "fetch http://me:word@h: no\nmore";
+        let text = with_settings(&TestRecord::new("it::x"), failure, &[evidence], &settings);
+        assert!(!text.contains("word@") && !text.contains("token=word"), "{text}");
+        assert!(text.contains("fetch http://***@h: no"), "{text}");
+        assert!(text.contains("(`unknown: it said # '[x](javascript:y)' ^[[2J`): image"), "{text}");
+        assert!(text.contains("FLEETBOX_BACKEND=qemu\n# FLEETBOX_PASSWORD is set"), "{text}");
+    }
+}

@@ -1,0 +1,209 @@
+//! Owns creating the files of a bundle. It creates them relative to the bundle's open directory, never overwrites a
+//! file, and limits their total size. It must not choose their content, nor accept names from a guest.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Mode, OFlags};
+
+use crate::base::error::{Error, Result};
+use crate::base::untrusted::guest_text::GuestText;
+use crate::model::spec::Name;
+use crate::sys::nofollow::{self, open_child_dir};
+
+/// The maximum size of all files of a bundle together, in bytes. A member's evidence has up to about 300 MiB, mostly
+/// core dumps.
+const BYTES_MAX: usize = 2 << 30;
+const FILES_MAX: usize = 2000;
+/// Lists the files that are incomplete or missing.
+const CUT: FileName = FileName::fixed("cut.txt");
+
+/// The name of a file or directory of a bundle, which the host chose.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct FileName(std::borrow::Cow<'static, str>);
+
+impl FileName {
+    pub(super) const fn fixed(name: &'static str) -> Self {
+        Self(std::borrow::Cow::Borrowed(name))
+    }
+
+    /// The name of one of several files of a kind.
+    pub(super) fn numbered(before: &'static str, number: usize, after: &'static str) -> Self {
+        Self(format!("{before}{number}{after}").into())
+    }
+
+    /// The directory of a member.
+    pub(super) fn of_member(vm: &Name) -> Self {
+        Self(vm.as_str().to_owned().into())
+    }
+
+    /// The name of the file that says why this one is missing.
+    pub(super) fn missing(&self) -> Self {
+        Self(format!("{}.missing", self.0).into())
+    }
+
+    pub(super) fn is_missing(&self) -> bool {
+        self.0.ends_with(".missing")
+    }
+
+    pub(super) fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+/// The directory of a bundle.
+#[derive(Debug)]
+pub(super) struct BundleTree {
+    dir: OwnedFd,
+    /// The path, only for errors: it is not opened again.
+    path: PathBuf,
+    room: BundleRoom,
+}
+
+/// The files and bytes that may still be written, and what did not fit.
+#[derive(Debug)]
+struct BundleRoom {
+    bytes: usize,
+    files: usize,
+    cut: Vec<String>,
+}
+
+impl BundleTree {
+    pub(super) fn new(dir: OwnedFd, path: PathBuf) -> Self {
+        let room = BundleRoom { bytes: BYTES_MAX, files: FILES_MAX, cut: Vec::new() };
+        Self { dir, path, room }
+    }
+
+    /// Creates a directory with these files.
+    pub(super) fn fill(&mut self, name: &FileName, files: &[(FileName, GuestText)]) -> Result<()> {
+        let path = self.path.join(name.as_str());
+        let below = rustix::fs::mkdirat(&self.dir, name.as_str(), Mode::RWXU)
+            .and_then(|()| open_child_dir(&self.dir, name.as_str()))
+            .map_err(|e| Error::io("make", &path, e.into()))?;
+        for (file, content) in files {
+            let write = |target, bytes| content.write_to(target, bytes);
+            self.room.put(&below, &path, file, content.len(), write)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn put(&mut self, name: &FileName, content: &GuestText) -> Result<()> {
+        let write = |target, bytes| content.write_to(target, bytes);
+        self.room.put(&self.dir, &self.path, name, content.len(), write)
+    }
+
+    /// Copies a file of the host. Skips it if it no longer exists or is not a regular file.
+    pub(super) fn copy(&mut self, name: &FileName, from: &Path) -> Result<()> {
+        let opened = nofollow::open_file(from, OFlags::RDONLY | OFlags::NONBLOCK);
+        let why = match opened.and_then(|source| Ok((source.metadata()?, source))) {
+            Ok((data, source)) if data.is_file() => {
+                let length = usize::try_from(data.len()).unwrap_or(usize::MAX);
+                return self.room.put(&self.dir, &self.path, name, length, |mut target, bytes| {
+                    io::copy(&mut source.take(bytes as u64), &mut target).map(drop)
+                });
+            }
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
+            Ok(_) => "it is not a regular file".to_owned(),
+            Err(e) => e.to_string(),
+        };
+        let from = from.display();
+        self.room.cut.push(format!("{}: {from} was not copied: {why}", name.as_str()));
+        Ok(())
+    }
+
+    /// Writes the list of incomplete files, if there are any.
+    pub(super) fn finish(&mut self) -> Result<()> {
+        if self.room.cut.is_empty() {
+            return Ok(());
+        }
+        let text = GuestText::from(self.room.cut.join("\n") + "\n");
+        (self.room.bytes, self.room.files) = (text.len(), 1);
+        self.put(&CUT, &text)
+    }
+}
+
+impl BundleRoom {
+    /// Creates a file, into which `write` puts the given number of bytes: all of them, or as many as there is room for.
+    fn put(
+        &mut self,
+        dir: &OwnedFd,
+        path: &Path,
+        name: &FileName,
+        length: usize,
+        write: impl FnOnce(File, usize) -> io::Result<()>,
+    ) -> Result<()> {
+        if self.files == 0 {
+            self.cut.push(format!("{}: left out, because there are too many files", name.as_str()));
+            return Ok(());
+        }
+        let bytes = length.min(self.bytes);
+        if bytes < length {
+            self.cut.push(format!("{}: cut after {bytes} of {length} bytes", name.as_str()));
+        }
+        self.files -= 1;
+        self.bytes -= bytes;
+        let path = path.join(name.as_str());
+        let file = create(dir, &path, name)?;
+        write(file, bytes).map_err(|e| Error::io("write", &path, e))
+    }
+}
+
+/// Creates a file, and fails if the name exists, even as a symbolic link.
+fn create(dir: &OwnedFd, path: &Path, name: &FileName) -> Result<File> {
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    rustix::fs::openat(dir, name.as_str(), flags, Mode::RUSR | Mode::WUSR)
+        .map(File::from)
+        .map_err(|e| Error::io("write", path, e.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    fn tree(path: &Path) -> BundleTree {
+        BundleTree::new(nofollow::open_dir(path).unwrap(), path.to_owned())
+    }
+
+    #[test]
+    fn a_file_is_made_anew_and_through_no_link() {
+        let base = tempfile::tempdir().unwrap();
+        let (dir, outside) = (base.path().join("dir"), base.path().join("outside"));
+        std::fs::create_dir(&dir).unwrap();
+        std::fs::create_dir(&outside).unwrap();
+        symlink(outside.join("new"), dir.join("console.log")).unwrap();
+        symlink(&outside, dir.join("web")).unwrap();
+        let mut tree = tree(&dir);
+        let name = FileName::fixed("console.log");
+        assert!(tree.put(&name, &"x".into()).is_err());
+        assert!(tree.copy(&name, Path::new("/etc/hostname")).is_err());
+        let member = FileName::of_member(&Name::new("web").unwrap());
+        assert!(tree.fill(&member, &[(name.clone(), "x".into())]).is_err());
+        assert_eq!(std::fs::read_dir(&outside).unwrap().count(), 0);
+        tree.put(&name.missing(), &"why".into()).unwrap();
+        assert!(tree.put(&name.missing(), &"again".into()).is_err());
+    }
+
+    #[test]
+    fn what_does_not_fit_is_cut_and_said() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut tree = tree(dir.path());
+        tree.room = BundleRoom { bytes: 5, files: 3, cut: Vec::new() };
+        tree.put(&FileName::fixed("a"), &"123".into()).unwrap();
+        tree.copy(&FileName::fixed("b"), &dir.path().join("a")).unwrap();
+        tree.put(&FileName::fixed("c"), &"789".into()).unwrap();
+        tree.put(&FileName::fixed("d"), &"x".into()).unwrap();
+        tree.copy(&FileName::fixed("e"), &dir.path().join("a")).unwrap();
+        tree.copy(&FileName::fixed("f"), &dir.path().join("none")).unwrap();
+        tree.copy(&FileName::fixed("g"), Path::new("/dev/zero")).unwrap();
+        tree.finish().unwrap();
+        let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap();
+        assert_eq!((read("a"), read("b"), read("c")), ("123".into(), "12".into(), String::new()));
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 4);
+        let cut = read("cut.txt");
+        assert_eq!(cut.lines().map(|line| &line[..1]).collect::<String>(), "bcdeg", "{cut}");
+    }
+}
