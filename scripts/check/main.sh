@@ -10,7 +10,7 @@
 
 crates=(--workspace --all-features)
 # xtask, and the features for fuzzing and measuring, are for Linux.
-if is_mac; then crates=(--package fleetbox --package fleetbox-cli --package fleetbox-macros --features unstable-fake); fi
+if is_mac; then crates=(--package 'fleetbox*' --features unstable-fake); fi
 
 step() { printf '\n== %s (at %d:%02d)\n' "$*" $((SECONDS / 60)) $((SECONDS % 60)); }
 

@@ -71,8 +71,8 @@ impl TestOptions {
         Ok(quote!(.setup(__fleetbox::testing::Setup::called(
             ::core::any::type_name_of_val(&#function),
             #version,
-            |#pattern: #kind, __call| __fleetbox::testing::setup_call::SetupReturn::finish(
-                #function(#(__fleetbox::testing::setup_call::SetupArgument::of(&#machines)),*),
+            |#pattern: #kind, __call| __fleetbox::__private::SetupReturn::finish(
+                #function(#(__fleetbox::__private::SetupArgument::of(&#machines)),*),
                 __call,
             ),
         ).of_crates([::core::env!("CARGO_CRATE_NAME"), ::core::env!("CARGO_PKG_NAME")]) #calls)))

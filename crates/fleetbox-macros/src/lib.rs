@@ -8,12 +8,8 @@ mod mistake;
 mod option;
 mod setup;
 // This is a link to the library's file. cargo packages the file itself.
-#[cfg_attr(
-    not(test),
-    expect(dead_code, reason = "the options of a test have no shares or bandwidths")
-)]
-mod value;
 
+use fleetbox_value as value;
 use proc_macro::TokenStream;
 
 /// Turns a function that takes machines into a test. The function is an `async fn`, or a plain one that uses

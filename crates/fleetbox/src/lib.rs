@@ -172,8 +172,7 @@ pub use base::outcome::output::{ExitStatus, Output};
 pub use base::progress::{Progress, Stage};
 pub use base::timings::Timings;
 pub use base::untrusted::console::harmless;
-#[doc(hidden)]
-pub use base::value;
+
 pub use control::PROTOCOL;
 pub use engine::choose::nested::nested_virt_supported;
 pub use engine::images::{ImageInfo, ImageState};
@@ -200,11 +199,18 @@ pub use ssh::{
     Terminal,
 };
 pub use sys::user_file::read_user_data;
+
+/// What only the attribute and the command use. It may change in any release.
 #[doc(hidden)]
-pub use sys::{
-    nofollow::append_below,
-    user::{as_invoking, open_as_invoking},
-};
+pub mod __private {
+    pub use fleetbox_value as value;
+
+    pub use crate::base::env::WARM;
+    pub use crate::sys::nofollow::append_below;
+    pub use crate::sys::user::{as_invoking, open_as_invoking};
+    pub use crate::testing::name::MARK;
+    pub use crate::testing::setup_call::{SetupArgument, SetupReturn};
+}
 
 /// Compiles the README's examples.
 #[cfg(doctest)]

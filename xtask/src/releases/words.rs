@@ -24,7 +24,9 @@ pub(super) fn broken(dir: &Path, root: &Path) -> Outcome<Vec<String>> {
 }
 
 fn variables(source: &Path) -> Outcome<BTreeSet<String>> {
-    let text = super::read(&source.join("crates/fleetbox/src/base/env.rs"))?;
+    let read = |file| super::read(&source.join("crates/fleetbox/src").join(file));
+    // The first releases have it at the root.
+    let text = read("base/env.rs").or_else(|_| read("env.rs"))?;
     let names = text
         .lines()
         .filter_map(|line| line.split_once(": &str = \"FLEETBOX_")?.1.strip_suffix("\";"));

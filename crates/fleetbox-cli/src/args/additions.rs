@@ -7,8 +7,8 @@ use std::time::SystemTime;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args as ClapArgs, ValueHint};
+use fleetbox::__private::value::{PathPair, Refused};
 use fleetbox::Firmware;
-use fleetbox::value::{PathPair, Refused};
 
 /// The most bytes of a file that are read. The library takes less.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -135,7 +135,7 @@ fn text_of(path: &str) -> Result<String, fleetbox::Error> {
 
 fn bytes_of(path: &Path) -> Result<Vec<u8>, Refused> {
     let mut bytes = Vec::new();
-    let read = fleetbox::open_as_invoking(path)
+    let read = fleetbox::__private::open_as_invoking(path)
         .and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
     read.map(|_| bytes).map_err(|e| Refused::new(format!("not readable: {e}"), "check the path"))
 }

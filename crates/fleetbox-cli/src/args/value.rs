@@ -3,8 +3,10 @@
 
 use std::net::SocketAddr;
 
-use fleetbox::value::{GIB, KIB, MIB, PathPair, is_variable, whole};
-pub(super) use fleetbox::value::{Refused, jump_ms, kbit_per_s, share, time, time_or_zero};
+use fleetbox::__private::value::{GIB, KIB, MIB, PathPair, is_variable, whole};
+pub(super) use fleetbox::__private::value::{
+    Refused, jump_ms, kbit_per_s, share, time, time_or_zero,
+};
 use fleetbox::{CPUS_MAX, DISK_GIB_MAX, Fixture, MEMORY_MIB_MAX, MEMORY_MIB_MIN, Nic};
 
 /// The maximum number of machines in a cluster.
@@ -12,7 +14,7 @@ const COUNT_MAX: usize = 240;
 
 /// A size in bytes; a number alone is bytes.
 pub(crate) fn bytes(text: &str) -> Result<u64, Refused> {
-    fleetbox::value::bytes(text, 1)
+    fleetbox::__private::value::bytes(text, 1)
 }
 
 /// A machine's memory; a number alone is MiB.

@@ -68,7 +68,7 @@ async fn in_guest(vm: &Vm, args: &Runner, guest: &str) -> Outcome {
         let Some(word) = name.to_str() else { continue };
         let wanted = VARIABLES.iter().any(|prefix| word.starts_with(prefix));
         if wanted || args.env.iter().any(|asked| asked == word) {
-            if fleetbox::value::is_variable(word.as_bytes()) {
+            if fleetbox::__private::value::is_variable(word.as_bytes()) {
                 command.env(word, value);
             } else {
                 // No shell can set a variable such as CARGO_BIN_EXE_my-tool.

@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::process::Stdio;
 
-use fleetbox::testing::{MARK, WARM};
+use fleetbox::__private::{MARK, WARM};
 use serde_json::Value;
 use tokio::process::Command;
 

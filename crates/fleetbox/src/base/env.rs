@@ -37,7 +37,7 @@ pub(crate) const PAUSE: &str = "FLEETBOX_PAUSE";
 /// Makes tests print each command.
 pub(crate) const TRACE: &str = "FLEETBOX_TRACE";
 /// Makes tests prepare their machines, and leave out their bodies.
-pub(crate) const WARM: &str = "FLEETBOX_WARM";
+pub const WARM: &str = "FLEETBOX_WARM";
 /// The pattern for the names of coverage profiles.
 pub(crate) const LLVM_PROFILE_FILE: &str = "LLVM_PROFILE_FILE";
 /// Services for continuous integration set this.

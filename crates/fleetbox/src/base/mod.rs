@@ -16,6 +16,7 @@ pub(crate) mod text;
 pub(crate) mod timeouts;
 pub(crate) mod timings;
 pub(crate) mod untrusted;
-pub mod value;
 pub(crate) mod words;
 pub(crate) mod work;
+
+pub(crate) use fleetbox_value as value;

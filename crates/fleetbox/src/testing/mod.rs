@@ -7,14 +7,13 @@ pub(crate) mod bundle;
 mod conduct;
 mod end;
 mod machines;
-mod name;
+pub(crate) mod name;
 mod outcome;
 mod panic_place;
 mod plan;
 mod requirement;
 mod setup;
-#[doc(hidden)]
-pub mod setup_call;
+pub(crate) mod setup_call;
 mod setup_key;
 mod skipped;
 mod start;
@@ -38,14 +37,6 @@ use crate::base::{background, env};
 use crate::model::machine::{Backend, Capability};
 
 type Options = Box<dyn FnOnce(VmBuilder) -> VmBuilder>;
-
-/// The attribute puts this before the name of each test, and a line break after it. So `fleetbox warm` finds the tests
-/// with machines in an executable.
-#[doc(hidden)]
-pub const MARK: &str = "a fleetbox test is named ";
-/// The variable by which it lets them prepare their machines.
-#[doc(hidden)]
-pub const WARM: &str = env::WARM;
 
 /// A builder for a test with machines of its own. `#[fleetbox::test]` expands to it; use it directly to avoid the
 /// macro. The machines have 1 GiB by default, start [warm](VmBuilder::warm) and are [ephemeral](VmBuilder::ephemeral).
@@ -106,7 +97,7 @@ impl Test {
     #[doc(hidden)]
     pub fn marked(marked: &'static str, has_cases: bool) -> Self {
         // The whole text must stay in an optimised executable.
-        let name = std::hint::black_box(marked).trim_start_matches(MARK).trim_end();
+        let name = std::hint::black_box(marked).trim_start_matches(name::MARK).trim_end();
         let thread = std::thread::current();
         match name
             .split_once("::")

@@ -29,6 +29,10 @@ pub(super) fn part_of(test: &str, length: usize) -> String {
     if name.is_empty() { "test" } else { name.trim_end_matches('-') }.to_owned()
 }
 
+/// The attribute puts this before the name of each test, and a line break after it. So `fleetbox warm` finds the tests
+/// with machines in an executable.
+pub const MARK: &str = "a fleetbox test is named ";
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,7 +5,8 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use fleetbox::{Command, Result, Vm, append_below, as_invoking};
+use fleetbox::__private::{append_below, as_invoking};
+use fleetbox::{Command, Result, Vm};
 
 use super::GUEST_DIR;
 use crate::args::start::Runner;

@@ -1,6 +1,6 @@
 //! Owns the grammar of the values that users write: times, sizes, shares, bandwidths and pairs of paths. Environment variables, fault
-//! plans, the command's options and `#[fleetbox::test]` all use it. It must not know what a value is for, and it must
-//! import nothing but `std`, because `fleetbox-macros` compiles this file, too.
+//! plans, the command's options and `#[fleetbox::test]` all use it. It must not know what a value is for.
+#![expect(missing_docs, reason = "only the crates of fleetbox use this one, at its exact version")]
 
 use std::fmt;
 use std::time::Duration;

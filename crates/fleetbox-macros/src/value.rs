@@ -1,1 +1,0 @@
-../../fleetbox/src/base/value.rs
