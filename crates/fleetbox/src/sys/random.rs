@@ -1,20 +1,13 @@
 //! Owns reading the kernel's random bytes. It must not make numbers that have to be repeatable.
 
-use std::fs::File;
-use std::io::{self, Read};
-
-use crate::base::error::{Error, Result};
-
-const SOURCE: &str = "/dev/urandom";
+use crate::base::error::{Error, ErrorKind, Result};
 
 /// Random bytes that nobody can guess.
 pub(crate) fn bytes<const N: usize>() -> Result<[u8; N]> {
-    let read = || -> io::Result<[u8; N]> {
-        let mut bytes = [0; N];
-        File::open(SOURCE)?.read_exact(&mut bytes)?;
-        Ok(bytes)
-    };
-    read().map_err(|e| Error::io("read", SOURCE.as_ref(), e))
+    let mut bytes = [0; N];
+    getrandom::fill(&mut bytes)
+        .map_err(|e| Error::new(ErrorKind::Io, "cannot get random bytes").source(e))?;
+    Ok(bytes)
 }
 
 /// `N` random bytes as hexadecimal text.

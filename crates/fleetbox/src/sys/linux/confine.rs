@@ -11,7 +11,6 @@
 
 use std::ffi::{CStr, CString};
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::sync::OnceLock;
@@ -31,6 +30,7 @@ use rustix::thread::{self, CapabilitySet, Gid, Uid, UnshareFlags, unshare_unsafe
 use super::capability;
 use super::seccomp::Filter;
 use crate::base::env;
+use crate::base::error::Result;
 
 /// A limit of one byte keeps the kernel from writing a core file, and also from starting the program of a `|` pattern:
 /// `do_coredump` takes exactly this value for a crash of that program. 0 would only mean that the file may have no
@@ -89,7 +89,7 @@ pub(crate) enum Files {
     /// for a moment.
     Root { stage: CString, steps: Vec<RootStep> },
     /// The child has the host's root, but landlock refuses all files that the rules do not allow (landlock(7)).
-    Landlock(OwnedFd),
+    Landlock(landlock::RulesetCreated),
     /// The child sees the host's files, as far as its user may.
     Host,
 }
@@ -157,7 +157,7 @@ impl Confinement {
         no_new_privileges()?;
         super::landlock::keep_signals_inside()?;
         if let Files::Landlock(rules) = &self.files {
-            super::landlock::restrict(rules.as_raw_fd())?;
+            super::landlock::restrict(rules)?;
         }
         self.filter.install()
     }

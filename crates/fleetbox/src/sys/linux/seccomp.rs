@@ -4,17 +4,19 @@
 
 use std::io;
 
-/// Offsets in `struct seccomp_data`: the call's number, the architecture, and the lower half of the first argument.
-const NUMBER_OFFSET: u32 = 0;
-const ARCH_OFFSET: u32 = 4;
-const ARGUMENT_OFFSET: u32 = 16;
-/// The bit in the number of an x32 call (`__X32_SYSCALL_BIT`), which would give the same calls other numbers.
-const X32_BIT: u32 = 0x4000_0000;
+use seccompiler::{
+    BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp as Is, SeccompCondition,
+    SeccompFilter, SeccompRule, sock_filter,
+};
 
-#[cfg(target_arch = "x86_64")]
-const ARCH: u32 = 0xc000_003e;
-#[cfg(target_arch = "aarch64")]
-const ARCH: u32 = 0xc000_00b7;
+/// Refuses the calls of x32, which are the same calls with `__X32_SYSCALL_BIT` in their numbers. seccompiler takes them for
+/// calls of x86-64, and has no ranges of numbers.
+const NO_X32: [(u32, u32, u8); 4] = [
+    (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0),
+    (libc::BPF_JMP | libc::BPF_JGE, 0x4000_0000, 1),
+    (libc::BPF_RET, libc::SECCOMP_RET_ERRNO | libc::EPERM.cast_unsigned(), 0),
+    (libc::BPF_RET, libc::SECCOMP_RET_ALLOW, 0),
+];
 
 /// The system calls that are refused with `EPERM`.
 const REFUSED: &[libc::c_long] = &[
@@ -97,113 +99,82 @@ const REFUSED_IN_HOST: &[libc::c_long] = &[
 ];
 
 /// The flags of clone(2) that make namespaces. A thread needs none of them.
-const NEW_NAMESPACES: libc::c_int = libc::CLONE_NEWNS
-    | libc::CLONE_NEWCGROUP
-    | libc::CLONE_NEWUTS
-    | libc::CLONE_NEWIPC
-    | libc::CLONE_NEWUSER
-    | libc::CLONE_NEWPID
-    | libc::CLONE_NEWNET;
+const NEW_NAMESPACES: [libc::c_int; 7] = [
+    libc::CLONE_NEWNS,
+    libc::CLONE_NEWCGROUP,
+    libc::CLONE_NEWUTS,
+    libc::CLONE_NEWIPC,
+    libc::CLONE_NEWUSER,
+    libc::CLONE_NEWPID,
+    libc::CLONE_NEWNET,
+];
 
 /// A filter, ready to be installed after a fork.
 #[derive(Debug)]
-pub(crate) struct Filter(Vec<libc::sock_filter>);
+pub(crate) struct Filter(Vec<BpfProgram>);
 
 impl Filter {
     /// A filter that refuses the calls above, and kills a process that makes calls of another architecture. Without
     /// `may_connect` it also refuses [`REFUSED_IN_HOST`].
     pub(crate) fn for_monitors(may_connect: bool) -> Self {
-        let load = |offset| statement(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, offset);
-        let end = |action| statement(libc::BPF_RET | libc::BPF_K, action);
-        let fail = |errno: libc::c_int| end(libc::SECCOMP_RET_ERRNO | errno.cast_unsigned());
-        let is = |number: libc::c_long, skipped| {
-            jump(libc::BPF_JEQ, u32::try_from(number).unwrap_or(u32::MAX), 0, skipped)
-        };
-        let mut program = vec![
-            load(ARCH_OFFSET),
-            jump(libc::BPF_JEQ, ARCH, 1, 0),
-            end(libc::SECCOMP_RET_KILL_PROCESS),
-            load(NUMBER_OFFSET),
-        ];
-        if cfg!(target_arch = "x86_64") {
-            program.extend([jump(libc::BPF_JGE, X32_BIT, 0, 1), fail(libc::EPERM)]);
-        }
-        for number in REFUSED {
-            program.extend([is(*number, 1), fail(libc::EPERM)]);
-        }
-        if !may_connect {
-            for number in REFUSED_IN_HOST {
-                program.extend([is(*number, 1), fail(libc::EPERM)]);
-            }
-            program.extend([
-                // swtpm ends if this fails, so it does nothing and reports success.
-                is(libc::SYS_fchmod, 1),
-                fail(0),
-                // cloud-hypervisor asks a tap for its MTU by a local socket.
-                is(libc::SYS_socket, 4),
-                load(ARGUMENT_OFFSET),
-                jump(libc::BPF_JEQ, libc::AF_UNIX.cast_unsigned(), 1, 0),
-                fail(libc::EPERM),
-                end(libc::SECCOMP_RET_ALLOW),
-            ]);
-        }
-        program.extend([
+        let always = |call: &libc::c_long| (*call, Vec::new());
+        let mut refused: Vec<_> = REFUSED.iter().map(always).collect();
+        refused.push((libc::SYS_clone, NEW_NAMESPACES.map(|flag| rule([has(0, flag)])).into()));
+        let mut programs = vec![
+            NO_X32.map(|(code, k, jf)| sock_filter { code: code as u16, jt: 0, jf, k }).into(),
             // A filter cannot read the flags of clone3, which are in memory. Without that call the C library uses clone.
-            is(libc::SYS_clone3, 1),
-            fail(libc::ENOSYS),
-            is(libc::SYS_clone, 3),
-            load(ARGUMENT_OFFSET),
-            jump(libc::BPF_JSET, NEW_NAMESPACES.cast_unsigned(), 0, 1),
-            fail(libc::EPERM),
-            end(libc::SECCOMP_RET_ALLOW),
-        ]);
-        Self(program)
+            failing(libc::ENOSYS, [always(&libc::SYS_clone3)]),
+        ];
+        if !may_connect {
+            refused.extend(REFUSED_IN_HOST.iter().map(always));
+            // cloud-hypervisor asks a tap for its MTU by a local socket.
+            refused.push((libc::SYS_socket, vec![rule([(0, Is::Ne, libc::AF_UNIX as u64)])]));
+            // swtpm ends if this fails, so it does nothing and reports success.
+            programs.push(failing(0, [always(&libc::SYS_fchmod)]));
+        }
+        programs.push(failing(libc::EPERM, refused));
+        Self(programs)
     }
 
     /// Also refuses to punch a hole of one page into a file, as a file system without holes does. Larger holes, such as
     /// the clusters of a disk, are still made.
-    pub(crate) fn keeping_pages(self) -> Self {
-        let load = |offset| statement(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, offset);
-        let refuse = libc::SECCOMP_RET_ERRNO | libc::EOPNOTSUPP.cast_unsigned();
-        let (mode, length) = (ARGUMENT_OFFSET + 8, ARGUMENT_OFFSET + 3 * 8);
-        let first = [
-            load(NUMBER_OFFSET),
-            jump(libc::BPF_JEQ, u32::try_from(libc::SYS_fallocate).unwrap_or(u32::MAX), 0, 5),
-            load(mode),
-            jump(libc::BPF_JSET, libc::FALLOC_FL_PUNCH_HOLE.cast_unsigned(), 0, 3),
-            load(length),
-            jump(libc::BPF_JEQ, rustix::param::page_size() as u32, 0, 1),
-            statement(libc::BPF_RET | libc::BPF_K, refuse),
-        ];
-        Self([&first, &self.0[..]].concat())
+    pub(crate) fn keeping_pages(mut self) -> Self {
+        let page = rule([
+            has(1, libc::FALLOC_FL_PUNCH_HOLE),
+            (3, Is::Eq, rustix::param::page_size() as u64),
+        ]);
+        self.0.push(failing(libc::EOPNOTSUPP, [(libc::SYS_fallocate, vec![page])]));
+        self
     }
 
     /// Installs the filter for this thread and what it starts. The thread must have given up new privileges before.
     /// Safe between fork and exec.
     pub(super) fn install(&self) -> io::Result<()> {
-        let program = libc::sock_fprog {
-            len: self.0.len() as libc::c_ushort,
-            filter: self.0.as_ptr().cast_mut(),
-        };
-        // SAFETY: the kernel copies the program, which lives as long as `self`, and writes nothing.
-        let status = unsafe {
-            libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const program, 0, 0)
-        };
-        match status {
-            0 => Ok(()),
-            _ => Err(io::Error::last_os_error()),
-        }
+        let installed = self.0.iter().try_for_each(|program| seccompiler::apply_filter(program));
+        installed.map_err(|_| io::Error::last_os_error())
     }
 }
 
-fn statement(code: u32, k: u32) -> libc::sock_filter {
-    libc::sock_filter { code: code as u16, jt: 0, jf: 0, k }
+/// A program by which each call returns `errno` if it has no rules, or if one of them holds.
+fn failing(errno: i32, calls: impl IntoIterator<Item = (i64, Vec<SeccompRule>)>) -> BpfProgram {
+    let (calls, fail) = (calls.into_iter().collect(), SeccompAction::Errno(errno.cast_unsigned()));
+    let filter = |arch| SeccompFilter::new(calls, SeccompAction::Allow, fail, arch)?.try_into();
+    std::env::consts::ARCH.try_into().and_then(filter).expect("the filters are valid")
 }
 
-/// Compares the loaded value with `k`, and skips so many instructions.
-fn jump(compare: u32, k: u32, if_true: u8, if_false: u8) -> libc::sock_filter {
-    let code = libc::BPF_JMP | compare | libc::BPF_K;
-    libc::sock_filter { code: code as u16, jt: if_true, jf: if_false, k }
+/// Holds if all comparisons do. Each is of the lower half of the argument with that number.
+fn rule<const N: usize>(all: [(u8, Is, u64); N]) -> SeccompRule {
+    let all =
+        all.map(|(at, is, value)| SeccompCondition::new(at, SeccompCmpArgLen::Dword, is, value));
+    all.into_iter()
+        .collect::<Result<_, _>>()
+        .and_then(SeccompRule::new)
+        .expect("the rules are valid")
+}
+
+fn has(argument: u8, flag: libc::c_int) -> (u8, Is, u64) {
+    let flag = flag.cast_unsigned().into();
+    (argument, Is::MaskedEq(flag), flag)
 }
 
 #[cfg(test)]
@@ -248,6 +219,9 @@ mod tests {
             // SAFETY: signal 0 only checks the process.
             let killed = unsafe { libc::syscall(libc::SYS_kill, std::process::id(), 0) };
             assert_eq!(error(killed), Some(libc::EPERM));
+            // SAFETY: the call has no arguments. It is `getpid` of x32.
+            let x32 = unsafe { libc::syscall(0x4000_0000 | libc::SYS_getpid) };
+            assert_eq!(error(x32), Some(libc::EPERM));
             let flags = libc::CLONE_NEWUSER | libc::SIGCHLD;
             // SAFETY: the filter refuses both calls. If it did not, a child would exit at once.
             let cloned = unsafe {
