@@ -151,7 +151,6 @@ pub mod fuzz;
 mod tables;
 
 pub use api::capture::{Capture, Captured};
-pub use api::cluster::timeline::{TimelineEntry, TimelineEvent};
 pub use api::cluster::{
     Cluster, ClusterBuilder, FaultPlan, FaultPlanBuilder, Link, PlanEvent, PlanKind, PlanOutcome,
     PlanReport, PlanStep, PlannedFault,
@@ -172,6 +171,7 @@ pub use base::outcome::output::{ExitStatus, Output};
 pub use base::progress::{Progress, Stage};
 pub use base::timings::Timings;
 pub use base::untrusted::console::harmless;
+pub use model::timeline::{TimelineEntry, TimelineEvent};
 
 pub use control::PROTOCOL;
 pub use engine::choose::nested::nested_virt_supported;

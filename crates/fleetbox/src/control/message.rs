@@ -11,8 +11,9 @@ use super::PROTOCOL;
 use crate::base::error::{Error, ErrorKind, TextCause};
 use crate::model::disk::DiskPlan;
 use crate::model::fault::{FaultFilter, FaultInfo, FaultKind};
-use crate::model::machine::{BootPlan, NetworkKind};
+use crate::model::machine::NetworkKind;
 use crate::model::nic::{Nic, NicTraffic, PlacedNic};
+use crate::model::plan::BootPlan;
 use crate::model::saved::SavePlan;
 use crate::model::spec::Name;
 

@@ -5,6 +5,7 @@ pub(crate) mod diagnose;
 pub mod doctor;
 pub(crate) mod held;
 pub mod images;
+pub(crate) mod keys;
 pub(crate) mod launch;
 pub(crate) mod prepare;
 pub(crate) mod prune;

@@ -124,7 +124,7 @@ pub fn unusable() -> Result<Vec<Unusable>> {
             }
         }
     }
-    for image in images::unusable::all(&paths) {
+    for image in images::all_unusable(&paths) {
         let name = without_credentials(&image.reference).into_owned();
         let unusable = Unusable::at(UnusableKind::Image, name, &image.record, image.error);
         found.push(Unusable { alias: image.alias, disk_bytes: image.disk_bytes, ..unusable });

@@ -5,8 +5,8 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use crate::base::error::{Error, Result};
+use crate::model::record::VmRecord;
 use crate::store::paths::{ClusterPaths, MemberPaths};
-use crate::store::record::VmRecord;
 use crate::store::whole::{GONE, HALF_MADE};
 use crate::store::{lock, optional};
 

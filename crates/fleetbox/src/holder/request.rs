@@ -13,7 +13,7 @@ use crate::control::message::{MemberAction, Outage, Reply, Request};
 use crate::holder::net::CaptureTotals;
 use crate::model::fault::FaultKind;
 use crate::model::spec::Name;
-use crate::store::timeline::TimelineEvent;
+use crate::model::timeline::TimelineEvent;
 use crate::sys::{fd, system};
 
 /// Does what the request asks. A connection that lasts is served here until its end. Returns the reply, and the socket

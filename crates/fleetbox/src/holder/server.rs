@@ -16,8 +16,8 @@ use crate::control::frame::Frames;
 use crate::control::message::{Reply, WireError};
 use crate::holder::net::{self, Budgets, GuestRequests, Names, Proxy, Resolver};
 use crate::model::policy::Rules;
+use crate::model::timeline::TimelineEvent;
 use crate::store::paths::ClusterPaths;
-use crate::store::timeline::TimelineEvent;
 use crate::sys::nofollow;
 use crate::sys::process::ended_child;
 

@@ -31,6 +31,6 @@ pub(crate) use command::ssh;
 pub use command::{Command, Signal, Stdio, Terminal};
 pub(crate) use connection::{Dial, SshTarget};
 pub use copy::{CopyLimits, CopyReport, LeftOutLink};
-pub(crate) use quote::shell_word;
+pub(crate) use quote::{PYTHON, shell_word};
 pub(crate) use session::{Session, WeakSession};
 pub(crate) use transcript::{End, Transcript, TranscriptEntry};

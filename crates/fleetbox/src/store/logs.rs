@@ -41,35 +41,6 @@ pub(crate) fn from(path: &Path, offset: &mut u64, bytes_max: u64) -> io::Result<
     Ok(bytes)
 }
 
-/// The most bytes of a line that are kept. No message that counts is longer.
-const LINE_BYTES_MAX: usize = 8192;
-
-/// Cuts a console that is read in pieces into lines without colours. It keeps the beginning of an endless line only, so
-/// that a hostile guest cannot fill the host's memory.
-#[derive(Debug, Default)]
-pub(crate) struct LineCutter {
-    rest: Vec<u8>,
-}
-
-impl LineCutter {
-    /// Calls `look` with each line that the bytes complete.
-    pub(crate) fn take(&mut self, bytes: &[u8], mut look: impl FnMut(&str)) {
-        for piece in bytes.split_inclusive(|b| *b == b'\n') {
-            let room = LINE_BYTES_MAX.saturating_sub(self.rest.len());
-            self.rest.extend_from_slice(&piece[..piece.len().min(room)]);
-            if piece.ends_with(b"\n") {
-                look(&self.unfinished());
-                self.rest.clear();
-            }
-        }
-    }
-
-    /// The last line, which has no end yet: it may be a prompt.
-    pub(crate) fn unfinished(&self) -> String {
-        uncoloured(String::from_utf8_lossy(&self.rest).trim_end_matches(['\r', '\n'])).into_owned()
-    }
-}
-
 /// The last lines of a console, harmless and without colours, or a note in parentheses that there are none.
 pub(crate) fn tail(path: &Path) -> String {
     match end(path, TAIL_BYTES) {
@@ -91,16 +62,6 @@ mod tests {
     use std::io::Write;
 
     use super::*;
-
-    #[test]
-    fn lines_come_in_pieces_and_an_endless_one_is_not_kept() {
-        let (mut cutter, mut lines) = (LineCutter::default(), Vec::new());
-        cutter.take(b"Deb", |_| panic!("no line has ended"));
-        cutter.take(b"ian\r\n\n\x1b[1mweb\x1b[0m log", |line| lines.push(line.to_owned()));
-        assert_eq!((lines.join("|"), cutter.unfinished()), ("Debian|".into(), "web log".into()));
-        cutter.take(&vec![b'x'; 1 << 20], |_| panic!("no line has ended"));
-        assert_eq!(cutter.rest.len(), LINE_BYTES_MAX);
-    }
 
     #[test]
     fn the_tail_is_the_last_lines() {

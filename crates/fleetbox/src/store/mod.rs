@@ -18,6 +18,8 @@ pub(crate) mod whole;
 /// Fuzzes the records of machines and snapshots.
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz(data: &[u8]) {
+    use crate::model::record::{SnapshotRecord, VmRecord};
+
     fn again<T>(format: &format::Format, data: &[u8])
     where
         T: serde::Serialize + serde::de::DeserializeOwned + PartialEq + std::fmt::Debug,
@@ -28,8 +30,8 @@ pub(crate) fn fuzz(data: &[u8]) {
             assert_eq!(parse(&written).expect("what was written can be read"), record);
         }
     }
-    again::<record::VmRecord>(&record::FORMAT, data);
-    again::<snapshot::SnapshotRecord>(&snapshot::FORMAT, data);
+    again::<VmRecord>(&record::FORMAT, data);
+    again::<SnapshotRecord>(&snapshot::FORMAT, data);
 }
 
 #[cfg(all(test, feature = "unstable-fuzz"))]
@@ -39,7 +41,7 @@ mod tests {
     fn fuzzing_begins_with_records_that_are_read() {
         let seeds = concat!(env!("CARGO_MANIFEST_DIR"), "/../../fuzz/corpus/records");
         let seed = |name| std::fs::read(format!("{seeds}/{name}")).unwrap();
-        serde_json::from_slice::<super::record::VmRecord>(&seed("vm")).unwrap();
-        serde_json::from_slice::<super::snapshot::SnapshotRecord>(&seed("snapshot")).unwrap();
+        serde_json::from_slice::<crate::model::VmRecord>(&seed("vm")).unwrap();
+        serde_json::from_slice::<crate::model::record::SnapshotRecord>(&seed("snapshot")).unwrap();
     }
 }

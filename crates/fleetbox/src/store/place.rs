@@ -3,10 +3,11 @@
 
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::text::nearest;
+use crate::model::record::VmRecord;
 use crate::model::spec::Name;
 use crate::store::lock::{self, Lock};
 use crate::store::paths::{ClusterPaths, Paths};
-use crate::store::record::{self, VmRecord};
+use crate::store::record;
 
 /// An existing VM, and its cluster.
 #[derive(Debug)]

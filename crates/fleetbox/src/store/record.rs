@@ -1,22 +1,20 @@
 //! Owns the record of a VM, `config.json`, which has its settings as they were at its creation. The directories with
 //! these records are the whole database. It must not know whether the VM runs.
 
-use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::format::{self, Format};
 use super::paths::{ClusterPaths, MemberPaths, Paths};
 use super::whole::write_json;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::model::disk::PlacedDisk;
+use crate::model::address;
 use crate::model::machine::Backend;
-use crate::model::nic::{self, PlacedNic};
+use crate::model::record::{ImageStamp, VmRecord};
 use crate::model::spec::{DEFAULT_USER, Name, VmSpec};
-use crate::model::{address, file_name};
 use crate::store::optional;
 
 /// Format 1 has two forms. That of release 0d87953 is the same as format 2.
@@ -37,73 +35,6 @@ pub(super) fn upgrade(number: u32, record: &mut Value) {
     for fixture in format::each(record, "fixtures") {
         format::fill(fixture, &json!({ "preserve_modes": false }));
     }
-}
-
-/// A VM as it was created.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct VmRecord {
-    pub format: u32,
-    pub name: Name,
-    pub cluster: Name,
-    /// The member's number in its cluster. Its address and MAC address follow from it.
-    pub index: usize,
-    pub address: Ipv4Addr,
-    pub mac: String,
-    /// The numbers of the networks of its further network cards, in the order of [`VmSpec::nics`].
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub networks: Vec<u8>,
-    /// The MAC address of the card by which a Mac reaches it directly, if it has one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub host_mac: Option<String>,
-    pub user: String,
-    #[serde(flatten)]
-    pub spec: VmSpec,
-    pub backend: Backend,
-    /// The raw image that the disk is based on.
-    pub image_path: PathBuf,
-    pub image_stamp: ImageStamp,
-    #[serde(deserialize_with = "file_name::read")]
-    pub image_digest: String,
-    /// The guest's public host key, which is set before its first boot.
-    pub host_key: String,
-    /// The layers between the disk and the image, as files in the member's directory. Each is based on the next, and
-    /// the last one on the image. Empty if the disk is based on the image directly.
-    #[serde(deserialize_with = "file_name::read")]
-    pub layers: Vec<String>,
-    /// The further disks as they are now, also the detached ones.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub placed_disks: Vec<PlacedDisk>,
-    /// More names by which the other members reach it.
-    pub aliases: Vec<Name>,
-    /// The VM's label in its test.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub label: Option<Name>,
-    /// The snapshot that it was last saved in, or was made from.
-    pub snapshot: Option<SnapshotOf>,
-    /// The machine-id(5) that the guest was given, if it did not choose one itself.
-    pub machine_id: Option<String>,
-    /// Whether the disk is removed when the machine is.
-    pub ephemeral: bool,
-    /// Whether it only runs to be saved as a golden machine.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub golden: bool,
-    /// The time in UTC, in the format of RFC 3339.
-    pub created_at: String,
-}
-
-/// A machine in a named snapshot.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SnapshotOf {
-    pub snapshot: Name,
-    /// The machine's name in the snapshot.
-    pub vm: Name,
-}
-
-/// The size and time of an image, which show whether it was changed after overlays were based on it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ImageStamp {
-    pub size_bytes: u64,
-    pub modified_ns: u64,
 }
 
 impl ImageStamp {
@@ -160,28 +91,6 @@ impl VmRecord {
             golden: false,
             created_at: String::new(),
         })
-    }
-
-    /// Its further network cards.
-    pub(crate) fn nics(&self) -> Vec<PlacedNic> {
-        nic::placed(self.address, &self.spec.nics, &self.networks)
-    }
-
-    /// The guest's host name, and the VM's name in messages.
-    pub(crate) fn label(&self) -> &Name {
-        self.label.as_ref().unwrap_or(&self.name)
-    }
-
-    /// Where a hint may send a reader for the console of a failed boot.
-    pub(crate) fn console_place(&self) -> String {
-        if self.ephemeral {
-            return "the console above (the machine's log goes with it; a test's report has a copy)".to_owned();
-        }
-        format!("`fleetbox logs {}`", self.name)
-    }
-
-    pub(crate) fn attached_disks(&self) -> impl Iterator<Item = &PlacedDisk> {
-        self.placed_disks.iter().filter(|placed| placed.is_attached())
     }
 
     /// The record in a member's directory, or `None` if there is none.

@@ -5,18 +5,15 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use rustix::fs::OFlags;
-use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::format::{self, Format};
 use super::paths::{Paths, SavedPaths, SnapshotPaths};
-use super::record::{self, ImageStamp, VmRecord};
+use super::record;
 use super::whole::write_json;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::text::hex;
-use crate::model::file_name;
-use crate::model::machine::Backend;
-use crate::model::spec::Name;
+use crate::model::record::{ImageStamp, SavedMember, SnapshotRecord};
 use crate::store::optional;
 use crate::sys::nofollow;
 
@@ -34,69 +31,6 @@ pub(crate) const FORMAT: Format = Format {
         }
     },
 };
-
-/// A snapshot as it was made.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SnapshotRecord {
-    pub format: u32,
-    /// The cluster, if all of its members were saved together.
-    pub cluster: Option<Name>,
-    /// The time in UTC, in the format of RFC 3339.
-    pub created_at: String,
-    /// The machines, sorted by their index.
-    pub members: Vec<SavedMember>,
-}
-
-/// One machine of a snapshot.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SavedMember {
-    /// The VM's record when it was saved.
-    pub record: VmRecord,
-    /// The machine's disk and the layers below it, without the image, as files in the member's directory.
-    #[serde(deserialize_with = "file_name::read")]
-    pub layers: Vec<String>,
-    /// The token that the guest's helper waits for.
-    pub token: String,
-    /// The monitor and host that can restore it.
-    pub maker: Maker,
-    pub memory: ImageStamp,
-    /// The sha256 of the device state, in hexadecimal.
-    pub device_digest: String,
-}
-
-/// The monitor and host that made a snapshot. Only the same ones can restore it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Maker {
-    pub backend: Backend,
-    /// The monitor's program: its path, size and modification time.
-    pub program: String,
-    /// The sha256 of the machine's description for the monitor.
-    pub machine: String,
-    /// The host's processor and kernel, if guests depend on them.
-    pub host: String,
-}
-
-impl Maker {
-    /// Says why this monitor and host cannot restore what `made` has saved, or returns `None` if they can.
-    pub(crate) fn differs(&self, made: &Maker) -> Option<String> {
-        let pairs = [
-            ("the monitor is", &self.program, &made.program),
-            ("the processor or kernel is", &self.host, &made.host),
-        ];
-        if self.backend != made.backend {
-            return Some(format!(
-                "it was made with {}, and this host uses {}",
-                made.backend, self.backend
-            ));
-        }
-        let told = pairs.iter().find(|(_, here, there)| here != there);
-        if let Some((what, here, there)) = told {
-            return Some(format!("{what} {here}, and was {there}"));
-        }
-        (self.machine != made.machine)
-            .then(|| "the monitor would build a different machine".to_owned())
-    }
-}
 
 impl SnapshotRecord {
     /// The record of a snapshot, or `None` if there is none.
@@ -160,32 +94,4 @@ pub(crate) fn on_image(paths: &Paths, raw: &Path) -> Result<Vec<String>> {
         Err(_) => Some(format!("perhaps the unusable snapshot {name}")),
     };
     Ok(optional::subdirectories(&dir)?.into_iter().filter_map(describe).collect())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn maker() -> Maker {
-        Maker {
-            backend: Backend::Qemu,
-            program: "/qemu".into(),
-            machine: "m".into(),
-            host: String::new(),
-        }
-    }
-
-    #[test]
-    fn what_made_it_differs_in_words() {
-        assert_eq!(maker().differs(&maker()), None);
-        for (other, word) in [
-            (Maker { backend: Backend::CloudHypervisor, ..maker() }, "cloud-hypervisor"),
-            (Maker { program: "/other".into(), ..maker() }, "/other"),
-            (Maker { machine: "n".into(), ..maker() }, "different"),
-            (Maker { host: "cpu".into(), ..maker() }, "cpu"),
-        ] {
-            let why = maker().differs(&other).unwrap();
-            assert!(why.contains(word), "{why}");
-        }
-    }
 }

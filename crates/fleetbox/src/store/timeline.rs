@@ -20,6 +20,7 @@ use super::paths::ClusterPaths;
 use crate::base::absent::absent_is_none;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::spec::Name;
+use crate::model::timeline::{TimelineEntry, TimelineEvent};
 use crate::sys::nofollow;
 
 /// The maximum size of one file, in bytes: some twenty thousand lines.
@@ -62,119 +63,6 @@ fn upgrade(number: u32, line: &mut Value) {
             line.insert(new.to_owned(), value);
         }
     }
-}
-
-/// An event in the life of a cluster or one of its members, from
-/// [`Cluster::timeline`](crate::Cluster::timeline).
-///
-/// `Display` prints everything but the times, on one line.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct TimelineEntry {
-    /// The host's wall clock at the event. It may jump, so entries are not sorted by it.
-    pub at: SystemTime,
-    /// The time since the start of the holder, by the host's monotonic clock. For two entries of the same holder, the
-    /// difference is the time between them.
-    pub since_start: Duration,
-    /// The wall clock at the start of the holder. It is the same for all entries of one holder.
-    pub holder_started: SystemTime,
-    /// The member, if the event concerns only one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub vm: Option<String>,
-    /// The event.
-    #[serde(flatten)]
-    pub event: TimelineEvent,
-}
-
-/// What happened to a cluster or a member.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "event", rename_all = "snake_case")]
-#[non_exhaustive]
-pub enum TimelineEvent {
-    /// A holder took over the cluster. The monotonic time begins again, all earlier faults are healed, and no member
-    /// runs.
-    #[non_exhaustive]
-    HolderStarted {
-        /// The release of fleetbox that the holder runs.
-        version: String,
-    },
-    /// The holder ended normally. A holder that is killed leaves no such entry.
-    HolderEnded,
-    /// The machine was started, and its guest begins to boot.
-    Boot,
-    /// The machine was restored from a snapshot, with a new identity.
-    Restore,
-    /// The machine was saved in a snapshot.
-    #[non_exhaustive]
-    Save {
-        /// How long the machine was paused for that.
-        paused: Duration,
-    },
-    /// The helper that prepared the guest for a snapshot ended, and could not do all its work.
-    #[non_exhaustive]
-    HelperFailed {
-        /// The step that failed, and the reason.
-        why: String,
-    },
-    /// The machine ended, for any reason.
-    #[non_exhaustive]
-    End {
-        /// The reason, in words.
-        why: String,
-    },
-    /// No process holds the VM any more, and it was not detached, so it is ended.
-    LetGo,
-    /// The guest was asked to shut down.
-    #[non_exhaustive]
-    StopAsked {
-        /// How long the guest may take before its power is cut.
-        grace: Duration,
-    },
-    /// The power was cut.
-    PowerCut,
-    /// The reset button was pressed.
-    Reset,
-    /// The processors were stopped.
-    Pause,
-    /// The processors were started again.
-    Resume,
-    /// The size of the balloon was set, which takes memory from the guest.
-    #[non_exhaustive]
-    Balloon {
-        /// How much memory the balloon takes in total, in MiB.
-        mib: u32,
-    },
-    /// The guest's wall clock was moved.
-    #[non_exhaustive]
-    ClockJump {
-        /// How far the clock was moved, in milliseconds.
-        by_ms: i64,
-    },
-    /// A fault began.
-    #[non_exhaustive]
-    Fault {
-        /// The number of the fault, the same as [`FaultInfo::id`](crate::FaultInfo::id). It is unique for one holder.
-        id: u64,
-        /// The fault, as [`FaultKind`](crate::FaultKind)'s `Display` writes it.
-        what: String,
-    },
-    /// A fault was healed.
-    #[non_exhaustive]
-    Heal {
-        /// The number of the fault.
-        id: u64,
-        /// The fault that was healed.
-        what: String,
-        /// How long the fault lasted.
-        lasted: Duration,
-    },
-    /// A line of the timeline cannot be read, for example one of a newer release. The entry has the times of the one
-    /// before it.
-    #[non_exhaustive]
-    Unreadable {
-        /// The file, and what is wrong with the line.
-        why: String,
-    },
 }
 
 /// Appends to a cluster's timeline.

@@ -3,6 +3,7 @@
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
+use std::net::Ipv4Addr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -12,6 +13,7 @@ use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, SendAncillaryBuffer, SendAncillaryMessage,
 };
 use tokio::io::unix::AsyncFd;
+use tokio::net::{TcpListener, TcpStream};
 
 use super::system;
 
@@ -149,6 +151,20 @@ fn fcntl_lock(file: &impl AsFd, call: libc::c_int) -> io::Result<libc::flock> {
     // SAFETY: the fd is open, and the lock lives until the call returns.
     let done = unsafe { libc::fcntl(file.as_fd().as_raw_fd(), call, &raw mut lock) };
     if done < 0 { Err(io::Error::last_os_error()) } else { Ok(lock) }
+}
+
+/// Two ends of a connection over the loopback. A pair of unix sockets would not do: callers set options of TCP.
+pub(crate) async fn stream_pair() -> io::Result<(TcpStream, TcpStream)> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+    let ours = TcpStream::connect(listener.local_addr()?).await?;
+    loop {
+        let (theirs, from) = listener.accept().await?;
+        // Any process of this host could have connected.
+        if from == ours.local_addr()? {
+            theirs.set_nodelay(true)?;
+            return Ok((ours, theirs));
+        }
+    }
 }
 
 #[cfg(test)]

@@ -9,7 +9,6 @@ mod index;
 mod link;
 mod network;
 mod snapshot;
-pub(crate) mod timeline;
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -31,6 +30,7 @@ use crate::base::timeouts;
 use crate::engine::held::WatchedHold;
 use crate::engine::launch::cluster as start;
 use crate::model::spec::Name;
+use crate::model::timeline::TimelineEntry;
 use crate::store::paths::Paths;
 use crate::store::{place, record};
 use crate::sys::random;
@@ -279,6 +279,33 @@ impl Cluster {
         // The holds are taken before the first await, so all are given up even if this future is dropped.
         let holds: Vec<WatchedHold> = vms.iter().filter_map(Vm::take_hold).collect();
         join_all(holds.into_iter().map(WatchedHold::let_go)).await;
+    }
+
+    /// Returns the events of the cluster and its members, the oldest first, whichever process caused them: faults and
+    /// their healing, boots and ends, stops, power cuts, resets, pauses, resumes, balloons and clock jumps. Requests
+    /// that failed or changed nothing are not recorded. Of what a guest does by itself, only its end is.
+    ///
+    /// The timeline exists until the last member is removed, also while no member runs. It includes the entries of
+    /// former holders. At least the newest 4 MiB are kept, which are some 20,000 entries, and at most 8 MiB. An entry
+    /// is written before the call that caused it returns. An entry is missing if a full disk or a `kill -9` of the
+    /// holder interrupted its writing. Faults that were active when a holder ended have no entry for their healing:
+    /// they ended with the holder.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Io`](crate::ErrorKind::Io) if the timeline cannot be read. The timeline of a removed cluster is
+    /// empty.
+    ///
+    /// ```no_run
+    /// # fn example(cluster: fleetbox::Cluster) -> fleetbox::Result<()> {
+    /// for entry in cluster.timeline()? {
+    ///     println!("{:>12.6} {entry}", entry.since_start.as_secs_f64());
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn timeline(&self) -> Result<Vec<TimelineEntry>> {
+        let paths = Paths::from_env()?.cluster(&Name::new(self.name())?);
+        crate::store::timeline::read(&paths)
     }
 
     /// The options of a member that is added. In the cluster of a test a new name is a label, because other tests use it, too.

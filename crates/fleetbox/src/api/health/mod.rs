@@ -13,8 +13,8 @@ use crate::api::vm::Vm;
 use crate::api::vm::info::State;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
-use crate::base::untrusted::console::{harmless, uncoloured};
-use crate::store::logs::{self, LineCutter};
+use crate::base::untrusted::console::{LineCutter, harmless, uncoloured};
+use crate::store::logs;
 
 /// The most bytes of a console that are read, so that a guest cannot keep the reader busy forever.
 const CONSOLE_BYTES_MAX: u64 = 256 * 1024 * 1024;

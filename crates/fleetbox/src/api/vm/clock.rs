@@ -10,9 +10,8 @@ use super::Vm;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
 use crate::control::message::MemberAction;
-use crate::engine::prepare::seed::PYTHON;
 use crate::model::upkeep::PACKAGE_TIMERS;
-use crate::ssh::Stdio;
+use crate::ssh::{PYTHON, Stdio};
 
 /// The largest jump: a hundred years.
 pub(crate) const JUMP_MS_MAX: u64 = 100 * 366 * 24 * 3600 * 1000;

@@ -8,10 +8,10 @@ use crate::control::message::MemberAction;
 use crate::engine::launch;
 use crate::engine::prepare::further_disk;
 use crate::model::disk::{self, Disk, PlacedDisk, ROOT};
+use crate::model::record::VmRecord;
 use crate::model::spec::DISK_GIB_MAX;
 use crate::store::lock::{self, Lock};
 use crate::store::paths::Paths;
-use crate::store::record::VmRecord;
 
 /// Grows the root partition and its file system in the way of the first boot.
 const GROW: &str = "for module in growpart resizefs; do cloud-init single --name $module --frequency always || exit; done";

@@ -5,8 +5,8 @@ use crate::api::vm::builder::VmBuilder;
 use crate::base::error::{Error, Result};
 use crate::engine::launch::{Forking, Origin};
 use crate::engine::snapshot::Snapshot;
+use crate::model::record::SnapshotOf;
 use crate::model::spec::Name;
-use crate::store::record::SnapshotOf;
 
 impl Snapshot {
     /// Describes a new VM that is restored from the snapshot's only machine when it is started. It has the CPUs, memory

@@ -16,11 +16,11 @@ use crate::model::hardware::Firmware;
 use crate::model::machine::Backend;
 use crate::model::mount::LiveMount;
 use crate::model::nic::PlacedNic;
+use crate::model::record::VmRecord;
 use crate::model::spec::Arch;
 use crate::ssh::keys::KeyKind;
 use crate::ssh::shell_word;
 use crate::store::paths::{MemberPaths, Paths};
-use crate::store::record::VmRecord;
 
 words! {
     /// The state of a VM.

@@ -7,10 +7,11 @@ use crate::api::vm::info::{VmInfo, info};
 use crate::base::error::{Error, Result};
 use crate::control::client::Client;
 use crate::control::message::{HolderStatus, WireError};
+use crate::model::record::VmRecord;
 use crate::model::spec::Name;
 use crate::store::paths::{ClusterPaths, Paths};
 use crate::store::place::{self, FoundVm, not_found};
-use crate::store::record::{self, VmRecord};
+use crate::store::record;
 
 /// Lists all VMs of the state root, sorted by cluster and name.
 ///

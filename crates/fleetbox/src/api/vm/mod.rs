@@ -37,15 +37,16 @@ use crate::base::progress::ProgressSink;
 use crate::base::timings::Timings;
 use crate::control::client::Client;
 use crate::engine::held::WatchedHold;
+use crate::engine::keys;
 use crate::engine::launch::{self, Launched};
 use crate::engine::session::{dial, session_of_found};
+use crate::model::record::VmRecord;
 use crate::model::spec::Name;
 use crate::ssh::copy::{self, GuestUser};
-use crate::ssh::keys::{self, KeyKind};
+use crate::ssh::keys::KeyKind;
 use crate::ssh::{self, Command, CopyLimits, CopyReport, Session};
 use crate::store::paths::{ClusterPaths, MemberPaths, Paths};
 use crate::store::place::{self, FoundVm};
-use crate::store::record::VmRecord;
 
 /// The most that [`Vm::console_log`] returns, in bytes. The holder frees the beginning of a larger console.
 const CONSOLE_BYTES_MAX: u64 = 64 * 1024 * 1024;

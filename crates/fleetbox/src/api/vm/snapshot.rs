@@ -9,10 +9,11 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::Progress;
 use crate::engine::launch;
 use crate::engine::snapshot::{self, SaveSource, Snapshot};
+use crate::model::record::{SnapshotOf, VmRecord};
 use crate::model::spec::Name;
 use crate::ssh::Session;
 use crate::store::paths::{ClusterPaths, Paths};
-use crate::store::record::{self, SnapshotOf, VmRecord};
+use crate::store::record;
 
 impl Vm {
     /// Saves the running machine, with its disk and memory, as a snapshot with this name. The guest is slower for some

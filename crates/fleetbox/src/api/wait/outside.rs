@@ -8,7 +8,8 @@ use crate::api::vm::Vm;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::http::Request;
 use crate::base::timeouts;
-use crate::store::logs::{self, LineCutter};
+use crate::base::untrusted::console::LineCutter;
+use crate::store::logs;
 
 /// The most bytes of a console that are read at a time.
 const READ_BYTES_MAX: u64 = 1024 * 1024;

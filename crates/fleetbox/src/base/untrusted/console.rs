@@ -51,6 +51,35 @@ fn after_sequence(text: &str) -> &str {
     rest.strip_prefix(|_| true).unwrap_or_default()
 }
 
+/// The most bytes of a line that are kept. No message that counts is longer.
+const LINE_BYTES_MAX: usize = 8192;
+
+/// Cuts a console that is read in pieces into lines without colours. It keeps the beginning of an endless line only, so
+/// that a hostile guest cannot fill the host's memory.
+#[derive(Debug, Default)]
+pub(crate) struct LineCutter {
+    rest: Vec<u8>,
+}
+
+impl LineCutter {
+    /// Calls `look` with each line that the bytes complete.
+    pub(crate) fn take(&mut self, bytes: &[u8], mut look: impl FnMut(&str)) {
+        for piece in bytes.split_inclusive(|b| *b == b'\n') {
+            let room = LINE_BYTES_MAX.saturating_sub(self.rest.len());
+            self.rest.extend_from_slice(&piece[..piece.len().min(room)]);
+            if piece.ends_with(b"\n") {
+                look(&self.unfinished());
+                self.rest.clear();
+            }
+        }
+    }
+
+    /// The last line, which has no end yet: it may be a prompt.
+    pub(crate) fn unfinished(&self) -> String {
+        uncoloured(String::from_utf8_lossy(&self.rest).trim_end_matches(['\r', '\n'])).into_owned()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -76,5 +105,15 @@ mod tests {
     fn the_other_sequences_of_systemd_go_too() {
         assert_eq!(uncoloured("\x1bM\r\x1b[K[  OK  ] Started"), "\r[  OK  ] Started");
         assert_eq!(uncoloured("\x1b[!p\x1b]104\x07\x1b[?7h\x1b(B\x1b]8;;\x1b\\login"), "login");
+    }
+
+    #[test]
+    fn lines_come_in_pieces_and_an_endless_one_is_not_kept() {
+        let (mut cutter, mut lines) = (LineCutter::default(), Vec::new());
+        cutter.take(b"Deb", |_| panic!("no line has ended"));
+        cutter.take(b"ian\r\n\n\x1b[1mweb\x1b[0m log", |line| lines.push(line.to_owned()));
+        assert_eq!((lines.join("|"), cutter.unfinished()), ("Debian|".into(), "web log".into()));
+        cutter.take(&vec![b'x'; 1 << 20], |_| panic!("no line has ended"));
+        assert_eq!(cutter.rest.len(), LINE_BYTES_MAX);
     }
 }

@@ -1,7 +1,8 @@
 //! Owns whether a QEMU may emulate each processor in a thread of its own. It must not know how busy the host is.
 
 use super::qemu::{self, Version};
-use crate::model::machine::{Accel, Backend, BootPlan, Turns};
+use crate::model::machine::{Accel, Backend};
+use crate::model::plan::{BootPlan, Turns};
 
 /// Before this version, a thread of QEMU may keep running its translation of code that another thread has changed (fixed
 /// by "accel/tcg: Always lock pages before translation"). Linux changes its own code whenever a static key flips, and

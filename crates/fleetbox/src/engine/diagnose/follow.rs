@@ -9,7 +9,8 @@ use super::cause::{ShownCause, Suspicion};
 use super::marks::{self, LastWord};
 use crate::base::outcome::boot::{BootCause, BootStage};
 use crate::base::progress::Stage;
-use crate::store::logs::{self, LineCutter};
+use crate::base::untrusted::console::LineCutter;
+use crate::store::logs;
 
 /// The most bytes of a console that are read at a time, so that a guest cannot keep the reader busy forever.
 const READ_BYTES_MAX: u64 = 4 * 1024 * 1024;

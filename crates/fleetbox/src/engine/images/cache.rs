@@ -11,13 +11,13 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::CachedImage;
-use super::build::scratch;
 use super::unusable::{self, UnusableImage};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::ProgressSink;
 use crate::base::text::hex;
 use crate::base::{timeouts, work};
+use crate::disk::image::CachedImage;
+use crate::engine::images::scratch;
 use crate::model::spec::Arch;
 use crate::store::format::Format;
 use crate::store::lock::{self, Lock};
@@ -262,7 +262,7 @@ impl Slot {
         }
         users.extend(super::layer::on_image(paths, &raw));
         users.extend(crate::store::snapshot::on_image(paths, &raw)?);
-        if lock::is_shared(&self.file(super::IN_USE))? {
+        if lock::is_shared(&self.file(crate::disk::image::IN_USE))? {
             users.push("a machine that is being started".to_owned());
         }
         users.sort();
@@ -399,6 +399,7 @@ mod tests {
 
     use super::*;
     use crate::model::machine::Backend;
+    use crate::model::record::VmRecord;
     use crate::model::spec::{Name, VmSpec};
     use crate::store::paths::MemberPaths;
 
@@ -455,9 +456,8 @@ mod tests {
         for (vm, path) in [("web-1", slot.raw()), ("web-2", "/elsewhere".into())] {
             let member = paths.clusters().join("web").join(vm);
             std::fs::create_dir_all(&member).unwrap();
-            let described = record::VmRecord::described(&VmSpec::default(), Backend::Qemu).unwrap();
-            let vm =
-                record::VmRecord { name: Name::new(vm).unwrap(), image_path: path, ..described };
+            let described = VmRecord::described(&VmSpec::default(), Backend::Qemu).unwrap();
+            let vm = VmRecord { name: Name::new(vm).unwrap(), image_path: path, ..described };
             vm.write(&MemberPaths::at(member)).unwrap();
         }
         assert_eq!(slot.users(&paths).unwrap(), ["the disk of web-1"]);

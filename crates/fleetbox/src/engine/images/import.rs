@@ -4,11 +4,13 @@
 use std::path::Path;
 use std::time::SystemTime;
 
+use super::alias::{check_alias, check_name, snapshot_of};
 use super::cache::{self, DiskOrigin, ImageRecord, Slot};
-use super::{CachedImage, build, catalog, layer, resolve};
+use super::{catalog, layer, resolve};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::ProgressSink;
 use crate::base::work::{self, Cancel};
+use crate::disk::image::CachedImage;
 use crate::model::spec::Arch;
 use crate::store::paths::Paths;
 
@@ -60,7 +62,7 @@ pub(super) fn check_not_derived(paths: &Paths, alias: &str) -> Result<()> {
 
 /// Refuses a name for a derived image if a cached or published image has it.
 pub(crate) fn check_derived_name(paths: &Paths, name: &str) -> Result<()> {
-    build::check_name(name)?;
+    check_name(name)?;
     let is_free = cache::all(paths).iter().all(|(_, record)| record.reference != name);
     check_free(name, "another image", is_free)
 }
@@ -71,29 +73,6 @@ fn check_free(name: &str, owner: &str, is_free: bool) -> Result<()> {
     }
     Err(Error::new(ErrorKind::Conflict, format!("the name {name} belongs to {owner}"))
         .hint(format!("choose another name, or `fleetbox image rm {name}` first")))
-}
-
-pub(super) fn check_alias(alias: &str) -> Result<()> {
-    let good = !alias.is_empty()
-        && alias.len() <= 63
-        && alias.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && alias.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "-._".contains(c));
-    if good {
-        return Ok(());
-    }
-    let shown: String = alias.chars().take(80).collect();
-    Err(Error::new(
-        ErrorKind::InvalidName,
-        format!("\"{}\" is not a valid name of an image", shown.escape_debug()),
-    )
-    .hint("use up to 63 lowercase letters, digits, dots, hyphens and underscores"))
-}
-
-/// The version of an image made on this host, such as 20261123-201500. Each image has a file of its own, so no VM's
-/// image is ever changed.
-pub(super) fn snapshot_of(time: SystemTime) -> String {
-    let time = humantime::format_rfc3339_seconds(time).to_string();
-    time.replace(['-', ':', 'Z'], "").replace('T', "-")
 }
 
 #[cfg(test)]

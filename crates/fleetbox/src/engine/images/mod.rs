@@ -1,6 +1,7 @@
 //! Owns images: the meaning of a reference, the cache of raw disks, and the calls a user has for images. It must not
 //! know what a VM does with an image.
 
+mod alias;
 mod build;
 mod cache;
 mod catalog;
@@ -10,25 +11,27 @@ mod import;
 pub(crate) mod layer;
 mod request;
 mod resolve;
+mod scratch;
 mod transfer;
 mod unpack;
 pub(crate) mod unusable;
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::SystemTime;
 
+use self::unusable::UnusableImage;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{Progress, ProgressSink};
 use crate::base::untrusted::credentials::without_credentials;
-use crate::base::{env, work};
+use crate::base::work;
+use crate::disk::image::CachedImage;
+pub use crate::model::image::{BuildOptions, ImageInfo, ImageState};
 use crate::model::spec::Arch;
-use crate::store::lock::{self, FileShare};
+use crate::store::lock;
 use crate::store::paths::Paths;
-pub use build::BuildOptions;
 use cache::{DiskOrigin, ImageRecord, Slot};
 pub(crate) use checksum::Checksum;
-pub(crate) use download::with_retries;
+pub(crate) use download::{Settings, with_retries};
 pub(crate) use import::check_derived_name;
 pub(crate) use resolve::{check, mirrored, resolve, resolve_for};
 pub(crate) use transfer::{Transfer, TransferFailure};
@@ -36,107 +39,6 @@ pub(crate) use transfer::{Transfer, TransferFailure};
 /// The former path of [`Image`](crate::Image).
 #[deprecated(note = "use `fleetbox::Image`")]
 pub type Image = crate::api::derive::Image;
-
-/// The extension of the file in which starts that use an image have shares.
-const IN_USE: &str = "use";
-
-/// A raw disk that can back a VM's disk.
-#[derive(Debug, Clone)]
-pub(crate) struct CachedImage {
-    pub reference: String,
-    /// The raw file. It must only be opened for reading. The path is empty for machines that boot no image.
-    pub path: PathBuf,
-    /// The identity of the content, 64 hex digits: the sha256 of the fetched file; for a local file, a hash of its
-    /// path, size, times and inode; for a derived image, a value that each build of its last layer makes new.
-    pub digest: String,
-    /// The size of the disk that the guest sees.
-    pub size_bytes: u64,
-    pub arch: Arch,
-    /// The layers of a derived image above the raw file, the topmost first. Other images have none.
-    pub layers: Vec<PathBuf>,
-    /// Keeps other processes from removing the image before the record of a VM names it.
-    pub _in_use: Option<Arc<FileShare>>,
-}
-
-impl CachedImage {
-    /// The image with a share in it; `None` if it was removed meanwhile. A file of the user is not shared.
-    fn shared(self, paths: &Paths) -> Result<Option<Self>> {
-        if self.path.parent() != Some(&paths.images()) {
-            return Ok(Some(self));
-        }
-        let share = lock::share(&self.path.with_extension(IN_USE))?;
-        Ok(self.path.exists().then(|| Self { _in_use: Some(Arc::new(share)), ..self }))
-    }
-
-    /// Whether there is no disk, because the image is for machines that boot none.
-    pub(crate) fn is_without_disk(&self) -> bool {
-        self.path.as_os_str().is_empty()
-    }
-
-    /// The names of the layers' files, without their directory.
-    pub(crate) fn layer_names(&self) -> Vec<String> {
-        let names = self.layers.iter().map(|layer| layer.file_name().unwrap_or_default());
-        names.map(|name| name.to_string_lossy().into_owned()).collect()
-    }
-}
-
-/// The settings for fetching, from the environment.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Settings {
-    pub offline: bool,
-    pub mirror: Option<String>,
-}
-
-impl Settings {
-    pub(crate) fn from_env() -> Result<Self> {
-        Ok(Self { offline: env::offline(), mirror: env::text(env::MIRROR)? })
-    }
-}
-
-/// An image that can be used, as [`list`] reports it.
-#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
-#[non_exhaustive]
-pub struct ImageInfo {
-    /// The reference that names the image: an alias, a URL without its credentials, or a path.
-    pub reference: String,
-    /// The architecture that the image is for.
-    pub arch: Arch,
-    /// The dated version of the image; empty for URLs and paths.
-    pub snapshot: String,
-    /// The size of the disk that a guest sees, in bytes; `None` until the image is cached.
-    pub size_bytes: Option<u64>,
-    /// The space that the image takes on the host's disk, in bytes.
-    pub disk_bytes: u64,
-    /// Whether the image is cached, and where it came from.
-    pub state: ImageState,
-    /// The time at which the image was made or fetched, or last found to be the newest at its URL: RFC 3339, in UTC.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub created_at: Option<String>,
-    /// The image that a derived image was made from, as the caller named it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub from: Option<String>,
-    /// The raw disk, or the topmost layer of a derived image; `None` until the image is cached.
-    pub path: Option<PathBuf>,
-}
-
-/// Whether an image is cached, and where it came from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize)]
-#[serde(rename_all = "lowercase")]
-#[non_exhaustive]
-pub enum ImageState {
-    /// It was fetched, and checked against its published checksum if there is one.
-    Cached,
-    /// It was built on this host from packages.
-    Built,
-    /// It was imported with [`import`].
-    Imported,
-    /// It was made from another image by steps, as [`Image`](crate::Image) describes.
-    Derived,
-    /// It is published, and is fetched when it is first used.
-    Available,
-    /// Its record cannot be read; [`unusable`](crate::unusable) says why.
-    Unusable,
-}
 
 /// Lists the images that can be used: those in the cache, and the published ones for this host's architecture. The list
 /// is sorted by reference; the cached images of one reference come first, from new to old.
@@ -308,7 +210,7 @@ pub async fn build(
 /// Removes what killed processes left of images that they fetched, imported or built. Returns the removed paths.
 pub(crate) fn remove_half_made(paths: &Paths) -> Result<Vec<PathBuf>> {
     let mut removed = cache::remove_half_made(&paths.images())?;
-    removed.extend(build::scratch::remove_left()?);
+    removed.extend(scratch::remove_left()?);
     removed.extend(layer::remove_half_made(paths)?);
     Ok(removed)
 }
@@ -341,7 +243,7 @@ fn list_at(paths: &Paths) -> Vec<ImageInfo> {
         }
     }
     list.extend(layer::list(paths));
-    list.extend(unusable::all(paths).iter().map(unusable::UnusableImage::info));
+    list.extend(all_unusable(paths).iter().map(UnusableImage::info));
     // The sort is stable: of one reference, the cached images stay first and in their order.
     list.sort_by(|a, b| a.reference.cmp(&b.reference));
     list
@@ -426,6 +328,14 @@ async fn remove_at(paths: &Paths, reference: &str, force: bool) -> Result<u64> {
         freed_bytes += slot.remove(paths)?;
     }
     Ok(freed_bytes)
+}
+
+pub(crate) fn all_unusable(paths: &Paths) -> Vec<UnusableImage> {
+    let disks = cache::unusable(paths).into_iter().map(|(_, image)| image);
+    disks
+        .chain(layer::unusable(paths).into_iter().map(|(_, image)| image))
+        .chain(layer::unusable_names(paths))
+        .collect()
 }
 
 #[cfg(test)]

@@ -11,13 +11,14 @@ use sha2::{Digest, Sha256};
 
 use super::cache::{self, DiskOrigin, ImageRecord, Slot};
 use super::download::{self, Remote};
-use super::import::snapshot_of;
-use super::{CachedImage, Checksum, Settings, catalog, layer, transfer};
+use super::{Checksum, Settings, catalog, layer, transfer};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::progress::ProgressSink;
 use crate::base::work::{self, Cancel};
 use crate::disk::content::Content;
+use crate::disk::image::CachedImage;
+use crate::engine::images::alias::snapshot_of;
 use crate::model::machine::Backend;
 use crate::model::spec::Arch;
 use crate::store::paths::Paths;

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use super::*;
 use crate::disk::content::disk_of;
 use crate::model::machine::Backend;
+use crate::model::record::VmRecord;
 use crate::model::spec::{Name, VmSpec};
 use crate::store::paths::MemberPaths;
-use crate::store::record::VmRecord;
 
 fn home() -> (tempfile::TempDir, Paths) {
     let dir = tempfile::tempdir().unwrap();

@@ -1,15 +1,14 @@
-//! Owns images whose records cannot be read: their names and their list. It must not decide whether a record can be read.
+//! Owns images whose records cannot be read: their names. It must not decide whether a record can be read.
 
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use super::{ImageInfo, ImageState, cache, layer};
 use crate::base::error::Error;
 use crate::base::untrusted::credentials::without_credentials;
+use crate::model::image::{ImageInfo, ImageState};
 use crate::model::spec::Arch;
 use crate::store::optional;
-use crate::store::paths::Paths;
 
 /// A cached disk, a layer or the name of a derived image whose record cannot be read.
 #[derive(Debug)]
@@ -45,14 +44,6 @@ impl UnusableImage {
             path: None,
         }
     }
-}
-
-pub(crate) fn all(paths: &Paths) -> Vec<UnusableImage> {
-    let disks = cache::unusable(paths).into_iter().map(|(_, image)| image);
-    disks
-        .chain(layer::unusable(paths).into_iter().map(|(_, image)| image))
-        .chain(layer::unusable_names(paths))
-        .collect()
 }
 
 /// A text field of a record of any format.

@@ -13,9 +13,9 @@ use crate::disk::kernel::given;
 use crate::engine::images;
 use crate::engine::prepare::further_disk;
 use crate::model::disk::{self, Disk, DiskSource, PlacedDisk};
+use crate::model::record::VmRecord;
 use crate::model::spec::VmSpec;
 use crate::store::paths::{ClusterPaths, MemberPaths, Paths};
-use crate::store::record::VmRecord;
 use crate::store::whole::half_made_dir;
 use crate::sys::nofollow;
 

@@ -15,13 +15,15 @@ use crate::base::timeouts;
 use crate::control::client::{self, Client, Hold};
 use crate::control::message::MemberAction;
 use crate::engine::choose::threads;
+use crate::engine::keys;
 use crate::holder::cleanup;
-use crate::model::machine::{Accel, Backend, BootPlan, NetworkKind};
+use crate::model::machine::{Accel, Backend, NetworkKind};
+use crate::model::plan::BootPlan;
+use crate::model::record::VmRecord;
 use crate::model::saved::Restore;
 use crate::model::spec::Name;
-use crate::ssh::keys::{self, KeyKind};
+use crate::ssh::keys::KeyKind;
 use crate::store::paths::{ClusterPaths, MemberPaths, Paths};
-use crate::store::record::VmRecord;
 use crate::store::{lock, optional};
 
 /// A machine whose monitor runs.

@@ -6,19 +6,20 @@ use std::time::SystemTime;
 use super::restore::{self, SavedMachine};
 use super::{Origin, StartRequest, additions, fixtures, host_card};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::disk::image::CachedImage;
 use crate::disk::kernel::given;
 use crate::engine::choose::select::Choice;
-use crate::engine::images::{self, CachedImage};
 use crate::engine::prepare::{disk, seed};
+use crate::engine::{images, keys};
 use crate::model::machine::Backend;
+use crate::model::record::{ImageStamp, VmRecord};
 use crate::model::saved::Restore;
 use crate::model::spec::{VmSpec, is_default};
 use crate::model::{address, nic};
-use crate::ssh::keys::{self, KeyKind, KeyPair};
+use crate::ssh::keys::{KeyKind, KeyPair};
 use crate::store::paths::{ClusterPaths, MemberPaths, Paths};
-use crate::store::place;
-use crate::store::record::{self, ImageStamp, VmRecord};
 use crate::store::whole::{half_made_dir, write_atomic};
+use crate::store::{place, record};
 use crate::sys::nofollow;
 
 /// The image or snapshot that a VM is made of.

@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 use super::{Origin, StartRequest};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::egress::Egress;
+use crate::model::record::VmRecord;
 use crate::model::spec::VmSpec;
 use crate::store::paths::{ClusterPaths, MemberPaths};
-use crate::store::record::VmRecord;
 use crate::store::{lock, optional};
 
 /// A longer value is not shown.

@@ -12,12 +12,12 @@ use crate::base::{timeouts, work};
 use crate::disk::fixture;
 use crate::model::fixture::FixtureSpec;
 use crate::model::kernel::MODULES;
+use crate::model::record::VmRecord;
 use crate::model::saved::Mount;
 use crate::model::spec::VmSpec;
 use crate::ssh::{Command, Session};
 use crate::store::optional;
 use crate::store::paths::{ClusterPaths, MemberPaths, Paths};
-use crate::store::record::VmRecord;
 use crate::store::whole::half_made_dir;
 use crate::sys::nofollow;
 

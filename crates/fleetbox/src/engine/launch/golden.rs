@@ -16,12 +16,13 @@ use crate::base::progress::{Progress, ProgressSink, Stage};
 use crate::base::text::hex;
 use crate::base::timeouts;
 use crate::engine::held::WatchedHold;
+use crate::engine::keys;
 use crate::engine::snapshot::{self, SaveSource, given_up};
+use crate::model::record::SnapshotRecord;
 use crate::model::spec::{Name, VmSpec};
-use crate::ssh::{Command, Session, keys};
+use crate::ssh::{Command, Session};
 use crate::store::lock;
 use crate::store::paths::{Paths, SnapshotPaths};
-use crate::store::snapshot::SnapshotRecord;
 use crate::sys::random;
 
 /// Waits for the end of the boot, then until the processors were nearly idle in two looks, one after the other. The

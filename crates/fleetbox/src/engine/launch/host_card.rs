@@ -6,7 +6,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::choose::select::Choice;
 use crate::model::egress::Egress;
 use crate::model::machine::Backend;
-use crate::store::record::VmRecord;
+use crate::model::record::VmRecord;
 use crate::sys::random;
 
 /// Whether the request asks for such a card on that backend.

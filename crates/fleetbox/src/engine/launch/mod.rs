@@ -37,10 +37,10 @@ use crate::base::timings::Timings;
 use crate::control::client::{self, Client, Hold};
 use crate::control::message::MemberAction;
 use crate::engine::session;
+use crate::model::record::VmRecord;
 use crate::ssh::Session;
 use crate::store::paths::{ClusterPaths, Paths};
 use crate::store::place;
-use crate::store::record::VmRecord;
 use crate::store::whole::write_atomic;
 
 /// A VM that runs and answers.

@@ -13,12 +13,11 @@ use crate::engine::choose::servers;
 use crate::engine::prepare::further_disk;
 use crate::engine::snapshot::maker;
 use crate::model::hardware::Firmware;
-use crate::model::machine::{Boot, BootPlan, Drive, TpmPlan, Turns};
+use crate::model::plan::{Boot, BootPlan, Drive, TpmPlan, Turns};
+use crate::model::record::{Maker, VmRecord};
 use crate::model::spec::{VmSpec, is_default};
 use crate::model::user_data::UserPart;
 use crate::store::paths::{MemberPaths, Paths};
-use crate::store::record::VmRecord;
-use crate::store::snapshot::Maker;
 
 /// A kernel cuts off a longer command line (`COMMAND_LINE_SIZE`).
 const COMMAND_LINE_BYTES_MAX: usize = 2047;

@@ -8,15 +8,16 @@ use super::plan::{self, PlannedStart};
 use super::restore::{self, SavedMachine};
 use super::{Forking, Origin, StartRequest, host_card};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::disk::image::CachedImage;
 use crate::disk::kernel::{self, BootSource};
 use crate::engine::choose::nested;
 use crate::engine::choose::select::{self, Choice, WantedBackend};
-use crate::engine::images::{self, CachedImage};
+use crate::engine::images;
 use crate::model::machine::{Accel, Backend, Capability};
+use crate::model::record::VmRecord;
 use crate::model::spec::{Arch, VmSpec};
 use crate::ssh::keys::KeyKind;
 use crate::store::paths::Paths;
-use crate::store::record::VmRecord;
 
 /// The facts that are needed before a machine is made or booted.
 pub(super) struct Prepared {

@@ -12,10 +12,11 @@ use crate::disk::kernel;
 use crate::engine::choose::network::{best_kind, named_kind};
 use crate::engine::choose::select::Choice;
 use crate::engine::prepare::disk;
-use crate::model::machine::{Backend, Boot, BootPlan, NetworkKind};
+use crate::model::machine::{Backend, NetworkKind};
+use crate::model::plan::{Boot, BootPlan};
+use crate::model::record::VmRecord;
 use crate::model::spec::{Name, VmSpec};
 use crate::store::paths::{ClusterPaths, Paths};
-use crate::store::record::VmRecord;
 use crate::store::whole::{make_private_dir, write_atomic};
 
 const MEMORY_MIB: u32 = 128;

@@ -14,10 +14,10 @@ use crate::control::client::Hold;
 use crate::engine::choose::nested;
 use crate::engine::diagnose::{BootTimeout, Follower};
 use crate::model::machine::Accel;
+use crate::model::record::VmRecord;
 use crate::model::spec::Name;
 use crate::ssh::Session;
 use crate::store::logs;
-use crate::store::record::VmRecord;
 use crate::sys::hypervisor;
 
 /// The maximum of the console's output that the error of a failed boot keeps, in bytes.

@@ -12,11 +12,11 @@ use crate::base::progress::ProgressSink;
 use crate::engine::choose::select::{self, WantedBackend};
 use crate::model::machine::{Backend, NetworkKind};
 use crate::model::policy::CheckedEgress;
+use crate::model::record::SnapshotOf;
 use crate::model::spec::{Name, VmSpec};
 use crate::store::lock::{self, Lock};
 use crate::store::optional;
 use crate::store::paths::{MemberPaths, Paths, SnapshotPaths};
-use crate::store::record::SnapshotOf;
 
 type SpecChange = Arc<dyn Fn(&mut VmSpec) + Send + Sync>;
 

@@ -13,12 +13,11 @@ use crate::engine::snapshot;
 use crate::model::address;
 use crate::model::disk::PlacedDisk;
 use crate::model::machine::Accel;
+use crate::model::record::{SavedMember, SnapshotOf, SnapshotRecord, VmRecord};
 use crate::model::saved::{Identity, NicIdentity, Restore};
 use crate::model::spec::Name;
 use crate::store::lock::{self, Lock};
 use crate::store::paths::{MemberPaths, Paths, SavedPaths, SnapshotPaths};
-use crate::store::record::{SnapshotOf, VmRecord};
-use crate::store::snapshot::{SavedMember, SnapshotRecord};
 use crate::sys::random;
 
 /// A machine of a snapshot. Its files cannot be removed while this value exists.

@@ -10,9 +10,9 @@ use crate::base::timeouts;
 use crate::base::untrusted::console;
 use crate::control::client::Hold;
 use crate::engine::prepare::seed;
+use crate::model::record::VmRecord;
 use crate::model::spec::is_default;
 use crate::ssh::{Command, Session};
-use crate::store::record::VmRecord;
 
 const SCRIPT: &str = include_str!("user_data.sh");
 const ANSWER_BYTES_MAX: u64 = 1 << 20;

@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::store::record::VmRecord;
+use crate::model::record::VmRecord;
 use crate::store::whole::write_atomic;
 
 const CLUSTER_BITS: u32 = 16;

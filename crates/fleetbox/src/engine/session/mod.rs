@@ -11,11 +11,12 @@ use super::held::FoundWatch;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::control::client::Client;
 use crate::control::message::SocketKind;
+use crate::engine::keys;
+use crate::model::record::VmRecord;
 use crate::model::spec::Name;
-use crate::ssh::keys::{self, KeyKind};
+use crate::ssh::keys::KeyKind;
 use crate::ssh::{Dial, Session, SshTarget};
 use crate::store::paths::Paths;
-use crate::store::record::VmRecord;
 
 /// The SSH session of a VM; nothing is dialled yet.
 pub(crate) fn session(paths: &Paths, record: &VmRecord, client: &Client) -> Result<Session> {

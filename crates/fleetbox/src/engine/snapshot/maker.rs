@@ -11,10 +11,11 @@ use crate::base::error::{Error, Result};
 use crate::base::text::hex;
 use crate::holder::backend;
 use crate::model::disk::DiskPlan;
-use crate::model::machine::{Accel, Boot, BootPlan, Drive, Turns};
+use crate::model::machine::Accel;
 use crate::model::nic::PlacedNic;
+use crate::model::plan::{Boot, BootPlan, Drive, Turns};
+use crate::model::record::Maker;
 use crate::model::spec::{Arch, Name};
-use crate::store::snapshot::Maker;
 use crate::sys::hypervisor;
 
 /// What stands for the MAC addresses of the machine's network cards.

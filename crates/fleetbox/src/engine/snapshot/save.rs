@@ -13,13 +13,13 @@ use crate::base::work;
 use crate::control::client::Client;
 use crate::disk::kernel::given;
 use crate::engine::prepare::{disk, further_disk, layers};
+use crate::model::record::{ImageStamp, SavedMember, SnapshotRecord, VmRecord};
 use crate::model::saved::{SPARE_VARIABLES, SavePlan};
 use crate::model::spec::Name;
 use crate::ssh::Session;
 use crate::store::optional;
 use crate::store::paths::{ClusterPaths, MemberPaths, SavedPaths, SnapshotPaths};
-use crate::store::record::{ImageStamp, VmRecord};
-use crate::store::snapshot::{FORMAT, SavedMember, SnapshotRecord, digest};
+use crate::store::snapshot::{FORMAT, digest};
 use crate::store::whole::{HalfMade, half_made_dir, make_private_dir};
 use crate::sys::nofollow;
 

@@ -22,7 +22,8 @@ use std::os::fd::OwnedFd;
 
 use self::contract::Machine;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::model::machine::{Backend, BootPlan};
+use crate::model::machine::Backend;
+use crate::model::plan::BootPlan;
 
 #[cfg(not(target_os = "linux"))]
 use self::unconfined as confine;

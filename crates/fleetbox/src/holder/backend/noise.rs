@@ -5,8 +5,8 @@ use std::io::Write;
 
 use tokio::io::{AsyncRead, AsyncReadExt};
 
+use crate::base::untrusted::console::LineCutter;
 use crate::model::machine::Backend;
-use crate::store::logs::LineCutter;
 
 /// The texts of the lines to leave out.
 pub(super) fn of(backend: Backend, has_memory_file: bool) -> &'static [&'static str] {

@@ -13,9 +13,10 @@ use super::dns::serve_stream;
 use super::egress::{Proxy, refusal};
 use super::gateway::{Asker, GatewayAnswer, Given, Wanted, is_name_server};
 use super::network::GuestRequests;
-use super::switch::{AnswerSender, stream_pair};
+use super::switch::AnswerSender;
 use super::upstream::Transport;
 use crate::model::address;
+use crate::sys::fd::stream_pair;
 use crate::sys::system::sockets::report_errors;
 
 /// Answers until the gateway ends.

@@ -4,7 +4,7 @@
 use super::HolderState;
 use crate::base::error::Result;
 use crate::model::disk::DiskPlan;
-use crate::model::machine::BootPlan;
+use crate::model::plan::BootPlan;
 use crate::model::spec::Name;
 
 impl HolderState {

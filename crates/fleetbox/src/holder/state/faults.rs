@@ -18,7 +18,7 @@ use crate::holder::net::{Network, Plane, Port};
 use crate::model::address::{self, MAIN_NETWORK, UNADDRESSED};
 use crate::model::fault::{FaultFilter, FaultInfo, FaultKind};
 use crate::model::impairment::DiskImpairment;
-use crate::model::machine::BootPlan;
+use crate::model::plan::BootPlan;
 use crate::model::policy::{CheckedEgress, Reach};
 use crate::model::spec::Name;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{HolderState, Member, Phase};
 use crate::base::error::{Error, Result};
 use crate::model::spec::Name;
-use crate::store::timeline::TimelineEvent;
+use crate::model::timeline::TimelineEvent;
 
 /// The counts that decide whether the holder stays alive.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

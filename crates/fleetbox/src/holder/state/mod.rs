@@ -44,14 +44,15 @@ use crate::holder::backend;
 use crate::holder::backend::contract::Machine;
 use crate::holder::net::{Budget, Names, Network, Port, PortChange, leased_address};
 use crate::model::address::{self, HostSubnet};
-use crate::model::machine::BootPlan;
+use crate::model::plan::BootPlan;
 use crate::model::policy::RuleSet;
 use crate::model::spec::Name;
+use crate::model::timeline::TimelineEvent;
 use crate::store::lock::{self, Lock};
 use crate::store::memory::{self, Reservation};
 use crate::store::optional;
 use crate::store::paths::ClusterPaths;
-use crate::store::timeline::{Appender, TimelineEvent};
+use crate::store::timeline::Appender;
 
 /// One cluster's holder.
 pub(super) struct HolderState {

@@ -8,11 +8,11 @@ use super::{HolderState, Holding, reservation};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::control::message::Outage;
 use crate::holder::cleanup;
-use crate::model::machine::BootPlan;
+use crate::model::plan::BootPlan;
+use crate::model::record::VmRecord;
 use crate::model::spec::Name;
 use crate::store::lock;
 use crate::store::memory::Reservation;
-use crate::store::record::VmRecord;
 
 /// A member's state during an outage, with what it needs to run again.
 pub(in crate::holder) enum OutageState {

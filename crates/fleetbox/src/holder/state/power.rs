@@ -11,7 +11,7 @@ use crate::base::error::{ErrorKind, Result};
 use crate::base::timeouts;
 use crate::holder::backend::contract::Machine;
 use crate::model::spec::Name;
-use crate::store::timeline::TimelineEvent;
+use crate::model::timeline::TimelineEvent;
 
 /// The right to pause, resume, reset, save or copy one machine.
 type PowerTurn = OwnedMutexGuard<()>;

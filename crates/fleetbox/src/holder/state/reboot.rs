@@ -9,10 +9,10 @@ use crate::base::error::Error;
 use crate::base::work;
 use crate::disk::kernel;
 use crate::holder::backend::contract::Machine;
-use crate::model::machine::{Boot, BootPlan};
+use crate::model::plan::{Boot, BootPlan};
 use crate::model::spec::Name;
+use crate::model::timeline::TimelineEvent;
 use crate::store::memory::Reservation;
-use crate::store::timeline::TimelineEvent;
 
 impl HolderState {
     /// The plan with the kernel that the machine's disk asks for. Nothing may write to the disk meanwhile.

@@ -16,10 +16,10 @@ use crate::base::timeouts;
 use crate::holder::backend::contract::{Machine, SaveBarrier, SaveOutcome};
 use crate::holder::backend::{self, exit};
 use crate::holder::net::IdentityLine;
-use crate::model::machine::BootPlan;
+use crate::model::plan::BootPlan;
 use crate::model::saved::{Identity, Mount, Restore, SavePlan};
 use crate::model::spec::Name;
-use crate::store::timeline::TimelineEvent;
+use crate::model::timeline::TimelineEvent;
 
 /// How often the clock is set before the result is accepted as it is, on a host that is too busy.
 const CLOCK_TRIES: u32 = 64;

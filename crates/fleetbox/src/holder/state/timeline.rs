@@ -5,7 +5,7 @@ use super::HolderState;
 use crate::base::mutex::unpoisoned;
 use crate::model::fault::{FaultInfo, FaultKind};
 use crate::model::spec::Name;
-use crate::store::timeline::TimelineEvent;
+use crate::model::timeline::TimelineEvent;
 
 impl HolderState {
     /// Records what was just done.

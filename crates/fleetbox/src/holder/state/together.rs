@@ -7,7 +7,7 @@ use crate::holder::net::{Port, Sender, StagePlan, WantedNetwork};
 use crate::model::address::{Mac, network_of};
 use crate::model::fault::FaultKind;
 use crate::model::impairment::{Direction, DiskImpairment};
-use crate::model::machine::BootPlan;
+use crate::model::plan::BootPlan;
 use crate::model::policy::{CheckedEgress, Reach, RuleSet};
 use crate::model::spec::Name;
 

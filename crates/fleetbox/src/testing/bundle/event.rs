@@ -6,10 +6,10 @@ use std::time::{Duration, SystemTime};
 use super::TestRecord;
 use super::gather::Evidence;
 use crate::api::cluster::Cluster;
-use crate::api::cluster::timeline::TimelineEvent;
 use crate::base::untrusted::console::harmless;
 use crate::base::untrusted::credentials::without_credentials;
 use crate::base::words::words;
+use crate::model::timeline::TimelineEvent;
 use crate::ssh::End;
 
 words! {

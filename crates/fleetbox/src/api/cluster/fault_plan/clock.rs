@@ -10,8 +10,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::api::vm::{BEFORE_JUMP, Vm};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
-use crate::engine::prepare::seed::PYTHON;
-use crate::ssh::{Child, Stdio};
+use crate::ssh::{Child, PYTHON, Stdio};
 
 /// Moves the wall clock by the seconds in each line, and answers with the monotonic time.
 const PROGRAM: &str = "import sys, time

@@ -5,7 +5,6 @@ mod apt;
 mod child;
 mod disk;
 mod root;
-pub(super) mod scratch;
 
 use std::fs::File;
 use std::io::{Seek, Write};
@@ -14,112 +13,23 @@ use std::time::{Instant, SystemTime};
 
 use sha2::{Digest, Sha256};
 
+use super::alias::{check_name, suite};
 use super::cache::{self, DiskOrigin, ImageRecord, Slot};
-use super::import::{check_not_derived, forget_older, snapshot_of};
-use super::{CachedImage, catalog};
+use super::import::{check_not_derived, forget_older};
+use super::scratch;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{Progress, ProgressSink, Stage};
 use crate::base::text::hex;
 use crate::base::work::{self, Cancel};
+use crate::disk::image::CachedImage;
 use crate::disk::space;
+use crate::engine::images::alias::snapshot_of;
+use crate::model::image::BuildOptions;
 use crate::model::spec::Arch;
 use crate::store::paths::Paths;
 
-/// The aliases that can be built, with the names that Debian gives their releases.
-const SUITES: [(&str, &str); 2] = [("debian-12", "bookworm"), ("debian-13", "trixie")];
-
 /// The space that a build needs for its files besides the image, in bytes. More packages need more.
 const WORK_BYTES: u64 = 1536 << 20;
-
-/// The options of [`build`](super::build). By default the disk is as large as the published image's.
-///
-/// ```
-/// use fleetbox::images::BuildOptions;
-/// let options = BuildOptions::default().package("nginx").name("web-base");
-/// ```
-#[derive(Debug, Clone, Default)]
-#[must_use]
-pub struct BuildOptions {
-    name: Option<String>,
-    packages: Vec<String>,
-    mirror: Option<String>,
-}
-
-impl BuildOptions {
-    /// Sets the alias of the built image; the default is the alias that is built. It may have lowercase letters,
-    /// digits, dots, hyphens and underscores, and must not be the name of a published image.
-    pub fn name(mut self, name: impl Into<String>) -> Self {
-        self.name = Some(name.into());
-        self
-    }
-
-    /// Installs one more Debian package and its dependencies. The image then needs a [`name`](Self::name) of its own,
-    /// because the name of a release stands for the plain release. The disk has about 3 GiB more room.
-    pub fn package(mut self, name: impl Into<String>) -> Self {
-        self.packages.push(name.into());
-        self
-    }
-
-    /// Takes all packages from this Debian mirror instead of the host's sources.
-    pub fn mirror(mut self, url: impl Into<String>) -> Self {
-        self.mirror = Some(url.into());
-        self
-    }
-
-    fn check(&self) -> Result<()> {
-        match &self.name {
-            Some(name) => check_name(name)?,
-            None if !self.packages.is_empty() => {
-                return Err(Error::new(
-                    ErrorKind::InvalidSpec,
-                    "an image with additional packages needs a name of its own",
-                )
-                .hint("give it one, with `--as NAME` or BuildOptions::name"));
-            }
-            None => {}
-        }
-        let good = |name: &str| {
-            name.starts_with(|c: char| c.is_ascii_lowercase() || c.is_ascii_digit())
-                && name
-                    .chars()
-                    .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "+-.".contains(c))
-        };
-        if let Some(bad) = self.packages.iter().find(|name| !good(name)) {
-            return Err(Error::new(
-                ErrorKind::InvalidSpec,
-                format!("\"{}\" is not the name of a package", bad.escape_debug()),
-            )
-            .hint("give names as in `apt-get install`"));
-        }
-        let is_url = |url: &String| {
-            ["http://", "https://", "file:/"].iter().any(|scheme| url.starts_with(scheme))
-                && !url.contains(|c: char| c.is_whitespace() || c.is_control())
-        };
-        match self.mirror.as_ref().filter(|url| !is_url(url)) {
-            Some(bad) => Err(Error::new(
-                ErrorKind::InvalidSpec,
-                format!("\"{}\" is not the URL of a Debian mirror", bad.escape_debug()),
-            )
-            .hint("give a URL such as http://deb.debian.org/debian")),
-            None => Ok(()),
-        }
-    }
-}
-
-/// Refuses the name of a published image, which could not be fetched any more, and names that cannot be an alias.
-pub(super) fn check_name(name: &str) -> Result<()> {
-    super::import::check_alias(name)?;
-    if catalog::aliases().all(|alias| alias != catalog::canonical(name)) {
-        return Ok(());
-    }
-    Err(Error::new(ErrorKind::InvalidName, format!("the name {name} belongs to a published image"))
-        .hint("choose another name, such as my-debian-12"))
-}
-
-/// Debian's name for the release behind an alias; `None` if the alias cannot be built.
-pub(super) fn suite(alias: &str) -> Option<&'static str> {
-    SUITES.iter().find(|(name, _)| *name == alias).map(|(_, suite)| *suite)
-}
 
 pub(super) async fn build_at(
     paths: &Paths,
@@ -228,6 +138,47 @@ fn temporary(
     file.write_all(content.as_bytes()).map_err(io)?;
     let path = file.path().to_owned();
     Ok((file, path))
+}
+
+impl BuildOptions {
+    fn check(&self) -> Result<()> {
+        match &self.name {
+            Some(name) => check_name(name)?,
+            None if !self.packages.is_empty() => {
+                return Err(Error::new(
+                    ErrorKind::InvalidSpec,
+                    "an image with additional packages needs a name of its own",
+                )
+                .hint("give it one, with `--as NAME` or BuildOptions::name"));
+            }
+            None => {}
+        }
+        let good = |name: &str| {
+            name.starts_with(|c: char| c.is_ascii_lowercase() || c.is_ascii_digit())
+                && name
+                    .chars()
+                    .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "+-.".contains(c))
+        };
+        if let Some(bad) = self.packages.iter().find(|name| !good(name)) {
+            return Err(Error::new(
+                ErrorKind::InvalidSpec,
+                format!("\"{}\" is not the name of a package", bad.escape_debug()),
+            )
+            .hint("give names as in `apt-get install`"));
+        }
+        let is_url = |url: &String| {
+            ["http://", "https://", "file:/"].iter().any(|scheme| url.starts_with(scheme))
+                && !url.contains(|c: char| c.is_whitespace() || c.is_control())
+        };
+        match self.mirror.as_ref().filter(|url| !is_url(url)) {
+            Some(bad) => Err(Error::new(
+                ErrorKind::InvalidSpec,
+                format!("\"{}\" is not the URL of a Debian mirror", bad.escape_debug()),
+            )
+            .hint("give a URL such as http://deb.debian.org/debian")),
+            None => Ok(()),
+        }
+    }
 }
 
 #[cfg(test)]

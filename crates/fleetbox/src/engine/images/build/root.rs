@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use super::disk::Layout;
-use super::scratch::{self, Scratch};
 use super::{Recipe, apt, child, temporary};
 use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::work::Cancel;
+use crate::engine::images::scratch::{self, Scratch};
 use crate::model::spec::Arch;
 use crate::sys::packages::HostPackage;
 

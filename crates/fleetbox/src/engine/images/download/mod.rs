@@ -8,16 +8,17 @@ use std::path::Path;
 use sha2::{Digest, Sha256};
 use tempfile::NamedTempFile;
 
+use super::Checksum;
 use super::cache::{ImageRecord, Slot};
 use super::transfer::{Fetched, Transfer, TransferFailure};
 use super::unpack::{self, NoDisk, Watched};
-use super::{CachedImage, Checksum, Settings};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{ProgressSink, Stage};
 use crate::base::text::hex;
-use crate::base::timeouts;
 use crate::base::work::{self, Cancel};
+use crate::base::{env, timeouts};
 use crate::disk::content::{Content, HEAD_BYTES};
+use crate::disk::image::CachedImage;
 use crate::disk::{qcow2, space, sparse};
 
 /// A remote image and the slot it goes into.
@@ -79,7 +80,7 @@ pub(super) async fn fetch(
 
 /// How to get the image without its server, or to reach the server after all.
 fn otherwise(reference: &str, setting: &str) -> String {
-    match super::build::suite(reference) {
+    match crate::engine::images::alias::suite(reference) {
         Some(_) => {
             format!(
                 "`fleetbox image build {reference}` makes one from Debian packages; or {setting}"
@@ -245,6 +246,19 @@ fn unpack_into(
         qcow2::convert(whole.path(), disk.as_file(), |_, _| {}, cancel)
     });
     unpacked.map_err(|e| e.error(&source.display().to_string()))
+}
+
+/// The settings for fetching, from the environment.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Settings {
+    pub offline: bool,
+    pub mirror: Option<String>,
+}
+
+impl Settings {
+    pub(crate) fn from_env() -> Result<Self> {
+        Ok(Self { offline: env::offline(), mirror: env::text(env::MIRROR)? })
+    }
 }
 
 #[cfg(test)]

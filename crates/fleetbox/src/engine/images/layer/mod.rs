@@ -28,15 +28,16 @@ pub(super) use self::name::{
 pub(crate) use self::remove::{evict, kept, remove_half_made};
 pub(super) use self::remove::{remove, remove_on_image};
 use super::unusable::UnusableImage;
-use super::{CachedImage, ImageInfo, ImageState};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::untrusted::credentials::without_credentials;
+use crate::disk::image::CachedImage;
 use crate::model::file_name;
+use crate::model::image::{ImageInfo, ImageState};
+use crate::model::record::ImageStamp;
 use crate::model::spec::Arch;
 use crate::store::format::Format;
 use crate::store::optional;
 use crate::store::paths::Paths;
-use crate::store::record::ImageStamp;
 use crate::store::whole::{HALF_MADE, make_private_dir, write_json};
 use crate::sys::nofollow;
 

@@ -6,10 +6,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{FORMAT, Layer, all, dir, keys, touch_key};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::engine::images::import::check_alias;
+use crate::disk::image::CachedImage;
+use crate::engine::images::alias::check_alias;
 use crate::engine::images::unusable::UnusableImage;
-use crate::engine::images::{CachedImage, ImageInfo};
 use crate::model::file_name;
+use crate::model::image::ImageInfo;
 use crate::model::spec::Arch;
 use crate::store::optional;
 use crate::store::paths::Paths;

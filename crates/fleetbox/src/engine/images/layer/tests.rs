@@ -4,10 +4,10 @@ use super::*;
 use crate::engine::images::download::store;
 use crate::engine::images::{list_at, remove_at};
 use crate::model::machine::Backend;
+use crate::model::record::VmRecord;
 use crate::model::spec::VmSpec;
 use crate::store::lock;
 use crate::store::paths::MemberPaths;
-use crate::store::record::VmRecord;
 use crate::store::whole::GONE;
 
 const ARCH: Arch = Arch::X86_64;

@@ -15,11 +15,11 @@ use crate::base::timeouts;
 use crate::control::client::{Client, Hold};
 use crate::engine::choose::select::{self, WantedBackend};
 use crate::engine::images;
-use crate::model::machine::{BootPlan, Turns};
+use crate::model::plan::{BootPlan, Turns};
+use crate::model::record::VmRecord;
 use crate::model::spec::{Name, VmSpec};
 use crate::store::memory::{Ledger, Promise, QueueTurn, Reservation, WaitingStart};
 use crate::store::paths::Paths;
-use crate::store::record::VmRecord;
 use crate::sys::memory;
 
 /// The memory that a start was given, until the start is over. The machine's holder has a share of its own.

@@ -3,9 +3,10 @@
 
 use serde_json::{Value, json};
 
-use super::{MOUNT_PROGRAM, PYTHON, SeedSpec, network_config};
+use super::{MOUNT_PROGRAM, SeedSpec, network_config};
 use crate::model::address;
 use crate::model::vz::REBOOT_MARK;
+use crate::ssh::PYTHON;
 
 /// Turns off LLMNR, the second way in which systemd-resolved asks for short names: each other member would answer it
 /// with a link-local IPv6 address, which `getent hosts` prefers to the IPv4 address of the cluster's name server. Only

@@ -17,7 +17,7 @@ mod additions;
 mod commands;
 mod modules;
 
-use std::io::{Cursor, Read, Write};
+use std::io::{Cursor, Write};
 use std::net::Ipv4Addr;
 use std::path::Path;
 
@@ -26,15 +26,14 @@ use serde_json::{Value, json};
 use self::additions::SeedAdditions;
 pub(crate) use self::additions::called_modules;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::disk::seed::USER_DATA;
 use crate::model::address;
 use crate::model::nic::PlacedNic;
 use crate::model::saved::Mount;
 use crate::model::user_data::UserData;
-use crate::model::user_data::mime::MimeEntity;
 use crate::ssh::keys::KeyKind;
 use crate::store::whole::write_atomic;
 
-const USER_DATA: &str = "user-data";
 const VOLUME_BYTES: usize = 1 << 20;
 /// The label that cloud-init looks for, in upper or lower case.
 const VOLUME_LABEL: [u8; 11] = *b"CIDATA     ";
@@ -65,10 +64,6 @@ const FINAL_MODULES: &[&str] = &[
 
 /// The program that mounts fixtures in the guest. It runs in the Python that cloud-init needs in every guest.
 pub(crate) const MOUNT_PROGRAM: &str = include_str!("../mount.py");
-/// A line of shell that runs `$0` in the Python that cloud-init needs in every guest. Enterprise Linux 8 has it outside
-/// of PATH.
-pub(crate) const PYTHON: &str =
-    "exec \"$(command -v python3 || echo /usr/libexec/platform-python)\" -I -S -c \"$0\" \"$@\"";
 
 /// The content of one guest's seed.
 #[derive(Debug, Clone)]
@@ -251,39 +246,6 @@ pub(crate) fn write(path: &Path, spec: &SeedSpec<'_>) -> Result<()> {
     write_atomic(path, &volume)
 }
 
-/// Reads fleetbox's own user data from a guest's seed.
-pub(crate) fn read_user_data(path: &Path) -> std::io::Result<Value> {
-    let volume = fatfs::FileSystem::new(std::fs::File::open(path)?, fatfs::FsOptions::new())?;
-    let mut text = String::new();
-    volume.root_dir().open_file(USER_DATA)?.read_to_string(&mut text)?;
-    let parts = MimeEntity::of(&text).parts().unwrap_or_default();
-    if let Some(own) = parts.iter().rfind(|part| part.filename() == Some(additions::OWN_PART)) {
-        text = String::from_utf8_lossy(&own.content().map_err(std::io::Error::other)?).into_owned();
-    }
-    let read =
-        |text: &str| serde_json::from_str(text.split_once('\n').map_or("", |(_, json)| json));
-    let whole: Value = read(&text)?;
-    // Release 0d87953 wrote an archive, whose first part is fleetbox's own.
-    let first = whole[0]["content"].as_str().map(read);
-    Ok(first.transpose()?.unwrap_or(whole))
-}
-
-/// Reads the guest's private host key from its seed.
-pub(crate) fn host_key_private_openssh(path: &Path) -> Result<String> {
-    let config = read_user_data(path).map_err(|e| Error::io("read the seed", path, e))?;
-    host_key_private(&config).ok_or_else(|| {
-        let message = format!("there is no host key in the seed {}", path.display());
-        Error::new(ErrorKind::StateRoot, message)
-    })
-}
-
-/// The guest's private host key in its user data.
-pub(crate) fn host_key_private(config: &Value) -> Option<String> {
-    let keys = config["ssh_keys"].as_object()?;
-    let (_, key) = keys.iter().find(|(name, _)| name.ends_with("_private"))?;
-    key.as_str().map(str::to_owned)
-}
-
 fn volume(files: &[(&str, String)]) -> std::io::Result<Vec<u8>> {
     let mut disk = Cursor::new(vec![0; VOLUME_BYTES]);
     let options = fatfs::FormatVolumeOptions::new().volume_label(VOLUME_LABEL);
@@ -301,6 +263,8 @@ fn volume(files: &[(&str, String)]) -> std::io::Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disk::seed::{host_key_private_openssh, read_user_data};
+    use std::io::Read;
     use std::os::unix::fs::PermissionsExt;
 
     pub(super) fn spec() -> SeedSpec<'static> {

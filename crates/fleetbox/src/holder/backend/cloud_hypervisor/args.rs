@@ -3,7 +3,7 @@
 use std::os::fd::RawFd;
 use std::path::Path;
 
-use crate::model::machine::{Boot, BootPlan};
+use crate::model::plan::{Boot, BootPlan};
 use crate::model::spec::Arch;
 
 /// The descriptors of cloud-hypervisor's tap, its API's listener and the pipe for its events.
@@ -138,8 +138,9 @@ fn text(path: &Path) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::machine::{Accel, Backend, FirmwareFiles};
+    use crate::model::machine::{Accel, Backend};
     use crate::model::nic::PlacedNic;
+    use crate::model::plan::FirmwareFiles;
 
     fn plan() -> BootPlan {
         BootPlan::sample(Backend::CloudHypervisor, Accel::Kvm)

@@ -23,7 +23,7 @@ use crate::base::error::Result;
 use crate::base::timeouts;
 use crate::holder::backend::contract::{SaveBarrier, SaveOutcome};
 use crate::holder::backend::monitor;
-use crate::model::machine::BootPlan;
+use crate::model::plan::BootPlan;
 use crate::model::saved::{Restore, SavePlan};
 use crate::sys::nofollow;
 

@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 
 use super::args::{self, DISK_ID, SEED_ID};
 use crate::holder::backend::contract::RESTORED_FROM;
-use crate::model::machine::{Boot, BootPlan};
+use crate::model::plan::{Boot, BootPlan};
 
 /// The monitor's name for memory that has no other, and for the part of its state that describes memory
 /// (`DEFAULT_MEMORY_ZONE` and `MEMORY_MANAGER_SNAPSHOT_ID` in its source).
@@ -188,7 +188,8 @@ fn named_path(config: &Value, id: &str) -> Option<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::machine::{Accel, Backend, FirmwareFiles};
+    use crate::model::machine::{Accel, Backend};
+    use crate::model::plan::FirmwareFiles;
     use crate::model::saved::{Identity, Restore};
 
     fn state(ranges: &Value, mappings: &Value) -> Vec<u8> {

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use super::*;
 use crate::base::env;
-use crate::model::machine::{Accel, Backend, Boot, NetworkKind};
+use crate::model::machine::{Accel, Backend, NetworkKind};
+use crate::model::plan::Boot;
 use crate::model::saved::{Identity, Restore};
 use crate::model::spec::Arch;
 

@@ -24,7 +24,8 @@ use super::contract::RESTORED_FROM;
 use super::{Backend, BootPlan, NOWHERE};
 use crate::base::absent::absent_is_none;
 use crate::base::env;
-use crate::model::machine::{Accel, Boot};
+use crate::model::machine::Accel;
+use crate::model::plan::Boot;
 use crate::sys::linux::confine::{
     self, ChildUser, Confinement, DeviceNode, FileId, Files, OLD_ROOT, RootStep,
 };

@@ -10,7 +10,7 @@ use ext4_view::Ext4;
 use serde_json::Value;
 
 use crate::base::absent::absent_is_none;
-use crate::model::machine::BootPlan;
+use crate::model::plan::BootPlan;
 
 /// The fixture's path in the guest, and its path on this host.
 pub(super) type Mounted = (String, PathBuf);

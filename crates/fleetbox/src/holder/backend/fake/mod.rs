@@ -180,7 +180,7 @@ fn write_console(console: &Path) -> io::Result<()> {
 
 /// Reads the guest's configuration from the seed, as a real guest does.
 fn from_seed(plan: &BootPlan, paused: Paused) -> io::Result<FakeGuest> {
-    let config = crate::engine::prepare::seed::read_user_data(&plan.seed)?;
+    let config = crate::disk::seed::read_user_data(&plan.seed)?;
     let text = |value: &Value| {
         value.as_str().map(str::to_owned).ok_or_else(|| io::Error::other("the seed lacks a value"))
     };
@@ -188,7 +188,7 @@ fn from_seed(plan: &BootPlan, paused: Paused) -> io::Result<FakeGuest> {
     let home = home_of(plan);
     std::fs::create_dir_all(&home)?;
     Ok(FakeGuest {
-        host_key_private_openssh: crate::engine::prepare::seed::host_key_private(&config)
+        host_key_private_openssh: crate::disk::seed::host_key_private(&config)
             .ok_or_else(|| io::Error::other("the seed has no host key"))?,
         authorized_key: text(&user["ssh_authorized_keys"][0])?,
         user: text(&user["name"])?,

@@ -15,7 +15,7 @@ use super::{args, migration};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
 use crate::holder::backend::{NOWHERE, monitor};
-use crate::model::machine::BootPlan;
+use crate::model::plan::BootPlan;
 
 /// The holder's ends of the ways in.
 pub(super) struct WaysIn {

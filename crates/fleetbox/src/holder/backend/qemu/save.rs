@@ -25,7 +25,7 @@ use crate::disk::sparse;
 use crate::holder::backend::contract::{SaveBarrier, SaveOutcome};
 use crate::holder::backend::{NOWHERE, exit, monitor};
 use crate::model::disk::DiskPlan;
-use crate::model::machine::{Boot, BootPlan, FirmwareFiles, TpmPlan};
+use crate::model::plan::{Boot, BootPlan, FirmwareFiles, TpmPlan};
 use crate::model::saved::{DiskSave, SPARE_VARIABLES, SavePlan};
 use crate::sys::nofollow;
 

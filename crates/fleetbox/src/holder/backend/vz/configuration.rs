@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use crate::model::address::MTU;
-use crate::model::machine::{Boot, BootPlan};
+use crate::model::plan::{Boot, BootPlan};
 use crate::model::vz::{VzCard, VzConfiguration, VzDrive, VzLoader};
 
 /// The monitor's descriptor of the console, and that of the first network card's port; the other ports follow.

@@ -9,8 +9,9 @@ use serde_json::{Value, json};
 use super::driver::{Framework, VzHardware};
 use super::*;
 use crate::holder::backend::monitor::MachineEvent;
-use crate::model::machine::{Accel, Backend, Boot, FirmwareFiles};
+use crate::model::machine::{Accel, Backend};
 use crate::model::nic::PlacedNic;
+use crate::model::plan::{Boot, FirmwareFiles};
 use crate::model::vz::{VzCall, VzConfiguration, VzReport};
 
 fn plan() -> BootPlan {

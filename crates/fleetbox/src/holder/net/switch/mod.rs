@@ -8,26 +8,29 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-use std::io;
-#[cfg(feature = "unstable-fake")]
-use std::net::{IpAddr, SocketAddrV4};
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak, mpsc};
-use std::thread;
+use std::{io, thread};
 
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{mpsc::Receiver, oneshot};
+use tokio::net::TcpStream;
+use tokio::sync::mpsc::Receiver;
+use tokio::sync::oneshot;
 
 use self::engine::SwitchEngine;
 use self::port::frame_pair;
 use super::gateway::{ASKS_MAX, Ask, GatewayAnswer, GatewayLink};
 use super::port::{CapturePoint, Port, PortChange, PortCounts};
 use super::wanted::WantedNetwork;
+use crate::model::address;
+use crate::sys::fd::stream_pair;
+
+#[cfg(feature = "unstable-fake")]
+use std::net::{IpAddr, SocketAddrV4};
+
 #[cfg(feature = "unstable-fake")]
 use crate::base::mutex::unpoisoned;
-use crate::model::address;
 
 const THREAD: &str = "gateway";
 
@@ -263,20 +266,6 @@ impl Switch {
 
     fn process_at(&self, address: SocketAddr) -> Option<SocketAddr> {
         unpoisoned(&self.processes).get(&address).copied()
-    }
-}
-
-/// Two ends of a connection over the loopback. A pair of unix sockets would not do: callers set options of TCP.
-pub(super) async fn stream_pair() -> io::Result<(TcpStream, TcpStream)> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-    let ours = TcpStream::connect(listener.local_addr()?).await?;
-    loop {
-        let (theirs, from) = listener.accept().await?;
-        // Any process of this host could have connected.
-        if from == ours.local_addr()? {
-            theirs.set_nodelay(true)?;
-            return Ok((ours, theirs));
-        }
     }
 }
 

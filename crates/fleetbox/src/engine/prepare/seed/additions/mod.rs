@@ -8,11 +8,10 @@ use serde_json::{Map, Value, json};
 use super::SeedSpec;
 use super::modules::{self, CONFIG, FINAL, INIT};
 use crate::base::text::nearest;
+use crate::disk::seed::OWN_PART;
 use crate::model::spec::is_default;
 use crate::model::user_data::{CLOUD_CONFIG, UserData, UserPart, UserParts, mime};
 
-/// The file name of the part that has all of fleetbox's own cloud-config.
-pub(super) const OWN_PART: &str = "fleetbox";
 /// The keys that the guest's name and its pinned host key depend on.
 const IDENTITY: [&str; 6] =
     ["hostname", "fqdn", "manage_etc_hosts", "ssh_deletekeys", "ssh_genkeytypes", "ssh_keys"];

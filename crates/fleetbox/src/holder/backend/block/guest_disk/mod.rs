@@ -21,7 +21,7 @@ use crate::base::absent::absent_is_none;
 use crate::base::mutex::unpoisoned;
 use crate::disk::qcow2::{DiskChain, WritableChain};
 use crate::model::impairment::DiskImpairment;
-use crate::model::machine::BootPlan;
+use crate::model::plan::BootPlan;
 use crate::sys::nofollow;
 use crate::sys::socket_path::SocketPath;
 

@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use super::{Args, GDB_FD, MEMORY, option};
 use crate::holder::backend::server::{MOUNTS_FD, TPM_FD};
 use crate::model::hardware::Firmware;
-use crate::model::machine::BootPlan;
+use crate::model::plan::BootPlan;
 use crate::model::spec::Arch;
 
 /// The PCI device whose functions are the live mounts.

@@ -8,7 +8,8 @@ use std::path::Path;
 
 use crate::holder::backend::NOWHERE;
 use crate::holder::backend::confine::QEMU_CONFINEMENT;
-use crate::model::machine::{Accel, Boot, BootPlan, FirmwareFiles, NetworkKind, Turns};
+use crate::model::machine::{Accel, NetworkKind};
+use crate::model::plan::{Boot, BootPlan, FirmwareFiles, Turns};
 use crate::model::spec::Arch;
 
 /// The descriptors of QEMU's tap and of its QMP connection.

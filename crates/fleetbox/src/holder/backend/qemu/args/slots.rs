@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{Args, path};
 use crate::model::disk::{Bus, DiskPlan, PlacedDisk};
-use crate::model::machine::BootPlan;
+use crate::model::plan::BootPlan;
 
 /// The descriptor of the server of a durable disk in the first slot.
 const SERVED_FD: RawFd = 40;

@@ -1,0 +1,195 @@
+//! Owns the records of VMs and snapshots. `store` reads and writes them.
+
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use super::disk::PlacedDisk;
+use super::file_name;
+use super::machine::Backend;
+use super::nic::{self, PlacedNic};
+use super::spec::{Name, VmSpec};
+
+/// A VM as it was created.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct VmRecord {
+    pub format: u32,
+    pub name: Name,
+    pub cluster: Name,
+    /// The member's number in its cluster. Its address and MAC address follow from it.
+    pub index: usize,
+    pub address: Ipv4Addr,
+    pub mac: String,
+    /// The numbers of the networks of its further network cards, in the order of [`VmSpec::nics`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub networks: Vec<u8>,
+    /// The MAC address of the card by which a Mac reaches it directly, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host_mac: Option<String>,
+    pub user: String,
+    #[serde(flatten)]
+    pub spec: VmSpec,
+    pub backend: Backend,
+    /// The raw image that the disk is based on.
+    pub image_path: PathBuf,
+    pub image_stamp: ImageStamp,
+    #[serde(deserialize_with = "file_name::read")]
+    pub image_digest: String,
+    /// The guest's public host key, which is set before its first boot.
+    pub host_key: String,
+    /// The layers between the disk and the image, as files in the member's directory. Each is based on the next, and
+    /// the last one on the image. Empty if the disk is based on the image directly.
+    #[serde(deserialize_with = "file_name::read")]
+    pub layers: Vec<String>,
+    /// The further disks as they are now, also the detached ones.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub placed_disks: Vec<PlacedDisk>,
+    /// More names by which the other members reach it.
+    pub aliases: Vec<Name>,
+    /// The VM's label in its test.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub label: Option<Name>,
+    /// The snapshot that it was last saved in, or was made from.
+    pub snapshot: Option<SnapshotOf>,
+    /// The machine-id(5) that the guest was given, if it did not choose one itself.
+    pub machine_id: Option<String>,
+    /// Whether the disk is removed when the machine is.
+    pub ephemeral: bool,
+    /// Whether it only runs to be saved as a golden machine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub golden: bool,
+    /// The time in UTC, in the format of RFC 3339.
+    pub created_at: String,
+}
+
+/// A machine in a named snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SnapshotOf {
+    pub snapshot: Name,
+    /// The machine's name in the snapshot.
+    pub vm: Name,
+}
+
+/// The size and time of an image, which show whether it was changed after overlays were based on it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ImageStamp {
+    pub size_bytes: u64,
+    pub modified_ns: u64,
+}
+
+impl VmRecord {
+    /// Its further network cards.
+    pub(crate) fn nics(&self) -> Vec<PlacedNic> {
+        nic::placed(self.address, &self.spec.nics, &self.networks)
+    }
+
+    /// The guest's host name, and the VM's name in messages.
+    pub(crate) fn label(&self) -> &Name {
+        self.label.as_ref().unwrap_or(&self.name)
+    }
+
+    /// Where a hint may send a reader for the console of a failed boot.
+    pub(crate) fn console_place(&self) -> String {
+        if self.ephemeral {
+            return "the console above (the machine's log goes with it; a test's report has a copy)".to_owned();
+        }
+        format!("`fleetbox logs {}`", self.name)
+    }
+
+    pub(crate) fn attached_disks(&self) -> impl Iterator<Item = &PlacedDisk> {
+        self.placed_disks.iter().filter(|placed| placed.is_attached())
+    }
+}
+
+/// A snapshot as it was made.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SnapshotRecord {
+    pub format: u32,
+    /// The cluster, if all of its members were saved together.
+    pub cluster: Option<Name>,
+    /// The time in UTC, in the format of RFC 3339.
+    pub created_at: String,
+    /// The machines, sorted by their index.
+    pub members: Vec<SavedMember>,
+}
+
+/// One machine of a snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SavedMember {
+    /// The VM's record when it was saved.
+    pub record: VmRecord,
+    /// The machine's disk and the layers below it, without the image, as files in the member's directory.
+    #[serde(deserialize_with = "file_name::read")]
+    pub layers: Vec<String>,
+    /// The token that the guest's helper waits for.
+    pub token: String,
+    /// The monitor and host that can restore it.
+    pub maker: Maker,
+    pub memory: ImageStamp,
+    /// The sha256 of the device state, in hexadecimal.
+    pub device_digest: String,
+}
+
+/// The monitor and host that made a snapshot. Only the same ones can restore it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Maker {
+    pub backend: Backend,
+    /// The monitor's program: its path, size and modification time.
+    pub program: String,
+    /// The sha256 of the machine's description for the monitor.
+    pub machine: String,
+    /// The host's processor and kernel, if guests depend on them.
+    pub host: String,
+}
+
+impl Maker {
+    /// Says why this monitor and host cannot restore what `made` has saved, or returns `None` if they can.
+    pub(crate) fn differs(&self, made: &Maker) -> Option<String> {
+        let pairs = [
+            ("the monitor is", &self.program, &made.program),
+            ("the processor or kernel is", &self.host, &made.host),
+        ];
+        if self.backend != made.backend {
+            return Some(format!(
+                "it was made with {}, and this host uses {}",
+                made.backend, self.backend
+            ));
+        }
+        let told = pairs.iter().find(|(_, here, there)| here != there);
+        if let Some((what, here, there)) = told {
+            return Some(format!("{what} {here}, and was {there}"));
+        }
+        (self.machine != made.machine)
+            .then(|| "the monitor would build a different machine".to_owned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::machine::Backend;
+
+    fn maker() -> Maker {
+        Maker {
+            backend: Backend::Qemu,
+            program: "/qemu".into(),
+            machine: "m".into(),
+            host: String::new(),
+        }
+    }
+
+    #[test]
+    fn what_made_it_differs_in_words() {
+        assert_eq!(maker().differs(&maker()), None);
+        for (other, word) in [
+            (Maker { backend: Backend::CloudHypervisor, ..maker() }, "cloud-hypervisor"),
+            (Maker { program: "/other".into(), ..maker() }, "/other"),
+            (Maker { machine: "n".into(), ..maker() }, "different"),
+            (Maker { host: "cpu".into(), ..maker() }, "cpu"),
+        ] {
+            let why = maker().differs(&other).unwrap();
+            assert!(why.contains(word), "{why}");
+        }
+    }
+}
