@@ -32,6 +32,7 @@ pub const TARGETS: &[Target] = &[
     ("records", crate::store::fuzz),
     ("relay", crate::holder::net::fuzz::relay),
     ("saved_machine", crate::holder::backend::fuzz_saved_machine),
+    ("serve", crate::engine::remote::fuzz::dispatcher),
     ("user_data", user_data),
     ("words", words),
 ];

@@ -156,30 +156,28 @@ pub use api::cluster::{
     PlanReport, PlanStep, PlannedFault,
 };
 #[expect(deprecated, reason = "programs of earlier releases use these names")]
-pub use api::deprecated::{ChildStderr, ChildStdout, Fault, NetworkFault};
-pub use api::derive::Image;
+pub use api::deprecated::{ChildStderr, ChildStdout, Fault, Image, NetworkFault};
+pub use api::derive::ImageRecipe;
 pub use api::fault::FaultGuard;
 pub use api::health::{Ailment, Finding, HealthMark};
+pub use api::host::{Host, list, nested_virt_supported, prune, resolve, snapshots, unusable};
+pub use api::snapshot::Snapshot;
+pub use api::unusable::Unusable;
 pub use api::vm::builder::VmBuilder;
 pub use api::vm::info::{DiskInfo, NicInfo, State, VmInfo};
-pub use api::vm::listing::{list, resolve};
 pub use api::vm::{Console, Vm, VmDisk, pass_connection};
-pub use api::{blocking, wait};
+pub use api::{blocking, images, wait};
 pub use base::error::{Blame, Error, ErrorKind, Result};
 pub use base::outcome::boot::{BootCause, BootReport, BootStage, BootUnit};
 pub use base::outcome::output::{ExitStatus, Output};
 pub use base::progress::{Progress, Stage};
 pub use base::timings::Timings;
 pub use base::untrusted::console::harmless;
+pub use engine::answer::UnusableKind;
+pub use model::image::{ImageInfo, ImageState};
 pub use model::timeline::{TimelineEntry, TimelineEvent};
 
 pub use control::PROTOCOL;
-pub use engine::choose::nested::nested_virt_supported;
-pub use engine::images::{ImageInfo, ImageState};
-pub use engine::prune::prune;
-pub use engine::snapshot::{Snapshot, snapshots};
-pub use engine::unusable::{Unusable, UnusableKind, unusable};
-pub use engine::{doctor as host, images};
 pub use fleetbox_macros::test;
 pub use model::disk::{Bus, Disk};
 pub use model::egress::Egress;
@@ -200,12 +198,20 @@ pub use ssh::{
 };
 pub use sys::user_file::read_user_data;
 
+/// What the default [`Host`] can do. Each requirement is tested by using it, and a failed check names the fix.
+pub mod host {
+    pub use crate::api::host::check;
+    pub use crate::model::check::{Check, Verdict};
+}
+
 /// What only the attribute and the command use. It may change in any release.
 #[doc(hidden)]
 pub mod __private {
     pub use fleetbox_value as value;
 
+    pub use crate::api::vm::console_from;
     pub use crate::base::env::WARM;
+    pub use crate::engine::remote::serve::serve_stdio;
     pub use crate::sys::nofollow::append_below;
     pub use crate::sys::user::{as_invoking, open_as_invoking};
     pub use crate::testing::name::MARK;

@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use fleetbox::images::{self, BuildOptions};
-use fleetbox::{Arch, Error, ErrorKind, Image, ImageInfo, UnusableKind};
+use fleetbox::{Arch, Error, ErrorKind, ImageInfo, ImageRecipe, UnusableKind};
 
 use super::{printed, reported, unusable};
 use crate::args::Format;
@@ -72,7 +72,7 @@ async fn build(args: ImageBuild, display: &Display) -> Result<ImageInfo, Error> 
         return images::build(&alias, arch, options, display.sink(&shown)).await;
     };
     let shown = name.clone().unwrap_or_else(|| "image".to_owned());
-    let mut image = Image::from_file(file)?.arch(arch).on_progress(display.sink(&shown));
+    let mut image = ImageRecipe::from_file(file)?.arch(arch).on_progress(display.sink(&shown));
     if let Some(name) = name {
         image = image.name(name);
     }
@@ -85,7 +85,7 @@ async fn build(args: ImageBuild, display: &Display) -> Result<ImageInfo, Error> 
     if let Some(disk_gib) = disk {
         image = image.disk_gib(disk_gib);
     }
-    egress.into_iter().fold(image, Image::egress).build().await
+    egress.into_iter().fold(image, ImageRecipe::egress).build().await
 }
 
 fn tell(image: &ImageInfo) -> Outcome {

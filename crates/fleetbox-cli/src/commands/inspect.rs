@@ -50,13 +50,15 @@ pub(super) async fn run(args: Inspect) -> Outcome {
 async fn inspected(vm: &Vm) -> Result<Inspected, Error> {
     let info = vm.info().await?;
     let console = vm.console_path();
-    let directory = console.parent().unwrap_or(Path::new("/")).to_owned();
+    // The files of another engine's machine are not known.
+    let files = console.parent().map(files).transpose()?.unwrap_or_default();
+    let directory = console.parent().unwrap_or(&console).to_owned();
     Ok(Inspected {
         arch: info.arch,
         user: info.user.clone(),
         holder_pid: info.holder_pid,
         info,
-        paths: Paths { files: files(&directory)?, directory, console },
+        paths: Paths { files, directory, console },
     })
 }
 

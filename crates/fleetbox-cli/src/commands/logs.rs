@@ -3,18 +3,10 @@
 use std::io::Write;
 
 use fleetbox::{State, Vm, harmless};
-use tokio::io::{AsyncReadExt, AsyncSeekExt};
 
 use super::printed;
-use crate::Outcome;
 use crate::args::existing::Logs;
-use crate::waits;
-
-/// How much of a followed console is read and printed at a time, in bytes.
-const CHUNK_BYTES: u64 = 1024 * 1024;
-/// How far following may lag behind the end of the console, in bytes. Older output is skipped: the host keeps no more
-/// than this of a console.
-const BEHIND_BYTES_MAX: u64 = 64 * 1024 * 1024;
+use crate::{Outcome, waits};
 
 pub(super) async fn run(args: Logs) -> Outcome {
     let vm = Vm::find(&args.name)?;
@@ -31,21 +23,8 @@ pub(super) async fn run(args: Logs) -> Outcome {
 /// Prints new output until the VM stops or nobody reads it. If the file gets shorter, the VM has booted again, and its
 /// output is read from the start.
 async fn follow(vm: &Vm, mut offset: u64) -> Outcome {
-    let path = vm.console_path();
     loop {
-        let mut bytes = Vec::new();
-        if let Ok(mut file) = tokio::fs::File::open(&path).await {
-            let length = file.metadata().await.map_or(offset, |m| m.len());
-            if length < offset {
-                offset = 0;
-            }
-            offset = offset.max(length.saturating_sub(BEHIND_BYTES_MAX));
-            let read = match file.seek(std::io::SeekFrom::Start(offset)).await {
-                Ok(_) => file.take(CHUNK_BYTES).read_to_end(&mut bytes).await,
-                Err(e) => Err(e),
-            };
-            offset += read.unwrap_or(0) as u64;
-        }
+        let bytes = fleetbox::__private::console_from(vm, &mut offset).await?;
         let mut out = std::io::stdout().lock();
         let written = out.write_all(harmless(&bytes).as_bytes()).and_then(|()| out.flush());
         drop(out);
@@ -55,7 +34,7 @@ async fn follow(vm: &Vm, mut offset: u64) -> Outcome {
         if bytes.is_empty() && vm.state().await? == State::Stopped {
             return Ok(0);
         }
-        if (bytes.len() as u64) < CHUNK_BYTES {
+        if bytes.is_empty() {
             tokio::time::sleep(waits::CONSOLE_POLL).await;
         }
     }

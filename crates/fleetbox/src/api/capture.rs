@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::OFlags;
 
+use crate::base::absent::absent_is_none;
 use crate::base::error::{Error, Result};
 use crate::control::client::{CaptureHold, Client};
 use crate::model::spec::Name;
-use crate::store::optional;
 use crate::sys::nofollow;
 
 /// A packet capture, made by [`Vm::capture`](crate::Vm::capture) or [`Cluster::capture`](crate::Cluster::capture). It
@@ -82,6 +82,9 @@ impl Capture {
         let Self { hold, path } = self;
         // An error of writing does not matter, because the file is removed.
         drop(hold.stop().await);
-        path.map_or(Ok(()), |path| optional::remove_file(&path))
+        let Some(path) = path else { return Ok(()) };
+        absent_is_none(nofollow::remove_file(&path))
+            .map(drop)
+            .map_err(|e| Error::io("remove", &path, e))
     }
 }

@@ -1,7 +1,9 @@
 //! Owns the names that a release had and that have a successor. They are never removed. It must not have behaviour of its own.
 
+use super::derive::ImageRecipe;
+use super::vm::Vm;
 use crate::api::fault::FaultGuard;
-use crate::base::error::{Blame, ErrorKind};
+use crate::base::error::{Blame, ErrorKind, Result};
 use crate::ssh::ChildOutput;
 
 /// The former name of [`FaultGuard`].
@@ -26,5 +28,17 @@ impl ErrorKind {
     #[must_use]
     pub fn fault(self) -> Blame {
         self.blame()
+    }
+}
+
+/// The former name of [`ImageRecipe`].
+#[deprecated(note = "use `ImageRecipe`")]
+pub type Image = ImageRecipe;
+
+impl Vm {
+    /// The former name of [`Vm::power_cycle`]. `fleetbox restart` is [`Vm::reboot`].
+    #[deprecated(note = "use `power_cycle`, or `reboot`")]
+    pub async fn restart(&self) -> Result<()> {
+        self.power_cycle().await
     }
 }

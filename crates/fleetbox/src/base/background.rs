@@ -13,19 +13,7 @@ use tokio::task::JoinSet;
 /// If no thread can be started.
 pub(crate) fn runtime() -> &'static Handle {
     static RUNTIME: OnceLock<Handle> = OnceLock::new();
-    RUNTIME.get_or_init(|| {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .unwrap_or_else(|e| panic!("failed to start the runtime for background work: {e}"));
-        let handle = runtime.handle().clone();
-        let drive = move || runtime.block_on(std::future::pending::<()>());
-        std::thread::Builder::new()
-            .name("fleetbox".to_owned())
-            .spawn(drive)
-            .unwrap_or_else(|e| panic!("failed to start the thread for background work: {e}"));
-        handle
-    })
+    RUNTIME.get_or_init(|| start("fleetbox"))
 }
 
 /// Runs work on the background runtime, so that its sockets outlive the caller's runtime. Dropping the future ends the
@@ -41,4 +29,19 @@ pub(crate) async fn run<T: Send + 'static>(work: impl Future<Output = T> + Send 
         Some(Err(e)) if e.is_panic() => std::panic::resume_unwind(e.into_panic()),
         _ => unreachable!("nobody else ends the task"),
     }
+}
+
+/// Starts a runtime on a thread of that name.
+pub(crate) fn start(name: &str) -> Handle {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap_or_else(|e| panic!("failed to start the runtime for background work: {e}"));
+    let handle = runtime.handle().clone();
+    let drive = move || runtime.block_on(std::future::pending::<()>());
+    std::thread::Builder::new()
+        .name(name.to_owned())
+        .spawn(drive)
+        .unwrap_or_else(|e| panic!("failed to start the thread for background work: {e}"));
+    handle
 }

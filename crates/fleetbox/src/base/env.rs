@@ -12,6 +12,8 @@ use crate::model::egress::Egress;
 
 /// The directory of all state. Default: `~/.fleetbox`.
 pub(crate) const HOME: &str = "FLEETBOX_HOME";
+/// The address of the engine that runs machines. Default: this process, on the state root.
+pub(crate) const HOST: &str = "FLEETBOX_HOST";
 /// The executable that runs as holder. Default: the running one.
 pub(crate) const HOLDER: &str = "FLEETBOX_HOLDER";
 /// A signed executable that runs as the monitor of Virtualization.framework. Default: a copy of the running one.
@@ -53,7 +55,9 @@ pub(crate) const CI_PROJECT_DIR: &str = "CI_PROJECT_DIR";
 /// This variable is set by cargo-nextest in the tests that it runs.
 pub(crate) const NEXTEST: &str = "NEXTEST";
 /// How long a guest may take until it answers: a time.
-pub(crate) const IP_WAIT_TIMEOUT: &str = "FLEETBOX_IP_WAIT_TIMEOUT";
+pub(crate) const BOOT_TIMEOUT: &str = "FLEETBOX_BOOT_TIMEOUT";
+/// Its former name.
+const IP_WAIT_TIMEOUT: &str = "FLEETBOX_IP_WAIT_TIMEOUT";
 /// How long a guest may stand still before its connections are given up: a time.
 pub(crate) const GUEST_SILENCE: &str = "FLEETBOX_GUEST_SILENCE";
 /// The memory for all machines of the state root together, a size, or `unlimited`. A number alone is MiB.
@@ -144,9 +148,9 @@ pub(crate) fn is_on(name: &str) -> bool {
     os(name).is_some_and(|v| v != "0" && v != "false")
 }
 
-/// How long a guest may take to answer, from [`IP_WAIT_TIMEOUT`].
-pub(crate) fn ip_wait_timeout() -> Result<Option<Duration>> {
-    duration(IP_WAIT_TIMEOUT)
+/// How long a guest may take to answer, from [`BOOT_TIMEOUT`].
+pub(crate) fn boot_timeout() -> Result<Option<Duration>> {
+    duration(if os(BOOT_TIMEOUT).is_some() { BOOT_TIMEOUT } else { IP_WAIT_TIMEOUT })
 }
 
 /// How long a guest may stand still, from [`GUEST_SILENCE`].
@@ -211,7 +215,8 @@ pub(crate) fn for_holder() -> Vec<(String, OsString)> {
 }
 
 /// The settings whose values may appear in reports. Any other variable may be a secret.
-const TOLD: [&str; 27] = [
+const TOLD: [&str; 28] = [
+    BOOT_TIMEOUT,
     DATAGRAM_PORTS,
     MOUNT_CACHE,
     ASLR,

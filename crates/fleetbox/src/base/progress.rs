@@ -5,13 +5,15 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, Mutex};
 
+use serde::{Deserialize, Serialize};
+
 use crate::base::mutex::unpoisoned;
 use crate::base::untrusted::credentials::without_credentials;
 use crate::base::words::words;
 
 words! {
     /// A stage of starting a VM. The order is that in which they happen.
-    #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
     #[non_exhaustive]
     pub enum Stage {
         /// The image is found, or built from packages.
@@ -44,6 +46,8 @@ words! {
         CloudInit = "cloud-init",
         /// fleetbox waits until it can log in to the guest's sshd.
         Ssh = "ssh",
+        /// A file is sent to another host. This comes before all other stages.
+        Upload = "upload",
     }
 
     /// The name of the stage, in lowercase.
@@ -55,7 +59,7 @@ words! {
 }
 
 /// An event of a long operation. Events arrive in order. A stage that has nothing to do may be skipped.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Progress {
     /// This stage begins, and the one before it is over.
@@ -134,5 +138,15 @@ impl ProgressSink {
 impl fmt::Debug for ProgressSink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.0.is_some() { "ProgressSink(set)" } else { "ProgressSink(none)" })
+    }
+}
+
+/// The receivers of the events of one call: one for each of its machines.
+#[derive(Clone, Default)]
+pub(crate) struct Listeners(pub Arc<[ProgressSink]>);
+
+impl Listeners {
+    pub(crate) fn of(&self, place: usize) -> ProgressSink {
+        self.0.get(place).cloned().unwrap_or_default()
     }
 }

@@ -3,6 +3,8 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use serde::{Deserialize, Serialize};
+
 use crate::base::mutex::unpoisoned;
 use crate::base::progress::{Progress, ProgressSink, Stage};
 
@@ -18,22 +20,34 @@ use crate::base::progress::{Progress, ProgressSink, Stage};
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Debug, Clone)]
-pub struct Timings {
-    began: Instant,
-    marks: Arc<Mutex<Vec<(Stage, Instant)>>>,
-    end: Option<Instant>,
-}
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Timings(Vec<(Stage, Duration)>);
 
 impl Timings {
+    /// Each stage with the time until the next one began.
+    #[must_use]
+    pub fn stages(&self) -> Vec<(Stage, Duration)> {
+        self.0.clone()
+    }
+
+    /// The time from the call of `start` to the guest's first answer.
+    #[must_use]
+    pub fn total(&self) -> Duration {
+        self.0.iter().map(|(_, took)| *took).fold(Duration::ZERO, Duration::saturating_add)
+    }
+}
+
+/// When each stage of a start began.
+pub(crate) struct StageClock(Arc<Mutex<Vec<(Stage, Instant)>>>);
+
+impl StageClock {
     pub(crate) fn start() -> Self {
-        let now = Instant::now();
-        Self { began: now, marks: Arc::new(Mutex::new(vec![(Stage::Image, now)])), end: None }
+        Self(Arc::new(Mutex::new(vec![(Stage::Image, Instant::now())])))
     }
 
     /// A sink that also records when each stage begins.
     pub(crate) fn record(&self, progress: ProgressSink) -> ProgressSink {
-        let marks = self.marks.clone();
+        let marks = self.0.clone();
         ProgressSink::new(move |event| {
             if let Progress::Begin(stage) = event {
                 enter(&marks, stage);
@@ -42,23 +56,10 @@ impl Timings {
         })
     }
 
-    pub(crate) fn finish(&mut self) {
-        self.end = Some(Instant::now());
-    }
-
-    /// Each stage with the time until the next one began.
-    #[must_use]
-    pub fn stages(&self) -> Vec<(Stage, Duration)> {
-        let end = self.end.unwrap_or_else(Instant::now);
-        let marks = unpoisoned(&self.marks);
-        let nexts = marks.iter().skip(1).map(|(_, at)| *at).chain([end]);
-        marks.iter().zip(nexts).map(|((stage, at), next)| (*stage, next - *at)).collect()
-    }
-
-    /// The time from the call of `start` to the guest's first answer.
-    #[must_use]
-    pub fn total(&self) -> Duration {
-        self.end.unwrap_or_else(Instant::now) - self.began
+    pub(crate) fn finish(self) -> Timings {
+        let marks = unpoisoned(&self.0);
+        let nexts = marks.iter().skip(1).map(|(_, at)| *at).chain([Instant::now()]);
+        Timings(marks.iter().zip(nexts).map(|((stage, at), next)| (*stage, next - *at)).collect())
     }
 }
 
@@ -76,12 +77,12 @@ mod tests {
 
     #[test]
     fn stages_add_up_to_the_total() {
-        let mut timings = Timings::start();
+        let timings = StageClock::start();
         let progress = timings.record(ProgressSink::default());
         for stage in [Stage::Download, Stage::Prepare, Stage::Kernel, Stage::Kernel] {
             progress.begin(stage);
         }
-        timings.finish();
+        let timings = timings.finish();
         let sum: Duration = timings.stages().iter().map(|(_, took)| *took).sum();
         assert_eq!(sum, timings.total());
         assert_eq!(timings.stages().len(), 4);

@@ -5,12 +5,13 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tokio::net::UnixStream;
+use tokio::net::{TcpStream, UnixStream};
 
 use super::frame::Frames;
 use super::message::{
@@ -40,14 +41,23 @@ macro_rules! expect {
 
 /// The address of one cluster's holder. It is cheap to clone. Every request opens a connection of its own, so a
 /// request can be dropped at any time without leaving half a conversation behind.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub(crate) struct Client {
     socket: PathBuf,
+    tunnel: Option<Tunnel>,
 }
+
+/// Takes the holder's end of a connection, and leads it to a holder on another host.
+pub(crate) type Tunnel = Arc<dyn Fn(std::os::unix::net::UnixStream) + Send + Sync>;
 
 impl Client {
     pub(crate) fn new(socket: PathBuf) -> Self {
-        Self { socket }
+        Self { socket, tunnel: None }
+    }
+
+    /// `place` names the holder in messages.
+    pub(crate) fn through(tunnel: Tunnel, place: &str) -> Self {
+        Self { socket: place.into(), tunnel: Some(tunnel) }
     }
 
     /// The status of the holder; `None` if there is none, or if it is just exiting and closes the connection.
@@ -61,7 +71,8 @@ impl Client {
 
     pub(crate) async fn status(&self) -> Result<HolderStatus> {
         let (reply, frames) = self.begin(Request::Status, None, timeouts::HOLDER_REPLY).await?;
-        expect!(reply, Reply::Status(status) => HolderStatus { pid: frames.peer_pid(), ..status })
+        let pid = frames.peer_pid().filter(|_| self.tunnel.is_none());
+        expect!(reply, Reply::Status(status) => HolderStatus { pid, ..status })
     }
 
     /// Boots a member, or does nothing if it runs.
@@ -111,6 +122,15 @@ impl Client {
             (Reply::Connected, Some(fd)) => Ok(fd),
             (other, _) => Err(unexpected(&other)),
         }
+    }
+
+    pub(crate) async fn connect_tcp(&self, vm: &Name, port: u16) -> Result<TcpStream> {
+        let fd = self.connect(vm, port, SocketKind::Tcp).await?;
+        let stream = std::net::TcpStream::from(fd);
+        stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)).map_err(|e| {
+            Error::new(ErrorKind::Connect, format!("cannot use the connection to port {port}"))
+                .source(e)
+        })
     }
 
     /// Listens at an address of the host for a port of the guest. An address other than the loopback's must be
@@ -262,8 +282,13 @@ impl Client {
         Ok(Some((reply, frames)))
     }
 
-    async fn dial(&self) -> Result<Frames> {
+    pub(crate) async fn dial(&self) -> Result<Frames> {
         let connected = async {
+            if let Some(tunnel) = &self.tunnel {
+                let (ours, theirs) = UnixStream::pair()?;
+                tunnel(theirs.into_std()?);
+                return Ok(ours);
+            }
             let socket = SocketPath::of(&self.socket)?;
             UnixStream::connect(socket.path()).await
         };

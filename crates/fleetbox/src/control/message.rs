@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::PROTOCOL;
-use crate::base::error::{Error, ErrorKind, TextCause};
+use crate::base::error::wire::WireError;
 use crate::model::disk::DiskPlan;
 use crate::model::fault::{FaultFilter, FaultInfo, FaultKind};
 use crate::model::machine::NetworkKind;
@@ -210,61 +210,17 @@ pub(crate) struct MemberStatus {
     pub gdb: Option<SocketAddr>,
 }
 
+impl HolderStatus {
+    pub(crate) fn running(&self, vm: &Name) -> Option<&MemberStatus> {
+        self.members.iter().find(|member| member.vm == *vm && member.running)
+    }
+}
+
 /// The event on a hold connection: the monitor of a member exited.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct MemberEnded {
     pub vm: Name,
     pub why: String,
-}
-
-/// An [`Error`] on the wire.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct WireError {
-    pub kind: String,
-    pub message: String,
-    pub vm: Option<String>,
-    pub hint: Option<String>,
-    pub detail: Option<String>,
-    /// A holder of another version refuses a caller without this field.
-    #[serde(default)]
-    pub of_ended_machine: bool,
-    pub cause: Option<TextCause>,
-}
-
-impl From<&Error> for WireError {
-    fn from(error: &Error) -> Self {
-        Self {
-            kind: error.kind().as_str().to_owned(),
-            message: error.message().to_owned(),
-            vm: error.vm_name().map(str::to_owned),
-            hint: error.hint_text().map(str::to_owned),
-            detail: error.detail_text().map(str::to_owned),
-            of_ended_machine: error.is_of_ended_machine(),
-            cause: std::error::Error::source(error).map(TextCause::of),
-        }
-    }
-}
-
-impl From<WireError> for Error {
-    fn from(wire: WireError) -> Self {
-        let mut error = Error::new(ErrorKind::from_word(&wire.kind), wire.message);
-        if let Some(vm) = wire.vm {
-            error = error.vm(vm);
-        }
-        if let Some(hint) = wire.hint {
-            error = error.hint(hint);
-        }
-        if let Some(detail) = wire.detail {
-            error = error.detail(detail);
-        }
-        if wire.of_ended_machine {
-            error = error.of_ended_machine();
-        }
-        match wire.cause {
-            Some(cause) => error.source(cause),
-            None => error,
-        }
-    }
 }
 
 #[cfg(test)]
@@ -274,6 +230,7 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
+    use crate::base::error::ErrorKind;
 
     const CHANGED: &str =
         "the wire has changed: raise PROTOCOL if a release has spoken it, and change the sample";

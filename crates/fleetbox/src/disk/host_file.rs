@@ -4,19 +4,14 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustix::fs::{Mode, OFlags};
 
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::work::Cancel;
 use crate::disk::{content, qcow2, sparse};
-use crate::model::disk::DiskSource;
-use crate::model::spec::VmSpec;
 use crate::sys::{fd, nofollow, user};
-
-/// The longest chain of links that is followed.
-const LINKS_MAX: u8 = 8;
 
 /// A regular file that is not empty.
 pub(crate) struct HostFile<'a> {
@@ -102,44 +97,6 @@ impl<'a> HostFile<'a> {
         }
         copy.sync_all().map_err(io)
     }
-}
-
-/// Refuses a path that leaves a writable mount by a link. A guest may have made the link, to get any file of the caller
-/// at the next start.
-pub(crate) fn check_links(spec: &VmSpec) -> Result<()> {
-    let disks = spec.disks.iter().filter_map(|disk| match &disk.source {
-        DiskSource::File(path) => Some(path),
-        _ => None,
-    });
-    let fixtures = spec.fixtures.iter().map(|fixture| &fixture.host);
-    let mounts = spec.mounts.iter().map(|mount| &mount.host);
-    let named: Vec<_> = spec.kernel.files().chain(disks).chain(fixtures).chain(mounts).collect();
-    let writable = spec.mounts.iter().filter(|mount| !mount.read_only);
-    for mount in writable.filter_map(|mount| mount.host.canonicalize().ok()) {
-        if let Some(link) = named.iter().find_map(|path| way_out(path, &mount, LINKS_MAX)) {
-            let message = format!(
-                "the link {} leads out of the writable mount {}",
-                link.display(),
-                mount.display()
-            );
-            return Err(Error::new(ErrorKind::InvalidPath, message)
-                .hint("a guest may have made it: remove it, or give the path that it leads to"));
-        }
-    }
-    Ok(())
-}
-
-/// The link by which a path leaves a directory. The path may enter it by so many links.
-fn way_out(path: &Path, dir: &Path, links: u8) -> Option<PathBuf> {
-    let is_inside = |path: &Path| path.canonicalize().is_ok_and(|real| real.starts_with(dir));
-    // With a slash at its end the path of a link would name its target.
-    path.ancestors().map(|step| step.components().as_path()).find_map(|step| {
-        let (text, parent) = (step.read_link().ok()?, step.parent()?);
-        if is_inside(parent) {
-            return (!is_inside(step)).then(|| step.to_owned());
-        }
-        way_out(&parent.join(text), dir, links.checked_sub(1)?)
-    })
 }
 
 #[cfg(test)]

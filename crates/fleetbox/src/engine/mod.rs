@@ -1,14 +1,26 @@
-//! Owns all that reads or writes a state root, or judges a host.
+//! Owns all that reads or writes a state root, or judges a host. Callers have an [`Engine`]; `operations` lists what they
+//! can ask of it.
 
+pub(crate) mod answer;
 pub(crate) mod choose;
+mod derived;
 pub(crate) mod diagnose;
-pub mod doctor;
+mod disks;
+mod doctor;
+mod handle;
 pub(crate) mod held;
-pub mod images;
+pub(crate) mod images;
 pub(crate) mod keys;
-pub(crate) mod launch;
+mod launch;
+mod lookup;
+mod operations;
 pub(crate) mod prepare;
-pub(crate) mod prune;
-pub(crate) mod session;
-pub(crate) mod snapshot;
-pub(crate) mod unusable;
+mod prune;
+pub(crate) mod remote;
+mod session;
+mod snapshot;
+mod ssh_config;
+mod test_runs;
+mod unusable;
+
+pub(crate) use self::handle::{Engine, now};

@@ -3,49 +3,20 @@
 
 use std::path::PathBuf;
 
-use crate::base::error::{Error, Result};
+use crate::base::error::Result;
 use crate::base::timeouts;
 use crate::engine::{images, snapshot};
 use crate::holder::cleanup;
 use crate::store::paths::{ClusterPaths, Paths};
 use crate::store::{memory, optional, record};
 
-/// Removes leftovers of killed processes from the state root: sockets without a listener, half-made or half-removed
-/// VMs, ephemeral VMs whose holder is gone, members of clusters whose start was given up, clusters without members,
-/// memory reserved for machines that are gone, half-made images, [unusable](crate::unusable) golden machines
-/// that nothing has used for a week. Returns the paths it removed.
-///
-/// Usually there is nothing to remove: the kernel kills a dead holder's machines and removes its interfaces, the
-/// holder cleans up when it ends, its warden does if the holder was killed, and the command `fleetbox` does before it
-/// looks at machines. Leftovers remain only if holder and warden were killed. Files that a living process works on, and
-/// VMs that are merely stopped, stay.
-///
-/// # Errors
-/// If the state root cannot be read, or something in it cannot be removed.
-///
-/// ```no_run
-/// # async fn example() -> fleetbox::Result<()> {
-/// for path in fleetbox::prune().await? {
-///     println!("removed {}", path.display());
-/// }
-/// # Ok(())
-/// # }
-/// ```
-pub async fn prune() -> Result<Vec<PathBuf>> {
-    let paths = Paths::from_env()?;
-    let swept = tokio::task::spawn_blocking(move || sweep_all(&paths)).await;
-    swept.map_err(|e| {
-        Error::new(crate::ErrorKind::Internal, "the task that sweeps the state root died").source(e)
-    })?
-}
-
-fn sweep_all(paths: &Paths) -> Result<Vec<PathBuf>> {
+pub(super) fn sweep_all(paths: &Paths) -> Result<Vec<PathBuf>> {
     let mut removed = memory::sweep(paths)?;
     removed.extend(cleanup::remove_half_made(&paths.clusters())?);
     for cluster in record::clusters(paths)? {
         removed.extend(cleanup::sweep_if_free(&paths.cluster(&cluster))?);
     }
-    for dir in [paths.snapshots(), paths.goldens()] {
+    for dir in [paths.snapshots(), paths.goldens(), paths.blobs()] {
         removed.extend(snapshot::remove_half_made(&dir)?);
     }
     removed.extend(snapshot::remove_unusable_goldens(paths)?);
@@ -56,6 +27,7 @@ fn sweep_all(paths: &Paths) -> Result<Vec<PathBuf>> {
             removed.extend(cleanup::sweep_if_free(&ClusterPaths::at(entry.path()))?);
         }
     }
+    removed.extend(super::remote::blob::remove_unused(paths)?);
     removed.extend(images::remove_half_made(paths)?);
     Ok(removed)
 }

@@ -29,10 +29,11 @@ use std::time::Instant;
 
 use self::warden::{Begun, Opening};
 use crate::base::absent::absent_is_none;
+use crate::base::error::wire::WireError;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
 use crate::control::PROTOCOL;
-use crate::control::message::{Envelope, Reply, WireError};
+use crate::control::message::{Envelope, Reply};
 use crate::model::machine::NetworkKind;
 use crate::store::lock::{self, Lock};
 use crate::store::paths::ClusterPaths;

@@ -10,10 +10,11 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::state::HolderState;
 use super::{HolderParts, cleanup, request};
+use crate::base::error::wire::WireError;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
 use crate::control::frame::Frames;
-use crate::control::message::{Reply, WireError};
+use crate::control::message::Reply;
 use crate::holder::net::{self, Budgets, GuestRequests, Names, Proxy, Resolver};
 use crate::model::policy::Rules;
 use crate::model::timeline::TimelineEvent;

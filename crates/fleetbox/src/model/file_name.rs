@@ -6,6 +6,8 @@
 use serde::de::{Deserialize, DeserializeOwned, Deserializer, Error};
 use serde_json::Value;
 
+use crate::base::error::Result;
+
 /// Reads a field whose words become names of files, for `#[serde(deserialize_with = …)]`: one word or a list, which may
 /// be absent. An empty word stands for no file.
 pub(crate) fn read<'de, D: Deserializer<'de>, T: DeserializeOwned>(from: D) -> Result<T, D::Error> {
@@ -15,6 +17,17 @@ pub(crate) fn read<'de, D: Deserializer<'de>, T: DeserializeOwned>(from: D) -> R
     match words.iter().filter_map(Value::as_str).find(is_path) {
         Some(word) => Err(D::Error::custom(format_args!("{word:?} is not the name of a file"))),
         None => serde_json::from_value(value).map_err(D::Error::custom),
+    }
+}
+
+/// Such a word in a request. It is not empty.
+#[derive(Debug, Clone, serde::Serialize)]
+pub(crate) struct FileWord(pub String);
+
+impl<'de> Deserialize<'de> for FileWord {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let word = Some(read::<D, String>(from)?).filter(|word| !word.is_empty());
+        word.map(Self).ok_or_else(|| D::Error::custom("the name of a file is empty"))
     }
 }
 

@@ -2,10 +2,12 @@
 
 use std::path::PathBuf;
 
+use serde::{Deserialize, Serialize};
+
 use super::spec::Arch;
 
 /// An image that can be used, as [`list`] reports it.
-#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ImageInfo {
     /// The reference that names the image: an alias, a URL without its credentials, or a path.
@@ -31,7 +33,7 @@ pub struct ImageInfo {
 }
 
 /// Whether an image is cached, and where it came from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum ImageState {
@@ -41,7 +43,7 @@ pub enum ImageState {
     Built,
     /// It was imported with [`import`].
     Imported,
-    /// It was made from another image by steps, as [`Image`](crate::Image) describes.
+    /// It was made from another image by steps, as [`ImageRecipe`](crate::ImageRecipe) describes.
     Derived,
     /// It is published, and is fetched when it is first used.
     Available,
@@ -55,7 +57,7 @@ pub enum ImageState {
 /// use fleetbox::images::BuildOptions;
 /// let options = BuildOptions::default().package("nginx").name("web-base");
 /// ```
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[must_use]
 pub struct BuildOptions {
     pub(crate) name: Option<String>,
@@ -84,3 +86,6 @@ impl BuildOptions {
         self
     }
 }
+
+/// The prefix of references to layers without a name. It is followed by the first digits of the key.
+pub(crate) const PREFIX: &str = "derived:";

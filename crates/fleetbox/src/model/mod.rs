@@ -2,6 +2,7 @@
 //! and their text forms only; it must not act on anything.
 
 pub(crate) mod address;
+pub(crate) mod check;
 pub(crate) mod disk;
 pub(crate) mod egress;
 pub(crate) mod fault;
@@ -17,6 +18,7 @@ pub(crate) mod nic;
 pub(crate) mod plan;
 pub(crate) mod policy;
 pub(crate) mod record;
+pub(crate) mod request;
 pub(crate) mod saved;
 pub(crate) mod spec;
 pub(crate) mod special;

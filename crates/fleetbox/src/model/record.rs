@@ -79,6 +79,10 @@ pub(crate) struct ImageStamp {
 }
 
 impl VmRecord {
+    pub(crate) fn id(&self) -> VmId {
+        VmId { cluster: self.cluster.clone(), name: self.name.clone() }
+    }
+
     /// Its further network cards.
     pub(crate) fn nics(&self) -> Vec<PlacedNic> {
         nic::placed(self.address, &self.spec.nics, &self.networks)
@@ -163,6 +167,12 @@ impl Maker {
         (self.machine != made.machine)
             .then(|| "the monitor would build a different machine".to_owned())
     }
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct VmId {
+    pub cluster: Name,
+    pub name: Name,
 }
 
 #[cfg(test)]

@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use russh::keys::ssh_key::LineEnding;
 use russh::keys::{Algorithm, EcdsaCurve, PrivateKey, PublicKey};
+use serde::{Deserialize, Serialize};
 
 use crate::base::error::{Error, ErrorKind, Result};
 
 /// What kind of keys a guest and its callers use.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) enum KeyKind {
     #[default]
     Ed25519,
@@ -46,6 +47,8 @@ impl KeyKind {
 }
 
 /// A key pair. `Debug` shows the public half only.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(into = "(KeyKind, String)", try_from = "(KeyKind, String)")]
 pub(crate) struct KeyPair {
     private: Arc<PrivateKey>,
     private_openssh: String,
@@ -107,4 +110,18 @@ impl fmt::Debug for KeyPair {
 pub(super) fn parse_public(public_openssh: &str) -> Result<PublicKey> {
     PublicKey::from_openssh(public_openssh)
         .map_err(|e| Error::new(ErrorKind::Internal, "cannot read the pinned host key").source(e))
+}
+
+impl From<KeyPair> for (KeyKind, String) {
+    fn from(pair: KeyPair) -> Self {
+        (KeyKind::of(&pair.public_openssh), pair.private_openssh)
+    }
+}
+
+impl TryFrom<(KeyKind, String)> for KeyPair {
+    type Error = Error;
+
+    fn try_from((kind, text): (KeyKind, String)) -> Result<Self> {
+        Self::parse(kind, &text)
+    }
 }

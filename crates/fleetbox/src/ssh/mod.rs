@@ -27,8 +27,8 @@ mod transcript;
 mod tests;
 
 pub use child::{Child, ChildOutput, ChildStdin};
-pub(crate) use command::ssh;
 pub use command::{Command, Signal, Stdio, Terminal};
+pub(crate) use command::{settle, ssh};
 pub(crate) use connection::{Dial, SshTarget};
 pub use copy::{CopyLimits, CopyReport, LeftOutLink};
 pub(crate) use quote::{PYTHON, shell_word};

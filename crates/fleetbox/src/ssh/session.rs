@@ -94,11 +94,6 @@ impl Session {
         }
     }
 
-    /// A session to the same guest that shares nothing with this one.
-    pub(crate) fn another(&self) -> Self {
-        Self::new(self.inner.target.clone())
-    }
-
     /// Records every command from now on in `transcript`. Only the first call has an effect.
     pub(crate) fn write_down(&self, transcript: &Transcript) {
         self.inner.transcript.get_or_init(|| transcript.clone());

@@ -41,7 +41,7 @@ mod tests {
     fn fuzzing_begins_with_records_that_are_read() {
         let seeds = concat!(env!("CARGO_MANIFEST_DIR"), "/../../fuzz/corpus/records");
         let seed = |name| std::fs::read(format!("{seeds}/{name}")).unwrap();
-        serde_json::from_slice::<crate::model::VmRecord>(&seed("vm")).unwrap();
+        serde_json::from_slice::<crate::model::record::VmRecord>(&seed("vm")).unwrap();
         serde_json::from_slice::<crate::model::record::SnapshotRecord>(&seed("snapshot")).unwrap();
     }
 }

@@ -8,6 +8,8 @@ use super::owner::Handover;
 use super::whole::make_private_dir;
 use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::model::record::VmId;
+use crate::model::request::LogKind;
 use crate::model::spec::Name;
 
 /// Defines a method for each path that has a fixed name below the directory of the type.
@@ -55,6 +57,8 @@ paths! { Paths.root:
     kernels = "cache/kernels",
     /// Downloaded monitors, and the files that a download needs.
     monitors = "cache/monitors",
+    /// The files that callers on other hosts have sent, each named by its digest.
+    blobs = "cache/blobs",
     keys = "keys",
     /// The lock that is held while a key of the installation is made.
     key_lock = "keys/lock",
@@ -82,10 +86,17 @@ paths! { Paths.root:
 }
 
 impl Paths {
-    /// The state root of this process's user: `FLEETBOX_HOME`, or else `~/.fleetbox`. Under sudo it is the invoking
-    /// user's, who gets the files that root made there when the last clone is dropped. A state root that belongs to
-    /// another user, or that others can write to, is refused.
+    /// The state root of this process's user, or under sudo of the invoking one: `FLEETBOX_HOME`, or else `~/.fleetbox`.
     pub(crate) fn from_env() -> Result<Self> {
+        match env::path(env::HOME) {
+            Some(root) => Self::at(&root),
+            None => Self::at(&crate::sys::user::home()?.join(".fleetbox")),
+        }
+    }
+
+    /// Refuses a state root that belongs to another user, or that others can write to. Under sudo the invoking user gets
+    /// the files that root made there when the last clone of the result is dropped.
+    pub(crate) fn open(&self) -> Result<Self> {
         if crate::sys::system::process::has_rights_of_its_file() {
             return Err(Error::new(
                 ErrorKind::HostUnsupported,
@@ -93,13 +104,8 @@ impl Paths {
             )
             .hint("remove its set-user-id bit (chmod u-s) or its capabilities (setcap -r); fleetbox needs neither"));
         }
-        let root = match env::path(env::HOME) {
-            Some(root) => root,
-            None => crate::sys::user::home()?.join(".fleetbox"),
-        };
-        let paths = Self::at(&root)?;
-        super::root::check(paths.root())?;
-        Ok(Self { _handover: Some(Arc::new(Handover::of(paths.root()))), ..paths })
+        super::root::check(&self.root)?;
+        Ok(Self { _handover: Some(Arc::new(Handover::of(&self.root))), ..self.clone() })
     }
 
     pub(crate) fn at(root: &Path) -> Result<Self> {
@@ -146,6 +152,18 @@ impl Paths {
 
     pub(crate) fn cluster(&self, cluster: &Name) -> ClusterPaths {
         ClusterPaths { dir: self.clusters().join(cluster) }
+    }
+
+    pub(crate) fn member(&self, vm: &VmId) -> MemberPaths {
+        self.cluster(&vm.cluster).member(&vm.name)
+    }
+
+    pub(crate) fn log(&self, vm: &VmId, log: LogKind) -> PathBuf {
+        match log {
+            LogKind::Console => self.member(vm).console(),
+            LogKind::Monitor => self.member(vm).vmm_log(),
+            LogKind::Holder => self.cluster(&vm.cluster).holder_log(),
+        }
     }
 
     /// Makes the state root for its owner only.

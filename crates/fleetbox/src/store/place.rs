@@ -6,22 +6,15 @@ use crate::base::text::nearest;
 use crate::model::record::VmRecord;
 use crate::model::spec::Name;
 use crate::store::lock::{self, Lock};
-use crate::store::paths::{ClusterPaths, Paths};
+use crate::store::paths::Paths;
 use crate::store::record;
 
-/// An existing VM, and its cluster.
-#[derive(Debug)]
-pub(crate) struct FoundVm {
-    pub cluster: ClusterPaths,
-    pub record: VmRecord,
-}
-
 /// Finds the VM of that name.
-pub(crate) fn find(paths: &Paths, vm: &Name) -> Result<Option<FoundVm>> {
+pub(crate) fn find(paths: &Paths, vm: &Name) -> Result<Option<VmRecord>> {
     let Some(cluster) = cluster_of(paths, vm)? else { return Ok(None) };
     let cluster = paths.cluster(&cluster);
     // The VM may be removed at any time.
-    Ok(VmRecord::read(&cluster.member(vm))?.map(|record| FoundVm { cluster, record }))
+    VmRecord::read(&cluster.member(vm))
 }
 
 /// The cluster that has a VM of that name, whatever its record says. The cluster that the name suggests is checked

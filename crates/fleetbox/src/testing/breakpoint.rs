@@ -9,11 +9,12 @@ use std::time::{Duration, Instant};
 
 use super::voice;
 use crate::api::vm::Vm;
+use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
-use crate::base::{env, timeouts};
+use crate::base::progress::ProgressSink;
+use crate::engine::now;
 use crate::model::spec::Name;
-use crate::store::{lock, optional};
 
 /// When the test of each cluster has stood still.
 static STANDSTILLS: Mutex<BTreeMap<Name, Standstills>> = Mutex::new(BTreeMap::new());
@@ -121,31 +122,19 @@ impl Vm {
     /// # Errors
     /// [`ErrorKind::Io`].
     pub fn leave_breakpoint(&self) -> Result<bool> {
-        let path = self.member().breakpoint();
-        let stands = lock::is_shared(&path).map_err(|e| self.mine(e))?;
-        if stands {
-            optional::remove_file(&path).map_err(|e| self.mine(e))?;
-        }
-        Ok(stands)
+        now(self.engine().leave_breakpoint(self.id())).map_err(|e| self.mine(e))
     }
 }
 
 /// Says how to reach the machines, and waits until the test is resumed at any of them.
 pub(super) async fn stand_still(vms: &[Vm], headline: &str) {
     // The test may have destroyed some.
-    let vms: Vec<&Vm> = vms.iter().filter(|vm| vm.member().config().exists()).collect();
+    let vms: Vec<&Vm> =
+        vms.iter().filter(|vm| !matches!(now(vm.engine().record(vm.id())), Ok(None))).collect();
     let Some(first) = vms.first() else {
         return voice::say("the test goes on, as its machines are gone");
     };
     let _standing = Standstill::begin(&first.record().cluster);
-    let shares = match vms
-        .iter()
-        .map(|vm| lock::share(&vm.member().breakpoint()))
-        .collect::<Result<Vec<_>>>()
-    {
-        Ok(shares) => shares,
-        Err(e) => return voice::say(&format!("the test cannot stand still: {}", e.report())),
-    };
     let mut text = format!("\n{headline}\n");
     for vm in &vms {
         let (label, name) = (vm.label(), vm.name());
@@ -153,9 +142,9 @@ pub(super) async fn stand_still(vms: &[Vm], headline: &str) {
         let _ =
             writeln!(text, "  {label:8} fleetbox ssh {name}\n  {:8} fleetbox console {name}", "");
     }
-    voice::call(&format!("{text}  to go on: fleetbox resume {}", first.record().cluster));
-    let mut backoff = timeouts::BREAKPOINT_POLL;
-    while shares.iter().all(lock::FileShare::is_current) {
-        backoff.pause().await;
+    let text = format!("{text}  to go on: fleetbox resume {}", first.record().cluster);
+    let engine = first.engine().telling([ProgressSink::new(move |_| voice::call(&text))]);
+    if let Err(e) = engine.stand_still(vms.iter().map(|vm| vm.id()).collect()).await {
+        voice::say(&format!("the test cannot stand still: {}", e.report()));
     }
 }

@@ -22,6 +22,7 @@ use crate::api::health::{Finding, HealthMark};
 use crate::api::vm::Vm;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::{env, timeouts};
+use crate::engine::now;
 use crate::testing::bundle::{self, TestRecord};
 
 /// The runtime that drives a test's machines.
@@ -292,7 +293,8 @@ impl RunningTest<'_> {
     fn members(&self) -> Vec<Vm> {
         let mut members = self.fleet.vms();
         if let Fleet::Cluster(cluster) = &self.fleet {
-            let all = Cluster::find(cluster.name()).map_or_else(|_| Vec::new(), |all| all.vms());
+            let all = now(Cluster::on(cluster.engine(), cluster.name()))
+                .map_or_else(|_| Vec::new(), |all| all.vms());
             // The test's own handles are preferred: they have the timings of the start and an open connection.
             let is_new = |vm: &Vm| cluster.vms().iter().all(|known| known.name() != vm.name());
             members.extend(all.into_iter().filter(is_new));

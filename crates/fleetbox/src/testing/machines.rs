@@ -1,9 +1,9 @@
 //! Owns the arguments of a test: one VM, several, or a cluster. It must not start machines.
 
 use crate::api::cluster::Cluster;
+use crate::api::snapshot::Snapshot;
 use crate::api::vm::Vm;
 use crate::base::error::Result;
-use crate::engine::snapshot::Snapshot;
 
 /// The number of members in a test's [`Cluster`] if the test does not set it.
 pub(super) const CLUSTER_VMS: usize = 3;

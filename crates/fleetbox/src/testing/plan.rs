@@ -10,10 +10,12 @@ use super::setup::Setup;
 use super::start::TestStart;
 use super::status::StartStatus;
 use super::{Required, Requirement, Test};
+use crate::api::snapshot::Snapshot;
 use crate::api::vm::Vm;
+use crate::api::vm::builder::VmBuilder;
 use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::engine::snapshot::Snapshot;
+use crate::engine::now;
 use crate::model::machine::Capability;
 use crate::model::spec::Name;
 
@@ -84,7 +86,7 @@ fn check_order(labels: &[Name], saved: &[String]) -> Result<()> {
 }
 
 impl TestPlan {
-    pub(super) fn of(test: Test, takes: Option<usize>) -> Result<Self> {
+    pub(super) fn of(mut test: Test, takes: Option<usize>) -> Result<Self> {
         let allowed = test.allowed.iter().map(|it| allowed_pattern(it)).collect::<Result<_>>()?;
         let timeout = match test.timeout {
             Some(timeout) => Some(timeout),
@@ -96,7 +98,20 @@ impl TestPlan {
                 "give only one",
             ));
         }
-        let from = test.from.as_deref().map(Snapshot::find).transpose()?;
+        let status = StartStatus::of(&test.name);
+        let (builder, heard) = (Vm::builder("test").ephemeral(true).warm(true), status.clone());
+        let builder =
+            builder.default_memory_mib(MEMORY_MIB).on_progress(move |event| heard.hear(event));
+        let builder = if test.requires.contains(&Requirement::Nested) {
+            builder.nested_virt(true)
+        } else {
+            builder
+        };
+        let builder =
+            if test.setup.is_some() { builder.needs(Capability::Snapshot) } else { builder };
+        let every = test.options.drain(..).fold(builder, |builder, option| option(builder));
+        let find = |name| now(Snapshot::on(&every.engine()?, name));
+        let from = test.from.as_deref().map(find).transpose()?;
         let saved = from.iter().flat_map(|snapshot| &snapshot.record().members);
         let saved: Vec<_> = saved.map(|member| member.record.label().to_string()).collect();
         let names = if test.names.is_empty() { &saved } else { &test.names };
@@ -104,18 +119,7 @@ impl TestPlan {
         check_order(&labels, &saved)?;
         let (required, keep, pause) =
             (Required::from_env()?, env::keep_failed()?, PauseAt::from_env()?);
-        let Test { name, options, own, requires, panics, setup, .. } = test;
-        let status = StartStatus::of(&name);
-        let (builder, heard) = (Vm::builder("test").ephemeral(true).warm(true), status.clone());
-        let builder =
-            builder.default_memory_mib(MEMORY_MIB).on_progress(move |event| heard.hear(event));
-        let builder = if requires.contains(&Requirement::Nested) {
-            builder.nested_virt(true)
-        } else {
-            builder
-        };
-        let builder = if setup.is_some() { builder.needs(Capability::Snapshot) } else { builder };
-        let every = options.into_iter().fold(builder, |builder, option| option(builder));
+        let Test { name, own, requires, panics, setup, .. } = test;
         let mut members: Vec<_> =
             labels.into_iter().map(|label| every.clone().labelled(label)).collect();
         for (place, options) in own {
@@ -142,15 +146,18 @@ impl TestPlan {
     /// # Panics
     /// If `FLEETBOX_REQUIRE` names what is missing.
     pub(super) fn lacking(&self) -> Option<String> {
+        // The start reports what is wrong with the host or the request itself.
+        let engine = self.start.engine().ok()?;
         for requirement in &self.requires {
-            let Some(why) = requirement.lacking() else { continue };
+            let Some(why) = now(engine.unmet(*requirement)).ok()? else { continue };
             let required = self.required.requirements.contains(requirement);
             assert!(!required, "{requirement} is required: {why}");
             return Some(why);
         }
-        // The start reports what is wrong with the request itself.
-        self.start.requests().ok()?.iter().find_map(|request| {
-            let error = request.check_needs().err().filter(host_cannot)?;
+        self.start.members.iter().flat_map(VmBuilder::request).find_map(|request| {
+            let checked =
+                engine.check_needs(request.backend, request.spec.arch, request.spec.needed());
+            let error = now(checked).err().filter(host_cannot)?;
             assert!(!self.required.names_one_of(&request.spec.needed()), "{}", error.report());
             Some(error.report())
         })

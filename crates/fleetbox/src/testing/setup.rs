@@ -5,19 +5,21 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
+use serde_json::json;
+
 use super::conduct::{Driver, RunningTest};
 use super::machines::{Fleet, Machines};
 use super::plan::TestPlan;
 use super::setup_call::{SetupCall, SetupEnd, SetupReturn};
 use super::setup_key::SetupKey;
 use super::{Outcome, voice};
+use crate::api::snapshot::Snapshot;
 use crate::api::vm::Vm;
 use crate::api::vm::info::State;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::progress::ProgressSink;
 use crate::base::timeouts;
-use crate::engine::snapshot::Snapshot;
-use crate::store::whole::write_json;
-use crate::store::{lock, optional};
+use crate::model::request::SetupFile;
 use crate::testing::bundle::TestRecord;
 
 /// How often a test begins again if the inputs change while its set-up runs, or if the snapshot goes away before its use.
@@ -162,10 +164,10 @@ impl Setup {
         driver: &Driver,
     ) -> Result<Option<Snapshot>> {
         let (name, came) = (&self.name, SystemTime::now());
-        let waiting = || {
-            plan.status.set(format!("waiting for another test that runs the set-up {name}"), false);
-        };
-        let _turn = driver.block_on(lock::lock(&key.lock(), waiting))?;
+        let (status, text) =
+            (plan.status.clone(), format!("waiting for another test that runs the set-up {name}"));
+        let waiting = ProgressSink::new(move |_| status.set(text.clone(), false));
+        let _turn = driver.block_on(key.turn(waiting))?;
         let is_current =
             || driver.block_on(SetupKey::of(self, &plan.start)).map(|now| now.name() == key.name());
         if !is_current()? {
@@ -174,7 +176,7 @@ impl Setup {
             return Ok(Some(snapshot));
         }
         if let Some((of, at, failure)) =
-            optional::read_json::<(String, SystemTime, String)>(&key.failure())
+            key.note::<(String, SystemTime, String)>(SetupFile::Failure)?
         {
             assert!(of != key.name() || at < came, "{failure}");
         }
@@ -202,7 +204,7 @@ impl Setup {
             let failure = format!("the set-up {name} failed in {}: {failure}", plan.name);
             // The set-up's failure is the one to report.
             drop(running.end(Some(&failure)));
-            write_json(&key.failure(), &(key.name(), SystemTime::now(), &failure))?;
+            key.write_note(SetupFile::Failure, json!([key.name(), SystemTime::now(), failure]))?;
             panic!("{failure}");
         }
         plan.status.set(format!("saving the set-up {name}"), true);
@@ -211,7 +213,8 @@ impl Setup {
         running.end(None)?;
         if let Err(e) = &saved {
             // The disk may be too full for this, too.
-            drop(write_json(&key.failure(), &(key.name(), SystemTime::now(), e.report())));
+            let note = json!([key.name(), SystemTime::now(), e.report()]);
+            drop(key.write_note(SetupFile::Failure, note));
         }
         saved.and_then(|saved| key.remove_others().map(|()| saved))
     }

@@ -1,11 +1,13 @@
 //! Owns calling a set-up whose signature the attribute cannot see. The compiler infers whether it takes each machine by value
 //! or by reference, and whether it is `async`. Only the attribute's expansion may use this.
+#![expect(missing_docs, reason = "only `__private` has these")]
 
 use super::Outcome;
 use super::conduct::Driver;
 use super::end::BodyLimit;
 use crate::api::cluster::Cluster;
 use crate::api::vm::Vm;
+use crate::base::error::Result;
 
 #[diagnostic::on_unimplemented(
     message = "a set-up cannot take `{Self}` where its test takes `{M}`",

@@ -9,6 +9,7 @@
 
 use std::path::PathBuf;
 
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
@@ -16,21 +17,20 @@ use super::name::part_of;
 use super::setup::Setup;
 use super::start::TestStart;
 use crate::api::derive::key;
+use crate::api::snapshot::Snapshot;
+use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::{env, timeouts};
-use crate::engine::launch;
-use crate::engine::snapshot::{self, Snapshot};
-use crate::model::spec::Name;
-use crate::store::paths::Paths;
-use crate::store::whole::{make_private_dir, write_json};
-use crate::store::{lock, optional};
+use crate::base::progress::ProgressSink;
+use crate::engine::answer::Leased;
+use crate::engine::{Engine, now};
+use crate::model::file_name::FileWord;
+use crate::model::request::{Origin, SetupFile, SnapshotId};
 
-const INPUTS: &str = "inputs.json";
 const DIGITS: usize = 10;
 const PARTS: [&str; 3] = ["its image, kernel or monitor", "its function", "an input or fixture"];
 
 pub(super) struct SetupKey {
-    paths: Paths,
+    engine: Engine,
     family: String,
     digests: String,
 }
@@ -43,21 +43,23 @@ impl SetupKey {
     pub(super) async fn of(setup: &Setup, start: &TestStart) -> Result<Self> {
         let (mut options, mut machines, mut inputs) =
             (Vec::new(), Vec::new(), setup.inputs.clone());
-        for request in start.requests()? {
+        for member in &start.members {
+            let request = member.request()?;
             let spec = &request.spec;
             if let Some(what) = spec.unsavable(spec.disks.iter()) {
                 let message =
                     format!("a machine with {what} cannot be saved, so it cannot have a set-up");
                 return Err(Error::refused(message, "call the function in each test"));
             }
-            machines.push(launch::machine_key(request.clone()).await?);
-            options.push(json!([spec, request.label, request.backend, request.network]));
+            machines.push(member.make_ready(Some(Origin::Golden)).await?);
+            let network = env::text(env::NETWORK)?.map_or(json!(request.network), Value::from);
+            options.push(json!([spec, request.label, request.backend, network]));
             inputs.extend(spec.fixtures.iter().map(|fixture| fixture.host.clone()));
         }
         let places = format!("{:?} {inputs:?}", std::env::current_dir()?);
         let family = digest(&json!([setup.name, places, options, env::text(env::BACKEND)?]));
         let family = format!("setup-{}-{family:.8}-", part_of(&setup.name, 16));
-        let key = Self { paths: Paths::from_env()?, family, digests: String::new() };
+        let key = Self { engine: start.engine()?, family, digests: String::new() };
         let content = key.content(&inputs).map_err(|e| match e.kind() {
             ErrorKind::InvalidPath => e.hint(
                 "the inputs of a set-up are files and directories, from the package's directory",
@@ -71,29 +73,28 @@ impl SetupKey {
 
     /// The key of the inputs' content. They are read only after a change.
     fn content(&self, inputs: &[PathBuf]) -> Result<String> {
-        let (stamps, known) = (key::of_stamps(inputs)?, self.file(INPUTS));
-        if let Some([_, content]) =
-            optional::read_json::<[String; 2]>(&known).filter(|[of, _]| *of == stamps)
-        {
+        let (stamps, known) =
+            (key::of_stamps(inputs)?, self.note::<[String; 2]>(SetupFile::Inputs)?);
+        if let Some([_, content]) = known.filter(|[of, _]| *of == stamps) {
             return Ok(content);
         }
         let content = key::of_content(inputs)?;
-        make_private_dir(&self.paths.setups())?;
-        write_json(&known, &[&stamps, &content]).map(|()| content)
+        self.write_note(SetupFile::Inputs, json!([stamps, content])).map(|()| content)
     }
 
-    fn file(&self, name: &str) -> PathBuf {
-        self.paths.setups().join(format!("{}{name}", self.family))
+    /// A note that an earlier test has left for the family.
+    pub(super) fn note<T: DeserializeOwned>(&self, file: SetupFile) -> Result<Option<T>> {
+        let note = now(self.engine.setup_note(FileWord(self.family.clone()), file))?;
+        Ok(note.and_then(|note| serde_json::from_value(note).ok()))
     }
 
-    /// The lock of whoever makes a snapshot of the family.
-    pub(super) fn lock(&self) -> PathBuf {
-        self.file("turn.lock")
+    pub(super) fn write_note(&self, file: SetupFile, note: Value) -> Result<()> {
+        now(self.engine.write_setup_note(FileWord(self.family.clone()), file, note))
     }
 
-    /// The file that tells the last failure to the tests that have waited for the lock.
-    pub(super) fn failure(&self) -> PathBuf {
-        self.file("failure.json")
+    /// Waits until no other test makes a snapshot of the family. `waiting` hears if one does.
+    pub(super) async fn turn(&self, waiting: ProgressSink) -> Result<Leased<()>> {
+        self.engine.telling([waiting]).setup_turn(FileWord(self.family.clone())).await
     }
 
     pub(super) fn name(&self) -> String {
@@ -102,7 +103,7 @@ impl SetupKey {
 
     /// The snapshot, unless it cannot be read or is the one that could not be restored.
     pub(super) fn find(&self, damaged: Option<&Snapshot>) -> Result<Option<Snapshot>> {
-        match Snapshot::find(&self.name()) {
+        match now(Snapshot::on(&self.engine, &self.name())) {
             Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::SnapshotUnusable) => {
                 Ok(None)
             }
@@ -118,7 +119,7 @@ impl SetupKey {
 
     /// The names of the family's other snapshots.
     fn others(&self) -> Result<Vec<String>> {
-        let mut names = optional::subdirectories(&self.paths.snapshots())?;
+        let mut names = now(self.engine.snapshot_names())?;
         names.retain(|name| {
             name.strip_prefix(&self.family).is_some_and(|digests| digests != self.digests)
         });
@@ -127,7 +128,7 @@ impl SetupKey {
 
     /// Why the snapshot has to be made. The text reads on after "because".
     pub(super) fn why(&self) -> Result<String> {
-        if self.paths.snapshots().join(self.name()).exists() {
+        if now(self.engine.snapshot_names())?.contains(&self.name()) {
             return Ok("its snapshot is damaged".to_owned());
         }
         let Some(other) = self.others()?.pop() else {
@@ -150,29 +151,12 @@ impl SetupKey {
     /// Removes the family's other snapshots, and all of the families that no test uses any more.
     pub(super) fn remove_others(&self) -> Result<()> {
         self.others()?.iter().try_for_each(|name| self.remove(name))?;
-        for name in optional::subdirectories(&self.paths.snapshots())? {
-            let family = name.trim_end_matches(|c| c != '-').to_owned();
-            let other = Self { paths: self.paths.clone(), family, digests: String::new() };
-            let is_setup = other.file(INPUTS).exists();
-            if is_setup
-                && optional::is_older(
-                    &self.paths.snapshot(&Name::new(&name)?).used(),
-                    timeouts::SETUP_LEFT,
-                )
-                && let Some(_turn) = lock::try_lock(&other.lock())?
-            {
-                self.remove(&name)?;
-                [other.file(INPUTS), other.failure(), other.lock()]
-                    .iter()
-                    .try_for_each(|path| optional::remove_file(path))?;
-            }
-        }
-        Ok(())
+        now(self.engine.remove_old_setups())
     }
 
     /// A snapshot that machines run on stays until the next one is made.
     fn remove(&self, name: &str) -> Result<()> {
-        match snapshot::remove(&self.paths.snapshot(&Name::new(name)?)) {
+        match now(self.engine.remove_snapshot(SnapshotId::named(name))) {
             Err(e) if e.kind() == ErrorKind::Conflict => Ok(()),
             removed => removed,
         }

@@ -3,10 +3,10 @@
 use super::machines::Fleet;
 use super::name::vm_name;
 use crate::api::cluster::Cluster;
+use crate::api::snapshot::Snapshot;
 use crate::api::vm::builder::VmBuilder;
 use crate::base::error::Result;
-use crate::engine::launch::{self, StartRequest};
-use crate::engine::snapshot::Snapshot;
+use crate::engine::Engine;
 use crate::model::spec::Name;
 
 /// The machines to start.
@@ -19,8 +19,8 @@ pub(super) struct TestStart {
 }
 
 impl TestStart {
-    pub(super) fn requests(&self) -> Result<Vec<StartRequest>> {
-        self.members.iter().cloned().map(VmBuilder::request).collect()
+    pub(super) fn engine(&self) -> Result<Engine> {
+        self.members.first().map_or_else(Engine::from_env, VmBuilder::engine)
     }
 
     /// The start of forks of these very machines.
@@ -31,8 +31,8 @@ impl TestStart {
 
     /// Does the work that later starts need not repeat.
     pub(super) async fn make_ready(&self) -> Result<()> {
-        for request in self.requests()?.iter().filter(|_| self.from.is_none()) {
-            launch::make_ready(request).await?;
+        for member in self.members.iter().filter(|_| self.from.is_none()) {
+            member.make_ready(None).await?;
         }
         Ok(())
     }

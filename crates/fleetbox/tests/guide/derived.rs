@@ -1,9 +1,9 @@
 //! An image made from another by steps.
 
-use fleetbox::{Image, Vm};
+use fleetbox::{ImageRecipe, Vm};
 
 async fn example() -> fleetbox::Result<()> {
-    let web = Image::from("debian-12")
+    let web = ImageRecipe::from("debian-12")
         .run("apt-get update && apt-get install -y nginx")
         .copy("site", "/var/www/html")
         .name("web-base")

@@ -1,6 +1,6 @@
 //! A kernel module.
 
-use fleetbox::{Image, Vm};
+use fleetbox::{ImageRecipe, Vm};
 
 #[fleetbox::test(image = "module-base", fixture = "module:/src/module")]
 async fn the_module_loads_and_unloads(vm: Vm) -> fleetbox::Result<()> {
@@ -14,7 +14,7 @@ async fn the_module_loads_and_unloads(vm: Vm) -> fleetbox::Result<()> {
 
 /// Run this once, or use `fleetbox image build -f FILE --as module-base`.
 async fn module_base() -> fleetbox::Result<()> {
-    Image::from("debian-12")
+    ImageRecipe::from("debian-12")
         // The archive has the headers of its own kernel, which is newer than the image's.
         .run("apt-get update && apt-get install -y build-essential linux-image-cloud-amd64 linux-headers-cloud-amd64")
         .name("module-base")

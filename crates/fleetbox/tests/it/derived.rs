@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use fleetbox::{Image, Progress, Result, Vm};
+use fleetbox::{ImageRecipe, Progress, Result, Vm};
 
 use crate::require::can_boot;
 use crate::unique;
@@ -40,9 +40,9 @@ mod fake {
 
     use super::*;
 
-    fn image(mark: &str) -> Image {
+    fn image(mark: &str) -> ImageRecipe {
         let line = format!("echo {mark} > mark; echo told");
-        Image::from("debian-12").backend(Backend::Fake).run(line)
+        ImageRecipe::from("debian-12").backend(Backend::Fake).run(line)
     }
 
     #[tokio::test]
@@ -115,7 +115,8 @@ mod fake {
     #[tokio::test]
     async fn what_cannot_be_is_refused_before_any_work() {
         let told = Told::default();
-        let image = || Image::from("debian-12").backend(Backend::Fake).on_progress(told.sink());
+        let image =
+            || ImageRecipe::from("debian-12").backend(Backend::Fake).on_progress(told.sink());
         let run = || image().run("true");
         for (image, kind) in [
             (image(), ErrorKind::InvalidSpec),
@@ -165,7 +166,7 @@ async fn a_machine_is_made_of_an_image_that_was_built_once() -> Result<()> {
     std::fs::create_dir(&site).unwrap();
     std::fs::write(site.join("index.html"), &name).unwrap();
     let image = || {
-        Image::from("debian-12")
+        ImageRecipe::from("debian-12")
             .memory_mib(crate::MEMORY_MIB)
             .env("MARK", &name)
             .run("echo $MARK > /opt/mark; cat /etc/machine-id > /opt/id; hostname > /opt/host")

@@ -1,22 +1,26 @@
 //! Owns [`ClusterBuilder`], the options of a cluster before its start, and the checks that need neither disk nor
-//! holder. It must not start anything: `start` does.
+//! holder. An engine does the start.
 
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
+
 use super::Cluster;
+use crate::api::host::Host;
+use crate::api::vm::Vm;
 use crate::api::vm::builder::VmBuilder;
 use crate::base::error::{Error, Result};
 use crate::base::progress::Progress;
-use crate::engine::launch::cluster::ClusterPlan;
-use crate::engine::launch::{StartRequest, cluster as start};
+use crate::engine::Engine;
 use crate::model::address::MEMBERS_MAX;
 use crate::model::egress::Egress;
 use crate::model::fixture::Fixture;
 use crate::model::machine::{Backend, NetworkKind};
 use crate::model::nic::Nic;
+use crate::model::request::{ClusterPlan, nobody, too_many};
 use crate::model::spec::{Arch, Name};
 
 type BuilderChange = Arc<dyn Fn(VmBuilder) -> VmBuilder + Send + Sync>;
@@ -151,15 +155,14 @@ impl ClusterBuilder {
     /// both a size and names are set; [`ErrorKind::Conflict`](crate::ErrorKind) if another cluster has a VM with a member's
     /// name.
     pub async fn start(self) -> Result<Cluster> {
-        let template = self.template.clone();
-        let plan = self.plan()?;
-        let cluster = plan.cluster.clone();
-        let vms = start::start(plan).await?;
-        Ok(Cluster::of_vms(cluster, template, vms))
+        let (plan, members) = self.plan()?;
+        let (cluster, engine) = (plan.cluster.clone(), members[0].engine()?);
+        let vms = start(&engine, plan, &members).await?;
+        Ok(Cluster::of_vms(&engine, cluster, self.template, vms))
     }
 
     /// Checks everything that can be checked without looking at the host.
-    fn plan(self) -> Result<ClusterPlan> {
+    fn plan(&self) -> Result<(ClusterPlan, Vec<VmBuilder>)> {
         let cluster = Name::new(&self.name)?;
         let names = self.names(&cluster)?;
         for (name, _) in &self.template.one {
@@ -173,14 +176,12 @@ impl ClusterBuilder {
                 "give boots_at_once 1 or more, or leave it out",
             ));
         }
-        let requests: Vec<StartRequest> = names
-            .iter()
-            .map(|name| self.template.builder(name).request())
-            .collect::<Result<Vec<_>>>()?;
+        let members: Vec<_> = names.iter().map(|name| self.template.builder(name)).collect();
+        let requests = members.iter().map(VmBuilder::request).collect::<Result<Vec<_>>>()?;
         for request in &requests {
             request.spec.check().map_err(|e| e.vm(request.name.as_str()))?;
         }
-        Ok(ClusterPlan { cluster, requests, boots_at_once: self.boots_at_once })
+        Ok((ClusterPlan { cluster, requests, boots_at_once: self.boots_at_once }, members))
     }
 
     fn names(&self, cluster: &Name) -> Result<Vec<Name>> {
@@ -234,6 +235,8 @@ macro_rules! options_of_every_member {
 }
 
 options_of_every_member! {
+    /// The host of all members, as [`VmBuilder::host`].
+    fn host(host: &Host);
     /// The members' image, as [`VmBuilder::image`].
     fn image(image: impl Into<String>);
 
@@ -317,20 +320,6 @@ impl fmt::Debug for ClusterBuilder {
     }
 }
 
-pub(super) fn nobody() -> Error {
-    Error::refused(
-        "a cluster needs at least one member",
-        "give a size of 1 or more, or names of members",
-    )
-}
-
-pub(crate) fn too_many(cluster: &Name, count: usize) -> Error {
-    Error::refused(
-        format!("{count} members are too many for the cluster {cluster}: {MEMBERS_MAX} fit"),
-        "use several clusters; each has a network of its own",
-    )
-}
-
 /// The error for options of a member that is not part of this start.
 fn stranger(name: &str, members: &[Name]) -> Error {
     let nearest = crate::base::text::nearest(name, members.iter().map(Name::as_str));
@@ -340,6 +329,25 @@ fn stranger(name: &str, members: &[Name]) -> Error {
     };
     let shown = name.escape_debug();
     Error::refused(format!("\"{shown}\" has options but is not a member"), hint)
+}
+
+/// Starts the plan that was made of these members.
+pub(super) async fn start(
+    engine: &Engine,
+    mut plan: ClusterPlan,
+    members: &[VmBuilder],
+) -> Result<Vec<Vm>> {
+    for (member, request) in members.iter().zip(std::mem::take(&mut plan.requests)) {
+        let own = member.engine()?;
+        if own != *engine {
+            let message = format!("{} has another host than its cluster", request.name);
+            return Err(Error::refused(message, "give the host to the whole cluster"));
+        }
+        plan.requests.push(own.send_files(request).await?);
+    }
+    let telling = engine.telling(members.iter().map(|member| member.progress.clone()));
+    let launched = telling.start_cluster(plan).await?;
+    try_join_all(launched.value.into_iter().map(|vm| Vm::launched(engine, vm))).await
 }
 
 #[cfg(test)]

@@ -2,8 +2,8 @@
 //! machines: their start does.
 
 use super::{Cluster, ClusterBuilder};
+use crate::api::snapshot::Snapshot;
 use crate::base::error::Result;
-use crate::engine::snapshot::Snapshot;
 use crate::model::spec::Name;
 
 impl Snapshot {
@@ -23,7 +23,9 @@ impl Snapshot {
             members.push((Name::new(&format!("{name}-{own}"))?, self.origin(saved)?, member));
         }
         let names = members.iter().map(|(name, ..)| name.to_string());
-        let mut builder = Cluster::builder(name.to_string()).members(names.collect::<Vec<_>>());
+        let mut builder = Cluster::builder(name.to_string())
+            .every(|vm| vm.on(&self.engine))
+            .members(names.collect::<Vec<_>>());
         for (name, origin, member) in members {
             let (index, spec) = (member.record.index, member.record.spec.clone());
             builder = builder.member(name.to_string(), move |vm| {

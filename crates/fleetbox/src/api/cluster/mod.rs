@@ -1,8 +1,8 @@
-//! Owns [`Cluster`], a set of machines on one network. `builder` has its options, `start` starts it, `network` impairs
+//! Owns [`Cluster`], a set of machines on one network. `builder` has its options and its start, `network` impairs
 //! its network, and `fault_plan` causes faults on a schedule. It must not do what concerns one member only: its [`Vm`]
 //! does.
 
-pub(crate) mod builder;
+mod builder;
 mod fault_plan;
 mod fork;
 mod index;
@@ -13,7 +13,7 @@ mod snapshot;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 
 pub use self::builder::ClusterBuilder;
 use self::builder::Template;
@@ -22,17 +22,16 @@ pub use self::fault_plan::{
     PlannedFault,
 };
 pub use self::link::Link;
+use crate::api::vm::Vm;
 use crate::api::vm::builder::VmBuilder;
-use crate::api::vm::{Vm, listing};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::timeouts;
 use crate::engine::held::WatchedHold;
-use crate::engine::launch::cluster as start;
+use crate::engine::{Engine, now};
+use crate::model::request::ClusterPlan;
 use crate::model::spec::Name;
 use crate::model::timeline::TimelineEntry;
-use crate::store::paths::Paths;
-use crate::store::{place, record};
 use crate::sys::random;
 
 /// A set of machines on a network of their own. Members reach one another by address, by name (`node-2`) and by full
@@ -66,6 +65,7 @@ pub struct Cluster {
 }
 
 struct ClusterInner {
+    engine: Engine,
     name: Name,
     template: Template,
     members: Mutex<Members>,
@@ -93,21 +93,7 @@ impl Cluster {
     pub fn of<I: IntoIterator<Item: Into<String>>>(members: I) -> Result<ClusterBuilder> {
         let members: Vec<String> = members.into_iter().map(Into::into).collect();
         let names = members.iter().map(|name| Name::new(name)).collect::<Result<Vec<_>>>()?;
-        let paths = Paths::from_env()?;
-        let mut placed: Vec<(&Name, Name)> = Vec::new();
-        for name in &names {
-            if let Some(cluster) = place::cluster_of(&paths, name)? {
-                placed.push((name, cluster));
-            }
-        }
-        let cluster = match (placed.first(), names.first()) {
-            (Some((_, cluster)), _) => cluster.clone(),
-            (None, Some(first)) => first.likely_cluster(),
-            (None, None) => return Err(builder::nobody()),
-        };
-        if placed.iter().any(|(_, other)| *other != cluster) {
-            return Err(apart(&placed));
-        }
+        let cluster = now(Engine::from_env()?.cluster_of(names))?;
         Ok(ClusterBuilder::new(cluster.to_string()).members(members))
     }
 
@@ -118,19 +104,25 @@ impl Cluster {
     /// # Errors
     /// [`ErrorKind::NotFound`] if there is no such cluster; the hint has the nearest name.
     pub fn find(name: &str) -> Result<Self> {
-        let name = Name::new(name)?;
-        let paths = Paths::from_env()?;
-        let vms = listing::members(&paths, &name)?;
-        if vms.is_empty() {
-            return Err(no_cluster(&name, &record::clusters(&paths).unwrap_or_default()));
-        }
-        Ok(Self::of_vms(name, Template::default(), vms))
+        now(Self::on(&Engine::from_env()?, name))
     }
 
-    fn of_vms(name: Name, template: Template, vms: Vec<Vm>) -> Self {
+    pub(crate) async fn on(engine: &Engine, name: &str) -> Result<Self> {
+        let name = Name::new(name)?;
+        let records = engine.members(name.clone()).await?;
+        let vms = try_join_all(records.into_iter().map(|record| Vm::found(engine, record))).await?;
+        Ok(Self::of_vms(engine, name, Template::default(), vms))
+    }
+
+    pub(crate) fn engine(&self) -> &Engine {
+        &self.inner.engine
+    }
+
+    fn of_vms(engine: &Engine, name: Name, template: Template, vms: Vec<Vm>) -> Self {
         let members = Mutex::new(Members { vms, closed: false });
+        let (engine, lent) = (engine.telling([]), <_>::default());
         Self {
-            inner: Arc::new(ClusterInner { name, template, members, lent: <_>::default() }),
+            inner: Arc::new(ClusterInner { engine, name, template, members, lent }),
             network: None,
         }
     }
@@ -206,13 +198,10 @@ impl Cluster {
         name: &str,
         options: impl FnOnce(VmBuilder) -> VmBuilder,
     ) -> Result<Vm> {
-        let request = options(self.builder_of(name)?).request()?;
-        let plan = start::ClusterPlan {
-            cluster: self.inner.name.clone(),
-            requests: vec![request],
-            boots_at_once: None,
-        };
-        let Some(vm) = start::start(plan).await?.pop() else {
+        let member = options(self.builder_of(name)?.on(self.engine()));
+        let (cluster, requests) = (self.inner.name.clone(), vec![member.request()?]);
+        let plan = ClusterPlan { cluster, requests, boots_at_once: None };
+        let Some(vm) = builder::start(self.engine(), plan, &[member]).await?.pop() else {
             return Err(Error::new(ErrorKind::Internal, "the start returned no member"));
         };
         let mut members = self.lock();
@@ -304,8 +293,7 @@ impl Cluster {
     /// # }
     /// ```
     pub fn timeline(&self) -> Result<Vec<TimelineEntry>> {
-        let paths = Paths::from_env()?.cluster(&Name::new(self.name())?);
-        crate::store::timeline::read(&paths)
+        now(self.engine().timeline(self.inner.name.clone()))
     }
 
     /// The options of a member that is added. In the cluster of a test a new name is a label, because other tests use it, too.
@@ -314,7 +302,7 @@ impl Cluster {
         let has_labels = self.open()?.vms.iter().any(|vm| vm.label() != vm.name());
         Ok(match self.vm(name) {
             // A member may have been added with other options than the template's.
-            Ok(known) if Vm::find(known.name()).is_ok() => {
+            Ok(known) if now(self.engine().find(known.id().name)).is_ok() => {
                 template.builder(&known.record().name).without_options()
             }
             Ok(known) => template.builder(&known.record().name),
@@ -370,7 +358,7 @@ impl Vm {
     /// # }
     /// ```
     pub fn cluster(&self) -> Result<Cluster> {
-        Cluster::find(self.record().cluster.as_str())
+        now(Cluster::on(self.engine(), self.record().cluster.as_str()))
     }
 }
 
@@ -388,23 +376,4 @@ impl IntoIterator for &Cluster {
     fn into_iter(self) -> Self::IntoIter {
         self.iter()
     }
-}
-
-fn no_cluster(name: &Name, clusters: &[Name]) -> Error {
-    let hint = match crate::base::text::nearest(name.as_str(), clusters.iter().map(Name::as_str)) {
-        Some(nearest) => format!("did you mean {nearest}? `fleetbox ls` shows all"),
-        None => "`fleetbox ls` shows all".to_owned(),
-    };
-    Error::new(ErrorKind::NotFound, format!("no cluster named \"{name}\"")).hint(hint)
-}
-
-/// The error for VMs that are in different clusters.
-fn apart(placed: &[(&Name, Name)]) -> Error {
-    let places: Vec<String> =
-        placed.iter().map(|(vm, cluster)| format!("{vm} is in {cluster}")).collect();
-    Error::new(
-        ErrorKind::Conflict,
-        format!("the machines are in different clusters: {}", places.join(", ")),
-    )
-    .hint("each cluster has its own network: start the members of each cluster separately")
 }

@@ -16,7 +16,6 @@ use crate::model::fault::{FaultFilter, FaultInfo, FaultKind};
 use crate::model::nic::NicTraffic;
 use crate::model::policy::CheckedEgress;
 use crate::model::spec::Name;
-use crate::store::paths::Paths;
 
 /// Faults of the network. Each lasts until its [`FaultGuard`] is healed or dropped. None of them affects the host's own
 /// traffic with the guests (SSH, connections, copies) or the resolution of members' names.
@@ -177,7 +176,7 @@ impl Cluster {
     /// # Errors
     /// If the holder does not answer or cannot restore the network.
     pub async fn heal(&self) -> Result<()> {
-        match self.client()?.heal(FaultFilter::Network).await {
+        match self.client().heal(FaultFilter::Network).await {
             Err(e) if e.kind() == ErrorKind::NotRunning => Ok(()),
             healed => healed,
         }
@@ -197,7 +196,7 @@ impl Cluster {
     /// # }
     /// ```
     pub async fn faults(&self) -> Result<Vec<FaultInfo>> {
-        match self.client()?.faults().await {
+        match self.client().faults().await {
             Err(e) if e.kind() == ErrorKind::NotRunning => Ok(Vec::new()),
             faults => faults,
         }
@@ -218,7 +217,7 @@ impl Cluster {
     /// # }
     /// ```
     pub async fn traffic(&self) -> Result<Vec<NicTraffic>> {
-        match self.client()?.traffic().await {
+        match self.client().traffic().await {
             Err(e) if e.kind() == ErrorKind::NotRunning => Ok(Vec::new()),
             traffic => traffic,
         }
@@ -245,7 +244,7 @@ impl Cluster {
         if let Some(vm) = self.vms().first() {
             vm.session().note_capture(path.as_ref());
         }
-        Capture::to_path(&self.client()?, (None, self.network()?.as_ref()), path.as_ref()).await
+        Capture::to_path(&self.client(), (None, self.network()?.as_ref()), path.as_ref()).await
     }
 
     /// [`Cluster::capture`] to an open file or pipe.
@@ -253,7 +252,7 @@ impl Cluster {
     /// # Errors
     /// The errors of [`Cluster::capture`].
     pub async fn capture_to(&self, file: impl AsFd) -> Result<Capture> {
-        Capture::to_file(&self.client()?, (None, self.network()?.as_ref()), file.as_fd()).await
+        Capture::to_file(&self.client(), (None, self.network()?.as_ref()), file.as_fd()).await
     }
 
     pub(super) async fn cause(&self, fault: FaultKind) -> Result<FaultGuard> {
@@ -266,7 +265,7 @@ impl Cluster {
             let message = format!("the network {network} has no policy for the outside");
             return Err(Error::refused(message, "set the policy on the cluster itself"));
         }
-        FaultGuard::cause(self.client()?, fault, network.as_ref()).await
+        FaultGuard::cause(self.client(), fault, network.as_ref()).await
     }
 
     /// The checked name of the only network that this handle concerns.
@@ -279,8 +278,8 @@ impl Cluster {
         Name::new(self.vm(vm.as_ref())?.name())
     }
 
-    pub(super) fn client(&self) -> Result<Client> {
-        Ok(Client::new(Paths::from_env()?.cluster(&self.inner.name).socket()))
+    pub(super) fn client(&self) -> Client {
+        self.engine().client(&self.inner.name)
     }
 }
 

@@ -1,9 +1,9 @@
 //! Owns saving a whole [`Cluster`]. It must not know what can be made from a snapshot: [`Snapshot`] does.
 
 use super::Cluster;
+use crate::api::snapshot::Snapshot;
 use crate::api::vm;
 use crate::base::error::Result;
-use crate::engine::snapshot::Snapshot;
 
 impl Cluster {
     /// Saves all members of the handle as they are at the same instant. Data that one member had sent to another by
@@ -25,6 +25,6 @@ impl Cluster {
     /// ```
     pub async fn snapshot(&self, name: &str) -> Result<Snapshot> {
         let vms = self.open()?.vms.clone();
-        vm::snapshot::save(&vms, Some(self.inner.name.clone()), name).await
+        vm::snapshot::save(self.engine(), &vms, true, name).await
     }
 }

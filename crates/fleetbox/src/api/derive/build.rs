@@ -1,70 +1,51 @@
-//! Owns building a derived image: which of its layers exist, the VM that makes the others, and saving each layer.
-//! It must not know how anything is done in the guest.
+//! Owns building a derived image: the VM that runs its steps, and when the engine takes a layer. It must not know how
+//! anything is done in the guest.
 
-use std::path::Path;
-use std::time::SystemTime;
-
-use sha2::{Digest, Sha256};
-
-use super::{DeriveStep, Image, guest, key};
+use super::{DeriveStep, ImageRecipe, guest, key};
 use crate::api::vm::Vm;
 use crate::api::vm::builder::VmBuilder;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{Progress, ProgressSink};
-use crate::base::text::hex;
 use crate::base::{timeouts, work};
-use crate::control::client::Client;
-use crate::control::message::MemberAction;
-use crate::disk::image::CachedImage;
-use crate::disk::kernel;
-use crate::engine::choose::select::{self, WantedBackend};
-use crate::engine::images;
-use crate::engine::images::layer::{self, Layer};
-use crate::engine::prepare::{disk, layers};
-use crate::engine::snapshot;
-use crate::model::image::ImageInfo;
+use crate::engine::Engine;
+use crate::engine::answer::{BaseImage, Leased};
+use crate::model::file_name::FileWord;
+use crate::model::image::{ImageInfo, PREFIX};
+use crate::model::request::LayerPlan;
 use crate::model::spec::DEFAULT_DISK_GIB;
-use crate::store::lock::{self, Lock};
-use crate::store::paths::Paths;
-use crate::store::whole::make_private_dir;
 use crate::sys::random;
 
-pub(super) async fn build(image: Image) -> Result<ImageInfo> {
-    let paths = Paths::from_env()?;
-    image.check(&paths)?;
-    make_private_dir(paths.root())?;
-    let plan = BuildPlan::of(&paths, image).await?;
-    let (at, locks) = plan.claim().await?;
-    (0..at).for_each(|at| plan.tell(at, true));
-    if at < plan.steps.len() {
-        plan.make(at).await?;
+pub(super) async fn build(mut image: ImageRecipe) -> Result<ImageInfo> {
+    let engine = image.engine.clone().map_or_else(Engine::from_env, Ok)?;
+    let engine = engine.telling([image.progress.clone()]);
+    if let Some(name) = &image.name {
+        engine.check_image_name(name.clone()).await?;
     }
-    drop(locks);
-    let removed = || {
-        let message = format!("the layers of the image {} were removed meanwhile", plan.label);
-        Error::new(ErrorKind::Conflict, message).hint("build it again")
-    };
-    let last = plan.steps.last().ok_or_else(removed)?;
-    // The lock keeps others from removing the layer until it has its name and the cache is within its budget.
-    let _kept = lock::lock(&layer::lock_path(&paths, &last.key), || ()).await?;
-    let layer = Layer::find(&paths, &last.key).ok_or_else(removed)?;
-    layer::touch_key(&paths, &layer.key)?;
-    if let Some(name) = &plan.image.name {
-        layer::set_name(&paths, name, &layer)?;
+    image.check()?;
+    image.spec.image = engine.send_image(&image.spec.image, image.spec.arch).await?;
+    let plan = BuildPlan::of(&engine, image).await?;
+    let keys: Vec<_> = plan.steps.iter().map(|step| FileWord(step.key.clone())).collect();
+    let claimed = engine.claim_layers(keys.clone()).await?;
+    let last = claimed.value.filter(|(at, _)| *at < keys.len());
+    let first = last.as_ref().map_or(0, |(at, _)| at + 1);
+    (0..first).for_each(|at| plan.tell(at, true));
+    if first < keys.len() {
+        plan.make(plan.start(last).await?, first).await?;
     }
-    snapshot::keep_within_budget(&paths, &layer::dir(&paths, &layer.key))?;
+    drop(claimed.lease);
+    let finished = engine.finish_image(keys[keys.len() - 1].clone(), plan.image.name.clone());
+    let info = finished.await?.ok_or_else(|| plan.changed("a layer"))?;
     plan.progress.send(Progress::Ready);
-    let reference = plan.image.name.clone().unwrap_or_else(|| layer.reference());
-    Ok(layer.describe(&paths, &reference))
+    Ok(info)
 }
 
 /// The steps to build, and the image below them.
 struct BuildPlan<'a> {
-    paths: &'a Paths,
-    image: Image,
+    engine: &'a Engine,
+    image: ImageRecipe,
     label: String,
     /// The image that the first step runs on.
-    base: CachedImage,
+    base: Leased<BaseImage>,
     disk_gib: u32,
     steps: Vec<KeyedStep>,
     progress: ProgressSink,
@@ -87,10 +68,12 @@ struct Builder {
 }
 
 impl<'a> BuildPlan<'a> {
-    async fn of(paths: &'a Paths, image: Image) -> Result<Self> {
-        let base = base(paths, &image).await.map_err(|e| image.at_step(0, e))?;
-        let disk_gib = disk_gib(&image, &base)?;
-        let (root, described) = (key::root(&base.digest, image.spec.arch, disk_gib), image.clone());
+    async fn of(engine: &'a Engine, image: ImageRecipe) -> Result<Self> {
+        let base = engine.base_image(image.spec.image.clone(), image.spec.arch, image.backend);
+        let base = base.await.map_err(|e| image.at_step(0, e))?;
+        let disk_gib = disk_gib(&image, &base.value)?;
+        let (root, described) =
+            (key::root(&base.value.digest, image.spec.arch, disk_gib), image.clone());
         let steps = work::run("read what an image copies", move |cancel| {
             let mut parent = root;
             let keyed = described.steps.iter().cloned().zip(1..).map(|(step, number)| {
@@ -102,36 +85,7 @@ impl<'a> BuildPlan<'a> {
         })
         .await?;
         let (label, progress) = (image.label(), image.progress.clone());
-        Ok(Self { paths, image, label, base, disk_gib, steps, progress })
-    }
-
-    /// The index of the step after the last one whose layer exists.
-    fn first_missing(&self) -> usize {
-        let is_there = |step: &KeyedStep| Layer::find(self.paths, &step.key).is_some();
-        self.steps.iter().rposition(is_there).map_or(0, |at| at + 1)
-    }
-
-    /// Locks all layers that are missing. Every process that makes the same layers locks them in the same order.
-    /// Returns the index of the first missing one.
-    async fn claim(&self) -> Result<(usize, Vec<Lock>)> {
-        let mut told = false;
-        loop {
-            let first = self.first_missing();
-            let mut locks = Vec::new();
-            for step in &self.steps[first..] {
-                // A layer whose record cannot be read is not replaced.
-                Layer::read(&layer::dir(self.paths, &step.key))?;
-                let waiting = || {
-                    if !std::mem::replace(&mut told, true) {
-                        self.progress.note("waiting for another process that builds the same");
-                    }
-                };
-                locks.push(lock::lock(&layer::lock_path(self.paths, &step.key), waiting).await?);
-            }
-            if self.first_missing() == first {
-                return Ok((first, locks));
-            }
-        }
+        Ok(Self { engine, image, label, base, disk_gib, steps, progress })
     }
 
     fn tell(&self, at: usize, cached: bool) {
@@ -144,35 +98,28 @@ impl<'a> BuildPlan<'a> {
     }
 
     /// Makes the layers of the step `first` and of all steps after it.
-    async fn make(&self, first: usize) -> Result<()> {
-        layer::remove_half_made(self.paths)?;
-        let mut builder = self.start(first).await?;
-        let mut parent = first.checked_sub(1).map(|at| self.steps[at].key.clone());
+    async fn make(&self, mut builder: Builder, first: usize) -> Result<()> {
         for at in first..self.steps.len() {
             self.tell(at, false);
             if let Err(e) = self.run(&builder.vm, at).await {
                 builder.vm.destroy().await?;
                 return Err(self.failed(at, e));
             }
-            let taken = self.take(&mut builder, at, parent).await;
-            parent = Some(taken.map_err(|e| self.failed(at, e))?.key);
+            self.take(&mut builder, at).await.map_err(|e| self.failed(at, e))?;
         }
         builder.vm.destroy().await
     }
 
-    async fn start(&self, first: usize) -> Result<Builder> {
-        let (reference, digest) = match first.checked_sub(1) {
-            None => (self.image.spec.image.clone(), self.base.digest.clone()),
-            Some(at) => {
-                let key = &self.steps[at].key;
-                let layer = Layer::find(self.paths, key).ok_or_else(|| self.changed("a layer"))?;
-                (format!("{}{key}", layer::PREFIX), layer.digest)
-            }
+    /// Starts the VM on the last layer that exists, given by its index and its digest.
+    async fn start(&self, last: Option<(usize, String)>) -> Result<Builder> {
+        let (reference, digest) = match &last {
+            None => (self.image.spec.image.clone(), self.base.value.digest.clone()),
+            Some((at, digest)) => (format!("{PREFIX}{}", self.steps[*at].key), digest.clone()),
         };
         let name = format!("build-{}x", random::hex::<4>()?);
         // A golden machine of the base image is useful to other starts; a golden machine of an intermediate layer
         // hardly ever is.
-        let vm = self.builder(&name).image(reference).warm(first == 0).start().await?;
+        let vm = self.builder(&name).image(reference).warm(last.is_none()).start().await?;
         if vm.record().image_digest != digest {
             return Err(self.changed("the base image"));
         }
@@ -184,6 +131,7 @@ impl<'a> BuildPlan<'a> {
         let spec = &self.image.spec;
         let outer = self.progress.clone();
         let mut builder = Vm::builder(name)
+            .on(self.engine)
             .arch(spec.arch)
             .cpus(spec.cpus)
             .memory_mib(spec.memory_mib)
@@ -225,75 +173,32 @@ impl<'a> BuildPlan<'a> {
     }
 
     /// Saves the layer of the step that just ran.
-    async fn take(
-        &self,
-        builder: &mut Builder,
-        at: usize,
-        parent: Option<String>,
-    ) -> Result<Layer> {
-        let key = &self.steps[at].key;
-        let vm = &builder.vm;
+    async fn take(&self, builder: &mut Builder, at: usize) -> Result<()> {
+        let (vm, KeyedStep { step, parent, key }) = (&builder.vm, &self.steps[at]);
         let is_same = guest::boot_files(vm).await? == builder.boot;
-        guest::forget(vm).await?;
-        let dir = layer::half_made(self.paths, key)?;
-        let top = layers::new_name()?;
-        let member = vm.cluster_paths().member(&vm.record().name);
-        let below: Vec<_> = vm.record().layers.iter().map(|layer| member.layer(layer)).collect();
-        layer::link(&below, &dir)?;
-        if vm.backend().capabilities().holds_back_writes {
-            let is_last = at + 1 == self.steps.len();
-            if let Some(again) = self.copy_stopped(vm, &dir.join(&top), is_last).await? {
-                builder.vm = again;
-            }
-        } else {
-            copy_running(vm, &dir.join(&top)).await?;
-            guest::remember(vm).await?;
-        }
-        let record = builder.vm.record();
-        let chain = std::iter::once(top.clone()).chain(record.layers.clone()).collect();
-        let layer = Layer {
-            format: layer::FORMAT.newest,
-            digest: hex(&Sha256::digest(format!("{key} {top}"))),
-            key: key.clone(),
-            parent,
+        let layer = LayerPlan {
+            key: FileWord(key.clone()),
+            parent: (at > 0).then(|| FileWord(parent.clone())),
             from: self.image.spec.image.clone(),
-            step: self.steps[at].step.to_string(),
-            arch: self.image.spec.arch,
-            disk_gib: record.spec.disk_gib,
-            image_path: record.image_path.clone(),
-            image_stamp: record.image_stamp.clone(),
-            layers: layers::shorten(self.paths.root(), &record.image_path, &dir, chain).await?,
-            created_at: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
+            step: step.to_string(),
+            label: self.label.clone(),
+            kernel_of: is_same.then(|| FileWord(builder.started_on.clone())),
         };
-        layer.write(self.paths)?;
-        self.take_kernel(&layer, &dir, is_same.then_some(builder.started_on.as_str())).await?;
-        layer.commit(self.paths)?;
-        Ok(layer)
-    }
-
-    /// Gives the layer the kernel of the image with the digest `of`, or extracts the layer's own kernel.
-    async fn take_kernel(&self, layer: &Layer, dir: &Path, of: Option<&str>) -> Result<()> {
-        if let Some(of) = of {
-            kernel::share(self.paths, of, &layer.digest)?;
+        guest::forget(vm).await?;
+        if !vm.backend().capabilities().holds_back_writes {
+            self.engine.take_layer(vm.id(), layer).await?;
+            return guest::remember(vm).await;
         }
-        let image = layer.image_in(dir, &self.label);
-        kernel::extract(self.paths, &image, &self.progress).await.map(drop)
-    }
-
-    /// Stops a machine whose disk cannot be copied while the machine runs, and copies the disk. Returns the machine,
-    /// started again, unless the step was the last.
-    async fn copy_stopped(&self, vm: &Vm, target: &Path, is_last: bool) -> Result<Option<Vm>> {
-        let _holder = Client::new(vm.cluster_paths().socket()).hold(None).await?;
+        // This disk cannot be copied while its machine runs.
+        let _holder = self.engine.client(&vm.record().cluster).hold(None).await?;
         vm.stop_within(timeouts::DERIVE_STOP_GRACE).await?;
-        let from = vm.cluster_paths().member(&vm.record().name).disk();
-        let to = target.to_owned();
-        work::run("copy a disk", move |_| crate::disk::sparse::copy(&from, &to)).await?;
-        if is_last {
-            return Ok(None);
+        self.engine.take_layer(vm.id(), layer).await?;
+        if at + 1 < self.steps.len() {
+            builder.vm =
+                self.builder(vm.name()).image(vm.record().spec.image.clone()).start().await?;
+            guest::settle(&builder.vm).await?;
         }
-        let again = self.builder(vm.name()).image(vm.record().spec.image.clone()).start().await?;
-        guest::settle(&again).await?;
-        Ok(Some(again))
+        Ok(())
     }
 
     fn changed(&self, what: &str) -> Error {
@@ -313,27 +218,11 @@ impl<'a> BuildPlan<'a> {
     }
 }
 
-/// Copies the disk of a machine that keeps running.
-async fn copy_running(vm: &Vm, target: &Path) -> Result<()> {
-    let record = vm.record();
-    disk::create_for(record, target)?;
-    let copy = MemberAction::CopyDisk { target: target.to_owned() };
-    Client::new(vm.cluster_paths().socket()).act(&record.name, copy).await
-}
-
-/// The image that the steps start from.
-async fn base(paths: &Paths, image: &Image) -> Result<CachedImage> {
-    let backend =
-        select::named(WantedBackend { recorded: None, asked: image.backend, network: None })?;
-    images::resolve_for(backend, paths, &image.spec.image, image.spec.arch, &image.progress).await
-}
-
 /// The disk size of the building VM. A derived base image sets its own size, because its file systems fill the disk;
 /// otherwise the size is a VM's default, or larger if the image needs it.
-fn disk_gib(image: &Image, base: &CachedImage) -> Result<u32> {
+fn disk_gib(image: &ImageRecipe, base: &BaseImage) -> Result<u32> {
     let needed_gib = u32::try_from(base.size_bytes.div_ceil(1 << 30)).unwrap_or(u32::MAX);
-    let usual_gib =
-        if base.layers.is_empty() { DEFAULT_DISK_GIB.max(needed_gib) } else { needed_gib };
+    let usual_gib = if base.is_derived { needed_gib } else { DEFAULT_DISK_GIB.max(needed_gib) };
     let disk_gib = image.disk_gib.unwrap_or(usual_gib);
     if disk_gib >= needed_gib {
         return Ok(disk_gib);

@@ -14,7 +14,6 @@ use crate::base::outcome::output::Output;
 use crate::base::progress::{Progress, ProgressSink};
 use crate::base::timeouts;
 use crate::base::untrusted::console::harmless;
-use crate::engine::launch;
 use crate::ssh::copy::{self, GuestUser};
 
 /// Lines of both streams shown with a failure.
@@ -67,7 +66,7 @@ find /boot /vmlinuz /initrd.img /etc/fstab -printf '%p %l %s %i %C@\n' 2>/dev/nu
 /// Waits for the end of the boot.
 pub(super) async fn settle(vm: &Vm) -> Result<()> {
     let script = "systemctl is-system-running --wait";
-    launch::settle(vm.session(), script, timeouts::DERIVE_SETTLE).await
+    crate::ssh::settle(vm.session(), script, timeouts::DERIVE_SETTLE).await
 }
 
 /// The state of /boot, as text. If two texts are equal, /boot has not changed in between.

@@ -1,4 +1,4 @@
-//! Owns [`Image`], the description of a derived image. It must not build one: `build` does, with the work in the
+//! Owns [`ImageRecipe`], the description of a derived image. It must not build one: `build` does, with the work in the
 //! guest in `guest`. `key` owns the keys of the steps, `recipe` the text form, `images::layer` the cache of layers.
 
 mod build;
@@ -10,15 +10,15 @@ mod variables;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use super::host::Host;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{Progress, ProgressSink};
 use crate::base::value::is_variable;
-use crate::engine::images;
+use crate::engine::Engine;
 use crate::model::egress::Egress;
 use crate::model::image::ImageInfo;
 use crate::model::machine::Backend;
 use crate::model::spec::{Arch, VmSpec};
-use crate::store::paths::Paths;
 
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) use self::recipe::of_text as recipe_of_text;
@@ -29,9 +29,9 @@ pub(crate) use self::recipe::of_text as recipe_of_text;
 ///
 /// ```no_run
 /// # async fn example() -> fleetbox::Result<()> {
-/// use fleetbox::{Image, Vm};
+/// use fleetbox::{ImageRecipe, Vm};
 ///
-/// let web = Image::from("debian-12")
+/// let web = ImageRecipe::from("debian-12")
 ///     .run("apt-get update && apt-get install -y nginx")
 ///     .copy("site", "/var/www/html")
 ///     .name("web-base")
@@ -51,7 +51,7 @@ pub(crate) use self::recipe::of_text as recipe_of_text;
 /// VM's disk must not be smaller than the building VM's.
 #[derive(Debug, Clone)]
 #[must_use = "nothing happens until `build`"]
-pub struct Image {
+pub struct ImageRecipe {
     /// The spec of the building VM, but for the size of its disk.
     spec: VmSpec,
     /// The disk's size, if the caller asked for one.
@@ -65,6 +65,7 @@ pub struct Image {
     egress: Option<Egress>,
     name: Option<String>,
     backend: Option<Backend>,
+    engine: Option<Engine>,
     progress: ProgressSink,
 }
 
@@ -93,7 +94,7 @@ impl fmt::Display for DeriveStep {
     }
 }
 
-impl Image {
+impl ImageRecipe {
     /// Starts from an image: an alias, a URL, a path, or the name of a derived image.
     pub fn from(reference: impl Into<String>) -> Self {
         Self {
@@ -106,6 +107,7 @@ impl Image {
             egress: None,
             name: None,
             backend: None,
+            engine: None,
             progress: ProgressSink::default(),
         }
     }
@@ -208,6 +210,11 @@ impl Image {
         self
     }
 
+    /// Sets the host that builds and keeps the image. Default: [`Host::from_env`].
+    pub fn host(self, host: &Host) -> Self {
+        Self { engine: Some(host.0.clone()), ..self }
+    }
+
     /// Calls `f` with each event of the build. `f` runs on the runtime's threads and must return quickly.
     pub fn on_progress(mut self, f: impl Fn(Progress) + Send + Sync + 'static) -> Self {
         self.progress = ProgressSink::new(f);
@@ -249,13 +256,11 @@ impl Image {
     }
 
     /// Refuses a wrong description before any work.
-    fn check(&self, paths: &Paths) -> Result<()> {
+    fn check(&self) -> Result<()> {
         let bad =
             |what: String, hint: &str| Err(Error::new(ErrorKind::InvalidSpec, what).hint(hint));
         VmSpec { disk_gib: self.disk_gib.unwrap_or(1), ..self.spec.clone() }.check()?;
-        if let Some(name) = &self.name {
-            images::check_derived_name(paths, name)?;
-        }
+
         self.egress.as_ref().map(crate::model::policy::CheckedEgress::try_from).transpose()?;
         if self.steps.is_empty() {
             return Err(self.at_step(

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{Image, variables};
+use super::{ImageRecipe, variables};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::sys::user_file::UserFile;
 
@@ -20,12 +20,12 @@ pub(super) struct RecipeLines {
     pub lines: Vec<usize>,
 }
 
-pub(super) fn read(path: &Path) -> Result<Image> {
+pub(super) fn read(path: &Path) -> Result<ImageRecipe> {
     of_text(&UserFile { path, what: "image file", bytes_max: BYTES_MAX }.text()?, path)
 }
 
 /// The image that the text of the file at `path` describes.
-pub(crate) fn of_text(text: &str, path: &Path) -> Result<Image> {
+pub(crate) fn of_text(text: &str, path: &Path) -> Result<ImageRecipe> {
     parse(&crate::base::text::unix(text), path).map_err(|RecipeMistake { line, what, hint }| {
         Error::new(
             ErrorKind::InvalidSpec,
@@ -46,7 +46,7 @@ struct RecipeMistake {
 
 const HINT_WORDS: &str = "lines are `from IMAGE`, `run LINE OF SHELL`, `copy HOST GUEST`, `env NAME=VALUE` and `# comments`";
 
-fn parse(text: &str, path: &Path) -> Result<Image, RecipeMistake> {
+fn parse(text: &str, path: &Path) -> Result<ImageRecipe, RecipeMistake> {
     let dir = path.parent().unwrap_or(Path::new(""));
     let (mut image, mut lines) = (None, Vec::new());
     for (line, text) in logical_lines(text)? {
@@ -78,29 +78,29 @@ fn parse(text: &str, path: &Path) -> Result<Image, RecipeMistake> {
     let line = text.lines().count().max(1);
     let what = "there is no `from`".to_owned();
     let image = image.ok_or(RecipeMistake { line, what, hint: "begin with `from debian-12`" })?;
-    Ok(Image { recipe: Some(RecipeLines { path: path.to_owned(), lines }), ..image })
+    Ok(ImageRecipe { recipe: Some(RecipeLines { path: path.to_owned(), lines }), ..image })
 }
 
 /// An image, or the mistake in a line and its fix.
-type ParsedLine = Result<Image, (String, &'static str)>;
+type ParsedLine = Result<ImageRecipe, (String, &'static str)>;
 
 fn from(rest: &str) -> ParsedLine {
     if rest.is_empty() || rest.contains(char::is_whitespace) {
         return Err(("`from` takes one image".to_owned(), "write `from debian-12`"));
     }
-    Ok(Image::from(rest))
+    Ok(ImageRecipe::from(rest))
 }
 
-fn run(image: Image, rest: &str) -> ParsedLine {
+fn run(image: ImageRecipe, rest: &str) -> ParsedLine {
     if rest.is_empty() {
         return Err(("`run` without a line of shell".to_owned(), HINT_WORDS));
     }
     Ok(image.run(rest))
 }
 
-fn env(mut image: Image, rest: &str) -> ParsedLine {
+fn env(mut image: ImageRecipe, rest: &str) -> ParsedLine {
     // A pair also costs memory besides its text.
-    let size = |image: &Image| {
+    let size = |image: &ImageRecipe| {
         image.exports.len()
             + image.env.iter().map(|(name, value)| name.len() + value.len() + 64).sum::<usize>()
     };
@@ -117,7 +117,7 @@ fn env(mut image: Image, rest: &str) -> ParsedLine {
     Ok(image)
 }
 
-fn copy(image: Image, rest: &str, dir: &Path) -> ParsedLine {
+fn copy(image: ImageRecipe, rest: &str, dir: &Path) -> ParsedLine {
     match &words(rest).ok_or(("a quote of `copy` is not closed".to_owned(), "close it"))?[..] {
         [host, guest] if guest.starts_with('/') => Ok(image.copy(dir.join(host), guest)),
         [_, guest] => Err((

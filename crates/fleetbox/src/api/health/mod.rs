@@ -4,17 +4,17 @@
 mod signs;
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use std::{fmt, io};
 
 pub use self::signs::Ailment;
 use crate::api::vm::Vm;
 use crate::api::vm::info::State;
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{ErrorKind, Result};
 use crate::base::timeouts;
 use crate::base::untrusted::console::{LineCutter, harmless, uncoloured};
-use crate::store::logs;
+use crate::engine::answer::LogPiece;
+use crate::model::request::LogKind;
 
 /// The most bytes of a console that are read, so that a guest cannot keep the reader busy forever.
 const CONSOLE_BYTES_MAX: u64 = 256 * 1024 * 1024;
@@ -89,7 +89,7 @@ impl Vm {
     /// ```
     pub async fn health_mark(&self) -> Result<HealthMark> {
         let at = SystemTime::now();
-        let console_bytes = self.console_path().metadata().map_or(0, |m| m.len());
+        let console_bytes = self.log_length(LogKind::Console).await?;
         let output =
             self.shell(MARK).for_fleetbox().timeout(timeouts::HEALTH_ANSWER).output().await?;
         let text = output.stdout_text();
@@ -120,9 +120,9 @@ impl Vm {
             since: Some(mark.at),
             ..SeenSoFar::default()
         };
-        let path = self.console_path();
-        read_console(&path, mark.console_bytes, &mut seen)
-            .map_err(|e| Error::io("read", &path, e).vm(self.label()))?;
+        let piece =
+            |offset| self.engine().log(self.id(), LogKind::Console, offset, PIECE_BYTES_MAX);
+        read_console(piece, mark.console_bytes, &mut seen).await.map_err(|e| self.mine(e))?;
         let is_dead = seen.findings.iter().any(|finding| finding.ailment == Ailment::Panic);
         if let Some(journal) = mark.journal.as_ref().filter(|_| !is_dead)
             && self.state().await? == State::Running
@@ -235,10 +235,15 @@ impl SeenSoFar {
 
 /// Reads in pieces, so that a large console needs little memory. A console that is shorter than the mark is a new one,
 /// from a later start of the machine.
-fn read_console(path: &Path, from: u64, seen: &mut SeenSoFar) -> io::Result<()> {
+async fn read_console<F: Future<Output = Result<LogPiece>>>(
+    piece: impl Fn(u64) -> F,
+    from: u64,
+    seen: &mut SeenSoFar,
+) -> Result<()> {
     let (mut offset, mut lines) = (from, LineCutter::default());
     for _ in 0..CONSOLE_BYTES_MAX / PIECE_BYTES_MAX {
-        let bytes = logs::from(path, &mut offset, PIECE_BYTES_MAX)?;
+        let LogPiece { bytes, end } = piece(offset).await?;
+        offset = end;
         if bytes.is_empty() {
             break;
         }

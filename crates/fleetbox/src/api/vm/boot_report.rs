@@ -1,12 +1,10 @@
 //! Owns [`Vm::boot_report`]. It must not interpret the console: `diagnose` does.
 
-use super::Vm;
+use super::{Vm, boot_units};
+use crate::api::vm::boot_units::Units;
 use crate::base::error::Result;
 use crate::base::outcome::boot::BootReport;
-use crate::engine::diagnose::{self, Units};
-
-/// The most that is read of the console's end, in bytes. The messages of a boot are far shorter.
-const CONSOLE_BYTES_MAX: u64 = 4 * 1024 * 1024;
+use crate::base::progress::Stage;
 
 impl Vm {
     /// Reports how the guest booted: the stages with the times of the guest's own clock, and the slowest units. The
@@ -30,8 +28,26 @@ impl Vm {
 
     /// [`Vm::boot_report`], limited to the units that the caller asks for.
     pub(crate) async fn report_boot(&self, units: Units) -> Result<BootReport> {
-        let console = self.console_end(CONSOLE_BYTES_MAX)?;
-        let from_snapshot = self.record().machine_id.is_some();
-        Ok(diagnose::report(&console, self.session(), units, from_snapshot).await)
+        let shown = self.engine().boot_report(self.id()).await.map_err(|e| self.mine(e))?;
+        let (asked, units) = match boot_units::ask(self.session(), units).await {
+            Ok(asked) => asked,
+            Err(e) => {
+                log::debug!("cannot ask the guest about its boot: {}", e.report());
+                return Ok(shown);
+            }
+        };
+        let mut stages = shown.stages;
+        // systemd knows the times of stages for which the console shows none.
+        for known in asked {
+            match stages.iter_mut().find(|stage| stage.stage == known.stage) {
+                Some(stage) => stage.guest_clock = known.guest_clock,
+                None => stages.push(known),
+            }
+        }
+        stages.sort_by_key(|stage| stage.stage);
+        // The console of a restored machine lacks the beginning of the boot.
+        let begins_here = stages.iter().any(|stage| stage.stage == Stage::Kernel);
+        let restored = self.record().machine_id.is_some() && !begins_here;
+        Ok(BootReport { stages, units, cause: None, evidence: None, restored })
     }
 }

@@ -10,7 +10,8 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
 use crate::base::untrusted::console::uncoloured;
 use crate::control::message::MemberAction;
-use crate::store::logs;
+use crate::engine::now;
+use crate::model::request::LogKind;
 
 /// The most bytes that are read or sent at once.
 const CHUNK_BYTES: usize = 16 << 10;
@@ -45,8 +46,8 @@ pub struct Console {
 impl Vm {
     /// Opens the guest's serial console. It reads what the guest writes from now on, until the VM ends.
     pub fn console(&self) -> Console {
-        // A VM that never ran has no file.
-        let offset = self.console_path().metadata().map_or(0, |file| file.len());
+        // An engine that does not answer fails the first read, too.
+        let offset = now(self.log_length(LogKind::Console)).unwrap_or(0);
         Console { vm: self.clone(), offset, pending: Vec::new(), timeout: timeouts::CONSOLE_EXPECT }
     }
 }
@@ -114,7 +115,7 @@ impl Console {
             ),
         };
         let error = Error::new(kind, format!("the console did not show {pattern:?} {why}"))
-            .detail(logs::tail(&self.vm.console_path()))
+            .detail(self.vm.console_tail().await)
             .hint("open the console before the guest writes the text, or use `since_start`");
         Err(self.vm.mine(error))
     }
@@ -138,11 +139,9 @@ impl Console {
 
     /// Waits until more bytes are pending. Returns false if the VM has ended and all were read.
     async fn fill(&mut self) -> Result<bool> {
-        let path = self.vm.console_path();
         let (mut backoff, mut asked, mut runs) = (timeouts::CONSOLE_POLL, Instant::now(), true);
         loop {
-            let read = logs::from(&path, &mut self.offset, CHUNK_BYTES as u64);
-            let bytes = read.map_err(|e| self.vm.mine(Error::io("read", &path, e)))?;
+            let bytes = self.vm.log(LogKind::Console, &mut self.offset, CHUNK_BYTES as u64).await?;
             if !bytes.is_empty() || !runs {
                 self.pending.extend_from_slice(&bytes);
                 return Ok(!bytes.is_empty());
@@ -153,4 +152,11 @@ impl Console {
             backoff.pause().await;
         }
     }
+}
+
+/// The console's next bytes, for `fleetbox logs --follow`. What the host no longer keeps is skipped.
+pub async fn console_from(vm: &Vm, offset: &mut u64) -> Result<Vec<u8>> {
+    let kept = vm.log_length(LogKind::Console).await?.saturating_sub(super::CONSOLE_BYTES_MAX);
+    *offset = kept.max(*offset);
+    vm.log(LogKind::Console, offset, u64::MAX).await
 }

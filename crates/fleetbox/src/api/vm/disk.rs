@@ -4,6 +4,7 @@
 use super::Vm;
 use crate::api::fault::FaultGuard;
 use crate::base::error::{Error, Result};
+use crate::engine::now;
 use crate::model::disk::ROOT;
 use crate::model::fault::{FaultFilter, FaultKind};
 use crate::model::impairment::DiskImpairment;
@@ -52,7 +53,7 @@ impl VmDisk {
         if self.name == ROOT {
             return Ok("/dev/vda".to_owned());
         }
-        Ok(self.vm.placed_disk(&self.name)?.disk.guest_path())
+        Ok(now(self.vm.placed_disk(&self.name))?.disk.guest_path())
     }
 
     /// Impairs only one controller of a [multipath](crate::Disk::multipath) disk: 0 or 1. Default: both.
@@ -98,8 +99,10 @@ impl VmDisk {
         check(&impairment).map_err(|e| vm.mine(e))?;
         vm.able("impair a disk", |can| can.disk_faults)?;
         let name = (name != ROOT).then_some(name);
-        let placed = name.as_deref().map(|name| vm.placed_disk(name)).transpose()?;
-        let controllers = placed.map_or(1, |placed| placed.disk.controllers());
+        let controllers = match &name {
+            Some(name) => vm.placed_disk(name).await?.disk.controllers(),
+            None => 1,
+        };
         if let Some(number) = controller.filter(|number| *number >= controllers) {
             let message = format!("the disk has no controller {number}");
             return Err(

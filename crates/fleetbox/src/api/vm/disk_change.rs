@@ -2,16 +2,8 @@
 
 use super::{State, Vm};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::progress::ProgressSink;
 use crate::base::timeouts;
-use crate::control::message::MemberAction;
-use crate::engine::launch;
-use crate::engine::prepare::further_disk;
-use crate::model::disk::{self, Disk, PlacedDisk, ROOT};
-use crate::model::record::VmRecord;
-use crate::model::spec::DISK_GIB_MAX;
-use crate::store::lock::{self, Lock};
-use crate::store::paths::Paths;
+use crate::model::disk::{Disk, PlacedDisk, ROOT};
 
 /// Grows the root partition and its file system in the way of the first boot.
 const GROW: &str = "for module in growpart resizefs; do cloud-init single --name $module --frequency always || exit; done";
@@ -37,7 +29,9 @@ impl Vm {
     /// ```
     pub async fn attach_disk(&self, disk: impl Into<Disk>) -> Result<String> {
         let disk = disk.into();
-        self.attach(&disk).await.map_err(|e| self.mine(e))?;
+        self.can_change("attach disks").await?;
+        let (sent_disk, sent) = self.engine().send_disk(&disk, self.record().spec.arch).await?;
+        self.engine().attach_disk(self.id(), sent_disk, sent).await.map_err(|e| self.mine(e))?;
         let (path, pause) = (disk.guest_path(), timeouts::DISK_LOOK.as_secs_f64());
         // The link appears with the first of two controllers.
         let both = match disk.controllers() {
@@ -56,30 +50,6 @@ impl Vm {
         Ok(path)
     }
 
-    async fn attach(&self, disk: &Disk) -> Result<()> {
-        let (_lock, mut record) = self.record_to_change("attach disks").await?;
-        let others =
-            record.placed_disks.iter().map(|placed| &placed.disk).filter(|other| *other != disk);
-        disk::check(&others.chain([disk]).cloned().collect::<Vec<_>>())?;
-        let known = record.placed_disks.iter().position(|placed| placed.disk == *disk);
-        let slots = match known.map(|place| &record.placed_disks[place]) {
-            Some(placed) if placed.is_attached() => placed.slots.clone(),
-            _ => disk::free_slots(disk, &record.placed_disks, record.spec.all_disk_slots())?,
-        };
-        let (member, place) = (self.member(), known.unwrap_or(record.placed_disks.len()));
-        if known.is_none() {
-            let (paths, progress) = (Paths::from_env()?, ProgressSink::default());
-            let made =
-                launch::make_disk(&paths, (&record, &member), disk.clone(), &progress).await?;
-            record.placed_disks.push(made);
-        }
-        // The record comes first: if this process dies now, no other disk gets these slots or these files.
-        record.placed_disks[place].slots = slots;
-        record.write(&member)?;
-        let plan = further_disk::plan(&record.placed_disks[place], &member.added());
-        self.act(MemberAction::AttachDisk { disk: plan.into() }).await
-    }
-
     /// Takes a further disk out of the running VM, and returns when the guest has let it go. The guest does so even if it
     /// uses the disk. The disk keeps its content for [`Vm::attach_disk`]. Does nothing if it is detached already.
     ///
@@ -87,12 +57,9 @@ impl Vm {
     /// [`ErrorKind::NotFound`] if the VM has no further disk of this name; [`ErrorKind::NotRunning`];
     /// [`ErrorKind::Conflict`] if the VM is paused; [`ErrorKind::TimedOut`] if the guest does not react.
     pub async fn detach_disk(&self, name: &str) -> Result<()> {
-        let (_lock, mut record) = self.record_to_change("detach disks").await?;
-        let name = self.placed_disk(name)?.name;
-        self.act(MemberAction::DetachDisk { name: name.clone() }).await?;
-        let disks = record.placed_disks.iter_mut();
-        disks.filter(|placed| placed.name == name).for_each(|placed| placed.slots.clear());
-        record.write(&self.member()).map_err(|e| self.mine(e))
+        self.can_change("detach disks").await?;
+        let name = self.placed_disk(name).await?.name;
+        self.engine().detach_disk(self.id(), name).await.map_err(|e| self.mine(e))
     }
 
     /// Grows the root disk of the running VM to that size, with its partition and its file system. If the future is dropped
@@ -103,43 +70,26 @@ impl Vm {
     /// [`ErrorKind::Unsupported`] if the disk is durable or the backend lacks [`Capability::Disks`](crate::Capability);
     /// [`ErrorKind::NotRunning`]. [`ErrorKind::CommandFailed`] if the guest cannot grow its file system.
     pub async fn grow_disk_gib(&self, disk_gib: u32) -> Result<()> {
-        let (lock, mut record) = self.record_to_change("grow disks").await?;
-        let now_gib = record.spec.disk_gib;
-        if !(now_gib..=DISK_GIB_MAX).contains(&disk_gib) {
-            let message = format!("a disk of {now_gib} GiB cannot grow to {disk_gib} GiB");
-            return Err(
-                self.mine(Error::refused(message, format!("give {now_gib} to {DISK_GIB_MAX} GiB")))
-            );
-        }
-        if record.spec.durable {
-            let error = Error::new(ErrorKind::Unsupported, "a durable disk cannot grow");
-            return Err(self.mine(error.hint("create the machine with a larger one")));
-        }
-        self.act(MemberAction::GrowDisk { bytes: u64::from(disk_gib) << 30 }).await?;
-        record.spec.disk_gib = disk_gib;
-        record.write(&self.member()).map_err(|e| self.mine(e))?;
-        drop(lock);
+        self.can_change("grow disks").await?;
+        self.engine().grow_disk(self.id(), disk_gib).await.map_err(|e| self.mine(e))?;
         self.shell(GROW).sudo().run().await.map(drop)
     }
 
-    /// The record of the running VM, and the lock that keeps others from changing it.
-    async fn record_to_change(&self, what: &str) -> Result<(Lock, VmRecord)> {
+    async fn can_change(&self, what: &str) -> Result<()> {
         self.able(what, |can| can.disks)?;
         match self.state().await? {
-            State::Running => {}
-            State::Stopped => return Err(Error::not_running(self.name())),
+            State::Running => Ok(()),
+            State::Stopped => Err(Error::not_running(self.name())),
             State::Paused => {
                 let error =
                     Error::new(ErrorKind::Conflict, format!("cannot {what} of a paused machine"));
-                return Err(self.mine(error.hint("resume it first")));
+                Err(self.mine(error.hint("resume it first")))
             }
         }
-        let lock = lock::lock(&self.inner.cluster.lock(), || ()).await.map_err(|e| self.mine(e))?;
-        Ok((lock, self.current_record()?))
     }
 
-    pub(super) fn placed_disk(&self, name: &str) -> Result<PlacedDisk> {
-        let disks = self.current_record()?.placed_disks;
+    pub(super) async fn placed_disk(&self, name: &str) -> Result<PlacedDisk> {
+        let disks = self.current_record().await?.placed_disks;
         disks.iter().find(|placed| placed.name.as_str() == name).cloned().ok_or_else(|| {
             let names: Vec<&str> =
                 [ROOT].into_iter().chain(disks.iter().map(|disk| disk.name.as_str())).collect();

@@ -1,13 +1,12 @@
 //! Owns the evidence about a [`Vm`] for someone who investigates a failure: logs and properties. It must not ask
 //! the guest.
 
-use std::path::Path;
-
 use super::Vm;
-use crate::base::error::{Error, Result};
+use crate::base::error::Result;
 use crate::base::untrusted::credentials::without_credentials;
 use crate::control::message::MemberAction;
-use crate::store::optional;
+use crate::engine::answer::LogPiece;
+use crate::model::request::LogKind;
 
 impl Vm {
     /// Keeps the VM running when no handle holds it any more, as if it had been started
@@ -25,24 +24,38 @@ impl Vm {
     /// # }
     /// ```
     pub async fn detach(&self) -> Result<()> {
-        // A VM whose start was given up would lose its disk when it is stopped.
-        optional::remove_file(&self.member().unfinished()).map_err(|e| self.mine(e))?;
+        self.engine().keep_disk(self.id()).await.map_err(|e| self.mine(e))?;
         self.act(MemberAction::Detach).await
     }
 
-    /// The last bytes of the VM's console.
-    pub(crate) fn console_end(&self, bytes_max: u64) -> Result<Vec<u8>> {
-        self.end_of(&self.member().console(), bytes_max)
+    pub(crate) async fn log_length(&self, log: LogKind) -> Result<u64> {
+        self.engine().log_length(self.id(), log).await.map_err(|e| self.mine(e))
     }
 
-    /// The end of the monitor's log. The log begins with the monitor's command line.
-    pub(crate) fn monitor_log(&self, bytes_max: u64) -> Result<Vec<u8>> {
-        self.end_of(&self.member().vmm_log(), bytes_max)
+    /// The next bytes of a log, at most `max`; moves the offset behind them. A log that is shorter than the offset was started
+    /// again, and is read from its beginning.
+    pub(crate) async fn log(&self, log: LogKind, offset: &mut u64, max: u64) -> Result<Vec<u8>> {
+        let piece = self.engine().log(self.id(), log, *offset, max).await;
+        let LogPiece { bytes, end } = piece.map_err(|e| self.mine(e))?;
+        *offset = end;
+        Ok(bytes)
     }
 
-    /// The end of the holder's log.
-    pub(crate) fn holder_log(&self, bytes_max: u64) -> Result<Vec<u8>> {
-        self.end_of(&self.inner.cluster.holder_log(), bytes_max)
+    pub(crate) async fn log_end(&self, log: LogKind, bytes_max: u64) -> Result<Vec<u8>> {
+        let (mut offset, mut all) =
+            (self.log_length(log).await?.saturating_sub(bytes_max), Vec::new());
+        loop {
+            let bytes = self.log(log, &mut offset, bytes_max - all.len() as u64).await?;
+            all.extend_from_slice(&bytes);
+            if bytes.is_empty() || all.len() as u64 >= bytes_max {
+                return Ok(all);
+            }
+        }
+    }
+
+    /// The console's last lines, for an error.
+    pub(super) async fn console_tail(&self) -> String {
+        self.engine().console_tail(self.id()).await.unwrap_or_else(|e| format!("(no console: {e})"))
     }
 
     /// The properties that the VM was created with.
@@ -59,9 +72,5 @@ impl Vm {
             ("disk GiB", record.spec.disk_gib.to_string()),
             ("address", record.address.to_string()),
         ]
-    }
-
-    fn end_of(&self, path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
-        crate::store::logs::end(path, bytes_max).map_err(|e| self.mine(Error::io("read", path, e)))
     }
 }

@@ -1,11 +1,11 @@
 //! Owns [`Snapshot::fork`], which describes a VM that is made from a snapshot. It must not restore the machine: its
 //! start does.
 
+use crate::api::snapshot::Snapshot;
 use crate::api::vm::builder::VmBuilder;
 use crate::base::error::{Error, Result};
-use crate::engine::launch::{Forking, Origin};
-use crate::engine::snapshot::Snapshot;
 use crate::model::record::SnapshotOf;
+use crate::model::request::{Forking, Origin};
 use crate::model::spec::Name;
 
 impl Snapshot {
@@ -23,7 +23,7 @@ impl Snapshot {
             ));
         };
         let origin = self.origin(&member.record.name)?;
-        Ok(VmBuilder::new(vm.into()).restored(&member.record.spec, origin))
+        Ok(VmBuilder::new(vm.into()).on(&self.engine).restored(&member.record.spec, origin))
     }
 
     /// The origin for a fork of the snapshot's machine `vm`.

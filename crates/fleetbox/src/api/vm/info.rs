@@ -1,11 +1,10 @@
-//! Owns [`VmInfo`], [`State`] and a VM's entry for the OpenSSH client. It must not change anything.
+//! Owns [`VmInfo`] and [`State`]. It must not change anything.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use serde::Serialize;
 
-use crate::base::env;
 use crate::base::untrusted::credentials::without_credentials;
 use crate::base::words::words;
 use crate::control::message::HolderStatus;
@@ -18,9 +17,6 @@ use crate::model::mount::LiveMount;
 use crate::model::nic::PlacedNic;
 use crate::model::record::VmRecord;
 use crate::model::spec::Arch;
-use crate::ssh::keys::KeyKind;
-use crate::ssh::shell_word;
-use crate::store::paths::{MemberPaths, Paths};
 
 words! {
     /// The state of a VM.
@@ -107,7 +103,7 @@ pub struct VmInfo {
     pub user: String,
     /// The time of the VM's creation in UTC, in the format of RFC 3339.
     pub created_at: String,
-    /// The id of the holder's process while the VM runs, if the system tells it.
+    /// The id of the holder's process while the VM runs, if that is a process of this host.
     #[serde(skip)]
     pub holder_pid: Option<u32>,
 }
@@ -154,8 +150,7 @@ impl NicInfo {
 
 /// Joins the facts from a VM's record with its holder's status.
 pub(crate) fn info(record: &VmRecord, status: Option<&HolderStatus>) -> VmInfo {
-    let members = status.iter().flat_map(|s| &s.members);
-    let running = members.into_iter().find(|m| m.vm == record.name && m.running);
+    let running = status.and_then(|status| status.running(&record.name));
     let state = match running {
         Some(member) if member.paused => State::Paused,
         Some(_) => State::Running,
@@ -190,42 +185,6 @@ pub(crate) fn info(record: &VmRecord, status: Option<&HolderStatus>) -> VmInfo {
         created_at: record.created_at.clone(),
         holder_pid,
     }
-}
-
-/// Writes an entry for `ssh_config(5)`. The proxy command passes the connected socket to OpenSSH, so it copies no data;
-/// for a client without `ProxyUseFdpass` it copies. It names the state root, because a client may run with any
-/// environment. OpenSSH accepts only the pinned host key.
-pub(crate) fn ssh_config(
-    record: &VmRecord,
-    member: &MemberPaths,
-    paths: &Paths,
-    fleetbox: &Path,
-) -> String {
-    let name = &record.name;
-    // ssh replaces `%h` and the like in all of these.
-    let plain = |path: &Path| path.display().to_string().replace('%', "%%");
-    let keys = KeyKind::of(&record.host_key);
-    let quote = |path: &Path| format!("\"{}\"", plain(path));
-    format!(
-        "Host {name}\n  \
-           HostName {name}\n  \
-           HostKeyAlias {name}\n  \
-           User {user}\n  \
-           IdentityFile {identity}\n  \
-           IdentitiesOnly yes\n  \
-           UserKnownHostsFile {known_hosts}\n  \
-           GlobalKnownHostsFile /dev/null\n  \
-           StrictHostKeyChecking yes\n  \
-           HostKeyAlgorithms {algorithm}\n  \
-           ProxyCommand env {home} {fleetbox} proxy {name} %p\n  \
-           ProxyUseFdpass yes\n",
-        user = record.user,
-        algorithm = keys.algorithm(),
-        identity = quote(&paths.key(keys.name())),
-        known_hosts = quote(&member.known_hosts()),
-        home = shell_word(&format!("{}={}", env::HOME, plain(paths.root()))),
-        fleetbox = shell_word(&plain(fleetbox)),
-    )
 }
 
 #[cfg(test)]

@@ -13,7 +13,6 @@ mod dump;
 mod evidence;
 mod fork;
 pub(crate) mod info;
-pub(crate) mod listing;
 mod network;
 mod power;
 pub(crate) mod snapshot;
@@ -28,7 +27,7 @@ use tokio::net::TcpStream;
 
 use self::builder::VmBuilder;
 pub(crate) use self::clock::{BEFORE_JUMP, JUMP_MS_MAX};
-pub use self::console::Console;
+pub use self::console::{Console, console_from};
 pub use self::disk::VmDisk;
 use self::info::{State, VmInfo};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -36,17 +35,14 @@ use crate::base::mutex::unpoisoned;
 use crate::base::progress::ProgressSink;
 use crate::base::timings::Timings;
 use crate::control::client::Client;
-use crate::engine::held::WatchedHold;
-use crate::engine::keys;
-use crate::engine::launch::{self, Launched};
-use crate::engine::session::{dial, session_of_found};
-use crate::model::record::VmRecord;
+use crate::engine::answer::Launched;
+use crate::engine::held::{FoundWatch, WatchedHold};
+use crate::engine::{Engine, now};
+use crate::model::record::{VmId, VmRecord};
+use crate::model::request::LogKind;
 use crate::model::spec::Name;
 use crate::ssh::copy::{self, GuestUser};
-use crate::ssh::keys::KeyKind;
 use crate::ssh::{self, Command, CopyLimits, CopyReport, Session};
-use crate::store::paths::{ClusterPaths, MemberPaths, Paths};
-use crate::store::place::{self, FoundVm};
 
 /// The most that [`Vm::console_log`] returns, in bytes. The holder frees the beginning of a larger console.
 const CONSOLE_BYTES_MAX: u64 = 64 * 1024 * 1024;
@@ -80,7 +76,7 @@ pub struct Vm {
 
 struct VmInner {
     record: VmRecord,
-    cluster: ClusterPaths,
+    engine: Engine,
     client: Client,
     session: Session,
     held: Mutex<Option<WatchedHold>>,
@@ -112,30 +108,31 @@ impl Vm {
     /// # Errors
     /// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if there is no such VM; the hint has the nearest names.
     pub fn find(name: &str) -> Result<Self> {
-        let name = Name::new(name)?;
-        let paths = Paths::from_env()?;
-        match place::find(&paths, &name)? {
-            Some(FoundVm { cluster, record }) => Self::placed(&paths, cluster, record),
-            None => Err(place::not_found(&paths, &name)),
-        }
+        let (name, engine) = (Name::new(name)?, Engine::from_env()?);
+        now(async { Self::found(&engine, engine.find(name).await?).await })
     }
 
     /// A handle to the VM of this record. It does not keep the VM running.
-    pub(crate) fn placed(paths: &Paths, cluster: ClusterPaths, record: VmRecord) -> Result<Self> {
-        let client = Client::new(cluster.socket());
-        let session = session_of_found(paths, &record, &client)?;
-        let (held, timings, detached) = (Mutex::new(None), Timings::start(), true);
-        let progress = Mutex::default();
-        let inner = VmInner { record, cluster, client, session, held, timings, detached, progress };
-        Ok(Self { inner: Arc::new(inner) })
+    pub(super) async fn found(engine: &Engine, record: VmRecord) -> Result<Self> {
+        let watch = Arc::new(FoundWatch::new(engine.client(&record.cluster), record.name.clone()));
+        let session = engine.session(&record, Some(watch.clone())).await?;
+        watch.of(&session);
+        let found = Launched { record, timings: Timings::default(), detached: true, live: None };
+        Ok(Self::new(engine, found, session, None))
     }
 
-    pub(crate) fn launched(launched: Launched) -> Result<Self> {
-        let Launched { record, cluster, client, session, hold, timings, detached } = launched;
-        let held = Mutex::new(Some(WatchedHold::new(hold, record.name.clone(), &session)?));
-        let progress = Mutex::default();
-        let inner = VmInner { record, cluster, client, session, held, timings, detached, progress };
-        Ok(Self { inner: Arc::new(inner) })
+    pub(super) async fn launched(engine: &Engine, mut launched: Launched) -> Result<Self> {
+        let (session, hold) = engine.take_over(&mut launched).await?;
+        let held = WatchedHold::new(hold, launched.record.name.clone(), &session)?;
+        Ok(Self::new(engine, launched, session, Some(held)))
+    }
+
+    fn new(engine: &Engine, vm: Launched, session: Session, held: Option<WatchedHold>) -> Self {
+        let Launched { record, timings, detached, .. } = vm;
+        let (engine, client) = (engine.telling([]), engine.client(&record.cluster));
+        let (held, progress) = (Mutex::new(held), Mutex::default());
+        let inner = VmInner { record, engine, client, session, held, timings, detached, progress };
+        Self { inner: Arc::new(inner) }
     }
 
     /// The VM's name.
@@ -198,7 +195,7 @@ impl Vm {
     /// If the holder does not answer.
     pub async fn info(&self) -> Result<VmInfo> {
         let status = self.inner.client.find().await.map_err(|e| self.mine(e))?;
-        Ok(info::info(&self.current_record()?, status.as_ref()))
+        Ok(info::info(&self.current_record().await?, status.as_ref()))
     }
 
     /// The VM's current state.
@@ -306,7 +303,7 @@ impl Vm {
 
     /// [`Vm::connect`] without a row in a test's report.
     pub(crate) async fn dial(&self, port: u16) -> Result<TcpStream> {
-        dial(&self.inner.client, &self.inner.record.name, port).await.map_err(|e| self.mine(e))
+        self.inner.client.connect_tcp(&self.inner.record.name, port).await.map_err(|e| self.mine(e))
     }
 
     /// Forwards a loopback address of the host to a TCP port of the guest, and returns that address. It works until the
@@ -335,32 +332,24 @@ impl Vm {
     /// # Errors
     /// [`ErrorKind::Io`](crate::ErrorKind::Io). A VM that never ran has an empty console, which is no error.
     pub async fn console_log(&self) -> Result<Vec<u8>> {
-        let path = self.member().console();
-        let read = tokio::task::spawn_blocking({
-            let path = path.clone();
-            move || crate::store::logs::end(&path, CONSOLE_BYTES_MAX)
-        });
-        let read = read.await.unwrap_or_else(|e| Err(std::io::Error::other(e)));
-        read.map_err(|e| self.mine(Error::io("read", &path, e)))
+        self.log_end(LogKind::Console, CONSOLE_BYTES_MAX).await
     }
 
     /// The file that [`Vm::console_log`] reads, for programs that follow it. If the console grows beyond 64 MiB, the disk
-    /// space of its beginning is freed, and that part reads as zeros.
+    /// space of its beginning is freed, and that part reads as zeros. The path is empty if another engine has the VM
+    /// ([`Host::connect`](crate::Host::connect)).
     #[must_use]
     pub fn console_path(&self) -> std::path::PathBuf {
-        self.member().console()
+        self.engine().console_path(&self.id()).unwrap_or_default()
     }
 
     /// The configuration of this VM for the OpenSSH client: an entry for `ssh -F` or `~/.ssh/config`, with the pinned
     /// host key. `fleetbox` is the path of the `fleetbox` command, through which OpenSSH connects.
     ///
     /// # Errors
-    /// If the installation's key cannot be read.
+    /// If the installation's key cannot be read; [`ErrorKind::Unsupported`] if another engine has the VM.
     pub fn ssh_config(&self, fleetbox: &Path) -> Result<String> {
-        let paths = Paths::from_env()?;
-        // Other programs read the key's file.
-        keys::installation_key(&paths, KeyKind::of(&self.inner.record.host_key))?;
-        Ok(info::ssh_config(&self.inner.record, &self.member(), &paths, fleetbox))
+        self.engine().ssh_config(self.record(), fleetbox)
     }
 
     /// Ends the VM at once and deletes it with its disk. Does nothing if the VM does not exist any more.
@@ -369,10 +358,7 @@ impl Vm {
     /// If its files cannot be removed.
     pub async fn destroy(&self) -> Result<()> {
         self.inner.session.close();
-        let name = &self.inner.record.name;
-        launch::destroy(&self.inner.cluster, &self.inner.client, name)
-            .await
-            .map_err(|e| self.mine(e))
+        self.engine().destroy(self.id()).await.map_err(|e| self.mine(e))
     }
 
     /// The VM's index among the members of its cluster, which determines its address.
@@ -380,8 +366,26 @@ impl Vm {
         self.inner.record.index
     }
 
-    pub(crate) fn member(&self) -> MemberPaths {
-        self.inner.cluster.member(&self.inner.record.name)
+    pub(crate) fn id(&self) -> VmId {
+        self.inner.record.id()
+    }
+
+    pub(crate) fn engine(&self) -> &Engine {
+        &self.inner.engine
+    }
+
+    pub(crate) fn record(&self) -> &VmRecord {
+        &self.inner.record
+    }
+
+    /// The record as it is now. The disks in [`Vm::record`] are outdated after a revert, for example.
+    async fn current_record(&self) -> Result<VmRecord> {
+        let read = self.engine().record(self.id()).await.map_err(|e| self.mine(e))?;
+        Ok(read.unwrap_or_else(|| self.record().clone()))
+    }
+
+    pub(crate) fn session(&self) -> &Session {
+        &self.inner.session
     }
 
     pub(crate) fn mine(&self, error: Error) -> Error {

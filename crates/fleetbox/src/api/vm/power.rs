@@ -9,12 +9,9 @@ use crate::base::mutex::unpoisoned;
 use crate::base::progress::{Progress, ProgressSink, Stage};
 use crate::base::timeouts;
 use crate::control::message::MemberAction;
-use crate::engine::diagnose::{BootTimeout, Follower};
 use crate::engine::held::WatchedHold;
-use crate::engine::launch;
 use crate::model::machine::{Backend, Capabilities};
 use crate::model::spec::MEMORY_MIB_MIN;
-use crate::ssh::Command;
 
 impl Vm {
     /// Calls `f` with the events of each later [reboot](Vm::reboot), [reset](Vm::reset) and [`power_on`](Vm::power_on) by this
@@ -50,36 +47,7 @@ impl Vm {
     /// The errors of [`Vm::stop`].
     pub async fn stop_within(&self, grace: Duration) -> Result<()> {
         self.inner.session.close();
-        let name = &self.inner.record.name;
-        let asks = !grace.is_zero() && self.is_able(|can| can.guest);
-        let asked = async {
-            if let Err(e) = self.power_off_if_deaf(grace).await {
-                log::debug!("{name} was not asked to power off: {}", e.report());
-            }
-            std::future::pending().await
-        };
-        let stopped = tokio::select! {
-            biased;
-            never = Box::pin(asked), if asks => never,
-            stopped = self.inner.client.act(name, MemberAction::Stop { grace }) => stopped,
-        };
-        match stopped {
-            Err(e) if is_gone(&e) => Ok(()),
-            stopped => stopped.map_err(|e| self.mine(e)),
-        }
-    }
-
-    /// Some kernels have no driver for the power button, such as Debian's cloud kernel for arm64.
-    async fn power_off_if_deaf(&self, grace: Duration) -> Result<()> {
-        let console = self.member().console();
-        let mut offset = console.metadata().map_or(0, |file| file.len());
-        tokio::time::sleep((grace / 10).min(timeouts::STOP_GRACE)).await;
-        let said = crate::store::logs::from(&console, &mut offset, 1 << 20).unwrap_or_default();
-        if memchr::memmem::find(&said, b"Stopping ").is_some() {
-            return Ok(());
-        }
-        let session = self.inner.session.another();
-        Command::shell(session, "sudo -n systemctl poweroff").output().await.map(drop)
+        self.engine().stop(self.id(), grace).await.map_err(|e| self.mine(e))
     }
 
     /// Cuts the power: ends the VM at once, as if its plug were pulled. Data that the guest synced is on the disk. Data
@@ -121,12 +89,13 @@ impl Vm {
     /// # }
     /// ```
     pub async fn power_on(&self) -> Result<()> {
-        Self::find(self.name())?;
+        self.engine().find(self.id().name).await?;
         let detached = self.inner.detached && self.state().await? == State::Stopped;
-        let mut request = Self::builder(self.name()).detached(detached).request()?;
-        request.progress = self.progress();
-        let launched = launch::start(request).await?;
-        let held = WatchedHold::new(launched.hold, launched.record.name, &self.inner.session)?;
+        let request = Self::builder(self.name()).detached(detached).request()?;
+        let engine = self.engine().telling([self.progress()]);
+        let mut launched = engine.start(engine.send_files(request).await?).await?;
+        let (_, hold) = engine.take_over(&mut launched.value).await?;
+        let held = WatchedHold::new(hold, self.id().name, &self.inner.session)?;
         let before = unpoisoned(&self.inner.held).replace(held);
         if let Some(before) = before {
             before.retire().await;
@@ -140,7 +109,7 @@ impl Vm {
     ///
     /// # Errors
     /// The errors of [`Vm::stop`] and [`Vm::power_on`].
-    pub async fn restart(&self) -> Result<()> {
+    pub async fn power_cycle(&self) -> Result<()> {
         self.stop().await?;
         self.power_on().await
     }
@@ -192,27 +161,15 @@ impl Vm {
 
     /// Waits until the guest answers and its boot id is not `before`.
     async fn booted_again(&self, before: Option<&str>) -> Result<()> {
-        let console = self.member().console();
-        let (progress, mut follower) = (self.progress(), Follower::of_next_boot(console.clone()));
+        let (progress, engine) = (self.progress(), self.engine().telling([self.progress()]));
         progress.begin(Stage::Firmware);
-        let shown = async {
-            let mut backoff = timeouts::READY_POLL;
-            loop {
-                if let Ok(Some(stage)) = follower.advance() {
-                    progress.begin(stage);
-                }
-                backoff.pause().await;
-            }
-        };
         tokio::select! {
-            answered = self.answers_again(before) => answered.inspect(|()| progress.send(Progress::Ready)),
-            never = shown => never,
-            _ = BootTimeout::Default(timeouts::REBOOT).passed(&console) => Err(self.mine(
-                Error::new(ErrorKind::TimedOut, "the guest did not answer after the reboot")
-                    .detail(crate::store::logs::tail(&console))
-                    .hint(format!("read {}", self.inner.record.console_place())),
-            )),
+            answered = self.answers_again(before) => return answered.inspect(|()| progress.send(Progress::Ready)),
+            late = engine.follow_reboot(self.id()) => late?,
         }
+        let error = Error::new(ErrorKind::TimedOut, "the guest did not answer after the reboot");
+        let hint = format!("read {}", self.inner.record.console_place());
+        Err(self.mine(error.detail(self.console_tail().await).hint(hint)))
     }
 
     async fn answers_again(&self, before: Option<&str>) -> Result<()> {
@@ -221,7 +178,7 @@ impl Vm {
         let mut restart = RestartWatch::default();
         loop {
             backoff.pause().await;
-            if restart.hangs(&crate::store::logs::tail(&self.member().console()), Instant::now()) {
+            if restart.hangs(&self.console_tail().await, Instant::now()) {
                 log::warn!("{} hangs between its shutdown and its boot, and is reset", self.name());
                 self.act(MemberAction::Reset).await?;
             }
@@ -348,11 +305,6 @@ impl Vm {
     pub(crate) fn backend(&self) -> Backend {
         self.inner.record.backend
     }
-}
-
-/// Whether the error means that there is no holder, and so no running machine.
-fn is_gone(error: &Error) -> bool {
-    matches!(error.kind(), ErrorKind::NotRunning | ErrorKind::HolderDied)
 }
 
 /// Notices a machine that does not get from its kernel's last line to the first one of its next boot. That happened with

@@ -4,16 +4,12 @@
 use std::slice;
 
 use super::{State, Vm};
-use crate::base::env;
-use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::progress::Progress;
-use crate::engine::launch;
-use crate::engine::snapshot::{self, SaveSource, Snapshot};
-use crate::model::record::{SnapshotOf, VmRecord};
+use crate::api::snapshot::Snapshot;
+use crate::base::error::{Error, Result};
+use crate::base::progress::{Progress, ProgressSink};
+use crate::engine::Engine;
+use crate::model::request::SnapshotId;
 use crate::model::spec::Name;
-use crate::ssh::Session;
-use crate::store::paths::{ClusterPaths, Paths};
-use crate::store::record;
 
 impl Vm {
     /// Saves the running machine, with its disk and memory, as a snapshot with this name. The guest is slower for some
@@ -27,7 +23,7 @@ impl Vm {
     /// there is a snapshot with this name; [`ErrorKind::Unsupported`] if the backend
     /// lacks [`Capabilities::snapshot`](crate::Capabilities); [`ErrorKind::NoSpace`].
     pub async fn snapshot(&self, name: &str) -> Result<Snapshot> {
-        save(slice::from_ref(self), None, name).await
+        save(self.engine(), slice::from_ref(self), false, name).await.map_err(|e| self.mine(e))
     }
 
     /// Takes the VM back to the moment when it was last [saved](Vm::snapshot), or else to the snapshot that it was made
@@ -62,9 +58,9 @@ impl Vm {
         progress: impl Fn(Progress) + Send + Sync + 'static,
     ) -> Result<()> {
         self.ready_to_save().await?;
-        let request = Vm::builder(self.name()).on_progress(progress).request()?;
-        let (cluster, client) = (self.cluster_paths(), &self.inner.client);
-        let reverted = launch::revert(request, cluster, client, self.session()).await;
+        let request = Vm::builder(self.name()).request()?;
+        let engine = self.engine().telling([ProgressSink::new(progress)]);
+        let reverted = engine.revert(request, Some(self.session().clone())).await;
         reverted.map_err(|e| self.mine(e))
     }
 
@@ -75,62 +71,16 @@ impl Vm {
         }
         Ok(())
     }
-
-    /// Records the snapshot that [`Vm::revert`] goes back to.
-    fn note_snapshot(&self, snapshot: Name) -> Result<()> {
-        let member = self.member();
-        let Some(record) = VmRecord::read(&member)? else { return Ok(()) };
-        let of = SnapshotOf { snapshot, vm: record.name.clone() };
-        VmRecord { snapshot: Some(of), ..record }.write(&member)
-    }
-
-    pub(crate) fn record(&self) -> &VmRecord {
-        &self.inner.record
-    }
-
-    /// The record as it is now. The disks in [`Vm::record`] are outdated after a revert, for example.
-    pub(super) fn current_record(&self) -> Result<VmRecord> {
-        let read = VmRecord::read(&self.member()).map_err(|e| self.mine(e))?;
-        Ok(read.unwrap_or_else(|| self.record().clone()))
-    }
-
-    pub(crate) fn session(&self) -> &Session {
-        &self.inner.session
-    }
-
-    pub(crate) fn cluster_paths(&self) -> &ClusterPaths {
-        &self.inner.cluster
-    }
 }
 
-/// Saves the machines as they are at the same instant, as a snapshot with this name. `whole` is their cluster if all of
-/// it is saved.
-pub(crate) async fn save(vms: &[Vm], whole: Option<Name>, name: &str) -> Result<Snapshot> {
-    let name = Name::new(name)?;
-    env::cache_bytes()?;
+/// Saves the machines as they are at the same instant, as a snapshot with this name. `whole` says that they
+/// are all of their cluster.
+pub(crate) async fn save(engine: &Engine, vms: &[Vm], whole: bool, name: &str) -> Result<Snapshot> {
+    let checked = Name::new(name)?;
     for vm in vms {
         vm.ready_to_save().await?;
     }
-    let Some(first) = vms.first() else {
-        return Err(Error::new(ErrorKind::NotFound, "the cluster has no members to save"));
-    };
-    if whole.is_some() {
-        // No handle has a member whose record cannot be read, and the snapshot would lack it.
-        record::members(first.cluster_paths())?
-            .into_iter()
-            .try_for_each(|member| member.map(drop))?;
-    }
-    let paths = Paths::from_env()?;
-    let target = paths.snapshot(&name);
-    let source =
-        |vm: &Vm| Ok(SaveSource { record: vm.current_record()?, session: vm.session().clone() });
-    let sources = vms.iter().map(source).collect::<Result<_>>()?;
-    let is_single = whole.is_none();
-    let saved = snapshot::save(first.cluster_paths(), sources, whole, false, &target).await;
-    let record = saved.map_err(|e| if is_single { first.mine(e) } else { e })?;
-    for vm in vms {
-        vm.note_snapshot(name.clone())?;
-    }
-    snapshot::keep_within_budget(&paths, target.dir())?;
-    Ok(Snapshot::of(name.to_string(), target, record, false))
+    let (ids, sessions) = vms.iter().map(|vm| (vm.id(), vm.session().clone())).unzip();
+    let record = engine.save(ids, sessions, whole, checked).await?;
+    Ok(Snapshot::of(engine, (SnapshotId::named(name), record)))
 }

@@ -9,7 +9,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::http::Request;
 use crate::base::timeouts;
 use crate::base::untrusted::console::LineCutter;
-use crate::store::logs;
+use crate::model::request::LogKind;
 
 /// The most bytes of a console that are read at a time.
 const READ_BYTES_MAX: u64 = 1024 * 1024;
@@ -87,10 +87,9 @@ async fn ask(vm: &Vm, wanted: &Http) -> Result<std::result::Result<u16, String>>
 
 pub(super) async fn console(vm: &Vm, pattern: &Regex, seen: &LastSeen) -> Result<()> {
     let mut backoff = timeouts::CONDITION_POLL;
-    let (path, mut offset, mut lines) = (vm.console_path(), 0, LineCutter::default());
+    let (mut offset, mut lines) = (0, LineCutter::default());
     loop {
-        let bytes = logs::from(&path, &mut offset, READ_BYTES_MAX)
-            .map_err(|e| Error::io("read", &path, e))?;
+        let bytes = vm.log(LogKind::Console, &mut offset, READ_BYTES_MAX).await?;
         let (mut last, mut holds) = (String::new(), false);
         let mut look = |line: &str| {
             holds |= pattern.is_match(line);

@@ -79,6 +79,8 @@ words! {
         /// The monitor is installed, but cannot be run: it is too old, not executable, or misses files in its sandbox.
         /// A test fails.
         MonitorUnusable = "monitor_unusable",
+        /// The engine of another host cannot be started, or the connection to it is lost.
+        HostUnreachable = "host_unreachable",
     }
 
     /// The stable name of the kind in `snake_case`, as `--output json` prints it.
@@ -163,6 +165,7 @@ mod tests {
         ClustersUnsupported clusters_unsupported Host
         HolderUnavailable holder_unavailable Host
         HolderDied holder_died Host
+        HostUnreachable host_unreachable Host
         ProtocolMismatch protocol_mismatch Host
         NotFound not_found Request
         NotRunning not_running Request

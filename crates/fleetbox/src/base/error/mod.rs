@@ -3,9 +3,12 @@
 
 mod cause;
 mod kind;
+pub(crate) mod wire;
 
 use std::error::Error as StdError;
 use std::fmt;
+
+use serde::{Deserialize, Serialize};
 
 pub(crate) use self::cause::TextCause;
 pub use self::kind::{Blame, ErrorKind};
@@ -50,6 +53,7 @@ struct ErrorInner {
 }
 
 /// The evidence of a boot that failed.
+#[derive(Debug, Clone, Serialize, Deserialize)]
 struct FailedBoot {
     report: BootReport,
     console: Vec<u8>,

@@ -4,6 +4,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use crate::base::progress::Stage;
 use crate::base::words::words;
 
@@ -11,7 +13,7 @@ use crate::base::words::words;
 ///
 /// [`Vm::boot_report`](crate::Vm::boot_report) returns it for a machine that runs, and
 /// [`Error::boot_report`](crate::Error::boot_report) for a machine that did not boot. `Display` prints a table.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct BootReport {
     /// The stages that the guest reached, the earliest first. A stage that left no trace on the console is missing.
@@ -28,7 +30,7 @@ pub struct BootReport {
 }
 
 /// A stage that a booting guest reached.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct BootStage {
     /// The stage.
@@ -42,7 +44,7 @@ pub struct BootStage {
 }
 
 /// The start of a systemd unit in the guest.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct BootUnit {
     /// The unit's name, such as `ssh.service`. It is safe to print to a terminal.
@@ -91,7 +93,7 @@ impl fmt::Display for BootReport {
 
 words! {
     /// The likely cause of a failed boot, as far as the host can tell. `Display` prints it as a short sentence.
-    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
     #[non_exhaustive]
     pub enum BootCause {
         /// The kernel or its initrd did not find the root file system.

@@ -2,6 +2,10 @@
 
 use std::fmt;
 
+use serde::{Deserialize, Serialize};
+
+use crate::base::error::Result;
+
 /// The output and the exit status of a finished command.
 ///
 /// ```no_run
@@ -13,7 +17,7 @@ use std::fmt;
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Output {
     /// The exit code or the signal that ended the command.
@@ -62,7 +66,7 @@ fn text(bytes: &[u8]) -> String {
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExitStatus(
     /// The exit code, or the signal's name.
     Result<i32, String>,

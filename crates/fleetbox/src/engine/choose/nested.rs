@@ -17,24 +17,6 @@ const MODULES: [&str; 2] = ["kvm_intel", "kvm_amd"];
 /// never came.
 const SOUND_QEMU: u32 = 11;
 
-/// Whether KVM can work inside guests of this host's architecture, that is, whether
-/// [`VmBuilder::nested_virt`](crate::VmBuilder::nested_virt) can succeed on this host.
-///
-/// If the host has no KVM, x86-64 guests still can have it: QEMU emulates the processor's extension, and guests inside
-/// the guest are slow twice over. If the host has KVM, its module must allow nesting, which is the default
-/// since Linux 4.20 on Intel and always was on AMD. Guests for aarch64 have KVM only on a Mac with an M3 and macOS 15, or
-/// later ones.
-///
-/// ```
-/// if !fleetbox::nested_virt_supported() {
-///     println!("no virtual machines inside virtual machines here");
-/// }
-/// ```
-#[must_use]
-pub fn nested_virt_supported() -> bool {
-    of_this_host().is_ok()
-}
-
 /// How guests that have KVM run on this host.
 pub(crate) fn of_this_host() -> Result<Accel> {
     let (accel, _) = select::accel(Arch::host());

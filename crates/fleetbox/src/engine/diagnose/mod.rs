@@ -8,41 +8,39 @@ mod timeout;
 
 pub(crate) use self::follow::Follower;
 pub(crate) use self::timeout::BootTimeout;
-use crate::api::vm::boot_units as guest;
-pub(crate) use crate::api::vm::boot_units::Units;
-use crate::base::outcome::boot::BootReport;
-use crate::base::progress::Stage;
-use crate::ssh::Session;
+use std::path::Path;
 
-/// Reports the last boot from the console, and from the guest itself if it answers. `from_snapshot` says that the
-/// machine may have been restored.
-pub(crate) async fn report(
-    console: &[u8],
-    session: &Session,
-    units: Units,
-    from_snapshot: bool,
-) -> BootReport {
-    let (mut stages, shown) = follow::read(this_boot(console));
-    let (asked, units) = match guest::ask(session, units).await {
-        Ok(asked) => asked,
-        Err(e) => {
-            log::debug!("cannot ask the guest about its boot: {}", e.report());
-            let (cause, line) = shown.map(|shown| (shown.cause, shown.line)).unzip();
-            return BootReport::failed(stages, cause, line.as_deref());
+use crate::base::error::{Error, Result};
+use crate::base::outcome::boot::BootReport;
+use crate::base::progress::ProgressSink;
+use crate::base::timeouts;
+use crate::store::logs;
+
+/// What the console shows of the last boot.
+pub(super) fn report(console: &Path) -> Result<BootReport> {
+    // The messages of a boot are far shorter.
+    let bytes = logs::end(console, 4 << 20).map_err(|e| Error::io("read", console, e))?;
+    let (stages, shown) = follow::read(this_boot(&bytes));
+    let (cause, line) = shown.map(|shown| (shown.cause, shown.line)).unzip();
+    Ok(BootReport::failed(stages, cause, line.as_deref()))
+}
+
+/// Reports the stages of the boot that has not begun yet, until it has taken too long.
+pub(super) async fn follow_reboot(console: &Path, progress: &ProgressSink) {
+    let (mut follower, mut backoff) =
+        (Follower::of_next_boot(console.to_owned()), timeouts::READY_POLL);
+    let shown = async {
+        loop {
+            if let Ok(Some(stage)) = follower.advance() {
+                progress.begin(stage);
+            }
+            backoff.pause().await;
         }
     };
-    // systemd knows the times of stages for which the console shows none.
-    for known in asked {
-        match stages.iter_mut().find(|stage| stage.stage == known.stage) {
-            Some(stage) => stage.guest_clock = known.guest_clock,
-            None => stages.push(known),
-        }
+    tokio::select! {
+        never = shown => never,
+        _ = BootTimeout::Default(timeouts::REBOOT).passed(console) => {}
     }
-    stages.sort_by_key(|stage| stage.stage);
-    // The console of a restored machine lacks the beginning of the boot.
-    let begins_here = stages.iter().any(|stage| stage.stage == Stage::Kernel);
-    let restored = from_snapshot && !begins_here;
-    BootReport { stages, units, cause: None, evidence: None, restored }
 }
 
 /// The part of the console that belongs to the last boot: a guest that rebooted has several boots on one console.
@@ -60,8 +58,8 @@ pub(crate) fn fuzz(data: &[u8]) {
     assert!(shown.chars().all(|c| c == '\n' || c == '\t' || !c.is_control()));
     assert_eq!(crate::base::untrusted::console::harmless(shown.as_bytes()), shown);
     crate::base::untrusted::console::uncoloured(&shown);
-    let tail = crate::store::logs::tail(crate::sys::memory_file::named(data).path());
-    assert!(tail.lines().count() <= crate::store::logs::TAIL_LINES);
+    let tail = logs::tail(crate::sys::memory_file::named(data).path());
+    assert!(tail.lines().count() <= logs::TAIL_LINES);
     assert!(tail.chars().all(|c| c == '\n' || c == '\t' || !c.is_control()));
     follow::fuzz(data);
 }
@@ -71,7 +69,9 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::api::vm::boot_units as guest;
     use crate::base::outcome::boot::{BootCause, BootStage};
+    use crate::base::progress::Stage;
 
     #[test]
     fn of_several_boots_on_a_console_the_last_counts() {

@@ -2,18 +2,19 @@
 
 use std::path::Path;
 
-use super::{Check, Probe, Verdict, lacking, start_monitor};
+use super::{Probe, lacking, start_monitor};
 use crate::base::env;
 use crate::base::error::Result;
 use crate::engine::choose::network::{best_kind, named_kind};
 use crate::engine::choose::program;
 use crate::engine::choose::select::Choice;
+use crate::model::check::{Check, Verdict};
 use crate::model::machine::{Accel, Backend, NetworkKind};
 use crate::store::paths::Paths;
 use crate::sys::hypervisor;
 use crate::sys::linux::{namespace, tun};
 
-pub(super) async fn checks(probe: Option<&Probe>) -> [Check; 4] {
+pub(super) async fn checks(paths: &Paths, probe: Option<&Probe>) -> [Check; 4] {
     // Without the device a switch carries the frames, unless the kernel was asked to.
     let wants_tun = matches!(named_kind(None), Ok(Some(NetworkKind::Kernel)));
     let without_tun = if wants_tun { Verdict::Missing } else { Verdict::Limited };
@@ -21,7 +22,7 @@ pub(super) async fn checks(probe: Option<&Probe>) -> [Check; 4] {
         Check::of("network", Verdict::Limited, network()),
         Check::of("tun", without_tun, tun()),
         Check::of("kvm", Verdict::Limited, kvm()),
-        Check::of("cloud-hypervisor", Verdict::Limited, cloud_hypervisor(probe).await),
+        Check::of("cloud-hypervisor", Verdict::Limited, cloud_hypervisor(paths, probe).await),
     ]
 }
 
@@ -97,14 +98,14 @@ fn kvm() -> Result<String> {
 }
 
 /// Whether cloud-hypervisor starts. If it is not installed, a start downloads it.
-async fn cloud_hypervisor(probe: Option<&Probe>) -> Result<String> {
+async fn cloud_hypervisor(paths: &Paths, probe: Option<&Probe>) -> Result<String> {
     if hypervisor::probe().is_err() {
         return Ok("not used: it needs KVM".to_owned());
     }
     if named_kind(None)?.unwrap_or_else(best_kind) == NetworkKind::Switch {
         return Ok("not used: it needs the kernel's network".to_owned());
     }
-    match program::at_hand(&Paths::from_env()?) {
+    match program::at_hand(&paths.open()?) {
         Some(program) => {
             let version = program::version_of(&program).await?;
             start_monitor(probe, Choice::of(Backend::CloudHypervisor, program, Accel::Kvm), version)

@@ -1,8 +1,9 @@
 //! Owns the checks of what only Macs have. It must leave nothing behind but the signed monitor.
 
-use super::{Check, Verdict, lacking};
+use super::lacking;
 use crate::base::error::Result;
 use crate::engine::choose::vz;
+use crate::model::check::{Check, Verdict};
 use crate::model::spec::Arch;
 use crate::store::paths::Paths;
 use crate::sys::hypervisor;
@@ -12,7 +13,7 @@ use crate::sys::system::virtualization;
 const NETWORK: &str = "a switch in the holder carries guests' frames; only --host-routable needs the permission \
     Local Network, which a terminal gets in System Settings, Privacy & Security";
 
-pub(super) async fn checks(_probe: Option<&super::Probe>) -> [Check; 4] {
+pub(super) async fn checks(paths: &Paths, _probe: Option<&super::Probe>) -> [Check; 4] {
     let release = virtualization::mac().map_or(0, |mac| mac.release);
     [
         Check::of(
@@ -22,7 +23,7 @@ pub(super) async fn checks(_probe: Option<&super::Probe>) -> [Check; 4] {
         ),
         Check::of("network", Verdict::Limited, Ok(NETWORK.to_owned())),
         Check::of("hypervisor", Verdict::Limited, processor()),
-        Check::of("vz", Verdict::Limited, framework().await),
+        Check::of("vz", Verdict::Limited, framework(paths).await),
     ]
 }
 
@@ -32,8 +33,8 @@ fn processor() -> Result<String> {
         .map_err(|why| lacking(format!("{why}; guests are emulated"), why.hint()))
 }
 
-async fn framework() -> Result<String> {
-    let (monitor, _) = vz::monitor(&Paths::from_env()?, Arch::host()).await?;
+async fn framework(paths: &Paths) -> Result<String> {
+    let (monitor, _) = vz::monitor(&paths.open()?, Arch::host()).await?;
     Ok(format!(
         "{} has the entitlement for Virtualization.framework, and starts",
         monitor.display()

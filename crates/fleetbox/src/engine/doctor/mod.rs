@@ -7,14 +7,14 @@ mod linux;
 mod macos;
 
 use std::fmt::Display;
+use std::path::Path;
 
-use serde::Serialize;
-
+use super::choose::network::best_kind;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::words::words;
 use crate::engine::choose::select::{self, Choice};
 use crate::engine::choose::{nested, qemu, vz};
 use crate::engine::launch::probe::Probe;
+use crate::model::check::{Check, Requirement, Verdict};
 use crate::model::machine::{Accel, NetworkKind};
 use crate::model::spec::Arch;
 use crate::store::paths::Paths;
@@ -30,77 +30,21 @@ const FREE_GIB_WANTED: u64 = 10;
 /// The end of the detail of a monitor that works.
 const STARTS: &str = "starts";
 
-words! {
-    /// The result of a check.
-    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]
-    #[serde(rename_all = "lowercase")]
-    #[non_exhaustive]
-    pub enum Verdict {
-        /// The requirement is met.
-        Good = "good",
-        /// VMs boot, but more slowly or with fewer features.
-        Limited = "limited",
-        /// No VM boots until this is fixed.
-        Missing = "missing",
-    }
-
-    /// `good`, `limited` or `missing`.
-    pub fn as_str;
-}
-
-/// A requirement of fleetbox, and whether the host meets it.
-#[derive(Debug, Clone, Serialize)]
-#[non_exhaustive]
-pub struct Check {
-    /// The name of the check, in a word or two.
-    pub name: &'static str,
-    /// The result.
-    pub verdict: Verdict,
-    /// The result of the check, as a sentence for people.
-    pub detail: String,
-    /// How to fix it. `None` if the requirement is met.
-    pub fix: Option<String>,
-}
-
-impl Check {
-    /// The verdict on a failed check is `otherwise`, and the error's hint is the fix.
-    fn of(name: &'static str, otherwise: Verdict, checked: Result<String>) -> Self {
-        match checked {
-            Ok(detail) => Self { name, verdict: Verdict::Good, detail, fix: None },
-            Err(e) => {
-                let fix = Some(e.hint_text().unwrap_or("see the message").to_owned());
-                // The first line of a monitor's log is its command line, and the last one tells most.
-                let said = e.detail_text().and_then(|log| log.lines().skip(1).last());
-                let detail = said.map_or(e.line(), |said| format!("{}: {said}", e.line()));
-                Self { name, verdict: otherwise, detail, fix }
-            }
-        }
-    }
-}
-
 /// The error of a check that failed.
 fn lacking(detail: impl Into<String>, fix: &str) -> Error {
     Error::new(ErrorKind::HostUnsupported, detail).hint(fix)
 }
 
-/// Checks everything that VMs need on this host, by using it: namespaces by creating them, KVM by running a few
-/// instructions, each monitor by starting it in its sandbox. Takes about a second.
-///
-/// ```no_run
-/// # async fn example() {
-/// for check in fleetbox::host::check().await {
-///     println!("{:<12} {:<8} {}", check.name, check.verdict.as_str(), check.detail);
-/// }
-/// # }
-/// ```
-pub async fn check() -> Vec<Check> {
+pub(super) async fn check(paths: &Paths) -> Vec<Check> {
     use Verdict::{Limited, Missing};
-    let mut checks =
-        vec![Check::of("state", Missing, state_root()), Check::of("disk", Limited, disk_space())];
+    let mut checks = vec![
+        Check::of("state", Missing, state_root(paths)),
+        Check::of("disk", Limited, disk_space(paths)),
+    ];
     // A holder tries everything that a cluster needs, and reports how it would confine monitors and filter frames with
     // foreign senders.
     let mut probe = None;
-    match Probe::start().await {
+    match Probe::start(paths).await {
         Ok((started, tried)) => {
             probe = Some(started);
             let root = rustix::process::geteuid().is_root();
@@ -123,7 +67,7 @@ pub async fn check() -> Vec<Check> {
         }
         Err(e) => checks.push(Check::of("namespaces", Missing, Err(e))),
     }
-    checks.extend(system::checks(probe.as_ref()).await);
+    checks.extend(system::checks(paths, probe.as_ref()).await);
     let has_other = checks
         .iter()
         .any(|check| check.name == "cloud-hypervisor" && check.detail.ends_with(STARTS));
@@ -143,15 +87,15 @@ pub async fn check() -> Vec<Check> {
     checks
 }
 
-fn state_root() -> Result<String> {
-    let paths = Paths::from_env()?;
+fn state_root(paths: &Paths) -> Result<String> {
+    let paths = paths.open()?;
     crate::store::whole::make_private_dir(paths.root())?;
     tempfile::tempfile_in(paths.root()).map_err(|e| Error::io("write in", paths.root(), e))?;
     Ok(paths.root().display().to_string())
 }
 
-fn disk_space() -> Result<String> {
-    let paths = Paths::from_env()?;
+fn disk_space(paths: &Paths) -> Result<String> {
+    let paths = paths.open()?;
     let root = paths.root();
     let existing = root.ancestors().find(|a| a.exists()).unwrap_or(root);
     let stat =
@@ -240,4 +184,20 @@ fn build_tools() -> Result<String> {
         format!("`fleetbox image build` lacks {}", missing.join(" and ")),
         &HostPackage::ImageTools.hint(),
     ))
+}
+
+/// Why the host lacks the feature; `None` if it has it.
+pub(crate) fn unmet(requirement: Requirement) -> Option<String> {
+    match requirement {
+        Requirement::Nested if nested::of_this_host().is_ok() => None,
+        Requirement::Nested => Some("KVM does not work inside guests here".to_owned()),
+        // This file exists if the kernel has packet sockets (packet(7)).
+        Requirement::Netem if Path::new("/proc/net/packet").exists() => None,
+        Requirement::Netem if best_kind() == NetworkKind::Switch => None,
+        Requirement::Netem => Some("this kernel has no packet sockets".to_owned()),
+        Requirement::Kvm => match select::accel(Arch::host()) {
+            (Accel::Kvm | Accel::Hvf, _) => None,
+            (Accel::Tcg, why) => Some(why.unwrap_or_else(|| "there is no KVM".to_owned())),
+        },
+    }
 }

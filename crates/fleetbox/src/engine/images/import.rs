@@ -6,24 +6,20 @@ use std::time::SystemTime;
 
 use super::alias::{check_alias, check_name, snapshot_of};
 use super::cache::{self, DiskOrigin, ImageRecord, Slot};
-use super::{catalog, layer, resolve};
+use super::{catalog, download, layer, resolve};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::ProgressSink;
-use crate::base::work::{self, Cancel};
+use crate::base::work;
 use crate::disk::image::CachedImage;
 use crate::model::spec::Arch;
 use crate::store::paths::Paths;
 
-/// Puts an image file into a slot, with that record.
-pub(super) type Store =
-    fn(&Slot, &Path, ImageRecord, &ProgressSink, &Cancel) -> Result<CachedImage>;
-
-pub(super) async fn import_at(
+pub(crate) async fn import_at(
     paths: &Paths,
     path: &Path,
     alias: &str,
     arch: Arch,
-    store: Store,
+    with_backing: bool,
     progress: &ProgressSink,
 ) -> Result<CachedImage> {
     let alias = catalog::canonical(alias);
@@ -35,6 +31,7 @@ pub(super) async fn import_at(
     let held = slot.hold(&format!("imports {alias}"), progress).await?;
     let digest = cache::file_identity(&path, &metadata);
     let record = ImageRecord::new(DiskOrigin::Imported, alias, &snapshot, arch);
+    let store = if with_backing { download::store_chain } else { download::store };
     let (thread_slot, sink) = (slot.clone(), progress.clone());
     let image = work::run("import an image", move |cancel| {
         let _held = held;

@@ -23,7 +23,7 @@ async fn get(paths: &Paths, reference: &str) -> Result<CachedImage> {
 
 async fn add(paths: &Paths, file: &Path, alias: &str) -> Result<CachedImage> {
     let sink = ProgressSink::default();
-    import::import_at(paths, file, alias, Arch::host(), download::store, &sink).await
+    import::import_at(paths, file, alias, Arch::host(), false, &sink).await
 }
 
 fn use_by_vm(paths: &Paths, vm: &str, image: &Path) {

@@ -3,12 +3,12 @@
 
 use std::path::PathBuf;
 
-use super::StartRequest;
+use super::sources::Sources;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::ProgressSink;
 use crate::base::work;
 use crate::disk::fixture;
-use crate::disk::host_file::{self, HostFile};
+use crate::disk::host_file::HostFile;
 use crate::disk::kernel::given;
 use crate::engine::images;
 use crate::engine::prepare::further_disk;
@@ -17,11 +17,11 @@ use crate::model::record::VmRecord;
 use crate::model::spec::VmSpec;
 use crate::store::paths::{ClusterPaths, MemberPaths, Paths};
 use crate::store::whole::half_made_dir;
-use crate::sys::nofollow;
+use crate::sys::{nofollow, user_file};
 
 /// Refuses files and directories that each start needs, and that cannot be used.
 pub(super) fn check(paths: &Paths, spec: &VmSpec) -> Result<()> {
-    host_file::check_links(spec)?;
+    user_file::check_links(spec)?;
     spec.kernel.files().try_for_each(|path| HostFile::open(path).map(drop))?;
     for mount in &spec.mounts {
         fixture::check_directory("mount", &mount.host, paths.root())?;
@@ -35,24 +35,30 @@ pub(super) fn check(paths: &Paths, spec: &VmSpec) -> Result<()> {
 }
 
 /// Refuses the file of a disk if it cannot be copied.
-pub(super) fn check_disk(disk: &Disk) -> Result<()> {
+pub(super) fn check_disk(sources: Sources<'_>, disk: &Disk) -> Result<()> {
     let DiskSource::File(path) = &disk.source else { return Ok(()) };
-    let file = HostFile::open_disk(path)?;
+    let path = sources.file(path)?;
+    let file = HostFile::open_disk(&path)?;
     file.check_unused()?;
     disk.check_size(file.size_bytes)
 }
 
 /// Texts that differ once a file or image was changed that the machine is made from.
-pub(super) async fn stamps(paths: &Paths, request: &StartRequest) -> Result<Vec<String>> {
-    let StartRequest { spec, progress, .. } = request;
-    let stamp = |path: &PathBuf| Ok(HostFile::open(path)?.stamp);
+pub(super) async fn stamps(
+    sources: Sources<'_>,
+    spec: &VmSpec,
+    progress: &ProgressSink,
+) -> Result<Vec<String>> {
+    let stamp = |path: &PathBuf| Ok(HostFile::open(&sources.file(path)?)?.stamp);
     let mut stamps = spec.kernel.files().map(stamp).collect::<Result<Vec<_>>>()?;
     for disk in &spec.disks {
         match &disk.source {
             DiskSource::File(path) => stamps.push(stamp(path)?),
             DiskSource::Image(image) => {
                 stamps.push(
-                    images::resolve_for(None, paths, image, spec.arch, progress).await?.digest,
+                    images::resolve_for(None, sources.paths, image, spec.arch, progress)
+                        .await?
+                        .digest,
                 );
             }
             DiskSource::Blank { .. } | DiskSource::Invalid(_) => {}
@@ -63,15 +69,15 @@ pub(super) async fn stamps(paths: &Paths, request: &StartRequest) -> Result<Vec<
 
 /// Makes the files of a VM that is not restored, and records its disks.
 pub(super) async fn make(
-    paths: &Paths,
+    sources: Sources<'_>,
     record: &mut VmRecord,
     member: &MemberPaths,
     progress: &ProgressSink,
 ) -> Result<()> {
-    copy_kernel(&record.spec, member).await?;
+    copy_kernel(&sources.spec(&record.spec)?, member).await?;
     for disk in record.spec.disks.clone() {
         let slots = disk::free_slots(&disk, &record.placed_disks, record.spec.all_disk_slots())?;
-        let made = make_disk(paths, (record, member), disk, progress).await?;
+        let made = make_disk(sources, (record, member), disk, progress).await?;
         record.placed_disks.push(PlacedDisk { slots, ..made });
     }
     Ok(())
@@ -79,17 +85,18 @@ pub(super) async fn make(
 
 /// Makes the files of a further disk of that VM. The caller has the cluster's lock.
 pub(crate) async fn make_disk(
-    paths: &Paths,
+    sources: Sources<'_>,
     (record, member): (&VmRecord, &MemberPaths),
     disk: Disk,
     progress: &ProgressSink,
 ) -> Result<PlacedDisk> {
-    check_disk(&disk)?;
+    check_disk(sources, &disk)?;
     // The image cannot be removed while it is held here.
     let (source, _image) = match &disk.source {
-        DiskSource::File(path) => (path.clone(), None),
+        DiskSource::File(path) => (sources.file(path)?, None),
         DiskSource::Image(image) => {
-            let image = images::resolve_for(None, paths, image, record.spec.arch, progress).await?;
+            let image =
+                images::resolve_for(None, sources.paths, image, record.spec.arch, progress).await?;
             // The guest could not tell its root partition from the copy.
             if !image.layers.is_empty() || image.path == record.image_path {
                 let problem = "cannot be a derived image, or the image that the machine boots";
@@ -112,8 +119,12 @@ async fn copy_kernel(spec: &VmSpec, member: &MemberPaths) -> Result<()> {
 }
 
 /// Copies the caller's kernel again before an existing VM boots: it may have been rebuilt.
-pub(super) async fn renew(cluster: &ClusterPaths, record: &VmRecord) -> Result<()> {
-    let spec = &record.spec;
+pub(super) async fn renew(
+    sources: Sources<'_>,
+    cluster: &ClusterPaths,
+    record: &VmRecord,
+) -> Result<()> {
+    let spec = &sources.spec(&record.spec)?;
     let copies = given::copies(&spec.kernel, &cluster.member(&record.name).added());
     if copies.is_empty() {
         return Ok(());

@@ -3,27 +3,25 @@
 
 use std::time::Instant;
 
+use super::context::{FailedAt, Launch, Setback};
 use super::permit::StartPermit;
 use super::plan::PlannedStart;
-use super::prepared::{Prepared, keys_for, prepare};
-use super::{
-    Origin, StartRequest, additions, create, existing, fixtures, host_card, ready, restore, spawn,
-};
-use crate::base::error::{Error, ErrorKind, Result};
+use super::prepared::{Prepared, keys_for};
+use super::{additions, create, existing, fixtures, host_card, ready, restore, spawn};
+use crate::base::error::{ErrorKind, Result};
 use crate::base::progress::Stage;
 use crate::base::timeouts;
 use crate::control::client::{self, Client, Hold};
 use crate::control::message::MemberAction;
 use crate::engine::choose::threads;
-use crate::engine::keys;
-use crate::holder::cleanup;
 use crate::model::machine::{Accel, Backend, NetworkKind};
 use crate::model::plan::BootPlan;
 use crate::model::record::VmRecord;
+use crate::model::request::{Origin, StartRequest};
 use crate::model::saved::Restore;
 use crate::model::spec::Name;
 use crate::ssh::keys::KeyKind;
-use crate::store::paths::{ClusterPaths, MemberPaths, Paths};
+use crate::store::paths::ClusterPaths;
 use crate::store::{lock, optional};
 
 /// A machine whose monitor runs.
@@ -36,108 +34,98 @@ pub(super) struct RunningMachine {
     pub restored: bool,
 }
 
-/// Joins the VM if it runs. Otherwise boots it, and makes it first if it does not exist.
-pub(super) async fn boot_or_join(
-    (paths, cluster, client): (&Paths, &ClusterPaths, &Client),
-    request: &StartRequest,
-    prepared: Option<Prepared>,
-    permit: &mut StartPermit<'_>,
+/// Takes a hold on a VM that runs.
+pub(super) async fn join(
+    launch: &Launch,
+    record: VmRecord,
+    paused: bool,
 ) -> Result<RunningMachine> {
-    let member = cluster.member(&request.name);
-    let alive = client.find().await?;
-    if alive.is_none() {
-        cleanup::sweep(cluster)?;
+    let Launch { request, client, .. } = launch;
+    let hold = client.hold(Some(&request.name)).await?;
+    route_to_host(request, &record, client).await?;
+    // A paused guest would never answer.
+    if paused {
+        client.act(&request.name, MemberAction::Resume).await?;
     }
-    let known = VmRecord::read(&member)?;
-    known.iter().try_for_each(|record| existing::compare(request, record))?;
-    let mut members = alive.iter().flat_map(|status| &status.members);
-    let running = members.find(|member| member.vm == request.name && member.running);
-    if let (Some(running), Some(record)) = (running, &known) {
-        request.trail.joins();
-        let hold = client.hold(Some(&request.name)).await?;
-        route_to_host(request, record, client).await?;
-        // A paused guest would never answer.
-        if running.paused {
-            client.act(&request.name, MemberAction::Resume).await?;
-        }
-        request.progress.begin(Stage::Ssh);
-        let record = record.clone();
-        return Ok(RunningMachine { record, hold, accel: None, restored: false });
-    }
+    launch.progress.begin(Stage::Ssh);
+    Ok(RunningMachine { record, hold, accel: None, restored: false })
+}
 
-    let is_new = known.is_none();
-    if let Some(record) = &known {
-        fixtures::check_known(paths, record)?;
-        additions::check(paths, &record.spec)?;
-        // A VM whose key cannot be read could not be reached.
-        keys::installation_key(paths, KeyKind::of(&record.host_key))?;
-    }
-    let Prepared { request, image, start, saved } = match (&known, prepared) {
-        (None, Some(prepared)) => prepared,
-        (known, _) => prepare(paths, request, known.as_ref()).await?,
-    };
-    let request = &request;
-    request.progress.begin(Stage::Prepare);
+/// Boots the VM, and makes it first if it does not exist. Afterwards another start of the same name finds it running.
+pub(super) async fn boot(
+    launch: &Launch,
+    prepared: Prepared,
+    mut permit: StartPermit,
+) -> Result<RunningMachine, Setback> {
+    let Launch { request, cluster, client, .. } = launch;
+    let (is_new, holder_lives) = (permit.known.is_none(), permit.holder.is_some());
+    launch.progress.begin(Stage::Prepare);
     let booted = async {
-        let make = async {
-            let spec = known.as_ref().map_or(&request.spec, |record| &record.spec);
-            if !spec.fixtures.is_empty() {
-                request.progress.begin(Stage::Pack);
-            }
-            if let Some(record) = known {
-                if existing::was_never_up(&member) {
-                    request.trail.retries();
-                }
-                optional::remove_file(&member.never_up())?;
-                additions::renew(cluster, &record).await?;
-                fixtures::renew(request, cluster, &record).await?;
-                return Ok((record, None));
-            }
-            let from = create::VmSource {
-                image: &image.0,
-                keys: match &saved {
-                    Some(saved) => KeyKind::of(&saved.member.record.host_key),
-                    None => keys_for(&image, spec),
-                },
-                saved: saved.as_ref(),
-            };
-            create::create(paths, request, cluster, &start.choice, from).await
-        };
         // The holder starts while the files are written.
-        let held =
-            hold_or_spawn(cluster, client, &request.name, (alive.is_some(), start.choice.network));
-        let (held, made) = tokio::join!(biased; held, make);
-        let ((record, restore), mut hold) = (made?, held?);
+        let network = prepared.start.choice.network;
+        let held = hold_or_spawn(cluster, client, &request.name, (holder_lives, network));
+        let made = write_files(launch, &prepared, permit.known.take());
+        let (held, made) = tokio::join!(biased; held, made);
+        let ((mut record, restore), mut hold) = (made?, held?);
         // The holder lives and the member exists, so the caller's next start finds both.
         permit.let_next();
         route_to_host(request, &record, client).await?;
         let restored = restore.is_some();
-        let vm = (&record, &member);
         let (accel, backend) =
-            boot_until_alive((paths, client), request, &mut hold, vm, start, restore).await?;
+            boot_until_alive(launch, &mut hold, &record, prepared.start.clone(), restore).await?;
         // The record names the backend that runs the VM now: the VM's capabilities and its snapshots depend on it.
-        let is_other = record.backend != backend;
-        let record = VmRecord { backend, ..record };
-        if is_other {
-            record.write(&member)?;
+        if std::mem::replace(&mut record.backend, backend) != backend {
+            record.write(&launch.member())?;
         }
-        Ok::<_, Error>(RunningMachine { record, hold, accel: Some(accel), restored })
+        Ok(RunningMachine { record, hold, accel: Some(accel), restored })
     };
-    let booted = booted.await;
-    if let Err(error) = &booted {
+    let mut booted = booted.await;
+    if let Err(Setback(error, at)) = &mut booted {
         if is_new {
             // The VM never ran. It is removed, so that a second try may have other options.
-            optional::remove_whole_dir(member.dir())?;
+            optional::remove_whole_dir(launch.member().dir())?;
         }
         if error.kind() == ErrorKind::SnapshotUnusable
-            && let Some(saved) = saved
+            && let Some(saved) = prepared.saved.filter(|saved| !saved.boots)
             && (request.origin == Origin::Warm || saved.is_of_format_1)
         {
-            request.trail.fails_to_restore(saved.paths);
+            *at = FailedAt::Restore(saved.paths);
         }
-        holder_ended(cluster, alive.is_some()).await;
+        holder_ended(cluster, holder_lives).await;
     }
     booted
+}
+
+/// Makes a new VM, or renews what an existing one reads from the caller at each boot.
+async fn write_files(
+    launch: &Launch,
+    Prepared { image, start, saved }: &Prepared,
+    known: Option<VmRecord>,
+) -> Result<(VmRecord, Option<Restore>)> {
+    let spec = known.as_ref().map_or(&launch.request.spec, |record| &record.spec);
+    if !spec.fixtures.is_empty() {
+        launch.progress.begin(Stage::Pack);
+    }
+    if let Some(record) = known {
+        if existing::was_never_up(&launch.member()) {
+            launch.trail.retries();
+        }
+        optional::remove_file(&launch.member().never_up())?;
+        let Launch { cluster, siblings, .. } = launch;
+        if !launch.sources().has_all(&record.spec) {
+            launch.progress.note("the machine keeps the fixtures and the kernel that it has: name them to send them again");
+            return Ok((record, None));
+        }
+        additions::renew(launch.sources(), cluster, &record).await?;
+        fixtures::renew((launch.sources(), &siblings.packed), cluster, &record).await?;
+        return Ok((record, None));
+    }
+    let keys = match saved {
+        Some(saved) => KeyKind::of(&saved.member.record.host_key),
+        None => keys_for(image, spec),
+    };
+    let from = create::VmSource { image: &image.0, keys, saved: saved.as_ref() };
+    create::create(launch, &start.choice, from).await
 }
 
 /// Lets the host reach the VM directly, if the caller asks for that.
@@ -184,44 +172,45 @@ async fn hold_or_spawn(
 /// monitor that cannot start gives way to the next backend. A booting guest that writes nothing on KVM is booted again with
 /// emulation. A note says so.
 async fn boot_until_alive(
-    (paths, client): (&Paths, &Client),
-    request: &StartRequest,
+    launch: &Launch,
     hold: &mut Hold,
-    (record, member): (&VmRecord, &MemberPaths),
+    record: &VmRecord,
     mut start: PlannedStart,
     restore: Option<Restore>,
-) -> Result<(Accel, Backend)> {
+) -> Result<(Accel, Backend), Setback> {
+    let Launch { paths, client, progress, memory, .. } = launch;
     let restored = restore.is_some();
     let mut restore = restore.map(Box::new);
     loop {
-        let mut plan = BootPlan { restore: restore.take(), ..start.plan(record, member)? };
-        request.memory.iter().for_each(|granted| granted.give(&mut plan));
+        let mut plan =
+            BootPlan { restore: restore.take(), ..start.plan(record, &launch.member())? };
+        memory.iter().for_each(|granted| granted.give(&mut plan));
         threads::limit(&mut plan).await;
-        request.trail.boots();
+        launch.trail.boots();
         let began = Instant::now();
         let (accel, backend, console) = (plan.accel, plan.backend, plan.console.clone());
         if restored {
-            request.progress.begin(Stage::Restore);
+            progress.begin(Stage::Restore);
         }
         match client.boot(plan).await {
             Ok(()) => {}
-            Err(error) if restored => return Err(restore::unusable(error)),
+            Err(error) if restored => return Err(restore::unusable(error).into()),
             Err(error) => {
-                let next = start.give_way(paths, &record.spec, error, &request.progress).await;
-                start = next.inspect_err(|_| request.trail.loses_monitor())?;
+                let next = start.give_way(paths, &record.spec, error, progress).await;
+                start = next.map_err(|error| Setback(error, FailedAt::Monitor))?;
                 continue;
             }
         }
-        request.memory.as_ref().map_or(Ok(()), |granted| granted.runs_under(hold))?;
-        request.progress.begin(if restored { Stage::Ssh } else { Stage::Firmware });
+        memory.as_ref().map_or(Ok(()), |granted| granted.runs_under(hold))?;
+        progress.begin(if restored { Stage::Ssh } else { Stage::Firmware });
         if restored || accel != Accel::Kvm || !ready::is_silent(hold, &console).await? {
             return Ok((accel, backend));
         }
-        request.progress.note(format!(
+        progress.note(format!(
             "the guest made no progress on KVM for {} s: trying again with emulation",
             began.elapsed().as_secs()
         ));
-        client.act(&request.name, MemberAction::POWER_CUT).await?;
+        client.act(&record.name, MemberAction::POWER_CUT).await?;
         start = start.emulated(&record.spec)?;
     }
 }

@@ -3,8 +3,9 @@
 
 use std::time::SystemTime;
 
+use super::context::Launch;
 use super::restore::{self, SavedMachine};
-use super::{Origin, StartRequest, additions, fixtures, host_card};
+use super::{additions, fixtures, host_card};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::disk::image::CachedImage;
 use crate::disk::kernel::given;
@@ -13,11 +14,12 @@ use crate::engine::prepare::{disk, seed};
 use crate::engine::{images, keys};
 use crate::model::machine::Backend;
 use crate::model::record::{ImageStamp, VmRecord};
+use crate::model::request::{Origin, StartRequest};
 use crate::model::saved::Restore;
 use crate::model::spec::{VmSpec, is_default};
 use crate::model::{address, nic};
 use crate::ssh::keys::{KeyKind, KeyPair};
-use crate::store::paths::{ClusterPaths, MemberPaths, Paths};
+use crate::store::paths::{ClusterPaths, MemberPaths};
 use crate::store::whole::{half_made_dir, write_atomic};
 use crate::store::{place, record};
 use crate::sys::nofollow;
@@ -32,12 +34,11 @@ pub(super) struct VmSource<'a> {
 
 /// Makes the VM's directory, whole or not at all.
 pub(super) async fn create(
-    paths: &Paths,
-    request: &StartRequest,
-    cluster: &ClusterPaths,
+    launch: &Launch,
     choice: &Choice,
     VmSource { image, keys, saved }: VmSource<'_>,
 ) -> Result<(VmRecord, Option<Restore>)> {
+    let Launch { paths, request, cluster, progress, trail, siblings, .. } = launch;
     let host_key = KeyPair::generate(keys, request.name.as_str())?;
     check_size(image, request.spec.disk_gib)?;
     let mut record = new_record(request, cluster, choice, (image, saved), &host_key)?;
@@ -52,32 +53,33 @@ pub(super) async fn create(
         saved.link_files(&member)?;
     } else {
         images::layer::link(&image.layers, member.dir())?;
-        additions::make(paths, &mut record, &member, &request.progress).await?;
+        additions::make(launch.sources(), &mut record, &member, progress).await?;
     }
     disk::create_for(&record, &member.disk())?;
     let packs = saved.is_none_or(|saved| !saved.has_fixtures());
     if packs {
-        given::check_modules(&record.spec, &member.added())?;
-        fixtures::pack(request, &record.spec.fixtures, &member).await?;
+        given::check_modules(&launch.sources().spec(&record.spec)?, &member.added())?;
+        fixtures::pack((launch.sources(), &siblings.packed), &record.spec.fixtures, &member)
+            .await?;
     }
     let boots = saved.is_some_and(|saved| saved.boots);
     write_seed(&record, &member, (&client_key, &host_key), boots)?;
     if matches!(request.origin, Origin::Boot | Origin::Warm) {
         for warning in seed::warnings(&seed_spec(&record, "", "", "")) {
-            request.progress.note(warning);
+            progress.note(warning);
         }
     }
     let known_host = keys::known_hosts_line(&[record.name.as_str()], &record.host_key);
     write_atomic(&member.known_hosts(), known_host.as_bytes())?;
     record.write(&member)?;
-    request.trail.mark(&member, saved.is_none() && !is_default(&record.spec.user_data))?;
+    trail.mark(&member, saved.is_none() && !is_default(&record.spec.user_data))?;
     let target = cluster.member(&record.name);
     let _claim = place::claim(paths, &record.name, &record.cluster)?;
     nofollow::rename(half_made.path(), target.dir())
         .map_err(|e| Error::io("make", target.dir(), e))?;
-    request.trail.creates();
+    trail.creates();
     if packs {
-        request.packed.note(&record.spec.fixtures, &target);
+        siblings.packed.note(&record.spec.fixtures, &target);
     }
     half_made.keep();
     let restore =

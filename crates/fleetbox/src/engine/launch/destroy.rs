@@ -1,12 +1,18 @@
-//! Owns ending a VM and removing all its files. It must not check whether anybody holds it.
+//! Owns ending a VM, and removing all its files. It must not check whether anybody holds it.
+
+use std::time::Duration;
 
 use crate::base::error::{ErrorKind, Result};
+use crate::base::timeouts;
 use crate::control::client::Client;
 use crate::control::message::MemberAction;
+use crate::engine::session;
 use crate::holder::cleanup;
+use crate::model::record::{VmId, VmRecord};
 use crate::model::spec::Name;
-use crate::store::paths::ClusterPaths;
-use crate::store::{lock, optional};
+use crate::ssh::Command;
+use crate::store::paths::{ClusterPaths, Paths};
+use crate::store::{lock, logs, optional};
 
 /// Cuts the power of the VM and deletes it with its disk. Does nothing if the VM is gone already.
 pub(crate) async fn destroy(cluster: &ClusterPaths, client: &Client, vm: &Name) -> Result<()> {
@@ -15,13 +21,53 @@ pub(crate) async fn destroy(cluster: &ClusterPaths, client: &Client, vm: &Name) 
         Err(_) if !cluster.dir().exists() => return Ok(()),
         lock => lock?,
     };
-    match client.act(vm, MemberAction::POWER_CUT).await {
-        // The machine does not run.
-        Err(e) if matches!(e.kind(), ErrorKind::NotRunning | ErrorKind::HolderDied) => {}
-        killed => killed?,
-    }
+    unless_gone(client.act(vm, MemberAction::POWER_CUT).await)?;
     optional::remove_whole_dir(cluster.member(vm).dir())?;
     drop(starter);
     // The holder may have ended meanwhile, and found the cluster's lock taken.
     cleanup::sweep_if_free(cluster).map(drop)
+}
+
+/// Presses the power button, and cuts the power after the grace time. Does nothing if the VM is stopped.
+pub(crate) async fn stop(paths: &Paths, vm: &VmId, grace: Duration) -> Result<()> {
+    let client = Client::new(paths.cluster(&vm.cluster).socket());
+    let asked = async {
+        if let Err(e) = power_off_if_deaf(paths, vm, &client, grace).await {
+            log::debug!("{} was not asked to power off: {}", vm.name, e.report());
+        }
+        std::future::pending().await
+    };
+    tokio::select! {
+        biased;
+        never = Box::pin(asked), if !grace.is_zero() => never,
+        stopped = client.act(&vm.name, MemberAction::Stop { grace }) => unless_gone(stopped),
+    }
+}
+
+/// Some kernels have no driver for the power button, such as Debian's cloud kernel for arm64.
+async fn power_off_if_deaf(
+    paths: &Paths,
+    vm: &VmId,
+    client: &Client,
+    grace: Duration,
+) -> Result<()> {
+    let member = paths.member(vm);
+    let mut offset = member.console().metadata().map_or(0, |file| file.len());
+    tokio::time::sleep((grace / 10).min(timeouts::STOP_GRACE)).await;
+    let said = logs::from(&member.console(), &mut offset, 1 << 20).unwrap_or_default();
+    if memchr::memmem::find(&said, b"Stopping ").is_none()
+        && let Some(record) = VmRecord::read(&member)?.filter(|it| it.backend.capabilities().guest)
+    {
+        let session = session::session(paths, &record, client)?;
+        Command::shell(session, "sudo -n systemctl poweroff").output().await?;
+    }
+    Ok(())
+}
+
+/// Without a holder no machine runs.
+fn unless_gone(stopped: Result<()>) -> Result<()> {
+    match stopped {
+        Err(e) if matches!(e.kind(), ErrorKind::NotRunning | ErrorKind::HolderDied) => Ok(()),
+        stopped => stopped,
+    }
 }

@@ -5,12 +5,13 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
-use super::{Origin, StartRequest};
+use super::context::Launch;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::egress::Egress;
 use crate::model::record::VmRecord;
+use crate::model::request::Origin;
 use crate::model::spec::VmSpec;
-use crate::store::paths::{ClusterPaths, MemberPaths};
+use crate::store::paths::MemberPaths;
 use crate::store::{lock, optional};
 
 /// A longer value is not shown.
@@ -24,41 +25,43 @@ pub(super) fn was_never_up(member: &MemberPaths) -> bool {
 }
 
 /// Removes a VM that was only kept for the console of its failed first boot, if the caller describes it anew.
-pub(super) async fn replace_failed(cluster: &ClusterPaths, request: &StartRequest) -> Result<()> {
+pub(super) async fn replace_failed(
+    Launch { cluster, request, progress, .. }: &Launch,
+) -> Result<()> {
     let (member, name) = (cluster.member(&request.name), &request.name);
     if !was_never_up(&member) {
         return Ok(());
     }
     if request.given.is_empty() {
-        request.progress.note(format!(
+        progress.note(format!(
             "it boots with the options of its failed first boot; `fleetbox rm {name}` forgets them"
         ));
         return Ok(());
     }
     let _alone = lock::lock(&cluster.lock(), || ()).await?;
     if was_never_up(&member) {
-        request.progress.note("its first boot failed, so it is made anew with these options");
+        progress.note("its first boot failed, so it is made anew with these options");
         optional::remove_whole_dir(member.dir())?;
     }
     Ok(())
 }
 
 /// Names each option that the VM does not get. Refuses to start a VM that would reach more than the caller allows.
-pub(super) fn compare(request: &StartRequest, record: &VmRecord) -> Result<()> {
+pub(super) fn compare(Launch { request, progress, .. }: &Launch, record: &VmRecord) -> Result<()> {
     let (name, has) = (&record.name, &record.spec);
-    let changed = request.given.applied_to(has.clone());
-    if !is_within(&has.egress, &changed.egress) {
-        let (has, asked) = (&has.egress, &changed.egress);
+    if request.given.contains("egress") && !is_within(&has.egress, &request.spec.egress) {
+        let (has, asked) = (&has.egress, &request.spec.egress);
         let message =
             format!("the machine exists with egress {has}, and cannot start with egress {asked}");
         return Err(Error::new(ErrorKind::Conflict, message).hint(format!(
             "make it anew after `fleetbox rm {name}`, or limit it while it runs: `fleetbox net egress {name} {asked}`"
         )));
     }
-    let [has, changed, asked] = [has, &changed, &request.spec].map(settings);
+    let has_ports = request.spec.host_ports.iter().all(|port| has.host_ports.contains(port));
+    let [has, asked] = [has, &request.spec].map(settings);
     let differs = |(key, value): &(&String, &Value)| {
-        // An option that adds to a list changes it even if the list is the same.
-        *key != "needs" && changed.get(*key) != has.get(*key) && Some(*value) != has.get(*key)
+        let is_met = *key == "needs" || *key == "host_ports" && has_ports || **value == json!([]);
+        request.given.contains(*key) && !is_met && Some(*value) != has.get(*key)
     };
     let mut kept: Vec<String> =
         asked.iter().filter(differs).map(|(key, value)| told(key, has.get(key), value)).collect();
@@ -66,7 +69,7 @@ pub(super) fn compare(request: &StartRequest, record: &VmRecord) -> Result<()> {
         kept.push(format!("disk, not that of the snapshot {}", of.snapshot));
     }
     for what in kept {
-        request.progress.note(format!(
+        progress.note(format!(
             "{name} exists: it keeps its {what}; `fleetbox rm {name}` first to change that"
         ));
     }

@@ -4,7 +4,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use super::StartRequest;
+use super::sources::Sources;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::untrusted::console;
@@ -17,7 +17,7 @@ use crate::model::saved::Mount;
 use crate::model::spec::VmSpec;
 use crate::ssh::{Command, Session};
 use crate::store::optional;
-use crate::store::paths::{ClusterPaths, MemberPaths, Paths};
+use crate::store::paths::{ClusterPaths, MemberPaths};
 use crate::store::whole::half_made_dir;
 use crate::sys::nofollow;
 
@@ -51,19 +51,6 @@ impl Packed {
     }
 }
 
-/// Refuses fixtures that cannot be packed, before any work is done.
-pub(super) fn check(paths: &Paths, fixtures: &[FixtureSpec]) -> Result<()> {
-    fixtures.iter().try_for_each(|fixture| fixture::check_host(fixture, paths.root()))
-}
-
-/// The same check for a VM that exists.
-pub(super) fn check_known(paths: &Paths, record: &VmRecord) -> Result<()> {
-    check(paths, &record.spec.fixtures).map_err(|e| {
-        let name = &record.name;
-        e.hint(format!("put the directory back, or `fleetbox rm {name}` and make it again"))
-    })
-}
-
 /// As many fixtures as the spec has, without any content.
 pub(super) fn blank(spec: &VmSpec) -> Vec<FixtureSpec> {
     spec.fixtures.iter().map(|_| FixtureSpec::blank()).collect()
@@ -71,11 +58,17 @@ pub(super) fn blank(spec: &VmSpec) -> Vec<FixtureSpec> {
 
 /// Packs the fixtures into the directory of a member that is being made.
 pub(super) async fn pack(
-    request: &StartRequest,
+    (sources, packed): (Sources<'_>, &Packed),
     fixtures: &[FixtureSpec],
     member: &MemberPaths,
 ) -> Result<()> {
-    if let Some(sibling) = request.packed.find(fixtures)
+    if let Some(drives) = sources.drives(fixtures)? {
+        return drives.iter().enumerate().try_for_each(|(place, blob)| {
+            nofollow::hard_link(blob, &member.fixture(place))
+                .map_err(|e| Error::io("link", blob, e))
+        });
+    }
+    if let Some(sibling) = packed.find(fixtures)
         && link_all(fixtures.len(), &sibling, member)?
     {
         return Ok(());
@@ -90,7 +83,7 @@ pub(super) async fn pack(
 
 /// Packs the fixtures of an existing VM again before it boots. Each drive is replaced as a whole.
 pub(super) async fn renew(
-    request: &StartRequest,
+    (sources, packed): (Sources<'_>, &Packed),
     cluster: &ClusterPaths,
     record: &VmRecord,
 ) -> Result<()> {
@@ -100,13 +93,13 @@ pub(super) async fn renew(
     }
     let half_made = half_made_dir(cluster.dir())?;
     let fresh = MemberPaths::at(half_made.path().to_owned());
-    pack(request, fixtures, &fresh).await?;
+    pack((sources, packed), fixtures, &fresh).await?;
     let member = cluster.member(&record.name);
     for place in 0..fixtures.len() {
         let (from, to) = (fresh.fixture(place), member.fixture(place));
         nofollow::rename(&from, &to).map_err(|e| Error::io("make", &to, e))?;
     }
-    request.packed.note(fixtures, &member);
+    packed.note(fixtures, &member);
     Ok(())
 }
 

@@ -1,28 +1,30 @@
 //! Owns the golden machine of warm starts: it is booted once for all starts that want the same machine, saved when it
 //! is idle after its boot, and restored by each of these starts. It must not know what is restored from it.
 
-use std::pin::Pin;
-use std::time::Duration;
-
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-use super::plan::PlannedStart;
-use super::prepared::{Bootable, keys_for};
+use super::context::{FailedAt, Launch, Setback};
+use super::destroy::destroy;
+use super::permit::StartPermit;
+use super::prepared::{Prepared, keys_for};
 use super::restore::SavedMachine;
-use super::{Launched, Origin, Packed, StartRequest, Trail, additions, create, destroy, fixtures};
+use super::{additions, arrive, boot, create, fixtures};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{Progress, ProgressSink, Stage};
 use crate::base::text::hex;
 use crate::base::timeouts;
+use crate::control::client::Hold;
+use crate::engine::choose::select::Choice;
 use crate::engine::held::WatchedHold;
 use crate::engine::keys;
 use crate::engine::snapshot::{self, SaveSource, given_up};
-use crate::model::record::SnapshotRecord;
+use crate::model::record::{SnapshotRecord, VmRecord};
+use crate::model::request::{Origin, StartRequest};
 use crate::model::spec::{Name, VmSpec};
-use crate::ssh::{Command, Session};
+use crate::ssh::{Session, settle};
 use crate::store::lock;
-use crate::store::paths::{Paths, SnapshotPaths};
+use crate::store::paths::SnapshotPaths;
 use crate::sys::random;
 
 /// Waits for the end of the boot, then until the processors were nearly idle in two looks, one after the other. The
@@ -44,7 +46,7 @@ while [ $calm -lt 2 ] && [ $tries -gt 0 ]; do
 done"#;
 
 /// The outcome of looking for a golden machine.
-pub(super) enum Golden {
+enum Golden {
     Saved(Box<SavedMachine>),
     /// There cannot be one: a note has told the reason, and the VM boots cold.
     None,
@@ -52,35 +54,42 @@ pub(super) enum Golden {
     MonitorFailed(Error),
 }
 
-/// The saved golden machine for this request. It is made now if there is none.
-pub(super) fn of<'a>(
-    paths: &'a Paths,
-    request: &'a StartRequest,
-    start: &'a PlannedStart,
-    image: &'a Bootable,
-) -> Pin<Box<dyn Future<Output = Result<Golden>> + Send + 'a>> {
-    // A golden machine is made by a start within this start. The box keeps the future's type from containing itself.
-    Box::pin(find_or_make(paths, request, start, image))
+/// Gives a warm start its golden machine, which is made now if there is none. If there cannot be one, the VM boots.
+pub(super) async fn provide(launch: &Launch, prepared: &mut Prepared) -> Result<()> {
+    let Launch { paths, request, progress, .. } = launch;
+    let saved = loop {
+        match Box::pin(find_or_make(launch, prepared)).await? {
+            Golden::Saved(saved) => break *saved,
+            Golden::None => return Ok(()),
+            Golden::MonitorFailed(error) => {
+                prepared.start =
+                    prepared.start.give_way(paths, &request.spec, error, progress).await?;
+            }
+        }
+    };
+    match saved.check(&prepared.start) {
+        Ok(()) => prepared.saved = Some(saved),
+        // It ran in another way than was planned, because the guest made no progress on KVM.
+        Err(error) => {
+            progress.note(format!("boots instead of being restored: {}", error.message()))
+        }
+    }
+    Ok(())
 }
 
-async fn find_or_make(
-    paths: &Paths,
-    request: &StartRequest,
-    start: &PlannedStart,
-    image: &Bootable,
-) -> Result<Golden> {
+async fn find_or_make(launch: &Launch, prepared: &Prepared) -> Result<Golden> {
+    let (Launch { paths, request, progress, .. }, start) = (launch, &prepared.start);
     if !start.choice.can_save() {
         let backend = start.choice.backend;
-        request.progress.note(format!("a cold boot, as {backend} cannot save machines here"));
+        progress.note(format!("a cold boot, as {backend} cannot save machines here"));
         return Ok(Golden::None);
     }
     if let Some(what) = request.spec.unsavable(request.spec.disks.iter()) {
-        request.progress.note(format!("a cold boot, as a machine with {what} cannot be saved"));
+        progress.note(format!("a cold boot, as a machine with {what} cannot be saved"));
         return Ok(Golden::None);
     }
     if request.spec.user_data.has_scripts() && !request.spec.fixtures.is_empty() {
-        request
-            .progress
+        progress
             .note("a cold boot, as the user data may need fixtures, which golden machines lack");
         return Ok(Golden::None);
     }
@@ -88,67 +97,59 @@ async fn find_or_make(
     if request.keep_failed {
         return Ok(Golden::None);
     }
-    let key = key(paths, request, start, image).await?;
+    let key = key(launch, prepared).await?;
     let dir = paths.golden(&key);
-    if let Some(known) = known(&dir, request) {
+    if let Some(known) = known(&dir, progress) {
         return Ok(known);
     }
     crate::store::whole::make_private_dir(&paths.goldens())?;
     let waiting = || {
-        request.progress.note("waiting for another process that makes the same machine ready");
+        progress.note("waiting for another process that makes the same machine ready");
     };
     let _making = lock::lock(&paths.golden_lock(&key), waiting).await?;
-    if let Some(known) = known(&dir, request) {
+    if let Some(known) = known(&dir, progress) {
         return Ok(known);
     }
-    request.progress.begin(Stage::Golden);
+    progress.begin(Stage::Golden);
     snapshot::remove_half_made(&paths.goldens())?;
     // Whatever is left in the directory is not a usable golden machine.
     match snapshot::remove(&dir) {
         // The golden machine is damaged, but other machines still run on it.
         Err(e) if e.kind() == ErrorKind::Conflict => {
-            request.progress.note(format!("a cold boot: {}", e.report()));
+            progress.note(format!("a cold boot: {}", e.report()));
             return Ok(Golden::None);
         }
         removed => removed?,
     }
-    let trail = Trail::default();
-    let golden = match make(request, start, &trail).await {
-        Err(error) if trail.monitor_failed() => return Ok(Golden::MonitorFailed(error)),
-        golden => golden?,
+    let mut golden = described(launch, &prepared.start.choice)?;
+    let name = golden.request.name.to_string();
+    let up = match bring_up(&mut golden, prepared).await {
+        Ok(up) => up,
+        Err(Setback(error, FailedAt::Monitor)) => return Ok(Golden::MonitorFailed(error.vm(name))),
+        Err(Setback(error, _)) => return Err(error.vm(name)),
     };
-    if let Some(refusal) = save(golden, &dir).await? {
-        request.progress.note(format!("a cold boot: {}", refusal.report()));
+    if let Some(refusal) = save(golden, up, &dir).await? {
+        progress.note(format!("a cold boot: {}", refusal.report()));
         given_up::remember(&dir, &refusal);
         return Ok(Golden::None);
     }
     // The golden machine is in use from here on, so it is not removed.
-    let made = usable(&dir, request);
+    let made = usable(&dir, progress);
     snapshot::keep_within_budget(paths, dir.dir())?;
     Ok(made.map_or(Golden::None, |made| Golden::Saved(made.into())))
 }
 
 /// What earlier starts have left under this key, if anything.
-fn known(dir: &SnapshotPaths, request: &StartRequest) -> Option<Golden> {
+fn known(dir: &SnapshotPaths, progress: &ProgressSink) -> Option<Golden> {
     if let Some(why) = given_up::why(dir) {
-        request.progress.note(why);
+        progress.note(why);
         return Some(Golden::None);
     }
-    usable(dir, request).map(|saved| Golden::Saved(saved.into()))
-}
-
-/// Gives up the golden machine from which a VM could not be restored, after that VM has booted cold: so the fault is not
-/// the VM's own. The files stay while other machines run on them.
-pub(super) fn give_up(dir: &SnapshotPaths, error: &Error) -> Result<()> {
-    given_up::remember(dir, error);
-    match snapshot::remove(dir) {
-        Err(e) if e.kind() == ErrorKind::Conflict => Ok(()),
-        removed => removed,
-    }
+    usable(dir, progress).map(|saved| Golden::Saved(saved.into()))
 }
 
 /// The golden machine in the directory, unless it is damaged; a damaged one is removed, and the reason is logged.
-fn usable(dir: &SnapshotPaths, request: &StartRequest) -> Option<SavedMachine> {
+fn usable(dir: &SnapshotPaths, progress: &ProgressSink) -> Option<SavedMachine> {
     let opened = SnapshotRecord::read(dir).and_then(|record| {
         let Some(record) = record else { return Ok(None) };
         let Some(vm) = record.members.first().map(|member| member.record.name.clone()) else {
@@ -159,7 +160,7 @@ fn usable(dir: &SnapshotPaths, request: &StartRequest) -> Option<SavedMachine> {
     match opened {
         Ok(saved) => saved,
         Err(e) => {
-            request.progress.note(format!("the golden machine is made again: {}", e.report()));
+            progress.note(format!("the golden machine is made again: {}", e.report()));
             if let Err(e) = snapshot::remove(dir) {
                 log::warn!("remove {}: {}", dir.dir().display(), e.report());
             }
@@ -170,12 +171,11 @@ fn usable(dir: &SnapshotPaths, request: &StartRequest) -> Option<SavedMachine> {
 
 /// The key of the golden machine: a hash of everything that shapes it.
 pub(super) async fn key(
-    paths: &Paths,
-    request: &StartRequest,
-    start: &PlannedStart,
-    image: &Bootable,
+    launch: &Launch,
+    Prepared { start, image, .. }: &Prepared,
 ) -> Result<String> {
-    let stamps = additions::stamps(paths, request).await?;
+    let Launch { paths, request, progress, .. } = launch;
+    let stamps = additions::stamps(launch.sources(), &request.spec, progress).await?;
     let client_key = keys::installation_key(paths, keys_for(image, &request.spec))?;
     let told = json!({
         "release": env!("CARGO_PKG_VERSION"),
@@ -202,13 +202,12 @@ fn spec_of(StartRequest { spec, .. }: &StartRequest) -> VmSpec {
     VmSpec { durable: false, fixtures, egress, host_ports, ..spec.machine() }
 }
 
-/// Boots the golden machine, under a name that no other machine has.
-async fn make(request: &StartRequest, start: &PlannedStart, trail: &Trail) -> Result<Launched> {
-    request
-        .progress
-        .note(format!("{} boots once, to be ready for every later start", request.spec.image));
+/// The start of the golden machine, under a name that no other machine has.
+fn described(launch: &Launch, choice: &Choice) -> Result<Launch> {
+    let Launch { request, progress, .. } = launch;
+    progress.note(format!("{} boots once, to be ready for every later start", request.spec.image));
     let name = Name::new(&format!("golden-{}x", random::hex::<4>()?))?;
-    let outer = request.progress.clone();
+    let outer = progress.clone();
     let progress = move |event| match event {
         Progress::Begin(stage) => outer.send(Progress::GoldenStage(stage)),
         Progress::Note(_) => outer.send(event),
@@ -219,25 +218,37 @@ async fn make(request: &StartRequest, start: &PlannedStart, trail: &Trail) -> Re
         cluster: None,
         index: None,
         label: None,
-        backend: Some(start.choice.backend),
-        network: Some(start.choice.network),
+        backend: Some(choice.backend),
+        network: Some(choice.network),
         spec: spec_of(request),
         origin: Origin::Golden,
         detached: false,
         ephemeral: true,
         host_routable: false,
-        progress: ProgressSink::new(progress),
-        trail: trail.clone(),
-        queue: std::sync::Arc::default(),
-        packed: Packed::default(),
         ..request.clone()
     };
-    super::start(golden).await
+    let golden = Launch::new(&launch.paths, golden, ProgressSink::new(progress))?;
+    Ok(Launch { memory: launch.memory.clone(), ..golden })
+}
+
+async fn bring_up(
+    golden: &mut Launch,
+    Prepared { image, start, .. }: &Prepared,
+) -> Result<(VmRecord, Session, Hold), Setback> {
+    let mut prepared = Prepared { image: image.clone(), start: start.clone(), saved: None };
+    // On another backend it would have another key.
+    prepared.start.choice.next = None;
+    golden.admit().await?;
+    let running = boot::boot(golden, prepared, StartPermit::new(golden).await?).await?;
+    Ok(arrive::wait(golden, running, None).await?)
 }
 
 /// Saves the golden machine and removes it. Returns the refusal of a host, monitor or guest that cannot save it.
-async fn save(golden: Launched, dir: &SnapshotPaths) -> Result<Option<Error>> {
-    let Launched { record, cluster, client, session, hold, .. } = golden;
+async fn save(
+    Launch { cluster, client, .. }: Launch,
+    (record, session, hold): (VmRecord, Session, Hold),
+    dir: &SnapshotPaths,
+) -> Result<Option<Error>> {
     let name = record.name.clone();
     let _held = WatchedHold::new(hold, name.clone(), &session)?;
     let looks = timeouts::GOLDEN_BUSY.as_millis() / timeouts::GOLDEN_LOOK.as_millis();
@@ -260,17 +271,6 @@ fn is_refusal(error: &Error) -> bool {
     use ErrorKind as K;
     !error.is_of_ended_machine()
         && !matches!(error.kind(), K::NotRunning | K::ConnectionLost | K::Connect)
-}
-
-/// Runs a script that ends when the guest has settled. A guest that takes longer than `limit` is used as it is.
-pub(crate) async fn settle(session: &Session, script: &str, limit: Duration) -> Result<()> {
-    match Command::shell(session.clone(), script).timeout(limit).output().await {
-        Err(e) if e.kind() == ErrorKind::TimedOut => {
-            log::warn!("{} does not settle; it is used as it is", session.vm());
-            Ok(())
-        }
-        settled => settled.map(drop),
-    }
 }
 
 #[cfg(test)]

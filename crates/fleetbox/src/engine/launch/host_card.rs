@@ -1,12 +1,12 @@
 //! Owns the rules for the network card by which a Mac reaches a guest directly. The card is on the NAT of
 //! Virtualization.framework, outside the cluster's switch. This file must not look for the card's address.
 
-use super::{Origin, StartRequest};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::choose::select::Choice;
 use crate::model::egress::Egress;
 use crate::model::machine::Backend;
 use crate::model::record::VmRecord;
+use crate::model::request::{Origin, StartRequest};
 use crate::sys::random;
 
 /// Whether the request asks for such a card on that backend.

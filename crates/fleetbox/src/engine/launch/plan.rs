@@ -3,9 +3,9 @@
 
 use std::path::PathBuf;
 
-use super::prepared::Bootable;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::ProgressSink;
+use crate::disk::image::CachedImage;
 use crate::disk::kernel::{self, BootFiles, BootSource};
 use crate::disk::{firmware, fixture};
 use crate::engine::choose::select::{self, Choice};
@@ -23,6 +23,7 @@ use crate::store::paths::{MemberPaths, Paths};
 const COMMAND_LINE_BYTES_MAX: usize = 2047;
 
 /// The monitor that runs the guest, and the kernel or firmware that starts it.
+#[derive(Clone)]
 pub(super) struct PlannedStart {
     pub choice: Choice,
     /// What starts the guest, without the files and arguments that only one machine has: the firmware's variables are
@@ -258,3 +259,6 @@ fn drives(record: &VmRecord, member: &MemberPaths) -> Vec<Drive> {
     let drive = |place| Drive { image: member.fixture(place), serial: fixture::label(place) };
     (0..record.spec.fixtures.len()).map(drive).collect()
 }
+
+/// An image and what boots it.
+pub(super) type Bootable = (CachedImage, BootSource);

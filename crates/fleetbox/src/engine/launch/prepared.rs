@@ -3,10 +3,10 @@
 
 use std::path::PathBuf;
 
-use super::golden::{self, Golden};
-use super::plan::{self, PlannedStart};
+use super::context::Launch;
+use super::host_card;
+use super::plan::{self, Bootable, PlannedStart};
 use super::restore::{self, SavedMachine};
-use super::{Forking, Origin, StartRequest, host_card};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::disk::image::CachedImage;
 use crate::disk::kernel::{self, BootSource};
@@ -15,13 +15,12 @@ use crate::engine::choose::select::{self, Choice, WantedBackend};
 use crate::engine::images;
 use crate::model::machine::{Accel, Backend, Capability};
 use crate::model::record::VmRecord;
+use crate::model::request::{Forking, Origin, StartRequest};
 use crate::model::spec::{Arch, VmSpec};
 use crate::ssh::keys::KeyKind;
-use crate::store::paths::Paths;
 
 /// The facts that are needed before a machine is made or booted.
 pub(super) struct Prepared {
-    pub request: StartRequest,
     pub image: Bootable,
     pub start: PlannedStart,
     /// The snapshot that the machine is restored from, if it is made now.
@@ -29,71 +28,45 @@ pub(super) struct Prepared {
 }
 
 /// Decides what runs the machine and what it is made from, and fetches or makes what is missing for that.
-pub(super) async fn prepare(
-    paths: &Paths,
-    request: &StartRequest,
-    known: Option<&VmRecord>,
-) -> Result<Prepared> {
-    let named = match &request.origin {
-        Origin::Snapshot(of, _) if known.is_none() => Some(restore::named(paths, of)?),
+pub(super) async fn prepare(launch: &mut Launch, known: Option<&VmRecord>) -> Result<Prepared> {
+    let mut saved = match &launch.request.origin {
+        Origin::Snapshot(of, _) if known.is_none() => Some(restore::named(&launch.paths, of)?),
         _ => None,
     };
-    let mut request = as_saved(request, named.as_ref())?;
-    let like = known.or(named.as_ref().map(|saved| &saved.member.record));
-    let choice = choose(paths, &request, like).await?;
-    if host_card::is_asked(&request, choice.backend) {
-        host_card::check(&request, known)?;
-        if known.is_none() && request.origin == Origin::Warm {
-            request
+    saved.iter().try_for_each(|saved| as_saved(&mut launch.request, saved))?;
+    let choice = choose(launch, known.or(saved.as_ref().map(|saved| &saved.member.record))).await?;
+    if host_card::is_asked(&launch.request, choice.backend) {
+        host_card::check(&launch.request, known)?;
+        if known.is_none() && launch.request.origin == Origin::Warm {
+            launch
                 .progress
                 .note("a cold boot, as saved machines have no network card for the host");
-            request.origin = Origin::Boot;
+            launch.request.origin = Origin::Boot;
         }
     }
-    let image = image(paths, &request, known, named.as_ref(), &choice).await?;
-    let spec = known.map_or(&request.spec, |record| &record.spec);
+    let image = image(launch, known, saved.as_ref(), &choice).await?;
+    let spec = known.map_or(&launch.request.spec, |record| &record.spec);
     if let Some(firmware) = spec.hardware.firmware
         && !image.0.is_without_disk()
     {
-        kernel::check_loader(paths, &image.0, firmware)?;
+        kernel::check_loader(&launch.paths, &image.0, firmware)?;
     }
-    let mut start = plan::start_of(choice, spec, &image, &request.progress)?;
-    let mut saved = match named {
-        None if known.is_none() && request.origin == Origin::Warm => loop {
-            match golden::of(paths, &request, &start, &image).await? {
-                Golden::Saved(saved) => break Some(*saved),
-                Golden::None => break None,
-                Golden::MonitorFailed(error) => {
-                    start = start.give_way(paths, spec, error, &request.progress).await?;
-                }
-            }
-        },
-        named => named,
-    };
-    if let Some(machine) = &mut saved {
-        match (&request.origin, machine.check(&start)) {
-            (Origin::Snapshot(_, Forking::Boot), _) => machine.boots = true,
-            (_, Ok(())) => {}
-            (Origin::Snapshot(_, Forking::RestoreOrBoot), Err(error)) => {
-                request.progress.note(restore::boots_instead(&error));
+    let start = plan::start_of(choice, spec, &image, &launch.progress)?;
+    if let (Some(machine), Origin::Snapshot(_, forking)) = (&mut saved, &launch.request.origin) {
+        match (forking, machine.check(&start)) {
+            (Forking::Boot, _) => machine.boots = true,
+            (Forking::RestoreOrBoot, Err(error)) => {
+                launch.progress.note(restore::boots_instead(&error));
                 machine.boots = true;
             }
-            // The golden machine ran in another way than was planned, because the guest made no progress on KVM.
-            (Origin::Warm, Err(error)) => {
-                request
-                    .progress
-                    .note(format!("boots instead of being restored: {}", error.message()));
-                saved = None;
-            }
-            (_, Err(error)) => return Err(error),
+            (_, checked) => checked?,
         }
     }
-    Ok(Prepared { request, image, start, saved })
+    Ok(Prepared { image, start, saved })
 }
 
-/// The request with the spec of the saved machine, because a restored machine is as it was saved.
-fn as_saved(request: &StartRequest, saved: Option<&SavedMachine>) -> Result<StartRequest> {
-    let Some(saved) = saved else { return Ok(request.clone()) };
+/// Gives the request the spec of the saved machine, because a restored machine is as it was saved.
+fn as_saved(request: &mut StartRequest, saved: &SavedMachine) -> Result<()> {
     let spec = &saved.member.record.spec;
     if !request.given.is_empty() && request.spec.machine() != spec.machine() {
         return Err(Error::new(
@@ -103,11 +76,16 @@ fn as_saved(request: &StartRequest, saved: Option<&SavedMachine>) -> Result<Star
         .hint("leave these options out"));
     }
     // The settings for the network around the machine may differ.
-    let spec = if request.given.is_empty() { spec.clone() } else { request.spec.clone() };
-    Ok(StartRequest { spec, ..request.clone() })
+    if request.given.is_empty() {
+        request.spec = spec.clone();
+    }
+    Ok(())
 }
 
-async fn choose(paths: &Paths, request: &StartRequest, known: Option<&VmRecord>) -> Result<Choice> {
+async fn choose(
+    Launch { paths, request, progress, .. }: &Launch,
+    known: Option<&VmRecord>,
+) -> Result<Choice> {
     let wanted = WantedBackend {
         recorded: known.map(|record| record.backend),
         asked: request.backend.or_else(|| select::implied(&request.spec, request.host_routable)),
@@ -121,32 +99,27 @@ async fn choose(paths: &Paths, request: &StartRequest, known: Option<&VmRecord>)
     // Release 0d87953 made such VMs, and no other backend runs them.
     if wanted.recorded == Some(Backend::Vz) && spec.needed().contains(&Capability::DiskLoss) {
         needs.remove(&Capability::DiskLoss);
-        request
-            .progress
-            .note("vz is not told of flushes, so this disk loses no writes at a power cut");
+        progress.note("vz is not told of flushes, so this disk loses no writes at a power cut");
     }
-    let choice = select::choose(paths, wanted, arch, &needs, &request.progress).await?;
+    let choice = select::choose(paths, wanted, arch, &needs, progress).await?;
     if spec.nested_virt && choice.backend.capabilities().guest {
         nested::check(choice.backend, choice.accel, arch)?;
         if choice.accel == Accel::Tcg
             && let Some(doubts) = nested::doubts(&choice.program, spec.cpus).await
         {
-            request.progress.note(doubts);
+            progress.note(doubts);
         }
     }
-    // The start that needs a golden machine has said it.
+    // No machine starts for the key of a golden machine.
     if let Some(note) = choice.note.as_ref().filter(|_| request.origin != Origin::Golden) {
         let is_fork = matches!(request.origin, Origin::Snapshot(..));
         let boots = known.is_some() && !is_fork || request.origin == Origin::Boot;
         let emulates = choice.accel == Accel::Tcg && arch == Arch::host();
         let time = if boots && emulates { "; its boot takes about a minute" } else { "" };
-        request.progress.note_of_host(note, time);
+        progress.note_of_host(note, time);
     }
     Ok(choice)
 }
-
-/// An image and what boots it.
-pub(super) type Bootable = (CachedImage, BootSource);
 
 /// The kind of the keys for a new machine that boots this image.
 pub(super) fn keys_for((_, source): &Bootable, spec: &VmSpec) -> KeyKind {
@@ -162,13 +135,12 @@ pub(super) fn keys_for((_, source): &Bootable, spec: &VmSpec) -> KeyKind {
 
 /// The VM's image: of an existing VM or a saved machine the one that its disk is based on, else the requested one.
 async fn image(
-    paths: &Paths,
-    request: &StartRequest,
+    Launch { paths, request, progress, .. }: &Launch,
     known: Option<&VmRecord>,
     saved: Option<&SavedMachine>,
     choice: &Choice,
 ) -> Result<Bootable> {
-    let (progress, spec) = (&request.progress, &request.spec);
+    let spec = &request.spec;
     let on = |record: &VmRecord, layers: Vec<PathBuf>| -> Result<CachedImage> {
         record.check_image()?;
         Ok(CachedImage {

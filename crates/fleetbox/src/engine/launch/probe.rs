@@ -34,8 +34,8 @@ pub(crate) struct Probe {
 }
 
 impl Probe {
-    pub(crate) async fn start() -> Result<(Self, HolderStatus)> {
-        let paths = Paths::from_env()?;
+    pub(crate) async fn start(paths: &Paths) -> Result<(Self, HolderStatus)> {
+        let paths = paths.open()?;
         make_private_dir(paths.root())?;
         let dir = tempfile::Builder::new()
             .prefix(".probe-")

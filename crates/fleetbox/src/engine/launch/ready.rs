@@ -26,7 +26,7 @@ const CONSOLE_BYTES_MAX: u64 = 1024 * 1024;
 /// How long a guest may take to come up: the caller's limit, else `FLEETBOX_IP_WAIT_TIMEOUT`, else a default for the
 /// way in which the guest runs.
 pub(super) fn limit(asked: Option<Duration>, accel: Option<Accel>) -> Result<BootTimeout> {
-    Ok(match asked.or(env::ip_wait_timeout()?) {
+    Ok(match asked.or(env::boot_timeout()?) {
         Some(set) => BootTimeout::Set(set),
         None if accel == Some(hypervisor::ACCEL) && !nested::host_is_virtual() => {
             BootTimeout::Default(timeouts::BOOT)

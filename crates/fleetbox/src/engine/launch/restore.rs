@@ -193,9 +193,6 @@ pub(super) fn machine_id() -> Result<String> {
 
 /// The machine of a snapshot that has a name.
 pub(super) fn named(paths: &Paths, of: &SnapshotOf) -> Result<SavedMachine> {
-    let dir = paths.snapshot(&of.snapshot);
-    let Some(record) = SnapshotRecord::read(&dir)? else {
-        return Err(snapshot::not_found(paths, &of.snapshot));
-    };
-    SavedMachine::open(dir, record, &of.vm, Some(of.clone()))
+    let record = snapshot::find(paths, &of.snapshot)?;
+    SavedMachine::open(paths.snapshot(&of.snapshot), record, &of.vm, Some(of.clone()))
 }

@@ -1,17 +1,21 @@
 //! Owns taking a running VM back to a snapshot of it: the VM keeps its identity, and gets the disk and memory that it
 //! had then. It must not make a VM.
 
+use super::context::Launch;
 use super::prepared::{Prepared, prepare};
 use super::restore::{self, SavedMachine};
-use super::{StartRequest, admission, ready};
+use super::{admission, ready};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::control::client::{self, Client};
+use crate::base::progress::ProgressSink;
+use crate::control::client;
 use crate::control::message::Outage;
 use crate::disk::seed;
 use crate::engine::choose::threads;
 use crate::engine::prepare::disk;
+use crate::engine::session;
 use crate::model::plan::BootPlan;
-use crate::model::record::VmRecord;
+use crate::model::record::{VmId, VmRecord};
+use crate::model::request::StartRequest;
 use crate::ssh::Session;
 use crate::store::paths::{ClusterPaths, MemberPaths, Paths};
 use crate::store::whole::half_made_dir;
@@ -20,23 +24,23 @@ use crate::sys::nofollow;
 
 /// Takes the VM of the request back to the snapshot that its record names, and waits until it answers.
 pub(crate) async fn revert(
+    paths: &Paths,
     request: StartRequest,
-    cluster: &ClusterPaths,
-    client: &Client,
-    session: &Session,
+    progress: ProgressSink,
+    session: Option<&Session>,
 ) -> Result<()> {
-    let paths = Paths::from_env()?;
-    let member = cluster.member(&request.name);
-    let Some(record) = VmRecord::read(&member)? else {
-        return Err(Error::not_running(request.name.as_str()));
-    };
+    let mut launch = Launch::new(paths, request, progress)?;
+    let member = launch.member();
+    let vm = VmId { cluster: launch.cluster.name()?, name: launch.request.name.clone() };
+    let (record, session) = session::reach(paths, &vm, session)?;
     let Some(of) = &record.snapshot else {
         return Err(Error::new(ErrorKind::NotFound, "there is no snapshot of the machine")
             .hint("save it first: `fleetbox snapshot save VM NAME`"));
     };
-    let saved = restore::named(&paths, of)?;
-    let request = StartRequest { network: Some(client.status().await?.network), ..request };
-    let Prepared { start, .. } = prepare(&paths, &request, Some(&record)).await?;
+    let saved = restore::named(paths, of)?;
+    launch.request.network = Some(launch.client.status().await?.network);
+    let Prepared { start, .. } = prepare(&mut launch, Some(&record)).await?;
+    let Launch { request, cluster, client, progress, .. } = &launch;
     let mut refusal = saved.check(&start).err();
 
     let away = client.outage(&request.name, Outage::Off).await?;
@@ -50,7 +54,7 @@ pub(crate) async fn revert(
         // The machine keeps its reservation of memory.
         let memory = paths.memory_of(&record.cluster, &record.name);
         let memory = memory.exists().then_some(memory);
-        let turns = admission::turns(&paths, &record.spec)?;
+        let turns = admission::turns(paths, &record.spec)?;
         let mut plan = BootPlan { memory, turns, ..start.plan(&record, &member)? };
         threads::limit(&mut plan).await;
         let accel = plan.accel;
@@ -65,7 +69,7 @@ pub(crate) async fn revert(
             }
         }
         if let Some(refusal) = &refusal {
-            request.progress.note(restore::boots_instead(refusal));
+            progress.note(restore::boots_instead(refusal));
             client.boot(plan).await?;
         }
         Ok::<_, Error>(accel)
@@ -77,7 +81,7 @@ pub(crate) async fn revert(
     back?;
     let mut hold = client.hold(Some(&request.name)).await.map_err(client::lost)?;
     let limit = ready::limit(request.timeout, Some(accel))?;
-    ready::answers(&request.name, session, &mut hold, limit.least()).await
+    ready::answers(&request.name, &session, &mut hold, limit.least()).await
 }
 
 /// Gives the member the snapshot's disk. The member's directory is replaced as a whole.

@@ -4,13 +4,15 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::{Origin, StartRequest, ready};
+use super::context::Launch;
+use super::ready;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
 use crate::base::untrusted::console;
 use crate::control::client::Hold;
 use crate::engine::prepare::seed;
 use crate::model::record::VmRecord;
+use crate::model::request::Origin;
 use crate::model::spec::is_default;
 use crate::ssh::{Command, Session};
 
@@ -38,17 +40,17 @@ const HINT: &str =
 
 /// Waits for cloud-init, which goes on after the first login.
 pub(super) async fn is_done(
-    request: &StartRequest,
+    launch: &Launch,
     (record, session, hold): (&VmRecord, &Session, &mut Hold),
     late: impl Future<Output = Duration>,
 ) -> Result<()> {
     if is_default(&record.spec.user_data) || !record.backend.capabilities().guest {
         return Ok(());
     }
-    request.progress.note("waiting until cloud-init has done the user data");
+    launch.progress.note("waiting until cloud-init has done the user data");
     let mut last_try = None;
     let mut outcome = tokio::select! {
-        outcome = ask(request, session, &mut last_try) => outcome?,
+        outcome = ask(launch, session, &mut last_try) => outcome?,
         ended = ready::machine_ended(&record.name, hold) => {
             return Err(ended.within("the user data was not done").hint("a step may reboot the guest, but not power it off"));
         }
@@ -59,7 +61,7 @@ pub(super) async fn is_done(
         }
     };
     // The logs of a machine that has been up are no news, and must not keep it from starting.
-    if !request.trail.is_first_boot() || matches!(request.origin, Origin::Snapshot(..)) {
+    if !launch.trail.is_first_boot() || matches!(launch.request.origin, Origin::Snapshot(..)) {
         outcome = CloudInitOutcome {
             result: outcome.result,
             output: outcome.output,
@@ -67,13 +69,13 @@ pub(super) async fn is_done(
         };
     }
     for note in outcome.judge(&seed::called_modules(&record.spec.user_data))? {
-        request.progress.note(note);
+        launch.progress.note(note);
     }
     Ok(())
 }
 
 async fn ask(
-    request: &StartRequest,
+    launch: &Launch,
     session: &Session,
     last_try: &mut Option<String>,
 ) -> Result<CloudInitOutcome> {
@@ -106,7 +108,7 @@ async fn ask(
             Err(e) => e.line(),
         };
         if last_try.replace(format!("the last try to ask the guest: {why}")).is_none() {
-            request.progress.note("waiting for the guest, which reboots or does not answer");
+            launch.progress.note("waiting for the guest, which reboots or does not answer");
         }
         session.reset();
         backoff.pause().await;

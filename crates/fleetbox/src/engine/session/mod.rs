@@ -5,44 +5,43 @@ mod host_sleep;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use tokio::net::TcpStream;
-
 use super::held::FoundWatch;
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, Result};
 use crate::control::client::Client;
-use crate::control::message::SocketKind;
 use crate::engine::keys;
-use crate::model::record::VmRecord;
-use crate::model::spec::Name;
-use crate::ssh::keys::KeyKind;
+use crate::model::record::{VmId, VmRecord};
+use crate::ssh::keys::{KeyKind, KeyPair};
 use crate::ssh::{Dial, Session, SshTarget};
 use crate::store::paths::Paths;
 
-/// The SSH session of a VM; nothing is dialled yet.
-pub(crate) fn session(paths: &Paths, record: &VmRecord, client: &Client) -> Result<Session> {
-    watched_session(paths, record, client, None)
+/// The record of a running VM, and a session to it: that of a caller in this process, or a new one.
+pub(super) fn reach(
+    paths: &Paths,
+    vm: &VmId,
+    callers: Option<&Session>,
+) -> Result<(VmRecord, Session)> {
+    let record =
+        VmRecord::read(&paths.member(vm))?.ok_or_else(|| Error::not_running(vm.name.as_str()))?;
+    let client = Client::new(paths.cluster(&vm.cluster).socket());
+    let session = callers.cloned().map_or_else(|| session(paths, &record, &client), Ok)?;
+    Ok((record, session))
 }
 
-/// The same for a VM that the caller does not keep running. Its end cuts the connections off, too.
-pub(crate) fn session_of_found(
-    paths: &Paths,
-    record: &VmRecord,
-    client: &Client,
-) -> Result<Session> {
-    let watch = Arc::new(FoundWatch::new(client.clone(), record.name.clone()));
-    let session = watched_session(paths, record, client, Some(watch.clone()))?;
-    watch.of(&session);
-    Ok(session)
+/// The SSH session of a VM of this state root; nothing is dialled yet.
+pub(super) fn session(paths: &Paths, record: &VmRecord, client: &Client) -> Result<Session> {
+    let key = keys::installation_key(paths, KeyKind::of(&record.host_key))?;
+    Ok(with_key(key, Some(paths), record, client, None))
 }
 
-fn watched_session(
-    paths: &Paths,
+/// The same on any host. `watch` is for a VM that the caller does not keep running.
+pub(super) fn with_key(
+    client_key: Arc<KeyPair>,
+    paths: Option<&Paths>,
     record: &VmRecord,
     client: &Client,
     watch: Option<Arc<FoundWatch>>,
-) -> Result<Session> {
+) -> Session {
     let (client, vm) = (client.clone(), record.name.clone());
-    let client_key = keys::installation_key(paths, KeyKind::of(&record.host_key))?;
     let target = SshTarget {
         vm: record.label().to_string(),
         user: record.user.clone(),
@@ -57,15 +56,15 @@ fn watched_session(
                     // If the machine does not run, dialling tells why.
                     log::debug!("{vm} is not watched: {}", e.report());
                 }
-                dial(&client, &vm, port).await
+                client.connect_tcp(&vm, port).await
             })
         }),
     };
-    if !record.backend.capabilities().clock {
-        return Ok(Session::new(target));
-    }
-    let file = paths.cluster(&record.cluster).member(&record.name).host_slept();
-    Ok(Session::new(SshTarget { dial: after_sleep(target.clone(), file), ..target }))
+    let Some(paths) = paths.filter(|_| record.backend.capabilities().clock) else {
+        return Session::new(target);
+    };
+    let file = paths.member(&record.id()).host_slept();
+    Session::new(SshTarget { dial: after_sleep(target.clone(), file), ..target })
 }
 
 /// Dials like the target. The first connection after a sleep of the host finds the guest's clock set.
@@ -81,14 +80,5 @@ fn after_sleep(target: SshTarget, file: PathBuf) -> Dial {
             }
             (target.dial)(port).await
         })
-    })
-}
-
-pub(crate) async fn dial(client: &Client, vm: &Name, port: u16) -> Result<TcpStream> {
-    let fd = client.connect(vm, port, SocketKind::Tcp).await?;
-    let stream = std::net::TcpStream::from(fd);
-    stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)).map_err(|e| {
-        Error::new(ErrorKind::Connect, format!("cannot use the connection to port {port}"))
-            .source(e)
     })
 }

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
 use crate::base::untrusted::console;
 use crate::store::paths::SnapshotPaths;
@@ -47,4 +47,14 @@ pub(crate) fn remove_old(dir: &Path) -> Result<Vec<PathBuf>> {
             && optional::is_older(file, timeouts::GOLDEN_GIVEN_UP)
     };
     files.filter(is_old).map(|file| optional::remove_file(&file).map(|()| file)).collect()
+}
+
+/// Gives up the golden machine from which a VM could not be restored, after that VM has booted cold: so the fault is not
+/// the VM's own. The files stay while other machines run on them.
+pub(crate) fn give_up(dir: &SnapshotPaths, error: &Error) -> Result<()> {
+    remember(dir, error);
+    match super::remove(dir) {
+        Err(e) if e.kind() == ErrorKind::Conflict => Ok(()),
+        removed => removed,
+    }
 }

@@ -1,13 +1,10 @@
-//! Owns [`Snapshot`], the list of saved machines, and their removal. `save` owns saving, `waiter` the helper that waits
-//! in the guest, `maker` the facts that a snapshot depends on. It must not restore a machine: restoring is a start,
-//! which `launch` owns.
+//! Owns the list of saved machines, and their removal. It must not restore a machine: that is a start.
 
 pub(crate) mod given_up;
 pub(crate) mod maker;
 mod save;
 mod waiter;
 
-use std::borrow::Cow;
 use std::collections::HashSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -15,13 +12,14 @@ use std::time::SystemTime;
 
 use rustix::fs::OFlags;
 
-pub(crate) use self::save::{SaveSource, link_fixtures, link_into_member, save};
+pub(crate) use self::save::{SaveSource, link_fixtures, link_into_member, save, save_named};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::text::nearest;
-use crate::base::untrusted::credentials::without_credentials;
 use crate::base::{env, timeouts};
 use crate::engine::images::layer;
+use crate::model::file_name::FileWord;
 use crate::model::record::SnapshotRecord;
+use crate::model::request::SnapshotId;
 use crate::model::spec::Name;
 use crate::store::paths::{Paths, SnapshotPaths};
 use crate::store::snapshot::FORMAT;
@@ -29,157 +27,28 @@ use crate::store::whole::{GONE, HALF_MADE};
 use crate::store::{lock, optional};
 use crate::sys::nofollow;
 
-/// Saved machines: the disk, memory and processors of one running VM, or of all members of a cluster at one instant.
-/// Any number of VMs can be forked from a snapshot, at once and in any process. Each has an identity of its own, as
-/// [`VmBuilder::warm`](crate::VmBuilder::warm) describes.
-///
-/// A snapshot stays in the state root until it is [removed](Snapshot::remove). If all snapshots and image layers
-/// together take more than `FLEETBOX_CACHE_GIB`, the least recently used ones are removed, too. A forked VM needs the
-/// snapshot only until the VM is stopped for the first time. Only the same version of the same monitor can restore a
-/// snapshot's memory, on a processor and kernel of the same kind. Elsewhere a fork boots from the snapshot's disks, as
-/// after a power cut, and a [note](crate::Progress::Note) says why.
-///
-/// ```no_run
-/// # async fn example() -> fleetbox::Result<()> {
-/// use fleetbox::Vm;
-///
-/// let vm = Vm::start("web").await?;
-/// vm.command("apt-get").args(["install", "-y", "nginx"]).sudo().run().await?;
-/// let installed = vm.snapshot("nginx").await?;
-/// let (a, b) = tokio::try_join!(installed.fork("a")?.start(), installed.fork("b")?.start())?;
-/// # drop((a, b));
-/// # Ok(())
-/// # }
-/// ```
-#[derive(Debug, Clone)]
-pub struct Snapshot {
-    name: String,
-    paths: SnapshotPaths,
-    record: SnapshotRecord,
-    golden: bool,
-    /// Whether a fork may boot if the memory cannot be restored.
-    pub(crate) may_boot: bool,
+pub(super) fn dir(paths: &Paths, id: &SnapshotId) -> SnapshotPaths {
+    SnapshotPaths::at(if id.golden { paths.goldens() } else { paths.snapshots() }.join(&id.name.0))
 }
 
-impl Snapshot {
-    /// Finds the snapshot with that name.
-    ///
-    /// # Errors
-    /// [`ErrorKind::NotFound`] if there is none, with the most similar name as hint; [`ErrorKind::InvalidName`];
-    /// [`ErrorKind::SnapshotUnusable`] if its record cannot be read.
-    pub fn find(name: &str) -> Result<Self> {
-        let name = Name::new(name)?;
-        let paths = Paths::from_env()?;
-        let dir = paths.snapshot(&name);
-        match SnapshotRecord::read(&dir)? {
-            Some(record) => Ok(Self::of(name.to_string(), dir, record, false)),
-            None => Err(not_found(&paths, &name)),
-        }
-    }
-
-    pub(crate) fn of(
-        name: String,
-        paths: SnapshotPaths,
-        record: SnapshotRecord,
-        golden: bool,
-    ) -> Self {
-        Self { name, paths, record, golden, may_boot: true }
-    }
-
-    pub(crate) fn record(&self) -> &SnapshotRecord {
-        &self.record
-    }
-
-    /// The snapshot's name. For a golden machine this is the key by which warm starts find it.
-    #[must_use]
-    pub fn name(&self) -> &str {
-        &self.name
-    }
-
-    /// Whether warm starts made this snapshot for themselves. Such a snapshot cannot be forked by name.
-    #[must_use]
-    pub fn is_golden(&self) -> bool {
-        self.golden
-    }
-
-    /// The names that the saved machines had, in the order of their addresses.
-    #[must_use]
-    pub fn members(&self) -> Vec<&str> {
-        self.record.members.iter().map(|member| member.record.name.as_str()).collect()
-    }
-
-    /// The cluster that the snapshot was made of, if the snapshot has all its members.
-    #[must_use]
-    pub fn cluster(&self) -> Option<&str> {
-        self.record.cluster.as_ref().map(Name::as_str)
-    }
-
-    /// The image of the first machine, as the caller named it, without the credentials of a URL.
-    #[must_use]
-    pub fn image(&self) -> Cow<'_, str> {
-        let first = self.record.members.first();
-        without_credentials(first.map_or("", |member| &member.record.spec.image))
-    }
-
-    /// The time at which the snapshot was made, in RFC 3339 form and in UTC.
-    #[must_use]
-    pub fn created_at(&self) -> &str {
-        &self.record.created_at
-    }
-
-    /// The time at which the snapshot was made, or at which a VM was last made from it.
-    #[must_use]
-    pub fn last_used(&self) -> SystemTime {
-        last_used(&self.paths)
-    }
-
-    /// The space that the snapshot takes on the host's disk, in bytes. This includes files that it shares with others.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Io`].
-    pub fn disk_bytes(&self) -> Result<u64> {
-        disk_bytes(self.paths.dir(), &mut HashSet::new())
-    }
-
-    /// Removes the snapshot. VMs that were forked from it and have been stopped since do not need it.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Conflict`] while a VM runs that was restored from it, because that VM still uses the snapshot's
-    /// memory.
-    pub fn remove(&self) -> Result<()> {
-        remove(&self.paths)
-    }
+pub(super) fn find(paths: &Paths, name: &Name) -> Result<SnapshotRecord> {
+    SnapshotRecord::read(&paths.snapshot(name))?.ok_or_else(|| not_found(paths, name))
 }
 
-/// Lists all snapshots of this state root: those with a name, then the golden machines. If the record of a snapshot
-/// with a name cannot be read, the list has the error in its place. Golden machines that cannot be used are left
-/// out. [`unusable`](crate::unusable) has both.
-///
-/// # Errors
-/// The state root itself cannot be read.
-///
-/// ```no_run
-/// # fn example() -> fleetbox::Result<()> {
-/// for snapshot in fleetbox::snapshots()? {
-///     let snapshot = snapshot?;
-///     println!("{} {} bytes", snapshot.name(), snapshot.disk_bytes()?);
-/// }
-/// # Ok(())
-/// # }
-/// ```
-pub fn snapshots() -> Result<Vec<Result<Snapshot>>> {
-    let paths = Paths::from_env()?;
+pub(super) fn list(paths: &Paths) -> Result<Vec<Result<(SnapshotId, SnapshotRecord)>>> {
     let mut found = all(&paths.snapshots(), false)?;
     found.extend(all(&paths.goldens(), true)?);
     Ok(found)
 }
 
-fn all(dir: &Path, golden: bool) -> Result<Vec<Result<Snapshot>>> {
+fn all(dir: &Path, golden: bool) -> Result<Vec<Result<(SnapshotId, SnapshotRecord)>>> {
     let mut found = Vec::new();
     for name in optional::subdirectories(dir)? {
         let paths = SnapshotPaths::at(dir.join(&name));
         match read(&paths, golden) {
-            Ok(Some(record)) => found.push(Ok(Snapshot::of(name, paths, record, golden))),
+            Ok(Some(record)) => {
+                found.push(Ok((SnapshotId { name: FileWord(name), golden }, record)))
+            }
             Err(e) if !golden => found.push(Err(e)),
             Ok(None) | Err(_) => {}
         }
@@ -228,7 +97,7 @@ pub(crate) fn remove_unusable_goldens(paths: &Paths) -> Result<Vec<PathBuf>> {
     Ok(removed)
 }
 
-pub(crate) fn not_found(paths: &Paths, name: &Name) -> Error {
+fn not_found(paths: &Paths, name: &Name) -> Error {
     let known = optional::subdirectories(&paths.snapshots()).unwrap_or_default();
     let hint = match nearest(name.as_str(), known.iter().map(String::as_str)) {
         Some(nearest) => format!("did you mean {nearest}? `fleetbox snapshot ls` shows all"),

@@ -9,24 +9,59 @@ use tokio::task::JoinSet;
 
 use super::{maker, waiter};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::work;
+use crate::base::{env, work};
 use crate::control::client::Client;
 use crate::disk::kernel::given;
 use crate::engine::prepare::{disk, further_disk, layers};
-use crate::model::record::{ImageStamp, SavedMember, SnapshotRecord, VmRecord};
+use crate::engine::session;
+use crate::model::record::{ImageStamp, SavedMember, SnapshotOf, SnapshotRecord, VmId, VmRecord};
 use crate::model::saved::{SPARE_VARIABLES, SavePlan};
 use crate::model::spec::Name;
 use crate::ssh::Session;
-use crate::store::optional;
-use crate::store::paths::{ClusterPaths, MemberPaths, SavedPaths, SnapshotPaths};
+use crate::store::paths::{ClusterPaths, MemberPaths, Paths, SavedPaths, SnapshotPaths};
 use crate::store::snapshot::{FORMAT, digest};
 use crate::store::whole::{HalfMade, half_made_dir, make_private_dir};
+use crate::store::{optional, record};
 use crate::sys::nofollow;
 
 /// One running machine that is to be saved.
 pub(crate) struct SaveSource {
     pub record: VmRecord,
     pub session: Session,
+}
+
+/// Saves members under a name. `sessions` are those that the caller has to them.
+pub(crate) async fn save_named(
+    paths: &Paths,
+    vms: &[VmId],
+    sessions: &[Session],
+    whole: bool,
+    name: &Name,
+) -> Result<SnapshotRecord> {
+    env::cache_bytes()?;
+    let Some(first) = vms.first() else {
+        return Err(Error::new(ErrorKind::NotFound, "the cluster has no members to save"));
+    };
+    let (cluster, target) = (paths.cluster(&first.cluster), paths.snapshot(name));
+    if whole {
+        // No handle has a member whose record cannot be read, and the snapshot would lack it.
+        record::members(&cluster)?.into_iter().try_for_each(|member| member.map(drop))?;
+    }
+    let source = |(place, vm)| {
+        let (record, session) = session::reach(paths, vm, sessions.get(place))?;
+        Ok(SaveSource { record, session })
+    };
+    let sources = vms.iter().enumerate().map(source).collect::<Result<_>>()?;
+    let saved =
+        save(&cluster, sources, whole.then(|| first.cluster.clone()), false, &target).await?;
+    for member in vms.iter().map(|vm| paths.member(vm)) {
+        // This is the snapshot that a revert goes back to.
+        if let Some(record) = VmRecord::read(&member)? {
+            let of = SnapshotOf { snapshot: name.clone(), vm: record.name.clone() };
+            VmRecord { snapshot: Some(of), ..record }.write(&member)?;
+        }
+    }
+    super::keep_within_budget(paths, target.dir()).map(|()| saved)
 }
 
 /// Saves the machines, which all belong to one cluster, as they are at one instant. They keep running. `whole` is the

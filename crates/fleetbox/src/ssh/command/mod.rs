@@ -11,7 +11,7 @@ use super::running::RunningCommand;
 use super::session::Session;
 use super::sink::Sink;
 use super::{output, quote};
-use crate::base::error::Result;
+use crate::base::error::{ErrorKind, Result};
 use crate::base::outcome::output::{ExitStatus, Output};
 use crate::base::words::words;
 
@@ -375,4 +375,15 @@ pub(crate) async fn ssh(session: &Session, text: &str) -> Result<String> {
 
 fn bytes(text: impl AsRef<OsStr>) -> Vec<u8> {
     text.as_ref().as_bytes().to_vec()
+}
+
+/// Runs a script that ends when the guest has settled. A guest that takes longer than `limit` is used as it is.
+pub(crate) async fn settle(session: &Session, script: &str, limit: Duration) -> Result<()> {
+    match Command::shell(session.clone(), script).timeout(limit).output().await {
+        Err(e) if e.kind() == ErrorKind::TimedOut => {
+            log::warn!("{} does not settle; it is used as it is", session.vm());
+            Ok(())
+        }
+        settled => settled.map(drop),
+    }
 }

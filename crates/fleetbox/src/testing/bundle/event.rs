@@ -5,10 +5,10 @@ use std::time::{Duration, SystemTime};
 
 use super::TestRecord;
 use super::gather::Evidence;
-use crate::api::cluster::Cluster;
 use crate::base::untrusted::console::harmless;
 use crate::base::untrusted::credentials::without_credentials;
 use crate::base::words::words;
+use crate::engine::now;
 use crate::model::timeline::TimelineEvent;
 use crate::ssh::End;
 
@@ -108,8 +108,8 @@ fn command(spoken: crate::ssh::TranscriptEntry) -> BundleEvent {
 
 /// The events in the clusters' timelines since the test began.
 fn done(record: &TestRecord) -> Vec<BundleEvent> {
-    let mut clusters: Vec<&str> =
-        record.members.iter().map(|vm| vm.record().cluster.as_str()).collect();
+    let mut clusters: Vec<_> =
+        record.members.iter().map(|vm| (vm.engine(), &vm.record().cluster)).collect();
     clusters.dedup();
     // The holder knows the members by their names, of which one may begin another.
     let mut members: Vec<_> = record.members.iter().collect();
@@ -117,8 +117,8 @@ fn done(record: &TestRecord) -> Vec<BundleEvent> {
     let labelled =
         |text: String| members.iter().fold(text, |text, vm| text.replace(vm.name(), vm.label()));
     let mut events = Vec::new();
-    for name in clusters {
-        let entries = Cluster::find(name).and_then(|cluster| cluster.timeline());
+    for (engine, name) in clusters {
+        let entries = now(engine.timeline(name.clone()));
         let entries = entries.unwrap_or_else(|e| {
             log::debug!("no timeline of {name}: {}", e.report());
             Vec::new()

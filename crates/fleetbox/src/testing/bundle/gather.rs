@@ -7,6 +7,7 @@ use tokio::task::JoinSet;
 
 use super::tree::FileName;
 use crate::api::vm::Vm;
+use crate::api::vm::boot_units::Units;
 use crate::api::vm::info::State;
 use crate::base::error::{Error, Result};
 use crate::base::outcome::boot::BootReport;
@@ -14,7 +15,7 @@ use crate::base::timeouts;
 use crate::base::timings::Timings;
 use crate::base::untrusted::console::harmless;
 use crate::base::untrusted::guest_text::GuestText;
-use crate::engine::diagnose::Units;
+use crate::model::request::LogKind;
 use crate::model::spec::Name;
 use crate::sys::random;
 
@@ -107,9 +108,12 @@ pub(super) async fn all(vms: &[Vm], dead: &[&str]) -> Vec<Evidence> {
 
 async fn of(vm: &Vm, dead: bool) -> Evidence {
     let mut files = vec![
-        noted(FileName::fixed("console.log"), vm.console_end(CONSOLE_BYTES_MAX)),
-        noted(FileName::fixed("monitor.log"), vm.monitor_log(LOG_BYTES_MAX)),
-        noted(FileName::fixed("holder.log"), vm.holder_log(LOG_BYTES_MAX)),
+        noted(
+            FileName::fixed("console.log"),
+            vm.log_end(LogKind::Console, CONSOLE_BYTES_MAX).await,
+        ),
+        noted(FileName::fixed("monitor.log"), vm.log_end(LogKind::Monitor, LOG_BYTES_MAX).await),
+        noted(FileName::fixed("holder.log"), vm.log_end(LogKind::Holder, LOG_BYTES_MAX).await),
     ];
     let mut facts = vm.facts();
     let (state, boot) = match vm.info().await {

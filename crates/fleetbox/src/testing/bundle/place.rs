@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use super::tree::BundleTree;
 use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::store::paths::Paths;
+use crate::engine::Engine;
 use crate::sys::nofollow::{make_dirs, open_child_dir, open_dir, remove_below};
 use crate::sys::{random, user};
 
@@ -50,7 +50,7 @@ impl BundleDir {
             Some(root) => root,
             None => match target() {
                 Some(target) => own_dir(&target, OsStr::new("fleetbox"))?.path,
-                None => Paths::from_env()?.bundles(),
+                None => Engine::bundle_dir()?,
             },
         };
         own_dir(&root, OsStr::new(&name(test)))

@@ -130,7 +130,7 @@ impl Cluster {
             return Ok(PlanReport { outcomes: Vec::new(), took: Duration::ZERO });
         }
         // Without this hold the holder would exit while all members are off.
-        let mut hold = self.client()?.hold(None).await?;
+        let mut hold = self.client().hold(None).await?;
         let gates = gates(plan);
         let vms = gates.keys().map(|name| self.vm(name)).collect::<Result<Vec<_>>>()?;
         join_all(gates.values().zip(&vms).map(|(gate, vm)| gate.clock.prepare(vm))).await;
@@ -179,7 +179,7 @@ impl Cluster {
         if vms.is_empty() {
             return Ok(());
         }
-        let members = match self.client()?.status().await {
+        let members = match self.client().status().await {
             Err(e) if matches!(e.kind(), ErrorKind::NotRunning | ErrorKind::HolderDied) => {
                 Vec::new()
             }

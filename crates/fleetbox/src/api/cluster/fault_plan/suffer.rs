@@ -38,12 +38,12 @@ pub(super) async fn begin(
             link.apply().await?
         }
         PlannedFault::Pause { vm } => {
-            let outage = cluster.client()?.outage(&cluster.member(vm)?, Outage::Paused).await?;
+            let outage = cluster.client().outage(&cluster.member(vm)?, Outage::Paused).await?;
             return Ok(ActivePlanFault::Paused(outage));
         }
         PlannedFault::PowerCut { vm } => {
             clock.loses_power();
-            let outage = cluster.client()?.outage(&cluster.member(vm)?, Outage::Off).await?;
+            let outage = cluster.client().outage(&cluster.member(vm)?, Outage::Off).await?;
             return Ok(ActivePlanFault::Off { vm: vm.clone(), outage });
         }
         PlannedFault::ClockJump { vm, by_ms } => {
@@ -80,7 +80,7 @@ impl ActivePlanFault {
 
 async fn restart(cluster: &Cluster, vm: &str) -> Result<Vm> {
     // `add` would create a member again that was removed meanwhile.
-    Vm::find(cluster.vm(vm)?.name())?;
+    cluster.engine().find(cluster.member(vm)?).await?;
     cluster.add(vm).await
 }
 

@@ -30,20 +30,22 @@ impl VmBuilder {
     /// # }
     /// ```
     pub fn kernel(self, path: impl Into<PathBuf>) -> Self {
-        self.with(absolute(path.into()), |spec, path| spec.kernel.file = Some(path))
+        self.with("kernel.file", absolute(path.into()), |spec, path| spec.kernel.file = Some(path))
     }
 
     /// Boots with this initrd, which is read as a [kernel](VmBuilder::kernel) is. Default: the image's own for the image's
     /// kernel, and none for another one.
     pub fn initrd(self, path: impl Into<PathBuf>) -> Self {
-        self.with(absolute(path.into()), |spec, path| spec.kernel.initrd = Some(path))
+        self.with("kernel.initrd", absolute(path.into()), |spec, path| {
+            spec.kernel.initrd = Some(path)
+        })
     }
 
     /// Adds arguments to the end of the command line of any kernel that the VM boots. Each call adds more. The start fails
     /// with [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the line gets longer than 2047 bytes, or if the
     /// image's own boot loader starts the kernel.
     pub fn kernel_args(self, args: &str) -> Self {
-        self.with(format!(" {args}"), |spec, args| spec.kernel.args += &args)
+        self.with("kernel.args", format!(" {args}"), |spec, args| spec.kernel.args += &args)
     }
 
     /// Mounts the modules of the given [kernel](VmBuilder::kernel) at `/lib/modules/RELEASE`, as a
@@ -59,7 +61,7 @@ impl VmBuilder {
     /// progress event has the command that connects, and [`VmInfo::gdb`](crate::VmInfo) the address. This needs
     /// [`Capability::Debug`](crate::Capability). Every user of the host can connect, and then controls the machine.
     pub fn gdb(self, gdb: bool) -> Self {
-        self.given(move |spec| spec.hardware.gdb = gdb)
+        self.given("hardware.gdb", move |spec| spec.hardware.gdb = gdb)
     }
 
     /// Leaves the machine running, [detached](VmBuilder::detached), if its boot or its user data fails. Default: no. The start

@@ -2,26 +2,27 @@
 
 mod hardware;
 mod kernel;
+mod request;
 mod storage;
 mod user_data;
 
 use std::fmt;
-use std::fs::File;
-use std::io::{self, Read};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::api::host::Host;
 use crate::api::vm::Vm;
-use crate::base::error::{Error, Result};
+use crate::base::error::Result;
 use crate::base::progress::{Progress, ProgressSink};
-use crate::disk::host_file;
-use crate::engine::launch::{self, Origin, Packed, SpecOptions, StartRequest, Trail};
+use crate::engine::Engine;
 use crate::model::egress::Egress;
 use crate::model::machine::{Backend, Capability, NetworkKind};
 use crate::model::nic::Nic;
-use crate::model::spec::{Arch, CA_BYTES_MAX, Name, VmSpec};
-use crate::sys::user;
+use crate::model::request::Origin;
+use crate::model::spec::{Arch, Name, VmSpec};
+
+type SpecChange = Arc<dyn Fn(&mut VmSpec) + Send + Sync>;
 
 /// Describes a VM to start. Most options take effect when the VM is created. An existing VM keeps those it was created
 /// with, and a [progress event](VmBuilder::on_progress) names each that differs. A VM whose first boot has failed is made anew.
@@ -32,7 +33,9 @@ pub struct VmBuilder {
     name: String,
     /// The spec without the caller's options: the default one, or that of a saved machine.
     base: VmSpec,
-    options: SpecOptions,
+    /// The caller's options in their order, each with the name of its setting in a record.
+    options: Vec<(&'static str, SpecChange)>,
+    engine: Option<Engine>,
     /// Files with certificates.
     ca_certificates: Vec<PathBuf>,
     backend: Option<Backend>,
@@ -45,7 +48,7 @@ pub struct VmBuilder {
     host_routable: bool,
     keep_failed: bool,
     timeout: Option<Duration>,
-    progress: ProgressSink,
+    pub(crate) progress: ProgressSink,
 }
 
 impl VmBuilder {
@@ -53,7 +56,8 @@ impl VmBuilder {
         Self {
             name,
             base: VmSpec::default(),
-            options: SpecOptions::default(),
+            options: Vec::new(),
+            engine: None,
             ca_certificates: Vec::new(),
             backend: None,
             network: None,
@@ -69,45 +73,64 @@ impl VmBuilder {
         }
     }
 
-    fn given(mut self, set: impl Fn(&mut VmSpec) + Send + Sync + 'static) -> Self {
-        self.options.push(set);
+    fn given(
+        mut self,
+        key: &'static str,
+        set: impl Fn(&mut VmSpec) + Send + Sync + 'static,
+    ) -> Self {
+        self.options.push((key, Arc::new(set)));
         self
     }
 
     /// An option that gives the spec a value.
-    fn with<T: Clone + Send + Sync + 'static>(self, value: T, set: fn(&mut VmSpec, T)) -> Self {
-        self.given(move |spec| set(spec, value.clone()))
+    fn with<T: Clone + Send + Sync + 'static>(
+        self,
+        key: &'static str,
+        value: T,
+        set: fn(&mut VmSpec, T),
+    ) -> Self {
+        self.given(key, move |spec| set(spec, value.clone()))
     }
 
-    fn spec(&self) -> VmSpec {
-        self.options.applied_to(self.base.clone())
+    fn applied_to(&self, mut spec: VmSpec) -> VmSpec {
+        self.options.iter().for_each(|(_, set)| set(&mut spec));
+        spec
+    }
+
+    /// The host that runs and keeps the VM. Default: [`Host::from_env`](crate::Host::from_env).
+    pub fn host(self, host: &Host) -> Self {
+        self.on(&host.0)
+    }
+
+    pub(crate) fn on(self, engine: &Engine) -> Self {
+        Self { engine: Some(engine.clone()), ..self }
     }
 
     /// The image: an alias such as `debian-12`, a URL or a path. Default: `debian-12`.
     pub fn image(self, image: impl Into<String>) -> Self {
         let image = image.into();
-        self.given(move |spec| spec.image.clone_from(&image))
+        self.given("image", move |spec| spec.image.clone_from(&image))
     }
 
     /// The guest's architecture. Default: the host's. Another architecture is emulated.
     pub fn arch(self, arch: Arch) -> Self {
-        self.given(move |spec| spec.arch = arch)
+        self.given("arch", move |spec| spec.arch = arch)
     }
 
     /// The number of virtual CPUs, from 1 to 255. Default: 2.
     pub fn cpus(self, cpus: u32) -> Self {
-        self.given(move |spec| spec.cpus = cpus)
+        self.given("cpus", move |spec| spec.cpus = cpus)
     }
 
     /// The memory in MiB, at least 128. Default: 4096.
     pub fn memory_mib(self, memory_mib: u32) -> Self {
-        self.given(move |spec| spec.memory_mib = memory_mib)
+        self.given("memory_mib", move |spec| spec.memory_mib = memory_mib)
     }
 
     /// The disk size in GiB. Default: 20. The disk is sparse: it uses only as much space on the host as the guest
     /// writes.
     pub fn disk_gib(self, disk_gib: u32) -> Self {
-        self.given(move |spec| spec.disk_gib = disk_gib)
+        self.given("disk_gib", move |spec| spec.disk_gib = disk_gib)
     }
 
     /// Enables KVM inside the guest. Default: no, and then KVM may or may not be available there. The guest's
@@ -115,7 +138,7 @@ impl VmBuilder {
     /// [`nested_virt_supported`](crate::nested_virt_supported) says no, the start fails with
     /// [`ErrorKind::HostUnsupported`](crate::ErrorKind::HostUnsupported).
     pub fn nested_virt(self, nested_virt: bool) -> Self {
-        self.given(move |spec| spec.nested_virt = nested_virt)
+        self.given("nested_virt", move |spec| spec.nested_virt = nested_virt)
     }
 
     /// Makes the disk treat flushes as a real disk does. Default: no. Data that the guest flushed (`sync`, `fsync`) is
@@ -126,7 +149,7 @@ impl VmBuilder {
     ///
     /// The option needs [`Capability::DiskLoss`], so a backend that has it runs the VM, as with [`VmBuilder::needs`].
     pub fn durable(self, durable: bool) -> Self {
-        self.given(move |spec| spec.durable = durable)
+        self.given("durable", move |spec| spec.durable = durable)
     }
 
     /// Lets the guest reach a port of the host's loopback at `host.fleetbox.internal`, over TCP and UDP. Each call adds a
@@ -148,7 +171,7 @@ impl VmBuilder {
     /// # }
     /// ```
     pub fn host_port(self, port: u16) -> Self {
-        self.given(move |spec| {
+        self.given("host_ports", move |spec| {
             if let Err(place) = spec.host_ports.binary_search(&port) {
                 spec.host_ports.insert(place, port);
             }
@@ -181,20 +204,20 @@ impl VmBuilder {
     /// ```
     pub fn nic(self, nic: impl Into<Nic>) -> Self {
         let nic = nic.into();
-        self.given(move |spec| spec.nics.push(nic.clone()))
+        self.given("nics", move |spec| spec.nics.push(nic.clone()))
     }
 
     /// Sets the size of the largest packet that the guest sends by its first network card. [`Nic::mtu`] has the bounds, the
     /// default and the same for further cards. The way to the outside carries 1500 bytes. The MTU is fixed when the VM is
     /// created.
     pub fn mtu(self, bytes: u32) -> Self {
-        self.given(move |spec| spec.mtu = Some(bytes))
+        self.given("mtu", move |spec| spec.mtu = Some(bytes))
     }
 
     /// Gives the machine slots for network cards that [`Vm::attach_nic`] attaches while it runs; at most 8. Default: none.
     /// They are fixed when the VM is created, and need a backend with [`Capability::HotPlug`].
     pub fn nic_slots(self, slots: u8) -> Self {
-        self.given(move |spec| spec.nic_slots = slots)
+        self.given("nic_slots", move |spec| spec.nic_slots = slots)
     }
 
     /// Sets what the guest may reach outside its cluster. Default: `FLEETBOX_EGRESS`, else [`Egress::Allow`]. The policy
@@ -216,7 +239,7 @@ impl VmBuilder {
     /// # }
     /// ```
     pub fn egress(self, policy: Egress) -> Self {
-        self.given(move |spec| spec.egress.clone_from(&policy))
+        self.given("egress", move |spec| spec.egress.clone_from(&policy))
     }
 
     /// Makes the guest trust the certificates in a file of the host, in PEM form, besides those of its distribution.
@@ -259,7 +282,7 @@ impl VmBuilder {
     /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the URL is invalid.
     pub fn proxy(self, url: impl Into<String>) -> Self {
         let url = url.into();
-        self.given(move |spec| spec.proxy = Some(url.clone()))
+        self.given("proxy", move |spec| spec.proxy = Some(url.clone()))
     }
 
     /// Lets the guest send frames with addresses that are not its own. Default: no, and then the kernel drops frames
@@ -272,7 +295,7 @@ impl VmBuilder {
     /// The setting is fixed when the VM is created. If the kernel has no nftables for bridges, which `fleetbox doctor`
     /// reports, the start fails with [`ErrorKind::HostUnsupported`](crate::ErrorKind::HostUnsupported).
     pub fn allow_foreign_senders(self, allow: bool) -> Self {
-        self.given(move |spec| spec.allow_foreign_senders = allow)
+        self.given("allow_foreign_senders", move |spec| spec.allow_foreign_senders = allow)
     }
 
     /// Chooses a backend that has this capability. May be called several times. Default: the best backend that works on
@@ -294,7 +317,7 @@ impl VmBuilder {
     /// # }
     /// ```
     pub fn needs(self, capability: Capability) -> Self {
-        self.given(move |spec| {
+        self.given("needs", move |spec| {
             spec.needs.insert(capability);
         })
     }
@@ -352,7 +375,7 @@ impl VmBuilder {
 
     /// Forgets the options of the machine, for a fork of one that was made with them.
     pub(crate) fn without_options(self) -> Self {
-        Self { options: SpecOptions::default(), ca_certificates: Vec::new(), ..self }
+        Self { options: Vec::new(), ca_certificates: Vec::new(), ..self }
     }
 
     /// Sets the VM's [label](Vm::label).
@@ -429,70 +452,25 @@ impl VmBuilder {
     /// [`ErrorKind::BootFailed`](crate::ErrorKind::BootFailed), which names the stage reached and shows the end of the
     /// console.
     pub async fn start(self) -> Result<Vm> {
-        launch::start(self.request()?).await.and_then(Vm::launched)
+        let (request, engine) = (self.request()?, self.engine()?);
+        let launched = engine.start(engine.send_files(request).await?).await?;
+        Vm::launched(&engine, launched.value).await
     }
 
     /// The same options for another VM.
     pub(crate) fn named(&self, name: &Name) -> Self {
         Self { name: name.to_string(), ..self.clone() }
     }
-
-    /// Turns the options into a request. Only the name and the links in paths are checked here.
-    pub(crate) fn request(mut self) -> Result<StartRequest> {
-        let name = Name::new(&self.name)?;
-        // A fork has the policy that was saved.
-        if !matches!(self.origin, Origin::Snapshot(..)) {
-            self.base.egress = crate::base::env::egress()?;
-        }
-        for path in &self.ca_certificates {
-            let text = certificates(path)?;
-            self.options.push(move |spec| spec.ca_certificates.push(text.clone()));
-        }
-        let mut spec = self.spec();
-        host_file::check_links(&spec)?;
-        for mount in &mut spec.mounts {
-            // The root of a mount's server has this path and no other, so the path must not lead through `..`.
-            mount.host = mount.host.canonicalize().unwrap_or_else(|_| mount.host.clone());
-        }
-        Ok(StartRequest {
-            name,
-            spec,
-            given: self.options,
-            cluster: None,
-            index: self.index,
-            label: self.label,
-            backend: self.backend,
-            network: crate::engine::choose::network::named_kind(self.network)?,
-            origin: self.origin,
-            detached: self.detached,
-            ephemeral: self.ephemeral,
-            host_routable: self.host_routable,
-            keep_failed: self.keep_failed,
-            timeout: self.timeout,
-            progress: self.progress,
-            trail: Trail::default(),
-            queue: Arc::default(),
-            packed: Packed::default(),
-            memory: None,
-        })
-    }
-}
-
-/// Reads a file with the rights of the user who asks, and not much more than may be in it.
-fn certificates(path: &Path) -> Result<String> {
-    let read = || -> io::Result<String> {
-        let mut text = String::new();
-        File::open(path)?.take(CA_BYTES_MAX as u64 + 1).read_to_string(&mut text)?;
-        Ok(text)
-    };
-    user::as_invoking(read).flatten().map_err(|e| Error::io("read", path, e))
 }
 
 impl fmt::Debug for VmBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { name, origin, backend, .. } = self;
         let mut shown = f.debug_struct("VmBuilder");
-        shown.field("name", name).field("spec", &self.spec()).field("origin", origin);
+        shown
+            .field("name", name)
+            .field("spec", &self.applied_to(self.base.clone()))
+            .field("origin", origin);
         shown.field("backend", backend).finish_non_exhaustive()
     }
 }

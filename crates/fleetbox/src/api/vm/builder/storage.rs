@@ -53,7 +53,7 @@ impl VmBuilder {
     pub fn fixtures<I: IntoIterator<Item: Into<Fixture>>>(self, fixtures: I) -> Self {
         let fixtures = fixtures.into_iter().map(|fixture| FixtureSpec::of(fixture.into()));
         let fixtures: Vec<_> = fixtures.collect();
-        self.given(move |spec| spec.fixtures.extend_from_slice(&fixtures))
+        self.given("fixtures", move |spec| spec.fixtures.extend_from_slice(&fixtures))
     }
 
     /// Mounts a directory of the host in the guest, which reads and changes it while both run. Each call adds a directory,
@@ -86,7 +86,7 @@ impl VmBuilder {
 
     fn live_mount(self, host: PathBuf, guest: &str, read_only: bool) -> Self {
         let mount = LiveMount { host: absolute(host), guest: fixture::tidy(guest), read_only };
-        self.with(mount, |spec, mount| spec.mounts.push(mount))
+        self.with("mounts", mount, |spec, mount| spec.mounts.push(mount))
     }
 
     /// Adds a [`Disk`], or one in its text form. Each call adds a disk, in that order on the PCI bus; a VM has at most 16.
@@ -107,12 +107,12 @@ impl VmBuilder {
     /// # }
     /// ```
     pub fn disk(self, disk: impl Into<Disk>) -> Self {
-        self.with(disk.into(), |spec, disk| spec.disks.push(disk))
+        self.with("disks", disk.into(), |spec, disk| spec.disks.push(disk))
     }
 
     /// Gives the machine free slots for disks that [`Vm::attach_disk`](crate::Vm::attach_disk) attaches while it runs.
     /// Default: none. Slots and disks are at most 16 together; a multipath disk counts twice.
     pub fn disk_slots(self, slots: u8) -> Self {
-        self.given(move |spec| spec.disk_slots = slots)
+        self.given("disk_slots", move |spec| spec.disk_slots = slots)
     }
 }

@@ -29,35 +29,41 @@ impl VmBuilder {
     /// # }
     /// ```
     pub fn user_data(self, text: impl Into<String>) -> Self {
-        self.with(text.into(), |spec, text| spec.user_data.parts.push(text))
+        self.with("user_data.parts", text.into(), |spec, text| spec.user_data.parts.push(text))
     }
 
     /// Sets the vendor data, which has the form of [user data](VmBuilder::user_data). Its keys count only where no user data
     /// has them.
     pub fn vendor_data(self, text: impl Into<String>) -> Self {
-        self.with(text.into(), |spec, text| spec.user_data.vendor_data = Some(text))
+        self.with("user_data.vendor_data", text.into(), |spec, text| {
+            spec.user_data.vendor_data = Some(text)
+        })
     }
 
     /// Sets the time zone, such as `Europe/Lisbon`. The image must have the package tzdata. Default: the image's.
     pub fn timezone(self, zone: impl Into<String>) -> Self {
-        self.with(zone.into(), |spec, zone| spec.user_data.timezone = Some(zone))
+        self.with("user_data.timezone", zone.into(), |spec, zone| {
+            spec.user_data.timezone = Some(zone)
+        })
     }
 
     /// Sets the locale, such as `de_DE.UTF-8`. Default: the image's.
     pub fn locale(self, locale: impl Into<String>) -> Self {
-        self.with(locale.into(), |spec, locale| spec.user_data.locale = Some(locale))
+        self.with("user_data.locale", locale.into(), |spec, locale| {
+            spec.user_data.locale = Some(locale)
+        })
     }
 
     /// Installs packages with the guest's package manager, after the files and before the commands. Each call adds more.
     pub fn packages<I: IntoIterator<Item: Into<String>>>(self, names: I) -> Self {
         let names: Vec<String> = names.into_iter().map(Into::into).collect();
-        self.with(names, |spec, names| spec.user_data.packages.extend(names))
+        self.with("user_data.packages", names, |spec, names| spec.user_data.packages.extend(names))
     }
 
     /// Writes a file at an absolute path of the guest, before its user exists. The file is root's, with mode 0644.
     pub fn file(self, path: impl Into<String>, content: impl AsRef<[u8]>) -> Self {
         let file = (path.into(), data_encoding::BASE64.encode(content.as_ref()));
-        self.with(file, |spec, file| spec.user_data.files.push(file))
+        self.with("user_data.files", file, |spec, file| spec.user_data.files.push(file))
     }
 
     /// Runs lines of `sh -e` as root. Each call adds a command; they run in that order, also after one has failed.
@@ -69,6 +75,8 @@ impl VmBuilder {
     /// [`Capability::Console`](crate::Capability). The password is in the VM's record as it is, and an sshd that allows
     /// passwords accepts it, too.
     pub fn console_login(self, password: impl Into<String>) -> Self {
-        self.with(password.into(), |spec, password| spec.user_data.password = Some(password))
+        self.with("user_data.password", password.into(), |spec, password| {
+            spec.user_data.password = Some(password)
+        })
     }
 }

@@ -31,13 +31,14 @@ use crate::store::paths::Paths;
 /// The space that a build needs for its files besides the image, in bytes. More packages need more.
 const WORK_BYTES: u64 = 1536 << 20;
 
-pub(super) async fn build_at(
+pub(crate) async fn build_at(
     paths: &Paths,
     alias: &str,
     arch: Arch,
     options: BuildOptions,
     progress: &ProgressSink,
 ) -> Result<CachedImage> {
+    let alias = super::catalog::canonical(alias);
     let Some(suite) = suite(alias) else {
         return Err(Error::new(
             ErrorKind::UnknownImage,

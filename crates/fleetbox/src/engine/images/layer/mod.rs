@@ -21,10 +21,10 @@ use std::time::SystemTime;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::name::{PREFIX, resolve, set_name};
 pub(super) use self::name::{
     all_names, for_guests, has_name, info, is_reference, list, on_image, unusable_names,
 };
+pub(crate) use self::name::{resolve, set_name};
 pub(crate) use self::remove::{evict, kept, remove_half_made};
 pub(super) use self::remove::{remove, remove_on_image};
 use super::unusable::UnusableImage;
@@ -32,7 +32,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::untrusted::credentials::without_credentials;
 use crate::disk::image::CachedImage;
 use crate::model::file_name;
-use crate::model::image::{ImageInfo, ImageState};
+use crate::model::image::{ImageInfo, ImageState, PREFIX};
 use crate::model::record::ImageStamp;
 use crate::model::spec::Arch;
 use crate::store::format::Format;

@@ -10,14 +10,12 @@ use crate::disk::image::CachedImage;
 use crate::engine::images::alias::check_alias;
 use crate::engine::images::unusable::UnusableImage;
 use crate::model::file_name;
-use crate::model::image::ImageInfo;
+use crate::model::image::{ImageInfo, PREFIX};
 use crate::model::spec::Arch;
 use crate::store::optional;
 use crate::store::paths::Paths;
 use crate::store::whole::{make_private_dir, write_json};
 
-/// The prefix of references to layers without a name. It is followed by the first digits of the key.
-pub(crate) const PREFIX: &str = "derived:";
 /// The minimum number of a key's digits in a reference.
 const DIGITS_MIN: usize = 8;
 

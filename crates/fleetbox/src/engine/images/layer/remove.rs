@@ -6,9 +6,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use super::name::{PREFIX, key_of, names, unusable_names};
+use super::name::{key_of, names, unusable_names};
 use super::{Layer, all, bytes, dir, keys, lock_path};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::model::image::PREFIX;
 use crate::model::spec::Arch;
 use crate::store::paths::Paths;
 use crate::store::whole::{GONE, HALF_MADE};

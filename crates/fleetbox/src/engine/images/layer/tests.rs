@@ -1,7 +1,6 @@
 //! Tests of layers on disk: when a layer exists, what its names are, and what is removed with it.
 
 use super::*;
-use crate::engine::images::download::store;
 use crate::engine::images::{list_at, remove_at};
 use crate::model::machine::Backend;
 use crate::model::record::VmRecord;

@@ -4,10 +4,9 @@
 //! The first start in the queue is served first. Members of a cluster that are started together get their memory
 //! together, so that no two clusters wait for each other half started.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use super::StartRequest;
 use crate::base::env::{self, MemoryLimit};
 use crate::base::error::Result;
 use crate::base::progress::ProgressSink;
@@ -17,6 +16,7 @@ use crate::engine::choose::select::{self, WantedBackend};
 use crate::engine::images;
 use crate::model::plan::{BootPlan, Turns};
 use crate::model::record::VmRecord;
+use crate::model::request::StartRequest;
 use crate::model::spec::{Name, VmSpec};
 use crate::store::memory::{Ledger, Promise, QueueTurn, Reservation, WaitingStart};
 use crate::store::paths::Paths;
@@ -52,30 +52,25 @@ struct MemoryRequest {
     runs: bool,
 }
 
-/// Waits until all these starts may have their memory, and gives it to each that does not have it already. `grows` says
+/// Waits until all these starts may have their memory, and returns it by their names. `grows` says
 /// that they are starts of a cluster, whose running machines will not end before these run.
 pub(crate) async fn all(
     paths: &Paths,
-    requests: &mut [StartRequest],
+    requests: &[&StartRequest],
     cluster: &Name,
+    progress: &ProgressSink,
     grows: bool,
-) -> Result<()> {
+) -> Result<BTreeMap<Name, GrantedMemory>> {
     let asks = asks(paths, requests, cluster).await?;
-    let teller = requests.first().map(|request| request.progress.clone()).unwrap_or_default();
-    let granted = admit(paths, cluster, &asks, &teller, grows).await?;
-    for (ask, granted) in asks.iter().zip(granted) {
-        if let Some(request) = requests.iter_mut().find(|request| request.name == ask.vm) {
-            request.memory = Some(granted);
-        }
-    }
-    Ok(())
+    let granted = admit(paths, cluster, &asks, progress, grows).await?;
+    Ok(asks.into_iter().map(|ask| ask.vm).zip(granted).collect())
 }
 
 /// The memory that these starts ask for. Machines of the fake backend need hardly any memory. They are only counted if
 /// a limit is set, which lets tests check the limit.
 async fn asks(
     paths: &Paths,
-    requests: &[StartRequest],
+    requests: &[&StartRequest],
     cluster: &Name,
 ) -> Result<Vec<MemoryRequest>> {
     let is_limited = env::memory_limit()?.is_some();

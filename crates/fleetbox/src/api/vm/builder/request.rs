@@ -1,0 +1,80 @@
+//! Owns turning a [`VmBuilder`] into a request to an engine.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+use super::VmBuilder;
+use crate::base::error::{Error, Result};
+use crate::engine::Engine;
+use crate::model::request::{Origin, StartRequest};
+use crate::model::spec::{CA_BYTES_MAX, Name, VmSpec};
+use crate::sys::{user, user_file};
+
+impl VmBuilder {
+    /// The engine, which tells the builder's receiver of events.
+    pub(crate) fn engine(&self) -> Result<Engine> {
+        Ok(self.engine.clone().map_or_else(Engine::from_env, Ok)?.telling([self.progress.clone()]))
+    }
+
+    /// Does what all starts with these options share, and returns the key of their machine. With [`Origin::Golden`] no
+    /// machine boots for that.
+    pub(crate) async fn make_ready(&self, origin: Option<Origin>) -> Result<String> {
+        let (mut request, engine) = (self.request()?, self.engine()?);
+        request.origin = origin.unwrap_or(request.origin);
+        engine.make_ready(engine.send_files(request).await?).await
+    }
+
+    /// Turns the options into a request. Only the name and the links in paths are checked here.
+    pub(crate) fn request(&self) -> Result<StartRequest> {
+        let (name, mut spec) = (Name::new(&self.name)?, self.base.clone());
+        // A fork has the policy that was saved.
+        if !matches!(self.origin, Origin::Snapshot(..)) {
+            spec.egress = crate::base::env::egress()?;
+            // The paths in a snapshot are its host's word.
+            if self.base != VmSpec::default() {
+                self.engine()?.only_here("start a fork without its snapshot")?;
+            }
+        }
+        let mut spec = self.applied_to(spec);
+        let mut given: BTreeSet<_> =
+            self.options.iter().map(|(key, _)| (*key).to_owned()).collect();
+        for path in &self.ca_certificates {
+            spec.ca_certificates.push(certificates(path)?);
+            given.insert("ca_certificates".to_owned());
+        }
+        user_file::check_links(&spec)?;
+        for mount in &mut spec.mounts {
+            // The root of a mount's server has this path and no other, so the path must not lead through `..`.
+            mount.host = mount.host.canonicalize().unwrap_or_else(|_| mount.host.clone());
+        }
+        Ok(StartRequest {
+            name,
+            spec,
+            given,
+            cluster: None,
+            index: self.index,
+            label: self.label.clone(),
+            backend: self.backend,
+            network: self.network,
+            origin: self.origin.clone(),
+            detached: self.detached,
+            ephemeral: self.ephemeral,
+            host_routable: self.host_routable,
+            keep_failed: self.keep_failed,
+            timeout: self.timeout,
+            sent: None,
+        })
+    }
+}
+
+/// Reads a file with the rights of the user who asks, and not much more than may be in it.
+fn certificates(path: &Path) -> Result<String> {
+    let read = || -> io::Result<String> {
+        let mut text = String::new();
+        File::open(path)?.take(CA_BYTES_MAX as u64 + 1).read_to_string(&mut text)?;
+        Ok(text)
+    };
+    user::as_invoking(read).flatten().map_err(|e| Error::io("read", path, e))
+}

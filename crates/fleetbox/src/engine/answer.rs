@@ -1,0 +1,84 @@
+//! Owns the answers of an engine that are no types of `model`. A field that serde skips is a shortcut within one process.
+
+use std::any::Any;
+use std::path::PathBuf;
+use std::time::SystemTime;
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::error::Error;
+use crate::base::timings::Timings;
+use crate::control::client::Hold;
+use crate::model::record::VmRecord;
+use crate::ssh::Session;
+
+/// Keeps what an engine has taken for its caller, such as locks, until it is dropped.
+pub(crate) type EngineLease = Option<Box<dyn Any + Send + Sync>>;
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Leased<T> {
+    pub value: T,
+    #[serde(skip)]
+    pub lease: EngineLease,
+}
+
+impl<T> Leased<T> {
+    pub(super) fn new(value: T, kept: impl Any + Send + Sync) -> Self {
+        Self { value, lease: Some(Box::new(kept)) }
+    }
+}
+
+/// A VM that runs and answers.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Launched {
+    pub record: VmRecord,
+    pub timings: Timings,
+    pub detached: bool,
+    /// The start's own login and hold.
+    #[serde(skip)]
+    pub live: Option<(Session, Hold)>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct LogPiece {
+    #[serde(with = "crate::engine::remote::base64")]
+    pub bytes: Vec<u8>,
+    /// The offset of the next piece.
+    pub end: u64,
+}
+
+/// The image that the first step of a recipe runs on.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct BaseImage {
+    pub digest: String,
+    pub size_bytes: u64,
+    pub is_derived: bool,
+}
+
+/// What an [`Unusable`] is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum UnusableKind {
+    /// A VM.
+    Vm,
+    /// A snapshot that has a name.
+    Snapshot,
+    /// A golden machine. It is a cache: a warm start makes another one.
+    Golden,
+    /// A cached or derived image.
+    Image,
+}
+
+/// The facts of an [`Unusable`](crate::Unusable).
+#[derive(Serialize, Deserialize)]
+pub(crate) struct UnusableEntry {
+    pub kind: UnusableKind,
+    pub name: String,
+    pub cluster: Option<String>,
+    pub path: PathBuf,
+    pub disk_bytes: u64,
+    pub last_used: SystemTime,
+    pub error: Error,
+    /// The name by which only it is removed.
+    pub alias: String,
+}

@@ -1,0 +1,152 @@
+//! Owns [`Engine`]: where it runs, and the ways to its holders and guests.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+
+use super::answer::Launched;
+use super::held::FoundWatch;
+use super::remote::link::HostLink;
+use super::remote::relay;
+use super::ssh_config::ssh_config;
+use super::{keys, session};
+use crate::base::env;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::progress::{Listeners, ProgressSink};
+use crate::control::client::{Client, Hold};
+use crate::model::record::{VmId, VmRecord};
+use crate::model::spec::Name;
+use crate::ssh::Session;
+use crate::ssh::keys::KeyKind;
+use crate::store::paths::Paths;
+
+/// The owner of a state root. It is cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Engine {
+    pub(super) site: EngineSite,
+    pub(super) listeners: Listeners,
+}
+
+#[derive(Clone)]
+pub(super) enum EngineSite {
+    Local(Paths),
+    Remote(Arc<HostLink>),
+}
+
+impl Engine {
+    pub(crate) fn from_env() -> Result<Self> {
+        match env::text(env::HOST)? {
+            Some(address) => Self::remote(&address),
+            None => Ok(Self::on(EngineSite::Local(Paths::from_env()?))),
+        }
+    }
+
+    pub(crate) fn at(root: &Path) -> Result<Self> {
+        Ok(Self::on(EngineSite::Local(Paths::at(root)?)))
+    }
+
+    /// The first request connects.
+    pub(crate) fn remote(address: &str) -> Result<Self> {
+        Ok(Self::on(EngineSite::Remote(HostLink::to(address)?)))
+    }
+
+    pub(super) fn on(site: EngineSite) -> Self {
+        Self { site, listeners: Listeners::default() }
+    }
+
+    /// The same engine with these receivers for the events of its operations, one for each machine.
+    pub(crate) fn telling(&self, sinks: impl IntoIterator<Item = ProgressSink>) -> Self {
+        Self { site: self.site.clone(), listeners: Listeners(sinks.into_iter().collect()) }
+    }
+
+    /// The state root, for an action that needs it to be this process's.
+    pub(crate) fn only_here(&self, action: &str) -> Result<&Paths> {
+        match &self.site {
+            EngineSite::Local(paths) => Ok(paths),
+            EngineSite::Remote(link) => Err(Error::new(
+                ErrorKind::Unsupported,
+                format!("cannot {action} on the host {link}"),
+            )
+            .hint("run this on that host itself, or unset FLEETBOX_HOST")),
+        }
+    }
+
+    /// The holder of a cluster.
+    pub(crate) fn client(&self, cluster: &Name) -> Client {
+        match &self.site {
+            EngineSite::Local(paths) => Client::new(paths.cluster(cluster).socket()),
+            EngineSite::Remote(link) => relay::client(link, cluster),
+        }
+    }
+
+    /// The SSH session of a VM; nothing is dialled yet.
+    pub(crate) async fn session(
+        &self,
+        record: &VmRecord,
+        watch: Option<Arc<FoundWatch>>,
+    ) -> Result<Session> {
+        let key = Arc::new(self.client_key(KeyKind::of(&record.host_key)).await?);
+        let paths = self.only_here("note a sleep").ok();
+        Ok(session::with_key(key, paths, record, &self.client(&record.cluster), watch))
+    }
+
+    /// The caller's session and hold for a VM that was just started. The start's lease must still live.
+    pub(crate) async fn take_over(&self, vm: &mut Launched) -> Result<(Session, Hold)> {
+        if let Some(live) = vm.live.take() {
+            return Ok(live);
+        }
+        let client = self.client(&vm.record.cluster);
+        tokio::try_join!(self.session(&vm.record, None), client.hold(Some(&vm.record.name)))
+    }
+
+    pub(crate) fn console_path(&self, vm: &VmId) -> Result<PathBuf> {
+        Ok(self.only_here("name a console's file")?.member(vm).console())
+    }
+
+    pub(crate) fn ssh_config(&self, record: &VmRecord, fleetbox: &Path) -> Result<String> {
+        let paths = self.only_here("configure OpenSSH")?.open()?;
+        keys::installation_key(&paths, KeyKind::of(&record.host_key))?;
+        Ok(ssh_config(record, &paths, fleetbox))
+    }
+
+    /// The caller's own directory for the bundles of failed tests.
+    pub(crate) fn bundle_dir() -> Result<PathBuf> {
+        Ok(Paths::from_env()?.open()?.bundles())
+    }
+}
+
+impl fmt::Debug for Engine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.site {
+            EngineSite::Local(paths) => paths.root().fmt(f),
+            EngineSite::Remote(link) => write!(f, "{link}"),
+        }
+    }
+}
+
+impl PartialEq for Engine {
+    fn eq(&self, other: &Self) -> bool {
+        format!("{self:?}") == format!("{other:?}")
+    }
+}
+
+/// Blocks on an operation that only reads or writes files, in or outside of a runtime. A local one is ready at once, and a
+/// remote one is driven by its link's thread.
+pub(crate) fn now<T>(operation: impl Future<Output = T>) -> T {
+    struct Unpark(std::thread::Thread);
+    impl Wake for Unpark {
+        fn wake(self: Arc<Self>) {
+            self.0.unpark();
+        }
+    }
+    let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
+    // A task that has used up its budget would wait for the runtime, which this thread blocks.
+    let mut operation = std::pin::pin!(tokio::task::unconstrained(operation));
+    loop {
+        match operation.as_mut().poll(&mut Context::from_waker(&waker)) {
+            Poll::Ready(done) => return done,
+            Poll::Pending => std::thread::park(),
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Owns the last step of a start: from a monitor that runs to a guest that a test can use, or to its end.
+
+use super::boot::RunningMachine;
+use super::context::Launch;
+use super::destroy::destroy;
+use super::{fixtures, ready, user_data};
+use crate::base::error::{Error, Result};
+use crate::control::client::Hold;
+use crate::control::message::MemberAction;
+use crate::engine::session;
+use crate::engine::snapshot::given_up;
+use crate::model::record::VmRecord;
+use crate::ssh::Session;
+use crate::store::paths::SnapshotPaths;
+use crate::store::whole::write_atomic;
+
+/// Waits until the guest answers, has its fixtures, and has done its user data. `not_restored` is a golden machine that has
+/// failed this start.
+pub(super) async fn wait(
+    launch: &Launch,
+    running: RunningMachine,
+    not_restored: Option<&(SnapshotPaths, Error)>,
+) -> Result<(VmRecord, Session, Hold)> {
+    let Launch { paths, request, cluster, client, progress, .. } = launch;
+    let RunningMachine { record, mut hold, accel, restored } = running;
+    let session = session::session(paths, &record, client)?;
+    if record.spec.hardware.gdb {
+        tell_gdb(launch).await?;
+    }
+    let limit = ready::limit(request.timeout, accel)?;
+    let console = cluster.member(&record.name).console();
+    let guest = ready::AwaitedGuest {
+        record: &record,
+        session: &session,
+        console: console.clone(),
+        limit,
+        restored,
+    };
+    let mut ready = ready::wait(guest, &mut hold, progress).await;
+    if ready.is_ok() && accel.is_some() && !restored {
+        ready = fixtures::has_mounted(&session, &record).await;
+    }
+    let is_up = ready.is_ok();
+    if is_up && !restored {
+        let late = limit.passed(&console);
+        ready = user_data::is_done(launch, (&record, &session, &mut hold), late).await;
+    }
+    if let (true, Some((golden, error))) = (is_up, not_restored) {
+        given_up::give_up(golden, error)?;
+    }
+    match ready {
+        Ok(()) => Ok((record, session, hold)),
+        Err(error) if accel.is_none() => Err(error),
+        Err(error) => Err(give_up(launch, error, is_up).await),
+    }
+}
+
+/// Ends the machine that this start has booted in vain, unless the caller wants to look at it. A guest that `is_up`
+/// has failed in its user data.
+async fn give_up(
+    Launch { cluster, client, request, trail, .. }: &Launch,
+    error: Error,
+    is_up: bool,
+) -> Error {
+    let vm = &request.name;
+    if request.keep_failed && client.act(vm, MemberAction::Detach).await.is_ok() {
+        trail.keeps(&cluster.member(vm));
+        return error.hint(format!(
+            "the machine still runs: `fleetbox console {vm}`, `fleetbox dump {vm} FILE`, `fleetbox rm -f {vm}`"
+        ));
+    }
+    // cloud-init tries each step once, so a second start would succeed without the steps that failed.
+    if trail.is_first_boot() && is_up {
+        if let Err(e) = destroy(cluster, client, vm).await {
+            log::warn!("remove {vm}, whose start failed: {}", e.report());
+        }
+        return error;
+    }
+    // The VM is removed with its hold in any case, but the caller must find it gone already. If the holder does not
+    // answer, there is nothing left to kill.
+    drop(client.act(vm, MemberAction::POWER_CUT).await);
+    if trail.is_first_boot()
+        && let Err(e) = write_atomic(&cluster.member(vm).never_up(), b"")
+    {
+        log::debug!("{vm} keeps the options of its failed boot: {}", e.report());
+    }
+    error
+}
+
+/// Notes how to connect gdb to the machine.
+async fn tell_gdb(Launch { request, client, progress, .. }: &Launch) -> Result<()> {
+    if let Some(address) =
+        client.status().await?.running(&request.name).and_then(|member| member.gdb)
+    {
+        progress.note(format!("to debug the kernel: gdb vmlinux -ex 'target remote {address}'"));
+    }
+    Ok(())
+}

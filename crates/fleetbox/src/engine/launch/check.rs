@@ -1,0 +1,77 @@
+//! Owns refusing an impossible start before any work is done.
+
+use std::collections::BTreeSet;
+
+use super::sources::Sources;
+use super::{additions, ready};
+use crate::base::env;
+use crate::base::error::Result;
+use crate::base::progress::ProgressSink;
+use crate::disk::fixture;
+use crate::engine::choose::select::{self, WantedBackend};
+use crate::engine::keys;
+use crate::holder::net;
+use crate::model::machine::{Backend, Capability};
+use crate::model::policy::CheckedEgress;
+use crate::model::record::VmRecord;
+use crate::model::request::{Origin, StartRequest};
+use crate::model::spec::{Arch, VmSpec};
+use crate::ssh::keys::KeyKind;
+use crate::store::paths::Paths;
+
+pub(super) fn request(paths: &Paths, request: &StartRequest) -> Result<()> {
+    let (spec, sources) = (&request.spec, Sources { paths, sent: request.sent.as_ref() });
+    spec.check()?;
+    needs(request.backend, spec.arch, &spec.needed())?;
+    CheckedEgress::try_from(&spec.egress)?;
+    if !matches!(request.origin, Origin::Snapshot(..)) {
+        spec.user_data.read().map_err(|e| e.within("cannot use the user data"))?;
+        let here = sources.spec(spec)?;
+        fixtures(paths, &here)?;
+        additions::check(paths, &here)?;
+        spec.disks.iter().try_for_each(|disk| additions::check_disk(sources, disk))?;
+    }
+    env::memory_limit()?;
+    env::cache_bytes()?;
+    if request.host_routable {
+        net::check_host_routable()?;
+    }
+    ready::limit(request.timeout, None).map(drop)
+}
+
+/// The same for a VM that exists and is to boot.
+pub(super) fn known(sources: Sources<'_>, record: &VmRecord) -> Result<()> {
+    let paths = sources.paths;
+    if sources.sent.is_none() {
+        let hint =
+            format!("put the directory back, or `fleetbox rm {}` and make it again", record.name);
+        fixtures(paths, &record.spec).map_err(|e| e.hint(hint))?;
+        additions::check(paths, &record.spec)?;
+    }
+    // A VM whose key cannot be read could not be reached.
+    keys::installation_key(paths, KeyKind::of(&record.host_key)).map(drop)
+}
+
+fn fixtures(paths: &Paths, spec: &VmSpec) -> Result<()> {
+    spec.fixtures.iter().try_for_each(|it| fixture::check_host(it, paths.root()))
+}
+
+/// Refuses needs that no backend meets which may be used here.
+pub(crate) fn needs(
+    asked: Option<Backend>,
+    arch: Arch,
+    needs: &BTreeSet<Capability>,
+) -> Result<()> {
+    select::check_needs(WantedBackend { recorded: None, asked, network: None }, arch, needs)
+}
+
+/// Names the ports of the host that the caller opens, and that the egress policy closes again.
+pub(super) fn note_closed_ports(request: &StartRequest, progress: &ProgressSink) -> Result<()> {
+    let (policy, checked) = (&request.spec.egress, CheckedEgress::try_from(&request.spec.egress)?);
+    for port in request.spec.host_ports.iter().filter(|port| !checked.allows_host_port(**port)) {
+        progress.note(format!(
+                "egress {policy} closes port {port} of the host, too; the destination host.fleetbox.internal:{port} in the policy opens it"
+            ));
+    }
+    Ok(())
+}

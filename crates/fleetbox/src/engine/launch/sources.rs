@@ -1,0 +1,52 @@
+//! Owns where a start finds the caller's files: at their paths, or as the blobs that were sent for them.
+
+use std::path::{Path, PathBuf};
+
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::model::fixture::FixtureSpec;
+use crate::model::request::SentFiles;
+use crate::model::spec::VmSpec;
+use crate::store::paths::Paths;
+
+#[derive(Clone, Copy)]
+pub(crate) struct Sources<'a> {
+    pub paths: &'a Paths,
+    pub sent: Option<&'a SentFiles>,
+}
+
+impl Sources<'_> {
+    pub(super) fn file(self, path: &Path) -> Result<PathBuf> {
+        let Some(sent) = self.sent else { return Ok(path.to_owned()) };
+        Ok(self.paths.blobs().join(&sent.files.get(path).ok_or_else(|| not_sent(path))?.0))
+    }
+
+    /// The spec with the kernel's files where they are, and with only the fixtures that are packed here.
+    pub(super) fn spec(self, spec: &VmSpec) -> Result<VmSpec> {
+        let mut spec = spec.clone();
+        for path in spec.kernel.file.iter_mut().chain(&mut spec.kernel.initrd) {
+            *path = self.file(path)?;
+        }
+        spec.fixtures.retain(|_| self.sent.is_none());
+        Ok(spec)
+    }
+
+    pub(super) fn has_all(self, spec: &VmSpec) -> bool {
+        self.spec(spec).is_ok() && self.drives(&spec.fixtures).is_ok()
+    }
+
+    /// The drives of these fixtures, if the caller packs them.
+    pub(super) fn drives(self, fixtures: &[FixtureSpec]) -> Result<Option<Vec<PathBuf>>> {
+        let Some((sent, first)) = self.sent.zip(fixtures.iter().find(|it| !it.is_blank())) else {
+            return Ok(None);
+        };
+        let found = sent.drives.iter().find(|(those, _)| those == fixtures);
+        let (_, blobs) = found.ok_or_else(|| not_sent(&first.host))?;
+        Ok(Some(blobs.iter().map(|blob| self.paths.blobs().join(&blob.0)).collect()))
+    }
+}
+
+fn not_sent(path: &Path) -> Error {
+    Error::new(ErrorKind::InvalidPath, format!("the machine needs {}", path.display())).hint(
+        "give its fixtures and its kernel again: another host gets only the files that are named",
+    )
+}

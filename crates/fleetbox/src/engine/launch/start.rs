@@ -1,0 +1,147 @@
+//! Owns the order of a start's steps, and when they are tried again. It must not do a step's work itself.
+
+use super::boot::{self, RunningMachine};
+use super::context::{FailedAt, Launch, Setback};
+use super::permit::StartPermit;
+use super::prepared::{Prepared, prepare};
+use super::{arrive, check, existing, golden, restore};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::progress::{Progress, ProgressSink};
+use crate::base::timings::StageClock;
+use crate::control::client::{self, Hold};
+use crate::control::message::MemberAction;
+use crate::engine::answer::Launched;
+use crate::model::record::VmRecord;
+use crate::model::request::{Forking, Origin, StartRequest};
+use crate::ssh::Session;
+use crate::store::paths::Paths;
+use crate::store::place;
+
+/// Starts a VM: creates it if it is missing, boots it if it is stopped, joins it if it runs.
+pub(crate) async fn start(
+    paths: &Paths,
+    request: StartRequest,
+    progress: ProgressSink,
+) -> Result<Launched> {
+    let named = naming(&request);
+    run(Launch::new(paths, request, progress).map_err(&named)?).await.map_err(named)
+}
+
+/// Names the request's machine in an error.
+pub(super) fn naming(request: &StartRequest) -> impl Fn(Error) -> Error + use<> {
+    let (name, label) = (request.name.clone(), request.label.clone());
+    move |error| error.labelled(name.as_str(), label.as_ref().unwrap_or(&name).as_str())
+}
+
+pub(super) async fn run(mut launch: Launch) -> Result<Launched> {
+    let clock = StageClock::start();
+    launch.progress = clock.record(launch.progress);
+    check::note_closed_ports(&launch.request, &launch.progress)?;
+    existing::replace_failed(&launch).await?;
+    if let Some(there) = launch.client.find().await? {
+        // New members join the network that the cluster has.
+        launch.request.network = Some(there.network);
+    }
+    launch.admit().await?;
+    let started = Box::pin(until_up(&mut launch)).await;
+    let ended = launch.trail.ends(&launch.member(), started.is_ok());
+    let (record, session, hold) = started?;
+    ended?;
+    let detached = launch.request.detached;
+    if detached {
+        launch.client.act(&record.name, MemberAction::Detach).await.map_err(client::lost)?;
+    }
+    launch.progress.send(Progress::Ready);
+    Ok(Launched { record, timings: clock.finish(), detached, live: Some((session, hold)) })
+}
+
+/// Makes attempts, as long as a failure leaves another way.
+async fn until_up(launch: &mut Launch) -> Result<(VmRecord, Session, Hold)> {
+    let mut not_restored = None;
+    loop {
+        let Setback(error, at) = match boot_or_join(launch).await {
+            Ok(running) => {
+                let at = if running.accel.is_none() { FailedAt::Join } else { FailedAt::Other };
+                match arrive::wait(launch, running, not_restored.as_ref()).await {
+                    Ok(up) => return Ok(up),
+                    Err(error) => Setback(error, at),
+                }
+            }
+            Err(setback) => setback,
+        };
+        let Launch { request, client, progress, .. } = &mut *launch;
+        match (at, &mut request.origin) {
+            (FailedAt::Join, _) => {
+                if matches!(client.find().await, Ok(Some(it)) if it.running(&request.name).is_some())
+                {
+                    return Err(error);
+                }
+                progress
+                    .note("the machine ended while this start waited for it: it is started again");
+            }
+            (at, Origin::Warm) if error.kind() == ErrorKind::SnapshotUnusable => {
+                progress.note(format!("a cold boot: {}", error.report()));
+                request.origin = Origin::Boot;
+                if let FailedAt::Restore(golden) = at {
+                    not_restored = Some((golden, error));
+                }
+            }
+            (FailedAt::Restore(_), Origin::Snapshot(_, forking)) => {
+                progress.note(restore::boots_instead(&error));
+                *forking = Forking::Boot;
+            }
+            _ => return Err(error),
+        }
+    }
+}
+
+/// Returns when the machine's monitor runs.
+async fn boot_or_join(launch: &mut Launch) -> Result<RunningMachine, Setback> {
+    loop {
+        // A golden machine takes long to boot. So a warm start takes its permit afterwards: it holds up nobody, and leaves
+        // nothing behind if it is killed.
+        let is_warm = launch.request.origin == Origin::Warm
+            && place::find(&launch.paths, &launch.request.name)?.is_none();
+        let permit = if is_warm { None } else { Some(StartPermit::new(launch).await?) };
+        let known = permit.as_ref().and_then(|permit| permit.known.clone());
+        if let Some(record) = &known {
+            existing::compare(launch, record)?;
+            let holder = permit.as_ref().and_then(|permit| permit.holder.as_ref());
+            if let Some(member) = holder.and_then(|holder| holder.running(&record.name)) {
+                let joined = boot::join(launch, record.clone(), member.paused).await;
+                return joined.map_err(|error| Setback(error, FailedAt::Join));
+            }
+            check::known(launch.sources(), record)?;
+        }
+        let prepared = gather(launch, known.as_ref()).await?;
+        let permit = match permit {
+            Some(permit) => permit,
+            None => StartPermit::new(launch).await?,
+        };
+        // Otherwise another process has made the VM meanwhile.
+        if permit.known == known {
+            return boot::boot(launch, prepared, permit).await;
+        }
+    }
+}
+
+/// Gets what the machine is made of: backend, image, kernel, and the snapshot or golden machine.
+async fn gather(launch: &mut Launch, known: Option<&VmRecord>) -> Result<Prepared> {
+    let mut prepared = prepare(launch, known).await?;
+    if known.is_none() && launch.request.origin == Origin::Warm {
+        golden::provide(launch, &mut prepared).await?;
+    }
+    Ok(prepared)
+}
+
+/// Does what all starts with this request share. Returns a text that differs once the request would lead to another
+/// machine: with another image, monitor or kernel.
+pub(crate) async fn make_ready(
+    paths: &Paths,
+    request: StartRequest,
+    progress: ProgressSink,
+) -> Result<String> {
+    let mut launch = Launch::new(paths, request, progress)?;
+    let prepared = gather(&mut launch, None).await?;
+    golden::key(&launch, &prepared).await
+}

@@ -1,0 +1,61 @@
+//! Owns the fuzzing of the dispatcher.
+
+use tokio::io::AsyncWriteExt;
+
+use super::stream::{Served, StreamPart, parse};
+use super::{link, serve};
+use crate::base::error::ErrorKind;
+use crate::engine::operations::EngineCall;
+use crate::store::paths::Paths;
+
+/// The first byte says whether the rest is the whole byte stream, or one stream of which kind. Every request is parsed,
+/// but those are not run that reach beyond the state root, or wait.
+pub(crate) fn dispatcher(data: &[u8]) {
+    let Some((kind, data)) = data.split_first() else { return };
+    let root = tempfile::tempdir().expect("a directory");
+    let paths = Paths::at(&root.path().join("state")).expect("a path");
+    let (mut ours, theirs) = tokio::io::duplex(1 << 20);
+    let served = serve::serve(theirs, paths, stays_inside);
+    let caller = async {
+        let Some(kind) = ["call", "holder", "blob"].get(usize::from(kind % 4)) else {
+            drop(ours.write_all(data).await);
+            drop(ours.shutdown().await);
+            return drop(tokio::io::copy(&mut ours, &mut tokio::io::sink()).await);
+        };
+        let (up, requests) = tokio::sync::oneshot::channel();
+        let asked = async {
+            let requests: h2::client::SendRequest<_> = requests.await.expect("a connection");
+            let mut stream = link::open(requests.clone(), kind).await.expect("a stream");
+            stream.writer.0.send_data(data.to_vec().into(), true).expect("room");
+            while let Ok(Some(part)) = stream.reader.next().await {
+                match part {
+                    StreamPart::Message(text) => {
+                        if let Served::Failed(error) = parse(&text).expect("a message") {
+                            return assert_ne!(error.kind(), ErrorKind::Internal, "{error:?}");
+                        }
+                    }
+                    StreamPart::Data(_) if *kind == "call" => return,
+                    StreamPart::Data(answer) if *answer == *b"null" => return,
+                    StreamPart::Data(_) => {}
+                }
+            }
+            panic!("neither an answer nor an error");
+        };
+        tokio::select! {
+            Err(e) = link::drive(ours, |requests| drop(up.send(requests))) => panic!("{e:?}"),
+            () = asked => {}
+        }
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    drop(runtime.expect("a runtime").block_on(async { tokio::join!(served, caller) }));
+    assert!(
+        root.path().read_dir().expect("a list").flatten().all(|entry| entry.file_name() == "state")
+    );
+}
+
+fn stays_inside(call: &EngineCall) -> bool {
+    const RUN: &str = "greet unusable list find record resolve members cluster_of destroy keep_disk detach_disk grow_disk log \
+    log_length console_tail boot_report timeline save snapshot snapshots snapshot_used snapshot_bytes remove_snapshot images \
+    remove_image check_image_name take_layer finish_image setup_note write_setup_note leave_breakpoint";
+    serde_json::to_value(call).is_ok_and(|call| RUN.split(' ').any(|name| call.get(name).is_some()))
+}

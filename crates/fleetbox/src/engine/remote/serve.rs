@@ -1,0 +1,125 @@
+//! Owns the dispatcher: a local engine behind one byte stream. Whoever has that stream has the rights of this process.
+
+use std::os::fd::AsFd;
+
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::task::JoinSet;
+
+use super::stream::{self, PartReader, PartWriter, Served, broken, garbled};
+use super::{blob, greeting, relay};
+use crate::base::error::{Error, Result};
+use crate::base::progress::ProgressSink;
+use crate::engine::handle::{Engine, EngineSite};
+use crate::engine::operations::EngineCall;
+use crate::store::paths::Paths;
+
+/// Further events are lost while a caller does not read.
+const EVENTS_MAX: usize = 16 << 10;
+
+/// Serves the state root of this process on its standard input and output, until the caller hangs up.
+pub async fn serve_stdio() -> Result<()> {
+    let (input, output) = (
+        std::io::stdin().as_fd().try_clone_to_owned()?,
+        std::io::stdout().as_fd().try_clone_to_owned()?,
+    );
+    rustix::io::ioctl_fionbio(&input, true)
+        .and(rustix::io::ioctl_fionbio(&output, true))
+        .map_err(std::io::Error::from)?;
+    // These also work for sockets, which some servers of SSH give.
+    let input = tokio::net::unix::pipe::Receiver::from_owned_fd_unchecked(input);
+    let io = input.and_then(|input| {
+        Ok(tokio::io::join(input, tokio::net::unix::pipe::Sender::from_owned_fd_unchecked(output)?))
+    });
+    let mut io = io.map_err(|e| {
+        Error::refused(
+            "standard input and output must be pipes or sockets",
+            "let fleetbox start this: set FLEETBOX_HOST",
+        )
+        .source(e)
+    })?;
+    greeting::exchange(&mut io).await?;
+    serve(io, Paths::from_env()?, |_| true).await
+}
+
+/// When the stream ends, all operations are dropped and all holds released, as if the caller had died on this host.
+pub(super) async fn serve(
+    io: impl AsyncRead + AsyncWrite + Unpin,
+    paths: Paths,
+    allows: fn(&EngineCall) -> bool,
+) -> Result<()> {
+    let mut settings = h2::server::Builder::new();
+    settings
+        .initial_window_size(stream::WINDOW_BYTES)
+        .initial_connection_window_size(stream::WINDOWS_BYTES)
+        .max_frame_size(stream::FRAME_BYTES)
+        .max_header_list_size(1024)
+        .max_concurrent_streams(stream::STREAMS_MAX)
+        // A caller drops streams all the time, which a web server would take for an attack.
+        .max_pending_accept_reset_streams(stream::STREAMS_MAX as usize)
+        .max_local_error_reset_streams(None);
+    let mut tasks = JoinSet::new();
+    let accepted = async {
+        let mut connection = settings.handshake(io).await?;
+        while let Some((request, mut response)) = connection.accept().await.transpose()? {
+            while tasks.try_join_next().is_some() {}
+            let Ok(body) = response.send_response(ureq::http::Response::new(()), false) else {
+                continue;
+            };
+            let (paths, (head, request)) = (paths.clone(), request.into_parts());
+            let (mut reader, mut writer) = (PartReader::of_request(request), PartWriter(body));
+            tasks.spawn(async move {
+                let served = match head.uri.path() {
+                    "/call" => call(paths, allows, &mut reader, &mut writer).await,
+                    "/holder" => relay::serve(&paths, &mut reader, &mut writer).await,
+                    "/blob" => blob::receive(&paths, &mut reader, &mut writer).await,
+                    _ => Err(garbled("a stream is of an unknown kind")),
+                };
+                if let Err(error) = served {
+                    drop(writer.message(&Served::Failed(error)).await);
+                }
+                writer.end();
+            });
+        }
+        Ok::<_, h2::Error>(())
+    };
+    let ended = accepted.await;
+    tasks.shutdown().await;
+    match ended {
+        Err(e) if !e.is_io() => Err(broken(e)),
+        _ => Ok(()),
+    }
+}
+
+async fn call(
+    paths: Paths,
+    allows: fn(&EngineCall) -> bool,
+    reader: &mut PartReader,
+    writer: &mut PartWriter,
+) -> Result<()> {
+    let call = Some(reader.message().await?)
+        .filter(allows)
+        .ok_or_else(|| garbled("the operation is not allowed"))?;
+    let (events, mut told) = tokio::sync::mpsc::channel(EVENTS_MAX);
+    let machines =
+        if let EngineCall::start_cluster { plan } = &call { plan.requests.len() } else { 1 };
+    let sinks = (0..machines).map(|place| {
+        let events = events.clone();
+        ProgressSink::new(move |event| drop(events.try_send(Served::Event(place, event))))
+    });
+    let engine = Engine::on(EngineSite::Local(paths)).telling(sinks);
+    let mut work = Box::pin(engine.dispatch(call));
+    let done = loop {
+        tokio::select! {
+            done = &mut work => break done,
+            Some(event) = told.recv() => writer.message(&event).await?,
+            () = writer.dropped() => return Ok(()),
+        }
+    };
+    while let Ok(event) = told.try_recv() {
+        writer.message(&event).await?;
+    }
+    let (answer, _kept) = done?;
+    writer.data(&answer).await?;
+    reader.ended().await;
+    Ok(())
+}

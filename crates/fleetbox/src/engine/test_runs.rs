@@ -1,0 +1,58 @@
+//! Owns what tests of several processes share through a state root: breakpoints, and the files of set-ups.
+
+use std::path::PathBuf;
+
+use super::snapshot;
+use crate::base::error::{ErrorKind, Result};
+use crate::base::progress::{Progress, ProgressSink};
+use crate::base::timeouts;
+use crate::model::record::VmId;
+use crate::model::request::SetupFile;
+use crate::store::paths::{Paths, SnapshotPaths};
+use crate::store::{lock, optional};
+
+pub(super) fn setup_file(paths: &Paths, family: &str, file: SetupFile) -> PathBuf {
+    let name = match file {
+        SetupFile::Inputs => "inputs.json",
+        SetupFile::Failure => "failure.json",
+        SetupFile::Turn => "turn.lock",
+    };
+    paths.setups().join(format!("{family}{name}"))
+}
+
+/// Removes the families of set-ups that no test uses any more.
+pub(super) fn remove_old_setups(paths: &Paths) -> Result<()> {
+    for name in optional::subdirectories(&paths.snapshots())? {
+        let (family, saved) =
+            (name.trim_end_matches(|c| c != '-'), SnapshotPaths::at(paths.snapshots().join(&name)));
+        let files = [SetupFile::Inputs, SetupFile::Failure, SetupFile::Turn]
+            .map(|file| setup_file(paths, family, file));
+        let [inputs, _, turn] = &files;
+        if inputs.exists()
+            && optional::is_older(&saved.used(), timeouts::SETUP_LEFT)
+            && let Some(_turn) = lock::try_lock(turn)?
+        {
+            match snapshot::remove(&saved) {
+                Err(e) if e.kind() == ErrorKind::Conflict => {}
+                removed => removed?,
+            }
+            files.iter().try_for_each(|path| optional::remove_file(path))?;
+        }
+    }
+    Ok(())
+}
+
+/// Sends [`Progress::Ready`] once the test can be resumed at any of the machines, and returns when it is.
+pub(super) async fn stand_still(
+    paths: &Paths,
+    vms: &[VmId],
+    progress: &ProgressSink,
+) -> Result<()> {
+    let shares = vms.iter().map(|vm| lock::share(&paths.member(vm).breakpoint()));
+    let (shares, mut backoff) = (shares.collect::<Result<Vec<_>>>()?, timeouts::BREAKPOINT_POLL);
+    progress.send(Progress::Ready);
+    while shares.iter().all(lock::FileShare::is_current) {
+        backoff.pause().await;
+    }
+    Ok(())
+}

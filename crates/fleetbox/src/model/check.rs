@@ -1,0 +1,97 @@
+//! Owns what can be asked of a host, and the verdicts. It must not look at the host.
+
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use super::spec::Name;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::words::{Worded, words};
+
+words! {
+    /// The result of a check.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+    #[serde(rename_all = "lowercase")]
+    #[non_exhaustive]
+    pub enum Verdict {
+        /// The requirement is met.
+        Good = "good",
+        /// VMs boot, but more slowly or with fewer features.
+        Limited = "limited",
+        /// No VM boots until this is fixed.
+        Missing = "missing",
+    }
+
+    /// `good`, `limited` or `missing`.
+    pub fn as_str;
+}
+
+/// A requirement of fleetbox, and whether the host meets it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Check {
+    /// The name of the check, in a word or two.
+    // By a plain `&str` serde would borrow from its input.
+    #[serde(deserialize_with = "name")]
+    pub name: &'static std::primitive::str,
+    /// The result.
+    pub verdict: Verdict,
+    /// The result of the check, as a sentence for people.
+    pub detail: String,
+    /// How to fix it. `None` if the requirement is met.
+    pub fix: Option<String>,
+}
+
+impl Check {
+    /// The verdict on a failed check is `otherwise`, and the error's hint is the fix.
+    pub(crate) fn of(name: &'static str, otherwise: Verdict, checked: Result<String>) -> Self {
+        match checked {
+            Ok(detail) => Self { name, verdict: Verdict::Good, detail, fix: None },
+            Err(e) => {
+                let fix = Some(e.hint_text().unwrap_or("see the message").to_owned());
+                // The first line of a monitor's log is its command line, and the last one tells most.
+                let said = e.detail_text().and_then(|log| log.lines().skip(1).last());
+                let detail = said.map_or(e.line(), |said| format!("{}: {said}", e.line()));
+                Self { name, verdict: otherwise, detail, fix }
+            }
+        }
+    }
+}
+
+fn name<'de, D: serde::Deserializer<'de>>(from: D) -> Result<&'static str, D::Error> {
+    Name::deserialize(from).map(|name| &*String::from(name).leak())
+}
+
+words! {
+    /// A feature of the host that a test needs. A test is skipped where the host does not have it, or fails if
+    /// `FLEETBOX_REQUIRE` names it.
+    ///
+    /// ```
+    /// use fleetbox::testing::Requirement;
+    /// assert_eq!("kvm".parse::<Requirement>().unwrap(), Requirement::Kvm);
+    /// ```
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+    #[non_exhaustive]
+    pub enum Requirement {
+        /// KVM works inside guests; it is [enabled](crate::VmBuilder::nested_virt) for the test's machines.
+        Nested = "nested",
+        /// Links between machines can be made slow or lossy. A network of the kernel needs packet sockets for that.
+        Netem = "netem",
+        /// Guests run on a working KVM, at the speed of the processor.
+        Kvm = "kvm",
+    }
+
+    /// The word for it in `requires(…)` and `FLEETBOX_REQUIRE`.
+    pub fn as_str;
+}
+
+impl FromStr for Requirement {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        Self::of_word(text).ok_or_else(|| {
+            let message = format!("unknown requirement \"{}\"", text.escape_debug());
+            Error::new(ErrorKind::InvalidSetting, message).hint("use nested, netem or kvm")
+        })
+    }
+}

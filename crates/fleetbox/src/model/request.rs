@@ -1,0 +1,139 @@
+//! Owns what a caller asks of an engine, as plain data.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::address::MEMBERS_MAX;
+use super::file_name::FileWord;
+use super::fixture::FixtureSpec;
+use super::machine::{Backend, NetworkKind};
+use super::record::SnapshotOf;
+use super::spec::{Name, VmSpec};
+use crate::base::error::Error;
+
+/// The arguments of a start.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "independent options, each set by name")]
+#[serde(deny_unknown_fields)]
+pub(crate) struct StartRequest {
+    pub name: Name,
+    /// The cluster that the VM must be in. The default is the cluster that has the VM, else the one its name suggests.
+    pub cluster: Option<Name>,
+    /// The index of a VM that is made now, if no other member has it. The default is the lowest free one.
+    pub index: Option<usize>,
+    /// The label of a new VM in its test.
+    pub label: Option<Name>,
+    pub spec: VmSpec,
+    /// The settings that the caller has named, such as `kernel.initrd`. The spec does not tell a default from the same
+    /// value that was asked for.
+    pub given: BTreeSet<String>,
+    pub backend: Option<Backend>,
+    /// The kind of network that the cluster gets, if this start makes it.
+    pub network: Option<NetworkKind>,
+    /// The origin of the machine if it is made now.
+    pub origin: Origin,
+    pub detached: bool,
+    pub ephemeral: bool,
+    pub host_routable: bool,
+    /// Whether a machine that does not come up is left running.
+    pub keep_failed: bool,
+    pub timeout: Option<Duration>,
+    pub sent: Option<SentFiles>,
+}
+
+/// The origin of a VM that is made.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Origin {
+    /// The VM boots its image.
+    #[default]
+    Boot,
+    /// The VM boots its image, to be saved as a golden machine.
+    Golden,
+    /// The VM is restored from a golden machine, which was booted once for all that want the same.
+    Warm,
+    /// The VM is a fork of a snapshot.
+    Snapshot(SnapshotOf, Forking),
+}
+
+/// How a fork comes to run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Forking {
+    Restore,
+    /// It boots from the snapshot's disks if its memory cannot be restored here.
+    RestoreOrBoot,
+    Boot,
+}
+
+/// The members to start. Everything is checked that does not need the host.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct ClusterPlan {
+    pub cluster: Name,
+    pub requests: Vec<StartRequest>,
+    pub boots_at_once: Option<usize>,
+}
+
+pub(crate) fn too_many(cluster: &Name, count: usize) -> Error {
+    Error::refused(
+        format!("{count} members are too many for the cluster {cluster}: {MEMBERS_MAX} fit"),
+        "use several clusters; each has a network of its own",
+    )
+}
+
+pub(crate) fn nobody() -> Error {
+    Error::refused(
+        "a cluster needs at least one member",
+        "give a size of 1 or more, or names of members",
+    )
+}
+
+/// The blobs that stand for the files of a caller on another host.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct SentFiles {
+    pub files: BTreeMap<PathBuf, FileWord>,
+    /// Lists of fixtures, each with its drives.
+    pub drives: Vec<(Vec<FixtureSpec>, Vec<FileWord>)>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct SnapshotId {
+    pub name: FileWord,
+    pub golden: bool,
+}
+
+impl SnapshotId {
+    pub(crate) fn named(name: &str) -> Self {
+        Self { name: FileWord(name.to_owned()), golden: false }
+    }
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) enum LogKind {
+    Console,
+    Monitor,
+    Holder,
+}
+
+/// The layer that a step of a recipe has left on a machine's disk.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct LayerPlan {
+    pub key: FileWord,
+    pub parent: Option<FileWord>,
+    /// The image that the first step ran on.
+    pub from: String,
+    pub step: String,
+    /// The derived image's name in messages.
+    pub label: String,
+    /// The digest of an image that has the same kernel.
+    pub kernel_of: Option<FileWord>,
+}
+
+/// The files of a family of set-ups. The first two are notes that only tests interpret.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) enum SetupFile {
+    Inputs,
+    Failure,
+    Turn,
+}
