@@ -124,6 +124,7 @@ check_quickly() {
     attempt check_code
     attempt test_without_machines
     attempt test_scenarios_on fake
+    attempt test_served fake
     attempt test_datagram_ports
 }
 
@@ -139,6 +140,7 @@ check_all() {
     # A lint that fails is told now, not after the machines.
     [ ! -e "$results/failed-steps" ] || exit 1
     attempt test_scenarios_on fake
+    attempt test_served fake
     attempt test_datagram_ports
     beside test_as_others
     attempt test_features

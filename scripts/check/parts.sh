@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # The parts of ./check, which its header describes.
 
-PARTS=(hardened macos slow switch long releases container likenesses qemus vz vz-modes macs arm nested machines campaign fuzz fresh)
+PARTS=(hardened macos slow switch long releases serve container likenesses qemus vz vz-modes macs arm nested machines campaign fuzz fresh)
 
 part_slow() {
     get_test_images
@@ -55,6 +55,11 @@ part_macos() {
     step 'the link for macOS'
     scripts/macos-tools --link-only
     "$xtask" check-macos --link-only aarch64-apple-darwin
+}
+
+part_serve() {
+    get_test_images
+    test_served qemu
 }
 
 part_container() {

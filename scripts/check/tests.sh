@@ -13,7 +13,7 @@ DEBIAN_13='package(tallyd) & test(debian_13)'
 # nextest NAME FILTERSET [OPTION...]: runs tests. Guests often wait, so one test more than there are processors keeps all busy.
 nextest() {
     printf '[profile.default.junit]\npath = "%s"\nstore-success-output = true\n' "$results/$1.xml" >"$results/$1.toml"
-    cargo nextest run --locked --cargo-quiet "${crates[@]}" --tool-config-file "check:$results/$1.toml" \
+    ${through[@]+"${through[@]}"} cargo nextest run --locked --cargo-quiet "${crates[@]}" --tool-config-file "check:$results/$1.toml" \
         --test-threads $(($(getconf _NPROCESSORS_ONLN) + 1)) --final-status-level fail -E "$2" "${@:3}"
 }
 
@@ -38,6 +38,13 @@ test_datagram_ports() {
 test_scenarios_on() {
     step "the scenarios on $1"
     FLEETBOX_BACKEND=$1 FLEETBOX_REQUIRE=$1 nextest "$1" "$SCENARIOS" --status-level fail
+}
+
+# test_served BACKEND
+test_served() {
+    step "the scenarios on $1, through serve"
+    local through=(scripts/served "$fleetbox")
+    FLEETBOX_BACKEND=$1 FLEETBOX_REQUIRE=$1 nextest "served-$1" "$SCENARIOS" --status-level fail
 }
 
 test_features() {

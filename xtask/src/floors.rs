@@ -10,64 +10,54 @@ use crate::imports::{self, Import};
 /// The top-level modules of the library. Each one is above all modules that it imports from. Code for tests may import
 /// from any module.
 const FLOORS: &[&str] = &[
-    "words",
-    "absent",
-    "background",
-    "backoff",
-    "dice",
-    "text",
-    "value",
-    "waits",
-    "mutex",
-    "console",
-    "credentials",
-    "guest_text",
-    "progress",
-    "outcome",
-    "error",
+    "base",
     "model",
-    "env",
-    "timings",
     "sys",
-    "user_file",
-    "logs",
     "store",
     "control",
-    "fault",
-    "net",
-    "http",
+    "disk",
     "ssh",
-    "images",
-    "prepare",
-    "backend",
-    "choose",
     "holder",
-    "capture",
-    "diagnose",
-    "snapshot",
-    "launch",
-    "host",
-    "vm",
-    "cluster",
-    "derive",
-    "timeline",
-    "prune",
-    "unusable",
-    "deprecated",
-    "health",
-    "wait",
-    "bundle",
-    "blocking",
+    "engine",
+    "api",
     "testing",
     "fuzz",
     "bench",
+    "host",
+    "__private",
 ];
+/// Lower modules that a module must not import from all the same: holder, engine and caller are three programs.
+const APART: &[(&str, &[&str])] =
+    &[("holder", &["ssh"]), ("api", BEHIND_THE_ENGINE), ("testing", BEHIND_THE_ENGINE)];
+const BEHIND_THE_ENGINE: &[&str] = &["store", "disk", "holder", "engine"];
+/// What a caller has of the engine.
+const ENGINE_DOORS: [&str; 3] = ["engine::handle", "engine::answer", "engine::held"];
+/// No circle of imports may run through the children of these.
+const WITHOUT_CIRCLES: [&str; 5] =
+    ["base::", "disk::", "holder::", "engine::launch::", "engine::images::"];
 
 /// Finds imports from a higher module, and modules that are not in the list.
 pub(crate) fn check(root: &Path) -> Outcome<Vec<String>> {
     let library = root.join("crates/fleetbox/src/lib.rs");
     let imports = imports::of_crate(&library)?;
-    Ok(judge(&imports, FLOORS, root))
+    let circles = WITHOUT_CIRCLES.iter().filter_map(|parent| circle(&imports, parent));
+    Ok(judge(&imports, FLOORS, root).into_iter().chain(circles).collect())
+}
+
+fn circle<'a>(imports: &'a [Import], parent: &str) -> Option<String> {
+    let child = |module: &'a str| module.strip_prefix(parent)?.split("::").next();
+    let edges = imports.iter().filter_map(|import| child(&import.from).zip(child(&import.to)));
+    let mut edges: BTreeSet<_> = edges.filter(|(from, to)| from != to).collect();
+    loop {
+        let before = edges.clone();
+        edges.retain(|(from, to)| {
+            before.iter().any(|edge| edge.1 == *from) && before.iter().any(|edge| edge.0 == *to)
+        });
+        if edges == before {
+            return (!edges.is_empty())
+                .then(|| format!("{parent}* has a circle of imports: {edges:?}"));
+        }
+    }
 }
 
 fn judge(imports: &[Import], floors: &[&str], root: &Path) -> Vec<String> {
@@ -82,6 +72,10 @@ fn judge(imports: &[Import], floors: &[&str], root: &Path) -> Vec<String> {
         }
         let file = import.file.strip_prefix(root).unwrap_or(&import.file).display();
         let at = format!("{file}:{}", import.line);
+        let is_apart = APART.iter().any(|(side, others)| *side == from && others.contains(&&*to));
+        if is_apart && !ENGINE_DOORS.contains(&&*import.to) {
+            violations.push(format!("{at}: `{from}` must not import from `{}`", import.to));
+        }
         match (floor(&from), floor(&to)) {
             (Some(below), Some(above)) if above > below => violations.push(format!(
                 "{at}: `{}` is of `{}`, a floor above `{from}`",
@@ -155,5 +149,17 @@ mod tests {
             ("attic.rs", "use crate::ground::Stone;"),
         ];
         assert_eq!(count(&files), 1);
+    }
+
+    #[test]
+    fn a_caller_reaches_no_store_and_files_form_no_circle() {
+        let text = "mod store { pub struct Lock; } mod api { use crate::store::Lock; }";
+        assert_eq!(judge(&imports(&[("lib.rs", text)]), FLOORS, Path::new("/")).len(), 1);
+        for (back, is_circle) in [("", false), ("use super::a::A;", true)] {
+            let text = format!(
+                "mod x {{ mod a {{ struct A(super::b::B); }} mod b {{ {back} struct B; }} }}"
+            );
+            assert_eq!(circle(&imports(&[("lib.rs", &text)]), "x::").is_some(), is_circle);
+        }
     }
 }

@@ -15,20 +15,26 @@ const VAGUE_WORDS: [&str; 4] = ["manager", "util", "helper", "handler"];
 const DOCUMENTS: [&str; 5] =
     ["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"];
 /// The only file that may name the library's environment variables.
-const VARIABLES_FILE: &str = "crates/fleetbox/src/env.rs";
+const VARIABLES_FILE: &str = "crates/fleetbox/src/base/env.rs";
 /// The heading of the table of questions in `ARCHITECTURE.md`.
 const ANSWERS_HEADING: &str = "\n## Ten questions\n";
 /// The directory whose code may be `unsafe` and may read the environment.
 const SYSTEM_DIR: &str = "crates/fleetbox/src/sys/";
 /// The files that choose between operating systems, below the library's source.
-const SYSTEM_CHOICES: [&str; 6] =
-    ["backend/mod.rs", "holder/mod.rs", "host.rs", "lib.rs", "net/mod.rs", "sys/"];
+const SYSTEM_CHOICES: [&str; 6] = [
+    "holder/backend/mod.rs",
+    "holder/mod.rs",
+    "engine/doctor/mod.rs",
+    "lib.rs",
+    "holder/net/mod.rs",
+    "sys/",
+];
 /// What other systems have in place of Linux's files, with types of the same names.
 const STAND_INS: [&str; 5] = [
-    "backend/unconfined.rs",
+    "holder/backend/unconfined.rs",
     "holder/no_privileges.rs",
-    "host/macos.rs",
-    "net/no_kernel.rs",
+    "engine/doctor/macos.rs",
+    "holder/net/no_kernel.rs",
     "sys/macos/",
 ];
 /// The words that follow the keyword where it is code.
@@ -37,20 +43,20 @@ const UNSAFE_FOLLOWERS: [&str; 5] = ["{", "fn ", "impl ", "extern ", "trait "];
 /// Files that handle text from guests. Their code must not create paths or files of the host from names that are not
 /// literals. Exceptions are in [`HOST_NAMES`].
 const GUEST_TEXT: [&str; 11] = [
-    "bundle/",
-    "console.rs",
-    "derive/guest.rs",
-    "diagnose/",
-    "guest_text.rs",
-    "health/",
-    "http.rs",
-    "logs.rs",
+    "testing/bundle/",
+    "base/untrusted/console.rs",
+    "api/derive/guest.rs",
+    "engine/diagnose/",
+    "base/untrusted/guest_text.rs",
+    "api/health/",
+    "base/http.rs",
+    "store/logs.rs",
     "ssh/",
-    "vm/evidence.rs",
-    "wait/",
+    "api/vm/evidence.rs",
+    "api/wait/",
 ];
 /// The exceptions: files whose names come from the host. `ssh/copy/` takes names from archives and checks them.
-const HOST_NAMES: [&str; 4] = ["bundle/place.rs", "bundle/tree.rs", "ssh/copy/", "ssh/keys.rs"];
+const HOST_NAMES: [&str; 3] = ["testing/bundle/place.rs", "testing/bundle/tree.rs", "ssh/copy/"];
 const MAKES_PATHS: [&str; 9] = [
     "PathBuf::from(",
     "with_file_name(",
@@ -78,10 +84,10 @@ const FOLLOWS_LINKS: [&str; 10] = [
 ];
 /// The exceptions: code that only tests run, and settings in `/proc`.
 const PLAIN_PATHS: [&str; 4] =
-    ["backend/fake/", "images/qcow2/mod.rs", "net/linux/", "ssh/copy/mod.rs"];
+    ["holder/backend/fake/", "disk/qcow2/mod.rs", "holder/net/linux/", "ssh/copy/mod.rs"];
 /// The file that defines the type for text from guests. The type must not offer any way to use the text for other
 /// purposes.
-const GUEST_TEXT_FILE: &str = "crates/fleetbox/src/guest_text.rs";
+const GUEST_TEXT_FILE: &str = "crates/fleetbox/src/base/untrusted/guest_text.rs";
 const LOOKS_INSIDE: [&str; 6] =
     ["AsRef", "Deref", "Borrow", "fn as_", "fn into_", "pub(crate) Vec"];
 
@@ -107,6 +113,11 @@ pub(crate) fn run(root: &Path) -> Outcome<bool> {
     let mut findings = Findings::default();
     for source in &sources {
         check_source(source, &mut findings);
+        if root.join(&source.path).with_extension("").is_dir() {
+            findings
+                .violations
+                .push(format!("{}: a module with a directory is its mod.rs", source.path));
+        }
     }
     for document in DOCUMENTS {
         if !root.join(document).is_file() {
@@ -415,7 +426,7 @@ mod tests {
     fn few_files_choose_a_system() {
         let code = "//! x\n#[cfg(target_os = \"linux\")]\nmod a;\n";
         assert_eq!(count("crates/fleetbox/src/vm.rs", code), 1);
-        assert_eq!(count("crates/fleetbox/src/net/mod.rs", code), 0);
+        assert_eq!(count("crates/fleetbox/src/holder/net/mod.rs", code), 0);
     }
 
     #[test]
@@ -438,14 +449,14 @@ mod tests {
     fn words_of_a_guest_make_no_path() {
         for line in ["dir.join(name);", "PathBuf::from(said);", "nofollow::rename(&path, said);"] {
             let text = format!("//! x\n{line}\n");
-            assert_eq!(count("crates/fleetbox/src/bundle/gather.rs", &text), 1, "{line}");
+            assert_eq!(count("crates/fleetbox/src/testing/bundle/gather.rs", &text), 1, "{line}");
             assert_eq!(count("crates/fleetbox/src/ssh/output.rs", &text), 1, "{line}");
-            assert_eq!(count("crates/fleetbox/src/bundle/tree.rs", &text), 0, "{line}");
+            assert_eq!(count("crates/fleetbox/src/testing/bundle/tree.rs", &text), 0, "{line}");
             assert_eq!(count("crates/fleetbox/src/ssh/tests/lab.rs", &text), 0, "{line}");
             assert_eq!(count("crates/fleetbox/src/images/cache.rs", &text), 0, "{line}");
         }
         let words = "//! x\nthread.join();\nlines.join(\"; \");\n";
-        assert_eq!(count("crates/fleetbox/src/health/mod.rs", words), 0);
+        assert_eq!(count("crates/fleetbox/src/api/health/mod.rs", words), 0);
         let inside = "//! x\nimpl AsRef<Path> for GuestText {}\n";
         assert_eq!(count(GUEST_TEXT_FILE, inside), 1);
     }
@@ -489,8 +500,10 @@ mod tests {
     fn the_map_names_only_what_exists() {
         let root = tempfile::tempdir().unwrap();
         std::fs::create_dir(root.path().join("docs")).unwrap();
-        let sources =
-            [Source { path: "crates/fleetbox/src/net/plan.rs".to_owned(), text: String::new() }];
+        let sources = [Source {
+            path: "crates/fleetbox/src/holder/net/plan.rs".to_owned(),
+            text: String::new(),
+        }];
         let mut findings = Findings::default();
         let map = "`docs/`, `net/`, `net/plan.rs`, `plan.rs`, `Vm`, `/proc/self`, `web-1`: there. \
                    `lost.rs`, `gone/`, `net/away.rs`: not.";

@@ -154,7 +154,7 @@ impl Machine {
         if let Some(backend) = backend {
             run.env("FLEETBOX_BACKEND", backend.to_string());
         }
-        run.env("FLEETBOX_IP_WAIT_TIMEOUT", GUEST_LIMIT).env("FLEETBOX_EGRESS", "deny");
+        run.env("FLEETBOX_BOOT_TIMEOUT", GUEST_LIMIT).env("FLEETBOX_EGRESS", "deny");
         let mut child = run.spawn().await?;
         let mut output = child.stdout.take().ok_or_else(|| Failure::new("the task is mute"))?;
         let mut file = tokio::fs::File::create(log).await.map_err(Failure::io("write", log))?;

@@ -253,6 +253,12 @@ Examples:
   fleetbox prune
   fleetbox prune -o json";
 
+pub(super) const SERVE: &str = "\
+The caller starts this command as FLEETBOX_HOST says, and has all of its rights.
+
+Examples:
+  fleetbox serve --stdio";
+
 pub(super) const SNAPSHOT: &str = "\
 Examples:
   fleetbox snapshot save web before

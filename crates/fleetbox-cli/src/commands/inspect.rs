@@ -58,7 +58,7 @@ async fn inspected(vm: &Vm) -> Result<Inspected, Error> {
         user: info.user.clone(),
         holder_pid: info.holder_pid,
         info,
-        paths: Paths { files, directory, console },
+        paths: Paths { directory, console, files },
     })
 }
 

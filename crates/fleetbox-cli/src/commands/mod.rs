@@ -74,6 +74,7 @@ pub(crate) async fn run(command: Command) -> Outcome {
         Command::Snapshot(args) => snapshot::run(args.command).await,
         Command::Image(args) => image::run(args.command).await,
         Command::Doctor(args) => doctor::run(&args).await,
+        Command::Serve { .. } => fleetbox::__private::serve_stdio().await.map(|()| 0),
         Command::Version(args) => version(&args),
         Command::Completion { shell } => shell::completion(shell),
         Command::Man { directory } => shell::man(&directory),

@@ -147,7 +147,7 @@ fn settings_that_make_no_sense_are_refused() {
     home.assert_untouched();
     #[cfg(feature = "unstable-fake")]
     {
-        with(&home, "FLEETBOX_IP_WAIT_TIMEOUT", "soon", &UP_FAKE).refused(2, &["soon"]);
+        with(&home, "FLEETBOX_BOOT_TIMEOUT", "soon", &UP_FAKE).refused(2, &["soon"]);
         with(&home, "FLEETBOX_IP_WAIT_TIMEOUT", "0", &UP_FAKE).refused(2, &["=0"]);
         home.assert_no_process_within(crate::home::GONE);
     }

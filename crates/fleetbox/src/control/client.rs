@@ -29,6 +29,10 @@ use crate::model::spec::Name;
 use crate::sys::socket_path::SocketPath;
 use crate::sys::system;
 
+/// How long a holder may take to start a monitor and, for a restored guest, to give it its identity. Each step has a
+/// limit of its own in the holder, whose error says more.
+const HOLDER_BOOT: Duration = Duration::from_mins(5);
+
 /// The value of the reply, if the reply is of the kind that answers the request.
 macro_rules! expect {
     ($reply:expr, $expected:pat => $value:expr) => {
@@ -77,7 +81,7 @@ impl Client {
 
     /// Boots a member, or does nothing if it runs.
     pub(crate) async fn boot(&self, plan: BootPlan) -> Result<()> {
-        self.done(Request::Boot { plan: Box::new(plan) }, timeouts::HOLDER_BOOT).await.map_err(lost)
+        self.done(Request::Boot { plan: Box::new(plan) }, HOLDER_BOOT).await.map_err(lost)
     }
 
     /// Does something to a member, and returns when that is done.

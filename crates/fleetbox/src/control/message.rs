@@ -230,6 +230,7 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
+    use crate::base::error::Error;
     use crate::base::error::ErrorKind;
 
     const CHANGED: &str =

@@ -55,8 +55,10 @@ macro_rules! operations {
             $($(#[$doc])*
             pub(crate) fn $name(&self, $($argument: $kind),*) -> BoxFuture<'_, Result<$answer>> {
                 match (&self.site, &self.listeners) {
-                    #[allow(unused_variables, reason = "not every row has use for both")]
-                    (EngineSite::Local($paths), $told) => Box::pin(async move $body),
+                    (EngineSite::Local($paths), $told) => Box::pin(async move {
+                        let _ = ($paths, $told);
+                        $body
+                    }),
                     (EngineSite::Remote(link), listeners) => Box::pin(async move {
                         let call = EngineCall::$name { $($argument),* };
                         let (answer, _stream) = link.call::<$answer>(&call, listeners).await?;

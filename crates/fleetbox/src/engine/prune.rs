@@ -2,13 +2,16 @@
 //! process works on.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use crate::base::error::Result;
-use crate::base::timeouts;
 use crate::engine::{images, snapshot};
 use crate::holder::cleanup;
 use crate::store::paths::{ClusterPaths, Paths};
 use crate::store::{memory, optional, record};
+
+/// The age from which the files of a probe of the host are left over: a probe takes well under a second.
+const PROBE_LEFT: Duration = Duration::from_mins(1);
 
 pub(super) fn sweep_all(paths: &Paths) -> Result<Vec<PathBuf>> {
     let mut removed = memory::sweep(paths)?;
@@ -23,7 +26,7 @@ pub(super) fn sweep_all(paths: &Paths) -> Result<Vec<PathBuf>> {
     removed.extend(snapshot::given_up::remove_old(&paths.goldens())?);
     for entry in optional::entries(paths.root())? {
         let is_probe = entry.file_name().to_string_lossy().starts_with(".probe-");
-        if is_probe && optional::is_older(&entry.path(), timeouts::PROBE_LEFT) {
+        if is_probe && optional::is_older(&entry.path(), PROBE_LEFT) {
             removed.extend(cleanup::sweep_if_free(&ClusterPaths::at(entry.path()))?);
         }
     }

@@ -1,15 +1,21 @@
 //! Owns what tests of several processes share through a state root: breakpoints, and the files of set-ups.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use super::snapshot;
+use crate::base::backoff::Backoff;
 use crate::base::error::{ErrorKind, Result};
 use crate::base::progress::{Progress, ProgressSink};
-use crate::base::timeouts;
 use crate::model::record::VmId;
 use crate::model::request::SetupFile;
 use crate::store::paths::{Paths, SnapshotPaths};
 use crate::store::{lock, optional};
+
+/// How long the snapshot of a set-up stays after its last use.
+const SETUP_LEFT: Duration = Duration::from_hours(7 * 24);
+/// The pauses between looks at whether a test may leave its breakpoint.
+const BREAKPOINT_POLL: Backoff = Backoff::from_millis(10, 200);
 
 pub(super) fn setup_file(paths: &Paths, family: &str, file: SetupFile) -> PathBuf {
     let name = match file {
@@ -29,7 +35,7 @@ pub(super) fn remove_old_setups(paths: &Paths) -> Result<()> {
             .map(|file| setup_file(paths, family, file));
         let [inputs, _, turn] = &files;
         if inputs.exists()
-            && optional::is_older(&saved.used(), timeouts::SETUP_LEFT)
+            && optional::is_older(&saved.used(), SETUP_LEFT)
             && let Some(_turn) = lock::try_lock(turn)?
         {
             match snapshot::remove(&saved) {
@@ -49,7 +55,7 @@ pub(super) async fn stand_still(
     progress: &ProgressSink,
 ) -> Result<()> {
     let shares = vms.iter().map(|vm| lock::share(&paths.member(vm).breakpoint()));
-    let (shares, mut backoff) = (shares.collect::<Result<Vec<_>>>()?, timeouts::BREAKPOINT_POLL);
+    let (shares, mut backoff) = (shares.collect::<Result<Vec<_>>>()?, BREAKPOINT_POLL);
     progress.send(Progress::Ready);
     while shares.iter().all(lock::FileShare::is_current) {
         backoff.pause().await;

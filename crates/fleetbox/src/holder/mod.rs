@@ -25,13 +25,12 @@ mod warden;
 use std::io::{self, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use self::warden::{Begun, Opening};
 use crate::base::absent::absent_is_none;
 use crate::base::error::wire::WireError;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::timeouts;
 use crate::control::PROTOCOL;
 use crate::control::message::{Envelope, Reply};
 use crate::model::machine::NetworkKind;
@@ -45,6 +44,10 @@ use net::Network;
 
 #[cfg(not(target_os = "linux"))]
 use self::no_privileges as privileges;
+
+/// How long a new holder waits for the lock of the holder before it: the warden of a holder that just exited may still
+/// be cleaning up.
+const HOLDER_LOCK: Duration = Duration::from_mins(1);
 
 /// Runs in that role and never returns. It must be called before `main`, while the process has one thread.
 pub(crate) fn enter(role: Role, mut control: UnixStream) -> ! {
@@ -179,12 +182,12 @@ async fn make_ready(
     began: Instant,
 ) -> Result<HolderParts> {
     let lock_path = dir.holder_lock();
-    let lock = tokio::time::timeout(timeouts::HOLDER_LOCK, lock::lock(&lock_path, || ()))
-        .await
-        .map_err(|_| {
-        Error::new(ErrorKind::Conflict, format!("another holder runs {}", dir.dir().display()))
-            .hint("it may be hanging: see holder.log, and stop it with `fleetbox down`")
-    })??;
+    let lock = tokio::time::timeout(HOLDER_LOCK, lock::lock(&lock_path, || ())).await.map_err(
+        |_| {
+            Error::new(ErrorKind::Conflict, format!("another holder runs {}", dir.dir().display()))
+                .hint("it may be hanging: see holder.log, and stop it with `fleetbox down`")
+        },
+    )??;
     let (network, requests) = Network::start(network)?;
     privileges::limit_thread()?;
     // `xtask bench` reads this line, and that of a tap.

@@ -3,6 +3,7 @@
 
 use std::os::fd::AsFd;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rustix::process::{Resource, WaitOptions, getrlimit, waitpid};
 use tokio::net::{UnixListener, UnixStream};
@@ -21,6 +22,12 @@ use crate::model::timeline::TimelineEvent;
 use crate::store::paths::ClusterPaths;
 use crate::sys::nofollow;
 use crate::sys::process::ended_child;
+
+/// How long a dead child of the holder may stay a zombie before the holder reaps it as an orphan that pid 1 inherited:
+/// tokio reaps its own children at once.
+const HOLDER_ORPHAN: Duration = Duration::from_secs(1);
+/// How long a holder waits before it exits, so that replies on their way arrive.
+const HOLDER_FAREWELL: Duration = Duration::from_millis(200);
 
 /// Serves until the holder's life is over, then kills its machines.
 pub(super) async fn serve(
@@ -71,7 +78,7 @@ pub(super) async fn serve(
     state.kill_all().await;
     state.leave_host().await;
     state.note(None, TimelineEvent::HolderEnded);
-    tokio::time::sleep(timeouts::HOLDER_FAREWELL).await;
+    tokio::time::sleep(HOLDER_FAREWELL).await;
     // The warden does the same afterwards, unless it was killed. The lock is free before, so that of this process and one
     // that removes the last member the later one finds both locks free.
     drop(lock);
@@ -102,7 +109,7 @@ async fn reap_orphans() {
     let Ok(mut children) = signal(SignalKind::child()) else { return };
     while children.recv().await.is_some() {
         while let Some(pid) = ended_child() {
-            tokio::time::sleep(timeouts::HOLDER_ORPHAN).await;
+            tokio::time::sleep(HOLDER_ORPHAN).await;
             if ended_child() == Some(pid) {
                 // It may be reaped already, which is as good.
                 let _ = waitpid(Some(pid), WaitOptions::NOHANG);

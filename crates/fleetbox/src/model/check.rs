@@ -33,6 +33,7 @@ pub struct Check {
     /// The name of the check, in a word or two.
     // By a plain `&str` serde would borrow from its input.
     #[serde(deserialize_with = "name")]
+    #[expect(unused_qualifications, reason = "serde would borrow a plain `&str` from its input")]
     pub name: &'static std::primitive::str,
     /// The result.
     pub verdict: Verdict,

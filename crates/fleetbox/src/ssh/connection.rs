@@ -16,10 +16,15 @@ use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, SetOnce};
 
 use super::keys::{KeyPair, parse_public};
+use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::{env, timeouts};
 use crate::sys::system::sockets::set_silence;
 
+/// How long after a lost connection the end of its machine may be told.
+const END_TOLD: Duration = Duration::from_secs(1);
+/// How long a guest may stay silent before its connections are considered lost. A guest that swaps, or whose host is
+/// busy, stands still for a minute and goes on. The end of a machine is noticed at once in another way.
+const GUEST_SILENCE: Duration = Duration::from_mins(5);
 /// The port of the guest's sshd.
 const PORT: u16 = 22;
 /// How many sessions OpenSSH allows on a connection (`MaxSessions`).
@@ -127,7 +132,7 @@ impl Connection {
     /// Why the connection was lost, as far as it is known. The end of the machine may be told a moment after its connections
     /// are gone.
     pub(super) async fn loss(&self) -> &str {
-        let told = tokio::time::timeout(timeouts::END_TOLD, self.loss.wait()).await;
+        let told = tokio::time::timeout(END_TOLD, self.loss.wait()).await;
         told.map_or("the guest closed the connection", String::as_str)
     }
 }
@@ -151,7 +156,7 @@ impl Drop for OwnSocket {
 
 /// Makes one attempt to connect: dialling, key exchange, check of the host key, login. The caller sets the time limit.
 pub(super) async fn connect(target: &SshTarget) -> Result<Connection> {
-    let silence = env::guest_silence()?.unwrap_or(timeouts::GUEST_SILENCE);
+    let silence = env::guest_silence()?.unwrap_or(GUEST_SILENCE);
     let pinned = parse_public(&target.host_key).map_err(|e| e.vm(&target.vm))?;
     let stream = (target.dial)(PORT).await.map_err(|e| e.vm(&target.vm))?;
     let os = |e: std::io::Error| {

@@ -8,6 +8,7 @@
 use std::fmt::Write;
 use std::hash::{BuildHasher, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use russh::ChannelMsg;
 
@@ -16,8 +17,15 @@ use super::command::Signal;
 use super::quote;
 use super::session::{ChannelUse, Session};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::timeouts;
 
+/// How long the processes of a command may take to end after `TERM`, and then after `KILL`.
+const COMMAND_SIGNAL: Duration = Duration::from_secs(2);
+/// How long a command that has just begun may take until its processes can be found.
+const COMMAND_BEGIN: Duration = Duration::from_millis(500);
+/// How long the script that ends a command may take in all: an emulated guest is slow to list processes.
+const COMMAND_END: Duration = Duration::from_secs(30);
+/// How long the channel of that script may take to close if the guest took longer.
+const COMMAND_END_CLOSE: Duration = Duration::from_secs(3);
 /// Finds and signals the processes of a command. The arguments are the mark, two numbers of looks, ten a second, and
 /// the signals. The first number is for finding any process, the second for the end of all after each of several
 /// signals.
@@ -103,14 +111,13 @@ impl CommandMark {
 }
 
 /// Sends the signals to all processes of the command. A single signal is only sent. After each of several, the
-/// processes have [`timeouts::COMMAND_SIGNAL`] to end, and this returns when they are gone.
+/// processes have [`COMMAND_SIGNAL`] to end, and this returns when they are gone.
 pub(super) async fn signal(
     session: &Session,
     mark: &CommandMark,
     signals: &[Signal],
 ) -> Result<()> {
-    let looks = [timeouts::COMMAND_BEGIN, timeouts::COMMAND_SIGNAL]
-        .map(|wait| (wait.as_millis() / 100).to_string());
+    let looks = [COMMAND_BEGIN, COMMAND_SIGNAL].map(|wait| (wait.as_millis() / 100).to_string());
     let mut words: Vec<&[u8]> = vec![b"sh", b"-c", SCRIPT.as_bytes(), b"sh", mark.0.as_bytes()];
     words.extend(looks.iter().map(String::as_bytes));
     words.extend(signals.iter().map(|signal| signal.as_str().as_bytes()));
@@ -132,7 +139,7 @@ pub(super) async fn signal(
             begun => begun,
         }
     };
-    let begun = tokio::time::timeout(timeouts::COMMAND_END, begun).await;
+    let begun = tokio::time::timeout(COMMAND_END, begun).await;
     let (mut channel, mut lease) = begun.map_err(|_| failed("the guest does not answer"))??;
     let work = async {
         channel.exec(false, text).await.map_err(|e| failed(&e.to_string()))?;
@@ -150,10 +157,10 @@ pub(super) async fn signal(
             None => Err(failed(lease.connection.loss().await)),
         }
     };
-    if let Ok(result) = tokio::time::timeout(timeouts::COMMAND_END, work).await {
+    if let Ok(result) = tokio::time::timeout(COMMAND_END, work).await {
         return result;
     }
     // An open channel would keep its place on the connection.
-    let _ = tokio::time::timeout(timeouts::COMMAND_END_CLOSE, channel.close()).await;
-    Err(failed(&format!("the guest took longer than {:?}", timeouts::COMMAND_END)))
+    let _ = tokio::time::timeout(COMMAND_END_CLOSE, channel.close()).await;
+    Err(failed(&format!("the guest took longer than {COMMAND_END:?}")))
 }

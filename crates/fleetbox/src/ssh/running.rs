@@ -28,9 +28,12 @@ use super::input::{Feeder, Input};
 use super::preamble::Preamble;
 use super::session::{ChannelUse, Lease, Session};
 use super::sink::{HeldOutput, Sink};
+use crate::base::background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::outcome::output::ExitStatus;
-use crate::base::{background, timeouts};
+
+/// How long a channel may stay open after its command was killed.
+const COMMAND_CLOSE: Duration = Duration::from_secs(3);
 
 /// A command that is ready to be sent.
 pub(super) struct CommandRequest {
@@ -358,13 +361,13 @@ impl Task<'_> {
                     let _ = self.write.signal(signal.clone()).await;
                     self.read_to_close().await;
                 };
-                let _ = tokio::time::timeout(timeouts::COMMAND_CLOSE, asking).await;
+                let _ = tokio::time::timeout(COMMAND_CLOSE, asking).await;
             }
         }
-        let _ = tokio::time::timeout(timeouts::COMMAND_CLOSE, self.read_to_close()).await;
+        let _ = tokio::time::timeout(COMMAND_CLOSE, self.read_to_close()).await;
         if !self.closed {
             // The lease shuts down a lone connection. On a shared connection, the channel must be closed.
-            let _ = tokio::time::timeout(timeouts::COMMAND_CLOSE, self.write.close()).await;
+            let _ = tokio::time::timeout(COMMAND_CLOSE, self.write.close()).await;
         }
     }
 
@@ -384,7 +387,7 @@ impl Task<'_> {
             let _ = self.write.close().await;
             self.read_to_close().await;
         };
-        let _ = tokio::time::timeout(timeouts::COMMAND_CLOSE, leaving).await;
+        let _ = tokio::time::timeout(COMMAND_CLOSE, leaving).await;
     }
 
     async fn ended(mut self) -> Result<CommandEnd> {

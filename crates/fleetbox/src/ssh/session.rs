@@ -17,10 +17,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::connection::{self, Connection, SshTarget};
 use super::transcript::{Transcript, TranscriptPlace};
+use crate::base::background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
-use crate::base::{background, timeouts};
 
+/// How long a connection and a login may take outside of a boot: an emulated guest takes seconds.
+const SSH_CONNECT: Duration = Duration::from_mins(2);
 /// How many commands share connections at once; the others wait. That makes four connections.
 const SHARED_COMMANDS: usize = 32;
 /// Places on each connection that are kept for ending commands when all others are taken.
@@ -226,7 +228,7 @@ impl Session {
         }
         let (connection, permit) = match found {
             Some(found) => found,
-            None => self.limited(timeouts::SSH_CONNECT, self.dial(wanted)).await?,
+            None => self.limited(SSH_CONNECT, self.dial(wanted)).await?,
         };
         let session = self.clone();
         Ok(Lease { connection, session, reusable: false, _places: (place, permit) })

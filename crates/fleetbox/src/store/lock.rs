@@ -5,14 +5,17 @@ use std::fs::{File, TryLockError};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rustix::fs::OFlags;
 
 use crate::base::absent::absent_is_none;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::timeouts;
 use crate::store::optional;
 use crate::sys::nofollow;
+
+/// How long a lock is waited for before the user is told: most have it for an instant.
+const LOCK_SILENCE: Duration = Duration::from_millis(200);
 
 /// A lock that this process has, exclusive or shared. It is released when this is dropped or the process exits.
 #[derive(Debug)]
@@ -114,7 +117,7 @@ pub(crate) async fn lock(path: &Path, waiting: impl FnOnce()) -> Result<Lock> {
         Error::new(ErrorKind::Internal, "cannot start a thread that waits for a lock").source(e)
     })?;
     // A process that only looks for leftovers has the lock for an instant, which is not worth a word.
-    let soon = tokio::time::timeout(timeouts::LOCK_SILENCE, &mut locked).await;
+    let soon = tokio::time::timeout(LOCK_SILENCE, &mut locked).await;
     let locked = if let Ok(locked) = soon {
         locked
     } else {
@@ -202,7 +205,7 @@ pub(crate) fn until_waited_for(path: &Path) {
         if locks.lines().any(|line| line.contains(" -> FLOCK ") && line.contains(&inode)) {
             return;
         }
-        assert!(began.elapsed() < std::time::Duration::from_secs(30), "nobody waits: {locks}");
+        assert!(began.elapsed() < Duration::from_secs(30), "nobody waits: {locks}");
         std::thread::yield_now();
     }
 }
@@ -219,11 +222,11 @@ mod tests {
         let began = std::time::Instant::now();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let late = runtime.block_on(async {
-            tokio::time::timeout(std::time::Duration::from_millis(50), lock(&path, || ())).await
+            tokio::time::timeout(Duration::from_millis(50), lock(&path, || ())).await
         });
         assert!(late.is_err());
         drop(runtime);
-        assert!(began.elapsed() < std::time::Duration::from_secs(30));
+        assert!(began.elapsed() < Duration::from_secs(30));
         drop(held);
         // The thread that waits gets the lock, and gives it back.
         open(&path).unwrap().lock().unwrap();

@@ -20,10 +20,13 @@ use super::{Outcome, Test, panic_place, voice};
 use crate::api::cluster::Cluster;
 use crate::api::health::{Finding, HealthMark};
 use crate::api::vm::Vm;
+use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::{env, timeouts};
 use crate::engine::now;
 use crate::testing::bundle::{self, TestRecord};
+
+/// How long the removal of a test's VMs may take: each is a kill and the removal of a directory.
+const TEST_DESTROY: Duration = Duration::from_mins(1);
 
 /// The runtime that drives a test's machines.
 pub(super) enum Driver {
@@ -222,13 +225,11 @@ impl RunningTest<'_> {
         let late = |_| {
             Error::new(
                 ErrorKind::TimedOut,
-                format!("the machines still exist after {:?}", timeouts::TEST_DESTROY),
+                format!("the machines still exist after {TEST_DESTROY:?}"),
             )
         };
         self.driver.block_on(async {
-            tokio::time::timeout(timeouts::TEST_DESTROY, destroy(self.members()))
-                .await
-                .map_err(late)?
+            tokio::time::timeout(TEST_DESTROY, destroy(self.members())).await.map_err(late)?
         })
     }
 

@@ -8,9 +8,12 @@ use tokio::task::JoinSet;
 use super::breakpoint::stood_still;
 use super::machines::Fleet;
 use crate::api::vm::Vm;
+use crate::base::background;
 use crate::base::error::Result;
-use crate::base::{background, timeouts};
 use crate::model::spec::Name;
+
+/// How long the body of a test may take to yield after it was cancelled.
+const TEST_BODY_YIELD: Duration = Duration::from_secs(10);
 
 /// Destroys the machines concurrently.
 pub(super) async fn destroy(vms: Vec<Vm>) -> Result<()> {
@@ -55,7 +58,7 @@ pub(super) struct TimeoutWatch {
 impl TimeoutWatch {
     pub(super) fn over(fleet: Fleet, mut limit: BodyLimit) -> Self {
         let (over, ended) = mpsc::channel();
-        limit.limit = limit.limit.saturating_add(timeouts::TEST_BODY_YIELD);
+        limit.limit = limit.limit.saturating_add(TEST_BODY_YIELD);
         std::thread::spawn(move || {
             while let Some(left) = limit.left() {
                 if ended.recv_timeout(left) != Err(RecvTimeoutError::Timeout) {

@@ -18,10 +18,11 @@ use crate::api::vm::Vm;
 use crate::api::vm::info::State;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::ProgressSink;
-use crate::base::timeouts;
 use crate::model::request::SetupFile;
 use crate::testing::bundle::TestRecord;
 
+/// How long the set-up of tests may take, unless they set a limit.
+const SETUP: Duration = Duration::from_mins(30);
 /// How often a test begins again if the inputs change while its set-up runs, or if the snapshot goes away before its use.
 const ATTEMPTS_MAX: usize = 3;
 
@@ -93,7 +94,7 @@ impl Setup {
             version: version.to_owned(),
             inputs: Vec::new(),
             takes: M::VMS,
-            timeout: timeouts::SETUP,
+            timeout: SETUP,
             function: Box::new(move |fleet, call| function(M::take(fleet), call)),
         }
     }

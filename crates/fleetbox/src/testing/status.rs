@@ -4,13 +4,17 @@
 use std::collections::HashSet;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, Weak};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::voice;
 use crate::base::mutex::unpoisoned;
 use crate::base::progress::{Progress, Stage};
-use crate::base::timeouts;
 
+/// How long the start of a test's machines is silent, unless it has work that is known to be long.
+const TEST_SILENT: Duration = Duration::from_secs(15);
+/// The pause between looks at that start, and between equal lines about it where there is no terminal.
+const TEST_PROGRESS_TICK: Duration = Duration::from_millis(100);
+const TEST_PROGRESS_REPEAT: Duration = Duration::from_secs(30);
 const STARTING: &str = "starting its machines";
 
 /// The start that has the terminal's line: the one that has made progress last.
@@ -83,7 +87,7 @@ impl StartStatus {
         move |event| match event {
             Progress::Begin(stage) => {
                 let took = unpoisoned(&began).get_or_insert_with(Instant::now).elapsed();
-                if took >= timeouts::TEST_SILENT {
+                if took >= TEST_SILENT {
                     voice::say(&format!("{whose} boots: {stage} ({} s)", took.as_secs()));
                 }
             }
@@ -104,10 +108,10 @@ impl StartStatus {
     fn show(&self, ended: &mpsc::Receiver<()>) {
         let (began, own) = (Instant::now(), Arc::downgrade(&self.0));
         let (mut said, mut said_at) = (String::new(), began);
-        while ended.recv_timeout(timeouts::TEST_PROGRESS_TICK) == Err(RecvTimeoutError::Timeout) {
+        while ended.recv_timeout(TEST_PROGRESS_TICK) == Err(RecvTimeoutError::Timeout) {
             let doing = unpoisoned(&self.0);
             let Doing { test, what, amount, is_long, .. } = &*doing;
-            if !is_long && began.elapsed() < timeouts::TEST_SILENT {
+            if !is_long && began.elapsed() < TEST_SILENT {
                 continue;
             }
             let is_new = std::mem::replace(&mut said, what.clone()) != *what;
@@ -119,7 +123,7 @@ impl StartStatus {
                     // A narrow terminal cuts off the line's end.
                     voice::draw(&format!("{state} {test}"));
                 }
-            } else if is_new || said_at.elapsed() > timeouts::TEST_PROGRESS_REPEAT {
+            } else if is_new || said_at.elapsed() > TEST_PROGRESS_REPEAT {
                 said_at = Instant::now();
                 voice::say(&format!("{test}: {state}"));
             }

@@ -188,7 +188,7 @@ async fn a_small_kernel_boots_warm_with_its_modules_and_is_read_again() -> Resul
     assert!(vm.boot_report().await?.restored);
     assert!(vm.ssh("sudo modprobe dummy && uname -r").await?.ends_with("-small"));
     std::fs::write(&kernel, "half a build").unwrap();
-    assert_eq!(vm.restart().await.unwrap_err().kind(), ErrorKind::InvalidSpec);
+    assert_eq!(vm.power_cycle().await.unwrap_err().kind(), ErrorKind::InvalidSpec);
     std::fs::copy(format!("{KERNEL}/vmlinux"), &kernel).unwrap();
     vm.power_on().await?;
     assert!(vm.ssh("sudo modprobe dummy && uname -r").await?.ends_with("-small"));

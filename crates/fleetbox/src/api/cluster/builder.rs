@@ -355,12 +355,12 @@ mod tests {
     use super::*;
     use crate::base::error::ErrorKind;
 
-    fn names(builder: ClusterBuilder) -> Vec<String> {
-        builder.plan().unwrap().requests.iter().map(|r| r.name.to_string()).collect()
+    fn names(builder: &ClusterBuilder) -> Vec<String> {
+        builder.plan().unwrap().0.requests.iter().map(|r| r.name.to_string()).collect()
     }
 
-    fn refused(builder: ClusterBuilder, word: &str) {
-        let error = builder.plan().err().expect("it is refused");
+    fn refused(builder: &ClusterBuilder, word: &str) {
+        let error = builder.plan().expect_err("it is refused");
         assert_eq!(error.kind(), ErrorKind::InvalidSpec, "{error:?}");
         assert!(error.hint_text().is_some(), "{error:?}");
         assert!(error.report().contains(word), "no {word} in {}", error.report());
@@ -368,25 +368,25 @@ mod tests {
 
     #[test]
     fn a_size_numbers_the_members_and_names_are_kept() {
-        assert_eq!(names(Cluster::builder("node").size(3)), ["node-1", "node-2", "node-3"]);
-        assert_eq!(names(Cluster::builder("shop").members(["web", "db-7"])), ["web", "db-7"]);
-        assert_eq!(names(Cluster::builder("node").size(MEMBERS_MAX)).len(), MEMBERS_MAX);
+        assert_eq!(names(&Cluster::builder("node").size(3)), ["node-1", "node-2", "node-3"]);
+        assert_eq!(names(&Cluster::builder("shop").members(["web", "db-7"])), ["web", "db-7"]);
+        assert_eq!(names(&Cluster::builder("node").size(MEMBERS_MAX)).len(), MEMBERS_MAX);
     }
 
     #[test]
     fn what_cannot_be_is_refused() {
         let builder = || Cluster::builder("node");
-        refused(builder(), "at least one member");
-        refused(builder().size(0), "at least one member");
-        refused(builder().members(Vec::<String>::new()), "at least one member");
-        refused(builder().size(300), "240 fit");
-        refused(builder().size(usize::MAX), "240 fit");
-        refused(builder().size(2).members(["a"]), "both");
-        refused(builder().members(["a", "b", "a"]), "a twice");
-        refused(builder().size(2).member("node-3", |vm| vm), "node-2?");
-        refused(builder().size(2).boots_at_once(0), "boots_at_once");
-        refused(builder().size(2).cpus(0), "node-1: cpus = 0");
-        refused(builder().size(2).member("node-2", |vm| vm.memory_mib(1)), "node-2: memory_mib");
+        refused(&builder(), "at least one member");
+        refused(&builder().size(0), "at least one member");
+        refused(&builder().members(Vec::<String>::new()), "at least one member");
+        refused(&builder().size(300), "240 fit");
+        refused(&builder().size(usize::MAX), "240 fit");
+        refused(&builder().size(2).members(["a"]), "both");
+        refused(&builder().members(["a", "b", "a"]), "a twice");
+        refused(&builder().size(2).member("node-3", |vm| vm), "node-2?");
+        refused(&builder().size(2).boots_at_once(0), "boots_at_once");
+        refused(&builder().size(2).cpus(0), "node-1: cpus = 0");
+        refused(&builder().size(2).member("node-2", |vm| vm.memory_mib(1)), "node-2: memory_mib");
         for bad in ["", "UPPER", "a.b", &"x".repeat(62)] {
             let error = Cluster::builder(bad).size(1).plan().err().unwrap();
             assert_eq!(error.kind(), ErrorKind::InvalidName, "{bad:?}");
@@ -403,7 +403,7 @@ mod tests {
             .plan()
             .unwrap();
         let specs: Vec<_> =
-            plan.requests.iter().map(|r| (r.spec.memory_mib, r.spec.cpus)).collect();
+            plan.0.requests.iter().map(|r| (r.spec.memory_mib, r.spec.cpus)).collect();
         assert_eq!(specs, [(512, 1), (2048, 1)]);
     }
 }

@@ -7,10 +7,11 @@ use std::time::Duration;
 use super::Cluster;
 use crate::api::fault::FaultGuard;
 use crate::base::error::{Error, Result};
-use crate::base::timeouts;
 use crate::model::fault::FaultKind;
 use crate::model::impairment::{Direction, Impairment};
 
+/// The longest latency of an impaired link. A longer one is taken for a mistake.
+const LINK_LATENCY_MAX: Duration = Duration::from_hours(1);
 /// Every host takes packets of the first size (RFC 791), and no packet is larger than the second.
 const MTU_MIN: u32 = 68;
 const MTU_MAX: u32 = 65_535;
@@ -171,7 +172,7 @@ pub(super) fn check(impairment: &Impairment) -> Result<()> {
         }
     }
     let latency = humantime::format_duration(impairment.latency);
-    if impairment.latency > timeouts::LINK_LATENCY_MAX {
+    if impairment.latency > LINK_LATENCY_MAX {
         return Err(Error::refused(
             format!("a link cannot have a latency of {latency}"),
             "use an hour at most",
@@ -212,7 +213,7 @@ mod tests {
             Impairment { loss: f64::NAN, ..good() },
             Impairment { duplicate: 1.1, ..good() },
             Impairment { reorder: f64::INFINITY, ..good() },
-            Impairment { latency: timeouts::LINK_LATENCY_MAX + ms(1), ..good() },
+            Impairment { latency: LINK_LATENCY_MAX + ms(1), ..good() },
             Impairment { jitter: ms(51), ..good() },
             Impairment { bandwidth_kbit_per_s: Some(0), ..good() },
             Impairment { corrupt: 2.0, ..good() },

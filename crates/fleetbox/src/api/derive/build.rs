@@ -1,12 +1,14 @@
 //! Owns building a derived image: the VM that runs its steps, and when the engine takes a layer. It must not know how
 //! anything is done in the guest.
 
+use std::time::Duration;
+
 use super::{DeriveStep, ImageRecipe, guest, key};
 use crate::api::vm::Vm;
 use crate::api::vm::builder::VmBuilder;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{Progress, ProgressSink};
-use crate::base::{timeouts, work};
+use crate::base::work;
 use crate::engine::Engine;
 use crate::engine::answer::{BaseImage, Leased};
 use crate::model::file_name::FileWord;
@@ -14,6 +16,9 @@ use crate::model::image::{ImageInfo, PREFIX};
 use crate::model::request::LayerPlan;
 use crate::model::spec::DEFAULT_DISK_GIB;
 use crate::sys::random;
+
+/// How long a guest may take to shut down if its layer cannot be taken while it runs.
+const DERIVE_STOP_GRACE: Duration = Duration::from_mins(2);
 
 pub(super) async fn build(mut image: ImageRecipe) -> Result<ImageInfo> {
     let engine = image.engine.clone().map_or_else(Engine::from_env, Ok)?;
@@ -191,7 +196,7 @@ impl<'a> BuildPlan<'a> {
         }
         // This disk cannot be copied while its machine runs.
         let _holder = self.engine.client(&vm.record().cluster).hold(None).await?;
-        vm.stop_within(timeouts::DERIVE_STOP_GRACE).await?;
+        vm.stop_within(DERIVE_STOP_GRACE).await?;
         self.engine.take_layer(vm.id(), layer).await?;
         if at + 1 < self.steps.len() {
             builder.vm =

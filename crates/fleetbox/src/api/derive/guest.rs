@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::Mutex;
+use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt};
 
@@ -12,10 +13,12 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::{recovered, unpoisoned};
 use crate::base::outcome::output::Output;
 use crate::base::progress::{Progress, ProgressSink};
-use crate::base::timeouts;
 use crate::base::untrusted::console::harmless;
 use crate::ssh::copy::{self, GuestUser};
 
+/// How long the machine that an image is built in may take from its first login to the end of its boot. A system that
+/// has not finished by then is used as it is.
+const DERIVE_SETTLE: Duration = Duration::from_mins(5);
 /// Lines of both streams shown with a failure.
 const TAIL_LINES: usize = 20;
 /// Bytes of each stream that an error carries.
@@ -66,7 +69,7 @@ find /boot /vmlinuz /initrd.img /etc/fstab -printf '%p %l %s %i %C@\n' 2>/dev/nu
 /// Waits for the end of the boot.
 pub(super) async fn settle(vm: &Vm) -> Result<()> {
     let script = "systemctl is-system-running --wait";
-    crate::ssh::settle(vm.session(), script, timeouts::DERIVE_SETTLE).await
+    crate::ssh::settle(vm.session(), script, DERIVE_SETTLE).await
 }
 
 /// The state of /boot, as text. If two texts are equal, /boot has not changed in between.

@@ -11,11 +11,13 @@ pub use self::signs::Ailment;
 use crate::api::vm::Vm;
 use crate::api::vm::info::State;
 use crate::base::error::{ErrorKind, Result};
-use crate::base::timeouts;
 use crate::base::untrusted::console::{LineCutter, harmless, uncoloured};
 use crate::engine::answer::LogPiece;
 use crate::model::request::LogKind;
 
+/// How long a guest may take to answer questions about its health. A healthy emulated guest answers in a second or two;
+/// a guest whose journal is flooded takes longer.
+const HEALTH_ANSWER: Duration = Duration::from_mins(5);
 /// The most bytes of a console that are read, so that a guest cannot keep the reader busy forever.
 const CONSOLE_BYTES_MAX: u64 = 256 * 1024 * 1024;
 const PIECE_BYTES_MAX: u64 = 1024 * 1024;
@@ -90,8 +92,7 @@ impl Vm {
     pub async fn health_mark(&self) -> Result<HealthMark> {
         let at = SystemTime::now();
         let console_bytes = self.log_length(LogKind::Console).await?;
-        let output =
-            self.shell(MARK).for_fleetbox().timeout(timeouts::HEALTH_ANSWER).output().await?;
+        let output = self.shell(MARK).for_fleetbox().timeout(HEALTH_ANSWER).output().await?;
         let text = output.stdout_text();
         let boot_id = text.lines().next().map(str::to_owned);
         let uptime = text.lines().next_back().and_then(seconds);
@@ -139,10 +140,7 @@ impl Vm {
         let script = journal_script(JOURNAL_FILES);
         let mut ask = self.command("sh");
         ask.args(["-c", &script, "sh", boot_id.unwrap_or_default(), cursor]);
-        ask.sudo()
-            .for_fleetbox()
-            .timeout(timeouts::HEALTH_ANSWER)
-            .output_limit_bytes(JOURNAL_BYTES_MAX);
+        ask.sudo().for_fleetbox().timeout(HEALTH_ANSWER).output_limit_bytes(JOURNAL_BYTES_MAX);
         match ask.run().await {
             Ok(output) => Ok(output.stdout_text()),
             Err(e) if is_silence(e.kind()) => {
@@ -268,6 +266,13 @@ mod tests {
     use super::*;
     use std::io::Write;
 
+    fn read_file(path: &std::path::Path, from: u64, seen: &mut SeenSoFar) {
+        let piece = |mut end| async move {
+            Ok(LogPiece { bytes: crate::store::logs::from(path, &mut end, PIECE_BYTES_MAX)?, end })
+        };
+        crate::engine::now(read_console(piece, from, seen)).unwrap();
+    }
+
     #[test]
     fn a_console_is_read_from_its_mark_on_and_each_line_told_once() {
         let mut file = tempfile::NamedTempFile::new().unwrap();
@@ -276,7 +281,7 @@ mod tests {
         writeln!(file, "[ 2.0] BUG: new \x08x\x07").unwrap();
         writeln!(file, "[ 3.0] BUG: new \x08x\x07").unwrap();
         let mut seen = SeenSoFar { vm: "web".to_owned(), ..SeenSoFar::default() };
-        read_console(file.path(), mark, &mut seen).unwrap();
+        read_file(file.path(), mark, &mut seen);
         seen.look("[  2.000000] kernel: BUG: new \x08x\x07");
         seen.look("1798345678.000000 BUG: new \x08x\x07");
         let lines: Vec<String> = seen.findings.iter().map(ToString::to_string).collect();
@@ -290,7 +295,7 @@ mod tests {
             writeln!(file, "[ 1.0] BUG: {n} {}", "x".repeat(10_000)).unwrap();
         }
         let mut seen = SeenSoFar::default();
-        read_console(file.path(), 0, &mut seen).unwrap();
+        read_file(file.path(), 0, &mut seen);
         assert_eq!(seen.findings.len(), FINDINGS_MAX);
         assert!(seen.findings.iter().all(|f| f.line.len() <= 8192));
     }

@@ -6,10 +6,11 @@ use std::time::Duration;
 use crate::base::error::Result;
 use crate::base::outcome::boot::{BootStage, BootUnit};
 use crate::base::progress::Stage;
-use crate::base::timeouts;
 use crate::base::untrusted::console::harmless;
 use crate::ssh::{Command, Session};
 
+/// How long a guest's systemd may take to tell the times of its boot.
+const BOOT_REPORT_ANSWER: Duration = Duration::from_secs(30);
 const UNITS_SHOWN: usize = 8;
 /// Prints the system's times, a blank line, and then the times of the units. These are systemd's D-Bus properties
 /// (`org.freedesktop.systemd1(5)`), in microseconds of the guest's monotonic clock.
@@ -46,7 +47,7 @@ pub(crate) async fn ask(
     let stages = || STAGES.iter().map(|(unit, _)| *unit).collect::<Vec<_>>().join(" ");
     let names = if units == Units::All { ALL.to_owned() } else { stages() };
     let mut ask = Command::shell(session.clone(), format!("{ASK} {names} {PROPERTIES}"));
-    ask.for_fleetbox().timeout(timeouts::BOOT_REPORT_ANSWER).output_limit_bytes(4 << 20);
+    ask.for_fleetbox().timeout(BOOT_REPORT_ANSWER).output_limit_bytes(4 << 20);
     let output = ask.run().await?;
     Ok(parse(&output.stdout_text()))
 }

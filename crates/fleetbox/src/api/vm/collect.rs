@@ -3,14 +3,17 @@
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rustix::fs::{AtFlags, Mode, OFlags};
 
 use super::Vm;
+use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::{env, timeouts};
 use crate::sys::{nofollow, random, user};
 
+/// How long the files of a program may take to come back from a guest.
+const COLLECT: Duration = Duration::from_mins(10);
 const FILES_MAX: usize = 1000;
 const BYTES_MAX: u64 = 1 << 30;
 const NAMES_BYTES_MAX: u64 = 1 << 20;
@@ -96,7 +99,7 @@ impl Vm {
                 .current_dir(dir)
                 .sudo()
                 .for_fleetbox()
-                .timeout(timeouts::COLLECT.saturating_sub(began.elapsed()));
+                .timeout(COLLECT.saturating_sub(began.elapsed()));
             command
         };
         let mut find = in_dir("find");

@@ -6,13 +6,19 @@ use std::time::{Duration, Instant};
 use regex_lite::Regex;
 
 use super::{State, Vm};
+use crate::base::backoff::Backoff;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::timeouts;
 use crate::base::untrusted::console::uncoloured;
 use crate::control::message::MemberAction;
 use crate::engine::now;
 use crate::model::request::LogKind;
 
+/// How long a console is read for an expected text, unless the caller sets a limit.
+const CONSOLE_EXPECT: Duration = Duration::from_mins(2);
+/// The pauses between looks at a console that is read. A person who types notices longer ones.
+const CONSOLE_POLL: Backoff = Backoff::from_millis(2, 30);
+/// How often the reader of a silent console asks whether the machine still runs.
+const CONSOLE_ALIVE: Duration = Duration::from_secs(1);
 /// The most bytes that are read or sent at once.
 const CHUNK_BYTES: usize = 16 << 10;
 /// The most bytes that are kept while a text is expected.
@@ -48,7 +54,7 @@ impl Vm {
     pub fn console(&self) -> Console {
         // An engine that does not answer fails the first read, too.
         let offset = now(self.log_length(LogKind::Console)).unwrap_or(0);
-        Console { vm: self.clone(), offset, pending: Vec::new(), timeout: timeouts::CONSOLE_EXPECT }
+        Console { vm: self.clone(), offset, pending: Vec::new(), timeout: CONSOLE_EXPECT }
     }
 }
 
@@ -139,14 +145,14 @@ impl Console {
 
     /// Waits until more bytes are pending. Returns false if the VM has ended and all were read.
     async fn fill(&mut self) -> Result<bool> {
-        let (mut backoff, mut asked, mut runs) = (timeouts::CONSOLE_POLL, Instant::now(), true);
+        let (mut backoff, mut asked, mut runs) = (CONSOLE_POLL, Instant::now(), true);
         loop {
             let bytes = self.vm.log(LogKind::Console, &mut self.offset, CHUNK_BYTES as u64).await?;
             if !bytes.is_empty() || !runs {
                 self.pending.extend_from_slice(&bytes);
                 return Ok(!bytes.is_empty());
             }
-            if asked.elapsed() > timeouts::CONSOLE_ALIVE {
+            if asked.elapsed() > CONSOLE_ALIVE {
                 (runs, asked) = (self.vm.state().await? != State::Stopped, Instant::now());
             }
             backoff.pause().await;

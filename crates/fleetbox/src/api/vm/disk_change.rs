@@ -1,10 +1,14 @@
 //! Owns changing the disks of a running [`Vm`]: attaching, detaching and growing them. It must not know their files.
 
+use std::time::Duration;
+
 use super::{State, Vm};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::timeouts;
 use crate::model::disk::{Disk, PlacedDisk, ROOT};
 
+/// How long a guest may take to show a disk that was attached, and the pause between its looks.
+const DISK_APPEARS: Duration = Duration::from_mins(1);
+const DISK_LOOK: Duration = Duration::from_millis(50);
 /// Grows the root partition and its file system in the way of the first boot.
 const GROW: &str = "for module in growpart resizefs; do cloud-init single --name $module --frequency always || exit; done";
 
@@ -32,7 +36,7 @@ impl Vm {
         self.can_change("attach disks").await?;
         let (sent_disk, sent) = self.engine().send_disk(&disk, self.record().spec.arch).await?;
         self.engine().attach_disk(self.id(), sent_disk, sent).await.map_err(|e| self.mine(e))?;
-        let (path, pause) = (disk.guest_path(), timeouts::DISK_LOOK.as_secs_f64());
+        let (path, pause) = (disk.guest_path(), DISK_LOOK.as_secs_f64());
         // The link appears with the first of two controllers.
         let both = match disk.controllers() {
             1 => String::new(),
@@ -42,7 +46,7 @@ impl Vm {
             ),
         };
         let mut waiting = self.shell(format!("until [ -b {path} ]{both}; do sleep {pause}; done"));
-        waiting.timeout(timeouts::DISK_APPEARS).run().await.map_err(|e| {
+        waiting.timeout(DISK_APPEARS).run().await.map_err(|e| {
             self.mine(e.within(format!("the guest does not show {path}"))).hint(
                 "the guest needs udev, CONFIG_HOTPLUG_PCI_ACPI and the driver of the disk's bus",
             )

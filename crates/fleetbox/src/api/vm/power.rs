@@ -13,6 +13,9 @@ use crate::engine::held::WatchedHold;
 use crate::model::machine::{Backend, Capabilities};
 use crate::model::spec::MEMORY_MIB_MIN;
 
+/// How long the console may be silent between a kernel's last line and the next boot. An emulated firmware takes some seconds.
+const RESTART_SILENCE: Duration = Duration::from_secs(90);
+
 impl Vm {
     /// Calls `f` with the events of each later [reboot](Vm::reboot), [reset](Vm::reset) and [`power_on`](Vm::power_on) by this
     /// handle and its clones. `f` must return quickly.
@@ -321,7 +324,7 @@ impl RestartWatch {
     fn hangs(&mut self, console: &str, now: Instant) -> bool {
         let is_down = console.trim_end().ends_with("reboot: machine restart");
         self.silent_since = is_down.then(|| self.silent_since.unwrap_or(now));
-        let hangs = self.silent_since.is_some_and(|since| now - since >= timeouts::RESTART_SILENCE);
+        let hangs = self.silent_since.is_some_and(|since| now - since >= RESTART_SILENCE);
         hangs && !std::mem::replace(&mut self.is_told, true)
     }
 }
@@ -336,7 +339,7 @@ mod tests {
         let boots = format!("{down}BdsDxe: loading Boot0001");
         let (mut watch, began) = (RestartWatch::default(), Instant::now());
         let looks = (0..).zip(["Stopping", "Stopping", down, &boots, down, down, down]);
-        let hangs = looks.map(|(n, said)| watch.hangs(said, began + timeouts::RESTART_SILENCE * n));
+        let hangs = looks.map(|(n, said)| watch.hangs(said, began + RESTART_SILENCE * n));
         assert_eq!(hangs.collect::<Vec<_>>(), [false, false, false, false, false, true, false]);
     }
 }

@@ -4,6 +4,8 @@
 //! A check is a script that repeats itself in the guest. It ends when it has an answer, or after a few seconds with
 //! what it saw last. So one SSH channel serves many checks.
 
+use std::time::Duration;
+
 use regex_lite::Regex;
 
 use super::outside::{passing, until};
@@ -13,6 +15,15 @@ use crate::base::error::{Error, Result};
 use crate::base::outcome::output::Output;
 use crate::base::timeouts;
 
+/// The pauses between checks inside of the guest, in seconds, as sleep(1) takes them. The first script ends soon, so
+/// that something is known soon. All further scripts take about five seconds.
+const CONDITION_GUEST_FIRST_PAUSES: &str = "0.02 0.05 0.1 0.2";
+const CONDITION_GUEST_PAUSES: &str =
+    "0.2 0.2 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3 0.3";
+/// How long only the new lines of a journal are read, before all of it is read again. The time doubles with each round.
+const CONDITION_JOURNAL_AGAIN: Duration = Duration::from_secs(3);
+/// How long a script may take beyond its own pauses, on a slow guest.
+const CONDITION_GUEST_ANSWER: Duration = Duration::from_mins(3);
 /// Calls `look` again after each pause in the first argument. `look` ends the script when it has an answer. Exit codes:
 /// 0 the condition holds, 1 it can no longer come true, 2 not yet.
 const LOOP: &str = "pauses=$1
@@ -46,11 +57,11 @@ trap 'echo the path does not exist' EXIT
 async fn ask(vm: &Vm, script: &str, args: &[&str], seen: &LastSeen) -> Result<Output> {
     let script = format!("{script}{LOOP}");
     let mut backoff = timeouts::CONDITION_POLL;
-    let mut pauses = timeouts::CONDITION_GUEST_FIRST_PAUSES;
+    let mut pauses = CONDITION_GUEST_FIRST_PAUSES;
     loop {
         let mut command = vm.command("sh");
         command.args(["-c", &script, "sh", pauses]).args(args).sudo().for_fleetbox();
-        command.timeout(timeouts::CONDITION_GUEST_ANSWER).output_limit_bytes(OUTPUT_BYTES_MAX);
+        command.timeout(CONDITION_GUEST_ANSWER).output_limit_bytes(OUTPUT_BYTES_MAX);
         match command.output().await {
             Ok(output) if output.status.code() == HOLDS => return Ok(output),
             Ok(output) if output.status.code() == NEVER => return Err(refused(&output)),
@@ -60,7 +71,7 @@ async fn ask(vm: &Vm, script: &str, args: &[&str], seen: &LastSeen) -> Result<Ou
                 if !text.is_empty() {
                     seen.set(&text);
                 }
-                pauses = timeouts::CONDITION_GUEST_PAUSES;
+                pauses = CONDITION_GUEST_PAUSES;
             }
             Err(e) => {
                 // The guest may be rebooting.
@@ -105,7 +116,7 @@ const JOURNAL: &str = "look() {
 /// journalctl silently leaves out a file that journald renames at that moment, as it does when it rotates or restarts. A
 /// cursor would skip those lines for ever, so the whole journal is read again, ever more rarely.
 pub(super) async fn journal(vm: &Vm, pattern: &Regex, seen: &LastSeen) -> Result<()> {
-    let mut again = timeouts::CONDITION_JOURNAL_AGAIN;
+    let mut again = CONDITION_JOURNAL_AGAIN;
     loop {
         let mut cursor = String::new();
         if journal_matches(vm, pattern, &mut cursor, seen).await? {

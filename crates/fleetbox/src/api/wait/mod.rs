@@ -30,6 +30,8 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::timeouts;
 
+/// How long a condition is waited for by default.
+const CONDITION: Duration = Duration::from_mins(2);
 /// The most characters of the last observation that an error shows.
 const SEEN_CHARS: usize = 2000;
 
@@ -235,7 +237,7 @@ impl Vm {
     /// # }
     /// ```
     pub fn wait(&self, condition: impl Into<Condition>) -> Wait {
-        Wait { vm: self.clone(), condition: condition.into(), limit: timeouts::CONDITION }
+        Wait { vm: self.clone(), condition: condition.into(), limit: CONDITION }
     }
 }
 

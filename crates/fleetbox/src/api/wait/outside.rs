@@ -1,6 +1,8 @@
 //! Owns the conditions that are checked from outside the guest: ports, HTTP and the console. It must not run anything
 //! in the guest.
 
+use std::time::Duration;
+
 use regex_lite::Regex;
 
 use super::{Http, LastSeen};
@@ -11,6 +13,8 @@ use crate::base::timeouts;
 use crate::base::untrusted::console::LineCutter;
 use crate::model::request::LogKind;
 
+/// How long an HTTP server may take to answer before it is asked again.
+const CONDITION_HTTP_ANSWER: Duration = Duration::from_secs(10);
 /// The most bytes of a console that are read at a time.
 const READ_BYTES_MAX: u64 = 1024 * 1024;
 
@@ -64,7 +68,7 @@ pub(super) fn check(http: &Http) -> Result<()> {
 
 pub(super) async fn http(vm: &Vm, wanted: &Http, seen: &LastSeen) -> Result<()> {
     until(seen, || async move {
-        let answer = tokio::time::timeout(timeouts::CONDITION_HTTP_ANSWER, ask(vm, wanted)).await;
+        let answer = tokio::time::timeout(CONDITION_HTTP_ANSWER, ask(vm, wanted)).await;
         Ok(match answer.unwrap_or_else(|_| Ok(Err("a connection, but no answer".to_owned())))? {
             Ok(status) if status == wanted.status => None,
             Ok(status) => Some(format!("status {status}")),

@@ -5,10 +5,12 @@ use std::cell::Cell;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use crate::base::timeouts;
 use crate::disk::qcow2::DiskChain;
+
+/// How long extracting an image's kernel may take: a second or two, and more on a slow disk or a busy host.
+const IMAGE_KERNEL: Duration = Duration::from_mins(5);
 
 /// A disk that an image can be read from at any offset.
 pub(crate) trait ImageDisk {
@@ -86,7 +88,7 @@ impl ReadBudget {
         Self {
             left_bytes: Cell::new(Self::READ_BYTES),
             left_records: Cell::new(Self::RECORDS),
-            end: Instant::now() + timeouts::IMAGE_KERNEL,
+            end: Instant::now() + IMAGE_KERNEL,
             is_spent: Cell::new(false),
         }
     }

@@ -69,7 +69,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::api::vm::boot_units as guest;
+
     use crate::base::outcome::boot::{BootCause, BootStage};
     use crate::base::progress::Stage;
 

@@ -1,12 +1,18 @@
 //! Owns one HTTP request for a file, with its redirects, its proxies and its certificate authorities. It must not read
 //! the answer's body.
 
+use std::time::Duration;
+
 use ureq::http::{HeaderName, Method, Request, Response, Uri, header};
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
+use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::{env, timeouts};
 
+/// How long finding a server's address may take, and then connecting to it.
+const DOWNLOAD_CONNECT: Duration = Duration::from_secs(10);
+/// How long a server may send nothing.
+const DOWNLOAD_STALL: Duration = Duration::from_secs(30);
 const HEAD_BYTES_MAX: usize = 64 << 10;
 const REDIRECTS_MAX: usize = 10;
 
@@ -86,10 +92,10 @@ fn agent(url: &str) -> Result<ureq::Agent> {
         .max_redirects(0)
         .max_response_header_size(HEAD_BYTES_MAX)
         .user_agent(concat!("fleetbox/", env!("CARGO_PKG_VERSION")))
-        .timeout_resolve(Some(timeouts::DOWNLOAD_CONNECT))
-        .timeout_connect(Some(timeouts::DOWNLOAD_CONNECT))
-        .timeout_recv_response(Some(timeouts::DOWNLOAD_STALL))
-        .timeout_per_read(Some(timeouts::DOWNLOAD_STALL))
+        .timeout_resolve(Some(DOWNLOAD_CONNECT))
+        .timeout_connect(Some(DOWNLOAD_CONNECT))
+        .timeout_recv_response(Some(DOWNLOAD_STALL))
+        .timeout_per_read(Some(DOWNLOAD_STALL))
         .proxy(proxy(url)?)
         .tls_config(tls.root_certs(trusted()).build())
         .build();

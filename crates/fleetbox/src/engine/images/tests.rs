@@ -1,5 +1,6 @@
 //! Tests of the image cache through the functions that its callers use: references, imports, removal.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::*;
@@ -23,7 +24,7 @@ async fn get(paths: &Paths, reference: &str) -> Result<CachedImage> {
 
 async fn add(paths: &Paths, file: &Path, alias: &str) -> Result<CachedImage> {
     let sink = ProgressSink::default();
-    import::import_at(paths, file, alias, Arch::host(), false, &sink).await
+    import_at(paths, file, alias, Arch::host(), false, &sink).await
 }
 
 fn use_by_vm(paths: &Paths, vm: &str, image: &Path) {

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
@@ -14,7 +14,6 @@ use ureq::http::{HeaderMap, HeaderName, Method, StatusCode, header};
 use super::checksum::{Checksum, Hasher};
 use super::request::{self, NoAnswer};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::timeouts;
 use crate::base::work::Cancel;
 use crate::disk::content::HEAD_BYTES;
 use crate::disk::space;
@@ -22,6 +21,8 @@ use crate::store::optional;
 use crate::store::whole::write_json;
 use crate::sys::nofollow;
 
+/// The pause between reports of progress. People read them; more frequent reports would only cost time.
+const DOWNLOAD_PROGRESS: Duration = Duration::from_millis(100);
 const BUFFER_BYTES: usize = 256 << 10;
 /// The number of bytes that arrive between two checks of the file's size and of the disk's free space.
 const LOOK_BYTES: u64 = 64 << 20;
@@ -268,7 +269,7 @@ impl Transfer<'_> {
             if (length - read as u64..length).contains(&(HEAD_BYTES as u64)) {
                 self.look_at_head(part)?;
             }
-            if shown.elapsed() >= timeouts::DOWNLOAD_PROGRESS {
+            if shown.elapsed() >= DOWNLOAD_PROGRESS {
                 shown = Instant::now();
                 (self.progress)(part.length, total);
             }

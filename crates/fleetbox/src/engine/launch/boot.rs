@@ -1,7 +1,7 @@
 //! Owns the part of a start that only one caller may do at a time: joining a VM that runs, or making and booting it
 //! until its monitor runs. It must not wait for the guest.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::context::{FailedAt, Launch, Setback};
 use super::permit::StartPermit;
@@ -10,7 +10,6 @@ use super::prepared::{Prepared, keys_for};
 use super::{additions, create, existing, fixtures, host_card, ready, restore, spawn};
 use crate::base::error::{ErrorKind, Result};
 use crate::base::progress::Stage;
-use crate::base::timeouts;
 use crate::control::client::{self, Client, Hold};
 use crate::control::message::MemberAction;
 use crate::engine::choose::threads;
@@ -23,6 +22,9 @@ use crate::model::spec::Name;
 use crate::ssh::keys::KeyKind;
 use crate::store::paths::ClusterPaths;
 use crate::store::{lock, optional};
+
+/// How long a holder without machines may take to exit: usually it takes well under a second.
+const HOLDER_END: Duration = Duration::from_secs(5);
 
 /// A machine whose monitor runs.
 pub(super) struct RunningMachine {
@@ -144,9 +146,7 @@ async fn route_to_host(request: &StartRequest, record: &VmRecord, client: &Clien
 async fn holder_ended(cluster: &ClusterPaths, lived_before: bool) {
     if !lived_before {
         // If this takes longer, the holder's warden cleans up.
-        let _ =
-            tokio::time::timeout(timeouts::HOLDER_END, lock::lock(&cluster.holder_lock(), || ()))
-                .await;
+        let _ = tokio::time::timeout(HOLDER_END, lock::lock(&cluster.holder_lock(), || ())).await;
     }
 }
 
@@ -184,7 +184,9 @@ async fn boot_until_alive(
     loop {
         let mut plan =
             BootPlan { restore: restore.take(), ..start.plan(record, &launch.member())? };
-        memory.iter().for_each(|granted| granted.give(&mut plan));
+        if let Some(granted) = memory {
+            granted.give(&mut plan);
+        }
         threads::limit(&mut plan).await;
         launch.trail.boots();
         let began = Instant::now();

@@ -2,13 +2,14 @@
 //! that the guest has mounted them. It must not know what the fixtures contain.
 
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::sources::Sources;
+use crate::base::backoff::Backoff;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::untrusted::console;
-use crate::base::{timeouts, work};
+use crate::base::work;
 use crate::disk::fixture;
 use crate::model::fixture::FixtureSpec;
 use crate::model::kernel::MODULES;
@@ -21,6 +22,14 @@ use crate::store::paths::{ClusterPaths, MemberPaths};
 use crate::store::whole::half_made_dir;
 use crate::sys::nofollow;
 
+/// How long a guest may take to tell whether its fixtures are mounted. An emulated guest answers in a second; this only
+/// bounds a guest that hangs.
+const FIXTURE_LOOK: Duration = Duration::from_mins(3);
+/// How long after its first login a guest may take to mount its fixtures. They are mounted before anyone can log in,
+/// unless the image runs cloud-init later.
+const FIXTURE_MOUNT: Duration = Duration::from_secs(30);
+/// The pauses between these questions.
+const FIXTURE_POLL: Backoff = Backoff::from_millis(20, 250);
 /// Prints the first path where nothing is mounted, and the end of cloud-init's log.
 const LACKS_MOUNT: &str = r#"for path; do
     [ "$path" != '/lib/modules/$(uname -r)' ] || path=/lib/modules/$(uname -r)
@@ -134,13 +143,13 @@ pub(super) async fn has_mounted(session: &Session, record: &VmRecord) -> Result<
     if mounts.is_empty() {
         return Ok(());
     }
-    let deadline = Instant::now() + timeouts::FIXTURE_MOUNT;
-    let mut backoff = timeouts::FIXTURE_POLL;
+    let deadline = Instant::now() + FIXTURE_MOUNT;
+    let mut backoff = FIXTURE_POLL;
     loop {
         let looks = ["-c", LACKS_MOUNT, "sh"].into_iter().map(str::to_owned);
         let paths = mounts.iter().map(|mount| mount.path.clone());
         let mut look = Command::new(session.clone(), "sh");
-        let output = look.args(looks.chain(paths)).timeout(timeouts::FIXTURE_LOOK).output().await?;
+        let output = look.args(looks.chain(paths)).timeout(FIXTURE_LOOK).output().await?;
         if output.status.success() {
             return Ok(());
         }

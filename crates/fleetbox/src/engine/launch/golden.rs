@@ -1,6 +1,8 @@
 //! Owns the golden machine of warm starts: it is booted once for all starts that want the same machine, saved when it
 //! is idle after its boot, and restored by each of these starts. It must not know what is restored from it.
 
+use std::time::Duration;
+
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
@@ -13,7 +15,6 @@ use super::{additions, arrive, boot, create, fixtures};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{Progress, ProgressSink, Stage};
 use crate::base::text::hex;
-use crate::base::timeouts;
 use crate::control::client::Hold;
 use crate::engine::choose::select::Choice;
 use crate::engine::held::WatchedHold;
@@ -27,6 +28,12 @@ use crate::store::lock;
 use crate::store::paths::SnapshotPaths;
 use crate::sys::random;
 
+/// How long a golden machine may take from its first login until it is idle. A booted system settles in a minute even
+/// under emulation. A system that does not settle is saved as it is.
+const GOLDEN_SETTLE: Duration = Duration::from_mins(5);
+/// How long it may be busy after the end of its boot, and the pause between looks at that.
+const GOLDEN_BUSY: Duration = Duration::from_secs(15);
+const GOLDEN_LOOK: Duration = Duration::from_millis(500);
 /// Waits for the end of the boot, then until the processors were nearly idle in two looks, one after the other. The
 /// arguments are the number of looks and the pause of each, in seconds. Where no system manager runs, nothing boots.
 const SETTLE: &str = r#"[ "$(systemctl is-system-running --wait)" != offline ] || exit 0
@@ -71,7 +78,7 @@ pub(super) async fn provide(launch: &Launch, prepared: &mut Prepared) -> Result<
         Ok(()) => prepared.saved = Some(saved),
         // It ran in another way than was planned, because the guest made no progress on KVM.
         Err(error) => {
-            progress.note(format!("boots instead of being restored: {}", error.message()))
+            progress.note(format!("boots instead of being restored: {}", error.message()));
         }
     }
     Ok(())
@@ -251,9 +258,9 @@ async fn save(
 ) -> Result<Option<Error>> {
     let name = record.name.clone();
     let _held = WatchedHold::new(hold, name.clone(), &session)?;
-    let looks = timeouts::GOLDEN_BUSY.as_millis() / timeouts::GOLDEN_LOOK.as_millis();
-    let pause = timeouts::GOLDEN_LOOK.as_secs_f64();
-    settle(&session, &format!("set -- {looks} {pause}\n{SETTLE}"), timeouts::GOLDEN_SETTLE).await?;
+    let looks = GOLDEN_BUSY.as_millis() / GOLDEN_LOOK.as_millis();
+    let pause = GOLDEN_LOOK.as_secs_f64();
+    settle(&session, &format!("set -- {looks} {pause}\n{SETTLE}"), GOLDEN_SETTLE).await?;
     let source = SaveSource { record, session: session.clone() };
     let saved = snapshot::save(&cluster, vec![source], None, true, dir).await;
     session.close();

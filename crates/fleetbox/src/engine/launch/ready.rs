@@ -20,10 +20,29 @@ use crate::ssh::Session;
 use crate::store::logs;
 use crate::sys::hypervisor;
 
+/// How long the console of a guest on KVM may stay empty before the KVM is taken for broken: a kernel writes its first
+/// line well within a second.
+const BOOT_SILENCE: Duration = Duration::from_secs(10);
+/// The same on nested KVM, where the kernel unpacks itself first, as fast as the outer machine allows. This is a
+/// generous guess, not yet measured.
+const BOOT_SILENCE_NESTED: Duration = Duration::from_mins(3);
+/// How long one attempt to log in may take during a boot. An emulated login takes seconds; this only bounds a guest
+/// that accepts and then hangs.
+const BOOT_LOGIN: Duration = Duration::from_mins(1);
+/// How long the console is read on after a line that shows that the boot has failed: a kernel writes more lines after
+/// the one that announces its end.
+const BOOT_LAST_WORDS: Duration = Duration::from_millis(500);
+/// A guest whose boot is over and whose console is silent for this long is given up if it still refuses logins. Under
+/// emulation on a busy host, sshd may take some seconds to start.
+const BOOT_REST: Duration = Duration::from_secs(30);
+/// The same, if it is plain that no login can succeed: cloud-init has not run, or sshd refuses the user.
+const BOOT_REST_REFUSED: Duration = Duration::from_secs(10);
+/// The last refused login counts only up to this age: tries that follow one another are closer together.
+const BOOT_REFUSAL_AGE_MAX: Duration = Duration::from_secs(10);
 /// The maximum of the console's output that the error of a failed boot keeps, in bytes.
 const CONSOLE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// How long a guest may take to come up: the caller's limit, else `FLEETBOX_IP_WAIT_TIMEOUT`, else a default for the
+/// How long a guest may take to come up: the caller's limit, else `FLEETBOX_BOOT_TIMEOUT`, else a default for the
 /// way in which the guest runs.
 pub(super) fn limit(asked: Option<Duration>, accel: Option<Accel>) -> Result<BootTimeout> {
     Ok(match asked.or(env::boot_timeout()?) {
@@ -38,11 +57,7 @@ pub(super) fn limit(asked: Option<Duration>, accel: Option<Accel>) -> Result<Boo
 /// Whether the guest has written nothing to its console for too long.
 pub(super) async fn is_silent(hold: &mut Hold, console: &Path) -> Result<bool> {
     let mut backoff = timeouts::READY_POLL;
-    let silence = if nested::host_is_virtual() {
-        timeouts::BOOT_SILENCE_NESTED
-    } else {
-        timeouts::BOOT_SILENCE
-    };
+    let silence = if nested::host_is_virtual() { BOOT_SILENCE_NESTED } else { BOOT_SILENCE };
     let deadline = Instant::now() + silence;
     while Instant::now() < deadline {
         if console.metadata().is_ok_and(|m| m.len() > 0) {
@@ -145,7 +160,7 @@ impl LoginRefusal {
             self.kind,
             ErrorKind::Connect | ErrorKind::Authentication | ErrorKind::ConnectionLost
         );
-        is_refusal && self.at.elapsed() < timeouts::BOOT_REFUSAL_AGE_MAX
+        is_refusal && self.at.elapsed() < BOOT_REFUSAL_AGE_MAX
     }
 }
 
@@ -155,7 +170,7 @@ type LastTry = Mutex<Option<LoginRefusal>>;
 async fn log_in(session: &Session, refusal: &LastTry) -> Result<()> {
     let mut backoff = timeouts::READY_POLL;
     loop {
-        match session.try_connect(timeouts::BOOT_LOGIN).await {
+        match session.try_connect(BOOT_LOGIN).await {
             Ok(()) => return Ok(()),
             // Another machine answers, or somebody intercepts the connection: waiting cannot help.
             Err(e) if e.kind() == ErrorKind::HostKeyMismatch => return Err(e),
@@ -204,12 +219,12 @@ async fn follow(
         }
         if follower.is_over() {
             // A kernel writes more lines after the one that announces its end.
-            tokio::time::sleep(timeouts::BOOT_LAST_WORDS).await;
+            tokio::time::sleep(BOOT_LAST_WORDS).await;
             return "the machine did not come up";
         }
         if let Some(refusal) = unpoisoned(refusal).as_ref().filter(|refusal| refusal.is_plain()) {
             let is_sure = refusal.kind == ErrorKind::Authentication || follower.shown().is_some();
-            let rest = if is_sure { timeouts::BOOT_REST_REFUSED } else { timeouts::BOOT_REST };
+            let rest = if is_sure { BOOT_REST_REFUSED } else { BOOT_REST };
             if follower.rests_for(rest) {
                 return "the guest accepts no login, although its boot is over";
             }
@@ -302,9 +317,9 @@ impl FailedStart<'_> {
             (_, stage, None) if stage < Stage::Init => format!(
                 "the kernel did not start systemd: look for a missing root device or a panic in {console}"
             ),
-            _ => format!(
-                "read {console}; give a slow host more time with FLEETBOX_IP_WAIT_TIMEOUT=900"
-            ),
+            _ => {
+                format!("read {console}; give a slow host more time with FLEETBOX_BOOT_TIMEOUT=900")
+            }
         }
     }
 }

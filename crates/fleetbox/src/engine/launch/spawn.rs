@@ -1,17 +1,21 @@
 //! Owns starting a holder: choosing its executable, and the handshake with it. It must not know what the holder boots.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use rustix::fs::OFlags;
 
+use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::{env, timeouts};
 use crate::control::client::Hold;
 use crate::model::machine::NetworkKind;
 use crate::store::paths::ClusterPaths;
 use crate::sys::reexec::{self, Role};
 use crate::sys::which::which;
 use crate::sys::{nofollow, system};
+
+/// How long a new holder may take to answer. Namespaces and network take some 20 ms; the rest is for a busy machine.
+const HOLDER_HANDSHAKE: Duration = Duration::from_mins(2);
 
 /// Starts a holder for the cluster and waits until it serves.
 pub(super) async fn holder(cluster: &ClusterPaths, network: NetworkKind) -> Result<Hold> {
@@ -44,7 +48,7 @@ pub(super) async fn holder(cluster: &ClusterPaths, network: NetworkKind) -> Resu
         .and_then(|()| tokio::net::UnixStream::from_std(socket))
         .map_err(|e| unavailable("cannot talk to").source(e))?;
     let opened = Hold::open(socket, cluster.dir(), network);
-    match tokio::time::timeout(timeouts::HOLDER_HANDSHAKE, opened).await {
+    match tokio::time::timeout(HOLDER_HANDSHAKE, opened).await {
         Ok(Ok(hold)) => Ok(hold),
         Ok(Err(e)) if e.kind() == ErrorKind::HolderDied => Err(unavailable(
             "there is no answer from",

@@ -16,6 +16,8 @@ use crate::model::request::Origin;
 use crate::model::spec::is_default;
 use crate::ssh::{Command, Session};
 
+/// The pause between a guest's looks for the result of its user data.
+const USER_DATA_LOOK: Duration = Duration::from_millis(250);
 const SCRIPT: &str = include_str!("user_data.sh");
 const ANSWER_BYTES_MAX: u64 = 1 << 20;
 /// The most warnings that are shown.
@@ -79,8 +81,7 @@ async fn ask(
     session: &Session,
     last_try: &mut Option<String>,
 ) -> Result<CloudInitOutcome> {
-    let (pause, mut backoff) =
-        (timeouts::USER_DATA_LOOK.as_secs_f64().to_string(), timeouts::REBOOT_POLL);
+    let (pause, mut backoff) = (USER_DATA_LOOK.as_secs_f64().to_string(), timeouts::REBOOT_POLL);
     loop {
         let mut asking = Command::new(session.clone(), "sh");
         // The script is the input, so that no error shows it.

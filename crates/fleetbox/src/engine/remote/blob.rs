@@ -31,7 +31,7 @@ use crate::sys::{holes, nofollow};
 const CHUNK_BYTES: u64 = 256 << 10;
 /// A transfer that is cut after this many bytes is kept, and the next one goes on from there.
 const RESUMED_FROM_BYTES: u64 = 16 << 20;
-const KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
+const KEPT_FOR: Duration = Duration::from_hours(168);
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct BlobId {

@@ -11,7 +11,7 @@ const WORD: &str = "fleetbox-engine ";
 const VERSION: &str = concat!("1 ", env!("CARGO_PKG_VERSION"));
 const LINE_BYTES_MAX: usize = 200;
 /// Enough for a login with a second factor.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_mins(2);
 
 pub(super) fn line() -> String {
     format!("{WORD}{VERSION}\n")

@@ -26,7 +26,7 @@ use crate::base::untrusted::console::harmless;
 use crate::model::spec::{Name, VmSpec};
 
 const PING_EVERY: Duration = Duration::from_secs(15);
-const PING_TIMEOUT: Duration = Duration::from_secs(120);
+const PING_TIMEOUT: Duration = Duration::from_mins(2);
 
 pub(in crate::engine) struct HostLink {
     address: String,

@@ -2,14 +2,16 @@
 //! must not decide which failures count.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::timeouts;
 use crate::base::untrusted::console;
 use crate::store::paths::SnapshotPaths;
 use crate::store::whole::write_atomic;
 use crate::store::{logs, optional};
 
+/// After a golden machine could not be saved or restored, starts with its key boot cold for this long.
+const GOLDEN_GIVEN_UP: Duration = Duration::from_hours(24);
 /// The file is beside the golden machine's directory, under the same key, and has the error's text.
 const EXTENSION: &str = "given-up";
 const TEXT_BYTES_MAX: u64 = 16 << 10;
@@ -29,7 +31,7 @@ pub(crate) fn remember(golden: &SnapshotPaths, error: &Error) {
 /// The note for a start that boots cold, if this golden machine was given up a short while ago.
 pub(crate) fn why(golden: &SnapshotPaths) -> Option<String> {
     let file = file(golden);
-    if !file.exists() || optional::is_older(&file, timeouts::GOLDEN_GIVEN_UP) {
+    if !file.exists() || optional::is_older(&file, GOLDEN_GIVEN_UP) {
         return None;
     }
     let text = console::harmless(&logs::end(&file, TEXT_BYTES_MAX).ok()?);
@@ -44,7 +46,7 @@ pub(crate) fn remove_old(dir: &Path) -> Result<Vec<PathBuf>> {
     let files = optional::entries(dir)?.into_iter().map(|entry| entry.path());
     let is_old = |file: &PathBuf| {
         file.extension().is_some_and(|it| it == EXTENSION)
-            && optional::is_older(file, timeouts::GOLDEN_GIVEN_UP)
+            && optional::is_older(file, GOLDEN_GIVEN_UP)
     };
     files.filter(is_old).map(|file| optional::remove_file(&file).map(|()| file)).collect()
 }

@@ -47,7 +47,7 @@ fn all(dir: &Path, golden: bool) -> Result<Vec<Result<(SnapshotId, SnapshotRecor
         let paths = SnapshotPaths::at(dir.join(&name));
         match read(&paths, golden) {
             Ok(Some(record)) => {
-                found.push(Ok((SnapshotId { name: FileWord(name), golden }, record)))
+                found.push(Ok((SnapshotId { name: FileWord(name), golden }, record)));
             }
             Err(e) if !golden => found.push(Err(e)),
             Ok(None) | Err(_) => {}

@@ -10,6 +10,16 @@ use crate::model::upkeep;
 use crate::ssh::{Command, Session};
 use crate::sys::random;
 
+/// How long the helper in a saved guest waits for its holder. After that the guest is the one that was saved, and its
+/// holder is gone.
+const HELPER_PATIENCE: Duration = Duration::from_mins(15);
+/// How long sshd may take to restart with a new host key.
+const HELPER_SSHD: Duration = Duration::from_secs(10);
+/// How long the helper waits for a restored guest to be idle before it tidies up. Some guests are never idle.
+const HELPER_TIDY: Duration = Duration::from_secs(10);
+/// How long the guest's journal daemon may take to answer earlier callers, and then to restart.
+const HELPER_JOURNAL_ANSWER: Duration = Duration::from_secs(2);
+const HELPER_JOURNAL: Duration = Duration::from_secs(3);
 /// The helper. It runs in the Python that cloud-init needs in every guest, and mounts fixtures as a boot does.
 pub(super) const PROGRAM: &str =
     concat!(include_str!("../prepare/mount.py"), "\n\n", include_str!("waiter.py"));
@@ -18,11 +28,11 @@ const START: &str =
     "exec \"$(command -v python3 || echo /usr/libexec/platform-python)\" -I -S - 2>&1";
 /// The limits that the helper keeps, by their names in its text.
 const LIMITS: [(&str, Duration); 6] = [
-    ("PATIENCE_S", timeouts::HELPER_PATIENCE),
-    ("SSHD_S", timeouts::HELPER_SSHD),
-    ("TIDY_S", timeouts::HELPER_TIDY),
-    ("JOURNAL_ANSWER_S", timeouts::HELPER_JOURNAL_ANSWER),
-    ("JOURNAL_S", timeouts::HELPER_JOURNAL),
+    ("PATIENCE_S", HELPER_PATIENCE),
+    ("SSHD_S", HELPER_SSHD),
+    ("TIDY_S", HELPER_TIDY),
+    ("JOURNAL_ANSWER_S", HELPER_JOURNAL_ANSWER),
+    ("JOURNAL_S", HELPER_JOURNAL),
     ("REPORT_S", timeouts::HELPER_REPORT),
 ];
 /// The line that the helper prints when it waits.

@@ -24,6 +24,8 @@ use crate::model::spec::Name;
 use crate::store::logs;
 use crate::sys::{fd, memory, nofollow};
 
+/// How long a monitor that ends may outlive the server of one of its devices.
+const MONITOR_AFTER_SERVER: Duration = Duration::from_secs(10);
 /// How much of the monitor's log an error shows.
 const LOG_TAIL_BYTES: u64 = 2048;
 /// What glibc's loader, a wrapper's shell and QEMU say of a file of the installation that they do not find.
@@ -217,7 +219,7 @@ async fn first_failure(servers: &mut [DeviceServer]) -> Option<String> {
     }
     Some(match ends.next().await? {
         (name, Ok(status)) if status.success() => {
-            tokio::time::sleep(timeouts::MONITOR_AFTER_SERVER).await;
+            tokio::time::sleep(MONITOR_AFTER_SERVER).await;
             format!("its {name} was asked to quit")
         }
         (name, Ok(status)) => format!("its {name} ended with {status}"),

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
 
 use rustix::net::sockopt;
 use tokio::net::TcpStream;
@@ -14,6 +15,10 @@ use crate::base::timeouts;
 use crate::model::address;
 use crate::model::policy::RuleSet;
 
+/// How long a connection from a guest to a destination outside may take.
+const EGRESS_DIAL: Duration = Duration::from_secs(20);
+/// How long a direct connection to the outside may take on a host that also has a proxy.
+const EGRESS_DIRECT: Duration = Duration::from_secs(4);
 const PROBES: u32 = 10;
 
 /// The rules and limits that guests are served by.
@@ -60,7 +65,7 @@ impl Proxy {
 
     /// Connects to the destination within a time limit.
     pub(super) async fn reach(&self, destination: SocketAddr) -> io::Result<TcpStream> {
-        let world = tokio::time::timeout(timeouts::EGRESS_DIAL, self.dial(destination))
+        let world = tokio::time::timeout(EGRESS_DIAL, self.dial(destination))
             .await
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
         keep_alive(&world)?;
@@ -87,7 +92,7 @@ impl Proxy {
             // Brackets tell the address from the port after it.
             IpAddr::V6(address) => format!("[{address}]"),
         };
-        let direct = tokio::time::timeout(timeouts::EGRESS_DIRECT, TcpStream::connect(destination));
+        let direct = tokio::time::timeout(EGRESS_DIRECT, TcpStream::connect(destination));
         let direct = direct.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         match direct {
             Ok(world) => Ok(world),

@@ -7,9 +7,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use crate::base::mutex::unpoisoned;
-use crate::base::timeouts;
 use crate::model::address;
 
+/// How long a guest may at least connect to an address that a name resolved to: it tries one address after the other,
+/// but some records expire after a second.
+const DNS_HOLDS_MIN: Duration = Duration::from_mins(1);
+/// How long it may do so at most, whatever the record says.
+const DNS_HOLDS_MAX: Duration = Duration::from_hours(24);
 /// How many addresses are remembered for one member; the oldest are dropped first.
 const ADDRESSES_MAX: usize = 1024;
 /// How many names are remembered for one address.
@@ -43,10 +47,7 @@ impl ResolvedNames {
         let names = memory.names.entry(address).or_default();
         names.retain(|_, until| *until > now);
         if names.len() < NAMES_MAX {
-            names.insert(
-                name.to_owned(),
-                now + holds.clamp(timeouts::DNS_HOLDS_MIN, timeouts::DNS_HOLDS_MAX),
-            );
+            names.insert(name.to_owned(), now + holds.clamp(DNS_HOLDS_MIN, DNS_HOLDS_MAX));
         }
     }
 
@@ -91,17 +92,17 @@ mod tests {
     fn the_memory_of_names_is_finite_and_each_members_own() {
         let known = ResolvedNames::default();
         let other = Ipv4Addr::new(10, 213, 77, 11);
-        known.note(other, "a.example.org", ADDRESS, timeouts::DNS_HOLDS_MIN);
+        known.note(other, "a.example.org", ADDRESS, DNS_HOLDS_MIN);
         for number in 0..2 * ADDRESSES_MAX as u32 {
             known.note(
                 MEMBER,
                 "a.example.org",
                 Ipv4Addr::from(0x0900_0000 + number).into(),
-                timeouts::DNS_HOLDS_MIN,
+                DNS_HOLDS_MIN,
             );
         }
         for number in 0..2 * NAMES_MAX {
-            known.note(MEMBER, &format!("{number}.example.org"), ADDRESS, timeouts::DNS_HOLDS_MIN);
+            known.note(MEMBER, &format!("{number}.example.org"), ADDRESS, DNS_HOLDS_MIN);
         }
         assert!(known.names(MEMBER, Ipv4Addr::from(0x0900_0000).into()).is_empty());
         assert_eq!(known.names(MEMBER, ADDRESS).len(), NAMES_MAX);

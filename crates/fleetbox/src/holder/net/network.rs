@@ -5,6 +5,7 @@ use std::io;
 use std::net::{SocketAddr, SocketAddrV4};
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::mpsc::Receiver;
@@ -17,10 +18,11 @@ use super::port::{CapturePoint, Port, PortChange, PortCounts};
 use super::switch::{AnswerSender, Switch};
 use super::wanted::WantedNetwork;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::timeouts;
 use crate::model::address::{self, HostSubnet};
 use crate::model::machine::NetworkKind;
 
+/// How long a port that was refused over IPv4 may take to answer over IPv6.
+const GUEST_CONNECT_IPV6: Duration = Duration::from_secs(1);
 const SSH_PORT: u16 = 22;
 
 /// A cluster's network. It exists until the last clone of this, and the last port and socket made in it, are gone.
@@ -122,8 +124,7 @@ impl Network {
             Err(e) if e.kind() == io::ErrorKind::ConnectionRefused && to.port() != SSH_PORT => {
                 let six = (address::in_ipv6(*to.ip()), to.port()).into();
                 // A guest without IPv6 does not answer.
-                let connected =
-                    tokio::time::timeout(timeouts::GUEST_CONNECT_IPV6, self.connect_at(six));
+                let connected = tokio::time::timeout(GUEST_CONNECT_IPV6, self.connect_at(six));
                 connected.await.map_or(Err(e), |connected| connected)
             }
             connected => connected,

@@ -3,6 +3,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::time::Duration;
 
 use simple_dns::rdata::RData;
 use simple_dns::{
@@ -11,10 +12,11 @@ use simple_dns::{
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 
-use crate::base::timeouts;
 use crate::sys::random;
 use crate::sys::system::sockets::HAS_SCOPED_RESOLVERS;
 
+/// How long each name server of the host may take to answer, as in resolv.conf(5).
+const DNS_UPSTREAM: Duration = Duration::from_secs(5);
 const PORT: u16 = 53;
 /// The largest answer over UDP with EDNS (RFC 6891).
 pub(super) const UDP_BYTES_MAX: usize = 65_535;
@@ -50,7 +52,7 @@ pub(super) async fn relay(query: &[u8], by: Transport) -> Option<Vec<u8>> {
                 Transport::Tcp => ask_by_stream(server, query).await,
             }
         };
-        if let Ok(Ok(answer)) = tokio::time::timeout(timeouts::DNS_UPSTREAM, asked).await {
+        if let Ok(Ok(answer)) = tokio::time::timeout(DNS_UPSTREAM, asked).await {
             return Some(answer);
         }
     }
@@ -67,7 +69,7 @@ async fn by_system(query: &[u8], is_asked: fn(&str) -> bool) -> Option<Vec<u8>> 
     let question = query.questions.first()?;
     let QTYPE::TYPE(kind @ (TYPE::A | TYPE::AAAA)) = question.qtype else { return None };
     let name = Some(text(&question.qname)).filter(|name| is_asked(name))?;
-    let found = tokio::time::timeout(timeouts::DNS_UPSTREAM, tokio::net::lookup_host((name, 0)));
+    let found = tokio::time::timeout(DNS_UPSTREAM, tokio::net::lookup_host((name, 0)));
     let found = found.await.ok()?.ok()?.map(|address| match address.ip() {
         IpAddr::V4(address) => RData::A(address.into()),
         IpAddr::V6(address) => RData::AAAA(address.into()),

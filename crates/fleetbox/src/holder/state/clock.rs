@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use crate::base::timeouts;
+/// How far a restored guest's clock may be from the host's.
+const CLOCK_OFF_MAX: Duration = Duration::from_millis(25);
 
 /// The state of setting one clock. All times are the host's or the guest's, since 1970.
 #[derive(Debug, Default)]
@@ -23,7 +24,7 @@ impl ClockSetting {
     pub(super) fn is_right(&mut self, sent: Duration, there: Duration, came: Duration) -> bool {
         // On a busy host a message may take longer than the clock may be off, and so may the next one.
         self.way = came.saturating_sub(sent) / 2;
-        there.abs_diff(sent).max(there.abs_diff(came)) <= timeouts::CLOCK_OFF_MAX
+        there.abs_diff(sent).max(there.abs_diff(came)) <= CLOCK_OFF_MAX
     }
 }
 

@@ -8,10 +8,12 @@ use tokio::sync::OwnedMutexGuard;
 
 use super::HolderState;
 use crate::base::error::{ErrorKind, Result};
-use crate::base::timeouts;
 use crate::holder::backend::contract::Machine;
 use crate::model::spec::Name;
 use crate::model::timeline::TimelineEvent;
+
+/// How long a guest may ignore the power button before it is pressed again: a guest early in its boot does not hear it.
+const POWER_BUTTON_AGAIN: Duration = Duration::from_secs(3);
 
 /// The right to pause, resume, reset, save or copy one machine.
 type PowerTurn = OwnedMutexGuard<()>;
@@ -49,7 +51,7 @@ impl HolderState {
             self.run_on(vm).await?;
             machine.power_button().await?;
             let ended = ended.wait_for(Option::is_some);
-            if tokio::time::timeout(timeouts::POWER_BUTTON_AGAIN, ended).await.is_ok() {
+            if tokio::time::timeout(POWER_BUTTON_AGAIN, ended).await.is_ok() {
                 return Ok(());
             }
         }

@@ -12,7 +12,6 @@ use super::clock::ClockSetting;
 use super::{HolderState, Member, identity};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::text::hex;
-use crate::base::timeouts;
 use crate::holder::backend::contract::{Machine, SaveBarrier, SaveOutcome};
 use crate::holder::backend::{self, exit};
 use crate::holder::net::IdentityLine;
@@ -21,6 +20,14 @@ use crate::model::saved::{Identity, Mount, Restore, SavePlan};
 use crate::model::spec::Name;
 use crate::model::timeline::TimelineEvent;
 
+/// How long a restored guest may take to change its identity. An emulated guest takes some 20 ms; the rest is for a
+/// busy host.
+const IDENTITY_TAKEN: Duration = Duration::from_mins(3);
+/// How long the helper in a guest may take to confirm that it need not wait any longer. A guest whose helper does not
+/// confirm this is not waiting.
+const IDENTITY_KEPT: Duration = Duration::from_secs(20);
+/// How long a holder waits for the end of a helper's work. A busy guest takes most of it to start its timers.
+const HELPER_DONE: Duration = Duration::from_mins(3);
 /// How often the clock is set before the result is accepted as it is, on a host that is too busy.
 const CLOCK_TRIES: u32 = 64;
 
@@ -115,7 +122,7 @@ impl HolderState {
         let Ok(tap) = self.running(&plan.vm, Member::main_port) else { return };
         let told = async {
             let mut line = IdentityLine::open(&self.network, tap, &plan.token).await?;
-            line.ask(&json!({ "what": "stay" }), timeouts::IDENTITY_KEPT).await.map(|_| line)
+            line.ask(&json!({ "what": "stay" }), IDENTITY_KEPT).await.map(|_| line)
         };
         match told.await {
             Ok(line) => drop(tokio::spawn(self.clone().hear_the_end(plan.vm.clone(), tap, line))),
@@ -131,7 +138,7 @@ impl HolderState {
 
     /// Waits until the helper has ended, and records what it could not do. The guest and its users need not wait.
     async fn hear_the_end(self: Arc<Self>, vm: Name, tap: u32, mut line: IdentityLine) {
-        let why = match line.ask(&json!({ "what": "done" }), timeouts::HELPER_DONE).await {
+        let why = match line.ask(&json!({ "what": "done" }), HELPER_DONE).await {
             Ok(answer) => {
                 let steps = answer["failed"].as_object().into_iter().flatten();
                 let say = |(step, why): (&String, &Value)| {
@@ -192,7 +199,7 @@ impl HolderState {
         let Identity { token, .. } = &restore.identity;
         let mut line = IdentityLine::open(&self.network, port, token).await.map_err(unheard)?;
         for (question, steps) in identity::questions(&restore.identity)? {
-            let answer = line.ask(&question, timeouts::IDENTITY_TAKEN).await.map_err(unheard)?;
+            let answer = line.ask(&question, IDENTITY_TAKEN).await.map_err(unheard)?;
             let failed = answer["failed"]
                 .as_object()
                 .ok_or_else(|| nameless().because("the guest's answer has an unexpected form"))?;
@@ -211,7 +218,7 @@ impl HolderState {
         for Mount { serial, path } in &restore.mounts {
             let question =
                 json!({ "what": "mount", "serial": serial, "path": hex(path.as_bytes()) });
-            let answer = line.ask(&question, timeouts::IDENTITY_TAKEN).await.map_err(unheard)?;
+            let answer = line.ask(&question, IDENTITY_TAKEN).await.map_err(unheard)?;
             if let Some(why) = answer["failed"].as_str() {
                 let why = crate::base::untrusted::console::harmless(why.as_bytes());
                 return Err(
@@ -232,7 +239,7 @@ impl HolderState {
         // The guest has all it needs; nothing waits for its helper to clean up.
         let (state, vm, reports) = (self.clone(), vm.clone(), !restore.identity.has_first_helper);
         tokio::spawn(async move {
-            drop(line.ask(&json!({ "what": "end" }), timeouts::IDENTITY_KEPT).await);
+            drop(line.ask(&json!({ "what": "end" }), IDENTITY_KEPT).await);
             if reports {
                 state.hear_the_end(vm, port, line).await;
             }
@@ -245,7 +252,7 @@ impl HolderState {
         for _ in 0..CLOCK_TRIES {
             let sent = since_1970();
             let question = json!({ "what": "clock", "now_ns": nanos(setting.told(sent)) });
-            let answer = line.ask(&question, timeouts::IDENTITY_TAKEN).await?;
+            let answer = line.ask(&question, IDENTITY_TAKEN).await?;
             let there = Duration::from_nanos(answer["now_ns"].as_u64().unwrap_or(0));
             if setting.is_right(sent, there, since_1970()) {
                 return Ok(());

@@ -2,8 +2,12 @@
 
 use std::time::Duration;
 
-use crate::base::timeouts;
 use crate::ssh::output;
+
+/// How long a copy from a guest may take.
+const COPY: Duration = Duration::from_hours(1);
+/// How long a guest may send nothing during such a copy.
+const COPY_SILENCE: Duration = Duration::from_mins(2);
 
 /// The limits of a copy from a guest. The guest decides what it sends, so each copy is limited. The default has the
 /// limits of [`Vm::copy_from`](crate::Vm::copy_from); each can be changed.
@@ -26,12 +30,7 @@ pub struct CopyLimits {
 impl Default for CopyLimits {
     /// 64 GiB of content; a million files, directories and links; one hour; two minutes without data.
     fn default() -> Self {
-        Self {
-            bytes: 64 << 30,
-            entries: 1_000_000,
-            time: timeouts::COPY,
-            silence: timeouts::COPY_SILENCE,
-        }
+        Self { bytes: 64 << 30, entries: 1_000_000, time: COPY, silence: COPY_SILENCE }
     }
 }
 

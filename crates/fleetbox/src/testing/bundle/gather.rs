@@ -2,6 +2,7 @@
 //! must not fail if a machine does not answer: that is evidence, too.
 
 use std::fmt::Write;
+use std::time::Duration;
 
 use tokio::task::JoinSet;
 
@@ -11,7 +12,6 @@ use crate::api::vm::boot_units::Units;
 use crate::api::vm::info::State;
 use crate::base::error::{Error, Result};
 use crate::base::outcome::boot::BootReport;
-use crate::base::timeouts;
 use crate::base::timings::Timings;
 use crate::base::untrusted::console::harmless;
 use crate::base::untrusted::guest_text::GuestText;
@@ -19,6 +19,9 @@ use crate::model::request::LogKind;
 use crate::model::spec::Name;
 use crate::sys::random;
 
+/// How long a guest may take to answer each question for a bundle. Emulated guests answer in a few seconds; a dead
+/// guest must not delay the others.
+const BUNDLE_ANSWER: Duration = Duration::from_secs(30);
 const ANSWER_BYTES_MAX: u64 = 32 * 1024 * 1024;
 const CONSOLE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 const LOG_BYTES_MAX: u64 = 1024 * 1024;
@@ -155,7 +158,7 @@ async fn ask(vm: &Vm) -> Result<Vec<(FileName, GuestText)>> {
     let mark = format!("fleetbox-{}", random::hex::<16>()?);
     let mut command = vm.command("sh");
     command.args(["-c", &script(), "sh", &mark]).sudo().for_fleetbox();
-    command.timeout(timeouts::BUNDLE_ANSWER).output_limit_bytes(ANSWER_BYTES_MAX);
+    command.timeout(BUNDLE_ANSWER).output_limit_bytes(ANSWER_BYTES_MAX);
     let output = command.output().await?;
     let mut files = parts(&output.stdout, &mark);
     let cores = files.iter().find(|(name, _)| *name == CORES);
@@ -172,7 +175,7 @@ async fn core(vm: &Vm, number: usize) -> Result<Vec<u8>> {
     let script = format!(r#"path=$({FIND_CORES} | sed -n "$1p"); exec cat -- "$path""#);
     let mut command = vm.command("sh");
     command.args(["-c", &script, "sh", &number.to_string()]).sudo().for_fleetbox();
-    command.timeout(timeouts::BUNDLE_ANSWER).output_limit_bytes(CORE_BYTES_MAX);
+    command.timeout(BUNDLE_ANSWER).output_limit_bytes(CORE_BYTES_MAX);
     Ok(command.run().await?.stdout)
 }
 

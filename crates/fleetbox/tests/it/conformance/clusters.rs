@@ -202,7 +202,8 @@ async fn a_destroyed_cluster_is_gone() -> Result<()> {
     let name = unique("gone");
     let started = Cluster::builder(&name).size(2).every(small).start().await;
     let Some(nodes) = require::started(started)? else { return Ok(()) };
-    let directory = nodes.vms()[0].console_path().ancestors().nth(2).unwrap().to_owned();
+    let directory =
+        nodes.vms()[0].console_path().ancestors().nth(2).unwrap_or("".as_ref()).to_owned();
     nodes.destroy().await?;
     nodes.destroy().await?;
     assert!(nodes.is_empty());

@@ -157,6 +157,7 @@ async fn a_command_and_the_clock_outlast_a_stall(vm: &Vm) -> Result<()> {
 
     const STALL_S: u64 = 40;
     needs!(has_guest(vm).await?, "guest");
+    needs!(super::is_local(), "process on this host");
     let monitor = super::monitor(vm.info().await?.holder_pid.expect("a holder"));
     let script = "began=$(date +%s); echo; read -r _; sleep 1; echo $(($(date +%s) - began))";
     let mut child = vm.shell(script).stdin(Stdio::Piped).spawn().await?;

@@ -34,6 +34,7 @@ fn quoted(cell: &str) -> Vec<&str> {
 #[fleetbox::test]
 async fn monitor_and_holder_have_what_the_table_says(vm: &Vm) -> Result<()> {
     needs!(cfg!(target_os = "linux"), "sandbox on this system");
+    needs!(super::is_local(), "process on this host");
     let backend = vm.info().await?.backend;
     let holder = vm.info().await?.holder_pid.expect("a holder");
     let mut compared = 0;

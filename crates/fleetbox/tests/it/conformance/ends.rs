@@ -10,6 +10,7 @@ use crate::{require, unique};
 
 #[fleetbox::test(with = |vm| vm.ephemeral(false))]
 async fn a_killed_monitor_is_noticed_and_named(vm: &Vm) -> Result<()> {
+    needs!(super::is_local(), "process on this host");
     let is_real = has_guest(vm).await?;
     let monitor = monitor(vm.info().await?.holder_pid.expect("a holder"));
     let mut waiting = vm.command("sleep").arg("600").spawn().await?;
@@ -72,8 +73,8 @@ async fn a_destroyed_one_leaves_nothing() -> Result<()> {
     let name = unique("destroyed");
     let started = stock(Vm::builder(&name)).ephemeral(false).start().await;
     let Some(vm) = require::started(started)? else { return Ok(()) };
-    let directory = vm.console_path().parent().unwrap().to_owned();
-    assert!(directory.exists());
+    let directory = vm.console_path().with_file_name("");
+    assert_eq!(directory.exists(), super::is_local());
     // Two calls at the same time both succeed.
     let other = Vm::find(&name)?;
     let asked = tokio::join!(vm.destroy(), other.destroy());

@@ -25,8 +25,8 @@ async fn a_start_returns_what_was_asked_for(vm: &Vm) -> Result<()> {
     assert_eq!((info.cpus, info.memory_mib, info.disk_gib), (2, crate::MEMORY_MIB, 20));
     assert_eq!(info.image, fleetbox::DEFAULT_IMAGE);
     assert_eq!(info.arch, fleetbox::Arch::host());
-    let holder = info.holder_pid.expect("a holder");
-    assert!(super::ends::processes().iter().any(|process| process.pid == holder));
+    let runs = super::ends::processes().iter().any(|process| Some(process.pid) == info.holder_pid);
+    assert_eq!(runs, super::is_local());
     let listed: Vec<_> = fleetbox::list().await?.into_iter().flatten().collect();
     let listed = listed.iter().find(|listed| listed.name == vm.name()).expect("a row in the list");
     assert_eq!((listed.state, listed.address), (State::Running, info.address));
@@ -52,12 +52,13 @@ async fn the_console_has_what_the_guest_writes(vm: &Vm) -> Result<()> {
     vm.wait(fleetbox::wait::console("written")?).await?;
     let console = vm.console_log().await?;
     assert!(String::from_utf8_lossy(&console).contains("written"));
-    assert!(std::fs::read(vm.console_path())?.starts_with(&console));
+    assert!(!super::is_local() || std::fs::read(vm.console_path())?.starts_with(&console));
     Ok(())
 }
 
 #[fleetbox::test]
 async fn the_host_key_is_the_pinned_one(vm: &Vm) -> Result<()> {
+    needs!(super::is_local(), "process on this host");
     let config = vm.ssh_config(Path::new("/usr/bin/fleetbox"))?;
     assert!(config.contains("StrictHostKeyChecking yes"), "{config}");
     let line = config.lines().find_map(|line| line.trim().strip_prefix("UserKnownHostsFile "));
@@ -236,8 +237,10 @@ async fn a_balloon_takes_memory_gives_it_back_and_leaves_the_snapshot_whole(
         memory_mib(vm, "MemTotal").await.is_ok_and(|mib| mib == before_mib)
     })
     .await;
-    let log = std::fs::read_to_string(vm.console_path().with_file_name("vmm.log"))?;
-    assert!(log.lines().count() < 20 && !log.contains("deprecated"), "{log:.4000}");
+    if super::is_local() {
+        let log = std::fs::read_to_string(vm.console_path().with_file_name("vmm.log"))?;
+        assert!(log.lines().count() < 20 && !log.contains("deprecated"), "{log:.4000}");
+    }
     // A snapshot whose memory has changed is refused.
     vm.revert().await?;
     vm.destroy().await?;

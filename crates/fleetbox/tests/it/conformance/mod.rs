@@ -41,6 +41,11 @@ pub(crate) use self::ends::monitor;
 /// The timeout for events that normally follow at once, on a busy host.
 const SOON: Duration = Duration::from_mins(2);
 
+/// Whether the test can see the engine's processes and files.
+fn is_local() -> bool {
+    std::env::var_os("FLEETBOX_HOST").is_none_or(|host| host.is_empty())
+}
+
 async fn can(vm: &Vm) -> Result<Capabilities> {
     Ok(vm.info().await?.backend.capabilities())
 }

@@ -18,6 +18,9 @@ use crate::base::timeouts;
 use crate::control::client::Hold;
 use crate::control::message::MemberStatus;
 
+/// A step of a fault plan that begins so long after its time is reported as late.
+const PLAN_LATE: Duration = Duration::from_secs(1);
+
 /// The result of a plan that was carried out.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
@@ -44,7 +47,7 @@ pub struct PlanOutcome {
 impl PlanReport {
     /// The faults that began a second or more after their time. Each was logged as a warning.
     pub fn late(&self) -> impl Iterator<Item = &PlanOutcome> {
-        self.outcomes.iter().filter(|outcome| outcome.delay() >= timeouts::PLAN_LATE)
+        self.outcomes.iter().filter(|outcome| outcome.delay() >= PLAN_LATE)
     }
 }
 

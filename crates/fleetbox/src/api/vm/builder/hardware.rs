@@ -37,7 +37,7 @@ impl VmBuilder {
     /// the host can read it in the monitor's command line.
     pub fn smbios_string(self, text: impl Into<String>) -> Self {
         self.with("hardware.smbios_strings", text.into(), |spec, text| {
-            spec.hardware.smbios_strings.push(text)
+            spec.hardware.smbios_strings.push(text);
         })
     }
 
@@ -52,7 +52,7 @@ impl VmBuilder {
     /// best that can be emulated.
     pub fn cpu_model(self, model: impl Into<String>) -> Self {
         self.with("hardware.cpu_model", model.into(), |spec, model| {
-            spec.hardware.cpu_model = Some(model)
+            spec.hardware.cpu_model = Some(model);
         })
     }
 
@@ -61,7 +61,7 @@ impl VmBuilder {
     pub fn cpu_topology(self, sockets: u32, cores: u32, threads: u32) -> Self {
         let cpus = sockets.saturating_mul(cores).saturating_mul(threads);
         self.cpus(cpus).given("hardware.topology", move |spec| {
-            spec.hardware.topology = Some([sockets, cores, threads])
+            spec.hardware.topology = Some([sockets, cores, threads]);
         })
     }
 

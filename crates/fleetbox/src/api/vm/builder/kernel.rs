@@ -10,7 +10,7 @@ impl VmBuilder {
     /// Boots the image with this kernel: a bzImage or a vmlinux with `CONFIG_PVH` for x86, an Image for Arm, also packed with
     /// gzip or as EFI zboot. Default: the image's own. It has no [initrd](VmBuilder::initrd) unless one is given.
     ///
-    /// The file is read at each start, so [`Vm::restart`](crate::Vm::restart) boots a rebuilt kernel. Snapshots contain
+    /// The file is read at each start, so [`Vm::power_cycle`](crate::Vm::power_cycle) boots a rebuilt kernel. Snapshots contain
     /// the kernel, and each build has a golden machine of its own.
     ///
     /// The start fails with [`ErrorKind::InvalidPath`](crate::ErrorKind::InvalidPath) if the file cannot be read, and before
@@ -37,7 +37,7 @@ impl VmBuilder {
     /// kernel, and none for another one.
     pub fn initrd(self, path: impl Into<PathBuf>) -> Self {
         self.with("kernel.initrd", absolute(path.into()), |spec, path| {
-            spec.kernel.initrd = Some(path)
+            spec.kernel.initrd = Some(path);
         })
     }
 

@@ -414,7 +414,7 @@ impl VmBuilder {
         self
     }
 
-    /// How long the guest may take until it answers over SSH. Default: `FLEETBOX_IP_WAIT_TIMEOUT`, or else three
+    /// How long the guest may take until it answers over SSH. Default: `FLEETBOX_BOOT_TIMEOUT`, or else three
     /// minutes with KVM and ten without. The time counts from the start of the guest's boot, so it does not include
     /// waiting for memory. A boot that can no longer succeed is given up earlier. Where neither this nor the variable
     /// is set, a boot whose console still makes progress may take four times as long.

@@ -36,21 +36,21 @@ impl VmBuilder {
     /// has them.
     pub fn vendor_data(self, text: impl Into<String>) -> Self {
         self.with("user_data.vendor_data", text.into(), |spec, text| {
-            spec.user_data.vendor_data = Some(text)
+            spec.user_data.vendor_data = Some(text);
         })
     }
 
     /// Sets the time zone, such as `Europe/Lisbon`. The image must have the package tzdata. Default: the image's.
     pub fn timezone(self, zone: impl Into<String>) -> Self {
         self.with("user_data.timezone", zone.into(), |spec, zone| {
-            spec.user_data.timezone = Some(zone)
+            spec.user_data.timezone = Some(zone);
         })
     }
 
     /// Sets the locale, such as `de_DE.UTF-8`. Default: the image's.
     pub fn locale(self, locale: impl Into<String>) -> Self {
         self.with("user_data.locale", locale.into(), |spec, locale| {
-            spec.user_data.locale = Some(locale)
+            spec.user_data.locale = Some(locale);
         })
     }
 
@@ -76,7 +76,7 @@ impl VmBuilder {
     /// passwords accepts it, too.
     pub fn console_login(self, password: impl Into<String>) -> Self {
         self.with("user_data.password", password.into(), |spec, password| {
-            spec.user_data.password = Some(password)
+            spec.user_data.password = Some(password);
         })
     }
 }

@@ -3,14 +3,14 @@
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use rustix::fs::OFlags;
 
 use super::executable;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{ProgressSink, Stage};
-use crate::base::{env, timeouts, work};
+use crate::base::{env, work};
 use crate::engine::images::{
     Checksum, Settings, Transfer, TransferFailure, mirrored, with_retries,
 };
@@ -21,6 +21,9 @@ use crate::store::whole::{make_private_dir, write_atomic};
 use crate::sys::system::files;
 use crate::sys::which::which;
 use crate::sys::{nofollow, user};
+
+/// After a failed fetch of a monitor that QEMU can replace, no start tries to fetch it again for this long.
+const MONITOR_FETCH_GIVEN_UP: Duration = Duration::from_hours(1);
 
 mod root;
 
@@ -264,7 +267,7 @@ fn let_run(path: &Path) -> Result<()> {
 fn is_recent(path: &Path) -> bool {
     let age =
         path.metadata().and_then(|m| m.modified()).map(|at| SystemTime::now().duration_since(at));
-    matches!(age, Ok(Ok(age)) if age < timeouts::MONITOR_FETCH_GIVEN_UP)
+    matches!(age, Ok(Ok(age)) if age < MONITOR_FETCH_GIVEN_UP)
 }
 
 #[cfg(test)]

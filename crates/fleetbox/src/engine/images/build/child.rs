@@ -6,13 +6,15 @@ use std::io::{BufRead, BufReader, Read};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::timeouts;
 use crate::base::work::Cancel;
 
+/// How long mmdebstrap may take to remove its temporary root after it was asked to exit. Then it is killed.
+const IMAGE_BUILD_CLEANUP: Duration = Duration::from_secs(15);
 const TAIL_LINES: usize = 40;
 const LINE_BYTES_MAX: u64 = 4096;
 
@@ -37,7 +39,7 @@ pub(super) fn run(
             if cancel.raised_before(&ended) {
                 // An error means that the group has ended already.
                 let _ = kill_process_group(group, Signal::TERM);
-                if !cancel.ended_within(&ended, timeouts::IMAGE_BUILD_CLEANUP) {
+                if !cancel.ended_within(&ended, IMAGE_BUILD_CLEANUP) {
                     let _ = kill_process_group(group, Signal::KILL);
                 }
             }

@@ -4,6 +4,7 @@
 use std::fs::File;
 use std::io::{Read, Seek};
 use std::path::Path;
+use std::time::Duration;
 
 use sha2::{Digest, Sha256};
 use tempfile::NamedTempFile;
@@ -12,14 +13,22 @@ use super::Checksum;
 use super::cache::{ImageRecord, Slot};
 use super::transfer::{Fetched, Transfer, TransferFailure};
 use super::unpack::{self, NoDisk, Watched};
+use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{ProgressSink, Stage};
 use crate::base::text::hex;
 use crate::base::work::{self, Cancel};
-use crate::base::{env, timeouts};
 use crate::disk::content::{Content, HEAD_BYTES};
 use crate::disk::image::CachedImage;
 use crate::disk::{qcow2, space, sparse};
+
+/// The pauses before the second and later tries. A transfer continues where it broke off, so a few tries suffice.
+const DOWNLOAD_RETRIES: [Duration; 4] = [
+    Duration::from_millis(500),
+    Duration::from_secs(1),
+    Duration::from_secs(3),
+    Duration::from_secs(8),
+];
 
 /// A remote image and the slot it goes into.
 #[derive(Debug, Clone)]
@@ -127,7 +136,7 @@ fn fetch_blocking(
 
 /// Retries after transient failures, with growing delays.
 pub(crate) fn with_retries(transfer: &Transfer<'_>, cancel: &Cancel) -> Result<Fetched> {
-    let mut delays = timeouts::DOWNLOAD_RETRIES.iter();
+    let mut delays = DOWNLOAD_RETRIES.iter();
     loop {
         match transfer.run() {
             Ok(fetched) => return Ok(fetched),

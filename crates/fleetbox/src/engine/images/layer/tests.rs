@@ -172,7 +172,7 @@ async fn an_image_is_in_use_by_those_derived_from_it_and_takes_them_along_by_for
     let paths = &home.paths;
     let sink = crate::base::progress::ProgressSink::default();
     let image =
-        crate::engine::images::import::import_at(paths, &home.base, "golden", ARCH, store, &sink)
+        crate::engine::images::import::import_at(paths, &home.base, "golden", ARCH, false, &sink)
             .await
             .unwrap();
     let on_image = Home { base: image.path.clone(), paths: paths.clone(), ..self::home() };
@@ -192,7 +192,7 @@ async fn a_name_stands_for_one_kind_of_image() {
     set_name(paths, "web", &home.layer('a', None)).unwrap();
     let sink = crate::base::progress::ProgressSink::default();
     let import = |alias| {
-        crate::engine::images::import::import_at(paths, &home.base, alias, ARCH, store, &sink)
+        crate::engine::images::import::import_at(paths, &home.base, alias, ARCH, false, &sink)
     };
     assert_eq!(import("web").await.unwrap_err().kind(), ErrorKind::Conflict);
     import("golden").await.unwrap();

@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use crate::base::backoff::Backoff;
 use crate::base::env::{self, MemoryLimit};
 use crate::base::error::Result;
 use crate::base::progress::ProgressSink;
-use crate::base::timeouts;
 use crate::control::client::{Client, Hold};
 use crate::engine::choose::select::{self, WantedBackend};
 use crate::engine::images;
@@ -21,6 +21,9 @@ use crate::model::spec::{Name, VmSpec};
 use crate::store::memory::{Ledger, Promise, QueueTurn, Reservation, WaitingStart};
 use crate::store::paths::Paths;
 use crate::sys::memory;
+
+/// The pauses between looks at whether there is memory for a machine that waits for it.
+const ADMISSION_POLL: Backoff = Backoff::from_millis(20, 500);
 
 /// The memory that a start was given, until the start is over. The machine's holder has a share of its own.
 #[derive(Debug, Clone)]
@@ -116,7 +119,7 @@ async fn admit(
     }
     let limit = env::memory_limit()?;
     let mut turn: Option<QueueTurn> = None;
-    let mut backoff = timeouts::ADMISSION_POLL;
+    let mut backoff = ADMISSION_POLL;
     loop {
         {
             let ledger = Ledger::open(paths)?;

@@ -17,7 +17,7 @@ pub(crate) use self::protocol::fuzz;
 use std::fs::File;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use rustix::fs::{FlockOperation, OFlags};
@@ -28,6 +28,9 @@ use self::device::BlockDevice;
 use crate::base::timeouts;
 use crate::sys::nofollow;
 
+/// How long a start waits for the machine that had the durable disk before: that machine has at most a full cache to
+/// write.
+const DURABLE_LOCK: Duration = Duration::from_secs(20);
 /// The bytes that the file may have beside the guest's data: tables of one part in 4096 and a reserve (qcow2,
 /// "Cluster mapping": 8 bytes of tables and 2 of counts for each 64 KiB).
 const TABLES_SHARE: u64 = 4096;
@@ -66,7 +69,7 @@ async fn lock(file: &File) -> io::Result<()> {
     let mut backoff = timeouts::DISK_LOCK_POLL;
     loop {
         match rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive) {
-            Err(Errno::WOULDBLOCK) if began.elapsed() < timeouts::DURABLE_LOCK => {
+            Err(Errno::WOULDBLOCK) if began.elapsed() < DURABLE_LOCK => {
                 backoff.pause().await;
             }
             Err(Errno::WOULDBLOCK) => {

@@ -10,6 +10,7 @@ mod sparse;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
+use std::time::Duration;
 
 use serde::Deserialize;
 use serde_json::json;
@@ -21,7 +22,6 @@ use self::api::Api;
 use super::monitor::{self, MachineEvent, MachineEvents, Monitor};
 use super::{BootPlan, Machine};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::timeouts;
 use crate::holder::backend::contract::{EndWatch, MachineFuture, SaveBarrier, SaveOutcome};
 use crate::holder::net::Network;
 use crate::model::impairment::DiskImpairment;
@@ -30,6 +30,11 @@ use crate::model::saved::SavePlan;
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) use self::saved::fuzz;
 
+/// How long cloud-hypervisor may take until the guest's first instruction: it has memory to map.
+const CLOUD_HYPERVISOR_BOOTED: Duration = Duration::from_secs(30);
+/// How long cloud-hypervisor may take to answer: it answers at once unless it hangs, but a pause waits for outstanding
+/// disk requests.
+const CLOUD_HYPERVISOR_ANSWER: Duration = Duration::from_secs(20);
 /// The version of landlock that cloud-hypervisor needs to confine itself to files (its `landlock.rs`).
 const LANDLOCK_VERSION: u32 = 3;
 /// Longer than any event: more unread bytes than this are not an event.
@@ -70,7 +75,7 @@ pub(crate) async fn boot(
     tokio::spawn(read_events(events, runs_sender, told));
     // The events end when the monitor exits.
     let said = async { runs.wait_for(|it| *it).await.map(|_| ()) };
-    let outcome = match tokio::time::timeout(timeouts::CLOUD_HYPERVISOR_BOOTED, said).await {
+    let outcome = match tokio::time::timeout(CLOUD_HYPERVISOR_BOOTED, said).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(_)) => {
             monitor.wait().await;
@@ -83,7 +88,7 @@ pub(crate) async fn boot(
         return Err(monitor.give_up(plan, what, e).await);
     }
     save::clear(&plan.scratch).map_err(failed("clean up after"))?;
-    let api = Api::new(network.clone(), name, timeouts::CLOUD_HYPERVISOR_ANSWER);
+    let api = Api::new(network.clone(), name, CLOUD_HYPERVISOR_ANSWER);
     Ok(CloudHypervisor { api, monitor, plan: plan.clone() })
 }
 

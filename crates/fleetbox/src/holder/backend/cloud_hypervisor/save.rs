@@ -20,13 +20,14 @@ use serde_json::json;
 use super::{CloudHypervisor, args, saved, sparse};
 use crate::base::absent::absent_is_none;
 use crate::base::error::Result;
-use crate::base::timeouts;
 use crate::holder::backend::contract::{SaveBarrier, SaveOutcome};
 use crate::holder::backend::monitor;
 use crate::model::plan::BootPlan;
 use crate::model::saved::{Restore, SavePlan};
 use crate::sys::nofollow;
 
+/// How long cloud-hypervisor may take to save a machine: enough for a few gigabytes on a slow host.
+const CLOUD_HYPERVISOR_SAVE: Duration = Duration::from_mins(3);
 /// The largest state that is read; usually it has some hundred kilobytes.
 const STATE_BYTES_MAX: u64 = 64 << 20;
 
@@ -67,8 +68,7 @@ async fn stand_still(
         machine.api.put("vm.pause", None).await?;
     }
     let target = json!({ "destination_url": args::url(scratch) });
-    let write =
-        machine.api.put_within(timeouts::CLOUD_HYPERVISOR_SAVE, "vm.snapshot", Some(target));
+    let write = machine.api.put_within(CLOUD_HYPERVISOR_SAVE, "vm.snapshot", Some(target));
     let (from, to) = (machine.plan.disk.clone(), plan.disk.clone());
     let copy = monitor::in_background(move || sparse::copy(&from, &to));
     let (written, copied) = tokio::join!(write, copy);

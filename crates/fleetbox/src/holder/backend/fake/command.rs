@@ -5,6 +5,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use russh::server::{self, Msg};
@@ -16,6 +17,8 @@ use tokio::sync::mpsc;
 
 use super::gate::Paused;
 
+/// The pause after which the fake backend looks again whether all output of a command that has ended is sent.
+const FAKE_OUTPUT_POLL: Duration = Duration::from_millis(2);
 const STDERR: u32 = 1;
 /// How much of a command's output is sent at once.
 const CHUNK_BYTES: usize = 32 * 1024;
@@ -64,7 +67,7 @@ pub(super) async fn run(
     let mut input = Some(input);
     let mut ended = None;
     let mut reported = false;
-    let mut look = tokio::time::interval(crate::base::timeouts::FAKE_OUTPUT_POLL);
+    let mut look = tokio::time::interval(FAKE_OUTPUT_POLL);
     {
         let pumping = async {
             tokio::join!(

@@ -5,6 +5,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::os::fd::{AsFd, OwnedFd, RawFd};
 use std::path::Path;
+use std::time::Duration;
 
 use serde_json::json;
 use tokio::io::AsyncWriteExt;
@@ -13,9 +14,11 @@ use tokio::net::UnixStream;
 use super::qmp::Qmp;
 use super::{args, migration};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::timeouts;
 use crate::holder::backend::{NOWHERE, monitor};
 use crate::model::plan::BootPlan;
+
+/// How long input may wait for room, if the guest does not read its console.
+const CONSOLE_INPUT: Duration = Duration::from_secs(20);
 
 /// The holder's ends of the ways in.
 pub(super) struct WaysIn {
@@ -39,11 +42,10 @@ impl WaysIn {
 
     pub(super) async fn type_in(&self, bytes: &[u8]) -> Result<()> {
         let writing = async { self.console.lock().await.write_all(bytes).await };
-        let written =
-            tokio::time::timeout(timeouts::CONSOLE_INPUT, writing).await.map_err(|_| {
-                Error::new(ErrorKind::TimedOut, "the guest does not read its console")
-                    .hint("it may be paused, or hang")
-            })?;
+        let written = tokio::time::timeout(CONSOLE_INPUT, writing).await.map_err(|_| {
+            Error::new(ErrorKind::TimedOut, "the guest does not read its console")
+                .hint("it may be paused, or hang")
+        })?;
         written
             .map_err(|e| Error::new(ErrorKind::NotRunning, "cannot write to the console").source(e))
     }

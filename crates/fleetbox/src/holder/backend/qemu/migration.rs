@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rustix::fs::OFlags;
 use serde_json::{Value, json};
@@ -13,11 +13,20 @@ use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
 
 use super::qmp::{Qmp, QmpEvent};
-use crate::base::timeouts;
 use crate::holder::backend::monitor::{in_background, within};
 use crate::model::machine::Accel;
 use crate::sys::nofollow;
 
+/// How long a guest's memory is saved while the guest runs. A guest that writes faster than the memory can be saved is
+/// then paused.
+const QEMU_LIVE_SAVE: Duration = Duration::from_secs(20);
+/// How long a guest may stand still for the last part of its memory, as QEMU estimates it.
+const QEMU_STILL: Duration = Duration::from_millis(100);
+/// How long saving the memory of a paused guest may take: enough for a few gigabytes on a slow host.
+const QEMU_STILL_SAVE: Duration = Duration::from_mins(3);
+/// How long saving or loading the device state of a machine may take: it takes some 10 ms, and the rest is for a busy
+/// host.
+const QEMU_RESTORE: Duration = Duration::from_secs(30);
 /// QEMU's name for the fd that the state goes through.
 const NAME: &str = "state";
 /// The capability that leaves out memory in shared files.
@@ -40,7 +49,7 @@ pub(super) async fn copy(
     let mut events = tell_events(source).await?;
     // The source may have been restored itself, which set this capability.
     set_capability(source, WITHOUT_MEMORY, false).await?;
-    let still_ms = timeouts::QEMU_STILL.as_millis() as u64;
+    let still_ms = QEMU_STILL.as_millis() as u64;
     let parameters = json!({ "max-bandwidth": BYTES_PER_S_MAX, "downtime-limit": still_ms });
     source.execute_with("migrate-set-parameters", &parameters).await?;
     let mut still = None;
@@ -53,14 +62,14 @@ pub(super) async fn copy(
     // From here on only the two QEMUs have the sockets, so that each notices when the other exits.
     drop((to, from));
     if let Ok(outcome) =
-        tokio::time::timeout(timeouts::QEMU_LIVE_SAVE, ended(source, &mut events, &mut still)).await
+        tokio::time::timeout(QEMU_LIVE_SAVE, ended(source, &mut events, &mut still)).await
     {
         outcome?;
     } else {
         source.execute("stop").await?;
-        within(timeouts::QEMU_STILL_SAVE, ended(source, &mut events, &mut still)).await?;
+        within(QEMU_STILL_SAVE, ended(source, &mut events, &mut still)).await?;
     }
-    within(timeouts::QEMU_STILL_SAVE, ended(receiver, &mut incoming, &mut None)).await?;
+    within(QEMU_STILL_SAVE, ended(receiver, &mut incoming, &mut None)).await?;
     Ok(still)
 }
 
@@ -74,8 +83,8 @@ pub(super) async fn save_device(receiver: &Qmp, device: &Path) -> io::Result<()>
         DEVICE_BYTES_MAX => Err(io::ErrorKind::FileTooLarge.into()),
         _ => Ok(()),
     });
-    within(timeouts::QEMU_RESTORE, written).await?;
-    within(timeouts::QEMU_RESTORE, ended(receiver, &mut events, &mut None)).await
+    within(QEMU_RESTORE, written).await?;
+    within(QEMU_RESTORE, ended(receiver, &mut events, &mut None)).await
 }
 
 /// Loads that state into a machine that has the memory file already.
@@ -86,7 +95,7 @@ pub(super) async fn restore(qmp: &Qmp, device: &Path) -> io::Result<()> {
     let mut state = socket(qmp, "migrate-incoming").await?;
     // QEMU tells whether it got all that it needs, and why it has stopped reading.
     tokio::task::spawn_blocking(move || io::copy(&mut file, &mut state));
-    within(timeouts::QEMU_RESTORE, ended(qmp, &mut events, &mut None)).await
+    within(QEMU_RESTORE, ended(qmp, &mut events, &mut None)).await
 }
 
 /// Begins a transfer, and returns its other end. QEMU 11 refuses the fd of a file, and 7.2 has no other way to name one.

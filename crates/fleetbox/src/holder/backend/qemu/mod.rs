@@ -17,6 +17,7 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -34,6 +35,9 @@ use crate::model::saved::SavePlan;
 
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) use self::qmp::fuzz as fuzz_qmp;
+
+/// How long QEMU may take to send its greeting: under emulation on a busy host it has much to map.
+const QEMU_GREETING: Duration = Duration::from_secs(30);
 
 pub(crate) struct QemuMachine {
     qmp: Qmp,
@@ -106,7 +110,7 @@ async fn start(
     let (monitor, events) = Monitor::spawn(plan, &args::arguments(plan, memory), file, fds)
         .map_err(|e| monitor::not_run(plan, e))?;
     let greeted = tokio::select! {
-        greeted = monitor::within(timeouts::QEMU_GREETING, greet(ours, events)) => greeted,
+        greeted = monitor::within(QEMU_GREETING, greet(ours, events)) => greeted,
         () = monitor.wait() => Err(io::Error::other("QEMU exited at once")),
     };
     match greeted {

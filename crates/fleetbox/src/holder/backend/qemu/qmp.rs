@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Interest};
@@ -14,10 +14,11 @@ use tokio::net::unix::OwnedWriteHalf;
 use tokio::sync::{broadcast, oneshot};
 
 use crate::base::mutex::unpoisoned;
-use crate::base::timeouts;
 use crate::holder::backend::monitor::{MachineEvent, MachineEvents};
 use crate::sys;
 
+/// How long QEMU may take to answer a command: its main loop answers at once unless it hangs.
+const QEMU_ANSWER: Duration = Duration::from_secs(20);
 /// Far above any real message. The limit keeps QEMU, or an attacker in it, from filling the holder's memory.
 const LINE_BYTES_MAX: u64 = 256 << 10;
 
@@ -127,7 +128,7 @@ impl Qmp {
             };
             writer.write_all(&line.as_bytes()[sent..]).await?;
         }
-        let answer = tokio::time::timeout(timeouts::QEMU_ANSWER, receiver).await;
+        let answer = tokio::time::timeout(QEMU_ANSWER, receiver).await;
         unpoisoned(&self.waiting).by_id.remove(&id);
         match answer {
             Ok(Ok(answer)) => answer,
@@ -254,7 +255,7 @@ pub(crate) fn fuzz(data: &[u8]) {
         drop(written);
         if let Ok(qmp) = qmp {
             // The monitor is gone, so this must fail without waiting.
-            let answer = tokio::time::timeout(timeouts::QEMU_ANSWER / 2, qmp.execute("stop")).await;
+            let answer = tokio::time::timeout(QEMU_ANSWER / 2, qmp.execute("stop")).await;
             drop(answer.expect("an answer or an error"));
         }
     });
@@ -329,7 +330,7 @@ mod tests {
             // A caller that begins to wait afterwards must not wait, either.
             qmp.events().recv().await
         };
-        let ended = tokio::time::timeout(timeouts::QEMU_ANSWER, ended).await.expect("an end");
+        let ended = tokio::time::timeout(QEMU_ANSWER, ended).await.expect("an end");
         assert_eq!(ended.unwrap_err(), broadcast::error::RecvError::Closed);
     }
 

@@ -18,10 +18,11 @@ use super::budget::Budget;
 use super::host_proxy::HostProxy;
 use super::names::ResolvedNames;
 use super::upstream::{self, Resolved, Transport, read_framed, text, write_framed};
-use crate::base::timeouts;
 use crate::model::policy::{Reach, Rules};
 use crate::model::{address, special};
 
+/// A guest that connects and then sends no query, or does not read the answer, is disconnected after this long.
+const DNS_GUEST: Duration = Duration::from_secs(5);
 /// How many seconds a guest may cache a member's address: members come and go.
 const TTL_SECONDS: u32 = 5;
 /// How many addresses fit into 512 bytes, which every guest accepts (RFC 1035, 4.2.1).
@@ -185,13 +186,12 @@ pub(super) async fn serve_stream(
     resolver: &Resolver,
 ) -> io::Result<()> {
     loop {
-        let query = match tokio::time::timeout(timeouts::DNS_GUEST, read_framed(&mut guest)).await?
-        {
+        let query = match tokio::time::timeout(DNS_GUEST, read_framed(&mut guest)).await? {
             Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
             query => query?,
         };
         let answer = resolver.answer(&query, member, Transport::Tcp).await.unwrap_or_default();
-        tokio::time::timeout(timeouts::DNS_GUEST, write_framed(&mut guest, &answer)).await??;
+        tokio::time::timeout(DNS_GUEST, write_framed(&mut guest, &answer)).await??;
     }
 }
 

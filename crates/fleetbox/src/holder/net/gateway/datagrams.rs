@@ -20,9 +20,16 @@ use super::segment::Carried;
 use super::tcp::FlowKey;
 use super::wire::Outbox;
 use super::{Asker, GatewayLink, Hop, Refusal, Wanted, is_name_server};
-use crate::base::timeouts;
 use crate::sys::system::sockets::forget_errors;
 
+/// How long a guest's datagrams to one place are remembered without an answer.
+const DATAGRAMS_SILENT: Duration = Duration::from_secs(30);
+/// How long a destination that refuses a guest's datagrams is remembered: after that, the next one is tried again.
+const DATAGRAMS_REFUSED: Duration = Duration::from_secs(1);
+/// How often the gateway looks whether a caller's socket for a guest still exists.
+const DATAGRAMS_OF_HOST: Duration = Duration::from_mins(1);
+/// How long a guest's datagrams to one place are remembered after an answer (RFC 4787, REQ-5).
+const DATAGRAMS_ANSWERED: Duration = Duration::from_mins(2);
 /// The most flows of all guests together, and of one of them.
 const FLOWS_MAX: usize = 4096;
 const FLOWS_EACH_MAX: usize = 1024;
@@ -88,7 +95,7 @@ impl DatagramFlow {
             && let Ok(caller) = socket.peer_addr()
             && std::net::UdpSocket::bind(caller).is_err()
         {
-            self.until = now + timeouts::DATAGRAMS_OF_HOST;
+            self.until = now + DATAGRAMS_OF_HOST;
         }
         self.until > now
     }
@@ -149,7 +156,7 @@ impl Datagrams {
                     waiting.push(payload.to_vec());
                 }
                 DatagramEnd::Open(socket) | DatagramEnd::OfHost(socket) => {
-                    flow.until = flow.until.max(now + timeouts::DATAGRAMS_SILENT);
+                    flow.until = flow.until.max(now + DATAGRAMS_SILENT);
                     flow.used = now;
                     // What cannot be sent now is lost, as on any network.
                     if let Err(e) = socket.send(payload) {
@@ -174,7 +181,7 @@ impl Datagrams {
             return None;
         }
         let end = DatagramEnd::Awaited(vec![payload.to_vec()]);
-        let id = self.insert(key, hop, end, (now, timeouts::DATAGRAMS_SILENT), carried.quote());
+        let id = self.insert(key, hop, end, (now, DATAGRAMS_SILENT), carried.quote());
         let wanted = if key.is_echo() { Wanted::Echo } else { Wanted::Datagrams };
         Some((Asker { hop, flow: key, id }, wanted))
     }
@@ -240,7 +247,7 @@ impl Datagrams {
                     refuse(self.link, key, flow, why, out);
                 }
                 flow.end = DatagramEnd::Refused;
-                flow.until = now + timeouts::DATAGRAMS_REFUSED;
+                flow.until = now + DATAGRAMS_REFUSED;
                 self.next_end = self.next_end.into_iter().chain([flow.until]).min();
             }
         }
@@ -257,7 +264,7 @@ impl Datagrams {
     ) -> io::Result<FlowKey> {
         let key = FlowKey { port: hop.port, guest, other: from };
         let end = DatagramEnd::OfHost(registered(registry, Token(self.next_token), socket)?);
-        self.insert(key, hop, end, (now, timeouts::DATAGRAMS_OF_HOST), Vec::new());
+        self.insert(key, hop, end, (now, DATAGRAMS_OF_HOST), Vec::new());
         Ok(key)
     }
 
@@ -305,7 +312,7 @@ impl Datagrams {
             match failure.map_or_else(|| socket.recv(&mut self.buffer), Err) {
                 Ok(length) => {
                     flow.used = now;
-                    flow.until = flow.until.max(now + timeouts::DATAGRAMS_ANSWERED);
+                    flow.until = flow.until.max(now + DATAGRAMS_ANSWERED);
                     deliver(self.link, flow.hop, &key, &self.buffer[..length], out);
                 }
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock && is_receiving => return false,

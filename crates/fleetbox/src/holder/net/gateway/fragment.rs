@@ -9,8 +9,9 @@ use smoltcp::phy::ChecksumCapabilities;
 use smoltcp::wire::{IpProtocol, IpRepr, Ipv4Packet};
 
 use super::segment::Carried;
-use crate::base::timeouts;
 
+/// How long the rest of a packet may take that a guest sends in parts (RFC 791 and RFC 8200 allow 15 and 60 seconds).
+const FRAGMENTS: Duration = Duration::from_secs(15);
 /// How many packets of one guest may be incomplete. Each takes at most 64 KiB.
 const PACKETS_MAX: usize = 16;
 const PACKET_BYTES_MAX: usize = 65_535;
@@ -73,7 +74,7 @@ impl Fragments {
         {
             self.0.remove(&oldest);
         }
-        let until = now + timeouts::FRAGMENTS;
+        let until = now + FRAGMENTS;
         let new = || Incomplete { bytes: Vec::new(), parts: BTreeMap::new(), length: None, until };
         let all = self.0.entry(whole).or_insert_with(new);
         let before = all.parts.range(..end).next_back();
@@ -196,7 +197,7 @@ mod tests {
         assert_eq!((join(2000, 0, true), join(2000, 8, false)), (None, Some(vec![0; 16])));
         // These parts are as long as the last one says, but the first is missing.
         assert_eq!((join(3000, 16, true), join(3000, 8, false)), (None, None));
-        fragments.join(timeouts::FRAGMENTS, 1, &part, carried(5000));
+        fragments.join(FRAGMENTS, 1, &part, carried(5000));
         assert_eq!(fragments.0.len(), 1);
     }
 }

@@ -17,7 +17,9 @@ use super::flow::{Flow, LARGE_BUFFER_BYTES, SMALL_BUFFER_BYTES, Standing};
 use super::segment::Segment;
 use super::wire::{Outbox, Wire};
 use super::{Asker, GatewayLink, Hop, Refusal, Wanted, local};
-use crate::base::timeouts;
+
+/// An ended connection is dropped if its next timer is further away than this: that timer only waits for late packets.
+const FLOW_LAST_ANSWER: Duration = Duration::from_secs(1);
 
 /// A connection, as the guest at that port sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -317,7 +319,7 @@ impl Connections {
         // Without room, whatever it has to send waits for the port and not for a time.
         let is_full = out.is_full(key.port);
         let due = if is_full { None } else { served.flow.due(&mut self.stack, now) };
-        let last_answer = StackDuration::from_millis(timeouts::FLOW_LAST_ANSWER.as_millis() as u64);
+        let last_answer = StackDuration::from_millis(FLOW_LAST_ANSWER.as_millis() as u64);
         // A late copy of the guest's last packet is answered by a reset, which harms nobody.
         let has_answered = !is_full && due.is_none_or(|due| due > now + last_answer);
         if standing == Standing::Over || (standing == Standing::Ended && has_answered) {

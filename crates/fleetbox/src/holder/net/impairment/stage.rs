@@ -8,6 +8,8 @@ use crate::base::{splitmix, timeouts};
 use crate::model::address::Mac;
 use crate::model::impairment::{Direction, Impairment};
 
+/// The longest time a frame waits in the queue of a slow link: later frames are dropped, as a router drops them.
+const LINK_BACKLOG_MAX: Duration = Duration::from_millis(200);
 const ETHERNET_BYTES: usize = 14;
 
 /// One link fault, at one end of the link.
@@ -129,7 +131,7 @@ fn leave(
     let mut at = now;
     if let Some(kbit_per_s) = impairment.bandwidth_kbit_per_s {
         let begins = state.busy_until.max(now);
-        if begins.saturating_sub(now) > timeouts::LINK_BACKLOG_MAX {
+        if begins.saturating_sub(now) > LINK_BACKLOG_MAX {
             return None;
         }
         let bits = 8 * u128::from(u64::try_from(bytes).unwrap_or(u64::MAX));

@@ -5,6 +5,7 @@ use std::ffi::CString;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::RawFd;
+use std::time::Duration;
 
 use netlink_bindings::rt_addr::{self, Ifaddrmsg};
 use netlink_bindings::rt_link::{self, IfinfoFlags, Ifinfomsg, IterableLinkAttrs, PushLinkAttrs};
@@ -12,10 +13,14 @@ use netlink_bindings::rt_neigh::{self, Ndmsg, Ndtmsg, NtfFlags, NudState};
 use netlink_bindings::rt_route::{self, RtmType, Rtmsg};
 use netlink_socket2::NetlinkSocket;
 
-use crate::base::timeouts;
 use crate::holder::net::port::PortCounts;
 use crate::model::address::Mac;
 
+/// How long the kernel asks for the MAC address of a guest, and the pause between two requests. By default there is one
+/// request a second. A guest is dialled while it boots, and each dial waits for the next request after the guest has
+/// come up.
+const GUEST_ARP: Duration = Duration::from_secs(3);
+const GUEST_ARP_EACH: Duration = Duration::from_millis(100);
 /// `IN6_ADDR_GEN_MODE_NONE`.
 const ADDRESS_GENERATION_NONE: u8 = 1;
 
@@ -164,8 +169,8 @@ pub(super) fn add_neighbour(netlink: &mut NetlinkSocket, port: u32, mac: Mac) ->
 /// Sets how often neighbours on `index` are asked for (arp(7), `retrans_time_ms` and related settings).
 pub(super) fn ask_neighbours_often(netlink: &mut NetlinkSocket, index: u32) -> io::Result<()> {
     let header = Ndtmsg { family: libc::AF_INET as u8, ..Ndtmsg::default() };
-    let each_ms = timeouts::GUEST_ARP_EACH.as_millis() as u64;
-    let times = (timeouts::GUEST_ARP.as_millis() as u64 / each_ms) as u32;
+    let each_ms = GUEST_ARP_EACH.as_millis() as u64;
+    let times = (GUEST_ARP.as_millis() as u64 / each_ms) as u32;
     let mut request = rt_neigh::Request::new().set_replace().op_setneightbl_do(&header);
     request
         .encode()

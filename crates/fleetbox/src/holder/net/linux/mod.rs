@@ -22,7 +22,7 @@ mod translate;
 use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::sync::mpsc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use netlink_socket2::NetlinkSocket;
@@ -43,6 +43,12 @@ use std::net::{SocketAddrV4, TcpListener};
 pub(crate) use self::host::{check_host_routable, remove_host_links};
 pub(super) use self::plane::KernelPlane;
 
+/// How long a connection to a guest may be silent before the guest is probed.
+const GUEST_PROBE_AFTER: Duration = Duration::from_secs(10);
+/// The pause between these probes.
+const GUEST_PROBE_EACH: Duration = Duration::from_secs(5);
+/// How long a guest may leave probes and data unanswered before the connection is considered lost.
+const GUEST_DEAD_MS: u32 = 30_000;
 const BRIDGE: &str = "br0";
 const LOOPBACK: &str = "lo";
 /// The gateway's port of the bridge.
@@ -147,10 +153,10 @@ impl KernelNetwork {
                 let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
                 let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None)?;
                 sockopt::set_socket_keepalive(&socket, true)?;
-                sockopt::set_tcp_keepidle(&socket, timeouts::GUEST_PROBE_AFTER)?;
-                sockopt::set_tcp_keepintvl(&socket, timeouts::GUEST_PROBE_EACH)?;
+                sockopt::set_tcp_keepidle(&socket, GUEST_PROBE_AFTER)?;
+                sockopt::set_tcp_keepintvl(&socket, GUEST_PROBE_EACH)?;
                 sockopt::set_tcp_keepcnt(&socket, 4)?;
-                sockopt::set_tcp_user_timeout(&socket, timeouts::GUEST_DEAD_MS)?;
+                sockopt::set_tcp_user_timeout(&socket, GUEST_DEAD_MS)?;
                 Ok(socket)
             })
             .await?;

@@ -15,7 +15,6 @@ use super::mirror::Mirrors;
 use super::port::{GuestPort, has_datagrams};
 use super::table::{FrameTarget, Table};
 use super::{HostSocket, SwitchOrder};
-use crate::base::timeouts;
 use crate::holder::net::gateway::{
     Ask, BRIDGE, FIRST_TOKEN, FlowKey, Gateway, GatewayLink, Hop, Outbox, SentFrame,
 };
@@ -25,6 +24,8 @@ use crate::holder::net::vnet::VnetHeader;
 use crate::model::address::{self, GATEWAY_MAC, HOST_MAC};
 use crate::sys::system::process::give_up_privileges;
 
+/// How soon the switch tries again to send to a monitor that has not read its frames, where no event tells that.
+const FULL_PORT_RETRY: Duration = Duration::from_millis(5);
 const WAKE: Token = Token(0);
 /// The first token of lines. Those below it belong to ports.
 const FIRST_LINE: usize = 1 << 31;
@@ -120,8 +121,7 @@ impl SwitchEngine {
         }
         let now = self.began.elapsed();
         let due = self.table.next_due().map(|at| at.saturating_sub(now));
-        let retry =
-            (!self.hears_of_room && !self.out.full.is_empty()).then_some(timeouts::FULL_PORT_RETRY);
+        let retry = (!self.hears_of_room && !self.out.full.is_empty()).then_some(FULL_PORT_RETRY);
         due.into_iter().chain(retry).chain(self.gateway.patience(now, &self.out)).min()
     }
 

@@ -5,13 +5,15 @@ mod guest;
 
 use std::path::Path;
 use std::sync::{OnceLock, mpsc};
+use std::time::Duration;
 use std::{fmt, io};
 
 use sha2::{Digest, Sha256};
 
-use crate::base::timeouts;
 use crate::model::machine::Accel;
 
+/// How long a probe of KVM may take: long enough for a busy host. A dead KVM never returns at all.
+const KVM_PROBE: Duration = Duration::from_secs(2);
 /// How guests use the host's processor here.
 pub(crate) const ACCEL: Accel = Accel::Kvm;
 /// The provider of hardware virtualization.
@@ -68,7 +70,7 @@ fn probe_now() -> Result<(), NoHypervisor> {
     if let Err(e) = spawned {
         return Err(NoHypervisor::Useless(format!("the probe could not start: {e}")));
     }
-    match receiver.recv_timeout(timeouts::KVM_PROBE) {
+    match receiver.recv_timeout(KVM_PROBE) {
         Ok(Ok(())) => Ok(()),
         Ok(Err(e)) => Err(NoHypervisor::Useless(format!("a guest cannot run: {e}"))),
         Err(_) => Err(NoHypervisor::Useless("a guest instruction makes no progress".into())),

@@ -10,6 +10,10 @@ use crate::base::{splitmix, timeouts};
 use crate::model::impairment::Impairment;
 use crate::model::spec::Name;
 
+/// The length of a fault plan, and the average of its gaps and of its faults, unless the caller sets them.
+const FAULT_PLAN_SPAN: Duration = Duration::from_mins(1);
+const FAULT_PLAN_MEAN: Duration = Duration::from_secs(5);
+
 /// The settings of a plan that is [drawn](FaultPlanBuilder::build) from a seed. Made by [`FaultPlan::builder`].
 ///
 /// Faults may overlap, but a member has only one fault of its machine (power cut, pause, clock) at a time. All times
@@ -41,7 +45,7 @@ pub struct FaultPlanBuilder {
 impl FaultPlanBuilder {
     pub(super) fn new(seed: u64) -> Self {
         let (members, kinds) = (Vec::new(), PlanKind::ALL.to_vec());
-        let (over, mean) = (timeouts::FAULT_PLAN_SPAN, timeouts::FAULT_PLAN_MEAN);
+        let (over, mean) = (FAULT_PLAN_SPAN, FAULT_PLAN_MEAN);
         Self { seed, over, members, kinds, mean_gap: mean, mean_length: mean }
     }
 

@@ -163,7 +163,7 @@ async fn an_overlay_that_shares_clusters_is_refused() {
 #[tokio::test]
 async fn the_kernels_client_keeps_a_file_system_on_the_disk() -> crate::Result<()> {
     let Some((dir, plan)) = plan() else { return Ok(()) };
-    let images = crate::engine::images::list().await?;
+    let images = crate::images::list().await?;
     let mut here =
         images.iter().filter(|image| image.path.is_some() && image.arch == crate::Arch::host());
     if !here.any(|image| image.reference == crate::DEFAULT_IMAGE) {

@@ -14,8 +14,13 @@ use smoltcp::socket::tcp::{CongestionControl, RecvError, Socket, SocketBuffer, S
 use smoltcp::time::{Duration as StackDuration, Instant};
 use smoltcp::wire::IpEndpoint;
 
-use crate::base::timeouts;
-
+/// How long a guest's connection through the gateway may be silent before the guest is probed.
+const FLOW_PROBE: Duration = Duration::from_mins(1);
+/// How long a guest may acknowledge nothing before its connection gets congestion control. It is shorter than the second
+/// after which smoltcp sends again.
+const FLOW_STALL: Duration = Duration::from_millis(500);
+/// How long the guest may be silent then. It may stand still for minutes, for example while its monitor is stopped.
+const FLOW_SILENCE: Duration = Duration::from_mins(5);
 /// The memory for each direction of a connection. It bounds how much is under way, and is only used as data passes. With
 /// one byte more, smoltcp would scale its window by 16, and a guest could fill 65,535 × 16 bytes before it knows the
 /// scale.
@@ -114,8 +119,8 @@ impl Flow {
         socket.set_congestion_control(CongestionControl::None);
         // Without probes a connection whose guest has vanished would stay for ever.
         let stack = |duration: Duration| StackDuration::from_millis(duration.as_millis() as u64);
-        socket.set_keep_alive(Some(stack(timeouts::FLOW_PROBE)));
-        socket.set_timeout(Some(stack(timeouts::FLOW_SILENCE)));
+        socket.set_keep_alive(Some(stack(FLOW_PROBE)));
+        socket.set_timeout(Some(stack(FLOW_SILENCE)));
         if !begin(&mut socket) {
             return None;
         }
@@ -201,7 +206,7 @@ impl Flow {
     fn notice_stall(&mut self, now: Instant) {
         if self.socket().send_queue() == 0 {
             self.moved = now;
-        } else if self.guest_has_room && now > self.moved + timeouts::FLOW_STALL.into() {
+        } else if self.guest_has_room && now > self.moved + FLOW_STALL.into() {
             self.control_congestion();
         }
     }

@@ -55,7 +55,7 @@ fn in_network(name: &str, test: impl AsyncFnOnce(KernelNetwork, OwnedFd)) {
             match status {
                 Ok(status) => assert!(status.success(), "it failed in a user namespace"),
                 Err(_) => {
-                    crate::base::skip::skipped(&format!("no network namespace ({})", e.report()))
+                    crate::base::skip::skipped(&format!("no network namespace ({})", e.report()));
                 }
             }
         }

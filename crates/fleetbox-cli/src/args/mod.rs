@@ -125,6 +125,13 @@ pub(crate) enum Command {
     /// Check whether this host can run machines, and say how to fix what is missing
     #[command(after_help = examples::DOCTOR)]
     Doctor(Doctor),
+    /// Run machines for the caller at the other end of standard input and output
+    #[command(after_help = examples::SERVE)]
+    Serve {
+        /// Use standard input and output
+        #[arg(long, required = true)]
+        stdio: bool,
+    },
     /// Print the version
     #[command(after_help = examples::VERSION)]
     Version(Output),
@@ -161,6 +168,7 @@ impl Command {
         !matches!(
             self,
             Command::Prune(_)
+                | Command::Serve { .. }
                 | Command::Version(_)
                 | Command::Completion { .. }
                 | Command::Man { .. }

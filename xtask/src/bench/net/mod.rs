@@ -17,10 +17,10 @@ use crate::failure::{Failure, Outcome};
 const MEMORY_MIB: u32 = 768;
 /// The programs in the guests, which the conformance tests also use.
 const PROGRAMS: [(&str, &str); 4] = [
-    ("ask", include_str!("../../../crates/fleetbox/tests/it/guest/ask.py")),
-    ("echo", include_str!("../../../crates/fleetbox/tests/it/guest/echo.py")),
-    ("sink", include_str!("../../../crates/fleetbox/tests/it/guest/sink.py")),
-    ("pour", include_str!("../../../crates/fleetbox/tests/it/guest/pour.py")),
+    ("ask", include_str!("../../../../crates/fleetbox/tests/it/guest/ask.py")),
+    ("echo", include_str!("../../../../crates/fleetbox/tests/it/guest/echo.py")),
+    ("sink", include_str!("../../../../crates/fleetbox/tests/it/guest/sink.py")),
+    ("pour", include_str!("../../../../crates/fleetbox/tests/it/guest/pour.py")),
 ];
 /// The programs that run as services.
 const SERVICES: [&str; 2] = ["echo", "sink"];

@@ -51,7 +51,9 @@ async fn the_first_boot_has_done_what_was_asked(vm: Vm) -> Result<()> {
     assert!(vm.ssh("cat /proc/cmdline").await?.ends_with(" fleetbox.own=yes"));
     vm.ssh("sudo grep -q rack=7,row=2 /sys/firmware/dmi/entries/11-0/raw").await?;
     // A machine does not run on without its TPM.
-    kill_server(&vm, "swtpm", "-TERM", "was asked to quit").await?;
+    if super::is_local() {
+        kill_server(&vm, "swtpm", "-TERM", "was asked to quit").await?;
+    }
     Ok(())
 }
 
