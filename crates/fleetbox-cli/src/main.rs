@@ -140,19 +140,13 @@ fn start_log(verbose: u8) {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use super::*;
 
     #[test]
     fn the_lists_of_exit_codes_are_true() {
-        let file = |path: &str| {
-            std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap()
-        };
-        let page = file("../fleetbox/src/lib.rs");
+        let page = include_str!("../../../docs/src/cli.md");
         let help = Args::command().render_long_help().to_string();
-        let lists = [(&page, "//! | "), (&file("../../docs/src/cli.md"), "| "), (&help, "  ")];
-        for (text, mark) in lists {
+        for (text, mark) in [(page, "| "), (help.as_str(), "  ")] {
             let code = |line: &str| line.strip_prefix(mark)?.split(' ').next()?.parse::<u8>().ok();
             let codes: Vec<u8> = text.lines().filter_map(code).collect();
             assert_eq!(codes, [0, 1, 2, 3, 4, 70, 130], "after {mark:?}");
@@ -167,8 +161,7 @@ mod tests {
             (ErrorKind::Internal, 70),
         ] {
             assert_eq!(code_of_kind(kind), code, "{kind:?}");
-            let row =
-                page.lines().find(|line| line.starts_with(&format!("//! | {code} | "))).unwrap();
+            let row = page.lines().find(|line| line.starts_with(&format!("| {code} | "))).unwrap();
             let names = [format!("`ErrorKind::{kind:?}`"), format!("`Blame::{:?}`", kind.blame())];
             assert!(names.iter().any(|name| row.contains(name)), "{kind:?}: {row}");
         }
