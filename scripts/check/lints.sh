@@ -51,7 +51,19 @@ check_releases() {
     "$xtask" releases check
 }
 
+check_book() {
+    step 'the book and its links'
+    if ! get_from_conda mdbook || ! get_from_conda lychee; then
+        left_out 'the book and its links' 'they need mdbook and lychee, or micromamba'
+        return
+    fi
+    mdbook build docs
+    # A link that leaves docs/src works in the sources but not in the book, so both are checked.
+    lychee --offline --include-fragments --no-progress --root-dir "$PWD/target/book" ./*.md docs/*/*.md target/book/*.html
+}
+
 check_documentation() {
+    check_book
     step licences
     get_cargo_tool deny 0.20.2
     cargo deny --all-features check bans licenses sources

@@ -49,12 +49,17 @@ get_cloud_init() {
         [ -d "$new/usr/lib/python3" ] && mv "$new" "$tools/cloud-init"
 }
 
+# get_from_conda PROGRAM: unless the host has it, gets conda-forge's package of that name. Fails without micromamba.
+get_from_conda() {
+    command -v "$1" >/dev/null && return
+    command -v micromamba >/dev/null && micromamba create -q -y -p "$tools/$1" -c conda-forge "$1" &&
+        mkdir -p "$tools/bin" && ln -sf "../$1/bin/$1" "$tools/bin/"
+}
+
 # get_cargo_tool NAME VERSION: unless the host has cargo-NAME, gets conda-forge's, or else builds it, which takes minutes.
 get_cargo_tool() {
     cargo "$1" --version >/dev/null 2>&1 && return
-    if command -v micromamba >/dev/null && micromamba create -q -y -p "$tools/$1" -c conda-forge "cargo-$1"; then
-        mkdir -p "$tools/bin" && ln -sf "../$1/bin/cargo-$1" "$tools/bin/" && return
-    fi
+    get_from_conda "cargo-$1" && return
     cargo install --quiet --locked --debug --version "$2" --root "$tools" --target-dir "$tools/build" "cargo-$1"
     rm -rf "$tools/build"
 }
