@@ -40,6 +40,7 @@ mod tests {
     use std::time::SystemTime;
 
     use super::*;
+    use crate::base::timeouts;
     use crate::store::lock;
 
     #[test]
