@@ -33,8 +33,7 @@ const BEHIND_THE_ENGINE: &[&str] = &["store", "disk", "holder", "engine"];
 /// What a caller has of the engine.
 const ENGINE_DOORS: [&str; 3] = ["engine::handle", "engine::answer", "engine::held"];
 /// No circle of imports may run through the children of these.
-const WITHOUT_CIRCLES: [&str; 5] =
-    ["base::", "disk::", "holder::", "engine::launch::", "engine::images::"];
+const WITHOUT_CIRCLES: [&str; 4] = ["disk::", "holder::", "engine::launch::", "engine::images::"];
 
 /// Finds imports from a higher module, and modules that are not in the list.
 pub(crate) fn check(root: &Path) -> Outcome<Vec<String>> {

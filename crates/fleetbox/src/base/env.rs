@@ -8,7 +8,6 @@ use std::time::Duration;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::untrusted::credentials::without_credentials;
 use crate::base::value::{self, Refused};
-use crate::model::egress::Egress;
 
 /// The directory of all state. Default: `~/.fleetbox`.
 pub(crate) const HOME: &str = "FLEETBOX_HOME";
@@ -158,11 +157,11 @@ pub(crate) fn guest_silence() -> Result<Option<Duration>> {
     duration(GUEST_SILENCE)
 }
 
-/// The policy of a new machine that is given none.
-pub(crate) fn egress() -> Result<Egress> {
+/// Whether a new machine that is given no policy has no way out.
+pub(crate) fn denies_egress() -> Result<bool> {
     match text(EGRESS)?.as_deref() {
-        None | Some("allow") => Ok(Egress::Allow),
-        Some("deny") => Ok(Egress::Deny),
+        None | Some("allow") => Ok(false),
+        Some("deny") => Ok(true),
         Some(value) => Err(Error::new(
             ErrorKind::InvalidSetting,
             format!("{EGRESS} cannot be \"{}\"", value.escape_debug()),

@@ -194,7 +194,7 @@ mod tests {
             assert_eq!(format!("{kind:?} {} {:?}", kind.as_str(), kind.blame()), *row);
         }
         // `MonitorUnusable` is the last variant.
-        assert_eq!(written.len(), ErrorKind::MonitorUnusable as usize + 1);
+        assert_eq!(written.len(), ErrorKind::HostUnreachable as usize + 1);
         assert_eq!(ErrorKind::from_word("something_newer"), ErrorKind::Internal);
     }
 }

@@ -13,7 +13,7 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 use super::link::{HostLink, OpenStream};
-use super::stream::{PartReader, PartWriter, StreamPart, garbled, parse};
+use super::stream::{StreamPart, StreamReader, StreamWriter, garbled, parse};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{Listeners, ProgressSink, Stage};
 use crate::base::text::hex;
@@ -131,8 +131,8 @@ impl Drop for PartialBlob {
 /// Answers with the offset from which it needs the file, and with `null` once it has all of it.
 pub(super) async fn receive(
     paths: &Paths,
-    reader: &mut PartReader,
-    writer: &mut PartWriter,
+    reader: &mut StreamReader,
+    writer: &mut StreamWriter,
 ) -> Result<()> {
     let BlobId { digest: FileWord(digest), length } = reader.message().await?;
     if digest.len() != 64 || !digest.bytes().all(|byte| byte.is_ascii_hexdigit()) {

@@ -2,7 +2,7 @@
 
 use tokio::io::AsyncWriteExt;
 
-use super::stream::{Served, StreamPart, parse};
+use super::stream::{ServerWord, StreamPart, parse};
 use super::{link, serve};
 use crate::base::error::ErrorKind;
 use crate::engine::operations::EngineCall;
@@ -30,7 +30,7 @@ pub(crate) fn dispatcher(data: &[u8]) {
             while let Ok(Some(part)) = stream.reader.next().await {
                 match part {
                     StreamPart::Message(text) => {
-                        if let Served::Failed(error) = parse(&text).expect("a message") {
+                        if let ServerWord::Failed(error) = parse(&text).expect("a message") {
                             return assert_ne!(error.kind(), ErrorKind::Internal, "{error:?}");
                         }
                     }

@@ -15,7 +15,9 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use super::greeting;
-use super::stream::{self, PartReader, PartWriter, Served, StreamPart, broken, garbled, parse};
+use super::stream::{
+    self, ServerWord, StreamPart, StreamReader, StreamWriter, broken, garbled, parse,
+};
 use super::transport::TransportChild;
 use crate::base::background;
 use crate::base::error::wire::WireError;
@@ -44,8 +46,8 @@ enum LinkState {
 
 /// A stream of the caller. Dropping it ends the work on the other side.
 pub(in crate::engine) struct OpenStream {
-    pub(super) reader: PartReader,
-    pub(super) writer: PartWriter,
+    pub(super) reader: StreamReader,
+    pub(super) writer: StreamWriter,
 }
 
 /// The thread of all links. No caller's code runs there, so any caller may block on an answer.
@@ -111,7 +113,7 @@ impl HostLink {
     /// Passes on the events of a stream until its answer comes.
     pub(super) async fn answer(
         &self,
-        reader: &mut PartReader,
+        reader: &mut StreamReader,
         listeners: &Listeners,
     ) -> Result<Bytes> {
         let answered = async {
@@ -122,8 +124,8 @@ impl HostLink {
                     None => None,
                 };
                 match said {
-                    Some(Served::Event(place, event)) => tell(&listeners.of(place), event),
-                    Some(Served::Failed(error)) => return Ok(Err(error)),
+                    Some(ServerWord::Event(place, event)) => tell(&listeners.of(place), event),
+                    Some(ServerWord::Failed(error)) => return Ok(Err(error)),
                     _ => return Err(garbled("an answer is missing")),
                 }
             }
@@ -230,7 +232,7 @@ pub(super) async fn open(requests: SendRequest<Bytes>, kind: &str) -> Result<Ope
         .map_err(std::io::Error::other)?;
     let sent = requests.ready().await.and_then(|mut ready| ready.send_request(request, false));
     let (response, body) = sent.map_err(broken)?;
-    Ok(OpenStream { reader: PartReader::of_response(response), writer: PartWriter(body) })
+    Ok(OpenStream { reader: StreamReader::of_response(response), writer: StreamWriter(body) })
 }
 
 /// The texts of events reach a terminal.

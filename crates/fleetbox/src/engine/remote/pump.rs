@@ -5,12 +5,16 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 
-use super::stream::{PartReader, PartWriter, Served, StreamPart};
+use super::stream::{ServerWord, StreamPart, StreamReader, StreamWriter};
 
 const PIECE_BYTES: usize = 128 << 10;
 
 /// Returns when both directions have ended. A half-close and a reset reach the other end as such.
-pub(super) async fn tcp(mut socket: TcpStream, reader: &mut PartReader, writer: &mut PartWriter) {
+pub(super) async fn tcp(
+    mut socket: TcpStream,
+    reader: &mut StreamReader,
+    writer: &mut StreamWriter,
+) {
     drop(socket.set_nodelay(true));
     let (mut from, mut to) = socket.split();
     let out = async {
@@ -24,7 +28,7 @@ pub(super) async fn tcp(mut socket: TcpStream, reader: &mut PartReader, writer: 
             match read {
                 Ok(1..) if writer.data(&piece).await.is_ok() => {}
                 Ok(_) => break,
-                Err(_) => break drop(writer.message(&Served::Reset).await),
+                Err(_) => break drop(writer.message(&ServerWord::Reset).await),
             }
         }
         writer.end();
@@ -47,8 +51,8 @@ pub(super) async fn tcp(mut socket: TcpStream, reader: &mut PartReader, writer: 
 /// Returns when the stream has ended, or when `is_gone` says that the socket's peer was closed, which UDP does not tell.
 pub(super) async fn udp(
     socket: UdpSocket,
-    reader: &mut PartReader,
-    writer: &mut PartWriter,
+    reader: &mut StreamReader,
+    writer: &mut StreamWriter,
     is_gone: impl Fn() -> bool,
 ) {
     let out = async {

@@ -12,7 +12,7 @@ use tokio::net::{TcpStream, UdpSocket, UnixStream};
 
 use super::link::{self, HostLink, OpenStream};
 use super::pump;
-use super::stream::{PartReader, PartWriter, Served, StreamPart, garbled, parse};
+use super::stream::{ServerWord, StreamPart, StreamReader, StreamWriter, garbled, parse};
 use crate::base::error::Result;
 use crate::control::client::Client;
 use crate::control::frame::Frames;
@@ -71,17 +71,17 @@ async fn stand_in(link: &Arc<HostLink>, cluster: Name, frames: &mut Frames) -> R
                 file.flush().await?;
                 continue;
             }
-            (Some(StreamPart::Data(_)), _) => Served::Reset,
+            (Some(StreamPart::Data(_)), _) => ServerWord::Reset,
         };
         match said {
-            Served::Line(line, None) => frames.send(&line, None).await?,
-            Served::Line(line, Some(SocketKind::Tcp)) => {
+            ServerWord::Line(line, None) => frames.send(&line, None).await?,
+            ServerWord::Line(line, Some(SocketKind::Tcp)) => {
                 let (callers, ours) = fd::stream_pair().await?;
                 callers.set_nodelay(true)?;
                 frames.send(&line, Some(callers.into_std()?.as_fd())).await?;
                 break pump::tcp(ours, &mut reader, &mut writer).await;
             }
-            Served::Line(line, Some(_)) => {
+            ServerWord::Line(line, Some(_)) => {
                 let bind = || UdpSocket::bind((Ipv4Addr::LOCALHOST, 0));
                 let (callers, ours) = (bind().await?, bind().await?);
                 let address = callers.local_addr()?;
@@ -90,8 +90,8 @@ async fn stand_in(link: &Arc<HostLink>, cluster: Name, frames: &mut Frames) -> R
                 let is_gone = || std::net::UdpSocket::bind(address).is_ok();
                 break pump::udp(ours, &mut reader, &mut writer, is_gone).await;
             }
-            Served::Failed(error) => return Err(error),
-            Served::Event(..) | Served::Reset => {
+            ServerWord::Failed(error) => return Err(error),
+            ServerWord::Event(..) | ServerWord::Reset => {
                 return link.explained(Err(garbled("it sent what was not asked for"))).await;
             }
         }
@@ -102,8 +102,8 @@ async fn stand_in(link: &Arc<HostLink>, cluster: Name, frames: &mut Frames) -> R
 /// Plays the caller for a holder of this host.
 pub(super) async fn serve(
     paths: &Paths,
-    reader: &mut PartReader,
-    writer: &mut PartWriter,
+    reader: &mut StreamReader,
+    writer: &mut StreamWriter,
 ) -> Result<()> {
     let RelayOpening { cluster, request, has_file } = reader.message().await?;
     let mut frames = Client::new(paths.cluster(&cluster).socket()).dial().await?;
@@ -138,16 +138,16 @@ pub(super) async fn serve(
             None => continue,
         };
         let Some(socket) = frames.take_fd().map(socket2::Socket::from) else {
-            writer.message(&Served::Line(line, None)).await?;
+            writer.message(&ServerWord::Line(line, None)).await?;
             continue;
         };
         drop(frames);
         socket.set_nonblocking(true)?;
         if socket.r#type()? == socket2::Type::STREAM {
-            writer.message(&Served::Line(line, Some(SocketKind::Tcp))).await?;
+            writer.message(&ServerWord::Line(line, Some(SocketKind::Tcp))).await?;
             pump::tcp(TcpStream::from_std(socket.into())?, reader, writer).await;
         } else {
-            writer.message(&Served::Line(line, Some(SocketKind::Udp))).await?;
+            writer.message(&ServerWord::Line(line, Some(SocketKind::Udp))).await?;
             pump::udp(UdpSocket::from_std(socket.into())?, reader, writer, || false).await;
         }
         return Ok(());
@@ -155,7 +155,7 @@ pub(super) async fn serve(
 }
 
 /// Sends what is in the pipe, and returns whether more may come.
-async fn drain(pipe: &OwnedFd, writer: &mut PartWriter) -> Result<bool> {
+async fn drain(pipe: &OwnedFd, writer: &mut StreamWriter) -> Result<bool> {
     let mut piece = vec![0; 64 << 10];
     loop {
         match rustix::io::read(pipe, &mut piece) {

@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinSet;
 
-use super::stream::{self, PartReader, PartWriter, Served, broken, garbled};
+use super::stream::{self, ServerWord, StreamReader, StreamWriter, broken, garbled};
 use super::{blob, greeting, relay};
 use crate::base::error::{Error, Result};
 use crate::base::progress::ProgressSink;
@@ -66,7 +66,7 @@ pub(super) async fn serve(
                 continue;
             };
             let (paths, (head, request)) = (paths.clone(), request.into_parts());
-            let (mut reader, mut writer) = (PartReader::of_request(request), PartWriter(body));
+            let (mut reader, mut writer) = (StreamReader::of_request(request), StreamWriter(body));
             tasks.spawn(async move {
                 let served = match head.uri.path() {
                     "/call" => call(paths, allows, &mut reader, &mut writer).await,
@@ -75,7 +75,7 @@ pub(super) async fn serve(
                     _ => Err(garbled("a stream is of an unknown kind")),
                 };
                 if let Err(error) = served {
-                    drop(writer.message(&Served::Failed(error)).await);
+                    drop(writer.message(&ServerWord::Failed(error)).await);
                 }
                 writer.end();
             });
@@ -93,8 +93,8 @@ pub(super) async fn serve(
 async fn call(
     paths: Paths,
     allows: fn(&EngineCall) -> bool,
-    reader: &mut PartReader,
-    writer: &mut PartWriter,
+    reader: &mut StreamReader,
+    writer: &mut StreamWriter,
 ) -> Result<()> {
     let call = Some(reader.message().await?)
         .filter(allows)
@@ -104,7 +104,7 @@ async fn call(
         if let EngineCall::start_cluster { plan } = &call { plan.requests.len() } else { 1 };
     let sinks = (0..machines).map(|place| {
         let events = events.clone();
-        ProgressSink::new(move |event| drop(events.try_send(Served::Event(place, event))))
+        ProgressSink::new(move |event| drop(events.try_send(ServerWord::Event(place, event))))
     });
     let engine = Engine::on(EngineSite::Local(paths)).telling(sinks);
     let mut work = Box::pin(engine.dispatch(call));

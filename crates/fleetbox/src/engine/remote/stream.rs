@@ -32,7 +32,7 @@ pub(super) enum StreamPart {
 
 /// What a server says on a stream.
 #[derive(Serialize, Deserialize)]
-pub(super) enum Served {
+pub(super) enum ServerWord {
     /// An event for the listener at that position.
     Event(usize, Progress),
     /// A line of a holder, with the kind of the socket that came with it. The socket's data follows.
@@ -42,7 +42,7 @@ pub(super) enum Served {
     Failed(Error),
 }
 
-pub(super) struct PartReader {
+pub(super) struct StreamReader {
     /// A caller sends its request without waiting for this.
     response: Option<ResponseFuture>,
     body: Option<RecvStream>,
@@ -51,7 +51,7 @@ pub(super) struct PartReader {
     room: Option<SemaphorePermit<'static>>,
 }
 
-impl PartReader {
+impl StreamReader {
     pub(super) fn of_request(body: RecvStream) -> Self {
         Self {
             response: None,
@@ -130,9 +130,9 @@ impl PartReader {
     }
 }
 
-pub(super) struct PartWriter(pub SendStream<Bytes>);
+pub(super) struct StreamWriter(pub SendStream<Bytes>);
 
-impl PartWriter {
+impl StreamWriter {
     pub(super) async fn message(&mut self, message: &impl Serialize) -> Result<()> {
         self.part(b'M', &serde_json::to_vec(message).map_err(std::io::Error::from)?).await
     }

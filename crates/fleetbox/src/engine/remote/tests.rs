@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 
 use super::blob::{self, BlobId};
 use super::link::{self, OpenStream};
-use super::stream::{PART_BYTES_MAX, Served, StreamPart};
+use super::stream::{PART_BYTES_MAX, ServerWord, StreamPart};
 use super::{greeting, serve};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::Engine;
@@ -72,7 +72,9 @@ async fn answer(stream: &mut OpenStream) -> String {
 
 async fn failure(mut stream: OpenStream) -> Error {
     stream.writer.end();
-    let Served::Failed(error) = stream.reader.message().await.unwrap() else { panic!("no error") };
+    let ServerWord::Failed(error) = stream.reader.message().await.unwrap() else {
+        panic!("no error")
+    };
     error
 }
 

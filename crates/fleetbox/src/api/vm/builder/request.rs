@@ -8,6 +8,7 @@ use std::path::Path;
 use super::VmBuilder;
 use crate::base::error::{Error, Result};
 use crate::engine::Engine;
+use crate::model::egress::Egress;
 use crate::model::request::{Origin, StartRequest};
 use crate::model::spec::{CA_BYTES_MAX, Name, VmSpec};
 use crate::sys::{user, user_file};
@@ -31,9 +32,13 @@ impl VmBuilder {
         let (name, mut spec) = (Name::new(&self.name)?, self.base.clone());
         // A fork has the policy that was saved.
         if !matches!(self.origin, Origin::Snapshot(..)) {
-            spec.egress = crate::base::env::egress()?;
+            spec.egress =
+                if crate::base::env::denies_egress()? { Egress::Deny } else { Egress::Allow };
             // The paths in a snapshot are its host's word.
-            if self.base != VmSpec::default() {
+            let VmSpec { image, fixtures, disks, kernel, .. } = &self.base;
+            if image != crate::model::spec::DEFAULT_IMAGE
+                || fixtures.len() + disks.len() + kernel.files().count() > 0
+            {
                 self.engine()?.only_here("start a fork without its snapshot")?;
             }
         }

@@ -9,24 +9,24 @@ const FALLBACK_SECURITY: &str = "http://deb.debian.org/debian-security";
 
 /// Apt sources in the one-line format and in the deb822 format. Either text may be empty.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Sources {
+pub(super) struct AptSources {
     pub lines: String,
     pub stanzas: String,
 }
 
-impl Sources {
+impl AptSources {
     fn is_empty(&self) -> bool {
         self.lines.is_empty() && self.stanzas.is_empty()
     }
 }
 
 /// The mirror, if there is one; else the host's sources for `suite`; else Debian's own.
-pub(super) fn sources(etc_apt: &Path, suite: &str, mirror: Option<&str>) -> Sources {
+pub(super) fn sources(etc_apt: &Path, suite: &str, mirror: Option<&str>) -> AptSources {
     if let Some(mirror) = mirror {
         let lines = format!("deb {mirror} {suite} main\n");
-        return Sources { lines, stanzas: String::new() };
+        return AptSources { lines, stanzas: String::new() };
     }
-    let mut found = Sources::default();
+    let mut found = AptSources::default();
     for path in files(etc_apt) {
         let bytes = optional::read(&path).ok().flatten();
         let text = bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
