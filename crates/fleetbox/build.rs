@@ -1,8 +1,12 @@
 //! Owns the one error of a build for a host other than Linux and macOS. Without it the compiler would report each part of
-//! unix that the library misses there. It must not build anything.
+//! unix that the library misses there. It also tells the library whether it is optimised.
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
+    println!("cargo::rustc-check-cfg=cfg(unoptimised)");
+    if std::env::var("OPT_LEVEL").is_ok_and(|level| level == "0") {
+        println!("cargo::rustc-cfg=unoptimised");
+    }
     let system = std::env::var("CARGO_CFG_TARGET_OS").unwrap_or_default();
     if let Some(error) = refusal(&system) {
         println!("cargo::error={error}");

@@ -45,7 +45,7 @@ use proc_macro::TokenStream;
 /// | `nic_slots = 1` | slots for network cards that `Vm::attach_nic` attaches |
 /// | `mtu = 9000` | the size of the largest packet that guests send by their first network card, in bytes |
 /// | `allow_foreign_senders` | guests may send frames with addresses that are not their own |
-/// | `kernel = "bzImage"`, `initrd`, `modules`, `kernel_args`, `gdb`, `keep_failed` | your own kernel, like the methods of `VmBuilder` |
+/// | `kernel = "bzImage"`, `initrd`, `modules`, `kernel_args`, `lean`, `gdb`, `keep_failed` | your own kernel, like the methods of `VmBuilder` |
 /// | `disk = "data:10G,bus=scsi"`, `disk_slots = 1`, `mount("out", "/out")`, `mount_read_only(…)` | further disks and live mounts |
 /// | `firmware = "secure-boot"`, `tpm`, `smbios_string`, `rtc_base`, `cpu_model`, `cpu_topology(2, 2, 1)`, `numa_nodes`, `hugepages`, `qemu_args`, `cloud_hypervisor_args` | the hardware |
 /// | `user_data = include_str!("…")`, `vendor_data`, `packages = ["nginx"]`, `file("/etc/motd", "hi")`, `run_once`, `timezone`, `locale`, `console_login` | what the first boot does |

@@ -11,7 +11,7 @@ use syn::{Expr, Lit, LitInt, LitStr, Result, Token, parenthesized};
 use crate::value;
 
 /// The methods of `VmBuilder` that are options as they are: `name = value`, `name(values…)`, or `name` for `true`.
-const METHODS: [&str; 38] = [
+const METHODS: [&str; 39] = [
     "image",
     "cpus",
     "memory_mib",
@@ -28,6 +28,7 @@ const METHODS: [&str; 38] = [
     "kernel_args",
     "modules",
     "gdb",
+    "lean",
     "keep_failed",
     "disk",
     "disk_slots",
@@ -52,8 +53,8 @@ const METHODS: [&str; 38] = [
     "console_login",
 ];
 /// The options that may stand alone.
-const SWITCHES: [&str; 6] =
-    ["durable", "allow_foreign_senders", "gdb", "keep_failed", "tpm", "hugepages"];
+const SWITCHES: [&str; 7] =
+    ["durable", "allow_foreign_senders", "gdb", "lean", "keep_failed", "tpm", "hugepages"];
 
 pub(crate) fn name(meta: &ParseNestedMeta<'_>) -> String {
     meta.path.get_ident().map(ToString::to_string).unwrap_or_default()

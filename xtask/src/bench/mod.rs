@@ -4,6 +4,7 @@
 //! To add a measurement, add an entry to [`FIGURES`].
 
 mod bare;
+mod daily;
 mod fixture;
 mod image;
 mod kvm;
@@ -52,7 +53,13 @@ const FIGURES: &[(&str, &str, Measure)] = &[
         "a boot of a small kernel, against bare QEMU and the image's kernel",
         own::kernel,
     ),
-    ("own-run", "`fleetbox run --kernel`, against virtme-ng", own::run),
+    ("lean", "a lean boot of a new kernel, against virtme-ng", daily::lean),
+    (
+        "released",
+        "a first boot, a warm start and a save, against the last release",
+        daily::released,
+    ),
+    ("kept", "a second `exec`, against ssh with a control master", daily::kept),
     (
         "own-devices",
         "a warm start with disks, TPM and user data, and attaching a disk",
@@ -85,13 +92,19 @@ pub(crate) struct Args {
     /// Number of runs from which the median is taken [default: 5, fewer for boots, more for short runs]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     runs: Option<u16>,
+    /// Measure again without optimisation, as a user's `cargo test` builds, and add that as a column
+    #[arg(long)]
+    debug: bool,
+    /// Measure with this very build
+    #[arg(long, hide = true)]
+    as_built: bool,
 }
 
 /// Runs the measurements. Returns true if all are within their bounds.
 pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
     let chosen = choose(&args.names)?;
-    if cfg!(debug_assertions) {
-        return run_release(root, args);
+    if cfg!(debug_assertions) && !args.as_built {
+        return run_built(root, args, true);
     }
     let stage = Stage::new(root, args.runs.map(usize::from))?;
     let (mut rows, mut failures) = (Vec::new(), Vec::new());
@@ -111,7 +124,13 @@ pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
     if let Err(failure) = stage.close() {
         failures.push(format!("cannot tidy up: {failure}"));
     }
-    report::write_json(&root.join("target/bench.json"), &rows)?;
+    let file = root.join("target/bench.json");
+    if args.debug {
+        report::write_json(&file, &[])?;
+        run_built(root, args, false)?;
+        report::add_debug(&file, &mut rows)?;
+    }
+    report::write_json(&file, &rows)?;
     report::print(&rows, &failures).map_err(Failure::by("cannot print the table"))?;
     Ok(failures.is_empty() && rows.iter().all(|row| row.holds))
 }
@@ -132,17 +151,19 @@ fn choose(names: &[String]) -> Outcome<Vec<(&'static str, &'static str, Measure)
     Ok(FIGURES.iter().filter(|f| wanted(f.0)).copied().collect())
 }
 
-/// Runs this program again as a release build, because a debug build would distort the results.
-fn run_release(root: &Path, args: &Args) -> Outcome<bool> {
-    let mut cargo = process::cargo(root);
-    cargo.args(["run", "--quiet", "--release", "--package", "xtask"]);
-    cargo.args(["--features", "fleetbox/unstable-fake", "--", "bench"]);
-    cargo.args(&args.names);
-    if let Some(runs) = args.runs {
-        cargo.arg("--runs").arg(runs.to_string());
+/// Runs this program again, as a release build or a debug build.
+fn run_built(root: &Path, args: &Args, is_release: bool) -> Outcome<bool> {
+    let mut xtask = process::command(stage::build(root, is_release)?.join("xtask"));
+    xtask
+        .args(["bench", "--as-built"])
+        .args(&args.names)
+        .args(args.runs.map(|runs| format!("--runs={runs}")));
+    if is_release {
+        xtask.args(args.debug.then_some("--debug"));
+    } else {
+        xtask.stdout(std::process::Stdio::null());
     }
-    let status = cargo.status().map_err(Failure::by("cannot run cargo"))?;
-    Ok(status.success())
+    Ok(xtask.status().map_err(Failure::by("cannot run xtask"))?.success())
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
 //! Owns measuring what a user adds to a stock machine. The measurements need what `scripts/more-machines` builds, and
-//! `virtiofsd` and virtme-ng's `vng` on PATH.
+//! `virtiofsd` on PATH.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -68,41 +68,6 @@ pub(super) fn kernel(stage: &Stage) -> Outcome<Vec<Row>> {
             "a boot without an initrd to the first output, against bare QEMU",
         ),
         row("own-kernel-stock", stock, 0.5, "the same, against the image's kernel and initrd"),
-    ])
-}
-
-pub(super) fn run(stage: &Stage) -> Outcome<Vec<Row>> {
-    let (cli, kernel, memory) = (stage.cli()?, small_kernel(stage), format!("{MEMORY_MIB}M"));
-    let ours = |how: &[&str]| {
-        let mut run = process::command(cli);
-        run.args(["run", "--quiet", "--cpus", "2", "--memory", &memory, "--kernel"]).arg(&kernel);
-        process::time(run.args(how).args(["--", "uname"])).map(seconds)
-    };
-    // This makes the golden machine.
-    let vm = stage.wait(async { Ok(plain().kernel(&kernel).warm(true).start().await?) })?;
-    let log = vm.console_path().with_file_name("vmm.log");
-    let is_emulated =
-        std::fs::read_to_string(&log).map_err(Failure::io("read", &log))?.contains("-accel tcg");
-    stage.wait(async { Ok(vm.destroy().await?) })?;
-    let peer = |_| {
-        let mut vng = process::command("vng");
-        vng.args(["--cpus", "2", "--memory", &memory, "--exec", "uname", "--run"]).arg(&kernel);
-        vng.arg("--verbose").args(is_emulated.then_some("--disable-kvm"));
-        let began = Instant::now();
-        let output = vng.output().map_err(Failure::by("cannot run vng"))?;
-        // The small kernel has no virtio-serial, so only the console tells the command's exit code.
-        let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        let took = said.contains("script exited with code 0").then(|| seconds(began.elapsed()));
-        took.ok_or_else(|| Failure::new(format!("vng did not run the command: {said}")))
-    };
-    let runs = stage.runs_or(BOOTS);
-    let [peer, warm, cold] = in_turns(runs, [&peer, &|_| ours(&[]), &|_| ours(&["--cold"])])?;
-    let row = |name, ours, note| {
-        Row::new(name, (ours, Some(peer)), "s", Bound::TimesAsLong(1.2), runs, note)
-    };
-    Ok(vec![
-        row("own-run", warm, "`run --kernel` with a kernel that ran before, against virtme-ng"),
-        row("own-run-cold", cold, "the same with a new kernel and `--cold`"),
     ])
 }
 

@@ -14,6 +14,8 @@ pub(super) struct Row {
     pub name: String,
     /// The median with fleetbox, in `unit`.
     pub ours: f64,
+    /// The same in a debug build, if that was asked for.
+    pub debug: Option<f64>,
     /// The median of the tool that `note` names, in `unit`.
     pub peer: Option<f64>,
     /// The ratio of both, in the direction that `bound` defines.
@@ -77,6 +79,7 @@ impl Row {
         Self {
             name: name.to_owned(),
             ours,
+            debug: None,
             peer,
             ratio,
             bound: text,
@@ -128,13 +131,14 @@ fn machine() -> String {
 }
 
 fn table(rows: &[Row]) -> String {
-    let head = ["figure", "ours", "peer", "unit", "ratio", "bound", "holds", "runs"];
+    let head = ["figure", "ours", "debug", "peer", "unit", "ratio", "bound", "holds", "runs"];
     let mut cells = vec![head.map(str::to_owned)];
     let number = |value: Option<f64>| value.map_or("–".to_owned(), shown);
     cells.extend(rows.iter().map(|row| {
         [
             row.name.clone(),
             shown(row.ours),
+            number(row.debug),
             number(row.peer),
             row.unit.to_owned(),
             number(row.ratio),
@@ -143,7 +147,7 @@ fn table(rows: &[Row]) -> String {
             row.runs.to_string(),
         ]
     }));
-    let mut widths = [0; 8];
+    let mut widths = [0; 9];
     for line in &cells {
         for (width, cell) in widths.iter_mut().zip(line) {
             *width = (*width).max(cell.chars().count());
@@ -166,6 +170,20 @@ fn shown(value: f64) -> String {
         _ => 2,
     };
     format!("{value:.decimals$}")
+}
+
+/// Adds the figures that a debug build has written to the file.
+pub(super) fn add_debug(path: &Path, rows: &mut [Row]) -> Outcome<()> {
+    let text = std::fs::read(path).map_err(Failure::io("read", path))?;
+    let others: Vec<serde_json::Value> = serde_json::from_slice(&text)
+        .map_err(Failure::by("cannot read the debug build's figures"))?;
+    for row in rows {
+        row.debug = others
+            .iter()
+            .find(|other| other["name"] == row.name)
+            .and_then(|other| other["ours"].as_f64());
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -122,18 +122,14 @@ impl Stage {
         if *self.interrupted.borrow() { Err(Failure::new("interrupted")) } else { Ok(()) }
     }
 
-    /// The path of the command, built for release.
+    /// The path of the command, built as this program is.
     pub(super) fn cli(&self) -> Outcome<&Path> {
         if let Some(cli) = self.cli.get() {
             return Ok(cli);
         }
-        report::progress("building the command");
-        let target = self.root.join("target");
-        let mut cargo = process::cargo(&self.root);
-        cargo.args(["build", "--quiet", "--release", "--package", "fleetbox-cli"]);
-        process::run(cargo.arg("--target-dir").arg(&target))?;
+        let built = build(&self.root, !cfg!(debug_assertions))?;
         // Another build cannot replace the copy.
-        let (from, to) = (target.join("release/fleetbox"), self.file("fleetbox"));
+        let (from, to) = (built.join("fleetbox"), self.file("fleetbox"));
         std::fs::copy(&from, &to).map_err(Failure::io("copy", &from))?;
         Ok(self.cli.get_or_init(|| to))
     }
@@ -162,7 +158,7 @@ impl Stage {
         report::progress("booting a guest");
         let vm = self.wait(async {
             let builder = Vm::builder(machine_name("guest")).image(IMAGE).ephemeral(true);
-            Ok(builder.memory_mib(MEMORY_MIB).cpus(2).start().await?)
+            Ok(builder.memory_mib(MEMORY_MIB).cpus(2).warm(true).start().await?)
         })?;
         // Waits for the background work after a boot, which would disturb the measurements.
         self.wait(async { Ok(vm.ssh("systemctl is-system-running --wait || true").await?) })?;
@@ -212,4 +208,20 @@ async fn watch_signals(mut terminate: Signal, interrupt: watch::Sender<bool>) {
 /// cluster.
 pub(super) fn machine_name(what: &str) -> String {
     format!("bench-p{}-{what}", std::process::id())
+}
+
+/// Builds the command and this program with one library, and returns their directory.
+pub(super) fn build(root: &Path, is_release: bool) -> Outcome<PathBuf> {
+    report::progress("building");
+    let options = if is_release {
+        "--release -p xtask -p fleetbox-cli --features fleetbox/unstable-fake"
+    } else {
+        "--workspace --all-features --all-targets"
+    };
+    process::run(
+        process::cargo(root)
+            .args(["build", "--quiet", "--target-dir=target"])
+            .args(options.split(' ')),
+    )?;
+    Ok(root.join(if is_release { "target/release" } else { "target/debug" }))
 }

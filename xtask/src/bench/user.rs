@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use super::report::{Bound, Row};
-use super::sample::seconds;
+
 use super::stage::Stage;
 use crate::failure::{Failure, Outcome};
 use crate::process;
@@ -40,11 +40,13 @@ pub(super) fn crates(stage: &Stage) -> Outcome<Vec<Row>> {
 pub(super) fn build(stage: &Stage) -> Outcome<Vec<Row>> {
     let first = |name: &str, dependency: &Dependency| {
         let new = UserCrate::new(stage, name, dependency)?;
-        Ok::<_, Failure>(seconds(process::time(&mut new.cargo(&["build", "--quiet", "--tests"]))?))
+        let before_s = children_cpu_s()?;
+        new.run(&["build", "--quiet", "--tests"])?;
+        Ok::<_, Failure>(children_cpu_s()? - before_s)
     };
     let ours = first("build-ours", &Dependency::Ours)?;
     let peer = first("build-peer", &Dependency::Published(PEER))?;
-    let note = format!("debug, from nothing, of an empty crate; peer: {PEER}");
+    let note = format!("CPU time; debug, from nothing, of an empty crate; peer: {PEER}");
     let bound = Bound::TimesAsLong(1.0);
     Ok(vec![Row::new("test-build", (ours, Some(peer)), "s", bound, 1, note)])
 }
@@ -126,6 +128,13 @@ fn count(tree: &str) -> u32 {
         .filter(|(name, _)| *name != "first")
         .collect();
     u32::try_from(packages.len()).unwrap_or(u32::MAX)
+}
+
+/// The CPU time of the children that have ended (`proc_pid_stat(5)`: cutime and cstime).
+fn children_cpu_s() -> Outcome<f64> {
+    let stat = std::fs::read_to_string("/proc/self/stat")
+        .map_err(Failure::by("cannot read /proc/self/stat"))?;
+    Ok(stat.split(' ').skip(15).take(2).flat_map(str::parse::<f64>).sum::<f64>() / 100.0)
 }
 
 #[cfg(test)]

@@ -32,10 +32,15 @@ pub(crate) fn run(root: &Path, task: &Task) -> Outcome<bool> {
     match task {
         Task::Add { commit } => add(root, commit).map(|()| true),
         Task::Build { commit } => {
-            say(&Checkout::of(root, commit)?.build()?.display().to_string()).map(|()| true)
+            say(&command_of(root, commit)?.display().to_string()).map(|()| true)
         }
         Task::Check => check(root),
     }
+}
+
+/// The command of a commit, as a debug build.
+pub(crate) fn command_of(root: &Path, commit: &str) -> Outcome<PathBuf> {
+    Checkout::of(root, commit)?.build()
 }
 
 /// The source of a commit, below `target/releases`. All commits share one build directory.

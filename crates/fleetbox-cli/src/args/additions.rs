@@ -16,18 +16,21 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 #[derive(Debug, ClapArgs)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag of the command line")]
 pub(crate) struct Additions {
-    /// Boot this kernel: a bzImage, vmlinux or Image [default: the image's]
+    /// Boot this kernel: a bzImage, vmlinux or Image, a build tree, or a .deb [default: the image's]
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, help_heading = "Kernel")]
     pub kernel: Option<PathBuf>,
-    /// Boot with this initrd [default: the image's, or none with --kernel]
+    /// Boot with this initrd [default: the image's, or one with the modules of --kernel]
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, help_heading = "Kernel")]
     pub initrd: Option<PathBuf>,
-    /// Mount the kernel's installed modules at /lib/modules/RELEASE
+    /// Mount the kernel's modules at /lib/modules/RELEASE: a directory of them, or a .deb
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath, help_heading = "Kernel")]
     pub modules: Option<PathBuf>,
     /// Add arguments to the kernel's command line (repeatable)
     #[arg(long, value_name = "ARGS", help_heading = "Kernel")]
     pub kernel_args: Vec<String>,
+    /// Boot in seconds, without systemd and cloud-init
+    #[arg(long, help_heading = "Kernel")]
+    pub lean: bool,
     /// Listen for gdb on this host's loopback, where every user can connect, and boot with nokaslr
     #[arg(long, help_heading = "Kernel")]
     pub gdb: bool,

@@ -57,6 +57,8 @@ pub(crate) struct Cp {
     /// A path on this host, or NAME:PATH in a machine. If it is an existing directory, the copy is put into it
     #[arg(value_hint = ValueHint::AnyPath, value_parser = side, add = ArgValueCompleter::new(complete::sides))]
     pub to: Side,
+    #[command(flatten)]
+    pub login: super::process::Login,
     /// Copy at most this much from a machine; a number alone is bytes [default: 64G]
     #[arg(long, value_name = "SIZE", value_parser = bytes, help_heading = "Limits")]
     pub max_bytes: Option<u64>,

@@ -150,6 +150,9 @@ pub(crate) enum Command {
     /// Pass a connection to a machine's port over standard output, for OpenSSH's `ProxyUseFdpass`
     #[command(hide = true)]
     Proxy { name: String, port: u16 },
+    /// Keep the connection to a machine for later commands
+    #[command(hide = true)]
+    Keeper { name: String },
 }
 
 impl Command {
@@ -169,6 +172,7 @@ impl Command {
             self,
             Command::Prune(_)
                 | Command::Serve { .. }
+                | Command::Keeper { .. }
                 | Command::Version(_)
                 | Command::Completion { .. }
                 | Command::Man { .. }

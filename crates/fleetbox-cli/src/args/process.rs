@@ -33,6 +33,8 @@ pub(crate) struct Ssh {
     /// Run the command in a terminal; a login shell always runs in one
     #[arg(short, long)]
     pub tty: bool,
+    #[command(flatten)]
+    pub login: Login,
     /// Name of the machine
     #[arg(add = ArgValueCompleter::new(complete::vms))]
     pub name: String,
@@ -45,6 +47,8 @@ pub(crate) struct Ssh {
 pub(crate) struct Exec {
     #[command(flatten)]
     pub process: Process,
+    #[command(flatten)]
+    pub login: Login,
     /// Name of the machine
     #[arg(add = ArgValueCompleter::new(complete::vms))]
     pub name: String,
@@ -56,4 +60,11 @@ pub(crate) struct Exec {
         value_hint = ValueHint::CommandWithArguments
     )]
     pub command: Vec<OsString>,
+}
+
+#[derive(Debug, ClapArgs)]
+pub(crate) struct Login {
+    /// Log in anew, and keep no connection [default: share one that is kept for 5 minutes]
+    #[arg(long)]
+    pub new_login: bool,
 }

@@ -18,13 +18,13 @@ pub(super) async fn run(args: Cp) -> Outcome {
             "leave out --max-bytes, --max-entries and --timeout",
         ),
         (Side::Host(host), Side::Guest { vm, path }) => {
-            let vm = Vm::find(&vm)?;
+            let vm = args.login.to(&vm)?;
             let Some(path) = absolute(&vm, &path).await? else { return no_home(&vm) };
             vm.copy_to(host, &path).await?;
             Ok(0)
         }
         (Side::Guest { vm, path }, Side::Host(host)) => {
-            let vm = Vm::find(&vm)?;
+            let vm = args.login.to(&vm)?;
             let Some(path) = absolute(&vm, &path).await? else { return no_home(&vm) };
             let copied = vm.copy_from_within(&path, host, limits).await?;
             for link in &copied.left_out {

@@ -55,6 +55,7 @@ impl Additions {
             .each(&self.initrd, VmBuilder::initrd)
             .each(&self.modules, VmBuilder::modules)
             .each(&self.kernel_args, |vm, args| vm.kernel_args(args))
+            .flag(self.lean, VmBuilder::lean)
             .flag(self.gdb, VmBuilder::gdb)
             .flag(self.keep_failed, VmBuilder::keep_failed)
             .each(&self.add_disk, |vm, disk| vm.disk(disk.as_str()))

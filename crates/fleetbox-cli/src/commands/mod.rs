@@ -78,6 +78,9 @@ pub(crate) async fn run(command: Command) -> Outcome {
         Command::Version(args) => version(&args),
         Command::Completion { shell } => shell::completion(shell),
         Command::Man { directory } => shell::man(&directory),
+        Command::Keeper { name } => {
+            fleetbox::__private::keep_connection(&Vm::find(&name)?).await.map(|()| 0)
+        }
         Command::Proxy { name, port } => ssh::proxy(&name, port).await,
     }
 }

@@ -11,7 +11,7 @@ use tokio::signal::unix::{Signal as UnixSignal, SignalKind, signal};
 use tokio::task::{JoinError, JoinSet};
 
 use super::process::{self, Program};
-use crate::args::process::{Exec, Process, Ssh};
+use crate::args::process::{Exec, Login, Process, Ssh};
 use crate::terminal::{self, Raw};
 use crate::{Outcome, report};
 
@@ -38,16 +38,31 @@ const UNREAD: u8 = 141;
 /// The exit code of a command whose end or output is not known, as that of ssh(1).
 const LOST: u8 = 255;
 
+impl Login {
+    /// Finds the machine.
+    pub(super) fn to(&self, name: &str) -> Result<Vm, fleetbox::Error> {
+        let (vm, mut keeper) =
+            (Vm::find(name)?, tokio::process::Command::new(std::env::current_exe()?));
+        keeper.args(["keeper", name]);
+        if let Err(e) =
+            fleetbox::__private::share_connection(&vm, (!self.new_login).then_some(keeper))
+        {
+            log::info!("no connection is kept: {}", e.report());
+        }
+        Ok(vm)
+    }
+}
+
 pub(super) async fn run(args: Ssh) -> Outcome {
     // Like ssh(1), joins the words into a shell command line.
     let line = args.command.join(OsStr::new(" "));
     let program = if args.command.is_empty() { Program::LoginShell } else { Program::Line(&line) };
     let options = Process { tty: args.tty, ..Process::default() };
-    in_vm(&Vm::find(&args.name)?, &options, &program).await
+    in_vm(&args.login.to(&args.name)?, &options, &program).await
 }
 
 pub(super) async fn exec(args: Exec) -> Outcome {
-    in_vm(&Vm::find(&args.name)?, &args.process, &Program::Words(&args.command)).await
+    in_vm(&args.login.to(&args.name)?, &args.process, &Program::Words(&args.command)).await
 }
 
 /// Runs a program in the guest and returns its exit code.

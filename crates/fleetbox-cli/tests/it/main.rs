@@ -31,6 +31,7 @@ mod home;
 mod host;
 mod image;
 mod input;
+mod kept;
 #[cfg(feature = "unstable-fake")]
 mod kill;
 #[cfg(feature = "unstable-fake")]

@@ -84,20 +84,21 @@ pub(crate) async fn run<T: Send + 'static>(
     let cancel = Arc::new(Cancel::default());
     let guard = RaiseOnDrop(cancel.clone());
     let (sender, receiver) = tokio::sync::oneshot::channel();
-    std::thread::Builder::new()
-        .name(name.to_owned())
-        .spawn(move || {
-            // A failed send means that the waiting future was dropped.
-            drop(sender.send(work(&cancel)));
-        })
-        .map_err(|e| {
-            Error::new(ErrorKind::Io, format!("cannot start a thread to {name}")).source(e)
-        })?;
+    // A failed send means that the waiting future was dropped.
+    start(name, Box::new(move || drop(sender.send(work(&cancel)))))?;
     let result = receiver
         .await
         .map_err(|_| Error::new(ErrorKind::Internal, format!("the thread to {name} panicked")))?;
     drop(guard);
     result
+}
+
+/// The box keeps the code that starts a thread from being compiled for each caller.
+fn start(name: &str, work: Box<dyn FnOnce() + Send>) -> Result<()> {
+    let started = std::thread::Builder::new().name(name.to_owned()).spawn(work);
+    started.map(drop).map_err(|e| {
+        Error::new(ErrorKind::Io, format!("cannot start a thread to {name}")).source(e)
+    })
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Owns the formats of disks and of what is on them, which both an engine and a holder read.
 
 pub(crate) mod content;
+mod decode;
 pub(crate) mod firmware;
 pub(crate) mod fixture;
 pub(crate) mod host_file;

@@ -13,9 +13,18 @@ pub(crate) const OWN_PART: &str = "fleetbox";
 
 pub(crate) const USER_DATA: &str = "user-data";
 
+/// The seed of a lean machine is a script. The rest of this first line is its user data.
+pub(crate) const LEAN_HEAD: &str = "# lean ";
+
 /// Reads fleetbox's own user data from a guest's seed.
 pub(crate) fn read_user_data(path: &Path) -> std::io::Result<Value> {
-    let volume = fatfs::FileSystem::new(std::fs::File::open(path)?, fatfs::FsOptions::new())?;
+    let seed = std::fs::read(path)?;
+    if let Some(rest) = seed.strip_prefix(LEAN_HEAD.as_bytes()) {
+        return Ok(serde_json::from_slice(
+            rest.split(|byte| *byte == b'\n').next().unwrap_or(rest),
+        )?);
+    }
+    let volume = fatfs::FileSystem::new(std::io::Cursor::new(seed), fatfs::FsOptions::new())?;
     let mut text = String::new();
     volume.root_dir().open_file(USER_DATA)?.read_to_string(&mut text)?;
     let parts = MimeEntity::of(&text).parts().unwrap_or_default();

@@ -41,7 +41,7 @@ pub(crate) struct Launched {
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct LogPiece {
-    #[serde(with = "crate::engine::remote::base64")]
+    #[serde(with = "crate::base::base64")]
     pub bytes: Vec<u8>,
     /// The offset of the next piece.
     pub end: u64,

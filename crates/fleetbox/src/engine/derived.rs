@@ -3,14 +3,13 @@
 
 use std::time::SystemTime;
 
-use sha2::{Digest, Sha256};
-
 use super::answer::{BaseImage, Leased};
 use super::choose::select::{self, WantedBackend};
 use super::images;
 use super::images::layer::{self, Layer};
 use super::prepare::{disk, layers};
 use super::snapshot;
+use crate::base::digest::Sha256;
 use crate::base::error::{Error, Result};
 use crate::base::progress::ProgressSink;
 use crate::base::work;

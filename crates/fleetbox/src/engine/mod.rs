@@ -10,6 +10,7 @@ mod doctor;
 mod handle;
 pub(crate) mod held;
 pub(crate) mod images;
+mod keeper;
 pub(crate) mod keys;
 mod launch;
 mod lookup;

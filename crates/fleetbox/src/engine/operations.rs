@@ -115,7 +115,7 @@ operations! { |paths, told|
     /// A VM whose start was given up would lose its disk when it is stopped.
     fn keep_disk(vm: VmId) -> () { optional::remove_file(&paths.member(&vm).unfinished()) }
     fn attach_disk(vm: VmId, disk: Disk, sent: Option<SentFiles>) -> () {
-        disks::attach(Sources { paths: &paths.open()?, sent: sent.as_ref() }, &vm, &disk).await
+        disks::attach(Sources { paths: &paths.open()?, sent: sent.as_ref(), staged: None }, &vm, &disk).await
     }
     fn detach_disk(vm: VmId, name: Name) -> () { disks::detach(&paths.open()?, &vm, &name).await }
     fn grow_disk(vm: VmId, disk_gib: u32) -> () { disks::grow(&paths.open()?, &vm, disk_gib).await }

@@ -19,7 +19,7 @@ pub(super) fn sweep_all(paths: &Paths) -> Result<Vec<PathBuf>> {
     for cluster in record::clusters(paths)? {
         removed.extend(cleanup::sweep_if_free(&paths.cluster(&cluster))?);
     }
-    for dir in [paths.snapshots(), paths.goldens(), paths.blobs()] {
+    for dir in [paths.snapshots(), paths.goldens(), paths.blobs(), paths.modules()] {
         removed.extend(snapshot::remove_half_made(&dir)?);
     }
     removed.extend(snapshot::remove_unusable_goldens(paths)?);
@@ -31,6 +31,8 @@ pub(super) fn sweep_all(paths: &Paths) -> Result<Vec<PathBuf>> {
         }
     }
     removed.extend(super::remote::blob::remove_unused(paths)?);
+    removed.extend(crate::disk::kernel::stage::remove_unused(paths, None)?);
+    removed.extend(super::keeper::remove_dead(paths)?);
     removed.extend(images::remove_half_made(paths)?);
     Ok(removed)
 }

@@ -65,7 +65,7 @@ pub(crate) struct Hardware {
 
 impl Hardware {
     /// Whether it needs a backend with [`Capability::Hardware`](crate::Capability). Every backend has UEFI.
-    pub(super) fn is_special(&self) -> bool {
+    pub(crate) fn is_special(&self) -> bool {
         let firmware = self.firmware.filter(|firmware| *firmware != Firmware::Uefi);
         Self { firmware, gdb: false, cloud_hypervisor_args: Vec::new(), ..self.clone() }
             != Self::default()

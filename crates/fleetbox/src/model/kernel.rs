@@ -1,6 +1,6 @@
 //! Owns the settings for a kernel that the caller gives. It must not read the kernel: every check here is pure.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +18,8 @@ pub(crate) struct KernelSpec {
     pub initrd: Option<PathBuf>,
     /// The end of the kernel's command line. It begins with a space, unless it is empty.
     pub args: String,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub lean: bool,
 }
 
 impl KernelSpec {
@@ -26,7 +28,29 @@ impl KernelSpec {
         self.file.iter().chain(&self.initrd)
     }
 
+    /// Whether the machine boots this kernel whatever its guest installs.
+    pub(crate) fn is_fixed(&self) -> bool {
+        self.lean || self.files().next().is_some()
+    }
+
+    /// The value of the caller's last argument with that name.
+    pub(crate) fn argument(&self, name: &str) -> Option<&str> {
+        self.args.rsplit(' ').find_map(|word| word.strip_prefix(name)?.strip_prefix('='))
+    }
+
+    pub(crate) fn root_type(&self) -> &str {
+        self.argument("rootfstype").unwrap_or("ext4")
+    }
+
     pub(super) fn check(&self) -> Result<()> {
+        if self.lean
+            && (self.argument("init").is_some() || self.args.split(' ').any(|word| word == "--"))
+        {
+            return Err(Error::refused(
+                "a lean boot has an init of its own",
+                "leave out `init=` and `--` from the kernel's arguments",
+            ));
+        }
         if self.args.bytes().all(|b| b == b' ' || b.is_ascii_graphic()) {
             return Ok(());
         }
@@ -35,4 +59,8 @@ impl KernelSpec {
             "separate them by spaces",
         ))
     }
+}
+
+pub(crate) fn is_package(path: &Path) -> bool {
+    path.extension().is_some_and(|it| it == "deb")
 }

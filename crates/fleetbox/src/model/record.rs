@@ -79,6 +79,11 @@ pub(crate) struct ImageStamp {
 }
 
 impl VmRecord {
+    /// Whether the guest's init is fleetbox's.
+    pub(crate) fn is_lean(&self) -> bool {
+        self.spec.kernel.lean && self.backend.capabilities().guest
+    }
+
     pub(crate) fn id(&self) -> VmId {
         VmId { cluster: self.cluster.clone(), name: self.name.clone() }
     }

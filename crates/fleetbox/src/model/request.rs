@@ -93,6 +93,8 @@ pub(crate) fn nobody() -> Error {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct SentFiles {
     pub files: BTreeMap<PathBuf, FileWord>,
+    /// The modules for the initramfs, as JSON.
+    pub early: Option<FileWord>,
     /// Lists of fixtures, each with its drives.
     pub drives: Vec<(Vec<FixtureSpec>, Vec<FileWord>)>,
 }

@@ -172,3 +172,6 @@ impl Identity {
         }
     }
 }
+
+/// The extension of an empty memory file whose pages are in the cache already.
+pub(crate) const READIED_MEMORY: &str = "readied";

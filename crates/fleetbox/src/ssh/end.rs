@@ -11,11 +11,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use russh::ChannelMsg;
+use serde::{Deserialize, Serialize};
 
 use super::begin::begin;
 use super::command::Signal;
-use super::quote;
 use super::session::{ChannelUse, Session};
+use super::{kept, quote};
 use crate::base::error::{Error, ErrorKind, Result};
 
 /// How long the processes of a command may take to end after `TERM`, and then after `KILL`.
@@ -83,7 +84,7 @@ exit 3
 "#;
 
 /// The mark by which one command's processes are found in the guest. It is unique, not secret.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct CommandMark(String);
 
 impl CommandMark {
@@ -117,6 +118,9 @@ pub(super) async fn signal(
     mark: &CommandMark,
     signals: &[Signal],
 ) -> Result<()> {
+    if let Some(keeper) = kept::dial(session).await {
+        return kept::signal(keeper, session, mark, signals).await;
+    }
     let looks = [COMMAND_BEGIN, COMMAND_SIGNAL].map(|wait| (wait.as_millis() / 100).to_string());
     let mut words: Vec<&[u8]> = vec![b"sh", b"-c", SCRIPT.as_bytes(), b"sh", mark.0.as_bytes()];
     words.extend(looks.iter().map(String::as_bytes));

@@ -15,6 +15,7 @@ mod connection;
 pub(crate) mod copy;
 mod end;
 mod input;
+pub(crate) mod kept;
 pub(crate) mod keys;
 mod output;
 mod preamble;

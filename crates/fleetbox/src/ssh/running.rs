@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use russh::client::Msg;
 use russh::{ChannelMsg, ChannelReadHalf, ChannelWriteHalf, Sig};
+use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
 use super::answers::Answers;
@@ -25,6 +26,7 @@ use super::begin::begin;
 use super::command::{Signal, Terminal};
 use super::end::{self, CommandMark};
 use super::input::{Feeder, Input};
+use super::kept;
 use super::preamble::Preamble;
 use super::session::{ChannelUse, Lease, Session};
 use super::sink::{HeldOutput, Sink};
@@ -60,7 +62,7 @@ pub(super) struct CommandEnd {
     pub stderr: Vec<u8>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Control {
     Resize {
         columns: u32,
@@ -76,7 +78,7 @@ pub(super) enum Control {
 pub(super) struct RunningCommand {
     control: mpsc::UnboundedSender<Control>,
     ended: Option<oneshot::Receiver<Result<CommandEnd>>>,
-    started: Option<oneshot::Receiver<()>>,
+    pub started: Option<oneshot::Receiver<()>>,
     lost: Arc<AtomicBool>,
 }
 
@@ -90,7 +92,12 @@ impl RunningCommand {
         let written = session.transcript().filter(|_| !request.unwritten);
         let place = written.map(|transcript| transcript.begin(session.vm(), &request.label));
         background::runtime().spawn(async move {
-            let result = run(&session, request, commands, started_sender, &flag).await;
+            let result = match kept::dial(&session).await {
+                Some(keeper) => {
+                    kept::run(keeper, &session, request, (commands, started_sender), &flag).await
+                }
+                None => run(&session, request, commands, started_sender, &flag).await,
+            };
             if let Some(place) = place {
                 place.end(&result);
             }

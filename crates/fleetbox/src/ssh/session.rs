@@ -8,10 +8,12 @@
 //! ```
 
 use std::future::Future;
+use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use russh::client;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
@@ -62,6 +64,7 @@ struct SessionInner {
     /// Whether the session is closed. Each change, also to the same value, gives up the connections that are being made.
     closed: watch::Sender<bool>,
     transcript: OnceLock<Transcript>,
+    keeper: OnceLock<PathBuf>,
 }
 
 /// The purpose of a channel.
@@ -92,8 +95,27 @@ impl Session {
                 places: Arc::new(Semaphore::new(SHARED_COMMANDS)),
                 closed: watch::Sender::new(false),
                 transcript: OnceLock::new(),
+                keeper: OnceLock::new(),
             }),
         }
+    }
+
+    /// The socket of the process through which commands run.
+    pub(crate) fn keeper(&self) -> &OnceLock<PathBuf> {
+        &self.inner.keeper
+    }
+
+    /// Shuts down the unused connections on which the guest does not answer in time.
+    pub(crate) async fn drop_silent(&self, limit: Duration) {
+        let unused: Vec<_> =
+            unpoisoned(&self.inner.open).iter().filter(|c| c.is_unused()).cloned().collect();
+        join_all(unused.iter().map(|connection| async move {
+            if tokio::time::timeout(limit, connection.handle.send_ping()).await.is_err() {
+                unpoisoned(&self.inner.open)
+                    .retain(|c| !(Arc::ptr_eq(c, connection) && c.is_unused()));
+            }
+        }))
+        .await;
     }
 
     /// Records every command from now on in `transcript`. Only the first call has an effect.

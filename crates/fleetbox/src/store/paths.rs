@@ -59,6 +59,10 @@ paths! { Paths.root:
     monitors = "cache/monitors",
     /// The files that callers on other hosts have sent, each named by its digest.
     blobs = "cache/blobs",
+    /// The modules of callers' build trees and packages.
+    modules = "cache/modules",
+    /// The sockets of the processes that keep connections to guests.
+    keepers = "cache/keepers",
     keys = "keys",
     /// The lock that is held while a key of the installation is made.
     key_lock = "keys/lock",
@@ -333,6 +337,11 @@ directory! {
 }
 
 impl SnapshotPaths {
+    /// Marks a golden machine whose disk is the provisioned root with that key.
+    pub(crate) fn root_mark(&self, key: &str) -> PathBuf {
+        self.dir.join(format!("{key}.root"))
+    }
+
     pub(crate) fn member(&self, vm: &Name) -> SavedPaths {
         SavedPaths::at(self.dir.join(vm))
     }

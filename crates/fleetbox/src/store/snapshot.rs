@@ -5,12 +5,12 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use rustix::fs::OFlags;
-use sha2::{Digest, Sha256};
 
 use super::format::{self, Format};
 use super::paths::{Paths, SavedPaths, SnapshotPaths};
 use super::record;
 use super::whole::write_json;
+use crate::base::digest::Sha256;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::text::hex;
 use crate::model::record::{ImageStamp, SavedMember, SnapshotRecord};

@@ -167,6 +167,18 @@ pub(crate) async fn stream_pair() -> io::Result<(TcpStream, TcpStream)> {
     }
 }
 
+/// Keeps from children what this process has inherited beyond its standard streams: somebody may wait for its end.
+pub(crate) fn withhold_inherited() {
+    let open = std::fs::read_dir("/dev/fd").into_iter().flatten().flatten();
+    for fd in open
+        .filter_map(|entry| entry.file_name().to_str()?.parse::<RawFd>().ok())
+        .filter(|fd| *fd > 2)
+    {
+        // SAFETY: the call takes integers, and fails for a descriptor that is closed.
+        unsafe { libc::fcntl(fd, libc::F_SETFD, libc::FD_CLOEXEC) };
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

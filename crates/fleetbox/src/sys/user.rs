@@ -48,14 +48,19 @@ pub(crate) fn invoking_ids() -> Option<(u32, u32)> {
 /// Runs `work` with the rights to files that the user who called sudo has, and no more. Without sudo it only runs
 /// `work`.
 pub fn as_invoking<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
-    let Some((uid, gid)) = invoking_ids() else { return Ok(work()) };
+    let Some(ids) = invoking_ids() else { return Ok(work()) };
+    let mut done = None;
+    with_file_rights(ids, Box::new(|| done = Some(work())))?;
+    done.ok_or(io::ErrorKind::Interrupted.into())
+}
+
+/// The box keeps this from being compiled for each caller.
+fn with_file_rights((uid, gid): (u32, u32), work: Box<dyn FnOnce() + Send + '_>) -> io::Result<()> {
     let groups = groups(uid, gid);
     // The user whose rights count for files belongs to a thread (setfsuid(2)).
     std::thread::scope(|scope| {
-        let thread = scope.spawn(|| {
-            system::process::take_file_rights(uid, gid, &groups)?;
-            Ok(work())
-        });
+        let thread =
+            scope.spawn(|| system::process::take_file_rights(uid, gid, &groups).map(|()| work()));
         thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }

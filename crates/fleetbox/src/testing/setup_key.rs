@@ -11,13 +11,13 @@ use std::path::PathBuf;
 
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
 
 use super::name::part_of;
 use super::setup::Setup;
 use super::start::TestStart;
 use crate::api::derive::key;
 use crate::api::snapshot::Snapshot;
+use crate::base::digest::Sha256;
 use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::ProgressSink;

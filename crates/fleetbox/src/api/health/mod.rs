@@ -92,7 +92,17 @@ impl Vm {
     pub async fn health_mark(&self) -> Result<HealthMark> {
         let at = SystemTime::now();
         let console_bytes = self.log_length(LogKind::Console).await?;
-        let output = self.shell(MARK).for_fleetbox().timeout(HEALTH_ANSWER).output().await?;
+        // The journal on the disk of a lean machine is that of another boot.
+        let output = self
+            .shell(if self.record().is_lean() {
+                "cat /proc/sys/kernel/random/boot_id /proc/uptime"
+            } else {
+                MARK
+            })
+            .for_fleetbox()
+            .timeout(HEALTH_ANSWER)
+            .output()
+            .await?;
         let text = output.stdout_text();
         let boot_id = text.lines().next().map(str::to_owned);
         let uptime = text.lines().next_back().and_then(seconds);

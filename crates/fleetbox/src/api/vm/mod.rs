@@ -13,6 +13,7 @@ mod dump;
 mod evidence;
 mod fork;
 pub(crate) mod info;
+pub(crate) mod keeper;
 mod network;
 mod power;
 pub(crate) mod snapshot;

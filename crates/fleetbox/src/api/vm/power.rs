@@ -132,7 +132,12 @@ impl Vm {
             Err(e) if e.kind() == ErrorKind::NotRunning => return Err(e),
             Err(_) => return self.reset().await,
         };
-        match self.shell("sudo -n systemctl reboot").output().await {
+        let line = if self.record().is_lean() {
+            "sudo -n sh -c 'kill -INT 1'"
+        } else {
+            "sudo -n systemctl reboot"
+        };
+        match self.shell(line).output().await {
             // An exit code below 128 means that systemctl refused. A shutdown that has begun ends the command by a
             // signal.
             Ok(output) if output.status.code().is_some_and(|code| (1..128).contains(&code)) => {

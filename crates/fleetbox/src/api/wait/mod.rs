@@ -17,7 +17,6 @@ mod guest;
 mod outside;
 
 use std::fmt;
-use std::future::IntoFuture;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -346,6 +345,20 @@ impl Condition {
     ) -> Pin<Box<dyn Future<Output = Result<()>> + Send + 'a>> {
         Box::pin(async move {
             match &self.0 {
+                ConditionKind::Unit { .. } | ConditionKind::Journal(_)
+                    if vm.record().spec.kernel.lean =>
+                {
+                    let error = Error::new(
+                        ErrorKind::Unsupported,
+                        "a lean machine has no systemd, and so neither units nor a journal",
+                    );
+                    Err(vm
+                        .mine(error)
+                        .hint("wait for a port, a command or the console, or leave out `lean`"))
+                }
+                ConditionKind::BootFinished if vm.record().is_lean() => {
+                    guest::command(vm, "true", seen).await
+                }
                 ConditionKind::Unit { name, state } => guest::unit(vm, name, state, seen).await,
                 ConditionKind::Port(port) => outside::port(vm, *port, seen).await,
                 ConditionKind::Path { test, path } => guest::path(vm, test, path, seen).await,

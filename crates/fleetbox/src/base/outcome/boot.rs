@@ -118,6 +118,8 @@ words! {
         SshDown = "ssh-down" => "sshd in the guest does not answer",
         /// The guest wrote nothing to its console.
         Silent = "silent" => "the guest wrote nothing to its console",
+        /// The init of a lean boot, or of the initramfs that fleetbox has made, gave up.
+        Init = "init" => "fleetbox's init gave up",
     }
 
     /// The name of the cause in `kebab-case`. It does not change between versions.
@@ -132,7 +134,7 @@ impl BootCause {
     /// The hint for the user of the VM `vm`.
     pub(crate) fn hint(self, console: &str) -> String {
         match self {
-            Self::NoRootDevice => "check `root=` in the image's boot loader configuration, its fstab, and that its initrd has the module virtio_blk; a kernel without an initrd needs CONFIG_VIRTIO_PCI, CONFIG_VIRTIO_BLK and CONFIG_EXT4_FS built in".to_owned(),
+            Self::NoRootDevice => "check `root=` in the image's boot loader configuration, its fstab, and that its initrd has the module virtio_blk; a kernel without an initrd needs CONFIG_VIRTIO_PCI, CONFIG_VIRTIO_BLK and CONFIG_EXT4_FS built in, or its modules".to_owned(),
             Self::SecureBoot => "the image needs shim, and a boot loader and a kernel that its distribution has signed".to_owned(),
             Self::Panic => format!("read the lines before the panic in {console}; more memory or another image may help"),
             Self::OutOfMemory => "give the VM more memory with memory_mib or `--memory`".to_owned(),
@@ -142,6 +144,7 @@ impl BootCause {
             Self::LoginRefused => format!("the image needs /bin/bash, and a cloud-init that makes the user: read its lines in {console}"),
             Self::NoAddress => format!("read {console}; the image needs the module virtio_net, and a network that cloud-init can configure (netplan, systemd-networkd or ifupdown)"),
             Self::SshDown => format!("look for sshd in {console}; the image needs openssh-server, and its service must be enabled"),
+            Self::Init => format!("its line says what is missing; the kernel's own reason is before it in {console}"),
             Self::Silent => "the kernel writes to this console only with console=ttyS0 (ttyAMA0 on aarch64, hvc0 with vz) on its command line".to_owned(),
         }
     }

@@ -238,3 +238,23 @@ fn with_initrd(file_system: &FileSystem<'_>, kernel: String) -> BootEntry {
     .find(|path| file_system.is_file(path));
     BootEntry { kernel, initrd, args: Vec::new() }
 }
+
+/// The root, and its device in the guest.
+pub(super) fn root<'a>(
+    disk: &'a dyn ImageDisk,
+    budget: &'a ReadBudget,
+) -> Option<(FileSystem<'a>, String)> {
+    partition::read(disk).ok()?.into_iter().find_map(
+        |Partition { number, offset_bytes, length_bytes, .. }| {
+            let system = FileSystem::open(
+                DiskRange { disk, offset_bytes, length_bytes, budget },
+                "the image",
+            )
+            .ok();
+            Some((
+                system.filter(is_root)?,
+                if number == 0 { "/dev/vda".to_owned() } else { format!("/dev/vda{number}") },
+            ))
+        },
+    )
+}

@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 
 use memchr::memmem;
 
-use super::packed;
+use super::modules;
+use super::packed::{self, number};
 use crate::base::error::{Error, Result};
 use crate::base::work::Cancel;
 use crate::disk::host_file::HostFile;
 use crate::model::kernel::KernelSpec;
 use crate::model::spec::{Arch, VmSpec};
-use crate::store::optional;
 use crate::store::paths::AddedPaths;
 use crate::store::whole::write_atomic;
 use crate::sys::nofollow;
@@ -26,24 +26,33 @@ const NEEDED: [&str; 7] =
     ["VIRTIO_PCI", "VIRTIO_BLK", "VIRTIO_NET", "VFAT_FS", "DEVTMPFS", "UNIX", "INET"];
 /// A kernel needs one of these for the root.
 const ROOT_FILE_SYSTEMS: [&str; 3] = ["EXT4_FS", "XFS_FS", "BTRFS_FS"];
+/// The type and the name of the ELF note with the entry point for PVH.
+const PVH_NOTE: &[u8] = b"\x12\0\0\0Xen\0";
 const ELF: &[u8] = b"\x7fELF";
 
-/// The VM's copies of the caller's files.
+/// The VM's copies of the caller's files, and the initramfs that it may have in place of an initrd.
 pub(crate) fn copies(kernel: &KernelSpec, paths: &AddedPaths) -> Vec<PathBuf> {
     let of_kernel = kernel.file.iter().flat_map(|_| [paths.kernel(), paths.release()]);
-    of_kernel.chain(kernel.initrd.iter().map(|_| paths.initrd())).collect()
+    of_kernel.chain([paths.initrd()]).collect()
 }
 
 /// Links these copies into another directory. They never change, because the next start makes new ones.
 pub(crate) fn link(kernel: &KernelSpec, from: &AddedPaths, to: &AddedPaths) -> Result<()> {
-    let mut pairs = copies(kernel, from).into_iter().zip(copies(kernel, to));
+    let is_there = |path: &Path| kernel.initrd.is_some() || path != from.initrd() || path.exists();
+    let mut pairs =
+        copies(kernel, from).into_iter().zip(copies(kernel, to)).filter(|(path, _)| is_there(path));
     pairs.try_for_each(|(from, to)| {
         nofollow::hard_link(&from, &to).map_err(|e| Error::io("link", &from, e))
     })
 }
 
 /// Checks the caller's files, and makes the copies in a directory that is being made.
-pub(crate) fn copy(spec: &VmSpec, paths: &AddedPaths, cancel: &Cancel) -> Result<()> {
+pub(crate) fn copy(
+    spec: &VmSpec,
+    paths: &AddedPaths,
+    initramfs: Option<Vec<u8>>,
+    cancel: &Cancel,
+) -> Result<()> {
     if let Some(path) = &spec.kernel.file {
         let refused = |problem: &str, hint: &str| {
             Error::refused(format!("the kernel {} {problem}", path.display()), hint)
@@ -51,22 +60,38 @@ pub(crate) fn copy(spec: &VmSpec, paths: &AddedPaths, cancel: &Cancel) -> Result
         let hint = format!("give a whole bzImage, vmlinux or Image for {}", spec.arch);
         let kernel = packed::unpacked(read(path)?).map_err(|why| refused(&why, &hint))?;
         check_form(&kernel, spec.arch).map_err(|why| refused(&why, &hint))?;
-        let lacking =
-            configuration(&kernel).map(|text| lacking(&text, spec.kernel.initrd.is_some()));
+        // The drivers of an initramfs are checked when it is made.
+        let flat = (spec.kernel.lean || initramfs.is_none()).then(|| vmlinux(&kernel)).flatten();
+        let configuration =
+            initramfs.is_none().then(|| configuration(flat.as_ref().unwrap_or(&kernel))).flatten();
+        let lacking = configuration.map(|text| lacking(&text, &spec.kernel));
         if let Some(lacking) = lacking.filter(|lacking| !lacking.is_empty()) {
-            let hint = "build these into the kernel, or give an initrd that loads their modules";
+            let hint = "build these into the kernel, or give its modules, too";
             return Err(refused(&format!("lacks CONFIG_{}", lacking.join(", CONFIG_")), hint));
         }
         write_atomic(&paths.release(), release(&kernel).unwrap_or_default())?;
-        write_atomic(&paths.kernel(), &kernel)?;
+        // An emulated guest takes seconds to unpack itself.
+        let flat = flat.filter(|flat| spec.kernel.lean && memmem::find(flat, PVH_NOTE).is_some());
+        write_atomic(&paths.kernel(), &flat.unwrap_or(kernel))?;
     }
+    initramfs.into_iter().try_for_each(|it| write_atomic(&paths.initrd(), &it))?;
     spec.kernel
         .initrd
         .iter()
         .try_for_each(|path| HostFile::open(path)?.copy(&paths.initrd(), cancel))
 }
 
-fn read(path: &Path) -> Result<Vec<u8>> {
+/// Reads a file that may be an empty list.
+pub(super) fn read_listed(path: &Path) -> Result<Vec<u8>> {
+    if path.metadata().is_ok_and(|file| file.len() == 0) { Ok(Vec::new()) } else { read(path) }
+}
+
+pub(super) fn release_of(kernel: &Path) -> Result<String> {
+    let kernel = packed::unpacked(read(kernel)?).unwrap_or_default();
+    Ok(String::from_utf8_lossy(release(&kernel).unwrap_or_default()).replace('/', "_"))
+}
+
+pub(super) fn read(path: &Path) -> Result<Vec<u8>> {
     let HostFile { mut file, size_bytes, .. } = HostFile::open(path)?;
     if size_bytes > BYTES_MAX {
         let message = format!("the file {} is larger than 2 GiB", path.display());
@@ -75,13 +100,6 @@ fn read(path: &Path) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes).map_err(|e| Error::io("read", path, e))?;
     Ok(bytes)
-}
-
-/// The little-endian number of so many bytes at that offset.
-fn number(kernel: &[u8], at: usize, bytes: usize) -> Option<usize> {
-    Some(
-        kernel.get(at..at + bytes)?.iter().rev().fold(0, |sum, byte| sum << 8 | usize::from(*byte)),
-    )
 }
 
 /// Where the 32-bit code of a bzImage begins. `None` for other files.
@@ -153,48 +171,44 @@ fn first_word(bytes: &[u8]) -> Option<&[u8]> {
 
 /// The kernel's `.config`, if it was built with `CONFIG_IKCONFIG` (its `kernel/configs.c`).
 fn configuration(kernel: &[u8]) -> Option<String> {
-    let inside = |flat: &[u8]| packed::by_magic(after(flat, b"IKCFG_ST")?);
-    let text = match bz_code(kernel) {
-        Some(code) => inside(&packed::by_magic(kernel.get(code + number(kernel, 0x248, 4)?..)?)?),
-        None => inside(kernel),
-    };
-    String::from_utf8(text?).ok()
+    String::from_utf8(packed::by_magic(after(kernel, b"IKCFG_ST")?)?).ok()
 }
 
 /// The needed options that a configuration lacks. Only an initrd loads modules early enough.
-fn lacking(configuration: &str, has_initrd: bool) -> Vec<&'static str> {
+fn lacking(configuration: &str, kernel: &KernelSpec) -> Vec<&'static str> {
     let is =
         |option: &str, value: char| configuration.contains(&format!("\nCONFIG_{option}={value}\n"));
-    let has = |option: &str| is(option, 'y') || has_initrd && is(option, 'm');
+    let has = |option: &str| {
+        is(option, 'y')
+            || kernel.initrd.is_some() && is(option, 'm')
+            || kernel.lean && option == "VFAT_FS"
+    };
     let root = (!ROOT_FILE_SYSTEMS.into_iter().any(has)).then_some(ROOT_FILE_SYSTEMS[0]);
     NEEDED.into_iter().filter(|option| !has(option)).chain(root).collect()
 }
 
-/// Refuses modules that are not installed ones, or are for another release than the VM's kernel.
-pub(crate) fn check_modules(spec: &VmSpec, paths: &AddedPaths) -> Result<()> {
-    let Some(dir) = spec.modules() else { return Ok(()) };
-    let hint =
-        "give DIR/lib/modules/RELEASE of this kernel's `make modules_install INSTALL_MOD_PATH=DIR`";
-    let list = dir.join("modules.dep");
-    if list.metadata().is_ok_and(|list| list.len() == 0) {
-        return Ok(());
-    }
-    let list = read(&list).map_err(|e| e.hint(hint))?;
-    let first =
-        String::from_utf8_lossy(list.split(|byte| *byte == b':').next().unwrap_or_default());
-    let module = read(&dir.join(&*first)).map_err(|e| e.hint(hint))?;
-    let module = packed::by_magic(&module).unwrap_or(module);
-    let ours = optional::read(&paths.release())?.unwrap_or_default();
+/// Refuses installed modules of another release. `given` is where the caller has them.
+pub(super) fn check_modules(given: &Path, dir: &Path, ours: &str) -> Result<()> {
+    let (hint, list) =
+        ("give the modules of this kernel's own build", read_listed(&dir.join("modules.dep"))?);
+    let list = String::from_utf8_lossy(&list);
+    let Some((first, _)) = list.split_once(':') else { return Ok(()) };
+    let module = modules::unpacked(read(&dir.join(first)).map_err(|e| e.hint(hint))?);
     match after(&module, b"vermagic=").and_then(first_word) {
-        Some(theirs) if !ours.is_empty() && theirs != ours => {
-            let (dir, theirs, ours) = (dir.display(), theirs.escape_ascii(), ours.escape_ascii());
+        Some(theirs) if !ours.is_empty() && theirs != ours.as_bytes() => {
+            let (given, theirs) = (given.display(), theirs.escape_ascii());
             Err(Error::refused(
-                format!("the modules in {dir} are for {theirs}, but the kernel is {ours}"),
+                format!("the modules in {given} are for {theirs}, but the kernel is {ours}"),
                 hint,
             ))
         }
         _ => Ok(()),
     }
+}
+
+/// The kernel inside a bzImage.
+fn vmlinux(kernel: &[u8]) -> Option<Vec<u8>> {
+    packed::by_magic(kernel.get(bz_code(kernel)? + number(kernel, 0x248, 4)?..)?)
 }
 
 #[cfg(test)]
@@ -224,8 +238,10 @@ mod tests {
         let vm = VmBuilder::new("web".into()).arch(arch).kernel(dir.path().join("kernel"));
         let spec = vm.modules(dir.path()).request().unwrap().spec;
         let paths = AddedPaths::at(dir.path().to_owned());
-        let copied =
-            copy(&spec, &paths, &Cancel::default()).and_then(|()| check_modules(&spec, &paths));
+        let copied = copy(&spec, &paths, None, &Cancel::default()).and_then(|()| {
+            let dir = spec.modules().unwrap();
+            check_modules(dir, dir, &release_of(&paths.kernel())?)
+        });
         copied.map_or_else(|e| e.message().to_owned(), |()| "fine".to_owned())
     }
 

@@ -2,6 +2,7 @@
 //! digest. If that is impossible, the image is left to its own boot loader. This file must not decide on consoles or
 //! devices, which belong to the backend.
 
+mod depmod;
 mod disk;
 mod entry;
 mod ext4;
@@ -10,9 +11,13 @@ mod find;
 pub(crate) mod given;
 mod grub;
 mod idle;
+pub(crate) mod initramfs;
 mod initrd;
+pub(crate) mod modules;
+mod package;
 mod packed;
 mod partition;
+pub(crate) mod stage;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -152,6 +157,11 @@ pub(crate) async fn extract(
         of_image(&paths, &dir, &image)
     })
     .await
+}
+
+/// The kernel that [`extract`] has taken out of the image with that digest.
+pub(crate) fn extracted(paths: &Paths, digest: &str) -> PathBuf {
+    paths.kernels().join(digest).join(KERNEL)
 }
 
 /// The record of a directory whose files are complete.

@@ -5,6 +5,7 @@
 use std::io::Read;
 
 use super::KERNEL_BYTES_MAX;
+use crate::base::error::Result;
 
 /// The kernel inside the file, or the file itself if it is not packed. The error reads on after "a kernel that".
 pub(super) fn unpacked(file: Vec<u8>) -> Result<Vec<u8>, String> {
@@ -33,7 +34,10 @@ pub(super) fn by_magic(bytes: &[u8]) -> Option<Vec<u8>> {
         [0x1f, 0x8b, ..] => bounded(flate2::bufread::GzDecoder::new(bytes)),
         [0xfd, b'7', b'z', ..] => {
             let memory_kib = (2 * KERNEL_BYTES_MAX / 1024) as u32;
-            bounded(lzma_rust2::XzReader::new_mem_limit(bytes, false, memory_kib))
+            let own =
+                |bytes| bounded(lzma_rust2::XzReader::new_mem_limit(bytes, false, memory_kib));
+            crate::disk::decode::by_program("xz -d --single-stream --memlimit=256MiB", bytes)
+                .map_or_else(own, bounded)
         }
         [0x28, 0xb5, 0x2f, ..] => {
             bounded(zstd::stream::read::Decoder::with_buffer(bytes).ok()?.single_frame())
@@ -68,6 +72,13 @@ fn bounded(decoder: impl Read) -> Option<Vec<u8>> {
     let mut kernel = Vec::new();
     decoder.take(KERNEL_BYTES_MAX + 1).read_to_end(&mut kernel).ok()?;
     (kernel.len() as u64 <= KERNEL_BYTES_MAX).then_some(kernel)
+}
+
+/// The little-endian number of so many bytes at that offset.
+pub(super) fn number(kernel: &[u8], at: usize, bytes: usize) -> Option<usize> {
+    Some(
+        kernel.get(at..at + bytes)?.iter().rev().fold(0, |sum, byte| sum << 8 | usize::from(*byte)),
+    )
 }
 
 #[cfg(test)]

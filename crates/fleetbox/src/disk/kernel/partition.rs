@@ -14,6 +14,8 @@ const EFI_SYSTEM: &str = "c12a7328-f81f-11d2-ba4b-00a0c93ec93b";
 /// A partition, and the name by which the kernel finds it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Partition {
+    /// The number in the name of its device; 0 if the disk has no table.
+    pub number: usize,
     pub offset_bytes: u64,
     pub length_bytes: u64,
     /// The value for `root=PARTUUID=…`; `None` if the disk has no table.
@@ -36,7 +38,13 @@ pub(super) fn read(disk: &dyn ImageDisk) -> std::io::Result<Vec<Partition>> {
         found = self::mbr(mbr);
     }
     if found.is_empty() {
-        found.push(Partition { offset_bytes: 0, length_bytes, uuid: None, is_efi: false });
+        found.push(Partition {
+            number: 0,
+            offset_bytes: 0,
+            length_bytes,
+            uuid: None,
+            is_efi: false,
+        });
     }
     found.retain(|partition| {
         partition.length_bytes > 0
@@ -55,12 +63,14 @@ fn gpt(disk: &dyn ImageDisk, header: &[u8]) -> std::io::Result<Vec<Partition>> {
     }
     let mut table = vec![0; (entries * entry_bytes) as usize];
     disk.read_exact_at(&mut table, le64(header, 72).saturating_mul(SECTOR_BYTES))?;
-    let used = table.chunks_exact(entry_bytes as usize).filter(|e| e[..16] != [0; 16]);
+    let used =
+        table.chunks_exact(entry_bytes as usize).zip(1..).filter(|(e, _)| e[..16] != [0; 16]);
     Ok(used
-        .map(|entry| {
+        .map(|(entry, number)| {
             let (first, last) = (le64(entry, 32), le64(entry, 40));
             let sectors = last.checked_sub(first).and_then(|n| n.checked_add(1)).unwrap_or(0);
             Partition {
+                number,
                 offset_bytes: first.saturating_mul(SECTOR_BYTES),
                 length_bytes: sectors.saturating_mul(SECTOR_BYTES),
                 uuid: Some(guid(&entry[16..32])),
@@ -90,6 +100,7 @@ fn mbr(sector: &[u8]) -> Vec<Partition> {
             kind != EMPTY && kind != PROTECTIVE && !EXTENDED.contains(&kind)
         })
         .map(|(i, entry)| Partition {
+            number: i + 1,
             offset_bytes: u64::from(le32(entry, 8)) * SECTOR_BYTES,
             length_bytes: u64::from(le32(entry, 12)) * SECTOR_BYTES,
             uuid: Some(format!("{signature:08x}-{:02x}", i + 1)),

@@ -7,25 +7,31 @@ use zstd::zstd_safe;
 use super::QcowSource;
 use super::header::Compression;
 use crate::base::error::Result;
+use crate::sys::host_library::HostDecoder;
 
 /// Decompresses clusters. Each thread has its own and uses its buffers again.
 pub(super) struct Inflater {
-    engine: Engine,
+    engine: ClusterDecoder,
+    host: Option<HostDecoder>,
     input: Vec<u8>,
 }
 
-enum Engine {
+enum ClusterDecoder {
     Deflate(Decompressor),
     Zstd(zstd_safe::DCtx<'static>),
 }
 
 impl Inflater {
     pub(super) fn new(compression: Compression) -> Self {
-        let engine = match compression {
-            Compression::Deflate => Engine::Deflate(Decompressor::new()),
-            Compression::Zstd => Engine::Zstd(zstd_safe::DCtx::create()),
+        let (engine, host) = match compression {
+            Compression::Deflate => {
+                (ClusterDecoder::Deflate(Decompressor::new()), HostDecoder::deflate())
+            }
+            Compression::Zstd => {
+                (ClusterDecoder::Zstd(zstd_safe::DCtx::create()), HostDecoder::zstd())
+            }
         };
-        Self { engine, input: Vec::new() }
+        Self { engine, host, input: Vec::new() }
     }
 
     /// Fills `cluster` from the stream at `offset`. A stream that does not fill exactly one cluster is damaged.
@@ -39,11 +45,17 @@ impl Inflater {
         let rest = source.length_bytes.saturating_sub(offset);
         self.input.resize(length.min(usize::try_from(rest).unwrap_or(usize::MAX)), 0);
         source.read_at(&mut self.input, offset)?;
-        let filled = match &mut self.engine {
-            Engine::Deflate(inflater) => {
-                inflater.deflate_decompress(&self.input, cluster).unwrap_or(0)
-            }
-            Engine::Zstd(context) => zstd_frames(context, &self.input, cluster),
+        let is_zstd = matches!(self.engine, ClusterDecoder::Zstd(_));
+        let mut decode = |input: &[u8], output: &mut [u8]| match (&mut self.host, &mut self.engine)
+        {
+            (Some(host), _) => host.decode(input, output),
+            (None, ClusterDecoder::Deflate(own)) => own.deflate_decompress(input, output).ok(),
+            (None, ClusterDecoder::Zstd(own)) => own.decompress(output, input).ok(),
+        };
+        let filled = if is_zstd {
+            zstd_frames(decode, &self.input, cluster)
+        } else {
+            decode(&self.input, cluster).unwrap_or(0)
         };
         if filled == cluster.len() {
             return Ok(());
@@ -54,7 +66,11 @@ impl Inflater {
 
 /// Decompresses one frame after another until the cluster is full, and returns the number of bytes written. The input
 /// is padded to a sector, so the end of the data is found by the length of each frame.
-fn zstd_frames(context: &mut zstd_safe::DCtx<'_>, input: &[u8], cluster: &mut [u8]) -> usize {
+fn zstd_frames(
+    mut decode: impl FnMut(&[u8], &mut [u8]) -> Option<usize>,
+    input: &[u8],
+    cluster: &mut [u8],
+) -> usize {
     let (mut read, mut filled) = (0, 0);
     while filled < cluster.len() {
         let Ok(frame) = zstd_safe::find_frame_compressed_size(&input[read..]) else { break };
@@ -62,7 +78,7 @@ fn zstd_frames(context: &mut zstd_safe::DCtx<'_>, input: &[u8], cluster: &mut [u
         let Some(bytes) = input.get(read..frame_end).filter(|bytes| !bytes.is_empty()) else {
             break;
         };
-        let Ok(written) = context.decompress(&mut cluster[filled..], bytes) else { break };
+        let Some(written) = decode(bytes, &mut cluster[filled..]) else { break };
         read = frame_end;
         filled += written;
     }

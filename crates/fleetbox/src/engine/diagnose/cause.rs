@@ -18,6 +18,8 @@ const SIGNS: &[(BootCause, &[&str])] = &[
     (BootCause::NoRootDevice, &["Gave up waiting for root"]),
     (BootCause::NoRootDevice, &["ALERT!", "does not exist"]),
     (BootCause::NoRootDevice, &["dracut", "Could not boot"]),
+    (BootCause::NoRootDevice, &["fleetbox init: cannot mount /dev/"]),
+    (BootCause::Init, &["fleetbox init: "]),
     (BootCause::OutOfMemory, &["System is deadlocked on memory"]),
     (BootCause::OutOfMemory, &["Out of memory and no killable processes"]),
     (BootCause::OutOfMemory, &["Out of memory: Killed process"]),

@@ -7,11 +7,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::SystemTime;
 
-use sha2::{Digest, Sha256};
-
 use super::cache::{self, DiskOrigin, ImageRecord, Slot};
 use super::download::{self, Remote};
 use super::{Checksum, Settings, catalog, layer, transfer};
+use crate::base::digest::Sha256;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::progress::ProgressSink;

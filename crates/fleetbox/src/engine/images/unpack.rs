@@ -8,13 +8,11 @@ use std::path::Path;
 
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::work::Cancel;
-use crate::disk::content::{Content, HEAD_BYTES, Packing};
+use crate::disk::content::{Content, HEAD_BYTES};
 use crate::disk::{space, sparse};
 
 /// How often one file may be packed in another: a disk in an archive that is compressed.
 const DEPTH_MAX: usize = 2;
-/// The memory that unpacking may take, in KiB. `xz -9` needs 65 MiB.
-const MEMORY_KIB_MAX: u32 = 256 << 10;
 const BLOCK_BYTES: u64 = 1 << 20;
 
 /// Why a file has no disk that can be used.
@@ -107,17 +105,6 @@ pub(super) fn with_disk(
             }
             Err(NoDisk::Is("a tar archive without a file".to_owned()))
         }
-    }
-}
-
-impl Packing {
-    fn unpacked<'a>(self, packed: impl io::BufRead + 'a) -> io::Result<Box<dyn Read + 'a>> {
-        Ok(match self {
-            Self::Gzip => Box::new(flate2::bufread::MultiGzDecoder::new(packed)),
-            Self::Xz => Box::new(lzma_rust2::XzReader::new_mem_limit(packed, true, MEMORY_KIB_MAX)),
-            // The decoder refuses to use more than 128 MiB.
-            Self::Zstd => Box::new(zstd::Decoder::with_buffer(packed)?),
-        })
     }
 }
 

@@ -4,17 +4,21 @@
 use std::path::PathBuf;
 
 use super::sources::Sources;
+use crate::base::digest::Sha256;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::ProgressSink;
 use crate::base::work;
 use crate::disk::fixture;
 use crate::disk::host_file::HostFile;
-use crate::disk::kernel::given;
+use crate::disk::kernel::stage::StagedKernel;
+use crate::disk::kernel::{self, given};
+use crate::disk::qcow2::DiskChain;
 use crate::engine::images;
 use crate::engine::prepare::further_disk;
 use crate::model::disk::{self, Disk, DiskSource, PlacedDisk};
 use crate::model::record::VmRecord;
 use crate::model::spec::VmSpec;
+use crate::store::optional;
 use crate::store::paths::{ClusterPaths, MemberPaths, Paths};
 use crate::store::whole::half_made_dir;
 use crate::sys::{nofollow, user_file};
@@ -22,7 +26,11 @@ use crate::sys::{nofollow, user_file};
 /// Refuses files and directories that each start needs, and that cannot be used.
 pub(super) fn check(paths: &Paths, spec: &VmSpec) -> Result<()> {
     user_file::check_links(spec)?;
-    spec.kernel.files().try_for_each(|path| HostFile::open(path).map(drop))?;
+    let is_tree = |path: &&PathBuf| path.is_dir() && spec.kernel.file.as_ref() == Some(path);
+    spec.kernel
+        .files()
+        .filter(|path| !is_tree(path))
+        .try_for_each(|path| HostFile::open(path).map(drop))?;
     for mount in &spec.mounts {
         fixture::check_directory("mount", &mount.host, paths.root())?;
         let real = mount.host.canonicalize().ok().zip(paths.root().canonicalize().ok());
@@ -49,11 +57,14 @@ pub(super) async fn stamps(
     spec: &VmSpec,
     progress: &ProgressSink,
 ) -> Result<Vec<String>> {
-    let stamp = |path: &PathBuf| Ok(HostFile::open(&sources.file(path)?)?.stamp);
-    let mut stamps = spec.kernel.files().map(stamp).collect::<Result<Vec<_>>>()?;
+    let kernel = sources.spec(spec)?.kernel;
+    let mut stamps =
+        kernel.files().map(|path| Ok(HostFile::open(path)?.stamp)).collect::<Result<Vec<_>>>()?;
+    let early = sources.staged.iter().flat_map(|staged| staged.early.iter().flatten());
+    stamps.extend(early.map(|module| crate::base::text::hex(&Sha256::digest(&module.code))));
     for disk in &spec.disks {
         match &disk.source {
-            DiskSource::File(path) => stamps.push(stamp(path)?),
+            DiskSource::File(path) => stamps.push(HostFile::open(&sources.file(path)?)?.stamp),
             DiskSource::Image(image) => {
                 stamps.push(
                     images::resolve_for(None, sources.paths, image, spec.arch, progress)
@@ -74,7 +85,7 @@ pub(super) async fn make(
     member: &MemberPaths,
     progress: &ProgressSink,
 ) -> Result<()> {
-    copy_kernel(&sources.spec(&record.spec)?, member).await?;
+    copy_kernel(sources, (record, member), member).await?;
     for disk in record.spec.disks.clone() {
         let slots = disk::free_slots(&disk, &record.placed_disks, record.spec.all_disk_slots())?;
         let made = make_disk(sources, (record, member), disk, progress).await?;
@@ -110,12 +121,50 @@ pub(crate) async fn make_disk(
     work::run("make a disk", move |cancel| further_disk::make(disk, &source, &added, cancel)).await
 }
 
-async fn copy_kernel(spec: &VmSpec, member: &MemberPaths) -> Result<()> {
-    if spec.kernel.files().next().is_none() {
+/// Finds the caller's kernel and modules, and unpacks them if need be.
+pub(super) async fn stage(
+    Sources { paths, sent, .. }: Sources<'_>,
+    spec: &VmSpec,
+) -> Result<StagedKernel> {
+    if sent.is_some() || spec.kernel.file.is_none() {
+        let early =
+            sent.and_then(|sent| optional::read_json(&paths.blobs().join(&sent.early.as_ref()?.0)));
+        return Ok(StagedKernel::sent(early));
+    }
+    let (paths, spec) = (paths.clone(), spec.clone());
+    work::run("find a kernel", move |cancel| StagedKernel::of(&paths, &spec, cancel)).await
+}
+
+async fn copy_kernel(
+    sources: Sources<'_>,
+    (record, member): (&VmRecord, &MemberPaths),
+    to: &MemberPaths,
+) -> Result<()> {
+    if !record.spec.kernel.is_fixed() {
         return Ok(());
     }
-    let (spec, added) = (spec.clone(), member.added());
-    work::run("copy a kernel", move |cancel| given::copy(&spec, &added, cancel)).await
+    let (spec, added, early) =
+        (sources.spec(&record.spec)?, to.added(), sources.staged.and_then(|it| it.early.clone()));
+    let file = spec
+        .kernel
+        .file
+        .clone()
+        .unwrap_or_else(|| kernel::extracted(sources.paths, &record.image_digest));
+    let layers: Vec<_> = record.layers.iter().map(|layer| member.layer(layer)).collect();
+    let (root, image) = (sources.paths.root().to_owned(), record.image_path.clone());
+    let needs_one = spec.kernel.initrd.is_none() && record.backend.capabilities().guest;
+    work::run("copy a kernel", move |cancel| {
+        let make = || {
+            kernel::initramfs::for_kernel(
+                &spec,
+                &file,
+                &DiskChain::open(&root, &image, &layers)?,
+                early,
+            )
+        };
+        given::copy(&spec, &added, needs_one.then(make).transpose()?.flatten(), cancel)
+    })
+    .await
 }
 
 /// Copies the caller's kernel again before an existing VM boots: it may have been rebuilt.
@@ -124,17 +173,21 @@ pub(super) async fn renew(
     cluster: &ClusterPaths,
     record: &VmRecord,
 ) -> Result<()> {
-    let spec = &sources.spec(&record.spec)?;
-    let copies = given::copies(&spec.kernel, &cluster.member(&record.name).added());
-    if copies.is_empty() {
+    let (kernel, member) = (&record.spec.kernel, cluster.member(&record.name));
+    if kernel.files().next().is_none() {
         return Ok(());
     }
     let half_made = half_made_dir(cluster.dir())?;
     let fresh = MemberPaths::at(half_made.path().to_owned());
-    copy_kernel(spec, &fresh).await?;
-    given::check_modules(spec, &fresh.added())?;
-    let mut pairs = given::copies(&spec.kernel, &fresh.added()).into_iter().zip(copies);
+    copy_kernel(sources, (record, &member), &fresh).await?;
+    let mut pairs = given::copies(kernel, &fresh.added())
+        .into_iter()
+        .zip(given::copies(kernel, &member.added()));
     pairs.try_for_each(|(from, to)| {
-        nofollow::rename(&from, &to).map_err(|e| Error::io("make", &to, e))
+        if from.exists() {
+            nofollow::rename(&from, &to).map_err(|e| Error::io("make", &to, e))
+        } else {
+            optional::remove_file(&to)
+        }
     })
 }

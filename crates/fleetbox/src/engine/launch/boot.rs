@@ -101,7 +101,7 @@ pub(super) async fn boot(
 /// Makes a new VM, or renews what an existing one reads from the caller at each boot.
 async fn write_files(
     launch: &Launch,
-    Prepared { image, start, saved }: &Prepared,
+    Prepared { image, start, saved, .. }: &Prepared,
     known: Option<VmRecord>,
 ) -> Result<(VmRecord, Option<Restore>)> {
     let spec = known.as_ref().map_or(&launch.request.spec, |record| &record.spec);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::sources::Sources;
 use super::{additions, ready};
 use crate::base::env;
-use crate::base::error::Result;
+use crate::base::error::{Error, Result};
 use crate::base::progress::ProgressSink;
 use crate::disk::fixture;
 use crate::engine::choose::select::{self, WantedBackend};
@@ -16,16 +16,24 @@ use crate::model::policy::CheckedEgress;
 use crate::model::record::VmRecord;
 use crate::model::request::{Origin, StartRequest};
 use crate::model::spec::{Arch, VmSpec};
+use crate::model::user_data::UserPart;
 use crate::ssh::keys::KeyKind;
 use crate::store::paths::Paths;
 
 pub(super) fn request(paths: &Paths, request: &StartRequest) -> Result<()> {
-    let (spec, sources) = (&request.spec, Sources { paths, sent: request.sent.as_ref() });
+    let (spec, sources) =
+        (&request.spec, Sources { paths, sent: request.sent.as_ref(), staged: None });
     spec.check()?;
     needs(request.backend, spec.arch, &spec.needed())?;
     CheckedEgress::try_from(&spec.egress)?;
     if !matches!(request.origin, Origin::Snapshot(..)) {
-        spec.user_data.read().map_err(|e| e.within("cannot use the user data"))?;
+        let parts = spec.user_data.read().map_err(|e| e.within("cannot use the user data"))?;
+        if spec.kernel.lean && parts.all().any(UserPart::runs_early) {
+            return Err(Error::refused(
+                "the user data may have steps for each boot, and no cloud-init runs in a lean one",
+                "leave out bootcmd, boothooks, templates and includes, or `lean`",
+            ));
+        }
         let here = sources.spec(spec)?;
         fixtures(paths, &here)?;
         additions::check(paths, &here)?;

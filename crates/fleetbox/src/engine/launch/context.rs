@@ -10,6 +10,7 @@ use super::trail::Trail;
 use crate::base::error::{Error, Result};
 use crate::base::progress::ProgressSink;
 use crate::control::client::Client;
+use crate::disk::kernel::stage::StagedKernel;
 use crate::engine::choose::network::named_kind;
 use crate::model::request::StartRequest;
 use crate::store::lock::Lock;
@@ -25,6 +26,7 @@ pub(super) struct Launch {
     pub client: Client,
     pub trail: Trail,
     pub siblings: Siblings,
+    pub staged: Option<Arc<StagedKernel>>,
     /// The memory that the start was given.
     pub memory: Option<GrantedMemory>,
 }
@@ -50,7 +52,17 @@ impl Launch {
         paths.prepare_root()?;
         let (paths, cluster) = (paths.clone(), paths.cluster(&cluster));
         let (client, (trail, siblings)) = (Client::new(cluster.socket()), <_>::default());
-        Ok(Self { request, progress, paths, cluster, client, trail, siblings, memory: None })
+        Ok(Self {
+            request,
+            progress,
+            paths,
+            cluster,
+            client,
+            trail,
+            siblings,
+            memory: None,
+            staged: None,
+        })
     }
 
     pub(super) fn member(&self) -> MemberPaths {
@@ -58,7 +70,11 @@ impl Launch {
     }
 
     pub(super) fn sources(&self) -> Sources<'_> {
-        Sources { paths: &self.paths, sent: self.request.sent.as_ref() }
+        Sources {
+            paths: &self.paths,
+            sent: self.request.sent.as_ref(),
+            staged: self.staged.as_deref(),
+        }
     }
 
     /// Waits for the machine's memory, unless the start has it. The caller has no lock: a start that waits must not keep

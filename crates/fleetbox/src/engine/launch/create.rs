@@ -8,7 +8,6 @@ use super::restore::{self, SavedMachine};
 use super::{additions, fixtures, host_card};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::disk::image::CachedImage;
-use crate::disk::kernel::given;
 use crate::engine::choose::select::Choice;
 use crate::engine::prepare::{disk, seed};
 use crate::engine::{images, keys};
@@ -58,7 +57,6 @@ pub(super) async fn create(
     disk::create_for(&record, &member.disk())?;
     let packs = saved.is_none_or(|saved| !saved.has_fixtures());
     if packs {
-        given::check_modules(&launch.sources().spec(&record.spec)?, &member.added())?;
         fixtures::pack((launch.sources(), &siblings.packed), &record.spec.fixtures, &member)
             .await?;
     }
@@ -171,6 +169,13 @@ fn write_seed(
     let instance_id = format!("{}-{}", record.name, record.created_at);
     let machine_id = record.machine_id.as_deref().filter(|_| boots_a_copy);
     let spec = seed_spec(record, &instance_id, &authorized_key, &private);
+    if record.spec.kernel.lean && record.backend.capabilities().guest {
+        let id = record.machine_id.clone().map_or_else(restore::machine_id, Ok)?;
+        let has_devices = record.spec.all_disk_slots() > 0
+            || record.spec.hardware.is_special()
+            || !record.spec.hardware.qemu_args.is_empty();
+        return seed::lean::write(&member.seed(), &spec, &id, has_devices);
+    }
     seed::write(&member.seed(), &seed::SeedSpec { machine_id, ..spec })
 }
 

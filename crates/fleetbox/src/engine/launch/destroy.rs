@@ -44,7 +44,7 @@ pub(crate) async fn stop(paths: &Paths, vm: &VmId, grace: Duration) -> Result<()
     }
 }
 
-/// Some kernels have no driver for the power button, such as Debian's cloud kernel for arm64.
+/// Some kernels have no driver for the power button, such as Debian's cloud kernel for arm64. A lean init does not listen to it.
 async fn power_off_if_deaf(
     paths: &Paths,
     vm: &VmId,
@@ -53,6 +53,15 @@ async fn power_off_if_deaf(
 ) -> Result<()> {
     let member = paths.member(vm);
     let mut offset = member.console().metadata().map_or(0, |file| file.len());
+    if let Some(record) = VmRecord::read(&member)?.filter(VmRecord::is_lean) {
+        return Command::shell(
+            session::session(paths, &record, client)?,
+            "sudo -n sh -c 'kill -USR2 1'",
+        )
+        .output()
+        .await
+        .map(drop);
+    }
     tokio::time::sleep((grace / 10).min(timeouts::STOP_GRACE)).await;
     let said = logs::from(&member.console(), &mut offset, 1 << 20).unwrap_or_default();
     if memchr::memmem::find(&said, b"Stopping ").is_none()

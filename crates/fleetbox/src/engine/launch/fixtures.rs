@@ -82,7 +82,9 @@ pub(super) async fn pack(
     {
         return Ok(());
     }
-    let (fixtures, member) = (fixtures.to_vec(), member.clone());
+    let spec = VmSpec { fixtures: fixtures.to_vec(), ..VmSpec::default() };
+    let (fixtures, member) =
+        (sources.staged.map(|it| it.applied_to(&spec)).unwrap_or(spec).fixtures, member.clone());
     work::run("pack fixtures", move |cancel| {
         (0..fixtures.len())
             .try_for_each(|place| fixture::pack(&fixtures, place, &member.fixture(place), cancel))
@@ -140,7 +142,8 @@ pub(super) fn all_mounts(spec: &VmSpec) -> Vec<Mount> {
 /// Waits until a booted guest has mounted its fixtures. In nearly all guests nobody can log in before that.
 pub(super) async fn has_mounted(session: &Session, record: &VmRecord) -> Result<()> {
     let mounts = all_mounts(&record.spec);
-    if mounts.is_empty() {
+    // A lean init mounts before it starts sshd.
+    if mounts.is_empty() || record.spec.kernel.lean {
         return Ok(());
     }
     let deadline = Instant::now() + FIXTURE_MOUNT;

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use serde_json::json;
-use sha2::{Digest, Sha256};
 
 use super::context::{FailedAt, Launch, Setback};
 use super::destroy::destroy;
@@ -12,6 +11,7 @@ use super::permit::StartPermit;
 use super::prepared::{Prepared, keys_for};
 use super::restore::SavedMachine;
 use super::{additions, arrive, boot, create, fixtures};
+use crate::base::digest::Sha256;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{Progress, ProgressSink, Stage};
 use crate::base::text::hex;
@@ -26,6 +26,7 @@ use crate::model::spec::{Name, VmSpec};
 use crate::ssh::{Session, settle};
 use crate::store::lock;
 use crate::store::paths::SnapshotPaths;
+use crate::store::whole::write_atomic;
 use crate::sys::random;
 
 /// How long a golden machine may take from its first login until it is idle. A booted system settles in a minute even
@@ -140,6 +141,10 @@ async fn find_or_make(launch: &Launch, prepared: &Prepared) -> Result<Golden> {
         given_up::remember(&dir, &refusal);
         return Ok(Golden::None);
     }
+    let spec = &request.spec;
+    if !spec.kernel.is_fixed() && spec.disks.is_empty() && spec.hardware.firmware.is_none() {
+        write_atomic(&dir.root_mark(&root_key(launch, prepared)?), b"")?;
+    }
     // The golden machine is in use from here on, so it is not removed.
     let made = usable(&dir, progress);
     snapshot::keep_within_budget(paths, dir.dir())?;
@@ -156,7 +161,7 @@ fn known(dir: &SnapshotPaths, progress: &ProgressSink) -> Option<Golden> {
 }
 
 /// The golden machine in the directory, unless it is damaged; a damaged one is removed, and the reason is logged.
-fn usable(dir: &SnapshotPaths, progress: &ProgressSink) -> Option<SavedMachine> {
+pub(super) fn usable(dir: &SnapshotPaths, progress: &ProgressSink) -> Option<SavedMachine> {
     let opened = SnapshotRecord::read(dir).and_then(|record| {
         let Some(record) = record else { return Ok(None) };
         let Some(vm) = record.members.first().map(|member| member.record.name.clone()) else {
@@ -194,6 +199,7 @@ pub(super) async fn key(
         "files": stamps,
         "seed": create::seed_shape(&client_key, &request.spec)?,
         "waiter": snapshot::waiter_program(),
+        "init": request.spec.kernel.lean.then_some(crate::engine::prepare::seed::lean::PROGRAM),
     });
     Ok(hex(&Sha256::digest(told.to_string())[..16]))
 }
@@ -235,14 +241,15 @@ fn described(launch: &Launch, choice: &Choice) -> Result<Launch> {
         ..request.clone()
     };
     let golden = Launch::new(&launch.paths, golden, ProgressSink::new(progress))?;
-    Ok(Launch { memory: launch.memory.clone(), ..golden })
+    Ok(Launch { memory: launch.memory.clone(), staged: launch.staged.clone(), ..golden })
 }
 
 async fn bring_up(
     golden: &mut Launch,
     Prepared { image, start, .. }: &Prepared,
 ) -> Result<(VmRecord, Session, Hold), Setback> {
-    let mut prepared = Prepared { image: image.clone(), start: start.clone(), saved: None };
+    let mut prepared =
+        Prepared { image: image.clone(), start: start.clone(), saved: None, root: None };
     // On another backend it would have another key.
     prepared.start.choice.next = None;
     golden.admit().await?;
@@ -261,6 +268,11 @@ async fn save(
     let looks = GOLDEN_BUSY.as_millis() / GOLDEN_LOOK.as_millis();
     let pause = GOLDEN_LOOK.as_secs_f64();
     settle(&session, &format!("set -- {looks} {pause}\n{SETTLE}"), GOLDEN_SETTLE).await?;
+    if record.backend.capabilities().guest && !record.spec.kernel.lean {
+        // Lean machines boot from this disk. A freeze leaves them no journal to replay.
+        settle(&session, "sync; sudo -n sh -c 'fsfreeze -f / && fsfreeze -u /'", GOLDEN_SETTLE)
+            .await?;
+    }
     let source = SaveSource { record, session: session.clone() };
     let saved = snapshot::save(&cluster, vec![source], None, true, dir).await;
     session.close();
@@ -278,6 +290,17 @@ fn is_refusal(error: &Error) -> bool {
     use ErrorKind as K;
     !error.is_of_ended_machine()
         && !matches!(error.kind(), K::NotRunning | K::ConnectionLost | K::Connect)
+}
+
+/// A hash of all that shapes the root which a first boot leaves.
+pub(super) fn root_key(
+    Launch { paths, request, .. }: &Launch,
+    Prepared { image, .. }: &Prepared,
+) -> Result<String> {
+    let spec = &request.spec;
+    let seed = create::seed_shape(&*keys::installation_key(paths, keys_for(image, spec))?, spec)?;
+    let told = json!([image.0.digest, spec.disk_gib, seed, spec.ca_certificates, spec.proxy]);
+    Ok(hex(&Sha256::digest(told.to_string())[..16]))
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ mod permit;
 mod plan;
 mod prepared;
 pub(crate) mod probe;
+mod provisioned;
 mod ready;
 mod restore;
 pub(crate) mod revert;

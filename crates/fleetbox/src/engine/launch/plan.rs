@@ -3,6 +3,7 @@
 
 use std::path::PathBuf;
 
+use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::ProgressSink;
 use crate::disk::image::CachedImage;
@@ -13,6 +14,7 @@ use crate::engine::choose::servers;
 use crate::engine::prepare::further_disk;
 use crate::engine::snapshot::maker;
 use crate::model::hardware::Firmware;
+use crate::model::machine::Accel;
 use crate::model::plan::{Boot, BootPlan, Drive, TpmPlan, Turns};
 use crate::model::record::{Maker, VmRecord};
 use crate::model::spec::{VmSpec, is_default};
@@ -26,6 +28,8 @@ const COMMAND_LINE_BYTES_MAX: usize = 2047;
 #[derive(Clone)]
 pub(super) struct PlannedStart {
     pub choice: Choice,
+    /// Whether the machine is made now, and so has a seed of this release.
+    pub is_new: bool,
     /// What starts the guest, without the files and arguments that only one machine has: the firmware's variables are
     /// the template, and the kernel's command line is the image's.
     boot: Boot,
@@ -73,7 +77,7 @@ pub(super) fn start_of(
     let has_guest = choice.backend.capabilities().guest;
     let swtpm = (has_guest && spec.hardware.tpm).then(servers::swtpm).transpose()?;
     let virtiofsd = (has_guest && !spec.mounts.is_empty()).then(servers::virtiofsd).transpose()?;
-    Ok(PlannedStart { choice, boot, swtpm, virtiofsd })
+    Ok(PlannedStart { choice, is_new: false, boot, swtpm, virtiofsd })
 }
 
 fn with_firmware(
@@ -110,10 +114,31 @@ fn kernel_args(spec: &VmSpec) -> String {
     // With `ds=nocloud` alone, cloud-init runs its stage `init` before the network is up (`DataSourceNoCloud.py`).
     let needs_network = spec.user_data.read_stored().all().any(UserPart::runs_early);
     let network = if needs_network { " ds=nocloud;dsmode=net" } else { "" };
-    format!("{}{network}{}", if spec.hardware.gdb { " nokaslr" } else { "" }, spec.kernel.args)
+    // The seed is the second drive.
+    let (before, after) = if spec.kernel.lean {
+        (" rw devtmpfs.mount=1 net.ifnames=0 random.trust_cpu=on", " init=/bin/sh -- /dev/vdb")
+    } else {
+        (network, "")
+    };
+    format!(
+        "{}{before}{}{after}",
+        if spec.hardware.gdb { " nokaslr" } else { "" },
+        spec.kernel.args
+    )
 }
 
 impl PlannedStart {
+    /// QEMU translates a library's code again for each address at which a process maps it. So an emulated guest randomizes
+    /// addresses only from the moment that its seed says so, which is before anyone can log in.
+    fn kernel_args(&self, spec: &VmSpec) -> String {
+        let is_decided = spec.kernel.lean
+            || spec.kernel.args.contains("rand")
+            || env::without_aslr()
+            || spec.user_data.has_scripts();
+        let late = self.is_new && self.choice.accel == Accel::Tcg && !is_decided;
+        format!("{}{}", if late { " norandmaps fleetbox.aslr=late" } else { "" }, kernel_args(spec))
+    }
+
     /// The monitor, machine and host that a snapshot of the recorded machine would depend on.
     pub(super) fn maker(&self, record: &VmRecord) -> Result<Maker> {
         let boot = self.shape(&record.spec)?;
@@ -129,8 +154,8 @@ impl PlannedStart {
     pub(super) fn shape(&self, spec: &VmSpec) -> Result<Boot> {
         let (mut boot, Choice { backend, accel, .. }) = (self.boot.clone(), &self.choice);
         if let Boot::Kernel { cmdline, .. } = &mut boot {
-            *cmdline =
-                kernel::command_line(cmdline, *backend, spec.arch, *accel) + &kernel_args(spec);
+            *cmdline = kernel::command_line(cmdline, *backend, spec.arch, *accel)
+                + &self.kernel_args(spec);
             if cmdline.len() > COMMAND_LINE_BYTES_MAX {
                 let hint = format!("leave out {} bytes", cmdline.len() - COMMAND_LINE_BYTES_MAX);
                 return Err(Error::refused("the kernel's arguments are too long", hint));
@@ -150,7 +175,9 @@ impl PlannedStart {
                     if given.file.is_some() { (copies.kernel(), None) } else { (kernel, initrd) };
                 Boot::Kernel {
                     kernel,
-                    initrd: given.initrd.as_ref().map(|_| copies.initrd()).or(initrd),
+                    initrd: Some(copies.initrd())
+                        .filter(|it| given.initrd.is_some() || it.exists())
+                        .or(initrd),
                     cmdline,
                 }
             }
@@ -197,8 +224,8 @@ impl PlannedStart {
             allow_foreign_senders: record.spec.allow_foreign_senders,
             egress: record.spec.egress.clone(),
             network: choice.network,
-            keeps_kernel: record.spec.kernel.files().next().is_some(),
-            kernel_args: kernel_args(&record.spec),
+            keeps_kernel: record.spec.kernel.is_fixed(),
+            kernel_args: self.kernel_args(&record.spec),
             disks: record
                 .attached_disks()
                 .map(|disk| further_disk::plan(disk, &member.added()))
@@ -246,12 +273,12 @@ impl PlannedStart {
             Boot::Firmware(_) => firmware_for(&choice, spec)?,
             boot => boot.clone(),
         };
-        Ok(Self { choice, boot, swtpm: self.swtpm.clone(), virtiofsd: self.virtiofsd.clone() })
+        Ok(Self { choice, boot, ..self.clone() })
     }
 
     /// A start of that boot, without further programs.
     pub(super) fn plain(choice: Choice, boot: Boot) -> Self {
-        Self { choice, boot, swtpm: None, virtiofsd: None }
+        Self { choice, is_new: false, boot, swtpm: None, virtiofsd: None }
     }
 }
 

@@ -25,6 +25,8 @@ pub(super) struct Prepared {
     pub start: PlannedStart,
     /// The snapshot that the machine is restored from, if it is made now.
     pub saved: Option<SavedMachine>,
+    /// The golden machine whose disk is among the layers of the image.
+    pub root: Option<SavedMachine>,
 }
 
 /// Decides what runs the machine and what it is made from, and fetches or makes what is missing for that.
@@ -51,7 +53,8 @@ pub(super) async fn prepare(launch: &mut Launch, known: Option<&VmRecord>) -> Re
     {
         kernel::check_loader(&launch.paths, &image.0, firmware)?;
     }
-    let start = plan::start_of(choice, spec, &image, &launch.progress)?;
+    let mut start = plan::start_of(choice, spec, &image, &launch.progress)?;
+    start.is_new = known.is_none();
     if let (Some(machine), Origin::Snapshot(_, forking)) = (&mut saved, &launch.request.origin) {
         match (forking, machine.check(&start)) {
             (Forking::Boot, _) => machine.boots = true,
@@ -62,7 +65,7 @@ pub(super) async fn prepare(launch: &mut Launch, known: Option<&VmRecord>) -> Re
             (_, checked) => checked?,
         }
     }
-    Ok(Prepared { image, start, saved })
+    Ok(Prepared { image, start, saved, root: None })
 }
 
 /// Gives the request the spec of the saved machine, because a restored machine is as it was saved.
@@ -115,7 +118,11 @@ async fn choose(
         let is_fork = matches!(request.origin, Origin::Snapshot(..));
         let boots = known.is_some() && !is_fork || request.origin == Origin::Boot;
         let emulates = choice.accel == Accel::Tcg && arch == Arch::host();
-        let time = if boots && emulates { "; its boot takes about a minute" } else { "" };
+        let time = if boots && emulates && !spec.kernel.lean {
+            "; its boot takes about a minute"
+        } else {
+            ""
+        };
         progress.note_of_host(note, time);
     }
     Ok(choice)

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::disk::kernel::stage::StagedKernel;
 use crate::model::fixture::FixtureSpec;
 use crate::model::request::SentFiles;
 use crate::model::spec::VmSpec;
@@ -12,6 +13,7 @@ use crate::store::paths::Paths;
 pub(crate) struct Sources<'a> {
     pub paths: &'a Paths,
     pub sent: Option<&'a SentFiles>,
+    pub staged: Option<&'a StagedKernel>,
 }
 
 impl Sources<'_> {
@@ -22,7 +24,7 @@ impl Sources<'_> {
 
     /// The spec with the kernel's files where they are, and with only the fixtures that are packed here.
     pub(super) fn spec(self, spec: &VmSpec) -> Result<VmSpec> {
-        let mut spec = spec.clone();
+        let mut spec = self.staged.map_or_else(|| spec.clone(), |staged| staged.applied_to(spec));
         for path in spec.kernel.file.iter_mut().chain(&mut spec.kernel.initrd) {
             *path = self.file(path)?;
         }

@@ -4,7 +4,7 @@ use super::boot::{self, RunningMachine};
 use super::context::{FailedAt, Launch, Setback};
 use super::permit::StartPermit;
 use super::prepared::{Prepared, prepare};
-use super::{arrive, check, existing, golden, restore};
+use super::{additions, arrive, check, existing, golden, provisioned, restore};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{Progress, ProgressSink};
 use crate::base::timings::StageClock;
@@ -127,7 +127,19 @@ async fn boot_or_join(launch: &mut Launch) -> Result<RunningMachine, Setback> {
 
 /// Gets what the machine is made of: backend, image, kernel, and the snapshot or golden machine.
 async fn gather(launch: &mut Launch, known: Option<&VmRecord>) -> Result<Prepared> {
+    let is_fork = known.is_none() && matches!(launch.request.origin, Origin::Snapshot(..));
+    if !is_fork {
+        let spec = known.map_or(&launch.request.spec, |record| &record.spec);
+        launch.staged = Some(additions::stage(launch.sources(), spec).await?.into());
+    }
     let mut prepared = prepare(launch, known).await?;
+    if known.is_none()
+        && !is_fork
+        && launch.request.origin != Origin::Golden
+        && launch.request.spec.kernel.lean
+    {
+        Box::pin(provisioned::provide(launch, &mut prepared)).await?;
+    }
     if known.is_none() && launch.request.origin == Origin::Warm {
         golden::provide(launch, &mut prepared).await?;
     }

@@ -46,7 +46,10 @@ pub(super) async fn is_done(
     (record, session, hold): (&VmRecord, &Session, &mut Hold),
     late: impl Future<Output = Duration>,
 ) -> Result<()> {
-    if is_default(&record.spec.user_data) || !record.backend.capabilities().guest {
+    if is_default(&record.spec.user_data)
+        || record.spec.kernel.lean
+        || !record.backend.capabilities().guest
+    {
         return Ok(());
     }
     launch.progress.note("waiting until cloud-init has done the user data");

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::link::{HostLink, OpenStream};
 use super::stream::{StreamPart, StreamReader, StreamWriter, garbled, parse};
+use crate::base::digest::Sha256;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{Listeners, ProgressSink, Stage};
 use crate::base::text::hex;
@@ -66,14 +67,14 @@ fn each_chunk(
 pub(super) async fn identify(file: &File) -> Result<BlobId> {
     let (file, length) = (file.try_clone()?, file.metadata()?.len());
     work::run("hash a file", move |cancel| {
-        let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
-        digest.update(&length.to_be_bytes());
+        let mut digest = Sha256::new();
+        digest.update(length.to_be_bytes());
         each_chunk(&file, 0, length, |at, chunk| {
-            digest.update(&at.to_be_bytes());
+            digest.update(at.to_be_bytes());
             digest.update(chunk);
             cancel.check()
         })?;
-        Ok(BlobId { digest: FileWord(hex(digest.finish().as_ref())), length })
+        Ok(BlobId { digest: FileWord(hex(&digest.finalize())), length })
     })
     .await
 }

@@ -3,7 +3,6 @@
 //! Both send a line of `greeting`, and then speak HTTP/2 for its streams, flow control and pings. Each `stream` is one
 //! operation, one connection to a holder (`relay`), or one `blob`.
 
-pub(super) mod base64;
 pub(super) mod blob;
 mod greeting;
 pub(super) mod link;

@@ -5,17 +5,16 @@ use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
-use sha2::{Digest, Sha256};
-
 use super::blob::{self, BlobId};
 use super::link::HostLink;
+use crate::base::digest::Sha256;
 use crate::base::error::Result;
 use crate::base::mutex::unpoisoned;
 use crate::base::text::hex;
 use crate::base::work;
 use crate::disk::fixture;
 use crate::disk::host_file::HostFile;
-use crate::disk::kernel::given;
+use crate::disk::kernel::stage::StagedKernel;
 use crate::engine::handle::{Engine, EngineSite};
 use crate::model::disk::{Disk, DiskSource};
 use crate::model::file_name::FileWord;
@@ -65,7 +64,7 @@ impl Engine {
             named.get(&request.name).cloned()
         };
         if let Some(named) = named {
-            let packed = pack(named.clone()).await?;
+            let (packed, staged) = pack(named.clone()).await?;
             let mut drives = Vec::new();
             for place in 0..named.fixtures.len() {
                 let file = File::open(MemberPaths::at(packed.path().to_owned()).fixture(place))?;
@@ -73,8 +72,14 @@ impl Engine {
                 blob::send(link, file, &id, &self.listeners).await?;
                 drives.push(id.digest);
             }
-            for path in named.kernel.files() {
-                sent.files.extend(self.send_file(path).await?.map(|blob| (path.to_owned(), blob)));
+            if staged.early.is_some() {
+                let path = packed.path().join("early.json");
+                write_json(&path, &staged.early)?;
+                sent.early = self.send_file(&path).await?;
+            }
+            let kernel = staged.applied_to(&named).kernel;
+            for (path, file) in named.kernel.files().zip(kernel.files()) {
+                sent.files.extend(self.send_file(file).await?.map(|blob| (path.to_owned(), blob)));
             }
             sent.drives.push((named.fixtures, drives));
         }
@@ -155,18 +160,18 @@ async fn identified(path: &Path) -> Result<(File, BlobId)> {
 }
 
 /// Checks the kernel and its modules, and packs the fixtures.
-async fn pack(spec: VmSpec) -> Result<HalfMade> {
+async fn pack(spec: VmSpec) -> Result<(HalfMade, StagedKernel)> {
     work::run("pack fixtures", move |cancel| {
         let paths = own_root()?;
         let dir = half_made_dir(&paths.blobs())?;
         let member = MemberPaths::at(dir.path().to_owned());
         spec.fixtures.iter().try_for_each(|it| fixture::check_host(it, paths.root()))?;
-        given::copy(&spec, &member.added(), cancel)?;
-        given::check_modules(&spec, &member.added())?;
+        let staged = StagedKernel::of(&paths, &spec, cancel)?;
+        let spec = staged.applied_to(&spec);
         for place in 0..spec.fixtures.len() {
             fixture::pack(&spec.fixtures, place, &member.fixture(place), cancel)?;
         }
-        Ok(dir)
+        Ok((dir, staged))
     })
     .await
 }

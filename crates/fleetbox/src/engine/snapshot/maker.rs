@@ -5,8 +5,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use serde_json::json;
-use sha2::{Digest, Sha256};
 
+use crate::base::digest::Sha256;
 use crate::base::error::{Error, Result};
 use crate::base::text::hex;
 use crate::holder::backend;

@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::time::SystemTime;
 
+use futures_util::future::join_all;
 use rustix::fs::OFlags;
 use tokio::task::JoinSet;
 
@@ -14,8 +15,9 @@ use crate::control::client::Client;
 use crate::disk::kernel::given;
 use crate::engine::prepare::{disk, further_disk, layers};
 use crate::engine::session;
+use crate::model::machine::Backend;
 use crate::model::record::{ImageStamp, SavedMember, SnapshotOf, SnapshotRecord, VmId, VmRecord};
-use crate::model::saved::{SPARE_VARIABLES, SavePlan};
+use crate::model::saved::{READIED_MEMORY, SPARE_VARIABLES, SavePlan};
 use crate::model::spec::Name;
 use crate::ssh::Session;
 use crate::store::paths::{ClusterPaths, MemberPaths, Paths, SavedPaths, SnapshotPaths};
@@ -85,7 +87,16 @@ pub(crate) async fn save(
     for source in &sources {
         prepared.push(prepare(cluster, &source.record, &paths)?);
     }
-    let tokens = wait_all(&sources).await?;
+    let readying =
+        sources.iter().map(|it| ready_memory(&it.record, &paths)).collect::<Result<Vec<_>>>()?;
+    let readying = async {
+        join_all(readying).await;
+        std::future::pending().await
+    };
+    let tokens = tokio::select! {
+        tokens = wait_all(&sources) => tokens?,
+        never = readying => never,
+    };
     if alone {
         // A restored guest must not have one end of a connection whose other end is gone.
         for source in &sources {
@@ -126,6 +137,26 @@ pub(crate) async fn save(
     record.write(&paths)?;
     appear(half_made, target)?;
     Ok(record)
+}
+
+/// QEMU reads each page of the memory file that it fills. The kernel makes these pages while the guest is prepared.
+fn ready_memory(
+    record: &VmRecord,
+    paths: &SnapshotPaths,
+) -> Result<impl Future<Output = Result<()>> + use<>> {
+    let path = paths.member(&record.name).memory().with_extension(READIED_MEMORY);
+    let mib = if record.backend == Backend::Qemu { u64::from(record.spec.memory_mib) } else { 0 };
+    let made = nofollow::open_file(&path, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL);
+    let mut file = made
+        .and_then(|file| file.set_len(mib << 20).map(|()| file))
+        .map_err(|e| Error::io("make", &path, e))?;
+    Ok(work::run("ready a memory file", move |cancel| {
+        let mut piece = vec![0; 1 << 20];
+        while std::io::Read::read(&mut file, &mut piece)? > 0 {
+            cancel.check()?;
+        }
+        Ok(())
+    }))
 }
 
 /// Gives the snapshot its final name, unless that name is taken.
@@ -262,7 +293,12 @@ fn save_plan(record: &VmRecord, saved: &SavedPaths, layers: &[String], token: &s
 fn tidy(record: &VmRecord, saved: &SavedPaths) -> Result<()> {
     let spares = record.attached_disks().map(|placed| saved.added().spare(&placed.name));
     spares
-        .chain([saved.spare(), saved.spare().with_extension(SPARE_VARIABLES), saved.vmm_log()])
+        .chain([
+            saved.spare(),
+            saved.spare().with_extension(SPARE_VARIABLES),
+            saved.vmm_log(),
+            saved.memory().with_extension(READIED_MEMORY),
+        ])
         .try_for_each(|path| optional::remove_file(&path))?;
     optional::remove_dir(&saved.spare_tpm())
 }

@@ -25,6 +25,15 @@ impl VnetHeader {
         self.0[0] & (NEEDS_CHECKSUM | IS_VALID) != 0
     }
 
+    /// Does the kernel's part for a frame that no kernel sees.
+    pub(crate) fn fill_checksum(self, frame: &mut [u8]) {
+        if self.0[0] == NEEDS_CHECKSUM {
+            let segment = &mut frame[usize::from(u16::from_ne_bytes([self.0[6], self.0[7]]))..];
+            let checksum = !sum(&[segment], 0);
+            segment[TCP_CHECKSUM..][..2].copy_from_slice(&checksum.to_be_bytes());
+        }
+    }
+
     /// Leaves the checksum of a TCP packet to the kernel, which also splits it into segments of so many bytes, unless
     /// that is 0. The packet must have a plain IP header.
     pub(crate) fn of_tcp(frame: &mut [u8], segment_bytes: u16) -> Self {
@@ -37,14 +46,9 @@ impl VnetHeader {
             return Self::default();
         }
         // The kernel adds this sum of the addresses, the protocol and the length to that of the rest (RFC 9293, 3.1).
-        let words = packet[addresses].as_chunks::<2>().0.iter();
-        let mut sum: u32 = words.map(|word| u32::from(u16::from_be_bytes(*word))).sum();
-        sum += u32::from(TCP) + u32::try_from(packet.len() - ip_bytes).unwrap_or(0);
-        while sum > 0xffff {
-            sum = (sum & 0xffff) + (sum >> 16);
-        }
+        let sum = sum_of_tcp(&[&packet[addresses]], packet.len() - ip_bytes);
         let checksum = ip_bytes + TCP_CHECKSUM;
-        packet[checksum..checksum + 2].copy_from_slice(&(sum as u16).to_be_bytes());
+        packet[checksum..checksum + 2].copy_from_slice(&sum.to_be_bytes());
         let tcp_bytes = usize::from(packet[ip_bytes + TCP_LENGTH] >> 4) * 4;
         let begins = (ETHERNET_BYTES + ip_bytes) as u16;
         let mut header = [0; VNET_HEADER_BYTES];
@@ -58,4 +62,31 @@ impl VnetHeader {
         header[8..].copy_from_slice(&(TCP_CHECKSUM as u16).to_ne_bytes());
         Self(header)
     }
+}
+
+/// The sum of the parts, and of the protocol and the length of a TCP segment.
+pub(crate) fn sum_of_tcp(parts: &[&[u8]], length: usize) -> u16 {
+    sum(parts, u64::from(TCP) + length as u64)
+}
+
+/// The sum of RFC 1071.
+#[expect(clippy::cast_lossless, reason = "a loop without calls is fast without optimisation, too")]
+fn sum(parts: &[&[u8]], mut low: u64) -> u16 {
+    let mut high = 0;
+    for mut bytes in parts.iter().copied() {
+        while let &[a, b, c, d, e, f, g, h, ref rest @ ..] = bytes {
+            high += a as u64 + c as u64 + e as u64 + g as u64;
+            low += b as u64 + d as u64 + f as u64 + h as u64;
+            bytes = rest;
+        }
+        for pair in bytes.chunks(2) {
+            high += pair[0] as u64;
+            low += *pair.get(1).unwrap_or(&0) as u64;
+        }
+    }
+    let mut sum = (high << 8) + low;
+    while sum > 0xffff {
+        sum = (sum & 0xffff) + (sum >> 16);
+    }
+    sum as u16
 }

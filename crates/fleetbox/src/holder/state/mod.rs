@@ -28,7 +28,6 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use sha2::{Digest, Sha256};
 use tokio::sync::{broadcast, watch};
 use tokio::task::AbortHandle;
 
@@ -37,6 +36,7 @@ use self::faults::Faults;
 pub(super) use self::holds::Holding;
 use self::holds::Life;
 use super::cleanup;
+use crate::base::digest::Sha256;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::control::message::{HolderStatus, MemberEnded, MemberStatus};

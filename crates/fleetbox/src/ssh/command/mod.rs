@@ -6,6 +6,8 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use super::child::Child;
 use super::running::RunningCommand;
 use super::session::Session;
@@ -29,7 +31,7 @@ pub enum Stdio {
 
 words! {
     /// A signal to send to a command in the guest.
-    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
     #[non_exhaustive]
     pub enum Signal {
         /// The terminal was closed. Many daemons reload their configuration.

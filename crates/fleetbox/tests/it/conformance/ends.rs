@@ -88,7 +88,7 @@ async fn a_destroyed_one_leaves_nothing() -> Result<()> {
         !processes().iter().any(|process| process.line.contains(&name))
     })
     .await;
-    until("the cluster directory's end", async || !directory.parent().unwrap().exists()).await;
+    until("the cluster directory's end", async || !directory.with_file_name("").exists()).await;
     Ok(())
 }
 

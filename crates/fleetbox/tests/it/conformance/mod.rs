@@ -24,6 +24,7 @@ mod fixtures;
 #[cfg(target_os = "linux")]
 mod guards;
 mod hardened;
+mod lean;
 mod machine;
 mod net_faults;
 mod network;

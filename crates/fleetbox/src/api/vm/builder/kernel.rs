@@ -8,7 +8,8 @@ use crate::model::spec::absolute;
 
 impl VmBuilder {
     /// Boots the image with this kernel: a bzImage or a vmlinux with `CONFIG_PVH` for x86, an Image for Arm, also packed with
-    /// gzip or as EFI zboot. Default: the image's own. It has no [initrd](VmBuilder::initrd) unless one is given.
+    /// gzip or as EFI zboot. It may also be a build tree or a Debian package, which bring their
+    /// [modules](VmBuilder::modules). Default: the image's own.
     ///
     /// The file is read at each start, so [`Vm::power_cycle`](crate::Vm::power_cycle) boots a rebuilt kernel. Snapshots contain
     /// the kernel, and each build has a golden machine of its own.
@@ -34,7 +35,7 @@ impl VmBuilder {
     }
 
     /// Boots with this initrd, which is read as a [kernel](VmBuilder::kernel) is. Default: the image's own for the image's
-    /// kernel, and none for another one.
+    /// kernel, and for another one a small initramfs with the modules that the boot needs.
     pub fn initrd(self, path: impl Into<PathBuf>) -> Self {
         self.with("kernel.initrd", absolute(path.into()), |spec, path| {
             spec.kernel.initrd = Some(path);
@@ -49,11 +50,18 @@ impl VmBuilder {
     }
 
     /// Mounts the modules of the given [kernel](VmBuilder::kernel) at `/lib/modules/RELEASE`, as a
-    /// [fixture](VmBuilder::fixture). `dir` has the `modules.dep` of `make modules_install`. They are mounted after the
-    /// guest's network is up, so what the boot needs must be in the kernel or its initrd. The start fails with
+    /// [fixture](VmBuilder::fixture). `dir` is a directory with `.ko` files, installed or not, a build tree, or a
+    /// Debian package. Those that the boot needs also go into an initramfs. The start fails with
     /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if they are for another release.
     pub fn modules(self, dir: impl Into<PathBuf>) -> Self {
         self.fixture(dir, MODULES)
+    }
+
+    /// Boots without systemd and cloud-init, in seconds: a small init mounts, configures the network and starts sshd.
+    /// Default: no. The root is the one that a full boot of the image has provisioned, once for all kernels; user data is done
+    /// in that boot. Waits for units or the journal fail with [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported).
+    pub fn lean(self, lean: bool) -> Self {
+        self.given("kernel.lean", move |spec| spec.kernel.lean = lean)
     }
 
     /// Gives the machine a stub for gdb at a free port of the host's loopback, and boots with `nokaslr`, unless a

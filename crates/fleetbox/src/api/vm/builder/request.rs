@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::VmBuilder;
 use crate::base::error::{Error, Result};
 use crate::engine::Engine;
 use crate::model::egress::Egress;
+use crate::model::kernel::is_package;
 use crate::model::request::{Origin, StartRequest};
 use crate::model::spec::{CA_BYTES_MAX, Name, VmSpec};
 use crate::sys::{user, user_file};
@@ -48,6 +49,13 @@ impl VmBuilder {
         for path in &self.ca_certificates {
             spec.ca_certificates.push(certificates(path)?);
             given.insert("ca_certificates".to_owned());
+        }
+        let has_modules = |path: &PathBuf| is_package(path) || path.join("modules.order").exists();
+        if let Some(path) = spec.kernel.file.clone().filter(has_modules)
+            && spec.modules().is_none()
+            && given.contains("kernel.file")
+        {
+            return self.clone().modules(path).request();
         }
         user_file::check_links(&spec)?;
         for mount in &mut spec.mounts {

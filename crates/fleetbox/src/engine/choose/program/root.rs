@@ -10,8 +10,8 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags, Stat};
-use sha2::{Digest, Sha256};
 
+use crate::base::digest::Sha256;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::store::paths::Paths;
 use crate::store::whole::{make_private_dir, write_atomic};

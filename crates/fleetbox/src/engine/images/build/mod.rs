@@ -11,12 +11,11 @@ use std::io::{Seek, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Instant, SystemTime};
 
-use sha2::{Digest, Sha256};
-
 use super::alias::{check_name, suite};
 use super::cache::{self, DiskOrigin, ImageRecord, Slot};
 use super::import::{check_not_derived, forget_older};
 use super::scratch;
+use crate::base::digest::Sha256;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{Progress, ProgressSink, Stage};
 use crate::base::text::hex;

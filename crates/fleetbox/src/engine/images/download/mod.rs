@@ -6,13 +6,13 @@ use std::io::{Read, Seek};
 use std::path::Path;
 use std::time::Duration;
 
-use sha2::{Digest, Sha256};
 use tempfile::NamedTempFile;
 
 use super::Checksum;
 use super::cache::{ImageRecord, Slot};
 use super::transfer::{Fetched, Transfer, TransferFailure};
 use super::unpack::{self, NoDisk, Watched};
+use crate::base::digest::Sha256;
 use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{ProgressSink, Stage};

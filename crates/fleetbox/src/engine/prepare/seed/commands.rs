@@ -58,6 +58,11 @@ const CERTIFICATES: &str = r#"cd /usr/local/share/ca-certificates 2>/dev/null ||
 for file in cloud-init-* /usr/share/ca-certificates/cloud-init-*; do [ ! -e "$file" ] || exit 0; done
 printf '%s\n' "$0" "$@" >cloud-init-fleetbox.crt && update-ca-certificates"#;
 
+/// Turns on address space randomization if only the boot was to be without it. The image's own setting still counts.
+const LATE_ASLR: &str = r"read -r line </proc/cmdline
+case $line in *fleetbox.aslr=late*) ;; *) exit 0 ;; esac
+echo 2 >/proc/sys/kernel/randomize_va_space && /lib/systemd/systemd-sysctl --prefix=/kernel/randomize_va_space || true";
+
 const NIC_NAMES: &str = include_str!("nic_names.sh");
 
 /// The value of `bootcmd`.
@@ -90,6 +95,7 @@ pub(super) fn of(spec: &SeedSpec<'_>) -> Vec<Value> {
         commands.push(shell(OWN_NAME, &[&line]));
     }
     commands.extend(spec.machine_id.map(|id| shell(MACHINE_ID, &[id])));
+    commands.push(shell(LATE_ASLR, &[]));
     // cloud-init writes the host key once and does not flush it. After a power cut soon after the first boot the key would
     // be an empty file, and no sshd would start again.
     commands.push(json!(["sync"]));

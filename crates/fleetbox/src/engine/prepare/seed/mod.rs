@@ -15,6 +15,7 @@
 
 mod additions;
 mod commands;
+pub(crate) mod lean;
 mod modules;
 
 use std::io::{Cursor, Write};

@@ -26,7 +26,7 @@ use crate::holder::backend::contract::{SaveBarrier, SaveOutcome};
 use crate::holder::backend::{NOWHERE, exit, monitor};
 use crate::model::disk::DiskPlan;
 use crate::model::plan::{Boot, BootPlan, FirmwareFiles, TpmPlan};
-use crate::model::saved::{DiskSave, SPARE_VARIABLES, SavePlan};
+use crate::model::saved::{DiskSave, READIED_MEMORY, SPARE_VARIABLES, SavePlan};
 use crate::sys::nofollow;
 
 pub(super) async fn save(
@@ -93,7 +93,9 @@ async fn receiver(
     ports: Vec<OwnedFd>,
 ) -> Result<QemuMachine> {
     let room = || -> io::Result<()> {
-        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
+        let readied = nofollow::rename(&plan.memory.with_extension(READIED_MEMORY), &plan.memory);
+        let flags =
+            OFlags::WRONLY | readied.map_or(OFlags::CREATE | OFlags::EXCL, |()| OFlags::empty());
         let memory = nofollow::open_file(&plan.memory, flags)?;
         memory.set_len(args::memory_kib(&machine.plan) << 10)
     };

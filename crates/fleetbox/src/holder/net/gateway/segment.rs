@@ -94,7 +94,19 @@ impl<'a> Segment<'a> {
     /// Reads the header, and checks the checksum unless somebody else has.
     pub(super) fn of(packet: &'a [u8], carried: Carried<'a>, is_checked: bool) -> Option<Self> {
         let header = TcpPacket::new_checked(carried.payload).ok()?;
-        if !is_checked && !header.verify_checksum(&carried.from.into(), &carried.to.into()) {
+        let sum = |from: &[u8], to: &[u8]| {
+            crate::holder::net::vnet::sum_of_tcp(
+                &[from, to, carried.payload],
+                carried.payload.len(),
+            )
+        };
+        let is_right = is_checked
+            || match (carried.from, carried.to) {
+                (IpAddr::V4(from), IpAddr::V4(to)) => sum(&from.octets(), &to.octets()) == u16::MAX,
+                (IpAddr::V6(from), IpAddr::V6(to)) => sum(&from.octets(), &to.octets()) == u16::MAX,
+                _ => false,
+            };
+        if !is_right {
             return None;
         }
         Some(Self {

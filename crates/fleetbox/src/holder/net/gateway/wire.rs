@@ -69,7 +69,11 @@ impl Outbox {
         fill: impl FnOnce(&mut [u8]) -> T,
     ) -> T {
         let mut frame = self.spare.pop().unwrap_or_default();
-        frame.resize(ETHERNET_BYTES + bytes, 0);
+        // Without optimisation `resize` adds byte by byte.
+        if frame.len() < ETHERNET_BYTES + bytes {
+            frame = vec![0; ETHERNET_BYTES + bytes];
+        }
+        frame.truncate(ETHERNET_BYTES + bytes);
         frame[..6].copy_from_slice(&hop.guest);
         frame[6..12].copy_from_slice(&hop.gateway);
         let filled = fill(&mut frame[ETHERNET_BYTES..]);
@@ -154,9 +158,8 @@ impl Device for Wire<'_> {
         capabilities.max_transmission_unit = self.link.mtu;
         // What comes in was checked before.
         capabilities.checksum.ipv4 = Checksum::Tx;
-        capabilities.checksum.tcp = Checksum::Tx;
+        capabilities.checksum.tcp = Checksum::None;
         if self.link.is_bridge {
-            capabilities.checksum.tcp = Checksum::None;
             // smoltcp 0.14 drops IPv6 packets above the MTU, also those that are to be split.
             capabilities.segmentation.tcpv4 = NonZeroUsize::new(SEGMENT_BYTES_MAX);
         }
@@ -173,10 +176,11 @@ impl RxToken for Packet<'_> {
 impl TxToken for Room<'_> {
     fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, len: usize, f: F) -> R {
         let filled = self.out.push(self.hop, len, f);
-        if self.is_bridge
-            && let Some(frame) = self.out.frames.last_mut()
-        {
+        if let Some(frame) = self.out.frames.last_mut() {
             frame.header = VnetHeader::of_tcp(&mut frame.bytes, self.segment_bytes);
+            if !self.is_bridge {
+                std::mem::take(&mut frame.header).fill_checksum(&mut frame.bytes);
+            }
         }
         filled
     }

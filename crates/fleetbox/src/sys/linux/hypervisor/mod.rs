@@ -8,8 +8,7 @@ use std::sync::{OnceLock, mpsc};
 use std::time::Duration;
 use std::{fmt, io};
 
-use sha2::{Digest, Sha256};
-
+use crate::base::digest::Sha256;
 use crate::model::machine::Accel;
 
 /// How long a probe of KVM may take: long enough for a busy host. A dead KVM never returns at all.

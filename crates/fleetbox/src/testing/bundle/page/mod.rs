@@ -7,11 +7,11 @@ use std::fmt::Write;
 use std::time::Duration;
 
 use data_encoding::BASE64;
-use sha2::{Digest, Sha256};
 
 use super::TestRecord;
 use super::event::BundleEvent;
 use super::gather::Evidence;
+use crate::base::digest::Sha256;
 use crate::base::timings::Timings;
 use crate::base::untrusted::console::harmless;
 

@@ -1,0 +1,270 @@
+//! Owns the smallest initramfs: one program that has the early modules in it, loads them, mounts the root and starts init.
+//!
+//! A host has no compiler for the guest, and an image no static shell. So the program is a list of system calls, and a
+//! loop of a few instructions that makes them.
+
+use std::path::Path;
+
+use super::modules::{self, EarlyModules};
+use super::{find, given};
+use crate::base::error::Result;
+use crate::disk::qcow2::DiskChain;
+use crate::model::spec::{Arch, VmSpec};
+
+/// A row of the list is seven words: a call's number, five arguments, and the bytes to skip if it succeeds. execve gets the
+/// program's own arguments and environment.
+const ROW_BYTES: u64 = 56;
+/// The list follows the loop at this distance.
+const LOOP_BYTES: usize = 128;
+#[rustfmt::skip]
+const LOOP_X86: [&[u8]; 19] = [
+    b"\x48\x8d\x1d\x79\0\0\0", //       lea rbx, [list]
+    b"\x48\x8b\x03",           // next: mov rax, [rbx]
+    b"\x48\x8b\x7b\x08",       //       mov rdi, [rbx+8]
+    b"\x48\x8b\x73\x10",       //       mov rsi, [rbx+16]
+    b"\x48\x8b\x53\x18",       //       mov rdx, [rbx+24]
+    b"\x4c\x8b\x53\x20",       //       mov r10, [rbx+32]
+    b"\x4c\x8b\x43\x28",       //       mov r8, [rbx+40]
+    b"\x83\xf8\x3b",           //       cmp eax, execve
+    b"\x75\x11",               //       jne make
+    b"\x48\x8b\x0c\x24",       //       mov rcx, [rsp]
+    b"\x48\x8d\x74\x24\x08",   //       lea rsi, [rsp+8]
+    b"\x48\x8d\x54\xce\x08",   //       lea rdx, [rsi+rcx*8+8]
+    b"\x48\x89\x3e",           //       mov [rsi], rdi
+    b"\x0f\x05",               // make: syscall
+    b"\x48\x85\xc0",           //       test rax, rax
+    b"\x78\x04",               //       js step
+    b"\x48\x03\x5b\x30",       //       add rbx, [rbx+48]
+    b"\x48\x83\xc3\x38",       // step: add rbx, 56
+    b"\xeb\xc2",               //       jmp next
+];
+const LOOP_ARM: [u32; 17] = [
+    0x1000_0413, //       adr x19, list
+    0xa940_0268, // next: ldp x8, x0, [x19]
+    0xa941_0a61, //       ldp x1, x2, [x19, 16]
+    0xa942_1263, //       ldp x3, x4, [x19, 32]
+    0xf103_751f, //       cmp x8, execve
+    0x5400_00c1, //       b.ne make
+    0xf940_03e9, //       ldr x9, [sp]
+    0x9100_23e1, //       add x1, sp, 8
+    0x8b09_0c22, //       add x2, x1, x9, lsl 3
+    0x9100_2042, //       add x2, x2, 8
+    0xf900_0020, //       str x0, [x1]
+    0xd400_0001, // make: svc 0
+    0xb7f8_0060, //       tbnz x0, 63, step
+    0xf940_1a69, //       ldr x9, [x19, 48]
+    0x8b09_0273, //       add x19, x19, x9
+    0x9100_e273, // step: add x19, x19, 56
+    0x17ff_fff1, //       b next
+];
+
+// The numbers of the calls on x86-64 and on aarch64.
+const WRITE: [u64; 2] = [1, 64];
+const EXECVE: [u64; 2] = [59, 221];
+const EXIT: [u64; 2] = [60, 93];
+const CHDIR: [u64; 2] = [80, 49];
+const CHROOT: [u64; 2] = [161, 51];
+const MOUNT: [u64; 2] = [165, 40];
+const INIT_MODULE: [u64; 2] = [175, 105];
+const UNLINKAT: [u64; 2] = [263, 35];
+const MS_MOVE: u64 = 0x2000;
+
+/// The address of the program's file in memory, and the length of its two headers (elf(5)).
+const BASE: u64 = 0x40_0000;
+const HEADERS_BYTES: u64 = 120;
+
+struct InitProgram {
+    is_arm: bool,
+    data: Vec<u8>,
+    list: Vec<u64>,
+}
+
+impl InitProgram {
+    fn new(arch: Arch) -> Self {
+        Self { is_arm: arch == Arch::Aarch64, data: Vec::new(), list: Vec::new() }
+    }
+
+    /// Returns the address of the bytes, which a zero follows.
+    fn put(&mut self, bytes: impl AsRef<[u8]>) -> u64 {
+        let address = BASE + HEADERS_BYTES + self.data.len() as u64;
+        self.data.extend_from_slice(bytes.as_ref());
+        self.data.resize((self.data.len() + 1).next_multiple_of(8), 0);
+        address
+    }
+
+    fn call(&mut self, number: [u64; 2], arguments: &[u64]) -> &mut Self {
+        self.list.push(number[usize::from(self.is_arm)]);
+        self.list.extend(arguments.iter().chain(&[0; 6]).take(6));
+        self
+    }
+
+    /// If the last call fails, the program says so, and ends if that is fatal. The kernel then panics.
+    fn or_say(&mut self, what: &str, is_fatal: bool) {
+        self.list.pop();
+        self.list.push(ROW_BYTES * (1 + u64::from(is_fatal)));
+        let line = format!("fleetbox init{}: {what}\n", if is_fatal { "" } else { " warns" });
+        let text = self.put(&line);
+        self.call(WRITE, &[1, text, line.len() as u64]);
+        if is_fatal {
+            self.call(EXIT, &[1]);
+        }
+    }
+
+    fn file(self) -> Vec<u8> {
+        let (machine, mut code) = if self.is_arm {
+            (183, LOOP_ARM.map(u32::to_le_bytes).concat())
+        } else {
+            (62, LOOP_X86.concat())
+        };
+        code.resize(LOOP_BYTES, 0);
+        code.extend(self.list.iter().flat_map(|word| word.to_le_bytes()));
+        let entry = HEADERS_BYTES + self.data.len() as u64;
+        let length = entry + code.len() as u64;
+        let head = [
+            u64::from_le_bytes(*b"\x7fELF\x02\x01\x01\0"),
+            0,
+            2 | machine << 16 | 1 << 32,
+            BASE + entry,
+            64,
+            0,
+            64 << 32 | 56 << 48,
+            1,
+        ];
+        // One segment is loaded, to be read and executed.
+        let segment = [1 | 5 << 32, 0, BASE, BASE, length, length, 1 << 16];
+        [
+            head.map(u64::to_le_bytes).concat(),
+            segment.map(u64::to_le_bytes).concat(),
+            self.data,
+            code,
+        ]
+        .concat()
+    }
+}
+
+/// The initramfs for a caller's kernel or a lean boot, with the modules that are `given` or else the image's own. There is
+/// none if the kernel needs no module, or none of its modules are known.
+pub(crate) fn for_kernel(
+    spec: &VmSpec,
+    kernel: &Path,
+    image: &DiskChain,
+    given: Option<EarlyModules>,
+) -> Result<Option<Vec<u8>>> {
+    let budget = super::disk::ReadBudget::new();
+    let (system, device) = find::root(image, &budget).unzip();
+    let modules = match (given, system) {
+        (Some(given), _) => given,
+        (None, Some(system)) => {
+            let dir = format!("/lib/modules/{}", given::release_of(kernel)?);
+            if !system.is_file(&format!("{dir}/modules.dep")) {
+                return Ok(None);
+            }
+            modules::early(spec, |path| system.read(&format!("{dir}/{path}"), 64 << 20))?
+        }
+        (None, None) => return Ok(None),
+    };
+    // A root that the caller names in another way is left to the kernel.
+    let device = spec
+        .kernel
+        .argument("root")
+        .or(device.as_deref())
+        .filter(|device| device.starts_with("/dev/"));
+    Ok(device
+        .filter(|_| !modules.is_empty() || spec.kernel.file.is_none())
+        .map(|device| make(spec, device, &modules)))
+}
+
+/// `device` has the root.
+fn make(spec: &VmSpec, device: &str, modules: &EarlyModules) -> Vec<u8> {
+    let (mut init, kernel) = (InitProgram::new(spec.arch), &spec.kernel);
+    for module in modules {
+        let prefix = format!("{}.", module.name);
+        let parameters = kernel.args.split(' ').filter_map(|word| word.strip_prefix(&prefix));
+        let parameters = init.put(parameters.collect::<Vec<_>>().join(" "));
+        let code = init.put(&module.code);
+        init.call(INIT_MODULE, &[code, module.code.len() as u64, parameters])
+            .or_say(&format!("the kernel refuses the module {}", module.name), false);
+    }
+    let (kind, next) = (
+        kernel.root_type(),
+        if kernel.lean { "/bin/sh" } else { kernel.argument("init").unwrap_or("/sbin/init") },
+    );
+    let texts = [
+        "devtmpfs",
+        "/dev",
+        "/root",
+        "/root/dev",
+        "/init",
+        ".",
+        "/",
+        device,
+        kind,
+        kernel.argument("rootflags").unwrap_or_default(),
+        next,
+    ];
+    let [devtmpfs, dev, root, root_dev, own, here, top, disk, system, options, program] =
+        texts.map(|text| init.put(text));
+    init.call(MOUNT, &[devtmpfs, dev, devtmpfs]).or_say("the kernel lacks CONFIG_DEVTMPFS", true);
+    init.call(MOUNT, &[disk, root, system, 0, options]).or_say(
+        &format!("cannot mount {device}: it needs virtio_pci, virtio_blk and {kind}"),
+        true,
+    );
+    init.call(MOUNT, &[dev, root_dev, 0, MS_MOVE]).call(UNLINKAT, &[0, own]).call(CHDIR, &[root]);
+    init.call(MOUNT, &[here, top, 0, MS_MOVE]).call(CHROOT, &[here]);
+    init.call(EXECVE, &[program]).or_say(&format!("cannot run {next}"), true);
+    cpio(&[
+        ("dev", 0o40_755, &[]),
+        ("dev/console", 0o20_600, &[]),
+        ("root", 0o40_700, &[]),
+        ("init", 0o100_755, &init.file()),
+        ("TRAILER!!!", 0, &[]),
+    ])
+}
+
+/// The format "newc" (the kernel's `early-userspace/buffer-format.rst`). The only device is the console, 5:1.
+fn cpio(entries: &[(&str, usize, &[u8])]) -> Vec<u8> {
+    let mut archive = Vec::new();
+    for (name, mode, content) in entries {
+        let fields = [0, *mode, 0, 0, 1, 0, content.len(), 0, 0, 5, 1, name.len() + 1, 0];
+        let head = format!("070701{}{name}\0", fields.map(|field| format!("{field:08x}")).concat());
+        for part in [head.as_bytes(), content] {
+            archive.extend_from_slice(part);
+            archive.resize(archive.len().next_multiple_of(4), 0);
+        }
+    }
+    archive
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_program_tells_failures_and_passes_on_its_arguments_and_environment() {
+        for arch in [Arch::X86_64, Arch::Aarch64] {
+            let emulator = crate::sys::which::which(&format!("qemu-{arch}-static"));
+            if !cfg!(target_os = "linux") || arch != Arch::host() && emulator.is_none() {
+                continue;
+            }
+            let (mut init, dir) = (InitProgram::new(arch), tempfile::tempdir().unwrap());
+            let [there, absent, shell] = ["/usr", "/absent", "/bin/sh"].map(|text| init.put(text));
+            init.call(CHDIR, &[there]).or_say("one", true);
+            init.call(CHDIR, &[absent]).or_say("two", false);
+            init.call(EXECVE, &[shell]).or_say("three", true);
+            std::fs::write(dir.path().join("made"), init.file()).unwrap();
+            let mut run = std::process::Command::new("sh");
+            run.args([
+                "-c",
+                r#"install made init && WORD=w "$@" ./init -c 'echo $0 $WORD $(pwd -P)'"#,
+                "sh",
+            ])
+            .args(emulator);
+            let said = run.current_dir(&dir).output().unwrap().stdout;
+            assert_eq!(
+                String::from_utf8_lossy(&said),
+                "fleetbox init warns: two\n/bin/sh w /usr\n",
+                "{arch}"
+            );
+        }
+    }
+}

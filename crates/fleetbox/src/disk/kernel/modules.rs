@@ -1,0 +1,108 @@
+//! Owns what a kernel module says of itself, and which modules a guest needs before it has its root.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::packed;
+use crate::base::error::{Error, Result};
+use crate::model::disk::Bus;
+use crate::model::spec::VmSpec;
+
+/// Without these a guest has no disk or no network.
+const NEEDED: [&str; 3] = ["virtio_pci", "virtio_blk", "virtio_net"];
+/// The other devices of every machine, and the checksum that file systems ask for by an alias.
+const ALWAYS: &str = "virtio_rng virtio_balloon unix af_packet crc32c_generic";
+/// What systemd and cloud-init use before all modules are mounted.
+const FULL_BOOT: &str = "vfat nls_cp437 nls_ascii nls_iso8859_1 nls_utf8 autofs4 evdev button ipv6";
+const BYTES_MAX: usize = 256 << 20;
+
+/// Modules in the order in which they are loaded.
+pub(crate) type EarlyModules = Vec<EarlyModule>;
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct EarlyModule {
+    pub name: String,
+    #[serde(with = "crate::base::base64")]
+    pub code: Vec<u8>,
+}
+
+/// `virtio_rng` for `kernel/drivers/virtio-rng.ko.xz`; `None` for a file that is no module.
+pub(super) fn name(path: &str) -> Option<String> {
+    let (name, packing) = path.rsplit('/').next()?.rsplit_once(".ko")?;
+    ["", ".xz", ".zst", ".gz"].contains(&packing).then(|| name.replace('-', "_"))
+}
+
+pub(super) fn unpacked(file: Vec<u8>) -> Vec<u8> {
+    packed::by_magic(&file).unwrap_or(file)
+}
+
+/// The pairs in the section `.modinfo` of a 64-bit ELF file.
+pub(super) fn info(module: &[u8]) -> Option<Vec<(&str, &str)>> {
+    let number = packed::number;
+    let sections =
+        module.get(number(module, 40, 8)?..)?.chunks_exact(64).take(number(module, 60, 2)?);
+    let content = |section| module.get(number(section, 24, 8)?..)?.get(..number(section, 32, 8)?);
+    let names = content(sections.clone().nth(number(module, 62, 2)?)?)?;
+    let is_it = |section: &&[u8]| {
+        number(section, 0, 4)
+            .and_then(|at| names.get(at..))
+            .is_some_and(|name| name.starts_with(b".modinfo\0"))
+    };
+    let pairs = content(sections.clone().find(is_it)?)?.split(|byte| *byte == 0);
+    Some(pairs.filter_map(|pair| std::str::from_utf8(pair).ok()?.split_once('=')).collect())
+}
+
+/// Reads the early modules of a directory that has a `modules.dep`, by paths relative to it.
+pub(super) fn early(spec: &VmSpec, read: impl Fn(&str) -> Result<Vec<u8>>) -> Result<EarlyModules> {
+    let text = |path| read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    let (lines, built_in) = (text("modules.dep")?, text("modules.builtin").unwrap_or_default());
+    let rows: BTreeMap<_, _> = lines
+        .lines()
+        .filter_map(|line| line.split_once(':'))
+        .filter_map(|row| Some((name(row.0)?, row)))
+        .collect();
+    let built_in: BTreeSet<_> = built_in.lines().filter_map(name).collect();
+    let mut needed = [&NEEDED[..], &[spec.kernel.root_type()]].concat();
+    needed.extend((!spec.kernel.lean).then_some("vfat"));
+    let lacking: Vec<_> = needed
+        .iter()
+        .copied()
+        .filter(|it| !rows.contains_key(*it) && !built_in.contains(*it))
+        .collect();
+    if !lacking.is_empty() && !built_in.is_empty() {
+        let message =
+            format!("the kernel has no driver {}, built in or as a module", lacking.join(", "));
+        return Err(Error::refused(
+            message,
+            "enable that in its configuration; `make kvm_guest.config` enables virtio",
+        ));
+    }
+    let mut wanted: Vec<_> = ALWAYS.split(' ').chain(needed).collect();
+    wanted.extend(FULL_BOOT.split(' ').filter(|_| !spec.kernel.lean));
+    wanted.push("virtio_console");
+    for disk in &spec.disks {
+        wanted.extend(match disk.bus {
+            Bus::Virtio => &[][..],
+            Bus::Scsi => &["crct10dif_generic", "crc64_rocksoft_generic", "virtio_scsi", "sd_mod"],
+            Bus::Nvme => &["crct10dif_generic", "crc64_rocksoft_generic", "nvme"],
+        });
+    }
+    let (mut modules, mut seen, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
+    let paths = wanted
+        .into_iter()
+        .filter_map(|it| rows.get(it))
+        .flat_map(|(path, needs)| needs.split_whitespace().rev().chain([*path]));
+    for path in paths.filter(|path| seen.insert(*path)) {
+        let code = unpacked(read(path)?);
+        bytes += code.len().max(1 << 20);
+        if bytes > BYTES_MAX {
+            return Err(Error::refused(
+                "the modules for the boot are too large",
+                "install them with INSTALL_MOD_STRIP=1",
+            ));
+        }
+        modules.push(EarlyModule { name: name(path).unwrap_or_default(), code });
+    }
+    Ok(modules)
+}

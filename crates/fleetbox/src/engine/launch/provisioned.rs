@@ -1,0 +1,87 @@
+//! Owns the root that a lean machine boots: the disk of a golden machine, on which cloud-init has done its work. One
+//! serves every kernel, and any vCPUs, memory and devices.
+
+use super::context::Launch;
+use super::golden;
+use super::prepared::{Prepared, prepare};
+use super::restore::SavedMachine;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::model::request::{Origin, StartRequest};
+use crate::model::spec::VmSpec;
+use crate::store::optional;
+
+/// A stock system needs so much for its boot.
+const MEMORY_MIB_MIN: u32 = 512;
+
+/// Puts the provisioned root on top of the image. It is made now if there is none.
+pub(super) async fn provide(launch: &Launch, prepared: &mut Prepared) -> Result<()> {
+    if prepared.image.0.is_without_disk() {
+        return Ok(());
+    }
+    let (paths, key) = (&launch.paths, golden::root_key(launch, prepared)?);
+    let goldens =
+        optional::subdirectories(&paths.goldens())?.into_iter().map(|name| paths.golden(&name));
+    let found = goldens
+        .filter(|dir| dir.root_mark(&key).exists())
+        .find_map(|dir| golden::usable(&dir, &launch.progress));
+    let root = match found {
+        Some(root) => root,
+        None => make(launch).await?,
+    };
+    prepared.image.0.layers = root.layers();
+    prepared.root = Some(root);
+    Ok(())
+}
+
+async fn make(Launch { paths, request, progress, memory, .. }: &Launch) -> Result<SavedMachine> {
+    let VmSpec {
+        image,
+        arch,
+        cpus,
+        memory_mib,
+        disk_gib,
+        host_ports,
+        egress,
+        ca_certificates,
+        proxy,
+        user_data,
+        kernel,
+        ..
+    } = request.spec.clone();
+    let memory_mib = memory_mib.max(MEMORY_MIB_MIN);
+    let mut spec = VmSpec {
+        image,
+        arch,
+        cpus,
+        memory_mib,
+        disk_gib,
+        host_ports,
+        egress,
+        ca_certificates,
+        proxy,
+        user_data,
+        ..VmSpec::default()
+    };
+    // This decides the kind of keys.
+    spec.kernel.args =
+        kernel.argument("fips").map(|mode| format!(" fips={mode}")).unwrap_or_default();
+    let request = StartRequest {
+        spec,
+        origin: Origin::Golden,
+        keep_failed: false,
+        host_routable: false,
+        timeout: None,
+        ..request.clone()
+    };
+    let mut stock =
+        Launch { memory: memory.clone(), ..Launch::new(paths, request, progress.clone())? };
+    let mut prepared = prepare(&mut stock, None).await?;
+    golden::provide(&stock, &mut prepared).await?;
+    prepared.saved.ok_or_else(|| {
+        Error::new(
+            ErrorKind::Unsupported,
+            "a lean boot needs a saved machine of its image, and none can be made here",
+        )
+        .hint("use the backend qemu, or a full boot")
+    })
+}
