@@ -106,6 +106,12 @@ pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
     if cfg!(debug_assertions) && !args.as_built {
         return run_built(root, args, true);
     }
+    let file = root.join("target/bench.json");
+    // This comes first, because a measurement may keep its ports until the process ends.
+    if args.debug {
+        report::write_json(&file, &[])?;
+        run_built(root, args, false)?;
+    }
     let stage = Stage::new(root, args.runs.map(usize::from))?;
     let (mut rows, mut failures) = (Vec::new(), Vec::new());
     for (name, about, measure) in chosen {
@@ -124,10 +130,7 @@ pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
     if let Err(failure) = stage.close() {
         failures.push(format!("cannot tidy up: {failure}"));
     }
-    let file = root.join("target/bench.json");
     if args.debug {
-        report::write_json(&file, &[])?;
-        run_built(root, args, false)?;
         report::add_debug(&file, &mut rows)?;
     }
     report::write_json(&file, &rows)?;
