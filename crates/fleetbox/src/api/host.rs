@@ -9,6 +9,8 @@ use super::snapshot::Snapshot;
 use super::unusable::Unusable;
 use super::vm::Vm;
 use super::vm::info::{VmInfo, info};
+#[cfg(doc)]
+use crate::ErrorKind;
 use crate::base::error::Result;
 use crate::engine::{Engine, now};
 use crate::model::check::{Check, Requirement, Verdict};

@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+#[cfg(doc)]
+use crate::ErrorKind;
 use crate::base::error::Result;
 use crate::base::progress::{Progress, ProgressSink};
 use crate::engine::Engine;

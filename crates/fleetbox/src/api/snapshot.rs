@@ -3,6 +3,8 @@
 use std::borrow::Cow;
 use std::time::SystemTime;
 
+#[cfg(doc)]
+use crate::ErrorKind;
 use crate::base::error::Result;
 use crate::base::untrusted::credentials::without_credentials;
 use crate::engine::{Engine, now};

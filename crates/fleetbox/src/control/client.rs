@@ -54,6 +54,10 @@ pub(crate) struct Client {
 /// Takes the holder's end of a connection, and leads it to a holder on another host.
 pub(crate) type Tunnel = Arc<dyn Fn(std::os::unix::net::UnixStream) + Send + Sync>;
 
+// Public handles have these traits, and a panic leaves no tunnel half changed.
+impl std::panic::UnwindSafe for Client {}
+impl std::panic::RefUnwindSafe for Client {}
+
 impl Client {
     pub(crate) fn new(socket: PathBuf) -> Self {
         Self { socket, tunnel: None }

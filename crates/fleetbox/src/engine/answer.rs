@@ -55,7 +55,7 @@ pub(crate) struct BaseImage {
     pub is_derived: bool,
 }
 
-/// What an [`Unusable`] is.
+/// What an [`Unusable`](crate::Unusable) is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum UnusableKind {

@@ -116,6 +116,10 @@ impl Engine {
     }
 }
 
+// Public handles have these traits, and all that changes in an engine is behind locks.
+impl std::panic::UnwindSafe for Engine {}
+impl std::panic::RefUnwindSafe for Engine {}
+
 impl fmt::Debug for Engine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.site {

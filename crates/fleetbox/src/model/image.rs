@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::spec::Arch;
 
-/// An image that can be used, as [`list`] reports it.
+/// An image that can be used, as [`list`](crate::images::list) reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ImageInfo {
@@ -41,7 +41,7 @@ pub enum ImageState {
     Cached,
     /// It was built on this host from packages.
     Built,
-    /// It was imported with [`import`].
+    /// It was imported with [`import`](crate::images::import).
     Imported,
     /// It was made from another image by steps, as [`ImageRecipe`](crate::ImageRecipe) describes.
     Derived,
@@ -51,7 +51,7 @@ pub enum ImageState {
     Unusable,
 }
 
-/// The options of [`build`](super::build). By default the disk is as large as the published image's.
+/// The options of [`build`](crate::images::build). By default the disk is as large as the published image's.
 ///
 /// ```
 /// use fleetbox::images::BuildOptions;

@@ -4,6 +4,8 @@
 use std::slice;
 
 use super::{State, Vm};
+#[cfg(doc)]
+use crate::ErrorKind;
 use crate::api::snapshot::Snapshot;
 use crate::base::error::{Error, Result};
 use crate::base::progress::{Progress, ProgressSink};
