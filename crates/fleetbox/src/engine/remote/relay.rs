@@ -108,6 +108,10 @@ pub(super) async fn serve(
     let RelayOpening { cluster, request, has_file } = reader.message().await?;
     let mut frames = Client::new(paths.cluster(&cluster).socket()).dial().await?;
     let (written, file) = has_file.then(std::io::pipe).transpose()?.unzip();
+    written
+        .iter()
+        .try_for_each(|pipe| rustix::io::ioctl_fionbio(pipe, true))
+        .map_err(std::io::Error::from)?;
     let mut written = written.map(|pipe| fd::waited_for(pipe.into())).transpose()?;
     // A holder that refuses early says why.
     drop(frames.send(&request, file.as_ref().map(AsFd::as_fd)).await);
