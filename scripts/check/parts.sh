@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # The parts of ./check, which its header describes.
 
-PARTS=(hardened macos slow switch long releases serve container likenesses qemus vz vz-modes macs arm nested machines campaign fuzz fresh)
+PARTS=(hardened macos slow switch hosts host-guests long releases serve container likenesses qemus vz vz-modes macs arm nested machines campaign fuzz fresh)
 
 part_slow() {
     get_test_images
@@ -60,6 +60,36 @@ part_macos() {
 part_serve() {
     get_test_images
     test_served qemu
+}
+
+# on_host KIND NAME FILTERSET [SHELL_LINE]: runs tests on scripts/KIND-host, after the line.
+on_host() {
+    step "$2, over $1"
+    if [ "$(id -u)" != 0 ] || { [ "$1" = kubernetes ] && ! command -v micromamba >/dev/null; }; then
+        left_out "$2 over $1" 'they need root, and Kubernetes needs micromamba'
+        return
+    fi
+    local through=("scripts/$1-host" "$fleetbox" sh -ec "${4:-:}"'; exec "$@"' sh)
+    FLEETBOX_HOME=$results/caller nextest "$2-$1" "$3" --status-level fail --run-ignored all
+}
+
+part_hosts() {
+    local kind
+    for kind in ssh kubernetes; do
+        FLEETBOX_BACKEND=fake FLEETBOX_REQUIRE=fake attempt on_host $kind fakes \
+            "($SCENARIOS - test(/::(hardened|guards)::|eleventh/)) | test(/^remote::over_$kind/)"
+    done
+}
+
+part_host-guests() {
+    get_test_images
+    local kind tests='^readme::the_journal|clusters::a_partition|a_fork_goes_on|boots::a_power|the_ports_of_the_host|datagrams_and_echo|a_capture_has'
+    local -x IMAGE
+    IMAGE=$("$fleetbox" image pull debian-12-small | cut -d ' ' -f 2-)
+    for kind in ssh kubernetes; do
+        # shellcheck disable=SC2016
+        FLEETBOX_REQUIRE=qemu attempt on_host $kind guests "binary_id(fleetbox::it) & test(/$tests/)" 'fleetbox image import "$IMAGE" debian-12'
+    done
 }
 
 part_container() {
@@ -151,6 +181,8 @@ part_machines() {
 }
 
 part_campaign() {
+    step '200 callers and 20 engines'
+    nextest callers 'test(two_hundred_callers)' --run-ignored all
     get_test_images
     step 'kills at random moments'
     "$xtask" campaign

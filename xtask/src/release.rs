@@ -1,4 +1,4 @@
-//! Owns the files of a release, in `target/dist`: a static command and a Debian package for each Linux, a signed command
+//! Owns the files of a release, in `target/dist`: a static command, a Debian package and a pod's image for each Linux, a signed command
 //! for each Mac, and their checksums. It must not publish them.
 
 use std::path::Path;
@@ -98,6 +98,9 @@ fn linux(tools: &Toolchain, target: &str, command: &Path, dist: &Path) -> Outcom
     }
     let (arch, qemu) =
         if target.starts_with("x86_64") { ("amd64", "x86") } else { ("arm64", "arm") };
+    let image = dist.join(format!("fleetbox_{VERSION}_{arch}.image.tar"));
+    // Another architecture needs qemu-user-static.
+    process::run(process::command(tools.root.join("scripts/pod-image")).args([command, &image]))?;
     let control = format!(
         "Package: fleetbox\nVersion: {VERSION}\nArchitecture: {arch}\nMaintainer: The fleetbox developers\n\
          Section: devel\nPriority: optional\nRecommends: qemu-system-{qemu}, openssh-client, ca-certificates\n\

@@ -34,6 +34,18 @@ fn main() -> ExitCode {
         Ok(args) => args,
         Err(error) => return ExitCode::from(refuse(&error, &words)),
     };
+    if let Some(host) = args.host.as_ref().filter(|host| commands::host() != **host) {
+        // The library, and the programs that commands start, read the variable.
+        let mut again =
+            tokio::process::Command::new(std::env::current_exe().unwrap_or_default()).into_std();
+        report::failed_by(
+            "cannot use --host",
+            std::os::unix::process::CommandExt::exec(
+                again.args(&words[1..]).env(fleetbox::__private::HOST, host),
+            ),
+        );
+        return ExitCode::from(70);
+    }
     start_log(args.verbose);
     let runtime = match runtime(&args.command) {
         Ok(runtime) => runtime,

@@ -115,8 +115,8 @@ pub mod __private {
 
     pub use crate::api::vm::console_from;
     pub use crate::api::vm::keeper::{keep_connection, share_connection};
-    pub use crate::base::env::WARM;
-    pub use crate::engine::remote::serve::serve_stdio;
+    pub use crate::base::env::{HOST, WARM};
+    pub use crate::engine::remote::stdio::{serve_stdio, until_idle};
     pub use crate::sys::nofollow::append_below;
     pub use crate::sys::user::{as_invoking, open_as_invoking};
     pub use crate::testing::name::MARK;

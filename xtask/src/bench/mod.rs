@@ -6,6 +6,7 @@
 mod bare;
 mod daily;
 mod fixture;
+mod host;
 mod image;
 mod kvm;
 mod net;
@@ -77,16 +78,19 @@ const FIGURES: &[(&str, &str, Measure)] = &[
     ("net-ready", "the time until a network is ready, and its rest", net::ready::ready),
     ("net-throughput", "guest to guest, against a bridge by hand", net::flow::throughput),
     ("net-faults", "what links are asked for and what they do", net::faults::faults),
+    (HOST, "the host in FLEETBOX_HOST against this one", host::host),
     (KVM, "cloud-hypervisor against QEMU and against itself alone", kvm::kvm),
 ];
 
 /// The measurement that needs a working KVM. `xtask nested --figures` runs it in an emulated machine with KVM.
 pub(crate) const KVM: &str = "kvm";
 
+const HOST: &str = "host";
+
 /// The options of `bench`. Exits with 1 if a measurement fails or is outside its bound.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Names of measurements; `net` stands for all `net-…` [default: all but kvm]
+    /// Names of measurements; `net` stands for all `net-…` [default: all but kvm and host]
     #[arg(value_name = "NAME")]
     names: Vec<String>,
     /// Number of runs from which the median is taken [default: 5, fewer for boots, more for short runs]
@@ -150,7 +154,7 @@ fn choose(names: &[String]) -> Outcome<Vec<(&'static str, &'static str, Measure)
         )));
     }
     let named = |figure: &str| names.iter().any(|name| is(figure, name));
-    let wanted = |name: &str| named(name) || (names.is_empty() && name != KVM);
+    let wanted = |name: &str| named(name) || (names.is_empty() && name != KVM && name != HOST);
     Ok(FIGURES.iter().filter(|f| wanted(f.0)).copied().collect())
 }
 

@@ -34,6 +34,9 @@ pub(crate) struct Args {
     /// Print more on standard error (repeatable)
     #[arg(short, long, action = clap::ArgAction::Count, global = true)]
     pub verbose: u8,
+    /// Use another host: `ssh://HOST`, `k8s://NAMESPACE`, or a list
+    #[arg(long, value_name = "ADDRESS", global = true)]
+    pub host: Option<String>,
     #[command(subcommand)]
     pub command: Command,
 }
@@ -129,8 +132,11 @@ pub(crate) enum Command {
     #[command(after_help = examples::SERVE)]
     Serve {
         /// Use standard input and output
-        #[arg(long, required = true)]
+        #[arg(long, required_unless_present = "until_idle")]
         stdio: bool,
+        /// Only wait until there was no caller and no machine for this time, as a pod's first process
+        #[arg(long, value_name = "TIME", value_parser = value::time, conflicts_with = "stdio")]
+        until_idle: Option<std::time::Duration>,
     },
     /// Print the version
     #[command(after_help = examples::VERSION)]

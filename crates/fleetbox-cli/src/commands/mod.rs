@@ -39,7 +39,8 @@ use crate::args::{Args, Command, CompletionShell, Format, Output};
 use crate::{Outcome, render, report};
 
 pub(crate) async fn run(command: Command) -> Outcome {
-    if command.needs_a_tidy_root() {
+    // An engine on another host does this itself.
+    if command.needs_a_tidy_root() && host().is_empty() {
         // What killed processes left is gone before any command looks at the machines. If that fails, the command
         // reports what is wrong with the state root.
         if let Err(e) = fleetbox::prune().await {
@@ -74,6 +75,9 @@ pub(crate) async fn run(command: Command) -> Outcome {
         Command::Snapshot(args) => snapshot::run(args.command).await,
         Command::Image(args) => image::run(args.command).await,
         Command::Doctor(args) => doctor::run(&args).await,
+        Command::Serve { until_idle: Some(idle), .. } => {
+            fleetbox::__private::until_idle(idle).await.map(|()| 0)
+        }
         Command::Serve { .. } => fleetbox::__private::serve_stdio().await.map(|()| 0),
         Command::Version(args) => version(&args),
         Command::Completion { shell } => shell::completion(shell),
@@ -83,6 +87,11 @@ pub(crate) async fn run(command: Command) -> Outcome {
         }
         Command::Proxy { name, port } => ssh::proxy(&name, port).await,
     }
+}
+
+/// The address of the other host; empty for this one.
+pub(crate) fn host() -> String {
+    std::env::var(fleetbox::__private::HOST).unwrap_or_default()
 }
 
 /// The machines that names of VMs and clusters stand for, in order and without duplicates.

@@ -15,5 +15,14 @@ pub(super) async fn run(args: Port) -> Outcome {
         Some(listen) => vm.publish(args.port, listen).await?,
         None => vm.forward_at(args.port, args.listen).await?,
     };
-    Ok(printed(writeln!(std::io::stdout(), "{address}")))
+    let code = printed(writeln!(std::io::stdout(), "{address}"));
+    if !super::host().is_empty() {
+        crate::report::warning(
+            "the machine is on another host, so the address works only while this command runs",
+        );
+        while vm.state().await? != fleetbox::State::Stopped {
+            tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+        }
+    }
+    Ok(code)
 }

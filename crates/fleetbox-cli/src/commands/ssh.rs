@@ -218,7 +218,13 @@ async fn pump(
 /// `ProxyUseFdpass`). Other clients give this process pipes; then it copies data both ways.
 pub(super) async fn proxy(name: &str, port: u16) -> Outcome {
     let mut stream = Vm::find(name)?.connect(port).await?;
-    match fleetbox::pass_connection(io::stdout(), &stream) {
+    // A connection to another host ends with this process.
+    let passed = if super::host().is_empty() {
+        fleetbox::pass_connection(io::stdout(), &stream)
+    } else {
+        Err(Errno::NOTSOCK.into())
+    };
+    match passed {
         Ok(()) => return Ok(0),
         Err(e) if e.raw_os_error() == Some(Errno::NOTSOCK.raw_os_error()) => {}
         Err(e) => {

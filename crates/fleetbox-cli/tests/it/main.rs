@@ -53,6 +53,7 @@ mod real;
 mod records;
 #[cfg(feature = "unstable-fake")]
 mod releases;
+mod remote;
 #[cfg(feature = "unstable-fake")]
 mod routable;
 mod run;

@@ -41,8 +41,8 @@ impl Host {
         Engine::at(state_root.as_ref()).map(Self)
     }
 
-    /// Connects to the engine at an address as in `FLEETBOX_HOST`: `exec:` and a line of shell that runs
-    /// `fleetbox serve --stdio`.
+    /// Connects to the engine at an address as in `FLEETBOX_HOST`: `ssh://[user@]host[:port]`, `k8s://[context/]namespace`, or `exec:` and a
+    /// line of shell that runs `fleetbox serve --stdio`. Of a list with commas, this connects to the first.
     ///
     /// # Errors
     /// [`ErrorKind::InvalidSetting`]; [`ErrorKind::HostUnreachable`]; [`ErrorKind::ProtocolMismatch`].
@@ -51,9 +51,23 @@ impl Host {
         engine.greet().await.map(|()| Self(engine))
     }
 
+    async fn of_all<T>(
+        &self,
+        ask: fn(&Engine) -> futures_util::future::BoxFuture<'_, Result<Vec<T>>>,
+    ) -> Result<Vec<(Engine, T)>> {
+        let hosts = self.0.each().await;
+        let answers = try_join_all(hosts.iter().map(ask)).await?;
+        Ok(hosts
+            .into_iter()
+            .zip(answers)
+            .flat_map(|(host, all)| std::iter::repeat(host).zip(all))
+            .collect())
+    }
+
     /// [`Vm::find`] on this host.
     pub async fn find(&self, name: &str) -> Result<Vm> {
-        Vm::found(&self.0, self.0.find(Name::new(name)?).await?).await
+        let (engine, record) = self.0.locate(&Name::new(name)?, Engine::find).await?;
+        Vm::found(&engine, record).await
     }
 
     /// [`Cluster::find`] on this host.
@@ -68,19 +82,24 @@ impl Host {
 
     /// [`resolve`] on this host.
     pub async fn resolve(&self, name: &str) -> Result<Vec<Vm>> {
-        let records = self.0.resolve(Name::new(name)?).await?;
-        try_join_all(records.into_iter().map(|record| Vm::found(&self.0, record))).await
+        let (engine, records) = self.0.locate(&Name::new(name)?, Engine::resolve).await?;
+        try_join_all(records.into_iter().map(|record| Vm::found(&engine, record))).await
     }
 
     /// [`list`] on this host.
     pub async fn list(&self) -> Result<Vec<Result<VmInfo>>> {
-        let vms = self.0.list().await?.into_iter();
+        let vms = self.of_all(Engine::list).await?.into_iter().map(|(_, vm)| vm);
         Ok(vms.map(|vm| vm.map(|(record, status)| info(&record, status.as_ref()))).collect())
     }
 
     /// [`snapshots`] on this host.
     pub async fn snapshots(&self) -> Result<Vec<Result<Snapshot>>> {
-        Ok(self.0.snapshots().await?.into_iter().map(|it| Ok(Snapshot::of(&self.0, it?))).collect())
+        Ok(self
+            .of_all(Engine::snapshots)
+            .await?
+            .into_iter()
+            .map(|(host, it)| Ok(Snapshot::of(&host, it?)))
+            .collect())
     }
 
     /// [`images::list`](crate::images::list) on this host.
@@ -91,17 +110,16 @@ impl Host {
     /// [`unusable`] on this host.
     pub async fn unusable(&self) -> Result<Vec<Unusable>> {
         Ok(self
-            .0
-            .unusable()
+            .of_all(Engine::unusable)
             .await?
             .into_iter()
-            .map(|it| Unusable::of(self.0.clone(), it))
+            .map(|(host, it)| Unusable::of(host, it))
             .collect())
     }
 
     /// [`prune`] on this host.
     pub async fn prune(&self) -> Result<Vec<PathBuf>> {
-        self.0.prune().await
+        Ok(self.of_all(Engine::prune).await?.into_iter().map(|(_, path)| path).collect())
     }
 
     /// [`check`] on this host.

@@ -36,7 +36,7 @@ use crate::model::spec::Name;
 /// ```
 #[derive(Debug, Clone)]
 pub struct Snapshot {
-    pub(super) engine: Engine,
+    pub(crate) engine: Engine,
     id: SnapshotId,
     record: SnapshotRecord,
     /// Whether a fork may boot if the memory cannot be restored.
@@ -54,7 +54,8 @@ impl Snapshot {
     }
 
     pub(crate) async fn on(engine: &Engine, name: &str) -> Result<Self> {
-        Ok(Self::of(engine, (SnapshotId::named(name), engine.snapshot(Name::new(name)?).await?)))
+        let (engine, record) = engine.locate(&Name::new(name)?, Engine::snapshot).await?;
+        Ok(Self::of(&engine, (SnapshotId::named(name), record)))
     }
 
     pub(super) fn of(engine: &Engine, (id, record): (SnapshotId, SnapshotRecord)) -> Self {

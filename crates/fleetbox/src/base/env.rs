@@ -12,7 +12,11 @@ use crate::base::value::{self, Refused};
 /// The directory of all state. Default: `~/.fleetbox`.
 pub(crate) const HOME: &str = "FLEETBOX_HOME";
 /// The address of the engine that runs machines. Default: this process, on the state root.
-pub(crate) const HOST: &str = "FLEETBOX_HOST";
+pub const HOST: &str = "FLEETBOX_HOST";
+/// The command that is sent to a host that has none, or a directory of static ones.
+pub(crate) const HOST_COMMAND: &str = "FLEETBOX_HOST_COMMAND";
+/// How long the stream to another host may be silent, and then how long it may be lost.
+pub(crate) const HOST_GRACE: &str = "FLEETBOX_HOST_GRACE";
 /// The executable that runs as holder. Default: the running one.
 pub(crate) const HOLDER: &str = "FLEETBOX_HOLDER";
 /// A signed executable that runs as the monitor of Virtualization.framework. Default: a copy of the running one.
@@ -181,6 +185,30 @@ pub(crate) fn keep_failed() -> Result<bool> {
         )
         .hint("set it to failed or no")),
     }
+}
+
+/// The words that give an engine on another host those settings that describe the tests, not this host.
+pub(crate) fn for_engine() -> Vec<String> {
+    let set = [BACKEND, NETWORK, ASLR, OFFLINE, BOOT_TIMEOUT, IP_WAIT_TIMEOUT, GUEST_SILENCE]
+        .into_iter()
+        .filter_map(|name| Some(format!("{name}={}", text(name).ok()??)));
+    ["env".to_owned()].into_iter().chain(set).collect()
+}
+
+pub(crate) fn user_name() -> String {
+    text("USER").ok().flatten().unwrap_or_else(|| rustix::process::getuid().as_raw().to_string())
+}
+
+pub(crate) fn host_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
+/// What the CI system or the test runner calls this run.
+pub(crate) fn run_id() -> String {
+    ["GITHUB_RUN_ID", "CI_JOB_ID", "NEXTEST_RUN_ID"]
+        .iter()
+        .find_map(|name| text(name).ok()?)
+        .unwrap_or_else(host_name)
 }
 
 /// The variables that a holder gets from the process that starts it: the owner of the files, the library path of a

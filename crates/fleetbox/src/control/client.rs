@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::net::{TcpStream, UnixStream};
 
@@ -18,6 +18,7 @@ use super::message::{
     Envelope, HolderStatus, MemberAction, MemberEnded, Outage, Reply, Request, SocketKind,
 };
 use super::released;
+use crate::base::error::wire::WireError;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
 use crate::model::fault::{FaultFilter, FaultInfo, FaultKind};
@@ -395,8 +396,12 @@ impl Hold {
 
     /// The next end of a member; an error if the holder died. Safe to cancel.
     pub(crate) async fn next(&mut self) -> Result<MemberEnded> {
-        match self.frames.receive().await {
-            Ok(Some(ended)) => Ok(ended),
+        match self.frames.receive::<Value>().await {
+            // The way to a holder on another host tells why it has broken.
+            Ok(Some(said)) => MemberEnded::deserialize(&said).map_err(|e| {
+                WireError::deserialize(&said["error"])
+                    .map_or_else(|_| died(Some(e.into())), Error::from)
+            }),
             Ok(None) => Err(died(None)),
             Err(e) => Err(died(Some(e))),
         }

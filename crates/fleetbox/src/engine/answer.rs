@@ -82,3 +82,13 @@ pub(crate) struct UnusableEntry {
     /// The name by which only it is removed.
     pub alias: String,
 }
+
+/// What a host that can run some machines has for them, the best first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum HostOffer {
+    /// One of them, or their cluster.
+    Has,
+    /// A golden machine of their shape.
+    Golden,
+    Cold,
+}

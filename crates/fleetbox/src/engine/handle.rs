@@ -2,15 +2,16 @@
 
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 
-use super::answer::Launched;
+use super::answer::{EngineLease, Launched};
 use super::held::FoundWatch;
 use super::remote::link::HostLink;
 use super::remote::relay;
 use super::ssh_config::ssh_config;
 use super::{keys, session};
+use crate::base::digest::Sha256;
 use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{Listeners, ProgressSink};
@@ -20,12 +21,17 @@ use crate::model::spec::Name;
 use crate::ssh::Session;
 use crate::ssh::keys::KeyKind;
 use crate::store::paths::Paths;
+use crate::store::whole::{make_private_dir, write_atomic};
 
 /// The owner of a state root. It is cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Engine {
     pub(super) site: EngineSite,
     pub(super) listeners: Listeners,
+    /// The hosts among which none is chosen yet. Until then, operations go to the first.
+    pub(super) pool: Arc<[Arc<HostLink>]>,
+    /// The memory that the chosen host keeps free until the start.
+    pub(super) claim: Arc<Mutex<EngineLease>>,
 }
 
 #[derive(Clone)]
@@ -48,16 +54,18 @@ impl Engine {
 
     /// The first request connects.
     pub(crate) fn remote(address: &str) -> Result<Self> {
-        Ok(Self::on(EngineSite::Remote(HostLink::to(address)?)))
+        let pool = HostLink::all(address)?;
+        let first = Self::on(EngineSite::Remote(pool[0].clone()));
+        Ok(Self { pool, ..first })
     }
 
     pub(super) fn on(site: EngineSite) -> Self {
-        Self { site, listeners: Listeners::default() }
+        Self { site, listeners: Listeners::default(), pool: Arc::default(), claim: Arc::default() }
     }
 
     /// The same engine with these receivers for the events of its operations, one for each machine.
     pub(crate) fn telling(&self, sinks: impl IntoIterator<Item = ProgressSink>) -> Self {
-        Self { site: self.site.clone(), listeners: Listeners(sinks.into_iter().collect()) }
+        Self { listeners: Listeners(sinks.into_iter().collect()), ..self.clone() }
     }
 
     /// The state root, for an action that needs it to be this process's.
@@ -105,9 +113,41 @@ impl Engine {
     }
 
     pub(crate) fn ssh_config(&self, record: &VmRecord, fleetbox: &Path) -> Result<String> {
-        let paths = self.only_here("configure OpenSSH")?.open()?;
-        keys::installation_key(&paths, KeyKind::of(&record.host_key))?;
-        Ok(ssh_config(record, &paths, fleetbox))
+        let kind = KeyKind::of(&record.host_key);
+        let (key, link) = (
+            now(self.client_key(kind))?,
+            match &self.site {
+                EngineSite::Local(paths) => {
+                    return Ok(ssh_config(
+                        record,
+                        [
+                            &paths.key(kind.name()),
+                            &paths.member(&record.id()).known_hosts(),
+                            fleetbox,
+                        ],
+                        (env::HOME, paths.root()),
+                    ));
+                }
+                EngineSite::Remote(link) => link,
+            },
+        );
+        // The entry must say nothing but what is written here.
+        Name::new(&record.user)?;
+        let paths = Paths::from_env()?.open()?;
+        let identity = paths
+            .key(&crate::base::text::hex(&Sha256::digest(link.to_string() + kind.name())[..8]));
+        let known_hosts = identity.with_extension(record.name.as_str());
+        make_private_dir(&paths.keys())?;
+        write_atomic(&identity, key.private_openssh().as_bytes())?;
+        write_atomic(
+            &known_hosts,
+            keys::known_hosts_line(&[record.name.as_str()], &record.host_key).as_bytes(),
+        )?;
+        Ok(ssh_config(
+            record,
+            [&identity, &known_hosts, fleetbox],
+            (env::HOST, link.address.as_ref()),
+        ))
     }
 
     /// The caller's own directory for the bundles of failed tests.

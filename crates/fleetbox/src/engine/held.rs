@@ -6,7 +6,7 @@ use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use crate::base::error::Result;
+use crate::base::error::{ErrorKind, Result};
 use crate::base::{background, timeouts};
 use crate::control::client::{Client, Hold};
 use crate::model::spec::Name;
@@ -110,10 +110,14 @@ impl FoundWatch {
 /// Watches the machine until the hold is released. With `over`, it releases the hold itself when the machine ends.
 async fn watch(mut hold: Hold, vm: Name, session: WeakSession, over: Option<Arc<AtomicBool>>) {
     loop {
+        let mut lost = None;
         let why = match hold.next().await {
             Ok(ended) if ended.vm == vm => Some(ended.why),
             Ok(_) => continue,
-            Err(_) => None,
+            Err(e) => {
+                lost = (e.kind() == ErrorKind::HostUnreachable).then(|| e.line());
+                None
+            }
         };
         // Without a session there are no connections to cut off.
         let Some(session) = session.upgrade() else { return };
@@ -125,7 +129,7 @@ async fn watch(mut hold: Hold, vm: Name, session: WeakSession, over: Option<Arc<
                 drop(WatchedHold { socket, task: None });
             }
         }
-        let why = why.map(|why| format!("the machine ended: {why}"));
+        let why = why.map(|why| format!("the machine ended: {why}")).or(lost);
         session.cut_off(why.as_deref().unwrap_or("the machine's holder ended"));
         if is_last {
             return;

@@ -10,10 +10,10 @@ use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::answer::{BaseImage, EngineLease, Launched, Leased, LogPiece, UnusableEntry};
+use super::answer::{BaseImage, EngineLease, HostOffer, Launched, Leased, LogPiece, UnusableEntry};
 use super::handle::{Engine, EngineSite};
 use super::launch::sources::Sources;
-use super::launch::{check, cluster, destroy, revert, start};
+use super::launch::{admission, check, cluster, destroy, offer, revert, start};
 use super::remote::blob;
 use super::test_runs::{self, setup_file};
 use super::{derived, diagnose, disks, doctor, images, keys, lookup, prune, snapshot, unusable};
@@ -100,6 +100,10 @@ operations! { |paths, told|
     fn members(cluster: Name) -> Vec<VmRecord> { lookup::members(&paths.open()?, &cluster) }
     fn cluster_of(names: Vec<Name>) -> Name { lookup::cluster_of(&paths.open()?, &names) }
 
+    fn offer(names: Vec<Name>, requests: Vec<StartRequest>) -> HostOffer { offer::of(&paths.open()?, &names, &requests) }
+    fn claim_memory(mib: u64) -> Leased<bool> => lease {
+        admission::claim(&paths.open()?, mib).map(|claim| Leased::new(claim.is_some(), claim))
+    }
     fn start(request: StartRequest) -> Leased<Launched> => lease {
         Ok(Leased::new(start::start(&paths.open()?, request, told.of(0)).await?, ()))
     }

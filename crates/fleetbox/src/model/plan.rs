@@ -109,6 +109,9 @@ pub(crate) struct BootPlan {
     pub turns: Turns,
     /// The ports of the host's loopback that the guest reaches.
     pub host_ports: Vec<u16>,
+    /// If the caller is on another host: the ports of this one that stand in for those.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lent_ports: Option<Vec<(u16, u16)>>,
     /// Whether the guest may send with a MAC or IPv4 address that is not its own.
     pub allow_foreign_senders: bool,
     /// The destinations outside the cluster that the guest reaches, unless a fault of the network sets others.
@@ -210,6 +213,7 @@ impl BootPlan {
             fixtures: Vec::new(),
             turns: Turns::default(),
             host_ports: Vec::new(),
+            lent_ports: None,
             allow_foreign_senders: false,
             egress: Egress::default(),
             network: NetworkKind::default(),

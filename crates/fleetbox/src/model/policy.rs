@@ -28,6 +28,8 @@ pub(crate) struct Reach {
     pub egress: CheckedEgress,
     /// The ports of the host's loopback that the member may reach.
     pub host_ports: Vec<u16>,
+    /// If the caller is on another host: the ports of this one that stand in for those.
+    pub lent_ports: Option<Vec<(u16, u16)>>,
 }
 
 /// An egress policy whose destinations are parsed.
@@ -57,6 +59,20 @@ impl RuleSet {
     /// Whether the member may connect there. `names` are the names that resolve to the address for the member.
     pub(crate) fn allow(&self, member: Ipv4Addr, to: SocketAddr, names: &BTreeSet<String>) -> bool {
         self.members.get(&member).is_some_and(|reach| reach.allow(to, names))
+    }
+
+    /// Where a member's connection leads. Nothing listens at port 0.
+    pub(crate) fn target(&self, member: Ipv4Addr, mut to: SocketAddr) -> SocketAddr {
+        if let Some(lent) = self.of(member).and_then(|reach| reach.lent_ports.as_ref())
+            && address::is_gateway(to.ip())
+        {
+            to.set_port(
+                lent.iter()
+                    .find(|(port, _)| *port == to.port())
+                    .map_or(0, |(_, stand_in)| *stand_in),
+            );
+        }
+        to
     }
 
     /// The names that the member's policy allows at that port.
@@ -128,7 +144,7 @@ impl Reach {
 impl CheckedEgress {
     /// Whether a guest that was given this port of the host reaches it.
     pub(crate) fn allows_host_port(&self, port: u16) -> bool {
-        let reach = Reach { egress: self.clone(), host_ports: vec![port] };
+        let reach = Reach { egress: self.clone(), host_ports: vec![port], lent_ports: None };
         reach.allow((address::GATEWAY, port).into(), &[format!("host.{}", address::DOMAIN)].into())
     }
 }
@@ -278,7 +294,7 @@ mod tests {
     const MEMBER: Ipv4Addr = Ipv4Addr::new(10, 213, 77, 10);
 
     fn reach(egress: CheckedEgress) -> RuleSet {
-        let reach = Reach { egress, host_ports: vec![8080] };
+        let reach = Reach { egress, host_ports: vec![8080], lent_ports: None };
         RuleSet { members: HashMap::from([(MEMBER, reach)]) }
     }
 

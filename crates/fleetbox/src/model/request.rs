@@ -42,6 +42,9 @@ pub(crate) struct StartRequest {
     pub keep_failed: bool,
     pub timeout: Option<Duration>,
     pub sent: Option<SentFiles>,
+    /// Those ports of the spec that the caller has named. The others are a snapshot's.
+    #[serde(skip)]
+    pub named_ports: Vec<u16>,
 }
 
 /// The origin of a VM that is made.
@@ -95,6 +98,8 @@ pub(crate) struct SentFiles {
     pub files: BTreeMap<PathBuf, FileWord>,
     /// The modules for the initramfs, as JSON.
     pub early: Option<FileWord>,
+    /// The caller's ports, each with its stand-in on this host.
+    pub ports: Vec<(u16, u16)>,
     /// Lists of fixtures, each with its drives.
     pub drives: Vec<(Vec<FixtureSpec>, Vec<FileWord>)>,
 }

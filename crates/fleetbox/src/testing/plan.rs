@@ -125,7 +125,8 @@ impl TestPlan {
         for (place, options) in own {
             members[place] = options(members[place].clone());
         }
-        let start = TestStart { every: (takes != Some(1)).then_some(every), members, from };
+        let start =
+            TestStart { every: (takes != Some(1)).then_some(every), members, from }.placed();
         Ok(Self {
             name,
             start,

@@ -6,7 +6,7 @@ use crate::api::cluster::Cluster;
 use crate::api::snapshot::Snapshot;
 use crate::api::vm::builder::VmBuilder;
 use crate::base::error::Result;
-use crate::engine::Engine;
+use crate::engine::{Engine, now};
 use crate::model::spec::Name;
 
 /// The machines to start.
@@ -21,6 +21,24 @@ pub(super) struct TestStart {
 impl TestStart {
     pub(super) fn engine(&self) -> Result<Engine> {
         self.members.first().map_or_else(Engine::from_env, VmBuilder::engine)
+    }
+
+    /// Chooses one host for the test's requirements, its set-up and its machines. If there is none, the start says why.
+    pub(super) fn placed(self) -> Self {
+        let choose = || match &self.from {
+            Some(snapshot) => Ok(snapshot.engine.clone()),
+            None => now(self.engine()?.place(
+                &[],
+                &self.members.iter().map(VmBuilder::request).collect::<Result<Vec<_>>>()?,
+            )),
+        };
+        let is_one = self.members.iter().all(|member| member.engine().ok() == self.engine().ok());
+        let Some(host) = choose().ok().filter(|_| is_one) else { return self };
+        Self {
+            every: self.every.map(|it| it.on(&host)),
+            members: self.members.into_iter().map(|it| it.on(&host)).collect(),
+            from: self.from,
+        }
     }
 
     /// The start of forks of these very machines.

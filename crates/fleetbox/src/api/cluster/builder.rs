@@ -156,7 +156,17 @@ impl ClusterBuilder {
     /// name.
     pub async fn start(self) -> Result<Cluster> {
         let (plan, members) = self.plan()?;
-        let (cluster, engine) = (plan.cluster.clone(), members[0].engine()?);
+        let (cluster, hosts) = (plan.cluster.clone(), members[0].engine()?);
+        let names: Vec<_> = [&cluster]
+            .into_iter()
+            .chain(plan.requests.iter().map(|it| &it.name))
+            .cloned()
+            .collect();
+        let engine = hosts.place(&names, &plan.requests).await?;
+        let placed = |member: VmBuilder| {
+            Ok(if member.engine()? == hosts { member.on(&engine) } else { member })
+        };
+        let members = members.into_iter().map(placed).collect::<Result<Vec<_>>>()?;
         let vms = start(&engine, plan, &members).await?;
         Ok(Cluster::of_vms(&engine, cluster, self.template, vms))
     }

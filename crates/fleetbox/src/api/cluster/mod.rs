@@ -93,7 +93,12 @@ impl Cluster {
     pub fn of<I: IntoIterator<Item: Into<String>>>(members: I) -> Result<ClusterBuilder> {
         let members: Vec<String> = members.into_iter().map(Into::into).collect();
         let names = members.iter().map(|name| Name::new(name)).collect::<Result<Vec<_>>>()?;
-        let cluster = now(Engine::from_env()?.cluster_of(names))?;
+        let (engine, first) =
+            (Engine::from_env()?, names.first().ok_or_else(crate::model::request::nobody)?);
+        let found =
+            names.iter().map(|name| now(engine.locate(name, Engine::find))).find_map(Result::ok);
+        let cluster = found
+            .map_or(Ok(first.likely_cluster()), |(host, _)| now(host.cluster_of(names.clone())))?;
         Ok(ClusterBuilder::new(cluster.to_string()).members(members))
     }
 
@@ -109,7 +114,7 @@ impl Cluster {
 
     pub(crate) async fn on(engine: &Engine, name: &str) -> Result<Self> {
         let name = Name::new(name)?;
-        let records = engine.members(name.clone()).await?;
+        let (ref engine, records) = engine.locate(&name, Engine::members).await?;
         let vms = try_join_all(records.into_iter().map(|record| Vm::found(engine, record))).await?;
         Ok(Self::of_vms(engine, name, Template::default(), vms))
     }

@@ -109,8 +109,8 @@ impl Vm {
     /// # Errors
     /// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if there is no such VM; the hint has the nearest names.
     pub fn find(name: &str) -> Result<Self> {
-        let (name, engine) = (Name::new(name)?, Engine::from_env()?);
-        now(async { Self::found(&engine, engine.find(name).await?).await })
+        Name::new(name)?;
+        now(crate::api::host::Host::from_env()?.find(name))
     }
 
     /// A handle to the VM of this record. It does not keep the VM running.
@@ -196,7 +196,11 @@ impl Vm {
     /// If the holder does not answer.
     pub async fn info(&self) -> Result<VmInfo> {
         let status = self.inner.client.find().await.map_err(|e| self.mine(e))?;
-        Ok(info::info(&self.current_record().await?, status.as_ref()))
+        let mut info = info::info(&self.current_record().await?, status.as_ref());
+        if let Some(stub) = &mut info.gdb {
+            *stub = self.engine().gdb(self.id(), *stub).await?;
+        }
+        Ok(info)
     }
 
     /// The VM's current state.
@@ -322,8 +326,7 @@ impl Vm {
     /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the port is taken;
     /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the address is not a loopback address.
     pub async fn forward_at(&self, port: u16, listen: SocketAddr) -> Result<SocketAddr> {
-        let name = &self.inner.record.name;
-        self.inner.client.forward(name, port, listen, false).await.map_err(|e| self.mine(e))
+        self.engine().forward(self.id(), port, listen, false).await.map_err(|e| self.mine(e))
     }
 
     /// The bytes that the guest wrote to its serial console since its last start, at most the last 64 MiB. If the guest
@@ -348,7 +351,7 @@ impl Vm {
     /// host key. `fleetbox` is the path of the `fleetbox` command, through which OpenSSH connects.
     ///
     /// # Errors
-    /// If the installation's key cannot be read; [`ErrorKind::Unsupported`] if another engine has the VM.
+    /// If the installation's key cannot be read.
     pub fn ssh_config(&self, fleetbox: &Path) -> Result<String> {
         self.engine().ssh_config(self.record(), fleetbox)
     }

@@ -94,8 +94,7 @@ impl Vm {
     /// # }
     /// ```
     pub async fn publish(&self, port: u16, listen: SocketAddr) -> Result<SocketAddr> {
-        let name = &self.inner.record.name;
-        self.inner.client.forward(name, port, listen, true).await.map_err(|e| self.mine(e))
+        self.engine().forward(self.id(), port, listen, true).await.map_err(|e| self.mine(e))
     }
 
     /// Writes every frame that the guest sends or receives to a file in the pcapng format, for Wireshark and tcpdump.

@@ -62,7 +62,8 @@ impl Vm {
         self.ready_to_save().await?;
         let request = Vm::builder(self.name()).request()?;
         let engine = self.engine().telling([ProgressSink::new(progress)]);
-        let reverted = engine.revert(request, Some(self.session().clone())).await;
+        let reverted =
+            engine.revert(engine.send_files(request).await?, Some(self.session().clone())).await;
         reverted.map_err(|e| self.mine(e))
     }
 

@@ -92,7 +92,9 @@ async fn tell_gdb(Launch { request, client, progress, .. }: &Launch) -> Result<(
     if let Some(address) =
         client.status().await?.running(&request.name).and_then(|member| member.gdb)
     {
-        progress.note(format!("to debug the kernel: gdb vmlinux -ex 'target remote {address}'"));
+        let place = if request.sent.is_some() { " on the machine's host" } else { "" };
+        progress
+            .note(format!("to debug the kernel{place}: gdb vmlinux -ex 'target remote {address}'"));
     }
     Ok(())
 }

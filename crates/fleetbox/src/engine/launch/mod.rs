@@ -1,7 +1,7 @@
 //! Owns the way from a request to a running VM. `start` has the order of the steps, and each step has a file.
 
 pub(crate) mod additions;
-mod admission;
+pub(crate) mod admission;
 mod arrive;
 mod boot;
 pub(crate) mod check;
@@ -13,6 +13,7 @@ mod existing;
 mod fixtures;
 mod golden;
 mod host_card;
+pub(crate) mod offer;
 mod permit;
 mod plan;
 mod prepared;

@@ -30,6 +30,7 @@ pub(super) struct PlannedStart {
     pub choice: Choice,
     /// Whether the machine is made now, and so has a seed of this release.
     pub is_new: bool,
+    pub lent_ports: Option<Vec<(u16, u16)>>,
     /// What starts the guest, without the files and arguments that only one machine has: the firmware's variables are
     /// the template, and the kernel's command line is the image's.
     boot: Boot,
@@ -77,7 +78,7 @@ pub(super) fn start_of(
     let has_guest = choice.backend.capabilities().guest;
     let swtpm = (has_guest && spec.hardware.tpm).then(servers::swtpm).transpose()?;
     let virtiofsd = (has_guest && !spec.mounts.is_empty()).then(servers::virtiofsd).transpose()?;
-    Ok(PlannedStart { choice, is_new: false, boot, swtpm, virtiofsd })
+    Ok(PlannedStart { choice, is_new: false, lent_ports: None, boot, swtpm, virtiofsd })
 }
 
 fn with_firmware(
@@ -221,6 +222,7 @@ impl PlannedStart {
             fixtures: drives(record, member),
             turns: Turns::default(),
             host_ports: record.spec.host_ports.clone(),
+            lent_ports: self.lent_ports.clone(),
             allow_foreign_senders: record.spec.allow_foreign_senders,
             egress: record.spec.egress.clone(),
             network: choice.network,
@@ -278,7 +280,7 @@ impl PlannedStart {
 
     /// A start of that boot, without further programs.
     pub(super) fn plain(choice: Choice, boot: Boot) -> Self {
-        Self { choice, is_new: false, boot, swtpm: None, virtiofsd: None }
+        Self { choice, is_new: false, lent_ports: None, boot, swtpm: None, virtiofsd: None }
     }
 }
 

@@ -54,6 +54,7 @@ pub(super) async fn prepare(launch: &mut Launch, known: Option<&VmRecord>) -> Re
         kernel::check_loader(&launch.paths, &image.0, firmware)?;
     }
     let mut start = plan::start_of(choice, spec, &image, &launch.progress)?;
+    start.lent_ports = launch.request.sent.as_ref().map(|sent| sent.ports.clone());
     start.is_new = known.is_none();
     if let (Some(machine), Origin::Snapshot(_, forking)) = (&mut saved, &launch.request.origin) {
         match (forking, machine.check(&start)) {

@@ -90,6 +90,7 @@ pub(super) async fn send(
     id: &BlobId,
     listeners: &Listeners,
 ) -> Result<()> {
+    link.tell_to(listeners);
     let OpenStream { mut reader, mut writer } = link.open("blob", id).await?;
     let Some(from) = parse(&link.answer(&mut reader, listeners).await?)? else { return Ok(()) };
     let (length, (chunks, mut ready)) = (id.length, tokio::sync::mpsc::channel(4));

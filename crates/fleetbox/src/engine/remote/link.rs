@@ -3,23 +3,27 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Duration;
+use std::net::SocketAddr;
+use std::sync::{Arc, LazyLock, Mutex};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use h2::client::SendRequest;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::runtime::Handle;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
 
 use super::greeting;
+use super::resume::{Resumable, SessionHello};
+use super::route::HostRoute;
 use super::stream::{
     self, ServerWord, StreamPart, StreamReader, StreamWriter, broken, garbled, parse,
+    parse_untrusted,
 };
-use super::transport::TransportChild;
-use crate::base::background;
+use super::transport::{TransportChild, TransportPipes, runtime};
+use crate::base::backoff::Backoff;
+use crate::base::env;
 use crate::base::error::wire::WireError;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
@@ -27,14 +31,42 @@ use crate::base::progress::{Listeners, Progress, ProgressSink};
 use crate::base::untrusted::console::harmless;
 use crate::model::spec::{Name, VmSpec};
 
-const PING_EVERY: Duration = Duration::from_secs(15);
-const PING_TIMEOUT: Duration = Duration::from_mins(2);
+const GRACE: Duration = Duration::from_secs(30);
+/// Becomes true when the process exits. Each connection has a receiver until it has said farewell.
+static EXITS: LazyLock<watch::Sender<bool>> = LazyLock::new(|| {
+    crate::sys::at_exit::call(say_farewell);
+    watch::Sender::new(false)
+});
+
+/// Without this, engines would keep this process's machines for the grace time.
+fn say_farewell() {
+    // This thread has lost its thread-local values, which waking a task may need.
+    let said = std::thread::spawn(|| {
+        EXITS.send_replace(true);
+        runtime().block_on(async {
+            drop(tokio::time::timeout(Duration::from_secs(1), EXITS.closed()).await);
+        });
+    });
+    drop(said.join());
+}
 
 pub(in crate::engine) struct HostLink {
-    address: String,
+    pub(in crate::engine) address: String,
+    pub(super) route: HostRoute,
+    /// Hears what is done to provide an engine.
+    progress: Mutex<ProgressSink>,
+    pub(super) ports: Mutex<LinkPorts>,
     current: Mutex<Option<watch::Receiver<LinkState>>>,
     /// The specs with files that this process has named for VMs. A later boot reads the files again.
     pub(super) named: Mutex<BTreeMap<Name, VmSpec>>,
+}
+
+#[derive(Default)]
+pub(super) struct LinkPorts {
+    /// The ports of this host that guests may reach, each with its stand-in on the engine's host.
+    pub lent: BTreeMap<u16, u16>,
+    /// The listeners for a VM's port, or without a port for its gdb, and whether they are published.
+    pub forwards: BTreeMap<(Name, Option<u16>, bool), (SocketAddr, tokio::task::AbortHandle)>,
 }
 
 #[derive(Clone)]
@@ -50,30 +82,28 @@ pub(in crate::engine) struct OpenStream {
     pub(super) writer: StreamWriter,
 }
 
-/// The thread of all links. No caller's code runs there, so any caller may block on an answer.
-pub(super) fn runtime() -> &'static Handle {
-    static RUNTIME: OnceLock<Handle> = OnceLock::new();
-    RUNTIME.get_or_init(|| background::start("fleetbox-link"))
-}
-
 impl HostLink {
-    pub(in crate::engine) fn to(address: &str) -> Result<Arc<Self>> {
+    pub(in crate::engine) fn all(list: &str) -> Result<Arc<[Arc<Self>]>> {
         static LINKS: Mutex<BTreeMap<String, Arc<HostLink>>> = Mutex::new(BTreeMap::new());
-        if address.strip_prefix("exec:").is_none_or(|line| line.trim().is_empty()) {
-            return Err(Error::new(
-                ErrorKind::InvalidSetting,
-                format!("\"{address}\" is not the address of a host"),
-            )
-            .hint("write exec: and a line of shell that runs `fleetbox serve --stdio`"));
-        }
-        let new = || {
-            Arc::new(Self {
-                address: address.to_owned(),
-                current: <_>::default(),
-                named: <_>::default(),
-            })
+        let link = |(address, route)| {
+            let (progress, ports, current, named) = <_>::default();
+            let new = Self { address, route, progress, ports, current, named };
+            unpoisoned(&LINKS).entry(new.to_string()).or_insert_with(|| Arc::new(new)).clone()
         };
-        Ok(unpoisoned(&LINKS).entry(address.to_owned()).or_insert_with(new).clone())
+        Ok(HostRoute::all(list)?.into_iter().map(link).collect())
+    }
+
+    pub(super) fn is_up(&self) -> bool {
+        unpoisoned(&self.current)
+            .as_ref()
+            .is_some_and(|state| matches!(*state.borrow(), LinkState::Up(_)))
+    }
+
+    /// The next connection tells them what it waits for.
+    pub(super) fn tell_to(&self, listeners: &Listeners) {
+        if !self.is_up() {
+            *unpoisoned(&self.progress) = listeners.of(0);
+        }
     }
 
     /// Runs an operation. The engine keeps what it has taken for the answer until the stream is dropped.
@@ -82,9 +112,10 @@ impl HostLink {
         call: &impl Serialize,
         listeners: &Listeners,
     ) -> Result<(T, OpenStream)> {
+        self.tell_to(listeners);
         let mut stream = self.open("call", call).await?;
         let answer = self.answer(&mut stream.reader, listeners).await?;
-        Ok((parse(&answer).map_err(|e| self.about(e))?, stream))
+        Ok((parse_untrusted(&answer).map_err(|e| self.about(e))?, stream))
     }
 
     /// Opens a stream of that kind with its first message.
@@ -145,7 +176,7 @@ impl HostLink {
         let down = runtime().spawn(async move {
             let mut state = state?;
             let down = state.wait_for(|state| matches!(state, LinkState::Down(_)));
-            Some(tokio::time::timeout(Duration::from_secs(5), down).await.ok()?.ok()?.clone())
+            Some(tokio::time::timeout(Duration::from_secs(30), down).await.ok()?.ok()?.clone())
         });
         match down.await {
             Ok(Some(LinkState::Down(error))) => Err((*error).into()),
@@ -177,25 +208,103 @@ impl HostLink {
     }
 
     async fn run(&self, state: &watch::Sender<LinkState>) -> Result<std::convert::Infallible> {
-        let mut command = tokio::process::Command::new("/bin/sh");
-        command.args(["-c", self.address.trim_start_matches("exec:")]);
-        let (child, mut io) = TransportChild::start(command)?;
-        let driven = async move {
-            greeting::exchange(&mut io).await?;
-            drive(io, |requests| drop(state.send_replace(LinkState::Up(requests)))).await
+        let (progress, grace) =
+            (std::mem::take(&mut *unpoisoned(&self.progress)), env::duration(env::HOST_GRACE)?);
+        let hello = SessionHello {
+            id: getrandom::u64().map_err(std::io::Error::from)?,
+            resumes: false,
+            grace: grace.unwrap_or(GRACE).clamp(Duration::from_secs(1), Duration::from_hours(24)),
         };
-        let Err(error) = driven.await;
-        Err(child.explain(error).await)
+        let first = match self.dial(hello).await {
+            Err(error) => {
+                self.route.provide(error, &progress).await?;
+                self.dial(hello).await?
+            }
+            Ok(first) => first,
+        };
+        drop(progress);
+        let ((resumable, stream), mut exits) = (Resumable::new(), EXITS.subscribe());
+        let driven = async {
+            tokio::select! {
+                Err(error) = drive(stream, |requests| drop(state.send_replace(LinkState::Up(requests)))) => error,
+                _ = exits.wait_for(|exits| *exits) => Error::new(ErrorKind::HostUnreachable, "this process exits"),
+            }
+        };
+        let (own, carried) = tokio::join!(driven, self.carry(resumable, first, hello));
+        Err(carried.err().unwrap_or(own))
+    }
+
+    async fn dial(&self, hello: SessionHello) -> Result<(TransportChild, TransportPipes)> {
+        let (child, mut io) = TransportChild::start(self.route.command())?;
+        if let Err(error) = greeting::exchange(&mut io).await {
+            drop(io);
+            return Err(child.explain(error).await);
+        }
+        // The stream tells if this fails.
+        drop(io.write_all(&hello.bytes()).await);
+        Ok((child, io))
+    }
+
+    /// Replaces a transport that is lost, within the grace time.
+    async fn carry(
+        &self,
+        mut stream: Resumable,
+        first: (TransportChild, TransportPipes),
+        mut hello: SessionHello,
+    ) -> Result<()> {
+        let (mut next, mut loss, mut backoff) =
+            (Ok(first), None::<(Error, Instant)>, Backoff::from_millis(50, 2000));
+        loop {
+            let error = match next {
+Ok((child, io)) => match stream.carry(io, hello, || loss = None).await {
+Ok(()) => return loss.map_or(Ok(()), |(error, _)| Err(error.because("the engine has ended, and the machines that were bound to this process"))),
+Err(error) => child.explain(error).await,
+},
+Err(error) => error,
+};
+            if let Some(pod) = self.route.pod()
+                && let Some(fate) = pod.fate().await
+            {
+                return Err(Error::new(ErrorKind::HostUnreachable, fate)
+                    .hint("the next call starts a new pod"));
+            }
+            if error.kind() != ErrorKind::HostUnreachable {
+                return Err(error);
+            }
+            let (error, since) = loss.take().unwrap_or_else(|| {
+                log::warn!("connects to {self} again: {}", error.line());
+                (error, Instant::now())
+            });
+            hello.resumes = true;
+            let again = async {
+                backoff.pause().await;
+                self.dial(hello).await
+            };
+            let Ok(dialled) =
+                tokio::time::timeout(hello.grace.saturating_sub(since.elapsed()), again).await
+            else {
+                return Err(error);
+            };
+            (next, loss) = (dialled, Some((error, since)));
+        }
     }
 }
 
 impl fmt::Display for HostLink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "\"{}\"", self.address)
+        match self.route.pod() {
+            Some(pod) => write!(
+                f,
+                "\"{}\" (pod {})",
+                self.address.split('?').next().unwrap_or_default(),
+                pod.name
+            ),
+            None => write!(f, "\"{}\"", self.address),
+        }
     }
 }
 
-/// Runs the multiplexer until its stream ends or stalls.
+/// Runs the multiplexer until its stream ends.
 pub(super) async fn drive(
     io: impl AsyncRead + AsyncWrite + Unpin,
     up: impl FnOnce(SendRequest<Bytes>),
@@ -208,22 +317,10 @@ pub(super) async fn drive(
         .max_header_list_size(1024)
         .enable_push(false)
         .max_local_error_reset_streams(None);
-    let (requests, mut connection) = settings.handshake(io).await.map_err(broken)?;
-    let mut pings = connection.ping_pong();
+    let (requests, connection) = settings.handshake(io).await.map_err(broken)?;
     up(requests);
-    let stalled = async {
-        while let Some(pings) = &mut pings {
-            tokio::time::sleep(PING_EVERY).await;
-            if tokio::time::timeout(PING_TIMEOUT, pings.ping(h2::Ping::opaque())).await.is_err() {
-                break;
-            }
-        }
-    };
-    let message = tokio::select! {
-        ended = connection => ended.map(|()| "the stream ended").map_err(broken)?,
-        () = stalled => "it has stopped answering",
-    };
-    Err(Error::new(ErrorKind::HostUnreachable, message))
+    connection.await.map_err(broken)?;
+    Err(Error::new(ErrorKind::HostUnreachable, "the stream ended"))
 }
 
 pub(super) async fn open(requests: SendRequest<Bytes>, kind: &str) -> Result<OpenStream> {

@@ -1,15 +1,22 @@
 //! Owns an engine in another process: `serve` is its side and `link` the caller's.
 //!
-//! Both send a line of `greeting`, and then speak HTTP/2 for its streams, flow control and pings. Each `stream` is one
+//! Both send a line of `greeting`, and then speak HTTP/2 over a stream that can `resume`. Each `stream` is one
 //! operation, one connection to a holder (`relay`), or one `blob`.
 
 pub(super) mod blob;
+mod by_ssh;
 mod greeting;
 pub(super) mod link;
+mod pod;
+mod pool;
+mod ports;
 mod pump;
 pub(super) mod relay;
+mod resume;
+mod route;
 mod send;
-pub(crate) mod serve;
+mod serve;
+pub(crate) mod stdio;
 mod stream;
 mod transport;
 

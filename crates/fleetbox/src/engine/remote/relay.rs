@@ -10,9 +10,9 @@ use serde_json::Value;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UdpSocket, UnixStream};
 
-use super::link::{self, HostLink, OpenStream};
-use super::pump;
-use super::stream::{ServerWord, StreamPart, StreamReader, StreamWriter, garbled, parse};
+use super::link::{HostLink, OpenStream};
+use super::stream::{ServerWord, StreamPart, StreamReader, StreamWriter, garbled, parse_untrusted};
+use super::{pump, transport};
 use crate::base::error::Result;
 use crate::control::client::Client;
 use crate::control::frame::Frames;
@@ -33,7 +33,7 @@ pub(in crate::engine) fn client(link: &Arc<HostLink>, cluster: &Name) -> Client 
     let (place, link, cluster) = (format!("{cluster} on {link}"), link.clone(), cluster.clone());
     let tunnel = move |socket| {
         let (link, cluster) = (link.clone(), cluster.clone());
-        link::runtime().spawn(async move {
+        transport::runtime().spawn(async move {
             let mut frames = Frames::new(UnixStream::from_std(socket)?);
             match stand_in(&link, cluster, &mut frames).await {
                 Ok(()) => Ok(()),
@@ -64,7 +64,7 @@ async fn stand_in(link: &Arc<HostLink>, cluster: Name, frames: &mut Frames) -> R
         };
         let said = match (part, &mut file) {
             (None, _) => return Ok(()),
-            (Some(StreamPart::Message(text)), _) => link.explained(parse(&text)).await?,
+            (Some(StreamPart::Message(text)), _) => link.explained(parse_untrusted(&text)).await?,
             (Some(StreamPart::Data(data)), Some(file)) if file_bytes < space::DATA_BYTES_MAX => {
                 file_bytes += data.len() as u64;
                 file.write_all(&data).await?;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::blob::{self, BlobId};
 use super::link::HostLink;
+use super::ports;
 use crate::base::digest::Sha256;
 use crate::base::error::Result;
 use crate::base::mutex::unpoisoned;
@@ -33,6 +34,7 @@ impl Engine {
         let (name, label) = (request.name.clone(), request.label.clone());
         let sent = Box::pin(self.send_all(link, &mut request)).await;
         let sent = sent.map_err(|e| e.vm(label.unwrap_or(name).as_str()))?;
+        unpoisoned(&self.claim).take();
         Ok(StartRequest { sent: Some(sent), ..request })
     }
 
@@ -49,6 +51,10 @@ impl Engine {
         if request.host_routable {
             self.only_here("route to a machine")?;
         }
+        for port in &request.named_ports {
+            ports::lend(link, *port).await?;
+        }
+        sent.ports = unpoisoned(&link.ports).lent.clone().into_iter().collect();
         if matches!(request.origin, Origin::Snapshot(..)) {
             return Ok(sent);
         }

@@ -1,13 +1,11 @@
 //! Owns the dispatcher: a local engine behind one byte stream. Whoever has that stream has the rights of this process.
 
-use std::os::fd::AsFd;
-
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinSet;
 
 use super::stream::{self, ServerWord, StreamReader, StreamWriter, broken, garbled};
-use super::{blob, greeting, relay};
-use crate::base::error::{Error, Result};
+use super::{blob, ports, relay};
+use crate::base::error::Result;
 use crate::base::progress::ProgressSink;
 use crate::engine::handle::{Engine, EngineSite};
 use crate::engine::operations::EngineCall;
@@ -15,31 +13,6 @@ use crate::store::paths::Paths;
 
 /// Further events are lost while a caller does not read.
 const EVENTS_MAX: usize = 16 << 10;
-
-/// Serves the state root of this process on its standard input and output, until the caller hangs up.
-pub async fn serve_stdio() -> Result<()> {
-    let (input, output) = (
-        std::io::stdin().as_fd().try_clone_to_owned()?,
-        std::io::stdout().as_fd().try_clone_to_owned()?,
-    );
-    rustix::io::ioctl_fionbio(&input, true)
-        .and(rustix::io::ioctl_fionbio(&output, true))
-        .map_err(std::io::Error::from)?;
-    // These also work for sockets, which some servers of SSH give.
-    let input = tokio::net::unix::pipe::Receiver::from_owned_fd_unchecked(input);
-    let io = input.and_then(|input| {
-        Ok(tokio::io::join(input, tokio::net::unix::pipe::Sender::from_owned_fd_unchecked(output)?))
-    });
-    let mut io = io.map_err(|e| {
-        Error::refused(
-            "standard input and output must be pipes or sockets",
-            "let fleetbox start this: set FLEETBOX_HOST",
-        )
-        .source(e)
-    })?;
-    greeting::exchange(&mut io).await?;
-    serve(io, Paths::from_env()?, |_| true).await
-}
 
 /// When the stream ends, all operations are dropped and all holds released, as if the caller had died on this host.
 pub(super) async fn serve(
@@ -71,6 +44,8 @@ pub(super) async fn serve(
                 let served = match head.uri.path() {
                     "/call" => call(paths, allows, &mut reader, &mut writer).await,
                     "/holder" => relay::serve(&paths, &mut reader, &mut writer).await,
+                    "/lend" => ports::serve_lent(&mut reader, &mut writer).await,
+                    "/socket" => ports::serve_socket(&paths, &mut reader, &mut writer).await,
                     "/blob" => blob::receive(&paths, &mut reader, &mut writer).await,
                     _ => Err(garbled("a stream is of an unknown kind")),
                 };

@@ -8,10 +8,12 @@ use h2::client::ResponseFuture;
 use h2::{RecvStream, SendStream};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::Progress;
+use crate::base::untrusted::console::harmless;
 use crate::control::message::SocketKind;
 
 /// The most that a stream has in flight, so that a stalled one holds up no other.
@@ -36,7 +38,7 @@ pub(super) enum ServerWord {
     /// An event for the listener at that position.
     Event(usize, Progress),
     /// A line of a holder, with the kind of the socket that came with it. The socket's data follows.
-    Line(serde_json::Value, Option<SocketKind>),
+    Line(Value, Option<SocketKind>),
     /// The socket has failed.
     Reset,
     Failed(Error),
@@ -190,4 +192,25 @@ pub(super) fn broken(error: h2::Error) -> Error {
         return garbled("the stream is corrupt").source(error);
     }
     Error::new(ErrorKind::HostUnreachable, "the stream ended").source(error)
+}
+
+/// The texts of an engine's answer may reach a terminal. Those that are only sent back stay as they are.
+pub(super) fn parse_untrusted<T: DeserializeOwned>(text: &[u8]) -> Result<T> {
+    let mut value = parse(text)?;
+    defuse(&mut value);
+    serde_json::from_value(value).map_err(|e| {
+        garbled("cannot understand an answer").because(&format!("{:.300}", e.to_string()))
+    })
+}
+
+fn defuse(value: &mut Value) {
+    match value {
+        Value::String(text) => *text = harmless(text.as_bytes()),
+        Value::Array(all) => all.iter_mut().for_each(defuse),
+        Value::Object(all) => all
+            .iter_mut()
+            .filter(|(key, _)| !["user_data", "ca_certificates", "bytes"].contains(&key.as_str()))
+            .for_each(|(_, value)| defuse(value)),
+        _ => {}
+    }
 }

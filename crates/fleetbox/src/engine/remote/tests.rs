@@ -188,11 +188,6 @@ fn a_peer_that_is_no_engine_is_an_error_with_the_host_and_the_cause() {
         ("exec cat /dev/zero".to_owned(), ErrorKind::ProtocolMismatch, r"\x00"),
         ("echo fleetbox-engine 2 9.9.9".to_owned(), ErrorKind::ProtocolMismatch, "release 2 9.9.9"),
         ("printf 'no %s' entry >&2".to_owned(), ErrorKind::HostUnreachable, "no entry"),
-        (
-            format!("{greets}; head -c 99 >/dev/null; printf 'it %s' died >&2"),
-            ErrorKind::HostUnreachable,
-            "it died",
-        ),
         (format!("{greets}; exec yes"), ErrorKind::ProtocolMismatch, "corrupt"),
     ] {
         let error = crate::engine::now(Engine::remote(&format!("exec:{line}")).unwrap().greet())

@@ -87,10 +87,11 @@ impl AskServer {
             return self.tell(given(Err(io::ErrorKind::QuotaExceeded.into())));
         };
         let names = self.proxy.names(member, to).await;
+        let target = self.proxy.resolver.rules.borrow().target(member, to);
         let reached = tokio::select! {
             biased;
             () = self.proxy.refused(member, to, &names) => Err(refusal()),
-            reached = reach(to) => reached,
+            reached = reach(target) => reached,
         };
         let (guard, ended) = oneshot::channel();
         let is_open = reached.is_ok();

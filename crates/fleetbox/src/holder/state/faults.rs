@@ -303,7 +303,11 @@ impl Member {
         };
         // The caller has checked the policy.
         let egress = CheckedEgress::try_from(&self.plan.egress).unwrap_or(CheckedEgress::Deny);
-        let reach = Reach { egress, host_ports: self.plan.host_ports.clone() };
+        let reach = Reach {
+            egress,
+            host_ports: self.plan.host_ports.clone(),
+            lent_ports: self.plan.lent_ports.clone(),
+        };
         Some(Seat { address: self.plan.address, ports: self.all_ports(), reach, runs })
     }
 }

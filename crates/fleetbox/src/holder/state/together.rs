@@ -275,7 +275,11 @@ mod tests {
                 address: Ipv4Addr::new(10, 213, 77, n),
                 open: false,
             }],
-            reach: Reach { egress: CheckedEgress::Allow, host_ports: vec![u16::from(n)] },
+            reach: Reach {
+                egress: CheckedEgress::Allow,
+                host_ports: vec![u16::from(n)],
+                lent_ports: None,
+            },
             runs: true,
         };
         ["a", "b", "c"].iter().zip(1..).map(|(vm, n)| (name(vm), seat(n))).collect()

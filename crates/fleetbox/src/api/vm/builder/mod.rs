@@ -452,7 +452,9 @@ impl VmBuilder {
     /// [`ErrorKind::BootFailed`](crate::ErrorKind::BootFailed), which names the stage reached and shows the end of the
     /// console.
     pub async fn start(self) -> Result<Vm> {
-        let (request, engine) = (self.request()?, self.engine()?);
+        let request = self.request()?;
+        let names = [request.name.likely_cluster(), request.name.clone()];
+        let engine = self.engine()?.place(&names, std::slice::from_ref(&request)).await?;
         let launched = engine.start(engine.send_files(request).await?).await?;
         Vm::launched(&engine, launched.value).await
     }

@@ -78,6 +78,7 @@ impl VmBuilder {
             keep_failed: self.keep_failed,
             timeout: self.timeout,
             sent: None,
+            named_ports: self.applied_to(VmSpec::default()).host_ports,
         })
     }
 }

@@ -150,6 +150,22 @@ async fn admit(
     }
 }
 
+/// Reserves memory for a start that is yet to come, if it is free now. So callers that choose at once do not all choose this host.
+pub(crate) fn claim(paths: &Paths, memory_mib: u64) -> Result<Option<Reservation>> {
+    paths.prepare_root()?;
+    let (vm, memory_mib) = (
+        Name::new(&format!("claim-{}x", crate::sys::random::hex::<8>()?))?,
+        memory_mib.try_into().unwrap_or(u32::MAX),
+    );
+    let (ledger, asks) = (
+        Ledger::open(paths)?,
+        [MemoryRequest { vm: vm.clone(), memory_mib, cpus: 0, runs: false }],
+    );
+    let fits = AdmissionCase::of(&ledger, &vm, &asks, env::memory_limit()?, None, false).verdict()
+        == AdmissionVerdict::Fits;
+    fits.then(|| ledger.reserve(&vm, &vm, memory_mib, 0)).transpose()
+}
+
 /// All facts that the decision depends on.
 struct AdmissionCase<'a> {
     wanted_mib: u64,

@@ -169,7 +169,11 @@ fn an_answer_that_is_not_understood_is_not_passed_on() {
 fn resolver(
     members: &[(Ipv4Addr, CheckedEgress)],
 ) -> (Resolver, tokio::sync::watch::Sender<RuleSet>) {
-    let reach = |egress: &CheckedEgress| Reach { egress: egress.clone(), host_ports: Vec::new() };
+    let reach = |egress: &CheckedEgress| Reach {
+        egress: egress.clone(),
+        host_ports: Vec::new(),
+        lent_ports: None,
+    };
     let members = members.iter().map(|(member, egress)| (*member, reach(egress))).collect();
     let (sender, rules) = tokio::sync::watch::channel(RuleSet { members });
     let budget = Budgets::of(1024).queries;

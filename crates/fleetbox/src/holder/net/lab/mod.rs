@@ -70,7 +70,11 @@ impl NetLab {
             .build()
             .map_err(failed)?;
         let places = (0..guests).map(address::place).collect::<Result<Vec<_>>>()?;
-        let reach = Reach { egress: CheckedEgress::Allow, host_ports: host_ports.to_vec() };
+        let reach = Reach {
+            egress: CheckedEgress::Allow,
+            host_ports: host_ports.to_vec(),
+            lent_ports: None,
+        };
         let members = places.iter().map(|place| (place.address, reach.clone())).collect();
         let (guests, network) = runtime.block_on(async {
             let (network, requests) = Network::start(kind)?;

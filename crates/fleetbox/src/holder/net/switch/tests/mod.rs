@@ -55,8 +55,11 @@ impl Lab {
     /// A switch whose questions are answered as the holder answers them.
     fn with_policies(members: &[(Ipv4Addr, CheckedEgress)], budgets: &Budgets) -> Self {
         let (lab, asks) = Self::start();
-        let reach =
-            |egress: &CheckedEgress| Reach { egress: egress.clone(), host_ports: Vec::new() };
+        let reach = |egress: &CheckedEgress| Reach {
+            egress: egress.clone(),
+            host_ports: Vec::new(),
+            lent_ports: None,
+        };
         let members = members.iter().map(|(member, egress)| (*member, reach(egress))).collect();
         let (_, rules) = tokio::sync::watch::channel(RuleSet { members });
         let (names, known) = (Names::default(), ResolvedNames::default());

@@ -1,0 +1,243 @@
+//! Owns the caller's ports for machines on another host: listeners that lead to a guest, and the ports that the caller
+//! lends to guests. The caller connects only to ports that it has lent, whatever the engine says.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::{Arc, Mutex};
+use std::task::Poll;
+
+use serde::{Deserialize, Serialize};
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::task::JoinSet;
+
+use super::link::{HostLink, OpenStream};
+use super::stream::{StreamPart, StreamReader, StreamWriter, garbled, parse};
+use super::transport::{self, on_link};
+use super::{pump, relay};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::mutex::unpoisoned;
+use crate::base::progress::Listeners;
+use crate::base::timeouts;
+use crate::control::client::Client;
+use crate::engine::handle::{Engine, EngineSite};
+use crate::model::record::VmId;
+use crate::store::paths::Paths;
+
+/// The most connections to a lent port at once, and the most sources of datagrams.
+const FLOWS_MAX: usize = 256;
+/// The connections to lent ports that wait for their streams, by their source ports.
+static ARRIVED: Mutex<BTreeMap<u16, TcpStream>> = Mutex::new(BTreeMap::new());
+
+#[derive(Serialize, Deserialize)]
+enum EngineSocket {
+    Arrived(u16),
+    Guest(VmId, u16),
+    Gdb(VmId),
+}
+
+impl Engine {
+    /// Listens on the caller's host for a port of the guest, until the VM ends. For another host, this process does.
+    pub(crate) async fn forward(
+        &self,
+        vm: VmId,
+        port: u16,
+        listen: SocketAddr,
+        published: bool,
+    ) -> Result<SocketAddr> {
+        match &self.site {
+            EngineSite::Remote(link) if published || listen.ip().is_loopback() => {
+                on_link(forward(link.clone(), vm, (Some(port), published), listen)).await
+            }
+            _ => self.client(&vm.cluster).forward(&vm.name, port, listen, published).await,
+        }
+    }
+
+    /// The caller's address for the stub that listens at `there`.
+    pub(crate) async fn gdb(&self, vm: VmId, there: SocketAddr) -> Result<SocketAddr> {
+        let EngineSite::Remote(link) = &self.site else { return Ok(there) };
+        on_link(forward(link.clone(), vm, (None, false), (Ipv4Addr::LOCALHOST, 0).into())).await
+    }
+}
+
+async fn forward(
+    link: Arc<HostLink>,
+    vm: VmId,
+    (port, published): (Option<u16>, bool),
+    listen: SocketAddr,
+) -> Result<SocketAddr> {
+    let (client, key) = (relay::client(&link, &vm.cluster), (vm.name.clone(), port, published));
+    let hold = client.hold(None).await;
+    if client.find().await?.is_none_or(|status| status.running(&vm.name).is_none()) {
+        return Err(Error::not_running(vm.name.as_str()));
+    }
+    if let Some((known, task)) = unpoisoned(&link.ports).forwards.get(&key)
+        && !task.is_finished()
+        && (listen.port() == 0 || listen == *known)
+    {
+        return Ok(*known);
+    }
+    let busy = |e| {
+        Error::new(ErrorKind::Conflict, format!("cannot listen at {listen}"))
+            .hint("choose another port, or 0 for any")
+            .source(e)
+    };
+    let (listener, mut hold, own) =
+        (TcpListener::bind(listen).await.map_err(busy)?, hold?, link.clone());
+    let address = listener.local_addr()?;
+    let task = tokio::spawn(async move {
+        loop {
+            tokio::select! {
+                accepted = listener.accept() => match accepted {
+                    Ok((socket, _)) => {
+                        let other = port.map_or(EngineSocket::Gdb(vm.clone()), |port| EngineSocket::Guest(vm.clone(), port));
+                        tokio::spawn(join(own.clone(), Some(socket), other));
+                    }
+                    Err(_) => tokio::time::sleep(timeouts::ACCEPT_PAUSE).await,
+                },
+                ended = hold.next() => if ended.ok().is_none_or(|ended| ended.vm == vm.name) {
+                    return;
+                },
+            }
+        }
+    });
+    if let Some((_, old)) =
+        unpoisoned(&link.ports).forwards.insert(key, (address, task.abort_handle()))
+    {
+        old.abort();
+    }
+    Ok(address)
+}
+
+/// Joins a socket of this host with one of the engine. Without one, the engine's is reset.
+async fn join(link: Arc<HostLink>, own: Option<TcpStream>, other: EngineSocket) {
+    let Ok(OpenStream { mut reader, mut writer }) = link.open("socket", &other).await else {
+        return;
+    };
+    if let Some(own) = own {
+        return pump::tcp(own, &mut reader, &mut writer).await;
+    }
+    drop(writer.message(&()).await);
+    reader.ended().await;
+}
+
+pub(super) async fn serve_socket(
+    paths: &Paths,
+    reader: &mut StreamReader,
+    writer: &mut StreamWriter,
+) -> Result<()> {
+    let holder = |vm: &VmId| Client::new(paths.cluster(&vm.cluster).socket());
+    let socket = match reader.message().await? {
+        EngineSocket::Arrived(source) => {
+            unpoisoned(&ARRIVED).remove(&source).ok_or_else(|| garbled("no connection waits"))?
+        }
+        EngineSocket::Guest(vm, port) => holder(&vm).connect_tcp(&vm.name, port).await?,
+        EngineSocket::Gdb(vm) => {
+            let stub = holder(&vm).status().await?.running(&vm.name).and_then(|member| member.gdb);
+            TcpStream::connect(stub.ok_or_else(|| Error::not_running(vm.name.as_str()))?).await?
+        }
+    };
+    pump::tcp(socket, reader, writer).await;
+    Ok(())
+}
+
+/// Lends a port of this host's loopback for as long as the connection lasts. On its stream a message announces a
+/// connection, and data is a datagram after its source port.
+pub(super) async fn lend(link: &Arc<HostLink>, port: u16) -> Result<()> {
+    if unpoisoned(&link.ports).lent.contains_key(&port) {
+        return Ok(());
+    }
+    let (OpenStream { mut reader, mut writer }, link) =
+        (link.open("lend", &()).await?, link.clone());
+    let stand_in = parse(&link.answer(&mut reader, &Listeners::default()).await?)?;
+    unpoisoned(&link.ports).lent.insert(port, stand_in);
+    transport::runtime().spawn(async move {
+        drop(lent(&link, port, &mut reader, &mut writer).await);
+        unpoisoned(&link.ports).lent.remove(&port);
+    });
+    Ok(())
+}
+
+async fn lent(
+    link: &Arc<HostLink>,
+    port: u16,
+    reader: &mut StreamReader,
+    writer: &mut StreamWriter,
+) -> Result<()> {
+    let loopbacks =
+        [SocketAddr::from((Ipv4Addr::LOCALHOST, port)), (Ipv6Addr::LOCALHOST, port).into()];
+    let (mut connections, mut sources, mut datagram) =
+        (JoinSet::new(), Vec::<([u8; 2], UdpSocket)>::new(), vec![0; 1 << 16]);
+    loop {
+        let answer = std::future::poll_fn(|context| {
+            let mut room = tokio::io::ReadBuf::new(&mut datagram);
+            let ready = sources.iter().find_map(|(source, socket)| {
+                match socket.poll_recv(context, &mut room) {
+                    Poll::Ready(read) => Some(read.map(|()| [source, room.filled()].concat())),
+                    Poll::Pending => None,
+                }
+            });
+            ready.map_or(Poll::Pending, Poll::Ready)
+        });
+        let part = tokio::select! {
+            part = reader.next(), if connections.len() < FLOWS_MAX => part?,
+            Some(_) = connections.join_next() => continue,
+            answer = answer => {
+                if let Ok(answer) = answer {
+                    writer.data(&answer).await?;
+                }
+                continue;
+            }
+        };
+        match part {
+            None => return Ok(()),
+            Some(StreamPart::Message(source)) => {
+                let (link, other) = (link.clone(), EngineSocket::Arrived(parse(&source)?));
+                connections.spawn(async move {
+                    join(link, TcpStream::connect(&loopbacks[..]).await.ok(), other).await;
+                });
+            }
+            Some(StreamPart::Data(data)) => {
+                let (source, data) =
+                    data.split_first_chunk().ok_or_else(|| garbled("a datagram has no source"))?;
+                let socket = match sources.iter().position(|(known, _)| known == source) {
+                    Some(at) => sources.remove(at).1,
+                    None => UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await?,
+                };
+                socket.connect(loopbacks[0]).await?;
+                drop(socket.send(data).await);
+                sources.insert(0, (*source, socket));
+                sources.truncate(FLOWS_MAX);
+            }
+        }
+    }
+}
+
+pub(super) async fn serve_lent(reader: &mut StreamReader, writer: &mut StreamWriter) -> Result<()> {
+    reader.message::<()>().await?;
+    let (listener, socket) = loop {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        match UdpSocket::bind(listener.local_addr()?).await {
+            Err(e) if e.kind() == std::io::ErrorKind::AddrInUse => {}
+            socket => break (listener, socket?),
+        }
+    };
+    writer.data(socket.local_addr()?.port().to_string().as_bytes()).await?;
+    let mut datagram = vec![0; 1 << 16];
+    loop {
+        tokio::select! {
+            Ok((connection, source)) = listener.accept() => {
+                unpoisoned(&ARRIVED).insert(source.port(), connection);
+                writer.message(&source.port()).await?;
+            }
+            Ok((length, source)) = socket.recv_from(&mut datagram) => {
+                writer.data(&[&source.port().to_be_bytes(), &datagram[..length]].concat()).await?;
+            }
+            part = reader.next() => {
+                let Some(StreamPart::Data(data)) = part? else { return Ok(()) };
+                if let Some((port, data)) = data.split_first_chunk() {
+                    drop(socket.send_to(data, (Ipv4Addr::LOCALHOST, u16::from_be_bytes(*port))).await);
+                }
+            }
+        }
+    }
+}
