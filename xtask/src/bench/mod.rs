@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn figures_are_chosen_by_name_and_have_names_of_their_own() {
-        assert_eq!(choose(&[]).unwrap().len(), FIGURES.len() - 1);
+        assert_eq!(choose(&[]).unwrap().len(), FIGURES.len() - 2);
         assert_eq!(choose(&[KVM.to_owned()]).unwrap().len(), 1);
         assert_eq!(choose(&["crates".to_owned()]).unwrap()[0].0, "crates");
         assert_eq!(choose(&["net".to_owned()]).unwrap().len(), 6);

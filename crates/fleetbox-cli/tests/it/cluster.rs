@@ -30,8 +30,8 @@ fn names_without_a_cluster_make_one_called_like_the_first() {
         assert_eq!(home.ok(["ssh", vm, "--", "hostname"]), format!("{vm}\n"));
     }
     assert_eq!(directories(&home), [home.cluster("web")]);
-    // These are one warden, one holder and two monitors.
-    assert_eq!(home.processes().len(), 4);
+    // These are one warden, one holder, two monitors and the keepers of two connections.
+    assert_eq!(home.processes().len(), 6);
 
     // A machine is found by its own name in any cluster.
     let address = field(&home, "db", "address");

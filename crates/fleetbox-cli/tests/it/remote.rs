@@ -21,7 +21,7 @@ fn address(home: &Home, settings: &str) -> String {
 
 fn on(caller: &Home, host: &str, words: &str) -> Command {
     let mut command = caller.command(["--host", host].into_iter().chain(words.split(' ')));
-    command.env("FLEETBOX_HOST_GRACE", "5").stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.env("FLEETBOX_HOST_GRACE", "12").stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }
 

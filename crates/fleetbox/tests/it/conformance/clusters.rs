@@ -149,6 +149,9 @@ async fn a_cable_is_pulled(nodes: &Cluster) -> Result<()> {
     until("the link's end", async || carriers().await.is_ok_and(|seen| seen == "0\n1")).await;
     pulled.heal().await?;
     until("the link's return", async || carriers().await.is_ok_and(|seen| seen == "1\n1")).await;
+    // Until the NIC's IPv6 address is checked for duplicates, a connection would get the other NIC's as its source.
+    let usable = "[ $(ip -o -6 address show scope global -tentative | wc -l) = 2 ]";
+    until("the address", async || first.ssh(usable).await.is_ok()).await;
     reaches(first, second).await
 }
 
