@@ -67,8 +67,13 @@ pub struct HealthMark {
     journal: Option<String>,
 }
 
-/// Prints the boot id, the journal's cursor and the uptime. `--show-cursor` prints the cursor of the last entry shown.
-const MARK: &str = "cat /proc/sys/kernel/random/boot_id; sudo -n journalctl -q -n 1 -o cat --show-cursor; cat /proc/uptime";
+/// Prints the boot id, the journal's cursor and the uptime. `--show-cursor` prints the cursor of the last entry shown, and
+/// none if journald renames its files at that moment.
+const MARK: &str = r#"cat /proc/sys/kernel/random/boot_id
+for attempt in 1 2 3; do
+    last=$(sudo -n journalctl -q -n 1 -o cat --show-cursor) && [ -z "$last" ] || break
+done
+printf '%s\n' "$last"; cat /proc/uptime"#;
 const CURSOR: &str = "-- cursor: ";
 /// The patterns of the journal's files (systemd-journald.service(8)).
 const JOURNAL_FILES: &str = "/run/log/journal/*/* /var/log/journal/*/*";

@@ -200,6 +200,9 @@ def machine_id(ask):
     for journal in ("/var/log/journal/", "/run/log/journal/"):
         if old and os.path.isdir(journal + old):
             os.rename(journal + old, journal + new)
+            # Until its restart journald rotates by the old name, as after a step of the clock. It would make that
+            # directory again, and journalctl reads only the new one.
+            os.symlink(new, journal + old)
 
 
 def link_local(mac):
