@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # The parts of ./check, which its header describes.
 
-PARTS=(hardened macos slow switch hosts host-guests long releases serve container likenesses qemus vz vz-modes macs arm nested machines campaign fuzz fresh)
+PARTS=(hardened macos slow switch crash hosts host-guests lost-writes long releases serve container likenesses qemus vz vz-modes macs arm nested machines campaign fuzz fresh)
 
 part_slow() {
     get_test_images
@@ -17,8 +17,30 @@ part_long() {
     FLEETBOX_REQUIRE=qemu nextest long "$LONG | package(etcd-raft)" --run-ignored all
 }
 
+CRASH='test(/^sqlite::(by_default|with_sync)|^crash::a_torn_write/)'
+
+part_crash() {
+    get_test_images
+    step "SQLite's last commit, and a torn write"
+    FLEETBOX_REQUIRE=qemu nextest crash "$CRASH" --run-ignored all
+}
+
+part_lost-writes() {
+    get_test_images
+    build_image debian-12-stores debian-12 --include sqlite3,redis-server,redis-sentinel,git,etcd-server,etcd-client,xfsprogs,btrfs-progs
+    build_image debian-13-redis debian-13 --include redis-server
+    local tests="(package(lost-writes) | test(/^crash::/)) - $CRASH"
+    local -x ETCD_3_4_16=$tools/etcd-3.4.16/bin/etcd
+    if [ ! -x "$ETCD_3_4_16" ] && ! micromamba create -q -y -p "$tools/etcd-3.4.16" -c conda-forge etcd=3.4.16; then
+        left_out 'etcd 3.4.16' 'micromamba cannot install it'
+        tests+=' - test(version_3_4_16)'
+    fi
+    step 'lost writes of real programs, and bad input'
+    FLEETBOX_REQUIRE=qemu nextest lost-writes "$tests" --run-ignored all --success-output final
+}
+
 part_releases() {
-    build_image debian-12-small debian-12
+    get_small_image
     local image sums release released apart=(unshare --net)
     image=$("$fleetbox" image pull debian-12-small | cut -d ' ' -f 2-)
     # A release cannot be told to deny its guests the way out.

@@ -118,10 +118,12 @@ QEMU_MODULE_DIR='$libraries/qemu' exec '$libraries/ld-linux-x86-64.so.2' --libra
 END
 }
 
+get_small_image() { build_image debian-12-small debian-12 --include sqlite3; }
+
 # No image is downloaded, so that all hosts test the same ones. debian-12 is the likeness of the published image.
 get_test_images() {
     step images
-    build_image debian-12-small debian-12 &
+    get_small_image &
     local small=$!
     if has_image "$fleetbox" debian-12; then
         :

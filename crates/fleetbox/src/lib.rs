@@ -69,6 +69,7 @@ pub use api::snapshot::Snapshot;
 pub use api::unusable::Unusable;
 pub use api::vm::builder::VmBuilder;
 pub use api::vm::info::{DiskInfo, NicInfo, State, VmInfo};
+pub use api::vm::recording::{Marks, Recording};
 pub use api::vm::{Console, Vm, VmDisk, pass_connection};
 pub use api::{blocking, images, wait};
 pub use base::error::{Blame, Error, ErrorKind, Result};

@@ -4,6 +4,7 @@
 //! To add a measurement, add an entry to [`FIGURES`].
 
 mod bare;
+mod crash;
 mod daily;
 mod fixture;
 mod host;
@@ -69,6 +70,7 @@ const FIGURES: &[(&str, &str, Measure)] = &[
     ("own-mount", "5,000 small files of a live mount, against bare virtiofsd", own::mount),
     ("machinery", "a test and a command over the fake backend", suite::machinery),
     ("suite", "a test with a set-up, a snapshot, and the bundle of a failure", suite::suite),
+    ("crash", "crash states of SQLite, against a power cut and a boot for each", crash::crash),
     ("warm-command", "a command over the warm connection, against ssh", ssh::warm_command),
     ("copy-to-guest", "200 MB into the guest, against scp", ssh::copy_to_guest),
     ("copy-from-guest", "200 MB out of the guest, against scp", ssh::copy_from_guest),

@@ -198,7 +198,12 @@ Examples:
 
 pub(super) const FAULT_POWER_CUT: &str = "\
 Examples:
-  fleetbox fault power-cut web && fleetbox up web";
+  fleetbox fault power-cut web && fleetbox up web
+  fleetbox fault power-cut --torn 7 db";
+
+pub(super) const FAULT_BLACKOUT: &str = "\
+Examples:
+  fleetbox fault blackout node-1 node-2";
 
 pub(super) const FAULT_RESET: &str = "\
 Examples:
@@ -241,6 +246,28 @@ pub(super) const FAULT_TIMELINE: &str = "\
 Examples:
   fleetbox fault timeline node
   fleetbox fault timeline node -o json";
+
+pub(super) const CRASH: &str = "\
+Examples:
+  fleetbox crash test --workload 'date > a; mark a' --check 'xargs -r ls'
+  fleetbox crash shell crash-1a2b3c4dx";
+
+pub(super) const CRASH_TEST: &str = "\
+Examples:
+  fleetbox crash test --workload 'date > a; mark a' --check 'xargs -r ls'
+  fleetbox crash test --workload 'date > a; sync a .; mark a' --check 'xargs -r ls'
+
+Commands:
+  `sh -e` runs all three in the guest's /data, a new disk. The exit code is 1 if a state fails.";
+
+pub(super) const CRASH_REPLAY: &str = "\
+Examples:
+  fleetbox crash replay crash-1a2b3c4dx";
+
+pub(super) const CRASH_SHELL: &str = "\
+Examples:
+  fleetbox crash shell crash-1a2b3c4dx
+  fleetbox crash shell crash-1a2b3c4dx -- ls -l";
 
 pub(super) const RM: &str = "\
 Examples:

@@ -22,7 +22,16 @@ pub(crate) struct Fault {
 pub(crate) enum FaultCommand {
     /// Cut the power: data that was not synced may be lost; `up` boots the machine again
     #[command(after_help = examples::FAULT_POWER_CUT)]
-    PowerCut(Machines),
+    PowerCut {
+        #[command(flatten)]
+        machines: Machines,
+        /// Let durable disks keep about half of their unflushed blocks, which this seed chooses
+        #[arg(long, value_name = "SEED")]
+        torn: Option<u64>,
+    },
+    /// Cut the power of members of one cluster at one instant
+    #[command(after_help = examples::FAULT_BLACKOUT)]
+    Blackout(Machines),
     /// Press the reset button and wait until the machine answers again
     #[command(after_help = examples::FAULT_RESET)]
     Reset(Machines),
@@ -79,7 +88,7 @@ pub(crate) enum FaultCommand {
 
 #[derive(Debug, ClapArgs)]
 #[group(id = "done", required = true, multiple = true)]
-#[command(mut_group("done", |g| g.args(["iops", "kib_per_s", "read_errors", "write_errors", "leave", "heal"])))]
+#[command(mut_group("done", |g| g.args(["iops", "kib_per_s", "read_errors", "write_errors", "flush_delay", "leave", "heal"])))]
 pub(crate) struct Disk {
     #[command(flatten)]
     pub machines: Machines,
@@ -95,6 +104,9 @@ pub(crate) struct Disk {
     /// Limit reads and writes to this much per second; a number alone is KiB
     #[arg(long, value_name = "SIZE", value_parser = rate_kib)]
     pub kib_per_s: Option<u64>,
+    /// Delay each flush of a durable disk by this time
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    pub flush_delay: Option<Duration>,
     /// Fail every read
     #[arg(long)]
     pub read_errors: bool,
@@ -105,7 +117,7 @@ pub(crate) struct Disk {
     #[arg(long, alias = "leave-mib", value_name = "SIZE", value_parser = amount_mib)]
     pub leave: Option<u32>,
     /// Heal all faults of all disks and free what `--leave` filled
-    #[arg(long, conflicts_with_all = ["iops", "kib_per_s", "read_errors", "write_errors", "leave"])]
+    #[arg(long, conflicts_with_all = ["iops", "kib_per_s", "read_errors", "write_errors", "flush_delay", "leave"])]
     pub heal: bool,
 }
 
@@ -120,7 +132,7 @@ pub(crate) struct Plan {
     /// Length of the schedule
     #[arg(long, value_name = "TIME", default_value = "1m", value_parser = time)]
     pub over: Duration,
-    /// Kinds of faults, separated by commas [default: all that the machines' backends support]
+    /// Kinds of faults, separated by commas [default: those up to `clock` that the machines' backends support]
     #[arg(long, value_name = "KIND", value_delimiter = ',', value_parser = kinds())]
     pub kinds: Option<Vec<PlanKind>>,
     /// Average time from one fault to the next
@@ -136,7 +148,7 @@ pub(crate) struct Plan {
 
 /// Parses a kind of fault. Its possible values also appear in help and completion.
 fn kinds() -> impl TypedValueParser<Value = PlanKind> {
-    PossibleValuesParser::new(PlanKind::ALL.map(PlanKind::as_str))
+    PossibleValuesParser::new(PlanKind::every().map(PlanKind::as_str))
         .try_map(|word| word.parse::<PlanKind>())
 }
 

@@ -1,6 +1,7 @@
 //! Owns the grammar of the command line. It must not run commands.
 
 pub(crate) mod additions;
+pub(crate) mod crash;
 pub(crate) mod disk;
 mod examples;
 pub(crate) mod existing;
@@ -113,6 +114,9 @@ pub(crate) enum Command {
     /// Inject faults into running machines: power cut, reset, pause, memory, disk, clock
     #[command(after_help = examples::FAULT)]
     Fault(fault::Fault),
+    /// Find writes that a power cut loses: record a workload, and check each state that a crash may leave
+    #[command(subcommand, after_help = examples::CRASH)]
+    Crash(crash::CrashCommand),
     /// Delete machines and their disks
     #[command(visible_aliases = ["remove", "destroy", "delete"], after_help = examples::RM)]
     Rm(Rm),
@@ -169,7 +173,14 @@ impl Command {
 
     /// Whether the command exits with the exit code of a guest's command.
     pub(crate) fn has_guest_code(&self) -> bool {
-        matches!(self, Command::Run(_) | Command::Runner(_) | Command::Ssh(_) | Command::Exec(_))
+        matches!(
+            self,
+            Command::Run(_)
+                | Command::Runner(_)
+                | Command::Ssh(_)
+                | Command::Exec(_)
+                | Command::Crash(crash::CrashCommand::Shell { .. })
+        )
     }
 
     /// Whether the command deals with machines, images or snapshots, so that what killed processes left should be gone.

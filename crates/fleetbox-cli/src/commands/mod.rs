@@ -2,6 +2,7 @@
 
 mod console;
 mod cp;
+mod crash;
 mod disk;
 mod doctor;
 mod down;
@@ -70,6 +71,7 @@ pub(crate) async fn run(command: Command) -> Outcome {
         Command::Port(args) => port::run(args).await,
         Command::Net(args) => net::run(args).await,
         Command::Fault(args) => fault::run(args).await,
+        Command::Crash(command) => Box::pin(crash::run(command)).await,
         Command::Rm(args) => rm::run(args).await,
         Command::Prune(args) => prune::run(&args).await,
         Command::Snapshot(args) => snapshot::run(args.command).await,

@@ -14,8 +14,7 @@ use crate::progress::Display;
 use crate::{Outcome, report};
 
 pub(super) async fn run(args: Run) -> Outcome {
-    // Random, so that it is unique. The final x keeps it from being read as a member of a cluster `run`.
-    let name = format!("run-{:08x}x", RandomState::new().hash_one(0) as u32);
+    let name = unique_name();
     let Some(vm) = start(&name, &args.machine, args.cold, args.quiet).await? else {
         return Ok(130);
     };
@@ -44,7 +43,7 @@ async fn in_guest(vm: &Vm, args: &Run) -> Outcome {
 }
 
 /// A single word is run as a shell command line, several are passed on unchanged, and none means a login shell.
-fn program(words: &[OsString]) -> Program<'_> {
+pub(super) fn program(words: &[OsString]) -> Program<'_> {
     match words {
         [] => Program::LoginShell,
         [line] => Program::Line(line),
@@ -72,4 +71,9 @@ pub(super) async fn start(
         () = crate::interrupted() => Ok(None),
         vm = builder.start() => vm.map(Some),
     }
+}
+
+/// The final x keeps the name from being read as a member of a cluster `run`.
+pub(super) fn unique_name() -> String {
+    format!("run-{:08x}x", RandomState::new().hash_one(0) as u32)
 }

@@ -41,6 +41,8 @@ pub(crate) const KEEP: &str = "FLEETBOX_KEEP";
 pub(crate) const PAUSE: &str = "FLEETBOX_PAUSE";
 /// Makes tests print each command.
 pub(crate) const TRACE: &str = "FLEETBOX_TRACE";
+/// The finding whose state alone a crash test checks.
+pub(crate) const REPLAY: &str = "FLEETBOX_REPLAY";
 /// Makes tests prepare their machines, and leave out their bodies.
 pub const WARM: &str = "FLEETBOX_WARM";
 /// The pattern for the names of coverage profiles.
@@ -242,7 +244,7 @@ pub(crate) fn for_holder() -> Vec<(String, OsString)> {
 }
 
 /// The settings whose values may appear in reports. Any other variable may be a secret.
-const TOLD: [&str; 28] = [
+const TOLD: [&str; 29] = [
     BOOT_TIMEOUT,
     DATAGRAM_PORTS,
     MOUNT_CACHE,
@@ -250,6 +252,7 @@ const TOLD: [&str; 28] = [
     EGRESS,
     PAUSE,
     TRACE,
+    REPLAY,
     WARM,
     HOME,
     HOLDER,

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::PROTOCOL;
 use crate::base::error::wire::WireError;
+use crate::model::crash::CrashState;
 use crate::model::disk::DiskPlan;
 use crate::model::fault::{FaultFilter, FaultInfo, FaultKind};
 use crate::model::machine::NetworkKind;
@@ -81,6 +82,12 @@ pub(crate) enum Request {
     /// Pauses the member or cuts its power until the caller ends its side of the connection, or is gone. A first
     /// [`Reply::Done`] says that the outage began, a second one that it is over.
     Outage { vm: Name, outage: Outage },
+    /// Cuts the power of members at one instant. With a seed, their durable disks keep some unflushed blocks. If it
+    /// `lasts`, it ends as a [`Request::Outage`] does.
+    PowerCut { vms: Vec<Name>, seed: Option<u64>, lasts: bool },
+    /// Records a durable disk to the file whose fd comes with this message. [`Reply::Done`] says that it began, and
+    /// [`Reply::Recorded`] follows its last mark. It also ends with the connection.
+    Record { vm: Name, disk: String, bytes_max: u64 },
     /// Attaches a network card to a running member.
     AttachNic { vm: Name, nic: Nic },
     /// Writes a member's memory to the file whose fd comes with this message.
@@ -145,6 +152,10 @@ pub(crate) enum MemberAction {
     TypeIn { bytes: Vec<u8> },
     /// Records in the timeline that the caller moved the guest's wall clock.
     NoteClockJump { by_ms: i64 },
+    /// Adds a mark to the recording of a disk.
+    Mark { disk: String, text: String },
+    /// Lays a state of a recording over a durable disk, which the guest must not have mounted.
+    ShowCrash { disk: String, log: PathBuf, state: CrashState },
 }
 
 impl MemberAction {
@@ -176,6 +187,9 @@ pub(crate) enum Reply {
         frames: u64,
         /// How many frames were lost because they came faster than they could be written.
         lost: u64,
+    },
+    Recorded {
+        entries: u64,
     },
     Error(WireError),
 }

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::message::{Envelope, MemberAction, Request, SocketKind};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::model::fault::FaultKind;
 use crate::model::machine::NetworkKind;
 use crate::store::format::fill;
 
@@ -35,7 +36,11 @@ pub(super) fn reply(mut status: Value) -> Value {
 
 /// The request for the holder that gave that answer to [`status`].
 pub(super) fn request(envelope: &Envelope, status: &Value) -> Result<Value> {
-    if status["status"].get("network").is_some() {
+    let is_newer = match &envelope.request {
+        Request::Fault { fault: FaultKind::Disk { disk, .. }, .. } => disk.flush_delay.is_some(),
+        request => matches!(request, Request::PowerCut { .. } | Request::Record { .. }),
+    };
+    if status["status"].get("network").is_some() && !is_newer {
         return Ok(first(json!(envelope)));
     }
     Ok(first(match &envelope.request {

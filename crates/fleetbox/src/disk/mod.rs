@@ -11,3 +11,4 @@ pub(crate) mod qcow2;
 pub(crate) mod seed;
 pub(crate) mod space;
 pub(crate) mod sparse;
+pub(crate) mod write_log;

@@ -12,6 +12,8 @@ use crate::control::client::Hold;
 use crate::model::record::VmRecord;
 use crate::ssh::Session;
 
+pub(crate) use super::search::FileRecording;
+
 /// Keeps what an engine has taken for its caller, such as locks, until it is dropped.
 pub(crate) type EngineLease = Option<Box<dyn Any + Send + Sync>>;
 

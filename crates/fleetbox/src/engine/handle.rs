@@ -80,6 +80,21 @@ impl Engine {
         }
     }
 
+    /// What goes before a shell command that is to use this engine. Empty for the default one.
+    pub(crate) fn setting(&self) -> String {
+        let (name, value) = match &self.site {
+            EngineSite::Local(_)
+                if env::path(env::HOME).is_none()
+                    && Self::from_env().is_ok_and(|it| it == *self) =>
+            {
+                return String::new();
+            }
+            EngineSite::Local(paths) => (env::HOME, paths.root().to_string_lossy()),
+            EngineSite::Remote(link) => (env::HOST, link.address.as_str().into()),
+        };
+        format!("{name}='{}' ", value.replace('\'', r"'\''"))
+    }
+
     /// The holder of a cluster.
     pub(crate) fn client(&self, cluster: &Name) -> Client {
         match &self.site {

@@ -18,6 +18,7 @@ mod operations;
 pub(crate) mod prepare;
 mod prune;
 pub(crate) mod remote;
+mod search;
 mod session;
 mod snapshot;
 mod ssh_config;

@@ -16,12 +16,17 @@ use super::launch::sources::Sources;
 use super::launch::{admission, check, cluster, destroy, offer, revert, start};
 use super::remote::blob;
 use super::test_runs::{self, setup_file};
-use super::{derived, diagnose, disks, doctor, images, keys, lookup, prune, snapshot, unusable};
+use super::{
+    derived, diagnose, disks, doctor, images, keys, lookup, prune, search, snapshot, unusable,
+};
 use crate::base::error::{Error, Result};
 use crate::base::outcome::boot::BootReport;
-use crate::base::progress::Stage;
+use crate::base::progress::{Progress, Stage};
 use crate::control::client::Client;
+use crate::control::message::MemberAction;
+use crate::disk::write_log::WriteLog;
 use crate::model::check::{Check, Requirement};
+use crate::model::crash::{CrashState, DiskEvent, FindingRecord};
 use crate::model::disk::Disk;
 use crate::model::file_name::FileWord;
 use crate::model::image::{BuildOptions, ImageInfo};
@@ -150,6 +155,22 @@ operations! { |paths, told|
     fn snapshot_used(id: SnapshotId) -> SystemTime { Ok(snapshot::last_used(&snapshot::dir(paths, &id))) }
     fn snapshot_bytes(id: SnapshotId) -> u64 { snapshot::disk_bytes(snapshot::dir(paths, &id).dir(), &mut <_>::default()) }
     fn remove_snapshot(id: SnapshotId) -> () { snapshot::remove(&snapshot::dir(&paths.open()?, &id)) }
+
+    fn claim_search(name: Name) -> Leased<()> => lease { Ok(Leased::new((), search::claim(&paths.open()?, &name)?)) }
+    /// Records into a snapshot until the last mark. Sends an event when that has begun.
+    fn record_writes(vm: VmId, disk: String, into: Name, limit_mib: u32) -> u64 {
+        let (client, path) = (Client::new(paths.cluster(&vm.cluster).socket()), paths.snapshot(&into).writes());
+        let recording = search::FileRecording::begin(client, (&vm.name, &disk), &path, limit_mib).await?;
+        told.of(0).send(Progress::Ready);
+        recording.ended().await
+    }
+    fn recorded_writes(of: Name) -> Vec<DiskEvent> { Ok(WriteLog::open(&paths.snapshot(&of).writes())?.events) }
+    fn show_crash(vm: VmId, disk: String, of: Name, state: CrashState) -> () {
+        let action = MemberAction::ShowCrash { disk, log: paths.snapshot(&of).writes(), state };
+        Client::new(paths.cluster(&vm.cluster).socket()).act(&vm.name, action).await
+    }
+    fn keep_finding(of: Name, finding: FindingRecord) -> () { write_json(&paths.open()?.snapshot(&of).finding(), &finding) }
+    fn finding(of: Name) -> FindingRecord { search::finding(&paths.open()?, &of) }
 
     fn images() -> Vec<ImageInfo> { Ok(images::list_at(&paths.open()?)) }
     fn pull(reference: String, arch: Arch, refresh: bool) -> ImageInfo {

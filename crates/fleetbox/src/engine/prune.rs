@@ -22,6 +22,7 @@ pub(super) fn sweep_all(paths: &Paths) -> Result<Vec<PathBuf>> {
     for dir in [paths.snapshots(), paths.goldens(), paths.blobs(), paths.modules()] {
         removed.extend(snapshot::remove_half_made(&dir)?);
     }
+    removed.extend(super::search::sweep(paths)?);
     removed.extend(snapshot::remove_unusable_goldens(paths)?);
     removed.extend(snapshot::given_up::remove_old(&paths.goldens())?);
     for entry in optional::entries(paths.root())? {

@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use tokio::io::unix::AsyncFd;
 
+use super::state::outage::OutageState;
 use super::state::{HolderState, Holding};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::control::frame::Frames;
-use crate::control::message::{MemberAction, Outage, Reply, Request};
+use crate::control::message::{MemberAction, Reply, Request};
 use crate::holder::net::CaptureTotals;
 use crate::model::fault::FaultKind;
 use crate::model::spec::Name;
@@ -42,7 +43,23 @@ pub(super) async fn answer(
         Request::Fault { fault, network } => {
             break_until_hung_up(frames, state, fault, network).await?;
         }
-        Request::Outage { vm, outage } => stay_away(frames, state, &vm, outage).await?,
+        Request::Outage { vm, outage } => {
+            let away = state.begin_outage(&vm, outage).await?;
+            stay_away(frames, state, vec![(vm, away)]).await?;
+        }
+        Request::PowerCut { vms, seed, lasts } => {
+            stay_away(frames, state, state.cut_power(&vms, seed, lasts).await?).await?;
+        }
+        Request::Record { vm, disk, bytes_max } => {
+            let ended =
+                state.durable_disk(&vm, &disk)?.record(file_of(frames)?.into(), bytes_max).await?;
+            frames.send(&Reply::Done, None).await?;
+            let mut process = None;
+            tokio::select! {
+                () = hung_up(frames, &mut process) => return Ok(None),
+                ended = ended => reply = Reply::Recorded { entries: ended.map_err(|_| Error::not_running(vm.as_str()))?? },
+            }
+        }
         Request::Capture { vm, network } => {
             reply = capture(frames, state, (vm.as_ref(), network.as_ref())).await?;
         }
@@ -86,6 +103,10 @@ async fn act(state: &HolderState, vm: &Name, action: MemberAction) -> Result<()>
         MemberAction::DetachDisk { name } => state.detach_disk(vm, &name).await,
         MemberAction::GrowDisk { bytes } => state.grow_disk(vm, bytes).await,
         MemberAction::TypeIn { bytes } => state.machine(vm)?.type_in(&bytes).await,
+        MemberAction::Mark { disk, text } => state.durable_disk(vm, &disk)?.mark(text).await,
+        MemberAction::ShowCrash { disk, log, state: shown } => {
+            state.durable_disk(vm, &disk)?.show(log, shown).await
+        }
         MemberAction::NoteClockJump { by_ms } => {
             state.machine(vm)?;
             state.note(Some(vm), TimelineEvent::ClockJump { by_ms });
@@ -161,20 +182,24 @@ async fn break_until_hung_up(
     Ok(())
 }
 
-/// Pauses a member or cuts its power until the caller ends its side of the connection.
+/// Ends the outages when the caller ends its side of the connection.
 async fn stay_away(
     frames: &mut Frames,
     state: &Arc<HolderState>,
-    vm: &Name,
-    outage: Outage,
+    outages: Vec<(Name, OutageState)>,
 ) -> Result<()> {
-    let away = state.begin_outage(vm, outage).await?;
     if frames.send(&Reply::Done, None).await.is_ok() {
         hung_up(frames, &mut None).await;
     }
-    let ended = state.end_outage(vm, away).await;
-    // The caller may not read the reply any more.
-    ended.inspect_err(|error| log::warn!("end the outage of {vm}: {}", error.report()))
+    let mut outcome = Ok(());
+    for (vm, away) in outages {
+        let ended = state.end_outage(&vm, away).await;
+        // The caller may not read the reply any more.
+        outcome = outcome.and(
+            ended.inspect_err(|error| log::warn!("end the outage of {vm}: {}", error.report())),
+        );
+    }
+    outcome
 }
 
 /// Captures frames until the caller ends its side of the connection. Returns the counts.

@@ -118,6 +118,9 @@ pub struct DiskImpairment {
     pub read_errors: bool,
     /// Whether every write and discard fails. Flushes do not fail.
     pub write_errors: bool,
+    /// How much longer each flush of a durable disk takes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub flush_delay: Option<Duration>,
 }
 
 /// Prints the options of the command line.
@@ -126,6 +129,10 @@ impl fmt::Display for DiskImpairment {
         let mut parts = Vec::new();
         parts.extend(self.iops.map(|iops| format!("--iops {iops}")));
         parts.extend(self.kib_per_s.map(|kib| format!("--kib-per-s {kib}")));
+        let delay = self
+            .flush_delay
+            .map(|delay| humantime::format_duration(delay).to_string().replace(' ', ""));
+        parts.extend(delay.map(|delay| format!("--flush-delay {delay}")));
         for (on, word) in
             [(self.read_errors, "--read-errors"), (self.write_errors, "--write-errors")]
         {

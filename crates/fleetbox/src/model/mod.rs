@@ -3,6 +3,7 @@
 
 pub(crate) mod address;
 pub(crate) mod check;
+pub(crate) mod crash;
 pub(crate) mod disk;
 pub(crate) mod egress;
 pub(crate) mod fault;

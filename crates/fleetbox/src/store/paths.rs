@@ -76,6 +76,8 @@ paths! { Paths.root:
     goldens = "cache/golden",
     /// The locks and notes of the set-ups of tests. Their machines are snapshots.
     setups = "cache/setups",
+    /// A lock for each snapshot that a search has made for itself, under the snapshot's name.
+    searches = "cache/searches",
     /// The layers of derived images. Each is in a directory named by its key.
     layers = "cache/layers",
     /// The names of derived images.
@@ -334,6 +336,9 @@ directory! {
     record = "snapshot.json",
     /// An empty file whose modification time is that of the snapshot's last use.
     used = "used",
+    /// The recording of a crash test that began at this snapshot, and the state of it that failed.
+    writes = "writes.log",
+    finding = "finding.json",
 }
 
 impl SnapshotPaths {

@@ -343,7 +343,7 @@ async fn examine(marks: Vec<(Vm, HealthMark)>) -> Result<Vec<Finding>> {
 }
 
 /// The message of a panic.
-fn words(panic: &(dyn Any + Send)) -> String {
+pub(super) fn words(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     text.or_else(|| panic.downcast_ref::<String>().cloned())
         .unwrap_or_else(|| "the test panicked".to_owned())

@@ -5,18 +5,21 @@
 mod breakpoint;
 pub(crate) mod bundle;
 mod conduct;
+mod crash;
 mod end;
 mod machines;
 pub(crate) mod name;
 mod outcome;
 mod panic_place;
 mod plan;
+mod search;
 mod setup;
 pub(crate) mod setup_call;
 mod setup_key;
 mod skipped;
 mod start;
 mod status;
+mod trial;
 mod voice;
 
 use std::collections::BTreeSet;
@@ -25,8 +28,12 @@ use std::future::Future;
 use std::time::Duration;
 
 use self::conduct::Driver;
+pub use self::crash::{
+    CrashFailure, CrashFinding, CrashReplay, CrashReport, CrashTest, FileSystem, LostBlock,
+};
 pub use self::machines::Machines;
 pub use self::outcome::Outcome;
+pub use self::search::{FailingPlan, FaultSearch, History, Operation, SearchReport};
 pub use self::setup::Setup;
 use crate::api::vm::Vm;
 use crate::api::vm::builder::VmBuilder;

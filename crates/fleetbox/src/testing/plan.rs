@@ -165,7 +165,7 @@ impl TestPlan {
     }
 }
 
-fn allowed_pattern(pattern: &str) -> Result<Regex> {
+pub(super) fn allowed_pattern(pattern: &str) -> Result<Regex> {
     Regex::new(pattern).map_err(|e| {
         let message = format!("cannot use allow_health = \"{}\"", pattern.escape_debug());
         Error::new(ErrorKind::InvalidSpec, message).source(e).hint("it is a regular expression")

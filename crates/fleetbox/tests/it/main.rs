@@ -18,6 +18,7 @@ mod cluster;
 #[cfg(feature = "unstable-fake")]
 mod combined;
 mod conformance;
+mod crash;
 mod derived;
 mod diagnose;
 #[cfg(feature = "unstable-fake")]
@@ -41,6 +42,8 @@ mod readme;
 mod real;
 mod recipes;
 mod require;
+#[cfg(feature = "unstable-fake")]
+mod search;
 #[cfg(feature = "unstable-fake")]
 mod setups;
 #[cfg(feature = "unstable-fake")]

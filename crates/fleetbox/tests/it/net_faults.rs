@@ -14,7 +14,13 @@ use crate::unique;
 const ECHO_PORT: u16 = 7;
 
 async fn three(part: &str) -> Result<Cluster> {
-    Cluster::builder(unique(part)).size(3).backend(Backend::Fake).ephemeral(true).start().await
+    Cluster::builder(unique(part))
+        .size(3)
+        .memory_mib(crate::MEMORY_MIB)
+        .backend(Backend::Fake)
+        .ephemeral(true)
+        .start()
+        .await
 }
 
 fn names(cluster: &Cluster) -> Vec<String> {

@@ -11,7 +11,15 @@ use crate::args::fault::{Disk, Fault, FaultCommand};
 
 pub(super) async fn run(args: Fault) -> Outcome {
     match args.command {
-        FaultCommand::PowerCut(on) => {
+        FaultCommand::PowerCut { machines: on, torn: Some(seed) } => {
+            each(&on.names, move |vm| async move { vm.power_cut_torn(seed).await }).await
+        }
+        FaultCommand::Blackout(on) => {
+            let vms = super::resolve_all(&on.names)?;
+            let cluster = super::net::clusters(&on.names[0]).await?;
+            cluster.blackout(vms.iter().map(fleetbox::Vm::name)).await.map(|()| 0)
+        }
+        FaultCommand::PowerCut { machines: on, torn: None } => {
             each(&on.names, |vm| async move { vm.power_cut().await }).await
         }
         FaultCommand::Reset(on) => each(&on.names, |vm| async move { vm.reset().await }).await,
@@ -40,11 +48,13 @@ async fn disk(args: Disk) -> Outcome {
         kib_per_s,
         read_errors,
         write_errors,
+        flush_delay,
         leave: leave_mib,
         heal,
     } = args;
     each(&machines.names, move |vm| {
         let disk = controller.into_iter().fold(vm.disk(&which), VmDisk::controller);
+        let disk = flush_delay.into_iter().fold(disk, VmDisk::flush_delay);
         async move {
             if heal {
                 return vm.heal_disk().await;
@@ -53,7 +63,12 @@ async fn disk(args: Disk) -> Outcome {
             if let Some(left_mib) = leave_mib {
                 vm.fill_disk(left_mib).await?;
             }
-            if iops.is_some() || kib_per_s.is_some() || read_errors || write_errors {
+            if iops.is_some()
+                || kib_per_s.is_some()
+                || flush_delay.is_some()
+                || read_errors
+                || write_errors
+            {
                 bad(disk, (iops, kib_per_s), read_errors, write_errors).await?;
             }
             Ok(())

@@ -8,6 +8,7 @@ mod fork;
 mod index;
 mod link;
 mod network;
+mod power;
 mod snapshot;
 
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -138,14 +139,16 @@ impl Cluster {
         self.inner.name.as_str()
     }
 
-    /// Returns the member with this name.
+    /// Returns the member with this name, or the fork of a member that had it.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`] if there is no such member; the hint has the nearest name. [`ErrorKind::NotRunning`]
     /// after [`Cluster::close`].
     pub fn vm(&self, name: &str) -> Result<Vm> {
         let members = self.open()?;
-        match members.vms.iter().find(|vm| vm.name() == name || vm.label() == name) {
+        let named = members.vms.iter().find(|vm| vm.name() == name || vm.label() == name);
+        let was_named = |vm: &&Vm| vm.record().aliases.iter().any(|alias| alias.as_str() == name);
+        match named.or_else(|| members.vms.iter().find(was_named)) {
             Some(vm) => Ok(vm.clone()),
             None => Err(self.no_member(name, &members.vms)),
         }

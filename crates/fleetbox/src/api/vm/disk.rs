@@ -1,11 +1,15 @@
 //! Owns faults of a [`Vm`]'s disk: [`VmDisk`], which describes a slow or failing disk, and filling the disk. It must not
 //! know how a backend impairs a disk.
 
+use std::path::Path;
+use std::time::Duration;
+
 use super::Vm;
+use super::recording::Recording;
 use crate::api::fault::FaultGuard;
 use crate::base::error::{Error, Result};
 use crate::engine::now;
-use crate::model::disk::ROOT;
+use crate::model::disk::{ROOT, not_durable};
 use crate::model::fault::{FaultFilter, FaultKind};
 use crate::model::impairment::DiskImpairment;
 
@@ -16,6 +20,8 @@ const WRITTEN_MIB: u32 = 32;
 /// No disk serves more requests, and QEMU's own limit is not much higher.
 const IOPS_MAX: u64 = 10_000_000;
 const KIB_PER_S_MAX: u64 = 1 << 30;
+/// QEMU flushes when it pauses a guest, and must answer in time.
+const FLUSH_DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// One disk of a VM, from [`Vm::disk`]. Its methods describe a slow or failing disk, which [`VmDisk::apply`] puts into
 /// effect.
@@ -86,6 +92,34 @@ impl VmDisk {
         self
     }
 
+    /// Makes each flush of a durable disk take this much longer, at most 10 s. Other requests wait behind it, and a power
+    /// cut meanwhile loses its data. Default: no delay.
+    pub fn flush_delay(mut self, delay: Duration) -> Self {
+        self.impairment.flush_delay = Some(delay);
+        self
+    }
+
+    /// Records each write, flush, FUA and discard of a durable disk to a file of at most `limit_mib`, which is 1 to 1024.
+    ///
+    /// # Errors
+    /// Before any work: [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported) if the disk is not durable;
+    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) for another limit.
+    /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the disk is being recorded.
+    ///
+    /// ```no_run
+    /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
+    /// let recording = vm.disk("root").record("writes.log", 64).await?;
+    /// vm.ssh("echo 1 > file && sync file").await?;
+    /// recording.mark("saved").await?;
+    /// recording.stop().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn record(&self, path: impl AsRef<Path>, limit_mib: u32) -> Result<Recording> {
+        self.vm.durable_disks(Some(&self.name)).await?;
+        Recording::begin(&self.vm, &self.name, path.as_ref(), limit_mib).await
+    }
+
     /// Impairs the disk until the returned guard is healed or dropped. Several impairments of a disk add up: the lowest
     /// limit counts, and reads or writes fail if any of the impairments makes them fail.
     ///
@@ -98,6 +132,15 @@ impl VmDisk {
         let Self { vm, name, controller, impairment } = self;
         check(&impairment).map_err(|e| vm.mine(e))?;
         vm.able("impair a disk", |can| can.disk_faults)?;
+        if impairment.flush_delay.is_some() {
+            vm.durable_disks(Some(&name)).await?;
+            if controller.is_some() {
+                return Err(vm.mine(Error::refused(
+                    "both controllers share the disk's cache",
+                    "delay flushes without naming a controller",
+                )));
+            }
+        }
         let name = (name != ROOT).then_some(name);
         let controllers = match &name {
             Some(name) => vm.placed_disk(name).await?.disk.controllers(),
@@ -124,6 +167,19 @@ impl Vm {
             controller: None,
             impairment: DiskImpairment::default(),
         }
+    }
+
+    /// The names of the durable disks. It is an error if there is none, or if the `needed` one is not among them.
+    pub(crate) async fn durable_disks(&self, needed: Option<&str>) -> Result<Vec<String>> {
+        self.able("lose unflushed writes", |can| can.disk_loss)?;
+        let record = self.current_record().await?;
+        let extra =
+            record.attached_disks().filter(|it| it.disk.durable).map(|it| it.name.to_string());
+        let all: Vec<_> = extra.chain(record.spec.durable.then(|| ROOT.to_owned())).collect();
+        if all.iter().any(|name| needed.is_none_or(|needed| needed == name)) {
+            return Ok(all);
+        }
+        Err(self.mine(not_durable(needed.unwrap_or(ROOT))))
     }
 
     /// Heals all faults of disks that [`Vm::disk`] caused in any process, [kept](FaultGuard::keep) ones included,
@@ -185,7 +241,13 @@ impl Vm {
     }
 }
 
-fn check(impairment: &DiskImpairment) -> Result<()> {
+pub(crate) fn check(impairment: &DiskImpairment) -> Result<()> {
+    if let Some(delay) =
+        impairment.flush_delay.filter(|delay| delay.is_zero() || *delay > FLUSH_DELAY_MAX)
+    {
+        let message = format!("a flush cannot be delayed by {}", humantime::format_duration(delay));
+        return Err(Error::refused(message, "give a time above zero, and at most 10s"));
+    }
     if *impairment == DiskImpairment::default() {
         return Err(Error::refused(
             "no impairment of the disk is set",
@@ -231,6 +293,7 @@ mod tests {
     #[test]
     fn it_is_the_same_after_the_wire_and_said_as_it_is_typed() {
         let all = DiskImpairment {
+            flush_delay: None,
             iops: Some(20),
             kib_per_s: Some(512),
             read_errors: true,

@@ -54,7 +54,7 @@ impl Vm {
     }
 
     /// The console's last lines, for an error.
-    pub(super) async fn console_tail(&self) -> String {
+    pub(crate) async fn console_tail(&self) -> String {
         self.engine().console_tail(self.id()).await.unwrap_or_else(|e| format!("(no console: {e})"))
     }
 

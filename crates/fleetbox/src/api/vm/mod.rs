@@ -7,7 +7,7 @@ mod boot_report;
 mod clock;
 mod collect;
 mod console;
-mod disk;
+pub(crate) mod disk;
 mod disk_change;
 mod dump;
 mod evidence;
@@ -16,6 +16,7 @@ pub(crate) mod info;
 pub(crate) mod keeper;
 mod network;
 mod power;
+pub(crate) mod recording;
 pub(crate) mod snapshot;
 
 use std::ffi::OsStr;

@@ -76,6 +76,21 @@ impl Vm {
         self.stop_within(Duration::ZERO).await
     }
 
+    /// [`Vm::power_cut`], but the durable disks keep about half of their unflushed blocks of 4 KiB, which the seed chooses.
+    /// Writes are thus reordered and torn.
+    ///
+    /// # Errors
+    /// Before any work: [`ErrorKind::Unsupported`] if no disk is durable; [`ErrorKind::NotRunning`].
+    pub async fn power_cut_torn(&self, seed: u64) -> Result<()> {
+        self.durable_disks(None).await?;
+        self.inner
+            .client
+            .power_cut(vec![self.id().name], Some(seed), false)
+            .await
+            .map_err(|e| self.mine(e))?;
+        self.power_cut().await
+    }
+
     /// Starts a VM that has ended again, from its disks, and waits until it answers. This handle and its clones work again
     /// afterwards. The machine is [detached](crate::VmBuilder::detached) if this handle's start asked for that, or if the
     /// handle was [found](Vm::find). A running VM is not booted again.

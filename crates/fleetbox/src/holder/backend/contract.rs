@@ -7,10 +7,12 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
 
+use super::block::DurableDisk;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::disk::DiskPlan;
 use crate::model::impairment::DiskImpairment;
@@ -59,6 +61,11 @@ pub(crate) trait Machine: Send + Sync {
     fn set_slots<'a>(&'a self, _slots: &'a BTreeMap<u8, DiskImpairment>) -> MachineFuture<'a, ()> {
         Box::pin(async { Ok(()) })
     }
+    /// The disks whose write caches the holder has, by their names.
+    fn durable_disks(&self) -> BTreeMap<String, Arc<DurableDisk>> {
+        BTreeMap::new()
+    }
+
     /// Puts a further disk into its slots, which are free.
     fn attach_disk<'a>(&'a self, _disk: &'a DiskPlan) -> MachineFuture<'a, ()> {
         Box::pin(async { Err(unable("attach disks")) })

@@ -1,9 +1,12 @@
 //! Owns the changes to the disks of a running member. Each is a change of its plan, too, so that the member keeps it when
 //! it is saved or boots again. It must not make or remove the files of a disk.
 
+use std::sync::Arc;
+
 use super::HolderState;
 use crate::base::error::Result;
-use crate::model::disk::DiskPlan;
+use crate::holder::backend::block::DurableDisk;
+use crate::model::disk::{DiskPlan, not_durable};
 use crate::model::plan::BootPlan;
 use crate::model::spec::Name;
 
@@ -29,6 +32,14 @@ impl HolderState {
         let (machine, _turn) = self.machine_in_turn(vm).await?;
         machine.grow_disk(bytes).await?;
         self.change_plan(vm, |plan| plan.disk_bytes = bytes).await
+    }
+
+    pub(in crate::holder) fn durable_disk(
+        &self,
+        vm: &Name,
+        disk: &str,
+    ) -> Result<Arc<DurableDisk>> {
+        self.machine(vm)?.durable_disks().remove(disk).ok_or_else(|| not_durable(disk))
     }
 
     /// Changes the plan, and applies the faults to its disks. Returns an error if the machine has ended meanwhile.

@@ -16,7 +16,7 @@ mod faults;
 mod growth;
 mod holds;
 mod identity;
-mod outage;
+pub(super) mod outage;
 mod power;
 mod reboot;
 mod save;

@@ -4,8 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
+
 use super::{HolderState, Holding, reservation};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::splitmix;
 use crate::control::message::Outage;
 use crate::holder::cleanup;
 use crate::model::plan::BootPlan;
@@ -51,6 +54,27 @@ impl HolderState {
                 Ok(off)
             }
         }
+    }
+
+    /// Kills all monitors before it waits for any. Returns the outages, if the cut `lasts`.
+    pub(in crate::holder) async fn cut_power(
+        self: &Arc<Self>,
+        vms: &[Name],
+        seed: Option<u64>,
+        lasts: bool,
+    ) -> Result<Vec<(Name, OutageState)>> {
+        let machines = vms.iter().map(|vm| self.machine(vm)).collect::<Result<Vec<_>>>()?;
+        let off = vms.iter().filter(|_| lasts).map(|vm| Ok((vm.clone(), self.state_when_off(vm)?)));
+        let off = off.collect::<Result<_>>()?;
+        if let Some(seed) = seed {
+            for (number, disk) in
+                (0..).zip(machines.iter().flat_map(|it| it.durable_disks().into_values()))
+            {
+                disk.keep_at_power_cut(splitmix::after(seed, number));
+            }
+        }
+        try_join_all(vms.iter().map(|vm| self.stop(vm, Duration::ZERO))).await?;
+        Ok(off)
     }
 
     fn state_when_off(self: &Arc<Self>, vm: &Name) -> Result<OutageState> {

@@ -162,6 +162,7 @@ pub(super) fn on_disk<'a>(
                 kib_per_s: lowest(all.kib_per_s, disk.kib_per_s),
                 read_errors: all.read_errors || disk.read_errors,
                 write_errors: all.write_errors || disk.write_errors,
+                flush_delay: all.flush_delay.max(disk.flush_delay),
             };
         }
     }
@@ -431,7 +432,7 @@ mod tests {
             iops: Some(5),
             kib_per_s: Some(9),
             write_errors: true,
-            read_errors: false,
+            ..DiskImpairment::default()
         };
         assert_eq!((of("a", None), of("b", None).iops), (worst, Some(20)));
         assert_eq!(of("a", Some("data")), DiskImpairment::default());

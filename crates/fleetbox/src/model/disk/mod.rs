@@ -322,6 +322,11 @@ pub(crate) struct DiskPlan {
     pub base: Option<PathBuf>,
 }
 
+pub(crate) fn not_durable(disk: &str) -> Error {
+    Error::new(ErrorKind::Unsupported, format!("the machine has no durable disk {disk:?}"))
+        .hint("create the machine with `durable`, or give an extra disk that option")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -9,9 +9,9 @@
 
 mod event;
 mod gather;
-mod page;
+pub(super) mod page;
 mod place;
-mod reproduce;
+pub(super) mod reproduce;
 mod tree;
 
 use std::path::PathBuf;
@@ -88,6 +88,14 @@ pub(crate) async fn write(record: &TestRecord, failure: &str) -> Result<PathBuf>
         tree.put(&FileName::fixed(name), &content.into())?;
     }
     place.finish(half)
+}
+
+/// Writes a bundle that is only a page, and returns the page's path.
+pub(super) fn write_page(test: &str, page: String) -> Result<PathBuf> {
+    let place = place::BundleDir::of(test)?;
+    let mut half = place.begin()?;
+    half.tree.put(&FileName::fixed(PAGE), &page.into())?;
+    Ok(place.finish(half)?.join(PAGE))
 }
 
 /// The events as JSON, one object per line.

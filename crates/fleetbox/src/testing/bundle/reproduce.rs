@@ -63,7 +63,7 @@ fn one_line(text: &str) -> String {
 }
 
 /// The command that runs the test alone.
-fn command(test: &str) -> String {
+pub(crate) fn command(test: &str) -> String {
     let (krate, name) = test.split_once("::").unwrap_or((test, test));
     let package = env::text(env::CARGO_PACKAGE).ok().flatten();
     let exe = std::env::current_exe().ok();

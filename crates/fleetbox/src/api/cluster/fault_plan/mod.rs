@@ -13,11 +13,11 @@ use std::time::Duration;
 pub use self::draw::FaultPlanBuilder;
 pub use self::run::{PlanEvent, PlanOutcome, PlanReport};
 use super::link;
-use crate::api::vm::JUMP_MS_MAX;
+use crate::api::vm::{JUMP_MS_MAX, disk};
 use crate::base::error::{Error, Result};
 use crate::base::timeouts;
 use crate::base::words::words;
-use crate::model::impairment::Impairment;
+use crate::model::impairment::{DiskImpairment, Impairment};
 use crate::model::spec::Name;
 
 const STEPS_MAX: usize = 10_000;
@@ -124,6 +124,25 @@ pub enum PlannedFault {
         /// The size of the jump in milliseconds; negative is back.
         by_ms: i64,
     },
+    /// [`VmDisk::flush_delay`](crate::VmDisk::flush_delay) on each durable disk of the member.
+    SlowFlush {
+        /// The member.
+        vm: String,
+        /// How much longer each flush takes.
+        by: Duration,
+    },
+    /// [`Vm::power_cut_torn`](crate::Vm::power_cut_torn) at the beginning, a start at the end.
+    TornCut {
+        /// The member.
+        vm: String,
+        /// Chooses the blocks that are kept.
+        seed: u64,
+    },
+    /// [`Cluster::blackout`](crate::Cluster::blackout) at the beginning, a start of each member at the end.
+    Blackout {
+        /// The members.
+        vms: Vec<String>,
+    },
 }
 
 words! {
@@ -145,6 +164,12 @@ words! {
         Pause = "pause",
         /// `clock`; needs [`Capabilities::clock`](crate::Capabilities::clock).
         ClockJump = "clock",
+        /// `slow-flush`; needs a durable disk.
+        SlowFlush = "slow-flush",
+        /// `torn-cut`; needs a durable disk.
+        TornCut = "torn-cut",
+        /// `blackout`; is drawn for two members or more.
+        Blackout = "blackout",
     }
 
     /// The kind's word in a plan's text.
@@ -152,7 +177,7 @@ words! {
 }
 
 impl PlanKind {
-    /// All kinds.
+    /// All kinds that are drawn by default.
     pub const ALL: [Self; 7] = [
         Self::Cut,
         Self::Partition,
@@ -163,9 +188,22 @@ impl PlanKind {
         Self::ClockJump,
     ];
 
+    /// Every kind: [`PlanKind::ALL`], and those that are drawn only if they are named.
+    pub fn every() -> impl Iterator<Item = Self> {
+        Self::ALL.into_iter().chain([Self::SlowFlush, Self::TornCut, Self::Blackout])
+    }
+
+    fn cuts_power(self) -> bool {
+        matches!(self, Self::PowerCut | Self::TornCut | Self::Blackout)
+    }
+
+    fn needs_two(self) -> bool {
+        matches!(self, Self::Cut | Self::Partition | Self::Blackout)
+    }
+
     /// Whether the fault concerns a machine and not the network. A member has at most one such fault at a time.
     fn is_of_machine(self) -> bool {
-        matches!(self, Self::PowerCut | Self::Pause | Self::ClockJump)
+        self.cuts_power() || matches!(self, Self::Pause | Self::ClockJump)
     }
 }
 
@@ -181,6 +219,9 @@ impl PlannedFault {
             Self::PowerCut { .. } => PlanKind::PowerCut,
             Self::Pause { .. } => PlanKind::Pause,
             Self::ClockJump { .. } => PlanKind::ClockJump,
+            Self::SlowFlush { .. } => PlanKind::SlowFlush,
+            Self::TornCut { .. } => PlanKind::TornCut,
+            Self::Blackout { .. } => PlanKind::Blackout,
         }
     }
 
@@ -196,7 +237,10 @@ impl PlannedFault {
             Self::Isolate { vm }
             | Self::PowerCut { vm }
             | Self::Pause { vm }
-            | Self::ClockJump { vm, .. } => vec![vm],
+            | Self::ClockJump { vm, .. }
+            | Self::SlowFlush { vm, .. }
+            | Self::TornCut { vm, .. } => vec![vm],
+            Self::Blackout { vms } => vms.iter().map(String::as_str).collect(),
         }
     }
 
@@ -214,6 +258,9 @@ impl PlannedFault {
                     "needs two groups with members".to_owned(),
                     "separate groups by `/` and their members by `,`",
                 ))
+            }
+            Self::Blackout { vms } if vms.is_empty() => {
+                Some(("has no member".to_owned(), "name at least one"))
             }
             Self::ClockJump { by_ms, .. } if *by_ms == 0 || by_ms.unsigned_abs() > JUMP_MS_MAX => {
                 Some((
@@ -306,6 +353,9 @@ fn check(step: &PlanStep) -> Result<()> {
     }
     match &step.fault {
         PlannedFault::Link { impairment, .. } => link::check(impairment),
+        PlannedFault::SlowFlush { by, .. } => {
+            disk::check(&DiskImpairment { flush_delay: Some(*by), ..DiskImpairment::default() })
+        }
         _ => Ok(()),
     }
 }
@@ -319,7 +369,7 @@ fn check_together(steps: &[PlanStep]) -> Result<(), (usize, Error)> {
             let Some(earlier) = busy.get(vm).filter(|earlier| earlier.end() > step.at) else {
                 continue;
             };
-            if of_machine || earlier.fault.kind() == PlanKind::PowerCut {
+            if of_machine || earlier.fault.kind().cuts_power() {
                 return Err((
                     place,
                     refused(

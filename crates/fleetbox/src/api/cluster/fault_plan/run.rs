@@ -1,7 +1,7 @@
 //! Owns carrying out a plan: the checks before it, when each step begins and ends, which steps wait for others, and
 //! that all faults are healed in the end. It must not know how a fault is caused: `suffer` does.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::time::Duration;
 
@@ -161,7 +161,7 @@ impl Cluster {
         run.failed.send_replace(None).map_or(Ok(report), Err)
     }
 
-    /// The kinds of faults that the backends of all members can cause.
+    /// Those of [`PlanKind::ALL`] that the backends of all members can cause.
     #[must_use]
     pub fn plan_kinds(&self) -> Vec<PlanKind> {
         let vms = self.vms();
@@ -170,12 +170,15 @@ impl Cluster {
     }
 
     /// Checks that every member in the plan exists, runs, and has a backend that can cause the planned faults.
-    async fn check_plan(&self, plan: &FaultPlan) -> Result<()> {
+    pub(crate) async fn check_plan(&self, plan: &FaultPlan) -> Result<()> {
         let mut vms: BTreeMap<&str, Vm> = BTreeMap::new();
         for step in &plan.steps {
             for name in step.fault.members() {
                 let vm = self.vm(name)?;
                 able(&vm, step.fault.kind())?;
+                if matches!(step.fault.kind(), PlanKind::SlowFlush | PlanKind::TornCut) {
+                    vm.durable_disks(None).await?;
+                }
                 vms.insert(name, vm);
             }
         }
@@ -286,15 +289,16 @@ impl PlanRun<'_> {
             passed = self.pass(&step.fault) => passed,
         };
         // Only the guest can move its clock, and no later fault may wait for that.
-        let machine = machine.filter(|_| step.fault.kind() != PlanKind::ClockJump);
+        let machine = (step.fault.kind() != PlanKind::ClockJump).then_some(machine);
         let first = step.fault.members()[0];
-        let clock = &self.gates[first].clock;
-        let suffering = suffer::begin(self.cluster, &step.fault, clock).await?;
+        let clocks: Vec<_> =
+            step.fault.members().into_iter().map(|name| &self.gates[name].clock).collect();
+        let suffering = suffer::begin(self.cluster, &step.fault, &clocks).await?;
         drop(needed_on);
         let began = self.start.elapsed();
         (self.told)(&PlanEvent::Began { step: step.clone(), at: began });
         self.wait_until(self.start + began + step.length).await;
-        suffering.heal(self.cluster, clock).await?;
+        suffering.heal(self.cluster, &clocks).await?;
         drop(machine);
         let healed = self.start.elapsed();
         (self.told)(&PlanEvent::Healed { step: step.clone(), at: healed });
@@ -306,7 +310,7 @@ impl PlanRun<'_> {
                 tokio::time::sleep(timeouts::CLOCK_ANSWER).await;
             };
             tokio::select! {
-                () = clock.catch_up(&vm, self.start + self.span) => {}
+                () = clocks[0].catch_up(&vm, self.start + self.span) => {}
                 () = given_up => {}
             }
         }
@@ -317,17 +321,17 @@ impl PlanRun<'_> {
     async fn pass(
         &self,
         fault: &PlannedFault,
-    ) -> (Option<MachineTurn<'_>>, Vec<RwLockReadGuard<'_, ()>>) {
-        let mut machine = None;
+    ) -> (Vec<MachineTurn<'_>>, Vec<RwLockReadGuard<'_, ()>>) {
+        let mut machine = Vec::new();
         let mut on = Vec::new();
-        for gate in fault.members().into_iter().filter_map(|name| self.gates.get(name)) {
+        // Faults of several members take the locks in one order, so that none waits for another in a circle.
+        let members: BTreeSet<_> = fault.members().into_iter().collect();
+        for gate in members.into_iter().filter_map(|name| self.gates.get(name)) {
             if fault.kind().is_of_machine() {
                 let turn = gate.turn.lock().await;
-                let off = match fault.kind() {
-                    PlanKind::PowerCut => Some(gate.on.write().await),
-                    _ => None,
-                };
-                machine = Some((turn, off));
+                let off =
+                    if fault.kind().cuts_power() { Some(gate.on.write().await) } else { None };
+                machine.push((turn, off));
             } else {
                 on.push(gate.on.read().await);
             }

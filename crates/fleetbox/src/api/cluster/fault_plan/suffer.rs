@@ -1,6 +1,8 @@
 //! Owns causing and healing a single planned fault. Dropping an [`ActivePlanFault`] also heals the fault, as far as
 //! that is possible without waiting. It must not know when a fault begins or ends.
 
+use futures_util::future::{join_all, try_join_all};
+
 use super::PlannedFault;
 use super::clock::PlanClock;
 use crate::api::cluster::{Cluster, Link};
@@ -9,25 +11,27 @@ use crate::api::vm::Vm;
 use crate::base::error::Result;
 use crate::control::client::OutageHold;
 use crate::control::message::Outage;
+use crate::model::spec::Name;
 
 /// A fault that is active.
 pub(super) enum ActivePlanFault {
-    Network(FaultGuard),
+    Guarded(Vec<FaultGuard>),
     Paused(OutageHold),
-    /// A member whose power is cut. The holder boots it when this is dropped.
+    /// Members whose power is cut. The holder boots them when this is dropped.
     Off {
-        vm: String,
+        vms: Vec<Name>,
         outage: OutageHold,
     },
     Clock(ClockOff),
 }
 
-/// Causes the fault, and returns when it is active. `clock` is that of its first member.
+/// Causes the fault, and returns when it is active. `clocks` are those of its members.
 pub(super) async fn begin(
     cluster: &Cluster,
     fault: &PlannedFault,
-    clock: &PlanClock,
+    clocks: &[&PlanClock],
 ) -> Result<ActivePlanFault> {
+    let clock = clocks[0];
     let network = match fault {
         PlannedFault::Cut { from, to } => cluster.cut(from, to).await?,
         PlannedFault::Partition { groups } => cluster.partition(groups).await?,
@@ -43,8 +47,30 @@ pub(super) async fn begin(
         }
         PlannedFault::PowerCut { vm } => {
             clock.loses_power();
-            let outage = cluster.client().outage(&cluster.member(vm)?, Outage::Off).await?;
-            return Ok(ActivePlanFault::Off { vm: vm.clone(), outage });
+            let vm = cluster.member(vm)?;
+            let outage = cluster.client().outage(&vm, Outage::Off).await?;
+            return Ok(ActivePlanFault::Off { vms: vec![vm], outage });
+        }
+        PlannedFault::TornCut { .. } | PlannedFault::Blackout { .. } => {
+            let seed =
+                if let PlannedFault::TornCut { seed, .. } = fault { Some(*seed) } else { None };
+            let vms = fault
+                .members()
+                .into_iter()
+                .map(|vm| cluster.member(vm))
+                .collect::<Result<Vec<_>>>()?;
+            clocks.iter().copied().for_each(PlanClock::loses_power);
+            let outage = cluster.client().power_cut(vms.clone(), seed, true).await?;
+            return Ok(ActivePlanFault::Off { vms, outage });
+        }
+        PlannedFault::SlowFlush { vm, by } => {
+            let vm = cluster.vm(vm)?;
+            let disks = vm
+                .durable_disks(None)
+                .await?
+                .into_iter()
+                .map(|disk| vm.disk(&disk).flush_delay(*by).apply());
+            return try_join_all(disks).await.map(ActivePlanFault::Guarded);
         }
         PlannedFault::ClockJump { vm, by_ms } => {
             let vm = cluster.vm(vm)?;
@@ -53,24 +79,28 @@ pub(super) async fn begin(
             return Ok(ActivePlanFault::Clock(ClockOff { vm, by_ms: *by_ms, cuts, is_off: true }));
         }
     };
-    Ok(ActivePlanFault::Network(network))
+    Ok(ActivePlanFault::Guarded(vec![network]))
 }
 
 impl ActivePlanFault {
     /// Heals the fault and returns when that is done. A member that was off then answers again.
-    pub(super) async fn heal(self, cluster: &Cluster, clock: &PlanClock) -> Result<()> {
+    pub(super) async fn heal(self, cluster: &Cluster, clocks: &[&PlanClock]) -> Result<()> {
         match self {
-            Self::Network(fault) => fault.heal().await,
+            Self::Guarded(faults) => {
+                try_join_all(faults.into_iter().map(FaultGuard::heal)).await.map(drop)
+            }
             Self::Paused(outage) => outage.end().await,
-            Self::Off { vm, outage } => {
-                let answers = restart(cluster, &vm).await;
+            Self::Off { vms, outage } => {
+                let answers = join_all(vms.iter().map(|vm| restart(cluster, vm.as_str()))).await;
                 // The holder detaches the member again if it was detached before, and boots it if the restart failed.
                 let over = outage.end().await;
-                clock.prepare(&answers?).await;
+                for (clock, vm) in clocks.iter().zip(answers) {
+                    clock.prepare(&vm?).await;
+                }
                 over
             }
             Self::Clock(mut off) => {
-                clock.jump(&off.vm, -off.by_ms, off.cuts).await?;
+                clocks[0].jump(&off.vm, -off.by_ms, off.cuts).await?;
                 off.is_off = false;
                 Ok(())
             }

@@ -55,6 +55,9 @@ impl fmt::Display for PlannedFault {
                 write!(f, " {impairment}")?;
                 seed.map_or(Ok(()), |seed| write!(f, " --seed {seed}"))
             }
+            Self::SlowFlush { vm, by } => write!(f, " {vm} --by={}", Seconds(*by)),
+            Self::TornCut { vm, seed } => write!(f, " {vm} --seed {seed}"),
+            Self::Blackout { vms } => write!(f, " {}", vms.join(" ")),
             Self::ClockJump { vm, by_ms } => {
                 let by = humantime::format_duration(Duration::from_millis(by_ms.unsigned_abs()));
                 let sign = if *by_ms < 0 { "-" } else { "" };
@@ -84,7 +87,7 @@ impl FromStr for PlanKind {
 
     fn from_str(text: &str) -> Result<Self> {
         Self::of_word(text).ok_or_else(|| {
-            let words: Vec<&str> = Self::ALL.iter().map(|kind| kind.as_str()).collect();
+            let words: Vec<&str> = Self::every().map(Self::as_str).collect();
             let message = format!("\"{}\" is not a kind of fault", text.escape_debug());
             Error::refused(message, format!("use {}", words.join(", ")))
         })
@@ -201,6 +204,19 @@ fn fault(kind: PlanKind, words: &[&str]) -> Result<PlannedFault> {
         (PlanKind::ClockJump, [vm, by @ ..]) => match options(by)?[..] {
             [("--by", by)] => PlannedFault::ClockJump { vm: name(vm), by_ms: read(by, jump_ms)? },
             _ => return wrong(),
+        },
+        (PlanKind::SlowFlush, [vm, by @ ..]) => match options(by)?[..] {
+            [("--by", by)] => PlannedFault::SlowFlush { vm: name(vm), by: read(by, time_or_zero)? },
+            _ => return wrong(),
+        },
+        (PlanKind::TornCut, [vm, seed @ ..]) => match options(seed)?[..] {
+            [("--seed", seed)] => {
+                PlannedFault::TornCut { vm: name(vm), seed: plain(seed, "a seed")? }
+            }
+            _ => return wrong(),
+        },
+        (PlanKind::Blackout, vms) => PlannedFault::Blackout {
+            vms: vms.iter().flat_map(|it| it.split_terminator(',')).map(name).collect(),
         },
         (PlanKind::Link, [vm, rest @ ..]) => {
             let (peer, rest) = match rest {

@@ -19,7 +19,9 @@ use crate::sys::nofollow;
 
 /// A raw image with the overlays on it.
 pub(crate) struct DiskChain {
-    base: (File, PathBuf),
+    /// A disk that began blank has none.
+    base: Option<(File, PathBuf)>,
+    base_bytes: u64,
     /// The topmost overlay is the first.
     overlays: Vec<Overlay>,
     length_bytes: u64,
@@ -43,10 +45,17 @@ impl DiskChain {
         let failed = |e| Error::io("open the image", base, e);
         let file = nofollow::open_recorded(root, base).map_err(failed)?;
         let base_bytes = file.metadata().map_err(failed)?.len();
+        let chain = Self::on_zeros(overlays)?;
+        let length_bytes = if chain.overlays.is_empty() { base_bytes } else { chain.length_bytes };
+        Ok(Self { base: Some((file, base.to_owned())), base_bytes, length_bytes, ..chain })
+    }
+
+    /// Opens the overlays of a disk that began blank.
+    pub(crate) fn on_zeros<'a>(overlays: impl IntoIterator<Item = &'a PathBuf>) -> Result<Self> {
         let overlays = overlays.into_iter().map(|path| Overlay::open(path));
         let overlays = overlays.collect::<Result<Vec<_>>>()?;
-        let length_bytes = overlays.first().map_or(base_bytes, |top| top.header.size_bytes);
-        Ok(Self { base: (file, base.to_owned()), overlays, length_bytes })
+        let length_bytes = overlays.first().map_or(0, |top| top.header.size_bytes);
+        Ok(Self { base: None, base_bytes: 0, overlays, length_bytes })
     }
 
     pub(crate) fn length_bytes(&self) -> u64 {
@@ -96,9 +105,10 @@ impl DiskChain {
     }
 
     fn read_base(&self, bytes: &mut [u8], at: u64) -> Result<()> {
-        let (file, path) = &self.base;
         let mut done = 0;
-        while done < bytes.len() {
+        while let Some((file, path)) = &self.base
+            && done < bytes.len()
+        {
             match file.read_at(&mut bytes[done..], at.saturating_add(done as u64)) {
                 Ok(0) => break,
                 Ok(read) => done += read,

@@ -21,8 +21,9 @@ const ENTRIES_PER_TABLE: u64 = CLUSTER_BYTES / 8;
 const COUNTS_PER_BLOCK: u64 = CLUSTER_BYTES / 2;
 /// Marks the entry of a cluster that nothing else refers to.
 const FLAG_COPIED: u64 = 1 << 63;
+const FLAG_ZERO: u64 = 1;
 
-/// A disk whose topmost overlay takes writes. Each is in the file when it returns.
+/// A disk whose topmost overlay takes writes. Others see them after [`WritableChain::name_clusters`].
 pub(crate) struct WritableChain {
     chain: DiskChain,
     file: File,
@@ -90,11 +91,38 @@ impl WritableChain {
             let offset = self.add_cluster(&cluster)?;
             self.unnamed.insert(at / CLUSTER_BYTES, offset);
         }
-        self.name_clusters()
+        Ok(())
+    }
+
+    /// Makes the range read as zeros. Whole clusters take no new space.
+    pub(crate) fn zero(&mut self, range: Range<u64>) -> io::Result<()> {
+        self.check_range(range.end, 0)?;
+        self.name_clusters()?;
+        let mut at = range.start;
+        while at < range.end {
+            let (is_written, length) =
+                self.chain.is_in_upper(usize::MAX, at).map_err(io::Error::other)?;
+            if !is_written && at >= self.chain.base_bytes {
+                at = at.saturating_add(length);
+                continue;
+            }
+            let (number, length) =
+                (at / CLUSTER_BYTES, (range.end - at).min(CLUSTER_BYTES - at % CLUSTER_BYTES));
+            if length == CLUSTER_BYTES {
+                let place =
+                    self.table(number / ENTRIES_PER_TABLE)? + number % ENTRIES_PER_TABLE * 8;
+                let kept = Some(self.get(place)?).filter(|entry| entry & FLAG_COPIED != 0);
+                self.put(place, kept.unwrap_or(0) | FLAG_ZERO)?;
+            } else {
+                self.write_at(&vec![0; length as usize], at)?;
+            }
+            at += length;
+        }
+        Ok(())
     }
 
     /// Names the new clusters in the tables. After an error it can be called again.
-    fn name_clusters(&mut self) -> io::Result<()> {
+    pub(crate) fn name_clusters(&mut self) -> io::Result<()> {
         if !self.unnamed.is_empty() {
             self.sync()?;
         }
@@ -118,7 +146,8 @@ impl WritableChain {
             // QEMU may keep the cluster of a place that it marks as zeros.
             ClusterMapping::Zero => {
                 let table = self.table(number / ENTRIES_PER_TABLE)?;
-                let kept = self.get(table + number % ENTRIES_PER_TABLE * 8)? & !(FLAG_COPIED | 1);
+                let kept =
+                    self.get(table + number % ENTRIES_PER_TABLE * 8)? & !(FLAG_COPIED | FLAG_ZERO);
                 if kept == 0 {
                     return Ok(None);
                 }

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use crate::disk::qcow2::WritableChain;
@@ -13,6 +14,21 @@ pub(super) trait BlockDevice {
     fn write(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()>;
     /// Makes all earlier writes survive a power cut.
     fn flush(&mut self) -> io::Result<()>;
+
+    /// Writes with FUA: these bytes survive a power cut.
+    fn write_through(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.write(offset, bytes).and_then(|()| self.flush())
+    }
+
+    /// Whether clients are offered [`BlockDevice::discard`].
+    fn discards(&self) -> bool {
+        false
+    }
+
+    /// Makes the range read as zeros.
+    fn discard(&mut self, _range: Range<u64>) -> io::Result<()> {
+        Err(io::ErrorKind::InvalidInput.into())
+    }
 }
 
 impl BlockDevice for File {
@@ -49,6 +65,10 @@ impl BlockDevice for WritableChain {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.sync()
+        self.name_clusters().and_then(|()| self.sync())
+    }
+
+    fn discard(&mut self, range: Range<u64>) -> io::Result<()> {
+        self.zero(range)
     }
 }

@@ -1,41 +1,38 @@
-//! Owns disks that the holder serves to a monitor by the network block device protocol. It must not know what is on a
-//! disk.
+//! Owns disks that the holder serves to a monitor by the network block device protocol, as their guests see them. It must not
+//! know what is on a disk.
 //!
-//! [`serve`] serves the bytes of an overlay's file, for a monitor that reads qcow2 itself. Its write cache does not survive a
-//! power cut: what the monitor wrote since its last flush is in memory, and is lost with the monitor unless the monitor
-//! disconnects properly. [`GuestDisk`] serves the disk as the guest sees it.
+//! A [`DurableDisk`] has a write cache that a power cut loses. A [`GuestDisk`] has none.
 
 mod cache;
+mod crash_layer;
 mod device;
+mod durable;
 mod guest_disk;
 mod protocol;
 
+pub(crate) use self::durable::DurableDisk;
 pub(super) use self::guest_disk::GuestDisk;
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) use self::protocol::fuzz;
 
 use std::fs::File;
+use std::io;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
-use std::{io, thread};
 
 use rustix::fs::{FlockOperation, OFlags};
 use rustix::io::Errno;
 
-use self::cache::Cache;
-use self::device::BlockDevice;
 use crate::base::timeouts;
+use crate::disk::qcow2::{DiskChain, WritableChain};
+use crate::model::disk::DiskPlan;
+use crate::model::plan::BootPlan;
 use crate::sys::nofollow;
 
 /// How long a start waits for the machine that had the durable disk before: that machine has at most a full cache to
 /// write.
 const DURABLE_LOCK: Duration = Duration::from_secs(20);
-/// The bytes that the file may have beside the guest's data: tables of one part in 4096 and a reserve (qcow2,
-/// "Cluster mapping": 8 bytes of tables and 2 of counts for each 64 KiB).
-const TABLES_SHARE: u64 = 4096;
-const TABLES_RESERVE_BYTES: u64 = 64 << 20;
-const EXPORT_ALIGNMENT_BYTES: u64 = 64 << 10;
 
 /// The room of a socket that carries a disk. macOS gives a socket 8 KiB, which two blocks fill.
 const SOCKET_BYTES: usize = 256 << 10;
@@ -46,22 +43,28 @@ fn widen(socket: &UnixStream) -> io::Result<()> {
     socket.set_recv_buffer_size(SOCKET_BYTES)
 }
 
-/// Serves the qcow2 file at `path`, in which the guest sees a disk of `disk_bytes`, on a thread until the other end of
-/// the returned socket is closed. If another thread still serves the file, this waits until that thread has written
-/// its cache and exited.
-pub(super) async fn serve(path: &Path, disk_bytes: u64) -> io::Result<UnixStream> {
-    let file = nofollow::open_file(path, OFlags::RDWR)?;
+/// Opens the root disk or an extra one. If another thread still serves it, this waits until that has written its cache.
+async fn open(plan: &BootPlan, extra: Option<&DiskPlan>) -> io::Result<WritableChain> {
+    let (top, layers, base): (_, Vec<_>, _) = match extra {
+        Some(disk) => (&disk.file, disk.layers.iter().rev().collect(), disk.base.as_ref()),
+        None => (&plan.disk, plan.layers.iter().collect(), Some(&plan.image)),
+    };
+    let file = nofollow::open_file(top, OFlags::RDWR)?;
     lock(&file).await?;
-    let (ours, theirs) = UnixStream::pair()?;
-    widen(&ours).and_then(|()| widen(&theirs))?;
-    let size_bytes = export_bytes(disk_bytes);
-    let name = path.display().to_string();
-    thread::Builder::new().name("disk".into()).spawn(move || {
-        if let Err(e) = run(file, size_bytes, &ours) {
-            log::warn!("serve {name}: {e}");
-        }
-    })?;
-    Ok(theirs)
+    let overlays = std::iter::once(top).chain(layers);
+    let chain = match base {
+        Some(base) => DiskChain::open(&plan.state_root, base, overlays),
+        None => DiskChain::on_zeros(overlays),
+    };
+    // Nobody reads an ephemeral disk after a crash of the host.
+    WritableChain::new(chain.map_err(io::Error::other)?, file, !plan.ephemeral)
+}
+
+/// Gives the file at `target` the content of the overlay, and returns that file.
+fn copy(overlay: &Path, target: &Path) -> io::Result<File> {
+    let mut target = nofollow::open_file(target, OFlags::WRONLY | OFlags::TRUNC)?;
+    io::copy(&mut nofollow::open_file(overlay, OFlags::RDONLY)?, &mut target)?;
+    Ok(target)
 }
 
 async fn lock(file: &File) -> io::Result<()> {
@@ -76,25 +79,6 @@ async fn lock(file: &File) -> io::Result<()> {
                 return Err(io::Error::other("another process uses the VM's disk"));
             }
             locked => return Ok(locked?),
-        }
-    }
-}
-
-/// The size that the monitor sees. It cannot make the file grow beyond this.
-fn export_bytes(disk_bytes: u64) -> u64 {
-    let tables = disk_bytes / TABLES_SHARE + TABLES_RESERVE_BYTES;
-    (disk_bytes + tables).next_multiple_of(EXPORT_ALIGNMENT_BYTES)
-}
-
-fn run(file: File, size_bytes: u64, socket: &UnixStream) -> io::Result<()> {
-    let mut cache = Cache::new(file, size_bytes);
-    match protocol::serve(socket, &mut cache, size_bytes)? {
-        protocol::ClientEnd::Goodbye => cache.flush(),
-        protocol::ClientEnd::Lost => {
-            if cache.unflushed_bytes() > 0 {
-                log::info!("{} bytes were not flushed and are lost", cache.unflushed_bytes());
-            }
-            Ok(())
         }
     }
 }

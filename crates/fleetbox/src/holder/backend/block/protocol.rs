@@ -29,11 +29,15 @@ const INFO_BLOCK_SIZE: u16 = 3;
 const HAS_FLAGS: u16 = 1;
 const SENDS_FLUSH: u16 = 1 << 2;
 const SENDS_FUA: u16 = 1 << 3;
+const SENDS_TRIM: u16 = 1 << 5;
+const SENDS_WRITE_ZEROES: u16 = 1 << 6;
 
 const COMMAND_READ: u16 = 0;
 const COMMAND_WRITE: u16 = 1;
 const COMMAND_DISCONNECT: u16 = 2;
 const COMMAND_FLUSH: u16 = 3;
+const COMMAND_TRIM: u16 = 4;
+const COMMAND_WRITE_ZEROES: u16 = 6;
 const FLAG_FUA: u16 = 1;
 
 /// An export's name has at most 4096 bytes, and other options are shorter.
@@ -66,7 +70,7 @@ fn serve_on(
     size_bytes: u64,
 ) -> io::Result<ClientEnd> {
     let mut peer = BlockClient { from, to };
-    let served = peer.greet(size_bytes).and_then(|greeted| match greeted {
+    let served = peer.greet(size_bytes, disk.discards()).and_then(|greeted| match greeted {
         Some(end) => Ok(end),
         None => peer.answer_all(disk),
     });
@@ -100,13 +104,16 @@ struct BlockRequest {
 
 impl<R: Read, W: Write> BlockClient<R, W> {
     /// Answers the client's options until it begins with requests; returns how it left if it leaves before that.
-    fn greet(&mut self, size_bytes: u64) -> io::Result<Option<ClientEnd>> {
+    fn greet(&mut self, size_bytes: u64, discards: bool) -> io::Result<Option<ClientEnd>> {
         self.to.write_all(&MAGIC.to_be_bytes())?;
         self.to.write_all(&OPTION_MAGIC.to_be_bytes())?;
         self.to.write_all(&(FIXED_NEWSTYLE | NO_ZEROES).to_be_bytes())?;
         self.to.flush()?;
         let wants_zeroes = u32::from_be_bytes(self.take()?) & u32::from(NO_ZEROES) == 0;
-        let flags = HAS_FLAGS | SENDS_FLUSH | SENDS_FUA;
+        let flags = HAS_FLAGS
+            | SENDS_FLUSH
+            | SENDS_FUA
+            | if discards { SENDS_TRIM | SENDS_WRITE_ZEROES } else { 0 };
         let export = [&size_bytes.to_be_bytes()[..], &flags.to_be_bytes()].concat();
         loop {
             if u64::from_be_bytes(self.take()?) != OPTION_MAGIC {
@@ -162,6 +169,7 @@ impl<R: Read, W: Write> BlockClient<R, W> {
         let mut payload = Vec::new();
         loop {
             let request = self.request()?;
+            let forced = request.flags & FLAG_FUA != 0;
             let done = match request.command {
                 COMMAND_DISCONNECT => return Ok(ClientEnd::Goodbye),
                 COMMAND_READ => {
@@ -171,15 +179,20 @@ impl<R: Read, W: Write> BlockClient<R, W> {
                 COMMAND_WRITE => {
                     payload.resize(request.length as usize, 0);
                     self.from.read_exact(&mut payload)?;
-                    let written = disk.write(request.offset, &payload);
-                    payload.clear();
-                    written
+                    if forced {
+                        disk.write_through(request.offset, &payload)
+                    } else {
+                        disk.write(request.offset, &payload)
+                    }
+                }
+                COMMAND_TRIM | COMMAND_WRITE_ZEROES if disk.discards() => {
+                    let end = request.offset.saturating_add(request.length.into());
+                    disk.discard(request.offset..end)
+                        .and_then(|()| if forced { disk.flush() } else { Ok(()) })
                 }
                 COMMAND_FLUSH => disk.flush(),
                 _ => Err(io::ErrorKind::InvalidInput.into()),
             };
-            let forced = request.command == COMMAND_WRITE && request.flags & FLAG_FUA != 0;
-            let done = if forced { done.and_then(|()| disk.flush()) } else { done };
             let error = done.as_ref().err().map_or(0, code);
             self.to.write_all(&REPLY_MAGIC.to_be_bytes())?;
             self.to.write_all(&error.to_be_bytes())?;
@@ -202,7 +215,9 @@ impl<R: Read, W: Write> BlockClient<R, W> {
             offset: u64::from_be_bytes(self.take()?),
             length: u32::from_be_bytes(self.take()?),
         };
-        if request.length > PAYLOAD_BYTES_MAX {
+        if request.length > PAYLOAD_BYTES_MAX
+            && matches!(request.command, COMMAND_READ | COMMAND_WRITE)
+        {
             return Err(nonsense("a request's length"));
         }
         Ok(request)
@@ -244,7 +259,7 @@ pub(crate) fn fuzz(data: &[u8]) {
     const DISK_BYTES: usize = 1 << 20;
     let Some((choice, data)) = data.split_first() else { return };
     let file = crate::sys::memory_file::memory_file(&[]);
-    let mut cache = super::Cache::new(file.try_clone().expect("a file"), DISK_BYTES as u64);
+    let mut cache = super::cache::Cache::new(file.try_clone().expect("a file"), DISK_BYTES as u64);
     let mut answers = Vec::new();
     if choice & 1 == 0 {
         drop(serve_on(data, &mut answers, &mut cache, DISK_BYTES as u64));

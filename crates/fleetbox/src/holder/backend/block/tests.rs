@@ -1,11 +1,17 @@
-//! Tests of the cache and the protocol, also with a real client if one is installed.
+//! Tests of the cache, the protocol and durable disks. QEMU judges their overlays, if it is installed.
 
 use std::io::{Read, Write};
-use std::process::{Command, Stdio};
+use std::thread;
 
 use super::cache::Cache;
+use super::device::BlockDevice;
 use super::protocol::{self, ClientEnd};
 use super::*;
+use crate::base::splitmix;
+use crate::disk::write_log::{self, WriteLog};
+use crate::engine::prepare::disk::create_overlay;
+use crate::model::crash::{CrashState, END_MARK};
+use crate::model::machine::{Accel, Backend};
 
 const SIZE: u64 = 1 << 20;
 
@@ -180,69 +186,114 @@ fn a_client_may_begin_in_the_older_way() {
     }
 }
 
-#[tokio::test]
-async fn a_second_server_waits_for_the_end_of_the_first() {
-    let dir = tempfile::tempdir().unwrap();
-    drop(file(dir.path()));
-    let path = dir.path().join("disk");
-    let first = serve(&path, SIZE).await.unwrap();
-    let second = tokio::spawn(async move { serve(&path, SIZE).await });
-    tokio::task::yield_now().await;
-    assert!(!second.is_finished());
-    drop(first);
-    second.await.unwrap().unwrap();
+/// A disk whose image has ones in its first half.
+fn plan(dir: &Path) -> BootPlan {
+    let [image, disk] = ["image", "overlay"].map(|name| dir.join(name));
+    std::fs::write(&image, vec![1; SIZE as usize / 2]).unwrap();
+    create_overlay(&disk, &image, SIZE).unwrap();
+    BootPlan { disk, image, ephemeral: true, ..BootPlan::sample(Backend::Qemu, Accel::Tcg) }
 }
 
-/// QEMU's own client can use the disk, and finds no errors afterwards.
-#[test]
-fn qemu_takes_it_for_a_disk() {
-    let dir = tempfile::tempdir().unwrap();
-    let disk = dir.path().join("disk");
-    let made =
-        Command::new("qemu-img").args(["create", "-qf", "qcow2"]).arg(&disk).arg("1G").status();
-    if made.is_err() {
-        crate::base::skip::missing("qemu-img");
-        return;
-    }
-    let write = ["-c", "write -P 5 100M 3M", "-c", "flush", "-c", "write -z 200M 70000"];
-    said_by_qemu(dir.path(), &[&write[..], &["-c", "write -P 6 1000M 64k"]].concat());
-    let read = ["-c", "read -P 5 100M 3M", "-c", "read -P 6 1000M 64k", "-c", "read -P 0 99M 1M"];
-    let said = said_by_qemu(dir.path(), &read);
-    assert!(!said.contains("failed"), "{said}");
-    let check = Command::new("qemu-img").args(["check", "-q"]).arg(&disk).output().unwrap();
-    assert!(check.status.success(), "{check:?}");
+fn content(disk: &DurableDisk) -> Vec<u8> {
+    let mut bytes = vec![9; SIZE as usize];
+    BlockDevice::read(&disk, 0, &mut bytes).unwrap();
+    bytes
 }
 
-/// Serves the disk to one run of QEMU's client with these arguments. The client disconnects properly.
-fn said_by_qemu(dir: &Path, arguments: &[&str]) -> String {
-    let socket = dir.join("socket");
-    let listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
-    listener.set_nonblocking(true).unwrap();
-    let server =
-        format!("file.driver=nbd,file.server.type=unix,file.server.path={}", socket.display());
-    let mut child = Command::new("qemu-io")
-        .args(["--image-opts", &format!("driver=qcow2,{server}")])
-        .args(arguments)
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let ours = loop {
-        if let Ok((ours, _)) = listener.accept() {
-            break ours;
-        }
-        assert!(child.try_wait().unwrap().is_none(), "{:?}", child.wait_with_output());
-        thread::yield_now();
+/// Sends a drawn write, discard or flush, and does the same to the model.
+fn drawn_request(socket: &UnixStream, model: &mut [u8], number: u8) {
+    let [kind, at, length] = [1, 2, 3].map(|seed| splitmix::after(seed, number.into()));
+    let (at, length) = (at % 1600 * 512, (1 + length % 400) as usize * 512);
+    let (command, data) = match kind % 6 {
+        0 => (3, vec![]),
+        1 => (4, vec![]),
+        2 => (6, vec![]),
+        _ => (1, vec![number; length]),
     };
-    ours.set_nonblocking(false).unwrap();
-    let mut cache = Cache::new(file(dir), export_bytes(1 << 30));
+    ask(socket, command, (kind % 24 == 3).into(), at, length as u32, &data);
+    assert_eq!(answer(socket), 0);
+    if command != 3 {
+        model[at as usize..][..length].fill(data.first().copied().unwrap_or(0));
+    }
+}
+
+#[tokio::test]
+async fn each_point_of_a_recording_shows_what_the_disk_had_then() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let (first, log) = (plan(dirs[0].path()), dirs[0].path().join("log"));
+    let (disk, socket) = DurableDisk::serve(&first, None).await.unwrap();
+    let file = File::create(&log).unwrap();
+    let ended = disk.clone().record(file.try_clone().unwrap(), 1 << 30).await.unwrap();
+    begin(&socket);
+    let mut models = vec![content(&disk)];
+    for number in 0..80 {
+        let mut model = models[usize::from(number)].clone();
+        drawn_request(&socket, &mut model, number);
+        assert!(content(&disk) == model, "request {number}");
+        models.push(model);
+    }
+    disk.clone().mark(END_MARK.to_owned()).await.unwrap();
+    write_log::finish(&file, ended.await.unwrap().unwrap()).unwrap();
+
+    let (fork, to_fork) = DurableDisk::serve(&plan(dirs[1].path()), None).await.unwrap();
+    begin(&to_fork);
+    for (point, model) in models.iter().enumerate() {
+        fork.clone().show(log.clone(), CrashState::whole(point, false)).await.unwrap();
+        let mut model = model.clone();
+        drawn_request(&to_fork, &mut model, 100 + point as u8);
+        assert!(content(&fork) == model, "point {point}");
+    }
+
+    if crate::sys::which::which("qemu-img").is_none() {
+        return crate::base::skip::missing("qemu-img");
+    }
+    BlockDevice::flush(&mut &*disk).unwrap();
+    std::fs::write(&log, &models[80]).unwrap();
+    let mut judge = std::process::Command::new("sh");
+    judge.args(["-c", "qemu-img check -U overlay && qemu-img compare -U -F raw overlay log"]);
+    let judged = judge.current_dir(&dirs[0]).output().unwrap();
+    assert!(judged.status.success(), "{judged:?}");
+}
+
+#[tokio::test]
+async fn a_power_cut_in_a_slow_flush_keeps_only_what_its_seed_chooses() {
+    let mut kept = Vec::new();
+    for seed in [None, Some(1), Some(1), Some(2)] {
+        let dir = tempfile::tempdir().unwrap();
+        let plan = plan(dir.path());
+        let (disk, socket) = DurableDisk::serve(&plan, None).await.unwrap();
+        begin(&socket);
+        ask(&socket, 1, 0, 0, 64 << 12, &vec![7; 64 << 12]);
+        assert_eq!(answer(&socket), 0);
+        disk.delay_flushes(Some(Duration::from_hours(1)));
+        ask(&socket, 3, 0, 0, 0, b"");
+        if let Some(seed) = seed {
+            disk.keep_at_power_cut(seed);
+        }
+        drop(socket);
+        disk.switch_off();
+        // The second server waits for the end of the first.
+        let (disk, _socket) = DurableDisk::serve(&plan, None).await.unwrap();
+        let bytes = content(&disk);
+        kept.push((0..64).filter(|block| bytes[block << 12] == 7).collect::<Vec<_>>());
+    }
+    assert!(kept[0].is_empty() && kept[1] == kept[2] && kept[2] != kept[3], "{kept:?}");
+    assert!((16..48).contains(&kept[1].len()));
+}
+
+#[tokio::test]
+async fn a_recording_ends_at_its_limit_and_the_disk_goes_on() {
+    let dir = tempfile::tempdir().unwrap();
+    let (disk, _socket) = DurableDisk::serve(&plan(dir.path()), None).await.unwrap();
+    let ended = disk.clone().record(file(dir.path()), SIZE).await.unwrap();
+    assert!(disk.clone().record(file(dir.path()), SIZE).await.is_err());
+    for _ in 0..9 {
+        BlockDevice::write(&mut &*disk, 0, &vec![2; 1 << 18]).unwrap();
+    }
     assert_eq!(
-        protocol::serve(&ours, &mut cache, export_bytes(1 << 30)).unwrap(),
-        ClientEnd::Goodbye
+        ended.await.unwrap().unwrap_err().message(),
+        "the recording has outgrown its limit of 1 MiB"
     );
-    cache.flush().unwrap();
-    std::fs::remove_file(&socket).unwrap();
-    let said = child.wait_with_output().unwrap();
-    assert!(said.status.success(), "{said:?}");
-    String::from_utf8_lossy(&said.stdout).into_owned()
+    assert!(file(dir.path()).metadata().unwrap().len() <= SIZE);
+    assert!(WriteLog::open(&dir.path().join("disk")).is_err());
 }

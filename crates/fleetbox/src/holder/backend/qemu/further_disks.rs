@@ -14,8 +14,9 @@ use super::args::slots;
 use super::disk::Filters;
 use super::{QemuMachine, hot_plug};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::mutex::unpoisoned;
 use crate::base::timeouts;
-use crate::holder::backend::block;
+use crate::holder::backend::block::DurableDisk;
 use crate::model::disk::DiskPlan;
 use crate::model::impairment::DiskImpairment;
 use crate::sys::nofollow;
@@ -40,6 +41,11 @@ impl FurtherDisks {
         wanted: &BTreeMap<u8, DiskImpairment>,
     ) -> Result<()> {
         for DiskPlan { placed, .. } in &self.attached {
+            if let Some(disk) = unpoisoned(&machine.durable).get(placed.name.as_str()) {
+                disk.delay_flushes(
+                    placed.slots.iter().filter_map(|slot| wanted.get(slot)?.flush_delay).max(),
+                );
+            }
             for slot in &placed.slots {
                 if wanted.contains_key(slot) || self.filters.contains_key(slot) {
                     let bus = placed.disk.bus;
@@ -86,7 +92,9 @@ impl FurtherDisks {
         let mut files: Vec<_> =
             disk.layers.iter().chain(&disk.base).map(|file| (file, OFlags::RDONLY)).collect();
         if placed.disk.durable {
-            let served = block::serve(&disk.file, placed.size_bytes).await?;
+            files.clear();
+            let (durable, served) = DurableDisk::serve(&machine.plan, Some(disk)).await?;
+            unpoisoned(&machine.durable).insert(placed.name.to_string(), durable);
             qmp.pass("getfd", &json!({ "fdname": server }), served.as_fd()).await?;
         } else {
             files.push((
@@ -110,6 +118,7 @@ impl FurtherDisks {
             hot_plug::take_out(machine, &slots::controller_id(*slot), "disk").await?;
         }
         self.attached.retain(|other| other != disk);
+        unpoisoned(&machine.durable).remove(disk.placed.name.as_str());
         let filters = disk.placed.slots.iter().filter_map(|slot| self.filters.remove(slot));
         let failing: Vec<String> = filters.filter_map(Filters::into_node).collect();
         for node in failing.into_iter().chain([slots::node_name(&disk.placed)]) {

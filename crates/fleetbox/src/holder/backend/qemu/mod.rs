@@ -17,6 +17,7 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -24,12 +25,14 @@ use tokio::sync::watch;
 
 use self::args::MemoryBacking;
 use self::qmp::Qmp;
+use super::block::DurableDisk;
 use super::monitor::{self, Monitor};
-use super::{BootPlan, Machine, block};
+use super::{BootPlan, Machine};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::mutex::unpoisoned;
 use crate::base::timeouts;
 use crate::holder::backend::contract::{EndWatch, MachineFuture, SaveBarrier, SaveOutcome};
-use crate::model::disk::{Bus, DiskPlan};
+use crate::model::disk::{Bus, DiskPlan, ROOT};
 use crate::model::impairment::DiskImpairment;
 use crate::model::saved::SavePlan;
 
@@ -47,6 +50,7 @@ pub(crate) struct QemuMachine {
     slots: tokio::sync::Mutex<hot_plug::Slots>,
     further: tokio::sync::Mutex<further_disks::FurtherDisks>,
     ways_in: inside::WaysIn,
+    durable: std::sync::Mutex<BTreeMap<String, Arc<DurableDisk>>>,
 }
 
 /// The arguments that describe the machine.
@@ -88,18 +92,20 @@ async fn start(
     let (ours, theirs) = UnixStream::pair().map_err(|e| monitor::failed(plan, "prepare", e))?;
     let mut fds = vec![(theirs.into(), args::QMP_FD)];
     fds.extend(ports.into_iter().zip(std::iter::once(args::TAP_FD).chain(args::NICS_FD..)));
-    if plan.durable {
-        let served = block::serve(&plan.disk, plan.disk_bytes).await;
-        let served = served.map_err(|e| monitor::failed(plan, "prepare the disk of", e))?;
-        fds.push((served.into(), args::DISK_FD));
-    } else {
+    let mut durable = BTreeMap::new();
+    if !plan.durable {
         let free = monitor::await_disk(&plan.disk).await;
         free.map_err(|e| monitor::failed(plan, "prepare the disk of", e))?;
     }
-    for DiskPlan { placed, file, .. } in plan.disks.iter().filter(|disk| disk.placed.disk.durable) {
-        let served = block::serve(file, placed.size_bytes).await;
-        let served = served.map_err(|e| monitor::failed(plan, "prepare a disk of", e))?;
-        fds.push((served.into(), args::slots::served_fd(placed)));
+    let extra = plan.disks.iter().filter(|disk| disk.placed.disk.durable).map(Some);
+    for extra in extra.chain(plan.durable.then_some(None)) {
+        let served = DurableDisk::serve(plan, extra).await;
+        let (disk, socket) = served.map_err(|e| monitor::failed(plan, "prepare a disk of", e))?;
+        fds.push((
+            socket.into(),
+            extra.map_or(args::DISK_FD, |it| args::slots::served_fd(&it.placed)),
+        ));
+        durable.insert(extra.map_or(ROOT, |it| it.placed.name.as_str()).to_owned(), disk);
     }
     let ways_in =
         inside::WaysIn::open(plan, &mut fds).map_err(|e| monitor::failed(plan, "prepare", e))?;
@@ -123,6 +129,7 @@ async fn start(
             slots: tokio::sync::Mutex::default(),
             further: further_disks::FurtherDisks::of(plan.disks.clone()).into(),
             ways_in,
+            durable: durable.into(),
         }),
         Err(e) => Err(monitor.give_up(plan, "start", e).await),
     }
@@ -161,7 +168,14 @@ impl Machine for QemuMachine {
     }
 
     fn set_disk(&self, disk: DiskImpairment) -> MachineFuture<'_, ()> {
+        if let Some(root) = self.durable_disks().get(ROOT) {
+            root.delay_flushes(disk.flush_delay);
+        }
         Box::pin(async move { self.disk.lock().await.set(self, disk).await })
+    }
+
+    fn durable_disks(&self) -> BTreeMap<String, Arc<DurableDisk>> {
+        unpoisoned(&self.durable).clone()
     }
 
     fn set_unplugged<'a>(&'a self, cards: &'a BTreeSet<usize>) -> MachineFuture<'a, ()> {
@@ -230,7 +244,11 @@ impl Machine for QemuMachine {
     }
 
     fn kill(&self) -> MachineFuture<'_, ()> {
-        self.monitor.cut_off()
+        Box::pin(async {
+            self.monitor.kill().await;
+            self.durable_disks().values().for_each(|disk| disk.switch_off());
+            Ok(())
+        })
     }
 
     fn ended(&self) -> EndWatch {

@@ -22,9 +22,9 @@ use super::args::{self, DISK_NODE, MemoryBacking};
 use super::{QemuMachine, clock, migration, start};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::disk::sparse;
-use crate::holder::backend::contract::{SaveBarrier, SaveOutcome};
+use crate::holder::backend::contract::{Machine, SaveBarrier, SaveOutcome};
 use crate::holder::backend::{NOWHERE, exit, monitor};
-use crate::model::disk::DiskPlan;
+use crate::model::disk::{DiskPlan, ROOT};
 use crate::model::plan::{Boot, BootPlan, FirmwareFiles, TpmPlan};
 use crate::model::saved::{DiskSave, READIED_MEMORY, SPARE_VARIABLES, SavePlan};
 use crate::sys::nofollow;
@@ -145,14 +145,23 @@ async fn run(
         Err(e) if migration::is_unknown(&e) => false,
         Err(e) => return Err(e),
     };
+    let mut durable = machine.durable_disks();
     for (disk, save) in disks {
+        if let Some(disk) = durable.remove(save.name.as_str()) {
+            disk.copy_to(save.copy.clone()).await?;
+            continue;
+        }
         migration::begin_disk_copy(source, &args::slots::node_name(&disk.placed), &save.copy)
             .await?;
         migration::end_disk_copy(source, &mut events).await?;
     }
-    migration::begin_disk_copy(source, DISK_NODE, &plan.disk).await?;
-    if !active {
-        migration::end_disk_copy(source, &mut events).await?;
+    if let Some(root) = durable.remove(ROOT) {
+        root.copy_to(plan.disk.clone()).await?;
+    } else {
+        migration::begin_disk_copy(source, DISK_NODE, &plan.disk).await?;
+        if !active {
+            migration::end_disk_copy(source, &mut events).await?;
+        }
     }
     if !together.wait().await {
         return Err(io::Error::other("another machine could not be saved in the same instant"));
@@ -162,7 +171,7 @@ async fn run(
     }
     let paused = still.map(|since| since.elapsed()).unwrap_or_default();
     migration::save_device(&receiver.qmp, &plan.device).await?;
-    if active {
+    if active && !machine.plan.durable {
         migration::end_disk_copy(source, &mut events).await?;
     }
     Ok(SaveOutcome { paused })
@@ -173,8 +182,12 @@ pub(super) async fn copy_disk(machine: &QemuMachine, target: &Path) -> Result<()
     let (qmp, mut events) = (&machine.qmp, machine.qmp.events());
     let file = target.to_owned();
     let copying = async {
-        migration::begin_disk_copy(qmp, DISK_NODE, target).await?;
-        migration::end_disk_copy(qmp, &mut events).await?;
+        if let Some(root) = machine.durable_disks().remove(ROOT) {
+            root.copy_to(file.clone()).await?;
+        } else {
+            migration::begin_disk_copy(qmp, DISK_NODE, target).await?;
+            migration::end_disk_copy(qmp, &mut events).await?;
+        }
         monitor::in_background(move || monitor::sync(&file)).await
     };
     let copied = tokio::select! {

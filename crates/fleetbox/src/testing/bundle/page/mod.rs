@@ -4,7 +4,7 @@
 mod timeline;
 
 use std::fmt::Write;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use data_encoding::BASE64;
 
@@ -44,21 +44,7 @@ pub(super) struct PageContent<'a> {
 
 // Writing to a String cannot fail, so its results are dropped throughout.
 pub(super) fn page(told: &PageContent<'_>) -> String {
-    let mut html = String::with_capacity(1 << 16);
-    let test = escaped(&harmless(told.record.test.as_bytes()));
-    let _ = write!(
-        html,
-        "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\">\
-         <meta http-equiv=\"Content-Security-Policy\" content=\"{}\">\
-         <meta name=\"viewport\" content=\"width=device-width\"><title>{test}</title>\
-         <style>{}</style>\n<h1>{test}</h1>\n<p class=\"dim\">began {}, fleetbox {}</p>\n\
-         <div class=\"failure\">{}</div>\n",
-        policy(),
-        STYLE,
-        humantime::format_rfc3339_seconds(told.record.began),
-        env!("CARGO_PKG_VERSION"),
-        escaped(&harmless(told.failure.as_bytes())),
-    );
+    let mut html = head(&told.record.test, told.record.began, told.failure);
     html.push_str("<nav><a href=\"REPRODUCE.md\">run it again</a>");
     for (number, member) in told.evidence.iter().enumerate() {
         let _ = write!(html, "<a href=\"#m{number}\">{}</a>", escaped(&member.vm));
@@ -138,13 +124,33 @@ fn last(text: &str) -> &str {
 
 /// Escapes text for use between tags or in a double-quoted attribute. Control characters become visible, and markup
 /// becomes text.
-pub(super) fn escaped(text: &str) -> String {
+pub(crate) fn escaped(text: &str) -> String {
     harmless(text.as_bytes())
         .replace('&', "&amp;")
         .replace('<', "&lt;")
         .replace('>', "&gt;")
         .replace('"', "&quot;")
         .replace('\'', "&#39;")
+}
+
+/// The beginning of a page, up to its failure.
+pub(crate) fn head(test: &str, began: SystemTime, failure: &str) -> String {
+    let mut html = String::with_capacity(1 << 16);
+    let test = escaped(&harmless(test.as_bytes()));
+    let _ = write!(
+        html,
+        "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\">\
+         <meta http-equiv=\"Content-Security-Policy\" content=\"{}\">\
+         <meta name=\"viewport\" content=\"width=device-width\"><title>{test}</title>\
+         <style>{}</style>\n<h1>{test}</h1>\n<p class=\"dim\">began {}, fleetbox {}</p>\n\
+         <div class=\"failure\">{}</div>\n",
+        policy(),
+        STYLE,
+        humantime::format_rfc3339_seconds(began),
+        env!("CARGO_PKG_VERSION"),
+        escaped(&harmless(failure.as_bytes())),
+    );
+    html
 }
 
 #[cfg(test)]

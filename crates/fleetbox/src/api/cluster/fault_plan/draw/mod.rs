@@ -62,7 +62,7 @@ impl FaultPlanBuilder {
     }
 
     /// The kinds of faults to draw from, each with the same probability. Their order does not matter. Kinds that need
-    /// two members are skipped if only one is available. Default: all kinds.
+    /// two members are skipped if only one is available. Default: [`PlanKind::ALL`].
     pub fn kinds(mut self, kinds: impl IntoIterator<Item = PlanKind>) -> Self {
         self.kinds = kinds.into_iter().collect();
         self
@@ -90,7 +90,7 @@ impl FaultPlanBuilder {
     pub fn build(self) -> Result<FaultPlan> {
         self.check()?;
         let kinds: Vec<PlanKind> =
-            PlanKind::ALL.into_iter().filter(|kind| self.kinds.contains(kind)).collect();
+            PlanKind::every().filter(|kind| self.kinds.contains(kind)).collect();
         let mut draw = PlanDraw {
             dice: RandomNumbers::new(self.seed),
             members: &self.members,
@@ -113,6 +113,12 @@ impl FaultPlanBuilder {
         Ok(FaultPlan { seed: Some(self.seed), ..plan })
     }
 
+    /// Draws from the seed that comes so many after this one, for `all` members unless some are named.
+    pub(crate) fn nth(&self, number: u64, all: &[String]) -> Result<FaultPlan> {
+        let members = if self.members.is_empty() { all } else { &self.members }.to_vec();
+        Self { seed: self.seed.wrapping_add(number), members, ..self.clone() }.build()
+    }
+
     fn check(&self) -> Result<()> {
         for (place, member) in self.members.iter().enumerate() {
             Name::new(member)?;
@@ -129,8 +135,8 @@ impl FaultPlanBuilder {
                 "name the members that may have faults",
             ));
         }
-        let needs_two = |kind: &PlanKind| matches!(kind, PlanKind::Cut | PlanKind::Partition);
-        if self.kinds.iter().all(|kind| self.members.len() < 2 && needs_two(kind)) {
+
+        if self.kinds.iter().all(|kind| self.members.len() < 2 && kind.needs_two()) {
             return Err(Error::refused(
                 "none of the kinds of faults is possible with one member",
                 "name more kinds",
@@ -188,8 +194,7 @@ impl PlanDraw<'_> {
         let taken = if kind.is_of_machine() { &self.busy_until } else { &self.off_until };
         let is_free = |vm: &&String| taken.get(*vm).is_none_or(|until| *until <= at);
         let mut free: Vec<String> = self.members.iter().filter(is_free).cloned().collect();
-        let few = matches!(kind, PlanKind::Cut | PlanKind::Partition);
-        if free.len() < if few { 2 } else { 1 } {
+        if free.len() < if kind.needs_two() { 2 } else { 1 } {
             return None;
         }
         Some(match kind {
@@ -207,6 +212,19 @@ impl PlanDraw<'_> {
             PlanKind::Link => self.link(free),
             PlanKind::PowerCut => PlannedFault::PowerCut { vm: self.dice.take(&mut free) },
             PlanKind::Pause => PlannedFault::Pause { vm: self.dice.take(&mut free) },
+            PlanKind::SlowFlush => PlannedFault::SlowFlush {
+                vm: self.dice.take(&mut free),
+                by: Duration::from_millis(100 * (1 + self.dice.below(20))),
+            },
+            PlanKind::TornCut => PlannedFault::TornCut {
+                vm: self.dice.take(&mut free),
+                seed: self.dice.below(1 << 32),
+            },
+            PlanKind::Blackout => {
+                self.dice.shuffle(&mut free);
+                free.truncate(2 + self.dice.below(free.len() as u64 - 1) as usize);
+                PlannedFault::Blackout { vms: free }
+            }
             PlanKind::ClockJump => {
                 let vm = self.dice.take(&mut free);
                 // The clock jumps by a second to an hour.
@@ -241,7 +259,7 @@ impl PlanDraw<'_> {
         let kind = fault.kind();
         if kind.is_of_machine() {
             let ends = fault.members().into_iter().map(|vm| (vm.to_owned(), end));
-            if kind == PlanKind::PowerCut {
+            if kind.cuts_power() {
                 self.off_until.extend(ends.clone());
             }
             self.busy_until.extend(ends);

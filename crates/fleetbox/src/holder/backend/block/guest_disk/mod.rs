@@ -3,7 +3,6 @@
 //!
 //! Apple's client sends no flush and no goodbye. So there is no cache: a write is in the overlay when it is answered.
 
-use std::fs::File;
 use std::io;
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
@@ -11,7 +10,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
-use rustix::fs::OFlags;
 use tokio::net::UnixListener;
 use tokio::task::AbortHandle;
 
@@ -19,7 +17,7 @@ use super::device::BlockDevice;
 use super::protocol;
 use crate::base::absent::absent_is_none;
 use crate::base::mutex::unpoisoned;
-use crate::disk::qcow2::{DiskChain, WritableChain};
+use crate::disk::qcow2::WritableChain;
 use crate::model::impairment::DiskImpairment;
 use crate::model::plan::BootPlan;
 use crate::sys::nofollow;
@@ -45,9 +43,7 @@ struct SharedDisk {
 impl GuestDisk {
     /// Serves the plan's disk at a socket. If a former server still has the disk, this waits.
     pub(in crate::holder::backend) async fn serve(plan: &BootPlan) -> io::Result<Self> {
-        let file = nofollow::open_file(&plan.disk, OFlags::RDWR)?;
-        super::lock(&file).await?;
-        let disk = writable(plan, file)?;
+        let disk = super::open(plan, None).await?;
         let size_bytes = disk.length_bytes();
         nofollow::make_dirs(&plan.scratch)?;
         let path = plan.scratch.join("nbd");
@@ -80,11 +76,7 @@ impl GuestDisk {
 
     /// Gives the file at `target` the content of the overlay, with all that the guest wrote. Requests wait meanwhile.
     pub(in crate::holder::backend) fn copy_to(&self, target: &Path) -> io::Result<()> {
-        let mut target = nofollow::open_file(target, OFlags::WRONLY | OFlags::TRUNC)?;
-        self.shared.with_chain(|_| {
-            io::copy(&mut nofollow::open_file(&self.overlay, OFlags::RDONLY)?, &mut target)
-        })?;
-        target.sync_all()
+        self.shared.with_chain(|_| super::copy(&self.overlay, target))?.sync_all()
     }
 
     /// Ends the service, and unlocks the overlay. A second call does nothing.
@@ -106,13 +98,6 @@ impl Drop for GuestDisk {
     fn drop(&mut self) {
         self.disconnect();
     }
-}
-
-fn writable(plan: &BootPlan, file: File) -> io::Result<WritableChain> {
-    let overlays = std::iter::once(&plan.disk).chain(&plan.layers);
-    let chain = DiskChain::open(&plan.state_root, &plan.image, overlays);
-    // Nobody reads an ephemeral disk after a crash of the host.
-    WritableChain::new(chain.map_err(io::Error::other)?, file, !plan.ephemeral)
 }
 
 /// Serves one connection at a time: a new one ends the one before.
@@ -195,7 +180,7 @@ impl BlockDevice for &SharedDisk {
 
     fn write(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.admit(bytes.len(), |disk| disk.write_errors)?;
-        self.with_chain(|chain| chain.write(offset, bytes))
+        self.with_chain(|chain| chain.write(offset, bytes).and_then(|()| chain.name_clusters()))
     }
 
     fn flush(&mut self) -> io::Result<()> {

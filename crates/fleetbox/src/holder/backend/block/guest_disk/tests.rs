@@ -6,6 +6,7 @@ use tokio::process::Command;
 use super::*;
 use crate::base::splitmix;
 use crate::engine::prepare::disk::create_overlay;
+use crate::holder::backend::block::open;
 use crate::model::machine::{Accel, Backend};
 
 const IMAGE_BYTES: usize = 3 << 20;
@@ -78,10 +79,10 @@ async fn qemu_and_the_server_take_turns_on_one_overlay() {
 #[tokio::test]
 async fn random_writes_read_back_also_beyond_the_first_block_of_counts() {
     let Some((_dir, plan)) = plan() else { return };
-    let file = || nofollow::open_file(&plan.disk, OFlags::RDWR).unwrap();
+    let file = std::fs::File::options().write(true).open(&plan.disk).unwrap();
     // One block counts the clusters of the file's first 2 GiB.
-    file().set_len((2 << 30) - (1 << 20)).unwrap();
-    let mut disk = writable(&plan, file()).unwrap();
+    file.set_len((2 << 30) - (1 << 20)).unwrap();
+    let mut disk = open(&plan, None).await.unwrap();
     let mut expected = [vec![1; IMAGE_BYTES], vec![0; IMAGE_BYTES]].concat();
     for turn in 0..=u8::MAX {
         let [at, length] = [1, 2].map(|seed| splitmix::after(seed, turn.into()));
@@ -95,7 +96,8 @@ async fn random_writes_read_back_also_beyond_the_first_block_of_counts() {
             disk.flush().unwrap();
         }
         if turn % 64 == 63 {
-            disk = writable(&plan, file()).unwrap();
+            drop(disk);
+            disk = open(&plan, None).await.unwrap();
         }
     }
     assert_is_sound(&plan.disk).await;

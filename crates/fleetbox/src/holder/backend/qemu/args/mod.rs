@@ -51,16 +51,15 @@ pub(super) enum MemoryBacking<'a> {
 }
 
 pub(super) fn arguments(plan: &BootPlan, memory: MemoryBacking<'_>) -> Vec<String> {
-    // QEMU 11.1 deprecates `-mon`; every version takes this form.
-    with_qmp(plan, memory, ("-qmp", "chardev:qmp0"))
+    all(plan, memory, false)
 }
 
 /// The arguments as far as the guest can tell them. Snapshots store their hash, so this text must never change.
 pub(super) fn description(plan: &BootPlan) -> Vec<String> {
-    with_qmp(plan, MemoryBacking::Anonymous, ("-mon", "chardev=qmp0,mode=control"))
+    all(plan, MemoryBacking::Anonymous, true)
 }
 
-fn with_qmp(plan: &BootPlan, memory: MemoryBacking<'_>, qmp: (&str, &str)) -> Vec<String> {
+fn all(plan: &BootPlan, memory: MemoryBacking<'_>, is_description: bool) -> Vec<String> {
     let mut args = Args(Vec::new());
     args.add("-name", format!("guest={},debug-threads=on", plan.vm));
     args.flag("-nodefaults");
@@ -97,8 +96,13 @@ fn with_qmp(plan: &BootPlan, memory: MemoryBacking<'_>, qmp: (&str, &str)) -> Ve
     );
     args.add("-serial", "chardev:console0");
     args.add("-chardev", format!("socket,id=qmp0,fd={QMP_FD}"));
-    args.add(qmp.0, qmp.1);
-    slots::all(&mut args, plan);
+    if is_description {
+        args.add("-mon", "chardev=qmp0,mode=control");
+    } else {
+        // QEMU 11.1 deprecates `-mon`; every version takes this form.
+        args.add("-qmp", "chardev:qmp0");
+    }
+    slots::all(&mut args, plan, is_description);
     hardware::all(&mut args, plan);
     args.0
 }
@@ -233,19 +237,21 @@ fn boot(args: &mut Args, boot: &Boot) {
 }
 
 fn disks(args: &mut Args, plan: &BootPlan) {
-    // This ignores flushes, including those that keep qcow2's own tables consistent, so it is only for disks that
-    // nobody reads after a crash. A durable disk needs its flushes: a power cut keeps only what was flushed.
-    let cache = if plan.ephemeral && !plan.durable { ",cache.no-flush=on" } else { "" };
-    let file = if plan.durable {
-        format!("driver=nbd,server.type=fd,server.str={DISK_FD}")
+    if plan.durable {
+        let server = format!("driver=nbd,server.type=fd,server.str={DISK_FD}");
+        args.add("-blockdev", format!("{server},node-name=file0,discard=unmap"));
+        args.add("-blockdev", format!("driver=raw,node-name={DISK_NODE},file=file0,discard=unmap"));
     } else {
-        format!("driver=file,filename={}{cache}", option(&path(&plan.disk)))
-    };
-    args.add("-blockdev", format!("{file},node-name=file0,discard=unmap"));
-    let backing = layers(args, plan);
-    let disk =
-        format!("driver=qcow2,node-name={DISK_NODE},file=file0,discard=unmap{cache}{backing}");
-    args.add("-blockdev", disk);
+        // This ignores flushes, including those that keep qcow2's own tables consistent, so it is only for disks that
+        // nobody reads after a crash.
+        let cache = if plan.ephemeral { ",cache.no-flush=on" } else { "" };
+        let file = format!("driver=file,filename={}{cache}", option(&path(&plan.disk)));
+        args.add("-blockdev", format!("{file},node-name=file0,discard=unmap"));
+        let backing = layers(args, plan);
+        let disk =
+            format!("driver=qcow2,node-name={DISK_NODE},file=file0,discard=unmap{cache}{backing}");
+        args.add("-blockdev", disk);
+    }
     // A firmware boots from no other device. Index 0 is the kernel that QEMU itself loads.
     let device = format!("virtio-blk-pci,id={DISK_DEVICE},drive={DISK_NODE},bootindex=1");
     args.add("-device", device);

@@ -20,7 +20,7 @@ const SOLID: u32 = 1;
 const TURNS_PER_MINUTE: u32 = 7200;
 
 /// Adds the slots and the disks in them.
-pub(super) fn all(args: &mut Args, plan: &BootPlan) {
+pub(super) fn all(args: &mut Args, plan: &BootPlan, is_description: bool) {
     for slot in 0..plan.disk_slots {
         let (device, function, chassis) = (SLOTS_DEVICE + slot / 8, slot % 8, CHASSIS + slot);
         // There are not enough I/O ports for all slots, and these devices need none.
@@ -31,7 +31,12 @@ pub(super) fn all(args: &mut Args, plan: &BootPlan) {
     }
     for disk in &plan.disks {
         let server = served_fd(&disk.placed).to_string();
-        args.add("-blockdev", node(disk, plan.ephemeral, &server, &path).to_string());
+        let mut node = node(disk, plan.ephemeral, &server, &path);
+        if is_description && disk.placed.disk.durable {
+            // Stored snapshots have the hash of this form.
+            (node["driver"], node["backing"]) = (json!("qcow2"), Value::Null);
+        }
+        args.add("-blockdev", node.to_string());
         for device in devices(&disk.placed) {
             args.add("-device", device.to_string());
         }
@@ -80,7 +85,7 @@ pub(crate) fn node(
         "driver": "raw", "node-name": node_name(&plan.placed), "file": top, "read-only": disk.read_only,
         "discard": "unmap", "cache": { "no-flush": ephemeral && !disk.durable && !disk.shared },
     });
-    if !disk.shared {
+    if !disk.shared && !disk.durable {
         let base =
             json!(plan.base.as_ref().map(|base| json!({ "driver": "raw", "file": file(base) })));
         let layers = plan.layers.iter();

@@ -15,7 +15,7 @@ use tokio::net::{TcpStream, UnixStream};
 
 use super::frame::Frames;
 use super::message::{
-    Envelope, HolderStatus, MemberAction, MemberEnded, Outage, Reply, Request, SocketKind,
+    Envelope, HolderStatus, MemberAction, MemberEnded, Reply, Request, SocketKind,
 };
 use super::released;
 use crate::base::error::wire::WireError;
@@ -43,6 +43,10 @@ macro_rules! expect {
         }
     };
 }
+
+mod lasting;
+
+pub(crate) use self::lasting::{CaptureHold, OutageHold, RecordingHold};
 
 /// The address of one cluster's holder. It is cheap to clone. Every request opens a connection of its own, so a
 /// request can be dropped at any time without leaving half a conversation behind.
@@ -102,14 +106,6 @@ impl Client {
         self.done(Request::Act { vm: vm.clone(), action }, wait).await.map_err(|e| about(vm, e))
     }
 
-    /// Pauses the member or cuts its power until the returned [`OutageHold`] is ended or dropped.
-    pub(crate) async fn outage(&self, vm: &Name, outage: Outage) -> Result<OutageHold> {
-        let request = Request::Outage { vm: vm.clone(), outage };
-        let begun = self.begin_lasting(request, None).await;
-        let (reply, frames) = begun.map_err(|e| about(vm, e))?;
-        expect!(reply, Reply::Done => OutageHold { frames })
-    }
-
     pub(crate) async fn route_to_host(&self) -> Result<()> {
         self.done(Request::RouteToHost, timeouts::HOLDER_REPLY).await
     }
@@ -154,18 +150,6 @@ impl Client {
         let request = Request::Forward { vm: vm.clone(), port, listen, published };
         let asked = self.ask(request, timeouts::HOLDER_REPLY).await.map_err(|e| about(vm, e))?;
         expect!(asked.0, Reply::Forwarded { address } => address)
-    }
-
-    /// Makes the holder write the frames that pass the member's port, or the whole network, to `file` until the returned
-    /// [`CaptureHold`] is stopped or dropped.
-    pub(crate) async fn capture(
-        &self,
-        (vm, network): (Option<&Name>, Option<&Name>),
-        file: BorrowedFd<'_>,
-    ) -> Result<CaptureHold> {
-        let request = Request::Capture { vm: vm.cloned(), network: network.cloned() };
-        let (reply, frames) = self.begin_lasting(request, Some(file)).await?;
-        expect!(reply, Reply::Done => CaptureHold { frames })
     }
 
     /// Keeps the holder alive for as long as the returned [`Hold`] lives, and the member if one is named, which need not
@@ -325,32 +309,6 @@ impl Client {
     }
 }
 
-/// A capture that lasts until this is stopped or dropped.
-#[derive(Debug)]
-pub(crate) struct CaptureHold {
-    frames: Frames,
-}
-
-impl CaptureHold {
-    /// Stops the capture. Returns how many frames it has, and how many were lost.
-    pub(crate) async fn stop(mut self) -> Result<(u64, u64)> {
-        expect!(last_reply(&mut self.frames).await?, Reply::Captured { frames, lost } => (frames, lost))
-    }
-}
-
-/// A member's outage that lasts until this is ended or dropped.
-#[derive(Debug)]
-pub(crate) struct OutageHold {
-    frames: Frames,
-}
-
-impl OutageHold {
-    /// Ends the outage, and returns when the member runs again.
-    pub(crate) async fn end(mut self) -> Result<()> {
-        expect!(last_reply(&mut self.frames).await?, Reply::Done => ())
-    }
-}
-
 /// A fault that lasts until this is dropped, or longer if it is kept.
 #[derive(Debug)]
 pub(crate) struct FaultHold {
@@ -430,16 +388,6 @@ fn died(source: Option<io::Error>) -> Error {
     match source {
         Some(e) => error.source(e),
         None => error,
-    }
-}
-
-/// Ends this side of the connection, and waits for the holder's last reply.
-async fn last_reply(frames: &mut Frames) -> Result<Reply> {
-    frames.end().map_err(|e| died(Some(e)))?;
-    match frames.receive().await {
-        Ok(Some(reply)) => accepted(reply),
-        Ok(None) => Err(died(None)),
-        Err(e) => Err(died(Some(e))),
     }
 }
 

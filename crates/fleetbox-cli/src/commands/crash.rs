@@ -1,0 +1,102 @@
+//! Owns `crash`: a crash test of three shell commands, and the ways back to its finding.
+
+use std::io::Write;
+use std::time::Duration;
+
+use fleetbox::testing::{CrashFinding, CrashReplay, CrashReport, CrashTest, LostBlock};
+use serde_json::{Value, json};
+
+use super::run::{program, start, unique_name};
+use super::{printed, ssh};
+use crate::args::crash::{CrashArgs, CrashCommand};
+use crate::args::process::Process;
+use crate::args::{Format, Output};
+use crate::{Outcome, render, report};
+
+pub(super) async fn run(command: CrashCommand) -> Outcome {
+    match command {
+        CrashCommand::Test(args) => test(*args).await,
+        CrashCommand::Replay { name, check, output } => {
+            Ok(show(&CrashReplay::find(&name).await?.run_shell(check.as_deref()).await?, &output))
+        }
+        CrashCommand::Shell { name, command } => {
+            let (vm, mounted) = CrashReplay::find(&name).await?.open().await?;
+            if let Err(e) = mounted {
+                report::warning(&e.report());
+            }
+            let process = Process { workdir: Some("/data".to_owned()), ..Process::default() };
+            let outcome = ssh::in_vm(&vm, &process, &program(&command)).await;
+            vm.destroy().await.unwrap_or_else(|e| report::error(&e));
+            outcome
+        }
+    }
+}
+
+async fn test(mut args: CrashArgs) -> Outcome {
+    let test = CrashTest::new()
+        .file_system(args.fs)
+        .mount_options(args.mount_options)
+        .size(args.size)
+        .limit_mib(args.limit)
+        .subsets(args.subsets)
+        .seed(args.seed)
+        .by_sector(args.by_sector)
+        .max_states(args.max_states.unwrap_or(usize::MAX))
+        .max_time(args.max_time.unwrap_or(Duration::MAX))
+        .fresh_forks(args.fresh_forks)
+        .workload_timeout(args.workload_timeout)
+        .check_timeout(args.check_timeout)
+        .on_progress(move |line| {
+            if !args.quiet {
+                drop(writeln!(std::io::stderr(), "crash: {line}"));
+            }
+        });
+    let test = args.flush_delay.into_iter().fold(test, CrashTest::flush_delay);
+    let test = args.forks.into_iter().fold(test, CrashTest::forks);
+    let test = args.allow_health.into_iter().fold(test, CrashTest::allow_health);
+    test.validate()?;
+    args.machine.memory.get_or_insert(1024);
+    args.machine.additions.disk_slots.get_or_insert(1);
+    let Some(vm) = start(&unique_name(), &args.machine, false, args.quiet).await? else {
+        return Ok(130);
+    };
+    let report =
+        test.run_shell(&vm, &args.setup.unwrap_or_default(), &args.workload, &args.check).await;
+    vm.destroy().await.unwrap_or_else(|e| report::error(&e));
+    Ok(show(&report?, &args.output))
+}
+
+fn show(report: &CrashReport, output: &Output) -> u8 {
+    let written = match output.output {
+        Format::Text => writeln!(std::io::stdout(), "{report}"),
+        Format::Json => render::json(&json!({
+            "writes": report.writes,
+            "flushes": report.flushes,
+            "marks": report.marks,
+            "points": report.points,
+            "states": report.states,
+            "checked": report.checked,
+            "unconfirmed": report.unconfirmed,
+            "checking_ms": report.checking.as_millis(),
+            "finding": report.finding.as_ref().map(finding),
+            "page": report.page.as_ref().map(|page| page.to_string_lossy()),
+        })),
+    };
+    printed(written).max(report.finding.is_some().into())
+}
+
+fn finding(found: &CrashFinding) -> Value {
+    let block = |it: &LostBlock| json!({ "offset": it.offset, "bytes": it.bytes, "file": it.file });
+    json!({
+        "name": found.name,
+        "when": found.when,
+        "failure": found.failure.as_str(),
+        "message": found.message,
+        "marks": found.marks,
+        "lost_marks": found.lost_marks,
+        "lost_blocks": found.lost_blocks.iter().map(block).collect::<Value>(),
+        "shrunk": found.is_shrunk,
+        "replay": found.replay,
+        "shell": found.shell,
+    })
+}

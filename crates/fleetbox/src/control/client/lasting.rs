@@ -1,0 +1,109 @@
+//! Owns the requests that last until a second reply: outages, captures and recordings.
+
+use std::os::fd::BorrowedFd;
+
+use super::{Client, about, accepted, died, unexpected};
+use crate::base::error::Result;
+use crate::control::frame::Frames;
+use crate::control::message::{Outage, Reply, Request};
+use crate::model::spec::Name;
+
+impl Client {
+    /// Pauses the member or cuts its power until the returned [`OutageHold`] is ended or dropped.
+    pub(crate) async fn outage(&self, vm: &Name, outage: Outage) -> Result<OutageHold> {
+        let request = Request::Outage { vm: vm.clone(), outage };
+        let begun = self.begin_lasting(request, None).await;
+        let (reply, frames) = begun.map_err(|e| about(vm, e))?;
+        expect!(reply, Reply::Done => OutageHold { frames })
+    }
+
+    /// Makes the holder write the frames that pass the member's port, or the whole network, to `file` until the returned
+    /// [`CaptureHold`] is stopped or dropped.
+    pub(crate) async fn capture(
+        &self,
+        (vm, network): (Option<&Name>, Option<&Name>),
+        file: BorrowedFd<'_>,
+    ) -> Result<CaptureHold> {
+        let request = Request::Capture { vm: vm.cloned(), network: network.cloned() };
+        let (reply, frames) = self.begin_lasting(request, Some(file)).await?;
+        expect!(reply, Reply::Done => CaptureHold { frames })
+    }
+
+    /// Cuts the power of the members at one instant. If it `lasts`, they boot when the result is ended or dropped.
+    pub(crate) async fn power_cut(
+        &self,
+        vms: Vec<Name>,
+        seed: Option<u64>,
+        lasts: bool,
+    ) -> Result<OutageHold> {
+        let (reply, frames) =
+            self.begin_lasting(Request::PowerCut { vms, seed, lasts }, None).await?;
+        expect!(reply, Reply::Done => OutageHold { frames })
+    }
+
+    pub(crate) async fn record(
+        &self,
+        vm: &Name,
+        disk: &str,
+        bytes_max: u64,
+        file: BorrowedFd<'_>,
+    ) -> Result<RecordingHold> {
+        let request = Request::Record { vm: vm.clone(), disk: disk.to_owned(), bytes_max };
+        let (reply, frames) =
+            self.begin_lasting(request, Some(file)).await.map_err(|e| about(vm, e))?;
+        expect!(reply, Reply::Done => RecordingHold { frames })
+    }
+}
+
+/// A recording that lasts until its last mark, or until this is dropped.
+#[derive(Debug)]
+pub(crate) struct RecordingHold {
+    frames: Frames,
+}
+
+impl RecordingHold {
+    /// Waits for the end, and returns the number of entries.
+    pub(crate) async fn ended(mut self) -> Result<u64> {
+        expect!(next_reply(&mut self.frames).await?, Reply::Recorded { entries } => entries)
+    }
+}
+
+/// A capture that lasts until this is stopped or dropped.
+#[derive(Debug)]
+pub(crate) struct CaptureHold {
+    frames: Frames,
+}
+
+impl CaptureHold {
+    /// Stops the capture. Returns how many frames it has, and how many were lost.
+    pub(crate) async fn stop(mut self) -> Result<(u64, u64)> {
+        expect!(last_reply(&mut self.frames).await?, Reply::Captured { frames, lost } => (frames, lost))
+    }
+}
+
+/// A member's outage that lasts until this is ended or dropped.
+#[derive(Debug)]
+pub(crate) struct OutageHold {
+    frames: Frames,
+}
+
+impl OutageHold {
+    /// Ends the outage, and returns when the member runs again.
+    pub(crate) async fn end(mut self) -> Result<()> {
+        expect!(last_reply(&mut self.frames).await?, Reply::Done => ())
+    }
+}
+
+/// Ends this side of the connection, and waits for the holder's last reply.
+async fn last_reply(frames: &mut Frames) -> Result<Reply> {
+    frames.end().map_err(|e| died(Some(e)))?;
+    next_reply(frames).await
+}
+
+async fn next_reply(frames: &mut Frames) -> Result<Reply> {
+    match frames.receive().await {
+        Ok(Some(reply)) => accepted(reply),
+        Ok(None) => Err(died(None)),
+        Err(e) => Err(died(Some(e))),
+    }
+}

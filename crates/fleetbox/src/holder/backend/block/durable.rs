@@ -1,0 +1,242 @@
+//! Owns a durable disk while its machine runs: the write cache, slow flushes, a recording, and a crash state in place of its
+//! content. It must not know the monitor.
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::sync::{Arc, Condvar, Mutex};
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use super::cache::Cache;
+use super::crash_layer::CrashLayer;
+use super::device::BlockDevice;
+use super::protocol::{self, ClientEnd};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::mutex::{recovered, unpoisoned};
+use crate::disk::write_log::WriteLogger;
+use crate::holder::backend::monitor::in_background;
+use crate::model::crash::{CrashState, DiskEvent, END_MARK};
+use crate::model::disk::DiskPlan;
+use crate::model::plan::BootPlan;
+
+pub(crate) struct DurableDisk {
+    overlay: PathBuf,
+    /// `None` once the monitor has left.
+    content: Mutex<Option<ServedContent>>,
+    faults: Mutex<CacheFaults>,
+    changed: Condvar,
+}
+
+struct ServedContent {
+    cache: Cache,
+    shown: Option<CrashLayer>,
+    /// The sender gets the number of entries, or why the recording has failed.
+    recording: Option<(WriteLogger, oneshot::Sender<Result<u64>>)>,
+}
+
+#[derive(Default, Clone, Copy, PartialEq)]
+struct CacheFaults {
+    flush_delay: Duration,
+    /// Chooses the unflushed blocks that the power cut keeps.
+    keep_seed: Option<u64>,
+    is_off: bool,
+}
+
+impl DurableDisk {
+    /// Serves the root disk or an extra one on a thread, until the returned socket is closed. Unless the monitor disconnects
+    /// properly, that is a power cut.
+    pub(crate) async fn serve(
+        plan: &BootPlan,
+        extra: Option<&DiskPlan>,
+    ) -> io::Result<(Arc<Self>, UnixStream)> {
+        let chain = super::open(plan, extra).await?;
+        let size_bytes = chain.length_bytes();
+        let (ours, theirs) = UnixStream::pair()?;
+        super::widen(&ours).and_then(|()| super::widen(&theirs))?;
+        let content =
+            ServedContent { cache: Cache::new(chain, size_bytes), shown: None, recording: None };
+        let disk = Arc::new(Self {
+            overlay: extra.map_or(&plan.disk, |disk| &disk.file).clone(),
+            content: Mutex::new(Some(content)),
+            faults: Mutex::default(),
+            changed: Condvar::new(),
+        });
+        let served = disk.clone();
+        std::thread::Builder::new().name("disk".into()).spawn(move || {
+            if let Err(e) = served.run(&ours, size_bytes) {
+                log::warn!("serve {}: {e}", served.overlay.display());
+            }
+        })?;
+        Ok((disk, theirs))
+    }
+
+    fn run(&self, socket: &UnixStream, size_bytes: u64) -> io::Result<()> {
+        let end = protocol::serve(socket, &mut &*self, size_bytes);
+        let mut cache = unpoisoned(&self.content).take().ok_or_else(ended)?.cache;
+        if end? == ClientEnd::Goodbye {
+            return cache.flush();
+        }
+        log::info!("{} bytes were not flushed", cache.unflushed_bytes());
+        let seed = unpoisoned(&self.faults).keep_seed;
+        cache.lose_power(seed)
+    }
+
+    pub(crate) fn delay_flushes(&self, delay: Option<Duration>) {
+        unpoisoned(&self.faults).flush_delay = delay.unwrap_or_default();
+        self.changed.notify_all();
+    }
+
+    pub(crate) fn keep_at_power_cut(&self, seed: u64) {
+        unpoisoned(&self.faults).keep_seed = Some(seed);
+    }
+
+    /// Tells that the monitor is dead, so that a delayed flush never happens.
+    pub(crate) fn switch_off(&self) {
+        unpoisoned(&self.faults).is_off = true;
+        self.changed.notify_all();
+    }
+
+    /// Gives the file at `target` all that the guest has written. Requests wait meanwhile.
+    pub(crate) async fn copy_to(self: Arc<Self>, target: PathBuf) -> io::Result<()> {
+        in_background(move || {
+            self.with(|content| {
+                if content.shown.is_some() {
+                    return Err(io::Error::other("its disk shows a crash state"));
+                }
+                content.cache.flush()?;
+                super::copy(&self.overlay, &target).map(drop)
+            })
+        })
+        .await
+    }
+
+    /// Records until [`END_MARK`], or until the receiver is dropped.
+    pub(crate) async fn record(
+        self: Arc<Self>,
+        file: File,
+        bytes_max: u64,
+    ) -> Result<oneshot::Receiver<Result<u64>>> {
+        self.change(move |content| {
+            if content.recording.as_ref().is_some_and(|(_, end)| !end.is_closed()) {
+                return Err(Error::new(ErrorKind::Conflict, "the disk is being recorded already")
+                    .hint("stop that recording first"));
+            }
+            let (end, ended) = oneshot::channel();
+            content.recording = Some((WriteLogger::new(file, bytes_max)?, end));
+            Ok(ended)
+        })
+        .await
+    }
+
+    /// Does nothing if the recording has failed: its end tells that.
+    pub(crate) async fn mark(self: Arc<Self>, text: String) -> Result<()> {
+        self.change(move |content| {
+            let is_last = text == END_MARK;
+            content.note(&DiskEvent::Mark(text), &[]);
+            if let Some((logger, end)) = content.recording.take_if(|_| is_last) {
+                drop(end.send(Ok(logger.entries())));
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Lays a state of the recording at `log` over the disk, and forgets what was written to the state before.
+    pub(crate) async fn show(self: Arc<Self>, log: PathBuf, state: CrashState) -> Result<()> {
+        let dir = self.overlay.with_file_name("");
+        self.change(move |content| {
+            let layer = match content.shown.take() {
+                Some(layer) if layer.path == log => layer,
+                _ => CrashLayer::open(log, &dir)?,
+            };
+            Ok(content.shown.insert(layer).show(&state)?)
+        })
+        .await
+    }
+
+    async fn change<T: Send + 'static>(
+        self: Arc<Self>,
+        work: impl FnOnce(&mut ServedContent) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let done = in_background(move || self.with(|content| Ok(work(content)))).await;
+        done.map_err(|e| Error::new(ErrorKind::NotRunning, "the disk is gone").source(e))?
+    }
+
+    fn with<T>(&self, work: impl FnOnce(&mut ServedContent) -> io::Result<T>) -> io::Result<T> {
+        work(unpoisoned(&self.content).as_mut().ok_or_else(ended)?)
+    }
+
+    /// Carries out a request. It is recorded before it is answered, so no mark can overtake it.
+    fn apply(&self, event: &DiskEvent, data: &[u8]) -> io::Result<()> {
+        if event.is_barrier() {
+            let faults = unpoisoned(&self.faults);
+            let asked = faults.flush_delay;
+            let waits = |now: &mut CacheFaults| now.flush_delay == asked && !now.is_off;
+            if recovered(self.changed.wait_timeout_while(faults, asked, waits)).0.is_off {
+                return Err(ended());
+            }
+        }
+        self.with(|content| {
+            let (cache, range) = (&mut content.cache, event.range());
+            cache.check(range.end, 0)?;
+            match (&mut content.shown, event) {
+                (Some(layer), _) => layer.change(range, data),
+                (None, DiskEvent::Write(..)) => cache.write(range.start, data),
+                (None, DiskEvent::Fua(..)) => cache.write_through(range.start, data),
+                (None, DiskEvent::Discard(..)) => cache.discard(range),
+                (None, DiskEvent::Flush | DiskEvent::Mark(_)) => cache.flush(),
+            }?;
+            content.note(event, data);
+            Ok(())
+        })
+    }
+}
+
+impl ServedContent {
+    /// The guest does not notice if a recording fails.
+    fn note(&mut self, event: &DiskEvent, data: &[u8]) {
+        if let Some((mut logger, end)) = self.recording.take().filter(|(_, end)| !end.is_closed()) {
+            match logger.add(event, data) {
+                Ok(()) => self.recording = Some((logger, end)),
+                Err(e) => drop(end.send(Err(e))),
+            }
+        }
+    }
+}
+
+fn ended() -> io::Error {
+    io::Error::other("the machine has ended")
+}
+
+impl BlockDevice for &DurableDisk {
+    fn read(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
+        self.with(|content| {
+            content.cache.read(offset, into)?;
+            content.shown.as_ref().map_or(Ok(()), |layer| layer.read_over(offset, into))
+        })
+    }
+
+    fn write(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.apply(&DiskEvent::Write(offset, bytes.len() as u32), bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.apply(&DiskEvent::Flush, &[])
+    }
+
+    fn write_through(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.apply(&DiskEvent::Fua(offset, bytes.len() as u32), bytes)
+    }
+
+    fn discards(&self) -> bool {
+        true
+    }
+
+    fn discard(&mut self, range: Range<u64>) -> io::Result<()> {
+        self.apply(&DiskEvent::Discard(range.start, (range.end - range.start) as u32), &[])
+    }
+}

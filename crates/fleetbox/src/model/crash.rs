@@ -1,0 +1,160 @@
+//! Owns what a recorded disk was asked to do, and the states in which a power cut may leave it. It must not choose states.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::error::{Error, Result};
+
+pub(crate) const SECTOR_BYTES: u64 = 512;
+pub(crate) const BLOCK_BYTES: u64 = 4096;
+/// The last mark of each recording, as in the kernel's.
+pub(crate) const END_MARK: &str = "dm-log-writes-end";
+/// A mark shares a sector with four numbers and a NUL.
+pub(crate) const MARK_BYTES_MAX: usize = 479;
+/// With this limit a [`CrashState`] fits into one message to a holder.
+pub(crate) const RECORDING_MIB_MAX: u32 = 1024;
+
+/// An entry of a recording. The numbers are an offset and a length in bytes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum DiskEvent {
+    Write(u64, u32),
+    /// A write that is durable when it is answered. Earlier writes need not be.
+    Fua(u64, u32),
+    Discard(u64, u32),
+    Flush,
+    Mark(String),
+}
+
+/// A part of a write that reaches the disk whole or not at all, after the number of its event.
+pub(crate) type WritePiece = (usize, Range<u64>);
+
+impl DiskEvent {
+    pub(crate) fn range(&self) -> Range<u64> {
+        match *self {
+            Self::Write(at, bytes) | Self::Fua(at, bytes) | Self::Discard(at, bytes) => {
+                at..at.saturating_add(bytes.into())
+            }
+            Self::Flush | Self::Mark(_) => 0..0,
+        }
+    }
+
+    pub(crate) fn mark(&self) -> Option<&str> {
+        if let Self::Mark(text) = self { Some(text) } else { None }
+    }
+
+    /// Whether it makes something durable.
+    pub(crate) fn is_barrier(&self) -> bool {
+        matches!(self, Self::Flush | Self::Fua(..))
+    }
+
+    /// The parts that a power cut before the next flush may lose, each by itself.
+    pub(crate) fn pieces(&self, by_sector: bool) -> impl Iterator<Item = Range<u64>> + use<> {
+        let (Range { mut start, end }, unit) = match self {
+            Self::Write(..) => (self.range(), if by_sector { SECTOR_BYTES } else { BLOCK_BYTES }),
+            Self::Discard(..) => (self.range(), u64::MAX),
+            _ => (0..0, 1),
+        };
+        std::iter::from_fn(move || {
+            let piece = start..end.min(start.saturating_add(unit - start % unit));
+            start = piece.end;
+            (!piece.is_empty()).then_some(piece)
+        })
+    }
+}
+
+/// The content of a disk after a power cut.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CrashState {
+    /// How many events came before it.
+    pub point: usize,
+    pub by_sector: bool,
+    /// A bit for each [unflushed](CrashState::unflushed) piece.
+    #[serde(with = "crate::base::base64")]
+    lost: Vec<u8>,
+}
+
+impl CrashState {
+    /// The state that has all writes.
+    pub(crate) fn whole(point: usize, by_sector: bool) -> Self {
+        Self { point, by_sector, lost: Vec::new() }
+    }
+
+    /// The state at the same point that lacks just these of the unflushed pieces.
+    pub(crate) fn losing(&self, pieces: impl IntoIterator<Item = usize>) -> Self {
+        let mut lost = Vec::new();
+        for piece in pieces {
+            lost.resize(lost.len().max(piece / 8 + 1), 0);
+            lost[piece / 8] |= 1 << (piece % 8);
+        }
+        Self { lost, ..*self }
+    }
+
+    pub(crate) fn loses(&self, piece: usize) -> bool {
+        self.lost.get(piece / 8).is_some_and(|bits| bits >> (piece % 8) & 1 == 1)
+    }
+
+    pub(crate) fn lost(&self) -> Vec<usize> {
+        (0..self.lost.len() * 8).filter(|piece| self.loses(*piece)).collect()
+    }
+
+    /// The events between the last flush and the point.
+    fn window(&self, events: &[DiskEvent]) -> Range<usize> {
+        let before = &events[..self.point.min(events.len())];
+        before.iter().rposition(|event| *event == DiskEvent::Flush).unwrap_or(0)..before.len()
+    }
+
+    pub(crate) fn unflushed(&self, events: &[DiskEvent]) -> impl Iterator<Item = WritePiece> {
+        self.window(events)
+            .flat_map(|event| events[event].pieces(self.by_sector).map(move |range| (event, range)))
+    }
+
+    /// What has reached the disk, in its order.
+    pub(crate) fn kept(&self, events: &[DiskEvent]) -> Vec<WritePiece> {
+        let window = self.window(events);
+        let durable =
+            (0..window.end).filter(|event| *event < window.start || events[*event].is_barrier());
+        let mut kept: Vec<_> = durable.map(|event| (event, events[event].range())).collect();
+        kept.extend(
+            self.unflushed(events)
+                .enumerate()
+                .filter(|(piece, _)| !self.loses(*piece))
+                .map(|(_, piece)| piece),
+        );
+        kept.retain(|(_, range)| !range.is_empty());
+        kept.sort_by_key(|(event, _)| *event);
+        kept
+    }
+
+    pub(crate) fn marks(&self, events: &[DiskEvent]) -> Vec<String> {
+        events.iter().take(self.point).filter_map(DiskEvent::mark).map(str::to_owned).collect()
+    }
+}
+
+/// A failing state, as it is kept beside its recording.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct FindingRecord {
+    pub format: u32,
+    pub state: CrashState,
+    pub file_system: String,
+    pub mount_options: String,
+    /// The check, if it is a shell command.
+    pub check: Option<String>,
+    pub allowed: Vec<String>,
+    pub check_timeout: Duration,
+}
+
+impl FindingRecord {
+    pub(crate) const FORMAT: u32 = 1;
+}
+
+pub(crate) fn recording_bytes(limit_mib: u32) -> Result<u64> {
+    if (1..=RECORDING_MIB_MAX).contains(&limit_mib) {
+        return Ok(u64::from(limit_mib) << 20);
+    }
+    Err(Error::refused(
+        format!("a recording cannot have a limit of {limit_mib} MiB"),
+        format!("give 1 to {RECORDING_MIB_MAX} MiB"),
+    ))
+}

@@ -1,0 +1,343 @@
+//! Owns [`FaultSearch`]: running seeded fault plans on forks of one cluster, and shrinking one that fails.
+
+mod history;
+mod shrink;
+
+use std::fmt;
+use std::time::{Duration, Instant};
+
+use futures_util::future::LocalBoxFuture;
+
+pub use self::history::{History, Operation};
+use super::machines::sealed::Take;
+use super::start::TestStart;
+use super::trial::{self, Narrator, objection, overdue};
+use crate::api::cluster::{Cluster, FaultPlan, FaultPlanBuilder};
+use crate::api::snapshot::Snapshot;
+use crate::api::vm::Vm;
+use crate::base::error::{Error, Result};
+use crate::model::record::SavedMember;
+
+type SearchPart<'a> = &'a dyn Fn(Cluster, History) -> LocalBoxFuture<'a, Result<()>>;
+
+/// Searches for faults under which a cluster fails a check. Each run forks the cluster, carries out a [`FaultPlan`] beside the
+/// workload, and then checks. Runs are not deterministic, so the result has a rate.
+///
+/// ```no_run
+/// # use fleetbox::{Cluster, FaultPlan, Result, testing::FaultSearch};
+/// # async fn example(cluster: Cluster) -> Result<()> {
+/// let report = FaultSearch::new(FaultPlan::builder(1)).run(
+///     &cluster,
+///     async |cluster, history| {
+///         for number in (0..).take_while(|_| !history.faults_are_over()) {
+///             let add = history.invoke(0, "add", number.to_string());
+///             if cluster.vm("node-1")?.ssh(&format!("store add {number}")).await.is_ok() {
+///                 add.ok();
+///             }
+///         }
+///         Ok(())
+///     },
+///     async |cluster, history| {
+///         let present = cluster.vm("node-2")?.ssh("store list").await?;
+///         assert_eq!(history.lost("add", present.lines()), [""; 0]);
+///         Ok(())
+///     },
+/// );
+/// report.await?.assert_passed();
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug)]
+#[must_use = "nothing happens until `run`"]
+pub struct FaultSearch {
+    plans: FaultPlanBuilder,
+    plans_max: usize,
+    time_max: Duration,
+    shrink_runs: usize,
+    repeats: usize,
+    timeout: Duration,
+    narrator: Narrator,
+}
+
+/// The result of a [`FaultSearch`]. With a finding, `Display` writes a text that `fleetbox fault replay` reads.
+#[derive(Debug, Clone)]
+#[must_use = "a finding fails no test until `assert_passed`"]
+#[non_exhaustive]
+pub struct SearchReport {
+    /// How many drawn plans have run.
+    pub plans: usize,
+    /// The plan that failed.
+    pub finding: Option<FailingPlan>,
+}
+
+/// A plan under which the workload or the check has failed.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct FailingPlan {
+    /// The plan as it was drawn.
+    pub drawn: FaultPlan,
+    /// The smallest plan that has failed.
+    pub plan: FaultPlan,
+    /// Why it has failed.
+    pub message: String,
+    /// The history of that run.
+    pub history: History,
+    /// How often that plan ran again.
+    pub repeats: usize,
+    /// How many of those runs have failed.
+    pub failures: usize,
+}
+
+impl FaultSearch {
+    /// Draws plans with these settings, from their seed and the following ones. Without members they concern all.
+    pub fn new(plans: FaultPlanBuilder) -> Self {
+        Self {
+            plans,
+            plans_max: 20,
+            time_max: Duration::MAX,
+            shrink_runs: 20,
+            repeats: 10,
+            timeout: Duration::from_mins(5),
+            narrator: Narrator::of_test(),
+        }
+    }
+
+    /// Sets how many plans are drawn. Default: 20.
+    pub fn max_plans(mut self, plans: usize) -> Self {
+        self.plans_max = plans;
+        self
+    }
+
+    /// Draws no further plan after this time. Default: no limit.
+    pub fn max_time(mut self, time: Duration) -> Self {
+        self.time_max = time;
+        self
+    }
+
+    /// Sets how many runs may be spent on shrinking. Default: 20.
+    pub fn shrink_runs(mut self, runs: usize) -> Self {
+        self.shrink_runs = runs;
+        self
+    }
+
+    /// Sets how often the shrunk plan runs again, for its rate. Default: 10.
+    pub fn repeats(mut self, repeats: usize) -> Self {
+        self.repeats = repeats;
+        self
+    }
+
+    /// Sets how long the workload may outlast the faults, and how long the check may take. Default: 5 minutes.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    /// Gives the lines of progress to `f`. Default: they go to standard error.
+    pub fn on_progress(mut self, f: impl Fn(&str) + Send + Sync + 'static) -> Self {
+        self.narrator = Narrator::new(f);
+        self
+    }
+
+    /// Saves the cluster, and does [`FaultSearch::run_from`]. Its members cannot be [reverted](crate::Vm::revert) afterwards.
+    ///
+    /// # Errors
+    /// Those of [`Cluster::snapshot`] and [`FaultSearch::run_from`].
+    pub async fn run(
+        self,
+        cluster: &Cluster,
+        workload: impl AsyncFn(&Cluster, &History) -> Result<()>,
+        check: impl AsyncFn(&Cluster, &History) -> Result<()>,
+    ) -> Result<SearchReport> {
+        let labels: Vec<_> = cluster.iter().map(|vm| vm.label().to_owned()).collect();
+        cluster.check_plan(&self.plans.nth(0, &labels)?).await?;
+        let (name, _claim) = trial::claim(cluster.engine(), "search").await?;
+        let snapshot = cluster.snapshot(name.as_str()).await?;
+        let report = self.run_from(&snapshot, workload, check).await;
+        trial::discard(&snapshot);
+        report
+    }
+
+    /// Searches in forks of the snapshot, whose members keep their [labels](crate::Vm::label). The first run has no faults.
+    /// Workload and check fail by an error, a panic or their timeout.
+    ///
+    /// # Errors
+    /// A finding is no error. [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the run without faults fails, or no
+    /// plan has a fault; the errors of [`FaultPlanBuilder::build`], of a fork's start and of [`Cluster::run_plan`].
+    pub async fn run_from(
+        self,
+        snapshot: &Snapshot,
+        workload: impl AsyncFn(&Cluster, &History) -> Result<()>,
+        check: impl AsyncFn(&Cluster, &History) -> Result<()>,
+    ) -> Result<SearchReport> {
+        let (workload, check) = (&workload, &check);
+        let runs = SearchRuns {
+            search: &self,
+            snapshot,
+            workload: &|cluster, history| {
+                Box::pin(async move { workload(&cluster, &history).await })
+            },
+            check: &|cluster, history| Box::pin(async move { check(&cluster, &history).await }),
+        };
+        Box::pin(runs.all()).await
+    }
+}
+
+struct SearchRuns<'a> {
+    search: &'a FaultSearch,
+    snapshot: &'a Snapshot,
+    workload: SearchPart<'a>,
+    check: SearchPart<'a>,
+}
+
+impl SearchRuns<'_> {
+    async fn all(&self) -> Result<SearchReport> {
+        let FaultSearch { plans, plans_max, time_max, narrator, .. } = self.search;
+        let labels: Vec<_> =
+            self.snapshot.record().members.iter().map(|it| it.record.label().to_string()).collect();
+        let drawn = (0..*plans_max as u64).map(|number| plans.nth(number, &labels));
+        let drawn = drawn.filter(|plan| !plan.as_ref().is_ok_and(|plan| plan.steps().is_empty()));
+        let first = drawn.clone().next().ok_or_else(|| {
+            Error::refused("no plan of the search has a fault", "draw more plans, or longer ones")
+        })??;
+        narrator.say("a run without faults");
+        if let Some((why, _)) = self.one(&FaultPlan::of([])?, first.span()).await? {
+            return Err(Error::refused(
+                "the run without faults fails",
+                "let the workload and the check pass on the healthy cluster",
+            )
+            .detail(why));
+        }
+        let (mut report, began) = (SearchReport { plans: 0, finding: None }, Instant::now());
+        for plan in drawn.take_while(|_| began.elapsed() < *time_max) {
+            let plan = plan?;
+            report.plans += 1;
+            narrator.say(&format!(
+                "plan {}, with seed {}",
+                report.plans,
+                plan.seed().unwrap_or_default()
+            ));
+            if let Some((message, history)) = self.one(&plan, Duration::ZERO).await? {
+                let found = FailingPlan {
+                    drawn: plan.clone(),
+                    plan,
+                    message,
+                    history,
+                    repeats: self.search.repeats,
+                    failures: 0,
+                };
+                report.finding = Some(self.shrunk(found).await?);
+                break;
+            }
+        }
+        Ok(report)
+    }
+
+    async fn shrunk(&self, mut found: FailingPlan) -> Result<FailingPlan> {
+        let (narrator, mut passed) = (&self.search.narrator, Vec::new());
+        for run in 1..=self.search.shrink_runs {
+            let Some(plan) = shrink::smaller(&found.plan).find(|plan| !passed.contains(plan))
+            else {
+                break;
+            };
+            narrator.say(&format!(
+                "a plan fails; shrinking it, run {run} of at most {}",
+                self.search.shrink_runs
+            ));
+            match self.one(&plan, Duration::ZERO).await? {
+                Some((message, history)) => found = FailingPlan { plan, message, history, ..found },
+                None => passed.push(plan),
+            }
+        }
+        for run in 1..=found.repeats {
+            narrator.say(&format!("repeat {run} of {}", found.repeats));
+            found.failures += usize::from(self.one(&found.plan, Duration::ZERO).await?.is_some());
+        }
+        Ok(found)
+    }
+
+    /// Runs the plan on a new fork, and lets the workload go on for the `calm` time after it. Returns why that has failed.
+    async fn one(&self, plan: &FaultPlan, calm: Duration) -> Result<Option<(String, History)>> {
+        let builder = |saved: &SavedMember| {
+            Vm::builder("fork")
+                .on(&self.snapshot.engine)
+                .labelled(saved.record.label().clone())
+                .ephemeral(true)
+        };
+        let members: Vec<_> = self.snapshot.record().members.iter().map(builder).collect();
+        let every = Some(Vm::builder("fork").on(&self.snapshot.engine).ephemeral(true));
+        let cluster = Cluster::take(
+            Box::pin(
+                TestStart { every, members, from: Some(self.snapshot.clone()) }.fleet("search"),
+            )
+            .await?,
+        );
+        let history = History::new();
+        let failed = Box::pin(self.judge(&cluster, &history, plan, calm)).await;
+        let destroyed = cluster.destroy().await;
+        let failed = failed?;
+        destroyed.map(|()| failed.map(|why| (why, history)))
+    }
+
+    async fn judge(
+        &self,
+        cluster: &Cluster,
+        history: &History,
+        plan: &FaultPlan,
+        calm: Duration,
+    ) -> Result<Option<String>> {
+        let (timeout, noted, healed) =
+            (self.search.timeout, history.clone(), tokio::sync::Notify::new());
+        let faults = async {
+            cluster.run_plan_with(plan, move |event| noted.fault(event)).await?;
+            tokio::time::sleep(calm).await;
+            history.end_faults();
+            healed.notify_one();
+            Ok(())
+        };
+        let late = async {
+            healed.notified().await;
+            tokio::time::sleep(timeout).await;
+        };
+        let work = async {
+            tokio::select! {
+                done = objection((self.workload)(cluster.clone(), history.clone())) => done,
+                () = late => Ok(Some(overdue("the workload", timeout))),
+            }
+        };
+        if let ((), Some(why)) = tokio::try_join!(faults, work)? {
+            return Ok(Some(why));
+        }
+        let checked = tokio::time::timeout(
+            timeout,
+            objection((self.check)(cluster.clone(), history.clone())),
+        );
+        checked.await.unwrap_or_else(|_| Ok(Some(overdue("the check", timeout))))
+    }
+}
+
+impl SearchReport {
+    /// Fails the test if there is a finding.
+    ///
+    /// # Panics
+    /// With this report.
+    #[track_caller]
+    pub fn assert_passed(&self) {
+        assert!(self.finding.is_none(), "{self}");
+    }
+}
+
+impl fmt::Display for SearchReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Some(FailingPlan { drawn, plan, message, repeats, failures, .. }) = &self.finding
+        else {
+            return write!(f, "none of {} fault plans has failed", self.plans);
+        };
+        writeln!(
+            f,
+            "{plan}# failed in {failures} of {repeats} repeats; shrunk from plan {}, with seed {}",
+            self.plans,
+            drawn.seed().unwrap_or_default()
+        )?;
+        message.lines().try_for_each(|line| writeln!(f, "# | {line}"))
+    }
+}

@@ -1,0 +1,76 @@
+//! Owns the plans that are a little smaller than a given one. It must not run them.
+
+use std::time::Duration;
+
+use crate::api::cluster::{FaultPlan, PlanStep, PlannedFault};
+
+/// Shorter times are not halved.
+const TIME_MIN: Duration = Duration::from_millis(500);
+
+/// First those with fewer steps, then with fewer members, then with shorter times.
+pub(super) fn smaller(plan: &FaultPlan) -> impl Iterator<Item = FaultPlan> {
+    let (steps, count) = (plan.steps(), plan.steps().len());
+    let runs = std::iter::successors(Some(count.div_ceil(2).max(1)), |run| {
+        (*run > 1).then(|| run.div_ceil(2))
+    });
+    let without = move |run: usize| {
+        (0..count)
+            .step_by(run)
+            .map(move |at| [&steps[..at], &steps[count.min(at + run)..]].concat())
+    };
+    let changed = move |change: fn(&PlanStep) -> Vec<PlanStep>| {
+        (0..count).flat_map(move |at| {
+            change(&steps[at])
+                .into_iter()
+                .map(move |step| [&steps[..at], &[step], &steps[at + 1..]].concat())
+        })
+    };
+    let all = runs.flat_map(without).chain(changed(narrower)).chain(changed(shorter));
+    all.filter(|steps| !steps.is_empty()).filter_map(|steps| FaultPlan::of(steps).ok())
+}
+
+fn narrower(step: &PlanStep) -> Vec<PlanStep> {
+    let without = |member: &str| {
+        let mut step = step.clone();
+        match &mut step.fault {
+            PlannedFault::Blackout { vms } => vms.retain(|vm| vm != member),
+            PlannedFault::Partition { groups } => groups.retain_mut(|group| {
+                group.retain(|vm| vm != member);
+                !group.is_empty()
+            }),
+            _ => return None,
+        }
+        Some(step)
+    };
+    step.fault.members().into_iter().filter_map(without).collect()
+}
+
+fn shorter(step: &PlanStep) -> Vec<PlanStep> {
+    let half = |time: Duration| {
+        (time >= TIME_MIN).then(|| Duration::from_millis(time.as_millis() as u64 / 2))
+    };
+    let begins = (!step.at.is_zero()).then_some(Duration::ZERO).into_iter().chain(half(step.at));
+    begins
+        .map(|at| PlanStep { at, ..step.clone() })
+        .chain(half(step.length).map(|length| PlanStep { length, ..step.clone() }))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn steps_members_and_times_shrink() {
+        let mut plan: FaultPlan = "1s +1s torn-cut a --seed 3\n3s +1s slow-flush b --by=1s\n8s +16s blackout a,b c\n30s +1s isolate b".parse().unwrap();
+        assert_eq!(plan.to_string().parse::<FaultPlan>().unwrap(), plan);
+        let harms = |step: &PlanStep| {
+            step.length.as_secs() >= 3
+                && ["a", "c"].iter().all(|vm| step.fault.members().contains(vm))
+        };
+        while let Some(next) = { smaller(&plan).find(|plan| plan.steps().iter().any(harms)) } {
+            plan = next;
+        }
+        assert_eq!(plan.to_string(), "# fleetbox fault plan\n0.000s +4.000s blackout a c\n");
+    }
+}

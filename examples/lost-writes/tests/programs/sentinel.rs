@@ -1,0 +1,82 @@
+//! A Redis master that is cut off accepts writes, and drops them when it learns of its successor (Redis' Sentinel guide,
+//! "Consistency under partitions"). No setting prevents that, so the control is a client that waits for both replicas.
+
+use std::time::Duration;
+
+use fleetbox::testing::{FaultSearch, SearchReport};
+use fleetbox::{Cluster, FaultPlan, PlanKind, Result};
+
+const START: &str = r#"redis-server --port 7000 --protected-mode no --save '' --repl-diskless-sync-delay 0 --daemonize yes $2
+printf '%s\n' 'port 7001' 'protected-mode no' 'daemonize yes' "sentinel monitor main $1 7000 2" \
+    'sentinel down-after-milliseconds main 3000' 'sentinel failover-timeout main 6000' > sentinel.conf
+redis-sentinel sentinel.conf"#;
+
+const KNOWS_ALL: &str = "until redis-cli -p 7001 info sentinel | grep -q 'status=ok.*slaves=2,sentinels=3'; do sleep 0.5; done";
+
+/// Waits for a master with two replicas, and prints its set.
+const READ: &str = "while sleep 0.5; do for node in node-1 node-2 node-3; do
+    [ $(redis-cli -h $node -p 7000 info replication | grep -c state=online) != 2 ] || exec redis-cli -h $node -p 7000 smembers set
+done; done";
+
+/// Writes to the first master. A write counts if `then` gives the `acknowledgement`.
+async fn search(cluster: &Cluster, then: &str, acknowledgement: &str) -> Result<SearchReport> {
+    let master = cluster.vm("node-1")?.address().to_string();
+    for vm in cluster.iter() {
+        let role = if vm.label() == "node-1" {
+            String::new()
+        } else {
+            format!("--replicaof {master} 7000")
+        };
+        vm.command("sh").args(["-ec", START, "sh", &master, &role]).run().await?;
+    }
+    for vm in cluster.iter() {
+        vm.ssh(KNOWS_ALL).await?;
+    }
+
+    let seconds = Duration::from_secs;
+    let plans = FaultPlan::builder(1)
+        .kinds([PlanKind::Partition])
+        .over(seconds(40))
+        .mean_gap(seconds(15))
+        .mean_length(seconds(20));
+    let report = FaultSearch::new(plans).max_plans(4).shrink_runs(4).repeats(3).run(
+        cluster,
+        async |cluster, history| {
+            for number in (0..).take_while(|_| !history.faults_are_over()) {
+                let add = history.invoke(0, "add", number.to_string());
+                let line = format!("printf 'sadd set {number}\\n{then}' | redis-cli -p 7000");
+                if cluster
+                    .vm("node-1")?
+                    .ssh(&line)
+                    .await
+                    .is_ok_and(|answer| answer == acknowledgement)
+                {
+                    add.ok();
+                }
+            }
+            Ok(())
+        },
+        async |cluster, history| {
+            let present = cluster.vm("node-2")?.ssh(READ).await?;
+            let lost = history.lost("add", present.lines());
+            assert!(lost.is_empty(), "{} acknowledged writes are lost", lost.len());
+            Ok(())
+        },
+    );
+    report.await.inspect(|report| println!("{report}"))
+}
+
+#[fleetbox::test(image = "debian-12-stores", disk_slots = 1, vms = 3)]
+#[ignore = "needs its image"]
+async fn a_partition_drops_acknowledged_writes(cluster: Cluster) -> Result<()> {
+    let finding = search(&cluster, "", "1").await?.finding.expect("no plan fails");
+    assert!(finding.message.contains("acknowledged writes are lost"));
+    Ok(())
+}
+
+#[fleetbox::test(image = "debian-12-stores", disk_slots = 1, vms = 3)]
+#[ignore = "needs its image"]
+async fn writes_that_all_replicas_have_stay(cluster: Cluster) -> Result<()> {
+    search(&cluster, "wait 2 1000\\n", "1\n2").await?.assert_passed();
+    Ok(())
+}
