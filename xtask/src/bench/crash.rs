@@ -1,4 +1,4 @@
-//! Owns measuring crash tests, with SQLite in the small image of `./check`.
+//! Owns measuring crash tests, with `sqlite3` in the small image of `./check`.
 
 use std::cell::RefCell;
 use std::time::Instant;
@@ -16,8 +16,8 @@ const SETUP: &str = "sqlite3 /data/db 'create table t(x)'";
 const ROWS: &str = "sqlite3 /data/db 'select count(*) from t'";
 const EXTRA: &str = "pragma synchronous=EXTRA;";
 /// The Pss in KiB of a process and all below it.
-const MEMORY: &str = r#"below() { cat /proc/$1/smaps_rollup; for child in $(pgrep -P $1); do [ $child = $$ ] || below $child; done; }
-below $0 2>/dev/null | awk '/^Pss:/ { all += $2 } END { print all }'"#;
+const MEMORY: &str = r"below() { cat /proc/$1/smaps_rollup; for child in $(pgrep -P $1); do [ $child = $$ ] || below $child; done; }
+below $0 2>/dev/null | awk '/^Pss:/ { all += $2 } END { print all }'";
 
 fn workload(pragma: &str, commits: u32) -> String {
     format!(

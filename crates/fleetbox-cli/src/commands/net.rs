@@ -252,6 +252,8 @@ struct DiskRow {
     kib_per_s: Option<u64>,
     read_errors: bool,
     write_errors: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    flush_delay_us: Option<u128>,
 }
 
 impl Row {
@@ -277,6 +279,7 @@ impl Row {
                     kib_per_s: disk.kib_per_s,
                     read_errors: disk.read_errors,
                     write_errors: disk.write_errors,
+                    flush_delay_us: disk.flush_delay.map(|delay| delay.as_micros()),
                 };
                 Self { vm: Some(vm), disk: Some(disk), ..row }
             }

@@ -19,6 +19,7 @@ mod cluster;
 mod commands;
 #[cfg(feature = "unstable-fake")]
 mod copies;
+mod crash;
 #[cfg(feature = "unstable-fake")]
 mod derived;
 #[cfg(feature = "unstable-fake")]

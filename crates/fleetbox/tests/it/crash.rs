@@ -150,7 +150,7 @@ async fn the_recorder_agrees_with_dm_log_writes(vm: Vm) -> Result<()> {
     vm.ssh(&format!("sudo mkfs.ext4 -q -b 4096 -E lazy_itable_init=0 {device}")).await?;
     let recording = vm.disk("data").record(dir.path().join("log"), 16).await?;
     let script = format!(
-        r#"truncate -s 8M /tmp/log; loop=$(losetup -f --show /tmp/log); modprobe dm-log-writes
+        r#"truncate -s 8M /tmp/log; modprobe -a loop dm-log-writes; loop=$(losetup -f --show /tmp/log)
         dmsetup create logged --noudevsync --table "0 65536 log-writes {device} $loop"; mount /dev/dm-0 /mnt
         sqlite3 /mnt/db 'create table t(x); insert into t values(randomblob(50000)); insert into t values(2); delete from t'
         umount /mnt; blkdiscard -f -o 16M -l 1M /dev/dm-0; dd if=/dev/urandom of=/dev/dm-0 bs=4k count=1 conv=fsync

@@ -9,6 +9,8 @@ mod blocking;
 mod cases;
 #[path = "../guide/commands.rs"]
 mod commands;
+#[path = "../guide/crash.rs"]
+mod crash;
 #[path = "../guide/faults.rs"]
 mod faults;
 #[path = "../guide/first.rs"]

@@ -9,6 +9,7 @@ use fleetbox::{Result, Vm};
 use crate::{found, passed};
 
 async fn puts(vm: &Vm, etcd: &str) -> Result<CrashReport> {
+    vm.ssh("sudo systemctl stop etcd").await?;
     let with_server = |script| {
         format!(
             r#"export ETCDCTL_ENDPOINTS=http://127.0.0.1:2379 ETCDCTL_COMMAND_TIMEOUT=60s ETCDCTL_DIAL_TIMEOUT=60s

@@ -13,6 +13,10 @@ redis-sentinel sentinel.conf"#;
 
 const KNOWS_ALL: &str = "until redis-cli -p 7001 info sentinel | grep -q 'status=ok.*slaves=2,sentinels=3'; do sleep 0.5; done";
 
+/// A sentinel whose clock has jumped, as that of a fork has, does nothing for 30 s.
+const UNTILTED: &str =
+    "while redis-cli -p 7001 info sentinel | grep -q sentinel_tilt:1; do sleep 1; done";
+
 /// Waits for a master with two replicas, and prints its set.
 const READ: &str = "while sleep 0.5; do for node in node-1 node-2 node-3; do
     [ $(redis-cli -h $node -p 7000 info replication | grep -c state=online) != 2 ] || exec redis-cli -h $node -p 7000 smembers set
@@ -39,30 +43,31 @@ async fn search(cluster: &Cluster, then: &str, acknowledgement: &str) -> Result<
         .over(seconds(40))
         .mean_gap(seconds(15))
         .mean_length(seconds(20));
-    let report = FaultSearch::new(plans).max_plans(4).shrink_runs(4).repeats(3).run(
-        cluster,
-        async |cluster, history| {
-            for number in (0..).take_while(|_| !history.faults_are_over()) {
-                let add = history.invoke(0, "add", number.to_string());
-                let line = format!("printf 'sadd set {number}\\n{then}' | redis-cli -p 7000");
-                if cluster
-                    .vm("node-1")?
-                    .ssh(&line)
-                    .await
-                    .is_ok_and(|answer| answer == acknowledgement)
-                {
-                    add.ok();
+    let report =
+        FaultSearch::new(plans).ready(UNTILTED).max_plans(4).shrink_runs(4).repeats(3).run(
+            cluster,
+            async |cluster, history| {
+                for number in (0..).take_while(|_| !history.faults_are_over()) {
+                    let add = history.invoke(0, "add", number.to_string());
+                    let line = format!("printf 'sadd set {number}\\n{then}' | redis-cli -p 7000");
+                    if cluster
+                        .vm("node-1")?
+                        .ssh(&line)
+                        .await
+                        .is_ok_and(|answer| answer == acknowledgement)
+                    {
+                        add.ok();
+                    }
                 }
-            }
-            Ok(())
-        },
-        async |cluster, history| {
-            let present = cluster.vm("node-2")?.ssh(READ).await?;
-            let lost = history.lost("add", present.lines());
-            assert!(lost.is_empty(), "{} acknowledged writes are lost", lost.len());
-            Ok(())
-        },
-    );
+                Ok(())
+            },
+            async |cluster, history| {
+                let present = cluster.vm("node-2")?.ssh(READ).await?;
+                let lost = history.lost("add", present.lines());
+                assert!(lost.is_empty(), "{} acknowledged writes are lost", lost.len());
+                Ok(())
+            },
+        );
     report.await.inspect(|report| println!("{report}"))
 }
 

@@ -18,7 +18,7 @@ use crate::ssh::{ChildOutput, Stdio};
 /// Defines `mark`, which waits for an answer. Its line may follow output that has no line end.
 const PRELUDE: &str = r#"exec 8>&1 9<&0 </dev/null
 mark() { printf '\nmark! %s\n' "$*" >&8; read -r _ <&9; }
-cd "$0" && set -e && eval "shift; $1"
+cd "$1" && set -e && eval "shift 2; $2"
 "#;
 /// How much of a failed command's output its error has.
 const TAIL_LINES: usize = 20;
@@ -102,7 +102,7 @@ impl Marks {
     pub async fn shell(&self, line: &str) -> Result<()> {
         let mut command = self.vm.command("sh");
         command
-            .args(["-c", PRELUDE, self.dir, line])
+            .args(["-c", PRELUDE, "sh", self.dir, line])
             .stdin(Stdio::Piped)
             .stdout(Stdio::Piped)
             .stderr(Stdio::Piped);

@@ -116,7 +116,7 @@ impl<'a, 'c> Hunt<'a, 'c> {
         match page::write(&report, self.events, &state, &verdicts) {
             Ok(path) => report.page = Some(path),
             Err(e) => {
-                narrator.say(&format!("cannot write the page of the finding: {}", e.report()))
+                narrator.say(&format!("cannot write the page of the finding: {}", e.report()));
             }
         }
         Ok(report)

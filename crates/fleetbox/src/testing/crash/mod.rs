@@ -354,7 +354,7 @@ impl CrashTest {
 async fn shell(vm: &Vm, line: &str, input: &[String]) -> Result<()> {
     let input: String = input.iter().flat_map(|line| [line, "\n"]).collect();
     let mut command = vm.command("sh");
-    command.args(["-c", r#"exec 2>&1; cd "$0" && set -e && eval "shift; $1""#, DIR, line]);
+    command.args(["-c", r#"exec 2>&1; cd "$1" && set -e && eval "shift 2; $2""#, "sh", DIR, line]);
     told(&command.stdin_bytes(input).output().await?)
 }
 

@@ -64,9 +64,14 @@ pub(super) async fn prepare(
     };
     test.narrator.say(&format!("making {} at {DIR}", test.file_system));
     vm.attach_disk(Disk::blank(DISK, &test.size).durable()).await?;
-    // An earlier test in this machine has left the disk mounted.
+    // An earlier test in this machine has left the disk mounted, and its workload may be ending just now.
+    let free = r#"for look in $(seq 50); do findmnt -S "$device" >/dev/null && ! umount -q "$device" 2>/dev/null || exit 0; sleep 0.1; done; false"#;
+    run(test, vm, free).await.map_err(|e| {
+        e.within(format!("{DIR} is still in use"))
+            .hint("end the processes of the earlier crash test, or use another machine")
+    })?;
     let make = format!(
-        r#"umount "$device" 2>/dev/null; {mkfs} "$device" && mkdir -p "$dir" && attach && chown {}: "$dir""#,
+        r#"{mkfs} "$device" && mkdir -p "$dir" && attach && chown {}: "$dir""#,
         vm.record().user
     );
     run(test, vm, &make).await.map_err(|e| {

@@ -6,7 +6,7 @@ mod shrink;
 use std::fmt;
 use std::time::{Duration, Instant};
 
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{LocalBoxFuture, try_join_all};
 
 pub use self::history::{History, Operation};
 use super::machines::sealed::Take;
@@ -56,6 +56,7 @@ pub struct FaultSearch {
     shrink_runs: usize,
     repeats: usize,
     timeout: Duration,
+    ready: Option<String>,
     narrator: Narrator,
 }
 
@@ -98,6 +99,7 @@ impl FaultSearch {
             shrink_runs: 20,
             repeats: 10,
             timeout: Duration::from_mins(5),
+            ready: None,
             narrator: Narrator::of_test(),
         }
     }
@@ -126,9 +128,17 @@ impl FaultSearch {
         self
     }
 
-    /// Sets how long the workload may outlast the faults, and how long the check may take. Default: 5 minutes.
+    /// Sets how long the workload may outlast the faults, and how long the check and [`FaultSearch::ready`] may take.
+    /// Default: 5 minutes.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
+        self
+    }
+
+    /// Runs a shell command in all members of each fork, before the plan and the workload. A fork's clock has jumped, and a
+    /// program may need time to get over that. Default: none.
+    pub fn ready(mut self, line: impl Into<String>) -> Self {
+        self.ready = Some(line.into());
         self
     }
 
@@ -287,6 +297,10 @@ impl SearchRuns<'_> {
     ) -> Result<Option<String>> {
         let (timeout, noted, healed) =
             (self.search.timeout, history.clone(), tokio::sync::Notify::new());
+        if let Some(line) = &self.search.ready {
+            let ready = cluster.iter().map(async |vm| vm.shell(line).timeout(timeout).run().await);
+            try_join_all(ready).await.map_err(|e| e.within("a fork does not get ready"))?;
+        }
         let faults = async {
             cluster.run_plan_with(plan, move |event| noted.fault(event)).await?;
             tokio::time::sleep(calm).await;
