@@ -257,8 +257,7 @@ Examples:
   fleetbox crash test --workload 'date > a; mark a' --check 'xargs -r ls'
   fleetbox crash test --workload 'date > a; sync a .; mark a' --check 'xargs -r ls'
 
-Commands:
-  `sh -e` runs all three in the guest's /data, a new disk. The exit code is 1 if a state fails.";
+`sh -e` runs all three commands in the guest's /data, a new disk. The exit code is 1 if a state fails.";
 
 pub(super) const CRASH_REPLAY: &str = "\
 Examples:

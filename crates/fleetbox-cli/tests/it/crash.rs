@@ -28,14 +28,12 @@ fn bad_settings_are_refused_before_a_machine_starts() {
 }
 
 #[test]
-fn faults_of_caches_need_a_durable_disk() {
+fn a_blackout_needs_one_cluster_and_faults_of_caches_a_cache() {
     let home = Home::new();
     home.up("plain");
-    home.run(["fault", "power-cut", "plain", "--torn", "1"]).refused(3, &["no durable disk"]);
-    home.run(["fault", "disk", "plain", "--flush-delay", "1s"]).refused(3, &["no durable disk"]);
-    home.ok(["up", "node", "-n", "2", "--backend", "fake", "--durable"]);
-    home.ok(["fault", "disk", "node-1", "--flush-delay", "1s"]);
-    assert!(home.ok(["net", "show", "node", "-o", "json"]).contains("\"flush_delay_us\": 1000000"));
+    home.run(["fault", "power-cut", "plain", "--torn", "1"]).refused(3, &["cannot lose"]);
+    home.run(["fault", "disk", "plain", "--flush-delay", "1s"]).refused(3, &["cannot lose"]);
+    home.ok(["up", "node", "-n", "2", "--backend", "fake"]);
     home.run(["fault", "blackout", "node", "plain"]).refused(1, &["plain"]);
     home.ok(["fault", "blackout", "node"]);
     assert_eq!(

@@ -8,11 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::error::Error;
 use crate::base::timings::Timings;
-use crate::control::client::Hold;
+use crate::control::client::{Hold, RecordingHold};
 use crate::model::record::VmRecord;
 use crate::ssh::Session;
-
-pub(crate) use super::search::FileRecording;
 
 /// Keeps what an engine has taken for its caller, such as locks, until it is dropped.
 pub(crate) type EngineLease = Option<Box<dyn Any + Send + Sync>>;
@@ -93,4 +91,11 @@ pub(crate) enum HostOffer {
     /// A golden machine of their shape.
     Golden,
     Cold,
+}
+
+/// A recording into a file of this process.
+#[derive(Debug)]
+pub(crate) struct FileRecording {
+    pub(super) hold: RecordingHold,
+    pub(super) file: std::fs::File,
 }

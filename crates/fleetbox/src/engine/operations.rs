@@ -10,7 +10,9 @@ use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::answer::{BaseImage, EngineLease, HostOffer, Launched, Leased, LogPiece, UnusableEntry};
+use super::answer::{
+    BaseImage, EngineLease, FileRecording, HostOffer, Launched, Leased, LogPiece, UnusableEntry,
+};
 use super::handle::{Engine, EngineSite};
 use super::launch::sources::Sources;
 use super::launch::{admission, check, cluster, destroy, offer, revert, start};
@@ -160,7 +162,7 @@ operations! { |paths, told|
     /// Records into a snapshot until the last mark. Sends an event when that has begun.
     fn record_writes(vm: VmId, disk: String, into: Name, limit_mib: u32) -> u64 {
         let (client, path) = (Client::new(paths.cluster(&vm.cluster).socket()), paths.snapshot(&into).writes());
-        let recording = search::FileRecording::begin(client, (&vm.name, &disk), &path, limit_mib).await?;
+        let recording = FileRecording::begin(client, (&vm.name, &disk), &path, limit_mib).await?;
         told.of(0).send(Progress::Ready);
         recording.ended().await
     }

@@ -1,16 +1,16 @@
 //! Owns what searches keep in a state root: a snapshot each, with the recording and the finding of a crash test. Without a
 //! finding the snapshot goes with its search, even if that is killed.
 
-use std::fs::File;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::OFlags;
 
+use super::answer::FileRecording;
 use super::handle::Engine;
 use super::snapshot;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::control::client::{Client, RecordingHold};
+use crate::control::client::Client;
 use crate::disk::write_log;
 use crate::model::crash::{FindingRecord, recording_bytes};
 use crate::model::record::VmId;
@@ -60,13 +60,6 @@ pub(super) fn sweep(paths: &Paths) -> Result<Vec<PathBuf>> {
         optional::remove_file(&claim)?;
     }
     Ok(removed)
-}
-
-/// A recording into a file of this process.
-#[derive(Debug)]
-pub(crate) struct FileRecording {
-    hold: RecordingHold,
-    file: File,
 }
 
 impl FileRecording {

@@ -41,7 +41,7 @@ fn unreadable_ext4(disk: &str, fault: ReadFault) -> Error {
 }
 
 /// One ext4 file system of a disk.
-pub(super) struct FileSystem<'a> {
+pub(super) struct ImageVolume<'a> {
     ext4: Ext4<'a>,
     /// The disk, as messages name it.
     disk: String,
@@ -49,7 +49,7 @@ pub(super) struct FileSystem<'a> {
     damage: RefCell<Option<ReadFault>>,
 }
 
-impl<'a> FileSystem<'a> {
+impl<'a> ImageVolume<'a> {
     pub(super) fn open(stretch: DiskRange<'a>, disk: &str) -> Result<Self> {
         let ext4 = Ext4::open(stretch).map_err(|fault| unreadable_ext4(disk, fault))?;
         Ok(Self { ext4, disk: disk.to_owned(), damage: RefCell::default() })

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::disk::{DiskRange, ImageDisk, ReadBudget};
 use super::entry::{self, BootEntry};
-use super::filesystem::{EXT4, FileSystem, kind_of, unreadable};
+use super::filesystem::{EXT4, ImageVolume, kind_of, unreadable};
 use super::grub::GrubMenu;
 use super::partition::{self, Partition};
 use super::unbootable;
@@ -13,7 +13,7 @@ use crate::base::error::{Error, Result};
 
 /// The boot files that were found. Their paths are on the file system `boot`.
 pub(super) struct FoundBoot<'a> {
-    pub boot: FileSystem<'a>,
+    pub boot: ImageVolume<'a>,
     pub kernel: String,
     pub initrd: Option<String>,
     /// The root device and the image's own arguments.
@@ -52,7 +52,7 @@ pub(super) fn find<'a>(
         let Partition { offset_bytes, length_bytes, .. } = *partition;
         let stretch = DiskRange { disk, offset_bytes, length_bytes, budget };
         match kind_of(&stretch) {
-            Some(EXT4) => match FileSystem::open(stretch, image) {
+            Some(EXT4) => match ImageVolume::open(stretch, image) {
                 Ok(file_system) => systems.push((file_system, partition)),
                 Err(error) => damage = Some(error),
             },
@@ -110,7 +110,7 @@ fn bounded(cmdline: String, image: &str) -> Result<String> {
 }
 
 /// A root without the usual programs has them elsewhere, for example on another partition, and is not judged.
-fn lacking(root: &FileSystem<'_>) -> Option<String> {
+fn lacking(root: &ImageVolume<'_>) -> Option<String> {
     // In newer versions the units themselves look for this file, and no kernel argument overrides it.
     let unit = "/usr/lib/systemd/system/cloud-init-local.service";
     if root.exists("/etc/cloud/cloud-init.disabled")
@@ -125,7 +125,7 @@ fn lacking(root: &FileSystem<'_>) -> Option<String> {
     missing.map(|name| format!("has no {name}"))
 }
 
-fn is_root(file_system: &FileSystem<'_>) -> bool {
+fn is_root(file_system: &ImageVolume<'_>) -> bool {
     ["/etc/fstab", "/etc/os-release", "/sbin/init", "/usr/lib/os-release"]
         .iter()
         .any(|path| file_system.exists(path))
@@ -133,7 +133,7 @@ fn is_root(file_system: &FileSystem<'_>) -> bool {
 
 /// The kernel arguments for the root. The partition's UUID is best: it needs no help from an initrd, and names the
 /// partition that was really found. The name in fstab may be a label that two disks share.
-fn root_args(root: &FileSystem<'_>, partition: &Partition) -> String {
+fn root_args(root: &ImageVolume<'_>, partition: &Partition) -> String {
     let device = match &partition.uuid {
         Some(uuid) => format!("PARTUUID={uuid}"),
         None => format!("UUID={}", root.uuid()),
@@ -145,7 +145,7 @@ fn root_args(root: &FileSystem<'_>, partition: &Partition) -> String {
 }
 
 /// How this file system is booted, by its configuration or else by its file names. The returned paths exist on it.
-fn choose(file_system: &FileSystem<'_>) -> Option<BootEntry> {
+fn choose(file_system: &ImageVolume<'_>) -> Option<BootEntry> {
     let menus = grub_menus(file_system);
     let mut chosen = menus.iter().filter_map(GrubMenu::entry);
     chosen
@@ -156,7 +156,7 @@ fn choose(file_system: &FileSystem<'_>) -> Option<BootEntry> {
 }
 
 /// GRUB's menus, in the places of Debian's and of others' GRUB, and where /boot is a partition of its own.
-fn grub_menus(file_system: &FileSystem<'_>) -> Vec<GrubMenu> {
+fn grub_menus(file_system: &ImageVolume<'_>) -> Vec<GrubMenu> {
     let dirs = ["/boot/grub", "/boot/grub2", "/grub", "/grub2"].into_iter();
     let menus = dirs.filter_map(|dir| {
         let config = file_system.text(&format!("{dir}/grub.cfg"))?;
@@ -167,7 +167,7 @@ fn grub_menus(file_system: &FileSystem<'_>) -> Vec<GrubMenu> {
 }
 
 /// An entry of the boot loader specification: the one that GRUB's default names, or that of the newest kernel.
-fn bls_entry(file_system: &FileSystem<'_>, menus: &[GrubMenu]) -> Option<BootEntry> {
+fn bls_entry(file_system: &ImageVolume<'_>, menus: &[GrubMenu]) -> Option<BootEntry> {
     let is_default = |name: &String| {
         menus.iter().any(|menu| name.strip_suffix(".conf") == Some(menu.default.as_str()))
     };
@@ -185,7 +185,7 @@ fn bls_entry(file_system: &FileSystem<'_>, menus: &[GrubMenu]) -> Option<BootEnt
 
 /// Finds the files of an entry. A boot loader's paths begin at the file system that has /boot, wherever that is
 /// mounted.
-fn located(file_system: &FileSystem<'_>, entry: BootEntry) -> Option<BootEntry> {
+fn located(file_system: &ImageVolume<'_>, entry: BootEntry) -> Option<BootEntry> {
     let locate = |path: &str| {
         let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
         let below_boot = format!("/boot{path}");
@@ -199,14 +199,14 @@ fn located(file_system: &FileSystem<'_>, entry: BootEntry) -> Option<BootEntry> 
     Some(BootEntry { kernel, initrd, args: entry.args })
 }
 
-fn linked_kernel(file_system: &FileSystem<'_>) -> Option<BootEntry> {
+fn linked_kernel(file_system: &ImageVolume<'_>) -> Option<BootEntry> {
     ["/vmlinuz", "/boot/vmlinuz"].iter().find_map(|link| {
         let kernel = file_system.resolve(link).filter(|path| file_system.is_file(path))?;
         Some(with_initrd(file_system, kernel))
     })
 }
 
-fn newest_kernel(file_system: &FileSystem<'_>) -> Option<BootEntry> {
+fn newest_kernel(file_system: &ImageVolume<'_>) -> Option<BootEntry> {
     ["/boot", ""].iter().find_map(|dir| {
         let mut names = file_system.names(if dir.is_empty() { "/" } else { dir });
         names.retain(|name| {
@@ -225,7 +225,7 @@ fn newest_kernel(file_system: &FileSystem<'_>) -> Option<BootEntry> {
 }
 
 /// Adds the initrd whose version is the kernel's.
-fn with_initrd(file_system: &FileSystem<'_>, kernel: String) -> BootEntry {
+fn with_initrd(file_system: &ImageVolume<'_>, kernel: String) -> BootEntry {
     let (dir, name) = kernel.rsplit_once('/').unwrap_or(("", &kernel));
     let version = name.split_once('-').map_or("", |(_, version)| version);
     let initrd = [
@@ -243,10 +243,10 @@ fn with_initrd(file_system: &FileSystem<'_>, kernel: String) -> BootEntry {
 pub(super) fn root<'a>(
     disk: &'a dyn ImageDisk,
     budget: &'a ReadBudget,
-) -> Option<(FileSystem<'a>, String)> {
+) -> Option<(ImageVolume<'a>, String)> {
     partition::read(disk).ok()?.into_iter().find_map(
         |Partition { number, offset_bytes, length_bytes, .. }| {
-            let system = FileSystem::open(
+            let system = ImageVolume::open(
                 DiskRange { disk, offset_bytes, length_bytes, budget },
                 "the image",
             )

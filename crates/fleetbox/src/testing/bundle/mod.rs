@@ -90,12 +90,12 @@ pub(crate) async fn write(record: &TestRecord, failure: &str) -> Result<PathBuf>
     place.finish(half)
 }
 
-/// Writes a bundle that is only a page, and returns the page's path.
+/// Writes a bundle that is only a page.
 pub(super) fn write_page(test: &str, page: String) -> Result<PathBuf> {
     let place = place::BundleDir::of(test)?;
     let mut half = place.begin()?;
     half.tree.put(&FileName::fixed(PAGE), &page.into())?;
-    Ok(place.finish(half)?.join(PAGE))
+    place.finish(half)
 }
 
 /// The events as JSON, one object per line.

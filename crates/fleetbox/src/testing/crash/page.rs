@@ -33,6 +33,7 @@ pub(super) fn write(
         .map_or_else(|| "crash".to_owned(), |test| format!("crash::{test}"));
     let html = head(&title, SystemTime::now() - report.checking, &report.to_string());
     bundle::write_page(&title, html + &timeline(events, state, verdicts))
+        .map(|dir| dir.join(bundle::PAGE))
 }
 
 // Writing to a String cannot fail, so its results are dropped.
