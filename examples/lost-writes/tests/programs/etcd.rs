@@ -21,8 +21,9 @@ async fn puts(vm: &Vm, etcd: &str) -> Result<CrashReport> {
     };
     let [setup, workload, check] = [
         "",
-        // The read waits for the log, which the server must have when it is killed.
-        "for key in a b; do etcdctl put $key 1; mark $key; done; etcdctl get b",
+        // Only an idle server answers early: a put waits for the commit of the database before it. The last pause lets
+        // the log be written before the server is killed.
+        "for key in a b; do sleep 5; etcdctl put $key 1; mark $key; done; sleep 3",
         "while read -r key; do echo $keys | grep -w $key; done",
     ]
     .map(with_server);

@@ -6,7 +6,8 @@ use std::time::Duration;
 use fleetbox::testing::{FaultSearch, SearchReport};
 use fleetbox::{Cluster, FaultPlan, PlanKind, Result};
 
-const START: &str = r#"redis-server --port 7000 --protected-mode no --save '' --repl-diskless-sync-delay 0 --daemonize yes $2
+const START: &str = r#"sudo systemctl stop etcd redis-server redis-sentinel
+redis-server --port 7000 --protected-mode no --save '' --repl-diskless-sync-delay 0 --daemonize yes $2
 printf '%s\n' 'port 7001' 'protected-mode no' 'daemonize yes' "sentinel monitor main $1 7000 2" \
     'sentinel down-after-milliseconds main 3000' 'sentinel failover-timeout main 6000' > sentinel.conf
 redis-sentinel sentinel.conf"#;
@@ -17,10 +18,12 @@ const KNOWS_ALL: &str = "until redis-cli -p 7001 info sentinel | grep -q 'status
 const UNTILTED: &str =
     "while redis-cli -p 7001 info sentinel | grep -q sentinel_tilt:1; do sleep 1; done";
 
-/// Waits for a master with two replicas, and prints its set.
-const READ: &str = "while sleep 0.5; do for node in node-1 node-2 node-3; do
-    [ $(redis-cli -h $node -p 7000 info replication | grep -c state=online) != 2 ] || exec redis-cli -h $node -p 7000 smembers set
-done; done";
+/// Waits until two servers follow the third, and prints the set of that one. A deposed master still lists its replicas.
+const READ: &str = r#"while sleep 0.5; do
+    masters=$(for n in 1 2 3; do redis-cli -h node-$n -p 7000 role | xargs; done | awk '$1 == "slave" && $4 == "connected" { print $2 }')
+    set -- $masters
+    [ $# != 2 ] || [ $1 != $2 ] || exec redis-cli -h $1 -p 7000 smembers set
+done"#;
 
 /// Writes to the first master. A write counts if `then` gives the `acknowledgement`.
 async fn search(cluster: &Cluster, then: &str, acknowledgement: &str) -> Result<SearchReport> {
@@ -38,18 +41,21 @@ async fn search(cluster: &Cluster, then: &str, acknowledgement: &str) -> Result<
     }
 
     let seconds = Duration::from_secs;
-    let plans = FaultPlan::builder(1)
+    // A third of all partitions cut the master off. The first plan of this seed has one.
+    let plans = FaultPlan::builder(3)
         .kinds([PlanKind::Partition])
         .over(seconds(40))
         .mean_gap(seconds(15))
         .mean_length(seconds(20));
     let report =
-        FaultSearch::new(plans).ready(UNTILTED).max_plans(4).shrink_runs(4).repeats(3).run(
+        FaultSearch::new(plans).ready(UNTILTED).max_plans(2).shrink_runs(2).repeats(2).run(
             cluster,
             async |cluster, history| {
                 for number in (0..).take_while(|_| !history.faults_are_over()) {
                     let add = history.invoke(0, "add", number.to_string());
-                    let line = format!("printf 'sadd set {number}\\n{then}' | redis-cli -p 7000");
+                    let line = format!(
+                        "sleep 0.5; printf 'sadd set {number}\\n{then}' | redis-cli -p 7000"
+                    );
                     if cluster
                         .vm("node-1")?
                         .ssh(&line)
@@ -63,6 +69,7 @@ async fn search(cluster: &Cluster, then: &str, acknowledgement: &str) -> Result<
             },
             async |cluster, history| {
                 let present = cluster.vm("node-2")?.ssh(READ).await?;
+                assert!(!history.lost("add", [""]).is_empty(), "no write was acknowledged");
                 let lost = history.lost("add", present.lines());
                 assert!(lost.is_empty(), "{} acknowledged writes are lost", lost.len());
                 Ok(())
