@@ -150,7 +150,7 @@ async fn image(
 ) -> Result<Bootable> {
     let spec = &request.spec;
     let on = |record: &VmRecord, layers: Vec<PathBuf>| -> Result<CachedImage> {
-        record.check_image()?;
+        known.map_or_else(|| record.check_base_image(), VmRecord::check_image)?;
         Ok(CachedImage {
             _in_use: None,
             reference: record.spec.image.clone(),

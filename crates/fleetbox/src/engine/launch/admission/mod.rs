@@ -16,7 +16,7 @@ use crate::engine::choose::select::{self, WantedBackend};
 use crate::engine::images;
 use crate::model::plan::{BootPlan, Turns};
 use crate::model::record::VmRecord;
-use crate::model::request::StartRequest;
+use crate::model::request::{Origin, StartRequest};
 use crate::model::spec::{Name, VmSpec};
 use crate::store::memory::{Ledger, Promise, QueueTurn, Reservation, WaitingStart};
 use crate::store::paths::Paths;
@@ -85,7 +85,8 @@ async fn asks(
         let named =
             select::named(WantedBackend { recorded, asked: request.backend, network: None })?;
         let has_guest = named.is_none_or(|backend| backend.capabilities().guest);
-        if has_guest && known.is_none() {
+        // A fork has the file of its snapshot, whatever has become of the name.
+        if has_guest && known.is_none() && !matches!(request.origin, Origin::Snapshot(..)) {
             // An unknown image is an error before the wait for memory, not after it.
             images::check(paths, &request.spec.image, request.spec.arch)
                 .map_err(|e| e.vm(request.name.as_str()))?;
