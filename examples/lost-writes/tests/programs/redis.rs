@@ -19,9 +19,9 @@ fn with_server(options: &str, script: &str) -> String {
 
 async fn saves_users(vm: &Vm) -> Result<CrashReport> {
     let [workload, check] = [
-r#"for user in ada bob; do cli acl setuser $user on; [ "$(cli acl save)" = OK ]; mark $user; done"#,
-"while read -r user; do cli acl users | grep -x $user; done",
-].map(|script| with_server("--aclfile /data/users.acl", script));
+        r#"for user in ada bob; do cli acl setuser $user on; [ "$(cli acl save)" = OK ]; mark $user; done"#,
+        "while read -r user; do cli acl users | grep -x $user; done",
+    ].map(|script| with_server("--aclfile /data/users.acl", script));
     CrashTest::new().run_shell(vm, "touch users.acl", &workload, &check).await
 }
 

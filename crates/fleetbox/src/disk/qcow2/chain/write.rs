@@ -23,7 +23,7 @@ const COUNTS_PER_BLOCK: u64 = CLUSTER_BYTES / 2;
 const FLAG_COPIED: u64 = 1 << 63;
 const FLAG_ZERO: u64 = 1;
 
-/// A disk whose topmost overlay takes writes. Others see them after [`WritableChain::name_clusters`].
+/// A disk whose topmost overlay takes writes.
 pub(crate) struct WritableChain {
     chain: DiskChain,
     file: File,
@@ -75,7 +75,13 @@ impl WritableChain {
         Ok(())
     }
 
+    /// The write is in the file when this returns.
     pub(crate) fn write_at(&mut self, bytes: &[u8], at: u64) -> io::Result<()> {
+        self.write_unnamed(bytes, at).and_then(|()| self.name_clusters())
+    }
+
+    /// Others see the write only after [`WritableChain::name_clusters`], so that many writes share one sync.
+    pub(crate) fn write_unnamed(&mut self, bytes: &[u8], at: u64) -> io::Result<()> {
         self.check_range(at, bytes.len())?;
         for (at, part) in parts(at, bytes.len()) {
             let (bytes, within) = (&bytes[part], at % CLUSTER_BYTES);

@@ -61,7 +61,7 @@ impl BlockDevice for WritableChain {
     }
 
     fn write(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.write_at(bytes, offset)
+        self.write_unnamed(bytes, offset)
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -180,7 +180,7 @@ impl BlockDevice for &SharedDisk {
 
     fn write(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.admit(bytes.len(), |disk| disk.write_errors)?;
-        self.with_chain(|chain| chain.write(offset, bytes).and_then(|()| chain.name_clusters()))
+        self.with_chain(|chain| chain.write_at(bytes, offset))
     }
 
     fn flush(&mut self) -> io::Result<()> {
