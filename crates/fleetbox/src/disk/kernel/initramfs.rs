@@ -60,6 +60,7 @@ const LOOP_ARM: [u32; 17] = [
 
 // The numbers of the calls on x86-64 and on aarch64.
 const WRITE: [u64; 2] = [1, 64];
+const IOCTL: [u64; 2] = [16, 29];
 const EXECVE: [u64; 2] = [59, 221];
 const EXIT: [u64; 2] = [60, 93];
 const CHDIR: [u64; 2] = [80, 49];
@@ -68,6 +69,8 @@ const MOUNT: [u64; 2] = [165, 40];
 const INIT_MODULE: [u64; 2] = [175, 105];
 const UNLINKAT: [u64; 2] = [263, 35];
 const MS_MOVE: u64 = 0x2000;
+/// With the argument 1 this is tcdrain(3).
+const TCSBRK: u64 = 0x5409;
 
 /// The address of the program's file in memory, and the length of its two headers (elf(5)).
 const BASE: u64 = 0x40_0000;
@@ -98,15 +101,16 @@ impl InitProgram {
         self
     }
 
-    /// If the last call fails, the program says so, and ends if that is fatal. The kernel then panics.
+    /// If the last call fails, the program says so, and ends if that is fatal. The kernel then panics, and
+    /// loses what the tty has not sent.
     fn or_say(&mut self, what: &str, is_fatal: bool) {
         self.list.pop();
-        self.list.push(ROW_BYTES * (1 + u64::from(is_fatal)));
+        self.list.push(ROW_BYTES * if is_fatal { 3 } else { 1 });
         let line = format!("fleetbox init{}: {what}\n", if is_fatal { "" } else { " warns" });
         let text = self.put(&line);
         self.call(WRITE, &[1, text, line.len() as u64]);
         if is_fatal {
-            self.call(EXIT, &[1]);
+            self.call(IOCTL, &[1, TCSBRK, 1]).call(EXIT, &[1]);
         }
     }
 

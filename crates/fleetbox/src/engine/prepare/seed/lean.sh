@@ -3,9 +3,9 @@
 # emulated guest some 50 ms, so the shell does by itself what it can.
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 
-# The kernel panics when init ends, which ends the start.
+# The kernel panics when init ends, which ends the start. A panic prints the kernel's log, but not what a tty has queued.
 fail() {
-    echo "fleetbox init: $*"
+    { [ -c /dev/kmsg ] && echo "<0>fleetbox init: $*" >/dev/kmsg; } || echo "fleetbox init: $*"
     exit 1
 }
 
