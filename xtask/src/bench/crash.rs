@@ -1,7 +1,6 @@
 //! Owns measuring crash tests, with `sqlite3` in the small image of `./check`.
 
 use std::cell::RefCell;
-use std::time::Instant;
 
 use fleetbox::testing::{CrashReplay, CrashTest};
 use fleetbox::{Snapshot, Vm};
@@ -23,11 +22,6 @@ fn workload(pragma: &str, commits: u32) -> String {
     format!(
         "for n in $(seq {commits}); do sqlite3 /data/db '{pragma} insert into t values(1)'; mark $n; done"
     )
-}
-
-fn timed<T>(stage: &Stage, work: impl Future<Output = fleetbox::Result<T>>) -> Outcome<(f64, T)> {
-    let began = Instant::now();
-    stage.wait(async { Ok(work.await?) }).map(|done| (seconds(began.elapsed()), done))
 }
 
 fn memory_mib() -> Outcome<f64> {
@@ -55,8 +49,8 @@ async fn machine() -> fleetbox::Result<Vm> {
 
 pub(super) fn crash(stage: &Stage) -> Outcome<Vec<Row>> {
     let test = || CrashTest::new().on_progress(report::progress);
-    timed(stage, async { machine().await?.destroy().await })?;
-    let (found_s, (vm, found)) = timed(stage, async {
+    stage.timed(async { machine().await?.destroy().await })?;
+    let (found_s, (vm, found)) = stage.timed(async {
         let vm = machine().await?;
         test()
             .run_shell(&vm, SETUP, &workload("", 3), &format!("[ $({ROWS}) -ge $(wc -l) ]"))
@@ -67,7 +61,7 @@ pub(super) fn crash(stage: &Stage) -> Outcome<Vec<Row>> {
     let mut replayed = 0.0;
     for _ in 0..10 {
         let report =
-            timed(stage, async { CrashReplay::find(&name).await?.run_shell(None).await })?.1;
+            stage.timed(async { CrashReplay::find(&name).await?.run_shell(None).await })?.1;
         replayed += f64::from(report.finding.is_some());
     }
     Snapshot::find(&name)?.remove()?;
@@ -84,21 +78,21 @@ pub(super) fn crash(stage: &Stage) -> Outcome<Vec<Row>> {
             Ok(())
         },
     );
-    let many = timed(stage, many)?.1;
+    let many = stage.timed(many)?.1;
     let [at_100, at_1000] = memory.take().into_iter().collect::<Outcome<Vec<_>>>()?[..] else {
         return Err(Failure::new(format!("too few states: {many}")));
     };
 
     // One process makes all commits, so that the disk has the largest share of the time.
     let commits = || {
-        Ok(timed(stage, vm.ssh("yes 'insert into t values(1);' | head -n 200 | sqlite3 /data/db"))?
+        Ok(stage
+            .timed(vm.ssh("yes 'insert into t values(1);' | head -n 200 | sqlite3 /data/db"))?
             .0)
     };
     let recorded = |_| {
-        let recording =
-            timed(stage, vm.disk("crash-test").record(stage.file("writes.log"), 256))?.1;
+        let recording = stage.timed(vm.disk("crash-test").record(stage.file("writes.log"), 256))?.1;
         let took = commits()?;
-        timed(stage, recording.stop()).map(|_| took)
+        stage.timed(recording.stop()).map(|_| took)
     };
     let recording = side_by_side(stage.runs(), recorded, |_| commits())?;
     let cut_and_boot = async || {
@@ -106,9 +100,9 @@ pub(super) fn crash(stage: &Stage) -> Outcome<Vec<Row>> {
         vm.power_on().await?;
         vm.ssh(&format!("sudo mount /dev/disk/by-id/virtio-crash-test /data && {ROWS}")).await
     };
-    timed(stage, vm.ssh("sync"))?;
-    let boot_s = alone(stage.runs_or(3), |_| Ok(timed(stage, cut_and_boot())?.0))?;
-    timed(stage, vm.destroy())?;
+    stage.timed(vm.ssh("sync"))?;
+    let boot_s = alone(stage.runs_or(3), |_| Ok(stage.timed(cut_and_boot())?.0))?;
+    stage.timed(vm.destroy())?;
 
     let rates = (60_000.0 / seconds(many.checking), Some(60.0 / boot_s));
     Ok(vec![

@@ -110,6 +110,15 @@ impl Stage {
         })
     }
 
+    /// The same for a call of the library, with its time in seconds.
+    pub(super) fn timed<T>(
+        &self,
+        work: impl Future<Output = fleetbox::Result<T>>,
+    ) -> Outcome<(f64, T)> {
+        let began = std::time::Instant::now();
+        self.wait(async { Ok(work.await?) }).map(|done| (began.elapsed().as_secs_f64(), done))
+    }
+
     /// Pauses between two checks of a condition.
     pub(super) fn pause(&self, pause: Duration) -> Outcome<()> {
         self.wait(async {

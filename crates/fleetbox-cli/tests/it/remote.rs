@@ -122,6 +122,13 @@ fn a_cluster_goes_whole_to_a_host_with_room_and_is_found_there() {
         assert_eq!(run(&caller, &list, &format!("exec {name} hostname")).ok().trim(), name);
     }
     run(&caller, &list, "rm -f a b").ok();
+    let checks = on(&caller, &with_dead, "doctor").output().unwrap().stdout;
+    let verdicts: Vec<_> = std::str::from_utf8(&checks)
+        .unwrap()
+        .lines()
+        .filter_map(|line| line.strip_prefix("host  ")?.split_whitespace().next())
+        .collect();
+    assert_eq!(verdicts, ["missing", "good", "good"]);
     run(&caller, &list, "up c --backend fake --mount /usr:/srv")
         .refused(3, &["live mount", "exec:"]);
     for bad in
@@ -235,6 +242,7 @@ fn over_kubernetes_a_pod_comes_and_goes_and_refusals_have_their_reasons() {
     echo.answers();
     shell(&format!("kubectl --context admin delete {pod}"));
     echo.end().refused(255, &["pod was deleted"]);
+    assert_eq!(shell(&format!("kubectl get {pod} -o name")), "", "the clean-up has made a pod");
 
     let mut echo = Echo::start(&caller, host);
     echo.0.kill().unwrap();

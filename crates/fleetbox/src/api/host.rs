@@ -2,20 +2,21 @@
 
 use std::path::{Path, PathBuf};
 
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 
 use super::cluster::Cluster;
 use super::snapshot::Snapshot;
 use super::unusable::Unusable;
 use super::vm::Vm;
 use super::vm::info::{VmInfo, info};
-#[cfg(doc)]
-use crate::ErrorKind;
 use crate::base::error::Result;
 use crate::engine::{Engine, now};
 use crate::model::check::{Check, Requirement, Verdict};
 use crate::model::image::ImageInfo;
 use crate::model::spec::Name;
+
+#[cfg(doc)]
+use crate::ErrorKind;
 
 /// A state root, with the machines, snapshots and images in it. Calls that name no host, such as [`Vm::find`], use
 /// [`Host::from_env`]. A handle is cheap to clone.
@@ -67,7 +68,7 @@ impl Host {
     /// [`Vm::find`] on this host.
     pub async fn find(&self, name: &str) -> Result<Vm> {
         let (engine, record) = self.0.locate(&Name::new(name)?, Engine::find).await?;
-        Vm::found(&engine, record).await
+        Vm::found(&engine, record)
     }
 
     /// [`Cluster::find`] on this host.
@@ -83,7 +84,7 @@ impl Host {
     /// [`resolve`] on this host.
     pub async fn resolve(&self, name: &str) -> Result<Vec<Vm>> {
         let (engine, records) = self.0.locate(&Name::new(name)?, Engine::resolve).await?;
-        try_join_all(records.into_iter().map(|record| Vm::found(&engine, record))).await
+        records.into_iter().map(|record| Vm::found(&engine, record)).collect()
     }
 
     /// [`list`] on this host.
@@ -122,9 +123,18 @@ impl Host {
         Ok(self.of_all(Engine::prune).await?.into_iter().map(|(_, path)| path).collect())
     }
 
-    /// [`check`] on this host.
+    /// [`check`] on this host. In a list of hosts, the checks of each begin with one that is named `host`.
     pub async fn check(&self) -> Vec<Check> {
-        self.0.doctor().await.unwrap_or_else(|e| vec![Check::of("host", Verdict::Missing, Err(e))])
+        let hosts = self.0.each_to_check();
+        let check = async |host: &Engine| match host.doctor().await {
+            Ok(checks) if hosts.len() == 1 => checks,
+            Ok(checks) => {
+                [vec![Check::of("host", Verdict::Missing, Ok(format!("{host:?}")))], checks]
+                    .concat()
+            }
+            Err(e) => vec![Check::of("host", Verdict::Missing, Err(e))],
+        };
+        join_all(hosts.iter().map(check).collect::<Vec<_>>()).await.concat()
     }
 }
 

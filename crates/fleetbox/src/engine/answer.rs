@@ -34,6 +34,8 @@ pub(crate) struct Launched {
     pub record: VmRecord,
     pub timings: Timings,
     pub detached: bool,
+    /// The number by which a caller on another host takes over the login.
+    pub login: u64,
     /// The start's own login and hold.
     #[serde(skip)]
     pub live: Option<(Session, Hold)>,

@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use super::answer::{EngineLease, Launched};
 use super::held::FoundWatch;
 use super::remote::link::HostLink;
-use super::remote::relay;
+use super::remote::{login, relay};
 use super::ssh_config::ssh_config;
 use super::{keys, session};
 use crate::base::digest::Sha256;
@@ -18,8 +18,8 @@ use crate::base::progress::{Listeners, ProgressSink};
 use crate::control::client::{Client, Hold};
 use crate::model::record::{VmId, VmRecord};
 use crate::model::spec::Name;
-use crate::ssh::Session;
 use crate::ssh::keys::KeyKind;
+use crate::ssh::{Session, shell_word};
 use crate::store::paths::Paths;
 use crate::store::whole::{make_private_dir, write_atomic};
 
@@ -92,7 +92,7 @@ impl Engine {
             EngineSite::Local(paths) => (env::HOME, paths.root().to_string_lossy()),
             EngineSite::Remote(link) => (env::HOST, link.address.as_str().into()),
         };
-        format!("{name}='{}' ", value.replace('\'', r"'\''"))
+        format!("{name}={} ", shell_word(&value))
     }
 
     /// The holder of a cluster.
@@ -104,14 +104,21 @@ impl Engine {
     }
 
     /// The SSH session of a VM; nothing is dialled yet.
-    pub(crate) async fn session(
+    pub(crate) fn session(
         &self,
         record: &VmRecord,
         watch: Option<Arc<FoundWatch>>,
     ) -> Result<Session> {
-        let key = Arc::new(self.client_key(KeyKind::of(&record.host_key)).await?);
-        let paths = self.only_here("note a sleep").ok();
-        Ok(session::with_key(key, paths, record, &self.client(&record.cluster), watch))
+        match &self.site {
+            EngineSite::Local(paths) => session::session_with(
+                &paths.open()?,
+                record,
+                &self.client(&record.cluster),
+                None,
+                watch,
+            ),
+            EngineSite::Remote(link) => Ok(login::session(link, record, watch)),
+        }
     }
 
     /// The caller's session and hold for a VM that was just started. The start's lease must still live.
@@ -119,8 +126,11 @@ impl Engine {
         if let Some(live) = vm.live.take() {
             return Ok(live);
         }
-        let client = self.client(&vm.record.cluster);
-        tokio::try_join!(self.session(&vm.record, None), client.hold(Some(&vm.record.name)))
+        let session = match &self.site {
+            EngineSite::Local(_) => self.session(&vm.record, None)?,
+            EngineSite::Remote(link) => login::take_over(link, vm).await?,
+        };
+        Ok((session, self.client(&vm.record.cluster).hold(Some(&vm.record.name)).await?))
     }
 
     pub(crate) fn console_path(&self, vm: &VmId) -> Result<PathBuf> {

@@ -90,7 +90,14 @@ impl FoundWatch {
     }
 
     /// Watches the machine, unless that is done already.
-    pub(crate) async fn begin(&self) -> Result<()> {
+    pub(crate) async fn begin(&self) {
+        if let Err(e) = self.try_begin().await {
+            // If the machine does not run, dialling tells why.
+            log::debug!("{} is not watched: {}", self.vm, e.report());
+        }
+    }
+
+    async fn try_begin(&self) -> Result<()> {
         let mut watched = self.watched.lock().await;
         if watched.is_some() && !self.over.load(Ordering::Relaxed) {
             return Ok(());

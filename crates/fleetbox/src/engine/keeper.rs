@@ -15,7 +15,6 @@ use crate::base::digest::Sha256;
 use crate::base::env;
 use crate::base::error::{Error, Result};
 use crate::base::text::hex;
-use crate::control::frame::Frames;
 use crate::model::record::VmRecord;
 use crate::ssh::{Session, kept};
 use crate::store::optional;
@@ -89,10 +88,9 @@ impl Engine {
             loop {
                 let since = (SystemTime::now(), Instant::now());
                 let caller = tokio::select! {
-                    accepted = listener.accept() => Frames::new(accepted?.0),
+                    accepted = listener.accept() => accepted?.0,
                     Some(done) = commands.join_next() => {
-                        let done: Result<std::io::Result<()>, _> = done;
-                        if !matches!(done, Ok(Err(e)) if e.kind() == std::io::ErrorKind::NotConnected) {
+                        if !matches!(done, Ok(false)) {
                             used = tokio::time::Instant::now();
                         }
                         continue;
@@ -108,8 +106,11 @@ impl Engine {
                 {
                     session.reset();
                 }
-                if caller.peer_uid().is_ok_and(|uid| uid == rustix::process::geteuid().as_raw()) {
-                    commands.spawn(kept::serve(session.clone(), caller));
+                if caller
+                    .peer_cred()
+                    .is_ok_and(|peer| peer.uid() == rustix::process::geteuid().as_raw())
+                {
+                    commands.spawn(kept::socket::serve(session.clone(), caller));
                 }
             }
         };

@@ -46,7 +46,7 @@ use crate::store::{lock, logs, optional, timeline};
 
 const LOG_PIECE_BYTES_MAX: u64 = 1 << 20;
 
-/// A row with `=> lease` has a [`Leased`] answer.
+/// A row with `=> lease` has a [`Leased`] answer. One whose first argument is `vm` or `vms` is about machines that exist.
 macro_rules! operations {
     (|$paths:ident, $told:ident| $(
         $(#[$doc:meta])*
@@ -67,6 +67,9 @@ macro_rules! operations {
                         $body
                     }),
                     (EngineSite::Remote(link), listeners) => Box::pin(async move {
+                        if matches!([$(stringify!($argument),)* ""][0], "vm" | "vms") {
+                            link.has_its_machines().await?;
+                        }
                         let call = EngineCall::$name { $($argument),* };
                         let (answer, _stream) = link.call::<$answer>(&call, listeners).await?;
                         $(let answer = Leased { $lease: Some(Box::new(_stream)), ..answer };)?

@@ -61,7 +61,7 @@ impl Child {
         let mark = request.mark.clone();
         let mut running = RunningCommand::start(&command.session, request);
         running.started().await?;
-        let reader = |packets| ChildOutput::new(packets, &running);
+        let reader = |packets| ChildOutput::new(packets, running.lost());
         Ok(Self {
             stdin,
             stdout: stdout.map(reader),
@@ -201,8 +201,8 @@ pub struct ChildOutput {
 }
 
 impl ChildOutput {
-    pub(super) fn new(packets: mpsc::Receiver<Bytes>, command: &RunningCommand) -> Self {
-        Self { packets, current: Bytes::new(), lost: command.lost() }
+    pub(super) fn new(packets: mpsc::Receiver<Bytes>, lost: Arc<AtomicBool>) -> Self {
+        Self { packets, current: Bytes::new(), lost }
     }
 }
 

@@ -51,6 +51,8 @@ pub(crate) struct SshTarget {
     pub client_key: Arc<KeyPair>,
     /// The guest's public host key, on one line.
     pub host_key: String,
+    /// Whether the guest is known to run on the host's processor.
+    pub is_native: bool,
     pub dial: Dial,
 }
 
@@ -63,10 +65,25 @@ impl fmt::Debug for SshTarget {
 /// The settings of every connection.
 ///
 /// Guests often run emulated, where sshd's cryptography dominates the cost of a login or copy. Under QEMU 7.2's TCG,
-/// `OpenSSL` 3.0 encrypts 98 MB/s with `ChaCha20-Poly1305`, 64 MB/s with `AES-256-GCM` and 73 MB/s with `AES-128-GCM`;
-/// natively all three reach 5 GB/s. `ChaCha20` therefore comes first. The key exchange is plain X25519: the hybrid with
+/// `OpenSSL` 3.0 encrypts 98 MB/s with `ChaCha20-Poly1305`, 64 MB/s with `AES-256-GCM` and 73 MB/s with `AES-128-GCM`.
+/// `ChaCha20` therefore comes first, unless the guest has the processor's instructions for AES: neither OpenSSH's
+/// `Poly1305` nor ring's keeps up with those. The key exchange is plain X25519: the hybrid with
 /// ML-KEM costs more, and gains nothing on a network that never leaves the host.
-fn config(silence: Duration, host_key: Algorithm) -> Arc<client::Config> {
+fn config(silence: Duration, host_key: Algorithm, is_native: bool) -> Arc<client::Config> {
+    #[cfg(target_arch = "aarch64")]
+    let has_aes = std::arch::is_aarch64_feature_detected!("aes");
+    #[cfg(not(target_arch = "aarch64"))]
+    let has_aes = true;
+    let mut ciphers = vec![
+        cipher::CHACHA20_POLY1305,
+        cipher::AES_128_GCM,
+        cipher::AES_256_GCM,
+        cipher::AES_256_CTR,
+    ];
+    if is_native && has_aes {
+        ciphers[..3].rotate_left(1);
+    }
+
     Arc::new(client::Config {
         window_size: WINDOW_BYTES,
         maximum_packet_size: PACKET_BYTES,
@@ -84,12 +101,7 @@ fn config(silence: Duration, host_key: Algorithm) -> Arc<client::Config> {
                 kex::EXTENSION_OPENSSH_STRICT_KEX_AS_CLIENT,
             ]),
             key: Cow::Owned(vec![host_key]),
-            cipher: Cow::Borrowed(&[
-                cipher::CHACHA20_POLY1305,
-                cipher::AES_128_GCM,
-                cipher::AES_256_GCM,
-                cipher::AES_256_CTR,
-            ]),
+            cipher: Cow::Owned(ciphers),
             compression: Cow::Borrowed(&[compression::NONE]),
             ..Preferred::DEFAULT
         },
@@ -174,9 +186,10 @@ pub(super) async fn connect(target: &SshTarget) -> Result<Connection> {
     let loss = Arc::new(SetOnce::new());
     let algorithm = pinned.algorithm();
     let guard = HostKeyCheck { pinned, loss: loss.clone() };
-    let mut handle = client::connect_stream(config(silence, algorithm), stream, guard)
-        .await
-        .map_err(|refusal| refusal.into_error(target))?;
+    let mut handle =
+        client::connect_stream(config(silence, algorithm, target.is_native), stream, guard)
+            .await
+            .map_err(|refusal| refusal.into_error(target))?;
     log_in(target, &mut handle, &loss).await?;
     Ok(Connection {
         handle,

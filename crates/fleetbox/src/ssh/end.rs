@@ -118,8 +118,9 @@ pub(super) async fn signal(
     mark: &CommandMark,
     signals: &[Signal],
 ) -> Result<()> {
-    if let Some(keeper) = kept::dial(session).await {
-        return kept::signal(keeper, session, mark, signals).await;
+    if let Some(keeper) = session.dial_keeper().await? {
+        let request = kept::KeptRequest::Signal(mark.clone(), signals.to_vec());
+        return kept::ask(keeper, &request).await.map_err(|e| e.vm(session.vm()));
     }
     let looks = [COMMAND_BEGIN, COMMAND_SIGNAL].map(|wait| (wait.as_millis() / 100).to_string());
     let mut words: Vec<&[u8]> = vec![b"sh", b"-c", SCRIPT.as_bytes(), b"sh", mark.0.as_bytes()];

@@ -7,6 +7,7 @@ use bytes::Bytes;
 const KEPT_BYTES: usize = 4096;
 
 /// Separates a command's own output from what came before it. The command's shell text first prints a mark.
+#[derive(serde::Serialize, serde::Deserialize)]
 pub(super) struct Preamble {
     mark: Vec<u8>,
     seen: Vec<u8>,

@@ -76,7 +76,7 @@ pub(super) enum Control {
 /// A handle to the task. Dropping it ends a command that still runs.
 #[derive(Debug)]
 pub(super) struct RunningCommand {
-    control: mpsc::UnboundedSender<Control>,
+    pub control: mpsc::UnboundedSender<Control>,
     ended: Option<oneshot::Receiver<Result<CommandEnd>>>,
     pub started: Option<oneshot::Receiver<()>>,
     lost: Arc<AtomicBool>,
@@ -92,11 +92,12 @@ impl RunningCommand {
         let written = session.transcript().filter(|_| !request.unwritten);
         let place = written.map(|transcript| transcript.begin(session.vm(), &request.label));
         background::runtime().spawn(async move {
-            let result = match kept::dial(&session).await {
-                Some(keeper) => {
+            let result = match session.dial_keeper().await {
+                Ok(Some(keeper)) => {
                     kept::run(keeper, &session, request, (commands, started_sender), &flag).await
                 }
-                None => run(&session, request, commands, started_sender, &flag).await,
+                Ok(None) => run(&session, request, commands, started_sender, &flag).await,
+                Err(error) => Err(error),
             };
             if let Some(place) = place {
                 place.end(&result);
@@ -161,13 +162,7 @@ async fn run(
     let CommandRequest { label, stdout, stderr, timeout, .. } = request;
     let streams = matches!(stdout, Sink::Stream(_)) || matches!(stderr, Sink::Stream(_));
     let wanted = if streams || request.alone { ChannelUse::Lone } else { ChannelUse::Shared };
-    let too_late = async {
-        let Some(timeout) = timeout else { return std::future::pending().await };
-        tokio::time::sleep(timeout).await;
-        let text = format!("`{label}` did not end within {timeout:?}");
-        Error::new(ErrorKind::TimedOut, text).vm(session.vm())
-    };
-    let mut too_late = pin!(too_late);
+    let mut too_late = pin!(too_late(session, &label, timeout));
     let unwanted = async { while let Some(Control::Resize { .. }) = control.recv().await {} };
     let (channel, lease) = tokio::select! {
         begun = begin(session, wanted, request.terminal) => begun?,
@@ -421,9 +416,21 @@ impl Task<'_> {
         } else {
             self.lease.connection.loss().await
         };
-        Err(Error::new(ErrorKind::ConnectionLost, format!("`{}` lost its connection", self.label))
-            .vm(vm)
-            .because(why)
-            .hint("the command may have run, so fleetbox does not repeat it; if the VM did not restart, look at its console"))
+        Err(cut_off(self.session, self.label, why))
     }
+}
+
+/// Returns when the command's time is over.
+pub(super) async fn too_late(session: &Session, label: &str, timeout: Option<Duration>) -> Error {
+    let Some(timeout) = timeout else { return std::future::pending().await };
+    tokio::time::sleep(timeout).await;
+    let text = format!("`{label}` did not end within {timeout:?}");
+    Error::new(ErrorKind::TimedOut, text).vm(session.vm())
+}
+
+pub(super) fn cut_off(session: &Session, label: &str, why: &str) -> Error {
+    Error::new(ErrorKind::ConnectionLost, format!("`{label}` lost its connection"))
+        .vm(session.vm())
+        .because(why)
+        .hint("the command may have run, so fleetbox does not repeat it; if the VM did not restart, look at its console")
 }

@@ -18,6 +18,7 @@ use russh::client;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::connection::{self, Connection, SshTarget};
+use super::kept::{self, FarKeeper, KeptRequest, KeptWire};
 use super::transcript::{Transcript, TranscriptPlace};
 use crate::base::background;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -53,8 +54,15 @@ impl WeakSession {
     }
 }
 
+/// Who logs in.
+enum SessionWay {
+    Own(SshTarget),
+    Far(Box<dyn FarKeeper>),
+}
+
 struct SessionInner {
-    target: SshTarget,
+    vm: String,
+    way: SessionWay,
     open: Mutex<Vec<Arc<Connection>>>,
     /// Held while a shared connection is made, so that only one is made at a time.
     connecting: tokio::sync::Mutex<()>,
@@ -80,15 +88,25 @@ pub(super) enum ChannelUse {
 
 impl std::fmt::Debug for Session {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Session").field(&self.inner.target).finish()
+        f.debug_tuple("Session").field(&self.inner.vm).finish()
     }
 }
 
 impl Session {
     pub(crate) fn new(target: SshTarget) -> Self {
+        Self::of(target.vm.clone(), SessionWay::Own(target))
+    }
+
+    /// A session whose connections are those of another host.
+    pub(crate) fn far(vm: String, keeper: impl FarKeeper + 'static) -> Self {
+        Self::of(vm, SessionWay::Far(Box::new(keeper)))
+    }
+
+    fn of(vm: String, way: SessionWay) -> Self {
         Self {
             inner: Arc::new(SessionInner {
-                target,
+                vm,
+                way,
                 open: Mutex::default(),
                 connecting: tokio::sync::Mutex::default(),
                 logins: Semaphore::new(LOGINS_AT_ONCE),
@@ -105,8 +123,29 @@ impl Session {
         &self.inner.keeper
     }
 
+    /// A wire for one request, or `None` if this process is to log in by itself.
+    pub(super) async fn dial_keeper(&self) -> Result<Option<KeptWire>> {
+        if let Some(path) = self.keeper().get()
+            && let Some(wire) = kept::socket::dial(path).await
+        {
+            return Ok(Some(wire));
+        }
+        match &self.inner.way {
+            SessionWay::Own(_) => Ok(None),
+            SessionWay::Far(_) if *self.inner.closed.borrow() => Err(self.closed()),
+            SessionWay::Far(keeper) => keeper.dial().await.map(Some).map_err(|e| e.vm(self.vm())),
+        }
+    }
+
+    fn closed(&self) -> Error {
+        Error::new(ErrorKind::NotRunning, "this handle of the machine was closed").vm(self.vm())
+    }
+
     /// Shuts down the unused connections on which the guest does not answer in time.
     pub(crate) async fn drop_silent(&self, limit: Duration) {
+        if let Ok(Some(keeper)) = self.dial_keeper().await {
+            return drop(kept::ask(keeper, &KeptRequest::DropSilent(limit)).await);
+        }
         let unused: Vec<_> =
             unpoisoned(&self.inner.open).iter().filter(|c| c.is_unused()).cloned().collect();
         join_all(unused.iter().map(|connection| async move {
@@ -140,7 +179,7 @@ impl Session {
     }
 
     pub(crate) fn vm(&self) -> &str {
-        &self.inner.target.vm
+        &self.inner.vm
     }
 
     /// Makes one attempt to connect, for a loop that waits for a guest to boot. Returns `Ok` at once if there is a live
@@ -187,8 +226,12 @@ impl Session {
     fn end_all(&self, close: bool, why: Option<&str>) {
         let mut open = unpoisoned(&self.inner.open);
         self.inner.closed.send_modify(|closed| *closed |= close);
+        let why = why.unwrap_or("this process closed the connection");
+        if let SessionWay::Far(keeper) = &self.inner.way {
+            keeper.log_out(why);
+        }
         for connection in open.drain(..) {
-            connection.note_loss(why.unwrap_or("this process closed the connection"));
+            connection.note_loss(why);
             connection.abort();
         }
     }
@@ -275,12 +318,12 @@ impl Session {
     /// Makes a connection and takes a place on it.
     async fn dial(&self, wanted: ChannelUse) -> Result<ConnectionPlace> {
         let mut closed = self.inner.closed.subscribe();
-        if *closed.borrow_and_update() {
-            let text = "this handle of the machine was closed";
-            return Err(Error::new(ErrorKind::NotRunning, text).vm(self.vm()));
-        }
+        let (false, SessionWay::Own(target)) = (*closed.borrow_and_update(), &self.inner.way)
+        else {
+            return Err(self.closed());
+        };
         let _login = self.inner.logins.acquire().await;
-        let connecting = connection::connect(&self.inner.target);
+        let connecting = connection::connect(target);
         let connection = tokio::select! {
             connection = connecting => Some(Arc::new(connection?)),
             _ = closed.changed() => None,

@@ -14,7 +14,7 @@ mod snapshot;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::join_all;
 
 pub use self::builder::ClusterBuilder;
 use self::builder::Template;
@@ -116,7 +116,8 @@ impl Cluster {
     pub(crate) async fn on(engine: &Engine, name: &str) -> Result<Self> {
         let name = Name::new(name)?;
         let (ref engine, records) = engine.locate(&name, Engine::members).await?;
-        let vms = try_join_all(records.into_iter().map(|record| Vm::found(engine, record))).await?;
+        let vms =
+            records.into_iter().map(|record| Vm::found(engine, record)).collect::<Result<_>>()?;
         Ok(Self::of_vms(engine, name, Template::default(), vms))
     }
 

@@ -115,11 +115,12 @@ impl Vm {
     }
 
     /// A handle to the VM of this record. It does not keep the VM running.
-    pub(super) async fn found(engine: &Engine, record: VmRecord) -> Result<Self> {
+    pub(super) fn found(engine: &Engine, record: VmRecord) -> Result<Self> {
         let watch = Arc::new(FoundWatch::new(engine.client(&record.cluster), record.name.clone()));
-        let session = engine.session(&record, Some(watch.clone())).await?;
+        let session = engine.session(&record, Some(watch.clone()))?;
         watch.of(&session);
-        let found = Launched { record, timings: Timings::default(), detached: true, live: None };
+        let found =
+            Launched { record, timings: Timings::default(), detached: true, login: 0, live: None };
         Ok(Self::new(engine, found, session, None))
     }
 

@@ -23,7 +23,7 @@ pub(super) async fn wait(
 ) -> Result<(VmRecord, Session, Hold)> {
     let Launch { paths, request, cluster, client, progress, .. } = launch;
     let RunningMachine { record, mut hold, accel, restored } = running;
-    let session = session::session(paths, &record, client)?;
+    let session = session::session_with(paths, &record, client, accel, None)?;
     if record.spec.hardware.gdb {
         tell_gdb(launch).await?;
     }

@@ -11,6 +11,7 @@ use crate::base::timings::StageClock;
 use crate::control::client::{self, Hold};
 use crate::control::message::MemberAction;
 use crate::engine::answer::Launched;
+use crate::engine::session;
 use crate::model::record::VmRecord;
 use crate::model::request::{Forking, Origin, StartRequest};
 use crate::ssh::Session;
@@ -52,7 +53,8 @@ pub(super) async fn run(mut launch: Launch) -> Result<Launched> {
         launch.client.act(&record.name, MemberAction::Detach).await.map_err(client::lost)?;
     }
     launch.progress.send(Progress::Ready);
-    Ok(Launched { record, timings: clock.finish(), detached, live: Some((session, hold)) })
+    let login = session::numbered::add(&session)?;
+    Ok(Launched { record, timings: clock.finish(), detached, login, live: Some((session, hold)) })
 }
 
 /// Makes attempts, as long as a failure leaves another way.

@@ -8,7 +8,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 
 const WORD: &str = "fleetbox-engine ";
 /// The number of the framing, and the release: requests are the library's own types, so both must be equal.
-const VERSION: &str = concat!("2 ", env!("CARGO_PKG_VERSION"));
+const VERSION: &str = concat!("3 ", env!("CARGO_PKG_VERSION"));
 const LINE_BYTES_MAX: usize = 200;
 /// Enough for a login with a second factor.
 const TIMEOUT: Duration = Duration::from_mins(2);

@@ -99,6 +99,19 @@ impl HostLink {
             .is_some_and(|state| matches!(*state.borrow(), LinkState::Up(_)))
     }
 
+    /// Fails if the host is a pod that has ended with all its machines. No new pod is made for a call about one of them.
+    pub(in crate::engine) async fn has_its_machines(&self) -> Result<()> {
+        let state = unpoisoned(&self.current).as_ref().map(|state| state.borrow().clone());
+        match (state, self.route.pod()) {
+            (Some(LinkState::Down(error)), Some(pod))
+                if !pod.has_volume() && pod.fate().await.is_some() =>
+            {
+                Err((*error).into())
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// The next connection tells them what it waits for.
     pub(super) fn tell_to(&self, listeners: &Listeners) {
         if !self.is_up() {
@@ -266,7 +279,7 @@ Err(error) => error,
                 && let Some(fate) = pod.fate().await
             {
                 return Err(Error::new(ErrorKind::HostUnreachable, fate)
-                    .hint("the next call starts a new pod"));
+                    .hint("the next start makes a new pod"));
             }
             if error.kind() != ErrorKind::HostUnreachable {
                 return Err(error);

@@ -1,12 +1,13 @@
 //! Owns an engine in another process: `serve` is its side and `link` the caller's.
 //!
 //! Both send a line of `greeting`, and then speak HTTP/2 over a stream that can `resume`. Each `stream` is one
-//! operation, one connection to a holder (`relay`), or one `blob`.
+//! operation, one connection to a holder (`relay`), one `login` or command, or one `blob`.
 
 pub(super) mod blob;
 mod by_ssh;
 mod greeting;
 pub(super) mod link;
+pub(super) mod login;
 mod pod;
 mod pool;
 mod ports;

@@ -252,6 +252,11 @@ impl PodRoute {
         })
     }
 
+    /// Whether what the pod stores outlasts it.
+    pub(super) fn has_volume(&self) -> bool {
+        self.settings.contains_key("volume")
+    }
+
     /// Every pod of this address has so much.
     pub(super) fn least_mib(&self) -> u64 {
         self.numbers["memory"]

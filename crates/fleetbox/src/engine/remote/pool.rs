@@ -20,18 +20,31 @@ impl Engine {
         Self { listeners: self.listeners.clone(), ..Self::on(EngineSite::Remote(link.clone())) }
     }
 
-    /// The hosts that may have something: a pod is not made only to be asked.
+    /// The hosts that may have something: a pod is not made only to be asked, unless it has a volume.
     pub(crate) async fn each(&self) -> Vec<Self> {
         if self.pool.is_empty() {
             return vec![self.clone()];
         }
         let there = self.pool.iter().map(|link| async move {
             match link.route.pod() {
-                Some(pod) if !link.is_up() && pod.fate().await.is_some() => None,
+                Some(pod) if !link.is_up() && !pod.has_volume() && pod.fate().await.is_some() => {
+                    None
+                }
                 _ => Some(self.of_host(link)),
             }
         });
         join_all(there).await.into_iter().flatten().collect()
+    }
+
+    /// One host for each address: its pods are alike.
+    pub(crate) fn each_to_check(&self) -> Vec<Self> {
+        if self.pool.is_empty() {
+            return vec![self.clone()];
+        }
+        self.pool
+            .chunk_by(|a, b| a.address == b.address)
+            .map(|same| self.of_host(&same[0]))
+            .collect()
     }
 
     /// The first host that has what is named, and its answer.

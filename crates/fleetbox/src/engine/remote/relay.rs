@@ -49,6 +49,7 @@ async fn stand_in(link: &Arc<HostLink>, cluster: Name, frames: &mut Frames) -> R
     let Some(request) = frames.receive().await? else { return Ok(()) };
     let mut file = frames.take_fd().map(|fd| tokio::fs::File::from_std(fd.into()));
     let opening = RelayOpening { cluster, request, has_file: file.is_some() };
+    link.has_its_machines().await?;
     let OpenStream { mut reader, mut writer } = link.open("holder", &opening).await?;
     let (mut is_open, mut file_bytes) = (true, 0);
     loop {

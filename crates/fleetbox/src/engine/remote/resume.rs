@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bytes::{Buf, Bytes};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
 use tokio::sync::Notify;
 
@@ -71,12 +71,11 @@ impl Resumable {
         let ((input, mut output), (mut from, mut to)) =
             (tokio::io::split(io), tokio::io::split(own));
         let (mut input, news) = (tokio::io::BufReader::new(input), Notify::new());
-        let record = |length: u32, data: &[u8]| {
-            [&length.to_be_bytes()[..], &received.load(Ordering::Relaxed).to_be_bytes(), data]
-                .concat()
+        let head_of = |length: u32| {
+            [&length.to_be_bytes()[..], &received.load(Ordering::Relaxed).to_be_bytes()].concat()
         };
         if hello.resumes {
-            timely(hello.grace, output.write_all(&record(0, &[]))).await?;
+            timely(hello.grace, output.write_all(&head_of(0))).await?;
             if head(&mut input, hello.grace, sent, &news).await? != 0 {
                 return Ok(());
             }
@@ -84,20 +83,23 @@ impl Resumable {
         resumed();
         let mut due = unpoisoned(sent).1.clone();
         let send = async {
-            let mut piece = vec![0; RECORD_BYTES_MAX];
+            let mut piece = BytesMut::new();
             loop {
                 while let Some(data) = due.pop_front() {
-                    output.write_all(&record(data.len() as u32, &data)).await.map_err(lost)?;
+                    let mut record = Buf::chain(Bytes::from(head_of(data.len() as u32)), data);
+                    output.write_all_buf(&mut record).await.map_err(lost)?;
                 }
                 let has_room = unpoisoned(sent).1.len() < KEPT_MAX;
+                piece.reserve(RECORD_BYTES_MAX);
+                let mut room = (&mut piece).limit(RECORD_BYTES_MAX);
                 let count = tokio::select! {
-                    read = from.read(&mut piece), if has_room => read.ok().filter(|count| *count > 0),
+                    read = from.read_buf(&mut room), if has_room => read.ok().filter(|count| *count > 0),
                     _ = tokio::time::timeout(hello.grace / 4, news.notified()) => Some(0),
                 };
                 let Some(count) = count else {
-                    return output.write_all(&record(FAREWELL, &[])).await.or(Ok(()));
+                    return output.write_all(&head_of(FAREWELL)).await.or(Ok(()));
                 };
-                let data = Bytes::copy_from_slice(&piece[..count]);
+                let data = piece.split().freeze();
                 unpoisoned(sent).1.extend((count > 0).then(|| data.clone()));
                 due.push_back(data);
             }
@@ -111,9 +113,13 @@ impl Resumable {
                     0 => continue,
                     length => length as usize,
                 };
-                let mut data = vec![0; length];
-                timely(hello.grace, input.read_exact(&mut data)).await?;
-                *undelivered = data.into();
+                let mut data = Vec::with_capacity(length).limit(length);
+                while data.has_remaining_mut() {
+                    if timely(hello.grace, input.read_buf(&mut data)).await? == 0 {
+                        return Err(lost(std::io::ErrorKind::UnexpectedEof.into()));
+                    }
+                }
+                *undelivered = data.into_inner().into();
                 if (received.fetch_add(1, Ordering::Relaxed) + 1).is_multiple_of(COUNT_EVERY) {
                     news.notify_one();
                 }

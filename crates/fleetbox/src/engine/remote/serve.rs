@@ -4,7 +4,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinSet;
 
 use super::stream::{self, ServerWord, StreamReader, StreamWriter, broken, garbled};
-use super::{blob, ports, relay};
+use super::{blob, login, ports, relay};
 use crate::base::error::Result;
 use crate::base::progress::ProgressSink;
 use crate::engine::handle::{Engine, EngineSite};
@@ -44,6 +44,8 @@ pub(super) async fn serve(
                 let served = match head.uri.path() {
                     "/call" => call(paths, allows, &mut reader, &mut writer).await,
                     "/holder" => relay::serve(&paths, &mut reader, &mut writer).await,
+                    "/login" => login::serve_login(&paths, &mut reader).await,
+                    "/command" => login::serve_command(&paths, &mut reader, &mut writer).await,
                     "/lend" => ports::serve_lent(&mut reader, &mut writer).await,
                     "/socket" => ports::serve_socket(&paths, &mut reader, &mut writer).await,
                     "/blob" => blob::receive(&paths, &mut reader, &mut writer).await,

@@ -24,6 +24,8 @@ pub(super) const FRAME_BYTES: u32 = 256 << 10;
 pub(super) const STREAMS_MAX: u32 = 4096;
 pub(super) const PART_BYTES_MAX: usize = 16 << 20;
 const HEAD_BYTES: usize = 5;
+pub(super) const MESSAGE: u8 = b'M';
+const DATA: u8 = b'D';
 /// The bytes of all requests that a server is still receiving.
 static RECEIVING: Semaphore = Semaphore::const_new(8 * PART_BYTES_MAX);
 
@@ -76,6 +78,16 @@ impl StreamReader {
 
     /// The next part, or `None` at the stream's end. Safe to cancel.
     pub(super) async fn next(&mut self) -> Result<Option<StreamPart>> {
+        match self.part().await? {
+            None => Ok(None),
+            Some((MESSAGE, part)) => Ok(Some(StreamPart::Message(part))),
+            Some((DATA, part)) => Ok(Some(StreamPart::Data(part))),
+            Some(_) => Err(garbled("a frame is of an unknown kind")),
+        }
+    }
+
+    /// The same for a part of any kind.
+    pub(super) async fn part(&mut self) -> Result<Option<(u8, Bytes)>> {
         if let Some(response) = &mut self.response {
             self.body = Some(response.await.map_err(broken)?.into_body());
             self.response = None;
@@ -92,11 +104,7 @@ impl StreamReader {
                         .freeze()
                         .slice(HEAD_BYTES..);
                     self.room = None;
-                    return match kind {
-                        b'M' => Ok(Some(StreamPart::Message(part))),
-                        b'D' => Ok(Some(StreamPart::Data(part))),
-                        _ => Err(garbled("a frame is of an unknown kind")),
-                    };
+                    return Ok(Some((kind, part)));
                 }
                 if self.is_server && self.room.is_none() {
                     self.room = RECEIVING.acquire_many(length).await.ok();
@@ -110,8 +118,15 @@ impl StreamReader {
                 };
             };
             body.flow_control().release_capacity(bytes.len()).map_err(broken)?;
-            // A new buffer frees the memory of a large part.
             if self.buffer.is_empty() {
+                // Most parts are one frame, and need no copy.
+                if let Some((head, content)) = bytes.split_at_checked(HEAD_BYTES)
+                    && head[1..] == (content.len() as u32).to_be_bytes()
+                {
+                    return Ok(Some((head[0], bytes.slice(HEAD_BYTES..))));
+                }
+                // A new buffer frees the memory of a large part.
+
                 self.buffer = BytesMut::new();
             }
             self.buffer.extend_from_slice(&bytes);
@@ -128,7 +143,7 @@ impl StreamReader {
 
     /// Returns when the peer has ended the stream.
     pub(super) async fn ended(&mut self) {
-        while let Ok(Some(_)) = self.next().await {}
+        while let Ok(Some(_)) = self.part().await {}
     }
 }
 
@@ -136,15 +151,15 @@ pub(super) struct StreamWriter(pub SendStream<Bytes>);
 
 impl StreamWriter {
     pub(super) async fn message(&mut self, message: &impl Serialize) -> Result<()> {
-        self.part(b'M', &serde_json::to_vec(message).map_err(std::io::Error::from)?).await
+        self.part(MESSAGE, &serde_json::to_vec(message).map_err(std::io::Error::from)?).await
     }
 
     pub(super) async fn data(&mut self, data: &[u8]) -> Result<()> {
-        self.part(b'D', data).await
+        self.part(DATA, data).await
     }
 
     /// Waits until the peer has room for a byte more, and then queues the whole part. So it is safe to cancel.
-    async fn part(&mut self, kind: u8, content: &[u8]) -> Result<()> {
+    pub(super) async fn part(&mut self, kind: u8, content: &[u8]) -> Result<()> {
         check_length(content.len())?;
         self.0.reserve_capacity(1);
         while self.0.capacity() == 0 {

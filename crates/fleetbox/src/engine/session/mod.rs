@@ -1,6 +1,7 @@
 //! Owns the SSH session of a VM: its keys, and how its connections are dialled.
 
 mod host_sleep;
+pub(super) mod numbered;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,8 +10,9 @@ use super::held::FoundWatch;
 use crate::base::error::{Error, Result};
 use crate::control::client::Client;
 use crate::engine::keys;
+use crate::model::machine::{Accel, Backend};
 use crate::model::record::{VmId, VmRecord};
-use crate::ssh::keys::{KeyKind, KeyPair};
+use crate::ssh::keys::KeyKind;
 use crate::ssh::{Dial, Session, SshTarget};
 use crate::store::paths::Paths;
 
@@ -29,42 +31,39 @@ pub(super) fn reach(
 
 /// The SSH session of a VM of this state root; nothing is dialled yet.
 pub(super) fn session(paths: &Paths, record: &VmRecord, client: &Client) -> Result<Session> {
-    let key = keys::installation_key(paths, KeyKind::of(&record.host_key))?;
-    Ok(with_key(key, Some(paths), record, client, None))
+    session_with(paths, record, client, None, None)
 }
 
-/// The same on any host. `watch` is for a VM that the caller does not keep running.
-pub(super) fn with_key(
-    client_key: Arc<KeyPair>,
-    paths: Option<&Paths>,
+/// `accel` is known to a start. `watch` is for a VM that the caller does not keep running.
+pub(super) fn session_with(
+    paths: &Paths,
     record: &VmRecord,
     client: &Client,
+    accel: Option<Accel>,
     watch: Option<Arc<FoundWatch>>,
-) -> Session {
+) -> Result<Session> {
     let (client, vm) = (client.clone(), record.name.clone());
     let target = SshTarget {
         vm: record.label().to_string(),
         user: record.user.clone(),
-        client_key,
+        client_key: keys::installation_key(paths, KeyKind::of(&record.host_key))?,
         host_key: record.host_key.clone(),
+        is_native: record.backend != Backend::Qemu || accel.is_some_and(|it| it != Accel::Tcg),
         dial: Arc::new(move |port| {
             let (client, vm, watch) = (client.clone(), vm.clone(), watch.clone());
             Box::pin(async move {
-                if let Some(watch) = watch
-                    && let Err(e) = watch.begin().await
-                {
-                    // If the machine does not run, dialling tells why.
-                    log::debug!("{vm} is not watched: {}", e.report());
+                if let Some(watch) = watch {
+                    watch.begin().await;
                 }
                 client.connect_tcp(&vm, port).await
             })
         }),
     };
-    let Some(paths) = paths.filter(|_| record.backend.capabilities().clock) else {
-        return Session::new(target);
-    };
+    if !record.backend.capabilities().clock {
+        return Ok(Session::new(target));
+    }
     let file = paths.member(&record.id()).host_slept();
-    Session::new(SshTarget { dial: after_sleep(target.clone(), file), ..target })
+    Ok(Session::new(SshTarget { dial: after_sleep(target.clone(), file), ..target }))
 }
 
 /// Dials like the target. The first connection after a sleep of the host finds the guest's clock set.

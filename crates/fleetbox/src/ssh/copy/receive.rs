@@ -53,7 +53,7 @@ pub(crate) async fn copy_from(
     let command = destination::send(session, guest);
     let request = request(&command, &what, None, Sink::Stream(packets))?;
     let running = RunningCommand::start(session, request);
-    let output = ChildOutput::new(receiver, &running);
+    let output = ChildOutput::new(receiver, running.lost());
     let stream = GuestStream { output, silence: limits.silence };
     let (path, base) = (host.to_owned(), base_name(guest.as_bytes()).map(<[u8]>::to_owned));
     let unpacking = blocking(move || {

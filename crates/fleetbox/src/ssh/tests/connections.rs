@@ -38,11 +38,11 @@ async fn another_client_key_is_refused(lab: &Lab) {
     let error = session.try_connect(ATTEMPT).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Authentication);
     // The right key is accepted afterwards.
-    lab.session.try_connect(ATTEMPT).await.unwrap();
+    lab.own.try_connect(ATTEMPT).await.unwrap();
 }
 
 async fn one_connection_serves_all(lab: &Lab) {
-    lab.session.try_connect(ATTEMPT).await.unwrap();
+    lab.own.try_connect(ATTEMPT).await.unwrap();
     lab.session.clone().try_connect(ATTEMPT).await.unwrap();
     for _ in 0..5 {
         lab.ssh("true").await;

@@ -18,6 +18,8 @@ const SSHD: &str = "/usr/sbin/sshd";
 
 pub(super) struct Lab {
     pub session: Session,
+    /// The session that has the connections: that of a keeper, if there is one.
+    pub own: Session,
     pub target: SshTarget,
     /// A directory that the guest and the test share.
     pub dir: tempfile::TempDir,
@@ -98,9 +100,18 @@ impl Lab {
             user: user.to_owned(),
             client_key: Arc::new(client),
             host_key: host.public_openssh(),
+            is_native: false,
             dial,
         };
-        Self { session: Session::new(target.clone()), target, dir, dialled, server }
+        let own = Session::new(target.clone());
+        Self { session: own.clone(), own, target, dir, dialled, server }
+    }
+
+    /// The same guest as another host would offer it.
+    pub(super) fn kept(mut self) -> Self {
+        self.session =
+            Session::far("web".to_owned(), super::keepers::HonestKeeper(self.own.clone()));
+        self
     }
 
     pub(super) fn command(&self, program: &str) -> Command {

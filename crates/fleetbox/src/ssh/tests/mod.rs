@@ -1,10 +1,11 @@
 //! Owns the tests of commands, sessions and copies. Each runs against the fake guest and, if the host has it, against
-//! OpenSSH's sshd.
+//! OpenSSH's sshd, also through a keeper.
 
 mod cancel;
 mod commands;
 mod connections;
 mod copies;
+mod keepers;
 mod lab;
 
 /// Makes a test for each kind of guest from each `async fn(&Lab)` that is named.
@@ -14,6 +15,14 @@ macro_rules! scenarios {
             $(#[tokio::test]
             async fn $name() {
                 super::$name(&crate::ssh::tests::lab::Lab::fake().await).await;
+            })*
+        }
+        mod kept {
+            $(#[tokio::test]
+            async fn $name() {
+                if let Some(lab) = crate::ssh::tests::lab::Lab::openssh().await {
+                    super::$name(&lab.kept()).await;
+                }
             })*
         }
         mod openssh {

@@ -1,0 +1,156 @@
+//! Owns the caller's side of a request to a keeper. It must not trust the keeper with any limit, or send a request twice.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::io::AsyncReadExt;
+use tokio::sync::{Semaphore, SetOnce, mpsc, oneshot};
+
+use super::{
+    ERRORS, INPUT, INPUT_PIECES, KeptNews, KeptRequest, KeptWire, KeptWriter, OUTPUT, PIECE_BYTES,
+    SinkKind, TAKEN_PIECES, say, understand, unexpected,
+};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::outcome::output::ExitStatus;
+use crate::ssh::command::Terminal;
+use crate::ssh::input::Input;
+use crate::ssh::running::{self, CommandEnd, CommandRequest, Control};
+use crate::ssh::session::Session;
+use crate::ssh::sink::Sink;
+
+/// More than a keeper needs to give up ending a command in a guest that stands still.
+const ENDING: Duration = Duration::from_secs(90);
+
+/// Sends a request whose answer is only its outcome.
+pub(in crate::ssh) async fn ask(
+    (mut reader, mut writer): KeptWire,
+    request: &KeptRequest,
+) -> Result<()> {
+    let asked = async {
+        drop(say(&mut *writer, request).await);
+        understand(&reader.receive().await?)?
+    };
+    tokio::time::timeout(ENDING, asked).await.map_err(|_| silent())?
+}
+
+fn silent() -> Error {
+    Error::new(ErrorKind::ConnectionLost, "the process that keeps the connection does not answer")
+}
+
+pub(in crate::ssh) async fn run(
+    (mut reader, mut writer): KeptWire,
+    session: &Session,
+    request: CommandRequest,
+    (mut control, started): (mpsc::UnboundedReceiver<Control>, oneshot::Sender<()>),
+    lost: &AtomicBool,
+) -> Result<CommandEnd> {
+    let CommandRequest { label, input, mut stdout, mut stderr, timeout, .. } = request;
+    let request = KeptRequest::Run {
+        text: request.text,
+        mark: request.mark,
+        preamble: request.preamble,
+        label: label.clone(),
+        terminal: request.terminal.map(|Terminal { term, columns, rows }| (term, columns, rows)),
+        has_input: input.is_some(),
+        sinks: [&stdout, &stderr].map(kind_of),
+        alone: request.alone,
+    };
+    let (room, ending, mut late) = (Semaphore::new(INPUT_PIECES), SetOnce::new(), None);
+    // The reader tells why a write fails.
+    let sending = async {
+        let steered = async {
+            drop(say(&mut *writer, &request).await);
+            steer(&mut *writer, &mut control, input, &room).await
+        };
+        let last = tokio::select! {
+            last = steered => last,
+            error = running::too_late(session, &label, timeout) => {
+                late = Some(error);
+                Control::End
+            }
+        };
+        let _ = ending.set(());
+        let said = async {
+            drop(say(&mut *writer, &last).await);
+            std::future::pending::<()>().await;
+        };
+        drop(tokio::time::timeout(ENDING, said).await);
+    };
+    let receiving = async {
+        let mut started = Some(started);
+        loop {
+            let part = reader.receive().await?;
+            let (sink, mut held) = (if part.0 == OUTPUT { &mut stdout } else { &mut stderr }, None);
+            if !matches!(part.0, OUTPUT | ERRORS) {
+                match understand(&part)? {
+                    KeptNews::Started => _ = started.take().map(|started| started.send(())),
+                    KeptNews::Taken if room.available_permits() < INPUT_PIECES => {
+                        room.add_permits(TAKEN_PIECES);
+                    }
+                    KeptNews::Taken => return Err(unexpected()),
+                    KeptNews::Ended { status, is_cut } => return Ok((status, is_cut)),
+                }
+            } else if part.1.len() > PIECE_BYTES || sink.put(&mut held, part.1).is_some() {
+                return Err(unexpected());
+            } else if let Some((stream, piece)) = held {
+                tokio::select! {
+                    biased;
+                    () = ending.wait() => *sink = Sink::Discard,
+                    _ = stream.send(piece) => {}
+                }
+            }
+        }
+    };
+    let heard = tokio::select! {
+        heard = receiving => heard,
+        () = sending => Err(silent()),
+    };
+    let (status, is_cut) = heard.unwrap_or_else(|error| match error.kind() {
+        ErrorKind::ConnectionLost | ErrorKind::HostUnreachable => {
+            (Err(running::cut_off(session, &label, &error.line())), true)
+        }
+        _ => (Err(error.vm(session.vm())), true),
+    });
+    lost.store(is_cut, Ordering::Release);
+    let status = late.map_or(status, Err)?;
+    // A signal's name reaches a terminal.
+    let status = status.signal().map(ExitStatus::from_signal).unwrap_or(status);
+    Ok(CommandEnd { status, stdout: stdout.collected(), stderr: stderr.collected() })
+}
+
+/// Sends input and a terminal's sizes, until the command is to be ended. Returns how.
+async fn steer(
+    writer: &mut dyn KeptWriter,
+    control: &mut mpsc::UnboundedReceiver<Control>,
+    mut input: Option<Input>,
+    room: &Semaphore,
+) -> Control {
+    let mut piece = vec![0; input.as_ref().map_or(0, |_| PIECE_BYTES)];
+    loop {
+        let read = async {
+            let (input, place) = (input.as_mut()?, room.acquire().await.ok()?);
+            let count = input.read(&mut piece).await;
+            place.forget();
+            Some(count)
+        };
+        tokio::select! {
+            next = control.recv() => match next {
+                Some(size @ Control::Resize { .. }) => drop(say(writer, &size).await),
+                last => return last.unwrap_or(Control::End),
+            },
+            Some(read) = read => match read {
+                Ok(count) if writer.send(INPUT, &piece[..count]).await.is_ok() && count > 0 => {}
+                _ => input = None,
+            },
+        }
+    }
+}
+
+fn kind_of(sink: &Sink) -> SinkKind {
+    match sink {
+        Sink::Discard => SinkKind::Discard,
+        Sink::Collect { limit, .. } => SinkKind::Collect(*limit),
+        Sink::Tail(_) => SinkKind::Tail,
+        Sink::Stream(_) => SinkKind::Stream,
+    }
+}

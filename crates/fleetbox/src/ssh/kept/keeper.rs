@@ -1,0 +1,140 @@
+//! Owns the keeper's side of a request.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use tokio::sync::{Semaphore, mpsc};
+
+use super::{
+    ERRORS, INPUT, INPUT_PIECES, KeptNews, KeptReader, KeptRequest, KeptWriter, OUTPUT,
+    PIECE_BYTES, SinkKind, TAKEN_PIECES, say, understand, unexpected,
+};
+use crate::base::error::{Error, Result};
+use crate::ssh::command::Terminal;
+use crate::ssh::running::{CommandRequest, Control, RunningCommand};
+use crate::ssh::sink::Sink;
+use crate::ssh::{ChildOutput, Session, end};
+
+/// Answers one request. A caller that hangs up ends its command.
+pub(crate) async fn serve(
+    session: &Session,
+    reader: &mut dyn KeptReader,
+    writer: &mut dyn KeptWriter,
+) -> Result<()> {
+    // Input that is broken off must not look complete.
+    let ((feed, fed), is_unfinished) = (mpsc::channel(2), Arc::new(AtomicBool::new(true)));
+    let (request, streams) = match understand(&reader.receive().await?)? {
+        KeptRequest::Signal(mark, signals) => {
+            return say(writer, &end::signal(session, &mark, &signals).await).await;
+        }
+        KeptRequest::DropSilent(limit) => {
+            session.drop_silent(limit).await;
+            return say(writer, &Ok::<_, Error>(())).await;
+        }
+        KeptRequest::Run { text, mark, preamble, label, terminal, has_input, sinks, alone } => {
+            let [(stdout, output), (stderr, errors)] = sinks.each_ref().map(sink_of);
+            let request = CommandRequest {
+                text,
+                mark,
+                preamble,
+                label,
+                terminal: terminal.map(|(term, columns, rows)| Terminal { term, columns, rows }),
+                input: has_input.then_some(Box::new(ChildOutput::new(fed, is_unfinished.clone()))),
+                stdout,
+                stderr,
+                timeout: None,
+                alone,
+                unwritten: true,
+            };
+            (request, [output, errors])
+        }
+    };
+    let command = RunningCommand::start(session, request);
+    let ((inbox, mut arrived), taken) = (mpsc::channel::<Bytes>(INPUT_PIECES), Semaphore::new(0));
+    let feeding = async {
+        while let Some(piece) = arrived.recv().await {
+            if piece.is_empty() {
+                is_unfinished.store(false, Ordering::Release);
+                break;
+            }
+            taken.add_permits(feed.send(piece).await.is_ok().into());
+        }
+        drop(feed);
+        std::future::pending().await
+    };
+    tokio::select! {
+        Err(error) = hear(reader, inbox, command.control.clone()) => Err(error),
+        told = tell(writer, command, streams, &taken) => told,
+        never = feeding => never,
+    }
+}
+
+async fn hear(
+    reader: &mut dyn KeptReader,
+    inbox: mpsc::Sender<Bytes>,
+    control: mpsc::UnboundedSender<Control>,
+) -> Result<Infallible> {
+    loop {
+        match reader.receive().await? {
+            (INPUT, piece) if piece.len() <= PIECE_BYTES => {
+                inbox.try_send(piece).map_err(|_| unexpected())?;
+            }
+            part => drop(control.send(understand(&part)?)),
+        }
+    }
+}
+
+/// Sends the command's start, all its output, and its end, in that order.
+async fn tell(
+    writer: &mut dyn KeptWriter,
+    mut command: RunningCommand,
+    [mut output, mut errors]: [mpsc::Receiver<Bytes>; 2],
+    taken: &Semaphore,
+) -> Result<()> {
+    if let Some(started) = command.started.take()
+        && started.await.is_ok()
+    {
+        say(writer, &KeptNews::Started).await?;
+    }
+    let mut ended = None;
+    let ended = loop {
+        if let Some(ended) = ended.take_if(|_| output.is_empty() && errors.is_empty()) {
+            break ended;
+        }
+        tokio::select! {
+            Some(piece) = output.recv() => send_all(writer, OUTPUT, &piece).await?,
+            Some(piece) = errors.recv() => send_all(writer, ERRORS, &piece).await?,
+            Ok(pieces) = taken.acquire_many(TAKEN_PIECES as u32) => {
+                pieces.forget();
+                say(writer, &KeptNews::Taken).await?;
+            }
+            end = command.ended(), if ended.is_none() => ended = Some(end),
+        }
+    };
+    if let Ok(end) = &ended {
+        send_all(writer, OUTPUT, &end.stdout).await?;
+        send_all(writer, ERRORS, &end.stderr).await?;
+    }
+    let is_cut = command.lost().load(Ordering::Acquire);
+    say(writer, &KeptNews::Ended { status: ended.map(|end| end.status), is_cut }).await
+}
+
+async fn send_all(writer: &mut dyn KeptWriter, kind: u8, bytes: &[u8]) -> Result<()> {
+    for piece in bytes.chunks(PIECE_BYTES) {
+        writer.send(kind, piece).await?;
+    }
+    Ok(())
+}
+
+fn sink_of(kind: &SinkKind) -> (Sink, mpsc::Receiver<Bytes>) {
+    let (stream, pieces) = mpsc::channel(4);
+    let sink = match *kind {
+        SinkKind::Discard => Sink::Discard,
+        SinkKind::Collect(limit) => Sink::Collect { bytes: Vec::new(), limit },
+        SinkKind::Tail => Sink::Tail(Vec::new()),
+        SinkKind::Stream => Sink::Stream(stream),
+    };
+    (sink, pieces)
+}

@@ -1,0 +1,81 @@
+//! Owns the wire to a keeper on this host. A part is a byte for its kind, four for its length, and its content.
+
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use futures_util::future::BoxFuture;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
+
+use super::{KeptReader, KeptWire, KeptWriter, say, unexpected};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::ssh::Session;
+use crate::sys::socket_path::SocketPath;
+
+const GREETING: Duration = Duration::from_secs(5);
+/// A kept connection that is silent for this long is replaced.
+const PING: Duration = Duration::from_secs(2);
+const PART_BYTES_MAX: u32 = 4 << 20;
+
+/// The keeper at that path, if it answers a knock. Otherwise the caller can still log in by itself.
+pub(in crate::ssh) async fn dial(path: &Path) -> Option<KeptWire> {
+    let socket = SocketPath::of(path).ok()?;
+    let greeted = async {
+        let (mut reader, mut writer) = wire(UnixStream::connect(socket.path()).await.ok()?);
+        say(&mut *writer, &()).await.ok()?;
+        reader.receive().await.ok()?;
+        Some((reader, writer))
+    };
+    tokio::time::timeout(GREETING, greeted).await.ok()?
+}
+
+/// Returns false for a caller that only looks whether the keeper lives.
+pub(crate) async fn serve(session: Session, caller: UnixStream) -> bool {
+    let (mut reader, mut writer) = wire(caller);
+    let has_knocked = reader.receive().await.is_ok();
+    if has_knocked {
+        session.drop_silent(PING).await;
+        drop(say(&mut *writer, &()).await);
+        drop(super::serve(&session, &mut *reader, &mut *writer).await);
+    }
+    has_knocked
+}
+
+pub(in crate::ssh) fn wire(socket: UnixStream) -> KeptWire {
+    let (from, to) = socket.into_split();
+    (Box::new(BufReader::new(from)), Box::new(PartWriter { to, unsent: BytesMut::new() }))
+}
+
+impl KeptReader for BufReader<OwnedReadHalf> {
+    fn receive(&mut self) -> BoxFuture<'_, Result<(u8, Bytes)>> {
+        Box::pin(async move {
+            let kind = self.read_u8().await.map_err(ended)?;
+            let length @ ..=PART_BYTES_MAX = self.read_u32().await.map_err(ended)? else {
+                return Err(unexpected());
+            };
+            let mut content = vec![0; length as usize];
+            self.read_exact(&mut content).await.map_err(ended)?;
+            Ok((kind, content.into()))
+        })
+    }
+}
+
+struct PartWriter {
+    to: OwnedWriteHalf,
+    unsent: BytesMut,
+}
+
+impl KeptWriter for PartWriter {
+    fn send<'a>(&'a mut self, kind: u8, content: &'a [u8]) -> BoxFuture<'a, Result<()>> {
+        self.unsent.put_u8(kind);
+        self.unsent.put_u32(content.len() as u32);
+        self.unsent.put_slice(content);
+        Box::pin(async move { self.to.write_all_buf(&mut self.unsent).await.map_err(ended) })
+    }
+}
+
+fn ended(_: std::io::Error) -> Error {
+    Error::new(ErrorKind::ConnectionLost, "the process that kept the connection has ended")
+}
