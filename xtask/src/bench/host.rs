@@ -62,12 +62,14 @@ pub(super) fn host(stage: &Stage) -> Outcome<Vec<Row>> {
     let (there, here) =
         stage.timed(async { tokio::try_join!(Box::pin(warm(&far)), Box::pin(warm(&near))) })?.1;
     let command = |vm: &Vm| Ok(stage.timed(vm.ssh("true"))?.0);
+    // A new fork restarts services for some seconds.
+    side_by_side(100, |_| command(&there), |_| command(&here))?;
     let commands = side_by_side(30, |_| command(&there), |_| command(&here))?;
     let distant = stage
         .timed(Host::connect(&delayed(stage, if is_pod { KUBECTL_SERVE } else { SSH_SERVE })?))?
         .1;
     let distant = stage.timed(distant.find(there.name()))?.1;
-    let (slow, local) = side_by_side(30, |_| command(&distant), |_| command(&here))?;
+    let (slow, fast) = side_by_side(30, |_| command(&distant), |_| command(&there))?;
     stage.timed(async { there.destroy().await.and(here.destroy().await) })?;
     let ended = |(took, vm): (f64, Vm)| stage.timed(vm.destroy()).map(|_| took);
     let start = |host| {
@@ -106,9 +108,9 @@ pub(super) fn host(stage: &Stage) -> Outcome<Vec<Row>> {
         row("host-command", commands, Bound::Stated, "`true`, against this host"),
         row(
             "host-round-trips",
-            (slow - local, DELAY.as_secs_f64()),
+            (slow - fast, DELAY.as_secs_f64()),
             Bound::Stated,
-            "what `true` takes longer than here over a delayed link, against that delay",
+            "what `true` takes longer over a delayed link, against that delay",
         ),
         row(
             "host-copy",
