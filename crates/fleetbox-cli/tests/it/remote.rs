@@ -131,6 +131,8 @@ fn a_cluster_goes_whole_to_a_host_with_room_and_is_found_there() {
     assert_eq!(verdicts, ["missing", "good", "good"]);
     run(&caller, &list, "up c --backend fake --mount /usr:/srv")
         .refused(3, &["live mount", "exec:"]);
+    run(&caller, &address(&far[0], "FLEETBOX_HOME=/dev/null/state"), "up c --backend fake")
+        .refused(3, &["on the host \"exec:"]);
     for bad in
         ["lab", "ssh://-oProxyCommand=x", "ssh://a:b", "k8s://", "k8s://n?size=1", "k8s://n?pods=0"]
     {

@@ -25,7 +25,7 @@ use super::transport::{TransportChild, TransportPipes, runtime};
 use crate::base::backoff::Backoff;
 use crate::base::env;
 use crate::base::error::wire::WireError;
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Blame, Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::progress::{Listeners, Progress, ProgressSink};
 use crate::base::untrusted::console::harmless;
@@ -169,7 +169,7 @@ impl HostLink {
                 };
                 match said {
                     Some(ServerWord::Event(place, event)) => tell(&listeners.of(place), event),
-                    Some(ServerWord::Failed(error)) => return Ok(Err(error)),
+                    Some(ServerWord::Failed(error)) => return Ok(Err(self.located(error))),
                     _ => return Err(garbled("an answer is missing")),
                 }
             }
@@ -195,6 +195,17 @@ impl HostLink {
             Ok(Some(LinkState::Down(error))) => Err((*error).into()),
             _ => Err(self.about(error)),
         }
+    }
+
+    /// Says on which host a problem of the host is to be mended. The message stays that of a local engine.
+    fn located(&self, error: Error) -> Error {
+        if error.kind().blame() != Blame::Host {
+            return error;
+        }
+        let hint = error.hint_text().map_or(format!("look at the host {self}"), |hint| {
+            format!("on the host {self}: {hint}")
+        });
+        error.hint(hint)
     }
 
     fn about(&self, error: Error) -> Error {
