@@ -126,15 +126,17 @@ impl Host {
     /// [`check`] on this host. In a list of hosts, the checks of each begin with one that is named `host`.
     pub async fn check(&self) -> Vec<Check> {
         let hosts = self.0.each_to_check();
-        let check = async |host: &Engine| match host.doctor().await {
-            Ok(checks) if hosts.len() == 1 => checks,
-            Ok(checks) => {
-                [vec![Check::of("host", Verdict::Missing, Ok(format!("{host:?}")))], checks]
-                    .concat()
+        let (answers, mut all) = (join_all(hosts.iter().map(Engine::doctor)).await, Vec::new());
+        for (host, answer) in hosts.iter().zip(answers) {
+            match answer {
+                Ok(checks) => {
+                    let named = Check::of("host", Verdict::Missing, Ok(format!("{host:?}")));
+                    all.extend((hosts.len() > 1).then_some(named).into_iter().chain(checks));
+                }
+                Err(e) => all.push(Check::of("host", Verdict::Missing, Err(e))),
             }
-            Err(e) => vec![Check::of("host", Verdict::Missing, Err(e))],
-        };
-        join_all(hosts.iter().map(check).collect::<Vec<_>>()).await.concat()
+        }
+        all
     }
 }
 

@@ -43,7 +43,7 @@ async fn another_client_key_is_refused(lab: &Lab) {
 
 async fn one_connection_serves_all(lab: &Lab) {
     lab.own.try_connect(ATTEMPT).await.unwrap();
-    lab.session.clone().try_connect(ATTEMPT).await.unwrap();
+    lab.own.clone().try_connect(ATTEMPT).await.unwrap();
     for _ in 0..5 {
         lab.ssh("true").await;
     }

@@ -100,7 +100,7 @@ impl Lab {
             user: user.to_owned(),
             client_key: Arc::new(client),
             host_key: host.public_openssh(),
-            is_native: false,
+            is_native: true,
             dial,
         };
         let own = Session::new(target.clone());
