@@ -105,7 +105,7 @@ part_hosts() {
 
 part_host-guests() {
     get_test_images
-    local kind tests='^readme::the_journal|clusters::a_partition|a_fork_goes_on|boots::a_power|the_ports_of_the_host|datagrams_and_echo|a_capture_has|kept_for_the_debugger'
+    local kind tests='^readme::the_journal|clusters::a_partition|a_fork_goes_on|boots::a_power|the_ports_of_the_host|datagrams_and_echo|a_capture_has_each|kept_for_the_debugger'
     local -x IMAGE
     IMAGE=$("$fleetbox" image pull debian-12-small | cut -d ' ' -f 2-)
     for kind in ssh kubernetes; do
