@@ -13,8 +13,8 @@ use crate::failure::{Failure, Outcome};
 use crate::process;
 
 const DELAY: Duration = Duration::from_millis(50);
-const SSH_SERVE: &str = r#"exec ssh lab "$FLEETBOX_HOST_COMMAND" serve --stdio"#;
-const KUBECTL_SERVE: &str = r#"exec kubectl -n tests exec -i "$(kubectl -n tests get pods -o name)" -- fleetbox serve --stdio"#;
+const SSH_SERVE: &str = r#"exec ssh "$host" "${FLEETBOX_HOST_COMMAND:-fleetbox}" serve --stdio"#;
+const KUBECTL_SERVE: &str = r#"n=${host##*/}; exec kubectl -n "$n" exec -i "$(kubectl -n "$n" get pods -o name)" -- fleetbox serve --stdio"#;
 const SCP: &str = r#"exec scp -q "$0" "scp${FLEETBOX_HOST#ssh}/noise""#;
 const KUBECTL_CP: &str = r#"n=${FLEETBOX_HOST##*/}; pod=$(kubectl -n "$n" get pods -o name); exec kubectl -n "$n" cp "$0" "${pod#*/}:/tmp/noise""#;
 
@@ -65,9 +65,8 @@ pub(super) fn host(stage: &Stage) -> Outcome<Vec<Row>> {
     // A new fork restarts services for some seconds.
     side_by_side(100, |_| command(&there), |_| command(&here))?;
     let commands = side_by_side(30, |_| command(&there), |_| command(&here))?;
-    let distant = stage
-        .timed(Host::connect(&delayed(stage, if is_pod { KUBECTL_SERVE } else { SSH_SERVE })?))?
-        .1;
+    let serve = format!("host='{address}'; {}", if is_pod { KUBECTL_SERVE } else { SSH_SERVE });
+    let distant = stage.timed(Host::connect(&delayed(stage, &serve)?))?.1;
     let distant = stage.timed(distant.find(there.name()))?.1;
     let (slow, fast) = side_by_side(30, |_| command(&distant), |_| command(&there))?;
     stage.timed(async { there.destroy().await.and(here.destroy().await) })?;
