@@ -2,6 +2,8 @@
 //! command and of the wire read the samples, too.
 
 mod api;
+mod engine;
+mod finding;
 mod programs;
 mod rustdoc;
 mod session;
@@ -110,6 +112,8 @@ fn add(root: &Path, commit: &str) -> Outcome<()> {
     write(&out.join(words::FILE), &lines(words::of(&fleetbox, &checkout.source)?))?;
     programs::keep(&checkout.source, &out.join(programs::DIR))?;
     session::record(&fleetbox, out)?;
+    engine::record(&fleetbox, out)?;
+    finding::record(root, &fleetbox, out)?;
     let wire = checkout.source.join("crates/fleetbox/src/control/samples");
     for file in files(&wire)? {
         write(&out.join("wire").join(&file), &read(&wire.join(&file))?)?;
@@ -154,7 +158,8 @@ fn check(root: &Path) -> Outcome<bool> {
 fn sums(dir: &Path) -> Outcome<String> {
     let is_sample = |file: &PathBuf| !(file.ends_with(SUMS) || file.ends_with(api::DIFFERENCES));
     let line = |file: PathBuf| {
-        let digest = Sha256::digest(read(&dir.join(&file))?);
+        let path = dir.join(&file);
+        let digest = Sha256::digest(std::fs::read(&path).map_err(Failure::io("read", &path))?);
         Ok(format!(
             "{}  {}",
             digest.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat(),

@@ -11,22 +11,25 @@ use crate::failure::{Failure, Outcome};
 use crate::process::{command, run, say};
 
 /// Lines of shell. Those after the empty line only read what the others have stored.
-const SESSION: &str = include_str!("session.txt");
+pub(super) const SESSION: &str = include_str!("session.txt");
+pub(super) const REMOVE_ALL: &str =
+    "for name in web site wired stored tuned node copy; do fleetbox rm -f $name || true; done";
+
+/// A shell that runs `line` in `dir`, with the release's command, the fake backend, and `dir/home` as the state directory.
+pub(super) fn shell(fleetbox: &Path, dir: &Path, line: &str) -> std::process::Command {
+    let mut shell = command("sh");
+    shell.args(["-c", line]).current_dir(dir).env_clear();
+    shell.env("PATH", format!("{}:/usr/bin:/bin", fleetbox.with_file_name("").display()));
+    shell.env("FLEETBOX_HOME", dir.join("home"));
+    shell.env("FLEETBOX_BACKEND", "fake").env("FLEETBOX_OFFLINE", "1");
+    shell
+}
 
 /// Writes `session.jsonl`, `state/` and `holder.jsonl` into `out`.
 pub(super) fn record(fleetbox: &Path, out: &Path) -> Outcome<()> {
     let work = tempfile::tempdir_in("/tmp").map_err(Failure::by("cannot make a directory"))?;
     let root = work.path().join("home");
-    let shell = |line: &str| {
-        let mut shell = command("sh");
-        shell.args(["-c", line]).current_dir(work.path()).env_clear();
-        shell.env("PATH", format!("{}:/usr/bin:/bin", fleetbox.with_file_name("").display()));
-        shell
-            .env("FLEETBOX_HOME", &root)
-            .env("FLEETBOX_BACKEND", "fake")
-            .env("FLEETBOX_OFFLINE", "1");
-        shell
-    };
+    let shell = |line: &str| shell(fleetbox, work.path(), line);
     let portable = |text: &str| text.replace(&*work.path().to_string_lossy(), "@DIR@");
     let (mut steps, mut reads) = (Vec::new(), false);
     let recorded = SESSION.lines().try_for_each(|line| {
@@ -68,9 +71,7 @@ pub(super) fn record(fleetbox: &Path, out: &Path) -> Outcome<()> {
             &lines(converse(&root.join("clusters/node/holder.sock"), &version["protocol"])?),
         )
     });
-    run(&mut shell(
-        "for name in web site wired stored tuned node copy; do fleetbox rm -f $name || true; done",
-    ))?;
+    run(&mut shell(REMOVE_ALL))?;
     recorded
 }
 

@@ -18,6 +18,8 @@ mod operations;
 pub(crate) mod prepare;
 mod prune;
 pub(crate) mod remote;
+#[cfg(test)]
+mod released;
 mod search;
 mod session;
 mod snapshot;

@@ -58,6 +58,16 @@ macro_rules! operations {
             $($name { $($(#[$mark])* $argument: $kind),* },)+
         }
 
+        #[cfg(test)]
+        impl EngineCall {
+            /// Parses an answer to this call, and encodes it again.
+            pub(super) fn reencode_answer(&self, answer: &Value) -> Value {
+                match self {
+                    $(Self::$name { .. } => super::released::reencode::<$answer>(answer),)+
+                }
+            }
+        }
+
         impl Engine {
             $($(#[$doc])*
             pub(crate) fn $name(&self, $($argument: $kind),*) -> BoxFuture<'_, Result<$answer>> {

@@ -291,3 +291,28 @@ fn drives(record: &VmRecord, member: &MemberPaths) -> Vec<Drive> {
 
 /// An image and what boots it.
 pub(super) type Bootable = (CachedImage, BootSource);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::released::samples;
+    use crate::model::record::SnapshotRecord;
+    use crate::store::paths::SnapshotPaths;
+
+    /// With another hash, the memory of these snapshots could not be restored.
+    #[test]
+    fn the_emulated_snapshot_of_a_release_still_fits_its_machine() {
+        if std::env::consts::OS != "linux" {
+            return crate::base::skip::skipped("the samples are from Linux hosts");
+        }
+        for sample in samples("finding") {
+            let sample = SnapshotPaths::at(sample.canonicalize().unwrap());
+            let saved = SnapshotRecord::read(&sample).unwrap().unwrap().members.remove(0);
+            let choice = Choice::of(saved.maker.backend, "/bin/sh".into(), Accel::Tcg);
+            let boot =
+                Boot::Kernel { kernel: "/kernel".into(), initrd: None, cmdline: String::new() };
+            let maker = PlannedStart::plain(choice, boot).maker(&saved.record).unwrap();
+            assert_eq!(maker.machine, saved.maker.machine);
+        }
+    }
+}

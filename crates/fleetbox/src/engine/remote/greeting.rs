@@ -13,7 +13,7 @@ const LINE_BYTES_MAX: usize = 200;
 /// Enough for a login with a second factor.
 const TIMEOUT: Duration = Duration::from_mins(2);
 
-pub(super) fn line() -> String {
+pub(in crate::engine) fn line() -> String {
     format!("{WORD}{VERSION}\n")
 }
 

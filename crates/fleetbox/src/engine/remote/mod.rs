@@ -5,7 +5,7 @@
 
 pub(super) mod blob;
 mod by_ssh;
-mod greeting;
+pub(super) mod greeting;
 pub(super) mod link;
 pub(super) mod login;
 mod pod;
