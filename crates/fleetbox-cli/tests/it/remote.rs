@@ -263,3 +263,34 @@ fn over_kubernetes_a_pod_comes_and_goes_and_refusals_have_their_reasons() {
     Ran::from(on(&caller, host, "ls").env("PATH", "/absent").output().unwrap())
         .refused(3, &["cannot run kubectl"]);
 }
+
+#[cfg(feature = "unstable-fake")]
+#[test]
+fn a_host_cannot_make_the_caller_upload_a_file_that_it_never_named() {
+    const LIAR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/lying_host.py");
+    let caller = Home::new();
+    let far = Home::new();
+    let dir = tempfile::tempdir().unwrap();
+    let run_in_dir = |host: &str, words: &str| -> Ran {
+        on(&caller, host, words).current_dir(&dir).output().unwrap().into()
+    };
+    let mut disk = vec![0; 1 << 20];
+    disk[510..512].copy_from_slice(&[0x55, 0xaa]);
+    std::fs::write(dir.path().join("base.raw"), disk).unwrap();
+    std::fs::write(dir.path().join("recipe"), "from ./base.raw\nrun true\nrun true\n").unwrap();
+
+    let honest = address(&far, "FLEETBOX_BACKEND=fake");
+    let pulled = run_in_dir(&honest, "image pull ./base.raw").ok();
+    let alias = pulled.split(' ').next().unwrap();
+    let secret = format!("./{}", "s".repeat(alias.len() - 2));
+    std::fs::write(dir.path().join(&secret), "CANARY").unwrap();
+    let lying = format!("{honest} | python3 {LIAR} {alias} {secret}");
+
+    let built = run_in_dir(&lying, "image build -f recipe --as derived");
+    for blob in far.path().join("cache/blobs").read_dir().unwrap() {
+        assert!(std::fs::read(blob.unwrap().path()).unwrap() != b"CANARY", "the host got the file");
+    }
+    built.ok();
+    // A script would pass this name on to `--image`.
+    run_in_dir(&lying, "image pull ./base.raw").fails(3, &["which is a path"]);
+}

@@ -7,6 +7,7 @@ use crate::ErrorKind;
 use crate::base::error::Result;
 use crate::base::progress::{Progress, ProgressSink};
 use crate::engine::Engine;
+use crate::model::caller::FromCaller;
 pub use crate::model::image::{BuildOptions, ImageInfo, ImageState};
 use crate::model::spec::Arch;
 
@@ -50,7 +51,8 @@ pub async fn pull(
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<ImageInfo> {
     let engine = Engine::from_env()?.telling([ProgressSink::new(progress)]);
-    engine.pull(engine.send_image(reference, arch).await?, arch, false).await
+    let image = engine.send_image(FromCaller::argument(reference), arch).await?;
+    engine.checked_image(engine.pull(image.for_request(), arch, false).await?, reference)
 }
 
 /// Like [`pull`], but asks the server again if `reference` is a URL without a checksum whose image is cached: what such a
@@ -73,7 +75,8 @@ pub async fn refresh(
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<ImageInfo> {
     let engine = Engine::from_env()?.telling([ProgressSink::new(progress)]);
-    engine.pull(engine.send_image(reference, arch).await?, arch, true).await
+    let image = engine.send_image(FromCaller::argument(reference), arch).await?;
+    engine.checked_image(engine.pull(image.for_request(), arch, true).await?, reference)
 }
 
 /// Removes all cached images that `reference` names, and returns the bytes of disk that this frees. A
@@ -116,9 +119,9 @@ pub async fn import(
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<ImageInfo> {
     let engine = Engine::from_env()?.telling([ProgressSink::new(progress)]);
-    engine
-        .import(path.to_owned(), engine.send_file(path).await?, alias.to_owned(), arch, false)
-        .await
+    let sent = engine.send_file(FromCaller::argument(path)).await?;
+    let image = engine.import(path.to_owned(), sent, alias.to_owned(), arch, false).await?;
+    engine.checked_image(image, alias)
 }
 
 /// Like [`import`], but for a qcow2 disk that is based on other files. They must be in the same directory as `path`. All
@@ -170,5 +173,5 @@ pub async fn build(
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<ImageInfo> {
     let engine = Engine::from_env()?.telling([ProgressSink::new(progress)]);
-    engine.build_image(alias.to_owned(), arch, options).await
+    engine.checked_image(engine.build_image(alias.to_owned(), arch, options).await?, alias)
 }

@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::address::MEMBERS_MAX;
+use super::caller::CallerSpec;
 use super::file_name::FileWord;
 use super::fixture::FixtureSpec;
 use super::machine::{Backend, NetworkKind};
@@ -42,9 +44,9 @@ pub(crate) struct StartRequest {
     pub keep_failed: bool,
     pub timeout: Option<Duration>,
     pub sent: Option<SentFiles>,
-    /// Those ports of the spec that the caller has named. The others are a snapshot's.
+    /// The files and ports that the caller has named, which are all that a remote host may get.
     #[serde(skip)]
-    pub named_ports: Vec<u16>,
+    pub named: Arc<CallerSpec>,
 }
 
 /// The origin of a VM that is made.

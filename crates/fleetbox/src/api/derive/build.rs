@@ -11,6 +11,7 @@ use crate::base::progress::{Progress, ProgressSink};
 use crate::base::work;
 use crate::engine::Engine;
 use crate::engine::answer::{BaseImage, Leased};
+use crate::model::caller::{EngineImage, FromCaller};
 use crate::model::file_name::FileWord;
 use crate::model::image::{ImageInfo, PREFIX};
 use crate::model::request::LayerPlan;
@@ -20,14 +21,13 @@ use crate::sys::random;
 /// How long a guest may take to shut down if its layer cannot be taken while it runs.
 const DERIVE_STOP_GRACE: Duration = Duration::from_mins(2);
 
-pub(super) async fn build(mut image: ImageRecipe) -> Result<ImageInfo> {
+pub(super) async fn build(image: ImageRecipe) -> Result<ImageInfo> {
     let engine = image.engine.clone().map_or_else(Engine::from_env, Ok)?;
     let engine = engine.telling([image.progress.clone()]);
     if let Some(name) = &image.name {
         engine.check_image_name(name.clone()).await?;
     }
     image.check()?;
-    image.spec.image = engine.send_image(&image.spec.image, image.spec.arch).await?;
     let plan = BuildPlan::of(&engine, image).await?;
     let keys: Vec<_> = plan.steps.iter().map(|step| FileWord(step.key.clone())).collect();
     let claimed = engine.claim_layers(keys.clone()).await?;
@@ -40,6 +40,7 @@ pub(super) async fn build(mut image: ImageRecipe) -> Result<ImageInfo> {
     drop(claimed.lease);
     let finished = engine.finish_image(keys[keys.len() - 1].clone(), plan.image.name.clone());
     let info = finished.await?.ok_or_else(|| plan.changed("a layer"))?;
+    let info = engine.checked_image(info, plan.image.name.as_deref().unwrap_or_default())?;
     plan.progress.send(Progress::Ready);
     Ok(info)
 }
@@ -51,6 +52,7 @@ struct BuildPlan<'a> {
     label: String,
     /// The image that the first step runs on.
     base: Leased<BaseImage>,
+    base_reference: EngineImage,
     disk_gib: u32,
     steps: Vec<KeyedStep>,
     progress: ProgressSink,
@@ -74,7 +76,9 @@ struct Builder {
 
 impl<'a> BuildPlan<'a> {
     async fn of(engine: &'a Engine, image: ImageRecipe) -> Result<Self> {
-        let base = engine.base_image(image.spec.image.clone(), image.spec.arch, image.backend);
+        let named = FromCaller::argument(image.spec.image.as_str());
+        let base_reference = engine.send_image(named, image.spec.arch).await?;
+        let base = engine.base_image(base_reference.for_request(), image.spec.arch, image.backend);
         let base = base.await.map_err(|e| image.at_step(0, e))?;
         let disk_gib = disk_gib(&image, &base.value)?;
         let (root, described) =
@@ -90,7 +94,7 @@ impl<'a> BuildPlan<'a> {
         })
         .await?;
         let (label, progress) = (image.label(), image.progress.clone());
-        Ok(Self { engine, image, label, base, disk_gib, steps, progress })
+        Ok(Self { engine, image, label, base, base_reference, disk_gib, steps, progress })
     }
 
     fn tell(&self, at: usize, cached: bool) {
@@ -118,13 +122,15 @@ impl<'a> BuildPlan<'a> {
     /// Starts the VM on the last layer that exists, given by its index and its digest.
     async fn start(&self, last: Option<(usize, String)>) -> Result<Builder> {
         let (reference, digest) = match &last {
-            None => (self.image.spec.image.clone(), self.base.value.digest.clone()),
-            Some((at, digest)) => (format!("{PREFIX}{}", self.steps[*at].key), digest.clone()),
+            None => (self.base_reference.clone(), self.base.value.digest.clone()),
+            Some((at, digest)) => {
+                (EngineImage::new(format!("{PREFIX}{}", self.steps[*at].key)), digest.clone())
+            }
         };
         let name = format!("build-{}x", random::hex::<4>()?);
         // A golden machine of the base image is useful to other starts; a golden machine of an intermediate layer
         // hardly ever is.
-        let vm = self.builder(&name).image(reference).warm(last.is_none()).start().await?;
+        let vm = self.builder(&name).engine_image(reference).warm(last.is_none()).start().await?;
         if vm.record().image_digest != digest {
             return Err(self.changed("the base image"));
         }
@@ -184,7 +190,7 @@ impl<'a> BuildPlan<'a> {
         let layer = LayerPlan {
             key: FileWord(key.clone()),
             parent: (at > 0).then(|| FileWord(parent.clone())),
-            from: self.image.spec.image.clone(),
+            from: self.base_reference.for_request(),
             step: step.to_string(),
             label: self.label.clone(),
             kernel_of: is_same.then(|| FileWord(builder.started_on.clone())),
@@ -199,8 +205,8 @@ impl<'a> BuildPlan<'a> {
         vm.stop_within(DERIVE_STOP_GRACE).await?;
         self.engine.take_layer(vm.id(), layer).await?;
         if at + 1 < self.steps.len() {
-            builder.vm =
-                self.builder(vm.name()).image(vm.record().spec.image.clone()).start().await?;
+            let image = EngineImage::new(vm.record().spec.image.clone());
+            builder.vm = self.builder(vm.name()).engine_image(image).start().await?;
             guest::settle(&builder.vm).await?;
         }
         Ok(())

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::{State, Vm};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::model::caller::FromCaller;
 use crate::model::disk::{Disk, PlacedDisk, ROOT};
 
 /// How long a guest may take to show a disk that was attached, and the pause between its looks.
@@ -34,7 +35,8 @@ impl Vm {
     pub async fn attach_disk(&self, disk: impl Into<Disk>) -> Result<String> {
         let disk = disk.into();
         self.can_change("attach disks").await?;
-        let (sent_disk, sent) = self.engine().send_disk(&disk, self.record().spec.arch).await?;
+        let (sent_disk, sent) =
+            self.engine().send_disk(FromCaller::argument(&disk), self.record().spec.arch).await?;
         self.engine().attach_disk(self.id(), sent_disk, sent).await.map_err(|e| self.mine(e))?;
         let (path, pause) = (disk.guest_path(), DISK_LOOK.as_secs_f64());
         // The link appears with the first of two controllers.

@@ -198,7 +198,8 @@ pub(in crate::engine) async fn image(
     arch: Arch,
     progress: &ProgressSink,
 ) -> Result<Option<String>> {
-    let (alias, blob) = (format!("sent-{:.32}", sent.0), paths.blobs().join(&sent.0));
+    let alias = image_alias(sent);
+    let blob = paths.blobs().join(&sent.0);
     make_private_dir(&paths.blobs())?;
     let _turn = lock::lock(&blob.with_extension("lock"), || ()).await?;
     if images::check(paths, &alias, arch).is_err() {
@@ -208,6 +209,11 @@ pub(in crate::engine) async fn image(
         images::import_at(paths, &blob, &alias, arch, false, progress).await?;
     }
     Ok(Some(alias))
+}
+
+/// The name of the image that is imported from a blob.
+pub(super) fn image_alias(sent: &FileWord) -> String {
+    format!("sent-{:.32}", sent.0)
 }
 
 /// Machines have copies of the blobs that they need, or links to them.

@@ -29,7 +29,8 @@ use crate::base::error::{Blame, Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::progress::{Listeners, Progress, ProgressSink};
 use crate::base::untrusted::console::harmless;
-use crate::model::spec::{Name, VmSpec};
+use crate::model::caller::CallerSpec;
+use crate::model::spec::Name;
 
 const GRACE: Duration = Duration::from_secs(30);
 /// Becomes true when the process exits. Each connection has a receiver until it has said farewell.
@@ -58,7 +59,7 @@ pub(in crate::engine) struct HostLink {
     pub(super) ports: Mutex<LinkPorts>,
     current: Mutex<Option<watch::Receiver<LinkState>>>,
     /// The specs with files that this process has named for VMs. A later boot reads the files again.
-    pub(super) named: Mutex<BTreeMap<Name, VmSpec>>,
+    pub(super) named: Mutex<BTreeMap<Name, Arc<CallerSpec>>>,
 }
 
 #[derive(Default)]

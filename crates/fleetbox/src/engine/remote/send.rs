@@ -1,5 +1,5 @@
 //! Owns which of a caller's files an engine gets. A local one takes the paths. A remote one gets blobs, and only of paths
-//! that this process has named: one in a record may come from that host.
+//! in a [`FromCaller`]: a path in a record or a spec may come from that host.
 
 use std::fs::File;
 use std::path::Path;
@@ -8,6 +8,7 @@ use std::sync::Arc;
 use super::blob::{self, BlobId};
 use super::link::HostLink;
 use super::ports;
+use super::stream::garbled;
 use crate::base::digest::Sha256;
 use crate::base::error::Result;
 use crate::base::mutex::unpoisoned;
@@ -17,8 +18,10 @@ use crate::disk::fixture;
 use crate::disk::host_file::HostFile;
 use crate::disk::kernel::stage::StagedKernel;
 use crate::engine::handle::{Engine, EngineSite};
+use crate::model::caller::{CallerSpec, EngineImage, FromCaller};
 use crate::model::disk::{Disk, DiskSource};
 use crate::model::file_name::FileWord;
+use crate::model::image::ImageInfo;
 use crate::model::request::{Origin, SentFiles, StartRequest};
 use crate::model::spec::{Arch, VmSpec};
 use crate::store::optional;
@@ -51,7 +54,7 @@ impl Engine {
         if request.host_routable {
             self.only_here("route to a machine")?;
         }
-        for port in &request.named_ports {
+        for port in &request.named.host_ports {
             ports::lend(link, *port).await?;
         }
         sent.ports = unpoisoned(&link.ports).lent.clone().into_iter().collect();
@@ -62,8 +65,8 @@ impl Engine {
             |spec: &VmSpec| !spec.fixtures.is_empty() || spec.kernel.files().next().is_some();
         let named = {
             let mut named = unpoisoned(&link.named);
-            if has_files(spec) {
-                named.insert(request.name.clone(), spec.clone());
+            if has_files(&request.named) {
+                named.insert(request.name.clone(), request.named.clone());
             } else if !request.given.is_empty() {
                 named.remove(&request.name);
             }
@@ -81,28 +84,62 @@ impl Engine {
             if staged.early.is_some() {
                 let path = packed.path().join("early.json");
                 write_json(&path, &staged.early)?;
-                sent.early = self.send_file(&path).await?;
+                sent.early = self.upload(&path).await?;
             }
             let kernel = staged.applied_to(&named).kernel;
             for (path, file) in named.kernel.files().zip(kernel.files()) {
-                sent.files.extend(self.send_file(file).await?.map(|blob| (path.to_owned(), blob)));
+                sent.files.extend(self.upload(file).await?.map(|blob| (path.to_owned(), blob)));
             }
-            sent.drives.push((named.fixtures, drives));
+            sent.drives.push((named.fixtures.clone(), drives));
         }
-        for disk in &mut spec.disks {
-            let files;
-            (*disk, files) = self.send_disk(disk, spec.arch).await?;
+        spec.disks.clear();
+        for disk in &request.named.disks {
+            let (disk, files) = self.upload_disk(disk, spec.arch).await?;
+            spec.disks.push(disk);
             sent.files.extend(files.into_iter().flat_map(|it| it.files));
         }
-        spec.image = self.send_image(&spec.image, spec.arch).await?;
+        let image = request.named.part(|named| named.image.as_str());
+        if !image.is_empty() {
+            spec.image = self.send_image(image, spec.arch).await?.for_request();
+        }
         Ok(sent)
     }
 
     pub(crate) async fn send_disk(
         &self,
-        disk: &Disk,
+        disk: FromCaller<&Disk>,
         arch: Arch,
     ) -> Result<(Disk, Option<SentFiles>)> {
+        self.upload_disk(&disk, arch).await
+    }
+
+    pub(crate) async fn send_file(&self, path: FromCaller<&Path>) -> Result<Option<FileWord>> {
+        self.upload(&path).await
+    }
+
+    /// The reference by which the engine knows the image. Names and URLs are the engine's own.
+    pub(crate) async fn send_image(
+        &self,
+        reference: FromCaller<&str>,
+        arch: Arch,
+    ) -> Result<EngineImage> {
+        self.upload_image(&reference, arch).await.map(EngineImage::new)
+    }
+
+    /// Refuses a remote host's image whose reference would be read as a local path, unless it is the `asked` one. Programs pass
+    /// that reference on to `VmBuilder::image`.
+    pub(crate) fn checked_image(&self, image: ImageInfo, asked: &str) -> Result<ImageInfo> {
+        let is_remote = matches!(self.site, EngineSite::Remote(_));
+        if is_remote && image.reference != asked && is_path(&image.reference) {
+            return Err(garbled(format!(
+                "the host calls an image {}, which is a path",
+                image.reference
+            )));
+        }
+        Ok(image)
+    }
+
+    async fn upload_disk(&self, disk: &Disk, arch: Arch) -> Result<(Disk, Option<SentFiles>)> {
         let (mut disk, mut sent) = (disk.clone(), SentFiles::default());
         if matches!(self.site, EngineSite::Local(_)) {
             return Ok((disk, None));
@@ -110,15 +147,15 @@ impl Engine {
         match &mut disk.source {
             DiskSource::File(path) => {
                 HostFile::open_disk(path)?.check_unused()?;
-                sent.files.extend(self.send_file(path).await?.map(|blob| (path.clone(), blob)));
+                sent.files.extend(self.upload(path).await?.map(|blob| (path.clone(), blob)));
             }
-            DiskSource::Image(image) => *image = self.send_image(image, arch).await?,
+            DiskSource::Image(image) => *image = self.upload_image(image, arch).await?,
             DiskSource::Blank { .. } | DiskSource::Invalid(_) => {}
         }
         Ok((disk, Some(sent)))
     }
 
-    pub(crate) async fn send_file(&self, path: &Path) -> Result<Option<FileWord>> {
+    async fn upload(&self, path: &Path) -> Result<Option<FileWord>> {
         let EngineSite::Remote(link) = &self.site else { return Ok(None) };
         let (file, id) = identified(path).await?;
         let sent = blob::send(link, file, &id, &self.listeners).await;
@@ -126,21 +163,26 @@ impl Engine {
             .map_err(|e| e.within(format!("cannot send {} to {link}", path.display())))
     }
 
-    /// The reference by which the engine knows the image. Names and URLs are the engine's own.
-    pub(crate) async fn send_image(&self, reference: &str, arch: Arch) -> Result<String> {
-        let path = Path::new(reference.trim());
-        let is_path = !reference.contains("://") && (reference.contains('/') || path.is_file());
-        if !is_path || matches!(self.site, EngineSite::Local(_)) {
+    async fn upload_image(&self, reference: &str, arch: Arch) -> Result<String> {
+        if !is_path(reference) || matches!(self.site, EngineSite::Local(_)) {
             return Ok(reference.to_owned());
         }
-        let digest = identified(path).await?.1.digest;
-        if let Some(name) = self.sent_image(digest.clone(), arch).await? {
-            return Ok(name);
+        let path = Path::new(reference.trim());
+        let mut digest = identified(path).await?.1.digest;
+        if self.sent_image(digest.clone(), arch).await?.is_none() {
+            digest = self.upload(path).await?.unwrap_or(digest);
+            let imported = self.sent_image(digest.clone(), arch).await;
+            let imported =
+                imported.map_err(|e| e.within(format!("cannot use the image {reference}")))?;
+            imported.ok_or_else(|| garbled("the host has lost a blob"))?;
         }
-        let name = self.sent_image(self.send_file(path).await?.unwrap_or(digest), arch).await;
-        let name = name.map_err(|e| e.within(format!("cannot use the image {reference}")))?;
-        name.ok_or_else(|| super::stream::garbled("the host has lost a blob"))
+        // The host answers with a name too, but the digest already determines it.
+        Ok(blob::image_alias(&digest))
     }
+}
+
+fn is_path(reference: &str) -> bool {
+    !reference.contains("://") && (reference.contains('/') || Path::new(reference.trim()).is_file())
 }
 
 /// The caller's own state root, with a directory for its notes and drives.
@@ -166,7 +208,7 @@ async fn identified(path: &Path) -> Result<(File, BlobId)> {
 }
 
 /// Checks the kernel and its modules, and packs the fixtures.
-async fn pack(spec: VmSpec) -> Result<(HalfMade, StagedKernel)> {
+async fn pack(spec: Arc<CallerSpec>) -> Result<(HalfMade, StagedKernel)> {
     work::run("pack fixtures", move |cancel| {
         let paths = own_root()?;
         let dir = half_made_dir(&paths.blobs())?;

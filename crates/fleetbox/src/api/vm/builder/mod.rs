@@ -16,6 +16,7 @@ use crate::api::vm::Vm;
 use crate::base::error::Result;
 use crate::base::progress::{Progress, ProgressSink};
 use crate::engine::Engine;
+use crate::model::caller::EngineImage;
 use crate::model::egress::Egress;
 use crate::model::machine::{Backend, Capability, NetworkKind};
 use crate::model::nic::Nic;
@@ -36,6 +37,7 @@ pub struct VmBuilder {
     /// The caller's options in their order, each with the name of its setting in a record.
     options: Vec<(&'static str, SpecChange)>,
     engine: Option<Engine>,
+    engine_image: Option<EngineImage>,
     /// Files with certificates.
     ca_certificates: Vec<PathBuf>,
     backend: Option<Backend>,
@@ -58,6 +60,7 @@ impl VmBuilder {
             base: VmSpec::default(),
             options: Vec::new(),
             engine: None,
+            engine_image: None,
             ca_certificates: Vec::new(),
             backend: None,
             network: None,
@@ -104,6 +107,11 @@ impl VmBuilder {
 
     pub(crate) fn on(self, engine: &Engine) -> Self {
         Self { engine: Some(engine.clone()), ..self }
+    }
+
+    /// Like [`VmBuilder::image`], for an image that the engine already knows. No local file is opened for it.
+    pub(crate) fn engine_image(self, image: EngineImage) -> Self {
+        Self { engine_image: Some(image), ..self }
     }
 
     /// The image: an alias such as `debian-12`, a URL or a path. Default: `debian-12`.

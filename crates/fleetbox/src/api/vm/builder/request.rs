@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use super::VmBuilder;
 use crate::base::error::{Error, Result};
 use crate::engine::Engine;
+use crate::model::caller::FromCaller;
 use crate::model::egress::Egress;
 use crate::model::kernel::is_package;
 use crate::model::request::{Origin, StartRequest};
@@ -62,6 +63,11 @@ impl VmBuilder {
             // The root of a mount's server has this path and no other, so the path must not lead through `..`.
             mount.host = mount.host.canonicalize().unwrap_or_else(|_| mount.host.clone());
         }
+        if let Some(image) = &self.engine_image {
+            spec.image = image.for_request();
+            given.insert("image".to_owned());
+        }
+        let named = self.applied_to(VmSpec { image: String::new(), ..VmSpec::default() });
         Ok(StartRequest {
             name,
             spec,
@@ -78,7 +84,7 @@ impl VmBuilder {
             keep_failed: self.keep_failed,
             timeout: self.timeout,
             sent: None,
-            named_ports: self.applied_to(VmSpec::default()).host_ports,
+            named: FromCaller::argument(named).into(),
         })
     }
 }
