@@ -29,8 +29,14 @@ jobs:
       fail-fast: false
       matrix:
         image: ${{ fromJSON(needs.build.outputs.images) }}
-        # Ubuntu restricts user namespaces, which leaves QEMU on the switch. Without that, cloud-hypervisor comes first.
-        restricted: [0, 1]
+        backend: [cloud-hypervisor, qemu]
+        # Ubuntu restricts user namespaces, which leaves QEMU on the switch. cloud-hypervisor needs them.
+        include:
+          - { backend: cloud-hypervisor, restricted: 0 }
+          - { backend: qemu, restricted: 1 }
+    env:
+      FLEETBOX_BACKEND: ${{ matrix.backend }}
+      FLEETBOX_EMULATION: deny
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
@@ -38,8 +44,16 @@ jobs:
         with: { name: fleetbox }
       - run: |
           chmod +x fleetbox
-          sudo chmod 666 /dev/kvm
           sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=${{ matrix.restricted }}
           sudo apt-get update && sudo apt-get install -y --no-install-recommends qemu-system-x86 ovmf
-          ./fleetbox doctor -o json | jq -e '.[] | select(.name == "kvm") | .verdict == "good"'
-      - run: ./fleetbox doctor --boot ${{ matrix.image }}
+          # Installing a package can make udev undo a plain chmod, so this uses a rule.
+          echo 'KERNEL=="kvm", MODE="0666", OPTIONS+="static_node=kvm"' | sudo tee /etc/udev/rules.d/99-kvm.rules
+          sudo udevadm control --reload-rules && sudo udevadm trigger --name-match=kvm && sudo udevadm settle
+      - run: ./fleetbox doctor --strict --boot ${{ matrix.image }}
+      - if: matrix.image == 'debian-12'
+        run: ./fleetbox run --lean --strict-health -- uname -a
+      - name: A crash test finds a missing fsync
+        if: matrix.image == 'debian-12' && matrix.backend == 'qemu'
+        run: |
+          ./fleetbox crash test -o json --workload 'date > a; mark a' --check 'xargs -r ls' >report.json || true
+          test "$(jq -c .finding.lost_marks report.json)" = '["a"]'

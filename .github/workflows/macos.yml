@@ -32,10 +32,12 @@ jobs:
     if: github.event_name == 'workflow_dispatch'
     runs-on: [self-hosted, macOS, ARM64]
     timeout-minutes: 90
+    env:
+      FLEETBOX_EMULATION: deny
     steps:
       - uses: actions/checkout@v4
       - run: ./quickstart
-      - run: FLEETBOX_BACKEND=qemu cargo run --locked --package fleetbox-cli -- doctor --boot
-      - run: FLEETBOX_BACKEND=vz cargo run --locked --package fleetbox-cli -- doctor --boot
+      - run: FLEETBOX_BACKEND=qemu cargo run --locked --package fleetbox-cli -- doctor --strict --boot
+      - run: FLEETBOX_BACKEND=vz cargo run --locked --package fleetbox-cli -- doctor --strict --boot
       - run: FLEETBOX_BACKEND=qemu FLEETBOX_REQUIRE=qemu cargo test --locked --package fleetbox --test it -- conformance
       - run: FLEETBOX_BACKEND=vz FLEETBOX_REQUIRE=vz cargo test --locked --package fleetbox --test it -- conformance

@@ -114,6 +114,7 @@ pub mod host {
 pub mod __private {
     pub use fleetbox_value as value;
 
+    pub use crate::api::vm::builder::fallback::without_fallback;
     pub use crate::api::vm::console_from;
     pub use crate::api::vm::keeper::{keep_connection, share_connection};
     pub use crate::base::env::{HOST, WARM};

@@ -239,6 +239,9 @@ pub(crate) struct Doctor {
     #[arg(long, value_name = "IMAGE", num_args = 0..=1, default_missing_value = fleetbox::DEFAULT_IMAGE)]
     #[arg(add = clap_complete::ArgValueCompleter::new(crate::complete::images))]
     pub boot: Option<String>,
+    /// With --boot, also fail if a guest would be emulated, another backend would take over, or forks do not work
+    #[arg(long, requires = "boot")]
+    pub strict: bool,
     #[command(flatten)]
     pub output: Output,
 }

@@ -4,6 +4,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write};
 use std::time::Instant;
 
+use fleetbox::__private::without_fallback;
 use fleetbox::host::{self, Verdict};
 use fleetbox::{Backend, Cluster, Error, Stage, Vm, VmBuilder};
 use serde::Serialize;
@@ -44,8 +45,9 @@ pub(super) async fn run(args: &Doctor) -> Outcome {
     let mut code = if is_missing(&rows) { 3 } else { 0 };
     if let Some(image) = &args.boot {
         let mut trial = Trial { rows: Vec::new(), began: Instant::now() };
-        let failed = match trial.run(image).await {
+        let failed = match trial.run(image, args.strict).await {
             Ok(()) if is_missing(&trial.rows) => 4,
+            Ok(()) if args.strict && trial.rows.iter().any(|row| row.verdict != Verdict::Good) => 3,
             Ok(()) => 0,
             Err(error) => trial.fail(&error),
         };
@@ -87,10 +89,13 @@ struct Trial {
 
 impl Trial {
     /// The machines are ephemeral, so they go with this process, however it ends.
-    async fn run(&mut self, image: &str) -> Result<(), Error> {
+    async fn run(&mut self, image: &str, strict: bool) -> Result<(), Error> {
         use Verdict::{Good, Limited, Missing};
         let (display, random) = (Display::new(), RandomState::new().hash_one(0) as u32);
-        let shape = |vm: VmBuilder| vm.image(image).memory_mib(MEMORY_MIB).ephemeral(true);
+        let shape = |vm: VmBuilder| {
+            let vm = vm.image(image).memory_mib(MEMORY_MIB).ephemeral(true);
+            if strict { without_fallback(vm) } else { vm }
+        };
         let cold = shape(Vm::builder(format!("doctor-{random:08x}x")));
         let cold = cold.on_progress(display.sink("boot")).start().await?;
         let backend = cold.info().await?.backend;

@@ -83,6 +83,8 @@ const MONITOR_CORE: &str = "FLEETBOX_MONITOR_CORE";
 const MONITOR_FILES: &str = "FLEETBOX_MONITOR_FILES";
 /// The egress policy of new machines that are given none: `allow` or `deny`.
 const EGRESS: &str = "FLEETBOX_EGRESS";
+/// `deny` fails every start that would emulate its guest.
+const EMULATION: &str = "FLEETBOX_EMULATION";
 /// `off` boots emulated guests without address space randomization.
 const ASLR: &str = "FLEETBOX_ASLR";
 /// Lets guests cache the files of live mounts, unless it is empty, `0` or `false`.
@@ -165,12 +167,21 @@ pub(crate) fn guest_silence() -> Result<Option<Duration>> {
 
 /// Whether a new machine that is given no policy has no way out.
 pub(crate) fn denies_egress() -> Result<bool> {
-    match text(EGRESS)?.as_deref() {
+    is_denied(EGRESS)
+}
+
+/// Whether every guest must run with hardware virtualization.
+pub(crate) fn denies_emulation() -> Result<bool> {
+    is_denied(EMULATION)
+}
+
+fn is_denied(name: &'static str) -> Result<bool> {
+    match text(name)?.as_deref() {
         None | Some("allow") => Ok(false),
         Some("deny") => Ok(true),
         Some(value) => Err(Error::new(
             ErrorKind::InvalidSetting,
-            format!("{EGRESS} cannot be \"{}\"", value.escape_debug()),
+            format!("{name} cannot be \"{}\"", value.escape_debug()),
         )
         .hint("set it to allow or deny")),
     }
@@ -244,12 +255,13 @@ pub(crate) fn for_holder() -> Vec<(String, OsString)> {
 }
 
 /// The settings whose values may appear in reports. Any other variable may be a secret.
-const TOLD: [&str; 29] = [
+const TOLD: [&str; 30] = [
     BOOT_TIMEOUT,
     DATAGRAM_PORTS,
     MOUNT_CACHE,
     ASLR,
     EGRESS,
+    EMULATION,
     PAUSE,
     TRACE,
     REPLAY,

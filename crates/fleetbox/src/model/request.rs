@@ -13,7 +13,7 @@ use super::file_name::FileWord;
 use super::fixture::FixtureSpec;
 use super::machine::{Backend, NetworkKind};
 use super::record::SnapshotOf;
-use super::spec::{Name, VmSpec};
+use super::spec::{Name, VmSpec, is_default};
 use crate::base::error::Error;
 
 /// The arguments of a start.
@@ -33,6 +33,8 @@ pub(crate) struct StartRequest {
     /// value that was asked for.
     pub given: BTreeSet<String>,
     pub backend: Option<Backend>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub fallback: Fallback,
     /// The kind of network that the cluster gets, if this start makes it.
     pub network: Option<NetworkKind>,
     /// The origin of the machine if it is made now.
@@ -47,6 +49,16 @@ pub(crate) struct StartRequest {
     /// The files and ports that the caller has named, which are all that a remote host may get.
     #[serde(skip)]
     pub named: Arc<CallerSpec>,
+}
+
+/// What may run a VM when the best way does not work, from lenient to strict.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum Fallback {
+    #[default]
+    Any,
+    /// Another backend, but no emulation.
+    Accelerated,
+    Never,
 }
 
 /// The origin of a VM that is made.

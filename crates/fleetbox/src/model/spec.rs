@@ -260,6 +260,11 @@ impl Default for VmSpec {
 }
 
 impl VmSpec {
+    /// Whether the caller supplies the kernel, its initrd or its modules.
+    pub(crate) fn has_own_kernel_code(&self) -> bool {
+        self.kernel.files().next().is_some() || self.modules().is_some()
+    }
+
     /// The capabilities that the machine's backend must have.
     pub(crate) fn needed(&self) -> BTreeSet<Capability> {
         let implied = [

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use super::breakpoint::{PauseAt, stand_still};
 use super::end::{BodyLimit, TimeoutWatch, destroy};
 use super::machines::{Fleet, Machines};
-use super::plan::{TestPlan, host_cannot};
+use super::plan::{TestPlan, skips};
 use super::skipped::skip;
 use super::start::TestStart;
 use super::{Outcome, Test, panic_place, voice};
@@ -87,7 +87,7 @@ pub(super) fn begin<M: Machines, T: Outcome>(
             voice::say(&format!("{name}: its machines are ready; the test itself is not run"));
             T::skipped()
         }
-        Err(error) if host_cannot(&error) && !plan.required.machines() => {
+        Err(error) if skips(&error) && !plan.required.machines() => {
             skip(&name, &format!("this host cannot boot a VM: {}", error.report()))
         }
         Err(error) => {

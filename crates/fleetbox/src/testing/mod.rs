@@ -309,11 +309,18 @@ struct Required {
     backends: Vec<Backend>,
     requirements: Vec<Requirement>,
     capabilities: Vec<Capability>,
+    /// Whether `FLEETBOX_EMULATION` insists that every VM runs on KVM.
+    denies_emulation: bool,
 }
 
 impl Required {
     fn from_env() -> Result<Self> {
-        Self::of(&env::text(env::REQUIRE)?.unwrap_or_default())
+        let mut required = Self::of(&env::text(env::REQUIRE)?.unwrap_or_default())?;
+        if env::denies_emulation()? {
+            required.denies_emulation = true;
+            required.requirements.push(Requirement::Kvm);
+        }
+        Ok(required)
     }
 
     fn of(list: &str) -> Result<Self> {
@@ -330,9 +337,9 @@ impl Required {
         Ok(required)
     }
 
-    /// Whether a required backend boots real guests, so that a test must not be skipped if they cannot boot.
+    /// Whether real guests are required, so that a test must not be skipped if they cannot boot.
     fn machines(&self) -> bool {
-        self.backends.iter().any(|backend| backend.capabilities().guest)
+        self.denies_emulation || self.backends.iter().any(|backend| backend.capabilities().guest)
     }
 
     /// Whether one of these capabilities is required, or a backend that has it.

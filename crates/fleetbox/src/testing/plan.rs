@@ -107,6 +107,7 @@ impl TestPlan {
         } else {
             builder
         };
+        let builder = builder.allow_emulation(!test.requires.contains(&Requirement::Kvm));
         let builder =
             if test.setup.is_some() { builder.needs(Capability::Snapshot) } else { builder };
         let every = test.options.drain(..).fold(builder, |builder, option| option(builder));
@@ -170,6 +171,12 @@ pub(super) fn allowed_pattern(pattern: &str) -> Result<Regex> {
         let message = format!("cannot use allow_health = \"{}\"", pattern.escape_debug());
         Error::new(ErrorKind::InvalidSpec, message).source(e).hint("it is a regular expression")
     })
+}
+
+/// Whether a failed start skips its test. The backend in `FLEETBOX_BACKEND` was chosen for this very host, so it must work.
+pub(super) fn skips(error: &Error) -> bool {
+    let is_named = error.kind() == ErrorKind::BackendUnavailable && env::os(env::BACKEND).is_some();
+    host_cannot(error) && !is_named
 }
 
 /// Whether this host cannot run the test. That is also so if the image is missing and `FLEETBOX_OFFLINE` forbids

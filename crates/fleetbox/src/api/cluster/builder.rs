@@ -357,7 +357,8 @@ pub(super) async fn start(
     }
     let telling = engine.telling(members.iter().map(|member| member.progress.clone()));
     let launched = telling.start_cluster(plan).await?;
-    try_join_all(launched.value.into_iter().map(|vm| Vm::launched(engine, vm))).await
+    let launched = launched.value.into_iter().zip(members);
+    try_join_all(launched.map(|(vm, member)| Vm::launched(engine, vm, member.choice))).await
 }
 
 #[cfg(test)]

@@ -28,6 +28,7 @@ use std::sync::{Arc, Mutex};
 use tokio::net::TcpStream;
 
 use self::builder::VmBuilder;
+use self::builder::fallback::BackendChoice;
 pub(crate) use self::clock::{BEFORE_JUMP, JUMP_MS_MAX};
 pub use self::console::{Console, console_from};
 pub use self::disk::VmDisk;
@@ -87,6 +88,7 @@ struct VmInner {
     detached: bool,
     /// The receiver of the events of later boots.
     progress: Mutex<ProgressSink>,
+    choice: BackendChoice,
 }
 
 impl Vm {
@@ -121,20 +123,31 @@ impl Vm {
         watch.of(&session);
         let found =
             Launched { record, timings: Timings::default(), detached: true, login: 0, live: None };
-        Ok(Self::new(engine, found, session, None))
+        Ok(Self::new(engine, found, session, None, BackendChoice::default()))
     }
 
-    pub(super) async fn launched(engine: &Engine, mut launched: Launched) -> Result<Self> {
+    pub(super) async fn launched(
+        engine: &Engine,
+        mut launched: Launched,
+        choice: BackendChoice,
+    ) -> Result<Self> {
         let (session, hold) = engine.take_over(&mut launched).await?;
         let held = WatchedHold::new(hold, launched.record.name.clone(), &session)?;
-        Ok(Self::new(engine, launched, session, Some(held)))
+        Ok(Self::new(engine, launched, session, Some(held), choice))
     }
 
-    fn new(engine: &Engine, vm: Launched, session: Session, held: Option<WatchedHold>) -> Self {
+    fn new(
+        engine: &Engine,
+        vm: Launched,
+        session: Session,
+        held: Option<WatchedHold>,
+        choice: BackendChoice,
+    ) -> Self {
         let Launched { record, timings, detached, .. } = vm;
         let (engine, client) = (engine.telling([]), engine.client(&record.cluster));
         let (held, progress) = (Mutex::new(held), Mutex::default());
-        let inner = VmInner { record, engine, client, session, held, timings, detached, progress };
+        let inner =
+            VmInner { record, engine, client, session, held, timings, detached, progress, choice };
         Self { inner: Arc::new(inner) }
     }
 
@@ -388,6 +401,13 @@ impl Vm {
     async fn current_record(&self) -> Result<VmRecord> {
         let read = self.engine().record(self.id()).await.map_err(|e| self.mine(e))?;
         Ok(read.unwrap_or_else(|| self.record().clone()))
+    }
+
+    /// The builder for a later boot of this VM.
+    fn builder_again(&self) -> VmBuilder {
+        let mut builder = Self::builder(self.name());
+        builder.choice = self.inner.choice;
+        builder
     }
 
     pub(crate) fn session(&self) -> &Session {

@@ -109,7 +109,7 @@ impl Vm {
     pub async fn power_on(&self) -> Result<()> {
         self.engine().find(self.id().name).await?;
         let detached = self.inner.detached && self.state().await? == State::Stopped;
-        let request = Self::builder(self.name()).detached(detached).request()?;
+        let request = self.builder_again().detached(detached).request()?;
         let engine = self.engine().telling([self.progress()]);
         let mut launched = engine.start(engine.send_files(request).await?).await?;
         let (_, hold) = engine.take_over(&mut launched.value).await?;

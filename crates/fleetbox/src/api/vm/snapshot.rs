@@ -60,7 +60,7 @@ impl Vm {
         progress: impl Fn(Progress) + Send + Sync + 'static,
     ) -> Result<()> {
         self.ready_to_save().await?;
-        let request = Vm::builder(self.name()).request()?;
+        let request = self.builder_again().request()?;
         let engine = self.engine().telling([ProgressSink::new(progress)]);
         let reverted =
             engine.revert(engine.send_files(request).await?, Some(self.session().clone())).await;

@@ -145,7 +145,7 @@ impl BootCause {
             Self::NoAddress => format!("read {console}; the image needs the module virtio_net, and a network that cloud-init can configure (netplan, systemd-networkd or ifupdown)"),
             Self::SshDown => format!("look for sshd in {console}; the image needs openssh-server, and its service must be enabled"),
             Self::Init => format!("its line says what is missing; the kernel's own reason is before it in {console}"),
-            Self::Silent => "the kernel writes to this console only with console=ttyS0 (ttyAMA0 on aarch64, hvc0 with vz) on its command line".to_owned(),
+            Self::Silent => "the kernel writes to this console only with console=ttyS0 (ttyAMA0 on aarch64, hvc0 with vz) on its command line; to see where an early boot stops, add earlyprintk=serial (earlycon on aarch64)".to_owned(),
         }
     }
 }

@@ -7,7 +7,7 @@ use super::context::{FailedAt, Launch, Setback};
 use super::permit::StartPermit;
 use super::plan::PlannedStart;
 use super::prepared::{Prepared, keys_for};
-use super::{additions, create, existing, fixtures, host_card, ready, restore, spawn};
+use super::{additions, create, existing, fallback, fixtures, host_card, ready, restore, spawn};
 use crate::base::error::{ErrorKind, Result};
 use crate::base::progress::Stage;
 use crate::control::client::{self, Client, Hold};
@@ -43,6 +43,7 @@ pub(super) async fn join(
     paused: bool,
 ) -> Result<RunningMachine> {
     let Launch { request, client, .. } = launch;
+    fallback::check_accel(request, record.backend, record.spec.arch)?;
     let hold = client.hold(Some(&request.name)).await?;
     route_to_host(request, &record, client).await?;
     // A paused guest would never answer.
@@ -170,7 +171,7 @@ async fn hold_or_spawn(
 
 /// Boots or restores the machine, and returns how the monitor runs the guest, and which backend's monitor it is. A
 /// monitor that cannot start gives way to the next backend. A booting guest that writes nothing on KVM is booted again with
-/// emulation. A note says so.
+/// emulation, where [`fallback`] allows that. A note says so.
 async fn boot_until_alive(
     launch: &Launch,
     hold: &mut Hold,
@@ -205,7 +206,10 @@ async fn boot_until_alive(
         }
         memory.as_ref().map_or(Ok(()), |granted| granted.runs_under(hold))?;
         progress.begin(if restored { Stage::Ssh } else { Stage::Firmware });
-        if restored || accel != Accel::Kvm || !ready::is_silent(hold, &console).await? {
+        // Without a second attempt, a silent guest gets its whole boot timeout and then fails with `BootCause::Silent`.
+        let emulated = if restored { None } else { start.emulated(&record.spec) };
+        let Some(emulated) = emulated else { return Ok((accel, backend)) };
+        if !ready::is_silent(hold, &console).await? {
             return Ok((accel, backend));
         }
         progress.note(format!(
@@ -213,6 +217,6 @@ async fn boot_until_alive(
             began.elapsed().as_secs()
         ));
         client.act(&record.name, MemberAction::POWER_CUT).await?;
-        start = start.emulated(&record.spec)?;
+        start = emulated;
     }
 }

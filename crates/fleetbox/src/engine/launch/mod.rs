@@ -10,6 +10,7 @@ mod context;
 mod create;
 pub(crate) mod destroy;
 mod existing;
+mod fallback;
 mod fixtures;
 mod golden;
 mod host_card;

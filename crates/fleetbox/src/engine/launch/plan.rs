@@ -30,6 +30,7 @@ pub(super) struct PlannedStart {
     pub choice: Choice,
     /// Whether the machine is made now, and so has a seed of this release.
     pub is_new: bool,
+    pub may_retry_emulated: bool,
     pub lent_ports: Option<Vec<(u16, u16)>>,
     /// What starts the guest, without the files and arguments that only one machine has: the firmware's variables are
     /// the template, and the kernel's command line is the image's.
@@ -78,7 +79,7 @@ pub(super) fn start_of(
     let has_guest = choice.backend.capabilities().guest;
     let swtpm = (has_guest && spec.hardware.tpm).then(servers::swtpm).transpose()?;
     let virtiofsd = (has_guest && !spec.mounts.is_empty()).then(servers::virtiofsd).transpose()?;
-    Ok(PlannedStart { choice, is_new: false, lent_ports: None, boot, swtpm, virtiofsd })
+    Ok(PlannedStart { swtpm, virtiofsd, ..PlannedStart::plain(choice, boot) })
 }
 
 fn with_firmware(
@@ -240,9 +241,13 @@ impl PlannedStart {
         }
     }
 
-    /// The same guest with QEMU's emulation, after it made no progress on KVM.
-    pub(super) fn emulated(&self, spec: &VmSpec) -> Result<Self> {
-        self.on(Choice { network: self.choice.network, ..select::emulated(spec.arch)? }, spec)
+    /// The same guest under QEMU's emulation, in case it makes no progress on KVM. `None` if that is not allowed or possible.
+    pub(super) fn emulated(&self, spec: &VmSpec) -> Option<Self> {
+        if !self.may_retry_emulated || self.choice.accel != Accel::Kvm {
+            return None;
+        }
+        let qemu = select::emulated(spec.arch).ok()?;
+        self.on(Choice { network: self.choice.network, ..qemu }, spec).ok()
     }
 
     /// The same guest on the next backend, after this one's monitor failed with `error` before the guest ran. A note
@@ -280,7 +285,15 @@ impl PlannedStart {
 
     /// A start of that boot, without further programs.
     pub(super) fn plain(choice: Choice, boot: Boot) -> Self {
-        Self { choice, is_new: false, lent_ports: None, boot, swtpm: None, virtiofsd: None }
+        Self {
+            choice,
+            is_new: false,
+            may_retry_emulated: false,
+            lent_ports: None,
+            boot,
+            swtpm: None,
+            virtiofsd: None,
+        }
     }
 }
 

@@ -4,9 +4,9 @@
 use std::path::PathBuf;
 
 use super::context::Launch;
-use super::host_card;
 use super::plan::{self, Bootable, PlannedStart};
 use super::restore::{self, SavedMachine};
+use super::{fallback, host_card};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::disk::image::CachedImage;
 use crate::disk::kernel::{self, BootSource};
@@ -56,6 +56,7 @@ pub(super) async fn prepare(launch: &mut Launch, known: Option<&VmRecord>) -> Re
     let mut start = plan::start_of(choice, spec, &image, &launch.progress)?;
     start.lent_ports = launch.request.sent.as_ref().map(|sent| sent.ports.clone());
     start.is_new = known.is_none();
+    start.may_retry_emulated = fallback::may_retry_emulated(&launch.request, spec);
     if let (Some(machine), Origin::Snapshot(_, forking)) = (&mut saved, &launch.request.origin) {
         match (forking, machine.check(&start)) {
             (Forking::Boot, _) => machine.boots = true,
@@ -106,6 +107,7 @@ async fn choose(
         progress.note("vz is not told of flushes, so this disk loses no writes at a power cut");
     }
     let choice = select::choose(paths, wanted, arch, &needs, progress).await?;
+    let choice = fallback::restrict(choice, request, arch)?;
     if spec.nested_virt && choice.backend.capabilities().guest {
         nested::check(choice.backend, choice.accel, arch)?;
         if choice.accel == Accel::Tcg

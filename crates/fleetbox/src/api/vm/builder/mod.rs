@@ -1,5 +1,6 @@
 //! Owns [`VmBuilder`], the options of a VM before its start. It must not start the VM itself: `launch` does.
 
+pub(crate) mod fallback;
 mod hardware;
 mod kernel;
 mod request;
@@ -11,6 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::fallback::BackendChoice;
 use crate::api::host::Host;
 use crate::api::vm::Vm;
 use crate::base::error::Result;
@@ -40,7 +42,7 @@ pub struct VmBuilder {
     engine_image: Option<EngineImage>,
     /// Files with certificates.
     ca_certificates: Vec<PathBuf>,
-    backend: Option<Backend>,
+    pub(crate) choice: BackendChoice,
     network: Option<NetworkKind>,
     origin: Origin,
     index: Option<usize>,
@@ -62,7 +64,7 @@ impl VmBuilder {
             engine: None,
             engine_image: None,
             ca_certificates: Vec::new(),
-            backend: None,
+            choice: BackendChoice::default(),
             network: None,
             origin: Origin::Boot,
             index: None,
@@ -333,7 +335,7 @@ impl VmBuilder {
     /// The backend. The environment variable `FLEETBOX_BACKEND` overrides it. Default: the best backend that works on
     /// this host and has what the other options [need](VmBuilder::needs).
     pub fn backend(mut self, backend: Backend) -> Self {
-        self.backend = Some(backend);
+        self.choice.backend = Some(backend);
         self
     }
 
@@ -464,7 +466,7 @@ impl VmBuilder {
         let names = [request.name.likely_cluster(), request.name.clone()];
         let engine = self.engine()?.place(&names, std::slice::from_ref(&request)).await?;
         let launched = engine.start(engine.send_files(request).await?).await?;
-        Vm::launched(&engine, launched.value).await
+        Vm::launched(&engine, launched.value, self.choice).await
     }
 
     /// The same options for another VM.
@@ -475,12 +477,12 @@ impl VmBuilder {
 
 impl fmt::Debug for VmBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { name, origin, backend, .. } = self;
+        let Self { name, origin, choice, .. } = self;
         let mut shown = f.debug_struct("VmBuilder");
         shown
             .field("name", name)
             .field("spec", &self.applied_to(self.base.clone()))
             .field("origin", origin);
-        shown.field("backend", backend).finish_non_exhaustive()
+        shown.field("backend", &choice.backend).finish_non_exhaustive()
     }
 }

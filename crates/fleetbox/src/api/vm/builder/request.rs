@@ -11,7 +11,7 @@ use crate::engine::Engine;
 use crate::model::caller::FromCaller;
 use crate::model::egress::Egress;
 use crate::model::kernel::is_package;
-use crate::model::request::{Origin, StartRequest};
+use crate::model::request::{Fallback, Origin, StartRequest};
 use crate::model::spec::{CA_BYTES_MAX, Name, VmSpec};
 use crate::sys::{user, user_file};
 
@@ -67,6 +67,10 @@ impl VmBuilder {
             spec.image = image.for_request();
             given.insert("image".to_owned());
         }
+        let mut fallback = self.choice.fallback;
+        if crate::base::env::denies_emulation()? {
+            fallback = fallback.max(Fallback::Accelerated);
+        }
         let named = self.applied_to(VmSpec { image: String::new(), ..VmSpec::default() });
         Ok(StartRequest {
             name,
@@ -75,7 +79,8 @@ impl VmBuilder {
             cluster: None,
             index: self.index,
             label: self.label.clone(),
-            backend: self.backend,
+            backend: self.choice.backend,
+            fallback,
             network: self.network,
             origin: self.origin.clone(),
             detached: self.detached,

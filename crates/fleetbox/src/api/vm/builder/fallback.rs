@@ -1,0 +1,32 @@
+//! Owns the options that limit what may run a VM.
+
+use super::VmBuilder;
+use crate::model::machine::Backend;
+use crate::model::request::Fallback;
+
+/// The caller's limits. A handle keeps them for its later boots.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct BackendChoice {
+    pub backend: Option<Backend>,
+    pub fallback: Fallback,
+}
+
+impl VmBuilder {
+    /// Whether the guest may be emulated when KVM, or the Hypervisor framework on macOS, does not work. If not, the start fails
+    /// with [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported). Default: true. `FLEETBOX_EMULATION=deny` forbids
+    /// emulation for every VM.
+    ///
+    /// ```
+    /// let builder = fleetbox::Vm::builder("web").allow_emulation(false);
+    /// ```
+    pub fn allow_emulation(mut self, allow: bool) -> Self {
+        self.choice.fallback = if allow { Fallback::Any } else { Fallback::Accelerated };
+        self
+    }
+}
+
+/// Fails the start instead of emulating the guest or switching to another backend.
+pub fn without_fallback(mut builder: VmBuilder) -> VmBuilder {
+    builder.choice.fallback = Fallback::Never;
+    builder
+}
