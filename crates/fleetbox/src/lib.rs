@@ -114,6 +114,9 @@ pub mod host {
 pub mod __private {
     pub use fleetbox_value as value;
 
+    pub use crate::api::health::check::{
+        AllowedHealth, HealthCheck, fails_kernel_check, health_report,
+    };
     pub use crate::api::vm::builder::fallback::without_fallback;
     pub use crate::api::vm::console_from;
     pub use crate::api::vm::keeper::{keep_connection, share_connection};
@@ -121,6 +124,7 @@ pub mod __private {
     pub use crate::engine::remote::stdio::{serve_stdio, until_idle};
     pub use crate::sys::nofollow::append_below;
     pub use crate::sys::user::{as_invoking, open_as_invoking};
+    pub use crate::testing::bundle::keep_console;
     pub use crate::testing::name::MARK;
     pub use crate::testing::setup_call::{SetupArgument, SetupReturn};
 }

@@ -48,6 +48,18 @@ pub(crate) struct Up {
     pub output: Output,
 }
 
+/// How the guest's health affects the exit code.
+#[derive(Debug, ClapArgs)]
+pub(crate) struct Health {
+    /// Fail on any health problem, such as a kernel WARNING, a crashed process or a failed unit [default: only a panic, oops, BUG
+    /// or sanitizer report fails `runner` and `run --kernel`]
+    #[arg(long, help_heading = "Health")]
+    pub strict_health: bool,
+    /// Ignore problems of the guest that match this regular expression (repeatable)
+    #[arg(long, value_name = "PATTERN", help_heading = "Health")]
+    pub allow_health: Vec<String>,
+}
+
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Run {
     #[command(flatten)]
@@ -58,6 +70,8 @@ pub(crate) struct Run {
     pub cold: bool,
     #[command(flatten)]
     pub process: Process,
+    #[command(flatten)]
+    pub health: Health,
     /// Do not print the progress of the start
     #[arg(short, long, help_heading = "Output")]
     pub quiet: bool,
@@ -89,6 +103,8 @@ pub(crate) struct Runner {
     /// Do not copy the package's directory into the guest [default: under cargo, copy it without hidden files and build output]
     #[arg(long, help_heading = "Command")]
     pub no_sources: bool,
+    #[command(flatten)]
+    pub health: Health,
     /// Do not print the progress of the start
     #[arg(short, long, help_heading = "Output")]
     pub quiet: bool,

@@ -7,6 +7,7 @@ mod disk;
 mod doctor;
 mod down;
 mod fault;
+mod health;
 mod image;
 mod inspect;
 mod logs;

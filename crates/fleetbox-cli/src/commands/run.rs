@@ -6,6 +6,7 @@ use std::path::Path;
 
 use fleetbox::{Error, Vm};
 
+use super::health::{FailOn, HealthPolicy};
 use super::process::Program;
 use super::ssh;
 use crate::args::machine::Machine;
@@ -14,11 +15,14 @@ use crate::progress::Display;
 use crate::{Outcome, report};
 
 pub(super) async fn run(args: Run) -> Outcome {
+    let has_own_kernel = args.machine.additions.kernel.is_some();
+    let fail_on = if has_own_kernel { FailOn::KernelFailure } else { FailOn::Nothing };
+    let Some(health) = HealthPolicy::of(&args.health, fail_on) else { return Ok(2) };
     let name = unique_name();
     let Some(vm) = start(&name, &args.machine, args.cold, args.quiet).await? else {
         return Ok(130);
     };
-    let outcome = in_guest(&vm, &args).await;
+    let outcome = health.judge(&vm, "run", in_guest(&vm, &args)).await;
     // The VM would be deleted when this process ends; doing it here means that the next command no longer sees it.
     if let Err(e) = vm.destroy().await {
         report::error(&e);

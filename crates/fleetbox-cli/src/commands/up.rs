@@ -96,7 +96,11 @@ async fn alone(vm: VmBuilder, timings: bool) -> Result<Vec<VmInfo>, Error> {
 /// Prints how long each stage of the start took, and the guest's boot report.
 async fn tell(vm: &Vm) -> Result<(), Error> {
     let stages = vm.timings().stages();
-    let report = vm.boot_report().await?;
+    let report = match vm.boot_report().await {
+        Ok(report) => report.to_string(),
+        // The start itself has succeeded.
+        Err(e) => format!("warning: {}", e.report()),
+    };
     let rows = stages.iter().filter(|(_, took)| !took.is_zero());
     let rows = rows.map(|(stage, took)| {
         let (stage, seconds) = (stage.as_str(), took.as_secs_f64());

@@ -167,9 +167,11 @@ fn a_holder_killed_with_every_fault_active_leaves_nothing() {
     let home = Home::new();
     let up = ["up", "node", "-n", "3", "--backend", "fake", "--host-routable"];
     let fleetbox = |words: &[&str]| host.fleetbox(&home, words).ok();
-    // Stopped machines keep their addresses.
-    fleetbox(&up);
-    fleetbox(&["down", "node"]);
+    // Stopped machines keep their addresses, and from their second start on their earlier consoles.
+    for _ in 0..2 {
+        fleetbox(&up);
+        fleetbox(&["down", "node"]);
+    }
     home.assert_no_process_within(GONE);
     let (files_before, before) = (files(&home), host.state(&home));
 

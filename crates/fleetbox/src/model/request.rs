@@ -133,6 +133,8 @@ impl SnapshotId {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) enum LogKind {
     Console,
+    /// The consoles of the starts before the current one, one after the other.
+    EarlierConsoles,
     Monitor,
     Holder,
 }

@@ -107,9 +107,13 @@ impl Child {
             Some(stream) => collect(stream, limit, name).await,
             None => Ok(Vec::new()),
         };
-        let (stdout, stderr) =
-            tokio::try_join!(read(stdout, "standard output"), read(stderr, "standard error"),)
-                .map_err(|e| e.vm(self.session.vm()))?;
+        let streams =
+            tokio::try_join!(read(stdout, "standard output"), read(stderr, "standard error"));
+        if streams.as_ref().is_err_and(|e| e.kind() == ErrorKind::ConnectionLost) {
+            // The command's own error says why.
+            self.wait().await?;
+        }
+        let (stdout, stderr) = streams.map_err(|e| e.vm(self.session.vm()))?;
         let status = self.wait().await?;
         Ok(Output { status, stdout, stderr })
     }

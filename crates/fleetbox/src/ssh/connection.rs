@@ -16,6 +16,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, SetOnce};
 
 use super::keys::{KeyPair, parse_public};
+use super::panic::PanicSource;
 use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::sys::system::sockets::set_silence;
@@ -53,6 +54,7 @@ pub(crate) struct SshTarget {
     pub host_key: String,
     /// Whether the guest is known to run on the host's processor.
     pub is_native: bool,
+    pub console: Option<Arc<dyn PanicSource>>,
     pub dial: Dial,
 }
 
@@ -171,6 +173,9 @@ pub(super) async fn connect(target: &SshTarget) -> Result<Connection> {
     let silence = env::guest_silence()?.unwrap_or(GUEST_SILENCE);
     let pinned = parse_public(&target.host_key).map_err(|e| e.vm(&target.vm))?;
     let stream = (target.dial)(PORT).await.map_err(|e| e.vm(&target.vm))?;
+    if let Some(console) = &target.console {
+        console.guest_is_alive();
+    }
     let os = |e: std::io::Error| {
         Error::new(ErrorKind::Connect, "cannot prepare the socket to the guest")
             .vm(&target.vm)

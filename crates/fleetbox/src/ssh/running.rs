@@ -26,10 +26,10 @@ use super::begin::begin;
 use super::command::{Signal, Terminal};
 use super::end::{self, CommandMark};
 use super::input::{Feeder, Input};
-use super::kept;
 use super::preamble::Preamble;
 use super::session::{ChannelUse, Lease, Session};
 use super::sink::{HeldOutput, Sink};
+use super::{kept, panic};
 use crate::base::background;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::outcome::output::ExitStatus;
@@ -96,7 +96,14 @@ impl RunningCommand {
                 Ok(Some(keeper)) => {
                     kept::run(keeper, &session, request, (commands, started_sender), &flag).await
                 }
-                Ok(None) => run(&session, request, commands, started_sender, &flag).await,
+                Ok(None) => {
+    let label = request.label.clone();
+    let ended = tokio::select! {
+                        ended = run(&session, request, commands, started_sender, &flag) => ended,
+                        never = panic::watch(&session) => match never {},
+    };
+    ended.map_err(|error| panic::explain(&session, &label, error))
+}
                 Err(error) => Err(error),
             };
             if let Some(place) = place {

@@ -13,12 +13,13 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, select_all};
 use russh::client;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::connection::{self, Connection, SshTarget};
 use super::kept::{self, FarKeeper, KeptRequest, KeptWire};
+use super::panic::PanicSource;
 use super::transcript::{Transcript, TranscriptPlace};
 use crate::base::background;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -157,6 +158,36 @@ impl Session {
         .await;
     }
 
+    pub(super) fn console(&self) -> Option<&dyn PanicSource> {
+        match &self.inner.way {
+            SessionWay::Own(target) => target.console.as_deref(),
+            SessionWay::Far(_) => None,
+        }
+    }
+
+    pub(super) fn is_connected(&self) -> bool {
+        unpoisoned(&self.inner.open).iter().any(|c| !c.is_closed())
+    }
+
+    /// Returns once the guest answers on an open connection, and otherwise never.
+    pub(super) async fn answers(&self) {
+        let open = unpoisoned(&self.inner.open).clone();
+        if open.is_empty() {
+            return std::future::pending().await;
+        }
+        let pings = open.iter().map(|connection| {
+            Box::pin(async {
+                // russh also reports success for a ping during which the connection ends. A second one then fails.
+                for _ in 0..2 {
+                    if connection.handle.send_ping().await.is_err() || connection.is_closed() {
+                        std::future::pending::<()>().await;
+                    }
+                }
+            })
+        });
+        select_all(pings).await;
+    }
+
     /// Records every command from now on in `transcript`. Only the first call has an effect.
     pub(crate) fn write_down(&self, transcript: &Transcript) {
         self.inner.transcript.get_or_init(|| transcript.clone());
@@ -192,7 +223,7 @@ impl Session {
         background::run(async move {
             let attempt = async {
                 let _one = session.inner.connecting.lock().await;
-                if unpoisoned(&session.inner.open).iter().any(|c| !c.is_closed()) {
+                if session.is_connected() {
                     return Ok(());
                 }
                 session.dial(ChannelUse::Shared).await.map(drop)

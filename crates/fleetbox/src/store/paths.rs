@@ -167,6 +167,7 @@ impl Paths {
     pub(crate) fn log(&self, vm: &VmId, log: LogKind) -> PathBuf {
         match log {
             LogKind::Console => self.member(vm).console(),
+            LogKind::EarlierConsoles => self.member(vm).earlier_consoles(),
             LogKind::Monitor => self.member(vm).vmm_log(),
             LogKind::Holder => self.cluster(&vm.cluster).holder_log(),
         }
@@ -251,6 +252,7 @@ directory! {
     seed = "seed.img",
     /// The output of the guest's serial console since the last boot.
     console = "console.log",
+    earlier_consoles = "earlier-consoles.log",
     /// Marks a VM whose first boot has failed.
     never_up = "never.up",
     /// The seconds that the host had slept when the guest was last dialled.

@@ -5,10 +5,11 @@ use std::any::Any;
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use futures_util::future::try_join_all;
 use tokio::runtime::{Handle, Runtime};
-use tokio::task::JoinSet;
 
 use super::breakpoint::{PauseAt, stand_still};
 use super::end::{BodyLimit, TimeoutWatch, destroy};
@@ -18,8 +19,10 @@ use super::skipped::skip;
 use super::start::TestStart;
 use super::{Outcome, Test, panic_place, voice};
 use crate::api::cluster::Cluster;
-use crate::api::health::{Finding, HealthMark};
+use crate::api::health::Finding;
+use crate::api::health::check::{HealthCheck, health_report};
 use crate::api::vm::Vm;
+use crate::api::vm::info::State;
 use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::now;
@@ -195,8 +198,9 @@ impl RunningTest<'_> {
             vm.on_progress(self.plan.status.of_later_boots(vm.label()));
         }
         panic_place::watch();
-        let (ending, marks) = match self.driver.block_on(mark(self.fleet.vms())) {
-            Ok(marks) => (self.body(timeout, body), marks),
+        let started = self.fleet.vms();
+        let (ending, checks) = match self.driver.block_on(self.watch(&started)) {
+            Ok(checks) => (self.body(timeout, body), checks),
             Err(e) => {
                 let text = format!("failed to inspect the test's machines: {}", e.report());
                 (BodyEnd::Failed(text), Vec::new())
@@ -207,9 +211,41 @@ impl RunningTest<'_> {
             None => ending,
         };
         self.record.body_failure = ending.failure().map(|why| (SystemTime::now(), why));
-        let examined = self.driver.block_on(examine(marks));
+        let examined = self.driver.block_on(self.examine(&started, checks));
         let failure = self.judge(examined);
         (ending, failure)
+    }
+
+    async fn watch(&self, vms: &[Vm]) -> Result<Vec<Arc<HealthCheck>>> {
+        let begin = async |vm| {
+            let check = HealthCheck::begin(vm, &self.plan.allowed).await?;
+            // What happened before a user's snapshot is not this test's doing.
+            let is_new = self.plan.start.from.is_none();
+            Ok(if is_new { check.including_boot().await? } else { check }.attached())
+        };
+        try_join_all(vms.iter().map(begin)).await
+    }
+
+    /// The findings about the `started` VMs, and about those that the body has added.
+    async fn examine(
+        &self,
+        started: &[Vm],
+        mut checks: Vec<Arc<HealthCheck>>,
+    ) -> Result<Vec<Finding>> {
+        let has_failed = self.record.body_failure.is_some();
+        for vm in self.members() {
+            if !started.iter().any(|known| known.name() == vm.name()) {
+                checks.push(HealthCheck::of_whole_console(&vm, &self.plan.allowed).into());
+            }
+            // The journal of a paused guest cannot be read.
+            if !has_failed && vm.state().await? == State::Paused {
+                vm.resume().await?;
+            }
+        }
+        let findings = checks.iter().map(async |check| {
+            if has_failed { check.findings_at_hand().await } else { check.findings().await }
+        });
+        Ok(try_join_all(findings).await?.concat())
     }
 
     /// Reports the failure, if there is one, and destroys the machines unless they are kept for it.
@@ -270,14 +306,9 @@ impl RunningTest<'_> {
                 return of_body.or(Some(unread));
             }
         };
-        let is_allowed =
-            |line: &String| self.plan.allowed.iter().any(|allowed| allowed.is_match(line));
-        let lines = findings.iter().map(ToString::to_string);
-        let ill: Vec<String> = lines.filter(|line| !is_allowed(line)).collect();
+        let ill = self.plan.allowed.unexpected(&findings);
         // The harness shows only the body's own failure, which these may have caused.
-        for finding in
-            findings.iter().filter(|it| of_body.is_some() && !is_allowed(&it.to_string()))
-        {
+        for finding in ill.iter().filter(|_| of_body.is_some()) {
             let after = finding.at.and_then(|at| at.duration_since(self.record.began).ok());
             let when = after.map(|after| format!(" at {:.1} s", after.as_secs_f64()));
             eprintln!("problem{}: {finding}", when.unwrap_or_default());
@@ -285,7 +316,7 @@ impl RunningTest<'_> {
         self.record.findings = findings;
         let problems = || {
             let hint = "if the test expects them, allow them: allow_health = \"…\"";
-            format!("the machines have problems:\n  {}\nhint: {hint}", ill.join("\n  "))
+            format!("the machines have problems:\n{}\nhint: {hint}", health_report(&ill))
         };
         of_body.or_else(|| (!ill.is_empty()).then(problems))
     }
@@ -325,21 +356,6 @@ impl RunningTest<'_> {
         }
         !kept.is_empty()
     }
-}
-
-/// The current ends of the machines' consoles and journals.
-async fn mark(vms: Vec<Vm>) -> Result<Vec<(Vm, HealthMark)>> {
-    let marks =
-        vms.into_iter().map(|vm| async move { vm.health_mark().await.map(|mark| (vm, mark)) });
-    marks.collect::<JoinSet<_>>().join_all().await.into_iter().collect()
-}
-
-/// The findings about the machines since those marks.
-async fn examine(marks: Vec<(Vm, HealthMark)>) -> Result<Vec<Finding>> {
-    let looks = marks.into_iter().map(|(vm, mark)| async move { vm.health(&mark).await });
-    let found: Result<Vec<_>> =
-        looks.collect::<JoinSet<_>>().join_all().await.into_iter().collect();
-    Ok(found?.into_iter().flatten().collect())
 }
 
 /// The message of a panic.

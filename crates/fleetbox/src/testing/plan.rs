@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use regex_lite::Regex;
-
 use super::breakpoint::PauseAt;
 use super::machines::CLUSTER_VMS;
 use super::setup::Setup;
 use super::start::TestStart;
 use super::status::StartStatus;
 use super::{Required, Requirement, Test};
+use crate::api::health::check::AllowedHealth;
 use crate::api::snapshot::Snapshot;
 use crate::api::vm::Vm;
 use crate::api::vm::builder::VmBuilder;
@@ -32,7 +31,7 @@ pub(super) struct TestPlan {
     pub required: Required,
     pub timeout: Option<Duration>,
     pub panics: Option<String>,
-    pub allowed: Vec<Regex>,
+    pub allowed: AllowedHealth,
     pub keep: bool,
     pub pause: PauseAt,
 }
@@ -87,7 +86,7 @@ fn check_order(labels: &[Name], saved: &[String]) -> Result<()> {
 
 impl TestPlan {
     pub(super) fn of(mut test: Test, takes: Option<usize>) -> Result<Self> {
-        let allowed = test.allowed.iter().map(|it| allowed_pattern(it)).collect::<Result<_>>()?;
+        let allowed = AllowedHealth::new(&test.allowed)?;
         let timeout = match test.timeout {
             Some(timeout) => Some(timeout),
             None => env::duration(env::TEST_TIMEOUT)?,
@@ -164,13 +163,6 @@ impl TestPlan {
             Some(error.report())
         })
     }
-}
-
-pub(super) fn allowed_pattern(pattern: &str) -> Result<Regex> {
-    Regex::new(pattern).map_err(|e| {
-        let message = format!("cannot use allow_health = \"{}\"", pattern.escape_debug());
-        Error::new(ErrorKind::InvalidSpec, message).source(e).hint("it is a regular expression")
-    })
 }
 
 /// Whether a failed start skips its test. The backend in `FLEETBOX_BACKEND` was chosen for this very host, so it must work.

@@ -10,6 +10,7 @@ use std::path::Path;
 use fleetbox::{Error, Vm};
 
 use self::files::GuestFiles;
+use super::health::{FailOn, HealthPolicy};
 use super::run::start;
 use super::ssh;
 use crate::args::start::Runner;
@@ -39,12 +40,17 @@ pub(super) async fn run(args: Runner) -> Outcome {
         report::refused(&message, "give the path of a program of this host");
         return Ok(2);
     };
+    let Some(health) = HealthPolicy::of(&args.health, FailOn::KernelFailure) else { return Ok(2) };
     let vm_name = format!("runner-{:08x}x", RandomState::new().hash_one(0) as u32);
     let Some(vm) = start(&vm_name, &args.machine, args.cold, args.quiet).await? else {
         return Ok(130);
     };
     let guest = format!("{GUEST_DIR}/{}", name.to_string_lossy());
-    let outcome = in_guest(&vm, &args, &guest).await;
+    // Only a few logs are kept for each name, and under nextest the first plain argument is the test.
+    let test = args.arguments.iter().find(|word| !word.as_encoded_bytes().starts_with(b"-"));
+    let test = test.map(|test| format!("-{}", test.display())).unwrap_or_default();
+    let log_name = format!("{}{test}", name.display());
+    let outcome = health.judge(&vm, &log_name, in_guest(&vm, &args, &guest)).await;
     // The VM would be deleted when this process ends; doing it here means that the next command no longer sees it.
     if let Err(e) = vm.destroy().await {
         report::error(&e);

@@ -4,6 +4,7 @@ use std::sync::LazyLock;
 
 use regex_lite::Regex;
 
+use crate::base::untrusted::console::KERNEL_PANIC;
 use crate::base::words::words;
 use crate::model::upkeep;
 
@@ -16,7 +17,7 @@ words! {
         Panic = "panic" => "kernel panic",
         /// The kernel accessed a bad address or ran a bad instruction.
         Oops = "oops" => "kernel oops",
-        /// A check inside the kernel failed: `BUG` or `WARNING`.
+        /// A check inside the kernel failed: `BUG`, `WARNING` or a sanitizer.
         Bug = "bug" => "a bug in the kernel",
         /// A CPU was stuck in the kernel for too long.
         SoftLockup = "soft-lockup" => "a processor locked up",
@@ -34,6 +35,8 @@ words! {
         IoError = "io-error" => "an I/O error",
         /// A file system became read-only because of an error.
         ReadOnly = "read-only" => "a file system went read-only",
+        /// The guest's logs could not be read in full, so it is not known to be healthy.
+        Unreadable = "unreadable" => "its health is unknown",
     }
 
     /// The stable name of this kind, in kebab-case.
@@ -44,12 +47,19 @@ words! {
     pub fn as_str;
 }
 
+impl Ailment {
+    /// Whether the kernel follows this problem with a call trace.
+    pub(super) fn has_trace(self) -> bool {
+        matches!(self, Self::Panic | Self::Oops | Self::Bug | Self::SoftLockup | Self::HungTask)
+    }
+}
+
 /// The texts that show a problem. A line must contain all parts of an entry, and the first entry that matches counts.
 /// The texts are from the kernel (`kernel/panic.c`, `kernel/watchdog.c`, `kernel/hung_task.c`, `mm/oom_kill.c`,
 /// `arch/*/mm/fault.c`, `block/blk-core.c`, `fs/ext4/super.c`, `fs/xfs`, `fs/btrfs`) and systemd (`src/core/unit.c`,
 /// `transaction.c`).
 const SIGNS: &[(Ailment, &[&str])] = &[
-    (Ailment::Panic, &["Kernel panic - not syncing"]),
+    (Ailment::Panic, &[KERNEL_PANIC]),
     (Ailment::SoftLockup, &["soft lockup - CPU#"]),
     (Ailment::SoftLockup, &["detected stalls on CPUs"]),
     (Ailment::SoftLockup, &["self-detected stall on CPU"]),
@@ -60,11 +70,19 @@ const SIGNS: &[(Ailment, &[&str])] = &[
     (Ailment::Oops, &["Oops: "]),
     (Ailment::Oops, &["general protection fault, "]),
     (Ailment::Oops, &["Internal error: Oops"]),
+    (Ailment::Oops, &["general protection fault: ", " [#"]),
+    (Ailment::Oops, &["divide error: ", " [#"]),
     (Ailment::Bug, &["kernel BUG at "]),
+    // The other sanitizers begin their reports with `BUG: `.
+    (Ailment::Bug, &["UBSAN: "]),
     (Ailment::Bug, &["BUG: "]),
     (Ailment::Bug, &["WARNING: CPU: ", " at "]),
     // The form since Linux 6.19.
     (Ailment::Bug, &["WARNING: ", " at ", ", CPU#"]),
+    // lockdep.
+    (Ailment::Bug, &["WARNING: possible ", " detected"]),
+    (Ailment::Bug, &["WARNING: inconsistent lock state"]),
+    (Ailment::Bug, &["WARNING: suspicious RCU usage"]),
     (Ailment::HungTask, &["INFO: task ", " blocked for more than "]),
     (Ailment::OomKill, &["Out of memory: Killed process"]),
     (Ailment::OomKill, &["Memory cgroup out of memory: Killed process"]),
@@ -72,6 +90,8 @@ const SIGNS: &[(Ailment, &[&str])] = &[
     (Ailment::Segfault, &["segfault at ", " ip ", " sp "]),
     (Ailment::Segfault, &["traps: ", " ip:", " sp:"]),
     (Ailment::Segfault, &["unhandled signal 11"]),
+    // aarch64 (`arm64_show_signal`).
+    (Ailment::Segfault, &["]: unhandled exception: "]),
     (Ailment::OrderingCycle, &["Found ordering cycle on "]),
     (Ailment::OrderingCycle, &[" deleted to break ordering cycle"]),
     (Ailment::ReadOnly, &["Remounting filesystem read-only"]),
@@ -107,6 +127,10 @@ pub(super) fn sign(line: &str) -> Option<(Ailment, &str)> {
     (!UPKEEP_FAILED.is_match(essence)).then_some((*ailment, essence))
 }
 
+pub(super) fn is_panic(line: &str) -> bool {
+    line.contains(KERNEL_PANIC)
+}
+
 /// Whether the line has the text, and not as the end of a longer word: `DEBUG: ` is no `BUG: `.
 fn has(line: &str, text: &str) -> bool {
     line.match_indices(text)
@@ -120,6 +144,10 @@ fn is_of_word(c: char) -> bool {
 /// The line without the prefixes that a console or journal adds: times, `kernel:`, `systemd[1]:`.
 fn essence(line: &str) -> &str {
     let mut rest = line.trim();
+    // A kernel message may follow a login prompt on the same line of the console.
+    if let Some((prompt, _)) = rest.split_once(" login: [") {
+        rest = &rest[prompt.len() + " login: ".len()..];
+    }
     if let Some(inner) = rest.strip_prefix('[')
         && let Some((time, after)) = inner.split_once(']')
         && time.trim().bytes().all(|b| b.is_ascii_digit() || b == b'.')
@@ -162,6 +190,14 @@ mod tests {
             ("web.service: Failed with result 'exit-code'.", Ailment::FailedUnit),
             ("my-logrotate.service: Failed with result 'exit-code'.", Ailment::FailedUnit),
             ("DEBUG: then BUG: scheduling while atomic", Ailment::Bug),
+            (
+                "python3[412]: unhandled exception: DABT (lower EL), ESR 0x92000006",
+                Ailment::Segfault,
+            ),
+            ("UBSAN: shift-out-of-bounds in a.c:7:9", Ailment::Bug),
+            ("BUG: KASAN: use-after-free in f+0x1/0x2", Ailment::Bug),
+            ("WARNING: possible circular locking dependency detected", Ailment::Bug),
+            ("divide error: 0000 [#1] PREEMPT SMP", Ailment::Oops),
             ("EXT4-fs error (device vda1): bad", Ailment::IoError),
             ("a.service: Found ordering cycle on b.service/start", Ailment::OrderingCycle),
             ("I/O error, dev vda, sector 2048 op 0x1:(WRITE)", Ailment::IoError),
@@ -188,6 +224,7 @@ mod tests {
         let line = "EXT4-fs (vda1): Remounting filesystem read-only";
         for whole in [
             format!("[   12.345678] {line}\r"),
+            format!("web login: [   12.345678] {line}"),
             format!("1700000000.123 kernel: {line}"),
             format!("[12345.000001] kernel: {line}"),
         ] {

@@ -1,6 +1,6 @@
 //! Owns [`Vm::boot_report`]. It must not interpret the console: `diagnose` does.
 
-use super::{Vm, boot_units};
+use super::{State, Vm, boot_units};
 use crate::api::vm::boot_units::Units;
 use crate::base::error::Result;
 use crate::base::outcome::boot::BootReport;
@@ -8,11 +8,12 @@ use crate::base::progress::Stage;
 
 impl Vm {
     /// Reports how the guest booted: the stages with the times of the guest's own clock, and the slowest units. The
-    /// stages come from the console, even if the guest does not answer. The units come from the guest's systemd and are
-    /// missing without it.
+    /// stages come from the console, and the units from the guest's systemd. The units are missing if the guest has no
+    /// systemd or is not running.
     ///
     /// # Errors
-    /// [`ErrorKind::Io`](crate::ErrorKind::Io) if the console cannot be read.
+    /// [`ErrorKind::Io`](crate::ErrorKind::Io) if the console cannot be read, and the errors of
+    /// [`Command::run`](crate::Command::run) if a running guest does not answer within five minutes.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
@@ -29,13 +30,15 @@ impl Vm {
     /// [`Vm::boot_report`], limited to the units that the caller asks for.
     pub(crate) async fn report_boot(&self, units: Units) -> Result<BootReport> {
         let shown = self.engine().boot_report(self.id()).await.map_err(|e| self.mine(e))?;
-        let (asked, units) = match boot_units::ask(self.session(), units).await {
-            Ok(asked) => asked,
-            Err(e) => {
-                log::debug!("cannot ask the guest about its boot: {}", e.report());
-                return Ok(shown);
-            }
-        };
+        if !self.is_able(|can| can.guest) || self.state().await? != State::Running {
+            return Ok(shown);
+        }
+        let answer = boot_units::ask(self.session(), units).await;
+        let (asked, units) =
+            answer.map_err(|e| self.mine(e.within("cannot ask the guest about its boot")))?;
+        if asked.is_empty() {
+            return Ok(shown);
+        }
         let mut stages = shown.stages;
         // systemd knows the times of stages for which the console shows none.
         for known in asked {

@@ -9,12 +9,15 @@ use crate::base::progress::Stage;
 use crate::base::untrusted::console::harmless;
 use crate::ssh::{Command, Session};
 
-/// How long a guest's systemd may take to tell the times of its boot.
-const BOOT_REPORT_ANSWER: Duration = Duration::from_secs(30);
+/// How long a guest's systemd may take to tell the times of its boot, emulated on a busy host.
+const ALL_UNITS_ANSWER: Duration = Duration::from_mins(5);
+/// A failure page does not wait that long.
+const STAGES_ANSWER: Duration = Duration::from_secs(30);
 const UNITS_SHOWN: usize = 8;
 /// Prints the system's times, a blank line, and then the times of the units. These are systemd's D-Bus properties
 /// (`org.freedesktop.systemd1(5)`), in microseconds of the guest's monotonic clock.
-const ASK: &str = "systemctl show -p UserspaceTimestampMonotonic && echo && systemctl show";
+const ASK: &str = "[ -d /run/systemd/system ] || exit 0
+systemctl show -p UserspaceTimestampMonotonic && echo && systemctl show";
 const PROPERTIES: &str = "-p Id -p InactiveExitTimestampMonotonic -p ActiveEnterTimestampMonotonic";
 const ALL: &str = "'*.service' '*.mount' '*.socket' '*.target'";
 
@@ -47,7 +50,8 @@ pub(crate) async fn ask(
     let stages = || STAGES.iter().map(|(unit, _)| *unit).collect::<Vec<_>>().join(" ");
     let names = if units == Units::All { ALL.to_owned() } else { stages() };
     let mut ask = Command::shell(session.clone(), format!("{ASK} {names} {PROPERTIES}"));
-    ask.for_fleetbox().timeout(BOOT_REPORT_ANSWER).output_limit_bytes(4 << 20);
+    let limit = if units == Units::All { ALL_UNITS_ANSWER } else { STAGES_ANSWER };
+    ask.for_fleetbox().timeout(limit).output_limit_bytes(4 << 20);
     let output = ask.run().await?;
     Ok(parse(&output.stdout_text()))
 }

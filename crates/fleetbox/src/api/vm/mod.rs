@@ -23,7 +23,7 @@ use std::ffi::OsStr;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::AsFd;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 use tokio::net::TcpStream;
 
@@ -33,6 +33,7 @@ pub(crate) use self::clock::{BEFORE_JUMP, JUMP_MS_MAX};
 pub use self::console::{Console, console_from};
 pub use self::disk::VmDisk;
 use self::info::{State, VmInfo};
+use crate::api::health::check::HealthCheck;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::progress::ProgressSink;
@@ -89,6 +90,8 @@ struct VmInner {
     /// The receiver of the events of later boots.
     progress: Mutex<ProgressSink>,
     choice: BackendChoice,
+    /// The health check of the test that this VM belongs to.
+    attached_check: Mutex<Weak<HealthCheck>>,
 }
 
 impl Vm {
@@ -146,8 +149,18 @@ impl Vm {
         let Launched { record, timings, detached, .. } = vm;
         let (engine, client) = (engine.telling([]), engine.client(&record.cluster));
         let (held, progress) = (Mutex::new(held), Mutex::default());
-        let inner =
-            VmInner { record, engine, client, session, held, timings, detached, progress, choice };
+        let inner = VmInner {
+            record,
+            engine,
+            client,
+            session,
+            held,
+            timings,
+            detached,
+            progress,
+            choice,
+            attached_check: Mutex::default(),
+        };
         Self { inner: Arc::new(inner) }
     }
 
@@ -376,6 +389,7 @@ impl Vm {
     /// # Errors
     /// If its files cannot be removed.
     pub async fn destroy(&self) -> Result<()> {
+        self.save_findings().await;
         self.inner.session.close();
         self.engine().destroy(self.id()).await.map_err(|e| self.mine(e))
     }
@@ -408,6 +422,10 @@ impl Vm {
         let mut builder = Self::builder(self.name());
         builder.choice = self.inner.choice;
         builder
+    }
+
+    pub(crate) fn attached_check(&self) -> &Mutex<Weak<HealthCheck>> {
+        &self.inner.attached_check
     }
 
     pub(crate) fn session(&self) -> &Session {

@@ -49,6 +49,10 @@ impl Vm {
     /// # Errors
     /// The errors of [`Vm::stop`].
     pub async fn stop_within(&self, grace: Duration) -> Result<()> {
+        // A caller who gives less time wants the guest gone, and a power cut must come at once.
+        if grace >= timeouts::STOP_GRACE {
+            self.save_findings().await;
+        }
         self.inner.session.close();
         self.engine().stop(self.id(), grace).await.map_err(|e| self.mine(e))
     }
@@ -147,6 +151,7 @@ impl Vm {
             Err(e) if e.kind() == ErrorKind::NotRunning => return Err(e),
             Err(_) => return self.reset().await,
         };
+        self.save_findings().await;
         let line = if self.record().is_lean() {
             "sudo -n sh -c 'kill -INT 1'"
         } else {

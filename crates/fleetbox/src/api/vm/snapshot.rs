@@ -60,6 +60,7 @@ impl Vm {
         progress: impl Fn(Progress) + Send + Sync + 'static,
     ) -> Result<()> {
         self.ready_to_save().await?;
+        self.save_findings().await;
         let request = self.builder_again().request()?;
         let engine = self.engine().telling([ProgressSink::new(progress)]);
         let reverted =

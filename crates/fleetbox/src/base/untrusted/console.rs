@@ -3,6 +3,8 @@
 
 use std::borrow::Cow;
 
+/// The text with which a kernel announces its panic, and repeats it after the trace.
+pub(crate) const KERNEL_PANIC: &str = "Kernel panic - not syncing";
 const ESCAPE: char = '\u{1b}';
 
 /// Makes every control character but newline and tab visible, so that the text cannot control a terminal: `ESC`

@@ -2,10 +2,12 @@
 
 mod host_sleep;
 pub(super) mod numbered;
+mod panic;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use self::panic::ConsolePanics;
 use super::held::FoundWatch;
 use crate::base::error::{Error, Result};
 use crate::control::client::Client;
@@ -49,6 +51,7 @@ pub(super) fn session_with(
         client_key: keys::installation_key(paths, KeyKind::of(&record.host_key))?,
         host_key: record.host_key.clone(),
         is_native: record.backend != Backend::Qemu || accel.is_some_and(|it| it != Accel::Tcg),
+        console: Some(Arc::new(ConsolePanics::new(paths.member(&record.id()).console()))),
         dial: Arc::new(move |port| {
             let (client, vm, watch) = (client.clone(), vm.clone(), watch.clone());
             Box::pin(async move {

@@ -1,13 +1,14 @@
 //! Owns the bound on the consoles and logs that a guest and its monitor write, which would otherwise fill the host's
-//! disk: the disk space of their beginning is freed. It must not read these files.
+//! disk: the disk space of their beginning is freed. It must not interpret these files.
 
-use std::io;
+use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::OFlags;
 
 use crate::base::absent::absent_is_none;
+use crate::base::error::{Error, Result};
 use crate::base::timeouts;
 use crate::holder::backend::contract::EndWatch;
 use crate::sys::{self, nofollow};
@@ -43,9 +44,30 @@ pub(super) async fn keep_bounded(files: Vec<PathBuf>, mut ended: EndWatch) {
     }
 }
 
+/// Appends the console of the last start to the earlier ones, so that a power cycle hides no oops from the health check.
+pub(super) fn archive(console: &Path, earlier: &Path) -> Result<()> {
+    let append = || -> io::Result<()> {
+        let Some(mut from) = absent_is_none(nofollow::open_file(console, OFlags::RDONLY))? else {
+            return Ok(());
+        };
+        let length = from.metadata()?.len();
+        if length == 0 {
+            return Ok(());
+        }
+        // What is left out becomes a hole, because marks are offsets.
+        let left_out = length.saturating_sub(BYTES_MAX);
+        let mut to = nofollow::open_file(earlier, OFlags::WRONLY | OFlags::CREATE)?;
+        from.seek(SeekFrom::Start(left_out))?;
+        to.seek(SeekFrom::End(left_out.cast_signed()))?;
+        io::copy(&mut from.take(BYTES_MAX), &mut to)?;
+        bound(earlier).map(drop)
+    };
+    append().map_err(|e| Error::io("write", earlier, e))
+}
+
 /// Punches a hole into the beginning of the file, so that the offsets of its writer and its readers stay right.
 /// Returns the size of the hole.
-fn bound(file: &std::path::Path) -> io::Result<u64> {
+fn bound(file: &Path) -> io::Result<u64> {
     let file = nofollow::open_file(file, OFlags::WRONLY)?;
     let metadata = file.metadata()?;
     if metadata.blocks() * BLOCK_BYTES <= BYTES_MAX {

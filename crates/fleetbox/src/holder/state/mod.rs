@@ -223,6 +223,7 @@ impl HolderState {
         // A member that is to be cut off is cut off before its first frame.
         self.follow().await;
         let booted = async {
+            growth::archive(&plan.console, &self.dir.member(&plan.vm).earlier_consoles())?;
             forget_last_boot(&plan)?;
             let memory = reservation(&plan)?;
             self.admit(&ports).await?;

@@ -101,6 +101,7 @@ impl Lab {
             client_key: Arc::new(client),
             host_key: host.public_openssh(),
             is_native: true,
+            console: None,
             dial,
         };
         let own = Session::new(target.clone());

@@ -133,7 +133,14 @@ async fn of(vm: &Vm, dead: bool) -> Evidence {
             Ok(told) => files.extend(told),
             Err(e) => files.push((GUEST.missing(), e.report().into())),
         }
-        boot.map_err(|e| log::debug!("no report of the boot: {}", e.report())).ok()
+        match boot {
+            Ok(boot) => Some(boot),
+            Err(e) => {
+                files.push((FileName::fixed("boot.txt").missing(), e.report().into()));
+                // The console still shows the stages.
+                vm.engine().boot_report(vm.id()).await.ok()
+            }
+        }
     } else {
         None
     };

@@ -98,6 +98,15 @@ pub(super) fn write_page(test: &str, page: String) -> Result<PathBuf> {
     place.finish(half)
 }
 
+/// Writes a bundle that is only the VM's console log, and returns the log's path.
+pub async fn keep_console(vm: &Vm, name: &str) -> Result<PathBuf> {
+    let console = vm.console_log().await?;
+    let place = place::BundleDir::of(name)?;
+    let mut half = place.begin()?;
+    half.tree.put(&FileName::fixed("console.log"), &console.into())?;
+    Ok(place.finish(half)?.join("console.log"))
+}
+
 /// The events as JSON, one object per line.
 fn lines(events: &[BundleEvent]) -> String {
     let line = |event: &BundleEvent| {

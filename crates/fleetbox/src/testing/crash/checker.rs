@@ -4,18 +4,16 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use regex_lite::Regex;
 use tokio::io::AsyncWriteExt;
 
 use super::{CrashCheck, CrashFailure, CrashReplay, DIR, FileSystem};
-use crate::api::health::HealthMark;
+use crate::api::health::check::{AllowedHealth, HealthCheck, health_report};
 use crate::api::vm::Vm;
 use crate::api::vm::recording::OutputLines;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::untrusted::console::harmless;
+use crate::base::untrusted::console::{KERNEL_PANIC, harmless};
 use crate::model::crash::CrashState;
 use crate::ssh::{Child, PYTHON, Stdio};
-use crate::testing::plan::allowed_pattern;
 use crate::testing::trial::{objection, overdue};
 
 /// Mounts and unmounts on request, so that no state pays for `sudo`. A fork with new processes is not clean.
@@ -45,7 +43,7 @@ pub(super) struct Checker {
     vm: Vm,
     mounter: Child,
     answers: OutputLines,
-    mark: HealthMark,
+    health: HealthCheck,
     pub is_fresh: bool,
 }
 
@@ -79,7 +77,7 @@ impl Checker {
 pub(super) struct Checkers<'a, 'c> {
     pub recorded: &'a CrashReplay,
     check: CrashCheck<'c>,
-    allowed: Vec<Regex>,
+    allowed: AllowedHealth,
     only_fresh: bool,
     idle: RefCell<Vec<Checker>>,
 }
@@ -90,8 +88,7 @@ impl<'a, 'c> Checkers<'a, 'c> {
         check: CrashCheck<'c>,
         only_fresh: bool,
     ) -> Result<Self> {
-        let allowed =
-            recorded.finding.allowed.iter().map(|it| allowed_pattern(it)).collect::<Result<_>>()?;
+        let allowed = AllowedHealth::new(&recorded.finding.allowed)?;
         Ok(Self { recorded, check, allowed, only_fresh, idle: RefCell::default() })
     }
 
@@ -111,7 +108,7 @@ impl<'a, 'c> Checkers<'a, 'c> {
             checker.end().await;
         }
         let vm = self.recorded.fork().await?;
-        let mark = vm.health_mark().await?;
+        let health = HealthCheck::begin(&vm, &self.allowed).await?;
         let mut mounter = self
             .recorded
             .as_root(&vm, MOUNTER)
@@ -123,7 +120,7 @@ impl<'a, 'c> Checkers<'a, 'c> {
             answers: OutputLines::of(mounter.stdout.take()),
             vm,
             mounter,
-            mark,
+            health,
             is_fresh: true,
         })
     }
@@ -169,14 +166,11 @@ impl<'a, 'c> Checkers<'a, 'c> {
                 .await?
                 .map(|why| (CrashFailure::Check, why)),
         };
-        let findings = checker.vm.health(&checker.mark).await?;
-        let is_allowed = |line: &String| self.allowed.iter().any(|allowed| allowed.is_match(line));
-        let ill: Vec<_> =
-            findings.iter().map(ToString::to_string).filter(|line| !is_allowed(line)).collect();
+        let ill = self.allowed.unexpected(&checker.health.findings().await?);
         if !ill.is_empty() {
             let (kind, why) = failed
                 .map_or((CrashFailure::Health, String::new()), |(kind, why)| (kind, why + "\n"));
-            return Ok((Some((kind, why + &ill.join("\n"))), false));
+            return Ok((Some((kind, why + health_report(&ill).trim_start())), false));
         }
         let is_clean = !self.only_fresh
             && checker
@@ -222,8 +216,7 @@ impl<'a, 'c> Checkers<'a, 'c> {
 async fn panicked(vm: &Vm) -> String {
     loop {
         tokio::time::sleep(PANIC_LOOK).await;
-        if let Some(line) =
-            vm.console_tail().await.lines().find(|line| line.contains("Kernel panic - not syncing"))
+        if let Some(line) = vm.console_tail().await.lines().find(|line| line.contains(KERNEL_PANIC))
         {
             return harmless(line.as_bytes());
         }

@@ -18,8 +18,8 @@ use self::hunt::Hunt;
 pub use self::replay::CrashReplay;
 pub use self::report::{CrashFailure, CrashFinding, CrashReport, LostBlock};
 use self::states::Subsets;
-use super::plan::allowed_pattern;
 use super::trial::{self, Narrator};
+use crate::api::health::check::{AllowedHealth, HealthCheck};
 use crate::api::vm::Vm;
 use crate::api::vm::recording::Marks;
 use crate::base::env;
@@ -303,7 +303,7 @@ impl CrashTest {
         }
         recording_bytes(self.limit_mib)?;
         crate::model::disk::check(&[Disk::blank(DISK, &self.size)])?;
-        self.allowed.iter().try_for_each(|pattern| allowed_pattern(pattern).map(drop))
+        AllowedHealth::new(&self.allowed).map(drop)
     }
 
     async fn conduct(
@@ -317,12 +317,15 @@ impl CrashTest {
         if let Some(name) = env::text(env::REPLAY)? {
             return CrashReplay::on(vm.engine(), &name).await?.check(check).await;
         }
+        let allowed = AllowedHealth::new(&self.allowed)?;
+        let health = HealthCheck::of_kernel(vm, &allowed).await?;
         record::prepare(self, vm, setup).await?;
         self.narrator.say("saving the machine");
         let (name, _claim) = trial::claim(vm.engine(), "crash").await?;
         let snapshot = vm.snapshot(name.as_str()).await?;
         let hunted = async {
             let events = record::workload(self, vm, &name, workload).await?;
+            record::check_health(self, &allowed.unexpected(&health.findings().await?))?;
             let uncrashed = CrashReplay {
                 finding: FindingRecord {
                     format: FindingRecord::FORMAT,

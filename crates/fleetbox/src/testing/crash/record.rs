@@ -5,6 +5,8 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 
 use super::{CrashTest, DIR, DISK, FileSystem, told};
+use crate::api::health::Finding;
+use crate::api::health::check::{fails_kernel_check, health_report};
 use crate::api::vm::Vm;
 use crate::api::vm::recording::Marks;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -126,6 +128,23 @@ pub(super) async fn workload(
         work
     )?;
     events(&engine, into).await
+}
+
+/// A recording from a broken kernel proves nothing. Other findings are only shown: workloads crash their programs on purpose.
+pub(super) fn check_health(test: &CrashTest, findings: &[Finding]) -> Result<()> {
+    if findings.iter().any(fails_kernel_check) {
+        return Err(Error::new(
+            ErrorKind::CommandFailed,
+            "the guest kernel is not healthy after the workload",
+        )
+        .detail(health_report(findings))
+        .hint("if this is expected, match it with `allow_health` or --allow-health"));
+    }
+    if !findings.is_empty() {
+        test.narrator
+            .say(&format!("warning: problems during the workload:\n{}", health_report(findings)));
+    }
+    Ok(())
 }
 
 /// Another host's answer must not describe more than a recording can have.

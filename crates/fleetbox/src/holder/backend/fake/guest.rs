@@ -51,7 +51,7 @@ const JOURNAL: &str = r#"from=0 show= lines=0
 for word; do
     case $word in
     --show-cursor) show=y;;
-    --after-cursor=*) from=${word#--after-cursor=line=};;
+    --cursor=* | --after-cursor=*) from=${word#*=line=};;
     esac
 done
 if [ -e "$HOME/journal" ]; then

@@ -1,0 +1,158 @@
+//! Owns the health check that tests, crash tests, fault searches, `run` and `runner` share, and the text of its report.
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
+
+use regex_lite::Regex;
+
+use super::console::{self, ConsolePosition};
+use super::guest::GuestPosition;
+use super::scan::HealthScan;
+use super::{Ailment, Finding, HEALTH_ANSWER, HealthMark};
+use crate::api::vm::Vm;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::mutex::unpoisoned;
+
+/// How long a guest may take to answer when its silence would not be a failure.
+const BRIEF_ANSWER: Duration = Duration::from_secs(20);
+const FINDINGS_SHOWN: usize = 20;
+const TRACES_SHOWN: usize = 3;
+
+/// The patterns of the findings that a user expects.
+#[derive(Debug, Clone, Default)]
+pub struct AllowedHealth(Arc<[Regex]>);
+
+impl AllowedHealth {
+    /// Compiles the regular expressions.
+    pub fn new(patterns: &[String]) -> Result<Self> {
+        let compile = |pattern: &String| {
+            Regex::new(pattern).map_err(|e| {
+                let message = format!("cannot use allow_health = \"{}\"", pattern.escape_debug());
+                Error::new(ErrorKind::InvalidSpec, message)
+                    .source(e)
+                    .hint("it is a regular expression")
+            })
+        };
+        patterns.iter().map(compile).collect::<Result<_>>().map(Self)
+    }
+
+    pub(crate) fn allows(&self, finding: &Finding) -> bool {
+        self.0.iter().any(|pattern| pattern.is_match(&finding.to_string()))
+    }
+
+    /// The findings that no pattern matches.
+    pub fn unexpected(&self, findings: &[Finding]) -> Vec<Finding> {
+        findings.iter().filter(|finding| !self.allows(finding)).cloned().collect()
+    }
+}
+
+/// Watches one VM from a moment on.
+pub struct HealthCheck {
+    vm: Vm,
+    mark: HealthMark,
+    allowed: AllowedHealth,
+    /// Findings from logs that are gone by now, or that precede the mark.
+    saved: Mutex<Vec<Finding>>,
+}
+
+impl HealthCheck {
+    fn new(vm: &Vm, mark: HealthMark, allowed: &AllowedHealth) -> Self {
+        Self { vm: vm.clone(), mark, allowed: allowed.clone(), saved: Mutex::default() }
+    }
+
+    /// Watches for every kind of problem from now on.
+    pub async fn begin(vm: &Vm, allowed: &AllowedHealth) -> Result<Self> {
+        Ok(Self::new(vm, vm.health_mark().await?, allowed))
+    }
+
+    /// Watches only the kernel, including the oopses and bugs of its boot. This runs no command in the guest yet.
+    pub async fn of_kernel(vm: &Vm, allowed: &AllowedHealth) -> Result<Self> {
+        let mut check = Self::of_whole_console(vm, allowed);
+        check.mark.console = console::position(vm).await?;
+        Ok(check)
+    }
+
+    /// The same for a VM that nobody watched when it started.
+    pub(crate) fn of_whole_console(vm: &Vm, allowed: &AllowedHealth) -> Self {
+        let guest = GuestPosition::at_boot(vm);
+        let mark = HealthMark { at: SystemTime::now(), console: ConsolePosition::default(), guest };
+        Self::new(vm, mark, allowed)
+    }
+
+    /// Also counts the kernel failures before the mark, if the kernel or its modules are the user's own.
+    pub async fn including_boot(self) -> Result<Self> {
+        if self.vm.record().spec.has_own_kernel_code() {
+            let mut findings = Self::of_whole_console(&self.vm, &self.allowed).findings().await?;
+            findings.retain(Finding::is_kernel_failure);
+            *unpoisoned(&self.saved) = findings;
+        }
+        Ok(self)
+    }
+
+    /// Makes the VM's handle save the findings before it reboots, stops, reverts or destroys the VM, which loses its logs.
+    pub(crate) fn attached(self) -> Arc<Self> {
+        let check = Arc::new(self);
+        *unpoisoned(check.vm.attached_check()) = Arc::downgrade(&check);
+        check
+    }
+
+    /// All findings so far, including the allowed ones.
+    pub async fn findings(&self) -> Result<Vec<Finding>> {
+        self.findings_within(HEALTH_ANSWER).await
+    }
+
+    /// The same without a long wait, for when the verdict does not depend on the guest's answer.
+    pub async fn findings_at_hand(&self) -> Result<Vec<Finding>> {
+        self.findings_within(BRIEF_ANSWER).await
+    }
+
+    async fn findings_within(&self, patience: Duration) -> Result<Vec<Finding>> {
+        let mut scan = HealthScan::new(self.vm.label(), self.allowed.clone());
+        for finding in unpoisoned(&self.saved).iter() {
+            scan.add(finding.clone());
+        }
+        self.vm.scan_health(&self.mark, patience, &mut scan).await?;
+        Ok(scan.findings())
+    }
+}
+
+impl Vm {
+    /// See [`HealthCheck::attached`].
+    pub(crate) async fn save_findings(&self) {
+        let Some(check) = unpoisoned(self.attached_check()).upgrade() else { return };
+        match Box::pin(check.findings_at_hand()).await {
+            Ok(mut findings) => {
+                // Tests stop and revert guests that they have broken on purpose.
+                findings.retain(|finding| finding.ailment != Ailment::Unreadable);
+                *unpoisoned(&check.saved) = findings;
+            }
+            // The host has failed, which the caller's next step reports.
+            Err(e) => log::warn!("cannot check the health of {}: {}", self.name(), e.report()),
+        }
+    }
+}
+
+/// Whether the finding fails a check that only insists on a sound kernel.
+pub fn fails_kernel_check(finding: &Finding) -> bool {
+    finding.is_kernel_failure() || finding.ailment == Ailment::Unreadable
+}
+
+/// An indented list of the findings with their traces, kernel failures first. Its length is bounded.
+pub fn health_report(findings: &[Finding]) -> String {
+    let mut sorted: Vec<_> = findings.iter().collect();
+    sorted.sort_by_key(|finding| !finding.is_kernel_failure());
+    let mut lines = Vec::new();
+    let mut traces = 0;
+    for finding in sorted.into_iter().take(FINDINGS_SHOWN) {
+        lines.push(format!("  {:.500}", finding.to_string()));
+        let trace = finding.trace.trim_end();
+        if traces < TRACES_SHOWN && trace.contains('\n') {
+            traces += 1;
+            lines.extend(trace.lines().map(|line| format!("    {line}")));
+        }
+    }
+    if findings.len() > FINDINGS_SHOWN {
+        lines.push(format!("  and at least {} more", findings.len() - FINDINGS_SHOWN));
+    }
+    lines.join("\n")
+}

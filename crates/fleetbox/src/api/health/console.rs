@@ -1,0 +1,68 @@
+//! Owns reading a VM's console for the health check, across power cycles.
+//!
+//! Each start gets a new console file, and the holder appends the old one to the log of earlier consoles.
+
+use super::scan::{HealthScan, LineSource};
+use super::{Ailment, HealthMark};
+use crate::api::vm::Vm;
+use crate::base::error::{ErrorKind, Result};
+use crate::base::untrusted::console::LineCutter;
+use crate::model::request::LogKind;
+
+const PIECE_BYTES: u64 = 1 << 20;
+/// The holder keeps no more than this, and a guest must not keep the reader busy forever.
+const PIECES_MAX: usize = 64;
+/// The holder punches a hole into the beginning of a console that grows too large.
+const HOLE: [u8; 4096] = [0; 4096];
+
+/// The sizes of both logs at a mark.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct ConsolePosition {
+    earlier_bytes: u64,
+    current_bytes: u64,
+}
+
+pub(super) async fn position(vm: &Vm) -> Result<ConsolePosition> {
+    let earlier_bytes = earlier_bytes(vm).await?;
+    let current_bytes = vm.log_length(LogKind::Console).await?;
+    Ok(ConsolePosition { earlier_bytes, current_bytes })
+}
+
+async fn earlier_bytes(vm: &Vm) -> Result<u64> {
+    match vm.log_length(LogKind::EarlierConsoles).await {
+        // A remote engine of release 34a6117 keeps no such log.
+        Err(e) if e.kind() == ErrorKind::ProtocolMismatch => Ok(0),
+        length => length,
+    }
+}
+
+pub(super) async fn read(vm: &Vm, mark: &HealthMark, scan: &mut HealthScan) -> Result<()> {
+    let marked = mark.console;
+    scan.begin(LineSource::Console, mark.guest.booted);
+    if earlier_bytes(vm).await? <= marked.earlier_bytes {
+        return read_log(vm, LogKind::Console, marked.current_bytes, scan).await;
+    }
+    let offset = marked.earlier_bytes.saturating_add(marked.current_bytes);
+    read_log(vm, LogKind::EarlierConsoles, offset, scan).await?;
+    scan.begin(LineSource::Console, None);
+    read_log(vm, LogKind::Console, 0, scan).await
+}
+
+/// Reads in pieces, so that a large console needs little memory.
+async fn read_log(vm: &Vm, log: LogKind, mut offset: u64, scan: &mut HealthScan) -> Result<()> {
+    const TOO_LONG: &str = "the console output is too long to be checked in full";
+    let mut lines = LineCutter::default();
+    for _ in 0..PIECES_MAX {
+        let bytes = vm.log(log, &mut offset, PIECE_BYTES).await?;
+        if bytes.starts_with(&HOLE) {
+            scan.report(Ailment::Unreadable, TOO_LONG);
+        }
+        lines.take(&bytes, |line| scan.look(line));
+        if (bytes.len() as u64) < PIECE_BYTES {
+            scan.look(&lines.unfinished());
+            return Ok(());
+        }
+    }
+    scan.report(Ailment::Unreadable, TOO_LONG);
+    Ok(())
+}

@@ -1,0 +1,167 @@
+//! Owns asking a guest for its journal or kernel log, and for its kernel's taint.
+
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use super::scan::{HealthScan, LineSource, seconds};
+use super::{Ailment, Finding, HEALTH_ANSWER, signs};
+use crate::api::vm::Vm;
+use crate::api::vm::info::State;
+use crate::base::error::{ErrorKind, Result};
+use crate::base::timeouts;
+use crate::ssh::Command;
+
+pub(super) const JOURNAL_SCRIPT: &str = include_str!("journal.sh");
+/// The patterns of the journal's files (systemd-journald.service(8)).
+const JOURNAL_FILES: &str = "/run/log/journal/*/* /var/log/journal/*/*";
+const LOG_BYTES_MAX: u64 = 16 << 20;
+
+// Bits of /proc/sys/kernel/tainted (`Documentation/admin-guide/tainted-kernels.rst`). Sanitizers set the first.
+const TAINT_BAD_PAGE: u64 = 1 << 5;
+const TAINT_DIE: u64 = 1 << 7;
+const TAINT_WARN: u64 = 1 << 9;
+
+/// The state of a guest at a mark.
+#[derive(Debug, Clone, Default)]
+pub(super) struct GuestPosition {
+    /// When the guest's kernel began to count, by the host's clock.
+    pub booted: Option<SystemTime>,
+    boot_id: String,
+    /// Without it, the kernel log is read even if the console seems complete.
+    taint: Option<u64>,
+    log: LogPosition,
+}
+
+#[derive(Debug, Clone, Default)]
+enum LogPosition {
+    /// The beginning of the kernel log.
+    #[default]
+    Boot,
+    /// The last line of the kernel log.
+    KernelLog(String),
+    /// A cursor. An empty one stands for the beginning of the boot.
+    Journal(String),
+}
+
+impl GuestPosition {
+    /// The beginning of the boot, which needs no command in the guest.
+    pub(super) fn at_boot(vm: &Vm) -> Self {
+        // A fork's console lacks the boot, and UBSAN leaves no taint. So the log of a user's kernel is always read.
+        let is_stock = !vm.record().spec.has_own_kernel_code();
+        Self { taint: is_stock.then_some(0), ..Self::default() }
+    }
+}
+
+fn script(vm: &Vm, text: &str) -> Command {
+    let mut command = vm.command("sh");
+    command.args(["-c", text, "sh"]).for_fleetbox().output_limit_bytes(LOG_BYTES_MAX);
+    command
+}
+
+pub(super) async fn position(vm: &Vm) -> Result<GuestPosition> {
+    let mut command = script(vm, include_str!("mark.sh"));
+    // A fake guest has a stand-in for journalctl, but no journald.
+    command.args((!vm.is_able(|can| can.guest)).then_some("journal"));
+    let output = command.timeout(HEALTH_ANSWER).output().await?;
+    let text = output.stdout_text();
+    let value = |key: &str| text.lines().find_map(|line| line.strip_prefix(key));
+    let log = match value("journal ") {
+        Some(cursor) => LogPosition::Journal(cursor.to_owned()),
+        None => LogPosition::KernelLog(value("kernel ").unwrap_or_default().to_owned()),
+    };
+    let uptime = value("uptime ").and_then(seconds);
+    Ok(GuestPosition {
+        booted: uptime.and_then(|uptime| SystemTime::now().checked_sub(uptime)),
+        boot_id: value("boot ").unwrap_or_default().to_owned(),
+        taint: value("taint ").and_then(|taint| taint.parse().ok()),
+        log,
+    })
+}
+
+/// Scans the log of a running guest. Returns the reason if it could not be read.
+pub(super) async fn read(
+    vm: &Vm,
+    since: &GuestPosition,
+    patience: Duration,
+    scan: &mut HealthScan,
+) -> Result<Option<String>> {
+    // The kernel log of a fake guest is the host's.
+    if !vm.is_able(|can| can.guest) && !matches!(since.log, LogPosition::Journal(_)) {
+        return Ok(None);
+    }
+    let began = Instant::now();
+    let mut backoff = timeouts::REBOOT_POLL;
+    let mut command = log_command(vm, since);
+    // A guest that is rebooting or shutting down answers again, or stops.
+    while vm.state().await? == State::Running {
+        let remaining = patience.saturating_sub(began.elapsed());
+        let Ok(answer) = tokio::time::timeout(remaining, command.output()).await else {
+            return Ok(Some(format!("the guest did not answer within {} s", patience.as_secs())));
+        };
+        match answer {
+            Ok(output) if output.status.signal().is_some() => {}
+            Ok(output) => {
+                let has_taint = scan_answer(&output.stdout_text(), since, scan);
+                if has_taint && output.status.success() {
+                    return Ok(None);
+                }
+                let said = output.stderr_text().replace('\n', "; ");
+                return Ok(Some(format!(
+                    "reading its log ended with {}: {said:.300}",
+                    output.status
+                )));
+            }
+            Err(e) if signs::is_panic(&e.line()) || !is_silence(e.kind()) => {
+                return Ok(Some(e.line()));
+            }
+            Err(e) => log::debug!("cannot read the guest's log yet: {}", e.report()),
+        }
+        backoff.pause().await;
+    }
+    Ok(None)
+}
+
+fn log_command(vm: &Vm, since: &GuestPosition) -> Command {
+    if let LogPosition::Journal(cursor) = &since.log {
+        let mut command = script(vm, JOURNAL_SCRIPT);
+        command.args([&since.boot_id, cursor, &signs::selection(), JOURNAL_FILES]).sudo();
+        return command;
+    }
+    let mut command = script(vm, include_str!("kernel_log.sh"));
+    command.arg(since.taint.map(|taint| taint.to_string()).unwrap_or_default());
+    command
+}
+
+fn is_silence(kind: ErrorKind) -> bool {
+    use ErrorKind as K;
+    matches!(kind, K::NotRunning | K::Connect | K::ConnectionLost | K::TimedOut)
+}
+
+/// Returns false if the answer does not begin with the taint.
+pub(super) fn scan_answer(text: &str, since: &GuestPosition, scan: &mut HealthScan) -> bool {
+    let mut lines = text.lines();
+    let Some(taint) = lines.next().and_then(|line| line.parse::<u64>().ok()) else { return false };
+    let mut old_lines = 0;
+    match &since.log {
+        LogPosition::Boot => scan.begin(LineSource::BootLog, None),
+        LogPosition::Journal(_) => scan.begin(LineSource::Journal, Some(UNIX_EPOCH)),
+        LogPosition::KernelLog(last) => {
+            scan.begin(LineSource::KernelLog, since.booted);
+            let is_marked = |line: &str| line.trim_end() == last.trim_end();
+            old_lines = lines.clone().position(is_marked).map_or(0, |at| at + 1);
+        }
+    }
+    lines.skip(old_lines).for_each(|line| scan.look(line));
+
+    // The taint also shows a report that was cleared from the log, or whose wording is unknown.
+    let new = taint & !since.taint.unwrap_or(0);
+    if new & (TAINT_DIE | TAINT_BAD_PAGE) != 0 && !scan.has(Finding::is_kernel_failure) {
+        scan.report(
+            Ailment::Oops,
+            &format!("an oops or a memory error has tainted the kernel ({taint})"),
+        );
+    }
+    if new & TAINT_WARN != 0 && !scan.has(|finding| finding.ailment.has_trace()) {
+        scan.report(Ailment::Bug, &format!("a WARNING has tainted the kernel ({taint})"));
+    }
+    true
+}

@@ -1,0 +1,84 @@
+//! Tests the scan and the guest's journal script without a guest.
+
+use super::check::{AllowedHealth, health_report};
+use super::guest::{self, GuestPosition};
+use super::scan::{FINDINGS_MAX, HealthScan};
+use super::{Ailment, Finding, signs};
+
+fn scanned(
+    allowed: &AllowedHealth,
+    lines: impl IntoIterator<Item = impl AsRef<str>>,
+) -> Vec<Finding> {
+    let mut scan = HealthScan::new("web", allowed.clone());
+    for line in lines {
+        scan.look(line.as_ref());
+    }
+    scan.findings()
+}
+
+#[test]
+fn a_finding_is_reported_once_with_its_trace() {
+    let lines = [
+        "[ 2.0] BUG: new \x08x\x07",
+        "[ 2.1] Call Trace:",
+        "[ 2.2] ---[ end trace 0 ]---",
+        "[  2.000000] kernel: BUG: new \x08x\x07",
+        "1798345678.000000 BUG: new \x08x\x07",
+    ];
+    let [finding] = &scanned(&AllowedHealth::default(), lines)[..] else { panic!() };
+    assert_eq!(finding.to_string(), "web: a bug in the kernel: BUG: new ^Hx^G");
+    assert!(finding.trace.ends_with("Call Trace:\n[ 2.2] ---[ end trace 0 ]---\n"));
+}
+
+#[test]
+fn a_flood_is_bounded_and_hides_no_other_finding() {
+    let allowed = AllowedHealth::new(&["planned".to_owned()]).unwrap();
+    for flood in ["BUG: planned", "WARNING: CPU: 0 at"] {
+        let lines = (0..300).map(|n| format!("[ 1.0] {flood} {n} {}", "x".repeat(1000)));
+        let findings = scanned(&allowed, lines.chain(["[ 2.0] BUG: real".to_owned()]));
+        assert_eq!(findings.len(), FINDINGS_MAX);
+        assert!(health_report(&findings).len() < 40_000);
+        let report = health_report(&allowed.unexpected(&findings));
+        assert!(report.starts_with("  web: a bug in the kernel: BUG: real"), "{report}");
+    }
+}
+
+#[test]
+fn the_taint_reveals_a_report_that_no_log_has() {
+    let ailments = |answer: &str| {
+        let mut scan = HealthScan::new("web", AllowedHealth::default());
+        assert!(guest::scan_answer(answer, &GuestPosition::default(), &mut scan));
+        let findings = scan.findings();
+        findings.iter().map(|it| (it.ailment, it.is_kernel_failure())).collect::<Vec<_>>()
+    };
+    assert_eq!(ailments("12288"), [], "an unsigned out-of-tree module is no problem");
+    assert_eq!(ailments("128"), [(Ailment::Oops, true)]);
+    assert_eq!(ailments("512"), [(Ailment::Bug, false)]);
+    assert_eq!(ailments("128\n[ 1.0] kernel BUG at a.c:1!"), [(Ailment::Bug, true)]);
+}
+
+#[expect(clippy::disallowed_methods, reason = "the test runs the guest's script")]
+fn read_journal(journalctl: &str, journal: &str) -> std::process::Output {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("system.journal"), journal).unwrap();
+    let script = format!("journalctl() {{ {journalctl}; }}\n{}", guest::JOURNAL_SCRIPT);
+    let mut shell = std::process::Command::new("sh");
+    shell.args(["-c", &script, "sh", "", "", &signs::selection(), "*.journal"]);
+    shell.current_dir(&dir).output().unwrap()
+}
+
+#[test]
+fn a_journal_is_read_again_if_a_file_was_renamed_meanwhile() {
+    let journal =
+        "kernel: I/O error, dev vda\n".repeat(1000) + "kernel: BUG: seen\nDEBUG: no bug\n";
+    // The first reading meets the renaming, and shows nothing.
+    let output = read_journal("mv system.journal system@1.journal || cat *.journal", &journal);
+    assert!(output.status.success());
+    assert!(output.stdout.ends_with(b"kernel: BUG: seen\n"));
+}
+
+#[test]
+fn an_unreadable_journal_is_not_an_empty_one() {
+    assert!(read_journal("true", "").status.success());
+    assert!(!read_journal("false", "").status.success());
+}
