@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal};
 
 use fleetbox::Terminal;
-use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
+use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetpgrp, tcgetwinsize, tcsetattr};
 
 /// The terminal in raw mode; dropping this restores the previous mode.
 pub(crate) struct Raw {
@@ -30,6 +30,13 @@ impl Drop for Raw {
 /// Whether both standard input and standard output are terminals.
 pub(crate) fn is_interactive() -> bool {
     io::stdin().is_terminal() && io::stdout().is_terminal()
+}
+
+/// Returns once reading standard input would not stop this process, as it stops a background job at a terminal.
+pub(crate) async fn until_foreground() {
+    while tcgetpgrp(io::stdin()).is_ok_and(|group| group != rustix::process::getpgrp()) {
+        tokio::time::sleep(crate::waits::FOREGROUND_POLL).await;
+    }
 }
 
 /// The terminal's type and size, for the guest's terminal.

@@ -11,3 +11,5 @@ pub(crate) const CLEANUP_OF_GUEST_COMMAND: Duration = Duration::from_millis(100)
 pub(crate) const CONSOLE_POLL: Duration = Duration::from_millis(200);
 /// How long the guest of `doctor --boot` may take to shut down, also if it is emulated.
 pub(crate) const DOCTOR_STOP: Duration = Duration::from_mins(3);
+/// The pause between looks at whether a background job has been brought to the foreground.
+pub(crate) const FOREGROUND_POLL: Duration = Duration::from_millis(200);

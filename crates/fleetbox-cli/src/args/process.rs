@@ -9,7 +9,7 @@ use super::value::{directory, variable};
 use crate::complete;
 
 /// How the command runs in the guest.
-#[derive(Debug, Default, ClapArgs)]
+#[derive(Debug, Default, Clone, ClapArgs)]
 pub(crate) struct Process {
     /// Set an environment variable of the command (repeatable)
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = variable, help_heading = "Command")]
@@ -23,7 +23,10 @@ pub(crate) struct Process {
     /// Run the command in a terminal
     #[arg(short, long, help_heading = "Command")]
     pub tty: bool,
-    // Has no effect, because standard input is always passed on: accepted because people are used to `-it`.
+    /// Do not read standard input; the command gets /dev/null instead
+    #[arg(short, long, conflicts_with = "tty", help_heading = "Command")]
+    pub no_stdin: bool,
+    // Has no effect, because standard input is passed on by default: accepted because people are used to `-it`.
     #[arg(short, long, hide = true)]
     pub interactive: bool,
 }
@@ -33,6 +36,9 @@ pub(crate) struct Ssh {
     /// Run the command in a terminal; a login shell always runs in one
     #[arg(short, long)]
     pub tty: bool,
+    /// Do not read standard input; the command gets /dev/null instead
+    #[arg(short, long, conflicts_with = "tty")]
+    pub no_stdin: bool,
     #[command(flatten)]
     pub login: Login,
     /// Name of the machine

@@ -93,6 +93,9 @@ pub(crate) struct Runner {
     /// Run the program as root
     #[arg(long, help_heading = "Command")]
     pub sudo: bool,
+    /// Do not read standard input; the command gets /dev/null instead
+    #[arg(short, long, help_heading = "Command")]
+    pub no_stdin: bool,
     /// Also pass this environment variable (repeatable). Rust, cargo and nextest variables are always passed
     #[arg(long, value_name = "NAME", help_heading = "Command")]
     pub env: Vec<String>,

@@ -10,6 +10,7 @@ mod fault;
 mod health;
 mod image;
 mod inspect;
+mod libraries;
 mod logs;
 mod ls;
 mod machine;

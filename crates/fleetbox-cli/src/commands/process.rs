@@ -73,7 +73,11 @@ fn as_user(vm: &Vm, options: &Process, user: &str, program: &Program<'_>) -> Com
     let exports = options.env.iter();
     script.extend(exports.map(|(name, _)| format!("{name}=$1; export {name}; shift; ")));
     script.push_str("exec \"$@\"");
-    let mut command = vm.command("sudo");
+    let is_root = matches!(user, "root" | "0");
+    let mut command = vm.command(if is_root { "sudo" } else { "sh" });
+    if !is_root {
+        command.args(["-c", include_str!("share_streams.sh"), "sh", "sudo"]);
+    }
     command.args(["-n", "-H"]).arg(format!("--user={}", account(user)));
     command.args(["--", "sh", "-c", &script, "sh"]);
     command.args(&options.workdir).args(options.env.iter().map(|(_, value)| value));

@@ -7,12 +7,16 @@ use std::path::Path;
 use fleetbox::{Error, Vm};
 
 use super::health::{FailOn, HealthPolicy};
-use super::process::Program;
-use super::ssh;
+use super::process::{self, Program};
+use super::{libraries, ssh};
 use crate::args::machine::Machine;
+use crate::args::process::Process;
 use crate::args::start::Run;
 use crate::progress::Display;
 use crate::{Outcome, report};
+
+/// Where a host program goes if it does not run in the login's home directory.
+const SHARED_DIR: &str = "/tmp/fleetbox-run";
 
 pub(super) async fn run(args: Run) -> Outcome {
     let has_own_kernel = args.machine.additions.kernel.is_some();
@@ -31,19 +35,46 @@ pub(super) async fn run(args: Run) -> Outcome {
 }
 
 async fn in_guest(vm: &Vm, args: &Run) -> Outcome {
-    // The home of a new guest has no programs, so `./NAME` means one of this host.
+    let Some(guest) = bring_program(vm, args).await? else {
+        return ssh::in_vm(vm, &args.process, &program(&args.command)).await;
+    };
+    let given = args.process.env.iter().rfind(|(name, _)| name == libraries::SEARCH_PATH);
+    let given = given.map(|(_, path)| path.clone());
+    let host = Path::new(&args.command[0]);
+    let search_path = libraries::bring_in(vm, host, given.as_deref()).await?.or(given);
+    let mut options = args.process.clone();
+    options.env.extend(search_path.clone().map(|path| (libraries::SEARCH_PATH.to_owned(), path)));
+    let mut words = args.command.clone();
+    words[0] = guest.clone().into();
+    let code = ssh::in_vm(vm, &options, &Program::Words(&words)).await?;
+    libraries::explain(vm, code, &guest, search_path.as_deref()).await;
+    Ok(code)
+}
+
+/// Copies in the program `./NAME` of this host, unless the guest has one of that name. Returns the path to run it by.
+async fn bring_program(vm: &Vm, args: &Run) -> Result<Option<String>, Error> {
     let first = args.command.first().and_then(|word| word.to_str());
-    if let Some(path) = first.filter(|word| word.starts_with("./") && Path::new(word).is_file())
-        && args.process.workdir.is_none()
-    {
-        let mut absent = vm.command("sh");
-        absent.args(["-c", r#"[ ! -e "$0" ] && mkdir -p "${0%/*}" && pwd"#, path]);
-        let home = absent.output().await?;
-        if home.status.success() {
-            vm.copy_to(path, &format!("{}{}", home.stdout_text(), &path[1..])).await?;
-        }
+    let Some(path) = first.filter(|word| word.starts_with("./") && Path::new(word).is_file())
+    else {
+        return Ok(None);
+    };
+    let place = Process { env: Vec::new(), ..args.process.clone() };
+    let test = ["test", "-e", path].map(OsString::from);
+    if process::command(vm, &place, &Program::Words(&test)).await?.status().await?.success() {
+        return Ok(None);
     }
-    ssh::in_vm(vm, &args.process, &program(&args.command)).await
+    if place.user.is_none() && place.workdir.is_none() {
+        let mut prepare = vm.command("sh");
+        let home = prepare.args(["-c", r#"mkdir -p "${0%/*}" && pwd"#, path]).run().await?;
+        vm.copy_to(path, &format!("{}{}", home.stdout_text(), &path[1..])).await?;
+        return Ok(Some(path.to_owned()));
+    }
+    // Another user may not enter the login's home, and another directory may be a mount of the host.
+    let guest = format!("{SHARED_DIR}/{}", path.rsplit('/').next().unwrap_or_default());
+    vm.command("mkdir").args(["-p", SHARED_DIR]).run().await?;
+    vm.copy_to(path, &guest).await?;
+    vm.command("chmod").args(["-R", "a+rX", SHARED_DIR]).run().await?;
+    Ok(Some(guest))
 }
 
 /// A single word is run as a shell command line, several are passed on unchanged, and none means a login shell.

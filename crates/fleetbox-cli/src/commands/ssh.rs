@@ -2,9 +2,11 @@
 //! standard streams, and exits with the command's exit code.
 
 use std::ffi::OsStr;
-use std::io;
+use std::io::{self, IsTerminal};
 
+use fleetbox::__private::{LocalStreams, hang_up, ignores_hang_up, spawn_attached};
 use fleetbox::{Child, Command, Signal, Stdio, Vm};
+use rustix::fs::{FileType, fstat};
 use rustix::io::Errno;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::signal::unix::{Signal as UnixSignal, SignalKind, signal};
@@ -57,7 +59,7 @@ pub(super) async fn run(args: Ssh) -> Outcome {
     // Like ssh(1), joins the words into a shell command line.
     let line = args.command.join(OsStr::new(" "));
     let program = if args.command.is_empty() { Program::LoginShell } else { Program::Line(&line) };
-    let options = Process { tty: args.tty, ..Process::default() };
+    let options = Process { tty: args.tty, no_stdin: args.no_stdin, ..Process::default() };
     in_vm(&args.login.to(&args.name)?, &options, &program).await
 }
 
@@ -71,15 +73,21 @@ pub(super) async fn in_vm(vm: &Vm, options: &Process, program: &Program<'_>) -> 
     if options.tty && !has_terminal {
         report::warning("no terminal is used: standard input and output must both be terminals");
     }
-    let in_terminal = (options.tty || matches!(program, Program::LoginShell)) && has_terminal;
+    let in_terminal = (options.tty || matches!(program, Program::LoginShell))
+        && has_terminal
+        && !options.no_stdin;
     let mut command = process::command(vm, options, program).await?;
-    command.stdin(Stdio::Piped);
+    command.stdin(input(options.no_stdin));
     if in_terminal {
         command.tty(terminal::describe());
         interactive(&mut command).await
     } else {
-        piped(&mut command).await
+        piped(vm, &mut command).await
     }
+}
+
+pub(super) fn input(no_stdin: bool) -> Stdio {
+    if no_stdin { Stdio::Null } else { Stdio::Piped }
 }
 
 async fn interactive(command: &mut Command) -> Outcome {
@@ -91,9 +99,25 @@ async fn interactive(command: &mut Command) -> Outcome {
 }
 
 /// Runs the command with this process's standard streams and without a terminal.
-pub(super) async fn piped(command: &mut Command) -> Outcome {
-    let mut child = command.spawn().await?;
+pub(super) async fn piped(vm: &Vm, command: &mut Command) -> Outcome {
+    let mut child = spawn_attached(vm, command, local_streams()?).await?;
     converse(&mut child).await
+}
+
+fn local_streams() -> io::Result<LocalStreams> {
+    let stdout = fstat(io::stdout())?;
+    let stderr = fstat(io::stderr())?;
+    let is_file = matches!(
+        FileType::from_raw_mode(stdout.st_mode),
+        FileType::RegularFile | FileType::CharacterDevice
+    );
+    Ok(LocalStreams {
+        // Some systems give no inode numbers to pipes or sockets.
+        merged: stdout.st_ino != 0
+            && stdout.st_ino == stderr.st_ino
+            && stdout.st_dev == stderr.st_dev,
+        drained: is_file && !io::stdout().is_terminal(),
+    })
 }
 
 /// Copies data both ways until the command has ended and all its output is written. If nobody reads this process's
@@ -103,7 +127,10 @@ async fn converse(child: &mut Child) -> Outcome {
     let mut signals = Signals::listen()?;
     if let Some(guest) = child.stdin.take() {
         // This task may wait for input for ever; it ends with the process.
-        tokio::spawn(pump(tokio::io::stdin(), guest, false));
+        tokio::spawn(async {
+            terminal::until_foreground().await;
+            pump(tokio::io::stdin(), guest, false).await
+        });
     }
     let mut output = JoinSet::new();
     if let Some(stdout) = child.stdout.take() {
@@ -119,7 +146,11 @@ async fn converse(child: &mut Child) -> Outcome {
             Some(written) = output.join_next() => if let Err(e) = outcome(written) {
                 // A lost connection is the command's own error, which says more.
                 let is_lost = e.kind() == io::ErrorKind::ConnectionReset;
-                if is_lost { child.wait().await? } else { child.end().await? };
+                if is_lost {
+                    child.wait().await?;
+                } else {
+                    hang_up(child).await;
+                }
                 return Ok(unwritten(&e));
             },
             told = signals.next() => match told {
@@ -127,6 +158,7 @@ async fn converse(child: &mut Child) -> Outcome {
                     let (columns, rows) = terminal::size();
                     child.resize(columns, rows);
                 }
+                Told::Other(signal) => child.signal(signal).await?,
                 // The command gets the first signal, as Ctrl-C in a terminal would send it; the second kills it.
                 Told::End(_) if interrupted => break child.kill().await?,
                 Told::End(signal) => {
@@ -143,11 +175,20 @@ async fn converse(child: &mut Child) -> Outcome {
     }
     Ok(match (status.code(), status.signal()) {
         (Some(code), _) => u8::try_from(code & 0xff).unwrap_or(255),
-        (None, Some(name)) => {
-            SIGNALS.iter().find(|(known, _)| *known == name).map_or(255, |(_, number)| 128 + number)
-        }
+        (None, Some(name)) => code_of_signal(name),
         (None, None) => 255,
     })
+}
+
+fn code_of_signal(name: &str) -> u8 {
+    if let Some((_, number)) = SIGNALS.iter().find(|(known, _)| *known == name) {
+        return 128 + number;
+    }
+    report::refused(
+        "the command was ended by a signal that sshd does not name, such as SIGBUS or SIGSYS",
+        "to get its number, run the command from a shell: sh -c 'COMMAND; exit $?'",
+    );
+    LOST
 }
 
 fn outcome(written: Result<io::Result<()>, JoinError>) -> io::Result<()> {
@@ -167,13 +208,18 @@ fn unwritten(error: &io::Error) -> u8 {
 enum Told {
     Resized,
     End(Signal),
+    Other(Signal),
 }
 
 struct Signals {
     resized: UnixSignal,
     interrupt: UnixSignal,
     terminate: UnixSignal,
-    hang_up: UnixSignal,
+    /// `None` under nohup.
+    hang_up: Option<UnixSignal>,
+    quit: UnixSignal,
+    user_1: UnixSignal,
+    user_2: UnixSignal,
 }
 
 impl Signals {
@@ -182,7 +228,10 @@ impl Signals {
             resized: signal(SignalKind::window_change())?,
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
-            hang_up: signal(SignalKind::hangup())?,
+            hang_up: (!ignores_hang_up()).then(|| signal(SignalKind::hangup())).transpose()?,
+            quit: signal(SignalKind::quit())?,
+            user_1: signal(SignalKind::user_defined1())?,
+            user_2: signal(SignalKind::user_defined2())?,
         })
     }
 
@@ -191,7 +240,10 @@ impl Signals {
             _ = self.resized.recv() => Told::Resized,
             _ = self.interrupt.recv() => Told::End(Signal::Int),
             _ = self.terminate.recv() => Told::End(Signal::Term),
-            _ = self.hang_up.recv() => Told::End(Signal::Hup),
+            Some(()) = async { self.hang_up.as_mut()?.recv().await } => Told::End(Signal::Hup),
+            _ = self.quit.recv() => Told::End(Signal::Quit),
+            _ = self.user_1.recv() => Told::Other(Signal::Usr1),
+            _ = self.user_2.recv() => Told::Other(Signal::Usr2),
         }
     }
 }

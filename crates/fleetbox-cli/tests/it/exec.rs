@@ -90,7 +90,10 @@ fn a_closed_pipe_ends_the_command_on_both_sides() {
         assert_eq!(&first, b"y\n");
         drop(reader);
         assert_eq!(child.wait().unwrap().code(), Some(141));
-        home.run(["ssh", "web", "--", "kill -0 $(cat pid)"]).fails(1, &[]);
+        // The keeper ends the command, and the caller does not wait for that.
+        crate::process::until("the command's end", crate::home::GONE, || {
+            home.run(["ssh", "web", "--", "kill -0 $(cat pid)"]).code == 1
+        });
     }
 }
 

@@ -27,11 +27,14 @@ mod exec;
 mod fault;
 #[cfg(feature = "unstable-fake")]
 mod fixture;
+mod guest;
+mod health;
 mod help;
 mod home;
 mod host;
 mod image;
 mod input;
+mod like_local;
 mod kept;
 #[cfg(feature = "unstable-fake")]
 mod kill;

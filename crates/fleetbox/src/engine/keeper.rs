@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use tokio::task::JoinSet;
@@ -16,10 +17,11 @@ use crate::base::env;
 use crate::base::error::{Error, Result};
 use crate::base::text::hex;
 use crate::model::record::VmRecord;
+use crate::ssh::kept::login::KeptLogin;
 use crate::ssh::{Session, kept};
-use crate::store::optional;
 use crate::store::paths::Paths;
 use crate::store::whole::make_private_dir;
+use crate::store::{lock, optional};
 use crate::sys::socket_path::SocketPath;
 use crate::sys::user;
 
@@ -48,6 +50,9 @@ impl Engine {
         }
         let path = self.keeper_socket(record)?;
         let socket = SocketPath::of(&path)?;
+        // Commands that start together would otherwise each replace the socket, and start a keeper each.
+        let _turn =
+            lock::lock_briefly(&Paths::from_env()?.open()?.keepers().with_extension("lock"))?;
         if UnixStream::connect(socket.path()).is_err() {
             optional::remove_file(&path)?;
             command
@@ -67,7 +72,7 @@ impl Engine {
     }
 
     /// Serves the listener that is standard input, until it was idle for a while, or the machine ends.
-    pub(crate) async fn keep(&self, record: &VmRecord, session: &Session) -> Result<()> {
+    pub(crate) async fn keep(&self, record: &VmRecord, login: Arc<KeptLogin>) -> Result<()> {
         let path = self.keeper_socket(record)?;
         let own = path.metadata()?.ino();
         let listener = UnixListener::from(std::io::stdin().as_fd().try_clone_to_owned()?);
@@ -104,13 +109,13 @@ impl Engine {
                     .is_ok_and(|wall| wall.as_secs() > since.1.elapsed().as_secs() + 2)
                     && commands.is_empty()
                 {
-                    session.reset();
+                    login.reset().await;
                 }
                 if caller
                     .peer_cred()
                     .is_ok_and(|peer| peer.uid() == rustix::process::geteuid().as_raw())
                 {
-                    commands.spawn(kept::socket::serve(session.clone(), caller));
+                    commands.spawn(kept::socket::serve(login.clone(), caller));
                 }
             }
         };

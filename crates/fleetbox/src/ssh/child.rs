@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 
 use super::command::{Command, Signal};
 use super::end::{self, CommandMark};
-use super::running::{Control, RunningCommand};
+use super::running::{CommandRequest, Control, RunningCommand};
 use super::session::Session;
 use super::sink::Sink;
 use crate::base::background;
@@ -45,7 +45,10 @@ pub struct Child {
 }
 
 impl Child {
-    pub(super) async fn spawn(command: &Command) -> Result<Self> {
+    pub(super) async fn spawn(
+        command: &Command,
+        adjust: impl FnOnce(&mut CommandRequest),
+    ) -> Result<Self> {
         let (stdin, stdout, stderr) = command.pipes();
         let stream = |piped: bool| {
             let (sender, receiver) = mpsc::channel(STREAM_PACKETS);
@@ -58,6 +61,7 @@ impl Child {
             request.input = Some(Box::new(far));
             ChildStdin(near)
         });
+        adjust(&mut request);
         let mark = request.mark.clone();
         let mut running = RunningCommand::start(&command.session, request);
         running.started().await?;
@@ -148,6 +152,12 @@ impl Child {
     pub async fn kill(&mut self) -> Result<ExitStatus> {
         self.running.send(Control::Kill);
         self.wait().await
+    }
+
+    pub(super) async fn hang_up(&mut self) {
+        self.running.send(Control::HangUp);
+        // The channel is closed, so the command's status never arrives.
+        drop(self.running.ended().await);
     }
 
     /// Tells the command's terminal its new size, in characters and lines. Does nothing for a command without a

@@ -8,6 +8,7 @@
 //! ```
 
 mod answers;
+pub(crate) mod attached;
 mod begin;
 mod child;
 mod command;

@@ -50,6 +50,8 @@ pub(super) struct CommandRequest {
     pub timeout: Option<Duration>,
     /// Uses a connection of its own even if no output is streamed.
     pub alone: bool,
+    /// Shares a connection even if output is streamed, because its reader does not pause.
+    pub drained: bool,
     /// fleetbox runs this command for itself, so it does not appear in the transcript.
     pub unwritten: bool,
 }
@@ -71,6 +73,8 @@ pub(super) enum Control {
     /// Ends the command with TERM, and with KILL after 2 s.
     End,
     Kill,
+    /// Closes the command's streams first, and then ends it.
+    HangUp,
 }
 
 /// A handle to the task. Dropping it ends a command that still runs.
@@ -155,6 +159,7 @@ impl RunningCommand {
 enum CommandStop {
     Dropped,
     Killed,
+    HungUp,
     /// The command broke a limit. The caller gets this error.
     Failed(Error),
 }
@@ -168,7 +173,13 @@ async fn run(
 ) -> Result<CommandEnd> {
     let CommandRequest { label, stdout, stderr, timeout, .. } = request;
     let streams = matches!(stdout, Sink::Stream(_)) || matches!(stderr, Sink::Stream(_));
-    let wanted = if streams || request.alone { ChannelUse::Lone } else { ChannelUse::Shared };
+    let wanted = if request.drained {
+        ChannelUse::Drained
+    } else if streams || request.alone {
+        ChannelUse::Lone
+    } else {
+        ChannelUse::Shared
+    };
     let mut too_late = pin!(too_late(session, &label, timeout));
     let unwanted = async { while let Some(Control::Resize { .. }) = control.recv().await {} };
     let (channel, lease) = tokio::select! {
@@ -207,6 +218,7 @@ async fn run(
     let stop = task.drive(&mut control, too_late).await;
     drop(feeder);
     match &stop {
+        Some(CommandStop::HungUp) => return Err(task.hang_up().await),
         Some(stop) => task.end(matches!(stop, CommandStop::Killed)).await,
         None if task.output == Arrival::Drained => task.leave().await,
         None => {}
@@ -216,7 +228,7 @@ async fn run(
     }
     match stop {
         Some(CommandStop::Failed(error)) => Err(error),
-        Some(CommandStop::Killed | CommandStop::Dropped) | None => task.ended().await,
+        _ => task.ended().await,
     }
 }
 
@@ -274,6 +286,7 @@ impl Task<'_> {
                 next = control.recv() => match next {
                     None | Some(Control::End) => return Some(CommandStop::Dropped),
                     Some(Control::Kill) => return Some(CommandStop::Killed),
+                    Some(Control::HangUp) => return Some(CommandStop::HungUp),
                     Some(Control::Resize { columns, rows }) => {
                         let write = self.write.clone();
                         // This task must read on: a full connection takes the change only after that. An error means that
@@ -378,6 +391,20 @@ impl Task<'_> {
             // The lease shuts down a lone connection. On a shared connection, the channel must be closed.
             let _ = tokio::time::timeout(COMMAND_CLOSE, self.write.close()).await;
         }
+    }
+
+    /// Closing the channel makes sshd close the command's pipes. That stops a flood of output at once, whereas the script that
+    /// ends a command would have to compete with the flood.
+    async fn hang_up(self) -> Error {
+        let Self { session, mark, label, read, write, mut lease, .. } = self;
+        // A full channel would stall the connection.
+        drop(read);
+        if let Ok(Ok(())) = tokio::time::timeout(COMMAND_CLOSE, write.close()).await {
+            lease.clean();
+        }
+        drop(lease);
+        let ended = end::signal(session, &mark, &[Signal::Term, Signal::Kill]).await;
+        ended.err().unwrap_or_else(|| cut_off(session, label, "nobody reads its output"))
     }
 
     /// Reads and drops what the guest still sends, until the channel is closed or lost.

@@ -81,6 +81,8 @@ struct SessionInner {
 pub(super) enum ChannelUse {
     /// For a request whose output is always read.
     Shared,
+    /// The same for a stream that is read at once. It may run for long, so it takes none of the limited shared places.
+    Drained,
     /// For a request whose reader may pause, which pauses the whole connection.
     Lone,
     /// For short work that must get through even when every place is taken.
@@ -274,13 +276,17 @@ impl Session {
 
     /// Opens a channel. If the connection turns out to be lost, a new connection is made and used once: nothing can
     /// have run on a channel that was never open. russh cannot cancel the opening, so `begin` runs this to its end.
-    pub(super) async fn open(&self, wanted: ChannelUse) -> Result<(Channel, Lease)> {
+    pub(super) async fn open(&self, mut wanted: ChannelUse) -> Result<(Channel, Lease)> {
         let mut retried = false;
         let mut refusals = 0;
         loop {
             let lease = self.lease(wanted).await?;
             match lease.connection.handle.channel_open_session().await {
                 Ok(channel) => return Ok((channel, lease)),
+                // This sshd may allow only a few sessions on a connection.
+                Err(russh::Error::ChannelOpenFailure(_)) if wanted == ChannelUse::Drained => {
+                    wanted = ChannelUse::Lone;
+                }
                 // sshd counts a closed session until its main loop runs again. An answer to a ping shows that it has.
                 Err(russh::Error::ChannelOpenFailure(_)) if refusals < REFUSALS_MAX => {
                     refusals += 1;
@@ -313,7 +319,7 @@ impl Session {
         let place = match wanted {
             // Nobody closes the semaphore, so this cannot fail.
             ChannelUse::Shared => self.inner.places.clone().acquire_owned().await.ok(),
-            ChannelUse::Lone | ChannelUse::Reserve => None,
+            ChannelUse::Drained | ChannelUse::Lone | ChannelUse::Reserve => None,
         };
         let mut found = self.existing(wanted).await;
         let mut _one = None;
@@ -324,10 +330,19 @@ impl Session {
         }
         let (connection, permit) = match found {
             Some(found) => found,
-            None => self.limited(SSH_CONNECT, self.dial(wanted)).await?,
+            None => self.dial_in_turn(wanted).await?,
         };
         let session = self.clone();
         Ok(Lease { connection, session, reusable: false, _places: (place, permit) })
+    }
+
+    /// The wait for a turn does not count as time in which sshd has not answered.
+    async fn dial_in_turn(&self, wanted: ChannelUse) -> Result<ConnectionPlace> {
+        let _turn = self.inner.logins.acquire().await;
+        match self.existing(wanted).await {
+            Some(freed) => Ok(freed),
+            None => self.limited(SSH_CONNECT, self.dial(wanted)).await,
+        }
     }
 
     /// Takes a place on an open connection, if one has room.
@@ -353,7 +368,6 @@ impl Session {
         else {
             return Err(self.closed());
         };
-        let _login = self.inner.logins.acquire().await;
         let connecting = connection::connect(target);
         let connection = tokio::select! {
             connection = connecting => Some(Arc::new(connection?)),
@@ -393,7 +407,7 @@ type ConnectionPlace = (Arc<Connection>, OwnedSemaphorePermit);
 fn place(connection: &Arc<Connection>, wanted: ChannelUse) -> Option<ConnectionPlace> {
     let lone = connection.lone.load(Ordering::Relaxed);
     let fits = match wanted {
-        ChannelUse::Shared => {
+        ChannelUse::Shared | ChannelUse::Drained => {
             !lone && connection.places.available_permits() > RESERVE_PER_CONNECTION
         }
         ChannelUse::Lone => connection.is_unused(),

@@ -32,6 +32,16 @@ pub(crate) fn fork() -> io::Result<Forked> {
     }
 }
 
+/// Whether this process ignores SIGHUP, as it does under nohup(1).
+pub fn ignores_hang_up() -> bool {
+    // SAFETY: zeroes are a valid `sigaction`, and without a new action the call only writes the current one there.
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        libc::sigaction(libc::SIGHUP, std::ptr::null(), &raw mut action) == 0
+            && action.sa_sigaction == libc::SIG_IGN
+    }
+}
+
 /// Exits at once, without running exit handlers: those of a test binary or a CLI must not run in a holder.
 pub(crate) fn exit_now(code: i32) -> ! {
     // SAFETY: _exit takes any code and never returns.

@@ -15,6 +15,10 @@ async fn boots_and_forks(backend: Backend, console: &str) -> Result<()> {
     let snapshot = vm.snapshot(&unique("arm")).await?;
     let fork = snapshot.fork(unique("arm-fork"))?.ephemeral(true).start().await?;
     assert_eq!(fork.ssh("cat /dev/shm/mark; uname -n").await?, format!("aarch64\n{}", fork.name()));
+    let mark = fork.health_mark().await?;
+    fork.shell("python3 -c 'import ctypes; ctypes.string_at(0)'").output().await?;
+    let findings = fork.health(&mark).await?;
+    assert!(findings.iter().any(|it| it.ailment == fleetbox::Ailment::Segfault), "{findings:?}");
     // The cloud kernel has no driver for the power button.
     fork.stop_within(std::time::Duration::from_mins(3)).await?;
     assert!(String::from_utf8_lossy(&fork.console_log().await?).contains("Powering off"));

@@ -159,5 +159,7 @@ async fn a_boot_that_goes_well_is_reported_too(vm: Vm) -> Result<()> {
     let stages: Vec<Stage> = report.stages.iter().map(|stage| stage.stage).collect();
     assert!(stages.contains(&Stage::Init) && stages.contains(&Stage::Ssh), "{report}");
     assert!(!report.units.is_empty() && report.cause.is_none(), "{report}");
+    vm.ssh("sudo chmod a-x /usr/bin/systemctl").await?;
+    vm.boot_report().await.expect_err("an unanswered question is not an empty report");
     Ok(())
 }

@@ -54,6 +54,15 @@ async fn what_ails_a_guest_is_found(vm: Vm) -> Result<()> {
         truncate -s 64M /tmp/fs && mke2fs -q /tmp/fs && mkdir -p /tmp/mnt && mount -o loop /tmp/fs /tmp/mnt && \
         fsfreeze -f /tmp/mnt && (touch /tmp/mnt/x & sleep 5; fsfreeze -u /tmp/mnt)'";
     provoked(&vm, Ailment::HungTask, hang).await?;
+    // Only the journal has this line, and as its first after the mark.
+    provoked(
+        &vm,
+        Ailment::Segfault,
+        "sudo dmesg -n 1; python3 -c 'import ctypes; ctypes.string_at(0)'",
+    )
+    .await?;
+    provoked(&vm, Ailment::Oops, "sudo sysctl kernel.tainted=128").await?;
+    provoked(&vm, Ailment::Unreadable, "sudo chmod a-x /usr/bin/journalctl").await?;
     vm.destroy().await
 }
 
@@ -88,9 +97,12 @@ async fn a_bad_disk_is_found(vm: Vm) -> Result<()> {
 #[fleetbox::test(allow_health = ".")]
 async fn a_panic_is_found_on_the_console_of_a_dead_guest(vm: Vm) -> Result<()> {
     let mark = vm.health_mark().await?;
-    let crash = "sudo sh -c '(sleep 0.5; echo c > /proc/sysrq-trigger) >/dev/null 2>&1 &'";
-    vm.ssh(crash).await?;
-    vm.wait(fleetbox::wait::console("Kernel panic - not syncing")?).await?;
+    // The text alone ends no command.
+    vm.ssh("echo '<0>Kernel panic - not syncing: a hoax' | sudo tee /dev/kmsg; sleep 5").await?;
+    for line in ["echo c | sudo tee /proc/sysrq-trigger", "true"] {
+        let error = vm.shell(line).timeout(Duration::from_mins(2)).output().await.unwrap_err();
+        assert!(error.report().contains("sysrq_handle_crash"), "{error:?}");
+    }
     let findings = vm.health(&mark).await?;
     assert!(findings.iter().any(|finding| finding.ailment == Ailment::Panic), "{findings:?}");
     vm.destroy().await
@@ -155,4 +167,38 @@ async fn what_a_stock_kernel_is_not_made_to_say_is_found_on_a_console() -> Resul
     let found: Vec<Ailment> = vm.health(&mark).await?.iter().map(|f| f.ailment).collect();
     assert_eq!(found, [Ailment::Oops, Ailment::SoftLockup, Ailment::Bug, Ailment::ReadOnly]);
     vm.destroy().await
+}
+
+#[cfg(feature = "unstable-fake")]
+#[test]
+fn no_later_step_of_a_test_hides_an_oops() {
+    use std::io::Write;
+
+    use crate::testing::{failure, test};
+    for step in ["power-cut", "revert", "remove", "add"] {
+        let body = async |nodes: fleetbox::Cluster| -> Result<()> {
+            let vm = if step == "add" {
+                nodes.add(&format!("{}-2", nodes.name())).await?
+            } else {
+                nodes[0].clone()
+            };
+            let saved =
+                if step == "revert" { Some(vm.snapshot(&unique("oops")).await?) } else { None };
+            let mut console = std::fs::File::options().append(true).open(vm.console_path())?;
+            writeln!(console, "[ 3.0] kernel BUG at mm/slub.c:435!")?;
+            if step == "power-cut" {
+                vm.power_cut().await?;
+                vm.power_on().await?;
+            } else if step == "remove" {
+                nodes.remove(vm.name()).await?;
+            } else if let Some(saved) = saved {
+                vm.revert().await?;
+                vm.destroy().await?;
+                saved.remove()?;
+            }
+            Ok(())
+        };
+        let said = failure(|| test("hidden_oops").vms(1).run(body));
+        assert!(said.contains("mm/slub.c:435"), "{step}: {said}");
+    }
 }

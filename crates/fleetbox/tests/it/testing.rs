@@ -60,6 +60,19 @@ fn wants_an_image() {
 }
 
 #[test]
+fn a_host_that_insists_on_kvm_or_a_backend_skips_no_test() {
+    let home = tempfile::tempdir().unwrap();
+    let foreign = if cfg!(target_os = "linux") { "vz" } else { "cloud-hypervisor" };
+    for (name, value) in [("FLEETBOX_EMULATION", "deny"), ("FLEETBOX_BACKEND", foreign)] {
+        let mut test = child::test("testing::wants_an_image");
+        test.env("FLEETBOX_HOME", home.path()).env("FLEETBOX_BUNDLE_DIR", home.path());
+        test.env("FLEETBOX_OFFLINE", "1").env_remove("FLEETBOX_REQUIRE").env(name, value);
+        let output = test.output().unwrap();
+        assert!(!output.status.success(), "{name}: {output:?}");
+    }
+}
+
+#[test]
 fn an_image_that_may_not_be_fetched_is_nothing_a_host_has() {
     let home = tempfile::tempdir().unwrap();
     for (required, passes) in [("fake", true), ("qemu", false)] {

@@ -5,14 +5,13 @@ mod files;
 
 use std::hash::{BuildHasher, RandomState};
 use std::os::unix::process::CommandExt;
-use std::path::Path;
 
-use fleetbox::{Error, Vm};
+use fleetbox::Vm;
 
 use self::files::GuestFiles;
 use super::health::{FailOn, HealthPolicy};
 use super::run::start;
-use super::ssh;
+use super::{libraries, ssh};
 use crate::args::start::Runner;
 use crate::{Outcome, report};
 
@@ -45,7 +44,8 @@ pub(super) async fn run(args: Runner) -> Outcome {
     let Some(vm) = start(&vm_name, &args.machine, args.cold, args.quiet).await? else {
         return Ok(130);
     };
-    let guest = format!("{GUEST_DIR}/{}", name.to_string_lossy());
+    // env(1) would take a path with `=` for a variable, and succeed without running anything.
+    let guest = format!("{GUEST_DIR}/{}", name.to_string_lossy().replace('=', "_"));
     // Only a few logs are kept for each name, and under nextest the first plain argument is the test.
     let test = args.arguments.iter().find(|word| !word.as_encoded_bytes().starts_with(b"-"));
     let test = test.map(|test| format!("-{}", test.display())).unwrap_or_default();
@@ -87,33 +87,17 @@ async fn in_guest(vm: &Vm, args: &Runner, guest: &str) -> Outcome {
     if args.sudo {
         command.sudo();
     }
-    let code = ssh::piped(&mut command).await?;
-    if code == 1 || code == 127 {
-        explain(vm, &args.program, guest).await?;
-    }
+    let passed_on = args.env.iter().find(|name| *name == libraries::SEARCH_PATH);
+    let given = passed_on.and_then(|name| std::env::var(name).ok());
+    let search_path = libraries::bring_in(vm, &args.program, given.as_deref()).await?.or(given);
+    command.envs(search_path.iter().map(|path| (libraries::SEARCH_PATH, path)));
+    command.stdin(ssh::input(args.no_stdin));
+    let code = ssh::piped(vm, &mut command).await?;
+    libraries::explain(vm, code, guest, search_path.as_deref()).await;
     if let Err(e) = files.bring_back(vm, &args.collect).await {
         report::error(&e);
         // The program's own failure tells more.
         return Ok(if code == 0 { 255 } else { code });
     }
     Ok(code)
-}
-
-/// If the guest's loader cannot find a library of the program, reports that with a hint: the loader's own message is
-/// hard to understand.
-async fn explain(vm: &Vm, program: &Path, guest: &str) -> Result<(), Error> {
-    let output = vm.command("ldd").arg(guest).output().await?;
-    let said = [output.stdout_text(), output.stderr_text()].join("\n");
-    if let Some(line) = said.lines().find(|line| line.contains("not found")) {
-        let hint = if line.trim_start().starts_with("libstd-") {
-            "it needs cargo's own toolchain, as tests of a crate of procedural macros do: leave that crate out \
-             (`--exclude`)"
-        } else {
-            "use an image as new as this host, or build for x86_64-unknown-linux-musl"
-        };
-        let message = format!("{} does not start in the guest", program.display());
-        report::failed_by(&message, line.trim());
-        report::hint(hint);
-    }
-    Ok(())
 }

@@ -1,7 +1,10 @@
-//! Owns the calls by which the command `fleetbox` keeps its connections.
+//! Owns the calls by which the command `fleetbox` keeps its connections, and runs commands over them.
 
 use super::Vm;
 use crate::base::error::Result;
+use crate::ssh::attached::{self, LocalStreams};
+use crate::ssh::kept::login::KeptLogin;
+use crate::ssh::{Child, Command};
 
 /// Makes the handle's commands use the kept connection. `keeper` is a process that calls [`keep_connection`]; without one
 /// the kept connection is given up.
@@ -14,5 +17,23 @@ pub fn share_connection(vm: &Vm, keeper: Option<tokio::process::Command>) -> Res
 
 /// Keeps the machine's connection for other processes.
 pub async fn keep_connection(vm: &Vm) -> Result<()> {
-    vm.engine().keep(vm.record(), vm.session()).await
+    let kept = vm.clone();
+    let login = KeptLogin::new(move || {
+        Ok(Vm::found(kept.engine(), kept.record().clone())?.session().clone())
+    })?;
+    vm.engine().keep(vm.record(), login.into()).await
+}
+
+/// Starts a command of this VM in place of a local process.
+pub async fn spawn_attached(
+    vm: &Vm,
+    command: &mut Command,
+    streams: LocalStreams,
+) -> Result<Child> {
+    if vm.is_able(|can| can.guest) {
+        attached::spawn(command, streams).await
+    } else {
+        // A fake guest must see a command's text, to replace the paths of fixtures.
+        command.spawn().await
+    }
 }

@@ -342,7 +342,7 @@ impl Command {
     /// # }
     /// ```
     pub async fn spawn(&mut self) -> Result<Child> {
-        Child::spawn(self).await
+        Child::spawn(self, |_| ()).await
     }
 
     /// Marks a command that fleetbox runs for itself: it stays out of the transcript, and answers in English whatever

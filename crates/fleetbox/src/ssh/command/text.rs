@@ -89,6 +89,7 @@ impl Command {
             stderr,
             timeout: self.timeout,
             alone: false,
+            drained: false,
             unwritten: self.unwritten,
         })
     }

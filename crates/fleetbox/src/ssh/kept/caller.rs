@@ -54,6 +54,7 @@ pub(in crate::ssh) async fn run(
         has_input: input.is_some(),
         sinks: [&stdout, &stderr].map(kind_of),
         alone: request.alone,
+        drained: request.drained,
     };
     let (room, ending, mut late) = (Semaphore::new(INPUT_PIECES), SetOnce::new(), None);
     // The reader tells why a write fails.
@@ -72,7 +73,11 @@ pub(in crate::ssh) async fn run(
         let _ = ending.set(());
         let said = async {
             drop(say(&mut *writer, &last).await);
-            std::future::pending::<()>().await;
+            // A keeper on this host outlives its caller, and finishes a hang-up by itself.
+            let can_leave = matches!(last, Control::HangUp) && session.keeper().get().is_some();
+            if !can_leave {
+                std::future::pending::<()>().await;
+            }
         };
         drop(tokio::time::timeout(ENDING, said).await);
     };

@@ -17,6 +17,9 @@ use crate::ssh::running::{CommandRequest, Control, RunningCommand};
 use crate::ssh::sink::Sink;
 use crate::ssh::{ChildOutput, Session, end};
 
+/// How far the caller of a command on a shared connection may fall behind before that connection stalls: up to 64 MiB.
+const SHARED_BACKLOG_PACKETS: usize = 1024;
+
 /// Answers one request. A caller that hangs up ends its command.
 pub(crate) async fn serve(
     session: &Session,
@@ -33,8 +36,19 @@ pub(crate) async fn serve(
             session.drop_silent(limit).await;
             return say(writer, &Ok::<_, Error>(())).await;
         }
-        KeptRequest::Run { text, mark, preamble, label, terminal, has_input, sinks, alone } => {
-            let [(stdout, output), (stderr, errors)] = sinks.each_ref().map(sink_of);
+        KeptRequest::Run {
+            text,
+            mark,
+            preamble,
+            label,
+            terminal,
+            has_input,
+            sinks,
+            alone,
+            drained,
+        } => {
+            let [(stdout, output), (stderr, errors)] =
+                sinks.each_ref().map(|kind| sink_of(kind, drained));
             let request = CommandRequest {
                 text,
                 mark,
@@ -46,6 +60,7 @@ pub(crate) async fn serve(
                 stderr,
                 timeout: None,
                 alone,
+                drained,
                 unwritten: true,
             };
             (request, [output, errors])
@@ -65,6 +80,8 @@ pub(crate) async fn serve(
         std::future::pending().await
     };
     tokio::select! {
+        // A caller may say how to end its command and leave at once. That must be read before a write to it fails.
+        biased;
         Err(error) = hear(reader, inbox, command.control.clone()) => Err(error),
         told = tell(writer, command, streams, &taken) => told,
         never = feeding => never,
@@ -128,8 +145,8 @@ async fn send_all(writer: &mut dyn KeptWriter, kind: u8, bytes: &[u8]) -> Result
     Ok(())
 }
 
-fn sink_of(kind: &SinkKind) -> (Sink, mpsc::Receiver<Bytes>) {
-    let (stream, pieces) = mpsc::channel(4);
+fn sink_of(kind: &SinkKind, drained: bool) -> (Sink, mpsc::Receiver<Bytes>) {
+    let (stream, pieces) = mpsc::channel(if drained { SHARED_BACKLOG_PACKETS } else { 4 });
     let sink = match *kind {
         SinkKind::Discard => Sink::Discard,
         SinkKind::Collect(limit) => Sink::Collect { bytes: Vec::new(), limit },

@@ -6,6 +6,7 @@
 
 mod caller;
 mod keeper;
+pub(crate) mod login;
 pub(crate) mod socket;
 
 use std::time::Duration;
@@ -65,6 +66,8 @@ pub(super) enum KeptRequest {
         has_input: bool,
         sinks: [SinkKind; 2],
         alone: bool,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        drained: bool,
     },
     Signal(CommandMark, Vec<Signal>),
     DropSilent(Duration),

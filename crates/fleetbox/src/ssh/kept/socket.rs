@@ -1,6 +1,7 @@
 //! Owns the wire to a keeper on this host. A part is a byte for its kind, four for its length, and its content.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -9,14 +10,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 
+use super::login::KeptLogin;
 use super::{KeptReader, KeptWire, KeptWriter, say, unexpected};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::ssh::Session;
 use crate::sys::socket_path::SocketPath;
 
 const GREETING: Duration = Duration::from_secs(5);
-/// A kept connection that is silent for this long is replaced.
-const PING: Duration = Duration::from_secs(2);
 const PART_BYTES_MAX: u32 = 4 << 20;
 
 /// The keeper at that path, if it answers a knock. Otherwise the caller can still log in by itself.
@@ -32,12 +31,12 @@ pub(in crate::ssh) async fn dial(path: &Path) -> Option<KeptWire> {
 }
 
 /// Returns false for a caller that only looks whether the keeper lives.
-pub(crate) async fn serve(session: Session, caller: UnixStream) -> bool {
+pub(crate) async fn serve(login: Arc<KeptLogin>, caller: UnixStream) -> bool {
     let (mut reader, mut writer) = wire(caller);
     let has_knocked = reader.receive().await.is_ok();
     if has_knocked {
-        session.drop_silent(PING).await;
         drop(say(&mut *writer, &()).await);
+        let session = login.current().await;
         drop(super::serve(&session, &mut *reader, &mut *writer).await);
     }
     has_knocked

@@ -1,0 +1,41 @@
+//! Owns commands that stand in for a local process, as those of `fleetbox exec` do.
+
+use std::io::Cursor;
+
+use tokio::io::AsyncReadExt;
+
+use super::child::Child;
+use super::command::Command;
+use super::running::CommandRequest;
+use crate::base::error::Result;
+
+/// Where the caller writes the command's output.
+#[derive(Debug, Clone, Copy)]
+pub struct LocalStreams {
+    /// Both streams go to one place. They are then merged in the guest, because SSH does not keep their order.
+    pub merged: bool,
+    /// Standard output is a file, so its reader does not pause and the command can share a connection.
+    pub drained: bool,
+}
+
+/// Like [`Command::spawn`], for a command without a terminal. A signal that ends it may be reported as 128 plus its number.
+pub(crate) async fn spawn(command: &Command, streams: LocalStreams) -> Result<Child> {
+    Child::spawn(command, |request| under_parent(request, streams)).await
+}
+
+/// Ends a command whose output nobody reads: with SIGPIPE at its next write, and otherwise as [`Child::end`] does.
+pub async fn hang_up(child: &mut Child) {
+    child.hang_up().await;
+}
+
+fn under_parent(request: &mut CommandRequest, streams: LocalStreams) {
+    let merge = if streams.merged { " 2>&1" } else { "" };
+    // The braces make a text that was cut short a syntax error, rather than another command.
+    let text = [b"{\n", &request.text[..], merge.as_bytes(), b"\n}"].concat();
+    let script: Vec<_> =
+        include_str!("parent.sh").lines().filter(|line| !line.starts_with('#')).collect();
+    request.text = format!("set -- {}\n{}", text.len(), script.join("\n")).into_bytes();
+    let input = request.input.take().unwrap_or_else(|| Box::new(tokio::io::empty()));
+    request.input = Some(Box::new(Cursor::new(text).chain(input)));
+    request.drained = streams.drained;
+}
