@@ -66,14 +66,17 @@ impl HolderState {
         let machines = vms.iter().map(|vm| self.machine(vm)).collect::<Result<Vec<_>>>()?;
         let off = vms.iter().filter(|_| lasts).map(|vm| Ok((vm.clone(), self.state_when_off(vm)?)));
         let off = off.collect::<Result<_>>()?;
+        // The holder would exit with its last machine, while the disks still write the blocks that they keep.
+        let _holding = self.hold(None);
+        let disks: Vec<_> =
+            machines.iter().flat_map(|it| it.durable_disks().into_values()).collect();
         if let Some(seed) = seed {
-            for (number, disk) in
-                (0..).zip(machines.iter().flat_map(|it| it.durable_disks().into_values()))
-            {
+            for (number, disk) in (0..).zip(&disks) {
                 disk.keep_at_power_cut(splitmix::after(seed, number));
             }
         }
         try_join_all(vms.iter().map(|vm| self.stop(vm, Duration::ZERO))).await?;
+        try_join_all(disks.iter().map(|disk| disk.closed())).await?;
         Ok(off)
     }
 

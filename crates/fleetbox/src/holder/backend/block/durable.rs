@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use super::cache::Cache;
 use super::crash_layer::CrashLayer;
@@ -29,6 +29,8 @@ pub(crate) struct DurableDisk {
     content: Mutex<Option<ServedContent>>,
     faults: Mutex<CacheFaults>,
     changed: Condvar,
+    /// How the server has ended, once it has.
+    outcome: watch::Receiver<Option<io::Result<()>>>,
 }
 
 struct ServedContent {
@@ -57,19 +59,26 @@ impl DurableDisk {
         let size_bytes = chain.length_bytes();
         let (ours, theirs) = UnixStream::pair()?;
         super::widen(&ours).and_then(|()| super::widen(&theirs))?;
-        let content =
-            ServedContent { cache: Cache::new(chain, size_bytes), shown: None, recording: None };
+        let overlay = extra.map_or(&plan.disk, |disk| &disk.file).clone();
+        // The system's temporary directory may be in memory.
+        let scratch = tempfile::tempfile_in(overlay.with_file_name(""))?;
+        let cache = Cache::new(chain, size_bytes, scratch);
+        let content = ServedContent { cache, shown: None, recording: None };
+        let (report, outcome) = watch::channel(None);
         let disk = Arc::new(Self {
-            overlay: extra.map_or(&plan.disk, |disk| &disk.file).clone(),
+            overlay,
             content: Mutex::new(Some(content)),
             faults: Mutex::default(),
             changed: Condvar::new(),
+            outcome,
         });
         let served = disk.clone();
         std::thread::Builder::new().name("disk".into()).spawn(move || {
-            if let Err(e) = served.run(&ours, size_bytes) {
+            let outcome = served.run(&ours, size_bytes);
+            if let Err(e) = &outcome {
                 log::warn!("serve {}: {e}", served.overlay.display());
             }
+            report.send_replace(Some(outcome));
         })?;
         Ok((disk, theirs))
     }
@@ -80,7 +89,6 @@ impl DurableDisk {
         if end? == ClientEnd::Goodbye {
             return cache.flush();
         }
-        log::info!("{} bytes were not flushed", cache.unflushed_bytes());
         let seed = unpoisoned(&self.faults).keep_seed;
         cache.lose_power(seed)
     }
@@ -98,6 +106,17 @@ impl DurableDisk {
     pub(crate) fn switch_off(&self) {
         unpoisoned(&self.faults).is_off = true;
         self.changed.notify_all();
+    }
+
+    /// Waits until the overlay is in its final state, after the monitor has ended.
+    pub(crate) async fn closed(&self) -> Result<()> {
+        let mut outcome = self.outcome.clone();
+        let cause = match outcome.wait_for(Option::is_some).await.as_deref() {
+            Ok(Some(Ok(()))) => return Ok(()),
+            Ok(Some(Err(e))) => io::Error::new(e.kind(), e.to_string()),
+            Ok(None) | Err(_) => io::Error::other("the disk's server died"),
+        };
+        Err(Error::io("write the last blocks to", &self.overlay, cause))
     }
 
     /// Gives the file at `target` all that the guest has written. Requests wait meanwhile.

@@ -9,6 +9,7 @@ mod device;
 mod durable;
 mod guest_disk;
 mod protocol;
+mod spill;
 
 pub(crate) use self::durable::DurableDisk;
 pub(super) use self::guest_disk::GuestDisk;
@@ -30,8 +31,8 @@ use crate::model::disk::DiskPlan;
 use crate::model::plan::BootPlan;
 use crate::sys::nofollow;
 
-/// How long a start waits for the machine that had the durable disk before: that machine has at most a full cache to
-/// write.
+/// How long a start waits for the machine that had the durable disk before: its server may still be finishing a
+/// flush.
 const DURABLE_LOCK: Duration = Duration::from_secs(20);
 
 /// The room of a socket that carries a disk. macOS gives a socket 8 KiB, which two blocks fill.

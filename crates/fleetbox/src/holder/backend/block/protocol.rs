@@ -259,11 +259,13 @@ pub(crate) fn fuzz(data: &[u8]) {
     const DISK_BYTES: usize = 1 << 20;
     let Some((choice, data)) = data.split_first() else { return };
     let file = crate::sys::memory_file::memory_file(&[]);
-    let mut cache = super::cache::Cache::new(file.try_clone().expect("a file"), DISK_BYTES as u64);
+    let scratch = crate::sys::memory_file::memory_file(&[]);
+    let mut cache =
+        super::cache::Cache::new(file.try_clone().expect("a file"), DISK_BYTES as u64, scratch);
     let mut answers = Vec::new();
     if choice & 1 == 0 {
         drop(serve_on(data, &mut answers, &mut cache, DISK_BYTES as u64));
-        assert!(cache.unflushed_bytes() <= DISK_BYTES && answers.starts_with(&MAGIC.to_be_bytes()));
+        assert!(cache.memory_bytes() <= DISK_BYTES && answers.starts_with(&MAGIC.to_be_bytes()));
         return;
     }
     let mut disk = vec![0; DISK_BYTES];

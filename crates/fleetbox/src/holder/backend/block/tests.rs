@@ -20,6 +20,10 @@ fn file(dir: &Path) -> File {
     nofollow::open_file(&path, OFlags::RDWR | OFlags::CREATE).unwrap()
 }
 
+fn open_cache(dir: &Path) -> Cache {
+    Cache::new(file(dir), SIZE, tempfile::tempfile().unwrap())
+}
+
 fn read(cache: &Cache, offset: u64, length: usize) -> Vec<u8> {
     let mut bytes = vec![9; length];
     cache.read(offset, &mut bytes).unwrap();
@@ -30,18 +34,18 @@ fn read(cache: &Cache, offset: u64, length: usize) -> Vec<u8> {
 fn what_is_not_flushed_is_seen_but_not_in_the_file() {
     let dir = tempfile::tempdir().unwrap();
     file(dir.path()).write_all(&[1; 5000]).unwrap();
-    let mut cache = Cache::new(file(dir.path()), SIZE);
+    let mut cache = open_cache(dir.path());
     cache.write(4000, &[2; 200]).unwrap();
     let expected = [vec![1], vec![2; 200], vec![1; 800], vec![0; 2]].concat();
     assert_eq!(read(&cache, 3999, 1003), expected);
     drop(cache);
-    let mut cache = Cache::new(file(dir.path()), SIZE);
+    let mut cache = open_cache(dir.path());
     assert_eq!(read(&cache, 0, 6000), [vec![1; 5000], vec![0; 1000]].concat());
     cache.write(4000, &[2; 200]).unwrap();
     cache.flush().unwrap();
-    assert_eq!(cache.unflushed_bytes(), 0);
+    assert_eq!(cache.memory_bytes(), 0);
     drop(cache);
-    let cache = Cache::new(file(dir.path()), SIZE);
+    let cache = open_cache(dir.path());
     assert_eq!(read(&cache, 4000, 200), [2; 200]);
     assert_eq!(read(&cache, 0, 4000), [1; 4000]);
 }
@@ -49,7 +53,7 @@ fn what_is_not_flushed_is_seen_but_not_in_the_file() {
 #[test]
 fn nothing_is_outside_its_size() {
     let dir = tempfile::tempdir().unwrap();
-    let mut cache = Cache::new(file(dir.path()), SIZE);
+    let mut cache = open_cache(dir.path());
     cache.write(SIZE - 1, &[1]).unwrap();
     for (offset, length) in [(SIZE, 1), (SIZE - 1, 2), (u64::MAX, 2)] {
         assert!(cache.write(offset, &vec![1; length]).is_err());
@@ -57,36 +61,111 @@ fn nothing_is_outside_its_size() {
     }
 }
 
-#[test]
-fn a_full_cache_writes_out() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut cache = Cache::new(file(dir.path()), 1 << 30);
-    let many = vec![7; 8 << 20];
-    for n in 0..9 {
-        cache.write(n * (16 << 20), &many).unwrap();
+/// A cache over a real overlay, which unlike a plain file can discard.
+async fn overlay_cache(plan: &BootPlan) -> Cache {
+    let chain = open(plan, None).await.unwrap();
+    let size_bytes = chain.length_bytes();
+    Cache::new(chain, size_bytes, tempfile::tempfile().unwrap())
+}
+
+#[tokio::test]
+async fn writes_beyond_the_memory_limit_are_lost_or_torn_like_any_other() {
+    let mebibyte = vec![7; 1 << 20];
+    for seed in [None, Some(1)] {
+        let dir = tempfile::tempdir().unwrap();
+        let plan = plan_of_size(dir.path(), 1 << 30);
+        let mut cache = overlay_cache(&plan).await;
+        for number in 0..80 {
+            cache.write(number << 20, &mebibyte).unwrap();
+            assert!(cache.memory_bytes() <= 64 << 20);
+        }
+        assert!(read(&cache, 1, 1 << 20) == mebibyte);
+        cache.lose_power(seed).unwrap();
+        let cache = overlay_cache(&plan).await;
+        for block in 0..80 * 256 {
+            let is_kept = seed.is_some_and(|seed| splitmix::after(seed, block) & 1 == 1);
+            assert_eq!(read(&cache, block << 12, 1) == [7], is_kept, "block {block}");
+        }
     }
-    assert!(cache.unflushed_bytes() < 64 << 20);
-    assert_eq!(file(dir.path()).metadata().unwrap().len(), (8 * 16 + 8) << 20);
-    assert_eq!(read(&cache, 8 * (16 << 20) - 1, 2), [0, 7]);
+}
+
+/// The requests are unaligned. They cross a border between the spill file's regions, and reach a short last block.
+#[tokio::test]
+async fn after_any_number_of_discards_a_power_cut_keeps_only_flushed_and_forced_writes() {
+    const START: u64 = (64 << 20) - SIZE / 2;
+    const LENGTH: usize = SIZE as usize + 512;
+    let dir = tempfile::tempdir().unwrap();
+    let plan = plan_of_size(dir.path(), START + LENGTH as u64);
+    let mut durable = vec![0; LENGTH];
+    for round in 0..8 {
+        let mut cache = overlay_cache(&plan).await;
+        assert!(read(&cache, START, LENGTH) == durable, "before round {round}");
+        let mut visible = durable.clone();
+        if round % 3 == 1 {
+            cache.discard(0..START + SIZE).unwrap();
+            visible[..SIZE as usize].fill(0);
+        }
+        for step in 0..1500 {
+            let draw = |salt: u64| splitmix::after(round * 3 + salt, step) as usize;
+            let start = draw(0) % LENGTH;
+            let end = LENGTH.min(start + draw(1) % 10_000);
+            let offset = START + start as u64;
+            let mut data = vec![step as u8; end - start];
+            match draw(2) % 1000 {
+                0..500 => {
+                    cache.discard(offset..START + end as u64).unwrap();
+                    data.fill(0);
+                }
+                500 if round > 0 => {
+                    cache.write_through(offset, &data).unwrap();
+                    durable[start..end].copy_from_slice(&data);
+                }
+                _ => cache.write(offset, &data).unwrap(),
+            }
+            visible[start..end].copy_from_slice(&data);
+            if step % 50 == 0 {
+                assert!(
+                    read(&cache, START + 1, LENGTH - 1) == visible[1..],
+                    "round {round}, step {step}"
+                );
+            }
+            if step == 800 && round % 2 == 1 {
+                cache.flush().unwrap();
+                durable.clone_from(&visible);
+            }
+        }
+        cache.lose_power(None).unwrap();
+    }
+}
+
+#[test]
+fn a_forced_write_does_not_flush_other_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cache = open_cache(dir.path());
+    cache.write(0, b"lost").unwrap();
+    cache.write_through(4, b"kept").unwrap();
+    cache.lose_power(None).unwrap();
+    assert_eq!(read(&open_cache(dir.path()), 0, 8), b"\0\0\0\0kept");
 }
 
 /// A guest may write on while the host's disk is full: the cache must stay bounded.
 #[test]
-fn a_cache_that_cannot_write_out_takes_no_more() {
+fn a_cache_that_cannot_spill_takes_no_more() {
     let dir = tempfile::tempdir().unwrap();
     drop(file(dir.path()));
     // Every write to this file fails.
-    let mut cache = Cache::new(File::open(dir.path().join("disk")).unwrap(), 1 << 30);
+    let scratch = File::open(dir.path().join("disk")).unwrap();
+    let mut cache = Cache::new(file(dir.path()), 1 << 30, scratch);
     let many = vec![7; 32 << 20];
     let failed = (0..10).filter(|n| cache.write(n * (32 << 20), &many).is_err()).count();
     assert_eq!(failed, 8);
-    assert!(cache.unflushed_bytes() <= 96 << 20, "{}", cache.unflushed_bytes());
+    assert!(cache.memory_bytes() <= 96 << 20, "{}", cache.memory_bytes());
 }
 
 /// Runs a client against the server. Returns how the client left, as the server sees it.
 fn converse(dir: &Path, client: impl FnOnce(&UnixStream)) -> ClientEnd {
     let (ours, theirs) = UnixStream::pair().unwrap();
-    let mut cache = Cache::new(file(dir), SIZE);
+    let mut cache = open_cache(dir);
     thread::scope(|scope| {
         let served = scope.spawn(|| protocol::serve(&ours, &mut cache, SIZE).unwrap());
         client(&theirs);
@@ -149,7 +228,7 @@ fn a_client_that_is_gone_loses_what_it_did_not_flush() {
         assert_eq!(&seen, b"new");
     });
     assert_eq!(end, ClientEnd::Lost);
-    let cache = Cache::new(file(dir.path()), SIZE);
+    let cache = open_cache(dir.path());
     assert_eq!((read(&cache, 0, 3), read(&cache, 100, 6)), (b"old".to_vec(), b"forced".to_vec()));
 }
 
@@ -188,9 +267,13 @@ fn a_client_may_begin_in_the_older_way() {
 
 /// A disk whose image has ones in its first half.
 fn plan(dir: &Path) -> BootPlan {
+    plan_of_size(dir, SIZE)
+}
+
+fn plan_of_size(dir: &Path, size_bytes: u64) -> BootPlan {
     let [image, disk] = ["image", "overlay"].map(|name| dir.join(name));
     std::fs::write(&image, vec![1; SIZE as usize / 2]).unwrap();
-    create_overlay(&disk, &image, SIZE).unwrap();
+    create_overlay(&disk, &image, size_bytes).unwrap();
     BootPlan { disk, image, ephemeral: true, ..BootPlan::sample(Backend::Qemu, Accel::Tcg) }
 }
 
@@ -296,4 +379,18 @@ async fn a_recording_ends_at_its_limit_and_the_disk_goes_on() {
     );
     assert!(file(dir.path()).metadata().unwrap().len() <= SIZE);
     assert!(WriteLog::open(&dir.path().join("disk")).is_err());
+}
+
+#[tokio::test]
+async fn a_torn_cut_that_cannot_write_its_blocks_is_an_error() {
+    let dir = tempfile::tempdir().unwrap();
+    let plan = plan(dir.path());
+    let (disk, socket) = DurableDisk::serve(&plan, None).await.unwrap();
+    BlockDevice::write(&mut &*disk, 0, &vec![7; 64 << 12]).unwrap();
+    assert_eq!(dir.path().read_dir().unwrap().count(), 2, "the spill file has a name");
+    // Without its tables, the overlay accepts no write.
+    File::create(&plan.disk).unwrap();
+    disk.keep_at_power_cut(1);
+    drop(socket);
+    assert!(disk.closed().await.unwrap_err().message().contains("the last blocks"));
 }
