@@ -84,7 +84,8 @@ impl Vm {
     /// Writes are thus reordered and torn.
     ///
     /// # Errors
-    /// Before any work: [`ErrorKind::Unsupported`] if no disk is durable; [`ErrorKind::NotRunning`].
+    /// Before any work: [`ErrorKind::Unsupported`] if no disk is durable; [`ErrorKind::NotRunning`]. Later: if the host
+    /// cannot write the blocks that are kept.
     pub async fn power_cut_torn(&self, seed: u64) -> Result<()> {
         self.durable_disks(None).await?;
         self.inner
@@ -138,7 +139,7 @@ impl Vm {
 
     /// Asks the guest to reboot and waits until it answers again. A paused VM is resumed first. If the guest does not
     /// answer or refuses, this is a [reset](Vm::reset). A machine that stays silent for 90 s after its kernel has shut
-    /// down is reset, too, once; the timeline shows that.
+    /// down is reset, too, once; the timeline shows that. Each such reset is reported as a [`Progress::Note`].
     ///
     /// # Errors
     /// [`ErrorKind::NotRunning`]; [`ErrorKind::TimedOut`] if the guest does not answer again within ten minutes.
@@ -149,7 +150,7 @@ impl Vm {
         let before = match self.boot_id().await {
             Ok(id) => id,
             Err(e) if e.kind() == ErrorKind::NotRunning => return Err(e),
-            Err(_) => return self.reset().await,
+            Err(e) => return self.reset_instead(&e.line()).await,
         };
         self.save_findings().await;
         let line = if self.record().is_lean() {
@@ -161,7 +162,7 @@ impl Vm {
             // An exit code below 128 means that systemctl refused. A shutdown that has begun ends the command by a
             // signal.
             Ok(output) if output.status.code().is_some_and(|code| (1..128).contains(&code)) => {
-                return self.reset().await;
+                return self.reset_instead(&format!("`{line}` ended with {}", output.status)).await;
             }
             // sshd may end the session before the command's status arrives. Only a new boot id proves the reboot.
             _ => {}
@@ -169,8 +170,18 @@ impl Vm {
         self.booted_again(Some(&before)).await
     }
 
-    /// Presses the reset button and waits until the guest answers again. The guest is not asked: data that it did not
-    /// sync is lost, as after [`Vm::power_cut`]. A paused VM is resumed.
+    /// Resets a guest that cannot reboot. The caller must learn that no shutdown took place.
+    async fn reset_instead(&self, why: &str) -> Result<()> {
+        self.progress().note(format!(
+            "{} cannot reboot, and is reset without a shutdown: {why}",
+            self.label()
+        ));
+        self.reset().await
+    }
+
+    /// Presses the reset button and waits until the guest answers again. The guest is not asked: data that is only in its
+    /// memory is lost. The disks stay powered, so unlike [`Vm::power_cut`] this loses no write that a durable disk has
+    /// received. A paused VM is resumed.
     ///
     /// # Errors
     /// The errors of [`Vm::reboot`].
@@ -207,7 +218,10 @@ impl Vm {
         loop {
             backoff.pause().await;
             if restart.hangs(&self.console_tail().await, Instant::now()) {
-                log::warn!("{} hangs between its shutdown and its boot, and is reset", self.name());
+                self.progress().note(format!(
+                    "{} hangs between its shutdown and its boot, and is reset",
+                    self.label()
+                ));
                 self.act(MemberAction::Reset).await?;
             }
             match self.boot_id().await {
@@ -232,7 +246,7 @@ impl Vm {
     /// does nothing any more. Calls to it wait until [`Vm::resume`] or until their own time limits; SSH connections are
     /// given up after five minutes of silence (`FLEETBOX_GUEST_SILENCE`).
     /// [`Vm::stop`], [`Vm::reboot`], [`Vm::reset`] and a start of the same name
-    /// resume a paused VM first.
+    /// resume a paused VM first. A pause flushes [durable](crate::VmBuilder::durable) disks.
     ///
     /// The guest's clock may stop meanwhile. [`Vm::resume`] sets it right if the guest answered before the pause. After
     /// another way to resume it, such as a start, the clock may be slow.
