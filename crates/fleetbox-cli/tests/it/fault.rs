@@ -63,3 +63,29 @@ fn prune_tells_what_it_removed_and_spares_the_rest() {
     assert_eq!(home.state("kept").unwrap(), "running");
     home.ok(["rm", "-f", "kept"]);
 }
+
+#[test]
+fn a_member_does_not_come_back_without_its_fault() {
+    let home = Home::new();
+    home.ok(["up", "node", "-n", "2", "--backend", "fake"]);
+    home.ok(["fault", "disk", "node-1", "--write-errors"]);
+    home.ok(["fault", "power-cut", "node-1"]);
+    let refusal = home.path().join("fake-impair");
+    std::fs::write(&refusal, "no such device").unwrap();
+    home.run(["up", "node-1"]).fails(4, &["cannot apply the active faults"]);
+    assert_eq!(home.state("node-1").unwrap(), "stopped");
+    std::fs::remove_file(refusal).unwrap();
+    home.ok(["up", "node-1"]);
+    home.ok(["rm", "-f", "node"]);
+}
+
+#[test]
+fn a_reboot_that_becomes_a_reset_says_so() {
+    let home = Home::new();
+    home.up("web");
+    // A fake guest refuses to reboot.
+    let restarted = home.run(["restart", "web"]);
+    assert_eq!(restarted.code, 0);
+    assert!(restarted.stderr.contains("reset without a shutdown"), "{}", restarted.stderr);
+    home.ok(["rm", "-f", "web"]);
+}

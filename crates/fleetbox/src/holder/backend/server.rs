@@ -111,7 +111,7 @@ fn arguments(served: ServedDevice<'_>) -> Vec<String> {
     arguments.push(format!("--shared-dir={}", mount.host.display()));
     if !crate::base::env::mount_cache() {
         // By default a guest reads a file anew at each open, but keeps its length for a second. virtiofsd has no option for
-        // that time alone. Linux maps such files shared from 6.7 on.
+        // that time alone. Linux maps such files shared from 6.6 on; the start warns about older guests.
         arguments.extend(["--cache=never", "--allow-mmap"].map(str::to_owned));
     }
     arguments.extend(mount.read_only.then(|| "--readonly".to_owned()));

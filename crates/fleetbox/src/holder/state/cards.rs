@@ -53,7 +53,7 @@ impl HolderState {
             self.admit(&[port]).await?;
             let end = self.network.port(port.tap).await?;
             // A member that is cut off is cut off before the card's first frame.
-            self.follow().await;
+            self.extend_faults().await?;
             machine.attach_nic(&nic.mac, end).await
         };
         let put = put.await;

@@ -17,7 +17,9 @@ impl HolderState {
             return Ok(());
         }
         machine.attach_disk(&disk).await?;
-        self.change_plan(vm, |plan| plan.disks.push(disk)).await
+        self.change_plan(vm, |plan| plan.disks.push(disk)).await?;
+        // A fault that names this disk may be left from before it was detached.
+        self.extend_faults_or_stop(vm).await
     }
 
     pub(in crate::holder) async fn detach_disk(&self, vm: &Name, name: &Name) -> Result<()> {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::together::{
     ActiveFault, Seat, Seats, named, on_disk, on_slots, places, rules, unplugged, wanted,
@@ -155,7 +155,23 @@ impl HolderState {
         faults.active.iter().map(|(id, active)| active.info(*id)).collect()
     }
 
-    /// Applies the faults again after a member was added or has ended.
+    /// Applies the faults to a member or device that is being added. After an error it must not be used, because a test
+    /// would pass without the fault that it asked for.
+    pub(super) async fn extend_faults(&self) -> Result<()> {
+        let mut faults = self.faults.lock().await;
+        self.settle(&mut faults).await.map_err(|e| e.within("cannot apply the active faults"))
+    }
+
+    /// Applies the faults to a running member, and cuts its power if that fails.
+    pub(super) async fn extend_faults_or_stop(&self, vm: &Name) -> Result<()> {
+        let applied = self.extend_faults().await;
+        if applied.is_err() {
+            self.stop(vm, Duration::ZERO).await?;
+        }
+        applied
+    }
+
+    /// Applies the faults again after a member or device is gone. The others keep their faults even if this fails.
     pub(super) async fn follow(&self) {
         let mut faults = self.faults.lock().await;
         if let Err(e) = self.settle(&mut faults).await {

@@ -220,10 +220,10 @@ impl HolderState {
         };
         // A restored machine does not boot.
         let plan = if plan.restore.is_some() { plan } else { self.as_its_disk_asks(plan).await };
-        // A member that is to be cut off is cut off before its first frame.
-        self.follow().await;
         let booted = async {
             growth::archive(&plan.console, &self.dir.member(&plan.vm).earlier_consoles())?;
+            // A member that is to be cut off is cut off before its first frame.
+            self.extend_faults().await?;
             forget_last_boot(&plan)?;
             let memory = reservation(&plan)?;
             self.admit(&ports).await?;
@@ -240,8 +240,7 @@ impl HolderState {
                 if !was_away {
                     self.kill_if_let_go(&vm);
                 }
-                self.follow().await;
-                Ok(())
+                self.extend_faults_or_stop(&vm).await
             }
             Err(error) => {
                 self.lock().members.remove(&vm);

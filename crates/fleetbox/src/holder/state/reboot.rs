@@ -70,7 +70,7 @@ impl HolderState {
             old.kill().await?;
             drop(old);
             self.dismiss(&old_ports).await;
-            self.follow().await;
+            self.extend_faults().await?;
             self.admit(&ports).await?;
             self.boot_on(&plan, &ports).await
         };
@@ -82,13 +82,16 @@ impl HolderState {
                 if was_held {
                     self.kill_if_let_go(&plan.vm);
                 }
+                if let Err(e) = self.extend_faults_or_stop(&plan.vm).await {
+                    log::warn!("{} was stopped after its reboot: {}", plan.vm, e.report());
+                }
             }
             Err(e) => {
                 self.ended(&plan.vm, format!("it could not boot again: {}", e.report()));
                 self.dismiss(&ports).await;
+                self.follow().await;
             }
         }
-        self.follow().await;
     }
 }
 

@@ -33,6 +33,7 @@ use crate::holder::backend::contract::{EndWatch, MachineFuture, SaveBarrier, Sav
 use crate::holder::net::Network;
 use crate::model::impairment::DiskImpairment;
 use crate::model::saved::SavePlan;
+use crate::model::spec::Name;
 use crate::sys::nofollow;
 
 /// Besides SSH, the fake guest serves echo (RFC 862), for tests of connections.
@@ -248,7 +249,7 @@ impl Machine for FakeMachine {
 
     /// There is no disk to impair: tests only check who asks for a fault, and how long it lasts.
     fn set_disk(&self, _disk: DiskImpairment) -> MachineFuture<'_, ()> {
-        Box::pin(async { Ok(()) })
+        Box::pin(async { fault::before(&self.state_root, &Name::new("fake")?, "impair").await })
     }
 
     /// There is no memory to save: tests only check who saves and restores, and when.
