@@ -106,3 +106,12 @@ async fn a_blackout_cuts_all_before_any_has_ended() -> Result<()> {
     assert_eq!(vms[2].state().await?, State::Running);
     cluster.destroy().await
 }
+
+#[tokio::test]
+async fn a_search_that_is_out_of_time_does_not_pass_without_a_plan() -> Result<()> {
+    let cluster = three().await?;
+    let search = search(&[PlanKind::Isolate]).max_time(Duration::ZERO);
+    let report = search.run(&cluster, async |_, _| Ok(()), async |_, _| Ok(())).await?;
+    assert_eq!(report.plans, 1);
+    cluster.destroy().await
+}

@@ -100,7 +100,8 @@ impl History {
         entries.push(json!({ "index": index, "time": time, "process": process, "type": kind, "f": function, "value": value }));
     }
 
-    /// The values, as JSON, that were acknowledged for that function and are not among the `present` ones.
+    /// The values, as JSON, that were acknowledged for that function and are not among the `present` ones. The list is
+    /// also empty if nothing was acknowledged under that name, so check that the workload made progress.
     ///
     /// # Panics
     /// If a value has no form in JSON.

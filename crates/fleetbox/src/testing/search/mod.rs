@@ -110,7 +110,7 @@ impl FaultSearch {
         self
     }
 
-    /// Draws no further plan after this time. Default: no limit.
+    /// Draws no further plan after this time. The first plan always runs. Default: no limit.
     pub fn max_time(mut self, time: Duration) -> Self {
         self.time_max = time;
         self
@@ -218,7 +218,11 @@ impl SearchRuns<'_> {
             .detail(why));
         }
         let (mut report, began) = (SearchReport { plans: 0, finding: None }, Instant::now());
-        for plan in drawn.take_while(|_| began.elapsed() < *time_max) {
+        for plan in drawn {
+            // A search without a single plan would pass without having tried anything.
+            if report.plans > 0 && began.elapsed() >= *time_max {
+                break;
+            }
             let plan = plan?;
             report.plans += 1;
             narrator.say(&format!(
