@@ -84,7 +84,10 @@ async fn every_condition_comes_true_in_a_real_guest(vm: Vm) -> Result<()> {
     vm.wait(unit("web").inactive()).await?;
     vm.wait(any([port(8080), command("true").succeeds()])).await?;
 
-    let absent = vm.wait(unit("absent").active()).within(Duration::from_secs(30)).await;
+    // sudo logs the script that reads the journal, which must not satisfy the wait.
+    let own_script = journal("show-cursor|sleep .*pause")?;
+    let absent =
+        vm.wait(any([unit("absent").active(), own_script])).within(Duration::from_secs(30)).await;
     let absent = late(&absent.unwrap_err());
     assert!(absent.contains("LoadState=not-found"), "{absent}");
     Ok(())

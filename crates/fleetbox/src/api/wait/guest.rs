@@ -9,6 +9,7 @@ use std::time::Duration;
 use regex_lite::Regex;
 
 use super::outside::{passing, until};
+use super::sudo_lines::SudoLines;
 use super::{LastSeen, never};
 use crate::api::vm::Vm;
 use crate::base::error::{Error, Result};
@@ -119,13 +120,14 @@ pub(super) async fn journal(vm: &Vm, pattern: &Regex, seen: &LastSeen) -> Result
     let mut again = CONDITION_JOURNAL_AGAIN;
     loop {
         let mut cursor = String::new();
-        if journal_matches(vm, pattern, &mut cursor, seen).await? {
+        let mut sudo_lines = SudoLines::default();
+        if journal_matches(vm, pattern, &mut cursor, &mut sudo_lines, seen).await? {
             return Ok(());
         }
         let follow = async {
             // sudo logs each look, so there are always new lines and the script never pauses by itself.
             let mut backoff = timeouts::CONDITION_POLL;
-            while !journal_matches(vm, pattern, &mut cursor, seen).await? {
+            while !journal_matches(vm, pattern, &mut cursor, &mut sudo_lines, seen).await? {
                 backoff.pause().await;
             }
             Ok(())
@@ -142,12 +144,14 @@ async fn journal_matches(
     vm: &Vm,
     pattern: &Regex,
     cursor: &mut String,
+    sudo_lines: &mut SudoLines,
     seen: &LastSeen,
 ) -> Result<bool> {
     let output = ask(vm, JOURNAL, &[cursor], seen).await?;
     for line in output.stdout_text().lines() {
         match line.strip_prefix("-- cursor: ") {
             Some(place) => place.clone_into(cursor),
+            None if sudo_lines.is_own(line) => {}
             None if pattern.is_match(line) => return Ok(true),
             None => seen.set(line),
         }

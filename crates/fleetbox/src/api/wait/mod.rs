@@ -15,6 +15,7 @@
 
 mod guest;
 mod outside;
+mod sudo_lines;
 
 use std::fmt;
 use std::pin::Pin;
@@ -71,7 +72,8 @@ impl Unit {
         Condition(ConditionKind::Unit { name: self.0, state: "active" })
     }
 
-    /// The unit is inactive. If it has failed, the wait fails at once.
+    /// The unit is inactive. If it has failed, the wait fails at once. systemd also reports a unit that does not exist as
+    /// inactive, so wait for [`Unit::active`] first to catch a misspelled name.
     pub fn inactive(self) -> Condition {
         Condition(ConditionKind::Unit { name: self.0, state: "inactive" })
     }
@@ -147,7 +149,7 @@ pub fn console(pattern: &str) -> Result<Condition> {
 }
 
 /// A line of the current boot's journal matches the regular expression. The lines have the form of `journalctl -o
-/// short`.
+/// short`. What sudo logs about fleetbox's own commands and about [`Command::sudo`](crate::Command::sudo) does not count.
 ///
 /// # Errors
 /// [`ErrorKind::InvalidSpec`] if it is none.
