@@ -19,6 +19,7 @@ use crate::ssh::{Command, Session};
 /// The pause between a guest's looks for the result of its user data.
 const USER_DATA_LOOK: Duration = Duration::from_millis(250);
 const SCRIPT: &str = include_str!("user_data.sh");
+const DROPPED_KEYS: &str = include_str!("dropped_keys.py");
 const ANSWER_BYTES_MAX: u64 = 1 << 20;
 /// The most warnings that are shown.
 const WARNINGS_MAX: usize = 20;
@@ -36,6 +37,18 @@ const OF_A_PART: [&str; 12] = [
     "Could not find module",
     "Running module ",
     "Applying SSH credentials",
+];
+/// The texts of warnings after which cloud-init has still done all that it was asked to, from its `config/cc_*.py`.
+const HARMLESS: [&str; 8] = [
+    // A part with invalid YAML gets this, too, but also "Failed loading yaml".
+    ": empty cloud config",
+    "Rebooting after upgrade or install",
+    "Destroying filesystem on",
+    "Force flag for",
+    "Used fallback datasource",
+    "doesn't use thinpool by default",
+    "Not validating unknown",
+    "treating as a single enable",
 ];
 const HINT: &str =
     "mend the step; to look around in the guest, start it with `keep_failed` or `up --keep-failed`";
@@ -85,23 +98,24 @@ async fn ask(
     last_try: &mut Option<String>,
 ) -> Result<CloudInitOutcome> {
     let (pause, mut backoff) = (USER_DATA_LOOK.as_secs_f64().to_string(), timeouts::REBOOT_POLL);
+    let dropped_keys = DROPPED_KEYS.replace('\'', r"'\''");
+    let script = format!("dropped_keys='{dropped_keys}'\n{{\n{SCRIPT}}} </dev/null\n");
     loop {
         let mut asking = Command::new(session.clone(), "sh");
         // The script is the input, so that no error shows it.
-        asking
-            .args(["-s", &pause])
-            .stdin_bytes(format!("{{\n{SCRIPT}}} </dev/null\n").into_bytes());
+        asking.args(["-s", &pause]).stdin_bytes(script.clone().into_bytes());
         let why = match asking.sudo().output_limit_bytes(ANSWER_BYTES_MAX).output().await {
             Ok(answer) => {
                 let sections: Vec<_> =
-                    answer.stdout.splitn(7, |byte| *byte == 0).map(console::harmless).collect();
-                if let Ok([result, warnings, schema, failed_commands, output, _]) =
-                    <[_; 6]>::try_from(sections)
+                    answer.stdout.splitn(8, |byte| *byte == 0).map(console::harmless).collect();
+                if let Ok([result, warnings, schema, dropped_keys, failed_commands, output, _]) =
+                    <[_; 7]>::try_from(sections)
                 {
                     return Ok(CloudInitOutcome {
                         result,
                         warnings,
                         schema,
+                        dropped_keys,
                         failed_commands,
                         output,
                     });
@@ -124,32 +138,38 @@ async fn ask(
 struct CloudInitOutcome {
     result: String,
     warnings: String,
+    /// All violations of the schema.
     schema: String,
+    /// The violations that make cloud-init ignore or misread something.
+    dropped_keys: String,
     failed_commands: String,
     output: String,
 }
 
 impl CloudInitOutcome {
-    /// Fails if cloud-init has failed, or has warned about a part or in one of the caller's `modules`. Otherwise returns
-    /// what the caller should know.
+    /// Fails if cloud-init has failed, or has dropped a part, a key, or the work of one of the caller's `modules`. Otherwise
+    /// returns what the caller should know.
     fn judge(&self, modules: &[&str]) -> Result<Vec<String>> {
         let result: Value = serde_json::from_str(&self.result).unwrap_or_default();
         let mut failures = match result["v1"]["errors"].as_array() {
             Some(errors) => errors.iter().filter_map(Value::as_str).collect(),
             None => vec!["the result of cloud-init cannot be read"],
         };
-        failures.extend(Some(self.schema.trim()).filter(|said| !said.is_empty()));
+        failures.extend(self.dropped_keys.lines().take(WARNINGS_MAX));
         let mut notes = Vec::new();
+        let violations = self.schema.trim().trim_start_matches("Error:").trim_start();
+        if !violations.is_empty() {
+            notes.push(violations);
+        }
         for line in self.warnings.lines() {
+            // The log only says that there are violations.
+            if !violations.is_empty() && line.contains("schema.py[") {
+                continue;
+            }
             let said = line.split_once("]: ").map_or(line, |(_, said)| said);
             let is_theirs = OF_A_PART.iter().any(|text| line.contains(text))
                 || modules.iter().any(|module| line.contains(&format!("cc_{module}.py[")));
-            // A deprecated key still works.
-            let list = if is_theirs && !said.to_lowercase().contains("deprecat") {
-                &mut failures
-            } else {
-                &mut notes
-            };
+            let list = if is_theirs && !is_harmless(said) { &mut failures } else { &mut notes };
             if list.len() < WARNINGS_MAX && !list.contains(&said) {
                 list.push(said);
             }
@@ -172,9 +192,54 @@ impl CloudInitOutcome {
     }
 }
 
+fn is_harmless(warning: &str) -> bool {
+    // A deprecated key still works.
+    warning.to_lowercase().contains("deprecat")
+        || HARMLESS.iter().any(|text| warning.contains(text))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_schema_violation_fails_a_start_only_if_content_is_dropped() {
+        let mut outcome = CloudInitOutcome {
+            result: r#"{"v1": {"errors": []}}"#.to_owned(),
+            schema: "Error:\n420 is not a string".to_owned(),
+            ..CloudInitOutcome::default()
+        };
+        assert_eq!(outcome.judge(&[]).unwrap(), ["cloud-init warns: 420 is not a string"]);
+        outcome.dropped_keys = "users.1.shel: unknown key\n".to_owned();
+        assert!(outcome.judge(&[]).unwrap_err().report().contains("users.1.shel"));
+    }
+
+    #[test]
+    fn dropped_keys_are_told_from_violations_that_cloud_init_tolerates() {
+        let packages = "../../target/tools/cloud-init/usr/lib/python3/dist-packages";
+        if !std::path::Path::new(packages).exists() {
+            return crate::base::skip::skipped("cloud-init is not unpacked");
+        }
+        let dropped_keys = |case: &str| {
+            let mut python = std::process::Command::new("/usr/bin/python3");
+            python.args(["-c", DROPPED_KEYS, case]).env("PYTHONPATH", packages);
+            let output = python.output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+            String::from_utf8(output.stdout).unwrap()
+        };
+        assert_eq!(dropped_keys("tests/cases/tolerated.yaml"), "");
+        let dropped = dropped_keys("tests/cases/dropped.yaml");
+        for key in [
+            "package_update",
+            "ssh_authorized_keys",
+            "users.0.shel",
+            "users.1.lock_passwd",
+            "users.2.inactive",
+            "write_files.0.contents",
+        ] {
+            assert!(dropped.contains(&format!("{key}: ")), "{key}: {dropped}");
+        }
+    }
 
     #[test]
     fn only_warnings_about_the_callers_data_fail_a_start() {
@@ -188,11 +253,16 @@ mod tests {
                 true,
             ),
             ("cc_set_passwords.py[WARNING]: DEPRECATION: key 'lists' is now deprecated.", false),
+            (
+                "cloud_config.py[WARNING]: Failed at merging in cloud config part from a: empty cloud config",
+                false,
+            ),
+            ("cc_disk_setup.py[WARNING]: Destroying filesystem on /dev/vdb", false),
             ("cc_resizefs.py[WARNING]: Not resizing unknown filesystem type", false),
         ] {
             let (result, warnings) = (r#"{"v1": {"errors": []}}"#.to_owned(), line.to_owned());
             let judged = CloudInitOutcome { result, warnings, ..CloudInitOutcome::default() }
-                .judge(&["set_passwords"]);
+                .judge(&["set_passwords", "disk_setup"]);
             assert_eq!(judged.is_err(), fails, "{line}");
             let said = judged.map_or_else(|e| e.report(), |notes| notes.concat());
             assert!(said.contains(line.split_once("]: ").unwrap().1), "{said}");

@@ -1,5 +1,6 @@
 # shellcheck shell=sh
 # Waits for the end of cloud-init, with pauses of $1 seconds. Then prints what it came to, in sections that end with a NUL.
+# The caller sets $dropped_keys to the source of dropped_keys.py.
 # If the guest is about to reboot, this ends with the guest.
 output=/var/log/cloud-init-output.log
 until [ -s /run/cloud-init/result.json ]; do sleep "$1"; done
@@ -25,8 +26,16 @@ section </run/cloud-init/result.json
 warnings=$(sed -n "\\|instances/$(cat /var/lib/cloud/data/instance-id)|,\$p" /var/log/cloud-init.log | grep -aE '^[^[]*\[(WARNING|ERROR)\]')
 printf %s "$warnings" | section
 # The log does not say what is wrong with a cloud-config, nor whether it is the image's own.
+config=/var/lib/cloud/instance/cloud-config.txt
+violations=
 case $warnings in *schema.py*)
-    said=$(cloud-init schema --config-file /var/lib/cloud/instance/cloud-config.txt 2>&1) || printf %s "$said" ;;
-esac | section
+    said=$(cloud-init schema --config-file $config 2>&1) || violations=$said ;;
+esac
+printf %s "$violations" | section
+if [ -n "$violations" ]; then
+    python=$(command -v python3 || echo /usr/libexec/platform-python)
+    # If the violations cannot be told apart, any of them may mean that content was dropped.
+    "$python" -I -c "${dropped_keys:?}" $config || printf %s "$violations"
+fi | section
 grep -a -B 2 'fleetbox: exit code ' $output | section
 grep -av '^ci-info' $output | tail -n 40 | tail -c 8192 | section

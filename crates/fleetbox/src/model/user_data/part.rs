@@ -253,6 +253,8 @@ impl PartReader {
     fn config(&mut self, text: &str) -> Result<Map<String, Value>> {
         let config = match yaml::read(text, &mut self.values_left) {
             Ok(Value::Object(config)) => config,
+            // It has only comments. cloud-init warns about that, but nothing is lost.
+            Ok(Value::Null) => Map::new(),
             Ok(_) => {
                 return Err(Error::refused(
                     "the cloud-config is not one map of keys",

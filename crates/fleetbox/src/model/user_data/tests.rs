@@ -84,3 +84,13 @@ fn what_a_release_has_stored_still_reaches_its_guest() {
     stored.check().unwrap();
     assert_eq!(stored.read_stored().user[0].content, text.as_bytes());
 }
+
+#[test]
+fn a_cloud_config_with_only_comments_is_accepted() {
+    for text in
+        ["#cloud-config", "#cloud-config\n# packages: [nginx]\n", "#cloud-config\n---\n# none\n"]
+    {
+        assert!(read(text).unwrap()[0].config.is_empty(), "{text}");
+    }
+    assert!(read("#cloud-config\npackages nginx").is_err());
+}
