@@ -96,11 +96,41 @@ impl PathPair {
         if let Some(word) = options.clone().find(|word| !known.contains(word)) {
             return Err(Refused::new(format!("not possible with the option {word:?}"), hint));
         }
+        Self::refuse_mistyped_option(guest)?;
         Ok(Self {
             host: text[..at].into(),
             guest: guest.into(),
             options: options.map(Into::into).collect(),
         })
+    }
+
+    /// Refuses a guest path that ends in something like `:r0` or `,ro`. It would give a writable mount in the wrong place.
+    fn refuse_mistyped_option(guest: &str) -> Result<(), Refused> {
+        const OPTIONS: [&str; 9] = [
+            "ro",
+            "rw",
+            "readonly",
+            "read-only",
+            "modes",
+            "cached",
+            "delegated",
+            "consistent",
+            "nocopy",
+        ];
+        let hint = "write options after a colon, as in HOST:GUEST:ro; if a directory really has this name, end its path with a slash";
+        let name = guest.rsplit_once('/').map_or(guest, |(_, name)| name);
+        for suffix in name.split([':', ',', ';']).skip(1) {
+            let word = suffix.trim().to_ascii_lowercase();
+            // Without a colon, only an exact option is suspicious.
+            let is_meant =
+                |option: &&str| *option == word || name.contains(':') && is_typo_of(&word, option);
+            if let Some(option) = OPTIONS.into_iter().find(is_meant) {
+                let why =
+                    format!("ambiguous: {suffix:?} looks like a mistyped option \":{option}\"");
+                return Err(Refused::new(why, hint));
+            }
+        }
+        Ok(())
     }
 
     fn is_options(suffix: &str) -> bool {
@@ -119,6 +149,22 @@ impl PathPair {
 
     pub fn is_read_only(&self) -> bool {
         self.has("ro") || self.has("readonly")
+    }
+}
+
+/// Whether the words differ by one missing, extra or wrong character, or by two swapped neighbours.
+fn is_typo_of(typed: &str, word: &str) -> bool {
+    let common = typed.chars().zip(word.chars()).take_while(|(a, b)| a == b).count();
+    let mut typed: Vec<char> = typed.chars().skip(common).collect();
+    let mut word: Vec<char> = word.chars().skip(common).collect();
+    while !typed.is_empty() && typed.last() == word.last() {
+        typed.pop();
+        word.pop();
+    }
+    match (&typed[..], &word[..]) {
+        ([] | [_], [] | [_]) => true,
+        ([a, b], [c, d]) => a == d && b == c,
+        _ => false,
     }
 }
 
@@ -406,5 +452,30 @@ mod tests {
             assert!(PathPair::mount(text).is_err(), "{text}");
         }
         assert!(PathPair::fixture("d:/x:rw").is_err() && PathPair::file("d:/x:0600").is_err());
+    }
+
+    #[test]
+    fn a_mistyped_option_does_not_become_part_of_the_path() {
+        for parse in [PathPair::mount, PathPair::fixture, PathPair::file] {
+            for suffix in [
+                ":r0",
+                ":or",
+                ":roo",
+                ":rö",
+                ":Readonyl",
+                ":mods",
+                ":r0:z",
+                ":ro:x",
+                ":ro;z",
+                ",ro",
+                ";ro",
+            ] {
+                let refused = parse(&format!("d:/x{suffix}")).unwrap_err();
+                assert!(refused.why.contains("mistyped"), "{suffix}: {refused}");
+            }
+            for guest in ["/ifcfg-eth0:1", "/x:latest", "/x:r0/", "/x:ro/y", "/c,go", "/ro"] {
+                assert_eq!(parse(&format!("d:{guest}")).unwrap().guest, guest);
+            }
+        }
     }
 }
