@@ -56,6 +56,7 @@ fn a_file_that_cannot_be_used_is_named_with_its_cause() {
         ("up web --vendor-data /dev/urandom", ["/dev/urandom", "too large"]),
         ("up web --add-disk d:file=d.vmdk", ["d.vmdk", "VMDK"]),
         ("up web --fixture .:/src:rw", ["\"rw\"", "mount"]),
+        ("up web --mount .:/src:r0", ["\"r0\"", "\":ro\""]),
         ("image build -f /dev/zero", ["/dev/zero", "too large"]),
         ("image build -f recipe", ["line 3 of the image file recipe", "cannot find"]),
         ("image build -f bom.recipe --egress a:0", ["a:0", "port"]),
@@ -103,6 +104,13 @@ fn an_existing_machine_names_what_it_keeps_and_ignores_no_stricter_egress() {
     assert!(!open.contains("closes"), "{open}");
 }
 
+#[cfg(feature = "unstable-fake")]
+#[test]
+fn a_colon_in_a_guest_path_is_pointed_out() {
+    let up = "fleetbox up web --backend fake --fixture .:/src:frozen --file bom.yaml:/etc/eth0:1";
+    Desk::new().says(up, &["\":frozen\" is taken as part", "\":1\" is taken as part"]);
+}
+
 /// One machine has all cases that need a guest. A step reboots it, and `power_state` once more.
 #[test]
 #[ignore = "needs virtiofsd 1.13; the part slow runs it"]
@@ -121,9 +129,17 @@ fn all_that_a_guest_is_given_arrives() {
     )
     .ok();
     let files = "runcmd-fails-early.yaml power-state.yaml default-user.yaml hostname.yaml bootcmd-order.yaml jinja.yaml \
-                 multipart.txt.gz blank-line.yaml bom.yaml hook reboot.yaml stay.yaml";
+                 multipart.txt.gz blank-line.yaml bom.yaml comments.yaml tolerated.yaml hook reboot.yaml stay.yaml";
     let options = "--mount d:/mnt/ro:ro,z --mount d:/src:rw --add-disk q:file=d.qcow2 --run-once 'cp /var/tmp/order /first'";
-    let warnings = ["made anew", "fqdn, hostname", "no-such-program: not found", "exit code 127"];
+    let warnings = [
+        "made anew",
+        "fqdn, hostname",
+        "no-such-program: not found",
+        "exit code 127",
+        "empty cloud config",
+        "permissions: 416",
+        "FLEETBOX_MOUNT_CACHE=1",
+    ];
     desk.says(&format!("{up} {options} $(printf -- '--user-data %s ' {files})"), &warnings);
     let seen = desk.run(
         r"fleetbox ssh web 'set -e; wc -l </boots; cat /first /var/tmp/done; hostname
@@ -133,6 +149,8 @@ fn all_that_a_guest_is_given_arrives() {
         touch /src/own; sudo touch /mnt/ro/other || ls /mnt/ro'",
     );
     assert_eq!(seen.ok(), "3\nearly\nset-up\nweb\n1\n4\n64M\ndata\nown\n");
+    let tolerated = desk.run("fleetbox ssh web 'stat -c %a /etc/tolerated; sudo -u carol sudo -n cat /etc/tolerated; test ! -e ~carol'");
+    assert_eq!(tolerated.ok(), "640\napplied\n");
     an_edit_is_read_whole(&desk, &desk.1.path().join("d/own"));
 }
 
@@ -143,7 +161,7 @@ for _ in sys.stdin: text = open("/src/own").read(); os.stat("/src/own"); print(t
     );
     let mut reader = reader.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(reader.stdout.take().unwrap()).lines();
-    for text in ["v=1", "v=123456", "v=2", "v=23456789"] {
+    for text in ["v=1", "v=123456", "v=2", "v=3", "v=23456789"] {
         std::fs::write(file, text).unwrap();
         writeln!(reader.stdin.as_mut().unwrap()).unwrap();
         assert_eq!(lines.next().unwrap().unwrap(), text);

@@ -45,6 +45,10 @@ pub(super) async fn wait(
         let late = limit.passed(&console);
         ready = user_data::is_done(launch, (&record, &session, &mut hold), late).await;
     }
+    // This comes after the user data, which may reboot the guest into another kernel.
+    if ready.is_ok() && accel.is_some() && record.backend.capabilities().guest {
+        super::mount_notes::note_missing_mmap(&session, &record.spec, progress).await;
+    }
     if let (true, Some((golden, error))) = (is_up, not_restored) {
         given_up::give_up(golden, error)?;
     }

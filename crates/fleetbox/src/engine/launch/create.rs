@@ -66,6 +66,7 @@ pub(super) async fn create(
         for warning in seed::warnings(&seed_spec(&record, "", "", "")) {
             progress.note(warning);
         }
+        super::mount_notes::note_colons(&record.spec, progress);
     }
     let known_host = keys::known_hosts_line(&[record.name.as_str()], &record.host_key);
     write_atomic(&member.known_hosts(), known_host.as_bytes())?;

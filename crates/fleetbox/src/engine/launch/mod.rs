@@ -14,6 +14,7 @@ mod fallback;
 mod fixtures;
 mod golden;
 mod host_card;
+mod mount_notes;
 pub(crate) mod offer;
 mod permit;
 mod plan;

@@ -57,8 +57,11 @@ impl VmBuilder {
     }
 
     /// Mounts a directory of the host in the guest, which reads and changes it while both run. Each call adds a directory,
-    /// up to eight. The guest sees the host's changes within a second, without inotify events. The caller's files belong to
+    /// up to eight. The guest sees the host's changes at once, without inotify events. The caller's files belong to
     /// the guest's user (1000), and whatever any user of the guest makes belongs to the caller.
+    ///
+    /// Shared `mmap`, which SQLite uses in WAL mode, requires Linux 6.6 in the guest or `FLEETBOX_MOUNT_CACHE=1`. The start
+    /// warns if neither applies.
     ///
     /// The guest can put anything there, also links and set-user-ID programs. A machine with a mount cannot be saved, so it
     /// always boots. For tests a [fixture](VmBuilder::fixture) is the better way.
