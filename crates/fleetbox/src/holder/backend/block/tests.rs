@@ -75,6 +75,9 @@ async fn writes_beyond_the_memory_limit_are_lost_or_torn_like_any_other() {
         let dir = tempfile::tempdir().unwrap();
         let plan = plan_of_size(dir.path(), 1 << 30);
         let mut cache = overlay_cache(&plan).await;
+        // Only an overwrite shows an early write: an overlay forgets new clusters that were never flushed.
+        cache.write(0, &vec![2; 8 << 20]).unwrap();
+        cache.flush().unwrap();
         for number in 0..80 {
             cache.write(number << 20, &mebibyte).unwrap();
             assert!(cache.memory_bytes() <= 64 << 20);
