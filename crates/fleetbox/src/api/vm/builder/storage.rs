@@ -60,7 +60,7 @@ impl VmBuilder {
     /// up to eight. The guest sees the host's changes at once, without inotify events. The caller's files belong to
     /// the guest's user (1000), and whatever any user of the guest makes belongs to the caller.
     ///
-    /// Shared `mmap`, which SQLite uses in WAL mode, requires Linux 6.6 in the guest or `FLEETBOX_MOUNT_CACHE=1`. The start
+    /// Shared `mmap`, which many databases use, requires Linux 6.6 in the guest or `FLEETBOX_MOUNT_CACHE=1`. The start
     /// warns if neither applies.
     ///
     /// The guest can put anything there, also links and set-user-ID programs. A machine with a mount cannot be saved, so it

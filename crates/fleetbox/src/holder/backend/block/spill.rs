@@ -99,7 +99,7 @@ impl Spill {
                     &mut bytes[(range.start - offset) as usize..(range.end - offset) as usize];
                 match change {
                     Change::Written { file_offset } => {
-                        self.file.read_exact_at(into, file_offset)?
+                        self.file.read_exact_at(into, file_offset)?;
                     }
                     Change::Discarded => into.fill(0),
                 }
