@@ -20,6 +20,8 @@ mod combined;
 mod conformance;
 mod crash;
 mod derived;
+#[cfg(target_os = "linux")]
+mod device_servers;
 mod diagnose;
 #[cfg(feature = "unstable-fake")]
 mod fake;

@@ -3,7 +3,7 @@
 
 use std::io::{self, Write};
 use std::os::fd::{OwnedFd, RawFd};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
-use super::server::{self, DeviceServer};
+use super::server::{self, DeviceServer, ServerNotRun};
 use super::{BootPlan, exit, noise};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
@@ -29,13 +29,10 @@ const MONITOR_AFTER_SERVER: Duration = Duration::from_secs(10);
 /// How much of the monitor's log an error shows.
 const LOG_TAIL_BYTES: u64 = 2048;
 /// What glibc's loader, a wrapper's shell and QEMU say of a file of the installation that they do not find.
-const NOT_IN_SANDBOX: [&str; 4] = [
-    "error while loading shared libraries",
-    ": exec: ",
-    "could not load PC BIOS",
-    "failed to find romfile",
-];
-const SANDBOX_HINT: &str = "a monitor's sandbox shows only /usr and the monitor's own prefix: name the other directories \
+const NOT_IN_SANDBOX: [&str; 4] =
+    [NO_LIBRARY, ": exec: ", "could not load PC BIOS", "failed to find romfile"];
+const NO_LIBRARY: &str = "error while loading shared libraries";
+const SANDBOX_HINT: &str = "the program's sandbox shows only /usr and a monitor's own prefix: name the other directories \
     that it needs in FLEETBOX_MONITOR_FILES, separated by colons";
 const DOCTOR_HINT: &str = "`fleetbox doctor` checks the monitor and what it needs";
 
@@ -252,18 +249,20 @@ pub(super) fn failed(plan: &BootPlan, what: &str, source: io::Error) -> Error {
     } else {
         (ErrorKind::BootFailed, DOCTOR_HINT)
     };
-    error_of(plan, kind, what, source).detail(said).hint(hint)
+    let program = failed_program(plan, &source, &said);
+    error_of(plan, &program, kind, what, source).detail(said).hint(hint)
 }
 
 /// The error of a monitor whose process could not be made.
 pub(super) fn not_run(plan: &BootPlan, source: io::Error) -> Error {
-    let error = |kind, source| error_of(plan, kind, "run", source);
+    let program = failed_program(plan, &source, "");
+    let error = |kind, source| error_of(plan, &program, kind, "run", source);
     match source.kind() {
         // The host lacks what a device needs. Only this skips a test: the monitor itself is installed.
         io::ErrorKind::Unsupported => {
             error(ErrorKind::BackendUnavailable, source).hint(DOCTOR_HINT)
         }
-        io::ErrorKind::NotFound if plan.program.exists() => {
+        io::ErrorKind::NotFound if program.exists() => {
             let why = "its loader or interpreter is missing, or outside its sandbox";
             error(ErrorKind::MonitorUnusable, io::Error::other(why)).hint(SANDBOX_HINT)
         }
@@ -274,8 +273,27 @@ pub(super) fn not_run(plan: &BootPlan, source: io::Error) -> Error {
     }
 }
 
-fn error_of(plan: &BootPlan, kind: ErrorKind, what: &str, source: io::Error) -> Error {
-    let message = format!("cannot {what} {}", plan.program.display());
+/// The program to name in an error: a device's server if that could not run, or else the monitor.
+fn failed_program(plan: &BootPlan, source: &io::Error, log: &str) -> PathBuf {
+    if let Some(server) = source.get_ref().and_then(|it| it.downcast_ref::<ServerNotRun>()) {
+        return server.program.clone();
+    }
+    // A server that lacks a library does start. Its loader then writes to the monitor's log.
+    let servers = plan.tpm.iter().map(|tpm| &tpm.swtpm).chain([&plan.virtiofsd]);
+    servers
+        .filter_map(|server| server.canonicalize().ok())
+        .find(|server| log.contains(&format!("{}: {NO_LIBRARY}", server.display())))
+        .unwrap_or_else(|| plan.program.clone())
+}
+
+fn error_of(
+    plan: &BootPlan,
+    program: &Path,
+    kind: ErrorKind,
+    what: &str,
+    source: io::Error,
+) -> Error {
+    let message = format!("cannot {what} {}", program.display());
     Error::new(kind, message).vm(plan.vm.as_str()).source(source)
 }
 

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{OwnedFd, RawFd};
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use tokio::process::{Child, Command};
@@ -39,6 +39,21 @@ pub(super) struct DeviceServer {
     pub child: Child,
 }
 
+/// Why a server's process could not be made. It travels inside an [`io::Error`], so that the monitor is not blamed.
+#[derive(Debug)]
+pub(super) struct ServerNotRun {
+    pub program: PathBuf,
+    reason: String,
+}
+
+impl std::fmt::Display for ServerNotRun {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.reason)
+    }
+}
+
+impl std::error::Error for ServerNotRun {}
+
 /// Starts the servers of the plan's devices, which write to `log`. Adds the monitor's end of each to `fds`.
 pub(super) fn start_all(
     plan: &BootPlan,
@@ -47,7 +62,11 @@ pub(super) fn start_all(
 ) -> io::Result<Vec<DeviceServer>> {
     let mut servers = Vec::new();
     let mut start = |program: &Path, served, socket: OwnedFd, name| -> io::Result<()> {
-        let program = program.canonicalize()?;
+        let named = |e: io::Error| {
+            let reason = format!("{name}: {e}");
+            io::Error::new(e.kind(), ServerNotRun { program: program.to_owned(), reason })
+        };
+        let program = program.canonicalize().map_err(named)?;
         #[expect(
             clippy::disallowed_methods,
             reason = "a backend starts the servers of its devices"
@@ -56,7 +75,6 @@ pub(super) fn start_all(
         command.args(arguments(served)).env_clear();
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log.try_clone()?);
         fd::inherit(&mut command, vec![(socket, SOCKET_FD)]);
-        let named = |e: io::Error| io::Error::new(e.kind(), format!("{name}: {e}"));
         confine::of_server(plan, &program, served).map_err(named)?.apply(&mut command);
         let child = Command::from(command).kill_on_drop(true).spawn().map_err(named)?;
         servers.push(DeviceServer { name, child });

@@ -103,7 +103,7 @@ pub(super) fn of(
     }
     let own = opened(plan, own_files(plan, memory), user.as_ref())?;
     let kvm = (plan.accel == Accel::Kvm).then_some((kvm::PATH.into(), PathUse::Write));
-    let more = env::monitor_files().into_iter().map(|path| (path, PathUse::Read)).chain(kvm);
+    let more = named_files().into_iter().chain(kvm);
     let mut confinement = with(plan, &seen(plan, program, more.collect(), own), user, directory)?;
     if plan.backend == Backend::Qemu && memory.is_some() {
         // For each page that a guest gives to its balloon, QEMU punches a hole into the memory's file, also if it maps the
@@ -122,6 +122,11 @@ pub(super) fn of(
         }
     }
     Ok(confinement)
+}
+
+/// The paths in `FLEETBOX_MONITOR_FILES`, which monitors and the servers of their devices may read.
+fn named_files() -> Vec<(PathBuf, PathUse)> {
+    env::monitor_files().into_iter().map(|path| (path, PathUse::Read)).collect()
 }
 
 /// Opens files of the machine for a process of that user.

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use rustix::thread::CapabilitySet;
 
-use super::{BootPlan, PathUse, VisiblePath, monitor_user, opened, seen, text, with};
+use super::{BootPlan, PathUse, VisiblePath, monitor_user, named_files, opened, seen, text, with};
 use crate::holder::backend::server::{ServedDevice, caller};
 use crate::model::mount::LiveMount;
 use crate::sys::linux::confine::{self, ChildUser, Confinement, Files, OLD_ROOT, RootStep};
@@ -27,7 +27,7 @@ pub(in crate::holder::backend) fn of_server(
         ServedDevice::Tpm(state) => {
             let user = confine::can_make_root().ok().and_then(|()| monitor_user(plan));
             let own = opened(plan, vec![(state.to_owned(), PathUse::Write)], user.as_ref())?;
-            with(plan, &seen(plan, program, Vec::new(), own), user, state)
+            with(plan, &seen(plan, program, named_files(), own), user, state)
         }
         ServedDevice::Mount(mount) => of_mount(plan, program, mount),
     }
@@ -41,8 +41,11 @@ fn of_mount(plan: &BootPlan, program: &Path, mount: &LiveMount) -> io::Result<Co
     // The dot makes sure that this is a directory.
     let file = user::open_as_invoking(&mount.host.join("."))?;
     let own = vec![VisiblePath { path: mount.host.clone(), used, file }];
-    let limit = vec![("/proc/sys/fs/nr_open".into(), PathUse::Read)];
-    let mut confinement = with(plan, &seen(plan, program, limit, own), user, Path::new("/"))?;
+    let mut more = named_files();
+    // A path inside the mount is visible already, and must not become read-only.
+    more.retain(|(path, _)| !path.starts_with(&mount.host));
+    more.push(("/proc/sys/fs/nr_open".into(), PathUse::Read));
+    let mut confinement = with(plan, &seen(plan, program, more, own), user, Path::new("/"))?;
     // A guest can ask virtiofsd for `..`, and landlock does not keep it from changing modes there.
     let Files::Root { steps, .. } = &mut confinement.files else {
         let why =
