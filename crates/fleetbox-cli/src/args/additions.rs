@@ -22,7 +22,7 @@ pub(crate) struct Additions {
     /// Boot with this initrd [default: the image's, or one with the modules of --kernel]
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, help_heading = "Kernel")]
     pub initrd: Option<PathBuf>,
-    /// Mount the kernel's modules at /lib/modules/RELEASE: a directory of them, or a .deb
+    /// Add modules for --kernel to /lib/modules/RELEASE: a directory of them, or a .deb
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath, help_heading = "Kernel")]
     pub modules: Option<PathBuf>,
     /// Add arguments to the kernel's command line (repeatable)

@@ -10,6 +10,9 @@ use crate::base::error::{Error, Result};
 /// start.
 pub(crate) const MODULES: &str = "/lib/modules/$(uname -r)";
 
+/// The largest kernel configuration that is read.
+pub(crate) const CONFIG_BYTES_MAX: u64 = 4 << 20;
+
 /// What the caller gives in place of the image's kernel, or in addition.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::path::Path;
 
+use serde::{Deserialize, Serialize};
+
 use super::{given, modules};
 use crate::base::error::{Error, Result};
 use crate::base::work::Cancel;
@@ -14,25 +16,82 @@ use crate::store::whole::write_atomic;
 /// Keys with their values. Of several values for a key, the first counts.
 type IndexRows = Vec<(String, String)>;
 
-/// Writes the indexes for the modules among these files of `dir`.
-pub(super) fn write(dir: &Path, files: &[String], cancel: &Cancel) -> Result<()> {
-    let (mut known, mut aliases, mut soft) = (BTreeMap::new(), IndexRows::new(), String::new());
-    for (path, name) in files.iter().filter_map(|path| Some((path, modules::name(path)?))) {
+/// The most bytes of dependencies and aliases in one directory.
+const INFO_BYTES_MAX: usize = 64 << 20;
+
+/// Modules by their relative paths.
+pub(super) type ModuleInfos = BTreeMap<String, ModuleInfo>;
+
+/// What the indexes need to know about a module.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct ModuleInfo {
+    needs: Vec<String>,
+    aliases: Vec<String>,
+    soft_dependencies: Vec<String>,
+}
+
+impl ModuleInfo {
+    /// The device node that loads the module when it is opened, as in `net/tun c10:200`.
+    fn device_node(&self) -> Option<String> {
+        let name = self.aliases.iter().find_map(|alias| alias.strip_prefix("devname:"))?;
+        self.aliases.iter().find_map(|alias| {
+            let (kind, numbers) = alias.split_once("-major-")?;
+            let kind = match kind {
+                "char" => 'c',
+                "block" => 'b',
+                _ => return None,
+            };
+            let (major, minor) = numbers.split_once('-')?;
+            let major: u32 = major.parse().ok()?;
+            let minor: u32 = minor.parse().ok()?;
+            Some(format!("{name} {kind}{major}:{minor}"))
+        })
+    }
+}
+
+/// Reads the modules among these files of `dir`.
+pub(super) fn scan(dir: &Path, files: &[String], cancel: &Cancel) -> Result<ModuleInfos> {
+    let mut infos = ModuleInfos::new();
+    let mut bytes = 0;
+    for path in files.iter().filter(|path| modules::name(path).is_some()) {
         cancel.check()?;
+        let refused =
+            |problem| Error::refused(format!("{path} {problem}"), "build it again, or remove it");
         let code = modules::unpacked(given::read(&dir.join(path))?);
-        let info = modules::info(&code).ok_or_else(|| {
-            Error::refused(format!("{path} is no kernel module"), "build it again, or remove it")
-        })?;
-        let mut needs = Vec::new();
-        for (key, value) in info {
+        let mut info = ModuleInfo::default();
+        for (key, value) in modules::info(&code).ok_or_else(|| refused("is no kernel module"))? {
+            bytes += value.len() + size_of::<String>() * value.split(',').count();
+            if bytes > INFO_BYTES_MAX {
+                return Err(refused("has too many aliases or dependencies"));
+            }
             match key {
-                "depends" => needs.extend(value.split(',').map(normal)),
-                "alias" => aliases.push((normal(value), name.clone())),
-                "softdep" => _ = writeln!(soft, "softdep {name} {value}"),
+                "depends" => info.needs.extend(value.split(',').map(normal)),
+                "alias" => info.aliases.push(value.to_owned()),
+                "softdep" => info.soft_dependencies.push(value.to_owned()),
                 _ => {}
             }
         }
-        known.insert(name, (path.as_str(), needs));
+        infos.insert(path.clone(), info);
+    }
+    Ok(infos)
+}
+
+/// Writes the indexes for these modules of `dir`.
+pub(super) fn write(dir: &Path, infos: &ModuleInfos) -> Result<()> {
+    let mut known = BTreeMap::new();
+    let mut aliases = IndexRows::new();
+    let mut soft = String::new();
+    let mut nodes = String::new();
+    for (path, info) in infos {
+        let Some(name) = modules::name(path) else { continue };
+        aliases.extend(info.aliases.iter().map(|alias| (normal(alias), name.clone())));
+        for dependency in &info.soft_dependencies {
+            _ = writeln!(soft, "softdep {name} {dependency}");
+        }
+        if let Some(node) = info.device_node() {
+            _ = writeln!(nodes, "{name} {node}");
+        }
+        known.insert(name, (path.as_str(), info.needs.clone()));
     }
     let lines = known.iter().map(|(name, (path, _))| {
         let mut needed = Vec::new();
@@ -52,6 +111,7 @@ pub(super) fn write(dir: &Path, files: &[String], cancel: &Cancel) -> Result<()>
     for (name, content) in [
         ("dep", text.into()),
         ("softdep", soft.into()),
+        ("devname", nodes.into()),
         ("dep.bin", index(lines)),
         ("alias.bin", index(aliases)),
         ("builtin.bin", index(built_in)),

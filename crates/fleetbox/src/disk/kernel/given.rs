@@ -187,13 +187,10 @@ fn lacking(configuration: &str, kernel: &KernelSpec) -> Vec<&'static str> {
     NEEDED.into_iter().filter(|option| !has(option)).chain(root).collect()
 }
 
-/// Refuses installed modules of another release. `given` is where the caller has them.
-pub(super) fn check_modules(given: &Path, dir: &Path, ours: &str) -> Result<()> {
-    let (hint, list) =
-        ("give the modules of this kernel's own build", read_listed(&dir.join("modules.dep"))?);
-    let list = String::from_utf8_lossy(&list);
-    let Some((first, _)) = list.split_once(':') else { return Ok(()) };
-    let module = modules::unpacked(read(&dir.join(first)).map_err(|e| e.hint(hint))?);
+/// Refuses a module of another release. `given` is the caller's package or directory that contains it.
+pub(super) fn check_module(given: &Path, module: &Path, ours: &str) -> Result<()> {
+    let hint = "give modules that were built for this kernel";
+    let module = modules::unpacked(read(module).map_err(|e| e.hint(hint))?);
     match after(&module, b"vermagic=").and_then(first_word) {
         Some(theirs) if !ours.is_empty() && theirs != ours.as_bytes() => {
             let (given, theirs) = (given.display(), theirs.escape_ascii());
@@ -231,7 +228,7 @@ mod tests {
 
     fn outcome(kernel: &[u8], arch: Arch, module: &str) -> String {
         let dir = tempfile::tempdir().unwrap();
-        let files = [("kernel", kernel), ("modules.dep", b"a.ko:\n"), ("a.ko", module.as_bytes())];
+        let files = [("kernel", kernel), ("a.ko", module.as_bytes())];
         for (name, content) in files {
             std::fs::write(dir.path().join(name), content).unwrap();
         }
@@ -240,7 +237,7 @@ mod tests {
         let paths = AddedPaths::at(dir.path().to_owned());
         let copied = copy(&spec, &paths, None, &Cancel::default()).and_then(|()| {
             let dir = spec.modules().unwrap();
-            check_modules(dir, dir, &release_of(&paths.kernel())?)
+            check_module(dir, &dir.join("a.ko"), &release_of(&paths.kernel())?)
         });
         copied.map_or_else(|e| e.message().to_owned(), |()| "fine".to_owned())
     }

@@ -13,8 +13,11 @@ use crate::model::spec::VmSpec;
 const NEEDED: [&str; 3] = ["virtio_pci", "virtio_blk", "virtio_net"];
 /// The other devices of every machine, and the checksum that file systems ask for by an alias.
 const ALWAYS: &str = "virtio_rng virtio_balloon unix af_packet crc32c_generic";
+/// File systems that every boot mounts. A golden machine boots without the drive of the modules, so it could not load them.
+const MOUNTED_AT_BOOT: [&str; 2] = ["configfs", "binfmt_misc"];
 /// What systemd and cloud-init use before all modules are mounted.
-const FULL_BOOT: &str = "vfat nls_cp437 nls_ascii nls_iso8859_1 nls_utf8 autofs4 evdev button ipv6";
+const FULL_BOOT: &str =
+    "vfat nls_cp437 nls_ascii nls_iso8859_1 nls_utf8 autofs4 evdev button ipv6 fuse";
 const BYTES_MAX: usize = 256 << 20;
 
 /// Modules in the order in which they are loaded.
@@ -78,7 +81,7 @@ pub(super) fn early(spec: &VmSpec, read: impl Fn(&str) -> Result<Vec<u8>>) -> Re
             "enable that in its configuration; `make kvm_guest.config` enables virtio",
         ));
     }
-    let mut wanted: Vec<_> = ALWAYS.split(' ').chain(needed).collect();
+    let mut wanted: Vec<_> = ALWAYS.split(' ').chain(needed).chain(MOUNTED_AT_BOOT).collect();
     wanted.extend(FULL_BOOT.split(' ').filter(|_| !spec.kernel.lean));
     wanted.push("virtio_console");
     for disk in &spec.disks {

@@ -132,7 +132,11 @@ async fn gather(launch: &mut Launch, known: Option<&VmRecord>) -> Result<Prepare
     let is_fork = known.is_none() && matches!(launch.request.origin, Origin::Snapshot(..));
     if !is_fork {
         let spec = known.map_or(&launch.request.spec, |record| &record.spec);
-        launch.staged = Some(additions::stage(launch.sources(), spec).await?.into());
+        let staged = additions::stage(launch.sources(), spec).await?;
+        if let Some(warning) = &staged.warning {
+            launch.progress.note(warning.clone());
+        }
+        launch.staged = Some(staged.into());
     }
     let mut prepared = prepare(launch, known).await?;
     if known.is_none()

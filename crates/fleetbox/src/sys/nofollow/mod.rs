@@ -225,6 +225,12 @@ pub(crate) fn hard_link(from: &Path, to: &Path) -> io::Result<()> {
     Ok(rustix::fs::linkat(&from_dir, from, &to_dir, to, AtFlags::empty())?)
 }
 
+/// Makes a symbolic link to `target`.
+pub(crate) fn symlink(target: &Path, link: &Path) -> io::Result<()> {
+    let (dir, name) = parent(link)?;
+    Ok(rustix::fs::symlinkat(target, &dir, name)?)
+}
+
 /// Removes a file or a link.
 pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
     let (dir, name) = parent(path)?;

@@ -1,15 +1,19 @@
 //! Owns the options of a [`VmBuilder`] for people who bring or debug a kernel. It must not check them.
 
-use std::path::PathBuf;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
 
 use super::VmBuilder;
-use crate::model::kernel::MODULES;
+use crate::model::kernel::{CONFIG_BYTES_MAX, MODULES, is_package};
 use crate::model::spec::absolute;
+use crate::sys::user;
 
 impl VmBuilder {
     /// Boots the image with this kernel: a bzImage or a vmlinux with `CONFIG_PVH` for x86, an Image for Arm, also packed with
     /// gzip or as EFI zboot. It may also be a build tree or a Debian package, which bring their
-    /// [modules](VmBuilder::modules). Default: the image's own.
+    /// [modules](VmBuilder::modules) and `/boot/config-RELEASE`. The other packages of a split kernel are found in the same
+    /// directory. Default: the image's own.
     ///
     /// The file is read at each start, so [`Vm::power_cycle`](crate::Vm::power_cycle) boots a rebuilt kernel. Snapshots contain
     /// the kernel, and each build has a golden machine of its own.
@@ -45,6 +49,8 @@ impl VmBuilder {
     /// Adds arguments to the end of the command line of any kernel that the VM boots. Each call adds more. The start fails
     /// with [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the line gets longer than 2047 bytes, or if the
     /// image's own boot loader starts the kernel.
+    ///
+    /// `fleetbox.omit=NAME,NAME` removes arguments that fleetbox adds itself, such as `mitigations` and `fsck.mode`.
     pub fn kernel_args(self, args: &str) -> Self {
         self.with("kernel.args", format!(" {args}"), |spec, args| spec.kernel.args += &args)
     }
@@ -53,6 +59,9 @@ impl VmBuilder {
     /// [fixture](VmBuilder::fixture). `dir` is a directory with `.ko` files, installed or not, a build tree, or a
     /// Debian package. Those that the boot needs also go into an initramfs. The start fails with
     /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if they are for another release.
+    ///
+    /// If the kernel is a package or a build tree, these modules are added to its own and replace those of the same name.
+    /// A complete set, which has a `modules.builtin`, replaces them all.
     pub fn modules(self, dir: impl Into<PathBuf>) -> Self {
         self.fixture(dir, MODULES)
     }
@@ -79,4 +88,20 @@ impl VmBuilder {
         self.keep_failed = keep;
         self
     }
+}
+
+/// Whether a kernel comes with modules or a configuration, which the guest gets on the drive of the modules.
+pub(super) fn brings_guest_files(kernel: &Path) -> bool {
+    if is_package(kernel) || kernel.join("modules.order").exists() {
+        return true;
+    }
+    // A tree without built modules may rely on the image's, which the drive would hide. It gets the drive only if it boots
+    // without any module.
+    let path = kernel.join(".config");
+    let read = || io::read_to_string(File::open(&path)?.take(CONFIG_BYTES_MAX));
+    path.is_file()
+        && user::as_invoking(read).flatten().is_ok_and(|config| {
+            let is_built_in = |driver| config.contains(&format!("CONFIG_{driver}=y\n"));
+            ["VIRTIO_PCI", "VIRTIO_BLK", "VIRTIO_NET", "EXT4_FS"].into_iter().all(is_built_in)
+        })
 }

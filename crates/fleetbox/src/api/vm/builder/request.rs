@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use super::VmBuilder;
+use super::kernel::brings_guest_files;
 use crate::base::error::{Error, Result};
 use crate::engine::Engine;
 use crate::model::caller::FromCaller;
 use crate::model::egress::Egress;
-use crate::model::kernel::is_package;
 use crate::model::request::{Fallback, Origin, StartRequest};
 use crate::model::spec::{CA_BYTES_MAX, Name, VmSpec};
 use crate::sys::{user, user_file};
@@ -51,8 +51,7 @@ impl VmBuilder {
             spec.ca_certificates.push(certificates(path)?);
             given.insert("ca_certificates".to_owned());
         }
-        let has_modules = |path: &PathBuf| is_package(path) || path.join("modules.order").exists();
-        if let Some(path) = spec.kernel.file.clone().filter(has_modules)
+        if let Some(path) = spec.kernel.file.clone().filter(|path| brings_guest_files(path))
             && spec.modules().is_none()
             && given.contains("kernel.file")
         {
