@@ -195,6 +195,36 @@ async fn a_small_kernel_boots_warm_with_its_modules_and_is_read_again() -> Resul
     vm.destroy().await
 }
 
+/// Copies the guest's kernel, and some of its modules without their indexes.
+const COPY_KERNEL: &str = "set -e; r=$(uname -r); mkdir -p kernel/modules; cd kernel
+sudo cat /boot/vmlinuz-$r >vmlinuz; (cat /boot/config-$r; echo CONFIG_OWN=y) >modules/config
+names='virtio_pci virtio_blk virtio_net vfat nls_cp437 nls_ascii autofs4 button evdev tcp_diag'
+cp /lib/modules/$r/modules.builtin $(/sbin/modprobe -aD $names configfs fuse tun loop dm_mod binfmt_misc |
+    awk '$1 == \"insmod\" { print $2 }' | sort -u) modules; pwd";
+
+#[fleetbox::test(timeout = "30m")]
+#[ignore = "takes two full boots"]
+async fn a_full_boot_of_a_custom_kernel_is_like_a_stock_one_and_keeps_its_nic_name(
+    stock: &Vm,
+) -> Result<()> {
+    let basics = include_str!("guest/kernel_basics.sh");
+    let dir = tempfile::tempdir()?;
+    stock.copy_from(&stock.ssh(COPY_KERNEL).await?, dir.path()).await?;
+    let files = dir.path().join("kernel");
+    let vm = Vm::builder(unique("custom")).memory_mib(768).cpus(1).ephemeral(true).mtu(1400);
+    let vm = vm.kernel(files.join("vmlinuz")).modules(files.join("modules"));
+    // The image has modules of this release, too. Masking the unit keeps systemd from making device nodes for them.
+    let vm = vm.kernel_args("systemd.mask=kmod-static-nodes.service").warm(true).start().await?;
+    let expected = stock.ssh(basics).await?;
+    let nics = vm.ssh("ls /sys/class/net").await?;
+    assert_eq!(vm.ssh(basics).await?, expected);
+    vm.reboot().await?;
+    assert_eq!(vm.ssh("ls /sys/class/net").await?, nics);
+    assert_eq!(vm.ssh(basics).await?, expected);
+    vm.ssh("grep CONFIG_OWN /boot/config-$(uname -r)").await?;
+    vm.destroy().await
+}
+
 #[tokio::test]
 #[ignore = "needs virtiofsd 1.13"]
 async fn a_mount_is_live_in_both_directions() -> Result<()> {

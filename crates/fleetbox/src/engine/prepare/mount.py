@@ -53,6 +53,7 @@ def mount_live(tag, path):
 def mount_fixture(serial, path):
     if path == MODULES:
         mount_fixture(serial, "/lib/modules/" + os.uname().release)
+        must_run("sh", "-c", KERNEL_FILES + "use_mounted_modules")
         # Devices whose drivers are among these modules get them now.
         must_run("udevadm", "trigger", "--action=add", "--subsystem-match=pci", "--subsystem-match=virtio")
         return

@@ -210,5 +210,5 @@ pub(crate) fn remove_half_made(dir: &Path) -> Result<Vec<PathBuf>> {
 
 /// The text of the helper that waits in guests. A golden machine made with another version of it is not used.
 pub(crate) fn waiter_program() -> &'static str {
-    waiter::PROGRAM
+    &waiter::PROGRAM
 }

@@ -1,10 +1,12 @@
 //! Owns starting the helper: a program that waits in a guest while the guest is saved, until the holder tells it the
 //! guest's identity. The helper must not run any longer than that.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
+use crate::engine::prepare::seed::MOUNT_PROGRAM;
 use crate::model::machine::{Backend, Capabilities};
 use crate::model::upkeep;
 use crate::ssh::{Command, Session};
@@ -21,8 +23,8 @@ const HELPER_TIDY: Duration = Duration::from_secs(10);
 const HELPER_JOURNAL_ANSWER: Duration = Duration::from_secs(2);
 const HELPER_JOURNAL: Duration = Duration::from_secs(3);
 /// The helper. It runs in the Python that cloud-init needs in every guest, and mounts fixtures as a boot does.
-pub(super) const PROGRAM: &str =
-    concat!(include_str!("../prepare/mount.py"), "\n\n", include_str!("waiter.py"));
+pub(super) static PROGRAM: LazyLock<String> =
+    LazyLock::new(|| [MOUNT_PROGRAM, include_str!("waiter.py")].join("\n\n"));
 /// Enterprise Linux 8 has its Python outside of PATH.
 const START: &str =
     "exec \"$(command -v python3 || echo /usr/libexec/platform-python)\" -I -S - 2>&1";
@@ -50,8 +52,9 @@ pub(super) async fn start(session: &Session, mac: &str, backend: Backend) -> Res
     let write_through = if holds_back_writes { "True" } else { "False" };
     let limits = LIMITS.map(|(name, limit)| format!("{name} = {}\n", limit.as_secs())).concat();
     let program = format!(
-        "TOKEN = '{token}'\nMAC = '{mac}'\nWRITE_THROUGH = {write_through}\n{}{limits}{PROGRAM}",
-        upkeep_setting()
+        "TOKEN = '{token}'\nMAC = '{mac}'\nWRITE_THROUGH = {write_through}\n{}{limits}{}",
+        upkeep_setting(),
+        *PROGRAM
     );
     let output = Command::shell(session.clone(), START)
         .sudo()

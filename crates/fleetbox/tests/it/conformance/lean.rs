@@ -8,6 +8,8 @@ use super::shapes::stock;
 use super::{boot_id, booted, can, has_guest};
 use crate::unique;
 
+const KERNEL_BASICS: &str = include_str!("../guest/kernel_basics.sh");
+
 fn lean(vm: VmBuilder) -> VmBuilder {
     stock(vm).lean(true).warm(false).ephemeral(true)
 }
@@ -32,6 +34,7 @@ async fn it_is_a_machine_like_any_other_but_for_systemd(full: &Vm) -> Result<()>
         format!("sh\n{}\ngiven", vm.name())
     );
     assert_eq!(vm.ssh("df --output=size /").await?, full.ssh("df --output=size /").await?);
+    assert_eq!(vm.ssh(KERNEL_BASICS).await?, full.ssh(KERNEL_BASICS).await?);
     assert_eq!(vm.ssh("test -b /dev/disk/by-id/wwn-*").await.is_ok(), has_disks);
     vm.copy_to(files.path().join("f"), "/var/tmp/kept").await?;
 
@@ -69,14 +72,15 @@ async fn its_forks_make_a_cluster_and_revert(nodes: Cluster) -> Result<()> {
     saved.remove()
 }
 
-/// Packs the guest's kernel and some of its modules: loose, as a build tree, and as packages.
+/// Packs the guest's kernel and some of its modules: loose, as a build tree, and as packages. `own` has one more module.
 const FORMS: &str = r#"set -e; r=$(uname -r); mkdir -p forms; cd forms
-mkdir -p loose tree/arch/{x86,arm64}/boot deb/{DEBIAN,boot,lib/modules}
+mkdir -p own loose tree/arch/{x86,arm64}/boot deb/{DEBIAN,boot,lib/modules}
 printf 'Package: k1\nVersion: 1\nArchitecture: all\nMaintainer: m\nDescription: d\n' >deb/DEBIAN/control
 dpkg-deb -b deb empty.deb
-cp /lib/modules/$r/modules.builtin $(/sbin/modprobe -aD virtio_pci virtio_blk virtio_net virtio_console vxlan | awk '$1 == "insmod" { print $2 }' | sort -u) loose
+cp /lib/modules/$r/modules.builtin $(/sbin/modprobe -aD virtio_pci virtio_blk virtio_net virtio_console vxlan tun | awk '$1 == "insmod" { print $2 }' | sort -u) loose
 sudo cat /boot/vmlinuz-$r | tee deb/boot/vmlinuz-$r tree/arch/x86/boot/bzImage >tree/arch/arm64/boot/Image
-cp loose/* tree; : >tree/.config; ls loose | sed -n 's/\.ko$/.o/p' >tree/modules.order
+cp $(/sbin/modinfo -n veth) own; echo CONFIG_OWN=y | tee tree/.config >deb/boot/config-$r
+cp loose/* tree; ls loose | sed -n 's/\.ko$/.o/p' >tree/modules.order
 cp -r loose deb/lib/modules/$r; dpkg-deb -Zgzip -z1 -b deb kernel.deb; rm -r deb"#;
 
 #[fleetbox::test]
@@ -88,7 +92,10 @@ async fn a_tree_a_package_and_loose_modules_boot_or_say_what_they_lack(full: &Vm
     let at = |path: &str| dir.path().join("forms").join(path);
     let of = |kernel: &Path| lean(Vm::builder(unique("forms"))).kernel(kernel);
     for form in ["tree", "kernel.deb"] {
-        let vm = of(&at(form)).start().await?;
+        let vm = of(&at(form)).modules(at("own")).start().await?;
+        // The image has a configuration for this release, too.
+        assert_eq!(vm.ssh("cat /boot/config-$(uname -r)").await?, "CONFIG_OWN=y");
+        vm.ssh("sudo modprobe veth && sudo ip tuntap add t mode tun").await?;
         // The kernel asks for this module by an alias, and it needs two others.
         vm.ssh("sudo ip link add v type vxlan id 1 dstport 1 && ! /sbin/modinfo dummy").await?;
         vm.destroy().await?;

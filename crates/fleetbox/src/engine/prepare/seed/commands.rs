@@ -38,7 +38,8 @@ systemctl try-restart systemd-journald || true"#;
 
 /// Masks the units that hold the boot back until a time server answers. sshd may come after them, and the guest has the
 /// host's time anyway. A unit that is only stopped would start again with the next one that needs `sysinit.target`.
-const NO_TIME_WAIT: &str = r#"cd /etc/systemd/system || exit 0
+/// A user who tests these units keeps them with a file, which also works in a firmware boot.
+const NO_TIME_WAIT: &str = r#"[ ! -e /etc/fleetbox/keep-time-wait ] && cd /etc/systemd/system || exit 0
 for link in *.wants/systemd-time-wait-sync.service *.wants/chrony-wait.service; do
     unit=${link#*/}
     [ -L "$link" ] && [ ! -L "$unit" ] || continue
@@ -64,6 +65,8 @@ case $line in *fleetbox.aslr=late*) ;; *) exit 0 ;; esac
 echo 2 >/proc/sys/kernel/randomize_va_space && /lib/systemd/systemd-sysctl --prefix=/kernel/randomize_va_space || true";
 
 const NIC_NAMES: &str = include_str!("nic_names.sh");
+const NIC_NAME_POLICY: &str = include_str!("nic_name_policy.sh");
+const LOG_CRASHES: &str = concat!(include_str!("log_crashes.sh"), "log_crashes");
 
 /// The value of `bootcmd`.
 pub(super) fn of(spec: &SeedSpec<'_>) -> Vec<Value> {
@@ -78,8 +81,12 @@ pub(super) fn of(spec: &SeedSpec<'_>) -> Vec<Value> {
     let mut nics = vec![gateway6.as_str()];
     for (id, nic) in network["ethernets"].as_object().into_iter().flatten() {
         nics.extend([id, nic["match"]["macaddress"].as_str().unwrap_or_default()]);
+        if !nic["mtu"].is_null() {
+            commands.push(shell(NIC_NAME_POLICY, &[id]));
+        }
     }
     commands.extend([
+        shell(LOG_CRASHES, &[]),
         shell(NIC_NAMES, &nics),
         shell(ROUTE6, &[&gateway6]),
         shell(NO_LLMNR, &[]),

@@ -10,12 +10,17 @@ use super::{SeedSpec, VOLUME_BYTES};
 use crate::base::error::Result;
 use crate::disk::seed::LEAN_HEAD;
 use crate::model::address;
+use crate::model::kernel::MODULES;
 use crate::model::vz::REBOOT_MARK;
 use crate::ssh::keys::KeyKind;
 use crate::ssh::shell_word;
 use crate::store::whole::write_atomic;
 
-pub(crate) const PROGRAM: &str = include_str!("lean.sh");
+pub(crate) const PROGRAM: &str = concat!(
+    include_str!("lean.sh"),
+    include_str!("kernel_files.sh"),
+    include_str!("log_crashes.sh")
+);
 
 /// `has_devices` says that the machine has, or may get, more devices than every machine has.
 pub(crate) fn write(
@@ -46,7 +51,11 @@ pub(crate) fn write(
     call(&["host_key", kind, spec.host_key_private_openssh.trim_end(), spec.host_key_public]);
     for mount in &spec.mounts {
         call(&["fixture", &mount.serial, &mount.path]);
+        if mount.path == MODULES {
+            call(&["show_config"]);
+        }
     }
+    call(&["kernel_setup"]);
     let extra = spec.nics.iter().map(|nic| (nic.mac.as_str(), nic.address, nic.mtu));
     for (mac, at, mtu) in [(spec.mac, Some(spec.address), spec.mtu)].into_iter().chain(extra) {
         let mac = &mac.to_ascii_lowercase();

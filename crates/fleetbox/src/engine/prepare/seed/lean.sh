@@ -13,12 +13,16 @@ system_mounts() {
     printf '%s,X-mount.mkdir,nofail\n' 'proc /proc proc nosuid' 'sysfs /sys sysfs nosuid' \
         'devpts /dev/pts devpts gid=5,mode=620' 'tmpfs /dev/shm tmpfs nosuid' 'tmpfs /run tmpfs mode=755' \
         'tmpfs /run/lock tmpfs nosuid' 'tmpfs /run/sshd tmpfs mode=755' 'mqueue /dev/mqueue mqueue nosuid' \
-        'cgroup2 /sys/fs/cgroup cgroup2 nosuid' 'debugfs /sys/kernel/debug debugfs nosuid' \
+        'cgroup2 /sys/fs/cgroup cgroup2 nosuid,nsdelegate,memory_recursiveprot' \
+        'hugetlbfs /dev/hugepages hugetlbfs nosuid' 'pstore /sys/fs/pstore pstore nosuid' \
+        'debugfs /sys/kernel/debug debugfs nosuid' \
         'tracefs /sys/kernel/tracing tracefs nosuid' 'securityfs /sys/kernel/security securityfs nosuid' \
         'bpf /sys/fs/bpf bpf mode=700' >/etc/fstab.lean
     mount -nia -T /etc/fstab.lean 2>/dev/null
     [ -d /proc/1 ] || fail 'the kernel lacks CONFIG_PROC_FS'
     [ -d /sys/class ] || fail 'the kernel lacks CONFIG_SYSFS'
+    # Kernels before 5.7 refuse one of those options.
+    [ -e /sys/fs/cgroup/cgroup.procs ] || mount -ni -t cgroup2 -o nosuid cgroup2 /sys/fs/cgroup 2>/dev/null
     [ -e /dev/fd ] || {
         ln -s /proc/self/fd /dev/fd
         ln -s fd/0 /dev/stdin
@@ -68,6 +72,64 @@ fixture() {
     live-*) mount -n -t virtiofs -o "${1##*-},nosuid,nodev,X-mount.mkdir" "$1" "$2" ;;
     *) with "$1" /sys/block/*/serial && mount -ni -t ext4 -o ro,nosuid,nodev,X-mount.mkdir "/dev/$device" "$2" ;;
     esac || fail "cannot mount $2"
+}
+
+# sysctl_default PATH VALUE: sets a value below /proc/sys, unless a kernel argument has.
+sysctl_default() {
+    case $arguments in *"${1##*/}="*) return ;; esac
+    echo "$2" 2>/dev/null >"/proc/sys/$1"
+}
+
+# Sets what systemd itself sets in a full boot. A small kernel may lack any of it.
+# shellcheck disable=SC3045 # dash and bash have these options of ulimit.
+systemd_defaults() {
+    read -r arguments </proc/cmdline
+    sysctl_default fs/file-max 9223372036854775807
+    sysctl_default net/unix/max_dgram_qlen 512
+    # By default the kernel drops lines that a test writes to /dev/kmsg in quick succession.
+    sysctl_default kernel/printk_devkmsg on
+    for controller in cpu memory pids; do
+        echo "+$controller" 2>/dev/null >/sys/fs/cgroup/cgroup.subtree_control
+    done
+    ulimit -H -n 1048576
+    read -r _ memory_kib _ </proc/meminfo
+    ulimit -l $((memory_kib / 8))
+}
+
+# Prints tmpfiles.d(5) lines for the nodes, links and permissions that udev and systemd provide.
+device_files() {
+    static_nodes | with_permissions
+    # These exist already if their driver is built in.
+    printf 'z /dev/%s 0666\n' fuse net/tun vfio/vfio
+    printf 'z /dev/%s 0660 - disk\n' 'loop*' 'vd*'
+    printf 'L %s - - - - %s\n' /dev/core /proc/kcore /run/shm /dev/shm
+    [ ! -e /dev/rtc0 ] || echo 'L /dev/rtc - - - - rtc0'
+}
+
+# Mounts the file systems that may be modules. The mount point of configfs only appears with its module.
+module_mounts() {
+    [ -d /sys/kernel/config ] || modprobe -q configfs
+    printf '%s nosuid,nofail\n' 'configfs /sys/kernel/config configfs' 'fusectl /sys/fs/fuse/connections fusectl' \
+        'binfmt_misc /proc/sys/fs/binfmt_misc binfmt_misc' >/run/fstab.lean
+    mount -nia -T /run/fstab.lean 2>/dev/null
+}
+
+# Applies modules-load.d(5) and sysctl.d(5). Most images list no module, which saves starting a program.
+image_settings() {
+    if grep -qs '^[[:space:]]*[[:alnum:]]' /etc/modules-load.d/*.conf /lib/modules-load.d/*.conf; then
+        /lib/systemd/systemd-modules-load
+    fi
+    /lib/systemd/systemd-sysctl
+}
+
+# Gives the kernel the setup that it has in a full boot. The modules must be mounted by now.
+kernel_setup() {
+    systemd_defaults
+    log_crashes
+    device_files | systemd-tmpfiles --create - &
+    module_mounts
+    wait
+    image_settings
 }
 
 # nic MAC COMMAND...: notes commands of ip(8) for that NIC.

@@ -64,7 +64,12 @@ const FINAL_MODULES: &[&str] = &[
 ];
 
 /// The program that mounts fixtures in the guest. It runs in the Python that cloud-init needs in every guest.
-pub(crate) const MOUNT_PROGRAM: &str = include_str!("../mount.py");
+pub(crate) const MOUNT_PROGRAM: &str = concat!(
+    "KERNEL_FILES = r'''",
+    include_str!("kernel_files.sh"),
+    "'''\n",
+    include_str!("../mount.py")
+);
 
 /// The content of one guest's seed.
 #[derive(Debug, Clone)]
@@ -302,6 +307,14 @@ mod tests {
         let words = data["bootcmd"][0].as_array().unwrap();
         assert_eq!(words[words.len() - 2..], [mount.serial, mount.path]);
         assert_eq!(data["bootcmd"].as_array().unwrap()[1..], rest);
+    }
+
+    #[test]
+    fn a_nic_with_an_mtu_gets_a_naming_policy() {
+        let has_policy = |mtu| {
+            user_data(&SeedSpec { mtu, ..spec() })["bootcmd"].to_string().contains("NamePolicy")
+        };
+        assert!(has_policy(Some(1400)) && !has_policy(None));
     }
 
     #[test]
