@@ -13,6 +13,18 @@ pub(crate) const MODULES: &str = "/lib/modules/$(uname -r)";
 /// The largest kernel configuration that is read.
 pub(crate) const CONFIG_BYTES_MAX: u64 = 4 << 20;
 
+/// The names of fleetbox's own kernel arguments that `fleetbox.omit=` can remove.
+pub(crate) const OPTIONAL_ARGUMENTS: [&str; 8] = [
+    "fsck.mode",
+    "mitigations",
+    "no_timer_check",
+    "norandmaps",
+    "sysctl.debug.exception-trace",
+    "systemd.default_device_timeout_sec",
+    "systemd.mask",
+    "tsc",
+];
+
 /// What the caller gives in place of the image's kernel, or in addition.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -54,6 +66,14 @@ impl KernelSpec {
                 "leave out `init=` and `--` from the kernel's arguments",
             ));
         }
+        if let Some(name) =
+            omitted_arguments(&self.args).find(|it| !OPTIONAL_ARGUMENTS.contains(it))
+        {
+            return Err(Error::refused(
+                format!("fleetbox.omit cannot remove the kernel argument {name:?}"),
+                format!("choose from {}", OPTIONAL_ARGUMENTS.join(", ")),
+            ));
+        }
         if self.args.bytes().all(|b| b == b' ' || b.is_ascii_graphic()) {
             return Ok(());
         }
@@ -66,4 +86,10 @@ impl KernelSpec {
 
 pub(crate) fn is_package(path: &Path) -> bool {
     path.extension().is_some_and(|it| it == "deb")
+}
+
+/// The names in each `fleetbox.omit=NAME,NAME` among these kernel arguments.
+pub(crate) fn omitted_arguments(args: &str) -> impl Iterator<Item = &str> {
+    let lists = args.split(' ').filter_map(|word| word.strip_prefix("fleetbox.omit="));
+    lists.flat_map(|list| list.split(','))
 }

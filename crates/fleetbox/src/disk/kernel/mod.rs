@@ -2,6 +2,7 @@
 //! digest. If that is impossible, the image is left to its own boot loader. This file must not decide on consoles or
 //! devices, which belong to the backend.
 
+mod arguments;
 mod depmod;
 mod disk;
 mod entry;
@@ -25,6 +26,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::arguments::command_line;
 pub(crate) use self::idle::idle;
 use super::firmware;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -33,7 +35,6 @@ use crate::base::work;
 use crate::disk::image::CachedImage;
 use crate::disk::qcow2::DiskChain;
 use crate::model::hardware::Firmware;
-use crate::model::machine::{Accel, Backend};
 use crate::model::plan::{Boot, BootPlan};
 use crate::model::spec::Arch;
 use crate::store::paths::{MemberPaths, Paths};
@@ -53,44 +54,6 @@ const INITRD: &str = "initrd";
 const KERNEL_BYTES_MAX: u64 = 128 << 20;
 /// The maximum size of an initrd in the image, in bytes. Only an initrd that can be unpacked is held in memory.
 const INITRD_BYTES_MAX: u64 = 512 << 20;
-
-/// Kernel arguments that every guest gets. The arguments after cloud-init's make the boot shorter, and no test misses what
-/// they leave out. They were chosen by the monitor's processor time until the first login of an emulated Debian 12, with one boot each on a busy
-/// host: 50.6 s without arguments, 47.5 s with these, 41.3 s with [`EMULATED_BOOT_ARGS`], too. `audit=0`, `nokaslr` and
-/// `loglevel=4` showed no gain.
-const BOOT_ARGS: [&str; 6] = [
-    // cloud-init runs and reads the seed, whatever the image's own settings are. Its versions know the source of the
-    // configuration by different names.
-    "cloud-init=enabled",
-    "ci.di.policy=search",
-    // For versions before 23.2. Newer ones deprecate `ci.ds=`, and a deprecation makes `cloud-init status` exit with 2.
-    "cc:datasource_list:%20[NoCloud]end_cc",
-    "ds=nocloud",
-    // The disk is new, or its journal is replayed when it is mounted. A check would read the whole disk for nothing.
-    "fsck.mode=skip",
-    // This service looks for old LVM snapshots of e2scrub, which a cloud image does not have.
-    "systemd.mask=e2scrub_reap.service",
-];
-
-/// Additional kernel arguments of an emulated guest.
-const EMULATED_BOOT_ARGS: [&str; 2] = [
-    // On a starved host udev needs more than 90 s to find the devices of fstab. systemd reads this from version 254 on.
-    "systemd.default_device_timeout_sec=5min",
-    // An emulated processor does not speculate, so protecting the guest's processes from each other's speculation only
-    // costs time.
-    "mitigations=off",
-];
-
-/// Additional kernel arguments of an emulated x86 guest.
-const EMULATED_X86_BOOT_ARGS: [&str; 2] = [
-    // Early in its boot the kernel waits for some timer ticks, measured by its processor's own time, and panics if none
-    // comes: "IO-APIC + timer doesn't work" (`check_timer` in its `io_apic.c`). This happened to an emulated guest on a
-    // host with two cores and four other guests. Under KVM the kernel skips the check by itself.
-    "no_timer_check",
-    // The kernel would distrust the processor's counter and keep its time by one that wraps within seconds. If the guest
-    // then stands still for that long, it loses time, and the clock of Linux 6.12 may run in a circle for ever.
-    "tsc=reliable",
-];
 
 /// How a guest of an image is booted.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -268,7 +231,7 @@ pub(crate) fn of_machine(plan: &BootPlan) -> Result<Option<Boot>> {
         &own
     };
     let files = BootFiles::of(dir, found.initrd.is_some(), found.cmdline);
-    let new = command_line(&files.cmdline, plan.backend, plan.arch, plan.accel) + &plan.kernel_args;
+    let new = command_line(&files.cmdline, &plan.kernel_args, plan.backend, plan.arch, plan.accel);
     let is_same = (&files.kernel, &files.initrd, &new) == (kernel, initrd, cmdline);
     let BootFiles { kernel, initrd, .. } = files;
     Ok((!is_same).then_some(Boot::Kernel { kernel, initrd, cmdline: new }))
@@ -278,28 +241,6 @@ impl BootFiles {
     fn of(dir: &Path, has_initrd: bool, cmdline: String) -> Self {
         Self { kernel: dir.join(KERNEL), initrd: has_initrd.then(|| dir.join(INITRD)), cmdline }
     }
-}
-
-/// The whole command line of a guest whose disk asks for the arguments `own`.
-pub(crate) fn command_line(own: &str, backend: Backend, arch: Arch, accel: Accel) -> String {
-    let console = match arch {
-        // Debian's initrd lacks the driver of hvc0, and fails without any console. hvc0 takes over when the guest loads the
-        // driver from its root file system.
-        _ if backend.capabilities().virtio_console => "tty0 console=hvc0",
-        Arch::X86_64 => "ttyS0",
-        Arch::Aarch64 => "ttyAMA0",
-    };
-    let mut words = vec![own];
-    words.extend(BOOT_ARGS);
-    if accel == Accel::Tcg {
-        words.extend(EMULATED_BOOT_ARGS);
-        // QEMU translates a library's code again for each address at which a process maps it.
-        words.extend(crate::base::env::without_aslr().then_some("norandmaps"));
-        if arch == Arch::X86_64 {
-            words.extend(EMULATED_X86_BOOT_ARGS);
-        }
-    }
-    format!("console={console} {}", words.join(" "))
 }
 
 /// Takes the kernel and the initrd out of the disk into `dir`.
@@ -429,6 +370,7 @@ pub(crate) fn fuzz_boot_files(data: &[u8]) {
         assert!(kept.iter().all(|arg| arg.chars().all(|c| c == ' ' || c.is_ascii_graphic())));
     }
     entry::fstab_has_root(&text);
+    package::Control::parse(&text);
     let (a, b) = text.split_once('\n').unwrap_or((&text, ""));
     assert_eq!(entry::compare_versions(a, b), entry::compare_versions(b, a).reverse());
 }

@@ -5,6 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::process::Command;
 
 use super::*;
+use crate::model::machine::{Accel, Backend};
 
 /// A file that has only the header of a kernel.
 fn kernel(arch: Arch) -> Vec<u8> {
@@ -336,7 +337,7 @@ async fn a_machine_boots_what_its_own_disk_asks_for() {
     let disk = member.join("disk.qcow2");
     let plan = BootPlan {
         boot: Boot::Kernel {
-            cmdline: command_line(&taken.cmdline, Backend::Qemu, Arch::X86_64, Accel::Tcg),
+            cmdline: command_line(&taken.cmdline, "", Backend::Qemu, Arch::X86_64, Accel::Tcg),
             kernel: taken.kernel.clone(),
             initrd: None,
         },

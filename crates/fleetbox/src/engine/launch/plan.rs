@@ -156,8 +156,8 @@ impl PlannedStart {
     pub(super) fn shape(&self, spec: &VmSpec) -> Result<Boot> {
         let (mut boot, Choice { backend, accel, .. }) = (self.boot.clone(), &self.choice);
         if let Boot::Kernel { cmdline, .. } = &mut boot {
-            *cmdline = kernel::command_line(cmdline, *backend, spec.arch, *accel)
-                + &self.kernel_args(spec);
+            let added = self.kernel_args(spec);
+            *cmdline = kernel::command_line(cmdline, &added, *backend, spec.arch, *accel);
             if cmdline.len() > COMMAND_LINE_BYTES_MAX {
                 let hint = format!("leave out {} bytes", cmdline.len() - COMMAND_LINE_BYTES_MAX);
                 return Err(Error::refused("the kernel's arguments are too long", hint));
