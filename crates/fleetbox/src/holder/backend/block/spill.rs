@@ -37,7 +37,7 @@ enum Region {
 }
 
 /// Adjacent bytes of the disk that are in one region and in the same state.
-struct Extent {
+struct ChangedRange {
     range: Range<u64>,
     change: Change,
 }
@@ -94,7 +94,7 @@ impl Spill {
     /// Applies the changes to `bytes`, which were read from the disk at `offset`.
     pub(super) fn read_over(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
         for part in by_region(offset..offset + bytes.len() as u64) {
-            for Extent { range, change } in self.extents(&part)? {
+            for ChangedRange { range, change } in self.extents(&part)? {
                 let into =
                     &mut bytes[(range.start - offset) as usize..(range.end - offset) as usize];
                 match change {
@@ -139,7 +139,7 @@ impl Spill {
         for number in self.regions.keys() {
             let start = number * REGION_BYTES;
             let region = start..disk_bytes.min(start + REGION_BYTES);
-            for Extent { range, change } in self.extents(&region)? {
+            for ChangedRange { range, change } in self.extents(&region)? {
                 let Change::Written { file_offset } = change else {
                     disk.discard(range)?;
                     continue;
@@ -161,11 +161,11 @@ impl Spill {
     }
 
     /// The changes within a part of one region.
-    fn extents(&self, part: &Range<u64>) -> io::Result<Vec<Extent>> {
+    fn extents(&self, part: &Range<u64>) -> io::Result<Vec<ChangedRange>> {
         let slot = match self.regions.get(&(part.start / REGION_BYTES)) {
             None => return Ok(Vec::new()),
             Some(Region::Discarded) => {
-                return Ok(vec![Extent { range: part.clone(), change: Change::Discarded }]);
+                return Ok(vec![ChangedRange { range: part.clone(), change: Change::Discarded }]);
             }
             Some(Region::Stored(slot)) => *slot,
         };
@@ -182,7 +182,7 @@ impl Spill {
                 DISCARDED => Change::Discarded,
                 _ => continue,
             };
-            extents.push(Extent { range, change });
+            extents.push(ChangedRange { range, change });
         }
         Ok(extents)
     }
