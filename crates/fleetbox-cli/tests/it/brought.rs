@@ -149,8 +149,8 @@ fn all_that_a_guest_is_given_arrives() {
         touch /src/own; sudo touch /mnt/ro/other || ls /mnt/ro'",
     );
     assert_eq!(seen.ok(), "3\nearly\nset-up\nweb\n1\n4\n64M\ndata\nown\n");
-    let tolerated = desk.run("fleetbox ssh web 'stat -c %a /etc/tolerated; sudo -u carol sudo -n cat /etc/tolerated; test ! -e ~carol'");
-    assert_eq!(tolerated.ok(), "640\napplied\n");
+    let tolerated = desk.run("fleetbox ssh web 'stat -c %a /etc/tolerated; sudo -u carol sudo -n cat /etc/tolerated; id -gn carol'");
+    assert_eq!(tolerated.ok(), "640\napplied\nusers\n");
     an_edit_is_read_whole(&desk, &desk.1.path().join("d/own"));
 }
 

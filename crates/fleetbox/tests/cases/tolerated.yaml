@@ -5,7 +5,8 @@ groups: []
 users:
   - name: carol
     sudo: ["ALL=(ALL) NOPASSWD:ALL"]
-    no-create-home: true
+    system: true
+    primary-group: users
 write_files:
   - path: /etc/tolerated
     permissions: 0640
