@@ -146,7 +146,7 @@ impl ModuleSet {
                 // The name of its directory already depends on the package's stamp.
                 SetKind::Package => break,
                 SetKind::Unindexed => {
-                    _ = writeln!(stamp, "{file} {}", HostFile::open(&path)?.stamp)
+                    _ = writeln!(stamp, "{file} {}", HostFile::open(&path)?.stamp);
                 }
                 // Here there are also empty files and dangling links.
                 SetKind::Installed => {
