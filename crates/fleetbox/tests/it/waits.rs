@@ -85,7 +85,7 @@ async fn every_condition_comes_true_in_a_real_guest(vm: Vm) -> Result<()> {
     vm.wait(any([port(8080), command("true").succeeds()])).await?;
 
     // sudo logs the script that reads the journal, which must not satisfy the wait.
-    let own_script = journal("show-cursor|sleep .*pause")?;
+    let own_script = journal("sleep .*pause")?;
     let absent =
         vm.wait(any([unit("absent").active(), own_script])).within(Duration::from_secs(30)).await;
     let absent = late(&absent.unwrap_err());
