@@ -202,3 +202,12 @@ fn no_later_step_of_a_test_hides_an_oops() {
         assert!(said.contains("mm/slub.c:435"), "{step}: {said}");
     }
 }
+
+#[cfg(feature = "unstable-fake")]
+#[test]
+fn a_member_that_another_handle_has_restarted_is_healthy() -> Result<()> {
+    crate::testing::test("restarted").vms(2).run(async |nodes: fleetbox::Cluster| {
+        nodes[0].stop().await?;
+        nodes.add(nodes[0].name()).await.map(drop)
+    })
+}

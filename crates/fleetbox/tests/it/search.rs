@@ -115,3 +115,16 @@ async fn a_search_that_is_out_of_time_does_not_pass_without_a_plan() -> Result<(
     assert_eq!(report.plans, 1);
     cluster.destroy().await
 }
+
+#[tokio::test]
+async fn an_oops_fails_a_run_whose_check_passes() -> Result<()> {
+    let cluster = three().await?;
+    let oops = async |fork: &Cluster, _: &fleetbox::testing::History| {
+        Ok(std::fs::write(fork[1].console_path(), "kernel BUG at a.c:7!\n")?)
+    };
+    let short = || search(&[PlanKind::Isolate]).max_plans(1);
+    let error = short().run(&cluster, oops, async |_, _| Ok(())).await.unwrap_err();
+    assert!(error.report().contains("a.c:7"), "{error:?}");
+    short().allow_health("a.c:7").run(&cluster, oops, async |_, _| Ok(())).await?.assert_passed();
+    cluster.destroy().await
+}

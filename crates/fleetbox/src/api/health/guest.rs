@@ -113,6 +113,12 @@ pub(super) async fn read(
             Err(e) if signs::is_panic(&e.line()) || !is_silence(e.kind()) => {
                 return Ok(Some(e.line()));
             }
+            // This handle was closed, and another one has started the VM again.
+            Err(e) if e.kind() == ErrorKind::NotRunning => {
+                if let Some(record) = vm.engine().record(vm.id()).await? {
+                    command = log_command(&Vm::found(vm.engine(), record)?, since);
+                }
+            }
             Err(e) => log::debug!("cannot read the guest's log yet: {}", e.report()),
         }
         backoff.pause().await;

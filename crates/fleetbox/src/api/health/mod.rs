@@ -55,7 +55,10 @@ impl Finding {
     pub fn is_kernel_failure(&self) -> bool {
         match self.ailment {
             Ailment::Panic | Ailment::Oops => true,
-            Ailment::Bug => !self.line.contains("WARNING"),
+            // A stalled work queue is called a BUG, but a busy host is enough to cause one.
+            Ailment::Bug => {
+                !self.line.contains("WARNING") && !self.line.contains("workqueue lockup")
+            }
             _ => false,
         }
     }

@@ -13,6 +13,8 @@ use super::machines::sealed::Take;
 use super::start::TestStart;
 use super::trial::{self, Narrator, objection, overdue};
 use crate::api::cluster::{Cluster, FaultPlan, FaultPlanBuilder};
+use crate::api::health::Finding;
+use crate::api::health::check::{AllowedHealth, HealthCheck, health_report};
 use crate::api::snapshot::Snapshot;
 use crate::api::vm::Vm;
 use crate::base::error::{Error, Result};
@@ -57,6 +59,7 @@ pub struct FaultSearch {
     repeats: usize,
     timeout: Duration,
     ready: Option<String>,
+    allowed: Vec<String>,
     narrator: Narrator,
 }
 
@@ -100,6 +103,7 @@ impl FaultSearch {
             repeats: 10,
             timeout: Duration::from_mins(5),
             ready: None,
+            allowed: Vec::new(),
             narrator: Narrator::of_test(),
         }
     }
@@ -142,6 +146,12 @@ impl FaultSearch {
         self
     }
 
+    /// Allows the [kernel failures](Finding::is_kernel_failure) that match this regular expression. Any other one fails its run.
+    pub fn allow_health(mut self, pattern: impl Into<String>) -> Self {
+        self.allowed.push(pattern.into());
+        self
+    }
+
     /// Gives the lines of progress to `f`. Default: they go to standard error.
     pub fn on_progress(mut self, f: impl Fn(&str) + Send + Sync + 'static) -> Self {
         self.narrator = Narrator::new(f);
@@ -159,6 +169,7 @@ impl FaultSearch {
         check: impl AsyncFn(&Cluster, &History) -> Result<()>,
     ) -> Result<SearchReport> {
         let labels: Vec<_> = cluster.iter().map(|vm| vm.label().to_owned()).collect();
+        AllowedHealth::new(&self.allowed)?;
         cluster.check_plan(&self.plans.nth(0, &labels)?).await?;
         let (name, _claim) = trial::claim(cluster.engine(), "search").await?;
         let snapshot = cluster.snapshot(name.as_str()).await?;
@@ -182,6 +193,7 @@ impl FaultSearch {
         let (workload, check) = (&workload, &check);
         let runs = SearchRuns {
             search: &self,
+            allowed: AllowedHealth::new(&self.allowed)?,
             snapshot,
             workload: &|cluster, history| {
                 Box::pin(async move { workload(&cluster, &history).await })
@@ -194,6 +206,7 @@ impl FaultSearch {
 
 struct SearchRuns<'a> {
     search: &'a FaultSearch,
+    allowed: AllowedHealth,
     snapshot: &'a Snapshot,
     workload: SearchPart<'a>,
     check: SearchPart<'a>,
@@ -286,7 +299,10 @@ impl SearchRuns<'_> {
             .await?,
         );
         let history = History::new();
-        let failed = Box::pin(self.judge(&cluster, &history, plan, calm)).await;
+        let failed = match Box::pin(self.judge(&cluster, &history, plan, calm)).await {
+            Ok(None) => self.kernel_failures(&cluster).await,
+            failed => failed,
+        };
         let destroyed = cluster.destroy().await;
         let failed = failed?;
         destroyed.map(|()| failed.map(|why| (why, history)))
@@ -330,6 +346,17 @@ impl SearchRuns<'_> {
             objection((self.check)(cluster.clone(), history.clone())),
         );
         checked.await.unwrap_or_else(|_| Ok(Some(overdue("the check", timeout))))
+    }
+
+    /// Only kernel failures count, because the faults themselves cause I/O errors, failed units and silent guests.
+    async fn kernel_failures(&self, cluster: &Cluster) -> Result<Option<String>> {
+        let looks = cluster.iter().map(async |vm| {
+            HealthCheck::of_whole_console(&vm, &self.allowed).findings_at_hand().await
+        });
+        let mut findings = self.allowed.unexpected(&try_join_all(looks).await?.concat());
+        findings.retain(Finding::is_kernel_failure);
+        Ok((!findings.is_empty())
+            .then(|| format!("a guest kernel has failed:\n{}", health_report(&findings))))
     }
 }
 
