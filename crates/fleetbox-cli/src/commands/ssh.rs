@@ -125,11 +125,16 @@ fn local_streams() -> io::Result<LocalStreams> {
 async fn converse(child: &mut Child) -> Outcome {
     // This comes before any output: who reads it may send a signal at once.
     let mut signals = Signals::listen()?;
-    if let Some(guest) = child.stdin.take() {
+    if let Some(mut guest) = child.stdin.take() {
         // This task may wait for input for ever; it ends with the process.
-        tokio::spawn(async {
+        tokio::spawn(async move {
             terminal::until_foreground().await;
-            pump(tokio::io::stdin(), guest, false).await
+            // A broken pipe only means that the command has stopped reading.
+            if let Err(e) = pump(tokio::io::stdin(), &mut guest, false).await
+                && e.kind() != io::ErrorKind::BrokenPipe
+            {
+                report::warning(&format!("the command's input ends early: {e}"));
+            }
         });
     }
     let mut output = JoinSet::new();

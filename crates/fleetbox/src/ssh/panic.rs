@@ -39,7 +39,8 @@ pub(super) async fn watch(session: &Session) -> Infallible {
         // Any program of root can write that text to the console.
         if tokio::time::timeout(SIGN_OF_LIFE, session.answers()).await.is_ok() {
             console.guest_is_alive();
-        } else if console.panic().is_some() {
+        } else if console.panic().is_some_and(|now| now.trace == panic.trace) {
+            // A slow guest gets further rounds to finish its trace, whose length is bounded.
             session.cut_off(&panic.line);
         }
     }

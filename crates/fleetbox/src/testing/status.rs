@@ -81,7 +81,7 @@ impl StartStatus {
         }
     }
 
-    /// The receiver for the boots of a machine during the test. It prints the stages of one that takes long.
+    /// The receiver for the boots of a machine during the test. It prints the notes, and the stages of a slow boot.
     pub(super) fn of_later_boots(&self, vm: &str) -> impl Fn(Progress) + Send + Sync + use<> {
         let (whose, began) = (format!("{}: {vm}", unpoisoned(&self.0).test), Mutex::new(None));
         move |event| match event {
@@ -92,6 +92,7 @@ impl StartStatus {
                 }
             }
             Progress::Ready => *unpoisoned(&began) = None,
+            Progress::Note(note) => voice::say(&format!("{whose}: {note}")),
             _ => {}
         }
     }

@@ -8,8 +8,9 @@ printf 'boot %s\ntaint %s\n' "$boot" "$taint"
 # Without journald, as in a lean boot, the journal on the disk belongs to another boot.
 if [ "${1:-}" = journal ] || [ -S /run/systemd/journal/socket ]; then
     # journalctl prints nothing if journald renames its files at that moment.
+    # The variable tells `wait::journal` that what sudo logs here is fleetbox's own.
     for _ in 1 2 3; do
-        last=$(sudo -n journalctl -q -n 1 -o cat --show-cursor)
+        last=$(sudo -n env "FLEETBOX_COMMAND=${FLEETBOX_COMMAND:-}" journalctl -q -n 1 -o cat --show-cursor)
         [ -z "$last" ] || break
     done
     printf 'journal %s\n' "${last##*-- cursor: }"

@@ -170,8 +170,9 @@ pub(super) async fn command(vm: &Vm, line: &str, seen: &LastSeen) -> Result<()> 
     .await
 }
 
-/// Both commands wait by themselves. Their exit codes do not matter: the boot has ended in any case.
-const BOOT: &str = "systemctl is-system-running --wait
+/// Both commands wait by themselves. Their exit codes do not matter: a degraded boot has ended too. But systemd
+/// must have answered, and without D-Bus it only answers root.
+const BOOT: &str = "until [ -n \"$(systemctl is-system-running --wait || sudo -n systemctl is-system-running --wait)\" ] || [ ! -d /run/systemd/system ]; do sleep 1; done
 if command -v cloud-init >/dev/null; then cloud-init status --wait; fi
 true";
 
