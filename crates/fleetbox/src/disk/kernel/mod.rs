@@ -370,7 +370,7 @@ pub(crate) fn fuzz_boot_files(data: &[u8]) {
         assert!(kept.iter().all(|arg| arg.chars().all(|c| c == ' ' || c.is_ascii_graphic())));
     }
     entry::fstab_has_root(&text);
-    package::Control::parse(&text);
+    package::ControlFile::parse(&text);
     let (a, b) = text.split_once('\n').unwrap_or((&text, ""));
     assert_eq!(entry::compare_versions(a, b), entry::compare_versions(b, a).reverse());
 }

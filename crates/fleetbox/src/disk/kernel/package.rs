@@ -28,7 +28,7 @@ const CONTROL_BYTES_MAX: u64 = 1 << 20;
 
 /// Fields of a package's control file (deb-control(5)).
 #[derive(Default)]
-pub(super) struct Control {
+pub(super) struct ControlFile {
     pub name: String,
     pub version: String,
     pub architecture: String,
@@ -53,7 +53,7 @@ impl fmt::Display for Dependency {
     }
 }
 
-impl Control {
+impl ControlFile {
     pub(super) fn of(package: &Path) -> Result<Self> {
         let file = HostFile::open(package)?.file;
         Self::read(file).map_err(|e| unreadable(package, e))

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::base::error::{Error, Result};
-use crate::disk::kernel::package::{Control, Dependency};
+use crate::disk::kernel::package::{ControlFile, Dependency};
 
 const BINARY: &str = "linux-binary-";
 const MODULES: &str = "linux-modules-";
@@ -23,12 +23,12 @@ pub(super) struct Packages {
 
 pub(super) struct Package {
     pub path: PathBuf,
-    control: Control,
+    control: ControlFile,
 }
 
 impl Packages {
     pub(super) fn around(path: &Path) -> Result<Self> {
-        let named = Package { path: path.to_owned(), control: Control::of(path)? };
+        let named = Package { path: path.to_owned(), control: ControlFile::of(path)? };
         let mut packages = Self::default();
         for part in other_parts(&named.control) {
             match find_beside(&named, &part)? {
@@ -63,7 +63,7 @@ pub(super) fn download_hint(missing: &[Dependency]) -> String {
     )
 }
 
-fn other_parts(control: &Control) -> Vec<Dependency> {
+fn other_parts(control: &ControlFile) -> Vec<Dependency> {
     let dependency = |prefix: &str| {
         // A name without a release, such as linux-base-amd64, belongs to a metapackage.
         let is_release = |rest: &str| rest.starts_with(|c: char| c.is_ascii_digit());
@@ -95,7 +95,7 @@ fn find_beside(named: &Package, wanted: &Dependency) -> Result<Option<Package>> 
         if stem.and_then(|stem| stem.split('_').next()) != Some(&wanted.name) {
             continue;
         }
-        let control = Control::of(&entry.path())?;
+        let control = ControlFile::of(&entry.path())?;
         if control.name != wanted.name || control.architecture != named.control.architecture {
             continue;
         }
