@@ -74,6 +74,9 @@ impl Engine {
         };
         if let Some(named) = named {
             let (packed, staged) = pack(named.clone()).await?;
+            if let Some(warning) = &staged.warning {
+                self.listeners.of(0).note(warning.clone());
+            }
             let mut drives = Vec::new();
             for place in 0..named.fixtures.len() {
                 let file = File::open(MemberPaths::at(packed.path().to_owned()).fixture(place))?;
