@@ -122,7 +122,7 @@ pub mod __private {
     pub use crate::api::vm::keeper::{keep_connection, share_connection, spawn_attached};
     pub use crate::base::env::{HOST, WARM};
     pub use crate::engine::remote::stdio::{serve_stdio, until_idle};
-    pub use crate::ssh::attached::{LocalStreams, hang_up};
+    pub use crate::ssh::attached::{LocalStreams, hang_up, show_as};
     pub use crate::sys::nofollow::append_below;
     pub use crate::sys::process::ignores_hang_up;
     pub use crate::sys::user::{as_invoking, open_as_invoking};

@@ -82,6 +82,12 @@ fn as_user(vm: &Vm, options: &Process, user: &str, program: &Program<'_>) -> Com
     command.args(["--", "sh", "-c", &script, "sh"]);
     command.args(&options.workdir).args(options.env.iter().map(|(_, value)| value));
     command.args(program.words());
+    let shown = match program {
+        Program::LoginShell => "$SHELL".into(),
+        Program::Line(line) => line.into(),
+        Program::Words(words) => words.join(OsStr::new(" ")),
+    };
+    fleetbox::__private::show_as(&mut command, shown.display().to_string());
     command
 }
 

@@ -23,6 +23,11 @@ pub(crate) async fn spawn(command: &Command, streams: LocalStreams) -> Result<Ch
     Child::spawn(command, |request| under_parent(request, streams)).await
 }
 
+/// Makes messages name the user's command, rather than the programs that wrap it.
+pub fn show_as(command: &mut Command, text: String) {
+    command.shown_as = Some(text);
+}
+
 /// Ends a command whose output nobody reads: with SIGPIPE at its next write, and otherwise as [`Child::end`] does.
 pub async fn hang_up(child: &mut Child) {
     child.hang_up().await;

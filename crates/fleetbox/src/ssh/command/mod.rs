@@ -114,6 +114,8 @@ pub struct Command {
     pub(super) output_limit_bytes: u64,
     terminal: Option<Terminal>,
     unwritten: bool,
+    /// What messages show in place of the program and its arguments.
+    pub(super) shown_as: Option<String>,
 }
 
 #[derive(Debug, Clone)]
@@ -152,6 +154,7 @@ impl Command {
             output_limit_bytes: DEFAULT_OUTPUT_LIMIT_BYTES,
             terminal: None,
             unwritten: false,
+            shown_as: None,
         }
     }
 

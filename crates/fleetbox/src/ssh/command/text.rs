@@ -145,6 +145,9 @@ impl Command {
     }
 
     pub(super) fn label(&self) -> String {
+        if let Some(shown) = &self.shown_as {
+            return output::label(shown.as_bytes(), LABEL_CHARS);
+        }
         let mut text = Vec::new();
         match &self.program {
             Program::Exec(words) => {
