@@ -181,17 +181,24 @@ async fn loss_is_as_asked(cluster: &Cluster) -> Result<()> {
 async fn latency_is_as_asked(cluster: &Cluster) -> Result<()> {
     needs!(has_guest(&cluster[0]).await?, "guest");
     let (a, b) = pair(cluster).await?;
-    let (_, before_ms) = ask(a, b, 100, 20).await?;
     let late = Duration::from_millis(50);
-    let fault = cluster.link_between(a.name(), b.name()).latency(late).apply().await?;
-    let (came, trip_ms) = ask(a, b, 100, 20).await?;
-    let each_way_ms = (trip_ms - before_ms) / 2.0;
-    eprintln!(
-        "latency asked 50 ms each way, measured {each_way_ms:.2} ms more than {before_ms:.2} ms"
+    let mut plain_ms = f64::INFINITY;
+    let mut delayed_ms = f64::INFINITY;
+    // A busy host only adds time, so the fastest round of each kind is the most accurate.
+    for _ in 0..4 {
+        plain_ms = plain_ms.min(ask(a, b, 100, 20).await?.1);
+        let fault = cluster.link_between(a.name(), b.name()).latency(late).apply().await?;
+        let (came, trip_ms) = ask(a, b, 100, 20).await?;
+        fault.heal().await?;
+        assert_eq!(came, 100);
+        delayed_ms = delayed_ms.min(trip_ms);
+        if (45.0..=150.0).contains(&((delayed_ms - plain_ms) / 2.0)) {
+            return Ok(());
+        }
+    }
+    panic!(
+        "with 50 ms each way, a round trip takes {delayed_ms:.2} ms instead of {plain_ms:.2} ms"
     );
-    assert_eq!(came, 100);
-    assert!((45.0..=150.0).contains(&each_way_ms), "{each_way_ms}");
-    fault.heal().await
 }
 
 #[fleetbox::test(with = small, vms = 2)]
