@@ -127,7 +127,7 @@ fn of_eight_processes_as_many_run_as_memory_holds_and_all_succeed() {
     until("five machines", SOON, || lab.up() == 5);
     let waiting = |jobs: &[Job]| jobs.iter().filter(|job| job.waits()).count();
     until("three that wait", SOON, || waiting(&jobs) >= 3);
-    assert_eq!(lab.reserved().len(), 8, "five and three: {:?}", lab.reserved());
+    until("a place in the queue", SOON, || lab.reserved().len() == 8);
     // The machines end one by one, so that each new one is seen next to the remaining ones.
     for n in 0..8 {
         let place = jobs.iter().position(|job| !job.waits() || lab.is_up(&job_name(job)));
@@ -194,7 +194,7 @@ fn a_start_that_is_interrupted_while_it_waits_leaves_nothing() {
     let words = ["up", "late", "--backend", "fake", "--memory", "1024"];
     let mut late = lab.start("late", &mut lab.command("1500", &words));
     until("a note", SOON, || late.waits());
-    assert_eq!(lab.reserved().len(), 2, "{:?}", lab.reserved());
+    until("a place in the queue", SOON, || lab.reserved().len() == 2);
     signal(late.child.id(), Signal::INT);
     late.ends(130);
     assert_eq!(lab.reserved(), ["web.web"]);
