@@ -69,7 +69,7 @@ pub use api::snapshot::Snapshot;
 pub use api::unusable::Unusable;
 pub use api::vm::builder::VmBuilder;
 pub use api::vm::info::{DiskInfo, NicInfo, State, VmInfo};
-pub use api::vm::recording::{Marks, Recording};
+pub use api::vm::recording::Recording;
 pub use api::vm::{Console, Vm, VmDisk, pass_connection};
 pub use api::{blocking, images, wait};
 pub use base::error::{Blame, Error, ErrorKind, Result};
@@ -81,6 +81,7 @@ pub use base::untrusted::console::harmless;
 pub use engine::answer::UnusableKind;
 pub use model::image::{ImageInfo, ImageState};
 pub use model::timeline::{TimelineEntry, TimelineEvent};
+pub use testing::crash::Marks;
 
 pub use control::PROTOCOL;
 pub use fleetbox_macros::test;

@@ -18,6 +18,7 @@ Exit codes:
   2      The request is invalid
   3      This host lacks something; `fleetbox doctor` says what
   4      The guest failed
+  5      A crash test is inconclusive
   70     A bug in fleetbox
   130    Interrupted
   `run`, `runner`, `ssh` and `exec` exit with the exit code of the guest's command, with 128 plus
@@ -255,9 +256,11 @@ Examples:
 pub(super) const CRASH_TEST: &str = "\
 Examples:
   fleetbox crash test --workload 'date > a; mark a' --check 'xargs -r ls'
-  fleetbox crash test --workload 'date > a; sync a .; mark a' --check 'xargs -r ls'
+  fleetbox crash test --strict --workload 'date > a; sync a .; mark a' --check 'xargs -r ls'
 
-`sh -e` runs all three commands in the guest's /data, a new disk. The exit code is 1 if a state fails.";
+`sh -e` runs the setup, the workload and the check at the mount point of a new disk in the guest.
+The check can also read the marks from the file $FLEETBOX_MARKS.
+The exit code is 1 if a state fails, and 5 if the result is inconclusive.";
 
 pub(super) const CRASH_REPLAY: &str = "\
 Examples:

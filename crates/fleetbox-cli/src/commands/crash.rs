@@ -3,7 +3,10 @@
 use std::io::Write;
 use std::time::Duration;
 
-use fleetbox::testing::{CrashFinding, CrashReplay, CrashReport, CrashTest, LostBlock};
+use fleetbox::testing::{
+    CrashFinding, CrashOutcome, CrashReplay, CrashReport, CrashTest, CrashWarning, DifferingFile,
+    LostBlock, ModelCoverage, UnrepeatedFailure,
+};
 use serde_json::{Value, json};
 
 use super::run::{program, start, unique_name};
@@ -13,6 +16,9 @@ use crate::args::process::Process;
 use crate::args::{Format, Output};
 use crate::{Outcome, render, report};
 
+const EXIT_FINDING: u8 = 1;
+const EXIT_INCONCLUSIVE: u8 = 5;
+
 pub(super) async fn run(command: CrashCommand) -> Outcome {
     match command {
         CrashCommand::Test(args) => test(*args).await,
@@ -20,11 +26,16 @@ pub(super) async fn run(command: CrashCommand) -> Outcome {
             Ok(show(&CrashReplay::find(&name).await?.run_shell(check.as_deref()).await?, &output))
         }
         CrashCommand::Shell { name, command } => {
-            let (vm, mounted) = CrashReplay::find(&name).await?.open().await?;
+            let replay = CrashReplay::find(&name).await?;
+            let (vm, mounted) = replay.open().await?;
             if let Err(e) = mounted {
                 report::warning(&e.report());
             }
-            let process = Process { workdir: Some("/data".to_owned()), ..Process::default() };
+            // The login user may not enter a service's private directory.
+            let can_enter =
+                vm.command("test").args(["-x", replay.mount_point()]).status().await?.success();
+            let workdir = if can_enter { replay.mount_point() } else { "/" };
+            let process = Process { workdir: Some(workdir.to_owned()), ..Process::default() };
             let outcome = ssh::in_vm(&vm, &process, &program(&command)).await;
             vm.destroy().await.unwrap_or_else(|e| report::error(&e));
             outcome
@@ -36,6 +47,8 @@ async fn test(mut args: CrashArgs) -> Outcome {
     let test = CrashTest::new()
         .file_system(args.fs)
         .mount_options(args.mount_options)
+        .portable(args.portable)
+        .strict(args.strict)
         .size(args.size)
         .limit_mib(args.limit)
         .subsets(args.subsets)
@@ -54,14 +67,22 @@ async fn test(mut args: CrashArgs) -> Outcome {
     let test = args.flush_delay.into_iter().fold(test, CrashTest::flush_delay);
     let test = args.forks.into_iter().fold(test, CrashTest::forks);
     let test = args.allow_health.into_iter().fold(test, CrashTest::allow_health);
+    let test = args.allow_outside.into_iter().fold(test, CrashTest::allow_outside);
+    let test = args.mount_point.into_iter().fold(test, CrashTest::mount_point);
+    let test = args.models.into_iter().fold(test, CrashTest::models);
     test.validate()?;
     args.machine.memory.get_or_insert(1024);
     args.machine.additions.disk_slots.get_or_insert(1);
     let Some(vm) = start(&unique_name(), &args.machine, false, args.quiet).await? else {
         return Ok(130);
     };
-    let report =
-        test.run_shell(&vm, &args.setup.unwrap_or_default(), &args.workload, &args.check).await;
+    let tested = async {
+        if let Some(line) = &args.prepare {
+            vm.command("sh").args(["-ec", line]).timeout(args.workload_timeout).run().await?;
+        }
+        test.run_shell(&vm, &args.setup.unwrap_or_default(), &args.workload, &args.check).await
+    };
+    let report = tested.await;
     vm.destroy().await.unwrap_or_else(|e| report::error(&e));
     Ok(show(&report?, &args.output))
 }
@@ -70,6 +91,13 @@ fn show(report: &CrashReport, output: &Output) -> u8 {
     let written = match output.output {
         Format::Text => writeln!(std::io::stdout(), "{report}"),
         Format::Json => render::json(&json!({
+            "outcome": report.outcome().as_str(),
+            "strict": report.is_strict,
+            "exhaustive": report.is_exhaustive(),
+            "detects_loss": report.detects_loss,
+            "models": report.models.iter().map(coverage).collect::<Value>(),
+            "warnings": report.warnings.iter().map(warning).collect::<Value>(),
+            "inconclusive": report.inconclusive.iter().map(unrepeated).collect::<Value>(),
             "writes": report.writes,
             "flushes": report.flushes,
             "marks": report.marks,
@@ -82,7 +110,38 @@ fn show(report: &CrashReport, output: &Output) -> u8 {
             "page": report.page.as_ref().map(|page| page.to_string_lossy()),
         })),
     };
-    printed(written).max(report.finding.is_some().into())
+    let code = match report.outcome() {
+        CrashOutcome::Passed => 0,
+        CrashOutcome::Failed => EXIT_FINDING,
+        _ => EXIT_INCONCLUSIVE,
+    };
+    printed(written).max(code)
+}
+
+fn coverage(coverage: &ModelCoverage) -> Value {
+    json!({
+        "model": coverage.model.as_str(),
+        "states": coverage.states,
+        "checked": coverage.checked,
+        "all_subsets": coverage.has_all_subsets,
+    })
+}
+
+fn warning(warning: &CrashWarning) -> Value {
+    json!({ "kind": warning.kind.as_str(), "message": warning.message, "hint": warning.hint })
+}
+
+fn unrepeated(once: &UnrepeatedFailure) -> Value {
+    json!({ "when": once.when, "failure": once.failure.as_str(), "message": once.message })
+}
+
+fn file(file: &DifferingFile) -> Value {
+    json!({
+        "path": file.path,
+        "difference": file.difference.as_str(),
+        "bytes": file.bytes,
+        "uncrashed_bytes": file.uncrashed_bytes,
+    })
 }
 
 fn finding(found: &CrashFinding) -> Value {
@@ -93,6 +152,11 @@ fn finding(found: &CrashFinding) -> Value {
         "failure": found.failure.as_str(),
         "message": found.message,
         "marks": found.marks,
+        "next_mark": found.next_mark,
+        "model": found.model.as_str(),
+        "causes": found.causes,
+        "files": found.files.iter().map(file).collect::<Value>(),
+        "files_note": found.files_note,
         "lost_marks": found.lost_marks,
         "lost_blocks": found.lost_blocks.iter().map(block).collect::<Value>(),
         "shrunk": found.is_shrunk,

@@ -43,6 +43,8 @@ pub(crate) const PAUSE: &str = "FLEETBOX_PAUSE";
 pub(crate) const TRACE: &str = "FLEETBOX_TRACE";
 /// The finding whose state alone a crash test checks.
 pub(crate) const REPLAY: &str = "FLEETBOX_REPLAY";
+/// Set in a guest, and never read on the host: the file with the marks for a crash test's check.
+pub(crate) const GUEST_MARKS: &str = "FLEETBOX_MARKS";
 /// Makes tests prepare their machines, and leave out their bodies.
 pub const WARM: &str = "FLEETBOX_WARM";
 /// The pattern for the names of coverage profiles.

@@ -28,7 +28,7 @@ use crate::control::client::Client;
 use crate::control::message::MemberAction;
 use crate::disk::write_log::WriteLog;
 use crate::model::check::{Check, Requirement};
-use crate::model::crash::{CrashState, DiskEvent, FindingRecord};
+use crate::model::crash::{CrashModel, CrashState, DiskEvent, FindingRecord};
 use crate::model::disk::Disk;
 use crate::model::file_name::FileWord;
 use crate::model::image::{BuildOptions, ImageInfo};
@@ -172,16 +172,18 @@ operations! { |paths, told|
     fn remove_snapshot(id: SnapshotId) -> () { snapshot::remove(&snapshot::dir(&paths.open()?, &id)) }
 
     fn claim_search(name: Name) -> Leased<()> => lease { Ok(Leased::new((), search::claim(&paths.open()?, &name)?)) }
+    /// Fails on an engine that would ignore the model of the calls below.
+    fn require_crash_models() -> () { Ok(()) }
     /// Records into a snapshot until the last mark. Sends an event when that has begun.
-    fn record_writes(vm: VmId, disk: String, into: Name, limit_mib: u32) -> u64 {
-        let (client, path) = (Client::new(paths.cluster(&vm.cluster).socket()), paths.snapshot(&into).writes());
+    fn record_writes(vm: VmId, disk: String, into: Name, limit_mib: u32, #[serde(default, skip_serializing_if = "CrashModel::is_lazy")] model: CrashModel) -> u64 {
+        let (client, path) = (Client::new(paths.cluster(&vm.cluster).socket()), paths.snapshot(&into).writes(model));
         let recording = FileRecording::begin(client, (&vm.name, &disk), &path, limit_mib).await?;
         told.of(0).send(Progress::Ready);
         recording.ended().await
     }
-    fn recorded_writes(of: Name) -> Vec<DiskEvent> { Ok(WriteLog::open(&paths.snapshot(&of).writes())?.events) }
-    fn show_crash(vm: VmId, disk: String, of: Name, state: CrashState) -> () {
-        let action = MemberAction::ShowCrash { disk, log: paths.snapshot(&of).writes(), state };
+    fn recorded_writes(of: Name, #[serde(default, skip_serializing_if = "CrashModel::is_lazy")] model: CrashModel) -> Vec<DiskEvent> { Ok(WriteLog::open(&paths.snapshot(&of).writes(model))?.events) }
+    fn show_crash(vm: VmId, disk: String, of: Name, state: CrashState, #[serde(default, skip_serializing_if = "CrashModel::is_lazy")] model: CrashModel) -> () {
+        let action = MemberAction::ShowCrash { disk, log: paths.snapshot(&of).writes(model), state };
         Client::new(paths.cluster(&vm.cluster).socket()).act(&vm.name, action).await
     }
     fn keep_finding(of: Name, finding: FindingRecord) -> () { write_json(&paths.open()?.snapshot(&of).finding(), &finding) }

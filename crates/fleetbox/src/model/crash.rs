@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::base::error::{Error, Result};
+use crate::base::words::{Worded, words};
 
 pub(crate) const SECTOR_BYTES: u64 = 512;
 pub(crate) const BLOCK_BYTES: u64 = 4096;
@@ -15,6 +16,49 @@ pub(crate) const END_MARK: &str = "dm-log-writes-end";
 pub(crate) const MARK_BYTES_MAX: usize = 479;
 /// With this limit a [`CrashState`] fits into one message to a holder.
 pub(crate) const RECORDING_MIB_MAX: u32 = 1024;
+
+words! {
+    /// How the guest kernel writes a workload's changes to the disk in one recording of a
+    /// [`CrashTest`](crate::testing::CrashTest). A real kernel may do any of the first three at any time.
+    #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    #[serde(rename_all = "lowercase")]
+    #[non_exhaustive]
+    pub enum CrashModel {
+        /// As late as it can. This finds a missing `fsync`.
+        #[default]
+        Lazy = "lazy",
+        /// Each system call before the next. This finds updates that are not atomic.
+        Eager = "eager",
+        /// Data at once, but without a flush, on a disk with slow flushes. This finds writes that nothing orders, and answers
+        /// that do not wait for their `fsync`.
+        Reordered = "reordered",
+        /// Lazily, and without ext4's safety nets. A default ext4 may never produce these states.
+        Portable = "portable",
+    }
+
+    /// Its word on the command line and in JSON.
+    pub fn as_str;
+}
+
+impl CrashModel {
+    #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+    pub(crate) fn is_lazy(&self) -> bool {
+        *self == Self::Lazy
+    }
+}
+
+impl std::str::FromStr for CrashModel {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        Self::of_word(text).ok_or_else(|| {
+            Error::refused(
+                format!("{text:?} is not a crash model"),
+                "use lazy, eager, reordered or portable",
+            )
+        })
+    }
+}
 
 /// An entry of a recording. The numbers are an offset and a length in bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,8 +71,12 @@ pub(crate) enum DiskEvent {
     Mark(String),
 }
 
-/// A part of a write that reaches the disk whole or not at all, after the number of its event.
-pub(crate) type WritePiece = (usize, Range<u64>);
+/// A part of a write that reaches the disk whole or not at all.
+pub(crate) struct WritePiece {
+    /// The index of its event.
+    pub event: usize,
+    pub range: Range<u64>,
+}
 
 impl DiskEvent {
     pub(crate) fn range(&self) -> Range<u64> {
@@ -106,8 +154,16 @@ impl CrashState {
     }
 
     pub(crate) fn unflushed(&self, events: &[DiskEvent]) -> impl Iterator<Item = WritePiece> {
-        self.window(events)
-            .flat_map(|event| events[event].pieces(self.by_sector).map(move |range| (event, range)))
+        self.window(events).flat_map(|event| {
+            events[event].pieces(self.by_sector).map(move |range| WritePiece { event, range })
+        })
+    }
+
+    pub(crate) fn lost_pieces(&self, events: &[DiskEvent]) -> impl Iterator<Item = WritePiece> {
+        self.unflushed(events)
+            .enumerate()
+            .filter(|(index, _)| self.loses(*index))
+            .map(|(_, piece)| piece)
     }
 
     /// What has reached the disk, in its order.
@@ -115,15 +171,16 @@ impl CrashState {
         let window = self.window(events);
         let durable =
             (0..window.end).filter(|event| *event < window.start || events[*event].is_barrier());
-        let mut kept: Vec<_> = durable.map(|event| (event, events[event].range())).collect();
+        let mut kept: Vec<_> =
+            durable.map(|event| WritePiece { event, range: events[event].range() }).collect();
         kept.extend(
             self.unflushed(events)
                 .enumerate()
                 .filter(|(piece, _)| !self.loses(*piece))
                 .map(|(_, piece)| piece),
         );
-        kept.retain(|(_, range)| !range.is_empty());
-        kept.sort_by_key(|(event, _)| *event);
+        kept.retain(|piece| !piece.range.is_empty());
+        kept.sort_by_key(|piece| piece.event);
         kept
     }
 
@@ -132,12 +189,18 @@ impl CrashState {
     }
 }
 
-/// A failing state, as it is kept beside its recording.
+/// A failing state, as it is kept beside its recording. Format 1 has no model, causes or mount point.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct FindingRecord {
     pub format: u32,
     pub state: CrashState,
+    #[serde(default, skip_serializing_if = "CrashModel::is_lazy")]
+    pub model: CrashModel,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub causes: Vec<String>,
     pub file_system: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mount_point: Option<String>,
     pub mount_options: String,
     /// The check, if it is a shell command.
     pub check: Option<String>,
@@ -146,7 +209,29 @@ pub(crate) struct FindingRecord {
 }
 
 impl FindingRecord {
-    pub(crate) const FORMAT: u32 = 1;
+    pub(crate) const FORMAT: u32 = 2;
+
+    pub(crate) fn mount_point(&self) -> &str {
+        self.mount_point.as_deref().unwrap_or("/data")
+    }
+}
+
+/// Refuses what can be told from the path alone. The guest checks whether the directory is in use.
+pub(crate) fn check_mount_point(path: &str) -> Result<()> {
+    let parts: Vec<_> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
+    let problem = match parts[..] {
+        _ if !path.starts_with('/') || parts.contains(&"..") => {
+            "it must be an absolute path without `..`"
+        }
+        _ if path.len() > 1000 || path.contains(char::is_control) => {
+            "it is too long, or contains a control character"
+        }
+        [] => "the root file system cannot be replaced",
+        ["proc" | "sys" | "dev" | "run", ..] => "the guest keeps no files on a disk there",
+        _ => return Ok(()),
+    };
+    let hint = "give the program's data directory, such as /var/lib/postgresql";
+    Err(Error::refused(format!("cannot use {path:?} as the mount point"), hint).because(problem))
 }
 
 pub(crate) fn recording_bytes(limit_mib: u32) -> Result<u64> {

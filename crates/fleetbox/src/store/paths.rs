@@ -8,6 +8,7 @@ use super::owner::Handover;
 use super::whole::make_private_dir;
 use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::model::crash::CrashModel;
 use crate::model::record::VmId;
 use crate::model::request::LogKind;
 use crate::model::spec::Name;
@@ -338,12 +339,19 @@ directory! {
     record = "snapshot.json",
     /// An empty file whose modification time is that of the snapshot's last use.
     used = "used",
-    /// The recording of a crash test that began at this snapshot, and the state of it that failed.
-    writes = "writes.log",
+    /// The failing state of a crash test that began at this snapshot.
     finding = "finding.json",
 }
 
 impl SnapshotPaths {
+    /// A recording of a crash test that began at this snapshot.
+    pub(crate) fn writes(&self, model: CrashModel) -> PathBuf {
+        match model {
+            CrashModel::Lazy => self.dir.join("writes.log"),
+            _ => self.dir.join(format!("writes-{model}.log")),
+        }
+    }
+
     /// Marks a golden machine whose disk is the provisioned root with that key.
     pub(crate) fn root_mark(&self, key: &str) -> PathBuf {
         self.dir.join(format!("{key}.root"))

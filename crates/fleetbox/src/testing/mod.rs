@@ -5,7 +5,7 @@
 mod breakpoint;
 pub(crate) mod bundle;
 mod conduct;
-mod crash;
+pub(crate) mod crash;
 mod end;
 mod machines;
 pub(crate) mod name;
@@ -16,6 +16,7 @@ mod search;
 mod setup;
 pub(crate) mod setup_call;
 mod setup_key;
+mod shrink;
 mod skipped;
 mod start;
 mod status;
@@ -29,7 +30,9 @@ use std::time::Duration;
 
 use self::conduct::Driver;
 pub use self::crash::{
-    CrashFailure, CrashFinding, CrashReplay, CrashReport, CrashTest, FileSystem, LostBlock,
+    CrashFailure, CrashFinding, CrashOutcome, CrashReplay, CrashReport, CrashTest, CrashWarning,
+    CrashWarningKind, DifferingFile, FileDifference, FileSystem, LostBlock, ModelCoverage,
+    UnrepeatedFailure,
 };
 pub use self::machines::Machines;
 pub use self::outcome::Outcome;
@@ -40,6 +43,7 @@ use crate::api::vm::builder::VmBuilder;
 use crate::base::error::Result;
 use crate::base::{background, env};
 pub use crate::model::check::Requirement;
+pub use crate::model::crash::CrashModel;
 use crate::model::machine::{Backend, Capability};
 
 type Options = Box<dyn FnOnce(VmBuilder) -> VmBuilder>;

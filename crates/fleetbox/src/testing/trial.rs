@@ -39,7 +39,7 @@ pub(super) fn discard(snapshot: &Snapshot) {
 }
 
 /// Why the work has failed or panicked, if it has. A failure of the host says nothing about the program, and is the error.
-pub(super) async fn objection(work: impl Future<Output = Result<()>>) -> Result<Option<String>> {
+pub(super) async fn failure_of(work: impl Future<Output = Result<()>>) -> Result<Option<String>> {
     use ErrorKind as K;
     match AssertUnwindSafe(work).catch_unwind().await {
         Ok(Err(e))
@@ -64,12 +64,12 @@ pub(super) fn overdue(what: &str, timeout: Duration) -> String {
 }
 
 /// Gets the lines of progress.
-pub(super) struct Narrator {
+pub(super) struct ProgressReporter {
     listener: Box<dyn Fn(&str) + Send + Sync>,
     counted: Mutex<Option<Instant>>,
 }
 
-impl Narrator {
+impl ProgressReporter {
     pub(super) fn new(listener: impl Fn(&str) + Send + Sync + 'static) -> Self {
         Self { listener: Box::new(listener), counted: Mutex::default() }
     }
@@ -94,8 +94,8 @@ impl Narrator {
     }
 }
 
-impl fmt::Debug for Narrator {
+impl fmt::Debug for ProgressReporter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Narrator")
+        f.write_str("ProgressReporter")
     }
 }

@@ -348,6 +348,11 @@ impl Command {
         Child::spawn(self, |_| ()).await
     }
 
+    /// [`Command::spawn`] on a shared connection, which saves a login. The caller must read the output without pause.
+    pub(crate) async fn spawn_drained(&mut self) -> Result<Child> {
+        Child::spawn(self, |request| request.drained = true).await
+    }
+
     /// Marks a command that fleetbox runs for itself: it stays out of the transcript, and answers in English whatever
     /// the guest's language is.
     pub(crate) fn for_fleetbox(&mut self) -> &mut Self {

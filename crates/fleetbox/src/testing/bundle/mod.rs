@@ -25,8 +25,11 @@ use self::tree::FileName;
 use crate::api::health::{Ailment, Finding};
 use crate::api::vm::Vm;
 use crate::base::error::{Error, Result};
+use crate::base::splitmix;
 use crate::base::untrusted::console::harmless;
 use crate::base::untrusted::credentials::without_credentials;
+use crate::engine::Engine;
+use crate::model::spec::Name;
 use crate::ssh::Transcript;
 
 /// The name of the page that shows the other files.
@@ -90,12 +93,30 @@ pub(crate) async fn write(record: &TestRecord, failure: &str) -> Result<PathBuf>
     place.finish(half)
 }
 
-/// Writes a bundle that is only a page.
-pub(super) fn write_page(test: &str, page: String) -> Result<PathBuf> {
+/// Writes the page of a crash finding, and returns its path. It stays for as long as the finding's snapshot does: each call
+/// deletes only those pages of the test whose snapshots are gone.
+pub(super) async fn write_finding_page(
+    test: &str,
+    page: String,
+    engine: &Engine,
+    finding: &Name,
+) -> Result<PathBuf> {
     let place = place::BundleDir::of(test)?;
+    // Several state directories and hosts may share this directory, and each knows only its own findings.
+    let suffix =
+        format!("-{:08x}", engine.setting().bytes().map(u64::from).fold(0, splitmix::after) >> 32);
+    // List the pages first. Then a finding that another process stores meanwhile cannot seem to be gone.
+    let pages = place.bundles();
+    let snapshots = engine.snapshot_names().await?;
+    for old in pages {
+        let of_finding = old.to_str().ok().and_then(|name| name.strip_suffix(&suffix));
+        if of_finding.is_some_and(|name| !snapshots.iter().any(|snapshot| snapshot == name)) {
+            place.remove(&old);
+        }
+    }
     let mut half = place.begin()?;
     half.tree.put(&FileName::fixed(PAGE), &page.into())?;
-    place.finish(half)
+    Ok(place.finish_as(half, &format!("{finding}{suffix}"))?.join(PAGE))
 }
 
 /// Writes a bundle that is only the VM's console log, and returns the log's path.

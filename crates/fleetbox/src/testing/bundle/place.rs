@@ -68,33 +68,43 @@ impl BundleDir {
         Ok(UnfinishedBundle { place: self, name, tree: BundleTree::new(dir, path) })
     }
 
-    pub(super) fn finish(&self, mut half: UnfinishedBundle<'_>) -> Result<PathBuf> {
-        half.tree.finish()?;
+    /// Names the bundle by the time, and deletes the oldest ones of that kind.
+    pub(super) fn finish(&self, half: UnfinishedBundle<'_>) -> Result<PathBuf> {
         let now = humantime::format_rfc3339_nanos(SystemTime::now()).to_string();
         let stamp: String = now.chars().filter(char::is_ascii_alphanumeric).collect();
-        let name = format!("{stamp}-{}", std::process::id());
-        let path = self.path.join(&name);
-        rustix::fs::renameat(&self.dir, &half.name, &self.dir, &name)
-            .map_err(|e| Error::io("make", &path, e.into()))?;
-        // The temporary name no longer exists, so there is nothing to delete on drop.
-        half.name.clear();
-        self.forget_oldest();
+        let path = self.finish_as(half, &format!("{stamp}-{}", std::process::id()))?;
+        let mut bundles = self.bundles();
+        bundles.retain(|name| name.to_bytes().first().is_some_and(u8::is_ascii_digit));
+        bundles.sort();
+        for old in &bundles[..bundles.len().saturating_sub(KEPT)] {
+            self.remove(old);
+        }
         Ok(path)
     }
 
-    /// Deletes the oldest bundles. If that fails, the next failure of the test tries again.
-    fn forget_oldest(&self) {
-        let Ok(entries) = Dir::read_from(&self.dir) else { return };
-        let mut bundles: Vec<CString> = entries
+    pub(super) fn finish_as(&self, mut half: UnfinishedBundle<'_>, name: &str) -> Result<PathBuf> {
+        half.tree.finish()?;
+        let path = self.path.join(name);
+        rustix::fs::renameat(&self.dir, &half.name, &self.dir, name)
+            .map_err(|e| Error::io("make", &path, e.into()))?;
+        // The temporary name no longer exists, so there is nothing to delete on drop.
+        half.name.clear();
+        Ok(path)
+    }
+
+    /// The names of the finished bundles.
+    pub(super) fn bundles(&self) -> Vec<CString> {
+        let Ok(entries) = Dir::read_from(&self.dir) else { return Vec::new() };
+        entries
             .filter_map(|entry| Some(entry.ok()?.file_name().to_owned()))
             .filter(|name| !name.to_bytes().starts_with(b".") && self.is_bundle(name))
-            .collect();
-        // The names begin with the time of the failure.
-        bundles.sort();
-        for old in &bundles[..bundles.len().saturating_sub(KEPT)] {
-            if let Err(e) = remove_below(&self.dir, old) {
-                log::warn!("remove {old:?} in {}: {e}", self.path.display());
-            }
+            .collect()
+    }
+
+    /// If this fails, the next failure of the test tries again.
+    pub(super) fn remove(&self, bundle: &CString) {
+        if let Err(e) = remove_below(&self.dir, bundle) {
+            log::warn!("remove {bundle:?} in {}: {e}", self.path.display());
         }
     }
 

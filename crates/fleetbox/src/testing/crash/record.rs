@@ -1,163 +1,200 @@
-//! Owns the one run of a crash test's set-up and workload: the disk, its file system, and the recording.
+//! Owns recording one run of the workload under one [`CrashModel`].
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use serde::Deserialize;
 use tokio::sync::Notify;
 
-use super::{CrashTest, DIR, DISK, FileSystem, told};
-use crate::api::health::Finding;
-use crate::api::health::check::{fails_kernel_check, health_report};
+use super::agent::{AGENT_TIMEOUT, AgentRequest, GuestAgent};
+use super::files::FileChange;
+use super::marks::MarkRelay;
+use super::prepare::run_step;
+use super::saved::SavedSetup;
+use super::{CrashTest, CrashWorkload, DISK, FileSystem};
+use crate::api::health::check::{HealthCheck, fails_kernel_check, health_report};
 use crate::api::vm::Vm;
-use crate::api::vm::recording::Marks;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::ProgressSink;
-use crate::engine::Engine;
-use crate::model::crash::{DiskEvent, RECORDING_MIB_MAX, SECTOR_BYTES};
-use crate::model::disk::Disk;
-use crate::model::spec::Name;
-use crate::ssh::Command;
-use crate::testing::trial::overdue;
+use crate::model::crash::{CrashModel, CrashState, DiskEvent};
 
-const MOUNT: &str = r#"mount -t "$type" -o "$options" "$(readlink -f "$device")" "$dir""#;
-const STAMP: &str = "/run/fleetbox-crash-test";
+/// The flush delay of the reordered model. It lets a printed mark overtake the flush that follows it.
+const SLOW_FLUSH: Duration = Duration::from_millis(100);
+/// A workload with many flushes gets a shorter delay, which adds up to this.
+const SLOW_FLUSHES_TOTAL: Duration = Duration::from_secs(10);
 
-/// A command of root that has the variables `device`, `dir`, `type` and `options`, and the function `attach`, which mounts.
-pub(super) fn as_root(vm: &Vm, (file_system, options): (&str, &str), script: &str) -> Command {
-    let device = Disk::blank(DISK, "1").guest_path();
-    let script = format!(
-        "PATH=$PATH:/usr/sbin:/sbin device={device} dir={DIR} type=$0 options=$1\nattach() {{ {MOUNT}; }}\n{script}"
-    );
-    let mut command = vm.command("sh");
-    command.args(["-c", &script, file_system, options]).sudo().for_fleetbox();
-    command
+/// One recorded run of the workload.
+#[derive(Debug)]
+pub(super) struct WorkloadRun {
+    pub model: CrashModel,
+    pub events: Vec<DiskEvent>,
+    /// What it did to the files of the disk, in order. `None` if the guest could not track all of it.
+    pub changes: Option<Vec<FileChange>>,
+    /// Some of the files that it wrote elsewhere.
+    pub outside: Vec<String>,
 }
 
-async fn run(test: &CrashTest, vm: &Vm, script: &str) -> Result<String> {
-    let output = as_root(vm, (test.file_system.as_str(), &test.mount_options), script)
-        .timeout(test.timeout)
-        .output()
-        .await?;
-    told(&output).map(|()| output.stdout_text())
-}
+impl WorkloadRun {
+    pub(super) fn uncrashed(&self) -> CrashState {
+        CrashState::whole(self.events.len(), false)
+    }
 
-async fn within(
-    test: &CrashTest,
-    what: &str,
-    work: impl Future<Output = Result<()>>,
-) -> Result<()> {
-    match tokio::time::timeout(test.timeout, work).await {
-        Ok(done) => done.map_err(|e| e.within(format!("{what} has failed"))),
-        Err(_) => Err(Error::new(ErrorKind::TimedOut, overdue(what, test.timeout))
-            .hint("start servers in the background, or raise the workload's timeout")),
+    pub(super) fn count(&self, is_wanted: impl Fn(&DiskEvent) -> bool) -> usize {
+        self.events.iter().filter(|event| is_wanted(event)).count()
+    }
+
+    pub(super) fn mark_count(&self) -> usize {
+        self.count(|event| event.mark().is_some())
     }
 }
 
-/// Leaves the disk with what the set-up wrote, and not mounted.
-pub(super) async fn prepare(
-    test: &CrashTest,
-    vm: &Vm,
-    setup: impl Future<Output = Result<()>>,
-) -> Result<()> {
-    let (mkfs, package) = match test.file_system {
-        // Otherwise the kernel writes the inode tables during the workload.
-        FileSystem::Ext4 => ("mkfs.ext4 -qF -b 4096 -E lazy_itable_init=0", "e2fsprogs"),
-        FileSystem::Xfs => ("mkfs.xfs -qf", "xfsprogs"),
-        FileSystem::Btrfs => ("mkfs.btrfs -qf", "btrfs-progs"),
-    };
-    test.narrator.say(&format!("making {} at {DIR}", test.file_system));
-    vm.attach_disk(Disk::blank(DISK, &test.size).durable()).await?;
-    // An earlier test in this machine has left the disk mounted, and its workload may be ending just now.
-    let free = r#"for look in $(seq 50); do findmnt -S "$device" >/dev/null && ! umount -q "$device" 2>/dev/null || exit 0; sleep 0.1; done; false"#;
-    run(test, vm, free).await.map_err(|e| {
-        e.within(format!("{DIR} is still in use"))
-            .hint("end the processes of the earlier crash test, or use another machine")
-    })?;
-    let make = format!(
-        r#"{mkfs} "$device" && mkdir -p "$dir" && attach && chown {}: "$dir""#,
-        vm.record().user
-    );
-    run(test, vm, &make).await.map_err(|e| {
-        e.within(format!("cannot make {} at {DIR}", test.file_system)).hint(format!(
-            "the guest needs the package {package}, a size of 300M or more, and valid mount options"
-        ))
-    })?;
-    test.narrator.say("running the set-up");
-    within(test, "the set-up", setup).await?;
-    let unmounted = run(test, vm, r#"umount "$dir""#).await;
-    unmounted.map(drop).map_err(|e| {
-        e.within(format!("cannot unmount {DIR} after the set-up")).hint(
-            "end the set-up's processes; start servers in the workload, and again in the check",
-        )
-    })
+#[derive(Deserialize)]
+struct WorkloadSummary {
+    has_written: bool,
+    has_all_changes: bool,
+    outside: Vec<String>,
 }
 
-/// Records from the mount until all that the workload wrote is on the disk.
-pub(super) async fn workload(
-    test: &CrashTest,
-    vm: &Vm,
-    into: &Name,
-    workload: impl Future<Output = Result<()>>,
-) -> Result<Vec<DiskEvent>> {
-    test.narrator.say("recording the workload");
-    let began = Arc::new(Notify::new());
-    let tell = began.clone();
-    let engine = vm.engine().telling([ProgressSink::new(move |_| tell.notify_one())]);
-    let work = async {
-        began.notified().await;
-        run(test, vm, &format!("touch {STAMP} && attach")).await?;
-        let slow = match test.flush_delay {
-            Some(delay) => Some(vm.disk(DISK).flush_delay(delay).apply().await?),
-            None => None,
-        };
-        within(test, "the workload", workload).await?;
-        drop(slow);
-        // A kernel that is left alone commits its journal after 5 s, and writes the data after 30 s. These syncs have that order.
-        let settle = format!(
-            r#"find "$dir" -cnewer {STAMP} -printf changed -quit; touch "$dir" && sync "$dir" && sync -f "$dir""#
+pub(super) struct WorkloadRecorder<'a, 'w> {
+    pub test: &'a CrashTest,
+    pub saved: &'a SavedSetup,
+    pub workload: CrashWorkload<'w>,
+    /// How many flushes an earlier run had, or 0.
+    pub expected_flushes: usize,
+}
+
+impl WorkloadRecorder<'_, '_> {
+    /// Records from the mount until everything that the workload wrote is on the disk.
+    pub(super) async fn record(
+        &self,
+        model: CrashModel,
+        vm: &Vm,
+        mut agent: GuestAgent,
+        health: &HealthCheck,
+    ) -> Result<WorkloadRun> {
+        self.test.progress.say(&format!("recording the workload ({model} model)"));
+        // The engine sends one progress event, when the recording has begun.
+        let began = Arc::new(Notify::new());
+        let on_event = began.clone();
+        let engine = vm.engine().telling([ProgressSink::new(move |_| on_event.notify_one())]);
+        let recording = engine.record_writes(
+            vm.id(),
+            DISK.to_owned(),
+            self.saved.name.clone(),
+            self.test.limit_mib,
+            model,
         );
-        if run(test, vm, &settle).await?.is_empty() {
-            return Err(Error::refused(
-                format!("the workload wrote nothing to {DIR}"),
-                format!("let the program keep its files below {DIR}"),
+        let mut relay = MarkRelay::new(vm, self.saved.settings.mount_point());
+        let work = async {
+            began.notified().await;
+            let summary = self.run_workload(model, vm, &mut agent, &mut relay).await?;
+            vm.end_recording(DISK).await.map(|()| summary)
+        };
+        let (_, summary) = tokio::try_join!(recording, work)?;
+        agent.close().await;
+        self.check_health(health).await?;
+        if !summary.has_written {
+            let mount_point = self.saved.settings.mount_point();
+            let error = Error::refused(
+                format!("the workload wrote nothing to {mount_point}"),
+                format!(
+                    "let the program keep its files below {mount_point}, or name its directory with --mount-point"
+                ),
+            );
+            return Err(match summary.outside.first() {
+                Some(path) => error.because(&format!("it wrote {path:.200}")),
+                None => error,
+            });
+        }
+        Ok(WorkloadRun {
+            model,
+            events: self.saved.events(model).await?,
+            changes: summary.has_all_changes.then_some(relay.changes),
+            outside: summary.outside,
+        })
+    }
+
+    async fn run_workload(
+        &self,
+        model: CrashModel,
+        vm: &Vm,
+        agent: &mut GuestAgent,
+        relay: &mut MarkRelay,
+    ) -> Result<WorkloadSummary> {
+        let options = mount_options(model, self.test.file_system, &self.test.mount_options);
+        let begin = AgentRequest::BeginWorkload {
+            options,
+            early_writeback: model == CrashModel::Reordered,
+        };
+        agent
+            .ask::<()>(begin, AGENT_TIMEOUT)
+            .await
+            .map_err(|e| e.within(format!("the guest cannot set up the {model} model")))?;
+        let marks = relay.marks.clone();
+        let work = async {
+            let slow_flushes = match self.flush_delay(model) {
+                Some(delay) => Some(vm.disk(DISK).flush_delay(delay).apply().await?),
+                None => None,
+            };
+            run_step(self.test, "the workload", (self.workload)(vm.clone(), marks.clone())).await?;
+            drop(slow_flushes);
+            let end = marks.ask(AgentRequest::EndWorkload {
+                allowed_outside: self.test.allowed_outside.clone(),
+            });
+            let ended = tokio::time::timeout(self.test.timeout.max(AGENT_TIMEOUT), end).await;
+            ended.unwrap_or_else(|_| {
+                Err(Error::new(ErrorKind::TimedOut, "the sync after the workload did not end"))
+            })
+        };
+        tokio::select! {
+            summary = work => summary,
+            Err(e) = relay.run(agent) => Err(e.within("the workload has failed")),
+        }
+    }
+
+    fn flush_delay(&self, model: CrashModel) -> Option<Duration> {
+        match model {
+            CrashModel::Lazy | CrashModel::Portable => self.test.flush_delay,
+            // Every write has a flush here, so a delay would only make the workload crawl.
+            CrashModel::Eager => None,
+            CrashModel::Reordered => {
+                let share = SLOW_FLUSHES_TOTAL / self.expected_flushes.max(1) as u32;
+                self.test.flush_delay.or(Some(share.clamp(Duration::from_millis(1), SLOW_FLUSH)))
+            }
+        }
+    }
+
+    /// A recording from a broken kernel proves nothing. Other findings are only shown: workloads crash their programs on purpose.
+    pub(super) async fn check_health(&self, health: &HealthCheck) -> Result<()> {
+        let findings = self.saved.allowed.unexpected(&health.findings().await?);
+        if findings.iter().any(fails_kernel_check) {
+            return Err(Error::new(
+                ErrorKind::CommandFailed,
+                "the guest kernel is not healthy after the workload",
+            )
+            .detail(health_report(&findings))
+            .hint("if this is expected, match it with `allow_health` or --allow-health"));
+        }
+        if !findings.is_empty() {
+            self.test.progress.say(&format!(
+                "warning: problems during the workload:\n{}",
+                health_report(&findings)
             ));
         }
-        Marks::of(vm, DISK, DIR).end().await
-    };
-    tokio::try_join!(
-        engine.record_writes(vm.id(), DISK.to_owned(), into.clone(), test.limit_mib),
-        work
-    )?;
-    events(&engine, into).await
+        Ok(())
+    }
 }
 
-/// A recording from a broken kernel proves nothing. Other findings are only shown: workloads crash their programs on purpose.
-pub(super) fn check_health(test: &CrashTest, findings: &[Finding]) -> Result<()> {
-    if findings.iter().any(fails_kernel_check) {
-        return Err(Error::new(
-            ErrorKind::CommandFailed,
-            "the guest kernel is not healthy after the workload",
-        )
-        .detail(health_report(findings))
-        .hint("if this is expected, match it with `allow_health` or --allow-health"));
-    }
-    if !findings.is_empty() {
-        test.narrator
-            .say(&format!("warning: problems during the workload:\n{}", health_report(findings)));
-    }
-    Ok(())
-}
-
-/// Another host's answer must not describe more than a recording can have.
-pub(super) async fn events(engine: &Engine, of: &Name) -> Result<Vec<DiskEvent>> {
-    let events = engine.recorded_writes(of.clone()).await?;
-    let bytes = |event: &DiskEvent| {
-        SECTOR_BYTES + if let DiskEvent::Write(_, bytes) = event { u64::from(*bytes) } else { 0 }
+/// The options for the workload's mount. Checks always use the user's own.
+fn mount_options(model: CrashModel, file_system: FileSystem, chosen: &str) -> String {
+    let has_data_mode = chosen.split(',').any(|option| option.starts_with("data="));
+    let added = match model {
+        CrashModel::Lazy | CrashModel::Reordered => "",
+        // XFS needs `wsync` to commit a truncation at once.
+        CrashModel::Eager if file_system == FileSystem::Xfs => ",sync,dirsync,wsync",
+        CrashModel::Eager => ",sync,dirsync",
+        CrashModel::Portable if has_data_mode => ",noauto_da_alloc",
+        CrashModel::Portable => ",noauto_da_alloc,data=writeback",
     };
-    if events.iter().map(bytes).sum::<u64>() >> 20 > RECORDING_MIB_MAX.into() {
-        return Err(Error::new(
-            ErrorKind::SnapshotUnusable,
-            format!("the recording of {of} is larger than its limit"),
-        ));
-    }
-    Ok(events)
+    format!("{chosen}{added}")
 }

@@ -1,83 +1,238 @@
-//! Owns the list of a recording's crash states. It must not check one.
+//! Owns enumerating the crash states of a recording. It is pure: it checks nothing.
+//!
+//! A power cut keeps every write before the last flush, and any subset of the blocks written since. This file calls a block
+//! that can be lost by itself a *unit*. The file system's own blocks together are one unit, because its journal makes their
+//! subsets equivalent, and they outnumber a small program's blocks.
 
-use std::collections::HashMap;
+use std::collections::HashSet;
+use std::ops::Range;
 
+use super::layout::DiskLayout;
 use crate::base::splitmix;
 use crate::model::crash::{CrashState, DiskEvent};
 
-/// The ways to lose unflushed writes that need no seed. The drawn subsets follow.
-const FLUSHED_ONLY: usize = 0;
-pub(super) const EVERYTHING: usize = 1;
+/// Up to this many units, every subset is a state.
+const ALL_SUBSETS_UNITS: usize = 5;
+/// Up to this many units, each is lost alone and kept alone. More are divided into this many runs.
+const RUNS_MAX: usize = 64;
+/// Bounds the memory of the list. A recording with too many crash points gets subsets at every n-th point only.
+const SUBSET_STATES_MAX: usize = 500_000;
 
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Subsets {
-    pub count: usize,
+/// Which of the unflushed blocks a power cut loses.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum BlockLoss {
+    All,
+    None,
+    /// The units whose bits are set.
+    Subset(u8),
+    Only(Range<usize>),
+    AllBut(Range<usize>),
+    /// The seeded random subset with this number.
+    Sample(usize),
+}
+
+/// A compact form of a [`CrashState`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct PowerCut {
+    /// How many events came before it.
+    pub point: usize,
+    pub loss: BlockLoss,
+}
+
+pub(super) struct Enumeration {
+    /// The earliest power cut for each distinct pair of disk content and marks, in the order of time. The uncrashed disk is
+    /// not among them.
+    pub cuts: Vec<PowerCut>,
+    /// Whether these are all states of the recording.
+    pub is_complete: bool,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct StateRules<'a> {
+    /// Random subsets at each point that has too many to try them all. With 0, no subsets are tried at all.
+    pub samples: usize,
     pub seed: u64,
     pub by_sector: bool,
+    /// The blocks that count as one unit.
+    pub grouped: &'a DiskLayout,
 }
 
-/// A crash point, and the number of a way to lose writes there.
-pub(super) type Crash = (usize, usize);
+/// Identifies disk contents without building them: the hash of a content is the XOR of the hashes of its written pieces.
+struct ContentHashes {
+    /// With every write so far.
+    whole: u64,
+    /// At index n, of the first n unflushed units.
+    prefixes: Vec<u64>,
+    /// Of the file system's own unflushed blocks, which are the last unit.
+    grouped: Option<u64>,
+    /// Of what each sample loses.
+    samples: Vec<u64>,
+}
 
-impl Subsets {
-    /// The answer does not depend on the crash point, so that points without writes between them have equal states.
-    fn keeps(&self, way: usize, event: usize, offset: u64) -> bool {
-        if matches!(way, FLUSHED_ONLY | EVERYTHING) {
-            return way == EVERYTHING;
+impl ContentHashes {
+    fn flushed(whole: u64, samples: usize) -> Self {
+        Self { whole, prefixes: vec![0], grouped: None, samples: vec![0; samples] }
+    }
+
+    fn units(&self) -> usize {
+        self.prefixes.len() - 1 + usize::from(self.grouped.is_some())
+    }
+
+    fn of_units(&self, units: &Range<usize>) -> u64 {
+        let all = self.prefixes[self.prefixes.len() - 1] ^ self.grouped.unwrap_or(0);
+        let prefix = |count: usize| self.prefixes.get(count).copied().unwrap_or(all);
+        prefix(units.start) ^ prefix(units.end)
+    }
+
+    fn after(&self, loss: &BlockLoss) -> u64 {
+        let all_units = 0..self.units();
+        let lost = match loss {
+            BlockLoss::All => self.of_units(&all_units),
+            BlockLoss::None => 0,
+            BlockLoss::Subset(bits) => all_units
+                .filter(|unit| bits >> unit & 1 == 1)
+                .fold(0, |hash, unit| hash ^ self.of_units(&(unit..unit + 1))),
+            BlockLoss::Only(units) => self.of_units(units),
+            BlockLoss::AllBut(units) => self.of_units(&all_units) ^ self.of_units(units),
+            BlockLoss::Sample(number) => self.samples[*number],
+        };
+        self.whole ^ lost
+    }
+}
+
+impl StateRules<'_> {
+    pub(super) fn enumerate(&self, events: &[DiskEvent]) -> Enumeration {
+        let mut subset_states = 0;
+        self.at_each_point(events, |_, hashes| subset_states += self.subsets(hashes.units()).len());
+        let stride = subset_states.div_ceil(SUBSET_STATES_MAX).max(1);
+
+        let mut found = Enumeration { cuts: Vec::new(), is_complete: true };
+        let mut seen = HashSet::new();
+        let mut points_with_subsets = 0_usize;
+        self.at_each_point(events, |point, hashes| {
+            // The same content with other marks is another state: a later mark can excuse a loss, as in a queue.
+            if follows_mark(events, point) {
+                seen.clear();
+            }
+            let units = hashes.units();
+            let mut losses = vec![BlockLoss::All, BlockLoss::None];
+            if units > 1 {
+                if points_with_subsets.is_multiple_of(stride) {
+                    losses.extend(self.subsets(units));
+                }
+                points_with_subsets += 1;
+                found.is_complete &= units <= ALL_SUBSETS_UNITS && losses.len() == 1 << units;
+            }
+            if events[point..].iter().all(|event| *event == DiskEvent::Flush) {
+                // This is the uncrashed disk, which is a control.
+                seen.insert(hashes.whole);
+            }
+            losses.retain(|loss| seen.insert(hashes.after(loss)));
+            found.cuts.extend(losses.into_iter().map(|loss| PowerCut { point, loss }));
+        });
+        found
+    }
+
+    /// The ways to lose some of the units, but not all.
+    fn subsets(&self, units: usize) -> Vec<BlockLoss> {
+        if self.samples == 0 {
+            return Vec::new();
         }
-        // Subsets take turns: they tear writes or lose whole ones, and keep half, most or few.
-        let place = if way.is_multiple_of(2) { offset } else { 0 };
-        let drawn = [way as u64, event as u64, place].into_iter().fold(self.seed, splitmix::after);
-        drawn % 8 < [1, 4, 7][way / 2 % 3]
+        if units <= ALL_SUBSETS_UNITS {
+            return (1..(1 << units) - 1).map(BlockLoss::Subset).collect();
+        }
+        let count = units.min(RUNS_MAX);
+        let runs = (0..count).map(|run| run * units / count..(run + 1) * units / count);
+        runs.flat_map(|run| [BlockLoss::Only(run.clone()), BlockLoss::AllBut(run)])
+            .chain((0..self.samples).map(BlockLoss::Sample))
+            .collect()
     }
 
-    pub(super) fn state(&self, events: &[DiskEvent], (point, way): Crash) -> CrashState {
-        let whole = CrashState::whole(point, self.by_sector);
-        let lost = whole
-            .unflushed(events)
-            .enumerate()
-            .filter(|(_, (event, range))| !self.keeps(way, *event, range.start));
-        whole.losing(lost.map(|(piece, _)| piece))
-    }
-
-    /// For each distinct state the crashes that leave it, one for each point. Both are in the order of time.
-    pub(super) fn crashes(&self, events: &[DiskEvent]) -> Vec<Vec<Crash>> {
-        // Each way has a hash of the set of pieces that it keeps.
-        let mut hashes = vec![0; 2 + self.count];
-        let (mut places, mut states) = (HashMap::new(), Vec::<Vec<Crash>>::new());
-        for point in 0..=events.len() {
-            for (way, hash) in hashes.iter().enumerate().filter(|_| is_point(events, point)) {
-                let place = *places.entry(*hash).or_insert_with(|| {
-                    states.push(Vec::new());
-                    states.len() - 1
-                });
-                if states[place].last().is_none_or(|last| last.0 != point) {
-                    states[place].push((point, way));
+    fn at_each_point(&self, events: &[DiskEvent], mut visit: impl FnMut(usize, &ContentHashes)) {
+        let mut hashes = ContentHashes::flushed(0, self.samples);
+        for (index, event) in events.iter().enumerate() {
+            if is_crash_point(events, index) {
+                visit(index, &hashes);
+            }
+            let hash_at = |offset| splitmix::after(splitmix::after(0, index as u64), offset);
+            match event {
+                DiskEvent::Flush => hashes = ContentHashes::flushed(hashes.whole, self.samples),
+                DiskEvent::Fua(offset, _) => hashes.whole ^= hash_at(*offset),
+                _ => (),
+            }
+            for piece in event.pieces(self.by_sector) {
+                let hash = hash_at(piece.start);
+                hashes.whole ^= hash;
+                if self.is_grouped(piece.start) {
+                    *hashes.grouped.get_or_insert(0) ^= hash;
+                } else {
+                    hashes.prefixes.push(hashes.prefixes[hashes.prefixes.len() - 1] ^ hash);
+                }
+                for (sample, lost) in hashes.samples.iter_mut().enumerate() {
+                    if self.sample_loses(sample, index, piece.start) {
+                        *lost ^= hash;
+                    }
                 }
             }
-            let Some(event) = events.get(point) else { break };
-            let (all, of) = (hashes[EVERYTHING], |offset| {
-                splitmix::after(splitmix::after(0, point as u64), offset)
-            });
-            for (way, hash) in hashes.iter_mut().enumerate() {
-                let kept = event
-                    .pieces(self.by_sector)
-                    .filter(|piece| self.keeps(way, point, piece.start));
-                *hash = match event {
-                    DiskEvent::Flush => all,
-                    DiskEvent::Fua(..) => *hash ^ of(0),
-                    _ => kept.fold(*hash, |hash, piece| hash ^ of(piece.start)),
-                };
+        }
+        visit(events.len(), &hashes);
+    }
+
+    fn is_grouped(&self, offset: u64) -> bool {
+        self.grouped.purpose(offset).is_some()
+    }
+
+    /// The answer does not depend on the crash point, so points without writes between them have equal samples.
+    fn sample_loses(&self, sample: usize, event: usize, offset: u64) -> bool {
+        // Samples take turns: they tear writes or lose whole ones, and keep half, most or few.
+        let place = if sample.is_multiple_of(2) { offset } else { 0 };
+        let kept_eighths = [4, 7, 1][sample / 2 % 3];
+        // Another numbering would change the samples that a user's seed stands for.
+        let drawn =
+            [sample as u64 + 2, event as u64, place].into_iter().fold(self.seed, splitmix::after);
+        drawn % 8 >= kept_eighths
+    }
+
+    pub(super) fn state(&self, events: &[DiskEvent], cut: &PowerCut) -> CrashState {
+        let whole = CrashState::whole(cut.point, self.by_sector);
+        let grouped_unit =
+            whole.unflushed(events).filter(|piece| !self.is_grouped(piece.range.start)).count();
+        let mut next_unit = 0;
+        let mut lost = Vec::new();
+        for (index, piece) in whole.unflushed(events).enumerate() {
+            let mut unit = grouped_unit;
+            if !self.is_grouped(piece.range.start) {
+                unit = next_unit;
+                next_unit += 1;
+            }
+            let is_lost = match &cut.loss {
+                BlockLoss::All => true,
+                BlockLoss::None => false,
+                BlockLoss::Subset(bits) => bits >> unit & 1 == 1,
+                BlockLoss::Only(units) => units.contains(&unit),
+                BlockLoss::AllBut(units) => !units.contains(&unit),
+                BlockLoss::Sample(number) => {
+                    self.sample_loses(*number, piece.event, piece.range.start)
+                }
+            };
+            if is_lost {
+                lost.push(index);
             }
         }
-        states
+        whole.losing(lost)
     }
 }
 
-/// The power is cut during each flush, after each mark, and at the end.
-pub(super) fn is_point(events: &[DiskEvent], point: usize) -> bool {
-    events.get(point).is_none_or(DiskEvent::is_barrier)
-        || events[..point].last().is_some_and(|last| last.mark().is_some())
+/// The power is cut during each flush, before and after each mark, and at the end. A cut at any other time leaves a state that
+/// the next of these points has too.
+pub(super) fn is_crash_point(events: &[DiskEvent], point: usize) -> bool {
+    events.get(point).is_none_or(|next| next.is_barrier() || next.mark().is_some())
+        || follows_mark(events, point)
+}
+
+pub(super) fn follows_mark(events: &[DiskEvent], point: usize) -> bool {
+    let previous = point.checked_sub(1).and_then(|index| events.get(index));
+    previous.is_some_and(|event| event.mark().is_some())
 }
 
 #[cfg(test)]
@@ -87,65 +242,111 @@ mod tests {
     use super::DiskEvent::{Discard, Flush, Fua, Mark, Write};
     use super::*;
 
-    fn sectors(state: &CrashState, events: &[DiskEvent]) -> Vec<(usize, u64)> {
-        state
-            .kept(events)
-            .into_iter()
-            .flat_map(|(event, range)| range.step_by(512).map(move |at| (event, at / 512)))
-            .collect()
+    static NO_LAYOUT: DiskLayout = DiskLayout { journal: Vec::new(), metadata: Vec::new() };
+    static RULES: StateRules<'static> =
+        StateRules { samples: 4, seed: 0, by_sector: false, grouped: &NO_LAYOUT };
+
+    /// The number of marks, and the event and number of each sector on the disk.
+    fn content(state: &CrashState, events: &[DiskEvent]) -> (usize, Vec<(usize, u64)>) {
+        let pieces = state.kept(events).into_iter();
+        let sectors = pieces
+            .flat_map(|piece| piece.range.step_by(512).map(move |at| (piece.event, at / 512)));
+        (state.marks(events).len(), sectors.collect())
+    }
+
+    fn losses(rules: StateRules<'_>, events: &[DiskEvent]) -> Vec<Vec<usize>> {
+        rules.enumerate(events).cuts.iter().map(|cut| rules.state(events, cut).lost()).collect()
     }
 
     #[test]
     fn a_flush_keeps_all_before_it_and_fua_only_its_own() {
         let events = [Write(0, 512), Flush, Write(512, 512), Fua(1024, 512), Mark("a".into())];
-        let subsets = Subsets { count: 0, seed: 0, by_sector: false };
-        let crashes = subsets.crashes(&events);
-        assert_eq!(
-            crashes,
-            [vec![(1, 0)], vec![(1, 1), (3, 0)], vec![(3, 1)], vec![(5, 0)], vec![(5, 1)]]
-        );
-        let state = subsets.state(&events, (5, FLUSHED_ONLY));
-        assert_eq!(
-            (sectors(&state, &events), state.marks(&events)),
-            (vec![(0, 0), (3, 2)], vec!["a".to_owned()])
-        );
-        assert!(subsets.state(&events, (3, EVERYTHING)).marks(&events).is_empty());
+        let state = RULES.state(&events, &PowerCut { point: 5, loss: BlockLoss::All });
+        assert_eq!(content(&state, &events), (1, vec![(0, 0), (3, 2)]));
     }
 
     #[test]
-    fn each_distinct_state_is_listed_once() {
-        for seed in 0..50 {
+    fn a_complete_list_has_every_subset_at_every_moment_exactly_once() {
+        let mut complete_lists = 0;
+        for seed in 0..300 {
             let event = |number: u64| {
                 let [kind, at, length] =
                     [0, 1, 2].map(|part| splitmix::after(seed, number * 3 + part));
-                let (at, length) = (at % 64 * 512, (1 + length % 20) as u32 * 512);
-                match kind % 8 {
-                    0 => Flush,
-                    1 | 2 => Mark(String::new()),
-                    3 => Fua(at, length),
-                    4 => Discard(at, length),
-                    _ => Write(at, length),
+                let offset = at % 64 * 512;
+                let bytes = (1 + length % 9) as u32 * 512;
+                match kind % 9 {
+                    0 | 1 => Flush,
+                    2 | 3 => Mark(String::new()),
+                    4 => Fua(offset, bytes),
+                    5 => Discard(offset, bytes),
+                    _ => Write(offset, bytes),
                 }
             };
-            let events: Vec<_> = (0..20).map(event).collect();
-            let subsets = Subsets { count: 6, seed, by_sector: seed % 2 == 0 };
-            let content = |crash| sectors(&subsets.state(&events, crash), &events);
-            let points = (0..=events.len()).filter(|point| is_point(&events, *point));
-            let mut all: BTreeSet<_> =
-                points.flat_map(|point| (0..8).map(move |way| (point, way))).map(content).collect();
-            for equal in subsets.crashes(&events) {
-                assert!(equal.iter().all(|crash| content(*crash) == content(equal[0])));
-                assert!(all.remove(&content(equal[0])), "twice, with seed {seed}");
+            let events: Vec<_> = (0..14).map(event).collect();
+            let found = RULES.enumerate(&events);
+            let mut listed =
+                BTreeSet::from([content(&CrashState::whole(events.len(), false), &events)]);
+            for cut in &found.cuts {
+                assert!(
+                    listed.insert(content(&RULES.state(&events, cut), &events)),
+                    "twice, with seed {seed}"
+                );
             }
-            assert!(all.is_empty(), "left out, with seed {seed}");
+            if !found.is_complete {
+                continue;
+            }
+            complete_lists += 1;
+            for whole in (0..=events.len()).map(|point| CrashState::whole(point, false)) {
+                let pieces = whole.unflushed(&events).count();
+                for bits in 0..1 << pieces {
+                    let state = whole.losing((0..pieces).filter(|piece| bits >> piece & 1 == 1));
+                    assert!(
+                        listed.contains(&content(&state, &events)),
+                        "left out, with seed {seed}"
+                    );
+                }
+            }
         }
+        assert!((50..300).contains(&complete_lists), "{complete_lists}");
+    }
+
+    #[test]
+    fn each_of_many_blocks_is_lost_alone_and_kept_alone() {
+        let events = [Write(0, 20 * 4096)];
+        let losses = losses(RULES, &events);
+        for block in 0..20 {
+            assert!(losses.contains(&vec![block]));
+            assert!(losses.contains(&(0..20).filter(|other| *other != block).collect()));
+        }
+        assert!(!RULES.enumerate(&events).is_complete);
+    }
+
+    #[test]
+    fn journal_blocks_are_lost_together() {
+        let layout = DiskLayout { journal: vec![0..4096, 4096..8192], ..DiskLayout::default() };
+        let rules = StateRules { grouped: &layout, ..RULES };
+        assert_eq!(losses(rules, &[Write(0, 3 * 4096)]), [vec![0, 1, 2], vec![2], vec![0, 1]]);
+    }
+
+    #[test]
+    fn a_list_without_subsets_is_not_complete() {
+        let found = StateRules { samples: 0, ..RULES }.enumerate(&[Write(0, 8192)]);
+        assert!(found.cuts.len() == 1 && !found.is_complete);
     }
 
     #[test]
     fn one_block_is_torn_only_by_sector() {
-        let states = |by_sector| {
-            Subsets { count: 8, seed: 1, by_sector }.crashes(&[Write(4096, 4096)]).len()
-        };
-        assert!(states(false) == 2 && states(true) > 3);
+        let count =
+            |by_sector| losses(StateRules { by_sector, ..RULES }, &[Write(4096, 4096)]).len();
+        assert!(count(false) == 1 && count(true) > 16);
+    }
+
+    #[test]
+    fn ten_thousand_marks_over_unflushed_data_give_a_bounded_list() {
+        let mut events = vec![Mark(String::new()); 10_001];
+        events[0] = Write(0, 16 << 20);
+        let cuts = RULES.enumerate(&events).cuts;
+        assert_eq!(cuts.iter().filter(|cut| cut.loss == BlockLoss::All).count(), 10_001);
+        assert!(cuts.len() < SUBSET_STATES_MAX + 30_000, "{}", cuts.len());
     }
 }

@@ -1,7 +1,7 @@
 //! Owns [`FaultSearch`]: running seeded fault plans on forks of one cluster, and shrinking one that fails.
 
 mod history;
-mod shrink;
+mod smaller;
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -10,8 +10,9 @@ use futures_util::future::{LocalBoxFuture, try_join_all};
 
 pub use self::history::{History, Operation};
 use super::machines::sealed::Take;
+use super::shrink::{ShrinkAttempt, shrink};
 use super::start::TestStart;
-use super::trial::{self, Narrator, objection, overdue};
+use super::trial::{self, ProgressReporter, failure_of, overdue};
 use crate::api::cluster::{Cluster, FaultPlan, FaultPlanBuilder};
 use crate::api::health::Finding;
 use crate::api::health::check::{AllowedHealth, HealthCheck, health_report};
@@ -60,7 +61,7 @@ pub struct FaultSearch {
     timeout: Duration,
     ready: Option<String>,
     allowed: Vec<String>,
-    narrator: Narrator,
+    progress: ProgressReporter,
 }
 
 /// The result of a [`FaultSearch`]. With a finding, `Display` writes a text that `fleetbox fault replay` reads.
@@ -104,7 +105,7 @@ impl FaultSearch {
             timeout: Duration::from_mins(5),
             ready: None,
             allowed: Vec::new(),
-            narrator: Narrator::of_test(),
+            progress: ProgressReporter::of_test(),
         }
     }
 
@@ -154,7 +155,7 @@ impl FaultSearch {
 
     /// Gives the lines of progress to `f`. Default: they go to standard error.
     pub fn on_progress(mut self, f: impl Fn(&str) + Send + Sync + 'static) -> Self {
-        self.narrator = Narrator::new(f);
+        self.progress = ProgressReporter::new(f);
         self
     }
 
@@ -214,7 +215,7 @@ struct SearchRuns<'a> {
 
 impl SearchRuns<'_> {
     async fn all(&self) -> Result<SearchReport> {
-        let FaultSearch { plans, plans_max, time_max, narrator, .. } = self.search;
+        let FaultSearch { plans, plans_max, time_max, progress, .. } = self.search;
         let labels: Vec<_> =
             self.snapshot.record().members.iter().map(|it| it.record.label().to_string()).collect();
         let drawn = (0..*plans_max as u64).map(|number| plans.nth(number, &labels));
@@ -222,7 +223,7 @@ impl SearchRuns<'_> {
         let first = drawn.clone().next().ok_or_else(|| {
             Error::refused("no plan of the search has a fault", "draw more plans, or longer ones")
         })??;
-        narrator.say("a run without faults");
+        progress.say("a run without faults");
         if let Some((why, _)) = self.one(&FaultPlan::of([])?, first.span()).await? {
             return Err(Error::refused(
                 "the run without faults fails",
@@ -238,7 +239,7 @@ impl SearchRuns<'_> {
             }
             let plan = plan?;
             report.plans += 1;
-            narrator.say(&format!(
+            progress.say(&format!(
                 "plan {}, with seed {}",
                 report.plans,
                 plan.seed().unwrap_or_default()
@@ -260,23 +261,22 @@ impl SearchRuns<'_> {
     }
 
     async fn shrunk(&self, mut found: FailingPlan) -> Result<FailingPlan> {
-        let (narrator, mut passed) = (&self.search.narrator, Vec::new());
-        for run in 1..=self.search.shrink_runs {
-            let Some(plan) = shrink::smaller(&found.plan).find(|plan| !passed.contains(plan))
-            else {
-                break;
+        let FaultSearch { progress, shrink_runs, .. } = self.search;
+        let mut runs = 1..=*shrink_runs;
+        let attempt = async |plan: &FaultPlan| {
+            let Some(run) = runs.next() else { return Ok(ShrinkAttempt::OutOfBudget) };
+            progress
+                .say(&format!("a plan fails; shrinking it, run {run} of at most {shrink_runs}"));
+            let Some((message, history)) = self.one(plan, Duration::ZERO).await? else {
+                return Ok(ShrinkAttempt::Passes);
             };
-            narrator.say(&format!(
-                "a plan fails; shrinking it, run {run} of at most {}",
-                self.search.shrink_runs
-            ));
-            match self.one(&plan, Duration::ZERO).await? {
-                Some((message, history)) => found = FailingPlan { plan, message, history, ..found },
-                None => passed.push(plan),
-            }
-        }
+            found.message = message;
+            found.history = history;
+            Ok(ShrinkAttempt::Fails)
+        };
+        found.plan = shrink(found.drawn.clone(), smaller::smaller, attempt).await?.smallest;
         for run in 1..=found.repeats {
-            narrator.say(&format!("repeat {run} of {}", found.repeats));
+            progress.say(&format!("repeat {run} of {}", found.repeats));
             found.failures += usize::from(self.one(&found.plan, Duration::ZERO).await?.is_some());
         }
         Ok(found)
@@ -334,7 +334,7 @@ impl SearchRuns<'_> {
         };
         let work = async {
             tokio::select! {
-                done = objection((self.workload)(cluster.clone(), history.clone())) => done,
+                done = failure_of((self.workload)(cluster.clone(), history.clone())) => done,
                 () = late => Ok(Some(overdue("the workload", timeout))),
             }
         };
@@ -343,7 +343,7 @@ impl SearchRuns<'_> {
         }
         let checked = tokio::time::timeout(
             timeout,
-            objection((self.check)(cluster.clone(), history.clone())),
+            failure_of((self.check)(cluster.clone(), history.clone())),
         );
         checked.await.unwrap_or_else(|_| Ok(Some(overdue("the check", timeout))))
     }

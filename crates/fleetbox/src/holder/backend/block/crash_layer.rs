@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use crate::base::error::{Error, Result};
 use crate::disk::write_log::WriteLog;
-use crate::model::crash::{CrashState, DiskEvent};
+use crate::model::crash::{CrashState, DiskEvent, WritePiece};
 
 /// More than the sectors of the largest recording. It bounds the memory that a guest's writes take.
 const EXTENTS_MAX: usize = 3 << 20;
@@ -40,7 +40,7 @@ impl CrashLayer {
 
     pub(super) fn show(&mut self, state: &CrashState) -> io::Result<()> {
         self.extents.clear();
-        for (event, range) in state.kept(&self.log.events) {
+        for WritePiece { event, range } in state.kept(&self.log.events) {
             let is_discard = matches!(self.log.events[event], DiskEvent::Discard(..));
             self.put(
                 range,

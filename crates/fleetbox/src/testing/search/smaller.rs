@@ -3,30 +3,23 @@
 use std::time::Duration;
 
 use crate::api::cluster::{FaultPlan, PlanStep, PlannedFault};
+use crate::testing::shrink::without_runs;
 
 /// Shorter times are not halved.
 const TIME_MIN: Duration = Duration::from_millis(500);
 
 /// First those with fewer steps, then with fewer members, then with shorter times.
-pub(super) fn smaller(plan: &FaultPlan) -> impl Iterator<Item = FaultPlan> {
-    let (steps, count) = (plan.steps(), plan.steps().len());
-    let runs = std::iter::successors(Some(count.div_ceil(2).max(1)), |run| {
-        (*run > 1).then(|| run.div_ceil(2))
-    });
-    let without = move |run: usize| {
-        (0..count)
-            .step_by(run)
-            .map(move |at| [&steps[..at], &steps[count.min(at + run)..]].concat())
-    };
+pub(super) fn smaller(plan: &FaultPlan) -> Box<dyn Iterator<Item = FaultPlan> + '_> {
+    let steps = plan.steps();
     let changed = move |change: fn(&PlanStep) -> Vec<PlanStep>| {
-        (0..count).flat_map(move |at| {
+        (0..steps.len()).flat_map(move |at| {
             change(&steps[at])
                 .into_iter()
                 .map(move |step| [&steps[..at], &[step], &steps[at + 1..]].concat())
         })
     };
-    let all = runs.flat_map(without).chain(changed(narrower)).chain(changed(shorter));
-    all.filter(|steps| !steps.is_empty()).filter_map(|steps| FaultPlan::of(steps).ok())
+    let all = without_runs(steps.to_vec()).chain(changed(narrower)).chain(changed(shorter));
+    Box::new(all.filter(|steps| !steps.is_empty()).filter_map(|steps| FaultPlan::of(steps).ok()))
 }
 
 fn narrower(step: &PlanStep) -> Vec<PlanStep> {

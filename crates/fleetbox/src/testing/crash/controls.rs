@@ -1,0 +1,120 @@
+//! Owns the checks of the test itself: the uncrashed disk must pass, the untouched disk should fail, and the workload should
+//! make useful marks and write to the recorded disk.
+
+use super::forks::{CheckInput, ForkPool, HealthTiming};
+use super::record::WorkloadRun;
+use super::{CrashFailure, CrashWarning, CrashWarningKind};
+use crate::base::error::{Error, Result};
+use crate::model::crash::{CrashModel, CrashState};
+
+/// How many shorter lists of marks the negative control tries.
+const SHORTER_LISTS: usize = 4;
+
+/// The result of checking the disk from before the workload against the workload's marks.
+pub(super) enum NegativeControl {
+    /// Without marks, that disk is an ordinary crash state.
+    NoMarks,
+    Passed,
+    Failed {
+        input: CheckInput,
+        kind: CrashFailure,
+    },
+}
+
+/// Runs both controls, at the same time if `is_concurrent`.
+pub(super) async fn run(
+    pool: &ForkPool<'_, '_>,
+    run: &WorkloadRun,
+    is_concurrent: bool,
+) -> Result<NegativeControl> {
+    // This fork gets its memory first. The other one stays, so on a small host this one would wait for ever.
+    let vm = pool.start_vm().await?;
+    let positive = async {
+        match pool.check_uncrashed(pool.equip(vm).await?, run).await? {
+            None => Ok(()),
+            Some(failure) => {
+                let hint = "it must pass on everything that the workload wrote to the disk, in a VM where only the setup ran";
+                let mut detail = vec![failure.message];
+                detail.extend(data_elsewhere(run).map(|warning| warning.message));
+                Err(Error::refused("the check fails without a crash", hint)
+                    .detail(detail.join("\n")))
+            }
+        }
+    };
+    if is_concurrent {
+        return tokio::try_join!(positive, negative(pool, run)).map(|((), control)| control);
+    }
+    positive.await?;
+    negative(pool, run).await
+}
+
+async fn negative(pool: &ForkPool<'_, '_>, run: &WorkloadRun) -> Result<NegativeControl> {
+    let untouched =
+        CheckInput { state: CrashState::whole(0, false), ..CheckInput::of(run, run.uncrashed()) };
+    let all = untouched.marks.len();
+    if all == 0 {
+        return Ok(NegativeControl::NoMarks);
+    }
+    // A workload may end as it began, like a queue that is filled and drained. Then only earlier marks demand anything.
+    for count in std::iter::once(all).chain((1..all).take(SHORTER_LISTS)) {
+        let input = untouched.with_first_marks(count);
+        if let Some(failure) = pool.check(pool.any().await?, &input, HealthTiming::Now).await? {
+            return Ok(NegativeControl::Failed { input, kind: failure.kind });
+        }
+    }
+    Ok(NegativeControl::Passed)
+}
+
+/// The reasons to doubt that this test could have failed.
+pub(super) fn warnings(control: &NegativeControl, runs: &[WorkloadRun]) -> Vec<CrashWarning> {
+    let mut warnings = Vec::new();
+    match control {
+        NegativeControl::NoMarks => warnings.push(CrashWarning::new(
+            CrashWarningKind::NoMarks,
+            "the workload made no marks, so the test cannot detect a lost write",
+            "run `mark TEXT` after each change that the program has acknowledged",
+        )),
+        NegativeControl::Passed => warnings.push(CrashWarning::new(
+            CrashWarningKind::CheckIgnoresLoss,
+            "the check passes even if everything that the workload wrote is lost",
+            "make it verify each mark; a pipeline hides exit codes, and $FLEETBOX_MARKS still has the marks if a step reads standard input",
+        )),
+        NegativeControl::Failed { .. } => (),
+    }
+    // Timely marks in the eager model prove nothing, because it flushes every write itself.
+    let mut telling_runs = runs.iter().filter(|run| run.model != CrashModel::Eager).peekable();
+    if telling_runs.peek().is_some() && telling_runs.all(has_only_final_marks) {
+        warnings.push(CrashWarning::new(
+            CrashWarningKind::LateMarks,
+            "all marks arrived together after the workload's last write",
+            "flush the program's output after each mark, and do not send it through a pipe",
+        ));
+    }
+    warnings.extend(runs.iter().find_map(data_elsewhere));
+    warnings
+}
+
+fn has_only_final_marks(run: &WorkloadRun) -> bool {
+    let marks = run.mark_count();
+    let from_first_mark = run.events.iter().skip_while(|event| event.mark().is_none());
+    let adjacent = from_first_mark.take_while(|event| event.mark().is_some()).count();
+    // Closing a file counts as a change, and a program that exits does so after its last output.
+    let changes_follow = run
+        .changes
+        .iter()
+        .flatten()
+        .any(|change| change.marks_before > 0 && !change.was_only_closed);
+    marks > 1 && adjacent == marks && !changes_follow
+}
+
+fn data_elsewhere(run: &WorkloadRun) -> Option<CrashWarning> {
+    let paths: Vec<_> =
+        run.outside.iter().take(3).map(|path| format!("{:?}", format!("{path:.200}"))).collect();
+    (!paths.is_empty()).then(|| {
+        CrashWarning::new(
+            CrashWarningKind::DataElsewhere,
+            format!("the workload wrote files outside the recorded disk, which are not tested: {}", paths.join(", ")),
+            "name the program's directory with --mount-point, or use --allow-outside for files that hold no data",
+        )
+    })
+}

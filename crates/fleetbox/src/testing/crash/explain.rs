@@ -1,0 +1,198 @@
+//! Owns turning a failing state into a [`CrashFinding`]: which marks, files and blocks it lacks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::Deserialize;
+
+use super::agent::{AGENT_TIMEOUT, AgentRequest};
+use super::causes::CrashEvidence;
+use super::files::ComparedFile;
+use super::forks::{CheckFork, ForkPool, unless_panicked};
+use super::saved::SavedSetup;
+use super::search::ConfirmedFailure;
+use super::states::follows_mark;
+use super::{CrashFinding, FileSystem, LostBlock, minimize, page};
+use crate::base::env;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::model::crash::{CrashState, DiskEvent};
+use crate::testing::bundle::reproduce;
+
+/// How many lost blocks, kept blocks, changed paths and differing files are looked at.
+const LOOKUPS_MAX: usize = 1000;
+/// How long the guest may take to list the files of one state.
+const LISTING_TIME: Duration = Duration::from_mins(2);
+
+/// The file that owns the block at each of some disk offsets.
+pub(super) type BlockOwners = BTreeMap<u64, String>;
+
+pub(super) struct ExplainedFinding {
+    pub finding: CrashFinding,
+    pub owners: BlockOwners,
+}
+
+#[derive(Default, Deserialize)]
+struct FileComparison {
+    files: Vec<ComparedFile>,
+    differing: usize,
+    unreadable: usize,
+}
+
+pub(super) async fn explain(
+    pool: &ForkPool<'_, '_>,
+    found: &ConfirmedFailure<'_>,
+    is_shrunk: bool,
+) -> Result<ExplainedFinding> {
+    let ConfirmedFailure { run, state, failure } = found;
+    let marks = state.marks(&run.events);
+    let lost_marks = minimize::lost_marks(pool, found).await?;
+    let lost_offsets: Vec<_> =
+        state.lost_pieces(&run.events).map(|piece| piece.range.start).take(LOOKUPS_MAX).collect();
+    let kept = state.unflushed(&run.events).enumerate().filter(|(index, _)| !state.loses(*index));
+    let kept_offsets: Vec<_> = kept.map(|(_, piece)| piece.range.start).take(LOOKUPS_MAX).collect();
+
+    let mut offsets = BTreeSet::new();
+    // btrfs reports addresses of its own, and not those of the disk.
+    if pool.saved.settings.file_system != FileSystem::Btrfs.as_str() {
+        offsets.extend(lost_offsets.iter().chain(&kept_offsets));
+        offsets.extend(page::labelled_offsets(&run.events, state.point));
+    }
+    let mut inspector =
+        FileInspector { saved: pool.saved, found, offsets, owners: BlockOwners::new() };
+    let mut fork = pool.any().await?;
+    let vm = fork.vm.clone();
+    let compared = unless_panicked(&vm, inspector.compare(&mut fork, marks.len())).await;
+    // It has seen the uncrashed disk.
+    fork.destroy().await;
+    let owners = inspector.owners;
+    let files_note = match &compared {
+        Err(e) => Some(format!("the files could not be compared: {e}")),
+        Ok(all) if all.differing > LOOKUPS_MAX => {
+            Some(format!("{} files differ in all", all.differing))
+        }
+        Ok(all) if all.unreadable > 0 => {
+            Some(format!("{} paths could not be read", all.unreadable))
+        }
+        Ok(_) => None,
+    };
+    let mut files = compared.unwrap_or_default().files;
+    files.truncate(2 * LOOKUPS_MAX);
+
+    let owners_of = |offsets: &[u64]| {
+        offsets.iter().filter_map(|offset| owners.get(offset)).map(String::as_str).collect()
+    };
+    let evidence = CrashEvidence {
+        files: &files,
+        changes: run.changes.as_deref().unwrap_or_default(),
+        marks_before_crash: marks.len(),
+        loses_mark: !lost_marks.is_empty() && follows_mark(&run.events, state.point),
+        lost_owners: owners_of(&lost_offsets),
+        kept_owners: owners_of(&kept_offsets),
+    };
+    let lost_blocks = state.lost_pieces(&run.events).map(|piece| LostBlock {
+        offset: piece.range.start,
+        bytes: piece.range.end - piece.range.start,
+        file: owners.get(&piece.range.start).cloned(),
+    });
+    let name = pool.saved.name.to_string();
+    let finding = CrashFinding {
+        when: describe_moment(&run.events, state.point),
+        model: run.model,
+        failure: failure.kind,
+        message: failure.message.clone(),
+        next_mark: run.events.iter().skip(state.point).find_map(DiskEvent::mark).map(str::to_owned),
+        causes: evidence.likely_causes(),
+        files: files.iter().filter_map(ComparedFile::difference).take(LOOKUPS_MAX).collect(),
+        lost_blocks: lost_blocks.collect(),
+        replay: replay_command(pool.saved),
+        shell: format!("{}fleetbox crash shell {name}", pool.saved.snapshot.engine.setting()),
+        name,
+        marks,
+        lost_marks,
+        files_note,
+        is_shrunk,
+    };
+    Ok(ExplainedFinding { finding, owners })
+}
+
+struct FileInspector<'a> {
+    saved: &'a SavedSetup,
+    found: &'a ConfirmedFailure<'a>,
+    offsets: BTreeSet<u64>,
+    owners: BlockOwners,
+}
+
+impl FileInspector<'_> {
+    async fn compare(
+        &mut self,
+        fork: &mut CheckFork,
+        marks_before_crash: usize,
+    ) -> Result<FileComparison> {
+        let ConfirmedFailure { run, state, .. } = self.found;
+        self.list(fork, "before", &CrashState::whole(0, false)).await?;
+        self.list(fork, "uncrashed", &run.uncrashed()).await?;
+        // Blocks are reused, so owners from the time of the crash replace those from the end.
+        let nothing_lost = state.losing([]);
+        if nothing_lost != *state {
+            self.list(fork, "sent", &nothing_lost).await?;
+        }
+        self.list(fork, "crashed", state).await?;
+        // A file can be lost although the uncrashed disk lacks it too, because the workload deletes it later.
+        let changed = run
+            .changes
+            .iter()
+            .flatten()
+            .rev()
+            .filter(|change| change.marks_before < marks_before_crash);
+        let also = changed.take(LOOKUPS_MAX).map(|change| change.path.clone()).collect();
+        fork.agent.ask(AgentRequest::CompareFiles { also }, AGENT_TIMEOUT).await
+    }
+
+    async fn list(
+        &mut self,
+        fork: &mut CheckFork,
+        name: &'static str,
+        state: &CrashState,
+    ) -> Result<()> {
+        self.saved.show(&fork.vm, self.found.run.model, state).await?;
+        let offsets = self.offsets.iter().copied().collect();
+        let request =
+            AgentRequest::ListFiles { state: name, offsets, limit_s: LISTING_TIME.as_secs() };
+        let Some(owners) = fork.agent.ask::<Option<BlockOwners>>(request, AGENT_TIMEOUT).await?
+        else {
+            return Err(Error::new(
+                ErrorKind::TimedOut,
+                "there are more than 250,000, or reading them takes over 2 minutes",
+            ));
+        };
+        // An owner is copied for each of its lost blocks, so its length needs a bound.
+        let asked = owners.into_iter().filter(|(offset, _)| self.offsets.contains(offset));
+        self.owners.extend(asked.map(|(offset, path)| (offset, format!("{path:.1000}"))));
+        Ok(())
+    }
+}
+
+/// When the power was cut, in words.
+pub(super) fn describe_moment(events: &[DiskEvent], point: usize) -> String {
+    let (before, after) = events.split_at(point.min(events.len()));
+    if let Some(mark) = before.last().and_then(DiskEvent::mark) {
+        return format!("after the mark {mark:?}");
+    }
+    match after.first() {
+        None => "at the end".to_owned(),
+        Some(DiskEvent::Mark(mark)) => format!("before the mark {mark:?}"),
+        Some(_) => {
+            format!("during flush {}", 1 + before.iter().filter(|event| event.is_barrier()).count())
+        }
+    }
+}
+
+fn replay_command(saved: &SavedSetup) -> String {
+    let place = saved.snapshot.engine.setting();
+    let name = &saved.name;
+    if saved.settings.check.is_some() {
+        return format!("{place}fleetbox crash replay {name}");
+    }
+    let test = format!("::{}", std::thread::current().name().unwrap_or_default());
+    format!("{place}{}={name} {}", env::REPLAY, reproduce::command(&test))
+}

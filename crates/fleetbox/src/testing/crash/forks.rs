@@ -1,0 +1,370 @@
+//! Owns the forks of a crash test, and checking one state in one of them. It does not choose states.
+//!
+//! A new fork costs as much as many checks, so a fork is used again if its agent can release the disk and undo what the check
+//! has left behind.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde::Deserialize;
+
+use super::agent::{AGENT_TIMEOUT, AgentRequest, GuestAgent};
+use super::record::WorkloadRun;
+use super::saved::SavedSetup;
+use super::{CrashCheck, CrashFailure, shell};
+use crate::api::health::check::{HealthCheck, health_report};
+use crate::api::vm::Vm;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::untrusted::console::{KERNEL_PANIC, harmless};
+use crate::model::crash::{CrashModel, CrashState};
+use crate::testing::trial::{ProgressReporter, failure_of, overdue};
+
+/// How often the console of a slow fork is searched for a kernel panic.
+const PANIC_POLL: Duration = Duration::from_secs(2);
+/// A start that takes longer may be waiting for memory that another test has just taken.
+const SLOW_START: Duration = Duration::from_secs(15);
+const BACKUPS_MAX: usize = 64;
+const PATH_BYTES_MAX: usize = 4096;
+/// After this many forks that could not be reused, the user is told why the test is slow.
+const DISCARDS_BEFORE_NOTICE: usize = 5;
+
+/// What a check is given.
+#[derive(Clone)]
+pub(super) struct CheckInput {
+    pub model: CrashModel,
+    pub state: CrashState,
+    pub marks: Vec<String>,
+}
+
+impl CheckInput {
+    /// The state with the marks before it.
+    pub(super) fn of(run: &WorkloadRun, state: CrashState) -> Self {
+        Self { model: run.model, marks: state.marks(&run.events), state }
+    }
+
+    pub(super) fn with_first_marks(&self, count: usize) -> Self {
+        Self { model: self.model, state: self.state.clone(), marks: self.marks[..count].to_vec() }
+    }
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct CheckFailure {
+    pub kind: CrashFailure,
+    pub message: String,
+}
+
+/// When the guest's logs are searched for problems, which takes longer than most checks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum HealthTiming {
+    Now,
+    /// Once for many checks. Until [`ForkPool::unattributed_problem`] has found nothing, their passes are provisional.
+    Later,
+}
+
+pub(super) struct CheckFork {
+    pub vm: Vm,
+    pub agent: GuestAgent,
+    pub is_used: bool,
+    health: HealthCheck,
+    owes_health_check: bool,
+    /// It hangs, has panicked, or has a problem in its logs.
+    is_broken: bool,
+}
+
+impl CheckFork {
+    pub(super) async fn destroy(self) {
+        destroy(&self.vm).await;
+    }
+}
+
+/// Why the agent cannot make its fork ready for another check.
+#[derive(Deserialize)]
+struct CheckLeftovers {
+    reason: String,
+    changed_files: Vec<String>,
+}
+
+pub(super) struct ForkPool<'a, 'c> {
+    pub saved: &'a SavedSetup,
+    check: CrashCheck<'c>,
+    progress: &'a ProgressReporter,
+    idle: RefCell<Vec<CheckFork>>,
+    reuses_forks: Cell<bool>,
+    defers_health: Cell<bool>,
+    /// Files outside the disk that checks have changed. New forks back them up.
+    changed_files: RefCell<BTreeSet<String>>,
+    discards: Cell<usize>,
+    /// A problem in the logs of a fork that had checked several states.
+    late_problem: RefCell<Option<String>>,
+}
+
+impl<'a, 'c> ForkPool<'a, 'c> {
+    pub(super) fn new(
+        saved: &'a SavedSetup,
+        check: CrashCheck<'c>,
+        progress: &'a ProgressReporter,
+    ) -> Self {
+        Self {
+            saved,
+            check,
+            progress,
+            idle: RefCell::default(),
+            reuses_forks: Cell::new(true),
+            defers_health: Cell::new(true),
+            changed_files: RefCell::default(),
+            discards: Cell::new(0),
+            late_problem: RefCell::default(),
+        }
+    }
+
+    pub(super) fn reuses_forks(&self) -> bool {
+        self.reuses_forks.get()
+    }
+
+    /// From now on every check gets a new fork.
+    pub(super) async fn stop_reusing_forks(&self) {
+        self.reuses_forks.set(false);
+        self.stop_deferring_health().await;
+    }
+
+    /// From now on every check is followed by a health check. The caller must not rely on provisional passes.
+    pub(super) async fn stop_deferring_health(&self) {
+        self.defers_health.set(false);
+        self.destroy_idle().await;
+    }
+
+    pub(super) fn take_idle(&self) -> Vec<CheckFork> {
+        self.idle.take()
+    }
+
+    pub(super) async fn destroy_idle(&self) {
+        join_all(self.take_idle().into_iter().map(CheckFork::destroy)).await;
+    }
+
+    /// The fork that was used last, or else a new one. A new one may wait for memory while other forks become idle.
+    pub(super) async fn any(&self) -> Result<CheckFork> {
+        let idle = self.idle.borrow_mut().pop();
+        match idle {
+            Some(fork) => Ok(fork),
+            None => self.equip(Box::pin(self.saved.fork()?.start()).await?).await,
+        }
+    }
+
+    pub(super) async fn fresh(&self) -> Result<CheckFork> {
+        self.equip(self.start_vm().await?).await
+    }
+
+    /// Starts a fork. If the host is short of memory, the idle forks give up theirs.
+    pub(super) async fn start_vm(&self) -> Result<Vm> {
+        let snapshot = &self.saved.snapshot;
+        let memory_mib =
+            snapshot.record().members.iter().map(|it| u64::from(it.record.spec.memory_mib)).sum();
+        let has_room = snapshot.engine.claim_memory(memory_mib).await?.value;
+        let mut start = Box::pin(self.saved.fork()?.start());
+        if has_room && let Ok(started) = tokio::time::timeout(SLOW_START, &mut start).await {
+            return started;
+        }
+        for fork in self.take_idle() {
+            self.retire(fork).await?;
+        }
+        start.await
+    }
+
+    pub(super) async fn equip(&self, vm: Vm) -> Result<CheckFork> {
+        let (health, mut agent) = tokio::try_join!(
+            HealthCheck::begin(&vm, &self.saved.allowed),
+            self.saved.start_agent(&vm)
+        )?;
+        let back_up = self.changed_files.borrow().iter().cloned().collect();
+        agent.ask::<()>(AgentRequest::TakeBaseline { back_up }, AGENT_TIMEOUT).await?;
+        Ok(CheckFork {
+            vm,
+            agent,
+            health,
+            is_used: false,
+            owes_health_check: false,
+            is_broken: false,
+        })
+    }
+
+    pub(super) fn put_back(&self, fork: CheckFork) {
+        self.idle.borrow_mut().push(fork);
+    }
+
+    /// Mounts and checks the state, and keeps the fork for another one if that is safe.
+    pub(super) async fn check(
+        &self,
+        mut fork: CheckFork,
+        input: &CheckInput,
+        timing: HealthTiming,
+    ) -> Result<Option<CheckFailure>> {
+        let failure = self.run_check(&mut fork, input, timing).await?;
+        if !fork.is_broken && self.reuses_forks() && self.clean_up(&mut fork).await? {
+            self.put_back(fork);
+        } else {
+            self.retire(fork).await?;
+        }
+        Ok(failure)
+    }
+
+    /// Checks the disk without a crash. Whatever the fork remembers of it could hide every loss, so it is never used again.
+    pub(super) async fn check_uncrashed(
+        &self,
+        mut fork: CheckFork,
+        run: &WorkloadRun,
+    ) -> Result<Option<CheckFailure>> {
+        let failure = self
+            .run_check(&mut fork, &CheckInput::of(run, run.uncrashed()), HealthTiming::Now)
+            .await;
+        fork.destroy().await;
+        failure
+    }
+
+    async fn run_check(
+        &self,
+        fork: &mut CheckFork,
+        input: &CheckInput,
+        timing: HealthTiming,
+    ) -> Result<Option<CheckFailure>> {
+        let vm = fork.vm.clone();
+        self.saved.show(&vm, input.model, &input.state).await?;
+        fork.is_used = true;
+        fork.is_broken = true;
+        let timeout = self.saved.settings.check_timeout;
+        let failure = tokio::select! {
+            failure = Box::pin(self.mount_and_check(fork, input)) => failure?,
+            () = tokio::time::sleep(timeout) => {
+                let message = overdue("the check", timeout);
+                return Ok(Some(CheckFailure { kind: CrashFailure::Timeout, message }));
+            }
+            message = kernel_panic(&vm) => {
+                return Ok(Some(CheckFailure { kind: CrashFailure::Health, message }));
+            }
+        };
+        fork.is_broken = false;
+        fork.owes_health_check = true;
+        if timing == HealthTiming::Later && self.defers_health.get() {
+            return Ok(failure);
+        }
+        let Some(problem) = self.health_problem(fork).await? else { return Ok(failure) };
+        Ok(Some(match failure {
+            // A check whose guest has panicked fails too, but that is not the news.
+            Some(failure) if !problem.contains(KERNEL_PANIC) => {
+                CheckFailure { message: format!("{}\n{problem}", failure.message), ..failure }
+            }
+            _ => CheckFailure { kind: CrashFailure::Health, message: problem },
+        }))
+    }
+
+    async fn mount_and_check(
+        &self,
+        fork: &mut CheckFork,
+        input: &CheckInput,
+    ) -> Result<Option<CheckFailure>> {
+        let mounted = mount(self.saved, &mut fork.agent, &input.marks, Duration::MAX);
+        if let Some(message) = failure_of(mounted).await? {
+            return Ok(Some(CheckFailure { kind: CrashFailure::Mount, message }));
+        }
+        let failure = failure_of((self.check)(fork.vm.clone(), input.marks.clone())).await?;
+        Ok(failure.map(|message| CheckFailure { kind: CrashFailure::Check, message }))
+    }
+
+    /// Returns whether the fork can check another state.
+    async fn clean_up(&self, fork: &mut CheckFork) -> Result<bool> {
+        let cleaned =
+            fork.agent.ask::<Option<CheckLeftovers>>(AgentRequest::CleanUp, AGENT_TIMEOUT);
+        let reason = match unless_panicked(&fork.vm, cleaned).await {
+            Ok(None) => return Ok(true),
+            Ok(Some(leftovers)) => {
+                let mut known = self.changed_files.borrow_mut();
+                let room = BACKUPS_MAX - known.len();
+                let paths =
+                    leftovers.changed_files.into_iter().filter(|path| path.len() < PATH_BYTES_MAX);
+                known.extend(paths.take(room));
+                format!("{:.300}", harmless(leftovers.reason.as_bytes()))
+            }
+            Err(e) if e.kind() == ErrorKind::Internal => return Err(e),
+            Err(e) => e.report(),
+        };
+        log::info!("a fork is not used again: {reason}");
+        self.discards.update(|count| count + 1);
+        if self.discards.get() == DISCARDS_BEFORE_NOTICE {
+            self.progress.say(&format!("checks need new forks, which is slower: {reason}"));
+        }
+        Ok(false)
+    }
+
+    async fn retire(&self, mut fork: CheckFork) -> Result<()> {
+        self.catch_up_on_health(&mut fork).await?;
+        fork.destroy().await;
+        Ok(())
+    }
+
+    /// Runs all health checks that were put off. A problem that they find may belong to any state that was checked.
+    pub(super) async fn unattributed_problem(&self) -> Result<Option<String>> {
+        let mut forks = self.take_idle();
+        let results = join_all(forks.iter_mut().map(|fork| self.catch_up_on_health(fork))).await;
+        self.idle.replace(forks);
+        results.into_iter().collect::<Result<()>>()?;
+        Ok(self.late_problem.take())
+    }
+
+    async fn catch_up_on_health(&self, fork: &mut CheckFork) -> Result<()> {
+        // A broken fork has failed a state, so the test cannot pass on its account.
+        if fork.owes_health_check
+            && !fork.is_broken
+            && let Some(problem) = self.health_problem(fork).await?
+        {
+            self.late_problem.replace(Some(problem));
+        }
+        Ok(())
+    }
+
+    async fn health_problem(&self, fork: &mut CheckFork) -> Result<Option<String>> {
+        let findings = self.saved.allowed.unexpected(&fork.health.findings().await?);
+        fork.owes_health_check = false;
+        fork.is_broken = !findings.is_empty();
+        Ok(fork.is_broken.then(|| health_report(&findings).trim_start().to_owned()))
+    }
+}
+
+/// Mounts the state that the fork's disk shows, and puts the marks in their file.
+pub(super) async fn mount(
+    saved: &SavedSetup,
+    agent: &mut GuestAgent,
+    marks: &[String],
+    timeout: Duration,
+) -> Result<()> {
+    let mounted = agent.ask(AgentRequest::Mount { marks: shell::as_lines(marks) }, timeout).await;
+    mounted.map_err(|e| e.within(format!("cannot mount {}", saved.settings.mount_point())))
+}
+
+pub(super) async fn destroy(fork: &Vm) {
+    // An ephemeral VM also goes with its handle.
+    if let Err(e) = fork.clone().destroy().await {
+        log::warn!("{}", e.report());
+    }
+}
+
+pub(super) async fn unless_panicked<T>(
+    vm: &Vm,
+    work: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    tokio::select! {
+        done = work => done,
+        line = kernel_panic(vm) => Err(Error::new(ErrorKind::ConnectionLost, line)),
+    }
+}
+
+/// Returns the line of a kernel panic, once the console shows one.
+async fn kernel_panic(vm: &Vm) -> String {
+    loop {
+        tokio::time::sleep(PANIC_POLL).await;
+        if let Some(line) = vm.console_tail().await.lines().find(|line| line.contains(KERNEL_PANIC))
+        {
+            return harmless(line.as_bytes());
+        }
+    }
+}

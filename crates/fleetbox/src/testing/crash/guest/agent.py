@@ -1,0 +1,135 @@
+"""Answers the host's requests. Each is a line of JSON that names a method of `Agent` and its arguments."""
+
+import json
+import os
+import signal
+import sys
+from typing import TYPE_CHECKING
+
+from . import channel
+from .disk import Disk
+from .leftovers import Baseline, ChangedFiles
+from .system import RUN_DIR, Failure, native, printable
+
+# Most forks need neither, and imports are slow in an emulated guest.
+if TYPE_CHECKING:
+    from .files import Comparison
+    from .recorder import Recorder
+
+# How long processes that are ending may take to let go of the disk.
+RELEASE_PATIENCE_S = 5
+BACKUPS_MAX = 64
+
+
+class Agent:
+    baseline: Baseline
+    recorder: "Recorder"
+    comparison: "Comparison"
+
+    def __init__(self, disk: Disk, options: str) -> None:
+        self.disk = disk
+        self.options = options
+
+    def release(self) -> None:
+        self.disk.release(RELEASE_PATIENCE_S)
+
+    def claim_mount_point(self) -> None:
+        self.disk.require_unused_mount_point()
+
+    def format(self, user: str, adopt: bool) -> "dict[str, object]":
+        from . import ext4
+
+        self.disk.format(self.options, user, adopt)
+        if self.disk.file_system != "ext4":
+            return {}
+        layout = {"journal": ext4.journal(self.disk), "metadata": ext4.fixed_metadata(self.disk)}
+        return {part: [{"start": it.start, "end": it.stop} for it in ranges] for part, ranges in layout.items()}
+
+    def other_mounts(self) -> "list[str]":
+        return [printable(path) for path in self.disk.mounted_at() if path != self.disk.mount_point]
+
+    def begin_workload(self, options: str, early_writeback: bool) -> None:
+        from .recorder import Recorder
+
+        self.recorder = Recorder(self.disk, options, early_writeback)
+
+    def open_output(self) -> "dict[str, object]":
+        return self.recorder.marks.open_output()
+
+    def close_output(self, number: int) -> str:
+        return self.recorder.marks.outputs[number].finish()
+
+    def acknowledge_marks(self) -> None:
+        self.recorder.marks.acknowledge()
+
+    def note_mark(self) -> None:
+        channel.send("host_mark", None)
+        self.recorder.send_changes()
+
+    def end_workload(self, allowed_outside: "list[str]") -> "dict[str, object]":
+        return self.recorder.finish([native(path) for path in allowed_outside])
+
+    def take_baseline(self, back_up: "list[str]") -> None:
+        self.baseline = Baseline([native(path) for path in back_up])
+
+    def mount(self, marks: str) -> None:
+        with open(RUN_DIR + "/marks", "wb") as file:
+            file.write(marks.encode())
+        self.disk.mount(self.options)
+
+    def clean_up(self) -> "dict[str, object] | None":
+        """Returns None if the fork can check another state."""
+        try:
+            self.disk.release(patience_s=0.2)
+            self.baseline.restore()
+        except Failure as failure:
+            paths = failure.paths[:BACKUPS_MAX] if isinstance(failure, ChangedFiles) else []
+            return {"reason": printable(str(failure)), "changed_files": [printable(path) for path in paths]}
+        return None
+
+    def list_files(self, state: str, offsets: "list[int]", limit_s: float) -> "dict[int, str] | None":
+        from .files import Comparison
+
+        if state == "before":
+            self.comparison = Comparison()
+        self.disk.mount(self.options)
+        try:
+            return self.comparison.add(state, self.disk.mount_point, offsets, limit_s)
+        finally:
+            self.release()
+
+    def compare_files(self, also: "list[str]") -> "dict[str, object]":
+        return self.comparison.differences([native(path) for path in also])
+
+
+def main() -> None:
+    device, mount_point, file_system, options = sys.argv[1:]
+    agent = Agent(Disk(device, mount_point, file_system), options)
+    os.chdir("/")
+    os.umask(0o022)
+    os.environ["PATH"] += ":/usr/sbin:/sbin"
+    # The workload's terminal must not hang up on this process, nor `pkill python3` end it.
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    with open("/proc/self/comm", "w") as name:
+        name.write("fleetbox-crash")
+    received = bytearray()
+
+    def read_requests() -> None:
+        piece = os.read(0, 64 << 10)
+        if not piece:
+            os._exit(0)
+        received.extend(piece)
+        *lines, unfinished = received.split(b"\n")
+        received[:] = unfinished
+        for line in lines:
+            arguments = json.loads(line)
+            try:
+                channel.send("done", getattr(agent, arguments.pop("request"))(**arguments))
+            except (Failure, OSError) as error:
+                channel.send("failed", printable(str(error)))
+
+    channel.readers[0] = read_requests
+    try:
+        channel.run_forever()
+    except Exception as error:
+        channel.send("broken", repr(error))

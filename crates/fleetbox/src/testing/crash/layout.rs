@@ -1,0 +1,50 @@
+//! Owns where the file system keeps its own blocks on the recorded disk.
+
+use std::ops::Range;
+
+use serde::Deserialize;
+
+/// Ranges beyond this count as file data, which only costs more states.
+const RANGES_MAX: usize = 4096;
+
+/// Byte ranges in the order of the disk. Only ext4's are known.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct DiskLayout {
+    pub journal: Vec<Range<u64>>,
+    /// Superblocks, bitmaps and inode tables.
+    pub metadata: Vec<Range<u64>>,
+}
+
+impl DiskLayout {
+    /// Makes a guest's answer fit for lookups.
+    pub(super) fn sorted(mut self) -> Self {
+        for ranges in [&mut self.journal, &mut self.metadata] {
+            ranges.truncate(RANGES_MAX);
+            ranges.sort_by_key(|range| range.start);
+        }
+        self
+    }
+
+    /// What the block at this offset is for, unless it may belong to a file or a directory.
+    pub(super) fn purpose(&self, offset: u64) -> Option<&'static str> {
+        let is_in = |ranges: &[Range<u64>]| {
+            let next = ranges.partition_point(|range| range.end <= offset);
+            ranges.get(next).is_some_and(|range| range.contains(&offset))
+        };
+        if is_in(&self.journal) {
+            Some("the file system's journal")
+        } else if is_in(&self.metadata) {
+            Some("file system metadata")
+        } else {
+            None
+        }
+    }
+}
+
+/// Whether the journal makes it irrelevant which of ext4's own unflushed blocks reach the disk. It does if a flush separates
+/// each commit record from its transaction.
+pub(super) fn is_journal_ordered(mount_options: &str) -> bool {
+    let unordered = ["nobarrier", "barrier=0", "journal_async_commit", "noload", "norecovery"];
+    !mount_options.split(',').any(|option| unordered.contains(&option))
+}

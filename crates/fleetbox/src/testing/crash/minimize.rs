@@ -1,0 +1,81 @@
+//! Owns making a failure smaller: the fewest lost blocks, and the first mark that the check misses.
+
+use std::time::{Duration, Instant};
+
+use super::CrashFailure;
+use super::forks::{CheckInput, ForkPool, HealthTiming};
+use super::search::ConfirmedFailure;
+use crate::base::error::Result;
+use crate::model::crash::CrashState;
+use crate::testing::shrink::{ShrinkAttempt, shrink, without_runs};
+
+/// After this time a finding is reported as small as it is then.
+const SHRINK_TIME: Duration = Duration::from_mins(5);
+
+/// Gives lost blocks back for as long as the state fails in the same way. Returns whether no further one can be given back.
+pub(super) async fn lose_fewest_blocks(
+    pool: &ForkPool<'_, '_>,
+    found: &mut ConfirmedFailure<'_>,
+) -> Result<bool> {
+    let deadline = Instant::now() + SHRINK_TIME;
+    if found.failure.kind == CrashFailure::Health {
+        pool.stop_deferring_health().await;
+    }
+    loop {
+        let attempt = async |state: &CrashState| {
+            if Instant::now() >= deadline {
+                return Ok(ShrinkAttempt::OutOfBudget);
+            }
+            let input = CheckInput::of(found.run, state.clone());
+            let failure = pool.check(pool.any().await?, &input, HealthTiming::Later).await?;
+            let is_alike = failure.is_some_and(|failure| failure.kind == found.failure.kind);
+            Ok(if is_alike { ShrinkAttempt::Fails } else { ShrinkAttempt::Passes })
+        };
+        let shrunk = shrink(found.state.clone(), losing_fewer, attempt).await?;
+        if shrunk.smallest == found.state {
+            return Ok(shrunk.is_minimal);
+        }
+        let input = CheckInput::of(found.run, shrunk.smallest);
+        if let Some(failure) = pool.check(pool.fresh().await?, &input, HealthTiming::Now).await? {
+            found.state = input.state;
+            found.failure = failure;
+            return Ok(shrunk.is_minimal);
+        }
+        if !pool.reuses_forks() {
+            return Ok(false);
+        }
+        // The smaller state failed only in a used fork, so used forks mislead.
+        pool.stop_reusing_forks().await;
+    }
+}
+
+fn losing_fewer(state: &CrashState) -> Box<dyn Iterator<Item = CrashState> + '_> {
+    Box::new(without_runs(state.lost()).map(|lost| state.losing(lost)))
+}
+
+/// The marks from the first one that makes the check fail. Empty if it also fails without any mark.
+pub(super) async fn lost_marks(
+    pool: &ForkPool<'_, '_>,
+    found: &ConfirmedFailure<'_>,
+) -> Result<Vec<String>> {
+    if found.failure.kind != CrashFailure::Check {
+        return Ok(Vec::new());
+    }
+    let input = CheckInput::of(found.run, found.state.clone());
+    // A bisection: the check passes with fewer than `low` marks, and fails with `high`.
+    let mut low = 0;
+    let mut high = input.marks.len();
+    while low < high {
+        // Usually only the last mark is lost. Try that first, also because a check need not accept far too few marks.
+        let count = if high == input.marks.len() { high - 1 } else { usize::midpoint(low, high) };
+        let failure = pool
+            .check(pool.any().await?, &input.with_first_marks(count), HealthTiming::Later)
+            .await?;
+        if failure.is_some() {
+            high = count;
+        } else {
+            low = count + 1;
+        }
+    }
+    Ok(high.checked_sub(1).map_or_else(Vec::new, |first| input.marks[first..].to_vec()))
+}

@@ -1,0 +1,85 @@
+//! Owns the first step of a crash test: the new disk, its file system, and the user's setup.
+
+use super::agent::{AGENT_TIMEOUT, AgentRequest, GuestAgent};
+use super::layout::DiskLayout;
+use super::{CrashTest, DISK, FileSystem};
+use crate::api::vm::Vm;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::model::crash::FindingRecord;
+use crate::model::disk::Disk;
+use crate::testing::trial::overdue;
+
+pub(super) struct PreparedDisk {
+    pub agent: GuestAgent,
+    pub layout: DiskLayout,
+}
+
+/// Leaves the disk unmounted, with the files that the setup wrote.
+pub(super) async fn prepare(
+    test: &CrashTest,
+    settings: &FindingRecord,
+    vm: &Vm,
+    setup: impl Future<Output = Result<()>>,
+) -> Result<PreparedDisk> {
+    let mount_point = settings.mount_point();
+    test.progress.say(&format!("making {} at {mount_point}", test.file_system));
+    vm.attach_disk(Disk::blank(DISK, &test.size).durable()).await?;
+    let mut agent = GuestAgent::start(vm, settings, false).await?;
+    // An earlier crash test in this VM has left the disk mounted.
+    agent.ask::<()>(AgentRequest::Release, AGENT_TIMEOUT).await.map_err(|e| {
+        e.within(format!("{mount_point} is still in use"))
+            .hint("end the processes of the earlier crash test, or use another VM")
+    })?;
+
+    // The default mount point always starts empty. A chosen one is a program's own directory, and keeps its files.
+    let adopt = settings.mount_point.is_some();
+    if adopt {
+        agent.ask::<()>(AgentRequest::ClaimMountPoint, AGENT_TIMEOUT).await.map_err(|e| {
+            Error::refused(
+                format!("cannot use {mount_point} as the mount point"),
+                "choose the program's data directory, and stop its service first (--prepare 'sudo systemctl stop NAME')",
+            )
+            .source(e)
+        })?;
+    }
+    let format = AgentRequest::Format { user: vm.record().user.clone(), adopt };
+    let layout: DiskLayout = agent.ask(format, test.timeout.max(AGENT_TIMEOUT)).await.map_err(|e| {
+        let package = match test.file_system {
+            FileSystem::Ext4 => "e2fsprogs",
+            FileSystem::Xfs => "xfsprogs",
+            FileSystem::Btrfs => "btrfs-progs",
+        };
+        e.within(format!("cannot make {} at {mount_point}", test.file_system)).hint(format!(
+            "the guest needs the package {package}, valid mount options, and a size of 300M or more that fits the directory's files"
+        ))
+    })?;
+
+    test.progress.say("running the setup");
+    run_step(test, "the set-up", setup).await?;
+    let other_mounts: Vec<String> = agent.ask(AgentRequest::OtherMounts, AGENT_TIMEOUT).await?;
+    if let Some(other) = other_mounts.first() {
+        return Err(Error::refused(
+            format!("the setup has also mounted the recorded disk at {other:.200}"),
+            "make that directory the mount point (--mount-point), or mount it in the workload and in the check",
+        ));
+    }
+    agent.ask::<()>(AgentRequest::Release, test.timeout.max(AGENT_TIMEOUT)).await.map_err(|e| {
+        e.within(format!("cannot unmount {mount_point} after the set-up")).hint(
+            "end the setup's processes; start servers in the workload, and again in the check",
+        )
+    })?;
+    Ok(PreparedDisk { agent, layout: layout.sorted() })
+}
+
+/// Runs the user's setup or workload within its timeout.
+pub(super) async fn run_step(
+    test: &CrashTest,
+    what: &str,
+    work: impl Future<Output = Result<()>>,
+) -> Result<()> {
+    match tokio::time::timeout(test.timeout, work).await {
+        Ok(done) => done.map_err(|e| e.within(format!("{what} has failed"))),
+        Err(_) => Err(Error::new(ErrorKind::TimedOut, overdue(what, test.timeout))
+            .hint("start servers in the background, or raise the workload's timeout")),
+    }
+}

@@ -1,0 +1,354 @@
+//! Owns the search through the states of some recordings for the earliest one that fails twice.
+//!
+//! States are checked in the order of their priority. Once one fails, only earlier states of its recording are checked. The
+//! earliest failure is then repeated in a new fork. If nothing fails, the passes are verified before they count.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::VecDeque;
+use std::time::Instant;
+
+use futures_util::future::try_join_all;
+use tokio::sync::watch;
+
+use super::controls::NegativeControl;
+use super::explain::describe_moment;
+use super::forks::{CheckFailure, CheckInput, ForkPool, HealthTiming};
+use super::order::{StatePriority, priorities};
+use super::record::WorkloadRun;
+use super::states::{PowerCut, StateRules};
+use super::{CrashFailure, CrashReport, CrashTest, CrashWarning, ModelCoverage, UnrepeatedFailure};
+use crate::base::error::Result;
+use crate::model::crash::{CrashModel, CrashState};
+
+/// How many new forks may try to repeat a failure.
+const REPEATS: usize = 2;
+const UNREPEATED_LISTED: usize = 20;
+/// Without a budget, an added model gets this many states, or as many as the first model has. The eager model has several
+/// states for each system call, so a workload that loads data could take days.
+const ADDED_MODEL_STATES: usize = 1000;
+
+/// A state to check.
+struct SearchCase {
+    /// The index of its recording.
+    run: usize,
+    cut: PowerCut,
+    priority: StatePriority,
+}
+
+#[derive(Clone)]
+enum CaseStatus {
+    Open,
+    Running,
+    Passed,
+    Failed {
+        failure: Box<CheckFailure>,
+        in_used_fork: bool,
+    },
+    Inconclusive,
+    /// Its recording has turned out to be useless.
+    Skipped,
+}
+
+pub(super) struct ConfirmedFailure<'a> {
+    pub run: &'a WorkloadRun,
+    pub state: CrashState,
+    pub failure: CheckFailure,
+}
+
+/// The verdict on one state, for the page.
+pub(super) struct PointVerdict {
+    pub point: usize,
+    pub has_passed: bool,
+}
+
+pub(super) struct CrashSearch<'a, 'c> {
+    test: &'a CrashTest,
+    pool: &'a ForkPool<'a, 'c>,
+    rules: StateRules<'a>,
+    runs: &'a [WorkloadRun],
+    coverage: Vec<ModelCoverage>,
+    /// Sorted by recording, then by time.
+    cases: Vec<SearchCase>,
+    statuses: RefCell<Vec<CaseStatus>>,
+    /// How much of the budget is spent. The clock starts with the first state.
+    begun_states: Cell<usize>,
+    began: OnceCell<Instant>,
+}
+
+impl<'a, 'c> CrashSearch<'a, 'c> {
+    /// `first_model` is the coverage of the test's first model, if an earlier search has checked it.
+    pub(super) fn new(
+        test: &'a CrashTest,
+        pool: &'a ForkPool<'a, 'c>,
+        rules: StateRules<'a>,
+        runs: &'a [WorkloadRun],
+        first_model: Option<&ModelCoverage>,
+    ) -> Self {
+        let states_max =
+            first_model.map_or(usize::MAX, |first| first.states.max(ADDED_MODEL_STATES));
+        let mut cases = Vec::new();
+        let mut coverage = Vec::new();
+        for (index, run) in runs.iter().enumerate() {
+            let found = rules.enumerate(&run.events);
+            coverage.push(ModelCoverage {
+                model: run.model,
+                states: found.cuts.len(),
+                checked: 0,
+                has_all_subsets: found.is_complete,
+            });
+            let ranked =
+                priorities(run.model, &run.events, &found.cuts).into_iter().zip(found.cuts);
+            let mut chosen: Vec<_> =
+                ranked.map(|(priority, cut)| SearchCase { run: index, cut, priority }).collect();
+            chosen.sort_by_key(|case| case.priority);
+            chosen.truncate(states_max);
+            chosen.sort_by_key(|case| case.cut.point);
+            cases.extend(chosen);
+        }
+        let statuses = RefCell::new(vec![CaseStatus::Open; cases.len()]);
+        Self {
+            test,
+            pool,
+            rules,
+            runs,
+            coverage,
+            cases,
+            statuses,
+            begun_states: Cell::new(0),
+            began: OnceCell::new(),
+        }
+    }
+
+    /// Adds what was checked, and what stays in doubt, to the report.
+    pub(super) async fn run(
+        &mut self,
+        control: &NegativeControl,
+        report: &mut CrashReport,
+    ) -> Result<Option<ConfirmedFailure<'a>>> {
+        self.test.progress.say(&format!("{} states to check", self.cases.len()));
+        let mut unattributed_problem = None;
+        let found = loop {
+            self.sweep().await?;
+            if let Some(index) = self.earliest_failure() {
+                if let Some(confirmed) = self.confirm(index, report).await? {
+                    break Some(confirmed);
+                }
+            } else if let Some(problem) = self.pool.unattributed_problem().await? {
+                self.pool.stop_deferring_health().await;
+                self.restart(
+                    "a guest has logged a problem; checking again to find the state that causes it",
+                );
+                unattributed_problem = Some(problem);
+            } else if self.used_forks_hide_losses(control).await? {
+                self.restart_with_fresh_forks().await;
+            } else {
+                break None;
+            }
+        };
+        if let Some(message) = unattributed_problem.filter(|_| found.is_none()) {
+            report.unconfirmed += 1;
+            let when = "at an unknown point".to_owned();
+            report.inconclusive.push(UnrepeatedFailure {
+                when,
+                failure: CrashFailure::Health,
+                message,
+            });
+        }
+        for (case, status) in self.cases.iter().zip(self.statuses.get_mut()) {
+            self.coverage[case.run].checked +=
+                usize::from(!matches!(status, CaseStatus::Open | CaseStatus::Skipped));
+        }
+        for coverage in &self.coverage {
+            report.add_coverage(coverage.clone());
+        }
+        Ok(found)
+    }
+
+    fn input(&self, index: usize) -> CheckInput {
+        let case = &self.cases[index];
+        let run = &self.runs[case.run];
+        CheckInput::of(run, self.rules.state(&run.events, &case.cut))
+    }
+
+    fn earliest_failure(&self) -> Option<usize> {
+        self.statuses.borrow().iter().position(|status| matches!(status, CaseStatus::Failed { .. }))
+    }
+
+    /// The cases that are still worth checking, in the order to check them.
+    fn open_cases(&self) -> VecDeque<usize> {
+        let statuses = self.statuses.borrow();
+        let mut open: Vec<_> = (0..self.cases.len())
+            .filter(|index| matches!(statuses[*index], CaseStatus::Open))
+            .collect();
+        if let Some(failed) = self.earliest_failure().map(|index| &self.cases[index]) {
+            // In the order of time, the next failure is the earliest one.
+            open.retain(|index| {
+                self.cases[*index].run == failed.run
+                    && self.cases[*index].cut.point < failed.cut.point
+            });
+        } else {
+            open.sort_by_key(|index| self.cases[*index].priority);
+        }
+        open.truncate(self.test.states_max.saturating_sub(self.begun_states.get()));
+        open.into()
+    }
+
+    /// Checks open cases in parallel, until none is left or the budget ends.
+    async fn sweep(&self) -> Result<()> {
+        let queue = watch::Sender::new(self.open_cases());
+        let workers = self.test.forks.min(queue.borrow().len());
+        try_join_all((0..workers).map(|_| self.work_on(&queue))).await.map(drop)
+    }
+
+    async fn work_on(&self, queue: &watch::Sender<VecDeque<usize>>) -> Result<()> {
+        let mut remaining = queue.subscribe();
+        loop {
+            // Get the fork first: a worker that waits for memory holds no case, so the others can finish without it.
+            let fork = tokio::select! {
+                biased;
+                _ = remaining.wait_for(VecDeque::is_empty) => return Ok(()),
+                fork = self.pool.any() => fork?,
+            };
+            if self.began.get_or_init(Instant::now).elapsed() >= self.test.time_max {
+                queue.send_modify(VecDeque::clear);
+            }
+            let mut next = None;
+            queue.send_modify(|queue| next = queue.pop_front());
+            let Some(index) = next else {
+                self.pool.put_back(fork);
+                return Ok(());
+            };
+            self.begun_states.update(|count| count + 1);
+            let number = self.begun_states.get();
+            self.statuses.borrow_mut()[index] = CaseStatus::Running;
+            let in_used_fork = fork.is_used;
+            if let Some(failure) =
+                self.pool.check(fork, &self.input(index), HealthTiming::Later).await?
+            {
+                self.statuses.borrow_mut()[index] =
+                    CaseStatus::Failed { failure: Box::new(failure), in_used_fork };
+                queue.send_replace(self.open_cases());
+            } else {
+                self.statuses.borrow_mut()[index] = CaseStatus::Passed;
+            }
+            self.test.progress.count(&format!("checked {number} of {} states", self.cases.len()));
+        }
+    }
+
+    /// Repeats a failure in a new fork. If the result is `None`, the case no longer counts as failed.
+    async fn confirm(
+        &mut self,
+        index: usize,
+        report: &mut CrashReport,
+    ) -> Result<Option<ConfirmedFailure<'a>>> {
+        let CaseStatus::Failed { failure: first_failure, in_used_fork } =
+            self.statuses.get_mut()[index].clone()
+        else {
+            return Ok(None);
+        };
+        self.test.progress.say("a state fails; repeating it in a new fork");
+        let run = &self.runs[self.cases[index].run];
+        let input = self.input(index);
+        for _ in 0..REPEATS {
+            if let Some(failure) =
+                self.pool.check(self.pool.fresh().await?, &input, HealthTiming::Now).await?
+            {
+                let is_valid = self.passes_uncrashed(run, report).await?;
+                return Ok(is_valid.then_some(ConfirmedFailure {
+                    run,
+                    state: input.state,
+                    failure,
+                }));
+            }
+        }
+        report.unconfirmed += 1;
+        // If even the uncrashed disk fails in the fork that has just passed, the check trips over its own traces.
+        if in_used_fork && self.pool.check_uncrashed(self.pool.any().await?, run).await?.is_some() {
+            self.restart_with_fresh_forks().await;
+            return Ok(None);
+        }
+        self.statuses.get_mut()[index] = CaseStatus::Inconclusive;
+        if report.inconclusive.len() < UNREPEATED_LISTED {
+            report.inconclusive.push(UnrepeatedFailure {
+                when: format!(
+                    "{} ({} model)",
+                    describe_moment(&run.events, input.state.point),
+                    run.model
+                ),
+                failure: first_failure.kind,
+                message: first_failure.message,
+            });
+        }
+        Ok(None)
+    }
+
+    /// The positive control of an added recording. It only guards against false alarms, so it can wait for a failure.
+    async fn passes_uncrashed(&self, run: &WorkloadRun, report: &mut CrashReport) -> Result<bool> {
+        if run.model == self.test.chosen_models()[0] {
+            return Ok(true);
+        }
+        let Some(failure) = self.pool.check_uncrashed(self.pool.fresh().await?, run).await? else {
+            return Ok(true);
+        };
+        let cause = format!(
+            "the check fails on this run of the workload without a crash: {}",
+            failure.message
+        );
+        report.warnings.push(CrashWarning::model_failed(run.model, &cause));
+        for (case, status) in self.cases.iter().zip(self.statuses.borrow_mut().iter_mut()) {
+            if self.runs[case.run].model == run.model {
+                *status = CaseStatus::Skipped;
+            }
+        }
+        Ok(false)
+    }
+
+    /// The agent cannot see what a check leaves in the kernel or in a running server. If that makes the negative control pass
+    /// in a used fork, it can make any state pass.
+    async fn used_forks_hide_losses(&self, control: &NegativeControl) -> Result<bool> {
+        let NegativeControl::Failed { input, kind: CrashFailure::Check } = control else {
+            return Ok(false);
+        };
+        if !self.pool.reuses_forks() {
+            return Ok(false);
+        }
+        let checks = self
+            .pool
+            .take_idle()
+            .into_iter()
+            .map(|fork| self.pool.check(fork, input, HealthTiming::Now));
+        Ok(try_join_all(checks).await?.iter().any(Option::is_none))
+    }
+
+    async fn restart_with_fresh_forks(&mut self) {
+        self.pool.stop_reusing_forks().await;
+        self.restart("one check affects the next; checking again with a new fork for each state");
+    }
+
+    fn restart(&mut self, reason: &str) {
+        self.test.progress.say(reason);
+        for status in self.statuses.get_mut() {
+            if matches!(status, CaseStatus::Passed | CaseStatus::Failed { .. }) {
+                *status = CaseStatus::Open;
+                self.begun_states.update(|count| count - 1);
+            }
+        }
+        self.began.take();
+    }
+
+    pub(super) fn verdicts(&self, model: CrashModel) -> Vec<PointVerdict> {
+        let statuses = self.statuses.borrow();
+        let of_model = self
+            .cases
+            .iter()
+            .zip(statuses.iter())
+            .filter(|(case, _)| self.runs[case.run].model == model);
+        of_model
+            .filter(|(_, status)| matches!(status, CaseStatus::Passed | CaseStatus::Failed { .. }))
+            .map(|(case, status)| PointVerdict {
+                point: case.cut.point,
+                has_passed: matches!(status, CaseStatus::Passed),
+            })
+            .collect()
+    }
+}

@@ -1,0 +1,134 @@
+//! Owns the text of a crash test's report.
+
+use std::fmt;
+
+use super::{CrashFinding, CrashOutcome, CrashReport, DifferingFile, FileDifference, LostBlock};
+use crate::model::crash::CrashModel;
+
+/// How many lines of one kind are printed.
+const LINES_MAX: usize = 10;
+
+fn list(
+    f: &mut fmt::Formatter<'_>,
+    title: &str,
+    lines: impl ExactSizeIterator<Item = impl fmt::Display>,
+) -> fmt::Result {
+    let more = lines.len().saturating_sub(LINES_MAX);
+    for line in lines.take(LINES_MAX) {
+        writeln!(f, "{title:<12}{line}")?;
+    }
+    if more > 0 {
+        writeln!(f, "{title:<12}and {more} more")?;
+    }
+    Ok(())
+}
+
+fn quote(f: &mut fmt::Formatter<'_>, message: &str) -> fmt::Result {
+    message.lines().try_for_each(|line| writeln!(f, "  | {line}"))
+}
+
+fn describe_model(model: CrashModel) -> &'static str {
+    match model {
+        CrashModel::Lazy => "the kernel writes data back as late as it can",
+        CrashModel::Eager => "each system call reaches the disk before the next",
+        CrashModel::Reordered => "the kernel writes data back at once, and flushes are slow",
+        CrashModel::Portable => {
+            "without ext4's safety nets; a default ext4 may not produce this state"
+        }
+    }
+}
+
+fn describe_block(LostBlock { offset, bytes, file }: &LostBlock) -> String {
+    match file {
+        Some(file) => format!("{bytes} bytes at {offset}, of {file:?}"),
+        None => format!("{bytes} bytes at {offset}, of metadata or an unknown file"),
+    }
+}
+
+fn describe_file(file: &DifferingFile) -> String {
+    let path = &file.path;
+    let bytes = file.bytes.unwrap_or(0);
+    let uncrashed_bytes = file.uncrashed_bytes.unwrap_or(0);
+    match file.difference {
+        FileDifference::Extra => format!("{path:?} is left over"),
+        FileDifference::Truncated => {
+            format!("{path:?} is truncated ({bytes} of {uncrashed_bytes} bytes)")
+        }
+        other => format!("{path:?} is {other}"),
+    }
+}
+
+impl fmt::Display for CrashFinding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{} if the power is cut {}", self.failure, self.when)?;
+        quote(f, &self.message)?;
+        list(f, "likely:", self.causes.iter())?;
+        list(f, "lost mark:", self.lost_marks.iter().map(|mark| format!("{mark:?}")))?;
+        list(f, "file:", self.files.iter().map(describe_file))?;
+        list(f, "files:", self.files_note.iter())?;
+        list(f, "lost block:", self.lost_blocks.iter().map(describe_block))?;
+        let mark_or = |mark: Option<&String>, other: &str| {
+            mark.map_or_else(|| other.to_owned(), |mark| format!("the mark {mark:?}"))
+        };
+        writeln!(
+            f,
+            "between:    {} and {}",
+            mark_or(self.marks.last(), "the start"),
+            mark_or(self.next_mark.as_ref(), "the end")
+        )?;
+        writeln!(f, "model:      {} ({})", self.model, describe_model(self.model))?;
+        if !self.is_shrunk {
+            writeln!(f, "shrinking did not finish, so a smaller crash may fail too")?;
+        }
+        write!(f, "replay:     {}\nshell:      {}", self.replay, self.shell)
+    }
+}
+
+impl fmt::Display for CrashReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { writes, flushes, marks, points, states, checked, .. } = self;
+        match &self.finding {
+            Some(finding) => writeln!(f, "{finding}")?,
+            None if !self.inconclusive.is_empty() => {
+                writeln!(f, "inconclusive: a failure did not repeat in a new fork")?;
+            }
+            None if self.outcome() == CrashOutcome::Inconclusive => {
+                writeln!(f, "inconclusive: a strict test must have no warnings")?;
+            }
+            None if checked < states => writeln!(f, "no state has failed within the budget")?,
+            None => writeln!(f, "no state has failed")?,
+        }
+        list(f, "page:", self.page.iter().map(|page| page.display()))?;
+        for failure in self.inconclusive.iter().take(LINES_MAX) {
+            writeln!(f, "only once:  {} if the power is cut {}", failure.failure, failure.when)?;
+            quote(f, &failure.message)?;
+        }
+        for warning in &self.warnings {
+            let (first_line, detail) =
+                warning.message.split_once('\n').unwrap_or((&warning.message, ""));
+            writeln!(f, "WARNING:    {first_line}")?;
+            quote(f, detail)?;
+            writeln!(f, "  hint:     {}", warning.hint)?;
+        }
+        if self.finding.is_none() && !self.models.is_empty() {
+            let extent = if self.is_exhaustive() {
+                "exhaustive"
+            } else if self.models.iter().all(|model| model.has_all_subsets) {
+                "not exhaustive"
+            } else {
+                "not exhaustive, only some subsets of the unflushed blocks"
+            };
+            let counts: Vec<_> = self
+                .models
+                .iter()
+                .map(|it| format!("{} {} of {}", it.model, it.checked, it.states))
+                .collect();
+            writeln!(f, "coverage:   {extent} ({})", counts.join(", "))?;
+        }
+        write!(
+            f,
+            "checked {checked} of {states} states in {:.0} s (crash points: {points}, writes: {writes}, flushes: {flushes}, marks: {marks})",
+            self.checking.as_secs_f64()
+        )
+    }
+}
