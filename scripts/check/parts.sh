@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # The parts of ./check, which its header describes.
 
-PARTS=(hardened macos slow switch crash hosts host-guests lost-writes long releases serve container likenesses qemus vz vz-modes macs arm nested machines campaign fuzz fresh)
+PARTS=(hardened macos slow switch crash hosts host-guests crash-cases lost-writes long releases serve container likenesses qemus vz vz-modes macs arm nested machines campaign fuzz fresh)
 
 part_slow() {
     get_test_images
@@ -21,8 +21,16 @@ CRASH='test(/^sqlite::(by_default|with_sync)|^crash::a_torn_write/)'
 
 part_crash() {
     get_test_images
-    step "SQLite's last commit, and a torn write"
-    FLEETBOX_REQUIRE=qemu nextest crash "$CRASH" --run-ignored all
+    step "SQLite's last commit, a torn write, and a crash between two system calls"
+    attempt libtest crash-combined scripts/crash-cases "$fleetbox" combined &
+    FLEETBOX_REQUIRE=qemu attempt nextest crash "$CRASH" --run-ignored all
+    wait
+}
+
+part_crash-cases() {
+    get_small_image
+    step 'crash tests whose right verdict is known'
+    libtest crash-cases scripts/crash-cases "$fleetbox" g h i
 }
 
 part_lost-writes() {

@@ -17,12 +17,18 @@ fn bad_settings_are_refused_before_a_machine_starts() {
     for (option, said) in [
         ("--limit=2G", "1 to 1024 MiB"),
         ("--subsets=101", "0 to 100"),
+        ("--mount-point=//.", "root file system"),
+        ("--mount-point=data", "absolute"),
+        ("--mount-point=/srv/..", "absolute"),
+        ("--mount-point=/proc/sys", "no files"),
+        ("--allow-outside=log", "absolute"),
         ("--size=big", "size"),
         ("--flush-delay=1m", "10s"),
         ("--allow-health=(", "regular"),
     ] {
         home.run(TEST.into_iter().chain([option])).refused(2, &[said]);
     }
+    home.run(TEST.into_iter().chain(["--portable", "--fs=xfs"])).refused(2, &["use ext4"]);
     home.run(["crash", "replay", "absent"]).refused(1, &["absent"]);
     assert!(home.clusters().is_empty());
 }
@@ -56,7 +62,7 @@ fn only_a_finding_stays_and_it_needs_its_image() {
             "-ojson",
         ]))
     };
-    let steps = ["making", "saving", "recording", "states to check", "checked", "shrinking"];
+    let steps = ["making", "saving", "recording", "states to check", "checked", "repeating"];
     for (step, signal) in steps.into_iter().flat_map(|step| [(step, "-KILL"), (step, "-INT")]) {
         let mut child = test().stderr(Stdio::piped()).spawn().unwrap();
         assert!(
@@ -83,6 +89,8 @@ fn only_a_finding_stays_and_it_needs_its_image() {
     let output = test().output().unwrap();
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!((output.status.code(), &report["finding"]["lost_marks"]), (Some(1), &json!(["a"])));
+    assert_eq!(report["outcome"], "failed");
+    assert_eq!(report["finding"]["files"][0]["difference"], "missing");
     let name = report["finding"]["name"].as_str().unwrap();
     assert_eq!(home.ok(["crash", "shell", name, "ls"]), "lost+found\n");
     home.ok(["crash", "replay", name, "--check", "true"]);

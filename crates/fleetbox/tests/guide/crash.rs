@@ -5,7 +5,7 @@ use fleetbox::testing::CrashTest;
 
 #[fleetbox::test(disk_slots = 1)]
 async fn a_saved_file_stays(vm: Vm) -> fleetbox::Result<()> {
-    let report = CrashTest::new().run(
+    let report = CrashTest::new().strict(true).run_all(
         &vm,
         async |vm| vm.ssh("echo old > /data/file").await.map(drop),
         async |vm, marks| {

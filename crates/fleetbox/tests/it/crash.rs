@@ -1,10 +1,13 @@
 //! Owns the tests of crash tests, recordings and the faults of write caches, in real guests. `examples/lost-writes` has those
 //! with real programs.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use fleetbox::testing::{CrashFailure, CrashReplay, CrashTest};
+use fleetbox::testing::{
+    CrashFailure, CrashModel, CrashOutcome, CrashReplay, CrashTest, CrashWarningKind,
+};
 use fleetbox::{ErrorKind, Result, Snapshot, Vm};
 
 #[fleetbox::test(image = "debian-12-small", disk_slots = 1, lean)]
@@ -47,7 +50,7 @@ async fn mistakes_of_the_user_are_no_findings(vm: Vm) -> Result<()> {
             "limit of 2 MiB",
         ),
         ("", "cd /; sleep 1000", "true", "the workload did not end within 20s"),
-        ("sleep 1000 &", "true", "true", "cannot unmount /data after the set-up"),
+        ("sleep 1000 &", "true", "true", "cannot unmount /data after the setup"),
     ] {
         let test = CrashTest::new().limit_mib(2).workload_timeout(Duration::from_secs(20));
         let error = test.run_shell(&vm, setup, workload, check).await.unwrap_err();
@@ -85,18 +88,46 @@ async fn a_hang_a_panic_and_a_failed_mount_are_findings(vm: Vm) -> Result<()> {
 #[fleetbox::test(image = "debian-12-small", disk_slots = 1, lean)]
 #[ignore = "the part lost-writes runs it"]
 async fn what_a_check_leaves_in_its_fork_blames_no_state(vm: Vm) -> Result<()> {
-    for (leaves, fresh, unconfirmed) in
-        [("", false, 2), ("", true, 0), ("cd /; sleep 1000 &", false, 0)]
-    {
-        let test = CrashTest::new().forks(1).max_states(2).fresh_forks(fresh);
-        let report =
-            test.run_shell(&vm, "", "touch a", &format!("mkdir /tmp/once; {leaves}")).await?;
+    for (leaves, fresh) in [("", false), ("", true), ("cd /; sleep 1000 &", false)] {
+        let test =
+            CrashTest::new().models([CrashModel::Lazy]).forks(1).max_states(2).fresh_forks(fresh);
+        let check = format!("mkdir /tmp/once; [ -z \"$(pidof sleep)\" ]; {leaves}");
+        let report = test.run_shell(&vm, "", "touch a", &check).await?;
         assert!(
             report.to_string().starts_with("no state has failed within the budget"),
             "{report}"
         );
-        assert_eq!((report.checked, report.unconfirmed), (2, unconfirmed));
+        assert_eq!((report.checked, report.unconfirmed), (2, 0));
     }
+    Ok(())
+}
+
+#[fleetbox::test(image = "debian-12-small", disk_slots = 1, lean)]
+#[ignore = "the part lost-writes runs it"]
+async fn a_failure_that_does_not_repeat_is_inconclusive(vm: Vm) -> Result<()> {
+    let has_failed = Cell::new(false);
+    let report = CrashTest::new().run(
+        &vm,
+        // A setup that ends the agent does no harm.
+        async |vm| {
+            vm.ssh("sudo kill -9 $(grep -lsx fleetbox-crash /proc/*/comm | cut -d / -f 3)")
+                .await
+                .map(drop)
+        },
+        async |_, marks| marks.shell("touch a; sync .; mark a").await,
+        async |vm, marks| {
+            assert!(!marks.is_empty() || has_failed.replace(true), "only once");
+            vm.command("ls").current_dir("/data").args(marks).run().await.map(drop)
+        },
+    );
+    let report = report.await?;
+    assert_eq!(report.outcome(), CrashOutcome::Inconclusive, "{report}");
+    assert_eq!(report.inconclusive[0].message, "only once");
+    assert!(std::panic::catch_unwind(|| report.assert_passed()).is_err());
+    // `run` has recorded only one model, and says so.
+    let warnings: Vec<_> = report.warnings.iter().map(|warning| warning.kind).collect();
+    assert_eq!(warnings, [CrashWarningKind::ModelNotCovered]);
+    assert!(report.detects_loss && !report.is_exhaustive());
     Ok(())
 }
 

@@ -11,7 +11,7 @@ async fn sql(vm: &Vm, statements: &str) -> Result<String> {
 }
 
 async fn commits(vm: &Vm, file_system: FileSystem, pragma: &str) -> Result<CrashReport> {
-    let report = CrashTest::new().file_system(file_system).run(
+    let report = CrashTest::new().file_system(file_system).strict(true).run_all(
         vm,
         async |vm| sql(vm, "create table t(row)").await.map(drop),
         async |vm, marks| {

@@ -151,3 +151,29 @@ fn lines(events: &[BundleEvent]) -> String {
 pub(crate) fn fuzz(data: &[u8]) {
     gather::fuzz(data);
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_page_stays_for_as_long_as_its_finding() {
+        let roots = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let test = format!("pages-{}", std::process::id());
+        let write = async |root: usize, finding: &str| {
+            let engine = Engine::at(roots[root].path()).unwrap();
+            std::fs::create_dir_all(roots[root].path().join("snapshots").join(finding)).unwrap();
+            write_finding_page(&test, String::new(), &engine, &Name::new(finding).unwrap())
+                .await
+                .unwrap()
+        };
+        let mut kept = vec![write(1, "elsewhere").await];
+        let removed = write(0, "removed").await;
+        std::fs::remove_dir(roots[0].path().join("snapshots/removed")).unwrap();
+        for number in 0..10 {
+            kept.push(write(0, &format!("crash-{number}x")).await);
+        }
+        assert!(kept.iter().all(|page| page.exists()) && !removed.exists());
+        std::fs::remove_dir_all(removed.ancestors().nth(2).unwrap()).unwrap();
+    }
+}

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
+use std::time::Duration;
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -13,6 +14,8 @@ use super::{DISK, shell};
 use crate::api::vm::Vm;
 use crate::base::error::{Error, ErrorKind, Result};
 
+/// A mark must not wait for a guest that the workload has paused or cut off.
+const EVIDENCE_WAIT: Duration = Duration::from_secs(2);
 /// Well above what an honest agent sends.
 const CHANGES_BYTES_MAX: usize = 8 << 20;
 
@@ -47,7 +50,7 @@ impl Marks {
     pub async fn add(&self, text: impl Into<String>) -> Result<()> {
         self.vm.place_mark(DISK, text.into()).await?;
         // This only collects evidence for the explanation. The relay reports an agent that has failed.
-        drop(self.ask::<()>(AgentRequest::NoteMark).await);
+        drop(tokio::time::timeout(EVIDENCE_WAIT, self.ask::<()>(AgentRequest::NoteMark)).await);
         Ok(())
     }
 

@@ -55,8 +55,16 @@ pub(super) async fn prepare(
     })?;
 
     test.progress.say("running the setup");
-    run_step(test, "the set-up", setup).await?;
-    let other_mounts: Vec<String> = agent.ask(AgentRequest::OtherMounts, AGENT_TIMEOUT).await?;
+    run_step(test, "the setup", setup).await?;
+    let other_mounts: Vec<String> = match agent.ask(AgentRequest::OtherMounts, AGENT_TIMEOUT).await
+    {
+        // The setup may reboot the guest, or end its logins.
+        Err(e) if e.kind() == ErrorKind::ConnectionLost => {
+            agent = GuestAgent::start(vm, settings, false).await?;
+            agent.ask(AgentRequest::OtherMounts, AGENT_TIMEOUT).await?
+        }
+        answer => answer?,
+    };
     if let Some(other) = other_mounts.first() {
         return Err(Error::refused(
             format!("the setup has also mounted the recorded disk at {other:.200}"),
@@ -64,7 +72,7 @@ pub(super) async fn prepare(
         ));
     }
     agent.ask::<()>(AgentRequest::Release, test.timeout.max(AGENT_TIMEOUT)).await.map_err(|e| {
-        e.within(format!("cannot unmount {mount_point} after the set-up")).hint(
+        e.within(format!("cannot unmount {mount_point} after the setup")).hint(
             "end the setup's processes; start servers in the workload, and again in the check",
         )
     })?;
