@@ -1,28 +1,20 @@
-//! Owns measuring crash tests, with `sqlite3` in the small image of `./check`.
+//! Owns measuring what a crash test costs in the library, and whether its finding replays.
 
 use std::cell::RefCell;
 
 use fleetbox::testing::{CrashReplay, CrashTest};
 use fleetbox::{Snapshot, Vm};
 
-use super::report::{self, Bound, Row};
-use super::sample::{alone, seconds, side_by_side};
-use super::stage::{MEMORY_MIB, Stage, machine_name};
+use super::{EXTRA, IMAGE, ROWS, SETUP, check, workload};
+use crate::bench::report::{self, Bound, Row};
+use crate::bench::sample::side_by_side;
+use crate::bench::stage::{MEMORY_MIB, Stage, machine_name};
 use crate::failure::{Failure, Outcome};
 use crate::process;
 
-const SETUP: &str = "sqlite3 /data/db 'create table t(x)'";
-const ROWS: &str = "sqlite3 /data/db 'select count(*) from t'";
-const EXTRA: &str = "pragma synchronous=EXTRA;";
 /// The Pss in KiB of a process and all below it.
 const MEMORY: &str = r"below() { cat /proc/$1/smaps_rollup; for child in $(pgrep -P $1); do [ $child = $$ ] || below $child; done; }
 below $0 2>/dev/null | awk '/^Pss:/ { all += $2 } END { print all }'";
-
-fn workload(pragma: &str, commits: u32) -> String {
-    format!(
-        "for n in $(seq {commits}); do sqlite3 /data/db '{pragma} insert into t values(1)'; mark $n; done"
-    )
-}
 
 fn memory_mib() -> Outcome<f64> {
     let kib =
@@ -37,7 +29,7 @@ fn memory_mib() -> Outcome<f64> {
 async fn machine() -> fleetbox::Result<Vm> {
     Box::pin(
         Vm::builder(machine_name("crash"))
-            .image("debian-12-small")
+            .image(IMAGE)
             .memory_mib(MEMORY_MIB)
             .disk_slots(1)
             .ephemeral(true)
@@ -47,13 +39,12 @@ async fn machine() -> fleetbox::Result<Vm> {
     .await
 }
 
-pub(super) fn crash(stage: &Stage) -> Outcome<Vec<Row>> {
+pub(in crate::bench) fn costs(stage: &Stage) -> Outcome<Vec<Row>> {
     let test = || CrashTest::new().on_progress(report::progress);
-    stage.timed(async { machine().await?.destroy().await })?;
-    let (found_s, (vm, found)) = stage.timed(async {
+    let (_, (vm, found)) = stage.timed(async {
         let vm = machine().await?;
         test()
-            .run_shell(&vm, SETUP, &workload("", 3), &format!("[ $({ROWS}) -ge $(wc -l) ]"))
+            .run_shell(&vm, SETUP, &workload("", 3), &check())
             .await
             .map(|report| (vm, report.finding))
     })?;
@@ -95,25 +86,9 @@ pub(super) fn crash(stage: &Stage) -> Outcome<Vec<Row>> {
         stage.timed(recording.stop()).map(|_| took)
     };
     let recording = side_by_side(stage.runs(), recorded, |_| commits())?;
-    let cut_and_boot = async || {
-        vm.power_cut().await?;
-        vm.power_on().await?;
-        vm.ssh(&format!("sudo mount /dev/disk/by-id/virtio-crash-test /data && {ROWS}")).await
-    };
-    stage.timed(vm.ssh("sync"))?;
-    let boot_s = alone(stage.runs_or(3), |_| Ok(stage.timed(cut_and_boot())?.0))?;
     stage.timed(vm.destroy())?;
 
-    let rates = (60_000.0 / seconds(many.checking), Some(60.0 / boot_s));
     Ok(vec![
-        Row::new(
-            "crash-states",
-            rates,
-            "/min",
-            Bound::ShareOf(20.0),
-            1,
-            "1,000 states, against a power cut and a boot",
-        ),
         Row::new(
             "crash-recording",
             (recording.0, Some(recording.1)),
@@ -121,14 +96,6 @@ pub(super) fn crash(stage: &Stage) -> Outcome<Vec<Row>> {
             Bound::TimesAsLong(1.2),
             stage.runs(),
             "200 commits, against no recording",
-        ),
-        Row::new(
-            "crash-found",
-            (found_s, None),
-            "s",
-            Bound::AtMost(300.0),
-            1,
-            "from a warm start to the shrunk finding",
         ),
         Row::new(
             "crash-replays",
