@@ -161,7 +161,7 @@ mod tests {
         for (text, mark) in [(page, "| "), (help.as_str(), "  ")] {
             let code = |line: &str| line.strip_prefix(mark)?.split(' ').next()?.parse::<u8>().ok();
             let codes: Vec<u8> = text.lines().filter_map(code).collect();
-            assert_eq!(codes, [0, 1, 2, 3, 4, 70, 130], "after {mark:?}");
+            assert_eq!(codes, [0, 1, 2, 3, 4, 5, 70, 130], "after {mark:?}");
         }
         for (kind, code) in [
             (ErrorKind::NotFound, 1),

@@ -93,7 +93,7 @@ pub(crate) async fn write(record: &TestRecord, failure: &str) -> Result<PathBuf>
     place.finish(half)
 }
 
-/// Writes the page of a crash finding, and returns its path. It stays for as long as the finding's snapshot does: each call
+/// Writes the page of a crash finding, and returns its directory. It stays for as long as the finding's snapshot does: each call
 /// deletes only those pages of the test whose snapshots are gone.
 pub(super) async fn write_finding_page(
     test: &str,
@@ -116,7 +116,7 @@ pub(super) async fn write_finding_page(
     }
     let mut half = place.begin()?;
     half.tree.put(&FileName::fixed(PAGE), &page.into())?;
-    Ok(place.finish_as(half, &format!("{finding}{suffix}"))?.join(PAGE))
+    place.finish_as(half, &format!("{finding}{suffix}"))
 }
 
 /// Writes a bundle that is only the VM's console log, and returns the log's path.
@@ -174,6 +174,6 @@ mod tests {
             kept.push(write(0, &format!("crash-{number}x")).await);
         }
         assert!(kept.iter().all(|page| page.exists()) && !removed.exists());
-        std::fs::remove_dir_all(removed.ancestors().nth(2).unwrap()).unwrap();
+        std::fs::remove_dir_all(removed.parent().unwrap()).unwrap();
     }
 }

@@ -76,7 +76,9 @@ impl FindingPage<'_> {
             html += &file_table(&finding.files);
         }
         html += &self.timeline();
-        bundle::write_finding_page(&title, html, &saved.snapshot.engine, &saved.name).await
+        let dir =
+            bundle::write_finding_page(&title, html, &saved.snapshot.engine, &saved.name).await?;
+        Ok(dir.join(bundle::PAGE))
     }
 
     fn timeline(&self) -> String {
