@@ -5,7 +5,7 @@
 # Expect: already ran
 # shellcheck disable=SC2016
 exec "${FLEETBOX:-fleetbox}" crash test --models lazy,eager --subsets 0 \
-  --setup ': > log; cp /etc/ssh/ssh_host_ed25519_key.pub key' \
-  --workload 'cmp key /etc/ssh/ssh_host_ed25519_key.pub || { echo already ran; false; }; echo 1 >> log; sync log; mark 1' \
+  --setup ': > log; sudo cp /etc/ssh/ssh_host_ed25519_key.pub key' \
+  --workload 'sudo cmp key /etc/ssh/ssh_host_ed25519_key.pub || { echo already ran; false; }; echo 1 >> log; sync log; mark 1' \
   --check '[ $(wc -l < log) -ge $(wc -l) ]' \
   "$@"

@@ -64,7 +64,8 @@ async fn mistakes_of_the_user_are_no_findings(vm: Vm) -> Result<()> {
     Ok(())
 }
 
-#[fleetbox::test(image = "debian-12-small", disk_slots = 1, lean)]
+// The last workload zeroes the mounted superblock for a moment, and ext4's background thread may read it just then.
+#[fleetbox::test(image = "debian-12-small", disk_slots = 1, lean, allow_health = "ext4lazyinit")]
 #[ignore = "the part lost-writes runs it"]
 async fn a_hang_a_panic_and_a_failed_mount_are_findings(vm: Vm) -> Result<()> {
     let magic = "sudo dd bs=1k count=1 conv=fsync";
