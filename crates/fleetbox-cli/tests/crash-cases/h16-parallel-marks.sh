@@ -1,6 +1,7 @@
 #!/bin/sh
 # Three correct writers in the background, each with its marks.
-# Verdict: pass
+# If their syncs happen to share one commit, all marks follow the last write, which is a warning.
+# Verdict: pass with a warning
 # shellcheck disable=SC2016
 exec "${FLEETBOX:-fleetbox}" crash test --subsets 1 \
   --setup ': > log' \
