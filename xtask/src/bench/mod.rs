@@ -70,8 +70,8 @@ const FIGURES: &[(&str, &str, Measure)] = &[
     ("own-mount", "5,000 small files of a live mount, against bare virtiofsd", own::mount),
     ("machinery", "a test and a command over the fake backend", suite::machinery),
     ("suite", "a test with a set-up, a snapshot, and the bundle of a failure", suite::suite),
-    ("crash", "textbook bugs that crash tests find, and their speed against 34a6117", crash::all),
-    ("crash-speed", "only the speed of crash tests, against 34a6117", crash::speed),
+    ("crash-bugs", "the textbook bugs that crash tests find", crash::bugs),
+    ("crash-speed", "the speed of crash tests, against 34a6117", crash::speed),
     (
         "crash-costs",
         "the cost of recording, and the memory and replays of a crash test",

@@ -38,8 +38,8 @@ fn check() -> String {
     format!("[ $({ROWS}) -ge $(wc -l) ]")
 }
 
-pub(super) fn all(stage: &Stage) -> Outcome<Vec<Row>> {
-    let mut rows = speed(stage)?;
+pub(super) fn bugs(stage: &Stage) -> Outcome<Vec<Row>> {
+    let mut rows = Vec::new();
     let cli = stage.cli()?;
     let mut false_alarms = 0.0;
     for (option, least) in
