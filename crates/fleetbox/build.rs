@@ -1,7 +1,12 @@
 //! Owns the one error of a build for a host other than Linux and macOS. Without it the compiler would report each part of
-//! unix that the library misses there. It also tells the library whether it is optimised.
+//! unix that the library misses there. It also tells the library whether it is optimised, and the digest of its source.
 
-fn main() {
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+fn main() -> io::Result<()> {
+    println!("cargo::rerun-if-changed=src");
+    println!("cargo::rustc-env=SOURCE_DIGEST={}", source_digest(Path::new("src"))?);
     println!("cargo::rerun-if-changed=build.rs");
     println!("cargo::rustc-check-cfg=cfg(unoptimised)");
     if std::env::var("OPT_LEVEL").is_ok_and(|level| level == "0") {
@@ -11,6 +16,43 @@ fn main() {
     if let Some(error) = refusal(&system) {
         println!("cargo::error={error}");
     }
+    Ok(())
+}
+
+/// Identifies a build. A checkout and a published package of the same source get the same digest, on any platform.
+///
+/// The hash is FNV-1a: it only has to tell honest builds apart, and needs no build dependency.
+fn source_digest(root: &Path) -> io::Result<String> {
+    let mut files = source_files(root)?;
+    files.sort();
+    let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
+    for file in files {
+        for byte in fs::read(file)? {
+            // git may have converted the line endings.
+            if byte != b'\r' {
+                hash = (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+            }
+        }
+    }
+    Ok(format!("{:012x}", hash >> 16))
+}
+
+/// Leaves out the backups and lock files of editors.
+fn source_files(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let path = entry.path();
+        if entry.file_name().to_string_lossy().starts_with('.') {
+            continue;
+        }
+        if path.is_dir() {
+            files.extend(source_files(&path)?);
+        } else if path.extension().is_some_and(|end| end == "rs" || end == "sh" || end == "py") {
+            files.push(path);
+        }
+    }
+    Ok(files)
 }
 
 fn refusal(system: &str) -> Option<String> {

@@ -31,7 +31,8 @@ const APART: &[(&str, &[&str])] =
     &[("holder", &["ssh"]), ("api", BEHIND_THE_ENGINE), ("testing", BEHIND_THE_ENGINE)];
 const BEHIND_THE_ENGINE: &[&str] = &["store", "disk", "holder", "engine"];
 /// What a caller has of the engine.
-const ENGINE_DOORS: [&str; 3] = ["engine::handle", "engine::answer", "engine::held"];
+const ENGINE_DOORS: [&str; 4] =
+    ["engine::handle", "engine::pool", "engine::answer", "engine::held"];
 /// No circle of imports may run through the children of these.
 const WITHOUT_CIRCLES: [&str; 4] = ["disk::", "holder::", "engine::launch::", "engine::images::"];
 

@@ -7,6 +7,7 @@
 mod args;
 mod commands;
 mod complete;
+mod interrupt;
 mod progress;
 mod render;
 mod report;
@@ -22,6 +23,7 @@ use fleetbox::{Blame, Error, ErrorKind};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::args::{Args, Command};
+use crate::interrupt::interrupted;
 
 /// The outcome of a command: the process's exit code, or an error to report.
 type Outcome = Result<u8, Error>;
@@ -47,6 +49,7 @@ fn main() -> ExitCode {
         return ExitCode::from(70);
     }
     start_log(args.verbose);
+    fleetbox::__private::on_host_notice(report::warning);
     let runtime = match runtime(&args.command) {
         Ok(runtime) => runtime,
         Err(e) => {
@@ -57,7 +60,7 @@ fn main() -> ExitCode {
     let has_guest_code = args.command.has_guest_code();
     let needs_a_machine = args.command.needs_a_machine();
     let takes_signals = has_guest_code || args.command.ends_by_interrupt();
-    let outcome = runtime.block_on(async {
+    let work = async {
         if takes_signals {
             // The command handles signals itself: it passes them on to the guest's command, or ends.
             return commands::run(args.command).await;
@@ -68,7 +71,9 @@ fn main() -> ExitCode {
             () = interrupted() => Ok(130),
             outcome = commands::run(args.command) => outcome,
         }
-    });
+    };
+    let outcome =
+        runtime.block_on(interrupt::watched(Box::pin(work), !commands::host().is_empty()));
     let code = match outcome {
         Ok(code) => code,
         Err(error) => {
@@ -117,18 +122,6 @@ fn code_of_kind(kind: ErrorKind) -> u8 {
         (_, Blame::Guest) => 4,
         (_, Blame::Internal) => 70,
         _ => 1,
-    }
-}
-
-/// Returns on Ctrl-C or SIGTERM. The caller then drops the command's work, which undoes incomplete steps.
-pub(crate) async fn interrupted() {
-    use tokio::signal::unix::{SignalKind, signal};
-    let Ok(mut terminate) = signal(SignalKind::terminate()) else {
-        return std::future::pending().await;
-    };
-    tokio::select! {
-        _ = tokio::signal::ctrl_c() => {}
-        _ = terminate.recv() => {}
     }
 }
 

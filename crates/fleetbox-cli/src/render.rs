@@ -19,10 +19,9 @@ pub(crate) fn json(value: &impl Serialize) -> io::Result<()> {
 }
 
 pub(crate) fn vms_table(vms: &[VmInfo], unusable: &[Unusable]) -> io::Result<()> {
-    let mut table =
-        table(&["NAME", "STATE", "ADDRESS", "CLUSTER", "IMAGE", "CPUS", "MEMORY", "DISK", "AGE"]);
+    let mut lines = Vec::new();
     for vm in vms {
-        table.add_row([
+        lines.push(vec![
             vm.name.clone(),
             vm.state.to_string(),
             match vm.host_address {
@@ -35,12 +34,30 @@ pub(crate) fn vms_table(vms: &[VmInfo], unusable: &[Unusable]) -> io::Result<()>
             format!("{} MiB", vm.memory_mib),
             format!("{} GiB", vm.disk_gib),
             age(&vm.created_at),
+            vm.host.clone().unwrap_or_default(),
         ]);
     }
     for vm in unusable {
-        table.add_row([&vm.name, UNUSABLE, "-", vm.cluster.as_deref().unwrap_or("-")]);
+        let cluster = vm.cluster.as_deref().unwrap_or("-");
+        let host = vm.host().unwrap_or_default();
+        lines.push(
+            [&vm.name, UNUSABLE, "-", cluster, "", "", "", "", "", &host].map(str::to_owned).into(),
+        );
     }
-    print_table(&table)
+    rows_with_hosts(
+        &["NAME", "STATE", "ADDRESS", "CLUSTER", "IMAGE", "CPUS", "MEMORY", "DISK", "AGE"],
+        lines,
+    )
+}
+
+/// Prints a table whose rows end with their host. That column is empty, and gets no heading, for the local host.
+pub(crate) fn rows_with_hosts(
+    header: &[&str],
+    lines: impl IntoIterator<Item = Vec<String>>,
+) -> io::Result<()> {
+    let lines: Vec<_> = lines.into_iter().collect();
+    let has_hosts = lines.iter().filter_map(|line| line.last()).any(|host| !host.is_empty());
+    rows(&[header, &[if has_hosts { "HOST" } else { "" }]].concat(), lines)
 }
 
 pub(crate) fn images_table(images: &[ImageInfo]) -> io::Result<()> {

@@ -122,6 +122,8 @@ pub mod __private {
     pub use crate::api::vm::console_from;
     pub use crate::api::vm::keeper::{keep_connection, share_connection, spawn_attached};
     pub use crate::base::env::{HOST, WARM};
+    pub use crate::engine::remote::caller::on_host_notice;
+    pub use crate::engine::remote::greeting::{BUILD, ENGINE_PROTOCOL, IMAGE_TAG};
     pub use crate::engine::remote::stdio::{serve_stdio, until_idle};
     pub use crate::ssh::attached::{LocalStreams, hang_up, show_as};
     pub use crate::sys::nofollow::append_below;

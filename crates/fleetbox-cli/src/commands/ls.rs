@@ -5,7 +5,7 @@ use std::io::Write;
 use fleetbox::UnusableKind;
 use serde::Serialize;
 
-use super::{Chosen, printed, reported, unusable};
+use super::{Chosen, answered, printed, reported, unusable};
 use crate::args::Format;
 use crate::args::existing::Ls;
 use crate::{Outcome, render, report};
@@ -15,14 +15,21 @@ use crate::{Outcome, render, report};
 #[serde(untagged)]
 enum Row<'a> {
     Vm(&'a fleetbox::VmInfo),
-    Unusable { name: &'a str, cluster: Option<&'a str>, state: &'a str, error: String },
+    Unusable {
+        name: &'a str,
+        cluster: Option<&'a str>,
+        state: &'a str,
+        error: String,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        host: Option<String>,
+    },
 }
 
 pub(super) async fn run(args: Ls) -> Outcome {
     let chosen = Chosen::of(&args.names, false)?;
     let is_asked = |name: &str| args.names.is_empty() || chosen.names().contains(&name);
     let (mut vms, mut worst) = (Vec::new(), 0);
-    for listed in fleetbox::list().await? {
+    for listed in answered(fleetbox::list().await?) {
         match listed {
             Ok(vm) if is_asked(&vm.name) => vms.push(vm),
             Err(error) if error.vm_name().is_none_or(is_asked) => {
@@ -48,6 +55,7 @@ pub(super) async fn run(args: Ls) -> Outcome {
                 cluster: vm.cluster.as_deref(),
                 state: render::UNUSABLE,
                 error: vm.error.message().to_owned(),
+                host: vm.host(),
             });
             render::json(&vms.iter().map(Row::Vm).chain(unusable).collect::<Vec<_>>())
         }

@@ -33,6 +33,7 @@ use std::future::Future;
 use std::io::Write;
 
 use clap::CommandFactory;
+use fleetbox::__private::{BUILD, ENGINE_PROTOCOL, IMAGE_TAG};
 use fleetbox::{Error, ErrorKind, Unusable, UnusableKind, Vm};
 use serde::Serialize;
 use tokio::task::JoinSet;
@@ -150,6 +151,16 @@ fn unusable(kinds: &[UnusableKind]) -> Result<Vec<Unusable>, Error> {
     Ok(fleetbox::unusable()?.into_iter().filter(|found| kinds.contains(&found.kind)).collect())
 }
 
+/// Drops the errors for hosts that did not answer from a listing. The user has already been warned about those.
+fn answered<T>(mut listing: Vec<Result<T, Error>>) -> Vec<Result<T, Error>> {
+    let is_missing_host = |error: &Error| {
+        error.vm_name().is_none()
+            && matches!(error.kind(), ErrorKind::HostUnreachable | ErrorKind::ProtocolMismatch)
+    };
+    listing.retain(|entry| !entry.as_ref().is_err_and(is_missing_host));
+    listing
+}
+
 /// Reports each error, and returns the highest exit code.
 fn reported<'a>(errors: impl IntoIterator<Item = &'a Error>) -> u8 {
     errors.into_iter().inspect(|error| report::error(error)).map(crate::code_of).max().unwrap_or(0)
@@ -195,7 +206,7 @@ async fn ssh_config(args: Names) -> Outcome {
     let mut worst = 0;
     let vms = if args.names.is_empty() {
         let mut vms = Vec::new();
-        for info in fleetbox::list().await? {
+        for info in answered(fleetbox::list().await?) {
             match info {
                 Ok(info) => vms.push(Vm::find(&info.name)?),
                 Err(error) => worst = worst.max(reported([&error])),
@@ -217,15 +228,28 @@ async fn ssh_config(args: Names) -> Outcome {
 }
 
 #[derive(Serialize)]
-struct Version {
+struct VersionReport {
     version: &'static str,
     protocol: u32,
+    engine_protocol: u32,
+    build: &'static str,
+    image_tag: &'static str,
 }
 
 fn version(args: &Output) -> Outcome {
-    let version = Version { version: env!("CARGO_PKG_VERSION"), protocol: fleetbox::PROTOCOL };
+    let version = VersionReport {
+        version: env!("CARGO_PKG_VERSION"),
+        protocol: fleetbox::PROTOCOL,
+        engine_protocol: ENGINE_PROTOCOL,
+        build: BUILD,
+        image_tag: IMAGE_TAG,
+    };
     Ok(printed(match args.output {
-        Format::Text => writeln!(std::io::stdout(), "fleetbox {}", version.version),
+        Format::Text => writeln!(
+            std::io::stdout(),
+            "fleetbox {} (engine protocol {ENGINE_PROTOCOL}, build {BUILD})",
+            version.version
+        ),
         Format::Json => render::json(&version),
     }))
 }

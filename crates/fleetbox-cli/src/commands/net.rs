@@ -319,7 +319,7 @@ async fn named(names: Vec<String>) -> Result<Vec<Cluster>, Error> {
     let mut found: Vec<Cluster> = Vec::new();
     let names = if names.is_empty() {
         let mut clusters = Vec::new();
-        for info in fleetbox::list().await? {
+        for info in super::answered(fleetbox::list().await?) {
             match info {
                 Ok(info) => clusters.push(info.cluster),
                 Err(error) if error.kind() == ErrorKind::StateRoot => {

@@ -5,7 +5,7 @@ use std::io::Write;
 use fleetbox::{Cluster, Error, ErrorKind, Progress, Snapshot, Unusable, UnusableKind, Vm};
 use serde::Serialize;
 
-use super::{printed, reported, unusable};
+use super::{answered, printed, reported, unusable};
 use crate::args::Format;
 use crate::args::snapshot::SnapshotCommand;
 use crate::progress::Display;
@@ -43,11 +43,14 @@ pub(super) async fn run(command: SnapshotCommand) -> Outcome {
 async fn save(source: &str, name: &str) -> Result<Snapshot, Error> {
     match Vm::find(source) {
         Ok(vm) => vm.snapshot(name).await,
-        Err(e) if e.kind() == ErrorKind::NotFound => match Cluster::find(source) {
-            Ok(cluster) => cluster.snapshot(name).await,
-            // The error about the VM suggests the most similar name of a VM or cluster.
-            Err(_) => Err(e),
-        },
+        Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::HostUnreachable) => {
+            match Cluster::find(source) {
+                Ok(cluster) => cluster.snapshot(name).await,
+                Err(ambiguous) if ambiguous.kind() == ErrorKind::Conflict => Err(ambiguous),
+                // The error about the VM suggests the most similar name of a VM or cluster.
+                Err(_) => Err(e),
+            }
+        }
         Err(e) => Err(e),
     }
 }
@@ -67,11 +70,13 @@ struct Row {
     /// Why it cannot be used. Its members and its image are not known then.
     #[serde(skip_serializing_if = "Option::is_none")]
     unusable: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    host: Option<String>,
 }
 
 fn list(format: Format) -> Outcome {
     let (mut rows, mut worst) = (Vec::new(), 0);
-    for snapshot in fleetbox::snapshots()? {
+    for snapshot in answered(fleetbox::snapshots()?) {
         match snapshot.and_then(|snapshot| row(&snapshot)) {
             Ok(row) => rows.push(row),
             Err(error) => worst = worst.max(reported([&error])),
@@ -100,6 +105,7 @@ fn row(snapshot: &Snapshot) -> Result<Row, Error> {
         created_at: snapshot.created_at().to_owned(),
         last_used_at: humantime::format_rfc3339_seconds(snapshot.last_used()).to_string(),
         unusable: None,
+        host: snapshot.host(),
     })
 }
 
@@ -115,11 +121,12 @@ fn unusable_row(found: &Unusable) -> Row {
         created_at: last_used_at.clone(),
         last_used_at,
         unusable: Some([vec![found.error.to_string()], found.error.causes()].concat().join(": ")),
+        host: found.host(),
     }
 }
 
 fn table(rows: &[Row]) -> std::io::Result<()> {
-    render::rows(
+    render::rows_with_hosts(
         &["NAME", "KIND", "IMAGE", "MIB", "AGE", "USED", "MEMBERS"],
         rows.iter().map(|row| {
             let members = if row.kind == "golden" { "-".to_owned() } else { row.members.join(" ") };
@@ -134,6 +141,7 @@ fn table(rows: &[Row]) -> std::io::Result<()> {
                 render::age(&row.created_at),
                 render::age(&row.last_used_at),
                 members,
+                row.host.clone().unwrap_or_default(),
             ]
         }),
     )
@@ -154,6 +162,7 @@ async fn remove(names: &[String], force: bool) -> Outcome {
 async fn remove_one(name: &str) -> Result<(), Error> {
     let error = match Snapshot::find(name) {
         Ok(snapshot) => return snapshot.remove(),
+        Err(ambiguous) if ambiguous.kind() == ErrorKind::Conflict => return Err(ambiguous),
         Err(error) => error,
     };
     let is_named = |own: &str, is_golden: bool| {

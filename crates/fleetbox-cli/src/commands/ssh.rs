@@ -229,6 +229,7 @@ struct Signals {
 
 impl Signals {
     fn listen() -> Result<Self, fleetbox::Error> {
+        crate::interrupt::take_over();
         Ok(Self {
             resized: signal(SignalKind::window_change())?,
             interrupt: signal(SignalKind::interrupt())?,

@@ -77,11 +77,16 @@ fn versions_are_told_in_words_and_in_json() {
     let home = Home::new();
     let version = env!("CARGO_PKG_VERSION");
     assert_eq!(home.ok(["--version"]), format!("fleetbox {version}\n"));
-    assert_eq!(home.ok(["version"]), format!("fleetbox {version}\n"));
     let json: serde_json::Value =
         serde_json::from_str(&home.ok(["version", "-o", "json"])).unwrap();
     assert_eq!(json["version"], version);
     assert_eq!(json["protocol"], fleetbox::PROTOCOL);
+    let build = json["build"].as_str().unwrap();
+    assert_eq!(
+        home.ok(["version"]),
+        format!("fleetbox {version} (engine protocol 4, build {build})\n")
+    );
+    assert_eq!(json["image_tag"], format!("{version}-p4-{build}"));
 }
 
 #[test]

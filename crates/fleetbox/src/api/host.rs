@@ -2,15 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use futures_util::future::{join_all, try_join_all};
-
 use super::cluster::Cluster;
 use super::snapshot::Snapshot;
 use super::unusable::Unusable;
 use super::vm::Vm;
 use super::vm::info::{VmInfo, info};
 use crate::base::error::Result;
-use crate::engine::{Engine, now};
+use crate::engine::pool::{Gathered, OnHost};
+use crate::engine::{Engine, HostPool, now};
 use crate::model::check::{Check, Requirement, Verdict};
 use crate::model::image::ImageInfo;
 use crate::model::spec::Name;
@@ -29,45 +28,34 @@ use crate::ErrorKind;
 /// # Ok(()) }
 /// ```
 #[derive(Debug, Clone)]
-pub struct Host(pub(crate) Engine);
+pub struct Host(pub(crate) HostPool);
 
 impl Host {
     /// The host that `FLEETBOX_HOST` names, or else this one with the state root `FLEETBOX_HOME` or `~/.fleetbox`.
     pub fn from_env() -> Result<Self> {
-        Engine::from_env().map(Self)
+        HostPool::from_env().map(Self)
     }
 
     /// This host with another state root. The first start makes the directory.
     pub fn at(state_root: impl AsRef<Path>) -> Result<Self> {
-        Engine::at(state_root.as_ref()).map(Self)
+        Ok(Self(HostPool::of(&Engine::at(state_root.as_ref())?)))
     }
 
     /// Connects to the engine at an address as in `FLEETBOX_HOST`: `ssh://[user@]host[:port]`, `k8s://[context/]namespace`, or `exec:` and a
-    /// line of shell that runs `fleetbox serve --stdio`. Of a list with commas, this connects to the first.
+    /// line of shell that runs `fleetbox serve --stdio`. For a list with commas, at least one host must answer.
     ///
     /// # Errors
     /// [`ErrorKind::InvalidSetting`]; [`ErrorKind::HostUnreachable`]; [`ErrorKind::ProtocolMismatch`].
     pub async fn connect(address: &str) -> Result<Self> {
-        let engine = Engine::remote(address)?;
-        engine.greet().await.map(|()| Self(engine))
-    }
-
-    async fn of_all<T>(
-        &self,
-        ask: fn(&Engine) -> futures_util::future::BoxFuture<'_, Result<Vec<T>>>,
-    ) -> Result<Vec<(Engine, T)>> {
-        let hosts = self.0.each().await;
-        let answers = try_join_all(hosts.iter().map(ask)).await?;
-        Ok(hosts
-            .into_iter()
-            .zip(answers)
-            .flat_map(|(host, all)| std::iter::repeat(host).zip(all))
-            .collect())
+        let pool = HostPool::parse(address)?;
+        pool.connect().await?;
+        Ok(Self(pool))
     }
 
     /// [`Vm::find`] on this host.
     pub async fn find(&self, name: &str) -> Result<Vm> {
-        let (engine, record) = self.0.locate(&Name::new(name)?, Engine::find).await?;
+        let OnHost { engine, value: record } =
+            self.0.locate(&Name::new(name)?, Engine::find).await?;
         Vm::found(&engine, record)
     }
 
@@ -83,24 +71,27 @@ impl Host {
 
     /// [`resolve`] on this host.
     pub async fn resolve(&self, name: &str) -> Result<Vec<Vm>> {
-        let (engine, records) = self.0.locate(&Name::new(name)?, Engine::resolve).await?;
+        let OnHost { engine, value: records } =
+            self.0.locate(&Name::new(name)?, Engine::resolve).await?;
         records.into_iter().map(|record| Vm::found(&engine, record)).collect()
     }
 
     /// [`list`] on this host.
     pub async fn list(&self) -> Result<Vec<Result<VmInfo>>> {
-        let vms = self.of_all(Engine::list).await?.into_iter().map(|(_, vm)| vm);
-        Ok(vms.map(|vm| vm.map(|(record, status)| info(&record, status.as_ref()))).collect())
+        let Gathered { items, failures } = self.0.gather(Engine::list).await?;
+        let vms = items.into_iter().map(|listed| {
+            let (record, status) = listed.value?;
+            Ok(info(&record, status.as_ref()).on_host(listed.engine.host_name()))
+        });
+        Ok(vms.chain(failures.into_iter().map(Err)).collect())
     }
 
     /// [`snapshots`] on this host.
     pub async fn snapshots(&self) -> Result<Vec<Result<Snapshot>>> {
-        Ok(self
-            .of_all(Engine::snapshots)
-            .await?
-            .into_iter()
-            .map(|(host, it)| Ok(Snapshot::of(&host, it?)))
-            .collect())
+        let Gathered { items, failures } = self.0.gather(Engine::snapshots).await?;
+        let snapshots =
+            items.into_iter().map(|listed| Ok(Snapshot::of(&listed.engine, listed.value?)));
+        Ok(snapshots.chain(failures.into_iter().map(Err)).collect())
     }
 
     /// [`images::list`](crate::images::list) on this host.
@@ -110,33 +101,19 @@ impl Host {
 
     /// [`unusable`] on this host.
     pub async fn unusable(&self) -> Result<Vec<Unusable>> {
-        Ok(self
-            .of_all(Engine::unusable)
-            .await?
-            .into_iter()
-            .map(|(host, it)| Unusable::of(host, it))
-            .collect())
+        let found = self.0.gather(Engine::unusable).await?.items;
+        Ok(found.into_iter().map(|entry| Unusable::of(entry.engine, entry.value)).collect())
     }
 
     /// [`prune`] on this host.
     pub async fn prune(&self) -> Result<Vec<PathBuf>> {
-        Ok(self.of_all(Engine::prune).await?.into_iter().map(|(_, path)| path).collect())
+        let removed = self.0.gather(Engine::prune).await?.items;
+        Ok(removed.into_iter().map(|path| path.value).collect())
     }
 
     /// [`check`] on this host. In a list of hosts, the checks of each begin with one that is named `host`.
     pub async fn check(&self) -> Vec<Check> {
-        let hosts = self.0.each_to_check();
-        let (answers, mut all) = (join_all(hosts.iter().map(Engine::doctor)).await, Vec::new());
-        for (host, answer) in hosts.iter().zip(answers) {
-            match answer {
-                Ok(checks) => {
-                    let named = Check::of("host", Verdict::Missing, Ok(format!("{host:?}")));
-                    all.extend((hosts.len() > 1).then_some(named).into_iter().chain(checks));
-                }
-                Err(e) => all.push(Check::of("host", Verdict::Missing, Err(e))),
-            }
-        }
-        all
+        self.0.doctor().await
     }
 }
 
@@ -200,14 +177,14 @@ pub async fn prune() -> Result<Vec<PathBuf>> {
 /// ```
 #[must_use]
 pub fn nested_virt_supported() -> bool {
-    Engine::from_env()
-        .is_ok_and(|engine| matches!(now(engine.unmet(Requirement::Nested)), Ok(None)))
+    HostPool::from_env().is_ok_and(|pool| now(pool.any_meets(Requirement::Nested)))
 }
 
 /// Lists all VMs of the state root, sorted by cluster and name.
 ///
 /// If a VM's record cannot be read, or its holder does not answer, the list has an error in that VM's place.
-/// [`unusable`](crate::unusable) can remove the former.
+/// [`unusable`](crate::unusable) can remove the former. With several hosts, the list ends with an error for each host that
+/// did not answer.
 ///
 /// # Errors
 /// If the state root cannot be read.

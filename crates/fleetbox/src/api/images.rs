@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::ErrorKind;
 use crate::base::error::Result;
 use crate::base::progress::{Progress, ProgressSink};
-use crate::engine::Engine;
+use crate::engine::{Engine, HostPool};
 use crate::model::caller::FromCaller;
 pub use crate::model::image::{BuildOptions, ImageInfo, ImageState};
 use crate::model::spec::Arch;
@@ -27,7 +27,7 @@ pub type Image = crate::api::derive::ImageRecipe;
 /// # }
 /// ```
 pub async fn list() -> Result<Vec<ImageInfo>> {
-    Engine::from_env()?.images().await
+    HostPool::from_env()?.images().await
 }
 
 /// Fetches an image, unless it is cached. `reference` is an alias, a URL (with an optional `#sha256=…` or
@@ -50,9 +50,13 @@ pub async fn pull(
     arch: Arch,
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<ImageInfo> {
-    let engine = Engine::from_env()?.telling([ProgressSink::new(progress)]);
+    let hosts = HostPool::from_env()?.telling(ProgressSink::new(progress));
+    hosts.make_image(None, |engine| pull_on(engine, reference, arch, false)).await
+}
+
+async fn pull_on(engine: Engine, reference: &str, arch: Arch, refresh: bool) -> Result<ImageInfo> {
     let image = engine.send_image(FromCaller::argument(reference), arch).await?;
-    engine.checked_image(engine.pull(image.for_request(), arch, false).await?, reference)
+    engine.checked_image(engine.pull(image.for_request(), arch, refresh).await?, reference)
 }
 
 /// Like [`pull`], but asks the server again if `reference` is a URL without a checksum whose image is cached: what such a
@@ -74,9 +78,8 @@ pub async fn refresh(
     arch: Arch,
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<ImageInfo> {
-    let engine = Engine::from_env()?.telling([ProgressSink::new(progress)]);
-    let image = engine.send_image(FromCaller::argument(reference), arch).await?;
-    engine.checked_image(engine.pull(image.for_request(), arch, true).await?, reference)
+    let hosts = HostPool::from_env()?.telling(ProgressSink::new(progress));
+    hosts.make_image(Some(reference), |engine| pull_on(engine, reference, arch, true)).await
 }
 
 /// Removes all cached images that `reference` names, and returns the bytes of disk that this frees. A
@@ -95,7 +98,7 @@ pub async fn refresh(
 /// # }
 /// ```
 pub async fn remove(reference: &str, force: bool) -> Result<u64> {
-    Engine::from_env()?.remove_image(reference.to_owned(), force).await
+    HostPool::from_env()?.remove_image(reference, force).await
 }
 
 /// Copies the raw or qcow2 disk at `path` into the cache under `alias`. From then on `alias` stands for this image,
@@ -118,10 +121,20 @@ pub async fn import(
     arch: Arch,
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<ImageInfo> {
-    let engine = Engine::from_env()?.telling([ProgressSink::new(progress)]);
-    let sent = engine.send_file(FromCaller::argument(path)).await?;
-    let image = engine.import(path.to_owned(), sent, alias.to_owned(), arch, false).await?;
-    engine.checked_image(image, alias)
+    let hosts = HostPool::from_env()?.telling(ProgressSink::new(progress));
+    let import = |engine: Engine| async move {
+        let sent = engine.send_file(FromCaller::argument(path)).await?;
+        let is_uploaded = sent.is_some();
+        match engine.import(path.to_owned(), sent, alias.to_owned(), arch, false).await {
+            Ok(image) => engine.checked_image(image, alias),
+            // The host only knows the file by its digest.
+            Err(error) if is_uploaded => {
+                Err(error.within(format!("cannot import {}", path.display())))
+            }
+            Err(error) => Err(error),
+        }
+    };
+    hosts.make_image(Some(alias), import).await
 }
 
 /// Like [`import`], but for a qcow2 disk that is based on other files. They must be in the same directory as `path`. All
@@ -144,8 +157,8 @@ pub async fn import_with_backing(
     arch: Arch,
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<ImageInfo> {
-    let engine = Engine::from_env()?.telling([ProgressSink::new(progress)]);
-    engine.only_here("import a disk with its backing files")?;
+    let hosts = HostPool::from_env()?.telling(ProgressSink::new(progress));
+    let engine = hosts.only_here("import a disk with its backing files")?;
     engine.import(path.to_owned(), None, alias.to_owned(), arch, true).await
 }
 
@@ -172,6 +185,11 @@ pub async fn build(
     options: BuildOptions,
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<ImageInfo> {
-    let engine = Engine::from_env()?.telling([ProgressSink::new(progress)]);
-    engine.checked_image(engine.build_image(alias.to_owned(), arch, options).await?, alias)
+    let hosts = HostPool::from_env()?.telling(ProgressSink::new(progress));
+    let options = &options;
+    let build = |engine: Engine| async move {
+        let image = engine.build_image(alias.to_owned(), arch, options.clone()).await?;
+        engine.checked_image(image, alias)
+    };
+    hosts.make_image(Some(options.name.as_deref().unwrap_or(alias)), build).await
 }

@@ -7,7 +7,8 @@ use std::time::SystemTime;
 use crate::ErrorKind;
 use crate::base::error::Result;
 use crate::base::untrusted::credentials::without_credentials;
-use crate::engine::{Engine, now};
+use crate::engine::pool::OnHost;
+use crate::engine::{Engine, HostPool, now};
 use crate::model::record::SnapshotRecord;
 use crate::model::request::SnapshotId;
 use crate::model::spec::Name;
@@ -50,11 +51,12 @@ impl Snapshot {
     /// [`ErrorKind::NotFound`] if there is none, with the most similar name as hint; [`ErrorKind::InvalidName`];
     /// [`ErrorKind::SnapshotUnusable`] if its record cannot be read.
     pub fn find(name: &str) -> Result<Self> {
-        now(Self::on(&Engine::from_env()?, name))
+        now(Self::on(&HostPool::from_env()?, name))
     }
 
-    pub(crate) async fn on(engine: &Engine, name: &str) -> Result<Self> {
-        let (engine, record) = engine.locate(&Name::new(name)?, Engine::snapshot).await?;
+    pub(crate) async fn on(hosts: &HostPool, name: &str) -> Result<Self> {
+        let OnHost { engine, value: record } =
+            hosts.locate(&Name::new(name)?, Engine::snapshot).await?;
         Ok(Self::of(&engine, (SnapshotId::named(name), record)))
     }
 
@@ -64,6 +66,12 @@ impl Snapshot {
 
     pub(crate) fn record(&self) -> &SnapshotRecord {
         &self.record
+    }
+
+    /// The remote host or pod that has the snapshot; `None` for a local one.
+    #[must_use]
+    pub fn host(&self) -> Option<String> {
+        self.engine.host_name()
     }
 
     /// The snapshot's name. For a golden machine this is the key by which warm starts find it.

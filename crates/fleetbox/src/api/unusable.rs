@@ -43,6 +43,12 @@ impl Unusable {
         Self { kind, name, cluster, path, disk_bytes, last_used, error, alias, engine }
     }
 
+    /// The remote host or pod that stores it; `None` for this host.
+    #[must_use]
+    pub fn host(&self) -> Option<String> {
+        self.engine.host_name()
+    }
+
     /// Deletes it. A VM that runs is ended first.
     ///
     /// # Errors

@@ -218,6 +218,21 @@ pub(crate) fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
+/// Identifies the CI job; empty outside of CI. On GitHub, only the runner tells the jobs of a matrix apart.
+pub(crate) fn ci_job() -> Vec<String> {
+    let names = [
+        "GITHUB_RUN_ID",
+        "GITHUB_RUN_ATTEMPT",
+        "GITHUB_JOB",
+        "RUNNER_NAME",
+        "CI_JOB_ID",
+        "BUILDKITE_JOB_ID",
+        "CIRCLE_WORKFLOW_JOB_ID",
+        "BUILD_TAG",
+    ];
+    names.iter().filter_map(|name| text(name).ok()?).collect()
+}
+
 /// What the CI system or the test runner calls this run.
 pub(crate) fn run_id() -> String {
     ["GITHUB_RUN_ID", "CI_JOB_ID", "NEXTEST_RUN_ID"]

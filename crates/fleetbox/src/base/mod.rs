@@ -4,6 +4,7 @@ pub(crate) mod absent;
 pub(crate) mod background;
 pub(crate) mod backoff;
 pub(crate) mod base64;
+pub(crate) mod codec;
 pub(crate) mod digest;
 pub(crate) mod env;
 pub(crate) mod error;

@@ -103,6 +103,10 @@ impl ProgressSink {
         Self(Some(Arc::new(f)))
     }
 
+    pub(crate) fn has_receiver(&self) -> bool {
+        self.0.is_some()
+    }
+
     pub(crate) fn send(&self, event: Progress) {
         if let Some(f) = &self.0 {
             f(event);

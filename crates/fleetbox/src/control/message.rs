@@ -1,5 +1,5 @@
-//! Owns the wire types. Every change of the wire raises [`super::PROTOCOL`]; the samples
-//! show such a change. It must not have any behaviour.
+//! Owns the wire types. A change raises [`super::PROTOCOL`], unless it adds a request that callers can do without; the
+//! samples show such a change. It must not have any behaviour.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -58,6 +58,8 @@ pub(crate) enum Request {
     /// Listens at an address of the host for a port of the guest. Only a published port may be at another address than
     /// the loopback's.
     Forward { vm: Name, port: u16, listen: SocketAddr, published: bool },
+    /// Leads a member's host ports to the stand-ins of a remote caller, until this connection ends.
+    Lend { vm: Name, ports: Vec<(u16, u16)> },
     /// Breaks the networks or a disk, or only one network. The fault is healed when its connection ends, unless it is kept.
     Fault {
         fault: FaultKind,

@@ -1,105 +1,111 @@
-//! Owns [`Engine`]: where it runs, and the ways to its holders and guests.
+//! [`Engine`], the handle to exactly one host. Its operations are listed in `calls`; `pool` chooses among several hosts.
 
 use std::fmt;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
-use super::answer::{EngineLease, Launched};
+use super::answer::{FileRecording, Launched};
 use super::held::FoundWatch;
+use super::local::LocalEngine;
 use super::remote::link::HostLink;
-use super::remote::{login, relay};
-use super::ssh_config::ssh_config;
-use super::{keys, session};
-use crate::base::digest::Sha256;
+use super::remote::ports::ForwardTarget;
+use super::remote::{RemoteEngine, login, only_local, relay, send};
+use super::session;
+use crate::base::codec::garbled;
 use crate::base::env;
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::Result;
 use crate::base::progress::{Listeners, ProgressSink};
 use crate::control::client::{Client, Hold};
+use crate::model::caller::{EngineImage, FromCaller};
+use crate::model::disk::Disk;
+use crate::model::file_name::FileWord;
+use crate::model::image::ImageInfo;
 use crate::model::record::{VmId, VmRecord};
-use crate::model::spec::Name;
+use crate::model::request::{SentFiles, StartRequest};
+use crate::model::spec::{Arch, Name};
 use crate::ssh::keys::KeyKind;
 use crate::ssh::{Session, shell_word};
 use crate::store::paths::Paths;
-use crate::store::whole::{make_private_dir, write_atomic};
 
-/// The owner of a state root. It is cheap to clone.
+/// The owner of one state directory. It is cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Engine {
-    pub(super) site: EngineSite,
-    pub(super) listeners: Listeners,
-    /// The hosts among which none is chosen yet. Until then, operations go to the first.
-    pub(super) pool: Arc<[Arc<HostLink>]>,
-    /// The memory that the chosen host keeps free until the start.
-    pub(super) claim: Arc<Mutex<EngineLease>>,
-}
-
-#[derive(Clone)]
-pub(super) enum EngineSite {
-    Local(Paths),
-    Remote(Arc<HostLink>),
+pub(crate) enum Engine {
+    Local(LocalEngine),
+    Remote(RemoteEngine),
 }
 
 impl Engine {
-    pub(crate) fn from_env() -> Result<Self> {
-        match env::text(env::HOST)? {
-            Some(address) => Self::remote(&address),
-            None => Ok(Self::on(EngineSite::Local(Paths::from_env()?))),
-        }
+    pub(super) fn local(paths: Paths) -> Self {
+        Self::Local(LocalEngine { paths, listeners: Listeners::default() })
     }
 
     pub(crate) fn at(root: &Path) -> Result<Self> {
-        Ok(Self::on(EngineSite::Local(Paths::at(root)?)))
+        Paths::at(root).map(Self::local)
     }
 
-    /// The first request connects.
-    pub(crate) fn remote(address: &str) -> Result<Self> {
-        let pool = HostLink::all(address)?;
-        let first = Self::on(EngineSite::Remote(pool[0].clone()));
-        Ok(Self { pool, ..first })
-    }
-
-    pub(super) fn on(site: EngineSite) -> Self {
-        Self { site, listeners: Listeners::default(), pool: Arc::default(), claim: Arc::default() }
-    }
-
-    /// The same engine with these receivers for the events of its operations, one for each machine.
+    /// The same engine with these receivers for the events of its operations, one for each VM.
     pub(crate) fn telling(&self, sinks: impl IntoIterator<Item = ProgressSink>) -> Self {
-        Self { listeners: Listeners(sinks.into_iter().collect()), ..self.clone() }
+        let listeners = Listeners(sinks.into_iter().collect());
+        let mut engine = self.clone();
+        match &mut engine {
+            Self::Local(local) => local.listeners = listeners,
+            Self::Remote(remote) => remote.listeners = listeners,
+        }
+        engine
     }
 
-    /// The state root, for an action that needs it to be this process's.
+    pub(super) fn link(&self) -> Option<&Arc<HostLink>> {
+        match self {
+            Self::Local(_) => None,
+            Self::Remote(remote) => Some(&remote.link),
+        }
+    }
+
+    /// The name of a remote host in listings.
+    pub(crate) fn host_name(&self) -> Option<String> {
+        self.link().map(|link| link.name())
+    }
+
+    /// A text that differs between any two engines.
+    pub(super) fn identity(&self) -> String {
+        match self {
+            Self::Local(local) => local.paths.root().display().to_string(),
+            Self::Remote(remote) => remote.link.name(),
+        }
+    }
+
+    /// The state directory, for an action that only works locally.
     pub(crate) fn only_here(&self, action: &str) -> Result<&Paths> {
-        match &self.site {
-            EngineSite::Local(paths) => Ok(paths),
-            EngineSite::Remote(link) => Err(Error::new(
-                ErrorKind::Unsupported,
-                format!("cannot {action} on the host {link}"),
-            )
-            .hint("run this on that host itself, or unset FLEETBOX_HOST")),
+        match self {
+            Self::Local(local) => Ok(&local.paths),
+            Self::Remote(remote) => Err(only_local(action, &remote.link)),
         }
     }
 
     /// What goes before a shell command that is to use this engine. Empty for the default one.
     pub(crate) fn setting(&self) -> String {
-        let (name, value) = match &self.site {
-            EngineSite::Local(_)
-                if env::path(env::HOME).is_none()
-                    && Self::from_env().is_ok_and(|it| it == *self) =>
-            {
-                return String::new();
+        let root = match self {
+            Self::Local(local) => local.paths.root(),
+            Self::Remote(remote) => {
+                return format!("{}={} ", env::HOST, shell_word(&remote.link.address));
             }
-            EngineSite::Local(paths) => (env::HOME, paths.root().to_string_lossy()),
-            EngineSite::Remote(link) => (env::HOST, link.address.as_str().into()),
         };
-        format!("{name}={} ", shell_word(&value))
+        let is_default = env::path(env::HOME).is_none()
+            && env::os(env::HOST).is_none()
+            && Paths::from_env().is_ok_and(|default| default.root() == root);
+        if is_default {
+            return String::new();
+        }
+        format!("{}={} ", env::HOME, shell_word(&root.to_string_lossy()))
     }
 
     /// The holder of a cluster.
     pub(crate) fn client(&self, cluster: &Name) -> Client {
-        match &self.site {
-            EngineSite::Local(paths) => Client::new(paths.cluster(cluster).socket()),
-            EngineSite::Remote(link) => relay::client(link, cluster),
+        match self {
+            Self::Local(local) => local.client(cluster),
+            Self::Remote(remote) => relay::client(&remote.link, cluster),
         }
     }
 
@@ -109,15 +115,12 @@ impl Engine {
         record: &VmRecord,
         watch: Option<Arc<FoundWatch>>,
     ) -> Result<Session> {
-        match &self.site {
-            EngineSite::Local(paths) => session::session_with(
-                &paths.open()?,
-                record,
-                &self.client(&record.cluster),
-                None,
-                watch,
-            ),
-            EngineSite::Remote(link) => Ok(login::session(link, record, watch)),
+        match self {
+            Self::Local(local) => {
+                let client = local.client(&record.cluster);
+                session::session_with(&local.paths.open()?, record, &client, None, watch)
+            }
+            Self::Remote(remote) => Ok(login::session(&remote.link, record, watch)),
         }
     }
 
@@ -126,11 +129,102 @@ impl Engine {
         if let Some(live) = vm.live.take() {
             return Ok(live);
         }
-        let session = match &self.site {
-            EngineSite::Local(_) => self.session(&vm.record, None)?,
-            EngineSite::Remote(link) => login::take_over(link, vm).await?,
+        let session = match self {
+            Self::Local(_) => self.session(&vm.record, None)?,
+            Self::Remote(remote) => login::take_over(&remote.link, vm).await?,
         };
         Ok((session, self.client(&vm.record.cluster).hold(Some(&vm.record.name)).await?))
+    }
+
+    /// Uploads the files that a request names, if the host is remote. Every start goes through here.
+    pub(crate) async fn send_files(&self, request: StartRequest) -> Result<StartRequest> {
+        match self {
+            Self::Local(_) => Ok(request),
+            Self::Remote(remote) => remote.send_files(request).await,
+        }
+    }
+
+    /// Uploads the source of an extra disk, if the host is remote.
+    pub(crate) async fn send_disk(
+        &self,
+        disk: FromCaller<&Disk>,
+        arch: Arch,
+    ) -> Result<(Disk, Option<SentFiles>)> {
+        let mut disk = Disk::clone(&disk);
+        let Self::Remote(remote) = self else { return Ok((disk, None)) };
+        let mut sent = SentFiles::default();
+        remote.upload_disk(&mut disk, arch, &mut sent).await?;
+        Ok((disk, Some(sent)))
+    }
+
+    /// Uploads a file, if the host is remote, and returns its digest.
+    pub(crate) async fn send_file(&self, path: FromCaller<&Path>) -> Result<Option<FileWord>> {
+        match self {
+            Self::Local(_) => Ok(None),
+            Self::Remote(remote) => remote.upload(&path).await.map(Some),
+        }
+    }
+
+    /// The reference by which the engine knows the image. Names and URLs are the engine's own.
+    pub(crate) async fn send_image(
+        &self,
+        reference: FromCaller<&str>,
+        arch: Arch,
+    ) -> Result<EngineImage> {
+        Ok(EngineImage::new(match self {
+            Self::Local(_) => (*reference).to_owned(),
+            Self::Remote(remote) => remote.upload_image(&reference, arch).await?,
+        }))
+    }
+
+    /// Refuses a remote host's image whose reference would be read as a local path, unless it is the `asked` one. Programs pass
+    /// that reference on to `VmBuilder::image`.
+    pub(crate) fn checked_image(&self, image: ImageInfo, asked: &str) -> Result<ImageInfo> {
+        if self.link().is_some() && image.reference != asked && send::is_path(&image.reference) {
+            let message =
+                format!("the host {self} calls an image {}, which is a path", image.reference);
+            return Err(garbled(message));
+        }
+        Ok(image)
+    }
+
+    /// Listens on the caller's host for a port of the guest, until the VM ends. For a remote host, this process listens.
+    pub(crate) async fn forward(
+        &self,
+        vm: VmId,
+        port: u16,
+        listen: SocketAddr,
+        published: bool,
+    ) -> Result<SocketAddr> {
+        match self {
+            Self::Local(local) => {
+                local.client(&vm.cluster).forward(&vm.name, port, listen, published).await
+            }
+            Self::Remote(remote) => {
+                remote.forward(vm, ForwardTarget::Port { port, published }, listen).await
+            }
+        }
+    }
+
+    /// The caller's address for the gdb stub that listens at `there`.
+    pub(crate) async fn gdb(&self, vm: VmId, there: SocketAddr) -> Result<SocketAddr> {
+        match self {
+            Self::Local(_) => Ok(there),
+            Self::Remote(remote) => {
+                remote.forward(vm, ForwardTarget::Gdb, (Ipv4Addr::LOCALHOST, 0).into()).await
+            }
+        }
+    }
+
+    /// Records the writes to a disk in a file of the caller.
+    pub(crate) async fn record_here(
+        &self,
+        vm: &VmId,
+        disk: &str,
+        path: &Path,
+        limit_mib: u32,
+    ) -> Result<FileRecording> {
+        FileRecording::begin(self.client(&vm.cluster), (&vm.name, disk), path, limit_mib).await
     }
 
     pub(crate) fn console_path(&self, vm: &VmId) -> Result<PathBuf> {
@@ -138,41 +232,12 @@ impl Engine {
     }
 
     pub(crate) fn ssh_config(&self, record: &VmRecord, fleetbox: &Path) -> Result<String> {
-        let kind = KeyKind::of(&record.host_key);
-        let (key, link) = (
-            now(self.client_key(kind))?,
-            match &self.site {
-                EngineSite::Local(paths) => {
-                    return Ok(ssh_config(
-                        record,
-                        [
-                            &paths.key(kind.name()),
-                            &paths.member(&record.id()).known_hosts(),
-                            fleetbox,
-                        ],
-                        (env::HOME, paths.root()),
-                    ));
-                }
-                EngineSite::Remote(link) => link,
-            },
-        );
-        // The entry must say nothing but what is written here.
-        Name::new(&record.user)?;
-        let paths = Paths::from_env()?.open()?;
-        let identity = paths
-            .key(&crate::base::text::hex(&Sha256::digest(link.to_string() + kind.name())[..8]));
-        let known_hosts = identity.with_extension(record.name.as_str());
-        make_private_dir(&paths.keys())?;
-        write_atomic(&identity, key.private_openssh().as_bytes())?;
-        write_atomic(
-            &known_hosts,
-            keys::known_hosts_line(&[record.name.as_str()], &record.host_key).as_bytes(),
-        )?;
-        Ok(ssh_config(
-            record,
-            [&identity, &known_hosts, fleetbox],
-            (env::HOST, link.address.as_ref()),
-        ))
+        // A local engine creates the key file if it is missing.
+        let key = now(self.client_key(KeyKind::of(&record.host_key)))?;
+        match self {
+            Self::Local(local) => Ok(local.ssh_config(record, fleetbox)),
+            Self::Remote(remote) => remote.ssh_config(record, &key, fleetbox),
+        }
     }
 
     /// The caller's own directory for the bundles of failed tests.
@@ -185,18 +250,25 @@ impl Engine {
 impl std::panic::UnwindSafe for Engine {}
 impl std::panic::RefUnwindSafe for Engine {}
 
+impl fmt::Display for Engine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "\"{}\"", self.identity())
+    }
+}
+
 impl fmt::Debug for Engine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.site {
-            EngineSite::Local(paths) => paths.root().fmt(f),
-            EngineSite::Remote(link) => write!(f, "{link}"),
-        }
+        fmt::Display::fmt(self, f)
     }
 }
 
 impl PartialEq for Engine {
     fn eq(&self, other: &Self) -> bool {
-        format!("{self:?}") == format!("{other:?}")
+        match (self, other) {
+            (Self::Local(one), Self::Local(other)) => one.paths.root() == other.paths.root(),
+            (Self::Remote(one), Self::Remote(other)) => Arc::ptr_eq(&one.link, &other.link),
+            _ => false,
+        }
     }
 }
 

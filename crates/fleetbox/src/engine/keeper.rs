@@ -32,7 +32,8 @@ impl Engine {
     fn keeper_socket(&self, record: &VmRecord) -> Result<PathBuf> {
         let (paths, built) =
             (Paths::from_env()?.open()?, std::env::current_exe()?.metadata()?.mtime());
-        let key = format!("{self:?} {} {built} {:?}", record.host_key, env::guest_silence()?);
+        let key =
+            format!("{} {} {built} {:?}", self.identity(), record.host_key, env::guest_silence()?);
         make_private_dir(&paths.keepers())?;
         Ok(paths.keepers().join(hex(&Sha256::digest(key)[..12])))
     }
@@ -46,6 +47,10 @@ impl Engine {
     ) -> Result<()> {
         // Under sudo the socket would be in the tree of another user.
         if user::invoking_ids().is_some() {
+            return Ok(());
+        }
+        // A keeper logs in to the host by itself, and could not prompt for a passphrase.
+        if self.link().is_some_and(|link| link.activity.needs_terminal()) {
             return Ok(());
         }
         let path = self.keeper_socket(record)?;

@@ -1,5 +1,5 @@
-//! Owns all that reads or writes a state root, or judges a host. Callers have an [`Engine`]; `operations` lists what they
-//! can ask of it.
+//! Owns all that reads or writes a state root, or judges a host. An [`Engine`] is one host, either `local` or
+//! `remote`, and `calls` lists what it can do. A [`HostPool`] chooses among engines.
 
 pub(crate) mod answer;
 pub(crate) mod choose;
@@ -14,7 +14,9 @@ mod keeper;
 pub(crate) mod keys;
 mod launch;
 mod lookup;
-mod operations;
+mod calls;
+mod local;
+pub(crate) mod pool;
 pub(crate) mod prepare;
 mod prune;
 pub(crate) mod remote;
@@ -28,3 +30,4 @@ mod test_runs;
 mod unusable;
 
 pub(crate) use self::handle::{Engine, now};
+pub(crate) use self::pool::HostPool;

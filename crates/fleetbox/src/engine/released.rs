@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::Engine;
-use super::operations::EngineCall;
+use super::calls::EngineCall;
 use super::remote::greeting;
 use crate::model::spec::Name;
 use crate::store::whole::{make_private_dir, write_atomic};
@@ -26,15 +26,13 @@ pub(super) fn reencode<T: Serialize + DeserializeOwned>(message: &Value) -> Valu
     serde_json::to_value(parsed).unwrap()
 }
 
-/// Builds with the same greeting accept each other, so neither may drop or add a field of these messages.
+/// Engines still accept the greeting of these releases, so they may neither drop nor add a field of these messages.
 #[test]
-fn a_release_with_the_same_greeting_has_the_same_calls_and_answers() {
+fn the_calls_and_answers_of_a_release_are_unchanged() {
     for sample in samples("engine.jsonl") {
         let text = std::fs::read_to_string(sample).unwrap();
         let mut lines = text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-        if lines.next().unwrap()["greeting"] != greeting::line() {
-            continue;
-        }
+        assert_eq!(lines.next().unwrap()["greeting"], greeting::RELEASED);
         let mut answers = 0;
         for stream in lines {
             let request = &stream["sent"][0]["json"];

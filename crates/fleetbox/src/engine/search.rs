@@ -7,13 +7,11 @@ use std::path::{Path, PathBuf};
 use rustix::fs::OFlags;
 
 use super::answer::FileRecording;
-use super::handle::Engine;
 use super::snapshot;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::control::client::Client;
 use crate::disk::write_log;
 use crate::model::crash::{FindingRecord, recording_bytes};
-use crate::model::record::VmId;
 use crate::model::spec::Name;
 use crate::store::format::Format;
 use crate::store::lock::{self, Lock};
@@ -79,18 +77,6 @@ impl FileRecording {
     pub(crate) async fn ended(self) -> Result<u64> {
         let entries = self.hold.ended().await?;
         write_log::finish(&self.file, entries).map(|()| entries)
-    }
-}
-
-impl Engine {
-    pub(crate) async fn record_here(
-        &self,
-        vm: &VmId,
-        disk: &str,
-        path: &Path,
-        limit_mib: u32,
-    ) -> Result<FileRecording> {
-        FileRecording::begin(self.client(&vm.cluster), (&vm.name, disk), path, limit_mib).await
     }
 }
 

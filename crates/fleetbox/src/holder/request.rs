@@ -43,6 +43,13 @@ pub(super) async fn answer(
         Request::Fault { fault, network } => {
             break_until_hung_up(frames, state, fault, network).await?;
         }
+        Request::Lend { vm, ports } => {
+            state.lend(&vm, &ports).await;
+            if frames.send(&Reply::Done, None).await.is_ok() {
+                hung_up(frames, &mut None).await;
+            }
+            state.withdraw(&vm, &ports).await;
+        }
         Request::Outage { vm, outage } => {
             let away = state.begin_outage(&vm, outage).await?;
             stay_away(frames, state, vec![(vm, away)]).await?;

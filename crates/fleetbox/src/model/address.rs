@@ -227,6 +227,15 @@ pub(crate) fn cluster_subnet() -> [Ipv4Addr; 2] {
     [Ipv4Addr::new(a, b, c, 0), Ipv4Addr::new(a, b, c, u8::MAX)]
 }
 
+/// Only a published port may listen beyond the loopback.
+pub(crate) fn check_listen_address(listen: std::net::SocketAddr, published: bool) -> Result<()> {
+    if published || listen.ip().is_loopback() {
+        return Ok(());
+    }
+    let hint = "use 127.0.0.1, or publish the port to everybody who reaches this host";
+    Err(Error::refused(format!("{listen} is not a loopback address"), hint))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

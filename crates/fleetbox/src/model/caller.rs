@@ -18,11 +18,6 @@ impl<T> FromCaller<T> {
     pub(crate) fn argument(value: T) -> Self {
         Self(value)
     }
-
-    /// A part of the value. `select` is a function pointer, so it cannot capture anything else.
-    pub(crate) fn part<'a, P>(&'a self, select: fn(&'a T) -> P) -> FromCaller<P> {
-        FromCaller(select(&self.0))
-    }
 }
 
 impl<T> Deref for FromCaller<T> {

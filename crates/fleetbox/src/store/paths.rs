@@ -64,6 +64,8 @@ paths! { Paths.root:
     modules = "cache/modules",
     /// The sockets of the processes that keep connections to guests.
     keepers = "cache/keepers",
+    /// A caller's locks and notes about remote hosts.
+    hosts = "cache/hosts",
     keys = "keys",
     /// The lock that is held while a key of the installation is made.
     key_lock = "keys/lock",

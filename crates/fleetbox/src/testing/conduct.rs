@@ -25,7 +25,7 @@ use crate::api::vm::Vm;
 use crate::api::vm::info::State;
 use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::engine::now;
+use crate::engine::{HostPool, now};
 use crate::testing::bundle::{self, TestRecord};
 
 /// How long the removal of a test's VMs may take: each is a kill and the removal of a directory.
@@ -325,7 +325,7 @@ impl RunningTest<'_> {
     fn members(&self) -> Vec<Vm> {
         let mut members = self.fleet.vms();
         if let Fleet::Cluster(cluster) = &self.fleet {
-            let all = now(Cluster::on(cluster.engine(), cluster.name()))
+            let all = now(Cluster::on(&HostPool::of(cluster.engine()), cluster.name()))
                 .map_or_else(|_| Vec::new(), |all| all.vms());
             // The test's own handles are preferred: they have the timings of the start and an open connection.
             let is_new = |vm: &Vm| cluster.vms().iter().all(|known| known.name() != vm.name());

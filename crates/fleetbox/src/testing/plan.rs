@@ -110,7 +110,7 @@ impl TestPlan {
         let builder =
             if test.setup.is_some() { builder.needs(Capability::Snapshot) } else { builder };
         let every = test.options.drain(..).fold(builder, |builder, option| option(builder));
-        let find = |name| now(Snapshot::on(&every.engine()?, name));
+        let find = |name| now(Snapshot::on(&every.hosts()?, name));
         let from = test.from.as_deref().map(find).transpose()?;
         let saved = from.iter().flat_map(|snapshot| &snapshot.record().members);
         let saved: Vec<_> = saved.map(|member| member.record.label().to_string()).collect();
@@ -125,8 +125,8 @@ impl TestPlan {
         for (place, options) in own {
             members[place] = options(members[place].clone());
         }
-        let start =
-            TestStart { every: (takes != Some(1)).then_some(every), members, from }.placed();
+        let start = TestStart { every: (takes != Some(1)).then_some(every), members, from }
+            .placed(&requires)?;
         Ok(Self {
             name,
             start,

@@ -22,7 +22,7 @@ use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::ProgressSink;
 use crate::engine::answer::Leased;
-use crate::engine::{Engine, now};
+use crate::engine::{Engine, HostPool, now};
 use crate::model::file_name::FileWord;
 use crate::model::request::{Origin, SetupFile, SnapshotId};
 
@@ -103,7 +103,7 @@ impl SetupKey {
 
     /// The snapshot, unless it cannot be read or is the one that could not be restored.
     pub(super) fn find(&self, damaged: Option<&Snapshot>) -> Result<Option<Snapshot>> {
-        match now(Snapshot::on(&self.engine, &self.name())) {
+        match now(Snapshot::on(&HostPool::of(&self.engine), &self.name())) {
             Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::SnapshotUnusable) => {
                 Ok(None)
             }

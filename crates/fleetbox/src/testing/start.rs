@@ -5,8 +5,9 @@ use super::name::vm_name;
 use crate::api::cluster::Cluster;
 use crate::api::snapshot::Snapshot;
 use crate::api::vm::builder::VmBuilder;
-use crate::base::error::Result;
-use crate::engine::{Engine, now};
+use crate::base::error::{Error, Result};
+use crate::engine::{Engine, HostPool, now};
+use crate::model::check::Requirement;
 use crate::model::spec::Name;
 
 /// The machines to start.
@@ -19,26 +20,35 @@ pub(super) struct TestStart {
 }
 
 impl TestStart {
-    pub(super) fn engine(&self) -> Result<Engine> {
-        self.members.first().map_or_else(Engine::from_env, VmBuilder::engine)
+    fn hosts(&self) -> Result<HostPool> {
+        self.members.first().map_or_else(HostPool::from_env, VmBuilder::hosts)
     }
 
-    /// Chooses one host for the test's requirements, its set-up and its machines. If there is none, the start says why.
-    pub(super) fn placed(self) -> Self {
-        let choose = || match &self.from {
-            Some(snapshot) => Ok(snapshot.engine.clone()),
-            None => now(self.engine()?.place(
-                &[],
-                &self.members.iter().map(VmBuilder::request).collect::<Result<Vec<_>>>()?,
-            )),
+    /// The host that the test was placed on.
+    pub(super) fn engine(&self) -> Result<Engine> {
+        self.hosts()?.single().ok_or_else(|| {
+            Error::refused("the test's VMs have different hosts", "give the host to the whole test")
+        })
+    }
+
+    /// Chooses one host for the test's requirements, its setup and its VMs.
+    pub(super) fn placed(self, requirements: &[Requirement]) -> Result<Self> {
+        let requests: Result<Vec<_>> = self.members.iter().map(VmBuilder::request).collect();
+        // The start explains what is wrong with the test's own options.
+        let Ok(hosts) = self.hosts() else { return Ok(self) };
+        if !self.members.iter().all(|member| member.hosts().is_ok_and(|own| own == hosts)) {
+            return Ok(self);
+        }
+        let host = match (&self.from, requests) {
+            (Some(snapshot), _) => snapshot.engine.clone(),
+            (None, Ok(requests)) => now(hosts.place(&[], &requests, requirements))?,
+            (None, Err(_)) => return Ok(self),
         };
-        let is_one = self.members.iter().all(|member| member.engine().ok() == self.engine().ok());
-        let Some(host) = choose().ok().filter(|_| is_one) else { return self };
-        Self {
+        Ok(Self {
             every: self.every.map(|it| it.on(&host)),
             members: self.members.into_iter().map(|it| it.on(&host)).collect(),
             from: self.from,
-        }
+        })
     }
 
     /// The start of forks of these very machines.

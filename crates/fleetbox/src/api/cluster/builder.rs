@@ -156,15 +156,16 @@ impl ClusterBuilder {
     /// name.
     pub async fn start(self) -> Result<Cluster> {
         let (plan, members) = self.plan()?;
-        let (cluster, hosts) = (plan.cluster.clone(), members[0].engine()?);
+        let cluster = plan.cluster.clone();
+        let hosts = members[0].hosts()?;
         let names: Vec<_> = [&cluster]
             .into_iter()
             .chain(plan.requests.iter().map(|it| &it.name))
             .cloned()
             .collect();
-        let engine = hosts.place(&names, &plan.requests).await?;
+        let engine = hosts.place(&names, &plan.requests, &[]).await?;
         let placed = |member: VmBuilder| {
-            Ok(if member.engine()? == hosts { member.on(&engine) } else { member })
+            Ok(if member.hosts()? == hosts { member.on(&engine) } else { member })
         };
         let members = members.into_iter().map(placed).collect::<Result<Vec<_>>>()?;
         let vms = start(&engine, plan, &members).await?;
@@ -348,11 +349,10 @@ pub(super) async fn start(
     members: &[VmBuilder],
 ) -> Result<Vec<Vm>> {
     for (member, request) in members.iter().zip(std::mem::take(&mut plan.requests)) {
-        let own = member.engine()?;
-        if own != *engine {
+        let Some(own) = member.hosts()?.single().filter(|own| own == engine) else {
             let message = format!("{} has another host than its cluster", request.name);
             return Err(Error::refused(message, "give the host to the whole cluster"));
-        }
+        };
         plan.requests.push(own.send_files(request).await?);
     }
     let telling = engine.telling(members.iter().map(|member| member.progress.clone()));

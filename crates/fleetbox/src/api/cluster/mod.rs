@@ -29,7 +29,8 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::timeouts;
 use crate::engine::held::WatchedHold;
-use crate::engine::{Engine, now};
+use crate::engine::pool::OnHost;
+use crate::engine::{Engine, HostPool, now};
 use crate::model::request::ClusterPlan;
 use crate::model::spec::Name;
 use crate::model::timeline::TimelineEntry;
@@ -94,12 +95,13 @@ impl Cluster {
     pub fn of<I: IntoIterator<Item: Into<String>>>(members: I) -> Result<ClusterBuilder> {
         let members: Vec<String> = members.into_iter().map(Into::into).collect();
         let names = members.iter().map(|name| Name::new(name)).collect::<Result<Vec<_>>>()?;
-        let (engine, first) =
-            (Engine::from_env()?, names.first().ok_or_else(crate::model::request::nobody)?);
-        let found =
-            names.iter().map(|name| now(engine.locate(name, Engine::find))).find_map(Result::ok);
-        let cluster = found
-            .map_or(Ok(first.likely_cluster()), |(host, _)| now(host.cluster_of(names.clone())))?;
+        let hosts = HostPool::from_env()?;
+        let first = names.first().ok_or_else(crate::model::request::nobody)?;
+        let cluster = match names.iter().find_map(|name| now(hosts.locate(name, Engine::find)).ok())
+        {
+            Some(found) => now(found.engine.cluster_of(names.clone()))?,
+            None => first.likely_cluster(),
+        };
         Ok(ClusterBuilder::new(cluster.to_string()).members(members))
     }
 
@@ -110,12 +112,12 @@ impl Cluster {
     /// # Errors
     /// [`ErrorKind::NotFound`] if there is no such cluster; the hint has the nearest name.
     pub fn find(name: &str) -> Result<Self> {
-        now(Self::on(&Engine::from_env()?, name))
+        now(Self::on(&HostPool::from_env()?, name))
     }
 
-    pub(crate) async fn on(engine: &Engine, name: &str) -> Result<Self> {
+    pub(crate) async fn on(hosts: &HostPool, name: &str) -> Result<Self> {
         let name = Name::new(name)?;
-        let (ref engine, records) = engine.locate(&name, Engine::members).await?;
+        let OnHost { ref engine, value: records } = hosts.locate(&name, Engine::members).await?;
         let vms =
             records.into_iter().map(|record| Vm::found(engine, record)).collect::<Result<_>>()?;
         Ok(Self::of_vms(engine, name, Template::default(), vms))
@@ -367,7 +369,7 @@ impl Vm {
     /// # }
     /// ```
     pub fn cluster(&self) -> Result<Cluster> {
-        now(Cluster::on(self.engine(), self.record().cluster.as_str()))
+        now(Cluster::on(&HostPool::of(self.engine()), self.record().cluster.as_str()))
     }
 }
 

@@ -9,8 +9,8 @@ use crate::api::vm::builder::VmBuilder;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{Progress, ProgressSink};
 use crate::base::work;
-use crate::engine::Engine;
 use crate::engine::answer::{BaseImage, Leased};
+use crate::engine::{Engine, HostPool};
 use crate::model::caller::{EngineImage, FromCaller};
 use crate::model::file_name::FileWord;
 use crate::model::image::{ImageInfo, PREFIX};
@@ -22,8 +22,15 @@ use crate::sys::random;
 const DERIVE_STOP_GRACE: Duration = Duration::from_mins(2);
 
 pub(super) async fn build(image: ImageRecipe) -> Result<ImageInfo> {
-    let engine = image.engine.clone().map_or_else(Engine::from_env, Ok)?;
-    let engine = engine.telling([image.progress.clone()]);
+    let hosts = image.hosts.clone().map_or_else(HostPool::from_env, Ok)?;
+    let hosts = hosts.telling(image.progress.clone());
+    let info =
+        hosts.make_image(image.name.as_deref(), |engine| build_on(engine, image.clone())).await?;
+    image.progress.send(Progress::Ready);
+    Ok(info)
+}
+
+async fn build_on(engine: Engine, image: ImageRecipe) -> Result<ImageInfo> {
     if let Some(name) = &image.name {
         engine.check_image_name(name.clone()).await?;
     }
@@ -40,9 +47,7 @@ pub(super) async fn build(image: ImageRecipe) -> Result<ImageInfo> {
     drop(claimed.lease);
     let finished = engine.finish_image(keys[keys.len() - 1].clone(), plan.image.name.clone());
     let info = finished.await?.ok_or_else(|| plan.changed("a layer"))?;
-    let info = engine.checked_image(info, plan.image.name.as_deref().unwrap_or_default())?;
-    plan.progress.send(Progress::Ready);
-    Ok(info)
+    engine.checked_image(info, plan.image.name.as_deref().unwrap_or_default())
 }
 
 /// The steps to build, and the image below them.

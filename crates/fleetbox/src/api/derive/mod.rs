@@ -14,7 +14,7 @@ use super::host::Host;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{Progress, ProgressSink};
 use crate::base::value::is_variable;
-use crate::engine::Engine;
+use crate::engine::HostPool;
 use crate::model::egress::Egress;
 use crate::model::image::ImageInfo;
 use crate::model::machine::Backend;
@@ -65,7 +65,7 @@ pub struct ImageRecipe {
     egress: Option<Egress>,
     name: Option<String>,
     backend: Option<Backend>,
-    engine: Option<Engine>,
+    hosts: Option<HostPool>,
     progress: ProgressSink,
 }
 
@@ -107,7 +107,7 @@ impl ImageRecipe {
             egress: None,
             name: None,
             backend: None,
-            engine: None,
+            hosts: None,
             progress: ProgressSink::default(),
         }
     }
@@ -212,7 +212,7 @@ impl ImageRecipe {
 
     /// Sets the host that builds and keeps the image. Default: [`Host::from_env`].
     pub fn host(self, host: &Host) -> Self {
-        Self { engine: Some(host.0.clone()), ..self }
+        Self { hosts: Some(host.0.clone()), ..self }
     }
 
     /// Calls `f` with each event of the build. `f` runs on the runtime's threads and must return quickly.

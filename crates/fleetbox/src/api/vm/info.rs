@@ -106,6 +106,19 @@ pub struct VmInfo {
     /// The id of the holder's process while the VM runs, if that is a process of this host.
     #[serde(skip)]
     pub holder_pid: Option<u32>,
+    /// The remote host or pod that has the VM; `None` for a local VM.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
+}
+
+impl VmInfo {
+    /// Drops what only has a meaning on a remote host. A program would otherwise use it as a local address or process.
+    pub(crate) fn on_host(self, host: Option<String>) -> Self {
+        if host.is_none() {
+            return self;
+        }
+        Self { host, host_address: None, gdb: None, holder_pid: None, ..self }
+    }
 }
 
 /// A network card of a VM on a further network.
@@ -184,6 +197,7 @@ pub(crate) fn info(record: &VmRecord, status: Option<&HolderStatus>) -> VmInfo {
         user: record.user.clone(),
         created_at: record.created_at.clone(),
         holder_pid,
+        host: None,
     }
 }
 

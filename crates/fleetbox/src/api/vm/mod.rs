@@ -224,11 +224,12 @@ impl Vm {
     /// If the holder does not answer.
     pub async fn info(&self) -> Result<VmInfo> {
         let status = self.inner.client.find().await.map_err(|e| self.mine(e))?;
-        let mut info = info::info(&self.current_record().await?, status.as_ref());
-        if let Some(stub) = &mut info.gdb {
-            *stub = self.engine().gdb(self.id(), *stub).await?;
-        }
-        Ok(info)
+        let info = info::info(&self.current_record().await?, status.as_ref());
+        let gdb = match info.gdb {
+            Some(stub) => Some(self.engine().gdb(self.id(), stub).await?),
+            None => None,
+        };
+        Ok(VmInfo { gdb, ..info.on_host(self.engine().host_name()) })
     }
 
     /// The VM's current state.

@@ -3,12 +3,31 @@
 use std::os::fd::BorrowedFd;
 
 use super::{Client, about, accepted, died, unexpected};
-use crate::base::error::Result;
+use crate::base::error::{ErrorKind, Result};
 use crate::control::frame::Frames;
 use crate::control::message::{Outage, Reply, Request};
 use crate::model::spec::Name;
 
 impl Client {
+    /// Ties the ports that a remote caller has lent to the life of this process, which owns their stand-ins.
+    pub(crate) async fn lend(&self, vm: &Name, ports: &[(u16, u16)]) -> Result<()> {
+        if ports.is_empty() {
+            return Ok(());
+        }
+        let request = Request::Lend { vm: vm.clone(), ports: ports.to_vec() };
+        match self.begin_lasting(request, None).await {
+            Ok((_, mut frames)) => {
+                drop(tokio::spawn(async move { frames.receive::<Reply>().await }));
+            }
+            // The holder of an earlier release only knows the ports in the boot plan.
+            Err(e) if e.kind() == ErrorKind::ProtocolMismatch => {
+                log::warn!("lend ports to {vm}: {}", e.line());
+            }
+            Err(e) => return Err(e),
+        }
+        Ok(())
+    }
+
     /// Pauses the member or cuts its power until the returned [`OutageHold`] is ended or dropped.
     pub(crate) async fn outage(&self, vm: &Name, outage: Outage) -> Result<OutageHold> {
         let request = Request::Outage { vm: vm.clone(), outage };

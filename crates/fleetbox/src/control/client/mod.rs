@@ -90,6 +90,7 @@ impl Client {
 
     /// Boots a member, or does nothing if it runs.
     pub(crate) async fn boot(&self, plan: BootPlan) -> Result<()> {
+        self.lend(&plan.vm, plan.lent_ports.as_deref().unwrap_or_default()).await.map_err(lost)?;
         self.done(Request::Boot { plan: Box::new(plan) }, HOLDER_BOOT).await.map_err(lost)
     }
 

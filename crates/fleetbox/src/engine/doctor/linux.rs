@@ -14,16 +14,41 @@ use crate::store::paths::Paths;
 use crate::sys::hypervisor;
 use crate::sys::linux::{namespace, tun};
 
-pub(super) async fn checks(paths: &Paths, probe: Option<&Probe>) -> [Check; 4] {
+pub(super) async fn checks(paths: &Paths, probe: Option<&Probe>) -> Vec<Check> {
     // Without the device a switch carries the frames, unless the kernel was asked to.
     let wants_tun = matches!(named_kind(None), Ok(Some(NetworkKind::Kernel)));
     let without_tun = if wants_tun { Verdict::Missing } else { Verdict::Limited };
-    [
+    let mut checks = vec![
         Check::of("network", Verdict::Limited, network()),
         Check::of("tun", without_tun, tun()),
         Check::of("kvm", Verdict::Limited, kvm()),
         Check::of("cloud-hypervisor", Verdict::Limited, cloud_hypervisor(paths, probe).await),
-    ]
+    ];
+    if logout_kills_processes().await {
+        let problem = lacking(
+            "systemd-logind ends VMs when the login that started them ends (KillUserProcesses=yes)",
+            "add your user to KillExcludeUsers in /etc/systemd/logind.conf",
+        );
+        checks.push(Check::of("logout", Verdict::Limited, Err(problem)));
+    }
+    checks
+}
+
+/// A holder stays in the scope of its login session, which logind may kill as a whole (logind.conf(5)).
+async fn logout_kills_processes() -> bool {
+    let mut busctl = tokio::process::Command::new("busctl");
+    busctl.args([
+        "--timeout=2",
+        "get-property",
+        "org.freedesktop.login1",
+        "/org/freedesktop/login1",
+    ]);
+    busctl.args(["org.freedesktop.login1.Manager", "KillUserProcesses", "KillExcludeUsers"]);
+    let Ok(output) = busctl.output().await else { return false };
+    let properties = String::from_utf8_lossy(&output.stdout);
+    let user = env::user_name();
+    let is_excluded = user == "root" || properties.contains(&format!("\"{user}\""));
+    properties.starts_with("b true") && !is_excluded
 }
 
 /// Tells which kind of network carries guests' frames on this host.

@@ -46,6 +46,9 @@ pub(super) async fn join(
     fallback::check_accel(request, record.backend, record.spec.arch)?;
     let hold = client.hold(Some(&request.name)).await?;
     route_to_host(request, &record, client).await?;
+    if let Some(sent) = &request.sent {
+        client.lend(&request.name, &sent.ports).await?;
+    }
     // A paused guest would never answer.
     if paused {
         client.act(&request.name, MemberAction::Resume).await?;

@@ -18,6 +18,7 @@ pub(crate) fn of(paths: &Paths, names: &[Name], requests: &[StartRequest]) -> Re
     }
     for StartRequest { spec, backend, .. } in requests {
         check::needs(*backend, spec.arch, &spec.needed())?;
+        // A name with a dot may be a file of the caller, who asks about it with `check_image` if it is not.
         if !spec.image.contains('.') {
             images::check(paths, &spec.image, spec.arch)?;
         }

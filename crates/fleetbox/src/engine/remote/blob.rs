@@ -5,7 +5,7 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -13,7 +13,8 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 use super::link::{HostLink, OpenStream};
-use super::stream::{StreamPart, StreamReader, StreamWriter, garbled, parse};
+use super::stream::{StreamPart, StreamReader, StreamWriter};
+use crate::base::codec::{garbled, parse};
 use crate::base::digest::Sha256;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{Listeners, ProgressSink, Stage};
@@ -207,8 +208,17 @@ pub(in crate::engine) async fn image(
             return Ok(None);
         }
         images::import_at(paths, &blob, &alias, arch, false, progress).await?;
+        expire_soon(&blob);
     }
     Ok(Some(alias))
+}
+
+/// An imported image is a copy, so its blob only has to stay for callers that are importing it at the same time.
+pub(in crate::engine) fn expire_soon(blob: &Path) {
+    let last_used = SystemTime::now() - KEPT_FOR + Duration::from_mins(10);
+    let times = std::fs::FileTimes::new().set_accessed(last_used).set_modified(last_used);
+    // If this fails, the blob expires at the usual time.
+    drop(nofollow::open_file(blob, OFlags::RDONLY).and_then(|file| file.set_times(times)));
 }
 
 /// The name of the image that is imported from a blob.

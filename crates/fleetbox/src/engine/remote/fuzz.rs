@@ -2,10 +2,11 @@
 
 use tokio::io::AsyncWriteExt;
 
-use super::stream::{ServerWord, StreamPart, parse};
+use super::stream::{ServerWord, StreamPart};
 use super::{link, serve};
+use crate::base::codec::parse;
 use crate::base::error::ErrorKind;
-use crate::engine::operations::EngineCall;
+use crate::engine::calls::EngineCall;
 use crate::store::paths::Paths;
 
 /// The first byte says whether the rest is the whole byte stream, or one stream of which kind. Every request is parsed,

@@ -3,71 +3,46 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::SocketAddr;
-use std::sync::{Arc, LazyLock, Mutex};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use bytes::Bytes;
 use h2::client::SendRequest;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
-use super::greeting;
+use super::activity::LinkActivity;
+use super::caller;
+use super::pod::PodRoute;
+use super::ports::LinkPorts;
 use super::resume::{Resumable, SessionHello};
 use super::route::HostRoute;
-use super::stream::{
-    self, ServerWord, StreamPart, StreamReader, StreamWriter, broken, garbled, parse,
-    parse_untrusted,
-};
-use super::transport::{TransportChild, TransportPipes, runtime};
-use crate::base::backoff::Backoff;
+use super::stream::{self, ServerWord, StreamPart, StreamReader, StreamWriter, broken};
+use super::transport::runtime;
+use crate::base::codec::{garbled, parse_reply};
 use crate::base::env;
 use crate::base::error::wire::WireError;
 use crate::base::error::{Blame, Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::progress::{Listeners, Progress, ProgressSink};
-use crate::base::untrusted::console::harmless;
+use crate::engine::answer::Leased;
 use crate::model::caller::CallerSpec;
 use crate::model::spec::Name;
 
 const GRACE: Duration = Duration::from_secs(30);
-/// Becomes true when the process exits. Each connection has a receiver until it has said farewell.
-static EXITS: LazyLock<watch::Sender<bool>> = LazyLock::new(|| {
-    crate::sys::at_exit::call(say_farewell);
-    watch::Sender::new(false)
-});
-
-/// Without this, engines would keep this process's machines for the grace time.
-fn say_farewell() {
-    // This thread has lost its thread-local values, which waking a task may need.
-    let said = std::thread::spawn(|| {
-        EXITS.send_replace(true);
-        runtime().block_on(async {
-            drop(tokio::time::timeout(Duration::from_secs(1), EXITS.closed()).await);
-        });
-    });
-    drop(said.join());
-}
 
 pub(in crate::engine) struct HostLink {
     pub(in crate::engine) address: String,
-    pub(super) route: HostRoute,
+    pub(in crate::engine) route: HostRoute,
+    pub(in crate::engine) activity: LinkActivity,
     /// Hears what is done to provide an engine.
     progress: Mutex<ProgressSink>,
     pub(super) ports: Mutex<LinkPorts>,
     current: Mutex<Option<watch::Receiver<LinkState>>>,
     /// The specs with files that this process has named for VMs. A later boot reads the files again.
     pub(super) named: Mutex<BTreeMap<Name, Arc<CallerSpec>>>,
-}
-
-#[derive(Default)]
-pub(super) struct LinkPorts {
-    /// The ports of this host that guests may reach, each with its stand-in on the engine's host.
-    pub lent: BTreeMap<u16, u16>,
-    /// The listeners for a VM's port, or without a port for its gdb, and whether they are published.
-    pub forwards: BTreeMap<(Name, Option<u16>, bool), (SocketAddr, tokio::task::AbortHandle)>,
 }
 
 #[derive(Clone)]
@@ -84,33 +59,35 @@ pub(in crate::engine) struct OpenStream {
 }
 
 impl HostLink {
-    pub(in crate::engine) fn all(list: &str) -> Result<Arc<[Arc<Self>]>> {
+    /// This process's link to the host.
+    pub(super) fn shared(address: &str, route: HostRoute) -> Arc<Self> {
         static LINKS: Mutex<BTreeMap<String, Arc<HostLink>>> = Mutex::new(BTreeMap::new());
-        let link = |(address, route)| {
-            let (progress, ports, current, named) = <_>::default();
-            let new = Self { address, route, progress, ports, current, named };
-            unpoisoned(&LINKS).entry(new.to_string()).or_insert_with(|| Arc::new(new)).clone()
+        let new = Self {
+            address: address.to_owned(),
+            route,
+            activity: LinkActivity::default(),
+            progress: Mutex::default(),
+            ports: Mutex::default(),
+            current: Mutex::default(),
+            named: Mutex::default(),
         };
-        Ok(HostRoute::all(list)?.into_iter().map(link).collect())
+        unpoisoned(&LINKS).entry(new.name()).or_insert_with(|| Arc::new(new)).clone()
     }
 
-    pub(super) fn is_up(&self) -> bool {
+    /// Identifies the host, in listings and errors too.
+    pub(in crate::engine) fn name(&self) -> String {
+        self.route.pod().map_or_else(|| self.address.clone(), PodRoute::to_string)
+    }
+
+    /// How long the host has left a connection attempt unanswered.
+    pub(in crate::engine) fn silent_for(&self) -> Duration {
+        if self.is_up() { Duration::ZERO } else { self.activity.silent_for() }
+    }
+
+    fn is_up(&self) -> bool {
         unpoisoned(&self.current)
             .as_ref()
             .is_some_and(|state| matches!(*state.borrow(), LinkState::Up(_)))
-    }
-
-    /// Fails if the host is a pod that has ended with all its machines. No new pod is made for a call about one of them.
-    pub(in crate::engine) async fn has_its_machines(&self) -> Result<()> {
-        let state = unpoisoned(&self.current).as_ref().map(|state| state.borrow().clone());
-        match (state, self.route.pod()) {
-            (Some(LinkState::Down(error)), Some(pod))
-                if !pod.has_volume() && pod.fate().await.is_some() =>
-            {
-                Err((*error).into())
-            }
-            _ => Ok(()),
-        }
     }
 
     /// The next connection tells them what it waits for.
@@ -120,16 +97,16 @@ impl HostLink {
         }
     }
 
-    /// Runs an operation. The engine keeps what it has taken for the answer until the stream is dropped.
+    /// Runs an operation. The engine keeps what it has taken for the answer until the lease is dropped.
     pub(in crate::engine) async fn call<T: DeserializeOwned>(
         self: &Arc<Self>,
         call: &impl Serialize,
         listeners: &Listeners,
-    ) -> Result<(T, OpenStream)> {
+    ) -> Result<Leased<T>> {
         self.tell_to(listeners);
         let mut stream = self.open("call", call).await?;
         let answer = self.answer(&mut stream.reader, listeners).await?;
-        Ok((parse_untrusted(&answer).map_err(|e| self.about(e))?, stream))
+        Ok(Leased::new(parse_reply(&answer).map_err(|e| self.about(e))?, stream))
     }
 
     /// Opens a stream of that kind with its first message.
@@ -165,7 +142,7 @@ impl HostLink {
             loop {
                 let said = match reader.next().await? {
                     Some(StreamPart::Data(answer)) => return Ok(Ok(answer)),
-                    Some(StreamPart::Message(text)) => Some(parse(&text)?),
+                    Some(StreamPart::Message(text)) => Some(parse_reply(&text)?),
                     None => None,
                 };
                 match said {
@@ -222,7 +199,9 @@ impl HostLink {
         let mut current = unpoisoned(&self.current);
         current.take_if(|state| matches!(*state.borrow(), LinkState::Down(_)));
         let connect = || {
-            let (link, (state, watched)) = (self.clone(), watch::channel(LinkState::Connecting));
+            let link = self.clone();
+            let (state, watched) = watch::channel(LinkState::Connecting);
+            self.activity.restart_clock();
             runtime().spawn(async move {
                 let Err(error) = link.run(&state).await;
                 state.send_replace(LinkState::Down(Box::new((&link.about(error)).into())));
@@ -233,99 +212,28 @@ impl HostLink {
     }
 
     async fn run(&self, state: &watch::Sender<LinkState>) -> Result<std::convert::Infallible> {
-        let (progress, grace) =
-            (std::mem::take(&mut *unpoisoned(&self.progress)), env::duration(env::HOST_GRACE)?);
+        let progress = std::mem::take(&mut *unpoisoned(&self.progress));
+        let grace = env::duration(env::HOST_GRACE)?;
         let hello = SessionHello {
             id: getrandom::u64().map_err(std::io::Error::from)?,
             resumes: false,
             grace: grace.unwrap_or(GRACE).clamp(Duration::from_secs(1), Duration::from_hours(24)),
         };
-        let first = match self.dial(hello).await {
-            Err(error) => {
-                self.route.provide(error, &progress).await?;
-                self.dial(hello).await?
-            }
-            Ok(first) => first,
-        };
+        let first = self.connect(hello, &progress).await?;
         drop(progress);
-        let ((resumable, stream), mut exits) = (Resumable::new(), EXITS.subscribe());
-        let driven = async {
-            tokio::select! {
-                Err(error) = drive(stream, |requests| drop(state.send_replace(LinkState::Up(requests)))) => error,
-                _ = exits.wait_for(|exits| *exits) => Error::new(ErrorKind::HostUnreachable, "this process exits"),
-            }
-        };
-        let (own, carried) = tokio::join!(driven, self.carry(resumable, first, hello));
+        let (resumable, stream) = Resumable::new();
+        // The exit drops the multiplexer's stream, and then waits while `carry` sends the farewell.
+        let mut exit = caller::ExitWatch::new();
+        let driven =
+            exit.run(drive(stream, |requests| drop(state.send_replace(LinkState::Up(requests)))));
+        let (Err(own), carried) = tokio::join!(driven, self.carry(resumable, first, hello));
         Err(carried.err().unwrap_or(own))
-    }
-
-    async fn dial(&self, hello: SessionHello) -> Result<(TransportChild, TransportPipes)> {
-        let (child, mut io) = TransportChild::start(self.route.command())?;
-        if let Err(error) = greeting::exchange(&mut io).await {
-            drop(io);
-            return Err(child.explain(error).await);
-        }
-        // The stream tells if this fails.
-        drop(io.write_all(&hello.bytes()).await);
-        Ok((child, io))
-    }
-
-    /// Replaces a transport that is lost, within the grace time.
-    async fn carry(
-        &self,
-        mut stream: Resumable,
-        first: (TransportChild, TransportPipes),
-        mut hello: SessionHello,
-    ) -> Result<()> {
-        let (mut next, mut loss, mut backoff) =
-            (Ok(first), None::<(Error, Instant)>, Backoff::from_millis(50, 2000));
-        loop {
-            let error = match next {
-Ok((child, io)) => match stream.carry(io, hello, || loss = None).await {
-Ok(()) => return loss.map_or(Ok(()), |(error, _)| Err(error.because("the engine has ended, and the machines that were bound to this process"))),
-Err(error) => child.explain(error).await,
-},
-Err(error) => error,
-};
-            if let Some(pod) = self.route.pod()
-                && let Some(fate) = pod.fate().await
-            {
-                return Err(Error::new(ErrorKind::HostUnreachable, fate)
-                    .hint("the next start makes a new pod"));
-            }
-            if error.kind() != ErrorKind::HostUnreachable {
-                return Err(error);
-            }
-            let (error, since) = loss.take().unwrap_or_else(|| {
-                log::warn!("connects to {self} again: {}", error.line());
-                (error, Instant::now())
-            });
-            hello.resumes = true;
-            let again = async {
-                backoff.pause().await;
-                self.dial(hello).await
-            };
-            let Ok(dialled) =
-                tokio::time::timeout(hello.grace.saturating_sub(since.elapsed()), again).await
-            else {
-                return Err(error);
-            };
-            (next, loss) = (dialled, Some((error, since)));
-        }
     }
 }
 
 impl fmt::Display for HostLink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.route.pod() {
-            Some(pod) => write!(
-                f,
-                "\"{}\" (pod {})",
-                self.address.split('?').next().unwrap_or_default(),
-                pod.name
-            ),
-            None => write!(f, "\"{}\"", self.address),
-        }
+        write!(f, "\"{}\"", self.name())
     }
 }
 
@@ -357,12 +265,8 @@ pub(super) async fn open(requests: SendRequest<Bytes>, kind: &str) -> Result<Ope
     Ok(OpenStream { reader: StreamReader::of_response(response), writer: StreamWriter(body) })
 }
 
-/// The texts of events reach a terminal.
-fn tell(sink: &ProgressSink, mut event: Progress) {
-    if let Progress::Note(text) | Progress::Output(text) | Progress::Step { text, .. } = &mut event
-    {
-        *text = harmless(text.as_bytes());
-    }
+/// Passes an event on. A note is also logged.
+fn tell(sink: &ProgressSink, event: Progress) {
     match event {
         Progress::Note(text) => sink.note(text),
         event => sink.send(event),

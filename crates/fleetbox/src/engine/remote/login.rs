@@ -11,8 +11,9 @@ use tokio::sync::SetOnce;
 use tokio::task::JoinHandle;
 
 use super::link::{HostLink, OpenStream};
-use super::stream::{self, ServerWord, StreamReader, StreamWriter, garbled, parse};
+use super::stream::{self, ServerWord, StreamReader, StreamWriter};
 use super::transport;
+use crate::base::codec::{garbled, parse_reply};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::control::client::Client;
@@ -105,12 +106,12 @@ impl EngineKeeper {
 impl FarKeeper for EngineKeeper {
     fn dial(&self) -> BoxFuture<'_, Result<KeptWire>> {
         Box::pin(async move {
-            self.link.has_its_machines().await?;
             if let Some(watch) = &self.watch {
                 watch.begin().await;
             }
             let (number, end) = {
-                let (mut login, next) = (unpoisoned(&self.login), numbered::draw()?);
+                let next = numbered::draw()?;
+                let mut login = unpoisoned(&self.login);
                 login.take_if(|login| login.task.is_finished());
                 let login =
                     login.get_or_insert_with(|| FarLogin::new(next, self.open("login", next)));
@@ -147,7 +148,7 @@ impl KeptReader for FarReader {
             };
             let part = self.link.explained(part).await?;
             if part.0 == stream::MESSAGE
-                && let ServerWord::Failed(error) = parse(&part.1)?
+                && let ServerWord::Failed(error) = parse_reply(&part.1)?
             {
                 return Err(error);
             }

@@ -8,19 +8,21 @@ use std::task::Poll;
 
 use serde::{Deserialize, Serialize};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 
 use super::link::{HostLink, OpenStream};
-use super::stream::{StreamPart, StreamReader, StreamWriter, garbled, parse};
+use super::stream::{StreamPart, StreamReader, StreamWriter};
 use super::transport::{self, on_link};
-use super::{pump, relay};
+use super::{RemoteEngine, pump, relay};
+use crate::base::codec::{garbled, parse};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::progress::Listeners;
 use crate::base::timeouts;
 use crate::control::client::Client;
-use crate::engine::handle::{Engine, EngineSite};
+use crate::model::address::check_listen_address;
 use crate::model::record::VmId;
+use crate::model::spec::Name;
 use crate::store::paths::Paths;
 
 /// The most connections to a lent port at once, and the most sources of datagrams.
@@ -35,61 +37,82 @@ enum EngineSocket {
     Gdb(VmId),
 }
 
-impl Engine {
-    /// Listens on the caller's host for a port of the guest, until the VM ends. For another host, this process does.
-    pub(crate) async fn forward(
-        &self,
-        vm: VmId,
-        port: u16,
-        listen: SocketAddr,
-        published: bool,
-    ) -> Result<SocketAddr> {
-        match &self.site {
-            EngineSite::Remote(link) if published || listen.ip().is_loopback() => {
-                on_link(forward(link.clone(), vm, (Some(port), published), listen)).await
-            }
-            _ => self.client(&vm.cluster).forward(&vm.name, port, listen, published).await,
+#[derive(Default)]
+pub(super) struct LinkPorts {
+    /// The ports of this host that guests may reach, each with its stand-in on the engine's host.
+    pub lent: BTreeMap<u16, u16>,
+    forwards: BTreeMap<(Name, ForwardTarget), ForwardListener>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::engine) enum ForwardTarget {
+    Port { port: u16, published: bool },
+    Gdb,
+}
+
+impl ForwardTarget {
+    fn socket(self, vm: VmId) -> EngineSocket {
+        match self {
+            Self::Port { port, .. } => EngineSocket::Guest(vm, port),
+            Self::Gdb => EngineSocket::Gdb(vm),
         }
     }
+}
 
-    /// The caller's address for the stub that listens at `there`.
-    pub(crate) async fn gdb(&self, vm: VmId, there: SocketAddr) -> Result<SocketAddr> {
-        let EngineSite::Remote(link) = &self.site else { return Ok(there) };
-        on_link(forward(link.clone(), vm, (None, false), (Ipv4Addr::LOCALHOST, 0).into())).await
+struct ForwardListener {
+    address: SocketAddr,
+    task: AbortHandle,
+}
+
+impl RemoteEngine {
+    /// Listens in this process until the VM ends. The returned address never comes from the host.
+    pub(in crate::engine) async fn forward(
+        &self,
+        vm: VmId,
+        target: ForwardTarget,
+        listen: SocketAddr,
+    ) -> Result<SocketAddr> {
+        check_listen_address(
+            listen,
+            matches!(target, ForwardTarget::Port { published: true, .. }),
+        )?;
+        on_link(forward(self.link.clone(), vm, target, listen)).await
     }
 }
 
 async fn forward(
     link: Arc<HostLink>,
     vm: VmId,
-    (port, published): (Option<u16>, bool),
+    target: ForwardTarget,
     listen: SocketAddr,
 ) -> Result<SocketAddr> {
-    let (client, key) = (relay::client(&link, &vm.cluster), (vm.name.clone(), port, published));
+    let client = relay::client(&link, &vm.cluster);
+    let key = (vm.name.clone(), target);
     let hold = client.hold(None).await;
     if client.find().await?.is_none_or(|status| status.running(&vm.name).is_none()) {
         return Err(Error::not_running(vm.name.as_str()));
     }
-    if let Some((known, task)) = unpoisoned(&link.ports).forwards.get(&key)
-        && !task.is_finished()
-        && (listen.port() == 0 || listen == *known)
+    if let Some(known) = unpoisoned(&link.ports).forwards.get(&key)
+        && !known.task.is_finished()
+        && (listen.port() == 0 || listen == known.address)
     {
-        return Ok(*known);
+        return Ok(known.address);
     }
     let busy = |e| {
         Error::new(ErrorKind::Conflict, format!("cannot listen at {listen}"))
             .hint("choose another port, or 0 for any")
             .source(e)
     };
-    let (listener, mut hold, own) =
-        (TcpListener::bind(listen).await.map_err(busy)?, hold?, link.clone());
+    let listener = TcpListener::bind(listen).await.map_err(busy)?;
+    let mut hold = hold?;
+    let own = link.clone();
     let address = listener.local_addr()?;
     let task = tokio::spawn(async move {
         loop {
             tokio::select! {
                 accepted = listener.accept() => match accepted {
                     Ok((socket, _)) => {
-                        let other = port.map_or(EngineSocket::Gdb(vm.clone()), |port| EngineSocket::Guest(vm.clone(), port));
+                        let other = target.socket(vm.clone());
                         tokio::spawn(join(own.clone(), Some(socket), other));
                     }
                     Err(_) => tokio::time::sleep(timeouts::ACCEPT_PAUSE).await,
@@ -100,10 +123,9 @@ async fn forward(
             }
         }
     });
-    if let Some((_, old)) =
-        unpoisoned(&link.ports).forwards.insert(key, (address, task.abort_handle()))
-    {
-        old.abort();
+    let listener = ForwardListener { address, task: task.abort_handle() };
+    if let Some(old) = unpoisoned(&link.ports).forwards.insert(key, listener) {
+        old.task.abort();
     }
     Ok(address)
 }
@@ -146,8 +168,8 @@ pub(super) async fn lend(link: &Arc<HostLink>, port: u16) -> Result<()> {
     if unpoisoned(&link.ports).lent.contains_key(&port) {
         return Ok(());
     }
-    let (OpenStream { mut reader, mut writer }, link) =
-        (link.open("lend", &()).await?, link.clone());
+    let OpenStream { mut reader, mut writer } = link.open("lend", &()).await?;
+    let link = link.clone();
     let stand_in = parse(&link.answer(&mut reader, &Listeners::default()).await?)?;
     unpoisoned(&link.ports).lent.insert(port, stand_in);
     transport::runtime().spawn(async move {
@@ -165,8 +187,10 @@ async fn lent(
 ) -> Result<()> {
     let loopbacks =
         [SocketAddr::from((Ipv4Addr::LOCALHOST, port)), (Ipv6Addr::LOCALHOST, port).into()];
-    let (mut connections, mut sources, mut datagram) =
-        (JoinSet::new(), Vec::<([u8; 2], UdpSocket)>::new(), vec![0; 1 << 16]);
+    let mut connections = JoinSet::new();
+    // One socket for each source port in the guest, the most recently used first.
+    let mut sources = Vec::<([u8; 2], UdpSocket)>::new();
+    let mut datagram = vec![0; 1 << 16];
     loop {
         let answer = std::future::poll_fn(|context| {
             let mut room = tokio::io::ReadBuf::new(&mut datagram);

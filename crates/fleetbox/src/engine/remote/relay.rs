@@ -11,8 +11,9 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UdpSocket, UnixStream};
 
 use super::link::{HostLink, OpenStream};
-use super::stream::{ServerWord, StreamPart, StreamReader, StreamWriter, garbled, parse_untrusted};
+use super::stream::{ServerWord, StreamPart, StreamReader, StreamWriter};
 use super::{pump, transport};
+use crate::base::codec::{garbled, parse_reply};
 use crate::base::error::Result;
 use crate::control::client::Client;
 use crate::control::frame::Frames;
@@ -30,9 +31,12 @@ struct RelayOpening {
 }
 
 pub(in crate::engine) fn client(link: &Arc<HostLink>, cluster: &Name) -> Client {
-    let (place, link, cluster) = (format!("{cluster} on {link}"), link.clone(), cluster.clone());
+    let place = format!("{cluster} on {link}");
+    let link = link.clone();
+    let cluster = cluster.clone();
     let tunnel = move |socket| {
-        let (link, cluster) = (link.clone(), cluster.clone());
+        let link = link.clone();
+        let cluster = cluster.clone();
         transport::runtime().spawn(async move {
             let mut frames = Frames::new(UnixStream::from_std(socket)?);
             match stand_in(&link, cluster, &mut frames).await {
@@ -49,9 +53,9 @@ async fn stand_in(link: &Arc<HostLink>, cluster: Name, frames: &mut Frames) -> R
     let Some(request) = frames.receive().await? else { return Ok(()) };
     let mut file = frames.take_fd().map(|fd| tokio::fs::File::from_std(fd.into()));
     let opening = RelayOpening { cluster, request, has_file: file.is_some() };
-    link.has_its_machines().await?;
     let OpenStream { mut reader, mut writer } = link.open("holder", &opening).await?;
-    let (mut is_open, mut file_bytes) = (true, 0);
+    let mut is_open = true;
+    let mut file_bytes = 0;
     loop {
         let part = tokio::select! {
             part = reader.next() => link.explained(part).await?,
@@ -65,7 +69,7 @@ async fn stand_in(link: &Arc<HostLink>, cluster: Name, frames: &mut Frames) -> R
         };
         let said = match (part, &mut file) {
             (None, _) => return Ok(()),
-            (Some(StreamPart::Message(text)), _) => link.explained(parse_untrusted(&text)).await?,
+            (Some(StreamPart::Message(text)), _) => link.explained(parse_reply(&text)).await?,
             (Some(StreamPart::Data(data)), Some(file)) if file_bytes < space::DATA_BYTES_MAX => {
                 file_bytes += data.len() as u64;
                 file.write_all(&data).await?;

@@ -1,6 +1,23 @@
-//! Owns a byte stream that outlasts its transport. Each side keeps what it has sent until the other has counted it, and
-//! sends the rest again over the next transport. A record is its length, the sender's count of records with data, and the
-//! data. An empty one is a sign of life.
+//! A byte stream that survives the loss of its transport. Both sides run the same code.
+//!
+//! The stream is cut into records:
+//!
+//! ```text
+//! length: u32 | acknowledged: u64 | data
+//! ```
+//!
+//! `acknowledged` is the number of data records that the sender has received in full. Records arrive in order, so they need no
+//! sequence number. A record without data is a heartbeat: it is sent after a quarter of the grace time, or to acknowledge, and is
+//! not counted. The length [`FAREWELL`] ends the stream for good.
+//!
+//! Each side keeps its data records until they are acknowledged. When a transport closes or stays silent for the grace time:
+//!
+//! 1. The caller starts a new one, and sends a [`SessionHello`] with the same id. The new `fleetbox serve` relays it to the
+//!    process that owns the session (see `stdio`), or says farewell if that has ended.
+//! 2. Both sides send a heartbeat, and so learn exactly what the other has received. A partly received record does not count.
+//! 3. Both send their remaining records again.
+//!
+//! Every byte is therefore delivered once, and no operation needs to be repeatable.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -11,14 +28,15 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
 use tokio::sync::Notify;
 
-use super::stream::garbled;
+use crate::base::codec::garbled;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 
 const RECORD_BYTES_MAX: usize = 128 << 10;
-const KEPT_MAX: usize = 256;
-const COUNT_EVERY: u64 = 16;
-/// In place of a length: the sender will not come back.
+/// With this many unacknowledged records, the sender waits.
+const UNACKNOWLEDGED_MAX: usize = 256;
+const ACKNOWLEDGE_EVERY: u64 = 16;
+const HEARTBEAT: u32 = 0;
 const FAREWELL: u32 = u32::MAX;
 
 /// What a caller says after the greeting.
@@ -39,138 +57,204 @@ impl SessionHello {
         let mut bytes = [0; 24];
         timely(Duration::from_secs(30), io.read_exact(&mut bytes)).await?;
         let mut words = &bytes[..];
-        let (id, resumes, grace_ms) = (words.get_u64(), words.get_u64() != 0, words.get_u64());
+        let id = words.get_u64();
+        let resumes = words.get_u64() != 0;
+        let grace_ms = words.get_u64();
         Ok(Self { id, resumes, grace: Duration::from_millis(grace_ms.clamp(1000, 86_400_000)) })
     }
 }
 
+pub(super) enum TransportLoss {
+    Closed,
+    Silent(Duration),
+    /// The stream cannot be resumed.
+    Corrupt,
+}
+
+impl From<TransportLoss> for Error {
+    fn from(loss: TransportLoss) -> Self {
+        let message = match loss {
+            TransportLoss::Closed => "the stream ended".to_owned(),
+            TransportLoss::Silent(limit) => format!("the stream was silent for {limit:?}"),
+            TransportLoss::Corrupt => return garbled("the stream is corrupt"),
+        };
+        Self::new(ErrorKind::HostUnreachable, message)
+    }
+}
+
 pub(super) struct Resumable {
-    own: DuplexStream,
-    /// How many records the peer has counted, and those after them.
-    sent: Mutex<(u64, VecDeque<Bytes>)>,
-    received: AtomicU64,
+    /// Leads to the multiplexer.
+    upper: DuplexStream,
+    ledger: RecordLedger,
+    /// Data that counts as received, but that the multiplexer has not read yet. It must outlive the transport.
     undelivered: Bytes,
 }
 
+/// What the sending and the receiving half share.
+#[derive(Default)]
+struct RecordLedger {
+    sent: Mutex<SentRecords>,
+    received: AtomicU64,
+    /// Signals that an acknowledgement is due, or that there is room again.
+    wake_sender: Notify,
+}
+
+#[derive(Default)]
+struct SentRecords {
+    acknowledged: u64,
+    unacknowledged: VecDeque<Bytes>,
+}
+
 impl Resumable {
-    /// Also returns the stream.
+    /// Also returns the multiplexer's end of the stream.
     pub(super) fn new() -> (Self, DuplexStream) {
-        let (own, stream) = tokio::io::duplex(2 * RECORD_BYTES_MAX);
-        (Self { own, sent: <_>::default(), received: 0.into(), undelivered: Bytes::new() }, stream)
+        let (upper, stream) = tokio::io::duplex(2 * RECORD_BYTES_MAX);
+        (Self { upper, ledger: RecordLedger::default(), undelivered: Bytes::new() }, stream)
     }
 
-    /// Carries the stream until one side ends it. After [`ErrorKind::HostUnreachable`], or if this is cancelled, another
-    /// transport may go on. `resumed` is called once the peer is known to do so.
+    /// Carries the stream until one side says farewell. After a loss, or if this is cancelled, another transport may continue.
+    /// `resumed` is called once the peer is known to have the session.
     pub(super) async fn carry(
         &mut self,
-        io: impl AsyncRead + AsyncWrite,
+        transport: impl AsyncRead + AsyncWrite,
         hello: SessionHello,
         resumed: impl FnOnce(),
-    ) -> Result<()> {
-        let Self { own, sent, received, undelivered } = self;
-        let ((input, mut output), (mut from, mut to)) =
-            (tokio::io::split(io), tokio::io::split(own));
-        let (mut input, news) = (tokio::io::BufReader::new(input), Notify::new());
-        let head_of = |length: u32| {
-            [&length.to_be_bytes()[..], &received.load(Ordering::Relaxed).to_be_bytes()].concat()
-        };
+    ) -> Result<(), TransportLoss> {
+        let Self { upper, ledger, undelivered } = self;
+        let (input, mut output) = tokio::io::split(transport);
+        let mut input = tokio::io::BufReader::new(input);
         if hello.resumes {
-            timely(hello.grace, output.write_all(&head_of(0))).await?;
-            if head(&mut input, hello.grace, sent, &news).await? != 0 {
+            timely(hello.grace, output.write_all(&ledger.header(HEARTBEAT))).await?;
+            if ledger.read_header(&mut input, hello.grace).await? != HEARTBEAT {
                 return Ok(());
             }
         }
         resumed();
-        let mut due = unpoisoned(sent).1.clone();
-        let send = async {
-            let mut piece = BytesMut::new();
-            loop {
-                while let Some(data) = due.pop_front() {
-                    let mut record = Buf::chain(Bytes::from(head_of(data.len() as u32)), data);
-                    output.write_all_buf(&mut record).await.map_err(lost)?;
-                }
-                let has_room = unpoisoned(sent).1.len() < KEPT_MAX;
-                piece.reserve(RECORD_BYTES_MAX);
-                let mut room = (&mut piece).limit(RECORD_BYTES_MAX);
-                let count = tokio::select! {
-                    read = from.read_buf(&mut room), if has_room => read.ok().filter(|count| *count > 0),
-                    _ = tokio::time::timeout(hello.grace / 4, news.notified()) => Some(0),
-                };
-                let Some(count) = count else {
-                    return output.write_all(&head_of(FAREWELL)).await.or(Ok(()));
-                };
-                let data = piece.split().freeze();
-                unpoisoned(sent).1.extend((count > 0).then(|| data.clone()));
-                due.push_back(data);
-            }
-        };
-        let receive = async {
-            loop {
-                // `send` tells the peer that the stream is gone.
-                drop(to.write_all_buf(undelivered).await);
-                let length = match head(&mut input, hello.grace, sent, &news).await? {
-                    FAREWELL => return Ok(()),
-                    0 => continue,
-                    length => length as usize,
-                };
-                let mut data = Vec::with_capacity(length).limit(length);
-                while data.has_remaining_mut() {
-                    if timely(hello.grace, input.read_buf(&mut data)).await? == 0 {
-                        return Err(lost(std::io::ErrorKind::UnexpectedEof.into()));
-                    }
-                }
-                *undelivered = data.into_inner().into();
-                if (received.fetch_add(1, Ordering::Relaxed) + 1).is_multiple_of(COUNT_EVERY) {
-                    news.notify_one();
-                }
-            }
-        };
+        let resend = unpoisoned(&ledger.sent).unacknowledged.clone();
+        let (from_upper, to_upper) = tokio::io::split(upper);
         tokio::select! {
+            // A farewell takes precedence over the write error that follows it.
             biased;
-            ended = receive => ended,
-            ended = send => ended,
+            ended = ledger.receive(input, to_upper, undelivered, hello.grace) => ended,
+            ended = ledger.send(from_upper, output, resend, hello.grace) => ended,
         }
     }
 }
 
-/// What a side says that does not know the stream.
-pub(super) fn farewell() -> Vec<u8> {
-    [&FAREWELL.to_be_bytes()[..], &[0; 8]].concat()
+impl RecordLedger {
+    async fn send(
+        &self,
+        mut upper: impl AsyncRead + Unpin,
+        mut output: impl AsyncWrite + Unpin,
+        resend: VecDeque<Bytes>,
+        grace: Duration,
+    ) -> Result<(), TransportLoss> {
+        for data in resend {
+            self.write_record(&mut output, data).await?;
+        }
+        let mut buffer = BytesMut::new();
+        loop {
+            let has_room = unpoisoned(&self.sent).unacknowledged.len() < UNACKNOWLEDGED_MAX;
+            buffer.reserve(RECORD_BYTES_MAX);
+            let mut room = (&mut buffer).limit(RECORD_BYTES_MAX);
+            let has_ended = tokio::select! {
+                read = upper.read_buf(&mut room), if has_room => !matches!(read, Ok(1..)),
+                // The buffer stays empty, which makes a heartbeat.
+                _ = tokio::time::timeout(grace / 4, self.wake_sender.notified()) => false,
+            };
+            if has_ended {
+                drop(output.write_all(&self.header(FAREWELL)).await);
+                return Ok(());
+            }
+            let data = buffer.split().freeze();
+            // This comes before the write, which may be cancelled.
+            if !data.is_empty() {
+                unpoisoned(&self.sent).unacknowledged.push_back(data.clone());
+            }
+            self.write_record(&mut output, data).await?;
+        }
+    }
+
+    async fn receive(
+        &self,
+        mut input: impl AsyncRead + Unpin,
+        mut upper: impl AsyncWrite + Unpin,
+        undelivered: &mut Bytes,
+        grace: Duration,
+    ) -> Result<(), TransportLoss> {
+        loop {
+            // If the multiplexer is gone, `send` says farewell.
+            drop(upper.write_all_buf(undelivered).await);
+            let length = match self.read_header(&mut input, grace).await? {
+                FAREWELL => return Ok(()),
+                HEARTBEAT => continue,
+                length => length as usize,
+            };
+            let mut data = Vec::with_capacity(length).limit(length);
+            while data.has_remaining_mut() {
+                if timely(grace, input.read_buf(&mut data)).await? == 0 {
+                    return Err(TransportLoss::Closed);
+                }
+            }
+            *undelivered = data.into_inner().into();
+            let received = self.received.fetch_add(1, Ordering::Relaxed) + 1;
+            if received.is_multiple_of(ACKNOWLEDGE_EVERY) {
+                self.wake_sender.notify_one();
+            }
+        }
+    }
+
+    fn header(&self, length: u32) -> Bytes {
+        let received = self.received.load(Ordering::Relaxed);
+        [&length.to_be_bytes()[..], &received.to_be_bytes()].concat().into()
+    }
+
+    async fn write_record(
+        &self,
+        output: &mut (impl AsyncWrite + Unpin),
+        data: Bytes,
+    ) -> Result<(), TransportLoss> {
+        let mut record = Buf::chain(self.header(data.len() as u32), data);
+        output.write_all_buf(&mut record).await.map_err(|_| TransportLoss::Closed)
+    }
+
+    /// Returns the length of the next record, and forgets the records that it acknowledges.
+    async fn read_header(
+        &self,
+        input: &mut (impl AsyncRead + Unpin),
+        grace: Duration,
+    ) -> Result<u32, TransportLoss> {
+        let mut header = [0; 12];
+        timely(grace, input.read_exact(&mut header)).await?;
+        let mut fields = &header[..];
+        let length = fields.get_u32();
+        let acknowledged = fields.get_u64();
+        if length == FAREWELL {
+            return Ok(length);
+        }
+        let mut sent = unpoisoned(&self.sent);
+        let newly = acknowledged.checked_sub(sent.acknowledged).ok_or(TransportLoss::Corrupt)?;
+        if newly > sent.unacknowledged.len() as u64 || length as usize > RECORD_BYTES_MAX {
+            return Err(TransportLoss::Corrupt);
+        }
+        if newly > 0 && sent.unacknowledged.len() >= UNACKNOWLEDGED_MAX {
+            self.wake_sender.notify_one();
+        }
+        sent.unacknowledged.drain(..newly as usize);
+        sent.acknowledged = acknowledged;
+        Ok(length)
+    }
 }
 
-/// Returns the length of the next record, and forgets what the peer has counted.
-async fn head(
-    input: &mut (impl AsyncRead + Unpin),
+/// The reply to a caller whose session is unknown.
+pub(super) fn farewell() -> Bytes {
+    RecordLedger::default().header(FAREWELL)
+}
+
+async fn timely<T>(
     limit: Duration,
-    sent: &Mutex<(u64, VecDeque<Bytes>)>,
-    news: &Notify,
-) -> Result<u32> {
-    let (length, count) =
-        timely(limit, async { Ok((input.read_u32().await?, input.read_u64().await?)) }).await?;
-    if length == FAREWELL {
-        return Ok(length);
-    }
-    let (counted, kept) = &mut *unpoisoned(sent);
-    let more = count
-        .checked_sub(*counted)
-        .filter(|more| *more <= kept.len() as u64 && length as usize <= RECORD_BYTES_MAX);
-    let more = more.ok_or_else(|| garbled("the stream is corrupt"))?;
-    if more > 0 && kept.len() >= KEPT_MAX {
-        news.notify_one();
-    }
-    kept.drain(..more as usize);
-    *counted = count;
-    Ok(length)
-}
-
-async fn timely<T>(limit: Duration, work: impl Future<Output = std::io::Result<T>>) -> Result<T> {
-    let done = tokio::time::timeout(limit, work).await;
-    done.map_err(|_| {
-        Error::new(ErrorKind::HostUnreachable, format!("the stream was silent for {limit:?}"))
-    })?
-    .map_err(lost)
-}
-
-fn lost(_: std::io::Error) -> Error {
-    Error::new(ErrorKind::HostUnreachable, "the stream ended")
+    work: impl Future<Output = std::io::Result<T>>,
+) -> Result<T, TransportLoss> {
+    let done = tokio::time::timeout(limit, work).await.map_err(|_| TransportLoss::Silent(limit))?;
+    done.map_err(|_| TransportLoss::Closed)
 }

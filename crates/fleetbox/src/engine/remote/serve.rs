@@ -3,12 +3,13 @@
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinSet;
 
-use super::stream::{self, ServerWord, StreamReader, StreamWriter, broken, garbled};
+use super::stream::{self, ServerWord, StreamReader, StreamWriter, broken};
 use super::{blob, login, ports, relay};
+use crate::base::codec::garbled;
 use crate::base::error::Result;
-use crate::base::progress::ProgressSink;
-use crate::engine::handle::{Engine, EngineSite};
-use crate::engine::operations::EngineCall;
+use crate::base::progress::{Listeners, ProgressSink};
+use crate::engine::calls::EngineCall;
+use crate::engine::local::LocalEngine;
 use crate::store::paths::Paths;
 
 /// Further events are lost while a caller does not read.
@@ -38,8 +39,10 @@ pub(super) async fn serve(
             let Ok(body) = response.send_response(ureq::http::Response::new(()), false) else {
                 continue;
             };
-            let (paths, (head, request)) = (paths.clone(), request.into_parts());
-            let (mut reader, mut writer) = (StreamReader::of_request(request), StreamWriter(body));
+            let paths = paths.clone();
+            let (head, request) = request.into_parts();
+            let mut reader = StreamReader::of_request(request);
+            let mut writer = StreamWriter(body);
             tasks.spawn(async move {
                 let served = match head.uri.path() {
                     "/call" => call(paths, allows, &mut reader, &mut writer).await,
@@ -73,7 +76,7 @@ async fn call(
     reader: &mut StreamReader,
     writer: &mut StreamWriter,
 ) -> Result<()> {
-    let call = Some(reader.message().await?)
+    let call: EngineCall = Some(reader.message().await?)
         .filter(allows)
         .ok_or_else(|| garbled("the operation is not allowed"))?;
     let (events, mut told) = tokio::sync::mpsc::channel(EVENTS_MAX);
@@ -83,8 +86,8 @@ async fn call(
         let events = events.clone();
         ProgressSink::new(move |event| drop(events.try_send(ServerWord::Event(place, event))))
     });
-    let engine = Engine::on(EngineSite::Local(paths)).telling(sinks);
-    let mut work = Box::pin(engine.dispatch(call));
+    let engine = LocalEngine { paths, listeners: Listeners(sinks.collect()) };
+    let mut work = Box::pin(call.run(&engine));
     let done = loop {
         tokio::select! {
             done = &mut work => break done,
@@ -95,8 +98,9 @@ async fn call(
     while let Ok(event) = told.try_recv() {
         writer.message(&event).await?;
     }
-    let (answer, _kept) = done?;
-    writer.data(&answer).await?;
+    let answer = done?;
+    writer.data(&answer.value).await?;
+    // The lease lasts until the caller ends the stream.
     reader.ended().await;
     Ok(())
 }

@@ -18,10 +18,8 @@ use crate::sys::socket_path::SocketPath;
 
 /// Serves the state root of this process on its standard input and output, until the caller hangs up.
 pub async fn serve_stdio() -> Result<()> {
-    let (input, output) = (
-        std::io::stdin().as_fd().try_clone_to_owned()?,
-        std::io::stdout().as_fd().try_clone_to_owned()?,
-    );
+    let input = std::io::stdin().as_fd().try_clone_to_owned()?;
+    let output = std::io::stdout().as_fd().try_clone_to_owned()?;
     rustix::io::ioctl_fionbio(&input, true)
         .and(rustix::io::ioctl_fionbio(&output, true))
         .map_err(std::io::Error::from)?;
@@ -37,8 +35,9 @@ pub async fn serve_stdio() -> Result<()> {
         )
         .source(e)
     })?;
-    greeting::exchange(&mut io).await?;
-    let (hello, paths) = (SessionHello::read(&mut io).await?, Paths::from_env()?);
+    greeting::answer(&mut io).await?;
+    let hello = SessionHello::read(&mut io).await?;
+    let paths = Paths::from_env()?;
     let path = paths.keepers().join(format!("serve-{:016x}", hello.id));
     if hello.resumes {
         return rejoin(io, &path, hello).await;
@@ -76,9 +75,10 @@ async fn rejoin(
             .map_or(Ok(()), |_| Ok(()));
     };
     first.write_all(&hello.bytes()).await?;
-    let ((from, mut to), (back, mut onward)) = (tokio::io::split(io), first.split());
-    let (mut from, mut back) =
-        (BufReader::with_capacity(1 << 17, from), BufReader::with_capacity(1 << 17, back));
+    let (from, mut to) = tokio::io::split(io);
+    let (back, mut onward) = first.split();
+    let mut from = BufReader::with_capacity(1 << 17, from);
+    let mut back = BufReader::with_capacity(1 << 17, back);
     tokio::select! {
         _ = tokio::io::copy_buf(&mut from, &mut onward) => Ok(()),
         _ = tokio::io::copy_buf(&mut back, &mut to) => Ok(()),
@@ -92,7 +92,8 @@ async fn carry(
     mut hello: SessionHello,
     listener: Option<UnixListener>,
 ) -> Result<()> {
-    let (mut first, mut later) = (Some(first), None);
+    let mut first = Some(first);
+    let mut later = None;
     loop {
         let carried = async {
             let ended = match (first.take(), later.take()) {
@@ -100,6 +101,7 @@ async fn carry(
                 (_, Some(io)) => stream.carry(io, hello, || ()).await,
                 _ => Ok(()),
             };
+            let ended = ended.map_err(Error::from);
             if ended.as_ref().is_err_and(|e| e.kind() == ErrorKind::HostUnreachable) {
                 // The caller may need one grace time to notice.
                 tokio::time::sleep(2 * hello.grace).await;
@@ -123,7 +125,8 @@ async fn carry(
 
 /// Returns when the state root has had neither a caller nor a machine for that long. This is a pod's first process.
 pub async fn until_idle(idle: Duration) -> Result<()> {
-    let (paths, mut busy) = (Paths::from_env()?.open()?, Instant::now());
+    let paths = Paths::from_env()?.open()?;
+    let mut busy = Instant::now();
     make_private_dir(&paths.keepers())?;
     while busy.elapsed() < idle || !optional::is_older(&paths.keepers(), idle) {
         tokio::time::sleep((idle / 4).min(Duration::from_secs(5))).await;

@@ -11,10 +11,11 @@ use tokio::task::JoinHandle;
 
 use super::blob::{self, BlobId};
 use super::link::{self, OpenStream};
-use super::stream::{PART_BYTES_MAX, ServerWord, StreamPart};
+use super::stream::{ServerWord, StreamPart};
 use super::{greeting, serve};
+use crate::base::codec::PART_BYTES_MAX;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::engine::Engine;
+use crate::engine::HostPool;
 use crate::store::paths::Paths;
 use crate::store::whole::make_private_dir;
 use crate::store::{lock, optional};
@@ -98,6 +99,7 @@ async fn a_bad_request_fails_alone() {
             framed(r#"{"remove_snapshot":{"id":{"name":"..","golden":false}}}"#),
             "not the name of a file",
         ),
+        (framed(r#"{"record":{"vm":{"cluster":"a","name":"a","mtu":1}}}"#), "unknown field `mtu`"),
         (framed(&"[".repeat(100_000)), "cannot understand"),
     ] {
         let mut stream = served.open("call").await;
@@ -182,7 +184,7 @@ async fn noise_after_the_handshake_ends_the_server() {
 
 #[test]
 fn a_peer_that_is_no_engine_is_an_error_with_the_host_and_the_cause() {
-    let greets = format!("printf '{}'", greeting::line());
+    let greets = format!("printf '{}'", greeting::CURRENT);
     for (line, kind, said) in [
         (format!("echo Welcome; {greets}"), ErrorKind::ProtocolMismatch, r#"got "Welcome\n""#),
         ("exec cat /dev/zero".to_owned(), ErrorKind::ProtocolMismatch, r"\x00"),
@@ -190,7 +192,7 @@ fn a_peer_that_is_no_engine_is_an_error_with_the_host_and_the_cause() {
         ("printf 'no %s' entry >&2".to_owned(), ErrorKind::HostUnreachable, "no entry"),
         (format!("{greets}; exec yes"), ErrorKind::ProtocolMismatch, "corrupt"),
     ] {
-        let error = crate::engine::now(Engine::remote(&format!("exec:{line}")).unwrap().greet())
+        let error = crate::engine::now(HostPool::parse(&format!("exec:{line}")).unwrap().connect())
             .unwrap_err();
         assert!(
             error.kind() == kind

@@ -4,16 +4,20 @@ use std::process::Stdio;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Join};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::runtime::Handle;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 
+use super::activity::LinkActivity;
+use super::terminal;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::{background, env};
 
-const SAID_BYTES_MAX: usize = 4096;
+const OUTPUT_BYTES_MAX: u64 = 16 << 20;
+const STDERR_BYTES_MAX: usize = 4096;
 /// How long a child has for its last words after its input has ended.
 const END: Duration = Duration::from_secs(2);
 
@@ -21,8 +25,10 @@ pub(super) type TransportPipes = Join<ChildStdout, ChildStdin>;
 
 pub(super) struct TransportChild {
     child: Child,
-    said: Arc<Mutex<Vec<u8>>>,
-    hearing: JoinHandle<()>,
+    stderr: Arc<Mutex<Vec<u8>>>,
+    stderr_reader: JoinHandle<()>,
+    /// Until then, dropping the child kills it with its process group.
+    is_established: bool,
 }
 
 impl TransportChild {
@@ -41,51 +47,99 @@ impl TransportChild {
         else {
             unreachable!("all three are pipes")
         };
-        let said = Arc::<Mutex<Vec<u8>>>::default();
-        let (tail, mut piece) = (said.clone(), vec![0; SAID_BYTES_MAX]);
-        let hearing = tokio::spawn(async move {
+        let stderr = Arc::<Mutex<Vec<u8>>>::default();
+        let tail = stderr.clone();
+        let mut piece = vec![0; STDERR_BYTES_MAX];
+        let stderr_reader = tokio::spawn(async move {
             while let Ok(count @ 1..) = errors.read(&mut piece).await {
                 let mut tail = unpoisoned(&tail);
                 tail.extend(&piece[..count]);
-                let excess = tail.len().saturating_sub(SAID_BYTES_MAX);
+                let excess = tail.len().saturating_sub(STDERR_BYTES_MAX);
                 tail.drain(..excess);
             }
         });
-        Ok((Self { child, said, hearing }, tokio::io::join(output, input)))
+        Ok((
+            Self { child, stderr, stderr_reader, is_established: false },
+            tokio::io::join(output, input),
+        ))
+    }
+
+    pub(super) fn pid(&self) -> Option<Pid> {
+        Pid::from_raw(self.child.id()?.try_into().ok()?)
+    }
+
+    /// From now on the child ends by itself when its input does: it still has the farewell to deliver.
+    pub(super) fn mark_established(&mut self) {
+        self.is_established = true;
+    }
+
+    fn kill(&mut self) {
+        // The group of an established `exec:` line may contain the engine, which must survive for the caller to resume.
+        if !self.is_established
+            && let Some(pid) = self.pid()
+        {
+            // A child in the foreground leads no group.
+            let _ = kill_process_group(pid, Signal::KILL);
+        }
+        drop(self.child.start_kill());
     }
 
     /// Ends the child, whose pipes were dropped, and adds the end of its standard error to the error.
     pub(super) async fn explain(mut self, error: Error) -> Error {
-        drop(tokio::time::timeout(END, &mut self.hearing).await);
-        self.hearing.abort();
-        drop(self.child.kill().await);
-        match String::from_utf8_lossy(&unpoisoned(&self.said)).trim() {
+        drop(tokio::time::timeout(END, &mut self.stderr_reader).await);
+        self.stderr_reader.abort();
+        self.kill();
+        match String::from_utf8_lossy(&unpoisoned(&self.stderr)).trim() {
             "" => error,
-            said => error.detail(said.replace("\r\n", "\n")),
+            stderr => error.detail(stderr.replace("\r\n", "\n")),
         }
     }
 }
 
-/// Runs a program to its end, and returns its output.
-pub(super) async fn run(command: Command, input: &[u8], limit: Duration) -> Result<Vec<u8>> {
-    let (mut child, io) = TransportChild::start(command)?;
-    let (from, mut to) = io.into_inner();
-    let (mut from, mut output) = (from.take(16 << 20), Vec::new());
+impl Drop for TransportChild {
+    fn drop(&mut self) {
+        if !self.is_established {
+            self.kill();
+        }
+    }
+}
+
+/// Runs a program to its end, and returns its output. The message of an error is the program's standard error.
+pub(super) async fn run(
+    command: &Command,
+    activity: &LinkActivity,
+    input: &[u8],
+    limit: Duration,
+) -> Result<Vec<u8>> {
+    terminal::attend(command, activity, |child, pipes| finish(child, pipes, input, limit)).await
+}
+
+async fn finish(
+    mut child: TransportChild,
+    pipes: TransportPipes,
+    input: &[u8],
+    limit: Duration,
+) -> Result<Vec<u8>> {
+    let (stdout, mut stdin) = pipes.into_inner();
+    let mut stdout = stdout.take(OUTPUT_BYTES_MAX);
+    let mut output = Vec::new();
     let ran = async {
-        drop(tokio::join!(async move { to.write_all(input).await }, from.read_to_end(&mut output)));
+        drop(tokio::join!(
+            async move { stdin.write_all(input).await },
+            stdout.read_to_end(&mut output)
+        ));
         child.child.wait().await
     };
     let why = match tokio::time::timeout(limit, ran).await {
         Ok(Ok(status)) if status.success() => return Ok(output),
-        Ok(_) => "it has failed".to_owned(),
+        Ok(_) => "it failed without a message".to_owned(),
         Err(_) => format!("there is no answer within {limit:?}"),
     };
     let error = child.explain(Error::new(ErrorKind::HostUnreachable, why)).await;
-    Err(error
-        .detail_text()
-        .and_then(|said| said.lines().last())
-        .map(|said| Error::new(error.kind(), said))
-        .unwrap_or(error))
+    Err(match error.detail_text() {
+        Some(stderr) => Error::new(error.kind(), stderr),
+        None => error,
+    })
 }
 
 /// The thread of all links. No caller's code runs there, so any caller may block on an answer.
@@ -94,9 +148,12 @@ pub(super) fn runtime() -> &'static Handle {
     RUNTIME.get_or_init(|| background::start("fleetbox-link"))
 }
 
-/// Runs work on that thread: the caller's may have no runtime, or one that ends.
-pub(super) async fn on_link<T: Send + 'static>(
+/// Runs work on that thread: the caller's may have no runtime, or one that ends. Dropping the future cancels the work.
+pub(in crate::engine) async fn on_link<T: Send + 'static>(
     work: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
-    runtime().spawn(work).await.map_err(std::io::Error::from)?
+    // Unlike a `JoinHandle`, a set aborts its task when it is dropped.
+    let mut task = JoinSet::new();
+    task.spawn_on(work, runtime());
+    task.join_all().await.remove(0)
 }

@@ -7,6 +7,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::lent::LentPorts;
 use super::together::{
     ActiveFault, Seat, Seats, named, on_disk, on_slots, places, rules, unplugged, wanted,
 };
@@ -179,7 +180,7 @@ impl HolderState {
         }
     }
 
-    async fn settle(&self, faults: &mut Faults) -> Result<()> {
+    pub(super) async fn settle(&self, faults: &mut Faults) -> Result<()> {
         let seats = self.seats();
         let Faults { active, plane, devices, .. } = faults;
         let active = || {
@@ -306,12 +307,16 @@ impl HolderState {
 
     fn seats(&self) -> Seats {
         let inner = self.lock();
-        inner.members.iter().filter_map(|(vm, member)| Some((vm.clone(), member.seat()?))).collect()
+        inner
+            .members
+            .iter()
+            .filter_map(|(vm, member)| Some((vm.clone(), member.seat(inner.lent.get(vm))?)))
+            .collect()
     }
 }
 
 impl Member {
-    fn seat(&self) -> Option<Seat> {
+    fn seat(&self, lent: Option<&LentPorts>) -> Option<Seat> {
         let runs = match self.phase {
             Phase::Running(_) => true,
             Phase::Booting => false,
@@ -319,11 +324,14 @@ impl Member {
         };
         // The caller has checked the policy.
         let egress = CheckedEgress::try_from(&self.plan.egress).unwrap_or(CheckedEgress::Deny);
-        let reach = Reach {
-            egress,
-            host_ports: self.plan.host_ports.clone(),
-            lent_ports: self.plan.lent_ports.clone(),
-        };
+        let reach =
+            Reach {
+                egress,
+                host_ports: self.plan.host_ports.clone(),
+                lent_ports: self.plan.lent_ports.as_ref().map(|planned| {
+                    lent.map_or_else(|| planned.clone(), |lent| lent.current(planned))
+                }),
+            };
         Some(Seat { address: self.plan.address, ports: self.all_ports(), reach, runs })
     }
 }

@@ -16,6 +16,7 @@ mod faults;
 mod growth;
 mod holds;
 mod identity;
+mod lent;
 pub(super) mod outage;
 mod power;
 mod reboot;
@@ -81,6 +82,7 @@ struct StateInner {
     /// The number of holds of each member. A member may be held before it is booted.
     holds: BTreeMap<Name, usize>,
     ports_made: u32,
+    lent: BTreeMap<Name, lent::LentPorts>,
 }
 
 impl StateInner {

@@ -100,13 +100,7 @@ impl HolderState {
         way: (u16, bool),
         listen: SocketAddr,
     ) -> Result<SocketAddr> {
-        if !way.1 && !listen.ip().is_loopback() {
-            return Err(Error::new(
-                ErrorKind::InvalidSpec,
-                format!("{listen} is not a loopback address"),
-            )
-            .hint("use 127.0.0.1, or publish the port to everybody who reaches this host"));
-        }
+        crate::model::address::check_listen_address(listen, way.1)?;
         let to = self.address(vm, way.0)?;
         if let Some(known) = self.lock().members.get(vm).and_then(|m| m.forwards.get(&way))
             && (listen.port() == 0 || listen == known.address)

@@ -8,8 +8,9 @@ use tokio::sync::{Semaphore, SetOnce, mpsc, oneshot};
 
 use super::{
     ERRORS, INPUT, INPUT_PIECES, KeptNews, KeptRequest, KeptWire, KeptWriter, OUTPUT, PIECE_BYTES,
-    SinkKind, TAKEN_PIECES, say, understand, unexpected,
+    SinkKind, TAKEN_PIECES, json_of, send_json, unexpected,
 };
+use crate::base::codec::parse_reply;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::outcome::output::ExitStatus;
 use crate::ssh::command::Terminal;
@@ -27,8 +28,8 @@ pub(in crate::ssh) async fn ask(
     request: &KeptRequest,
 ) -> Result<()> {
     let asked = async {
-        drop(say(&mut *writer, request).await);
-        understand(&reader.receive().await?)?
+        drop(send_json(&mut *writer, request).await);
+        parse_reply(json_of(&reader.receive().await?)?)?
     };
     tokio::time::timeout(ENDING, asked).await.map_err(|_| silent())?
 }
@@ -60,7 +61,7 @@ pub(in crate::ssh) async fn run(
     // The reader tells why a write fails.
     let sending = async {
         let steered = async {
-            drop(say(&mut *writer, &request).await);
+            drop(send_json(&mut *writer, &request).await);
             steer(&mut *writer, &mut control, input, &room).await
         };
         let last = tokio::select! {
@@ -72,7 +73,7 @@ pub(in crate::ssh) async fn run(
         };
         let _ = ending.set(());
         let said = async {
-            drop(say(&mut *writer, &last).await);
+            drop(send_json(&mut *writer, &last).await);
             // A keeper on this host outlives its caller, and finishes a hang-up by itself.
             let can_leave = matches!(last, Control::HangUp) && session.keeper().get().is_some();
             if !can_leave {
@@ -87,7 +88,7 @@ pub(in crate::ssh) async fn run(
             let part = reader.receive().await?;
             let (sink, mut held) = (if part.0 == OUTPUT { &mut stdout } else { &mut stderr }, None);
             if !matches!(part.0, OUTPUT | ERRORS) {
-                match understand(&part)? {
+                match parse_reply(json_of(&part)?)? {
                     KeptNews::Started => _ = started.take().map(|started| started.send(())),
                     KeptNews::Taken if room.available_permits() < INPUT_PIECES => {
                         room.add_permits(TAKEN_PIECES);
@@ -140,7 +141,7 @@ async fn steer(
         };
         tokio::select! {
             next = control.recv() => match next {
-                Some(size @ Control::Resize { .. }) => drop(say(writer, &size).await),
+                Some(size @ Control::Resize { .. }) => drop(send_json(writer, &size).await),
                 last => return last.unwrap_or(Control::End),
             },
             Some(read) = read => match read {

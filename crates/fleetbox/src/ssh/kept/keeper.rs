@@ -9,8 +9,9 @@ use tokio::sync::{Semaphore, mpsc};
 
 use super::{
     ERRORS, INPUT, INPUT_PIECES, KeptNews, KeptReader, KeptRequest, KeptWriter, OUTPUT,
-    PIECE_BYTES, SinkKind, TAKEN_PIECES, say, understand, unexpected,
+    PIECE_BYTES, SinkKind, TAKEN_PIECES, json_of, send_json, unexpected,
 };
+use crate::base::codec::parse_request;
 use crate::base::error::{Error, Result};
 use crate::ssh::command::Terminal;
 use crate::ssh::running::{CommandRequest, Control, RunningCommand};
@@ -28,13 +29,13 @@ pub(crate) async fn serve(
 ) -> Result<()> {
     // Input that is broken off must not look complete.
     let ((feed, fed), is_unfinished) = (mpsc::channel(2), Arc::new(AtomicBool::new(true)));
-    let (request, streams) = match understand(&reader.receive().await?)? {
+    let (request, streams) = match parse_request(json_of(&reader.receive().await?)?)? {
         KeptRequest::Signal(mark, signals) => {
-            return say(writer, &end::signal(session, &mark, &signals).await).await;
+            return send_json(writer, &end::signal(session, &mark, &signals).await).await;
         }
         KeptRequest::DropSilent(limit) => {
             session.drop_silent(limit).await;
-            return say(writer, &Ok::<_, Error>(())).await;
+            return send_json(writer, &Ok::<_, Error>(())).await;
         }
         KeptRequest::Run {
             text,
@@ -98,7 +99,7 @@ async fn hear(
             (INPUT, piece) if piece.len() <= PIECE_BYTES => {
                 inbox.try_send(piece).map_err(|_| unexpected())?;
             }
-            part => drop(control.send(understand(&part)?)),
+            part => drop(control.send(parse_request(json_of(&part)?)?)),
         }
     }
 }
@@ -113,7 +114,7 @@ async fn tell(
     if let Some(started) = command.started.take()
         && started.await.is_ok()
     {
-        say(writer, &KeptNews::Started).await?;
+        send_json(writer, &KeptNews::Started).await?;
     }
     let mut ended = None;
     let ended = loop {
@@ -125,7 +126,7 @@ async fn tell(
             Some(piece) = errors.recv() => send_all(writer, ERRORS, &piece).await?,
             Ok(pieces) = taken.acquire_many(TAKEN_PIECES as u32) => {
                 pieces.forget();
-                say(writer, &KeptNews::Taken).await?;
+                send_json(writer, &KeptNews::Taken).await?;
             }
             end = command.ended(), if ended.is_none() => ended = Some(end),
         }
@@ -135,7 +136,7 @@ async fn tell(
         send_all(writer, ERRORS, &end.stderr).await?;
     }
     let is_cut = command.lost().load(Ordering::Acquire);
-    say(writer, &KeptNews::Ended { status: ended.map(|end| end.status), is_cut }).await
+    send_json(writer, &KeptNews::Ended { status: ended.map(|end| end.status), is_cut }).await
 }
 
 async fn send_all(writer: &mut dyn KeptWriter, kind: u8, bytes: &[u8]) -> Result<()> {

@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 pub(super) use self::caller::{ask, run};
@@ -21,6 +20,7 @@ pub(crate) use self::keeper::serve;
 use super::command::Signal;
 use super::end::CommandMark;
 use super::preamble::Preamble;
+use crate::base::codec;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::outcome::output::ExitStatus;
 
@@ -89,12 +89,13 @@ enum KeptNews {
     Ended { status: Result<ExitStatus>, is_cut: bool },
 }
 
-async fn say(writer: &mut dyn KeptWriter, message: &impl Serialize) -> Result<()> {
-    writer.send(JSON, &serde_json::to_vec(message).map_err(std::io::Error::from)?).await
+async fn send_json(writer: &mut dyn KeptWriter, message: &impl Serialize) -> Result<()> {
+    writer.send(JSON, &codec::to_json(message)?).await
 }
 
-fn understand<T: DeserializeOwned>((kind, text): &(u8, Bytes)) -> Result<T> {
-    serde_json::from_slice(text).ok().filter(|_| *kind == JSON).ok_or_else(unexpected)
+/// The content of a part that must be JSON.
+fn json_of((kind, content): &(u8, Bytes)) -> Result<&[u8]> {
+    if *kind == JSON { Ok(content) } else { Err(unexpected()) }
 }
 
 fn unexpected() -> Error {

@@ -1,29 +1,29 @@
-//! Owns the wire to a keeper on this host. A part is a byte for its kind, four for its length, and its content.
+//! The Unix socket to a keeper on this host. `base::codec` defines its framing.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 
 use super::login::KeptLogin;
-use super::{KeptReader, KeptWire, KeptWriter, say, unexpected};
+use super::{KeptReader, KeptWire, KeptWriter, send_json};
+use crate::base::codec::{self, HEAD_BYTES, PartHead};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::sys::socket_path::SocketPath;
 
 const GREETING: Duration = Duration::from_secs(5);
-const PART_BYTES_MAX: u32 = 4 << 20;
 
 /// The keeper at that path, if it answers a knock. Otherwise the caller can still log in by itself.
 pub(in crate::ssh) async fn dial(path: &Path) -> Option<KeptWire> {
     let socket = SocketPath::of(path).ok()?;
     let greeted = async {
         let (mut reader, mut writer) = wire(UnixStream::connect(socket.path()).await.ok()?);
-        say(&mut *writer, &()).await.ok()?;
+        send_json(&mut *writer, &()).await.ok()?;
         reader.receive().await.ok()?;
         Some((reader, writer))
     };
@@ -35,7 +35,7 @@ pub(crate) async fn serve(login: Arc<KeptLogin>, caller: UnixStream) -> bool {
     let (mut reader, mut writer) = wire(caller);
     let has_knocked = reader.receive().await.is_ok();
     if has_knocked {
-        drop(say(&mut *writer, &()).await);
+        drop(send_json(&mut *writer, &()).await);
         let session = login.current().await;
         drop(super::serve(&session, &mut *reader, &mut *writer).await);
     }
@@ -50,11 +50,10 @@ pub(in crate::ssh) fn wire(socket: UnixStream) -> KeptWire {
 impl KeptReader for BufReader<OwnedReadHalf> {
     fn receive(&mut self) -> BoxFuture<'_, Result<(u8, Bytes)>> {
         Box::pin(async move {
-            let kind = self.read_u8().await.map_err(ended)?;
-            let length @ ..=PART_BYTES_MAX = self.read_u32().await.map_err(ended)? else {
-                return Err(unexpected());
-            };
-            let mut content = vec![0; length as usize];
+            let mut head = [0; HEAD_BYTES];
+            self.read_exact(&mut head).await.map_err(ended)?;
+            let PartHead { kind, length } = PartHead::decode(head)?;
+            let mut content = vec![0; length];
             self.read_exact(&mut content).await.map_err(ended)?;
             Ok((kind, content.into()))
         })
@@ -68,10 +67,11 @@ struct PartWriter {
 
 impl KeptWriter for PartWriter {
     fn send<'a>(&'a mut self, kind: u8, content: &'a [u8]) -> BoxFuture<'a, Result<()>> {
-        self.unsent.put_u8(kind);
-        self.unsent.put_u32(content.len() as u32);
-        self.unsent.put_slice(content);
-        Box::pin(async move { self.to.write_all_buf(&mut self.unsent).await.map_err(ended) })
+        let encoded = codec::encode(kind, content, &mut self.unsent);
+        Box::pin(async move {
+            encoded?;
+            self.to.write_all_buf(&mut self.unsent).await.map_err(ended)
+        })
     }
 }
 

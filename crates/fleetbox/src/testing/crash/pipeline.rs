@@ -22,6 +22,7 @@ use crate::api::health::check::{AllowedHealth, HealthCheck};
 use crate::api::vm::Vm;
 use crate::base::env;
 use crate::base::error::{Error, Result};
+use crate::engine::HostPool;
 use crate::model::crash::{CrashModel, DiskEvent};
 use crate::testing::trial::{self, failure_of};
 
@@ -34,12 +35,9 @@ pub(super) async fn run(
 ) -> Result<CrashReport> {
     test.validate()?;
     if let Some(name) = env::text(env::REPLAY)? {
-        return CrashReplay::on(vm.engine(), &name).await?.check(check).await;
+        return CrashReplay::on(&HostPool::of(vm.engine()), &name).await?.check(check).await;
     }
-    vm.engine().require_crash_models().await.map_err(|e| {
-        e.within("the host cannot run this crash test")
-            .hint("use the same build of fleetbox on both sides")
-    })?;
+
     let settings = test.stored_settings();
     let allowed = AllowedHealth::new(&test.allowed)?;
     let health = HealthCheck::of_kernel(vm, &allowed).await?;

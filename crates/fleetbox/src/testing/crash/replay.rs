@@ -14,7 +14,7 @@ use crate::api::vm::Vm;
 use crate::base::env;
 use crate::base::error::{Error, Result};
 use crate::base::untrusted::console::harmless;
-use crate::engine::Engine;
+use crate::engine::HostPool;
 use crate::model::spec::Name;
 use crate::testing::trial::ProgressReporter;
 
@@ -32,11 +32,11 @@ impl CrashReplay {
     /// # Errors
     /// Those of [`Snapshot::find`].
     pub async fn find(name: &str) -> Result<Self> {
-        Self::on(&Engine::from_env()?, name).await
+        Self::on(&HostPool::from_env()?, name).await
     }
 
-    pub(super) async fn on(engine: &Engine, name: &str) -> Result<Self> {
-        let snapshot = Snapshot::on(engine, name).await?;
+    pub(super) async fn on(hosts: &HostPool, name: &str) -> Result<Self> {
+        let snapshot = Snapshot::on(hosts, name).await?;
         let name = Name::new(name)?;
         let settings = snapshot.engine.finding(name.clone()).await?;
         let model = settings.model;

@@ -17,7 +17,7 @@ use crate::api::host::Host;
 use crate::api::vm::Vm;
 use crate::base::error::Result;
 use crate::base::progress::{Progress, ProgressSink};
-use crate::engine::Engine;
+use crate::engine::{Engine, HostPool};
 use crate::model::caller::EngineImage;
 use crate::model::egress::Egress;
 use crate::model::machine::{Backend, Capability, NetworkKind};
@@ -38,7 +38,7 @@ pub struct VmBuilder {
     base: VmSpec,
     /// The caller's options in their order, each with the name of its setting in a record.
     options: Vec<(&'static str, SpecChange)>,
-    engine: Option<Engine>,
+    hosts: Option<HostPool>,
     engine_image: Option<EngineImage>,
     /// Files with certificates.
     ca_certificates: Vec<PathBuf>,
@@ -61,7 +61,7 @@ impl VmBuilder {
             name,
             base: VmSpec::default(),
             options: Vec::new(),
-            engine: None,
+            hosts: None,
             engine_image: None,
             ca_certificates: Vec::new(),
             choice: BackendChoice::default(),
@@ -104,11 +104,11 @@ impl VmBuilder {
 
     /// The host that runs and keeps the VM. Default: [`Host::from_env`](crate::Host::from_env).
     pub fn host(self, host: &Host) -> Self {
-        self.on(&host.0)
+        Self { hosts: Some(host.0.clone()), ..self }
     }
 
     pub(crate) fn on(self, engine: &Engine) -> Self {
-        Self { engine: Some(engine.clone()), ..self }
+        Self { hosts: Some(HostPool::of(engine)), ..self }
     }
 
     /// Like [`VmBuilder::image`], for an image that the engine already knows. No local file is opened for it.
@@ -464,7 +464,7 @@ impl VmBuilder {
     pub async fn start(self) -> Result<Vm> {
         let request = self.request()?;
         let names = [request.name.likely_cluster(), request.name.clone()];
-        let engine = self.engine()?.place(&names, std::slice::from_ref(&request)).await?;
+        let engine = self.hosts()?.place(&names, std::slice::from_ref(&request), &[]).await?;
         let launched = engine.start(engine.send_files(request).await?).await?;
         Vm::launched(&engine, launched.value, self.choice).await
     }

@@ -8,7 +8,7 @@ use std::path::Path;
 use super::VmBuilder;
 use super::kernel::brings_guest_files;
 use crate::base::error::{Error, Result};
-use crate::engine::Engine;
+use crate::engine::HostPool;
 use crate::model::caller::FromCaller;
 use crate::model::egress::Egress;
 use crate::model::request::{Fallback, Origin, StartRequest};
@@ -16,15 +16,16 @@ use crate::model::spec::{CA_BYTES_MAX, Name, VmSpec};
 use crate::sys::{user, user_file};
 
 impl VmBuilder {
-    /// The engine, which tells the builder's receiver of events.
-    pub(crate) fn engine(&self) -> Result<Engine> {
-        Ok(self.engine.clone().map_or_else(Engine::from_env, Ok)?.telling([self.progress.clone()]))
+    /// The hosts that may run the VM. They report to the builder's receiver of events.
+    pub(crate) fn hosts(&self) -> Result<HostPool> {
+        Ok(self.hosts.clone().map_or_else(HostPool::from_env, Ok)?.telling(self.progress.clone()))
     }
 
     /// Does what all starts with these options share, and returns the key of their machine. With [`Origin::Golden`] no
     /// machine boots for that.
     pub(crate) async fn make_ready(&self, origin: Option<Origin>) -> Result<String> {
-        let (mut request, engine) = (self.request()?, self.engine()?);
+        let mut request = self.request()?;
+        let engine = self.hosts()?.place(&[], std::slice::from_ref(&request), &[]).await?;
         request.origin = origin.unwrap_or(request.origin);
         engine.make_ready(engine.send_files(request).await?).await
     }
@@ -41,7 +42,7 @@ impl VmBuilder {
             if image != crate::model::spec::DEFAULT_IMAGE
                 || fixtures.len() + disks.len() + kernel.files().count() > 0
             {
-                self.engine()?.only_here("start a fork without its snapshot")?;
+                self.hosts()?.only_here("start a fork without its snapshot")?;
             }
         }
         let mut spec = self.applied_to(spec);

@@ -1,0 +1,117 @@
+//! The framing that a kept connection and `fleetbox serve` share.
+//!
+//! A part is one byte for its kind, four big-endian bytes for its length, and then JSON or raw data.
+
+use bytes::{BufMut, BytesMut};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::error::{Error, ErrorKind, Result};
+use super::untrusted::console::harmless;
+
+pub(crate) const HEAD_BYTES: usize = 5;
+pub(crate) const PART_BYTES_MAX: usize = 16 << 20;
+
+pub(crate) struct PartHead {
+    pub kind: u8,
+    pub length: usize,
+}
+
+impl PartHead {
+    pub(crate) fn decode([kind, length @ ..]: [u8; HEAD_BYTES]) -> Result<Self> {
+        let length = u32::from_be_bytes(length) as usize;
+        check_length(length)?;
+        Ok(Self { kind, length })
+    }
+}
+
+/// Appends a whole part to `out`.
+pub(crate) fn encode(kind: u8, content: &[u8], out: &mut BytesMut) -> Result<()> {
+    check_length(content.len())?;
+    out.reserve(HEAD_BYTES + content.len());
+    out.put_u8(kind);
+    out.put_u32(content.len() as u32);
+    out.put_slice(content);
+    Ok(())
+}
+
+fn check_length(length: usize) -> Result<()> {
+    if length <= PART_BYTES_MAX {
+        return Ok(());
+    }
+    Err(garbled(format!("a frame has {length} bytes, but the maximum is {PART_BYTES_MAX}")))
+}
+
+pub(crate) fn to_json(message: &impl Serialize) -> Result<Vec<u8>> {
+    Ok(serde_json::to_vec(message).map_err(std::io::Error::from)?)
+}
+
+pub(crate) fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T> {
+    serde_json::from_slice(text).map_err(|e| malformed(&e))
+}
+
+/// Parses a request, and refuses unknown fields at any depth, so that no option is dropped silently.
+///
+/// serde's `deny_unknown_fields` would have to be on every nested type, and does not work with `flatten`. Instead the request
+/// is encoded again: a field that does not come back was ignored.
+pub(crate) fn parse_request<T: Serialize + DeserializeOwned>(text: &[u8]) -> Result<T> {
+    let sent: Value = parse(text)?;
+    let request = T::deserialize(&sent).map_err(|e| malformed(&e))?;
+    let understood = serde_json::to_value(&request).map_err(|e| malformed(&e))?;
+    match dropped_field(&sent, &understood) {
+        Some(field) => Err(garbled(format!("the request has the unknown field `{field:.100}`"))),
+        None => Ok(request),
+    }
+}
+
+fn dropped_field<'a>(sent: &'a Value, understood: &Value) -> Option<&'a str> {
+    match sent {
+        Value::Object(fields) => {
+            fields.iter().find_map(|(name, value)| match understood.get(name) {
+                Some(kept) => dropped_field(value, kept),
+                None => Some(name.as_str()),
+            })
+        }
+        Value::Array(items) => items
+            .iter()
+            .enumerate()
+            .find_map(|(index, item)| dropped_field(item, &understood[index])),
+        _ => None,
+    }
+}
+
+/// Parses a reply from an untrusted peer. Any of its strings may reach a terminal, so control characters are made visible.
+pub(crate) fn parse_reply<T: DeserializeOwned>(text: &[u8]) -> Result<T> {
+    let mut value = parse(text)?;
+    escape_controls(&mut value);
+    serde_json::from_value(value).map_err(|e| malformed(&e))
+}
+
+fn escape_controls(value: &mut Value) {
+    /// These are never printed, and must not change: a fork sends the first two back, and the last is base64.
+    const VERBATIM: [&str; 3] = ["user_data", "ca_certificates", "bytes"];
+    match value {
+        Value::String(text) => *text = harmless(text.as_bytes()),
+        Value::Array(items) => items.iter_mut().for_each(escape_controls),
+        Value::Object(fields) => {
+            for (name, value) in fields {
+                if !VERBATIM.contains(&name.as_str()) {
+                    escape_controls(value);
+                }
+            }
+        }
+        _ => {}
+    }
+}
+
+fn malformed(error: &serde_json::Error) -> Error {
+    // The error may quote the whole message.
+    garbled("cannot understand a message").because(&format!("{:.300}", error.to_string()))
+}
+
+pub(crate) fn garbled(message: impl Into<String>) -> Error {
+    Error::new(ErrorKind::ProtocolMismatch, message).hint(
+        "use the same build of fleetbox on both sides, and let nothing else write to the stream",
+    )
+}

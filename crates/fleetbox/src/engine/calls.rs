@@ -1,0 +1,147 @@
+//! The list of an engine's operations.
+//!
+//! Each row declares a request on the wire and a method of [`Engine`], so the two cannot drift apart. The work is done and
+//! documented by the method of the same name in `local`. After the `=` comes the method of the remote engine that forwards it.
+//!
+//! Engines also serve callers of release 34a6117, so a row may only gain optional arguments. `released` tests that.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use futures_util::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::answer::{BaseImage, HostOffer, Launched, Leased, LogPiece, UnusableEntry};
+use super::handle::Engine;
+use super::local::LocalEngine;
+use super::lookup::ListedVm;
+use crate::base::codec;
+use crate::base::error::Result;
+use crate::base::outcome::boot::BootReport;
+use crate::model::check::{Check, Requirement};
+use crate::model::crash::{CrashModel, CrashState, DiskEvent, FindingRecord};
+use crate::model::disk::Disk;
+use crate::model::file_name::FileWord;
+use crate::model::image::{BuildOptions, ImageInfo};
+use crate::model::machine::{Backend, Capability};
+use crate::model::record::{SnapshotRecord, VmId, VmRecord};
+use crate::model::request::{
+    ClusterPlan, LayerPlan, LogKind, SentFiles, SetupFile, SnapshotId, StartRequest,
+};
+use crate::model::spec::{Arch, Name};
+use crate::model::timeline::TimelineEntry;
+use crate::ssh::Session;
+use crate::ssh::keys::{KeyKind, KeyPair};
+
+macro_rules! calls {
+    ($(fn $name:ident($($(#[$serde:meta])* $argument:ident: $kind:ty),*) -> $answer:ty = $forward:ident;)+) => {
+        #[derive(Serialize, Deserialize)]
+        #[expect(non_camel_case_types, reason = "the names of the methods")]
+        pub(super) enum EngineCall {
+            $($name { $($(#[$serde])* $argument: $kind),* },)+
+        }
+
+        impl EngineCall {
+            /// Runs the call of a remote caller.
+            pub(super) async fn run(self, engine: &LocalEngine) -> Result<Leased<Vec<u8>>> {
+                match self {
+                    $(Self::$name { $($argument),* } => encode(Box::pin(engine.$name($($argument),*)).await?),)+
+                }
+            }
+
+            /// Parses an answer to this call, and encodes it again.
+            #[cfg(test)]
+            pub(super) fn reencode_answer(&self, answer: &Value) -> Value {
+                match self {
+                    $(Self::$name { .. } => super::released::reencode::<$answer>(answer),)+
+                }
+            }
+        }
+
+        impl Engine {
+            $(pub(crate) fn $name(&self, $($argument: $kind),*) -> BoxFuture<'_, Result<$answer>> {
+                match self {
+                    Self::Local(local) => Box::pin(local.$name($($argument),*)),
+                    Self::Remote(remote) => Box::pin(remote.$forward(EngineCall::$name { $($argument),* })),
+                }
+            })+
+        }
+    };
+}
+
+/// Encodes an answer as JSON. The answer itself becomes the lease, because it owns the locks and holds taken for the caller.
+fn encode(answer: impl Serialize + Send + Sync + 'static) -> Result<Leased<Vec<u8>>> {
+    Ok(Leased::new(codec::to_json(&answer)?, answer))
+}
+
+calls! {
+    fn greet() -> () = call;
+    fn doctor() -> Vec<Check> = call;
+    fn unmet(requirement: Requirement) -> Option<String> = call;
+    fn check_needs(backend: Option<Backend>, arch: Arch, needs: BTreeSet<Capability>) -> () = call;
+    fn prune() -> Vec<PathBuf> = call;
+    fn unusable() -> Vec<UnusableEntry> = call;
+    fn client_key(kind: KeyKind) -> KeyPair = call;
+    fn offer(names: Vec<Name>, requests: Vec<StartRequest>) -> HostOffer = call;
+    fn claim_memory(mib: u64) -> Leased<bool> = call_leased;
+
+    fn list() -> Vec<ListedVm> = call;
+    fn find(name: Name) -> VmRecord = call;
+    fn record(vm: VmId) -> Option<VmRecord> = call;
+    fn resolve(name: Name) -> Vec<VmRecord> = call;
+    fn members(cluster: Name) -> Vec<VmRecord> = call;
+    fn cluster_of(names: Vec<Name>) -> Name = call;
+    fn start(request: StartRequest) -> Leased<Launched> = call_leased;
+    fn start_cluster(plan: ClusterPlan) -> Leased<Vec<Launched>> = call_leased;
+    fn make_ready(request: StartRequest) -> String = call;
+    fn stop(vm: VmId, grace: Duration) -> () = call;
+    fn destroy(vm: VmId) -> () = call;
+    fn keep_disk(vm: VmId) -> () = call;
+    fn attach_disk(vm: VmId, disk: Disk, sent: Option<SentFiles>) -> () = call;
+    fn detach_disk(vm: VmId, name: Name) -> () = call;
+    fn grow_disk(vm: VmId, disk_gib: u32) -> () = call;
+
+    fn log(vm: VmId, log: LogKind, offset: u64, bytes_max: u64) -> LogPiece = call;
+    fn log_length(vm: VmId, log: LogKind) -> u64 = call;
+    fn console_tail(vm: VmId) -> String = call;
+    fn boot_report(vm: VmId) -> BootReport = call;
+    fn follow_reboot(vm: VmId) -> () = call;
+    fn timeline(cluster: Name) -> Vec<TimelineEntry> = call;
+
+    fn save(vms: Vec<VmId>, #[serde(skip)] sessions: Vec<Session>, whole: bool, name: Name) -> SnapshotRecord = call;
+    fn revert(request: StartRequest, #[serde(skip)] session: Option<Session>) -> () = call;
+    fn snapshot(name: Name) -> SnapshotRecord = call;
+    fn snapshots() -> Vec<Result<(SnapshotId, SnapshotRecord)>> = call;
+    fn snapshot_names() -> Vec<String> = call;
+    fn snapshot_used(id: SnapshotId) -> SystemTime = call;
+    fn snapshot_bytes(id: SnapshotId) -> u64 = call;
+    fn remove_snapshot(id: SnapshotId) -> () = call;
+
+    fn images() -> Vec<ImageInfo> = call;
+    fn check_image(reference: String, arch: Arch) -> () = call;
+    fn pull(reference: String, arch: Arch, refresh: bool) -> ImageInfo = call;
+    fn import(path: PathBuf, sent: Option<FileWord>, alias: String, arch: Arch, with_backing: bool) -> ImageInfo = call;
+    fn sent_image(sent: FileWord, arch: Arch) -> Option<String> = call;
+    fn build_image(alias: String, arch: Arch, options: BuildOptions) -> ImageInfo = call;
+    fn remove_image(reference: String, force: bool) -> u64 = call;
+    fn check_image_name(name: String) -> () = call;
+    fn base_image(reference: String, arch: Arch, backend: Option<Backend>) -> Leased<BaseImage> = call_leased;
+    fn claim_layers(keys: Vec<FileWord>) -> Leased<Option<(usize, String)>> = call_leased;
+    fn take_layer(vm: VmId, plan: LayerPlan) -> () = call;
+    fn finish_image(key: FileWord, name: Option<String>) -> Option<ImageInfo> = call;
+
+    fn claim_search(name: Name) -> Leased<()> = call_leased;
+    fn record_writes(vm: VmId, disk: String, into: Name, limit_mib: u32, #[serde(default, skip_serializing_if = "CrashModel::is_lazy")] model: CrashModel) -> u64 = call;
+    fn recorded_writes(of: Name, #[serde(default, skip_serializing_if = "CrashModel::is_lazy")] model: CrashModel) -> Vec<DiskEvent> = call;
+    fn show_crash(vm: VmId, disk: String, of: Name, state: CrashState, #[serde(default, skip_serializing_if = "CrashModel::is_lazy")] model: CrashModel) -> () = call;
+    fn keep_finding(of: Name, finding: FindingRecord) -> () = call;
+    fn finding(of: Name) -> FindingRecord = call;
+    fn setup_note(family: FileWord, file: SetupFile) -> Option<Value> = call;
+    fn write_setup_note(family: FileWord, file: SetupFile, note: Value) -> () = call;
+    fn setup_turn(family: FileWord) -> Leased<()> = call_leased;
+    fn remove_old_setups() -> () = call;
+    fn stand_still(vms: Vec<VmId>) -> () = call;
+    fn leave_breakpoint(vm: VmId) -> bool = call;
+}

@@ -1,0 +1,76 @@
+//! The local engine's operations for the host itself.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::LocalEngine;
+use crate::base::error::Result;
+use crate::engine::answer::{HostOffer, Leased, UnusableEntry};
+use crate::engine::launch::{admission, check, offer};
+use crate::engine::{doctor, keys, prune, unusable};
+use crate::model::check::{Check, Requirement};
+use crate::model::machine::{Backend, Capability};
+use crate::model::request::StartRequest;
+use crate::model::spec::{Arch, Name};
+use crate::ssh::keys::{KeyKind, KeyPair};
+
+impl LocalEngine {
+    /// Does nothing. A remote caller uses it to connect.
+    pub(in crate::engine) async fn greet(&self) -> Result<()> {
+        Ok(())
+    }
+
+    /// Checks everything that VMs need on this host.
+    pub(in crate::engine) async fn doctor(&self) -> Result<Vec<Check>> {
+        Ok(doctor::check(&self.paths).await)
+    }
+
+    /// Why this host does not meet the requirement, or `None` if it does.
+    pub(in crate::engine) async fn unmet(
+        &self,
+        requirement: Requirement,
+    ) -> Result<Option<String>> {
+        Ok(doctor::unmet(requirement))
+    }
+
+    /// Fails if no backend on this host has these capabilities.
+    pub(in crate::engine) async fn check_needs(
+        &self,
+        backend: Option<Backend>,
+        arch: Arch,
+        needs: BTreeSet<Capability>,
+    ) -> Result<()> {
+        check::needs(backend, arch, &needs)
+    }
+
+    /// Removes what killed processes left behind, and returns the removed paths.
+    pub(in crate::engine) async fn prune(&self) -> Result<Vec<PathBuf>> {
+        prune::sweep_all(&self.paths.open()?)
+    }
+
+    /// Lists what is stored but cannot be used.
+    pub(in crate::engine) async fn unusable(&self) -> Result<Vec<UnusableEntry>> {
+        unusable::all(&self.paths.open()?)
+    }
+
+    /// The SSH key that logs in to this host's guests.
+    pub(in crate::engine) async fn client_key(&self, kind: KeyKind) -> Result<KeyPair> {
+        keys::installation_key(&self.paths.open()?, kind).map(Arc::unwrap_or_clone)
+    }
+
+    /// Tells a pool how well this host suits the VMs.
+    pub(in crate::engine) async fn offer(
+        &self,
+        names: Vec<Name>,
+        requests: Vec<StartRequest>,
+    ) -> Result<HostOffer> {
+        offer::of(&self.paths.open()?, &names, &requests)
+    }
+
+    /// Reserves memory for the life of the lease. Returns false if not enough is free.
+    pub(in crate::engine) async fn claim_memory(&self, mib: u64) -> Result<Leased<bool>> {
+        let claim = admission::claim(&self.paths.open()?, mib)?;
+        Ok(Leased::new(claim.is_some(), claim))
+    }
+}

@@ -1,0 +1,126 @@
+//! The local engine's operations for setups, breakpoints and crash tests.
+
+use serde_json::Value;
+
+use super::LocalEngine;
+use crate::base::error::Result;
+use crate::base::progress::{Progress, Stage};
+use crate::control::message::MemberAction;
+use crate::disk::write_log::WriteLog;
+use crate::engine::answer::{FileRecording, Leased};
+use crate::engine::test_runs::setup_file;
+use crate::engine::{search, test_runs};
+use crate::model::crash::{CrashModel, CrashState, DiskEvent, FindingRecord};
+use crate::model::file_name::FileWord;
+use crate::model::record::VmId;
+use crate::model::request::SetupFile;
+use crate::model::spec::Name;
+use crate::store::whole::{make_private_dir, write_json};
+use crate::store::{lock, optional};
+
+impl LocalEngine {
+    /// Marks a snapshot as temporary: after the lease it stays only if it contains a finding.
+    pub(in crate::engine) async fn claim_search(&self, name: Name) -> Result<Leased<()>> {
+        Ok(Leased::new((), search::claim(&self.paths.open()?, &name)?))
+    }
+
+    /// Records disk writes into a snapshot until the last mark. Sends an event once recording has begun.
+    pub(in crate::engine) async fn record_writes(
+        &self,
+        vm: VmId,
+        disk: String,
+        into: Name,
+        limit_mib: u32,
+        model: CrashModel,
+    ) -> Result<u64> {
+        let client = self.client(&vm.cluster);
+        let path = self.paths.snapshot(&into).writes(model);
+        let recording = FileRecording::begin(client, (&vm.name, &disk), &path, limit_mib).await?;
+        self.progress().send(Progress::Ready);
+        recording.ended().await
+    }
+
+    /// The events of a recording, without their data.
+    pub(in crate::engine) async fn recorded_writes(
+        &self,
+        of: Name,
+        model: CrashModel,
+    ) -> Result<Vec<DiskEvent>> {
+        Ok(WriteLog::open(&self.paths.snapshot(&of).writes(model))?.events)
+    }
+
+    /// Sets a VM's disk to one crash state of a recording.
+    pub(in crate::engine) async fn show_crash(
+        &self,
+        vm: VmId,
+        disk: String,
+        of: Name,
+        state: CrashState,
+        model: CrashModel,
+    ) -> Result<()> {
+        let log = self.paths.snapshot(&of).writes(model);
+        self.client(&vm.cluster).act(&vm.name, MemberAction::ShowCrash { disk, log, state }).await
+    }
+
+    /// Stores a crash finding in its snapshot.
+    pub(in crate::engine) async fn keep_finding(
+        &self,
+        of: Name,
+        finding: FindingRecord,
+    ) -> Result<()> {
+        write_json(&self.paths.open()?.snapshot(&of).finding(), &finding)
+    }
+
+    /// Reads the crash finding of a snapshot.
+    pub(in crate::engine) async fn finding(&self, of: Name) -> Result<FindingRecord> {
+        search::finding(&self.paths.open()?, &of)
+    }
+
+    /// Reads a note that an earlier test left about a setup.
+    pub(in crate::engine) async fn setup_note(
+        &self,
+        family: FileWord,
+        file: SetupFile,
+    ) -> Result<Option<Value>> {
+        Ok(optional::read_json(&setup_file(&self.paths, &family.0, file)))
+    }
+
+    /// Leaves a note about a setup for later tests.
+    pub(in crate::engine) async fn write_setup_note(
+        &self,
+        family: FileWord,
+        file: SetupFile,
+        note: Value,
+    ) -> Result<()> {
+        let paths = self.paths.open()?;
+        make_private_dir(&paths.setups())?;
+        write_json(&setup_file(&paths, &family.0, file), &note)
+    }
+
+    /// Waits until no other test is running this setup. Sends an event if it has to wait.
+    pub(in crate::engine) async fn setup_turn(&self, family: FileWord) -> Result<Leased<()>> {
+        let path = setup_file(&self.paths.open()?, &family.0, SetupFile::Turn);
+        let turn = lock::lock(&path, || self.progress().begin(Stage::Prepare)).await?;
+        Ok(Leased::new((), turn))
+    }
+
+    /// Deletes the snapshots of setups that no test uses any more.
+    pub(in crate::engine) async fn remove_old_setups(&self) -> Result<()> {
+        test_runs::remove_old_setups(&self.paths.open()?)
+    }
+
+    /// Waits at a breakpoint. Sends an event once `leave_breakpoint` can end the wait.
+    pub(in crate::engine) async fn stand_still(&self, vms: Vec<VmId>) -> Result<()> {
+        test_runs::stand_still(&self.paths, &vms, &self.progress()).await
+    }
+
+    /// Lets a test continue. Returns false if it is not at a breakpoint.
+    pub(in crate::engine) async fn leave_breakpoint(&self, vm: VmId) -> Result<bool> {
+        let path = self.paths.member(&vm).breakpoint();
+        let is_waiting = lock::is_shared(&path)?;
+        if is_waiting {
+            optional::remove_file(&path)?;
+        }
+        Ok(is_waiting)
+    }
+}

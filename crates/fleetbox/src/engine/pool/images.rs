@@ -1,0 +1,128 @@
+//! Applies image operations to every host of a pool, so that tests can run on any of them.
+//!
+//! A host that misses a rebuild keeps the old image under the same name, and a test there would pass on old code. So the caller
+//! notes such hosts, and placement avoids them for that image until a later build reaches them.
+
+use std::path::PathBuf;
+
+use super::survey::{SurveyScope, no_pod_fits};
+use super::{HostPool, PoolMember};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::engine::handle::Engine;
+use crate::engine::remote::caller;
+use crate::model::image::{ImageInfo, ImageState};
+use crate::store::optional;
+use crate::store::whole::write_atomic;
+
+impl HostPool {
+    /// The images of all hosts. Each reference is listed once, preferably from a host that has it cached.
+    pub(crate) async fn images(&self) -> Result<Vec<ImageInfo>> {
+        let survey = self
+            .survey(SurveyScope::Usable, |host| async move { host.engine.images().await }, |_| true)
+            .await;
+        let mut lists = self.accept_partial(survey)?.answers.into_iter().map(|answer| answer.value);
+        let mut merged = lists.next().unwrap_or_default();
+        for image in lists.flatten() {
+            match merged
+                .iter_mut()
+                .find(|known| known.reference == image.reference && known.arch == image.arch)
+            {
+                Some(known) if known.state == ImageState::Available => *known = image,
+                Some(_) => {}
+                None => merged.push(image),
+            }
+        }
+        Ok(merged)
+    }
+
+    /// Runs `make` on each host in turn. The first host that answers decides the result; later failures are reported as notes.
+    /// `replaces` is the name whose content may change.
+    pub(crate) async fn make_image<F: Future<Output = Result<ImageInfo>>>(
+        &self,
+        replaces: Option<&str>,
+        make: impl Fn(Engine) -> F,
+    ) -> Result<ImageInfo> {
+        let engines = self.answering().await?;
+        let (first, others) = engines.split_first().ok_or_else(|| no_pod_fits(&self.members[0]))?;
+        let image = Box::pin(make(first.clone())).await?;
+        let mut outdated = self.missing_from(&engines);
+        let mut current = vec![first];
+        for engine in others {
+            match Box::pin(make(engine.clone())).await {
+                Ok(_) => current.push(engine),
+                Err(error) => {
+                    self.report_skipped(&[
+                        error.within(format!("cannot make the image on {engine}"))
+                    ]);
+                    outdated.push(engine.identity());
+                }
+            }
+        }
+        if let Some(name) = replaces {
+            current.into_iter().try_for_each(|engine| mark_current(engine, name))?;
+            outdated.iter().try_for_each(|host| write_atomic(&outdated_note(host, name)?, b""))?;
+        }
+        Ok(image)
+    }
+
+    /// Returns the bytes freed on all hosts together.
+    pub(crate) async fn remove_image(&self, reference: &str, force: bool) -> Result<u64> {
+        let mut freed_bytes = Vec::new();
+        let mut not_found = None;
+        for engine in self.answering().await? {
+            match engine.remove_image(reference.to_owned(), force).await {
+                Err(error) if error.kind() == ErrorKind::NotFound => not_found = Some(error),
+                removed => freed_bytes.push(removed?),
+            }
+            mark_current(&engine, reference)?;
+        }
+        match not_found {
+            Some(error) if freed_bytes.is_empty() => Err(error),
+            _ => Ok(freed_bytes.into_iter().fold(0, u64::saturating_add)),
+        }
+    }
+
+    /// The addresses that none of these engines belongs to.
+    fn missing_from(&self, engines: &[Engine]) -> Vec<String> {
+        let pods: Vec<_> = engines.iter().filter_map(|engine| engine.link()?.route.pod()).collect();
+        let missing = |member: &PoolMember| match member {
+            PoolMember::Single(engine) => (!engines.contains(engine)).then(|| engine.identity()),
+            PoolMember::Pods(group) => {
+                (!pods.iter().any(|pod| group.owns(pod))).then(|| group.address.text.clone())
+            }
+        };
+        self.members.iter().filter_map(missing).collect()
+    }
+
+    async fn answering(&self) -> Result<Vec<Engine>> {
+        if let Some(engine) = self.single() {
+            return Ok(vec![engine]);
+        }
+        let survey = self
+            .survey(SurveyScope::Usable, |host| async move { host.engine.greet().await }, |()| true)
+            .await;
+        Ok(self.accept_partial(survey)?.answers.into_iter().map(|answer| answer.engine).collect())
+    }
+}
+
+fn outdated_note(host: &str, image: &str) -> Result<PathBuf> {
+    caller::shared_file("outdated", &format!("{image} {host}"))
+}
+
+/// A pod may be noted by its own name, or by the address of its group.
+fn outdated_notes(engine: &Engine, image: &str) -> Result<Vec<PathBuf>> {
+    let names = engine.link().into_iter().flat_map(|link| [link.name(), link.address.clone()]);
+    names.map(|host| outdated_note(&host, image)).collect()
+}
+
+fn mark_current(engine: &Engine, image: &str) -> Result<()> {
+    outdated_notes(engine, image)?.iter().try_for_each(|note| optional::remove_file(note))
+}
+
+pub(super) fn check_current(engine: &Engine, image: &str) -> Result<()> {
+    if !outdated_notes(engine, image)?.iter().any(|note| note.exists()) {
+        return Ok(());
+    }
+    let message = format!("the host {engine} missed the last update of the image {image}");
+    Err(Error::new(ErrorKind::Conflict, message).hint("build, import or refresh the image again"))
+}

@@ -1,0 +1,245 @@
+//! Chooses the host for VMs that belong together.
+
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::{Arc, Mutex};
+
+use futures_util::future::BoxFuture;
+
+use super::images::check_current;
+use super::survey::{SurveyScope, no_pod_fits};
+use super::{HostPool, OnHost, PoolHost, PoolMember, check_unique};
+use crate::base::digest::Sha256;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::engine::answer::{HostOffer, Leased};
+use crate::engine::handle::Engine;
+use crate::engine::remote::pod::group::PodGroup;
+use crate::engine::remote::pod::resources::PodDemand;
+use crate::engine::remote::send;
+use crate::model::check::Requirement;
+use crate::model::request::{Fallback, StartRequest};
+use crate::model::spec::Name;
+
+/// How well a host suits a start, the best first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum HostFit {
+    Offers(HostOffer),
+    /// A test would fail there. That ranks above a skip, which would hide the missing image.
+    LacksImage,
+    /// A test would be skipped there.
+    LacksRequirement,
+    /// A pod that is too small, or takes no new VMs.
+    Closed,
+}
+
+struct StartNeeds<'a> {
+    names: &'a [Name],
+    requests: &'a [StartRequest],
+    requirements: Vec<Requirement>,
+    demand: PodDemand,
+}
+
+/// The hosts that did not take the start at once.
+struct PassedHosts {
+    hosts: Vec<OnHost<HostFit>>,
+    failures: Vec<Error>,
+}
+
+impl HostPool {
+    /// Returns, in this order of preference:
+    ///
+    /// 1. the host that already has one of the `names`;
+    /// 2. a suitable host with free memory, preferably with the golden snapshot;
+    /// 3. a new pod;
+    /// 4. a suitable host on which the start will wait for memory;
+    /// 5. an error if a host is down, because a test that could have run there must not be skipped;
+    /// 6. an unsuitable host, whose refusal then explains what is missing.
+    pub(crate) fn place<'a>(
+        &'a self,
+        names: &'a [Name],
+        requests: &'a [StartRequest],
+        requirements: &[Requirement],
+    ) -> BoxFuture<'a, Result<Engine>> {
+        let mut requirements = requirements.to_vec();
+        if requests.iter().any(|request| request.fallback == Fallback::Accelerated) {
+            requirements.push(Requirement::Kvm);
+        }
+        Box::pin(self.choose(StartNeeds {
+            names,
+            requests,
+            requirements,
+            demand: PodDemand::of(requests),
+        }))
+    }
+
+    async fn choose(&self, needs: StartNeeds<'_>) -> Result<Engine> {
+        if let Some(engine) = self.single() {
+            return Ok(engine);
+        }
+        needs.requests.iter().try_for_each(|request| request.spec.check())?;
+        let survey = self
+            .survey(
+                SurveyScope::ForStart(needs.demand),
+                |host| needs.assess(host),
+                |fit| fit.is_suitable(),
+            )
+            .await;
+        let (mut owners, others): (Vec<_>, Vec<_>) = survey
+            .answers
+            .into_iter()
+            .partition(|host| host.value == HostFit::Offers(HostOffer::Has));
+        if let Some(name) = needs.names.first() {
+            check_unique(name, &owners)?;
+        }
+
+        let mut passed = PassedHosts { hosts: Vec::new(), failures: survey.failures };
+        let mut chosen = owners.pop().map(|owner| owner.engine);
+        if chosen.is_none() {
+            chosen = needs.first_with_room(others, &mut passed).await;
+        }
+        for member in &*self.members {
+            if let (None, PoolMember::Pods(group)) = (&chosen, member) {
+                match self.in_new_pod(group, &needs, &mut passed).await {
+                    Ok(pod) => chosen = pod,
+                    Err(error) => passed.failures.push(error),
+                }
+            }
+        }
+        let chosen = chosen.map_or_else(|| passed.last_resort(&self.members[0]), Ok);
+        self.report_skipped(&passed.failures);
+        chosen
+    }
+
+    async fn in_new_pod(
+        &self,
+        group: &Arc<PodGroup>,
+        needs: &StartNeeds<'_>,
+        passed: &mut PassedHosts,
+    ) -> Result<Option<Engine>> {
+        // The survey has already reported a cluster that does not answer.
+        if !group.has_answered() {
+            return Ok(None);
+        }
+        let mut tried: Vec<_> = passed.hosts.iter().map(|host| host.engine.clone()).collect();
+        while !passed.has_unsuitable_pod(group) {
+            let has_fallback = passed.hosts.iter().any(|host| host.value.is_suitable());
+            let Some(pod) =
+                group.another(needs.demand, &tried, has_fallback, &self.progress).await?
+            else {
+                break;
+            };
+            let host = self.host_in(pod);
+            let engine = host.engine.clone();
+            tried.push(engine.clone());
+            let assessed = OnHost { engine, value: needs.assess(host).await? };
+            if let Some(engine) = needs.first_with_room(vec![assessed], passed).await {
+                return Ok(Some(engine));
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl HostFit {
+    fn is_suitable(self) -> bool {
+        matches!(self, Self::Offers(_))
+    }
+}
+
+impl StartNeeds<'_> {
+    async fn assess(&self, host: PoolHost) -> Result<HostFit> {
+        let engine = &host.engine;
+        if host.capacity_mib.is_none_or(|capacity| capacity < self.demand.memory_mib) {
+            // VMs that already exist keep their own size.
+            let has_them = !self.names.is_empty()
+                && engine.offer(self.names.to_vec(), Vec::new()).await? == HostOffer::Has;
+            return Ok(if has_them { HostFit::Offers(HostOffer::Has) } else { HostFit::Closed });
+        }
+        let offer = engine.offer(self.names.to_vec(), self.requests.to_vec()).await;
+        let fit = offer.map(HostFit::Offers).or_else(fit_of_refusal)?;
+        if fit == HostFit::Offers(HostOffer::Has) {
+            return Ok(fit);
+        }
+        for requirement in &self.requirements {
+            if engine.unmet(*requirement).await?.is_some() {
+                return Ok(HostFit::LacksRequirement);
+            }
+        }
+        let mut checked = BTreeSet::new();
+        for request in self.requests {
+            let image = &request.spec.image;
+            // Only the caller can tell its own file from a name such as `app-1.2`.
+            if send::is_path(&request.named.image) || !checked.insert(image) {
+                continue;
+            }
+            if let Err(error) = engine.check_image(image.clone(), request.spec.arch).await {
+                return Ok(fit.max(fit_of_refusal(error)?));
+            }
+            check_current(engine, image)?;
+        }
+        Ok(fit)
+    }
+
+    /// Claims memory on the best host that has enough. The claim lasts until the returned engine starts the VMs.
+    async fn first_with_room(
+        &self,
+        mut hosts: Vec<OnHost<HostFit>>,
+        passed: &mut PassedHosts,
+    ) -> Option<Engine> {
+        // Callers that start the same name must agree on the order. All others should spread out.
+        let salt = self
+            .names
+            .first()
+            .map_or_else(|| RandomState::new().hash_one(0).to_string(), Name::to_string);
+        hosts.retain(|host| host.value != HostFit::Closed);
+        hosts.sort_by_cached_key(|host| {
+            (host.value, Sha256::digest(format!("{salt} {}", host.engine)))
+        });
+        let memory_mib =
+            self.requests.iter().map(|request| u64::from(request.spec.memory_mib)).sum();
+        for mut host in hosts {
+            if !host.value.is_suitable() {
+                passed.hosts.push(host);
+                continue;
+            }
+            match host.engine.claim_memory(memory_mib).await {
+                Ok(Leased { value: true, lease }) => {
+                    if let Engine::Remote(remote) = &mut host.engine {
+                        remote.claim = Arc::new(Mutex::new(lease));
+                    }
+                    return Some(host.engine);
+                }
+                Ok(_) => passed.hosts.push(host),
+                Err(error) => passed.failures.push(error),
+            }
+        }
+        None
+    }
+}
+
+fn fit_of_refusal(error: Error) -> Result<HostFit> {
+    match error.kind() {
+        ErrorKind::UnknownImage => Ok(HostFit::LacksImage),
+        ErrorKind::HostUnsupported | ErrorKind::BackendUnavailable | ErrorKind::Unsupported => {
+            Ok(HostFit::LacksRequirement)
+        }
+        _ => Err(error),
+    }
+}
+
+impl PassedHosts {
+    /// A further pod of that group would lack the same.
+    fn has_unsuitable_pod(&self, group: &PodGroup) -> bool {
+        let unsuitable = self.hosts.iter().filter(|host| !host.value.is_suitable());
+        unsuitable.filter_map(|host| host.engine.link()?.route.pod()).any(|pod| group.owns(pod))
+    }
+
+    fn last_resort(&mut self, first: &PoolMember) -> Result<Engine> {
+        match self.hosts.iter().min_by_key(|host| host.value) {
+            Some(best) if best.value.is_suitable() || self.failures.is_empty() => {
+                Ok(best.engine.clone())
+            }
+            _ => Err(self.failures.pop().unwrap_or_else(|| no_pod_fits(first))),
+        }
+    }
+}

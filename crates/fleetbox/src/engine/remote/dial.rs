@@ -1,0 +1,127 @@
+//! Starts the transports of a link: the first one, and replacements for one that is lost.
+
+use std::time::SystemTime;
+
+use tokio::io::AsyncWriteExt;
+
+use super::link::HostLink;
+use super::resume::{Resumable, SessionHello, TransportLoss};
+use super::route::HostRoute;
+use super::transport::{TransportChild, TransportPipes};
+use super::{greeting, ssh, terminal};
+use crate::base::backoff::Backoff;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::progress::ProgressSink;
+
+/// A transport whose engine has answered the greeting.
+pub(super) struct GreetedTransport {
+    child: TransportChild,
+    pipes: TransportPipes,
+}
+
+struct TransportOutage {
+    /// The first error. Later ones only say that reconnecting failed.
+    cause: Error,
+    deadline: tokio::time::Instant,
+}
+
+impl HostLink {
+    /// Connects, and first provides an engine if the host has none.
+    pub(super) async fn connect(
+        &self,
+        hello: SessionHello,
+        progress: &ProgressSink,
+    ) -> Result<GreetedTransport> {
+        let dial = || self.dial(hello, false);
+        match &self.route {
+            HostRoute::Shell(_) => dial().await,
+            HostRoute::Ssh(route) => {
+                let began = SystemTime::now();
+                let error = match ssh::retry_dropped(dial).await {
+                    Err(error) => error,
+                    connected => return connected,
+                };
+                let Some(platform) = ssh::platform_without_engine(&error) else {
+                    return Err(error);
+                };
+                let _busy = self.activity.busy();
+                route.install(platform, began, &self.activity, progress).await?;
+                ssh::retry_dropped(dial).await
+            }
+            HostRoute::Pod(route) => {
+                let error = match dial().await {
+                    Err(error) => error,
+                    connected => return connected,
+                };
+                let _busy = self.activity.busy();
+                route.recover(error, progress).await?;
+                dial().await
+            }
+        }
+    }
+
+    async fn dial(&self, hello: SessionHello, after_stall: bool) -> Result<GreetedTransport> {
+        let command = self.route.command(after_stall).await?;
+        terminal::attend(&command, &self.activity, |mut child, mut pipes| async move {
+            if let Err(error) = greeting::offer(&mut pipes, self.route.greeting()).await {
+                drop(pipes);
+                return Err(child.explain(error).await);
+            }
+            child.mark_established();
+            // If this fails, so does the next read.
+            drop(pipes.write_all(&hello.bytes()).await);
+            Ok(GreetedTransport { child, pipes })
+        })
+        .await
+    }
+
+    /// Carries the stream until it ends. A lost transport is replaced within the grace time.
+    pub(super) async fn carry(
+        &self,
+        mut stream: Resumable,
+        mut transport: GreetedTransport,
+        mut hello: SessionHello,
+    ) -> Result<()> {
+        let mut outage: Option<TransportOutage> = None;
+        loop {
+            let carried = stream.carry(transport.pipes, hello, || outage = None).await;
+            let Err(loss) = carried else {
+                // A farewell in reply to an attempt to resume means that the session is gone.
+                let why = "the engine has ended, and the machines that were bound to this process";
+                return outage.map_or(Ok(()), |outage| Err(outage.cause.because(why)));
+            };
+            let after_stall = matches!(loss, TransportLoss::Silent(_));
+            let error = transport.child.explain(loss.into()).await;
+            let cause = self.check_resumable(error).await?;
+            log::warn!("reconnecting to {self}: {}", cause.line());
+            let deadline = tokio::time::Instant::now() + hello.grace;
+            let current = outage.take().unwrap_or(TransportOutage { cause, deadline });
+
+            hello.resumes = true;
+            match tokio::time::timeout_at(current.deadline, self.redial(hello, after_stall)).await {
+                Ok(dialled) => transport = dialled?,
+                Err(_) => return Err(current.cause),
+            }
+            outage = Some(current);
+        }
+    }
+
+    async fn redial(&self, hello: SessionHello, after_stall: bool) -> Result<GreetedTransport> {
+        let mut backoff = Backoff::from_millis(50, 2000);
+        loop {
+            backoff.pause().await;
+            match self.dial(hello, after_stall).await {
+                Ok(transport) => return Ok(transport),
+                Err(error) => drop(self.check_resumable(error).await?),
+            }
+        }
+    }
+
+    /// Gives the error back if another transport could help, and fails otherwise.
+    async fn check_resumable(&self, error: Error) -> Result<Error> {
+        if let Some(pod) = self.route.pod() {
+            pod.check_alive().await?;
+        }
+        if error.kind() == ErrorKind::HostUnreachable { Ok(error) } else { Err(error) }
+    }
+}

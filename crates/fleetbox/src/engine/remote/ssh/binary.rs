@@ -1,0 +1,82 @@
+//! Finds the local `fleetbox` binary that can be sent to a host.
+
+use std::path::{Path, PathBuf};
+
+use crate::base::digest::Sha256;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::text::hex;
+use crate::base::{env, work};
+use crate::engine::remote::{greeting, send};
+use crate::sys::which::which;
+
+pub(super) const HOW_TO_GET: &str = "run `cargo install fleetbox-cli` with the same version or git revision as the library, here or on the host. \
+    For another platform or an older libc, build a static binary with `cargo xtask release`, and name it in FLEETBOX_HOST_COMMAND";
+/// The offset of `e_machine` in an ELF header.
+const ELF_MACHINE_AT: usize = 18;
+
+pub(super) struct HostBinary {
+    pub path: PathBuf,
+    pub content: Vec<u8>,
+    pub sha256: String,
+}
+
+fn candidates() -> Vec<PathBuf> {
+    let mut paths = Vec::new();
+    if let Some(named) = env::path(env::HOST_COMMAND) {
+        paths.extend(
+            ["x86_64", "aarch64"]
+                .map(|arch| named.join(format!("fleetbox-{arch}-unknown-linux-musl"))),
+        );
+        paths.push(named);
+    } else {
+        paths.extend(std::env::current_exe().ok().filter(|path| path.ends_with("fleetbox")));
+        paths.extend(which("fleetbox"));
+    }
+    paths.retain(|path| path.is_file());
+    paths
+}
+
+/// The content digest in a binary's name on the host.
+pub(super) async fn digest(path: &Path) -> Result<String> {
+    let (_, id) = send::identified(path).await?;
+    Ok(format!("{:.24}", id.digest.0))
+}
+
+/// Any binary of the right build will do, unless the user has named one.
+pub(super) async fn accepted_digests() -> Result<Vec<String>> {
+    if env::path(env::HOST_COMMAND).is_none() {
+        return Ok(vec!["any".to_owned()]);
+    }
+    let mut digests = Vec::new();
+    for path in candidates() {
+        digests.push(digest(&path).await?);
+    }
+    Ok(digests)
+}
+
+/// `platform` is the host's `uname -sm`.
+pub(super) async fn for_platform(platform: &str) -> Result<HostBinary> {
+    let machine = match platform {
+        "Linux x86_64" => Some(62),
+        "Linux aarch64" => Some(183),
+        _ => None,
+    };
+    let message =
+        format!("neither side has a fleetbox of build {} for {platform}", greeting::BUILD);
+    work::run("read the command", move |_| {
+        let mut error = Error::new(ErrorKind::HostUnreachable, message).hint(HOW_TO_GET);
+        for path in candidates() {
+            let content = std::fs::read(&path).map_err(|e| Error::io("read", &path, e))?;
+            if !content.starts_with(b"\x7fELF") || content.get(ELF_MACHINE_AT) != machine.as_ref() {
+                continue;
+            }
+            if memchr::memmem::find(&content, greeting::CURRENT.as_bytes()).is_some() {
+                let sha256 = hex(&Sha256::digest(&content));
+                return Ok(HostBinary { path, content, sha256 });
+            }
+            error = error.because(&format!("{} is a different build", path.display()));
+        }
+        Err(error)
+    })
+    .await
+}
