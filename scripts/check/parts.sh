@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # The parts of ./check, which its header describes.
 
-PARTS=(hardened macos slow switch crash hosts host-guests crash-cases lost-writes long releases serve container likenesses qemus vz vz-modes macs arm nested machines campaign fuzz fresh)
+PARTS=(hardened macos slow switch crash hosts host-setups host-guests crash-cases lost-writes long releases serve container likenesses qemus vz vz-modes macs arm nested machines campaign fuzz fresh)
 
 part_slow() {
     get_test_images
@@ -103,23 +103,43 @@ on_host() {
     FLEETBOX_HOME=$results/caller nextest "$2-$1" "$3" --status-level fail --run-ignored all
 }
 
+HOST_SCENARIOS="($SCENARIOS - test(/::(hardened|guards)::|eleventh/))"
+
+# fakes_on_host KIND NAME FILTERSET [SHELL_LINE]
+fakes_on_host() { FLEETBOX_BACKEND=fake FLEETBOX_REQUIRE=fake on_host "$@"; }
+
+# guests_on_host KIND NAME REGEX
+guests_on_host() {
+    local -x IMAGE
+    IMAGE=$("$fleetbox" image pull debian-12-small | cut -d ' ' -f 2-)
+    # shellcheck disable=SC2016
+    FLEETBOX_REQUIRE=qemu on_host "$1" "$2" "binary_id(fleetbox::it) & test(/$3/)" 'fleetbox image import "$IMAGE" debian-12'
+}
+
 part_hosts() {
-    local kind
-    for kind in ssh kubernetes; do
-        FLEETBOX_BACKEND=fake FLEETBOX_REQUIRE=fake attempt on_host $kind fakes \
-            "($SCENARIOS - test(/::(hardened|guards)::|eleventh/)) | test(/^remote::over_$kind/)"
-    done
+    get_small_image
+    # The boot leaves one processor idle.
+    attempt guests_on_host ssh guest a_fork_goes_on &
+    attempt nextest canary 'test(no_string_of_a_reply)' --run-ignored all
+    wait
+    attempt fakes_on_host ssh fakes "$HOST_SCENARIOS | test(/^remote::over_ssh/) - test(::setup_)" \
+        'export FLEETBOX_HOST=ssh://down,ssh://lab,ssh://lab2'
+    attempt fakes_on_host kubernetes fakes "$HOST_SCENARIOS & test(::clusters::) | test(/^remote::over_kubernetes/) - test(::setup_)"
+}
+
+part_host-setups() {
+    local -x RELEASED=$results/released/fleetbox
+    install -Ds "$("$xtask" releases build 34a6117)" "$RELEASED"
+    attempt fakes_on_host ssh setups 'test(remote::over_ssh::setup_)'
+    attempt fakes_on_host kubernetes setups 'test(remote::over_kubernetes::setup_)'
+    attempt fakes_on_host kubernetes scenarios "$HOST_SCENARIOS"
 }
 
 part_host-guests() {
     get_test_images
     local kind tests='^readme::the_journal|clusters::a_partition|a_fork_goes_on|boots::a_power|the_ports_of_the_host|datagrams_and_echo|a_capture_has_each|kept_for_the_debugger'
-    local -x IMAGE
-    IMAGE=$("$fleetbox" image pull debian-12-small | cut -d ' ' -f 2-)
-    for kind in ssh kubernetes; do
-        # shellcheck disable=SC2016
-        FLEETBOX_REQUIRE=qemu attempt on_host $kind guests "binary_id(fleetbox::it) & test(/$tests/)" 'fleetbox image import "$IMAGE" debian-12'
-    done
+    for kind in ssh kubernetes; do attempt guests_on_host $kind guests "$tests"; done
+    attempt nextest lent-port 'test(a_lent_port_is_withdrawn)' --run-ignored all
 }
 
 part_container() {

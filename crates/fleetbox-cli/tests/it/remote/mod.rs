@@ -1,5 +1,10 @@
 //! Owns the tests of other hosts: a transport that breaks, several hosts, and the real ones of `scripts/*-host`.
 
+mod lists;
+mod over_kubernetes;
+mod over_ssh;
+mod trust;
+
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -10,6 +15,8 @@ use tokio::task::JoinSet;
 
 use crate::home::{GONE, Home};
 use crate::process::{FLEETBOX, Ran};
+
+const HELPERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/remote");
 
 /// An engine on that state root, behind a relay that notes its pid.
 fn address(home: &Home, settings: &str) -> String {
@@ -27,6 +34,39 @@ fn on(caller: &Home, host: &str, words: &str) -> Command {
 
 fn run(caller: &Home, host: &str, words: &str) -> Ran {
     on(caller, host, words).output().unwrap().into()
+}
+
+/// Starts all commands before it waits for any.
+fn at_once(commands: impl Iterator<Item = Command>) -> Vec<Ran> {
+    let children: Vec<_> = commands.map(|mut command| command.spawn().unwrap()).collect();
+    children.into_iter().map(|child| child.wait_with_output().unwrap().into()).collect()
+}
+
+/// A host whose answers to one operation are replaced by this JSON.
+fn answering(home: &Home, operation: &str, json: &str) -> String {
+    mocked(home, &format!("answer {operation} '{json}'"))
+}
+
+fn mocked(home: &Home, arguments: &str) -> String {
+    format!(
+        "exec:cd / && FLEETBOX_BACKEND=fake FLEETBOX_HOME={} python3 {HELPERS}/mock_engine.py {FLEETBOX} {arguments}",
+        home.path().display()
+    )
+}
+
+/// Runs a shell line on a terminal, and types the answer at each prompt. Returns all that the terminal showed.
+fn on_terminal(caller: &Home, line: &str, prompt: &str, answer: &str) -> String {
+    let mut python = caller.program("python3");
+    Ran::from(
+        python.arg(format!("{HELPERS}/terminal.py")).args([line, prompt, answer]).output().unwrap(),
+    )
+    .ok()
+}
+
+/// The command of release 34a6117.
+fn released(caller: &Home, host: &str, words: &str) -> Ran {
+    let mut command = caller.program(std::env::var("RELEASED").unwrap());
+    command.env("FLEETBOX_HOST", host).args(words.split(' ')).output().unwrap().into()
 }
 
 fn shell(line: &str) -> String {
@@ -193,104 +233,4 @@ async fn two_hundred_callers_spread_over_twenty_engines() -> fleetbox::Result<()
         vm.destroy().await?;
     }
     Ok(())
-}
-
-#[test]
-#[ignore = "needs scripts/ssh-host"]
-fn over_ssh_a_killed_client_is_replaced_and_refusals_name_the_host() {
-    let caller = Home::new();
-    let mut echo = Echo::start(&caller, "ssh://lab:22");
-    shell(&format!("pkill -KILL -x ssh -P {}", echo.0.id()));
-    echo.answers();
-    echo.end().ok();
-    for (host, said) in
-        [("ssh://lab:23", "Connection refused"), ("ssh://stranger@lab", "Permission denied")]
-    {
-        run(&caller, host, "ls").refused(3, &["ssh://", "lab", said]);
-    }
-    for (command, said) in
-        [("/etc/passwd", "neither side has"), ("/usr/bin/false", "cannot install")]
-    {
-        Ran::from(
-            on(&caller, "ssh://lab", "ls").env("FLEETBOX_HOST_COMMAND", command).output().unwrap(),
-        )
-        .refused(3, &["ssh://lab", said]);
-    }
-    run(&caller, "ssh://lab", "up openssh --backend fake").ok();
-    let config = caller.path().join("config");
-    std::fs::write(&config, run(&caller, "ssh://lab", "ssh-config openssh").ok()).unwrap();
-    assert_eq!(
-        shell(&format!("/usr/bin/ssh -F {} openssh hostname", config.display())),
-        "openssh\n"
-    );
-    run(&caller, "ssh://lab", "rm -f openssh").ok();
-}
-
-#[test]
-#[ignore = "needs scripts/kubernetes-host"]
-fn over_kubernetes_a_pod_comes_and_goes_and_refusals_have_their_reasons() {
-    let (caller, pod) = (Home::new(), "pods -n tests -l fleetbox/run=own");
-    let host = "k8s://tester/tests?run=own&memory=1G&idle=10&template=../../contrib/kubernetes/template.yaml";
-    run(&caller, host, "ls").ok();
-    assert_eq!(shell(&format!("kubectl get {pod} -o name")), "");
-    let mut echo = Echo::start(&caller, host);
-    let manifest = shell(&format!("kubectl get {pod} -o yaml"));
-    assert!(
-        manifest.contains("FLEETBOX_CACHE_GIB") && manifest.contains("memory: 2Gi"),
-        "{manifest}"
-    );
-    run(&caller, host, "up big --backend fake --memory 8G").refused(1, &["has 2048"]);
-    shell(&format!("pkill -KILL -x kubectl -P {}", echo.0.id()));
-    echo.answers();
-    shell(&format!("kubectl --context admin delete {pod}"));
-    echo.end().refused(255, &["pod was deleted"]);
-    assert_eq!(shell(&format!("kubectl get {pod} -o name")), "", "the clean-up has made a pod");
-
-    let mut echo = Echo::start(&caller, host);
-    echo.0.kill().unwrap();
-    echo.end();
-    shell(&format!(
-        "kubectl --context admin wait {pod} --for 'jsonpath={{.status.phase}}=Succeeded' --timeout 2m"
-    ));
-    for (host, said) in [
-        ("k8s://default", "Forbidden"),
-        ("k8s://tests?memory=300G", "exceeded quota"),
-        ("k8s://tests?kvm=example.org/kvm&pending=4", "Insufficient example.org/kvm"),
-    ] {
-        run(&caller, host, "up web --backend fake").refused(3, &["k8s://", said]);
-    }
-    assert_eq!(shell(&format!("kubectl get {pod} -o name")), "");
-    Ran::from(on(&caller, host, "ls").env("PATH", "/absent").output().unwrap())
-        .refused(3, &["cannot run kubectl"]);
-}
-
-#[cfg(feature = "unstable-fake")]
-#[test]
-fn a_host_cannot_make_the_caller_upload_a_file_that_it_never_named() {
-    const LIAR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/lying_host.py");
-    let caller = Home::new();
-    let far = Home::new();
-    let dir = tempfile::tempdir().unwrap();
-    let run_in_dir = |host: &str, words: &str| -> Ran {
-        on(&caller, host, words).current_dir(&dir).output().unwrap().into()
-    };
-    let mut disk = vec![0; 1 << 20];
-    disk[510..512].copy_from_slice(&[0x55, 0xaa]);
-    std::fs::write(dir.path().join("base.raw"), disk).unwrap();
-    std::fs::write(dir.path().join("recipe"), "from ./base.raw\nrun true\nrun true\n").unwrap();
-
-    let honest = address(&far, "FLEETBOX_BACKEND=fake");
-    let pulled = run_in_dir(&honest, "image pull ./base.raw").ok();
-    let alias = pulled.split(' ').next().unwrap();
-    let secret = format!("./{}", "s".repeat(alias.len() - 2));
-    std::fs::write(dir.path().join(&secret), "CANARY").unwrap();
-    let lying = format!("{honest} | python3 {LIAR} {alias} {secret}");
-
-    let built = run_in_dir(&lying, "image build -f recipe --as derived");
-    for blob in far.path().join("cache/blobs").read_dir().unwrap() {
-        assert!(std::fs::read(blob.unwrap().path()).unwrap() != b"CANARY", "the host got the file");
-    }
-    built.ok();
-    // A script would pass this name on to `--image`.
-    run_in_dir(&lying, "image pull ./base.raw").fails(3, &["which is a path"]);
 }
