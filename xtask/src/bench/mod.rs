@@ -8,6 +8,7 @@ mod crash;
 mod daily;
 mod fixture;
 mod host;
+mod host_released;
 mod image;
 mod kvm;
 mod net;
@@ -87,6 +88,11 @@ const FIGURES: &[(&str, &str, Measure)] = &[
     ("net-throughput", "guest to guest, against a bridge by hand", net::flow::throughput),
     ("net-faults", "what links are asked for and what they do", net::faults::faults),
     (HOST, "the host in FLEETBOX_HOST against this one", host::host),
+    (
+        "host-released",
+        "commands on the SSH host in FLEETBOX_HOST, against 34a6117",
+        host_released::measure,
+    ),
     (KVM, "cloud-hypervisor against QEMU and against itself alone", kvm::kvm),
 ];
 
@@ -162,7 +168,7 @@ fn choose(names: &[String]) -> Outcome<Vec<(&'static str, &'static str, Measure)
         )));
     }
     let named = |figure: &str| names.iter().any(|name| is(figure, name));
-    let wanted = |name: &str| named(name) || (names.is_empty() && name != KVM && name != HOST);
+    let wanted = |name: &str| named(name) || (names.is_empty() && name != KVM && !is(name, HOST));
     Ok(FIGURES.iter().filter(|f| wanted(f.0)).copied().collect())
 }
 
@@ -194,7 +200,7 @@ mod tests {
 
     #[test]
     fn figures_are_chosen_by_name_and_have_names_of_their_own() {
-        assert_eq!(choose(&[]).unwrap().len(), FIGURES.len() - 2);
+        assert_eq!(choose(&[]).unwrap().len(), FIGURES.len() - 3);
         assert_eq!(choose(&[KVM.to_owned()]).unwrap().len(), 1);
         assert_eq!(choose(&["crates".to_owned()]).unwrap()[0].0, "crates");
         assert_eq!(choose(&["net".to_owned()]).unwrap().len(), 6);
