@@ -118,18 +118,20 @@ guests_on_host() {
 
 part_hosts() {
     get_small_image
-    # The boot leaves one processor idle.
+    # These expect "not found", which no host list answers while one of its hosts is down.
+    local absent="$HOST_SCENARIOS & test(/a_destroyed_|forgets_one_that|a_fork_goes_on|snapshots::what_cannot_be/)"
     attempt guests_on_host ssh guest a_fork_goes_on &
-    attempt nextest canary 'test(no_string_of_a_reply)' --run-ignored all
-    wait
-    attempt fakes_on_host ssh fakes "$HOST_SCENARIOS | test(/^remote::over_ssh/) - test(::setup_)" \
-        'export FLEETBOX_HOST=ssh://down,ssh://lab,ssh://lab2'
+    local guest=$!
+    attempt fakes_on_host ssh one-down "$HOST_SCENARIOS - ($absent)" 'export FLEETBOX_HOST=ssh://down,ssh://lab,ssh://lab2'
+    wait "$guest"
+    attempt fakes_on_host ssh fakes "$absent | test(/^remote::over_ssh/) - test(::setup_)" 'export FLEETBOX_HOST=ssh://lab,ssh://lab2'
     attempt fakes_on_host kubernetes fakes "$HOST_SCENARIOS & test(::clusters::) | test(/^remote::over_kubernetes/) - test(::setup_)"
 }
 
 part_host-setups() {
     local -x RELEASED=$results/released/fleetbox
     install -Ds "$("$xtask" releases build 34a6117)" "$RELEASED"
+    attempt nextest canary 'test(no_string_of_a_reply)' --run-ignored all
     attempt fakes_on_host ssh setups 'test(remote::over_ssh::setup_)'
     attempt fakes_on_host kubernetes setups 'test(remote::over_kubernetes::setup_)'
     attempt fakes_on_host kubernetes scenarios "$HOST_SCENARIOS"

@@ -97,7 +97,7 @@ fn no_string_of_a_reply_is_opened_run_or_printed_raw() {
         "exec --new-login web true",
         "snapshot ls",
         "image ls",
-        "run --from saved -- true",
+        "up another --from saved",
         "snapshot revert fork",
         "restart web",
         "image build -f recipe --as app",
@@ -124,13 +124,16 @@ fn no_string_of_a_reply_is_opened_run_or_printed_raw() {
                 !ran.stdout.contains('\x1b') && !ran.stderr.contains('\x1b') && ran.code != 101,
                 "{context}"
             );
+            if words.starts_with("up") {
+                far.ok(["rm", "-f", "another"]);
+            }
             // Otherwise the next build would be cached.
             if words.starts_with("image build") {
                 far.run(["image", "rm", "-f", "app"]);
             }
         }
     }
-    run_in_dir(&honest, "rm -f fork web").ok();
+    run_in_dir(&honest, "rm -f another fork web").ok();
     std::fs::read(&canaries[0]).unwrap();
     if is_untouched() {
         crate::process::skipped(
