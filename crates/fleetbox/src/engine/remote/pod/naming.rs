@@ -36,9 +36,10 @@ impl PodNaming {
         let group = digest(&json!([user, env::host_name(), job, address.volume]).to_string());
         // Creating the pod reports a template that cannot be read.
         let template = address.template.as_ref().and_then(|path| std::fs::read(path).ok());
-        let PodAddress { image, arch, kvm, storage_mib, idle, deadline, .. } = address;
+        let PodAddress { image, arch, kvm, memory_mib, storage_mib, idle, deadline, .. } = address;
         let settings = digest(
-            &json!([group, image, arch, kvm, storage_mib, idle, deadline, template]).to_string(),
+            &json!([group, image, arch, kvm, memory_mib, storage_mib, idle, deadline, template])
+                .to_string(),
         );
         Self {
             own_prefix: format!("fleetbox-{user:.20}-p{ENGINE_PROTOCOL}-{BUILD}-{settings}-"),
