@@ -5,11 +5,27 @@ use std::io::{self, Write};
 use std::time::{Duration, SystemTime};
 
 use comfy_table::{Table, presets};
-use fleetbox::{ImageInfo, ImageState, Unusable, VmInfo};
+use fleetbox::{ImageInfo, ImageState, State, Unusable, VmInfo};
 use serde::Serialize;
 
 /// The state of what is stored but cannot be used.
 pub(crate) const UNUSABLE: &str = "unusable";
+
+/// The JSON fields that scripts for the Go fleetbox read.
+#[derive(Debug, Serialize)]
+pub(crate) struct GoFields {
+    ip: String,
+    memory_mb: u32,
+    disk_mb: u64,
+}
+
+impl GoFields {
+    pub(crate) fn of(info: &VmInfo) -> Self {
+        let ip =
+            if info.state == State::Stopped { String::new() } else { info.address.to_string() };
+        Self { ip, memory_mb: info.memory_mib, disk_mb: u64::from(info.disk_gib) << 10 }
+    }
+}
 
 /// Prints `value` as JSON, indented, with a final newline.
 pub(crate) fn json(value: &impl Serialize) -> io::Result<()> {

@@ -64,7 +64,10 @@ pub use api::deprecated::{ChildStderr, ChildStdout, Fault, Image, NetworkFault};
 pub use api::derive::ImageRecipe;
 pub use api::fault::FaultGuard;
 pub use api::health::{Ailment, Finding, HealthMark};
-pub use api::host::{Host, list, nested_virt_supported, prune, resolve, snapshots, unusable};
+pub use api::host::{
+    Host, hardware_nested_virt_supported, list, nested_virt_supported, prune, resolve, snapshots,
+    unusable,
+};
 pub use api::snapshot::Snapshot;
 pub use api::unusable::Unusable;
 pub use api::vm::builder::VmBuilder;
@@ -126,6 +129,7 @@ pub mod __private {
     pub use crate::engine::remote::greeting::{BUILD, ENGINE_PROTOCOL, IMAGE_TAG};
     pub use crate::engine::remote::stdio::{serve_stdio, until_idle};
     pub use crate::ssh::attached::{LocalStreams, hang_up, show_as};
+    pub use crate::store::go_tool::go_vms;
     pub use crate::sys::nofollow::append_below;
     pub use crate::sys::process::ignores_hang_up;
     pub use crate::sys::user::{as_invoking, open_as_invoking};

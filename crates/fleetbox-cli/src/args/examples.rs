@@ -137,6 +137,11 @@ Examples:
   fleetbox net show
   fleetbox net heal a";
 
+pub(super) const NET_RUN: &str = "\
+Examples:
+  fleetbox net run db -- redis-cli -c -h db-1 get key
+  fleetbox net run web -- ping -c 1 web";
+
 pub(super) const NET_ISOLATE: &str = "\
 Examples:
   fleetbox net isolate web

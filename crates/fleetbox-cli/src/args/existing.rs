@@ -13,8 +13,11 @@ use crate::complete;
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Down {
     /// Names of machines or clusters
-    #[arg(required = true, value_name = "NAME", add = ArgValueCompleter::new(complete::names))]
+    #[arg(required_unless_present = "all", value_name = "NAME", add = ArgValueCompleter::new(complete::names))]
     pub names: Vec<String>,
+    /// Stop all VMs, including those of running tests
+    #[arg(long, conflicts_with = "names")]
+    pub all: bool,
     /// Cut the power of a machine that has not shut down within this time; 0 cuts it at once [default: 60s]
     #[arg(long, value_name = "TIME", value_parser = time_or_zero)]
     pub grace: Option<Duration>,
@@ -57,6 +60,9 @@ pub(crate) struct Cp {
     /// A path on this host, or NAME:PATH in a machine. If it is an existing directory, the copy is put into it
     #[arg(value_hint = ValueHint::AnyPath, value_parser = side, add = ArgValueCompleter::new(complete::sides))]
     pub to: Side,
+    /// Copy to exactly this path even if it is a directory, and create its parents
+    #[arg(long)]
+    pub exact: bool,
     #[command(flatten)]
     pub login: super::process::Login,
     /// Copy at most this much from a machine; a number alone is bytes [default: 64G]
@@ -116,8 +122,11 @@ pub(crate) struct Port {
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Rm {
     /// Names of machines or clusters
-    #[arg(required = true, value_name = "NAME", add = ArgValueCompleter::new(complete::names))]
+    #[arg(required_unless_present = "all", value_name = "NAME", add = ArgValueCompleter::new(complete::names))]
     pub names: Vec<String>,
+    /// Delete all VMs, including those of running tests
+    #[arg(long, conflicts_with = "names")]
+    pub all: bool,
     /// Do not ask
     #[arg(short, long)]
     pub yes: bool,

@@ -23,6 +23,9 @@ pub(crate) struct Machine {
     /// Memory; a number alone is MiB [default: 4G]
     #[arg(long, value_name = "SIZE", value_parser = memory_mib, help_heading = "Machine")]
     pub memory: Option<u32>,
+    /// The same as --memory, but the default unit is GiB
+    #[arg(long, value_name = "SIZE", value_parser = super::value::memory_from_gib, conflicts_with = "memory", help_heading = "Machine")]
+    pub mem: Option<u32>,
     /// Size of the disk; a number alone is GiB [default: 20G]
     #[arg(long, value_name = "SIZE", value_parser = disk_gib, help_heading = "Machine")]
     pub disk: Option<u32>,

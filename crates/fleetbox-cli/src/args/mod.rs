@@ -180,6 +180,7 @@ impl Command {
                 | Command::Ssh(_)
                 | Command::Exec(_)
                 | Command::Crash(crash::CrashCommand::Shell { .. })
+                | Command::Net(net::Net { command: net::NetCommand::Run { .. } })
         )
     }
 
@@ -222,6 +223,7 @@ pub(crate) enum CompletionShell {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
+    #[value(alias = "table")]
     Text,
     Json,
 }

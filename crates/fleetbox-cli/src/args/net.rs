@@ -19,6 +19,16 @@ pub(crate) struct Net {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum NetCommand {
+    /// Run a program of this host inside a cluster's network, where it reaches the VMs by address and name
+    #[command(after_help = examples::NET_RUN)]
+    Run {
+        /// Name of the cluster, or of one of its VMs
+        #[arg(add = ArgValueCompleter::new(complete::names))]
+        name: String,
+        /// The program and its arguments
+        #[arg(required = true, trailing_var_arg = true, value_name = "COMMAND", value_hint = ValueHint::CommandWithArguments)]
+        command: Vec<std::ffi::OsString>,
+    },
     /// Cut a machine off from all other machines and the outside world; `ssh` still reaches it
     #[command(after_help = examples::NET_ISOLATE)]
     Isolate {

@@ -17,7 +17,7 @@ use crate::complete;
 pub(crate) struct Up {
     /// Names of machines; with -n, names of clusters. Several machines form one cluster: they reach each other by name,
     /// and either all of them start or none
-    #[arg(required = true, value_name = "NAME", add = ArgValueCompleter::new(complete::names))]
+    #[arg(default_value = "default", value_name = "NAME", add = ArgValueCompleter::new(complete::names))]
     pub names: Vec<String>,
     /// Start the cluster NAME with the machines NAME-1 to NAME-COUNT
     #[arg(short = 'n', long, value_name = "COUNT", value_parser = count, help_heading = "Start")]

@@ -22,6 +22,12 @@ pub(crate) fn memory_mib(text: &str) -> Result<u32, Refused> {
     whole(text, MIB, MEMORY_MIB_MIN, MEMORY_MIB_MAX)
 }
 
+/// Memory in MiB, from a size whose default unit is GiB.
+pub(crate) fn memory_from_gib(text: &str) -> Result<u32, Refused> {
+    let unit = if text.ends_with(|c: char| c.is_ascii_digit()) { "G" } else { "" };
+    memory_mib(&format!("{text}{unit}"))
+}
+
 /// A machine's disk; a number alone is GiB.
 pub(crate) fn disk_gib(text: &str) -> Result<u32, Refused> {
     whole(text, GIB, 1, DISK_GIB_MAX)

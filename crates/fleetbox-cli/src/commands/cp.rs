@@ -20,13 +20,21 @@ pub(super) async fn run(args: Cp) -> Outcome {
         (Side::Host(host), Side::Guest { vm, path }) => {
             let vm = args.login.to(&vm)?;
             let Some(path) = absolute(&vm, &path).await? else { return no_home(&vm) };
-            vm.copy_to(host, &path).await?;
+            if args.exact {
+                vm.copy_to_exact(host, &path).await?;
+            } else {
+                vm.copy_to(host, &path).await?;
+            }
             Ok(0)
         }
         (Side::Guest { vm, path }, Side::Host(host)) => {
             let vm = args.login.to(&vm)?;
             let Some(path) = absolute(&vm, &path).await? else { return no_home(&vm) };
-            let copied = vm.copy_from_within(&path, host, limits).await?;
+            let copied = if args.exact {
+                vm.copy_from_exact_within(&path, host, limits).await?
+            } else {
+                vm.copy_from_within(&path, host, limits).await?
+            };
             for link in &copied.left_out {
                 let (path, target) = (&link.path, &link.target);
                 report::warning(&format!(

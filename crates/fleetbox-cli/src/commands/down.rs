@@ -5,7 +5,8 @@ use crate::Outcome;
 use crate::args::existing::Down;
 
 pub(super) async fn run(args: Down) -> Outcome {
-    each(&args.names, move |vm| async move {
+    let names = if args.all { super::all_names().await? } else { args.names };
+    each(&names, move |vm| async move {
         match args.grace {
             Some(grace) => vm.stop_within(grace).await,
             None => vm.stop().await,

@@ -16,6 +16,9 @@ use crate::{Outcome, render};
 struct Inspected {
     #[serde(flatten)]
     info: VmInfo,
+    /// Only in JSON, because these repeat other fields.
+    #[serde(flatten)]
+    go: Option<render::GoFields>,
     arch: Arch,
     user: String,
     holder_pid: Option<u32>,
@@ -39,7 +42,7 @@ struct File {
 pub(super) async fn run(args: Inspect) -> Outcome {
     let mut machines = Vec::new();
     for vm in resolve_all(&args.names)? {
-        machines.push(inspected(&vm).await?);
+        machines.push(inspected(&vm, args.output.output).await?);
     }
     Ok(printed(match args.output.output {
         Format::Json => render::json(&machines),
@@ -47,13 +50,14 @@ pub(super) async fn run(args: Inspect) -> Outcome {
     }))
 }
 
-async fn inspected(vm: &Vm) -> Result<Inspected, Error> {
+async fn inspected(vm: &Vm, format: Format) -> Result<Inspected, Error> {
     let info = vm.info().await?;
     let console = vm.console_path();
     // The files of another engine's machine are not known.
     let files = console.parent().map(files).transpose()?.unwrap_or_default();
     let directory = console.parent().unwrap_or(&console).to_owned();
     Ok(Inspected {
+        go: (format == Format::Json).then(|| render::GoFields::of(&info)),
         arch: info.arch,
         user: info.user.clone(),
         holder_pid: info.holder_pid,

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use fleetbox::UnusableKind;
+use fleetbox::{UnusableKind, VmInfo};
 use serde::Serialize;
 
 use super::{Chosen, answered, printed, reported, unusable};
@@ -14,7 +14,12 @@ use crate::{Outcome, render, report};
 #[derive(Serialize)]
 #[serde(untagged)]
 enum Row<'a> {
-    Vm(&'a fleetbox::VmInfo),
+    Vm {
+        #[serde(flatten)]
+        info: &'a VmInfo,
+        #[serde(flatten)]
+        go: render::GoFields,
+    },
     Unusable {
         name: &'a str,
         cluster: Option<&'a str>,
@@ -40,6 +45,9 @@ pub(super) async fn run(args: Ls) -> Outcome {
     }
     let mut unusable = unusable(&[UnusableKind::Vm])?;
     unusable.retain(|vm| is_asked(&vm.name));
+    if args.names.is_empty() && !args.quiet {
+        super::mention_go_vms();
+    }
     if vms.is_empty() && worst == 0 && !args.quiet {
         report::nothing("no machines; `fleetbox up NAME` creates one");
     }
@@ -57,7 +65,12 @@ pub(super) async fn run(args: Ls) -> Outcome {
                 error: vm.error.message().to_owned(),
                 host: vm.host(),
             });
-            render::json(&vms.iter().map(Row::Vm).chain(unusable).collect::<Vec<_>>())
+            render::json(
+                &vms.iter()
+                    .map(|info| Row::Vm { info, go: render::GoFields::of(info) })
+                    .chain(unusable)
+                    .collect::<Vec<_>>(),
+            )
         }
         Format::Text if vms.is_empty() && unusable.is_empty() => Ok(()),
         Format::Text => render::vms_table(&vms, &unusable),

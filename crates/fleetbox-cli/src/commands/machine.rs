@@ -28,7 +28,7 @@ impl Machine {
         let given = GivenOptions(builder)
             .each(&self.image, VmBuilder::image)
             .each(self.cpus, VmBuilder::cpus)
-            .each(self.memory, VmBuilder::memory_mib)
+            .each(self.memory.or(self.mem), VmBuilder::memory_mib)
             .each(self.disk, VmBuilder::disk_gib)
             .each(self.arch, VmBuilder::arch)
             .each(&self.fixture, |vm, fixture| vm.fixtures([fixture.clone()]))

@@ -15,6 +15,7 @@ mod logs;
 mod ls;
 mod machine;
 mod net;
+mod net_run;
 mod port;
 mod process;
 mod prune;
@@ -137,6 +138,28 @@ impl Chosen {
             .map(Vm::name)
             .chain(self.unusable.iter().map(|vm| vm.name.as_str()))
             .collect()
+    }
+}
+
+/// The names for `--all`. Fails if a host does not answer, because its VMs would be missed.
+async fn all_names() -> Result<Vec<String>, Error> {
+    mention_go_vms();
+    let name = |listed: Result<fleetbox::VmInfo, Error>| match listed {
+        Ok(vm) => Ok(vm.name),
+        Err(error) => error.vm_name().map(str::to_owned).ok_or(error),
+    };
+    fleetbox::list().await?.into_iter().map(name).collect()
+}
+
+fn mention_go_vms() {
+    if host().is_empty()
+        && let Ok(names) = fleetbox::__private::go_vms()
+        && let Some(first) = names.first()
+    {
+        report::warning(&format!(
+            "ignoring VMs of the Go fleetbox: {}; `fleetbox inspect {first}` shows how to bring one over",
+            names.join(", ")
+        ));
     }
 }
 

@@ -14,6 +14,9 @@ use crate::{Outcome, render, report};
 
 pub(super) async fn run(args: Net) -> Outcome {
     match args.command {
+        NetCommand::Run { name, command } => {
+            super::net_run::run(&clusters(&name).await?, &command).await
+        }
         NetCommand::Isolate { vm, on } => {
             let cluster = on.of(of(&vm).await?);
             told(&cluster, cluster.isolate(&vm).await?).await

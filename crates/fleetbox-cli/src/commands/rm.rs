@@ -7,7 +7,8 @@ use crate::args::existing::Rm;
 use crate::{Outcome, report};
 
 pub(super) async fn run(args: Rm) -> Outcome {
-    let chosen = Chosen::of(&args.names, args.force)?;
+    let names = if args.all { super::all_names().await? } else { args.names };
+    let chosen = Chosen::of(&names, args.force || args.all)?;
     let names = chosen.names().join(", ");
     if names.is_empty() {
         return Ok(0);

@@ -48,6 +48,9 @@ fn ls_has_a_table_names_and_json_rows() {
         "egress",
         "nics",
         "host_address",
+        "ip",
+        "memory_mb",
+        "disk_mb",
         "created_at",
     ];
     expected.sort_unstable();

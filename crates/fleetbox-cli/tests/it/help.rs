@@ -65,7 +65,7 @@ const WRONG_CALLS: &[&[&str]] = &[
     &["pause", "web"],
     &["disk", "attach"],
     &["up", "web", "--nic-slots", "999"],
-    &["up"],
+    &["restart"],
     &["up", "web", "--yellow", "x"],
     &["up", "web", "--memry", "2G"],
     &["up", "web", "-x"],

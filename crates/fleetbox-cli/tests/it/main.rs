@@ -72,3 +72,7 @@ mod sudo;
 mod together;
 #[cfg(feature = "unstable-fake")]
 mod timeline;
+#[cfg(feature = "unstable-fake")]
+mod from_go;
+#[cfg(all(feature = "unstable-fake", target_os = "linux"))]
+mod net_run;

@@ -136,6 +136,8 @@ fn an_ordinary_user_boots_works_loses_the_holder_boots_again_and_leaves_nothing(
     let state = user.ok(&["ssh", "web", "--", "systemctl", "is-system-running", "--wait"]);
     assert_eq!(state, "running\n");
 
+    host_programs_are_unprivileged(&user, "web");
+
     let file = user.home().join("file");
     let content: Vec<u8> = (0..500_000_u32).flat_map(u32::to_le_bytes).collect();
     std::fs::write(&file, &content).unwrap();
@@ -208,4 +210,74 @@ fn no_process(home: &Path) {
         }
         left.is_empty()
     });
+}
+
+fn host_programs_are_unprivileged(user: &Account, vm: &str) {
+    let script = format!(
+        "ping -c 1 -W 60 {vm} >&2 && ! ip link set br0 down && id -u && grep CapEff /proc/$$/status"
+    );
+    let ran = user.run(user.program(), &["net", "run", vm, "sh", "-c", &script]);
+    if ran.stderr.contains("userspace switch") {
+        return process::skipped("this user gets no network namespaces");
+    }
+    assert_eq!(ran.ok(), user.run("id", &["-u"]).ok() + "CapEff:\t0000000000000000\n");
+}
+
+#[test]
+#[ignore = "needs redis-cli, and an image with Redis in REDIS_IMAGE"]
+fn redis_cli_on_the_host_follows_the_redirects_of_a_cluster() {
+    let before = interfaces();
+    let user = Account::new(std::env::var("REDIS_IMAGE").unwrap().as_ref());
+    let fleetbox = |line: &str| user.ok(&line.split(' ').collect::<Vec<_>>());
+    let on_host =
+        |script: &str| user.ok(&["net", "run", "db", "timeout", "120", "bash", "-ec", script]);
+    fleetbox(&format!(
+        "up db -n 3 --lean --cpus 1 --memory 768 --egress deny --image {}",
+        user.image.display()
+    ));
+    for vm in ["db-1", "db-2", "db-3"] {
+        fleetbox(&format!(
+            "ssh {vm} -- redis-server --cluster-enabled yes --protected-mode no --daemonize yes"
+        ));
+        on_host(&format!("until redis-cli -h {vm} ping; do sleep 0.2; done"));
+    }
+    on_host("redis-cli --cluster create 10.213.77.{10,11,12}:6379 --cluster-yes");
+    on_host(
+        "for vm in db-{1,2,3}; do until redis-cli -h $vm cluster info | grep -q state:ok; do sleep 0.2; done; done",
+    );
+
+    // Each of these keys belongs to another node.
+    assert_eq!(
+        on_host("for key in a b c; do redis-cli -c -h db-1 set $key $key; done"),
+        "OK\nOK\nOK\n"
+    );
+    assert_eq!(on_host("for vm in db-{1,2,3}; do redis-cli -h $vm dbsize; done"), "1\n1\n1\n");
+    assert!(on_host("redis-cli -h db-1 get a").starts_with("MOVED"));
+    assert_eq!(on_host("redis-cli -c -h db-1 get a"), "a\n");
+
+    let echo = "import os, socket; s = socket.socket(type=socket.SOCK_DGRAM); s.bind(('', 7000)); os.fork() or s.sendto(*s.recvfrom(9))";
+    user.ok(&[
+        "ssh",
+        "db-2",
+        &format!("setsid -w python3 -c \"{echo}\" </dev/null >/dev/null 2>&1"),
+    ]);
+    assert_eq!(on_host("exec 3<>/dev/udp/db-2/7000; printf hi >&3; head -c 2 <&3"), "hi");
+    host_programs_are_unprivileged(&user, "db-3");
+    fleetbox("rm --all --yes");
+    no_process(&user.home());
+    assert_eq!(interfaces(), before);
+}
+
+#[test]
+fn a_state_directory_of_root_gets_a_hint_that_works() {
+    if !is_root() {
+        return process::skipped("only root can prepare this");
+    }
+    let user = Account::new("/etc/hosts".as_ref());
+    std::fs::create_dir(user.home().join(".fleetbox")).unwrap();
+    let list = |setting: &str| {
+        user.run("sh", &["-c", &format!("{setting}; {} ls", user.program().display())])
+    };
+    let error = list("unset FLEETBOX_HOME").refused(3, &["belongs to root"]);
+    list(error.split('`').nth(1).unwrap()).ok();
 }

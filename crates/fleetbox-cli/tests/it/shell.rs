@@ -45,7 +45,7 @@ fn wrong_usage_ends_with_2_and_does_nothing() {
     let wrong: &[&[&str]] = &[
         &[],
         &["frobnicate"],
-        &["up"],
+        &["restart"],
         &["up", "web", "--no-such-flag"],
         &["up", "web", "--cpus", "many"],
         &["up", "web", "--memory", "2K"],

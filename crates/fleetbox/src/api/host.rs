@@ -177,7 +177,14 @@ pub async fn prune() -> Result<Vec<PathBuf>> {
 /// ```
 #[must_use]
 pub fn nested_virt_supported() -> bool {
-    HostPool::from_env().is_ok_and(|pool| now(pool.any_meets(Requirement::Nested)))
+    HostPool::from_env().is_ok_and(|pool| now(pool.any_meets(&[Requirement::Nested])))
+}
+
+/// Like [`nested_virt_supported`], but false if the guests would be emulated. In a test, use `requires(kvm, nested)`.
+#[must_use]
+pub fn hardware_nested_virt_supported() -> bool {
+    HostPool::from_env()
+        .is_ok_and(|pool| now(pool.any_meets(&[Requirement::Kvm, Requirement::Nested])))
 }
 
 /// Lists all VMs of the state root, sorted by cluster and name.

@@ -23,6 +23,10 @@ pub(crate) fn sweep_if_free(dir: &ClusterPaths) -> Result<Vec<PathBuf>> {
     if !dir.dir().exists() {
         return Ok(Vec::new());
     }
+    // A directory that only the Go tool has used gets no lock files.
+    if !dir.lock().exists() && !crate::store::go_tool::members(dir)?.is_empty() {
+        return Ok(Vec::new());
+    }
     let Some(_cluster) = lock::try_lock(&dir.lock())? else { return Ok(Vec::new()) };
     let Some(_holder) = lock::try_lock(&dir.holder_lock())? else { return Ok(Vec::new()) };
     let mut removed = remove_leftovers(dir)?;

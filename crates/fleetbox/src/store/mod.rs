@@ -2,6 +2,7 @@
 //! format or SSH is.
 
 pub(crate) mod format;
+pub(crate) mod go_tool;
 pub(crate) mod lock;
 pub(crate) mod logs;
 pub(crate) mod memory;

@@ -8,6 +8,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::format::{self, Format};
+use super::go_tool;
 use super::paths::{ClusterPaths, MemberPaths, Paths};
 use super::whole::write_json;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -96,7 +97,11 @@ impl VmRecord {
     /// The record in a member's directory, or `None` if there is none.
     pub(crate) fn read(member: &MemberPaths) -> Result<Option<Self>> {
         let name = member.dir().file_name().unwrap_or_default().to_string_lossy();
-        FORMAT.read(&member.config(), &format!("fleetbox rm {name}")).map_err(|e| e.vm(name))
+        let record = FORMAT.read(&member.config(), &format!("fleetbox rm {name}"));
+        if !matches!(record, Ok(Some(_))) {
+            go_tool::refuse(member)?;
+        }
+        record.map_err(|e| e.vm(name))
     }
 
     pub(crate) fn write(&self, member: &MemberPaths) -> Result<()> {
@@ -130,7 +135,13 @@ impl VmRecord {
 /// The members of a cluster, sorted by name. If a member's record cannot be read, only that member is an error.
 pub(crate) fn members(cluster: &ClusterPaths) -> Result<Vec<Result<VmRecord>>> {
     let names = names(cluster.dir())?;
-    Ok(names.iter().filter_map(|name| VmRecord::read(&cluster.member(name)).transpose()).collect())
+    let read = |name| {
+        let member = cluster.member(name);
+        VmRecord::read(&member)
+            .transpose()
+            .filter(|record| record.is_ok() || !go_tool::owns(&member))
+    };
+    Ok(names.iter().filter_map(read).collect())
 }
 
 /// The indices of a cluster's members. A record that cannot be used keeps its index.

@@ -35,6 +35,12 @@ pub(super) fn check(root: &Path) -> Result<()> {
         }
     };
     let uid = rustix::process::geteuid().as_raw();
+    let is_denied =
+        || rustix::fs::access(root, rustix::fs::Access::WRITE_OK) == Err(rustix::io::Errno::ACCESS);
+    if stat.st_uid == 0 && is_denied() {
+        let hint = "use a directory of your own: `export FLEETBOX_HOME=~/.fleetbox-rs`. The Go fleetbox leaves ~/.fleetbox to root";
+        return Err(refused(root, "it belongs to root").hint(hint));
+    }
     match problem(&stat, RootUser { uid, invoking_uid: user::invoking_uid() }) {
         None => Ok(()),
         Some(why) => Err(refused(root, &why)),

@@ -247,3 +247,21 @@ async fn what_cannot_be_a_cluster_is_refused_before_any_work() {
     }
     assert_eq!(Cluster::find(&name).unwrap_err().kind(), ErrorKind::NotFound);
 }
+
+#[tokio::test]
+async fn an_empty_cluster_grows_with_the_options_of_its_builder() -> Result<()> {
+    let builder =
+        Cluster::builder(unique("empty")).backend(Backend::Fake).memory_mib(320).ephemeral(true);
+    assert_eq!(
+        builder.clone().size(1).start_empty().await.unwrap_err().kind(),
+        ErrorKind::InvalidSpec
+    );
+    let cluster = builder.start_empty().await?;
+    assert!(cluster.is_empty());
+    for name in ["web", "db"] {
+        let info = cluster.add(&unique(name)).await?.info().await?;
+        assert!(info.cluster == cluster.name() && info.memory_mib == 320, "{info:?}");
+    }
+    assert_eq!(Cluster::find(cluster.name())?.len(), 2);
+    cluster.destroy().await
+}

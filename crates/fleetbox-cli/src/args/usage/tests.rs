@@ -198,7 +198,7 @@ fn messages_name_the_option_as_it_is_typed() {
         ("up web --yellow", "unknown option --yellow", "`fleetbox up --help` lists its options"),
         ("up web --memry 1", "unknown option --memry", "did you mean --memory?"),
         ("frobnicate", "unknown command \"frobnicate\"", "`fleetbox --help` lists the commands"),
-        ("up", "NAME is missing", "usage: fleetbox up <NAME>..."),
+        ("down", "NAME is missing", "usage: fleetbox down <NAME>..."),
         ("ls -o yaml", "-o cannot be yaml", "use text or json"),
         ("up web --memory", "--memory has no value", "`fleetbox up --help` lists its options"),
         (

@@ -172,6 +172,26 @@ impl ClusterBuilder {
         Ok(Cluster::of_vms(&engine, cluster, self.template, vms))
     }
 
+    /// Returns a handle without members, to be filled with [`Cluster::add`]. Those members get this builder's options. Nothing is
+    /// created until the first one is added.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind) if an option is invalid, or if a size or members are set.
+    pub async fn start_empty(self) -> Result<Cluster> {
+        let name = Name::new(&self.name)?;
+        if self.size.is_some() || self.members.is_some() {
+            return Err(Error::refused(
+                format!("the cluster {name} has members, so it cannot start empty"),
+                "use `start`",
+            ));
+        }
+        let member = self.template.builder(&name);
+        let request = member.request()?;
+        request.spec.check()?;
+        let engine = member.hosts()?.place(std::slice::from_ref(&name), &[request], &[]).await?;
+        Ok(Cluster::of_vms(&engine, name, self.template, Vec::new()))
+    }
+
     /// Checks everything that can be checked without looking at the host.
     fn plan(&self) -> Result<(ClusterPlan, Vec<VmBuilder>)> {
         let cluster = Name::new(&self.name)?;

@@ -5,6 +5,7 @@
 mod builder;
 mod fault_plan;
 mod fork;
+mod host_command;
 mod index;
 mod link;
 mod network;

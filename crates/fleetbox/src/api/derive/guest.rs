@@ -98,7 +98,7 @@ async fn as_root(vm: &Vm, script: &str) -> Result<String> {
 
 /// Copies a file or directory of the host, owned by root.
 pub(super) async fn copy(vm: &Vm, host: &Path, guest: &str) -> Result<()> {
-    copy::copy_to(vm.session(), host, guest, GuestUser::Root).await
+    copy::copy_to(vm.session(), host, guest, GuestUser::Root, copy::CopyPlacement::LikeCp).await
 }
 
 /// Runs a line of shell as root and reports its output line by line.

@@ -9,6 +9,7 @@ mod collect;
 mod console;
 pub(crate) mod disk;
 mod disk_change;
+mod copy;
 mod dump;
 mod evidence;
 mod fork;
@@ -45,8 +46,7 @@ use crate::engine::{Engine, now};
 use crate::model::record::{VmId, VmRecord};
 use crate::model::request::LogKind;
 use crate::model::spec::Name;
-use crate::ssh::copy::{self, GuestUser};
-use crate::ssh::{self, Command, CopyLimits, CopyReport, Session};
+use crate::ssh::{self, Command, Session};
 
 /// The most that [`Vm::console_log`] returns, in bytes. The holder frees the beginning of a larger console.
 const CONSOLE_BYTES_MAX: u64 = 64 * 1024 * 1024;
@@ -182,8 +182,8 @@ impl Vm {
         Arc::ptr_eq(&self.inner, &other.inner)
     }
 
-    /// The VM's address in its cluster's network. The host has no route to it: use
-    /// [`Vm::connect`] or [`Vm::forward`], or as root [`Vm::host_address`].
+    /// The VM's address in its cluster's network. The other members can dial it, and so can a program started with
+    /// [`Vm::host_command`]. **This process cannot**: use [`Vm::connect`] or [`Vm::forward`], or as root [`Vm::host_address`].
     #[must_use]
     pub fn address(&self) -> IpAddr {
         IpAddr::V4(self.inner.record.address)
@@ -256,6 +256,14 @@ impl Vm {
         ssh::ssh(&self.inner.session, command).await.map_err(|e| self.mine(e))
     }
 
+    /// Like [`Vm::ssh`], but returns standard output and standard error together, in the order in which they were written.
+    ///
+    /// # Errors
+    /// As for [`Vm::ssh`]. The error's [output](Error::output) has both streams as its standard output.
+    pub async fn ssh_combined(&self, command: &str) -> Result<String> {
+        self.ssh(&format!("exec 2>&1; {command}")).await
+    }
+
     /// Describes a program to run in the guest, in the manner of [`std::process::Command`].
     #[must_use]
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
@@ -266,58 +274,6 @@ impl Vm {
     #[must_use]
     pub fn shell(&self, line: impl AsRef<OsStr>) -> Command {
         Command::shell(self.inner.session.clone(), line)
-    }
-
-    /// Copies a file or directory from the host into the guest. If `guest` is an existing directory, the copy is placed
-    /// in it under its own name. Otherwise `guest` is the name of the copy, and its parent directory must exist. Modes
-    /// and times are kept, owners are not.
-    ///
-    /// # Errors
-    /// [`ErrorKind::InvalidPath`](crate::ErrorKind::InvalidPath) before any work if `guest` is relative or `host` is
-    /// missing; [`ErrorKind::Copy`](crate::ErrorKind::Copy) if the guest refuses the copy.
-    pub async fn copy_to(&self, host: impl AsRef<Path>, guest: &str) -> Result<()> {
-        copy::copy_to(&self.inner.session, host.as_ref(), guest, GuestUser::Own)
-            .await
-            .map_err(|e| self.mine(e))
-    }
-
-    /// Copies a file or directory from the guest to the host by the same rules as [`Vm::copy_to`], within the default
-    /// [`CopyLimits`]. A hostile guest cannot write outside the destination, whatever earlier copies left there:
-    /// symbolic links that lead out of it are left out and listed in the report. Modes are subject to the umask and
-    /// lose their setuid, setgid and sticky bits.
-    ///
-    /// # Errors
-    /// The errors of [`Vm::copy_to`], and [`ErrorKind::Copy`](crate::ErrorKind::Copy) if the guest sends more than the
-    /// limits allow. The part of a directory that was copied until then stays.
-    pub async fn copy_from(&self, guest: &str, host: impl AsRef<Path>) -> Result<CopyReport> {
-        self.copy_from_within(guest, host, CopyLimits::default()).await
-    }
-
-    /// [`Vm::copy_from`] with limits of the caller's choice.
-    ///
-    /// ```no_run
-    /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
-    /// let limits = fleetbox::CopyLimits::default().bytes(1 << 30);
-    /// let report = vm.copy_from_within("/etc", "etc", limits).await?;
-    /// for link in &report.left_out {
-    ///     println!("{} -> {} was left out", link.path, link.target);
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    /// The errors of [`Vm::copy_from`], and [`ErrorKind::TimedOut`](crate::ErrorKind::TimedOut) after the time in
-    /// `limits`.
-    pub async fn copy_from_within(
-        &self,
-        guest: &str,
-        host: impl AsRef<Path>,
-        limits: CopyLimits,
-    ) -> Result<CopyReport> {
-        copy::copy_from(&self.inner.session, guest, host.as_ref(), limits)
-            .await
-            .map_err(|e| self.mine(e))
     }
 
     /// Connects to a TCP port of the guest. This needs no route: the holder opens the connection inside the cluster's

@@ -12,10 +12,11 @@ use crate::model::record::{VmId, VmRecord};
 use crate::model::spec::Name;
 use crate::ssh::Command;
 use crate::store::paths::{ClusterPaths, Paths};
-use crate::store::{lock, logs, optional};
+use crate::store::{go_tool, lock, logs, optional};
 
 /// Cuts the power of the VM and deletes it with its disk. Does nothing if the VM is gone already.
 pub(crate) async fn destroy(cluster: &ClusterPaths, client: &Client, vm: &Name) -> Result<()> {
+    go_tool::refuse(&cluster.member(vm))?;
     let starter = match lock::lock(&cluster.lock(), || ()).await {
         // Without the directory there is nothing to destroy.
         Err(_) if !cluster.dir().exists() => return Ok(()),

@@ -156,11 +156,11 @@ impl HostPool {
         }))
     }
 
-    /// Whether any host that answers meets the requirement.
-    pub(crate) async fn any_meets(&self, requirement: Requirement) -> bool {
-        let ask = |host: PoolHost| async move { host.engine.unmet(requirement).await };
-        let survey = self.survey(SurveyScope::Usable, ask, Option::is_none).await;
-        survey.answers.iter().any(|answer| answer.value.is_none())
+    /// Whether any host that answers meets all these requirements.
+    pub(crate) async fn any_meets(&self, requirements: &[Requirement]) -> bool {
+        let ask = |host: PoolHost| async move { place::meets(&host.engine, requirements).await };
+        let survey = self.survey(SurveyScope::Usable, ask, |meets| *meets).await;
+        survey.answers.iter().any(|answer| answer.value)
     }
 
     /// The checks of all hosts, the unreachable ones first. If there are several, each begins with a check named `host`.

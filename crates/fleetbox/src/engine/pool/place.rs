@@ -160,10 +160,8 @@ impl StartNeeds<'_> {
         if fit == HostFit::Offers(HostOffer::Has) {
             return Ok(fit);
         }
-        for requirement in &self.requirements {
-            if engine.unmet(*requirement).await?.is_some() {
-                return Ok(HostFit::LacksRequirement);
-            }
+        if !meets(engine, &self.requirements).await? {
+            return Ok(HostFit::LacksRequirement);
         }
         let mut checked = BTreeSet::new();
         for request in self.requests {
@@ -215,6 +213,15 @@ impl StartNeeds<'_> {
         }
         None
     }
+}
+
+pub(super) async fn meets(engine: &Engine, requirements: &[Requirement]) -> Result<bool> {
+    for requirement in requirements {
+        if engine.unmet(*requirement).await?.is_some() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 fn fit_of_refusal(error: Error) -> Result<HostFit> {

@@ -4,6 +4,7 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
+use super::CopyPlacement;
 use super::pack::CopySource;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::ssh::command::Command;
@@ -84,9 +85,16 @@ pub(super) fn check(guest: &str) -> Result<()> {
 }
 
 /// The command that reads an archive from its input.
-pub(super) fn receive(session: &Session, guest: &str, source: &CopySource) -> Command {
-    let mut command = script(session, RECEIVE, guest);
-    command.arg(OsStr::from_bytes(source.base().unwrap_or_default()));
+pub(super) fn receive(
+    session: &Session,
+    guest: &str,
+    source: &CopySource,
+    placement: CopyPlacement,
+) -> Command {
+    let is_exact = placement == CopyPlacement::Exact;
+    let preparation = if is_exact { include_str!("exact.sh") } else { "" };
+    let mut command = script(session, &format!("{preparation}{RECEIVE}"), guest);
+    command.arg(OsStr::from_bytes(source.base().filter(|_| !is_exact).unwrap_or_default()));
     command.arg(if source.kind == CopyKind::Dir { "d" } else { "f" });
     command.args([format!("{:o}", source.mode), source.mtime.to_string()]);
     command

@@ -72,6 +72,14 @@ pub(crate) enum GuestUser {
     Root,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CopyPlacement {
+    /// As in the table above.
+    LikeCp,
+    /// The source's base name is never appended, and missing parents are created.
+    Exact,
+}
+
 /// Copies a file or directory of the host to an absolute path in the guest.
 ///
 /// A file appears whole or not at all. Dropping the future ends both sides. What was already copied of a directory
@@ -81,6 +89,7 @@ pub(crate) async fn copy_to(
     host: &Path,
     guest: &str,
     user: GuestUser,
+    placement: CopyPlacement,
 ) -> Result<()> {
     let what =
         format!("copy {} to {}", host.display(), output::label(guest.as_bytes(), LABEL_CHARS));
@@ -88,7 +97,7 @@ pub(crate) async fn copy_to(
     let path = host.to_owned();
     let source = blocking(move || pack::CopySource::of(&path)).await??;
     let kind = source.kind;
-    let mut command = destination::receive(session, guest, &source);
+    let mut command = destination::receive(session, guest, &source, placement);
     if user == GuestUser::Root {
         command.sudo();
     }

@@ -42,6 +42,27 @@ pub(super) fn check(host: &Path) -> Result<()> {
     if host.metadata().is_ok() { Ok(()) } else { parent_of(host).map(drop) }
 }
 
+/// Checks the destination of an exact copy, and creates its parents.
+pub(super) fn prepare_exact(host: &Path) -> Result<()> {
+    // A trailing slash would make the kernel follow the link.
+    if host.components().as_path().is_symlink() {
+        return Err(not(host, "is a symbolic link"));
+    }
+    // These are the caller's own directories, so unlike those of the state directory they may be links, and get the usual mode.
+    let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
+    let missing: Vec<_> = host.ancestors().skip(1).take_while(is_missing).collect();
+    for dir in missing.into_iter().rev() {
+        match fs::mkdir(dir, Mode::from_raw_mode(0o777)) {
+            Ok(()) | Err(Errno::EXIST) => {}
+            Err(e) => return Err(Error::io("make", dir, e.into())),
+        }
+    }
+    if host.canonicalize().is_ok_and(|path| path.parent().is_none()) {
+        return Err(not(host, "is the root directory"));
+    }
+    Ok(())
+}
+
 /// Where to put a file whose own name is `base`.
 pub(super) fn for_file(host: &Path, base: Option<&OsStr>) -> Result<CopyTarget> {
     let target = match base {

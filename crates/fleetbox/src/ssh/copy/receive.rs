@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use super::destination::{self, CopyKind, base_name};
 use super::limits::{CopyLimits, CopyReport};
 use super::unpack::{self, UnpackFailure, Unpacked};
-use super::{LABEL_CHARS, blocking, check, partly, place, request};
+use super::{CopyPlacement, LABEL_CHARS, blocking, check, partly, place, request};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::{background, timeouts};
 use crate::ssh::child::ChildOutput;
@@ -43,19 +43,23 @@ pub(crate) async fn copy_from(
     guest: &str,
     host: &Path,
     limits: CopyLimits,
+    placement: CopyPlacement,
 ) -> Result<CopyReport> {
     let what =
         format!("copy {} to {}", output::label(guest.as_bytes(), LABEL_CHARS), host.display());
     destination::check(guest).map_err(|e| e.vm(session.vm()))?;
     let path = host.to_owned();
-    blocking(move || place::check(&path)).await??;
+    let is_exact = placement == CopyPlacement::Exact;
+    blocking(move || if is_exact { place::prepare_exact(&path) } else { place::check(&path) })
+        .await??;
     let (packets, receiver) = mpsc::channel(PACKETS_AHEAD);
     let command = destination::send(session, guest);
     let request = request(&command, &what, None, Sink::Stream(packets))?;
     let running = RunningCommand::start(session, request);
     let output = ChildOutput::new(receiver, running.lost());
     let stream = GuestStream { output, silence: limits.silence };
-    let (path, base) = (host.to_owned(), base_name(guest.as_bytes()).map(<[u8]>::to_owned));
+    let path = host.to_owned();
+    let base = base_name(guest.as_bytes()).filter(|_| !is_exact).map(<[u8]>::to_owned);
     let unpacking = blocking(move || {
         let base = base.as_deref().map(OsStr::from_bytes);
         unpack::unpack(stream, &path, base, limits)

@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use super::lab::Lab;
 use crate::ErrorKind;
+use crate::ssh::copy::CopyPlacement::LikeCp;
 use crate::ssh::copy::{CopyLimits, GuestUser, copy_from, copy_to};
 
 super::scenarios!(
@@ -78,11 +79,13 @@ fn listing(root: &Path) -> Vec<String> {
 }
 
 async fn to(lab: &Lab, host: &str, guest: &str) -> crate::Result<()> {
-    copy_to(&lab.session, &lab.path(host), &lab.at(guest), GuestUser::Own).await
+    copy_to(&lab.session, &lab.path(host), &lab.at(guest), GuestUser::Own, LikeCp).await
 }
 
 async fn from(lab: &Lab, guest: &str, host: &str) -> crate::Result<()> {
-    copy_from(&lab.session, &lab.at(guest), &lab.path(host), CopyLimits::default()).await.map(drop)
+    copy_from(&lab.session, &lab.at(guest), &lab.path(host), CopyLimits::default(), LikeCp)
+        .await
+        .map(drop)
 }
 
 fn read(lab: &Lab, name: &str) -> String {
@@ -200,10 +203,11 @@ async fn bad_paths_are_refused_before_any_work(lab: &Lab) {
     fs::write(lab.path("f"), "").unwrap();
     let kind = |result: crate::Result<()>| result.unwrap_err().kind();
     for guest in ["tmp/x", "", "~/x", "/tmp/\0x"] {
-        let result = copy_to(&lab.session, &lab.path("f"), guest, GuestUser::Own).await;
+        let result = copy_to(&lab.session, &lab.path("f"), guest, GuestUser::Own, LikeCp).await;
         assert_eq!(kind(result), ErrorKind::InvalidPath);
-        let result =
-            copy_from(&lab.session, guest, &lab.path("g"), CopyLimits::default()).await.map(drop);
+        let result = copy_from(&lab.session, guest, &lab.path("g"), CopyLimits::default(), LikeCp)
+            .await
+            .map(drop);
         assert_eq!(kind(result), ErrorKind::InvalidPath);
     }
     assert_eq!(kind(to(lab, "missing", "g").await), ErrorKind::InvalidPath);
@@ -317,9 +321,9 @@ async fn a_dropped_copy_ends_both_sides(lab: &Lab) {
         let (to_dir, to_text) = (dir.clone(), lab.at("d"));
         let copying = tokio::spawn(async move {
             if up {
-                copy_to(&session, &path, &to_text, GuestUser::Own).await
+                copy_to(&session, &path, &to_text, GuestUser::Own, LikeCp).await
             } else {
-                copy_from(&session, &text, &to_dir, CopyLimits::default()).await.map(drop)
+                copy_from(&session, &text, &to_dir, CopyLimits::default(), LikeCp).await.map(drop)
             }
         });
         lab.until(|| (temporary(&dir) == 1).then_some(())).await;
@@ -380,7 +384,7 @@ async fn a_guest_that_never_ends_is_not_waited_for(lab: &Lab) {
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
         let (guest, host) = (lab.at("src"), lab.path("back"));
         let began = std::time::Instant::now();
-        let error = copy_from(&lab.session, &guest, &host, limits).await.unwrap_err();
+        let error = copy_from(&lab.session, &guest, &host, limits, LikeCp).await.unwrap_err();
         assert!(began.elapsed() < Duration::from_secs(20), "{tar}: {:?}", began.elapsed());
         assert_eq!(error.kind(), kind, "{tar}: {error:?}");
         assert!(error.report().contains(word), "{tar}: {error:?}");

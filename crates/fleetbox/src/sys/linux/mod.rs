@@ -6,6 +6,7 @@ pub(crate) mod cgroup;
 pub(crate) mod confine;
 pub(crate) mod files;
 pub(crate) mod hypervisor;
+pub(crate) mod join;
 pub(crate) mod landlock;
 pub(crate) mod memory;
 pub(crate) mod namespace;

@@ -4,6 +4,7 @@
 
 pub(crate) mod files;
 pub(crate) mod hypervisor;
+pub(crate) mod join;
 pub(crate) mod limits;
 pub(crate) mod memory;
 pub(crate) mod namespace;

@@ -137,3 +137,40 @@ async fn bad_paths_are_refused_before_any_work(vm: &Vm) -> Result<()> {
     assert!(!dir.path().join("x").exists());
     Ok(())
 }
+
+#[fleetbox::test(with = any_system)]
+async fn an_exact_copy_creates_parents_and_replaces_stale_files(vm: &Vm) -> Result<()> {
+    let home = vm.ssh("echo kept >file; mkdir dir; ln -s dir link; pwd").await?;
+    let dir = tempfile::tempdir()?;
+    let app = dir.path().join("app");
+    let program = app.join("run");
+    let back = dir.path().join("new/back");
+    std::fs::create_dir(&app)?;
+    for version in ["old", "new"] {
+        std::fs::write(&program, format!("#!/bin/sh\necho 1; echo {version} >&2; echo 3"))?;
+        std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755))?;
+        vm.copy_to_exact(&app, &format!("{home}/srv/app")).await?;
+        vm.copy_from_exact(&format!("{home}/srv/app"), &back).await?;
+    }
+    assert_eq!(vm.ssh_combined("srv/app/run; ls srv/app").await?, "1\nnew\n3\nrun");
+    assert_eq!(std::fs::read(back.join("run"))?, std::fs::read(&program)?);
+
+    for (source, guest, cause) in [
+        (&app, format!("{home}/file"), "not a directory"),
+        (&program, format!("{home}/dir"), "is a directory"),
+        (&app, format!("{home}/link/"), "symbolic link"),
+        (&program, "/.".to_owned(), "root directory"),
+    ] {
+        let error = vm.copy_to_exact(source, &guest).await.unwrap_err().report();
+        assert!(error.contains(cause), "{error}");
+    }
+    assert_eq!(vm.ssh("cat file; ls dir").await?, "kept");
+    std::os::unix::fs::symlink(&app, dir.path().join("link"))?;
+    for host in [dir.path().join("link/"), "/".into(), program] {
+        assert_eq!(
+            vm.copy_from_exact(&format!("{home}/dir"), host).await.unwrap_err().kind(),
+            ErrorKind::InvalidPath
+        );
+    }
+    Ok(())
+}

@@ -9,7 +9,8 @@ umask 77
 dir=${FLEETBOX_HOME:-$HOME/.fleetbox}/bin
 mkdir -p "$dir"
 cd "$dir"
-find . -name "fleetbox-*" -atime +7 -delete
+# The Go fleetbox keeps its fleetbox-helper here.
+find . -name "fleetbox-[0-9a-fp]*" -atime +7 -delete
 # serve.sh must not match a partial file.
 new=fleetbox-partial.$$
 trap 'rm -f "$new"' EXIT

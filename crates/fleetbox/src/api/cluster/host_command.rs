@@ -1,0 +1,92 @@
+//! Runs programs of the host inside a cluster's network.
+
+use std::ffi::OsStr;
+use std::process::Command;
+
+use super::Cluster;
+use crate::api::vm::Vm;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::engine::Engine;
+use crate::model::address::{self, DOMAIN};
+use crate::model::machine::NetworkKind;
+use crate::model::record::VmRecord;
+use crate::model::spec::Name;
+use crate::sys::system::join::join_network;
+
+const ALTERNATIVES: &str =
+    "forward single ports with `fleetbox port` or `Vm::forward`, or run the client in a guest";
+
+impl Cluster {
+    /// Prepares a program of this host that reaches the members by [address](Vm::address) and by name, over TCP, UDP and
+    /// ping. Use it for clients that follow the addresses that servers advertise, such as those of Kafka, Redis Cluster and etcd.
+    ///
+    /// The program has your uid, files and environment, but no other network: neither the internet nor the host's loopback. It
+    /// knows the names of the members that exist now. It is killed when the cluster or this process ends, and its own
+    /// children are killed when it ends. Convert the command with `tokio::process::Command::from` to wait without blocking.
+    ///
+    /// ```no_run
+    /// # async fn example(cluster: fleetbox::Cluster) -> fleetbox::Result<()> {
+    /// let mut client = cluster.host_command("redis-cli").await?;
+    /// let output = client.args(["-c", "-h", "node-1", "get", "key"]).output()?;
+    /// assert!(output.status.success());
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// [`ErrorKind::Unsupported`] on macOS, on a remote host, and without user namespaces; [`ErrorKind::NotRunning`].
+    pub async fn host_command(&self, program: impl AsRef<OsStr>) -> Result<Command> {
+        prepare(self.engine(), &self.inner.name, program.as_ref()).await
+    }
+}
+
+impl Vm {
+    /// [`Cluster::host_command`] for this VM's cluster.
+    pub async fn host_command(&self, program: impl AsRef<OsStr>) -> Result<Command> {
+        prepare(self.engine(), &self.record().cluster, program.as_ref()).await
+    }
+}
+
+async fn prepare(engine: &Engine, cluster: &Name, program: &OsStr) -> Result<Command> {
+    engine
+        .only_here("run a local program in a cluster's network")
+        .map_err(|e| e.hint(ALTERNATIVES))?;
+    let status =
+        engine.client(cluster).find().await?.ok_or_else(|| Error::not_running(cluster.as_str()))?;
+    let refusal =
+        Error::new(ErrorKind::Unsupported, format!("cannot enter the network of {cluster}"));
+    if status.network != NetworkKind::Kernel {
+        let hint =
+            format!("{ALTERNATIVES}. On Linux, `fleetbox doctor` shows how to allow namespaces");
+        return Err(refusal
+            .because("it uses the userspace switch instead of a network namespace")
+            .hint(hint));
+    }
+    let members = engine.members(cluster.clone()).await?;
+    // The members come first, so that they win over the host's own entries.
+    let mut hosts = members.iter().map(hosts_entries).collect::<String>().into_bytes();
+    hosts.extend(
+        std::fs::read("/etc/hosts").map_err(|e| Error::io("read", "/etc/hosts".as_ref(), e))?,
+    );
+
+    #[expect(clippy::disallowed_methods, reason = "the caller starts this program")]
+    let mut command = Command::new(program);
+    join_network(&mut command, status.pid.unwrap_or_default(), hosts).map_err(|e| {
+        refusal
+            .source(e)
+            .hint("run this as the user who started the cluster, in the same container")
+    })?;
+    Ok(command)
+}
+
+/// The names that the guests' own name server has for a member on the main network.
+fn hosts_entries(member: &VmRecord) -> String {
+    let ipv4 = member.address;
+    let ipv6 = address::in_ipv6(ipv4);
+    let names = std::iter::once(&member.name).chain(&member.label).chain(&member.aliases);
+    let lines: Vec<_> = names
+        .map(|name| {
+            format!("{ipv4} {name}.{DOMAIN} {name}\n{ipv6} {name}.ip6.{DOMAIN} {name}.ip6\n")
+        })
+        .collect();
+    lines.concat()
+}

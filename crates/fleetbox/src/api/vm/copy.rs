@@ -1,0 +1,101 @@
+//! Copies files between the host and a VM.
+
+use std::path::Path;
+
+use super::Vm;
+use crate::base::error::Result;
+use crate::ssh::copy::{self, CopyLimits, CopyPlacement, CopyReport, GuestUser};
+
+impl Vm {
+    /// Copies a file or directory from the host into the guest. If `guest` is an existing directory, the copy is placed
+    /// in it under its own name. Otherwise `guest` is the name of the copy, and its parent directory must exist. Modes
+    /// and times are kept, owners are not. To update an earlier copy of a directory, use [`Vm::copy_to_exact`].
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidPath`](crate::ErrorKind::InvalidPath) before any work if `guest` is relative or `host` is
+    /// missing; [`ErrorKind::Copy`](crate::ErrorKind::Copy) if the guest refuses the copy.
+    pub async fn copy_to(&self, host: impl AsRef<Path>, guest: &str) -> Result<()> {
+        copy::copy_to(
+            &self.inner.session,
+            host.as_ref(),
+            guest,
+            GuestUser::Own,
+            CopyPlacement::LikeCp,
+        )
+        .await
+        .map_err(|e| self.mine(e))
+    }
+
+    /// Copies a file or directory from the guest to the host by the same rules as [`Vm::copy_to`], within the default
+    /// [`CopyLimits`]. A hostile guest cannot write outside the destination, whatever earlier copies left there:
+    /// symbolic links that lead out of it are left out and listed in the report. Modes are subject to the umask and
+    /// lose their setuid, setgid and sticky bits.
+    ///
+    /// # Errors
+    /// The errors of [`Vm::copy_to`], and [`ErrorKind::Copy`](crate::ErrorKind::Copy) if the guest sends more than the
+    /// limits allow. The part of a directory that was copied until then stays.
+    pub async fn copy_from(&self, guest: &str, host: impl AsRef<Path>) -> Result<CopyReport> {
+        self.copy_from_within(guest, host, CopyLimits::default()).await
+    }
+
+    /// Like [`Vm::copy_to`], but the copy is always at `guest` itself, and missing parent directories are created. Repeating it
+    /// replaces the files of the earlier copy. Files that exist only in the destination are kept.
+    ///
+    /// # Errors
+    /// As for [`Vm::copy_to`]. It refuses `/`, a symbolic link, a file onto a directory, and a directory onto a file.
+    pub async fn copy_to_exact(&self, host: impl AsRef<Path>, guest: &str) -> Result<()> {
+        copy::copy_to(
+            &self.inner.session,
+            host.as_ref(),
+            guest,
+            GuestUser::Own,
+            CopyPlacement::Exact,
+        )
+        .await
+        .map_err(|e| self.mine(e))
+    }
+
+    /// Like [`Vm::copy_from`], with the destination rules of [`Vm::copy_to_exact`].
+    pub async fn copy_from_exact(&self, guest: &str, host: impl AsRef<Path>) -> Result<CopyReport> {
+        self.copy_from_exact_within(guest, host, CopyLimits::default()).await
+    }
+
+    /// [`Vm::copy_from_exact`] with limits of the caller's choice.
+    pub async fn copy_from_exact_within(
+        &self,
+        guest: &str,
+        host: impl AsRef<Path>,
+        limits: CopyLimits,
+    ) -> Result<CopyReport> {
+        copy::copy_from(&self.inner.session, guest, host.as_ref(), limits, CopyPlacement::Exact)
+            .await
+            .map_err(|e| self.mine(e))
+    }
+
+    /// [`Vm::copy_from`] with limits of the caller's choice.
+    ///
+    /// ```no_run
+    /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
+    /// let limits = fleetbox::CopyLimits::default().bytes(1 << 30);
+    /// let report = vm.copy_from_within("/etc", "etc", limits).await?;
+    /// for link in &report.left_out {
+    ///     println!("{} -> {} was left out", link.path, link.target);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// The errors of [`Vm::copy_from`], and [`ErrorKind::TimedOut`](crate::ErrorKind::TimedOut) after the time in
+    /// `limits`.
+    pub async fn copy_from_within(
+        &self,
+        guest: &str,
+        host: impl AsRef<Path>,
+        limits: CopyLimits,
+    ) -> Result<CopyReport> {
+        copy::copy_from(&self.inner.session, guest, host.as_ref(), limits, CopyPlacement::LikeCp)
+            .await
+            .map_err(|e| self.mine(e))
+    }
+}

@@ -1,0 +1,47 @@
+//! Recognizes the VMs of the Go fleetbox (github.com/pilat/fleetbox), which uses the same state directory and layout.
+//! They are left out of listings, and never changed or removed.
+
+use serde_json::Value;
+
+use super::optional;
+use super::paths::{ClusterPaths, MemberPaths, Paths};
+use crate::base::error::{Error, ErrorKind, Result};
+
+/// Either sign is enough, so that a VM with a damaged or unreadable record is protected too.
+pub(crate) fn owns(member: &MemberPaths) -> bool {
+    let record = optional::read_json::<Value>(&member.config()).unwrap_or_default();
+    record.get("format").is_none()
+        && (record.get("memory_mb").is_some() || member.dir().join("seed.iso").exists())
+}
+
+/// Fails for a VM of the Go tool.
+pub(crate) fn refuse(member: &MemberPaths) -> Result<()> {
+    if !owns(member) {
+        return Ok(());
+    }
+    let name = member.dir().file_name().unwrap_or_default().to_string_lossy();
+    let disk = member.dir().join("disk.raw");
+    let hint = format!(
+        "use another name. To bring its disk over, stop it with the Go tool, then run `fleetbox image import {} go-{name}` and `fleetbox up NEW --image go-{name}`",
+        disk.display()
+    );
+    Err(Error::new(ErrorKind::Conflict, "this VM belongs to the Go fleetbox, and is left alone")
+        .vm(name)
+        .hint(hint))
+}
+
+pub(crate) fn members(cluster: &ClusterPaths) -> Result<Vec<String>> {
+    let mut names = optional::subdirectories(cluster.dir())?;
+    names.retain(|name| owns(&MemberPaths::at(cluster.dir().join(name))));
+    Ok(names)
+}
+
+/// The names of the Go tool's VMs in the local state directory.
+pub fn go_vms() -> Result<Vec<String>> {
+    let paths = Paths::from_env()?.open()?;
+    let mut names = Vec::new();
+    for cluster in optional::subdirectories(&paths.clusters())? {
+        names.extend(members(&ClusterPaths::at(paths.clusters().join(cluster)))?);
+    }
+    Ok(names)
+}
