@@ -133,3 +133,37 @@ async fn a_cloud_hypervisor_that_fails_gives_way_to_qemu() {
         "{said}"
     );
 }
+
+#[tokio::test]
+#[ignore = "scripts/user-path runs it"]
+async fn a_lean_guest_boots() -> Result<()> {
+    let builder = Vm::builder(unique("lean")).memory_mib(MEMORY_MIB).lean(true);
+    let vm = builder.ephemeral(true).start().await?;
+    assert_ne!(vm.ssh("cat /proc/1/comm").await?, "systemd");
+    assert_eq!(vm.ssh("hostname").await?, vm.name());
+    vm.destroy().await
+}
+
+#[fleetbox::test(cpus = 1, disk_slots = 1, lean)]
+#[ignore = "scripts/user-path runs it"]
+async fn the_crash_test_finds_a_missing_fsync(vm: Vm) -> Result<()> {
+    let report = fleetbox::testing::CrashTest::new()
+        .run_shell(&vm, "true", "date >a; mark a", "xargs -r ls")
+        .await?;
+    let finding = report.finding.expect("the file cannot be lost");
+    assert_eq!(finding.lost_marks, ["a"]);
+    Snapshot::find(&finding.name)?.remove()
+}
+
+/// On KVM, six saves fit into systemd's default limit of five starts in ten seconds. This timer's limit is stricter.
+#[fleetbox::test]
+#[ignore = "scripts/user-path runs it"]
+async fn repeated_saves_do_not_fail_a_timer(vm: Vm) -> Result<()> {
+    let unit = r"[Unit]\nStartLimitIntervalSec=1h\nStartLimitBurst=1\n[Timer]\nOnActiveSec=1d\nUnit=fstrim.service\n";
+    vm.ssh(&format!(
+        "printf '{unit}' | sudo tee /run/systemd/system/own.timer; sudo systemctl start own.timer"
+    ))
+    .await?;
+    vm.snapshot(&unique("timer")).await?.remove()?;
+    vm.wait(fleetbox::wait::command("systemctl is-active own.timer").succeeds()).await
+}

@@ -83,18 +83,32 @@ pub(crate) async fn choose(
             qemu(arch).map(|chosen| Choice { next, ..chosen })
         }
         (None, Some(Backend::CloudHypervisor) | None) if network == NetworkKind::Switch => {
-            qemu(arch)
+            qemu(arch).map_err(|error| with_namespace_hint(error, arch))
         }
         (Some(Backend::CloudHypervisor), _) => {
             kvm_for(arch)?;
             let chosen = choose_cloud_hypervisor(paths, Want::Only, progress).await?;
             Ok(Choice { only: true, ..chosen })
         }
+        // On aarch64, cloud-hypervisor 53 saves the interrupt controller state of vCPU 0 for every vCPU, so forks can lose interrupts.
+        (None, None) if arch == Arch::Aarch64 && qemu::program(arch).is_ok() => qemu(arch),
         (None, Some(Backend::CloudHypervisor) | None) => best(paths, arch, needs, progress).await,
         (Some(Backend::Qemu), _) | (None, Some(Backend::Qemu)) => qemu(arch),
         (Some(Backend::Fake), _) | (None, Some(Backend::Fake)) => choose_fake(),
     };
     on_network(chosen?, network).await
+}
+
+/// With KVM but without namespaces, as on a stock Ubuntu 24.04, installing QEMU is not the only fix.
+fn with_namespace_hint(error: Error, arch: Arch) -> Error {
+    if kvm_for(arch).is_err() {
+        return error;
+    }
+    let hint = format!(
+        "{}; or allow user namespaces, so that cloud-hypervisor can run: on Ubuntu, `sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0`",
+        error.hint_text().unwrap_or("install QEMU")
+    );
+    error.hint(hint)
 }
 
 /// The choice of the backend that takes over from `failed`, if there is one.

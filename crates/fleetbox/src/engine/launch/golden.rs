@@ -216,7 +216,7 @@ fn spec_of(StartRequest { spec, .. }: &StartRequest) -> VmSpec {
 }
 
 /// The start of the golden machine, under a name that no other machine has.
-fn described(launch: &Launch, choice: &Choice) -> Result<Launch> {
+pub(super) fn described(launch: &Launch, choice: &Choice) -> Result<Launch> {
     let Launch { request, progress, .. } = launch;
     progress.note(format!("{} boots once, to be ready for every later start", request.spec.image));
     let name = Name::new(&format!("golden-{}x", random::hex::<4>()?))?;
@@ -244,7 +244,7 @@ fn described(launch: &Launch, choice: &Choice) -> Result<Launch> {
     Ok(Launch { memory: launch.memory.clone(), staged: launch.staged.clone(), ..golden })
 }
 
-async fn bring_up(
+pub(super) async fn bring_up(
     golden: &mut Launch,
     Prepared { image, start, .. }: &Prepared,
 ) -> Result<(VmRecord, Session, Hold), Setback> {
@@ -257,6 +257,19 @@ async fn bring_up(
     Ok(arrive::wait(golden, running, None).await?)
 }
 
+/// Waits until the boot has ended, and its files are on the disk.
+pub(super) async fn until_idle(record: &VmRecord, session: &Session) -> Result<()> {
+    let looks = GOLDEN_BUSY.as_millis() / GOLDEN_LOOK.as_millis();
+    let pause = GOLDEN_LOOK.as_secs_f64();
+    settle(session, &format!("set -- {looks} {pause}\n{SETTLE}"), GOLDEN_SETTLE).await?;
+    if record.backend.capabilities().guest && !record.spec.kernel.lean {
+        // Lean machines boot from this disk. A freeze leaves them no journal to replay.
+        settle(session, "sync; sudo -n sh -c 'fsfreeze -f / && fsfreeze -u /'", GOLDEN_SETTLE)
+            .await?;
+    }
+    Ok(())
+}
+
 /// Saves the golden machine and removes it. Returns the refusal of a host, monitor or guest that cannot save it.
 async fn save(
     Launch { cluster, client, .. }: Launch,
@@ -265,14 +278,7 @@ async fn save(
 ) -> Result<Option<Error>> {
     let name = record.name.clone();
     let _held = WatchedHold::new(hold, name.clone(), &session)?;
-    let looks = GOLDEN_BUSY.as_millis() / GOLDEN_LOOK.as_millis();
-    let pause = GOLDEN_LOOK.as_secs_f64();
-    settle(&session, &format!("set -- {looks} {pause}\n{SETTLE}"), GOLDEN_SETTLE).await?;
-    if record.backend.capabilities().guest && !record.spec.kernel.lean {
-        // Lean machines boot from this disk. A freeze leaves them no journal to replay.
-        settle(&session, "sync; sudo -n sh -c 'fsfreeze -f / && fsfreeze -u /'", GOLDEN_SETTLE)
-            .await?;
-    }
+    until_idle(&record, &session).await?;
     let source = SaveSource { record, session: session.clone() };
     let saved = snapshot::save(&cluster, vec![source], None, true, dir).await;
     session.close();

@@ -2,13 +2,17 @@
 //! serves every kernel, and any vCPUs, memory and devices.
 
 use super::context::Launch;
-use super::golden;
 use super::prepared::{Prepared, prepare};
 use super::restore::SavedMachine;
+use super::{destroy, golden};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::progress::Stage;
+use crate::base::timeouts;
+use crate::engine::snapshot;
 use crate::model::request::{Origin, StartRequest};
 use crate::model::spec::VmSpec;
-use crate::store::optional;
+use crate::store::whole::write_atomic;
+use crate::store::{lock, optional};
 
 /// A stock system needs so much for its boot.
 const MEMORY_MIB_MIN: u32 = 512;
@@ -77,11 +81,41 @@ async fn make(Launch { paths, request, progress, memory, .. }: &Launch) -> Resul
         Launch { memory: memory.clone(), ..Launch::new(paths, request, progress.clone())? };
     let mut prepared = prepare(&mut stock, None).await?;
     golden::provide(&stock, &mut prepared).await?;
-    prepared.saved.ok_or_else(|| {
+    match prepared.saved.take() {
+        Some(saved) => Ok(saved),
+        None => Box::pin(make_without_memory(&stock, &prepared)).await,
+    }
+}
+
+/// Where memory cannot be saved, this keeps the disk of a stopped VM. It is stored like a golden snapshot, so that the same
+/// budget and cleanup apply, but under a key that no warm start looks up.
+async fn make_without_memory(stock: &Launch, prepared: &Prepared) -> Result<SavedMachine> {
+    let Launch { paths, progress, .. } = stock;
+    let key = golden::root_key(stock, prepared)?;
+    let dir = paths.golden(&key);
+    let _making = lock::lock(&paths.golden_lock(&key), || ()).await?;
+    if let Some(root) = golden::usable(&dir, progress) {
+        return Ok(root);
+    }
+    snapshot::remove(&dir)?;
+
+    progress.begin(Stage::Golden);
+    let mut launch = golden::described(stock, &prepared.start.choice)?;
+    let (record, session, _hold) =
+        golden::bring_up(&mut launch, prepared).await.map_err(|setback| setback.0)?;
+    golden::until_idle(&record, &session).await?;
+    destroy::stop(paths, &record.id(), timeouts::STOP_GRACE).await?;
+    snapshot::save_disk(&launch.member(), &record, prepared.start.maker(&record)?, &dir).await?;
+    destroy::destroy(&launch.cluster, &launch.client, &record.name).await?;
+
+    write_atomic(&dir.root_mark(&key), b"")?;
+    let root = golden::usable(&dir, progress);
+    snapshot::keep_within_budget(paths, dir.dir())?;
+    root.ok_or_else(|| {
         Error::new(
-            ErrorKind::Unsupported,
-            "a lean boot needs a saved machine of its image, and none can be made here",
+            ErrorKind::Conflict,
+            "the disk for lean boots was removed while it was being made",
         )
-        .hint("use the backend qemu, or a full boot")
+        .hint("try again")
     })
 }

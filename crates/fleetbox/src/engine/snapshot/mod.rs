@@ -12,7 +12,9 @@ use std::time::SystemTime;
 
 use rustix::fs::OFlags;
 
-pub(crate) use self::save::{SaveSource, link_fixtures, link_into_member, save, save_named};
+pub(crate) use self::save::{
+    SaveSource, link_fixtures, link_into_member, save, save_disk, save_named,
+};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::text::nearest;
 use crate::base::{env, timeouts};

@@ -16,13 +16,15 @@ use crate::disk::kernel::given;
 use crate::engine::prepare::{disk, further_disk, layers};
 use crate::engine::session;
 use crate::model::machine::Backend;
-use crate::model::record::{ImageStamp, SavedMember, SnapshotOf, SnapshotRecord, VmId, VmRecord};
+use crate::model::record::{
+    ImageStamp, Maker, SavedMember, SnapshotOf, SnapshotRecord, VmId, VmRecord,
+};
 use crate::model::saved::{READIED_MEMORY, SPARE_VARIABLES, SavePlan};
 use crate::model::spec::Name;
 use crate::ssh::Session;
 use crate::store::paths::{ClusterPaths, MemberPaths, Paths, SavedPaths, SnapshotPaths};
 use crate::store::snapshot::{FORMAT, digest};
-use crate::store::whole::{HalfMade, half_made_dir, make_private_dir};
+use crate::store::whole::{HalfMade, half_made_dir, make_private_dir, write_atomic};
 use crate::store::{optional, record};
 use crate::sys::nofollow;
 
@@ -137,6 +139,39 @@ pub(crate) async fn save(
     record.write(&paths)?;
     appear(half_made, target)?;
     Ok(record)
+}
+
+/// Stores the root disk of a stopped VM as a snapshot whose memory and device state are empty. It cannot be restored.
+pub(crate) async fn save_disk(
+    member: &MemberPaths,
+    record: &VmRecord,
+    maker: Maker,
+    target: &SnapshotPaths,
+) -> Result<()> {
+    let half_made = half_made_dir(target.dir().parent().unwrap_or(target.dir()))?;
+    let paths = SnapshotPaths::at(half_made.path().to_owned());
+    let saved = paths.member(&record.name);
+    make_private_dir(saved.dir())?;
+    let top = layers::new_name()?;
+    let disk = member.disk();
+    let copy = saved.layer(&top);
+    work::run("copy a disk", move |_| crate::disk::sparse::copy(&disk, &copy)).await?;
+    record.layers.iter().try_for_each(|layer| link(&member.layer(layer), &saved.layer(layer)))?;
+    write_atomic(&saved.memory(), b"")?;
+    write_atomic(&saved.device(), b"")?;
+    let members = vec![SavedMember {
+        record: record.clone(),
+        layers: std::iter::once(top).chain(record.layers.clone()).collect(),
+        token: String::new(),
+        maker,
+        memory: ImageStamp::of(&saved.memory())?,
+        device_digest: digest(&saved.device())
+            .map_err(|e| Error::io("read", &saved.device(), e))?,
+    }];
+    let created_at = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
+    super::touch(&paths)?;
+    SnapshotRecord { format: FORMAT.newest, cluster: None, created_at, members }.write(&paths)?;
+    appear(half_made, target)
 }
 
 /// QEMU reads each page of the memory file that it fills. The kernel makes these pages while the guest is prepared.

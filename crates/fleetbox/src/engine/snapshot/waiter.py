@@ -107,6 +107,7 @@ def stop_timers():
                      "--no-legend")
     timers = [line.split()[0] for line in listed.splitlines() if line.strip()]
     if timers:
+        quietly("systemctl", "reset-failed", *timers)
         quietly("systemctl", "stop", *timers)
     return timers
 

@@ -13,6 +13,8 @@ pub(super) const EVENTS_FD: RawFd = 12;
 /// The names of the devices that belong to one VM.
 pub(super) const DISK_ID: &str = "disk0";
 pub(super) const SEED_ID: &str = "seed0";
+/// These are the defaults of version 53. Naming them gives the guest the same NIC on versions whose defaults differ.
+const OFFLOADS: &str = ",offload_tso=on,offload_ufo=on,offload_csum=on";
 
 /// The descriptors of the network cards, in their order.
 pub(super) fn nic_fds() -> impl Iterator<Item = RawFd> {
@@ -32,15 +34,15 @@ pub(super) fn fixture_id(number: usize) -> String {
 /// The arguments of a machine that boots. `landlock` is whether the host's kernel can confine the monitor to its files.
 pub(super) fn arguments(plan: &BootPlan, landlock: bool) -> Vec<String> {
     // The console's file is the monitor's standard output. With `file=` the monitor would empty it at each reset.
-    with_serial(plan, "tty".to_owned(), landlock)
+    with_serial(plan, "tty".to_owned(), OFFLOADS, landlock)
 }
 
 /// The arguments as far as the guest can tell them. Snapshots store their hash, so this text must never change.
 pub(super) fn description(plan: &BootPlan) -> Vec<String> {
-    with_serial(plan, format!("file={}", text(&plan.console)), false)
+    with_serial(plan, format!("file={}", text(&plan.console)), "", false)
 }
 
-fn with_serial(plan: &BootPlan, serial: String, landlock: bool) -> Vec<String> {
+fn with_serial(plan: &BootPlan, serial: String, nic_options: &str, landlock: bool) -> Vec<String> {
     let mut args = connections();
     let mut add = |flag: &str, value: String| args.extend([flag.to_owned(), value]);
     match &plan.boot {
@@ -71,9 +73,9 @@ fn with_serial(plan: &BootPlan, serial: String, landlock: bool) -> Vec<String> {
     let macs = std::iter::once(&plan.mac).chain(plan.nics.iter().map(|nic| &nic.mac));
     let nics = macs.zip(nic_fds()).enumerate();
     args.push("--net".to_owned());
-    args.extend(
-        nics.map(|(number, (mac, fd))| format!("fd=[{fd}],mac={mac},id={}", nic_id(number))),
-    );
+    args.extend(nics.map(|(number, (mac, fd))| {
+        format!("fd=[{fd}],mac={mac},id={}{nic_options}", nic_id(number))
+    }));
     let mut add = |flag: &str, value: String| args.extend([flag.to_owned(), value]);
     add("--serial", serial);
     add("--console", "off".to_owned());

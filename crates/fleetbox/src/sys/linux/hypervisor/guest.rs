@@ -34,3 +34,26 @@ pub(super) fn run() -> io::Result<()> {
         other => Err(io::Error::other(format!("unexpected exit {other:?} from KVM"))),
     }
 }
+
+/// Creating a VM and running a vCPU fail with EINTR if a signal is pending, which says nothing about KVM.
+pub(super) fn retrying(mut attempt: impl FnMut() -> io::Result<()>) -> io::Result<()> {
+    const ATTEMPTS: usize = 100;
+    for _ in 1..ATTEMPTS {
+        match attempt() {
+            Err(e) if e.kind() == io::ErrorKind::Interrupted => std::thread::yield_now(),
+            outcome => return outcome,
+        }
+    }
+    attempt()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn an_interrupted_probe_is_repeated_until_it_has_a_real_answer() {
+        let mut errors =
+            [libc::EINTR, libc::EINTR, libc::EACCES].map(kvm_ioctls::Error::new).into_iter();
+        let error = super::retrying(|| Err(errors.next().unwrap().into())).unwrap_err();
+        assert_eq!(error.raw_os_error(), Some(libc::EACCES));
+    }
+}

@@ -65,7 +65,7 @@ fn probe_now() -> Result<(), NoHypervisor> {
     let (sender, receiver) = mpsc::channel();
     let spawned = std::thread::Builder::new()
         .name("fleetbox-kvm-probe".into())
-        .spawn(move || sender.send(guest::run()));
+        .spawn(move || sender.send(guest::retrying(guest::run)));
     if let Err(e) = spawned {
         return Err(NoHypervisor::Useless(format!("the probe could not start: {e}")));
     }
