@@ -31,7 +31,11 @@ as_root() {
 
 # The Debian packages whose commands are missing, and those in $more_packages whose files are.
 missing_packages() {
-    local pairs="cc:gcc mmdebstrap:mmdebstrap mke2fs:e2fsprogs newuidmap:uidmap ssh:openssh-client qemu-img:qemu-utils"
+    local pairs="cc:gcc"
+    if [ -z "${only_boots:-}" ]; then
+        pairs="$pairs mmdebstrap:mmdebstrap mke2fs:e2fsprogs newuidmap:uidmap ssh:openssh-client qemu-img:qemu-utils"
+        [ -e /usr/share/keyrings/debian-archive-keyring.gpg ] || printf '%s ' debian-archive-keyring
+    fi
     case $(uname -m) in
     x86_64) pairs="$pairs qemu-system-x86_64:qemu-system-x86" ;;
     aarch64) pairs="$pairs qemu-system-aarch64:qemu-system-arm" ;;
@@ -132,6 +136,7 @@ get_image() {
     if ! "$1" image pull "$2"; then
         is_mac && return 1
         say "$2 cannot be fetched; building it from Debian's packages instead"
+        only_boots='' install_packages
         "$1" image build "$2"
     fi
 }

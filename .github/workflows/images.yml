@@ -16,11 +16,11 @@ jobs:
     outputs:
       images: ${{ steps.list.outputs.images }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
       - id: list
         run: echo "images=$(jq -cs 'add | keys' crates/fleetbox/src/engine/images/{catalog,links}.json)" >>"$GITHUB_OUTPUT"
       - run: cargo build --release --locked --package fleetbox-cli
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with: { name: fleetbox, path: target/release/fleetbox }
 
   boot:
@@ -40,7 +40,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v7
         with: { name: fleetbox }
       - run: |
           chmod +x fleetbox

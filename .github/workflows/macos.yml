@@ -10,6 +10,10 @@ on:
 permissions:
   contents: read
 
+# A newer clippy has new warnings, which are errors here.
+env:
+  RUSTUP_TOOLCHAIN: "1.95"
+
 jobs:
   # GitHub's Macs are virtual and cannot boot machines.
   without-machines:
@@ -19,7 +23,8 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
       - run: ./check --quick
       - name: Sign the command, and read the entitlement back
         run: |
@@ -35,7 +40,8 @@ jobs:
     env:
       FLEETBOX_EMULATION: deny
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
       - run: ./quickstart
       - run: FLEETBOX_BACKEND=qemu cargo run --locked --package fleetbox-cli -- doctor --strict --boot
       - run: FLEETBOX_BACKEND=vz cargo run --locked --package fleetbox-cli -- doctor --strict --boot

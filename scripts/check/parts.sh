@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # The parts of ./check, which its header describes.
 
-PARTS=(hardened macos slow switch crash hosts host-setups host-guests crash-cases lost-writes long releases serve container likenesses qemus vz vz-modes macs arm nested machines campaign fuzz fresh)
+PARTS=(hardened macos slow switch crash hosts host-setups host-guests crash-cases lost-writes from-go ubuntu long releases serve container likenesses qemus vz vz-modes macs arm nested machines campaign fuzz fresh)
 
 part_slow() {
     get_test_images
@@ -35,7 +35,7 @@ part_crash-cases() {
 
 part_lost-writes() {
     get_test_images
-    build_image debian-12-stores debian-12 --include sqlite3,redis-server,redis-sentinel,git,etcd-server,etcd-client,xfsprogs,btrfs-progs
+    get_stores_image
     build_image debian-13-redis debian-13 --include redis-server
     local tests="(package(lost-writes) | test(/^crash::/)) - $CRASH"
     local -x ETCD_3_4_16=$tools/etcd-3.4.16/bin/etcd
@@ -45,6 +45,21 @@ part_lost-writes() {
     fi
     step 'lost writes of real programs, and bad input'
     FLEETBOX_REQUIRE=qemu nextest lost-writes "$tests" --run-ignored all --success-output final
+}
+
+part_from-go() {
+    get_small_image
+    get_stores_image
+    more_packages=/usr/bin/redis-cli:redis-tools install_packages
+    step 'a Redis Cluster client on the host, and a disk of the Go fleetbox'
+    REDIS_IMAGE=$("$fleetbox" image pull debian-12-stores | cut -d ' ' -f 2-) FLEETBOX_REQUIRE=qemu \
+        nextest from-go 'test(/redis_cli_on_the_host|^from_go::/)' --run-ignored all
+}
+
+part_ubuntu() {
+    step 'an image build and a boot on Ubuntu 24.04'
+    more_packages=/usr/share/keyrings/ubuntu-archive-keyring.gpg:ubuntu-keyring install_packages
+    libtest ubuntu as_root scripts/ubuntu-host "$fleetbox"
 }
 
 part_releases() {
@@ -192,7 +207,7 @@ part_vz() {
 part_vz-modes() {
     get_test_images
     attempt test_vz fua.stops 'test(/^conformance::boots::a_(reboot|stop|power)/)'
-    attempt test_vz no-save 'test(/^hosts::a_refusal/)' --run-ignored all &
+    attempt test_vz no-save 'test(/^hosts::a_refusal|a_lean_guest_boots/)' --run-ignored all &
     attempt test_vz no-restore 'test(/^hosts::a_refusal/)' --run-ignored all
     wait
 }

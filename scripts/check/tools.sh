@@ -3,7 +3,7 @@
 
 # prepare QUICK: installs the packages, and sets the variables of all steps.
 prepare() {
-    more_packages="/bin/ps:procps /bin/ip:iproute2 /usr/bin/python3:python3 /usr/bin/shellcheck:shellcheck /usr/bin/openssl:openssl"
+    more_packages="/bin/ps:procps /bin/ping:iputils-ping /bin/ip:iproute2 /usr/bin/python3:python3 /usr/bin/shellcheck:shellcheck /usr/bin/openssl:openssl"
     local module
     for module in yaml jsonschema jinja2 requests configobj; do more_packages+=" /usr/lib/python3/dist-packages/$module:python3-$module"; done
     more_packages+=" /usr/lib/python3/dist-packages/jsonpatch.py:python3-jsonpatch"
@@ -119,6 +119,10 @@ END
 }
 
 get_small_image() { build_image debian-12-small debian-12 --include sqlite3; }
+
+get_stores_image() {
+    build_image debian-12-stores debian-12 --include sqlite3,redis-server,redis-sentinel,git,etcd-server,etcd-client,xfsprogs,btrfs-progs
+}
 
 # No image is downloaded, so that all hosts test the same ones. debian-12 is the likeness of the published image.
 get_test_images() {

@@ -6,6 +6,7 @@ use crate::store::optional;
 
 const FALLBACK_MIRROR: &str = "http://deb.debian.org/debian";
 const FALLBACK_SECURITY: &str = "http://deb.debian.org/debian-security";
+pub(super) const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 
 /// Apt sources in the one-line format and in the deb822 format. Either text may be empty.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -22,8 +23,16 @@ impl AptSources {
 
 /// The mirror, if there is one; else the host's sources for `suite`; else Debian's own.
 pub(super) fn sources(etc_apt: &Path, suite: &str, mirror: Option<&str>) -> AptSources {
+    // mmdebstrap only adds Debian's key to a mirror that it gets as a URL, not to a list. Ubuntu's apt does not trust that key.
+    let deb = if trusts_debian(etc_apt) {
+        "deb".to_owned()
+    } else {
+        format!("deb [signed-by={KEYRING}]")
+    };
     if let Some(mirror) = mirror {
-        let lines = format!("deb {mirror} {suite} main\n");
+        // Without the keyring, a private mirror may still be signed with a key that the host trusts.
+        let deb = if Path::new(KEYRING).exists() { &deb } else { "deb" };
+        let lines = format!("{deb} {mirror} {suite} main\n");
         return AptSources { lines, stanzas: String::new() };
     }
     let mut found = AptSources::default();
@@ -39,10 +48,15 @@ pub(super) fn sources(etc_apt: &Path, suite: &str, mirror: Option<&str>) -> AptS
     }
     if found.is_empty() {
         found.lines = format!(
-            "deb {FALLBACK_MIRROR} {suite} main\ndeb {FALLBACK_MIRROR} {suite}-updates main\ndeb {FALLBACK_SECURITY} {suite}-security main\n"
+            "{deb} {FALLBACK_MIRROR} {suite} main\n{deb} {FALLBACK_MIRROR} {suite}-updates main\n{deb} {FALLBACK_SECURITY} {suite}-security main\n"
         );
     }
     found
+}
+
+fn trusts_debian(etc_apt: &Path) -> bool {
+    let keys = optional::entries(&etc_apt.join("trusted.gpg.d")).unwrap_or_default();
+    keys.iter().any(|key| key.file_name().to_string_lossy().starts_with("debian-archive-"))
 }
 
 fn files(etc_apt: &Path) -> Vec<PathBuf> {
@@ -164,6 +178,10 @@ mod tests {
     #[test]
     fn a_release_the_host_does_not_have_comes_from_debian() {
         let dir = host(&[("sources.list", "deb http://m/debian bookworm main\n")]);
+        let on_ubuntu = sources(dir.path(), "trixie", None).lines;
+        assert_eq!(on_ubuntu.matches(&format!("deb [signed-by={KEYRING}] ")).count(), 3);
+        std::fs::create_dir_all(dir.path().join("trusted.gpg.d/debian-archive-trixie-stable.asc"))
+            .unwrap();
         let found = sources(dir.path(), "trixie", None);
         assert!(found.lines.contains("deb.debian.org/debian trixie main"));
         assert!(found.lines.contains("trixie-security"));

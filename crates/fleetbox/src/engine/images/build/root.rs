@@ -206,6 +206,13 @@ pub(super) fn make(
 ) -> Result<()> {
     let sources =
         apt::sources(Path::new("/etc/apt"), recipe.suite, recipe.options.mirror.as_deref());
+    if sources.lines.contains(apt::KEYRING) && !Path::new(apt::KEYRING).exists() {
+        return Err(Error::new(
+            ErrorKind::HostUnsupported,
+            "this host lacks the keys of Debian's archive",
+        )
+        .hint("sudo apt-get install debian-archive-keyring"));
+    }
     let files = [(".list", &sources.lines), (".sources", &sources.stanzas)];
     let files: Vec<_> = files
         .into_iter()
