@@ -43,3 +43,35 @@ async fn a_refusal_costs_one_boot_and_is_remembered() -> Result<()> {
     }
     Ok(())
 }
+
+/// Programs pass these futures to `tokio::spawn`. The compiler does the checking.
+#[test]
+fn calls_on_a_host_pool_can_move_between_threads() -> Result<()> {
+    use fleetbox::{Arch, Host, ImageRecipe, images};
+    fn assert_send(_: impl Send) {}
+    let host = Host::from_env()?;
+    assert_send((
+        Host::connect(""),
+        host.find(""),
+        host.find_cluster(""),
+        host.find_snapshot(""),
+        host.resolve(""),
+    ));
+    assert_send((
+        host.list(),
+        host.snapshots(),
+        host.images(),
+        host.unusable(),
+        host.prune(),
+        host.check(),
+    ));
+    assert_send((
+        images::pull("", Arch::host(), drop),
+        images::refresh("", Arch::host(), drop),
+        images::remove("", false),
+    ));
+    assert_send(images::import("".as_ref(), "", Arch::host(), drop));
+    assert_send(images::build("", Arch::host(), images::BuildOptions::default(), drop));
+    assert_send(ImageRecipe::from("").build());
+    Ok(())
+}

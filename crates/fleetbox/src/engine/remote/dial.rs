@@ -36,16 +36,20 @@ impl HostLink {
         match &self.route {
             HostRoute::Shell(_) => dial().await,
             HostRoute::Ssh(route) => {
-                let began = SystemTime::now();
-                let error = match ssh::retry_dropped(dial).await {
-                    Err(error) => error,
-                    connected => return connected,
-                };
-                let Some(platform) = ssh::platform_without_engine(&error) else {
-                    return Err(error);
-                };
-                let _busy = self.activity.busy();
-                route.install(platform, began, &self.activity, progress).await?;
+                // An install is skipped if another process has just done one. That process may have reached another
+                // machine behind the same name, so there is a second round.
+                for _ in 0..2 {
+                    let began = SystemTime::now();
+                    let error = match ssh::retry_dropped(dial).await {
+                        Err(error) => error,
+                        connected => return connected,
+                    };
+                    let Some(platform) = ssh::platform_without_engine(&error) else {
+                        return Err(error);
+                    };
+                    let _busy = self.activity.busy();
+                    route.install(platform, began, &self.activity, progress).await?;
+                }
                 ssh::retry_dropped(dial).await
             }
             HostRoute::Pod(route) => {
