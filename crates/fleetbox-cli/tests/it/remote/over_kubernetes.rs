@@ -42,7 +42,8 @@ impl Drop for TestNamespace {
 #[test]
 #[ignore = "needs scripts/kubernetes-host"]
 fn a_pod_comes_and_goes_and_refusals_have_their_reasons() {
-    let (caller, pod) = (Home::new(), "pods -n tests -l fleetbox/run=own");
+    let caller = Home::new();
+    let pod = "pods -n tests -l fleetbox/run=own";
     let host = "k8s://tester/tests?run=own&memory=1G&idle=10&template=../../contrib/kubernetes/template.yaml";
     run(&caller, host, "ls").ok();
     assert_eq!(shell(&format!("kubectl get {pod} -o name")), "");
