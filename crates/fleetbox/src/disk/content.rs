@@ -41,13 +41,13 @@ const FILES: [(usize, &[u8], Content); 21] = [
     (0, b"Rar!\x1a\x07", Content::Other("a RAR archive")),
     (0x40, b"\x7f\x10\xda\xbe", Content::Other("a VDI disk")),
     (0, b"KDMV", Content::Other("a VMDK disk")),
-    (0, b"# Disk DescriptorFile", Content::Other("the description of a VMDK disk")),
+    (0, b"# Disk DescriptorFile", Content::Other("a VMDK descriptor file")),
     (0, b"QED\0", Content::Other("a QED disk")),
     (0, b"vhdxfile", Content::Other("a VHDX disk")),
     (0, b"conectix", Content::Other("a VHD disk")),
     (0, b"WithoutFreeSpace", Content::Other("a Parallels disk")),
     (0, b"WithouFreSpacExt", Content::Other("a Parallels disk")),
-    (0, b"\x7fELF", Content::Other("a program")),
+    (0, b"\x7fELF", Content::Other("an executable")),
     (0, b"!<arch>\n", Content::Other("an archive or a Debian package")),
     (0, b"%PDF-", Content::Other("a PDF document")),
     (0, b"<?xml", Content::Other("an XML document")),
@@ -95,9 +95,9 @@ impl Content {
         } else if head.iter().all(|byte| *byte == 0) {
             "an empty disk"
         } else if head.iter().all(|byte| !byte.is_ascii_control() || byte.is_ascii_whitespace()) {
-            "a text"
+            "a text file"
         } else {
-            "no disk, as it has no partition table and no known file system"
+            "unrecognized data (no partition table and no known file system)"
         })
     }
 }
@@ -150,10 +150,10 @@ mod tests {
         for (head, name) in [
             (&b"\n <HTML><body>"[..], "an HTML page"),
             (b"<!doctype HTML>", "an HTML page"),
-            (b"404 page not found\n", "a text"),
+            (b"404 page not found\n", "a text file"),
             (b"", "an empty file"),
             (&[0; 4096], "an empty disk"),
-            (&[7; 4096], "no disk, as it has no partition table and no known file system"),
+            (&[7; 4096], "unrecognized data (no partition table and no known file system)"),
         ] {
             assert_eq!(Content::of(head), Content::Other(name));
         }

@@ -60,7 +60,7 @@ pub(crate) fn find(
                     if firmware == Firmware::SecureBoot { " with enrolled keys" } else { "" };
                 Error::new(
                     ErrorKind::BackendUnavailable,
-                    format!("there is no UEFI firmware{keys} for {arch}"),
+                    format!("cannot find UEFI firmware{keys} for {arch}"),
                 )
                 .hint(HostPackage::Uefi(arch).hint())
             }),
@@ -81,14 +81,14 @@ fn for_cloud_hypervisor() -> Result<FirmwareFiles> {
         let message =
             format!("{}={} is not a file", env::CLOUD_HYPERVISOR_FIRMWARE, named.display());
         return Err(
-            Error::new(ErrorKind::InvalidSetting, message).hint("point it at one, or unset it")
+            Error::new(ErrorKind::InvalidSetting, message).hint("set the variable to the path of a firmware file, or unset it")
         );
     }
     let installed = FOR_CLOUD_HYPERVISOR.iter().map(PathBuf::from).find(|path| path.is_file());
     installed.map(only).ok_or_else(|| {
-        Error::new(ErrorKind::BackendUnavailable, "there is no firmware for cloud-hypervisor").hint(
+        Error::new(ErrorKind::BackendUnavailable, "cannot find firmware for cloud-hypervisor").hint(
             format!(
-                "set {} to a CLOUDHV.fd of EDK II or a hypervisor-fw, or use qemu",
+                "set {} to the path of EDK II's CLOUDHV.fd or of hypervisor-fw, or use qemu",
                 env::CLOUD_HYPERVISOR_FIRMWARE
             ),
         )

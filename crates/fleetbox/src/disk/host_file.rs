@@ -63,7 +63,7 @@ impl<'a> HostFile<'a> {
             let message = format!("the file {} is {what}, not a raw or qcow2 disk", path.display());
             return Err(Error::refused(
                 message,
-                "unpack it, or convert it if you trust its maker: `qemu-img convert -O raw`",
+                "unpack it, or convert it if you trust its source: `qemu-img convert -O raw`",
             ));
         } else if head.starts_with(&qcow2::MAGIC) {
             return Ok(Self {
@@ -82,7 +82,7 @@ impl<'a> HostFile<'a> {
             return Ok(());
         }
         let message = format!("the file {} is in use", self.path.display());
-        Err(Error::new(ErrorKind::Conflict, message).hint("stop the machine that has it first"))
+        Err(Error::new(ErrorKind::Conflict, message).hint("first stop the VM that is using it"))
     }
 
     /// Copies the file with its holes, and syncs the copy.
@@ -120,7 +120,7 @@ mod tests {
             vm().initrd(secret.path().join("own")),
         ] {
             let error = vm.request().unwrap_err();
-            assert!(error.message().contains("/out leads out of"), "{error}");
+            assert!(error.message().contains("/out points outside"), "{error}");
         }
         let read_only = new().mount_read_only(work.path(), "/src").initrd(at("out/key"));
         for vm in [read_only, vm().mount(at("latest"), "/out"), vm().kernel(at("../kernel"))] {

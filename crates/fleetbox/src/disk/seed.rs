@@ -43,7 +43,7 @@ pub(crate) fn read_user_data(path: &Path) -> std::io::Result<Value> {
 pub(crate) fn host_key_private_openssh(path: &Path) -> Result<String> {
     let config = read_user_data(path).map_err(|e| Error::io("read the seed", path, e))?;
     host_key_private(&config).ok_or_else(|| {
-        let message = format!("there is no host key in the seed {}", path.display());
+        let message = format!("the seed {} contains no host key", path.display());
         Error::new(ErrorKind::StateRoot, message)
     })
 }

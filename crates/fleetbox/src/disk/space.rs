@@ -27,7 +27,7 @@ pub(crate) fn check_disk_bytes(size_bytes: u64, path: &Path) -> Result<()> {
             DISK_BYTES_MAX >> 30
         ),
     )
-    .hint("use an image with a smaller disk; a VM's own can be larger than its image's"))
+    .hint("use an image with a smaller disk; you can still give the VM a larger disk than its image"))
 }
 
 /// Refuses an image that unpacks to more data than an image may have.
@@ -61,7 +61,7 @@ pub(crate) fn check_room(
 /// The bytes that an ordinary user may still write on the file system of the open file `fd`.
 pub(crate) fn free_bytes_of(fd: impl AsFd, path: &Path) -> Result<u64> {
     let stat = rustix::fs::fstatvfs(fd)
-        .map_err(|e| Error::io("read the free space of", path, e.into()))?;
+        .map_err(|e| Error::io("check the free space in", path, e.into()))?;
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
@@ -71,6 +71,6 @@ fn too_little(action: &str, needed_bytes: u64, free_bytes: u64) -> Error {
         format!("{} MiB are needed to {action}, but only {} MiB are free", needed_bytes >> 20, free_bytes >> 20),
     )
     .hint(
-        "free some space, `fleetbox image rm` what is not needed, or point FLEETBOX_HOME at a larger disk",
+        "free some space, remove unused images with `fleetbox image rm`, or point FLEETBOX_HOME at a larger disk",
     )
 }

@@ -64,7 +64,7 @@ impl WriteLogger {
         self.bytes += SECTOR_BYTES + data.len() as u64;
         self.marks_bytes += text.len();
         let outgrown = |limit: String, hint| {
-            Err(Error::refused(format!("the recording has outgrown its limit of {limit}"), hint))
+            Err(Error::refused(format!("the recording exceeded its limit of {limit}"), hint))
         };
         if self.bytes > self.bytes_max {
             return outgrown(

@@ -110,7 +110,7 @@ fn envelope(said: serde_json::Value) -> Result<Envelope> {
     {
         return Err(other_protocol(
             protocol,
-            said["version"].as_str().unwrap_or("of another release"),
+            said["version"].as_str().unwrap_or("from another release"),
         ));
     }
     serde_json::from_value(said).map_err(not_understood)
@@ -184,15 +184,15 @@ async fn make_ready(
     let lock_path = dir.holder_lock();
     let lock = tokio::time::timeout(HOLDER_LOCK, lock::lock(&lock_path, || ())).await.map_err(
         |_| {
-            Error::new(ErrorKind::Conflict, format!("another holder runs {}", dir.dir().display()))
-                .hint("it may be hanging: see holder.log, and stop it with `fleetbox down`")
+            Error::new(ErrorKind::Conflict, format!("another holder is already running {}", dir.dir().display()))
+                .hint("the holder may be hung; check holder.log, and stop it with `fleetbox down`")
         },
     )??;
     let (network, requests) = Network::start(network)?;
     privileges::limit_thread()?;
     // `xtask bench` reads this line, and that of a tap.
     ::log::info!("the network is there after {} us", began.elapsed().as_micros());
-    let listener = bind(&dir.socket()).map_err(|e| Error::io("listen at", &dir.socket(), e))?;
+    let listener = bind(&dir.socket()).map_err(|e| Error::io("listen on", &dir.socket(), e))?;
     let timeline = Appender::open(dir)?;
     Ok(HolderParts { lock, listener, network, requests, timeline })
 }

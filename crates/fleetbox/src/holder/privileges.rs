@@ -57,5 +57,5 @@ fn keep(bounding: CapabilitySet, kept: CapabilitySet) -> Result<()> {
     confine::no_new_privileges()
         .and_then(|()| capability::drop_bounding(bounding))
         .and_then(|()| capability::keep_only(kept))
-        .map_err(|e| Error::new(ErrorKind::Internal, "cannot give up privileges").source(e))
+        .map_err(|e| Error::new(ErrorKind::Internal, "cannot drop privileges").source(e))
 }

@@ -37,7 +37,7 @@ pub(super) async fn serve(
     caller: std::os::unix::net::UnixStream,
 ) -> Result<()> {
     let HolderParts { lock, listener, network, requests, timeline } = ready;
-    let internal = |e| Error::new(ErrorKind::Internal, "cannot start to serve").source(e);
+    let internal = |e| Error::new(ErrorKind::Internal, "cannot start serving requests").source(e);
     let names = Names::default();
     let budgets = Budgets::of(descriptors());
     let incoming = budgets.incoming.clone();

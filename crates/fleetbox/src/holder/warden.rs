@@ -98,7 +98,7 @@ pub(super) fn begin(opening: Opening, control: &UnixStream) -> Result<Begun> {
 }
 
 fn no_process(source: io::Error) -> Error {
-    Error::new(ErrorKind::HostUnsupported, "cannot start the holder's process").source(source)
+    Error::new(ErrorKind::HostUnsupported, "cannot start the holder process").source(source)
 }
 
 /// Starts this executable as the holder, and passes the caller's connection on to it.
@@ -127,7 +127,7 @@ fn start_apart(opening: &Opening, control: &UnixStream) -> io::Result<Pid> {
 pub(super) fn take_over(mut opening: Opening) -> Result<Begun> {
     match opening.caller.take() {
         Some(caller) => Ok(Begun::Holder(opening, Some(caller))),
-        None => Err(Error::new(ErrorKind::Internal, "the warden passed no connection on")),
+        None => Err(Error::new(ErrorKind::Internal, "the warden did not pass a connection to the holder")),
     }
 }
 
@@ -161,7 +161,7 @@ fn no_namespace(failed: &StepError) -> Error {
         Some(libc::ENOSPC) if let Some(limit) = failed.limit => {
             return error
                 .hint(format!("raise the limit: `sudo sysctl {limit}=15000`"))
-                .source(io::Error::other(format!("the limit {limit} is reached")));
+                .source(io::Error::other(format!("the limit {limit} has been reached")));
         }
         Some(libc::EPERM | libc::EACCES) => error.hint(
             "allow user namespaces: on Ubuntu 24.04 and later `sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0`, \

@@ -51,7 +51,7 @@ async fn open(
                     // An open channel would keep its place. An error means that the connection is gone.
                     let _ = channel.close().await;
                     // Without its terminal the command would do something else than the caller asked for.
-                    let text = "the guest gives the command no terminal";
+                    let text = "the guest refused to allocate a terminal for the command";
                     return Err(Error::new(ErrorKind::Connect, text).vm(session.vm()));
                 }
                 Some(_) => {}

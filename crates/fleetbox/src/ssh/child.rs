@@ -25,13 +25,24 @@ const STDIN_BYTES: usize = 256 * 1024;
 /// How many packets the task may read ahead of a stream's reader, in addition to what the connection buffers.
 const STREAM_PACKETS: usize = 8;
 
-/// A running command, from [`Command::spawn`].
+/// A running command, returned by [`Command::spawn`].
 ///
-/// Dropping it ends the command, as [`Command`] describes. To let a command run on, keep the `Child`, or start the
-/// command as a service of the guest.
+/// Dropping the `Child` terminates the command, as described under [`Command`]. To leave a command running, keep the
+/// `Child`, or start the command as a service in the guest.
+///
+/// ```no_run
+/// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
+/// use fleetbox::Stdio;
+///
+/// let mut load = vm.command("yes").stdout(Stdio::Null).stderr(Stdio::Null).spawn().await?;
+/// println!("{}", vm.ssh("uptime").await?);
+/// load.end().await?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug)]
 pub struct Child {
-    /// Standard input, if it is piped. Dropping it, or shutting it down, ends the input.
+    /// Standard input, if it is piped. Dropping it or shutting it down sends end-of-file to the command.
     pub stdin: Option<ChildStdin>,
     /// Standard output, if it is piped.
     pub stdout: Option<ChildOutput>,
@@ -78,14 +89,14 @@ impl Child {
         })
     }
 
-    /// Closes standard input, if [`Child::stdin`] still holds it, and waits for the command to end. Read piped output
-    /// at the same time, or the command may never end.
+    /// Closes standard input, if [`Child::stdin`] still holds it, and waits for the command to exit. Read any piped
+    /// output concurrently, or the command may block forever.
+    ///
+    /// Dropping the future leaves the command running. You can call this method again, even after the command exits.
     ///
     /// # Errors
-    /// [`ErrorKind::ConnectionLost`] if the connection broke and the exit status will never be known,
-    /// [`ErrorKind::TimedOut`].
-    ///
-    /// Dropping the future leaves the command running. You may call this again, also after the command has ended.
+    /// Returns [`ErrorKind::ConnectionLost`] if the connection broke before the exit status arrived, or
+    /// [`ErrorKind::TimedOut`] if the command timed out.
     pub async fn wait(&mut self) -> Result<ExitStatus> {
         drop(self.stdin.take());
         if let Some(status) = &self.status {
@@ -96,13 +107,13 @@ impl Child {
         Ok(status)
     }
 
-    /// Reads the rest of the piped streams and waits for the command to end.
+    /// Reads the remaining piped output and waits for the command to exit.
+    ///
+    /// Dropping the future terminates the command.
     ///
     /// # Errors
-    /// As for [`Child::wait`], and [`ErrorKind::CommandFailed`] if a stream is longer than
+    /// Returns the same errors as [`Child::wait`], or [`ErrorKind::CommandFailed`] if a stream exceeds
     /// [`output_limit_bytes`](Command::output_limit_bytes).
-    ///
-    /// Dropping the future ends the command.
     pub async fn wait_with_output(mut self) -> Result<Output> {
         drop(self.stdin.take());
         let (stdout, stderr) = (self.stdout.take(), self.stderr.take());
@@ -125,7 +136,7 @@ impl Child {
     /// Sends a signal to the command and to every process it has started, including those that run as root.
     ///
     /// # Errors
-    /// [`ErrorKind::ConnectionLost`] and the other connection errors if the signal could not be delivered.
+    /// Returns [`ErrorKind::ConnectionLost`] or another connection error if the signal could not be delivered.
     pub async fn signal(&self, signal: Signal) -> Result<()> {
         if self.status.is_some() {
             return Ok(());
@@ -134,21 +145,21 @@ impl Child {
         background::run(async move { end::signal(&session, &mark, &[signal]).await }).await
     }
 
-    /// Ends the command and every process it has started with `TERM`, and with `KILL` after 2 s, and waits until they are
-    /// gone. Piped output that was not read is dropped.
+    /// Sends `TERM` to the command and every process it has started, followed by `KILL` after 2 s, and waits for them
+    /// to exit. Unread piped output is discarded.
     ///
     /// # Errors
-    /// As for [`Child::wait`].
+    /// Returns the same errors as [`Child::wait`].
     pub async fn end(&mut self) -> Result<ExitStatus> {
         self.running.send(Control::End);
         self.wait().await
     }
 
-    /// Ends the command and every process it has started with `KILL`, and waits until they are gone. Piped output that
-    /// was not read is dropped.
+    /// Sends `KILL` to the command and every process it has started, and waits for them to exit. Unread piped output is
+    /// discarded.
     ///
     /// # Errors
-    /// As for [`Child::wait`].
+    /// Returns the same errors as [`Child::wait`].
     pub async fn kill(&mut self) -> Result<ExitStatus> {
         self.running.send(Control::Kill);
         self.wait().await
@@ -160,8 +171,7 @@ impl Child {
         drop(self.running.ended().await);
     }
 
-    /// Tells the command's terminal its new size, in characters and lines. Does nothing for a command without a
-    /// terminal.
+    /// Resizes the command's terminal. Does nothing if the command is not running in a terminal.
     pub fn resize(&self, columns: u32, rows: u32) {
         self.running.send(Control::Resize { columns, rows });
     }
@@ -178,12 +188,12 @@ async fn collect(mut stream: ChildOutput, limit: u64, name: &str) -> Result<Vec<
             ErrorKind::CommandFailed,
             format!("the command wrote more than {limit} bytes to {name}"),
         )
-        .hint("raise output_limit_bytes, or read the stream as it comes"));
+        .hint("raise output_limit_bytes, or read the stream while the command runs"));
     }
     Ok(bytes)
 }
 
-/// Standard input of a [`Child`]. Shutting it down, or dropping it, ends the command's input.
+/// The standard input of a [`Child`]. Dropping it or shutting it down sends end-of-file to the command.
 #[derive(Debug)]
 pub struct ChildStdin(DuplexStream);
 
@@ -205,8 +215,10 @@ impl AsyncWrite for ChildStdin {
     }
 }
 
-/// Standard output or standard error of a [`Child`]. It ends when the command ends. If the connection is lost, reading
-/// fails with [`io::ErrorKind::ConnectionReset`]. After it is dropped, further output of the command is discarded.
+/// The standard output or standard error of a [`Child`].
+///
+/// The stream reaches end-of-file when the command exits. If the connection is lost, reads fail with
+/// [`io::ErrorKind::ConnectionReset`]. Once the stream is dropped, anything the command writes to it is discarded.
 #[derive(Debug)]
 pub struct ChildOutput {
     packets: mpsc::Receiver<Bytes>,

@@ -212,7 +212,7 @@ async fn log_in(
 ) -> Result<()> {
     let key = PrivateKeyWithHashAlg::new(target.client_key.private(), None);
     let lost = |source: Option<russh::Error>| {
-        let text = format!("the connection was lost during the login as {}", target.user);
+        let text = format!("the connection was lost while logging in as {}", target.user);
         let error = Error::new(ErrorKind::ConnectionLost, text).vm(&target.vm);
         match (loss.get(), source) {
             (Some(why), _) => error.because(why),
@@ -233,7 +233,8 @@ async fn log_in(
             format!("the guest refused fleetbox's key for the user {}", target.user),
         )
         .vm(&target.vm)
-        .hint("while a guest boots, its user may not be there yet; later, look at ~/.ssh/authorized_keys and the log of sshd in the guest")),
+        .hint("if the guest is still booting, the user may not exist yet; otherwise, check ~/.ssh/authorized_keys \
+            and the sshd log in the guest")),
         Err(e) => Err(lost(Some(e))),
     }
 }
@@ -300,7 +301,7 @@ impl client::Handler for HostKeyCheck {
 /// Why a connection was not made.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConnectRefusal {
-    #[error("the guest showed the host key {shown}, pinned is {pinned}")]
+    #[error("the guest presented the host key {shown}, but the pinned key is {pinned}")]
     HostKey { pinned: String, shown: String },
     #[error(transparent)]
     Ssh(#[from] russh::Error),
@@ -310,8 +311,9 @@ impl ConnectRefusal {
     fn into_error(self, target: &SshTarget) -> Error {
         let error = match &self {
             ConnectRefusal::HostKey { .. } => {
-                Error::new(ErrorKind::HostKeyMismatch, "the host key of the guest has changed").hint(
-                    "another machine answers at this address, or the guest generated new host keys; remove the VM and start it again",
+                Error::new(ErrorKind::HostKeyMismatch, "the guest's host key has changed").hint(
+                    "another VM is using this address, or the guest generated new host keys; remove the VM and start \
+                     it again",
                 )
             }
             ConnectRefusal::Ssh(

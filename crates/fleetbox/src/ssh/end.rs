@@ -133,7 +133,7 @@ pub(super) async fn signal(
         b"\n[ \"$(id -u)\" != 0 ] && sudo -n true && set -- sudo -n \"$@\"\nexec \"$@\"",
     );
     let failed = |why: &str| {
-        Error::new(ErrorKind::ConnectionLost, "cannot end a command").vm(session.vm()).because(why)
+        Error::new(ErrorKind::ConnectionLost, "cannot stop a command").vm(session.vm()).because(why)
     };
     let begun = async {
         match begin(session, ChannelUse::Reserve, None).await {
@@ -145,7 +145,7 @@ pub(super) async fn signal(
         }
     };
     let begun = tokio::time::timeout(COMMAND_END, begun).await;
-    let (mut channel, mut lease) = begun.map_err(|_| failed("the guest does not answer"))??;
+    let (mut channel, mut lease) = begun.map_err(|_| failed("the guest is not responding"))??;
     let work = async {
         channel.exec(false, text).await.map_err(|e| failed(&e.to_string()))?;
         let mut code = None;
@@ -158,7 +158,7 @@ pub(super) async fn signal(
         }
         match code {
             Some(0) => Ok(()),
-            Some(code) => Err(failed(&format!("some of its processes are left (code {code})"))),
+            Some(code) => Err(failed(&format!("some of its processes are still running (code {code})"))),
             None => Err(failed(lease.connection.loss().await)),
         }
     };

@@ -58,7 +58,7 @@ pub(crate) struct KeyPair {
 impl KeyPair {
     pub(crate) fn generate(kind: KeyKind, comment: &str) -> Result<Self> {
         let mut key = PrivateKey::random(&mut russh::keys::key::safe_rng(), kind.algorithm())
-            .map_err(|e| Error::new(ErrorKind::Internal, "cannot make a key pair").source(e))?;
+            .map_err(|e| Error::new(ErrorKind::Internal, "cannot generate a key pair").source(e))?;
         key.set_comment(comment);
         Self::from_key(key)
     }

@@ -126,7 +126,7 @@ impl RunningCommand {
         };
         if started.await.is_err() {
             self.ended().await?;
-            return Err(Error::new(ErrorKind::Connect, "the guest did not confirm a command"));
+            return Err(Error::new(ErrorKind::Connect, "the guest did not acknowledge a command"));
         }
         Ok(())
     }
@@ -135,7 +135,7 @@ impl RunningCommand {
     /// returns an error.
     pub(super) async fn ended(&mut self) -> Result<CommandEnd> {
         let Some(ended) = &mut self.ended else {
-            let text = "the end of the command was reported before";
+            let text = "the command's result was already reported";
             return Err(Error::new(ErrorKind::ConnectionLost, text));
         };
         let result = ended.await;
@@ -186,7 +186,7 @@ async fn run(
         begun = begin(session, wanted, request.terminal) => begun?,
         error = &mut too_late => return Err(error),
         () = unwanted => {
-            return Err(Error::new(ErrorKind::ConnectionLost, "the command did not begin"));
+            return Err(Error::new(ErrorKind::ConnectionLost, "the command did not start"));
         }
     };
     if channel.exec(true, request.text).await.is_err() {
@@ -334,7 +334,7 @@ impl Task<'_> {
         let Some(limit) = exceeded else { return Ok(()) };
         let text = format!("`{}` wrote more than {limit} bytes to {stream}", self.label);
         Err(Error::new(ErrorKind::CommandFailed, text).vm(self.session.vm()).hint(
-            "raise output_limit_bytes, discard the stream, or spawn() the command and read as it writes",
+            "raise output_limit_bytes, discard the stream, or spawn() the command and read its output while it runs",
         ))
     }
 
@@ -404,7 +404,7 @@ impl Task<'_> {
         }
         drop(lease);
         let ended = end::signal(session, &mark, &[Signal::Term, Signal::Kill]).await;
-        ended.err().unwrap_or_else(|| cut_off(session, label, "nobody reads its output"))
+        ended.err().unwrap_or_else(|| cut_off(session, label, "its output is not being read"))
     }
 
     /// Reads and drops what the guest still sends, until the channel is closed or lost.
@@ -458,7 +458,7 @@ impl Task<'_> {
 pub(super) async fn too_late(session: &Session, label: &str, timeout: Option<Duration>) -> Error {
     let Some(timeout) = timeout else { return std::future::pending().await };
     tokio::time::sleep(timeout).await;
-    let text = format!("`{label}` did not end within {timeout:?}");
+    let text = format!("`{label}` did not finish within {timeout:?}");
     Error::new(ErrorKind::TimedOut, text).vm(session.vm())
 }
 
@@ -466,5 +466,5 @@ pub(super) fn cut_off(session: &Session, label: &str, why: &str) -> Error {
     Error::new(ErrorKind::ConnectionLost, format!("`{label}` lost its connection"))
         .vm(session.vm())
         .because(why)
-        .hint("the command may have run, so fleetbox does not repeat it; if the VM did not restart, look at its console")
+        .hint("the command may have run, so fleetbox does not retry it; if the VM did not restart, check its console")
 }

@@ -141,7 +141,7 @@ impl Session {
     }
 
     fn closed(&self) -> Error {
-        Error::new(ErrorKind::NotRunning, "this handle of the machine was closed").vm(self.vm())
+        Error::new(ErrorKind::NotRunning, "this VM handle was closed").vm(self.vm())
     }
 
     /// Shuts down the unused connections on which the guest does not answer in time.
@@ -297,7 +297,7 @@ impl Session {
                     let text = format!("the guest's sshd refused a session ({reason:?})");
                     return Err(Error::new(ErrorKind::Connect, text)
                         .vm(self.vm())
-                        .hint("fleetbox needs MaxSessions 10, sshd's default"));
+                        .hint("set MaxSessions to at least 10 (the default) in the guest's sshd configuration"));
                 }
                 Err(_) => {
                     lease.connection.abort();
@@ -381,7 +381,7 @@ impl Session {
             place(&connection, wanted)
         });
         found.ok_or_else(|| {
-            let text = "the machine was reset or ended during the login";
+            let text = "the VM was reset or stopped during login";
             Error::new(ErrorKind::ConnectionLost, text).vm(self.vm())
         })
     }
@@ -394,7 +394,7 @@ impl Session {
         tokio::time::timeout(limit, work).await.unwrap_or_else(|_| {
             let text = format!("the guest's sshd did not answer within {limit:?}");
             Err(Error::new(ErrorKind::TimedOut, text).vm(self.vm()).hint(
-                "look at the VM's console: the guest may still be booting, hang, or have no sshd",
+                "check the VM's console: the guest may still be booting, may be hung, or may not run sshd",
             ))
         })
     }

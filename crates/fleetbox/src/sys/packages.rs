@@ -81,7 +81,7 @@ impl HostPackage {
             Some(((_, command), name)) if !name.is_empty() => {
                 format!("install it with `{command} {name}`")
             }
-            _ => format!("install what Debian has as `{}`", names[0]),
+            _ => format!("install your system's equivalent of Debian's `{}`", names[0]),
         }
     }
 }
@@ -97,7 +97,7 @@ mod tests {
             uefi.hint_with(|has| has == "dnf" || has == "brew")
                 .ends_with("`sudo dnf install edk2-ovmf`")
         );
-        assert_eq!(uefi.hint_with(|_| false), "install what Debian has as `ovmf`");
+        assert_eq!(uefi.hint_with(|_| false), "install your system's equivalent of Debian's `ovmf`");
         assert!(!HostPackage::ImageTools.hint_with(|has| has == "pacman").contains("sudo"));
     }
 }

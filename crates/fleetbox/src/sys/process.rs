@@ -28,7 +28,7 @@ pub(crate) fn fork() -> io::Result<Forked> {
         0 => Ok(Forked::Child),
         pid => Pid::from_raw(pid)
             .map(Forked::Parent)
-            .ok_or_else(|| io::Error::other("fork gave no pid")),
+            .ok_or_else(|| io::Error::other("fork returned no pid")),
     }
 }
 

@@ -40,7 +40,7 @@ impl UserFile<'_> {
         read.map_err(|e| self.unreadable("check the path").source(e))?;
         if bytes.len() > self.bytes_max {
             let why = format!("it is too large: the limit is {} KiB", self.bytes_max >> 10);
-            return Err(self.unreadable("check the path, or make the file shorter").because(&why));
+            return Err(self.unreadable("check the path, or use a smaller file").because(&why));
         }
         Ok(bytes)
     }
@@ -57,12 +57,12 @@ impl UserFile<'_> {
     }
 }
 
-/// Reads and checks a file for [`VmBuilder::user_data`](crate::VmBuilder::user_data) or
-/// [`vendor_data`](crate::VmBuilder::vendor_data). It may be packed with gzip, and in UTF-16.
+/// Reads and validates a file for [`VmBuilder::user_data`](crate::VmBuilder::user_data) or
+/// [`vendor_data`](crate::VmBuilder::vendor_data). Gzip-compressed and UTF-16 files are also accepted.
 ///
 /// # Errors
-/// [`ErrorKind::InvalidPath`] if the file cannot be read or has more than 256 KiB; [`ErrorKind::InvalidSpec`] if it is no valid
-/// user data. Both name the file.
+/// Returns [`ErrorKind::InvalidPath`] if the file cannot be read or is larger than 256 KiB, or
+/// [`ErrorKind::InvalidSpec`] if it is not valid user data. Both errors include the file's path.
 ///
 /// ```no_run
 /// let vm = fleetbox::Vm::builder("web").user_data(fleetbox::read_user_data("user-data.gz")?);
@@ -93,12 +93,12 @@ pub(crate) fn check_links(spec: &VmSpec) -> Result<()> {
     for mount in writable.filter_map(|mount| mount.host.canonicalize().ok()) {
         if let Some(link) = named.iter().find_map(|path| way_out(path, &mount, LINKS_MAX)) {
             let message = format!(
-                "the link {} leads out of the writable mount {}",
+                "the link {} points outside the writable mount {}",
                 link.display(),
                 mount.display()
             );
             return Err(Error::new(ErrorKind::InvalidPath, message)
-                .hint("a guest may have made it: remove it, or give the path that it leads to"));
+                .hint("a guest may have created the link; remove it, or specify its target directly"));
         }
     }
     Ok(())

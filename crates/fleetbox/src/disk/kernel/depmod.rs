@@ -56,10 +56,10 @@ pub(super) fn scan(dir: &Path, files: &[String], cancel: &Cancel) -> Result<Modu
     for path in files.iter().filter(|path| modules::name(path).is_some()) {
         cancel.check()?;
         let refused =
-            |problem| Error::refused(format!("{path} {problem}"), "build it again, or remove it");
+            |problem| Error::refused(format!("{path} {problem}"), "rebuild or remove it");
         let code = modules::unpacked(given::read(&dir.join(path))?);
         let mut info = ModuleInfo::default();
-        for (key, value) in modules::info(&code).ok_or_else(|| refused("is no kernel module"))? {
+        for (key, value) in modules::info(&code).ok_or_else(|| refused("is not a kernel module"))? {
             bytes += value.len() + size_of::<String>() * value.split(',').count();
             if bytes > INFO_BYTES_MAX {
                 return Err(refused("has too many aliases or dependencies"));

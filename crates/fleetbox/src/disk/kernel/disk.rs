@@ -47,9 +47,9 @@ pub(super) enum ReadFault {
     Io(#[from] io::Error),
     #[error("it is damaged: {0}")]
     Damaged(&'static str),
-    #[error("it has {0}, which cannot be read here")]
+    #[error("it uses {0}, which fleetbox cannot read")]
     Unsupported(&'static str),
-    #[error("reading it takes more {0} than the kernel of any image needs")]
+    #[error("reading it takes more {0} than kernel extraction allows")]
     TooMuch(&'static str),
 }
 
@@ -133,7 +133,7 @@ impl DiskRange<'_> {
         self.budget.step(bytes.len())?;
         let end = at.checked_add(bytes.len() as u64);
         if end.is_none_or(|end| end > self.length_bytes) {
-            return Err(ReadFault::Damaged("it refers to a place beyond its end"));
+            return Err(ReadFault::Damaged("it refers to an offset beyond its end"));
         }
         Ok(self.disk.read_exact_at(bytes, self.offset_bytes.saturating_add(at))?)
     }

@@ -29,11 +29,11 @@ pub(super) fn kind_of(stretch: &DiskRange<'_>) -> Option<&'static str> {
 /// The error for a part of the disk that cannot be read.
 pub(super) fn unreadable(part: &str, disk: &str) -> Error {
     Error::new(ErrorKind::ImageUnreadable, format!("cannot read {part} of {disk}"))
-        .hint("is the image whole? fetch or build it again")
+        .hint("the image may be incomplete; fetch or build it again")
 }
 
 fn unreadable_ext4(disk: &str, fault: ReadFault) -> Error {
-    let error = unreadable("the ext4", disk);
+    let error = unreadable("the ext4 file system", disk);
     if fault.is_passing() {
         return Error::new(ErrorKind::Io, error.message()).source(fault);
     }
@@ -151,7 +151,7 @@ impl<'a> ImageVolume<'a> {
         let length_bytes = inode.length_bytes;
         if length_bytes > bytes_max {
             return Err(failed().because(&format!(
-                "it has {} MiB, but the maximum is {}",
+                "its size is {} MiB, but the maximum is {}",
                 length_bytes >> 20,
                 bytes_max >> 20
             )));

@@ -81,16 +81,16 @@ pub(super) fn find<'a>(
         }
         damage = damage.or_else(|| file_system.damage());
     }
-    Err(damage.unwrap_or_else(|| unbootable(image, "has no kernel in its /boot")))
+    Err(damage.unwrap_or_else(|| unbootable(image, "has no kernel in /boot")))
 }
 
 fn rootless(image: &str, foreign: Option<&str>) -> Error {
     match foreign {
         Some(name) => {
-            let what = format!("has its root on {name}, from which fleetbox reads no kernel");
+            let what = format!("has its root on {name}, from which fleetbox cannot read a kernel");
             unbootable(image, &what)
         }
-        None => unbootable(image, "has no ext4 partition with a system in it"),
+        None => unbootable(image, "has no ext4 partition that contains an operating system"),
     }
 }
 
@@ -101,7 +101,7 @@ fn bounded(cmdline: String, image: &str) -> Result<String> {
         return Err(unbootable(
             image,
             &format!(
-                "has kernel arguments of {} bytes, but the maximum is {BYTES_MAX}",
+                "has {} bytes of kernel arguments, but the maximum is {BYTES_MAX}",
                 cmdline.len()
             ),
         ));
@@ -116,7 +116,7 @@ fn lacking(root: &ImageVolume<'_>) -> Option<String> {
     if root.exists("/etc/cloud/cloud-init.disabled")
         && root.text(unit).is_some_and(|text| text.contains("cloud-init.disabled"))
     {
-        return Some("switches cloud-init off by /etc/cloud/cloud-init.disabled".to_owned());
+        return Some("disables cloud-init with /etc/cloud/cloud-init.disabled".to_owned());
     }
     let has_any = |places: &[&str]| places.iter().any(|path| root.exists(path));
     let missing = NEEDED.iter().find(|(_, places)| !has_any(places)).map(|(name, _)| *name);

@@ -57,7 +57,7 @@ pub(crate) fn copy(
         let refused = |problem: &str, hint: &str| {
             Error::refused(format!("the kernel {} {problem}", path.display()), hint)
         };
-        let hint = format!("give a whole bzImage, vmlinux or Image for {}", spec.arch);
+        let hint = format!("specify a complete bzImage, vmlinux or Image for {}", spec.arch);
         let kernel = packed::unpacked(read(path)?).map_err(|why| refused(&why, &hint))?;
         check_form(&kernel, spec.arch).map_err(|why| refused(&why, &hint))?;
         // The drivers of an initramfs are checked when it is made.
@@ -66,7 +66,7 @@ pub(crate) fn copy(
             initramfs.is_none().then(|| configuration(flat.as_ref().unwrap_or(&kernel))).flatten();
         let lacking = configuration.map(|text| lacking(&text, &spec.kernel));
         if let Some(lacking) = lacking.filter(|lacking| !lacking.is_empty()) {
-            let hint = "build these into the kernel, or give its modules, too";
+            let hint = "build these options into the kernel, or also provide its modules";
             return Err(refused(&format!("lacks CONFIG_{}", lacking.join(", CONFIG_")), hint));
         }
         write_atomic(&paths.release(), release(&kernel).unwrap_or_default())?;
@@ -142,13 +142,13 @@ fn is_32_bit(kernel: &[u8]) -> bool {
 /// The error reads on after "the kernel".
 fn check_form(kernel: &[u8], wanted: Arch) -> Result<(), String> {
     match form(kernel) {
-        None => Err("has no known format".to_owned()),
+        None => Err("is not in a known format".to_owned()),
         Some((arch, _)) if arch != wanted => Err(format!("is for {arch}, not for {wanted}")),
         Some((Arch::Aarch64, _)) if kernel.starts_with(ELF) => {
-            Err("is a vmlinux, which only x86 boots".to_owned())
+            Err("is a vmlinux, which can only be booted on x86".to_owned())
         }
         Some(_) if is_32_bit(kernel) => Err("was built without CONFIG_64BIT".to_owned()),
-        Some((_, bytes)) if kernel.len() < bytes => Err("is cut off".to_owned()),
+        Some((_, bytes)) if kernel.len() < bytes => Err("is truncated".to_owned()),
         Some(_) => Ok(()),
     }
 }
@@ -189,7 +189,7 @@ fn lacking(configuration: &str, kernel: &KernelSpec) -> Vec<&'static str> {
 
 /// Refuses a module of another release. `given` is the caller's package or directory that contains it.
 pub(super) fn check_module(given: &Path, module: &Path, ours: &str) -> Result<()> {
-    let hint = "give modules that were built for this kernel";
+    let hint = "use modules that were built for this kernel";
     let module = modules::unpacked(read(module).map_err(|e| e.hint(hint))?);
     match after(&module, b"vermagic=").and_then(first_word) {
         Some(theirs) if !ours.is_empty() && theirs != ours.as_bytes() => {
@@ -257,11 +257,11 @@ mod tests {
             (&good[..], x86, "vermagic=6.1.0 SMP", "fine"),
             (&good, x86, "vermagic=6.2.0 SMP", "are for 6.2.0, but the kernel is 6.1.0"),
             (&good, Arch::Aarch64, "x", "is for x86_64, not for aarch64"),
-            (&good[..1030], x86, "x", "is cut off"),
+            (&good[..1030], x86, "x", "is truncated"),
             (&narrow, x86, "x", "without CONFIG_64BIT"),
             (&arm, Arch::Aarch64, "x", "fine"),
-            (&arm[..500], Arch::Aarch64, "x", "is cut off"),
-            (b"text", x86, "x", "has no known format"),
+            (&arm[..500], Arch::Aarch64, "x", "is truncated"),
+            (b"text", x86, "x", "is not in a known format"),
             (&bz_image(&NEEDED[1..], 'y'), x86, "x", "lacks CONFIG_VIRTIO_PCI, CONFIG_EXT4_FS"),
             (&bz_image(&all, 'm'), x86, "x", "CONFIG_INET, CONFIG_EXT4_FS"),
         ] {

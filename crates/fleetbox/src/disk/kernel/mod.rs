@@ -105,7 +105,7 @@ pub(crate) async fn extract(
     let lock_path = paths.kernels().join(format!("{}.lock", image.digest));
     let held = lock::lock(&lock_path, || {
         progress.note(format!(
-            "waiting for another process that takes the kernel out of {}",
+            "waiting for another process to extract the kernel from {}",
             image.reference
         ));
     })
@@ -163,7 +163,7 @@ fn of_image(paths: &Paths, dir: &Path, image: &CachedImage) -> Result<BootSource
         taken => taken?,
     }
     cached(dir).ok_or_else(|| {
-        Error::new(ErrorKind::Internal, format!("the kernel in {} is not complete", dir.display()))
+        Error::new(ErrorKind::Internal, format!("the kernel in {} is incomplete", dir.display()))
     })
 }
 
@@ -190,7 +190,7 @@ pub(crate) fn check_loader(paths: &Paths, image: &CachedImage, firmware: Firmwar
     }
     Err(Error::refused(
         format!("{name} has no boot loader for the firmware {firmware}"),
-        "use a distribution's own cloud image; those of `fleetbox image build` have no boot loader",
+        "use a distribution's own cloud image; images created by `fleetbox image build` have no boot loader",
     ))
 }
 
@@ -320,7 +320,7 @@ fn write_kernel(found: &FoundBoot<'_>, disk: &str, arch: Arch, path: &Path) -> R
     if !is_bootable {
         return Err(unbootable(
             disk,
-            &format!("has in {} no kernel for {arch}", found.kernel.escape_debug()),
+            &format!("contains {}, which is not a kernel for {arch}", found.kernel.escape_debug()),
         ));
     }
     write_atomic(path, &kernel)
@@ -328,13 +328,14 @@ fn write_kernel(found: &FoundBoot<'_>, disk: &str, arch: Arch, path: &Path) -> R
 
 /// The error of an image whose guests nobody could log in to.
 fn closed(disk: &str, lacks: &str) -> Error {
-    Error::new(ErrorKind::BootFailed, format!("{disk} {lacks}, so nobody could log in"))
-        .hint("use a cloud image, or change this one")
+    Error::new(ErrorKind::BootFailed, format!("{disk} {lacks}, so fleetbox would be unable to log in"))
+        .hint("use a cloud image, or modify this image")
 }
 
 fn unbootable(disk: &str, what: &str) -> Error {
     Error::new(ErrorKind::ImageWithoutKernel, format!("{disk} {what}"))
-        .hint("use an image with a kernel in /boot of an ext4 root, such as debian-12, or one with an EFI system partition")
+        .hint("use an image with a kernel in /boot on an ext4 root file system, such as debian-12, or one with an EFI \
+            system partition")
 }
 
 /// Reads an image: its partitions, file system, boot loader's text, kernel and initrd.

@@ -75,10 +75,10 @@ pub(super) fn early(spec: &VmSpec, read: impl Fn(&str) -> Result<Vec<u8>>) -> Re
         .collect();
     if !lacking.is_empty() && !built_in.is_empty() {
         let message =
-            format!("the kernel has no driver {}, built in or as a module", lacking.join(", "));
+            format!("the kernel has no driver {}, either built in or as a module", lacking.join(", "));
         return Err(Error::refused(
             message,
-            "enable that in its configuration; `make kvm_guest.config` enables virtio",
+            "enable the driver in the kernel configuration; `make kvm_guest.config` enables virtio",
         ));
     }
     let mut wanted: Vec<_> = ALWAYS.split(' ').chain(needed).chain(MOUNTED_AT_BOOT).collect();
@@ -101,7 +101,7 @@ pub(super) fn early(spec: &VmSpec, read: impl Fn(&str) -> Result<Vec<u8>>) -> Re
         bytes += code.len().max(1 << 20);
         if bytes > BYTES_MAX {
             return Err(Error::refused(
-                "the modules for the boot are too large",
+                "the modules needed for booting are too large",
                 "install them with INSTALL_MOD_STRIP=1",
             ));
         }

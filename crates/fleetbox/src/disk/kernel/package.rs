@@ -103,7 +103,7 @@ fn first_word(text: &str) -> String {
 
 fn unreadable(package: &Path, source: io::Error) -> Error {
     let message = format!("cannot unpack the package {}", package.display());
-    Error::refused(message, "get the whole file again").source(source)
+    Error::refused(message, "the file may be incomplete; download or copy it again").source(source)
 }
 
 /// Writes [`KERNEL`] and the directory [`MODULES`] into `dir`. Returns the files in the latter.
@@ -121,7 +121,7 @@ pub(super) fn unpack(package: &Path, dir: &Path, cancel: &Cancel) -> Result<Vec<
             _ if !entry.header().entry_type().is_file() => continue,
             _ if parts.contains(&"..") || files.len() == FILES_MAX => {
                 return Err(unreadable(io::Error::other(
-                    "it has too many files, or a path with \"..\"",
+                    "it contains too many files, or a path with \"..\"",
                 )));
             }
             ["boot", name] | ["lib", "modules", _, name] if name.starts_with("vmlinu") => {

@@ -15,17 +15,17 @@ pub(super) fn unpacked(file: Vec<u8>) -> Result<Vec<u8>, String> {
     let (method, payload) = if file.starts_with(&[0x1f, 0x8b]) {
         (&b"gzip"[..], &file[..])
     } else if file.starts_with(b"MZ") && file.get(4..8) == Some(b"zimg") {
-        zboot(&file).ok_or("is cut off")?
+        zboot(&file).ok_or("is truncated")?
     } else {
         return Ok(file);
     };
     let kernel = match method {
         b"gzip" | b"zstd" | b"zstd22" => by_magic(payload),
         other => {
-            return Err(format!("is packed with \"{}\", not gzip or zstd", other.escape_ascii()));
+            return Err(format!("is compressed with \"{}\", not gzip or zstd", other.escape_ascii()));
         }
     };
-    kernel.ok_or_else(|| "does not unpack".to_owned())
+    kernel.ok_or_else(|| "cannot be decompressed".to_owned())
 }
 
 /// Unpacks the stream of gzip, xz or zstd with which the bytes begin. The kernel's build puts more behind such streams.
@@ -108,11 +108,11 @@ mod tests {
     #[test]
     fn what_cannot_be_unpacked_is_named() {
         let why = |file| unpacked(file).unwrap_err();
-        assert_eq!(why(image("lzo\x1b", b"x")), "is packed with \"lzo\\x1b\", not gzip or zstd");
-        assert_eq!(why(image("gzip", b"nonsense")), "does not unpack");
-        assert_eq!(why(image("gzip", &[0; 100])[..100].to_vec()), "is cut off");
+        assert_eq!(why(image("lzo\x1b", b"x")), "is compressed with \"lzo\\x1b\", not gzip or zstd");
+        assert_eq!(why(image("gzip", b"nonsense")), "cannot be decompressed");
+        assert_eq!(why(image("gzip", &[0; 100])[..100].to_vec()), "is truncated");
         let bomb = zstd::encode_all(std::io::repeat(0).take(KERNEL_BYTES_MAX + 1), 1).unwrap();
-        assert_eq!(why(image("zstd", &bomb)), "does not unpack");
+        assert_eq!(why(image("zstd", &bomb)), "cannot be decompressed");
     }
 
     #[test]

@@ -149,7 +149,7 @@ async fn what_cannot_boot_is_refused_by_its_reason() {
     let dir = tempfile::tempdir().unwrap();
     let kernel = kernel(Arch::Aarch64);
     let cases: [(&str, Files<'_>); 2] =
-        [("no kernel in", &[]), ("no kernel for x86_64", &[("boot/vmlinuz-1", &kernel)])];
+        [("no kernel in", &[]), ("not a kernel for x86_64", &[("boot/vmlinuz-1", &kernel)])];
     for (i, (reason, files)) in cases.into_iter().enumerate() {
         let dir = dir.path().join(i.to_string());
         std::fs::create_dir(&dir).unwrap();
@@ -239,7 +239,7 @@ async fn hostile_images_are_read_within_a_bound() {
     let dir = tempfile::tempdir().unwrap();
     for (name, packed, words) in [
         ("groups", &include_bytes!("testdata/ext4-group-count.raw.gz")[..], "more blocks"),
-        ("symlink", include_bytes!("testdata/ext4-huge-symlink.raw.gz"), "longer than a path"),
+        ("symlink", include_bytes!("testdata/ext4-huge-symlink.raw.gz"), "maximum path length"),
     ] {
         let error = source(dir.path(), &hostile_image(dir.path(), name, packed)).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::ImageUnreadable, "{}", error.report());
@@ -393,7 +393,7 @@ async fn an_image_that_nobody_could_log_in_to_is_refused_before_it_boots() {
         (2, "has no cloud-init,"),
         (3, "has no Python 3,"),
         (4, "has no bash,"),
-        (8, "switches cloud-init off"),
+        (8, "disables cloud-init"),
         (9, ""),
     ] {
         let dir = dir.path().join(missing.to_string());

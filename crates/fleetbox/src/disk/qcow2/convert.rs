@@ -61,7 +61,7 @@ pub(crate) fn convert_chain(path: &Path, raw: &File, cancel: &Cancel) -> Result<
         }
         let Some(backing) = QcowHeader::read_overlay(&source)?.backing else { break };
         if chain.len() >= CHAIN_FILES_MAX {
-            return Err(source.damaged("it is based on too many files"));
+            return Err(source.damaged("its chain of backing files is too long"));
         }
         let next = path.with_file_name(source.backing_name(backing)?);
         let file = open_beside(&next)?;

@@ -66,10 +66,10 @@ impl QcowHeader {
         let present = usize::try_from(source.length_bytes).unwrap_or(usize::MAX).min(bytes.len());
         source.read_at(&mut bytes[..present], 0)?;
         if bytes[..4] != MAGIC {
-            return Err(source.damaged("it does not begin like one"));
+            return Err(source.damaged("it does not start with a qcow2 header"));
         }
         if present < HEADER_V2_BYTES {
-            return Err(source.damaged("its header is cut off"));
+            return Err(source.damaged("its header is truncated"));
         }
         let version = be32(&bytes, 4);
         if !(2..=3).contains(&version) {
@@ -81,7 +81,7 @@ impl QcowHeader {
         }
         let cluster_bits = be32(&bytes, 20);
         if !(9..=21).contains(&cluster_bits) {
-            return Err(source.damaged(&format!("clusters of 2^{cluster_bits} bytes do not exist")));
+            return Err(source.damaged(&format!("a cluster size of 2^{cluster_bits} bytes is invalid")));
         }
         let compression = if has_zero_flag {
             compression(source, &bytes[..present])?
@@ -90,19 +90,19 @@ impl QcowHeader {
         };
         let size_bytes = be64(&bytes, 24);
         if size_bytes == 0 || size_bytes > SIZE_BYTES_MAX {
-            return Err(source.damaged(&format!("a disk of {size_bytes} bytes makes no sense")));
+            return Err(source.damaged(&format!("a disk size of {size_bytes} bytes is invalid")));
         }
         let l1_offset = be64(&bytes, 40);
         if !l1_offset.is_multiple_of(1 << cluster_bits) {
-            return Err(source.damaged("its first table does not begin at a cluster"));
+            return Err(source.damaged("its L1 table is not aligned to a cluster"));
         }
         let has_parts = has_zero_flag && be64(&bytes, 72) & INCOMPATIBLE_EXTENDED_L2 != 0;
         if has_parts && cluster_bits < PARTED_CLUSTER_BITS_MIN {
-            return Err(source.damaged("its clusters are too small to have parts"));
+            return Err(source.damaged("its clusters are too small for subclusters"));
         }
         let l1_entries = size_bytes.div_ceil(1 << (2 * cluster_bits - 3 - u32::from(has_parts)));
         if l1_entries > u64::from(be32(&bytes, 36)) || l1_entries * 8 > L1_BYTES_MAX {
-            return Err(source.damaged("its first table does not fit its size"));
+            return Err(source.damaged("its L1 table does not match its disk size"));
         }
         Ok(Self {
             has_zero_flag,
@@ -135,7 +135,7 @@ impl QcowHeader {
 /// Checks the feature bits of a version 3 header and returns its compression. `bytes` may end before the header does.
 fn compression(source: &QcowSource<'_>, bytes: &[u8]) -> Result<Compression> {
     if bytes.len() < HEADER_V3_BYTES {
-        return Err(source.damaged("its header is cut off"));
+        return Err(source.damaged("its header is truncated"));
     }
     let incompatible = be64(bytes, 72);
     let known = INCOMPATIBLE_DIRTY
@@ -146,8 +146,8 @@ fn compression(source: &QcowSource<'_>, bytes: &[u8]) -> Result<Compression> {
     // A dirty image has only stale reference counts, which reading does not need.
     for (bit, refusal) in [
         (INCOMPATIBLE_CORRUPT, "it is marked as corrupt"),
-        (INCOMPATIBLE_DATA_FILE, "its data is in another file"),
-        (!known, "it has a feature that is unknown here"),
+        (INCOMPATIBLE_DATA_FILE, "it uses an external data file"),
+        (!known, "it uses an unknown feature"),
     ] {
         if incompatible & bit != 0 {
             return Err(source.unsupported(refusal));

@@ -35,7 +35,7 @@ impl<'a> QcowSource<'a> {
     /// Fills `buffer`. Data beyond the end of the file is an error.
     pub(crate) fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<()> {
         if offset.checked_add(buffer.len() as u64).is_none_or(|end| end > self.length_bytes) {
-            return Err(self.damaged("it refers to data beyond its end (is it cut off?)"));
+            return Err(self.damaged("it refers to data beyond its end (it may be truncated)"));
         }
         self.file
             .read_exact_at(buffer, offset)
@@ -68,7 +68,7 @@ impl<'a> QcowSource<'a> {
         let name = String::from_utf8_lossy(&name).into_owned();
         if name.is_empty() || name.contains(['/', '\0']) || name == ".." || name == "." {
             let name = name.escape_debug();
-            return Err(self.unsupported(&format!("it is based on {name}, in another directory")));
+            return Err(self.unsupported(&format!("its backing file {name} is in another directory")));
         }
         Ok(name)
     }
@@ -81,8 +81,8 @@ impl<'a> QcowSource<'a> {
     /// program would copy any file that the image names, such as `/etc/shadow`, into the guest's disk.
     pub(crate) fn unsupported(&self, what: &str) -> Error {
         self.damaged(what).hint(
-            "use an image that is one whole file, raw or plain qcow2: ask its publisher for one. \
-             Convert it yourself only if you trust the publisher, as an image can name any file of this host",
+            "ask the publisher for a self-contained raw or plain qcow2 image. Convert it yourself only if you trust \
+             the publisher, because an image can refer to any file on this host",
         )
     }
 
@@ -90,7 +90,7 @@ impl<'a> QcowSource<'a> {
         let message = format!("cannot read the qcow2 image {}", self.path.display());
         Error::new(ErrorKind::ImageUnreadable, message)
             .because(what)
-            .hint("get the whole file again")
+            .hint("the file may be incomplete; download or copy it again")
     }
 }
 

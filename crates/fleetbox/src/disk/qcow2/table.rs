@@ -61,10 +61,10 @@ pub(super) fn read_l1(source: &QcowSource<'_>, header: &QcowHeader) -> Result<Ve
     used.sort_unstable();
     let l2_bytes = header.cluster_bytes() as u64;
     if used.iter().any(|offset| offset % l2_bytes != 0) {
-        return Err(source.damaged("a table does not begin at a cluster"));
+        return Err(source.damaged("a table is not aligned to a cluster"));
     }
     if used.windows(2).any(|pair| pair[0] == pair[1]) {
-        return Err(source.damaged("one table serves two places of the disk"));
+        return Err(source.damaged("the same table maps two different regions of the disk"));
     }
     Ok(table)
 }
@@ -113,7 +113,7 @@ fn part_mapping(
             let begin = part * (header.cluster_bytes() / PARTS);
             Ok(ClusterMapping::Plain { offset: offset + begin as u64 })
         }
-        _ => Err(source.damaged("a part of a cluster contradicts itself")),
+        _ => Err(source.damaged("a subcluster has contradictory flags")),
     }
 }
 
@@ -152,12 +152,12 @@ pub(super) fn mapped_bytes(
     if plain_bytes > source.length_bytes.next_multiple_of(cluster_bytes)
         || compressed > source.length_bytes / stream_bytes
     {
-        return Err(source.damaged("its tables claim more data than it has"));
+        return Err(source.damaged("its tables claim more data than the file contains"));
     }
     let mapped_bytes = plain_bytes + (compressed << header.cluster_bits);
     if mapped_bytes > space::DATA_BYTES_MAX {
         return Err(source.damaged(&format!(
-            "it unpacks to {} GiB, the maximum is {}",
+            "it unpacks to {} GiB, but the maximum is {}",
             mapped_bytes >> 30,
             space::DATA_BYTES_MAX >> 30
         )));
@@ -168,7 +168,7 @@ pub(super) fn mapped_bytes(
 fn read_entries(source: &QcowSource<'_>, offset: u64, count: usize) -> Result<Vec<u64>> {
     // This check comes first, so that nothing is allocated for a table that the file cannot hold.
     if (count as u64).saturating_mul(8).saturating_add(offset) > source.length_bytes {
-        return Err(source.damaged("a table is beyond its end (is it cut off?)"));
+        return Err(source.damaged("a table is beyond its end (it may be truncated)"));
     }
     let mut bytes = vec![0; count * 8];
     source.read_at(&mut bytes, offset)?;
@@ -184,7 +184,7 @@ fn mapping(source: &QcowSource<'_>, header: &QcowHeader, entry: u64) -> Result<C
         let sectors = ((entry & (FLAG_COMPRESSED - 1)) >> offset_bits) + 1;
         let length = (sectors * 512 - offset % 512) as usize;
         if offset >= source.length_bytes {
-            return Err(source.damaged("compressed data is beyond its end (is it cut off?)"));
+            return Err(source.damaged("compressed data is beyond its end (it may be truncated)"));
         }
         return Ok(ClusterMapping::Compressed { offset, length });
     }
@@ -196,7 +196,7 @@ fn mapping(source: &QcowSource<'_>, header: &QcowHeader, entry: u64) -> Result<C
         return Ok(ClusterMapping::Absent);
     }
     if !offset.is_multiple_of(header.cluster_bytes() as u64) {
-        return Err(source.damaged("the offset of a cluster is wrong"));
+        return Err(source.damaged("a cluster offset is invalid"));
     }
     Ok(ClusterMapping::Plain { offset })
 }

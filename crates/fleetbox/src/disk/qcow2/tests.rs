@@ -145,7 +145,7 @@ fn a_chain_in_one_directory_is_read_on_demand() {
     assert!(qemu_img(&["rebase", "-u", "-b", "link", "-F", "qcow2", &at("below/top")]));
     assert!(read("below/top").is_err(), "a link leads out of the directory");
     assert!(qemu_img(&["rebase", "-u", "-b", "top", "-F", "qcow2", &at("below/top")]));
-    assert!(read("below/top").unwrap_err().report().contains("too many files"));
+    assert!(read("below/top").unwrap_err().report().contains("backing files is too long"));
 }
 
 /// An image of half a tebibyte: the entries of its 2 MiB table all name one compressed cluster of 2 MiB.
@@ -171,7 +171,7 @@ fn bomb(compression: u8, file_bytes: usize) -> Vec<u8> {
 
 #[test]
 fn a_small_file_that_unpacks_to_a_full_disk_is_refused_before_anything_is_written() {
-    for (compression, words) in [(0, "more data than it has"), (1, "the maximum is 128")] {
+    for (compression, words) in [(0, "more data than the file contains"), (1, "the maximum is 128")] {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("image.qcow2");
         std::fs::write(&path, bomb(compression, 4 << 20)).unwrap();
@@ -252,24 +252,24 @@ fn a_handmade_image_reads_as_written() {
 fn hostile_headers_and_tables_are_refused_with_a_reason() {
     type Damage = fn(&mut Vec<u8>);
     let cases: &[(&str, Damage)] = &[
-        ("not begin", |i| i[0] = 0),
+        ("not start with", |i| i[0] = 0),
         ("version 4", |i| put(i, 4, &4u32.to_be_bytes())),
-        ("clusters of 2^8", |i| put(i, 20, &8u32.to_be_bytes())),
-        ("clusters of 2^22", |i| put(i, 20, &22u32.to_be_bytes())),
-        ("clusters of 2^4294967295", |i| put(i, 20, &u32::MAX.to_be_bytes())),
+        ("cluster size of 2^8", |i| put(i, 20, &8u32.to_be_bytes())),
+        ("cluster size of 2^22", |i| put(i, 20, &22u32.to_be_bytes())),
+        ("cluster size of 2^4294967295", |i| put(i, 20, &u32::MAX.to_be_bytes())),
         ("encrypted", |i| put(i, 32, &1u32.to_be_bytes())),
         ("backing file", |i| put(i, 8, &512u64.to_be_bytes())),
-        ("makes no sense", |i| put(i, 24, &u64::MAX.to_be_bytes())),
-        ("makes no sense", |i| put(i, 24, &0u64.to_be_bytes())),
+        ("a disk size of", |i| put(i, 24, &u64::MAX.to_be_bytes())),
+        ("a disk size of", |i| put(i, 24, &0u64.to_be_bytes())),
         ("the maximum is 2048", |i| {
             put(i, 20, &21u32.to_be_bytes());
             put(i, 24, &(3u64 << 40).to_be_bytes());
             put(i, 36, &u32::MAX.to_be_bytes());
             put(i, 40, &0u64.to_be_bytes());
         }),
-        ("first table", |i| put(i, 24, &(1u64 << 40).to_be_bytes())),
-        ("not begin at a cluster", |i| put(i, 40, &((1u64 << 16) + 8).to_be_bytes())),
-        ("first table", |i| {
+        ("L1 table", |i| put(i, 24, &(1u64 << 40).to_be_bytes())),
+        ("not aligned to a cluster", |i| put(i, 40, &((1u64 << 16) + 8).to_be_bytes())),
+        ("L1 table", |i| {
             put(i, 20, &9u32.to_be_bytes());
             put(i, 24, &(64u64 << 40).to_be_bytes());
             put(i, 36, &u32::MAX.to_be_bytes());
@@ -279,33 +279,33 @@ fn hostile_headers_and_tables_are_refused_with_a_reason() {
         ("beyond its end", |i| put(i, (2 << 16) + 8, &(1u64 << 50).to_be_bytes())),
         ("beyond its end", |i| put(i, (2 << 16) + 8, &(1u64 << 62 | 1 << 40).to_be_bytes())),
         ("decompress", |i| put(i, (2 << 16) + 8, &(1u64 << 62 | 3 << 16).to_be_bytes())),
-        ("offset of a cluster", |i| put(i, (2 << 16) + 8, &(1u64 << 10).to_be_bytes())),
+        ("cluster offset", |i| put(i, (2 << 16) + 8, &(1u64 << 10).to_be_bytes())),
         ("marked as corrupt", |i| put(i, 72, &2u64.to_be_bytes())),
-        ("another file", |i| put(i, 72, &4u64.to_be_bytes())),
-        ("too small to have parts", |i| {
+        ("external data file", |i| put(i, 72, &4u64.to_be_bytes())),
+        ("too small for subclusters", |i| {
             put(i, 20, &13u32.to_be_bytes());
             put(i, 72, &16u64.to_be_bytes());
         }),
-        ("contradicts itself", |i| {
+        ("contradictory flags", |i| {
             put(i, 72, &16u64.to_be_bytes());
             put(i, (2 << 16) + 8, &u64::MAX.to_be_bytes());
         }),
-        ("unknown here", |i| put(i, 72, &(1u64 << 40).to_be_bytes())),
+        ("unknown feature", |i| put(i, 72, &(1u64 << 40).to_be_bytes())),
         ("compression type", |i| {
             put(i, 72, &8u64.to_be_bytes());
             put(i, 100, &112u32.to_be_bytes());
             i[104] = 9;
         }),
-        ("cut off", |i| i.truncate(80)),
-        ("cut off", |i| i.truncate(20)),
+        ("truncated", |i| i.truncate(80)),
+        ("truncated", |i| i.truncate(20)),
         ("beyond its end", |i| i.truncate(2 << 16)),
-        ("two places", |i| {
+        ("two different regions", |i| {
             put(i, 24, &(1u64 << 30).to_be_bytes());
             put(i, 36, &2u32.to_be_bytes());
             let first: [u8; 8] = i[1 << 16..(1 << 16) + 8].try_into().unwrap();
             put(i, (1 << 16) + 8, &first);
         }),
-        ("more data than it has", |i| {
+        ("more data than the file contains", |i| {
             for entry in 0..16 {
                 put(i, (2 << 16) + entry * 8, &(3u64 << 16).to_be_bytes());
             }

@@ -44,7 +44,7 @@ pub(crate) async fn killed(vm: &Name, mut ended: EndWatch) -> Option<Error> {
     let why =
         tokio::time::timeout(timeouts::MONITOR_EXIT_TOLD, ended.wait_for(Option::is_some)).await;
     let why = why.ok()?.ok()?.clone().filter(|why| is_from_outside(why))?;
-    let error = Error::new(ErrorKind::HolderDied, "the machine has ended").because(&why);
+    let error = Error::new(ErrorKind::HolderDied, "the VM has stopped").because(&why);
     Some(error.vm(vm.as_str()).hint("start it again").of_ended_machine())
 }
 

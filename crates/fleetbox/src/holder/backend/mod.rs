@@ -70,7 +70,7 @@ pub(crate) async fn boot(
         #[cfg(not(target_os = "linux"))]
         Backend::CloudHypervisor => {
             let message = "cloud-hypervisor runs on Linux only";
-            Err(Error::new(ErrorKind::BackendUnavailable, message).hint("use qemu"))
+            Err(Error::new(ErrorKind::BackendUnavailable, message).hint("use the qemu backend"))
         }
         #[cfg(feature = "unstable-fake")]
         Backend::Fake => Ok(Box::new(fake::boot(plan, network, ports).await?)),
@@ -89,7 +89,7 @@ async fn guest_ends(
         let message =
             format!("the cluster's network is of kind {}, not {}", network.kind(), plan.network);
         return Err(Error::new(ErrorKind::Conflict, message).hint(
-            "stop all machines of the cluster, or set FLEETBOX_NETWORK as they were started",
+            "stop all VMs in the cluster, or set FLEETBOX_NETWORK to the value they were started with",
         ));
     }
     let mut ends = Vec::new();

@@ -32,9 +32,9 @@ const LOG_TAIL_BYTES: u64 = 2048;
 const NOT_IN_SANDBOX: [&str; 4] =
     [NO_LIBRARY, ": exec: ", "could not load PC BIOS", "failed to find romfile"];
 const NO_LIBRARY: &str = "error while loading shared libraries";
-const SANDBOX_HINT: &str = "the program's sandbox shows only /usr and a monitor's own prefix: name the other directories \
-    that it needs in FLEETBOX_MONITOR_FILES, separated by colons";
-const DOCTOR_HINT: &str = "`fleetbox doctor` checks the monitor and what it needs";
+const SANDBOX_HINT: &str = "the sandbox exposes only /usr and the VMM's installation prefix; list any other \
+    directories that the program needs in FLEETBOX_MONITOR_FILES, separated by colons";
+const DOCTOR_HINT: &str = "run `fleetbox doctor` to check the VMM and its dependencies";
 
 /// A running monitor. Dropping it kills the process.
 pub(super) struct Monitor {
@@ -147,9 +147,9 @@ impl Monitor {
             return Ok(());
         }
         let hangs = e.kind() == io::ErrorKind::TimedOut;
-        let text = format!("{name} did not carry out {request}");
+        let text = format!("{name} failed to execute {request}");
         let error = Error::new(ErrorKind::HolderDied, text).source(e);
-        let hint = "it hangs: stop it with `fleetbox down`, which kills it after a grace time";
+        let hint = "the VMM is not responding; stop it with `fleetbox down`, which kills it after a grace period";
         Err(if hangs { error.hint(hint) } else { error })
     }
 }
@@ -243,7 +243,7 @@ pub(super) fn failed(plan: &BootPlan, what: &str, source: io::Error) -> Error {
     // Both monitors lock their disks (fcntl(2), open file description locks).
     let taken = said.contains("\"write\" lock") || said.to_ascii_lowercase().contains("disklock");
     let (kind, hint) = if taken {
-        (ErrorKind::Conflict, "another monitor uses the VM's disk: stop it first")
+        (ErrorKind::Conflict, "another VMM is using the VM's disk: stop it first")
     } else if NOT_IN_SANDBOX.iter().any(|text| said.contains(text)) {
         (ErrorKind::MonitorUnusable, SANDBOX_HINT)
     } else {
@@ -316,7 +316,7 @@ pub(super) async fn within<T>(
     limit: Duration,
     work: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {
-    let late = |_| Err(io::Error::new(io::ErrorKind::TimedOut, "the monitor takes too long"));
+    let late = |_| Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the VMM"));
     tokio::time::timeout(limit, work).await.unwrap_or_else(late)
 }
 
@@ -347,8 +347,8 @@ pub(super) fn not_saved(vm: &Name, what: &str, target: &Path, source: io::Error)
     let (kind, problem, hint) = if source.kind() == io::ErrorKind::InvalidData {
         (ErrorKind::Unsupported, "cannot", "use cloud-hypervisor 53, or QEMU")
     } else if is_full(&source) || has_no_room() {
-        let hint = "free some space on the disk that has the state root";
-        (ErrorKind::NoSpace, "there is no space to", hint)
+        let hint = "free some space on the disk that contains the state directory";
+        (ErrorKind::NoSpace, "not enough space to", hint)
     } else if source.kind() == io::ErrorKind::Unsupported {
         (ErrorKind::Unsupported, "cannot", "use QEMU")
     } else {

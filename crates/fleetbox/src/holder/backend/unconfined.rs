@@ -39,7 +39,7 @@ pub(super) fn of_server(
             Ok(Limits { arguments: &[], core_files: false, directory: state.to_owned() })
         }
         ServedDevice::Mount(mount) => {
-            let why = format!("this system cannot keep a guest inside {}", mount.host.display());
+            let why = format!("this system cannot confine a guest to {}", mount.host.display());
             Err(io::Error::new(io::ErrorKind::Unsupported, why))
         }
     }

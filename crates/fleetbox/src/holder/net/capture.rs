@@ -101,7 +101,7 @@ impl FrameCapture {
     pub(crate) async fn failed(&mut self) -> io::Error {
         match (&mut self.ended).await {
             Ok(Err(e)) => e,
-            Ok(Ok(_)) | Err(_) => io::Error::other("the capture has ended"),
+            Ok(Ok(_)) | Err(_) => io::Error::other("the capture has stopped"),
         }
     }
 
@@ -109,7 +109,7 @@ impl FrameCapture {
     pub(crate) async fn stop(mut self) -> io::Result<CaptureTotals> {
         self.stop.wake();
         let ended = (&mut self.ended).await;
-        ended.map_err(|_| io::Error::other("the capture's thread died"))?
+        ended.map_err(|_| io::Error::other("the capture thread died"))?
     }
 }
 

@@ -102,7 +102,7 @@ impl HostProxy {
     /// Connects to a host and port through the proxy.
     pub(super) async fn connect(&self, host: &str, port: u16) -> io::Result<TcpStream> {
         if self.is_excepted(host) {
-            return Err(io::Error::other("the host's NO_PROXY excepts it"));
+            return Err(io::Error::other("the host's NO_PROXY excludes it"));
         }
         let proxy = &self.0.proxy;
         let mut stream = TcpStream::connect((proxy.host(), proxy.port())).await?;
@@ -117,7 +117,7 @@ impl HostProxy {
         // What follows the head belongs to the guest, so no byte after it may be read here.
         while !head.ends_with(b"\r\n\r\n") {
             if head.len() == HEAD_BYTES_MAX {
-                return Err(io::Error::other("the proxy's answer does not end"));
+                return Err(io::Error::other("the proxy's response headers are too long"));
             }
             head.push(stream.read_u8().await?);
         }
@@ -126,7 +126,7 @@ impl HostProxy {
             Some(status) if status.starts_with('2') => Ok(stream),
             _ => {
                 let line = head.lines().next().unwrap_or_default().escape_debug().to_string();
-                Err(io::Error::other(format!("the proxy answers \"{line}\"")))
+                Err(io::Error::other(format!("the proxy responded with \"{line}\"")))
             }
         }
     }

@@ -63,7 +63,7 @@ impl IdentityLine {
         let frame = json!({ "token": self.token, "number": self.asked, "ask": question });
         let frame = frame.to_string();
         if frame.len() > FRAME_BYTES_MAX {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the question is too long"));
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the request is too long"));
         }
         let deadline = tokio::time::Instant::now() + within;
         let mut patience = timeouts::IDENTITY_ASK;
@@ -75,7 +75,7 @@ impl IdentityLine {
                 Err(_) if tokio::time::Instant::now() >= deadline => {
                     return Err(io::Error::new(
                         io::ErrorKind::TimedOut,
-                        "the guest does not answer",
+                        "the guest is not responding",
                     ));
                 }
                 Err(_) => {}

@@ -197,7 +197,7 @@ impl Network {
                 "members on a switch cannot be made routable from the host",
             )
             .hint(
-                "unset FLEETBOX_NETWORK, on a host with /dev/net/tun; on a Mac use the backend vz",
+                "use a host with /dev/net/tun and unset FLEETBOX_NETWORK; on a Mac, use the vz backend",
             )),
         }
     }
@@ -249,7 +249,7 @@ impl Network {
 }
 
 fn no_port(source: io::Error) -> Error {
-    Error::new(ErrorKind::Internal, "cannot make a port of the switch").source(source)
+    Error::new(ErrorKind::Internal, "cannot create a switch port").source(source)
 }
 
 /// Brings about how frames between members are treated.

@@ -21,7 +21,7 @@ pub(crate) fn is_usable() -> bool {
 }
 
 fn absent() -> Error {
-    Error::new(ErrorKind::Unsupported, "only Linux can carry guests' frames in its kernel")
+    Error::new(ErrorKind::Unsupported, "kernel networking is only available on Linux")
         .hint("unset FLEETBOX_NETWORK, or set it to switch")
 }
 

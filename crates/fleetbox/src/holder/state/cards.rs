@@ -72,18 +72,18 @@ impl HolderState {
     pub(in crate::holder) async fn detach_nic(&self, vm: &Name, mac: &str) -> Result<()> {
         let (machine, turn) = self.machine_in_turn(vm).await?;
         if self.is_paused(vm) {
-            let message = "a paused guest cannot let a network card go";
+            let message = "cannot detach a NIC from a paused guest";
             return Err(Error::new(ErrorKind::Conflict, message)
                 .vm(vm.as_str())
-                .hint("resume the machine first"));
+                .hint("resume the VM first"));
         }
         let known = self.running(vm, |member| member.attached.clone())?;
         let card = known.iter().find(|card| card.nic.mac.eq_ignore_ascii_case(mac));
         let AttachedNic { nic, port } = card.ok_or_else(|| {
-            let message = format!("no attached network card \"{}\"", mac.escape_debug());
+            let message = format!("no attached NIC matches \"{}\"", mac.escape_debug());
             Error::new(ErrorKind::NotFound, message)
                 .vm(vm.as_str())
-                .hint("give the MAC address of a card that was attached while the machine ran")
+                .hint("specify the MAC address of a NIC that was attached while the VM was running")
         })?;
         // The guest may take long, and whoever stops or pauses the machine must not wait for it.
         drop(turn);
@@ -121,9 +121,9 @@ impl HolderState {
         // A card without a MAC address of its own gets that of the first place where no other card is.
         let mut places = (1..=u8::MAX).map(|place| nic::place(address, place, &nic, number));
         let placed = places.find(|card| !is_taken(&card.mac)).ok_or_else(|| {
-            Error::new(ErrorKind::Conflict, "another network card has this MAC address")
+            Error::new(ErrorKind::Conflict, "another NIC already uses this MAC address")
                 .vm(vm.as_str())
-                .hint("give each network card an address of its own")
+                .hint("give each NIC a unique MAC address")
         })?;
         let port =
             faults::port((number, &placed.mac, None), true, |network| inner.new_port(network))?;

@@ -205,7 +205,7 @@ impl HolderState {
         }
         // The devices are set even if the network failed.
         let devices = self.settle_devices(|| active().map(|active| active.fault), devices).await;
-        network.map_err(|e| failed("apply the network's faults", e)).and(devices)
+        network.map_err(|e| failed("apply the network faults", e)).and(devices)
     }
 
     /// Sets the wanted impairment on the disk of each running machine, and which of its network cards have a cable, unless
@@ -263,8 +263,8 @@ impl HolderState {
         }
         known.get(name.as_str()).copied().ok_or_else(|| {
             let known: Vec<&str> = known.keys().map(String::as_str).collect();
-            Error::new(ErrorKind::NotFound, format!("no member is on a network \"{name}\""))
-                .hint(format!("the cluster's networks: {}", known.join(", ")))
+            Error::new(ErrorKind::NotFound, format!("no member is on a network named \"{name}\""))
+                .hint(format!("use one of the cluster's networks: {}", known.join(", ")))
         })
     }
 
@@ -274,10 +274,10 @@ impl HolderState {
         if self.running(vm, |member| member.all_ports().iter().any(is_there))? {
             return Ok(());
         }
-        let message = format!("it has no network card on the network {network}");
+        let message = format!("the VM has no NIC on the network {network}");
         Err(Error::new(ErrorKind::NotFound, message)
             .vm(vm.as_str())
-            .hint("name machines that are on it; `fleetbox net show --traffic` lists all cards"))
+            .hint("specify VMs that are on that network; `fleetbox net show --traffic` lists all NICs"))
     }
 
     /// Returns an error if the member has no network card that `nic` names.
@@ -289,10 +289,10 @@ impl HolderState {
             }
             let known: Vec<String> =
                 cards.iter().map(|(network, mac)| format!("{mac} on {network}")).collect();
-            let message = format!("no network card \"{}\"", nic.escape_debug());
+            let message = format!("no NIC matches \"{}\"", nic.escape_debug());
             Err(Error::new(ErrorKind::NotFound, message)
                 .vm(vm.as_str())
-                .hint(format!("name a network or a MAC address: {}", known.join(", "))))
+                .hint(format!("specify a network or a MAC address: {}", known.join(", "))))
         })?
     }
 

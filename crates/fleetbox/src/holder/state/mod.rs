@@ -206,10 +206,10 @@ impl HolderState {
                 Some(Phase::Booting) => {
                     return Err(Error::new(
                         ErrorKind::Conflict,
-                        "the machine is already being booted",
+                        "the VM is already booting",
                     )
                     .vm(vm.as_str())
-                    .hint("wait for the other start"));
+                    .hint("wait for the other start to finish"));
                 }
                 Some(Phase::Ended(_)) | None => {}
             }
@@ -257,14 +257,15 @@ impl HolderState {
     /// Lets the member's frames into its networks at the ports that it will have.
     async fn admit(&self, ports: &[Port]) -> Result<()> {
         let failed = |e| {
-            Error::new(ErrorKind::HostUnsupported, "cannot set up the kernel's filter of senders")
+            Error::new(ErrorKind::HostUnsupported, "cannot set up source address filtering in the host kernel")
                 .hint("run `fleetbox doctor` to see what this host lacks")
                 .source(e)
         };
         if ports.iter().any(|port| port.open) && !self.network.filters() {
             return Err(Error::new(
                 ErrorKind::HostUnsupported,
-                "foreign senders cannot be allowed: the kernel has no nftables for bridges, so members are known by their addresses",
+                "cannot allow foreign senders: the host kernel lacks nftables support for bridges, so members are \
+                 identified by their addresses",
             )
             .hint("use a kernel with CONFIG_NF_TABLES_BRIDGE, or omit the option"));
         }
@@ -438,9 +439,9 @@ impl HolderState {
         match self.lock().members.get(vm).map(|m| &m.phase) {
             Some(Phase::Running(machine)) => Ok(machine.clone()),
             Some(Phase::Booting) => {
-                Err(Error::new(ErrorKind::Conflict, "the machine is still being booted")
+                Err(Error::new(ErrorKind::Conflict, "the VM is still booting")
                     .vm(vm.as_str())
-                    .hint("wait for the start to end"))
+                    .hint("wait for the VM to finish starting"))
             }
             Some(Phase::Ended(why)) => {
                 Err(Error::not_running(vm.as_str()).because(why).of_ended_machine())

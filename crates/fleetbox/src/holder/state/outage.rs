@@ -40,7 +40,7 @@ impl HolderState {
         self.machine(vm)?;
         match outage {
             Outage::Paused if self.is_paused(vm) => {
-                Err(Error::new(ErrorKind::Conflict, "the machine is already paused")
+                Err(Error::new(ErrorKind::Conflict, "the VM is already paused")
                     .vm(vm.as_str())
                     .hint(format!("resume it: `fleetbox fault resume {vm}`")))
             }

@@ -172,7 +172,7 @@ impl HolderState {
                 Ok(()) => return Ok(()),
                 Err(error) => error,
             },
-            why = end => Error::new(ErrorKind::BootFailed, "the restored machine ended at once")
+            why = end => Error::new(ErrorKind::BootFailed, "the restored VM stopped immediately")
                 .because(&why.unwrap_or_default()),
         };
         let killed = exit::killed(vm, machine.ended()).await;
@@ -193,7 +193,7 @@ impl HolderState {
         let failed = |what: &str| {
             Error::new(ErrorKind::BootFailed, format!("cannot {what}")).vm(vm.as_str())
         };
-        let nameless = || failed("give the restored guest its identity");
+        let nameless = || failed("set the restored guest's identity");
         let unheard = |e| nameless().source(e);
         let (began, port) = (Instant::now(), ports.first().copied().unwrap_or_default());
         let Identity { token, .. } = &restore.identity;
@@ -202,7 +202,7 @@ impl HolderState {
             let answer = line.ask(&question, IDENTITY_TAKEN).await.map_err(unheard)?;
             let failed = answer["failed"]
                 .as_object()
-                .ok_or_else(|| nameless().because("the guest's answer has an unexpected form"))?;
+                .ok_or_else(|| nameless().because("the guest's response has an unexpected format"))?;
             for (step, why) in failed.iter().filter(|(step, _)| steps.contains(&step.as_str())) {
                 let why = crate::base::untrusted::console::harmless(
                     why.as_str().unwrap_or_default().as_bytes(),
@@ -272,7 +272,7 @@ fn nanos(duration: Duration) -> u64 {
 }
 
 fn has_attached(vm: &Name) -> Error {
-    Error::new(ErrorKind::Conflict, "a machine with attached network cards cannot be saved")
+    Error::new(ErrorKind::Conflict, "cannot save a VM with hot-plugged NICs")
         .vm(vm.as_str())
-        .hint("detach them first, or create the machine with all its cards")
+        .hint("detach them first, or create the VM with all of its NICs")
 }

@@ -109,11 +109,11 @@ impl HolderState {
         }
         let busy = |e: io::Error| {
             let hint = match e.kind() {
-                io::ErrorKind::PermissionDenied => "choose a port from 1024 on, or 0 for any",
-                io::ErrorKind::AddrNotAvailable => "choose an address this host has, or 0.0.0.0",
-                _ => "choose another port, or 0 for any",
+                io::ErrorKind::PermissionDenied => "choose port 1024 or higher, or 0 for any free port",
+                io::ErrorKind::AddrNotAvailable => "choose one of this host's addresses, or 0.0.0.0",
+                _ => "choose another port, or 0 for any free port",
             };
-            Error::new(ErrorKind::Conflict, format!("cannot listen at {listen}"))
+            Error::new(ErrorKind::Conflict, format!("cannot listen on {listen}"))
                 .hint(hint)
                 .source(e)
         };
@@ -160,6 +160,6 @@ async fn relay(host: &mut TcpStream, network: &Network, to: SocketAddrV4) -> io:
 fn unreachable_port(vm: &Name, port: u16, source: io::Error) -> Error {
     Error::new(ErrorKind::Connect, format!("cannot connect to port {port}"))
         .vm(vm.as_str())
-        .hint("check that a service listens there, on all addresses rather than 127.0.0.1")
+        .hint("check that a service is listening on that port, on all addresses rather than only 127.0.0.1")
         .source(source)
 }

@@ -40,21 +40,21 @@ words! {
         Int = "INT",
         /// An interrupt that dumps core, as sent by Ctrl-\.
         Quit = "QUIT",
-        /// A request to end.
+        /// Asks the process to exit.
         Term = "TERM",
-        /// Ends the process at once. It cannot be caught.
+        /// Kills the process immediately. This signal cannot be caught.
         Kill = "KILL",
-        /// Its meaning is up to the program.
+        /// User-defined signal 1.
         Usr1 = "USR1",
-        /// Its meaning is up to the program.
+        /// User-defined signal 2.
         Usr2 = "USR2",
-        /// Stops the process until `CONT`.
+        /// Suspends the process until it receives `CONT`.
         Stop = "STOP",
-        /// Continues a stopped process.
+        /// Resumes a suspended process.
         Cont = "CONT",
     }
 
-    /// The name without `SIG`.
+    /// Returns the signal name without the `SIG` prefix.
     ///
     /// ```
     /// assert_eq!(fleetbox::Signal::Term.as_str(), "TERM");
@@ -62,10 +62,10 @@ words! {
     pub fn as_str;
 }
 
-/// A terminal for a command to run in.
+/// The pseudo-terminal settings for [`Command::tty`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Terminal {
-    /// The terminal type, as in `$TERM`: `xterm-256color`, …
+    /// The terminal type (`$TERM`), such as `xterm-256color`.
     pub term: String,
     /// Width in characters.
     pub columns: u32,
@@ -73,24 +73,29 @@ pub struct Terminal {
     pub rows: u32,
 }
 
-/// A command to run in a guest, in the manner of [`std::process::Command`]. The program gets its arguments exactly as
-/// given, without expansion by a shell. It runs as the guest's user, in that user's home directory.
+/// A command to run in a guest, similar to [`std::process::Command`].
 ///
-/// A program that does not exist is not a separate error: the guest's shell reports it and exits with code 127.
+/// Create one with [`Vm::command`](crate::Vm::command) or [`Vm::shell`](crate::Vm::shell). The program receives its
+/// arguments verbatim, without shell expansion. It runs as the guest user, in that user's home directory.
 ///
-/// **The end.** A command ends when its program ends. Processes that it left in the background go on, but what they write
-/// later is lost.
+/// There is no separate error for a missing program: the guest's shell reports it and exits with code 127.
 ///
-/// **Cancelling.** Dropping a [`Child`], or the future of [`output`](Command::output), [`run`](Command::run) or
-/// [`status`](Command::status), ends the command in the guest: the command and every process it started get `TERM`, and
-/// `KILL` after 2 s. A thread of the library does that, so the process must live a little longer. To be sure that the
-/// command has ended, use a timeout, [`Child::end`] or [`Child::kill`]. Each command has `FLEETBOX_COMMAND=<a unique word>` in its
-/// environment, by which its processes can be found.
+/// A command finishes when its program exits. Any background processes that it started keep running, but their output
+/// is lost from then on.
 ///
+/// # Cancellation
+/// Dropping a [`Child`], or the future returned by [`output`](Command::output), [`run`](Command::run) or
+/// [`status`](Command::status), terminates the command in the guest. The command and every process it started receive
+/// `TERM`, followed by `KILL` after 2 s. A background thread sends these signals, so your process must stay alive a
+/// little longer. To be sure that the command has exited, use a timeout, [`Child::end`] or [`Child::kill`]. Each
+/// command runs with a unique value in the `FLEETBOX_COMMAND` environment variable, which identifies its processes.
+///
+/// # Examples
 /// ```no_run
-/// # async fn example(mut command: fleetbox::Command) -> fleetbox::Result<()> {
+/// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
 /// # use std::time::Duration;
-/// let output = command
+/// let output = vm
+///     .command("ls")
 ///     .args(["-l", "/etc"])
 ///     .env("LC_ALL", "C")
 ///     .timeout(Duration::from_secs(5))
@@ -158,8 +163,8 @@ impl Command {
         }
     }
 
-    /// Adds an argument. It may contain any bytes but NUL and is passed on exactly. For a command of shell text, it is
-    /// appended to the text as one quoted word.
+    /// Adds an argument, which may contain any byte except NUL and is passed verbatim. For a shell command, the
+    /// argument is appended to the command line as a single quoted word.
     pub fn arg(&mut self, arg: impl AsRef<OsStr>) -> &mut Self {
         match &mut self.program {
             Program::Exec(words) => words.push(bytes(arg)),
@@ -168,7 +173,7 @@ impl Command {
         self
     }
 
-    /// Adds arguments, see [`Command::arg`].
+    /// Adds multiple arguments. See [`Command::arg`].
     pub fn args<A: AsRef<OsStr>>(&mut self, args: impl IntoIterator<Item = A>) -> &mut Self {
         for arg in args {
             self.arg(arg);
@@ -183,7 +188,7 @@ impl Command {
         self
     }
 
-    /// Sets environment variables, see [`Command::env`].
+    /// Sets multiple environment variables. See [`Command::env`].
     pub fn envs<N: AsRef<OsStr>, V: AsRef<OsStr>>(
         &mut self,
         vars: impl IntoIterator<Item = (N, V)>,
@@ -194,14 +199,14 @@ impl Command {
         self
     }
 
-    /// Sets the working directory, an absolute path in the guest. Default: the user's home directory. With
-    /// [`Command::sudo`], root enters the directory.
+    /// Sets the working directory, which must be an absolute guest path. Default: the user's home directory. With
+    /// [`Command::sudo`], the directory is entered as root.
     pub fn current_dir(&mut self, dir: impl AsRef<OsStr>) -> &mut Self {
         self.current_dir = Some(bytes(dir));
         self
     }
 
-    /// Runs the command as root, through `sudo -n`. The variables of [`Command::env`] are kept.
+    /// Runs the command as root, using `sudo -n`. Variables set with [`Command::env`] are preserved.
     pub fn sudo(&mut self) -> &mut Self {
         self.sudo = true;
         self
@@ -214,7 +219,7 @@ impl Command {
         self
     }
 
-    /// Sets the bytes that the command reads from standard input, which then ends.
+    /// Sends these bytes to the command's standard input, followed by end-of-file.
     pub fn stdin_bytes(&mut self, bytes: impl Into<Vec<u8>>) -> &mut Self {
         self.stdin = Some(Stdin::Bytes(bytes.into()));
         self
@@ -232,16 +237,18 @@ impl Command {
         self
     }
 
-    /// Ends the command after this time, and the call that waits for it returns
-    /// [`ErrorKind::TimedOut`](crate::ErrorKind::TimedOut) once the command has ended. The time counts from the call
-    /// that starts the command and includes connecting. Default: no timeout.
+    /// Sets a timeout, measured from the call that starts the command and including the time to connect. Default: no
+    /// timeout.
+    ///
+    /// When the timeout expires, the command is terminated. Once it has exited, the waiting call returns
+    /// [`ErrorKind::TimedOut`](crate::ErrorKind::TimedOut).
     pub fn timeout(&mut self, timeout: Duration) -> &mut Self {
         self.timeout = Some(timeout);
         self
     }
 
-    /// Sets how many bytes of standard output, and of standard error, are collected at most. Default: 256 MiB each. A
-    /// command that writes more is ended, and the call fails.
+    /// Sets the maximum number of bytes to collect from standard output and from standard error. Default: 256 MiB each.
+    /// If the command writes more, it is terminated and the call fails.
     pub fn output_limit_bytes(&mut self, bytes: u64) -> &mut Self {
         self.output_limit_bytes = bytes;
         self
@@ -253,25 +260,27 @@ impl Command {
         self
     }
 
-    /// Runs the command to its end and collects its output. As in the standard library, a command that exits with a
-    /// failure is not an error of this call; see [`Command::run`]. What the login shell's start-up files print to standard
-    /// output before the command is left out.
+    /// Runs the command to completion and collects its output.
+    ///
+    /// As in the standard library, an unsuccessful exit status is not an error; use [`Command::run`] to treat it as
+    /// one. Anything that the login shell's startup files print to standard output before the command starts is
+    /// omitted.
     ///
     /// # Errors
     /// - [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec),
     ///   [`ErrorKind::InvalidPath`](crate::ErrorKind::InvalidPath): NUL in an argument, an invalid variable name, a
     ///   relative directory, or more than 128 KiB of text. Nothing was sent to the guest.
     /// - [`ErrorKind::Connect`](crate::ErrorKind::Connect) and the other connection errors: nothing was run.
-    /// - [`ErrorKind::ConnectionLost`](crate::ErrorKind::ConnectionLost): it is unknown how the command ended. fleetbox
-    ///   never runs it a second time.
-    /// - [`ErrorKind::TimedOut`](crate::ErrorKind::TimedOut);
-    ///   [`ErrorKind::CommandFailed`](crate::ErrorKind::CommandFailed) if there was too much output.
+    /// - [`ErrorKind::ConnectionLost`](crate::ErrorKind::ConnectionLost): the command's outcome is unknown. fleetbox
+    ///   never retries it.
+    /// - [`ErrorKind::TimedOut`](crate::ErrorKind::TimedOut): the timeout expired.
+    /// - [`ErrorKind::CommandFailed`](crate::ErrorKind::CommandFailed): the output exceeded its size limit.
     ///
-    /// Dropping the future ends the command. Each call runs the command again.
+    /// Dropping the future terminates the command. Each call runs the command again.
     ///
     /// ```no_run
-    /// # async fn example(mut command: fleetbox::Command) -> fleetbox::Result<()> {
-    /// let output = command.arg("/etc/os-release").output().await?;
+    /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
+    /// let output = vm.command("cat").arg("/etc/os-release").output().await?;
     /// println!("{}: {}", output.status, output.stdout_text());
     /// # Ok(())
     /// # }
@@ -287,15 +296,15 @@ impl Command {
         Ok(Output { status: ended.status, stdout: ended.stdout, stderr: ended.stderr })
     }
 
-    /// Does the same as [`Command::output`], but returns [`ErrorKind::CommandFailed`](crate::ErrorKind::CommandFailed)
+    /// Like [`Command::output`], but returns [`ErrorKind::CommandFailed`](crate::ErrorKind::CommandFailed)
     /// if the command fails. The error carries the output ([`Error::output`](crate::Error::output)) and quotes the last
     /// lines of standard error.
     ///
     /// ```no_run
-    /// # async fn example(mut command: fleetbox::Command) -> fleetbox::Result<()> {
-    /// match command.arg("--frobnicate").run().await {
+    /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
+    /// match vm.command("ls").arg("/missing").run().await {
     ///     Ok(output) => println!("{}", output.stdout_text()),
-    ///     Err(e) if e.output().is_some() => eprintln!("it said: {}", e.report()),
+    ///     Err(e) if e.output().is_some() => eprintln!("{}", e.report()),
     ///     Err(e) => return Err(e),
     /// }
     /// # Ok(())
@@ -309,8 +318,8 @@ impl Command {
         Err(output::failure(&self.label(), output).vm(self.session.vm()))
     }
 
-    /// Runs the command to its end and returns its status only. Its output goes to `/dev/null`, or is read and dropped
-    /// if it is set to [`Stdio::Piped`]. The errors are those of [`Command::output`].
+    /// Runs the command to completion and returns only its exit status. Output is redirected to `/dev/null`, or read
+    /// and discarded if the stream is set to [`Stdio::Piped`]. Returns the same errors as [`Command::output`].
     pub async fn status(&mut self) -> Result<ExitStatus> {
         let null = |stdio: Option<Stdio>| Some(stdio.unwrap_or(Stdio::Null));
         let mut quiet = self.clone();
@@ -319,21 +328,21 @@ impl Command {
         Ok(RunningCommand::start(&self.session, request).ended().await?.status)
     }
 
-    /// Starts the command. The [`Child`] gives access to its piped streams. A command whose pipe is full waits until it
-    /// is read, so read both standard output and standard error, or set one of them to [`Stdio::Null`].
+    /// Starts the command and returns a [`Child`] with its piped streams. A command blocks when a pipe is full, so read
+    /// both standard output and standard error, or set the stream you do not need to [`Stdio::Null`].
     ///
-    /// A command with piped output uses an SSH connection of its own, so that a slow reader does not delay other
-    /// commands. The connection is reused after the command has ended.
+    /// A command with piped output uses a dedicated SSH connection, so that a slow reader does not delay other
+    /// commands. The connection is reused after the command exits.
     ///
     /// # Errors
-    /// As for [`Command::output`], as far as they concern the start.
+    /// Returns the same errors as [`Command::output`] if the command cannot be started.
     ///
     /// ```no_run
-    /// # async fn example(mut command: fleetbox::Command) -> fleetbox::Result<()> {
+    /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
     /// use fleetbox::Stdio;
     /// use tokio::io::{AsyncBufReadExt, BufReader};
     ///
-    /// let mut child = command.args(["-f", "/var/log/syslog"]).stderr(Stdio::Null).spawn().await?;
+    /// let mut child = vm.command("journalctl").arg("-f").sudo().stderr(Stdio::Null).spawn().await?;
     /// let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     /// while let Ok(Some(line)) = lines.next_line().await {
     ///     if line.contains("ready") {

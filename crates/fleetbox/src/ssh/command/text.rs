@@ -37,17 +37,17 @@ impl Command {
         if let Some((name, _)) = self.env.iter().find(|(name, _)| !is_variable(name)) {
             return bad(
                 &format!(
-                    "has an environment variable with the name \"{}\"",
+                    "sets an environment variable with the invalid name \"{}\"",
                     output::label(name, 40)
                 ),
-                "use letters, digits and underscores, no digit first",
+                "use letters, digits and underscores, and do not start with a digit",
             );
         }
         if let Some(dir) = self.current_dir.as_ref().filter(|dir| !dir.starts_with(b"/")) {
             let text = format!("the working directory {} is not absolute", output::label(dir, 80));
             return Err(Error::new(ErrorKind::InvalidPath, text)
                 .vm(self.session.vm())
-                .hint("give an absolute path in the guest, such as /tmp"));
+                .hint("use an absolute guest path, such as /tmp"));
         }
         if let Program::Exec(words) = &self.program
             && (words[0].is_empty() || words[0].starts_with(b"-"))

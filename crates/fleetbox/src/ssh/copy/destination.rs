@@ -81,7 +81,7 @@ pub(super) fn check(guest: &str) -> Result<()> {
     };
     let shown = output::label(guest.as_bytes(), super::LABEL_CHARS);
     Err(Error::new(ErrorKind::InvalidPath, format!("the guest path {shown} {problem}"))
-        .hint("give an absolute path in the guest, such as /tmp/data"))
+        .hint("use an absolute guest path, such as /tmp/data"))
 }
 
 /// The command that reads an archive from its input.

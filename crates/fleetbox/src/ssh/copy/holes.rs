@@ -68,7 +68,7 @@ impl Read for HoledFile {
         let most = buffer.len().min(usize::try_from(self.left).unwrap_or(usize::MAX));
         let count = self.file.read(&mut buffer[..most])?;
         if count == 0 {
-            return Err(io::Error::other("the file became shorter while it was copied"));
+            return Err(io::Error::other("the file shrank while it was being copied"));
         }
         self.left -= count as u64;
         Ok(count)

@@ -9,8 +9,10 @@ const COPY: Duration = Duration::from_hours(1);
 /// How long a guest may send nothing during such a copy.
 const COPY_SILENCE: Duration = Duration::from_mins(2);
 
-/// The limits of a copy from a guest. The guest decides what it sends, so each copy is limited. The default has the
-/// limits of [`Vm::copy_from`](crate::Vm::copy_from); each can be changed.
+/// Size limits and timeouts for copying files from a guest.
+///
+/// The guest controls what it sends, so every copy is limited. [`Vm::copy_from`](crate::Vm::copy_from) uses the
+/// defaults. To change them, pass your own limits to [`Vm::copy_from_within`](crate::Vm::copy_from_within).
 ///
 /// ```
 /// use std::time::Duration;
@@ -28,34 +30,35 @@ pub struct CopyLimits {
 }
 
 impl Default for CopyLimits {
-    /// 64 GiB of content; a million files, directories and links; one hour; two minutes without data.
+    /// Allows 64 GiB of content and a million files, directories and links. The copy times out after one hour, or after
+    /// two minutes without data.
     fn default() -> Self {
         Self { bytes: 64 << 30, entries: 1_000_000, time: COPY, silence: COPY_SILENCE }
     }
 }
 
 impl CopyLimits {
-    /// Sets the maximum size of the content, in bytes. Data that the guest sends for a link counts too, even if the
-    /// link is left out.
+    /// Sets the maximum total content size, in bytes. Data that the guest sends for a link also counts, even if the
+    /// link is skipped.
     #[must_use]
     pub fn bytes(self, bytes: u64) -> Self {
         Self { bytes, ..self }
     }
 
-    /// Sets the maximum number of files, directories and links together. Links that are left out count too.
+    /// Sets the maximum total number of files, directories and links. Skipped links also count.
     #[must_use]
     pub fn entries(self, entries: u64) -> Self {
         Self { entries, ..self }
     }
 
-    /// Sets how long the copy may take.
+    /// Sets the timeout for the whole copy.
     #[must_use]
     pub fn time(self, time: Duration) -> Self {
         Self { time, ..self }
     }
 
-    /// Sets how long the guest may send nothing while this host waits for data. The time that the host takes to write
-    /// does not count.
+    /// Sets the idle timeout: how long to wait for the guest to send more data. Time that the host spends writing does
+    /// not count.
     #[must_use]
     pub fn silence(self, silence: Duration) -> Self {
         Self { silence, ..self }
@@ -69,18 +72,20 @@ pub(super) const TOLD_MAX: usize = 1000;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CopyReport {
-    /// Symbolic links that lead out of the destination and were therefore not made; at most the first thousand.
+    /// The symbolic links that were skipped because they point outside the destination (at most the first 1,000).
     pub left_out: Vec<LeftOutLink>,
-    /// The total number of links that were not made.
+    /// The total number of skipped links.
     pub left_out_count: u64,
-    /// The number of files, directories and links that were made.
+    /// The number of files, directories and links created.
     pub entries: u64,
-    /// The size of the content of all files that were made, in bytes.
+    /// The total content size of the files created, in bytes.
     pub bytes: u64,
 }
 
-/// A symbolic link that leads out of the destination. The guest chose the texts, which are meant for a person to read:
-/// each is one line without control characters. Bytes that are not UTF-8 are shown as replacement characters.
+/// A symbolic link that was not copied because it points outside the destination.
+///
+/// Both strings come from the guest and are intended for display. Each is a single line without control characters, and
+/// invalid UTF-8 is shown as replacement characters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LeftOutLink {

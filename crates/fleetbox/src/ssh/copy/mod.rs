@@ -155,12 +155,12 @@ fn check(what: &str, session: &Session, ended: &CommandEnd) -> Result<()> {
     {
         return Ok(());
     }
-    let status = || format!("the guest's side ended with {}", ended.status);
+    let status = || format!("the copy command in the guest failed with {}", ended.status);
     // GNU tar ends with a line that says only that there were errors.
     let telling = |line: &&str| !CLOSING_WORDS.iter().any(|words| line.ends_with(words));
     let why = said.lines().rfind(telling).map_or_else(status, str::to_owned);
     let hint = if said.contains("ermission denied") {
-        "the guest's user may not do that; copy to or from /tmp and move it with sudo"
+        "the guest user lacks permission; copy to or from /tmp, and move the files with sudo"
     } else {
         "see the guest's message; the guest needs tar, and enough free space for the copy"
     };
@@ -179,13 +179,13 @@ fn partly(error: Error, kind: CopyKind, place: &str) -> Error {
     if kind == CopyKind::File {
         return error;
     }
-    let left = format!("what was copied before the failure stays on {place}");
+    let left = format!("files copied before the failure remain on {place}");
     let text = error.detail_text().map_or(left.clone(), |detail| format!("{detail}\n{left}"));
     error.detail(text)
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
-    let died = |e| Error::new(ErrorKind::Internal, "the copy's thread died").source(e);
+    let died = |e| Error::new(ErrorKind::Internal, "the copy thread died").source(e);
     tokio::task::spawn_blocking(work).await.map_err(died)
 }
 

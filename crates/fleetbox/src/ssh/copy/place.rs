@@ -78,7 +78,7 @@ pub(super) fn for_file(host: &Path, base: Option<&OsStr>) -> Result<CopyTarget> 
             Err(not(&target.path, "is a directory"))
         }
         Ok(_) | Err(Errno::NOENT) => Ok(target),
-        Err(e) => Err(Error::io("look at", &target.path, e.into())),
+        Err(e) => Err(Error::io("inspect", &target.path, e.into())),
     }
 }
 
@@ -135,7 +135,7 @@ impl CopyTarget {
 
     fn of(path: PathBuf) -> Result<Self> {
         let Some(name) = path.file_name() else {
-            return Err(not(&path, "does not end in a name"));
+            return Err(not(&path, "does not end in a file name"));
         };
         Ok(Self { dir: open_named(parent_of(&path)?)?, name: name.to_owned(), path })
     }
@@ -161,13 +161,13 @@ fn parent_of(path: &Path) -> Result<&Path> {
     if is_dir(parent) {
         return Ok(parent);
     }
-    Err(Error::new(ErrorKind::InvalidPath, format!("there is no directory {}", parent.display()))
-        .hint("make it first"))
+    Err(Error::new(ErrorKind::InvalidPath, format!("the directory {} does not exist", parent.display()))
+        .hint("create the directory first"))
 }
 
 fn not(path: &Path, problem: &str) -> Error {
     Error::new(ErrorKind::InvalidPath, format!("{} {problem}", path.display()))
-        .hint("name another destination, or move what is there")
+        .hint("choose another destination, or move the existing file or directory")
 }
 
 #[cfg(test)]

@@ -140,27 +140,27 @@ impl ReceiveStop {
         let (kind, problem, hint) = match self {
             ReceiveStop::Late(limit) => (
                 ErrorKind::TimedOut,
-                format!("the copy did not end within {}", format_duration(limit)),
+                format!("the copy did not finish within {}", format_duration(limit)),
                 "copy less, or allow more time (`CopyLimits::time`; `fleetbox cp --timeout`)",
             ),
             ReceiveStop::Silent(limit) => (
                 ErrorKind::TimedOut,
                 format!("the guest sent nothing for {}", format_duration(limit)),
-                "look at what the guest does; if it may be so slow, raise `CopyLimits::silence`",
+                "check that the guest is responsive; if it is just slow, raise `CopyLimits::silence`",
             ),
             ReceiveStop::GoesOn => (
                 ErrorKind::Copy,
                 format!(
-                    "the guest did not end within {} of the end of its archive",
+                    "the copy command in the guest did not exit within {} of sending its archive",
                     format_duration(timeouts::COPY_END)
                 ),
-                "look at what the guest runs as `tar`",
+                "check which program the guest runs as `tar`",
             ),
         };
         Error::new(kind, format!("cannot {what}"))
             .because(&problem)
             .hint(hint)
-            .detail("what was copied of a directory until then stays on the host")
+            .detail("any part of a directory that was already copied remains on the host")
     }
 }
 

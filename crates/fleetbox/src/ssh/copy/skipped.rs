@@ -30,11 +30,11 @@ impl Skipped {
         let names = self.names.join(", ");
         Err(Error::new(ErrorKind::Copy, format!("cannot {what} completely"))
             .because(&format!(
-                "{} left out, because only files, directories and links are copied: {names}{more}",
+                "{} skipped, because only files, directories and links are copied: {names}{more}",
                 self.count
             ))
             .hint(
-                "everything else was copied; to copy without an error, remove them from the source",
+                "everything else was copied; to avoid this error, remove the skipped entries from the source",
             ))
     }
 }

@@ -99,6 +99,6 @@ fn json_of((kind, content): &(u8, Bytes)) -> Result<&[u8]> {
 }
 
 fn unexpected() -> Error {
-    Error::new(ErrorKind::ProtocolMismatch, "a command's stream has an unexpected message")
+    Error::new(ErrorKind::ProtocolMismatch, "received an unexpected message on a command's stream")
         .hint("use the same build of fleetbox on both sides")
 }

@@ -359,13 +359,13 @@ async fn a_guest_that_never_ends_is_not_waited_for(lab: &Lab) {
             &format!("{whole}; exec cat /dev/zero"),
             CopyLimits::default(),
             ErrorKind::Copy,
-            "of the end of its archive",
+            "of sending its archive",
         ),
         (
             &format!("{whole}; exec sleep 300"),
             CopyLimits::default(),
             ErrorKind::Copy,
-            "of the end of its archive",
+            "of sending its archive",
         ),
         // The way the guest ends does not hide why it was ended.
         (

@@ -48,10 +48,10 @@ fn enter_as(tier: Tier) -> Result<(), StepError> {
     let (flags, what, limit) = match tier {
         Tier::User => (
             UnshareFlags::NEWUSER | UnshareFlags::NEWPID,
-            "make a user namespace",
+            "create a user namespace",
             "user.max_user_namespaces",
         ),
-        Tier::Root => (UnshareFlags::NEWPID, "make a pid namespace", "user.max_pid_namespaces"),
+        Tier::Root => (UnshareFlags::NEWPID, "create a pid namespace", "user.max_pid_namespaces"),
     };
     // SAFETY: no flag here changes what file descriptors or memory the process shares.
     let unshared = unsafe { unshare_unsafe(flags) };

@@ -24,9 +24,9 @@ impl fmt::Display for NoHypervisor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Absent => {
-                "this Mac has no support for hypervisors (`sysctl kern.hv_support` is 0)"
+                "this Mac does not support hypervisors (`sysctl kern.hv_support` is 0)"
             }
-            Self::Translated => "this program was built for x86-64, and Rosetta translates it",
+            Self::Translated => "this program was built for x86-64 and is running under Rosetta",
         })
     }
 }
@@ -35,7 +35,7 @@ impl NoHypervisor {
     pub(crate) fn hint(self) -> &'static str {
         match self {
             Self::Absent => {
-                "use a Mac of its own: most virtual Macs, such as those of GitHub, have none"
+                "use a physical Mac: most virtual Macs, such as GitHub's runners, do not support hypervisors"
             }
             Self::Translated => "build it with a Rust toolchain for aarch64-apple-darwin",
         }

@@ -10,5 +10,5 @@ pub(crate) fn is_usable() -> bool {
 
 pub(crate) fn enter() -> Result<(), StepError> {
     let source = io::ErrorKind::Unsupported.into();
-    Err(StepError { step: "make namespaces on macOS", limit: None, source })
+    Err(StepError { step: "create namespaces on macOS", limit: None, source })
 }

@@ -119,7 +119,7 @@ fn open_checked(
     if FileType::from_raw_mode(stat.st_mode) != kind || !(is_dir || is_fine(&stat, &above)) {
         return Err(io::Error::new(
             io::ErrorKind::PermissionDenied,
-            "another file is in its place",
+            "an unexpected file exists at this path",
         ));
     }
     if flags.contains(OFlags::CREATE) {
@@ -348,7 +348,7 @@ fn check_link(path: &Path, name: &OsStr, link: &Stat, dir: &Stat) -> io::Result<
     Err(io::Error::new(
         io::ErrorKind::PermissionDenied,
         format!(
-            "root does not follow the link {} in the path {}: it belongs to user {}",
+            "refusing to follow the link {} in the path {} as root: it belongs to user {}",
             name.escape_debug(),
             path.display(),
             if link.st_uid == 0 { dir.st_uid } else { link.st_uid }

@@ -27,7 +27,7 @@ impl Ext4<'_> {
         // A hole needs no reading, but takes time.
         self.stretch.budget.step(0)?;
         if block >= FILE_BLOCKS {
-            return Err(ReadFault::Damaged("a file is longer than files can be"));
+            return Err(ReadFault::Damaged("a file exceeds the maximum file size"));
         }
         if inode.flags & HAS_EXTENTS == 0 {
             return self.mapped(inode, block);
@@ -46,7 +46,7 @@ impl Ext4<'_> {
             if depth.is_some_and(|above: u16| above.checked_sub(1) != Some(here))
                 || here > DEPTH_MAX
             {
-                return Err(ReadFault::Damaged("a tree of extents is invalid"));
+                return Err(ReadFault::Damaged("an extent tree is invalid"));
             }
             depth = Some(here);
             let after = entries.partition_point(|entry| u64::from(le32(entry, 0)) <= block);
@@ -78,7 +78,7 @@ impl Ext4<'_> {
             levels += 1;
             span = span.saturating_mul(per_block);
             if levels > 3 {
-                return Err(ReadFault::Damaged("a file is longer than files can be"));
+                return Err(ReadFault::Damaged("a file exceeds the maximum file size"));
             }
         }
         let mut number = le32(&inode.map, (DIRECT as usize + levels - 1) * 4);
@@ -101,13 +101,13 @@ impl Ext4<'_> {
 fn entries(node: &[u8]) -> Result<(&[[u8; ENTRY_BYTES]], u16), ReadFault> {
     let (parts, _) = node.as_chunks::<ENTRY_BYTES>();
     let Some((header, entries)) = parts.split_first() else {
-        return Err(ReadFault::Damaged("a tree of extents is cut off"));
+        return Err(ReadFault::Damaged("an extent tree is truncated"));
     };
     if le16(header, 0) != EXTENT_MAGIC {
-        return Err(ReadFault::Damaged("a tree of extents is invalid"));
+        return Err(ReadFault::Damaged("an extent tree is invalid"));
     }
     let entries = entries.get(..usize::from(le16(header, 2)));
-    let entries = entries.ok_or(ReadFault::Damaged("a tree of extents is cut off"))?;
+    let entries = entries.ok_or(ReadFault::Damaged("an extent tree is truncated"))?;
     Ok((entries, le16(header, 6)))
 }
 

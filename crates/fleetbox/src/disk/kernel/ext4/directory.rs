@@ -45,7 +45,7 @@ impl Ext4<'_> {
             }
             links += 1;
             if links > LINKS_MAX {
-                return Err(ReadFault::Damaged("one path has too many symbolic links"));
+                return Err(ReadFault::Damaged("a path contains too many symbolic links"));
             }
             let target = self.target(&inode)?;
             if target.starts_with(b"/") {
@@ -60,7 +60,7 @@ impl Ext4<'_> {
 
     fn target(&self, link: &Inode) -> Result<Vec<u8>, ReadFault> {
         if link.length_bytes > LINK_BYTES_MAX {
-            return Err(ReadFault::Damaged("a symbolic link is longer than a path can be"));
+            return Err(ReadFault::Damaged("a symbolic link exceeds the maximum path length"));
         }
         let length = link.length_bytes as usize;
         if link.length_bytes < INLINE_LINK_BYTES {

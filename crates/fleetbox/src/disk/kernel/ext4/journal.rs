@@ -96,7 +96,7 @@ impl<'a> JournalReader<'a> {
         let start = be32(&bytes, 28);
         let is_new = be32(&bytes, 4) == SUPERBLOCK_2;
         if be32(&bytes, 0) != MAGIC || block_bytes as usize != ext4.block_bytes {
-            return Err(ReadFault::Damaged("its journal does not begin like one"));
+            return Err(ReadFault::Damaged("its journal header is invalid"));
         }
         if start == 0 {
             return Ok(None);
@@ -106,7 +106,7 @@ impl<'a> JournalReader<'a> {
             return Err(ReadFault::Unsupported("a journal with an unknown feature"));
         }
         if first == 0 || !(first..end).contains(&start) {
-            return Err(ReadFault::Damaged("its journal begins at an invalid place"));
+            return Err(ReadFault::Damaged("its journal starts at an invalid block"));
         }
         let (left, sequence) = (end - first, be32(&bytes, 24));
         Ok(Some(Self { ext4, inode, features, first, end, at: start, left, sequence }))

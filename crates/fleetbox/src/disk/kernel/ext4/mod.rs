@@ -92,7 +92,7 @@ impl<'a> Ext4<'a> {
         bytes: &[u8; SUPERBLOCK_BYTES],
     ) -> Result<Self, ReadFault> {
         if le16(bytes, 0x38) != 0xef53 {
-            return Err(ReadFault::Damaged("it does not begin like one"));
+            return Err(ReadFault::Damaged("its superblock lacks the ext4 magic number"));
         }
         let incompatible = le32(bytes, 0x60);
         if incompatible & !READABLE != 0 {
@@ -101,7 +101,7 @@ impl<'a> Ext4<'a> {
         // Blocks have from 1 KiB to 64 KiB.
         let log_block_bytes = le32(bytes, 0x18);
         if log_block_bytes > 6 {
-            return Err(ReadFault::Damaged("the size of its blocks is invalid"));
+            return Err(ReadFault::Damaged("its block size is invalid"));
         }
         let block_bytes = 1024_usize << log_block_bytes;
         let is_old = le32(bytes, 0x4c) == 0;
@@ -114,7 +114,7 @@ impl<'a> Ext4<'a> {
             |size: usize, min| size.is_power_of_two() && (min..=block_bytes).contains(&size);
         // With such sizes no inode or descriptor lies in two blocks.
         if !is_size(inode_bytes, INODE_BYTES) || !is_size(descriptor_bytes, 32) {
-            return Err(ReadFault::Damaged("the size of its inodes or descriptors is invalid"));
+            return Err(ReadFault::Damaged("its inode size or descriptor size is invalid"));
         }
         let mut uuid = Uuid([0; 16]);
         uuid.0.copy_from_slice(&bytes[0x68..0x78]);
@@ -140,21 +140,21 @@ impl<'a> Ext4<'a> {
         let blocks = u64::from(high) << 32 | u64::from(le32(bytes, 4));
         if blocks.checked_mul(self.block_bytes as u64).is_none_or(|b| b > self.stretch.length_bytes)
         {
-            return Err(ReadFault::Damaged("it claims more blocks than its partition has"));
+            return Err(ReadFault::Damaged("it claims more blocks than fit in its partition"));
         }
         let blocks = blocks.saturating_sub(self.descriptors - 1);
         let per_group = u64::from(le32(bytes, 0x20));
         let groups = blocks.checked_div(per_group).unwrap_or(0)
             + u64::from(blocks.checked_rem(per_group).unwrap_or(0) != 0);
         if groups.checked_mul(u64::from(self.inodes_per_group)) != Some(u64::from(self.inodes)) {
-            return Err(ReadFault::Damaged("its groups do not have its inodes"));
+            return Err(ReadFault::Damaged("its inode count does not match its block groups"));
         }
         Ok(())
     }
 
     fn inode(&self, number: u32) -> Result<Inode, ReadFault> {
         if number == 0 || number > self.inodes {
-            return Err(ReadFault::Damaged("it refers to an inode that it does not have"));
+            return Err(ReadFault::Damaged("it refers to an inode that does not exist"));
         }
         let (group, index) =
             ((number - 1) / self.inodes_per_group, (number - 1) % self.inodes_per_group);
@@ -216,7 +216,7 @@ impl<'a> Ext4<'a> {
             return Err(ReadFault::Unsupported("encrypted files"));
         }
         if inode.flags & INLINE_DATA != 0 {
-            return Err(ReadFault::Unsupported("files within inodes"));
+            return Err(ReadFault::Unsupported("inline data"));
         }
         let rest = usize::try_from(inode.length_bytes.saturating_sub(from)).unwrap_or(usize::MAX);
         let wanted = rest.min(bytes.len());

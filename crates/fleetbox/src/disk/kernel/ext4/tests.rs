@@ -273,10 +273,10 @@ fn what_leads_astray_is_a_fault_within_the_limits() {
         ("ssv inodes_count 4294967295", "groups"),
         ("ssv feature_incompat 0x80000042", "feature"),
         // The link is longer than a path, and has no blocks.
-        ("sif /link size 3000000000", "longer than a path"),
+        ("sif /link size 3000000000", "maximum path length"),
         // The directory is a hole of 4 GiB.
         ("sif /dir size 0xffffffff", "steps"),
-        ("sif /file flags 0x10080000", "within inodes"),
+        ("sif /file flags 0x10080000", "inline data"),
         ("sif /file flags 0x80800", "encrypted"),
     ] {
         let fault = outcome_of(&lab, &[request], None).expect_err(request);
@@ -291,8 +291,8 @@ fn what_leads_astray_is_a_fault_within_the_limits() {
             &[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 9_999_999],
             "beyond",
         ),
-        (&[], "/file", &[0xffff_f30a, 4], "cut off"),
-        (&[], "/file", &[0x0001_f30a, 0x0009_0004, 0, 0, 40], "extents"),
+        (&[], "/file", &[0xffff_f30a, 4], "truncated"),
+        (&[], "/file", &[0x0001_f30a, 0x0009_0004, 0, 0, 40], "extent tree"),
         (
             &["rm /link", "symlink /link link"],
             "/link",
@@ -335,7 +335,7 @@ fn a_tree_that_meets_itself_ends() {
     }
     lab.set_map("/file", &[0x0001_f30a, 0x0005_0004, 0, 0, blocks[0] as u32]);
     let fault = lab.with(|ext4| content(ext4, "/file")).unwrap_err();
-    assert!(fault.to_string().contains("extents"), "{fault}");
+    assert!(fault.to_string().contains("extent tree"), "{fault}");
 }
 
 #[test]

@@ -116,7 +116,7 @@ fn stage(paths: &Paths, spec: &VmSpec, source: &Path, cancel: &Cancel) -> Result
         Some(advice) => error.hint(advice.clone()),
         None => error,
     })?;
-    let warning = advice.map(|it| format!("the guest lacks some of its kernel's files; {it}"));
+    let warning = advice.map(|it| format!("some of the guest kernel's files are missing; {it}"));
     Ok(StagedKernel { file: Some(file), modules: Some(dir), early, warning })
 }
 
@@ -128,7 +128,7 @@ fn early_modules(spec: &VmSpec, dir: &Path, packages: &Packages) -> Result<Optio
     if early.is_empty() && packages.needs_modules_to_boot() && !dir.join(BUILT_IN).exists() {
         return Err(Error::refused(
             "the kernel cannot boot without its modules",
-            "give its package linux-modules-RELEASE, too",
+            "also provide its linux-modules-RELEASE package",
         ));
     }
     Ok(Some(early))
@@ -143,7 +143,7 @@ fn kernel_in_tree(tree: &Path, arch: Arch) -> Result<PathBuf> {
     if file.exists() {
         return Ok(file);
     }
-    Err(no_kernel(tree).hint(format!("give the directory in which `make` has built {built}")))
+    Err(no_kernel(tree).hint(format!("specify the directory in which `make` built {built}")))
 }
 
 fn kernel_in_packages(
@@ -162,12 +162,13 @@ fn kernel_in_packages(
         return Err(no_kernel(source).hint(split::download_hint(&packages.missing)));
     }
     Err(no_kernel(source).hint(
-        "give a package linux-image-RELEASE or linux-binary-RELEASE; one without a release only depends on those",
+        "specify a linux-image-RELEASE or linux-binary-RELEASE package; a package without a release in its name is \
+         only a metapackage",
     ))
 }
 
 fn no_kernel(source: &Path) -> Error {
-    Error::new(ErrorKind::InvalidPath, format!("there is no kernel in {}", source.display()))
+    Error::new(ErrorKind::InvalidPath, format!("no kernel found in {}", source.display()))
 }
 
 #[cfg(test)]

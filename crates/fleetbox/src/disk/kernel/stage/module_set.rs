@@ -80,9 +80,9 @@ impl ModuleSet {
         let mut files = list(dir)?;
         files.retain(|path| modules::name(path).is_some());
         if files.is_empty() {
-            let message = format!("there are no modules in {}", dir.display());
+            let message = format!("no modules found in {}", dir.display());
             return Err(Error::new(ErrorKind::InvalidPath, message)
-                .hint("give a directory with .ko files, a build tree or a package"));
+                .hint("specify a directory with .ko files, a build tree or a package"));
         }
         Ok(Self::new(source, dir, files, SetKind::Unindexed))
     }
@@ -184,8 +184,8 @@ fn list(top: &Path) -> Result<Vec<String>> {
             let entry = entry.map_err(unlisted)?;
             entries += 1;
             if entries > 10 * package::FILES_MAX {
-                let message = format!("{} has too many files", top.display());
-                return Err(Error::refused(message, "give the directory of the modules"));
+                let message = format!("{} contains too many files", top.display());
+                return Err(Error::refused(message, "specify the directory that contains the modules"));
             }
             let path = format!("{below}{}", entry.file_name().display());
             if entry.file_type()?.is_dir() {

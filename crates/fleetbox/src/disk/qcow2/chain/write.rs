@@ -209,7 +209,7 @@ impl WritableChain {
         if is_cluster {
             Ok(offset)
         } else {
-            Err(damaged("the overlay names a cluster that it lacks"))
+            Err(damaged("the overlay refers to a cluster that does not exist"))
         }
     }
 

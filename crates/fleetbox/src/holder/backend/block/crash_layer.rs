@@ -34,7 +34,7 @@ enum ExtentSource {
 impl CrashLayer {
     pub(super) fn open(path: PathBuf, scratch_dir: &Path) -> Result<Self> {
         let scratch = tempfile::tempfile_in(scratch_dir)
-            .map_err(|e| Error::io("write in", scratch_dir, e))?;
+            .map_err(|e| Error::io("write to", scratch_dir, e))?;
         Ok(Self { log: WriteLog::open(&path)?, path, scratch, extents: BTreeMap::new() })
     }
 

@@ -114,7 +114,7 @@ impl DurableDisk {
         let cause = match outcome.wait_for(Option::is_some).await.as_deref() {
             Ok(Some(Ok(()))) => return Ok(()),
             Ok(Some(Err(e))) => io::Error::new(e.kind(), e.to_string()),
-            Ok(None) | Err(_) => io::Error::other("the disk's server died"),
+            Ok(None) | Err(_) => io::Error::other("the disk server died"),
         };
         Err(Error::io("write the last blocks to", &self.overlay, cause))
     }
@@ -124,7 +124,7 @@ impl DurableDisk {
         in_background(move || {
             self.with(|content| {
                 if content.shown.is_some() {
-                    return Err(io::Error::other("its disk shows a crash state"));
+                    return Err(io::Error::other("its disk is currently presenting a crash state"));
                 }
                 content.cache.flush()?;
                 super::copy(&self.overlay, &target).map(drop)
@@ -141,7 +141,7 @@ impl DurableDisk {
     ) -> Result<oneshot::Receiver<Result<u64>>> {
         self.change(move |content| {
             if content.recording.as_ref().is_some_and(|(_, end)| !end.is_closed()) {
-                return Err(Error::new(ErrorKind::Conflict, "the disk is being recorded already")
+                return Err(Error::new(ErrorKind::Conflict, "the disk is already being recorded")
                     .hint("stop that recording first"));
             }
             let (end, ended) = oneshot::channel();
@@ -182,7 +182,7 @@ impl DurableDisk {
         work: impl FnOnce(&mut ServedContent) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let done = in_background(move || self.with(|content| Ok(work(content)))).await;
-        done.map_err(|e| Error::new(ErrorKind::NotRunning, "the disk is gone").source(e))?
+        done.map_err(|e| Error::new(ErrorKind::NotRunning, "the disk is no longer available").source(e))?
     }
 
     fn with<T>(&self, work: impl FnOnce(&mut ServedContent) -> io::Result<T>) -> io::Result<T> {
@@ -228,7 +228,7 @@ impl ServedContent {
 }
 
 fn ended() -> io::Error {
-    io::Error::other("the machine has ended")
+    io::Error::other("the VM has stopped")
 }
 
 impl BlockDevice for &DurableDisk {

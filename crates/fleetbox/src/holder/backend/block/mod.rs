@@ -77,7 +77,7 @@ async fn lock(file: &File) -> io::Result<()> {
                 backoff.pause().await;
             }
             Err(Errno::WOULDBLOCK) => {
-                return Err(io::Error::other("another process uses the VM's disk"));
+                return Err(io::Error::other("another process is using the VM's disk"));
             }
             locked => return Ok(locked?),
         }

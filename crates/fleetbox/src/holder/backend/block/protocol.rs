@@ -248,7 +248,7 @@ fn code(error: &io::Error) -> u32 {
 fn nonsense(what: &str) -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
-        format!("the monitor sent nonsense instead of {what}"),
+        format!("the VMM sent invalid data instead of {what}"),
     )
 }
 

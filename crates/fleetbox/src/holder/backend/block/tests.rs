@@ -378,7 +378,7 @@ async fn a_recording_ends_at_its_limit_and_the_disk_goes_on() {
     }
     assert_eq!(
         ended.await.unwrap().unwrap_err().message(),
-        "the recording has outgrown its limit of 1 MiB"
+        "the recording exceeded its limit of 1 MiB"
     );
     assert!(file(dir.path()).metadata().unwrap().len() <= SIZE);
     assert!(WriteLog::open(&dir.path().join("disk")).is_err());

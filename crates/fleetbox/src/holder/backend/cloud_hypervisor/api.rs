@@ -63,7 +63,7 @@ impl Api {
 fn refusal(status: u16, body: &[u8]) -> io::Error {
     let chain: Vec<String> = serde_json::from_slice(body).unwrap_or_default();
     if chain.is_empty() {
-        return io::Error::other(format!("the monitor answered with status {status}"));
+        return io::Error::other(format!("the VMM responded with status {status}"));
     }
     io::Error::other(crate::base::untrusted::console::harmless(chain.join(": ").as_bytes()))
 }
@@ -79,6 +79,6 @@ mod tests {
             refusal(500, &body[..]).to_string(),
             "Error from API: The VM could not be paused"
         );
-        assert_eq!(refusal(404, &b""[..]).to_string(), "the monitor answered with status 404");
+        assert_eq!(refusal(404, &b""[..]).to_string(), "the VMM responded with status 404");
     }
 }

@@ -79,12 +79,12 @@ pub(crate) async fn boot(
         Ok(Ok(())) => Ok(()),
         Ok(Err(_)) => {
             monitor.wait().await;
-            Err(io::Error::other("cloud-hypervisor exited at once"))
+            Err(io::Error::other("cloud-hypervisor exited immediately"))
         }
         Err(_) => Err(io::ErrorKind::TimedOut.into()),
     };
     if let Err(e) = outcome {
-        let what = if plan.restore.is_some() { "restore a machine with" } else { "start" };
+        let what = if plan.restore.is_some() { "restore a VM with" } else { "start" };
         return Err(monitor.give_up(plan, what, e).await);
     }
     save::clear(&plan.scratch).map_err(failed("clean up after"))?;
@@ -167,7 +167,7 @@ impl Machine for CloudHypervisor {
             if disk == DiskImpairment::default() {
                 return Ok(());
             }
-            Err(Error::new(ErrorKind::Unsupported, "cloud-hypervisor cannot impair a disk"))
+            Err(Error::new(ErrorKind::Unsupported, "cloud-hypervisor does not support disk impairments"))
         })
     }
 
@@ -183,7 +183,7 @@ impl Machine for CloudHypervisor {
 
     fn copy_disk<'a>(&'a self, _target: &'a Path) -> MachineFuture<'a, ()> {
         Box::pin(async {
-            let what = "the disk of a running machine cannot be copied: cloud-hypervisor holds back writes";
+            let what = "cannot copy the disk of a running VM: cloud-hypervisor buffers writes";
             Err(Error::new(ErrorKind::Unsupported, what))
         })
     }

@@ -37,10 +37,10 @@ pub(super) async fn save(
     paused: bool,
     together: &SaveBarrier,
 ) -> Result<SaveOutcome> {
-    let failed = |e| monitor::not_saved(&plan.vm, "machine", &plan.memory, e);
+    let failed = |e| monitor::not_saved(&plan.vm, "VM", &plan.memory, e);
     let saved = tokio::select! {
         saved = stand_still(machine, plan, paused, together) => saved,
-        () = machine.monitor.wait() => Err(io::Error::other("the machine ended")),
+        () = machine.monitor.wait() => Err(io::Error::other("the VM stopped")),
     };
     let saved = match saved {
         Ok(saved) => saved,
@@ -75,7 +75,7 @@ async fn stand_still(
     written.and(copied)?;
     log::info!("{} is written after {:?}", plan.vm, since.elapsed());
     if !together.wait().await {
-        return Err(io::Error::other("another machine could not be saved in the same instant"));
+        return Err(io::Error::other("another VM that had to be saved at the same instant could not be saved"));
     }
     if paused {
         return Ok(SaveOutcome { paused: Duration::ZERO });
@@ -111,7 +111,7 @@ fn put_in_place(scratch: &Path, plan: &SavePlan) -> io::Result<()> {
     let (taken, seen) = (plan.memory.symlink_metadata()?, file.metadata()?);
     if (taken.dev(), taken.ino()) != (seen.dev(), seen.ino()) {
         nofollow::remove_file(&plan.memory)?;
-        return Err(saved::odd("a memory file that was exchanged after it was written"));
+        return Err(saved::odd("a memory file that was replaced after it was written"));
     }
     clear(scratch)
 }
@@ -121,7 +121,7 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
     let file = nofollow::open_strange_file(path, OFlags::RDONLY)?;
     file.take(STATE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > STATE_BYTES_MAX {
-        return Err(saved::odd("a file of this length"));
+        return Err(saved::odd("the size of a saved file"));
     }
     Ok(bytes)
 }

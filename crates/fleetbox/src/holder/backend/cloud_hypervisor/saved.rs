@@ -27,7 +27,7 @@ pub(super) const MEMORY: &str = "memory-ranges";
 pub(super) fn keep(config: &[u8], state: &[u8]) -> io::Result<Vec<u8>> {
     let config: Value = serde_json::from_slice(config)?;
     let mut state: Value = serde_json::from_slice(state)?;
-    memory_from_file(&mut state).ok_or_else(|| odd("its state of memory"))?;
+    memory_from_file(&mut state).ok_or_else(|| odd("the saved memory state"))?;
     Ok(json!({ "config": config, "state": state }).to_string().into_bytes())
 }
 
@@ -65,8 +65,8 @@ fn memory_from_file(state: &mut Value) -> Option<()> {
 pub(super) fn come_back(kept: &[u8], plan: &BootPlan, landlock: bool) -> io::Result<[Vec<u8>; 2]> {
     let mut kept: Value = serde_json::from_slice(kept)?;
     let config = kept.get_mut("config").and_then(Value::as_object_mut);
-    let config = config.ok_or_else(|| odd("its configuration"))?;
-    configure(config, plan).ok_or_else(|| odd("its configuration"))?;
+    let config = config.ok_or_else(|| odd("the saved configuration"))?;
+    configure(config, plan).ok_or_else(|| odd("the saved configuration"))?;
     confine(config, plan, landlock);
     // A monitor that has saved no clock sets none.
     let _ = stop_clock(&mut kept["state"]);
@@ -149,7 +149,7 @@ fn named<'a>(
 
 /// The error of a monitor that wrote something else than version 53 does.
 pub(super) fn odd(what: &str) -> io::Error {
-    let text = format!("{what} is not like that of cloud-hypervisor 53");
+    let text = format!("{what} does not match what cloud-hypervisor 53 writes");
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 

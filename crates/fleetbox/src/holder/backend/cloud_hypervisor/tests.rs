@@ -238,7 +238,7 @@ async fn what_cannot_come_back_says_why() {
     let fork = lab.fork(&plan, &saved, "fork");
     std::fs::remove_file(&saved.memory).unwrap();
     let error = lab.boot(&fork, 2).await.err().unwrap();
-    assert!(error.report().contains("restore a machine with"), "{}", error.report());
+    assert!(error.report().contains("restore a VM with"), "{}", error.report());
 }
 
 #[tokio::test]
@@ -263,7 +263,7 @@ async fn one_that_cannot_be_saved_runs_on() {
     let (saved, fellow) =
         tokio::join!(machine.save(&save, false, vec![tap], &together), together.wait());
     let error = saved.unwrap_err();
-    assert!(error.report().contains("save the machine to"), "{}", error.report());
+    assert!(error.report().contains("save the VM to"), "{}", error.report());
     assert!(!fellow, "another waits for it");
     machine.pause().await.expect("it does not stand still");
     machine.kill().await.unwrap();
@@ -289,7 +289,7 @@ async fn one_that_hangs_is_told_and_can_still_be_ended() {
     rustix::process::kill_process(pid(&plan.disk), rustix::process::Signal::STOP).unwrap();
     machine.api = machine.api.answering_within(Duration::from_millis(300));
     let hangs = machine.ask("vm.pause", None).await.unwrap_err();
-    assert!(hangs.report().contains("did not carry out vm.pause"), "{}", hangs.report());
+    assert!(hangs.report().contains("failed to execute vm.pause"), "{}", hangs.report());
     machine.kill().await.unwrap();
 }
 

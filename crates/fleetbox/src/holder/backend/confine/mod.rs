@@ -98,7 +98,7 @@ pub(super) fn of(
         !(plan.hardware.qemu_args.is_empty() && plan.hardware.cloud_hypervisor_args.is_empty());
     if has_arguments && user.is_none() && user::invoking_uid().is_some() {
         // The arguments come from a record that the invoking user can change.
-        let why = "under sudo, further arguments need a monitor that does not run as root";
+        let why = "under sudo, extra VMM arguments require a VMM that does not run as root";
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
     }
     let own = opened(plan, own_files(plan, memory), user.as_ref())?;
@@ -369,7 +369,8 @@ fn give(file: &File, used: PathUse, user: &ChildUser, may_change: bool) -> io::R
     }
     if !may_change {
         let why = format!(
-            "user {}, as whom the monitor runs, cannot read it: let others read it, or `fleetbox image import` it",
+            "the VMM runs as user {}, who cannot read it: make it world-readable, or import it with `fleetbox image \
+             import`",
             user.uid
         );
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));

@@ -270,7 +270,7 @@ impl Machine for FakeMachine {
             if !all_still {
                 return Err(Error::new(
                     ErrorKind::HolderDied,
-                    "another machine could not be saved in the same instant",
+                    "another VM that had to be saved at the same instant could not be saved",
                 ));
             }
             saved.map_err(|e| Error::io("save to", &plan.memory, e))?;

@@ -27,11 +27,11 @@ impl Slots {
         let free = (0..machine.plan.nic_slots).find(|slot| !self.0.contains_key(slot));
         let slot = free.ok_or_else(|| {
             let message = match machine.plan.nic_slots {
-                0 => "the machine has no slot for a network card".to_owned(),
-                slots => format!("no slot for a network card is free: the machine has {slots}"),
+                0 => "the VM has no slot for attaching a NIC".to_owned(),
+                slots => format!("no NIC slot is free (the VM has {slots} in total)"),
             };
             Error::new(ErrorKind::Conflict, message)
-                .hint("create the machine with more: `nic_slots` of the builder, `up --nic-slots`")
+                .hint("create the VM with more slots, using the builder's `nic_slots` or `up --nic-slots`")
         })?;
         let (bus, device) = (args::slot_id(slot), device(slot));
         // The network behind the card has the id of the slot's bus, which is another kind of id.
@@ -59,7 +59,7 @@ impl Slots {
     pub(super) async fn detach(&mut self, machine: &QemuMachine, mac: &str) -> Result<()> {
         let Some((slot, _)) = self.0.iter().find(|(_, known)| *known == mac) else { return Ok(()) };
         let (slot, device) = (*slot, device(*slot));
-        take_out(machine, &device, "network card").await?;
+        take_out(machine, &device, "NIC").await?;
         self.0.remove(&slot);
         machine.ask("netdev_del", json!({ "id": args::slot_id(slot) })).await
     }
@@ -85,8 +85,8 @@ pub(super) async fn take_out(machine: &QemuMachine, device: &str, what: &str) ->
             }
         };
         tokio::time::timeout(timeouts::DEVICE_LET_GO, deleted).await.map_err(|_| {
-            Error::new(ErrorKind::TimedOut, format!("the guest does not let the {what} go"))
-                .hint("a guest that boots cannot; try again once it runs")
+            Error::new(ErrorKind::TimedOut, format!("the guest did not release the {what}"))
+                .hint("a guest cannot release devices while it is booting; try again once it has booted")
         })?;
     }
     Ok(())

@@ -43,8 +43,8 @@ impl WaysIn {
     pub(super) async fn type_in(&self, bytes: &[u8]) -> Result<()> {
         let writing = async { self.console.lock().await.write_all(bytes).await };
         let written = tokio::time::timeout(CONSOLE_INPUT, writing).await.map_err(|_| {
-            Error::new(ErrorKind::TimedOut, "the guest does not read its console")
-                .hint("it may be paused, or hang")
+            Error::new(ErrorKind::TimedOut, "the guest is not reading from its console")
+                .hint("check whether the guest is paused or hung")
         })?;
         written
             .map_err(|e| Error::new(ErrorKind::NotRunning, "cannot write to the console").source(e))

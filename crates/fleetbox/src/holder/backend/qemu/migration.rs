@@ -151,7 +151,7 @@ async fn ended(
 async fn why(qmp: &Qmp) -> io::Error {
     match qmp.ask("query-migrate", &json!({})).await {
         Ok(told) => {
-            let why = told["error-desc"].as_str().unwrap_or("QEMU gives no reason; see its log");
+            let why = told["error-desc"].as_str().unwrap_or("QEMU gave no reason; see its log");
             io::Error::other(why.to_owned())
         }
         Err(e) => e,

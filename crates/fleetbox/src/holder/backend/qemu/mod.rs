@@ -79,7 +79,7 @@ pub(crate) async fn boot(plan: &BootPlan, ports: Vec<OwnedFd>) -> Result<QemuMac
     };
     match restored {
         Ok(()) => Ok(machine),
-        Err(e) => Err(machine.monitor.give_up(plan, "restore a machine with", e).await),
+        Err(e) => Err(machine.monitor.give_up(plan, "restore a VM with", e).await),
     }
 }
 
@@ -117,7 +117,7 @@ async fn start(
         .map_err(|e| monitor::not_run(plan, e))?;
     let greeted = tokio::select! {
         greeted = monitor::within(QEMU_GREETING, greet(ours, events)) => greeted,
-        () = monitor.wait() => Err(io::Error::other("QEMU exited at once")),
+        () = monitor.wait() => Err(io::Error::other("QEMU exited immediately")),
     };
     match greeted {
         Ok(qmp) => Ok(QemuMachine {

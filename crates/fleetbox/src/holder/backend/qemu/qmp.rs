@@ -158,7 +158,7 @@ async fn read_line(
 ) -> io::Result<usize> {
     let length = reader.take(LINE_BYTES_MAX).read_line(line).await?;
     if length as u64 == LINE_BYTES_MAX && !line.ends_with('\n') {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "a message of QEMU is too long"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "a message from QEMU is too long"));
     }
     Ok(length)
 }

@@ -36,13 +36,13 @@ pub(super) async fn save(
     ports: Vec<OwnedFd>,
     together: &SaveBarrier,
 ) -> Result<SaveOutcome> {
-    let failed = |e| monitor::not_saved(&plan.vm, "machine", &plan.memory, e);
+    let failed = |e| monitor::not_saved(&plan.vm, "VM", &plan.memory, e);
     let disks = further_disks(machine, plan).await.inspect_err(|_| together.fail())?;
     let receiver = receiver(machine, plan, &disks, ports).await.inspect_err(|_| together.fail())?;
     let saved = tokio::select! {
         saved = run(machine, &receiver, plan, &disks, paused, together) => saved,
-        () = machine.monitor.wait() => Err(io::Error::other("the machine ended")),
-        () = receiver.monitor.wait() => Err(io::Error::other("the monitor that receives the machine exited")),
+        () = machine.monitor.wait() => Err(io::Error::other("the VM stopped")),
+        () = receiver.monitor.wait() => Err(io::Error::other("the VMM that was receiving the VM's state exited")),
     };
     let killed = match saved {
         Ok(_) => None,
@@ -80,8 +80,8 @@ async fn further_disks(
     };
     let pairs: Option<Vec<_>> = attached.into_iter().map(pair).collect();
     pairs.filter(|pairs| pairs.len() == plan.disks.len()).ok_or_else(|| {
-        Error::new(ErrorKind::Conflict, "a disk of the machine is being attached or detached")
-            .hint("repeat that call if it was interrupted, then save the machine")
+        Error::new(ErrorKind::Conflict, "one of the VM's disks is being attached or detached")
+            .hint("if the attach or detach call was interrupted, repeat it, then save the VM")
     })
 }
 
@@ -164,7 +164,7 @@ async fn run(
         }
     }
     if !together.wait().await {
-        return Err(io::Error::other("another machine could not be saved in the same instant"));
+        return Err(io::Error::other("another VM that had to be saved at the same instant could not be saved"));
     }
     if !paused {
         source.execute("cont").await?;
@@ -192,7 +192,7 @@ pub(super) async fn copy_disk(machine: &QemuMachine, target: &Path) -> Result<()
     };
     let copied = tokio::select! {
         copied = copying => copied,
-        () = machine.monitor.wait() => Err(io::Error::other("the machine ended")),
+        () = machine.monitor.wait() => Err(io::Error::other("the VM stopped")),
     };
     copied.map_err(|e| monitor::not_saved(&machine.plan.vm, "disk", target, e))
 }

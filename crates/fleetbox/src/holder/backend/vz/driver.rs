@@ -51,7 +51,7 @@ impl<F: Framework> VzDriver<F> {
     pub(super) async fn restore(&self, saved: VzHardware, file: &Path) -> io::Result<()> {
         let mut state = self.state.lock().await;
         if saved.macs.len() != self.own.cards.len() {
-            return Err(io::Error::other("the saved machine has other network cards"));
+            return Err(io::Error::other("the saved VM has different NICs"));
         }
         let mut configuration =
             VzConfiguration { identifier: saved.identifier, ..self.own.clone() };
@@ -106,7 +106,7 @@ impl<F: Framework> VzDriver<F> {
     /// Pauses the machine, and writes its state to a new file. The machine stays paused, also after an error.
     pub(super) async fn save(&self, file: &Path) -> io::Result<VzHardware> {
         if self.own.cards.iter().any(|card| card.port_fd.is_none()) {
-            let why = "its copies would share the address at which the host reaches it";
+            let why = "its forks would all share the address that the host uses to reach it";
             return Err(io::Error::new(io::ErrorKind::Unsupported, why));
         }
         self.set_paused(true).await?;

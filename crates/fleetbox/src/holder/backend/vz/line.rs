@@ -100,10 +100,10 @@ async fn converse(
                 log::warn!("Virtualization.framework has stopped a machine: {why}");
                 return Err(why);
             }
-            VzReport::Hello { .. } => return Err(io::Error::other("the monitor greets twice")),
+            VzReport::Hello { .. } => return Err(io::Error::other("the VMM sent its handshake twice")),
         };
         let answer =
-            waiting.take().ok_or_else(|| io::Error::other("the monitor answers no call"))?;
+            waiting.take().ok_or_else(|| io::Error::other("the VMM sent a reply although no request was pending"))?;
         drop(answer.send(outcome));
     }
 }
@@ -113,12 +113,12 @@ fn check_greeting(first: Option<VzReport>) -> io::Result<()> {
     Err(io::Error::other(match first {
         Some(VzReport::Hello { wire: 1..=WIRE, .. }) => return Ok(()),
         Some(VzReport::Hello { version, .. }) => {
-            format!("the monitor is fleetbox {}, which {ours} cannot use", version.escape_debug())
+            format!("the VMM is from fleetbox {}, which is incompatible with {ours}", version.escape_debug())
         }
-        _ => "the program does not greet as a monitor of fleetbox".to_owned(),
+        _ => "the program did not identify itself as a fleetbox VMM".to_owned(),
     }))
 }
 
 fn exited() -> io::Error {
-    io::Error::other("the monitor has exited")
+    io::Error::other("the VMM has exited")
 }

@@ -182,7 +182,7 @@ impl VzMachine {
 
 impl Machine for VzMachine {
     fn power_button(&self) -> MachineFuture<'_, ()> {
-        self.asked("a request to stop", self.running.driver.power_button())
+        self.asked("a stop request", self.running.driver.power_button())
     }
 
     fn reset(&self) -> MachineFuture<'_, ()> {
@@ -190,15 +190,15 @@ impl Machine for VzMachine {
     }
 
     fn pause(&self) -> MachineFuture<'_, ()> {
-        self.asked("a pause", self.running.driver.set_paused(true))
+        self.asked("a pause request", self.running.driver.set_paused(true))
     }
 
     fn resume(&self) -> MachineFuture<'_, ()> {
-        self.asked("the end of a pause", self.running.driver.set_paused(false))
+        self.asked("a resume request", self.running.driver.set_paused(false))
     }
 
     fn set_balloon(&self, mib: u32) -> MachineFuture<'_, ()> {
-        self.asked("a change of the balloon", self.running.driver.set_balloon(mib))
+        self.asked("a balloon resize", self.running.driver.set_balloon(mib))
     }
 
     fn set_disk(&self, disk: DiskImpairment) -> MachineFuture<'_, ()> {

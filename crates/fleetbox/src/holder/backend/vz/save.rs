@@ -32,7 +32,7 @@ pub(super) async fn save(
         let hardware = driver.save(&state).await.map_err(refused)?;
         machine.copy_overlay(&plan.disk).await?;
         if !together.wait().await {
-            return Err(io::Error::other("another machine could not be saved in the same instant"));
+            return Err(io::Error::other("another VM that had to be saved at the same instant could not be saved"));
         }
         Ok(serde_json::to_vec(&hardware)?)
     };
@@ -50,7 +50,7 @@ pub(super) async fn save(
         });
         moved.and(absent_is_none(nofollow::remove_file(&state)))
     });
-    kept.await.map_err(|e| monitor::not_saved(&plan.vm, "machine", &plan.memory, e))?;
+    kept.await.map_err(|e| monitor::not_saved(&plan.vm, "VM", &plan.memory, e))?;
     Ok(outcome)
 }
 

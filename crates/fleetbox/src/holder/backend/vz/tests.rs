@@ -199,8 +199,8 @@ async fn refusal(first: &'static str, then: &'static str) -> (io::Error, bool) {
 async fn what_goes_wrong_with_a_monitor_is_named() {
     const HELLO: &str = r#"{"report":"hello","wire":1,"version":"0.1.0"}"#;
     for (first, then, told) in [
-        (r#"{"report":"hello","wire":99,"version":"7.0"}"#, "", "the monitor is fleetbox 7.0"),
-        ("usage: sh", "", "does not greet"),
+        (r#"{"report":"hello","wire":99,"version":"7.0"}"#, "", "the VMM is from fleetbox 7.0"),
+        ("usage: sh", "", "did not identify itself"),
         (HELLO, r#"{"report":"failed","why":"no entitlement"}"#, "no entitlement"),
         (HELLO, r#"{"report":"crashed","why":"internal error"}"#, "internal error"),
         (HELLO, r#"{"report":"unable","why":"Intel"}"#, "Intel"),

@@ -146,5 +146,5 @@ pub(crate) fn check_host_routable() -> Result<()> {
         ErrorKind::HostUnsupported,
         "only root can make members routable from the host",
     )
-    .hint("run it with `sudo`; without root, `fleetbox port` and `Vm::publish` reach single ports"))
+    .hint("run it with `sudo`; without root, use `fleetbox port` or `Vm::publish` to forward individual ports"))
 }

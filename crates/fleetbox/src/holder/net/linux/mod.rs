@@ -80,7 +80,7 @@ impl KernelNetwork {
             .spawn(move || {
                 let mut netlink = NetlinkSocket::new();
                 let result = namespace::enter_network()
-                    .map_err(|e| failed("make a network namespace", e))
+                    .map_err(|e| failed("create a network namespace", e))
                     .and_then(|()| set_up(&mut netlink));
                 let failed = result.is_err();
                 if ready.send(result).is_err() || failed {
@@ -90,10 +90,10 @@ impl KernelNetwork {
                     job(&mut netlink);
                 }
             })
-            .map_err(|e| failed("start the network's thread", e))?;
+            .map_err(|e| failed("start the network thread", e))?;
         let (gateway, filters) = made
             .recv()
-            .map_err(|_| Error::new(ErrorKind::Internal, "the network's thread died"))??;
+            .map_err(|_| Error::new(ErrorKind::Internal, "the network thread died"))??;
         Ok((Self { jobs, filters }, gateway))
     }
 
@@ -102,7 +102,7 @@ impl KernelNetwork {
         job: impl FnOnce(&mut NetlinkSocket) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let (sender, receiver) = oneshot::channel();
-        let gone = || io::Error::other("the network's thread is gone");
+        let gone = || io::Error::other("the network thread has exited");
         self.jobs
             .send(Box::new(move |netlink| drop(sender.send(job(netlink)))))
             .map_err(|_| gone())?;
@@ -204,7 +204,7 @@ impl KernelNetwork {
 /// Returns the gateway's port, and whether the kernel filters senders.
 fn set_up(netlink: &mut NetlinkSocket) -> Result<(OwnedFd, bool)> {
     forward::restrict(netlink, host::INNER)
-        .map_err(|e| failed("keep the network from routing packets between guests", e))?;
+        .map_err(|e| failed("disable packet routing between guests", e))?;
     let bridge_up = |netlink: &mut NetlinkSocket| -> io::Result<()> {
         let loopback = link::index(netlink, LOOPBACK)?;
         link::up(netlink, loopback)?;
@@ -224,7 +224,7 @@ fn set_up(netlink: &mut NetlinkSocket) -> Result<(OwnedFd, bool)> {
         link::ask_neighbours_often(netlink, bridge)?;
         link::up(netlink, bridge)
     };
-    bridge_up(netlink).map_err(|e| failed("make a bridge", e))?;
+    bridge_up(netlink).map_err(|e| failed("create a bridge", e))?;
     if let Err(e) = nft::only_from(netlink, &[LOOPBACK, BRIDGE, host::INNER]) {
         log::debug!("no nftables for what guests send to the host's side: {e}");
     }
@@ -274,10 +274,10 @@ fn failed(step: &str, source: io::Error) -> Error {
 
 fn tap_failed(source: io::Error) -> Error {
     let error =
-        Error::new(ErrorKind::HostUnsupported, format!("cannot make a tap with {}", tun::PATH));
+        Error::new(ErrorKind::HostUnsupported, format!("cannot create a tap device with {}", tun::PATH));
     match source.kind() {
         io::ErrorKind::PermissionDenied => {
-            error.hint("run `sudo chmod 666 /dev/net/tun`, the mode distributions ship it with")
+            error.hint("run `sudo chmod 666 /dev/net/tun` to restore the mode that distributions use by default")
         }
         io::ErrorKind::NotFound => error
             .hint("run `sudo modprobe tun`; in a container start it with `--device /dev/net/tun`"),

@@ -270,5 +270,5 @@ impl Switch {
 }
 
 fn gone() -> io::Error {
-    io::Error::other("the switch is gone")
+    io::Error::other("the switch has stopped")
 }

@@ -65,20 +65,20 @@ impl UnpackFailure {
         match self {
             UnpackFailure::Destination(error) => error,
             UnpackFailure::Incomplete(source) => {
-                Error::new(ErrorKind::Copy, "the guest's archive is not complete")
+                Error::new(ErrorKind::Copy, "the guest's archive is incomplete")
                     .source(source)
                     .within(format!("cannot {what}"))
             }
             UnpackFailure::TooMuch { what: unit, limit } => failed()
-                .because(&format!("the guest sends more than {limit} {unit}"))
-                .hint("copy less, or allow more (`CopyLimits`; `fleetbox cp --max-bytes`, `--max-entries`)")
-                .detail("what was copied before stays"),
+                .because(&format!("the guest sent more than {limit} {unit}"))
+                .hint("copy less, or raise the limits (`CopyLimits`; `fleetbox cp --max-bytes`, `--max-entries`)")
+                .detail("files that were already copied are kept"),
             UnpackFailure::Refused { entry, rule } => failed()
                 .because(&format!("the entry \"{}\" {rule}", output::label(&entry, 1000)))
-                .hint("the copy stopped at this entry; what was copied before stays"),
+                .hint("the copy stopped at this entry; files that were already copied are kept"),
             UnpackFailure::Write { path, source } => Error::io("write", &path, source)
                 .within(format!("cannot {what}"))
-                .detail("what was copied before stays"),
+                .detail("files that were already copied are kept"),
         }
     }
 }
@@ -188,7 +188,7 @@ pub(super) fn unpack(
         b"f\n" => CopyKind::File,
         _ => {
             return Err(UnpackFailure::Incomplete(io::Error::other(
-                "there is other output before the archive",
+                "the guest sent unexpected output before the archive",
             )));
         }
     };

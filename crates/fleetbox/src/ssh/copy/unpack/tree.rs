@@ -91,7 +91,7 @@ impl DestinationTree {
             return Ok(());
         };
         if names.len() > DEPTH_MAX {
-            return Err(refuse(entry, "lies deeper than 500 directories"));
+            return Err(refuse(entry, "is nested deeper than 500 directories"));
         }
         self.enter(parent)?;
         match kind {
@@ -204,7 +204,7 @@ impl DestinationTree {
                     return Ok(LinkMade::No(Some(link)));
                 }
             }
-            _ => return Err(refuse(entry, "links to something that is not a file of this copy")),
+            _ => return Err(refuse(entry, "links to something other than a file in this copy")),
         }
         let same = self.levels.iter().map(|level| level.name.as_slice()).eq(parent.iter().copied());
         if same && *old == name {
@@ -224,7 +224,7 @@ impl DestinationTree {
         let is_new = self.spelled.insert(self.spelled.hasher().hash_one(self.path(name)));
         let made = match make(&self.current) {
             Err(Errno::EXIST) if is_new && self.is_own_file(name) => {
-                let rule = "would replace another one of the copy, because the host's file system ignores letter case";
+                let rule = "would overwrite another copied entry, because the host file system is case-insensitive";
                 return Err(self.refused(name, rule));
             }
             Err(Errno::EXIST) => fs::unlinkat(&self.current, name, AtFlags::empty())
@@ -301,9 +301,9 @@ impl DestinationTree {
     /// or `ELOOP`.
     fn failed(&self, name: &[u8], errno: Errno) -> UnpackFailure {
         let rule = match errno {
-            Errno::NOTDIR | Errno::LOOP => "leads through something that is not a directory",
+            Errno::NOTDIR | Errno::LOOP => "has a path component that is not a directory",
             Errno::ISDIR => "would replace a directory",
-            Errno::NOENT => "lies in a directory that the copy does not have",
+            Errno::NOENT => "is in a directory that is not part of the copy",
             _ => return UnpackFailure::Write { path: self.path(name), source: errno.into() },
         };
         self.refused(name, rule)
@@ -345,7 +345,7 @@ fn link_name<R: Read>(entry: &Entry<'_, R>) -> UnpackResult<Vec<u8>> {
 fn components(name: &[u8]) -> UnpackResult<Vec<&[u8]>> {
     let refused = |rule| Err(UnpackFailure::Refused { entry: name.to_vec(), rule });
     if name.starts_with(b"/") {
-        return refused("has an absolute name");
+        return refused("has an absolute path");
     }
     if name.contains(&0) {
         return refused("has NUL in its name");

@@ -31,7 +31,7 @@ impl fmt::Display for NoHypervisor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             NoHypervisor::Absent => f.write_str("this host has no /dev/kvm"),
-            NoHypervisor::NotPermitted => f.write_str("/dev/kvm may not be opened by this user"),
+            NoHypervisor::NotPermitted => f.write_str("this user does not have permission to open /dev/kvm"),
             NoHypervisor::Useless(why) => write!(f, "/dev/kvm exists but {why}"),
         }
     }
@@ -44,9 +44,9 @@ impl NoHypervisor {
                 "enable virtualization in the firmware, or nested virtualization in the outer hypervisor"
             }
             NoHypervisor::NotPermitted => {
-                "add the user to the group kvm, or run `sudo chmod 666 /dev/kvm`"
+                "add the user to the kvm group, or run `sudo chmod 666 /dev/kvm`"
             }
-            NoHypervisor::Useless(_) => "ask the host's provider for nested virtualization",
+            NoHypervisor::Useless(_) => "ask your hosting provider to enable nested virtualization",
         }
     }
 }
@@ -118,7 +118,7 @@ fn cpu_can_virtualize(cpuinfo: &str) -> Result<(), NoHypervisor> {
     if flags.split_whitespace().any(|f| f == "vmx" || f == "svm") {
         Ok(())
     } else {
-        Err(NoHypervisor::Useless("the processor shows neither vmx nor svm".into()))
+        Err(NoHypervisor::Useless("the CPU reports neither vmx nor svm".into()))
     }
 }
 
@@ -159,8 +159,8 @@ mod tests {
     fn each_reason_names_its_fix() {
         for (reason, fix) in [
             (NoHypervisor::Absent, "enable virtualization"),
-            (NoHypervisor::NotPermitted, "add the user to the group kvm"),
-            (NoHypervisor::Useless("it stands still".into()), "ask the host's provider"),
+            (NoHypervisor::NotPermitted, "add the user to the kvm group"),
+            (NoHypervisor::Useless("it stands still".into()), "ask your hosting provider"),
         ] {
             assert!(reason.hint().starts_with(fix), "{reason}: {}", reason.hint());
         }

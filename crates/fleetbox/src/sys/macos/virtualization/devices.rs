@@ -32,7 +32,7 @@ pub(super) fn failed(why: impl std::fmt::Display) -> VzReport {
 }
 
 pub(super) fn file_url(path: &Path) -> Built<NSURL> {
-    NSURL::from_file_path(path).ok_or_else(|| failed(format!("\"{}\" is no path", path.display())))
+    NSURL::from_file_path(path).ok_or_else(|| failed(format!("\"{}\" is not a valid path", path.display())))
 }
 
 /// The descriptor stays open when the handle goes, because the machine is made again at each reset.
@@ -128,7 +128,7 @@ fn loader(wanted: &VzLoader) -> Built<VZBootLoader> {
 
 fn served_disk(url: &str) -> Built<VZStorageDeviceConfiguration> {
     let url = NSURL::URLWithString(&NSString::from_str(url))
-        .ok_or_else(|| failed(format!("{url} is no URL")))?;
+        .ok_or_else(|| failed(format!("{url} is not a valid URL")))?;
     // SAFETY: see the top of this file.
     unsafe {
         let server = NbdAttachment::initWithURL_timeout_forcedReadOnly_synchronizationMode_error(
@@ -169,7 +169,7 @@ fn card(wanted: &VzCard) -> Built<VZNetworkDeviceConfiguration> {
     unsafe {
         let mac =
             VZMACAddress::initWithString(VZMACAddress::alloc(), &NSString::from_str(&wanted.mac));
-        let mac = mac.ok_or_else(|| failed(format!("{} is no MAC address", wanted.mac)))?;
+        let mac = mac.ok_or_else(|| failed(format!("{} is not a valid MAC address", wanted.mac)))?;
         let attachment = if let Some(fd) = wanted.port_fd {
             let port = PortAttachment::initWithFileHandle(PortAttachment::alloc(), &handle(fd));
             port.setMaximumTransmissionUnit(wanted.mtu.try_into().map_err(failed)?);

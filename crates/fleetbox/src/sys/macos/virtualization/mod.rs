@@ -108,7 +108,7 @@ impl MachineQueue {
     /// Returns the answer, unless the framework gives it later.
     fn on_queue(&self, call: &VzCall) -> Result<Option<VzReport>, VzReport> {
         let mut made = unpoisoned(&MACHINE);
-        let current = || made.as_ref().ok_or_else(|| failed("there is no machine"));
+        let current = || made.as_ref().ok_or_else(|| failed("no VM has been created"));
         let report = self.report.clone();
         let done = RcBlock::new(move |error: *mut NSError| {
             // SAFETY: the framework passes null, or an error that lives through this call.
@@ -146,7 +146,7 @@ impl MachineQueue {
                     let balloon = current()?.machine.memoryBalloonDevices().firstObject();
                     let balloon: Retained<VZVirtioTraditionalMemoryBalloonDevice> = balloon
                         .and_then(|balloon| balloon.downcast().ok())
-                        .ok_or_else(|| failed("the machine has no balloon"))?;
+                        .ok_or_else(|| failed("the VM has no balloon device"))?;
                     balloon.setTargetVirtualMachineMemorySize(*left_bytes);
                     return Ok(Some(VzReport::Done));
                 }
@@ -184,7 +184,7 @@ impl QueuedMachine {
     fn saveable(&self) -> Result<&VZVirtualMachine, VzReport> {
         if !cfg!(target_arch = "aarch64") {
             return Err(VzReport::Unable {
-                why: "only Macs with Apple silicon save machines".to_owned(),
+                why: "saving a VM requires a Mac with Apple silicon".to_owned(),
             });
         }
         // SAFETY: the method exists on Apple silicon from macOS 14 on.

@@ -144,7 +144,7 @@ impl SharedDisk {
         &self,
         work: impl FnOnce(&mut WritableChain) -> io::Result<T>,
     ) -> io::Result<T> {
-        let closed = || io::Error::other("the machine has ended");
+        let closed = || io::Error::other("the VM has stopped");
         work(unpoisoned(&self.chain).as_mut().ok_or_else(closed)?)
     }
 

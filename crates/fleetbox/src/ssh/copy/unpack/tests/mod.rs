@@ -96,7 +96,7 @@ fn what_is_left_out_is_named_and_the_rest_arrives() {
     assert_eq!(left, ["l", "d/l"]);
     let error = unpacked.skipped.check("copy x to y").unwrap_err();
     assert!(error.report().contains(
-        "4 left out, because only files, directories and links are copied: f, c, b, d/f"
+        "4 skipped, because only files, directories and links are copied: f, c, b, d/f"
     ));
     assert_eq!(place.read("after"), "x");
     assert_eq!(fs::read_dir(place.dst()).unwrap().count(), 2);
@@ -412,6 +412,6 @@ fn names_that_the_host_takes_for_one_are_told() {
     let (first, second) = stream.split_at(2 + 1024);
     let stream = first.chain(CaseFolding(place.dst())).chain(second);
     let failure = unpack(stream, &place.dst(), None, CopyLimits::default()).unwrap_err();
-    assert!(failure.into_error("copy").report().contains("\"xt_mark.h\" would replace another"));
+    assert!(failure.into_error("copy").report().contains("\"xt_mark.h\" would overwrite another"));
     assert_eq!(place.read("xt_MARK.h"), "upper");
 }
