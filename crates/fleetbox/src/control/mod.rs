@@ -6,6 +6,6 @@ pub(crate) mod frame;
 pub(crate) mod message;
 mod released;
 
-/// The version of the protocol between a caller and a holder. A peer with a newer version is refused, with a hint that
-/// names the fix. The machines of an older holder can be listed, reached and stopped.
+/// The version of the protocol between a caller and a holder. A peer with a newer version is rejected with a hint
+/// that explains the fix. VMs run by an older holder can still be listed, connected to and stopped.
 pub const PROTOCOL: u32 = 2;

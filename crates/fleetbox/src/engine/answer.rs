@@ -57,15 +57,15 @@ pub(crate) struct BaseImage {
     pub is_derived: bool,
 }
 
-/// What an [`Unusable`](crate::Unusable) is.
+/// The kind of object that an [`Unusable`](crate::Unusable) describes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum UnusableKind {
     /// A VM.
     Vm,
-    /// A snapshot that has a name.
+    /// A named snapshot.
     Snapshot,
-    /// A golden machine. It is a cache: a warm start makes another one.
+    /// A golden snapshot. It is only a cache, so the next warm start creates a new one.
     Golden,
     /// A cached or derived image.
     Image,

@@ -60,7 +60,7 @@ pub(super) async fn claim(
             Layer::read(&layer::dir(paths, key))?;
             let waiting = || {
                 if !std::mem::replace(&mut told, true) {
-                    progress.note("waiting for another process that builds the same");
+                    progress.note("waiting for another process that is building the same image");
                 }
             };
             locks.push(lock::lock(&layer::lock_path(paths, key), waiting).await?);

@@ -57,12 +57,12 @@ pub(super) async fn grow(paths: &Paths, vm: &VmId, disk_gib: u32) -> Result<()> 
     let (mut record, client, _lock) = to_change(paths, vm).await?;
     let now_gib = record.spec.disk_gib;
     if !(now_gib..=DISK_GIB_MAX).contains(&disk_gib) {
-        let message = format!("a disk of {now_gib} GiB cannot grow to {disk_gib} GiB");
-        return Err(Error::refused(message, format!("give {now_gib} to {DISK_GIB_MAX} GiB")));
+        let message = format!("a {now_gib} GiB disk cannot grow to {disk_gib} GiB");
+        return Err(Error::refused(message, format!("choose a size from {now_gib} to {DISK_GIB_MAX} GiB")));
     }
     if record.spec.durable {
         let error = Error::new(ErrorKind::Unsupported, "a durable disk cannot grow");
-        return Err(error.hint("create the machine with a larger one"));
+        return Err(error.hint("create the VM with a larger disk"));
     }
     client.act(&vm.name, MemberAction::GrowDisk { bytes: u64::from(disk_gib) << 30 }).await?;
     record.spec.disk_gib = disk_gib;

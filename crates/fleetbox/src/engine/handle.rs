@@ -182,7 +182,7 @@ impl Engine {
     pub(crate) fn checked_image(&self, image: ImageInfo, asked: &str) -> Result<ImageInfo> {
         if self.link().is_some() && image.reference != asked && send::is_path(&image.reference) {
             let message =
-                format!("the host {self} calls an image {}, which is a path", image.reference);
+                format!("the host {self} returned the path {} as an image name", image.reference);
             return Err(garbled(message));
         }
         Ok(image)
@@ -228,7 +228,7 @@ impl Engine {
     }
 
     pub(crate) fn console_path(&self, vm: &VmId) -> Result<PathBuf> {
-        Ok(self.only_here("name a console's file")?.member(vm).console())
+        Ok(self.only_here("get the path of a console log")?.member(vm).console())
     }
 
     pub(crate) fn ssh_config(&self, record: &VmRecord, fleetbox: &Path) -> Result<String> {

@@ -44,7 +44,7 @@ impl WatchedHold {
         match noted.await {
             Ok(Ok(())) => {}
             Ok(Err(e)) => log::debug!("let go of a machine: {e}"),
-            Err(_) => log::warn!("a holder does not take note that a machine was let go"),
+            Err(_) => log::warn!("the holder did not acknowledge the release of a VM"),
         }
     }
 }
@@ -136,8 +136,8 @@ async fn watch(mut hold: Hold, vm: Name, session: WeakSession, over: Option<Arc<
                 drop(WatchedHold { socket, task: None });
             }
         }
-        let why = why.map(|why| format!("the machine ended: {why}")).or(lost);
-        session.cut_off(why.as_deref().unwrap_or("the machine's holder ended"));
+        let why = why.map(|why| format!("the VM stopped: {why}")).or(lost);
+        session.cut_off(why.as_deref().unwrap_or("the VM's holder exited"));
         if is_last {
             return;
         }

@@ -47,7 +47,8 @@ fn read(kind: KeyKind, path: &Path) -> Result<Option<KeyPair>> {
 
 fn unusable(path: &Path, cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
     Error::new(ErrorKind::StateRoot, format!("cannot use the private key {}", path.display()))
-        .hint("restore the file: VMs that were made with this key cannot be reached without it. To give them up, delete the file, and fleetbox makes a new key")
+        .hint("restore the file: VMs created with this key are unreachable without it. If you no longer need \
+            them, delete the file and fleetbox will generate a new key")
         .source(cause)
 }
 

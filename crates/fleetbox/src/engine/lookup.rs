@@ -62,7 +62,7 @@ fn readable(paths: &Paths, cluster: &Name) -> Result<Vec<VmRecord>> {
     let mut records = Vec::new();
     for record in read {
         match record {
-            Err(e) if has_others => log::warn!("a member is left out: {}", e.line()),
+            Err(e) if has_others => log::warn!("skipping a cluster member: {}", e.line()),
             record => records.push(record?),
         }
     }
@@ -91,8 +91,8 @@ pub(super) fn cluster_of(paths: &Paths, names: &[Name]) -> Result<Name> {
 
 fn no_cluster(name: &Name, clusters: &[Name]) -> Error {
     let hint = match crate::base::text::nearest(name.as_str(), clusters.iter().map(Name::as_str)) {
-        Some(nearest) => format!("did you mean {nearest}? `fleetbox ls` shows all"),
-        None => "`fleetbox ls` shows all".to_owned(),
+        Some(nearest) => format!("did you mean {nearest}? `fleetbox ls` lists all VMs"),
+        None => "`fleetbox ls` lists all VMs".to_owned(),
     };
     Error::new(ErrorKind::NotFound, format!("no cluster named \"{name}\"")).hint(hint)
 }
@@ -103,7 +103,7 @@ fn apart(placed: &[(&Name, Name)]) -> Error {
         placed.iter().map(|(vm, cluster)| format!("{vm} is in {cluster}")).collect();
     Error::new(
         ErrorKind::Conflict,
-        format!("the machines are in different clusters: {}", places.join(", ")),
+        format!("the VMs are in different clusters: {}", places.join(", ")),
     )
     .hint("each cluster has its own network: start the members of each cluster separately")
 }

@@ -86,8 +86,8 @@ pub(super) fn finding(paths: &Paths, name: &Name) -> Result<FindingRecord> {
         .ok_or_else(|| {
             Error::new(
                 ErrorKind::NotFound,
-                format!("the snapshot {name} is no finding of a crash test"),
+                format!("the snapshot {name} was not created by a crash test"),
             )
-            .hint("give the name that the crash test has printed")
+            .hint("use the name that the crash test printed")
         })
 }

@@ -60,7 +60,7 @@ impl Format {
         else {
             return Err(error("was written by a newer release of fleetbox")
                 .because(&format!(
-                    "it has format {number}, and this release reads up to {}",
+                    "it uses format {number}, but this release only reads formats up to {}",
                     self.newest
                 ))
                 .hint("update fleetbox"));
@@ -69,8 +69,8 @@ impl Format {
         let record = T::deserialize(&value).map_err(|e| damaged().source(e))?;
         match unknown_field(&value, &record) {
             None => Ok(record),
-            Some(field) => Err(error(&format!("has the unknown field {}", &field[1..]))
-                .hint("use the build of fleetbox that wrote it, or take the field out")),
+            Some(field) => Err(error(&format!("contains the unknown field {}", &field[1..]))
+                .hint("use the build of fleetbox that wrote it, or remove the field")),
         }
     }
 
@@ -79,7 +79,7 @@ impl Format {
     }
 
     fn damaged(&self, path: &Path, removal: &str) -> Error {
-        let hint = format!("restore the file from a backup, or give it up with `{removal}`");
+        let hint = format!("restore the file from a backup, or discard it with `{removal}`");
         self.error(path, "is damaged").hint(hint)
     }
 }

@@ -22,10 +22,11 @@ pub(crate) fn refuse(member: &MemberPaths) -> Result<()> {
     let name = member.dir().file_name().unwrap_or_default().to_string_lossy();
     let disk = member.dir().join("disk.raw");
     let hint = format!(
-        "use another name. To bring its disk over, stop it with the Go tool, then run `fleetbox image import {} go-{name}` and `fleetbox up NEW --image go-{name}`",
+        "use another name. To migrate its disk, stop it with the Go tool, then run `fleetbox image import {} \
+         go-{name}` and `fleetbox up NEW --image go-{name}`",
         disk.display()
     );
-    Err(Error::new(ErrorKind::Conflict, "this VM belongs to the Go fleetbox, and is left alone")
+    Err(Error::new(ErrorKind::Conflict, "this VM belongs to the Go fleetbox and will not be modified")
         .vm(name)
         .hint(hint))
 }

@@ -35,7 +35,7 @@ impl Reservation {
 /// Takes a share in a reservation, and makes the reservation if it does not exist.
 pub(crate) fn hold(path: &Path, memory_mib: u32, cpus: u32) -> Result<Reservation> {
     let share = lock::share(path)?;
-    let length = share.file().metadata().map_err(|e| Error::io("look at", path, e))?.len();
+    let length = share.file().metadata().map_err(|e| Error::io("inspect", path, e))?.len();
     if length == 0 {
         let entry = MemoryEntry { memory_mib: memory_mib.into(), cpus: cpus.into(), holder: None };
         write(&share, &entry)?;

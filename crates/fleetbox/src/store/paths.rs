@@ -109,9 +109,9 @@ impl Paths {
         if crate::sys::system::process::has_rights_of_its_file() {
             return Err(Error::new(
                 ErrorKind::HostUnsupported,
-                "the file of this program gives it rights that its caller does not have",
+                "this executable grants privileges that its caller does not have",
             )
-            .hint("remove its set-user-id bit (chmod u-s) or its capabilities (setcap -r); fleetbox needs neither"));
+            .hint("remove its setuid bit (chmod u-s) or its capabilities (setcap -r); fleetbox needs neither"));
         }
         super::root::check(&self.root)?;
         Ok(Self { _handover: Some(Arc::new(Handover::of(&self.root))), ..self.clone() })

@@ -65,10 +65,10 @@ pub(crate) fn claim(paths: &Paths, vm: &Name, cluster: &Name) -> Result<Lock> {
 fn elsewhere(vm: &Name, asked: &Name, has: &Name) -> Error {
     Error::new(
         ErrorKind::Conflict,
-        format!("the machine cannot start in the cluster {asked}, because the cluster {has} has one of this name"),
+        format!("the VM cannot start in the cluster {asked} because the cluster {has} already has a VM with this name"),
     )
     .vm(vm.as_str())
-    .hint(format!("choose another name, or `fleetbox rm {vm}` first"))
+    .hint(format!("choose another name, or run `fleetbox rm {vm}` first"))
 }
 
 /// The error for a name that no VM has. It suggests the most similar name.
@@ -76,11 +76,11 @@ pub(crate) fn not_found(paths: &Paths, name: &Name) -> Error {
     let records = record::all(paths).unwrap_or_default().into_iter().flatten();
     let known: Vec<String> = records.map(|record| record.name.to_string()).collect();
     let hint = match nearest(name.as_str(), known.iter().map(String::as_str)) {
-        Some(nearest) => format!("did you mean {nearest}? `fleetbox ls` lists all machines"),
-        None if known.is_empty() => "there are no machines".to_owned(),
-        None => "`fleetbox ls` lists all machines".to_owned(),
+        Some(nearest) => format!("did you mean {nearest}? `fleetbox ls` lists all VMs"),
+        None if known.is_empty() => "there are no VMs".to_owned(),
+        None => "`fleetbox ls` lists all VMs".to_owned(),
     };
-    Error::new(ErrorKind::NotFound, format!("no machine named \"{name}\""))
+    Error::new(ErrorKind::NotFound, format!("no VM named \"{name}\""))
         .vm(name.as_str())
         .hint(hint)
 }

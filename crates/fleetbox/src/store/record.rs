@@ -112,7 +112,7 @@ impl VmRecord {
     pub(crate) fn check_image(&self) -> Result<()> {
         self.check_base_image().map_err(|e| {
             e.vm(self.name.as_str())
-                .hint(format!("`fleetbox rm {}`, then start it again", self.name))
+                .hint(format!("run `fleetbox rm {}`, then start it again", self.name))
         })
     }
 
@@ -124,11 +124,11 @@ impl VmRecord {
         Err(Error::new(
             ErrorKind::ImageUnreadable,
             format!(
-                "the image {} has changed since the disk on it was made",
+                "the image {} has changed since a disk was created from it",
                 self.image_path.display()
             ),
         )
-        .hint("remove the disks and snapshots that are based on it, and make new ones"))
+        .hint("remove the disks and snapshots that are based on it, and create new ones"))
     }
 }
 

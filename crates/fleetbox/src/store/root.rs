@@ -28,9 +28,9 @@ pub(super) fn check(root: &Path) -> Result<()> {
         Err(e) => {
             return Err(Error::new(
                 ErrorKind::StateRoot,
-                format!("cannot use the state root {}", root.display()),
+                format!("cannot use the state directory {}", root.display()),
             )
-            .hint("set FLEETBOX_HOME to the directory itself, without links on the way")
+            .hint("set FLEETBOX_HOME to the directory's real path, without symlinks")
             .source(e));
         }
     };
@@ -38,7 +38,8 @@ pub(super) fn check(root: &Path) -> Result<()> {
     let is_denied =
         || rustix::fs::access(root, rustix::fs::Access::WRITE_OK) == Err(rustix::io::Errno::ACCESS);
     if stat.st_uid == 0 && is_denied() {
-        let hint = "use a directory of your own: `export FLEETBOX_HOME=~/.fleetbox-rs`. The Go fleetbox leaves ~/.fleetbox to root";
+        let hint = "use a directory that you own: `export FLEETBOX_HOME=~/.fleetbox-rs`. The Go fleetbox leaves \
+            ~/.fleetbox owned by root";
         return Err(refused(root, "it belongs to root").hint(hint));
     }
     match problem(&stat, RootUser { uid, invoking_uid: user::invoking_uid() }) {
@@ -60,11 +61,11 @@ fn problem(stat: &Stat, user: RootUser) -> Option<String> {
     }
     let owner = stat.st_uid;
     if ![Some(0), Some(user.uid), user.invoking_uid].contains(&Some(owner)) {
-        return Some(format!("it belongs to user {owner}, and fleetbox runs as user {}", user.uid));
+        return Some(format!("it belongs to user {owner}, but fleetbox is running as user {}", user.uid));
     }
     let mode = Mode::from_raw_mode(stat.st_mode);
     if mode.contains(Mode::WOTH) {
-        return Some("everybody can write to it".to_owned());
+        return Some("it is world-writable".to_owned());
     }
     // Distributions give each user a group with the same number and no other members.
     if mode.contains(Mode::WGRP) && stat.st_gid != owner {
@@ -75,8 +76,8 @@ fn problem(stat: &Stat, user: RootUser) -> Option<String> {
 
 fn refused(root: &Path, why: &str) -> Error {
     let root = root.display();
-    Error::new(ErrorKind::StateRoot, format!("cannot use the state root {root}")).because(why).hint(
-        "set FLEETBOX_HOME to a directory of your own that others cannot write to (chmod go-w)",
+    Error::new(ErrorKind::StateRoot, format!("cannot use the state directory {root}")).because(why).hint(
+        "set FLEETBOX_HOME to a directory that you own and that others cannot write to (chmod go-w)",
     )
 }
 
@@ -128,7 +129,7 @@ mod tests {
         std::fs::set_permissions(&root, std::fs::Permissions::from_mode(0o777)).unwrap();
         let error = check(&root).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::StateRoot);
-        assert!(error.hint_text().is_some() && error.report().contains("everybody can write"));
+        assert!(error.hint_text().is_some() && error.report().contains("world-writable"));
     }
 
     #[test]

@@ -49,9 +49,9 @@ impl SavedMember {
     /// size and modification time are checked.
     pub(crate) fn check(&self, saved: &SavedPaths) -> Result<()> {
         let unusable = |path: &Path, problem: &str| {
-            let message = format!("the snapshot's file {} {problem}", path.display());
+            let message = format!("the snapshot file {} {problem}", path.display());
             Error::new(ErrorKind::SnapshotUnusable, message)
-                .hint("restore the file with its time from a backup, or save another snapshot")
+                .hint("restore the file from a backup, preserving its modification time, or save another snapshot")
         };
         let (memory, device) = (saved.memory(), saved.device());
         match ImageStamp::of(&memory) {
@@ -91,7 +91,7 @@ pub(crate) fn on_image(paths: &Paths, raw: &Path) -> Result<Vec<String>> {
     let is_based = |member: &SavedMember| optional::is_same(&member.record.image_path, raw);
     let describe = |name: String| match SnapshotRecord::read(&SnapshotPaths::at(dir.join(&name))) {
         Ok(record) => record?.members.iter().any(is_based).then(|| format!("the snapshot {name}")),
-        Err(_) => Some(format!("perhaps the unusable snapshot {name}")),
+        Err(_) => Some(format!("possibly the unusable snapshot {name}")),
     };
     Ok(optional::subdirectories(&dir)?.into_iter().filter_map(describe).collect())
 }

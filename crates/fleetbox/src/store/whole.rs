@@ -17,7 +17,7 @@ pub(crate) const GONE: &str = ".gone-";
 /// Makes `dir` and its missing parents, accessible to their owner only.
 pub(crate) fn make_private_dir(dir: &Path) -> Result<()> {
     nofollow::make_dirs(dir).map_err(|e| {
-        Error::new(ErrorKind::StateRoot, format!("cannot make the state root {}", dir.display()))
+        Error::new(ErrorKind::StateRoot, format!("cannot create the state directory {}", dir.display()))
             .hint("set FLEETBOX_HOME to a directory you can write to")
             .source(e)
     })
@@ -76,7 +76,7 @@ impl Drop for HalfMade {
         if !self.kept
             && let Err(e) = nofollow::remove_dir_all(&self.path)
         {
-            log::warn!("remove {}: {e}", self.path.display());
+            log::warn!("cannot remove {}: {e}", self.path.display());
         }
     }
 }

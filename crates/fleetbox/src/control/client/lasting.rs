@@ -21,7 +21,7 @@ impl Client {
             }
             // The holder of an earlier release only knows the ports in the boot plan.
             Err(e) if e.kind() == ErrorKind::ProtocolMismatch => {
-                log::warn!("lend ports to {vm}: {}", e.line());
+                log::warn!("cannot forward host ports to {vm}: {}", e.line());
             }
             Err(e) => return Err(e),
         }

@@ -251,7 +251,7 @@ impl Client {
         tokio::time::timeout(wait, asked).await.map_err(|_| {
             let at = self.socket.display();
             Error::new(ErrorKind::HolderUnavailable, format!("no reply from the holder at {at}"))
-                .hint("see holder.log beside the socket; kill a hanging holder by its pid")
+                .hint("see holder.log next to the socket; if the holder hangs, kill it by its pid")
         })?
     }
 
@@ -304,7 +304,7 @@ impl Client {
                 ErrorKind::HolderUnavailable,
                 format!("cannot connect to {}", self.socket.display()),
             )
-            .hint("check the owner and mode of the state root; see holder.log beside the socket")
+            .hint("check the owner and mode of the state directory; see holder.log next to the socket")
             .source(e)),
         }
     }
@@ -385,7 +385,7 @@ pub(crate) fn lost(error: Error) -> Error {
 
 fn died(source: Option<io::Error>) -> Error {
     let error = Error::new(ErrorKind::HolderDied, "the holder died, and its VMs with it")
-        .hint("start the VM again; unless it was ephemeral, holder.log in its cluster's directory may have the cause");
+        .hint("start the VM again; unless it was ephemeral, holder.log in its cluster's directory may show the cause");
     match source {
         Some(e) => error.source(e),
         None => error,
@@ -415,7 +415,8 @@ async fn exchange<T: DeserializeOwned>(
             ErrorKind::ProtocolMismatch,
             format!("cannot understand the holder at {}", at.display()),
         )
-        .hint("the holder is of another release: stop its VMs with that release's `fleetbox down`, then start them again")
+        .hint("the holder was started by another release: stop its VMs with that release's `fleetbox down`, then \
+            start them again")
         .source(e)),
         Err(e) => Err(died(Some(e))),
     }

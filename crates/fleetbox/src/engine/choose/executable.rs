@@ -43,7 +43,7 @@ pub(super) async fn version_text(program: &Path) -> Result<String, String> {
     check(program)?;
     match tokio::time::timeout(MONITOR_VERSION, ask_version(program)).await {
         Ok(Ok(said)) => Ok(said),
-        Ok(Err(e)) => Err(format!("it does not run: {e}")),
+        Ok(Err(e)) => Err(format!("it failed to run: {e}")),
         Err(_) => Err("it does not report its version".to_owned()),
     }
 }

@@ -37,7 +37,7 @@ pub(crate) fn host_is_virtual() -> bool {
 pub(crate) async fn doubts(program: &Path, cpus: u32) -> Option<String> {
     if cpus > 1 {
         let why =
-            "an emulated guest with several processors may crash while it runs guests: give it one";
+            "an emulated guest with several vCPUs may crash while running nested guests: use one vCPU";
         return Some(why.to_owned());
     }
     // A QEMU that does not run is reported later, when it has to run the guest.
@@ -47,7 +47,7 @@ pub(crate) async fn doubts(program: &Path, cpus: u32) -> Option<String> {
 fn doubt(program: &Path, Version(major, _): Version) -> Option<String> {
     (major < SOUND_QEMU).then(|| {
         format!(
-            "{} is older than QEMU {SOUND_QEMU}: it may hang or crash with guests inside the guest",
+            "{} is older than QEMU {SOUND_QEMU}: it may hang or crash when running nested guests",
             program.display()
         )
     })
@@ -66,24 +66,24 @@ fn check_at(modules: &Path, accel: Accel, arch: Arch) -> Result<()> {
         |why: &str, hint: &str| Err(Error::new(ErrorKind::HostUnsupported, why).hint(hint));
     match (arch, accel) {
         (Arch::Aarch64, _) => refuse(
-            "guests for aarch64 cannot have KVM",
-            "use an x86_64 guest, or leave nested virtualization out",
+            "aarch64 guests do not support nested KVM",
+            "use an x86_64 guest, or disable nested virtualization",
         ),
         (Arch::X86_64, Accel::Tcg) => Ok(()),
         (Arch::X86_64, Accel::Hvf) => refuse(
-            "guests of an Intel Mac cannot have KVM",
-            "leave nested virtualization out, or use a Linux host",
+            "guests on an Intel Mac do not support nested KVM",
+            "disable nested virtualization, or use a Linux host",
         ),
         (Arch::X86_64, Accel::Kvm) => match loaded(modules) {
             Some((_, true)) => Ok(()),
             Some((module, false)) => refuse(
-                &format!("the host's module {module} does not allow KVM inside guests"),
+                &format!("the host's {module} module does not allow nested KVM"),
                 &format!(
-                    "with no VM running: `sudo modprobe -r {module} && sudo modprobe {module} nested=1`"
+                    "stop all VMs, then run `sudo modprobe -r {module} && sudo modprobe {module} nested=1`"
                 ),
             ),
             None => refuse(
-                "the host's KVM module does not report that it allows KVM inside guests",
+                "the host's KVM module does not report support for nested KVM",
                 "load kvm_intel or kvm_amd with nested=1",
             ),
         },

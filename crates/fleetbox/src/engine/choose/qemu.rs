@@ -57,7 +57,7 @@ fn absent(name: &str, arch: Arch) -> Error {
     } else {
         String::new()
     };
-    Error::new(ErrorKind::BackendUnavailable, format!("there is no {name} on PATH"))
+    Error::new(ErrorKind::BackendUnavailable, format!("cannot find {name} on PATH"))
         .hint(format!("{}{named}", HostPackage::Qemu(arch).hint()))
 }
 
@@ -65,7 +65,7 @@ fn cannot_run(program: &Path, why: &str) -> Error {
     Error::new(ErrorKind::MonitorUnusable, format!("cannot run {}", program.display()))
         .because(why)
         .hint(format!(
-            "install QEMU {OLDEST} or newer where it can be run, or point {} at one",
+            "install a working QEMU {OLDEST} or newer, or point {} at one",
             env::QEMU
         ))
 }
@@ -78,7 +78,7 @@ pub(crate) async fn version(program: &Path) -> Result<Version> {
     }
     let said = executable::version_text(program).await.map_err(|why| cannot_run(program, &why))?;
     let version =
-        parse(&said).ok_or_else(|| cannot_run(program, "it does not report a version of QEMU"))?;
+        parse(&said).ok_or_else(|| cannot_run(program, "it does not report a QEMU version"))?;
     unpoisoned(&KNOWN).insert(program.to_owned(), version);
     Ok(version)
 }

@@ -75,7 +75,7 @@ pub(crate) async fn choose(
             return choose_vz(paths, wanted, arch).await;
         }
         (Some(Backend::CloudHypervisor), _) if network == NetworkKind::Switch => {
-            Err(Error::new(ErrorKind::BackendUnavailable, "cloud-hypervisor needs taps")
+            Err(Error::new(ErrorKind::BackendUnavailable, "cloud-hypervisor needs tap devices")
                 .hint("use qemu, or a host with /dev/net/tun and FLEETBOX_NETWORK=kernel"))
         }
         (None, None) if vz::is_native(arch) => {
@@ -147,15 +147,15 @@ pub(crate) fn check_needs(
         let other = if vz::is_native(arch) { Backend::Vz } else { Backend::CloudHypervisor };
         let Some(need) = lacking(other, needs) else { return Ok(()) };
         let found = qemu::program(arch).map(drop);
-        return found.map_err(|e| e.within(format!("only QEMU has {need}")));
+        return found.map_err(|e| e.within(format!("only QEMU supports {need}")));
     };
     let Some(need) = lacking(named, needs) else { return Ok(()) };
     Err(if env::os(env::BACKEND).is_some() {
-        let message = format!("FLEETBOX_BACKEND={named} allows no backend with {need}");
+        let message = format!("FLEETBOX_BACKEND={named} selects a backend that does not support {need}");
         Error::new(ErrorKind::BackendUnavailable, message).hint("unset it, or set it to qemu")
     } else {
-        Error::new(ErrorKind::Unsupported, format!("{named} has no {need}"))
-            .hint("use qemu, or name no backend: fleetbox then chooses one that has what is needed")
+        Error::new(ErrorKind::Unsupported, format!("{named} does not support {need}"))
+            .hint("use qemu, or leave the backend unset so that fleetbox chooses a suitable one")
     })
 }
 
@@ -203,7 +203,7 @@ async fn best(
         Err(e) if want == Want::Rather && e.kind() != ErrorKind::InvalidSetting => {
             let qemu = qemu(arch)?;
             let why = format!(
-                "QEMU runs the guest, because cloud-hypervisor is not available: {}",
+                "using QEMU because cloud-hypervisor is not available: {}",
                 e.line()
             );
             let note = Some(qemu.note.map_or(why.clone(), |note| format!("{why}; {note}")));
@@ -225,7 +225,7 @@ async fn choose_cloud_hypervisor(
 async fn choose_vz(paths: &Paths, wanted: WantedBackend, arch: Arch) -> Result<Choice> {
     let (program, accel) = vz::monitor(paths, arch).await?;
     if wanted.network == Some(NetworkKind::Kernel) {
-        return Err(Error::new(ErrorKind::BackendUnavailable, "vz needs a network of kind switch")
+        return Err(Error::new(ErrorKind::BackendUnavailable, "vz needs the switch network")
             .hint("unset FLEETBOX_NETWORK, or set it to switch"));
     }
     Ok(Choice {
@@ -257,7 +257,7 @@ pub(crate) fn emulated(arch: Arch) -> Result<Choice> {
 /// KVM if a guest really makes progress on it, else emulation and the reason.
 pub(crate) fn accel(arch: Arch) -> (Accel, Option<String>) {
     if arch != Arch::host() {
-        let note = format!("a guest for {arch} is emulated on this host: expect it to be slow");
+        let note = format!("{arch} guests are emulated on this host, so expect them to be slow");
         return (Accel::Tcg, Some(note));
     }
     let Err(why) = hypervisor::probe() else { return (hypervisor::ACCEL, None) };
@@ -277,7 +277,7 @@ fn kvm_for(arch: Arch) -> Result<()> {
     hypervisor::probe().map_err(|why| {
         refused("cloud-hypervisor needs KVM")
             .because(&why.to_string())
-            .hint(format!("{}; or use qemu, which emulates", why.hint()))
+            .hint(format!("{}; or use qemu, which can emulate the guest", why.hint()))
     })
 }
 

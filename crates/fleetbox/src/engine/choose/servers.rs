@@ -24,6 +24,6 @@ pub(crate) fn virtiofsd() -> Result<PathBuf> {
     };
     which("virtiofsd").into_iter().chain(VIRTIOFSD.map(PathBuf::from)).find(translates).ok_or_else(|| {
         Error::new(ErrorKind::BackendUnavailable, "a live mount needs Linux and virtiofsd 1.13 or later")
-            .hint("install your distribution's virtiofsd, or `cargo install virtiofsd`; a fixture needs neither")
+            .hint("install your distribution's virtiofsd, run `cargo install virtiofsd`, or use a fixture instead")
     })
 }

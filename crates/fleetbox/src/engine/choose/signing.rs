@@ -52,7 +52,7 @@ pub(super) fn copy(
     runs: fn(&Path) -> io::Result<()>,
 ) -> Result<PathBuf> {
     if crate::sys::user::invoking_uid().is_some() {
-        let message = "root does not run a monitor from the directory of another user";
+        let message = "refusing to run a VMM from another user's directory as root";
         return Err(
             Error::new(ErrorKind::BackendUnavailable, message).hint("run this without sudo")
         );
@@ -71,10 +71,10 @@ pub(super) fn copy(
         |e| {
             Error::new(
                 ErrorKind::BackendUnavailable,
-                format!("cannot make a monitor of {}", executable.display()),
+                format!("cannot create a signed VMM from {}", executable.display()),
             )
             .source(e)
-            .hint(format!("set {} to a signed fleetbox command", env::HELPER))
+            .hint(format!("set {} to a signed fleetbox binary", env::HELPER))
         },
     )?;
     if was_there {
@@ -110,7 +110,7 @@ pub(super) fn greets(program: &Path) -> io::Result<()> {
     }
     let mut said = [0; 1024];
     let length = log.read_at(&mut said, 0)?;
-    let why = format!("it does not start as a monitor: {}", console::harmless(&said[..length]));
+    let why = format!("it does not start as a VMM: {}", console::harmless(&said[..length]));
     Err(io::Error::other(why.trim_end_matches([':', ' ', '\n'])))
 }
 
@@ -126,7 +126,7 @@ fn sign(executable: &Path, copy: &Path, entitlements: &Path, codesign: &Path) ->
     if !said.status.success() {
         let why = String::from_utf8_lossy(&said.stderr);
         return Err(io::Error::other(format!(
-            "codesign ended with {}: {}",
+            "codesign failed with {}: {}",
             said.status,
             why.trim()
         )));
@@ -147,10 +147,10 @@ pub(super) fn accept(named: &Path, runs: fn(&Path) -> io::Result<()>) -> Result<
         runs(&named).map(|()| named)
     });
     accepted.map_err(|e| {
-        let message = format!("{}={} cannot be the monitor", env::HELPER, named.display());
+        let message = format!("cannot use {}={} as the VMM", env::HELPER, named.display());
         Error::new(ErrorKind::InvalidSetting, message)
             .source(e)
-            .hint("unset it, or point it at the fleetbox command of a release for this Mac")
+            .hint("unset it, or point it at a fleetbox release binary for this Mac")
     })
 }
 
@@ -160,7 +160,7 @@ fn check(program: &File, arch: Arch) -> io::Result<()> {
     let number = |at: u64| {
         let mut bytes = [0; 4];
         let read = program.read_exact_at(&mut bytes, at).map(|()| u32::from_le_bytes(bytes));
-        read.map_err(|e| io::Error::new(e.kind(), format!("it is no whole program: {e}")))
+        read.map_err(|e| io::Error::new(e.kind(), format!("it is not a complete executable: {e}")))
     };
     if number(0)? != MACH_O_64 {
         return Ok(());
@@ -214,7 +214,7 @@ mod tests {
         let good = program(dir.path(), own, ENTITLEMENTS);
         assert_eq!(accept(&good, |_| Ok(())).unwrap(), good);
         File::options().write(true).open(&good).unwrap().set_len(42).unwrap();
-        assert!(why(&good).contains("no whole program"));
+        assert!(why(&good).contains("not a complete executable"));
     }
 
     #[test]
@@ -240,7 +240,7 @@ mod tests {
         if crate::sys::user::invoking_uid().is_some() {
             return assert!(made("", "true").unwrap_err().report().contains("without sudo"));
         }
-        assert!(made("", "false").unwrap_err().report().contains("codesign ended"));
+        assert!(made("", "false").unwrap_err().report().contains("codesign failed"));
         assert!(made("", "true").unwrap_err().report().contains("not signed with"));
         assert_eq!(std::fs::read_dir(paths.monitors()).unwrap().count(), 0);
         assert_eq!(made(ENTITLEMENTS, "true").unwrap(), made("", "false").unwrap());

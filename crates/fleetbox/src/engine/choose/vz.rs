@@ -33,12 +33,12 @@ pub(crate) async fn monitor(paths: &Paths, arch: Arch) -> Result<(PathBuf, Accel
     };
     if let Some(named) = named {
         let accepted =
-            work::run("try a monitor", move |_| signing::accept(&named, signing::greets));
+            work::run("test the VMM", move |_| signing::accept(&named, signing::greets));
         return Ok((accepted.await?, accel));
     }
     let own = env::path(env::HOLDER).unwrap_or_else(process::own_executable);
     let paths = paths.clone();
-    let sign = work::run("sign a monitor", move |_| {
+    let sign = work::run("sign the VMM", move |_| {
         signing::copy(&paths, &own, Path::new(CODESIGN), signing::greets)
     });
     Ok((sign.await?, accel))
@@ -47,16 +47,16 @@ pub(crate) async fn monitor(paths: &Paths, arch: Arch) -> Result<(PathBuf, Accel
 fn check(mac: Option<MacHost>, arch: Arch) -> Result<()> {
     const QEMU: &str = "use qemu: `brew install qemu`";
     let (why, hint) = match mac {
-        None => ("this host is no Mac".to_owned(), "use cloud-hypervisor or qemu"),
+        None => ("this host is not a Mac".to_owned(), "use cloud-hypervisor or qemu"),
         Some(MacHost { translated: true, .. }) => (
-            "Rosetta translates this program".to_owned(),
+            "this program is running under Rosetta".to_owned(),
             "build it with a Rust toolchain for aarch64-apple-darwin",
         ),
         Some(MacHost { hypervisor: false, .. }) => {
-            ("this Mac has no support for hypervisors".to_owned(), QEMU)
+            ("this Mac has no hypervisor support".to_owned(), QEMU)
         }
         Some(MacHost { release: release @ ..RELEASE_MIN, .. }) => {
-            (format!("it needs macOS {RELEASE_MIN}, and this is macOS {release}"), QEMU)
+            (format!("it needs macOS {RELEASE_MIN}, but this is macOS {release}"), QEMU)
         }
         Some(_) if arch != Arch::host() => (format!("it does not emulate {arch}"), QEMU),
         Some(_) => return Ok(()),
@@ -70,8 +70,8 @@ pub(super) fn check_nested() -> Result<()> {
     if virtualization::mac().is_some_and(|mac| mac.nested) {
         return Ok(());
     }
-    Err(Error::new(ErrorKind::HostUnsupported, "guests of this host cannot have KVM")
-        .hint("use a Mac with an M3 and macOS 15 or later, or leave nested virtualization out"))
+    Err(Error::new(ErrorKind::HostUnsupported, "this host does not support nested KVM")
+        .hint("use a Mac with an M3 and macOS 15 or later, or disable nested virtualization"))
 }
 
 #[cfg(test)]
@@ -84,9 +84,9 @@ mod tests {
         check(Some(good), Arch::host()).unwrap();
         let other = if Arch::host() == Arch::X86_64 { Arch::Aarch64 } else { Arch::X86_64 };
         for (mac, told) in [
-            (None, "no Mac"),
+            (None, "not a Mac"),
             (Some(MacHost { release: 13, ..good }), "this is macOS 13"),
-            (Some(MacHost { hypervisor: false, ..good }), "hypervisors"),
+            (Some(MacHost { hypervisor: false, ..good }), "hypervisor support"),
             (Some(MacHost { translated: true, ..good }), "aarch64-apple-darwin"),
             (Some(good), "does not emulate"),
         ] {

@@ -26,7 +26,7 @@ pub(super) async fn checks(paths: &Paths, probe: Option<&Probe>) -> Vec<Check> {
     ];
     if logout_kills_processes().await {
         let problem = lacking(
-            "systemd-logind ends VMs when the login that started them ends (KillUserProcesses=yes)",
+            "systemd-logind kills VMs when you log out of the session that started them (KillUserProcesses=yes)",
             "add your user to KillExcludeUsers in /etc/systemd/logind.conf",
         );
         checks.push(Check::of("logout", Verdict::Limited, Err(problem)));
@@ -54,14 +54,14 @@ async fn logout_kills_processes() -> bool {
 /// Tells which kind of network carries guests' frames on this host.
 fn network() -> Result<String> {
     match named_kind(None)?.unwrap_or_else(best_kind) {
-        NetworkKind::Kernel => Ok("the kernel is to carry guests' frames".to_owned()),
+        NetworkKind::Kernel => Ok("guest traffic uses the kernel network".to_owned()),
         NetworkKind::Switch if env::os(env::NETWORK).is_some() => {
-            Ok("a switch in the holder carries guests' frames, as FLEETBOX_NETWORK says".to_owned())
+            Ok("guest traffic uses a switch in the holder, as set by FLEETBOX_NETWORK".to_owned())
         }
         NetworkKind::Switch => Err(lacking(
-            "a switch in the holder carries guests' frames: slower, on QEMU only, and members cannot be made routable",
+            "guest traffic uses a switch in the holder, which is slower, needs QEMU, and cannot make VMs routable",
             &namespace_fix()
-                .unwrap_or("allow namespaces and /dev/net/tun for the kernel's network".to_owned()),
+                .unwrap_or("allow namespaces and /dev/net/tun to use the kernel network".to_owned()),
         )),
     }
 }
@@ -93,12 +93,12 @@ fn sysctl_fix(dir: &Path) -> Option<String> {
 /// Whether monitors are isolated from the host's files and network.
 pub(super) fn confinement(unconfined: Option<String>, landlock: bool) -> Result<String> {
     let Some(why) = unconfined else {
-        return Ok("each monitor sees only its own files, and has no network".to_owned());
+        return Ok("each VMM sees only its own files and has no network access".to_owned());
     };
     let detail = if landlock {
-        "landlock keeps monitors to their files, but they run as this user"
+        "landlock restricts VMMs to their own files, but they run as this user"
     } else {
-        "monitors can reach the files of the user who runs them"
+        "VMMs can access the files of the user who runs them"
     };
     let fix = "allow mount namespaces for the user who runs fleetbox; in a container, use `--security-opt seccomp=unconfined --security-opt apparmor=unconfined`";
     Err(lacking(format!("{detail}: {why}"), namespace_fix().as_deref().unwrap_or(fix)))
@@ -109,16 +109,16 @@ fn tun() -> Result<String> {
     match tun::open() {
         Ok(_) => Ok(format!("{path} can be opened")),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Err(lacking(
-            format!("there is no {path}"),
-            "run `sudo modprobe tun`; in a container start it with `--device /dev/net/tun`",
+            format!("{path} does not exist"),
+            "run `sudo modprobe tun`, or start the container with `--device /dev/net/tun`",
         )),
-        Err(e) => Err(lacking(format!("open {path}: {e}"), "run `sudo chmod 666 /dev/net/tun`")),
+        Err(e) => Err(lacking(format!("cannot open {path}: {e}"), "run `sudo chmod 666 /dev/net/tun`")),
     }
 }
 
 fn kvm() -> Result<String> {
     hypervisor::probe()
-        .map(|()| "a guest runs on /dev/kvm".to_owned())
+        .map(|()| "/dev/kvm can run guests".to_owned())
         .map_err(|why| lacking(format!("{why}; guests are emulated"), why.hint()))
 }
 
@@ -128,7 +128,7 @@ async fn cloud_hypervisor(paths: &Paths, probe: Option<&Probe>) -> Result<String
         return Ok("not used: it needs KVM".to_owned());
     }
     if named_kind(None)?.unwrap_or_else(best_kind) == NetworkKind::Switch {
-        return Ok("not used: it needs the kernel's network".to_owned());
+        return Ok("not used: it needs the kernel network".to_owned());
     }
     match program::at_hand(&paths.open()?) {
         Some(program) => {
@@ -137,10 +137,10 @@ async fn cloud_hypervisor(paths: &Paths, probe: Option<&Probe>) -> Result<String
                 .await
         }
         None if env::offline() => Err(lacking(
-            "it is not installed, and FLEETBOX_OFFLINE forbids downloading it; QEMU is used",
+            "not installed, and FLEETBOX_OFFLINE prevents downloading it; QEMU is used instead",
             "install it, or point FLEETBOX_CLOUD_HYPERVISOR at it",
         )),
-        None => Ok("it will be downloaded at the first start".to_owned()),
+        None => Ok("will be downloaded when the first VM starts".to_owned()),
     }
 }
 

@@ -10,8 +10,8 @@ use crate::sys::hypervisor;
 use crate::sys::system::virtualization;
 
 /// macOS has no call that tells whether this permission was given.
-const NETWORK: &str = "a switch in the holder carries guests' frames; only --host-routable needs the permission \
-    Local Network, which a terminal gets in System Settings, Privacy & Security";
+const NETWORK: &str = "guest traffic uses a switch in the holder; only --host-routable needs the Local Network \
+    permission, which you can grant to your terminal in System Settings, Privacy & Security";
 
 pub(super) async fn checks(paths: &Paths, _probe: Option<&super::Probe>) -> [Check; 4] {
     let release = virtualization::mac().map_or(0, |mac| mac.release);
@@ -29,21 +29,21 @@ pub(super) async fn checks(paths: &Paths, _probe: Option<&super::Probe>) -> [Che
 
 fn processor() -> Result<String> {
     hypervisor::probe()
-        .map(|()| "guests can use this processor".to_owned())
+        .map(|()| "hardware virtualization is available".to_owned())
         .map_err(|why| lacking(format!("{why}; guests are emulated"), why.hint()))
 }
 
 async fn framework(paths: &Paths) -> Result<String> {
     let (monitor, _) = vz::monitor(&paths.open()?, Arch::host()).await?;
     Ok(format!(
-        "{} has the entitlement for Virtualization.framework, and starts",
+        "{} starts and has the Virtualization.framework entitlement",
         monitor.display()
     ))
 }
 
 pub(super) fn confinement(_unconfined: Option<String>, _landlock: bool) -> Result<String> {
     Err(lacking(
-        "QEMU can reach the files and the network of the user who runs it",
-        "run guests that you do not trust with `--backend vz`, which macOS confines",
+        "QEMU has the same file and network access as the user who runs it",
+        "run untrusted guests with `--backend vz`, which macOS confines",
     ))
 }

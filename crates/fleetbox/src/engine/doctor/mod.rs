@@ -50,9 +50,9 @@ pub(super) async fn check(paths: &Paths) -> Vec<Check> {
             let root = rustix::process::geteuid().is_root();
             let how = if root { "as root" } else { "as an ordinary user" };
             let network = Ok(match tried.network {
-                NetworkKind::Kernel => format!("a cluster's network can be made {how}"),
+                NetworkKind::Kernel => format!("cluster networks can be created {how}"),
                 NetworkKind::Switch => {
-                    "not needed for the switch that carries guests' frames".to_owned()
+                    "not needed, because guest traffic uses the switch".to_owned()
                 }
             });
             checks.extend([
@@ -76,7 +76,7 @@ pub(super) async fn check(paths: &Paths) -> Vec<Check> {
     if let Some(probe) = probe
         && let Err(e) = probe.end().await
     {
-        log::warn!("end the holder of the checks: {}", e.report());
+        log::warn!("cannot stop the holder used for the checks: {}", e.report());
     }
     checks.extend([
         qemu,
@@ -90,7 +90,7 @@ pub(super) async fn check(paths: &Paths) -> Vec<Check> {
 fn state_root(paths: &Paths) -> Result<String> {
     let paths = paths.open()?;
     crate::store::whole::make_private_dir(paths.root())?;
-    tempfile::tempfile_in(paths.root()).map_err(|e| Error::io("write in", paths.root(), e))?;
+    tempfile::tempfile_in(paths.root()).map_err(|e| Error::io("write to", paths.root(), e))?;
     Ok(paths.root().display().to_string())
 }
 
@@ -116,11 +116,11 @@ fn senders(filters: bool, network: NetworkKind) -> Result<String> {
             NetworkKind::Kernel => "the kernel",
             NetworkKind::Switch => "the switch",
         };
-        return Ok(format!("{who} drops frames that a guest sends with a foreign address"));
+        return Ok(format!("{who} drops guest frames with a spoofed source address"));
     }
     Err(lacking(
-        "the kernel has no nftables for bridges: a relay in front of each guest drops frames with a foreign \
-         address, so guests' networks are slower, and no guest can be allowed foreign senders",
+        "the kernel lacks nftables support for bridges, so a relay in front of each guest drops frames with a \
+         spoofed source address; guest networking is slower, and foreign senders cannot be allowed",
         "run `sudo modprobe nf_tables`, or use a kernel with CONFIG_NF_TABLES_BRIDGE",
     ))
 }
@@ -160,18 +160,18 @@ fn other_qemu() -> Result<String> {
         Arch::X86_64 => Arch::Aarch64,
         Arch::Aarch64 => Arch::X86_64,
     };
-    let program = qemu::program(other).map_err(|e| e.within(format!("no {other} guests")))?;
+    let program = qemu::program(other).map_err(|e| e.within(format!("cannot run {other} guests")))?;
     Ok(format!("{other} guests run on {}", program.display()))
 }
 
 /// Whether KVM works inside guests.
 fn nested_virt() -> Result<String> {
     let how = match nested::of_this_host()? {
-        Accel::Kvm => "by the host's KVM",
-        Accel::Hvf => "by Virtualization.framework",
-        Accel::Tcg => "by emulation",
+        Accel::Kvm => "using the host's KVM",
+        Accel::Hvf => "using Virtualization.framework",
+        Accel::Tcg => "using emulation",
     };
-    Ok(format!("KVM can work inside guests, {how}"))
+    Ok(format!("nested KVM is available, {how}"))
 }
 
 fn build_tools() -> Result<String> {
@@ -181,7 +181,7 @@ fn build_tools() -> Result<String> {
         return Ok("mmdebstrap and mke2fs are installed".to_owned());
     }
     Err(lacking(
-        format!("`fleetbox image build` lacks {}", missing.join(" and ")),
+        format!("`fleetbox image build` needs {}", missing.join(" and ")),
         &HostPackage::ImageTools.hint(),
     ))
 }

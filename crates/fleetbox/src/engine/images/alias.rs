@@ -16,7 +16,7 @@ pub(crate) fn check_alias(alias: &str) -> Result<()> {
     let shown: String = alias.chars().take(80).collect();
     Err(Error::new(
         ErrorKind::InvalidName,
-        format!("\"{}\" is not a valid name of an image", shown.escape_debug()),
+        format!("\"{}\" is not a valid image name", shown.escape_debug()),
     )
     .hint("use up to 63 lowercase letters, digits, dots, hyphens and underscores"))
 }

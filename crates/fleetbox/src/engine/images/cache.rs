@@ -159,7 +159,7 @@ impl Slot {
         self.read()?;
         // What killed processes left may take the room that is needed.
         let dir = self.dir.clone();
-        let removed = work::run("remove what killed processes left", move |_| {
+        let removed = work::run("clean up after killed processes", move |_| {
             remove_half_made(&dir)?;
             scratch::remove_left()
         });
@@ -232,7 +232,7 @@ impl Slot {
                     _ => Err(std::io::ErrorKind::AlreadyExists.into()),
                 }
             })
-            .map_err(|e| Error::io("make a file in", &self.dir, e))
+            .map_err(|e| Error::io("create a file in", &self.dir, e))
     }
 
     /// Removes the disk and its kernel, and returns the bytes of disk that this frees. The record is removed first, so
@@ -257,13 +257,13 @@ impl Slot {
         for vm in record::all(paths)? {
             users.extend(match vm {
                 Ok(vm) => is_same(&vm.image_path, &raw).then(|| format!("the disk of {}", vm.name)),
-                Err(e) => e.vm_name().map(|name| format!("perhaps the unusable machine {name}")),
+                Err(e) => e.vm_name().map(|name| format!("possibly the unusable VM {name}")),
             });
         }
         users.extend(super::layer::on_image(paths, &raw));
         users.extend(crate::store::snapshot::on_image(paths, &raw)?);
         if lock::is_shared(&self.file(crate::disk::image::IN_USE))? {
-            users.push("a machine that is being started".to_owned());
+            users.push("a VM that is being started".to_owned());
         }
         users.sort();
         Ok(users)

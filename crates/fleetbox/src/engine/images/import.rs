@@ -28,7 +28,7 @@ pub(crate) async fn import_at(
     let (path, metadata) = resolve::local_file(path)?;
     let snapshot = snapshot_of(SystemTime::now());
     let slot = Slot::new(paths, alias, &snapshot, arch);
-    let held = slot.hold(&format!("imports {alias}"), progress).await?;
+    let held = slot.hold(&format!("is importing {alias}"), progress).await?;
     let digest = cache::file_identity(&path, &metadata);
     let record = ImageRecord::new(DiskOrigin::Imported, alias, &snapshot, arch);
     let store = if with_backing { download::store_chain } else { download::store };
@@ -69,7 +69,7 @@ fn check_free(name: &str, owner: &str, is_free: bool) -> Result<()> {
         return Ok(());
     }
     Err(Error::new(ErrorKind::Conflict, format!("the name {name} belongs to {owner}"))
-        .hint(format!("choose another name, or `fleetbox image rm {name}` first")))
+        .hint(format!("choose another name, or run `fleetbox image rm {name}` first")))
 }
 
 #[cfg(test)]

@@ -152,7 +152,7 @@ pub(super) async fn remove_at(paths: &Paths, reference: &str, force: bool) -> Re
             ErrorKind::NotFound,
             format!("no image named \"{}\" in the cache", name.escape_debug()),
         )
-        .hint("`fleetbox image ls` shows all"));
+        .hint("`fleetbox image ls` lists all images"));
     }
     for slot in slots.iter().filter(|_| !force) {
         let users = slot.users(paths)?;
@@ -162,7 +162,8 @@ pub(super) async fn remove_at(paths: &Paths, reference: &str, force: bool) -> Re
                 format!("the image {name} is in use by {}", users.join(", ")),
             )
             .hint(
-                "`fleetbox ls` and `fleetbox snapshot ls` show them; with --force they are lost",
+                "`fleetbox ls` and `fleetbox snapshot ls` list them; --force removes the image anyway and leaves \
+                 them unusable",
             ));
         }
     }

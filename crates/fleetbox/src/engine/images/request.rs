@@ -124,7 +124,7 @@ fn proxy(url: &str) -> Result<Option<ureq::Proxy>> {
     }
     let Some(value) = env::proxy(uri.scheme_str().unwrap_or("https"))? else { return Ok(None) };
     ureq::Proxy::new(&value).map(Some).map_err(|e| {
-        Error::new(ErrorKind::InvalidSetting, "cannot use the proxy named in the environment")
+        Error::new(ErrorKind::InvalidSetting, "cannot use the proxy set in the environment")
             .hint("write it as http://host:port in http_proxy, https_proxy or all_proxy")
             .source(e)
     })

@@ -56,7 +56,7 @@ pub(super) fn earlier_pin(
         return Err(error);
     };
     progress.note(format!(
-        "{alias} is the cached image {}, not the newest: {}",
+        "{alias} resolves to the cached image {}, not the newest: {}",
         record.snapshot,
         error.line()
     ));
@@ -149,13 +149,13 @@ pub(super) async fn refresh(
     };
     if settings.offline {
         let what =
-            format!("cannot ask for a newer version of {reference}: FLEETBOX_OFFLINE is set");
+            format!("cannot check for a newer version of {reference}: FLEETBOX_OFFLINE is set");
         return Err(Error::new(ErrorKind::Offline, what).hint("unset FLEETBOX_OFFLINE"));
     }
     if let Some(version) = record.server_version.clone() {
         let url = remote.url.clone();
         let ask = move |_: &Cancel| transfer::is_current(&url, &version);
-        if work::run("ask for a newer image", ask).await? {
+        if work::run("check for a newer image", ask).await? {
             remote.slot.confirm(&record)?;
             return Ok(remote.slot.image(record));
         }
@@ -216,9 +216,9 @@ fn say_once(slot: &Slot, record: &ImageRecord, progress: &ProgressSink) {
     if said.get_or_insert_default().insert(slot.raw()) {
         let day = slot.made_at().map(|time| humantime::format_rfc3339_seconds(time).to_string());
         progress.note(format!(
-            "{} is the image built here on {}, not the published one",
+            "{} is the image built locally on {}, not the published one",
             record.reference,
-            day.as_deref().and_then(|day| day.split('T').next()).unwrap_or("an unknown day"),
+            day.as_deref().and_then(|day| day.split('T').next()).unwrap_or("an unknown date"),
         ));
     }
 }
@@ -231,7 +231,7 @@ pub(crate) fn mirrored(url: &str, mirror: Option<&str>) -> Result<String> {
             ErrorKind::InvalidSetting,
             format!("FLEETBOX_MIRROR={} is not an http or https URL", mirror.escape_debug()),
         )
-        .hint("give a base URL such as http://mirror.example/images"));
+        .hint("use a base URL such as http://mirror.example/images"));
     }
     let path = url.splitn(4, '/').nth(3).unwrap_or_default();
     Ok(format!("{}/{path}", mirror.trim_end_matches('/')))
@@ -241,9 +241,9 @@ fn remote_of_url(paths: &Paths, reference: &str, arch: Arch) -> Result<Remote> {
     let (url, fragment) = reference.split_once('#').unwrap_or((reference, ""));
     let checksum = Checksum::parse(fragment);
     if !fragment.is_empty() && checksum.is_none() {
-        let what = format!("the fragment of the image {} is not a checksum", url.escape_debug());
+        let what = format!("the fragment in the image URL {} is not a checksum", url.escape_debug());
         return Err(Error::new(ErrorKind::InvalidSpec, what)
-            .hint("write #sha256= and 64 hex digits, or #sha512= and 128"));
+            .hint("use #sha256= followed by 64 hex digits, or #sha512= followed by 128"));
     }
     let name = url_name(reference);
     let cached = cache::fetched(paths, &name, reference, arch);
@@ -283,7 +283,7 @@ async fn resolve_path(
     if let Some(image) = slot.cached(arch) {
         return Ok(image);
     }
-    let held = slot.hold(&format!("unpacks {reference}"), progress).await?;
+    let held = slot.hold(&format!("is unpacking {reference}"), progress).await?;
     if let Some(image) = slot.cached(arch) {
         return Ok(image);
     }
@@ -308,11 +308,11 @@ pub(super) fn local_file(path: &Path) -> Result<(PathBuf, Metadata)> {
     let shown = path.display().to_string().escape_debug().to_string();
     let invalid = |what: &str| {
         Error::new(ErrorKind::InvalidPath, format!("the image {shown} {what}"))
-            .hint("give the path of a raw or qcow2 disk that you can read")
+            .hint("specify the path of a readable raw or qcow2 disk image")
     };
     let absolute = path.canonicalize().map_err(|e| match e.kind() {
         std::io::ErrorKind::NotFound => invalid("does not exist"),
-        _ => invalid("cannot be reached").source(e),
+        _ => invalid("cannot be accessed").source(e),
     })?;
     let metadata = absolute.metadata().map_err(|e| invalid("cannot be examined").source(e))?;
     if metadata.is_dir() {

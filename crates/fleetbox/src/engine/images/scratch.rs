@@ -45,7 +45,7 @@ pub(super) struct Scratch {
 impl Scratch {
     pub(super) fn new() -> Result<Self> {
         let parent = parent();
-        let io = |e| Error::io("make a directory in", &parent, e);
+        let io = |e| Error::io("create a directory in", &parent, e);
         let mut dir = tempfile::Builder::new();
         // apt gives up its rights while it fetches, and still has to reach its files.
         dir.prefix(PREFIX).permissions(std::fs::Permissions::from_mode(0o755));
@@ -103,7 +103,7 @@ fn remove_left_in(parent: &Path) -> Result<Vec<PathBuf>> {
         let lock = open(&path).map_err(io)?;
         // Where namespaces are forbidden, a killed build leaves its mounts, and below them are files of the host.
         if has_mounts(&path)? {
-            log::warn!("{} stays, as file systems are mounted below it", path.display());
+            log::warn!("not removing {} because file systems are mounted under it", path.display());
             continue;
         }
         match lock.try_lock() {

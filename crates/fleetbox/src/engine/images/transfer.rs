@@ -111,9 +111,9 @@ impl Transfer<'_> {
         };
         self.discard()?;
         let ((kind, found), (_, promised)) = (found.parts(), promised.parts());
-        let what = format!("{} has the {kind} {found}, not {promised}", self.url);
+        let what = format!("the {kind} of {} is {found}, but {promised} was expected", self.url);
         Err(Error::new(ErrorKind::ChecksumMismatch, what)
-            .hint("try again; if it fails again, distrust the mirror or proxy (nothing was kept)"))
+            .hint("the download was discarded; try again, and if it still fails, do not trust the mirror or proxy"))
     }
 
     fn fetch(&self) -> Result<Fetched, TransferFailure> {
@@ -125,7 +125,7 @@ impl Transfer<'_> {
             StatusCode::OK => self.restart(&mut part, response.headers())?,
             StatusCode::PARTIAL_CONTENT => {
                 self.discard()?;
-                return Err(self.transient("the server sent another range"));
+                return Err(self.transient("the server sent the wrong byte range"));
             }
             // An earlier attempt got everything.
             StatusCode::RANGE_NOT_SATISFIABLE
@@ -137,7 +137,7 @@ impl Transfer<'_> {
             StatusCode::RANGE_NOT_SATISFIABLE => {
                 self.discard()?;
                 return Err(self
-                    .transient("the server's file is shorter than the part that is already here"));
+                    .transient("the file on the server is shorter than the part already downloaded"));
             }
             status @ (StatusCode::NOT_FOUND | StatusCode::GONE) if self.checksum.is_some() => {
                 let why = format!("the server answered {status}");
@@ -228,10 +228,10 @@ impl Transfer<'_> {
             return Err(self
                 .error()
                 .because(&format!(
-                    "the file has more than {} MiB, the maximum",
+                    "the file exceeds the maximum size of {} MiB",
                     self.bytes_max >> 20
                 ))
-                .hint("check that the URL is the right one; nothing was kept"));
+                .hint("check that the URL is correct; the download was discarded"));
         }
         let action = format!("fetch {}", self.url);
         space::check_room(&part.file, &self.part, &action, rest.unwrap_or(0))
@@ -308,7 +308,7 @@ pub(super) fn is_current(url: &str, fetched: &str) -> Result<bool> {
     let answer = request::send(&Method::HEAD, url, &[(condition, fetched.to_owned())], false)
         .map_err(|why| {
             let error =
-                Error::new(ErrorKind::Download, format!("cannot ask for a newer version of {url}"));
+                Error::new(ErrorKind::Download, format!("cannot check for a newer version of {url}"));
             let (TransferFailure::Transient(error) | TransferFailure::Final(error)) =
                 failure(error, why);
             error
@@ -324,11 +324,11 @@ fn failure(error: Error, why: NoAnswer) -> TransferFailure {
         NoAnswer::Setting(error) => error.into(),
         NoAnswer::Downgrade => error
             .because("the server redirects from https to http")
-            .hint("append #sha256= or #sha512= and the file's checksum to the URL, which makes that safe")
+            .hint("to follow the redirect safely, append #sha256= or #sha512= and the file's checksum to the URL")
             .into(),
         // Which of these limits an endless head meets first depends on how much of it one read returns.
         NoAnswer::Http(E::LargeResponseHeader(..) | E::Protocol(ureq_proto::Error::HttpParseTooManyHeaders)) => {
-            error.because("the headers of the server's answer are too long").into()
+            error.because("the server's response headers are too long").into()
         }
         NoAnswer::Http(e @ (E::BadUri(_) | E::Http(_) | E::TooManyRedirects | E::InvalidProxyUrl)) => error.source(e).into(),
         NoAnswer::Http(e) => TransferFailure::Transient(error.source(e)),

@@ -36,11 +36,11 @@ impl NoDisk {
         let unusable = |what: String| Error::new(ErrorKind::ImageUnreadable, what);
         match self {
             Self::Is(what) => unusable(format!("the image {path} is {what}")).hint(
-                "use an image that is one whole file, raw or plain qcow2; it may be packed with gzip, xz or zstd",
+                "use a single-file raw or plain qcow2 image, optionally compressed with gzip, xz or zstd",
             ),
             Self::Unreadable(error) => unusable(format!("cannot unpack the image {path}"))
                 .source(error)
-                .hint("get the whole file again"),
+                .hint("download or copy the complete file again"),
             Self::Failed(error) => error,
         }
     }
@@ -79,12 +79,12 @@ pub(super) fn with_disk(
         Content::Raw | Content::Qcow2 => use_disk(content, &mut whole).map_err(NoDisk::Failed),
         Content::Other(what) => Err(NoDisk::Is(what.to_owned())),
         Content::Packed(_) | Content::Tar if depth >= DEPTH_MAX => {
-            Err(NoDisk::Is("packed several times".to_owned()))
+            Err(NoDisk::Is("compressed or archived too many times".to_owned()))
         }
         Content::Packed(packing) => {
             let unpacked = packing.unpacked(BufReader::new(whole))?;
             with_disk(unpacked, depth + 1, use_disk).map_err(|e| match e {
-                NoDisk::Is(what) => NoDisk::Is(format!("packed, and its content is {what}")),
+                NoDisk::Is(what) => NoDisk::Is(format!("compressed, and its content is {what}")),
                 other => other,
             })
         }
@@ -103,7 +103,7 @@ pub(super) fn with_disk(
                     other => other,
                 });
             }
-            Err(NoDisk::Is("a tar archive without a file".to_owned()))
+            Err(NoDisk::Is("a tar archive that contains no files".to_owned()))
         }
     }
 }

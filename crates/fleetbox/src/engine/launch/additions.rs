@@ -35,8 +35,8 @@ pub(super) fn check(paths: &Paths, spec: &VmSpec) -> Result<()> {
         fixture::check_directory("mount", &mount.host, paths.root())?;
         let real = mount.host.canonicalize().ok().zip(paths.root().canonicalize().ok());
         if real.is_some_and(|(host, root)| host.starts_with(root)) {
-            let message = format!("the mount {} is in the state root", mount.host.display());
-            return Err(Error::new(ErrorKind::InvalidPath, message).hint("give another directory"));
+            let message = format!("the mount {} is inside the state directory", mount.host.display());
+            return Err(Error::new(ErrorKind::InvalidPath, message).hint("mount a different directory"));
         }
     }
     Ok(())
@@ -110,7 +110,7 @@ pub(crate) async fn make_disk(
                 images::resolve_for(None, sources.paths, image, record.spec.arch, progress).await?;
             // The guest could not tell its root partition from the copy.
             if !image.layers.is_empty() || image.path == record.image_path {
-                let problem = "cannot be a derived image, or the image that the machine boots";
+                let problem = "cannot be a derived image or the VM's boot image";
                 return Err(disk.refused(problem, "use another image"));
             }
             (image.path.clone(), Some(image))
@@ -118,7 +118,7 @@ pub(crate) async fn make_disk(
         DiskSource::Blank { .. } | DiskSource::Invalid(_) => (PathBuf::new(), None),
     };
     let added = member.added();
-    work::run("make a disk", move |cancel| further_disk::make(disk, &source, &added, cancel)).await
+    work::run("create a disk", move |cancel| further_disk::make(disk, &source, &added, cancel)).await
 }
 
 /// Finds the caller's kernel and modules, and unpacks them if need be.

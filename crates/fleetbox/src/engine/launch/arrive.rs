@@ -70,13 +70,14 @@ async fn give_up(
     if request.keep_failed && client.act(vm, MemberAction::Detach).await.is_ok() {
         trail.keeps(&cluster.member(vm));
         return error.hint(format!(
-            "the machine still runs: `fleetbox console {vm}`, `fleetbox dump {vm} FILE`, `fleetbox rm -f {vm}`"
+            "the VM is still running: inspect it with `fleetbox console {vm}` or `fleetbox dump {vm} FILE`, and \
+             remove it with `fleetbox rm -f {vm}`"
         ));
     }
     // cloud-init tries each step once, so a second start would succeed without the steps that failed.
     if trail.is_first_boot() && is_up {
         if let Err(e) = destroy(cluster, client, vm).await {
-            log::warn!("remove {vm}, whose start failed: {}", e.report());
+            log::warn!("cannot remove {vm} after its failed start: {}", e.report());
         }
         return error;
     }
@@ -96,7 +97,7 @@ async fn tell_gdb(Launch { request, client, progress, .. }: &Launch) -> Result<(
     if let Some(address) =
         client.status().await?.running(&request.name).and_then(|member| member.gdb)
     {
-        let place = if request.sent.is_some() { " on the machine's host" } else { "" };
+        let place = if request.sent.is_some() { " on the VM's host" } else { "" };
         progress
             .note(format!("to debug the kernel{place}: gdb vmlinux -ex 'target remote {address}'"));
     }

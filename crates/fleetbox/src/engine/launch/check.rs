@@ -30,8 +30,8 @@ pub(super) fn request(paths: &Paths, request: &StartRequest) -> Result<()> {
         let parts = spec.user_data.read().map_err(|e| e.within("cannot use the user data"))?;
         if spec.kernel.lean && parts.all().any(UserPart::runs_early) {
             return Err(Error::refused(
-                "the user data may have steps for each boot, and no cloud-init runs in a lean one",
-                "leave out bootcmd, boothooks, templates and includes, or `lean`",
+                "the user data may contain per-boot steps, but a lean boot does not run cloud-init",
+                "remove bootcmd, boothooks, templates and includes, or turn off `lean`",
             ));
         }
         let here = sources.spec(spec)?;
@@ -52,7 +52,7 @@ pub(super) fn known(sources: Sources<'_>, record: &VmRecord) -> Result<()> {
     let paths = sources.paths;
     if sources.sent.is_none() {
         let hint =
-            format!("put the directory back, or `fleetbox rm {}` and make it again", record.name);
+            format!("restore the directory, or run `fleetbox rm {}` and create the VM again", record.name);
         fixtures(paths, &record.spec).map_err(|e| e.hint(hint))?;
         additions::check(paths, &record.spec)?;
     }
@@ -78,7 +78,8 @@ pub(super) fn note_closed_ports(request: &StartRequest, progress: &ProgressSink)
     let (policy, checked) = (&request.spec.egress, CheckedEgress::try_from(&request.spec.egress)?);
     for port in request.spec.host_ports.iter().filter(|port| !checked.allows_host_port(**port)) {
         progress.note(format!(
-                "egress {policy} closes port {port} of the host, too; the destination host.fleetbox.internal:{port} in the policy opens it"
+                "egress {policy} also blocks host port {port}; add host.fleetbox.internal:{port} to the policy \
+                 to allow it"
             ));
     }
     Ok(())

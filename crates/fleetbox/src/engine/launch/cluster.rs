@@ -140,7 +140,7 @@ impl MemberStarts {
                 if let (Some(turn), None) = (turn, &permit) {
                     launch
                         .progress
-                        .note(format!("waiting for another member: {boots} boot at once"));
+                        .note(format!("waiting for another member: only {boots} can boot at once"));
                     permit = Some(turn.await);
                 }
                 let named = naming(&launch.request);
@@ -217,7 +217,8 @@ fn explain(mut error: Error, asked: &[(StartRequest, Trail)], failed: &[Error]) 
         && error.kind() == ErrorKind::BootFailed
     {
         error = error.hint(format!(
-            "it was removed with its console, because all members start or none; `fleetbox up {name}` starts it alone and keeps it"
+            "the VM and its console log were removed because a cluster starts all of its members or none; run \
+             `fleetbox up {name}` to start it alone and keep it"
         ));
     }
     if failed.is_empty() {
@@ -225,7 +226,7 @@ fn explain(mut error: Error, asked: &[(StartRequest, Trail)], failed: &[Error]) 
     }
     let shown: Vec<&str> = error.detail_text().into_iter().collect();
     let left: Vec<String> =
-        failed.iter().map(|e| format!("the start could not be undone: {}", e.report())).collect();
+        failed.iter().map(|e| format!("the start could not be rolled back: {}", e.report())).collect();
     let detail = [shown.join("\n"), left.join("\n")].join("\n");
     error.detail(detail.trim_start().to_owned())
 }

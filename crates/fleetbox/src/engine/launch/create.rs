@@ -96,11 +96,11 @@ fn check_size(image: &CachedImage, disk_gib: u32) -> Result<()> {
     Err(Error::new(
         ErrorKind::InvalidSpec,
         format!(
-            "a disk of {disk_gib} GiB is too small for the image {}, which was built on one of {image_gib} GiB",
+            "a {disk_gib} GiB disk is too small for the image {}, which was built on a {image_gib} GiB disk",
             image.reference
         ),
     )
-    .hint(format!("give the disk {image_gib} GiB or more, or build the image on a smaller one")))
+    .hint(format!("use a disk of {image_gib} GiB or more, or build the image on a smaller disk")))
 }
 
 fn new_record(
@@ -141,10 +141,10 @@ fn new_record(
         None => Ok(record),
         Some(mac) => Err(Error::new(
             ErrorKind::Conflict,
-            format!("two network cards of the cluster have the MAC address {mac}"),
+            format!("two NICs in the cluster have the MAC address {mac}"),
         )
         .vm(record.name.as_str())
-        .hint("give each network card an address of its own")),
+        .hint("give each NIC a unique address")),
     }
 }
 

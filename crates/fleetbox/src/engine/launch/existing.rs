@@ -34,13 +34,13 @@ pub(super) async fn replace_failed(
     }
     if request.given.is_empty() {
         progress.note(format!(
-            "it boots with the options of its failed first boot; `fleetbox rm {name}` forgets them"
+            "reusing the options of the VM's failed first boot; run `fleetbox rm {name}` to discard them"
         ));
         return Ok(());
     }
     let _alone = lock::lock(&cluster.lock(), || ()).await?;
     if was_never_up(&member) {
-        progress.note("its first boot failed, so it is made anew with these options");
+        progress.note("recreating the VM with these options because its first boot failed");
         optional::remove_whole_dir(member.dir())?;
     }
     Ok(())
@@ -52,9 +52,10 @@ pub(super) fn compare(Launch { request, progress, .. }: &Launch, record: &VmReco
     if request.given.contains("egress") && !is_within(&has.egress, &request.spec.egress) {
         let (has, asked) = (&has.egress, &request.spec.egress);
         let message =
-            format!("the machine exists with egress {has}, and cannot start with egress {asked}");
+            format!("the VM already exists with egress {has} and cannot start with egress {asked}");
         return Err(Error::new(ErrorKind::Conflict, message).hint(format!(
-            "make it anew after `fleetbox rm {name}`, or limit it while it runs: `fleetbox net egress {name} {asked}`"
+            "run `fleetbox rm {name}` and create it again, or restrict the running VM with `fleetbox net egress \
+             {name} {asked}`"
         )));
     }
     let has_ports = request.spec.host_ports.iter().all(|port| has.host_ports.contains(port));
@@ -66,11 +67,11 @@ pub(super) fn compare(Launch { request, progress, .. }: &Launch, record: &VmReco
     let mut kept: Vec<String> =
         asked.iter().filter(differs).map(|(key, value)| told(key, has.get(key), value)).collect();
     if let Origin::Snapshot(of, _) = &request.origin {
-        kept.push(format!("disk, not that of the snapshot {}", of.snapshot));
+        kept.push(format!("disk, not the disk from the snapshot {}", of.snapshot));
     }
     for what in kept {
         progress.note(format!(
-            "{name} exists: it keeps its {what}; `fleetbox rm {name}` first to change that"
+            "{name} already exists and keeps its {what}; run `fleetbox rm {name}` first to change that"
         ));
     }
     Ok(())

@@ -21,7 +21,7 @@ pub(super) fn check_accel(request: &StartRequest, backend: Backend, arch: Arch) 
     let why = why.unwrap_or_default();
     Err(Error::new(ErrorKind::Unsupported, message)
         .because(why.trim_end_matches("; the guest is emulated"))
-        .hint("`fleetbox doctor` shows how to enable it, for guests of the host's architecture"))
+        .hint("`fleetbox doctor` shows how to enable it; the guest must have the same architecture as the host"))
 }
 
 /// Refuses a choice that the request forbids, and removes the takeover that it does not allow.
@@ -31,7 +31,7 @@ pub(super) fn restrict(mut choice: Choice, request: &StartRequest, arch: Arch) -
     if is_strict && let Some(why) = &choice.note {
         return Err(Error::new(ErrorKind::Unsupported, "the preferred backend cannot be used")
             .because(why)
-            .hint("fix that, or name the backend to use in FLEETBOX_BACKEND"));
+            .hint("fix the cause, or choose a backend with FLEETBOX_BACKEND"));
     }
     if is_strict || request.backend.is_some() {
         choice.only = true;

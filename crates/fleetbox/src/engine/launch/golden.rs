@@ -79,7 +79,7 @@ pub(super) async fn provide(launch: &Launch, prepared: &mut Prepared) -> Result<
         Ok(()) => prepared.saved = Some(saved),
         // It ran in another way than was planned, because the guest made no progress on KVM.
         Err(error) => {
-            progress.note(format!("boots instead of being restored: {}", error.message()));
+            progress.note(format!("using a cold boot instead of a warm start: {}", error.message()));
         }
     }
     Ok(())
@@ -89,16 +89,16 @@ async fn find_or_make(launch: &Launch, prepared: &Prepared) -> Result<Golden> {
     let (Launch { paths, request, progress, .. }, start) = (launch, &prepared.start);
     if !start.choice.can_save() {
         let backend = start.choice.backend;
-        progress.note(format!("a cold boot, as {backend} cannot save machines here"));
+        progress.note(format!("using a cold boot because {backend} cannot save VMs on this host"));
         return Ok(Golden::None);
     }
     if let Some(what) = request.spec.unsavable(request.spec.disks.iter()) {
-        progress.note(format!("a cold boot, as a machine with {what} cannot be saved"));
+        progress.note(format!("using a cold boot because a VM with {what} cannot be saved"));
         return Ok(Golden::None);
     }
     if request.spec.user_data.has_scripts() && !request.spec.fixtures.is_empty() {
         progress
-            .note("a cold boot, as the user data may need fixtures, which golden machines lack");
+            .note("using a cold boot because the user data may need fixtures, which golden snapshots do not include");
         return Ok(Golden::None);
     }
     // The boot that may fail must be that of the caller's own machine.
@@ -112,7 +112,7 @@ async fn find_or_make(launch: &Launch, prepared: &Prepared) -> Result<Golden> {
     }
     crate::store::whole::make_private_dir(&paths.goldens())?;
     let waiting = || {
-        progress.note("waiting for another process that makes the same machine ready");
+        progress.note("waiting for another process that is creating the same golden snapshot");
     };
     let _making = lock::lock(&paths.golden_lock(&key), waiting).await?;
     if let Some(known) = known(&dir, progress) {
@@ -124,7 +124,7 @@ async fn find_or_make(launch: &Launch, prepared: &Prepared) -> Result<Golden> {
     match snapshot::remove(&dir) {
         // The golden machine is damaged, but other machines still run on it.
         Err(e) if e.kind() == ErrorKind::Conflict => {
-            progress.note(format!("a cold boot: {}", e.report()));
+            progress.note(format!("using a cold boot: {}", e.report()));
             return Ok(Golden::None);
         }
         removed => removed?,
@@ -137,7 +137,7 @@ async fn find_or_make(launch: &Launch, prepared: &Prepared) -> Result<Golden> {
         Err(Setback(error, _)) => return Err(error.vm(name)),
     };
     if let Some(refusal) = save(golden, up, &dir).await? {
-        progress.note(format!("a cold boot: {}", refusal.report()));
+        progress.note(format!("using a cold boot: {}", refusal.report()));
         given_up::remember(&dir, &refusal);
         return Ok(Golden::None);
     }
@@ -172,9 +172,9 @@ pub(super) fn usable(dir: &SnapshotPaths, progress: &ProgressSink) -> Option<Sav
     match opened {
         Ok(saved) => saved,
         Err(e) => {
-            progress.note(format!("the golden machine is made again: {}", e.report()));
+            progress.note(format!("recreating the golden snapshot: {}", e.report()));
             if let Err(e) = snapshot::remove(dir) {
-                log::warn!("remove {}: {}", dir.dir().display(), e.report());
+                log::warn!("cannot remove {}: {}", dir.dir().display(), e.report());
             }
             None
         }
@@ -218,7 +218,7 @@ fn spec_of(StartRequest { spec, .. }: &StartRequest) -> VmSpec {
 /// The start of the golden machine, under a name that no other machine has.
 pub(super) fn described(launch: &Launch, choice: &Choice) -> Result<Launch> {
     let Launch { request, progress, .. } = launch;
-    progress.note(format!("{} boots once, to be ready for every later start", request.spec.image));
+    progress.note(format!("booting {} once to save a snapshot that speeds up later starts", request.spec.image));
     let name = Name::new(&format!("golden-{}x", random::hex::<4>()?))?;
     let outer = progress.clone();
     let progress = move |event| match event {

@@ -18,15 +18,15 @@ pub(super) fn is_asked(request: &StartRequest, backend: Backend) -> bool {
 pub(super) fn check(request: &StartRequest, known: Option<&VmRecord>) -> Result<()> {
     let (why, hint) = match known {
         Some(record) if record.host_mac.is_none() => {
-            ("the VM was made without a network card for the host", "remove it, and make it again")
+            ("the VM was created without a host-facing NIC", "remove the VM and create it again")
         }
         None if matches!(request.origin, Origin::Snapshot(..)) => (
-            "a snapshot has no network card for the host",
-            "boot an image, or publish single ports",
+            "snapshots have no host-facing NIC",
+            "boot from an image, or publish individual ports",
         ),
         None if request.spec.egress != Egress::default() => (
-            "a guest could leave by that network card, whatever its egress policy says",
-            "leave the policy out, or publish single ports",
+            "the guest could bypass its egress policy through the host-facing NIC",
+            "remove the egress policy, or publish individual ports",
         ),
         _ => return Ok(()),
     };
@@ -55,7 +55,7 @@ mod tests {
         assert!(is_asked(&request, Backend::Vz) && !is_asked(&request, Backend::Qemu));
         check(&request, None).unwrap();
         let mut record = VmRecord::described(&request.spec, Backend::Vz).unwrap();
-        assert!(check(&request, Some(&record)).unwrap_err().report().contains("made without"));
+        assert!(check(&request, Some(&record)).unwrap_err().report().contains("created without"));
         record.host_mac = Some("56:00:00:00:00:01".to_owned());
         check(&request, Some(&record)).unwrap();
         request.spec.egress = Egress::Deny;

@@ -22,7 +22,7 @@ pub(super) fn note_colons(spec: &VmSpec, progress: &ProgressSink) {
         if let Some(colon) = path.find(':') {
             let suffix = &path[colon..];
             progress.note(format!(
-                "{suffix:?} is taken as part of the guest path {path:?}, not as an option"
+                "{suffix:?} is treated as part of the guest path {path:?}, not as an option"
             ));
         }
     }

@@ -54,7 +54,7 @@ pub(super) fn start_of(
     let (choice, boot) = match (source, spec.hardware.firmware) {
         (BootSource::Nothing, _) => (choice, Boot::Nothing),
         (_, Some(Firmware::Bios)) => (choice, Boot::Bios),
-        (_, Some(_)) => with_firmware(choice, spec, "it was asked for", progress)?,
+        (_, Some(_)) => with_firmware(choice, spec, "it was requested", progress)?,
         (BootSource::Kernel(files), None) => {
             let BootFiles { kernel, initrd, cmdline } = files.clone();
             (choice, Boot::Kernel { kernel, initrd, cmdline })
@@ -66,15 +66,15 @@ pub(super) fn start_of(
             let Some(kernel) =
                 spec.kernel.file.clone().filter(|_| spec.kernel.args.contains(" root="))
             else {
-                let message = "only the image's own boot loader knows its kernel and its root";
-                let hint = "give a kernel and `root=…` among its arguments, or use another image";
+                let message = "only the image's own boot loader can locate its kernel and root file system";
+                let hint = "specify a kernel with `root=…` in its arguments, or use another image";
                 return Err(Error::refused(message, hint).because(why));
             };
             (choice, Boot::Kernel { kernel, initrd: None, cmdline: String::new() })
         }
     };
     if spec.hardware.gdb && matches!(boot, Boot::Firmware(_) | Boot::Bios) {
-        progress.note("gdb needs `nokaslr` in the configuration of the image's boot loader");
+        progress.note("gdb needs `nokaslr` in the image's boot loader configuration");
     }
     let has_guest = choice.backend.capabilities().guest;
     let swtpm = (has_guest && spec.hardware.tpm).then(servers::swtpm).transpose()?;
@@ -88,7 +88,7 @@ fn with_firmware(
     why: &str,
     progress: &ProgressSink,
 ) -> Result<(Choice, Boot)> {
-    let needed = |e: Error| e.detail(format!("a firmware is needed, because {why}"));
+    let needed = |e: Error| e.detail(format!("firmware is needed because {why}"));
     match firmware_for(&choice, spec) {
         Ok(boot) => Ok((choice, boot)),
         Err(lacking) if choice.only => Err(needed(lacking)),
@@ -97,7 +97,7 @@ fn with_firmware(
             let qemu = Choice { network: choice.network, ..qemu };
             let boot = firmware_for(&qemu, spec).map_err(needed)?;
             progress.note(format!(
-                "QEMU runs the guest, as its image needs a firmware and there is none for {}",
+                "using QEMU because the image needs firmware and none is available for {}",
                 choice.backend
             ));
             Ok((qemu, boot))
@@ -159,8 +159,8 @@ impl PlannedStart {
             let added = self.kernel_args(spec);
             *cmdline = kernel::command_line(cmdline, &added, *backend, spec.arch, *accel);
             if cmdline.len() > COMMAND_LINE_BYTES_MAX {
-                let hint = format!("leave out {} bytes", cmdline.len() - COMMAND_LINE_BYTES_MAX);
-                return Err(Error::refused("the kernel's arguments are too long", hint));
+                let hint = format!("shorten them by {} bytes", cmdline.len() - COMMAND_LINE_BYTES_MAX);
+                return Err(Error::refused("the kernel arguments are too long", hint));
             }
         }
         Ok(boot)
@@ -271,7 +271,7 @@ impl PlannedStart {
         let Some(next) = next.and_then(|next| self.on(next, spec).ok()) else { return Err(error) };
         let (taking, failed) = (next.choice.backend, self.choice.backend);
         progress
-            .note(format!("{taking} runs the guest, because {failed} failed: {}", error.report()));
+            .note(format!("using {taking} because {failed} failed: {}", error.report()));
         Ok(next)
     }
 

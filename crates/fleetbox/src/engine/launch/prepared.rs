@@ -42,7 +42,7 @@ pub(super) async fn prepare(launch: &mut Launch, known: Option<&VmRecord>) -> Re
         if known.is_none() && launch.request.origin == Origin::Warm {
             launch
                 .progress
-                .note("a cold boot, as saved machines have no network card for the host");
+                .note("using a cold boot because snapshots have no host-facing NIC");
             launch.request.origin = Origin::Boot;
         }
     }
@@ -76,9 +76,9 @@ fn as_saved(request: &mut StartRequest, saved: &SavedMachine) -> Result<()> {
     if !request.given.is_empty() && request.spec.machine() != spec.machine() {
         return Err(Error::new(
             ErrorKind::InvalidSpec,
-            "a machine from a snapshot keeps the image, processors, memory, disk and fixtures that it was saved with",
+            "a VM started from a snapshot keeps the image, vCPUs, memory, disk and fixtures that it was saved with",
         )
-        .hint("leave these options out"));
+        .hint("remove these options"));
     }
     // The settings for the network around the machine may differ.
     if request.given.is_empty() {
@@ -104,7 +104,7 @@ async fn choose(
     // Release 0d87953 made such VMs, and no other backend runs them.
     if wanted.recorded == Some(Backend::Vz) && spec.needed().contains(&Capability::DiskLoss) {
         needs.remove(&Capability::DiskLoss);
-        progress.note("vz is not told of flushes, so this disk loses no writes at a power cut");
+        progress.note("vz does not report flushes, so this disk loses no writes in a power cut");
     }
     let choice = select::choose(paths, wanted, arch, &needs, progress).await?;
     let choice = fallback::restrict(choice, request, arch)?;

@@ -40,7 +40,7 @@ impl Probe {
         let dir = tempfile::Builder::new()
             .prefix(".probe-")
             .tempdir_in(paths.root())
-            .map_err(|e| Error::io("make a directory in", paths.root(), e))?;
+            .map_err(|e| Error::io("create a directory in", paths.root(), e))?;
         let cluster = ClusterPaths::at(dir.path().to_owned());
         let network = named_kind(None)?.unwrap_or_else(best_kind);
         let hold = spawn::holder(&cluster, network).await?;

@@ -114,7 +114,7 @@ async fn make_without_memory(stock: &Launch, prepared: &Prepared) -> Result<Save
     root.ok_or_else(|| {
         Error::new(
             ErrorKind::Conflict,
-            "the disk for lean boots was removed while it was being made",
+            "the lean boot disk was removed while it was being created",
         )
         .hint("try again")
     })

@@ -137,7 +137,7 @@ pub(super) async fn answers(
     tokio::time::timeout(limit, answered).await.unwrap_or_else(|_| {
         let error = late(limit);
         Err(match &*unpoisoned(&refusal) {
-            Some(LoginRefusal { last, .. }) => error.detail(format!("the last try: {last}")),
+            Some(LoginRefusal { last, .. }) => error.detail(format!("last attempt: {last}")),
             None => error,
         })
     })
@@ -220,13 +220,13 @@ async fn follow(
         if follower.is_over() {
             // A kernel writes more lines after the one that announces its end.
             tokio::time::sleep(BOOT_LAST_WORDS).await;
-            return "the machine did not come up";
+            return "the VM did not come up";
         }
         if let Some(refusal) = unpoisoned(refusal).as_ref().filter(|refusal| refusal.is_plain()) {
             let is_sure = refusal.kind == ErrorKind::Authentication || follower.shown().is_some();
             let rest = if is_sure { BOOT_REST_REFUSED } else { BOOT_REST };
             if follower.rests_for(rest) {
-                return "the guest accepts no login, although its boot is over";
+                return "the guest finished booting but does not accept logins";
             }
         }
         backoff.pause().await;
@@ -234,12 +234,12 @@ async fn follow(
 }
 
 fn late(limit: Duration) -> Error {
-    let message = format!("the machine did not come up within {} s", limit.as_secs());
+    let message = format!("the VM did not come up within {} s", limit.as_secs());
     Error::new(ErrorKind::BootFailed, message)
 }
 
 fn ended_early(why: &str) -> Error {
-    Error::new(ErrorKind::BootFailed, "the machine ended before it was up").because(why)
+    Error::new(ErrorKind::BootFailed, "the VM stopped before it finished booting").because(why)
 }
 
 /// The facts about a guest that did not come up.
@@ -259,7 +259,7 @@ impl FailedStart<'_> {
             None => (self.cause(error, stage, follower), None),
         };
         let message = format!(
-            "{}; the guest had reached the stage {stage} after {} s",
+            "{}; the guest had reached the {stage} stage after {} s",
             error.message(),
             self.after.as_secs()
         );
@@ -267,10 +267,10 @@ impl FailedStart<'_> {
         let report = BootReport::failed(follower.seen().to_vec(), cause, line);
         let refusal = self.refusal.as_ref();
         let last_try = refusal.map_or_else(String::new, |refusal| {
-            format!("the last try to log in: {}\n", refusal.last)
+            format!("last login attempt: {}\n", refusal.last)
         });
         let tail = logs::tail(console);
-        let detail = format!("{report}{last_try}the console's last lines:\n{tail}");
+        let detail = format!("{report}{last_try}last lines of the console:\n{tail}");
         let words = logs::end(console, CONSOLE_BYTES_MAX).unwrap_or_else(|e| {
             log::debug!("the console cannot be read: {e}");
             Vec::new()

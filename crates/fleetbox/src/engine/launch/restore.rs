@@ -52,7 +52,7 @@ impl SavedMachine {
         let Some(member) = record.members.into_iter().find(|m| m.record.name == *vm) else {
             return Err(Error::new(
                 ErrorKind::NotFound,
-                format!("no machine named \"{vm}\" in the snapshot"),
+                format!("no VM named \"{vm}\" in the snapshot"),
             ));
         };
         let saved = paths.member(vm);
@@ -60,9 +60,9 @@ impl SavedMachine {
         let Some(used) = lock::try_share(&saved.memory())? else {
             return Err(Error::new(
                 ErrorKind::SnapshotUnusable,
-                format!("the saved machine {} is being removed", saved.dir().display()),
+                format!("the saved VM {} is being removed", saved.dir().display()),
             )
-            .hint("make it again"));
+            .hint("save the snapshot again"));
         };
         snapshot::touch(&paths)?;
         let is_of_format_1 = record.format == 1;
@@ -83,7 +83,7 @@ impl SavedMachine {
         let name = self.of.as_ref().map_or("a snapshot", |of| of.snapshot.as_str());
         Err(Error::new(ErrorKind::SnapshotUnusable, format!("cannot restore {name}"))
             .because(&why)
-            .hint("restore it where it was made, or make it again here"))
+            .hint("restore it on the host where it was saved, or save it again on this host"))
     }
 
     /// Records in a new VM's record which snapshot it comes from.
@@ -174,16 +174,16 @@ pub(super) fn unusable(error: Error) -> Error {
         return error;
     }
     error
-        .within("cannot restore the machine")
+        .within("cannot restore the VM")
         .of_kind(ErrorKind::SnapshotUnusable)
-        .hint("`fleetbox doctor` checks the monitor; if it is good, save another snapshot")
+        .hint("run `fleetbox doctor` to check the VMM; if it works, save another snapshot")
 }
 
 /// The note of a machine whose memory cannot be restored.
 pub(super) fn boots_instead(error: &Error) -> String {
     let words =
         error.detail_text().map(|words| format!("\n{}", words.trim_end())).unwrap_or_default();
-    format!("boots from the snapshot's disks, as after a power cut: {}", error.line()) + &words
+    format!("booting from the snapshot's disks, as if after a power cut: {}", error.line()) + &words
 }
 
 /// A new machine-id: a random UUID of version 4, as systemd makes one (machine-id(5)).

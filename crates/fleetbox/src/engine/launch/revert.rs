@@ -34,7 +34,7 @@ pub(crate) async fn revert(
     let vm = VmId { cluster: launch.cluster.name()?, name: launch.request.name.clone() };
     let (record, session) = session::reach(paths, &vm, session)?;
     let Some(of) = &record.snapshot else {
-        return Err(Error::new(ErrorKind::NotFound, "there is no snapshot of the machine")
+        return Err(Error::new(ErrorKind::NotFound, "the VM has no snapshot to revert to")
             .hint("save it first: `fleetbox snapshot save VM NAME`"));
     };
     let saved = restore::named(paths, of)?;

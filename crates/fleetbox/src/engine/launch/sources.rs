@@ -48,7 +48,7 @@ impl Sources<'_> {
 }
 
 fn not_sent(path: &Path) -> Error {
-    Error::new(ErrorKind::InvalidPath, format!("the machine needs {}", path.display())).hint(
-        "give its fixtures and its kernel again: another host gets only the files that are named",
+    Error::new(ErrorKind::InvalidPath, format!("the VM needs {}", path.display())).hint(
+        "specify its fixtures and kernel again: only the files that you specify are sent to a remote host",
     )
 }

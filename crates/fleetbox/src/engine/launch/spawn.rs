@@ -51,12 +51,12 @@ pub(super) async fn holder(cluster: &ClusterPaths, network: NetworkKind) -> Resu
     match tokio::time::timeout(HOLDER_HANDSHAKE, opened).await {
         Ok(Ok(hold)) => Ok(hold),
         Ok(Err(e)) if e.kind() == ErrorKind::HolderDied => Err(unavailable(
-            "there is no answer from",
+            "no response from",
         )
-        .hint("this executable does not start holders; set FLEETBOX_HOLDER to the fleetbox command")
+        .hint("this executable cannot run as a holder; set FLEETBOX_HOLDER to the fleetbox binary")
         .detail(crate::store::logs::tail(&log_path))),
         Ok(Err(e)) => Err(e),
-        Err(_) => Err(unavailable("there is no timely answer from")
+        Err(_) => Err(unavailable("timed out waiting for")
             .detail(crate::store::logs::tail(&log_path))),
     }
 }
@@ -69,7 +69,7 @@ fn executable() -> Result<PathBuf> {
                 ErrorKind::InvalidSetting,
                 format!("FLEETBOX_HOLDER={} is not a file", named.display()),
             )
-            .hint("unset it, or point it at the fleetbox command"));
+            .hint("unset it, or point it at the fleetbox binary"));
         }
         return Ok(named);
     }
@@ -77,7 +77,7 @@ fn executable() -> Result<PathBuf> {
         return Ok(system::process::own_executable());
     }
     which("fleetbox").ok_or_else(|| {
-        Error::new(ErrorKind::HolderUnavailable, "there is no executable that can be the holder")
-            .hint("install the fleetbox command, or set FLEETBOX_HOLDER to it")
+        Error::new(ErrorKind::HolderUnavailable, "cannot find an executable to run as the holder")
+            .hint("install the fleetbox CLI, or set FLEETBOX_HOLDER to its path")
     })
 }

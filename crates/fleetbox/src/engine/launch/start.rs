@@ -79,10 +79,10 @@ async fn until_up(launch: &mut Launch) -> Result<(VmRecord, Session, Hold)> {
                     return Err(error);
                 }
                 progress
-                    .note("the machine ended while this start waited for it: it is started again");
+                    .note("the VM stopped while this start was waiting for it; starting it again");
             }
             (at, Origin::Warm) if error.kind() == ErrorKind::SnapshotUnusable => {
-                progress.note(format!("a cold boot: {}", error.report()));
+                progress.note(format!("using a cold boot: {}", error.report()));
                 request.origin = Origin::Boot;
                 if let FailedAt::Restore(golden) = at {
                     not_restored = Some((golden, error));

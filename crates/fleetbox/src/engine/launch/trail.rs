@@ -71,7 +71,7 @@ impl Trail {
         self.0.created.store(false, Ordering::Relaxed);
         self.0.booted.store(false, Ordering::Relaxed);
         if let Err(e) = optional::remove_file(&member.unfinished()) {
-            log::warn!("the machine is removed when it ends: {}", e.report());
+            log::warn!("the VM will be removed when it stops: {}", e.report());
         }
     }
 

@@ -51,7 +51,7 @@ const HARMLESS: [&str; 8] = [
     "treating as a single enable",
 ];
 const HINT: &str =
-    "mend the step; to look around in the guest, start it with `keep_failed` or `up --keep-failed`";
+    "fix the step; to inspect the guest, start it with `keep_failed` or `up --keep-failed`";
 
 /// Waits for cloud-init, which goes on after the first login.
 pub(super) async fn is_done(
@@ -65,16 +65,16 @@ pub(super) async fn is_done(
     {
         return Ok(());
     }
-    launch.progress.note("waiting until cloud-init has done the user data");
+    launch.progress.note("waiting for cloud-init to apply the user data");
     let mut last_try = None;
     let mut outcome = tokio::select! {
         outcome = ask(launch, session, &mut last_try) => outcome?,
         ended = ready::machine_ended(&record.name, hold) => {
-            return Err(ended.within("the user data was not done").hint("a step may reboot the guest, but not power it off"));
+            return Err(ended.within("the user data did not finish").hint("a step may reboot the guest, but not power it off"));
         }
         time = late => {
-            let message = format!("the user data was not done within {} s", time.as_secs());
-            let error = Error::new(ErrorKind::BootFailed, message).hint("give the start a longer timeout");
+            let message = format!("the user data did not finish within {} s", time.as_secs());
+            let error = Error::new(ErrorKind::BootFailed, message).hint("increase the start timeout");
             return Err(last_try.into_iter().fold(error, Error::detail));
         }
     };
@@ -125,8 +125,8 @@ async fn ask(
             Err(e) if e.kind() == ErrorKind::HostKeyMismatch => return Err(e),
             Err(e) => e.line(),
         };
-        if last_try.replace(format!("the last try to ask the guest: {why}")).is_none() {
-            launch.progress.note("waiting for the guest, which reboots or does not answer");
+        if last_try.replace(format!("last attempt to query the guest: {why}")).is_none() {
+            launch.progress.note("waiting for the guest, which is rebooting or not responding");
         }
         session.reset();
         backoff.pause().await;
@@ -153,7 +153,7 @@ impl CloudInitOutcome {
         let result: Value = serde_json::from_str(&self.result).unwrap_or_default();
         let mut failures = match result["v1"]["errors"].as_array() {
             Some(errors) => errors.iter().filter_map(Value::as_str).collect(),
-            None => vec!["the result of cloud-init cannot be read"],
+            None => vec!["cannot read the cloud-init result"],
         };
         failures.extend(self.dropped_keys.lines().take(WARNINGS_MAX));
         let mut notes = Vec::new();
@@ -175,16 +175,16 @@ impl CloudInitOutcome {
             }
         }
         if !failures.is_empty() {
-            return Err(Error::new(ErrorKind::BootFailed, "a step of the user data failed")
+            return Err(Error::new(ErrorKind::BootFailed, "a user data step failed")
                 .because(&failures.join("; "))
-                .detail(format!("cloud-init's last lines:\n{}", self.output))
+                .detail(format!("last lines of cloud-init output:\n{}", self.output))
                 .hint(HINT));
         }
         let mut notes: Vec<_> =
-            notes.iter().map(|said| format!("cloud-init warns: {said}")).collect();
+            notes.iter().map(|said| format!("cloud-init warning: {said}")).collect();
         if !self.failed_commands.is_empty() {
             notes.push(format!(
-                "a command of the user data failed, and the next ones ran:\n{}",
+                "a user data command failed, but the following commands still ran:\n{}",
                 self.failed_commands.trim_end()
             ));
         }
@@ -209,7 +209,7 @@ mod tests {
             schema: "Error:\n420 is not a string".to_owned(),
             ..CloudInitOutcome::default()
         };
-        assert_eq!(outcome.judge(&[]).unwrap(), ["cloud-init warns: 420 is not a string"]);
+        assert_eq!(outcome.judge(&[]).unwrap(), ["cloud-init warning: 420 is not a string"]);
         outcome.dropped_keys = "users.1.shel: unknown key\n".to_owned();
         assert!(outcome.judge(&[]).unwrap_err().report().contains("users.1.shel"));
     }

@@ -52,7 +52,7 @@ impl HostPool {
                 Ok(_) => current.push(engine),
                 Err(error) => {
                     self.report_skipped(&[
-                        error.within(format!("cannot make the image on {engine}"))
+                        error.within(format!("cannot create the image on {engine}"))
                     ]);
                     outdated.push(engine.identity());
                 }

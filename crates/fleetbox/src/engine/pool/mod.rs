@@ -151,7 +151,7 @@ impl HostPool {
         let mut errors =
             failures.into_iter().chain(absent.into_iter().filter_map(|answer| answer.value.err()));
         Err(errors.next().unwrap_or_else(|| {
-            Error::new(ErrorKind::NotFound, format!("nothing is named \"{name}\": no pod runs"))
+            Error::new(ErrorKind::NotFound, format!("cannot find \"{name}\": no pod is running"))
                 .hint("`fleetbox up` starts one")
         }))
     }
@@ -212,7 +212,7 @@ fn check_unique<T>(name: &Name, owners: &[OnHost<T>]) -> Result<()> {
     }
     let hosts: Vec<_> = owners.iter().map(|owner| owner.engine.to_string()).collect();
     let message = format!("the name \"{name}\" exists on several hosts: {}", hosts.join(" and "));
-    Err(Error::new(ErrorKind::Conflict, message).hint("name one host with --host or FLEETBOX_HOST"))
+    Err(Error::new(ErrorKind::Conflict, message).hint("select one host with --host or FLEETBOX_HOST"))
 }
 
 impl PartialEq for HostPool {

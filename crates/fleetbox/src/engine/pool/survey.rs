@@ -113,8 +113,9 @@ impl HostPool {
 
 pub(super) fn no_pod_fits(member: &PoolMember) -> Error {
     let message =
-        format!("the pods of {member} are too small, or have another build or other settings");
-    let hint = "a pod with a volume is not replaced while it runs: delete it with kubectl. Also check that no template fixes its memory";
+        format!("the pods of {member} are too small, or use a different build or different settings");
+    let hint = "a running pod with a volume is never replaced: delete it with kubectl. Also check that no \
+        template overrides its memory size";
     Error::new(ErrorKind::Conflict, message).hint(hint)
 }
 
@@ -159,7 +160,7 @@ impl HostPatience {
                 })
                 .await?;
             }
-            let message = format!("the host {host} does not answer");
+            let message = format!("the host {host} is not responding");
             Err(Error::new(ErrorKind::HostUnreachable, message)
                 .hint("check that it is up, or remove it from the list"))
         };

@@ -40,20 +40,20 @@ pub(crate) fn create_overlay(path: &Path, backing: &Path, size_bytes: u64) -> Re
         return Err(Error::new(
             ErrorKind::InvalidSpec,
             format!(
-                "a disk of {} MiB is too small for its image, which has {} MiB",
+                "a {} MiB disk is too small for its {} MiB image",
                 size_bytes >> 20,
                 metadata.len() >> 20
             ),
         )
-        .hint(format!("give the disk {image_gib} GiB or more")));
+        .hint(format!("use a disk of {image_gib} GiB or more")));
     }
     let name = backing.as_os_str().as_bytes();
     if !backing.is_absolute() || name.len() > BACKING_PATH_MAX {
         return Err(Error::new(
             ErrorKind::InvalidPath,
-            format!("the path of the image {} is relative or too long", backing.display()),
+            format!("the image path {} is relative or too long", backing.display()),
         )
-        .hint("move the state root (FLEETBOX_HOME) or the image to a shorter absolute path"));
+        .hint("move the state directory (FLEETBOX_HOME) or the image to a shorter absolute path"));
     }
     write_atomic(path, &render(name, "raw", size_bytes))
 }

@@ -58,9 +58,9 @@ fn share(name: &Name, path: &Path, size_bytes: u64) -> Result<()> {
         same if same == size_bytes => Ok(()),
         other => {
             let message =
-                format!("the cluster's shared disk \"{name}\" has {other} bytes, not {size_bytes}");
+                format!("the cluster's shared disk \"{name}\" is {other} bytes, not {size_bytes}");
             Err(Error::new(ErrorKind::Conflict, message)
-                .hint("give it the same size in all members"))
+                .hint("use the same size for all members"))
         }
     }
 }

@@ -20,7 +20,7 @@ impl HostAddress {
     pub(in crate::engine) fn parse_list(list: &str) -> Result<Vec<Self>> {
         let mut texts = split(list);
         if texts.len() > HOSTS_MAX {
-            return Err(invalid(list, format!("a list has at most {HOSTS_MAX} hosts")));
+            return Err(invalid(list, format!("list at most {HOSTS_MAX} hosts")));
         }
         let mut seen = BTreeSet::new();
         texts.retain(|text| seen.insert(*text));
@@ -39,7 +39,7 @@ impl HostAddress {
         } else if let Some(line) = text.strip_prefix("exec:").filter(|line| !line.is_empty()) {
             HostRoute::Shell(line.to_owned())
         } else {
-            let hint = "write ssh://[user@]host[:port], k8s://[context/]namespace, or exec: and a line of shell";
+            let hint = "use ssh://[user@]host[:port], k8s://[context/]namespace, or exec: followed by a shell command";
             return Err(hint.to_owned());
         };
         Ok(Self::Single { text: text.to_owned(), route })
@@ -62,7 +62,7 @@ fn split(list: &str) -> Vec<&str> {
 }
 
 fn invalid(text: &str, hint: String) -> Error {
-    Error::new(ErrorKind::InvalidSetting, format!("\"{text:.200}\" is not the address of a host"))
+    Error::new(ErrorKind::InvalidSetting, format!("\"{text:.200}\" is not a valid host address"))
         .hint(hint)
 }
 

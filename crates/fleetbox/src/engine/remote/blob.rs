@@ -139,7 +139,7 @@ pub(super) async fn receive(
 ) -> Result<()> {
     let BlobId { digest: FileWord(digest), length } = reader.message().await?;
     if digest.len() != 64 || !digest.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        return Err(garbled("the name of a blob is not a digest"));
+        return Err(garbled("a blob name is not a digest"));
     }
     let paths = paths.open()?;
     let blob = paths.blobs().join(&digest);
@@ -164,7 +164,7 @@ pub(super) async fn receive(
                 .filter(|(at, chunk)| {
                     *at >= next && at.saturating_add(chunk.len() as u64) <= length
                 })
-                .ok_or_else(|| garbled("a chunk of a blob is corrupt"))?;
+                .ok_or_else(|| garbled("a blob chunk is corrupt"))?;
             space::check_room(&file, &blob, "receive a file", CHUNK_BYTES)?;
             sparse::write(&file, &chunk, at).map_err(failed)?;
             next = at + CHUNK_BYTES;
@@ -175,9 +175,9 @@ pub(super) async fn receive(
             file.set_len(0).map_err(failed)?;
             return Err(Error::new(
                 ErrorKind::ChecksumMismatch,
-                "a file has arrived with another digest",
+                "an uploaded file does not match its digest",
             )
-            .hint("try again, and do not change the file while it is sent"));
+            .hint("try again, and do not modify the file during the upload"));
         }
         work::run("sync a file", move |_| Ok(file.sync_all())).await?.map_err(failed)?;
         nofollow::rename(&part.path, &blob).map_err(failed)?;

@@ -91,7 +91,7 @@ impl HostLink {
             let carried = stream.carry(transport.pipes, hello, || outage = None).await;
             let Err(loss) = carried else {
                 // A farewell in reply to an attempt to resume means that the session is gone.
-                let why = "the engine has ended, and the machines that were bound to this process";
+                let why = "the engine has exited, and the VMs bound to this process have stopped";
                 return outage.map_or(Ok(()), |outage| Err(outage.cause.because(why)));
             };
             let after_stall = matches!(loss, TransportLoss::Silent(_));

@@ -83,7 +83,7 @@ fn check(received: &[u8], expected: &str) -> Result<()> {
     let theirs = theirs.trim_ascii().escape_ascii();
     let ours = expected[WORD.len()..].trim();
     let message =
-        format!("the other side has protocol and release {theirs}, but this one has {ours}");
+        format!("the other side uses protocol and release {theirs}, but this side uses {ours}");
     Err(Error::new(ErrorKind::ProtocolMismatch, message)
         .hint("use the same build on both sides; `fleetbox version` shows it"))
 }

@@ -123,7 +123,7 @@ impl HostLink {
         let requests = match state {
             Ok(LinkState::Up(requests)) => requests,
             Ok(LinkState::Down(error)) => return Err((*error).into()),
-            _ => return Err(Error::new(ErrorKind::Internal, "the task of a connection died")),
+            _ => return Err(Error::new(ErrorKind::Internal, "a connection task died")),
         };
         let opened = async {
             let mut stream = open(requests, kind).await?;
@@ -148,7 +148,7 @@ impl HostLink {
                 match said {
                     Some(ServerWord::Event(place, event)) => tell(&listeners.of(place), event),
                     Some(ServerWord::Failed(error)) => return Ok(Err(self.located(error))),
-                    _ => return Err(garbled("an answer is missing")),
+                    _ => return Err(garbled("a response is missing")),
                 }
             }
         };
@@ -180,7 +180,7 @@ impl HostLink {
         if error.kind().blame() != Blame::Host {
             return error;
         }
-        let hint = error.hint_text().map_or(format!("look at the host {self}"), |hint| {
+        let hint = error.hint_text().map_or(format!("check the host {self}"), |hint| {
             format!("on the host {self}: {hint}")
         });
         error.hint(hint)

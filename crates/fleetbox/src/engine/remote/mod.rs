@@ -121,5 +121,5 @@ impl RemoteEngine {
 /// The error for an action that does not work on a remote host.
 pub(super) fn only_local(action: &str, host: &impl fmt::Display) -> Error {
     Error::new(ErrorKind::Unsupported, format!("cannot {action} on the host {host}"))
-        .hint("run this on that host itself, or unset FLEETBOX_HOST")
+        .hint("run this directly on that host, or unset FLEETBOX_HOST")
 }

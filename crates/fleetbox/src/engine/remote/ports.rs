@@ -99,8 +99,8 @@ async fn forward(
         return Ok(known.address);
     }
     let busy = |e| {
-        Error::new(ErrorKind::Conflict, format!("cannot listen at {listen}"))
-            .hint("choose another port, or 0 for any")
+        Error::new(ErrorKind::Conflict, format!("cannot listen on {listen}"))
+            .hint("choose another port, or 0 for any free port")
             .source(e)
     };
     let listener = TcpListener::bind(listen).await.map_err(busy)?;
@@ -150,7 +150,7 @@ pub(super) async fn serve_socket(
     let holder = |vm: &VmId| Client::new(paths.cluster(&vm.cluster).socket());
     let socket = match reader.message().await? {
         EngineSocket::Arrived(source) => {
-            unpoisoned(&ARRIVED).remove(&source).ok_or_else(|| garbled("no connection waits"))?
+            unpoisoned(&ARRIVED).remove(&source).ok_or_else(|| garbled("no connection is pending"))?
         }
         EngineSocket::Guest(vm, port) => holder(&vm).connect_tcp(&vm.name, port).await?,
         EngineSocket::Gdb(vm) => {

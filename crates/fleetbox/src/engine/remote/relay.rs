@@ -97,7 +97,7 @@ async fn stand_in(link: &Arc<HostLink>, cluster: Name, frames: &mut Frames) -> R
             }
             ServerWord::Failed(error) => return Err(error),
             ServerWord::Event(..) | ServerWord::Reset => {
-                return link.explained(Err(garbled("it sent what was not asked for"))).await;
+                return link.explained(Err(garbled("it sent unrequested data"))).await;
             }
         }
     }

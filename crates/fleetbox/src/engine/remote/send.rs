@@ -51,10 +51,10 @@ impl RemoteEngine {
             pod.check_same_build()?;
         }
         if !spec.mounts.is_empty() {
-            return Err(only_local("have a live mount", link));
+            return Err(only_local("use a live mount", link));
         }
         if request.host_routable {
-            return Err(only_local("route to a machine", link));
+            return Err(only_local("route to a VM", link));
         }
         for port in &request.named.host_ports {
             ports::lend(link, *port).await?;

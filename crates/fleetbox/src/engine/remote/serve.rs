@@ -52,7 +52,7 @@ pub(super) async fn serve(
                     "/lend" => ports::serve_lent(&mut reader, &mut writer).await,
                     "/socket" => ports::serve_socket(&paths, &mut reader, &mut writer).await,
                     "/blob" => blob::receive(&paths, &mut reader, &mut writer).await,
-                    _ => Err(garbled("a stream is of an unknown kind")),
+                    _ => Err(garbled("unknown stream type")),
                 };
                 if let Err(error) = served {
                     drop(writer.message(&ServerWord::Failed(error)).await);

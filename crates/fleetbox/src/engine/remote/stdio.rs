@@ -31,7 +31,7 @@ pub async fn serve_stdio() -> Result<()> {
     let mut io = io.map_err(|e| {
         Error::refused(
             "standard input and output must be pipes or sockets",
-            "let fleetbox start this: set FLEETBOX_HOST",
+            "set FLEETBOX_HOST and let fleetbox start this command",
         )
         .source(e)
     })?;
@@ -45,7 +45,7 @@ pub async fn serve_stdio() -> Result<()> {
     // On a state root that cannot be used nobody can come back, and each operation says why.
     let listener = listen(&paths, &path).ok();
     if let Err(e) = paths.open().and_then(|paths| prune::sweep_all(&paths)) {
-        log::warn!("remove what killed processes left: {}", e.report());
+        log::warn!("cannot clean up after killed processes: {}", e.report());
     }
     let (resumable, stream) = Resumable::new();
     let (served, carried) =

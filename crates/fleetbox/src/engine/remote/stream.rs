@@ -79,7 +79,7 @@ impl StreamReader {
             None => Ok(None),
             Some((MESSAGE, part)) => Ok(Some(StreamPart::Message(part))),
             Some((DATA, part)) => Ok(Some(StreamPart::Data(part))),
-            Some(_) => Err(garbled("a frame is of an unknown kind")),
+            Some(_) => Err(garbled("unknown frame type")),
         }
     }
 
@@ -107,7 +107,7 @@ impl StreamReader {
                 return if self.buffer.is_empty() {
                     Ok(None)
                 } else {
-                    Err(garbled("a frame is cut short"))
+                    Err(garbled("a frame is truncated"))
                 };
             };
             body.flow_control().release_capacity(bytes.len()).map_err(broken)?;

@@ -92,7 +92,7 @@ async fn a_bad_request_fails_alone() {
         |text: &str| [b"M", &(text.len() as u32).to_be_bytes()[..], text.as_bytes()].concat();
     for (bytes, said) in [
         ([b"M", &(PART_BYTES_MAX as u32 + 1).to_be_bytes()[..]].concat(), "the maximum is"),
-        (framed(r#"{"list":{}}"#)[..9].to_vec(), "cut short"),
+        (framed(r#"{"list":{}}"#)[..9].to_vec(), "truncated"),
         (Vec::new(), "missing"),
         (framed(r#"{"lust":{}}"#), "unknown variant"),
         (

@@ -133,7 +133,7 @@ async fn finish(
     let why = match tokio::time::timeout(limit, ran).await {
         Ok(Ok(status)) if status.success() => return Ok(output),
         Ok(_) => "it failed without a message".to_owned(),
-        Err(_) => format!("there is no answer within {limit:?}"),
+        Err(_) => format!("no response within {limit:?}"),
     };
     let error = child.explain(Error::new(ErrorKind::HostUnreachable, why)).await;
     Err(match error.detail_text() {

@@ -24,7 +24,7 @@ pub(crate) fn remember(golden: &SnapshotPaths, error: &Error) {
     let text = format!("{}\n{}", error.line(), error.detail_text().unwrap_or_default());
     // The disk may be full. The start goes on all the same.
     if let Err(e) = write_atomic(&file(golden), text.trim_end().as_bytes()) {
-        log::warn!("the next start tries the golden machine again: {}", e.report());
+        log::warn!("the next start will retry the golden snapshot: {}", e.report());
     }
 }
 
@@ -36,7 +36,8 @@ pub(crate) fn why(golden: &SnapshotPaths) -> Option<String> {
     }
     let text = console::harmless(&logs::end(&file, TEXT_BYTES_MAX).ok()?);
     Some(format!(
-        "a cold boot, as an earlier warm start failed: {text}\nhint: it is tried again after a day, or once {} is removed",
+        "using a cold boot because an earlier warm start failed: {text}\nhint: warm starts are retried after a \
+         day, or once {} is removed",
         file.display()
     ))
 }

@@ -63,15 +63,15 @@ pub(crate) fn read(paths: &SnapshotPaths, golden: bool) -> Result<Option<Snapsho
     let record = SnapshotRecord::read(paths)?;
     let Some(saved) = record.as_ref().filter(|_| golden) else { return Ok(record) };
     let why = if saved.format < FORMAT.newest {
-        "an earlier release made it"
+        "an earlier release created it"
     } else if saved.members.iter().any(|member| member.record.check_base_image().is_err()) {
         "its image was changed or removed"
     } else if !saved.members.iter().all(|member| maker::is_installed(&member.maker)) {
-        "its monitor was changed or removed"
+        "its VMM was changed or removed"
     } else {
         return Ok(record);
     };
-    let message = format!("the golden machine {} cannot be used", paths.dir().display());
+    let message = format!("the golden snapshot {} cannot be used", paths.dir().display());
     Err(Error::new(ErrorKind::SnapshotUnusable, message)
         .because(why)
         .hint("`fleetbox prune` removes it"))
@@ -102,8 +102,8 @@ pub(crate) fn remove_unusable_goldens(paths: &Paths) -> Result<Vec<PathBuf>> {
 fn not_found(paths: &Paths, name: &Name) -> Error {
     let known = optional::subdirectories(&paths.snapshots()).unwrap_or_default();
     let hint = match nearest(name.as_str(), known.iter().map(String::as_str)) {
-        Some(nearest) => format!("did you mean {nearest}? `fleetbox snapshot ls` shows all"),
-        None => "`fleetbox snapshot ls` shows all".to_owned(),
+        Some(nearest) => format!("did you mean {nearest}? `fleetbox snapshot ls` lists all snapshots"),
+        None => "`fleetbox snapshot ls` lists all snapshots".to_owned(),
     };
     Error::new(ErrorKind::NotFound, format!("no snapshot named \"{name}\"")).hint(hint)
 }
@@ -153,7 +153,7 @@ pub(crate) fn remove(paths: &SnapshotPaths) -> Result<()> {
 
 fn in_use(name: &str) -> Error {
     Error::new(ErrorKind::Conflict, format!("the snapshot {name} is in use"))
-        .hint("machines that came from it run on its memory: stop them first")
+        .hint("VMs started from it still use its memory file: stop them first")
 }
 
 /// If `FLEETBOX_CACHE_GIB` is set, removes snapshots and image layers until they take no more than that together. The

@@ -185,7 +185,7 @@ fn ready_memory(
     let mut file = made
         .and_then(|file| file.set_len(mib << 20).map(|()| file))
         .map_err(|e| Error::io("make", &path, e))?;
-    Ok(work::run("ready a memory file", move |cancel| {
+    Ok(work::run("prepare a memory file", move |cancel| {
         let mut piece = vec![0; 1 << 20];
         while std::io::Read::read(&mut file, &mut piece)? > 0 {
             cancel.check()?;
@@ -209,7 +209,7 @@ fn appear(half_made: HalfMade, target: &SnapshotPaths) -> Result<()> {
 fn exists(target: &SnapshotPaths) -> Error {
     let name = target.dir().file_name().unwrap_or_default().to_string_lossy();
     Error::new(ErrorKind::Conflict, format!("there is already a snapshot named \"{name}\""))
-        .hint(format!("choose another name, or `fleetbox snapshot rm {name}` first"))
+        .hint(format!("choose another name, or run `fleetbox snapshot rm {name}` first"))
 }
 
 /// Makes the directory of one machine, with the empty disks that are filled while it is saved, and with the layers
@@ -225,10 +225,10 @@ fn prepare(
     if let Some(what) = record.spec.unsavable(disks.map(|placed| &placed.disk)) {
         return Err(Error::new(
             ErrorKind::Unsupported,
-            format!("a machine with {what} cannot be saved"),
+            format!("a VM with {what} cannot be saved"),
         )
         .vm(record.name.as_str())
-        .hint("create the machine without that"));
+        .hint("create the VM without that feature"));
     }
     let saved = paths.member(&record.name);
     make_private_dir(saved.dir())?;

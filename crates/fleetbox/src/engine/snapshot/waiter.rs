@@ -68,7 +68,7 @@ pub(super) async fn start(session: &Session, mac: &str, backend: Backend) -> Res
         return Ok(token);
     }
     Err(Error::new(ErrorKind::Unsupported, "the guest cannot be prepared for a snapshot")
-        .hint("the guest needs Python 3 and sudo, as cloud images have them")
+        .hint("the guest needs Python 3 and sudo, which cloud images include")
         .detail(crate::base::untrusted::console::harmless(&output.stdout)))
 }
 

@@ -90,7 +90,7 @@ pub(crate) async fn cloud_hypervisor(
         match usable(&installed).await {
             Ok(_) => return Ok(installed),
             Err(why) => {
-                progress.note(format!("{} is not used: {why}", installed.display()));
+                progress.note(format!("ignoring {}: {why}", installed.display()));
                 unusable = Some(cannot_run(&installed, &why));
             }
         }
@@ -108,7 +108,7 @@ pub(crate) async fn version_of(program: &Path) -> Result<u32> {
 
 fn cannot_run(program: &Path, why: &str) -> Error {
     Error::new(ErrorKind::MonitorUnusable, format!("cannot run {}", program.display())).because(why).hint(format!(
-        "point FLEETBOX_CLOUD_HYPERVISOR at {NAME} v{VERSION}.0 or newer that can be run; FLEETBOX_BACKEND=qemu does not need it"
+        "point FLEETBOX_CLOUD_HYPERVISOR at a working {NAME} v{VERSION}.0 or newer, or set FLEETBOX_BACKEND=qemu"
     ))
 }
 
@@ -160,7 +160,7 @@ async fn fetched(
     let settings = Settings::from_env()?;
     if settings.offline {
         let message =
-            format!("there is no {NAME} v{VERSION}.0 on this host, and FLEETBOX_OFFLINE is set");
+            format!("{NAME} v{VERSION}.0 is not installed on this host, and FLEETBOX_OFFLINE is set");
         return Err(Error::new(ErrorKind::Offline, message).hint(ELSEWHERE));
     }
     let given_up = paths.monitor("given-up");
@@ -169,7 +169,7 @@ async fn fetched(
         return Err(Error::new(ErrorKind::Download, message).hint(ELSEWHERE));
     }
     make_private_dir(&paths.monitors())?;
-    let waiting = || progress.note(format!("waiting for another process that fetches {NAME}"));
+    let waiting = || progress.note(format!("waiting for another process that is fetching {NAME}"));
     let held = lock::lock(&paths.monitor("lock"), waiting).await?;
     if is_ready(&theirs, &file, pinned, progress)? {
         return Ok(file);
@@ -178,7 +178,7 @@ async fn fetched(
     progress.note(format!("fetching {NAME} v{VERSION}.0 from {url}"));
     progress.begin(Stage::Download);
     let (target, sink) = (file.clone(), progress.clone());
-    let outcome = work::run("fetch a monitor", move |cancel| {
+    let outcome = work::run("fetch the VMM", move |cancel| {
         let _held = held;
         let advance = |done, total| sink.advance(Stage::Download, done, total);
         let checksum = Checksum::Sha256(pinned.sha256.to_owned());
@@ -234,15 +234,14 @@ fn is_ready(
     let taken = root::take_over(theirs, file, pinned.sha256)?;
     if !taken && theirs.exists() {
         progress.note(format!(
-            "{} is not {NAME} v{VERSION}.0 as published: root does not run it",
+            "{} does not match the published {NAME} v{VERSION}.0: refusing to run it as root",
             theirs.display()
         ));
     }
     Ok(taken)
 }
 
-const ELSEWHERE: &str = "install cloud-hypervisor, or point FLEETBOX_CLOUD_HYPERVISOR at it; \
-    FLEETBOX_BACKEND=qemu does not need it";
+const ELSEWHERE: &str = "install cloud-hypervisor, point FLEETBOX_CLOUD_HYPERVISOR at it, or set FLEETBOX_BACKEND=qemu";
 
 /// Makes a complete file executable and gives it its final name.
 fn install(half: &Path, target: &Path) -> Result<()> {

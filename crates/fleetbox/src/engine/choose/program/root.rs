@@ -27,9 +27,9 @@ pub(super) fn place(paths: &Paths) -> Result<Paths> {
         return Ok(paths.clone());
     }
     let refused = |why: &str| {
-        Error::new(ErrorKind::StateRoot, "cannot keep a monitor for root")
+        Error::new(ErrorKind::StateRoot, "cannot store a VMM binary for root")
             .because(why)
-            .hint("install cloud-hypervisor, or set FLEETBOX_HOME to a directory that only root can change")
+            .hint("install cloud-hypervisor, or set FLEETBOX_HOME to a directory that only root can write to")
     };
     let home = user::own_home().ok_or_else(|| refused("root has no home directory"))?;
     // The home directory may be a link that the distribution made, such as from /root to /var/roothome.
@@ -37,7 +37,7 @@ pub(super) fn place(paths: &Paths) -> Result<Paths> {
     let own = Paths::at(&home.join(".fleetbox"))?;
     make_private_dir(own.root())?;
     if !is_roots_alone(own.root()) {
-        return Err(refused(&format!("others can change {}", own.root().display())));
+        return Err(refused(&format!("other users can modify {}", own.root().display())));
     }
     Ok(own)
 }

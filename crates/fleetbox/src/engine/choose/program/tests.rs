@@ -49,7 +49,7 @@ async fn what_is_no_usable_cloud_hypervisor_is_told_apart() {
     let other = script(dir.path(), "other", "#!/bin/sh\necho hello\n", 0o700);
     assert!(why(other).await.contains("not cloud-hypervisor"));
     let noise = script(dir.path(), "noise", "\u{7f}nothing a kernel runs", 0o700);
-    assert!(why(noise).await.contains("does not run"));
+    assert!(why(noise).await.contains("failed to run"));
     let good = script(dir.path(), "good", "#!/bin/sh\necho cloud-hypervisor v54.0-dirty\n", 0o700);
     usable(&good).await.unwrap();
 }

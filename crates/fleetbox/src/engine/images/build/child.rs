@@ -57,10 +57,10 @@ pub(super) fn run(
         return Ok(());
     }
     Err(failed()
-        .because(&format!("{} ended with {status}", name(&command)))
+        .because(&format!("{} failed with {status}", name(&command)))
         .detail(tail)
         .hint(
-            "the lines above are the program's own; is the Debian mirror reachable, and the disk not full?",
+            "see the program's output above; check that the Debian mirror is reachable and that the disk is not full",
         ))
 }
 

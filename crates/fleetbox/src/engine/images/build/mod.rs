@@ -43,7 +43,7 @@ pub(crate) async fn build_at(
             ErrorKind::UnknownImage,
             format!("there is no recipe for the image \"{}\"", alias.escape_debug()),
         )
-        .hint("debian-12 and debian-13 can be built; others are fetched or imported"));
+        .hint("only debian-12 and debian-13 can be built; fetch or import other images"));
     };
     options.check()?;
     let snapshot = snapshot_of(SystemTime::now());
@@ -51,7 +51,7 @@ pub(crate) async fn build_at(
     check_not_derived(paths, &name)?;
     let slot = Slot::new(paths, &name, &snapshot, arch);
     let held = Slot::new(paths, &name, "build", arch);
-    let held = held.hold(&format!("builds {name}"), progress).await?;
+    let held = held.hold(&format!("is building {name}"), progress).await?;
     let record = ImageRecord::new(DiskOrigin::Built, &name, &snapshot, arch);
     let recipe = Recipe { suite, arch, options };
     let (thread_slot, sink) = (slot.clone(), progress.clone());
@@ -89,7 +89,8 @@ impl Recipe {
         };
         progress.begin(Stage::Image);
         say(format!(
-            "building {} from this host's Debian packages: it takes about a minute, and {} MiB in {} meanwhile",
+            "building {} from this host's Debian packages: this takes about a minute and temporarily needs {} \
+             MiB in {}",
             record.reference,
             WORK_BYTES >> 20,
             parent.display()
@@ -99,7 +100,7 @@ impl Recipe {
         tar.rewind().map_err(|e| Error::io("read", tar.path(), e))?;
 
         progress.begin(Stage::Prepare);
-        say(format!("writing the disk of {}", record.reference));
+        say(format!("writing the disk image for {}", record.reference));
         let disk = slot.temporary()?;
         let extra = !self.options.packages.is_empty();
         let layout = disk::partition(disk.as_file(), disk.path(), extra)?;
@@ -107,7 +108,7 @@ impl Recipe {
         let digest = self.identity(&layout, &record.snapshot);
         let image = slot.commit(disk.as_file(), disk.path(), ImageRecord { digest, ..record })?;
         say(format!(
-            "{} takes {} MiB on the disk; it was built in {} s",
+            "{} uses {} MiB of disk space and was built in {} s",
             image.reference,
             cache::disk_bytes(&image.path) >> 20,
             began.elapsed().as_secs()
@@ -147,9 +148,9 @@ impl BuildOptions {
             None if !self.packages.is_empty() => {
                 return Err(Error::new(
                     ErrorKind::InvalidSpec,
-                    "an image with additional packages needs a name of its own",
+                    "an image with extra packages needs its own name",
                 )
-                .hint("give it one, with `--as NAME` or BuildOptions::name"));
+                .hint("name it with `--as NAME` or BuildOptions::name"));
             }
             None => {}
         }
@@ -162,9 +163,9 @@ impl BuildOptions {
         if let Some(bad) = self.packages.iter().find(|name| !good(name)) {
             return Err(Error::new(
                 ErrorKind::InvalidSpec,
-                format!("\"{}\" is not the name of a package", bad.escape_debug()),
+                format!("\"{}\" is not a valid package name", bad.escape_debug()),
             )
-            .hint("give names as in `apt-get install`"));
+            .hint("use the names that you would pass to `apt-get install`"));
         }
         let is_url = |url: &String| {
             ["http://", "https://", "file:/"].iter().any(|scheme| url.starts_with(scheme))
@@ -173,9 +174,9 @@ impl BuildOptions {
         match self.mirror.as_ref().filter(|url| !is_url(url)) {
             Some(bad) => Err(Error::new(
                 ErrorKind::InvalidSpec,
-                format!("\"{}\" is not the URL of a Debian mirror", bad.escape_debug()),
+                format!("\"{}\" is not a valid Debian mirror URL", bad.escape_debug()),
             )
-            .hint("give a URL such as http://deb.debian.org/debian")),
+            .hint("use a URL such as http://deb.debian.org/debian")),
             None => Ok(()),
         }
     }

@@ -113,7 +113,7 @@ impl Tools {
                 .ok_or_else(|| {
                     Error::new(
                         ErrorKind::HostUnsupported,
-                        format!("there is no {program} on PATH to build an image with"),
+                        format!("building an image needs {program}, which is not on PATH"),
                     )
                     .hint(HostPackage::ImageTools.hint())
                 })
@@ -123,10 +123,10 @@ impl Tools {
         if arch != Arch::host() && !can_emulate(arch) {
             return Err(Error::new(
                 ErrorKind::HostUnsupported,
-                format!("this host cannot run programs for {arch}, which building an image needs"),
+                format!("cannot build the image because this host cannot run {arch} programs"),
             )
             .hint(format!(
-                "an emulator runs them: {}, or build on such a host",
+                "they need an emulator: {}, or build on a host of that architecture",
                 HostPackage::UserEmulation.hint()
             )));
         }
@@ -139,7 +139,7 @@ impl Tools {
             if !is_root {
                 return Err(error);
             }
-            log::warn!("{}; if fleetbox is killed, the build leaves its mounts", error.report());
+            log::warn!("{}; if fleetbox is killed, the build will leave its mounts behind", error.report());
             tools.mode = BuildRights::RootWithoutNamespaces;
         }
         Ok(tools)
@@ -150,11 +150,12 @@ impl Tools {
         let mut command = self.privileged("true")?;
         command.stdin(Stdio::null()).stdout(Stdio::null());
         if self.mode == BuildRights::Root {
-            return child::run(command, "make namespaces for a build", cancel, &|_| {});
+            return child::run(command, "create namespaces for the build", cancel, &|_| {});
         }
         let probed = child::run(command, "become root in a user namespace", cancel, &|_| {});
         probed.map_err(|error| {
-            error.hint(format!("this needs newuidmap: {}, and give the user ids: usermod --add-subuids 100000-165535 --add-subgids 100000-165535 USER; or build as root", HostPackage::IdMaps.hint()))
+            error.hint(format!("this needs newuidmap: {}, and assign subordinate ids to the user: usermod \
+                --add-subuids 100000-165535 --add-subgids 100000-165535 USER; or build as root", HostPackage::IdMaps.hint()))
         })
     }
 
@@ -209,7 +210,7 @@ pub(super) fn make(
     if sources.lines.contains(apt::KEYRING) && !Path::new(apt::KEYRING).exists() {
         return Err(Error::new(
             ErrorKind::HostUnsupported,
-            "this host lacks the keys of Debian's archive",
+            "the Debian archive keyring is not installed on this host",
         )
         .hint("sudo apt-get install debian-archive-keyring"));
     }

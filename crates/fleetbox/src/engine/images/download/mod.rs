@@ -61,14 +61,14 @@ pub(super) async fn fetch(
         return Err(Error::new(ErrorKind::Offline, what)
             .hint(otherwise(&reference, "unset FLEETBOX_OFFLINE")));
     }
-    let held = remote.slot.hold(&format!("fetches {reference}"), progress).await?;
+    let held = remote.slot.hold(&format!("is fetching {reference}"), progress).await?;
     if let Some(image) = cached() {
         return Ok(image);
     }
     if remote.checksum.is_none() && remote.url.starts_with("http://") {
         progress.note(format!(
-            "{reference} is fetched over http without a checksum: anybody on the way can change it. Use https, or \
-             append #sha256= and the checksum"
+            "fetching {reference} over http without a checksum, so it could be modified in transit; use https, \
+             or append #sha256= and the checksum"
         ));
     }
     progress.begin(Stage::Download);
@@ -92,7 +92,7 @@ fn otherwise(reference: &str, setting: &str) -> String {
     match crate::engine::images::alias::suite(reference) {
         Some(_) => {
             format!(
-                "`fleetbox image build {reference}` makes one from Debian packages; or {setting}"
+                "run `fleetbox image build {reference}` to build it from Debian packages; or {setting}"
             )
         }
         None => format!("fetch the file elsewhere and `fleetbox image import` it; or {setting}"),
@@ -107,10 +107,11 @@ fn fetch_blocking(
     let advance = |done, total| progress.advance(Stage::Download, done, total);
     let if_aged = match super::catalog::find(&remote.record.reference, remote.record.arch) {
         Some(_) => format!(
-            "the pin has aged: update fleetbox, or name a newer image by its URL; {}",
-            otherwise(&remote.record.reference, "set FLEETBOX_MIRROR to a site that has it")
+            "the pinned image is no longer published: update fleetbox, or specify a newer image by its URL; {}",
+            otherwise(&remote.record.reference, "set FLEETBOX_MIRROR to a site that still serves it")
         ),
-        None => "check the URL; if it is right, the pin has aged: name a newer image by its URL and checksum".to_owned(),
+        None => "check the URL; if it is correct, the pinned image is no longer published: specify a newer image \
+            by its URL and checksum".to_owned(),
     };
     let transfer = Transfer {
         if_aged: &if_aged,
@@ -167,9 +168,9 @@ pub(super) fn content(file: &File, path: &Path) -> Result<Content> {
 pub(super) fn check_length(length_bytes: u64, path: &Path) -> Result<()> {
     if !length_bytes.is_multiple_of(512) {
         let path = path.display();
-        let what = format!("the length of the image {path} is not a multiple of 512 bytes");
+        let what = format!("the size of the image {path} is not a multiple of 512 bytes");
         return Err(Error::new(ErrorKind::ImageUnreadable, what)
-            .hint("give a raw or qcow2 disk; was the transfer complete?"));
+            .hint("use a raw or qcow2 disk image, and check that the transfer was complete"));
     }
     space::check_disk_bytes(length_bytes, path)
 }
@@ -227,7 +228,7 @@ pub(super) fn store_chain(
     let read = |e| Error::io("read the image", source, e);
     let whole = File::open(disk.path()).map_err(read)?;
     if content(&whole, source)? != Content::Raw {
-        let what = "packed, or based on a packed file".to_owned();
+        let what = "compressed or archived, or backed by such a file".to_owned();
         return Err(NoDisk::Is(what).error(&source.display().to_string()));
     }
     check_length(whole.metadata().map_err(read)?.len(), source)?;

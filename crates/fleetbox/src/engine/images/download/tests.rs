@@ -221,7 +221,7 @@ async fn a_file_that_is_too_large_is_refused_before_it_is_fetched() {
     let (first, server) = (home(), serve(content(), huge));
     let error = get(&first, &server.url).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Download);
-    assert!(error.report().contains("more than 131072 MiB"), "{error:?}");
+    assert!(error.report().contains("maximum size of 131072 MiB"), "{error:?}");
     assert_eq!(server.requests.load(Ordering::SeqCst), 1);
     let second = home();
     std::fs::create_dir_all(second.paths.images()).unwrap();
@@ -253,7 +253,7 @@ fn a_file_without_a_length_ends_at_its_bound() {
     };
     let error = with_retries(&transfer, &cancel).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Download);
-    assert!(error.report().contains("more than 3 MiB"), "{error:?}");
+    assert!(error.report().contains("maximum size of 3 MiB"), "{error:?}");
     assert!(!part.exists());
     assert_eq!(server.requests.load(Ordering::SeqCst), 1);
 }
@@ -265,7 +265,7 @@ async fn a_head_without_an_end_is_no_answer() {
         let error = get(&home, &server.url).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Download);
         assert!(
-            error.report().contains("headers of the server's answer are too long"),
+            error.report().contains("response headers are too long"),
             "{error:?}"
         );
         assert_eq!(server.requests.load(Ordering::SeqCst), 1);
@@ -366,8 +366,8 @@ async fn what_is_no_disk_is_refused_by_what_it_is_and_not_kept() {
         (vdi, "a VDI disk"),
         (noise, "no partition table and no known file system"),
         (archive(b"<?xml version='1.0'?>"), "a tar archive, and its first file is an XML document"),
-        (gzip(b"404 not found"), "packed, and its content is a text"),
-        (gzip(&gzip(&gzip(&content()))), "packed several times"),
+        (gzip(b"404 not found"), "compressed, and its content is a text"),
+        (gzip(&gzip(&gzip(&content()))), "archived too many times"),
     ] {
         let (home, server) = (home(), serve(bytes, whole));
         let error = get(&home, &server.url).await.unwrap_err();

@@ -231,7 +231,7 @@ pub(crate) fn link(layers: &[PathBuf], to: &Path) -> Result<()> {
                 ErrorKind::ImageUnreadable,
                 format!("the layer {} is missing", layer.display()),
             )
-            .hint("it was removed meanwhile; build the image again")
+            .hint("it was removed in the meantime; build the image again")
             .source(e),
             _ => Error::io("link", layer, e),
         })?;

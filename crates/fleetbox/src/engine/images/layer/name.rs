@@ -38,15 +38,15 @@ pub(super) struct LayerName {
 pub(crate) fn resolve(paths: &Paths, reference: &str, arch: Arch) -> Result<Option<CachedImage>> {
     let Some(key) = key_of(paths, reference, arch)? else { return Ok(None) };
     let Some(layer) = Layer::read(&dir(paths, &key))? else {
-        return Err(broken(reference, "its layer is gone"));
+        return Err(broken(reference, "its layer is missing"));
     };
     if !layer.has_base() {
         let base = layer.image_path.display();
-        let why = format!("{base}, which it lies on, was changed or removed");
+        let why = format!("its base image {base} was changed or removed");
         return Err(broken(reference, &why));
     }
     if !layer.is_usable(paths) {
-        return Err(broken(reference, "a file of its layers is gone"));
+        return Err(broken(reference, "one of its layer files is missing"));
     }
     touch_key(paths, &key)?;
     Ok(Some(layer.image(paths, reference)))
@@ -77,7 +77,7 @@ pub(super) fn key_of(paths: &Paths, reference: &str, arch: Arch) -> Result<Optio
     };
     let unknown = |what: &str| {
         let message = format!("{what} \"{}\"", reference.escape_debug());
-        Error::new(ErrorKind::UnknownImage, message).hint("`fleetbox image ls` shows all")
+        Error::new(ErrorKind::UnknownImage, message).hint("`fleetbox image ls` lists all images")
     };
     let is_key = digits.len() >= DIGITS_MIN && digits.bytes().all(|b| b.is_ascii_hexdigit());
     if !is_key {
@@ -194,6 +194,6 @@ pub(in crate::engine::images) fn on_image(paths: &Paths, path: &Path) -> Vec<Str
         images(paths).into_iter().filter(|(_, layer)| optional::is_same(&layer.image_path, path));
     let unusable = super::unusable(paths).into_iter();
     let unusable =
-        unusable.map(|(_, image)| format!("perhaps the unusable image {}", image.reference));
+        unusable.map(|(_, image)| format!("possibly the unusable image {}", image.reference));
     images.map(|(reference, _)| format!("the image {reference}")).chain(unusable).collect()
 }

@@ -42,7 +42,7 @@ pub(in crate::engine::images) async fn remove(
         let message =
             format!("the unusable image {} may need the layers of {reference}", other.reference);
         return Err(Error::new(ErrorKind::Conflict, message)
-            .hint("`fleetbox image ls` says why; with --force they are lost"));
+            .hint("`fleetbox image ls` shows why it is unusable; --force removes the layers anyway"));
     }
     own.iter().try_for_each(|name| optional::remove_file(&name.record))?;
     let mut doomed = Vec::new();

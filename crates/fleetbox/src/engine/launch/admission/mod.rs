@@ -193,10 +193,10 @@ enum AdmissionVerdict {
 }
 
 /// No other machine has memory that it could give back.
-const ALONE: &str = "no other machine runs that could end, and guests often need less";
+const ALONE: &str = "no other running VM could free memory, and guests often use less than they request";
 /// All machines that have memory belong to clusters that wait for more.
 const ALL_WAIT: &str =
-    "all clusters with running machines wait for memory, too, and guests often need less";
+    "all clusters with running VMs are also waiting for memory, and guests often use less than they request";
 
 impl<'a> AdmissionCase<'a> {
     fn of(
@@ -268,9 +268,9 @@ impl<'a> AdmissionCase<'a> {
                 format!("{free_mib} of the {mib} MiB that {} allows are free", env::MEMORY_MIB)
             }
             (_, free_mib) => {
-                let whose = if self.of_group { "this control group's" } else { "the host's" };
+                let whose = if self.of_group { "this cgroup's" } else { "the host's" };
                 format!(
-                    "{} MiB of {whose} memory are free beside what running machines may still take",
+                    "{} MiB of {whose} memory are free after allowing for running VMs",
                     free_mib.unwrap_or_default()
                 )
             }
@@ -282,24 +282,24 @@ impl AdmissionVerdict {
     /// The note for the user. It is only given once.
     fn note(self, case: &AdmissionCase<'_>, waited: bool) -> Option<String> {
         let wanted = match case.machines {
-            0 | 1 => format!("{} MiB wanted", case.wanted_mib),
-            machines => format!("{} MiB wanted for {machines} machines", case.wanted_mib),
+            0 | 1 => format!("{} MiB requested", case.wanted_mib),
+            machines => format!("{} MiB requested for {machines} VMs", case.wanted_mib),
         };
         let free = case.free();
         match self {
             AdmissionVerdict::Fits => None,
             AdmissionVerdict::Anyway(why) => {
-                Some(format!("starts although {wanted}, {free}: {why}"))
+                Some(format!("starting despite low memory ({wanted}, {free}): {why}"))
             }
             AdmissionVerdict::Wait { .. } if waited => None,
             AdmissionVerdict::Wait { ahead } => {
                 let behind = match ahead {
                     0 => String::new(),
-                    1 => ", and one start is before it".to_owned(),
-                    ahead => format!(", and {ahead} starts are before it"),
+                    1 => ", and one start is ahead in the queue".to_owned(),
+                    ahead => format!(", and {ahead} starts are ahead in the queue"),
                 };
                 Some(format!(
-                    "waits for memory: {wanted}, {free}{behind}; set {} to change what may be used",
+                    "queued for memory: {wanted}, {free}{behind}; set {} to change the memory limit",
                     env::MEMORY_MIB
                 ))
             }

@@ -131,22 +131,22 @@ fn a_note_says_what_is_wanted_what_is_there_and_what_to_set() {
     let waits = AdmissionVerdict::Wait { ahead: 0 };
     assert_eq!(
         waits.note(&case, false).unwrap(),
-        "waits for memory: 4096 MiB wanted, 2100 MiB of the host's memory are free beside what running \
-         machines may still take; set FLEETBOX_MEMORY_MIB to change what may be used"
+        "queued for memory: 4096 MiB requested, 2100 MiB of the host's memory are free after allowing for \
+         running VMs; set FLEETBOX_MEMORY_MIB to change the memory limit"
     );
     assert_eq!(waits.note(&case, true), None, "once");
     case.of_group = true;
     let note = waits.note(&case, false).unwrap();
-    assert!(note.contains("2100 MiB of this control group's memory are free"), "{note}");
+    assert!(note.contains("2100 MiB of this cgroup's memory are free"), "{note}");
     assert_eq!(AdmissionVerdict::Fits.note(&case, true), None);
     (case.machines, case.limit) = (3, Some(MemoryLimit::Mib(5500)));
     let note = AdmissionVerdict::Wait { ahead: 2 }.note(&case, false).unwrap();
-    let words = ["for 3 machines", "2100 of the 5500 MiB", ", and 2 starts are before it;"];
+    let words = ["for 3 VMs", "2100 of the 5500 MiB", ", and 2 starts are ahead in the queue;"];
     for word in words {
         assert!(note.contains(word), "no {word:?} in {note}");
     }
     let note = AdmissionVerdict::Anyway(ALONE).note(&case, true).unwrap();
-    assert!(note.starts_with("starts although 4096 MiB wanted"), "{note}");
+    assert!(note.starts_with("starting despite low memory (4096 MiB requested"), "{note}");
 }
 
 #[test]

@@ -246,7 +246,7 @@ fn ethernet(mac: &str, address: Option<Ipv4Addr>, mtu: Option<u32>) -> Value {
 /// Writes the volume at `path`, as a whole or not at all. Only its owner can read it, because it has a private key.
 pub(crate) fn write(path: &Path, spec: &SeedSpec<'_>) -> Result<()> {
     let volume = volume(&render(spec)).map_err(|e| {
-        Error::new(ErrorKind::Internal, format!("cannot make the seed {}", path.display()))
+        Error::new(ErrorKind::Internal, format!("cannot create the seed {}", path.display()))
             .source(e)
     })?;
     write_atomic(path, &volume)

@@ -39,7 +39,7 @@ impl PodAddress {
         let path = without_settings(text).trim_start_matches("k8s://");
         let (context, namespace) = path.rsplit_once('/').unwrap_or(("", path));
         if namespace.is_empty() || dns_label(namespace, 63) != namespace {
-            return Err("write k8s://[context/]namespace".to_owned());
+            return Err("use k8s://[context/]namespace".to_owned());
         }
         let mut address = Self {
             text: text.to_owned(),
@@ -62,7 +62,7 @@ impl PodAddress {
     }
 
     fn set(&mut self, key: &str, text: &str) -> Result<(), String> {
-        let like = |example| format!("write {key} like {key}={example}");
+        let like = |example| format!("use a value such as {key}={example}");
         let count = || text.parse().ok().filter(|count| *count > 0).ok_or_else(|| like("2"));
         let mib =
             || value::whole(text, value::MIB, 1, u32::MAX).map(u64::from).map_err(|_| like("8G"));

@@ -132,7 +132,7 @@ impl PodGroup {
         );
         if self.address.kvm.is_none() {
             text.push_str(
-                "; its guests are emulated, since no device plugin is named with ?kvm=RESOURCE",
+                "; its guests are emulated because no device plugin was specified with ?kvm=RESOURCE",
             );
         }
         caller::notice(progress, &text);
@@ -158,7 +158,7 @@ impl PodGroup {
                 || began.elapsed() >= self.address.pending
             {
                 self.kubectl.delete(name).await?;
-                return Err(self.start_error(&pod, format!("the pod does not start: {reasons}")));
+                return Err(self.start_error(&pod, format!("the pod failed to start: {reasons}")));
             }
             if reasons != reported && !reasons.is_empty() {
                 caller::notice(progress, &format!("the pod {name} is waiting: {reasons}"));
@@ -171,16 +171,16 @@ impl PodGroup {
     fn start_error(&self, pod: &PodView, message: String) -> Error {
         let hint = if message.contains("Insufficient memory") {
             format!(
-                "the pod asks for {} MiB; `tests=1` or a lower `memory=` in the address makes it smaller",
+                "the pod requests {} MiB; to request less, set `tests=1` or a lower `memory=` in the address",
                 pod.memory_mib()
             )
         } else if message.contains("exec format error") || message.contains("no match for platform")
         {
-            "name the image's architecture in the address, such as `arch=amd64`".to_owned()
+            "specify the image's architecture in the address, such as `arch=amd64`".to_owned()
         } else if message.contains("Image") {
-            format!("`cargo xtask release` builds the image; push it as {}", self.address.image)
+            format!("build the image with `cargo xtask release` and push it as {}", self.address.image)
         } else {
-            format!("`kubectl --namespace={} events` may tell more", self.address.namespace)
+            format!("run `kubectl --namespace={} events` for details", self.address.namespace)
         };
         Error::new(ErrorKind::HostUnreachable, message).hint(hint)
     }

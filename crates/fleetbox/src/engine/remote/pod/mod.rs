@@ -46,7 +46,7 @@ impl PodRoute {
         let pod = self.group.kubectl.get(&self.name).await;
         let Some(end) = pod.ok().and_then(|pod| pod.end()) else { return Ok(()) };
         self.group.forget_listing();
-        Err(Error::new(ErrorKind::HostUnreachable, end).hint("the next start makes a new pod"))
+        Err(Error::new(ErrorKind::HostUnreachable, end).hint("the next start creates a new pod"))
     }
 
     /// Handles a failed first connection. `Ok` means that another attempt may succeed.
@@ -56,7 +56,7 @@ impl PodRoute {
             // No caller can have started a VM in this pod, and it would block one with the right image.
             self.group.kubectl.delete(&self.name).await?;
             return Err(error.hint(format!(
-                "push the image of this build with the tag {}, and write image=REGISTRY/fleetbox:{{tag}}", greeting::IMAGE_TAG
+                "push this build's image with the tag {}, and set image=REGISTRY/fleetbox:{{tag}}", greeting::IMAGE_TAG
             )));
         }
         if self.group.address.volume.is_some() {

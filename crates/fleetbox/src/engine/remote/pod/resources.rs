@@ -116,7 +116,7 @@ impl<'a> PodResources<'a> {
             self.storage_mib = None;
             caller::notice(
                 progress,
-                "the pod gets the namespace's default disk space; `storage=` in the address asks for more",
+                "the pod gets the namespace's default disk space; set `storage=` in the address to request more",
             );
         } else if mentions(&["exceeded quota"]) && fits_empty_quota(refusal) {
             return AfterRefusal::WaitForQuota;

@@ -52,7 +52,7 @@ impl PodView {
         let what = if self.is_deleted() {
             "the pod was deleted"
         } else if self.has_failed() || self.engine_state()["terminated"].is_object() {
-            "the pod has ended"
+            "the pod has terminated"
         } else {
             return None;
         };

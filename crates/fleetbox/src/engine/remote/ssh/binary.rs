@@ -9,8 +9,9 @@ use crate::base::{env, work};
 use crate::engine::remote::{greeting, send};
 use crate::sys::which::which;
 
-pub(super) const HOW_TO_GET: &str = "run `cargo install fleetbox-cli` with the same version or git revision as the library, here or on the host. \
-    For another platform or an older libc, build a static binary with `cargo xtask release`, and name it in FLEETBOX_HOST_COMMAND";
+pub(super) const HOW_TO_GET: &str = "run `cargo install fleetbox-cli` with the same version or git revision as \
+    the library, locally or on the remote host. For another platform or an older libc, build a static binary \
+    with `cargo xtask release` and point FLEETBOX_HOST_COMMAND at it";
 /// The offset of `e_machine` in an ELF header.
 const ELF_MACHINE_AT: usize = 18;
 
@@ -62,8 +63,8 @@ pub(super) async fn for_platform(platform: &str) -> Result<HostBinary> {
         _ => None,
     };
     let message =
-        format!("neither side has a fleetbox of build {} for {platform}", greeting::BUILD);
-    work::run("read the command", move |_| {
+        format!("neither side has a fleetbox binary of build {} for {platform}", greeting::BUILD);
+    work::run("read the fleetbox binary", move |_| {
         let mut error = Error::new(ErrorKind::HostUnreachable, message).hint(HOW_TO_GET);
         for path in candidates() {
             let content = std::fs::read(&path).map_err(|e| Error::io("read", &path, e))?;

@@ -42,7 +42,7 @@ pub(in crate::engine) struct SshRoute {
 impl SshRoute {
     /// The error is a hint.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
-        let hint = "write ssh://[user@]host[:port], and an IPv6 address in brackets";
+        let hint = "use ssh://[user@]host[:port], with brackets around an IPv6 address";
         let text = text.trim_end_matches('/');
         let (destination, port) = match text.rsplit_once(':').filter(|_| !text.ends_with(']')) {
             Some((rest, port)) => (rest, Some(port.parse().map_err(|_| hint)?)),
@@ -117,7 +117,7 @@ fn install_error(error: Error) -> Error {
     } else {
         binary::HOW_TO_GET
     };
-    error.within("cannot install the command").hint(hint)
+    error.within("cannot install the fleetbox binary").hint(hint)
 }
 
 /// The output of `uname -sm`, if a connection failed because the host has no binary of this build.

@@ -171,10 +171,10 @@ impl SeedAdditions {
         });
         let warnings: [(_, Vec<_>); 2] = [
             (
-                "fleetbox overrules these keys of the user data",
+                "fleetbox overrides these user data keys",
                 lost.into_iter().take(NAMED_MAX).collect(),
             ),
-            ("no known module of cloud-init reads these keys of the user data", unknown.collect()),
+            ("no known cloud-init module reads these user data keys", unknown.collect()),
         ];
         let warnings = warnings.into_iter().filter(|(_, keys)| !keys.is_empty());
         warnings.map(|(what, keys)| format!("{what}: {}", keys.join(", ").escape_debug())).collect()
