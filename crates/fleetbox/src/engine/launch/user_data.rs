@@ -70,7 +70,8 @@ pub(super) async fn is_done(
     let mut outcome = tokio::select! {
         outcome = ask(launch, session, &mut last_try) => outcome?,
         ended = ready::machine_ended(&record.name, hold) => {
-            return Err(ended.within("the user data did not finish").hint("a step may reboot the guest, but not power it off"));
+            return Err(ended.within("the user data did not finish")
+                .hint("a step may reboot the guest, but not power it off"));
         }
         time = late => {
             let message = format!("the user data did not finish within {} s", time.as_secs());

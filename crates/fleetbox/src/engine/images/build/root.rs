@@ -155,7 +155,8 @@ impl Tools {
         let probed = child::run(command, "become root in a user namespace", cancel, &|_| {});
         probed.map_err(|error| {
             error.hint(format!("this needs newuidmap: {}, and assign subordinate ids to the user: usermod \
-                --add-subuids 100000-165535 --add-subgids 100000-165535 USER; or build as root", HostPackage::IdMaps.hint()))
+                --add-subuids 100000-165535 --add-subgids 100000-165535 USER; or build as root",
+                HostPackage::IdMaps.hint()))
         })
     }
 
