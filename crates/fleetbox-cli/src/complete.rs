@@ -45,7 +45,7 @@ pub(crate) fn images(current: &OsStr) -> Vec<CompletionCandidate> {
         .filter(|image| image.reference.starts_with(&*typed))
         .map(|image| {
             let help = match image.state {
-                ImageState::Available => "can be fetched",
+                ImageState::Available => "available for download",
                 _ => "on this host",
             };
             CompletionCandidate::new(image.reference).help(Some(help.into()))

@@ -53,7 +53,7 @@ fn main() -> ExitCode {
     let runtime = match runtime(&args.command) {
         Ok(runtime) => runtime,
         Err(e) => {
-            report::failed_by("cannot start a runtime", &e);
+            report::failed_by("cannot start the async runtime", &e);
             return ExitCode::from(70);
         }
     };
@@ -103,7 +103,8 @@ fn runtime(command: &Command) -> std::io::Result<Runtime> {
 fn refuse(error: &clap::Error, words: &[OsString]) -> u8 {
     let asked = matches!(error.kind(), Usage::DisplayHelp | Usage::DisplayVersion);
     if asked || error.kind() == Usage::DisplayHelpOnMissingArgumentOrSubcommand {
-        let code = commands::printed(error.print());
+        let short_help = args::short_help::requested(error, words);
+        let code = commands::printed(short_help.as_ref().unwrap_or(error).print());
         return if asked { code } else { 2 };
     }
     report::wrong(&args::usage::wrong(error, words));

@@ -16,65 +16,66 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 #[derive(Debug, ClapArgs)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag of the command line")]
 pub(crate) struct Additions {
-    /// Boot this kernel: a bzImage, vmlinux or Image, a build tree, or a .deb [default: the image's]
+    /// Kernel to boot: a bzImage, vmlinux, Image, build tree or .deb [default: the image's kernel]
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, help_heading = "Kernel")]
     pub kernel: Option<PathBuf>,
-    /// Boot with this initrd [default: the image's, or one with the modules of --kernel]
+    /// Initrd to boot with [default: the image's initrd, or one containing the modules for `--kernel`]
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, help_heading = "Kernel")]
     pub initrd: Option<PathBuf>,
-    /// Add modules for --kernel to /lib/modules/RELEASE: a directory of them, or a .deb
+    /// Directory or .deb with modules for `--kernel`, to add to /lib/modules/RELEASE
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath, help_heading = "Kernel")]
     pub modules: Option<PathBuf>,
-    /// Add arguments to the kernel's command line (repeatable)
+    /// Append arguments to the kernel command line (repeatable)
     #[arg(long, value_name = "ARGS", help_heading = "Kernel")]
     pub kernel_args: Vec<String>,
-    /// Boot in seconds, without systemd and cloud-init
+    /// Boot in seconds by skipping systemd and cloud-init
     #[arg(long, help_heading = "Kernel")]
     pub lean: bool,
-    /// Listen for gdb on this host's loopback, where every user can connect, and boot with nokaslr
+    /// Start a gdb server on the host's loopback interface and boot with `nokaslr`. Any local user can connect
     #[arg(long, help_heading = "Kernel")]
     pub gdb: bool,
-    /// Leave the machine running if its boot fails, for `console` and `dump`
+    /// Keep the VM running if it fails to boot, so that you can use `console` and `dump`
     #[arg(long, help_heading = "Kernel")]
     pub keep_failed: bool,
-    /// Add a disk: NAME:SIZE, NAME:file=PATH (raw or qcow2) or NAME:image=IMAGE; after commas bus=virtio|scsi|nvme, serial=TEXT,
-    /// wwn=HEX, blocks=512/4096, rotational, no-discard, read-only, durable, shared, multipath (repeatable)
+    /// Add an extra disk: NAME:SIZE, NAME:file=PATH (raw or qcow2) or NAME:image=IMAGE (repeatable). Comma-separated
+    /// options may follow: bus=virtio|scsi|nvme, serial=TEXT, wwn=HEX, blocks=512/4096, rotational, no-discard,
+    /// read-only, durable, shared, multipath
     #[arg(long, value_name = "DISK", help_heading = "Storage")]
     pub add_disk: Vec<String>,
-    /// Give the machine slots for disks that `disk attach` attaches while it runs
+    /// Reserve slots for hot-plugging disks with `disk attach`
     #[arg(long, value_name = "N", value_parser = super::value::slots, help_heading = "Storage")]
     pub disk_slots: Option<u8>,
-    /// Share a directory of this host with the guest, live: HOST:GUEST, or HOST:GUEST:ro; needs virtiofsd (repeatable)
+    /// Share a live host directory with the guest; append `:ro` for read-only access (requires virtiofsd; repeatable)
     #[arg(long, value_name = "HOST:GUEST", value_parser = PathPair::mount, value_hint = ValueHint::DirPath, help_heading = "Storage")]
     pub mount: Vec<PathPair>,
-    /// Boot through firmware and the image's boot loader [default: start the kernel directly]
+    /// Boot through firmware and the image's boot loader [default: direct kernel boot]
     #[arg(long, value_parser = firmware(), help_heading = "Hardware")]
     pub firmware: Option<Firmware>,
-    /// Add a TPM 2; needs swtpm
+    /// Add a TPM 2.0 device (requires swtpm)
     #[arg(long, help_heading = "Hardware")]
     pub tpm: bool,
     /// Add an OEM string to the SMBIOS tables (repeatable)
     #[arg(long, value_name = "TEXT", help_heading = "Hardware")]
     pub smbios_string: Vec<String>,
-    /// Set the real-time clock at each start, in UTC, such as 2038-01-19T03:10:00
+    /// Set the real-time clock to this UTC time on every start, such as 2038-01-19T03:10:00
     #[arg(long, value_name = "DATE", value_parser = date, help_heading = "Hardware")]
     pub rtc_base: Option<SystemTime>,
-    /// Model of the CPUs, as QEMU names it
+    /// QEMU CPU model
     #[arg(long, value_name = "MODEL", help_heading = "Hardware")]
     pub cpu_model: Option<String>,
-    /// Sockets, cores in each socket and threads in each core, such as 2,2,1
+    /// Sockets, cores per socket and threads per core, such as 2,2,1
     #[arg(long, value_name = "S,C,T", value_parser = topology, conflicts_with = "cpus", help_heading = "Hardware")]
     pub cpu_topology: Option<[u32; 3]>,
-    /// Split the CPUs and the memory evenly into NUMA nodes
+    /// Split CPUs and memory evenly across this many NUMA nodes
     #[arg(long, value_name = "N", help_heading = "Hardware")]
     pub numa_nodes: Option<u32>,
-    /// Back the memory with huge pages that this host has reserved
+    /// Back guest memory with huge pages reserved on the host
     #[arg(long, help_heading = "Hardware")]
     pub hugepages: bool,
-    /// Use QEMU, and pass an argument to it; unsupported (repeatable)
+    /// Use QEMU and pass it this argument (unsupported; repeatable)
     #[arg(long, value_name = "ARG", allow_hyphen_values = true, help_heading = "Hardware")]
     pub qemu_arg: Vec<String>,
-    /// Use cloud-hypervisor, and pass an argument to it; unsupported (repeatable)
+    /// Use cloud-hypervisor and pass it this argument (unsupported; repeatable)
     #[arg(
         long,
         value_name = "ARG",
@@ -83,7 +84,7 @@ pub(crate) struct Additions {
         help_heading = "Hardware"
     )]
     pub cloud_hypervisor_arg: Vec<String>,
-    /// Add user data for cloud-init: a cloud-config, a script, or any other of its forms (repeatable)
+    /// Add cloud-init user data: a cloud-config, a script or any other format that cloud-init accepts (repeatable)
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, value_parser = text_of, help_heading = "First boot")]
     pub user_data: Vec<String>,
     /// Vendor data for cloud-init
@@ -95,16 +96,16 @@ pub(crate) struct Additions {
     /// Locale, such as `de_DE.UTF-8`
     #[arg(long, help_heading = "First boot")]
     pub locale: Option<String>,
-    /// Install packages, separated by commas
+    /// Comma-separated packages to install
     #[arg(long, value_name = "NAMES", value_delimiter = ',', help_heading = "First boot")]
     pub packages: Vec<String>,
-    /// Write a small file of this host into the guest (repeatable)
+    /// Copy a small host file into the guest (repeatable)
     #[arg(long, value_name = "HOST:GUEST", value_parser = file, value_hint = ValueHint::FilePath, help_heading = "First boot")]
     pub file: Vec<(String, Vec<u8>)>,
     /// Run a shell command as root (repeatable)
     #[arg(long, value_name = "COMMAND", help_heading = "First boot")]
     pub run_once: Vec<String>,
-    /// Give the guest's user a password, for a login at `console`
+    /// Set the guest user's password, for logging in with `console`
     #[arg(long, value_name = "PASSWORD", help_heading = "First boot")]
     pub console_login: Option<String>,
 }
@@ -115,14 +116,14 @@ fn firmware() -> impl TypedValueParser<Value = Firmware> {
 
 fn date(text: &str) -> Result<SystemTime, Refused> {
     humantime::parse_rfc3339_weak(text)
-        .map_err(|_| Refused::new("not a date", "write it as 2038-01-19T03:10:00"))
+        .map_err(|_| Refused::new("not a date", "use the format 2038-01-19T03:10:00"))
 }
 
 fn topology(text: &str) -> Result<[u32; 3], Refused> {
     let numbers: Option<Vec<u32>> = text.split(',').map(|part| part.parse().ok()).collect();
     let three = numbers.and_then(|numbers| numbers.try_into().ok());
     three.ok_or_else(|| {
-        Refused::new("not three numbers", "write SOCKETS,CORES,THREADS, such as 2,2,1")
+        Refused::new("not three numbers", "use the format SOCKETS,CORES,THREADS, such as 2,2,1")
     })
 }
 

@@ -15,65 +15,66 @@ use crate::complete;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CrashCommand {
-    /// Record a workload in a new machine, and find the first power cut after which a check fails
+    /// Record a workload in a new VM and find the earliest power cut that fails a check
     #[command(after_help = examples::CRASH_TEST)]
     Test(Box<CrashArgs>),
-    /// Check the state of a finding again
+    /// Rerun the check on a finding's crash state
     #[command(after_help = examples::CRASH_REPLAY)]
     Replay {
-        /// Name of the finding
+        /// Finding name, as printed by `crash test`
         #[arg(value_name = "FINDING", add = ArgValueCompleter::new(complete::snapshots))]
         name: String,
-        /// Another check [default: that of the test]
+        /// Check command to run [default: the original test's check]
         #[arg(long, value_name = "COMMAND")]
         check: Option<String>,
         #[command(flatten)]
         output: Output,
     },
-    /// Open a shell in a new machine with the state of a finding mounted
+    /// Open a shell in a new VM with a finding's crash state mounted
     #[command(after_help = examples::CRASH_SHELL)]
     Shell {
-        /// Name of the finding
+        /// Finding name, as printed by `crash test`
         #[arg(value_name = "FINDING", add = ArgValueCompleter::new(complete::snapshots))]
         name: String,
-        /// The program and its arguments; a single word is run as a shell command [default: a login shell]
+        /// Program and arguments; a single argument is run as a shell command [default: a login shell]
         #[arg(trailing_var_arg = true, value_name = "COMMAND", value_hint = ValueHint::CommandWithArguments)]
         command: Vec<OsString>,
     },
 }
 
 #[derive(Debug, ClapArgs)]
-#[command(mut_arg("memory", |arg| arg.help("Memory; a number alone is MiB [default: 1G]")))]
+#[command(mut_arg("memory", |arg| arg.help("Memory size (default unit: MiB) [default: 1G]")))]
 #[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct CrashArgs {
-    /// Runs before the disk is mounted, for example to stop the service that uses the mount point
+    /// Command to run before the disk is mounted, for example to stop a service that uses the mount point
     #[arg(long, value_name = "COMMAND", help_heading = "Test")]
     pub prepare: Option<String>,
-    /// Prepares the machine and the disk; no crash touches what it wrote
+    /// Command that sets up the VM and the disk. Its writes survive every crash
     #[arg(long, value_name = "COMMAND", help_heading = "Test")]
     pub setup: Option<String>,
-    /// The work to record; it runs or prints `mark TEXT` after each change that the program has acknowledged
+    /// Command to record. It should run or print `mark TEXT` after each acknowledged write
     #[arg(long, value_name = "COMMAND", help_heading = "Test")]
     pub workload: String,
-    /// Judges a crash state by its exit code; the marks before the crash are on its standard input
+    /// Command that exits with 0 if a crash state is valid. It receives the marks recorded before the crash on standard
+    /// input
     #[arg(long, value_name = "COMMAND", help_heading = "Test")]
     pub check: String,
-    /// Exit with 5 on any warning, such as a check that cannot fail or an unfinished budget
+    /// Exit with code 5 on any warning, such as a check that cannot fail or a budget that ran out
     #[arg(long, help_heading = "Test")]
     pub strict: bool,
     /// Do not warn if the workload writes to this path outside the disk (repeatable)
     #[arg(long, value_name = "PATH", help_heading = "Test")]
     pub allow_outside: Vec<String>,
-    /// Timeout of the set-up, and of the workload
+    /// Timeout for the setup and for the workload
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "10m", help_heading = "Test")]
     pub workload_timeout: Duration,
-    /// Timeout of one check, after which its state has failed
+    /// Timeout for each check; a check that times out fails
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "2m", help_heading = "Test")]
     pub check_timeout: Duration,
-    /// Ignore problems of the guest that match this regular expression (repeatable)
+    /// Ignore guest health problems that match this regular expression (repeatable)
     #[arg(long, value_name = "PATTERN", help_heading = "Test")]
     pub allow_health: Vec<String>,
-    /// Where to mount the disk; the directory's files are copied to it [default: an empty /data]
+    /// Where to mount the test disk; existing files in the directory are copied onto it [default: an empty /data]
     #[arg(long, value_name = "DIR", help_heading = "Recording")]
     pub mount_point: Option<String>,
     /// Writeback models; the workload runs once for each [default: lazy,eager,reordered]
@@ -82,41 +83,42 @@ pub(crate) struct CrashArgs {
     /// Also record without ext4's safety nets, to find bugs that other file systems expose
     #[arg(long, help_heading = "Recording")]
     pub portable: bool,
-    /// File system of the disk
+    /// File system for the test disk
     #[arg(long, value_name = "TYPE", default_value = "ext4", value_parser = file_systems(), help_heading = "Recording")]
     pub fs: FileSystem,
     /// Mount options
     #[arg(long, value_name = "OPTIONS", default_value = "defaults", help_heading = "Recording")]
     pub mount_options: String,
-    /// Disk size (default unit: GiB)
+    /// Test disk size (default unit: GiB)
     #[arg(long, value_name = "SIZE", default_value = "1G", help_heading = "Recording")]
     pub size: String,
-    /// Size limit of each recording, at most 1G (default unit: MiB)
+    /// Maximum size of each recording, up to 1G (default unit: MiB)
     #[arg(long, value_name = "SIZE", default_value = "256M", value_parser = amount_mib, help_heading = "Recording")]
     pub limit: u32,
-    /// Delay each flush, to catch a program that answers while its flush still runs
+    /// Delay each flush, to catch programs that acknowledge a write before its flush completes
     #[arg(long, value_name = "TIME", value_parser = time, help_heading = "Recording")]
     pub flush_delay: Option<Duration>,
-    /// Random subsets where there are too many unflushed blocks to try all; 0 tries no subsets anywhere
-    #[arg(long, value_name = "COUNT", default_value = "4", help_heading = "States")]
+    /// Number of random subsets of unflushed blocks to try when there are too many to try them all; 0 disables subsets
+    /// entirely
+    #[arg(long, value_name = "COUNT", default_value = "4", help_heading = "Crash states")]
     pub subsets: usize,
-    /// Seed of the subsets
-    #[arg(long, value_name = "NUMBER", default_value = "0", help_heading = "States")]
+    /// Random seed for choosing subsets
+    #[arg(long, value_name = "NUMBER", default_value = "0", help_heading = "Crash states")]
     pub seed: u64,
-    /// Tear writes at sectors of 512 bytes [default: at blocks of 4 KiB]
-    #[arg(long, help_heading = "States")]
+    /// Tear writes at 512-byte sectors instead of 4 KiB blocks
+    #[arg(long, help_heading = "Crash states")]
     pub by_sector: bool,
-    /// Check only this many states, the most telling ones first
-    #[arg(long, value_name = "COUNT", value_parser = count, help_heading = "States")]
+    /// Check at most this many states, starting with the most likely to reveal a bug
+    #[arg(long, value_name = "COUNT", value_parser = count, help_heading = "Crash states")]
     pub max_states: Option<usize>,
-    /// Begin no further state after this time of checking
-    #[arg(long, value_name = "TIME", value_parser = time, help_heading = "States")]
+    /// Stop starting new checks after checking for this long
+    #[arg(long, value_name = "TIME", value_parser = time, help_heading = "Crash states")]
     pub max_time: Option<Duration>,
-    /// Forks that check side by side [default: one per core, at most 8]
-    #[arg(long, value_name = "COUNT", value_parser = count, help_heading = "States")]
+    /// Number of forks that run checks in parallel [default: one per core, at most 8]
+    #[arg(long, value_name = "COUNT", value_parser = count, help_heading = "Crash states")]
     pub forks: Option<usize>,
-    /// Give each state a new fork, for a check that leaves data in the kernel or in a running server
-    #[arg(long, help_heading = "States")]
+    /// Use a new fork for each state, for checks that leave data in the kernel or in a running server
+    #[arg(long, help_heading = "Crash states")]
     pub fresh_forks: bool,
     #[command(flatten)]
     pub machine: Machine,

@@ -9,31 +9,31 @@ use crate::complete;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DiskCommand {
-    /// Attach a disk, and print its path in the guest. A disk that was detached comes back with its content
+    /// Attach a disk and print its guest path; a reattached disk keeps its data
     #[command(after_help = examples::DISK)]
     Attach {
-        /// Name of the machine
+        /// VM name
         #[arg(add = ArgValueCompleter::new(complete::vms))]
         name: String,
-        /// The disk, as for `up --add-disk`
+        /// Disk specification, in the same format as `up --add-disk`
         disk: String,
     },
-    /// Detach a disk, and keep its content
+    /// Detach a disk, keeping its data
     #[command(after_help = examples::DISK)]
     Detach {
-        /// Name of the machine
+        /// VM name
         #[arg(add = ArgValueCompleter::new(complete::vms))]
         name: String,
-        /// Name of the disk
+        /// Disk name
         disk: String,
     },
-    /// Grow the root disk with its file system
+    /// Grow the root disk and its file system
     #[command(after_help = examples::DISK)]
     Grow {
-        /// Name of the machine
+        /// VM name
         #[arg(add = ArgValueCompleter::new(complete::vms))]
         name: String,
-        /// The new size; a number alone is GiB
+        /// New size (default unit: GiB)
         #[arg(value_parser = disk_gib)]
         size: u32,
     },

@@ -2,38 +2,39 @@
 
 pub(super) const FLEETBOX: &str = "\
 Examples:
-  fleetbox up web                  Start a machine named web
+  fleetbox up web                  Start a VM named web
   fleetbox ssh web                 Open a shell in it
   fleetbox exec web -- uname -a    Run a program in it
   fleetbox rm web                  Delete it
-  fleetbox run -- uname -a         Run a program in a machine of its own
+  fleetbox run -- uname -a         Run a program in a temporary VM
 
 Values:
-  TIME   30s, 5m, 1m30s; a number alone is seconds
-  SIZE   512M, 2G, 1.5G, in units of 1024; each option says what a number alone means
+  TIME   30s, 5m, 1m30s (default unit: seconds)
+  SIZE   512M, 2G, 1.5G (powers of 1024; the default unit depends on the option)
 
 Exit codes:
   0      Success
-  1      The command failed, or a machine, image or snapshot that it names does not exist
+  1      The command failed, or the named VM, image or snapshot does not exist
   2      The request is invalid
-  3      This host lacks something; `fleetbox doctor` says what
+  3      The host is missing a requirement; run `fleetbox doctor` for details
   4      The guest failed
   5      A crash test is inconclusive
   70     A bug in fleetbox
   130    Interrupted
-  `run`, `runner`, `ssh` and `exec` exit with the exit code of the guest's command, with 128 plus
-  the number of the signal that ended it, or with 255 if it could not run.
+
+`run`, `runner`, `ssh` and `exec` return the guest command's exit code, 128 plus the signal number
+if a signal killed it, or 255 if it could not be run.
 
 Environment:
-  FLEETBOX_HOME   Directory of all machines and images [default: ~/.fleetbox]";
+  FLEETBOX_HOME   State directory, where VMs and images are stored [default: ~/.fleetbox]";
 
 pub(super) const UP: &str = "\
 Examples:
   fleetbox up web
   fleetbox up web --image ubuntu-24.04 --memory 2G --cpus 4
-  fleetbox up a b c                Three machines that reach each other by name
-  fleetbox up node -n 3            The cluster node: node-1, node-2 and node-3
-  fleetbox up copy --from before   A machine from the snapshot `before`";
+  fleetbox up a b c                Start three VMs that can reach each other by name
+  fleetbox up node -n 3            Start a cluster of node-1, node-2 and node-3
+  fleetbox up copy --from before   Start a VM from the snapshot `before`";
 
 pub(super) const CONSOLE: &str = "\
 Examples:
@@ -47,12 +48,12 @@ Examples:
 
 pub(super) const RESUME: &str = "\
 Examples:
-  fleetbox resume                  After vm.breakpoint(), or with FLEETBOX_PAUSE=failed";
+  fleetbox resume                  Continue after vm.breakpoint() or FLEETBOX_PAUSE=failed";
 
 pub(super) const DUMP: &str = "\
 Examples:
   fleetbox up dev --kernel bzImage --keep-failed
-  fleetbox dump dev vmcore         Also after a panic";
+  fleetbox dump dev vmcore         Works even after a kernel panic";
 
 pub(super) const DISK: &str = "\
 Examples:
@@ -110,7 +111,7 @@ Examples:
 
 pub(super) const CP: &str = "\
 Examples:
-  fleetbox cp site web:            Into the home of the machine's user
+  fleetbox cp site web:            Copy into the guest user's home directory
   fleetbox cp nginx.conf web:/tmp/nginx.conf
   fleetbox cp web:/var/log logs --max-bytes 500M";
 
@@ -145,7 +146,7 @@ Examples:
 pub(super) const NET_ISOLATE: &str = "\
 Examples:
   fleetbox net isolate web
-  fleetbox net isolate db-1 --network replication     Its clients still reach it";
+  fleetbox net isolate db-1 --network replication     Clients can still reach it";
 
 pub(super) const NET_ATTACH: &str = "\
 Examples:
@@ -158,13 +159,13 @@ Examples:
 pub(super) const NET_UNPLUG: &str = "\
 Examples:
   fleetbox net unplug web back
-  fleetbox net unplug web 02:00:00:00:00:07     One of several cards
-  fleetbox net heal web                         Plug it in again";
+  fleetbox net unplug web 02:00:00:00:00:07     Unplug a specific NIC
+  fleetbox net heal web                         Plug it back in";
 
 pub(super) const NET_PARTITION: &str = "\
 Examples:
   fleetbox net partition a,b / c
-  fleetbox net partition a b c     Each machine alone";
+  fleetbox net partition a b c     Put each VM in its own group";
 
 pub(super) const NET_CUT: &str = "\
 Examples:
@@ -193,7 +194,7 @@ pub(super) const NET_SHOW: &str = "\
 Examples:
   fleetbox net show
   fleetbox net show node -o json
-  fleetbox net show --traffic        Frames of each network card";
+  fleetbox net show --traffic        Show frame counts for each NIC";
 
 pub(super) const FAULT: &str = "\
 Examples:
@@ -263,7 +264,7 @@ Examples:
   fleetbox crash test --workload 'date > a; mark a' --check 'xargs -r ls'
   fleetbox crash test --strict --workload 'date > a; sync a .; mark a' --check 'xargs -r ls'
 
-`sh -e` runs the setup, the workload and the check at the mount point of a new disk in the guest.
+The setup, workload and check run in the guest with `sh -e`, in the mount point of a new disk.
 The check can also read the marks from the file $FLEETBOX_MARKS.
 The exit code is 1 if a state fails, and 5 if the result is inconclusive.";
 
@@ -280,7 +281,7 @@ pub(super) const RM: &str = "\
 Examples:
   fleetbox rm web
   fleetbox rm -y node
-  fleetbox rm -f web               Also succeeds if there is no web";
+  fleetbox rm -f web               Succeeds even if web does not exist";
 
 pub(super) const PRUNE: &str = "\
 Examples:
@@ -288,7 +289,8 @@ Examples:
   fleetbox prune -o json";
 
 pub(super) const SERVE: &str = "\
-The caller starts this command as FLEETBOX_HOST says, and has all of its rights.
+The client starts this command on the host named by `FLEETBOX_HOST`, and gains all of the
+command's privileges.
 
 Examples:
   fleetbox serve --stdio";
@@ -297,7 +299,7 @@ pub(super) const SNAPSHOT: &str = "\
 Examples:
   fleetbox snapshot save web before
   fleetbox up copy --from before
-  fleetbox rm -f copy              A snapshot stays while a machine that came from it runs
+  fleetbox rm -f copy              A snapshot cannot be deleted while a fork of it is running
   fleetbox snapshot rm before";
 
 pub(super) const SNAPSHOT_SAVE: &str = "\
@@ -317,7 +319,7 @@ Examples:
 pub(super) const SNAPSHOT_RM: &str = "\
 Examples:
   fleetbox snapshot rm before
-  fleetbox snapshot rm -f before   Also succeeds if there is no such snapshot";
+  fleetbox snapshot rm -f before   Succeeds even if the snapshot does not exist";
 
 pub(super) const IMAGE: &str = "\
 Examples:
@@ -339,7 +341,7 @@ Examples:
 pub(super) const IMAGE_RM: &str = "\
 Examples:
   fleetbox image rm debian-12
-  fleetbox image rm -f web-base    Even if machines are based on it";
+  fleetbox image rm -f web-base    Delete it even if VMs are based on it";
 
 pub(super) const IMAGE_IMPORT: &str = "\
 Examples:

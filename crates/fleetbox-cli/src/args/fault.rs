@@ -20,19 +20,19 @@ pub(crate) struct Fault {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum FaultCommand {
-    /// Cut the power: data that was not synced may be lost; `up` boots the machine again
+    /// Cut the power, which may lose unsynced data; use `up` to boot the VM again
     #[command(after_help = examples::FAULT_POWER_CUT)]
     PowerCut {
         #[command(flatten)]
         machines: Machines,
-        /// Let durable disks keep about half of their unflushed blocks, which this seed chooses
+        /// Keep about half of the unflushed blocks on durable disks, chosen with this random seed
         #[arg(long, value_name = "SEED")]
         torn: Option<u64>,
     },
-    /// Cut the power of members of one cluster at one instant
+    /// Cut the power to several VMs in a cluster at the same instant
     #[command(after_help = examples::FAULT_BLACKOUT)]
     Blackout(Machines),
-    /// Press the reset button and wait until the machine answers again
+    /// Hard-reset VMs and wait until they are ready again
     #[command(after_help = examples::FAULT_RESET)]
     Reset(Machines),
     /// Pause the virtual CPUs; `ssh` waits until they resume
@@ -41,44 +41,44 @@ pub(crate) enum FaultCommand {
     /// Resume paused virtual CPUs
     #[command(after_help = examples::FAULT_RESUME)]
     Resume(Machines),
-    /// Take memory from the guest with a balloon device, or give it back
+    /// Reclaim guest memory with a balloon device, or return it
     #[command(after_help = examples::FAULT_MEMORY)]
     Memory {
         #[command(flatten)]
         machines: Machines,
-        /// Total amount to take, 0 to give all back; a number alone is MiB
+        /// Total memory to reclaim; 0 returns all of it (default unit: MiB)
         #[arg(long, alias = "take-mib", value_name = "SIZE", value_parser = amount_mib)]
         take: u32,
     },
-    /// Make the disk slow, failing or full
+    /// Throttle a disk, inject I/O errors or fill it up
     #[command(override_usage = "fleetbox fault disk [OPTIONS] <NAME>...", after_help = examples::FAULT_DISK)]
     Disk(Disk),
-    /// Move the guest's wall clock
+    /// Shift the guest's wall clock
     #[command(after_help = examples::FAULT_CLOCK)]
     Clock {
         #[command(flatten)]
         machines: Machines,
-        /// Move the clock by this time; a minus sign moves it back
+        /// How far to shift the clock; a negative value moves it back
         #[arg(long, value_name = "TIME", value_parser = jump_ms, allow_hyphen_values = true)]
         by: i64,
     },
-    /// Draw a random schedule of faults, print it, carry it out and heal everything
+    /// Generate, print and run a random fault plan, then heal all faults
     #[command(after_help = examples::FAULT_PLAN)]
     Plan(Plan),
-    /// Carry out a schedule of faults that `fault plan` printed
+    /// Run a fault plan saved from `fault plan`
     #[command(after_help = examples::FAULT_REPLAY)]
     Replay {
-        /// Name of the cluster, or of a machine in it
+        /// Name of the cluster or one of its VMs
         #[arg(value_name = "CLUSTER", add = ArgValueCompleter::new(complete::names))]
         name: String,
-        /// The file of the schedule; `-` is standard input
+        /// Plan file, or `-` for standard input
         #[arg(value_hint = ValueHint::FilePath)]
         file: PathBuf,
     },
-    /// Print the history of a cluster: faults, heals, boots, ends of machines, power cuts, pauses, …
+    /// Show a cluster's history: faults, heals, boots, stops, power cuts, pauses and more
     #[command(after_help = examples::FAULT_TIMELINE)]
     Timeline {
-        /// Name of the cluster, or of a machine in it
+        /// Name of the cluster or one of its VMs
         #[arg(value_name = "CLUSTER", add = ArgValueCompleter::new(complete::names))]
         name: String,
         #[command(flatten)]
@@ -92,7 +92,7 @@ pub(crate) enum FaultCommand {
 pub(crate) struct Disk {
     #[command(flatten)]
     pub machines: Machines,
-    /// Name of the disk
+    /// Disk name
     #[arg(long = "disk", value_name = "DISK", default_value = "root", conflicts_with_all = ["leave", "heal"])]
     pub which: String,
     /// Impair only this controller of a multipath disk: 0 or 1
@@ -101,10 +101,10 @@ pub(crate) struct Disk {
     /// Limit the disk to this many requests per second
     #[arg(long, value_name = "NUMBER")]
     pub iops: Option<u64>,
-    /// Limit reads and writes to this much per second; a number alone is KiB
+    /// Limit read and write throughput per second (default unit: KiB)
     #[arg(long, value_name = "SIZE", value_parser = rate_kib)]
     pub kib_per_s: Option<u64>,
-    /// Delay each flush of a durable disk by this time
+    /// Delay each flush on a durable disk by this long
     #[arg(long, value_name = "TIME", value_parser = time)]
     pub flush_delay: Option<Duration>,
     /// Fail every read
@@ -113,35 +113,36 @@ pub(crate) struct Disk {
     /// Fail every write
     #[arg(long)]
     pub write_errors: bool,
-    /// Fill the root file system until this much is free; a number alone is MiB
+    /// Fill the root file system, leaving this much free (default unit: MiB)
     #[arg(long, alias = "leave-mib", value_name = "SIZE", value_parser = amount_mib)]
     pub leave: Option<u32>,
-    /// Heal all faults of all disks and free what `--leave` filled
+    /// Heal all faults on all disks, and free the space filled by `--leave`
     #[arg(long, conflicts_with_all = ["iops", "kib_per_s", "read_errors", "write_errors", "flush_delay", "leave"])]
     pub heal: bool,
 }
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Plan {
-    /// Name of the cluster, or of a machine in it
+    /// Name of the cluster or one of its VMs
     #[arg(value_name = "CLUSTER", add = ArgValueCompleter::new(complete::names))]
     pub name: String,
-    /// Random seed; the same seed and settings give the same schedule [default: random]
+    /// Random seed; the same seed and settings produce the same plan [default: random]
     #[arg(long, value_name = "NUMBER", allow_hyphen_values = true)]
     pub seed: Option<u64>,
-    /// Length of the schedule
+    /// Total duration of the plan
     #[arg(long, value_name = "TIME", default_value = "1m", value_parser = time)]
     pub over: Duration,
-    /// Kinds of faults, separated by commas [default: those up to `clock` that the machines' backends support]
+    /// Comma-separated fault kinds [default: all that the VMs' backends support, except slow-flush, torn-cut and
+    /// blackout]
     #[arg(long, value_name = "KIND", value_delimiter = ',', value_parser = kinds())]
     pub kinds: Option<Vec<PlanKind>>,
-    /// Average time from one fault to the next
+    /// Average time between faults
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = time)]
     pub mean_gap: Duration,
-    /// Average length of a fault
+    /// Average duration of a fault
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = time)]
     pub mean_length: Duration,
-    /// Print the schedule only
+    /// Print the plan without running it
     #[arg(long)]
     pub dry_run: bool,
 }
@@ -154,7 +155,7 @@ fn kinds() -> impl TypedValueParser<Value = PlanKind> {
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Machines {
-    /// Names of machines, or of clusters for all their machines
+    /// VM or cluster names; a cluster name selects all of its VMs
     #[arg(required = true, value_name = "NAME", add = ArgValueCompleter::new(complete::names))]
     pub names: Vec<String>,
 }

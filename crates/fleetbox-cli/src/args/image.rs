@@ -18,19 +18,19 @@ pub(crate) struct Image {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ImageCommand {
-    /// List the images on this host and those that can be fetched
+    /// List local images and images available for download
     #[command(visible_alias = "list", after_help = examples::IMAGE_LS)]
     Ls(Output),
-    /// Fetch an image
+    /// Download an image
     #[command(after_help = examples::IMAGE_PULL)]
     Pull {
-        /// An alias, or a URL; append `#sha256=…` or `#sha512=…` to pin its content
+        /// Image alias or URL; append `#sha256=…` or `#sha512=…` to pin the checksum
         #[arg(add = ArgValueCompleter::new(complete::images))]
         image: String,
-        /// Architecture [default: the host's]
+        /// Image architecture [default: same as the host]
         #[arg(long)]
         arch: Option<Arch>,
-        /// Ask the server of a URL for a newer version of a cached image, and fetch it if there is one
+        /// Check the URL for a newer version of a cached image, and download it if found
         #[arg(long)]
         refresh: bool,
     },
@@ -40,28 +40,28 @@ pub(crate) enum ImageCommand {
         /// Images to delete
         #[arg(required = true, value_name = "IMAGE", add = ArgValueCompleter::new(complete::images))]
         images: Vec<String>,
-        /// Delete an image even if it is in use: machines based on it can never start again, and images derived from
-        /// it are deleted too. Ignore images that do not exist
+        /// Delete images even if they are in use, and ignore missing ones. VMs based on a deleted image can never start
+        /// again, and derived images are deleted too
         #[arg(short, long)]
         force: bool,
     },
-    /// Add a disk file as an image
+    /// Import a disk file as an image
     #[command(after_help = examples::IMAGE_IMPORT)]
     Import {
-        /// A raw or qcow2 disk, which may be packed with gzip, xz or zstd
+        /// Raw or qcow2 disk file, optionally compressed with gzip, xz or zstd
         #[arg(value_hint = ValueHint::FilePath)]
         path: PathBuf,
-        /// Name of the image
+        /// Name for the new image
         alias: String,
-        /// Architecture [default: the host's]
+        /// Image architecture [default: same as the host]
         #[arg(long)]
         arch: Option<Arch>,
-        /// Also read the files that a qcow2 disk is based on, which must be in its directory. Use this only if you
-        /// trust whoever made them
+        /// Also read the qcow2 backing files, which must be in the same directory. Only use this with files that you
+        /// trust
         #[arg(long)]
         backing: bool,
     },
-    /// Build debian-12 or debian-13 from Debian packages, or with -f an image based on another image
+    /// Build debian-12 or debian-13 from packages, or derive an image from another with `-f`
     #[command(after_help = examples::IMAGE_BUILD)]
     Build(ImageBuild),
 }
@@ -69,20 +69,20 @@ pub(crate) enum ImageCommand {
 #[derive(Debug, ClapArgs)]
 #[command(group = clap::ArgGroup::new("what").args(["alias", "file"]).required(true))]
 pub(crate) struct ImageBuild {
-    /// debian-12 or debian-13. The build takes about a minute, and 1.5 GiB in /var/tmp or TMPDIR meanwhile
+    /// debian-12 or debian-13. The build takes about a minute and temporarily uses 1.5 GiB in /var/tmp or TMPDIR
     pub alias: Option<String>,
-    /// Build the image from another one by the steps in FILE: lines such as `from debian-12`, `run apt-get install -y
-    /// nginx`, `copy site /var/www/html`, `env NAME=VALUE` and `# comments`; `\` at the end of a line continues it. The
-    /// results of steps are cached
+    /// Derive an image by running the steps in FILE, one per line, such as `from debian-12`,
+    /// `run apt-get install -y nginx`, `copy site /var/www/html` or `env NAME=VALUE`. `#` starts a comment, and a
+    /// trailing `\` continues a line. Step results are cached
     #[arg(short, long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub file: Option<PathBuf>,
-    /// Name of the image; required with --include [default: the alias; with -f, a number]
+    /// Name for the new image; required with `--include` [default: the alias, or a generated ID with `-f`]
     #[arg(long = "as", value_name = "NAME")]
     pub name: Option<String>,
-    /// Architecture [default: the host's]
+    /// Image architecture [default: same as the host]
     #[arg(long)]
     pub arch: Option<Arch>,
-    /// Also install these packages, separated by commas
+    /// Comma-separated extra packages to install
     #[arg(
         long = "include",
         alias = "package",
@@ -92,19 +92,20 @@ pub(crate) struct ImageBuild {
         help_heading = "Without -f"
     )]
     pub packages: Vec<String>,
-    /// Take all packages from this Debian mirror [default: the host's own sources]
+    /// Download all packages from this Debian mirror [default: the host's APT sources]
     #[arg(long, value_name = "URL", conflicts_with = "file", help_heading = "Without -f")]
     pub mirror: Option<String>,
-    /// Virtual CPUs of the machine that runs the steps [default: 2]
+    /// Number of virtual CPUs for the build VM [default: 2]
     #[arg(long, value_parser = cpus, conflicts_with = "alias", help_heading = "With -f")]
     pub cpus: Option<u32>,
-    /// Memory of the machine that runs the steps; a number alone is MiB [default: 4G]
+    /// Memory size of the build VM (default unit: MiB) [default: 4G]
     #[arg(long, value_name = "SIZE", value_parser = memory_mib, conflicts_with = "alias", help_heading = "With -f")]
     pub memory: Option<u32>,
-    /// Size of the image's disk; its machines cannot have a smaller one. A number alone is GiB [default: 20G]
+    /// Image disk size, which is also the minimum for VMs that use the image (default unit: GiB) [default: 20G]
     #[arg(long, value_name = "SIZE", value_parser = disk_gib, conflicts_with = "alias", help_heading = "With -f")]
     pub disk: Option<u32>,
-    /// Limit what the steps reach: `deny`, or destinations as in `net egress`, separated by commas [default: allow]
+    /// Restrict the build's outbound traffic: `deny`, or comma-separated destinations to allow (see `net egress`)
+    /// [default: allow]
     #[arg(long, value_name = "POLICY", value_parser = super::net::policy, conflicts_with = "alias", help_heading = "With -f")]
     pub egress: Option<Egress>,
 }

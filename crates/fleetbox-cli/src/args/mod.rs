@@ -11,7 +11,10 @@ pub(crate) mod machine;
 pub(crate) mod net;
 pub(crate) mod process;
 #[cfg(test)]
+mod reference;
+#[cfg(test)]
 mod released;
+pub(crate) mod short_help;
 pub(crate) mod snapshot;
 pub(crate) mod start;
 pub(crate) mod usage;
@@ -27,16 +30,19 @@ use self::existing::{
 use self::process::{Exec, Ssh};
 use self::start::{Run, Runner, Up};
 
-/// Throw-away Linux machines: real kernels, booted from stock cloud images.
+/// Lists the global options after a command's own options, and before clap's `--help` (999).
+const GLOBAL_ORDER: usize = 900;
+
+/// Disposable Linux VMs with real kernels, booted from stock cloud images.
 #[derive(Debug, Parser)]
 #[command(name = "fleetbox", version, propagate_version = true, subcommand_required = true)]
 #[command(max_term_width = 100, after_help = examples::FLEETBOX)]
 pub(crate) struct Args {
-    /// Print more on standard error (repeatable)
-    #[arg(short, long, action = clap::ArgAction::Count, global = true)]
+    /// Show detailed progress and logs (repeat for more)
+    #[arg(short, long, action = clap::ArgAction::Count, global = true, display_order = GLOBAL_ORDER)]
     pub verbose: u8,
-    /// Use another host: `ssh://HOST`, `k8s://NAMESPACE`, or a list
-    #[arg(long, value_name = "ADDRESS", global = true)]
+    /// Use a remote host: `ssh://HOST`, `k8s://NAMESPACE` or a list
+    #[arg(long, value_name = "ADDRESS", global = true, display_order = GLOBAL_ORDER)]
     pub host: Option<String>,
     #[command(subcommand)]
     pub command: Command,
@@ -44,123 +50,123 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Start machines: create those that are missing, boot those that are stopped
+    /// Start VMs, creating any that do not exist yet
     #[command(visible_alias = "start", after_help = examples::UP)]
     Up(Box<Up>),
-    /// Stop machines and keep their disks
+    /// Stop VMs, keeping their disks
     #[command(visible_aliases = ["stop", "halt"], after_help = examples::DOWN)]
     Down(Down),
-    /// Reboot machines and wait until they answer; start those that are stopped
+    /// Reboot VMs (or start stopped ones) and wait until they are ready
     #[command(visible_alias = "reboot", after_help = examples::RESTART)]
     Restart(Restart),
-    /// List machines
+    /// List VMs
     #[command(visible_aliases = ["list", "ps"], after_help = examples::LS)]
     Ls(Ls),
-    /// Print all details of machines
+    /// Show detailed information about VMs
     #[command(after_help = examples::INSPECT)]
     Inspect(Inspect),
-    /// Run a command in a new machine, which is deleted when the command ends
+    /// Run a command in a new VM, then delete the VM
     #[command(after_help = examples::RUN)]
     Run(Box<Run>),
-    /// Run a program of this host, such as a test binary, in a new machine; for cargo's `runner`
+    /// Run a host program, such as a test binary, in a new VM (for use as a Cargo runner)
     #[command(after_help = examples::RUNNER)]
     Runner(Box<Runner>),
-    /// Prepare the images, golden machines and set-ups of a workspace's tests, without running the tests
+    /// Prepare a workspace's images, golden snapshots and setups without running its tests
     #[command(after_help = examples::WARM)]
     Warm {
-        /// Prepare only the tests with this text in their names (repeatable)
+        /// Only prepare tests whose names contain this text (repeatable)
         #[arg(long, value_name = "TEXT")]
         only: Vec<String>,
-        /// Also prepare the tests that are ignored
+        /// Also prepare ignored tests
         #[arg(long)]
         include_ignored: bool,
-        /// Options for `cargo test`, such as --workspace
+        /// Options to pass to `cargo test`, such as `--workspace`
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "CARGO_OPTION")]
         options: Vec<String>,
     },
     /// Resume tests that are paused at a breakpoint
     #[command(after_help = examples::RESUME)]
     Resume(Resume),
-    /// Open a shell in a machine, or run a shell command there
+    /// Open a shell or run a shell command in a VM
     #[command(visible_alias = "shell", after_help = examples::SSH)]
     Ssh(Ssh),
-    /// Run a program in a machine, without a shell
+    /// Run a program in a VM, without a shell
     #[command(after_help = examples::EXEC)]
     Exec(Exec),
-    /// Copy a file or directory to or from a machine
+    /// Copy a file or directory to or from a VM
     #[command(after_help = examples::CP)]
     Cp(Cp),
-    /// Print an OpenSSH client configuration for machines
+    /// Print an OpenSSH client configuration for VMs
     #[command(after_help = examples::SSH_CONFIG)]
     SshConfig(Names),
-    /// Print the console output of a machine
+    /// Print a VM's console output
     #[command(after_help = examples::LOGS)]
     Logs(Logs),
-    /// Connect this terminal to the serial console of a machine; `~.` at the start of a line leaves
+    /// Attach to a VM's serial console (type `~.` at the start of a line to detach)
     #[command(after_help = examples::CONSOLE)]
     Console(Console),
-    /// Write the memory of a running machine to a file, for crash and drgn
+    /// Dump a running VM's memory to a file, for analysis with `crash` or `drgn`
     #[command(after_help = examples::DUMP)]
     Dump(Dump),
-    /// Attach, detach and grow the disks of a running machine
+    /// Attach, detach and grow the disks of a running VM
     #[command(subcommand, after_help = examples::DISK)]
     Disk(disk::DiskCommand),
-    /// Forward an address of this host to a port of a machine
+    /// Forward a host port to a VM
     #[command(after_help = examples::PORT)]
     Port(Port),
-    /// Break and heal the network of running machines
+    /// Inject and heal network faults, manage NICs and capture packets
     #[command(after_help = examples::NET)]
     Net(net::Net),
-    /// Inject faults into running machines: power cut, reset, pause, memory, disk, clock
+    /// Inject faults into running VMs: power cut, reset, pause, memory, disk, clock
     #[command(after_help = examples::FAULT)]
     Fault(fault::Fault),
-    /// Find writes that a power cut loses: record a workload, and check each state that a crash may leave
+    /// Test crash consistency by checking the disk states that a power cut could leave
     #[command(subcommand, after_help = examples::CRASH)]
     Crash(crash::CrashCommand),
-    /// Delete machines and their disks
+    /// Delete VMs and their disks
     #[command(visible_aliases = ["remove", "destroy", "delete"], after_help = examples::RM)]
     Rm(Rm),
-    /// Remove and list leftovers of killed processes, and unusable golden machines
+    /// Remove unusable golden snapshots and anything left behind by killed processes
     #[command(after_help = examples::PRUNE)]
     Prune(Output),
-    /// Save running machines and revert them; list and delete snapshots
+    /// Save, revert to, list and delete snapshots
     #[command(after_help = examples::SNAPSHOT)]
     Snapshot(snapshot::Snapshot),
     /// Manage images
     #[command(after_help = examples::IMAGE)]
     Image(image::Image),
-    /// Check whether this host can run machines, and say how to fix what is missing
+    /// Check whether this host can run VMs, and suggest fixes
     #[command(after_help = examples::DOCTOR)]
     Doctor(Doctor),
-    /// Run machines for the caller at the other end of standard input and output
+    /// Run VMs for a remote client, over standard input and output
     #[command(after_help = examples::SERVE)]
     Serve {
-        /// Use standard input and output
+        /// Communicate over standard input and output
         #[arg(long, required_unless_present = "until_idle")]
         stdio: bool,
-        /// Only wait until there was no caller and no machine for this time, as a pod's first process
+        /// Do not serve; exit after this long with no clients and no VMs (for use as a pod's main process)
         #[arg(long, value_name = "TIME", value_parser = value::time, conflicts_with = "stdio")]
         until_idle: Option<std::time::Duration>,
     },
     /// Print the version
     #[command(after_help = examples::VERSION)]
     Version(Output),
-    /// Print the shell code that enables completion
+    /// Print a shell completion script
     #[command(after_help = examples::COMPLETION)]
     Completion {
-        /// The shell
+        /// Shell to generate the script for
         shell: CompletionShell,
     },
-    /// Write manual pages
+    /// Generate man pages
     #[command(after_help = examples::MAN)]
     Man {
-        /// The directory to write them to
+        /// Output directory
         directory: PathBuf,
     },
-    /// Pass a connection to a machine's port over standard output, for OpenSSH's `ProxyUseFdpass`
+    /// Pass a connection to a VM's port over standard output, for OpenSSH's `ProxyUseFdpass`
     #[command(hide = true)]
     Proxy { name: String, port: u16 },
-    /// Keep the connection to a machine for later commands
+    /// Keep a connection to a VM open for later commands to reuse
     #[command(hide = true)]
     Keeper { name: String },
 }
@@ -230,18 +236,18 @@ pub(crate) enum Format {
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Output {
-    /// Format of the result on standard output
+    /// Output format
     #[arg(short, long, value_name = "FORMAT", default_value = "text", help_heading = "Output")]
     pub output: Format,
 }
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Doctor {
-    /// Also boot, fork, reboot, cut and stop throw-away machines of this image [default: debian-12]
+    /// Also boot, fork, reboot, power-cut and stop temporary VMs using this image [default: debian-12]
     #[arg(long, value_name = "IMAGE", num_args = 0..=1, default_missing_value = fleetbox::DEFAULT_IMAGE)]
     #[arg(add = clap_complete::ArgValueCompleter::new(crate::complete::images))]
     pub boot: Option<String>,
-    /// With --boot, also fail if a guest would be emulated, another backend would take over, or forks do not work
+    /// With `--boot`, also fail if guests would be emulated, a fallback backend would be used, or forking does not work
     #[arg(long, requires = "boot")]
     pub strict: bool,
     #[command(flatten)]

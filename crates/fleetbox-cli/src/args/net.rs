@@ -19,108 +19,108 @@ pub(crate) struct Net {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum NetCommand {
-    /// Run a program of this host inside a cluster's network, where it reaches the VMs by address and name
+    /// Run a host program in a cluster's network, where it can reach VMs by name or address
     #[command(after_help = examples::NET_RUN)]
     Run {
-        /// Name of the cluster, or of one of its VMs
+        /// Name of the cluster or one of its VMs
         #[arg(add = ArgValueCompleter::new(complete::names))]
         name: String,
-        /// The program and its arguments
+        /// Program and arguments
         #[arg(required = true, trailing_var_arg = true, value_name = "COMMAND", value_hint = ValueHint::CommandWithArguments)]
         command: Vec<std::ffi::OsString>,
     },
-    /// Cut a machine off from all other machines and the outside world; `ssh` still reaches it
+    /// Isolate a VM from other VMs and the outside world; `ssh` still works
     #[command(after_help = examples::NET_ISOLATE)]
     Isolate {
-        /// Name of the machine
+        /// VM name
         #[arg(value_name = "NAME", add = ArgValueCompleter::new(complete::vms))]
         vm: String,
         #[command(flatten)]
         on: OnNetwork,
     },
-    /// Block all traffic between groups of machines
+    /// Block all traffic between groups of VMs
     #[command(after_help = examples::NET_PARTITION)]
     Partition {
-        /// Names of machines, groups separated by `/`; without a `/` each word is a group
+        /// VM names, with `/` between groups; without a `/`, each argument is its own group
         #[arg(required = true, value_name = "NAME", add = ArgValueCompleter::new(complete::vms))]
         groups: Vec<String>,
         #[command(flatten)]
         on: OnNetwork,
     },
-    /// Block traffic from one machine to another; the opposite direction stays open
+    /// Block traffic from one VM to another, in that direction only
     #[command(after_help = examples::NET_CUT)]
     Cut {
-        /// The machine whose frames are dropped
+        /// Source VM
         #[arg(add = ArgValueCompleter::new(complete::vms))]
         from: String,
-        /// The machine that no longer receives them
+        /// Destination VM
         #[arg(add = ArgValueCompleter::new(complete::vms))]
         to: String,
         #[command(flatten)]
         on: OnNetwork,
     },
-    /// Pull the cable of a machine's network card: the guest sees that the link is down
+    /// Unplug a NIC's cable, so that the guest sees the link go down
     #[command(after_help = examples::NET_UNPLUG)]
     Unplug {
-        /// Name of the machine
+        /// VM name
         #[arg(value_name = "NAME", add = ArgValueCompleter::new(complete::vms))]
         vm: String,
-        /// A network, for the machine's cards there, or the MAC address of a card
+        /// MAC address of a NIC, or a network name to unplug all of the VM's NICs on that network
         #[arg(default_value = "main")]
         nic: String,
     },
-    /// Impair the link of a machine, or the link between two machines: latency, loss, bandwidth, …
+    /// Add latency, packet loss or other impairments to a VM's link, or between two VMs
     #[command(after_help = examples::NET_LINK)]
     Link(Link),
-    /// Set which destinations outside the cluster machines can reach
+    /// Control which destinations VMs can reach outside their cluster
     #[command(after_help = examples::NET_EGRESS)]
     Egress(Egress),
-    /// Attach a network card to a running machine, and print its MAC address
+    /// Attach a NIC to a running VM and print its MAC address
     #[command(after_help = examples::NET_ATTACH)]
     Attach {
-        /// Name of the machine
+        /// VM name
         #[arg(value_name = "NAME", add = ArgValueCompleter::new(complete::vms))]
         vm: String,
-        /// A further network of its cluster; with `:mac=ADDRESS` as in `up --nic`
+        /// One of the cluster's extra networks, optionally followed by `:mac=ADDRESS` as in `up --nic`
         #[arg(value_parser = nic, value_name = "NETWORK")]
         nic: Nic,
     },
-    /// Detach a network card that `net attach` attached
+    /// Detach a NIC that was added with `net attach`
     #[command(after_help = examples::NET_DETACH)]
     Detach {
-        /// Name of the machine
+        /// VM name
         #[arg(value_name = "NAME", add = ArgValueCompleter::new(complete::vms))]
         vm: String,
-        /// The card's MAC address
+        /// MAC address of the NIC
         mac: String,
     },
-    /// Write packets to a file for Wireshark and tcpdump, until Ctrl-C
+    /// Capture packets for Wireshark or tcpdump until you press Ctrl-C
     #[command(after_help = examples::NET_CAPTURE)]
     Capture {
-        /// Name of a machine, or of a cluster for everything between its machines
+        /// VM name, or a cluster name to capture all traffic between its VMs
         #[arg(add = ArgValueCompleter::new(complete::vms))]
         name: String,
-        /// The pcapng file, which is replaced if it exists; `-` is standard output
+        /// Output pcapng file (overwritten if it exists), or `-` for standard output
         #[arg(short, long, value_name = "FILE", value_hint = ValueHint::FilePath)]
         write: PathBuf,
-        /// Write all packets of this network of the cluster
+        /// Capture all packets on this cluster network
         #[arg(long, value_name = "NETWORK")]
         network: Option<String>,
     },
-    /// Heal all network faults of a cluster
+    /// Heal all network faults in a cluster
     #[command(after_help = examples::NET_HEAL)]
     Heal {
-        /// Name of the cluster, or of a machine in it
+        /// Name of the cluster or one of its VMs
         #[arg(value_name = "CLUSTER", add = ArgValueCompleter::new(complete::vms))]
         name: String,
     },
-    /// List the active faults of networks and disks
+    /// List active network and disk faults
     #[command(after_help = examples::NET_SHOW)]
     Show {
-        /// Names of clusters, or of machines in them [default: all clusters]
+        /// Names of clusters or their VMs [default: all clusters]
         #[arg(value_name = "CLUSTER", add = ArgValueCompleter::new(complete::vms))]
         names: Vec<String>,
-        /// List the machines' network cards instead, with the frames that passed them, were lost, or were dropped by the gateway
+        /// List NICs instead, with the number of frames sent, received, lost and dropped by the gateway
         #[arg(long)]
         traffic: bool,
         #[command(flatten)]
@@ -131,47 +131,47 @@ pub(crate) enum NetCommand {
 /// The scope of a fault.
 #[derive(Debug, ClapArgs)]
 pub(crate) struct OnNetwork {
-    /// Break only this network of the cluster, such as `main` or that of a `--nic` [default: all networks]
+    /// Apply the fault only to this network: `main`, or one added with `--nic` [default: all networks]
     #[arg(long, value_name = "NETWORK")]
     pub network: Option<String>,
 }
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Link {
-    /// Name of the machine
+    /// VM name
     #[arg(value_name = "NAME", add = ArgValueCompleter::new(complete::vms))]
     pub vm: String,
-    /// Name of the machine at the other end [default: all other machines and the outside world]
+    /// VM at the other end of the link [default: all other VMs and the outside world]
     #[arg(add = ArgValueCompleter::new(complete::vms))]
     pub peer: Option<String>,
-    /// Delay frames by this time, each way
+    /// Latency to add in each direction
     #[arg(long, value_name = "TIME", value_parser = time_or_zero)]
     pub latency: Option<Duration>,
-    /// Vary the latency by up to this time
+    /// Vary the latency by up to this much
     #[arg(long, value_name = "TIME", value_parser = time_or_zero, requires = "latency")]
     pub jitter: Option<Duration>,
-    /// Lose this share of the frames: 10% or 0.1
-    #[arg(long, value_name = "SHARE", value_parser = share)]
+    /// Fraction of frames to drop, such as 10% or 0.1
+    #[arg(long, value_name = "FRACTION", value_parser = share)]
     pub loss: Option<f64>,
-    /// Deliver this share of the frames twice
-    #[arg(long, value_name = "SHARE", value_parser = share)]
+    /// Fraction of frames to duplicate
+    #[arg(long, value_name = "FRACTION", value_parser = share)]
     pub duplicate: Option<f64>,
-    /// Deliver this share of the frames after the next one
-    #[arg(long, value_name = "SHARE", value_parser = share)]
+    /// Fraction of frames to deliver after the following frame
+    #[arg(long, value_name = "FRACTION", value_parser = share)]
     pub reorder: Option<f64>,
-    /// Deliver this share of the frames with one wrong bit
-    #[arg(long, value_name = "SHARE", value_parser = share)]
+    /// Fraction of frames to corrupt by flipping one bit
+    #[arg(long, value_name = "FRACTION", value_parser = share)]
     pub corrupt: Option<f64>,
-    /// Lose IP packets of more than this many bytes, and tell nobody
+    /// Silently drop IP packets larger than this
     #[arg(long, value_name = "BYTES")]
     pub mtu: Option<u32>,
-    /// Impair only what the machine sends (out) or gets (in) [default: both]
-    #[arg(long, value_name = "WORD")]
+    /// Only impair traffic that the VM sends (`out`) or receives (`in`) [default: both]
+    #[arg(long, value_name = "DIRECTION")]
     pub direction: Option<Direction>,
-    /// Limit the bandwidth to this rate per second: 512kbit, 10mbit, 1gbit
+    /// Bandwidth limit per second, such as 512kbit, 10mbit or 1gbit
     #[arg(long, value_name = "RATE", value_parser = kbit_per_s)]
     pub bandwidth: Option<u64>,
-    /// Random seed; reuse one to repeat a run [default: random]
+    /// Random seed; reuse it to reproduce a run [default: random]
     #[arg(long, value_name = "NUMBER")]
     pub seed: Option<u64>,
     #[command(flatten)]
@@ -180,25 +180,26 @@ pub(crate) struct Link {
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Egress {
-    /// Name of a machine, or of a cluster for all its machines
+    /// VM name, or a cluster name to apply the policy to all of its VMs
     #[arg(add = ArgValueCompleter::new(complete::vms))]
     pub name: String,
-    /// Destinations that the guests may reach
+    /// `allow` everything that the host can reach, `deny` everything, or allow `only` the listed destinations
+    #[arg(hide_possible_values = true)]
     pub policy: PolicyWord,
-    /// With `only`: host names (example.org), all names below a domain (*.example.org), addresses or networks
-    /// (`10.0.0.0/8`, `2001:db8::/32`), each with or without a port (:443)
+    /// Destinations for `only`: host names (`example.org`), wildcard domains (`*.example.org`), addresses or networks
+    /// (`10.0.0.0/8`, `2001:db8::/32`), each with an optional port (`:443`)
     #[arg(value_name = "DESTINATION", required_if_eq("policy", "only"))]
     pub destinations: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum PolicyWord {
-    /// Everything the host reaches
+    /// Allow everything that the host can reach
     #[value(alias = "any")]
     Allow,
-    /// Nothing
+    /// Block all outbound traffic
     Deny,
-    /// The destinations that follow
+    /// Allow only the listed destinations
     Only,
 }
 
@@ -212,8 +213,8 @@ pub(super) fn policy(text: &str) -> Result<fleetbox::Egress, Refused> {
     }
     let destinations: Vec<&str> = text.split(',').collect();
     if destinations.iter().any(|text| text.is_empty() || word(text).is_some()) {
-        let hint = "write deny, allow, or destinations such as deb.debian.org,10.0.0.0/8";
-        return Err(Refused::new("not a policy", hint));
+        let hint = "use deny, allow, or a list of destinations such as deb.debian.org,10.0.0.0/8";
+        return Err(Refused::new("not an egress policy", hint));
     }
     Ok(fleetbox::Egress::only(destinations))
 }

@@ -11,19 +11,19 @@ use crate::complete;
 /// How the command runs in the guest.
 #[derive(Debug, Default, Clone, ClapArgs)]
 pub(crate) struct Process {
-    /// Set an environment variable of the command (repeatable)
+    /// Set an environment variable (repeatable)
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = variable, help_heading = "Command")]
     pub env: Vec<(String, String)>,
-    /// Run the command in this directory of the guest [default: the user's home]
+    /// Working directory in the guest [default: the user's home]
     #[arg(short, long, value_name = "DIR", value_parser = directory, help_heading = "Command")]
     pub workdir: Option<String>,
-    /// Run the command as this user or uid, using the guest's sudo [default: the machine's login user]
+    /// Run as this user or UID, using sudo [default: the login user]
     #[arg(short, long, value_name = "USER", help_heading = "Command")]
     pub user: Option<String>,
-    /// Run the command in a terminal
+    /// Allocate a terminal
     #[arg(short, long, help_heading = "Command")]
     pub tty: bool,
-    /// Do not read standard input; the command gets /dev/null instead
+    /// Redirect the command's standard input from /dev/null
     #[arg(short, long, conflicts_with = "tty", help_heading = "Command")]
     pub no_stdin: bool,
     // Has no effect, because standard input is passed on by default: accepted because people are used to `-it`.
@@ -33,18 +33,18 @@ pub(crate) struct Process {
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Ssh {
-    /// Run the command in a terminal; a login shell always runs in one
+    /// Allocate a terminal (implied for a login shell)
     #[arg(short, long)]
     pub tty: bool,
-    /// Do not read standard input; the command gets /dev/null instead
+    /// Redirect the command's standard input from /dev/null
     #[arg(short, long, conflicts_with = "tty")]
     pub no_stdin: bool,
     #[command(flatten)]
     pub login: Login,
-    /// Name of the machine
+    /// VM name
     #[arg(add = ArgValueCompleter::new(complete::vms))]
     pub name: String,
-    /// The shell command; several words are joined by spaces [default: a login shell]
+    /// Shell command; multiple arguments are joined with spaces [default: a login shell]
     #[arg(trailing_var_arg = true, value_name = "COMMAND", value_hint = ValueHint::CommandWithArguments)]
     pub command: Vec<OsString>,
 }
@@ -55,10 +55,10 @@ pub(crate) struct Exec {
     pub process: Process,
     #[command(flatten)]
     pub login: Login,
-    /// Name of the machine
+    /// VM name
     #[arg(add = ArgValueCompleter::new(complete::vms))]
     pub name: String,
-    /// The program and its arguments, passed on unchanged: no shell interprets them
+    /// Program and arguments, passed unchanged and not interpreted by a shell
     #[arg(
         required = true,
         trailing_var_arg = true,
@@ -70,7 +70,8 @@ pub(crate) struct Exec {
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Login {
-    /// Log in anew, and keep no connection [default: share one that is kept for 5 minutes]
+    /// Use a new SSH connection and close it afterwards. By default, commands share a connection that stays open for 5
+    /// minutes
     #[arg(long)]
     pub new_login: bool,
 }

@@ -14,29 +14,29 @@ pub(crate) struct Snapshot {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
-    /// Save a running machine, or all machines of a cluster at one instant
+    /// Take a snapshot of a running VM, or of a whole cluster at the same instant
     #[command(after_help = examples::SNAPSHOT_SAVE)]
     Save {
-        /// Name of a machine or cluster
+        /// VM or cluster name
         #[arg(value_name = "SOURCE", add = ArgValueCompleter::new(complete::names))]
         source: String,
-        /// Name of the snapshot
+        /// Name for the new snapshot
         name: String,
     },
-    /// Revert running machines to their last snapshot, or to the one that they were started from
+    /// Revert running VMs to their latest snapshot, or to the one they were started from
     #[command(after_help = examples::SNAPSHOT_REVERT)]
     Revert {
-        /// Names of machines or clusters
+        /// VM or cluster names
         #[arg(required = true, value_name = "NAME", add = ArgValueCompleter::new(complete::names))]
         names: Vec<String>,
     },
-    /// List snapshots and the golden machines that warm starts restore
+    /// List snapshots, including the golden snapshots used for warm starts
     #[command(visible_alias = "list", after_help = examples::SNAPSHOT_LS)]
     Ls(Output),
-    /// Delete snapshots; machines that were started from them keep working
+    /// Delete snapshots; any VMs restored from them must be stopped first
     #[command(visible_alias = "remove", after_help = examples::SNAPSHOT_RM)]
     Rm {
-        /// Names of snapshots, or at least the first 4 digits of a golden machine's number
+        /// Snapshot names or golden snapshot IDs (at least the first 4 characters of an ID)
         #[arg(required = true, value_name = "NAME", add = ArgValueCompleter::new(complete::snapshots))]
         names: Vec<String>,
         /// Ignore names that do not exist

@@ -15,33 +15,32 @@ use crate::complete;
 #[derive(Debug, ClapArgs)]
 #[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct Up {
-    /// Names of machines; with -n, names of clusters. Several machines form one cluster: they reach each other by name,
-    /// and either all of them start or none
+    /// VM names, or cluster names with `-n`. VMs listed together form a cluster: they can reach each other by name, and
+    /// either all of them start or none do
     #[arg(default_value = "default", value_name = "NAME", add = ArgValueCompleter::new(complete::names))]
     pub names: Vec<String>,
-    /// Start the cluster NAME with the machines NAME-1 to NAME-COUNT
-    #[arg(short = 'n', long, value_name = "COUNT", value_parser = count, help_heading = "Start")]
+    /// Start a cluster of VMs named NAME-1 to NAME-COUNT
+    #[arg(short = 'n', long, value_name = "COUNT", value_parser = count, help_heading = "Startup")]
     pub count: Option<usize>,
-    /// Boot at most this many machines at once [default: one per core, at least 2]
-    #[arg(long, value_name = "COUNT", value_parser = count, help_heading = "Start")]
+    /// Maximum number of VMs to boot at once [default: one per core, at least 2]
+    #[arg(long, value_name = "COUNT", value_parser = count, help_heading = "Startup")]
     pub at_once: Option<usize>,
     #[command(flatten)]
     pub machine: Machine,
-    /// Restore the machine from a golden machine, which booted once for all machines of the same kind, instead of
-    /// booting it
-    #[arg(long, conflicts_with = "from", help_heading = "Start")]
+    /// Skip the boot by restoring a golden snapshot, which is created once for each VM configuration
+    #[arg(long, conflicts_with = "from", help_heading = "Startup")]
     pub warm: bool,
-    /// Start a copy of this snapshot: one machine, or a cluster if the snapshot has several machines
-    #[arg(long, value_name = "SNAPSHOT", conflicts_with = "count", help_heading = "Start",
+    /// Fork this snapshot; a snapshot of several VMs starts a cluster
+    #[arg(long, value_name = "SNAPSHOT", conflicts_with = "count", help_heading = "Startup",
           add = ArgValueCompleter::new(complete::snapshots))]
     pub from: Option<String>,
-    /// Make a power cut lose exactly the writes that the guest did not flush
-    #[arg(long, help_heading = "Machine")]
+    /// Use a durable disk: a power cut loses exactly the writes that the guest has not flushed
+    #[arg(long, help_heading = "VM")]
     pub durable: bool,
-    /// Print to standard error how long each stage of the start took, and the guest's own boot times
+    /// Print the duration of each startup stage and the guest's own boot times to standard error
     #[arg(long, help_heading = "Output")]
     pub timings: bool,
-    /// Give each machine an address that this host can reach until the last machine of the cluster ends; needs root
+    /// Give each VM an address that is reachable from the host until the cluster's last VM stops (requires root)
     #[arg(long, help_heading = "Network")]
     pub host_routable: bool,
     #[command(flatten)]
@@ -51,11 +50,11 @@ pub(crate) struct Up {
 /// How the guest's health affects the exit code.
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Health {
-    /// Fail on any health problem, such as a kernel WARNING, a crashed process or a failed unit [default: only a panic, oops, BUG
-    /// or sanitizer report fails `runner` and `run --kernel`]
+    /// Fail on any health problem, such as a kernel WARNING, a crashed process or a failed unit. Otherwise, only a
+    /// panic, oops, BUG or sanitizer report causes a failure, and only in `runner` and `run --kernel`
     #[arg(long, help_heading = "Health")]
     pub strict_health: bool,
-    /// Ignore problems of the guest that match this regular expression (repeatable)
+    /// Ignore guest health problems that match this regular expression (repeatable)
     #[arg(long, value_name = "PATTERN", help_heading = "Health")]
     pub allow_health: Vec<String>,
 }
@@ -64,19 +63,18 @@ pub(crate) struct Health {
 pub(crate) struct Run {
     #[command(flatten)]
     pub machine: Machine,
-    /// Boot the machine, instead of restoring it from a golden machine that booted once for all machines of the same
-    /// kind
-    #[arg(long, help_heading = "Start")]
+    /// Boot the VM instead of restoring it from a golden snapshot
+    #[arg(long, help_heading = "Startup")]
     pub cold: bool,
     #[command(flatten)]
     pub process: Process,
     #[command(flatten)]
     pub health: Health,
-    /// Do not print the progress of the start
+    /// Do not print startup progress
     #[arg(short, long, help_heading = "Output")]
     pub quiet: bool,
-    /// The program and its arguments, passed on unchanged; a single word is run as a shell command. A program
-    /// `./NAME` of this host is copied in first [default: a login shell]
+    /// Program and arguments, passed unchanged. A single argument is run as a shell command. A host program given as
+    /// `./NAME` is copied into the VM first [default: a login shell]
     #[arg(trailing_var_arg = true, value_name = "COMMAND", value_hint = ValueHint::CommandWithArguments)]
     pub command: Vec<OsString>,
 }
@@ -86,35 +84,35 @@ pub(crate) struct Run {
 pub(crate) struct Runner {
     #[command(flatten)]
     pub machine: Machine,
-    /// Boot the machine, instead of restoring it from a golden machine that booted once for all machines of the same
-    /// kind
-    #[arg(long, help_heading = "Start")]
+    /// Boot the VM instead of restoring it from a golden snapshot
+    #[arg(long, help_heading = "Startup")]
     pub cold: bool,
     /// Run the program as root
     #[arg(long, help_heading = "Command")]
     pub sudo: bool,
-    /// Do not read standard input; the command gets /dev/null instead
+    /// Redirect the command's standard input from /dev/null
     #[arg(short, long, help_heading = "Command")]
     pub no_stdin: bool,
-    /// Also pass this environment variable (repeatable). Rust, cargo and nextest variables are always passed
+    /// Forward this environment variable (repeatable). Rust, Cargo and nextest variables are always forwarded
     #[arg(long, value_name = "NAME", help_heading = "Command")]
     pub env: Vec<String>,
-    /// Afterwards copy this file or directory of the guest to the same path on this host (repeatable). Coverage profiles
-    /// and new insta snapshots always come back
+    /// After the run, copy this guest file or directory to the same path on the host (repeatable). Coverage profiles
+    /// and new insta snapshots are always collected
     #[arg(long, value_name = "PATH", help_heading = "Command")]
     pub collect: Vec<String>,
-    /// Do not copy the package's directory into the guest [default: under cargo, copy it without hidden files and build output]
+    /// Do not copy the package directory into the guest. Under Cargo it is copied by default, excluding hidden files
+    /// and build output
     #[arg(long, help_heading = "Command")]
     pub no_sources: bool,
     #[command(flatten)]
     pub health: Health,
-    /// Do not print the progress of the start
+    /// Do not print startup progress
     #[arg(short, long, help_heading = "Output")]
     pub quiet: bool,
-    /// Path of the program on this host
+    /// Path to the program on the host
     #[arg(value_hint = ValueHint::ExecutablePath)]
     pub program: PathBuf,
-    /// Arguments of the program. If `--list` is among them, the program runs on this host instead
+    /// Arguments for the program. If they include `--list`, it runs on the host instead
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "ARGUMENT")]
     pub arguments: Vec<OsString>,
 }

@@ -46,9 +46,9 @@ pub(crate) fn rate_kib(text: &str) -> Result<u64, Refused> {
 /// A number of virtual CPUs.
 pub(crate) fn cpus(text: &str) -> Result<u32, Refused> {
     match text.parse() {
-        Ok(0) => Err(Refused::bare("too few, at least 1")),
+        Ok(0) => Err(Refused::bare("too low: it must be at least 1")),
         Ok(cpus @ 1..=CPUS_MAX) => Ok(cpus),
-        Ok(_) => Err(Refused::bare(format!("too many, at most {CPUS_MAX}"))),
+        Ok(_) => Err(Refused::bare(format!("too high: it must be at most {CPUS_MAX}"))),
         Err(_) => Err(Refused::bare(format!("not a number from 1 to {CPUS_MAX}"))),
     }
 }
@@ -71,18 +71,18 @@ pub(crate) fn port(text: &str) -> Result<u16, Refused> {
 
 /// An address of the host and a port.
 pub(crate) fn address(text: &str) -> Result<SocketAddr, Refused> {
-    let hint = "write an address and a port, such as 127.0.0.1:8080";
+    let hint = "use the format ADDRESS:PORT, such as 127.0.0.1:8080";
     text.parse().map_err(|_| Refused::new("not an address with a port", hint))
 }
 
 /// `KEY=VALUE` for a guest's environment; the value may be empty and may contain `=`.
 pub(crate) fn variable(text: &str) -> Result<(String, String), Refused> {
     let Some((name, value)) = text.split_once('=') else {
-        return Err(Refused::new("not a pair KEY=VALUE", "write a pair such as LANG=C"));
+        return Err(Refused::new("not a KEY=VALUE pair", "use a pair such as LANG=C"));
     };
     if !is_variable(name.as_bytes()) {
-        let hint = "use letters, digits and underscores, no digit first";
-        return Err(Refused::new("not a variable with a valid name", hint));
+        let hint = "use only letters, digits and underscores in the name, and do not start with a digit";
+        return Err(Refused::new("not a valid environment variable", hint));
     }
     Ok((name.to_owned(), value.to_owned()))
 }
@@ -92,7 +92,7 @@ pub(crate) fn directory(text: &str) -> Result<String, Refused> {
     if text.starts_with('/') {
         return Ok(text.to_owned());
     }
-    Err(Refused::new("not an absolute path", "write a path that begins with /, such as /tmp"))
+    Err(Refused::new("not an absolute path", "use a path that starts with /, such as /tmp"))
 }
 
 /// `./site:/srv/site`, `./tools:/opt/tools:modes`.
@@ -104,14 +104,14 @@ pub(crate) fn fixture(text: &str) -> Result<Fixture, Refused> {
 
 /// `back`, `back:bare`.
 pub(super) fn nic(text: &str) -> Result<Nic, Refused> {
-    let hint = "write a network's name in lowercase letters, and options after a colon: back:bare,mtu=9000";
-    text.parse().map_err(|_| Refused::new("not a network card", hint))
+    let hint = "use a lowercase network name with any options after a colon, such as back:bare,mtu=9000";
+    text.parse().map_err(|_| Refused::new("not a valid NIC specification", hint))
 }
 
 /// How many devices can be attached later. The library knows the limit.
 pub(super) fn slots(text: &str) -> Result<u8, Refused> {
     text.parse()
-        .map_err(|_| Refused::new("not a number of slots", "write a small number, such as 2"))
+        .map_err(|_| Refused::new("not a valid slot count", "use a small number, such as 2"))
 }
 
 /// One side of a copy.
@@ -127,7 +127,7 @@ pub(crate) fn side(text: &str) -> Result<Side, Refused> {
         Some((vm, path)) if !vm.contains('/') && !vm.is_empty() => {
             Ok(Side::Guest { vm: vm.to_owned(), path: path.to_owned() })
         }
-        _ if text.is_empty() => Err(Refused::new("not a path", "write a path, or NAME:PATH")),
+        _ if text.is_empty() => Err(Refused::new("not a path", "use a host path or NAME:PATH")),
         _ => Ok(Side::Host(text.to_owned())),
     }
 }

@@ -17,7 +17,7 @@ pub(super) async fn run(name: &str) -> Outcome {
     let is_terminal = terminal::is_interactive();
     if is_terminal {
         report::nothing(&format!(
-            "the console of {name}: press Enter for a prompt, then ~. to leave"
+            "connected to {name}'s console; press Enter for a prompt, or Enter and then ~. to detach"
         ));
     }
     let _raw = is_terminal.then(Raw::enter).transpose()?;

@@ -14,8 +14,8 @@ pub(super) async fn run(args: Cp) -> Outcome {
     let limits = limits(&args);
     match (args.from, args.to) {
         (Side::Host(_), Side::Guest { .. }) if limited => refuse(
-            "limits apply only to copies from a machine",
-            "leave out --max-bytes, --max-entries and --timeout",
+            "limits apply only when copying from a VM",
+            "remove --max-bytes, --max-entries and --timeout",
         ),
         (Side::Host(host), Side::Guest { vm, path }) => {
             let vm = args.login.to(&vm)?;
@@ -38,22 +38,22 @@ pub(super) async fn run(args: Cp) -> Outcome {
             for link in &copied.left_out {
                 let (path, target) = (&link.path, &link.target);
                 report::warning(&format!(
-                    "left out the link {path} -> {target}: it points outside the copy"
+                    "skipped the link {path} -> {target}: it points outside the copy"
                 ));
             }
             let more = copied.left_out_count.saturating_sub(copied.left_out.len() as u64);
             if more > 0 {
-                report::warning(&format!("left out {more} more such links"));
+                report::warning(&format!("skipped {more} more links that point outside the copy"));
             }
             Ok(0)
         }
         (Side::Guest { .. }, Side::Guest { .. }) => refuse(
-            "cannot copy from machine to machine",
-            "copy to this host first, then to the other machine",
+            "cannot copy directly between VMs",
+            "copy to this host first, then to the other VM",
         ),
         (Side::Host(_), Side::Host(_)) => refuse(
-            "neither side is a machine",
-            "write one side as NAME:PATH, such as web:/etc/hosts",
+            "neither path refers to a VM",
+            "specify the source or the destination as NAME:PATH, such as web:/etc/hosts",
         ),
     }
 }
@@ -101,8 +101,8 @@ fn joined(home: &[u8], path: &str) -> Option<String> {
 }
 
 fn no_home(vm: &Vm) -> Outcome {
-    let message = format!("{}: the guest does not report its user's home directory", vm.name());
-    report::refused(&message, "write an absolute path, such as /tmp");
+    let message = format!("{}: cannot determine the guest user's home directory", vm.name());
+    report::refused(&message, "use an absolute path, such as /tmp");
     Ok(4)
 }
 

@@ -105,9 +105,9 @@ impl Trial {
 
         cold.stop_within(waits::DOCTOR_STOP).await?;
         if self.began.elapsed() < waits::DOCTOR_STOP {
-            self.done(Good, "the guest shuts down when it is asked to");
+            self.done(Good, "the guest shut down on request");
         } else {
-            self.done(Missing, "the guest did not shut down, and its power was cut");
+            self.done(Missing, "the guest did not shut down, so its power was cut");
         }
         cold.destroy().await?;
 
@@ -121,11 +121,11 @@ impl Trial {
         let own = stages.iter().skip_while(|(stage, _)| *stage != Stage::Restore);
         let own_s: f64 = own.map(|(_, time)| time.as_secs_f64()).sum();
         if is_restored {
-            self.done(Good, &format!("two warm starts; a restore and its login take {own_s:.1} s"));
+            self.done(Good, &format!("two warm starts; restore and login took {own_s:.1} s"));
         } else {
             self.done(
                 Limited,
-                "warm starts boot instead; their progress on standard error says why",
+                "warm starts fell back to booting; see standard error for the reason",
             );
         }
 
@@ -133,17 +133,17 @@ impl Trial {
         if has_guest {
             let dial = format!("timeout 60 bash -c 'head -c 4 </dev/tcp/{}/22'", vm.name());
             first.ssh(&dial).await?;
-            self.done(Good, "one member reaches the other by its name");
+            self.done(Good, "one VM reached the other by name");
         } else {
-            self.done(Limited, "members without guests have no network");
+            self.done(Limited, "VMs without a guest OS have no network");
         }
 
         vm.on_progress(display.sink("reboot"));
         vm.reboot().await?;
-        self.done(Good, "the guest answers in a new boot");
+        self.done(Good, "the guest responded after a reboot");
 
         match vm.health(&mark).await?.first() {
-            None => self.done(Good, "console and journal show no problem"),
+            None => self.done(Good, "no problems in the console log or journal"),
             Some(finding) => self.done(Missing, &format!("a test would fail: {finding}")),
         }
 
@@ -154,8 +154,8 @@ impl Trial {
         let kept = vm.ssh("cat kept || true").await?;
         forks.destroy().await?;
         match kept.as_str() {
-            "kept" => self.done(Good, "the guest boots again, with what it had synced"),
-            _ => self.done(Missing, "a file is lost that the guest had synced"),
+            "kept" => self.done(Good, "the guest booted again with its synced data intact"),
+            _ => self.done(Missing, "the guest lost a file that it had synced"),
         }
         Ok(())
     }

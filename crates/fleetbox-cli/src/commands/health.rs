@@ -70,7 +70,7 @@ impl HealthPolicy {
         if is_unhealthy {
             report::refused(
                 &problems,
-                "if they are expected, match them with --allow-health PATTERN",
+                "if they are expected, ignore them with --allow-health PATTERN",
             );
         } else if !findings.is_empty() {
             report::warning(&problems);
@@ -78,7 +78,7 @@ impl HealthPolicy {
         if outcome.is_err() || !findings.is_empty() {
             match keep_console(vm, name).await {
                 Ok(path) => eprintln!("console log: {}", path.display()),
-                Err(e) => report::warning(&format!("cannot keep the console log: {}", e.report())),
+                Err(e) => report::warning(&format!("cannot save the console log: {}", e.report())),
             }
         }
         Ok(if code == 0 && is_unhealthy { UNHEALTHY } else { code })

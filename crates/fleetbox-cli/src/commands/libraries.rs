@@ -65,10 +65,10 @@ pub(super) async fn explain(vm: &Vm, code: u8, guest: &str, search_path: Option<
         return;
     };
     let name = guest.rsplit('/').next().unwrap_or(guest);
-    report::failed_by(&format!("{name} does not start in the guest"), line.trim());
+    report::failed_by(&format!("{name} cannot start in the guest"), line.trim());
     report::hint(if line.contains("=> not found") {
-        "install the library in the guest with --packages, or put a copy into a directory of your own on LD_LIBRARY_PATH"
+        "install the library in the guest with --packages, or copy it to a non-system directory on LD_LIBRARY_PATH"
     } else {
-        "use an image as new as this host, or build for x86_64-unknown-linux-musl"
+        "use an image at least as recent as the host's OS, or build for x86_64-unknown-linux-musl"
     });
 }

@@ -49,7 +49,7 @@ pub(super) async fn run(args: Ls) -> Outcome {
         super::mention_go_vms();
     }
     if vms.is_empty() && worst == 0 && !args.quiet {
-        report::nothing("no machines; `fleetbox up NAME` creates one");
+        report::nothing("no VMs; `fleetbox up NAME` creates one");
     }
     let code = printed(match args.output.output {
         _ if args.quiet => {

@@ -157,7 +157,7 @@ fn mention_go_vms() {
         && let Some(first) = names.first()
     {
         report::warning(&format!(
-            "ignoring VMs of the Go fleetbox: {}; `fleetbox inspect {first}` shows how to bring one over",
+            "ignoring VMs created by the Go fleetbox: {}; `fleetbox inspect {first}` shows how to migrate one",
             names.join(", ")
         ));
     }
@@ -240,7 +240,7 @@ async fn ssh_config(args: Names) -> Outcome {
         resolve_all(&args.names)?
     };
     if vms.is_empty() && worst == 0 {
-        report::nothing("no machines; `fleetbox up NAME` creates one");
+        report::nothing("no VMs; `fleetbox up NAME` creates one");
     }
     let own = std::env::current_exe().unwrap_or_else(|_| "fleetbox".into());
     let mut text = String::new();

@@ -143,7 +143,7 @@ async fn link(args: Link) -> Outcome {
 
 async fn egress(args: Egress) -> Outcome {
     if args.policy != PolicyWord::Only && !args.destinations.is_empty() {
-        report::refused("only the policy `only` takes destinations", "leave the destinations out");
+        report::refused("destinations require the `only` policy", "use `only`, or remove the destinations");
         return Ok(2);
     }
     let policy = match args.policy {
@@ -350,7 +350,7 @@ async fn traffic(names: Vec<String>, output: &Output) -> Outcome {
         cards.extend(cluster.traffic().await?);
     }
     if cards.is_empty() {
-        report::nothing("no running machines");
+        report::nothing("no running VMs");
     }
     Ok(printed(match output.output {
         Format::Json => render::json(&cards),

@@ -18,7 +18,7 @@ pub(super) async fn run(args: Port) -> Outcome {
     let code = printed(writeln!(std::io::stdout(), "{address}"));
     if !super::host().is_empty() {
         crate::report::warning(
-            "the machine is on another host, so the address works only while this command runs",
+            "the VM is on a remote host, so the address works only while this command runs",
         );
         while vm.state().await? != fleetbox::State::Stopped {
             tokio::time::sleep(std::time::Duration::from_secs(2)).await;

@@ -24,7 +24,7 @@ pub(super) async fn run(names: Vec<String>) -> Outcome {
     }
     if resumed.is_empty() {
         report::nothing(
-            "no test is paused at a breakpoint; `fleetbox fault resume` is for a paused machine",
+            "no test is paused at a breakpoint; to resume a paused VM, use `fleetbox fault resume`",
         );
     }
     Ok(printed(resumed.iter().try_for_each(|cluster| writeln!(std::io::stdout(), "{cluster}"))))

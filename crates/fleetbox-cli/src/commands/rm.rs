@@ -18,7 +18,7 @@ pub(super) async fn run(args: Rm) -> Outcome {
             Some(true) => {}
             Some(false) => return Ok(1),
             None => {
-                let message = format!("there is no terminal to ask whether to delete {names}");
+                let message = format!("cannot confirm deleting {names} without a terminal");
                 report::refused(&message, "add --yes to delete without asking");
                 return Ok(2);
             }
@@ -40,7 +40,7 @@ fn agreed(names: &str) -> Option<bool> {
     if !stdin.is_terminal() {
         return None;
     }
-    eprint!("delete {names} with their disks? [y/N] ");
+    eprint!("delete {names}, including all disks? [y/N] ");
     std::io::stderr().flush().ok()?;
     let mut answer = String::new();
     stdin.lock().read_line(&mut answer).ok()?;

@@ -15,7 +15,7 @@ pub(super) fn completion(shell: CompletionShell) -> Outcome {
     };
     let shells = clap_complete::env::Shells::builtins();
     let Some(completer) = shells.completer(name) else {
-        report::failed(&format!("no completion for {name}"));
+        report::failed(&format!("completion is not available for {name}"));
         return Ok(70);
     };
     let mut code = Vec::new();
@@ -30,7 +30,7 @@ pub(super) fn man(directory: &Path) -> Outcome {
     match written {
         Ok(()) => Ok(0),
         Err(e) => {
-            report::failed_by(&format!("cannot write manual pages to {}", directory.display()), &e);
+            report::failed_by(&format!("cannot write man pages to {}", directory.display()), &e);
             Ok(1)
         }
     }

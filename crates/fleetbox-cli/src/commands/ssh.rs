@@ -71,7 +71,7 @@ pub(super) async fn exec(args: Exec) -> Outcome {
 pub(super) async fn in_vm(vm: &Vm, options: &Process, program: &Program<'_>) -> Outcome {
     let has_terminal = terminal::is_interactive();
     if options.tty && !has_terminal {
-        report::warning("no terminal is used: standard input and output must both be terminals");
+        report::warning("not allocating a terminal: standard input and output must both be terminals");
     }
     let in_terminal = (options.tty || matches!(program, Program::LoginShell))
         && has_terminal
@@ -133,7 +133,7 @@ async fn converse(child: &mut Child) -> Outcome {
             if let Err(e) = pump(tokio::io::stdin(), &mut guest, false).await
                 && e.kind() != io::ErrorKind::BrokenPipe
             {
-                report::warning(&format!("the command's input ends early: {e}"));
+                report::warning(&format!("the command's input was truncated: {e}"));
             }
         });
     }
@@ -190,8 +190,8 @@ fn code_of_signal(name: &str) -> u8 {
         return 128 + number;
     }
     report::refused(
-        "the command was ended by a signal that sshd does not name, such as SIGBUS or SIGSYS",
-        "to get its number, run the command from a shell: sh -c 'COMMAND; exit $?'",
+        "the command was killed by a signal that sshd does not identify, such as SIGBUS or SIGSYS",
+        "to get the signal number, run the command from a shell: sh -c 'COMMAND; exit $?'",
     );
     LOST
 }
@@ -205,7 +205,7 @@ fn unwritten(error: &io::Error) -> u8 {
     if error.kind() == io::ErrorKind::BrokenPipe {
         return UNREAD;
     }
-    report::failed_by("cannot pass on the command's output", error);
+    report::failed_by("cannot forward the command's output", error);
     LOST
 }
 
@@ -286,7 +286,7 @@ pub(super) async fn proxy(name: &str, port: u16) -> Outcome {
         Ok(()) => return Ok(0),
         Err(e) if e.raw_os_error() == Some(Errno::NOTSOCK.raw_os_error()) => {}
         Err(e) => {
-            report::failed_by("cannot pass the connection on", &e);
+            report::failed_by("cannot pass the connection to the SSH client", &e);
             return Ok(1);
         }
     }
@@ -303,7 +303,7 @@ pub(super) async fn proxy(name: &str, port: u16) -> Outcome {
     };
     match copied {
         Err(e) if e.kind() != io::ErrorKind::BrokenPipe => {
-            report::failed_by("the connection to the machine broke", &e);
+            report::failed_by("lost the connection to the VM", &e);
             Ok(1)
         }
         _ => Ok(0),

@@ -58,7 +58,7 @@ pub(super) async fn run(only: &[String], include_ignored: bool, options: &[Strin
         }
     }
     if count == 0 {
-        report::nothing("found no #[fleetbox::test]; --workspace looks in all packages");
+        report::nothing("found no #[fleetbox::test] functions; use --workspace to search all packages");
     }
     Ok(0)
 }
@@ -97,7 +97,7 @@ async fn prepare(
         for test in
             said.lines().filter_map(|line| line.strip_prefix("test ")?.split_once(" ... ignored"))
         {
-            report::warning(&format!("left out {}; --include-ignored prepares it", test.0));
+            report::warning(&format!("skipped {}; use --include-ignored to prepare it", test.0));
         }
     }
     Some(tests.len())

@@ -43,6 +43,9 @@ fn the_help_of_every_command_is_kept() {
         let help = run(&home, &words).ok();
         assert!(help.contains("\nExamples:\n  "), "{path:?} has no example");
         assert!(help.lines().all(|line| line.chars().count() <= 100), "{path:?} is too wide");
+        let words: Vec<&str> = path.iter().map(String::as_str).chain(["-h"]).collect();
+        let short = run(&home, &words).ok();
+        assert!(short.lines().count() <= 40, "shorten {path:?} in args/short_help.rs:\n{short}");
         for name in listed(&help) {
             paths.push(path.iter().cloned().chain([name]).collect());
         }
@@ -56,7 +59,35 @@ fn the_help_of_every_command_is_kept() {
     let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/help");
     let kept = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name());
     let kept: BTreeSet<String> = kept.map(|name| name.into_string().unwrap()).collect();
-    assert_eq!(kept, files, "files of commands that are no more");
+    assert_eq!(kept, files, "snapshots of commands that no longer exist");
+}
+
+#[test]
+fn short_help_lists_common_options_and_points_to_the_rest() {
+    let home = Home::new();
+    for (command, common, rare) in [
+        ("fleetbox", "  doctor ", "  ssh-config "),
+        ("fleetbox up", "--image <", "--numa-nodes <"),
+        ("fleetbox run", "--env <", "--numa-nodes <"),
+        ("fleetbox runner", "--collect <", "--numa-nodes <"),
+        ("fleetbox crash test", "--setup <", "--subsets <"),
+        ("fleetbox image build", "--include <", "--mirror <"),
+    ] {
+        let help = |flag: &str| {
+            let words: Vec<&str> = command.split(' ').skip(1).chain([flag]).collect();
+            run(&home, &words).ok()
+        };
+        let short = help("-h");
+        assert!(short.contains(common) && !short.contains(rare), "{short}");
+        assert!(short.contains("\nExamples:\n  "), "{short}");
+        assert!(short.contains(&format!("`{command} --help`")), "{short}");
+
+        let full = help("--help");
+        assert!(full.contains(common) && full.contains(rare), "{full}");
+        // clap's long layout would put each description on the next line.
+        assert!(full.contains("-h, --help  "), "{full}");
+    }
+    assert_eq!(run(&home, &["start", "web", "-h"]).ok(), run(&home, &["up", "-h"]).ok());
 }
 
 const WRONG_CALLS: &[&[&str]] = &[

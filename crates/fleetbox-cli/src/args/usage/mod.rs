@@ -53,7 +53,7 @@ pub(crate) fn wrong(error: &clap::Error, words: &[OsString]) -> Wrong {
                 (format!("{option} cannot be used together with {prior}"), help)
             }
         }
-        ErrorKind::InvalidUtf8 => ("a word is not UTF-8".to_owned(), help),
+        ErrorKind::InvalidUtf8 => ("an argument is not valid UTF-8".to_owned(), help),
         // Other errors are rare: they keep the first line of clap's own message.
         _ => {
             let text = error.render().to_string();
@@ -85,7 +85,7 @@ fn unknown(
     let message = if option.starts_with('-') {
         format!("unknown option {option}")
     } else {
-        format!("unexpected word {option:?}")
+        format!("unexpected argument {option:?}")
     };
     (message, meant(error, Kind::SuggestedArg).unwrap_or(help))
 }
@@ -98,12 +98,12 @@ fn value(error: &clap::Error, option: &str, word: &str, help: String) -> (String
     if !valid.is_empty() {
         let all = format!("use {}", or(&valid));
         if word.is_empty() {
-            return (format!("{option} has no value"), all);
+            return (format!("{option} requires a value"), all);
         }
         let hint = meant(error, Kind::SuggestedValue).unwrap_or(all);
         return (format!("{option} cannot be {shown}"), hint);
     }
-    let Some(source) = error.source() else { return (format!("{option} has no value"), help) };
+    let Some(source) = error.source() else { return (format!("{option} requires a value"), help) };
     if let Some(refused) = source.downcast_ref::<Refused>() {
         let hint = refused.hint.map_or(help, str::to_owned);
         return (format!("{option} {shown} is {refused}"), hint);

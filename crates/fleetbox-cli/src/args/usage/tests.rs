@@ -173,7 +173,7 @@ fn messages_name_the_option_as_it_is_typed() {
         (
             "exec -w tmp web true",
             "-w tmp is not an absolute path",
-            "write a path that begins with /, such as /tmp",
+            "use a path that starts with /, such as /tmp",
         ),
         (
             "up web -n 0",
@@ -200,7 +200,7 @@ fn messages_name_the_option_as_it_is_typed() {
         ("frobnicate", "unknown command \"frobnicate\"", "`fleetbox --help` lists the commands"),
         ("down", "NAME is missing", "usage: fleetbox down <NAME>..."),
         ("ls -o yaml", "-o cannot be yaml", "use text or json"),
-        ("up web --memory", "--memory has no value", "`fleetbox up --help` lists its options"),
+        ("up web --memory", "--memory requires a value", "`fleetbox up --help` lists its options"),
         (
             "ls -q -o json",
             "--quiet cannot be used together with --output",

@@ -125,7 +125,7 @@ impl GuestFiles {
                 vm.copy_from(&if is_dir { guest + "/." } else { guest }, host).await?.left_out
             {
                 report::warning(&format!(
-                    "left out the link {}, which leads out of {path}",
+                    "skipped the link {}: it points outside {path}",
                     link.path
                 ));
             }
@@ -144,7 +144,7 @@ impl GuestFiles {
             let file = staged.strip_prefix(&stage).map_err(io::Error::other)?;
             match as_invoking(|| append_below(self.dir.as_ref(), file))? {
                 Ok(mut file) => file.write_all(&fs::read(&staged)?)?,
-                Err(e) => report::warning(&format!("left out {}: {e}", file.display())),
+                Err(e) => report::warning(&format!("skipped {}: {e}", file.display())),
             }
         }
         Ok(())
@@ -185,7 +185,7 @@ fn copy_sources(from: &Path, to: &Path, taken: &[&Path]) -> io::Result<()> {
         };
         match copied {
             Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {
-                report::warning(&format!("left out {}: {e}", path.display()));
+                report::warning(&format!("skipped {}: {e}", path.display()));
             }
             copied => copied?,
         }

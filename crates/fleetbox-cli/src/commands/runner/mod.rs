@@ -35,8 +35,8 @@ pub(super) async fn run(args: Runner) -> Outcome {
         return Ok(listed(&args));
     }
     let Some(name) = args.program.file_name().filter(|_| args.program.is_file()) else {
-        let message = format!("no program {}", args.program.display());
-        report::refused(&message, "give the path of a program of this host");
+        let message = format!("cannot find the program {}", args.program.display());
+        report::refused(&message, "pass the path to an executable on this host");
         return Ok(2);
     };
     let Some(health) = HealthPolicy::of(&args.health, FailOn::KernelFailure) else { return Ok(2) };

@@ -1,0 +1,100 @@
+//! Shortens `-h` for commands whose full help does not fit on a screen.
+//!
+//! clap's `hide_short_help` would do this, but it also switches `--help` to a layout with at least three lines per
+//! option. So the real definitions hide nothing, and `-h` is answered by parsing the command line again with a copy
+//! that hides the less common options.
+
+use std::ffi::OsString;
+
+use clap::error::ErrorKind;
+use clap::{Arg, Command, CommandFactory};
+
+use super::Args;
+
+const EXAMPLES_SHOWN: usize = 2;
+
+/// The subcommands or long options that `-h` lists for each command. Other commands show their full help.
+const COMMON: &[(&str, &str)] = &[
+    (
+        "fleetbox",
+        "up down ls run runner warm ssh exec cp logs port net fault crash rm snapshot image doctor",
+    ),
+    ("fleetbox up", "image cpus memory disk fixture packages count warm from output"),
+    ("fleetbox run", "image cpus memory fixture packages kernel env workdir user tty quiet"),
+    ("fleetbox runner", "image cpus memory packages kernel sudo env collect quiet"),
+    (
+        "fleetbox crash test",
+        "setup workload check strict mount-point fs max-time image fixture packages",
+    ),
+    ("fleetbox image build", "file as arch include"),
+];
+
+/// Returns the short help to print instead of `error`, if `words` asked for help with `-h`.
+pub(crate) fn requested(error: &clap::Error, words: &[OsString]) -> Option<clap::Error> {
+    let has_flag = |flag: &str| words.iter().any(|word| word == flag);
+    if error.kind() != ErrorKind::DisplayHelp || !has_flag("-h") || has_flag("--help") {
+        return None;
+    }
+    shorten(Args::command(), "fleetbox").try_get_matches_from(words).err()
+}
+
+/// Shortens the help of a command and its subcommands. `path` is its full name, such as `fleetbox crash test`.
+fn shorten(command: Command, path: &str) -> Command {
+    let command = command.mut_subcommands(|subcommand| {
+        let path = format!("{path} {}", subcommand.get_name());
+        shorten(subcommand, &path)
+    });
+    let Some((_, common)) = COMMON.iter().find(|(name, _)| *name == path) else {
+        return command;
+    };
+    let common: Vec<&str> = common.split(' ').collect();
+    let footer = footer(&command, path);
+    command.after_help(footer).mut_args(|arg| show_if_common(arg, &common)).mut_subcommands(
+        |subcommand| {
+            let is_common = common.contains(&subcommand.get_name());
+            subcommand.hide(!is_common)
+        },
+    )
+}
+
+/// Lists the common options under one heading, in the given order, and hides the rest.
+fn show_if_common(arg: Arg, common: &[&str]) -> Arg {
+    if arg.is_positional() || arg.is_global_set() {
+        return arg;
+    }
+    let position = common.iter().position(|name| arg.get_long() == Some(*name));
+    match position {
+        Some(position) => arg.help_heading(None::<&str>).display_order(position),
+        None => arg.hide(true),
+    }
+}
+
+/// The command's first examples, followed by a pointer to `--help`.
+fn footer(command: &Command, path: &str) -> String {
+    let full = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+    // The first line is the heading.
+    let examples: Vec<&str> = full.lines().take(1 + EXAMPLES_SHOWN).collect();
+    let examples = examples.join("\n");
+    let items = if command.has_subcommands() { "commands" } else { "options" };
+    format!("{examples}\n\nThese are the common {items}. Run `{path} --help` to see them all.")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_common_name_exists() {
+        let root = Args::command();
+        for (path, common) in COMMON {
+            let mut command = &root;
+            for name in path.split(' ').skip(1) {
+                command = command.find_subcommand(name).unwrap();
+            }
+            for name in common.split(' ') {
+                let is_option = command.get_arguments().any(|arg| arg.get_long() == Some(name));
+                assert!(is_option || command.find_subcommand(name).is_some(), "{path}: {name}");
+            }
+        }
+    }
+}
