@@ -1,28 +1,79 @@
-//! fleetbox boots real Linux machines as test fixtures: stock cloud images as VMs, each configured once with
-//! cloud-init and driven over SSH. It needs no root and works with or without KVM. When the test ends, or dies by
-//! `kill -9`, nothing is left running.
+//! Real Linux VMs as test fixtures.
+//!
+//! Use fleetbox to test software that needs more than a container offers: its own kernel, systemd, real block devices,
+//! reboots, power cuts or network partitions. It boots stock cloud images, configures them with cloud-init and controls
+//! them over SSH. It does not need root and works with or without KVM. Nothing is left running after a test, even if the
+//! test is killed with `kill -9`.
+//!
+//! # A first test
+//!
+//! Add [`#[fleetbox::test]`](macro@crate::test) to a function that takes a [`Vm`], then run `cargo test`:
 //!
 //! ```no_run
 //! use fleetbox::Vm;
 //!
-//! #[fleetbox::test]
-//! async fn nginx_answers(vm: Vm) -> fleetbox::Result<()> {
-//!     vm.command("apt-get").args(["install", "-y", "nginx"]).sudo().run().await?;
-//!     let mut web = vm.connect(80).await?;
-//!     // … speak HTTP over `web` …
-//!     # drop(web);
+//! #[fleetbox::test(memory_mib = 1024)]
+//! async fn synced_data_survives_a_power_cut(vm: Vm) -> fleetbox::Result<()> {
+//!     vm.ssh("echo hello > greeting && sync").await?;
+//!     vm.power_cut().await?;
+//!     vm.power_on().await?;
+//!     assert_eq!(vm.ssh("cat greeting").await?, "hello");
 //!     Ok(())
 //! }
 //! # fn main() {}
 //! ```
 //!
-//! Begin with the attribute `#[fleetbox::test]`, [`Vm::builder`] and [`Cluster::builder`]. [`wait`] has conditions to
-//! wait for, [`blocking`] the same API without async, [`host::check`] what this host can do. The library never prints,
-//! except in [`testing`]; it logs to the crate `log` under the target `fleetbox`.
+//! To check that your host can run VMs, run `fleetbox doctor` or call [`host::check`].
 //!
-//! The book, in `docs/src/` of the repository, has the rest: what a host needs (`getting-started.md`), image aliases
-//! (`images.md`), what each backend can do (`backends.md`), environment variables (`environment.md`), and machines on
-//! another [`Host`] (`hosts.md`).
+//! # Where to start
+//!
+//! | Task | API |
+//! |---|---|
+//! | Write tests and share their setup | [`macro@crate::test`], [`testing::Test`], [`testing::Setup`] |
+//! | Configure and start VMs | [`Vm`], [`VmBuilder`] |
+//! | Run commands | [`Vm::ssh`], [`Command`], [`Console`] |
+//! | Copy files | [`Vm::copy_to`], [`Vm::copy_from`], [`Fixture`] |
+//! | Connect to a service in the guest | [`Vm::connect`], [`Vm::forward`] |
+//! | Wait for a unit, port, file or log line | [`Vm::wait`], [`wait`] |
+//! | Run a cluster on a private network | [`Cluster`], [`ClusterBuilder`] |
+//! | Take snapshots and fork them | [`Snapshot`], [`Vm::revert`], [`VmBuilder::warm`] |
+//! | Download or build images | [`images`], [`ImageRecipe`] |
+//! | Boot a custom kernel | [`VmBuilder::kernel`], [`VmBuilder::lean`] |
+//! | Check guest health | [`Vm::health`], [`Finding`] |
+//! | Run VMs on remote hosts or Kubernetes | [`Host`], [`Host::connect`] |
+//! | Use fleetbox without async | [`blocking`] |
+//!
+//! # Fault injection and crash consistency
+//!
+//! | Task | API |
+//! |---|---|
+//! | Break or slow down the network | [`Cluster::partition`], [`Link`], [`FaultGuard`] |
+//! | Make a disk slow, faulty or full | [`VmDisk`], [`Vm::fill_disk`] |
+//! | Cut the power, pause a VM or move its clock | [`Vm::power_cut`], [`Vm::pause`], [`Vm::clock_jump`] |
+//! | Run a repeatable schedule of faults | [`FaultPlan`], [`Cluster::run_plan`] |
+//! | Search for a fault plan that breaks your system | [`testing::FaultSearch`] |
+//! | Test crash consistency and find a missing `fsync` | [`testing::CrashTest`], [`VmBuilder::durable`] |
+//!
+//! # Errors and logging
+//!
+//! fleetbox uses a single [`Error`] type. Match on its [`ErrorKind`] to handle specific failures, or use
+//! [`ErrorKind::blame`] to classify them. [`Error::report`] formats an error with its causes and hint. Where these docs
+//! say that something is checked *up front*, the call fails before doing any work.
+//!
+//! Some errors mention the *holder*, the background process that runs a cluster's VMs and network.
+//!
+//! The library never prints, except in [`testing`]. It logs through the `log` crate with the target `fleetbox`.
+//!
+//! # Cargo features
+//!
+//! No features are needed, and none are enabled by default. `unstable-fake`, `unstable-bench` and `unstable-fuzz` exist
+//! for fleetbox's own tests, benchmarks and fuzzing, and are not covered by semver.
+//!
+//! # Further reading
+//!
+//! The book, in the repository's `docs/src/` directory, contains tutorials and a glossary. It also covers host
+//! requirements (`getting-started.md`), image aliases (`images.md`), backend capabilities (`backends.md`), environment
+//! variables (`environment.md`) and remote hosts (`hosts.md`).
 
 #![cfg_attr(
     not(target_os = "linux"),
@@ -107,7 +158,7 @@ pub use ssh::{
 };
 pub use sys::user_file::read_user_data;
 
-/// What the default [`Host`] can do. Each requirement is tested by using it, and a failed check names the fix.
+/// Check whether the default [`Host`] can run VMs. Each check tries a requirement and, if it fails, suggests a fix.
 pub mod host {
     pub use crate::api::host::check;
     pub use crate::model::check::{Check, Verdict};

@@ -1,5 +1,4 @@
-//! Owns the synchronous form of the whole API: one method, [`Block::block`], after any call. It must not implement
-//! anything a second time.
+//! Use fleetbox from synchronous code. Call [`Block::block`] wherever you would otherwise write `.await`.
 //!
 //! ```no_run
 //! use fleetbox::Vm;
@@ -22,14 +21,24 @@ use std::future::IntoFuture;
 
 use crate::base::background;
 
-/// Blocks the calling thread on any future. Background work, such as connections, runs in a thread that the first
-/// call starts and that lives as long as the process.
+/// Blocks the calling thread on any future. Background work, such as driving connections, runs on a thread that starts
+/// on first use and lives until the process exits.
+///
+/// ```no_run
+/// # fn example() -> fleetbox::Result<()> {
+/// use fleetbox::blocking::Block;
+///
+/// let vm = fleetbox::Vm::start("web").block()?;
+/// println!("{}", vm.ssh("uname -r").block()?);
+/// # Ok(())
+/// # }
+/// ```
 pub trait Block: IntoFuture + Sized {
-    /// Runs the future to its end and returns its output.
+    /// Runs the future to completion and returns its output.
     ///
     /// # Panics
-    /// In an async context, where blocking would stop all other tasks: use `.await` there. Also if no thread can be
-    /// started.
+    /// Panics if called from an async context, where blocking would stall other tasks; use `.await` there. Also panics
+    /// if the background thread cannot be started.
     fn block(self) -> Self::Output {
         background::runtime().block_on(self.into_future())
     }

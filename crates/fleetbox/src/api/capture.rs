@@ -11,8 +11,17 @@ use crate::control::client::{CaptureHold, Client};
 use crate::model::spec::Name;
 use crate::sys::nofollow;
 
-/// A packet capture, made by [`Vm::capture`](crate::Vm::capture) or [`Cluster::capture`](crate::Cluster::capture). It
-/// runs until it is [stopped](Capture::stop) or dropped, or until its process exits.
+/// A packet capture, started by [`Vm::capture`](crate::Vm::capture) or [`Cluster::capture`](crate::Cluster::capture).
+/// It runs until it is [stopped](Capture::stop) or dropped, or until its process exits.
+///
+/// ```no_run
+/// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
+/// let capture = vm.capture("web.pcap").await?;
+/// vm.ssh("ping -c 1 db").await?;
+/// println!("{} frames", capture.stop().await?.frames);
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug)]
 #[must_use = "the capture ends when this is dropped"]
 pub struct Capture {
@@ -21,14 +30,14 @@ pub struct Capture {
     path: Option<PathBuf>,
 }
 
-/// The size of a capture, in frames.
+/// Frame counts for a finished capture.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Captured {
     /// The number of frames in the file.
     pub frames: u64,
-    /// The number of frames that are missing because they came faster than they could be written, or because the file
-    /// was full.
+    /// The number of frames dropped because they arrived faster than they could be written, or because the file was
+    /// full.
     pub lost: u64,
 }
 
@@ -53,20 +62,22 @@ impl Capture {
         Ok(Self { hold: client.capture(place, file).await?, path: None })
     }
 
-    /// Writes the frames that were captured so far, and ends the capture.
+    /// Flushes the captured frames and stops the capture.
     ///
     /// # Errors
-    /// [`ErrorKind::Io`](crate::ErrorKind::Io) if not all frames could be written;
-    /// [`ErrorKind::HolderDied`](crate::ErrorKind::HolderDied) if the last VM of the cluster ended before this call.
-    /// The file has only complete records in either case.
+    /// - [`ErrorKind::Io`](crate::ErrorKind::Io) if some frames could not be written.
+    /// - [`ErrorKind::HolderDied`](crate::ErrorKind::HolderDied) if the cluster's last VM stopped before this call.
+    ///
+    /// In both cases, the file contains only complete records.
     pub async fn stop(self) -> Result<Captured> {
         let (frames, lost) = self.hold.stop().await?;
         Ok(Captured { frames, lost })
     }
 
-    /// Ends the capture and removes its file. Call this at the end of a test that succeeded. If the test fails before,
-    /// by a panic or by `?`, the capture is dropped instead, and its file stays, with complete records only. A file
-    /// that the caller opened is not removed.
+    /// Stops the capture and deletes its file, unless you opened the file yourself.
+    ///
+    /// Call this at the end of a test to keep the capture only on failure. If the test panics or returns early, the
+    /// capture is dropped instead, which leaves a file of complete records behind.
     ///
     /// # Errors
     /// [`ErrorKind::Io`](crate::ErrorKind::Io) if the file cannot be removed.
@@ -74,7 +85,7 @@ impl Capture {
     /// ```no_run
     /// # async fn example(cluster: fleetbox::Cluster) -> fleetbox::Result<()> {
     /// let capture = cluster.capture("target/election.pcap").await?;
-    /// cluster.vm("node-1")?.ssh("./elect").await?; // what fails here leaves the packets to look at
+    /// cluster.vm("node-1")?.ssh("./elect").await?; // the capture is kept if this fails
     /// capture.discard().await
     /// # }
     /// ```

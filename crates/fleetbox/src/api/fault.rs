@@ -8,12 +8,14 @@ use crate::control::client::{Client, FaultHold};
 use crate::model::fault::{FaultFilter, FaultKind};
 use crate::model::spec::Name;
 
-/// An active fault of a cluster's network or of a disk. It lasts until [`FaultGuard::heal`], until this guard is
-/// dropped, or until the process exits, even by `kill -9`. A [kept](FaultGuard::keep) fault lasts until
-/// [`Cluster::heal`](crate::Cluster::heal), or until no member of the cluster runs any more.
+/// A guard for an active network or disk fault.
 ///
-/// Faults may overlap: what two of them forbid is allowed again when both are healed. A fault stays active when its
-/// member is stopped and started again.
+/// The fault lasts until you call [`FaultGuard::heal`], the guard is dropped, or the process exits, even from
+/// `kill -9`. A [kept](FaultGuard::keep) fault lasts until [`Cluster::heal`](crate::Cluster::heal) (for a disk fault,
+/// [`Vm::heal_disk`](crate::Vm::heal_disk)), or until the cluster's last member stops.
+///
+/// Faults can overlap: anything blocked by two faults stays blocked until both are healed. A fault remains active if
+/// its member is stopped and restarted.
 ///
 /// ```no_run
 /// # async fn example(cluster: fleetbox::Cluster) -> fleetbox::Result<()> {
@@ -38,24 +40,24 @@ impl FaultGuard {
         Ok(Self { client, hold })
     }
 
-    /// The fault's number in its cluster, the same as [`FaultInfo::id`](crate::FaultInfo::id).
+    /// The fault's ID within its cluster, matching [`FaultInfo::id`](crate::FaultInfo::id).
     #[must_use]
     pub fn id(&self) -> u64 {
         self.hold.id
     }
 
-    /// The random seed of a [link](crate::Cluster::link) fault, whether it was given or drawn. With the same seed, the
-    /// n-th frame in each direction is treated the same. `None` for faults without randomness.
+    /// Returns the random seed of a [link](crate::Cluster::link) fault, whether specified or generated, or `None` for a
+    /// deterministic fault. With the same seed, the n-th frame in each direction is always treated the same way.
     #[must_use]
     pub fn seed(&self) -> Option<u64> {
         self.hold.seed
     }
 
-    /// Heals the fault, and returns when that is done. Dropping the guard does the same without waiting. Frames that a
-    /// slow link delays arrive at once. Does nothing if the fault is already healed.
+    /// Heals the fault and waits for that to take effect. Dropping the guard heals it without waiting. Frames queued on
+    /// a slow link are delivered immediately. Does nothing if the fault is already healed.
     ///
     /// # Errors
-    /// If the holder cannot be reached, or cannot undo the fault.
+    /// Fails if the holder cannot be reached, or cannot undo the fault.
     pub async fn heal(self) -> Result<()> {
         match self.client.heal(FaultFilter::One { id: self.hold.id }).await {
             // Without a holder there is no network, and no fault.
@@ -67,7 +69,7 @@ impl FaultGuard {
     /// Keeps the fault active after this guard and the process are gone.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`] if the fault was healed meanwhile.
+    /// [`ErrorKind::NotFound`] if the fault has already been healed.
     pub async fn keep(self) -> Result<()> {
         self.client.keep_fault(self.hold.id).await
     }

@@ -17,8 +17,8 @@ use crate::model::spec::Name;
 #[cfg(doc)]
 use crate::ErrorKind;
 
-/// A state root, with the machines, snapshots and images in it. Calls that name no host, such as [`Vm::find`], use
-/// [`Host::from_env`]. A handle is cheap to clone.
+/// A local or remote state directory, with its VMs, snapshots and images. Functions that do not take a host, such as
+/// [`Vm::find`], use [`Host::from_env`]. Handles are cheap to clone.
 ///
 /// ```no_run
 /// # async fn example() -> fleetbox::Result<()> {
@@ -31,21 +31,27 @@ use crate::ErrorKind;
 pub struct Host(pub(crate) HostPool);
 
 impl Host {
-    /// The host that `FLEETBOX_HOST` names, or else this one with the state root `FLEETBOX_HOME` or `~/.fleetbox`.
+    /// Returns the host specified by `FLEETBOX_HOST`. If that is unset, returns the local host, with `FLEETBOX_HOME` or
+    /// `~/.fleetbox` as its state directory.
     pub fn from_env() -> Result<Self> {
         HostPool::from_env().map(Self)
     }
 
-    /// This host with another state root. The first start makes the directory.
+    /// Returns the local host with a custom state directory, which is created when the first VM starts.
     pub fn at(state_root: impl AsRef<Path>) -> Result<Self> {
         Ok(Self(HostPool::of(&Engine::at(state_root.as_ref())?)))
     }
 
-    /// Connects to the engine at an address as in `FLEETBOX_HOST`: `ssh://[user@]host[:port]`, `k8s://[context/]namespace`, or `exec:` and a
-    /// line of shell that runs `fleetbox serve --stdio`. For a list with commas, at least one host must answer.
+    /// Connects to a remote host.
+    ///
+    /// The address has the same format as `FLEETBOX_HOST`: `ssh://[user@]host[:port]`, `k8s://[context/]namespace`, or
+    /// `exec:` followed by a shell command that runs `fleetbox serve --stdio`. If you pass a comma-separated list, at
+    /// least one host must respond.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidSetting`]; [`ErrorKind::HostUnreachable`]; [`ErrorKind::ProtocolMismatch`].
+    /// - [`ErrorKind::InvalidSetting`] if the address is invalid.
+    /// - [`ErrorKind::HostUnreachable`] if the host cannot be reached.
+    /// - [`ErrorKind::ProtocolMismatch`] if the host runs an incompatible version of fleetbox.
     pub async fn connect(address: &str) -> Result<Self> {
         let pool = HostPool::parse(address)?;
         pool.connect().await?;
@@ -111,16 +117,16 @@ impl Host {
         Ok(removed.into_iter().map(|path| path.value).collect())
     }
 
-    /// [`check`] on this host. In a list of hosts, the checks of each begin with one that is named `host`.
+    /// Runs [`check`] on this host. With several hosts, each host's results start with a check named `host`.
     pub async fn check(&self) -> Vec<Check> {
         self.0.doctor().await
     }
 }
 
-/// Lists what is stored in the state root but cannot be used.
+/// Lists the items in the state directory that cannot be used.
 ///
 /// # Errors
-/// If the state root cannot be read.
+/// Fails if the state directory cannot be read.
 ///
 /// ```no_run
 /// # async fn example() -> fleetbox::Result<()> {
@@ -137,18 +143,19 @@ pub fn unusable() -> Result<Vec<Unusable>> {
     now(Host::from_env()?.unusable())
 }
 
-/// Removes leftovers of killed processes from the state root: sockets without a listener, half-made or half-removed
-/// VMs, ephemeral VMs whose holder is gone, members of clusters whose start was given up, clusters without members,
-/// memory reserved for machines that are gone, half-made images, [unusable](crate::unusable) golden machines
-/// that nothing has used for a week. Returns the paths it removed.
+/// Cleans up after killed processes, and returns the paths that it removed from the state directory.
 ///
-/// Usually there is nothing to remove: the kernel kills a dead holder's machines and removes its interfaces, the
-/// holder cleans up when it ends, its warden does if the holder was killed, and the command `fleetbox` does before it
-/// looks at machines. Leftovers remain only if holder and warden were killed. Files that a living process works on, and
-/// VMs that are merely stopped, stay.
+/// This removes stale sockets, partly created or partly removed VMs, ephemeral VMs whose holder is gone, members left
+/// over from abandoned cluster starts, empty clusters, stale memory reservations, incomplete images, and
+/// [unusable](crate::unusable) golden snapshots that have not been used for a week.
+///
+/// There is usually nothing to remove. The kernel kills a dead holder's VMs and removes its interfaces. The holder
+/// cleans up when it exits, its warden cleans up if it is killed, and the `fleetbox` command cleans up before it
+/// inspects VMs. Leftovers only remain if both the holder and the warden were killed. Stopped VMs and files in use by a
+/// running process are left alone.
 ///
 /// # Errors
-/// If the state root cannot be read, or something in it cannot be removed.
+/// Fails if the state directory cannot be read, or something in it cannot be removed.
 ///
 /// ```no_run
 /// # async fn example() -> fleetbox::Result<()> {
@@ -162,17 +169,17 @@ pub async fn prune() -> Result<Vec<PathBuf>> {
     Host::from_env()?.prune().await
 }
 
-/// Whether KVM can work inside guests of this host's architecture, that is, whether
+/// Returns whether native-architecture guests can use KVM, that is, whether
 /// [`VmBuilder::nested_virt`](crate::VmBuilder::nested_virt) can succeed on this host.
 ///
-/// If the host has no KVM, x86-64 guests still can have it: QEMU emulates the processor's extension, and guests inside
-/// the guest are slow twice over. If the host has KVM, its module must allow nesting, which is the default
-/// since Linux 4.20 on Intel and always was on AMD. Guests for aarch64 have KVM only on a Mac with an M3 and macOS 15, or
-/// later ones.
+/// x86-64 guests can use KVM even if the host cannot, because QEMU emulates the virtualization extension, but nested
+/// guests are then very slow. If the host does use KVM, its module must allow nesting. That has always been the default
+/// on AMD, and is the default on Intel since Linux 4.20. aarch64 guests can only use KVM on a Mac with an M3 or later
+/// and macOS 15 or later.
 ///
 /// ```
 /// if !fleetbox::nested_virt_supported() {
-///     println!("no virtual machines inside virtual machines here");
+///     println!("nested virtualization is not available");
 /// }
 /// ```
 #[must_use]
@@ -187,14 +194,14 @@ pub fn hardware_nested_virt_supported() -> bool {
         .is_ok_and(|pool| now(pool.any_meets(&[Requirement::Kvm, Requirement::Nested])))
 }
 
-/// Lists all VMs of the state root, sorted by cluster and name.
+/// Lists all VMs in the state directory, sorted by cluster and name.
 ///
-/// If a VM's record cannot be read, or its holder does not answer, the list has an error in that VM's place.
-/// [`unusable`](crate::unusable) can remove the former. With several hosts, the list ends with an error for each host that
-/// did not answer.
+/// A VM's entry is an error if its record is unreadable or its holder does not respond. Use
+/// [`unusable`](crate::unusable) to remove VMs with unreadable records. With several hosts, the list ends with an error
+/// for each host that did not respond.
 ///
 /// # Errors
-/// If the state root cannot be read.
+/// Fails if the state directory cannot be read.
 ///
 /// ```no_run
 /// # async fn example() -> fleetbox::Result<()> {
@@ -209,21 +216,21 @@ pub async fn list() -> Result<Vec<Result<VmInfo>>> {
     Host::from_env()?.list().await
 }
 
-/// Returns the VMs that a name stands for: the VM with exactly this name or, if there is none, all members of the
-/// cluster with this name.
+/// Resolves a name to the VM with that exact name or, failing that, to all members of the cluster with that name.
 ///
 /// # Errors
-/// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if there is neither; the hint has the nearest names.
+/// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if there is neither. The hint suggests the closest names.
 pub fn resolve(name: &str) -> Result<Vec<Vm>> {
     now(Host::from_env()?.resolve(name))
 }
 
-/// Lists all snapshots of this state root: those with a name, then the golden machines. If the record of a snapshot
-/// with a name cannot be read, the list has the error in its place. Golden machines that cannot be used are left
-/// out. [`unusable`](crate::unusable) has both.
+/// Lists all snapshots in the state directory: named snapshots first, then golden snapshots.
+///
+/// A named snapshot's entry is an error if its record is unreadable. Unusable golden snapshots are omitted.
+/// [`unusable`](crate::unusable) lists both.
 ///
 /// # Errors
-/// The state root itself cannot be read.
+/// Fails if the state directory itself cannot be read.
 ///
 /// ```no_run
 /// # fn example() -> fleetbox::Result<()> {
@@ -238,8 +245,8 @@ pub fn snapshots() -> Result<Vec<Result<Snapshot>>> {
     now(Host::from_env()?.snapshots())
 }
 
-/// Checks everything that VMs need on this host, by using it: namespaces by creating them, KVM by running a few
-/// instructions, each monitor by starting it in its sandbox. Takes about a second.
+/// Checks that this host can run VMs by trying each requirement: it creates namespaces, runs a few instructions under
+/// KVM, and starts each VMM in its sandbox. This takes about a second.
 ///
 /// ```no_run
 /// # async fn example() {

@@ -1,4 +1,16 @@
-//! Owns the calls for the images of the default [`Host`](crate::Host).
+//! Download, import, build and remove images on the default [`Host`](crate::Host).
+//!
+//! To customize an image with your own packages and files, use [`ImageRecipe`](crate::ImageRecipe).
+//!
+//! ```no_run
+//! # async fn example() -> fleetbox::Result<()> {
+//! use fleetbox::{Arch, Vm, images};
+//!
+//! let image = images::pull("debian-12", Arch::host(), |_| {}).await?;
+//! let vm = Vm::builder("web").image(image.reference).start().await?;
+//! # Ok(())
+//! # }
+//! ```
 
 use std::path::Path;
 
@@ -15,8 +27,8 @@ use crate::model::spec::Arch;
 #[deprecated(note = "use `fleetbox::ImageRecipe`")]
 pub type Image = crate::api::derive::ImageRecipe;
 
-/// Lists the images that can be used: those in the cache, and the published ones for this host's architecture. The list
-/// is sorted by reference; the cached images of one reference come first, from new to old.
+/// Lists the available images: everything in the cache, plus the published images for the host architecture. The list
+/// is sorted by reference. Within each reference, cached images come first, newest to oldest.
 ///
 /// ```no_run
 /// # async fn example() -> fleetbox::Result<()> {
@@ -30,9 +42,8 @@ pub async fn list() -> Result<Vec<ImageInfo>> {
     HostPool::from_env()?.images().await
 }
 
-/// Fetches an image, unless it is cached. `reference` is an alias, a URL (with an optional `#sha256=…` or
-/// `#sha512=…`) or a path.
-/// Dropping the future ends the transfer; the next call continues it.
+/// Fetches an image unless it is already cached. `reference` is an alias, a URL (with an optional `#sha256=…` or
+/// `#sha512=…`) or a path. Dropping the future cancels the download, and the next call resumes it.
 ///
 /// # Errors
 /// [`ErrorKind::UnknownImage`], [`ErrorKind::Download`], [`ErrorKind::Offline`],
@@ -59,12 +70,11 @@ async fn pull_on(engine: Engine, reference: &str, arch: Arch, refresh: bool) -> 
     engine.checked_image(engine.pull(image.for_request(), arch, refresh).await?, reference)
 }
 
-/// Like [`pull`], but asks the server again if `reference` is a URL without a checksum whose image is cached: what such a
-/// URL names may change, as with `latest`. The image is fetched if the server has a newer one. VMs that are based on the
-/// older one keep it.
+/// Like [`pull`], but checks the server for a newer version of a cached image and downloads it. This applies to URLs
+/// without a checksum, whose content can change, such as a `latest` URL. Existing VMs keep using the old image.
 ///
 /// # Errors
-/// The errors of [`pull`].
+/// Same as [`pull`].
 ///
 /// ```no_run
 /// # async fn example() -> fleetbox::Result<()> {
@@ -82,13 +92,16 @@ pub async fn refresh(
     hosts.make_image(Some(reference), |engine| pull_on(engine, reference, arch, true)).await
 }
 
-/// Removes all cached images that `reference` names, and returns the bytes of disk that this frees. A
-/// [derived](crate::ImageRecipe) image can be removed at any time: VMs and images made from it have all the files they need.
+/// Removes all cached images that match `reference`, and returns the number of bytes freed. A
+/// [derived](crate::ImageRecipe) image can be removed at any time, because VMs and images created from it keep the
+/// files they need.
 ///
 /// # Errors
-/// [`ErrorKind::NotFound`] if the image is not in the cache; [`ErrorKind::UnknownImage`] for a `derived:` reference
-/// that fits no image; [`ErrorKind::Conflict`] if a VM, a snapshot or a derived image is based on it or has a record that cannot be
-/// read, unless `force` is set. With `force` such a VM or snapshot can never start again, and such derived images are removed, too.
+/// - [`ErrorKind::NotFound`] if the image is not cached.
+/// - [`ErrorKind::UnknownImage`] if a `derived:` reference matches no image.
+/// - [`ErrorKind::Conflict`] if a VM, snapshot or derived image depends on the image or has an unreadable record,
+///   unless `force` is set. With `force`, dependent VMs and snapshots can never start again, and dependent derived
+///   images are removed too.
 ///
 /// ```no_run
 /// # async fn example() -> fleetbox::Result<()> {
@@ -101,12 +114,14 @@ pub async fn remove(reference: &str, force: bool) -> Result<u64> {
     HostPool::from_env()?.remove_image(reference, force).await
 }
 
-/// Copies the raw or qcow2 disk at `path` into the cache under `alias`. From then on `alias` stands for this image,
-/// even if a published image has that name. The file at `path` is not changed.
+/// Copies the raw or qcow2 disk at `path` into the cache as `alias`. The alias then refers to this image, even if a
+/// published image has the same name. The original file is not modified.
 ///
 /// # Errors
-/// [`ErrorKind::InvalidPath`], [`ErrorKind::ImageUnreadable`], [`ErrorKind::NoSpace`]; [`ErrorKind::InvalidName`] if
-/// `alias` could be taken for a path; [`ErrorKind::Conflict`] if a derived image has that name.
+/// - [`ErrorKind::InvalidPath`] or [`ErrorKind::ImageUnreadable`] if the file cannot be read as a disk image.
+/// - [`ErrorKind::NoSpace`] if there is not enough disk space.
+/// - [`ErrorKind::InvalidName`] if `alias` could be mistaken for a path.
+/// - [`ErrorKind::Conflict`] if a derived image already uses the name.
 ///
 /// ```no_run
 /// # async fn example() -> fleetbox::Result<()> {
@@ -137,12 +152,13 @@ pub async fn import(
     hosts.make_image(Some(alias), import).await
 }
 
-/// Like [`import`], but for a qcow2 disk that is based on other files. They must be in the same directory as `path`. All
-/// of them become one disk. Use this only if you trust whoever made the files: they choose which files of the directory
-/// the guest can read.
+/// Like [`import`], but flattens a qcow2 disk and its backing files into one image. The backing files must be in the
+/// same directory as `path`.
+///
+/// Only use this with files that you trust: their author controls which files in that directory the guest can read.
 ///
 /// # Errors
-/// The errors of [`import`]; [`ErrorKind::ImageUnreadable`] if a file is based on one in another directory.
+/// [`ErrorKind::ImageUnreadable`] if a backing file is in another directory, or any error from [`import`].
 ///
 /// ```no_run
 /// # async fn example() -> fleetbox::Result<()> {
@@ -162,15 +178,18 @@ pub async fn import_with_backing(
     engine.import(path.to_owned(), None, alias.to_owned(), arch, true).await
 }
 
-/// Builds `alias` (debian-12 or debian-13) from the host's own Debian packages with mmdebstrap, in about a minute. This
-/// works as root, or as an ordinary user with subordinate ids. From then on `alias` stands for the built image instead
-/// of the published one, unless the options set another name. Dropping the future ends the build and leaves nothing
-/// behind.
+/// Builds `alias` (debian-12 or debian-13) with mmdebstrap from the host's Debian package sources, in about a minute.
+///
+/// This requires root or a user with subordinate IDs. Afterwards, `alias` refers to the built image instead of the
+/// published one, unless the options set a different name. Dropping the future cancels the build and cleans up.
 ///
 /// # Errors
-/// [`ErrorKind::HostUnsupported`] if mmdebstrap or mke2fs is missing or cannot work; the hint names the fix. Before any
-/// work: [`ErrorKind::UnknownImage`] if `alias` cannot be built, [`ErrorKind::InvalidSpec`] and
-/// [`ErrorKind::InvalidName`] for bad options, [`ErrorKind::Conflict`] if a derived image has the name.
+/// - [`ErrorKind::HostUnsupported`] if mmdebstrap or mke2fs is missing or does not work. The hint explains the fix.
+/// - [`ErrorKind::UnknownImage`] if `alias` cannot be built.
+/// - [`ErrorKind::InvalidSpec`] or [`ErrorKind::InvalidName`] if an option is invalid.
+/// - [`ErrorKind::Conflict`] if a derived image already uses the name.
+///
+/// The last three are checked up front.
 ///
 /// ```no_run
 /// # async fn example() -> fleetbox::Result<()> {

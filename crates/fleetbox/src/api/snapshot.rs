@@ -13,15 +13,17 @@ use crate::model::record::SnapshotRecord;
 use crate::model::request::SnapshotId;
 use crate::model::spec::Name;
 
-/// Saved machines: the disk, memory and processors of one running VM, or of all members of a cluster at one instant.
-/// Any number of VMs can be forked from a snapshot, at once and in any process. Each has an identity of its own, as
-/// [`VmBuilder::warm`](crate::VmBuilder::warm) describes.
+/// The saved disk, memory and CPU state of a running VM, or of a whole cluster at one instant.
 ///
-/// A snapshot stays in the state root until it is [removed](Snapshot::remove). If all snapshots and image layers
-/// together take more than `FLEETBOX_CACHE_GIB`, the least recently used ones are removed, too. A forked VM needs the
-/// snapshot only until the VM is stopped for the first time. Only the same version of the same monitor can restore a
-/// snapshot's memory, on a processor and kernel of the same kind. Elsewhere a fork boots from the snapshot's disks, as
-/// after a power cut, and a [note](crate::Progress::Note) says why.
+/// You can fork any number of VMs from a snapshot, concurrently and from any process. Each fork gets its own identity,
+/// as described for [`VmBuilder::warm`](crate::VmBuilder::warm).
+///
+/// A snapshot is kept in the state directory until you [remove](Snapshot::remove) it. However, if snapshots and image
+/// layers together exceed `FLEETBOX_CACHE_GIB`, the least recently used are evicted. A fork only depends on its
+/// snapshot until it first stops.
+///
+/// Restoring memory requires the same version of the same VMM, on the same kind of CPU and kernel. Otherwise, the fork
+/// boots from the snapshot's disks as if after a power cut, and a [note](crate::Progress::Note) explains why.
 ///
 /// ```no_run
 /// # async fn example() -> fleetbox::Result<()> {
@@ -48,8 +50,9 @@ impl Snapshot {
     /// Finds the snapshot with that name.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`] if there is none, with the most similar name as hint; [`ErrorKind::InvalidName`];
-    /// [`ErrorKind::SnapshotUnusable`] if its record cannot be read.
+    /// - [`ErrorKind::NotFound`] if there is no such snapshot. The hint suggests the closest name.
+    /// - [`ErrorKind::InvalidName`] if the name is invalid.
+    /// - [`ErrorKind::SnapshotUnusable`] if the snapshot's record cannot be read.
     pub fn find(name: &str) -> Result<Self> {
         now(Self::on(&HostPool::from_env()?, name))
     }
@@ -68,67 +71,68 @@ impl Snapshot {
         &self.record
     }
 
-    /// The remote host or pod that has the snapshot; `None` for a local one.
+    /// The remote host or pod that stores the snapshot, or `None` if it is local.
     #[must_use]
     pub fn host(&self) -> Option<String> {
         self.engine.host_name()
     }
 
-    /// The snapshot's name. For a golden machine this is the key by which warm starts find it.
+    /// The snapshot's name. For a golden snapshot, this is the cache key that warm starts look up.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.id.name.0
     }
 
-    /// Whether warm starts made this snapshot for themselves. Such a snapshot cannot be forked by name.
+    /// Whether this is a golden snapshot, created automatically by a warm start. Golden snapshots cannot be forked by
+    /// name.
     #[must_use]
     pub fn is_golden(&self) -> bool {
         self.id.golden
     }
 
-    /// The names that the saved machines had, in the order of their addresses.
+    /// The original names of the saved VMs, in address order.
     #[must_use]
     pub fn members(&self) -> Vec<&str> {
         self.record.members.iter().map(|member| member.record.name.as_str()).collect()
     }
 
-    /// The cluster that the snapshot was made of, if the snapshot has all its members.
+    /// The name of the original cluster, if the snapshot contains all its members.
     #[must_use]
     pub fn cluster(&self) -> Option<&str> {
         self.record.cluster.as_ref().map(Name::as_str)
     }
 
-    /// The image of the first machine, as the caller named it, without the credentials of a URL.
+    /// The first VM's image, as originally specified but with URL credentials removed.
     #[must_use]
     pub fn image(&self) -> Cow<'_, str> {
         let first = self.record.members.first();
         without_credentials(first.map_or("", |member| &member.record.spec.image))
     }
 
-    /// The time at which the snapshot was made, in RFC 3339 form and in UTC.
+    /// When the snapshot was created, as an RFC 3339 timestamp in UTC.
     #[must_use]
     pub fn created_at(&self) -> &str {
         &self.record.created_at
     }
 
-    /// The time at which the snapshot was made, or at which a VM was last made from it.
+    /// When a VM was last created from the snapshot or, if none was, when the snapshot was taken.
     #[must_use]
     pub fn last_used(&self) -> SystemTime {
         now(self.engine.snapshot_used(self.id.clone())).unwrap_or(SystemTime::UNIX_EPOCH)
     }
 
-    /// The space that the snapshot takes on the host's disk, in bytes. This includes files that it shares with others.
+    /// Returns the snapshot's disk usage on the host in bytes, including shared files.
     ///
     /// # Errors
-    /// [`ErrorKind::Io`].
+    /// [`ErrorKind::Io`] if the snapshot's files cannot be read.
     pub fn disk_bytes(&self) -> Result<u64> {
         now(self.engine.snapshot_bytes(self.id.clone()))
     }
 
-    /// Removes the snapshot. VMs that were forked from it and have been stopped since do not need it.
+    /// Removes the snapshot. Forks that have been stopped at least once no longer depend on it.
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`] while a VM runs that was restored from it, because that VM still uses the snapshot's
+    /// [`ErrorKind::Conflict`] if a VM restored from the snapshot is still running, and therefore still using its
     /// memory.
     pub fn remove(&self) -> Result<()> {
         now(self.engine.remove_snapshot(self.id.clone()))

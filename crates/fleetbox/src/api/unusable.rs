@@ -11,21 +11,32 @@ use crate::model::record::VmId;
 use crate::model::request::SnapshotId;
 use crate::model::spec::Name;
 
-/// Something in the state root whose record is damaged, has an unknown field or is of a newer release; or a golden machine
-/// that no warm start can use any more. Except for a golden machine, it and all that it may need stay until it is
-/// [removed](Unusable::remove).
+/// An item in the state directory that cannot be used.
+///
+/// Either its record is corrupt, contains an unknown field or comes from a newer release, or it is a golden snapshot
+/// that no warm start can use any more. Except for golden snapshots, the item and everything it may depend on are kept
+/// until you [remove](Unusable::remove) it.
+///
+/// ```no_run
+/// # fn example() -> fleetbox::Result<()> {
+/// for item in fleetbox::unusable()? {
+///     println!("{}: {}", item.name, item.error);
+/// }
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Unusable {
-    /// What it is.
+    /// The kind of item.
     pub kind: UnusableKind,
     /// Its name.
     pub name: String,
-    /// The cluster of a VM.
+    /// Its cluster, if the item is a VM.
     pub cluster: Option<String>,
-    /// Its directory, or the record of an image.
+    /// Its directory or, for an image, its record file.
     pub path: PathBuf,
-    /// The space that it takes on the host's disk, in bytes.
+    /// Its disk usage on the host, in bytes.
     pub disk_bytes: u64,
     /// When it was last used or changed.
     pub last_used: SystemTime,
@@ -49,10 +60,11 @@ impl Unusable {
         self.engine.host_name()
     }
 
-    /// Deletes it. A VM that runs is ended first.
+    /// Deletes the item. A running VM is killed first.
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if a VM runs on the snapshot, or if something is based on the image.
+    /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if a running VM is using the snapshot, or if something
+    /// depends on the image.
     pub async fn remove(&self) -> Result<()> {
         let (alias, golden) = (self.alias.clone(), self.kind == UnusableKind::Golden);
         match self.kind {

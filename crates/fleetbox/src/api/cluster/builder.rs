@@ -26,8 +26,10 @@ use crate::model::spec::{Arch, Name};
 type BuilderChange = Arc<dyn Fn(VmBuilder) -> VmBuilder + Send + Sync>;
 type ProgressCallback = Arc<dyn Fn(&str, Progress) + Send + Sync>;
 
-/// Describes a cluster to start. Options apply to every member when it is created. An existing member keeps those it
-/// was created with, and a [progress event](ClusterBuilder::on_progress) says so if they differ.
+/// Configures and starts a cluster. Created by [`Cluster::builder`].
+///
+/// Options apply to each member when it is created. An existing member keeps its original options, and a [progress
+/// event](ClusterBuilder::on_progress) reports any differences.
 ///
 /// ```no_run
 /// # async fn example() -> fleetbox::Result<()> {
@@ -87,26 +89,25 @@ impl ClusterBuilder {
         Self { name, size: None, members: None, template, boots_at_once: None }
     }
 
-    /// Gives the cluster this many members, named `NAME-1`, `NAME-2` and so on after the cluster.
+    /// Sets the number of members. They are named after the cluster: `NAME-1`, `NAME-2` and so on.
     pub fn size(mut self, size: usize) -> Self {
         self.size = Some(size);
         self
     }
 
-    /// Names the members, in the order of their addresses. A member's name is unique among all VMs, not only in its
-    /// cluster.
+    /// Sets the member names, in address order. Names must be unique across all VMs, not just within the cluster.
     pub fn members<I: IntoIterator<Item: Into<String>>>(mut self, members: I) -> Self {
         self.members = Some(members.into_iter().map(Into::into).collect());
         self
     }
 
-    /// Sets options of every member with a [`VmBuilder`].
+    /// Configures every member through a [`VmBuilder`].
     pub fn every(mut self, options: impl FnOnce(VmBuilder) -> VmBuilder) -> Self {
         self.template.every = options(self.template.every);
         self
     }
 
-    /// Sets further options of one member, on top of those for every member. They also apply to a member that is added
+    /// Configures one member, on top of the options shared by all members. This also applies if the member is added
     /// later.
     pub fn member(
         mut self,
@@ -117,43 +118,44 @@ impl ClusterBuilder {
         self
     }
 
-    /// Adds several fixtures for each member, as [`VmBuilder::fixtures`].
+    /// Adds several fixtures for each member. See [`VmBuilder::fixtures`].
     pub fn fixtures<I: IntoIterator<Item: Into<Fixture>>>(self, fixtures: I) -> Self {
         self.every(|vm| vm.fixtures(fixtures))
     }
 
-    /// The number of members that may boot at the same time. Default: the number of the host's cores, at least two. A
-    /// member that has to wait reports this as a progress event.
+    /// Sets how many members may boot concurrently. Default: the number of host cores, but at least two. A member that
+    /// has to wait emits a progress event.
     pub fn boots_at_once(mut self, boots: usize) -> Self {
         self.boots_at_once = Some(boots);
         self
     }
 
-    /// Calls `f` with the member's name and each event of its start. `f` runs on the runtime's threads, for several
-    /// members at the same time, and must return quickly.
+    /// Calls `f` with the member name and each progress event while the cluster starts. `f` runs on the runtime's
+    /// threads, concurrently for different members, and must return quickly.
     pub fn on_progress(mut self, f: impl Fn(&str, Progress) + Send + Sync + 'static) -> Self {
         self.template.told = Some(Arc::new(f));
         self
     }
 
-    /// Starts all members or none, and returns when all of them answer over SSH. Missing members are created, stopped
-    /// ones are booted, and running ones are joined.
+    /// Starts all members and waits until they respond over SSH. This creates missing members, boots stopped ones, and
+    /// attaches to running ones.
     ///
-    /// If one member fails, the start is undone: members that this call created are destroyed, members that it booted
-    /// are stopped, and members that ran before keep running.
+    /// If any member fails, the start is rolled back. Members that this call created are destroyed, members that it
+    /// booted are stopped, and members that were already running are left alone.
     ///
-    /// The start waits until the host has memory for all members together, as [`VmBuilder::start`] does for one. Two
-    /// clusters therefore never wait for each other with half of their members running. If only this cluster runs, or
-    /// other clusters that wait for more memory, the members start all the same, and a progress event says so.
+    /// Like [`VmBuilder::start`], this waits for available memory. It reserves memory for all members at once, so two
+    /// half-started clusters cannot deadlock. If nothing is running except this cluster and others that are also
+    /// waiting for memory, the members start anyway and a progress event reports this.
     ///
-    /// If the future is dropped early, only members that ran before keep running. Members that this call created are
-    /// removed with their disks.
+    /// If the future is dropped early, only members that were already running stay up. Members that this call created
+    /// are deleted along with their disks.
     ///
     /// # Errors
-    /// The error of the member that failed, with its name, as from [`VmBuilder::start`]. Before any work:
-    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind) if there are no members or more than 240, if a name is given twice, or if
-    /// both a size and names are set; [`ErrorKind::Conflict`](crate::ErrorKind) if another cluster has a VM with a member's
-    /// name.
+    /// - Any error from [`VmBuilder::start`], with the name of the member that failed.
+    /// - [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if there are no members or more than 240, a name is
+    ///   repeated, or both a size and names are set (checked up front).
+    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if a member's name is already used in another cluster
+    ///   (checked up front).
     pub async fn start(self) -> Result<Cluster> {
         let (plan, members) = self.plan()?;
         let cluster = plan.cluster.clone();
@@ -172,8 +174,8 @@ impl ClusterBuilder {
         Ok(Cluster::of_vms(&engine, cluster, self.template, vms))
     }
 
-    /// Returns a handle without members, to be filled with [`Cluster::add`]. Those members get this builder's options. Nothing is
-    /// created until the first one is added.
+    /// Returns an empty cluster that you can populate with [`Cluster::add`]. New members use this builder's options.
+    /// Nothing is created until you add the first one.
     ///
     /// # Errors
     /// [`ErrorKind::InvalidSpec`](crate::ErrorKind) if an option is invalid, or if a size or members are set.
@@ -203,8 +205,8 @@ impl ClusterBuilder {
         }
         if self.boots_at_once == Some(0) {
             return Err(Error::refused(
-                "boots_at_once = 0 lets no member boot",
-                "give boots_at_once 1 or more, or leave it out",
+                "boots_at_once = 0 would prevent any member from booting",
+                "set boots_at_once to 1 or more, or omit it",
             ));
         }
         let members: Vec<_> = names.iter().map(|name| self.template.builder(name)).collect();
@@ -219,8 +221,8 @@ impl ClusterBuilder {
         let count = match (self.size, &self.members) {
             (Some(_), Some(_)) => {
                 return Err(Error::refused(
-                    format!("the cluster {cluster} has both a size and names of members"),
-                    "give either, not both",
+                    format!("the cluster {cluster} has both a size and member names"),
+                    "set one or the other",
                 ));
             }
             (Some(size), None) => size,
@@ -242,7 +244,7 @@ impl ClusterBuilder {
         for (place, name) in names.iter().enumerate() {
             if names[..place].contains(name) {
                 return Err(Error::refused(
-                    format!("the cluster {cluster} has {name} twice"),
+                    format!("the cluster {cluster} lists {name} twice"),
                     "name each member once",
                 ));
             }
@@ -266,77 +268,77 @@ macro_rules! options_of_every_member {
 }
 
 options_of_every_member! {
-    /// The host of all members, as [`VmBuilder::host`].
+    /// The host of all members. See [`VmBuilder::host`].
     fn host(host: &Host);
-    /// The members' image, as [`VmBuilder::image`].
+    /// The members' image. See [`VmBuilder::image`].
     fn image(image: impl Into<String>);
 
-    /// The members' architecture, as [`VmBuilder::arch`].
+    /// The members' architecture. See [`VmBuilder::arch`].
     fn arch(arch: Arch);
 
-    /// The number of virtual CPUs of each member, as [`VmBuilder::cpus`].
+    /// The number of virtual CPUs of each member. See [`VmBuilder::cpus`].
     fn cpus(cpus: u32);
 
-    /// The memory of each member in MiB, as [`VmBuilder::memory_mib`].
+    /// The memory of each member in MiB. See [`VmBuilder::memory_mib`].
     fn memory_mib(memory_mib: u32);
 
-    /// The disk size of each member in GiB, as [`VmBuilder::disk_gib`].
+    /// The disk size of each member in GiB. See [`VmBuilder::disk_gib`].
     fn disk_gib(disk_gib: u32);
 
-    /// Shows each member a directory of the host, as [`VmBuilder::fixture`]. Members that start together get the same
-    /// content.
+    /// Provides a host directory to each member. Members that start together get the same contents. See
+    /// [`VmBuilder::fixture`].
     fn fixture(host: impl Into<PathBuf>, guest: impl Into<String>);
 
-    /// Creates the members from a golden machine instead of booting them, as [`VmBuilder::warm`].
+    /// Creates the members from a golden snapshot instead of booting them. See [`VmBuilder::warm`].
     fn warm(warm: bool);
 
-    /// Enables KVM inside the members, as [`VmBuilder::nested_virt`].
+    /// Enables KVM inside the members. See [`VmBuilder::nested_virt`].
     fn nested_virt(nested_virt: bool);
 
-    /// Lets the members reach a port of the host's loopback, as [`VmBuilder::host_port`].
+    /// Exposes a host loopback port to the members. See [`VmBuilder::host_port`].
     fn host_port(port: u16);
 
-    /// Adds a network card on a further network of the cluster to each member, as [`VmBuilder::nic`].
+    /// Gives each member a NIC on an extra network. See [`VmBuilder::nic`].
     fn nic(nic: impl Into<Nic>);
 
-    /// Gives the members slots for network cards, as [`VmBuilder::nic_slots`].
+    /// Gives the members slots for NICs. See [`VmBuilder::nic_slots`].
     fn nic_slots(slots: u8);
 
-    /// Sets the MTU of the members' first network card, as [`VmBuilder::mtu`].
+    /// Sets the MTU of the members' first NIC. See [`VmBuilder::mtu`].
     fn mtu(bytes: u32);
 
-    /// Sets what the members may reach outside the cluster from their first frame on, as [`VmBuilder::egress`].
+    /// Sets the policy for outbound traffic, effective from the first frame. See [`VmBuilder::egress`].
     fn egress(policy: Egress);
 
-    /// Makes the members trust the certificates in a file, as [`VmBuilder::ca_certificate`].
+    /// Makes the members trust the certificates in a file. See [`VmBuilder::ca_certificate`].
     fn ca_certificate(path: impl Into<PathBuf>);
 
-    /// Makes the members' programs use an HTTP proxy, as [`VmBuilder::proxy`].
+    /// Makes the members' programs use an HTTP proxy. See [`VmBuilder::proxy`].
     fn proxy(url: impl Into<String>);
 
-    /// Lets the members send with addresses that are not their own, as [`VmBuilder::allow_foreign_senders`].
+    /// Lets the members send with addresses that are not their own. See [`VmBuilder::allow_foreign_senders`].
     fn allow_foreign_senders(allow: bool);
 
-    /// The members' backend, as [`VmBuilder::backend`].
+    /// The members' backend. See [`VmBuilder::backend`].
     fn backend(backend: Backend);
 
-    /// Chooses what carries the members' frames, as [`VmBuilder::network_kind`].
+    /// Selects the implementation of the cluster network. See [`VmBuilder::network_kind`].
     fn network_kind(kind: NetworkKind);
 
-    /// Keeps the members running when no handle holds them any more, as [`VmBuilder::detached`].
+    /// Keeps the members running after their last handle is gone. See [`VmBuilder::detached`].
     fn detached(detached: bool);
 
-    /// Makes the members' disks treat flushes as real disks do, as [`VmBuilder::durable`].
+    /// Makes the members' disks treat flushes as real disks do. See [`VmBuilder::durable`].
     fn durable(durable: bool);
 
-    /// Deletes the members with their disks when no handle holds them any more, as [`VmBuilder::ephemeral`].
+    /// Deletes the members and their disks when their last handle is gone. See [`VmBuilder::ephemeral`].
     fn ephemeral(ephemeral: bool);
 
-    /// Gives the members addresses that the host reaches directly, as [`VmBuilder::host_routable`].
+    /// Gives the members addresses that the host can reach directly. See [`VmBuilder::host_routable`].
     fn host_routable(host_routable: bool);
 
-    /// How long each guest may take until it answers, as [`VmBuilder::timeout`]. The time counts from the start of the
-    /// guest's boot, so it does not include waiting for other members.
+    /// Sets the boot timeout for each guest, which excludes time spent waiting for other members. See
+    /// [`VmBuilder::timeout`].
     fn timeout(timeout: Duration);
 }
 
@@ -356,7 +358,7 @@ fn stranger(name: &str, members: &[Name]) -> Error {
     let nearest = crate::base::text::nearest(name, members.iter().map(Name::as_str));
     let hint = match nearest {
         Some(nearest) => format!("did you mean {nearest}?"),
-        None => "give options only for members that this call starts".to_owned(),
+        None => "only set options for members that this call starts".to_owned(),
     };
     let shown = name.escape_debug();
     Error::refused(format!("\"{shown}\" has options but is not a member"), hint)
@@ -370,8 +372,8 @@ pub(super) async fn start(
 ) -> Result<Vec<Vm>> {
     for (member, request) in members.iter().zip(std::mem::take(&mut plan.requests)) {
         let Some(own) = member.hosts()?.single().filter(|own| own == engine) else {
-            let message = format!("{} has another host than its cluster", request.name);
-            return Err(Error::refused(message, "give the host to the whole cluster"));
+            let message = format!("{} is on a different host from its cluster", request.name);
+            return Err(Error::refused(message, "set the host on the cluster instead of the member"));
         };
         plan.requests.push(own.send_files(request).await?);
     }

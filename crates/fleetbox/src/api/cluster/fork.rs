@@ -7,13 +7,14 @@ use crate::base::error::Result;
 use crate::model::spec::Name;
 
 impl Snapshot {
-    /// Describes a new cluster whose members are restored from the snapshot's machines when it is started. All are as
-    /// they were at the same instant, with the same addresses and with their connections to one another. The member
-    /// `node-2` of the cluster `node` becomes `NAME-2`; a member with another name, such as `web`, becomes `NAME-web`.
-    /// The other members still reach it by its old name, too.
+    /// Returns a builder for a new cluster restored from this snapshot. All members resume from the same instant, with
+    /// their addresses and their connections to each other intact.
+    ///
+    /// Member `node-2` of cluster `node` is renamed to `NAME-2`, and a member with any other name, such as `web`, to
+    /// `NAME-web`. The old names still resolve within the cluster.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidName`](crate::ErrorKind::InvalidName).
+    /// [`ErrorKind::InvalidName`](crate::ErrorKind::InvalidName) if a name is invalid.
     pub fn fork_cluster(&self, name: impl Into<String>) -> Result<ClusterBuilder> {
         let name = Name::new(&name.into())?;
         let mut members = Vec::new();

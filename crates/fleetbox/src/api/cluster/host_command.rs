@@ -17,12 +17,14 @@ const ALTERNATIVES: &str =
     "forward single ports with `fleetbox port` or `Vm::forward`, or run the client in a guest";
 
 impl Cluster {
-    /// Prepares a program of this host that reaches the members by [address](Vm::address) and by name, over TCP, UDP and
-    /// ping. Use it for clients that follow the addresses that servers advertise, such as those of Kafka, Redis Cluster and etcd.
+    /// Prepares a host program to run inside the cluster network, where it can reach members by [address](Vm::address)
+    /// and name over TCP, UDP and ping. Use this for clients that connect to addresses advertised by the server, such
+    /// as Kafka, Redis Cluster and etcd clients.
     ///
-    /// The program has your uid, files and environment, but no other network: neither the internet nor the host's loopback. It
-    /// knows the names of the members that exist now. It is killed when the cluster or this process ends, and its own
-    /// children are killed when it ends. Convert the command with `tokio::process::Command::from` to wait without blocking.
+    /// The program runs with your uid, files and environment, but cannot reach the internet or the host's loopback
+    /// interface. It can resolve the members that exist at the time of this call. It is killed when the cluster stops
+    /// or this process exits, and its children are killed when it exits. To wait without blocking, convert the command
+    /// with `tokio::process::Command::from`.
     ///
     /// ```no_run
     /// # async fn example(cluster: fleetbox::Cluster) -> fleetbox::Result<()> {
@@ -33,7 +35,8 @@ impl Cluster {
     /// ```
     ///
     /// # Errors
-    /// [`ErrorKind::Unsupported`] on macOS, on a remote host, and without user namespaces; [`ErrorKind::NotRunning`].
+    /// - [`ErrorKind::Unsupported`] on macOS, on a remote host, and without user namespaces.
+    /// - [`ErrorKind::NotRunning`] if the VM is not running.
     pub async fn host_command(&self, program: impl AsRef<OsStr>) -> Result<Command> {
         prepare(self.engine(), &self.inner.name, program.as_ref()).await
     }

@@ -23,18 +23,18 @@ impl LentVms {
     }
 }
 
-/// The member at that place in [`Cluster::vms`]. It panics if there is none.
+/// Returns the member at this index in [`Cluster::vms`]. Panics if the index is out of bounds.
 impl Index<usize> for Cluster {
     type Output = Vm;
 
     fn index(&self, place: usize) -> &Vm {
         let vms = self.vms();
-        assert!(place < vms.len(), "the cluster has {} members, and none at {place}", vms.len());
+        assert!(place < vms.len(), "the cluster has {} members, so index {place} is out of bounds", vms.len());
         self.inner.lent.lend(&vms[place])
     }
 }
 
-/// The member with that name or [label](Vm::label). It panics where [`Cluster::vm`] fails.
+/// Returns the member with this name or [label](Vm::label). Panics if [`Cluster::vm`] would fail.
 impl Index<&str> for Cluster {
     type Output = Vm;
 

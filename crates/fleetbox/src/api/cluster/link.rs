@@ -16,8 +16,8 @@ const LINK_LATENCY_MAX: Duration = Duration::from_hours(1);
 const MTU_MIN: u32 = 68;
 const MTU_MAX: u32 = 65_535;
 
-/// Describes an impaired link. Made by [`Cluster::link`] and [`Cluster::link_between`], put into effect by
-/// [`Link::apply`].
+/// A builder for a slow or unreliable network link. Create one with [`Cluster::link`] or [`Cluster::link_between`],
+/// then call [`Link::apply`].
 ///
 /// The impairment applies to each direction separately and to every frame, broadcasts and ARP included. The host's own
 /// traffic with the guest (SSH, connections, copies, name queries) is not affected.
@@ -34,7 +34,7 @@ const MTU_MAX: u32 = 65_535;
 ///     .bandwidth_kbit_per_s(10_000)
 ///     .apply()
 ///     .await?;
-/// println!("again with seed {:?}", satellite.seed());
+/// println!("reproduce with seed {:?}", satellite.seed());
 /// satellite.heal().await
 /// # }
 /// ```
@@ -59,67 +59,68 @@ impl Link {
         }
     }
 
-    /// Delays each frame by this time, so a round trip takes twice as much longer. At most an hour. Default: no delay.
+    /// Delays each frame by `latency`, which must not exceed one hour. The round-trip time increases by twice this
+    /// value. Default: no delay.
     pub fn latency(mut self, latency: Duration) -> Self {
         self.impairment.latency = latency;
         self
     }
 
-    /// Varies the latency evenly by up to this time in both directions. At most the latency itself. Frames stay in
-    /// order; use [`Link::reorder`] to change that. Default: no variation.
+    /// Varies the latency uniformly by plus or minus `jitter`, which must not exceed the latency. Frames stay in order
+    /// unless you use [`Link::reorder`]. Default: no jitter.
     pub fn jitter(mut self, jitter: Duration) -> Self {
         self.impairment.jitter = jitter;
         self
     }
 
-    /// Loses this share of the frames: 0.1 is one in ten, 1.0 is all. Default: 0.
+    /// Drops this fraction of frames: 0.1 drops one in ten, and 1.0 drops all. Default: 0.
     pub fn loss(mut self, share: f64) -> Self {
         self.impairment.loss = share;
         self
     }
 
-    /// Duplicates this share of the frames. Default: 0.
+    /// Duplicates this fraction of frames. Default: 0.
     pub fn duplicate(mut self, share: f64) -> Self {
         self.impairment.duplicate = share;
         self
     }
 
-    /// Holds this share of the frames back until the next frame has overtaken them, or for 100 ms if none follows.
+    /// Reorders this fraction of frames. Each is held until the next frame overtakes it, or for 100 ms if none follows.
     /// Default: 0.
     pub fn reorder(mut self, share: f64) -> Self {
         self.impairment.reorder = share;
         self
     }
 
-    /// Delivers this share of the frames with one wrong bit. The addresses in a frame stay right. Default: 0.
+    /// Flips one bit in this fraction of frames, leaving their addresses intact. Default: 0.
     pub fn corrupt(mut self, share: f64) -> Self {
         self.impairment.corrupt = share;
         self
     }
 
-    /// Loses IP packets of more than this many bytes, and tells nobody, as a router does that drops the messages of path
-    /// MTU discovery. From 68 to 65,535. Default: no limit.
+    /// Silently drops IP packets larger than `bytes`, simulating a path MTU discovery black hole. The range is 68 to
+    /// 65,535. Default: no limit.
     pub fn mtu(mut self, bytes: u32) -> Self {
         self.impairment.mtu = Some(bytes);
         self
     }
 
-    /// Impairs only what the member sends or only what it gets: with a loss of 1, connections are half open. Default:
-    /// both directions.
+    /// Impairs only the member's outgoing or incoming traffic. With a loss of 1, this produces half-open connections.
+    /// Default: both directions.
     pub fn only(mut self, direction: Direction) -> Self {
         self.impairment.direction = Some(direction);
         self
     }
 
-    /// Limits the link to this many thousand bits a second, counted over whole Ethernet frames. Frames worth up to 200
-    /// ms wait in a queue; further frames are lost. Default: no limit.
+    /// Limits bandwidth, in units of 1,000 bits per second, counting whole Ethernet frames. Up to 200 ms of traffic is
+    /// queued, and the excess is dropped. Default: no limit.
     pub fn bandwidth_kbit_per_s(mut self, kbit_per_s: u64) -> Self {
         self.impairment.bandwidth_kbit_per_s = Some(kbit_per_s);
         self
     }
 
-    /// Sets the seed of the random choices. With the same seed the n-th frame in each direction is treated the same.
-    /// Default: a random seed, which [`FaultGuard::seed`] returns.
+    /// Sets the random seed. With the same seed, the n-th frame in each direction is always treated the same way. By
+    /// default, a seed is chosen at random; [`FaultGuard::seed`] returns it.
     pub fn seed(mut self, seed: u64) -> Self {
         self.seed = Some(seed);
         self
@@ -128,9 +129,12 @@ impl Link {
     /// Impairs the link until the returned guard is healed or dropped.
     ///
     /// # Errors
-    /// Before any work: [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if no impairment is set, a value is out of range, or both ends are
-    /// the same member; [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if a member is unknown, with the nearest name in the hint;
-    /// [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning) if a member does not run.
+    /// These are checked up front:
+    /// - [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if no impairment is set, a value is out of range, or
+    ///   both ends are the same member.
+    /// - [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if a member is unknown. The hint suggests the closest
+    ///   name.
+    /// - [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning) if a member is not running.
     pub async fn apply(self) -> Result<FaultGuard> {
         check(&self.impairment)?;
         let vm = self.cluster.member(&self.vm)?;
@@ -148,14 +152,14 @@ impl Link {
 pub(super) fn check(impairment: &Impairment) -> Result<()> {
     if (Impairment { direction: None, ..*impairment }) == Impairment::default() {
         return Err(Error::refused(
-            "no impairment of the link is set",
+            "no link impairment is set",
             "set a latency, loss, duplicate, reorder, corrupt, mtu or bandwidth",
         ));
     }
     if let Some(mtu) = impairment.mtu.filter(|mtu| !(MTU_MIN..=MTU_MAX).contains(mtu)) {
         return Err(Error::refused(
             format!("a link cannot have an mtu of {mtu}"),
-            format!("use bytes from {MTU_MIN} to {MTU_MAX}"),
+            format!("use {MTU_MIN} to {MTU_MAX} bytes"),
         ));
     }
     for (name, share) in [
@@ -166,8 +170,8 @@ pub(super) fn check(impairment: &Impairment) -> Result<()> {
     ] {
         if !(0.0..=1.0).contains(&share) {
             return Err(Error::refused(
-                format!("a link cannot have a {name} of {share}"),
-                "use a share from 0 to 1",
+                format!("a link cannot have a {name} rate of {share}"),
+                "use a fraction from 0 to 1",
             ));
         }
     }

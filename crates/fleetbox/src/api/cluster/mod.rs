@@ -37,15 +37,15 @@ use crate::model::spec::Name;
 use crate::model::timeline::TimelineEntry;
 use crate::sys::random;
 
-/// A set of machines on a network of their own. Members reach one another by address, by name (`node-2`) and by full
-/// name (`node-2.fleetbox.internal`), through the cluster's own name server. A member's address depends on its index in
-/// the cluster and is the same at every start. Clusters are separate from one another, and may use the same addresses
-/// at once.
+/// A group of VMs on a private network.
 ///
-/// A handle is cheap to clone; clones share the members. It has the members it was started with and those that were
-/// added through it; [`Cluster::find`] returns a handle with all members. A cluster started by a library call is
-/// *bound*, as a [`Vm`] is: its members end when the last handle to the cluster and all handles to the members are
-/// dropped, or when the process ends.
+/// Members can reach each other by address or, through the cluster's DNS server, by name (`node-2` or
+/// `node-2.fleetbox.internal`). A member's address is derived from its index in the cluster and is stable across
+/// restarts. Clusters are isolated from each other, so several can use the same addresses at once.
+///
+/// Handles are cheap to clone, and clones share one member list. A handle tracks the members that it started or added;
+/// use [`Cluster::find`] to get a handle to all members. Like a [`Vm`], a cluster started through the library is
+/// *bound* to its handles: the members stop when all cluster and member handles are dropped, or when the process exits.
 ///
 /// ```no_run
 /// # async fn example() -> fleetbox::Result<()> {
@@ -82,17 +82,18 @@ struct Members {
 }
 
 impl Cluster {
-    /// Describes a cluster to start. Nothing happens until [`ClusterBuilder::start`].
+    /// Returns a builder for a cluster. Nothing happens until you call [`ClusterBuilder::start`].
     pub fn builder(name: impl Into<String>) -> ClusterBuilder {
         ClusterBuilder::new(name.into())
     }
 
-    /// Describes a start of the VMs with these names, as `fleetbox up` does. If one of them exists, all are members of
-    /// its cluster. Otherwise the cluster has the first VM's name without a trailing `-<digits>`.
+    /// Returns a builder that starts the named VMs, like `fleetbox up`. If one of them already exists, they all join
+    /// its cluster. Otherwise, the cluster is named after the first VM, without any trailing `-<digits>`.
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`] if the VMs are in different clusters; the message lists them.
-    /// [`ErrorKind::InvalidName`]; [`ErrorKind::InvalidSpec`] if there are no names.
+    /// - [`ErrorKind::Conflict`] if the VMs are in different clusters, which the message lists.
+    /// - [`ErrorKind::InvalidName`] if a name is invalid.
+    /// - [`ErrorKind::InvalidSpec`] if there are no names.
     pub fn of<I: IntoIterator<Item: Into<String>>>(members: I) -> Result<ClusterBuilder> {
         let members: Vec<String> = members.into_iter().map(Into::into).collect();
         let names = members.iter().map(|name| Name::new(name)).collect::<Result<Vec<_>>>()?;
@@ -106,12 +107,13 @@ impl Cluster {
         Ok(ClusterBuilder::new(cluster.to_string()).members(members))
     }
 
-    /// Returns a handle to all members of an existing cluster, running or not. The handle does not keep them running:
-    /// they may end at any time. Members that are added through it are held, and have default options unless
-    /// [`Cluster::add_with`] sets others.
+    /// Returns a handle to all members of an existing cluster, running or not.
+    ///
+    /// The handle does not keep existing members alive, so they may stop at any time. It does hold members that you add
+    /// through it. They use default options unless you call [`Cluster::add_with`].
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`] if there is no such cluster; the hint has the nearest name.
+    /// [`ErrorKind::NotFound`] if there is no such cluster. The hint suggests the closest name.
     pub fn find(name: &str) -> Result<Self> {
         now(Self::on(&HostPool::from_env()?, name))
     }
@@ -143,11 +145,11 @@ impl Cluster {
         self.inner.name.as_str()
     }
 
-    /// Returns the member with this name, or the fork of a member that had it.
+    /// Returns the member with this name or label. In a forked cluster, the original names also work.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`] if there is no such member; the hint has the nearest name. [`ErrorKind::NotRunning`]
-    /// after [`Cluster::close`].
+    /// - [`ErrorKind::NotFound`] if there is no such member. The hint suggests the closest name.
+    /// - [`ErrorKind::NotRunning`] after [`Cluster::close`].
     pub fn vm(&self, name: &str) -> Result<Vm> {
         let members = self.open()?;
         let named = members.vms.iter().find(|vm| vm.name() == name || vm.label() == name);
@@ -158,18 +160,18 @@ impl Cluster {
         }
     }
 
-    /// The members in the order of their addresses. Empty after [`Cluster::close`].
+    /// The members in address order. Empty after [`Cluster::close`].
     #[must_use]
     pub fn vms(&self) -> Vec<Vm> {
         self.lock().vms.clone()
     }
 
-    /// Iterates over the members in the order of their addresses.
+    /// Iterates over the members in address order.
     pub fn iter(&self) -> std::vec::IntoIter<Vm> {
         self.vms().into_iter()
     }
 
-    /// The number of members that the handle has.
+    /// The number of members that this handle tracks.
     #[must_use]
     pub fn len(&self) -> usize {
         self.lock().vms.len()
@@ -181,23 +183,24 @@ impl Cluster {
         self.len() == 0
     }
 
-    /// Starts one more member with the options of the cluster's builder. A missing member is created, a stopped one is
-    /// booted, and a running one is joined. When this returns, the member and the others reach one another by name.
+    /// Starts another member with the cluster builder's options. This creates the VM if it does not exist, boots it if
+    /// it is stopped, and attaches to it if it is already running. When this returns, all members can reach each other
+    /// by name.
     ///
     /// If the future is dropped early, the new member does not keep running.
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`] before any work if another cluster has a VM with this name; [`ErrorKind::NotRunning`]
-    /// after [`Cluster::close`]; the errors of [`VmBuilder::start`]. A member that was created and then fails to start
-    /// is removed.
+    /// - [`ErrorKind::Conflict`] if the name is already used in another cluster (checked up front).
+    /// - [`ErrorKind::NotRunning`] after [`Cluster::close`].
+    /// - Any error from [`VmBuilder::start`]. A newly created member that fails to start is removed.
     pub async fn add(&self, name: &str) -> Result<Vm> {
         self.add_with(name, |vm| vm).await
     }
 
-    /// [`Cluster::add`] with further options for this member, on top of the cluster's.
+    /// Like [`Cluster::add`], with additional options for this member.
     ///
     /// # Errors
-    /// The errors of [`Cluster::add`].
+    /// Same as [`Cluster::add`].
     ///
     /// ```no_run
     /// # async fn example(cluster: fleetbox::Cluster) -> fleetbox::Result<()> {
@@ -227,10 +230,10 @@ impl Cluster {
         Ok(vm)
     }
 
-    /// Ends a member at once and deletes it with its disk. Its name no longer resolves.
+    /// Kills a member and deletes it along with its disk. Its name stops resolving.
     ///
     /// # Errors
-    /// The errors of [`Cluster::vm`] and [`Vm::destroy`].
+    /// Same as [`Cluster::vm`] and [`Vm::destroy`].
     pub async fn remove(&self, name: &str) -> Result<()> {
         let vm = self.vm(name)?;
         vm.destroy().await?;
@@ -238,29 +241,29 @@ impl Cluster {
         Ok(())
     }
 
-    /// Stops all members at the same time, as [`Vm::stop`] does. Their disks and addresses stay. The next start of the
-    /// cluster boots them again, and [`Cluster::add`] boots a single one.
+    /// Stops all members concurrently with [`Vm::stop`], keeping their disks and addresses. Start the cluster again to
+    /// boot them all, or use [`Cluster::add`] to boot one.
     ///
     /// # Errors
-    /// The error of the first member that cannot be stopped. The others are stopped all the same.
+    /// Returns the error from the first member that cannot be stopped. The others are still stopped.
     pub async fn stop(&self) -> Result<()> {
         self.stop_within(timeouts::STOP_GRACE).await
     }
 
-    /// [`Cluster::stop`] with a grace time of the caller's choice. Zero cuts the power of all members at once.
+    /// Like [`Cluster::stop`], with a custom grace period. Zero cuts the power to all members immediately.
     ///
     /// # Errors
-    /// The errors of [`Cluster::stop`].
+    /// Same as [`Cluster::stop`].
     pub async fn stop_within(&self, grace: Duration) -> Result<()> {
         let vms = self.vms();
         join_all(vms.iter().map(|vm| vm.stop_within(grace))).await.into_iter().collect()
     }
 
-    /// Ends the members at once and deletes them with their disks. Members that no longer exist are skipped. Members
-    /// that this handle does not have stay.
+    /// Kills the members and deletes them along with their disks. Skips members that no longer exist or that this
+    /// handle does not track.
     ///
     /// # Errors
-    /// The error of the first member whose files cannot be removed. The others are removed all the same.
+    /// Returns the error from the first member whose files cannot be removed. The others are still removed.
     pub async fn destroy(&self) -> Result<()> {
         let vms = self.vms();
         join_all(vms.iter().map(Vm::destroy)).await.into_iter().collect::<Result<()>>()?;
@@ -268,9 +271,11 @@ impl Cluster {
         Ok(())
     }
 
-    /// Gives up the hold on all members, for all clones of this handle and of the members' handles. Bound members end
-    /// unless another handle holds them; detached members keep running. Afterwards this handle has no members, and none
-    /// can be added. Returns when the holder has noticed it. A second call does nothing.
+    /// Releases the hold on all members and waits until the holder has seen the release. This affects all clones of
+    /// this handle and of its member handles.
+    ///
+    /// Bound members stop unless another handle holds them, and detached members keep running. Afterwards, this handle
+    /// is empty and cannot add members. Calling this again does nothing.
     pub async fn close(&self) {
         let vms = {
             let mut members = self.lock();
@@ -282,15 +287,17 @@ impl Cluster {
         join_all(holds.into_iter().map(WatchedHold::let_go)).await;
     }
 
-    /// Returns the events of the cluster and its members, the oldest first, whichever process caused them: faults and
-    /// their healing, boots and ends, stops, power cuts, resets, pauses, resumes, balloons and clock jumps. Requests
-    /// that failed or changed nothing are not recorded. Of what a guest does by itself, only its end is.
+    /// Returns the cluster's events from all processes, oldest first.
     ///
-    /// The timeline exists until the last member is removed, also while no member runs. It includes the entries of
-    /// former holders. At least the newest 4 MiB are kept, which are some 20,000 entries, and at most 8 MiB. An entry
-    /// is written before the call that caused it returns. An entry is missing if a full disk or a `kill -9` of the
-    /// holder interrupted its writing. Faults that were active when a holder ended have no entry for their healing:
-    /// they ended with the holder.
+    /// The timeline records injected and healed faults, boots, exits, stops, power cuts, resets, pauses, resumes,
+    /// balloon changes and clock jumps. It omits requests that failed or had no effect. The only guest-initiated event
+    /// that it records is the VM exiting.
+    ///
+    /// The timeline is kept until the last member is removed, even while nothing is running, and includes entries from
+    /// earlier holders. It retains between 4 MiB (about 20,000 entries) and 8 MiB of the most recent events. Each entry
+    /// is written before the call that caused it returns, but may be lost if the disk is full or the holder is killed
+    /// with `kill -9` during the write. Faults that are active when a holder exits disappear with it, and get no heal
+    /// entry.
     ///
     /// # Errors
     /// [`ErrorKind::Io`](crate::ErrorKind::Io) if the timeline cannot be read. The timeline of a removed cluster is
@@ -337,7 +344,7 @@ impl Cluster {
 
     fn is_closed(&self) -> Error {
         let name = self.name();
-        Error::new(ErrorKind::NotRunning, format!("this handle of the cluster {name} was closed"))
+        Error::new(ErrorKind::NotRunning, format!("this handle to cluster {name} was closed"))
             .hint("get a new handle with `Cluster::find`, or start the cluster again")
     }
 
@@ -345,7 +352,7 @@ impl Cluster {
         let known: Vec<&str> = vms.iter().map(Vm::label).collect();
         let hint = match crate::base::text::nearest(name, known.iter().copied()) {
             Some(nearest) => format!("did you mean {nearest}?"),
-            None => format!("it has {}", known.join(", ")),
+            None => format!("its members are {}", known.join(", ")),
         };
         let cluster = self.name();
         let shown = name.escape_debug();
@@ -358,10 +365,10 @@ impl Cluster {
 }
 
 impl Vm {
-    /// The cluster that the VM is in, with the members that it has now. A VM that was started alone is in a cluster of one.
+    /// Returns the VM's cluster with its current members. A standalone VM is in a cluster of one.
     ///
     /// # Errors
-    /// Those of [`Cluster::find`].
+    /// Same as [`Cluster::find`].
     ///
     /// ```no_run
     /// # async fn example(web: fleetbox::Vm, db: fleetbox::Vm) -> fleetbox::Result<()> {
@@ -380,7 +387,7 @@ impl std::fmt::Debug for Cluster {
     }
 }
 
-/// Iterates over the members in the order of their addresses, as [`Cluster::iter`] does.
+/// Iterates over the members in address order, as [`Cluster::iter`] does.
 impl IntoIterator for &Cluster {
     type Item = Vm;
     type IntoIter = std::vec::IntoIter<Vm>;

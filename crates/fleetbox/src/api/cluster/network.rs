@@ -17,19 +17,21 @@ use crate::model::nic::NicTraffic;
 use crate::model::policy::CheckedEgress;
 use crate::model::spec::Name;
 
-/// Faults of the network. Each lasts until its [`FaultGuard`] is healed or dropped. None of them affects the host's own
-/// traffic with the guests (SSH, connections, copies) or the resolution of members' names.
+/// Network fault injection. Each fault lasts until its [`FaultGuard`] is healed or dropped. Faults do not affect
+/// traffic between the host and the guests (SSH, connections, copies) or the resolution of member names.
 ///
-/// All calls fail before any work with [`ErrorKind::NotFound`] for an unknown member, with the nearest name in the
-/// hint, and with [`ErrorKind::NotRunning`] for a member that does not run. A cut takes effect at once, also for open
-/// connections; only frames that are already on their way over a slow link still arrive. If the kernel cannot cut with
-/// nftables, a relay in the holder does it.
+/// These methods fail up front with [`ErrorKind::NotFound`] if a member is unknown (the hint suggests the closest
+/// name), and with [`ErrorKind::NotRunning`] if a member is not running. A cut takes effect immediately, even on open
+/// connections, although frames already in flight on a slow link still arrive. If the kernel cannot apply a cut with
+/// nftables, a relay in the holder applies it instead.
 impl Cluster {
-    /// Returns a handle whose network faults and captures concern one network of the cluster only: a further one, which
-    /// [`VmBuilder::nic`](crate::VmBuilder::nic) made, or `main`, which every member is on. Everything else is the same as
-    /// on the cluster itself. The faults fail with [`ErrorKind::NotFound`] if a member that they name is not on a network with that
-    /// name. [`Cluster::egress`] fails with [`ErrorKind::InvalidSpec`], because the way to the outside belongs to no further
-    /// network.
+    /// Returns a handle whose network faults and captures apply to only one network. In all other respects, it behaves
+    /// like the original handle.
+    ///
+    /// `network` is an extra network created with [`VmBuilder::nic`](crate::VmBuilder::nic), or `main`, which connects
+    /// all members. Injecting a fault fails with [`ErrorKind::NotFound`] if a member involved is not on that network.
+    /// On an extra network, [`Cluster::egress`] fails with [`ErrorKind::InvalidSpec`], because extra networks carry no
+    /// outbound traffic.
     ///
     /// ```no_run
     /// # async fn example() -> fleetbox::Result<()> {
@@ -55,7 +57,7 @@ impl Cluster {
     /// ```no_run
     /// # async fn example(cluster: fleetbox::Cluster) -> fleetbox::Result<()> {
     /// let split = cluster.partition([vec!["node-1", "node-2"], vec!["node-3"]]).await?;
-    /// // … the majority goes on …
+    /// // … the majority keeps working …
     /// split.heal().await
     /// # }
     /// ```
@@ -65,7 +67,7 @@ impl Cluster {
         M: IntoIterator<Item: AsRef<str>>,
     {
         let refused = |what: String| {
-            Error::refused(what, "name two groups or more, each with members of its own")
+            Error::refused(what, "list two or more non-empty groups with no members in common")
         };
         let mut named: Vec<Vec<String>> = Vec::new();
         for group in groups {
@@ -78,7 +80,7 @@ impl Cluster {
                 members.push(vm);
             }
             if members.is_empty() {
-                return Err(refused("a group of the partition is empty".to_owned()));
+                return Err(refused("a partition group is empty".to_owned()));
             }
             named.push(members);
         }
@@ -112,7 +114,7 @@ impl Cluster {
     /// cluster. Its connections to the outside are reset, and names outside the cluster do not resolve for it.
     ///
     /// # Errors
-    /// The errors of every fault, as above.
+    /// [`ErrorKind::NotFound`] if the member is unknown, or [`ErrorKind::NotRunning`] if it is not running.
     ///
     /// ```no_run
     /// # async fn example(cluster: fleetbox::Cluster) -> fleetbox::Result<()> {
@@ -127,21 +129,23 @@ impl Cluster {
         self.cause(FaultKind::Isolate { vm }).await
     }
 
-    /// Describes an impairment of a member's link to everything except the host: the other members and the world
-    /// outside. Traffic between two members whose links are impaired suffers both impairments.
+    /// Returns a builder for impairing a member's traffic with other members and the outside world, but not with the
+    /// host. If two members both have impaired links, both impairments apply to the traffic between them.
     pub fn link(&self, vm: impl AsRef<str>) -> Link {
         Link::new(self.clone(), vm.as_ref(), None)
     }
 
-    /// Describes an impairment of the link between two members. Their traffic with others is not affected.
+    /// Returns a builder for impairing the link between two members. Their other traffic is not affected.
     pub fn link_between(&self, one: impl AsRef<str>, other: impl AsRef<str>) -> Link {
         Link::new(self.clone(), one.as_ref(), Some(other.as_ref()))
     }
 
-    /// Sets what all members may reach outside the cluster. If several policies apply to a member, the newest counts,
-    /// but a policy [for one member](Cluster::egress_of) has priority over those for all. Open connections that the
-    /// policy forbids are reset, and names that it forbids do not resolve. When it is healed, each member has the
-    /// policy of its [`VmBuilder::egress`](crate::VmBuilder::egress) again.
+    /// Sets the policy for outbound traffic from all members.
+    ///
+    /// If several policies apply to a member, the newest wins, except that a [per-member policy](Cluster::egress_of)
+    /// takes precedence over cluster-wide ones. Open connections to blocked destinations are reset, and blocked names
+    /// stop resolving. Once the fault is healed, each member returns to its
+    /// [`VmBuilder::egress`](crate::VmBuilder::egress) policy.
     ///
     /// # Errors
     /// [`ErrorKind::InvalidSpec`] if a destination is invalid.
@@ -163,18 +167,18 @@ impl Cluster {
     /// [`Cluster::egress`] for one member.
     ///
     /// # Errors
-    /// The errors of [`Cluster::egress`].
+    /// Same as [`Cluster::egress`].
     pub async fn egress_of(&self, vm: impl AsRef<str>, policy: Egress) -> Result<FaultGuard> {
         CheckedEgress::try_from(&policy)?;
         let vm = Some(self.member(vm)?.into());
         self.cause(FaultKind::Egress { vm, policy }).await
     }
 
-    /// Heals all faults of the network, whichever process caused them, [kept](FaultGuard::keep) ones included. Faults
-    /// of disks stay: [`Vm::heal_disk`](crate::Vm::heal_disk) heals those. Does nothing if there is no fault.
+    /// Heals all network faults injected by any process, including [kept](FaultGuard::keep) faults. Does nothing if
+    /// there are none. To heal disk faults, use [`Vm::heal_disk`](crate::Vm::heal_disk).
     ///
     /// # Errors
-    /// If the holder does not answer or cannot restore the network.
+    /// Fails if the holder does not respond or cannot restore the network.
     pub async fn heal(&self) -> Result<()> {
         match self.client().heal(FaultFilter::Network).await {
             Err(e) if e.kind() == ErrorKind::NotRunning => Ok(()),
@@ -182,10 +186,10 @@ impl Cluster {
         }
     }
 
-    /// Returns all active faults, whichever process caused them, the oldest first.
+    /// Returns the active faults injected by any process, oldest first.
     ///
     /// # Errors
-    /// If the holder does not answer.
+    /// Fails if the holder does not respond.
     ///
     /// ```no_run
     /// # async fn example(cluster: fleetbox::Cluster) -> fleetbox::Result<()> {
@@ -202,16 +206,16 @@ impl Cluster {
         }
     }
 
-    /// Returns how many frames passed the network cards of the running members, how many were lost there, and how many
-    /// the gateway dropped. Frames that a fault loses count as neither.
+    /// Returns frame counters for the NICs of running members: frames transferred, lost at the NIC, and dropped by the
+    /// gateway. Frames discarded by an injected fault do not count as lost or dropped.
     ///
     /// # Errors
-    /// If the holder does not answer.
+    /// Fails if the holder does not respond.
     ///
     /// ```no_run
     /// # async fn example(cluster: fleetbox::Cluster) -> fleetbox::Result<()> {
-    /// for card in cluster.traffic().await? {
-    ///     println!("{} sent {} frames on {}", card.vm, card.sent, card.network);
+    /// for nic in cluster.traffic().await? {
+    ///     println!("{} sent {} frames on {}", nic.vm, nic.sent, nic.network);
     /// }
     /// # Ok(())
     /// # }
@@ -223,14 +227,14 @@ impl Cluster {
         }
     }
 
-    /// Writes every frame on the cluster's main network to a file in the pcapng format: the traffic of the members with one
-    /// another and with the host. For another network, see [`Cluster::on_network`]. A frame is recorded when it reaches the
-    /// network. A frame that a cut then drops is
-    /// therefore in the file, and a frame that the sender's impaired link lost is not. Everything else is as in
-    /// [`Vm::capture`](crate::Vm::capture).
+    /// Captures every frame on the cluster's main network to a pcapng file, including traffic with the host. Use
+    /// [`Cluster::on_network`] to capture a different network.
+    ///
+    /// Frames are recorded as they enter the network. The file therefore includes frames that a cut drops later, but
+    /// not frames lost on the sender's impaired link. Otherwise, this behaves like [`Vm::capture`](crate::Vm::capture).
     ///
     /// # Errors
-    /// The errors of [`Vm::capture`](crate::Vm::capture); [`ErrorKind::NotRunning`] if no member runs.
+    /// [`ErrorKind::NotRunning`] if no member is running, or any error from [`Vm::capture`](crate::Vm::capture).
     ///
     /// ```no_run
     /// # async fn example(cluster: fleetbox::Cluster) -> fleetbox::Result<()> {
@@ -247,10 +251,10 @@ impl Cluster {
         Capture::to_path(&self.client(), (None, self.network()?.as_ref()), path.as_ref()).await
     }
 
-    /// [`Cluster::capture`] to an open file or pipe.
+    /// Like [`Cluster::capture`], but writes to an open file or pipe.
     ///
     /// # Errors
-    /// The errors of [`Cluster::capture`].
+    /// Same as [`Cluster::capture`].
     pub async fn capture_to(&self, file: impl AsFd) -> Result<Capture> {
         Capture::to_file(&self.client(), (None, self.network()?.as_ref()), file.as_fd()).await
     }
@@ -262,7 +266,7 @@ impl Cluster {
             network.take_if(|network| network.as_str() == MAIN_NETWORK);
         }
         if let (FaultKind::Egress { .. }, Some(network)) = (&fault, &network) {
-            let message = format!("the network {network} has no policy for the outside");
+            let message = format!("the network {network} cannot have an egress policy");
             return Err(Error::refused(message, "set the policy on the cluster itself"));
         }
         FaultGuard::cause(self.client(), fault, network.as_ref()).await
@@ -284,7 +288,7 @@ impl Cluster {
 }
 
 pub(super) fn with_itself(vm: &Name) -> Error {
-    Error::new(ErrorKind::InvalidSpec, "there is no network between a machine and itself")
+    Error::new(ErrorKind::InvalidSpec, "there is no network between a VM and itself")
         .vm(vm.as_str())
-        .hint("name two members")
+        .hint("name two different members")
 }

@@ -7,12 +7,13 @@ use crate::api::vm::Vm;
 use crate::base::error::Result;
 
 impl Cluster {
-    /// Does [`Vm::power_cut`](crate::Vm::power_cut) to these members at one instant: all their monitors are killed before any
-    /// is waited for.
+    /// Cuts the power to several members simultaneously, as with [`Vm::power_cut`]. fleetbox kills all their VMMs
+    /// before waiting for any of them to exit.
     ///
     /// # Errors
-    /// Before any work: [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) for an unknown member;
-    /// [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning).
+    /// These are checked up front:
+    /// - [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) for an unknown member.
+    /// - [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning) if the VM is not running.
     ///
     /// ```no_run
     /// # async fn example(cluster: fleetbox::Cluster) -> fleetbox::Result<()> {

@@ -6,14 +6,16 @@ use crate::api::vm;
 use crate::base::error::Result;
 
 impl Cluster {
-    /// Saves all members of the handle as they are at the same instant. Data that one member had sent to another by
-    /// then has either arrived in the snapshot or is lost, as on a real network. All members are stopped for a fraction
-    /// of a second and then run on. [`Snapshot::fork_cluster`] makes another cluster from the snapshot. Everything else
-    /// is as in [`Vm::snapshot`](crate::Vm::snapshot).
+    /// Takes a snapshot of all of this handle's members at the same instant. Use [`Snapshot::fork_cluster`] to create
+    /// new clusters from it.
+    ///
+    /// Data sent between members before that instant has either arrived in the snapshot or is lost, as on a real
+    /// network. All members pause for a fraction of a second and then continue. Otherwise, this behaves like
+    /// [`Vm::snapshot`](crate::Vm::snapshot).
     ///
     /// # Errors
-    /// The errors of [`Vm::snapshot`](crate::Vm::snapshot). If a member does not run, the call fails with
-    /// [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning) before any work.
+    /// Same as [`Vm::snapshot`](crate::Vm::snapshot). If a member is not running, the call fails with
+    /// [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning) (checked up front).
     ///
     /// ```no_run
     /// # async fn example(cluster: fleetbox::Cluster) -> fleetbox::Result<()> {

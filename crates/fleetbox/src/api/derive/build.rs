@@ -88,7 +88,7 @@ impl<'a> BuildPlan<'a> {
         let disk_gib = disk_gib(&image, &base.value)?;
         let (root, described) =
             (key::root(&base.value.digest, image.spec.arch, disk_gib), image.clone());
-        let steps = work::run("read what an image copies", move |cancel| {
+        let steps = work::run("read the files to copy into the image", move |cancel| {
             let mut parent = root;
             let keyed = described.steps.iter().cloned().zip(1..).map(|(step, number)| {
                 cancel.check()?;
@@ -180,12 +180,12 @@ impl<'a> BuildPlan<'a> {
     /// Checks that the copied files are those that the key was computed from.
     async fn check_unchanged(&self, at: usize) -> Result<()> {
         let (step, parent) = (self.steps[at].step.clone(), self.steps[at].parent.clone());
-        let now = work::run("read what an image copies", move |_| key::of_step(&parent, &step));
+        let now = work::run("read the files to copy into the image", move |_| key::of_step(&parent, &step));
         if now.await? == self.steps[at].key {
             return Ok(());
         }
-        Err(Error::new(ErrorKind::Conflict, "the files to copy changed while they were read")
-            .hint("build it again while nothing writes to them"))
+        Err(Error::new(ErrorKind::Conflict, "the files to copy changed while they were being read")
+            .hint("build again when nothing is writing to them"))
     }
 
     /// Saves the layer of the step that just ran.
@@ -220,7 +220,7 @@ impl<'a> BuildPlan<'a> {
     fn changed(&self, what: &str) -> Error {
         Error::new(
             ErrorKind::Conflict,
-            format!("{what} of the image {} changed while the image was built", self.label),
+            format!("{what} of the image {} changed during the build", self.label),
         )
         .hint("build it again")
     }
@@ -245,6 +245,6 @@ fn disk_gib(image: &ImageRecipe, base: &BaseImage) -> Result<u32> {
     }
     let from = &image.spec.image;
     let what =
-        format!("a disk of {disk_gib} GiB is too small for {from}, which needs {needed_gib}");
-    Err(Error::new(ErrorKind::InvalidSpec, what).hint(format!("give it {needed_gib} GiB or more")))
+        format!("a disk of {disk_gib} GiB is too small for {from}, which needs {needed_gib} GiB");
+    Err(Error::new(ErrorKind::InvalidSpec, what).hint(format!("use {needed_gib} GiB or more")))
 }

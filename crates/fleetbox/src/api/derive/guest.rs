@@ -123,7 +123,7 @@ pub(super) async fn run(
         return Ok(());
     }
     let lines = recovered(last.lines.into_inner());
-    let message = format!("the command ended with {status}");
+    let message = format!("the command failed with {status}");
     let error = Error::new(ErrorKind::CommandFailed, message).with_output(Output {
         status,
         stdout,

@@ -149,9 +149,9 @@ fn add_file(hash: &mut Sha256, path: &Path) -> Result<()> {
 fn special(path: &Path) -> Error {
     Error::new(
         ErrorKind::InvalidPath,
-        format!("{} is a socket, pipe or device, which no image can copy", path.display()),
+        format!("{} is a socket, pipe or device, which cannot be copied into an image", path.display()),
     )
-    .hint("copy files and directories")
+    .hint("copy only files and directories")
 }
 
 #[cfg(test)]

@@ -23,9 +23,10 @@ use crate::model::spec::{Arch, VmSpec};
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) use self::recipe::of_text as recipe_of_text;
 
-/// Describes an image made from another by steps, as a Dockerfile does. The changes that a step made to the disk are
-/// a layer. The cache finds a layer by the text of its step and of all steps before, so an unchanged step does not
-/// run again.
+/// A recipe that derives one image from another in a series of steps, like a Dockerfile.
+///
+/// Each step's disk changes are saved as a layer. Layers are cached by the text of the step and all earlier steps, so
+/// unchanged steps do not run again.
 ///
 /// ```no_run
 /// # async fn example() -> fleetbox::Result<()> {
@@ -43,12 +44,11 @@ pub(crate) use self::recipe::of_text as recipe_of_text;
 /// # }
 /// ```
 ///
-/// The steps run one after another as root in a separate VM. A layer holds the disk only; processes that still run
-/// are not part of the image. The image does not contain the building VM's identity: each VM made from the image
-/// has its own name, machine-id, host key and address.
+/// Steps run in order, as root, in a separate build VM. Layers only capture the disk, not running processes. The build
+/// VM's identity is removed, so each VM created from the image gets its own name, machine-id, host key and address.
 ///
-/// A VM made from the image has links to all the files it needs, so the image can be removed at any time. The
-/// VM's disk must not be smaller than the building VM's.
+/// VMs created from the image keep links to the files they need, so you can remove the image at any time. Their disks
+/// must be at least as large as the build VM's disk.
 #[derive(Debug, Clone)]
 #[must_use = "nothing happens until `build`"]
 pub struct ImageRecipe {
@@ -112,10 +112,10 @@ impl ImageRecipe {
         }
     }
 
-    /// Reads a description from a file with one step on each line; `\` at a line's end continues it:
+    /// Reads a recipe from a file with one step per line. A trailing `\` continues a line:
     ///
     /// ```text
-    /// # How the web servers of our tests are made
+    /// # The web server image for our tests
     /// from debian-12
     /// env DEBIAN_FRONTEND=noninteractive
     /// run apt-get update && \
@@ -123,18 +123,18 @@ impl ImageRecipe {
     /// copy site /var/www/html
     /// ```
     ///
-    /// Paths of the host are relative to the file's directory. A path with spaces needs quotes. `env` takes several pairs
-    /// and expands variables, as in a Dockerfile.
+    /// Host paths are relative to the file's directory. Quote paths that contain spaces. As in a Dockerfile, `env`
+    /// accepts several assignments and expands variables.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidPath`] if the file cannot be read, [`ErrorKind::InvalidSpec`] with the line number if a
-    /// line cannot be understood.
+    /// [`ErrorKind::InvalidPath`] if the file cannot be read, [`ErrorKind::InvalidSpec`] with the line number if a line
+    /// cannot be parsed.
     pub fn from_file(path: impl AsRef<Path>) -> Result<Self> {
         recipe::read(path.as_ref())
     }
 
-    /// Adds a line of shell, run by `sh -e` as root in `/`. If it fails, the build fails, and the layers of the
-    /// steps before it are kept.
+    /// Adds a shell command, which runs with `sh -e` as root in `/`. If it fails, the build fails, but the layers from
+    /// earlier steps are kept.
     pub fn run(mut self, line: impl Into<String>) -> Self {
         self.steps.push(DeriveStep::Run {
             line: line.into(),
@@ -144,15 +144,15 @@ impl ImageRecipe {
         self
     }
 
-    /// Adds a copy of a file or directory of the host, by the rules of
-    /// [`Vm::copy_to`](crate::Vm::copy_to), but as root and owned by root. The step runs again if a name,
-    /// mode or content in the directory has changed.
+    /// Adds a step that copies a host file or directory into the image. It follows the rules of
+    /// [`Vm::copy_to`](crate::Vm::copy_to), but runs as root and creates root-owned files. The step runs again if any
+    /// file name, mode or content changes.
     pub fn copy(mut self, host: impl Into<PathBuf>, guest: impl Into<String>) -> Self {
         self.steps.push(DeriveStep::Copy { host: host.into(), guest: guest.into() });
         self
     }
 
-    /// Sets an environment variable for the lines of shell that follow. The variable is not part of the image.
+    /// Sets an environment variable for subsequent shell commands. The variable is not saved in the image.
     pub fn env(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         let (name, value) = (name.into(), value.into());
         if !self.exports.is_empty() && is_variable(name.as_bytes()) {
@@ -164,9 +164,10 @@ impl ImageRecipe {
         self
     }
 
-    /// Gives the image a name, from which VMs and further images can be made. A derived image that had the name
-    /// before loses it. Without a name the image has a number only. A name has lowercase letters, digits, dots,
-    /// hyphens and underscores, and must not be the name of another kind of image.
+    /// Names the image, so that VMs and other recipes can refer to it. An unnamed image only has an ID.
+    ///
+    /// If another derived image already has the name, the name moves to this one. Names consist of lowercase letters,
+    /// digits, dots, hyphens and underscores, and must not clash with any other kind of image.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self
@@ -178,33 +179,33 @@ impl ImageRecipe {
         self
     }
 
-    /// Sets the number of virtual CPUs of the building VM. Default: 2.
+    /// Sets the number of virtual CPUs of the build VM. Default: 2.
     pub fn cpus(mut self, cpus: u32) -> Self {
         self.spec.cpus = cpus;
         self
     }
 
-    /// Sets the memory of the building VM in MiB. Default: 4096.
+    /// Sets the memory of the build VM in MiB. Default: 4096.
     pub fn memory_mib(mut self, memory_mib: u32) -> Self {
         self.spec.memory_mib = memory_mib;
         self
     }
 
-    /// Sets the disk size of the building VM in GiB. Default: the disk size of the derived image it starts from,
-    /// otherwise 20 or the size that the image needs. No VM made from the image can have a smaller disk.
+    /// Sets the build VM's disk size in GiB, which is also the minimum for VMs created from the image. Default: the
+    /// base image's disk size if it is a derived image; otherwise 20, or more if the image requires it.
     pub fn disk_gib(mut self, disk_gib: u32) -> Self {
         self.disk_gib = Some(disk_gib);
         self
     }
 
-    /// Sets what the building VM reaches, as [`VmBuilder::egress`](crate::VmBuilder::egress) does. Layers that are in the cache
-    /// are used, whatever policy they were made with.
+    /// Sets the build VM's policy for outbound traffic; see [`VmBuilder::egress`](crate::VmBuilder::egress). Cached
+    /// layers are reused regardless of the policy they were built with.
     pub fn egress(mut self, policy: Egress) -> Self {
         self.egress = Some(policy);
         self
     }
 
-    /// Sets the backend of the building VM, as [`VmBuilder::backend`](crate::VmBuilder::backend) does.
+    /// Sets the backend of the build VM, as [`VmBuilder::backend`](crate::VmBuilder::backend) does.
     pub fn backend(mut self, backend: Backend) -> Self {
         self.backend = Some(backend);
         self
@@ -228,10 +229,13 @@ impl ImageRecipe {
     /// If the future is dropped, the build stops, and the layers of the finished steps are kept.
     ///
     /// # Errors
-    /// Bad input is refused before any work ([`ErrorKind::InvalidSpec`], [`ErrorKind::InvalidPath`],
-    /// [`ErrorKind::InvalidName`], [`ErrorKind::Conflict`] for a name that another kind of image has). Then come
-    /// the errors of a start; [`ErrorKind::CommandFailed`] for a line that did not succeed, with its step and
-    /// the end of its [output](Error::output); [`ErrorKind::Copy`].
+    /// - [`ErrorKind::InvalidSpec`], [`ErrorKind::InvalidPath`] or [`ErrorKind::InvalidName`] if the input is invalid
+    ///   (checked up front).
+    /// - [`ErrorKind::Conflict`] if another kind of image already uses the name (checked up front).
+    /// - Any error from [`VmBuilder::start`](crate::VmBuilder::start).
+    /// - [`ErrorKind::CommandFailed`] if a command fails. The error includes the step and the end of its
+    ///   [output](Error::output).
+    /// - [`ErrorKind::Copy`] if a copy fails.
     pub async fn build(self) -> Result<ImageInfo> {
         build::build(self).await
     }
@@ -265,14 +269,14 @@ impl ImageRecipe {
         if self.steps.is_empty() {
             return Err(self.at_step(
                 0,
-                Error::refused("the image has no step", "add one with `run` or `copy`"),
+                Error::refused("the image has no steps", "add one with `run` or `copy`"),
             ));
         }
         for (step, number) in self.steps.iter().zip(1..) {
             match step {
                 DeriveStep::Run { line, .. } if line.trim().is_empty() || line.contains('\0') => {
-                    let what = format!("step {number} of the image has no valid line of shell");
-                    return bad(what, "give a line of shell, such as `apt-get update`");
+                    let what = format!("step {number} of the image is not a valid shell command");
+                    return bad(what, "use a shell command, such as `apt-get update`");
                 }
                 DeriveStep::Run { env, .. } => {
                     let is_bad = |(name, value): &&(String, String)| {
@@ -280,8 +284,8 @@ impl ImageRecipe {
                     };
                     if let Some((name, _)) = env.iter().find(is_bad) {
                         let name = name.escape_debug();
-                        let what = format!("\"{name}\" cannot be an environment variable");
-                        return bad(what, "use letters, digits and underscores, no digit first");
+                        let what = format!("\"{name}\" is not a valid environment variable");
+                        return bad(what, "use letters, digits and underscores, and do not start with a digit");
                     }
                 }
                 DeriveStep::Copy { guest, .. }
@@ -292,7 +296,7 @@ impl ImageRecipe {
                         "the guest path {guest} in step {number} of the image is not absolute"
                     );
                     return Err(Error::new(ErrorKind::InvalidPath, what)
-                        .hint("write the path from the guest's root, such as /opt/data"));
+                        .hint("use an absolute guest path, such as /opt/data"));
                 }
                 DeriveStep::Copy { .. } => {}
             }

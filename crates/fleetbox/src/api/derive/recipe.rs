@@ -44,7 +44,8 @@ struct RecipeMistake {
     hint: &'static str,
 }
 
-const HINT_WORDS: &str = "lines are `from IMAGE`, `run LINE OF SHELL`, `copy HOST GUEST`, `env NAME=VALUE` and `# comments`";
+const HINT_WORDS: &str =
+    "valid lines are `from IMAGE`, `run COMMAND`, `copy HOST GUEST`, `env NAME=VALUE` and `# comments`";
 
 fn parse(text: &str, path: &Path) -> Result<ImageRecipe, RecipeMistake> {
     let dir = path.parent().unwrap_or(Path::new(""));
@@ -60,7 +61,7 @@ fn parse(text: &str, path: &Path) -> Result<ImageRecipe, RecipeMistake> {
             ("from", Some(_)) => {
                 return Err(wrong((
                     "a second `from`".to_owned(),
-                    "keep one: an image is made from one other image",
+                    "remove one: an image can only have one base image",
                 )));
             }
             ("run" | "copy" | "env", None) => {
@@ -93,7 +94,7 @@ fn from(rest: &str) -> ParsedLine {
 
 fn run(image: ImageRecipe, rest: &str) -> ParsedLine {
     if rest.is_empty() {
-        return Err(("`run` without a line of shell".to_owned(), HINT_WORDS));
+        return Err(("`run` requires a shell command".to_owned(), HINT_WORDS));
     }
     Ok(image.run(rest))
 }
@@ -118,14 +119,14 @@ fn env(mut image: ImageRecipe, rest: &str) -> ParsedLine {
 }
 
 fn copy(image: ImageRecipe, rest: &str, dir: &Path) -> ParsedLine {
-    match &words(rest).ok_or(("a quote of `copy` is not closed".to_owned(), "close it"))?[..] {
+    match &words(rest).ok_or(("`copy` has a quote that is not closed".to_owned(), "add the closing quote"))?[..] {
         [host, guest] if guest.starts_with('/') => Ok(image.copy(dir.join(host), guest)),
         [_, guest] => Err((
             format!("the guest path {} is not absolute", shown(guest)),
-            "write the path from the guest's root, such as /opt/data",
+            "use an absolute guest path, such as /opt/data",
         )),
         _ => Err((
-            "`copy` takes a path of the host and one of the guest".to_owned(),
+            "`copy` takes a host path and a guest path".to_owned(),
             "write `copy site /var/www/html`; put paths with spaces in quotes",
         )),
     }
@@ -136,7 +137,7 @@ fn unknown(word: &str) -> (String, &'static str) {
         "from" | "run" | "copy" | "env" => "write it in lowercase letters",
         _ => HINT_WORDS,
     };
-    (format!("\"{}\" is not a keyword of an image file", shown(word)), hint)
+    (format!("\"{}\" is not a keyword in image files", shown(word)), hint)
 }
 
 /// The logical lines, each with the number of its first line: a line that ends in `\` continues on the next one.
@@ -152,7 +153,7 @@ fn logical_lines(text: &str) -> Result<Vec<(usize, String)>, RecipeMistake> {
             return Err(RecipeMistake {
                 line: number,
                 what,
-                hint: "save the file as UTF-8, with one kind of line end",
+                hint: "save the file as UTF-8 with consistent line endings",
             });
         }
         if trimmed.starts_with('#') || trimmed.is_empty() {
@@ -244,11 +245,11 @@ mod tests {
             ("from a b", 1, "one image"),
             ("from a\nFROM b", 2, "FROM"),
             ("from a\n\nadd x /y", 3, "add"),
-            ("from a\nrun", 2, "without"),
+            ("from a\nrun", 2, "requires a shell command"),
             ("from a\nrun true \\", 2, "no line follows"),
-            ("from a\nrun a \\\n b\ncopy x", 4, "takes a path"),
+            ("from a\nrun a \\\n b\ncopy x", 4, "takes a host path"),
             ("from a\ncopy x y", 2, "not absolute"),
-            ("from a\ncopy x /y /z", 2, "takes a path"),
+            ("from a\ncopy x /y /z", 2, "takes a host path"),
             ("from a\ncopy 'x /y", 2, "not closed"),
             ("from a\nenv 1A=b", 2, "NAME=VALUE"),
             ("from a\nenv A", 2, "NAME=VALUE"),

@@ -30,7 +30,7 @@ impl AllowedHealth {
                 let message = format!("cannot use allow_health = \"{}\"", pattern.escape_debug());
                 Error::new(ErrorKind::InvalidSpec, message)
                     .source(e)
-                    .hint("it is a regular expression")
+                    .hint("use a valid regular expression")
             })
         };
         patterns.iter().map(compile).collect::<Result<_>>().map(Self)

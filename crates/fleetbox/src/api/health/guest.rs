@@ -106,7 +106,7 @@ pub(super) async fn read(
                 }
                 let said = output.stderr_text().replace('\n', "; ");
                 return Ok(Some(format!(
-                    "reading its log ended with {}: {said:.300}",
+                    "reading its log failed with {}: {said:.300}",
                     output.status
                 )));
             }

@@ -26,24 +26,36 @@ use crate::base::error::Result;
 /// a guest whose journal is flooded takes longer.
 const HEALTH_ANSWER: Duration = Duration::from_mins(5);
 
-/// A problem of a machine, from [`Vm::health`]. `Display` shows it on one line.
+/// A problem in a guest, found by [`Vm::health`]. `Display` formats it on one line.
+///
+/// ```no_run
+/// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
+/// let mark = vm.health_mark().await?;
+/// vm.ssh("sudo modprobe dummy").await?;
+/// for finding in vm.health(&mark).await? {
+///     eprintln!("{finding}\n{}", finding.trace);
+/// }
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone, Eq)]
 #[non_exhaustive]
 pub struct Finding {
-    /// The machine's name.
+    /// The VM's [label](Vm::label).
     pub vm: String,
     /// The kind of problem.
     pub ailment: Ailment,
-    /// The guest's own message, without its time. Control characters are made visible.
+    /// The guest's log message, without its timestamp and with control characters escaped.
     pub line: String,
-    /// When it happened, if the guest's clocks tell.
+    /// When the problem occurred, if that can be determined from the guest's clocks.
     pub at: Option<SystemTime>,
-    /// The kernel's report from this line on, such as registers and a call trace. Empty if there is none.
+    /// The kernel report that starts at this line, such as registers and a call trace. Empty if there is none.
     pub trace: String,
 }
 
 impl Finding {
-    /// Whether this is a panic, an oops, a `BUG` or a sanitizer report, as opposed to a `WARNING` or a problem in user space.
+    /// Whether this is a panic, an oops, a `BUG` or a sanitizer report, as opposed to a `WARNING` or a problem in user
+    /// space.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm, mark: fleetbox::HealthMark) -> fleetbox::Result<()> {
@@ -64,7 +76,7 @@ impl Finding {
     }
 }
 
-/// The time is an estimate, and does not count.
+/// Ignores the trace and the timestamp, which is only an estimate.
 impl PartialEq for Finding {
     fn eq(&self, other: &Self) -> bool {
         (&self.vm, self.ailment, &self.line) == (&other.vm, other.ailment, &other.line)
@@ -77,7 +89,16 @@ impl fmt::Display for Finding {
     }
 }
 
-/// A moment in a machine's life, from [`Vm::health_mark`].
+/// The point in time that a health check starts from, returned by [`Vm::health_mark`].
+///
+/// ```no_run
+/// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
+/// let mark = vm.health_mark().await?;
+/// vm.ssh("sudo systemctl restart nginx").await?;
+/// assert!(vm.health(&mark).await?.is_empty());
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone)]
 pub struct HealthMark {
     at: SystemTime,
@@ -86,10 +107,10 @@ pub struct HealthMark {
 }
 
 impl Vm {
-    /// Marks the present moment, from which [`Vm::health`] then looks for problems. This runs a command in the guest.
+    /// Marks the current time as the starting point for [`Vm::health`]. This runs a command in the guest.
     ///
     /// # Errors
-    /// If the guest does not answer. A guest without a journal is no error: its console is still checked.
+    /// Fails if the guest does not respond. A missing journal is not an error; the console is still checked.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
@@ -108,17 +129,19 @@ impl Vm {
         Ok(HealthMark { at, console, guest })
     }
 
-    /// Returns the guest's problems since `mark`, as shown by its console and by the lines of the kernel and systemd in
-    /// its journal: panics, oopses, lockups, hung tasks, processes killed for lack of memory, crashes, failed units,
-    /// ordering cycles, I/O errors and file systems that became read-only. Each problem is reported once, and at most a
-    /// hundred are. Failures of the distribution's own upkeep, such as `apt-daily` and `fwupd-refresh`, are left out.
+    /// Returns the problems that have occurred in the guest since `mark`.
+    ///
+    /// This scans the console and the journal's kernel and systemd messages for panics, oopses, lockups, hung tasks,
+    /// OOM kills, crashes, failed units, ordering cycles, I/O errors and file systems that became read-only. Each
+    /// problem is reported once, up to 100 in total. Failures of the distribution's maintenance jobs, such as
+    /// `apt-daily` and `fwupd-refresh`, are ignored.
     ///
     /// The console covers every boot since the mark. The journal, or the kernel log of a guest without one, covers the
-    /// current boot, and is only read while the guest runs. If a running guest does not answer or cannot read its log,
+    /// current boot, and is only read while the guest runs. If a running guest does not respond or cannot read its log,
     /// that is a finding too: [`Ailment::Unreadable`].
     ///
     /// # Errors
-    /// [`ErrorKind::Io`](crate::ErrorKind::Io) if the console cannot be read, and the errors of [`Vm::state`].
+    /// [`ErrorKind::Io`](crate::ErrorKind::Io) if the console cannot be read, or any error from [`Vm::state`].
     pub async fn health(&self, mark: &HealthMark) -> Result<Vec<Finding>> {
         let mut scan = HealthScan::new(self.label(), AllowedHealth::default());
         self.scan_health(mark, HEALTH_ANSWER, &mut scan).await?;

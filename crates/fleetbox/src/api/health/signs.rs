@@ -9,7 +9,7 @@ use crate::base::words::words;
 use crate::model::upkeep;
 
 words! {
-    /// A problem of a machine. `Display` shows it in words.
+    /// The kind of problem in a [`Finding`](crate::Finding). `Display` gives a short description.
     #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
     #[non_exhaustive]
     pub enum Ailment {
@@ -29,7 +29,7 @@ words! {
         Segfault = "segfault" => "a process crashed",
         /// A unit failed.
         FailedUnit = "failed-unit" => "a unit failed",
-        /// Units wait for one another in a cycle, so systemd left one out.
+        /// systemd skipped a unit to break an ordering cycle.
         OrderingCycle = "ordering-cycle" => "an ordering cycle of units",
         /// A disk failed to read or write.
         IoError = "io-error" => "an I/O error",

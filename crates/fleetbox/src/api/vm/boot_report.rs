@@ -7,13 +7,12 @@ use crate::base::outcome::boot::BootReport;
 use crate::base::progress::Stage;
 
 impl Vm {
-    /// Reports how the guest booted: the stages with the times of the guest's own clock, and the slowest units. The
-    /// stages come from the console, and the units from the guest's systemd. The units are missing if the guest has no
-    /// systemd or is not running.
+    /// Reports the stages of the guest's boot, timed by the guest clock, and its slowest units. Stages are read from
+    /// the console and units from systemd. There are no units if the guest does not use systemd or is not running.
     ///
     /// # Errors
-    /// [`ErrorKind::Io`](crate::ErrorKind::Io) if the console cannot be read, and the errors of
-    /// [`Command::run`](crate::Command::run) if a running guest does not answer within five minutes.
+    /// [`ErrorKind::Io`](crate::ErrorKind::Io) if the console cannot be read, or any error from
+    /// [`Command::run`](crate::Command::run) if a running guest does not respond within five minutes.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
@@ -35,7 +34,7 @@ impl Vm {
         }
         let answer = boot_units::ask(self.session(), units).await;
         let (asked, units) =
-            answer.map_err(|e| self.mine(e.within("cannot ask the guest about its boot")))?;
+            answer.map_err(|e| self.mine(e.within("cannot query the guest's boot times")))?;
         if asked.is_empty() {
             return Ok(shown);
         }

@@ -37,19 +37,21 @@ print(flush=True)
 time.clock_settime(time.CLOCK_REALTIME, float(sys.stdin.readline()) + lead)";
 
 impl Vm {
-    /// Moves the guest's wall clock by `by_ms` milliseconds, back if negative, as a wrong time correction would. The
-    /// guest's monotonic clocks are not changed. systemd's time service might correct the clock, so it is switched off
-    /// first (`timedatectl set-ntp false`). Another time service, such as chrony, may correct it if the guest reaches
-    /// a time server. The distribution's timers that update packages are stopped until the next boot, because a jump
-    /// would fire them under the test.
+    /// Steps the guest's wall clock by `by_ms` milliseconds, as a bad time correction would. Negative values move it
+    /// backwards. Monotonic clocks are not affected.
     ///
-    /// The guest's Python sets the clock, as root, which makes the jump inexact by a few milliseconds. It lasts until the
-    /// next jump or the next boot, which takes the host's time again.
+    /// systemd's time service is disabled first (`timedatectl set-ntp false`) so that it cannot undo the jump. Other
+    /// services, such as chrony, may still correct the clock if they can reach a time server. The distribution's
+    /// package update timers are stopped until the next boot, because a jump would trigger them during the test.
+    ///
+    /// The clock is set by Python running as root in the guest, so the jump is only accurate to a few milliseconds. It
+    /// lasts until the next jump, or until the next boot resets the clock to the host's time.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidSpec`] before any work if the jump is larger than a hundred years;
-    /// [`ErrorKind::Unsupported`] before any work if the backend lacks [`Capabilities::clock`](crate::Capabilities);
-    /// [`ErrorKind::CommandFailed`] if the guest refuses the new time.
+    /// - [`ErrorKind::InvalidSpec`] if the jump is larger than a hundred years (checked up front).
+    /// - [`ErrorKind::Unsupported`] if the backend lacks [`Capabilities::clock`](crate::Capabilities) (checked up
+    ///   front).
+    /// - [`ErrorKind::CommandFailed`] if the guest refuses the new time.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
@@ -119,7 +121,7 @@ impl Vm {
             Ok(Ok(status)) if status.success() => {}
             Ok(Ok(status)) => log::warn!("the clock of {} may be off: {status}", self.name()),
             Ok(Err(e)) => log::warn!("the clock of {} may be off: {}", self.name(), e.report()),
-            Err(_) => log::warn!("the clock of {} may be off: no answer in time", self.name()),
+            Err(_) => log::warn!("the clock of {} may be off: timed out", self.name()),
         }
     }
 }

@@ -21,12 +21,14 @@ const NAMES_BYTES_MAX: u64 = 1 << 20;
 const PROFILE_MAGIC: &[u8] = b"\x81rforpl\xff";
 
 impl Vm {
-    /// Moves the coverage profiles (`*.profraw`) below an absolute path of the guest to where `cargo llvm-cov` merges them with
-    /// those of the host, and returns their paths. A program writes its profile when it exits: to its working directory,
-    /// unless it gets `LLVM_PROFILE_FILE`. This does nothing if that variable is not set here, so a test may always call it.
+    /// Moves coverage profiles (`*.profraw`) from an absolute guest directory to the host, where `cargo llvm-cov`
+    /// merges them with the host's profiles. Returns their new paths.
+    ///
+    /// A program writes its profile on exit, to its working directory unless `LLVM_PROFILE_FILE` says otherwise. This
+    /// method does nothing if that variable is unset in the calling process, so tests can call it unconditionally.
     ///
     /// # Errors
-    /// The errors of [`Vm::collect_files`]; [`ErrorKind::Copy`] also if a file is no profile.
+    /// Same as [`Vm::collect_files`]. Also returns [`ErrorKind::Copy`] if a file is not a coverage profile.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
@@ -42,7 +44,7 @@ impl Vm {
         let beginning = name.split('%').next().unwrap_or_default();
         let place = |name: &str, content: &[u8]| {
             if !content.starts_with(PROFILE_MAGIC) {
-                return Err(unacceptable(format!("the guest's {name:?} is no coverage profile")));
+                return Err(unacceptable(format!("the guest's {name:?} is not a coverage profile")));
             }
             Ok(format!("{beginning}guest-{}.profraw", random::hex::<8>()?))
         };
@@ -50,13 +52,18 @@ impl Vm {
         self.collect(guest, &[".profraw"], host, place).await.map_err(|e| self.mine(e))
     }
 
-    /// Moves the regular files below an absolute path of the guest whose names have one of these endings to the same places below
-    /// `host`, and returns their paths. It replaces files there, and makes directories. Empty files, hidden directories and
-    /// other file systems are left out. A hostile guest can write nothing else.
+    /// Moves regular files whose names end in one of `endings` from an absolute guest directory to the same relative
+    /// paths under `host`. Returns their new paths.
+    ///
+    /// Existing files are replaced and missing directories are created. Empty files, hidden directories and other file
+    /// systems are skipped. A hostile guest cannot use this to write anything else.
     ///
     /// # Errors
-    /// [`ErrorKind::Copy`] if the guest names another file or more than 1,000; [`ErrorKind::CommandFailed`] if it lacks the
-    /// directory or sends more than 1 GiB; [`ErrorKind::TimedOut`] after ten minutes. The files that came until then stay.
+    /// - [`ErrorKind::Copy`] if the guest lists an unexpected file, or more than 1,000 files.
+    /// - [`ErrorKind::CommandFailed`] if the directory does not exist or the guest sends more than 1 GiB.
+    /// - [`ErrorKind::TimedOut`] after ten minutes.
+    ///
+    /// Files transferred before the error are kept.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
@@ -76,7 +83,7 @@ impl Vm {
                 Path::new(name).ancestors().skip(1).filter(|dir| !dir.as_os_str().is_empty());
             if dirs.any(|dir| host.join(dir).is_symlink()) {
                 return Err(unacceptable(format!(
-                    "the guest's {name:?} is behind a link of the host"
+                    "the guest's {name:?} would be written through a symlink on the host"
                 )));
             }
             Ok(name.to_owned())
@@ -133,7 +140,7 @@ impl Vm {
 }
 
 fn unacceptable(message: String) -> Error {
-    Error::new(ErrorKind::Copy, message).hint("name a directory that has only the program's files")
+    Error::new(ErrorKind::Copy, message).hint("choose a directory that contains only the program's files")
 }
 
 /// The relative paths in the output of `find -print0`.
@@ -146,11 +153,11 @@ fn checked<'a>(found: &'a [u8], endings: &[&str]) -> Result<Vec<&'a str>> {
     };
     let names: Vec<_> = found.split(|byte| *byte == 0).filter(|name| !name.is_empty()).collect();
     if names.len() > FILES_MAX {
-        return Err(unacceptable(format!("the guest has more than {FILES_MAX} such files")));
+        return Err(unacceptable(format!("the guest has more than {FILES_MAX} matching files")));
     }
     let odd = |name: &[u8]| {
         unacceptable(format!(
-            "the guest names the file \"{:.200}\"",
+            "the guest listed an unexpected file: \"{:.200}\"",
             name.escape_ascii().to_string()
         ))
     };

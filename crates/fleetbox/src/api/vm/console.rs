@@ -24,8 +24,10 @@ const CHUNK_BYTES: usize = 16 << 10;
 /// The most bytes that are kept while a text is expected.
 const PENDING_BYTES_MAX: usize = 64 << 10;
 
-/// The serial console of a VM, from [`Vm::console`]. It works without SSH: in a boot loader, in an emergency shell, or while
-/// the network is down. Any number of them can be open; each reads everything.
+/// A VM's serial console, returned by [`Vm::console`].
+///
+/// The console does not depend on SSH, so it works in a boot loader, in an emergency shell, and while the network is
+/// down. You can open it any number of times, and each reader sees all output.
 ///
 /// ```no_run
 /// # async fn example() -> fleetbox::Result<()> {
@@ -50,7 +52,7 @@ pub struct Console {
 }
 
 impl Vm {
-    /// Opens the guest's serial console. It reads what the guest writes from now on, until the VM ends.
+    /// Opens the guest's serial console. It receives all output from now until the VM stops.
     pub fn console(&self) -> Console {
         // An engine that does not answer fails the first read, too.
         let offset = now(self.log_length(LogKind::Console)).unwrap_or(0);
@@ -59,7 +61,7 @@ impl Vm {
 }
 
 impl Console {
-    /// Reads from the VM's last start on instead.
+    /// Rewinds to the beginning of the output from the VM's most recent start.
     pub fn since_start(self) -> Self {
         Self { offset: 0, pending: Vec::new(), ..self }
     }
@@ -69,11 +71,12 @@ impl Console {
         Self { timeout, ..self }
     }
 
-    /// Sends the bytes as if they were typed. A guest may drop what comes before its prompt.
+    /// Sends bytes as if they were typed. The guest may discard input that arrives before its prompt.
     ///
     /// # Errors
-    /// [`ErrorKind::Unsupported`] if the backend lacks [`Capability::Console`](crate::Capability);
-    /// [`ErrorKind::NotRunning`]; [`ErrorKind::TimedOut`] if the guest has not read earlier input for a long time.
+    /// - [`ErrorKind::Unsupported`] if the backend lacks [`Capability::Console`](crate::Capability).
+    /// - [`ErrorKind::NotRunning`] if the VM is not running.
+    /// - [`ErrorKind::TimedOut`] if the guest has not read earlier input for a long time.
     pub async fn write(&self, bytes: impl AsRef<[u8]>) -> Result<()> {
         self.vm.able("write to a console", |can| can.console)?;
         let mut chunks = bytes.as_ref().chunks(CHUNK_BYTES);
@@ -84,11 +87,11 @@ impl Console {
         Ok(())
     }
 
-    /// Waits for the guest's next bytes; none means that the VM has ended. They may contain control characters: use
-    /// [`crate::harmless`] to show them. If the future is dropped early, nothing is lost.
+    /// Waits for more output. An empty result means that the VM has stopped. The output may contain control characters,
+    /// so pass it through [`crate::harmless`] before displaying it. No data is lost if the future is dropped.
     ///
     /// # Errors
-    /// [`ErrorKind::Io`].
+    /// [`ErrorKind::Io`] if the console cannot be read.
     pub async fn read(&mut self) -> Result<Vec<u8>> {
         if self.pending.is_empty() {
             self.fill().await?;
@@ -96,24 +99,27 @@ impl Console {
         Ok(std::mem::take(&mut self.pending))
     }
 
-    /// Reads until the text matches the regular expression, and returns the text up to the end of the match: its last 64 KiB,
-    /// without colours. The next call goes on from there. Lines end with `\r\n`.
+    /// Reads until the output matches a regular expression, and returns the text up to the end of the match. The next
+    /// call continues from there.
+    ///
+    /// The result is limited to the last 64 KiB and has colour codes removed. Lines end with `\r\n`.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidSpec`] if the pattern is invalid; [`ErrorKind::TimedOut`] and [`ErrorKind::NotRunning`], which
-    /// show the end of the console.
+    /// - [`ErrorKind::InvalidSpec`] if the pattern is invalid.
+    /// - [`ErrorKind::TimedOut`] or [`ErrorKind::NotRunning`] if the timeout expires or the VM stops first. Both
+    ///   include the last console lines.
     pub async fn expect(&mut self, pattern: &str) -> Result<String> {
         let regex = Regex::new(pattern).map_err(|e| {
             Error::refused(
                 format!("cannot use the pattern {pattern:?}"),
-                "it is a regular expression",
+                "use a valid regular expression",
             )
             .source(e)
         })?;
         let (kind, why) = match tokio::time::timeout(self.timeout, self.until(&regex)).await {
             Ok(found) => match found? {
                 Some(text) => return Ok(text),
-                None => (ErrorKind::NotRunning, "before the machine ended".to_owned()),
+                None => (ErrorKind::NotRunning, "before the VM stopped".to_owned()),
             },
             Err(_) => (
                 ErrorKind::TimedOut,

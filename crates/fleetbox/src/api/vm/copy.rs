@@ -9,11 +9,13 @@ use crate::ssh::copy::{self, CopyLimits, CopyPlacement, CopyReport, GuestUser};
 impl Vm {
     /// Copies a file or directory from the host into the guest. If `guest` is an existing directory, the copy is placed
     /// in it under its own name. Otherwise `guest` is the name of the copy, and its parent directory must exist. Modes
-    /// and times are kept, owners are not. To update an earlier copy of a directory, use [`Vm::copy_to_exact`].
+    /// and timestamps are preserved, but ownership is not. To update an earlier copy of a directory, use
+    /// [`Vm::copy_to_exact`].
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidPath`](crate::ErrorKind::InvalidPath) before any work if `guest` is relative or `host` is
-    /// missing; [`ErrorKind::Copy`](crate::ErrorKind::Copy) if the guest refuses the copy.
+    /// - [`ErrorKind::InvalidPath`](crate::ErrorKind::InvalidPath) if `guest` is relative or `host` is missing (checked
+    ///   up front).
+    /// - [`ErrorKind::Copy`](crate::ErrorKind::Copy) if the guest refuses the copy.
     pub async fn copy_to(&self, host: impl AsRef<Path>, guest: &str) -> Result<()> {
         copy::copy_to(
             &self.inner.session,
@@ -26,23 +28,25 @@ impl Vm {
         .map_err(|e| self.mine(e))
     }
 
-    /// Copies a file or directory from the guest to the host by the same rules as [`Vm::copy_to`], within the default
-    /// [`CopyLimits`]. A hostile guest cannot write outside the destination, whatever earlier copies left there:
-    /// symbolic links that lead out of it are left out and listed in the report. Modes are subject to the umask and
-    /// lose their setuid, setgid and sticky bits.
+    /// Copies a file or directory from the guest to the host, following the same rules as [`Vm::copy_to`] and the
+    /// default [`CopyLimits`].
+    ///
+    /// A hostile guest cannot write outside the destination, regardless of what earlier copies left there. Symlinks
+    /// that point outside it are skipped and listed in the report. The umask is applied to file modes, and setuid,
+    /// setgid and sticky bits are cleared.
     ///
     /// # Errors
-    /// The errors of [`Vm::copy_to`], and [`ErrorKind::Copy`](crate::ErrorKind::Copy) if the guest sends more than the
-    /// limits allow. The part of a directory that was copied until then stays.
+    /// Same as [`Vm::copy_to`]. Also returns [`ErrorKind::Copy`](crate::ErrorKind::Copy) if the guest exceeds the
+    /// limits. A partially copied directory is left in place.
     pub async fn copy_from(&self, guest: &str, host: impl AsRef<Path>) -> Result<CopyReport> {
         self.copy_from_within(guest, host, CopyLimits::default()).await
     }
 
-    /// Like [`Vm::copy_to`], but the copy is always at `guest` itself, and missing parent directories are created. Repeating it
-    /// replaces the files of the earlier copy. Files that exist only in the destination are kept.
+    /// Like [`Vm::copy_to`], but the copy is always at `guest` itself, and missing parent directories are created.
+    /// Repeating it replaces the files of the earlier copy. Files that exist only in the destination are kept.
     ///
     /// # Errors
-    /// As for [`Vm::copy_to`]. It refuses `/`, a symbolic link, a file onto a directory, and a directory onto a file.
+    /// Same as [`Vm::copy_to`]. It refuses `/`, a symbolic link, a file onto a directory, and a directory onto a file.
     pub async fn copy_to_exact(&self, host: impl AsRef<Path>, guest: &str) -> Result<()> {
         copy::copy_to(
             &self.inner.session,
@@ -60,7 +64,7 @@ impl Vm {
         self.copy_from_exact_within(guest, host, CopyLimits::default()).await
     }
 
-    /// [`Vm::copy_from_exact`] with limits of the caller's choice.
+    /// Like [`Vm::copy_from_exact`], with custom limits.
     pub async fn copy_from_exact_within(
         &self,
         guest: &str,
@@ -72,7 +76,7 @@ impl Vm {
             .map_err(|e| self.mine(e))
     }
 
-    /// [`Vm::copy_from`] with limits of the caller's choice.
+    /// Like [`Vm::copy_from`], with custom limits.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
@@ -86,8 +90,8 @@ impl Vm {
     /// ```
     ///
     /// # Errors
-    /// The errors of [`Vm::copy_from`], and [`ErrorKind::TimedOut`](crate::ErrorKind::TimedOut) after the time in
-    /// `limits`.
+    /// Same as [`Vm::copy_from`]. Also returns [`ErrorKind::TimedOut`](crate::ErrorKind::TimedOut) if the timeout in
+    /// `limits` expires.
     pub async fn copy_from_within(
         &self,
         guest: &str,

@@ -23,16 +23,17 @@ const KIB_PER_S_MAX: u64 = 1 << 30;
 /// QEMU flushes when it pauses a guest, and must answer in time.
 const FLUSH_DELAY_MAX: Duration = Duration::from_secs(10);
 
-/// One disk of a VM, from [`Vm::disk`]. Its methods describe a slow or failing disk, which [`VmDisk::apply`] puts into
-/// effect.
+/// A handle for injecting faults into one of a VM's disks, returned by [`Vm::disk`]. Configure how the disk should slow
+/// down or fail, then call [`VmDisk::apply`].
 ///
-/// A guest caches: it does not read the same data from the disk twice, and its writes reach the disk later, or at a
-/// `sync`. A file system that meets errors may give up until the next boot; Debian's ext4 becomes read-only.
+/// Keep the guest's page cache in mind: cached data is not read from disk again, and writes only reach the disk later
+/// or on `sync`. A file system that hits I/O errors may stop working until the next boot. On Debian, ext4 becomes
+/// read-only.
 ///
 /// ```no_run
 /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
 /// let slow = vm.disk("root").iops(20).kib_per_s(1024).apply().await?;
-/// vm.ssh("sync").await?; // … takes its time …
+/// vm.ssh("sync").await?; // now slow
 /// slow.heal().await?;
 ///
 /// let failing = vm.disk("root").write_errors().apply().await?;
@@ -50,11 +51,11 @@ pub struct VmDisk {
 }
 
 impl VmDisk {
-    /// The disk's path in the guest, which is the same at each boot: a link in `/dev/disk/by-id`, or `/dev/vda` for the
-    /// root disk.
+    /// Returns the disk's device path in the guest, which is stable across boots: a link in `/dev/disk/by-id`, or
+    /// `/dev/vda` for the root disk.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the VM has no disk of this name.
+    /// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the VM has no disk with this name.
     pub fn path(&self) -> Result<String> {
         if self.name == ROOT {
             return Ok("/dev/vda".to_owned());
@@ -68,43 +69,44 @@ impl VmDisk {
         self
     }
 
-    /// Limits the disk to this many requests a second, except for short bursts. Default: no limit.
+    /// Limits the disk to this many requests per second, except for short bursts. Default: no limit.
     pub fn iops(mut self, iops: u64) -> Self {
         self.impairment.iops = Some(iops);
         self
     }
 
-    /// Limits reads and writes together to this many KiB a second, except for short bursts. Default: no limit.
+    /// Limits reads and writes together to this many KiB per second, except for short bursts. Default: no limit.
     pub fn kib_per_s(mut self, kib_per_s: u64) -> Self {
         self.impairment.kib_per_s = Some(kib_per_s);
         self
     }
 
-    /// Makes every read fail with an input/output error. Default: no read fails.
+    /// Makes every read fail with an I/O error. Default: no read fails.
     pub fn read_errors(mut self) -> Self {
         self.impairment.read_errors = true;
         self
     }
 
-    /// Makes every write fail with an input/output error. Default: no write fails.
+    /// Makes every write fail with an I/O error. Default: no write fails.
     pub fn write_errors(mut self) -> Self {
         self.impairment.write_errors = true;
         self
     }
 
-    /// Makes each flush of a durable disk take this much longer, at most 10 s. Other requests wait behind it, and a power
-    /// cut meanwhile loses its data. Default: no delay.
+    /// Delays each flush of a durable disk, by at most 10 s. Default: no delay. Other requests queue behind the flush,
+    /// and a power cut during the delay loses the data being flushed.
     pub fn flush_delay(mut self, delay: Duration) -> Self {
         self.impairment.flush_delay = Some(delay);
         self
     }
 
-    /// Records each write, flush, FUA and discard of a durable disk to a file of at most `limit_mib`, which is 1 to 1024.
+    /// Records every write, flush, FUA and discard on a durable disk to a file. `limit_mib` caps the file size and must
+    /// be between 1 and 1024.
     ///
     /// # Errors
-    /// Before any work: [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported) if the disk is not durable;
-    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) for another limit.
-    /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the disk is being recorded.
+    /// - [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported) if the disk is not durable (checked up front).
+    /// - [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the limit is out of range (checked up front).
+    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the disk is already being recorded.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
@@ -120,14 +122,16 @@ impl VmDisk {
         Recording::begin(&self.vm, &self.name, path.as_ref(), limit_mib).await
     }
 
-    /// Impairs the disk until the returned guard is healed or dropped. Several impairments of a disk add up: the lowest
-    /// limit counts, and reads or writes fail if any of the impairments makes them fail.
+    /// Impairs the disk until the returned guard is healed or dropped. If several impairments are active, the lowest
+    /// limit applies, and reads or writes fail if any impairment makes them fail.
     ///
     /// # Errors
-    /// Before any work: [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if no impairment was set or a limit is out of range;
-    /// [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported) if the backend lacks [`Capabilities::disk_faults`](crate::Capabilities);
-    /// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the VM has no disk of this name;
-    /// [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning).
+    /// These are checked up front:
+    /// - [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if no impairment was set or a limit is out of range.
+    /// - [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported) if the backend lacks
+    ///   [`Capabilities::disk_faults`](crate::Capabilities).
+    /// - [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the VM has no disk with this name.
+    /// - [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning) if the VM is not running.
     pub async fn apply(self) -> Result<FaultGuard> {
         let Self { vm, name, controller, impairment } = self;
         check(&impairment).map_err(|e| vm.mine(e))?;
@@ -137,7 +141,7 @@ impl VmDisk {
             if controller.is_some() {
                 return Err(vm.mine(Error::refused(
                     "both controllers share the disk's cache",
-                    "delay flushes without naming a controller",
+                    "delay flushes without selecting a controller",
                 )));
             }
         }
@@ -149,7 +153,7 @@ impl VmDisk {
         if let Some(number) = controller.filter(|number| *number >= controllers) {
             let message = format!("the disk has no controller {number}");
             return Err(
-                vm.mine(Error::refused(message, "a multipath disk has the controllers 0 and 1"))
+                vm.mine(Error::refused(message, "a multipath disk has controllers 0 and 1"))
             );
         }
         let fault =
@@ -159,7 +163,7 @@ impl VmDisk {
 }
 
 impl Vm {
-    /// The VM's disk with that name: `root`, or that of a [further disk](crate::Disk).
+    /// Returns a handle to a disk. `name` is `root` or the name of an [extra disk](crate::Disk).
     pub fn disk(&self, name: &str) -> VmDisk {
         VmDisk {
             vm: self.clone(),
@@ -182,12 +186,13 @@ impl Vm {
         Err(self.mine(not_durable(needed.unwrap_or(ROOT))))
     }
 
-    /// Heals all faults of disks that [`Vm::disk`] caused in any process, [kept](FaultGuard::keep) ones included,
-    /// and frees the space that [`Vm::fill_disk`] took. Does nothing if there is no fault.
+    /// Heals all faults injected through [`Vm::disk`] by any process, including [kept](FaultGuard::keep) faults, and
+    /// frees the space used by [`Vm::fill_disk`]. Does nothing if there are no faults.
     ///
     /// # Errors
-    /// [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning); [`ErrorKind::CommandFailed`](crate::ErrorKind::CommandFailed) if the guest cannot remove the file that fills the disk,
-    /// for example because its file system became read-only.
+    /// - [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning) if the VM is not running.
+    /// - [`ErrorKind::CommandFailed`](crate::ErrorKind::CommandFailed) if the guest cannot remove the file that fills
+    ///   the disk, for example because its file system became read-only.
     pub async fn heal_disk(&self) -> Result<()> {
         let vm = self.inner.record.name.clone();
         let healed = self.inner.client.heal(FaultFilter::Disk { vm }).await;
@@ -198,20 +203,22 @@ impl Vm {
         self.command("rm").args(["-f", FILL]).sudo().run().await.map(drop)
     }
 
-    /// Fills the guest's root file system until `left_mib` MiB are free for ordinary users, so that larger writes fail
-    /// with "no space left". With 0 nothing is free, not even for root, and hardly anything works in the guest.
-    /// `left_mib` counts against the whole free space, whatever an earlier call took. The disk stays full until
-    /// [`Vm::heal_disk`], even across reboots.
+    /// Fills the guest's root file system until only `left_mib` MiB are available to unprivileged users, so that larger
+    /// writes fail with "no space left".
     ///
-    /// The space is taken by the file `/.fleetbox-fill`, which root makes in the guest. Nearly all of it is reserved
-    /// and not written.
+    /// With 0, even root has no space left, and very little works in the guest. Each call replaces the effect of the
+    /// previous one. The disk stays full, even across reboots, until you call [`Vm::heal_disk`].
+    ///
+    /// The space is held by the root-owned file `/.fleetbox-fill`. Almost all of it is preallocated rather than
+    /// written.
     ///
     /// If the future is dropped early, the disk may be partly filled.
     ///
     /// # Errors
-    /// [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported) before any work if the backend lacks
-    /// [`Capabilities::disk_fill`](crate::Capabilities); [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning); [`ErrorKind::CommandFailed`](crate::ErrorKind::CommandFailed) if the
-    /// guest cannot do it.
+    /// - [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported) if the backend lacks
+    ///   [`Capabilities::disk_fill`](crate::Capabilities) (checked up front).
+    /// - [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning) if the VM is not running.
+    /// - [`ErrorKind::CommandFailed`](crate::ErrorKind::CommandFailed) if the guest cannot fill the disk.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
@@ -246,12 +253,12 @@ pub(crate) fn check(impairment: &DiskImpairment) -> Result<()> {
         impairment.flush_delay.filter(|delay| delay.is_zero() || *delay > FLUSH_DELAY_MAX)
     {
         let message = format!("a flush cannot be delayed by {}", humantime::format_duration(delay));
-        return Err(Error::refused(message, "give a time above zero, and at most 10s"));
+        return Err(Error::refused(message, "use a nonzero delay of at most 10s"));
     }
     if *impairment == DiskImpairment::default() {
         return Err(Error::refused(
-            "no impairment of the disk is set",
-            "limit requests or KiB a second, or make reads or writes fail",
+            "no disk impairment is set",
+            "limit IOPS or throughput, or make reads or writes fail",
         ));
     }
     for (what, limit, max) in
@@ -260,7 +267,7 @@ pub(crate) fn check(impairment: &DiskImpairment) -> Result<()> {
         if limit.is_some_and(|limit| !(1..=max).contains(&limit)) {
             return Err(Error::refused(
                 format!(
-                    "a disk cannot have a limit of {} {what} a second",
+                    "a disk cannot have a limit of {} {what} per second",
                     limit.unwrap_or_default()
                 ),
                 "use 1 or more; to stop the disk, make reads and writes fail",

@@ -14,14 +14,20 @@ const DISK_LOOK: Duration = Duration::from_millis(50);
 const GROW: &str = "for module in growpart resizefs; do cloud-init single --name $module --frequency always || exit; done";
 
 impl Vm {
-    /// Attaches a disk to the running VM, and returns its [path](crate::VmDisk::path) when the guest has it. The disk stays
-    /// across restarts and is in snapshots. It needs a free [slot](crate::VmBuilder::disk_slots). If the VM has or had an
-    /// equal disk, it gets that one, with its content. If the future is dropped early, call this again.
+    /// Hot-plugs a disk, waits for it to appear in the guest, and returns its [path](crate::VmDisk::path). Requires a
+    /// free [slot](crate::VmBuilder::disk_slots).
+    ///
+    /// The disk stays attached across restarts and is included in snapshots. If an identical disk is or was attached to
+    /// this VM, it is reused with its contents. If the future is dropped early, call this method again.
     ///
     /// # Errors
-    /// Before any work: those of [`VmBuilder::disk`](crate::VmBuilder::disk); [`ErrorKind::Unsupported`] if the backend
-    /// lacks [`Capability::Disks`](crate::Capability); [`ErrorKind::Conflict`] if no slot is free or the VM is paused;
-    /// [`ErrorKind::NotRunning`]. [`ErrorKind::TimedOut`] if the guest does not show the disk, which stays attached.
+    /// - Any error listed for [`VmBuilder::disk`](crate::VmBuilder::disk).
+    /// - [`ErrorKind::Unsupported`] if the backend lacks [`Capability::Disks`](crate::Capability::Disks).
+    /// - [`ErrorKind::Conflict`] if no slot is free or the VM is paused.
+    /// - [`ErrorKind::NotRunning`] if the VM is not running.
+    /// - [`ErrorKind::TimedOut`] if the disk does not appear in the guest. It stays attached.
+    ///
+    /// All but the last are checked up front.
     ///
     /// ```no_run
     /// # async fn example() -> fleetbox::Result<()> {
@@ -49,32 +55,38 @@ impl Vm {
         };
         let mut waiting = self.shell(format!("until [ -b {path} ]{both}; do sleep {pause}; done"));
         waiting.timeout(DISK_APPEARS).run().await.map_err(|e| {
-            self.mine(e.within(format!("the guest does not show {path}"))).hint(
-                "the guest needs udev, CONFIG_HOTPLUG_PCI_ACPI and the driver of the disk's bus",
+            self.mine(e.within(format!("{path} did not appear in the guest"))).hint(
+                "the guest needs udev, CONFIG_HOTPLUG_PCI_ACPI and a driver for the disk's bus",
             )
         })?;
         Ok(path)
     }
 
-    /// Takes a further disk out of the running VM, and returns when the guest has let it go. The guest does so even if it
-    /// uses the disk. The disk keeps its content for [`Vm::attach_disk`]. Does nothing if it is detached already.
+    /// Detaches an extra disk from the running VM and waits for the guest to release it, which happens even if the disk
+    /// is in use. The contents are kept for a later [`Vm::attach_disk`]. Does nothing if the disk is already detached.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`] if the VM has no further disk of this name; [`ErrorKind::NotRunning`];
-    /// [`ErrorKind::Conflict`] if the VM is paused; [`ErrorKind::TimedOut`] if the guest does not react.
+    /// - [`ErrorKind::NotFound`] if the VM has no extra disk with this name.
+    /// - [`ErrorKind::NotRunning`] if the VM is not running.
+    /// - [`ErrorKind::Conflict`] if the VM is paused.
+    /// - [`ErrorKind::TimedOut`] if the guest does not react.
     pub async fn detach_disk(&self, name: &str) -> Result<()> {
         self.can_change("detach disks").await?;
         let name = self.placed_disk(name).await?.name;
         self.engine().detach_disk(self.id(), name).await.map_err(|e| self.mine(e))
     }
 
-    /// Grows the root disk of the running VM to that size, with its partition and its file system. If the future is dropped
-    /// early, call this again.
+    /// Grows the running VM's root disk to the given size, along with its partition and file system. If the future is
+    /// dropped early, call this method again.
     ///
     /// # Errors
-    /// Before any work: [`ErrorKind::InvalidSpec`] if the disk would shrink or be larger than 64 TiB;
-    /// [`ErrorKind::Unsupported`] if the disk is durable or the backend lacks [`Capability::Disks`](crate::Capability);
-    /// [`ErrorKind::NotRunning`]. [`ErrorKind::CommandFailed`] if the guest cannot grow its file system.
+    /// - [`ErrorKind::InvalidSpec`] if the disk would shrink or exceed 64 TiB.
+    /// - [`ErrorKind::Unsupported`] if the disk is durable or the backend lacks
+    ///   [`Capability::Disks`](crate::Capability::Disks).
+    /// - [`ErrorKind::NotRunning`] if the VM is not running.
+    /// - [`ErrorKind::CommandFailed`] if the guest cannot grow its file system.
+    ///
+    /// All but the last are checked up front.
     pub async fn grow_disk_gib(&self, disk_gib: u32) -> Result<()> {
         self.can_change("grow disks").await?;
         self.engine().grow_disk(self.id(), disk_gib).await.map_err(|e| self.mine(e))?;
@@ -88,7 +100,7 @@ impl Vm {
             State::Stopped => Err(Error::not_running(self.name())),
             State::Paused => {
                 let error =
-                    Error::new(ErrorKind::Conflict, format!("cannot {what} of a paused machine"));
+                    Error::new(ErrorKind::Conflict, format!("cannot {what} while the VM is paused"));
                 Err(self.mine(error.hint("resume it first")))
             }
         }
@@ -100,8 +112,8 @@ impl Vm {
             let names: Vec<&str> =
                 [ROOT].into_iter().chain(disks.iter().map(|disk| disk.name.as_str())).collect();
             let error =
-                Error::new(ErrorKind::NotFound, format!("there is no further disk {name:?}"));
-            self.mine(error.hint(format!("the machine's disks: {}", names.join(", "))))
+                Error::new(ErrorKind::NotFound, format!("there is no extra disk {name:?}"));
+            self.mine(error.hint(format!("available disks: {}", names.join(", "))))
         })
     }
 }

@@ -8,14 +8,17 @@ use crate::base::error::{Error, Result};
 use crate::sys::user;
 
 impl Vm {
-    /// Writes the guest's memory and registers to a file, as an ELF core for `crash` and `drgn`. This also works after a
-    /// panic of the kernel. The guest stands still meanwhile. The file is as large as the memory, only its owner can read
-    /// it, and it appears whole or not at all. A kernel at a random address needs `CONFIG_FW_CFG_SYSFS` to tell where it is.
+    /// Dumps guest memory and registers to an ELF core file for `crash` and `drgn`. This also works after a kernel
+    /// panic.
+    ///
+    /// The guest is paused during the dump. The file is as large as guest memory, is readable only by its owner, and is
+    /// created atomically. A kernel with KASLR needs `CONFIG_FW_CFG_SYSFS` to report its address.
     ///
     /// # Errors
-    /// [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported) before any work if the backend lacks
-    /// [`Capability::Debug`](crate::Capability); [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning);
-    /// [`ErrorKind::Io`](crate::ErrorKind::Io) if the file cannot be written.
+    /// - [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported) if the backend lacks
+    ///   [`Capability::Debug`](crate::Capability) (checked up front).
+    /// - [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning) if the VM is not running.
+    /// - [`ErrorKind::Io`](crate::ErrorKind::Io) if the file cannot be written.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {

@@ -9,17 +9,17 @@ use crate::engine::answer::LogPiece;
 use crate::model::request::LogKind;
 
 impl Vm {
-    /// Keeps the VM running when no handle holds it any more, as if it had been started
-    /// [detached](crate::VmBuilder::detached). It then runs until it is stopped. Does nothing if the VM is detached
-    /// already.
+    /// Keeps the VM running after its last handle is gone, as if it had been started
+    /// [detached](crate::VmBuilder::detached). It then runs until you stop it. Does nothing if the VM is already
+    /// detached.
     ///
     /// # Errors
-    /// [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning).
+    /// [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning) if the VM is not running.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
     /// vm.detach().await?;
-    /// println!("look into it: fleetbox ssh {}", vm.name());
+    /// println!("inspect it with: fleetbox ssh {}", vm.name());
     /// # Ok(())
     /// # }
     /// ```

@@ -9,16 +9,18 @@ use crate::model::request::{Forking, Origin};
 use crate::model::spec::Name;
 
 impl Snapshot {
-    /// Describes a new VM that is restored from the snapshot's only machine when it is started. It has the CPUs, memory
-    /// and disk size of that machine; its start fails with [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if other sizes are set.
+    /// Returns a builder for a new VM restored from this single-VM snapshot. The fork inherits the CPU count, memory
+    /// size and disk size. If you change them, the start fails with
+    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec).
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the snapshot has several machines: use [`Snapshot::fork_cluster`] for those.
+    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the snapshot contains several VMs. Use
+    /// [`Snapshot::fork_cluster`] instead.
     pub fn fork(&self, vm: impl Into<String>) -> Result<VmBuilder> {
         let [member] = self.record().members.as_slice() else {
             let members = self.members().join(", ");
             return Err(Error::refused(
-                format!("the snapshot {} has more than one machine: {members}", self.name()),
+                format!("the snapshot {} contains more than one VM: {members}", self.name()),
                 "fork it as a cluster",
             ));
         };
@@ -30,8 +32,8 @@ impl Snapshot {
     pub(crate) fn origin(&self, vm: &Name) -> Result<Origin> {
         if self.is_golden() {
             return Err(Error::refused(
-                format!("{} is a golden machine, which cannot be forked", self.name()),
-                "warm starts use golden machines automatically",
+                format!("{} is a golden snapshot, which cannot be forked", self.name()),
+                "warm starts use golden snapshots automatically",
             ));
         }
         let snapshot = Name::new(self.name())?;

@@ -24,11 +24,11 @@ words! {
     #[serde(rename_all = "lowercase")]
     #[non_exhaustive]
     pub enum State {
-        /// The VM runs; its guest may still be booting.
+        /// The VM is running. The guest may still be booting.
         Running = "running",
-        /// The VM runs, but its CPUs are stopped until [`Vm::resume`](crate::Vm::resume).
+        /// The VM's CPUs are paused until [`Vm::resume`](crate::Vm::resume).
         Paused = "paused",
-        /// The VM does not run; its disk exists.
+        /// The VM is not running, but its disk still exists.
         Stopped = "stopped",
     }
 
@@ -36,22 +36,30 @@ words! {
     pub fn as_str;
 }
 
-/// A VM's fixed properties and its state. `fleetbox ls --output json` prints its serialized form.
+/// A VM's configuration and state. `fleetbox ls --output json` prints this type in serialized form.
+///
+/// ```no_run
+/// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
+/// let info = vm.info().await?;
+/// println!("{} is {} at {}", info.name, info.state, info.address);
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone, Serialize)]
 #[non_exhaustive]
 pub struct VmInfo {
     /// The VM's name.
     pub name: String,
-    /// The VM's cluster. A VM that was started alone has a cluster with its own name, without a trailing `-<digits>`.
+    /// The VM's cluster. For a standalone VM, this is the VM's name without any trailing `-<digits>`.
     pub cluster: String,
-    /// The VM's state when it was asked for.
+    /// The VM's state at the time of the query.
     pub state: State,
     /// The VM's address in the cluster's network. It is the same at every start.
     pub address: Ipv4Addr,
-    /// The address at which the host reaches the VM while it runs, if
+    /// The address at which the host can reach the VM while it runs, if
     /// [`VmBuilder::host_routable`](crate::VmBuilder::host_routable) was set.
     pub host_address: Option<Ipv4Addr>,
-    /// The image that the VM was created from, as the caller named it, without the credentials of a URL.
+    /// The image that the VM was created from, as originally specified but with URL credentials removed.
     pub image: String,
     /// The guest's architecture.
     #[serde(skip)]
@@ -67,46 +75,45 @@ pub struct VmInfo {
     /// Whether a power cut loses the writes that the guest did not flush
     /// ([`VmBuilder::durable`](crate::VmBuilder::durable)).
     pub durable: bool,
-    /// The directories of the host that the guest sees.
+    /// The host directories provided to the guest as fixtures.
     pub fixtures: Vec<Fixture>,
-    /// The ports of the host's loopback that the guest reaches, in ascending order.
+    /// The host loopback ports exposed to the guest, in ascending order.
     pub host_ports: Vec<u16>,
     /// Whether the guest may send with addresses that are not its own
     /// ([`VmBuilder::allow_foreign_senders`](crate::VmBuilder::allow_foreign_senders)).
     pub allow_foreign_senders: bool,
-    /// The destinations outside the cluster that the guest reaches ([`VmBuilder::egress`](crate::VmBuilder::egress)). A
-    /// policy of [`Cluster::egress`](crate::Cluster::egress) that replaces it for a time is in
-    /// [`Cluster::faults`](crate::Cluster::faults).
+    /// The policy for outbound traffic ([`VmBuilder::egress`](crate::VmBuilder::egress)). Temporary overrides from
+    /// [`Cluster::egress`](crate::Cluster::egress) are listed by [`Cluster::faults`](crate::Cluster::faults) instead.
     pub egress: Egress,
-    /// The network cards on further networks of the cluster ([`VmBuilder::nic`](crate::VmBuilder::nic)).
+    /// The NICs on extra networks of the cluster ([`VmBuilder::nic`](crate::VmBuilder::nic)).
     pub nics: Vec<NicInfo>,
-    /// The disks besides the root disk.
+    /// The extra disks.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub disks: Vec<DiskInfo>,
     /// The live mounts.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub mounts: Vec<LiveMount>,
-    /// The host's file with the kernel, unless the VM boots that of its image.
+    /// The host path of the custom kernel, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kernel: Option<PathBuf>,
-    /// The firmware that was asked for.
+    /// The requested firmware.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub firmware: Option<Firmware>,
-    /// Where the [stub for gdb](crate::VmBuilder::gdb) listens while the VM runs.
+    /// The address of the [gdb stub](crate::VmBuilder::gdb) while the VM is running.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gdb: Option<SocketAddr>,
     /// The backend that runs the VM, or ran it last.
     #[serde(skip)]
     pub backend: Backend,
-    /// The guest's user that runs commands.
+    /// The guest user that commands run as.
     #[serde(skip)]
     pub user: String,
-    /// The time of the VM's creation in UTC, in the format of RFC 3339.
+    /// When the VM was created, as an RFC 3339 timestamp in UTC.
     pub created_at: String,
-    /// The id of the holder's process while the VM runs, if that is a process of this host.
+    /// The holder's process ID, if the VM is running on the local host.
     #[serde(skip)]
     pub holder_pid: Option<u32>,
-    /// The remote host or pod that has the VM; `None` for a local VM.
+    /// The remote host or pod that the VM is on, or `None` for a local VM.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
 }
@@ -121,19 +128,19 @@ impl VmInfo {
     }
 }
 
-/// A network card of a VM on a further network.
+/// A VM's NIC on an extra network.
 #[derive(Debug, Clone, Serialize)]
 #[non_exhaustive]
 pub struct NicInfo {
     /// The network's name.
     pub network: String,
-    /// The VM's address there, unless the card has none.
+    /// The NIC's IP address, if it has one.
     pub address: Option<Ipv4Addr>,
-    /// The card's MAC address, by which the guest finds its interface.
+    /// The NIC's MAC address, which identifies the interface in the guest.
     pub mac: String,
 }
 
-/// A disk that a VM has besides its root disk.
+/// An extra disk that belongs to a VM.
 #[derive(Debug, Clone, Serialize)]
 #[non_exhaustive]
 pub struct DiskInfo {
@@ -141,7 +148,7 @@ pub struct DiskInfo {
     pub name: String,
     /// Its size as the guest sees it.
     pub size_bytes: u64,
-    /// How it is connected.
+    /// The bus that the disk is attached to.
     pub bus: Bus,
     /// Its path in the guest; `None` while it is detached.
     pub path: Option<String>,

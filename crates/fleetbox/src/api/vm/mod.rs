@@ -51,15 +51,15 @@ use crate::ssh::{self, Command, Session};
 /// The most that [`Vm::console_log`] returns, in bytes. The holder frees the beginning of a larger console.
 const CONSOLE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
-/// A Linux machine with a real kernel, systemd and sshd. A test runs commands in it, copies files, opens connections
-/// and breaks it.
+/// A Linux VM with a real kernel, systemd and sshd. Use it to run commands, copy files, open connections and inject
+/// faults.
 ///
-/// A handle is cheap to clone. A VM started by a library call is *bound*: it ends when the last handle to it in any
-/// process is gone, because the handle was dropped or its process died, even by `kill -9`. Its disk stays for the next
-/// start unless the VM is [ephemeral](VmBuilder::ephemeral). A [detached](VmBuilder::detached) VM runs until it is
-/// stopped.
+/// Handles are cheap to clone. A VM started through the library is *bound* to its handles: it stops when the last
+/// handle in any process is dropped or its process dies, even from `kill -9`. The disk is kept for the next start
+/// unless the VM is [ephemeral](VmBuilder::ephemeral). A [detached](VmBuilder::detached) VM runs until you stop it.
 ///
-/// The future of any `async` call may be dropped at any time. A command that it runs in the guest then ends, too.
+/// You can cancel any `async` method at any time by dropping its future. This also terminates any command that it is
+/// running in the guest.
 ///
 /// ```no_run
 /// # async fn example() -> fleetbox::Result<()> {
@@ -95,25 +95,25 @@ struct VmInner {
 }
 
 impl Vm {
-    /// Describes a VM to start. Nothing happens until [`VmBuilder::start`].
+    /// Returns a builder for a VM. Nothing happens until you call [`VmBuilder::start`].
     pub fn builder(name: impl Into<String>) -> VmBuilder {
         VmBuilder::new(name.into())
     }
 
-    /// Starts the VM with this name and default options. A missing VM is created, a stopped one is booted, and a
-    /// running one is joined.
+    /// Starts a VM with default options. This creates the VM if it does not exist, boots it if it is stopped, and
+    /// attaches to it if it is already running.
     ///
     /// # Errors
-    /// The errors of [`VmBuilder::start`].
+    /// Same as [`VmBuilder::start`].
     pub async fn start(name: impl Into<String>) -> Result<Self> {
         Self::builder(name).start().await
     }
 
-    /// Returns a handle to an existing VM, running or not. The handle does not keep the VM running: it may end at any
-    /// time.
+    /// Returns a handle to an existing VM, running or not. This handle does not keep the VM alive, so the VM may stop
+    /// at any time.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if there is no such VM; the hint has the nearest names.
+    /// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if there is no such VM. The hint suggests the closest names.
     pub fn find(name: &str) -> Result<Self> {
         Name::new(name)?;
         now(crate::api::host::Host::from_env()?.find(name))
@@ -170,8 +170,9 @@ impl Vm {
         self.inner.record.name.as_str()
     }
 
-    /// The VM's label in its test, such as `db`. Errors and reports show the label, the guest has it as its host name, and
-    /// the other members reach the VM by it. Outside of a test it is the VM's [name](Vm::name), which is unique on this host.
+    /// The VM's label within its test, such as `db`. The label appears in errors and reports, is the guest's hostname,
+    /// and resolves from other members. Outside a test, it equals the VM's [name](Vm::name), which is unique on the
+    /// host.
     #[must_use]
     pub fn label(&self) -> &str {
         self.inner.record.label().as_str()
@@ -182,14 +183,16 @@ impl Vm {
         Arc::ptr_eq(&self.inner, &other.inner)
     }
 
-    /// The VM's address in its cluster's network. The other members can dial it, and so can a program started with
-    /// [`Vm::host_command`]. **This process cannot**: use [`Vm::connect`] or [`Vm::forward`], or as root [`Vm::host_address`].
+    /// The VM's address on the cluster network.
+    ///
+    /// Other members and programs started with [`Vm::host_command`] can connect to it, but **this process cannot**. Use
+    /// [`Vm::connect`] or [`Vm::forward`] instead, or [`Vm::host_address`] if you are root.
     #[must_use]
     pub fn address(&self) -> IpAddr {
         IpAddr::V4(self.inner.record.address)
     }
 
-    /// The VM's address on a further network of its cluster, which [`VmBuilder::nic`] put it on.
+    /// Returns the VM's address on an extra network added with [`VmBuilder::nic`].
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`] if the VM has no address on a network with that name.
@@ -211,17 +214,17 @@ impl Vm {
             let known: Vec<&str> = nics.iter().map(|nic| nic.network.as_str()).collect();
             let hint = match crate::base::text::nearest(network, known.iter().copied()) {
                 Some(nearest) => format!("did you mean {nearest}?"),
-                None => format!("its further networks: {}", known.join(", ")),
+                None => format!("the VM's extra networks: {}", known.join(", ")),
             };
-            let message = format!("no address on a network \"{}\"", network.escape_debug());
+            let message = format!("no address on network \"{}\"", network.escape_debug());
             self.mine(Error::new(ErrorKind::NotFound, message).hint(hint))
         })
     }
 
-    /// The VM's fixed properties and its current state.
+    /// Returns the VM's configuration and current state.
     ///
     /// # Errors
-    /// If the holder does not answer.
+    /// Fails if the holder does not respond.
     pub async fn info(&self) -> Result<VmInfo> {
         let status = self.inner.client.find().await.map_err(|e| self.mine(e))?;
         let info = info::info(&self.current_record().await?, status.as_ref());
@@ -235,7 +238,7 @@ impl Vm {
     /// The VM's current state.
     ///
     /// # Errors
-    /// If the holder does not answer.
+    /// Fails if the holder does not respond.
     pub async fn state(&self) -> Result<State> {
         self.info().await.map(|info| info.state)
     }
@@ -246,8 +249,8 @@ impl Vm {
         &self.inner.timings
     }
 
-    /// Runs a line of shell in the guest and returns its standard output, without white space at the end. Bytes that
-    /// are not UTF-8 are replaced.
+    /// Runs a shell command in the guest and returns its standard output, with trailing whitespace trimmed and invalid
+    /// UTF-8 replaced.
     ///
     /// # Errors
     /// [`ErrorKind::CommandFailed`](crate::ErrorKind::CommandFailed) with the [output](Error::output) if the command
@@ -256,32 +259,33 @@ impl Vm {
         ssh::ssh(&self.inner.session, command).await.map_err(|e| self.mine(e))
     }
 
-    /// Like [`Vm::ssh`], but returns standard output and standard error together, in the order in which they were written.
+    /// Like [`Vm::ssh`], but returns standard output and standard error together, in the order in which they were
+    /// written.
     ///
     /// # Errors
-    /// As for [`Vm::ssh`]. The error's [output](Error::output) has both streams as its standard output.
+    /// Same as [`Vm::ssh`]. The error's [output](Error::output) contains both streams as its standard output.
     pub async fn ssh_combined(&self, command: &str) -> Result<String> {
         self.ssh(&format!("exec 2>&1; {command}")).await
     }
 
-    /// Describes a program to run in the guest, in the manner of [`std::process::Command`].
+    /// Returns a builder for running a program in the guest, similar to [`std::process::Command`].
     #[must_use]
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         Command::new(self.inner.session.clone(), program)
     }
 
-    /// Describes a line of shell to run in the guest, with all options of [`Command`].
+    /// Returns a [`Command`] builder for running a shell command in the guest.
     #[must_use]
     pub fn shell(&self, line: impl AsRef<OsStr>) -> Command {
         Command::shell(self.inner.session.clone(), line)
     }
 
-    /// Connects to a TCP port of the guest. This needs no route: the holder opens the connection inside the cluster's
+    /// Connects to a TCP port in the guest. No route is needed: the holder opens the connection inside the cluster
     /// network and passes it to this process.
     ///
     /// # Errors
-    /// [`ErrorKind::Connect`](crate::ErrorKind::Connect) if nothing listens on the port;
-    /// [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning).
+    /// - [`ErrorKind::Connect`](crate::ErrorKind::Connect) if nothing listens on the port.
+    /// - [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning) if the VM is not running.
     pub async fn connect(&self, port: u16) -> Result<TcpStream> {
         let row = self.inner.session.note(&format!("connect to port {port}"));
         let connected = self.dial(port).await;
@@ -296,55 +300,55 @@ impl Vm {
         self.inner.client.connect_tcp(&self.inner.record.name, port).await.map_err(|e| self.mine(e))
     }
 
-    /// Forwards a loopback address of the host to a TCP port of the guest, and returns that address. It works until the
-    /// VM ends. Further calls for the same port return the same address.
+    /// Forwards a host loopback port to a guest TCP port until the VM stops, and returns the host address. Repeated
+    /// calls for the same port return the same address.
     ///
     /// # Errors
-    /// [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning).
+    /// [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning) if the VM is not running.
     pub async fn forward(&self, port: u16) -> Result<SocketAddr> {
         self.forward_at(port, (Ipv4Addr::LOCALHOST, 0).into()).await
     }
 
-    /// [`Vm::forward`] from a loopback address of the caller's choice. Port 0 selects a free port.
+    /// Like [`Vm::forward`], but listens on the given loopback address. Port 0 selects a free port.
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the port is taken;
-    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the address is not a loopback address.
+    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the port is taken.
+    /// - [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the address is not a loopback address.
     pub async fn forward_at(&self, port: u16, listen: SocketAddr) -> Result<SocketAddr> {
         self.engine().forward(self.id(), port, listen, false).await.map_err(|e| self.mine(e))
     }
 
-    /// The bytes that the guest wrote to its serial console since its last start, at most the last 64 MiB. If the guest
-    /// wrote more, all but the last 16 MiB may be zeros. The bytes may contain control characters: use
-    /// [`crate::harmless`] to show them.
+    /// Returns the serial console output since the VM last started, up to the last 64 MiB. If the guest wrote more than
+    /// that, all but the last 16 MiB may read as zeros. The output may contain control characters, so pass it through
+    /// [`crate::harmless`] before displaying it.
     ///
     /// # Errors
-    /// [`ErrorKind::Io`](crate::ErrorKind::Io). A VM that never ran has an empty console, which is no error.
+    /// [`ErrorKind::Io`] if the log cannot be read. A VM that has never run returns an empty log.
     pub async fn console_log(&self) -> Result<Vec<u8>> {
         self.log_end(LogKind::Console, CONSOLE_BYTES_MAX).await
     }
 
-    /// The file that [`Vm::console_log`] reads, for programs that follow it. If the console grows beyond 64 MiB, the disk
-    /// space of its beginning is freed, and that part reads as zeros. The path is empty if another engine has the VM
+    /// Returns the path of the file behind [`Vm::console_log`], for programs that want to follow it. Once the file
+    /// exceeds 64 MiB, its oldest part is deallocated and reads as zeros. The path is empty for a VM on a remote host
     /// ([`Host::connect`](crate::Host::connect)).
     #[must_use]
     pub fn console_path(&self) -> std::path::PathBuf {
         self.engine().console_path(&self.id()).unwrap_or_default()
     }
 
-    /// The configuration of this VM for the OpenSSH client: an entry for `ssh -F` or `~/.ssh/config`, with the pinned
-    /// host key. `fleetbox` is the path of the `fleetbox` command, through which OpenSSH connects.
+    /// Returns an OpenSSH client configuration for this VM, with a pinned host key, for use with `ssh -F` or in
+    /// `~/.ssh/config`. `fleetbox` is the path to the `fleetbox` binary, which OpenSSH connects through.
     ///
     /// # Errors
-    /// If the installation's key cannot be read.
+    /// Fails if the installation's key cannot be read.
     pub fn ssh_config(&self, fleetbox: &Path) -> Result<String> {
         self.engine().ssh_config(self.record(), fleetbox)
     }
 
-    /// Ends the VM at once and deletes it with its disk. Does nothing if the VM does not exist any more.
+    /// Kills the VM and deletes it along with its disk. Does nothing if the VM no longer exists.
     ///
     /// # Errors
-    /// If its files cannot be removed.
+    /// Fails if its files cannot be removed.
     pub async fn destroy(&self) -> Result<()> {
         self.save_findings().await;
         self.inner.session.close();
@@ -393,8 +397,8 @@ impl Vm {
         error.labelled(self.name(), self.label())
     }
 
-    /// Gives up this handle's hold on the VM. A bound VM ends if no other handle holds it; a detached VM keeps running.
-    /// Dropping the handle does the same, but this call returns only when the holder has noticed it.
+    /// Releases this handle's hold on the VM. A bound VM stops unless another handle holds it, and a detached VM keeps
+    /// running. Unlike dropping the handle, this waits until the holder has seen the release.
     pub async fn release(self) {
         if let Some(held) = self.take_hold() {
             held.let_go().await;
@@ -408,15 +412,15 @@ impl Vm {
     }
 }
 
-/// The VM's name, so that a [`Cluster`](crate::Cluster)'s faults take a VM in the place of a name.
+/// Returns the VM's name, so that you can pass a `Vm` to the fault injection methods of [`Cluster`](crate::Cluster).
 impl AsRef<str> for Vm {
     fn as_ref(&self) -> &str {
         self.name()
     }
 }
 
-/// The VM's [label](Vm::label), which is the same in each run of a test. So a [`FaultPlan`](crate::FaultPlan) takes
-/// `members(&nodes)`, and its text can be replayed.
+/// Returns the VM's [label](Vm::label), which is stable across test runs. This lets you build a
+/// [`FaultPlan`](crate::FaultPlan) with `members(&nodes)` and replay its text later.
 impl From<&Vm> for String {
     fn from(vm: &Vm) -> Self {
         vm.label().to_owned()
@@ -440,7 +444,7 @@ impl std::fmt::Debug for Vm {
 /// `ProxyCommand` with `ProxyUseFdpass yes` (`ssh_config(5)`).
 ///
 /// # Errors
-/// If `socket` is not a unix socket, or its other end is closed.
+/// Fails if `socket` is not a unix socket, or its other end is closed.
 ///
 /// ```no_run
 /// # async fn example(vm: fleetbox::Vm) -> Result<(), Box<dyn std::error::Error>> {

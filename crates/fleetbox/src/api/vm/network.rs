@@ -17,11 +17,11 @@ use crate::model::fault::FaultKind;
 use crate::model::nic::Nic;
 
 impl Vm {
-    /// The address at which the host reaches the VM. It is `None` unless the VM was started with
+    /// The address at which the host can reach the VM. It is `None` unless the VM was started with
     /// [`VmBuilder::host_routable`](crate::VmBuilder::host_routable), which needs root.
     ///
     /// # Errors
-    /// [`ErrorKind::NotRunning`], or an error if the holder does not answer.
+    /// [`ErrorKind::NotRunning`], or an error if the holder does not respond.
     ///
     /// ```no_run
     /// # async fn example() -> fleetbox::Result<()> {
@@ -40,12 +40,12 @@ impl Vm {
         Ok(info.host_address.map(IpAddr::V4))
     }
 
-    /// Returns a UDP socket that is connected to a port at the guest's IPv4 address. It sends to that port and receives only
-    /// from there. UDP does not tell whether anything listens: if the port is closed, a later call on the socket fails with
+    /// Returns a UDP socket connected to a port on the guest's IPv4 address. It only exchanges datagrams with that
+    /// port. This succeeds even if nothing is listening; in that case, a later call on the socket fails with
     /// [`ConnectionRefused`](std::io::ErrorKind::ConnectionRefused).
     ///
     /// # Errors
-    /// [`ErrorKind::NotRunning`].
+    /// [`ErrorKind::NotRunning`] if the VM is not running.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) -> Result<(), Box<dyn std::error::Error>> {
@@ -60,10 +60,10 @@ impl Vm {
         self.udp_socket(port, SocketKind::Udp).await
     }
 
-    /// [`Vm::connect_udp`] for the guest's IPv6 address. The guests of the fake backend have none.
+    /// Like [`Vm::connect_udp`], but uses the guest's IPv6 address. Guests on the fake backend have no IPv6 address.
     ///
     /// # Errors
-    /// [`ErrorKind::NotRunning`].
+    /// [`ErrorKind::NotRunning`] if the VM is not running.
     pub async fn connect_udp6(&self, port: u16) -> Result<UdpSocket> {
         self.udp_socket(port, SocketKind::Udp6).await
     }
@@ -79,17 +79,20 @@ impl Vm {
         })
     }
 
-    /// Makes a TCP port of the guest reachable at the address `listen` of the host until the VM ends, and returns that
-    /// address. Port 0 selects a free port. Beware: everyone who can reach that address can reach the guest's port, and
-    /// `0.0.0.0` means all addresses of the host. [`Vm::forward`] serves this host only.
+    /// Publishes a guest TCP port on the host address `listen` until the VM stops, and returns the bound address. Port
+    /// 0 selects a free port.
+    ///
+    /// Anyone who can reach that address can reach the guest port, and `0.0.0.0` listens on all host addresses. For
+    /// local access only, use [`Vm::forward`].
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`] if the port is taken or the host does not have the address; [`ErrorKind::NotRunning`].
+    /// - [`ErrorKind::Conflict`] if the port is taken or the host does not have the address.
+    /// - [`ErrorKind::NotRunning`] if the VM is not running.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
     /// let address = vm.publish(80, ([0, 0, 0, 0], 8080).into()).await?;
-    /// println!("everybody may try http://{address}/");
+    /// println!("listening on http://{address}/");
     /// # Ok(())
     /// # }
     /// ```
@@ -97,13 +100,16 @@ impl Vm {
         self.engine().forward(self.id(), port, listen, true).await.map_err(|e| self.mine(e))
     }
 
-    /// Writes every frame that the guest sends or receives to a file in the pcapng format, for Wireshark and tcpdump.
-    /// Traffic with the host is included. An existing file is replaced. The file never ends in the middle of a record.
-    /// The capture goes on until the returned [`Capture`] is stopped or dropped. The file grows to 1 GiB at most; later
-    /// frames are counted as [lost](crate::Captured::lost).
+    /// Captures every frame that the guest sends or receives, including traffic with the host, to a pcapng file for
+    /// Wireshark or tcpdump.
+    ///
+    /// The capture runs until the returned [`Capture`] is stopped or dropped. An existing file is replaced, and the
+    /// file only ever contains complete records. Once it reaches 1 GiB, additional frames are counted as
+    /// [lost](crate::Captured::lost).
     ///
     /// # Errors
-    /// [`ErrorKind::Io`] if the file cannot be written; [`ErrorKind::NotRunning`].
+    /// - [`ErrorKind::Io`] if the file cannot be written.
+    /// - [`ErrorKind::NotRunning`] if the VM is not running.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
@@ -119,74 +125,83 @@ impl Vm {
         Capture::to_path(client, (Some(vm), None), path.as_ref()).await.map_err(|e| self.mine(e))
     }
 
-    /// [`Vm::capture`] to an open file or pipe. Only a file has a largest size.
+    /// Like [`Vm::capture`], but writes to an open file or pipe. The size limit does not apply to pipes.
     ///
     /// # Errors
-    /// The errors of [`Vm::capture`].
+    /// Same as [`Vm::capture`].
     pub async fn capture_to(&self, file: impl AsFd) -> Result<Capture> {
         let (client, vm) = (&self.inner.client, &self.inner.record.name);
         Capture::to_file(client, (Some(vm), None), file.as_fd()).await.map_err(|e| self.mine(e))
     }
 
-    /// Pulls the cable of a network card until the returned guard is healed or dropped: the guest notices that the link is
-    /// down. `nic` is the name of a network of the cluster, for all of the VM's cards there, or a card's MAC address. On the
-    /// network `main` the host does not reach the guest any more either.
+    /// Unplugs a NIC's cable until the returned guard is healed or dropped. The guest sees the link go down.
     ///
-    /// The cable is plugged in again when the guard is healed, and in forks of a snapshot made meanwhile. This is not for cards
-    /// that [`Vm::attach_nic`] attached.
+    /// `nic` is either a MAC address or a network name, which selects all of the VM's NICs on that network. Unplugging
+    /// `main` also cuts the guest off from the host.
+    ///
+    /// If you take a snapshot while the cable is unplugged, its forks start with the cable plugged in. NICs added with
+    /// [`Vm::attach_nic`] cannot be unplugged.
     ///
     /// # Errors
-    /// Before any work: [`ErrorKind::Unsupported`] if the backend lacks [`Capabilities::unplug`](crate::Capabilities);
-    /// [`ErrorKind::NotFound`] if the VM has no such card, with its cards in the hint; [`ErrorKind::NotRunning`].
+    /// These are checked up front:
+    /// - [`ErrorKind::Unsupported`] if the backend lacks [`Capabilities::unplug`](crate::Capabilities).
+    /// - [`ErrorKind::NotFound`] if the VM has no such NIC. The hint lists its NICs.
+    /// - [`ErrorKind::NotRunning`] if the VM is not running.
     ///
     /// ```no_run
     /// # async fn example() -> fleetbox::Result<()> {
     /// use fleetbox::{Nic, Vm};
     ///
-    /// let card = || Nic::on("back").without_address();
-    /// let vm = Vm::builder("bonded").nic(card().mac("02:00:00:00:00:01")).nic(card()).start().await?;
-    /// // … the guest makes a bond of both cards …
+    /// let nic = || Nic::on("back").without_address();
+    /// let vm = Vm::builder("bonded").nic(nic().mac("02:00:00:00:00:01")).nic(nic()).start().await?;
+    /// // … bond the two NICs in the guest …
     /// let pulled = vm.unplug("02:00:00:00:00:01").await?;
     /// # Ok(())
     /// # }
     /// ```
     pub async fn unplug(&self, nic: &str) -> Result<FaultGuard> {
-        self.able("pull a network cable", |can| can.unplug)?;
+        self.able("unplug a network cable", |can| can.unplug)?;
         let fault = FaultKind::Unplug { vm: self.name().to_owned(), nic: nic.to_owned() };
         let client = self.inner.client.clone();
         FaultGuard::cause(client, fault, None).await.map_err(|e| self.mine(e))
     }
 
-    /// Attaches a network card while the VM runs, on a further network of its cluster. The guest finds its interface by the
-    /// returned MAC address, and has to configure it: the card has no address, and may send from any. It is gone when the VM
-    /// ends, or boots another kernel. A VM with such a card cannot be saved.
+    /// Hot-plugs a NIC on one of the cluster's extra networks.
+    ///
+    /// The NIC has no IP address and may send from any address. Find the interface in the guest by the returned MAC
+    /// address, and configure it yourself. The NIC is removed when the VM stops or boots a different kernel. A VM with
+    /// a hot-plugged NIC cannot be snapshotted.
     ///
     /// # Errors
-    /// [`ErrorKind::Unsupported`] before any work if the backend lacks [`Capabilities::hot_plug`](crate::Capabilities);
-    /// [`ErrorKind::NotFound`] if no member was created with a card on that network; [`ErrorKind::Conflict`] if no
-    /// [slot](crate::VmBuilder::nic_slots) is free, or the MAC address is taken; [`ErrorKind::InvalidSpec`];
-    /// [`ErrorKind::NotRunning`].
+    /// - [`ErrorKind::Unsupported`] if the backend lacks [`Capabilities::hot_plug`](crate::Capabilities) (checked up
+    ///   front).
+    /// - [`ErrorKind::NotFound`] if no member was created with a NIC on that network.
+    /// - [`ErrorKind::Conflict`] if no [slot](crate::VmBuilder::nic_slots) is free, or the MAC address is taken.
+    /// - [`ErrorKind::InvalidSpec`] if the configuration is invalid.
+    /// - [`ErrorKind::NotRunning`] if the VM is not running.
     ///
     /// ```no_run
     /// # async fn example() -> fleetbox::Result<()> {
     /// let vm = fleetbox::Vm::builder("router").nic("back").nic_slots(1).start().await?;
-    /// let card = vm.attach_nic("back").await?;
-    /// vm.ssh(&format!("grep -l {} /sys/class/net/*/address", card.mac)).await?;
-    /// vm.detach_nic(&card.mac).await
+    /// let nic = vm.attach_nic("back").await?;
+    /// vm.ssh(&format!("grep -l {} /sys/class/net/*/address", nic.mac)).await?;
+    /// vm.detach_nic(&nic.mac).await
     /// # }
     /// ```
     pub async fn attach_nic(&self, nic: impl Into<Nic>) -> Result<NicInfo> {
-        self.able("attach a network card", |can| can.hot_plug)?;
+        self.able("attach a NIC", |can| can.hot_plug)?;
         let (nic, vm) = (nic.into(), &self.inner.record.name);
         let attached = self.inner.client.attach_nic(vm, nic).await;
         attached.map(NicInfo::of).map_err(|e| self.mine(e))
     }
 
-    /// Detaches a card that [`Vm::attach_nic`] attached, and returns when the guest has let it go.
+    /// Detaches a NIC added with [`Vm::attach_nic`], and waits for the guest to release it.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`] if there is no such card; [`ErrorKind::Conflict`] if the VM is paused; [`ErrorKind::TimedOut`]
-    /// if the guest keeps the card; [`ErrorKind::NotRunning`].
+    /// - [`ErrorKind::NotFound`] if there is no such NIC.
+    /// - [`ErrorKind::Conflict`] if the VM is paused.
+    /// - [`ErrorKind::TimedOut`] if the guest does not release the NIC.
+    /// - [`ErrorKind::NotRunning`] if the VM is not running.
     pub async fn detach_nic(&self, mac: &str) -> Result<()> {
         let (action, vm) =
             (MemberAction::DetachNic { mac: mac.to_owned() }, &self.inner.record.name);

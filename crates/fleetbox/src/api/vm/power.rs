@@ -17,8 +17,8 @@ use crate::model::spec::MEMORY_MIB_MIN;
 const RESTART_SILENCE: Duration = Duration::from_secs(90);
 
 impl Vm {
-    /// Calls `f` with the events of each later [reboot](Vm::reboot), [reset](Vm::reset) and [`power_on`](Vm::power_on) by this
-    /// handle and its clones. `f` must return quickly.
+    /// Calls `f` with progress events from every later [reboot](Vm::reboot), [reset](Vm::reset) and
+    /// [`power_on`](Vm::power_on) through this handle or its clones. `f` must return quickly.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
@@ -34,20 +34,21 @@ impl Vm {
         unpoisoned(&self.inner.progress).clone()
     }
 
-    /// Stops the VM politely: presses its power button, and cuts its power if it still runs after 60 s. A guest that shows
-    /// no reaction within a tenth of that time is also asked over SSH. The disk stays
-    /// for [`Vm::power_on`]. A paused VM is resumed first, so that it can react. Does nothing if the VM is stopped.
+    /// Shuts the VM down gracefully by pressing its power button, and cuts the power if it is still running after 60 s.
+    ///
+    /// If the guest does not react within a tenth of that time, fleetbox also requests a shutdown over SSH. A paused VM
+    /// is resumed first. The disk is kept for [`Vm::power_on`]. Does nothing if the VM is already stopped.
     ///
     /// # Errors
-    /// If the holder does not answer.
+    /// Fails if the holder does not respond.
     pub async fn stop(&self) -> Result<()> {
         self.stop_within(timeouts::STOP_GRACE).await
     }
 
-    /// [`Vm::stop`] with a grace time of the caller's choice. Zero cuts the power at once.
+    /// Like [`Vm::stop`], with a custom grace period. Zero cuts the power immediately.
     ///
     /// # Errors
-    /// The errors of [`Vm::stop`].
+    /// Same as [`Vm::stop`].
     pub async fn stop_within(&self, grace: Duration) -> Result<()> {
         // A caller who gives less time wants the guest gone, and a power cut must come at once.
         if grace >= timeouts::STOP_GRACE {
@@ -57,15 +58,16 @@ impl Vm {
         self.engine().stop(self.id(), grace).await.map_err(|e| self.mine(e))
     }
 
-    /// Cuts the power: ends the VM at once, as if its plug were pulled. Data that the guest synced is on the disk. Data
-    /// that it did not sync may be lost or half written; if the VM is [durable](crate::VmBuilder::durable), it is
-    /// always lost. The next start boots this disk; an [ephemeral](crate::VmBuilder::ephemeral) VM keeps it only while
-    /// a handle holds the VM. Does nothing if the VM is stopped.
+    /// Stops the VM immediately, as if its plug had been pulled. Does nothing if the VM is already stopped.
+    ///
+    /// Data that the guest synced is safe on disk. Unsynced data may be lost or partly written; on a
+    /// [durable](crate::VmBuilder::durable) disk, it is always lost. The next start boots from this disk. An
+    /// [ephemeral](crate::VmBuilder::ephemeral) VM only keeps its disk while a handle holds it.
     ///
     /// If the future is dropped after the request was sent, the power is still cut.
     ///
     /// # Errors
-    /// If the holder does not answer.
+    /// Fails if the holder does not respond.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
@@ -80,12 +82,12 @@ impl Vm {
         self.stop_within(Duration::ZERO).await
     }
 
-    /// [`Vm::power_cut`], but the durable disks keep about half of their unflushed blocks of 4 KiB, which the seed chooses.
-    /// Writes are thus reordered and torn.
+    /// Like [`Vm::power_cut`], but simulates torn and reordered writes. Durable disks keep about half of their
+    /// unflushed 4 KiB blocks, chosen by `seed`.
     ///
     /// # Errors
-    /// Before any work: [`ErrorKind::Unsupported`] if no disk is durable; [`ErrorKind::NotRunning`]. Later: if the host
-    /// cannot write the blocks that are kept.
+    /// Fails up front with [`ErrorKind::Unsupported`] if no disk is durable, or [`ErrorKind::NotRunning`] if the VM is
+    /// not running. Fails later if the host cannot write the surviving blocks.
     pub async fn power_cut_torn(&self, seed: u64) -> Result<()> {
         self.durable_disks(None).await?;
         self.inner
@@ -96,12 +98,14 @@ impl Vm {
         self.power_cut().await
     }
 
-    /// Starts a VM that has ended again, from its disks, and waits until it answers. This handle and its clones work again
-    /// afterwards. The machine is [detached](crate::VmBuilder::detached) if this handle's start asked for that, or if the
-    /// handle was [found](Vm::find). A running VM is not booted again.
+    /// Boots a stopped VM from its disks and waits until it responds. A running VM is not rebooted.
+    ///
+    /// This handle and its clones become usable again. The VM is [detached](crate::VmBuilder::detached) if this handle
+    /// started it that way or came from [`Vm::find`].
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`] if the VM was destroyed, and those of [`VmBuilder::start`](crate::VmBuilder::start).
+    /// [`ErrorKind::NotFound`] if the VM was destroyed, or any error from
+    /// [`VmBuilder::start`](crate::VmBuilder::start).
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
@@ -127,22 +131,25 @@ impl Vm {
         Ok(())
     }
 
-    /// Does [`Vm::stop`] and then [`Vm::power_on`]. Unlike [`Vm::reboot`] this reads the VM's fixtures and its
-    /// [kernel](crate::VmBuilder::kernel) again.
+    /// Calls [`Vm::stop`] and then [`Vm::power_on`]. Unlike [`Vm::reboot`], this reloads the VM's fixtures and
+    /// [kernel](crate::VmBuilder::kernel).
     ///
     /// # Errors
-    /// The errors of [`Vm::stop`] and [`Vm::power_on`].
+    /// Same as [`Vm::stop`] and [`Vm::power_on`].
     pub async fn power_cycle(&self) -> Result<()> {
         self.stop().await?;
         self.power_on().await
     }
 
-    /// Asks the guest to reboot and waits until it answers again. A paused VM is resumed first. If the guest does not
-    /// answer or refuses, this is a [reset](Vm::reset). A machine that stays silent for 90 s after its kernel has shut
-    /// down is reset, too, once; the timeline shows that. Each such reset is reported as a [`Progress::Note`].
+    /// Reboots the guest and waits until it responds again. A paused VM is resumed first.
+    ///
+    /// If the guest is unresponsive or refuses to reboot, the VM is [reset](Vm::reset) instead. It is also reset, once,
+    /// if it stays silent for 90 s after the kernel has shut down; this appears on the timeline. Either kind of reset
+    /// is reported as a [`Progress::Note`].
     ///
     /// # Errors
-    /// [`ErrorKind::NotRunning`]; [`ErrorKind::TimedOut`] if the guest does not answer again within ten minutes.
+    /// - [`ErrorKind::NotRunning`] if the VM is not running.
+    /// - [`ErrorKind::TimedOut`] if the guest does not respond again within ten minutes.
     pub async fn reboot(&self) -> Result<()> {
         if self.state().await? == State::Paused {
             self.resume().await?;
@@ -173,18 +180,19 @@ impl Vm {
     /// Resets a guest that cannot reboot. The caller must learn that no shutdown took place.
     async fn reset_instead(&self, why: &str) -> Result<()> {
         self.progress().note(format!(
-            "{} cannot reboot, and is reset without a shutdown: {why}",
+            "{} cannot reboot, so it is being reset without a shutdown: {why}",
             self.label()
         ));
         self.reset().await
     }
 
-    /// Presses the reset button and waits until the guest answers again. The guest is not asked: data that is only in its
-    /// memory is lost. The disks stay powered, so unlike [`Vm::power_cut`] this loses no write that a durable disk has
-    /// received. A paused VM is resumed.
+    /// Presses the reset button and waits until the guest responds again. A paused VM is resumed.
+    ///
+    /// The guest does not shut down, so data that is only in memory is lost. The disks stay powered, so unlike with
+    /// [`Vm::power_cut`], a durable disk keeps every write that it has received.
     ///
     /// # Errors
-    /// The errors of [`Vm::reboot`].
+    /// Same as [`Vm::reboot`].
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
@@ -206,7 +214,7 @@ impl Vm {
             answered = self.answers_again(before) => return answered.inspect(|()| progress.send(Progress::Ready)),
             late = engine.follow_reboot(self.id()) => late?,
         }
-        let error = Error::new(ErrorKind::TimedOut, "the guest did not answer after the reboot");
+        let error = Error::new(ErrorKind::TimedOut, "the guest did not respond after the reboot");
         let hint = format!("read {}", self.inner.record.console_place());
         Err(self.mine(error.detail(self.console_tail().await).hint(hint)))
     }
@@ -219,7 +227,7 @@ impl Vm {
             backoff.pause().await;
             if restart.hangs(&self.console_tail().await, Instant::now()) {
                 self.progress().note(format!(
-                    "{} hangs between its shutdown and its boot, and is reset",
+                    "{} hung between shutdown and boot, so it is being reset",
                     self.label()
                 ));
                 self.act(MemberAction::Reset).await?;
@@ -242,24 +250,25 @@ impl Vm {
         self.ssh("cat /proc/sys/kernel/random/boot_id").await
     }
 
-    /// Stops the VM's CPUs; its memory stays as it is. Does nothing if the VM is paused. When this returns, the guest
-    /// does nothing any more. Calls to it wait until [`Vm::resume`] or until their own time limits; SSH connections are
-    /// given up after five minutes of silence (`FLEETBOX_GUEST_SILENCE`).
-    /// [`Vm::stop`], [`Vm::reboot`], [`Vm::reset`] and a start of the same name
-    /// resume a paused VM first. A pause flushes [durable](crate::VmBuilder::durable) disks.
+    /// Pauses the VM's CPUs, preserving its memory. Does nothing if the VM is already paused.
     ///
-    /// The guest's clock may stop meanwhile. [`Vm::resume`] sets it right if the guest answered before the pause. After
-    /// another way to resume it, such as a start, the clock may be slow.
+    /// The guest is frozen by the time this returns. Calls to it block until [`Vm::resume`] or until they time out. SSH
+    /// connections are dropped after five minutes of silence (`FLEETBOX_GUEST_SILENCE`). [`Vm::stop`], [`Vm::reboot`],
+    /// [`Vm::reset`] and starting the same VM again all resume it first. Pausing flushes
+    /// [durable](crate::VmBuilder::durable) disks.
+    ///
+    /// The guest clock may stop during the pause. [`Vm::resume`] corrects it, provided that the guest was responsive
+    /// beforehand. If the VM is resumed another way, such as by a start, its clock may be behind.
     ///
     /// # Errors
-    /// [`ErrorKind::Unsupported`] before any work if the backend lacks [`Capabilities::pause`];
-    /// [`ErrorKind::NotRunning`].
+    /// - [`ErrorKind::Unsupported`] if the backend lacks [`Capabilities::pause`] (checked up front).
+    /// - [`ErrorKind::NotRunning`] if the VM is not running.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
     /// vm.pause().await?;
     /// assert_eq!(vm.state().await?, fleetbox::State::Paused);
-    /// // … how do the others take it? …
+    /// // … check how the other members react …
     /// vm.resume().await?;
     /// # Ok(())
     /// # }
@@ -273,10 +282,10 @@ impl Vm {
         self.act(MemberAction::Pause).await
     }
 
-    /// Resumes a [paused](Vm::pause) VM, and returns when its clock is right again. Does nothing if the VM is not paused.
+    /// Resumes a [paused](Vm::pause) VM and corrects its clock. Does nothing if the VM is not paused.
     ///
     /// # Errors
-    /// The errors of [`Vm::pause`].
+    /// Same as [`Vm::pause`].
     pub async fn resume(&self) -> Result<()> {
         self.able("resume", |can| can.pause)?;
         let is_paused = self.state().await? == State::Paused;
@@ -287,18 +296,17 @@ impl Vm {
         Ok(())
     }
 
-    /// Takes `mib` MiB of memory away from the guest by inflating a balloon in it; 0 gives all memory back. The amount
-    /// counts from the VM's full memory, whatever an earlier call took. It applies until the next call or until the VM
-    /// ends, even across reboots.
+    /// Reclaims `mib` MiB of guest memory by inflating the memory balloon. Pass 0 to give it all back. Calls are not
+    /// cumulative. The setting survives reboots and lasts until the next call or until the VM stops.
     ///
-    /// Returns when the monitor has accepted the request. The guest's driver gives the memory up within the next
-    /// seconds, as far as it can; `/proc/meminfo` in the guest shows how far. A guest that has too little memory left
-    /// kills processes.
+    /// This returns as soon as the VMM accepts the request. The guest driver then releases as much of the memory as it
+    /// can over the next few seconds, which you can watch in `/proc/meminfo`. A guest that runs out of memory kills
+    /// processes.
     ///
     /// # Errors
-    /// [`ErrorKind::Unsupported`] before any work if the backend lacks [`Capabilities::balloon`];
-    /// [`ErrorKind::InvalidSpec`] before any work if the guest would have less than 128 MiB left;
-    /// [`ErrorKind::NotRunning`].
+    /// - [`ErrorKind::Unsupported`] if the backend lacks [`Capabilities::balloon`] (checked up front).
+    /// - [`ErrorKind::InvalidSpec`] if the guest would have less than 128 MiB left (checked up front).
+    /// - [`ErrorKind::NotRunning`] if the VM is not running.
     ///
     /// ```no_run
     /// # async fn example() -> fleetbox::Result<()> {
@@ -310,13 +318,13 @@ impl Vm {
     /// # }
     /// ```
     pub async fn set_balloon_mib(&self, mib: u32) -> Result<()> {
-        self.able("take memory from a guest", |can| can.balloon)?;
+        self.able("reclaim guest memory", |can| can.balloon)?;
         let memory_mib = self.inner.record.spec.memory_mib;
         let most_mib = memory_mib.saturating_sub(MEMORY_MIB_MIN);
         if mib > most_mib {
             return Err(self.mine(Error::refused(
-                format!("too little would be left if {mib} of {memory_mib} MiB were taken"),
-                format!("take at most {most_mib} MiB"),
+                format!("reclaiming {mib} of {memory_mib} MiB would leave the guest too little memory"),
+                format!("reclaim at most {most_mib} MiB"),
             )));
         }
         self.act(MemberAction::Balloon { mib }).await
@@ -335,7 +343,7 @@ impl Vm {
         Err(self.mine(
             Error::new(ErrorKind::Unsupported, format!("the backend {backend} cannot {what}"))
                 .hint(
-                    "start a VM that `needs` this capability; a backend that has it then runs it",
+                    "request this capability with `needs` when starting the VM, to get a backend that supports it",
                 ),
         ))
     }

@@ -10,8 +10,19 @@ use crate::control::message::MemberAction;
 use crate::engine::answer::FileRecording;
 use crate::model::crash::{END_MARK, MARK_BYTES_MAX};
 
-/// The recording of a disk, from [`VmDisk::record`](crate::VmDisk::record). Its file has the format of Linux's
-/// dm-log-writes, and is complete only after [`Recording::stop`].
+/// A recording of disk writes, started by [`VmDisk::record`](crate::VmDisk::record). The file uses the Linux
+/// dm-log-writes format and is incomplete until you call [`Recording::stop`].
+///
+/// ```no_run
+/// # async fn example() -> fleetbox::Result<()> {
+/// let vm = fleetbox::Vm::builder("db").durable(true).start().await?;
+/// let recording = vm.disk("root").record("writes.log", 64).await?;
+/// vm.ssh("echo 1 > file && sync file").await?;
+/// recording.mark("saved").await?;
+/// println!("{} entries", recording.stop().await?);
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug)]
 #[must_use = "the recording ends when this is dropped"]
 pub struct Recording {
@@ -33,15 +44,18 @@ impl Recording {
     /// Adds a mark: one line of at most 479 bytes.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidSpec`] for another text; [`ErrorKind::NotRunning`].
+    /// - [`ErrorKind::InvalidSpec`] if the text is not a valid mark.
+    /// - [`ErrorKind::NotRunning`] if the VM is not running.
     pub async fn mark(&self, text: impl Into<String>) -> Result<()> {
         self.vm.place_mark(&self.disk, text.into()).await
     }
 
-    /// Completes the file, and returns its number of entries.
+    /// Finishes the file and returns the number of entries.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidSpec`] if the recording has outgrown its limit; [`ErrorKind::NotRunning`]; [`ErrorKind::Io`].
+    /// - [`ErrorKind::InvalidSpec`] if the recording exceeded its size limit.
+    /// - [`ErrorKind::NotRunning`] if the VM is not running.
+    /// - [`ErrorKind::Io`] if the file cannot be written.
     pub async fn stop(self) -> Result<u64> {
         self.vm.end_recording(&self.disk).await?;
         self.file.ended().await.map_err(|e| self.vm.mine(e))
@@ -51,8 +65,8 @@ impl Recording {
 impl Vm {
     pub(crate) async fn place_mark(&self, disk: &str, text: String) -> Result<()> {
         if text.len() > MARK_BYTES_MAX || text.contains(['\n', '\0']) || text == END_MARK {
-            let message = format!("{:?} cannot be a mark", &text[..text.floor_char_boundary(40)]);
-            let hint = format!("give one line of at most {MARK_BYTES_MAX} bytes");
+            let message = format!("{:?} is not a valid mark", &text[..text.floor_char_boundary(40)]);
+            let hint = format!("use a single line of at most {MARK_BYTES_MAX} bytes");
             return Err(self.mine(Error::refused(message, hint)));
         }
         self.act(MemberAction::Mark { disk: disk.to_owned(), text }).await

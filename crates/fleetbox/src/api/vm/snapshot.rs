@@ -14,30 +14,36 @@ use crate::model::request::SnapshotId;
 use crate::model::spec::Name;
 
 impl Vm {
-    /// Saves the running machine, with its disk and memory, as a snapshot with this name. The guest is slower for some
-    /// seconds, then stops for a fraction of a second, and then runs on. Its calendar timers (`systemd.timer`) do not
-    /// fire meanwhile. The guest needs Python 3, which every cloud image has.
+    /// Saves the running VM's disk and memory as a named snapshot.
     ///
-    /// If the future is dropped early, there is no snapshot and the machine runs on.
+    /// The guest slows down for a few seconds, pauses for a fraction of a second, and then continues. Its calendar
+    /// timers (`systemd.timer`) do not fire during this time. The guest needs Python 3, which every cloud image
+    /// includes.
+    ///
+    /// If the future is dropped early, no snapshot is created and the VM keeps running.
     ///
     /// # Errors
-    /// [`ErrorKind::NotRunning`]; [`ErrorKind::Conflict`] if
-    /// there is a snapshot with this name; [`ErrorKind::Unsupported`] if the backend
-    /// lacks [`Capabilities::snapshot`](crate::Capabilities); [`ErrorKind::NoSpace`].
+    /// - [`ErrorKind::NotRunning`] if the VM is not running.
+    /// - [`ErrorKind::Conflict`] if there is a snapshot with this name.
+    /// - [`ErrorKind::Unsupported`] if the backend lacks [`Capabilities::snapshot`](crate::Capabilities).
+    /// - [`ErrorKind::NoSpace`] if there is not enough disk space.
     pub async fn snapshot(&self, name: &str) -> Result<Snapshot> {
         save(self.engine(), slice::from_ref(self), false, name).await.map_err(|e| self.mine(e))
     }
 
-    /// Takes the VM back to the moment when it was last [saved](Vm::snapshot), or else to the snapshot that it was made
-    /// from. Its disk and memory are as they were then; its name, address, keys and clock do not change. Running
-    /// commands and open connections are lost, but this handle stays valid. The snapshot must still exist. If its memory
-    /// cannot be restored here, the VM boots from its disks, as after a power cut, and a warning is logged.
+    /// Reverts the VM to its latest [snapshot](Vm::snapshot) or, if it has none, to the snapshot it was forked from.
+    /// The snapshot must still exist.
     ///
-    /// If the future is dropped early, the VM runs, either reverted or not.
+    /// Disk and memory are restored, while the name, address, keys and clock are unchanged. Running commands and open
+    /// connections are lost, but this handle stays valid. If the memory cannot be restored on this host, the VM boots
+    /// from the saved disks as if after a power cut, and a warning is logged.
+    ///
+    /// If the future is dropped early, the VM keeps running and may or may not have been reverted.
     ///
     /// # Errors
-    /// [`ErrorKind::NotRunning`]; [`ErrorKind::NotFound`] if
-    /// there is no snapshot; [`ErrorKind::SnapshotUnusable`].
+    /// - [`ErrorKind::NotRunning`] if the VM is not running.
+    /// - [`ErrorKind::NotFound`] if there is no snapshot.
+    /// - [`ErrorKind::SnapshotUnusable`] if the snapshot cannot be used.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
@@ -51,10 +57,10 @@ impl Vm {
         self.revert_with_progress(|_| ()).await
     }
 
-    /// [`Vm::revert`] with a function that gets its notes, such as why the VM boots instead of being restored.
+    /// Like [`Vm::revert`], but passes notes to a callback, such as why the VM is booting instead of being restored.
     ///
     /// # Errors
-    /// The errors of [`Vm::revert`].
+    /// Same as [`Vm::revert`].
     pub async fn revert_with_progress(
         &self,
         progress: impl Fn(Progress) + Send + Sync + 'static,
@@ -69,7 +75,7 @@ impl Vm {
     }
 
     async fn ready_to_save(&self) -> Result<()> {
-        self.able("save a machine", |can| can.snapshot)?;
+        self.able("snapshot a VM", |can| can.snapshot)?;
         if self.state().await? == State::Stopped {
             return Err(Error::not_running(self.name()));
         }

@@ -1,5 +1,6 @@
-//! Owns waiting for a [`Condition`] in a guest, such as [`unit()`], [`port()`] or [`journal()`]. `guest` and `outside`
-//! check the conditions. It must not change anything in the guest.
+//! Wait for something to happen in a guest.
+//!
+//! Build a [`Condition`] with a function such as [`unit()`], [`port()`] or [`journal()`], and pass it to [`Vm::wait`].
 //!
 //! ```no_run
 //! # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
@@ -35,9 +36,19 @@ const CONDITION: Duration = Duration::from_mins(2);
 /// The most characters of the last observation that an error shows.
 const SEEN_CHARS: usize = 2000;
 
-/// A condition that may come true in a guest. `Display` describes it in words.
+/// A condition to wait for in a guest. `Display` gives a short description.
+///
+/// ```no_run
+/// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
+/// use fleetbox::wait::{all, port, unit};
+///
+/// let ready = all([unit("nginx").active(), port(80)]);
+/// vm.wait(ready).await?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone)]
-#[must_use = "nothing is waited for until `Vm::wait`"]
+#[must_use = "a condition does nothing until it is passed to `Vm::wait`"]
 pub struct Condition(ConditionKind);
 
 /// The state of a unit is systemd's word for it. A path fulfils `test` of the shell with the option `-e` or `-S`.
@@ -55,55 +66,57 @@ enum ConditionKind {
     Any(Vec<Condition>),
 }
 
-/// A unit of the guest's systemd, from [`unit()`].
+/// A systemd unit in the guest, returned by [`unit()`].
 #[derive(Debug, Clone)]
-#[must_use = "say which state is waited for"]
+#[must_use = "call `active` or `inactive` to get a condition"]
 pub struct Unit(String);
 
-/// Names a unit of the guest's systemd; `nginx` means `nginx.service`. Call [`Unit::active`] or [`Unit::inactive`] on
-/// it.
+/// Selects a systemd unit in the guest; `nginx` means `nginx.service`. Call [`Unit::active`] or [`Unit::inactive`] to
+/// get a condition.
 pub fn unit(name: impl Into<String>) -> Unit {
     Unit(name.into())
 }
 
 impl Unit {
-    /// The unit is active. If it has failed, the wait fails at once and shows the unit's last log lines.
+    /// Waits for the unit to be active. If the unit has failed, the wait fails immediately and shows its last log
+    /// lines.
     pub fn active(self) -> Condition {
         Condition(ConditionKind::Unit { name: self.0, state: "active" })
     }
 
-    /// The unit is inactive. If it has failed, the wait fails at once. systemd also reports a unit that does not exist as
-    /// inactive, so wait for [`Unit::active`] first to catch a misspelled name.
+    /// Waits for the unit to be inactive. If the unit has failed, the wait fails immediately. systemd also reports
+    /// nonexistent units as inactive, so wait for [`Unit::active`] first to catch a misspelled name.
     pub fn inactive(self) -> Condition {
         Condition(ConditionKind::Unit { name: self.0, state: "inactive" })
     }
 }
 
-/// A program listens on this TCP port at the guest's own address.
+/// Waits for a program to listen on this TCP port at the guest's network address.
 pub fn port(port: u16) -> Condition {
     Condition(ConditionKind::Port(port))
 }
 
-/// There is a unix socket at this absolute path.
+/// Waits for a Unix socket to exist at this absolute path.
 pub fn socket(path: impl Into<String>) -> Condition {
     Condition(ConditionKind::Path { test: "-S", path: path.into() })
 }
 
-/// There is a file of any type at this absolute path.
+/// Waits for a file of any type to exist at this absolute path.
 pub fn file(path: impl Into<String>) -> Condition {
     Condition(ConditionKind::Path { test: "-e", path: path.into() })
 }
 
-/// The expected answer of an HTTP server in the guest, from [`http()`].
+/// The response expected from an HTTP server in the guest, returned by [`http()`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[must_use = "nothing is waited for until `Vm::wait`"]
+#[must_use = "a condition does nothing until it is passed to `Vm::wait`"]
 pub struct Http {
     port: u16,
     path: String,
     status: u16,
 }
 
-/// An HTTP server on this port of the guest answers `GET path` with status 200, or with another [status](Http::status).
+/// Waits for an HTTP server on this guest port to respond to `GET path` with status 200, or with the
+/// [status](Http::status) that you set.
 pub fn http(port: u16, path: impl Into<String>) -> Http {
     Http { port, path: path.into(), status: 200 }
 }
@@ -122,52 +135,53 @@ impl From<Http> for Condition {
     }
 }
 
-/// A line of shell, from [`command()`].
+/// A shell command to poll, returned by [`command()`].
 #[derive(Debug, Clone)]
-#[must_use = "say what is waited for"]
+#[must_use = "call `succeeds` to get a condition"]
 pub struct Line(String);
 
-/// Names a line of shell that is run repeatedly as the guest's user. Call [`Line::succeeds`] on it.
+/// Selects a shell command to run repeatedly as the guest user. Call [`Line::succeeds`] to get a condition.
 pub fn command(line: impl Into<String>) -> Line {
     Line(line.into())
 }
 
 impl Line {
-    /// The line ends with exit code 0.
+    /// Waits for the command to exit with code 0.
     pub fn succeeds(self) -> Condition {
         Condition(ConditionKind::Command(self.0))
     }
 }
 
-/// A line of the console matches the regular expression. All lines since the machine's start count. Colour codes are
-/// removed before matching.
+/// Waits for a console line to match a regular expression. All output since the VM started is searched, with colour
+/// codes removed.
 ///
 /// # Errors
-/// [`ErrorKind::InvalidSpec`] if it is none.
+/// [`ErrorKind::InvalidSpec`] if the pattern is not a valid regular expression.
 pub fn console(pattern: &str) -> Result<Condition> {
     Ok(Condition(ConditionKind::Console(regex(pattern)?)))
 }
 
-/// A line of the current boot's journal matches the regular expression. The lines have the form of `journalctl -o
-/// short`. What sudo logs about fleetbox's own commands and about [`Command::sudo`](crate::Command::sudo) does not count.
+/// Waits for a journal line from the current boot to match a regular expression. Lines are formatted as by
+/// `journalctl -o short`. sudo's log entries for fleetbox's own commands and for
+/// [`Command::sudo`](crate::Command::sudo) are ignored.
 ///
 /// # Errors
-/// [`ErrorKind::InvalidSpec`] if it is none.
+/// [`ErrorKind::InvalidSpec`] if the pattern is not a valid regular expression.
 pub fn journal(pattern: &str) -> Result<Condition> {
     Ok(Condition(ConditionKind::Journal(regex(pattern)?)))
 }
 
-/// systemd has finished starting units, and cloud-init has ended. Failures of either do not matter.
+/// Waits for systemd to finish starting units and for cloud-init to finish, successfully or not.
 pub fn boot_finished() -> Condition {
     Condition(ConditionKind::BootFinished)
 }
 
-/// All conditions have come true, not necessarily at the same time.
+/// Waits until every condition has been met, though not necessarily at the same time.
 pub fn all<C: Into<Condition>>(conditions: impl IntoIterator<Item = C>) -> Condition {
     Condition(ConditionKind::All(conditions.into_iter().map(Into::into).collect()))
 }
 
-/// One of the conditions has come true. The wait fails when none of them can come true any more.
+/// Waits until at least one condition is met. The wait fails once none of them can be met.
 pub fn any<C: Into<Condition>>(conditions: impl IntoIterator<Item = C>) -> Condition {
     Condition(ConditionKind::Any(conditions.into_iter().map(Into::into).collect()))
 }
@@ -175,7 +189,7 @@ pub fn any<C: Into<Condition>>(conditions: impl IntoIterator<Item = C>) -> Condi
 fn regex(pattern: &str) -> Result<Regex> {
     Regex::new(pattern).map_err(|e| {
         let message = format!("cannot use the pattern \"{}\"", pattern.escape_debug());
-        Error::new(ErrorKind::InvalidSpec, message).source(e).hint("give a regular expression")
+        Error::new(ErrorKind::InvalidSpec, message).source(e).hint("use a valid regular expression")
     })
 }
 
@@ -208,9 +222,18 @@ impl fmt::Display for Condition {
     }
 }
 
-/// A wait for a [`Condition`]. Made by [`Vm::wait`]; it begins when it is awaited.
+/// A pending wait for a [`Condition`], returned by [`Vm::wait`]. It does nothing until awaited.
+///
+/// ```no_run
+/// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
+/// use std::time::Duration;
+///
+/// vm.wait(fleetbox::wait::port(5432)).within(Duration::from_secs(30)).await?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug)]
-#[must_use = "it waits when it is awaited"]
+#[must_use = "a wait does nothing unless it is awaited"]
 pub struct Wait {
     vm: Vm,
     condition: Condition,
@@ -218,15 +241,16 @@ pub struct Wait {
 }
 
 impl Vm {
-    /// Waits until the condition holds, by default for at most two minutes; [`Wait::within`] changes that. The
-    /// condition is checked in the guest where possible, and otherwise again after short, growing pauses.
+    /// Waits until a condition is met. The default timeout is two minutes; use [`Wait::within`] to change it. The
+    /// condition is checked inside the guest where possible, and otherwise polled with a short backoff.
     ///
     /// # Errors
-    /// The awaited wait fails with [`ErrorKind::TimedOut`], which shows the last observation; with
-    /// [`ErrorKind::WaitFailed`] as soon as the condition can no longer come true; with [`ErrorKind::InvalidSpec`]
-    /// before any work if the condition is invalid; and with [`ErrorKind::NotRunning`] if the machine has ended.
+    /// - [`ErrorKind::TimedOut`] if the timeout expires. The error shows the last observed state.
+    /// - [`ErrorKind::WaitFailed`] as soon as the condition can no longer be met.
+    /// - [`ErrorKind::InvalidSpec`] if the condition is invalid (checked up front).
+    /// - [`ErrorKind::NotRunning`] if the VM has stopped.
     ///
-    /// Dropping the wait ends its commands in the guest.
+    /// Dropping the wait terminates its commands in the guest.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
@@ -243,7 +267,7 @@ impl Vm {
 }
 
 impl Wait {
-    /// Sets the time limit. Default: two minutes.
+    /// Sets the timeout. Default: two minutes.
     pub fn within(mut self, limit: Duration) -> Self {
         self.limit = limit;
         self
@@ -279,9 +303,9 @@ fn late(condition: &Condition, limit: Duration, seen: &LastSeen) -> Error {
         ErrorKind::TimedOut,
         format!("the wait for {condition} took longer than {limit}"),
     )
-    .hint("if this host needs more time, set a longer limit with `.within(…)`");
+    .hint("if this host needs more time, set a longer timeout with `.within(…)`");
     match seen.last() {
-        Some(last) => error.detail(format!("seen last: {last}")),
+        Some(last) => error.detail(format!("last seen: {last}")),
         None => error,
     }
 }
@@ -319,17 +343,17 @@ impl Condition {
             ConditionKind::Unit { name, .. }
                 if name.is_empty() || name.starts_with('-') || name.contains('\0') =>
             {
-                let what = format!("\"{}\" is not the name of a unit", name.escape_debug());
-                (what, "give a unit's name, such as nginx")
+                let what = format!("\"{}\" is not a valid unit name", name.escape_debug());
+                (what, "use a unit name, such as nginx")
             }
             ConditionKind::Path { path, .. } if !path.starts_with('/') || path.contains('\0') => {
                 let what = format!("the path \"{}\" is not absolute", path.escape_debug());
-                (what, "give an absolute path")
+                (what, "use an absolute path")
             }
-            ConditionKind::Port(0) => ("0 is not a port".into(), "give a port from 1 to 65535"),
+            ConditionKind::Port(0) => ("0 is not a port".into(), "use a port from 1 to 65535"),
             ConditionKind::Http(http) => return outside::check(http),
             ConditionKind::All(all) | ConditionKind::Any(all) if all.is_empty() => {
-                ("`all` and `any` need at least one condition".into(), "give one or more")
+                ("`all` and `any` need at least one condition".into(), "add a condition")
             }
             ConditionKind::All(all) | ConditionKind::Any(all) => {
                 return all.iter().try_for_each(Condition::check);
@@ -352,7 +376,7 @@ impl Condition {
                 {
                     let error = Error::new(
                         ErrorKind::Unsupported,
-                        "a lean machine has no systemd, and so neither units nor a journal",
+                        "a lean VM has no systemd, so it has no units or journal",
                     );
                     Err(vm
                         .mine(error)
@@ -393,7 +417,7 @@ async fn join(conditions: &[Condition], vm: &Vm, seen: &LastSeen, all: bool) -> 
         tokio::select! {
             next = waits.join_next() => match next {
                 None => return failed.map_or(Ok(()), Err),
-                Some(Err(e)) => return Err(Error::new(ErrorKind::Internal, "the task of a wait died").source(e)),
+                Some(Err(e)) => return Err(Error::new(ErrorKind::Internal, "a wait task died").source(e)),
                 Some(Ok(Ok(()))) if !all => return Ok(()),
                 Some(Ok(Err(e))) if all => return Err(e),
                 Some(Ok(held)) => failed = held.err().or(failed),

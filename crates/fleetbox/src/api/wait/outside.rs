@@ -63,13 +63,13 @@ pub(super) fn check(http: &Http) -> Result<()> {
         http.path.escape_debug()
     );
     Err(Error::new(ErrorKind::InvalidSpec, what)
-        .hint("give a port, a path that begins with a slash and has no spaces, and a status from 100 to 599"))
+        .hint("use a valid port, a path that starts with `/` and has no spaces, and a status from 100 to 599"))
 }
 
 pub(super) async fn http(vm: &Vm, wanted: &Http, seen: &LastSeen) -> Result<()> {
     until(seen, || async move {
         let answer = tokio::time::timeout(CONDITION_HTTP_ANSWER, ask(vm, wanted)).await;
-        Ok(match answer.unwrap_or_else(|_| Ok(Err("a connection, but no answer".to_owned())))? {
+        Ok(match answer.unwrap_or_else(|_| Ok(Err("connected, but no response".to_owned())))? {
             Ok(status) if status == wanted.status => None,
             Ok(status) => Some(format!("status {status}")),
             Err(why) => Some(why),
@@ -86,7 +86,7 @@ async fn ask(vm: &Vm, wanted: &Http) -> Result<std::result::Result<u16, String>>
         .body(())
         .map_err(|e| Error::new(ErrorKind::InvalidSpec, "cannot write the request").source(e))?;
     let answer = crate::base::http::ask(stream, request, &[]).await;
-    Ok(answer.map(|answer| answer.status()).map_err(|e| format!("no HTTP answer: {e}")))
+    Ok(answer.map(|answer| answer.status()).map_err(|e| format!("no HTTP response: {e}")))
 }
 
 pub(super) async fn console(vm: &Vm, pattern: &Regex, seen: &LastSeen) -> Result<()> {
@@ -111,7 +111,7 @@ pub(super) async fn console(vm: &Vm, pattern: &Regex, seen: &LastSeen) -> Result
             backoff = timeouts::CONDITION_POLL;
         } else if vm.state().await? == crate::State::Stopped {
             // A machine that has ended writes nothing more.
-            return Err(super::never("the machine does not run, and its console has no such line"));
+            return Err(super::never("the VM is not running, and no console line matches"));
         } else {
             backoff.pause().await;
         }

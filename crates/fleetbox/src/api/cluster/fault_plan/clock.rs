@@ -61,7 +61,7 @@ impl ClockSetter {
         let ended = |_| {
             Error::new(
                 ErrorKind::CommandFailed,
-                "the program that sets the guest's clock has ended",
+                "the program that sets the guest clock has exited",
             )
         };
         Ok((Instant::now(), answer.trim().parse().map_err(ended)?))
@@ -130,7 +130,7 @@ impl PlanClock {
         let why = match timeout_at(since.max(Instant::now()) + timeouts::CLOCK_ANSWER, work).await {
             Ok(Ok(done)) => return Some(done),
             Ok(Err(e)) => e.line(),
-            Err(_) => "no answer in time".to_owned(),
+            Err(_) => "timed out".to_owned(),
         };
         if self.cuts() == cuts {
             log::warn!("the clock of {} may be off: {why}", vm.label());

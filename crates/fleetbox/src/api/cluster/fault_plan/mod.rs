@@ -22,18 +22,18 @@ use crate::model::spec::Name;
 
 const STEPS_MAX: usize = 10_000;
 
-/// A schedule of faults for [`Cluster::run_plan`](crate::Cluster::run_plan). A plan is drawn from a seed
-/// ([`FaultPlan::builder`]), written by hand ([`FaultPlan::of`]) or read from text.
+/// A schedule of faults for [`Cluster::run_plan`](crate::Cluster::run_plan). You can generate a plan from a seed
+/// ([`FaultPlan::builder`]), assemble it from steps ([`FaultPlan::of`]) or parse it from text.
 ///
-/// `Display` writes one fault a line: when it begins, how long it lasts, and what it is. `FromStr` reads that text back
-/// to an equal plan. It skips empty lines and lines that begin with `#`, and refuses a text without a step. The first line is a comment that has the seed
-/// of a drawn plan.
+/// `Display` writes a comment line, which includes the seed of a generated plan, followed by one line per fault: start
+/// time, duration and fault. `FromStr` parses that text back into an equal plan. It ignores blank lines and lines that
+/// start with `#`, and rejects text with no steps.
 ///
 /// ```
 /// use fleetbox::FaultPlan;
 ///
 /// let plan: FaultPlan = "
-///     ## Split, and one of them is slow; then a power cut.
+///     ## A partition and a slow link, then a power cut.
 ///     1.200s +3.400s partition node-1 / node-2,node-3
 ///     2s     +1s     link node-3 --latency 300ms --loss 5% --seed 7
 ///     5s     +2s     isolate node-2
@@ -54,13 +54,13 @@ pub struct FaultPlan {
     steps: Vec<PlanStep>,
 }
 
-/// A fault of a plan, with its time.
+/// A fault in a plan, with its start time and duration.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct PlanStep {
-    /// The time from the plan's start to the beginning of the fault.
+    /// When the fault starts, relative to the start of the plan.
     pub at: Duration,
-    /// The time from the beginning of the fault to its end.
+    /// How long the fault lasts.
     pub length: Duration,
     /// The fault.
     pub fault: PlannedFault,
@@ -74,15 +74,15 @@ impl PlanStep {
     }
 }
 
-/// A fault that a plan can cause.
+/// A fault that a plan can inject.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub enum PlannedFault {
     /// [`Cluster::cut`](crate::Cluster::cut).
     Cut {
-        /// The member whose frames do not arrive.
+        /// The sender whose frames are dropped.
         from: String,
-        /// The member that does not get those frames.
+        /// The intended recipient of those frames.
         to: String,
     },
     /// [`Cluster::partition`](crate::Cluster::partition).
@@ -92,7 +92,7 @@ pub enum PlannedFault {
     },
     /// [`Cluster::isolate`](crate::Cluster::isolate).
     Isolate {
-        /// The member that reaches no other.
+        /// The member to isolate.
         vm: String,
     },
     /// [`Cluster::link`](crate::Cluster::link), or with a peer
@@ -100,28 +100,28 @@ pub enum PlannedFault {
     Link {
         /// The member.
         vm: String,
-        /// The member at the other end; `None` is everything but the host.
+        /// The member at the other end, or `None` for every peer except the host.
         peer: Option<String>,
         /// The link's impairment.
         impairment: Impairment,
-        /// The seed of the link's random choices; with `None` a seed is drawn when the fault begins.
+        /// The link's random seed. If `None`, a seed is chosen when the fault starts.
         seed: Option<u64>,
     },
-    /// [`Vm::power_cut`](crate::Vm::power_cut) at the beginning, a start at the end.
+    /// Calls [`Vm::power_cut`](crate::Vm::power_cut), and restarts the VM when the fault ends.
     PowerCut {
         /// The member.
         vm: String,
     },
-    /// [`Vm::pause`](crate::Vm::pause) at the beginning, [`Vm::resume`](crate::Vm::resume) at the end.
+    /// Calls [`Vm::pause`](crate::Vm::pause), and [`Vm::resume`](crate::Vm::resume) when the fault ends.
     Pause {
         /// The member.
         vm: String,
     },
-    /// [`Vm::clock_jump`](crate::Vm::clock_jump) at the beginning, and the opposite jump at the end.
+    /// Calls [`Vm::clock_jump`](crate::Vm::clock_jump), and reverses the jump when the fault ends.
     ClockJump {
         /// The member.
         vm: String,
-        /// The size of the jump in milliseconds; negative is back.
+        /// The size of the jump in milliseconds. Negative values move the clock backwards.
         by_ms: i64,
     },
     /// [`VmDisk::flush_delay`](crate::VmDisk::flush_delay) on each durable disk of the member.
@@ -131,14 +131,14 @@ pub enum PlannedFault {
         /// How much longer each flush takes.
         by: Duration,
     },
-    /// [`Vm::power_cut_torn`](crate::Vm::power_cut_torn) at the beginning, a start at the end.
+    /// Calls [`Vm::power_cut_torn`](crate::Vm::power_cut_torn), and restarts the VM when the fault ends.
     TornCut {
         /// The member.
         vm: String,
-        /// Chooses the blocks that are kept.
+        /// The seed that determines which blocks survive.
         seed: u64,
     },
-    /// [`Cluster::blackout`](crate::Cluster::blackout) at the beginning, a start of each member at the end.
+    /// Calls [`Cluster::blackout`](crate::Cluster::blackout), and restarts the members when the fault ends.
     Blackout {
         /// The members.
         vms: Vec<String>,
@@ -146,7 +146,7 @@ pub enum PlannedFault {
 }
 
 words! {
-    /// A kind of [`PlannedFault`]. `Display` and `FromStr` use the kind's word in a plan's text.
+    /// A kind of [`PlannedFault`]. `Display` and `FromStr` use its keyword in the plan text format.
     #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
     #[non_exhaustive]
     pub enum PlanKind {
@@ -168,16 +168,16 @@ words! {
         SlowFlush = "slow-flush",
         /// `torn-cut`; needs a durable disk.
         TornCut = "torn-cut",
-        /// `blackout`; is drawn for two members or more.
+        /// `blackout`; generated plans apply it to two or more members.
         Blackout = "blackout",
     }
 
-    /// The kind's word in a plan's text.
+    /// Returns the keyword for this kind in the plan text format.
     pub fn as_str;
 }
 
 impl PlanKind {
-    /// All kinds that are drawn by default.
+    /// The kinds that generated plans use by default.
     pub const ALL: [Self; 7] = [
         Self::Cut,
         Self::Partition,
@@ -188,7 +188,7 @@ impl PlanKind {
         Self::ClockJump,
     ];
 
-    /// Every kind: [`PlanKind::ALL`], and those that are drawn only if they are named.
+    /// Returns every kind, including the opt-in kinds that are not in [`PlanKind::ALL`].
     pub fn every() -> impl Iterator<Item = Self> {
         Self::ALL.into_iter().chain([Self::SlowFlush, Self::TornCut, Self::Blackout])
     }
@@ -225,7 +225,7 @@ impl PlannedFault {
         }
     }
 
-    /// The members that the fault names.
+    /// Returns the members involved in this fault.
     #[must_use]
     pub fn members(&self) -> Vec<&str> {
         match self {
@@ -255,12 +255,12 @@ impl PlannedFault {
         match self {
             Self::Partition { groups } if groups.len() < 2 || groups.iter().any(Vec::is_empty) => {
                 Some((
-                    "needs two groups with members".to_owned(),
-                    "separate groups by `/` and their members by `,`",
+                    "needs at least two non-empty groups".to_owned(),
+                    "separate groups with `/` and members with `,`",
                 ))
             }
             Self::Blackout { vms } if vms.is_empty() => {
-                Some(("has no member".to_owned(), "name at least one"))
+                Some(("has no members".to_owned(), "name at least one"))
             }
             Self::ClockJump { by_ms, .. } if *by_ms == 0 || by_ms.unsigned_abs() > JUMP_MS_MAX => {
                 Some((
@@ -274,19 +274,21 @@ impl PlannedFault {
 }
 
 impl FaultPlan {
-    /// Describes a plan to draw from a seed. The same seed and settings give the same plan in every release and on
-    /// every host.
+    /// Returns a builder that generates a plan from a seed. The same seed and settings produce the same plan in every
+    /// release and on every host.
     pub fn builder(seed: u64) -> FaultPlanBuilder {
         FaultPlanBuilder::new(seed)
     }
 
-    /// Makes a plan from steps, which may be in any order.
+    /// Creates a plan from steps, which may be in any order.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the plan has more than 10,000 steps; if a step has no length, ends after more than
-    /// a week or has an impossible fault; if a member has two faults of its machine (power cut, pause, clock) at the
-    /// same time; or if a fault of the network begins while the plan has one of its members switched off.
-    /// [`ErrorKind::InvalidName`](crate::ErrorKind::InvalidName).
+    /// Returns [`ErrorKind::InvalidName`](crate::ErrorKind::InvalidName) if a member name is invalid, and
+    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if:
+    /// - The plan has more than 10,000 steps.
+    /// - A step has zero length, ends more than a week into the plan, or contains an invalid fault.
+    /// - Two VM-level faults (power cut, pause or clock jump) overlap on one member.
+    /// - A network fault starts while the plan has one of its members powered off.
     ///
     /// ```
     /// use std::time::Duration;
@@ -301,8 +303,8 @@ impl FaultPlan {
     pub fn of(steps: impl IntoIterator<Item = PlanStep>) -> Result<Self> {
         let mut steps: Vec<PlanStep> = steps.into_iter().take(STEPS_MAX + 1).collect();
         if steps.len() > STEPS_MAX {
-            let message = format!("a fault plan has at most {STEPS_MAX} faults");
-            return Err(Error::refused(message, "plan fewer"));
+            let message = format!("a fault plan can contain at most {STEPS_MAX} faults");
+            return Err(Error::refused(message, "remove some faults"));
         }
         steps.sort_by_key(|step| step.at);
         for step in &steps {
@@ -312,7 +314,7 @@ impl FaultPlan {
         Ok(Self { seed: None, steps })
     }
 
-    /// The seed that the plan was drawn from, if it was drawn.
+    /// Returns the seed, if the plan was generated from one.
     #[must_use]
     pub fn seed(&self) -> Option<u64> {
         self.seed
@@ -343,10 +345,10 @@ fn check(step: &PlanStep) -> Result<()> {
         Name::new(name)?;
     }
     if step.length.is_zero() {
-        return Err(refused(step, "has no length", "give a length above zero"));
+        return Err(refused(step, "has zero duration", "use a duration greater than zero"));
     }
     if step.end() > timeouts::FAULT_PLAN_SPAN_MAX {
-        return Err(refused(step, "ends after more than a week", "plan at most a week"));
+        return Err(refused(step, "ends after more than a week", "shorten the plan to a week or less"));
     }
     if let Some((what, hint)) = step.fault.nonsense() {
         return Err(refused(step, &what, hint));
@@ -374,8 +376,8 @@ fn check_together(steps: &[PlanStep]) -> Result<(), (usize, Error)> {
                     place,
                     refused(
                         step,
-                        &format!("begins while {vm} still suffers `{earlier}`"),
-                        "let one end before the other begins",
+                        &format!("begins while {vm} is still affected by `{earlier}`"),
+                        "schedule the two faults so that they do not overlap",
                     ),
                 ));
             }

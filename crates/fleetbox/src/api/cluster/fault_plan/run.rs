@@ -21,7 +21,17 @@ use crate::control::message::MemberStatus;
 /// A step of a fault plan that begins so long after its time is reported as late.
 const PLAN_LATE: Duration = Duration::from_secs(1);
 
-/// The result of a plan that was carried out.
+/// The result of running a fault plan.
+///
+/// ```no_run
+/// # async fn example(cluster: fleetbox::Cluster, plan: fleetbox::FaultPlan) -> fleetbox::Result<()> {
+/// let report = cluster.run_plan(&plan).await?;
+/// for outcome in report.late() {
+///     println!("{} was {:?} late", outcome.step, outcome.delay());
+/// }
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct PlanReport {
@@ -31,28 +41,28 @@ pub struct PlanReport {
     pub took: Duration,
 }
 
-/// The times at which a fault of a plan was active.
+/// When a planned fault was actually active.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct PlanOutcome {
     /// The step of the plan.
     pub step: PlanStep,
-    /// The time from the start of the run until the fault was active.
+    /// When the fault took effect, relative to the start of the run.
     pub began: Duration,
-    /// The time from the start of the run until the fault was healed. After a power cut the member answers again by
-    /// then.
+    /// When the fault was healed, relative to the start of the run. For a power cut, the member is responding again by
+    /// this time.
     pub healed: Duration,
 }
 
 impl PlanReport {
-    /// The faults that began a second or more after their time. Each was logged as a warning.
+    /// Returns the faults that started at least one second late. Each was also logged as a warning.
     pub fn late(&self) -> impl Iterator<Item = &PlanOutcome> {
         self.outcomes.iter().filter(|outcome| outcome.delay() >= PLAN_LATE)
     }
 }
 
 impl PlanOutcome {
-    /// How long after its planned time the fault was active.
+    /// Returns how far behind schedule the fault took effect.
     #[must_use]
     pub fn delay(&self) -> Duration {
         self.began.saturating_sub(self.step.at)
@@ -68,7 +78,7 @@ pub enum PlanEvent {
     Began {
         /// The step of the plan.
         step: PlanStep,
-        /// When, from the start of the run.
+        /// The time since the start of the run.
         at: Duration,
     },
     /// A fault is healed.
@@ -76,32 +86,38 @@ pub enum PlanEvent {
     Healed {
         /// The step of the plan.
         step: PlanStep,
-        /// When, from the start of the run.
+        /// The time since the start of the run.
         at: Duration,
     },
 }
 
 impl Cluster {
-    /// Carries out a plan: causes each fault at its time and heals it at its end. Returns when all faults are healed;
-    /// every member that was off or paused then runs and answers. All of this is on the [timeline](Cluster::timeline).
+    /// Runs a fault plan, injecting and healing each fault on schedule. Returns once all faults are healed and every
+    /// member that was powered off or paused is responding again. Everything is recorded on the
+    /// [timeline](Cluster::timeline).
     ///
-    /// A busy guest delays no fault but the jump of its own clock. [`PlanReport::late`] has the faults that were late.
-    /// A member that was off may boot more slowly than the plan expects. Faults that need this member then wait until
-    /// it answers, and last as long as planned from that moment. The report has the actual times. This handle holds the
-    /// members that the plan started again, as [`Cluster::add`] does; get new handles to them with [`Cluster::vm`].
-    /// Several plans may run at once if they do not switch off or pause the same members.
+    /// A busy guest can only delay its own clock jumps. However, a member that was powered off may boot more slowly
+    /// than the plan allows. Faults that involve it then wait until it responds, and still last their full duration.
+    /// The report contains the actual times, and [`PlanReport::late`] lists delayed faults.
     ///
-    /// If a step fails, no further step begins, all active faults are healed, and the call returns the step's error.
-    /// The faults are also healed, a little later, if the future is dropped or the process is killed. The holder then
-    /// restores the network, resumes paused members, and boots members that are off if they are detached or another
-    /// handle holds them. After a kill of the process only a clock that was moved stays wrong until the guest's next
-    /// boot.
+    /// This handle holds any members that the plan restarts, as with [`Cluster::add`]. Use [`Cluster::vm`] to get new
+    /// handles to them. Plans can run concurrently as long as they do not power off or pause the same members.
+    ///
+    /// If a step fails, the remaining steps are skipped, all active faults are healed, and the step's error is
+    /// returned. Faults are also healed shortly after the future is dropped or the process is killed. The holder
+    /// restores the network, resumes paused members, and boots powered-off members that are detached or held by another
+    /// handle. Clock jumps are the one exception: if the process is killed, the clock stays wrong until the guest's
+    /// next boot.
     ///
     /// # Errors
-    /// Before any work: [`ErrorKind::NotFound`] for an unknown member, with the nearest name in the hint;
-    /// [`ErrorKind::NotRunning`] for a member that does not run; [`ErrorKind::Conflict`] for a paused member;
-    /// [`ErrorKind::Unsupported`] for a fault that a member's backend cannot cause. Later: the errors of the call that
-    /// causes the fault, and [`ErrorKind::HolderDied`].
+    /// These are checked up front:
+    /// - [`ErrorKind::NotFound`] if a member is unknown. The hint suggests the closest name.
+    /// - [`ErrorKind::NotRunning`] if a member is not running.
+    /// - [`ErrorKind::Conflict`] if a member is paused.
+    /// - [`ErrorKind::Unsupported`] if a member's backend does not support a fault.
+    ///
+    /// Once running, the plan can fail with [`ErrorKind::HolderDied`] or any error from the method that injects a
+    /// fault.
     ///
     /// ```no_run
     /// # async fn example(cluster: fleetbox::Cluster) -> fleetbox::Result<()> {
@@ -109,7 +125,7 @@ impl Cluster {
     ///
     /// let members = cluster.iter().map(|vm| vm.name().to_owned());
     /// let plan = FaultPlan::builder(42).members(members).build()?;
-    /// println!("{plan}"); // parses back, to be run again
+    /// println!("{plan}"); // save this text to replay the plan
     /// let report = cluster.run_plan(&plan).await?;
     /// assert_eq!(report.outcomes.len(), plan.steps().len());
     /// # Ok(())
@@ -119,10 +135,10 @@ impl Cluster {
         self.run_plan_with(plan, |_| ()).await
     }
 
-    /// [`Cluster::run_plan`] that also calls `on_event` when a fault becomes active and when it is healed.
+    /// Like [`Cluster::run_plan`], but calls `on_event` whenever a fault takes effect or is healed.
     ///
     /// # Errors
-    /// The errors of [`Cluster::run_plan`].
+    /// Same as [`Cluster::run_plan`].
     pub async fn run_plan_with(
         &self,
         plan: &FaultPlan,
@@ -161,7 +177,7 @@ impl Cluster {
         run.failed.send_replace(None).map_or(Ok(report), Err)
     }
 
-    /// Those of [`PlanKind::ALL`] that the backends of all members can cause.
+    /// Returns the kinds in [`PlanKind::ALL`] that every member's backend supports.
     #[must_use]
     pub fn plan_kinds(&self) -> Vec<PlanKind> {
         let vms = self.vms();
@@ -196,7 +212,7 @@ impl Cluster {
             match member {
                 Some(MemberStatus { running: true, paused: false, .. }) => {}
                 Some(MemberStatus { running: true, .. }) => {
-                    return Err(Error::new(ErrorKind::Conflict, "the machine is paused")
+                    return Err(Error::new(ErrorKind::Conflict, "the VM is paused")
                         .vm(name)
                         .hint(format!("resume it: `fleetbox fault resume {name}`")));
                 }
@@ -356,7 +372,7 @@ impl PlanRun<'_> {
 }
 
 fn explained(error: Error, step: &PlanStep) -> Error {
-    let line = format!("the step of the plan was `{step}`");
+    let line = format!("while running plan step `{step}`");
     let detail = match error.detail_text() {
         Some(detail) => format!("{}\n{line}", detail.trim_end()),
         None => line,

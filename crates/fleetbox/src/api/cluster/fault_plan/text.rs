@@ -29,14 +29,14 @@ impl fmt::Display for FaultPlan {
     }
 }
 
-/// A line of a plan's text.
+/// Formats the step as one line of a plan.
 impl fmt::Display for PlanStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} +{} {}", Seconds(self.at), Seconds(self.length), self.fault)
     }
 }
 
-/// Prints the arguments of `fleetbox net` and `fleetbox fault`.
+/// Formats the fault as arguments for `fleetbox net` or `fleetbox fault`.
 impl fmt::Display for PlannedFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.kind().as_str())?;
@@ -94,7 +94,8 @@ impl FromStr for PlanKind {
     }
 }
 
-/// The error is [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) or [`ErrorKind::InvalidName`](crate::ErrorKind::InvalidName) and names the line.
+/// The error is [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) or
+/// [`ErrorKind::InvalidName`](crate::ErrorKind::InvalidName) and names the line.
 impl FromStr for FaultPlan {
     type Err = Error;
 
@@ -107,8 +108,8 @@ impl FaultPlan {
     /// Reads a plan from a file of at most 4 MiB.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidPath`](crate::ErrorKind::InvalidPath) if the file cannot be read, and the errors of `FromStr`. All
-    /// name the file.
+    /// [`ErrorKind::InvalidPath`](crate::ErrorKind::InvalidPath) if the file cannot be read, or any error from
+    /// `FromStr`. Every error includes the file name.
     ///
     /// ```no_run
     /// let plan = fleetbox::FaultPlan::from_file("tests/split-brain.plan")?;
@@ -121,7 +122,7 @@ impl FaultPlan {
 
     fn of_text(text: &str, name: &str) -> Result<Self> {
         let too_large = |limit: &str| {
-            Error::refused(format!("{name} is too large: the limit is {limit}"), "plan less")
+            Error::refused(format!("{name} is too large: the limit is {limit}"), "shorten the plan")
         };
         if text.len() > BYTES_MAX {
             return Err(too_large("4 MiB"));
@@ -146,7 +147,7 @@ impl FaultPlan {
             }
         }
         if steps.is_empty() {
-            return Err(bad(format!("{name} has no step")));
+            return Err(bad(format!("{name} has no steps")));
         }
         steps.sort_by_key(|(step, _)| step.at);
         let (steps, lines): (Vec<_>, Vec<_>) = steps.into_iter().unzip();
@@ -155,7 +156,7 @@ impl FaultPlan {
     }
 }
 
-/// A line of a plan's text.
+/// Parses one line of a plan.
 impl FromStr for PlanStep {
     type Err = Error;
 
@@ -177,7 +178,7 @@ impl FromStr for PlanStep {
 fn bad(what: String) -> Error {
     Error::refused(
         what,
-        "write as `1.200s +3.400s isolate node-2`: when it begins, how long it lasts, what it is",
+        "write a start time, a duration and a fault, as in `1.200s +3.400s isolate node-2`",
     )
 }
 
@@ -185,7 +186,7 @@ fn fault(kind: PlanKind, words: &[&str]) -> Result<PlannedFault> {
     let name = |name: &str| name.to_owned();
     let wrong = || {
         Err(bad(format!(
-            "the arguments of {kind} cannot be \"{}\"",
+            "invalid arguments for {kind}: \"{}\"",
             words.join(" ").escape_debug()
         )))
     };
@@ -238,7 +239,7 @@ fn options<'a>(words: &[&'a str]) -> Result<Vec<(&'a str, &'a str)>> {
         let option = word.split_once('=').or_else(|| Some((*word, *words.next()?)));
         let wrong = |why| Err(bad(format!("\"{}\" {why}", word.escape_debug())));
         match option {
-            _ if !word.starts_with("--") => return wrong("is out of place"),
+            _ if !word.starts_with("--") => return wrong("is not expected here"),
             None | Some((_, "")) => return wrong("has no value"),
             Some((name, _)) if options.iter().any(|(known, _)| *known == name) => {
                 return wrong("is given more than once");
@@ -266,7 +267,7 @@ fn link(options: &[(&str, &str)]) -> Result<(Impairment, Option<u64>)> {
             }
             "--bandwidth" => impairment.bandwidth_kbit_per_s = Some(read(value, kbit_per_s)?),
             "--seed" => seed = Some(plain(value, "a seed")?),
-            other => return Err(bad(format!("a link has no \"{}\"", other.escape_debug()))),
+            other => return Err(bad(format!("unknown link option \"{}\"", other.escape_debug()))),
         }
     }
     Ok((impairment, seed))
@@ -289,7 +290,7 @@ fn read<T>(text: &str, parse: fn(&str) -> std::result::Result<T, Refused>) -> Re
 fn length(text: &str) -> Result<Duration> {
     let length = text.strip_prefix('+').filter(|length| !length.is_empty());
     let length =
-        length.ok_or_else(|| bad(format!("\"{}\" is not + and a time", text.escape_debug())))?;
+        length.ok_or_else(|| bad(format!("\"{}\" is not a duration starting with +", text.escape_debug())))?;
     read(length, time_or_zero)
 }
 
@@ -344,33 +345,33 @@ mod tests {
     fn what_is_wrong_is_said_with_its_line() {
         for (line, said) in [
             ("1s", "incomplete"),
-            ("1s 2s isolate a", "is not + and a time"),
-            ("1s + isolate a", "\"+\" is not + and a time"),
+            ("1s 2s isolate a", "is not a duration starting with +"),
+            ("1s + isolate a", "\"+\" is not a duration starting with +"),
             ("1x +2s isolate a", "not a time"),
             ("-1s +2s isolate a", "not a time"),
             ("1.s.2s +2s isolate a", "not a time"),
             ("99999999999999999999s +2s isolate a", "too long"),
-            ("1s +0s isolate a", "no length"),
+            ("1s +0s isolate a", "zero duration"),
             ("1s +200h isolate a", "a week"),
             ("1s +2s explode a", "not a kind of fault"),
-            ("1s +2s isolate a b", "isolate cannot be"),
-            ("1s +2s isolate", "isolate cannot be"),
+            ("1s +2s isolate a b", "invalid arguments for isolate"),
+            ("1s +2s isolate", "invalid arguments for isolate"),
             ("1s +2s cut a a", "names a twice"),
-            ("1s +2s partition a,b", "two groups"),
+            ("1s +2s partition a,b", "two non-empty groups"),
             ("1s +2s partition a / b,a", "names a twice"),
-            ("1s +2s link a", "no impairment"),
+            ("1s +2s link a", "no link impairment"),
             ("1s +2s link a --loss 110%", "not a share"),
             ("1s +2s link a --loss nan", "not a share"),
             ("1s +2s link a --latency 2h", "a latency of 2h"),
-            ("1s +2s link a --fire 2h", "has no \"--fire\""),
+            ("1s +2s link a --fire 2h", "unknown link option \"--fire\""),
             ("1s +2s link a --loss 1% --loss 2%", "more than once"),
-            ("1s +2s link a loss 1%", "out of place"),
+            ("1s +2s link a loss 1%", "not expected here"),
             ("1s +2s link a --latency", "\"--latency\" has no value"),
             ("1s +2s link a --bandwidth 5", "not a bandwidth"),
             ("1s +2s link a --loss 1% --seed x", "not a seed"),
             ("1s +2s link a --mtu -1", "not an mtu"),
             ("1s +2s link a --loss 1% --direction up", "not a direction"),
-            ("1s +2s clock a", "clock cannot be"),
+            ("1s +2s clock a", "invalid arguments for clock"),
             ("1s +2s clock a --by 0s", "jump by 0 ms"),
             ("1s +2s clock a --by 120years", "jump by"),
             ("1s +2s isolate ../a", "../a"),
@@ -385,11 +386,11 @@ mod tests {
     #[test]
     fn steps_that_do_not_get_along_are_refused() {
         for (text, said) in [
-            ("1s +5s power-cut a\n3s +1s pause a", "still suffers"),
-            ("1s +5s pause a\n3s +1s clock a --by 1s", "still suffers"),
-            ("1s +5s clock a --by 1s\n3s +1s power-cut a", "still suffers"),
-            ("3s +1s isolate a\n1s +5s power-cut a", "still suffers `1.000s +5.000s power-cut a`"),
-            ("1s +5s power-cut a\n3s +1s cut b a", "still suffers"),
+            ("1s +5s power-cut a\n3s +1s pause a", "still affected by"),
+            ("1s +5s pause a\n3s +1s clock a --by 1s", "still affected by"),
+            ("1s +5s clock a --by 1s\n3s +1s power-cut a", "still affected by"),
+            ("3s +1s isolate a\n1s +5s power-cut a", "is still affected by `1.000s +5.000s power-cut a`"),
+            ("1s +5s power-cut a\n3s +1s cut b a", "still affected by"),
         ] {
             let error = text.parse::<FaultPlan>().unwrap_err();
             assert_eq!(error.kind(), ErrorKind::InvalidSpec);

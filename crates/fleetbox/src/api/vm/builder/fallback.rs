@@ -12,9 +12,12 @@ pub(crate) struct BackendChoice {
 }
 
 impl VmBuilder {
-    /// Whether the guest may be emulated when KVM, or the Hypervisor framework on macOS, does not work. If not, the start fails
-    /// with [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported). Default: true. `FLEETBOX_EMULATION=deny` forbids
-    /// emulation for every VM.
+    /// Sets whether the guest may be emulated when KVM (or the Hypervisor framework on macOS) is unavailable. Default:
+    /// `true`.
+    ///
+    /// If emulation is needed but not allowed, the start fails with
+    /// [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported). `FLEETBOX_EMULATION=deny` disables emulation for
+    /// every VM.
     ///
     /// ```
     /// let builder = fleetbox::Vm::builder("web").allow_emulation(false);

@@ -10,17 +10,20 @@ use crate::model::spec::absolute;
 use crate::sys::user;
 
 impl VmBuilder {
-    /// Boots the image with this kernel: a bzImage or a vmlinux with `CONFIG_PVH` for x86, an Image for Arm, also packed with
-    /// gzip or as EFI zboot. It may also be a build tree or a Debian package, which bring their
-    /// [modules](VmBuilder::modules) and `/boot/config-RELEASE`. The other packages of a split kernel are found in the same
-    /// directory. Default: the image's own.
+    /// Boots the image with a custom kernel. Default: the kernel in the image.
     ///
-    /// The file is read at each start, so [`Vm::power_cycle`](crate::Vm::power_cycle) boots a rebuilt kernel. Snapshots contain
-    /// the kernel, and each build has a golden machine of its own.
+    /// On x86, pass a bzImage or a vmlinux built with `CONFIG_PVH`. On Arm, pass an Image, which may be compressed with
+    /// gzip or as EFI zboot. You can also pass a build tree or a Debian package; these also provide
+    /// [modules](VmBuilder::modules) and `/boot/config-RELEASE`. If the kernel is split across several packages,
+    /// fleetbox looks for the others in the same directory.
     ///
-    /// The start fails with [`ErrorKind::InvalidPath`](crate::ErrorKind::InvalidPath) if the file cannot be read, and before
-    /// the boot with [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if it is no whole kernel for the guest's
-    /// architecture. Of a kernel with `CONFIG_IKCONFIG` that error also names missing options, such as `CONFIG_VIRTIO_BLK`.
+    /// The file is read at every start, so [`Vm::power_cycle`](crate::Vm::power_cycle) picks up a rebuilt kernel.
+    /// Snapshots include the kernel, and each build gets its own golden snapshot.
+    ///
+    /// The start fails with [`ErrorKind::InvalidPath`](crate::ErrorKind::InvalidPath) if the file cannot be read. It
+    /// fails before booting with [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the file is not a
+    /// complete kernel for the guest architecture. For a kernel built with `CONFIG_IKCONFIG`, that error also lists
+    /// missing options, such as `CONFIG_VIRTIO_BLK`.
     ///
     /// ```no_run
     /// # async fn example() -> fleetbox::Result<()> {
@@ -38,52 +41,61 @@ impl VmBuilder {
         self.with("kernel.file", absolute(path.into()), |spec, path| spec.kernel.file = Some(path))
     }
 
-    /// Boots with this initrd, which is read as a [kernel](VmBuilder::kernel) is. Default: the image's own for the image's
-    /// kernel, and for another one a small initramfs with the modules that the boot needs.
+    /// Boots with a custom initrd, which is read the same way as a custom [kernel](VmBuilder::kernel). By default, the
+    /// image's kernel uses the image's initrd, and a custom kernel gets a small initramfs with the modules it needs to
+    /// boot.
     pub fn initrd(self, path: impl Into<PathBuf>) -> Self {
         self.with("kernel.initrd", absolute(path.into()), |spec, path| {
             spec.kernel.initrd = Some(path);
         })
     }
 
-    /// Adds arguments to the end of the command line of any kernel that the VM boots. Each call adds more. The start fails
-    /// with [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the line gets longer than 2047 bytes, or if the
-    /// image's own boot loader starts the kernel.
+    /// Appends arguments to the kernel command line, whichever kernel the VM boots. Can be called repeatedly. The start
+    /// fails with [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the command line exceeds 2047 bytes, or
+    /// if the kernel is started by the image's boot loader.
     ///
     /// `fleetbox.omit=NAME,NAME` removes arguments that fleetbox adds itself, such as `mitigations` and `fsck.mode`.
     pub fn kernel_args(self, args: &str) -> Self {
         self.with("kernel.args", format!(" {args}"), |spec, args| spec.kernel.args += &args)
     }
 
-    /// Mounts the modules of the given [kernel](VmBuilder::kernel) at `/lib/modules/RELEASE`, as a
-    /// [fixture](VmBuilder::fixture). `dir` is a directory with `.ko` files, installed or not, a build tree, or a
-    /// Debian package. Those that the boot needs also go into an initramfs. The start fails with
-    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if they are for another release.
+    /// Mounts modules for a custom [kernel](VmBuilder::kernel) at `/lib/modules/RELEASE`, as a
+    /// [fixture](VmBuilder::fixture).
     ///
-    /// If the kernel is a package or a build tree, these modules are added to its own and replace those of the same name.
-    /// A complete set, which has a `modules.builtin`, replaces them all.
+    /// `dir` is a directory of `.ko` files (installed or not), a build tree or a Debian package. Modules needed for
+    /// booting are also added to an initramfs. The start fails with
+    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the modules were built for a different kernel
+    /// release.
+    ///
+    /// If the kernel comes from a package or a build tree, these modules are added to its own, overriding any with the
+    /// same name. A complete set, identified by its `modules.builtin` file, replaces them all.
     pub fn modules(self, dir: impl Into<PathBuf>) -> Self {
         self.fixture(dir, MODULES)
     }
 
-    /// Boots without systemd and cloud-init, in seconds: a small init mounts, configures the network and starts sshd.
-    /// Default: no. The root is the one that a full boot of the image has provisioned, once for all kernels; user data is done
-    /// in that boot. Waits for units or the journal fail with [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported).
+    /// Enables lean boot, which skips systemd and cloud-init and takes only seconds. Default: `false`.
+    ///
+    /// A small init mounts file systems, configures the network and starts sshd. The root file system is provisioned by
+    /// one full boot of the image, shared by all kernels; user data is applied during that boot. Waiting for a unit or
+    /// the journal fails with [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported).
     pub fn lean(self, lean: bool) -> Self {
         self.given("kernel.lean", move |spec| spec.kernel.lean = lean)
     }
 
-    /// Gives the machine a stub for gdb at a free port of the host's loopback, and boots with `nokaslr`, unless a
-    /// [firmware](VmBuilder::firmware) and the image's boot loader start the kernel. Default: no. A
-    /// progress event has the command that connects, and [`VmInfo::gdb`](crate::VmInfo) the address. This needs
-    /// [`Capability::Debug`](crate::Capability). Every user of the host can connect, and then controls the machine.
+    /// Starts a gdb stub on a free loopback port on the host. Default: `false`. Requires
+    /// [`Capability::Debug`](crate::Capability::Debug).
+    ///
+    /// The kernel boots with `nokaslr`, unless it is started by [firmware](VmBuilder::firmware) and the image's boot
+    /// loader. A progress event shows the command to connect with, and [`VmInfo::gdb`](crate::VmInfo::gdb) contains the
+    /// address. Any user on the host can connect to the stub and take control of the VM.
     pub fn gdb(self, gdb: bool) -> Self {
         self.given("hardware.gdb", move |spec| spec.hardware.gdb = gdb)
     }
 
-    /// Leaves the machine running, [detached](VmBuilder::detached), if its boot or its user data fails. Default: no. The start
-    /// still fails. [`Vm::find`](crate::Vm::find) then leads to its console and its memory; destroy it afterwards. Such a
-    /// start is never [warm](VmBuilder::warm).
+    /// Leaves the VM running, [detached](VmBuilder::detached), if its boot or user data fails. Default: `false`.
+    ///
+    /// The start still returns an error. Use [`Vm::find`](crate::Vm::find) to inspect the VM's console and memory, and
+    /// destroy it when you are done. This option disables [warm starts](VmBuilder::warm).
     pub fn keep_failed(mut self, keep: bool) -> Self {
         self.keep_failed = keep;
         self

@@ -27,8 +27,24 @@ use crate::model::spec::{Arch, Name, VmSpec};
 
 type SpecChange = Arc<dyn Fn(&mut VmSpec) + Send + Sync>;
 
-/// Describes a VM to start. Most options take effect when the VM is created. An existing VM keeps those it was created
-/// with, and a [progress event](VmBuilder::on_progress) names each that differs. A VM whose first boot has failed is made anew.
+/// Configures and starts a VM. Created by [`Vm::builder`].
+///
+/// Most options only take effect when the VM is created. An existing VM keeps its original options, and a [progress
+/// event](VmBuilder::on_progress) reports any that differ. A VM whose first boot failed is recreated.
+///
+/// ```no_run
+/// # async fn example() -> fleetbox::Result<()> {
+/// let vm = fleetbox::Vm::builder("web")
+///     .image("debian-12")
+///     .memory_mib(1024)
+///     .packages(["nginx"])
+///     .ephemeral(true)
+///     .start()
+///     .await?;
+/// vm.wait(fleetbox::wait::port(80)).await?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone)]
 #[must_use = "nothing happens until `start`"]
 #[expect(clippy::struct_excessive_bools, reason = "independent options, each set by name")]
@@ -102,7 +118,7 @@ impl VmBuilder {
         spec
     }
 
-    /// The host that runs and keeps the VM. Default: [`Host::from_env`](crate::Host::from_env).
+    /// Sets the host that runs and stores the VM. Default: [`Host::from_env`].
     pub fn host(self, host: &Host) -> Self {
         Self { hosts: Some(host.0.clone()), ..self }
     }
@@ -116,58 +132,60 @@ impl VmBuilder {
         Self { engine_image: Some(image), ..self }
     }
 
-    /// The image: an alias such as `debian-12`, a URL or a path. Default: `debian-12`.
+    /// Sets the image: an alias such as `debian-12`, a URL or a path. Default: `debian-12`.
     pub fn image(self, image: impl Into<String>) -> Self {
         let image = image.into();
         self.given("image", move |spec| spec.image.clone_from(&image))
     }
 
-    /// The guest's architecture. Default: the host's. Another architecture is emulated.
+    /// Sets the guest architecture. Default: the host architecture. Any other architecture is emulated.
     pub fn arch(self, arch: Arch) -> Self {
         self.given("arch", move |spec| spec.arch = arch)
     }
 
-    /// The number of virtual CPUs, from 1 to 255. Default: 2.
+    /// Sets the number of virtual CPUs, from 1 to 255. Default: 2.
     pub fn cpus(self, cpus: u32) -> Self {
         self.given("cpus", move |spec| spec.cpus = cpus)
     }
 
-    /// The memory in MiB, at least 128. Default: 4096.
+    /// Sets the memory size in MiB, at least 128. Default: 4096.
     pub fn memory_mib(self, memory_mib: u32) -> Self {
         self.given("memory_mib", move |spec| spec.memory_mib = memory_mib)
     }
 
-    /// The disk size in GiB. Default: 20. The disk is sparse: it uses only as much space on the host as the guest
-    /// writes.
+    /// Sets the disk size in GiB. Default: 20. The disk is sparse, so only data that the guest writes takes up space on
+    /// the host.
     pub fn disk_gib(self, disk_gib: u32) -> Self {
         self.given("disk_gib", move |spec| spec.disk_gib = disk_gib)
     }
 
-    /// Enables KVM inside the guest. Default: no, and then KVM may or may not be available there. The guest's
-    /// `/dev/kvm` appears when its kernel module is loaded, which udev does automatically. If
-    /// [`nested_virt_supported`](crate::nested_virt_supported) says no, the start fails with
+    /// Enables KVM inside the guest. Default: `false`, in which case KVM may or may not be available there.
+    ///
+    /// `/dev/kvm` appears in the guest once udev has loaded the kernel module. If
+    /// [`nested_virt_supported`](crate::nested_virt_supported) returns `false`, the start fails with
     /// [`ErrorKind::HostUnsupported`](crate::ErrorKind::HostUnsupported).
     pub fn nested_virt(self, nested_virt: bool) -> Self {
         self.given("nested_virt", move |spec| spec.nested_virt = nested_virt)
     }
 
-    /// Makes the disk treat flushes as a real disk does. Default: no. Data that the guest flushed (`sync`, `fsync`) is
-    /// then on the host's disk and survives a crash of the host. Data that it did not flush is lost at a [power
-    /// cut](Vm::power_cut): the disk is as it was at the last flush. Without this option a flush keeps the disk
-    /// consistent at a power cut, but later writes usually survive as well, which hides a program's missing `fsync`. A
-    /// durable disk is slower to write.
+    /// Makes the disk handle flushes like a real disk, so that a power cut loses unflushed writes. Default: `false`.
     ///
-    /// The option needs [`Capability::DiskLoss`], so a backend that has it runs the VM, as with [`VmBuilder::needs`].
+    /// Data that the guest flushes (`sync`, `fsync`) is written to the host's disk and survives a host crash. A [power
+    /// cut](Vm::power_cut) returns the disk to its state at the last flush. Without this option, flushes still keep the
+    /// disk consistent across a power cut, but later writes usually survive too, which hides a missing `fsync`. Writing
+    /// to a durable disk is slower.
+    ///
+    /// This requires [`Capability::DiskLoss`] and selects a backend that supports it, as [`VmBuilder::needs`] does.
     pub fn durable(self, durable: bool) -> Self {
         self.given("durable", move |spec| spec.durable = durable)
     }
 
-    /// Lets the guest reach a port of the host's loopback at `host.fleetbox.internal`, over TCP and UDP. Each call adds a
-    /// port. The guest reaches no other service that listens on the host's `127.0.0.1` or `::1`. An [egress
-    /// policy](crate::Cluster::egress) can forbid the port again.
+    /// Exposes a host loopback port to the guest at `host.fleetbox.internal`, over TCP and UDP. Each call adds a port.
+    /// The guest cannot reach any other service on the host's `127.0.0.1` or `::1`. An [egress
+    /// policy](crate::Cluster::egress) can still block the port.
     ///
-    /// The ports are fixed when the VM is created. A fork has the ports of its snapshot, and more can be added. The
-    /// start fails with [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) before any work if the port is 0.
+    /// The ports are fixed when the VM is created. A fork inherits them from its snapshot and can add more. Port 0 is
+    /// rejected up front with [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec).
     ///
     /// ```no_run
     /// # async fn example() -> fleetbox::Result<()> {
@@ -188,20 +206,22 @@ impl VmBuilder {
         })
     }
 
-    /// Adds a network card on a further network of the VM's cluster. Each call adds a card; a VM has at most seven. A
-    /// network exists as soon as a VM is on it, and VMs that name the same one reach each other there. It has no gateway,
-    /// and the host is not on it.
+    /// Adds a NIC on an extra network in the VM's cluster. Each call adds a NIC, up to seven.
     ///
-    /// Each card has an address of its own in the network's subnet ([`Vm::address_on`]), unless it is
-    /// [without one](Nic::without_address). Members find each other there as `NAME.NETWORK`, such as `db.back`, and by
-    /// `NAME.NETWORK.ip6` over IPv6. Partitions, cuts, isolation and impaired links apply to all cards of a member, or to
-    /// one network with [`Cluster::on_network`](crate::Cluster::on_network).
+    /// A network is created as soon as a VM joins it, and VMs that use the same network name can reach each other on
+    /// it. Extra networks have no gateway and are not connected to the host.
     ///
-    /// The cards are fixed when the VM is created; a fork has those of its snapshot. The start fails before any work with
-    /// [`ErrorKind::InvalidName`](crate::ErrorKind::InvalidName) if the network's name is invalid, and with
-    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if there are too many cards, two with an address on one
-    /// network, an impossible MTU or MAC address, or more than fifteen further networks; and with
-    /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if another member has the MAC address.
+    /// Each NIC gets an address in the network's subnet ([`Vm::address_on`]), unless you use [`Nic::without_address`].
+    /// Members resolve each other there as `NAME.NETWORK`, such as `db.back`, or as `NAME.NETWORK.ip6` for IPv6.
+    /// Partitions, cuts, isolation and link impairments affect all of a member's NICs, unless you select one network
+    /// with [`Cluster::on_network`](crate::Cluster::on_network).
+    ///
+    /// NICs are fixed when the VM is created, and a fork inherits them from its snapshot. The start fails up front
+    /// with:
+    /// - [`ErrorKind::InvalidName`](crate::ErrorKind::InvalidName) if the network name is invalid.
+    /// - [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if there are too many NICs, two NICs with addresses
+    ///   on the same network, an invalid MTU or MAC address, or more than fifteen extra networks.
+    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if another member already uses the MAC address.
     ///
     /// ```no_run
     /// # async fn example() -> fleetbox::Result<()> {
@@ -217,26 +237,27 @@ impl VmBuilder {
         self.given("nics", move |spec| spec.nics.push(nic.clone()))
     }
 
-    /// Sets the size of the largest packet that the guest sends by its first network card. [`Nic::mtu`] has the bounds, the
-    /// default and the same for further cards. The way to the outside carries 1500 bytes. The MTU is fixed when the VM is
-    /// created.
+    /// Sets the MTU of the guest's first NIC, which is fixed when the VM is created. See [`Nic::mtu`] for the valid
+    /// range, the default, and how to set the MTU of extra NICs. The path out of the cluster has an MTU of 1500 bytes.
     pub fn mtu(self, bytes: u32) -> Self {
         self.given("mtu", move |spec| spec.mtu = Some(bytes))
     }
 
-    /// Gives the machine slots for network cards that [`Vm::attach_nic`] attaches while it runs; at most 8. Default: none.
-    /// They are fixed when the VM is created, and need a backend with [`Capability::HotPlug`].
+    /// Reserves up to 8 slots for hot-plugging NICs with [`Vm::attach_nic`]. Default: none. Slots are fixed when the VM
+    /// is created and require a backend with [`Capability::HotPlug`].
     pub fn nic_slots(self, slots: u8) -> Self {
         self.given("nic_slots", move |spec| spec.nic_slots = slots)
     }
 
-    /// Sets what the guest may reach outside its cluster. Default: `FLEETBOX_EGRESS`, else [`Egress::Allow`]. The policy
-    /// is in force from the guest's first frame until the VM ends, at every start. A policy of [`Cluster::egress`](crate::Cluster::egress)
-    /// replaces it for as long as its guard lives.
+    /// Sets the policy for outbound traffic from the guest. Default: `FLEETBOX_EGRESS`, or [`Egress::Allow`] if that is
+    /// unset.
     ///
-    /// The policy is fixed when the VM is created; the start of an existing VM that reaches more fails with
-    /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict). A fork has that of its snapshot unless another is set. If a
-    /// destination is invalid, the start fails before any work with
+    /// On every start, the policy applies from the guest's first frame until the VM stops.
+    /// [`Cluster::egress`](crate::Cluster::egress) overrides it for the lifetime of the returned guard.
+    ///
+    /// The policy is fixed when the VM is created. Starting an existing VM whose policy is more permissive fails with
+    /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict). A fork inherits the snapshot's policy unless you set
+    /// another. Invalid destinations are rejected up front with
     /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec).
     ///
     /// ```no_run
@@ -252,13 +273,13 @@ impl VmBuilder {
         self.given("egress", move |spec| spec.egress.clone_from(&policy))
     }
 
-    /// Makes the guest trust the certificates in a file of the host, in PEM form, besides those of its distribution.
-    /// Each call adds a file. Programs that bring their own certificates, such as browsers and the JVM, ignore them.
+    /// Adds the certificates in a PEM file on the host to the guest's trust store. Each call adds a file. Programs with
+    /// their own trust store, such as browsers and the JVM, ignore them.
     ///
-    /// The certificates are fixed when the VM is created; a fork has those of its snapshot. The start fails before any
-    /// work with [`ErrorKind::Io`](crate::ErrorKind::Io) if the file cannot be read, and with
-    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if it has no certificate, or if all files together are
-    /// longer than 256 KiB.
+    /// Certificates are fixed when the VM is created, and a fork inherits them from its snapshot. The start fails up
+    /// front with [`ErrorKind::Io`](crate::ErrorKind::Io) if the file cannot be read, and with
+    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if it contains no certificate or the files total more
+    /// than 256 KiB.
     ///
     /// ```no_run
     /// # async fn example() -> fleetbox::Result<()> {
@@ -278,42 +299,49 @@ impl VmBuilder {
         self
     }
 
-    /// Makes the guest's programs use an HTTP proxy: its package manager, and all commands, also under `sudo`, by the
-    /// variables `http_proxy`, `https_proxy` and `no_proxy`, in both spellings. Default: none. The guest reaches its
-    /// cluster's members directly by their addresses and full names.
+    /// Configures an HTTP proxy in the guest. Default: none.
     ///
-    /// Where the host itself has only a proxy (`HTTPS_PROXY`), guests need no such option: connections that cannot be
-    /// made directly go through the host's proxy by `CONNECT`. Some proxies allow that for port 443 only. A proxy that runs
-    /// on the host itself is not used so, because it could lead a guest to the host's loopback: give guests its port by
-    /// [`VmBuilder::host_port`], and `http://host.fleetbox.internal:PORT` here.
+    /// The package manager uses the proxy, and all commands get `http_proxy`, `https_proxy` and `no_proxy` in both
+    /// lowercase and uppercase, even under `sudo`. Connections to cluster members by address or fully qualified name
+    /// bypass the proxy.
     ///
-    /// The setting is fixed when the VM is created; a fork has that of its snapshot. Everyone in the guest can read the
-    /// URL, with a password in it. The start fails before any work with
-    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the URL is invalid.
+    /// You do not need this option just because the host is behind a proxy (`HTTPS_PROXY`). Connections that cannot be
+    /// made directly are tunnelled through that proxy with `CONNECT`, although some proxies only allow this for port
+    /// number 443. The exception is a proxy on the host itself, which could give a guest access to the host's loopback
+    /// interface. To use such a proxy, expose its port with [`VmBuilder::host_port`] and pass
+    /// `http://host.fleetbox.internal:PORT` here.
+    ///
+    /// The proxy is fixed when the VM is created, and a fork inherits it from its snapshot. Every user in the guest can
+    /// read the URL, including any password. An invalid URL is rejected up front with
+    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec).
     pub fn proxy(self, url: impl Into<String>) -> Self {
         let url = url.into();
         self.given("proxy", move |spec| spec.proxy = Some(url.clone()))
     }
 
-    /// Lets the guest send frames with addresses that are not its own. Default: no, and then the kernel drops frames
-    /// from another MAC than the guest's, and IPv4 packets and ARP messages from another address, so no member can
-    /// pretend to be another. With this option a guest can be a bridge or a router, move a virtual address (VRRP), or
-    /// attack other members. Egress policies, cuts and isolation still apply, because they identify the guest by its
-    /// port on the bridge. A [link between two members](crate::Cluster::link_between) may not apply, because it
-    /// identifies the peer by its MAC.
+    /// Lets the guest send frames from addresses other than its own. Default: `false`.
     ///
-    /// The setting is fixed when the VM is created. If the kernel has no nftables for bridges, which `fleetbox doctor`
-    /// reports, the start fails with [`ErrorKind::HostUnsupported`](crate::ErrorKind::HostUnsupported).
+    /// By default, the kernel drops frames with a spoofed source MAC address, and IPv4 and ARP packets with a spoofed
+    /// source address, so members cannot impersonate each other. With this option, a guest can act as a bridge or
+    /// router, take over a virtual address (VRRP), or attack other members. Egress policies, cuts and isolation still
+    /// apply, because they identify the guest by its bridge port. An impaired [link between two
+    /// members](crate::Cluster::link_between) may not apply, because it identifies the peer by MAC address.
+    ///
+    /// This setting is fixed when the VM is created. The start fails with
+    /// [`ErrorKind::HostUnsupported`](crate::ErrorKind::HostUnsupported) if the host kernel lacks nftables bridge
+    /// support, which `fleetbox doctor` checks.
     pub fn allow_foreign_senders(self, allow: bool) -> Self {
         self.given("allow_foreign_senders", move |spec| spec.allow_foreign_senders = allow)
     }
 
-    /// Chooses a backend that has this capability. May be called several times. Default: the best backend that works on
-    /// this host, which may lack it. A call such as [`Vm::disk`] then fails with
+    /// Requires a backend with this capability. Can be called repeatedly.
+    ///
+    /// By default, fleetbox picks the best backend that works on the host. If that backend lacks a capability,
+    /// operations that depend on it, such as the faults of [`Vm::disk`], fail with
     /// [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported).
     ///
-    /// The start fails before any work with `Unsupported` if [`VmBuilder::backend`] names a backend without the
-    /// capability, and with [`ErrorKind::BackendUnavailable`](crate::ErrorKind::BackendUnavailable) if the host or
+    /// The start fails up front with `Unsupported` if [`VmBuilder::backend`] names a backend without the capability,
+    /// and with [`ErrorKind::BackendUnavailable`](crate::ErrorKind::BackendUnavailable) if the host or
     /// `FLEETBOX_BACKEND` offers no backend that has it.
     ///
     /// ```no_run
@@ -332,34 +360,36 @@ impl VmBuilder {
         })
     }
 
-    /// The backend. The environment variable `FLEETBOX_BACKEND` overrides it. Default: the best backend that works on
-    /// this host and has what the other options [need](VmBuilder::needs).
+    /// Selects the backend. `FLEETBOX_BACKEND` overrides this. Default: the best backend that works on this host and
+    /// supports everything the other options [need](VmBuilder::needs).
     pub fn backend(mut self, backend: Backend) -> Self {
         self.choice.backend = Some(backend);
         self
     }
 
-    /// Chooses what carries the frames of the machine's cluster. It counts for the start that makes the cluster's network;
-    /// machines that join later use what is there. `FLEETBOX_NETWORK` comes before this. Default: the kernel, and the
-    /// switch where this host gives no taps or no namespaces.
+    /// Selects the implementation of the cluster network. `FLEETBOX_NETWORK` overrides this. Default: kernel
+    /// networking, or the userspace switch if tap devices or namespaces are unavailable.
+    ///
+    /// This only affects the start that creates the network. VMs that join later use the existing one.
     pub fn network_kind(mut self, kind: NetworkKind) -> Self {
         self.network = Some(kind);
         self
     }
 
-    /// Creates the VM from a *golden machine* instead of booting it. Default: no. The first warm start boots a machine
-    /// and saves it for all processes that use the same state root. Later starts restore a copy of it, which takes
-    /// about as long as starting a process. VMs have the same golden machine if everything that shapes them is equal:
-    /// image, sizes, monitor and processor. They share its memory until they write to it.
+    /// Restores the VM from a *golden snapshot* instead of booting it. Default: `false`.
     ///
-    /// Each VM has its own name, machine-id, host key, randomness and clock, and the address and MAC of its place in its
-    /// cluster. Its uptime and `/proc/sys/kernel/random/boot_id` are those of the golden machine. A program that was
-    /// running when the golden machine was saved, and that keeps a random generator in its own memory, has the same one
-    /// in every VM: restart it (`systemctl restart`) if that matters. Programs that ask the kernel for random numbers
-    /// are not affected.
+    /// The first warm start boots a VM and saves it for all processes that share the state directory. Later starts
+    /// restore a copy, which is much faster than booting. VMs use the same golden snapshot if everything that defines
+    /// them matches: image, sizes, VMM and CPU. They share its memory copy-on-write.
     ///
-    /// If the backend lacks [`Capabilities::snapshot`](crate::Capabilities), or the disk has no room, the VM boots
-    /// normally and a progress event says so.
+    /// Each VM gets its own name, machine-id, host key, random state and clock. Its IP and MAC addresses depend on its
+    /// position in the cluster. Its uptime and `/proc/sys/kernel/random/boot_id` are inherited from the golden
+    /// snapshot. If a program was running when the snapshot was taken and keeps a random number generator in its own
+    /// memory, that generator has the same state in every VM. Restart the program (`systemctl restart`) if this
+    /// matters. Programs that get random numbers from the kernel are not affected.
+    ///
+    /// If the backend lacks [`Capabilities::snapshot`](crate::Capabilities::snapshot) or there is not enough disk
+    /// space, the VM boots normally and a progress event reports this.
     pub fn warm(mut self, warm: bool) -> Self {
         self.origin = if warm { Origin::Warm } else { Origin::Boot };
         self
@@ -394,73 +424,81 @@ impl VmBuilder {
         self
     }
 
-    /// Keeps the VM running when no handle holds it any more. Default: no.
+    /// Keeps the VM running after its last handle is gone. Default: `false`.
     pub fn detached(mut self, detached: bool) -> Self {
         self.detached = detached;
         self
     }
 
-    /// Deletes the VM with its disk as soon as no handle holds it any more, for whatever reason. Default: no. Until
-    /// then the disk survives stops and power cuts. What the guest writes may be lost if the host crashes.
+    /// Deletes the VM and its disk as soon as its last handle is gone, for whatever reason. Default: `false`. Until
+    /// then, the disk survives stops and power cuts. Guest writes may be lost if the host crashes.
     pub fn ephemeral(mut self, ephemeral: bool) -> Self {
         self.ephemeral = ephemeral;
         self
     }
 
-    /// Gives the VM an address that the host reaches directly, for example with `ping` or `curl`. Default: no. This
-    /// needs root. It applies to all members of the cluster until the last of them has ended, and must be set again at
-    /// the next start. [`Vm::host_address`] returns the address, which is in a /24 of 198.19.0.0/16 that nothing on the
-    /// host uses. The host's forwarding and firewall are not changed, so other hosts get no access. The VM sees the
-    /// host as its gateway.
+    /// Gives the VM an address that the host can reach directly, for example with `ping` or `curl`. Default: `false`.
+    /// Requires root.
     ///
-    /// On macOS this needs no root, but [`Backend::Vz`]: a new VM gets a further network card on the Mac's NAT, and keeps
-    /// it. No fault and no egress policy applies to that card, and such a VM cannot be saved.
+    /// The option applies to every member of the cluster until the last one stops, and must be set again at the next
+    /// start. [`Vm::host_address`] returns the address, which comes from an unused /24 in 198.19.0.0/16. The host's
+    /// forwarding and firewall settings are left alone, so other computers cannot reach the VM. The VM sees the host as
+    /// its gateway.
     ///
-    /// If the host does not support this, the start fails with
-    /// [`ErrorKind::HostUnsupported`](crate::ErrorKind::HostUnsupported). It fails before any work if only root is
-    /// missing.
+    /// On macOS, this requires [`Backend::Vz`] instead of root. A new VM gets a permanent extra NIC on the macOS NAT
+    /// network. Faults and egress policies do not apply to that NIC, and the VM cannot be snapshotted.
+    ///
+    /// The start fails with [`ErrorKind::HostUnsupported`](crate::ErrorKind::HostUnsupported) if the host does not
+    /// support this. Missing root privileges are detected up front.
     pub fn host_routable(mut self, host_routable: bool) -> Self {
         self.host_routable = host_routable;
         self
     }
 
-    /// How long the guest may take until it answers over SSH. Default: `FLEETBOX_BOOT_TIMEOUT`, or else three
-    /// minutes with KVM and ten without. The time counts from the start of the guest's boot, so it does not include
-    /// waiting for memory. A boot that can no longer succeed is given up earlier. Where neither this nor the variable
-    /// is set, a boot whose console still makes progress may take four times as long.
+    /// Sets how long to wait for the guest to respond over SSH. Default: `FLEETBOX_BOOT_TIMEOUT` if set, otherwise
+    /// three minutes with KVM and ten without.
+    ///
+    /// The timeout starts when the guest begins to boot, so it excludes time spent waiting for memory. A boot that
+    /// cannot succeed fails early. If neither this option nor the variable is set, a boot that is still making progress
+    /// on the console may take up to four times as long.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self
     }
 
-    /// Calls `f` with each event of the start. `f` runs on the runtime's threads and must return quickly.
+    /// Calls `f` with each progress event while the VM starts. `f` runs on the runtime's threads and must return
+    /// quickly.
     pub fn on_progress(mut self, f: impl Fn(Progress) + Send + Sync + 'static) -> Self {
         self.progress = ProgressSink::new(f);
         self
     }
 
-    /// Starts the VM and waits until it answers over SSH. A missing VM is created, a stopped one is booted, and a
-    /// running one is joined. If several processes start the same name at once, all get the same machine.
+    /// Starts the VM and waits until it responds over SSH.
     ///
-    /// A VM that does not run yet waits until its memory is available. Available is the memory that the host has free, or
-    /// that a container leaves this process if that is less, less the memory that the running machines of the state root may still take. If `FLEETBOX_MEMORY_MIB` is set, it
-    /// limits the memory of all machines together instead (`unlimited`: no start waits). Starts are served in the order
-    /// in which they came. A start that has to wait reports this once as a progress event, and waits without a time
-    /// limit. If no other machine runs, the VM starts in any case. Two programs that each hold one machine and wait for
-    /// a second one may wait forever: start machines that are needed together as a [`Cluster`](crate::Cluster), which
-    /// gets its memory in one step.
+    /// This creates the VM if it does not exist, boots it if it is stopped, and attaches to it if it is already
+    /// running. Processes that start the same name concurrently all get the same VM.
     ///
-    /// If the future is dropped early, no machine is left running.
+    /// Before it boots, the VM waits for enough memory to be available. Available memory is the host's free memory (or
+    /// the container's, if lower), minus what running VMs in the state directory could still claim. If
+    /// `FLEETBOX_MEMORY_MIB` is set, it caps the total memory of all VMs instead; `unlimited` disables waiting. Starts
+    /// are served in arrival order. A start that has to wait emits one progress event and has no timeout. If no other
+    /// VM is running, the VM always starts.
+    ///
+    /// Two programs can deadlock if each holds one VM and waits for a second. Start VMs that you need together as a
+    /// [`Cluster`](crate::Cluster), which reserves all its memory at once.
+    ///
+    /// If the future is dropped early, no VM is left running.
     ///
     /// # Errors
-    /// Invalid input is refused before any work ([`ErrorKind::InvalidName`](crate::ErrorKind::InvalidName),
-    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec),
-    /// [`ErrorKind::InvalidSetting`](crate::ErrorKind::InvalidSetting),
-    /// [`ErrorKind::UnknownImage`](crate::ErrorKind::UnknownImage)). Then the host is checked
-    /// ([`ErrorKind::HostUnsupported`](crate::ErrorKind::HostUnsupported),
-    /// [`ErrorKind::BackendUnavailable`](crate::ErrorKind::BackendUnavailable)). A failed boot is
-    /// [`ErrorKind::BootFailed`](crate::ErrorKind::BootFailed), which names the stage reached and shows the end of the
-    /// console.
+    /// - [`ErrorKind::InvalidName`](crate::ErrorKind::InvalidName),
+    ///   [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec),
+    ///   [`ErrorKind::InvalidSetting`](crate::ErrorKind::InvalidSetting) or
+    ///   [`ErrorKind::UnknownImage`](crate::ErrorKind::UnknownImage) if the input is invalid. This is checked up front.
+    /// - [`ErrorKind::HostUnsupported`](crate::ErrorKind::HostUnsupported) or
+    ///   [`ErrorKind::BackendUnavailable`](crate::ErrorKind::BackendUnavailable) if the host cannot run the VM. This is
+    ///   checked next.
+    /// - [`ErrorKind::BootFailed`](crate::ErrorKind::BootFailed) if the boot fails. The error shows the stage reached
+    ///   and the last console lines.
     pub async fn start(self) -> Result<Vm> {
         let request = self.request()?;
         let names = [request.name.likely_cluster(), request.name.clone()];

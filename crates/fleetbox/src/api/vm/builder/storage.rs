@@ -9,21 +9,24 @@ use crate::model::mount::LiveMount;
 use crate::model::spec::absolute;
 
 impl VmBuilder {
-    /// Shows the guest a directory of the host, read-only, at the absolute path `guest`. Each call adds a directory.
-    /// [`Fixture`] describes what the guest sees, and [`VmBuilder::fixtures`] also takes fixtures that keep file modes.
+    /// Makes a host directory available read-only in the guest, at the absolute path `guest`. Each call adds a
+    /// directory. See [`Fixture`] for how the files appear in the guest, and use [`VmBuilder::fixtures`] to preserve
+    /// file modes.
     ///
-    /// The list of fixtures is fixed when the VM is created. Their content is packed at each start that boots or
-    /// restores the VM, and does not change until the VM ends, even at reboots and resets. A snapshot contains the
-    /// packed content, and a fork has that content until it is started again. The golden machines of
-    /// [`VmBuilder::warm`] contain no fixtures, so a changed fixture needs no new golden machine.
+    /// The list of fixtures is fixed when the VM is created. Their contents are packed whenever a start boots or
+    /// restores the VM, and stay the same until it stops, even across reboots and resets. Snapshots include the packed
+    /// contents, which a fork keeps until its next start. Golden snapshots ([`VmBuilder::warm`]) do not include
+    /// fixtures, so changing a fixture does not invalidate them.
     ///
-    /// The start fails before any work with [`ErrorKind::InvalidPath`](crate::ErrorKind::InvalidPath) if `host` is not
-    /// a directory or contains the state root, or if `guest` is relative, contains `..` or is a directory that the
-    /// guest needs for itself, such as `/` or `/etc`. It fails with
-    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if there are more than 16 fixtures, or two at one
-    /// path; one fixture may be inside another. Before the boot it fails with `InvalidPath` if a fixture cannot be read
-    /// or contains a file of an unsupported type, and with [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if files
-    /// change while they are packed.
+    /// The start fails with:
+    /// - [`ErrorKind::InvalidPath`](crate::ErrorKind::InvalidPath), up front, if `host` is not a directory or contains
+    ///   the state directory, or if `guest` is relative, contains `..` or is a system directory such as `/` or `/etc`.
+    /// - [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if there are more than 16 fixtures, or two with the
+    ///   same path. Fixtures can be nested.
+    /// - [`ErrorKind::InvalidPath`](crate::ErrorKind::InvalidPath), before booting, if a fixture is unreadable or
+    ///   contains an unsupported file type.
+    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict), before booting, if files change while they are being
+    ///   packed.
     ///
     /// ```no_run
     /// # async fn example() -> fleetbox::Result<()> {
@@ -56,20 +59,22 @@ impl VmBuilder {
         self.given("fixtures", move |spec| spec.fixtures.extend_from_slice(&fixtures))
     }
 
-    /// Mounts a directory of the host in the guest, which reads and changes it while both run. Each call adds a directory,
-    /// up to eight. The guest sees the host's changes at once, without inotify events. The caller's files belong to
-    /// the guest's user (1000), and whatever any user of the guest makes belongs to the caller.
+    /// Mounts a host directory read-write in the guest. Each call adds a directory, up to eight.
+    ///
+    /// Changes on the host are visible in the guest immediately, but do not trigger inotify events. Your files appear
+    /// to be owned by the guest user (1000), and files created by any user in the guest are owned by you on the host.
     ///
     /// Shared `mmap`, which many databases use, requires Linux 6.6 in the guest or `FLEETBOX_MOUNT_CACHE=1`. The start
     /// warns if neither applies.
     ///
-    /// The guest can put anything there, also links and set-user-ID programs. A machine with a mount cannot be saved, so it
-    /// always boots. For tests a [fixture](VmBuilder::fixture) is the better way.
+    /// The guest can create anything in the directory, including links and setuid programs. A VM with a mount cannot be
+    /// snapshotted, so it always boots cold. In tests, prefer a [fixture](VmBuilder::fixture).
     ///
-    /// The start fails before any work if a path would be wrong for a fixture, or if the path of a kernel, disk, fixture or
-    /// other mount leaves this directory by a link, which a guest may have made. It fails with
-    /// [`ErrorKind::BackendUnavailable`](crate::ErrorKind::BackendUnavailable) if the host lacks virtiofsd 1.13, namespaces or
-    /// a backend with [`Capability::Mounts`](crate::Capability). If virtiofsd dies, the machine ends and says so.
+    /// The start fails up front if a path would be invalid for a fixture. It also fails if the path to a kernel, disk,
+    /// fixture or other mount escapes this directory through a symlink, which a guest could have created. It fails with
+    /// [`ErrorKind::BackendUnavailable`](crate::ErrorKind::BackendUnavailable) if the host lacks virtiofsd 1.13,
+    /// namespaces or a backend with [`Capability::Mounts`](crate::Capability::Mounts). If virtiofsd dies, the VM stops
+    /// and reports why.
     ///
     /// ```no_run
     /// # async fn example() -> fleetbox::Result<()> {
@@ -82,7 +87,7 @@ impl VmBuilder {
         self.live_mount(host.into(), guest, false)
     }
 
-    /// Does the same as [`VmBuilder::mount`], but the host refuses all changes, also those of the guest's root.
+    /// Like [`VmBuilder::mount`], but the host rejects all writes, even from root in the guest.
     pub fn mount_read_only(self, host: impl Into<PathBuf>, guest: &str) -> Self {
         self.live_mount(host.into(), guest, true)
     }
@@ -92,13 +97,17 @@ impl VmBuilder {
         self.with("mounts", mount, |spec, mount| spec.mounts.push(mount))
     }
 
-    /// Adds a [`Disk`], or one in its text form. Each call adds a disk, in that order on the PCI bus; a VM has at most 16.
-    /// [`VmDisk::path`](crate::VmDisk::path) tells its name in the guest. Disks need
-    /// [`Capability::Disks`](crate::Capability).
+    /// Adds an extra disk, given as a [`Disk`] or in its string form. Requires
+    /// [`Capability::Disks`](crate::Capability::Disks).
     ///
-    /// The start fails before any work with [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if a value is
-    /// impossible or two disks have one name or serial number, with [`ErrorKind::InvalidPath`](crate::ErrorKind::InvalidPath)
-    /// if a file cannot be read, and with [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if a monitor uses the file.
+    /// Each call adds a disk, up to 16, and disks appear on the PCI bus in that order.
+    /// [`VmDisk::path`](crate::VmDisk::path) returns a disk's device path in the guest.
+    ///
+    /// The start fails up front with:
+    /// - [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if a value is invalid, or two disks share a name or
+    ///   serial number.
+    /// - [`ErrorKind::InvalidPath`](crate::ErrorKind::InvalidPath) if a file cannot be read.
+    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if a VMM is using the file.
     ///
     /// ```no_run
     /// # async fn example() -> fleetbox::Result<()> {
@@ -113,8 +122,8 @@ impl VmBuilder {
         self.with("disks", disk.into(), |spec, disk| spec.disks.push(disk))
     }
 
-    /// Gives the machine free slots for disks that [`Vm::attach_disk`](crate::Vm::attach_disk) attaches while it runs.
-    /// Default: none. Slots and disks are at most 16 together; a multipath disk counts twice.
+    /// Reserves slots for hot-plugging disks with [`Vm::attach_disk`](crate::Vm::attach_disk). Default: none. A VM can
+    /// have 16 slots and disks in total; a multipath disk counts as two.
     pub fn disk_slots(self, slots: u8) -> Self {
         self.given("disk_slots", move |spec| spec.disk_slots = slots)
     }

@@ -2,18 +2,25 @@
 
 use super::VmBuilder;
 
-/// cloud-init does these at the VM's first boot, and the start waits for it, at most for another
-/// [timeout](VmBuilder::timeout). For warm starts it does them once, in the golden machine. That has no fixtures, so a
-/// VM with fixtures and a script or cloud-config boots cold. If a step fails, the start fails with
-/// [`ErrorKind::BootFailed`](crate::ErrorKind::BootFailed) and the step's output, and the VM is removed. It is also removed if
-/// its first start is interrupted, because cloud-init tries each step once. All of them together have at most 256 KiB.
+/// First-boot options, which cloud-init applies. Their total size is limited to 256 KiB.
+///
+/// The start waits for cloud-init for up to one additional [timeout](VmBuilder::timeout). With warm starts, the options
+/// are applied once, in the golden snapshot. Golden snapshots do not include fixtures, so a VM that combines fixtures
+/// with a script or cloud-config boots cold.
+///
+/// If a step fails, the VM is removed and the start returns [`ErrorKind::BootFailed`](crate::ErrorKind::BootFailed)
+/// with the step's output. The VM is also removed if its first start is interrupted, because cloud-init only tries each
+/// step once.
 impl VmBuilder {
-    /// Adds user data in any form of cloud-init: a cloud-config, a script, a jinja template, a boothook, `#include`, an archive
-    /// or a MIME message. [`read_user_data`](crate::read_user_data) reads it from a file. cloud-init joins the lists of all
-    /// calls. Of other values the first counts, and fleetbox's own are the first; a note names the keys that they overrule.
+    /// Adds user data in any cloud-init format: a cloud-config, script, jinja template, boothook, `#include`, archive
+    /// or MIME message. Use [`read_user_data`](crate::read_user_data) to load it from a file.
     ///
-    /// The start fails before any work with [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the text has no such
-    /// form or is invalid, and after the boot if cloud-init warns about it. It waits for a reboot that the data asks for.
+    /// If you call this repeatedly, cloud-init concatenates lists. For other keys, the first value wins. fleetbox's own
+    /// values come first, and a note lists any of your keys that they override.
+    ///
+    /// The start fails up front with [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the text is invalid
+    /// or in an unknown format, and after booting if cloud-init warns about it. If the user data requests a reboot, the
+    /// start waits for it.
     ///
     /// ```no_run
     /// # async fn example() -> fleetbox::Result<()> {
@@ -32,48 +39,53 @@ impl VmBuilder {
         self.with("user_data.parts", text.into(), |spec, text| spec.user_data.parts.push(text))
     }
 
-    /// Sets the vendor data, which has the form of [user data](VmBuilder::user_data). Its keys count only where no user data
-    /// has them.
+    /// Sets the vendor data, in the same format as [user data](VmBuilder::user_data). User data takes precedence where
+    /// both set a key.
     pub fn vendor_data(self, text: impl Into<String>) -> Self {
         self.with("user_data.vendor_data", text.into(), |spec, text| {
             spec.user_data.vendor_data = Some(text);
         })
     }
 
-    /// Sets the time zone, such as `Europe/Lisbon`. The image must have the package tzdata. Default: the image's.
+    /// Sets the time zone, such as `Europe/Lisbon`. The image must include the tzdata package. Default: the image's
+    /// time zone.
     pub fn timezone(self, zone: impl Into<String>) -> Self {
         self.with("user_data.timezone", zone.into(), |spec, zone| {
             spec.user_data.timezone = Some(zone);
         })
     }
 
-    /// Sets the locale, such as `de_DE.UTF-8`. Default: the image's.
+    /// Sets the locale, such as `de_DE.UTF-8`. Default: the image's locale.
     pub fn locale(self, locale: impl Into<String>) -> Self {
         self.with("user_data.locale", locale.into(), |spec, locale| {
             spec.user_data.locale = Some(locale);
         })
     }
 
-    /// Installs packages with the guest's package manager, after the files and before the commands. Each call adds more.
+    /// Installs packages with the guest's package manager, after files are written and before commands run. Can be
+    /// called repeatedly.
     pub fn packages<I: IntoIterator<Item: Into<String>>>(self, names: I) -> Self {
         let names: Vec<String> = names.into_iter().map(Into::into).collect();
         self.with("user_data.packages", names, |spec, names| spec.user_data.packages.extend(names))
     }
 
-    /// Writes a file at an absolute path of the guest, before its user exists. The file is root's, with mode 0644.
+    /// Writes a file to an absolute guest path, before the guest user is created. The file is owned by root, with mode
+    /// 0644.
     pub fn file(self, path: impl Into<String>, content: impl AsRef<[u8]>) -> Self {
         let file = (path.into(), data_encoding::BASE64.encode(content.as_ref()));
         self.with("user_data.files", file, |spec, file| spec.user_data.files.push(file))
     }
 
-    /// Runs lines of `sh -e` as root. Each call adds a command; they run in that order, also after one has failed.
+    /// Runs a script with `sh -e` as root. Each call adds a script. Scripts run in order, even if an earlier one fails.
     pub fn run_once(self, command: &str) -> Self {
         self.user_data(format!("#!/bin/sh -e\n{command}\n"))
     }
 
-    /// Gives the guest's user a password, for a login at its [console](crate::Vm::console). Default: none. This needs
-    /// [`Capability::Console`](crate::Capability). The password is in the VM's record as it is, and an sshd that allows
-    /// passwords accepts it, too.
+    /// Sets a password so that the guest user can log in on the [console](crate::Vm::console). Default: none. Requires
+    /// [`Capability::Console`](crate::Capability::Console).
+    ///
+    /// The password is stored in plain text in the VM's record. sshd also accepts it if password authentication is
+    /// enabled.
     pub fn console_login(self, password: impl Into<String>) -> Self {
         self.with("user_data.password", password.into(), |spec, password| {
             spec.user_data.password = Some(password);

@@ -14,10 +14,10 @@ use crate::model::spec::Name;
 const FAULT_PLAN_SPAN: Duration = Duration::from_mins(1);
 const FAULT_PLAN_MEAN: Duration = Duration::from_secs(5);
 
-/// The settings of a plan that is [drawn](FaultPlanBuilder::build) from a seed. Made by [`FaultPlan::builder`].
+/// [Generates](FaultPlanBuilder::build) a random fault plan from a seed. Created by [`FaultPlan::builder`].
 ///
-/// Faults may overlap, but a member has only one fault of its machine (power cut, pause, clock) at a time. All times
-/// are whole milliseconds.
+/// Faults may overlap, but each member has at most one VM-level fault (power cut, pause or clock jump) at a time. All
+/// times are whole milliseconds.
 ///
 /// ```
 /// use std::time::Duration;
@@ -32,7 +32,7 @@ const FAULT_PLAN_MEAN: Duration = Duration::from_secs(5);
 /// # Ok::<(), fleetbox::Error>(())
 /// ```
 #[derive(Debug, Clone)]
-#[must_use = "nothing is drawn until it is built"]
+#[must_use = "no plan is generated until `build` is called"]
 pub struct FaultPlanBuilder {
     seed: u64,
     over: Duration,
@@ -49,44 +49,45 @@ impl FaultPlanBuilder {
         Self { seed, over, members, kinds, mean_gap: mean, mean_length: mean }
     }
 
-    /// The time within which all faults begin and end, at most a week. Default: a minute.
+    /// Sets the duration of the plan, up to a week. All faults start and end within it. Default: one minute.
     pub fn over(mut self, over: Duration) -> Self {
         self.over = over;
         self
     }
 
-    /// The members that may have faults. Their order affects what is drawn. There is no default.
+    /// Sets the members to inject faults into. Their order affects the generated plan. There is no default.
     pub fn members<I: IntoIterator<Item: Into<String>>>(mut self, members: I) -> Self {
         self.members = members.into_iter().map(Into::into).collect();
         self
     }
 
-    /// The kinds of faults to draw from, each with the same probability. Their order does not matter. Kinds that need
-    /// two members are skipped if only one is available. Default: [`PlanKind::ALL`].
+    /// Sets the fault kinds to choose from, with equal probability. Their order does not matter. Kinds that need two
+    /// members are skipped if only one is available. Default: [`PlanKind::ALL`].
     pub fn kinds(mut self, kinds: impl IntoIterator<Item = PlanKind>) -> Self {
         self.kinds = kinds.into_iter().collect();
         self
     }
 
-    /// The average time from the beginning of one fault to the beginning of the next, at least a millisecond. Each time
-    /// is between half and one and a half times the average. Default: 5 s.
+    /// Sets the mean time between the starts of consecutive faults, at least one millisecond. Each gap is 0.5 to 1.5
+    /// times the mean. Default: 5 s.
     pub fn mean_gap(mut self, gap: Duration) -> Self {
         self.mean_gap = gap;
         self
     }
 
-    /// The average length of a fault, at least a millisecond. Each length is between half and one and a half times the
-    /// average, but no fault lasts beyond the end of the plan. Default: 5 s.
+    /// Sets the mean fault duration, at least one millisecond. Each fault lasts 0.5 to 1.5 times the mean, but never
+    /// past the end of the plan. Default: 5 s.
     pub fn mean_length(mut self, length: Duration) -> Self {
         self.mean_length = length;
         self
     }
 
-    /// Draws the plan.
+    /// Generates the plan.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if there are no members, a member is named twice, no kind is possible, a time is too
-    /// short or too long, or there could be more than 10,000 faults; [`ErrorKind::InvalidName`](crate::ErrorKind::InvalidName).
+    /// - [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if there are no members, a member is named twice, no
+    ///   fault kind applies, a duration is too short or too long, or there could be more than 10,000 faults.
+    /// - [`ErrorKind::InvalidName`](crate::ErrorKind::InvalidName) if a name is invalid.
     pub fn build(self) -> Result<FaultPlan> {
         self.check()?;
         let kinds: Vec<PlanKind> =
@@ -131,21 +132,21 @@ impl FaultPlanBuilder {
         }
         if self.members.is_empty() {
             return Err(Error::refused(
-                "the fault plan has no member",
-                "name the members that may have faults",
+                "the fault plan has no members",
+                "list the members to inject faults into",
             ));
         }
 
         if self.kinds.iter().all(|kind| self.members.len() < 2 && kind.needs_two()) {
             return Err(Error::refused(
-                "none of the kinds of faults is possible with one member",
-                "name more kinds",
+                "none of the selected fault kinds works with a single member",
+                "add more fault kinds or more members",
             ));
         }
         if self.over > timeouts::FAULT_PLAN_SPAN_MAX {
             return Err(Error::refused(
                 "the fault plan is longer than a week",
-                "plan at most a week",
+                "shorten the plan to a week or less",
             ));
         }
         for (what, time) in
