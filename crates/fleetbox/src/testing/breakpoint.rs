@@ -87,11 +87,13 @@ impl PauseAt {
 }
 
 impl Vm {
-    /// Lets the test stand still until `fleetbox resume`, and prints how to get a shell and a console meanwhile. The machines
-    /// run on. The test's time limit stands still; those of its other tasks and of nextest do not.
+    /// Pauses the test until you run `fleetbox resume`, and prints how to open a shell or console.
     ///
-    /// Without a terminal, or with the variable `CI`, it prints a line and goes on, unless `FLEETBOX_PAUSE` is set. It does the same if it cannot
-    /// wait.
+    /// The VMs keep running. Time spent paused does not count towards the test's timeout, but nextest's timeout and
+    /// timeouts in the test's other tasks still apply.
+    ///
+    /// If there is no terminal or `CI` is set, the test prints a message and continues, unless `FLEETBOX_PAUSE` is set.
+    /// It also continues if pausing fails.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) {
@@ -103,24 +105,25 @@ impl Vm {
         let place = Location::caller();
         async move {
             let why = match PauseAt::from_env() {
-                Ok(PauseAt::Nowhere) => format!("{}=breakpoint stops there", env::PAUSE),
+                Ok(PauseAt::Nowhere) => format!("set {}=breakpoint to pause there", env::PAUSE),
                 Ok(_) => {
                     return stand_still(
                         std::slice::from_ref(self),
-                        &format!("the test stands still at {place}"),
+                        &format!("the test is paused at {place}"),
                     )
                     .await;
                 }
                 Err(e) => e.report(),
             };
-            voice::say(&format!("the test passes its breakpoint at {place}; {why}"));
+            voice::say(&format!("ignoring the breakpoint at {place}; {why}"));
         }
     }
 
-    /// Lets a test of any process go on that stands at a [breakpoint](Vm::breakpoint) of this VM. Returns whether one did.
+    /// Resumes a test that is paused at a [breakpoint](Vm::breakpoint) on this VM, even in another process. Returns
+    /// whether a test was resumed.
     ///
     /// # Errors
-    /// [`ErrorKind::Io`].
+    /// Returns [`ErrorKind::Io`] if an I/O operation on the host fails.
     pub fn leave_breakpoint(&self) -> Result<bool> {
         now(self.engine().leave_breakpoint(self.id())).map_err(|e| self.mine(e))
     }
@@ -132,7 +135,7 @@ pub(super) async fn stand_still(vms: &[Vm], headline: &str) {
     let vms: Vec<&Vm> =
         vms.iter().filter(|vm| !matches!(now(vm.engine().record(vm.id())), Ok(None))).collect();
     let Some(first) = vms.first() else {
-        return voice::say("the test goes on, as its machines are gone");
+        return voice::say("not pausing the test, because its VMs no longer exist");
     };
     let _standing = Standstill::begin(&first.record().cluster);
     let mut text = format!("\n{headline}\n");
@@ -142,9 +145,9 @@ pub(super) async fn stand_still(vms: &[Vm], headline: &str) {
         let _ =
             writeln!(text, "  {label:8} fleetbox ssh {name}\n  {:8} fleetbox console {name}", "");
     }
-    let text = format!("{text}  to go on: fleetbox resume {}", first.record().cluster);
+    let text = format!("{text}  to continue: fleetbox resume {}", first.record().cluster);
     let engine = first.engine().telling([ProgressSink::new(move |_| voice::call(&text))]);
     if let Err(e) = engine.stand_still(vms.iter().map(|vm| vm.id()).collect()).await {
-        voice::say(&format!("the test cannot stand still: {}", e.report()));
+        voice::say(&format!("cannot pause the test: {}", e.report()));
     }
 }

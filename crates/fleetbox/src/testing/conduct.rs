@@ -87,14 +87,14 @@ pub(super) fn begin<M: Machines, T: Outcome>(
     match started {
         Ok(Some((record, fleet))) => RunningTest { driver, plan, fleet, record }.through(body),
         Ok(None) => {
-            voice::say(&format!("{name}: its machines are ready; the test itself is not run"));
+            voice::say(&format!("{name}: VMs prepared; the test itself was not run"));
             T::skipped()
         }
         Err(error) if skips(&error) && !plan.required.machines() => {
             skip(&name, &format!("this host cannot boot a VM: {}", error.report()))
         }
         Err(error) => {
-            let failure = format!("failed to start the test's machines: {}", error.report());
+            let failure = format!("failed to start the test's VMs: {}", error.report());
             let mut record = TestRecord::new(&name);
             record.boot = Some(error);
             leave_bundle(driver, &record, &failure);
@@ -155,7 +155,7 @@ impl<T: Outcome> BodyEnd<T> {
         if said.contains(expected) {
             return BodyEnd::Returned(T::skipped());
         }
-        BodyEnd::Failed(format!("the test panicked without the expected \"{expected}\": {said}"))
+        BodyEnd::Failed(format!("the test panicked without the expected message \"{expected}\": {said}"))
     }
 }
 
@@ -176,7 +176,7 @@ impl RunningTest<'_> {
             (_, Some(failure)) => panic!("{failure}"),
             (BodyEnd::Returned(outcome), None) => {
                 destroyed
-                    .unwrap_or_else(|e| panic!("failed to destroy the test's machines: {e:?}"));
+                    .unwrap_or_else(|e| panic!("failed to destroy the test's VMs: {e:?}"));
                 outcome
             }
             (BodyEnd::Failed(why), None) => unreachable!("it is a failure: {why}"),
@@ -202,7 +202,7 @@ impl RunningTest<'_> {
         let (ending, checks) = match self.driver.block_on(self.watch(&started)) {
             Ok(checks) => (self.body(timeout, body), checks),
             Err(e) => {
-                let text = format!("failed to inspect the test's machines: {}", e.report());
+                let text = format!("failed to inspect the test's VMs: {}", e.report());
                 (BodyEnd::Failed(text), Vec::new())
             }
         };
@@ -261,7 +261,7 @@ impl RunningTest<'_> {
         let late = |_| {
             Error::new(
                 ErrorKind::TimedOut,
-                format!("the machines still exist after {TEST_DESTROY:?}"),
+                format!("the VMs still exist after {TEST_DESTROY:?}"),
             )
         };
         self.driver.block_on(async {
@@ -273,7 +273,7 @@ impl RunningTest<'_> {
         if self.plan.pause == place {
             self.driver.block_on(stand_still(
                 &self.members(),
-                &format!("{} stands still {when}", self.plan.name),
+                &format!("{} is paused {when}", self.plan.name),
             ));
         }
     }
@@ -289,7 +289,7 @@ impl RunningTest<'_> {
             Ok(Some(outcome)) => BodyEnd::Returned(outcome),
             Ok(None) => {
                 let limit = humantime::format_duration(timeout.unwrap_or_default());
-                BodyEnd::Failed(format!("the test did not end within {limit}"))
+                BodyEnd::Failed(format!("the test did not finish within {limit}"))
             }
             Err(panic) => BodyEnd::Panicked(panic),
         }
@@ -302,7 +302,7 @@ impl RunningTest<'_> {
         let findings = match examined {
             Ok(findings) => findings,
             Err(e) => {
-                let unread = format!("failed to check the machines' health: {}", e.report());
+                let unread = format!("failed to check the health of the VMs: {}", e.report());
                 return of_body.or(Some(unread));
             }
         };
@@ -315,8 +315,8 @@ impl RunningTest<'_> {
         }
         self.record.findings = findings;
         let problems = || {
-            let hint = "if the test expects them, allow them: allow_health = \"…\"";
-            format!("the machines have problems:\n{}\nhint: {hint}", health_report(&ill))
+            let hint = "if these are expected, allow them with allow_health = \"…\"";
+            format!("the health check found problems:\n{}\nhint: {hint}", health_report(&ill))
         };
         of_body.or_else(|| (!ill.is_empty()).then(problems))
     }
@@ -349,10 +349,10 @@ impl RunningTest<'_> {
             }
         }
         for name in &kept {
-            eprintln!("{name} is kept: fleetbox ssh {name}");
+            eprintln!("{name} was kept: fleetbox ssh {name}");
         }
         if !kept.is_empty() {
-            eprintln!("to delete the kept machines: fleetbox rm -f {}", kept.join(" "));
+            eprintln!("to delete the kept VMs: fleetbox rm -f {}", kept.join(" "));
         }
         !kept.is_empty()
     }
@@ -369,7 +369,7 @@ pub(super) fn words(panic: &(dyn Any + Send)) -> String {
 fn leave_bundle(driver: &Driver, record: &TestRecord, failure: &str) {
     match driver.block_on(bundle::write(record, failure)) {
         Ok(path) => {
-            eprintln!("report of the failure: {}", path.join(bundle::PAGE).display());
+            eprintln!("failure page: {}", path.join(bundle::PAGE).display());
             if env::os(env::NEXTEST).is_some() {
                 // JUnit reports contain a test's output, and Jenkins, GitLab and Azure attach files that it names in
                 // this form. Not all of them look for it in standard error, so it goes to standard output.
@@ -380,7 +380,7 @@ fn leave_bundle(driver: &Driver, record: &TestRecord, failure: &str) {
                 );
             }
         }
-        Err(e) => eprintln!("failed to write the report of the failure: {}", e.report()),
+        Err(e) => eprintln!("failed to write the failure bundle: {}", e.report()),
     }
 }
 

@@ -73,8 +73,8 @@ impl TimeoutWatch {
 
 #[expect(clippy::print_stderr, reason = "a test that hangs has no other voice")]
 fn end(fleet: &Fleet) {
-    eprintln!("the test exceeded its timeout and blocks its thread: destroying its machines");
+    eprintln!("the test exceeded its timeout and is blocking its thread; destroying its VMs");
     if let Err(e) = background::runtime().block_on(destroy(fleet.vms())) {
-        eprintln!("failed to destroy them: {}", e.report());
+        eprintln!("failed to destroy the VMs: {}", e.report());
     }
 }

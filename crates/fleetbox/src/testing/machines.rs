@@ -8,8 +8,8 @@ use crate::base::error::Result;
 /// The number of members in a test's [`Cluster`] if the test does not set it.
 pub(super) const CLUSTER_VMS: usize = 3;
 
-/// The argument of a test's body: one [`Vm`], a tuple of two to sixteen VMs that share a network, or a [`Cluster`]. It
-/// cannot be implemented for other types.
+/// The argument types that a test body can take: one [`Vm`], a tuple of 2 to 16 VMs that share a network, or a
+/// [`Cluster`]. This trait is sealed.
 ///
 /// ```
 /// fn accepts<T: fleetbox::testing::Machines>() {}
@@ -19,8 +19,8 @@ pub(super) const CLUSTER_VMS: usize = 3;
 /// ```
 #[diagnostic::on_unimplemented(
     message = "a fleetbox test cannot take `{Self}`",
-    label = "this is no machine",
-    note = "a test takes up to 16 of `Vm` and `&Vm`, or one `Cluster`; other arguments need rstest or test-case"
+    label = "not a `Vm` or `Cluster`",
+    note = "a test takes up to 16 `Vm` or `&Vm` arguments, or one `Cluster`; other arguments need rstest or test-case"
 )]
 pub trait Machines: sealed::Take {}
 

@@ -1,6 +1,12 @@
-//! Owns tests on machines: [`Test`], which `#[fleetbox::test]` expands to, and the types that a test takes and returns.
-//! `conduct` runs a test. Only this part of the library writes to standard error, because a test has no other way to
-//! report that it is skipped, waits or failed.
+//! Run tests against VMs, test crash consistency, and search for failures with fault injection.
+//!
+//! - [`Test`] is the builder behind `#[fleetbox::test]`. It starts the VMs, runs the test body and cleans up.
+//! - [`Setup`] prepares VMs once and gives each test its own fork.
+//! - [`CrashTest`] checks that a program's data survives a power cut, and [`CrashReplay`] reopens a failing state.
+//! - [`FaultSearch`] looks for a fault plan that breaks a cluster, and shrinks it.
+//!
+//! This is the only part of the library that writes to standard error, because a test has no other way to report that
+//! it was skipped, is waiting or has failed.
 
 mod breakpoint;
 pub(crate) mod bundle;
@@ -48,23 +54,22 @@ use crate::model::machine::{Backend, Capability};
 
 type Options = Box<dyn FnOnce(VmBuilder) -> VmBuilder>;
 
-/// A builder for a test with machines of its own. `#[fleetbox::test]` expands to it; use it directly to avoid the
-/// macro. The machines have 1 GiB by default, start [warm](VmBuilder::warm) and are [ephemeral](VmBuilder::ephemeral).
+/// A builder for a test that gets its own VMs.
+///
+/// `#[fleetbox::test]` expands to this builder; use it directly if you prefer to avoid the macro. By default, the VMs
+/// have 1 GiB of memory, start [warm](VmBuilder::warm) and are [ephemeral](VmBuilder::ephemeral).
 ///
 /// ```no_run
-/// use fleetbox::Cluster;
+/// use fleetbox::Vm;
 /// use fleetbox::testing::Test;
 ///
-/// #[test]
-/// fn a_node_finds_its_fellow() {
-///     Test::new("a_node_finds_its_fellow")
-///         .vms(2)
-///         .vm(|vm| vm.memory_mib(512))
-///         .run(async |nodes: Cluster| {
-///             let first = nodes.vms().remove(0);
-///             first.ssh(&format!("ping -c 1 {}", nodes.vms()[1].name())).await.unwrap();
-///         });
-/// }
+/// // In a #[test] function:
+/// Test::new("web_reaches_db")
+///     .names(["web", "db"])
+///     .vm(|vm| vm.memory_mib(512))
+///     .run(async |(web, _db): (Vm, Vm)| {
+///         web.ssh("ping -c 1 db").await.unwrap();
+///     });
 /// ```
 #[must_use = "nothing happens until `run`"]
 pub struct Test {
@@ -84,8 +89,8 @@ pub struct Test {
 }
 
 impl Test {
-    /// Creates a test. The name should begin with the module's path, as `module_path!()` returns it. The machines'
-    /// names consist of the last part of the test's name and a random suffix.
+    /// Creates a test. The name should start with the module path, as returned by `module_path!()`. The VMs are named
+    /// after the last segment of the test name, plus a random suffix.
     pub fn new(name: impl Into<String>) -> Self {
         Self {
             name: name.into(),
@@ -118,30 +123,31 @@ impl Test {
         }
     }
 
-    /// Gives the test forks of the machines that a set-up has prepared.
+    /// Runs the test on forks of the VMs that a [`Setup`] prepared.
     pub fn setup(self, setup: Setup) -> Self {
         Self { setup: Some(setup), ..self }
     }
 
-    /// Gives the test forks of the machines in a [snapshot](crate::Snapshot), in the order in which they joined their cluster.
-    /// The test fails if there is no such snapshot, or if its options describe other machines.
+    /// Runs the test on forks of the VMs in a [snapshot](crate::Snapshot), in the order in which they joined their
+    /// cluster. The test fails if the snapshot does not exist or does not match the test's VM options.
     pub fn from(self, snapshot: impl Into<String>) -> Self {
         Self { from: Some(snapshot.into()), ..self }
     }
 
-    /// Runs the body on a runtime with a thread for each processor. Default: it has only the test's thread.
+    /// Runs the body on a multi-threaded runtime with one thread per CPU. By default, the runtime uses only the test's
+    /// thread.
     pub fn multi_thread(self) -> Self {
         Self { multi_thread: true, ..self }
     }
 
-    /// Sets options of every machine. May be called several times.
+    /// Configures every VM in the test. Can be called more than once.
     pub fn vm(mut self, options: impl FnOnce(VmBuilder) -> VmBuilder + 'static) -> Self {
         self.options.push(Box::new(options));
         self
     }
 
-    /// Sets options of only the machine at that place among several, counted from 0. They come after those of
-    /// [`Test::vm`]. The test fails if it has no such machine.
+    /// Configures only the VM at index `place`, counting from 0. These options are applied after the options from
+    /// [`Test::vm`]. The test fails if the index is out of range.
     pub fn vm_at(
         mut self,
         place: usize,
@@ -151,66 +157,72 @@ impl Test {
         self
     }
 
-    /// Sets the number of machines in a [`Cluster`](crate::Cluster); default 3. If the body takes VMs instead, their
-    /// number follows from its arguments.
+    /// Sets the number of VMs in a [`Cluster`](crate::Cluster). Default: 3. If the body takes individual VMs, its
+    /// arguments determine the number.
     pub fn vms(mut self, vms: usize) -> Self {
         self.vms = Some(vms);
         self
     }
 
-    /// Sets the machines' [labels](Vm::label), in the order of the body's arguments, and so the size of a cluster. Underscores
-    /// become hyphens. Default, and in the place of a name that is no host name: `node-1`, `node-2` and so on.
+    /// Sets the VM [labels](Vm::label), in the order of the body's arguments. For a cluster, this also sets the size.
+    ///
+    /// Underscores become hyphens. The default labels are `node-1`, `node-2` and so on; they also replace any name that
+    /// is not a valid host name.
     pub fn names<N: Into<String>>(mut self, names: impl IntoIterator<Item = N>) -> Self {
         self.names = names.into_iter().map(Into::into).collect();
         self
     }
 
-    /// Limits the time of the body, without the start of its machines. The default is `FLEETBOX_TEST_TIMEOUT`, or no
-    /// limit if that is not set. A body that takes longer is dropped, and the test fails. A body that blocks its thread
-    /// cannot be dropped; its machines are destroyed anyway, so that its calls to them fail.
+    /// Sets the timeout for the test body, not counting VM startup. Default: `FLEETBOX_TEST_TIMEOUT`, or no timeout if
+    /// that is not set.
+    ///
+    /// On a timeout, the body's future is dropped and the test fails. A body that blocks its thread cannot be dropped,
+    /// but its VMs are still destroyed, so its calls to them fail.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self
     }
 
-    /// Skips the test, with a message, if the host lacks a feature. If `FLEETBOX_REQUIRE` names the feature, the test
-    /// fails instead. [`Requirement::Nested`] also enables KVM inside the machines.
+    /// Skips the test with a message if the host lacks a feature. If `FLEETBOX_REQUIRE` lists the feature, the test
+    /// fails instead. [`Requirement::Nested`] also enables KVM inside the VMs.
     pub fn requires(mut self, requirement: Requirement) -> Self {
         self.requires.push(requirement);
         self
     }
 
-    /// Expects the body to panic with a message that contains `expected`. Every message contains an empty text. A body
-    /// that does not panic fails the test, as do machines that do not start: that is no panic of the body. A test that is
-    /// skipped passes.
+    /// Expects the body to panic with a message that contains `expected`. An empty string matches any panic.
     ///
-    /// `#[fleetbox::test]` turns the attribute `#[should_panic]` into this call.
+    /// The test fails if the body does not panic. A failed VM start does not count as the expected panic. A skipped
+    /// test passes.
+    ///
+    /// `#[fleetbox::test]` translates `#[should_panic]` into this call.
     pub fn should_panic(mut self, expected: impl Into<String>) -> Self {
         self.panics = Some(expected.into());
         self
     }
 
-    /// Ignores findings about the machines' [health](Vm::health) that match the regular expression. It is applied to
-    /// the `Display` form of a [`Finding`](crate::Finding). May be called several times; `.` allows everything.
+    /// Ignores [health](Vm::health) findings that match this regular expression. The pattern is matched against the
+    /// `Display` output of each [`Finding`](crate::Finding), so `.` allows everything. Can be called more than once.
     pub fn allow_health(mut self, pattern: impl Into<String>) -> Self {
         self.allowed.push(pattern.into());
         self
     }
 
-    /// Starts the machines, runs `body` with them, checks their health, and destroys them. It destroys them even if the
-    /// body panics, and then resumes the panic. If the process is killed, even by `kill -9`, its machines end, too.
+    /// Starts the VMs, runs `body`, checks the VMs' health and destroys them.
     ///
-    /// A failed test leaves a *bundle*: a directory with consoles, journals, commands and a page `index.html` that
-    /// shows them. The test prints its path to standard error. With `FLEETBOX_KEEP=failed` the machines keep running,
-    /// too, and the test prints how to log in.
+    /// If the body panics, the VMs are destroyed before the panic resumes. They also stop if the process is killed,
+    /// even by `kill -9`.
     ///
-    /// If this host cannot boot machines, the test prints why to standard error and returns as if it had passed, unless
-    /// `FLEETBOX_REQUIRE` names a backend.
+    /// A failed test writes a *failure bundle*: a directory that contains the consoles, journals and commands, along
+    /// with a failure page (`index.html`) that displays them. The path is printed to standard error. With
+    /// `FLEETBOX_KEEP=failed`, the VMs also keep running, and the test prints how to log in.
+    ///
+    /// If this host cannot boot VMs, the test prints the reason to standard error and returns as if it had passed,
+    /// unless `FLEETBOX_REQUIRE` lists a backend.
     ///
     /// # Panics
-    /// If the machines do not start for another reason, if they have health problems after the body, if the body
-    /// exceeds the timeout, or with the body's own panic. If a setting or pattern is invalid, it panics before any
-    /// work.
+    /// Panics if the VMs fail to start for any other reason, if the body panics or times out, or if the health check
+    /// finds problems. An invalid setting or pattern causes a panic before any work is done.
     pub fn run<M, T, F>(self, body: impl FnOnce(M) -> F) -> T
     where
         M: Machines,
@@ -234,10 +246,7 @@ impl Test {
         })
     }
 
-    /// Like [`Test::run`], for a body that is not `async` and calls [`block`](crate::blocking::Block::block).
-    ///
-    /// # Panics
-    /// As [`Test::run`]. A body that takes too long is not dropped; its machines are destroyed, so that its calls fail.
+    /// Like [`Test::run`], but for a synchronous body that uses [`block`](crate::blocking::Block::block).
     ///
     /// ```no_run
     /// use fleetbox::blocking::Block;
@@ -248,6 +257,10 @@ impl Test {
     /// }
     /// # fn main() {}
     /// ```
+    ///
+    /// # Panics
+    /// Panics in the same cases as [`Test::run`]. A body that times out cannot be interrupted, but its VMs are
+    /// destroyed, so its calls to them fail.
     pub fn run_blocking<M, T>(self, body: impl FnOnce(M) -> T) -> T
     where
         M: Machines,
@@ -267,7 +280,7 @@ impl fmt::Debug for Test {
     }
 }
 
-/// Runs a [`Test`] with one VM in one call.
+/// A shorthand for running a [`Test`] with a single VM.
 ///
 /// ```no_run
 /// #[test]
@@ -279,7 +292,7 @@ impl fmt::Debug for Test {
 /// ```
 ///
 /// # Panics
-/// As [`Test::run`].
+/// Panics in the same cases as [`Test::run`].
 pub fn run<T, F>(
     test: &str,
     configure: impl FnOnce(VmBuilder) -> VmBuilder + 'static,
@@ -292,17 +305,19 @@ where
     Test::new(test).vm(configure).run(body)
 }
 
-/// Whether `FLEETBOX_REQUIRE` names the backend.
+/// Returns whether `FLEETBOX_REQUIRE` lists this backend.
 ///
-/// The variable is a list of words, separated by commas. It chooses nothing: it turns tests that would be skipped into
-/// failures. With the word of a backend that boots guests, such as `qemu`, a test fails if no machine boots
-/// on this host, whichever backend would have run it, or if no backend has what the test needs and the named one would
-/// have it. With the word of a [`Requirement`] or a [`Capability`], a test fails if it needs that feature and the host
-/// lacks it. `FLEETBOX_BACKEND` chooses the backend.
+/// The variable is a comma-separated list that turns skipped tests into failures. It does not select a backend; use
+/// `FLEETBOX_BACKEND` for that.
+///
+/// If it lists a backend that boots real guests, such as `qemu`, a test fails when this host cannot boot VMs, whichever
+/// backend the test would have used. A test also fails when it needs a capability that the listed backend supports but
+/// no available backend provides. If it lists a [`Requirement`] or [`Capability`], a test fails when it needs that
+/// feature and the host lacks it.
 ///
 /// # Errors
-/// [`ErrorKind::InvalidSetting`](crate::ErrorKind::InvalidSetting) if the list has a word that is neither a
-/// backend, a [`Requirement`] nor a [`Capability`].
+/// Returns [`ErrorKind::InvalidSetting`](crate::ErrorKind::InvalidSetting) if an entry is not a backend, a
+/// [`Requirement`] or a [`Capability`].
 pub fn required(backend: Backend) -> Result<bool> {
     Ok(Required::from_env()?.backends.contains(&backend))
 }

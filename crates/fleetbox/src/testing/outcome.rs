@@ -11,14 +11,14 @@ use std::fmt::Debug;
 /// accepts::<Result<(), Box<dyn std::error::Error>>>();
 /// ```
 #[diagnostic::on_unimplemented(
-    message = "a fleetbox test or set-up cannot return `{Self}`",
-    label = "this is no outcome",
+    message = "a fleetbox test or setup cannot return `{Self}`",
+    label = "unsupported return type",
     note = "return `()`, or `Result<(), E>` with `E: Debug`"
 )]
 pub trait Outcome {
     /// The value that a skipped test returns.
     fn skipped() -> Self;
-    /// Why the test failed, if it did.
+    /// Returns the failure message, or `None` if the test passed.
     fn failure(&self) -> Option<String>;
 }
 

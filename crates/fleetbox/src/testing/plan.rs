@@ -44,15 +44,15 @@ fn count(test: &Test, takes: Option<usize>, from: Option<&Snapshot>) -> Result<u
     let (problem, hint) = if let Some(other) = test.vms.filter(|other| *other != vms) {
         (format!("`vms` is {other}"), "`vms` is for tests that take a Cluster")
     } else if let Some(other) = saved.filter(|other| *other != vms) {
-        (format!("its snapshot has {other}"), "take a Cluster, or as many VMs as were saved")
+        (format!("its snapshot contains {other}"), "take a Cluster, or as many VMs as were saved")
     } else if let Some((place, _)) = test.own.iter().find(|(place, _)| *place >= vms) {
-        (format!("has options for machine {place}"), "count from 0")
+        (format!("sets options for the VM at index {place}"), "indices start at 0")
     } else if test.setup.as_ref().is_some_and(|setup| setup.takes != takes) {
-        ("its set-up takes others".to_owned(), "give both the same arguments")
+        ("its setup takes different arguments".to_owned(), "give the test and its setup the same arguments")
     } else {
         return Ok(vms);
     };
-    Err(Error::refused(format!("the test takes {vms} machines, but {problem}"), hint))
+    Err(Error::refused(format!("the test takes {vms} VMs, but {problem}"), hint))
 }
 
 /// The label of each machine.
@@ -63,8 +63,8 @@ fn labels(names: &[String], vms: usize) -> Result<Vec<Name>> {
         let label = given.map_or_else(|| Name::new(&format!("node-{}", place + 1)), Ok)?;
         if labels.contains(&label) {
             return Err(Error::refused(
-                format!("two machines are called {label}"),
-                "give each its own name",
+                format!("two VMs are named {label}"),
+                "give each VM a unique name",
             ));
         }
         labels.push(label);
@@ -77,8 +77,8 @@ fn check_order(labels: &[Name], saved: &[String]) -> Result<()> {
     let mut pairs = labels.iter().map(Name::to_string).zip(saved);
     match pairs.find(|(label, own)| label != *own && saved.contains(label)) {
         Some((label, own)) => Err(Error::refused(
-            format!("the test gives the name {label} to the saved machine {own}"),
-            format!("take the machines in the snapshot's order: {}", saved.join(", ")),
+            format!("the test gives the name {label} to the saved VM {own}"),
+            format!("list the VMs in the snapshot's order: {}", saved.join(", ")),
         )),
         None => Ok(()),
     }
@@ -93,8 +93,8 @@ impl TestPlan {
         };
         if test.from.is_some() && test.setup.is_some() {
             return Err(Error::refused(
-                "the test has both a snapshot and a set-up",
-                "give only one",
+                "the test has both a snapshot and a setup",
+                "use either `from` or `setup`",
             ));
         }
         let status = StartStatus::of(&test.name);

@@ -37,13 +37,11 @@ impl fmt::Debug for SetupFailure {
     }
 }
 
-/// Work that is done once for many tests; `setup = …` in `#[fleetbox::test]` expands to it. The first test that needs it runs
-/// the function and saves the machines. Each test gets a fork of them, with their services and the connections between them.
+/// Preparation that runs once and is shared by many tests.
 ///
-/// The snapshot is made again, with a line that says why, when the function's version, an input, a fixture, the image or the
-/// monitor has changed. It replaces the one before, and set-ups that were not used for a week go, too.
-/// Nothing is saved if the function fails, takes too long, leaves a machine
-/// that is ill or does not run, or adds or removes members; the tests that have waited for it fail, too. Faults are not saved.
+/// The first test that needs a setup runs its function and takes a snapshot of the VMs. Each test then gets its own
+/// forks, with services still running and connections between the VMs still open. The `setup = …` option of
+/// `#[fleetbox::test]` expands to this type.
 ///
 /// ```no_run
 /// use fleetbox::Vm;
@@ -58,6 +56,12 @@ impl fmt::Debug for SetupFailure {
 ///     vm.ssh("ls /var/tmp/site").await.unwrap();
 /// });
 /// ```
+///
+/// The setup runs again, and prints why, when its version, an input, a fixture, the image or the VMM changes. The new
+/// snapshot replaces the old one, and setups that have not been used for a week are removed at the same time.
+///
+/// Nothing is saved if the function fails, times out, leaves a VM unhealthy or not running, or adds or removes cluster
+/// members. In that case, the tests that were waiting for it also fail. Injected faults are not saved.
 #[must_use]
 pub struct Setup {
     pub(super) name: String,
@@ -69,8 +73,10 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// Describes a set-up. Its name is unique in the package, such as the function's path. `version` is any text that
-    /// changes with the function. The function takes the same machines as the tests.
+    /// Creates a setup.
+    ///
+    /// `name` must be unique within the package; the function's path works well. `version` is any string that changes
+    /// whenever the function does. The function must take the same VMs as the tests that use it.
     pub fn new<M, T, F>(name: &str, version: &str, function: impl Fn(M) -> F + 'static) -> Self
     where
         M: Machines,
@@ -99,7 +105,7 @@ impl Setup {
         }
     }
 
-    /// Adds files and directories of the host whose content the set-up depends on. The test fails if one is missing.
+    /// Adds host files and directories whose contents the setup depends on. The test fails if any of them is missing.
     pub fn inputs<I: IntoIterator<Item: Into<PathBuf>>>(mut self, paths: I) -> Self {
         self.inputs.extend(paths.into_iter().map(Into::into));
         self
@@ -112,13 +118,13 @@ impl Setup {
             crates.iter().any(|name| self.name.starts_with(&(name.replace('-', "_") + "::")));
         assert!(
             is_own,
-            "call the set-up {} from a function of this crate, and name its source in `setup_inputs`",
+            "call the setup {} from a function in this crate, and list its source files in `setup_inputs`",
             self.name
         );
         self
     }
 
-    /// Limits the time of the function. Default: 30 minutes.
+    /// Sets the timeout for the setup function. Default: 30 minutes.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
@@ -133,9 +139,9 @@ impl Setup {
         driver: &Driver,
         use_it: impl Fn(Snapshot) -> Result<T>,
     ) -> Result<T> {
-        let message = format!("the inputs of the set-up {} change while it runs", self.name);
+        let message = format!("the inputs of the setup {} changed while it was running", self.name);
         let mut error =
-            Error::new(ErrorKind::Conflict, message).hint("a set-up must not write to its inputs");
+            Error::new(ErrorKind::Conflict, message).hint("a setup must not write to its inputs");
         let mut damaged = None;
         for _ in 0..ATTEMPTS_MAX {
             let key = driver.block_on(SetupKey::of(self, &plan.start))?;
@@ -166,7 +172,7 @@ impl Setup {
     ) -> Result<Option<Snapshot>> {
         let (name, came) = (&self.name, SystemTime::now());
         let (status, text) =
-            (plan.status.clone(), format!("waiting for another test that runs the set-up {name}"));
+            (plan.status.clone(), format!("waiting for another test to finish the setup {name}"));
         let waiting = ProgressSink::new(move |_| status.set(text.clone(), false));
         let _turn = driver.block_on(key.turn(waiting))?;
         let is_current =
@@ -187,10 +193,10 @@ impl Setup {
         if let Some(snapshot) = key.find(None)? {
             return Ok(Some(snapshot));
         }
-        voice::say(&format!("{}: the set-up {name} runs, because {why}", plan.name));
+        voice::say(&format!("{}: running the setup {name} because {why}", plan.name));
         let record = TestRecord::new(&plan.name);
         let fleet = driver.block_on(plan.start.fleet(name))?;
-        plan.status.set(format!("running the set-up {name}"), true);
+        plan.status.set(format!("running the setup {name}"), true);
         let mut running = RunningTest { driver, plan, fleet: fleet.clone(), record };
         let (_, failure) = running.judged(Some(self.timeout), None, |limit| {
             // The function is called beside the runtime, so that it may block.
@@ -202,13 +208,13 @@ impl Setup {
             })
         });
         if let Some(failure) = failure {
-            let failure = format!("the set-up {name} failed in {}: {failure}", plan.name);
+            let failure = format!("the setup {name} failed in {}: {failure}", plan.name);
             // The set-up's failure is the one to report.
             drop(running.end(Some(&failure)));
             key.write_note(SetupFile::Failure, json!([key.name(), SystemTime::now(), failure]))?;
             panic!("{failure}");
         }
-        plan.status.set(format!("saving the set-up {name}"), true);
+        plan.status.set(format!("saving the setup {name}"), true);
         let saved = is_current()
             .and_then(|is| is.then(|| driver.block_on(fleet.snapshot(&key.name()))).transpose());
         running.end(None)?;
@@ -223,12 +229,12 @@ impl Setup {
 
 async fn can_be_saved(before: &[Vm], now: &[Vm]) -> Result<(), SetupFailure> {
     if before.iter().map(Vm::name).ne(now.iter().map(Vm::name)) {
-        return Err(SetupFailure("it has added or removed members".to_owned()));
+        return Err(SetupFailure("it added or removed cluster members".to_owned()));
     }
     for vm in now {
         match vm.state().await.map_err(|e| SetupFailure(e.report()))? {
             State::Running => {}
-            state => return Err(SetupFailure(format!("it has left {} {state}", vm.label()))),
+            state => return Err(SetupFailure(format!("it left {} {state}", vm.label()))),
         }
     }
     Ok(())

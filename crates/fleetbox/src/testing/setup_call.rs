@@ -10,8 +10,8 @@ use crate::api::vm::Vm;
 use crate::base::error::Result;
 
 #[diagnostic::on_unimplemented(
-    message = "a set-up cannot take `{Self}` where its test takes `{M}`",
-    note = "a set-up takes the machines of its test, by value or by reference"
+    message = "a setup cannot take `{Self}` where its test takes `{M}`",
+    note = "a setup must take the same VMs as its test, by value or by reference"
 )]
 pub trait SetupArgument<'a, M> {
     fn of(machine: &'a M) -> Self;
@@ -45,7 +45,7 @@ pub struct SetupCall<'a> {
 pub type SetupEnd = Option<Result<(), String>>;
 
 #[diagnostic::on_unimplemented(
-    message = "a set-up cannot return `{Self}`",
+    message = "a setup cannot return `{Self}`",
     note = "return `()`, or `Result<(), E>` with `E: Debug`"
 )]
 pub trait SetupReturn<const IS_ASYNC: bool> {

@@ -27,7 +27,7 @@ use crate::model::file_name::FileWord;
 use crate::model::request::{Origin, SetupFile, SnapshotId};
 
 const DIGITS: usize = 10;
-const PARTS: [&str; 3] = ["its image, kernel or monitor", "its function", "an input or fixture"];
+const PARTS: [&str; 3] = ["its image, kernel or VMM", "its function", "an input or fixture"];
 
 pub(super) struct SetupKey {
     engine: Engine,
@@ -48,7 +48,7 @@ impl SetupKey {
             let spec = &request.spec;
             if let Some(what) = spec.unsavable(spec.disks.iter()) {
                 let message =
-                    format!("a machine with {what} cannot be saved, so it cannot have a set-up");
+                    format!("a VM with {what} cannot be saved in a snapshot, so it cannot use a setup");
                 return Err(Error::refused(message, "call the function in each test"));
             }
             machines.push(member.make_ready(Some(Origin::Golden)).await?);
@@ -62,7 +62,7 @@ impl SetupKey {
         let key = Self { engine: start.engine()?, family, digests: String::new() };
         let content = key.content(&inputs).map_err(|e| match e.kind() {
             ErrorKind::InvalidPath => e.hint(
-                "the inputs of a set-up are files and directories, from the package's directory",
+                "setup inputs must be files or directories; relative paths start at the package directory",
             ),
             _ => e,
         })?;
@@ -132,7 +132,7 @@ impl SetupKey {
             return Ok("its snapshot is damaged".to_owned());
         }
         let Some(other) = self.others()?.pop() else {
-            return Ok("it is not saved yet for these machines".to_owned());
+            return Ok("it has no snapshot for these VMs yet".to_owned());
         };
         let pairs = other.as_bytes()[self.family.len()..]
             .chunks(DIGITS)

@@ -15,7 +15,7 @@ const TEST_SILENT: Duration = Duration::from_secs(15);
 /// The pause between looks at that start, and between equal lines about it where there is no terminal.
 const TEST_PROGRESS_TICK: Duration = Duration::from_millis(100);
 const TEST_PROGRESS_REPEAT: Duration = Duration::from_secs(30);
-const STARTING: &str = "starting its machines";
+const STARTING: &str = "starting VMs";
 
 /// The start that has the terminal's line: the one that has made progress last.
 static DRAWN: Mutex<Weak<Mutex<Doing>>> = Mutex::new(Weak::new());
@@ -52,7 +52,7 @@ impl StartStatus {
     #[expect(clippy::print_stderr, reason = "the harness captures only this way of printing")]
     pub(super) fn hear(&self, event: Progress) {
         match event {
-            Progress::Begin(Stage::Download) => self.set("downloading its image".to_owned(), true),
+            Progress::Begin(Stage::Download) => self.set("downloading the image".to_owned(), true),
             // The stages of a restore pass too quickly to be read.
             Progress::Begin(Stage::Golden | Stage::Prepare | Stage::Restore | Stage::Ssh) => {
                 self.set(STARTING.to_owned(), false);
@@ -88,7 +88,7 @@ impl StartStatus {
             Progress::Begin(stage) => {
                 let took = unpoisoned(&began).get_or_insert_with(Instant::now).elapsed();
                 if took >= TEST_SILENT {
-                    voice::say(&format!("{whose} boots: {stage} ({} s)", took.as_secs()));
+                    voice::say(&format!("{whose} is booting: {stage} ({} s)", took.as_secs()));
                 }
             }
             Progress::Ready => *unpoisoned(&began) = None,

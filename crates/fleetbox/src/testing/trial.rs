@@ -60,7 +60,7 @@ pub(super) async fn failure_of(work: impl Future<Output = Result<()>>) -> Result
 }
 
 pub(super) fn overdue(what: &str, timeout: Duration) -> String {
-    format!("{what} did not end within {}", humantime::format_duration(timeout))
+    format!("{what} did not finish within {}", humantime::format_duration(timeout))
 }
 
 /// Gets the lines of progress.

@@ -122,7 +122,7 @@ async fn of(vm: &Vm, dead: bool) -> Evidence {
     let (state, boot) = match vm.info().await {
         Ok(info) => {
             facts.push(("holder", info.holder_pid.map_or("-".to_owned(), |pid| pid.to_string())));
-            let state = if dead { "its kernel is dead".to_owned() } else { info.state.to_string() };
+            let state = if dead { "kernel panicked".to_owned() } else { info.state.to_string() };
             (state, info.state == State::Running && !dead)
         }
         Err(e) => (format!("unknown: {}", e.report()), false),

@@ -60,7 +60,7 @@ impl BundleDir {
     pub(super) fn begin(&self) -> Result<UnfinishedBundle<'_>> {
         let name = format!("{HALF_MADE}{}", random::hex::<8>()?);
         let path = self.path.join(&name);
-        let io = |e: Errno| Error::io("make", &path, e.into());
+        let io = |e: Errno| Error::io("create", &path, e.into());
         rustix::fs::mkdirat(&self.dir, &name, Mode::RWXU).map_err(io)?;
         let dir = open_child_dir(&self.dir, &name).map_err(io)?;
         let mark = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
@@ -86,7 +86,7 @@ impl BundleDir {
         half.tree.finish()?;
         let path = self.path.join(name);
         rustix::fs::renameat(&self.dir, &half.name, &self.dir, name)
-            .map_err(|e| Error::io("make", &path, e.into()))?;
+            .map_err(|e| Error::io("create", &path, e.into()))?;
         // The temporary name no longer exists, so there is nothing to delete on drop.
         half.name.clear();
         Ok(path)
@@ -137,10 +137,10 @@ impl Drop for UnfinishedBundle<'_> {
 /// Opens or creates a directory in `root` that belongs to this user and that nobody else can write to.
 fn own_dir(root: &Path, name: &OsStr) -> Result<BundleDir> {
     let root = std::path::absolute(root).map_err(|e| Error::io("find", root, e))?;
-    make_dirs(&root).map_err(|e| Error::io("make", &root, e))?;
+    make_dirs(&root).map_err(|e| Error::io("create", &root, e))?;
     let above = open_dir(&root).map_err(|e| Error::io("open", &root, e))?;
     let path = root.join(name);
-    let io = |e: Errno| Error::io("make", &path, e.into());
+    let io = |e: Errno| Error::io("create", &path, e.into());
     match rustix::fs::mkdirat(&above, name.as_bytes(), Mode::RWXU) {
         Ok(()) | Err(Errno::EXIST) => {}
         Err(e) => return Err(io(e)),
@@ -165,9 +165,9 @@ fn is_ours(stat: &Stat) -> bool {
 }
 
 fn refused(path: &Path, why: &str) -> Error {
-    Error::new(ErrorKind::InvalidPath, format!("cannot keep bundles in {}", path.display()))
+    Error::new(ErrorKind::InvalidPath, format!("cannot store failure bundles in {}", path.display()))
         .because(why)
-        .hint("set FLEETBOX_BUNDLE_DIR to a directory of your own")
+        .hint("set FLEETBOX_BUNDLE_DIR to a directory that you own")
 }
 
 /// The target directory into which cargo built this executable.

@@ -26,7 +26,8 @@ fn with_settings(
     let _ = writeln!(text, "    {}\n", harmless(first.as_bytes()));
     let _ = writeln!(text, "## Run it again\n\n```sh\n{}\n```\n", command(&record.test));
     text.push_str(
-        "With `FLEETBOX_KEEP=failed` before it, the command keeps the machines of a failed test running.\n\n## Environment\n\n",
+        "Prefix the command with `FLEETBOX_KEEP=failed` to keep the VMs running if the test fails.\n\n## \
+         Environment\n\n",
     );
     let _ = writeln!(text, "- fleetbox {}, host {}", env!("CARGO_PKG_VERSION"), host());
     for member in evidence {
@@ -40,15 +41,16 @@ fn with_settings(
         for Setting { name, value } in settings {
             let _ = match value {
                 Some(value) => writeln!(text, "{name}={}", one_line(value)),
-                None => writeln!(text, "# {name} is set, too; its value may be secret"),
+                None => writeln!(text, "# {name} is also set; its value is omitted because it may be secret"),
             };
         }
         text.push_str("```\n");
     }
     text.push_str(
-        "\n## Files\n\n`index.html` shows everything. Each member has a directory with its console, the guest's \
-         journal, processes, network and units, and the monitor's log, which begins with the monitor's \
-         command line. `timeline.jsonl` has every command and fault, with the seeds of random faults.\n",
+        "\n## Files\n\nStart with `index.html`, the failure page. Each VM's directory contains its console log, \
+         journal, process list, network state and systemd unit status, as well as the VMM log (`monitor.log`), \
+         which starts with the VMM command line. `timeline.jsonl` lists every command and fault, with the seeds of \
+         random faults.\n",
     );
     without_credentials(&text).into_owned()
 }
@@ -107,6 +109,6 @@ mod tests {
         assert!(!text.contains("word@") && !text.contains("token=word"), "{text}");
         assert!(text.contains("fetch http://***@h: no"), "{text}");
         assert!(text.contains("(`unknown: it said # '[x](javascript:y)' ^[[2J`): image"), "{text}");
-        assert!(text.contains("FLEETBOX_BACKEND=qemu\n# FLEETBOX_PASSWORD is set"), "{text}");
+        assert!(text.contains("FLEETBOX_BACKEND=qemu\n# FLEETBOX_PASSWORD is also set"), "{text}");
     }
 }

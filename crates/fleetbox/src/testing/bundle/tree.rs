@@ -81,7 +81,7 @@ impl BundleTree {
         let path = self.path.join(name.as_str());
         let below = rustix::fs::mkdirat(&self.dir, name.as_str(), Mode::RWXU)
             .and_then(|()| open_child_dir(&self.dir, name.as_str()))
-            .map_err(|e| Error::io("make", &path, e.into()))?;
+            .map_err(|e| Error::io("create", &path, e.into()))?;
         for (file, content) in files {
             let write = |target, bytes| content.write_to(target, bytes);
             self.room.put(&below, &path, file, content.len(), write)?;
@@ -135,12 +135,12 @@ impl BundleRoom {
         write: impl FnOnce(File, usize) -> io::Result<()>,
     ) -> Result<()> {
         if self.files == 0 {
-            self.cut.push(format!("{}: left out, because there are too many files", name.as_str()));
+            self.cut.push(format!("{}: omitted because there are too many files", name.as_str()));
             return Ok(());
         }
         let bytes = length.min(self.bytes);
         if bytes < length {
-            self.cut.push(format!("{}: cut after {bytes} of {length} bytes", name.as_str()));
+            self.cut.push(format!("{}: truncated after {bytes} of {length} bytes", name.as_str()));
         }
         self.files -= 1;
         self.bytes -= bytes;

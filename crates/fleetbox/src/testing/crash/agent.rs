@@ -171,7 +171,7 @@ impl AgentMessage {
             }
             Self::Failed(why) => Err(Error::new(ErrorKind::CommandFailed, format!("{why:.2000}"))),
             Self::Broken(why) => {
-                Err(Error::new(ErrorKind::Internal, "the crash test's agent has failed")
+                Err(Error::new(ErrorKind::Internal, "the crash test's agent failed")
                     .because(&format!("{why:.2000}")))
             }
             Self::Marks { .. } | Self::HostMark | Self::Changes(_) => Err(invalid_answer()),
@@ -182,14 +182,14 @@ impl AgentMessage {
 async fn within<T>(timeout: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::time::timeout(timeout, work).await.unwrap_or_else(|_| {
         let waited = humantime::format_duration(timeout);
-        Err(Error::new(ErrorKind::TimedOut, format!("the guest did not answer within {waited}")))
+        Err(Error::new(ErrorKind::TimedOut, format!("the guest did not respond within {waited}")))
     })
 }
 
 fn ended() -> Error {
-    Error::new(ErrorKind::ConnectionLost, "the crash test's agent in the guest has ended")
+    Error::new(ErrorKind::ConnectionLost, "the crash test's agent in the guest has exited")
 }
 
 pub(super) fn invalid_answer() -> Error {
-    Error::new(ErrorKind::CommandFailed, "the crash test's agent sent an invalid answer")
+    Error::new(ErrorKind::CommandFailed, "the crash test's agent sent an invalid response")
 }

@@ -33,7 +33,8 @@ pub(super) async fn run(
         match pool.check_uncrashed(pool.equip(vm).await?, run).await? {
             None => Ok(()),
             Some(failure) => {
-                let hint = "it must pass on everything that the workload wrote to the disk, in a VM where only the setup ran";
+                let hint = "the check must pass when none of the workload's writes are lost; it runs in a VM where \
+                    only the setup has run";
                 let mut detail = vec![failure.message];
                 detail.extend(data_elsewhere(run).map(|warning| warning.message));
                 Err(Error::refused("the check fails without a crash", hint)
@@ -77,7 +78,8 @@ pub(super) fn warnings(control: &NegativeControl, runs: &[WorkloadRun]) -> Vec<C
         NegativeControl::Passed => warnings.push(CrashWarning::new(
             CrashWarningKind::CheckIgnoresLoss,
             "the check passes even if everything that the workload wrote is lost",
-            "make it verify each mark; a pipeline hides exit codes, and $FLEETBOX_MARKS still has the marks if a step reads standard input",
+            "make the check verify each mark; note that a pipeline hides exit codes, and read the marks from \
+             $FLEETBOX_MARKS if another command consumes standard input",
         )),
         NegativeControl::Failed { .. } => (),
     }
@@ -114,7 +116,7 @@ fn data_elsewhere(run: &WorkloadRun) -> Option<CrashWarning> {
         CrashWarning::new(
             CrashWarningKind::DataElsewhere,
             format!("the workload wrote files outside the recorded disk, which are not tested: {}", paths.join(", ")),
-            "name the program's directory with --mount-point, or use --allow-outside for files that hold no data",
+            "set --mount-point to the program's data directory, or use --allow-outside for files that hold no data",
         )
     })
 }

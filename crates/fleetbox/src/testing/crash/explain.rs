@@ -68,7 +68,7 @@ pub(super) async fn explain(
     let files_note = match &compared {
         Err(e) => Some(format!("the files could not be compared: {e}")),
         Ok(all) if all.differing > LOOKUPS_MAX => {
-            Some(format!("{} files differ in all", all.differing))
+            Some(format!("{} files differ in total", all.differing))
         }
         Ok(all) if all.unreadable > 0 => {
             Some(format!("{} paths could not be read", all.unreadable))

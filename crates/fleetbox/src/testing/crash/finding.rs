@@ -4,57 +4,60 @@ use crate::base::words::words;
 use crate::model::crash::CrashModel;
 
 words! {
-    /// How a crash state has failed.
+    /// The way in which a crash state failed.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     #[non_exhaustive]
     pub enum CrashFailure {
         /// The file system cannot be mounted.
         Mount = "mount" => "the mount fails",
-        /// The check has failed.
+        /// The check failed.
         Check = "check" => "the check fails",
-        /// The guest has a [problem](crate::Vm::health), such as a kernel panic.
-        Health = "health" => "the guest has a problem",
-        /// Mount and check took too long.
+        /// The guest has a [health problem](crate::Vm::health), such as a kernel panic.
+        Health = "health" => "the guest fails its health check",
+        /// Mounting and checking the state timed out.
         Timeout = "timeout" => "the check hangs",
     }
 
-    /// Its word in JSON.
+    /// Returns the name used in JSON output.
     pub fn as_str;
 }
 
-/// A crash state that fails. Marks and file names are a guest's text; see [`harmless`](crate::harmless).
+/// A crash state that failed, with an explanation of what was lost.
+///
+/// Marks and file names come from the guest, so pass them through [`harmless`](crate::harmless) before printing them.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct CrashFinding {
-    /// Its name for [`CrashReplay`](super::CrashReplay).
+    /// The name to pass to [`CrashReplay`](super::CrashReplay).
     pub name: String,
-    /// When the power was cut, in words.
+    /// A description of when the power was cut.
     pub when: String,
     /// The model that produced the state.
     pub model: CrashModel,
-    /// How it fails.
+    /// How the state failed.
     pub failure: CrashFailure,
-    /// What the check, the mount or the guest said.
+    /// The error message from the check, the mount or the guest.
     pub message: String,
-    /// The marks before the crash.
+    /// The marks recorded before the crash.
     pub marks: Vec<String>,
     /// The first mark after the crash.
     pub next_mark: Option<String>,
-    /// The marks from the first one that the check misses. Empty if it also fails without any mark.
+    /// The first mark whose change was lost, and all later marks before the crash. Empty if the check also fails when
+    /// it is given no marks.
     pub lost_marks: Vec<String>,
-    /// The likely causes, one sentence each. Empty if the evidence supports none.
+    /// The likely causes, one sentence each. Empty if there is not enough evidence to suggest one.
     pub causes: Vec<String>,
     /// Up to 1,000 files that differ from the uncrashed disk. The workload may have changed some after the crash point.
     pub files: Vec<DifferingFile>,
     /// Why `files` is incomplete, if it is.
     pub files_note: Option<String>,
-    /// The unflushed blocks that the disk lacks. Empty if it has everything that the guest kernel had sent.
+    /// The unflushed blocks that were lost. Empty if the disk contains everything that the guest kernel had sent to it.
     pub lost_blocks: Vec<LostBlock>,
-    /// Whether shrinking has finished.
+    /// Whether shrinking ran to completion.
     pub is_shrunk: bool,
     /// The command that checks this state again.
     pub replay: String,
-    /// The command that opens a shell on it.
+    /// The command that opens a shell with this state mounted.
     pub shell: String,
 }
 
@@ -62,34 +65,34 @@ pub struct CrashFinding {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DifferingFile {
-    /// Its path in the guest. Bytes that are not UTF-8 appear as `\xNN`.
+    /// The path in the guest. Bytes that are not valid UTF-8 appear as `\xNN`.
     pub path: String,
-    /// How it differs.
+    /// How the file differs.
     pub difference: FileDifference,
-    /// Its size in the crash state.
+    /// The file size in the crash state.
     pub bytes: Option<u64>,
-    /// Its size on the uncrashed disk.
+    /// The file size on the uncrashed disk.
     pub uncrashed_bytes: Option<u64>,
 }
 
 words! {
-    /// How a file of a crash state differs from the uncrashed disk.
+    /// How a file in a crash state differs from the same file on the uncrashed disk.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     #[non_exhaustive]
     pub enum FileDifference {
-        /// It does not exist.
+        /// The file does not exist.
         Missing = "missing",
-        /// It has no content.
+        /// The file is empty.
         Empty = "empty",
-        /// It has changed, but is shorter.
+        /// The file was modified, but is shorter than on the uncrashed disk.
         Truncated = "truncated",
-        /// All or part of its content is older.
+        /// Some or all of the file's contents are out of date.
         Stale = "stale",
-        /// Only the crash state has it.
+        /// The file exists only in the crash state.
         Extra = "extra",
     }
 
-    /// Its word in JSON.
+    /// Returns the name used in JSON output.
     pub fn as_str;
 }
 
@@ -97,10 +100,10 @@ words! {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LostBlock {
-    /// Its place on the disk, in bytes.
+    /// The disk offset, in bytes.
     pub offset: u64,
-    /// Its length.
+    /// The length, in bytes.
     pub bytes: u64,
-    /// The file or directory that has it. `None` for the journal and other metadata, and on btrfs.
+    /// The file or directory that the block belongs to. `None` for the journal and other metadata, and always on btrfs.
     pub file: Option<String>,
 }

@@ -19,8 +19,18 @@ const EVIDENCE_WAIT: Duration = Duration::from_secs(2);
 /// Well above what an honest agent sends.
 const CHANGES_BYTES_MAX: usize = 8 << 20;
 
-/// Tells a recording what a program has acknowledged. A mark comes after everything that the disk has done by then: it may be
-/// late, and is never early.
+/// Records which changes a program has acknowledged during a crash test's workload.
+///
+/// The check receives the marks recorded before the crash, so it knows which changes must have survived. A mark is
+/// placed after all disk activity so far: it may be recorded late, but never early.
+///
+/// ```no_run
+/// # async fn example(vm: &fleetbox::Vm, marks: &fleetbox::Marks) -> fleetbox::Result<()> {
+/// vm.ssh("echo hello > /data/file && sync /data/file /data").await?;
+/// marks.add("saved").await?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone)]
 pub struct Marks {
     vm: Vm,
@@ -43,10 +53,12 @@ struct OutputPaths {
 }
 
 impl Marks {
-    /// Adds a mark: one line of at most 479 bytes. Call this after the program's answer.
+    /// Adds a mark, which must be a single line of at most 479 bytes. Call this after the program acknowledges a
+    /// change.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidSpec`] for another text; [`ErrorKind::NotRunning`].
+    /// Returns [`ErrorKind::InvalidSpec`] if the text is not a valid mark, or [`ErrorKind::NotRunning`] if the VM is
+    /// not running.
     pub async fn add(&self, text: impl Into<String>) -> Result<()> {
         self.vm.place_mark(DISK, text.into()).await?;
         // This only collects evidence for the explanation. The relay reports an agent that has failed.
@@ -54,12 +66,14 @@ impl Marks {
         Ok(())
     }
 
-    /// Runs a command with `sh -e` at the disk's mount point. The command `mark TEXT` adds a mark and waits until it is
-    /// recorded. A printed line `mark TEXT` adds one without waiting. Standard output is a terminal, so that programs print
-    /// each line at once.
+    /// Runs a command with `sh -e` in the disk's mount point.
+    ///
+    /// The command can add marks in two ways. Running `mark TEXT` adds a mark and waits until it is recorded. Printing
+    /// the line `mark TEXT` adds one without waiting. Standard output is a terminal, so programs flush each line
+    /// immediately.
     ///
     /// # Errors
-    /// [`ErrorKind::CommandFailed`]. An invalid mark fails the whole crash test.
+    /// Returns [`ErrorKind::CommandFailed`] if the command fails. An invalid mark fails the whole crash test.
     pub async fn shell(&self, line: &str) -> Result<()> {
         let paths: OutputPaths = self.ask(AgentRequest::OpenOutput).await?;
         let mut command = shell::workload(&self.vm, &self.mount_point, line);
@@ -71,7 +85,7 @@ impl Marks {
     }
 
     pub(super) async fn ask<T: DeserializeOwned>(&self, request: AgentRequest) -> Result<T> {
-        let ended = || Error::new(ErrorKind::NotRunning, "the recording of the workload has ended");
+        let ended = || Error::new(ErrorKind::NotRunning, "the workload is no longer being recorded");
         let (answer, answered) = oneshot::channel();
         self.relay.send(RelayedRequest { request, answer }).map_err(|_| ended())?;
         answered.await.map_err(|_| ended())?.into_answer()

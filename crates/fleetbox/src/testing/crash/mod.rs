@@ -68,7 +68,7 @@ type CrashWorkload<'a> = &'a dyn Fn(Vm, Marks) -> LocalBoxFuture<'a, Result<()>>
 type CrashCheck<'a> = &'a dyn Fn(Vm, Vec<String>) -> LocalBoxFuture<'a, Result<()>>;
 
 words! {
-    /// The file system of a [`CrashTest`]. The guest needs its `mkfs`.
+    /// The file system that a [`CrashTest`] uses. The matching `mkfs` tool must be installed in the guest.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     #[non_exhaustive]
     pub enum FileSystem {
@@ -80,7 +80,7 @@ words! {
         Btrfs = "btrfs",
     }
 
-    /// Its name for `mount`.
+    /// Returns the file system type, as passed to `mount`.
     pub fn as_str;
 }
 
@@ -89,13 +89,18 @@ impl std::str::FromStr for FileSystem {
 
     fn from_str(text: &str) -> Result<Self> {
         Self::of_word(text).ok_or_else(|| {
-            Error::refused(format!("{text:?} is no known file system"), "use ext4, xfs or btrfs")
+            Error::refused(format!("{text:?} is not a supported file system"), "use ext4, xfs or btrfs")
         })
     }
 }
 
-/// Tests crash consistency. It records a workload on a new disk at `/data`, and checks in forks the states in which a power cut
-/// may leave that disk. [Marks] tell the check what the program had acknowledged by then.
+/// Tests crash consistency: whether a program's data survives a power cut.
+///
+/// A crash test records a workload's writes to a new disk mounted at `/data`. It then reconstructs the states that a
+/// power cut could leave on that disk, and runs your check on each state in a fork of the VM. [`Marks`] tell the check
+/// which changes the program had acknowledged before the crash.
+///
+/// The three closures in this example are the setup, the workload and the check:
 ///
 /// ```no_run
 /// # use fleetbox::{Result, Vm, testing::CrashTest};
@@ -154,7 +159,7 @@ impl Default for CrashTest {
 }
 
 impl CrashTest {
-    /// A test with the default settings.
+    /// Creates a crash test with the default settings.
     pub fn new() -> Self {
         Self {
             file_system: FileSystem::Ext4,
@@ -202,7 +207,7 @@ impl CrashTest {
         self
     }
 
-    /// Adds [`CrashModel::Portable`], which finds bugs that a default ext4 hides. Default: off.
+    /// Adds [`CrashModel::Portable`], which finds bugs that ext4's default settings hide. Default: off.
     pub fn portable(mut self, is_portable: bool) -> Self {
         self.is_portable = is_portable;
         self
@@ -220,118 +225,128 @@ impl CrashTest {
         self
     }
 
-    /// Sets the options of `mount -o`. Default: `defaults`.
+    /// Sets the options passed to `mount -o`. Default: `defaults`.
     pub fn mount_options(mut self, options: impl Into<String>) -> Self {
         self.mount_options = options.into();
         self
     }
 
-    /// Sets the size of the disk, as for [`Disk::blank`](crate::Disk::blank). Default: `1G`.
+    /// Sets the disk size, in the format that [`Disk::blank`](crate::Disk::blank) accepts. Default: `1G`.
     pub fn size(mut self, size: impl Into<String>) -> Self {
         self.size = size.into();
         self
     }
 
-    /// Limits each recording to 1 to 1024 MiB. Default: 256.
+    /// Sets the maximum size of each recording, from 1 to 1024 MiB. Default: 256.
     pub fn limit_mib(mut self, limit_mib: u32) -> Self {
         self.limit_mib = limit_mib;
         self
     }
 
-    /// Delays each flush of the workload, which shows a program that answers while its flush still runs. The eager model
-    /// ignores it. Default: up to 100 ms in the reordered model, and no delay in the others.
+    /// Delays each flush during the workload. This exposes programs that acknowledge a write before its flush
+    /// completes.
+    ///
+    /// The eager model ignores this setting. Default: up to 100 ms in the reordered model, and no delay in the others.
     pub fn flush_delay(mut self, delay: Duration) -> Self {
         self.flush_delay = Some(delay);
         self
     }
 
-    /// Sets how many random subsets are drawn where there are too many unflushed blocks to try all subsets, at most 100. With 0,
-    /// unflushed blocks are only lost or kept all together. Default: 4.
+    /// Sets how many random subsets of the unflushed blocks to try when there are too many to try them all. With 0, the
+    /// unflushed blocks are either all lost or all kept. Default: 4. Maximum: 100.
     pub fn subsets(mut self, count: usize) -> Self {
         self.subsets = count;
         self
     }
 
-    /// Sets the seed of those subsets. Default: 0.
+    /// Sets the seed for choosing random [subsets](CrashTest::subsets). Default: 0.
     pub fn seed(mut self, seed: u64) -> Self {
         self.seed = seed;
         self
     }
 
-    /// Tears writes at sectors of 512 bytes. Default: at blocks of 4 KiB.
+    /// Tears writes at 512-byte sector boundaries. By default, writes are torn at 4 KiB block boundaries.
     pub fn by_sector(mut self, by_sector: bool) -> Self {
         self.by_sector = by_sector;
         self
     }
 
-    /// Checks only this many states, the most telling ones first. Default: all states of the first model, and as many of each
-    /// other model, but at least 1,000.
+    /// Checks at most this many states, starting with the ones most likely to expose a bug.
+    ///
+    /// By default, every state of the first model is checked. Each other model is limited to that same number of states
+    /// or 1,000, whichever is greater.
     pub fn max_states(mut self, states: usize) -> Self {
         self.states_max = states;
         self
     }
 
-    /// Begins no further state after this time of checking. Default: no limit.
+    /// Stops checking new states once this much time has been spent on checks. Default: unlimited.
     pub fn max_time(mut self, time: Duration) -> Self {
         self.time_max = time;
         self
     }
 
-    /// Sets how many forks check side by side, as far as memory allows. Default: one for each core, at most 8.
+    /// Sets how many forks run checks in parallel, memory permitting. Default: one per core, up to 8.
     pub fn forks(mut self, forks: usize) -> Self {
         self.forks = forks;
         self
     }
 
-    /// Gives each state a new fork, for a check that leaves data in the kernel or in a running server. Default: a fork is used
-    /// again if the files, mounts and processes that a check has left can be undone.
+    /// Checks each state in a new fork. Use this if the check leaves data in the kernel or in a running server.
+    ///
+    /// By default, a fork is reused if the files, mounts and processes that the check left behind can be cleaned up.
     pub fn fresh_forks(mut self, fresh: bool) -> Self {
         self.fresh_forks = fresh;
         self
     }
 
-    /// Sets the timeout of the set-up, and that of the workload. Default: 10 minutes.
+    /// Sets the timeout that applies separately to the setup and to the workload. Default: 10 minutes.
     pub fn workload_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Sets the timeout of mounting and checking one state, after which it has failed. Default: 2 minutes.
+    /// Sets the timeout for mounting and checking one state. A state that times out counts as failed. Default: 2
+    /// minutes.
     pub fn check_timeout(mut self, timeout: Duration) -> Self {
         self.check_timeout = timeout;
         self
     }
 
-    /// Does [`Test::allow_health`](super::Test::allow_health) for the forks.
+    /// Ignores matching health findings in the forks, like [`Test::allow_health`](super::Test::allow_health).
     pub fn allow_health(mut self, pattern: impl Into<String>) -> Self {
         self.allowed.push(pattern.into());
         self
     }
 
-    /// Gives the lines of progress to `f`. Default: they go to standard error.
+    /// Calls `f` with each progress message. By default, progress is printed to standard error.
     pub fn on_progress(mut self, f: impl Fn(&str) + Send + Sync + 'static) -> Self {
         self.progress = ProgressReporter::new(f);
         self
     }
 
-    /// Runs the test under every [model](CrashModel).
+    /// Runs the crash test under every selected [model](CrashModel).
     ///
-    /// The setup runs once in `vm`, which needs a free [disk slot](crate::VmBuilder::disk_slots) and cannot be
-    /// [reverted](Vm::revert) afterwards. It must leave no process that uses the disk.
+    /// `setup` runs once in `vm`, and must not leave any process using the disk. The VM needs a free [disk
+    /// slot](crate::VmBuilder::disk_slots) and cannot be [reverted](Vm::revert) afterwards.
     ///
-    /// The workload runs up to once for each model: first in `vm`, then in forks of the setup. It must use the VM that it is
-    /// given, and tell the check what it did only through marks.
+    /// `workload` runs at most once per model: first in `vm`, then in forks taken after the setup. It must use the VM
+    /// that is passed to it, and must communicate with the check only through marks.
     ///
-    /// The check gets a fork of the setup with a crash state mounted, and the marks before the crash. It fails by an error or a
-    /// panic. It must accept a disk that contains more than the marks say. It is also given a disk that it should reject, so a
-    /// passing test may print its panic message.
+    /// `check` receives a fork taken after the setup, with a crash state mounted, and the marks recorded before the
+    /// crash. It rejects a state by returning an error or panicking. It must accept a disk that contains more changes
+    /// than the marks promise. As a control, it is also run on a disk that it should reject, so even a passing test may
+    /// print its panic message.
     ///
-    /// If `FLEETBOX_REPLAY` names a finding, only the check runs, on that state.
+    /// If `FLEETBOX_REPLAY` is set to the name of a finding, only the check runs, and only on that state.
     ///
     /// # Errors
-    /// A finding is not an error. [`ErrorKind::InvalidSpec`] for an invalid setting, a workload that writes nothing or outgrows
-    /// the first recording, and a check that fails without a crash; [`ErrorKind::TimedOut`]; the errors of the setup and the
-    /// workload's first run, and of [`Vm::attach_disk`] and [`Vm::snapshot`].
+    /// A finding is returned in the report, not as an error.
+    ///
+    /// Returns [`ErrorKind::InvalidSpec`] if a setting is invalid, if the workload writes nothing or exceeds the size
+    /// limit in the first recording, or if the check fails without a crash. Returns [`ErrorKind::TimedOut`] if the
+    /// setup or workload times out. Errors from the setup, the first workload run, [`Vm::attach_disk`] and
+    /// [`Vm::snapshot`] are propagated.
     pub async fn run_all(
         self,
         vm: &Vm,
@@ -349,11 +364,13 @@ impl CrashTest {
         Box::pin(pipeline::run(&self, vm, setup, workload, check)).await
     }
 
-    /// [`CrashTest::run_all`] for a workload that can run only once. It covers one model, by default the lazy one, so it misses
-    /// crashes between two system calls. The report has a warning about that, unless you chose the [model](CrashTest::models).
+    /// Like [`CrashTest::run_all`], but for a workload that can run only once.
+    ///
+    /// This covers a single model. The default is the lazy model, which misses crashes between two system calls. The
+    /// report warns about this gap unless you chose the [model](CrashTest::models) explicitly.
     ///
     /// # Errors
-    /// Those of [`CrashTest::run_all`].
+    /// Same as [`CrashTest::run_all`].
     pub async fn run(
         self,
         vm: &Vm,
@@ -364,16 +381,18 @@ impl CrashTest {
         let workload = Cell::new(Some(workload));
         let once = async |vm: &Vm, marks: &Marks| match workload.take() {
             Some(workload) => workload(vm, marks).await,
-            None => Err(Error::new(ErrorKind::Internal, "the workload has run already")),
+            None => Err(Error::new(ErrorKind::Internal, "the workload has already run")),
         };
         Self { runs_once: true, ..self }.run_all(vm, setup, once, check).await
     }
 
-    /// [`CrashTest::run_all`] with three commands, which `sh -e` runs at the mount point. The workload makes marks as in
-    /// [`Marks::shell`]. The check gets them one per line, on its standard input and in the file `$FLEETBOX_MARKS`.
+    /// Like [`CrashTest::run_all`], but takes three shell commands, which run with `sh -e` in the mount point.
+    ///
+    /// The workload adds marks as described in [`Marks::shell`]. The check receives the marks one per line, both on
+    /// standard input and in the file `$FLEETBOX_MARKS`.
     ///
     /// # Errors
-    /// Those of [`CrashTest::run_all`].
+    /// Same as [`CrashTest::run_all`].
     pub async fn run_shell(
         self,
         vm: &Vm,
@@ -392,10 +411,10 @@ impl CrashTest {
         .await
     }
 
-    /// Checks the settings, as [`CrashTest::run_all`] does first.
+    /// Validates the settings without running the test. [`CrashTest::run_all`] does this automatically.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidSpec`].
+    /// Returns [`ErrorKind::InvalidSpec`] if a setting is invalid.
     pub fn validate(&self) -> Result<()> {
         for (what, count, allowed) in
             [("subsets", self.subsets, 0..=SUBSETS_MAX), ("forks", self.forks, 1..=FORKS_MAX)]
@@ -403,7 +422,7 @@ impl CrashTest {
             if !allowed.contains(&count) {
                 return Err(Error::refused(
                     format!("a crash test cannot have {count} {what}"),
-                    format!("give {} to {}", allowed.start(), allowed.end()),
+                    format!("use a value from {} to {}", allowed.start(), allowed.end()),
                 ));
             }
         }
@@ -422,7 +441,7 @@ impl CrashTest {
         {
             return Err(Error::refused(
                 format!("cannot allow writes to {path:?}"),
-                "give an absolute path in the guest",
+                "use an absolute path in the guest",
             ));
         }
         if self.flush_delay.is_some() {
@@ -450,7 +469,7 @@ impl CrashTest {
         if models.contains(&CrashModel::Portable) && self.file_system != FileSystem::Ext4 {
             return Err(Error::refused(
                 format!("the portable model does not work on {}", self.file_system),
-                "use ext4, whose safety nets it turns off",
+                "use ext4; this model works by turning off ext4's safeguards",
             ));
         }
         Ok(())

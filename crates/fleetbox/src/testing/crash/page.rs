@@ -122,7 +122,7 @@ impl FindingPage<'_> {
         }
         format!(
             r#"<h2>Timeline</h2><p class="dim">Events {first} to {last} of {all}, in the order that the disk received them.
-Red is lost or failed.</p>
+Lost writes and failed checks are red.</p>
 <svg viewBox="0 0 1200 148" role="img"><rect class="lost" x="{cut}" y="20" width="1" height="122"/>
 <text class="lost" x="{cut}" y="14" text-anchor="middle">power cut</text>{shapes}</svg>
 <table>{rows}</table></html>
@@ -139,7 +139,7 @@ Red is lost or failed.</p>
         let passed = here().filter(|verdict| verdict.has_passed).count();
         let failed = here().count() - passed;
         let name =
-            if point == self.state.point { "the power cut of this finding" } else { "power cut" };
+            if point == self.state.point { "power cut (this finding)" } else { "power cut" };
         (passed + failed > 0).then(|| TimelineItem {
             lane: TimelineLane::Verdicts,
             box_class: if failed > 0 { "lost" } else { "passed" },
@@ -188,7 +188,7 @@ Red is lost or failed.</p>
             return TimelineItem {
                 box_class: "lost",
                 row_class: "failed",
-                text: item.text + ": lost, whole or in part",
+                text: item.text + ": fully or partly lost",
                 ..item
             };
         }
@@ -251,6 +251,6 @@ mod tests {
         let html = page.timeline();
         assert!(!html.contains("<script") && !html.contains('\x1b'));
         assert!(html.contains("Events 2701 to 3060 of 5000"));
-        assert_eq!(html.matches("to /data/&lt;script&gt;: lost, whole").count(), 2);
+        assert_eq!(html.matches("to /data/&lt;script&gt;: fully or partly lost").count(), 2);
     }
 }

@@ -80,7 +80,7 @@ impl CrashPipeline<'_, '_, '_> {
     async fn run(mut self, first_run: WorkloadRun) -> Result<CrashReport> {
         self.test
             .progress
-            .say("checking the disk without a crash, and the disk from before the workload");
+            .say("running the check on the uncrashed disk and on the disk from before the workload");
         let began = Instant::now();
         let control = Box::pin(controls::run(self.pool, &first_run, self.test.forks > 1)).await?;
         self.report.checking = began.elapsed();
@@ -179,7 +179,7 @@ impl CrashPipeline<'_, '_, '_> {
             Err(e) => self
                 .test
                 .progress
-                .say(&format!("cannot write the page of the finding: {}", e.report())),
+                .say(&format!("cannot write the finding's failure page: {}", e.report())),
         }
         Ok(())
     }
@@ -201,7 +201,7 @@ impl CrashPipeline<'_, '_, '_> {
                     report.states - report.checked,
                     report.states
                 ),
-                "shorten the workload, or give a larger budget with --max-states or --max-time",
+                "shorten the workload, or raise the budget with --max-states or --max-time",
             ));
         }
     }

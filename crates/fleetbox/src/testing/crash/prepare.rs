@@ -22,13 +22,13 @@ pub(super) async fn prepare(
     setup: impl Future<Output = Result<()>>,
 ) -> Result<PreparedDisk> {
     let mount_point = settings.mount_point();
-    test.progress.say(&format!("making {} at {mount_point}", test.file_system));
+    test.progress.say(&format!("creating the {} file system at {mount_point}", test.file_system));
     vm.attach_disk(Disk::blank(DISK, &test.size).durable()).await?;
     let mut agent = GuestAgent::start(vm, settings, false).await?;
     // An earlier crash test in this VM has left the disk mounted.
     agent.ask::<()>(AgentRequest::Release, AGENT_TIMEOUT).await.map_err(|e| {
         e.within(format!("{mount_point} is still in use"))
-            .hint("end the processes of the earlier crash test, or use another VM")
+            .hint("stop the processes left by the earlier crash test, or use another VM")
     })?;
 
     // The default mount point always starts empty. A chosen one is a program's own directory, and keeps its files.
@@ -49,8 +49,9 @@ pub(super) async fn prepare(
             FileSystem::Xfs => "xfsprogs",
             FileSystem::Btrfs => "btrfs-progs",
         };
-        e.within(format!("cannot make {} at {mount_point}", test.file_system)).hint(format!(
-            "the guest needs the package {package}, valid mount options, and a size of 300M or more that fits the directory's files"
+        e.within(format!("cannot create {} at {mount_point}", test.file_system)).hint(format!(
+            "check that the guest has the package {package}, that the mount options are valid, and that the disk is \
+             at least 300M and large enough for the directory's files"
         ))
     })?;
 
@@ -73,7 +74,7 @@ pub(super) async fn prepare(
     }
     agent.ask::<()>(AgentRequest::Release, test.timeout.max(AGENT_TIMEOUT)).await.map_err(|e| {
         e.within(format!("cannot unmount {mount_point} after the setup")).hint(
-            "end the setup's processes; start servers in the workload, and again in the check",
+            "stop any processes that the setup starts; start servers in the workload, and again in the check",
         )
     })?;
     Ok(PreparedDisk { agent, layout: layout.sorted() })
@@ -86,7 +87,7 @@ pub(super) async fn run_step(
     work: impl Future<Output = Result<()>>,
 ) -> Result<()> {
     match tokio::time::timeout(test.timeout, work).await {
-        Ok(done) => done.map_err(|e| e.within(format!("{what} has failed"))),
+        Ok(done) => done.map_err(|e| e.within(format!("{what} failed"))),
         Err(_) => Err(Error::new(ErrorKind::TimedOut, overdue(what, test.timeout))
             .hint("start servers in the background, or raise the workload's timeout")),
     }

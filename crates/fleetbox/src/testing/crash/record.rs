@@ -98,7 +98,8 @@ impl WorkloadRecorder<'_, '_> {
             let error = Error::refused(
                 format!("the workload wrote nothing to {mount_point}"),
                 format!(
-                    "let the program keep its files below {mount_point}, or name its directory with --mount-point"
+                    "configure the program to store its files under {mount_point}, or set --mount-point to its data \
+                     directory"
                 ),
             );
             return Err(match summary.outside.first() {
@@ -143,12 +144,12 @@ impl WorkloadRecorder<'_, '_> {
             });
             let ended = tokio::time::timeout(self.test.timeout.max(AGENT_TIMEOUT), end).await;
             ended.unwrap_or_else(|_| {
-                Err(Error::new(ErrorKind::TimedOut, "the sync after the workload did not end"))
+                Err(Error::new(ErrorKind::TimedOut, "the sync after the workload did not finish"))
             })
         };
         tokio::select! {
             summary = work => summary,
-            Err(e) = relay.run(agent) => Err(e.within("the workload has failed")),
+            Err(e) = relay.run(agent) => Err(e.within("the workload failed")),
         }
     }
 

@@ -18,8 +18,22 @@ use crate::engine::HostPool;
 use crate::model::spec::Name;
 use crate::testing::trial::ProgressReporter;
 
-/// A finding that a [`CrashTest`](super::CrashTest) has kept. It is a [`Snapshot`] of the same name. A state directory keeps
-/// the ten that were used last.
+/// Reopens a finding saved by a [`CrashTest`](super::CrashTest), so that you can inspect it or check it again.
+///
+/// A finding is stored as a [`Snapshot`] with the same name. The state directory keeps the ten most recently used
+/// findings.
+///
+/// ```no_run
+/// # async fn example() -> fleetbox::Result<()> {
+/// use fleetbox::testing::CrashReplay;
+///
+/// let replay = CrashReplay::find("crash-1a2b3c4dx").await?;
+/// let (vm, mounted) = replay.open().await?;
+/// mounted?;
+/// println!("{}", vm.ssh("ls -l /data").await?);
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug)]
 pub struct CrashReplay {
     saved: SavedSetup,
@@ -27,10 +41,10 @@ pub struct CrashReplay {
 }
 
 impl CrashReplay {
-    /// Opens the finding with that [name](super::CrashFinding::name).
+    /// Looks up a finding by [name](super::CrashFinding::name).
     ///
     /// # Errors
-    /// Those of [`Snapshot::find`].
+    /// Same as [`Snapshot::find`].
     pub async fn find(name: &str) -> Result<Self> {
         Self::on(&HostPool::from_env()?, name).await
     }
@@ -51,23 +65,23 @@ impl CrashReplay {
         Ok(Self { saved, run })
     }
 
-    /// The marks before the crash.
+    /// Returns the marks recorded before the crash.
     #[must_use]
     pub fn marks(&self) -> Vec<String> {
         self.saved.settings.state.marks(&self.run.events)
     }
 
-    /// Where the state is mounted in the guest.
+    /// Returns the guest path where the crash state is mounted.
     #[must_use]
     pub fn mount_point(&self) -> &str {
         self.saved.settings.mount_point()
     }
 
-    /// Starts an ephemeral fork with the state at its [mount point](CrashReplay::mount_point). If the state cannot be mounted,
-    /// the second value says why.
+    /// Starts an ephemeral fork with the crash state at its [mount point](CrashReplay::mount_point). Returns the fork
+    /// and the result of mounting the state.
     ///
     /// # Errors
-    /// Those of [`VmBuilder::start`](crate::VmBuilder::start), such as when the image has changed.
+    /// Same as [`VmBuilder::start`](crate::VmBuilder::start). For example, this fails if the image has changed.
     pub async fn open(&self) -> Result<(Vm, Result<()>)> {
         let settings = &self.saved.settings;
         let vm = Box::pin(self.saved.fork()?.start()).await?;
@@ -81,15 +95,16 @@ impl CrashReplay {
         Ok((vm, mounted))
     }
 
-    /// Checks the state with a shell command: this one, or the test's own.
+    /// Checks the state with a shell command. If `check` is `None`, the original test's check command is used.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if there is neither, and those of [`CrashReplay::open`].
+    /// Returns [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if `check` is `None` and the original check
+    /// was not a shell command. Also fails in the same cases as [`CrashReplay::open`].
     pub async fn run_shell(&self, check: Option<&str>) -> Result<CrashReport> {
         let Some(line) = check.or(self.saved.settings.check.as_deref()) else {
             let name = &self.saved.name;
-            let hint = format!("run that test with {}={name}, or give a check", env::REPLAY);
-            return Err(Error::refused(format!("the check of {name} is code of a test"), hint));
+            let hint = format!("run that test with {}={name}, or specify a check command", env::REPLAY);
+            return Err(Error::refused(format!("the check for {name} is Rust code in a test, not a shell command"), hint));
         };
         self.check(&|vm, marks| {
             Box::pin(async move { shell::check(&vm, self.mount_point(), line, &marks).await })

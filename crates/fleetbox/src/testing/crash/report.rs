@@ -11,27 +11,35 @@ use crate::model::crash::{CrashModel, DiskEvent};
 use crate::testing::trial::ProgressReporter;
 
 /// The result of a [`CrashTest`](super::CrashTest). `Display` prints the full report.
+///
+/// ```no_run
+/// # fn example(report: fleetbox::testing::CrashReport) {
+/// println!("checked {} of {} states", report.checked, report.states);
+/// report.assert_passed();
+/// # }
+/// ```
 #[derive(Debug, Clone)]
 #[must_use = "a finding fails no test until `assert_passed`"]
 #[non_exhaustive]
 pub struct CrashReport {
-    /// The writes and discards of the first recording.
+    /// The number of writes and discards in the first recording.
     pub writes: usize,
-    /// Its flushes, including the mount before the workload and the sync after it.
+    /// The number of flushes in the first recording, including the mount before the workload and the sync after it.
     pub flushes: usize,
-    /// Its marks.
+    /// The number of marks in the first recording.
     pub marks: usize,
-    /// Its crash points.
+    /// The number of crash points in the first recording.
     pub points: usize,
-    /// The distinct pairs of disk content and marks, in all recordings.
+    /// The number of crash states in all recordings. Each state is a distinct combination of disk contents and marks.
     pub states: usize,
-    /// How many of them were checked before a finding or the end of the budget.
+    /// The number of states checked before the test produced a finding or used up its budget.
     pub checked: usize,
-    /// The same counts for each model that was recorded. Empty for a replay.
+    /// The state counts for each recorded model. Empty for a replay.
     pub models: Vec<ModelCoverage>,
     /// How many states failed once, but passed in a new fork.
     pub unconfirmed: usize,
-    /// The first of those failures, unless they were traced to what an earlier check had left in its fork.
+    /// The first few unconfirmed failures, excluding any that were traced to leftovers from an earlier check in the
+    /// same fork.
     pub inconclusive: Vec<UnrepeatedFailure>,
     /// The negative control: whether the check rejected the disk from before the workload, given the workload's marks.
     pub detects_loss: bool,
@@ -39,11 +47,11 @@ pub struct CrashReport {
     pub warnings: Vec<CrashWarning>,
     /// Whether warnings make the outcome inconclusive.
     pub is_strict: bool,
-    /// The time that checking took, without recording and shrinking.
+    /// The time spent checking states, excluding recording and shrinking.
     pub checking: Duration,
-    /// The earliest crash that fails, in the first model where one was found.
+    /// The earliest failing crash state in the first model that produced a failure.
     pub finding: Option<CrashFinding>,
-    /// The page that shows the finding.
+    /// The path of the finding's failure page.
     pub page: Option<PathBuf>,
 }
 
@@ -52,15 +60,15 @@ words! {
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     #[non_exhaustive]
     pub enum CrashOutcome {
-        /// No state has failed.
+        /// No crash state failed.
         Passed = "passed",
-        /// There is a finding.
+        /// A crash state failed; see [`CrashReport::finding`].
         Failed = "failed",
-        /// A failure did not repeat, or a [strict](super::CrashTest::strict) test has warnings.
+        /// A failure could not be reproduced, or a [strict](super::CrashTest::strict) test produced warnings.
         Inconclusive = "inconclusive",
     }
 
-    /// Its word in JSON.
+    /// Returns the name used in JSON output.
     pub fn as_str;
 }
 
@@ -70,23 +78,23 @@ words! {
 pub struct ModelCoverage {
     /// The model.
     pub model: CrashModel,
-    /// The states that were listed.
+    /// The number of crash states that were enumerated.
     pub states: usize,
-    /// How many of them were checked.
+    /// The number of states that were checked.
     pub checked: usize,
-    /// Whether the list has every subset of the unflushed blocks at every crash point.
+    /// Whether the enumerated states include every subset of the unflushed blocks at every crash point.
     pub has_all_subsets: bool,
 }
 
-/// A failure that did not happen again. The check or the program's recovery is not deterministic.
+/// A failure that could not be reproduced, which means that the check or the program's recovery is not deterministic.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct UnrepeatedFailure {
-    /// When the power was cut, in words.
+    /// A description of when the power was cut.
     pub when: String,
     /// How the state failed.
     pub failure: CrashFailure,
-    /// What the check, the mount or the guest said.
+    /// The error message from the check, the mount or the guest.
     pub message: String,
 }
 
@@ -94,7 +102,7 @@ pub struct UnrepeatedFailure {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CrashWarning {
-    /// Its kind.
+    /// The kind of warning.
     pub kind: CrashWarningKind,
     /// What was observed.
     pub message: String,
@@ -117,11 +125,11 @@ words! {
         DataElsewhere = "data_elsewhere",
         /// A model was not recorded, or its recording could not be used.
         ModelNotCovered = "model_not_covered",
-        /// The budget ended before all states were checked.
+        /// The budget ran out before all states were checked.
         Unfinished = "unfinished",
     }
 
-    /// Its word in JSON.
+    /// Returns the name used in JSON output.
     pub fn as_str;
 }
 
@@ -168,7 +176,7 @@ impl CrashReport {
         self.models.push(coverage);
     }
 
-    /// The verdict.
+    /// Returns whether the test passed, failed or was inconclusive.
     #[must_use]
     pub fn outcome(&self) -> CrashOutcome {
         if self.finding.is_some() {
@@ -190,10 +198,10 @@ impl CrashReport {
         self.finding.is_none() && self.checked == self.states && has_all_subsets && !lacks_model
     }
 
-    /// Fails the test unless the [outcome](CrashReport::outcome) is a pass. A pass prints its warnings to standard error.
+    /// Asserts that the [outcome](CrashReport::outcome) is a pass, and prints any warnings to standard error.
     ///
     /// # Panics
-    /// With this report.
+    /// Panics with the full report if the test failed or was inconclusive.
     #[track_caller]
     pub fn assert_passed(&self) {
         assert!(self.outcome() == CrashOutcome::Passed, "{self}");

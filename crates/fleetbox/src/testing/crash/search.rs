@@ -246,7 +246,7 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         else {
             return Ok(None);
         };
-        self.test.progress.say("a state fails; repeating it in a new fork");
+        self.test.progress.say("a state failed; confirming the failure in a new fork");
         let run = &self.runs[self.cases[index].run];
         let input = self.input(index);
         for _ in 0..REPEATS {

@@ -31,17 +31,17 @@ fn describe_model(model: CrashModel) -> &'static str {
     match model {
         CrashModel::Lazy => "the kernel writes data back as late as it can",
         CrashModel::Eager => "each system call reaches the disk before the next",
-        CrashModel::Reordered => "the kernel writes data back at once, and flushes are slow",
+        CrashModel::Reordered => "the kernel writes data back immediately, and flushes are slow",
         CrashModel::Portable => {
-            "without ext4's safety nets; a default ext4 may not produce this state"
+            "ext4's safeguards are turned off; a default ext4 may not produce this state"
         }
     }
 }
 
 fn describe_block(LostBlock { offset, bytes, file }: &LostBlock) -> String {
     match file {
-        Some(file) => format!("{bytes} bytes at {offset}, of {file:?}"),
-        None => format!("{bytes} bytes at {offset}, of metadata or an unknown file"),
+        Some(file) => format!("{bytes} bytes at offset {offset}, in {file:?}"),
+        None => format!("{bytes} bytes at offset {offset}, in metadata or an unknown file"),
     }
 }
 
@@ -78,7 +78,7 @@ impl fmt::Display for CrashFinding {
         )?;
         writeln!(f, "model:      {} ({})", self.model, describe_model(self.model))?;
         if !self.is_shrunk {
-            writeln!(f, "shrinking did not finish, so a smaller crash may fail too")?;
+            writeln!(f, "shrinking did not finish, so the failure may also occur with fewer lost blocks")?;
         }
         write!(f, "replay:     {}\nshell:      {}", self.replay, self.shell)
     }
@@ -90,13 +90,13 @@ impl fmt::Display for CrashReport {
         match &self.finding {
             Some(finding) => writeln!(f, "{finding}")?,
             None if !self.inconclusive.is_empty() => {
-                writeln!(f, "inconclusive: a failure did not repeat in a new fork")?;
+                writeln!(f, "inconclusive: a failure could not be reproduced in a new fork")?;
             }
             None if self.outcome() == CrashOutcome::Inconclusive => {
                 writeln!(f, "inconclusive: a strict test must have no warnings")?;
             }
-            None if checked < states => writeln!(f, "no state has failed within the budget")?,
-            None => writeln!(f, "no state has failed")?,
+            None if checked < states => writeln!(f, "no crash state failed within the budget")?,
+            None => writeln!(f, "no crash state failed")?,
         }
         list(f, "page:", self.page.iter().map(|page| page.display()))?;
         for failure in self.inconclusive.iter().take(LINES_MAX) {

@@ -11,7 +11,23 @@ use serde_json::{Value, json};
 use crate::api::cluster::PlanEvent;
 use crate::base::mutex::unpoisoned;
 
-/// What the clients of one run have asked and heard, and its faults. Clones share it.
+/// A log of the client operations and injected faults in one run of a [`FaultSearch`](super::FaultSearch). Clones share
+/// the same log.
+///
+/// ```no_run
+/// # async fn example(vm: &fleetbox::Vm, history: &fleetbox::testing::History) -> fleetbox::Result<()> {
+/// // In the workload:
+/// let add = history.invoke(0, "add", "apple");
+/// if vm.ssh("store add apple").await.is_ok() {
+///     add.ok();
+/// }
+///
+/// // In the check:
+/// let present = vm.ssh("store list").await?;
+/// assert!(history.lost("add", present.lines()).is_empty());
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone)]
 pub struct History {
     shared: Arc<SharedHistory>,
@@ -32,7 +48,8 @@ struct HistoryLog {
     processes: usize,
 }
 
-/// An operation that is under way. If it is dropped, its outcome is unknown: Jepsen's `info`.
+/// An operation in progress, returned by [`History::invoke`]. Dropping it records an unknown outcome (`info` in
+/// Jepsen).
 #[derive(Debug)]
 #[must_use = "tell its outcome"]
 pub struct Operation {
@@ -55,7 +72,7 @@ impl History {
         }
     }
 
-    /// Whether all faults of the plan are healed. The workload should end then.
+    /// Returns whether all of the plan's faults have been healed. The workload should finish once this is true.
     #[must_use]
     pub fn faults_are_over(&self) -> bool {
         self.shared.is_over.load(Ordering::Relaxed)
@@ -65,10 +82,10 @@ impl History {
         self.shared.is_over.store(true, Ordering::Relaxed);
     }
 
-    /// Notes that a client asks for a function, such as `add` or `read`. Call this before the request is sent.
+    /// Records that a client is starting an operation, such as `add` or `read`. Call this before sending the request.
     ///
     /// # Panics
-    /// If the value has no form in JSON.
+    /// Panics if the value cannot be serialized as JSON.
     pub fn invoke(&self, client: u32, function: &str, value: impl Serialize) -> Operation {
         let (value, mut log) = (json!(value), unpoisoned(&self.shared.log));
         // A process whose outcome is unknown never acts again.
@@ -100,11 +117,12 @@ impl History {
         entries.push(json!({ "index": index, "time": time, "process": process, "type": kind, "f": function, "value": value }));
     }
 
-    /// The values, as JSON, that were acknowledged for that function and are not among the `present` ones. The list is
-    /// also empty if nothing was acknowledged under that name, so check that the workload made progress.
+    /// Returns the values, as JSON, that were acknowledged for `function` but are missing from `present`.
+    ///
+    /// The list is also empty if nothing was acknowledged for that function, so check that the workload made progress.
     ///
     /// # Panics
-    /// If a value has no form in JSON.
+    /// Panics if a value cannot be serialized as JSON.
     pub fn lost(&self, function: &str, present: impl IntoIterator<Item: Serialize>) -> Vec<String> {
         let present: BTreeSet<_> =
             present.into_iter().map(|value| json!(value).to_string()).collect();
@@ -117,7 +135,8 @@ impl History {
             .collect()
     }
 
-    /// The history in Jepsen's JSON form. Faults are `start` and `stop` of the process `nemesis`.
+    /// Returns the history in Jepsen's JSON format. Faults appear as `start` and `stop` operations by the `nemesis`
+    /// process.
     #[must_use]
     pub fn to_json(&self) -> String {
         let lines: Vec<_> =
@@ -127,20 +146,21 @@ impl History {
 }
 
 impl Operation {
-    /// It was acknowledged.
+    /// Records that the operation was acknowledged.
     pub fn ok(mut self) {
         self.outcome = "ok";
     }
 
-    /// It was acknowledged with this value, as a read is.
+    /// Records that the operation was acknowledged and returned a value, such as the result of a read.
     ///
     /// # Panics
-    /// If the value has no form in JSON.
+    /// Panics if the value cannot be serialized as JSON.
     pub fn ok_with(mut self, value: impl Serialize) {
         (self.value, self.outcome) = (json!(value), "ok");
     }
 
-    /// It surely had no effect. After a timeout, drop it instead.
+    /// Records that the operation definitely had no effect. After a timeout the outcome is unknown, so drop the
+    /// operation instead.
     pub fn fail(mut self) {
         self.outcome = "fail";
     }

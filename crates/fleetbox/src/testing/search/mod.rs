@@ -23,8 +23,11 @@ use crate::model::record::SavedMember;
 
 type SearchPart<'a> = &'a dyn Fn(Cluster, History) -> LocalBoxFuture<'a, Result<()>>;
 
-/// Searches for faults under which a cluster fails a check. Each run forks the cluster, carries out a [`FaultPlan`] beside the
-/// workload, and then checks. Runs are not deterministic, so the result has a rate.
+/// Uses randomized fault injection to find a fault plan that makes a cluster fail a check.
+///
+/// Each run forks the cluster, executes a [`FaultPlan`] while your workload runs, and then calls your check. When a
+/// plan fails, the search shrinks it. Runs are not deterministic, so the report also says how often the shrunk plan
+/// fails.
 ///
 /// ```no_run
 /// # use fleetbox::{Cluster, FaultPlan, Result, testing::FaultSearch};
@@ -64,37 +67,50 @@ pub struct FaultSearch {
     progress: ProgressReporter,
 }
 
-/// The result of a [`FaultSearch`]. With a finding, `Display` writes a text that `fleetbox fault replay` reads.
+/// The result of a [`FaultSearch`]. If a plan failed, `Display` prints it in the format that `fleetbox fault replay`
+/// accepts.
+///
+/// ```no_run
+/// # fn example(report: fleetbox::testing::SearchReport) -> std::io::Result<()> {
+/// if let Some(finding) = &report.finding {
+///     std::fs::write("failing.plan", report.to_string())?;
+///     std::fs::write("history.json", finding.history.to_json())?;
+/// }
+/// report.assert_passed();
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone)]
 #[must_use = "a finding fails no test until `assert_passed`"]
 #[non_exhaustive]
 pub struct SearchReport {
-    /// How many drawn plans have run.
+    /// The number of generated plans that were run.
     pub plans: usize,
-    /// The plan that failed.
+    /// The plan that failed, if any.
     pub finding: Option<FailingPlan>,
 }
 
-/// A plan under which the workload or the check has failed.
+/// A fault plan that caused the workload or the check to fail.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct FailingPlan {
-    /// The plan as it was drawn.
+    /// The plan as originally generated, before shrinking.
     pub drawn: FaultPlan,
-    /// The smallest plan that has failed.
+    /// The smallest plan that failed.
     pub plan: FaultPlan,
-    /// Why it has failed.
+    /// The failure message from the smallest plan.
     pub message: String,
-    /// The history of that run.
+    /// The history of the smallest plan's failing run.
     pub history: History,
-    /// How often that plan ran again.
+    /// The number of times the smallest plan was rerun.
     pub repeats: usize,
-    /// How many of those runs have failed.
+    /// The number of reruns that failed.
     pub failures: usize,
 }
 
 impl FaultSearch {
-    /// Draws plans with these settings, from their seed and the following ones. Without members they concern all.
+    /// Creates a search that generates plans from this builder, using consecutive seeds that start at the builder's
+    /// seed. If the builder lists no members, the plans apply to all members.
     pub fn new(plans: FaultPlanBuilder) -> Self {
         Self {
             plans,
@@ -109,13 +125,13 @@ impl FaultSearch {
         }
     }
 
-    /// Sets how many plans are drawn. Default: 20.
+    /// Sets the maximum number of plans to generate. Default: 20.
     pub fn max_plans(mut self, plans: usize) -> Self {
         self.plans_max = plans;
         self
     }
 
-    /// Draws no further plan after this time. The first plan always runs. Default: no limit.
+    /// Stops generating new plans after this much time. The first plan always runs. Default: unlimited.
     pub fn max_time(mut self, time: Duration) -> Self {
         self.time_max = time;
         self
@@ -127,42 +143,44 @@ impl FaultSearch {
         self
     }
 
-    /// Sets how often the shrunk plan runs again, for its rate. Default: 10.
+    /// Sets how many times the shrunk plan is rerun to measure its failure rate. Default: 10.
     pub fn repeats(mut self, repeats: usize) -> Self {
         self.repeats = repeats;
         self
     }
 
-    /// Sets how long the workload may outlast the faults, and how long the check and [`FaultSearch::ready`] may take.
-    /// Default: 5 minutes.
+    /// Sets how long the workload may keep running after the faults are healed. The same timeout applies to the check
+    /// and to [`FaultSearch::ready`]. Default: 5 minutes.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Runs a shell command in all members of each fork, before the plan and the workload. A fork's clock has jumped, and a
-    /// program may need time to get over that. Default: none.
+    /// Runs a shell command in every VM of each fork before the plan and the workload start. Use it to wait for
+    /// programs that need time to recover from the clock jump in a new fork. Default: none.
     pub fn ready(mut self, line: impl Into<String>) -> Self {
         self.ready = Some(line.into());
         self
     }
 
-    /// Allows the [kernel failures](Finding::is_kernel_failure) that match this regular expression. Any other one fails its run.
+    /// Ignores [kernel failures](Finding::is_kernel_failure) that match this regular expression. Any other kernel
+    /// failure fails the run.
     pub fn allow_health(mut self, pattern: impl Into<String>) -> Self {
         self.allowed.push(pattern.into());
         self
     }
 
-    /// Gives the lines of progress to `f`. Default: they go to standard error.
+    /// Calls `f` with each progress message. By default, progress is printed to standard error.
     pub fn on_progress(mut self, f: impl Fn(&str) + Send + Sync + 'static) -> Self {
         self.progress = ProgressReporter::new(f);
         self
     }
 
-    /// Saves the cluster, and does [`FaultSearch::run_from`]. Its members cannot be [reverted](crate::Vm::revert) afterwards.
+    /// Takes a snapshot of the cluster and passes it to [`FaultSearch::run_from`]. The cluster's VMs cannot be
+    /// [reverted](crate::Vm::revert) afterwards.
     ///
     /// # Errors
-    /// Those of [`Cluster::snapshot`] and [`FaultSearch::run_from`].
+    /// Same as [`Cluster::snapshot`] and [`FaultSearch::run_from`].
     pub async fn run(
         self,
         cluster: &Cluster,
@@ -179,12 +197,16 @@ impl FaultSearch {
         report
     }
 
-    /// Searches in forks of the snapshot, whose members keep their [labels](crate::Vm::label). The first run has no faults.
-    /// Workload and check fail by an error, a panic or their timeout.
+    /// Runs the search on forks of a snapshot. The forked VMs keep their [labels](crate::Vm::label).
+    ///
+    /// The first run injects no faults. A run fails if the workload or the check returns an error, panics or times out.
     ///
     /// # Errors
-    /// A finding is no error. [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the run without faults fails, or no
-    /// plan has a fault; the errors of [`FaultPlanBuilder::build`], of a fork's start and of [`Cluster::run_plan`].
+    /// A failing plan is returned in the report, not as an error.
+    ///
+    /// Returns [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the run without faults fails, or if no plan
+    /// contains a fault. Errors from [`FaultPlanBuilder::build`], from starting a fork and from [`Cluster::run_plan`]
+    /// are propagated.
     pub async fn run_from(
         self,
         snapshot: &Snapshot,
@@ -221,13 +243,13 @@ impl SearchRuns<'_> {
         let drawn = (0..*plans_max as u64).map(|number| plans.nth(number, &labels));
         let drawn = drawn.filter(|plan| !plan.as_ref().is_ok_and(|plan| plan.steps().is_empty()));
         let first = drawn.clone().next().ok_or_else(|| {
-            Error::refused("no plan of the search has a fault", "draw more plans, or longer ones")
+            Error::refused("none of the generated plans contains a fault", "generate more plans, or longer ones")
         })??;
-        progress.say("a run without faults");
+        progress.say("running once without faults");
         if let Some((why, _)) = self.one(&FaultPlan::of([])?, first.span()).await? {
             return Err(Error::refused(
                 "the run without faults fails",
-                "let the workload and the check pass on the healthy cluster",
+                "make sure that the workload and the check pass on a healthy cluster",
             )
             .detail(why));
         }
@@ -240,7 +262,7 @@ impl SearchRuns<'_> {
             let plan = plan?;
             report.plans += 1;
             progress.say(&format!(
-                "plan {}, with seed {}",
+                "running plan {} with seed {}",
                 report.plans,
                 plan.seed().unwrap_or_default()
             ));
@@ -266,7 +288,7 @@ impl SearchRuns<'_> {
         let attempt = async |plan: &FaultPlan| {
             let Some(run) = runs.next() else { return Ok(ShrinkAttempt::OutOfBudget) };
             progress
-                .say(&format!("a plan fails; shrinking it, run {run} of at most {shrink_runs}"));
+                .say(&format!("a plan failed; shrinking it, run {run} of at most {shrink_runs}"));
             let Some((message, history)) = self.one(plan, Duration::ZERO).await? else {
                 return Ok(ShrinkAttempt::Passes);
             };
@@ -276,7 +298,7 @@ impl SearchRuns<'_> {
         };
         found.plan = shrink(found.drawn.clone(), smaller::smaller, attempt).await?.smallest;
         for run in 1..=found.repeats {
-            progress.say(&format!("repeat {run} of {}", found.repeats));
+            progress.say(&format!("measuring the failure rate, run {run} of {}", found.repeats));
             found.failures += usize::from(self.one(&found.plan, Duration::ZERO).await?.is_some());
         }
         Ok(found)
@@ -319,7 +341,7 @@ impl SearchRuns<'_> {
             (self.search.timeout, history.clone(), tokio::sync::Notify::new());
         if let Some(line) = &self.search.ready {
             let ready = cluster.iter().map(async |vm| vm.shell(line).timeout(timeout).run().await);
-            try_join_all(ready).await.map_err(|e| e.within("a fork does not get ready"))?;
+            try_join_all(ready).await.map_err(|e| e.within("the ready command failed in a fork"))?;
         }
         let faults = async {
             cluster.run_plan_with(plan, move |event| noted.fault(event)).await?;
@@ -356,15 +378,15 @@ impl SearchRuns<'_> {
         let mut findings = self.allowed.unexpected(&try_join_all(looks).await?.concat());
         findings.retain(Finding::is_kernel_failure);
         Ok((!findings.is_empty())
-            .then(|| format!("a guest kernel has failed:\n{}", health_report(&findings))))
+            .then(|| format!("a guest kernel failed:\n{}", health_report(&findings))))
     }
 }
 
 impl SearchReport {
-    /// Fails the test if there is a finding.
+    /// Asserts that no plan failed.
     ///
     /// # Panics
-    /// With this report.
+    /// Panics with the full report if there is a finding.
     #[track_caller]
     pub fn assert_passed(&self) {
         assert!(self.finding.is_none(), "{self}");
@@ -375,7 +397,7 @@ impl fmt::Display for SearchReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some(FailingPlan { drawn, plan, message, repeats, failures, .. }) = &self.finding
         else {
-            return write!(f, "none of {} fault plans has failed", self.plans);
+            return write!(f, "none of the {} fault plans failed", self.plans);
         };
         writeln!(
             f,

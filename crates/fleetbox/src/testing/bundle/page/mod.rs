@@ -45,7 +45,7 @@ pub(super) struct PageContent<'a> {
 // Writing to a String cannot fail, so its results are dropped throughout.
 pub(super) fn page(told: &PageContent<'_>) -> String {
     let mut html = head(&told.record.test, told.record.began, told.failure);
-    html.push_str("<nav><a href=\"REPRODUCE.md\">run it again</a>");
+    html.push_str("<nav><a href=\"REPRODUCE.md\">how to reproduce</a>");
     for (number, member) in told.evidence.iter().enumerate() {
         let _ = write!(html, "<a href=\"#m{number}\">{}</a>", escaped(&member.vm));
     }
@@ -96,7 +96,7 @@ fn boot(html: &mut String, member: &Evidence) {
     let stages = member.timings.as_ref().map(Timings::stages).unwrap_or_default();
     let longest = stages.iter().map(|(_, took)| *took).max().unwrap_or_default();
     if longest > Duration::ZERO {
-        html.push_str("<h3>Start</h3><div class=\"bars\">");
+        html.push_str("<h3>Startup time</h3><div class=\"bars\">");
         for (stage, took) in stages.iter().filter(|(_, took)| !took.is_zero()) {
             let percent = 100.0 * took.as_secs_f64() / longest.as_secs_f64();
             let seconds = took.as_secs_f64();
@@ -111,7 +111,7 @@ fn boot(html: &mut String, member: &Evidence) {
     if let Some(report) = &member.boot {
         let _ = writeln!(
             html,
-            "<details><summary>boot</summary><pre>{}</pre></details>",
+            "<details><summary>boot report</summary><pre>{}</pre></details>",
             escaped(&report.to_string())
         );
     }
@@ -142,7 +142,7 @@ pub(crate) fn head(test: &str, began: SystemTime, failure: &str) -> String {
         "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\">\
          <meta http-equiv=\"Content-Security-Policy\" content=\"{}\">\
          <meta name=\"viewport\" content=\"width=device-width\"><title>{test}</title>\
-         <style>{}</style>\n<h1>{test}</h1>\n<p class=\"dim\">began {}, fleetbox {}</p>\n\
+         <style>{}</style>\n<h1>{test}</h1>\n<p class=\"dim\">started {}, fleetbox {}</p>\n\
          <div class=\"failure\">{}</div>\n",
         policy(),
         STYLE,

@@ -105,7 +105,7 @@ fn shape(html: &mut String, event: &BundleEvent, scale: &Scale, lanes: &[&str], 
 }
 
 fn table(html: &mut String, events: &[BundleEvent], lanes: &[&str], began: SystemTime) {
-    html.push_str("<table><thead><tr><th class=\"at\">after</th>");
+    html.push_str("<table><thead><tr><th class=\"at\">time</th>");
     for lane in lanes {
         let _ = write!(html, "<th>{}</th>", escaped(lane));
     }
