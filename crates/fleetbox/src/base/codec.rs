@@ -107,11 +107,11 @@ fn escape_controls(value: &mut Value) {
 
 fn malformed(error: &serde_json::Error) -> Error {
     // The error may quote the whole message.
-    garbled("cannot understand a message").because(&format!("{:.300}", error.to_string()))
+    garbled("cannot parse a message").because(&format!("{:.300}", error.to_string()))
 }
 
 pub(crate) fn garbled(message: impl Into<String>) -> Error {
     Error::new(ErrorKind::ProtocolMismatch, message).hint(
-        "use the same build of fleetbox on both sides, and let nothing else write to the stream",
+        "use the same build of fleetbox on both sides, and make sure that nothing else writes to the stream",
     )
 }

@@ -348,12 +348,12 @@ fn parsed<T>(
 
 /// The time that the variable sets, if it is set.
 pub(crate) fn duration(name: &str) -> Result<Option<Duration>> {
-    parsed(name, "give a time such as 300, 5m or 1m30s; a number alone is seconds", value::time)
+    parsed(name, "use a duration such as 300, 5m or 1m30s (default unit: seconds)", value::time)
 }
 
 /// The maximum size of all snapshots and image layers together, in bytes, from [`CACHE_GIB`].
 pub(crate) fn cache_bytes() -> Result<Option<u64>> {
-    let hint = "give a size such as 20G, or unset it; a number alone is GiB";
+    let hint = "use a size such as 20G (default unit: GiB), or unset the variable";
     parsed(CACHE_GIB, hint, |text| value::bytes(text, value::GIB))
 }
 
@@ -367,7 +367,7 @@ pub(crate) enum MemoryLimit {
 
 /// The limit from [`MEMORY_MIB`]. If it is not set, the host's available memory is the limit.
 pub(crate) fn memory_limit() -> Result<Option<MemoryLimit>> {
-    let hint = "give a size such as 8G, or unlimited; a number alone is MiB";
+    let hint = "use a size such as 8G (default unit: MiB), or `unlimited`";
     parsed(MEMORY_MIB, hint, memory_limit_of)
 }
 

@@ -54,7 +54,7 @@ where
             }
         }
         if unread.len() > HEAD_BYTES_MAX {
-            return Err(io::Error::other("the head of the server's answer does not end"));
+            return Err(io::Error::other("the server's response headers are too long"));
         }
     }
 }
@@ -101,7 +101,7 @@ impl<S: AsyncRead + Unpin> Answer<S> {
             self.unread.drain(..used);
             body.extend_from_slice(&piece[..length]);
             if body.len() > bytes_max {
-                return Err(io::Error::other("the server's answer is too long"));
+                return Err(io::Error::other("the server's response is too long"));
             }
             let by_its_end = call.body_mode() == ureq_proto::BodyMode::CloseDelimited;
             if call.can_proceed() && !by_its_end {
@@ -109,7 +109,7 @@ impl<S: AsyncRead + Unpin> Answer<S> {
             }
             // Each chunk of a body comes after a line with the chunk's length.
             if self.unread.len() > HEAD_BYTES_MAX {
-                return Err(io::Error::other("a piece of the server's answer does not begin"));
+                return Err(io::Error::other("a chunk header in the server's response is too long"));
             }
             if used == 0 && length == 0 && self.stream.read_buf(&mut self.unread).await? == 0 {
                 return if by_its_end {

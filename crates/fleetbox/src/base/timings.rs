@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::base::mutex::unpoisoned;
 use crate::base::progress::{Progress, ProgressSink, Stage};
 
-/// How long each stage of a start took, in the order of the stages. For a VM that was already running there are only
-/// the first and the last stage.
+/// How long each stage of a VM's startup took, in order. If the VM was already running, only the first and last stages
+/// are included.
 ///
 /// ```no_run
 /// # async fn example() -> fleetbox::Result<()> {
@@ -24,13 +24,13 @@ use crate::base::progress::{Progress, ProgressSink, Stage};
 pub struct Timings(Vec<(Stage, Duration)>);
 
 impl Timings {
-    /// Each stage with the time until the next one began.
+    /// Returns each stage and its duration.
     #[must_use]
     pub fn stages(&self) -> Vec<(Stage, Duration)> {
         self.0.clone()
     }
 
-    /// The time from the call of `start` to the guest's first answer.
+    /// Returns the time from calling `start` until the guest first responded.
     #[must_use]
     pub fn total(&self) -> Duration {
         self.0.iter().map(|(_, took)| *took).fold(Duration::ZERO, Duration::saturating_add)

@@ -128,7 +128,7 @@ pub(crate) fn place(index: usize) -> Result<MemberAddress> {
         .and_then(|i| i.checked_add(FIRST_HOST))
     else {
         return Err(Error::refused(
-            format!("a cluster has at most {MEMBERS_MAX} members"),
+            format!("a cluster can have at most {MEMBERS_MAX} members"),
             "remove members, or use several clusters",
         ));
     };
@@ -232,7 +232,7 @@ pub(crate) fn check_listen_address(listen: std::net::SocketAddr, published: bool
     if published || listen.ip().is_loopback() {
         return Ok(());
     }
-    let hint = "use 127.0.0.1, or publish the port to everybody who reaches this host";
+    let hint = "use 127.0.0.1, or publish the port to expose it to anyone who can reach this host";
     Err(Error::refused(format!("{listen} is not a loopback address"), hint))
 }
 

@@ -9,7 +9,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::words::{Worded, words};
 
 words! {
-    /// The result of a check.
+    /// The result of a host check.
     #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
     #[serde(rename_all = "lowercase")]
     #[non_exhaustive]
@@ -18,7 +18,7 @@ words! {
         Good = "good",
         /// VMs boot, but more slowly or with fewer features.
         Limited = "limited",
-        /// No VM boots until this is fixed.
+        /// VMs cannot boot until this is fixed.
         Missing = "missing",
     }
 
@@ -26,7 +26,16 @@ words! {
     pub fn as_str;
 }
 
-/// A requirement of fleetbox, and whether the host meets it.
+/// One of fleetbox's host requirements, and whether the host meets it.
+///
+/// ```no_run
+/// # async fn example() -> fleetbox::Result<()> {
+/// for check in fleetbox::host::check().await {
+///     println!("{}: {} ({})", check.name, check.verdict, check.detail);
+/// }
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Check {
@@ -37,7 +46,7 @@ pub struct Check {
     pub name: &'static std::primitive::str,
     /// The result.
     pub verdict: Verdict,
-    /// The result of the check, as a sentence for people.
+    /// A human-readable description of the result.
     pub detail: String,
     /// How to fix it. `None` if the requirement is met.
     pub fix: Option<String>,
@@ -64,8 +73,8 @@ fn name<'de, D: serde::Deserializer<'de>>(from: D) -> Result<&'static str, D::Er
 }
 
 words! {
-    /// A feature of the host that a test needs. A test is skipped where the host does not have it, or fails if
-    /// `FLEETBOX_REQUIRE` names it.
+    /// A host feature that a test needs. If the host lacks the feature, the test is skipped, or fails if
+    /// `FLEETBOX_REQUIRE` lists it.
     ///
     /// ```
     /// use fleetbox::testing::Requirement;
@@ -74,15 +83,15 @@ words! {
     #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
     #[non_exhaustive]
     pub enum Requirement {
-        /// KVM works inside guests; it is [enabled](crate::VmBuilder::nested_virt) for the test's machines.
+        /// KVM works inside guests. Requiring this also [enables](crate::VmBuilder::nested_virt) it for the test's VMs.
         Nested = "nested",
-        /// Links between machines can be made slow or lossy. A network of the kernel needs packet sockets for that.
+        /// Links between VMs can be made slow or lossy. With kernel networking, this requires packet sockets.
         Netem = "netem",
-        /// Guests run on a working KVM, at the speed of the processor.
+        /// Guests run on KVM, at native CPU speed.
         Kvm = "kvm",
     }
 
-    /// The word for it in `requires(…)` and `FLEETBOX_REQUIRE`.
+    /// Returns the name used in `requires(…)` and `FLEETBOX_REQUIRE`.
     pub fn as_str;
 }
 

@@ -18,25 +18,26 @@ pub(crate) const MARK_BYTES_MAX: usize = 479;
 pub(crate) const RECORDING_MIB_MAX: u32 = 1024;
 
 words! {
-    /// How the guest kernel writes a workload's changes to the disk in one recording of a
-    /// [`CrashTest`](crate::testing::CrashTest). A real kernel may do any of the first three at any time.
+    /// How the guest kernel writes changes back to disk while a [`CrashTest`](crate::testing::CrashTest) records a
+    /// workload. A real kernel may behave like any of the first three models at any time.
     #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
     #[serde(rename_all = "lowercase")]
     #[non_exhaustive]
     pub enum CrashModel {
-        /// As late as it can. This finds a missing `fsync`.
+        /// Data is written back as late as possible. This finds a missing `fsync`.
         #[default]
         Lazy = "lazy",
-        /// Each system call before the next. This finds updates that are not atomic.
+        /// Each system call reaches the disk before the next one starts. This finds non-atomic updates.
         Eager = "eager",
-        /// Data at once, but without a flush, on a disk with slow flushes. This finds writes that nothing orders, and answers
-        /// that do not wait for their `fsync`.
+        /// Data is written back immediately but not flushed, and flushes are slow. This finds missing ordering between
+        /// writes, and acknowledgements sent before `fsync` completes.
         Reordered = "reordered",
-        /// Lazily, and without ext4's safety nets. A default ext4 may never produce these states.
+        /// Like `Lazy`, but with ext4's safeguards turned off. With default settings, ext4 may never produce these
+        /// states.
         Portable = "portable",
     }
 
-    /// Its word on the command line and in JSON.
+    /// Returns the name used on the command line and in JSON output.
     pub fn as_str;
 }
 
@@ -227,10 +228,10 @@ pub(crate) fn check_mount_point(path: &str) -> Result<()> {
             "it is too long, or contains a control character"
         }
         [] => "the root file system cannot be replaced",
-        ["proc" | "sys" | "dev" | "run", ..] => "the guest keeps no files on a disk there",
+        ["proc" | "sys" | "dev" | "run", ..] => "that part of the guest's file system is not stored on a disk",
         _ => return Ok(()),
     };
-    let hint = "give the program's data directory, such as /var/lib/postgresql";
+    let hint = "use the program's data directory, such as /var/lib/postgresql";
     Err(Error::refused(format!("cannot use {path:?} as the mount point"), hint).because(problem))
 }
 
@@ -240,6 +241,6 @@ pub(crate) fn recording_bytes(limit_mib: u32) -> Result<u64> {
     }
     Err(Error::refused(
         format!("a recording cannot have a limit of {limit_mib} MiB"),
-        format!("give 1 to {RECORDING_MIB_MAX} MiB"),
+        format!("use 1 to {RECORDING_MIB_MAX} MiB"),
     ))
 }

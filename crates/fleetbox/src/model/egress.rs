@@ -5,44 +5,52 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The destinations outside their cluster that members may reach, over TCP, UDP and ping, and by name.
-///
-/// Under every policy, a guest reaches only those ports of the host's loopback that were
-/// [asked for](crate::VmBuilder::host_port). It never reaches 0.0.0.0/8, 127.0.0.0/8, 169.254.0.0/16,
-/// 198.19.0.0/16, 224.0.0.0/4, 240.0.0.0/4, `::1`, `fe80::/10`, `fec0::/10` and `ff00::/8`, nor the addresses
-/// 100.100.100.200, 168.63.129.16, 192.0.0.192, `fd00:ec2::254`, `fd20:ce::254` and `fd00:c1::a9fe:a9fe`, where some clouds
-/// serve the host's secrets; and no name resolves to such an address for it. By default it does reach the
-/// host's other addresses and the networks around the host.
+/// The policy for outbound traffic: which destinations outside the cluster a guest can reach. It covers TCP, UDP, ping
+/// and name resolution.
 ///
 /// ```
 /// use fleetbox::Egress;
 /// let mirror = Egress::only(["deb.debian.org", "*.example.org", "192.0.2.0/24", "192.0.2.7:443"]);
 /// assert_eq!(mirror.to_string(), "only deb.debian.org *.example.org 192.0.2.0/24 192.0.2.7:443");
 /// ```
+///
+/// Under every policy, a guest can reach only the host loopback ports that you [expose](crate::VmBuilder::host_port).
+/// By default, it can reach the host's other addresses and the networks that the host is connected to.
+///
+/// The following addresses are always blocked, and names never resolve to them in a guest:
+///
+/// - 0.0.0.0/8, 127.0.0.0/8, 169.254.0.0/16, 198.19.0.0/16, 224.0.0.0/4 and 240.0.0.0/4;
+/// - `::1`, `fe80::/10`, `fec0::/10` and `ff00::/8`;
+/// - 100.100.100.200, 168.63.129.16, 192.0.0.192, `fd00:ec2::254`, `fd20:ce::254` and `fd00:c1::a9fe:a9fe`, where some
+///   cloud providers serve the host's secrets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Egress {
-    /// Everything that the host reaches, except for the addresses above. This is the default.
+    /// Allows everything that the host can reach, except the addresses that are always blocked. This is the default.
     #[default]
     Allow,
-    /// Nothing.
+    /// Blocks all outbound traffic.
     Deny,
-    /// Only the listed destinations. Each is a host name, `*.` and a name for all names below it, an address, or a network
-    /// in CIDR form; a colon and a number after it limit it to that port, and to TCP and UDP. An IPv6 address with a port
-    /// is in brackets: `[2001:db8::1]:443`. `host.fleetbox.internal` is the
-    /// host's loopback, of which only the ports that were asked for are reached.
+    /// Allows only the listed destinations.
     ///
-    /// A name allows the addresses that the host's name servers return for it when the holder asks them. Each address
-    /// is allowed for the lifetime of its record, and for at least a minute. A connection that was allowed stays open
-    /// afterwards. A public name (one with a dot that is not below `internal`, `local`, `test`, `lan` or the like) does
-    /// not allow a private address (RFC 1918, 100.64.0.0/10, `fc00::/7`) unless that address is listed, too. Names that are not
-    /// listed do not resolve.
+    /// Each entry is a host name, a wildcard such as `*.example.org`, an IP address, or a network in CIDR notation.
+    /// Append `:PORT` to restrict an entry to TCP and UDP on that port. An IPv6 address with a port needs brackets:
+    /// `[2001:db8::1]:443`. `host.fleetbox.internal` refers to the host's loopback interface, where only exposed ports
+    /// are reachable.
+    ///
+    /// Listing a name allows the addresses that the holder gets for it from the host's name servers. Each address is
+    /// allowed for the TTL of its DNS record, but for at least a minute, and established connections stay open after
+    /// that. Unlisted names do not resolve.
+    ///
+    /// A public name does not grant access to a private address (RFC 1918, 100.64.0.0/10, `fc00::/7`) unless that
+    /// address is also listed. A name is public if it contains a dot and is not under `internal`, `local`, `test`,
+    /// `lan` or a similar domain.
     Only(Vec<String>),
 }
 
 impl Egress {
-    /// [`Egress::Only`] with these destinations. They are checked when the policy is applied.
+    /// Creates an [`Egress::Only`] policy. The destinations are validated when the policy is applied.
     pub fn only<I: IntoIterator<Item: Into<String>>>(destinations: I) -> Self {
         Self::Only(destinations.into_iter().map(Into::into).collect())
     }

@@ -10,26 +10,26 @@ use super::egress::Egress;
 use super::impairment::{DiskImpairment, Impairment};
 use super::spec::Name;
 
-/// A fault that is active now.
+/// A currently active fault.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct FaultInfo {
-    /// The fault's number in its cluster. No number is used twice while members run.
+    /// The fault's ID within its cluster. IDs are not reused while any member is running.
     pub id: u64,
     /// The fault.
     #[serde(rename = "fault")]
     pub what: FaultKind,
-    /// The only network of the cluster that the fault concerns ([`Cluster::on_network`](crate::Cluster::on_network)); `None`
-    /// is all of them.
+    /// The network that the fault is restricted to (see [`Cluster::on_network`](crate::Cluster::on_network)), or `None`
+    /// for all networks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
-    /// Whether the fault was [kept](crate::FaultGuard::keep), and so outlives the process that caused it.
+    /// Whether the fault was [kept](crate::FaultGuard::keep), so that it outlives the process that injected it.
     pub kept: bool,
     /// The time since the fault began.
     pub age: Duration,
 }
 
-/// Prints the fault on one line, with the options of the command line.
+/// Formats the fault on one line, using CLI syntax.
 impl fmt::Display for FaultInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.what)?;
@@ -37,73 +37,72 @@ impl fmt::Display for FaultInfo {
     }
 }
 
-/// The kinds of faults in a cluster's network and disks. `Display` prints the fault on one line, with the options
-/// of the command line.
+/// A network or disk fault and its parameters. `Display` formats it on one line, using CLI syntax.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "what", rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum FaultKind {
-    /// [`Cluster::cut`](crate::Cluster::cut).
+    /// A one-way cut, injected by [`Cluster::cut`](crate::Cluster::cut).
     #[non_exhaustive]
     Cut {
-        /// The member whose frames do not arrive.
+        /// The sender whose frames are dropped.
         from: String,
-        /// The member that does not get those frames.
+        /// The VM that no longer receives the frames.
         to: String,
     },
-    /// [`Cluster::partition`](crate::Cluster::partition).
+    /// A network partition, injected by [`Cluster::partition`](crate::Cluster::partition).
     #[non_exhaustive]
     Partition {
-        /// The groups of members. The members of a group still reach one another.
+        /// The groups of VMs. VMs in the same group can still reach each other.
         groups: Vec<Vec<String>>,
     },
-    /// [`Cluster::isolate`](crate::Cluster::isolate).
+    /// A VM cut off from the others by [`Cluster::isolate`](crate::Cluster::isolate).
     #[non_exhaustive]
     Isolate {
-        /// The member that reaches no other.
+        /// The isolated VM.
         vm: String,
     },
-    /// [`Cluster::link`](crate::Cluster::link), or with a peer
+    /// A link impaired by [`Cluster::link`](crate::Cluster::link) or
     /// [`Cluster::link_between`](crate::Cluster::link_between).
     #[non_exhaustive]
     Link {
-        /// The member.
+        /// The affected VM.
         vm: String,
-        /// The member at the other end; `None` is everything but the host.
+        /// The VM at the other end, or `None` for every destination except the host.
         peer: Option<String>,
         /// The link's impairment.
         impairment: Impairment,
-        /// The seed of its random choices.
+        /// The seed for the impairment's random decisions.
         seed: u64,
     },
-    /// [`Vm::unplug`](crate::Vm::unplug).
+    /// A network cable disconnected by [`Vm::unplug`](crate::Vm::unplug).
     #[non_exhaustive]
     Unplug {
-        /// The member.
+        /// The affected VM.
         vm: String,
-        /// The network whose cards have no cable, or the MAC address of one card.
+        /// The network whose NICs are unplugged, or the MAC address of a single NIC.
         nic: String,
     },
-    /// [`Vm::disk`](crate::Vm::disk).
+    /// A slow or failing disk, injected through [`Vm::disk`](crate::Vm::disk).
     #[non_exhaustive]
     Disk {
-        /// The member.
+        /// The affected VM.
         vm: String,
         /// The disk's impairment.
         disk: DiskImpairment,
-        /// The name of a further disk; `None` is the root disk.
+        /// The name of an extra disk, or `None` for the root disk.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         name: Option<String>,
-        /// The only controller of the disk that is impaired, counted from 0; `None` is all.
+        /// The zero-based index of the affected controller, or `None` for all controllers.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         controller: Option<usize>,
     },
-    /// [`Cluster::egress`](crate::Cluster::egress).
+    /// An egress policy set by [`Cluster::egress`](crate::Cluster::egress).
     #[non_exhaustive]
     Egress {
-        /// The member that the policy is for; `None` is all members.
+        /// The VM that the policy applies to, or `None` for all members.
         vm: Option<String>,
-        /// The destinations that those members may reach.
+        /// The allowed destinations.
         policy: Egress,
     },
 }

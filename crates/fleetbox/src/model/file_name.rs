@@ -15,7 +15,7 @@ pub(crate) fn read<'de, D: Deserializer<'de>, T: DeserializeOwned>(from: D) -> R
     let words = value.as_array().map_or(std::slice::from_ref(&value), Vec::as_slice);
     let is_path = |word: &&str| word.contains('/') || [".", ".."].contains(word);
     match words.iter().filter_map(Value::as_str).find(is_path) {
-        Some(word) => Err(D::Error::custom(format_args!("{word:?} is not the name of a file"))),
+        Some(word) => Err(D::Error::custom(format_args!("{word:?} is not a valid file name"))),
         None => serde_json::from_value(value).map_err(D::Error::custom),
     }
 }
@@ -27,7 +27,7 @@ pub(crate) struct FileWord(pub String);
 impl<'de> Deserialize<'de> for FileWord {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         let word = Some(read::<D, String>(from)?).filter(|word| !word.is_empty());
-        word.map(Self).ok_or_else(|| D::Error::custom("the name of a file is empty"))
+        word.map(Self).ok_or_else(|| D::Error::custom("the file name is empty"))
     }
 }
 
@@ -50,7 +50,7 @@ mod tests {
         read(r#""layer-1.qcow2", "..x""#, "null").unwrap();
         for word in [r#""../a""#, r#""..""#, r#"".""#, r#""/etc/shadow""#, r#""a/b""#] {
             for bad in [read(word, "null"), read("", word)] {
-                assert!(bad.unwrap_err().to_string().contains("is not the name of a file"));
+                assert!(bad.unwrap_err().to_string().contains("is not a valid file name"));
             }
         }
     }

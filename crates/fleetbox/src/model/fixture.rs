@@ -22,12 +22,14 @@ const NEEDED: &[&str] = &[
 /// File systems of the guest's kernel, in which no directory can be made.
 const MADE_BY_KERNEL: &[&str] = &["/dev", "/proc", "/sys"];
 
-/// A directory of the host that a guest can read at a path of its own.
+/// A host directory that is made available read-only in a guest.
 ///
-/// Each start of the VM packs the directory into a read-only file system, which the guest mounts before anyone can log
-/// in. In the guest, regular files have mode 0444 and directories 0555, and root owns all of them. Symbolic links, hard
-/// links, times and holes are kept, and names may be any bytes. Other attributes are not kept. The start fails if the
-/// directory has anything that is not a file, directory or symbolic link, such as a socket.
+/// Each time the VM starts, the directory is packed into a read-only file system, which the guest mounts before logins
+/// are possible. In the guest, everything is owned by root, with mode 0444 for regular files and 0555 for directories.
+///
+/// Symbolic links, hard links, timestamps and holes in sparse files are preserved; other attributes are not. File names
+/// may contain arbitrary bytes. The VM fails to start if the directory contains anything other than files, directories
+/// and symbolic links, such as a socket.
 ///
 /// ```
 /// use fleetbox::Fixture;
@@ -45,25 +47,25 @@ pub struct Fixture {
 }
 
 impl Fixture {
-    /// The directory `host`, at the absolute path `guest` in guests. A relative `host` is relative to the working
-    /// directory. Both paths are checked when the VM is started.
+    /// Creates a fixture that mounts the directory `host` at the absolute path `guest`. A relative `host` path is
+    /// resolved against the working directory. Both paths are validated when the VM starts.
     pub fn new(host: impl Into<PathBuf>, guest: impl Into<String>) -> Self {
         Self { host: host.into(), guest: guest.into(), preserve_modes: false }
     }
 
-    /// Files and directories keep their permission bits: programs can be run, and only root can read what only the
-    /// owner may read. Set-user-ID, set-group-ID and sticky bits are not kept.
+    /// Preserves permission bits, so that executables can be run. Files that only their owner can read are then
+    /// readable only by root. Set-user-ID, set-group-ID and sticky bits are not preserved.
     #[must_use]
     pub fn preserve_modes(self) -> Self {
         Self { preserve_modes: true, ..self }
     }
 
-    /// The directory of the host, as it was given. It is absolute if the fixture comes from an existing VM.
+    /// Returns the host directory as it was specified. The path is absolute if the fixture comes from an existing VM.
     pub fn host(&self) -> &Path {
         &self.host
     }
 
-    /// The path of the fixture in guests.
+    /// Returns the mount point in the guest.
     pub fn guest(&self) -> &str {
         &self.guest
     }
@@ -81,8 +83,8 @@ impl<H: Into<PathBuf>, G: Into<String>> From<(H, G)> for Fixture {
     }
 }
 
-/// `HOST:GUEST`, or `HOST:GUEST:modes` to [preserve modes](Fixture::preserve_modes). The guest's path
-/// begins after the last `:` that a `/` follows. Docker's `ro` and `z` are accepted; `rw` is refused.
+/// Parses `HOST:GUEST`, or `HOST:GUEST:modes` to [preserve modes](Fixture::preserve_modes). The two paths are split at
+/// the last `:/`. Docker's `ro` and `z` options are accepted, but `rw` is rejected.
 impl FromStr for Fixture {
     type Err = Error;
     fn from_str(text: &str) -> Result<Self> {
@@ -137,7 +139,7 @@ impl FixtureSpec {
 pub(super) fn check(fixtures: &[FixtureSpec]) -> Result<()> {
     if fixtures.len() > FIXTURES_MAX {
         return Err(Error::refused(
-            format!("{} fixtures are too many: at most {FIXTURES_MAX} fit", fixtures.len()),
+            format!("too many fixtures: {} (the maximum is {FIXTURES_MAX})", fixtures.len()),
             "put several directories into one fixture",
         ));
     }
@@ -151,7 +153,7 @@ pub(super) fn check(fixtures: &[FixtureSpec]) -> Result<()> {
             let guest = fixture.guest.escape_debug();
             return Err(Error::refused(
                 format!("there are two fixtures at \"{guest}\" in the guest"),
-                "give each fixture a path of its own",
+                "give each fixture a different guest path",
             ));
         }
     }
@@ -169,9 +171,9 @@ pub(super) fn check_host(what: &str, host: &Path) -> Result<()> {
     let shown = host.to_string_lossy();
     Err(Error::new(
         ErrorKind::InvalidPath,
-        format!("a {what}'s path \"{}\" on the host {problem}", shown.escape_debug()),
+        format!("the {what}'s host path \"{}\" {problem}", shown.escape_debug()),
     )
-    .hint("give the path of a directory"))
+    .hint("specify the path of a directory"))
 }
 
 pub(super) fn check_guest(what: &str, guest: &str) -> Result<()> {
@@ -191,17 +193,17 @@ pub(super) fn check_guest(what: &str, guest: &str) -> Result<()> {
     } else if guest == "/" || NEEDED.contains(&guest) || guest == home {
         "is a directory the guest needs for itself".to_owned()
     } else if let Some(dir) = MADE_BY_KERNEL.iter().find(below) {
-        format!("is in {dir}, where nothing can be made")
+        format!("is in {dir}, where directories cannot be created")
     } else if Path::new(guest).starts_with(format!("{home}/.ssh")) {
-        "is the directory of the guest's SSH key".to_owned()
+        "is reserved for the guest's SSH key".to_owned()
     } else {
         return Ok(());
     };
     Err(Error::new(
         ErrorKind::InvalidPath,
-        format!("a {what}'s path \"{}\" in the guest {problem}", guest.escape_debug()),
+        format!("the {what}'s guest path \"{}\" {problem}", guest.escape_debug()),
     )
-    .hint("give an absolute path of its own, such as /srv/data"))
+    .hint("use a dedicated absolute path, such as /srv/data"))
 }
 
 /// Removes repeated and trailing slashes from an absolute path.
@@ -268,7 +270,7 @@ mod tests {
         refused(&[("/a", "/srv/x"), ("/b", "/srv//x/")], ErrorKind::InvalidSpec, "/srv/x");
         let many: Vec<String> = (0..=FIXTURES_MAX).map(|n| format!("/srv/{n}")).collect();
         let many: Vec<_> = many.iter().map(|guest| ("/a", guest.as_str())).collect();
-        refused(&many, ErrorKind::InvalidSpec, "16 fit");
+        refused(&many, ErrorKind::InvalidSpec, "the maximum is 16");
     }
 
     #[test]

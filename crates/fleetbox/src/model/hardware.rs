@@ -29,7 +29,7 @@ words! {
         Bios = "bios",
     }
 
-    /// The word used by `--firmware`.
+    /// Returns the name used by `--firmware`.
     pub fn as_str;
 }
 
@@ -80,8 +80,8 @@ pub(super) fn check(spec: &VmSpec) -> Result<()> {
     let is_odd = |text: &String| text.is_empty() || text.contains('\0');
     let (cpus, memory_mib) = (spec.cpus, spec.memory_mib);
     if let Some(other) = hardware.topology.map(product).filter(|other| *other != cpus) {
-        let message = format!("the machine has {cpus} CPUs, but their topology has {other}");
-        return Err(Error::refused(message, "give only the topology"));
+        let message = format!("the VM has {cpus} CPUs, but its CPU topology adds up to {other}");
+        return Err(Error::refused(message, "set only the topology, and omit the CPU count"));
     }
     if !cpus.is_multiple_of(nodes) || !memory_mib.is_multiple_of(nodes) {
         let message = format!(
@@ -94,13 +94,13 @@ pub(super) fn check(spec: &VmSpec) -> Result<()> {
         ("only x86 guests have a BIOS", "use uefi")
     } else if hardware.firmware.is_some() && !super::spec::is_default(&spec.kernel) {
         (
-            "with a firmware the image's boot loader chooses the kernel and its arguments",
-            "give either the firmware or the kernel's options",
+            "when firmware is set, the image's boot loader chooses the kernel and its arguments",
+            "use either the firmware option or the kernel options",
         )
     } else if hardware.smbios_strings.iter().chain(&hardware.cpu_model).any(is_odd) {
-        ("an SMBIOS string or the CPU model is empty or has a zero byte", "give plain text")
+        ("an SMBIOS string or the CPU model is empty or contains a NUL byte", "use non-empty text without NUL bytes")
     } else if hardware.rtc_base_s.is_some_and(|seconds| seconds >= RTC_SECONDS_END) {
-        ("the real-time clock cannot show that time", "give one of the years 1970 to 9999")
+        ("the real-time clock cannot be set to that time", "use a year from 1970 to 9999")
     } else {
         return Ok(());
     };

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::spec::Arch;
 
-/// An image that can be used, as [`list`](crate::images::list) reports it.
+/// Information about an image, as returned by [`list`](crate::images::list).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ImageInfo {
@@ -18,14 +18,14 @@ pub struct ImageInfo {
     pub snapshot: String,
     /// The size of the disk that a guest sees, in bytes; `None` until the image is cached.
     pub size_bytes: Option<u64>,
-    /// The space that the image takes on the host's disk, in bytes.
+    /// The disk space that the image uses on the host, in bytes.
     pub disk_bytes: u64,
     /// Whether the image is cached, and where it came from.
     pub state: ImageState,
-    /// The time at which the image was made or fetched, or last found to be the newest at its URL: RFC 3339, in UTC.
+    /// When the image was created, downloaded, or last confirmed to be up to date with its URL (RFC 3339, UTC).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub created_at: Option<String>,
-    /// The image that a derived image was made from, as the caller named it.
+    /// The base image of a derived image, as the caller specified it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,
     /// The raw disk, or the topmost layer of a derived image; `None` until the image is cached.
@@ -37,21 +37,21 @@ pub struct ImageInfo {
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum ImageState {
-    /// It was fetched, and checked against its published checksum if there is one.
+    /// The image was downloaded, and verified against its published checksum if there is one.
     Cached,
-    /// It was built on this host from packages.
+    /// The image was built from packages on this host.
     Built,
-    /// It was imported with [`import`](crate::images::import).
+    /// The image was imported with [`import`](crate::images::import).
     Imported,
-    /// It was made from another image by steps, as [`ImageRecipe`](crate::ImageRecipe) describes.
+    /// The image was derived from another image with an [`ImageRecipe`](crate::ImageRecipe).
     Derived,
-    /// It is published, and is fetched when it is first used.
+    /// The image is published and will be downloaded on first use.
     Available,
-    /// Its record cannot be read; [`unusable`](crate::unusable) says why.
+    /// The image's record cannot be read. Call [`unusable`](crate::unusable) for the reason.
     Unusable,
 }
 
-/// The options of [`build`](crate::images::build). By default the disk is as large as the published image's.
+/// Options for [`build`](crate::images::build). By default, the disk is the same size as in the published image.
 ///
 /// ```
 /// use fleetbox::images::BuildOptions;
@@ -66,21 +66,22 @@ pub struct BuildOptions {
 }
 
 impl BuildOptions {
-    /// Sets the alias of the built image; the default is the alias that is built. It may have lowercase letters,
-    /// digits, dots, hyphens and underscores, and must not be the name of a published image.
+    /// Sets the alias for the new image. It may contain lowercase letters, digits, dots, hyphens and underscores, and
+    /// must not be the name of a published image. Default: the alias being built.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self
     }
 
-    /// Installs one more Debian package and its dependencies. The image then needs a [`name`](Self::name) of its own,
-    /// because the name of a release stands for the plain release. The disk has about 3 GiB more room.
+    /// Installs an additional Debian package and its dependencies. You must then also set a [`name`](Self::name),
+    /// because a release's alias always refers to the unmodified release. An image with additional packages gets about
+    /// 3 GiB more disk space.
     pub fn package(mut self, name: impl Into<String>) -> Self {
         self.packages.push(name.into());
         self
     }
 
-    /// Takes all packages from this Debian mirror instead of the host's sources.
+    /// Downloads all packages from this Debian mirror instead of the host's package sources.
     pub fn mirror(mut self, url: impl Into<String>) -> Self {
         self.mirror = Some(url.into());
         self

@@ -10,7 +10,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::words::{Worded, words};
 
 words! {
-    /// A direction of a link, as the machine sees it.
+    /// The direction of traffic on a link, from the VM's point of view.
     ///
     /// ```
     /// assert_eq!(fleetbox::Direction::Out.as_str(), "out");
@@ -18,13 +18,13 @@ words! {
     #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum Direction {
-        /// What the machine sends.
+        /// Traffic that the VM sends.
         Out = "out",
-        /// What the machine gets.
+        /// Traffic that the VM receives.
         In = "in",
     }
 
-    /// The word used by `--direction`.
+    /// Returns the name used by `--direction`.
     pub fn as_str;
 }
 
@@ -32,39 +32,38 @@ impl FromStr for Direction {
     type Err = Error;
     fn from_str(text: &str) -> Result<Self> {
         Self::of_word(text).ok_or_else(|| {
-            let message = format!("\"{}\" is no direction", text.escape_debug());
+            let message = format!("\"{}\" is not a valid direction", text.escape_debug());
             Error::new(ErrorKind::InvalidSetting, message).hint("use out or in")
         })
     }
 }
 
-/// The impairment of a link, for frames in each direction. By default it does nothing.
+/// The latency, loss and other impairments applied to a link's frames in each direction. The default has no effect.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct Impairment {
-    /// The delay of each frame.
+    /// The delay added to each frame.
     pub latency: Duration,
-    /// The most by which a frame's delay differs from `latency`, up or down.
+    /// The maximum deviation from `latency`, in either direction.
     pub jitter: Duration,
-    /// The share of frames that are lost, from 0 to 1.
+    /// The fraction of frames that are dropped, from 0 to 1.
     pub loss: f64,
-    /// The share of frames that arrive twice, from 0 to 1.
+    /// The fraction of frames that are duplicated, from 0 to 1.
     pub duplicate: f64,
-    /// The share of frames that the next one overtakes, from 0 to 1.
+    /// The fraction of frames that arrive after the following frame, from 0 to 1.
     pub reorder: f64,
-    /// The share of frames that arrive with one wrong bit, from 0 to 1.
+    /// The fraction of frames that arrive with one bit flipped, from 0 to 1.
     pub corrupt: f64,
-    /// The largest IP packet, in bytes, that the link carries. Larger ones are lost, and nobody is told; `None` is no
-    /// limit.
+    /// The maximum IP packet size in bytes, or `None` for no limit. Larger packets are silently dropped.
     pub mtu: Option<u32>,
-    /// The only direction that is impaired; `None` is both.
+    /// The direction to impair, or `None` for both.
     pub direction: Option<Direction>,
-    /// The link's bandwidth in units of 1000 bits per second; `None` is unlimited.
+    /// The bandwidth limit in kbit/s (1000 bits per second), or `None` for no limit.
     pub bandwidth_kbit_per_s: Option<u64>,
 }
 
-/// Prints the options of the command line.
+/// Formats the impairment as CLI options.
 impl fmt::Display for Impairment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut parts = Vec::new();
@@ -105,25 +104,25 @@ impl fmt::Display for Impairment {
     }
 }
 
-/// The impairment of a disk, for the guest's requests. By default it does nothing.
+/// The throttling and errors applied to a guest's disk requests. The default has no effect.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct DiskImpairment {
-    /// The most requests that the disk serves in a second; `None` is unlimited.
+    /// The maximum number of requests per second, or `None` for no limit.
     pub iops: Option<u64>,
-    /// The most KiB that the disk reads and writes in a second, together; `None` is unlimited.
+    /// The maximum combined read and write throughput in KiB/s, or `None` for no limit.
     pub kib_per_s: Option<u64>,
     /// Whether every read fails.
     pub read_errors: bool,
     /// Whether every write and discard fails. Flushes do not fail.
     pub write_errors: bool,
-    /// How much longer each flush of a durable disk takes.
+    /// The delay added to each flush of a durable disk.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub flush_delay: Option<Duration>,
 }
 
-/// Prints the options of the command line.
+/// Formats the impairment as CLI options.
 impl fmt::Display for DiskImpairment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut parts = Vec::new();

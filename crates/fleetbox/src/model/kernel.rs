@@ -62,8 +62,8 @@ impl KernelSpec {
             && (self.argument("init").is_some() || self.args.split(' ').any(|word| word == "--"))
         {
             return Err(Error::refused(
-                "a lean boot has an init of its own",
-                "leave out `init=` and `--` from the kernel's arguments",
+                "a lean boot uses its own init",
+                "remove `init=` and `--` from the kernel arguments",
             ));
         }
         if let Some(name) =
@@ -78,8 +78,8 @@ impl KernelSpec {
             return Ok(());
         }
         Err(Error::refused(
-            "the kernel's arguments have a character that is not printable ASCII",
-            "separate them by spaces",
+            "the kernel arguments contain a character that is not printable ASCII",
+            "separate the arguments with spaces",
         ))
     }
 }

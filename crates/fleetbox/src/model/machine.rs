@@ -8,7 +8,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::words::{Worded, words};
 
 words! {
-    /// The program that runs machines.
+    /// The virtual machine monitor (VMM) that runs a VM.
     ///
     /// ```
     /// use fleetbox::Backend;
@@ -22,21 +22,21 @@ words! {
         /// cloud-hypervisor, on Linux with KVM.
         #[serde(rename = "cloud-hypervisor")]
         CloudHypervisor = "cloud-hypervisor",
-        /// QEMU, on KVM where that works and by software emulation elsewhere.
+        /// QEMU, using KVM where available and software emulation otherwise.
         Qemu = "qemu",
-        /// Apple's Virtualization.framework, on macOS 14 and later. It needs nothing installed.
+        /// Apple's Virtualization.framework, on macOS 14 and later. There is nothing to install.
         Vz = "vz",
-        /// A process that answers SSH instead of a machine, for tests of coordination. It needs the feature
-        /// `unstable-fake` and is never chosen automatically.
+        /// A process that serves SSH in place of a real VM, for testing coordination logic. It requires the
+        /// `unstable-fake` feature and is never selected automatically.
         Fake = "fake",
     }
 
-    /// The word used in `FLEETBOX_BACKEND` and `--backend`.
+    /// Returns the name used in `FLEETBOX_BACKEND` and `--backend`.
     pub fn as_str;
 }
 
 words! {
-    /// What carries the frames of a cluster's machines. All promises of a network hold on both.
+    /// How a cluster's network is implemented. Both kinds provide the same guarantees.
     ///
     /// ```
     /// use fleetbox::NetworkKind;
@@ -46,16 +46,16 @@ words! {
     #[serde(rename_all = "snake_case")]
     #[non_exhaustive]
     pub enum NetworkKind {
-        /// The kernel: a network namespace with a bridge, and a tap for each machine. It is the fastest, and needs
-        /// `/dev/net/tun` and user namespaces or root.
+        /// Kernel networking: a network namespace with a bridge and one tap device per VM. This is the faster kind. It
+        /// requires `/dev/net/tun`, and either user namespaces or root.
         #[default]
         Kernel = "kernel",
-        /// A switch in the process that holds the cluster, and a socket for each machine. It needs no privilege, and
-        /// does not run with cloud-hypervisor.
+        /// A userspace switch in the cluster's holder process, with one socket per VM. It requires no privileges, but
+        /// does not work with cloud-hypervisor.
         Switch = "switch",
     }
 
-    /// The word used in `FLEETBOX_NETWORK`.
+    /// Returns the name used in `FLEETBOX_NETWORK`.
     pub fn as_str;
 }
 
@@ -69,9 +69,9 @@ impl FromStr for NetworkKind {
     }
 }
 
-/// The abilities of a [`Backend`] beyond those that every backend has.
+/// The optional features that a [`Backend`] supports.
 ///
-/// A call that needs something the backend lacks fails with [`ErrorKind::Unsupported`] before any work.
+/// A call that needs an unsupported feature fails with [`ErrorKind::Unsupported`] before doing any work.
 ///
 /// ```
 /// use fleetbox::Backend;
@@ -85,9 +85,9 @@ pub struct Capabilities {
     pub pause: bool,
     /// [`Vm::set_balloon_mib`](crate::Vm::set_balloon_mib).
     pub balloon: bool,
-    /// [`Vm::clock_jump`](crate::Vm::clock_jump): guests have a clock of their own.
+    /// [`Vm::clock_jump`](crate::Vm::clock_jump): each guest has its own clock.
     pub clock: bool,
-    /// [`Vm::fill_disk`](crate::Vm::fill_disk): guests have a disk of their own.
+    /// [`Vm::fill_disk`](crate::Vm::fill_disk): each guest has its own disk.
     pub disk_fill: bool,
     /// [`Vm::disk`](crate::Vm::disk): a disk can be slow or fail.
     pub disk_faults: bool,
@@ -95,11 +95,11 @@ pub struct Capabilities {
     pub unplug: bool,
     /// [`Vm::attach_nic`](crate::Vm::attach_nic) and [`Vm::detach_nic`](crate::Vm::detach_nic).
     pub hot_plug: bool,
-    /// A power cut of a [durable](crate::VmBuilder::durable) VM loses all writes that the guest did not flush.
-    /// Without this capability only what the guest had not yet written to its disk is lost.
+    /// Cutting the power to a [durable](crate::VmBuilder::durable) VM loses all unflushed writes. Without this
+    /// capability, a power cut loses only the data that the guest had not yet sent to its disk.
     pub disk_loss: bool,
-    /// [`Vm::snapshot`](crate::Vm::snapshot), and what is made from snapshots: forks and
-    /// [warm](crate::VmBuilder::warm) starts.
+    /// [`Vm::snapshot`](crate::Vm::snapshot) and the features built on it: forks and [warm](crate::VmBuilder::warm)
+    /// starts.
     pub snapshot: bool,
     /// [`VmBuilder::disk`](crate::VmBuilder::disk), [`Vm::attach_disk`](crate::Vm::attach_disk) and
     /// [`Vm::grow_disk_gib`](crate::Vm::grow_disk_gib).
@@ -109,7 +109,7 @@ pub struct Capabilities {
     pub hardware: bool,
     /// [`VmBuilder::gdb`](crate::VmBuilder::gdb) and [`Vm::dump_memory`](crate::Vm::dump_memory).
     pub debug: bool,
-    /// [`Console::write`](crate::Console::write). Every backend's console can be read.
+    /// [`Console::write`](crate::Console::write). Reading the console works on every backend.
     pub console: bool,
     /// [`VmBuilder::mount`](crate::VmBuilder::mount).
     pub mounts: bool,
@@ -125,8 +125,8 @@ pub struct Capabilities {
 }
 
 words! {
-    /// A capability that a machine's backend must have. [`VmBuilder::needs`](crate::VmBuilder::needs) asks for it.
-    /// `Display` shows it in words.
+    /// A backend feature that a VM can require with [`VmBuilder::needs`](crate::VmBuilder::needs). `Display` prints a
+    /// short description.
     ///
     /// ```
     /// use fleetbox::{Backend, Capability};
@@ -142,22 +142,22 @@ words! {
         /// [`Capabilities::disk_loss`].
         DiskLoss = "disk_loss" => "disks that lose unflushed writes at a power cut",
         /// [`Capabilities::hot_plug`].
-        HotPlug = "hot_plug" => "network cards that are attached while a machine runs",
+        HotPlug = "hot_plug" => "hot-pluggable NICs",
         /// [`Capabilities::snapshot`].
         Snapshot = "snapshot" => "snapshots",
         /// [`Capabilities::disks`].
-        Disks = "disks" => "further disks",
+        Disks = "disks" => "extra disks",
         /// [`Capabilities::hardware`].
-        Hardware = "hardware" => "settings for firmware, processors and TPM",
+        Hardware = "hardware" => "firmware, CPU and TPM settings",
         /// [`Capabilities::debug`].
-        Debug = "debug" => "ways to debug a kernel",
+        Debug = "debug" => "kernel debugging",
         /// [`Capabilities::console`].
-        Console = "console" => "input to the console",
+        Console = "console" => "console input",
         /// [`Capabilities::mounts`].
         Mounts = "mounts" => "live mounts",
     }
 
-    /// The name of its field in [`Capabilities`].
+    /// Returns the name of the corresponding field in [`Capabilities`].
     pub fn as_str;
 }
 
@@ -173,7 +173,7 @@ impl FromStr for Capability {
 }
 
 impl Capabilities {
-    /// Whether this capability is among them.
+    /// Returns whether the capability is supported.
     #[must_use]
     pub const fn has(&self, capability: Capability) -> bool {
         match capability {
@@ -202,7 +202,7 @@ pub(crate) enum FirmwareKind {
 }
 
 impl Backend {
-    /// The abilities of this backend. The answer is constant and asks no machine.
+    /// Returns the features that this backend supports. The result is a constant; no VM is queried.
     #[must_use]
     pub const fn capabilities(self) -> Capabilities {
         match self {

@@ -10,7 +10,7 @@ use crate::base::error::{Error, Result};
 /// The most live mounts of a VM. They are the functions of one PCI device.
 const MOUNTS_MAX: usize = 8;
 
-/// A directory of the host that a guest has [mounted](crate::VmBuilder::mount).
+/// A host directory that is [mounted](crate::VmBuilder::mount) live in a guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct LiveMount {
@@ -18,7 +18,7 @@ pub struct LiveMount {
     pub host: PathBuf,
     /// The absolute path in the guest.
     pub guest: String,
-    /// Whether the guest is kept from changing anything.
+    /// Whether the mount is read-only for the guest.
     pub read_only: bool,
 }
 
@@ -32,16 +32,16 @@ impl LiveMount {
 /// Refuses mounts that no guest with these fixtures can have.
 pub(super) fn check(mounts: &[LiveMount], fixtures: &[FixtureSpec]) -> Result<()> {
     if mounts.len() > MOUNTS_MAX {
-        let message = format!("{} mounts are too many: at most {MOUNTS_MAX} fit", mounts.len());
-        return Err(Error::refused(message, "mount a directory that has several of them"));
+        let message = format!("too many mounts: {} (the maximum is {MOUNTS_MAX})", mounts.len());
+        return Err(Error::refused(message, "mount a parent directory that contains several of them"));
     }
     let mut taken: Vec<&String> = fixtures.iter().map(|fixture| &fixture.guest).collect();
     for LiveMount { host, guest, .. } in mounts {
         fixture::check_host("mount", host)?;
         fixture::check_guest("mount", guest)?;
         if taken.contains(&guest) {
-            let message = format!("two directories would be at {guest:?} in the guest");
-            return Err(Error::refused(message, "give each a path of its own"));
+            let message = format!("two directories would be mounted at {guest:?} in the guest");
+            return Err(Error::refused(message, "give each one a different guest path"));
         }
         taken.push(guest);
     }

@@ -20,10 +20,10 @@ const BARE: &str = "bare";
 const MTU_MIN: u32 = 1280;
 const MTU_MAX: u32 = 65_520;
 
-/// A further network card of a VM, for [`VmBuilder::nic`](crate::VmBuilder::nic).
+/// An extra NIC, for use with [`VmBuilder::nic`](crate::VmBuilder::nic).
 ///
-/// Its text form, which the command takes, is the network's name, and then after a colon `bare` for a card without an
-/// address, `mtu=BYTES` and `mac=ADDRESS`, separated by commas.
+/// A NIC can also be parsed from the syntax that the CLI uses: a network name, optionally followed by a colon and
+/// comma-separated options. The options are `bare` (no IP address), `mtu=BYTES` and `mac=ADDRESS`.
 ///
 /// ```
 /// use fleetbox::Nic;
@@ -42,29 +42,30 @@ pub struct Nic {
 }
 
 impl Nic {
-    /// A card on the cluster's network with that name, with an address of its own there.
+    /// Creates a NIC with its own IP address on the named cluster network.
     #[must_use]
     pub fn on(network: impl Into<String>) -> Self {
         Self { network: network.into(), bare: false, mtu: None, mac: None }
     }
 
-    /// Gives the card no address, and lets the guest send from any: for bonds, bridges, routers and DHCP servers.
+    /// Leaves the NIC without an IP address, and lets the guest send from any address. Use this for bonds, bridges,
+    /// routers and DHCP servers.
     #[must_use]
     pub fn without_address(mut self) -> Self {
         self.bare = true;
         self
     }
 
-    /// Sets the size of the largest packet that the guest sends there, in bytes, from 1280 to 65,520. Default: 1500. The
-    /// network itself carries packets of any size.
+    /// Sets the NIC's MTU in the guest, from 1280 to 65,520 bytes. Default: 1500. The network itself carries packets of
+    /// any size.
     #[must_use]
     pub fn mtu(mut self, bytes: u32) -> Self {
         self.mtu = Some(bytes);
         self
     }
 
-    /// Sets the card's MAC address, such as `02:00:00:00:00:07`. No other card of the cluster may have it. Default: an
-    /// address that follows from the VM's place in the cluster.
+    /// Sets the MAC address, such as `02:00:00:00:00:07`. It must be unique within the cluster. Default: derived from
+    /// the VM's position in the cluster.
     #[must_use]
     pub fn mac(mut self, address: impl Into<String>) -> Self {
         self.mac = Some(address.into().to_ascii_lowercase());
@@ -73,7 +74,7 @@ impl Nic {
 }
 
 impl From<&str> for Nic {
-    /// Reads the text form. If it is invalid, the start fails and says why.
+    /// Parses a NIC specification. If it is invalid, the error is reported when the VM starts.
     fn from(text: &str) -> Self {
         Self::read(text).unwrap_or_else(|_| Self::on(text))
     }
@@ -110,7 +111,7 @@ impl Nic {
                 }
                 (_, Some(("mac", address))) => Ok(nic.mac(address)),
                 _ => Err(Error::refused(
-                    format!("\"{}\" is not a network card", text.escape_debug()),
+                    format!("\"{}\" is not a valid NIC specification", text.escape_debug()),
                     "write NETWORK, or with options NETWORK:bare,mtu=9000,mac=02:00:00:00:00:07",
                 )),
             },
@@ -144,22 +145,22 @@ pub(super) fn check_slots(slots: u8) -> Result<()> {
     if slots <= SLOTS_MAX {
         return Ok(());
     }
-    let message = format!("{slots} slots for network cards are too many");
-    Err(Error::refused(message, format!("give a VM at most {SLOTS_MAX}")))
+    let message = format!("too many NIC slots: {slots}");
+    Err(Error::refused(message, format!("a VM can have at most {SLOTS_MAX}")))
 }
 
 /// Refuses cards that no VM can have.
 pub(crate) fn check(nics: &[Nic]) -> Result<()> {
     if nics.len() > NICS_MAX {
-        let message = format!("{} further network cards are too many", nics.len());
-        return Err(Error::refused(message, format!("give a VM at most {NICS_MAX}")));
+        let message = format!("too many extra NICs: {}", nics.len());
+        return Err(Error::refused(message, format!("a VM can have at most {NICS_MAX}")));
     }
     for (at, nic) in nics.iter().enumerate() {
         let network = Name::new(&nic.network)?;
         if [IPV6, MAIN_NETWORK].contains(&network.as_str()) {
-            let message = format!("no further network can be called {network}");
-            let hint = "use another name, such as back: members' names have the label ip6, and main is the network that \
-                        every member is on";
+            let message = format!("an extra network cannot be named {network}");
+            let hint = "use another name, such as back; ip6 is reserved for IPv6 host names, and main is the \
+                network that every VM is on";
             return Err(Error::refused(message, hint));
         }
         check_mtu(nic.mtu)?;
@@ -168,13 +169,13 @@ pub(crate) fn check(nics: &[Nic]) -> Result<()> {
         }
         let earlier = &nics[..at];
         if nic.mac.is_some() && earlier.iter().any(|other| other.mac == nic.mac) {
-            let message = format!("two network cards have the MAC address {}", given(nic));
-            return Err(Error::refused(message, "give each card an address of its own"));
+            let message = format!("two NICs have the MAC address {}", given(nic));
+            return Err(Error::refused(message, "give each NIC a unique address"));
         }
         let is_same = |other: &Nic| !other.bare && other.network == nic.network;
         if !nic.bare && earlier.iter().any(is_same) {
             return Err(Error::refused(
-                format!("two network cards have an address on the network {network}"),
+                format!("two NICs have an address on the network {network}"),
                 format!("write {network}:{BARE}, or `without_address`, for one of them"),
             ));
         }
@@ -196,8 +197,8 @@ fn check_mac(text: &str) -> Result<()> {
     match address::mac(text).filter(|mac| is_for_guests(mac) && is_plain(mac)) {
         Some(_) => Ok(()),
         None => Err(Error::refused(
-            format!("\"{}\" is not a MAC address that a card can have", text.escape_debug()),
-            "use one of your own, such as 02:00:00:00:00:07",
+            format!("\"{}\" is not a valid MAC address for a NIC", text.escape_debug()),
+            "use a locally administered address, such as 02:00:00:00:00:07",
         )),
     }
 }
@@ -214,24 +215,24 @@ pub(crate) struct PlacedNic {
     pub mtu: Option<u32>,
 }
 
-/// The frames that passed a network card since its machine was started.
+/// Traffic counters for one NIC since its VM started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct NicTraffic {
     /// The VM.
     pub vm: String,
-    /// The network that the card is on; `main` is the one that every VM is on.
+    /// The network that the NIC is connected to. Every VM is on `main`.
     pub network: String,
-    /// The card's MAC address.
+    /// The NIC's MAC address.
     pub mac: String,
-    /// How many frames the guest sent. A segment that the guest's kernel leaves for the card to split counts as one.
+    /// The number of frames that the guest sent. With segmentation offload, an unsplit segment counts as one frame.
     pub sent: u64,
-    /// How many frames the guest got.
+    /// The number of frames that the guest received.
     pub received: u64,
-    /// How many frames were lost because the guest did not take them.
+    /// The number of frames that were lost because the guest did not accept them.
     pub lost: u64,
-    /// How many of the guest's packets the gateway dropped for lack of room, for example because the guest has too many
-    /// connections. Name queries beyond the guest's share are not counted.
+    /// The number of guest packets that the gateway dropped for lack of capacity, for example because the guest has too
+    /// many connections. DNS queries over the guest's quota are not counted.
     pub dropped: u64,
 }
 
@@ -268,7 +269,7 @@ pub(crate) fn numbers(
         };
         let number = number.ok_or_else(|| {
             let message =
-                format!("a cluster has at most {} further networks", address::NETWORK_MAX);
+                format!("a cluster can have at most {} extra networks", address::NETWORK_MAX);
             Error::refused(message, "use fewer networks, or several clusters")
         })?;
         known.push((nic.network.clone(), number));

@@ -211,8 +211,9 @@ impl FromStr for Destination {
     fn from_str(text: &str) -> Result<Self> {
         let refused = |why: &str| {
             Error::refused(
-                format!("\"{}\" is not a destination: {why}", text.escape_debug()),
-                "give a host name (example.org), all names below one (*.example.org), an address or a network (10.0.0.0/8, 2001:db8::/32), each with or without a port (:443, after an IPv6 address in brackets: [2001:db8::1]:443)",
+                format!("\"{}\" is not a valid destination: {why}", text.escape_debug()),
+                "use a host name (example.org), a wildcard (*.example.org), an address or a network (10.0.0.0/8, \
+                 2001:db8::/32), optionally with a port (example.org:443, [2001:db8::1]:443)",
             )
         };
         let (place, port) = match text.rsplit_once(':') {
@@ -220,7 +221,7 @@ impl FromStr for Destination {
             Some((rest, _)) if rest.contains(':') && !rest.ends_with(']') => (text, None),
             Some((place, port)) => match port.parse::<u16>() {
                 Ok(port) if port > 0 => (place, Some(port)),
-                _ => return Err(refused("the port is not from 1 to 65535")),
+                _ => return Err(refused("the port must be from 1 to 65535")),
             },
             None => (text, None),
         };
@@ -260,8 +261,8 @@ impl FromStr for Destination {
 fn at_network(text: &str, network: IpNet, port: Option<u16>) -> Result<Destination> {
     if !has_reachable(&network) {
         return Err(Error::refused(
-            format!("\"{text}\" cannot be allowed: guests reach nothing there"),
-            "for a service on the host's loopback, ask for its `host_port` and allow host.fleetbox.internal",
+            format!("\"{text}\" cannot be allowed: these addresses are always blocked for guests"),
+            "for a service on the host's loopback, set `host_port` and allow host.fleetbox.internal",
         ));
     }
     Ok(Destination { place: DestinationPlace::Network(network), port })

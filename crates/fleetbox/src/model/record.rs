@@ -101,7 +101,8 @@ impl VmRecord {
     /// Where a hint may send a reader for the console of a failed boot.
     pub(crate) fn console_place(&self) -> String {
         if self.ephemeral {
-            return "the console above (the machine's log goes with it; a test's report has a copy)".to_owned();
+            return "the console above (the log is deleted with the VM, but a test's failure bundle keeps a \
+                copy)".to_owned();
         }
         format!("`fleetbox logs {}`", self.name)
     }
@@ -156,21 +157,21 @@ impl Maker {
     /// Says why this monitor and host cannot restore what `made` has saved, or returns `None` if they can.
     pub(crate) fn differs(&self, made: &Maker) -> Option<String> {
         let pairs = [
-            ("the monitor is", &self.program, &made.program),
+            ("the VMM is", &self.program, &made.program),
             ("the processor or kernel is", &self.host, &made.host),
         ];
         if self.backend != made.backend {
             return Some(format!(
-                "it was made with {}, and this host uses {}",
+                "it was created with {}, but this host uses {}",
                 made.backend, self.backend
             ));
         }
         let told = pairs.iter().find(|(_, here, there)| here != there);
         if let Some((what, here, there)) = told {
-            return Some(format!("{what} {here}, and was {there}"));
+            return Some(format!("{what} {here}, but was {there}"));
         }
         (self.machine != made.machine)
-            .then(|| "the monitor would build a different machine".to_owned())
+            .then(|| "the VMM would configure the VM differently".to_owned())
     }
 }
 

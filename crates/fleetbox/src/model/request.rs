@@ -94,15 +94,15 @@ pub(crate) struct ClusterPlan {
 
 pub(crate) fn too_many(cluster: &Name, count: usize) -> Error {
     Error::refused(
-        format!("{count} members are too many for the cluster {cluster}: {MEMBERS_MAX} fit"),
-        "use several clusters; each has a network of its own",
+        format!("too many members for the cluster {cluster}: {count} (the maximum is {MEMBERS_MAX})"),
+        "use several clusters; each gets its own network",
     )
 }
 
 pub(crate) fn nobody() -> Error {
     Error::refused(
         "a cluster needs at least one member",
-        "give a size of 1 or more, or names of members",
+        "set a size of 1 or more, or list the member names",
     )
 }
 

@@ -20,7 +20,7 @@ use super::user_data::UserData;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::words::words;
 
-/// The image of a VM if the caller names none.
+/// The image used when none is specified.
 pub const DEFAULT_IMAGE: &str = "debian-12";
 /// Default number of virtual CPUs.
 pub const DEFAULT_CPUS: u32 = 2;
@@ -28,7 +28,7 @@ pub const DEFAULT_CPUS: u32 = 2;
 pub const DEFAULT_MEMORY_MIB: u32 = 4096;
 /// Default disk size in GiB.
 pub const DEFAULT_DISK_GIB: u32 = 20;
-/// The user that every guest has. It may use sudo without a password.
+/// The user account created in every guest. It has passwordless sudo.
 pub const DEFAULT_USER: &str = "fleetbox";
 
 /// The maximum length of a name in bytes, which is that of a host name label (RFC 1123).
@@ -58,7 +58,7 @@ impl Name {
         } else if name.starts_with('-') || name.ends_with('-') {
             "begins or ends with a hyphen"
         } else if !name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-') {
-            "has characters a host name cannot have"
+            "contains characters that are not allowed in a host name"
         } else {
             return Ok(Self(name.to_owned()));
         };
@@ -146,7 +146,7 @@ words! {
 }
 
 impl Arch {
-    /// The architecture of this host. Hosts of any other architecture count as x86-64 and emulate it.
+    /// Returns the host's architecture. On any host other than aarch64 this is x86-64, which is emulated if necessary.
     #[must_use]
     pub fn host() -> Self {
         if cfg!(target_arch = "aarch64") { Arch::Aarch64 } else { Arch::X86_64 }
@@ -297,7 +297,7 @@ impl VmSpec {
             (self.hardware.numa_nodes.is_some(), "NUMA nodes"),
             (self.hardware.hugepages, "huge pages"),
             // A restored guest gets the host's time.
-            (self.hardware.rtc_base_s.is_some(), "a real-time clock of its own"),
+            (self.hardware.rtc_base_s.is_some(), "a custom real-time clock"),
         ];
         let reason = reasons.into_iter().find_map(|(has, what)| has.then_some(what));
         reason.or_else(|| disks.find_map(Disk::unsavable))
@@ -332,20 +332,20 @@ impl VmSpec {
         within("disk_gib", self.disk_gib, 1, DISK_GIB_MAX)?;
         if self.image.trim().is_empty() {
             return Err(Error::refused(
-                "the image's name is empty",
-                "omit it for debian-12, or give an alias, a URL or a path",
+                "the image name is empty",
+                "omit it to use debian-12, or specify an alias, a URL or a path",
             ));
         }
         if self.host_ports.contains(&0) {
             return Err(Error::refused(
                 "host_port = 0 is not a port",
-                "give the port, from 1 to 65535, on which the service listens",
+                "use the port that the service listens on, from 1 to 65535",
             ));
         }
         if self.ca_certificates.iter().map(String::len).sum::<usize>() > CA_BYTES_MAX {
             return Err(Error::refused(
-                "the certificates are longer than 256 KiB together",
-                "give the certificates that sign your network's own ones, not a whole bundle",
+                "the certificates exceed 256 KiB in total",
+                "pass only your network's CA certificates, not a whole bundle",
             ));
         }
         if self.ca_certificates.iter().any(|text| !text.contains("-----BEGIN CERTIFICATE-----")) {
@@ -360,7 +360,7 @@ impl VmSpec {
         };
         if self.proxy.as_ref().is_some_and(|url| !is_url(url)) {
             return Err(Error::refused(
-                "the proxy's URL is invalid",
+                "the proxy URL is invalid",
                 "write it as http://proxy.example.org:3128",
             ));
         }
@@ -375,13 +375,13 @@ impl VmSpec {
     fn check_additions(&self) -> Result<()> {
         disk::check(&self.disks)?;
         if usize::from(self.all_disk_slots()) > disk::SLOTS_MAX {
-            let message = format!("a machine has at most {} slots for disks", disk::SLOTS_MAX);
-            return Err(Error::refused(message, "each disk takes one, or two with multipath"));
+            let message = format!("a VM can have at most {} disk slots", disk::SLOTS_MAX);
+            return Err(Error::refused(message, "each disk uses one slot, or two with multipath"));
         }
         if self.modules().is_some() && self.kernel.file.is_none() {
             return Err(Error::refused(
-                "kernel modules are given without a kernel",
-                "give the kernel, too",
+                "kernel modules were specified without a kernel",
+                "specify the kernel as well",
             ));
         }
         self.kernel.check()?;
@@ -406,7 +406,7 @@ fn within(what: &str, value: u32, min: u32, max: u32) -> Result<()> {
     }
     Err(Error::refused(
         format!("{what} = {value} is out of range"),
-        format!("give {what} from {min} to {max}"),
+        format!("set {what} to a value from {min} to {max}"),
     ))
 }
 

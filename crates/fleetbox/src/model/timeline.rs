@@ -12,14 +12,14 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct TimelineEntry {
-    /// The host's wall clock at the event. It may jump, so entries are not sorted by it.
+    /// The host's wall-clock time at the event. The clock may jump, so entries are not sorted by this field.
     pub at: SystemTime,
-    /// The time since the start of the holder, by the host's monotonic clock. For two entries of the same holder, the
-    /// difference is the time between them.
+    /// The time since the holder started, measured by the host's monotonic clock. Subtract two values from the same
+    /// holder to get the time between the events.
     pub since_start: Duration,
-    /// The wall clock at the start of the holder. It is the same for all entries of one holder.
+    /// The wall-clock time at which the holder started. All entries from one holder share this value.
     pub holder_started: SystemTime,
-    /// The member, if the event concerns only one.
+    /// The affected VM, if the event applies to only one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vm: Option<String>,
     /// The event.
@@ -32,38 +32,38 @@ pub struct TimelineEntry {
 #[serde(tag = "event", rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum TimelineEvent {
-    /// A holder took over the cluster. The monotonic time begins again, all earlier faults are healed, and no member
-    /// runs.
+    /// A holder took over the cluster. The monotonic time restarts, all earlier faults are healed, and no VM is
+    /// running.
     #[non_exhaustive]
     HolderStarted {
         /// The release of fleetbox that the holder runs.
         version: String,
     },
-    /// The holder ended normally. A holder that is killed leaves no such entry.
+    /// The holder exited normally. This event is not recorded if the holder is killed.
     HolderEnded,
-    /// The machine was started, and its guest begins to boot.
+    /// The VM was started and its guest began to boot.
     Boot,
-    /// The machine was restored from a snapshot, with a new identity.
+    /// The VM was restored from a snapshot, with a new identity.
     Restore,
-    /// The machine was saved in a snapshot.
+    /// The VM was saved in a snapshot.
     #[non_exhaustive]
     Save {
-        /// How long the machine was paused for that.
+        /// How long the VM was paused while it was saved.
         paused: Duration,
     },
-    /// The helper that prepared the guest for a snapshot ended, and could not do all its work.
+    /// The helper that prepared the guest for a snapshot exited without completing its work.
     #[non_exhaustive]
     HelperFailed {
         /// The step that failed, and the reason.
         why: String,
     },
-    /// The machine ended, for any reason.
+    /// The VM stopped, for any reason.
     #[non_exhaustive]
     End {
-        /// The reason, in words.
+        /// A description of why it stopped.
         why: String,
     },
-    /// No process holds the VM any more, and it was not detached, so it is ended.
+    /// The VM is being stopped because it is not detached and no process holds it any more.
     LetGo,
     /// The guest was asked to shut down.
     #[non_exhaustive]
@@ -75,14 +75,14 @@ pub enum TimelineEvent {
     PowerCut,
     /// The reset button was pressed.
     Reset,
-    /// The processors were stopped.
+    /// The virtual CPUs were paused.
     Pause,
-    /// The processors were started again.
+    /// The virtual CPUs were resumed.
     Resume,
-    /// The size of the balloon was set, which takes memory from the guest.
+    /// The memory balloon, which reclaims memory from the guest, was resized.
     #[non_exhaustive]
     Balloon {
-        /// How much memory the balloon takes in total, in MiB.
+        /// The total size of the balloon, in MiB.
         mib: u32,
     },
     /// The guest's wall clock was moved.
@@ -91,26 +91,26 @@ pub enum TimelineEvent {
         /// How far the clock was moved, in milliseconds.
         by_ms: i64,
     },
-    /// A fault began.
+    /// A fault was injected.
     #[non_exhaustive]
     Fault {
-        /// The number of the fault, the same as [`FaultInfo::id`](crate::FaultInfo::id). It is unique for one holder.
+        /// The fault's ID, as in [`FaultInfo::id`](crate::FaultInfo::id). It is unique per holder.
         id: u64,
-        /// The fault, as [`FaultKind`](crate::FaultKind)'s `Display` writes it.
+        /// The fault, in the `Display` format of [`FaultKind`](crate::FaultKind).
         what: String,
     },
     /// A fault was healed.
     #[non_exhaustive]
     Heal {
-        /// The number of the fault.
+        /// The fault's ID.
         id: u64,
         /// The fault that was healed.
         what: String,
         /// How long the fault lasted.
         lasted: Duration,
     },
-    /// A line of the timeline cannot be read, for example one of a newer release. The entry has the times of the one
-    /// before it.
+    /// A timeline line could not be parsed, for example because a newer release wrote it. This entry reuses the
+    /// timestamps of the previous entry.
     #[non_exhaustive]
     Unreadable {
         /// The file, and what is wrong with the line.

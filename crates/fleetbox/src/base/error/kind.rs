@@ -3,13 +3,13 @@
 use crate::base::words::{Worded, words};
 
 words! {
-    /// The kind of an error, for a caller to match on.
+    /// The category of an [`Error`](crate::Error). Match on it to handle specific failures.
     #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub enum ErrorKind {
-        /// The name of a VM or cluster is empty, too long, or has characters that a host name cannot have.
+        /// A VM or cluster name is empty, is too long, or contains characters that are not allowed in a host name.
         InvalidName = "invalid_name",
-        /// A number or option of the request is zero, far too large, or contradicts another.
+        /// A value in the request is out of range, or conflicts with another option.
         InvalidSpec = "invalid_spec",
         /// A host or guest path is missing, relative where it must be absolute, or of the wrong type.
         InvalidPath = "invalid_path",
@@ -19,7 +19,7 @@ words! {
         UnknownImage = "unknown_image",
         /// The image cannot be read: it is damaged, or in an unknown format.
         ImageUnreadable = "image_unreadable",
-        /// The image has no kernel that can be booted.
+        /// The image contains no bootable kernel.
         ImageWithoutKernel = "image_without_kernel",
         /// A downloaded file did not match its checksum and was discarded.
         ChecksumMismatch = "checksum_mismatch",
@@ -29,57 +29,59 @@ words! {
         Offline = "offline",
         /// There is no space left on the host's disk.
         NoSpace = "no_space",
-        /// The state root cannot be used: it is not writable, or its path is too long for a socket.
+        /// The state directory is not writable, or its path is too long for a socket.
         StateRoot = "state_root",
-        /// The host lacks something that fleetbox needs, such as `/dev/net/tun` for the kernel's network.
+        /// The host lacks something that fleetbox needs, such as `/dev/net/tun` for kernel networking.
         HostUnsupported = "host_unsupported",
-        /// The virtual machine monitor is not installed, or this host lacks what it needs. A test is skipped.
+        /// The VMM is not installed, or this host does not meet its requirements. Tests are skipped on this error.
         BackendUnavailable = "backend_unavailable",
-        /// The VM's backend does not support this. [`Backend::capabilities`](crate::Backend::capabilities) says what it
-        /// supports.
+        /// The VM's backend does not support the operation. See
+        /// [`Backend::capabilities`](crate::Backend::capabilities).
         Unsupported = "unsupported",
         /// This backend or platform cannot join VMs to a cluster.
         ClustersUnsupported = "clusters_unsupported",
-        /// The holder could not be started, or does not answer.
+        /// The holder (the process that supervises a cluster) could not be started or is not responding.
         HolderUnavailable = "holder_unavailable",
-        /// The holder or the VM's monitor ended while it was needed.
+        /// The holder or the VMM exited unexpectedly.
         HolderDied = "holder_died",
-        /// The holder uses another version of the control protocol.
+        /// The holder uses a different version of the control protocol.
         ProtocolMismatch = "protocol_mismatch",
-        /// There is no VM of that name, or the thing asked for does not exist.
+        /// The requested VM or other resource does not exist.
         NotFound = "not_found",
         /// The VM is not running.
         NotRunning = "not_running",
-        /// The snapshot cannot be restored here: it is damaged or of a newer release, or the monitor refuses it.
+        /// The snapshot cannot be restored on this host: it is damaged, was created by a newer release, or was rejected
+        /// by the VMM.
         SnapshotUnusable = "snapshot_unusable",
-        /// The VM exists, but in a state that forbids this call. For example, another holder runs it.
+        /// The VM exists, but its current state does not allow the operation. For example, another holder is running
+        /// it.
         Conflict = "conflict",
         /// The guest did not boot. The message names the stage that it reached.
         BootFailed = "boot_failed",
         /// The guest could not be reached at that port or address.
         Connect = "connect",
-        /// The guest has another host key than the one that it got before its first boot.
+        /// The guest's SSH host key differs from the key that it was assigned before its first boot.
         HostKeyMismatch = "host_key_mismatch",
-        /// The guest refused fleetbox's key.
+        /// The guest rejected fleetbox's SSH key.
         Authentication = "authentication",
         /// The SSH connection was lost.
         ConnectionLost = "connection_lost",
-        /// The command ran and failed. [`Error::output`](crate::Error::output) has its output.
+        /// The command ran and failed. [`Error::output`](crate::Error::output) returns its output.
         CommandFailed = "command_failed",
-        /// The call reached its time limit.
+        /// The operation timed out.
         TimedOut = "timed_out",
-        /// The condition that [`Vm::wait`](crate::Vm::wait) waited for can no longer come true.
+        /// The condition passed to [`Vm::wait`](crate::Vm::wait) can no longer be met.
         WaitFailed = "wait_failed",
         /// A copy failed, or was stopped because it would have broken a rule.
         Copy = "copy",
-        /// The host's operating system returned an error, which is the source.
+        /// The host operating system returned an error, which is available as the error's source.
         Io = "io",
-        /// This is a defect of fleetbox.
+        /// A bug in fleetbox.
         Internal = "internal",
-        /// The monitor is installed, but cannot be run: it is too old, not executable, or misses files in its sandbox.
-        /// A test fails.
+        /// The VMM is installed but cannot run: it is too old, is not executable, or needs files that are missing from
+        /// its sandbox. Tests fail on this error instead of being skipped.
         MonitorUnusable = "monitor_unusable",
-        /// The engine of another host cannot be started, or the connection to it is lost.
+        /// The engine on a remote host could not be started, or the connection to it was lost.
         HostUnreachable = "host_unreachable",
     }
 
@@ -87,22 +89,22 @@ words! {
     pub fn as_str;
 }
 
-/// The party that has to act on an [`ErrorKind`].
+/// Where the problem behind an [`ErrorKind`] is, and therefore who can fix it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Blame {
-    /// The caller: the request cannot be fulfilled.
+    /// The caller's request cannot be fulfilled.
     Request,
-    /// The owner of the host: it lacks something, or something on it failed.
+    /// The host lacks something, or something on the host failed.
     Host,
-    /// The owner of the guest or its image: the guest failed.
+    /// The guest or its image failed.
     Guest,
-    /// The developers of fleetbox.
+    /// There is a bug in fleetbox.
     Internal,
 }
 
 impl ErrorKind {
-    /// Returns the party that has to act on this kind of error.
+    /// Returns who is responsible for fixing this kind of error.
     ///
     /// ```
     /// use fleetbox::{Blame, ErrorKind};

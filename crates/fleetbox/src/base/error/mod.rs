@@ -20,11 +20,13 @@ use crate::base::untrusted::credentials::without_credentials;
 /// The result of every fallible call in this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Why a call failed: a [kind](ErrorKind) to match on, a message to read, usually a hint that names the fix, and the
-/// cause as [`source`](StdError::source).
+/// The error type for all fleetbox operations.
 ///
-/// `Display` prints the message without the causes: a statement in lowercase that reads on after "error: ", such as
-/// `no machine named "web"` or `cannot read /x`. [`Error::report`] prints all of it.
+/// An error carries a [kind](ErrorKind) to match on, a message, and usually a hint that suggests a fix. The underlying
+/// cause is available through [`source`](StdError::source).
+///
+/// `Display` prints the message without its causes, as a lowercase phrase such as `cannot read /x`. Use
+/// [`Error::report`] to include the causes, details and hint.
 ///
 /// ```
 /// # async fn example() {
@@ -99,7 +101,7 @@ impl Error {
             std::io::ErrorKind::ReadOnlyFilesystem => Self::new(ErrorKind::StateRoot, message)
                 .hint("set FLEETBOX_HOME to a directory you can write to"),
             std::io::ErrorKind::PermissionDenied => {
-                Self::new(ErrorKind::Io, message).hint("check who owns the path and its mode")
+                Self::new(ErrorKind::Io, message).hint("check the path's owner and permissions")
             }
             _ => Self::new(ErrorKind::Io, message),
         };
@@ -108,7 +110,7 @@ impl Error {
 
     /// The error for a request to a VM that is not running.
     pub(crate) fn not_running(vm: &str) -> Self {
-        Self::new(ErrorKind::NotRunning, "the machine is not running")
+        Self::new(ErrorKind::NotRunning, "the VM is not running")
             .vm(vm)
             .hint(format!("start it: `fleetbox up {vm}`"))
     }
@@ -188,58 +190,60 @@ impl Error {
         self
     }
 
-    /// The kind of the failure, to match on.
+    /// Returns the kind of error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         self.inner.kind
     }
 
-    /// The message alone, without the VM's name.
+    /// Returns the message, without the VM name prefix.
     #[must_use]
     pub fn message(&self) -> &str {
         &self.inner.message
     }
 
-    /// The name of the VM that the error is about, if any.
+    /// Returns the name of the affected VM, if any.
     #[must_use]
     pub fn vm_name(&self) -> Option<&str> {
         self.inner.vm.as_deref()
     }
 
-    /// One line that names the fix, if there is one.
+    /// Returns a one-line suggestion for fixing the error, if there is one.
     #[must_use]
     pub fn hint_text(&self) -> Option<&str> {
         self.inner.hint.as_deref()
     }
 
-    /// More lines of evidence, such as the end of the console. Control characters from the guest are already made
-    /// visible.
+    /// Returns additional details, such as the last lines of the console. Control characters from the guest are already
+    /// escaped.
     #[must_use]
     pub fn detail_text(&self) -> Option<&str> {
         self.inner.detail.as_deref()
     }
 
-    /// The output and the status of a failed command. It is set for [`ErrorKind::CommandFailed`].
+    /// Returns the output and exit status of the failed command, for [`ErrorKind::CommandFailed`].
     #[must_use]
     pub fn output(&self) -> Option<&Output> {
         self.inner.output.as_ref()
     }
 
-    /// The stage that a failed boot reached, and the likely cause. It is set for [`ErrorKind::BootFailed`].
+    /// Returns how far the boot got and why it probably failed, for [`ErrorKind::BootFailed`].
     #[must_use]
     pub fn boot_report(&self) -> Option<&BootReport> {
         self.inner.boot.as_ref().map(|boot| &boot.report)
     }
 
-    /// The end of the guest's console of a failed boot, unchanged, at most 1 MiB. Use [`harmless`](crate::harmless) to
-    /// show it.
+    /// Returns the raw console output of a failed boot, up to the last 1 MiB. Pass it through
+    /// [`harmless`](crate::harmless) before printing it.
     #[must_use]
     pub fn boot_console(&self) -> Option<&[u8]> {
         self.inner.boot.as_ref().map(|boot| boot.console.as_slice())
     }
 
-    /// The text of each cause, the nearest first. Control characters are made visible, and credentials of URLs are
-    /// hidden. A cause that only repeats the end of the text before it is left out.
+    /// Returns the message of each cause, starting with the most immediate one.
+    ///
+    /// Control characters are escaped, and credentials in URLs are redacted. A cause is omitted if it only repeats the
+    /// end of the previous message.
     ///
     /// ```
     /// let error = fleetbox::Error::from(std::io::Error::other("the disk is gone"));
@@ -275,7 +279,7 @@ impl Error {
         [vec![self.to_string()], self.causes()].concat().join(": ")
     }
 
-    /// The full report for a person: message, causes, evidence and hint.
+    /// Returns a full, human-readable report with the message, causes, details and hint.
     #[must_use]
     pub fn report(&self) -> String {
         let mut text = self.line();
@@ -297,7 +301,7 @@ fn clean(text: &str) -> String {
     harmless(without_credentials(text).as_bytes())
 }
 
-/// For callers that also use the operating system themselves. The kind is [`ErrorKind::Io`].
+/// Lets you use `?` on your own I/O calls. The resulting kind is [`ErrorKind::Io`].
 impl From<std::io::Error> for Error {
     fn from(source: std::io::Error) -> Self {
         Self::new(ErrorKind::Io, "the operating system returned an error").source(source)

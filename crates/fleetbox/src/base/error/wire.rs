@@ -62,7 +62,8 @@ impl From<WireError> for Error {
     }
 }
 
-/// Keeps the kind, the causes' texts, the hint and all evidence. Only the same release is sure to read it back.
+/// Preserves the kind, cause messages, hint and all details. Only the same fleetbox release is guaranteed to
+/// deserialize the result.
 impl Serialize for Error {
     fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         WireError::from(self).serialize(to)

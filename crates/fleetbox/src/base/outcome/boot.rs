@@ -9,23 +9,32 @@ use serde::{Deserialize, Serialize};
 use crate::base::progress::Stage;
 use crate::base::words::words;
 
-/// The stages of one boot of a guest, and why it failed, if it did.
+/// The stages of a guest's boot and, if the boot failed, the likely cause.
 ///
-/// [`Vm::boot_report`](crate::Vm::boot_report) returns it for a machine that runs, and
-/// [`Error::boot_report`](crate::Error::boot_report) for a machine that did not boot. `Display` prints a table.
+/// Use [`Vm::boot_report`](crate::Vm::boot_report) for a running VM, or
+/// [`Error::boot_report`](crate::Error::boot_report) for a VM that failed to boot. `Display` prints a table.
+///
+/// ```no_run
+/// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
+/// for unit in vm.boot_report().await?.units {
+///     println!("{} took {:?}", unit.name, unit.took);
+/// }
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct BootReport {
-    /// The stages that the guest reached, the earliest first. A stage that left no trace on the console is missing.
+    /// The stages that the guest reached, in order. Stages that left no trace on the console are omitted.
     pub stages: Vec<BootStage>,
-    /// The systemd units that took longest to start, the slowest first. Empty if the guest did not tell them.
+    /// The systemd units that took longest to start, slowest first. Empty if the guest did not report them.
     pub units: Vec<BootUnit>,
     /// The likely cause of a failed boot, if one was found.
     pub cause: Option<BootCause>,
     /// The console line that shows the cause. It is safe to print to a terminal.
     pub evidence: Option<String>,
-    /// Whether this start restored the machine from a snapshot. The report then describes the boot before the
-    /// snapshot was made.
+    /// Whether the VM was restored from a snapshot. If so, the report describes the original boot, before the snapshot
+    /// was taken.
     pub restored: bool,
 }
 
@@ -35,21 +44,20 @@ pub struct BootReport {
 pub struct BootStage {
     /// The stage.
     pub stage: Stage,
-    /// The time from the start of the guest's kernel to this stage, by the guest's clock. `None` if neither the
-    /// console nor systemd gave a time, as for the firmware.
+    /// The time from guest kernel start to this stage, measured by the guest clock. `None` if neither the console nor
+    /// systemd reported a time, as is the case for the firmware stage.
     pub guest_clock: Option<Duration>,
-    /// The time from the start of the machine until the host read the stage's first console line. Only the report of
-    /// a failed start has it.
+    /// The time from power-on until the host read the stage's first console line. Only set for a failed start.
     pub since_power_on: Option<Duration>,
 }
 
-/// The start of a systemd unit in the guest.
+/// The startup time of a systemd unit in the guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct BootUnit {
     /// The unit's name, such as `ssh.service`. It is safe to print to a terminal.
     pub name: String,
-    /// The duration of its start.
+    /// How long the unit took to start.
     pub took: Duration,
 }
 
@@ -68,7 +76,7 @@ impl BootReport {
 impl fmt::Display for BootReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.restored {
-            writeln!(f, "restored from a snapshot; the boot before the snapshot:")?;
+            writeln!(f, "restored from a snapshot; this report describes the original boot:")?;
         }
         let seconds = |time: Option<Duration>| {
             time.map_or_else(|| "-".to_owned(), |time| format!("{:.2} s", time.as_secs_f64()))
@@ -85,7 +93,7 @@ impl fmt::Display for BootReport {
             writeln!(f, "likely cause: {cause}")?;
         }
         if let Some(evidence) = &self.evidence {
-            writeln!(f, "shown by: {evidence}")?;
+            writeln!(f, "evidence: {evidence}")?;
         }
         Ok(())
     }
@@ -108,17 +116,17 @@ words! {
         EmergencyShell = "emergency-shell" => "the guest stopped in an emergency shell",
         /// cloud-init failed, so the user, the SSH keys or the network may be missing.
         CloudInit = "cloud-init" => "cloud-init failed",
-        /// cloud-init did not run: the image lacks it, or has disabled it. Nothing made the user, or let it log in.
+        /// cloud-init is missing or disabled in the image, so the user account and its login were never set up.
         NoCloudInit = "no-cloud-init" => "cloud-init did not run in the guest",
-        /// The guest has no address in its cluster's network, or does not answer there.
+        /// The guest has no address on the cluster network, or does not respond at that address.
         NoAddress = "no-address" => "the guest has no address in its network",
         /// sshd refuses the login, because the user, its key or its shell is missing.
         LoginRefused = "login-refused" => "sshd in the guest refuses the login",
-        /// The guest has an address, but its sshd does not answer.
-        SshDown = "ssh-down" => "sshd in the guest does not answer",
+        /// The guest has an address, but sshd does not respond.
+        SshDown = "ssh-down" => "sshd in the guest does not respond",
         /// The guest wrote nothing to its console.
         Silent = "silent" => "the guest wrote nothing to its console",
-        /// The init of a lean boot, or of the initramfs that fleetbox has made, gave up.
+        /// fleetbox's own init failed, either in a lean boot or in an initramfs that fleetbox generated.
         Init = "init" => "fleetbox's init gave up",
     }
 
@@ -134,17 +142,23 @@ impl BootCause {
     /// The hint for the user of the VM `vm`.
     pub(crate) fn hint(self, console: &str) -> String {
         match self {
-            Self::NoRootDevice => "check `root=` in the image's boot loader configuration, its fstab, and that its initrd has the module virtio_blk; a kernel without an initrd needs CONFIG_VIRTIO_PCI, CONFIG_VIRTIO_BLK and CONFIG_EXT4_FS built in, or its modules".to_owned(),
-            Self::SecureBoot => "the image needs shim, and a boot loader and a kernel that its distribution has signed".to_owned(),
+            Self::NoRootDevice => "check `root=` in the image's boot loader configuration, check its fstab, and \
+                make sure that its initrd contains the virtio_blk module; a kernel without an initrd needs \
+                CONFIG_VIRTIO_PCI, CONFIG_VIRTIO_BLK and CONFIG_EXT4_FS built in or supplied as modules".to_owned(),
+            Self::SecureBoot => "the image needs shim, plus a boot loader and kernel signed by its \
+                distribution".to_owned(),
             Self::Panic => format!("read the lines before the panic in {console}; more memory or another image may help"),
             Self::OutOfMemory => "give the VM more memory with memory_mib or `--memory`".to_owned(),
             Self::EmergencyShell => format!("look for \"Failed\" and \"Dependency failed\" in {console}; the usual reason is a bad line in the image's fstab"),
-            Self::CloudInit => format!("read cloud-init's lines in {console}; the image needs cloud-init with the NoCloud data source, and the kernel CONFIG_VFAT_FS"),
+            Self::CloudInit => format!("check cloud-init's output in {console}; the image needs cloud-init with the \
+                NoCloud data source, and the kernel needs CONFIG_VFAT_FS"),
             Self::NoCloudInit => "the image needs cloud-init with Python 3, started by systemd".to_owned(),
-            Self::LoginRefused => format!("the image needs /bin/bash, and a cloud-init that makes the user: read its lines in {console}"),
+            Self::LoginRefused => format!("the image needs /bin/bash, and cloud-init must create the user; check \
+                its output in {console}"),
             Self::NoAddress => format!("read {console}; the image needs the module virtio_net, and a network that cloud-init can configure (netplan, systemd-networkd or ifupdown)"),
             Self::SshDown => format!("look for sshd in {console}; the image needs openssh-server, and its service must be enabled"),
-            Self::Init => format!("its line says what is missing; the kernel's own reason is before it in {console}"),
+            Self::Init => format!("the init's message says what is missing; look for the kernel's error just before \
+                it in {console}"),
             Self::Silent => "the kernel writes to this console only with console=ttyS0 (ttyAMA0 on aarch64, hvc0 with vz) on its command line; to see where an early boot stops, add earlyprintk=serial (earlycon on aarch64)".to_owned(),
         }
     }

@@ -20,7 +20,7 @@ use crate::base::error::Result;
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Output {
-    /// The exit code or the signal that ended the command.
+    /// The exit code, or the signal that killed the command.
     pub status: ExitStatus,
     /// The command's standard output; empty if it was redirected.
     pub stdout: Vec<u8>,
@@ -29,13 +29,13 @@ pub struct Output {
 }
 
 impl Output {
-    /// The standard output as text, without white space at its end. Bytes that are not UTF-8 become U+FFFD.
+    /// Returns standard output as text, with trailing whitespace removed. Invalid UTF-8 is replaced with U+FFFD.
     #[must_use]
     pub fn stdout_text(&self) -> String {
         text(&self.stdout)
     }
 
-    /// The standard error as text, without white space at its end. Bytes that are not UTF-8 become U+FFFD.
+    /// Returns standard error as text, with trailing whitespace removed. Invalid UTF-8 is replaced with U+FFFD.
     #[must_use]
     pub fn stderr_text(&self) -> String {
         text(&self.stderr)
@@ -56,8 +56,8 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).trim_end().to_owned()
 }
 
-/// The exit code of a command, or the signal that ended it. If the connection was lost before the guest sent one of
-/// them, the call returns an error instead.
+/// A command's exit code, or the signal that killed it. If the connection is lost before the guest reports either, the
+/// call returns an error instead.
 ///
 /// ```no_run
 /// # async fn example(mut command: fleetbox::Command) -> fleetbox::Result<()> {
@@ -90,14 +90,14 @@ impl ExitStatus {
         self.0 == Ok(0)
     }
 
-    /// The exit code, or `None` if a signal ended the command. A shell whose child was ended by a signal exits with 128
-    /// plus the signal's number.
+    /// Returns the exit code, or `None` if a signal killed the command. If a signal kills a shell's child, the shell
+    /// exits with 128 plus the signal number.
     #[must_use]
     pub fn code(&self) -> Option<i32> {
         self.0.as_ref().ok().copied()
     }
 
-    /// The name of the signal that ended the command, without `SIG`: `"TERM"`, `"KILL"`, …
+    /// Returns the name of the signal that killed the command, without the `SIG` prefix, such as `"TERM"` or `"KILL"`.
     #[must_use]
     pub fn signal(&self) -> Option<&str> {
         self.0.as_ref().err().map(String::as_str)

@@ -7,8 +7,10 @@ use std::borrow::Cow;
 pub(crate) const KERNEL_PANIC: &str = "Kernel panic - not syncing";
 const ESCAPE: char = '\u{1b}';
 
-/// Makes every control character but newline and tab visible, so that the text cannot control a terminal: `ESC`
-/// becomes `^[`, and other control bytes are shown as `cat -v` shows them.
+/// Escapes untrusted text so that it is safe to print to a terminal.
+///
+/// All control characters except newline and tab are made visible, in the style of `cat -v`. For example, `ESC` becomes
+/// `^[`.
 #[must_use]
 pub fn harmless(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());

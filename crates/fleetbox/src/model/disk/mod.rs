@@ -21,7 +21,7 @@ const SERIAL_BYTES_MAX: usize = 20;
 const GIB: u64 = 1 << 30;
 
 words! {
-    /// How a [`Disk`] is connected to its machine.
+    /// The bus that connects a [`Disk`] to its VM.
     #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     #[non_exhaustive]
@@ -29,13 +29,13 @@ words! {
         /// virtio-blk: `/dev/vdX`.
         #[default]
         Virtio = "virtio",
-        /// virtio-scsi: `/dev/sdX`. The disk has no persistent reservations.
+        /// virtio-scsi: `/dev/sdX`. Persistent reservations are not supported.
         Scsi = "scsi",
-        /// NVMe: `/dev/nvmeXn1`. A machine with such a disk cannot be saved.
+        /// NVMe: `/dev/nvmeXn1`. A VM with an NVMe disk cannot be saved in a snapshot.
         Nvme = "nvme",
     }
 
-    /// The word after `bus=`.
+    /// Returns the name used in the `bus=` option.
     pub fn as_str;
 }
 
@@ -52,12 +52,16 @@ pub(crate) enum DiskSource {
     Invalid(String),
 }
 
-/// A disk that a VM has besides its root disk, for [`VmBuilder::disk`](crate::VmBuilder::disk) and
-/// [`Vm::attach_disk`](crate::Vm::attach_disk). It keeps its content until the VM is destroyed, and snapshots contain it.
+/// An extra disk, for use with [`VmBuilder::disk`](crate::VmBuilder::disk) and
+/// [`Vm::attach_disk`](crate::Vm::attach_disk). Its contents persist until the VM is destroyed, and are included in
+/// snapshots.
 ///
-/// Its name has lowercase letters, digits and inner hyphens, and is not `root`. All values are checked when the disk is
-/// used. The text form is `NAME:SIZE`, `NAME:file=PATH` or `NAME:image=IMAGE`, with options after commas: `bus=`,
-/// `serial=`, `wwn=`, `blocks=LOGICAL/PHYSICAL`, `rotational`, `no-discard`, `read-only`, `durable`, `shared`, `multipath`.
+/// The name may contain lowercase letters, digits and inner hyphens, and cannot be `root`. All values are validated
+/// when the disk is used.
+///
+/// A disk can also be parsed from `NAME:SIZE`, `NAME:file=PATH` or `NAME:image=IMAGE`, followed by comma-separated
+/// options: `bus=`, `serial=`, `wwn=`, `blocks=LOGICAL/PHYSICAL`, `rotational`, `no-discard`, `read-only`, `durable`,
+/// `shared` and `multipath`.
 ///
 /// ```
 /// use fleetbox::{Bus, Disk};
@@ -103,8 +107,9 @@ impl Disk {
         }
     }
 
-    /// A disk full of zeros. The size is such as `512M` or `10G`, in units of 1024, and at most `64T`; a number alone is
-    /// GiB. The disk takes only as much space on the host as the guest writes.
+    /// Creates a zero-filled disk, which uses host space only for the data that the guest writes.
+    ///
+    /// `size` is a value such as `512M` or `10G`, up to `64T`. Units are powers of 1024 (default unit: GiB).
     pub fn blank(name: impl Into<String>, size: &str) -> Self {
         let source = match value::bytes(size, GIB) {
             Ok(bytes) => DiskSource::Blank { bytes },
@@ -113,13 +118,14 @@ impl Disk {
         Self::of(name.into(), source)
     }
 
-    /// A private copy of a raw or qcow2 file of the host. The copy is made with the disk; the file never changes.
+    /// Creates a disk from a private copy of a raw or qcow2 file on the host. The file is copied when the disk is
+    /// created, and the original is never modified.
     pub fn file(name: impl Into<String>, path: impl Into<PathBuf>) -> Self {
         Self::of(name.into(), DiskSource::File(super::spec::absolute(path.into())))
     }
 
-    /// A private copy of an image: an alias, a URL or a path, in any format that
-    /// [`VmBuilder::image`](crate::VmBuilder::image) reads. It cannot be a derived image, or the one that the VM boots.
+    /// Creates a disk from a private copy of an image: an alias, URL or path in any format that
+    /// [`VmBuilder::image`](crate::VmBuilder::image) accepts. It cannot be a derived image or the VM's boot image.
     pub fn image(name: impl Into<String>, image: impl Into<String>) -> Self {
         Self::of(name.into(), DiskSource::Image(image.into()))
     }
@@ -134,27 +140,27 @@ impl Disk {
         Self { serial: serial.into(), ..self }
     }
 
-    /// Sets the world wide name of a SCSI disk. Default: one that follows from the serial number.
+    /// Sets the World Wide Name (WWN) of a SCSI disk. Default: derived from the serial number.
     pub fn wwn(self, wwn: u64) -> Self {
         Self { wwn: Some(wwn), ..self }
     }
 
-    /// Sets the sizes of logical and physical blocks: 512 or 4096 each. Default: 512 for both.
+    /// Sets the logical and physical block sizes, each either 512 or 4096 bytes. Default: 512 for both.
     pub fn block_bytes(self, logical: u32, physical: u32) -> Self {
         Self { logical_block_bytes: logical, physical_block_bytes: physical, ..self }
     }
 
-    /// Makes a SCSI disk report that it spins. It does not get slower. Default: it reports that it does not.
+    /// Makes a SCSI disk report itself as rotational. This does not slow it down. Default: non-rotational.
     pub fn rotational(self) -> Self {
         Self { rotational: true, ..self }
     }
 
-    /// Sets whether the guest can discard blocks. Default: yes. NVMe disks always can.
+    /// Sets whether the guest can discard blocks. Default: `true`. Discard cannot be turned off for NVMe disks.
     pub fn discard(self, discard: bool) -> Self {
         Self { discard, ..self }
     }
 
-    /// Keeps the guest from writing to the disk.
+    /// Makes the disk read-only for the guest.
     pub fn read_only(self) -> Self {
         Self { read_only: true, ..self }
     }
@@ -165,13 +171,16 @@ impl Disk {
         Self { durable: true, ..self }
     }
 
-    /// Gives all members of a cluster that have a shared disk of this name the same one. It must be blank, and keeps its
-    /// content until the cluster's last member is destroyed. A machine with such a disk cannot be saved.
+    /// Shares the disk between all cluster members that declare a shared disk with this name.
+    ///
+    /// The disk must start blank, and its contents persist until the last member of the cluster is destroyed. A VM with
+    /// a shared disk cannot be saved in a snapshot.
     pub fn shared(self) -> Self {
         Self { shared: true, ..self }
     }
 
-    /// Connects the disk by two SCSI controllers. [`VmDisk::controller`](crate::VmDisk::controller) lets one of them fail.
+    /// Connects the disk through two SCSI controllers. Use [`VmDisk::controller`](crate::VmDisk::controller) to inject
+    /// faults into one of them.
     pub fn multipath(self) -> Self {
         Self { multipath: true, bus: Bus::Scsi, ..self }
     }
@@ -215,8 +224,8 @@ impl Disk {
             return Ok(());
         }
         let hint =
-            format!("give it whole blocks of {block_bytes} bytes: at least one, at most 64T");
-        Err(self.refused(&format!("cannot have {bytes} bytes"), &hint))
+            format!("use a nonzero multiple of {block_bytes} bytes, up to 64T");
+        Err(self.refused(&format!("cannot have a size of {bytes} bytes"), &hint))
     }
 
     fn check(&self) -> Result<()> {
@@ -228,29 +237,29 @@ impl Disk {
         let blocks = (self.logical_block_bytes, self.physical_block_bytes);
         let is_blank = matches!(self.source, DiskSource::Blank { .. });
         let (problem, hint) = if self.name == ROOT {
-            ("has the name of the root disk", "give it another name")
+            ("has a name that is reserved for the root disk", "give it another name")
         } else if !(1..=SERIAL_BYTES_MAX).contains(&self.serial.len())
             || !self.serial.bytes().all(is_plain)
         {
-            ("has an invalid serial number", "give it one of 1 to 20 letters, digits, - and _")
+            ("has an invalid serial number", "use 1 to 20 letters, digits, - and _")
         } else if self.serial.starts_with("fleetbox-") {
-            ("has the serial number of a fixture's drive", "give it another one")
+            ("has a serial number that is reserved for fixtures", "use a serial number that does not start with fleetbox-")
         } else if !matches!(blocks, (512, 512 | 4096) | (4096, 4096)) {
-            ("has impossible sizes of blocks", "use 512/512, 512/4096 or 4096/4096")
+            ("has unsupported block sizes", "use 512/512, 512/4096 or 4096/4096")
         } else if self.bus != Bus::Scsi && (self.wwn.is_some() || self.rotational || self.multipath)
         {
             (
-                "is no SCSI disk, and only those spin, or have a WWN or two controllers",
-                "use the bus scsi",
+                "must be a SCSI disk to use rotational, wwn or multipath",
+                "set bus=scsi",
             )
         } else if self.wwn == Some(0) {
-            ("has the WWN 0", "give it one such as 0x5000c50015ea71ad")
+            ("has the WWN 0", "use a nonzero WWN, such as 0x5000c50015ea71ad")
         } else if self.bus == Bus::Nvme && !self.discard {
-            ("is an NVMe disk, which can always discard blocks", "use the bus virtio or scsi")
+            ("is an NVMe disk, so discard cannot be turned off", "set bus=virtio or bus=scsi")
         } else if self.shared && (self.durable || !is_blank) {
-            ("is shared, so it must be blank and cannot be durable", "let a member fill it")
+            ("is shared, so it must be blank and cannot be durable", "use a blank, non-durable disk and fill it from one of the VMs")
         } else if self.read_only && self.durable {
-            ("is read-only, so it cannot be durable", "leave one of the two out")
+            ("is read-only, so it cannot be durable", "remove one of the two options")
         } else if let DiskSource::Blank { bytes } = self.source {
             return self.check_size(bytes);
         } else {
@@ -271,8 +280,8 @@ pub(crate) fn check(disks: &[Disk]) -> Result<()> {
         };
         if let Some(twin) = disks[..place].iter().find(is_twin) {
             let problem =
-                format!("has the name, serial number or WWN of the disk \"{}\"", twin.name);
-            return Err(disk.refused(&problem, "give each disk its own"));
+                format!("has the same name, serial number or WWN as the disk \"{}\"", twin.name);
+            return Err(disk.refused(&problem, "give each disk a unique name, serial number and WWN"));
         }
     }
     Ok(())
@@ -306,7 +315,7 @@ pub(crate) fn free_slots(disk: &Disk, others: &[PlacedDisk], all: u8) -> Result<
     }
     Err(Error::new(ErrorKind::Conflict, format!("no slot is free for the disk \"{}\"", disk.name))
         .hint(
-            "detach a disk, or create the machine with more slots: `disk_slots`, `up --disk-slots`",
+            "detach a disk, or create the VM with more slots: `disk_slots`, `up --disk-slots`",
         ))
 }
 
@@ -323,8 +332,8 @@ pub(crate) struct DiskPlan {
 }
 
 pub(crate) fn not_durable(disk: &str) -> Error {
-    Error::new(ErrorKind::Unsupported, format!("the machine has no durable disk {disk:?}"))
-        .hint("create the machine with `durable`, or give an extra disk that option")
+    Error::new(ErrorKind::Unsupported, format!("the VM has no durable disk {disk:?}"))
+        .hint("create the VM with `durable`, or set that option on an extra disk")
 }
 
 #[cfg(test)]
@@ -334,9 +343,9 @@ mod tests {
     #[test]
     fn impossible_disks_are_refused_with_the_reason() {
         for (text, reason) in [
-            ("data:0", "cannot have 0 bytes"),
+            ("data:0", "cannot have a size of 0 bytes"),
             ("data:65T", "cannot have"),
-            ("data:1K,blocks=4096/4096", "cannot have 1024 bytes"),
+            ("data:1K,blocks=4096/4096", "cannot have a size of 1024 bytes"),
             ("data:big", "has the size \"big\""),
             ("data", "has no size"),
             ("data:1G,bus=ide", "\"bus=ide\""),
@@ -344,10 +353,10 @@ mod tests {
             ("root:1G", "root disk"),
             ("data:1G,serial=a b", "serial number"),
             ("fleetbox-0:1G", "fixture"),
-            ("data:1G,blocks=4096/512", "blocks"),
-            ("data:1G,rotational", "no SCSI disk"),
+            ("data:1G,blocks=4096/512", "block sizes"),
+            ("data:1G,rotational", "must be a SCSI disk"),
             ("data:file=/x,shared", "must be blank"),
-            ("other:1G,serial=first", "of the disk \"first\""),
+            ("other:1G,serial=first", "as the disk \"first\""),
         ] {
             let error = check(&["first:64T".into(), text.into()]).unwrap_err();
             assert!(error.message().contains(reason), "{text}: {error}");

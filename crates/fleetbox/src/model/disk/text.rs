@@ -10,7 +10,7 @@ pub(super) const HINT: &str =
     "write NAME:SIZE, NAME:file=PATH or NAME:image=IMAGE, such as data:10G,bus=scsi";
 
 impl From<&str> for Disk {
-    /// Reads the text form. If it is invalid, the disk's use fails and says why.
+    /// Parses a disk specification. If it is invalid, the error is reported when the disk is used.
     fn from(text: &str) -> Self {
         let (name, rest) = text.split_once(':').unwrap_or((text, ""));
         let invalid = |problem| Self::of(name.to_owned(), DiskSource::Invalid(problem));

@@ -16,7 +16,7 @@ pub(crate) struct MimeEntity<'a> {
 }
 
 fn invalid(why: &str) -> Error {
-    Error::refused("the user data is not valid MIME", "`cloud-init devel make-mime` writes it")
+    Error::refused("the user data is not valid MIME", "generate it with `cloud-init devel make-mime`")
         .because(why)
 }
 
@@ -66,7 +66,7 @@ impl<'a> MimeEntity<'a> {
     /// The parts of a multipart entity. As in Python, the closing boundary may be missing.
     pub(crate) fn parts(&self) -> Result<Vec<Self>> {
         let boundary = self.parameter("content-type", "boundary");
-        let boundary = format!("--{}", boundary.ok_or_else(|| invalid("it names no boundary"))?);
+        let boundary = format!("--{}", boundary.ok_or_else(|| invalid("it declares no boundary"))?);
         let (mut parts, mut begin, mut at) = (Vec::new(), None, 0);
         for line in self.body.split_inclusive('\n') {
             if let Some(rest @ ("" | "--")) = line.trim_end().strip_prefix(&boundary) {
@@ -80,7 +80,7 @@ impl<'a> MimeEntity<'a> {
         }
         parts.extend(begin.map(|begin| &self.body[begin..]));
         if parts.is_empty() {
-            return Err(invalid(&format!("no line is the boundary {boundary:?}")));
+            return Err(invalid(&format!("no line matches the boundary {boundary:?}")));
         }
         // The line end before a boundary belongs to the boundary.
         let cut =

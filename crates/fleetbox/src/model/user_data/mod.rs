@@ -15,7 +15,7 @@ pub(crate) const BYTES_MAX: usize = 256 * 1024;
 
 fn too_large() -> Error {
     Error::refused(
-        "the user data is too large: the limit is 256 KiB, unpacked and with its files",
+        "the user data is too large: the limit is 256 KiB, uncompressed and including files",
         "put large files into a fixture",
     )
 }
@@ -91,18 +91,18 @@ impl UserData {
             return Err(too_large());
         }
         if let Some((path, _)) = self.files.iter().find(|(path, _)| !path.starts_with('/')) {
-            let message = format!("the path {path:?} of a file in the guest is not absolute");
-            return Err(Error::refused(message, "begin it with a slash"));
+            let message = format!("the guest file path {path:?} is not absolute");
+            return Err(Error::refused(message, "start the path with a slash"));
         }
         let named =
             [("time zone", &self.timezone), ("locale", &self.locale), ("password", &self.password)];
         let lines = named.into_iter().filter_map(|(what, line)| Some((what, line.as_ref()?)));
-        let mut lines = lines.chain(self.packages.iter().map(|name| ("name of a package", name)));
+        let mut lines = lines.chain(self.packages.iter().map(|name| ("package name", name)));
         if let Some((what, _)) =
             lines.find(|(_, line)| line.is_empty() || line.contains(char::is_control))
         {
-            let message = format!("the {what} is empty or has a control character");
-            return Err(Error::refused(message, "give one line of text"));
+            let message = format!("the {what} is empty or contains a control character");
+            return Err(Error::refused(message, "use a single line of text"));
         }
         Ok(())
     }

@@ -91,7 +91,7 @@ pub(crate) fn unpacked(bytes: Vec<u8>) -> Result<Vec<u8>> {
     let read = flate2::read::MultiGzDecoder::new(&bytes[..])
         .take(BYTES_MAX as u64 + 1)
         .read_to_end(&mut content);
-    read.map_err(|e| Error::refused("the gzip data is damaged", "pack it again").source(e))?;
+    read.map_err(|e| Error::refused("the gzip data is damaged", "compress it again").source(e))?;
     if content.len() > BYTES_MAX { Err(too_large()) } else { Ok(content) }
 }
 
@@ -158,7 +158,7 @@ impl PartReader {
         if depth >= NESTING_MAX {
             let message =
                 format!("the parts are nested too deeply: the limit is {NESTING_MAX} levels");
-            return Err(Error::refused(message, "put them side by side"));
+            return Err(Error::refused(message, "use a flat list of parts"));
         }
         let mut parts = Vec::new();
         for (number, item) in (1..).zip(items) {
@@ -191,8 +191,8 @@ impl PartReader {
             (_, Some(binary)) => (mime::base64(binary)?, PLAIN),
             _ => {
                 return Err(Error::refused(
-                    "it has no text as its content",
-                    "write `content: |`, and the text below",
+                    "its content is missing or is not text",
+                    "write `content: |`, followed by the text on the next lines",
                 ));
             }
         };
@@ -206,7 +206,7 @@ impl PartReader {
         self.count += 1;
         if self.count > PARTS_MAX {
             let message = format!("the user data is too large: the limit is {PARTS_MAX} parts");
-            return Err(Error::refused(message, "join some of them"));
+            return Err(Error::refused(message, "merge some of the parts"));
         }
         let packing = part
             .content_type
@@ -257,7 +257,7 @@ impl PartReader {
             Ok(Value::Null) => Map::new(),
             Ok(_) => {
                 return Err(Error::refused(
-                    "the cloud-config is not one map of keys",
+                    "the cloud-config is not a YAML mapping",
                     "write lines such as `packages: [nginx]`",
                 ));
             }
@@ -281,8 +281,8 @@ impl PartReader {
         if config.get("power_state").is_some_and(ends) {
             return refused(
                 "power_state",
-                "would end the machine during its start",
-                "leave it out, and stop the machine afterwards",
+                "would shut down the VM during startup",
+                "remove it, and stop the VM after it has started",
             );
         }
         Ok(config)
@@ -295,8 +295,8 @@ impl PartReader {
             if header.len() > HEADER_BYTES_MAX
                 || header.contains(|c: char| c.is_control() || c == '"')
             {
-                let message = "its name, type or merge type is too long, or has a quote or a control character";
-                return Err(Error::refused(message, "use a plain one"));
+                let message = "its name, type or merge type is too long, or contains a quote or a control character";
+                return Err(Error::refused(message, "use a short value without special characters"));
             }
             bytes += header.len();
         }
@@ -319,7 +319,7 @@ fn settle_form(part: &mut UserPart, text: &str) -> Result<()> {
     let Some((prefix, kind)) = form(text) else {
         if is_untyped {
             return Err(Error::refused(
-                "the first line shows neither a cloud-config, a script nor another form of user data",
+                "the first line does not identify a cloud-config, a script or any other form of user data",
                 "begin it with the line #cloud-config or #!/bin/sh",
             ));
         }

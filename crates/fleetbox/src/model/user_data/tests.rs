@@ -64,7 +64,7 @@ fn what_would_be_dropped_or_is_past_a_limit_is_refused() {
         (config("a: 1\na: 2"), "line 3"),
         (config("a: 1\n---\nb: 2"), "second document"),
         (config("runcmd: id"), "`runcmd` in line 2 is not a list"),
-        (config("power_state: {mode: poweroff}"), "would end the machine"),
+        (config("power_state: {mode: poweroff}"), "would shut down the VM"),
         (nested.collect::<Vec<_>>().concat(), "8 levels"),
         (mime::message([&packed(&"#".repeat(1 << 20))]), "too large"),
         (mime::message(vec![&packed(&" ".repeat(BYTES_MAX)); 9]), "too large"),

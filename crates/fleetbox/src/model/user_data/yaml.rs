@@ -43,7 +43,7 @@ struct YamlReader<'a> {
 pub(super) fn read(text: &str, values_left: &mut usize) -> Result<Value, Unread> {
     let is_odd = |c: char| c.is_control() && !"\t\r\u{85}".contains(c);
     if let Some(at) = text.lines().position(|line| line.contains(is_odd)) {
-        return Err(invalid(at + 1, "it has a control character", "remove it"));
+        return Err(invalid(at + 1, "it contains a control character", "remove it"));
     }
     let parser = Parser::new_from_str(text);
     let mut reader =
@@ -62,7 +62,7 @@ pub(super) fn read(text: &str, values_left: &mut usize) -> Result<Value, Unread>
     match stray_tab(text, &reader.scalars) {
         Some(line) => Err(invalid(
             line,
-            "cloud-init reads no tab outside of quotes",
+            "cloud-init does not accept tabs outside quotes",
             "remove it, or use spaces",
         )),
         None => Ok(document.unwrap_or_default()),
@@ -86,7 +86,7 @@ fn too_deep(at: Marker) -> Unread {
 impl YamlReader<'_> {
     fn next(&mut self) -> Result<(Event, Marker), Unread> {
         self.parser.next_token().map_err(|e: ScanError| {
-            let hint = "`cloud-init schema --config-file FILE` checks it in detail";
+            let hint = "run `cloud-init schema --config-file FILE` for details";
             let error = error(e.marker().line(), e.info(), hint);
             match e.info() {
                 "recursion limit exceeded" => too_deep(*e.marker()),
@@ -101,7 +101,7 @@ impl YamlReader<'_> {
         *self.values_left = self.values_left.checked_sub(values).ok_or_else(|| {
             let line = at.line();
             let message = format!("the YAML is too large at line {line}: the limit is {VALUES_MAX} values, with aliases expanded");
-            Unread::Refused(Error::refused(message, "use fewer aliases of aliases"))
+            Unread::Refused(Error::refused(message, "use fewer nested aliases"))
         })?;
         Ok(())
     }
@@ -188,8 +188,8 @@ fn map(items: Vec<(Value, usize)>) -> Result<Value, Unread> {
             _ if map.contains_key(&key) => {
                 return Err(invalid(
                     line,
-                    &format!("the key {key:?} comes twice"),
-                    "join both; cloud-init would drop the first",
+                    &format!("the key {key:?} appears twice"),
+                    "merge the two entries; cloud-init would drop the first",
                 ));
             }
             _ => drop(map.insert(key, value)),
