@@ -65,8 +65,9 @@ impl Arguments {
             all.machines.push(variable);
         }
         if !(1..=MACHINES_MAX).contains(&names.len()) {
-            let message = "a fleetbox test takes its machines: `vm: Vm`, up to 16 VMs, or `nodes: Cluster`; if it does, an \
-                 attribute such as #[rstest] or #[serial] has removed them: put #[fleetbox::test] first";
+            let message = "a fleetbox test must take its VMs as arguments: `vm: Vm`, up to 16 VMs, or `nodes: \
+                Cluster`; if it already does, an attribute such as #[rstest] or #[serial] removed them, so put \
+                #[fleetbox::test] first";
             return Err(Error::new_spanned(&signature.ident, message));
         }
         for (place, call) in options {

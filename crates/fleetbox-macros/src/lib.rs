@@ -1,5 +1,5 @@
-//! Owns the entry point of the attribute `#[fleetbox::test]`. `expand` has what it expands to; everything that happens
-//! at run time is in `fleetbox::testing`.
+//! The `#[fleetbox::test]` attribute. Use it through the `fleetbox` crate, which re-exports it and provides its runtime
+//! support in `fleetbox::testing`.
 
 mod argument;
 mod expand;
@@ -12,50 +12,10 @@ mod setup;
 use fleetbox_value as value;
 use proc_macro::TokenStream;
 
-/// Turns a function that takes machines into a test. The function is an `async fn`, or a plain one that uses
-/// `fleetbox::blocking`. The machines start before its body and are destroyed after it, even if the body panics,
-/// returns an error or takes too long, or if the process is killed.
+/// Turns a function into a test that runs against real VMs.
 ///
-/// The function takes `vm: Vm`; or up to 16 VMs, such as `db: Vm, web: Vm`, which share a network and reach each
-/// other by these names; or `nodes: Cluster`; each also by reference. It returns `()` or any `Result<(), E>` with `E: Debug`.
-///
-/// The machines are restored from a golden machine, which boots once for all tests with equal machines; `cold` boots
-/// them instead. After the body, the test searches the machines' consoles and journals for problems, and fails if there
-/// are any. A failed test prints the path of a report with consoles, journals and all commands.
-///
-/// | option | meaning |
-/// |---|---|
-/// | `image = "…"`, `cpus = …`, `memory_mib = …`, `disk_gib = …` | like the methods of `VmBuilder`, with any expression |
-/// | `memory = "512M"` | the memory; default 1 GiB |
-/// | `with = small` | a function or closure from `VmBuilder` to `VmBuilder`, for options that several tests share |
-/// | `setup = prepare` | a function of this package, `async` or not, that takes the same machines by value or by reference. It runs once, and each test gets a fork; see `testing::Setup`. It runs again after a change of its source, or of the items of its file that it names |
-/// | `setup_inputs = ["migrations"]`, `setup_timeout = "1h"` | all other files that it depends on; its time limit, by default 30 minutes |
-/// | `from = "snapshot"` | the test gets forks of the machines in that snapshot |
-/// | `images = […]`, `kernels = […]`, `backends = […]` | a test for each combination, such as `name::debian_13`; `old = value` in a list names a value |
-/// | `flavor = "multi_thread"`, `crate = path` | tokio's runtime; where a renamed fleetbox is |
-/// | `backend = "qemu"` | the machines' backend; default: the best that works and has what the test needs |
-/// | `cold` | boot the machines instead of restoring them |
-/// | `durable` | a power cut loses exactly the writes that the guest did not flush |
-/// | `vms = 5`, `vms = ["a", "b"]` | the machines in a `Cluster`; default `node-1` to `node-3` |
-/// | `fixture = "host:/guest"` | a host directory, mounted read-only; may be repeated |
-/// | `host_port = 5432`, `host_port(80, 5432)` | ports of the host's loopback, reached at `host.fleetbox.internal` |
-/// | `egress = "deny"`, `egress("deb.debian.org")` | what guests reach outside their network; default everything |
-/// | `ca_certificate = "corp.pem"`, `proxy = "http://proxy:3128"` | certificates that guests trust, and the proxy of their programs |
-/// | `nic = "back"`, `nic = "back:mtu=9000"` | a network card on a further network of the test's cluster (repeatable) |
-/// | `nic_slots = 1` | slots for network cards that `Vm::attach_nic` attaches |
-/// | `mtu = 9000` | the size of the largest packet that guests send by their first network card, in bytes |
-/// | `allow_foreign_senders` | guests may send frames with addresses that are not their own |
-/// | `kernel = "bzImage"`, `initrd`, `modules`, `kernel_args`, `lean`, `gdb`, `keep_failed` | your own kernel, like the methods of `VmBuilder` |
-/// | `disk = "data:10G,bus=scsi"`, `disk_slots = 1`, `mount("out", "/out")`, `mount_read_only(…)` | further disks and live mounts |
-/// | `firmware = "secure-boot"`, `tpm`, `smbios_string`, `rtc_base`, `cpu_model`, `cpu_topology(2, 2, 1)`, `numa_nodes`, `hugepages`, `qemu_args`, `cloud_hypervisor_args` | the hardware |
-/// | `user_data = include_str!("…")`, `vendor_data`, `packages = ["nginx"]`, `file("/etc/motd", "hi")`, `run_once`, `timezone`, `locale`, `console_login` | what the first boot does |
-/// | `timeout = "5m"` | time limit of the body; a number is seconds; default `FLEETBOX_TEST_TIMEOUT`, else no limit |
-/// | `requires(nested, netem, kvm)` | skip if the host lacks the feature; fail if `FLEETBOX_REQUIRE` names it |
-/// | `requires(disk_loss, disk_faults, hot_plug, snapshot, debug, console, …)` | choose a backend with this `Capability`; skip if there is none |
-/// | `allow_health = "regex"` | health problems that the test expects; may be repeated |
-///
-/// One machine of several gets options of its own at its argument: `#[vm(image = "debian-13", tpm)] db: Vm`.
-/// The attributes of rstest and test-case go below this one; they give the arguments that are no machines.
+/// The VMs start before the test body runs and are destroyed afterwards, even if the body panics, returns an error or
+/// times out, or if the process is killed.
 ///
 /// ```ignore
 /// #[fleetbox::test(memory_mib = 1024, timeout = "2m")]
@@ -72,6 +32,66 @@ use proc_macro::TokenStream;
 ///     Ok(())
 /// }
 /// ```
+///
+/// By default, the VMs are restored from a golden snapshot, so tests with the same VM configuration share a single
+/// boot. After the body returns, a health check scans each VM's console and journal, and fails the test if it finds a
+/// problem. A failed test prints the path of its failure page, which shows the consoles, the journals and every command
+/// that ran.
+///
+/// # Signature
+///
+/// The function can be an `async fn`, or a synchronous function that uses `fleetbox::blocking`. It returns `()` or any
+/// `Result<(), E>` with `E: Debug`. It takes one of the following, by value or by reference:
+///
+/// - a single VM: `vm: Vm`;
+/// - up to 16 VMs, such as `db: Vm, web: Vm`, which share a network and can reach each other by those names;
+/// - a cluster: `nodes: Cluster`.
+///
+/// To pass other arguments, use rstest or test-case, and put their attributes below `#[fleetbox::test]`.
+///
+/// # Test options
+///
+/// | Option | Description |
+/// |---|---|
+/// | `timeout = "5m"` | Timeout for the test body (default unit: seconds). Default: `FLEETBOX_TEST_TIMEOUT`, or no timeout. |
+/// | `vms = 5`, `vms = ["a", "b"]` | The number or names of the VMs in a `Cluster`. Default: `node-1` to `node-3`. |
+/// | `with = small` | Applies a function or closure from `VmBuilder` to `VmBuilder`. Use it to share options between tests. |
+/// | `setup = prepare` | Runs a function once and gives each test a fork of the result; see `testing::Setup`. The function must be in this package and take the same VMs, by value or by reference. It may be `async`. It runs again when its source changes, or when an item that it refers to in the same file changes. |
+/// | `setup_inputs = ["migrations"]` | Any other files that the setup depends on. |
+/// | `setup_timeout = "1h"` | Timeout for the setup. Default: 30 minutes. |
+/// | `from = "snapshot"` | Runs the test on forks of the VMs in this snapshot. |
+/// | `images = […]`, `kernels = […]`, `backends = […]` | Generates one test per combination, such as `name::debian_13`. Write an entry as `old = value` to choose its name. |
+/// | `requires(nested, netem, kvm)` | Skips the test if the host lacks the feature, or fails it if `FLEETBOX_REQUIRE` lists the feature. |
+/// | `requires(disk_loss, disk_faults, hot_plug, snapshot, debug, console, …)` | Selects a backend with this `Capability`, and skips the test if none is available. |
+/// | `allow_health = "regex"` | Ignores health problems that match the pattern. Can be repeated. |
+/// | `flavor = "multi_thread"` | Selects the tokio runtime flavor. |
+/// | `crate = path` | The path to the fleetbox crate, if you renamed the dependency. |
+///
+/// # VM options
+///
+/// These options apply to every VM in the test. To configure just one VM, put them on its argument:
+/// `#[vm(image = "debian-13", tpm)] db: Vm`.
+///
+/// | Option | Description |
+/// |---|---|
+/// | `image = "…"`, `cpus = …`, `memory_mib = …`, `disk_gib = …` | Same as the `VmBuilder` methods. The value can be any expression. |
+/// | `memory = "512M"` | Memory size. Default: 1 GiB. |
+/// | `backend = "qemu"` | The backend to use. Default: the best working backend that supports what the test needs. |
+/// | `cold` | Boots the VM instead of restoring it from a golden snapshot. |
+/// | `durable` | Makes a power cut lose exactly the writes that the guest did not flush. |
+/// | `fixture = "host:/guest"` | Mounts a host directory read-only. Can be repeated. |
+/// | `host_port = 5432`, `host_port(80, 5432)` | Lets the guest reach these host loopback ports at `host.fleetbox.internal`. |
+/// | `egress = "deny"`, `egress("deb.debian.org")` | Blocks outbound traffic, or restricts it to the listed destinations. Default: allowed. |
+/// | `ca_certificate = "corp.pem"` | Adds CA certificates for the guest to trust. |
+/// | `proxy = "http://proxy:3128"` | The proxy that programs in the guest use. |
+/// | `nic = "back"`, `nic = "back:mtu=9000"` | Adds a NIC on an extra network in the test's cluster. Can be repeated. |
+/// | `nic_slots = 1` | Reserves slots for `Vm::attach_nic`. |
+/// | `mtu = 9000` | The MTU of the first NIC, in bytes. |
+/// | `allow_foreign_senders` | Lets the guest send frames from addresses other than its own. |
+/// | `kernel = "bzImage"`, `initrd`, `modules`, `kernel_args`, `lean`, `gdb`, `keep_failed` | Boots and debugs a custom kernel. Same as the `VmBuilder` methods. |
+/// | `disk = "data:10G,bus=scsi"`, `disk_slots = 1`, `mount("out", "/out")`, `mount_read_only(…)` | Adds extra disks and live mounts. |
+/// | `firmware = "secure-boot"`, `tpm`, `smbios_string`, `rtc_base`, `cpu_model`, `cpu_topology(2, 2, 1)`, `numa_nodes`, `hugepages`, `qemu_args`, `cloud_hypervisor_args` | Configures the virtual hardware. |
+/// | `user_data = include_str!("…")`, `vendor_data`, `packages = ["nginx"]`, `file("/etc/motd", "hi")`, `run_once`, `timezone`, `locale`, `console_login` | Configures the guest on its first boot. |
 #[proc_macro_attribute]
 pub fn test(options: TokenStream, item: TokenStream) -> TokenStream {
     expand::expand(options.into(), item.into()).unwrap_or_else(|e| e.to_compile_error()).into()

@@ -20,7 +20,7 @@ impl Matrix {
             other => {
                 return Err(Error::new_spanned(
                     other,
-                    "write the values in brackets: each becomes a test with a name",
+                    "expected a list of values in brackets; each value becomes a separate test",
                 ));
             }
         };
@@ -35,7 +35,7 @@ impl Matrix {
             if cases.iter().any(|(known, _)| *known == word) {
                 return Err(Error::new_spanned(
                     entry,
-                    format!("two tests would be named {word}; write `name = value`"),
+                    format!("two tests would be named {word}; rename one with `name = value`"),
                 ));
             }
             let call = match name(meta).as_str() {

@@ -12,7 +12,8 @@ pub(crate) fn second_runtime(attributes: &[Attribute]) -> Result<()> {
     let is_tokio = |it: &&Attribute| {
         it.path().segments.iter().map(|part| &part.ident).eq(["tokio", "test"].iter())
     };
-    let message = "remove #[tokio::test]: #[fleetbox::test] has a runtime, and takes `flavor = \"multi_thread\"`";
+    let message = "remove #[tokio::test]: #[fleetbox::test] provides its own runtime and accepts `flavor = \
+        \"multi_thread\"`";
     attributes.iter().find(is_tokio).map_or(Ok(()), |it| Err(Error::new_spanned(it, message)))
 }
 
@@ -26,7 +27,7 @@ pub(crate) fn other_count(vms: &Expr, Arguments { types, .. }: &Arguments) -> Re
         Some(count) => Err(Error::new_spanned(
             vms,
             format!(
-                "`vms` asks for {count} machines, but the test takes {}; take `nodes: Cluster`, or leave `vms` out",
+                "`vms` asks for {count} VMs, but the test takes {}; use a `nodes: Cluster` argument, or remove `vms`",
                 types.len()
             ),
         )),
@@ -57,7 +58,7 @@ pub(crate) fn renamed_library(arguments: impl Iterator<Item = OsString>) -> Resu
     }
     Err(Error::new(
         Span::call_site(),
-        format!("the dependency fleetbox is renamed: add the option `crate = {name}`"),
+        format!("the fleetbox dependency is renamed: add the option `crate = {name}`"),
     ))
 }
 
@@ -70,7 +71,7 @@ mod tests {
     fn each_mistake_is_named() {
         for (options, item, said) in [
             ("", "#[tokio::test] async fn t(vm: Vm) {}", "remove #[tokio::test]"),
-            ("vms = 2", "fn t(vm: &Vm) {}", "asks for 2 machines"),
+            ("vms = 2", "fn t(vm: &Vm) {}", "asks for 2 VMs"),
             ("vms = [\"a\"]", "fn t(a: Vm, b: Vm) {}", "the test takes 2"),
         ] {
             let error = expand(options.parse().unwrap(), item.parse().unwrap()).unwrap_err();

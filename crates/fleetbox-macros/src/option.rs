@@ -65,7 +65,7 @@ pub(crate) fn option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     match name(meta).as_str() {
         "vms" => match meta.value()?.parse()? {
             Expr::Array(names) => Ok(quote!(.names(#names))),
-            count if text(&count).is_some() => Err(meta.error("give a number, or a list of names")),
+            count if text(&count).is_some() => Err(meta.error("expected a number or a list of names")),
             count => Ok(quote!(.vms(#count))),
         },
         "timeout" => duration(meta).map(|limit| quote!(.timeout(#limit))),
@@ -93,7 +93,7 @@ pub(crate) fn machine_option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
         "memory" => {
             let size: LitStr = meta.value()?.parse()?;
             let mib = value::whole(&size.value(), value::MIB, 1, u32::MAX);
-            let mib = mib.map_err(|why| syn::Error::new(size.span(), format!("the memory is {why}")))?;
+            let mib = mib.map_err(|why| syn::Error::new(size.span(), format!("the `memory` value is {why}")))?;
             Ok(quote!(.memory_mib(#mib)))
         }
         "cold" => Ok(quote!(.warm(false))),
@@ -101,9 +101,9 @@ pub(crate) fn machine_option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
         "egress" => egress(meta),
         "fixture" => fixture(meta),
         name if !METHODS.contains(&name) => Err(meta.error(format!(
-            "unknown option; a machine has {}, memory, backend, firmware, cold, fixture, host_port and egress; a test also has \
-             vms, with, timeout, setup, setup_inputs, setup_timeout, from, images, kernels, backends, flavor, crate, \
-             requires(…) and allow_health",
+            "unknown option; the VM options are {}, memory, backend, firmware, cold, fixture, host_port and egress; \
+             the test options are vms, with, timeout, setup, setup_inputs, setup_timeout, from, images, kernels, \
+             backends, flavor, crate, requires(…) and allow_health",
             METHODS.join(", ")
         ))),
         _ if meta.input.peek(syn::token::Paren) => {
@@ -180,7 +180,7 @@ fn host_port(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     let mut calls = quote!();
     for port in ports {
         match port.base10_parse::<u16>()? {
-            0 => return Err(syn::Error::new(port.span(), "a port is a number from 1 to 65535")),
+            0 => return Err(syn::Error::new(port.span(), "a port must be a number from 1 to 65535")),
             port => calls.extend(quote!(.host_port(#port))),
         }
     }
@@ -249,7 +249,7 @@ fn requires(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
             Some("mounts") => capability(quote!(Mounts)),
             _ => {
                 let known = "nested, netem, kvm, disk_faults, disk_loss, hot_plug, snapshot, disks, hardware, debug, console or mounts";
-                return Err(word.error(format!("a test can require {known}")));
+                return Err(word.error(format!("unknown requirement; a test can require {known}")));
             }
         });
         Ok(())
@@ -264,7 +264,7 @@ fn time(literal: &Lit) -> Result<Duration> {
         // Rust reads `5m` as a number with a suffix.
         Lit::Int(number) => format!("{}{}", number.base10_digits(), number.suffix()),
         Lit::Str(text) => text.value(),
-        _ => return Err(wrong("write seconds, or text such as \"1m30s\"".to_owned())),
+        _ => return Err(wrong("expected a number of seconds or a string such as \"1m30s\"".to_owned())),
     };
     value::time(&text).map_err(|refused| {
         wrong(format!("{text:?} is {refused}; {}", refused.hint.unwrap_or_default()))

@@ -15,8 +15,8 @@ pub(crate) fn version(function: &syn::Path) -> Result<String> {
     search(&package, &name, &mut sources);
     if sources.is_empty() {
         let message = format!(
-            "this package has no `fn {name}`; call a set-up of another package from a function of this one, and name its \
-             source in `setup_inputs`"
+            "this package has no `fn {name}`; to use a setup from another package, call it from a function in this \
+             package and list its source files in `setup_inputs`"
         );
         return Err(Error::new_spanned(function, message));
     }

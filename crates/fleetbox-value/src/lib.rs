@@ -1,5 +1,7 @@
-//! Owns the grammar of the values that users write: times, sizes, shares, bandwidths and pairs of paths. Environment variables, fault
-//! plans, the command's options and `#[fleetbox::test]` all use it. It must not know what a value is for.
+//! Parsers for the values that users write: durations, sizes, percentages, bandwidths and path pairs.
+//!
+//! This is an internal crate of fleetbox. Environment variables, fault plans, CLI options and `#[fleetbox::test]` all
+//! share it, so it must not depend on what a value is used for.
 #![expect(missing_docs, reason = "only the crates of fleetbox use this one, at its exact version")]
 
 use std::fmt;
@@ -17,10 +19,10 @@ const TIME_MAX: Duration = Duration::from_secs(u32::MAX as u64);
 /// Further digits of a fraction are ignored: they make no difference.
 const FRACTION_DIGITS_MAX: usize = 18;
 
-const TIME_HINT: &str = "write a time as 30s, 5m or 1m30s; a number alone is seconds";
-const SIZE_HINT: &str = "write a size as 512M, 2G or 1.5G";
+const TIME_HINT: &str = "use a duration such as 30s, 5m or 1m30s (default unit: seconds)";
+const SIZE_HINT: &str = "use a size such as 512M, 2G or 1.5G";
 
-/// Why a value was refused. The text reads on after the value and "is".
+/// The reason why a value was rejected. The text completes the sentence "VALUE is …".
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refused {
     pub why: String,
@@ -68,7 +70,8 @@ impl PathPair {
     }
 
     pub fn fixture(text: &str) -> Result<Self, Refused> {
-        let hint = "write HOST:GUEST, or HOST:GUEST:modes, such as ./site:/srv/site; only a mount is writable";
+        let hint = "write HOST:GUEST, or HOST:GUEST:modes, such as ./site:/srv/site; for write access, use a mount \
+            instead";
         Self::of(text, &["ro", "readonly", "modes"], hint)
     }
 
@@ -94,7 +97,7 @@ impl PathPair {
             .into_iter()
             .filter(|word| !word.is_empty() && !Self::WITHOUT_EFFECT.contains(word));
         if let Some(word) = options.clone().find(|word| !known.contains(word)) {
-            return Err(Refused::new(format!("not possible with the option {word:?}"), hint));
+            return Err(Refused::new(format!("not valid with the option {word:?}"), hint));
         }
         Self::refuse_mistyped_option(guest)?;
         Ok(Self {
@@ -168,7 +171,7 @@ fn is_typo_of(typed: &str, word: &str) -> bool {
     }
 }
 
-/// Parses a time that is not zero.
+/// Parses a nonzero duration.
 pub fn time(text: &str) -> Result<Duration, Refused> {
     match time_or_zero(text)? {
         Duration::ZERO => Err(Refused::new("too short: it must be more than 0", TIME_HINT)),
@@ -176,12 +179,12 @@ pub fn time(text: &str) -> Result<Duration, Refused> {
     }
 }
 
-/// Parses a time such as `30s`, `1.5h`, `1m30s` or `2days 3h`; a number alone is seconds. Units may be in capital
-/// letters: people write `5M` for minutes, and nobody means months.
+/// Parses a duration such as `30s`, `1.5h`, `1m30s` or `2days 3h` (default unit: seconds). Units are case-insensitive,
+/// because people who write `5M` mean minutes, not months.
 ///
-/// `humantime` 2.4 panics on `18446744073709551615s 1000ms`.
+/// This does not use `humantime`, whose version 2.4 panics on `18446744073709551615s 1000ms`.
 pub fn time_or_zero(text: &str) -> Result<Duration, Refused> {
-    let refused = || Refused::new("not a time", TIME_HINT);
+    let refused = || Refused::new("not a duration", TIME_HINT);
     let text = text.trim().to_ascii_lowercase();
     let mut ns = 0_u128;
     let mut rest = text.as_str();
@@ -203,7 +206,7 @@ pub fn time_or_zero(text: &str) -> Result<Duration, Refused> {
     }
 }
 
-/// Parses a time with or without a sign, in milliseconds.
+/// Parses a duration with an optional sign, and returns it in milliseconds.
 pub fn jump_ms(text: &str) -> Result<i64, Refused> {
     let (sign, length) = match text.strip_prefix('-') {
         Some(rest) => (-1, rest),
@@ -213,7 +216,7 @@ pub fn jump_ms(text: &str) -> Result<i64, Refused> {
     Ok(sign * time_or_zero(length)?.as_millis() as i64)
 }
 
-/// Parses a size in bytes; a number alone is in `unit`.
+/// Parses a size and returns it in bytes. `unit` is the default unit.
 pub fn bytes(text: &str, unit: u64) -> Result<u64, Refused> {
     u64::try_from(size(text, unit)?).map_err(|_| Refused::bare("too large"))
 }
@@ -234,9 +237,9 @@ pub fn whole(text: &str, unit: u64, min: u32, max: u32) -> Result<u32, Refused> 
     Ok((bytes / unit_bytes) as u32)
 }
 
-/// Parses a share such as `10%` or `0.1`.
+/// Parses a percentage or fraction, such as `10%` or `0.1`.
 pub fn share(text: &str) -> Result<f64, Refused> {
-    let refused = || Refused::new("not a share", "write a share as 10% or 0.1");
+    let refused = || Refused::new("not a percentage or fraction", "use a value from 0% to 100%, such as 10% or 0.1");
     let (number, whole) = match text.strip_suffix('%') {
         Some(number) => (number, 100.0),
         None => (text, 1.0),
@@ -248,7 +251,7 @@ pub fn share(text: &str) -> Result<f64, Refused> {
 /// Parses a bandwidth such as `512kbit`, `10mbit` or `1gbit`; the units are powers of 1000.
 pub fn kbit_per_s(text: &str) -> Result<u64, Refused> {
     let refused =
-        || Refused::new("not a bandwidth", "write a bandwidth as 512kbit, 10mbit or 1gbit");
+        || Refused::new("not a bandwidth", "use a bandwidth such as 512kbit, 10mbit or 1gbit");
     let text = text.to_ascii_lowercase();
     let (number, unit) = split(text.strip_suffix("/s").unwrap_or(&text));
     let factor = match unit {
@@ -355,7 +358,7 @@ mod tests {
         }
         assert_eq!(time("1.000000001s"), Ok(Duration::new(1, 1)));
         for bad in ["", " ", "-1", "-5ms", "x", "s", "1m30", "1 2s", "1.s", "1.2.3s", "5 parsecs"] {
-            assert_eq!(time_or_zero(bad).unwrap_err().why, "not a time", "{bad}");
+            assert_eq!(time_or_zero(bad).unwrap_err().why, "not a duration", "{bad}");
         }
         for long in ["99999999999999999999", "140years", "18446744073709551615s 1000ms"] {
             assert_eq!(
