@@ -64,7 +64,10 @@ impl TestOptions {
             Some(function) => function,
             None if calls.is_empty() => return Ok(quote!()),
             None => {
-                return Err(Error::new_spanned(calls, "this option requires a setup function: add `setup = function`"));
+                return Err(Error::new_spanned(
+                    calls,
+                    "this option requires a setup function: add `setup = function`",
+                ));
             }
         };
         let version = setup::version(function)?;

@@ -7,8 +7,6 @@ mod matrix;
 mod mistake;
 mod option;
 mod setup;
-// This is a link to the library's file. cargo packages the file itself.
-
 use fleetbox_value as value;
 use proc_macro::TokenStream;
 

@@ -65,7 +65,9 @@ pub(crate) fn option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     match name(meta).as_str() {
         "vms" => match meta.value()?.parse()? {
             Expr::Array(names) => Ok(quote!(.names(#names))),
-            count if text(&count).is_some() => Err(meta.error("expected a number or a list of names")),
+            count if text(&count).is_some() => {
+                Err(meta.error("expected a number or a list of names"))
+            }
             count => Ok(quote!(.vms(#count))),
         },
         "timeout" => duration(meta).map(|limit| quote!(.timeout(#limit))),
@@ -180,7 +182,9 @@ fn host_port(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     let mut calls = quote!();
     for port in ports {
         match port.base10_parse::<u16>()? {
-            0 => return Err(syn::Error::new(port.span(), "a port must be a number from 1 to 65535")),
+            0 => {
+                return Err(syn::Error::new(port.span(), "a port must be a number from 1 to 65535"));
+            }
             port => calls.extend(quote!(.host_port(#port))),
         }
     }
@@ -264,7 +268,11 @@ fn time(literal: &Lit) -> Result<Duration> {
         // Rust reads `5m` as a number with a suffix.
         Lit::Int(number) => format!("{}{}", number.base10_digits(), number.suffix()),
         Lit::Str(text) => text.value(),
-        _ => return Err(wrong("expected a number of seconds or a string such as \"1m30s\"".to_owned())),
+        _ => {
+            return Err(wrong(
+                "expected a number of seconds or a string such as \"1m30s\"".to_owned(),
+            ));
+        }
     };
     value::time(&text).map_err(|refused| {
         wrong(format!("{text:?} is {refused}; {}", refused.hint.unwrap_or_default()))

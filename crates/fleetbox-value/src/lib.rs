@@ -239,7 +239,12 @@ pub fn whole(text: &str, unit: u64, min: u32, max: u32) -> Result<u32, Refused> 
 
 /// Parses a percentage or fraction, such as `10%` or `0.1`.
 pub fn share(text: &str) -> Result<f64, Refused> {
-    let refused = || Refused::new("not a percentage or fraction", "use a value from 0% to 100%, such as 10% or 0.1");
+    let refused = || {
+        Refused::new(
+            "not a percentage or fraction",
+            "use a value from 0% to 100%, such as 10% or 0.1",
+        )
+    };
     let (number, whole) = match text.strip_suffix('%') {
         Some(number) => (number, 100.0),
         None => (text, 1.0),

@@ -34,7 +34,7 @@ fn variables(source: &Path) -> Outcome<BTreeSet<String>> {
 }
 
 fn grammar(fleetbox: &Path, path: &[&str], words: &mut BTreeSet<String>) -> Outcome<()> {
-    let help = run(command(fleetbox).args(path).arg("-h"))?.stdout;
+    let help = run(command(fleetbox).args(path).arg("--help"))?.stdout;
     let line = |kind: &str, rest: &[&str]| [&[kind], path, rest].concat().join(" ");
     for (heading, entry) in entries(&String::from_utf8_lossy(&help)) {
         let (names, _) = entry.split_once("  ").unwrap_or((&entry, ""));

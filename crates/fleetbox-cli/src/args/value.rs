@@ -81,7 +81,8 @@ pub(crate) fn variable(text: &str) -> Result<(String, String), Refused> {
         return Err(Refused::new("not a KEY=VALUE pair", "use a pair such as LANG=C"));
     };
     if !is_variable(name.as_bytes()) {
-        let hint = "use only letters, digits and underscores in the name, and do not start with a digit";
+        let hint =
+            "use only letters, digits and underscores in the name, and do not start with a digit";
         return Err(Refused::new("not a valid environment variable", hint));
     }
     Ok((name.to_owned(), value.to_owned()))
@@ -104,7 +105,8 @@ pub(crate) fn fixture(text: &str) -> Result<Fixture, Refused> {
 
 /// `back`, `back:bare`.
 pub(super) fn nic(text: &str) -> Result<Nic, Refused> {
-    let hint = "use a lowercase network name with any options after a colon, such as back:bare,mtu=9000";
+    let hint =
+        "use a lowercase network name with any options after a colon, such as back:bare,mtu=9000";
     text.parse().map_err(|_| Refused::new("not a valid NIC specification", hint))
 }
 

@@ -71,7 +71,7 @@ async fn test(mut args: CrashArgs) -> Outcome {
     let test = args.mount_point.into_iter().fold(test, CrashTest::mount_point);
     let test = args.models.into_iter().fold(test, CrashTest::models);
     test.validate()?;
-    args.machine.memory.get_or_insert(1024);
+    args.machine.memory.get_or_insert(args.machine.mem.unwrap_or(1024));
     args.machine.additions.disk_slots.get_or_insert(1);
     let Some(vm) = start(&unique_name(), &args.machine, false, args.quiet).await? else {
         return Ok(130);

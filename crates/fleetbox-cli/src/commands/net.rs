@@ -143,7 +143,10 @@ async fn link(args: Link) -> Outcome {
 
 async fn egress(args: Egress) -> Outcome {
     if args.policy != PolicyWord::Only && !args.destinations.is_empty() {
-        report::refused("destinations require the `only` policy", "use `only`, or remove the destinations");
+        report::refused(
+            "destinations require the `only` policy",
+            "use `only`, or remove the destinations",
+        );
         return Ok(2);
     }
     let policy = match args.policy {

@@ -71,7 +71,9 @@ pub(super) async fn exec(args: Exec) -> Outcome {
 pub(super) async fn in_vm(vm: &Vm, options: &Process, program: &Program<'_>) -> Outcome {
     let has_terminal = terminal::is_interactive();
     if options.tty && !has_terminal {
-        report::warning("not allocating a terminal: standard input and output must both be terminals");
+        report::warning(
+            "not allocating a terminal: standard input and output must both be terminals",
+        );
     }
     let in_terminal = (options.tty || matches!(program, Program::LoginShell))
         && has_terminal

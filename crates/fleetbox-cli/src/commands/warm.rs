@@ -58,7 +58,9 @@ pub(super) async fn run(only: &[String], include_ignored: bool, options: &[Strin
         }
     }
     if count == 0 {
-        report::nothing("found no #[fleetbox::test] functions; use --workspace to search all packages");
+        report::nothing(
+            "found no #[fleetbox::test] functions; use --workspace to search all packages",
+        );
     }
     Ok(0)
 }

@@ -1,7 +1,7 @@
 #!/bin/sh
 # The check succeeds, but one state makes the kernel log a bug.
 # Verdict: finding
-# Expect: the guest has a problem if the power is cut after the mark "1"
+# Expect: the guest fails its health check if the power is cut after the mark "1"
 # shellcheck disable=SC2016
 exec "${FLEETBOX:-fleetbox}" crash test --models lazy --subsets 0 \
   --setup ': > log' \

@@ -94,21 +94,24 @@ fn an_existing_machine_names_what_it_keeps_and_ignores_no_stricter_egress() {
             .fails(1, &["egress allow", "net egress web deny"]);
         let said = desk
             .says(&format!("{up} --cpus 2 --mtu 9000"), &["cpus 1, not 2", "mtu none, not 9000"]);
-        assert_eq!(said.matches("it keeps").count(), 2, "{said}");
+        assert_eq!(said.matches("keeps its").count(), 2, "{said}");
     }
-    desk.says("fleetbox up a --backend fake --host-port 80 --egress deny", &["closes port 80"]);
+    desk.says(
+        "fleetbox up a --backend fake --host-port 80 --egress deny",
+        &["blocks host port 80"],
+    );
     let open = desk.says(
         "fleetbox up b --backend fake --host-port 80 --egress host.fleetbox.internal:80",
         &[],
     );
-    assert!(!open.contains("closes"), "{open}");
+    assert!(!open.contains("blocks host port"), "{open}");
 }
 
 #[cfg(feature = "unstable-fake")]
 #[test]
 fn a_colon_in_a_guest_path_is_pointed_out() {
     let up = "fleetbox up web --backend fake --fixture .:/src:frozen --file bom.yaml:/etc/eth0:1";
-    Desk::new().says(up, &["\":frozen\" is taken as part", "\":1\" is taken as part"]);
+    Desk::new().says(up, &["\":frozen\" is treated as part", "\":1\" is treated as part"]);
 }
 
 /// One machine has all cases that need a guest. A step reboots it, and `power_state` once more.
@@ -132,7 +135,7 @@ fn all_that_a_guest_is_given_arrives() {
                  multipart.txt.gz blank-line.yaml bom.yaml comments.yaml tolerated.yaml hook reboot.yaml stay.yaml";
     let options = "--mount d:/mnt/ro:ro,z --mount d:/src:rw --add-disk q:file=d.qcow2 --run-once 'cp /var/tmp/order /first'";
     let warnings = [
-        "made anew",
+        "recreating the VM",
         "fqdn, hostname",
         "no-such-program: not found",
         "exit code 127",

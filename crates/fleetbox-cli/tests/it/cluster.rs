@@ -104,7 +104,7 @@ fn a_start_that_fails_leaves_what_was_there_as_it_was() {
 #[test]
 fn members_boot_one_after_another_on_request_and_say_that_they_wait() {
     let home = Home::new();
-    let words = ["up", "node", "-n", "3", "--backend", "fake", "--at-once", "1"];
+    let words = ["-v", "up", "node", "-n", "3", "--backend", "fake", "--at-once", "1"];
     let ran = home.run(words);
     let said = ran.stderr.clone();
     ran.ok();

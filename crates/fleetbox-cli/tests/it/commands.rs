@@ -12,7 +12,7 @@ fn ls_has_a_table_names_and_json_rows() {
     assert_eq!(home.ok(["ls", "-o", "json"]).trim(), "[]");
     let none = home.run(["ls"]);
     assert_eq!((none.code, none.stdout.as_str()), (0, ""));
-    assert_eq!(none.stderr, "no machines; `fleetbox up NAME` creates one\n");
+    assert_eq!(none.stderr, "no VMs; `fleetbox up NAME` creates one\n");
     home.ok(["up", "web", "--backend", "fake", "--cpus", "3", "--memory", "2G", "--disk", "7"]);
     home.up("db");
     home.ok(["down", "db"]);
@@ -158,7 +158,7 @@ fn inspect_has_all_of_ls_and_the_paths() {
     }
     let text = home.ok(["inspect", "node-2"]);
     assert!(text.starts_with("node-2\n") && text.contains("  state: "), "{text}");
-    home.run(["inspect", "node-1", "nobody"]).refused(1, &["no machine named \"nobody\""]);
+    home.run(["inspect", "node-1", "nobody"]).refused(1, &["no VM named \"nobody\""]);
     home.run(["inspect"]).refused(2, &["NAME is missing"]);
 }
 
@@ -174,14 +174,14 @@ fn restart_boots_again_what_runs_and_what_is_stopped() {
     assert_eq!(home.ok(["exec", "db", "hostname"]), "db\n");
     let events = home.ok(["fault", "timeline", "web"]);
     assert!(events.matches("boot").count() >= 2 || events.contains("reset"), "{events}");
-    home.run(["restart", "web", "nobody"]).refused(1, &["no machine named \"nobody\""]);
+    home.run(["restart", "web", "nobody"]).refused(1, &["no VM named \"nobody\""]);
 }
 
 #[test]
 fn what_cannot_be_run_ends_with_255() {
     let home = Home::new();
     home.run(["ssh", "none", "--", "true"])
-        .refused(255, &["error: no machine named \"none\"", "`fleetbox up none` creates it"]);
+        .refused(255, &["error: no VM named \"none\"", "`fleetbox up none` creates it"]);
     home.up("web");
     home.ok(["down", "web"]);
     home.run(["ssh", "web", "--", "true"]).refused(255, &["web: ", "fleetbox up web"]);
@@ -215,7 +215,7 @@ fn a_port_is_reached_at_a_loopback_address_that_lasts() {
 
     home.run(["port", "web", "7", "--listen", "0.0.0.0:0"]).refused(2, &["loopback"]);
     home.run(["port", "web", "7", "--listen", &address.to_string()]).ok();
-    home.run(["port", "web", "22", "--listen", &address.to_string()]).refused(1, &["listen at"]);
+    home.run(["port", "web", "22", "--listen", &address.to_string()]).refused(1, &["listen on"]);
     home.run(["port", "web", "0"]).fails(2, &["0"]);
     home.ok(["down", "web"]);
     // The holder closes the port when it ends.
@@ -270,7 +270,7 @@ fn rm_asks_unless_forced_and_forced_may_be_repeated() {
     home.ok(["delete", "--force", "never-was"]);
     assert_eq!(home.ok(["ls", "-q"]), "");
     for command in ["rm", "down", "restart", "logs", "inspect"] {
-        let said = home.run([command, "web"]).refused(1, &["error: no machine named \"web\"\n"]);
+        let said = home.run([command, "web"]).refused(1, &["error: no VM named \"web\"\n"]);
         assert!(!said.contains("fleetbox up"), "{command} is no wish for a machine: {said}");
     }
     home.up("web");

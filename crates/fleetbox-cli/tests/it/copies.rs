@@ -55,10 +55,10 @@ fn links_that_lead_out_are_left_out_and_told_of() {
     assert!(dir.path().join("d/out").symlink_metadata().is_err());
     for (flag, value) in [("--max-bytes", "4"), ("--max-entries", "1")] {
         let much = home.run(["cp", flag, value, &format!("web:{guest}/d"), here]);
-        much.refused(4, &["the guest sends more", "--max-bytes"]);
+        much.refused(4, &["the guest sent more", "--max-bytes"]);
     }
     let there = home.run(["cp", "--timeout", "5s", here, "web:/tmp"]);
-    there.refused(2, &["limits apply only to copies from a machine", "--timeout"]);
+    there.refused(2, &["limits apply only when copying from a VM", "--timeout"]);
     let odd = home.run(["cp", "--max-bytes", "4Q", &format!("web:{guest}/d"), here]);
     assert!(odd.code == 2 && odd.stderr.contains("4Q"), "{odd:?}");
 }
@@ -70,12 +70,12 @@ fn what_cannot_be_copied_is_refused_before_any_work() {
     let refused = |from: &str, to: &str, code: i32, word: &str| {
         home.run(["cp", from, to]).refused(code, &[word]);
     };
-    refused("web:/etc/hostname", "web:/tmp/x", 2, "machine to machine");
-    refused("/etc/hostname", "/tmp/x", 2, "neither side is a machine");
+    refused("web:/etc/hostname", "web:/tmp/x", 2, "directly between VMs");
+    refused("/etc/hostname", "/tmp/x", 2, "neither path refers to a VM");
     refused("web:no-such-file", "/tmp", 4, "/no-such-file");
     refused("/no/such/file", "web:/tmp/x", 2, "/no/such/file");
     refused("/no/such\u{1b}[2J", "web:/tmp/x", 2, "/no/such");
-    refused("/etc/hostname", "nobody:/tmp/x", 1, "no machine named \"nobody\"");
+    refused("/etc/hostname", "nobody:/tmp/x", 1, "no VM named \"nobody\"");
     refused("/etc/hostname", "web:/no/such/directory/x", 4, "web: ");
     refused("web:/no/such/file", "/tmp/never", 4, "/no/such/file");
     assert!(!std::path::Path::new("/tmp/never").exists());

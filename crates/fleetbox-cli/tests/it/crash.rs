@@ -20,7 +20,7 @@ fn bad_settings_are_refused_before_a_machine_starts() {
         ("--mount-point=//.", "root file system"),
         ("--mount-point=data", "absolute"),
         ("--mount-point=/srv/..", "absolute"),
-        ("--mount-point=/proc/sys", "no files"),
+        ("--mount-point=/proc/sys", "not stored on a disk"),
         ("--allow-outside=log", "absolute"),
         ("--size=big", "size"),
         ("--flush-delay=1m", "10s"),
@@ -62,7 +62,8 @@ fn only_a_finding_stays_and_it_needs_its_image() {
             "-ojson",
         ]))
     };
-    let steps = ["making", "saving", "recording", "states to check", "checked", "repeating"];
+    let steps =
+        ["file system at", "saving", "recording", "states to check", "checked", "confirming"];
     for (step, signal) in steps.into_iter().flat_map(|step| [(step, "-KILL"), (step, "-INT")]) {
         let mut child = test().stderr(Stdio::piped()).spawn().unwrap();
         assert!(

@@ -83,13 +83,14 @@ fn a_step_is_run_once_and_those_after_a_changed_one_again() {
     let (a, b, c) = (bench.step("a"), bench.step("b"), bench.step("c"));
     let built = bench.build("web", &["from debian-12", &a, &b]);
     assert!(built.stderr.contains("web: step 1/2: run echo a"), "{}", built.stderr);
+    assert!(built.stderr.contains("booting"), "{}", built.stderr);
     assert!(built.ok().starts_with("web /"));
     assert_eq!(bench.ran(), "a b");
     assert_eq!(bench.lines("web"), "a b");
 
     let again = bench.build("web", &["from debian-12", &a, &b]);
     assert!(again.stderr.contains("step 2/2: run echo b") && again.stderr.contains("(cached)"));
-    assert!(!again.stderr.contains("prepare"), "no machine was started: {}", again.stderr);
+    assert!(!again.stderr.contains("booting"), "no machine was started: {}", again.stderr);
     again.ok();
     bench.build("other", &["# the same begin", "from debian-12", &a, &c]).ok();
     assert_eq!(bench.ran(), "a b c");
@@ -159,7 +160,11 @@ fn of_two_builds_of_the_same_one_waits_and_finds_all_done() {
     until("the first step", SOON, || bench.ran() == "a");
     let mut two = begin(&mut bench.command("web", &lines));
     let mut said = BufReader::new(two.stderr.take().unwrap()).lines().map_while(Result::ok);
-    assert!(said.any(|line| line.contains("waiting for another process that builds the same")));
+    assert!(
+        said.any(
+            |line| line.contains("waiting for another process that is building the same image")
+        )
+    );
     std::fs::write(&gate, "").unwrap();
     let rest: Vec<String> = said.collect();
     assert!(
@@ -212,7 +217,8 @@ fn what_is_wrong_in_a_file_is_refused_before_any_work() {
     refused(&["from debian-12", "copy absent /x"], &["absent", "must exist"]);
     let file = bench.file(&["from debian-12", "run true"]);
     let file = file.to_str().unwrap();
-    for (name, code, word) in [("../x", 2, "not a valid name"), ("debian-12", 2, "published")] {
+    for (name, code, word) in [("../x", 2, "not a valid image name"), ("debian-12", 2, "published")]
+    {
         let ran = bench.fake(&["image", "build", "-f", file, "--as", name]);
         Ran::from({ ran }.output().unwrap()).refused(code, &[word]);
     }

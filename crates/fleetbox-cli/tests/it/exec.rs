@@ -62,8 +62,9 @@ fn environment_directory_and_user_are_the_commands() {
     home.run(["exec", "-w", "/no/such", "web", "true"]).fails(1, &["/no/such"]);
     home.run(["exec", "-u", "root", "-w", "/no/such", "web", "true"]).fails(1, &["/no/such"]);
     home.run(["exec", "-w", "tmp", "web", "true"]).refused(2, &["-w tmp is not an absolute path"]);
-    home.run(["exec", "-e", "A", "web", "true"]).refused(2, &["-e A is not a pair KEY=VALUE"]);
-    home.run(["exec", "-e", "A-B=c", "web", "true"]).refused(2, &["-e A-B=c is not a variable"]);
+    home.run(["exec", "-e", "A", "web", "true"]).refused(2, &["-e A is not a KEY=VALUE pair"]);
+    home.run(["exec", "-e", "A-B=c", "web", "true"])
+        .refused(2, &["-e A-B=c is not a valid environment variable"]);
 }
 
 #[test]
@@ -72,7 +73,7 @@ fn a_terminal_that_is_not_there_is_said() {
     home.up("web");
     let ran = home.run(["exec", "-it", "web", "echo", "done"]);
     assert_eq!(ran.stdout, "done\n");
-    assert!(ran.stderr.starts_with("warning: no terminal is used"), "{}", ran.stderr);
+    assert!(ran.stderr.starts_with("warning: not allocating a terminal"), "{}", ran.stderr);
 }
 
 /// As for a program of this host, whose output `head` has read enough of.
@@ -105,7 +106,7 @@ fn output_that_cannot_be_written_is_an_error() {
     let mut command = home.command(["exec", "web", "--", "head", "-c", "1000000", "/dev/zero"]);
     let ran: Ran = command.stdout(full).output().unwrap().into();
     assert_eq!(ran.code, 255, "{ran:?}");
-    assert!(ran.stderr.contains("cannot pass on the command's output"), "{ran:?}");
+    assert!(ran.stderr.contains("cannot forward the command's output"), "{ran:?}");
 }
 
 #[test]

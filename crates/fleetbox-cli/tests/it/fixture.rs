@@ -53,11 +53,11 @@ fn what_cannot_be_a_fixture_is_refused_before_any_work() {
         (lab.at("site", "/"), "needs for itself"),
         (lab.at("site", "/etc"), "needs for itself"),
         (lab.at("site", "/srv/../x"), "contains . or .."),
-        (lab.at("site", "/sys/x"), "nothing can be made"),
+        (lab.at("site", "/sys/x"), "directories cannot be created"),
         (lab.at("site", "/s\u{1b}[2J"), "control character"),
         (format!(":{}", "/srv"), "is empty"),
-        (format!("{}:/srv", lab.home.path().display()), "state root"),
-        ("/:/srv".to_owned(), "state root"),
+        (format!("{}:/srv", lab.home.path().display()), "state directory"),
+        ("/:/srv".to_owned(), "state directory"),
     ] {
         lab.home.run(up("web", &fixture)).refused(2, &[word]);
         let run = ["run", "-q", "--backend", "fake", "--fixture", &fixture, "--", "true"];
@@ -75,7 +75,7 @@ fn what_cannot_be_a_fixture_is_refused_before_any_work() {
     for number in 0..16 {
         many.extend(["--fixture".to_owned(), lab.at("site", &format!("/srv/{number}"))]);
     }
-    lab.home.run(many).refused(2, &["17 fixtures", "16 fit"]);
+    lab.home.run(many).refused(2, &["too many fixtures: 17", "the maximum is 16"]);
     lab.home.assert_untouched();
     assert!(lab.home.rows().is_empty());
 }
@@ -105,7 +105,7 @@ fn one_that_is_not_readable_is_refused_by_name() {
     let mode = std::os::unix::fs::PermissionsExt::from_mode(0o000);
     std::fs::set_permissions(dir.join("locked"), mode).unwrap();
     let refused = lab.home.run(up("web", &lab.at("site", "/srv")));
-    refused.refused(2, &["site/locked", "may not be read"]);
+    refused.refused(2, &["site/locked", "is not readable"]);
     lab.home.assert_untouched();
 }
 
@@ -139,7 +139,7 @@ fn content_is_taken_at_each_start_and_a_directory_that_is_gone_is_told() {
     // A machine keeps the fixtures that it was created with.
     let other = up("web", &lab.at("site", "/elsewhere")).map(str::to_owned);
     let said = lab.home.run(other);
-    assert!(said.stderr.contains("it keeps") && said.stderr.contains("at /srv/site"), "{said:?}");
+    assert!(said.stderr.contains("keeps its") && said.stderr.contains("at /srv/site"), "{said:?}");
 }
 
 #[test]

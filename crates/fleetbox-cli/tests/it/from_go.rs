@@ -61,7 +61,7 @@ fn its_command_lines_and_json_fields_work() {
     );
     assert!(home.ok(["ls", "-o", "table"]).starts_with("NAME"));
     home.ok(["down", "--all"]);
-    home.run(["rm", "--all"]).refused(2, &["no terminal", "default, web"]);
+    home.run(["rm", "--all"]).refused(2, &["without a terminal", "default, web"]);
     assert_eq!(
         home.rows().iter().filter(|row| row["state"] == "stopped" && row["ip"] == "").count(),
         2

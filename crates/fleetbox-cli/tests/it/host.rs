@@ -33,7 +33,7 @@ fn the_recipe_for_gitlab_survives_its_own_cache() {
     let shell =
         |line: &str| Ran::from(home.program("sh").args(["-c", line]).output().unwrap()).ok();
     shell("umask 0 && mkdir -p \"$FLEETBOX_HOME/cache/images\"");
-    home.run(UP_FAKE).refused(3, &["everybody can write to it"]);
+    home.run(UP_FAKE).refused(3, &["it is world-writable"]);
     let book = include_str!("../../../../docs/src/tests.md").split("## GitLab").nth(1).unwrap();
     let steps = book.lines().filter_map(|line| line.strip_prefix("    - "));
     steps.filter(|step| step.contains("FLEETBOX_HOME")).for_each(|step| drop(shell(step)));

@@ -164,7 +164,7 @@ fn only_a_checksum_allows_a_redirect_to_http() {
     assert!(asked.try_recv().is_err(), "the server for http was asked");
     assert_nothing_cached(&home);
 
-    pull(&format!("#sha512={}", "0".repeat(128)), &[]).refused(3, &["has the sha512 "]);
+    pull(&format!("#sha512={}", "0".repeat(128)), &[]).refused(3, &["the sha512 of "]);
     assert_nothing_cached(&home);
 
     let sum = process::run(&mut home.program("sha512sum"), &disk()).ok();
@@ -188,7 +188,7 @@ fn a_pin_that_has_aged_says_so_and_an_earlier_one_serves() {
             .into()
     };
     with_mirror(&["image", "pull", "debian-12"])
-        .refused(3, &["404", "the pin has aged", "FLEETBOX_MIRROR"]);
+        .refused(3, &["404", "the pinned image is no longer published", "FLEETBOX_MIRROR"]);
     assert!(asked.try_recv().unwrap().contains(".qcow2 ") && asked.try_recv().is_err());
     assert_nothing_cached(&home);
 
@@ -207,7 +207,7 @@ fn a_pin_that_has_aged_says_so_and_an_earlier_one_serves() {
     std::fs::write(file.with_extension("raw"), disk()).unwrap();
     // The start gets as far as reading it.
     let said = with_mirror(&["up", "web", "--backend", "qemu"]).stderr;
-    assert!(said.contains("debian-12 is the cached image 20260601-2496"), "{said}");
+    assert!(said.contains("debian-12 resolves to the cached image 20260601-2496"), "{said}");
 }
 
 /// The first lines that programs send to a proxy, which refuses everything.

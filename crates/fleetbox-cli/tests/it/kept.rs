@@ -56,7 +56,7 @@ fn a_keeper_that_hangs_or_dies_runs_no_command_twice() {
     let mut running = running.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     running.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
     signal_keeper(&home, Signal::KILL);
-    Ran::from(running.wait_with_output().unwrap()).refused(255, &["does not repeat"]);
+    Ran::from(running.wait_with_output().unwrap()).refused(255, &["does not retry"]);
     home.ok(["ssh", "web", &count]);
     assert_eq!(std::fs::read(dir.path().join("runs")).unwrap().len(), 4);
 }

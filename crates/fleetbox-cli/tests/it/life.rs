@@ -45,7 +45,7 @@ fn options_of_a_machine_that_exists_are_kept_and_said() {
     let home = Home::new();
     home.up("web");
     let ran = home.run(["up", "web", "--backend", "fake", "--cpus", "7"]);
-    assert!(ran.stderr.contains("web exists: it keeps its"), "{ran:?}");
+    assert!(ran.stderr.contains("web already exists and keeps its"), "{ran:?}");
     assert_eq!(home.rows()[0]["cpus"], 2);
 }
 
@@ -92,7 +92,7 @@ fn a_machine_keeps_its_cards_on_further_networks() {
         home.run(["up", "db", "--backend", "fake", "--nic", bad]).fails(2, &["--nic"]);
     }
     let twice = ["up", "db", "--backend", "fake", "--nic", "back", "--nic", "back"];
-    home.run(twice).fails(2, &["two network cards", "back:bare"]);
+    home.run(twice).fails(2, &["two NICs", "back:bare"]);
 }
 
 #[test]

@@ -12,7 +12,7 @@ use crate::home::{GONE, Home};
 use crate::process::{self, parent, signal, until};
 
 const LIMIT: &str = "FLEETBOX_MEMORY_MIB";
-const WAITS: &str = "waits for memory: ";
+const WAITS: &str = "queued for memory: ";
 /// How long to wait for eight processes on a busy host.
 const SOON: Duration = Duration::from_mins(1);
 
@@ -162,7 +162,7 @@ fn a_killed_run_lets_the_next_in() {
     until("the first", SOON, || lab.is_up("first"));
     let mut second = lab.run("1500", "second");
     until("a note", SOON, || second.waits());
-    assert!(second.said().contains("1024 MiB wanted, 476 of the 1500 MiB"), "{}", second.said());
+    assert!(second.said().contains("1024 MiB requested, 476 of the 1500 MiB"), "{}", second.said());
     assert!(second.said().contains(LIMIT), "{}", second.said());
     assert!(!lab.is_up("second"));
     first.kill();
@@ -181,7 +181,7 @@ fn a_killed_holder_gives_back_what_it_had() {
     signal(parent(holder), Signal::KILL);
     signal(holder, Signal::KILL);
     let said = lab.up_ok("1500", &["up", "next", "--backend", "fake", "--memory", "1024"]);
-    assert!(!said.contains("starts although"), "{said}");
+    assert!(!said.contains("starting despite low memory"), "{said}");
     assert_eq!(lab.reserved(), ["next.next"]);
     lab.home.ok(["down", "next"]);
     lab.nothing_is_reserved();
@@ -209,7 +209,7 @@ fn a_start_that_is_killed_while_it_waits_holds_up_nobody() {
     until("a note", SOON, || dead.waits());
     let mut next = lab.run("1500", "next");
     until("a note", SOON, || next.waits());
-    assert!(next.said().contains("one start is before it"), "{}", next.said());
+    assert!(next.said().contains("one start is ahead in the queue"), "{}", next.said());
     dead.kill();
     lab.home.ok(["rm", "-f", "web"]);
     lab.go("go");
@@ -284,7 +284,7 @@ fn of_two_clusters_started_at_once_one_is_whole_and_the_other_waits() {
     let (whole, _) = starts[first];
     let (_, other) = &mut starts[1 - first];
     until("a note", SOON, || other.waits());
-    assert!(other.said().contains("3072 MiB wanted for 3 machines"), "{}", other.said());
+    assert!(other.said().contains("3072 MiB requested for 3 VMs"), "{}", other.said());
     assert!(!other.has_ended());
     // A running machine can be removed while another one waits, even in the same cluster.
     for n in 1..=3 {
@@ -301,11 +301,11 @@ fn a_cluster_that_never_fits_starts_and_grows_where_nothing_else_runs() {
     let lab = Lab::new();
     let up = |count| ["up", "node", "-n", count, "--backend", "fake", "--memory", "1024"];
     let said = lab.up_ok("2000", &up("3"));
-    assert!(said.contains("starts although 3072 MiB wanted for 3 machines"), "{said}");
+    assert!(said.contains("despite low memory (3072 MiB requested for 3 VMs"), "{said}");
     let mut other = lab.run("2000", "other");
     until("a note", SOON, || other.waits());
     let said = lab.up_ok("2000", &up("4"));
-    assert!(said.contains("starts although 1024 MiB wanted"), "{said}");
+    assert!(said.contains("despite low memory (1024 MiB requested"), "{said}");
     assert!(!other.has_ended() && !lab.is_up("other"));
     other.kill();
 }

@@ -79,9 +79,13 @@ fn what_cannot_be_broken_is_refused() {
     refused(2, &["net", "cut", "node-1", "node-1"], &["itself"]);
     refused(2, &["net", "partition", "node-1,node-2", "/", "node-2"], &["twice"]);
     refused(2, &["net", "partition", "node-1"], &["at least two groups"]);
-    refused(2, &["net", "link", "node-1"], &["no impairment"]);
-    refused(2, &["net", "link", "node-1", "--loss", "110%"], &["not a share"]);
-    refused(2, &["net", "link", "node-1", "--loss=-1%"], &["--loss -1% is not a share"]);
+    refused(2, &["net", "link", "node-1"], &["no link impairment"]);
+    refused(2, &["net", "link", "node-1", "--loss", "110%"], &["not a percentage or fraction"]);
+    refused(
+        2,
+        &["net", "link", "node-1", "--loss=-1%"],
+        &["--loss -1% is not a percentage or fraction"],
+    );
     refused(2, &["net", "link", "node-1", "--latency", "2h"], &["an hour at most"]);
     refused(2, &["net", "link", "node-1", "--bandwidth", "0mbit"], &["not a bandwidth"]);
     refused(2, &["net", "egress", "node", "only"], &["DESTINATION"]);
@@ -181,7 +185,7 @@ fn one_network_of_several_is_broken_alone() {
     let unknown = home.run(["net", "partition", "node-1", "node-2", "--network", "front"]);
     assert!(unknown.stderr.contains("the cluster's networks: back, main"), "{}", unknown.stderr);
     let unable = home.run(["net", "unplug", "node-1", "back"]);
-    assert!(unable.stderr.contains("cannot pull a network cable"), "{}", unable.stderr);
+    assert!(unable.stderr.contains("cannot unplug a network cable"), "{}", unable.stderr);
     let cards = home.ok(["net", "show", "--traffic", "node"]);
     assert_eq!(cards.lines().count(), 5, "{cards}");
     assert!(cards.contains("DROPPED") && cards.trim_end().ends_with(" 0"), "{cards}");

@@ -89,5 +89,5 @@ fn the_printed_configuration_needs_no_variable_and_no_socket() {
             assert_eq!((ran.code, ran.stdout.as_str()), (5, "in\nweb\n"), "{}", ran.stderr);
         }
     }
-    home.run(["proxy", "none", "22"]).refused(1, &["no machine named"]);
+    home.run(["proxy", "none", "22"]).refused(1, &["no VM named"]);
 }

@@ -102,7 +102,7 @@ fn a_machine_takes_only_itself_out() {
             assert_eq!(record.said, "is damaged");
             record.stops(third);
         }
-        home.run(["image", "rm", "mine"]).refused(1, &["unusable machine node-1"]);
+        home.run(["image", "rm", "mine"]).refused(1, &["unusable VM node-1"]);
         home.ok(["rm", "--yes", "node"]);
         home.assert_untouched();
     }

@@ -67,7 +67,7 @@ fn a_program_of_the_host_runs_in_a_vm_of_its_own() {
     assert_eq!(listed.code, 2, "{listed:?}");
     let listed = home.run(["runner", "-q", program, "--list"]);
     assert!(listed.code == 9 && !listed.stdout.starts_with("runner-"), "{listed:?}");
-    home.run(["runner", "-q", "/no/such/program"]).fails(2, &["no program"]);
+    home.run(["runner", "-q", "/no/such/program"]).fails(2, &["cannot find the program"]);
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn resume_releases_whoever_stands_at_a_machine() {
     standing.lock_shared().unwrap();
     assert_eq!((home.ok(["resume"]).trim(), path.exists()), ("web", false));
     assert_eq!(home.ok(["resume", "web"]), "");
-    home.run(["resume", "wbe"]).fails(1, &["no machine"]);
+    home.run(["resume", "wbe"]).fails(1, &["no VM"]);
 }
 
 #[test]

@@ -264,7 +264,7 @@ fn a_machine_of_the_invoking_user_gets_no_file_of_root() {
     let up = format!("../../../../../../..{}", file.display());
     prepared.record("layers", serde_json::json!([up]));
     let ran = prepared.up("layers");
-    assert!(ran.stderr.contains("is not the name of a file"), "{ran:?}");
+    assert!(ran.stderr.contains("is not a valid file name"), "{ran:?}");
     prepared.record("layers", serde_json::json!([]));
     prepared.record("image_path", file.to_str().unwrap().into());
     refused("image_path", &prepared.up("image_path"));
@@ -287,7 +287,7 @@ fn a_state_root_of_somebody_else_or_for_everybody_is_refused() {
     let home = Home::new();
     std::fs::set_permissions(home.path(), std::fs::Permissions::from_mode(0o777)).unwrap();
     for words in [&["up", "web", "--backend", "fake"][..], &["ls"]] {
-        run_as(&home, None, words).refused(3, &["everybody can write to it"]);
+        run_as(&home, None, words).refused(3, &["it is world-writable"]);
     }
     assert_eq!(std::fs::read_dir(home.path()).unwrap().count(), 0);
     if !is_root() {

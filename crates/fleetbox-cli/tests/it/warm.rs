@@ -78,8 +78,18 @@ fn a_golden_machine_is_never_listed_and_its_stages_are_told() {
     }
     assert!(seen, "it was made too fast");
     let ran = Ran::from(child.wait_with_output().unwrap());
-    assert!(ran.code == 0 && ran.stderr.contains("golden: firmware"), "{ran:?}");
+    assert!(ran.code == 0 && ran.stderr.contains("booting the kernel"), "{ran:?}");
     assert!(!ran.stderr.contains("about a minute"), "{ran:?}");
+}
+
+#[test]
+fn a_warm_start_lists_its_stages_only_with_verbose() {
+    let home = Home::new();
+    ran(&mut warm(&home)).ok();
+    let plain = ran(&mut warm(&home)).stderr;
+    assert!(plain.lines().count() == 1 && plain.contains(": ready after "), "{plain}");
+    let verbose = home.run(["-v", "run", "--backend", "fake", "--", "true"]).stderr;
+    assert!(verbose.contains(": restore\n") && verbose.contains(", restore "), "{verbose}");
 }
 
 #[test]
@@ -117,9 +127,13 @@ fn a_damaged_one_is_told_and_made_anew() {
         damage(&dir_of_any(&home));
         let again = ran(&mut warm(&home));
         assert_eq!(again.code, 0, "{what}: {}", again.stderr);
-        assert!(again.stderr.contains("is made again: "), "{what}: {}", again.stderr);
+        assert!(
+            again.stderr.contains("recreating the golden snapshot: "),
+            "{what}: {}",
+            again.stderr
+        );
         let after = ran(&mut warm(&home));
-        assert!(!after.stderr.contains("made again"), "{what}: {}", after.stderr);
+        assert!(!after.stderr.contains("recreating"), "{what}: {}", after.stderr);
     }
     std::fs::remove_file(dir(&home).join("snapshot.json")).unwrap();
     ran(&mut warm(&home)).ok();
@@ -137,7 +151,7 @@ fn a_damaged_one_that_is_in_use_is_passed_over() {
     assert!(beside.stderr.contains("is in use"), "{}", beside.stderr);
     home.ok(["rm", "-f", "web"]);
     let again = ran(&mut warm(&home));
-    assert!(again.stderr.contains("is made again: "), "{}", again.stderr);
+    assert!(again.stderr.contains("recreating the golden snapshot: "), "{}", again.stderr);
     golden(&home);
 }
 
@@ -159,7 +173,11 @@ fn one_that_cannot_be_saved_or_restored_costs_once_and_is_told_in_the_monitors_w
                 "{step}: {said}"
             );
         }
-        assert!(first.contains("boots once") && !second.contains("boots once"), "{step}: {second}");
+        assert!(
+            first.contains("once to save a snapshot")
+                && !second.contains("once to save a snapshot"),
+            "{step}: {second}"
+        );
         assert_eq!(snapshots(&home), []);
         // The hint works.
         let file = second.split_whitespace().find(|word| word.ends_with(".given-up")).unwrap();
@@ -182,7 +200,7 @@ fn a_kill_says_nothing_about_a_golden_machine() {
         std::fs::remove_file(fault).unwrap();
         let next = ran(&mut warm(&home));
         assert!(next.code == 0 && !next.stderr.contains("a cold boot"), "{step}: {next:?}");
-        assert_eq!(next.stderr.contains("boots once"), !is_kept, "{step}: {next:?}");
+        assert_eq!(next.stderr.contains("once to save a snapshot"), !is_kept, "{step}: {next:?}");
     }
 }
 
@@ -266,18 +284,18 @@ fn a_snapshot_of_another_monitor_boots_from_its_disks_and_says_so() {
     let fork = |vm: &str| {
         let said = home.run(["up", vm, "--from", "one"]).fails(0, &[]);
         let is_restored = home.ok(["fault", "timeline", vm]).contains("restored");
-        assert_ne!(is_restored, said.contains("boots from the snapshot's disks"), "{said}");
+        assert_ne!(is_restored, said.contains("booting from the snapshot's disks"), "{said}");
         said
     };
     for (from, to, told) in [
-        ("\"program\": \"", "\"program\": \"/other", "the monitor is /"),
+        ("\"program\": \"", "\"program\": \"/other", "the VMM is /"),
         ("\"host\": \"", "\"host\": \"another", "the processor or kernel is "),
-        ("\"machine\": \"", "\"machine\": \"0", "build a different machine"),
+        ("\"machine\": \"", "\"machine\": \"0", "configure the VM differently"),
     ] {
         std::fs::write(&record, text.replace(from, to)).unwrap();
         assert!(fork("copy").contains(told), "{told}");
         home.run(["snapshot", "revert", "copy"])
-            .fails(0, &["boots from the snapshot's disks", told]);
+            .fails(0, &["booting from the snapshot's disks", told]);
         home.ok(["rm", "-f", "copy"]);
     }
     // Format 1 describes the machine in another way, so only an attempt tells.
@@ -287,10 +305,10 @@ fn a_snapshot_of_another_monitor_boots_from_its_disks_and_says_so() {
     let mut first: serde_json::Value = serde_json::from_str(&first).unwrap();
     first["members"][0]["maker"]["host"] = "".into();
     std::fs::write(&record, first.to_string()).unwrap();
-    assert!(!fork("restored").contains("boots from"));
+    assert!(!fork("restored").contains("booting from"));
     std::fs::write(home.path().join("fake-restore"), "its own words").unwrap();
     assert!(fork("refused").contains("its own words"));
-    home.run(["snapshot", "revert", "refused"]).fails(0, &["boots from the snapshot's disks"]);
+    home.run(["snapshot", "revert", "refused"]).fails(0, &["booting from the snapshot's disks"]);
 }
 
 #[test]
@@ -301,9 +319,9 @@ fn what_cannot_be_saved_or_made_is_said() {
     for (words, told) in [
         (&["snapshot", "save", "web", "one"][..], "there is already a snapshot named"),
         (&["snapshot", "save", "webb", "two"], "did you mean web?"),
-        (&["snapshot", "save", "web", "No"], "characters a host name cannot have"),
+        (&["snapshot", "save", "web", "No"], "not allowed in a host name"),
         (&["up", "copy", "--from", "on"], "did you mean one?"),
-        (&["up", "copy", "--from", "one", "--memory", "64G"], "leave these options out"),
+        (&["up", "copy", "--from", "one", "--memory", "64G"], "remove these options"),
         (&["snapshot", "rm", "on"], "did you mean one?"),
     ] {
         let refused = home.run(words);

@@ -109,7 +109,9 @@ impl<S: AsyncRead + Unpin> Answer<S> {
             }
             // Each chunk of a body comes after a line with the chunk's length.
             if self.unread.len() > HEAD_BYTES_MAX {
-                return Err(io::Error::other("a chunk header in the server's response is too long"));
+                return Err(io::Error::other(
+                    "a chunk header in the server's response is too long",
+                ));
             }
             if used == 0 && length == 0 && self.stream.read_buf(&mut self.unread).await? == 0 {
                 return if by_its_end {

@@ -12,23 +12,23 @@ use crate::base::untrusted::credentials::without_credentials;
 use crate::base::words::words;
 
 words! {
-    /// A stage of starting a VM. The order is that in which they happen.
+    /// A stage of starting a VM. The stages are listed in the order in which they happen.
     #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
     #[non_exhaustive]
     pub enum Stage {
         /// The image is found, or built from packages.
         Image = "image",
-        /// The image or a monitor is downloaded.
+        /// The image or a VMM is downloaded.
         Download = "download",
-        /// The golden machine, from which warm starts restore, is booted once and saved.
+        /// The golden snapshot, which warm starts restore, is looked up or created.
         Golden = "golden",
-        /// The disk, the seed, the kernel and the holder are prepared.
+        /// The disk, the cloud-init seed, the kernel and the holder are prepared.
         Prepare = "prepare",
         /// The fixtures are packed, if there are any.
         Pack = "pack",
-        /// A saved machine is restored, and gets a new identity.
+        /// A snapshot is restored, and the VM gets a new identity.
         Restore = "restore",
-        /// The monitor runs, and the guest's kernel has not written anything yet.
+        /// The VMM is running, but the guest kernel has not printed anything yet.
         Firmware = "firmware",
         /// The guest's kernel starts.
         Kernel = "kernel",
@@ -46,7 +46,7 @@ words! {
         CloudInit = "cloud-init",
         /// fleetbox waits until it can log in to the guest's sshd.
         Ssh = "ssh",
-        /// A file is sent to another host. This comes before all other stages.
+        /// A file is uploaded to a remote host. This comes before all other stages.
         Upload = "upload",
     }
 
@@ -58,7 +58,31 @@ words! {
     pub fn as_str;
 }
 
-/// An event of a long operation. Events arrive in order. A stage that has nothing to do may be skipped.
+impl Stage {
+    /// A plain description for a progress display. Consecutive stages may share one, and the wording may change.
+    ///
+    /// ```
+    /// assert_eq!(fleetbox::Stage::Initrd.description(), "booting the kernel");
+    /// ```
+    #[must_use]
+    pub fn description(self) -> &'static str {
+        match self {
+            Self::Image => "preparing the image",
+            Self::Download => "downloading",
+            Self::Golden => "preparing the golden snapshot",
+            Self::Prepare => "preparing the disk",
+            Self::Pack => "packing fixtures",
+            Self::Restore => "restoring a snapshot",
+            Self::Firmware | Self::Kernel | Self::Initrd | Self::Root => "booting the kernel",
+            Self::Init => "starting services",
+            Self::CloudInitLocal | Self::Network | Self::CloudInit => "configuring the guest",
+            Self::Ssh => "waiting for SSH",
+            Self::Upload => "uploading",
+        }
+    }
+}
+
+/// A progress event from a long operation. Events arrive in order. A stage that has nothing to do may be skipped.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Progress {
@@ -73,7 +97,7 @@ pub enum Progress {
         /// The total number of bytes, if it is known.
         total: Option<u64>,
     },
-    /// A stage of the golden machine that is being made, within [`Stage::Golden`], begins.
+    /// A boot stage begins while the golden snapshot is being created, within [`Stage::Golden`].
     GoldenStage(Stage),
     /// A message to show to the user, such as a fallback, an ignored option, or a wait for another process.
     Note(String),

@@ -80,9 +80,8 @@ fn for_cloud_hypervisor() -> Result<FirmwareFiles> {
         }
         let message =
             format!("{}={} is not a file", env::CLOUD_HYPERVISOR_FIRMWARE, named.display());
-        return Err(
-            Error::new(ErrorKind::InvalidSetting, message).hint("set the variable to the path of a firmware file, or unset it")
-        );
+        return Err(Error::new(ErrorKind::InvalidSetting, message)
+            .hint("set the variable to the path of a firmware file, or unset it"));
     }
     let installed = FOR_CLOUD_HYPERVISOR.iter().map(PathBuf::from).find(|path| path.is_file());
     installed.map(only).ok_or_else(|| {

@@ -27,7 +27,9 @@ pub(crate) fn check_disk_bytes(size_bytes: u64, path: &Path) -> Result<()> {
             DISK_BYTES_MAX >> 30
         ),
     )
-    .hint("use an image with a smaller disk; you can still give the VM a larger disk than its image"))
+    .hint(
+        "use an image with a smaller disk; you can still give the VM a larger disk than its image",
+    ))
 }
 
 /// Refuses an image that unpacks to more data than an image may have.

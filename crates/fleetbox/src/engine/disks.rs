@@ -58,7 +58,10 @@ pub(super) async fn grow(paths: &Paths, vm: &VmId, disk_gib: u32) -> Result<()> 
     let now_gib = record.spec.disk_gib;
     if !(now_gib..=DISK_GIB_MAX).contains(&disk_gib) {
         let message = format!("a {now_gib} GiB disk cannot grow to {disk_gib} GiB");
-        return Err(Error::refused(message, format!("choose a size from {now_gib} to {DISK_GIB_MAX} GiB")));
+        return Err(Error::refused(
+            message,
+            format!("choose a size from {now_gib} to {DISK_GIB_MAX} GiB"),
+        ));
     }
     if record.spec.durable {
         let error = Error::new(ErrorKind::Unsupported, "a durable disk cannot grow");

@@ -184,8 +184,11 @@ async fn make_ready(
     let lock_path = dir.holder_lock();
     let lock = tokio::time::timeout(HOLDER_LOCK, lock::lock(&lock_path, || ())).await.map_err(
         |_| {
-            Error::new(ErrorKind::Conflict, format!("another holder is already running {}", dir.dir().display()))
-                .hint("the holder may be hung; check holder.log, and stop it with `fleetbox down`")
+            Error::new(
+                ErrorKind::Conflict,
+                format!("another holder is already running {}", dir.dir().display()),
+            )
+            .hint("the holder may be hung; check holder.log, and stop it with `fleetbox down`")
         },
     )??;
     let (network, requests) = Network::start(network)?;

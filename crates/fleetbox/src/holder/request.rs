@@ -91,9 +91,9 @@ pub(super) async fn answer(
 }
 
 fn file_of(frames: &mut Frames) -> Result<OwnedFd> {
-    frames
-        .take_fd()
-        .ok_or_else(|| Error::new(ErrorKind::ProtocolMismatch, "a request arrived without its file descriptor"))
+    frames.take_fd().ok_or_else(|| {
+        Error::new(ErrorKind::ProtocolMismatch, "a request arrived without its file descriptor")
+    })
 }
 
 async fn act(state: &HolderState, vm: &Name, action: MemberAction) -> Result<()> {

@@ -127,7 +127,10 @@ fn start_apart(opening: &Opening, control: &UnixStream) -> io::Result<Pid> {
 pub(super) fn take_over(mut opening: Opening) -> Result<Begun> {
     match opening.caller.take() {
         Some(caller) => Ok(Begun::Holder(opening, Some(caller))),
-        None => Err(Error::new(ErrorKind::Internal, "the warden did not pass a connection to the holder")),
+        None => Err(Error::new(
+            ErrorKind::Internal,
+            "the warden did not pass a connection to the holder",
+        )),
     }
 }
 

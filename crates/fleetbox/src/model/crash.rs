@@ -228,7 +228,9 @@ pub(crate) fn check_mount_point(path: &str) -> Result<()> {
             "it is too long, or contains a control character"
         }
         [] => "the root file system cannot be replaced",
-        ["proc" | "sys" | "dev" | "run", ..] => "that part of the guest's file system is not stored on a disk",
+        ["proc" | "sys" | "dev" | "run", ..] => {
+            "that part of the guest's file system is not stored on a disk"
+        }
         _ => return Ok(()),
     };
     let hint = "use the program's data directory, such as /var/lib/postgresql";

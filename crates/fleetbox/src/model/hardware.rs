@@ -98,7 +98,10 @@ pub(super) fn check(spec: &VmSpec) -> Result<()> {
             "use either the firmware option or the kernel options",
         )
     } else if hardware.smbios_strings.iter().chain(&hardware.cpu_model).any(is_odd) {
-        ("an SMBIOS string or the CPU model is empty or contains a NUL byte", "use non-empty text without NUL bytes")
+        (
+            "an SMBIOS string or the CPU model is empty or contains a NUL byte",
+            "use non-empty text without NUL bytes",
+        )
     } else if hardware.rtc_base_s.is_some_and(|seconds| seconds >= RTC_SECONDS_END) {
         ("the real-time clock cannot be set to that time", "use a year from 1970 to 9999")
     } else {

@@ -33,7 +33,10 @@ impl LiveMount {
 pub(super) fn check(mounts: &[LiveMount], fixtures: &[FixtureSpec]) -> Result<()> {
     if mounts.len() > MOUNTS_MAX {
         let message = format!("too many mounts: {} (the maximum is {MOUNTS_MAX})", mounts.len());
-        return Err(Error::refused(message, "mount a parent directory that contains several of them"));
+        return Err(Error::refused(
+            message,
+            "mount a parent directory that contains several of them",
+        ));
     }
     let mut taken: Vec<&String> = fixtures.iter().map(|fixture| &fixture.guest).collect();
     for LiveMount { host, guest, .. } in mounts {

@@ -94,7 +94,9 @@ pub(crate) struct ClusterPlan {
 
 pub(crate) fn too_many(cluster: &Name, count: usize) -> Error {
     Error::refused(
-        format!("too many members for the cluster {cluster}: {count} (the maximum is {MEMBERS_MAX})"),
+        format!(
+            "too many members for the cluster {cluster}: {count} (the maximum is {MEMBERS_MAX})"
+        ),
         "use several clusters; each gets its own network",
     )
 }

@@ -158,7 +158,9 @@ pub(super) async fn signal(
         }
         match code {
             Some(0) => Ok(()),
-            Some(code) => Err(failed(&format!("some of its processes are still running (code {code})"))),
+            Some(code) => {
+                Err(failed(&format!("some of its processes are still running (code {code})")))
+            }
             None => Err(failed(lease.connection.loss().await)),
         }
     };

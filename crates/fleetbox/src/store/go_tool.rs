@@ -26,9 +26,12 @@ pub(crate) fn refuse(member: &MemberPaths) -> Result<()> {
          go-{name}` and `fleetbox up NEW --image go-{name}`",
         disk.display()
     );
-    Err(Error::new(ErrorKind::Conflict, "this VM belongs to the Go fleetbox and will not be modified")
-        .vm(name)
-        .hint(hint))
+    Err(Error::new(
+        ErrorKind::Conflict,
+        "this VM belongs to the Go fleetbox and will not be modified",
+    )
+    .vm(name)
+    .hint(hint))
 }
 
 pub(crate) fn members(cluster: &ClusterPaths) -> Result<Vec<String>> {

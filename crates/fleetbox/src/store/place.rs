@@ -80,9 +80,7 @@ pub(crate) fn not_found(paths: &Paths, name: &Name) -> Error {
         None if known.is_empty() => "there are no VMs".to_owned(),
         None => "`fleetbox ls` lists all VMs".to_owned(),
     };
-    Error::new(ErrorKind::NotFound, format!("no VM named \"{name}\""))
-        .vm(name.as_str())
-        .hint(hint)
+    Error::new(ErrorKind::NotFound, format!("no VM named \"{name}\"")).vm(name.as_str()).hint(hint)
 }
 
 #[cfg(test)]

@@ -61,7 +61,10 @@ fn problem(stat: &Stat, user: RootUser) -> Option<String> {
     }
     let owner = stat.st_uid;
     if ![Some(0), Some(user.uid), user.invoking_uid].contains(&Some(owner)) {
-        return Some(format!("it belongs to user {owner}, but fleetbox is running as user {}", user.uid));
+        return Some(format!(
+            "it belongs to user {owner}, but fleetbox is running as user {}",
+            user.uid
+        ));
     }
     let mode = Mode::from_raw_mode(stat.st_mode);
     if mode.contains(Mode::WOTH) {

@@ -17,9 +17,12 @@ pub(crate) const GONE: &str = ".gone-";
 /// Makes `dir` and its missing parents, accessible to their owner only.
 pub(crate) fn make_private_dir(dir: &Path) -> Result<()> {
     nofollow::make_dirs(dir).map_err(|e| {
-        Error::new(ErrorKind::StateRoot, format!("cannot create the state directory {}", dir.display()))
-            .hint("set FLEETBOX_HOME to a directory you can write to")
-            .source(e)
+        Error::new(
+            ErrorKind::StateRoot,
+            format!("cannot create the state directory {}", dir.display()),
+        )
+        .hint("set FLEETBOX_HOME to a directory you can write to")
+        .source(e)
     })
 }
 

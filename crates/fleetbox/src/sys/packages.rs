@@ -97,7 +97,10 @@ mod tests {
             uefi.hint_with(|has| has == "dnf" || has == "brew")
                 .ends_with("`sudo dnf install edk2-ovmf`")
         );
-        assert_eq!(uefi.hint_with(|_| false), "install your system's equivalent of Debian's `ovmf`");
+        assert_eq!(
+            uefi.hint_with(|_| false),
+            "install your system's equivalent of Debian's `ovmf`"
+        );
         assert!(!HostPackage::ImageTools.hint_with(|has| has == "pacman").contains("sudo"));
     }
 }

@@ -97,8 +97,9 @@ pub(crate) fn check_links(spec: &VmSpec) -> Result<()> {
                 link.display(),
                 mount.display()
             );
-            return Err(Error::new(ErrorKind::InvalidPath, message)
-                .hint("a guest may have created the link; remove it, or specify its target directly"));
+            return Err(Error::new(ErrorKind::InvalidPath, message).hint(
+                "a guest may have created the link; remove it, or specify its target directly",
+            ));
         }
     }
     Ok(())

@@ -155,7 +155,9 @@ impl<T: Outcome> BodyEnd<T> {
         if said.contains(expected) {
             return BodyEnd::Returned(T::skipped());
         }
-        BodyEnd::Failed(format!("the test panicked without the expected message \"{expected}\": {said}"))
+        BodyEnd::Failed(format!(
+            "the test panicked without the expected message \"{expected}\": {said}"
+        ))
     }
 }
 
@@ -175,8 +177,7 @@ impl RunningTest<'_> {
             (BodyEnd::Returned(outcome), Some(_)) if outcome.failure().is_some() => outcome,
             (_, Some(failure)) => panic!("{failure}"),
             (BodyEnd::Returned(outcome), None) => {
-                destroyed
-                    .unwrap_or_else(|e| panic!("failed to destroy the test's VMs: {e:?}"));
+                destroyed.unwrap_or_else(|e| panic!("failed to destroy the test's VMs: {e:?}"));
                 outcome
             }
             (BodyEnd::Failed(why), None) => unreachable!("it is a failure: {why}"),
@@ -259,10 +260,7 @@ impl RunningTest<'_> {
             }
         }
         let late = |_| {
-            Error::new(
-                ErrorKind::TimedOut,
-                format!("the VMs still exist after {TEST_DESTROY:?}"),
-            )
+            Error::new(ErrorKind::TimedOut, format!("the VMs still exist after {TEST_DESTROY:?}"))
         };
         self.driver.block_on(async {
             tokio::time::timeout(TEST_DESTROY, destroy(self.members())).await.map_err(late)?

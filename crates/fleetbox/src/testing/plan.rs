@@ -48,7 +48,10 @@ fn count(test: &Test, takes: Option<usize>, from: Option<&Snapshot>) -> Result<u
     } else if let Some((place, _)) = test.own.iter().find(|(place, _)| *place >= vms) {
         (format!("sets options for the VM at index {place}"), "indices start at 0")
     } else if test.setup.as_ref().is_some_and(|setup| setup.takes != takes) {
-        ("its setup takes different arguments".to_owned(), "give the test and its setup the same arguments")
+        (
+            "its setup takes different arguments".to_owned(),
+            "give the test and its setup the same arguments",
+        )
     } else {
         return Ok(vms);
     };

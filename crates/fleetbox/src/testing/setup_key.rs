@@ -47,8 +47,9 @@ impl SetupKey {
             let request = member.request()?;
             let spec = &request.spec;
             if let Some(what) = spec.unsavable(spec.disks.iter()) {
-                let message =
-                    format!("a VM with {what} cannot be saved in a snapshot, so it cannot use a setup");
+                let message = format!(
+                    "a VM with {what} cannot be saved in a snapshot, so it cannot use a setup"
+                );
                 return Err(Error::refused(message, "call the function in each test"));
             }
             machines.push(member.make_ready(Some(Origin::Golden)).await?);

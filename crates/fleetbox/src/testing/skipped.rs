@@ -36,8 +36,7 @@ fn tell() {
 fn summary(skipped: &BTreeMap<String, Vec<String>>) -> String {
     let count: usize = skipped.values().map(Vec::len).sum();
     let tests = if count == 1 { "test was" } else { "tests were" };
-    let head =
-        format!("\n{count} {tests} skipped (cargo counts skipped tests as passed):\n");
+    let head = format!("\n{count} {tests} skipped (cargo counts skipped tests as passed):\n");
     let reasons = skipped.iter().map(|(why, tests)| format!("  {why}\n    {}\n", tests.join(", ")));
     std::iter::once(head).chain(reasons).collect()
 }

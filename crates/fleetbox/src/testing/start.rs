@@ -27,7 +27,10 @@ impl TestStart {
     /// The host that the test was placed on.
     pub(super) fn engine(&self) -> Result<Engine> {
         self.hosts()?.single().ok_or_else(|| {
-            Error::refused("the test's VMs are assigned to different hosts", "set one host for the whole test")
+            Error::refused(
+                "the test's VMs are assigned to different hosts",
+                "set one host for the whole test",
+            )
         })
     }
 

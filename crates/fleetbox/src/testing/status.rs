@@ -57,16 +57,16 @@ impl StartStatus {
             Progress::Begin(Stage::Golden | Stage::Prepare | Stage::Restore | Stage::Ssh) => {
                 self.set(STARTING.to_owned(), false);
             }
-            Progress::Begin(stage) => self.set(format!("{STARTING}: {stage}"), false),
+            Progress::Begin(stage) => self.set(stage.description().to_owned(), false),
             Progress::GoldenStage(stage) => {
-                self.set(format!("booting once for all tests: {stage}"), true);
+                self.set(format!("one-time first boot: {}", stage.description()), true);
             }
             Progress::Advance { done, total, .. } => {
                 let total = total.map_or_else(String::new, |total| format!(" of {}", total >> 20));
                 unpoisoned(&self.0).amount = format!("{}{total} MiB, ", done >> 20);
             }
             Progress::Note(note) => {
-                if note.starts_with("waiting") {
+                if note.starts_with("waiting") || note.starts_with("queued") {
                     self.set(note.clone(), false);
                 }
                 let mut doing = unpoisoned(&self.0);
@@ -83,12 +83,17 @@ impl StartStatus {
 
     /// The receiver for the boots of a machine during the test. It prints the notes, and the stages of a slow boot.
     pub(super) fn of_later_boots(&self, vm: &str) -> impl Fn(Progress) + Send + Sync + use<> {
-        let (whose, began) = (format!("{}: {vm}", unpoisoned(&self.0).test), Mutex::new(None));
+        let whose = format!("{}: {vm}", unpoisoned(&self.0).test);
+        let began = Mutex::new(None);
+        let last_printed = Mutex::new("");
         move |event| match event {
             Progress::Begin(stage) => {
                 let took = unpoisoned(&began).get_or_insert_with(Instant::now).elapsed();
-                if took >= TEST_SILENT {
-                    voice::say(&format!("{whose} is booting: {stage} ({} s)", took.as_secs()));
+                let description = stage.description();
+                let mut last_printed = unpoisoned(&last_printed);
+                if took >= TEST_SILENT && *last_printed != description {
+                    *last_printed = description;
+                    voice::say(&format!("{whose}: {description} ({} s)", took.as_secs()));
                 }
             }
             Progress::Ready => *unpoisoned(&began) = None,

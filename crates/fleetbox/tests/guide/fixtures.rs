@@ -2,10 +2,13 @@
 
 use fleetbox::{Fixture, Vm};
 
-async fn example() -> fleetbox::Result<()> {
-    let tools = Fixture::new("target/debug", "/opt/tools").preserve_modes();
-    let vm =
-        Vm::builder("web").fixture("tests/site", "/srv/site").fixtures([tools]).start().await?;
-    vm.ssh("/opt/tools/server --root /srv/site --check").await?;
+pub(crate) async fn example() -> fleetbox::Result<()> {
+    let tools = Fixture::new("tests/files/tools", "/opt/tools").preserve_modes();
+    let vm = Vm::builder("web")
+        .fixture("tests/files/site", "/srv/site")
+        .fixtures([tools])
+        .start()
+        .await?;
+    vm.ssh("/opt/tools/check-site /srv/site").await?;
     vm.destroy().await
 }

@@ -6,7 +6,7 @@ use fleetbox::{Cluster, Result};
 async fn a_report_comes_back(nodes: Cluster) -> Result<()> {
     let web = &nodes["web"];
     web.ssh("mkdir /tmp/out; getent hosts db >/tmp/out/names.log").await?;
-    web.breakpoint().await; // at a terminal the test waits here for `fleetbox resume`
+    web.breakpoint().await; // in a terminal, the test waits here for `fleetbox resume`
 
     let reports = tempfile::tempdir()?;
     let files = web.collect_files("/tmp/out", &[".log"], &reports).await?;

@@ -2,7 +2,7 @@
 
 use fleetbox::Vm;
 
-async fn example() -> fleetbox::Result<()> {
+pub(crate) async fn example() -> fleetbox::Result<()> {
     let vm = Vm::builder("web").image("debian-12").cpus(2).memory_mib(2048).start().await?;
     println!("{} runs {}", vm.name(), vm.ssh("uname -r").await?);
     vm.stop().await?; // the disk stays

@@ -2,7 +2,7 @@
 
 use fleetbox::{Cluster, Nic};
 
-async fn example() -> fleetbox::Result<()> {
+pub(crate) async fn example() -> fleetbox::Result<()> {
     let shop = Cluster::builder("shop")
         .members(["web", "db", "spare"])
         .member("web", |vm| vm.nic("back"))
@@ -12,5 +12,5 @@ async fn example() -> fleetbox::Result<()> {
         .await?;
     println!("db has {} there", shop.vm("db")?.address_on("back")?);
     shop.vm("web")?.ssh("ping -c 1 db.back").await?;
-    Ok(())
+    shop.destroy().await
 }

@@ -4,7 +4,7 @@ use fleetbox::Cluster;
 
 #[fleetbox::test(memory_mib = 1024, vms = 2, requires(snapshot))]
 async fn a_fork_begins_where_its_machine_was(nodes: Cluster) -> fleetbox::Result<()> {
-    // Names of machines and snapshots are unique on a host.
+    // VM and snapshot names must be unique on a host.
     let name = |part: &str| format!("{}-{part}", nodes.name());
     let vm = &nodes.vms()[0];
     vm.ssh("echo prepared > state").await?;
@@ -14,7 +14,7 @@ async fn a_fork_begins_where_its_machine_was(nodes: Cluster) -> fleetbox::Result
     fork.revert().await?; // back to the snapshot that it came from
     assert_eq!(fork.ssh("cat state").await?, "prepared");
     fork.destroy().await?;
-    ready.remove()?; // no machine that came from it runs any more
+    ready.remove()?; // allowed once no fork of it is running
 
     let formed = nodes.snapshot(&name("formed")).await?; // all members, at one instant
     let other = formed.fork_cluster(name("other"))?.ephemeral(true); // a ClusterBuilder

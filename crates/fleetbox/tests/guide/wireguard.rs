@@ -1,9 +1,9 @@
-//! A tunnel of `WireGuard` between two machines, and through a partition.
+//! A tunnel of `WireGuard` between expected two VMs, and through a partition.
 
 use fleetbox::wait::command;
 use fleetbox::{Cluster, Vm};
 
-/// Makes the private key of a machine's end, and returns the public one.
+/// Creates the VM's private key and returns its public key.
 async fn public_key(vm: &Vm) -> fleetbox::Result<String> {
     let make = "umask 027; cd /etc/systemd/network && openssl genpkey -algorithm X25519 -outform DER -out key.der
         tail -c 32 key.der | base64 > wg0.key && chgrp systemd-network wg0.key
@@ -30,9 +30,10 @@ async fn open(vm: &Vm, address: &str, peer: &Vm, peer_key: &str) -> fleetbox::Re
 #[fleetbox::test(vms = 2, memory_mib = 1024)]
 async fn the_tunnel_outlives_a_partition(nodes: Cluster) -> fleetbox::Result<()> {
     let [a, b] = &nodes.vms()[..] else { panic!("two machines") };
-    let (of_a, of_b) = (public_key(a).await?, public_key(b).await?);
-    open(a, "10.9.0.1", b, &of_b).await?;
-    open(b, "10.9.0.2", a, &of_a).await?;
+    let key_a = public_key(a).await?;
+    let key_b = public_key(b).await?;
+    open(a, "10.9.0.1", b, &key_b).await?;
+    open(b, "10.9.0.2", a, &key_a).await?;
     let reaches = || command("ping -c 1 -W 5 10.9.0.2").succeeds();
     a.wait(reaches()).await?;
 

@@ -41,7 +41,7 @@ async fn mistakes_of_the_user_are_no_findings(vm: Vm) -> Result<()> {
     for (setup, workload, check, said) in [
         ("", "true", "true", "wrote nothing"),
         ("", "echo why >&2; false; mark never", "true", "exit code 1\nwhy"),
-        ("", "mark $(seq 200)", "true", "cannot be a mark"),
+        ("", "mark $(seq 200)", "true", "is not a valid mark"),
         ("", "touch a", "ls b", "the check fails without a crash"),
         (
             "",
@@ -49,7 +49,7 @@ async fn mistakes_of_the_user_are_no_findings(vm: Vm) -> Result<()> {
             "true",
             "limit of 2 MiB",
         ),
-        ("", "cd /; sleep 1000", "true", "the workload did not end within 20s"),
+        ("", "cd /; sleep 1000", "true", "the workload did not finish within 20s"),
         ("sleep 1000 &", "true", "true", "cannot unmount /data after the setup"),
     ] {
         let test = CrashTest::new().limit_mib(2).workload_timeout(Duration::from_secs(20));
@@ -95,7 +95,7 @@ async fn what_a_check_leaves_in_its_fork_blames_no_state(vm: Vm) -> Result<()> {
         let check = format!("mkdir /tmp/once; [ -z \"$(pidof sleep)\" ]; {leaves}");
         let report = test.run_shell(&vm, "", "touch a", &check).await?;
         assert!(
-            report.to_string().starts_with("no state has failed within the budget"),
+            report.to_string().starts_with("no crash state failed within the budget"),
             "{report}"
         );
         assert_eq!((report.checked, report.unconfirmed), (2, 0));

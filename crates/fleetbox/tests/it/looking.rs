@@ -54,7 +54,7 @@ impl Watched {
     }
 
     async fn stands(&mut self, place: &str) -> Vm {
-        self.after(&format!("stands still {place}")).await;
+        self.after(&format!("is paused {place}")).await;
         Vm::find(&self.after("fleetbox ssh ").await).unwrap()
     }
 }
@@ -85,7 +85,7 @@ async fn a_test_that_is_killed_at_its_start_stands_no_more() -> Result<()> {
 #[tokio::test]
 async fn without_a_terminal_a_breakpoint_is_passed() {
     let mut test = Watched::start("");
-    test.after("passes its breakpoint").await;
+    test.after("ignoring the breakpoint").await;
     test.after("db$ exit 3").await;
     test.0.wait().await.unwrap();
 }
@@ -140,6 +140,6 @@ fn waits_for_its_setup() {
 #[tokio::test]
 async fn long_work_is_told_while_it_runs() {
     let mut test = Watched::of("looking::waits_for_its_setup", "");
-    let elapsed = test.after("testing::waits: running the set-up endless (").await;
+    let elapsed = test.after("testing::waits: running the setup endless (").await;
     assert!(elapsed.ends_with(" s)"), "{elapsed}");
 }

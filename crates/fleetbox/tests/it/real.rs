@@ -56,10 +56,10 @@ async fn a_guest_that_never_comes_up_is_explained() -> Result<()> {
     assert_eq!(error.kind(), fleetbox::ErrorKind::BootFailed);
     let report = error.report();
     assert!(
-        report.contains(&format!("within {} s; the guest had reached the stage ", limit.as_secs())),
+        report.contains(&format!("within {} s; the guest had reached the ", limit.as_secs())),
         "{report}"
     );
-    let (_, console) = report.split_once("the console's last lines:\n").expect("the console");
+    let (_, console) = report.split_once("last lines of the console:\n").expect("the console");
     assert!(console.lines().count() > 2, "{report}");
     assert!(report.contains("hint: "), "{report}");
     let vm = Vm::find(&name)?;

@@ -1,5 +1,5 @@
 //! Owns running the recipes of the book in `docs/src/` on real guests: each `#[fleetbox::test]` in the files below is a
-//! test of this binary. The others are only compiled, and each is counted as skipped.
+//! test of this binary. The others belong to `tests/guide/main.rs`.
 
 use std::path::Path;
 
@@ -59,14 +59,12 @@ macro_rules! not_run {
 not_run! {
     cluster: "its machines install packages from the network",
     derived: "its image needs packages from the network",
-    fixtures: "it runs a program that only its readers have",
-    machine: "its machine has a name that a machine of this host may have",
-    module: "its image needs packages from the network",
-    networks: "its machines have names that machines of this host may have",
-    nftables: "its image needs packages from the network",
     raft: "its image has a program that only its readers have; examples/etcd-raft is run instead",
     upgrade: "its machine installs packages from the network",
 }
+
+/// `./check --part recipes` runs these.
+const RUN_IN_PART: &[&str] = &["fixtures", "machine", "module", "networks", "nftables"];
 
 #[test]
 fn each_recipe_is_a_test() {
@@ -74,7 +72,8 @@ fn each_recipe_is_a_test() {
     for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_stem().unwrap().to_str().unwrap();
-        let is_run = include_str!("recipes.rs").contains(&format!("\"../guide/{name}.rs\""));
+        let is_run = include_str!("recipes.rs").contains(&format!("\"../guide/{name}.rs\""))
+            || RUN_IN_PART.contains(&name);
         assert!(name == "main" || is_run != NOT_RUN.contains(&name), "{name}");
     }
 }

@@ -73,7 +73,7 @@ async fn mistakes_of_a_search_are_no_findings() -> Result<()> {
         .await
         .unwrap_err();
     assert!(
-        error.report().starts_with("the run without faults fails\nthe workload did not end"),
+        error.report().starts_with("the run without faults fails\nthe workload did not finish"),
         "{error:?}"
     );
     let error = search(&[PlanKind::TornCut])

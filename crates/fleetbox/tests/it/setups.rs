@@ -61,7 +61,8 @@ fn a_test_begins_from_a_snapshot() {
         .run(async |(_, b): (Vm, Vm)| b.ssh("rm second").await.map(drop))
         .unwrap();
     assert!(
-        failure(|| test("from").from(&name).run(async |_: Vm| ())).contains("its snapshot has 2")
+        failure(|| test("from").from(&name).run(async |_: Vm| ()))
+            .contains("its snapshot contains 2")
     );
     let swapped = test("from").from(&name).names(["node-2", "node-1"]);
     assert!(failure(|| swapped.run(async |_: (Vm, Vm)| ())).contains("order: node-1, node-2"));
@@ -83,13 +84,13 @@ fn a_setup_that_goes_wrong_fails_its_test_and_is_not_saved() {
     for (setup, expected) in [
         (with("fails"), "exit code 3"),
         (with("hangs").timeout(Duration::from_millis(50)), "within 50ms"),
-        (with("pauses"), "has left node-1 paused"),
+        (with("pauses"), "it left node-1 paused"),
         (with("panics"), "on purpose"),
         (with("lacks").inputs(["nowhere"]), "cannot find nowhere"),
     ] {
         let said =
             failure(|| test("wrong_setup").setup(setup).should_panic("").run(async |_: Vm| ()));
-        assert!(said.contains("set-up") && said.contains(expected), "{said}");
+        assert!(said.contains("setup ") && said.contains(expected), "{said}");
     }
     assert!(
         fleetbox::snapshots()
@@ -158,7 +159,7 @@ fn a_setup_runs_once_for_all_processes_and_again_after_a_change() {
     };
     write("input", "one");
     write("version", "1");
-    round(1, "because it is not saved yet");
+    round(1, "because it has no snapshot");
     write("input", "one");
     round(0, "");
     write("version", "2");

@@ -101,7 +101,7 @@ fn a_body_may_block() {
             vm.shell("timeout 0.2 tail -f /dev/null; true").run().block().unwrap();
         });
     });
-    assert_eq!(said, "the test did not end within 50ms");
+    assert_eq!(said, "the test did not finish within 50ms");
 }
 
 #[test]
@@ -187,7 +187,7 @@ fn a_body_that_takes_too_long_is_dropped_with_its_machines() {
             std::future::pending::<()>().await;
         });
     });
-    assert_eq!(said, "the test did not end within 300ms");
+    assert_eq!(said, "the test did not finish within 300ms");
     assert!(began.elapsed() < Duration::from_mins(1));
     assert!(Vm::find(&name.into_inner().unwrap()).is_err());
 }
@@ -204,9 +204,12 @@ fn a_machine_that_is_not_well_fails_its_test_unless_that_is_allowed() {
             .unwrap();
     }
     let said = failure(|| test("not_well").run(crash));
-    for expected in
-        ["the machines have problems", "a process crashed: web[7]", "web.service", "allow_health"]
-    {
+    for expected in [
+        "the health check found problems",
+        "a process crashed: web[7]",
+        "web.service",
+        "allow_health",
+    ] {
         assert!(said.contains(expected), "no {expected} in {said}");
     }
     let partly = failure(|| test("not_well").allow_health("a process crashed").run(crash));
@@ -258,7 +261,7 @@ fn what_cannot_be_understood_is_refused_before_any_machine() {
     let said = failure(|| test("x").allow_health("(").run(never));
     assert!(said.contains("allow_health"), "{said}");
     let said = failure(|| test("x").vms(3).run(never));
-    assert!(said.contains("takes 1 machines"), "{said}");
+    assert!(said.contains("takes 1 VMs"), "{said}");
 }
 
 /// Fails on purpose, for the test below, which runs it in a process of its own.
@@ -285,7 +288,7 @@ async fn machines_of_a_failed_test_are_kept_on_request() {
     assert!(!output.status.success());
     let name = said.split_once("name: ").and_then(|(_, rest)| rest.lines().next());
     let name = name.expect("the machine's name in the output");
-    assert!(said.contains(&format!("{name} is kept: fleetbox ssh {name}")), "{said}");
+    assert!(said.contains(&format!("{name} was kept: fleetbox ssh {name}")), "{said}");
     assert!(said.contains("\n[[ATTACHMENT|/"), "{said}");
     assert!(said.contains("index.html"), "{said}");
     let vm = Vm::find(name).unwrap();
@@ -373,7 +376,7 @@ async fn a_guest_that_panics_fails_its_test_in_little_time() {
     // The dead guest is not asked for evidence, which would take much longer.
     assert!(took < Duration::from_secs(40), "{took:?}");
     let page = read(&bundle("panics").join("index.html"));
-    assert!(page.contains("its kernel is dead") && page.contains("Kernel panic"));
+    assert!(page.contains("kernel panicked") && page.contains("Kernel panic"));
 }
 
 #[test]

@@ -28,7 +28,7 @@ async fn a_wait_says_what_it_saw_last() -> Result<()> {
     let vm = fake.start().await?;
     let refused = vm.wait(port(9)).within(SOON).await.unwrap_err();
     assert!(late(&refused).contains("the wait for port 9 took longer than 5s"), "{refused:?}");
-    assert!(late(&refused).contains("seen last: "), "{refused:?}");
+    assert!(late(&refused).contains("last seen: "), "{refused:?}");
     let failed = vm.wait(command("echo almost; exit 3").succeeds()).within(SOON).await;
     let failed = late(&failed.unwrap_err());
     assert!(failed.contains("exit code 3") && failed.contains("almost"), "{failed}");

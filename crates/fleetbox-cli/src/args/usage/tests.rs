@@ -188,12 +188,12 @@ fn messages_name_the_option_as_it_is_typed() {
         (
             "fault memory a --take-mib x",
             "--take-mib x is not a size",
-            "write a size as 512M, 2G or 1.5G",
+            "use a size such as 512M, 2G or 1.5G",
         ),
         (
             "up web --timeout x",
-            "--timeout x is not a time",
-            "write a time as 30s, 5m or 1m30s; a number alone is seconds",
+            "--timeout x is not a duration",
+            "use a duration such as 30s, 5m or 1m30s (default unit: seconds)",
         ),
         ("up web --yellow", "unknown option --yellow", "`fleetbox up --help` lists its options"),
         ("up web --memry 1", "unknown option --memry", "did you mean --memory?"),
@@ -206,7 +206,11 @@ fn messages_name_the_option_as_it_is_typed() {
             "--quiet cannot be used together with --output",
             "`fleetbox ls --help` lists its options",
         ),
-        ("net link a --loss 200%", "--loss 200% is not a share", "write a share as 10% or 0.1"),
+        (
+            "net link a --loss 200%",
+            "--loss 200% is not a percentage or fraction",
+            "use a value from 0% to 100%, such as 10% or 0.1",
+        ),
         (
             "port web 70000",
             "PORT \"70000\" is not a port from 1 to 65535",

@@ -42,7 +42,11 @@ pub(super) async fn replay(name: &str, file: &Path) -> Outcome {
 async fn carry_out(cluster: &Cluster, plan: &FaultPlan) -> Outcome {
     let report = cluster.run_plan_with(plan, tell).await?;
     for late in report.late() {
-        report::warning(&format!("`{}` started {:.1} s late", late.step, late.delay().as_secs_f64()));
+        report::warning(&format!(
+            "`{}` started {:.1} s late",
+            late.step,
+            late.delay().as_secs_f64()
+        ));
     }
     let count = report.outcomes.len();
     say(&format!("{}  done: {count} faults, all healed", time(report.took)));

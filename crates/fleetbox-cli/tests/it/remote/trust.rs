@@ -33,7 +33,7 @@ fn a_host_cannot_make_the_caller_upload_a_file_that_it_never_named() {
     }
     built.ok();
     // A script would pass this name on to `--image`.
-    run_in_dir(&lying, "image pull ./base.raw").fails(3, &["which is a path"]);
+    run_in_dir(&lying, "image pull ./base.raw").fails(3, &["as an image name"]);
 }
 
 #[test]

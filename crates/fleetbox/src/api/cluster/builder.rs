@@ -373,7 +373,10 @@ pub(super) async fn start(
     for (member, request) in members.iter().zip(std::mem::take(&mut plan.requests)) {
         let Some(own) = member.hosts()?.single().filter(|own| own == engine) else {
             let message = format!("{} is on a different host from its cluster", request.name);
-            return Err(Error::refused(message, "set the host on the cluster instead of the member"));
+            return Err(Error::refused(
+                message,
+                "set the host on the cluster instead of the member",
+            ));
         };
         plan.requests.push(own.send_files(request).await?);
     }
@@ -412,8 +415,8 @@ mod tests {
         refused(&builder(), "at least one member");
         refused(&builder().size(0), "at least one member");
         refused(&builder().members(Vec::<String>::new()), "at least one member");
-        refused(&builder().size(300), "240 fit");
-        refused(&builder().size(usize::MAX), "240 fit");
+        refused(&builder().size(300), "the maximum is 240");
+        refused(&builder().size(usize::MAX), "the maximum is 240");
         refused(&builder().size(2).members(["a"]), "both");
         refused(&builder().members(["a", "b", "a"]), "a twice");
         refused(&builder().size(2).member("node-3", |vm| vm), "node-2?");

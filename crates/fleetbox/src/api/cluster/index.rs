@@ -29,7 +29,11 @@ impl Index<usize> for Cluster {
 
     fn index(&self, place: usize) -> &Vm {
         let vms = self.vms();
-        assert!(place < vms.len(), "the cluster has {} members, so index {place} is out of bounds", vms.len());
+        assert!(
+            place < vms.len(),
+            "the cluster has {} members, so index {place} is out of bounds",
+            vms.len()
+        );
         self.inner.lent.lend(&vms[place])
     }
 }

@@ -180,7 +180,9 @@ impl<'a> BuildPlan<'a> {
     /// Checks that the copied files are those that the key was computed from.
     async fn check_unchanged(&self, at: usize) -> Result<()> {
         let (step, parent) = (self.steps[at].step.clone(), self.steps[at].parent.clone());
-        let now = work::run("read the files to copy into the image", move |_| key::of_step(&parent, &step));
+        let now = work::run("read the files to copy into the image", move |_| {
+            key::of_step(&parent, &step)
+        });
         if now.await? == self.steps[at].key {
             return Ok(());
         }

@@ -149,7 +149,10 @@ fn add_file(hash: &mut Sha256, path: &Path) -> Result<()> {
 fn special(path: &Path) -> Error {
     Error::new(
         ErrorKind::InvalidPath,
-        format!("{} is a socket, pipe or device, which cannot be copied into an image", path.display()),
+        format!(
+            "{} is a socket, pipe or device, which cannot be copied into an image",
+            path.display()
+        ),
     )
     .hint("copy only files and directories")
 }

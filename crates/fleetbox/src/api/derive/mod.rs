@@ -285,7 +285,10 @@ impl ImageRecipe {
                     if let Some((name, _)) = env.iter().find(is_bad) {
                         let name = name.escape_debug();
                         let what = format!("\"{name}\" is not a valid environment variable");
-                        return bad(what, "use letters, digits and underscores, and do not start with a digit");
+                        return bad(
+                            what,
+                            "use letters, digits and underscores, and do not start with a digit",
+                        );
                     }
                 }
                 DeriveStep::Copy { guest, .. }

@@ -44,8 +44,7 @@ struct RecipeMistake {
     hint: &'static str,
 }
 
-const HINT_WORDS: &str =
-    "valid lines are `from IMAGE`, `run COMMAND`, `copy HOST GUEST`, `env NAME=VALUE` and `# comments`";
+const HINT_WORDS: &str = "valid lines are `from IMAGE`, `run COMMAND`, `copy HOST GUEST`, `env NAME=VALUE` and `# comments`";
 
 fn parse(text: &str, path: &Path) -> Result<ImageRecipe, RecipeMistake> {
     let dir = path.parent().unwrap_or(Path::new(""));
@@ -119,7 +118,9 @@ fn env(mut image: ImageRecipe, rest: &str) -> ParsedLine {
 }
 
 fn copy(image: ImageRecipe, rest: &str, dir: &Path) -> ParsedLine {
-    match &words(rest).ok_or(("`copy` has a quote that is not closed".to_owned(), "add the closing quote"))?[..] {
+    match &words(rest)
+        .ok_or(("`copy` has a quote that is not closed".to_owned(), "add the closing quote"))?[..]
+    {
         [host, guest] if guest.starts_with('/') => Ok(image.copy(dir.join(host), guest)),
         [_, guest] => Err((
             format!("the guest path {} is not absolute", shown(guest)),

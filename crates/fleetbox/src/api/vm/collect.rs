@@ -44,7 +44,9 @@ impl Vm {
         let beginning = name.split('%').next().unwrap_or_default();
         let place = |name: &str, content: &[u8]| {
             if !content.starts_with(PROFILE_MAGIC) {
-                return Err(unacceptable(format!("the guest's {name:?} is not a coverage profile")));
+                return Err(unacceptable(format!(
+                    "the guest's {name:?} is not a coverage profile"
+                )));
             }
             Ok(format!("{beginning}guest-{}.profraw", random::hex::<8>()?))
         };
@@ -140,7 +142,8 @@ impl Vm {
 }
 
 fn unacceptable(message: String) -> Error {
-    Error::new(ErrorKind::Copy, message).hint("choose a directory that contains only the program's files")
+    Error::new(ErrorKind::Copy, message)
+        .hint("choose a directory that contains only the program's files")
 }
 
 /// The relative paths in the output of `find -print0`.

@@ -270,7 +270,7 @@ pub(crate) fn check(impairment: &DiskImpairment) -> Result<()> {
                     "a disk cannot have a limit of {} {what} per second",
                     limit.unwrap_or_default()
                 ),
-                "use 1 or more; to stop the disk, make reads and writes fail",
+                format!("use 1 to {max}; to stop the disk, make reads and writes fail"),
             ));
         }
     }

@@ -99,8 +99,10 @@ impl Vm {
             State::Running => Ok(()),
             State::Stopped => Err(Error::not_running(self.name())),
             State::Paused => {
-                let error =
-                    Error::new(ErrorKind::Conflict, format!("cannot {what} while the VM is paused"));
+                let error = Error::new(
+                    ErrorKind::Conflict,
+                    format!("cannot {what} while the VM is paused"),
+                );
                 Err(self.mine(error.hint("resume it first")))
             }
         }
@@ -111,8 +113,7 @@ impl Vm {
         disks.iter().find(|placed| placed.name.as_str() == name).cloned().ok_or_else(|| {
             let names: Vec<&str> =
                 [ROOT].into_iter().chain(disks.iter().map(|disk| disk.name.as_str())).collect();
-            let error =
-                Error::new(ErrorKind::NotFound, format!("there is no extra disk {name:?}"));
+            let error = Error::new(ErrorKind::NotFound, format!("there is no extra disk {name:?}"));
             self.mine(error.hint(format!("available disks: {}", names.join(", "))))
         })
     }

@@ -323,7 +323,9 @@ impl Vm {
         let most_mib = memory_mib.saturating_sub(MEMORY_MIB_MIN);
         if mib > most_mib {
             return Err(self.mine(Error::refused(
-                format!("reclaiming {mib} of {memory_mib} MiB would leave the guest too little memory"),
+                format!(
+                    "reclaiming {mib} of {memory_mib} MiB would leave the guest too little memory"
+                ),
                 format!("reclaim at most {most_mib} MiB"),
             )));
         }

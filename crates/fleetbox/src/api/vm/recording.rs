@@ -65,7 +65,8 @@ impl Recording {
 impl Vm {
     pub(crate) async fn place_mark(&self, disk: &str, text: String) -> Result<()> {
         if text.len() > MARK_BYTES_MAX || text.contains(['\n', '\0']) || text == END_MARK {
-            let message = format!("{:?} is not a valid mark", &text[..text.floor_char_boundary(40)]);
+            let message =
+                format!("{:?} is not a valid mark", &text[..text.floor_char_boundary(40)]);
             let hint = format!("use a single line of at most {MARK_BYTES_MAX} bytes");
             return Err(self.mine(Error::refused(message, hint)));
         }

@@ -55,8 +55,7 @@ pub(super) fn scan(dir: &Path, files: &[String], cancel: &Cancel) -> Result<Modu
     let mut bytes = 0;
     for path in files.iter().filter(|path| modules::name(path).is_some()) {
         cancel.check()?;
-        let refused =
-            |problem| Error::refused(format!("{path} {problem}"), "rebuild or remove it");
+        let refused = |problem| Error::refused(format!("{path} {problem}"), "rebuild or remove it");
         let code = modules::unpacked(given::read(&dir.join(path))?);
         let mut info = ModuleInfo::default();
         for (key, value) in modules::info(&code).ok_or_else(|| refused("is not a kernel module"))? {

@@ -328,8 +328,11 @@ fn write_kernel(found: &FoundBoot<'_>, disk: &str, arch: Arch, path: &Path) -> R
 
 /// The error of an image whose guests nobody could log in to.
 fn closed(disk: &str, lacks: &str) -> Error {
-    Error::new(ErrorKind::BootFailed, format!("{disk} {lacks}, so fleetbox would be unable to log in"))
-        .hint("use a cloud image, or modify this image")
+    Error::new(
+        ErrorKind::BootFailed,
+        format!("{disk} {lacks}, so fleetbox would be unable to log in"),
+    )
+    .hint("use a cloud image, or modify this image")
 }
 
 fn unbootable(disk: &str, what: &str) -> Error {

@@ -74,8 +74,10 @@ pub(super) fn early(spec: &VmSpec, read: impl Fn(&str) -> Result<Vec<u8>>) -> Re
         .filter(|it| !rows.contains_key(*it) && !built_in.contains(*it))
         .collect();
     if !lacking.is_empty() && !built_in.is_empty() {
-        let message =
-            format!("the kernel has no driver {}, either built in or as a module", lacking.join(", "));
+        let message = format!(
+            "the kernel has no driver {}, either built in or as a module",
+            lacking.join(", ")
+        );
         return Err(Error::refused(
             message,
             "enable the driver in the kernel configuration; `make kvm_guest.config` enables virtio",

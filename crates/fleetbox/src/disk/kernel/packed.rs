@@ -22,7 +22,10 @@ pub(super) fn unpacked(file: Vec<u8>) -> Result<Vec<u8>, String> {
     let kernel = match method {
         b"gzip" | b"zstd" | b"zstd22" => by_magic(payload),
         other => {
-            return Err(format!("is compressed with \"{}\", not gzip or zstd", other.escape_ascii()));
+            return Err(format!(
+                "is compressed with \"{}\", not gzip or zstd",
+                other.escape_ascii()
+            ));
         }
     };
     kernel.ok_or_else(|| "cannot be decompressed".to_owned())
@@ -108,7 +111,10 @@ mod tests {
     #[test]
     fn what_cannot_be_unpacked_is_named() {
         let why = |file| unpacked(file).unwrap_err();
-        assert_eq!(why(image("lzo\x1b", b"x")), "is compressed with \"lzo\\x1b\", not gzip or zstd");
+        assert_eq!(
+            why(image("lzo\x1b", b"x")),
+            "is compressed with \"lzo\\x1b\", not gzip or zstd"
+        );
         assert_eq!(why(image("gzip", b"nonsense")), "cannot be decompressed");
         assert_eq!(why(image("gzip", &[0; 100])[..100].to_vec()), "is truncated");
         let bomb = zstd::encode_all(std::io::repeat(0).take(KERNEL_BYTES_MAX + 1), 1).unwrap();

@@ -81,7 +81,9 @@ impl QcowHeader {
         }
         let cluster_bits = be32(&bytes, 20);
         if !(9..=21).contains(&cluster_bits) {
-            return Err(source.damaged(&format!("a cluster size of 2^{cluster_bits} bytes is invalid")));
+            return Err(
+                source.damaged(&format!("a cluster size of 2^{cluster_bits} bytes is invalid"))
+            );
         }
         let compression = if has_zero_flag {
             compression(source, &bytes[..present])?

@@ -68,7 +68,9 @@ impl<'a> QcowSource<'a> {
         let name = String::from_utf8_lossy(&name).into_owned();
         if name.is_empty() || name.contains(['/', '\0']) || name == ".." || name == "." {
             let name = name.escape_debug();
-            return Err(self.unsupported(&format!("its backing file {name} is in another directory")));
+            return Err(
+                self.unsupported(&format!("its backing file {name} is in another directory"))
+            );
         }
         Ok(name)
     }

@@ -171,7 +171,8 @@ fn bomb(compression: u8, file_bytes: usize) -> Vec<u8> {
 
 #[test]
 fn a_small_file_that_unpacks_to_a_full_disk_is_refused_before_anything_is_written() {
-    for (compression, words) in [(0, "more data than the file contains"), (1, "the maximum is 128")] {
+    for (compression, words) in [(0, "more data than the file contains"), (1, "the maximum is 128")]
+    {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("image.qcow2");
         std::fs::write(&path, bomb(compression, 4 << 20)).unwrap();

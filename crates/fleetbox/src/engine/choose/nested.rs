@@ -36,8 +36,7 @@ pub(crate) fn host_is_virtual() -> bool {
 /// The warning about a QEMU that will emulate the processor's extension, if any. Asks QEMU for its version.
 pub(crate) async fn doubts(program: &Path, cpus: u32) -> Option<String> {
     if cpus > 1 {
-        let why =
-            "an emulated guest with several vCPUs may crash while running nested guests: use one vCPU";
+        let why = "an emulated guest with several vCPUs may crash while running nested guests: use one vCPU";
         return Some(why.to_owned());
     }
     // A QEMU that does not run is reported later, when it has to run the guest.

@@ -64,10 +64,7 @@ fn absent(name: &str, arch: Arch) -> Error {
 fn cannot_run(program: &Path, why: &str) -> Error {
     Error::new(ErrorKind::MonitorUnusable, format!("cannot run {}", program.display()))
         .because(why)
-        .hint(format!(
-            "install a working QEMU {OLDEST} or newer, or point {} at one",
-            env::QEMU
-        ))
+        .hint(format!("install a working QEMU {OLDEST} or newer, or point {} at one", env::QEMU))
 }
 
 /// Asks the program for its version, and remembers an answer.

@@ -151,7 +151,8 @@ pub(crate) fn check_needs(
     };
     let Some(need) = lacking(named, needs) else { return Ok(()) };
     Err(if env::os(env::BACKEND).is_some() {
-        let message = format!("FLEETBOX_BACKEND={named} selects a backend that does not support {need}");
+        let message =
+            format!("FLEETBOX_BACKEND={named} selects a backend that does not support {need}");
         Error::new(ErrorKind::BackendUnavailable, message).hint("unset it, or set it to qemu")
     } else {
         Error::new(ErrorKind::Unsupported, format!("{named} does not support {need}"))
@@ -202,10 +203,7 @@ async fn best(
             .unwrap_or(e)),
         Err(e) if want == Want::Rather && e.kind() != ErrorKind::InvalidSetting => {
             let qemu = qemu(arch)?;
-            let why = format!(
-                "using QEMU because cloud-hypervisor is not available: {}",
-                e.line()
-            );
+            let why = format!("using QEMU because cloud-hypervisor is not available: {}", e.line());
             let note = Some(qemu.note.map_or(why.clone(), |note| format!("{why}; {note}")));
             Ok(Choice { note, ..qemu })
         }

@@ -32,8 +32,7 @@ pub(crate) async fn monitor(paths: &Paths, arch: Arch) -> Result<(PathBuf, Accel
         check(mac, arch).map(|()| Accel::Hvf)?
     };
     if let Some(named) = named {
-        let accepted =
-            work::run("test the VMM", move |_| signing::accept(&named, signing::greets));
+        let accepted = work::run("test the VMM", move |_| signing::accept(&named, signing::greets));
         return Ok((accepted.await?, accel));
     }
     let own = env::path(env::HOLDER).unwrap_or_else(process::own_executable);

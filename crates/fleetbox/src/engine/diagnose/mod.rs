@@ -93,6 +93,6 @@ mod tests {
         let text = report.to_string();
         assert!(text.contains("root                    3.50 s           -"), "{text}");
         assert!(text.contains("likely cause: the kernel panicked"), "{text}");
-        assert!(text.contains("shown by: Kernel ^[[2J panic"), "{text}");
+        assert!(text.contains("evidence: Kernel ^[[2J panic"), "{text}");
     }
 }

@@ -60,8 +60,9 @@ fn network() -> Result<String> {
         }
         NetworkKind::Switch => Err(lacking(
             "guest traffic uses a switch in the holder, which is slower, needs QEMU, and cannot make VMs routable",
-            &namespace_fix()
-                .unwrap_or("allow namespaces and /dev/net/tun to use the kernel network".to_owned()),
+            &namespace_fix().unwrap_or(
+                "allow namespaces and /dev/net/tun to use the kernel network".to_owned(),
+            ),
         )),
     }
 }
@@ -112,7 +113,9 @@ fn tun() -> Result<String> {
             format!("{path} does not exist"),
             "run `sudo modprobe tun`, or start the container with `--device /dev/net/tun`",
         )),
-        Err(e) => Err(lacking(format!("cannot open {path}: {e}"), "run `sudo chmod 666 /dev/net/tun`")),
+        Err(e) => {
+            Err(lacking(format!("cannot open {path}: {e}"), "run `sudo chmod 666 /dev/net/tun`"))
+        }
     }
 }
 

@@ -35,10 +35,7 @@ fn processor() -> Result<String> {
 
 async fn framework(paths: &Paths) -> Result<String> {
     let (monitor, _) = vz::monitor(&paths.open()?, Arch::host()).await?;
-    Ok(format!(
-        "{} starts and has the Virtualization.framework entitlement",
-        monitor.display()
-    ))
+    Ok(format!("{} starts and has the Virtualization.framework entitlement", monitor.display()))
 }
 
 pub(super) fn confinement(_unconfined: Option<String>, _landlock: bool) -> Result<String> {

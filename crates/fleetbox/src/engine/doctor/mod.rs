@@ -160,7 +160,8 @@ fn other_qemu() -> Result<String> {
         Arch::X86_64 => Arch::Aarch64,
         Arch::Aarch64 => Arch::X86_64,
     };
-    let program = qemu::program(other).map_err(|e| e.within(format!("cannot run {other} guests")))?;
+    let program =
+        qemu::program(other).map_err(|e| e.within(format!("cannot run {other} guests")))?;
     Ok(format!("{other} guests run on {}", program.display()))
 }
 

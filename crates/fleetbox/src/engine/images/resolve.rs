@@ -241,7 +241,8 @@ fn remote_of_url(paths: &Paths, reference: &str, arch: Arch) -> Result<Remote> {
     let (url, fragment) = reference.split_once('#').unwrap_or((reference, ""));
     let checksum = Checksum::parse(fragment);
     if !fragment.is_empty() && checksum.is_none() {
-        let what = format!("the fragment in the image URL {} is not a checksum", url.escape_debug());
+        let what =
+            format!("the fragment in the image URL {} is not a checksum", url.escape_debug());
         return Err(Error::new(ErrorKind::InvalidSpec, what)
             .hint("use #sha256= followed by 64 hex digits, or #sha512= followed by 128"));
     }

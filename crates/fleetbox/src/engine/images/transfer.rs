@@ -136,8 +136,9 @@ impl Transfer<'_> {
             }
             StatusCode::RANGE_NOT_SATISFIABLE => {
                 self.discard()?;
-                return Err(self
-                    .transient("the file on the server is shorter than the part already downloaded"));
+                return Err(self.transient(
+                    "the file on the server is shorter than the part already downloaded",
+                ));
             }
             status @ (StatusCode::NOT_FOUND | StatusCode::GONE) if self.checksum.is_some() => {
                 let why = format!("the server answered {status}");
@@ -307,8 +308,10 @@ pub(super) fn is_current(url: &str, fetched: &str) -> Result<bool> {
         if fetched.contains('"') { header::IF_NONE_MATCH } else { header::IF_MODIFIED_SINCE };
     let answer = request::send(&Method::HEAD, url, &[(condition, fetched.to_owned())], false)
         .map_err(|why| {
-            let error =
-                Error::new(ErrorKind::Download, format!("cannot check for a newer version of {url}"));
+            let error = Error::new(
+                ErrorKind::Download,
+                format!("cannot check for a newer version of {url}"),
+            );
             let (TransferFailure::Transient(error) | TransferFailure::Final(error)) =
                 failure(error, why);
             error

@@ -35,8 +35,11 @@ pub(super) fn check(paths: &Paths, spec: &VmSpec) -> Result<()> {
         fixture::check_directory("mount", &mount.host, paths.root())?;
         let real = mount.host.canonicalize().ok().zip(paths.root().canonicalize().ok());
         if real.is_some_and(|(host, root)| host.starts_with(root)) {
-            let message = format!("the mount {} is inside the state directory", mount.host.display());
-            return Err(Error::new(ErrorKind::InvalidPath, message).hint("mount a different directory"));
+            let message =
+                format!("the mount {} is inside the state directory", mount.host.display());
+            return Err(
+                Error::new(ErrorKind::InvalidPath, message).hint("mount a different directory")
+            );
         }
     }
     Ok(())
@@ -118,7 +121,8 @@ pub(crate) async fn make_disk(
         DiskSource::Blank { .. } | DiskSource::Invalid(_) => (PathBuf::new(), None),
     };
     let added = member.added();
-    work::run("create a disk", move |cancel| further_disk::make(disk, &source, &added, cancel)).await
+    work::run("create a disk", move |cancel| further_disk::make(disk, &source, &added, cancel))
+        .await
 }
 
 /// Finds the caller's kernel and modules, and unpacks them if need be.

@@ -119,8 +119,10 @@ async fn write_files(
         optional::remove_file(&launch.member().never_up())?;
         let Launch { cluster, siblings, .. } = launch;
         if !launch.sources().has_all(&record.spec) {
-            launch.progress.note("the VM keeps its current fixtures and kernel; specify them again to upload new \
-                copies");
+            launch.progress.note(
+                "the VM keeps its current fixtures and kernel; specify them again to upload new \
+                copies",
+            );
             return Ok((record, None));
         }
         additions::renew(launch.sources(), cluster, &record).await?;

@@ -51,8 +51,10 @@ pub(super) fn request(paths: &Paths, request: &StartRequest) -> Result<()> {
 pub(super) fn known(sources: Sources<'_>, record: &VmRecord) -> Result<()> {
     let paths = sources.paths;
     if sources.sent.is_none() {
-        let hint =
-            format!("restore the directory, or run `fleetbox rm {}` and create the VM again", record.name);
+        let hint = format!(
+            "restore the directory, or run `fleetbox rm {}` and create the VM again",
+            record.name
+        );
         fixtures(paths, &record.spec).map_err(|e| e.hint(hint))?;
         additions::check(paths, &record.spec)?;
     }

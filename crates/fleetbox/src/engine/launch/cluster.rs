@@ -225,8 +225,10 @@ fn explain(mut error: Error, asked: &[(StartRequest, Trail)], failed: &[Error]) 
         return error;
     }
     let shown: Vec<&str> = error.detail_text().into_iter().collect();
-    let left: Vec<String> =
-        failed.iter().map(|e| format!("the start could not be rolled back: {}", e.report())).collect();
+    let left: Vec<String> = failed
+        .iter()
+        .map(|e| format!("the start could not be rolled back: {}", e.report()))
+        .collect();
     let detail = [shown.join("\n"), left.join("\n")].join("\n");
     error.detail(detail.trim_start().to_owned())
 }

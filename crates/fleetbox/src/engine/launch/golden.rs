@@ -79,7 +79,8 @@ pub(super) async fn provide(launch: &Launch, prepared: &mut Prepared) -> Result<
         Ok(()) => prepared.saved = Some(saved),
         // It ran in another way than was planned, because the guest made no progress on KVM.
         Err(error) => {
-            progress.note(format!("using a cold boot instead of a warm start: {}", error.message()));
+            progress
+                .note(format!("using a cold boot instead of a warm start: {}", error.message()));
         }
     }
     Ok(())
@@ -218,7 +219,10 @@ fn spec_of(StartRequest { spec, .. }: &StartRequest) -> VmSpec {
 /// The start of the golden machine, under a name that no other machine has.
 pub(super) fn described(launch: &Launch, choice: &Choice) -> Result<Launch> {
     let Launch { request, progress, .. } = launch;
-    progress.note(format!("booting {} once to save a snapshot that speeds up later starts", request.spec.image));
+    progress.note(format!(
+        "booting {} once to save a snapshot that speeds up later starts",
+        request.spec.image
+    ));
     let name = Name::new(&format!("golden-{}x", random::hex::<4>()?))?;
     let outer = progress.clone();
     let progress = move |event| match event {

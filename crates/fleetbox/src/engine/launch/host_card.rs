@@ -20,10 +20,9 @@ pub(super) fn check(request: &StartRequest, known: Option<&VmRecord>) -> Result<
         Some(record) if record.host_mac.is_none() => {
             ("the VM was created without a host-facing NIC", "remove the VM and create it again")
         }
-        None if matches!(request.origin, Origin::Snapshot(..)) => (
-            "snapshots have no host-facing NIC",
-            "boot from an image, or publish individual ports",
-        ),
+        None if matches!(request.origin, Origin::Snapshot(..)) => {
+            ("snapshots have no host-facing NIC", "boot from an image, or publish individual ports")
+        }
         None if request.spec.egress != Egress::default() => (
             "the guest could bypass its egress policy through the host-facing NIC",
             "remove the egress policy, or publish individual ports",

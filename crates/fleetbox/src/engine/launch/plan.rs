@@ -66,7 +66,8 @@ pub(super) fn start_of(
             let Some(kernel) =
                 spec.kernel.file.clone().filter(|_| spec.kernel.args.contains(" root="))
             else {
-                let message = "only the image's own boot loader can locate its kernel and root file system";
+                let message =
+                    "only the image's own boot loader can locate its kernel and root file system";
                 let hint = "specify a kernel with `root=…` in its arguments, or use another image";
                 return Err(Error::refused(message, hint).because(why));
             };
@@ -159,7 +160,8 @@ impl PlannedStart {
             let added = self.kernel_args(spec);
             *cmdline = kernel::command_line(cmdline, &added, *backend, spec.arch, *accel);
             if cmdline.len() > COMMAND_LINE_BYTES_MAX {
-                let hint = format!("shorten them by {} bytes", cmdline.len() - COMMAND_LINE_BYTES_MAX);
+                let hint =
+                    format!("shorten them by {} bytes", cmdline.len() - COMMAND_LINE_BYTES_MAX);
                 return Err(Error::refused("the kernel arguments are too long", hint));
             }
         }
@@ -270,8 +272,7 @@ impl PlannedStart {
         let next = select::instead(paths, &self.choice, spec.arch).await;
         let Some(next) = next.and_then(|next| self.on(next, spec).ok()) else { return Err(error) };
         let (taking, failed) = (next.choice.backend, self.choice.backend);
-        progress
-            .note(format!("using {taking} because {failed} failed: {}", error.report()));
+        progress.note(format!("using {taking} because {failed} failed: {}", error.report()));
         Ok(next)
     }
 

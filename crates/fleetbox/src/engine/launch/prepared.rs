@@ -40,9 +40,7 @@ pub(super) async fn prepare(launch: &mut Launch, known: Option<&VmRecord>) -> Re
     if host_card::is_asked(&launch.request, choice.backend) {
         host_card::check(&launch.request, known)?;
         if known.is_none() && launch.request.origin == Origin::Warm {
-            launch
-                .progress
-                .note("using a cold boot because snapshots have no host-facing NIC");
+            launch.progress.note("using a cold boot because snapshots have no host-facing NIC");
             launch.request.origin = Origin::Boot;
         }
     }

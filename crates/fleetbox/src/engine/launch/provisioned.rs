@@ -112,10 +112,7 @@ async fn make_without_memory(stock: &Launch, prepared: &Prepared) -> Result<Save
     let root = golden::usable(&dir, progress);
     snapshot::keep_within_budget(paths, dir.dir())?;
     root.ok_or_else(|| {
-        Error::new(
-            ErrorKind::Conflict,
-            "the lean boot disk was removed while it was being created",
-        )
-        .hint("try again")
+        Error::new(ErrorKind::Conflict, "the lean boot disk was removed while it was being created")
+            .hint("try again")
     })
 }

@@ -266,9 +266,8 @@ impl FailedStart<'_> {
         let why = cause.map_or_else(|| error.causes().join("; "), |cause| cause.to_string());
         let report = BootReport::failed(follower.seen().to_vec(), cause, line);
         let refusal = self.refusal.as_ref();
-        let last_try = refusal.map_or_else(String::new, |refusal| {
-            format!("last login attempt: {}\n", refusal.last)
-        });
+        let last_try = refusal
+            .map_or_else(String::new, |refusal| format!("last login attempt: {}\n", refusal.last));
         let tail = logs::tail(console);
         let detail = format!("{report}{last_try}last lines of the console:\n{tail}");
         let words = logs::end(console, CONSOLE_BYTES_MAX).unwrap_or_else(|e| {

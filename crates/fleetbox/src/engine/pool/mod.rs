@@ -212,7 +212,8 @@ fn check_unique<T>(name: &Name, owners: &[OnHost<T>]) -> Result<()> {
     }
     let hosts: Vec<_> = owners.iter().map(|owner| owner.engine.to_string()).collect();
     let message = format!("the name \"{name}\" exists on several hosts: {}", hosts.join(" and "));
-    Err(Error::new(ErrorKind::Conflict, message).hint("select one host with --host or FLEETBOX_HOST"))
+    Err(Error::new(ErrorKind::Conflict, message)
+        .hint("select one host with --host or FLEETBOX_HOST"))
 }
 
 impl PartialEq for HostPool {

@@ -112,8 +112,9 @@ impl HostPool {
 }
 
 pub(super) fn no_pod_fits(member: &PoolMember) -> Error {
-    let message =
-        format!("the pods of {member} are too small, or use a different build or different settings");
+    let message = format!(
+        "the pods of {member} are too small, or use a different build or different settings"
+    );
     let hint = "a running pod with a volume is never replaced: delete it with kubectl. Also check that no \
         template overrides its memory size";
     Error::new(ErrorKind::Conflict, message).hint(hint)

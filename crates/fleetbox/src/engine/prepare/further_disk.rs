@@ -59,8 +59,7 @@ fn share(name: &Name, path: &Path, size_bytes: u64) -> Result<()> {
         other => {
             let message =
                 format!("the cluster's shared disk \"{name}\" is {other} bytes, not {size_bytes}");
-            Err(Error::new(ErrorKind::Conflict, message)
-                .hint("use the same size for all members"))
+            Err(Error::new(ErrorKind::Conflict, message).hint("use the same size for all members"))
         }
     }
 }

@@ -180,9 +180,9 @@ impl HostLink {
         if error.kind().blame() != Blame::Host {
             return error;
         }
-        let hint = error.hint_text().map_or(format!("check the host {self}"), |hint| {
-            format!("on the host {self}: {hint}")
-        });
+        let hint = error
+            .hint_text()
+            .map_or(format!("check the host {self}"), |hint| format!("on the host {self}: {hint}"));
         error.hint(hint)
     }
 

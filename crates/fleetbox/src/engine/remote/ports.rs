@@ -149,9 +149,9 @@ pub(super) async fn serve_socket(
 ) -> Result<()> {
     let holder = |vm: &VmId| Client::new(paths.cluster(&vm.cluster).socket());
     let socket = match reader.message().await? {
-        EngineSocket::Arrived(source) => {
-            unpoisoned(&ARRIVED).remove(&source).ok_or_else(|| garbled("no connection is pending"))?
-        }
+        EngineSocket::Arrived(source) => unpoisoned(&ARRIVED)
+            .remove(&source)
+            .ok_or_else(|| garbled("no connection is pending"))?,
         EngineSocket::Guest(vm, port) => holder(&vm).connect_tcp(&vm.name, port).await?,
         EngineSocket::Gdb(vm) => {
             let stub = holder(&vm).status().await?.running(&vm.name).and_then(|member| member.gdb);

@@ -80,7 +80,8 @@ impl SavedTerminal {
     fn save() -> Result<Self> {
         let tty = File::open("/dev/tty").ok().filter(|tty| tcgetpgrp(tty) == Ok(getpgrp()));
         let Some(tty) = tty else {
-            let message = "the login needs interactive input, but this process is running in the background";
+            let message =
+                "the login needs interactive input, but this process is running in the background";
             let hint =
                 "log in once by hand, and use ssh-agent, ControlPersist or cached credentials";
             return Err(Error::new(ErrorKind::HostUnreachable, message).hint(hint));

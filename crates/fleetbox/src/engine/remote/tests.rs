@@ -97,10 +97,10 @@ async fn a_bad_request_fails_alone() {
         (framed(r#"{"lust":{}}"#), "unknown variant"),
         (
             framed(r#"{"remove_snapshot":{"id":{"name":"..","golden":false}}}"#),
-            "not the name of a file",
+            "not a valid file name",
         ),
         (framed(r#"{"record":{"vm":{"cluster":"a","name":"a","mtu":1}}}"#), "unknown field `mtu`"),
-        (framed(&"[".repeat(100_000)), "cannot understand"),
+        (framed(&"[".repeat(100_000)), "cannot parse"),
     ] {
         let mut stream = served.open("call").await;
         stream.writer.0.send_data(bytes.into(), false).unwrap();

@@ -102,7 +102,9 @@ pub(crate) fn remove_unusable_goldens(paths: &Paths) -> Result<Vec<PathBuf>> {
 fn not_found(paths: &Paths, name: &Name) -> Error {
     let known = optional::subdirectories(&paths.snapshots()).unwrap_or_default();
     let hint = match nearest(name.as_str(), known.iter().map(String::as_str)) {
-        Some(nearest) => format!("did you mean {nearest}? `fleetbox snapshot ls` lists all snapshots"),
+        Some(nearest) => {
+            format!("did you mean {nearest}? `fleetbox snapshot ls` lists all snapshots")
+        }
         None => "`fleetbox snapshot ls` lists all snapshots".to_owned(),
     };
     Error::new(ErrorKind::NotFound, format!("no snapshot named \"{name}\"")).hint(hint)

@@ -275,9 +275,9 @@ impl HolderState {
             return Ok(());
         }
         let message = format!("the VM has no NIC on the network {network}");
-        Err(Error::new(ErrorKind::NotFound, message)
-            .vm(vm.as_str())
-            .hint("specify VMs that are on that network; `fleetbox net show --traffic` lists all NICs"))
+        Err(Error::new(ErrorKind::NotFound, message).vm(vm.as_str()).hint(
+            "specify VMs that are on that network; `fleetbox net show --traffic` lists all NICs",
+        ))
     }
 
     /// Returns an error if the member has no network card that `nic` names.

@@ -204,12 +204,9 @@ impl HolderState {
             match inner.members.get(&vm).map(|m| &m.phase) {
                 Some(Phase::Running(_)) => return Ok(()),
                 Some(Phase::Booting) => {
-                    return Err(Error::new(
-                        ErrorKind::Conflict,
-                        "the VM is already booting",
-                    )
-                    .vm(vm.as_str())
-                    .hint("wait for the other start to finish"));
+                    return Err(Error::new(ErrorKind::Conflict, "the VM is already booting")
+                        .vm(vm.as_str())
+                        .hint("wait for the other start to finish"));
                 }
                 Some(Phase::Ended(_)) | None => {}
             }
@@ -257,9 +254,12 @@ impl HolderState {
     /// Lets the member's frames into its networks at the ports that it will have.
     async fn admit(&self, ports: &[Port]) -> Result<()> {
         let failed = |e| {
-            Error::new(ErrorKind::HostUnsupported, "cannot set up source address filtering in the host kernel")
-                .hint("run `fleetbox doctor` to see what this host lacks")
-                .source(e)
+            Error::new(
+                ErrorKind::HostUnsupported,
+                "cannot set up source address filtering in the host kernel",
+            )
+            .hint("run `fleetbox doctor` to see what this host lacks")
+            .source(e)
         };
         if ports.iter().any(|port| port.open) && !self.network.filters() {
             return Err(Error::new(
@@ -438,11 +438,9 @@ impl HolderState {
     pub(super) fn machine(&self, vm: &Name) -> Result<Arc<dyn Machine>> {
         match self.lock().members.get(vm).map(|m| &m.phase) {
             Some(Phase::Running(machine)) => Ok(machine.clone()),
-            Some(Phase::Booting) => {
-                Err(Error::new(ErrorKind::Conflict, "the VM is still booting")
-                    .vm(vm.as_str())
-                    .hint("wait for the VM to finish starting"))
-            }
+            Some(Phase::Booting) => Err(Error::new(ErrorKind::Conflict, "the VM is still booting")
+                .vm(vm.as_str())
+                .hint("wait for the VM to finish starting")),
             Some(Phase::Ended(why)) => {
                 Err(Error::not_running(vm.as_str()).because(why).of_ended_machine())
             }

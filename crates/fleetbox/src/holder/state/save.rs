@@ -200,9 +200,9 @@ impl HolderState {
         let mut line = IdentityLine::open(&self.network, port, token).await.map_err(unheard)?;
         for (question, steps) in identity::questions(&restore.identity)? {
             let answer = line.ask(&question, IDENTITY_TAKEN).await.map_err(unheard)?;
-            let failed = answer["failed"]
-                .as_object()
-                .ok_or_else(|| nameless().because("the guest's response has an unexpected format"))?;
+            let failed = answer["failed"].as_object().ok_or_else(|| {
+                nameless().because("the guest's response has an unexpected format")
+            })?;
             for (step, why) in failed.iter().filter(|(step, _)| steps.contains(&step.as_str())) {
                 let why = crate::base::untrusted::console::harmless(
                     why.as_str().unwrap_or_default().as_bytes(),

@@ -109,8 +109,12 @@ impl HolderState {
         }
         let busy = |e: io::Error| {
             let hint = match e.kind() {
-                io::ErrorKind::PermissionDenied => "choose port 1024 or higher, or 0 for any free port",
-                io::ErrorKind::AddrNotAvailable => "choose one of this host's addresses, or 0.0.0.0",
+                io::ErrorKind::PermissionDenied => {
+                    "choose port 1024 or higher, or 0 for any free port"
+                }
+                io::ErrorKind::AddrNotAvailable => {
+                    "choose one of this host's addresses, or 0.0.0.0"
+                }
                 _ => "choose another port, or 0 for any free port",
             };
             Error::new(ErrorKind::Conflict, format!("cannot listen on {listen}"))

@@ -223,8 +223,7 @@ impl Disk {
         {
             return Ok(());
         }
-        let hint =
-            format!("use a nonzero multiple of {block_bytes} bytes, up to 64T");
+        let hint = format!("use a nonzero multiple of {block_bytes} bytes, up to 64T");
         Err(self.refused(&format!("cannot have a size of {bytes} bytes"), &hint))
     }
 
@@ -243,21 +242,24 @@ impl Disk {
         {
             ("has an invalid serial number", "use 1 to 20 letters, digits, - and _")
         } else if self.serial.starts_with("fleetbox-") {
-            ("has a serial number that is reserved for fixtures", "use a serial number that does not start with fleetbox-")
+            (
+                "has a serial number that is reserved for fixtures",
+                "use a serial number that does not start with fleetbox-",
+            )
         } else if !matches!(blocks, (512, 512 | 4096) | (4096, 4096)) {
             ("has unsupported block sizes", "use 512/512, 512/4096 or 4096/4096")
         } else if self.bus != Bus::Scsi && (self.wwn.is_some() || self.rotational || self.multipath)
         {
-            (
-                "must be a SCSI disk to use rotational, wwn or multipath",
-                "set bus=scsi",
-            )
+            ("must be a SCSI disk to use rotational, wwn or multipath", "set bus=scsi")
         } else if self.wwn == Some(0) {
             ("has the WWN 0", "use a nonzero WWN, such as 0x5000c50015ea71ad")
         } else if self.bus == Bus::Nvme && !self.discard {
             ("is an NVMe disk, so discard cannot be turned off", "set bus=virtio or bus=scsi")
         } else if self.shared && (self.durable || !is_blank) {
-            ("is shared, so it must be blank and cannot be durable", "use a blank, non-durable disk and fill it from one of the VMs")
+            (
+                "is shared, so it must be blank and cannot be durable",
+                "use a blank, non-durable disk and fill it from one of the VMs",
+            )
         } else if self.read_only && self.durable {
             ("is read-only, so it cannot be durable", "remove one of the two options")
         } else if let DiskSource::Blank { bytes } = self.source {
@@ -281,7 +283,9 @@ pub(crate) fn check(disks: &[Disk]) -> Result<()> {
         if let Some(twin) = disks[..place].iter().find(is_twin) {
             let problem =
                 format!("has the same name, serial number or WWN as the disk \"{}\"", twin.name);
-            return Err(disk.refused(&problem, "give each disk a unique name, serial number and WWN"));
+            return Err(
+                disk.refused(&problem, "give each disk a unique name, serial number and WWN")
+            );
         }
     }
     Ok(())
@@ -314,9 +318,7 @@ pub(crate) fn free_slots(disk: &Disk, others: &[PlacedDisk], all: u8) -> Result<
         return Ok(slots);
     }
     Err(Error::new(ErrorKind::Conflict, format!("no slot is free for the disk \"{}\"", disk.name))
-        .hint(
-            "detach a disk, or create the VM with more slots: `disk_slots`, `up --disk-slots`",
-        ))
+        .hint("detach a disk, or create the VM with more slots: `disk_slots`, `up --disk-slots`"))
 }
 
 /// An attached disk with its files, for a backend.

@@ -16,8 +16,11 @@ pub(crate) struct MimeEntity<'a> {
 }
 
 fn invalid(why: &str) -> Error {
-    Error::refused("the user data is not valid MIME", "generate it with `cloud-init devel make-mime`")
-        .because(why)
+    Error::refused(
+        "the user data is not valid MIME",
+        "generate it with `cloud-init devel make-mime`",
+    )
+    .because(why)
 }
 
 impl<'a> MimeEntity<'a> {

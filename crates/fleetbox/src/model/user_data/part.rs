@@ -296,7 +296,10 @@ impl PartReader {
                 || header.contains(|c: char| c.is_control() || c == '"')
             {
                 let message = "its name, type or merge type is too long, or contains a quote or a control character";
-                return Err(Error::refused(message, "use a short value without special characters"));
+                return Err(Error::refused(
+                    message,
+                    "use a short value without special characters",
+                ));
             }
             bytes += header.len();
         }

@@ -161,8 +161,11 @@ fn parent_of(path: &Path) -> Result<&Path> {
     if is_dir(parent) {
         return Ok(parent);
     }
-    Err(Error::new(ErrorKind::InvalidPath, format!("the directory {} does not exist", parent.display()))
-        .hint("create the directory first"))
+    Err(Error::new(
+        ErrorKind::InvalidPath,
+        format!("the directory {} does not exist", parent.display()),
+    )
+    .hint("create the directory first"))
 }
 
 fn not(path: &Path, problem: &str) -> Error {

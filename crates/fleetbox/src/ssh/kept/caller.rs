@@ -35,7 +35,10 @@ pub(in crate::ssh) async fn ask(
 }
 
 fn silent() -> Error {
-    Error::new(ErrorKind::ConnectionLost, "the process that keeps the SSH connection open is not responding")
+    Error::new(
+        ErrorKind::ConnectionLost,
+        "the process that keeps the SSH connection open is not responding",
+    )
 }
 
 pub(in crate::ssh) async fn run(

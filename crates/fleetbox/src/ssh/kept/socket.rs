@@ -76,5 +76,8 @@ impl KeptWriter for PartWriter {
 }
 
 fn ended(_: std::io::Error) -> Error {
-    Error::new(ErrorKind::ConnectionLost, "the process that kept the SSH connection open has exited")
+    Error::new(
+        ErrorKind::ConnectionLost,
+        "the process that kept the SSH connection open has exited",
+    )
 }

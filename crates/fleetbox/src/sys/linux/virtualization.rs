@@ -18,6 +18,8 @@ impl MachineQueue {
     }
 
     pub(crate) fn call(&self, _call: VzCall) {
-        self.0(VzReport::Failed { why: "Virtualization.framework is only available on macOS".to_owned() });
+        self.0(VzReport::Failed {
+            why: "Virtualization.framework is only available on macOS".to_owned(),
+        });
     }
 }

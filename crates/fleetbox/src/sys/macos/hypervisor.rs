@@ -23,9 +23,7 @@ pub(crate) enum NoHypervisor {
 impl fmt::Display for NoHypervisor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Absent => {
-                "this Mac does not support hypervisors (`sysctl kern.hv_support` is 0)"
-            }
+            Self::Absent => "this Mac does not support hypervisors (`sysctl kern.hv_support` is 0)",
             Self::Translated => "this program was built for x86-64 and is running under Rosetta",
         })
     }

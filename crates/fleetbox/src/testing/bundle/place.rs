@@ -165,9 +165,12 @@ fn is_ours(stat: &Stat) -> bool {
 }
 
 fn refused(path: &Path, why: &str) -> Error {
-    Error::new(ErrorKind::InvalidPath, format!("cannot store failure bundles in {}", path.display()))
-        .because(why)
-        .hint("set FLEETBOX_BUNDLE_DIR to a directory that you own")
+    Error::new(
+        ErrorKind::InvalidPath,
+        format!("cannot store failure bundles in {}", path.display()),
+    )
+    .because(why)
+    .hint("set FLEETBOX_BUNDLE_DIR to a directory that you own")
 }
 
 /// The target directory into which cargo built this executable.

@@ -41,7 +41,10 @@ fn with_settings(
         for Setting { name, value } in settings {
             let _ = match value {
                 Some(value) => writeln!(text, "{name}={}", one_line(value)),
-                None => writeln!(text, "# {name} is also set; its value is omitted because it may be secret"),
+                None => writeln!(
+                    text,
+                    "# {name} is also set; its value is omitted because it may be secret"
+                ),
             };
         }
         text.push_str("```\n");

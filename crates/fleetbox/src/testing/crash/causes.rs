@@ -87,7 +87,9 @@ impl CrashEvidence<'_> {
             ));
         }
         let other = self.kept_owners.first()?;
-        Some(format!("{other:?} reached the disk before {path:?}: there is no sync between the two writes"))
+        Some(format!(
+            "{other:?} reached the disk before {path:?}: there is no sync between the two writes"
+        ))
     }
 
     fn half_done_update(&self, file: &ComparedFile) -> Option<String> {

@@ -291,7 +291,8 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         log::info!("a fork is not used again: {reason}");
         self.discards.update(|count| count + 1);
         if self.discards.get() == DISCARDS_BEFORE_NOTICE {
-            self.progress.say(&format!("forks cannot be reused, so checking will be slower: {reason}"));
+            self.progress
+                .say(&format!("forks cannot be reused, so checking will be slower: {reason}"));
         }
         Ok(false)
     }

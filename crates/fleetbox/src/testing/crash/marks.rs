@@ -85,7 +85,8 @@ impl Marks {
     }
 
     pub(super) async fn ask<T: DeserializeOwned>(&self, request: AgentRequest) -> Result<T> {
-        let ended = || Error::new(ErrorKind::NotRunning, "the workload is no longer being recorded");
+        let ended =
+            || Error::new(ErrorKind::NotRunning, "the workload is no longer being recorded");
         let (answer, answered) = oneshot::channel();
         self.relay.send(RelayedRequest { request, answer }).map_err(|_| ended())?;
         answered.await.map_err(|_| ended())?.into_answer()

@@ -89,7 +89,10 @@ impl std::str::FromStr for FileSystem {
 
     fn from_str(text: &str) -> Result<Self> {
         Self::of_word(text).ok_or_else(|| {
-            Error::refused(format!("{text:?} is not a supported file system"), "use ext4, xfs or btrfs")
+            Error::refused(
+                format!("{text:?} is not a supported file system"),
+                "use ext4, xfs or btrfs",
+            )
         })
     }
 }

@@ -138,8 +138,7 @@ Lost writes and failed checks are red.</p>
         let here = || self.verdicts.iter().filter(|verdict| verdict.point == point);
         let passed = here().filter(|verdict| verdict.has_passed).count();
         let failed = here().count() - passed;
-        let name =
-            if point == self.state.point { "power cut (this finding)" } else { "power cut" };
+        let name = if point == self.state.point { "power cut (this finding)" } else { "power cut" };
         (passed + failed > 0).then(|| TimelineItem {
             lane: TimelineLane::Verdicts,
             box_class: if failed > 0 { "lost" } else { "passed" },

@@ -78,9 +78,9 @@ struct CrashPipeline<'a, 'c, 'w> {
 
 impl CrashPipeline<'_, '_, '_> {
     async fn run(mut self, first_run: WorkloadRun) -> Result<CrashReport> {
-        self.test
-            .progress
-            .say("running the check on the uncrashed disk and on the disk from before the workload");
+        self.test.progress.say(
+            "running the check on the uncrashed disk and on the disk from before the workload",
+        );
         let began = Instant::now();
         let control = Box::pin(controls::run(self.pool, &first_run, self.test.forks > 1)).await?;
         self.report.checking = began.elapsed();

@@ -103,8 +103,12 @@ impl CrashReplay {
     pub async fn run_shell(&self, check: Option<&str>) -> Result<CrashReport> {
         let Some(line) = check.or(self.saved.settings.check.as_deref()) else {
             let name = &self.saved.name;
-            let hint = format!("run that test with {}={name}, or specify a check command", env::REPLAY);
-            return Err(Error::refused(format!("the check for {name} is Rust code in a test, not a shell command"), hint));
+            let hint =
+                format!("run that test with {}={name}, or specify a check command", env::REPLAY);
+            return Err(Error::refused(
+                format!("the check for {name} is Rust code in a test, not a shell command"),
+                hint,
+            ));
         };
         self.check(&|vm, marks| {
             Box::pin(async move { shell::check(&vm, self.mount_point(), line, &marks).await })

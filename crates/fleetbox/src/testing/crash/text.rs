@@ -78,7 +78,10 @@ impl fmt::Display for CrashFinding {
         )?;
         writeln!(f, "model:      {} ({})", self.model, describe_model(self.model))?;
         if !self.is_shrunk {
-            writeln!(f, "shrinking did not finish, so the failure may also occur with fewer lost blocks")?;
+            writeln!(
+                f,
+                "shrinking did not finish, so the failure may also occur with fewer lost blocks"
+            )?;
         }
         write!(f, "replay:     {}\nshell:      {}", self.replay, self.shell)
     }

@@ -243,7 +243,10 @@ impl SearchRuns<'_> {
         let drawn = (0..*plans_max as u64).map(|number| plans.nth(number, &labels));
         let drawn = drawn.filter(|plan| !plan.as_ref().is_ok_and(|plan| plan.steps().is_empty()));
         let first = drawn.clone().next().ok_or_else(|| {
-            Error::refused("none of the generated plans contains a fault", "generate more plans, or longer ones")
+            Error::refused(
+                "none of the generated plans contains a fault",
+                "generate more plans, or longer ones",
+            )
         })??;
         progress.say("running once without faults");
         if let Some((why, _)) = self.one(&FaultPlan::of([])?, first.span()).await? {
@@ -341,7 +344,9 @@ impl SearchRuns<'_> {
             (self.search.timeout, history.clone(), tokio::sync::Notify::new());
         if let Some(line) = &self.search.ready {
             let ready = cluster.iter().map(async |vm| vm.shell(line).timeout(timeout).run().await);
-            try_join_all(ready).await.map_err(|e| e.within("the ready command failed in a fork"))?;
+            try_join_all(ready)
+                .await
+                .map_err(|e| e.within("the ready command failed in a fork"))?;
         }
         let faults = async {
             cluster.run_plan_with(plan, move |event| noted.fault(event)).await?;

@@ -12,7 +12,7 @@ const SECURITY: &str = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../
 
 /// The rows of the table. Each has the name of a fact, a cell for the monitor, and a cell for the holder.
 fn rows() -> Vec<[&'static str; 3]> {
-    let table = SECURITY.split("| of `/proc/PID` |").nth(1).expect("the table");
+    let table = SECURITY.split("| Entry in `/proc/PID` |").nth(1).expect("the table");
     let rows: Vec<_> = table
         .lines()
         .skip(2)

@@ -105,9 +105,9 @@ async fn a_tree_a_package_and_loose_modules_boot_or_say_what_they_lack(full: &Vm
     std::fs::remove_file(at("loose/virtio_net.ko"))?;
     std::fs::write(at("cut.deb"), &std::fs::read(at("kernel.deb"))?[..100_000])?;
     for (builder, said) in [
-        (of(&at("empty.deb")), "no kernel in"),
+        (of(&at("empty.deb")), "no kernel found in"),
         (of(&at("cut.deb")), "cannot unpack"),
-        (of(&at("loose")), "no kernel in"),
+        (of(&at("loose")), "no kernel found in"),
         (loose.clone(), "no driver virtio_net"),
     ] {
         let error = builder.start().await.unwrap_err();

@@ -59,10 +59,7 @@ impl ClockSetter {
             BufReader::new(output.take(ANSWER_BYTES_MAX)).read_line(&mut answer).await?;
         }
         let ended = |_| {
-            Error::new(
-                ErrorKind::CommandFailed,
-                "the program that sets the guest clock has exited",
-            )
+            Error::new(ErrorKind::CommandFailed, "the program that sets the guest clock has exited")
         };
         Ok((Instant::now(), answer.trim().parse().map_err(ended)?))
     }

@@ -348,7 +348,11 @@ fn check(step: &PlanStep) -> Result<()> {
         return Err(refused(step, "has zero duration", "use a duration greater than zero"));
     }
     if step.end() > timeouts::FAULT_PLAN_SPAN_MAX {
-        return Err(refused(step, "ends after more than a week", "shorten the plan to a week or less"));
+        return Err(refused(
+            step,
+            "ends after more than a week",
+            "shorten the plan to a week or less",
+        ));
     }
     if let Some((what, hint)) = step.fault.nonsense() {
         return Err(refused(step, &what, hint));

@@ -185,10 +185,7 @@ fn bad(what: String) -> Error {
 fn fault(kind: PlanKind, words: &[&str]) -> Result<PlannedFault> {
     let name = |name: &str| name.to_owned();
     let wrong = || {
-        Err(bad(format!(
-            "invalid arguments for {kind}: \"{}\"",
-            words.join(" ").escape_debug()
-        )))
+        Err(bad(format!("invalid arguments for {kind}: \"{}\"", words.join(" ").escape_debug())))
     };
     Ok(match (kind, words) {
         (PlanKind::Cut, [from, to]) => PlannedFault::Cut { from: name(from), to: name(to) },
@@ -289,8 +286,9 @@ fn read<T>(text: &str, parse: fn(&str) -> std::result::Result<T, Refused>) -> Re
 /// Reads how long a fault lasts.
 fn length(text: &str) -> Result<Duration> {
     let length = text.strip_prefix('+').filter(|length| !length.is_empty());
-    let length =
-        length.ok_or_else(|| bad(format!("\"{}\" is not a duration starting with +", text.escape_debug())))?;
+    let length = length.ok_or_else(|| {
+        bad(format!("\"{}\" is not a duration starting with +", text.escape_debug()))
+    })?;
     read(length, time_or_zero)
 }
 
@@ -347,9 +345,9 @@ mod tests {
             ("1s", "incomplete"),
             ("1s 2s isolate a", "is not a duration starting with +"),
             ("1s + isolate a", "\"+\" is not a duration starting with +"),
-            ("1x +2s isolate a", "not a time"),
-            ("-1s +2s isolate a", "not a time"),
-            ("1.s.2s +2s isolate a", "not a time"),
+            ("1x +2s isolate a", "not a duration"),
+            ("-1s +2s isolate a", "not a duration"),
+            ("1.s.2s +2s isolate a", "not a duration"),
             ("99999999999999999999s +2s isolate a", "too long"),
             ("1s +0s isolate a", "zero duration"),
             ("1s +200h isolate a", "a week"),
@@ -360,8 +358,8 @@ mod tests {
             ("1s +2s partition a,b", "two non-empty groups"),
             ("1s +2s partition a / b,a", "names a twice"),
             ("1s +2s link a", "no link impairment"),
-            ("1s +2s link a --loss 110%", "not a share"),
-            ("1s +2s link a --loss nan", "not a share"),
+            ("1s +2s link a --loss 110%", "not a percentage or fraction"),
+            ("1s +2s link a --loss nan", "not a percentage or fraction"),
             ("1s +2s link a --latency 2h", "a latency of 2h"),
             ("1s +2s link a --fire 2h", "unknown link option \"--fire\""),
             ("1s +2s link a --loss 1% --loss 2%", "more than once"),
@@ -389,7 +387,10 @@ mod tests {
             ("1s +5s power-cut a\n3s +1s pause a", "still affected by"),
             ("1s +5s pause a\n3s +1s clock a --by 1s", "still affected by"),
             ("1s +5s clock a --by 1s\n3s +1s power-cut a", "still affected by"),
-            ("3s +1s isolate a\n1s +5s power-cut a", "is still affected by `1.000s +5.000s power-cut a`"),
+            (
+                "3s +1s isolate a\n1s +5s power-cut a",
+                "is still affected by `1.000s +5.000s power-cut a`",
+            ),
             ("1s +5s power-cut a\n3s +1s cut b a", "still affected by"),
         ] {
             let error = text.parse::<FaultPlan>().unwrap_err();

@@ -185,7 +185,10 @@ fn list(top: &Path) -> Result<Vec<String>> {
             entries += 1;
             if entries > 10 * package::FILES_MAX {
                 let message = format!("{} contains too many files", top.display());
-                return Err(Error::refused(message, "specify the directory that contains the modules"));
+                return Err(Error::refused(
+                    message,
+                    "specify the directory that contains the modules",
+                ));
             }
             let path = format!("{below}{}", entry.file_name().display());
             if entry.file_type()?.is_dir() {

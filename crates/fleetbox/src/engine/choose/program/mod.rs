@@ -159,8 +159,9 @@ async fn fetched(
     }
     let settings = Settings::from_env()?;
     if settings.offline {
-        let message =
-            format!("{NAME} v{VERSION}.0 is not installed on this host, and FLEETBOX_OFFLINE is set");
+        let message = format!(
+            "{NAME} v{VERSION}.0 is not installed on this host, and FLEETBOX_OFFLINE is set"
+        );
         return Err(Error::new(ErrorKind::Offline, message).hint(ELSEWHERE));
     }
     let given_up = paths.monitor("given-up");
@@ -241,7 +242,8 @@ fn is_ready(
     Ok(taken)
 }
 
-const ELSEWHERE: &str = "install cloud-hypervisor, point FLEETBOX_CLOUD_HYPERVISOR at it, or set FLEETBOX_BACKEND=qemu";
+const ELSEWHERE: &str =
+    "install cloud-hypervisor, point FLEETBOX_CLOUD_HYPERVISOR at it, or set FLEETBOX_BACKEND=qemu";
 
 /// Makes a complete file executable and gives it its final name.
 fn install(half: &Path, target: &Path) -> Result<()> {

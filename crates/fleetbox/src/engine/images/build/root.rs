@@ -139,7 +139,10 @@ impl Tools {
             if !is_root {
                 return Err(error);
             }
-            log::warn!("{}; if fleetbox is killed, the build will leave its mounts behind", error.report());
+            log::warn!(
+                "{}; if fleetbox is killed, the build will leave its mounts behind",
+                error.report()
+            );
             tools.mode = BuildRights::RootWithoutNamespaces;
         }
         Ok(tools)
@@ -154,9 +157,11 @@ impl Tools {
         }
         let probed = child::run(command, "become root in a user namespace", cancel, &|_| {});
         probed.map_err(|error| {
-            error.hint(format!("this needs newuidmap: {}, and assign subordinate ids to the user: usermod \
+            error.hint(format!(
+                "this needs newuidmap: {}, and assign subordinate ids to the user: usermod \
                 --add-subuids 100000-165535 --add-subgids 100000-165535 USER; or build as root",
-                HostPackage::IdMaps.hint()))
+                HostPackage::IdMaps.hint()
+            ))
         })
     }
 

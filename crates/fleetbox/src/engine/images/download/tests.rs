@@ -264,10 +264,7 @@ async fn a_head_without_an_end_is_no_answer() {
         let (home, server) = (home(), serve(content(), answer));
         let error = get(&home, &server.url).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Download);
-        assert!(
-            error.report().contains("response headers are too long"),
-            "{error:?}"
-        );
+        assert!(error.report().contains("response headers are too long"), "{error:?}");
         assert_eq!(server.requests.load(Ordering::SeqCst), 1);
     }
 }

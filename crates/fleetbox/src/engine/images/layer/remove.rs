@@ -41,8 +41,9 @@ pub(in crate::engine::images) async fn remove(
     if let Some(other) = others.first().filter(|_| is_derived && !force) {
         let message =
             format!("the unusable image {} may need the layers of {reference}", other.reference);
-        return Err(Error::new(ErrorKind::Conflict, message)
-            .hint("`fleetbox image ls` shows why it is unusable; --force removes the layers anyway"));
+        return Err(Error::new(ErrorKind::Conflict, message).hint(
+            "`fleetbox image ls` shows why it is unusable; --force removes the layers anyway",
+        ));
     }
     own.iter().try_for_each(|name| optional::remove_file(&name.record))?;
     let mut doomed = Vec::new();

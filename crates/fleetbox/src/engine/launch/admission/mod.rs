@@ -193,10 +193,10 @@ enum AdmissionVerdict {
 }
 
 /// No other machine has memory that it could give back.
-const ALONE: &str = "no other running VM could free memory, and guests often use less than they request";
+const ALONE: &str =
+    "no other running VM could free memory, and guests often use less than they request";
 /// All machines that have memory belong to clusters that wait for more.
-const ALL_WAIT: &str =
-    "all clusters with running VMs are also waiting for memory, and guests often use less than they request";
+const ALL_WAIT: &str = "all clusters with running VMs are also waiting for memory, and guests often use less than they request";
 
 impl<'a> AdmissionCase<'a> {
     fn of(

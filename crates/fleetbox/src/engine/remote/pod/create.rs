@@ -178,7 +178,10 @@ impl PodGroup {
         {
             "specify the image's architecture in the address, such as `arch=amd64`".to_owned()
         } else if message.contains("Image") {
-            format!("build the image with `cargo xtask release` and push it as {}", self.address.image)
+            format!(
+                "build the image with `cargo xtask release` and push it as {}",
+                self.address.image
+            )
         } else {
             format!("run `kubectl --namespace={} events` for details", self.address.namespace)
         };

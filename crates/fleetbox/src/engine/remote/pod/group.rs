@@ -106,7 +106,11 @@ impl PodGroup {
         for pod in pods.iter().filter(|pod| pod.has_failed() && !pod.is_deleted()) {
             caller::notice(
                 progress,
-                &format!("the pod {} has terminated, along with its VMs: {}", pod.name(), pod.reasons()),
+                &format!(
+                    "the pod {} has terminated, along with its VMs: {}",
+                    pod.name(),
+                    pod.reasons()
+                ),
             );
         }
         pods.retain(PodView::is_running);

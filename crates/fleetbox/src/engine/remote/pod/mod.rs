@@ -56,7 +56,8 @@ impl PodRoute {
             // No caller can have started a VM in this pod, and it would block one with the right image.
             self.group.kubectl.delete(&self.name).await?;
             return Err(error.hint(format!(
-                "push this build's image with the tag {}, and set image=REGISTRY/fleetbox:{{tag}}", greeting::IMAGE_TAG
+                "push this build's image with the tag {}, and set image=REGISTRY/fleetbox:{{tag}}",
+                greeting::IMAGE_TAG
             )));
         }
         if self.group.address.volume.is_some() {

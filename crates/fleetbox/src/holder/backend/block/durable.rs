@@ -182,7 +182,9 @@ impl DurableDisk {
         work: impl FnOnce(&mut ServedContent) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let done = in_background(move || self.with(|content| Ok(work(content)))).await;
-        done.map_err(|e| Error::new(ErrorKind::NotRunning, "the disk is no longer available").source(e))?
+        done.map_err(|e| {
+            Error::new(ErrorKind::NotRunning, "the disk is no longer available").source(e)
+        })?
     }
 
     fn with<T>(&self, work: impl FnOnce(&mut ServedContent) -> io::Result<T>) -> io::Result<T> {

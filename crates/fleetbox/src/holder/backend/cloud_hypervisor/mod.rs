@@ -167,7 +167,10 @@ impl Machine for CloudHypervisor {
             if disk == DiskImpairment::default() {
                 return Ok(());
             }
-            Err(Error::new(ErrorKind::Unsupported, "cloud-hypervisor does not support disk impairments"))
+            Err(Error::new(
+                ErrorKind::Unsupported,
+                "cloud-hypervisor does not support disk impairments",
+            ))
         })
     }
 

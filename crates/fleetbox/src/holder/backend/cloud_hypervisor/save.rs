@@ -75,7 +75,9 @@ async fn stand_still(
     written.and(copied)?;
     log::info!("{} is written after {:?}", plan.vm, since.elapsed());
     if !together.wait().await {
-        return Err(io::Error::other("another VM that had to be saved at the same instant could not be saved"));
+        return Err(io::Error::other(
+            "another VM that had to be saved at the same instant could not be saved",
+        ));
     }
     if paused {
         return Ok(SaveOutcome { paused: Duration::ZERO });

@@ -48,8 +48,7 @@ fn of_mount(plan: &BootPlan, program: &Path, mount: &LiveMount) -> io::Result<Co
     let mut confinement = with(plan, &seen(plan, program, more, own), user, Path::new("/"))?;
     // A guest can ask virtiofsd for `..`, and landlock does not keep it from changing modes there.
     let Files::Root { steps, .. } = &mut confinement.files else {
-        let why =
-            "a live mount needs user namespaces or root to confine the guest to the mounted directory";
+        let why = "a live mount needs user namespaces or root to confine the guest to the mounted directory";
         return Err(io::Error::new(io::ErrorKind::Unsupported, why));
     };
     steps.extend([c"/proc", c"/proc/self"].map(|dir| RootStep::Dir(dir.into())));

@@ -85,8 +85,9 @@ pub(super) async fn take_out(machine: &QemuMachine, device: &str, what: &str) ->
             }
         };
         tokio::time::timeout(timeouts::DEVICE_LET_GO, deleted).await.map_err(|_| {
-            Error::new(ErrorKind::TimedOut, format!("the guest did not release the {what}"))
-                .hint("a guest cannot release devices while it is booting; try again once it has booted")
+            Error::new(ErrorKind::TimedOut, format!("the guest did not release the {what}")).hint(
+                "a guest cannot release devices while it is booting; try again once it has booted",
+            )
         })?;
     }
     Ok(())

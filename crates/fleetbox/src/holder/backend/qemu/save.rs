@@ -164,7 +164,9 @@ async fn run(
         }
     }
     if !together.wait().await {
-        return Err(io::Error::other("another VM that had to be saved at the same instant could not be saved"));
+        return Err(io::Error::other(
+            "another VM that had to be saved at the same instant could not be saved",
+        ));
     }
     if !paused {
         source.execute("cont").await?;

@@ -100,10 +100,13 @@ async fn converse(
                 log::warn!("Virtualization.framework has stopped a machine: {why}");
                 return Err(why);
             }
-            VzReport::Hello { .. } => return Err(io::Error::other("the VMM sent its handshake twice")),
+            VzReport::Hello { .. } => {
+                return Err(io::Error::other("the VMM sent its handshake twice"));
+            }
         };
-        let answer =
-            waiting.take().ok_or_else(|| io::Error::other("the VMM sent a reply although no request was pending"))?;
+        let answer = waiting.take().ok_or_else(|| {
+            io::Error::other("the VMM sent a reply although no request was pending")
+        })?;
         drop(answer.send(outcome));
     }
 }
@@ -113,7 +116,10 @@ fn check_greeting(first: Option<VzReport>) -> io::Result<()> {
     Err(io::Error::other(match first {
         Some(VzReport::Hello { wire: 1..=WIRE, .. }) => return Ok(()),
         Some(VzReport::Hello { version, .. }) => {
-            format!("the VMM is from fleetbox {}, which is incompatible with {ours}", version.escape_debug())
+            format!(
+                "the VMM is from fleetbox {}, which is incompatible with {ours}",
+                version.escape_debug()
+            )
         }
         _ => "the program did not identify itself as a fleetbox VMM".to_owned(),
     }))

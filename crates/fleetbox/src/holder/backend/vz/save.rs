@@ -32,7 +32,9 @@ pub(super) async fn save(
         let hardware = driver.save(&state).await.map_err(refused)?;
         machine.copy_overlay(&plan.disk).await?;
         if !together.wait().await {
-            return Err(io::Error::other("another VM that had to be saved at the same instant could not be saved"));
+            return Err(io::Error::other(
+                "another VM that had to be saved at the same instant could not be saved",
+            ));
         }
         Ok(serde_json::to_vec(&hardware)?)
     };

@@ -273,8 +273,10 @@ fn failed(step: &str, source: io::Error) -> Error {
 }
 
 fn tap_failed(source: io::Error) -> Error {
-    let error =
-        Error::new(ErrorKind::HostUnsupported, format!("cannot create a tap device with {}", tun::PATH));
+    let error = Error::new(
+        ErrorKind::HostUnsupported,
+        format!("cannot create a tap device with {}", tun::PATH),
+    );
     match source.kind() {
         io::ErrorKind::PermissionDenied => {
             error.hint("run `sudo chmod 666 /dev/net/tun` to restore the mode that distributions use by default")

@@ -31,7 +31,9 @@ impl fmt::Display for NoHypervisor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             NoHypervisor::Absent => f.write_str("this host has no /dev/kvm"),
-            NoHypervisor::NotPermitted => f.write_str("this user does not have permission to open /dev/kvm"),
+            NoHypervisor::NotPermitted => {
+                f.write_str("this user does not have permission to open /dev/kvm")
+            }
             NoHypervisor::Useless(why) => write!(f, "/dev/kvm exists but {why}"),
         }
     }

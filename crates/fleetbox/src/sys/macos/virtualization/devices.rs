@@ -32,7 +32,8 @@ pub(super) fn failed(why: impl std::fmt::Display) -> VzReport {
 }
 
 pub(super) fn file_url(path: &Path) -> Built<NSURL> {
-    NSURL::from_file_path(path).ok_or_else(|| failed(format!("\"{}\" is not a valid path", path.display())))
+    NSURL::from_file_path(path)
+        .ok_or_else(|| failed(format!("\"{}\" is not a valid path", path.display())))
 }
 
 /// The descriptor stays open when the handle goes, because the machine is made again at each reset.
@@ -169,7 +170,8 @@ fn card(wanted: &VzCard) -> Built<VZNetworkDeviceConfiguration> {
     unsafe {
         let mac =
             VZMACAddress::initWithString(VZMACAddress::alloc(), &NSString::from_str(&wanted.mac));
-        let mac = mac.ok_or_else(|| failed(format!("{} is not a valid MAC address", wanted.mac)))?;
+        let mac =
+            mac.ok_or_else(|| failed(format!("{} is not a valid MAC address", wanted.mac)))?;
         let attachment = if let Some(fd) = wanted.port_fd {
             let port = PortAttachment::initWithFileHandle(PortAttachment::alloc(), &handle(fd));
             port.setMaximumTransmissionUnit(wanted.mtu.try_into().map_err(failed)?);

@@ -170,10 +170,7 @@ impl SeedAdditions {
             None => key,
         });
         let warnings: [(_, Vec<_>); 2] = [
-            (
-                "fleetbox overrides these user data keys",
-                lost.into_iter().take(NAMED_MAX).collect(),
-            ),
+            ("fleetbox overrides these user data keys", lost.into_iter().take(NAMED_MAX).collect()),
             ("no known cloud-init module reads these user data keys", unknown.collect()),
         ];
         let warnings = warnings.into_iter().filter(|(_, keys)| !keys.is_empty());

@@ -57,10 +57,10 @@ fn an_example_means_in_a_seed_what_it_means_alone() {
     ];
     for file in files.filter(|file| file.is_file()) {
         let excuses = [
-            "neither",
-            "comes twice",
-            "would end",
-            "not one map",
+            "does not identify",
+            "appears twice",
+            "would shut down",
+            "not a YAML mapping",
             "aliases.yaml",
             "trailing-tab.yaml",
         ];

@@ -95,9 +95,11 @@ fn what_is_left_out_is_named_and_the_rest_arrives() {
     let left: Vec<_> = unpacked.report.left_out.iter().map(|link| link.path.as_str()).collect();
     assert_eq!(left, ["l", "d/l"]);
     let error = unpacked.skipped.check("copy x to y").unwrap_err();
-    assert!(error.report().contains(
-        "4 skipped, because only files, directories and links are copied: f, c, b, d/f"
-    ));
+    assert!(
+        error.report().contains(
+            "4 skipped, because only files, directories and links are copied: f, c, b, d/f"
+        )
+    );
     assert_eq!(place.read("after"), "x");
     assert_eq!(fs::read_dir(place.dst()).unwrap().count(), 2);
     place.untouched();
