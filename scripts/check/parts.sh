@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # The parts of ./check, which its header describes.
 
-PARTS=(hardened macos slow switch crash hosts host-setups host-guests crash-cases lost-writes from-go ubuntu long releases serve container likenesses qemus vz vz-modes macs arm nested machines campaign fuzz fresh)
+PARTS=(hardened macos slow switch crash hosts host-setups host-guests crash-cases lost-writes tutorials recipes from-go ubuntu long releases serve container likenesses qemus vz vz-modes macs arm nested machines campaign fuzz fresh)
 
 part_slow() {
     get_test_images
@@ -45,6 +45,35 @@ part_lost-writes() {
     fi
     step 'lost writes of real programs, and bad input'
     FLEETBOX_REQUIRE=qemu nextest lost-writes "$tests" --run-ignored all --success-output final
+}
+
+part_tutorials() {
+    get_test_images
+    get_python_linters
+    step 'the tutorials, each in an empty directory'
+    local work=$results/tutorials
+    # The tutorials' crates share one build of fleetbox. clippy compiles their own code, which lints it at no extra cost.
+    PATH=${fleetbox%/*}:$PATH FLEETBOX_REQUIRE=qemu CARGO_TARGET_DIR=$tools/tutorials/target \
+        RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings \
+        libtest tutorials scripts/follow-tutorial "$work" docs/src/getting-started.md docs/src/tutorial-*.md
+    find "$work" -name '*.rs' -exec rustfmt --check --edition 2024 {} +
+    find "$work" -name '*.sh' -exec shellcheck --shell sh {} +
+    "$tools/linters/bin/ruff" check --quiet --no-cache "$work"
+    PYTHONPATH=$tools/linters find "$work" -name '*.py' -exec python3 -m mypy --strict --cache-dir "$tools/linters/cache" {} +
+}
+
+part_recipes() {
+    get_small_image
+    build_image debian-12-tools debian-12 --include "make,linux-headers-cloud-$(dpkg --print-architecture),nftables,curl"
+    step "the book's recipes that need packages or fixed VM names"
+    local small with_tools
+    small=$("$fleetbox" image pull debian-12-small | cut -d ' ' -f 2-)
+    with_tools=$("$fleetbox" image pull debian-12-tools | cut -d ' ' -f 2-)
+    local -x FLEETBOX_HOME=$results/recipes
+    "$fleetbox" image import "$small" debian-12
+    "$fleetbox" image import "$with_tools" debian-12-tools
+    FLEETBOX_REQUIRE=qemu libtest recipes cargo test --locked "${crates[@]}" --test guide -- \
+        --test-threads 1 --skip raft:: --skip upgrade::
 }
 
 part_from-go() {

@@ -65,7 +65,7 @@ test_as_others() {
     local booted
     FLEETBOX_HOME=$results/state FLEETBOX_BACKEND=fake FLEETBOX_REQUIRE=fake \
         nextest attribute 'binary_id(fleetbox::it) & test(/^attribute::/)' --status-level fail
-    booted=$(grep -c 'boots once, to be ready' "$results/attribute.xml" || true)
+    booted=$(grep -c 'once to save a snapshot' "$results/attribute.xml" || true)
     [ "$booted" = 1 ] || { say "$booted machines booted to be ready for others, not 1" && false; }
 
     step 'the scenarios on fake, without root'
