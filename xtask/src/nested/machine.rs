@@ -26,7 +26,7 @@ const MEMORY_MIB: u32 = 6144;
 const DISK_GIB: u32 = 20;
 const BOOT_LIMIT: Duration = Duration::from_mins(20);
 /// The time limit for guests inside the emulated machine: they take minutes instead of seconds to boot.
-const GUEST_LIMIT: &str = "15m";
+const GUEST_LIMIT: &str = "40m";
 /// The directory in the machine for the copied files.
 const PLACE: &str = "/home/fleetbox/load";
 const REQUIRE: &str = "FLEETBOX_REQUIRE";
