@@ -7,7 +7,10 @@
 mod args;
 mod commands;
 mod complete;
+mod error_file;
+mod harness;
 mod interrupt;
+mod plan_progress;
 mod progress;
 mod render;
 mod report;
@@ -29,12 +32,32 @@ use crate::interrupt::interrupted;
 type Outcome = Result<u8, Error>;
 
 fn main() -> ExitCode {
+    let code = run();
+    harness::nested::record_exit(code);
+    if let Err(e) = error_file::write() {
+        report::failed_by("cannot write the error file", &e);
+    }
+    ExitCode::from(code)
+}
+
+fn run() -> u8 {
     // If the shell asks for completions, this prints them and exits.
     clap_complete::CompleteEnv::with_factory(Args::command).complete();
     let words: Vec<OsString> = std::env::args_os().collect();
-    let args = match Args::try_parse_from(&words) {
+    let parsed = Args::try_parse_from(&words);
+    let error_path = match &parsed {
+        Ok(args) => args.error_file.as_deref(),
+        Err(_) => error_file::named_in(&words),
+    };
+    if let Some(path) = error_path
+        && let Err(e) = error_file::open(path)
+    {
+        report::failed_by(&format!("cannot create {}", path.display()), &e);
+        return 2;
+    }
+    let args = match parsed {
         Ok(args) => args,
-        Err(error) => return ExitCode::from(refuse(&error, &words)),
+        Err(error) => return refuse(&error, &words),
     };
     if let Some(host) = args.host.as_ref().filter(|host| commands::host() != **host) {
         // The library, and the programs that commands start, read the variable.
@@ -46,7 +69,7 @@ fn main() -> ExitCode {
                 again.args(&words[1..]).env(fleetbox::__private::HOST, host),
             ),
         );
-        return ExitCode::from(70);
+        return 70;
     }
     start_log(args.verbose);
     fleetbox::__private::on_host_notice(report::warning);
@@ -54,7 +77,7 @@ fn main() -> ExitCode {
         Ok(runtime) => runtime,
         Err(e) => {
             report::failed_by("cannot start the async runtime", &e);
-            return ExitCode::from(70);
+            return 70;
         }
     };
     let has_guest_code = args.command.has_guest_code();
@@ -87,7 +110,7 @@ fn main() -> ExitCode {
     };
     let limit = if has_guest_code { waits::CLEANUP_OF_GUEST_COMMAND } else { waits::CLEANUP };
     runtime.shutdown_timeout(limit);
-    ExitCode::from(code)
+    code
 }
 
 /// Scripts call `ls` often, and it is over so soon that starting and ending worker threads would slow it down.

@@ -139,3 +139,32 @@ fn print_table(table: &Table) -> io::Result<()> {
     }
     Ok(())
 }
+
+/// A word as one would type it in a shell.
+pub(crate) fn shell_word(word: &std::ffi::OsStr) -> String {
+    let word = word.to_string_lossy();
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@%+".contains(c);
+    if !word.is_empty() && word.chars().all(is_plain) {
+        word.into_owned()
+    } else {
+        format!("'{}'", word.replace('\'', r"'\''"))
+    }
+}
+
+/// This process's command line for a failure page. The values of `--env` are hidden, because they often are secrets.
+pub(crate) fn own_command_line() -> String {
+    let mut shown = vec!["fleetbox".to_owned()];
+    let mut follows_env = false;
+    for word in std::env::args_os().skip(1) {
+        let text = word.to_string_lossy();
+        let attached = text.strip_prefix("--env=").or(text.strip_prefix("-e"));
+        let assignment = if follows_env { Some(&*text) } else { attached };
+        match assignment.and_then(|assignment| assignment.split_once('=')) {
+            Some((_, value)) => shown.push(format!("{}***", &text[..text.len() - value.len()])),
+            None if text.starts_with("--error-file=") => {}
+            None => shown.push(shell_word(&word)),
+        }
+        follows_env = text == "-e" || text == "--env";
+    }
+    shown.join(" ")
+}

@@ -6,10 +6,12 @@ use std::fmt;
 use fleetbox::{Error, ErrorKind};
 
 use crate::args::usage::Wrong;
+use crate::error_file::{self, ErrorRow};
+use crate::harness::nested;
 
 /// Reports an error of the library.
 pub(crate) fn error(error: &Error) {
-    eprint!("{}", text(error, None));
+    error_with(error, None);
 }
 
 /// Reports an error of a command that needs a machine. If the machine does not exist, the hint says how to create it.
@@ -18,7 +20,21 @@ pub(crate) fn error_of_use(error: &Error) {
         (ErrorKind::NotFound, Some(name)) => Some(format!("`fleetbox up {name}` creates it")),
         _ => None,
     };
-    eprint!("{}", text(error, make.as_deref()));
+    error_with(error, make.as_deref());
+}
+
+fn error_with(error: &Error, extra_hint: Option<&str>) {
+    let text = text(error, extra_hint);
+    eprint!("{text}");
+    nested::record_stderr(text.as_bytes());
+    error_file::add(ErrorRow {
+        kind: error.kind().as_str(),
+        message: error.to_string(),
+        hint: error.hint_text().or(extra_hint).map(str::to_owned),
+        causes: error.causes(),
+        detail: error.detail_text().map(str::to_owned),
+        vm: error.vm_name().map(str::to_owned),
+    });
 }
 
 /// The whole report, made harmless: paths and the output of guests and servers may contain any bytes.
@@ -37,7 +53,8 @@ fn text(error: &Error, more: Option<&str>) -> String {
 
 /// Reports an invalid command line.
 pub(crate) fn wrong(wrong: &Wrong) {
-    refused(&wrong.message, &wrong.hint);
+    failed_as("usage", &wrong.message);
+    hint(&wrong.hint);
 }
 
 /// Reports a request that this command itself refuses.
@@ -49,17 +66,25 @@ pub(crate) fn refused(message: &str, hint: &str) {
 /// Names the fix of the error that was just reported.
 pub(crate) fn hint(hint: &str) {
     eprintln!("hint: {hint}");
+    error_file::amend(|row| row.hint = Some(hint.to_owned()));
 }
 
 /// Reports a failure that has no [`Error`].
 pub(crate) fn failed(message: &str) {
+    failed_as("failed", message);
+}
+
+/// The same, with its kind for `--error-file`.
+pub(crate) fn failed_as(kind: &'static str, message: &str) {
     eprintln!("error: {}", fleetbox::harmless(message.as_bytes()));
+    error_file::add(ErrorRow { kind, message: message.to_owned(), ..ErrorRow::default() });
 }
 
 /// Reports a failure that has no [`Error`], with its cause.
 pub(crate) fn failed_by(message: &str, cause: impl fmt::Display) {
     failed(message);
     eprintln!("cause: {}", fleetbox::harmless(cause.to_string().as_bytes()));
+    error_file::amend(|row| row.causes.push(cause.to_string()));
 }
 
 /// Warns about something that did not stop the command.

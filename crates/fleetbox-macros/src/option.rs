@@ -183,7 +183,10 @@ fn host_port(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     for port in ports {
         match port.base10_parse::<u16>()? {
             0 => {
-                return Err(syn::Error::new(port.span(), "a port must be a number from 1 to 65535"));
+                return Err(syn::Error::new(
+                    port.span(),
+                    "a port must be a number from 1 to 65535",
+                ));
             }
             port => calls.extend(quote!(.host_port(#port))),
         }

@@ -170,12 +170,13 @@ pub mod __private {
     pub use fleetbox_value as value;
 
     pub use crate::api::health::check::{
-        AllowedHealth, HealthCheck, fails_kernel_check, health_report,
+        AllowedHealth, HealthCheck, fails_kernel_check, health_problems, health_report,
     };
     pub use crate::api::vm::builder::fallback::without_fallback;
     pub use crate::api::vm::console_from;
     pub use crate::api::vm::keeper::{keep_connection, share_connection, spawn_attached};
-    pub use crate::base::env::{HOST, WARM};
+    pub use crate::base::env::{HOME, HOST, WARM, variables};
+    pub use crate::engine::ci_cache::{CiCache, ci_cache};
     pub use crate::engine::remote::caller::on_host_notice;
     pub use crate::engine::remote::greeting::{BUILD, ENGINE_PROTOCOL, IMAGE_TAG};
     pub use crate::engine::remote::stdio::{serve_stdio, until_idle};
@@ -185,6 +186,9 @@ pub mod __private {
     pub use crate::sys::process::ignores_hang_up;
     pub use crate::sys::user::{as_invoking, open_as_invoking};
     pub use crate::testing::bundle::keep_console;
+    pub use crate::testing::external::{
+        CallOutput, CallRow, FailureText, TestVerdict, new_error, run_external,
+    };
     pub use crate::testing::name::MARK;
     pub use crate::testing::setup_call::{SetupArgument, SetupReturn};
 }

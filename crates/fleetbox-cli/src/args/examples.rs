@@ -36,6 +36,44 @@ Examples:
   fleetbox up node -n 3            Start a cluster of node-1, node-2 and node-3
   fleetbox up copy --from before   Start a VM from the snapshot `before`";
 
+pub(super) const TEST: &str = "\
+Examples:
+  fleetbox test -- ./test.sh
+  fleetbox test --vms web,db --setup ./install.sh --setup-input dist -- go test -count=1 ./...
+
+Inside the command, use the labels as VM names: `fleetbox exec web -- uname`, or
+`ssh -F $FLEETBOX_SSH_CONFIG web`. Each VM gets 1G of memory by default.
+
+The exit code is the command's own, 4 if it succeeded but a guest is unhealthy, 124 if it timed out,
+127 if it was not found, or 255 if the test could not be run.";
+
+pub(super) const WAIT: &str = "\
+Examples:
+  fleetbox wait web --unit nginx --http 80/health
+  fleetbox wait node --port 2379 --timeout 30s";
+
+pub(super) const HEALTH: &str = "\
+Examples:
+  fleetbox health web
+  fleetbox health node --allow-health 'flaky.service' -o json
+
+Lists the problems since the VM booted, or inside `fleetbox test` since the test began. The exit
+code is 4 if there are any.";
+
+pub(super) const FAULT_SEARCH: &str = "\
+Examples:
+  fleetbox fault search node --kinds partition --workload ./write.sh --check ./check.sh > plan
+  fleetbox fault replay node plan
+
+Inside both commands, the VMs' names refer to the current fork. The exit code is 1 if a plan fails.";
+
+pub(super) const CACHE: &str = "\
+Examples:
+  fleetbox cache
+  fleetbox cache --paths | tar -cf \"$(fleetbox cache --key).tar\" -T -
+
+The paths include the private key that logs in to the guests.";
+
 pub(super) const CONSOLE: &str = "\
 Examples:
   fleetbox up web --console-login secret

@@ -65,6 +65,9 @@ pub(crate) enum FaultCommand {
     /// Generate, print and run a random fault plan, then heal all faults
     #[command(after_help = examples::FAULT_PLAN)]
     Plan(Plan),
+    /// Search for a fault plan under which a check fails
+    #[command(after_help = examples::FAULT_SEARCH)]
+    Search(Box<SearchArgs>),
     /// Run a fault plan saved from `fault plan`
     #[command(after_help = examples::FAULT_REPLAY)]
     Replay {
@@ -126,6 +129,15 @@ pub(crate) struct Plan {
     /// Name of the cluster or one of its VMs
     #[arg(value_name = "CLUSTER", add = ArgValueCompleter::new(complete::names))]
     pub name: String,
+    #[command(flatten)]
+    pub options: PlanOptions,
+    /// Print the plan without running it
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+#[derive(Debug, ClapArgs)]
+pub(crate) struct PlanOptions {
     /// Random seed; the same seed and settings produce the same plan [default: random]
     #[arg(long, value_name = "NUMBER", allow_hyphen_values = true)]
     pub seed: Option<u64>,
@@ -142,9 +154,49 @@ pub(crate) struct Plan {
     /// Average duration of a fault
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = time)]
     pub mean_length: Duration,
-    /// Print the plan without running it
+}
+
+#[derive(Debug, ClapArgs)]
+pub(crate) struct SearchArgs {
+    /// Name of a running cluster or one of its VMs. Each plan runs on a fork of it
+    #[arg(value_name = "CLUSTER", add = ArgValueCompleter::new(complete::names))]
+    pub name: String,
+    /// Host shell command that performs one operation, numbered `$FLEETBOX_OPERATION`. It is repeated while the plan
+    /// runs, and exit code 0 means that the operation was acknowledged
+    #[arg(long, value_name = "COMMAND")]
+    pub workload: String,
+    /// Host shell command that checks the healed cluster. The file `$FLEETBOX_ACKNOWLEDGED` lists the acknowledged
+    /// operation numbers
+    #[arg(long, value_name = "COMMAND")]
+    pub check: String,
+    /// Guest shell command to run in every VM of a fork before the plan starts
+    #[arg(long, value_name = "COMMAND")]
+    pub ready: Option<String>,
+    /// Run the workload and the check inside the cluster's network, like `net run`
     #[arg(long)]
-    pub dry_run: bool,
+    pub in_network: bool,
+    #[command(flatten)]
+    pub options: PlanOptions,
+    /// Number of plans to try
+    #[arg(long, value_name = "COUNT", default_value = "20")]
+    pub max_plans: usize,
+    /// Start no new plan after this long
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    pub max_time: Option<Duration>,
+    /// Number of runs to spend on shrinking a failing plan
+    #[arg(long, value_name = "COUNT", default_value = "20")]
+    pub shrink_runs: usize,
+    /// Number of times to repeat the shrunk plan, to measure how often it fails
+    #[arg(long, value_name = "COUNT", default_value = "10")]
+    pub repeats: usize,
+    /// Timeout for the check, and for the last operation once the faults are healed
+    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = time)]
+    pub timeout: Duration,
+    /// Ignore guest kernel failures that match this regular expression (repeatable)
+    #[arg(long, value_name = "PATTERN")]
+    pub allow_health: Vec<String>,
+    #[command(flatten)]
+    pub output: Output,
 }
 
 /// Parses a kind of fault. Its possible values also appear in help and completion.

@@ -17,6 +17,7 @@ mod released;
 pub(crate) mod short_help;
 pub(crate) mod snapshot;
 pub(crate) mod start;
+pub(crate) mod test;
 pub(crate) mod usage;
 pub(crate) mod value;
 
@@ -44,6 +45,9 @@ pub(crate) struct Args {
     /// Use a remote host: `ssh://HOST`, `k8s://NAMESPACE` or a list
     #[arg(long, value_name = "ADDRESS", global = true, display_order = GLOBAL_ORDER)]
     pub host: Option<String>,
+    /// Also write errors to this file, as JSON lines
+    #[arg(long, value_name = "PATH", global = true, display_order = GLOBAL_ORDER)]
+    pub error_file: Option<PathBuf>,
     #[command(subcommand)]
     pub command: Command,
 }
@@ -71,6 +75,15 @@ pub(crate) enum Command {
     /// Run a host program, such as a test binary, in a new VM (for use as a Cargo runner)
     #[command(after_help = examples::RUNNER)]
     Runner(Box<Runner>),
+    /// Run a host command as a test against temporary VMs
+    #[command(after_help = examples::TEST)]
+    Test(Box<test::TestArgs>),
+    /// Wait until conditions hold in VMs
+    #[command(after_help = examples::WAIT, override_usage = "fleetbox wait [OPTIONS] <NAME>... <CONDITION>...")]
+    Wait(Box<test::WaitArgs>),
+    /// Check VMs for kernel errors, crashed processes and failed units
+    #[command(after_help = examples::HEALTH)]
+    Health(test::HealthArgs),
     /// Prepare a workspace's images, golden snapshots and setups without running its tests
     #[command(after_help = examples::WARM)]
     Warm {
@@ -135,6 +148,9 @@ pub(crate) enum Command {
     /// Manage images
     #[command(after_help = examples::IMAGE)]
     Image(image::Image),
+    /// Print the key and the paths for a CI cache
+    #[command(after_help = examples::CACHE)]
+    Cache(CacheArgs),
     /// Check whether this host can run VMs, and suggest fixes
     #[command(after_help = examples::DOCTOR)]
     Doctor(Doctor),
@@ -169,12 +185,19 @@ pub(crate) enum Command {
     /// Keep a connection to a VM open for later commands to reuse
     #[command(hide = true)]
     Keeper { name: String },
+    /// Clean up after the command of a test
+    #[command(hide = true)]
+    Guard { directory: PathBuf },
 }
 
 impl Command {
-    /// Whether Ctrl-C is the normal way to end the command.
+    /// Whether the command reacts to Ctrl-C itself.
     pub(crate) fn ends_by_interrupt(&self) -> bool {
-        matches!(self, Command::Net(net::Net { command: net::NetCommand::Capture { .. } }))
+        matches!(
+            self,
+            Command::Net(net::Net { command: net::NetCommand::Capture { .. } })
+                | Command::Guard { .. }
+        )
     }
 
     /// Whether the command exits with the exit code of a guest's command.
@@ -183,6 +206,7 @@ impl Command {
             self,
             Command::Run(_)
                 | Command::Runner(_)
+                | Command::Test(_)
                 | Command::Ssh(_)
                 | Command::Exec(_)
                 | Command::Crash(crash::CrashCommand::Shell { .. })
@@ -197,6 +221,7 @@ impl Command {
             Command::Prune(_)
                 | Command::Serve { .. }
                 | Command::Keeper { .. }
+                | Command::Guard { .. }
                 | Command::Version(_)
                 | Command::Completion { .. }
                 | Command::Man { .. }
@@ -239,6 +264,18 @@ pub(crate) struct Output {
     /// Output format
     #[arg(short, long, value_name = "FORMAT", default_value = "text", help_heading = "Output")]
     pub output: Format,
+}
+
+#[derive(Debug, ClapArgs)]
+pub(crate) struct CacheArgs {
+    /// Print only the key
+    #[arg(long, conflicts_with_all = ["paths", "output"])]
+    pub key: bool,
+    /// Print only the paths, one per line
+    #[arg(long, conflicts_with = "output")]
+    pub paths: bool,
+    #[command(flatten)]
+    pub output: Output,
 }
 
 #[derive(Debug, ClapArgs)]

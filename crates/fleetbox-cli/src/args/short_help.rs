@@ -17,7 +17,7 @@ const EXAMPLES_SHOWN: usize = 2;
 const COMMON: &[(&str, &str)] = &[
     (
         "fleetbox",
-        "up down ls run runner warm ssh exec cp logs port net fault crash rm snapshot image doctor",
+        "up down ls run test ssh exec cp wait logs port net fault crash rm snapshot image doctor",
     ),
     ("fleetbox up", "image cpus memory disk fixture packages count warm from output"),
     ("fleetbox run", "image cpus memory fixture packages kernel env workdir user tty quiet"),
@@ -26,6 +26,8 @@ const COMMON: &[(&str, &str)] = &[
         "fleetbox crash test",
         "setup workload check strict mount-point fs max-time image fixture packages",
     ),
+    ("fleetbox test", "vms setup setup-input test-timeout in-network allow-health image durable"),
+    ("fleetbox fault search", "workload check kinds over seed max-plans"),
     ("fleetbox image build", "file as arch include"),
 ];
 

@@ -2,15 +2,16 @@
 
 use std::io::Write;
 
-use fleetbox::{Console, Vm, harmless};
+use fleetbox::{Console, harmless};
 use tokio::io::AsyncReadExt;
 
 use super::printed;
+use crate::harness::nested::find_vm;
 use crate::terminal::{self, Raw};
 use crate::{Outcome, report};
 
 pub(super) async fn run(name: &str) -> Outcome {
-    let vm = Vm::find(name)?;
+    let vm = find_vm(name)?;
     let (keyboard, screen) = (vm.console(), vm.console());
     // This fails now if typing would.
     keyboard.write("").await?;

@@ -3,14 +3,10 @@
 use super::each;
 use crate::Outcome;
 use crate::args::existing::Down;
+use crate::harness::nested;
+use crate::harness::protocol::PowerChange;
 
 pub(super) async fn run(args: Down) -> Outcome {
     let names = if args.all { super::all_names().await? } else { args.names };
-    each(&names, move |vm| async move {
-        match args.grace {
-            Some(grace) => vm.stop_within(grace).await,
-            None => vm.stop().await,
-        }
-    })
-    .await
+    each(&names, |vm| nested::change_power(vm, PowerChange::Stop { grace: args.grace })).await
 }

@@ -6,10 +6,11 @@ use fleetbox::{State, Vm, harmless};
 
 use super::printed;
 use crate::args::existing::Logs;
+use crate::harness::nested::find_vm;
 use crate::{Outcome, waits};
 
 pub(super) async fn run(args: Logs) -> Outcome {
-    let vm = Vm::find(&args.name)?;
+    let vm = find_vm(&args.name)?;
     let bytes = vm.console_log().await?;
     let text = harmless(&bytes);
     let text = args.tail.map_or(text.as_str(), |lines| last_lines(&text, lines));

@@ -1,5 +1,6 @@
 //! Owns the dispatch from a parsed command to the module that runs it, and what several commands share.
 
+mod cache;
 mod console;
 mod cp;
 mod crash;
@@ -27,7 +28,10 @@ mod runner;
 mod shell;
 mod snapshot;
 mod ssh;
+mod test;
 mod up;
+mod verdict;
+mod wait;
 mod warm;
 
 use std::future::Future;
@@ -41,6 +45,7 @@ use tokio::task::JoinSet;
 
 use crate::args::existing::Names;
 use crate::args::{Args, Command, CompletionShell, Format, Output};
+use crate::harness::nested;
 use crate::{Outcome, render, report};
 
 pub(crate) async fn run(command: Command) -> Outcome {
@@ -63,6 +68,12 @@ pub(crate) async fn run(command: Command) -> Outcome {
         Command::Warm { only, include_ignored, options } => {
             warm::run(&only, include_ignored, &options).await
         }
+        Command::Test(args) => test::run(*args).await,
+        Command::Wait(args) => wait::run(*args).await,
+        Command::Health(args) => health::run(args).await,
+        Command::Guard { directory } => {
+            Ok(crate::harness::guard::run(&directory).await.map(|()| 0)?)
+        }
         Command::Resume(args) => resume::run(args.names).await,
         Command::Ssh(args) => ssh::run(args).await,
         Command::Exec(args) => ssh::exec(args).await,
@@ -70,7 +81,9 @@ pub(crate) async fn run(command: Command) -> Outcome {
         Command::SshConfig(args) => ssh_config(args).await,
         Command::Logs(args) => logs::run(args).await,
         Command::Console(args) => console::run(&args.name).await,
-        Command::Dump(args) => Vm::find(&args.name)?.dump_memory(&args.file).await.map(|()| 0),
+        Command::Dump(args) => {
+            nested::find_vm(&args.name)?.dump_memory(&args.file).await.map(|()| 0)
+        }
         Command::Disk(command) => disk::run(command).await,
         Command::Port(args) => port::run(args).await,
         Command::Net(args) => net::run(args).await,
@@ -80,6 +93,7 @@ pub(crate) async fn run(command: Command) -> Outcome {
         Command::Prune(args) => prune::run(&args).await,
         Command::Snapshot(args) => snapshot::run(args.command).await,
         Command::Image(args) => image::run(args.command).await,
+        Command::Cache(args) => cache::run(&args),
         Command::Doctor(args) => doctor::run(&args).await,
         Command::Serve { until_idle: Some(idle), .. } => {
             fleetbox::__private::until_idle(idle).await.map(|()| 0)
@@ -112,6 +126,7 @@ impl Chosen {
     fn of(names: &[String], lenient: bool) -> Result<Self, Error> {
         let (mut chosen, mut unusable) = (Self::default(), unusable(&[UnusableKind::Vm])?);
         for name in names {
+            let name = &nested::resolve(name);
             let is_vm = !Vm::find(name).is_err_and(|e| e.kind() == ErrorKind::NotFound);
             let is_named =
                 |vm: &Unusable| vm.name == *name || !is_vm && vm.cluster.as_ref() == Some(name);

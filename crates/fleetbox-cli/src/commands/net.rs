@@ -4,12 +4,13 @@
 use std::io::Write;
 use std::path::Path;
 
-use fleetbox::{Cluster, Direction, Error, ErrorKind, FaultGuard, FaultInfo, FaultKind, Vm};
+use fleetbox::{Cluster, Direction, Error, ErrorKind, FaultGuard, FaultInfo, FaultKind};
 use serde::Serialize;
 
 use super::printed;
 use crate::args::net::{Egress, Link, Net, NetCommand, OnNetwork, PolicyWord};
 use crate::args::{Format, Output};
+use crate::harness::nested::find_vm;
 use crate::{Outcome, render, report};
 
 pub(super) async fn run(args: Net) -> Outcome {
@@ -33,14 +34,14 @@ pub(super) async fn run(args: Net) -> Outcome {
         }
         NetCommand::Unplug { vm, nic } => {
             let cluster = of(&vm).await?;
-            told(&cluster, Vm::find(&vm)?.unplug(&nic).await?).await
+            told(&cluster, find_vm(&vm)?.unplug(&nic).await?).await
         }
         NetCommand::Attach { vm, nic } => {
-            let card = Vm::find(&vm)?.attach_nic(nic).await?;
+            let card = find_vm(&vm)?.attach_nic(nic).await?;
             Ok(printed(writeln!(std::io::stdout(), "{}", card.mac)))
         }
         NetCommand::Detach { vm, mac } => {
-            Vm::find(&vm)?.detach_nic(&mac).await?;
+            find_vm(&vm)?.detach_nic(&mac).await?;
             Ok(0)
         }
         NetCommand::Link(args) => link(args).await,
@@ -69,7 +70,7 @@ impl OnNetwork {
 
 /// The cluster that a VM belongs to.
 async fn of(vm: &str) -> Result<Cluster, Error> {
-    Cluster::find(&Vm::find(vm)?.info().await?.cluster)
+    Cluster::find(&find_vm(vm)?.info().await?.cluster)
 }
 
 /// The cluster that the VM of that name belongs to, or the cluster of that name.
@@ -176,7 +177,7 @@ async fn capture(name: &str, write: &Path, network: Option<&str>) -> Outcome {
                 cluster.capture(write).await
             };
         }
-        match (Vm::find(name), write.as_os_str() == "-") {
+        match (find_vm(name), write.as_os_str() == "-") {
             (Ok(vm), false) => vm.capture(write).await,
             (Ok(vm), true) => vm.capture_to(stdout).await,
             (Err(e), _) if e.kind() != ErrorKind::NotFound => Err(e),

@@ -3,14 +3,20 @@
 
 use std::io::Write;
 
-use fleetbox::Vm;
-
 use super::printed;
 use crate::Outcome;
 use crate::args::existing::Port;
+use crate::harness::nested::{self, find_vm};
+use crate::harness::protocol::NestedAction;
 
 pub(super) async fn run(args: Port) -> Outcome {
-    let vm = Vm::find(&args.name)?;
+    let vm = find_vm(&args.name)?;
+    if args.publish.is_none() && nested::is_test_vm(vm.name()) {
+        // A forward to a remote host lasts as long as the process that opened it, so the test opens it.
+        let forward = NestedAction::Forward { port: args.port, listen: args.listen };
+        let address: std::net::SocketAddr = nested::ask(&vm, forward).await?;
+        return Ok(printed(writeln!(std::io::stdout(), "{address}")));
+    }
     let address = match args.publish {
         Some(listen) => vm.publish(args.port, listen).await?,
         None => vm.forward_at(args.port, args.listen).await?,

@@ -5,6 +5,8 @@ use fleetbox::{Error, State, Vm};
 use super::each;
 use crate::Outcome;
 use crate::args::existing::Restart;
+use crate::harness::nested;
+use crate::harness::protocol::PowerChange;
 use crate::progress::Display;
 
 pub(super) async fn run(args: Restart) -> Outcome {
@@ -13,6 +15,9 @@ pub(super) async fn run(args: Restart) -> Outcome {
 }
 
 async fn restart(vm: Vm, display: Display) -> Result<(), Error> {
+    if nested::is_test_vm(vm.name()) {
+        return nested::change_power(vm, PowerChange::Restart).await;
+    }
     let progress = display.sink(vm.name());
     if vm.state().await? != State::Stopped {
         vm.on_progress(progress);

@@ -4,6 +4,8 @@ use std::io::{BufRead, IsTerminal, Write};
 
 use super::{Chosen, reported};
 use crate::args::existing::Rm;
+use crate::harness::nested;
+use crate::harness::protocol::PowerChange;
 use crate::{Outcome, report};
 
 pub(super) async fn run(args: Rm) -> Outcome {
@@ -26,7 +28,8 @@ pub(super) async fn run(args: Rm) -> Outcome {
     }
     let mut worst = 0;
     for vm in &chosen.vms {
-        worst = worst.max(reported(&vm.destroy().await.err()));
+        worst = worst
+            .max(reported(&nested::change_power(vm.clone(), PowerChange::Destroy).await.err()));
     }
     for vm in &chosen.unusable {
         worst = worst.max(reported(&vm.remove().await.err()));

@@ -6,8 +6,8 @@ use std::path::Path;
 
 use fleetbox::{Error, Vm};
 
-use super::health::{FailOn, HealthPolicy};
 use super::process::{self, Program};
+use super::verdict::{FailOn, HealthPolicy};
 use super::{libraries, ssh};
 use crate::args::machine::Machine;
 use crate::args::process::Process;

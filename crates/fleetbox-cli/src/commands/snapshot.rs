@@ -2,12 +2,14 @@
 
 use std::io::Write;
 
-use fleetbox::{Cluster, Error, ErrorKind, Progress, Snapshot, Unusable, UnusableKind, Vm};
+use fleetbox::{Cluster, Error, ErrorKind, Progress, Snapshot, Unusable, UnusableKind};
 use serde::Serialize;
 
 use super::{answered, printed, reported, unusable};
 use crate::args::Format;
 use crate::args::snapshot::SnapshotCommand;
+use crate::harness::nested::{self, find_vm};
+use crate::harness::protocol::PowerChange;
 use crate::progress::Display;
 use crate::{Outcome, render, report};
 
@@ -31,7 +33,12 @@ pub(super) async fn run(command: SnapshotCommand) -> Outcome {
                         sink(event);
                     }
                 };
-                async move { vm.revert_with_progress(notes).await }
+                async move {
+                    if nested::is_test_vm(vm.name()) {
+                        return nested::change_power(vm, PowerChange::Revert).await;
+                    }
+                    vm.revert_with_progress(notes).await
+                }
             })
             .await
         }
@@ -41,7 +48,7 @@ pub(super) async fn run(command: SnapshotCommand) -> Outcome {
 }
 
 async fn save(source: &str, name: &str) -> Result<Snapshot, Error> {
-    match Vm::find(source) {
+    match find_vm(source) {
         Ok(vm) => vm.snapshot(name).await,
         Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::HostUnreachable) => {
             match Cluster::find(source) {

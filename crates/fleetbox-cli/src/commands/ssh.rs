@@ -14,6 +14,7 @@ use tokio::task::{JoinError, JoinSet};
 
 use super::process::{self, Program};
 use crate::args::process::{Exec, Login, Process, Ssh};
+use crate::harness::nested::{self, find_vm};
 use crate::terminal::{self, Raw};
 use crate::{Outcome, report};
 
@@ -43,9 +44,9 @@ const LOST: u8 = 255;
 impl Login {
     /// Finds the machine.
     pub(super) fn to(&self, name: &str) -> Result<Vm, fleetbox::Error> {
-        let (vm, mut keeper) =
-            (Vm::find(name)?, tokio::process::Command::new(std::env::current_exe()?));
-        keeper.args(["keeper", name]);
+        let vm = find_vm(name)?;
+        let mut keeper = tokio::process::Command::new(std::env::current_exe()?);
+        keeper.args(["keeper", vm.name()]);
         if let Err(e) =
             fleetbox::__private::share_connection(&vm, (!self.new_login).then_some(keeper))
         {
@@ -141,10 +142,10 @@ async fn converse(child: &mut Child) -> Outcome {
     }
     let mut output = JoinSet::new();
     if let Some(stdout) = child.stdout.take() {
-        output.spawn(pump(stdout, tokio::io::stdout(), true));
+        output.spawn(pump_observed(stdout, tokio::io::stdout(), true, nested::record_stdout));
     }
     if let Some(stderr) = child.stderr.take() {
-        output.spawn(pump(stderr, tokio::io::stderr(), true));
+        output.spawn(pump_observed(stderr, tokio::io::stderr(), true, nested::record_stderr));
     }
     let mut interrupted = false;
     let status = loop {
@@ -257,9 +258,18 @@ impl Signals {
 }
 
 async fn pump(
+    from: impl AsyncRead + Unpin,
+    to: impl AsyncWrite + Unpin,
+    flush: bool,
+) -> io::Result<()> {
+    pump_observed(from, to, flush, |_| ()).await
+}
+
+async fn pump_observed(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
     flush: bool,
+    observe: fn(&[u8]),
 ) -> io::Result<()> {
     let mut buffer = vec![0; 64 * 1024];
     loop {
@@ -267,6 +277,7 @@ async fn pump(
         if count == 0 {
             return to.shutdown().await;
         }
+        observe(&buffer[..count]);
         to.write_all(&buffer[..count]).await?;
         if flush {
             to.flush().await?;
@@ -277,7 +288,7 @@ async fn pump(
 /// Passes a connected socket to the OpenSSH client over this process's standard output (`ssh_config(5)`,
 /// `ProxyUseFdpass`). Other clients give this process pipes; then it copies data both ways.
 pub(super) async fn proxy(name: &str, port: u16) -> Outcome {
-    let mut stream = Vm::find(name)?.connect(port).await?;
+    let mut stream = find_vm(name)?.connect(port).await?;
     // A connection to another host ends with this process.
     let passed = if super::host().is_empty() {
         fleetbox::pass_connection(io::stdout(), &stream)

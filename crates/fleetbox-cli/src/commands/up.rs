@@ -8,10 +8,17 @@ use tokio::task::JoinSet;
 use super::printed;
 use crate::args::Format;
 use crate::args::start::Up;
+use crate::harness::nested;
 use crate::progress::Display;
 use crate::{Outcome, render, report};
 
 pub(super) async fn run(args: Up) -> Outcome {
+    // `up` would detach the VM, so that it outlives its test.
+    if let Some(name) = args.names.iter().find(|name| nested::is_test_vm(name)) {
+        let hint = format!("`fleetbox restart {name}` starts it if it is stopped");
+        report::refused(&format!("{name} belongs to the running test"), &hint);
+        return Ok(2);
+    }
     let (display, timings) = (Display::new(), args.timings);
     let mut starts: JoinSet<(usize, Result<Vec<VmInfo>, Error>)> = JoinSet::new();
     let mut names: Vec<&String> = Vec::new();

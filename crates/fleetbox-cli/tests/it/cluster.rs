@@ -110,7 +110,7 @@ fn members_boot_one_after_another_on_request_and_say_that_they_wait() {
     ran.ok();
     let at = |line: &str| said.find(line).unwrap_or_else(|| panic!("no {line:?} in {said}"));
     for member in ["node-2", "node-3"] {
-        at(&format!("{member}: waiting for another member: 1 boot at once"));
+        at(&format!("{member}: waiting for another member: only 1 can boot at once"));
     }
     assert!(at("node-1: ready") < at("node-2: prepare"), "{said}");
     assert!(at("node-2: ready") < at("node-3: prepare"), "{said}");

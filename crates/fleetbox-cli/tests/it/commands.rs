@@ -261,7 +261,7 @@ fn following_a_console_ends_with_the_machine() {
 fn rm_asks_unless_forced_and_forced_may_be_repeated() {
     let home = Home::new();
     home.up("web");
-    home.run(["rm", "web"]).refused(2, &["delete web", "--yes"]);
+    home.run(["rm", "web"]).refused(2, &["deleting web", "--yes"]);
     let ran = run(&mut home.command(["rm", "web"]), b"y\n");
     assert_eq!(ran.code, 2, "a pipe is nobody: {ran:?}");
     assert_eq!(home.state("web").as_deref(), Some("running"));

@@ -40,7 +40,7 @@ fn a_bad_disk_stays_until_it_is_healed_and_networks_are_apart() {
     home.ok(["fault", "disk", "node-1", "--heal"]);
     assert!(!home.ok(["net", "show", "node"]).contains("node-1"));
     home.run(["fault", "disk", "node-2"]).fails(2, &["--iops"]);
-    home.run(["fault", "disk", "node-2", "--iops", "0"]).refused(2, &["1 or more"]);
+    home.run(["fault", "disk", "node-2", "--iops", "0"]).refused(2, &["use 1 to"]);
     home.run(["fault", "disk", "node-2", "--iops", "5", "--heal"]).fails(2, &["--heal"]);
     // Fake guests have no disk of their own that could be filled.
     home.run(["fault", "disk", "node-2", "--leave-mib", "0"]).refused(3, &["cannot"]);

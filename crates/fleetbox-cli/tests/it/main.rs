@@ -76,3 +76,9 @@ mod timeline;
 mod from_go;
 #[cfg(all(feature = "unstable-fake", target_os = "linux"))]
 mod net_run;
+#[cfg(feature = "unstable-fake")]
+mod ci_cache;
+#[cfg(feature = "unstable-fake")]
+mod project;
+#[cfg(feature = "unstable-fake")]
+mod test_command;

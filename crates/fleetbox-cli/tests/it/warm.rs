@@ -300,7 +300,7 @@ fn a_snapshot_of_another_monitor_boots_from_its_disks_and_says_so() {
     }
     // Format 1 describes the machine in another way, so only an attempt tells.
     let first = text
-        .replacen("\"format\": 2", "\"format\": 1", 1)
+        .replacen("\"format\": 3", "\"format\": 1", 1)
         .replace("\"machine\": \"", "\"machine\": \"0");
     let mut first: serde_json::Value = serde_json::from_str(&first).unwrap();
     first["members"][0]["maker"]["host"] = "".into();

@@ -10,7 +10,7 @@ use crate::base::untrusted::credentials::without_credentials;
 use crate::base::value::{self, Refused};
 
 /// The directory of all state. Default: `~/.fleetbox`.
-pub(crate) const HOME: &str = "FLEETBOX_HOME";
+pub const HOME: &str = "FLEETBOX_HOME";
 /// The address of the engine that runs machines. Default: this process, on the state root.
 pub const HOST: &str = "FLEETBOX_HOST";
 /// The command that is sent to a host that has none, or a directory of static ones.
@@ -99,6 +99,34 @@ pub(crate) const HOLDER_TOKEN: &str = "FLEETBOX_HOLDER_TOKEN";
 pub(crate) const SEARCH_PATH: &str = "PATH";
 /// The directory for large temporary files.
 pub(crate) const TEMPORARY_DIR: &str = "TMPDIR";
+
+/// What `fleetbox test` and `fleetbox fault search` set for their commands.
+pub mod variables {
+    /// The labels of the VMs.
+    pub const VMS: &str = "FLEETBOX_VMS";
+    /// The cluster's name.
+    pub const CLUSTER: &str = "FLEETBOX_CLUSTER";
+    /// The path of an OpenSSH configuration.
+    pub const SSH_CONFIG: &str = "FLEETBOX_SSH_CONFIG";
+    /// The path of an Ansible inventory.
+    pub const INVENTORY: &str = "FLEETBOX_INVENTORY";
+    /// A temporary directory.
+    pub const TEST_DIR: &str = "FLEETBOX_TEST_DIR";
+    /// In a teardown, why the test failed.
+    pub const FAILURE: &str = "FLEETBOX_FAILURE";
+    /// In a teardown, the path of the failure page.
+    pub const FAILURE_PAGE: &str = "FLEETBOX_FAILURE_PAGE";
+    /// In a search's workload, the number of the operation.
+    pub const OPERATION: &str = "FLEETBOX_OPERATION";
+    /// In a search's check, the file that lists the acknowledged operations.
+    pub const ACKNOWLEDGED: &str = "FLEETBOX_ACKNOWLEDGED";
+
+    /// The variable for a property of one VM, such as `FLEETBOX_VM_NODE_1_ADDRESS`.
+    #[must_use]
+    pub fn of_vm(label: &str, property: &str) -> String {
+        format!("FLEETBOX_VM_{}_{property}", label.to_uppercase().replace('-', "_"))
+    }
+}
 
 pub(crate) fn os(name: &str) -> Option<OsString> {
     std::env::var_os(name).filter(|v| !v.is_empty())

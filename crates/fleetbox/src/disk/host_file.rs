@@ -8,6 +8,7 @@ use std::path::Path;
 
 use rustix::fs::{Mode, OFlags};
 
+use crate::base::digest::Sha256;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::work::Cancel;
 use crate::disk::{content, qcow2, sparse};
@@ -73,6 +74,32 @@ impl<'a> HostFile<'a> {
             });
         }
         Ok(opened)
+    }
+
+    /// A digest of the content. Holes are not read, and count the same as zeros.
+    pub(crate) fn digest(&self, cancel: &Cancel) -> Result<String> {
+        const CHUNK_BYTES: u64 = 1 << 20;
+        let io = |e| Error::io("read", self.path, e);
+        let size_bytes = self.file.metadata().map_err(io)?.len();
+        let zeros = vec![0; CHUNK_BYTES as usize];
+        let mut buffer = zeros.clone();
+        let mut hash = Sha256::new();
+        hash.update(size_bytes.to_le_bytes());
+        let mut offset = 0;
+        while offset < size_bytes
+            && let Some(data) = crate::sys::holes::next_part(&self.file, offset).map_err(io)?
+        {
+            cancel.check()?;
+            offset = data.start - data.start % CHUNK_BYTES;
+            let chunk = &mut buffer[..size_bytes.saturating_sub(offset).min(CHUNK_BYTES) as usize];
+            self.file.read_exact_at(chunk, offset).map_err(io)?;
+            if *chunk != zeros[..chunk.len()] {
+                hash.update(offset.to_le_bytes());
+                hash.update(&*chunk);
+            }
+            offset += CHUNK_BYTES;
+        }
+        Ok(crate::base::text::hex(&hash.finalize()))
     }
 
     /// Refuses a file that a monitor has locked: its copy might be inconsistent.

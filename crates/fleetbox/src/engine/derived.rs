@@ -103,6 +103,7 @@ pub(super) async fn take(
         arch: record.spec.arch,
         disk_gib: record.spec.disk_gib,
         layers: layers::shorten(paths.root(), &record.image_path, &dir, chain).await?,
+        file_sizes: crate::store::moved::file_sizes(&dir)?,
         image_path: record.image_path,
         image_stamp: record.image_stamp,
         created_at: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::model::record::VmRecord;
 use crate::ssh::keys::{KeyKind, KeyPair};
 use crate::store::optional;
 use crate::store::paths::Paths;
@@ -28,6 +29,11 @@ pub(crate) fn installation_key(paths: &Paths, kind: KeyKind) -> Result<Arc<KeyPa
     let pair = KeyPair::generate(kind, INSTALLATION_COMMENT)?;
     write_atomic(&path, pair.private_openssh().as_bytes())?;
     complete(&path, pair)
+}
+
+/// The public key that this installation logs in to the VM with.
+pub(crate) fn login_key(root: &Path, vm: &VmRecord) -> Result<String> {
+    Ok(installation_key(&Paths::at(root)?, KeyKind::of(&vm.host_key))?.public_openssh())
 }
 
 /// Writes the public key if a process died after it wrote the private key.

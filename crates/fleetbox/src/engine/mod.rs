@@ -3,6 +3,7 @@
 
 pub(crate) mod answer;
 pub(crate) mod choose;
+pub(crate) mod ci_cache;
 mod derived;
 pub(crate) mod diagnose;
 mod disks;

@@ -1,5 +1,6 @@
 //! Owns the records of VMs and snapshots. `store` reads and writes them.
 
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
@@ -139,6 +140,12 @@ pub(crate) struct SavedMember {
     pub memory: ImageStamp,
     /// The sha256 of the device state, in hexadecimal.
     pub device_digest: String,
+    /// The sizes of its files, to detect truncation. Empty before format 3.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub file_sizes: BTreeMap<String, u64>,
+    /// The public key that the guest accepts logins from. Unknown before format 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub login_key: Option<String>,
 }
 
 /// The monitor and host that made a snapshot. Only the same ones can restore it.

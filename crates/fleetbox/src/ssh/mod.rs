@@ -37,4 +37,4 @@ pub use copy::{CopyLimits, CopyReport, LeftOutLink};
 pub(crate) use panic::{KernelPanic, PanicSource};
 pub(crate) use quote::{PYTHON, shell_word};
 pub(crate) use session::{Session, WeakSession};
-pub(crate) use transcript::{End, Transcript, TranscriptEntry};
+pub(crate) use transcript::{End, Transcript, TranscriptEntry, TranscriptPlace};

@@ -118,13 +118,17 @@ impl Transcript {
 
 impl TranscriptPlace {
     pub(super) fn end(self, result: &Result<CommandEnd>) {
-        self.write(|spoken| match result {
-            Ok(ended) => {
-                spoken.end = End::Status(ended.status.clone());
-                spoken.stdout = tail(&ended.stdout);
-                spoken.stderr = tail(&ended.stderr);
-            }
-            Err(e) => spoken.end = End::Error(Error::report(e)),
+        match result {
+            Ok(ended) => self.exited(ended.status.clone(), &ended.stdout, &ended.stderr),
+            Err(e) => self.finish(Some(Error::report(e))),
+        }
+    }
+
+    pub(crate) fn exited(self, status: ExitStatus, stdout: &[u8], stderr: &[u8]) {
+        self.write(|entry| {
+            entry.end = End::Status(status);
+            entry.stdout = tail(stdout);
+            entry.stderr = tail(stderr);
         });
     }
 

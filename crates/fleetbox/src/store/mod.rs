@@ -6,6 +6,7 @@ pub(crate) mod go_tool;
 pub(crate) mod lock;
 pub(crate) mod logs;
 pub(crate) mod memory;
+pub(crate) mod moved;
 pub(crate) mod optional;
 mod owner;
 pub(crate) mod paths;

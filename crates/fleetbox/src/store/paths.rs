@@ -66,6 +66,8 @@ paths! { Paths.root:
     keepers = "cache/keepers",
     /// A caller's locks and notes about remote hosts.
     hosts = "cache/hosts",
+    /// The digests of callers' kernels and disk files, so that unchanged files are not read again.
+    digests = "cache/digests",
     keys = "keys",
     /// The lock that is held while a key of the installation is made.
     key_lock = "keys/lock",
@@ -124,6 +126,21 @@ impl Paths {
 
     pub(crate) fn root(&self) -> &Path {
         &self.root
+    }
+
+    /// The directories that a CI job should cache.
+    pub(crate) fn worth_caching(&self) -> Vec<PathBuf> {
+        vec![
+            self.keys(),
+            self.images(),
+            self.kernels(),
+            self.monitors(),
+            self.layers(),
+            self.derived(),
+            self.goldens(),
+            self.setups(),
+            self.snapshots(),
+        ]
     }
 
     pub(crate) fn monitor(&self, file: &str) -> PathBuf {
@@ -346,6 +363,12 @@ directory! {
 }
 
 impl SnapshotPaths {
+    /// The state root that the snapshot is in.
+    pub(crate) fn state_root(&self) -> &Path {
+        let is_golden = self.dir.parent().is_some_and(|parent| parent.ends_with("cache/golden"));
+        self.dir.ancestors().nth(if is_golden { 3 } else { 2 }).unwrap_or(&self.dir)
+    }
+
     /// A recording of a crash test that began at this snapshot.
     pub(crate) fn writes(&self, model: CrashModel) -> PathBuf {
         match model {

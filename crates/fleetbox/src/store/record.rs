@@ -16,7 +16,7 @@ use crate::model::address;
 use crate::model::machine::Backend;
 use crate::model::record::{ImageStamp, VmRecord};
 use crate::model::spec::{DEFAULT_USER, Name, VmSpec};
-use crate::store::optional;
+use crate::store::{moved, optional};
 
 /// Format 1 has two forms. That of release 0d87953 is the same as format 2.
 pub(super) const FORMAT: Format =
@@ -97,9 +97,12 @@ impl VmRecord {
     /// The record in a member's directory, or `None` if there is none.
     pub(crate) fn read(member: &MemberPaths) -> Result<Option<Self>> {
         let name = member.dir().file_name().unwrap_or_default().to_string_lossy();
-        let record = FORMAT.read(&member.config(), &format!("fleetbox rm {name}"));
-        if !matches!(record, Ok(Some(_))) {
-            go_tool::refuse(member)?;
+        let mut record = FORMAT.read::<Self>(&member.config(), &format!("fleetbox rm {name}"));
+        match &mut record {
+            Ok(Some(vm)) => {
+                moved::relocate_image(member.state_root(), &mut vm.image_path, &vm.image_stamp);
+            }
+            _ => go_tool::refuse(member)?,
         }
         record.map_err(|e| e.vm(name))
     }
@@ -118,7 +121,7 @@ impl VmRecord {
 
     /// Does the same for anything that is based on the image.
     pub(crate) fn check_base_image(&self) -> Result<()> {
-        if ImageStamp::of(&self.image_path)? == self.image_stamp {
+        if ImageStamp::of(&self.image_path)?.matches(&self.image_stamp) {
             return Ok(());
         }
         Err(Error::new(

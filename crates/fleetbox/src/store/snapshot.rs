@@ -14,14 +14,15 @@ use crate::base::digest::Sha256;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::text::hex;
 use crate::model::record::{ImageStamp, SavedMember, SnapshotRecord};
-use crate::store::optional;
+use crate::store::{moved, optional};
 use crate::sys::nofollow;
 
 /// The record of format 1 differs only in its machines' records. Its guests have an earlier helper, and its
-/// [`Maker::machine`] is a hash of another description.
+/// [`Maker::machine`] is a hash of another description. Format 3 adds two optional fields, and stores fixture drives
+/// without their padding.
 pub(crate) const FORMAT: Format = Format {
     field: "format",
-    newest: 2,
+    newest: 3,
     kind: ErrorKind::SnapshotUnusable,
     upgrade: |_, snapshot| {
         for vm in format::each(snapshot, "members").filter_map(|member| member.get_mut("record")) {
@@ -36,7 +37,14 @@ impl SnapshotRecord {
     /// The record of a snapshot, or `None` if there is none.
     pub(crate) fn read(paths: &SnapshotPaths) -> Result<Option<Self>> {
         let name = paths.dir().file_name().unwrap_or_default().to_string_lossy();
-        FORMAT.read(&paths.record(), &format!("fleetbox snapshot rm {name}"))
+        let mut snapshot: Option<Self> =
+            FORMAT.read(&paths.record(), &format!("fleetbox snapshot rm {name}"))?;
+        for SavedMember { record, maker, .. } in snapshot.iter_mut().flat_map(|it| &mut it.members)
+        {
+            moved::relocate_image(paths.state_root(), &mut record.image_path, &record.image_stamp);
+            moved::relocate_vmm(paths.state_root(), maker);
+        }
+        Ok(snapshot)
     }
 
     pub(crate) fn write(&self, paths: &SnapshotPaths) -> Result<()> {
@@ -55,7 +63,7 @@ impl SavedMember {
         };
         let (memory, device) = (saved.memory(), saved.device());
         match ImageStamp::of(&memory) {
-            Ok(stamp) if stamp == self.memory => {}
+            Ok(stamp) if stamp.matches(&self.memory) => {}
             Ok(_) => return Err(unusable(&memory, "was changed")),
             Err(_) => return Err(unusable(&memory, "is missing")),
         }
@@ -68,6 +76,9 @@ impl SavedMember {
         let drives = self.record.spec.mounted_fixtures().map(|place| saved.fixture(place));
         if let Some(missing) = layers.chain(drives).find(|file| !file.is_file()) {
             return Err(unusable(&missing, "is missing"));
+        }
+        if let Some(file) = moved::truncated_file(saved.dir(), &self.file_sizes) {
+            return Err(unusable(&file, "is truncated or missing"));
         }
         self.record.check_base_image()
     }

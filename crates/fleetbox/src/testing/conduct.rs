@@ -4,7 +4,7 @@
 use std::any::Any;
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -90,10 +90,11 @@ pub(super) fn begin<M: Machines, T: Outcome>(
             voice::say(&format!("{name}: VMs prepared; the test itself was not run"));
             T::skipped()
         }
-        Err(error) if skips(&error) && !plan.required.machines() => {
+        Err(StartFailure::Setup(failure)) => panic!("{failure}"),
+        Err(StartFailure::Vms(error)) if skips(&error) && !plan.required.machines() => {
             skip(&name, &format!("this host cannot boot a VM: {}", error.report()))
         }
-        Err(error) => {
+        Err(StartFailure::Vms(error)) => {
             let failure = format!("failed to start the test's VMs: {}", error.report());
             let mut record = TestRecord::new(&name);
             record.boot = Some(error);
@@ -103,17 +104,30 @@ pub(super) fn begin<M: Machines, T: Outcome>(
     }
 }
 
+/// Why a test's body cannot run.
+pub(super) enum StartFailure {
+    /// The setup failed, and has left its own failure bundle.
+    Setup(String),
+    Vms(Error),
+}
+
+impl From<Error> for StartFailure {
+    fn from(error: Error) -> Self {
+        Self::Vms(error)
+    }
+}
+
 /// Gives `work` the machines to start, once their set-up is saved. The progress is shown meanwhile.
-fn with_start<T>(
+pub(super) fn with_start<T>(
     plan: &TestPlan,
     driver: &Driver,
     work: impl Fn(&TestStart) -> Result<T>,
-) -> Result<T> {
+) -> Result<T, StartFailure> {
     plan.status.shown(|| match &plan.setup {
         Some(setup) => {
             setup.with_snapshot(plan, driver, |snapshot| work(&plan.start.forked(snapshot)))
         }
-        None => work(&plan.start),
+        None => Ok(work(&plan.start)?),
     })
 }
 
@@ -252,12 +266,22 @@ impl RunningTest<'_> {
     /// Reports the failure, if there is one, and destroys the machines unless they are kept for it.
     pub(super) fn end(mut self, failure: Option<&str>) -> Result<()> {
         if let Some(failure) = failure {
-            self.record.members = self.members();
-            leave_bundle(self.driver, &self.record, failure);
-            self.pause_at(PauseAt::Failure, &format!("after its failure: {failure}"));
-            if self.keep() {
-                return Ok(());
-            }
+            self.report(failure);
+        }
+        self.clean_up(failure.is_some())
+    }
+
+    /// Writes the failure bundle, and returns the path of its page.
+    pub(super) fn report(&mut self, failure: &str) -> Option<PathBuf> {
+        self.record.members = self.members();
+        let page = leave_bundle(self.driver, &self.record, failure);
+        self.pause_at(PauseAt::Failure, &format!("after its failure: {failure}"));
+        page
+    }
+
+    pub(super) fn clean_up(self, has_failed: bool) -> Result<()> {
+        if has_failed && self.keep() {
+            return Ok(());
         }
         let late = |_| {
             Error::new(ErrorKind::TimedOut, format!("the VMs still exist after {TEST_DESTROY:?}"))
@@ -267,7 +291,7 @@ impl RunningTest<'_> {
         })
     }
 
-    fn pause_at(&self, place: PauseAt, when: &str) {
+    pub(super) fn pause_at(&self, place: PauseAt, when: &str) {
         if self.plan.pause == place {
             self.driver.block_on(stand_still(
                 &self.members(),
@@ -313,7 +337,12 @@ impl RunningTest<'_> {
         }
         self.record.findings = findings;
         let problems = || {
-            let hint = "if these are expected, allow them with allow_health = \"…\"";
+            let option = if self.plan.command_line.is_some() {
+                "--allow-health PATTERN"
+            } else {
+                "allow_health = \"…\""
+            };
+            let hint = format!("if the test expects them, allow them with {option}");
             format!("the health check found problems:\n{}\nhint: {hint}", health_report(&ill))
         };
         of_body.or_else(|| (!ill.is_empty()).then(problems))
@@ -364,7 +393,7 @@ pub(super) fn words(panic: &(dyn Any + Send)) -> String {
 }
 
 #[expect(clippy::print_stderr, clippy::print_stdout, reason = "a failed test has no other voice")]
-fn leave_bundle(driver: &Driver, record: &TestRecord, failure: &str) {
+pub(super) fn leave_bundle(driver: &Driver, record: &TestRecord, failure: &str) -> Option<PathBuf> {
     match driver.block_on(bundle::write(record, failure)) {
         Ok(path) => {
             eprintln!("failure page: {}", path.join(bundle::PAGE).display());
@@ -377,8 +406,12 @@ fn leave_bundle(driver: &Driver, record: &TestRecord, failure: &str) {
                         .display()
                 );
             }
+            Some(path.join(bundle::PAGE))
         }
-        Err(e) => eprintln!("failed to write the failure bundle: {}", e.report()),
+        Err(e) => {
+            eprintln!("failed to write the failure bundle: {}", e.report());
+            None
+        }
     }
 }
 

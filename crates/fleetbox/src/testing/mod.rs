@@ -13,6 +13,7 @@ pub(crate) mod bundle;
 mod conduct;
 pub(crate) mod crash;
 mod end;
+pub(crate) mod external;
 mod machines;
 pub(crate) mod name;
 mod outcome;

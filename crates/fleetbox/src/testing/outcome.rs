@@ -2,6 +2,8 @@
 
 use std::fmt::Debug;
 
+use crate::base::error::Error;
+
 /// The return type of a test: `()` or `Result<(), E>`.
 ///
 /// ```
@@ -37,5 +39,20 @@ impl<E: Debug> Outcome for Result<(), E> {
 
     fn failure(&self) -> Option<String> {
         self.as_ref().err().map(|error| format!("{error:?}"))
+    }
+}
+
+/// An error whose `Debug` form, which a failed test shows, is only its text.
+pub struct FailureText(pub String);
+
+impl Debug for FailureText {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl From<Error> for FailureText {
+    fn from(error: Error) -> Self {
+        Self(error.report())
     }
 }

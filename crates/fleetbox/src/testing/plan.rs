@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::breakpoint::PauseAt;
+use super::bundle::TestRecord;
 use super::machines::CLUSTER_VMS;
 use super::setup::Setup;
 use super::start::TestStart;
@@ -34,6 +35,8 @@ pub(super) struct TestPlan {
     pub allowed: AllowedHealth,
     pub keep: bool,
     pub pause: PauseAt,
+    /// The `fleetbox test` command that runs this test, unless it is a Rust test.
+    pub command_line: Option<String>,
 }
 
 /// The number of the test's machines. Its body `takes` so many, or else a cluster.
@@ -142,7 +145,15 @@ impl TestPlan {
             allowed,
             keep,
             pause,
+            command_line: None,
         })
+    }
+
+    /// Begins the record of a run.
+    pub(super) fn record(&self) -> TestRecord {
+        let mut record = TestRecord::new(&self.name);
+        record.command_line.clone_from(&self.command_line);
+        record
     }
 
     /// Why this host cannot run the test, as far as that is known before the start.

@@ -7,8 +7,9 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::json;
 
-use super::conduct::{Driver, RunningTest};
+use super::conduct::{Driver, RunningTest, StartFailure};
 use super::machines::{Fleet, Machines};
+use super::outcome::FailureText;
 use super::plan::TestPlan;
 use super::setup_call::{SetupCall, SetupEnd, SetupReturn};
 use super::setup_key::SetupKey;
@@ -19,7 +20,6 @@ use crate::api::vm::info::State;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::ProgressSink;
 use crate::model::request::SetupFile;
-use crate::testing::bundle::TestRecord;
 
 /// How long the set-up of tests may take, unless they set a limit.
 const SETUP: Duration = Duration::from_mins(30);
@@ -27,15 +27,6 @@ const SETUP: Duration = Duration::from_mins(30);
 const ATTEMPTS_MAX: usize = 3;
 
 type SetupFunction = Box<dyn Fn(Fleet, &SetupCall<'_>) -> SetupEnd>;
-
-/// What a set-up has returned as its error.
-struct SetupFailure(String);
-
-impl fmt::Debug for SetupFailure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
 
 /// Preparation that runs once and is shared by many tests.
 ///
@@ -130,15 +121,12 @@ impl Setup {
     }
 
     /// Gives the snapshot to `use_it`. If there is none, it is made first.
-    ///
-    /// # Panics
-    /// If the set-up fails.
     pub(super) fn with_snapshot<T>(
         &self,
         plan: &TestPlan,
         driver: &Driver,
         use_it: impl Fn(Snapshot) -> Result<T>,
-    ) -> Result<T> {
+    ) -> Result<T, StartFailure> {
         let message = format!("the inputs of the setup {} changed while it was running", self.name);
         let mut error =
             Error::new(ErrorKind::Conflict, message).hint("a setup must not write to its inputs");
@@ -156,10 +144,10 @@ impl Setup {
                 }
                 // Another version has replaced it.
                 Err(e) if e.kind() == ErrorKind::NotFound => error = e,
-                outcome => return outcome,
+                outcome => return Ok(outcome?),
             }
         }
-        Err(error)
+        Err(error.into())
     }
 
     /// Returns `None` if the key has changed meanwhile.
@@ -169,7 +157,7 @@ impl Setup {
         damaged: Option<&Snapshot>,
         plan: &TestPlan,
         driver: &Driver,
-    ) -> Result<Option<Snapshot>> {
+    ) -> Result<Option<Snapshot>, StartFailure> {
         let (name, came) = (&self.name, SystemTime::now());
         let (status, text) =
             (plan.status.clone(), format!("waiting for another test to finish the setup {name}"));
@@ -184,8 +172,10 @@ impl Setup {
         }
         if let Some((of, at, failure)) =
             key.note::<(String, SystemTime, String)>(SetupFile::Failure)?
+            && of == key.name()
+            && at >= came
         {
-            assert!(of != key.name() || at < came, "{failure}");
+            return Err(StartFailure::Setup(failure));
         }
         let why = key.why()?;
         key.discard()?;
@@ -194,7 +184,7 @@ impl Setup {
             return Ok(Some(snapshot));
         }
         voice::say(&format!("{}: running the setup {name} because {why}", plan.name));
-        let record = TestRecord::new(&plan.name);
+        let record = plan.record();
         let fleet = driver.block_on(plan.start.fleet(name))?;
         plan.status.set(format!("running the setup {name}"), true);
         let mut running = RunningTest { driver, plan, fleet: fleet.clone(), record };
@@ -203,7 +193,7 @@ impl Setup {
             let (before, _context) = (fleet.vms(), driver.handle().enter());
             let ended = (self.function)(fleet.clone(), &SetupCall { driver, limit })?;
             driver.within(limit, async {
-                ended.map_err(SetupFailure)?;
+                ended.map_err(FailureText)?;
                 can_be_saved(&before, &fleet.vms()).await
             })
         });
@@ -212,7 +202,7 @@ impl Setup {
             // The set-up's failure is the one to report.
             drop(running.end(Some(&failure)));
             key.write_note(SetupFile::Failure, json!([key.name(), SystemTime::now(), failure]))?;
-            panic!("{failure}");
+            return Err(StartFailure::Setup(failure));
         }
         plan.status.set(format!("saving the setup {name}"), true);
         let saved = is_current()
@@ -223,18 +213,20 @@ impl Setup {
             let note = json!([key.name(), SystemTime::now(), e.report()]);
             drop(key.write_note(SetupFile::Failure, note));
         }
-        saved.and_then(|saved| key.remove_others().map(|()| saved))
+        let saved = saved?;
+        key.remove_others()?;
+        Ok(saved)
     }
 }
 
-async fn can_be_saved(before: &[Vm], now: &[Vm]) -> Result<(), SetupFailure> {
+async fn can_be_saved(before: &[Vm], now: &[Vm]) -> Result<(), FailureText> {
     if before.iter().map(Vm::name).ne(now.iter().map(Vm::name)) {
-        return Err(SetupFailure("it added or removed cluster members".to_owned()));
+        return Err(FailureText("it added or removed cluster members".to_owned()));
     }
     for vm in now {
-        match vm.state().await.map_err(|e| SetupFailure(e.report()))? {
+        match vm.state().await.map_err(|e| FailureText(e.report()))? {
             State::Running => {}
-            state => return Err(SetupFailure(format!("it left {} {state}", vm.label()))),
+            state => return Err(FailureText(format!("it left {} {state}", vm.label()))),
         }
     }
     Ok(())

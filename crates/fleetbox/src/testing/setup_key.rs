@@ -27,7 +27,8 @@ use crate::model::file_name::FileWord;
 use crate::model::request::{Origin, SetupFile, SnapshotId};
 
 const DIGITS: usize = 10;
-const PARTS: [&str; 3] = ["its image, kernel or VMM", "its function", "an input or fixture"];
+const PARTS: [&str; 3] =
+    ["its image, kernel, VMM, host CPU or login key", "its function", "an input or fixture"];
 
 pub(super) struct SetupKey {
     engine: Engine,
@@ -63,7 +64,7 @@ impl SetupKey {
         let key = Self { engine: start.engine()?, family, digests: String::new() };
         let content = key.content(&inputs).map_err(|e| match e.kind() {
             ErrorKind::InvalidPath => e.hint(
-                "setup inputs must be files or directories; relative paths start at the package directory",
+                "setup inputs must be files or directories; relative paths start at the working directory",
             ),
             _ => e,
         })?;

@@ -1,4 +1,4 @@
-//! A tunnel of `WireGuard` between expected two VMs, and through a partition.
+//! A tunnel of `WireGuard` between two machines, and through a partition.
 
 use fleetbox::wait::command;
 use fleetbox::{Cluster, Vm};
@@ -29,7 +29,7 @@ async fn open(vm: &Vm, address: &str, peer: &Vm, peer_key: &str) -> fleetbox::Re
 
 #[fleetbox::test(vms = 2, memory_mib = 1024)]
 async fn the_tunnel_outlives_a_partition(nodes: Cluster) -> fleetbox::Result<()> {
-    let [a, b] = &nodes.vms()[..] else { panic!("two machines") };
+    let [a, b] = &nodes.vms()[..] else { panic!("expected two VMs") };
     let key_a = public_key(a).await?;
     let key_b = public_key(b).await?;
     open(a, "10.9.0.1", b, &key_b).await?;

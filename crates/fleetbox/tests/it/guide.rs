@@ -85,15 +85,31 @@ fn the_configurations_for_ci_name_what_there_is() {
         for package in installed.lines().next().unwrap().split(' ') {
             assert!(packages.contains(&format!(":{package}")), "{package}");
         }
-        let cached = text.split(".fleetbox/").nth(1).unwrap();
-        let cached = cached.split([',', ']']).next().unwrap();
-        assert!(paths.contains(&format!("images = \"{cached}\"")), "{cached}");
+        for cached in ["cache", "keys", "snapshots"] {
+            assert!(text.contains(&format!(".fleetbox/{cached}")), "{cached}");
+            assert!(paths.contains(&format!(" = \"{cached}")), "{cached}");
+        }
         // Where the tests of `testing` find their bundles.
         assert!(text.contains("target/fleetbox") && text.contains("cargo test"));
     }
     let nextest = configurations("toml").concat();
     let group = nextest.split("[test-groups]\n").nth(1).unwrap().split(' ').next().unwrap();
     assert!(nextest.contains(&format!("test-group = \"{group}\"")), "{nextest}");
+}
+
+#[test]
+fn the_book_shows_the_examples_for_other_languages() {
+    for (page, file) in [
+        ("any-language.md", "install.sh"),
+        ("any-language.md", "test.sh"),
+        ("any-language.md", "site_test.go"),
+        ("pytest.md", "tests/test_site.py"),
+        ("pytest.md", "tests/test_role.py"),
+    ] {
+        let code =
+            std::fs::read_to_string(book().join("../../examples/any-language").join(file)).unwrap();
+        assert!(std::fs::read_to_string(book().join(page)).unwrap().contains(&code), "{file}");
+    }
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Owns `fault`: injects faults into running machines, into several at once.
 
 mod plan;
+mod search;
 mod timeline;
 
 use fleetbox::{Error, VmDisk};
@@ -8,21 +9,22 @@ use fleetbox::{Error, VmDisk};
 use super::each;
 use crate::Outcome;
 use crate::args::fault::{Disk, Fault, FaultCommand};
+use crate::harness::nested;
+use crate::harness::protocol::PowerChange;
 
 pub(super) async fn run(args: Fault) -> Outcome {
     match args.command {
-        FaultCommand::PowerCut { machines: on, torn: Some(seed) } => {
-            each(&on.names, move |vm| async move { vm.power_cut_torn(seed).await }).await
-        }
         FaultCommand::Blackout(on) => {
             let vms = super::resolve_all(&on.names)?;
             let cluster = super::net::clusters(&on.names[0]).await?;
             cluster.blackout(vms.iter().map(fleetbox::Vm::name)).await.map(|()| 0)
         }
-        FaultCommand::PowerCut { machines: on, torn: None } => {
-            each(&on.names, |vm| async move { vm.power_cut().await }).await
+        FaultCommand::PowerCut { machines: on, torn } => {
+            each(&on.names, |vm| nested::change_power(vm, PowerChange::PowerCut { torn })).await
         }
-        FaultCommand::Reset(on) => each(&on.names, |vm| async move { vm.reset().await }).await,
+        FaultCommand::Reset(on) => {
+            each(&on.names, |vm| nested::change_power(vm, PowerChange::Reset)).await
+        }
         FaultCommand::Pause(on) => each(&on.names, |vm| async move { vm.pause().await }).await,
         FaultCommand::Resume(on) => each(&on.names, |vm| async move { vm.resume().await }).await,
         FaultCommand::Memory { machines: on, take: take_mib } => {
@@ -30,6 +32,7 @@ pub(super) async fn run(args: Fault) -> Outcome {
         }
         FaultCommand::Disk(args) => disk(args).await,
         FaultCommand::Plan(args) => plan::run(args).await,
+        FaultCommand::Search(args) => search::run(*args).await,
         FaultCommand::Replay { name, file } => plan::replay(&name, &file).await,
         FaultCommand::Timeline { name, output } => timeline::run(&name, &output).await,
         FaultCommand::Clock { machines: on, by } => {

@@ -4,26 +4,31 @@
 use std::hash::{BuildHasher, RandomState};
 use std::io::Write;
 use std::path::Path;
-use std::time::Duration;
 
-use fleetbox::{Cluster, FaultPlan, PlanEvent};
+use fleetbox::{Cluster, FaultPlan, FaultPlanBuilder};
 
-use crate::args::fault::Plan;
+use crate::args::fault::{Plan, PlanOptions};
 use crate::commands::{net, printed};
-use crate::{Outcome, report};
+use crate::harness::nested;
+use crate::harness::protocol::NestedAction;
+use crate::{Outcome, plan_progress};
+
+impl PlanOptions {
+    pub(super) fn builder(&self, cluster: &Cluster) -> FaultPlanBuilder {
+        // Half of the bits are enough, and make a seed that is easy to copy.
+        let drawn = || RandomState::new().hash_one(0) >> 32;
+        FaultPlan::builder(self.seed.unwrap_or_else(drawn))
+            .over(self.over)
+            .kinds(self.kinds.clone().unwrap_or_else(|| cluster.plan_kinds()))
+            .mean_gap(self.mean_gap)
+            .mean_length(self.mean_length)
+    }
+}
 
 pub(super) async fn run(args: Plan) -> Outcome {
     let cluster = net::clusters(&args.name).await?;
     let members = cluster.iter().map(|vm| vm.name().to_owned());
-    // Half of the bits are enough, and make a seed that is easy to copy.
-    let drawn = || RandomState::new().hash_one(0) >> 32;
-    let plan = FaultPlan::builder(args.seed.unwrap_or_else(drawn))
-        .members(members)
-        .over(args.over)
-        .kinds(args.kinds.unwrap_or_else(|| cluster.plan_kinds()))
-        .mean_gap(args.mean_gap)
-        .mean_length(args.mean_length)
-        .build()?;
+    let plan = args.options.builder(&cluster).members(members).build()?;
     let code = printed(write!(std::io::stdout(), "{plan}"));
     if args.dry_run || code != 0 {
         return Ok(code);
@@ -40,34 +45,9 @@ pub(super) async fn replay(name: &str, file: &Path) -> Outcome {
 }
 
 async fn carry_out(cluster: &Cluster, plan: &FaultPlan) -> Outcome {
-    let report = cluster.run_plan_with(plan, tell).await?;
-    for late in report.late() {
-        report::warning(&format!(
-            "`{}` started {:.1} s late",
-            late.step,
-            late.delay().as_secs_f64()
-        ));
+    match cluster.iter().find(|vm| nested::is_test_vm(vm.name())) {
+        Some(vm) => nested::ask(&vm, NestedAction::RunPlan { plan: plan.to_string() }).await?,
+        None => plan_progress::run_plan(cluster, plan).await?,
     }
-    let count = report.outcomes.len();
-    say(&format!("{}  done: {count} faults, all healed", time(report.took)));
     Ok(0)
-}
-
-fn tell(event: &PlanEvent) {
-    match event {
-        PlanEvent::Began { step, at, .. } => say(&format!("{}  {}", time(*at), step.fault)),
-        PlanEvent::Healed { step, at, .. } => {
-            say(&format!("{}  healed: {}", time(*at), step.fault));
-        }
-        _ => {}
-    }
-}
-
-fn time(at: Duration) -> String {
-    format!("{:>9.3} s", at.as_secs_f64())
-}
-
-fn say(text: &str) {
-    // Writing fails if nobody reads standard error any more; the work itself goes on.
-    drop(writeln!(std::io::stderr(), "{text}"));
 }

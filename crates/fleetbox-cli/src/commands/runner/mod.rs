@@ -9,8 +9,8 @@ use std::os::unix::process::CommandExt;
 use fleetbox::Vm;
 
 use self::files::GuestFiles;
-use super::health::{FailOn, HealthPolicy};
 use super::run::start;
+use super::verdict::{FailOn, HealthPolicy};
 use super::{libraries, ssh};
 use crate::args::start::Runner;
 use crate::{Outcome, report};

@@ -10,6 +10,7 @@ use super::guest::GuestPosition;
 use super::scan::HealthScan;
 use super::{Ailment, Finding, HEALTH_ANSWER, HealthMark};
 use crate::api::vm::Vm;
+use crate::api::vm::info::State;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 
@@ -130,6 +131,22 @@ impl Vm {
             Err(e) => log::warn!("cannot check the health of {}: {}", self.name(), e.report()),
         }
     }
+}
+
+/// The problems that would fail the VM's test now. Outside a test, all problems since the VM booted.
+pub async fn health_problems(vm: &Vm, allowed: &AllowedHealth) -> Result<Vec<Finding>> {
+    let of_test = unpoisoned(vm.attached_check()).upgrade();
+    let check = of_test.unwrap_or_else(|| {
+        let mut check = HealthCheck::of_whole_console(vm, allowed);
+        check.mark.guest = GuestPosition::at_journal_start(vm);
+        Arc::new(check)
+    });
+    let problems = allowed.unexpected(&check.allowed.unexpected(&check.findings().await?));
+    // Only the console of a stopped or paused VM was read, which does not prove that it is healthy.
+    if problems.is_empty() && vm.state().await? != State::Running {
+        return Err(vm.mine(Error::not_running(vm.name())));
+    }
+    Ok(problems)
 }
 
 /// Whether the finding fails a check that only insists on a sound kernel.

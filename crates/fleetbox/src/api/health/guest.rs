@@ -43,6 +43,16 @@ enum LogPosition {
 }
 
 impl GuestPosition {
+    /// The beginning of this boot's journal. A lean guest only has its kernel log.
+    pub(super) fn at_journal_start(vm: &Vm) -> Self {
+        let log = if vm.record().is_lean() {
+            LogPosition::Boot
+        } else {
+            LogPosition::Journal(String::new())
+        };
+        Self { log, ..Self::at_boot(vm) }
+    }
+
     /// The beginning of the boot, which needs no command in the guest.
     pub(super) fn at_boot(vm: &Vm) -> Self {
         // A fork's console lacks the boot, and UBSAN leaves no taint. So the log of a user's kernel is always read.

@@ -20,6 +20,7 @@ mod packed;
 mod partition;
 pub(crate) mod stage;
 
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
@@ -37,6 +38,7 @@ use crate::disk::qcow2::DiskChain;
 use crate::model::hardware::Firmware;
 use crate::model::plan::{Boot, BootPlan};
 use crate::model::spec::Arch;
+use crate::store::moved;
 use crate::store::paths::{MemberPaths, Paths};
 use crate::store::whole::{half_made_dir, make_private_dir, write_atomic, write_json};
 use crate::store::{lock, optional};
@@ -86,6 +88,8 @@ struct KernelRecord {
     /// The reason why no kernel was extracted. There are no files then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     loader: Option<String>,
+    #[serde(default)]
+    file_sizes: BTreeMap<String, u64>,
 }
 
 /// How `image` is booted. The result comes from the cache, or the kernel is extracted now.
@@ -132,6 +136,7 @@ fn record(dir: &Path) -> Option<KernelRecord> {
     let record: KernelRecord = optional::read_json(&dir.join(RECORD))?;
     let is_whole = record.loader.is_some()
         || dir.join(KERNEL).is_file() && (!record.has_initrd || dir.join(INITRD).is_file());
+    let is_whole = is_whole && moved::truncated_file(dir, &record.file_sizes).is_none();
     (record.version == RECORD_VERSION && is_whole).then_some(record)
 }
 
@@ -158,7 +163,14 @@ fn of_image(paths: &Paths, dir: &Path, image: &CachedImage) -> Result<BootSource
             let loader = Some(e.message().to_owned());
             let (stamp, cmdline) = (String::new(), String::new());
             let version = RECORD_VERSION;
-            Ok(KernelRecord { version, stamp, has_initrd: false, cmdline, loader })
+            Ok(KernelRecord {
+                version,
+                stamp,
+                has_initrd: false,
+                cmdline,
+                loader,
+                file_sizes: BTreeMap::new(),
+            })
         })?,
         taken => taken?,
     }
@@ -256,6 +268,7 @@ fn take_out(found: &FoundBoot<'_>, disk: &str, arch: Arch, dir: &Path) -> Result
             has_initrd: found.initrd.is_some(),
             cmdline: found.cmdline.clone(),
             loader: None,
+            file_sizes: moved::file_sizes(new)?,
         })
     })
 }

@@ -7,6 +7,7 @@ use super::sources::Sources;
 use crate::base::digest::Sha256;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::ProgressSink;
+use crate::base::text::hex;
 use crate::base::work;
 use crate::disk::fixture;
 use crate::disk::host_file::HostFile;
@@ -20,7 +21,7 @@ use crate::model::record::VmRecord;
 use crate::model::spec::VmSpec;
 use crate::store::optional;
 use crate::store::paths::{ClusterPaths, MemberPaths, Paths};
-use crate::store::whole::half_made_dir;
+use crate::store::whole::{half_made_dir, make_private_dir, write_json};
 use crate::sys::{nofollow, user_file};
 
 /// Refuses files and directories that each start needs, and that cannot be used.
@@ -61,13 +62,17 @@ pub(super) async fn stamps(
     progress: &ProgressSink,
 ) -> Result<Vec<String>> {
     let kernel = sources.spec(spec)?.kernel;
-    let mut stamps =
-        kernel.files().map(|path| Ok(HostFile::open(path)?.stamp)).collect::<Result<Vec<_>>>()?;
+    let mut stamps = Vec::new();
+    for path in kernel.files() {
+        stamps.push(content_digest(sources.paths, path.clone()).await?);
+    }
     let early = sources.staged.iter().flat_map(|staged| staged.early.iter().flatten());
-    stamps.extend(early.map(|module| crate::base::text::hex(&Sha256::digest(&module.code))));
+    stamps.extend(early.map(|module| hex(&Sha256::digest(&module.code))));
     for disk in &spec.disks {
         match &disk.source {
-            DiskSource::File(path) => stamps.push(HostFile::open(&sources.file(path)?)?.stamp),
+            DiskSource::File(path) => {
+                stamps.push(content_digest(sources.paths, sources.file(path)?).await?);
+            }
             DiskSource::Image(image) => {
                 stamps.push(
                     images::resolve_for(None, sources.paths, image, spec.arch, progress)
@@ -79,6 +84,25 @@ pub(super) async fn stamps(
         }
     }
     Ok(stamps)
+}
+
+/// Identifies a file by its content, which survives a new checkout. The file is read again only after it has changed.
+async fn content_digest(paths: &Paths, path: PathBuf) -> Result<String> {
+    let directory = paths.digests();
+    work::run("read a file", move |cancel| {
+        let file = HostFile::open(&path)?;
+        let memo = directory.join(hex(&Sha256::digest(path.as_os_str().as_encoded_bytes())));
+        if let Some([stamp, digest]) = optional::read_json::<[String; 2]>(&memo)
+            && stamp == file.stamp
+        {
+            return Ok(digest);
+        }
+        let digest = file.digest(cancel)?;
+        make_private_dir(&directory)?;
+        write_json(&memo, &[&file.stamp, &digest])?;
+        Ok(digest)
+    })
+    .await
 }
 
 /// Makes the files of a VM that is not restored, and records its disks.

@@ -24,9 +24,9 @@ use crate::model::record::{SnapshotRecord, VmRecord};
 use crate::model::request::{Origin, StartRequest};
 use crate::model::spec::{Name, VmSpec};
 use crate::ssh::{Session, settle};
-use crate::store::lock;
 use crate::store::paths::SnapshotPaths;
 use crate::store::whole::write_atomic;
+use crate::store::{lock, optional};
 use crate::sys::random;
 
 /// How long a golden machine may take from its first login until it is idle. A booted system settles in a minute even
@@ -120,6 +120,9 @@ async fn find_or_make(launch: &Launch, prepared: &Prepared) -> Result<Golden> {
         return Ok(known);
     }
     progress.begin(Stage::Golden);
+    if let Some(reason) = miss_reason(launch, prepared)? {
+        progress.note(format!("cannot reuse the cached golden snapshot: {reason}"));
+    }
     snapshot::remove_half_made(&paths.goldens())?;
     // Whatever is left in the directory is not a usable golden machine.
     match snapshot::remove(&dir) {
@@ -202,7 +205,36 @@ pub(super) async fn key(
         "waiter": snapshot::waiter_program(),
         "init": request.spec.kernel.lean.then_some(crate::engine::prepare::seed::lean::PROGRAM),
     });
-    Ok(hex(&Sha256::digest(told.to_string())[..16]))
+    // The kernel and the VMM may be in the state directory, whose own location must not matter.
+    let root = json!(paths.root().join("")).to_string();
+    let portable = told.to_string().replace(root.trim_end_matches('"'), "\"");
+    Ok(hex(&Sha256::digest(portable)[..16]))
+}
+
+/// Why the most recent golden snapshot with the same VM options does not fit. `None` if there is no such snapshot.
+fn miss_reason(launch: &Launch, prepared: &Prepared) -> Result<Option<String>> {
+    let spec = spec_of(&launch.request);
+    let candidates = optional::subdirectories(&launch.paths.goldens())?
+        .into_iter()
+        // A root disk for lean boots is stored like a golden snapshot, under the key of that root.
+        .filter(|key| !launch.paths.golden(key).root_mark(key).exists())
+        .filter_map(|key| SnapshotRecord::read(&launch.paths.golden(&key)).ok()?)
+        .flat_map(|snapshot| snapshot.members)
+        .filter(|saved| saved.record.spec == spec);
+    let Some(saved) = candidates.max_by_key(|saved| saved.record.created_at.clone()) else {
+        return Ok(None);
+    };
+    let login_key = keys::login_key(launch.paths.root(), &saved.record)?;
+    let reason = if saved.login_key.is_some_and(|key| key != login_key) {
+        "it has another login key; cache the `keys` directory too".to_owned()
+    } else if saved.record.image_digest != prepared.image.0.digest {
+        "the image has changed".to_owned()
+    } else if let Some(difference) = prepared.start.maker_of(&spec)?.differs(&saved.maker) {
+        difference
+    } else {
+        "the kernel, its arguments, a disk file or fleetbox itself has changed".to_owned()
+    };
+    Ok(Some(reason))
 }
 
 /// The spec of the golden machine, without the settings that each VM has for itself: whether a power cut loses writes,

@@ -11,10 +11,11 @@ use crate::disk::kernel::{self, BootFiles, BootSource};
 use crate::disk::{firmware, fixture};
 use crate::engine::choose::select::{self, Choice};
 use crate::engine::choose::servers;
+use crate::engine::prepare::disk::point_at_image;
 use crate::engine::prepare::further_disk;
 use crate::engine::snapshot::maker;
 use crate::model::hardware::Firmware;
-use crate::model::machine::Accel;
+use crate::model::machine::{Accel, Backend};
 use crate::model::plan::{Boot, BootPlan, Drive, TpmPlan, Turns};
 use crate::model::record::{Maker, VmRecord};
 use crate::model::spec::{VmSpec, is_default};
@@ -170,6 +171,11 @@ impl PlannedStart {
 
     /// The plan with everything that the backend needs to know.
     pub(super) fn plan(&self, record: &VmRecord, member: &MemberPaths) -> Result<BootPlan> {
+        let lowest =
+            record.layers.last().map_or_else(|| member.disk(), |layer| member.layer(layer));
+        if self.choice.backend == Backend::CloudHypervisor && lowest.exists() {
+            point_at_image(&lowest, &record.image_path)?;
+        }
         let boot = match self.shape(&record.spec)? {
             Boot::Firmware(files) => Boot::Firmware(firmware::of_machine(files, member)?),
             Boot::Kernel { kernel, initrd, cmdline } => {

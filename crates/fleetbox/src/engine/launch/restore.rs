@@ -9,7 +9,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::disk::fixture;
 use crate::disk::kernel::given;
 use crate::engine::prepare::further_disk;
-use crate::engine::snapshot;
+use crate::engine::{keys, snapshot};
 use crate::model::address;
 use crate::model::disk::PlacedDisk;
 use crate::model::machine::Accel;
@@ -57,6 +57,7 @@ impl SavedMachine {
         };
         let saved = paths.member(vm);
         member.check(&saved)?;
+        check_login_key(&paths, &member)?;
         let Some(used) = lock::try_share(&saved.memory())? else {
             return Err(Error::new(
                 ErrorKind::SnapshotUnusable,
@@ -121,7 +122,7 @@ impl SavedMachine {
         let (from, to) = (saved.added(), member.added());
         given::link(&self.member.record.spec.kernel, &from, &to)?;
         self.disks().iter().try_for_each(|placed| further_disk::restore(placed, &from, &to))?;
-        snapshot::link_fixtures(&self.member, &saved, member)
+        snapshot::restore_fixtures(&self.member, &saved, member)
     }
 
     /// Whether the guest was saved with fixtures mounted. They are still mounted when it is restored.
@@ -165,6 +166,18 @@ impl SavedMachine {
             },
         }
     }
+}
+
+/// With another key, the restored guest would refuse every login until the start timed out.
+fn check_login_key(paths: &SnapshotPaths, member: &SavedMember) -> Result<()> {
+    let Some(saved_key) = &member.login_key else { return Ok(()) };
+    if *saved_key == keys::login_key(paths.state_root(), &member.record)? {
+        return Ok(());
+    }
+    let message =
+        format!("the snapshot {} was saved with another login key", paths.dir().display());
+    Err(Error::new(ErrorKind::SnapshotUnusable, message)
+        .hint("restore the `keys` directory together with it, or save another snapshot"))
 }
 
 /// The error of a VM whose restore has failed. Only a monitor that ran and refused, or a guest that did not go on, says

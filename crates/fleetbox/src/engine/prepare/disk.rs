@@ -2,11 +2,15 @@
 //! It must not copy or change the image.
 
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
+
+use rustix::fs::OFlags;
 
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::record::VmRecord;
 use crate::store::whole::write_atomic;
+use crate::sys::nofollow;
 
 const CLUSTER_BITS: u32 = 16;
 const CLUSTER_BYTES: u64 = 1 << CLUSTER_BITS;
@@ -68,6 +72,36 @@ pub(crate) fn create_empty(path: &Path, size_bytes: u64) -> Result<()> {
     write_atomic(path, &render(b"", "raw", size_bytes))
 }
 
+/// Updates the image path in an overlay's header after the state directory has moved. Only cloud-hypervisor reads it.
+pub(crate) fn point_at_image(overlay: &Path, image: &Path) -> Result<()> {
+    const OFFSET_FIELD: u64 = 8;
+    const LENGTH_FIELD: u64 = 16;
+    let name = image.as_os_str().as_bytes();
+    let update = || -> std::io::Result<()> {
+        let file = nofollow::open_file(overlay, OFlags::RDONLY)?;
+        let mut offset = [0; 8];
+        let mut length = [0; 4];
+        file.read_exact_at(&mut offset, OFFSET_FIELD)?;
+        file.read_exact_at(&mut length, LENGTH_FIELD)?;
+        let offset = u64::from_be_bytes(offset);
+        // A VMM may have rewritten the header, and the name must stay inside it.
+        let allowed = u64::from(HEADER_BYTES)..CLUSTER_BYTES - BACKING_PATH_MAX as u64;
+        if !allowed.contains(&offset) || name.len() > BACKING_PATH_MAX {
+            return Err(std::io::ErrorKind::InvalidData.into());
+        }
+        let mut current = vec![0; BACKING_PATH_MAX.min(u32::from_be_bytes(length) as usize)];
+        file.read_exact_at(&mut current, offset)?;
+        if current == name {
+            return Ok(());
+        }
+        // Concurrent starts write the same bytes, and an interrupted update is repeated by the next start.
+        let file = nofollow::open_file(overlay, OFlags::RDWR)?;
+        file.write_all_at(name, offset)?;
+        file.write_all_at(&(name.len() as u32).to_be_bytes(), LENGTH_FIELD)
+    };
+    update().map_err(|e| Error::io("update the image path in", overlay, e))
+}
+
 /// Renders the whole file, with the tables that the guest's first write needs. `format` is that of the backing file.
 fn render(backing: &[u8], format: &str, size_bytes: u64) -> Vec<u8> {
     let size_bytes = size_bytes.next_multiple_of(512);
@@ -117,6 +151,18 @@ mod tests {
         let path = dir.join("base.raw");
         std::fs::File::create(&path).unwrap().set_len(size_bytes).unwrap();
         path
+    }
+
+    #[test]
+    fn an_overlay_follows_its_image() {
+        let dir = tempfile::tempdir().unwrap();
+        let overlay = dir.path().join("disk.qcow2");
+        std::fs::write(&overlay, render(b"/old/image.raw", "raw", 1 << 30)).unwrap();
+        point_at_image(&overlay, Path::new("/somewhere/else/image.raw")).unwrap();
+        assert!(
+            std::fs::read(&overlay).unwrap()
+                == render(b"/somewhere/else/image.raw", "raw", 1 << 30)
+        );
     }
 
     #[test]

@@ -23,18 +23,22 @@ const MAC: &str = "52:54:00:00:00:00";
 
 /// The maker that can save and restore the plan's machine.
 pub(crate) fn of(plan: &BootPlan) -> Result<Maker> {
-    let host = match plan.accel {
-        Accel::Kvm | Accel::Hvf => hypervisor::processor(),
-        // An emulated x86 processor has the host's counter, whose speed the guest has measured.
-        Accel::Tcg if plan.arch == Arch::X86_64 => hypervisor::counter(),
-        Accel::Tcg => String::new(),
-    };
     Ok(Maker {
         backend: plan.backend,
         program: program(&plan.program)?,
         machine: machine(plan)?,
-        host,
+        host: host(plan.accel, plan.arch),
     })
+}
+
+/// The host, as far as a guest can see it.
+pub(crate) fn host(accel: Accel, arch: Arch) -> String {
+    match accel {
+        Accel::Kvm | Accel::Hvf => hypervisor::processor(),
+        // An emulated x86 processor has the host's counter, whose speed the guest has measured.
+        Accel::Tcg if arch == Arch::X86_64 => hypervisor::counter(),
+        Accel::Tcg => String::new(),
+    }
 }
 
 /// Whether the maker's program is still there, unchanged.
@@ -43,7 +47,7 @@ pub(crate) fn is_installed(maker: &Maker) -> bool {
     program(Path::new(path)).is_ok_and(|now| now == maker.program)
 }
 
-fn program(path: &Path) -> Result<String> {
+pub(crate) fn program(path: &Path) -> Result<String> {
     let metadata = path.metadata().map_err(|e| Error::io("find", path, e))?;
     Ok(format!("{} ({} bytes, {})", path.display(), metadata.len(), metadata.mtime()))
 }

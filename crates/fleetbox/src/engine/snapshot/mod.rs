@@ -13,7 +13,7 @@ use std::time::SystemTime;
 use rustix::fs::OFlags;
 
 pub(crate) use self::save::{
-    SaveSource, link_fixtures, link_into_member, save, save_disk, save_named,
+    SaveSource, link_into_member, restore_fixtures, save, save_disk, save_named,
 };
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::text::nearest;

@@ -12,9 +12,10 @@ use super::{maker, waiter};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::{env, work};
 use crate::control::client::Client;
+use crate::disk::fixture::stored;
 use crate::disk::kernel::given;
 use crate::engine::prepare::{disk, further_disk, layers};
-use crate::engine::session;
+use crate::engine::{keys, session};
 use crate::model::machine::Backend;
 use crate::model::record::{
     ImageStamp, Maker, SavedMember, SnapshotOf, SnapshotRecord, VmId, VmRecord,
@@ -25,7 +26,7 @@ use crate::ssh::Session;
 use crate::store::paths::{ClusterPaths, MemberPaths, Paths, SavedPaths, SnapshotPaths};
 use crate::store::snapshot::{FORMAT, digest};
 use crate::store::whole::{HalfMade, half_made_dir, make_private_dir, write_atomic};
-use crate::store::{optional, record};
+use crate::store::{moved, optional, record};
 use crate::sys::nofollow;
 
 /// One running machine that is to be saved.
@@ -116,7 +117,7 @@ pub(crate) async fn save(
     {
         let saved = paths.member(&source.record.name);
         tidy(&source.record, &saved)?;
-        sync_fixtures(&source.record, &saved).await?;
+        store_fixtures(&source.record, cluster.member(&source.record.name), saved.clone()).await?;
         let layers = layers::shorten(&plan.state_root, &plan.image, saved.dir(), layers).await?;
         members.push(SavedMember {
             layers,
@@ -125,6 +126,8 @@ pub(crate) async fn save(
             memory: ImageStamp::of(&saved.memory())?,
             device_digest: digest(&saved.device())
                 .map_err(|e| Error::io("read", &saved.device(), e))?,
+            file_sizes: moved::file_sizes(saved.dir())?,
+            login_key: Some(keys::login_key(target.state_root(), &source.record)?),
             record: source.record,
         });
     }
@@ -163,6 +166,8 @@ pub(crate) async fn save_disk(
         record: record.clone(),
         layers: std::iter::once(top).chain(record.layers.clone()).collect(),
         token: String::new(),
+        file_sizes: moved::file_sizes(saved.dir())?,
+        login_key: Some(keys::login_key(target.state_root(), record)?),
         maker,
         memory: ImageStamp::of(&saved.memory())?,
         device_digest: digest(&saved.device())
@@ -233,10 +238,6 @@ fn prepare(
     let saved = paths.member(&record.name);
     make_private_dir(saved.dir())?;
     let member = cluster.member(&record.name);
-    for place in record.spec.mounted_fixtures() {
-        // The drive never changes, because the next boot gets a new one.
-        link(&member.fixture(place), &saved.fixture(place))?;
-    }
     given::link(&record.spec.kernel, &member.added(), &saved.added())?;
     for placed in &record.placed_disks {
         further_disk::prepare_save(placed, &member.added(), &saved.added())?;
@@ -249,25 +250,22 @@ fn prepare(
     Ok([top].into_iter().chain(below).collect())
 }
 
-/// Links the drives of a saved machine into the directory of a machine that is made from it.
-pub(crate) fn link_fixtures(
+/// Puts the drives of a saved machine into the directory of a machine that is made from it.
+pub(crate) fn restore_fixtures(
     saved_member: &SavedMember,
     saved: &SavedPaths,
     member: &MemberPaths,
 ) -> Result<()> {
     let mut places = saved_member.record.spec.mounted_fixtures();
-    places.try_for_each(|place| link(&saved.fixture(place), &member.fixture(place)))
+    places.try_for_each(|place| stored::restore(&saved.fixture(place), &member.fixture(place)))
 }
 
-/// Syncs the drives of the fixtures. A boot does not need that, as it packs them again.
-async fn sync_fixtures(record: &VmRecord, saved: &SavedPaths) -> Result<()> {
-    let drives: Vec<_> = record.spec.mounted_fixtures().map(|place| saved.fixture(place)).collect();
+async fn store_fixtures(record: &VmRecord, member: MemberPaths, saved: SavedPaths) -> Result<()> {
+    let places: Vec<_> = record.spec.mounted_fixtures().collect();
     work::run("write fixtures to the disk", move |_| {
-        drives.iter().try_for_each(|drive| {
-            let synced =
-                nofollow::open_file(drive, OFlags::RDONLY).and_then(|file| file.sync_all());
-            synced.map_err(|e| Error::io("write", drive, e))
-        })
+        places
+            .into_iter()
+            .try_for_each(|place| stored::save(&member.fixture(place), &saved.fixture(place)))
     })
     .await
 }

@@ -38,6 +38,8 @@ pub(crate) const PAGE: &str = "index.html";
 /// The events and failures of a test, recorded while it runs.
 pub(crate) struct TestRecord {
     test: String,
+    /// How to run the test again, if not with cargo.
+    pub command_line: Option<String>,
     pub began: SystemTime,
     pub transcript: Transcript,
     pub members: Vec<Vm>,
@@ -52,6 +54,7 @@ impl TestRecord {
     pub(crate) fn new(test: &str) -> Self {
         Self {
             test: test.to_owned(),
+            command_line: None,
             began: SystemTime::now(),
             transcript: Transcript::default(),
             members: Vec::new(),

@@ -24,7 +24,8 @@ fn with_settings(
     // Writing to a String cannot fail.
     let _ = writeln!(text, "Failed on {} with:\n", humantime::format_rfc3339_seconds(record.began));
     let _ = writeln!(text, "    {}\n", harmless(first.as_bytes()));
-    let _ = writeln!(text, "## Run it again\n\n```sh\n{}\n```\n", command(&record.test));
+    let again = record.command_line.clone().unwrap_or_else(|| command(&record.test));
+    let _ = writeln!(text, "## Run it again\n\n```sh\n{again}\n```\n");
     text.push_str(
         "Prefix the command with `FLEETBOX_KEEP=failed` to keep the VMs running if the test fails.\n\n## \
          Environment\n\n",

@@ -13,6 +13,7 @@
 mod name;
 mod remove;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -36,14 +37,15 @@ use crate::model::image::{ImageInfo, ImageState, PREFIX};
 use crate::model::record::ImageStamp;
 use crate::model::spec::Arch;
 use crate::store::format::Format;
+use crate::store::moved;
 use crate::store::optional;
 use crate::store::paths::Paths;
 use crate::store::whole::{HALF_MADE, make_private_dir, write_json};
 use crate::sys::nofollow;
 
-/// The format of a layer's record and of its name's.
+/// The format of a layer's record and of its name's. Format 2 adds `file_sizes`.
 pub(crate) const FORMAT: Format =
-    Format { field: "format", newest: 1, kind: ErrorKind::ImageUnreadable, upgrade: |_, _| () };
+    Format { field: "format", newest: 2, kind: ErrorKind::ImageUnreadable, upgrade: |_, _| () };
 const RECORD: &str = "layer.json";
 /// The number of a key's digits that are shown.
 const SHOWN_DIGITS: usize = 16;
@@ -72,6 +74,9 @@ pub(crate) struct Layer {
     /// The names of the disk files in the layer's directory; the layer's own is the first.
     #[serde(deserialize_with = "file_name::read")]
     pub layers: Vec<String>,
+    /// The sizes of those files, to detect truncation.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub file_sizes: BTreeMap<String, u64>,
     /// The time in RFC 3339 form, in UTC.
     pub created_at: String,
 }
@@ -88,17 +93,24 @@ impl Layer {
             "fleetbox image rm {}",
             reference(&dir.file_name().unwrap_or_default().to_string_lossy())
         );
-        let layer: Option<Self> = FORMAT.read(&dir.join(RECORD), &removal)?;
+        let mut layer: Option<Self> = FORMAT.read(&dir.join(RECORD), &removal)?;
+        if let Some(layer) = &mut layer
+            && let Some(root) = dir.ancestors().nth(3)
+        {
+            moved::relocate_image(root, &mut layer.image_path, &layer.image_stamp);
+        }
         Ok(layer.filter(|layer| !layer.layers.is_empty()))
     }
 
     fn is_usable(&self, paths: &Paths) -> bool {
         let dir = dir(paths, &self.key);
-        self.has_base() && self.layers.iter().all(|layer| dir.join(layer).is_file())
+        self.has_base()
+            && self.layers.iter().all(|layer| dir.join(layer).is_file())
+            && moved::truncated_file(&dir, &self.file_sizes).is_none()
     }
 
     fn has_base(&self) -> bool {
-        ImageStamp::of(&self.image_path).is_ok_and(|s| s == self.image_stamp)
+        ImageStamp::of(&self.image_path).is_ok_and(|s| s.matches(&self.image_stamp))
     }
 
     pub(crate) fn image(&self, paths: &Paths, reference: &str) -> CachedImage {

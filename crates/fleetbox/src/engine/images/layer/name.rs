@@ -46,7 +46,7 @@ pub(crate) fn resolve(paths: &Paths, reference: &str, arch: Arch) -> Result<Opti
         return Err(broken(reference, &why));
     }
     if !layer.is_usable(paths) {
-        return Err(broken(reference, "one of its layer files is missing"));
+        return Err(broken(reference, "one of its layer files is missing or truncated"));
     }
     touch_key(paths, &key)?;
     Ok(Some(layer.image(paths, reference)))

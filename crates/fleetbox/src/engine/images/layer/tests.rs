@@ -52,6 +52,7 @@ impl Home {
             image_path: self.base.clone(),
             image_stamp: ImageStamp::of(&self.base).unwrap(),
             layers: std::iter::once(own).chain(names).collect(),
+            file_sizes: moved::file_sizes(&dir).unwrap(),
             created_at: String::new(),
         };
         layer.write(&self.paths).unwrap();
@@ -65,7 +66,7 @@ impl Home {
     }
 }
 
-/// A sample of the current record format.
+/// A sample of format 1.
 const SAMPLE: &str = r#"{"format": 1, "key": "abc", "digest": "def", "parent": null, "from": "debian-12",
     "step": "run true", "arch": "x86_64", "disk_gib": 20, "image_path": "/i.raw",
     "image_stamp": {"size_bytes": 5, "modified_ns": 7}, "layers": ["layer-1.qcow2"],
@@ -78,7 +79,7 @@ fn a_record_is_read_as_its_sample_is() {
     let layer = Layer::read(dir.path()).unwrap().unwrap();
     assert_eq!((layer.from.as_str(), layer.layers.len()), ("debian-12", 1));
     assert_eq!(layer.reference(), "derived:abc");
-    std::fs::write(dir.path().join("layer.json"), SAMPLE.replace(": 1,", ": 2,")).unwrap();
+    std::fs::write(dir.path().join("layer.json"), SAMPLE.replace(": 1,", ": 3,")).unwrap();
     assert!(Layer::read(dir.path()).unwrap_err().message().contains("newer release"));
 }
 

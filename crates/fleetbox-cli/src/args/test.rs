@@ -1,0 +1,151 @@
+//! The grammar of `test`, and of the commands that test scripts use: `wait` and `health`.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args as ClapArgs, ValueHint};
+use clap_complete::engine::ArgValueCompleter;
+use fleetbox::__private::value::Refused;
+
+use super::Output;
+use super::fault::Machines;
+use super::machine::Machine;
+use super::value::{count, port, time};
+use crate::complete;
+
+#[derive(Debug, ClapArgs)]
+pub(crate) struct TestArgs {
+    /// Comma-separated VM labels, or a count for node-1, node-2 and so on [default: vm]
+    #[arg(long, value_name = "LABELS", value_parser = labels, help_heading = "Test")]
+    pub vms: Option<VmLabels>,
+    /// Test name, used for the VMs and the failure page [default: the command's name]
+    #[arg(long, help_heading = "Test")]
+    pub name: Option<String>,
+    /// Host shell command that prepares the VMs. It runs once, and later tests fork the result
+    #[arg(long, value_name = "COMMAND", help_heading = "Test")]
+    pub setup: Option<String>,
+    /// Run the setup again when this file or directory changes (repeatable)
+    #[arg(long, value_name = "PATH", requires = "setup", help_heading = "Test")]
+    pub setup_input: Vec<PathBuf>,
+    /// Name of the setup in messages. A changed command then replaces the old snapshot [default: the command]
+    #[arg(long, value_name = "NAME", requires = "setup", help_heading = "Test")]
+    pub setup_name: Option<String>,
+    /// Timeout for the setup, and for the teardown
+    #[arg(long, value_name = "TIME", value_parser = time, default_value = "30m", help_heading = "Test")]
+    pub setup_timeout: Duration,
+    /// Host shell command to run after the verdict, before the VMs are removed
+    #[arg(long, value_name = "COMMAND", help_heading = "Test")]
+    pub teardown: Option<String>,
+    /// Timeout for the command [default: `FLEETBOX_TEST_TIMEOUT`, or none]
+    #[arg(long, value_name = "TIME", value_parser = time, help_heading = "Test")]
+    pub test_timeout: Option<Duration>,
+    /// Run the command inside the cluster's network, like `net run`
+    #[arg(long, help_heading = "Test")]
+    pub in_network: bool,
+    /// Ignore guest health problems that match this regular expression (repeatable)
+    #[arg(long, value_name = "PATTERN", help_heading = "Test")]
+    pub allow_health: Vec<String>,
+    /// Command for the failure bundle to suggest, when a test framework calls this one
+    #[arg(long, value_name = "COMMAND", hide = true)]
+    pub reproduce: Option<String>,
+    #[command(flatten)]
+    pub machine: Machine,
+    /// Use a durable disk: a power cut loses exactly the writes that the guest has not flushed
+    #[arg(long, help_heading = "VM")]
+    pub durable: bool,
+    /// Boot the VMs instead of restoring them from a golden snapshot
+    #[arg(long, help_heading = "Startup")]
+    pub cold: bool,
+    /// Fork the VMs of this snapshot
+    #[arg(long, value_name = "SNAPSHOT", conflicts_with_all = ["setup", "cold"], help_heading = "Startup",
+          add = ArgValueCompleter::new(complete::snapshots))]
+    pub from: Option<String>,
+    /// Host program and its arguments
+    #[arg(required = true, trailing_var_arg = true, value_name = "COMMAND", value_hint = ValueHint::CommandWithArguments)]
+    pub command: Vec<OsString>,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct VmLabels(pub Vec<String>);
+
+fn labels(text: &str) -> Result<VmLabels, Refused> {
+    if text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Ok(VmLabels((1..=count(text)?).map(|number| format!("node-{number}")).collect()));
+    }
+    Ok(VmLabels(text.split(',').map(|label| label.trim().to_owned()).collect()))
+}
+
+#[derive(Debug, ClapArgs)]
+pub(crate) struct WaitArgs {
+    #[command(flatten)]
+    pub machines: Machines,
+    #[command(flatten)]
+    pub conditions: WaitConditions,
+    /// HTTP status that `--http` waits for
+    #[arg(long, value_name = "CODE", default_value = "200", requires = "http")]
+    pub status: u16,
+    /// Wait for any one of the conditions instead of all
+    #[arg(long)]
+    pub any: bool,
+    /// Give up after this long
+    #[arg(long, value_name = "TIME", default_value = "2m", value_parser = time)]
+    pub timeout: Duration,
+}
+
+#[derive(Debug, ClapArgs)]
+#[group(required = true, multiple = true)]
+pub(crate) struct WaitConditions {
+    /// The systemd unit is active
+    #[arg(long, value_name = "UNIT", help_heading = "Conditions")]
+    pub unit: Vec<String>,
+    /// The systemd unit is inactive and has not failed
+    #[arg(long, value_name = "UNIT", help_heading = "Conditions")]
+    pub inactive: Vec<String>,
+    /// The TCP port accepts connections on the guest's address
+    #[arg(long, value_parser = port, help_heading = "Conditions")]
+    pub port: Vec<u16>,
+    /// A GET request succeeds
+    #[arg(long, value_name = "PORT[/PATH]", value_parser = http_target, help_heading = "Conditions")]
+    pub http: Vec<HttpTarget>,
+    /// The file exists
+    #[arg(long, value_name = "PATH", help_heading = "Conditions")]
+    pub file: Vec<String>,
+    /// The Unix socket exists
+    #[arg(long, value_name = "PATH", help_heading = "Conditions")]
+    pub socket: Vec<String>,
+    /// The shell command succeeds in the guest
+    #[arg(long, help_heading = "Conditions")]
+    pub command: Vec<String>,
+    /// A journal line matches the regular expression
+    #[arg(long, value_name = "PATTERN", help_heading = "Conditions")]
+    pub journal: Vec<String>,
+    /// A console line matches the regular expression
+    #[arg(long, value_name = "PATTERN", help_heading = "Conditions")]
+    pub console: Vec<String>,
+    /// systemd and cloud-init have finished
+    #[arg(long, help_heading = "Conditions")]
+    pub boot_finished: bool,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct HttpTarget {
+    pub port: u16,
+    pub path: String,
+}
+
+fn http_target(text: &str) -> Result<HttpTarget, Refused> {
+    let (number, path) = text.split_once('/').unwrap_or((text, ""));
+    Ok(HttpTarget { port: port(number)?, path: format!("/{path}") })
+}
+
+#[derive(Debug, ClapArgs)]
+pub(crate) struct HealthArgs {
+    #[command(flatten)]
+    pub machines: Machines,
+    /// Ignore problems that match this regular expression (repeatable)
+    #[arg(long, value_name = "PATTERN")]
+    pub allow_health: Vec<String>,
+    #[command(flatten)]
+    pub output: Output,
+}

@@ -1,0 +1,19 @@
+//! `cache`: prints the key and the paths for a CI cache.
+
+use std::io::Write;
+
+use super::printed;
+use crate::args::{CacheArgs, Format};
+use crate::{Outcome, render};
+
+pub(super) fn run(args: &CacheArgs) -> Outcome {
+    let cache = fleetbox::__private::ci_cache()?;
+    let paths: Vec<_> = cache.paths.iter().map(|path| path.display().to_string()).collect();
+    let mut stdout = std::io::stdout();
+    Ok(printed(match args.output.output {
+        Format::Json => render::json(&cache),
+        Format::Text if args.key => writeln!(stdout, "{}", cache.key),
+        Format::Text if args.paths => writeln!(stdout, "{}", paths.join("\n")),
+        Format::Text => writeln!(stdout, "key: {}\npaths:\n  {}", cache.key, paths.join("\n  ")),
+    }))
+}

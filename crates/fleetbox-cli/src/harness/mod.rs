@@ -1,0 +1,19 @@
+//! Lets a host command use the VMs of `fleetbox test` or `fleetbox fault search`.
+//!
+//! ```text
+//! fleetbox test ─┬─► guard                     one process group, which the guard kills
+//!    (server)    └─► command ─► fleetbox exec
+//!       ▲                         (nested)
+//!       └──────── Unix socket ───────┘
+//! ```
+//!
+//! A nested call reaches the guest by itself, and only reports to the server for the timeline. But it leaves power
+//! changes to the server, because that process holds the VMs and must read their logs before a reboot discards them.
+
+pub(crate) mod guard;
+pub(crate) mod nested;
+pub(crate) mod protocol;
+pub(crate) mod scope;
+mod server;
+
+pub(crate) use fleetbox::__private::variables;

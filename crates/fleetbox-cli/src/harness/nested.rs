@@ -1,0 +1,134 @@
+//! What changes for a `fleetbox` call inside a test: labels name VMs, and the call appears in the test's timeline.
+
+use std::io::{self, Read, Write};
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use fleetbox::__private::{CallOutput, new_error};
+use fleetbox::{ErrorKind, Result, Vm};
+use serde::de::DeserializeOwned;
+use serde_json::json;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use super::protocol::{NestedAction, NestedRequest, PowerChange, SOCKET};
+use super::variables;
+
+/// The timeline keeps no more than this of each stream.
+const TAIL_BYTES: usize = 16 << 10;
+const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// This call's row in the timeline, from when it first names a VM of the test.
+static RECORDED: Mutex<Option<RecordedCall>> = Mutex::new(None);
+
+struct RecordedCall {
+    connection: UnixStream,
+    output: CallOutput,
+}
+
+fn recorded() -> MutexGuard<'static, Option<RecordedCall>> {
+    RECORDED.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The unique name of the test's VM that has this label or name.
+fn test_vm(wanted: &str) -> Option<String> {
+    let labels = std::env::var(variables::VMS).ok()?;
+    labels.split(' ').find_map(|label| {
+        let name = std::env::var(variables::of_vm(label, "NAME")).ok()?;
+        (label == wanted || name == wanted).then_some(name)
+    })
+}
+
+pub(crate) fn is_test_vm(name: &str) -> bool {
+    test_vm(name).is_some()
+}
+
+/// Replaces a label with its VM's name. Any other name is returned as it is.
+pub(crate) fn resolve(given: &str) -> String {
+    let Some(name) = test_vm(given) else { return given.to_owned() };
+    if let Err(error) = begin_recording(&name) {
+        log::info!("cannot add this call to the test's timeline: {error}");
+    }
+    name
+}
+
+/// [`Vm::find`] for a name or a label.
+pub(crate) fn find_vm(name: &str) -> Result<Vm> {
+    Vm::find(&resolve(name))
+}
+
+/// Makes the change, or has the test make it if the VM belongs to one.
+pub(crate) async fn change_power(vm: Vm, change: PowerChange) -> Result<()> {
+    if is_test_vm(vm.name()) {
+        ask(&vm, NestedAction::Change(change)).await
+    } else {
+        Box::pin(change.apply(&vm)).await
+    }
+}
+
+pub(crate) async fn ask<T: DeserializeOwned>(vm: &Vm, action: NestedAction) -> Result<T> {
+    let exchange = async {
+        let mut connection = tokio::net::UnixStream::connect(socket()).await?;
+        connection.write_all(request_line(vm.name(), action).as_bytes()).await?;
+        let mut reply = Vec::new();
+        connection.read_to_end(&mut reply).await?;
+        io::Result::Ok(serde_json::from_slice(&reply)?)
+    };
+    exchange.await.map_err(|error| {
+        let message = format!("cannot reach the test that owns {}: {error}", vm.label());
+        let hint = "make this call before the test's command exits";
+        new_error(ErrorKind::ConnectionLost, message, Some(hint))
+    })?
+}
+
+fn socket() -> PathBuf {
+    PathBuf::from(std::env::var_os(variables::TEST_DIR).unwrap_or_default()).join(SOCKET)
+}
+
+fn request_line(vm: &str, action: NestedAction) -> String {
+    format!("{}\n", json!(NestedRequest { vm: vm.to_owned(), action }))
+}
+
+fn begin_recording(vm: &str) -> io::Result<()> {
+    let mut call = recorded();
+    if call.is_none() {
+        let mut connection = UnixStream::connect(socket())?;
+        connection.set_read_timeout(Some(RECORD_TIMEOUT))?;
+        connection.set_write_timeout(Some(RECORD_TIMEOUT))?;
+        let text = format!("{:.4000}", crate::render::own_command_line());
+        connection.write_all(request_line(vm, NestedAction::Record { text }).as_bytes())?;
+        *call = Some(RecordedCall { connection, output: CallOutput::default() });
+    }
+    Ok(())
+}
+
+pub(crate) fn record_stdout(bytes: &[u8]) {
+    if let Some(call) = recorded().as_mut() {
+        keep_tail(&mut call.output.stdout, bytes);
+    }
+}
+
+pub(crate) fn record_stderr(bytes: &[u8]) {
+    if let Some(call) = recorded().as_mut() {
+        keep_tail(&mut call.output.stderr, bytes);
+    }
+}
+
+fn keep_tail(tail: &mut Vec<u8>, bytes: &[u8]) {
+    tail.extend_from_slice(bytes);
+    tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
+}
+
+/// Completes this call's row, if it has one.
+pub(crate) fn record_exit(code: u8) {
+    let Some(RecordedCall { mut connection, output }) = recorded().take() else { return };
+    let line = format!("{}\n", json!(CallOutput { code, ..output }));
+    // Waiting for the reply keeps the test from ending before the row is complete.
+    let sent = connection
+        .write_all(line.as_bytes())
+        .and_then(|()| connection.read_to_end(&mut Vec::new()));
+    if let Err(error) = sent {
+        log::info!("cannot complete this call in the test's timeline: {error}");
+    }
+}

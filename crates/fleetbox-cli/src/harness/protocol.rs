@@ -1,0 +1,85 @@
+//! What a nested call asks of its test: one JSON line on a new connection, answered by a JSON `Result`.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use fleetbox::__private::{AllowedHealth, health_problems};
+use fleetbox::{Result, Vm};
+use serde::{Deserialize, Serialize};
+
+/// The socket's name in the test directory.
+pub(super) const SOCKET: &str = "socket";
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct NestedRequest {
+    pub vm: String,
+    pub action: NestedAction,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum NestedAction {
+    /// Adds a row to the timeline. When the call ends, it sends a second line with its `CallOutput`.
+    Record {
+        text: String,
+    },
+    Change(PowerChange),
+    Forward {
+        port: u16,
+        listen: SocketAddr,
+    },
+    Health {
+        allowed: Vec<String>,
+    },
+    RunPlan {
+        plan: String,
+    },
+}
+
+/// An operation that ends a guest's current boot.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) enum PowerChange {
+    Restart,
+    Stop { grace: Option<Duration> },
+    PowerCut { torn: Option<u64> },
+    Reset,
+    Revert,
+    Destroy,
+}
+
+impl PowerChange {
+    pub(super) async fn apply(self, vm: &Vm) -> Result<()> {
+        match self {
+            Self::Restart if vm.state().await? == fleetbox::State::Stopped => vm.power_on().await,
+            Self::Restart => vm.reboot().await,
+            Self::Stop { grace: Some(grace) } => vm.stop_within(grace).await,
+            Self::Stop { grace: None } => vm.stop().await,
+            Self::PowerCut { torn: Some(seed) } => vm.power_cut_torn(seed).await,
+            Self::PowerCut { torn: None } => vm.power_cut().await,
+            Self::Reset => vm.reset().await,
+            Self::Revert => vm.revert().await,
+            Self::Destroy => vm.destroy().await,
+        }
+    }
+}
+
+/// A row of `health -o json`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct HealthProblem {
+    pub vm: String,
+    pub problem: String,
+    pub line: String,
+    pub trace: String,
+}
+
+impl HealthProblem {
+    pub(crate) async fn all_of(vm: &Vm, allowed: &[String]) -> Result<Vec<Self>> {
+        let findings = health_problems(vm, &AllowedHealth::new(allowed)?).await?;
+        let rows = findings.into_iter().map(|finding| Self {
+            vm: finding.vm,
+            problem: finding.ailment.to_string(),
+            line: finding.line,
+            trace: finding.trace,
+        });
+        Ok(rows.collect())
+    }
+}

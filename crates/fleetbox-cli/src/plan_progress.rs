@@ -1,0 +1,41 @@
+//! Runs a fault plan, and reports each step on standard error.
+
+use std::io::Write;
+use std::time::Duration;
+
+use fleetbox::{Cluster, FaultPlan, PlanEvent};
+
+use crate::report;
+
+pub(crate) async fn run_plan(cluster: &Cluster, plan: &FaultPlan) -> fleetbox::Result<()> {
+    let report = cluster.run_plan_with(plan, tell).await?;
+    for late in report.late() {
+        report::warning(&format!(
+            "`{}` started {:.1} s late",
+            late.step,
+            late.delay().as_secs_f64()
+        ));
+    }
+    let count = report.outcomes.len();
+    say(&format!("{}  done: {count} faults, all healed", time(report.took)));
+    Ok(())
+}
+
+fn tell(event: &PlanEvent) {
+    match event {
+        PlanEvent::Began { step, at, .. } => say(&format!("{}  {}", time(*at), step.fault)),
+        PlanEvent::Healed { step, at, .. } => {
+            say(&format!("{}  healed: {}", time(*at), step.fault));
+        }
+        _ => {}
+    }
+}
+
+fn time(at: Duration) -> String {
+    format!("{:>9.3} s", at.as_secs_f64())
+}
+
+fn say(text: &str) {
+    // Writing fails if nobody reads standard error any more; the work itself goes on.
+    drop(writeln!(std::io::stderr(), "{text}"));
+}

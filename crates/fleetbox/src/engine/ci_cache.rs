@@ -1,0 +1,49 @@
+//! Tells a CI job what to cache, and under which key.
+
+use std::path::PathBuf;
+
+use serde::Serialize;
+
+use super::HostPool;
+use super::choose::select;
+use super::remote::greeting::BUILD;
+use super::snapshot::maker;
+use crate::base::digest::Sha256;
+use crate::base::env;
+use crate::base::error::Result;
+use crate::base::text::hex;
+use crate::model::spec::Arch;
+use crate::store::paths::Paths;
+use crate::store::whole::make_private_dir;
+use crate::sys::which::which;
+
+/// The output of `fleetbox cache`.
+#[derive(Debug, Serialize)]
+pub struct CiCache {
+    /// Equal on hosts that can restore each other's snapshots.
+    pub key: String,
+    /// The directories to cache.
+    pub paths: Vec<PathBuf>,
+}
+
+/// Describes the cache of the local state directory.
+pub fn ci_cache() -> Result<CiCache> {
+    HostPool::from_env()?.only_here("describe the CI cache")?;
+    let state = Paths::from_env()?.open()?;
+    state.prepare_root()?;
+    let paths = state.worth_caching();
+    // tar fails on a path that does not exist.
+    paths.iter().try_for_each(|dir| make_private_dir(dir))?;
+
+    let arch = Arch::host();
+    let (accel, _) = select::accel(arch);
+    let mut facts = vec![BUILD.to_owned(), format!("{accel:?}"), maker::host(accel, arch)];
+    // A downloaded VMM is part of the cache, so only installed ones count.
+    let qemu = select::emulated(arch).ok().map(|choice| choice.program);
+    let cloud_hypervisor = env::path(env::CLOUD_HYPERVISOR).or_else(|| which("cloud-hypervisor"));
+    for program in qemu.iter().chain(&cloud_hypervisor) {
+        facts.push(maker::program(program)?);
+    }
+    let digest = hex(&Sha256::digest(facts.join("\n"))[..8]);
+    Ok(CiCache { key: format!("fleetbox-{}-{arch}-{digest}", std::env::consts::OS), paths })
+}

@@ -1,0 +1,109 @@
+//! Runs a [`Test`] whose body is another process, for `fleetbox test`. Unlike a Rust test, it returns its verdict instead
+//! of panicking, and it is never skipped.
+
+use serde::{Deserialize, Serialize};
+
+use super::Test;
+use super::breakpoint::PauseAt;
+use super::conduct::{Driver, RunningTest, StartFailure, leave_bundle, with_start};
+use super::machines::sealed::Take;
+pub use super::outcome::FailureText;
+use super::plan::TestPlan;
+use crate::api::cluster::Cluster;
+use crate::api::vm::Vm;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::outcome::output::ExitStatus;
+use crate::model::spec::Name;
+use crate::ssh::TranscriptPlace;
+
+/// The result of a test whose VMs did start.
+#[derive(Debug)]
+pub struct TestVerdict {
+    /// Why the body or the health check failed.
+    pub failure: Option<String>,
+    /// The failure page, if one was written.
+    pub page: Option<std::path::PathBuf>,
+}
+
+/// Runs the test on this thread. `command_line` is shown as the way to run it again. `teardown` runs after the verdict,
+/// while the VMs still exist.
+pub fn run_external(
+    test: Test,
+    command_line: String,
+    body: impl AsyncFnOnce(&Cluster) -> Result<(), FailureText>,
+    teardown: impl AsyncFnOnce(&Cluster, &TestVerdict) -> Result<()>,
+) -> Result<TestVerdict> {
+    // A Rust test replaces an argument name that is not a valid label, but these were chosen as labels.
+    test.names.iter().try_for_each(|label| Name::new(label).map(drop))?;
+    let driver = &Driver::Own(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
+    let mut plan = TestPlan::of(test, Cluster::VMS)?;
+    plan.command_line = Some(command_line);
+    let plan = &plan;
+    let started = with_start(plan, driver, |start| {
+        let record = plan.record();
+        let fleet = driver.block_on(start.fleet(&plan.name))?;
+        Ok(RunningTest { driver, plan, fleet, record })
+    });
+    let mut running = started.map_err(|failure| match failure {
+        StartFailure::Setup(why) => Error::new(ErrorKind::CommandFailed, why),
+        StartFailure::Vms(error) => report_failed_boot(plan, driver, error),
+    })?;
+
+    let cluster = Cluster::take(running.fleet.clone());
+    running.pause_at(PauseAt::Start, "before its command");
+    let (_, failure) =
+        running.judged(plan.timeout, None, |limit| driver.within(limit, body(&cluster)));
+    let page = failure.as_deref().and_then(|failure| running.report(failure));
+    let verdict = TestVerdict { failure, page };
+    let torn_down = driver.block_on(teardown(&cluster, &verdict));
+    running.clean_up(verdict.failure.is_some())?;
+    torn_down.map(|()| verdict)
+}
+
+/// Only a boot leaves evidence that is worth a failure page.
+fn report_failed_boot(plan: &TestPlan, driver: &Driver, error: Error) -> Error {
+    if error.boot_report().is_none() {
+        return error;
+    }
+    let failure = error.report();
+    let mut record = plan.record();
+    record.boot = Some(error);
+    leave_bundle(driver, &record, &failure);
+    record.boot.expect("it was set above")
+}
+
+/// Creates an error on behalf of the command.
+pub fn new_error(kind: ErrorKind, message: String, hint: Option<&str>) -> Error {
+    hint.into_iter().fold(Error::new(kind, message), Error::hint)
+}
+
+/// How a nested `fleetbox` call ended.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct CallOutput {
+    /// Its exit code.
+    pub code: u8,
+    /// The end of its standard output.
+    pub stdout: Vec<u8>,
+    /// The end of its standard error.
+    pub stderr: Vec<u8>,
+}
+
+/// The row of a running `fleetbox` call in the timeline of a test.
+pub struct CallRow(TranscriptPlace);
+
+impl CallRow {
+    /// Returns `None` if no test records this VM's commands.
+    pub fn begin(vm: &Vm, text: &str) -> Option<Self> {
+        vm.session().note(text).map(Self)
+    }
+
+    /// Ends the row. A call that was killed has no output.
+    pub fn end(self, output: Option<CallOutput>) {
+        match output {
+            Some(CallOutput { code, stdout, stderr }) => {
+                self.0.exited(ExitStatus::from_code(code.into()), &stdout, &stderr);
+            }
+            None => self.0.finish(Some("the call was killed".to_owned())),
+        }
+    }
+}
