@@ -126,6 +126,7 @@ check_quickly() {
     attempt test_scenarios_on fake
     attempt test_served fake
     attempt test_datagram_ports
+    attempt test_pytest_plugin
 }
 
 check_all() {
@@ -142,6 +143,7 @@ check_all() {
     attempt test_scenarios_on fake
     attempt test_served fake
     attempt test_datagram_ports
+    attempt test_pytest_plugin
     beside test_as_others
     attempt test_features
     gather

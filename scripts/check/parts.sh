@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # The parts of ./check, which its header describes.
 
-PARTS=(hardened macos slow switch crash hosts host-setups host-guests crash-cases lost-writes tutorials recipes from-go ubuntu long releases serve container likenesses qemus vz vz-modes macs arm nested machines campaign fuzz fresh)
+PARTS=(hardened macos slow switch crash hosts host-setups host-guests crash-cases lost-writes tutorials recipes languages from-go ubuntu long releases serve container likenesses qemus vz vz-modes macs arm nested machines campaign fuzz fresh)
 
 part_slow() {
     get_test_images
@@ -74,6 +74,17 @@ part_recipes() {
     "$fleetbox" image import "$with_tools" debian-12-tools
     FLEETBOX_REQUIRE=qemu libtest recipes cargo test --locked "${crates[@]}" --test guide -- \
         --test-threads 1 --skip raft:: --skip upgrade::
+}
+
+part_languages() {
+    get_test_images
+    more_packages=/usr/share/doc/python3-venv:python3-venv install_packages
+    [ -d "$tools/go" ] || micromamba create -q -y -p "$tools/go" -c conda-forge go-nocgo
+    step 'the wheel, built by pip from the last commit'
+    CARGO_TARGET_DIR=$tools/wheel MATURIN_PEP517_ARGS='--profile dev' \
+        python3 -m pip wheel --quiet --no-deps --wheel-dir "$results/wheel" "git+file://$PWD"
+    step 'the examples for pytest, Ansible, shell and Go'
+    libtest languages scripts/try-wheel "$results"/wheel/*.whl "$tools/go/go"
 }
 
 part_from-go() {

@@ -48,6 +48,13 @@ test_served() {
     FLEETBOX_BACKEND=$1 FLEETBOX_REQUIRE=$1 nextest "served-$1" "$SCENARIOS" --status-level fail
 }
 
+test_pytest_plugin() {
+    step 'the pytest plugin on fake'
+    get_python_linters
+    PATH=${fleetbox%/*}:$PATH PYTHONPATH=$PWD/python:$tools/linters \
+        python3 -m pytest -q -n 2 -p pytester -p no:cacheprovider --junit-xml "$results/pytest.xml" python/tests
+}
+
 test_features() {
     step tests
     FLEETBOX_REQUIRE=fake,qemu nextest tests "not ($SLOW | $LONG | $DEBIAN_13)"

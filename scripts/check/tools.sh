@@ -72,8 +72,9 @@ get_virtiofsd() {
 }
 
 get_python_linters() {
-    [ -x "$tools/linters/bin/mypy" ] ||
-        python3 -m pip install --quiet --disable-pip-version-check --target "$tools/linters" 'ruff==0.14.*' 'mypy==1.18.*'
+    [ -x "$tools/linters/bin/pytest" ] ||
+        python3 -m pip install --quiet --disable-pip-version-check --upgrade --target "$tools/linters" \
+            'ruff==0.14.*' 'mypy==1.18.*' 'pytest==9.*' 'pytest-xdist==3.*' 'pytest-testinfra==10.*'
 }
 
 # The tools that merge coverage must be of the compiler's LLVM.

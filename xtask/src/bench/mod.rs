@@ -11,6 +11,7 @@ mod host;
 mod host_released;
 mod image;
 mod kvm;
+mod languages;
 mod net;
 mod own;
 mod report;
@@ -71,6 +72,8 @@ const FIGURES: &[(&str, &str, Measure)] = &[
     ("own-mount", "5,000 small files of a live mount, against bare virtiofsd", own::mount),
     ("machinery", "a test and a command over the fake backend", suite::machinery),
     ("suite", "a test with a set-up, a snapshot, and the bundle of a failure", suite::suite),
+    ("languages-test", "`fleetbox test` and pytest, against a Rust test", languages::empty_tests),
+    ("languages-cache", "the first test after a CI cache is restored", languages::restored_cache),
     ("crash-bugs", "the textbook bugs that crash tests find", crash::bugs),
     ("crash-speed", "the speed of crash tests, against 34a6117", crash::speed),
     (

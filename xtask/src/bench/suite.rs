@@ -22,7 +22,10 @@ async fn serve(vm: Vm) -> fleetbox::Result<()> {
 }
 
 /// Runs a test whose body returns what it has measured.
-fn measured(test: Test, body: impl AsyncFnOnce(Vm) -> fleetbox::Result<f64>) -> Outcome<f64> {
+pub(super) fn measured(
+    test: Test,
+    body: impl AsyncFnOnce(Vm) -> fleetbox::Result<f64>,
+) -> Outcome<f64> {
     let result = Cell::new(None);
     test.run(async |vm| body(vm).await.map(|value| result.set(Some(value))))?;
     result.get().ok_or_else(|| Failure::new("the test was skipped"))

@@ -1,0 +1,193 @@
+"""The values of the `vm` and `cluster` fixtures."""
+
+import os
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from fleetbox._command import Caller, to_flags
+
+HostPath = str | os.PathLike[str]
+
+
+@dataclass(frozen=True)
+class CommandResult:
+    """How a guest command ended."""
+
+    returncode: int
+    stdout: str
+    stderr: str
+
+    def __bool__(self) -> bool:
+        # Otherwise `assert vm.run("false", check=False)` would pass.
+        return self.returncode == 0
+
+
+class CommandError(Exception):
+    """A guest command failed. This is not a `FleetboxError`, so expecting it cannot hide an unreachable VM."""
+
+    def __init__(self, description: str, result: CommandResult) -> None:
+        super().__init__(f"{description} exited with code {result.returncode}\n{result.stderr[-4000:]}".rstrip())
+        self.result = result
+
+
+class Address(NamedTuple):
+    """An address on this host, in the form that `socket.create_connection` takes."""
+
+    host: str
+    port: int
+
+
+class Vm:
+    """A running VM. Other VMs of the test reach it by its `label` or `address`; its `name` is unique on the host."""
+
+    def __init__(self, caller: Caller, label: str) -> None:
+        prefix = "FLEETBOX_VM_" + label.upper().replace("-", "_")
+        self._caller = caller
+        self.label = label
+        self.name = caller.environment[f"{prefix}_NAME"]
+        self.address = caller.environment[f"{prefix}_ADDRESS"]
+
+    def __repr__(self) -> str:
+        return f"<Vm {self.label}>"
+
+    def run(
+        self,
+        command: str | Sequence[str],
+        *,
+        check: bool = True,
+        user: str | None = None,
+        cwd: str | None = None,
+        env: Mapping[str, str] | None = None,
+        input: str | bytes = b"",
+        timeout: float | None = None,
+    ) -> CommandResult:
+        """Runs a string with bash, or a list without a shell. Raises `CommandError` on failure, unless `check=False`."""
+        __tracebackhide__ = True
+        words = ["bash", "-c", command] if isinstance(command, str) else command
+        variables = [f"{name}={value}" for name, value in (env or {}).items()]
+        flags = to_flags({"user": user, "workdir": cwd, "env": variables})
+        stdin = input.encode() if isinstance(input, str) else input
+        ended = self._caller.call(["exec", *flags, self.label, "--", *words], stdin, timeout)
+        result = CommandResult(
+            ended.returncode, ended.stdout.decode(errors="replace"), ended.stderr.decode(errors="replace")
+        )
+        if check and not result:
+            raise CommandError(f"{self.label}: {command!r}", result)
+        return result
+
+    def copy_to(self, source: HostPath, destination: str) -> None:
+        """Copies a file or directory into the guest, like `cp -r`."""
+        self._caller.output("cp", _unambiguous(source), f"{self.label}:{destination}")
+
+    def copy_from(self, source: str, destination: HostPath) -> None:
+        """Copies a file or directory out of the guest, like `cp -r`."""
+        self._caller.output("cp", f"{self.label}:{source}", _unambiguous(destination))
+
+    def wait(
+        self,
+        *,
+        unit: str | None = None,
+        inactive: str | None = None,
+        port: int | None = None,
+        http: int | str | None = None,
+        status: int | None = None,
+        file: str | None = None,
+        socket: str | None = None,
+        command: str | None = None,
+        journal: str | None = None,
+        console: str | None = None,
+        boot_finished: bool = False,
+        timeout: float | None = None,
+    ) -> None:
+        """Waits until all the given conditions hold, by default for two minutes. See `fleetbox wait --help`."""
+        __tracebackhide__ = True
+        options = {
+            "unit": unit,
+            "inactive": inactive,
+            "port": port,
+            "http": http,
+            "status": status,
+            "file": file,
+            "socket": socket,
+            "command": command,
+            "journal": journal,
+            "console": console,
+            "boot_finished": boot_finished,
+            "timeout": None if timeout is None else f"{round(timeout * 1000)}ms",
+        }
+        self._caller.output("wait", self.label, *to_flags(options))
+
+    def forward(self, port: int) -> Address:
+        """Returns an address on this host that leads to the guest's TCP port."""
+        host, _, number = self._caller.output("port", self.label, str(port)).strip().rpartition(":")
+        return Address(host, int(number))
+
+    def reboot(self) -> None:
+        """Reboots the guest, or powers it on after a power cut, and waits until it answers."""
+        self._caller.output("restart", self.label)
+
+    def power_cut(self) -> None:
+        """Cuts the power. With `durable=True` in the marker, the disk also loses its unflushed writes."""
+        self._caller.output("fault", "power-cut", self.label)
+
+    @property
+    def ssh_config(self) -> Path:
+        """An OpenSSH configuration with a host for the label of each of the test's VMs."""
+        # The original is replaced when the teardown begins.
+        copy = self._caller.directory / f"{self.name}.ssh_config"
+        if not copy.exists():
+            copy.write_bytes(Path(self._caller.environment["FLEETBOX_SSH_CONFIG"]).read_bytes())
+        return copy
+
+    def testinfra(self, *, sudo: bool = False) -> Any:
+        """Returns a testinfra host for this VM. It needs the `pytest-testinfra` package and OpenSSH."""
+        import testinfra
+
+        # An emulated guest on a busy host can exceed testinfra's default of 10 s.
+        return testinfra.get_host(f"ssh://{self.name}", ssh_config=str(self.ssh_config), sudo=sudo, timeout=120)
+
+
+class Cluster:
+    """The VMs of a test, by label or position."""
+
+    def __init__(self, caller: Caller) -> None:
+        self._caller = caller
+        self.name = caller.environment["FLEETBOX_CLUSTER"]
+        self._vms = {label: Vm(caller, label) for label in caller.environment["FLEETBOX_VMS"].split()}
+
+    def __repr__(self) -> str:
+        return f"<Cluster {' '.join(self._vms)}>"
+
+    def __getitem__(self, key: str | int) -> Vm:
+        return self._vms[key] if isinstance(key, str) else list(self)[key]
+
+    def __iter__(self) -> Iterator[Vm]:
+        return iter(self._vms.values())
+
+    def __len__(self) -> int:
+        return len(self._vms)
+
+    def partition(self, *groups: Vm | str | Iterable[Vm | str]) -> None:
+        """Blocks the traffic between the groups until `heal`. The test can still reach every VM."""
+        self.fleetbox("net", "partition", "/".join(_labels(group) for group in groups))
+
+    def heal(self) -> None:
+        """Ends all network faults."""
+        self.fleetbox("net", "heal", self.name)
+
+    def fleetbox(self, *arguments: str) -> str:
+        """Runs any other `fleetbox` command, in which labels name the VMs. Returns its standard output."""
+        __tracebackhide__ = True
+        return self._caller.output(*arguments)
+
+
+def _labels(group: Vm | str | Iterable[Vm | str]) -> str:
+    members = [group] if isinstance(group, Vm | str) else group
+    return ",".join(member if isinstance(member, str) else member.label for member in members)
+
+
+def _unambiguous(path: HostPath) -> str:
+    """`cp` would take `a:b` for a guest path, and `-x` for an option."""
+    return os.path.join(".", path)
