@@ -1,15 +1,32 @@
 //! `wait`: waits until conditions hold in each of the named VMs.
 
-use fleetbox::Result;
+use fleetbox::__private::new_error;
 use fleetbox::wait::{self, Condition};
+use fleetbox::{Error, ErrorKind, Result, Vm};
 
 use crate::Outcome;
 use crate::args::test::WaitArgs;
 
 pub(super) async fn run(args: WaitArgs) -> Outcome {
     let condition = condition(&args)?;
-    let wait = |vm: fleetbox::Vm| vm.wait(condition.clone()).within(args.timeout).into_future();
+    let wait = |vm: Vm| {
+        let waiting = vm.wait(condition.clone()).within(args.timeout);
+        async move { waiting.await.map_err(with_timeout_hint) }
+    };
     super::each(&args.machines.names, wait).await
+}
+
+/// The library's hint names a Rust method.
+fn with_timeout_hint(error: Error) -> Error {
+    if error.kind() != ErrorKind::TimedOut {
+        return error;
+    }
+    let message = format!("{error}\n{}", error.detail_text().unwrap_or_default());
+    new_error(
+        error.kind(),
+        message.trim_end().to_owned(),
+        Some("if this host needs more time, raise --timeout"),
+    )
 }
 
 fn condition(args: &WaitArgs) -> Result<Condition> {

@@ -149,7 +149,9 @@ fn wait_and_health_work_outside_a_test() {
     let project = Project::new();
     project.home.up("vm");
     project.run("fleetbox wait vm --any --port 22 --file /never; fleetbox health vm").ok();
-    project.run("fleetbox wait vm --port 22 --file /never --timeout 1s").fails(4, &["/never"]);
+    project
+        .run("fleetbox wait vm --port 22 --file /never --timeout 1s")
+        .fails(4, &["/never", "--timeout"]);
     let ran = project.run(&format!("{OOPS}; fleetbox health vm -o json"));
     assert!(ran.code == 4 && ran.stdout.contains("a.c:7"), "{ran:?}");
     project.run("fleetbox down vm; fleetbox health vm").fails(1, &["not running"]);
