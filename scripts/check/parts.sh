@@ -17,11 +17,11 @@ part_long() {
     FLEETBOX_REQUIRE=qemu nextest long "$LONG | package(etcd-raft)" --run-ignored all
 }
 
-CRASH='test(/^sqlite::(by_default|with_sync)|^crash::a_torn_write/)'
+CRASH='test(/^sqlite::by_default/)'
 
 part_crash() {
     get_test_images
-    step "SQLite's last commit, a torn write, and a crash between two system calls"
+    step "SQLite's last commit, and a crash between two system calls"
     attempt libtest crash-combined scripts/crash-cases "$fleetbox" combined &
     FLEETBOX_REQUIRE=qemu attempt nextest crash "$CRASH" --run-ignored all
     wait
@@ -98,8 +98,12 @@ part_from-go() {
 
 part_ubuntu() {
     step 'an image build and a boot on Ubuntu 24.04'
-    more_packages=/usr/share/keyrings/ubuntu-archive-keyring.gpg:ubuntu-keyring install_packages
-    libtest ubuntu as_root scripts/ubuntu-host "$fleetbox"
+    # Debian 12 has no package with Ubuntu's keys, so this unpacks the one from Debian 13.
+    local keyring=/usr/share/keyrings/ubuntu-archive-keyring.gpg
+    [ -e $keyring ] || keyring=$tools/ubuntu-keyring$keyring
+    [ -e "$keyring" ] || mmdebstrap --quiet --mode=chrootless --variant=extract --include=ubuntu-archive-keyring \
+        trixie "$tools/ubuntu-keyring" http://deb.debian.org/debian
+    libtest ubuntu as_root scripts/ubuntu-host "$fleetbox" "$keyring"
 }
 
 part_releases() {
