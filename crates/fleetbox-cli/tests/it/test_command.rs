@@ -4,6 +4,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
+use crate::home::Home;
 use crate::process::{alive, until};
 use crate::project::{Project, SOON};
 
@@ -183,4 +184,21 @@ fn a_search_finds_the_store_that_acknowledges_during_a_partition() {
     search("sleep 1; false", check).fails(2, &["never exited with code 0"]);
     assert!(search("sleep 1", "true").stderr.contains("cannot detect lost operations"));
     assert_eq!(project.home.rows().len(), 2);
+}
+
+#[test]
+fn a_test_runs_on_a_remote_host() {
+    let project = Project::new();
+    let far = Home::new();
+    let host =
+        format!("--host 'exec:FLEETBOX_HOME={} fleetbox serve --stdio'", far.path().display());
+    let script = r#"fleetbox fault power-cut vm; fleetbox restart vm
+        port=$(fleetbox port vm 22 | cut -d : -f 2)
+        bash -c "head -c 4 </dev/tcp/127.0.0.1/$port"
+        ssh -F "$FLEETBOX_SSH_CONFIG" vm ls prepared"#;
+    let ran = project.test(&format!("{host} --setup 'fleetbox exec vm touch prepared'"), script);
+    assert_eq!(ran.ok(), "SSH-prepared\n");
+    project.test(&host, OOPS).fails(4, &["a.c:7"]);
+    project.test(&format!("{host} --in-network"), "").fails(255, &["fleetbox port"]);
+    assert!(far.rows().is_empty() && project.home.clusters().is_empty());
 }

@@ -58,11 +58,16 @@ impl SearchCommands<'_> {
     async fn workload(&self, fork: &Cluster, history: &History) -> Result<()> {
         let scope = CommandScope::open(fork, self.args.in_network).await?;
         let mut acknowledged = Vec::new();
-        for number in (1..=u64::MAX).take_while(|_| !history.faults_are_over()) {
+        for number in 1..=u64::MAX {
+            // One last operation runs on the healed cluster, so even a very short plan has one.
+            let is_last = history.faults_are_over();
             let mut command = scope.shell(&self.args.workload).await?;
             command.env(variables::OPERATION, number.to_string());
             if scope.run(&mut command).await? == 0 {
                 acknowledged.push(number);
+            }
+            if is_last {
+                break;
             }
         }
         self.acknowledged.replace(acknowledged);
