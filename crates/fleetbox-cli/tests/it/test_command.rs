@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::home::Home;
@@ -201,4 +202,9 @@ fn a_test_runs_on_a_remote_host() {
     project.test(&host, OOPS).fails(4, &["a.c:7"]);
     project.test(&format!("{host} --in-network"), "").fails(255, &["fleetbox port"]);
     assert!(far.rows().is_empty() && project.home.clusters().is_empty());
+    far.assert_no_cluster_within(SOON);
+    // ssh kills its proxy, whose engine would then wait a minute for it to reconnect.
+    for pid in far.processes().into_iter().filter_map(|pid| Pid::from_raw(pid.cast_signed())) {
+        _ = kill_process(pid, Signal::KILL);
+    }
 }
