@@ -30,7 +30,7 @@ fn pages() -> BTreeSet<String> {
     let files = std::fs::read_dir(book()).unwrap();
     files
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
-        .filter(|name| name != "SUMMARY.md")
+        .filter(|name| name != "SUMMARY.md" && Path::new(name).extension() == Some("md".as_ref()))
         .collect()
 }
 
