@@ -5,7 +5,8 @@ use std::future::Future;
 use std::sync::OnceLock;
 
 use tokio::runtime::Handle;
-use tokio::task::JoinSet;
+
+use crate::base::erased::task::TaskSet;
 
 /// The runtime of all background work. The first call starts its thread, which lives as long as the process.
 ///
@@ -22,8 +23,8 @@ pub(crate) fn runtime() -> &'static Handle {
 /// # Panics
 /// As the work does, and for [`runtime`].
 pub(crate) async fn run<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> T {
-    let mut task = JoinSet::new();
-    task.spawn_on(work, runtime());
+    let mut task = TaskSet::new();
+    task.spawn_on(runtime(), work);
     match task.join_next().await {
         Some(Ok(done)) => done,
         Some(Err(e)) if e.is_panic() => std::panic::resume_unwind(e.into_panic()),

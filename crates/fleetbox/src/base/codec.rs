@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::error::{Error, ErrorKind, Result};
 use super::untrusted::console::harmless;
+use crate::base::erased::json;
 
 pub(crate) const HEAD_BYTES: usize = 5;
 pub(crate) const PART_BYTES_MAX: usize = 16 << 20;
@@ -44,11 +45,11 @@ fn check_length(length: usize) -> Result<()> {
 }
 
 pub(crate) fn to_json(message: &impl Serialize) -> Result<Vec<u8>> {
-    Ok(serde_json::to_vec(message).map_err(std::io::Error::from)?)
+    Ok(json::to_vec(message).map_err(std::io::Error::from)?)
 }
 
 pub(crate) fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T> {
-    serde_json::from_slice(text).map_err(|e| malformed(&e))
+    json::from_slice(text).map_err(|e| malformed(&e))
 }
 
 /// Parses a request, and refuses unknown fields at any depth, so that no option is dropped silently.
@@ -85,7 +86,7 @@ fn dropped_field<'a>(sent: &'a Value, understood: &Value) -> Option<&'a str> {
 pub(crate) fn parse_reply<T: DeserializeOwned>(text: &[u8]) -> Result<T> {
     let mut value = parse(text)?;
     escape_controls(&mut value);
-    serde_json::from_value(value).map_err(|e| malformed(&e))
+    json::from_value(&value).map_err(|e| malformed(&e))
 }
 
 fn escape_controls(value: &mut Value) {

@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::untrusted::credentials::without_credentials;
 use crate::base::value::{self, Refused};
@@ -357,7 +358,7 @@ fn settings_of(variables: impl Iterator<Item = (OsString, OsString)>) -> Vec<Set
             Setting { name, value: value.map(|v| without_credentials(&v).into_owned()) }
         })
         .collect();
-    settings.sort_by(|one, other| one.name.cmp(&other.name));
+    settings.order_by(|one, other| one.name.cmp(&other.name));
     settings
 }
 

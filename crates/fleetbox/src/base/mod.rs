@@ -7,6 +7,7 @@ pub(crate) mod base64;
 pub(crate) mod codec;
 pub(crate) mod digest;
 pub(crate) mod env;
+pub(crate) mod erased;
 pub(crate) mod error;
 pub(crate) mod http;
 pub(crate) mod mutex;

@@ -9,6 +9,8 @@ use serde::de::DeserializeOwned;
 use tokio::io::Interest;
 use tokio::net::UnixStream;
 
+use crate::base::erased::json;
+
 /// Far above any real message; a peer that sends more is broken or hostile.
 const LINE_BYTES_MAX: usize = 1024 * 1024;
 
@@ -66,7 +68,7 @@ impl Frames {
         message: &impl Serialize,
         fd: Option<BorrowedFd<'_>>,
     ) -> io::Result<()> {
-        let mut line = serde_json::to_vec(message)?;
+        let mut line = json::to_vec(message)?;
         line.push(b'\n');
         let mut sent = 0;
         while sent < line.len() {
@@ -89,7 +91,7 @@ impl Frames {
         loop {
             if let Some(end) = self.buffer[searched..].iter().position(|b| *b == b'\n') {
                 let line: Vec<u8> = self.buffer.drain(..=searched + end).collect();
-                return serde_json::from_slice(&line)
+                return json::from_slice(&line)
                     .map(Some)
                     .map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e));
             }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 
 use crate::base::env;
+use crate::base::erased::json;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::hardware::Firmware;
 use crate::model::machine::FirmwareKind;
@@ -123,7 +124,7 @@ fn described(dirs: &[&Path], arch: Arch, firmware: Firmware) -> Option<FirmwareF
     }
     descriptions.values().find_map(|path| {
         // An empty file hides others of its name. Descriptions that cannot be parsed are for other machines.
-        usable(&serde_json::from_slice(&std::fs::read(path).ok()?).ok()?, arch, firmware)
+        usable(&json::from_slice(&std::fs::read(path).ok()?).ok()?, arch, firmware)
     })
 }
 

@@ -6,6 +6,7 @@ use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use crate::base::erased::task;
 use crate::base::error::{ErrorKind, Result};
 use crate::base::{background, timeouts};
 use crate::control::client::{Client, Hold};
@@ -23,7 +24,7 @@ impl WatchedHold {
     pub(crate) fn new(hold: Hold, vm: Name, session: &Session) -> Result<Self> {
         let socket = hold.socket()?;
         let _context = background::runtime().enter();
-        let task = tokio::spawn(watch(hold.moved()?, vm, session.downgrade(), None));
+        let task = task::spawn(watch(hold.moved()?, vm, session.downgrade(), None));
         Ok(Self { socket, task: Some(task) })
     }
 
@@ -108,7 +109,7 @@ impl FoundWatch {
         let socket = hold.socket()?;
         self.over.store(false, Ordering::Relaxed);
         let _context = background::runtime().enter();
-        tokio::spawn(watch(hold.moved()?, self.vm.clone(), session, Some(self.over.clone())));
+        task::spawn(watch(hold.moved()?, self.vm.clone(), session, Some(self.over.clone())));
         *watched = Some(WatchedHold { socket, task: None });
         Ok(())
     }

@@ -2,6 +2,7 @@
 
 use futures_util::future::try_join_all;
 
+use crate::base::erased::sort::Sort;
 use crate::base::error::wire::WireError;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::control::client::Client;
@@ -66,7 +67,7 @@ fn readable(paths: &Paths, cluster: &Name) -> Result<Vec<VmRecord>> {
             record => records.push(record?),
         }
     }
-    records.sort_by_key(|record| record.index);
+    records.order_by_key(|record| record.index);
     Ok(records)
 }
 

@@ -29,6 +29,7 @@ use std::time::{Duration, Instant};
 
 use self::warden::{Begun, Opening};
 use crate::base::absent::absent_is_none;
+use crate::base::erased::json;
 use crate::base::error::wire::WireError;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::control::PROTOCOL;
@@ -102,7 +103,7 @@ fn raise_descriptors() {
 }
 
 /// Parses a request after checking its protocol version: a request of another release may have any form.
-fn envelope(said: serde_json::Value) -> Result<Envelope> {
+fn envelope(said: &serde_json::Value) -> Result<Envelope> {
     // The requests of release 0d87953, which has protocol 1, are a part of today's.
     let protocol = said["protocol"].as_u64();
     if let Some(protocol) =
@@ -113,7 +114,7 @@ fn envelope(said: serde_json::Value) -> Result<Envelope> {
             said["version"].as_str().unwrap_or("from another release"),
         ));
     }
-    serde_json::from_value(said).map_err(not_understood)
+    json::from_value(said).map_err(not_understood)
 }
 
 fn not_understood(source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
@@ -140,7 +141,7 @@ fn other_protocol(protocol: u64, version: &str) -> Error {
 
 fn refuse(control: &mut UnixStream, error: &Error) {
     let reply = Reply::Error(WireError::from(error));
-    if let Ok(mut line) = serde_json::to_vec(&reply) {
+    if let Ok(mut line) = json::to_vec(&reply) {
         line.push(b'\n');
         // The caller may be gone. Then nobody reads the reply.
         drop(control.write_all(&line));

@@ -11,6 +11,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::state::HolderState;
 use super::{HolderParts, cleanup, request};
+use crate::base::erased::task;
 use crate::base::error::wire::WireError;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
@@ -46,20 +47,20 @@ pub(super) async fn serve(
     let listener = UnixListener::from_std(listener).map_err(internal)?;
     caller.set_nonblocking(true).map_err(internal)?;
     let mut caller = Frames::new(UnixStream::from_std(caller).map_err(internal)?);
-    tokio::spawn(reap_orphans());
+    task::spawn(reap_orphans());
     let mut life = state.life.subscribe();
     let mut terminate = signal(SignalKind::terminate()).map_err(internal)?;
     // The connection of the process that started this holder holds it from the start.
     if let Some(holding) = state.hold(None) {
         let state = state.clone();
-        tokio::spawn(async move { request::hold(&mut caller, &state, holding).await });
+        task::spawn(async move { request::hold(&mut caller, &state, holding).await });
     }
     log::info!("holds {}", dir.dir().display());
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((socket, _)) => {
-                    tokio::spawn(connection(Frames::new(socket), state.clone()));
+                    task::spawn(connection(Frames::new(socket), state.clone()));
                 }
                 Err(e) => {
                     log::warn!("accept: {e}");
@@ -102,7 +103,7 @@ fn serve_guests(requests: GuestRequests, names: Names, rules: Rules, budgets: &B
         host_proxy: net::HostProxy::from_env(),
     };
     let proxy = Proxy { resolver, budget: budgets.outgoing.clone() };
-    tokio::spawn(net::serve_asks(requests, proxy));
+    task::spawn(net::serve_asks(requests, proxy));
 }
 
 async fn reap_orphans() {
@@ -125,7 +126,7 @@ async fn connection(mut frames: Frames, state: Arc<HolderState>) {
         return;
     }
     let said = match tokio::time::timeout(timeouts::HOLDER_REQUEST, frames.receive()).await {
-        Ok(Ok(Some(said))) => super::envelope(said),
+        Ok(Ok(Some(said))) => super::envelope(&said),
         Ok(Err(e)) => Err(super::not_understood(e)),
         Ok(Ok(None)) | Err(_) => return,
     };

@@ -13,6 +13,7 @@ use std::time::Instant;
 use rustix::process::Pid;
 
 use super::{cleanup, envelope, not_understood, privileges};
+use crate::base::erased::json;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
 use crate::control::message::{Envelope, Request};
@@ -44,8 +45,8 @@ impl Opening {
         let (line, caller) = read_line(control).map_err(|e| {
             Error::new(ErrorKind::HolderUnavailable, "cannot read the first request").source(e)
         })?;
-        let said = serde_json::from_slice(&line).map_err(not_understood)?;
-        match envelope(said)?.request {
+        let said = json::from_slice(&line).map_err(not_understood)?;
+        match envelope(&said)?.request {
             Request::Open { dir, network } => {
                 let dir = ClusterPaths::at(dir);
                 let label = format!("{}{}", dir.link_label(), std::process::id());
@@ -109,7 +110,7 @@ fn start_apart(opening: &Opening, control: &UnixStream) -> io::Result<Pid> {
     let executable = system::process::own_executable();
     let (child, socket) = reexec::spawn(&executable, Role::Holder, &title, log)?;
     let request = Request::Open { dir: opening.dir.dir().to_owned(), network: opening.network };
-    let mut line = serde_json::to_vec(&Envelope::new(request))?;
+    let mut line = json::to_vec(&Envelope::new(request))?;
     line.push(b'\n');
     let sent = fd::send(socket.as_fd(), &line, Some(control.as_fd()))?;
     if sent < line.len() {

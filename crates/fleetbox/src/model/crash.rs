@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, Result};
 use crate::base::words::{Worded, words};
 
@@ -181,7 +182,7 @@ impl CrashState {
                 .map(|(_, piece)| piece),
         );
         kept.retain(|piece| !piece.range.is_empty());
-        kept.sort_by_key(|piece| piece.event);
+        kept.order_by_key(|piece| piece.event);
         kept
     }
 

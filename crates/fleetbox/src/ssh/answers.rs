@@ -6,6 +6,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 
 use super::connection::Connection;
+use crate::base::erased::task;
 
 /// After how many answers in a row without output the output of a command that has ended is complete. An sshd answers
 /// after it has read what the command wrote; the first answers may be older than that.
@@ -33,7 +34,7 @@ impl Answers {
         let connection = connection.clone();
         let (sender, receiver) = mpsc::channel(1);
         self.receiver = Some(receiver);
-        tokio::spawn(async move {
+        task::spawn(async move {
             while connection.handle.send_ping().await.is_ok() && sender.send(()).await.is_ok() {}
         });
     }

@@ -6,6 +6,7 @@ use tokio::sync::oneshot;
 
 use super::command::Terminal;
 use super::session::{Channel, ChannelUse, Lease, Session};
+use crate::base::erased::task;
 use crate::base::error::{Error, ErrorKind, Result};
 
 /// Opens a channel in a task of its own, because russh cannot cancel a request to open one. If the future is dropped,
@@ -17,7 +18,7 @@ pub(super) async fn begin(
 ) -> Result<(Channel, Lease)> {
     let session = session.clone();
     let (sender, begun) = oneshot::channel();
-    tokio::spawn(async move {
+    task::spawn(async move {
         let Err(Ok((mut channel, mut lease))) = sender.send(open(&session, wanted, terminal).await)
         else {
             return;

@@ -31,6 +31,7 @@ use super::session::{ChannelUse, Lease, Session};
 use super::sink::{HeldOutput, Sink};
 use super::{kept, panic};
 use crate::base::background;
+use crate::base::erased::task;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::outcome::output::ExitStatus;
 
@@ -95,19 +96,19 @@ impl RunningCommand {
         let (flag, session) = (lost.clone(), session.clone());
         let written = session.transcript().filter(|_| !request.unwritten);
         let place = written.map(|transcript| transcript.begin(session.vm(), &request.label));
-        background::runtime().spawn(async move {
+        task::spawn_on(background::runtime(), async move {
             let result = match session.dial_keeper().await {
                 Ok(Some(keeper)) => {
                     kept::run(keeper, &session, request, (commands, started_sender), &flag).await
                 }
                 Ok(None) => {
-    let label = request.label.clone();
-    let ended = tokio::select! {
-                        ended = run(&session, request, commands, started_sender, &flag) => ended,
-                        never = panic::watch(&session) => match never {},
-    };
-    ended.map_err(|error| panic::explain(&session, &label, error))
-}
+                    let label = request.label.clone();
+                    let ended = tokio::select! {
+                                        ended = run(&session, request, commands, started_sender, &flag) => ended,
+                                        never = panic::watch(&session) => match never {},
+                    };
+                    ended.map_err(|error| panic::explain(&session, &label, error))
+                }
                 Err(error) => Err(error),
             };
             if let Some(place) = place {
@@ -291,7 +292,7 @@ impl Task<'_> {
                         let write = self.write.clone();
                         // This task must read on: a full connection takes the change only after that. An error means that
                         // the channel is gone, which `read` reports.
-                        tokio::spawn(async move { write.window_change(columns, rows, 0, 0).await });
+                        task::spawn(async move { drop(write.window_change(columns, rows, 0, 0).await) });
                     }
                 },
                 error = &mut too_late => return Some(CommandStop::Failed(error)),

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
-use futures_util::future::{join_all, select_all};
+use futures_util::future::select_all;
 use russh::client;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
@@ -22,6 +22,7 @@ use super::kept::{self, FarKeeper, KeptRequest, KeptWire};
 use super::panic::PanicSource;
 use super::transcript::{Transcript, TranscriptPlace};
 use crate::base::background;
+use crate::base::erased::join::join_all;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 

@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::lock::{self, FileShare, Lock};
 use super::paths::{self, Paths};
+use crate::base::erased::json;
+use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, Result};
 use crate::model::spec::Name;
 use crate::store::optional;
@@ -46,7 +48,7 @@ pub(crate) fn hold(path: &Path, memory_mib: u32, cpus: u32) -> Result<Reservatio
 /// Overwrites the value without emptying the file first, because other processes may read it at the same time. A later
 /// value is never shorter.
 fn write(share: &FileShare, value: &impl Serialize) -> Result<()> {
-    let json = serde_json::to_vec(value).map_err(std::io::Error::other);
+    let json = json::to_vec(value).map_err(std::io::Error::other);
     json.and_then(|json| share.file().write_all_at(&json, 0))
         .map_err(|e| Error::io("write", share.path(), e))
 }
@@ -125,7 +127,7 @@ impl Ledger {
                 promises.push(Promise { cluster, vm, entry: MemoryEntry::read(&path) });
             }
         }
-        queue.sort_by_key(|waiting| waiting.number);
+        queue.order_by_key(|waiting| waiting.number);
         Ok(Self { paths: paths.clone(), promises, queue, _lock: lock })
     }
 

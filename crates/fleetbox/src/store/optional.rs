@@ -11,6 +11,7 @@ use rustix::fs::OFlags;
 use serde::de::DeserializeOwned;
 
 use crate::base::absent::absent_is_none;
+use crate::base::erased::json;
 use crate::base::error::{Error, Result};
 use crate::store::whole::GONE;
 use crate::sys::nofollow;
@@ -21,7 +22,7 @@ const RECORD_BYTES_MAX: u64 = 16 << 20;
 /// The value in a file of JSON that can be made again. A missing or damaged file has none. Records are read by
 /// [`Format::read`](super::format::Format::read).
 pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Option<T> {
-    serde_json::from_slice(&read(path).ok()??).ok()
+    json::from_slice(&read(path).ok()??).ok()
 }
 
 pub(crate) fn remove_file(path: &Path) -> Result<()> {

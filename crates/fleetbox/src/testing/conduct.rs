@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use futures_util::future::try_join_all;
 use tokio::runtime::{Handle, Runtime};
 
 use super::breakpoint::{PauseAt, stand_still};
@@ -24,6 +23,7 @@ use crate::api::health::check::{HealthCheck, health_report};
 use crate::api::vm::Vm;
 use crate::api::vm::info::State;
 use crate::base::env;
+use crate::base::erased::join::try_join_all;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::{HostPool, now};
 use crate::testing::bundle::{self, TestRecord};

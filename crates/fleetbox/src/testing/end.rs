@@ -3,12 +3,11 @@
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use tokio::task::JoinSet;
-
 use super::breakpoint::stood_still;
 use super::machines::Fleet;
 use crate::api::vm::Vm;
 use crate::base::background;
+use crate::base::erased::task::TaskSet;
 use crate::base::error::Result;
 use crate::model::spec::Name;
 
@@ -18,7 +17,7 @@ const TEST_BODY_YIELD: Duration = Duration::from_secs(10);
 /// Destroys the machines concurrently.
 pub(super) async fn destroy(vms: Vec<Vm>) -> Result<()> {
     let ends = vms.into_iter().map(|vm| async move { vm.destroy().await });
-    ends.collect::<JoinSet<_>>().join_all().await.into_iter().collect()
+    ends.collect::<TaskSet<_>>().join_all().await.into_iter().collect()
 }
 
 /// The time limit of a body. The time at breakpoints does not count.

@@ -19,6 +19,7 @@ use crate::api::derive::key;
 use crate::api::snapshot::Snapshot;
 use crate::base::digest::Sha256;
 use crate::base::env;
+use crate::base::erased::json;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::ProgressSink;
 use crate::engine::answer::Leased;
@@ -87,7 +88,7 @@ impl SetupKey {
     /// A note that an earlier test has left for the family.
     pub(super) fn note<T: DeserializeOwned>(&self, file: SetupFile) -> Result<Option<T>> {
         let note = now(self.engine.setup_note(FileWord(self.family.clone()), file))?;
-        Ok(note.and_then(|note| serde_json::from_value(note).ok()))
+        Ok(note.and_then(|note| json::from_value(&note).ok()))
     }
 
     pub(super) fn write_note(&self, file: SetupFile, note: Value) -> Result<()> {

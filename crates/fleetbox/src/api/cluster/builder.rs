@@ -6,12 +6,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
-
 use super::Cluster;
 use crate::api::host::Host;
 use crate::api::vm::Vm;
 use crate::api::vm::builder::VmBuilder;
+use crate::base::erased::join::try_join_all;
 use crate::base::error::{Error, Result};
 use crate::base::progress::Progress;
 use crate::engine::Engine;

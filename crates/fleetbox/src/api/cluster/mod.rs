@@ -15,8 +15,6 @@ mod snapshot;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use futures_util::future::join_all;
-
 pub use self::builder::ClusterBuilder;
 use self::builder::Template;
 pub use self::fault_plan::{
@@ -26,6 +24,8 @@ pub use self::fault_plan::{
 pub use self::link::Link;
 use crate::api::vm::Vm;
 use crate::api::vm::builder::VmBuilder;
+use crate::base::erased::join::join_all;
+use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::timeouts;
@@ -226,7 +226,7 @@ impl Cluster {
         }
         members.vms.retain(|known| known.name() != vm.name());
         members.vms.push(vm.clone());
-        members.vms.sort_by_key(Vm::index);
+        members.vms.order_by_key(Vm::index);
         Ok(vm)
     }
 

@@ -1,9 +1,8 @@
 //! Owns cutting the power of several members at once.
 
-use futures_util::future::try_join_all;
-
 use super::Cluster;
 use crate::api::vm::Vm;
+use crate::base::erased::join::try_join_all;
 use crate::base::error::Result;
 
 impl Cluster {

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use super::DeriveStep;
 use crate::base::digest::Sha256;
+use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::text::hex;
 use crate::model::spec::Arch;
@@ -103,7 +104,7 @@ fn add_tree(hash: &mut Sha256, dir: &Path, add_file: AddFile) -> Result<()> {
     let read = std::fs::read_dir(dir).map_err(|e| Error::io("list", dir, e))?;
     let mut entries =
         read.collect::<std::io::Result<Vec<_>>>().map_err(|e| Error::io("list", dir, e))?;
-    entries.sort_by_key(std::fs::DirEntry::file_name);
+    entries.order_by_key(std::fs::DirEntry::file_name);
     for entry in entries {
         let path = entry.path();
         let metadata = path.symlink_metadata().map_err(|e| Error::io("read", &path, e))?;

@@ -11,6 +11,7 @@ use super::scan::HealthScan;
 use super::{Ailment, Finding, HEALTH_ANSWER, HealthMark};
 use crate::api::vm::Vm;
 use crate::api::vm::info::State;
+use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 
@@ -157,7 +158,7 @@ pub fn fails_kernel_check(finding: &Finding) -> bool {
 /// An indented list of the findings with their traces, kernel failures first. Its length is bounded.
 pub fn health_report(findings: &[Finding]) -> String {
     let mut sorted: Vec<_> = findings.iter().collect();
-    sorted.sort_by_key(|finding| !finding.is_kernel_failure());
+    sorted.order_by_key(|finding| !finding.is_kernel_failure());
     let mut lines = Vec::new();
     let mut traces = 0;
     for finding in sorted.into_iter().take(FINDINGS_SHOWN) {

@@ -24,9 +24,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use regex_lite::Regex;
-use tokio::task::JoinSet;
 
 use crate::api::vm::Vm;
+use crate::base::erased::task::TaskSet;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::timeouts;
@@ -403,7 +403,7 @@ impl Condition {
 /// Waits for all conditions at the same time or, if `all` is false, for the first that holds.
 async fn join(conditions: &[Condition], vm: &Vm, seen: &LastSeen, all: bool) -> Result<()> {
     let own: Vec<LastSeen> = conditions.iter().map(|_| LastSeen::default()).collect();
-    let mut waits = JoinSet::new();
+    let mut waits = TaskSet::new();
     for (condition, own) in conditions.iter().cloned().zip(own.iter().cloned()) {
         let vm = vm.clone();
         waits.spawn(async move {

@@ -3,6 +3,7 @@
 use std::os::fd::BorrowedFd;
 
 use super::{Client, about, accepted, died, unexpected};
+use crate::base::erased::task;
 use crate::base::error::{ErrorKind, Result};
 use crate::control::frame::Frames;
 use crate::control::message::{Outage, Reply, Request};
@@ -17,7 +18,7 @@ impl Client {
         let request = Request::Lend { vm: vm.clone(), ports: ports.to_vec() };
         match self.begin_lasting(request, None).await {
             Ok((_, mut frames)) => {
-                drop(tokio::spawn(async move { frames.receive::<Reply>().await }));
+                task::spawn(async move { drop(frames.receive::<Reply>().await) });
             }
             // The holder of an earlier release only knows the ports in the boot plan.
             Err(e) if e.kind() == ErrorKind::ProtocolMismatch => {

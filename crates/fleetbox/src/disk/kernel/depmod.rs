@@ -8,6 +8,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::{given, modules};
+use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, Result};
 use crate::base::work::Cancel;
 use crate::store::optional;
@@ -156,7 +157,7 @@ fn normal(alias: &str) -> String {
 /// A radix tree in version 2.1 of the format that kmod's `libkmod-index.c` describes.
 fn index(mut rows: IndexRows) -> Vec<u8> {
     rows.retain(|(key, _)| key.is_ascii() && key.len() <= 1000);
-    rows.sort_by(|a, b| a.0.cmp(&b.0));
+    rows.order_by(|a, b| a.0.cmp(&b.0));
     let mut file = [0xb007_f457_u32, 0x2_0001, 0].map(u32::to_be_bytes).concat();
     let root = node(&mut file, &rows, 0);
     file[8..12].copy_from_slice(&root.to_be_bytes());

@@ -9,6 +9,7 @@ use super::filesystem::{EXT4, ImageVolume, kind_of, unreadable};
 use super::grub::GrubMenu;
 use super::partition::{self, Partition};
 use super::unbootable;
+use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, Result};
 
 /// The boot files that were found. Their paths are on the file system `boot`.
@@ -174,8 +175,8 @@ fn bls_entry(file_system: &ImageVolume<'_>, menus: &[GrubMenu]) -> Option<BootEn
     ["/boot/loader/entries", "/loader/entries"].iter().find_map(|dir| {
         let mut names = file_system.names(dir);
         names.retain(|name| Path::new(name).extension().is_some_and(|e| e == "conf"));
-        names.sort_by(|a, b| entry::compare_versions(b, a));
-        names.sort_by_key(|name| !is_default(name));
+        names.order_by(|a, b| entry::compare_versions(b, a));
+        names.order_by_key(|name| !is_default(name));
         names
             .iter()
             .filter_map(|name| entry::from_bls(&file_system.text(&format!("{dir}/{name}"))?))
@@ -215,7 +216,7 @@ fn newest_kernel(file_system: &ImageVolume<'_>) -> Option<BootEntry> {
                 || name.starts_with("Image-"))
                 && !name.contains("rescue")
         });
-        names.sort_by(|a, b| entry::compare_versions(b, a));
+        names.order_by(|a, b| entry::compare_versions(b, a));
         let kernel = names
             .into_iter()
             .map(|name| format!("{dir}/{name}"))

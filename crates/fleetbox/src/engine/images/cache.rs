@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::unusable::{self, UnusableImage};
 use crate::base::digest::Sha256;
+use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::ProgressSink;
 use crate::base::text::hex;
@@ -367,7 +368,7 @@ fn slots<'a>(paths: &Paths, prefix: &'a str) -> impl Iterator<Item = Slot> + use
 fn scan(paths: &Paths, prefix: &str) -> Vec<(Slot, ImageRecord)> {
     let mut found: Vec<_> =
         slots(paths, prefix).filter_map(|slot| slot.load().map(|record| (slot, record))).collect();
-    found.sort_by(|(_, a), (_, b)| (&a.reference, &b.snapshot).cmp(&(&b.reference, &a.snapshot)));
+    found.order_by(|(_, a), (_, b)| (&a.reference, &b.snapshot).cmp(&(&b.reference, &a.snapshot)));
     found
 }
 

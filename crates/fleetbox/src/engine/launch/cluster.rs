@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
-use futures_util::future::join_all;
 use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
 
 use super::admission;
 use super::context::{Launch, Siblings};
 use super::destroy::{destroy, stop};
 use super::start::{naming, run};
 use super::trail::Trail;
+use crate::base::erased::join::join_all;
+use crate::base::erased::task::TaskSet;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::Listeners;
 use crate::base::timeouts;
@@ -111,7 +111,7 @@ fn boots_at_once(restored: bool) -> usize {
 
 /// The members whose start has begun, and those that are up, by their positions in the plan.
 struct MemberStarts {
-    starts: JoinSet<(usize, Result<Launched>)>,
+    starts: TaskSet<(usize, Result<Launched>)>,
     up: BTreeMap<usize, Launched>,
 }
 
@@ -128,7 +128,7 @@ impl MemberStarts {
         let restored = launches.iter().all(|launch| launch.request.origin != Origin::Boot);
         let boots = boots.unwrap_or_else(|| boots_at_once(restored)).clamp(1, MEMBERS_MAX);
         let room = Arc::new(Semaphore::new(boots));
-        let mut starts = JoinSet::new();
+        let mut starts = TaskSet::new();
         for (place, mut launch) in launches.into_iter().enumerate() {
             // The first look at a turn joins the queue, so the members boot in the order of the plan.
             let waits = !ran.contains(&launch.request.name);

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use serde_json::{Value, json};
 
 use super::context::Launch;
+use crate::base::erased::json;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::egress::Egress;
 use crate::model::record::VmRecord;
@@ -88,7 +89,7 @@ fn is_within(inner: &Egress, outer: &Egress) -> bool {
 
 /// Each setting by its name in the record, such as `kernel.initrd`.
 fn settings(spec: &VmSpec) -> BTreeMap<String, Value> {
-    let mut all: BTreeMap<String, Value> = serde_json::from_value(json!(spec)).unwrap_or_default();
+    let mut all: BTreeMap<String, Value> = json::from_value(&json!(spec)).unwrap_or_default();
     let groups = [
         ("kernel", json!(spec.kernel)),
         ("hardware", json!(spec.hardware)),

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::sources::Sources;
 use crate::base::backoff::Backoff;
+use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::untrusted::console;
@@ -135,7 +136,7 @@ pub(super) fn all_mounts(spec: &VmSpec) -> Vec<Mount> {
         live.map(|(place, live)| Mount { serial: live.tag(place), path: live.guest.clone() }),
     );
     // A live mount may need one of the kernel's modules.
-    mounts.sort_by_key(|mount| (mount.path != MODULES, mount.path.clone()));
+    mounts.order_by_key(|mount| (mount.path != MODULES, mount.path.clone()));
     mounts
 }
 

@@ -4,9 +4,8 @@ use std::fmt;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
-
 use super::{HostPool, OnHost, PoolHost, PoolMember};
+use crate::base::erased::join::join_all;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::engine::handle::Engine;

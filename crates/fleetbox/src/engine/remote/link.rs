@@ -23,6 +23,7 @@ use super::stream::{self, ServerWord, StreamPart, StreamReader, StreamWriter, br
 use super::transport::runtime;
 use crate::base::codec::{garbled, parse_reply};
 use crate::base::env;
+use crate::base::erased::task;
 use crate::base::error::wire::WireError;
 use crate::base::error::{Blame, Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
@@ -202,7 +203,7 @@ impl HostLink {
             let link = self.clone();
             let (state, watched) = watch::channel(LinkState::Connecting);
             self.activity.restart_clock();
-            runtime().spawn(async move {
+            task::spawn_on(runtime(), async move {
                 let Err(error) = link.run(&state).await;
                 state.send_replace(LinkState::Down(Box::new((&link.about(error)).into())));
             });

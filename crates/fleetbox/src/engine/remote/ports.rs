@@ -8,13 +8,14 @@ use std::task::Poll;
 
 use serde::{Deserialize, Serialize};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::AbortHandle;
 
 use super::link::{HostLink, OpenStream};
 use super::stream::{StreamPart, StreamReader, StreamWriter};
 use super::transport::{self, on_link};
 use super::{RemoteEngine, pump, relay};
 use crate::base::codec::{garbled, parse};
+use crate::base::erased::task::{self, TaskSet};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::progress::Listeners;
@@ -107,13 +108,13 @@ async fn forward(
     let mut hold = hold?;
     let own = link.clone();
     let address = listener.local_addr()?;
-    let task = tokio::spawn(async move {
+    let task = task::spawn(async move {
         loop {
             tokio::select! {
                 accepted = listener.accept() => match accepted {
                     Ok((socket, _)) => {
                         let other = target.socket(vm.clone());
-                        tokio::spawn(join(own.clone(), Some(socket), other));
+                        task::spawn(join(own.clone(), Some(socket), other));
                     }
                     Err(_) => tokio::time::sleep(timeouts::ACCEPT_PAUSE).await,
                 },
@@ -172,7 +173,7 @@ pub(super) async fn lend(link: &Arc<HostLink>, port: u16) -> Result<()> {
     let link = link.clone();
     let stand_in = parse(&link.answer(&mut reader, &Listeners::default()).await?)?;
     unpoisoned(&link.ports).lent.insert(port, stand_in);
-    transport::runtime().spawn(async move {
+    task::spawn_on(transport::runtime(), async move {
         drop(lent(&link, port, &mut reader, &mut writer).await);
         unpoisoned(&link.ports).lent.remove(&port);
     });
@@ -187,7 +188,7 @@ async fn lent(
 ) -> Result<()> {
     let loopbacks =
         [SocketAddr::from((Ipv4Addr::LOCALHOST, port)), (Ipv6Addr::LOCALHOST, port).into()];
-    let mut connections = JoinSet::new();
+    let mut connections = TaskSet::new();
     // One socket for each source port in the guest, the most recently used first.
     let mut sources = Vec::<([u8; 2], UdpSocket)>::new();
     let mut datagram = vec![0; 1 << 16];

@@ -14,6 +14,7 @@ use super::link::{HostLink, OpenStream};
 use super::stream::{ServerWord, StreamPart, StreamReader, StreamWriter};
 use super::{pump, transport};
 use crate::base::codec::{garbled, parse_reply};
+use crate::base::erased::task;
 use crate::base::error::Result;
 use crate::control::client::Client;
 use crate::control::frame::Frames;
@@ -37,11 +38,12 @@ pub(in crate::engine) fn client(link: &Arc<HostLink>, cluster: &Name) -> Client 
     let tunnel = move |socket| {
         let link = link.clone();
         let cluster = cluster.clone();
-        transport::runtime().spawn(async move {
-            let mut frames = Frames::new(UnixStream::from_std(socket)?);
-            match stand_in(&link, cluster, &mut frames).await {
-                Ok(()) => Ok(()),
-                Err(error) => frames.send(&Reply::Error((&error).into()), None).await,
+        task::spawn_on(transport::runtime(), async move {
+            // The caller sees either failure as a closed connection.
+            let Ok(socket) = UnixStream::from_std(socket) else { return };
+            let mut frames = Frames::new(socket);
+            if let Err(error) = stand_in(&link, cluster, &mut frames).await {
+                drop(frames.send(&Reply::Error((&error).into()), None).await);
             }
         });
     };

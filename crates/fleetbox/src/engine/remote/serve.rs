@@ -1,11 +1,11 @@
 //! Owns the dispatcher: a local engine behind one byte stream. Whoever has that stream has the rights of this process.
 
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::task::JoinSet;
 
 use super::stream::{self, ServerWord, StreamReader, StreamWriter, broken};
 use super::{blob, login, ports, relay};
 use crate::base::codec::garbled;
+use crate::base::erased::task::TaskSet;
 use crate::base::error::Result;
 use crate::base::progress::{Listeners, ProgressSink};
 use crate::engine::calls::EngineCall;
@@ -31,7 +31,7 @@ pub(super) async fn serve(
         // A caller drops streams all the time, which a web server would take for an attack.
         .max_pending_accept_reset_streams(stream::STREAMS_MAX as usize)
         .max_local_error_reset_streams(None);
-    let mut tasks = JoinSet::new();
+    let mut tasks = TaskSet::new();
     let accepted = async {
         let mut connection = settings.handshake(io).await?;
         while let Some((request, mut response)) = connection.accept().await.transpose()? {

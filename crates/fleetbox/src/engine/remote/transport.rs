@@ -8,10 +8,11 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Join};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::runtime::Handle;
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinHandle;
 
 use super::activity::LinkActivity;
 use super::terminal;
+use crate::base::erased::task::TaskSet;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::{background, env};
@@ -153,7 +154,7 @@ pub(in crate::engine) async fn on_link<T: Send + 'static>(
     work: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
     // Unlike a `JoinHandle`, a set aborts its task when it is dropped.
-    let mut task = JoinSet::new();
-    task.spawn_on(work, runtime());
+    let mut task = TaskSet::new();
+    task.spawn_on(runtime(), work);
     task.join_all().await.remove(0)
 }

@@ -7,6 +7,7 @@ use std::path::Path;
 use serde_json::json;
 
 use crate::base::digest::Sha256;
+use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, Result};
 use crate::base::text::hex;
 use crate::holder::backend;
@@ -78,7 +79,7 @@ fn machine(plan: &BootPlan) -> Result<String> {
         ..disk.clone()
     };
     let mut disks: Vec<_> = plan.disks.iter().map(without_files).collect();
-    disks.sort_by_key(|disk| disk.placed.slots.clone());
+    disks.order_by_key(|disk| disk.placed.slots.clone());
     let plan = BootPlan {
         disks,
         boot,

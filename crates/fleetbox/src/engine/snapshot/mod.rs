@@ -15,6 +15,7 @@ use rustix::fs::OFlags;
 pub(crate) use self::save::{
     SaveSource, link_into_member, restore_fixtures, save, save_disk, save_named,
 };
+use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::text::nearest;
 use crate::base::{env, timeouts};
@@ -173,7 +174,7 @@ pub(crate) fn keep_within_budget(paths: &Paths, made: &Path) -> Result<()> {
     }
     let layers = layer::kept(paths).into_iter();
     kept.extend(layers.map(|(dir, used, may_go)| (used, dir, may_go, ReplaceableEntry::Layer)));
-    kept.sort_by_key(|(used, ..)| std::cmp::Reverse(*used));
+    kept.order_by_key(|(used, ..)| std::cmp::Reverse(*used));
     let (mut seen, mut bytes) = (HashSet::new(), 0);
     for (_, dir, may_go, kind) in kept {
         bytes += disk_bytes(&dir, &mut seen)?;

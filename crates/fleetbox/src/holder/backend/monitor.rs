@@ -15,6 +15,7 @@ use tokio::task::JoinHandle;
 
 use super::server::{self, DeviceServer, ServerNotRun};
 use super::{BootPlan, exit, noise};
+use crate::base::erased::task;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
 use crate::base::untrusted::console;
@@ -95,13 +96,13 @@ impl Monitor {
         };
         super::confine::of(plan, &program, directory, memory)?.apply(&mut command);
         let mut child = Command::from(command).kill_on_drop(true).spawn()?;
-        let copy = |errors| tokio::spawn(noise::copy_without(noise, errors, log));
+        let copy = |errors| task::spawn(noise::copy_without(noise, errors, log));
         let copy = child.stderr.take().map(copy);
         let (kill, kill_asked) = mpsc::channel(1);
         let (ended_sender, ended) = watch::channel(None);
         let (resets_sender, resets) = watch::channel(0);
         let (events_sender, events) = mpsc::unbounded_channel();
-        tokio::spawn(reap((child, copy), servers, kill_asked, events, ended_sender, resets_sender));
+        task::spawn(reap((child, copy), servers, kill_asked, events, ended_sender, resets_sender));
         Ok((Self { kill, ended, resets }, events_sender))
     }
 
@@ -329,7 +330,7 @@ pub(super) fn sync(file: &Path) -> io::Result<()> {
 pub(super) async fn in_background<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+    task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
 /// With less free space than this, a failed save is taken for a full disk: a monitor whose memory file finds no space

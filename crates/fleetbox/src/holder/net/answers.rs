@@ -15,6 +15,7 @@ use super::gateway::{Asker, GatewayAnswer, Given, Wanted, is_name_server};
 use super::network::GuestRequests;
 use super::switch::AnswerSender;
 use super::upstream::Transport;
+use crate::base::erased::task;
 use crate::model::address;
 use crate::sys::fd::stream_pair;
 use crate::sys::system::sockets::report_errors;
@@ -32,7 +33,7 @@ pub(crate) async fn serve(requests: GuestRequests, proxy: Proxy) {
             ask: ask.asker,
             member: ask.member,
         };
-        tokio::spawn(async move {
+        task::spawn(async move {
             match ask.wanted {
                 Wanted::Names(query) => served.names(&query).await,
                 Wanted::Stream if is_name_server(ask.asker.flow.other) => {

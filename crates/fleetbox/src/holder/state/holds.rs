@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::{HolderState, Member, Phase};
+use crate::base::erased::task;
 use crate::base::error::{Error, Result};
 use crate::model::spec::Name;
 use crate::model::timeline::TimelineEvent;
@@ -62,7 +63,7 @@ impl HolderState {
         self.kill_if_let_go(vm);
         if matches!(self.lock().members.get(vm), Some(Member { phase: Phase::Ended(_), .. })) {
             let (state, vm) = (self.clone(), vm.clone());
-            tokio::spawn(async move { state.remove_if_done(&vm).await });
+            task::spawn(async move { state.remove_if_done(&vm).await });
         }
     }
 
@@ -84,7 +85,7 @@ impl HolderState {
         };
         log::info!("nobody holds {vm} any more");
         self.note(Some(vm), TimelineEvent::LetGo);
-        tokio::spawn(async move {
+        task::spawn(async move {
             if let Err(e) = machine.kill().await {
                 log::warn!("kill a machine that nobody holds: {}", e.report());
             }

@@ -38,6 +38,7 @@ pub(super) use self::holds::Holding;
 use self::holds::Life;
 use super::cleanup;
 use crate::base::digest::Sha256;
+use crate::base::erased::task;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::control::message::{HolderStatus, MemberEnded, MemberStatus};
@@ -325,7 +326,7 @@ impl HolderState {
                 member.plan.vmm_log.clone(),
                 self.dir.holder_log(),
             ];
-            tokio::spawn(growth::keep_bounded(files, ended.clone()));
+            task::spawn(growth::keep_bounded(files, ended.clone()));
             member.phase = Phase::Running(machine);
         }
         // This wakes those who wait for the end of the boot.
@@ -333,7 +334,7 @@ impl HolderState {
         self.set_addresses(vm, true);
         log::info!("{vm} runs");
         let (state, vm) = (self.clone(), vm.clone());
-        tokio::spawn(async move {
+        task::spawn(async move {
             let why = loop {
                 let end = async {
                     let why = ended.wait_for(Option::is_some).await;

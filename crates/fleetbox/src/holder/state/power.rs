@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
 
 use super::HolderState;
+use crate::base::erased::task::TaskSet;
 use crate::base::error::{ErrorKind, Result};
 use crate::holder::backend::contract::Machine;
 use crate::model::spec::Name;
@@ -126,7 +127,7 @@ impl HolderState {
 
     /// Kills all machines at the same time.
     pub(in crate::holder) async fn kill_all(&self) {
-        let mut kills = tokio::task::JoinSet::new();
+        let mut kills = TaskSet::new();
         for (_, machine) in self.running_machines() {
             kills.spawn(async move { machine.kill().await });
         }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use tokio::net::{TcpListener, TcpStream};
 
 use super::{Forward, HolderState, Member};
+use crate::base::erased::task;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::control::message::SocketKind;
 use crate::holder::net::{
@@ -124,7 +125,7 @@ impl HolderState {
         let listener = TcpListener::bind(listen).await.map_err(busy)?;
         let address = listener.local_addr().map_err(busy)?;
         let carried = relay_all(listener, self.network.clone(), to, self.incoming.clone());
-        let task = tokio::spawn(carried).abort_handle();
+        let task = task::spawn(carried).abort_handle();
         if let Some(member) = self.lock().members.get_mut(vm)
             && let Some(old) = member.forwards.insert(way, Forward { address, task })
         {
@@ -138,7 +139,7 @@ async fn relay_all(listener: TcpListener, network: Network, to: SocketAddrV4, bu
     loop {
         let (mut host, _, share) = budget.accept(&listener, Some(*to.ip())).await;
         let network = network.clone();
-        tokio::spawn(async move {
+        task::spawn(async move {
             if let Err(e) = relay(&mut host, &network, to).await {
                 log::debug!("forward to {to}: {e}");
             }

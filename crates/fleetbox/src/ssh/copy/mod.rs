@@ -52,6 +52,7 @@ use super::output;
 use super::running::{CommandEnd, CommandRequest, Control, RunningCommand};
 use super::session::Session;
 use super::sink::Sink;
+use crate::base::erased::task;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::{background, timeouts};
 
@@ -186,7 +187,7 @@ fn partly(error: Error, kind: CopyKind, place: &str) -> Error {
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
     let died = |e| Error::new(ErrorKind::Internal, "the copy thread died").source(e);
-    tokio::task::spawn_blocking(work).await.map_err(died)
+    task::spawn_blocking(work).await.map_err(died)
 }
 
 /// Writes to a stream of the background runtime. It blocks, so it is used on a thread of its own.

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use super::TestRecord;
 use super::gather::Evidence;
+use crate::base::erased::sort::Sort;
 use crate::base::untrusted::console::harmless;
 use crate::base::untrusted::credentials::without_credentials;
 use crate::base::words::words;
@@ -68,7 +69,7 @@ pub(super) fn all(record: &TestRecord, evidence: &[Evidence]) -> Vec<BundleEvent
     events.extend(evidence.iter().filter_map(|member| {
         Some(finding(&member.vm, format!("the boot failed: {}", member.boot.as_ref()?.cause?)))
     }));
-    events.sort_by_key(|event| event.at);
+    events.order_by_key(|event| event.at);
     events
 }
 
@@ -113,7 +114,7 @@ fn done(record: &TestRecord) -> Vec<BundleEvent> {
     clusters.dedup();
     // The holder knows the members by their names, of which one may begin another.
     let mut members: Vec<_> = record.members.iter().collect();
-    members.sort_by_key(|vm| std::cmp::Reverse(vm.name().len()));
+    members.order_by_key(|vm| std::cmp::Reverse(vm.name().len()));
     let labelled =
         |text: String| members.iter().fold(text, |text, vm| text.replace(vm.name(), vm.label()));
     let mut events = Vec::new();

@@ -11,6 +11,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use super::DISK;
 use super::files::FileChange;
 use crate::api::vm::Vm;
+use crate::base::erased::json;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::crash::FindingRecord;
 use crate::model::disk::Disk;
@@ -131,7 +132,7 @@ impl GuestAgent {
     }
 
     pub(super) async fn send(&mut self, request: &impl Serialize) -> Result<()> {
-        let mut line = serde_json::to_vec(request).map_err(std::io::Error::from)?;
+        let mut line = json::to_vec(request).map_err(std::io::Error::from)?;
         line.push(b'\n');
         let input = self.child.stdin.as_mut().ok_or_else(ended)?;
         input.write_all(&line).await.map_err(|e| ended().source(e))
@@ -148,7 +149,7 @@ impl GuestAgent {
         if line.is_empty() {
             return Err(ended());
         }
-        serde_json::from_slice(&line).map_err(|e| invalid_answer().source(e))
+        json::from_slice(&line).map_err(|e| invalid_answer().source(e))
     }
 
     async fn answer<T: DeserializeOwned>(&mut self) -> Result<T> {
@@ -166,9 +167,7 @@ impl GuestAgent {
 impl AgentMessage {
     pub(super) fn into_answer<T: DeserializeOwned>(self) -> Result<T> {
         match self {
-            Self::Done(value) => {
-                serde_json::from_value(value).map_err(|e| invalid_answer().source(e))
-            }
+            Self::Done(value) => json::from_value(&value).map_err(|e| invalid_answer().source(e)),
             Self::Failed(why) => Err(Error::new(ErrorKind::CommandFailed, format!("{why:.2000}"))),
             Self::Broken(why) => {
                 Err(Error::new(ErrorKind::Internal, "the crash test's agent failed")

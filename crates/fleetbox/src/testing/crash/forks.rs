@@ -7,7 +7,6 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use serde::Deserialize;
 
 use super::agent::{AGENT_TIMEOUT, AgentRequest, GuestAgent};
@@ -16,6 +15,7 @@ use super::saved::SavedSetup;
 use super::{CrashCheck, CrashFailure, shell};
 use crate::api::health::check::{HealthCheck, health_report};
 use crate::api::vm::Vm;
+use crate::base::erased::join::join_all;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::untrusted::console::{KERNEL_PANIC, harmless};
 use crate::model::crash::{CrashModel, CrashState};

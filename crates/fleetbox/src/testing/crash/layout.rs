@@ -4,6 +4,8 @@ use std::ops::Range;
 
 use serde::Deserialize;
 
+use crate::base::erased::sort::Sort;
+
 /// Ranges beyond this count as file data, which only costs more states.
 const RANGES_MAX: usize = 4096;
 
@@ -21,7 +23,7 @@ impl DiskLayout {
     pub(super) fn sorted(mut self) -> Self {
         for ranges in [&mut self.journal, &mut self.metadata] {
             ranges.truncate(RANGES_MAX);
-            ranges.sort_by_key(|range| range.start);
+            ranges.order_by_key(|range| range.start);
         }
         self
     }

@@ -7,7 +7,6 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
 use std::time::Instant;
 
-use futures_util::future::try_join_all;
 use tokio::sync::watch;
 
 use super::controls::NegativeControl;
@@ -17,6 +16,8 @@ use super::order::{StatePriority, priorities};
 use super::record::WorkloadRun;
 use super::states::{PowerCut, StateRules};
 use super::{CrashFailure, CrashReport, CrashTest, CrashWarning, ModelCoverage, UnrepeatedFailure};
+use crate::base::erased::join::try_join_all;
+use crate::base::erased::sort::Sort;
 use crate::base::error::Result;
 use crate::model::crash::{CrashModel, CrashState};
 
@@ -100,9 +101,9 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
                 priorities(run.model, &run.events, &found.cuts).into_iter().zip(found.cuts);
             let mut chosen: Vec<_> =
                 ranked.map(|(priority, cut)| SearchCase { run: index, cut, priority }).collect();
-            chosen.sort_by_key(|case| case.priority);
+            chosen.order_by_key(|case| case.priority);
             chosen.truncate(states_max);
-            chosen.sort_by_key(|case| case.cut.point);
+            chosen.order_by_key(|case| case.cut.point);
             cases.extend(chosen);
         }
         let statuses = RefCell::new(vec![CaseStatus::Open; cases.len()]);
@@ -187,7 +188,7 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
                     && self.cases[*index].cut.point < failed.cut.point
             });
         } else {
-            open.sort_by_key(|index| self.cases[*index].priority);
+            open.order_by_key(|index| self.cases[*index].priority);
         }
         open.truncate(self.test.states_max.saturating_sub(self.begun_states.get()));
         open.into()

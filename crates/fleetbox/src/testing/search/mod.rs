@@ -6,7 +6,7 @@ mod smaller;
 use std::fmt;
 use std::time::{Duration, Instant};
 
-use futures_util::future::{LocalBoxFuture, try_join_all};
+use futures_util::future::LocalBoxFuture;
 
 pub use self::history::{History, Operation};
 use super::machines::sealed::Take;
@@ -18,6 +18,7 @@ use crate::api::health::Finding;
 use crate::api::health::check::{AllowedHealth, HealthCheck, health_report};
 use crate::api::snapshot::Snapshot;
 use crate::api::vm::Vm;
+use crate::base::erased::join::try_join_all;
 use crate::base::error::{Error, Result};
 use crate::model::record::SavedMember;
 

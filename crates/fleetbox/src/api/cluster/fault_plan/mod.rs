@@ -14,6 +14,7 @@ pub use self::draw::FaultPlanBuilder;
 pub use self::run::{PlanEvent, PlanOutcome, PlanReport};
 use super::link;
 use crate::api::vm::{JUMP_MS_MAX, disk};
+use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, Result};
 use crate::base::timeouts;
 use crate::base::words::words;
@@ -306,7 +307,7 @@ impl FaultPlan {
             let message = format!("a fault plan can contain at most {STEPS_MAX} faults");
             return Err(Error::refused(message, "remove some faults"));
         }
-        steps.sort_by_key(|step| step.at);
+        steps.order_by_key(|step| step.at);
         for step in &steps {
             check(step)?;
         }

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard, watch};
 use tokio::time::{Instant, sleep_until};
 
@@ -13,6 +12,7 @@ use super::clock::PlanClock;
 use super::{FaultPlan, PlanKind, PlanStep, PlannedFault, suffer};
 use crate::api::cluster::Cluster;
 use crate::api::vm::Vm;
+use crate::base::erased::join::join_all;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
 use crate::control::client::Hold;

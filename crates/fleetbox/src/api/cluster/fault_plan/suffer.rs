@@ -1,13 +1,12 @@
 //! Owns causing and healing a single planned fault. Dropping an [`ActivePlanFault`] also heals the fault, as far as
 //! that is possible without waiting. It must not know when a fault begins or ends.
 
-use futures_util::future::{join_all, try_join_all};
-
 use super::PlannedFault;
 use super::clock::PlanClock;
 use crate::api::cluster::{Cluster, Link};
 use crate::api::fault::FaultGuard;
 use crate::api::vm::Vm;
+use crate::base::erased::join::{join_all, try_join_all};
 use crate::base::error::Result;
 use crate::control::client::OutageHold;
 use crate::control::message::Outage;

@@ -7,6 +7,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use super::{FaultPlan, PlanKind, PlanStep, PlannedFault, STEPS_MAX};
+use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, Result};
 use crate::base::value::{Refused, jump_ms, kbit_per_s, share, time_or_zero};
 use crate::base::words::Worded;
@@ -149,7 +150,7 @@ impl FaultPlan {
         if steps.is_empty() {
             return Err(bad(format!("{name} has no steps")));
         }
-        steps.sort_by_key(|(step, _)| step.at);
+        steps.order_by_key(|(step, _)| step.at);
         let (steps, lines): (Vec<_>, Vec<_>) = steps.into_iter().unzip();
         super::check_together(&steps).map_err(|(place, error)| at_line(lines[place], error))?;
         Ok(Self { seed, steps })

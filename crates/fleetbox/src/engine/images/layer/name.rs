@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::{FORMAT, Layer, all, dir, keys, touch_key};
+use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::disk::image::CachedImage;
 use crate::engine::images::alias::check_alias;
@@ -155,7 +156,7 @@ pub(in crate::engine::images) fn unusable_names(paths: &Paths) -> Vec<UnusableIm
 
 pub(super) fn names(paths: &Paths) -> Vec<LayerName> {
     let mut names: Vec<_> = records(paths).filter_map(|record| read_name(&record).ok()?).collect();
-    names.sort_by(|a, b| a.name.cmp(&b.name));
+    names.order_by(|a, b| a.name.cmp(&b.name));
     names
 }
 

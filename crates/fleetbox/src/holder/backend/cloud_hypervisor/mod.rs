@@ -21,6 +21,7 @@ use tokio::sync::watch;
 use self::api::Api;
 use super::monitor::{self, MachineEvent, MachineEvents, Monitor};
 use super::{BootPlan, Machine};
+use crate::base::erased::task;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::holder::backend::contract::{EndWatch, MachineFuture, SaveBarrier, SaveOutcome};
 use crate::holder::net::Network;
@@ -72,7 +73,7 @@ pub(crate) async fn boot(
     let (monitor, told) =
         Monitor::spawn(plan, &arguments, memory, fds).map_err(|e| monitor::not_run(plan, e))?;
     let (runs_sender, mut runs) = watch::channel(false);
-    tokio::spawn(read_events(events, runs_sender, told));
+    task::spawn(read_events(events, runs_sender, told));
     // The events end when the monitor exits.
     let said = async { runs.wait_for(|it| *it).await.map(|_| ()) };
     let outcome = match tokio::time::timeout(CLOUD_HYPERVISOR_BOOTED, said).await {

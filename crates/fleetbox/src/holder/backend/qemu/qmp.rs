@@ -13,6 +13,7 @@ use tokio::net::UnixStream;
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::sync::{broadcast, oneshot};
 
+use crate::base::erased::task;
 use crate::base::mutex::unpoisoned;
 use crate::holder::backend::monitor::{MachineEvent, MachineEvents};
 use crate::sys;
@@ -61,7 +62,7 @@ impl Qmp {
         let waiting = WaitingReplies::default();
         let events = broadcast::channel(EVENTS_KEPT).0;
         let weak = events.downgrade();
-        tokio::spawn(read_all(reader, waiting.clone(), told, events));
+        task::spawn(read_all(reader, waiting.clone(), told, events));
         let qmp = Self { writer: tokio::sync::Mutex::new(writer), waiting, events: weak };
         qmp.execute("qmp_capabilities").await?;
         Ok(qmp)

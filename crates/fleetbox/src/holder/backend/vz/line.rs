@@ -7,6 +7,7 @@ use std::os::unix::net::UnixStream;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::driver::Framework;
+use crate::base::erased::task;
 use crate::base::timeouts;
 use crate::base::untrusted::console::harmless;
 use crate::control::frame::Frames;
@@ -28,7 +29,7 @@ impl MonitorLine {
         let frames = Frames::new(tokio::net::UnixStream::from_std(socket)?);
         let (calls, mut asked) = mpsc::unbounded_channel();
         let (stops, stopped) = watch::channel(false);
-        tokio::spawn(async move {
+        task::spawn(async move {
             let mut waiting = None;
             let Err(why) = converse(frames, &mut asked, &mut waiting, events, stops).await else {
                 return;

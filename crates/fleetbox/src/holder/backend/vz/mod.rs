@@ -27,6 +27,7 @@ use super::block::GuestDisk;
 use super::contract::{EndWatch, MachineFuture, SaveBarrier, SaveOutcome};
 use super::monitor::{self, Monitor};
 use super::{BootPlan, Machine};
+use crate::base::erased::task::{self, TaskSet};
 use crate::base::error::Result;
 use crate::base::timeouts;
 use crate::model::impairment::DiskImpairment;
@@ -90,7 +91,7 @@ fn spawn(plan: &BootPlan, disk: Arc<GuestDisk>, ports: Vec<OwnedFd>) -> io::Resu
     let running = Arc::new(VzMonitor { process, driver, resets: watch::Sender::new(0) });
     let (end, ended) = watch::channel(None);
     let (watched, closed) = (Arc::downgrade(&running), disk.clone());
-    tokio::spawn(async move {
+    task::spawn(async move {
         let why = follow(console, exited, stopped, watched).await;
         close(closed).await;
         end.send_replace(Some(why));
@@ -106,7 +107,7 @@ async fn follow(
     mut stopped: watch::Receiver<bool>,
     running: Weak<VzMonitor>,
 ) -> String {
-    let mut acting = tokio::task::JoinSet::new();
+    let mut acting = TaskSet::new();
     loop {
         let is_idle = acting.is_empty() && running.strong_count() > 0;
         let reboots = tokio::select! {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::frame::{Peer, Way, peer};
 use super::stage::{LinkStage, StagePlan};
+use crate::base::erased::sort::Sort;
 
 /// The bytes that one relay keeps at most; a guest that sends faster than its link loses the rest.
 const BYTES_MAX: usize = 32 * 1024 * 1024;
@@ -51,7 +52,7 @@ impl Queue {
     /// Changes the stages. A stage that stays keeps its state. A frame under way leaves its present stage at the time
     /// that was set.
     pub(crate) fn set(&mut self, mut plans: Vec<StagePlan>) {
-        plans.sort_by_key(|plan| plan.id);
+        plans.order_by_key(|plan| plan.id);
         let mut old: HashMap<u64, LinkStage> =
             self.stages.drain(..).map(|stage| (stage.plan.id, stage)).collect();
         self.stages = plans

@@ -16,6 +16,7 @@ use tokio::task::AbortHandle;
 use super::device::BlockDevice;
 use super::protocol;
 use crate::base::absent::absent_is_none;
+use crate::base::erased::task;
 use crate::base::mutex::unpoisoned;
 use crate::disk::qcow2::WritableChain;
 use crate::model::impairment::DiskImpairment;
@@ -57,7 +58,7 @@ impl GuestDisk {
             impaired: Condvar::new(),
         });
         let (served, vm) = (shared.clone(), plan.vm.clone());
-        let listening = tokio::spawn(async move {
+        let listening = task::spawn(async move {
             let Err(e) = listen(&listener, &served, size_bytes).await;
             log::warn!("the disk of {vm} accepts no more connections: {e}");
         });

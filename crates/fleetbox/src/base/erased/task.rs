@@ -1,0 +1,115 @@
+//! Spawns tokio tasks of a few boxed types, instead of one type for each future.
+
+use std::any::Any;
+use std::marker::PhantomData;
+
+use futures_util::future::BoxFuture;
+use tokio::runtime::Handle;
+use tokio::task::{JoinError, JoinHandle, JoinSet};
+
+type AnyOutput = Box<dyn Any + Send>;
+
+/// Like `tokio::spawn`.
+pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+    spawn_on(&Handle::current(), task)
+}
+
+pub(crate) fn spawn_on(
+    runtime: &Handle,
+    task: impl Future<Output = ()> + Send + 'static,
+) -> JoinHandle<()> {
+    let task: BoxFuture<'static, ()> = Box::pin(task);
+    runtime.spawn(task)
+}
+
+/// Like `tokio::task::spawn_blocking`. The work starts at once, and continues if the future is dropped.
+pub(crate) fn spawn_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> impl Future<Output = Result<T, JoinError>> {
+    let work: Box<dyn FnOnce() -> AnyOutput + Send> = Box::new(|| Box::new(work()));
+    typed_output(tokio::task::spawn_blocking(work))
+}
+
+async fn typed_output<T: 'static>(task: JoinHandle<AnyOutput>) -> Result<T, JoinError> {
+    Ok(typed(task.await?))
+}
+
+fn typed<T: 'static>(output: AnyOutput) -> T {
+    let Ok(output) = output.downcast() else { unreachable!("the task was spawned with this type") };
+    *output
+}
+
+/// Like `JoinSet`: dropping it aborts its tasks.
+pub(crate) struct TaskSet<T> {
+    tasks: JoinSet<AnyOutput>,
+    output: PhantomData<fn() -> T>,
+}
+
+impl<T: Send + 'static> TaskSet<T> {
+    pub(crate) fn new() -> Self {
+        Self { tasks: JoinSet::new(), output: PhantomData }
+    }
+
+    pub(crate) fn spawn(&mut self, task: impl Future<Output = T> + Send + 'static) {
+        self.spawn_on(&Handle::current(), task);
+    }
+
+    pub(crate) fn spawn_on(
+        &mut self,
+        runtime: &Handle,
+        task: impl Future<Output = T> + Send + 'static,
+    ) {
+        self.tasks.spawn_on(with_any_output(Box::pin(task)), runtime);
+    }
+
+    /// This is cancel safe.
+    pub(crate) async fn join_next(&mut self) -> Option<Result<T, JoinError>> {
+        Some(self.tasks.join_next().await?.map(typed))
+    }
+
+    pub(crate) fn try_join_next(&mut self) -> Option<Result<T, JoinError>> {
+        Some(self.tasks.try_join_next()?.map(typed))
+    }
+
+    /// Returns the outputs in the order in which the tasks end. A task's panic is resumed.
+    pub(crate) async fn join_all(self) -> Vec<T> {
+        let mut outputs = Vec::new();
+        for output in self.tasks.join_all().await {
+            outputs.push(typed(output));
+        }
+        outputs
+    }
+
+    pub(crate) fn abort_all(&mut self) {
+        self.tasks.abort_all();
+    }
+
+    /// Aborts the tasks, and waits until they have ended.
+    pub(crate) async fn shutdown(&mut self) {
+        self.tasks.shutdown().await;
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.tasks.len()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.tasks.is_empty()
+    }
+}
+
+impl<T: Send + 'static, F: Future<Output = T> + Send + 'static> FromIterator<F> for TaskSet<T> {
+    fn from_iter<I: IntoIterator<Item = F>>(tasks: I) -> Self {
+        let mut set = Self::new();
+        for task in tasks {
+            set.spawn(task);
+        }
+        set
+    }
+}
+
+fn with_any_output<T: Send + 'static>(
+    task: BoxFuture<'static, T>,
+) -> BoxFuture<'static, AnyOutput> {
+    Box::pin(async { Box::new(task.await) as AnyOutput })
+}
