@@ -22,3 +22,18 @@ impl Sha256 {
         self.0.finish().as_ref().to_vec()
     }
 }
+
+/// The CRC-32 of gzip and GPT. Disk names that guests have stored are derived from it.
+pub(crate) fn crc32(bytes: &[u8]) -> u32 {
+    let mut crc = flate2::Crc::new();
+    crc.update(bytes);
+    crc.sum()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_crc_has_the_check_value_of_iso_hdlc() {
+        assert_eq!(super::crc32(b"123456789"), 0xcbf4_3926);
+    }
+}

@@ -1,5 +1,5 @@
-//! Owns calling the host's own libdeflate and libzstd. In a build without optimisation they are several times as fast as the
-//! copies that cargo has compiled.
+//! Calls the host's own libdeflate and libzstd, if it has them. libdeflate is faster than flate2 in any build. libzstd
+//! only pays in an unoptimized build, where it is several times as fast as the copy that cargo has compiled.
 
 use std::ffi::{CStr, c_int, c_void};
 use std::mem::transmute;
@@ -36,6 +36,9 @@ impl HostDecoder {
     }
 
     pub(crate) fn zstd() -> Option<Self> {
+        if !cfg!(unoptimised) {
+            return None;
+        }
         Self::load(
             c"libzstd.so.1",
             [c"ZSTD_createDCtx", c"ZSTD_freeDCtx", c"ZSTD_decompressDCtx"],
@@ -45,7 +48,7 @@ impl HostDecoder {
 
     fn load(library: &CStr, names: [&CStr; 3], is_zstd: bool) -> Option<Self> {
         // macOS would also look in the current directory.
-        if !cfg!(all(unoptimised, target_os = "linux")) {
+        if !cfg!(target_os = "linux") {
             return None;
         }
         // SAFETY: the names are C strings, the library is never closed, and the number in its name fixes the signatures.

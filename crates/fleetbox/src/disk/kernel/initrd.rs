@@ -3,14 +3,14 @@
 
 use std::io::Read;
 
+use crate::disk::content::Packing;
+
 /// The maximum size of an unpacked initrd, in bytes. A larger one stays packed: a guest has an unpacked initrd in its
 /// memory twice for a moment, and small guests must still boot. This also limits the memory that is taken here.
 pub(super) const BYTES_MAX: usize = 128 << 20;
 /// The maximum window of a zstd stream: 32 MiB, more than any tool that makes initrds uses.
 const ZSTD_WINDOW_LOG_MAX: u32 = 25;
-/// The maximum compression ratio of deflate.
-const DEFLATE_RATIO_MAX: usize = 1032;
-const GZIP: [u8; 4] = [0x1f, 0x8b, 8, 0];
+const GZIP: [u8; 3] = [0x1f, 0x8b, 8];
 const ZSTD: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
 /// The unpacked initrd, if it is one gzip or zstd stream of a cpio archive, possibly after an uncompressed archive with
@@ -29,37 +29,18 @@ pub(super) fn unpacked(initrd: &[u8]) -> Option<Vec<u8>> {
 
 /// Appends the unpacked data, if everything together has no more than [`BYTES_MAX`].
 fn inflate(packed: &[u8], content: &mut Vec<u8>) -> Option<()> {
-    let magic = packed.first_chunk::<4>()?;
-    let early = content.len();
-    if magic[..3] == GZIP[..3] {
-        let length = gzip_length(packed)?;
-        if length > BYTES_MAX - early.min(BYTES_MAX) {
-            return None;
-        }
-        content.resize(early + length, 0);
-        let archive = &mut content[early..];
-        let mut inflater = libdeflater::Decompressor::new();
-        // Only the first member is unpacked. If that works without the last byte, there are further members.
-        if inflater.gzip_decompress(&packed[..packed.len() - 1], archive).is_ok() {
-            return None;
-        }
-        let written = inflater.gzip_decompress(packed, archive).ok()?;
-        return (written == length).then_some(());
-    }
-    if *magic == ZSTD {
+    let decoder: Box<dyn Read> = if packed.starts_with(&GZIP) {
+        Packing::Gzip.unpacked(packed).ok()?
+    } else if packed.starts_with(&ZSTD) {
         let mut decoder = zstd::stream::read::Decoder::with_buffer(packed).ok()?;
         decoder.window_log_max(ZSTD_WINDOW_LOG_MAX).ok()?;
-        let room = BYTES_MAX - early.min(BYTES_MAX);
-        decoder.take(room as u64 + 1).read_to_end(content).ok()?;
-        return (content.len() <= BYTES_MAX).then_some(());
-    }
-    None
-}
-
-/// The unpacked length that the last member of a gzip stream claims, unless that length is impossible.
-fn gzip_length(packed: &[u8]) -> Option<usize> {
-    let length = u32::from_le_bytes(*packed.last_chunk::<4>()?) as usize;
-    (length <= packed.len().saturating_mul(DEFLATE_RATIO_MAX)).then_some(length)
+        Box::new(decoder)
+    } else {
+        return None;
+    };
+    let room = BYTES_MAX.saturating_sub(content.len());
+    decoder.take(room as u64 + 1).read_to_end(content).ok()?;
+    (content.len() <= BYTES_MAX).then_some(())
 }
 
 /// The two magic numbers of the format "newc", without and with checksums.
@@ -113,10 +94,9 @@ mod tests {
     }
 
     fn gzip(bytes: &[u8]) -> Vec<u8> {
-        let mut packer = libdeflater::Compressor::new(libdeflater::CompressionLvl::default());
-        let mut packed = vec![0; packer.gzip_compress_bound(bytes.len())];
-        let length = packer.gzip_compress(bytes, &mut packed).unwrap();
-        packed.truncate(length);
+        let mut packed = Vec::new();
+        let mut encoder = flate2::read::GzEncoder::new(bytes, flate2::Compression::fast());
+        encoder.read_to_end(&mut packed).unwrap();
         packed
     }
 
@@ -134,6 +114,13 @@ mod tests {
     }
 
     #[test]
+    fn every_gzip_member_is_unpacked() {
+        let archives = [cpio("init", b"x"), cpio("more", b"y")];
+        let packed = [gzip(&archives[0]), gzip(&archives[1])].concat();
+        assert_eq!(unpacked(&packed).unwrap(), archives.concat());
+    }
+
+    #[test]
     fn what_is_not_understood_is_left_alone() {
         let archive = cpio("init", b"x");
         let packed = gzip(&archive);
@@ -146,7 +133,8 @@ mod tests {
             cut,
             &gzip(b"no archive"),
             &bomb,
-            &[&packed[..], &packed].concat(),
+            // The second archive must not get lost.
+            &[&packed[..], &archive].concat(),
         ];
         for (i, case) in cases.into_iter().enumerate() {
             assert_eq!(unpacked(case), None, "case {i}");

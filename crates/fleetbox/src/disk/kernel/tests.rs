@@ -134,10 +134,9 @@ async fn grubs_default_wins_and_its_arguments_are_kept() {
 async fn a_gzipped_arm_kernel_is_unpacked() {
     let dir = tempfile::tempdir().unwrap();
     let kernel = kernel(Arch::Aarch64);
-    let mut packer = libdeflater::Compressor::new(libdeflater::CompressionLvl::default());
-    let mut packed = vec![0; packer.gzip_compress_bound(kernel.len())];
-    let length = packer.gzip_compress(&kernel, &mut packed).unwrap();
-    let files: &[(&str, &[u8])] = &[("boot/vmlinuz-6", &packed[..length])];
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    encoder.write_all(&kernel).unwrap();
+    let files: &[(&str, &[u8])] = &[("boot/vmlinuz-6", &encoder.finish().unwrap())];
     let Some(image) = image(dir.path(), Arch::Aarch64, files) else { return };
     let found = taken_out(dir.path(), &image).await.unwrap();
     assert_eq!(std::fs::read(&found.kernel).unwrap(), kernel);
@@ -221,9 +220,8 @@ async fn flipped_bits_in_a_file_system_never_panic() {
 
 /// Unpacks an image of `testdata`.
 fn hostile_image(dir: &Path, name: &str, packed: &[u8]) -> CachedImage {
-    let mut bytes = vec![0; 1 << 20];
-    let mut inflater = libdeflater::Decompressor::new();
-    assert_eq!(inflater.gzip_decompress(packed, &mut bytes).unwrap(), bytes.len());
+    let mut bytes = Vec::new();
+    std::io::copy(&mut flate2::bufread::GzDecoder::new(packed), &mut bytes).unwrap();
     let path = dir.join(name);
     std::fs::write(&path, bytes).unwrap();
     CachedImage {

@@ -1,7 +1,7 @@
 //! Owns getting the bytes of one cluster: reading them as they are, or decompressing them to exactly one cluster. It
 //! must not write anything.
 
-use libdeflater::Decompressor;
+use flate2::{Decompress, FlushDecompress, Status};
 use zstd::zstd_safe;
 
 use super::QcowSource;
@@ -17,7 +17,7 @@ pub(super) struct Inflater {
 }
 
 enum ClusterDecoder {
-    Deflate(Decompressor),
+    Deflate(Decompress),
     Zstd(zstd_safe::DCtx<'static>),
 }
 
@@ -25,7 +25,7 @@ impl Inflater {
     pub(super) fn new(compression: Compression) -> Self {
         let (engine, host) = match compression {
             Compression::Deflate => {
-                (ClusterDecoder::Deflate(Decompressor::new()), HostDecoder::deflate())
+                (ClusterDecoder::Deflate(Decompress::new(false)), HostDecoder::deflate())
             }
             Compression::Zstd => {
                 (ClusterDecoder::Zstd(zstd_safe::DCtx::create()), HostDecoder::zstd())
@@ -49,7 +49,7 @@ impl Inflater {
         let mut decode = |input: &[u8], output: &mut [u8]| match (&mut self.host, &mut self.engine)
         {
             (Some(host), _) => host.decode(input, output),
-            (None, ClusterDecoder::Deflate(own)) => own.deflate_decompress(input, output).ok(),
+            (None, ClusterDecoder::Deflate(own)) => deflate_stream(own, input, output),
             (None, ClusterDecoder::Zstd(own)) => own.decompress(output, input).ok(),
         };
         let filled = if is_zstd {
@@ -62,6 +62,13 @@ impl Inflater {
         }
         Err(source.damaged("compressed data does not decompress to a cluster"))
     }
+}
+
+/// Returns the number of bytes written, or `None` if the stream is damaged or does not fit.
+fn deflate_stream(decoder: &mut Decompress, input: &[u8], cluster: &mut [u8]) -> Option<usize> {
+    decoder.reset(false);
+    let status = decoder.decompress(input, cluster, FlushDecompress::Finish).ok()?;
+    (status == Status::StreamEnd).then(|| decoder.total_out() as usize)
 }
 
 /// Decompresses one frame after another until the cluster is full, and returns the number of bytes written. The input
@@ -83,4 +90,29 @@ fn zstd_frames(
         filled += written;
     }
     filled
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+
+    use super::*;
+
+    /// Most hosts have libdeflate, so the tests of whole images do not reach this decoder.
+    #[test]
+    fn without_libdeflate_a_stream_must_fit_its_cluster() {
+        let content: Vec<u8> = (0..4096_u32).map(|at| (at % 251) as u8).collect();
+        let mut stream = Vec::new();
+        let mut encoder =
+            flate2::read::DeflateEncoder::new(&content[..], flate2::Compression::fast());
+        encoder.read_to_end(&mut stream).unwrap();
+        let padded = [&stream[..], &[0; 100]].concat();
+
+        let mut decoder = Decompress::new(false);
+        let mut cluster = vec![0; content.len()];
+        assert_eq!(deflate_stream(&mut decoder, &stream[..stream.len() / 2], &mut cluster), None);
+        assert_eq!(deflate_stream(&mut decoder, &padded, &mut cluster[..4000]), None);
+        assert_eq!(deflate_stream(&mut decoder, &padded, &mut cluster), Some(content.len()));
+        assert_eq!(cluster, content);
+    }
 }

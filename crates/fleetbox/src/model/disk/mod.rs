@@ -192,7 +192,7 @@ impl Disk {
 
     /// The first digit 3 marks a name that was assigned locally (SPC-4, "NAA designator format").
     pub(crate) fn world_wide_name(&self) -> u64 {
-        let sum = || crc::Crc::<u32>::new(&crc::CRC_32_ISO_HDLC).checksum(self.serial.as_bytes());
+        let sum = || crate::base::digest::crc32(self.serial.as_bytes());
         self.wwn.unwrap_or_else(|| 3 << 60 | u64::from(sum()))
     }
 

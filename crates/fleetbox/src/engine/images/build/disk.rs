@@ -5,8 +5,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use crc::{CRC_32_ISO_HDLC, Crc};
-
+use crate::base::digest::crc32;
 use crate::base::error::{Error, Result};
 use crate::sys::random::{self, Uuid};
 
@@ -105,7 +104,6 @@ impl PartitionTable {
     }
 
     fn header(&self, own: u64, other: u64, entries_at: u64, entries: &[u8]) -> Vec<u8> {
-        let crc = Crc::<u32>::new(&CRC_32_ISO_HDLC);
         let first_usable = 2 + Self::ENTRIES_SECTORS;
         let last_usable = self.sectors - 2 - Self::ENTRIES_SECTORS;
         let mut header = b"EFI PART\0\0\x01\0".to_vec();
@@ -114,9 +112,9 @@ impl PartitionTable {
         header.extend([own, other, first_usable, last_usable].map(u64::to_le_bytes).as_flattened());
         header.extend(self.disk.mixed().0);
         header.extend(entries_at.to_le_bytes());
-        let sizes = [Self::ENTRIES, Self::ENTRY_BYTES, crc.checksum(entries)];
+        let sizes = [Self::ENTRIES, Self::ENTRY_BYTES, crc32(entries)];
         header.extend(sizes.map(u32::to_le_bytes).as_flattened());
-        let sum = crc.checksum(&header);
+        let sum = crc32(&header);
         header[16..20].copy_from_slice(&sum.to_le_bytes());
         header.resize(SECTOR_BYTES as usize, 0);
         header

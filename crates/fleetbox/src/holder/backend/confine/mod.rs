@@ -323,8 +323,7 @@ fn monitor_user(plan: &BootPlan) -> Option<ChildUser> {
         return Some(ChildUser { uid: NOBODY, gid: NOBODY, groups });
     }
     // The id is the same at each start, and most likely differs between machines.
-    let number =
-        crc::Crc::<u32>::new(&crc::CRC_32_ISO_HDLC).checksum(plan.disk.as_os_str().as_bytes());
+    let number = crate::base::digest::crc32(plan.disk.as_os_str().as_bytes());
     Some(ChildUser { uid: FIRST_UID + number % UIDS, gid: GID, groups })
 }
 
