@@ -22,7 +22,7 @@ fn on_a_mac(line: &str, has_compiler: bool) -> (Option<i32>, String) {
     stub("uname", "[ \"$1\" = -m ] && echo arm64 || echo Darwin");
     stub("cc", &has_compiler.to_string());
     stub("cargo", &format!("echo '{{\"target_directory\":\"{}\"}}'", dir.path().display()));
-    stub("release/fleetbox", "[ \"$2\" != \"$FAILS\" ]");
+    stub("quick/fleetbox", "[ \"$2\" != \"$FAILS\" ]");
     stub(
         "python3",
         "[ \"$1\" != scripts/check/count.py ] || { ! cat \"$2/failed-steps\" && exit \"$3\"; }",
