@@ -5,6 +5,7 @@
 #![expect(unsafe_code, reason = "the one place for it")]
 
 pub(crate) mod at_exit;
+pub(crate) mod checksum;
 pub(crate) mod fd;
 pub(crate) mod holes;
 pub(crate) mod host_library;

@@ -19,6 +19,7 @@ mod names;
 mod network;
 #[cfg(not(target_os = "linux"))]
 mod no_kernel;
+mod offload;
 mod pcapng;
 mod port;
 mod switch;

@@ -2,6 +2,8 @@
 //! `linux/virtio_net.h`): it says which checksum is missing, and how a large segment is to be split. It must not do any
 //! I/O.
 
+use crate::sys::checksum;
+
 pub(crate) const VNET_HEADER_BYTES: usize = 10;
 /// `VIRTIO_NET_HDR_F_NEEDS_CSUM`, `VIRTIO_NET_HDR_F_DATA_VALID`.
 const NEEDS_CHECKSUM: u8 = 1;
@@ -25,11 +27,16 @@ impl VnetHeader {
         self.0[0] & (NEEDS_CHECKSUM | IS_VALID) != 0
     }
 
+    /// The payload size of the segments that the frame must be split into, if it must be.
+    pub(crate) fn segment_bytes(self) -> Option<usize> {
+        (self.0[1] != 0).then(|| u16::from_ne_bytes([self.0[4], self.0[5]]).into())
+    }
+
     /// Does the kernel's part for a frame that no kernel sees.
     pub(crate) fn fill_checksum(self, frame: &mut [u8]) {
         if self.0[0] == NEEDS_CHECKSUM {
             let segment = &mut frame[usize::from(u16::from_ne_bytes([self.0[6], self.0[7]]))..];
-            let checksum = !sum(&[segment], 0);
+            let checksum = !checksum::sum(segment, 0);
             segment[TCP_CHECKSUM..][..2].copy_from_slice(&checksum.to_be_bytes());
         }
     }
@@ -66,27 +73,6 @@ impl VnetHeader {
 
 /// The sum of the parts, and of the protocol and the length of a TCP segment.
 pub(crate) fn sum_of_tcp(parts: &[&[u8]], length: usize) -> u16 {
-    sum(parts, u64::from(TCP) + length as u64)
-}
-
-/// The sum of RFC 1071.
-#[expect(clippy::cast_lossless, reason = "a loop without calls is fast without optimisation, too")]
-fn sum(parts: &[&[u8]], mut low: u64) -> u16 {
-    let mut high = 0;
-    for mut bytes in parts.iter().copied() {
-        while let &[a, b, c, d, e, f, g, h, ref rest @ ..] = bytes {
-            high += a as u64 + c as u64 + e as u64 + g as u64;
-            low += b as u64 + d as u64 + f as u64 + h as u64;
-            bytes = rest;
-        }
-        for pair in bytes.chunks(2) {
-            high += pair[0] as u64;
-            low += *pair.get(1).unwrap_or(&0) as u64;
-        }
-    }
-    let mut sum = (high << 8) + low;
-    while sum > 0xffff {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    sum as u16
+    let start = checksum::sum(&[], u64::from(TCP) + length as u64);
+    parts.iter().fold(start, |sum, part| checksum::sum(part, sum.into()))
 }

@@ -148,8 +148,8 @@ impl Gateway {
         }
     }
 
-    /// Takes in a frame that a member sent to the gateway or to all. `is_checked` says that the kernel vouches for the
-    /// checksum of what it carries.
+    /// Takes in a frame that a member sent to the gateway or to all. `is_checked` says that the kernel or the switch
+    /// has verified the checksum of what it carries.
     pub(crate) fn take(
         &mut self,
         now: Duration,
@@ -337,8 +337,10 @@ pub(crate) fn fuzz(data: &[u8]) {
         gateway.serve(now, &mut out);
         for frame in out.frames.drain(..) {
             assert!(frame.port <= 2, "there is no other guest");
-            assert!(link.is_bridge || frame.bytes.len() <= ETHERNET_BYTES + MTU);
+            let longest = frame.header.segment_bytes().unwrap_or(frame.bytes.len());
+            assert!(longest <= ETHERNET_BYTES + MTU);
         }
+        out.extra_frames = 0;
         rest = more;
     }
     gateway.forget(1);

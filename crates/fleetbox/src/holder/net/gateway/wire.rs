@@ -17,7 +17,7 @@ use crate::holder::net::vnet::VnetHeader;
 
 /// The most frames that are sent before anything else is done.
 const BURST: usize = 256;
-/// The largest packet that a bridge of the kernel takes to split it itself.
+/// The largest packet that the stack sends, for a kernel bridge or the switch to split.
 const SEGMENT_BYTES_MAX: usize = 65_000;
 const HOP_LIMIT: u8 = 64;
 pub(super) const ETHERNET_BYTES: usize = 14;
@@ -30,7 +30,7 @@ const TYPE_IPV6: [u8; 2] = [0x86, 0xdd];
 pub(crate) struct SentFrame {
     /// The port of the guest that it is for.
     pub port: u32,
-    /// What a bridge of the kernel is to do with it.
+    /// How it must be split, and what else a kernel bridge is to do with it.
     pub header: VnetHeader,
     pub bytes: Vec<u8>,
 }
@@ -39,6 +39,8 @@ pub(crate) struct SentFrame {
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     pub frames: Vec<SentFrame>,
+    /// How many more frames there will be once the switch has split the large ones.
+    pub extra_frames: usize,
     /// Ports that take no more now. With [`BRIDGE`] no guest does.
     pub full: BTreeSet<u32>,
     /// Buffers of frames that were sent.
@@ -58,7 +60,9 @@ impl Outbox {
 
     /// Whether the port takes nothing more until these frames are sent.
     pub(super) fn is_full(&self, port: u32) -> bool {
-        self.frames.len() >= BURST || self.full.contains(&port) || self.full.contains(&BRIDGE)
+        self.frames.len() + self.extra_frames >= BURST
+            || self.full.contains(&port)
+            || self.full.contains(&BRIDGE)
     }
 
     /// Adds a frame with `bytes` after the Ethernet header, which `fill` writes.
@@ -159,10 +163,8 @@ impl Device for Wire<'_> {
         // What comes in was checked before.
         capabilities.checksum.ipv4 = Checksum::Tx;
         capabilities.checksum.tcp = Checksum::None;
-        if self.link.is_bridge {
-            // smoltcp 0.14 drops IPv6 packets above the MTU, also those that are to be split.
-            capabilities.segmentation.tcpv4 = NonZeroUsize::new(SEGMENT_BYTES_MAX);
-        }
+        // smoltcp 0.14 drops IPv6 packets above the MTU, also those that are to be split.
+        capabilities.segmentation.tcpv4 = NonZeroUsize::new(SEGMENT_BYTES_MAX);
         capabilities
     }
 }
@@ -179,7 +181,10 @@ impl TxToken for Room<'_> {
         if let Some(frame) = self.out.frames.last_mut() {
             frame.header = VnetHeader::of_tcp(&mut frame.bytes, self.segment_bytes);
             if !self.is_bridge {
-                std::mem::take(&mut frame.header).fill_checksum(&mut frame.bytes);
+                match frame.header.segment_bytes() {
+                    Some(segment_bytes) => self.out.extra_frames += len / segment_bytes,
+                    None => std::mem::take(&mut frame.header).fill_checksum(&mut frame.bytes),
+                }
             }
         }
         filled

@@ -19,6 +19,7 @@ use crate::holder::net::gateway::{
     Ask, BRIDGE, FIRST_TOKEN, FlowKey, Gateway, GatewayLink, Hop, Outbox, SentFrame,
 };
 use crate::holder::net::impairment::Way;
+use crate::holder::net::offload::{SegmentMerger, split_segment};
 use crate::holder::net::port::{PortChange, PortCounts};
 use crate::holder::net::vnet::VnetHeader;
 use crate::model::address::{self, GATEWAY_MAC, HOST_MAC};
@@ -44,6 +45,7 @@ pub(super) struct SwitchEngine {
     mirrors: Mirrors,
     gateway: Gateway,
     out: Outbox,
+    merger: SegmentMerger,
     next_local_port: u16,
     /// Whether an event tells that a full port has room again.
     hears_of_room: bool,
@@ -68,6 +70,7 @@ impl SwitchEngine {
             mirrors: Mirrors::default(),
             gateway,
             out: Outbox::default(),
+            merger: SegmentMerger::default(),
             next_local_port: FIRST_LOCAL_PORT,
             hears_of_room: !has_datagrams(),
         };
@@ -277,28 +280,64 @@ impl SwitchEngine {
             .map(|(number, _)| *number)
             .collect();
         for number in readable {
-            for _ in 0..BURST {
-                let Some(port) = self.ports.get_mut(&number) else { break };
+            self.carry_burst(now, number, buffer);
+            self.flush_merged(now, number);
+        }
+    }
+
+    fn carry_burst(&mut self, now: Duration, number: u32, buffer: &mut [u8]) {
+        let mut frames = 0;
+        while frames < BURST {
+            let Some(port) = self.ports.get_mut(&number) else { return };
+            // This inner loop carries nearly all frames of a bulk transfer, so it looks nothing up.
+            let read = loop {
+                frames += 1;
                 match port.read(buffer) {
-                    Ok(Some((length, is_checked))) if number == BRIDGE => {
-                        self.take_bridged(now, &buffer[..length], is_checked);
-                    }
-                    Ok(Some((length, _))) => self.take(now, number, &mut buffer[..length]),
-                    Ok(None) => break,
-                    Err(_) => {
-                        // The holder tells the machine's end first, and then removes the member. Its connections end with that.
-                        self.ports.remove(&number);
-                        break;
-                    }
+                    Ok(Some((length, _)))
+                        if frames < BURST && self.merger.append(&buffer[..length]) => {}
+                    read => break read,
+                }
+            };
+            match read {
+                Ok(Some((length, is_checked))) if number == BRIDGE => {
+                    self.take_bridged(now, &buffer[..length], is_checked);
+                }
+                Ok(Some((length, _))) => {
+                    self.flush_merged(now, number);
+                    self.take(now, number, &mut buffer[..length]);
+                }
+                Ok(None) => return,
+                Err(_) => {
+                    // The holder tells the machine's end first, and then removes the member. Its connections end with that.
+                    self.ports.remove(&number);
+                    return;
                 }
             }
         }
+    }
+
+    /// Whether no capture or link fault needs to see each frame of that port.
+    fn is_direct(&self, number: u32) -> bool {
+        !self.mirrors.is_capturing() && !self.table.is_impaired(number)
+    }
+
+    /// Gives the gateway the segments that were merged from that port.
+    fn flush_merged(&mut self, now: Duration, number: u32) {
+        self.merger.flush(|frame| {
+            if let Some(member) = self.table.member(number) {
+                self.gateway.take(now, (number, member.address), (frame, true), &mut self.out);
+            }
+        });
     }
 
     /// Takes in a frame of a guest.
     fn take(&mut self, now: Duration, number: u32, frame: &mut [u8]) {
         let apart = self.ports.get(&number).is_none_or(|port| port.apart);
         if self.mirrors.take(number, frame) || apart || !self.table.admit(number, frame) {
+            return;
+        }
+        let may_merge = Table::is_for_gateway(number, frame) && self.is_direct(number);
+        if may_merge && self.merger.begin(frame) {
             return;
         }
         self.mirrors.show(number, frame);
@@ -379,19 +418,40 @@ impl SwitchEngine {
     fn flush(&mut self, now: Duration) {
         let mut frames = std::mem::take(&mut self.out.frames);
         let is_bridge = self.ports.contains_key(&BRIDGE);
-        for SentFrame { port, header, bytes } in frames.drain(..) {
+        for SentFrame { port, header, mut bytes } in frames.drain(..) {
             if is_bridge {
                 self.write(BRIDGE, header, &bytes);
+            } else if let Some(segment_bytes) = header.segment_bytes() {
+                self.send_split(now, port, &mut bytes, segment_bytes);
             } else {
-                self.mirrors.show_all(0, &bytes);
-                if !self.table.delays(now, port, Way::ToGuest, &bytes) {
-                    self.deliver(port, &bytes);
-                }
+                self.send(now, port, &bytes);
             }
             self.out.spare.push(bytes);
         }
         self.out.frames = frames;
+        self.out.extra_frames = 0;
         self.out.spare.truncate(SPARE_MAX);
+    }
+
+    /// Sends a frame of the gateway to a guest.
+    fn send(&mut self, now: Duration, number: u32, frame: &[u8]) {
+        self.mirrors.show_all(0, frame);
+        if !self.table.delays(now, number, Way::ToGuest, frame) {
+            self.deliver(number, frame);
+        }
+    }
+
+    /// The same for a segment that does not fit the link.
+    fn send_split(&mut self, now: Duration, number: u32, frame: &mut [u8], segment_bytes: usize) {
+        if !self.is_direct(number) {
+            return split_segment(frame, segment_bytes, |part| self.send(now, number, part));
+        }
+        let Some(port) = self.ports.get_mut(&number).filter(|port| !port.apart) else { return };
+        let header = VnetHeader::default();
+        split_segment(frame, segment_bytes, |part| port.write(header, part));
+        if port.is_full() {
+            self.out.full.insert(number);
+        }
     }
 }
 

@@ -40,6 +40,10 @@ impl Mirrors {
         self.captures.push(CaptureSocket { point, socket, lost });
     }
 
+    pub(super) fn is_capturing(&self) -> bool {
+        !self.captures.is_empty()
+    }
+
     /// Ends the captures of a port that is gone.
     pub(super) fn forget(&mut self, port: u32) {
         self.captures.retain(|capture| capture.point != CapturePoint::Port(port));

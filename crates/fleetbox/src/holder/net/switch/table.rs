@@ -103,11 +103,16 @@ impl Table {
         true
     }
 
-    /// The recipients of a frame from that port. Only the first network has a gateway.
+    /// Only the first network has a gateway.
+    pub(super) fn is_for_gateway(from: u32, frame: &[u8]) -> bool {
+        network_of(from) == 0 && (frame.starts_with(&GATEWAY_MAC) || frame.starts_with(&HOST_MAC))
+    }
+
+    /// The recipients of a frame from that port.
     pub(super) fn target(&self, from: u32, frame: &[u8]) -> FrameTarget {
         let Some(to) = frame.first_chunk::<6>() else { return FrameTarget::Open };
         let network = network_of(from);
-        if network == 0 && [GATEWAY_MAC, HOST_MAC].contains(to) {
+        if Self::is_for_gateway(from, frame) {
             return FrameTarget::Gateway;
         }
         if to[0] & 1 == 1 {
@@ -129,6 +134,11 @@ impl Table {
             && !self.wanted.cuts.contains(&(from, to))
             && !isolated.contains(&from)
             && !isolated.contains(&to)
+    }
+
+    /// Whether the port's link has a fault, or still holds frames from one.
+    pub(super) fn is_impaired(&self, port: u32) -> bool {
+        self.links.contains_key(&port)
     }
 
     /// Whether the port's link keeps the frame for now. It leaves by [`Table::leave`].

@@ -147,8 +147,9 @@ fn talks_to_the_outside(place: fn(u16) -> SocketAddr) {
         heard.len()
     });
     let handle = guest.connect(to);
-    let question = vec![7; 300_000];
-    let (mut sent, mut heard) = (0, 0);
+    let question: Vec<u8> = (0..300_000).map(|index| (index % 251) as u8).collect();
+    let mut sent = 0;
+    let mut heard = Vec::new();
     let ended = guest.until(handle, PATIENCE, |socket| {
         if sent < question.len() && socket.can_send() {
             sent += socket.send_slice(&question[sent..]).unwrap();
@@ -157,11 +158,11 @@ fn talks_to_the_outside(place: fn(u16) -> SocketAddr) {
             }
         }
         while socket.can_recv() {
-            heard += socket.recv(|bytes| (bytes.len(), bytes.len())).unwrap();
+            heard.extend(socket.recv(|bytes| (bytes.len(), bytes.to_vec())).unwrap());
         }
-        heard == question.len() && !socket.may_recv()
+        heard.len() == question.len() && !socket.may_recv()
     });
-    assert!(ended, "sent {sent}, heard {heard}");
+    assert!(ended && heard == question, "sent {sent}, heard {}", heard.len());
     assert_eq!(served.join().unwrap(), question.len());
 }
 
