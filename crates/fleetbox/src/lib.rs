@@ -174,7 +174,9 @@ pub mod __private {
     };
     pub use crate::api::vm::builder::fallback::without_fallback;
     pub use crate::api::vm::console_from;
-    pub use crate::api::vm::keeper::{keep_connection, share_connection, spawn_attached};
+    pub use crate::api::vm::keeper::{
+        keep_connection, reuse_connection, share_connection, spawn_attached,
+    };
     pub use crate::base::env::{HOME, HOST, WARM, variables};
     pub use crate::engine::ci_cache::{CiCache, ci_cache};
     pub use crate::engine::remote::caller::on_host_notice;

@@ -49,7 +49,13 @@ pub(super) async fn run(command: SnapshotCommand) -> Outcome {
 
 async fn save(source: &str, name: &str) -> Result<Snapshot, Error> {
     match find_vm(source) {
-        Ok(vm) => vm.snapshot(name).await,
+        Ok(vm) => {
+            // A new login would take an emulated guest as long as the rest of its preparation.
+            if let Err(e) = fleetbox::__private::reuse_connection(&vm) {
+                log::info!("no kept connection is used: {}", e.report());
+            }
+            vm.snapshot(name).await
+        }
         Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::HostUnreachable) => {
             match Cluster::find(source) {
                 Ok(cluster) => cluster.snapshot(name).await,

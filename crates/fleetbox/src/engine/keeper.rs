@@ -9,11 +9,10 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use tokio::task::JoinSet;
-
 use super::handle::Engine;
 use crate::base::digest::Sha256;
 use crate::base::env;
+use crate::base::erased::task::TaskSet;
 use crate::base::error::{Error, Result};
 use crate::base::text::hex;
 use crate::model::record::VmRecord;
@@ -71,6 +70,15 @@ impl Engine {
         Ok(())
     }
 
+    /// Makes the session run its commands through the keeper, if there already is one.
+    pub(crate) fn join_keeper(&self, record: &VmRecord, session: &Session) -> Result<()> {
+        let path = self.keeper_socket(record)?;
+        if user::invoking_ids().is_none() && path.exists() {
+            drop(session.keeper().set(path));
+        }
+        Ok(())
+    }
+
     /// Later commands get a new login.
     pub(crate) fn forget_keeper(&self, record: &VmRecord) -> Result<()> {
         optional::remove_file(&self.keeper_socket(record)?)
@@ -85,7 +93,7 @@ impl Engine {
         let (listener, client, mut commands) = (
             tokio::net::UnixListener::from_std(listener)?,
             self.client(&record.cluster),
-            JoinSet::new(),
+            TaskSet::new(),
         );
         let ended = async {
             let mut hold = client.hold(None).await?;

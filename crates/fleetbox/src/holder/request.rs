@@ -84,7 +84,13 @@ pub(super) async fn answer(
         Request::DumpMemory { vm } => state.dump_memory(&vm, file_of(frames)?).await?,
         Request::Traffic => reply = Reply::Traffic(state.traffic().await?),
         Request::RouteToHost => state.route_to_host().await?,
-        Request::Save { members } => reply = Reply::Saved(state.save(members).await?),
+        Request::Save { members } => reply = Reply::Saved(state.save(members, None).await?),
+        Request::SaveEarly { members } => {
+            state.savable(&members)?;
+            frames.send(&Reply::Done, None).await?;
+            let prepared = async { matches!(frames.receive().await, Ok(Some(true))) };
+            reply = Reply::Saved(state.save(members, Some(Box::pin(prepared))).await?);
+        }
         Request::Close => state.close(),
     }
     Ok(Some((reply, socket)))

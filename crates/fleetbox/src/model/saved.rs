@@ -172,6 +172,3 @@ impl Identity {
         }
     }
 }
-
-/// The extension of an empty memory file whose pages are in the cache already.
-pub(crate) const READIED_MEMORY: &str = "readied";

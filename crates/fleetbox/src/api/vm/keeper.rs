@@ -15,6 +15,11 @@ pub fn share_connection(vm: &Vm, keeper: Option<tokio::process::Command>) -> Res
     }
 }
 
+/// Makes the handle's commands use the kept connection, if an earlier command has left one.
+pub fn reuse_connection(vm: &Vm) -> Result<()> {
+    vm.engine().join_keeper(vm.record(), vm.session())
+}
+
 /// Keeps the machine's connection for other processes.
 pub async fn keep_connection(vm: &Vm) -> Result<()> {
     let kept = vm.clone();

@@ -18,6 +18,7 @@ use super::message::{
     Envelope, HolderStatus, MemberAction, MemberEnded, Reply, Request, SocketKind,
 };
 use super::released;
+use crate::base::erased::json;
 use crate::base::error::wire::WireError;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
@@ -114,6 +115,29 @@ impl Client {
     /// Saves the members as they are at one instant. Returns their plans.
     pub(crate) async fn save(&self, members: Vec<SavePlan>) -> Result<Vec<BootPlan>> {
         let reply = self.ask(Request::Save { members }, timeouts::HOLDER_SAVE).await?.0;
+        expect!(reply, Reply::Saved(plans) => plans)
+    }
+
+    /// Like [`Client::save`] after `prepare`, but the holder may copy memory meanwhile.
+    pub(crate) async fn save_after(
+        &self,
+        members: Vec<SavePlan>,
+        prepare: impl Future<Output = Result<()>>,
+    ) -> Result<Vec<BootPlan>> {
+        let request = Request::SaveEarly { members: members.clone() };
+        let mut frames = match self.begin(request, None, timeouts::HOLDER_REPLY).await {
+            Ok((_, frames)) => frames,
+            // The holder is of an earlier release.
+            Err(e) if e.kind() == ErrorKind::ProtocolMismatch => {
+                prepare.await?;
+                return self.save(members).await;
+            }
+            Err(e) => return Err(e),
+        };
+        prepare.await?;
+        let saved = exchange(&mut frames, &true, None, &self.socket);
+        let saved = tokio::time::timeout(timeouts::HOLDER_SAVE, saved).await;
+        let reply = accepted(saved.map_err(|_| self.silent())??)?;
         expect!(reply, Reply::Saved(plans) => plans)
     }
 
@@ -248,11 +272,13 @@ impl Client {
                 reply => Ok((reply?, frames)),
             }
         };
-        tokio::time::timeout(wait, asked).await.map_err(|_| {
-            let at = self.socket.display();
-            Error::new(ErrorKind::HolderUnavailable, format!("no reply from the holder at {at}"))
-                .hint("see holder.log next to the socket; if the holder hangs, kill it by its pid")
-        })?
+        tokio::time::timeout(wait, asked).await.map_err(|_| self.silent())?
+    }
+
+    fn silent(&self) -> Error {
+        let at = self.socket.display();
+        Error::new(ErrorKind::HolderUnavailable, format!("no reply from the holder at {at}"))
+            .hint("see holder.log next to the socket; if the holder hangs, kill it by its pid")
     }
 
     /// Does the same in protocol 1. Returns `None` if the holder does not speak that either.
@@ -263,7 +289,7 @@ impl Client {
     ) -> Result<Option<(Reply, Frames)>> {
         let mut frames = self.dial().await?;
         let status: Value = exchange(&mut frames, &released::status(), None, &self.socket).await?;
-        let Ok(reply @ Reply::Status(_)) = serde_json::from_value(released::reply(status.clone()))
+        let Ok(reply @ Reply::Status(_)) = json::from_value(&released::reply(status.clone()))
         else {
             return Ok(None);
         };

@@ -4,11 +4,9 @@
 use std::path::Path;
 use std::time::SystemTime;
 
-use futures_util::future::join_all;
-use rustix::fs::OFlags;
-use tokio::task::JoinSet;
-
 use super::{maker, waiter};
+use crate::base::erased::join::try_join_all;
+use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::{env, work};
 use crate::control::client::Client;
@@ -16,11 +14,10 @@ use crate::disk::fixture::stored;
 use crate::disk::kernel::given;
 use crate::engine::prepare::{disk, further_disk, layers};
 use crate::engine::{keys, session};
-use crate::model::machine::Backend;
 use crate::model::record::{
     ImageStamp, Maker, SavedMember, SnapshotOf, SnapshotRecord, VmId, VmRecord,
 };
-use crate::model::saved::{READIED_MEMORY, SPARE_VARIABLES, SavePlan};
+use crate::model::saved::{SPARE_VARIABLES, SavePlan};
 use crate::model::spec::Name;
 use crate::ssh::Session;
 use crate::store::paths::{ClusterPaths, MemberPaths, Paths, SavedPaths, SnapshotPaths};
@@ -90,27 +87,25 @@ pub(crate) async fn save(
     for source in &sources {
         prepared.push(prepare(cluster, &source.record, &paths)?);
     }
-    let readying =
-        sources.iter().map(|it| ready_memory(&it.record, &paths)).collect::<Result<Vec<_>>>()?;
-    let readying = async {
-        join_all(readying).await;
-        std::future::pending().await
-    };
-    let tokens = tokio::select! {
-        tokens = wait_all(&sources) => tokens?,
-        never = readying => never,
-    };
-    if alone {
-        // A restored guest must not have one end of a connection whose other end is gone.
-        for source in &sources {
-            source.session.close();
-        }
-    }
+    let tokens =
+        sources.iter().map(|it| waiter::token(it.record.backend)).collect::<Result<Vec<_>>>()?;
     let plans = sources.iter().zip(&prepared).zip(&tokens);
     let plans = plans.map(|((source, layers), token)| {
         save_plan(&source.record, &paths.member(&source.record.name), layers, token)
     });
-    let running = Client::new(cluster.socket()).save(plans.collect()).await?;
+    let client = Client::new(cluster.socket());
+    let helpers = start_helpers(&sources, &tokens);
+    let running = if alone {
+        helpers.await?;
+        // A restored guest must not have one end of a connection whose other end is gone. The guest ends the login
+        // while its memory is copied, which spares every fork that work.
+        for source in &sources {
+            source.session.close();
+        }
+        client.save(plans.collect()).await?
+    } else {
+        client.save_after(plans.collect(), helpers).await?
+    };
     let mut members = Vec::new();
     for (((source, layers), token), plan) in
         sources.into_iter().zip(prepared).zip(tokens).zip(running)
@@ -131,7 +126,7 @@ pub(crate) async fn save(
             record: source.record,
         });
     }
-    members.sort_by_key(|member| member.record.index);
+    members.order_by_key(|member| member.record.index);
     let record = SnapshotRecord {
         format: FORMAT.newest,
         cluster: whole,
@@ -177,26 +172,6 @@ pub(crate) async fn save_disk(
     super::touch(&paths)?;
     SnapshotRecord { format: FORMAT.newest, cluster: None, created_at, members }.write(&paths)?;
     appear(half_made, target)
-}
-
-/// QEMU reads each page of the memory file that it fills. The kernel makes these pages while the guest is prepared.
-fn ready_memory(
-    record: &VmRecord,
-    paths: &SnapshotPaths,
-) -> Result<impl Future<Output = Result<()>> + use<>> {
-    let path = paths.member(&record.name).memory().with_extension(READIED_MEMORY);
-    let mib = if record.backend == Backend::Qemu { u64::from(record.spec.memory_mib) } else { 0 };
-    let made = nofollow::open_file(&path, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL);
-    let mut file = made
-        .and_then(|file| file.set_len(mib << 20).map(|()| file))
-        .map_err(|e| Error::io("make", &path, e))?;
-    Ok(work::run("prepare a memory file", move |cancel| {
-        let mut piece = vec![0; 1 << 20];
-        while std::io::Read::read(&mut file, &mut piece)? > 0 {
-            cancel.check()?;
-        }
-        Ok(())
-    }))
 }
 
 /// Gives the snapshot its final name, unless that name is taken.
@@ -284,26 +259,16 @@ fn link(from: &Path, to: &Path) -> Result<()> {
     nofollow::hard_link(from, to).map_err(|e| Error::io("link", from, e))
 }
 
-/// Starts the helper in all guests, and returns the token that each helper waits for.
-async fn wait_all(sources: &[SaveSource]) -> Result<Vec<String>> {
-    let mut waits = JoinSet::new();
-    for (place, source) in sources.iter().enumerate() {
-        let (session, mac) = (source.session.clone(), source.record.mac.clone());
-        let (name, backend) = (source.record.name.clone(), source.record.backend);
-        waits.spawn(async move {
-            let token = waiter::start(&session, &mac, backend).await;
-            Ok((place, token.map_err(|e| e.vm(name.as_str()))?))
+/// Starts the helper in all guests, each with its token.
+async fn start_helpers(sources: &[SaveSource], tokens: &[String]) -> Result<()> {
+    let mut starts = Vec::new();
+    for (SaveSource { record, session }, token) in sources.iter().zip(tokens) {
+        starts.push(async move {
+            let started = waiter::start(session, token, &record.mac, record.backend).await;
+            started.map_err(|e| e.vm(record.name.as_str()))
         });
     }
-    let mut tokens = vec![String::new(); sources.len()];
-    while let Some(joined) = waits.join_next().await {
-        let waited: Result<(usize, String)> = joined.map_err(|e| {
-            Error::new(ErrorKind::Internal, "a task that waits for a guest died").source(e)
-        })?;
-        let (place, token) = waited?;
-        tokens[place] = token;
-    }
-    Ok(tokens)
+    try_join_all(starts).await.map(drop)
 }
 
 fn save_plan(record: &VmRecord, saved: &SavedPaths, layers: &[String], token: &str) -> SavePlan {
@@ -326,12 +291,7 @@ fn save_plan(record: &VmRecord, saved: &SavedPaths, layers: &[String], token: &s
 fn tidy(record: &VmRecord, saved: &SavedPaths) -> Result<()> {
     let spares = record.attached_disks().map(|placed| saved.added().spare(&placed.name));
     spares
-        .chain([
-            saved.spare(),
-            saved.spare().with_extension(SPARE_VARIABLES),
-            saved.vmm_log(),
-            saved.memory().with_extension(READIED_MEMORY),
-        ])
+        .chain([saved.spare(), saved.spare().with_extension(SPARE_VARIABLES), saved.vmm_log()])
         .try_for_each(|path| optional::remove_file(&path))?;
     optional::remove_dir(&saved.spare_tpm())
 }

@@ -43,14 +43,22 @@ const LIMITS: [(&str, Duration); 6] = [
 /// The line that the helper prints when it waits.
 const WAITS: &str = "waits";
 
-/// Starts the helper in the guest with that MAC address, and returns the token of the messages that the helper accepts.
-/// If the backend holds back writes, the guest flushes each write while the helper waits. A backend without guests has
-/// no helper, and the token is empty.
-pub(super) async fn start(session: &Session, mac: &str, backend: Backend) -> Result<String> {
+/// A new token for the messages that a helper accepts. It is empty for a backend without guests, which has no helper.
+pub(super) fn token(backend: Backend) -> Result<String> {
+    if backend.capabilities().guest { random::hex::<16>() } else { Ok(String::new()) }
+}
+
+/// Starts the helper in the guest with that MAC address. If the backend holds back writes, the guest flushes each write
+/// while the helper waits.
+pub(super) async fn start(
+    session: &Session,
+    token: &str,
+    mac: &str,
+    backend: Backend,
+) -> Result<()> {
     let Capabilities { guest: true, holds_back_writes, .. } = backend.capabilities() else {
-        return Ok(String::new());
+        return Ok(());
     };
-    let token = random::hex::<16>()?;
     let mac = mac.to_ascii_lowercase();
     let write_through = if holds_back_writes { "True" } else { "False" };
     let limits = LIMITS.map(|(name, limit)| format!("{name} = {}\n", limit.as_secs())).concat();
@@ -59,13 +67,14 @@ pub(super) async fn start(session: &Session, mac: &str, backend: Backend) -> Res
         upkeep_setting(),
         *PROGRAM
     );
-    let output = Command::shell(session.clone(), START)
+    let output = Command::new(session.clone(), "sh")
+        .args(["-c", START])
         .sudo()
         .stdin_bytes(program.into_bytes())
         .output()
         .await?;
     if output.stdout.trim_ascii() == WAITS.as_bytes() {
-        return Ok(token);
+        return Ok(());
     }
     Err(Error::new(ErrorKind::Unsupported, "the guest cannot be prepared for a snapshot")
         .hint("the guest needs Python 3 and sudo, which cloud images include")

@@ -10,7 +10,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{SetOnce, watch};
 
 use super::block::DurableDisk;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -100,6 +100,16 @@ pub(crate) trait Machine: Send + Sync {
         ports: Vec<OwnedFd>,
         together: &'a SaveBarrier,
     ) -> MachineFuture<'a, SaveOutcome>;
+    /// Like [`Machine::save`] for a running machine, but begins before its guest is [prepared](SaveBarrier::prepared).
+    /// Returns `None` if that does not work out. The machine then runs, and nothing is left of the attempt.
+    fn save_early<'a>(
+        &'a self,
+        _plan: &'a SavePlan,
+        _ports: Vec<OwnedFd>,
+        _together: &'a SaveBarrier,
+    ) -> MachineFuture<'a, Option<SaveOutcome>> {
+        Box::pin(async { Ok(None) })
+    }
     /// Copies the machine's own disk as it is at one instant, without its backing files, to `target`, an empty overlay
     /// on the same backing file. Fails if the backend [holds back writes](crate::Capabilities::holds_back_writes). The machine runs
     /// on meanwhile. When this returns, the file is complete and on the host's disk.
@@ -130,11 +140,24 @@ pub(crate) struct SaveBarrier {
     members: usize,
     /// The number of machines that stand still; `None` once one has failed.
     still: watch::Sender<Option<usize>>,
+    /// Whether the guests are prepared for the snapshot, once that is known.
+    prepared: SetOnce<bool>,
 }
 
 impl SaveBarrier {
     pub(crate) fn of(members: usize) -> Self {
-        Self { members, still: watch::Sender::new(Some(0)) }
+        Self { members, still: watch::Sender::new(Some(0)), prepared: SetOnce::new() }
+    }
+
+    /// Reports whether the caller has prepared all guests, or has given up.
+    pub(crate) fn set_prepared(&self, is_prepared: bool) {
+        // The first report counts.
+        let _ = self.prepared.set(is_prepared);
+    }
+
+    /// Waits for that report.
+    pub(crate) async fn prepared(&self) -> bool {
+        *self.prepared.wait().await
     }
 
     /// Reports that one more machine stands still. Waits until all do or one has failed; returns whether all do.

@@ -6,10 +6,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
 
 use super::clock::ClockSetting;
 use super::{HolderState, Member, identity};
+use crate::base::erased::task::{self, TaskSet};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::text::hex;
 use crate::holder::backend::contract::{Machine, SaveBarrier, SaveOutcome};
@@ -32,11 +34,8 @@ const HELPER_DONE: Duration = Duration::from_mins(3);
 const CLOCK_TRIES: u32 = 64;
 
 impl HolderState {
-    /// Saves the members, all as they are at one instant. Returns their plans.
-    pub(in crate::holder) async fn save(
-        self: &Arc<Self>,
-        plans: Vec<SavePlan>,
-    ) -> Result<Vec<BootPlan>> {
+    /// The plans of the members, if they can be saved.
+    pub(in crate::holder) fn savable(&self, plans: &[SavePlan]) -> Result<Vec<BootPlan>> {
         let plan_of = |plan: &SavePlan| {
             let read = |member: &Member| (member.plan.clone(), member.attached.is_empty());
             match self.running(&plan.vm, read)? {
@@ -44,20 +43,37 @@ impl HolderState {
                 (_, false) => Err(has_attached(&plan.vm)),
             }
         };
-        let running = plans.iter().map(plan_of).collect::<Result<Vec<_>>>()?;
+        plans.iter().map(plan_of).collect()
+    }
+
+    /// Saves the members, all as they are at one instant after `preparation`. That says whether the caller has started
+    /// the helper in each guest; without it, the caller already has. Returns the members' plans.
+    pub(in crate::holder) async fn save(
+        self: &Arc<Self>,
+        plans: Vec<SavePlan>,
+        preparation: Option<BoxFuture<'_, bool>>,
+    ) -> Result<Vec<BootPlan>> {
+        let running = self.savable(&plans)?;
         let together = Arc::new(SaveBarrier::of(plans.len()));
-        let mut saves = tokio::task::JoinSet::new();
+        let is_early = preparation.is_some();
+        let mut saves = TaskSet::new();
         for plan in plans {
             let (state, together) = (self.clone(), together.clone());
             saves.spawn(async move {
-                let saved = state.save_one(&plan, &together).await;
+                let saved = state.save_one(&plan, is_early, &together).await;
                 if saved.is_err() {
                     together.fail();
                 }
+                // The helper may not have started yet.
+                together.prepared().await;
                 state.stay(&plan).await;
                 saved
             });
         }
+        together.set_prepared(match preparation {
+            Some(preparation) => preparation.await,
+            None => true,
+        });
         let mut failed = None;
         while let Some(joined) = saves.join_next().await {
             let internal =
@@ -70,7 +86,28 @@ impl HolderState {
         failed.map_or(Ok(running), Err)
     }
 
-    async fn save_one(&self, plan: &SavePlan, together: &SaveBarrier) -> Result<()> {
+    async fn save_one(
+        &self,
+        plan: &SavePlan,
+        is_early: bool,
+        together: &SaveBarrier,
+    ) -> Result<()> {
+        if is_early && self.try_save(plan, true, together).await? {
+            return Ok(());
+        }
+        if !together.prepared().await {
+            return Err(Error::new(ErrorKind::Conflict, "the caller gave up the save"));
+        }
+        self.try_save(plan, false, together).await.map(drop)
+    }
+
+    /// Returns whether the member is saved. Only an early attempt may end otherwise without an error.
+    async fn try_save(
+        &self,
+        plan: &SavePlan,
+        is_early: bool,
+        together: &SaveBarrier,
+    ) -> Result<bool> {
         let (machine, _turn) = self.machine_in_turn(&plan.vm).await?;
         let (cards, attached) =
             self.running(&plan.vm, |member| (member.ports.len(), member.attached.len()))?;
@@ -83,14 +120,20 @@ impl HolderState {
             for number in &numbers {
                 spares.push(self.network.port_apart(*number).await?);
             }
-            machine.save(plan, self.is_paused(&plan.vm), spares, together).await
+            match (is_early, self.is_paused(&plan.vm)) {
+                (false, paused) => machine.save(plan, paused, spares, together).await.map(Some),
+                (true, false) => machine.save_early(plan, spares, together).await,
+                // Somebody must resume it before it can be prepared.
+                (true, true) => Ok(None),
+            }
         };
         let saved = saved.await;
         for number in numbers {
             self.network.close_port(number);
         }
         let SaveOutcome { paused } = match saved {
-            Ok(saved) => saved,
+            Ok(Some(saved)) => saved,
+            Ok(None) => return Ok(false),
             Err(error) => {
                 // The others must not stand still while the cause is found out.
                 together.fail();
@@ -98,7 +141,7 @@ impl HolderState {
             }
         };
         self.note(Some(&plan.vm), TimelineEvent::Save { paused });
-        Ok(())
+        Ok(true)
     }
 
     /// Copies a member's own disk as it is at one instant.
@@ -125,7 +168,7 @@ impl HolderState {
             line.ask(&json!({ "what": "stay" }), IDENTITY_KEPT).await.map(|_| line)
         };
         match told.await {
-            Ok(line) => drop(tokio::spawn(self.clone().hear_the_end(plan.vm.clone(), tap, line))),
+            Ok(line) => drop(task::spawn(self.clone().hear_the_end(plan.vm.clone(), tap, line))),
             // The helper exits by itself later, or with its machine.
             Err(e) => {
                 log::warn!(
@@ -238,7 +281,7 @@ impl HolderState {
         }
         // The guest has all it needs; nothing waits for its helper to clean up.
         let (state, vm, reports) = (self.clone(), vm.clone(), !restore.identity.has_first_helper);
-        tokio::spawn(async move {
+        task::spawn(async move {
             drop(line.ask(&json!({ "what": "end" }), IDENTITY_KEPT).await);
             if reports {
                 state.hear_the_end(vm, port, line).await;

@@ -1,18 +1,23 @@
 //! Owns moving a machine's state between two QEMUs, or between QEMU and a file (QEMU's docs/devel/migration): the QMP
 //! commands, and waiting until they are done. It must not know the purpose of a move.
 
+use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use rustix::fs::OFlags;
 use serde_json::{Value, json};
 use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
 
 use super::qmp::{Qmp, QmpEvent};
+use super::relay;
+use crate::base::erased::task;
 use crate::holder::backend::monitor::{in_background, within};
 use crate::model::machine::Accel;
 use crate::sys::nofollow;
@@ -35,42 +40,137 @@ const WITHOUT_MEMORY: &str = "x-ignore-shared";
 const DEVICE_BYTES_MAX: u64 = 1 << 30;
 /// In effect unlimited.
 const BYTES_PER_S_MAX: u64 = 1 << 40;
+/// QEMU divides the limit by ten, and takes a result of zero for no limit.
+const BYTES_PER_S_MIN: u64 = 100;
 
-/// Copies the running machine of `source` into `receiver`, which waits for a machine. Returns when the machine stands
-/// still and is copied completely, with the time at which it stopped, if it ran before.
-pub(super) async fn copy(
-    source: &Qmp,
-    receiver: &Qmp,
-    accel: Accel,
-) -> io::Result<Option<Instant>> {
-    let (to, from) = UnixStream::pair()?;
-    let mut incoming = tell_events(receiver).await?;
-    transfer(receiver, "migrate-incoming", from.as_fd()).await?;
-    let mut events = tell_events(source).await?;
-    // The source may have been restored itself, which set this capability.
-    set_capability(source, WITHOUT_MEMORY, false).await?;
-    let still_ms = QEMU_STILL.as_millis() as u64;
-    let parameters = json!({ "max-bandwidth": BYTES_PER_S_MAX, "downtime-limit": still_ms });
-    source.execute_with("migrate-set-parameters", &parameters).await?;
-    let mut still = None;
-    // QEMU's tracking of written pages under HVF aborts up to 11.0.0, and misses parts of pages afterwards
-    // (`hvf_handle_exception`).
-    if accel == Accel::Hvf {
-        source.execute("stop").await?;
+/// How eagerly a migration proceeds.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Pace {
+    /// At full speed, and ending as soon as the guest's pause would be short.
+    Finish,
+    /// At full speed, but ending only if next to nothing is left.
+    Early,
+    /// One page at a time.
+    Held,
+}
+
+/// The two ends of a migration.
+#[derive(Clone, Copy)]
+pub(super) struct Ends<'a> {
+    pub source: &'a Qmp,
+    pub accel: Accel,
+    /// A QEMU that waits for a machine.
+    pub receiver: &'a Qmp,
+    /// The receiver's memory, if the [`relay`] can write it.
+    pub memory: Option<&'a Arc<File>>,
+}
+
+/// A running machine that is being copied.
+pub(super) struct Migration<'a> {
+    source: &'a Qmp,
+    source_events: broadcast::Receiver<QmpEvent>,
+    receiver: &'a Qmp,
+    receiver_events: broadcast::Receiver<QmpEvent>,
+    /// The outcome of the relay, which runs whether or not this is polled.
+    relayed: BoxFuture<'static, io::Result<()>>,
+}
+
+impl<'a> Migration<'a> {
+    pub(super) async fn begin(ends: Ends<'a>, pace: Pace) -> io::Result<Self> {
+        let Ends { source, accel, receiver, memory } = ends;
+        // No other copy of a socket may outlast this call, so that each side notices when the other exits.
+        let receiver_events = tell_events(receiver).await?;
+        let mut to_receiver = socket(receiver, "migrate-incoming").await?;
+        let mut relayed: BoxFuture<'_, _> = Box::pin(async { Ok(()) });
+        if let Some(memory) = memory.cloned() {
+            let (to_relay, from_source) = UnixStream::pair()?;
+            let onward = std::mem::replace(&mut to_receiver, to_relay);
+            let work = task::spawn_blocking(move || relay::relay(from_source, onward, &memory));
+            relayed = Box::pin(async { work.await.map_err(io::Error::other)? });
+        }
+
+        let source_events = tell_events(source).await?;
+        // The source may have been restored itself, which set this capability.
+        set_capability(source, WITHOUT_MEMORY, false).await?;
+        let mut migration = Self { source, source_events, receiver, receiver_events, relayed };
+        migration.set_pace(pace).await?;
+        // QEMU's tracking of written pages under HVF aborts up to 11.0.0, and misses parts of pages afterwards
+        // (`hvf_handle_exception`).
+        if accel == Accel::Hvf {
+            source.execute("stop").await?;
+        }
+        transfer(source, "migrate", to_receiver.as_fd()).await?;
+        Ok(migration)
     }
-    transfer(source, "migrate", to.as_fd()).await?;
-    // From here on only the two QEMUs have the sockets, so that each notices when the other exits.
-    drop((to, from));
-    if let Ok(outcome) =
-        tokio::time::timeout(QEMU_LIVE_SAVE, ended(source, &mut events, &mut still)).await
-    {
-        outcome?;
-    } else {
-        source.execute("stop").await?;
-        within(QEMU_STILL_SAVE, ended(source, &mut events, &mut still)).await?;
+
+    pub(super) async fn set_pace(&mut self, pace: Pace) -> io::Result<()> {
+        let pause_ms = match pace {
+            Pace::Finish => QEMU_STILL.as_millis() as u64,
+            Pace::Early | Pace::Held => 1,
+        };
+        let bytes_per_s = match pace {
+            Pace::Finish | Pace::Early => BYTES_PER_S_MAX,
+            Pace::Held => BYTES_PER_S_MIN,
+        };
+        let parameters = json!({ "max-bandwidth": bytes_per_s, "downtime-limit": pause_ms });
+        self.source.execute_with("migrate-set-parameters", &parameters).await
     }
-    within(QEMU_STILL_SAVE, ended(receiver, &mut incoming, &mut None)).await?;
-    Ok(still)
+
+    /// Returns when the machine stands still and is copied completely, with the time at which it stopped, if it ran
+    /// before.
+    pub(super) async fn finish(self) -> io::Result<Option<Instant>> {
+        let Self { source, mut source_events, receiver, mut receiver_events, relayed } = self;
+        let mut still = None;
+        let migrated = async {
+            let live = ended(source, &mut source_events, &mut still);
+            if let Ok(outcome) = tokio::time::timeout(QEMU_LIVE_SAVE, live).await {
+                outcome?;
+            } else {
+                source.execute("stop").await?;
+                within(QEMU_STILL_SAVE, ended(source, &mut source_events, &mut still)).await?;
+            }
+            within(QEMU_STILL_SAVE, ended(receiver, &mut receiver_events, &mut None)).await
+        };
+        // The receiver cannot complete before the relay has written every page, so only its failure is of interest.
+        let failed_write = async {
+            match relayed.await {
+                Err(e) if !is_hang_up(&e) => e,
+                _ => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            error = failed_write => return Err(error),
+            migrated = migrated => migrated?,
+        }
+        Ok(still)
+    }
+
+    /// Ends the migration, unless it is over, and lets the source run.
+    pub(super) async fn cancel(mut self) -> io::Result<()> {
+        self.source.execute("migrate_cancel").await?;
+        let over = async {
+            loop {
+                let QmpEvent { name, data, .. } = next(&mut self.source_events).await?;
+                let status = data["status"].as_str().unwrap_or_default();
+                if name == "MIGRATION" && ["completed", "failed", "cancelled"].contains(&status) {
+                    break;
+                }
+            }
+            // The event comes a moment before QEMU settles the guest's state, and `cont` is refused until then.
+            while self.source.ask("query-status", &json!({})).await?["status"] == "finish-migrate" {
+                tokio::task::yield_now().await;
+            }
+            self.source.execute("cont").await
+        };
+        within(QEMU_RESTORE, over).await
+    }
+}
+
+/// Whether a QEMU has closed its end. It then reports the reason itself.
+fn is_hang_up(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
 }
 
 /// Writes the state that is not in the machine's memory file.
@@ -94,7 +194,7 @@ pub(super) async fn restore(qmp: &Qmp, device: &Path) -> io::Result<()> {
     set_capability(qmp, WITHOUT_MEMORY, true).await?;
     let mut state = socket(qmp, "migrate-incoming").await?;
     // QEMU tells whether it got all that it needs, and why it has stopped reading.
-    tokio::task::spawn_blocking(move || io::copy(&mut file, &mut state));
+    drop(task::spawn_blocking(move || io::copy(&mut file, &mut state)));
     within(QEMU_RESTORE, ended(qmp, &mut events, &mut None)).await
 }
 
@@ -219,14 +319,16 @@ pub(super) async fn end_disk_copy(
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
     use tokio::sync::mpsc;
 
     use super::*;
 
-    /// A QEMU that completes each migration at once, and the commands that it gets.
-    async fn recorded() -> (Qmp, std::sync::mpsc::Receiver<String>) {
+    /// A QEMU that completes each migration at once, and the commands that it gets. It returns `answer` for each.
+    pub(in super::super) async fn recorded(
+        answer: Value,
+    ) -> (Qmp, std::sync::mpsc::Receiver<String>) {
         let (ours, theirs) = tokio::net::UnixStream::pair().unwrap();
         let (record, commands) = std::sync::mpsc::channel();
         tokio::spawn(async move {
@@ -235,7 +337,7 @@ mod tests {
             while let Ok(Some(line)) = lines.next_line().await {
                 let asked: Value = serde_json::from_str(&line).unwrap();
                 drop(record.send(asked["execute"].as_str().unwrap().to_owned()));
-                let mut said = format!("{}\n", json!({ "return": {}, "id": asked["id"] }));
+                let mut said = format!("{}\n", json!({ "return": answer, "id": asked["id"] }));
                 if asked["arguments"]["uri"].is_string() {
                     said += "{\"event\": \"MIGRATION\", \"data\": {\"status\": \"completed\"}}\n";
                 }
@@ -248,8 +350,10 @@ mod tests {
     #[tokio::test]
     async fn no_running_guest_is_migrated_under_hvf() {
         for (accel, expected) in [(Accel::Hvf, "stop migrate"), (Accel::Kvm, "migrate")] {
-            let ((source, commands), (receiver, _)) = (recorded().await, recorded().await);
-            copy(&source, &receiver, accel).await.unwrap();
+            let ((source, commands), (receiver, _)) =
+                (recorded(json!({})).await, recorded(json!({})).await);
+            let ends = Ends { source: &source, accel, receiver: &receiver, memory: None };
+            Migration::begin(ends, Pace::Finish).await.unwrap().finish().await.unwrap();
             let commands = commands.try_iter().filter(|name| name == "stop" || name == "migrate");
             assert_eq!(commands.collect::<Vec<_>>().join(" "), expected);
         }

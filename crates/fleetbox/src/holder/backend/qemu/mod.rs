@@ -4,10 +4,12 @@
 mod args;
 mod clock;
 mod disk;
+mod early_copy;
 mod further_disks;
 mod inside;
 mod migration;
 mod qmp;
+mod relay;
 mod save;
 mod hot_plug;
 
@@ -237,6 +239,15 @@ impl Machine for QemuMachine {
         together: &'a SaveBarrier,
     ) -> MachineFuture<'a, SaveOutcome> {
         Box::pin(save::save(self, plan, paused, ports, together))
+    }
+
+    fn save_early<'a>(
+        &'a self,
+        plan: &'a SavePlan,
+        ports: Vec<OwnedFd>,
+        together: &'a SaveBarrier,
+    ) -> MachineFuture<'a, Option<SaveOutcome>> {
+        Box::pin(save::save_early(self, plan, ports, together))
     }
 
     fn copy_disk<'a>(&'a self, target: &'a Path) -> MachineFuture<'a, ()> {

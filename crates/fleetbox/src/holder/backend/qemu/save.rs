@@ -2,32 +2,54 @@
 //! copy of its disk. It must not end the machine, which runs on unchanged.
 //!
 //! ```text
-//! source ══ live migration ══► receiver, whose memory is the file ──► device state
-//!    │ stands still: some 50 ms
+//! source ══ live migration ══► relay ══► receiver, whose memory is the file ──► device state
+//!    │ stands still briefly      └─► pages of the memory file
 //!    └─ backup of its disk's overlay
 //! ```
 //!
 //! The machine's own memory is not in a file, or, if the machine was restored, in a file that must not change. So a
 //! second QEMU, whose memory is the new file, receives the machine as if from another host.
 
+use std::convert::Infallible;
+use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::time::Instant;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use rustix::fs::OFlags;
 use serde_json::json;
 
 use super::args::{self, DISK_NODE, MemoryBacking};
-use super::{QemuMachine, clock, migration, start};
+use super::migration::{self, Ends, Migration, Pace};
+use super::{QemuMachine, clock, early_copy, start};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::disk::sparse;
 use crate::holder::backend::contract::{Machine, SaveBarrier, SaveOutcome};
 use crate::holder::backend::{NOWHERE, exit, monitor};
 use crate::model::disk::{DiskPlan, ROOT};
+use crate::model::machine::Accel;
 use crate::model::plan::{Boot, BootPlan, FirmwareFiles, TpmPlan};
-use crate::model::saved::{DiskSave, READIED_MEMORY, SPARE_VARIABLES, SavePlan};
-use crate::sys::nofollow;
+use crate::model::saved::{DiskSave, SPARE_VARIABLES, SavePlan};
+use crate::model::spec::Arch;
+use crate::store::optional;
+use crate::sys::{holes, nofollow};
+
+/// The pause between two flushes of the memory file while it is filled.
+const WRITEBACK_PAUSE: Duration = Duration::from_millis(200);
+
+/// One attempt to save a machine.
+struct Save<'a> {
+    machine: &'a QemuMachine,
+    plan: &'a SavePlan,
+    paused: bool,
+    together: &'a SaveBarrier,
+    disks: Vec<(DiskPlan, DiskSave)>,
+    receiver: QemuMachine,
+    /// Open from the start, because the kernel reports a failed write only to those who had the file open.
+    memory: Arc<File>,
+}
 
 pub(super) async fn save(
     machine: &QemuMachine,
@@ -36,36 +58,122 @@ pub(super) async fn save(
     ports: Vec<OwnedFd>,
     together: &SaveBarrier,
 ) -> Result<SaveOutcome> {
-    let failed = |e| monitor::not_saved(&plan.vm, "VM", &plan.memory, e);
-    let disks = further_disks(machine, plan).await.inspect_err(|_| together.fail())?;
-    let receiver = receiver(machine, plan, &disks, ports).await.inspect_err(|_| together.fail())?;
-    let saved = tokio::select! {
-        saved = run(machine, &receiver, plan, &disks, paused, together) => saved,
-        () = machine.monitor.wait() => Err(io::Error::other("the VM stopped")),
-        () = receiver.monitor.wait() => Err(io::Error::other("the VMM that was receiving the VM's state exited")),
-    };
-    let killed = match saved {
-        Ok(_) => None,
-        Err(_) => exit::killed(&plan.vm, receiver.monitor.ended()).await,
-    };
-    receiver.monitor.kill().await;
-    let saved = match saved {
-        Ok(saved) => saved,
-        Err(e) => {
-            together.fail();
-            go_on(machine, paused).await;
-            let logs = [&machine.plan.vmm_log, &plan.vmm_log].map(|log| monitor::tail(log));
-            return Err(killed.unwrap_or_else(|| failed(e).detail(logs.join("\n"))));
+    let save = Save::new(machine, plan, paused, ports, together).await?;
+    let copied =
+        save.watch(async { save.finish(Migration::begin(save.ends(), Pace::Finish).await?).await });
+    let outcome = copied.await?;
+    save.make_durable().await.map(|()| outcome)
+}
+
+pub(super) async fn save_early(
+    machine: &QemuMachine,
+    plan: &SavePlan,
+    ports: Vec<OwnedFd>,
+    together: &SaveBarrier,
+) -> Result<Option<SaveOutcome>> {
+    // Only an emulated guest takes seconds to prepare.
+    if machine.plan.accel != Accel::Tcg {
+        return Ok(None);
+    }
+    let save = Save::new(machine, plan, false, ports, together).await?;
+    let copied = save.watch(async {
+        match early_copy::begin(save.ends(), together).await? {
+            Some(migration) => save.finish(migration).await.map(Some),
+            None => Ok(None),
         }
-    };
-    let copies = plan.disks.iter().map(|disk| &disk.copy);
-    let files: Vec<_> =
-        [&plan.device, &plan.memory, &plan.disk].into_iter().chain(copies).cloned().collect();
-    let finished = monitor::in_background(move || {
-        clock::take_from_memory(&files[0])?;
-        files.iter().try_for_each(|file| monitor::sync(file))
     });
-    finished.await.map(|()| saved).map_err(failed)
+    let Some(outcome) = copied.await? else {
+        log::info!("{} was not prepared in time, so its memory is copied again", plan.vm);
+        optional::remove_file(&plan.memory)?;
+        optional::remove_file(&plan.spare.with_extension(SPARE_VARIABLES))?;
+        return Ok(None);
+    };
+    save.make_durable().await.map(|()| Some(outcome))
+}
+
+impl<'a> Save<'a> {
+    async fn new(
+        machine: &'a QemuMachine,
+        plan: &'a SavePlan,
+        paused: bool,
+        ports: Vec<OwnedFd>,
+        together: &'a SaveBarrier,
+    ) -> Result<Self> {
+        let disks = further_disks(machine, plan).await.inspect_err(|_| together.fail())?;
+        let memory = create_memory_file(machine, plan).inspect_err(|_| together.fail())?.into();
+        let receiver = receiver(machine, plan, &disks, ports).await;
+        let receiver = receiver.inspect_err(|_| together.fail())?;
+        Ok(Self { machine, plan, paused, together, disks, receiver, memory })
+    }
+
+    fn ends(&self) -> Ends<'_> {
+        // On Arm, the size of a page in the stream depends on the machine.
+        let has_known_pages = self.machine.plan.arch == Arch::X86_64;
+        // The relay skips zero pages, so the receiver must not have written anything when it started.
+        let is_blank = matches!(holes::next_part(&self.memory, 0), Ok(None));
+        Ends {
+            source: &self.machine.qmp,
+            accel: self.machine.plan.accel,
+            receiver: &self.receiver.qmp,
+            memory: (has_known_pages && is_blank).then_some(&self.memory),
+        }
+    }
+
+    /// Runs the copy for as long as both VMMs live, and then ends the receiver. After a failure the machine runs on.
+    async fn watch<T>(&self, copy: impl Future<Output = io::Result<T>>) -> Result<T> {
+        let Self { machine, plan, receiver, .. } = self;
+        let copied = tokio::select! {
+            copied = copy => copied,
+            () = machine.monitor.wait() => Err(io::Error::other("the VM stopped")),
+            never = write_back(&plan.memory) => match never {},
+        };
+        let killed = match copied {
+            Ok(_) => None,
+            Err(_) => exit::killed(&plan.vm, receiver.monitor.ended()).await,
+        };
+        receiver.monitor.kill().await;
+        let error = match copied {
+            Ok(outcome) => return Ok(outcome),
+            Err(error) => error,
+        };
+        self.together.fail();
+        go_on(machine, self.paused).await;
+        let logs = [&machine.plan.vmm_log, &plan.vmm_log].map(|log| monitor::tail(log));
+        Err(killed.unwrap_or_else(|| self.failed(error).detail(logs.join("\n"))))
+    }
+
+    async fn finish(&self, migration: Migration<'_>) -> io::Result<SaveOutcome> {
+        tokio::select! {
+            saved = run(self, migration) => saved,
+            () = self.receiver.monitor.wait() => Err(io::Error::other("the VMM that was receiving the VM's state exited")),
+        }
+    }
+
+    async fn make_durable(&self) -> Result<()> {
+        let plan = self.plan;
+        let copies = plan.disks.iter().map(|disk| &disk.copy);
+        let files: Vec<_> = [&plan.device, &plan.disk].into_iter().chain(copies).cloned().collect();
+        let memory = self.memory.clone();
+        let finished = monitor::in_background(move || {
+            clock::take_from_memory(&files[0])?;
+            memory.sync_all()?;
+            files.iter().try_for_each(|file| monitor::sync(file))
+        });
+        finished.await.map_err(|e| self.failed(e))
+    }
+
+    fn failed(&self, error: io::Error) -> Error {
+        monitor::not_saved(&self.plan.vm, "VM", &self.plan.memory, error)
+    }
+}
+
+/// Flushes the memory file again and again, so that little is left for the final flush, which also reports any error.
+async fn write_back(memory: &Path) -> Infallible {
+    loop {
+        tokio::time::sleep(WRITEBACK_PAUSE).await;
+        let memory = memory.to_owned();
+        drop(monitor::in_background(move || monitor::sync(&memory)).await);
+    }
 }
 
 /// Each further disk of the machine, and where to save it.
@@ -85,6 +193,14 @@ async fn further_disks(
     })
 }
 
+fn create_memory_file(machine: &QemuMachine, plan: &SavePlan) -> Result<File> {
+    let failed = |e| Error::io("make", &plan.memory, e);
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
+    let memory = nofollow::open_file(&plan.memory, flags).map_err(failed)?;
+    memory.set_len(args::memory_kib(&machine.plan) << 10).map_err(failed)?;
+    Ok(memory)
+}
+
 /// Starts a QEMU like the machine's own, with the plan's file as its memory.
 async fn receiver(
     machine: &QemuMachine,
@@ -92,14 +208,6 @@ async fn receiver(
     disks: &[(DiskPlan, DiskSave)],
     ports: Vec<OwnedFd>,
 ) -> Result<QemuMachine> {
-    let room = || -> io::Result<()> {
-        let readied = nofollow::rename(&plan.memory.with_extension(READIED_MEMORY), &plan.memory);
-        let flags =
-            OFlags::WRONLY | readied.map_or(OFlags::CREATE | OFlags::EXCL, |()| OFlags::empty());
-        let memory = nofollow::open_file(&plan.memory, flags)?;
-        memory.set_len(args::memory_kib(&machine.plan) << 10)
-    };
-    room().map_err(|e| Error::io("make", &plan.memory, e))?;
     let spare = |(disk, save): &(DiskPlan, DiskSave)| {
         let mut spare = DiskPlan { file: save.spare.clone(), ..disk.clone() };
         spare.placed.disk.durable = false;
@@ -127,16 +235,11 @@ async fn receiver(
     start(&like, MemoryBacking::Received(&plan.memory), ports).await
 }
 
-async fn run(
-    machine: &QemuMachine,
-    receiver: &QemuMachine,
-    plan: &SavePlan,
-    disks: &[(DiskPlan, DiskSave)],
-    paused: bool,
-    together: &SaveBarrier,
-) -> io::Result<SaveOutcome> {
+/// Completes the migration, and saves the disks and the device state.
+async fn run(save: &Save<'_>, migration: Migration<'_>) -> io::Result<SaveOutcome> {
+    let Save { machine, plan, paused, together, disks, receiver, .. } = save;
     let (source, mut events) = (&machine.qmp, machine.qmp.events());
-    let still = migration::copy(source, &receiver.qmp, machine.plan.accel).await?;
+    let still = migration.finish().await?;
     // A machine whose state was sent has released its disk. QEMU 10 can take the disk back while the machine stands
     // still. Older versions cannot, so the disk is copied completely before the machine runs on.
     let active = match source.execute_with("blockdev-set-active", &json!({ "active": true })).await

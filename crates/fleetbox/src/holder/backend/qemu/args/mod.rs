@@ -26,7 +26,7 @@ pub(super) const GDB_FD: RawFd = 29;
 pub(super) const DISK_DEVICE: &str = "vda";
 pub(super) const DISK_NODE: &str = "disk0";
 /// The id of the guest's memory.
-const MEMORY: &str = "ram0";
+pub(super) const MEMORY: &str = "ram0";
 
 /// The size of the cache for translated code, in MiB. Without a limit QEMU takes a gigabyte; a booted Debian needs
 /// less than this.

@@ -1,0 +1,201 @@
+//! Takes the guest's memory out of a migration stream and writes it straight to the memory file. The rest of the stream
+//! goes on to the receiving QEMU.
+//!
+//! QEMU would write through a mapping, at the cost of a page fault for every page, and would read every zero page to see
+//! whether it must be cleared. That is most of the CPU time of a save.
+//!
+//! The format is that of QEMU's `migration/savevm.c` and `migration/ram.c`, without optional capabilities. From the
+//! first thing that is not understood, the stream passes unchanged, so a new format only makes a save slower.
+
+mod memory_file;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashSet;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Write};
+
+use self::memory_file::{MemoryFile, PAGE_BYTES};
+use super::args::MEMORY;
+
+const MAGIC_AND_VERSION: [u8; 8] = *b"QEVM\0\0\0\x03";
+const BUFFER_BYTES: usize = 256 << 10;
+
+// The first byte of each part of the stream.
+const SECTION_START: u8 = 0x01;
+const SECTION_PART: u8 = 0x02;
+const SECTION_END: u8 = 0x03;
+const CONFIGURATION: u8 = 0x07;
+const COMMAND: u8 = 0x08;
+const SECTION_FOOTER: u8 = 0x7e;
+
+// A record in a RAM section begins with an offset, whose low bits are these flags.
+const ZERO_PAGE: u64 = 0x02;
+const BLOCK_LIST: u64 = 0x04;
+const DATA_PAGE: u64 = 0x08;
+const END_OF_RECORDS: u64 = 0x10;
+/// The page is in the same RAM block as the previous one, so no block name follows.
+const SAME_BLOCK: u64 = 0x20;
+const FLAGS: u64 = PAGE_BYTES as u64 - 1;
+
+/// Relays until the source closes the stream. The guest must have pages of 4 KiB, and `memory` must be all zeros.
+pub(super) fn relay(source: impl Read, receiver: impl Write, memory: &File) -> io::Result<()> {
+    let mut relay = StreamRelay {
+        source: BufReader::with_capacity(BUFFER_BYTES, source),
+        receiver,
+        unsent: Vec::new(),
+        memory: MemoryFile::new(memory)?,
+        ram_section: None,
+        is_in_memory: false,
+        forwarded_pages: HashSet::new(),
+    };
+    if relay.forward_array()? == MAGIC_AND_VERSION {
+        while relay.part()? {}
+    }
+    relay.flush()?;
+    // The receiver acts on what it has, so nothing may wait in a buffer.
+    loop {
+        let bytes = relay.source.fill_buf()?;
+        if bytes.is_empty() {
+            return Ok(());
+        }
+        relay.receiver.write_all(bytes)?;
+        let count = bytes.len();
+        relay.source.consume(count);
+    }
+}
+
+struct StreamRelay<'a, R, W> {
+    source: BufReader<R>,
+    receiver: W,
+    /// What has been read for the receiver.
+    unsent: Vec<u8>,
+    memory: MemoryFile<'a>,
+    ram_section: Option<[u8; 4]>,
+    /// Whether the current RAM block is the guest's main memory, as opposed to a ROM.
+    is_in_memory: bool,
+    /// The offsets of the pages of main memory that the receiver has been sent.
+    forwarded_pages: HashSet<u64>,
+}
+
+impl<R: Read, W: Write> StreamRelay<'_, R, W> {
+    /// Relays one part of the stream. Returns false at one that it does not know, which may have been read in part.
+    fn part(&mut self) -> io::Result<bool> {
+        match self.forward_array()? {
+            [CONFIGURATION] => {
+                let name_bytes = u32::from_be_bytes(self.forward_array()?);
+                let Ok(name_bytes) = u8::try_from(name_bytes) else { return Ok(false) };
+                self.forward(name_bytes.into())?;
+            }
+            [COMMAND] => {
+                let [_, _, high, low] = self.forward_array()?;
+                self.forward(u16::from_be_bytes([high, low]).into())?;
+            }
+            [SECTION_START] => {
+                let id = self.forward_array()?;
+                if self.forward_name()? != b"ram" {
+                    return Ok(false);
+                }
+                let _instance_and_version: [u8; 8] = self.forward_array()?;
+                self.ram_section = Some(id);
+                return self.ram_records();
+            }
+            [SECTION_PART | SECTION_END] => {
+                let id = self.forward_array()?;
+                return Ok(Some(id) == self.ram_section && self.ram_records()?);
+            }
+            [SECTION_FOOTER] => {
+                let _id: [u8; 4] = self.forward_array()?;
+                self.flush()?;
+            }
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    fn ram_records(&mut self) -> io::Result<bool> {
+        loop {
+            let mut head = [0; 8];
+            self.source.read_exact(&mut head)?;
+            let offset = u64::from_be_bytes(head) & !FLAGS;
+            let flags = u64::from_be_bytes(head) & FLAGS;
+            let kind = flags & !SAME_BLOCK;
+            let is_page = kind == ZERO_PAGE || kind == DATA_PAGE;
+            // A record that names a block is forwarded, so the receiver always knows the current one. The receiver
+            // writes that page at some later time, so it must also get every newer version of the page.
+            let is_ours = is_page && flags & SAME_BLOCK != 0 && self.is_in_memory;
+            if is_ours && !self.forwarded_pages.contains(&offset) {
+                self.store_page(offset, kind)?;
+                continue;
+            }
+
+            self.unsent.extend_from_slice(&head);
+            match flags {
+                END_OF_RECORDS => return Ok(true),
+                BLOCK_LIST => self.forward_block_list(offset)?,
+                _ if is_page => self.forward_page(offset, flags)?,
+                _ => return Ok(false),
+            }
+        }
+    }
+
+    fn store_page(&mut self, offset: u64, kind: u64) -> io::Result<()> {
+        if kind == DATA_PAGE {
+            return self.source.read_exact(self.memory.page(offset)?);
+        }
+        let mut fill = [0];
+        self.source.read_exact(&mut fill)?;
+        self.memory.fill_page(offset, fill[0])
+    }
+
+    fn forward_page(&mut self, offset: u64, flags: u64) -> io::Result<()> {
+        if flags & SAME_BLOCK == 0 {
+            self.is_in_memory = self.forward_name()? == MEMORY.as_bytes();
+        }
+        if self.is_in_memory {
+            self.memory.index_of(offset)?;
+            self.forwarded_pages.insert(offset);
+        }
+        self.forward(if flags & DATA_PAGE == 0 { 1 } else { PAGE_BYTES }).map(drop)
+    }
+
+    /// Forwards the names and sizes of the RAM blocks.
+    fn forward_block_list(&mut self, mut total_bytes: u64) -> io::Result<()> {
+        while total_bytes > 0 {
+            self.forward_name()?;
+            total_bytes = total_bytes.saturating_sub(u64::from_be_bytes(self.forward_array()?));
+        }
+        Ok(())
+    }
+
+    fn forward_name(&mut self) -> io::Result<&[u8]> {
+        let [length] = self.forward_array()?;
+        self.forward(length.into())
+    }
+
+    fn forward_array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
+        let mut bytes = [0; N];
+        bytes.copy_from_slice(self.forward(N)?);
+        Ok(bytes)
+    }
+
+    /// Reads bytes for the receiver, and returns them.
+    fn forward(&mut self, count: usize) -> io::Result<&[u8]> {
+        if self.unsent.len() > BUFFER_BYTES {
+            self.flush()?;
+        }
+        let begin = self.unsent.len();
+        // Unoptimized, `resize` would add byte by byte.
+        self.unsent.extend_from_slice(&vec![0; count]);
+        self.source.read_exact(&mut self.unsent[begin..])?;
+        Ok(&self.unsent[begin..])
+    }
+
+    /// The file comes first: the receiver overwrites pages with newer versions, and its devices read the memory.
+    fn flush(&mut self) -> io::Result<()> {
+        self.memory.flush()?;
+        self.receiver.write_all(&self.unsent)?;
+        self.unsent.clear();
+        Ok(())
+    }
+}
