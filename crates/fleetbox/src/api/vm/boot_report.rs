@@ -1,7 +1,7 @@
 //! Owns [`Vm::boot_report`]. It must not interpret the console: `diagnose` does.
 
 use super::{State, Vm, boot_units};
-use crate::api::vm::boot_units::Units;
+use crate::base::erased::sort::Sort;
 use crate::base::error::Result;
 use crate::base::outcome::boot::BootReport;
 use crate::base::progress::Stage;
@@ -23,18 +23,19 @@ impl Vm {
     /// # }
     /// ```
     pub async fn boot_report(&self) -> Result<BootReport> {
-        self.report_boot(Units::All).await
+        let mut times = String::new();
+        if self.is_able(|can| can.guest) && self.state().await? == State::Running {
+            let answer = boot_units::ask(self.session()).await;
+            times =
+                answer.map_err(|e| self.mine(e.within("cannot query the guest's boot times")))?;
+        }
+        self.boot_report_with(&times).await
     }
 
-    /// [`Vm::boot_report`], limited to the units that the caller asks for.
-    pub(crate) async fn report_boot(&self, units: Units) -> Result<BootReport> {
+    /// The report from the console and from `times`, which is the output of a command in [`boot_units`] or empty.
+    pub(crate) async fn boot_report_with(&self, times: &str) -> Result<BootReport> {
         let shown = self.engine().boot_report(self.id()).await.map_err(|e| self.mine(e))?;
-        if !self.is_able(|can| can.guest) || self.state().await? != State::Running {
-            return Ok(shown);
-        }
-        let answer = boot_units::ask(self.session(), units).await;
-        let (asked, units) =
-            answer.map_err(|e| self.mine(e.within("cannot query the guest's boot times")))?;
+        let (asked, units) = boot_units::parse(times);
         if asked.is_empty() {
             return Ok(shown);
         }
@@ -46,7 +47,7 @@ impl Vm {
                 None => stages.push(known),
             }
         }
-        stages.sort_by_key(|stage| stage.stage);
+        stages.order_by_key(|stage| stage.stage);
         // The console of a restored machine lacks the beginning of the boot.
         let begins_here = stages.iter().any(|stage| stage.stage == Stage::Kernel);
         let restored = self.record().machine_id.is_some() && !begins_here;

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use crate::base::erased::sort::Sort;
 use crate::base::error::Result;
 use crate::base::outcome::boot::{BootStage, BootUnit};
 use crate::base::progress::Stage;
@@ -11,24 +12,14 @@ use crate::ssh::{Command, Session};
 
 /// How long a guest's systemd may take to tell the times of its boot, emulated on a busy host.
 const ALL_UNITS_ANSWER: Duration = Duration::from_mins(5);
-/// A failure page does not wait that long.
-const STAGES_ANSWER: Duration = Duration::from_secs(30);
 const UNITS_SHOWN: usize = 8;
-/// Prints the system's times, a blank line, and then the times of the units. These are systemd's D-Bus properties
-/// (`org.freedesktop.systemd1(5)`), in microseconds of the guest's monotonic clock.
-const ASK: &str = "[ -d /run/systemd/system ] || exit 0
-systemctl show -p UserspaceTimestampMonotonic && echo && systemctl show";
-const PROPERTIES: &str = "-p Id -p InactiveExitTimestampMonotonic -p ActiveEnterTimestampMonotonic";
+/// Prints the system's times, a blank line, and then the times of the units in its arguments. These are systemd's D-Bus
+/// properties (`org.freedesktop.systemd1(5)`), in microseconds of the guest's monotonic clock.
+const ASK: &str =
+    "[ ! -d /run/systemd/system ] || { systemctl show -p UserspaceTimestampMonotonic && echo &&
+systemctl show -p Id -p InactiveExitTimestampMonotonic -p ActiveEnterTimestampMonotonic";
+/// An emulated guest needs seconds for these few hundred answers.
 const ALL: &str = "'*.service' '*.mount' '*.socket' '*.target'";
-
-/// The units whose times are asked for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Units {
-    /// All units. An emulated guest needs seconds for these few hundred answers.
-    All,
-    /// Only the units whose start is a stage.
-    Stages,
-}
 
 /// The units whose start is a stage.
 const STAGES: &[(&str, Stage)] = &[
@@ -42,21 +33,25 @@ const STAGES: &[(&str, Stage)] = &[
     ("ssh.socket", Stage::Ssh),
 ];
 
-/// Asks for the times of stages and units with one command. The slowest units come first.
-pub(crate) async fn ask(
-    session: &Session,
-    units: Units,
-) -> Result<(Vec<BootStage>, Vec<BootUnit>)> {
-    let stages = || STAGES.iter().map(|(unit, _)| *unit).collect::<Vec<_>>().join(" ");
-    let names = if units == Units::All { ALL.to_owned() } else { stages() };
-    let mut ask = Command::shell(session.clone(), format!("{ASK} {names} {PROPERTIES}"));
-    let limit = if units == Units::All { ALL_UNITS_ANSWER } else { STAGES_ANSWER };
-    ask.for_fleetbox().timeout(limit).output_limit_bytes(4 << 20);
-    let output = ask.run().await?;
-    Ok(parse(&output.stdout_text()))
+/// The shell command that prints the times of the stages only.
+pub(crate) fn stages_command() -> String {
+    let units: Vec<&str> = STAGES.iter().map(|(unit, _)| *unit).collect();
+    command(&units.join(" "))
 }
 
-fn parse(text: &str) -> (Vec<BootStage>, Vec<BootUnit>) {
+fn command(units: &str) -> String {
+    format!("{ASK} {units}; }}")
+}
+
+/// Asks for the times of all units.
+pub(super) async fn ask(session: &Session) -> Result<String> {
+    let mut ask = Command::shell(session.clone(), command(ALL));
+    ask.for_fleetbox().timeout(ALL_UNITS_ANSWER).output_limit_bytes(4 << 20);
+    Ok(ask.run().await?.stdout_text())
+}
+
+/// The slowest units come first.
+pub(super) fn parse(text: &str) -> (Vec<BootStage>, Vec<BootUnit>) {
     let (mut stages, mut units) = (Vec::<BootStage>::new(), Vec::new());
     for block in text.split("\n\n") {
         let value =
@@ -81,7 +76,7 @@ fn parse(text: &str) -> (Vec<BootStage>, Vec<BootUnit>) {
             units.push(BootUnit { name: harmless(id.as_bytes()), took });
         }
     }
-    units.sort_by_key(|unit| std::cmp::Reverse(unit.took));
+    units.order_by_key(|unit| std::cmp::Reverse(unit.took));
     units.truncate(UNITS_SHOWN);
     (stages, units)
 }

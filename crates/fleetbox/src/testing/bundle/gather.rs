@@ -4,12 +4,12 @@
 use std::fmt::Write;
 use std::time::Duration;
 
-use tokio::task::JoinSet;
-
 use super::tree::FileName;
 use crate::api::vm::Vm;
-use crate::api::vm::boot_units::Units;
+use crate::api::vm::boot_units;
 use crate::api::vm::info::State;
+use crate::base::erased::sort::Sort;
+use crate::base::erased::task::TaskSet;
 use crate::base::error::{Error, Result};
 use crate::base::outcome::boot::BootReport;
 use crate::base::timings::Timings;
@@ -44,7 +44,10 @@ const PARTS: &[(FileName, &str)] = &[
         "tail -n 1000 /var/log/cloud-init.log; tail -n 200 /var/log/cloud-init-output.log",
     ),
     (CORES, FIND_CORES),
+    (BOOT_TIMES, ""),
 ];
+/// The last part, whose command is [`boot_units::stages_command`]. It becomes the boot report, not a file of its own.
+const BOOT_TIMES: FileName = FileName::fixed("boot-times");
 /// Lists the paths of core dumps in the guest, one per line, in the order in which they are copied.
 const CORES: FileName = FileName::fixed("cores.txt");
 const FIND_CORES: &str = "find /var/lib/systemd/coredump /var/crash -type f -size -65536k 2>/dev/null \
@@ -104,8 +107,8 @@ pub(super) async fn all(vms: &[Vm], dead: &[&str]) -> Vec<Evidence> {
         let dead = dead.contains(&vm.label());
         async move { (place, of(&vm, dead).await) }
     });
-    let mut evidence = asked.collect::<JoinSet<_>>().join_all().await;
-    evidence.sort_by_key(|(place, _)| *place);
+    let mut evidence = asked.collect::<TaskSet<_>>().join_all().await;
+    evidence.order_by_key(|(place, _)| *place);
     evidence.into_iter().map(|(_, evidence)| evidence).collect()
 }
 
@@ -128,17 +131,19 @@ async fn of(vm: &Vm, dead: bool) -> Evidence {
         Err(e) => (format!("unknown: {}", e.report()), false),
     };
     let boot = if boot {
-        let (told, boot) = tokio::join!(ask(vm), vm.report_boot(Units::Stages));
-        match told {
+        match ask(vm).await {
             Ok(told) => files.extend(told),
             Err(e) => files.push((GUEST.missing(), e.report().into())),
         }
-        match boot {
+        let times = files.iter().position(|(name, _)| *name == BOOT_TIMES);
+        let times = times.map(|index| files.remove(index).1.to_string());
+        // A fake guest would report the host's boot.
+        let times = times.filter(|_| vm.is_able(|can| can.guest)).unwrap_or_default();
+        match vm.boot_report_with(&times).await {
             Ok(boot) => Some(boot),
             Err(e) => {
                 files.push((FileName::fixed("boot.txt").missing(), e.report().into()));
-                // The console still shows the stages.
-                vm.engine().boot_report(vm.id()).await.ok()
+                None
             }
         }
     } else {
@@ -164,7 +169,8 @@ fn noted(name: FileName, content: Result<Vec<u8>>) -> (FileName, GuestText) {
 async fn ask(vm: &Vm) -> Result<Vec<(FileName, GuestText)>> {
     let mark = format!("fleetbox-{}", random::hex::<16>()?);
     let mut command = vm.command("sh");
-    command.args(["-c", &script(), "sh", &mark]).sudo().for_fleetbox();
+    command.args(["-c", include_str!("without_aslr.sh"), "sh", &script(), &mark]);
+    command.sudo().for_fleetbox();
     command.timeout(BUNDLE_ANSWER).output_limit_bytes(ANSWER_BYTES_MAX);
     let output = command.output().await?;
     let mut files = parts(&output.stdout, &mark);
@@ -192,9 +198,9 @@ fn script() -> String {
     let mut script = "exec 2>&1\n".to_owned();
     for (number, (_, commands)) in PARTS.iter().enumerate() {
         // Writing to a String cannot fail.
-        let _ = writeln!(script, "printf '\\n%s %s\\n' \"$1\" {number}; {commands}");
+        let _ = writeln!(script, "printf '\\n%s %s\\n' \"$1\" {number}\n{commands}");
     }
-    script
+    script + &boot_units::stages_command() + "\nexit 0"
 }
 
 /// Splits the script's output into its parts. A hostile guest can read the random word from the command line of the
