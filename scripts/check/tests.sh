@@ -4,7 +4,7 @@
 SCENARIOS='binary_id(fleetbox::it) & test(/^conformance::/)'
 # The parts `slow` and `long` run these: tests that boot for a single promise, and long ones that scenarios overlap.
 SLOW='test(/an_ordinary_user_boots|all_that_a_guest_is_given|a_hidden_kernel/)'
-LONG='test(/a_reset_keeps|boots::a_reboot_keeps_all|also_after_a_power_cut|single_faults|another_cloud|nor_size_of_a_profile/)
+LONG='test(/a_reset_keeps|boots::a_reboot_keeps_all|also_after_a_power_cut|single_faults|a_boot_with_caches|another_cloud|nor_size_of_a_profile/)
     | test(/a_failing_step_fails_the_start|boots::a_stop_is_polite|memory::it_is_that_of_one|outlast_a_stall|^derived::a_machine_is_made_of/)
     | test(/^diagnose::(a_root_that|an_emergency|a_cloud_init|an_image_without|a_missing_shell|a_guest_without|an_sshd)/)
     | test(/^recipes::(first::all_five|crash::|plan::|setup::|snapshots::|wireguard::)|^user_path::(a_test_is|a_cluster_of)/)'

@@ -71,7 +71,7 @@ impl<'a> ImageVolume<'a> {
         found.map_err(|fault| _ = self.damage.borrow_mut().get_or_insert(fault)).ok()
     }
 
-    fn inode(&self, path: &str, follows: bool) -> Option<Inode> {
+    pub(super) fn inode(&self, path: &str, follows: bool) -> Option<Inode> {
         let found = self.passed_over(self.ext4.find(path.as_bytes(), follows))?;
         found.map(|found| found.inode)
     }

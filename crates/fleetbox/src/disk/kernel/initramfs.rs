@@ -226,7 +226,7 @@ fn make(spec: &VmSpec, device: &str, modules: &EarlyModules) -> Vec<u8> {
 }
 
 /// The format "newc" (the kernel's `early-userspace/buffer-format.rst`). The only device is the console, 5:1.
-fn cpio(entries: &[(&str, usize, &[u8])]) -> Vec<u8> {
+pub(super) fn cpio(entries: &[(&str, usize, &[u8])]) -> Vec<u8> {
     let mut archive = Vec::new();
     for (name, mode, content) in entries {
         let fields = [0, *mode, 0, 0, 1, 0, content.len(), 0, 0, 5, 1, name.len() + 1, 0];

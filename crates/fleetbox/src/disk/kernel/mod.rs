@@ -3,6 +3,7 @@
 //! devices, which belong to the backend.
 
 mod arguments;
+pub(crate) mod boot_cache;
 mod depmod;
 mod disk;
 mod entry;

@@ -19,6 +19,7 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 
 use self::unusable::UnusableImage;
+use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::ProgressSink;
 use crate::base::untrusted::credentials::without_credentials;
@@ -90,7 +91,7 @@ pub(super) fn list_at(paths: &Paths) -> Vec<ImageInfo> {
     list.extend(layer::list(paths));
     list.extend(all_unusable(paths).iter().map(UnusableImage::info));
     // The sort is stable: of one reference, the cached images stay first and in their order.
-    list.sort_by(|a, b| a.reference.cmp(&b.reference));
+    list.order_by(|a, b| a.reference.cmp(&b.reference));
     list
 }
 
@@ -182,6 +183,11 @@ pub(crate) fn all_unusable(paths: &Paths) -> Vec<UnusableImage> {
         .chain(layer::unusable(paths).into_iter().map(|(_, image)| image))
         .chain(layer::unusable_names(paths))
         .collect()
+}
+
+/// Whether the reference names a distribution's stock image.
+pub(crate) fn is_in_catalog(reference: &str) -> bool {
+    catalog::aliases().any(|alias| alias == catalog::canonical(reference))
 }
 
 #[cfg(test)]

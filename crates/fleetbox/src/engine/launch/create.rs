@@ -48,18 +48,26 @@ pub(super) async fn create(
     let half_made = half_made_dir(cluster.dir())?;
     let member = MemberPaths::at(half_made.path().to_owned());
     let client_key = keys::installation_key(paths, keys)?;
-    if let Some(saved) = saved {
-        saved.link_files(&member)?;
-    } else {
-        images::layer::link(&image.layers, member.dir())?;
-        additions::make(launch.sources(), &mut record, &member, progress).await?;
-    }
-    disk::create_for(&record, &member.disk())?;
     let packs = saved.is_none_or(|saved| !saved.has_fixtures());
-    if packs {
-        fixtures::pack((launch.sources(), &siblings.packed), &record.spec.fixtures, &member)
-            .await?;
-    }
+    let fixtures = if packs { record.spec.fixtures.clone() } else { Vec::new() };
+    let make_files = async {
+        if let Some(saved) = saved {
+            return saved.link_files(&member);
+        }
+        images::layer::link(&image.layers, member.dir())?;
+        additions::make(launch.sources(), &mut record, &member, progress).await
+    };
+    let pack_fixtures = async {
+        if fixtures.is_empty() {
+            return Ok(());
+        }
+        fixtures::pack((launch.sources(), &siblings.packed), &fixtures, &member).await
+    };
+    // Unpacking a kernel and packing its modules each take about a second. Both must have ended before a failure
+    // removes their directory.
+    let (made, packed) = tokio::join!(make_files, pack_fixtures);
+    made.and(packed)?;
+    disk::create_for(&record, &member.disk())?;
     let boots = saved.is_some_and(|saved| saved.boots);
     write_seed(&record, &member, (&client_key, &host_key), boots)?;
     if matches!(request.origin, Origin::Boot | Origin::Warm) {

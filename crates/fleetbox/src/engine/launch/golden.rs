@@ -10,7 +10,7 @@ use super::destroy::destroy;
 use super::permit::StartPermit;
 use super::prepared::{Prepared, keys_for};
 use super::restore::SavedMachine;
-use super::{additions, arrive, boot, create, fixtures};
+use super::{additions, arrive, boot, boot_cache, create, fixtures};
 use crate::base::digest::Sha256;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{Progress, ProgressSink, Stage};
@@ -18,14 +18,15 @@ use crate::base::text::hex;
 use crate::control::client::Hold;
 use crate::engine::choose::select::Choice;
 use crate::engine::held::WatchedHold;
-use crate::engine::keys;
 use crate::engine::snapshot::{self, SaveSource, given_up};
+use crate::engine::{images, keys};
+use crate::model::egress::Egress;
 use crate::model::record::{SnapshotRecord, VmRecord};
 use crate::model::request::{Origin, StartRequest};
-use crate::model::spec::{Name, VmSpec};
-use crate::ssh::{Session, settle};
+use crate::model::spec::{Name, VmSpec, is_default};
+use crate::ssh::{Session, settle, shell_word};
 use crate::store::paths::SnapshotPaths;
-use crate::store::whole::write_atomic;
+use crate::store::whole::{HalfMade, write_atomic};
 use crate::store::{lock, optional};
 use crate::sys::random;
 
@@ -35,23 +36,7 @@ const GOLDEN_SETTLE: Duration = Duration::from_mins(5);
 /// How long it may be busy after the end of its boot, and the pause between looks at that.
 const GOLDEN_BUSY: Duration = Duration::from_secs(15);
 const GOLDEN_LOOK: Duration = Duration::from_millis(500);
-/// Waits for the end of the boot, then until the processors were nearly idle in two looks, one after the other. The
-/// arguments are the number of looks and the pause of each, in seconds. Where no system manager runs, nothing boots.
-const SETTLE: &str = r#"[ "$(systemctl is-system-running --wait)" != offline ] || exit 0
-calm=0 tries=$1 pause=$2
-set -- $(head -n 1 /proc/stat)
-while [ $calm -lt 2 ] && [ $tries -gt 0 ]; do
-    idle=$5 all=0
-    shift
-    for part; do all=$((all + part)); done
-    sleep $pause
-    set -- $(head -n 1 /proc/stat)
-    now=0
-    for part in $2 $3 $4 $5 $6 $7 $8 $9; do now=$((now + part)); done
-    spent=$((now - all)) rested=$(($5 - idle))
-    if [ $((rested * 100)) -ge $((spent * 90)) ]; then calm=$((calm + 1)); else calm=0; fi
-    tries=$((tries - 1))
-done"#;
+const SETTLE: &str = include_str!("settle.sh");
 
 /// The outcome of looking for a golden machine.
 enum Golden {
@@ -135,7 +120,9 @@ async fn find_or_make(launch: &Launch, prepared: &Prepared) -> Result<Golden> {
     }
     let mut golden = described(launch, &prepared.start.choice)?;
     let name = golden.request.name.to_string();
-    let up = match bring_up(&mut golden, prepared).await {
+    let mut first_boot = prepared.for_golden();
+    let _initrd = with_boot_caches(launch, &mut first_boot).await;
+    let up = match bring_up(&mut golden, first_boot).await {
         Ok(up) => up,
         Err(Setback(error, FailedAt::Monitor)) => return Ok(Golden::MonitorFailed(error.vm(name))),
         Err(Setback(error, _)) => return Err(error.vm(name)),
@@ -153,6 +140,27 @@ async fn find_or_make(launch: &Launch, prepared: &Prepared) -> Result<Golden> {
     let made = usable(&dir, progress);
     snapshot::keep_within_budget(paths, dir.dir())?;
     Ok(made.map_or(Golden::None, |made| Golden::Saved(made.into())))
+}
+
+/// The caches only save time, so a boot goes ahead without them if they cannot be read.
+async fn with_boot_caches(launch: &Launch, prepared: &mut Prepared) -> Option<HalfMade> {
+    let added = async {
+        let Some(source) = with_same_root(launch, prepared)? else { return Ok(None) };
+        boot_cache::add(launch, prepared, source).await
+    };
+    added.await.unwrap_or_else(|e: Error| {
+        log::info!("booting without the boot caches: {}", e.report());
+        None
+    })
+}
+
+/// Any golden snapshot whose first boot left the root file system that this start's would leave.
+pub(super) fn with_same_root(launch: &Launch, prepared: &Prepared) -> Result<Option<SavedMachine>> {
+    let key = root_key(launch, prepared)?;
+    let names = optional::subdirectories(&launch.paths.goldens())?;
+    let goldens = names.iter().map(|name| launch.paths.golden(name));
+    let mut marked = goldens.filter(|dir| dir.root_mark(&key).exists());
+    Ok(marked.find_map(|dir| usable(&dir, &launch.progress)))
 }
 
 /// What earlier starts have left under this key, if anything.
@@ -239,13 +247,26 @@ fn miss_reason(launch: &Launch, prepared: &Prepared) -> Result<Option<String>> {
 
 /// The spec of the golden machine, without the settings that each VM has for itself: whether a power cut loses writes,
 /// and which files and ports of the host the VM has. The golden machine has the same number of fixture drives, but they
-/// are empty and not mounted. It boots the image, so the VM's egress policy is in force for it, too. It has the
-/// ports of the host only if its user data may need them, as for a proxy.
+/// are empty and not mounted. It has the ports of the host only if its user data may need them, as for a proxy.
 fn spec_of(StartRequest { spec, .. }: &StartRequest) -> VmSpec {
-    let (fixtures, egress) = (fixtures::blank(spec), spec.egress.clone());
     let connects = spec.user_data.has_scripts() || !spec.user_data.packages.is_empty();
-    let host_ports = if connects { spec.host_ports.clone() } else { Vec::new() };
-    VmSpec { durable: false, fixtures, egress, host_ports, ..spec.machine() }
+    VmSpec {
+        durable: false,
+        fixtures: fixtures::blank(spec),
+        egress: egress_of(spec),
+        host_ports: if connects { spec.host_ports.clone() } else { Vec::new() },
+        ..spec.machine()
+    }
+}
+
+/// The golden machine boots the image, so it must not reach more than its VMs may. A stock image needs no network to
+/// boot, so all lists of destinations share one golden snapshot with the policy that allows none.
+fn egress_of(spec: &VmSpec) -> Egress {
+    let is_stock = images::is_in_catalog(&spec.image) && is_default(&spec.user_data);
+    match &spec.egress {
+        Egress::Only(_) if is_stock => Egress::Deny,
+        egress => egress.clone(),
+    }
 }
 
 /// The start of the golden machine, under a name that no other machine has.
@@ -282,12 +303,8 @@ pub(super) fn described(launch: &Launch, choice: &Choice) -> Result<Launch> {
 
 pub(super) async fn bring_up(
     golden: &mut Launch,
-    Prepared { image, start, .. }: &Prepared,
+    prepared: Prepared,
 ) -> Result<(VmRecord, Session, Hold), Setback> {
-    let mut prepared =
-        Prepared { image: image.clone(), start: start.clone(), saved: None, root: None };
-    // On another backend it would have another key.
-    prepared.start.choice.next = None;
     golden.admit().await?;
     let running = boot::boot(golden, prepared, StartPermit::new(golden).await?).await?;
     Ok(arrive::wait(golden, running, None).await?)
@@ -297,7 +314,8 @@ pub(super) async fn bring_up(
 pub(super) async fn until_idle(record: &VmRecord, session: &Session) -> Result<()> {
     let looks = GOLDEN_BUSY.as_millis() / GOLDEN_LOOK.as_millis();
     let pause = GOLDEN_LOOK.as_secs_f64();
-    settle(session, &format!("set -- {looks} {pause}\n{SETTLE}"), GOLDEN_SETTLE).await?;
+    let script = format!("exec bash -c {} bash {looks} {pause}", shell_word(SETTLE));
+    settle(session, &script, GOLDEN_SETTLE).await?;
     if record.backend.capabilities().guest && !record.spec.kernel.lean {
         // Lean machines boot from this disk. A freeze leaves them no journal to replay.
         settle(session, "sync; sudo -n sh -c 'fsfreeze -f / && fsfreeze -u /'", GOLDEN_SETTLE)
@@ -349,13 +367,37 @@ pub(super) fn root_key(
 mod tests {
     use super::*;
     use crate::api::vm::builder::VmBuilder;
-    use crate::model::egress::Egress;
 
     #[test]
     fn an_image_boots_under_the_policy_of_its_vms() {
         let vm = VmBuilder::new("web".to_owned()).host_port(80).egress(Egress::Deny);
         let golden = spec_of(&vm.request().unwrap());
         assert_eq!((golden.egress, golden.host_ports), (Egress::Deny, Vec::new()));
+    }
+
+    #[test]
+    fn lists_of_destinations_share_a_golden_snapshot_unless_the_boot_may_need_them() {
+        let golden = |vm: VmBuilder| spec_of(&vm.request().unwrap());
+        let list = Egress::only(["example.org"]);
+        let vm = VmBuilder::new("web".to_owned()).egress(list.clone());
+        assert_eq!(golden(vm.clone()), golden(vm.clone().egress(Egress::Deny)));
+        assert_eq!(golden(vm.clone().packages(["nginx"])).egress, list);
+        assert_eq!(golden(vm.image("our-own")).egress, list);
+    }
+
+    #[test]
+    fn waiting_for_an_idle_guest_starts_no_program() {
+        let Some(bash) =
+            crate::sys::which::which("bash").filter(|_| std::env::consts::OS == "linux")
+        else {
+            return crate::base::skip::skipped("this needs bash and /proc");
+        };
+        let script = format!("PATH=/nowhere; systemctl() {{ echo running; }}\n{SETTLE}");
+        let began = std::time::Instant::now();
+        let mut command = std::process::Command::new(bash);
+        let output = command.args(["-c", &script, "bash", "3", "0.1"]).output().unwrap();
+        assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
+        assert!(began.elapsed() >= Duration::from_millis(200));
     }
 
     #[test]

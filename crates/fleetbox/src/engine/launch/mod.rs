@@ -4,6 +4,7 @@ pub(crate) mod additions;
 pub(crate) mod admission;
 mod arrive;
 mod boot;
+mod boot_cache;
 pub(crate) mod check;
 pub(crate) mod cluster;
 mod context;

@@ -135,12 +135,18 @@ impl PlannedStart {
     /// QEMU translates a library's code again for each address at which a process maps it. So an emulated guest randomizes
     /// addresses only from the moment that its seed says so, which is before anyone can log in.
     fn kernel_args(&self, spec: &VmSpec) -> String {
-        let is_decided = spec.kernel.lean
-            || spec.kernel.args.contains("rand")
-            || env::without_aslr()
-            || spec.user_data.has_scripts();
+        let runs_scripts = spec.user_data.has_scripts() && !spec.kernel.lean;
+        let is_decided = spec.kernel.args.contains("rand") || env::without_aslr() || runs_scripts;
         let late = self.is_new && self.choice.accel == Accel::Tcg && !is_decided;
         format!("{}{}", if late { " norandmaps fleetbox.aslr=late" } else { "" }, kernel_args(spec))
+    }
+
+    /// The path of the image's initrd, if the VMM boots the kernel directly.
+    pub(super) fn image_initrd(&mut self) -> Option<&mut PathBuf> {
+        match &mut self.boot {
+            Boot::Kernel { initrd, .. } => initrd.as_mut(),
+            _ => None,
+        }
     }
 
     /// The monitor, machine and host that a snapshot of the recorded machine would depend on.

@@ -29,6 +29,16 @@ pub(super) struct Prepared {
     pub root: Option<SavedMachine>,
 }
 
+impl Prepared {
+    /// The same image and VMM, for the boot of a golden snapshot.
+    pub(super) fn for_golden(&self) -> Self {
+        let mut start = self.start.clone();
+        // On another backend it would have another key.
+        start.choice.next = None;
+        Self { image: self.image.clone(), start, saved: None, root: None }
+    }
+}
+
 /// Decides what runs the machine and what it is made from, and fetches or makes what is missing for that.
 pub(super) async fn prepare(launch: &mut Launch, known: Option<&VmRecord>) -> Result<Prepared> {
     let mut saved = match &launch.request.origin {

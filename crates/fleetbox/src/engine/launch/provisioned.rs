@@ -11,8 +11,8 @@ use crate::base::timeouts;
 use crate::engine::snapshot;
 use crate::model::request::{Origin, StartRequest};
 use crate::model::spec::VmSpec;
+use crate::store::lock;
 use crate::store::whole::write_atomic;
-use crate::store::{lock, optional};
 
 /// A stock system needs so much for its boot.
 const MEMORY_MIB_MIN: u32 = 512;
@@ -22,13 +22,7 @@ pub(super) async fn provide(launch: &Launch, prepared: &mut Prepared) -> Result<
     if prepared.image.0.is_without_disk() {
         return Ok(());
     }
-    let (paths, key) = (&launch.paths, golden::root_key(launch, prepared)?);
-    let goldens =
-        optional::subdirectories(&paths.goldens())?.into_iter().map(|name| paths.golden(&name));
-    let found = goldens
-        .filter(|dir| dir.root_mark(&key).exists())
-        .find_map(|dir| golden::usable(&dir, &launch.progress));
-    let root = match found {
+    let root = match golden::with_same_root(launch, prepared)? {
         Some(root) => root,
         None => make(launch).await?,
     };
@@ -102,7 +96,7 @@ async fn make_without_memory(stock: &Launch, prepared: &Prepared) -> Result<Save
     progress.begin(Stage::Golden);
     let mut launch = golden::described(stock, &prepared.start.choice)?;
     let (record, session, _hold) =
-        golden::bring_up(&mut launch, prepared).await.map_err(|setback| setback.0)?;
+        golden::bring_up(&mut launch, prepared.for_golden()).await.map_err(|setback| setback.0)?;
     golden::until_idle(&record, &session).await?;
     destroy::stop(paths, &record.id(), timeouts::STOP_GRACE).await?;
     snapshot::save_disk(&launch.member(), &record, prepared.start.maker(&record)?, &dir).await?;

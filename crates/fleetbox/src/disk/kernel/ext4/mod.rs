@@ -9,6 +9,8 @@ mod blocks;
 mod directory;
 mod journal;
 
+use std::time::Duration;
+
 use self::journal::Replayed;
 use super::disk::{DiskRange, ReadFault, le16, le32};
 use crate::base::text::hex;
@@ -27,6 +29,8 @@ const READABLE: u32 =
 const LARGE_DIRECTORIES: u32 = 0x4000;
 const ROOT: u32 = 2;
 const INODE_BYTES: usize = 128;
+/// The length of an inode up to the nanoseconds of its modification time.
+const PRECISE_INODE_BYTES: usize = 0x8c;
 const ENCRYPTED: u32 = 0x800;
 const INLINE_DATA: u32 = 0x1000_0000;
 
@@ -45,6 +49,9 @@ pub(super) struct Inode {
     pub kind: InodeKind,
     /// The length that the inode claims.
     pub length_bytes: u64,
+    pub permissions: u16,
+    /// The modification time, since 1970.
+    pub modified: Duration,
     number: u32,
     /// The time of the last change, in seconds since 1970.
     changed: u32,
@@ -163,8 +170,11 @@ impl<'a> Ext4<'a> {
         self.read_item(self.descriptors, self.descriptor_bytes * u64::from(group), descriptor)?;
         let high = if descriptor.len() < 64 { 0 } else { le32(descriptor, 0x28) };
         let table = u64::from(high) << 32 | u64::from(le32(descriptor, 8));
-        let mut bytes = [0; INODE_BYTES];
-        self.read_item(table, self.inode_bytes * u64::from(index), &mut bytes)?;
+        let mut bytes = [0; PRECISE_INODE_BYTES];
+        let stored = &mut bytes[..PRECISE_INODE_BYTES.min(self.inode_bytes as usize)];
+        self.read_item(table, self.inode_bytes * u64::from(index), stored)?;
+        let is_precise = INODE_BYTES + usize::from(le16(&bytes, 0x80)) >= PRECISE_INODE_BYTES;
+        let nanoseconds = if is_precise { le32(&bytes, 0x88) >> 2 } else { 0 };
         let kind = match le16(&bytes, 0) & 0xf000 {
             0x8000 => InodeKind::File,
             0x4000 => InodeKind::Directory,
@@ -180,6 +190,8 @@ impl<'a> Ext4<'a> {
         Ok(Inode {
             kind,
             length_bytes: u64::from(high) << 32 | u64::from(le32(&bytes, 4)),
+            permissions: le16(&bytes, 0) & 0o777,
+            modified: Duration::new(le32(&bytes, 0x10).into(), nanoseconds),
             number,
             changed: le32(&bytes, 0x0c),
             flags: le32(&bytes, 0x20),

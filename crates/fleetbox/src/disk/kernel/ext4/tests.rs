@@ -304,7 +304,7 @@ fn what_leads_astray_is_a_fault_within_the_limits() {
         let fault = outcome_of(&lab, requests, Some((path, map))).expect_err(words);
         assert!(fault.to_string().contains(words), "{requests:?}, {map:x?}: {fault}");
     }
-    assert!(begun.elapsed() < std::time::Duration::from_mins(3), "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < Duration::from_mins(3), "{:?}", begun.elapsed());
 }
 
 /// All nodes of a level lead to the same node, so there are far too many ways to the leaves.

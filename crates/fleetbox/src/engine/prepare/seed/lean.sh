@@ -119,6 +119,8 @@ image_settings() {
     if grep -qs '^[[:space:]]*[[:alnum:]]' /etc/modules-load.d/*.conf /lib/modules-load.d/*.conf; then
         /lib/systemd/systemd-modules-load
     fi
+    # An emulated guest boots without address space randomization. The image's own setting still counts.
+    case $arguments in *fleetbox.aslr=late*) echo 2 >/proc/sys/kernel/randomize_va_space ;; esac
     /lib/systemd/systemd-sysctl
 }
 

@@ -57,6 +57,26 @@ async fn two_of_one_golden_machine_are_two(first: Vm) -> Result<()> {
     second.destroy().await
 }
 
+#[fleetbox::test]
+async fn a_boot_with_caches_leaves_the_same_system(first: Vm) -> Result<()> {
+    needs!(has_guest(&first).await?, "guest");
+    needs!(
+        first.ssh("sudo sh -c 'ls /var/cache/apparmor/*/*'").await.is_ok(),
+        "guest with AppArmor"
+    );
+    let other_size = stock(Vm::builder(unique("cached"))).memory_mib(crate::MEMORY_MIB + 16);
+    let second = other_size.start().await?;
+    let system = async |vm: &Vm| {
+        let mut describe = vm.command("sh");
+        describe.args(["-c", include_str!("../../guest/boot_caches.sh")]).sudo();
+        describe.run().await.map(|output| output.stdout_text())
+    };
+    assert_eq!(system(&first).await?, system(&second).await?);
+    // systemd remounts the root once, and the initrd twice more if it installs caches.
+    assert_eq!(second.ssh("sudo dmesg | grep -c re-mounted").await?, "3");
+    second.destroy().await
+}
+
 async fn its_clock_is_right(vm: &Vm) -> Result<()> {
     let (off_ms, took_ms) = clock_off_ms(vm).await?;
     let said = format!("{}: the clock is off by {off_ms} ms, read within {took_ms} ms", vm.name());
@@ -312,6 +332,12 @@ async fn what_cannot_be_is_refused(vm: Vm) -> Result<()> {
     let snapshot = unique("snap");
     assert_eq!(kind(vm.snapshot("No name").await.unwrap_err()), ErrorKind::InvalidName);
     assert_eq!(kind(vm.revert().await.unwrap_err()), ErrorKind::NotFound);
+    if has_guest(&vm).await? {
+        // The copy of the memory has begun by the time that this fails, and must not hinder the next save.
+        vm.ssh("sudo ln -s /bin/false /usr/local/bin/python3").await?;
+        assert_eq!(kind(vm.snapshot(&snapshot).await.unwrap_err()), ErrorKind::Unsupported);
+        vm.ssh("sudo rm /usr/local/bin/python3").await?;
+    }
     let saved = vm.snapshot(&snapshot).await?;
     assert_eq!(kind(vm.snapshot(&snapshot).await.unwrap_err()), ErrorKind::Conflict);
     let resized = saved.fork(unique("resized"))?.memory_mib(crate::MEMORY_MIB * 2).start().await;

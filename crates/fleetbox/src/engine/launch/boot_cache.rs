@@ -1,0 +1,49 @@
+//! Speeds up the boot of a golden snapshot with the caches that another golden snapshot of the image has compiled.
+
+use super::context::Launch;
+use super::prepared::Prepared;
+use super::restore::SavedMachine;
+use crate::base::error::{Error, Result};
+use crate::base::work;
+use crate::disk::kernel::boot_cache::initrd_with_caches;
+use crate::disk::qcow2::DiskChain;
+use crate::model::spec::{VmSpec, is_default};
+use crate::store::whole::{HalfMade, half_made_dir, write_atomic};
+
+/// Whether the caches of this VM depend on its image alone. User data may change profiles or run any code, and kernel
+/// options decide whether AppArmor runs at all.
+fn depends_only_on_image(spec: &VmSpec) -> bool {
+    is_default(&spec.user_data) && is_default(&spec.kernel)
+}
+
+/// Gives the boot an initrd with the caches of `source`, if they suit it. The initrd lasts as long as the result.
+pub(super) async fn add(
+    Launch { paths, request, .. }: &Launch,
+    prepared: &mut Prepared,
+    source: SavedMachine,
+) -> Result<Option<HalfMade>> {
+    let image = &prepared.image.0;
+    // A derived image has booted before, so it contains its caches.
+    let is_suitable = depends_only_on_image(&request.spec)
+        && depends_only_on_image(&source.member.record.spec)
+        && image.layers.is_empty();
+    let Some(initrd) = prepared.start.image_initrd().filter(|_| is_suitable) else {
+        return Ok(None);
+    };
+
+    let dir = half_made_dir(&paths.goldens())?;
+    let extended_path = dir.path().join("initrd");
+    let booted = DiskChain::open(paths.root(), &image.path, &source.layers())?;
+    let stock_path = initrd.clone();
+    let target = extended_path.clone();
+    let has_caches = work::run("read the boot caches", move |_| {
+        let stock = std::fs::read(&stock_path).map_err(|e| Error::io("read", &stock_path, e))?;
+        let Some(extended) = initrd_with_caches(stock, &booted)? else { return Ok(false) };
+        write_atomic(&target, &extended).map(|()| true)
+    });
+    if !has_caches.await? {
+        return Ok(None);
+    }
+    *initrd = extended_path;
+    Ok(Some(dir))
+}
