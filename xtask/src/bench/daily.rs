@@ -2,14 +2,21 @@
 
 use std::path::Path;
 use std::process::Command;
+use std::time::Instant;
 
 use super::report::{Bound, Row};
-use super::sample::{median, ms, seconds, side_by_side};
-use super::stage::{self, Stage};
+use super::sample::{ms, seconds, side_by_side};
+use super::stage::Stage;
 use crate::failure::{Failure, Outcome};
-use crate::{process, releases};
+use crate::process;
 
-const RELEASE: &str = "0d87953";
+const UDEVD: &str = "/lib/systemd/systemd-udevd";
+/// Gives virtme-ng the tuning that fleetbox gives an emulated guest.
+const EMULATED_VNG: &str = if cfg!(target_arch = "x86_64") {
+    "--disable-kvm --append mitigations=off --qemu-opts=-cpu --qemu-opts=max,erms=off,fsrm=off"
+} else {
+    "--disable-kvm --append mitigations=off"
+};
 /// Unpacks Debian's kernel, and prints its file. virtme-ng needs its modules to be indexed.
 const GET_KERNEL: &str = r#"package=$(apt-cache depends linux-image-amd64 | awk '/Depends: linux-image/ { print $2 }')
 apt-get download -qq "$package" && dpkg -x "$package"_*.deb kernel && { [ -e kernel/lib ] || ln -s usr/lib kernel/lib; } &&
@@ -21,9 +28,24 @@ fn line(program: impl AsRef<std::ffi::OsStr>, words: &str) -> Command {
     command
 }
 
+/// The seconds of a command whose guest runs `uname`. A guest that fails early must not count as fast.
+fn time_uname(command: &mut Command) -> Outcome<f64> {
+    let began = Instant::now();
+    let output = process::run(command)?;
+    let printed = String::from_utf8_lossy(&output.stdout);
+    if printed.trim() != "Linux" {
+        return Err(Failure::new(format!(
+            "{} printed {printed:?}",
+            command.get_program().display()
+        )));
+    }
+    Ok(seconds(began.elapsed()))
+}
+
 /// This needs virtme-ng's `vng` on PATH, and a static busybox.
 pub(super) fn lean(stage: &Stage) -> Outcome<Vec<Row>> {
-    let (cli, modules) = (stage.cli()?, stage.file("kernel"));
+    let cli = &stage.debug_build()?.join("fleetbox");
+    let modules = stage.file("kernel");
     let kernel = process::run(line("sh", "-c").arg(GET_KERNEL).current_dir(stage.file("")))?.stdout;
     let kernel = &*String::from_utf8_lossy(&kernel);
     let checks = stage.wait(async { Ok(fleetbox::host::check().await) })?;
@@ -32,26 +54,31 @@ pub(super) fn lean(stage: &Stage) -> Outcome<Vec<Row>> {
         .any(|check| check.name == "kvm" && check.verdict == fleetbox::host::Verdict::Good);
     // Nothing of a kernel with installed modules is cached, so each run is like the first.
     let ours = |_| {
-        process::time(
-            line(cli, "run -q --lean --cpus 1 --memory 1G --modules")
-                .arg(&modules)
-                .args(["--kernel", kernel, "--", "uname"]),
-        )
-        .map(seconds)
+        let mut run = line(cli, "run -q --lean --cpus 1 --memory 1G --modules");
+        time_uname(run.arg(&modules).args(["--kernel", kernel, "--", "uname"]))
     };
     let peer = |_| {
-        process::time(
-            line("vng", "--cpus 1 --memory 1G --exec uname --run")
-                .arg(kernel)
-                .args((!has_kvm).then_some("--disable-kvm")),
-        )
-        .map(seconds)
+        // Its guest runs the host's udev, which a lean boot skips, so the file is hidden from it.
+        let mut vng = if Path::new(UDEVD).exists() {
+            let mut hidden = line("unshare", "--map-root-user --mount sh -ec");
+            hidden.args([r#"mount --bind /dev/null "$0"; exec vng "$@""#, UDEVD]);
+            hidden
+        } else {
+            process::command("vng")
+        };
+        vng.args(["--cpus", "1", "--memory", "1G", "--exec", "uname", "--run", kernel]);
+        if !has_kvm {
+            vng.args(EMULATED_VNG.split(' '));
+        }
+        time_uname(&mut vng)
     };
-    // This provisions the root.
-    ours(0)?;
-    let (ours, peer) = side_by_side(stage.runs(), ours, peer)?;
-    let note = "`run --lean --kernel -- uname` with Debian's kernel and one vCPU, against virtme-ng; whole processes";
-    Ok(vec![Row::new("lean", (ours, Some(peer)), "s", Bound::TimesAsLong(0.7), stage.runs(), note)])
+    // This warms the page cache for both, and provisions fleetbox's root.
+    side_by_side(1, ours, peer)?;
+    let runs = stage.runs_or(3);
+    let (ours, peer) = side_by_side(runs, ours, peer)?;
+    let note = "`run --lean --kernel -- uname` with Debian's kernel and one vCPU, against virtme-ng without udev \
+                and with the same CPU tuning; whole processes";
+    Ok(vec![Row::new("lean", (ours, Some(peer)), "s", Bound::TimesAsLong(0.45), runs, note)])
 }
 
 pub(super) fn kept(stage: &Stage) -> Outcome<Vec<Row>> {
@@ -73,53 +100,4 @@ pub(super) fn kept(stage: &Stage) -> Outcome<Vec<Row>> {
     let (ours, peer) = side_by_side(runs, ours, peer)?;
     let note = "`exec -- true` against ssh with a control master, which runs the same program; whole processes";
     Ok(vec![Row::new("kept", (ours, Some(peer)), "ms", Bound::TimesAsLong(1.1), runs, note)])
-}
-
-pub(super) fn released(stage: &Stage) -> Outcome<Vec<Row>> {
-    let (image, runs) = (stage.image()?, stage.runs_or(3));
-    let sides = [
-        stage::build(&stage.root, false)?.join("fleetbox"),
-        releases::command_of(&stage.root, RELEASE)?,
-    ];
-    let mut samples: [[Vec<f64>; 3]; 2] = Default::default();
-    for side in (0..2 * runs).map(|turn| turn % 2) {
-        stage.check_interrupted()?;
-        let times = life(&sides[side], &stage.file(&format!("home{side}")), &image)?;
-        samples[side].iter_mut().zip(times).for_each(|(all, one)| all.push(one));
-    }
-    let [ours, peer] = samples.map(|side| side.map(|mut all| median(&mut all)));
-    let rows = [("released-boot", 0.8), ("released-save", 0.5), ("released-fork", 1.0)]
-        .into_iter()
-        .enumerate();
-    let note = format!("against {RELEASE}; debug builds of the command, one vCPU");
-    Ok(rows
-        .map(|(at, (name, most))| {
-            Row::new(name, (ours[at], Some(peer[at])), "s", Bound::TimesAsLong(most), runs, &note)
-        })
-        .collect())
-}
-
-/// The seconds of a first boot, of the save of a fork, as a set-up has it, and of a fork.
-fn life(cli: &Path, home: &Path, image: &Path) -> Outcome<[f64; 3]> {
-    let run = |words: &str| {
-        process::time(
-            line(cli, words)
-                .env("FLEETBOX_HOME", home)
-                .env_remove("FLEETBOX_ASLR")
-                .current_dir(image.with_file_name("")),
-        )
-        .map(seconds)
-    };
-    let times = (|| {
-        let file = image.file_name().unwrap_or_default().display();
-        let boot = run(&format!("up a --cpus 1 --memory 1G --egress deny --image ./{file}"))?;
-        run("ssh a -- systemctl is-system-running --wait || true")?;
-        run("snapshot save a first")?;
-        let fork = run("up b --from first")?;
-        // The helper of the fork tidies up meanwhile.
-        run("ssh b -- while grep -qsa '[-]I.-S' /proc/*/cmdline; do sleep 1; done")?;
-        Ok([boot, run("snapshot save b second")?, fork])
-    })();
-    let removed = run("rm -f a b").and_then(|_| run("snapshot rm first second"));
-    times.and_then(|times| removed.map(|_| times))
 }

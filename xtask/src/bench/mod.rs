@@ -16,10 +16,12 @@ mod net;
 mod own;
 mod report;
 mod sample;
+mod scale;
 mod ssh;
 mod stage;
 mod suite;
 mod user;
+mod waits;
 mod warm;
 
 use std::path::Path;
@@ -58,11 +60,13 @@ const FIGURES: &[(&str, &str, Measure)] = &[
         own::kernel,
     ),
     ("lean", "a lean boot of a new kernel, against virtme-ng", daily::lean),
-    (
-        "released",
-        "a first boot, a warm start and a save, against the last release",
-        daily::released,
-    ),
+    ("wait-quickstart", "the compile time of ./quickstart, against 34a6117", waits::quickstart),
+    ("wait-run", "a warm `run -- true`, against 34a6117", waits::warm_run),
+    ("wait-save", "saving a fork, against 34a6117", waits::save),
+    ("wait-page", "the failure page for three VMs, against 34a6117", waits::failure_page),
+    ("wait-size", "the first start with a new memory size, against 34a6117", waits::new_size),
+    ("scale-forks", "30 lean forks in a cluster, against 3", scale::forks),
+    ("scale-stored", "`ls` and a start with 1,000 stored VMs, against 100", scale::stored),
     ("kept", "a second `exec`, against ssh with a control master", daily::kept),
     (
         "own-devices",
@@ -85,6 +89,7 @@ const FIGURES: &[(&str, &str, Measure)] = &[
     ("copy-to-guest", "200 MB into the guest, against scp", ssh::copy_to_guest),
     ("copy-from-guest", "200 MB out of the guest, against scp", ssh::copy_from_guest),
     ("net-gateway", "a guest's way out, against slirp4netns and passt", net::gateway::gateway),
+    ("net-debug", "the switch in a debug build, against a release build", net::gateway::debug),
     ("net-jumbo", "the same with an MTU of 65,520", net::gateway::jumbo),
     ("net-frames", "frames a second through the switch, without machines", net::gateway::frames),
     ("net-ready", "the time until a network is ready, and its rest", net::ready::ready),
@@ -104,10 +109,13 @@ pub(crate) const KVM: &str = "kvm";
 
 const HOST: &str = "host";
 
+/// These measurements only run other programs, which they build themselves. They need no release build of this one.
+const WHOLE_PROGRAMS: [&str; 6] = ["crates", "test-build", "lean", "wait", "scale", "net-debug"];
+
 /// The options of `bench`. Exits with 1 if a measurement fails or is outside its bound.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Names of measurements; `net` stands for all `net-…` [default: all but kvm and host]
+    /// Names of measurements; `net` stands for all `net-…`, and so on [default: all but kvm and host]
     #[arg(value_name = "NAME")]
     names: Vec<String>,
     /// Number of runs from which the median is taken [default: 5, fewer for boots, more for short runs]
@@ -119,12 +127,39 @@ pub(crate) struct Args {
     /// Measure with this very build
     #[arg(long, hide = true)]
     as_built: bool,
+    /// Take one sample with this very build, and print it
+    #[arg(long, hide = true)]
+    probe: Option<Probe>,
+}
+
+/// The samples that a measurement needs from another build of this program.
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+enum Probe {
+    FailingTest,
+    SwitchOut,
+    SwitchIn,
+}
+
+impl Probe {
+    fn print(self) -> Outcome<()> {
+        match self {
+            Self::FailingTest => {
+                waits::failing_test::main().map_err(Failure::by("cannot run the test"))
+            }
+            Self::SwitchOut => process::say(&net::gateway::switch_out()?.to_string()),
+            Self::SwitchIn => process::say(&net::gateway::switch_in()?.to_string()),
+        }
+    }
 }
 
 /// Runs the measurements. Returns true if all are within their bounds.
 pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
+    if let Some(probe) = args.probe {
+        return probe.print().map(|()| true);
+    }
     let chosen = choose(&args.names)?;
-    if cfg!(debug_assertions) && !args.as_built {
+    let runs_library = |figure: &str| !WHOLE_PROGRAMS.iter().any(|name| is(figure, name));
+    if cfg!(debug_assertions) && !args.as_built && chosen.iter().any(|it| runs_library(it.0)) {
         return run_built(root, args, true);
     }
     let file = root.join("target/bench.json");
@@ -159,10 +194,12 @@ pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
     Ok(failures.is_empty() && rows.iter().all(|row| row.holds))
 }
 
+/// Whether `name` is that of the figure or of its group.
+fn is(figure: &str, name: &str) -> bool {
+    figure.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('-'))
+}
+
 fn choose(names: &[String]) -> Outcome<Vec<(&'static str, &'static str, Measure)>> {
-    let is = |figure: &str, name: &str| {
-        figure.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('-'))
-    };
     if let Some(unknown) = names.iter().find(|name| FIGURES.iter().all(|f| !is(f.0, name))) {
         let known: Vec<&str> = FIGURES.iter().map(|f| f.0).collect();
         return Err(Failure::new(format!(
@@ -206,7 +243,7 @@ mod tests {
         assert_eq!(choose(&[]).unwrap().len(), FIGURES.len() - 3);
         assert_eq!(choose(&[KVM.to_owned()]).unwrap().len(), 1);
         assert_eq!(choose(&["crates".to_owned()]).unwrap()[0].0, "crates");
-        assert_eq!(choose(&["net".to_owned()]).unwrap().len(), 6);
+        assert_eq!(choose(&["net".to_owned()]).unwrap().len(), 7);
         assert!(choose(&["ne".to_owned()]).is_err());
         for (at, figure) in FIGURES.iter().enumerate() {
             assert!(FIGURES[at + 1..].iter().all(|other| other.0 != figure.0), "{}", figure.0);

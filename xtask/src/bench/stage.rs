@@ -31,6 +31,7 @@ pub(super) struct Stage {
     interrupted: watch::Receiver<bool>,
     files: TempDir,
     cli: OnceCell<PathBuf>,
+    debug_build: OnceCell<PathBuf>,
     guest: OnceCell<Guest>,
     pairs: [OnceCell<Pair>; 2],
 }
@@ -68,6 +69,7 @@ impl Stage {
             interrupted,
             files,
             cli: OnceCell::new(),
+            debug_build: OnceCell::new(),
             guest: OnceCell::new(),
             pairs: Default::default(),
         })
@@ -141,6 +143,21 @@ impl Stage {
         let (from, to) = (built.join("fleetbox"), self.file("fleetbox"));
         std::fs::copy(&from, &to).map_err(Failure::io("copy", &from))?;
         Ok(self.cli.get_or_init(|| to))
+    }
+
+    /// A directory with debug builds of the command and of this program, which no later build replaces.
+    pub(super) fn debug_build(&self) -> Outcome<&Path> {
+        if let Some(dir) = self.debug_build.get() {
+            return Ok(dir);
+        }
+        let built = build(&self.root, false)?;
+        let dir = self.file("debug");
+        std::fs::create_dir_all(&dir).map_err(Failure::io("make", &dir))?;
+        for program in ["fleetbox", "xtask"] {
+            let from = built.join(program);
+            std::fs::copy(&from, dir.join(program)).map_err(Failure::io("copy", &from))?;
+        }
+        Ok(self.debug_build.get_or_init(|| dir))
     }
 
     /// The file of the cached image. It is an error if it does not exist.

@@ -19,6 +19,8 @@ use crate::process::{cargo, command, run as output, say};
 
 /// The checksums of a release's samples.
 const SUMS: &str = "SHA256SUMS";
+const COMMAND_BUILD: [&str; 5] =
+    ["--locked", "--package", "fleetbox-cli", "--features", "unstable-fake"];
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Task {
@@ -43,6 +45,22 @@ pub(crate) fn run(root: &Path, task: &Task) -> Outcome<bool> {
 /// The command of a commit, as a debug build.
 pub(crate) fn command_of(root: &Path, commit: &str) -> Outcome<PathBuf> {
     Checkout::of(root, commit)?.build()
+}
+
+/// The directory with the source of a commit.
+pub(crate) fn source_of(root: &Path, commit: &str) -> Outcome<PathBuf> {
+    Ok(Checkout::of(root, commit)?.source)
+}
+
+/// A debug build of a program that uses the library of a commit.
+pub(crate) fn program_of(root: &Path, commit: &str, name: &str, source: &str) -> Outcome<PathBuf> {
+    let checkout = Checkout::of(root, commit)?;
+    // Beside the command, it shares the command's build of the library.
+    let file = checkout.source.join(format!("crates/fleetbox-cli/src/bin/{name}.rs"));
+    write(&file, source)?;
+    let built = output(checkout.cargo("build").args(COMMAND_BUILD).args(["--bin", name]));
+    std::fs::remove_file(&file).map_err(Failure::io("remove", &file))?;
+    built.map(|_| checkout.target.join("debug").join(name))
 }
 
 /// The source of a commit, below `target/releases`. All commits share one build directory.
@@ -84,9 +102,7 @@ impl Checkout {
     fn build(&self) -> Outcome<PathBuf> {
         let (built, kept) = (self.target.join("debug/fleetbox"), self.source.join("bin/fleetbox"));
         if !kept.exists() {
-            let arguments =
-                ["--locked", "--package", "fleetbox-cli", "--features", "unstable-fake"];
-            output(self.cargo("build").args(arguments))?;
+            output(self.cargo("build").args(COMMAND_BUILD))?;
             let bin = self.source.join("bin");
             std::fs::create_dir_all(&bin)
                 .and_then(|()| std::fs::rename(built, &kept))

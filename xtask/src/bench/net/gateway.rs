@@ -10,8 +10,8 @@ use fleetbox::bench::NetLab;
 use serde_json::Value;
 
 use super::super::report::{Bound, Row};
-use super::super::sample::{in_turns, side_by_side};
-use super::super::stage::Stage;
+use super::super::sample::{in_turns, printed_number, side_by_side};
+use super::super::stage::{self, Stage};
 use super::peers::{Place, Running, eventually, shell};
 use crate::failure::{Failure, Outcome};
 use crate::process;
@@ -173,6 +173,38 @@ pub(in crate::bench) fn gateway(stage: &Stage) -> Outcome<Vec<Row>> {
 pub(in crate::bench) fn jumbo(stage: &Stage) -> Outcome<Vec<Row>> {
     let stated = |of| Measurement { bounds: [Bound::Stated; 2], ..of };
     compare(stage, 65_520, &[OUT, IN].map(stated))
+}
+
+/// One sample of the switch in this build, in Mbit/s.
+pub(in crate::bench) fn switch_out() -> Outcome<f64> {
+    (OUT.measure)(&Place::ours("switch", 1500, &[PORT])?)
+}
+
+pub(in crate::bench) fn switch_in() -> Outcome<f64> {
+    (IN.measure)(&Place::ours("switch", 1500, &[PORT])?)
+}
+
+/// Compares the switch in a debug build, which is what `cargo test` runs, with a release build.
+pub(in crate::bench) fn debug(stage: &Stage) -> Outcome<Vec<Row>> {
+    let debug = stage.debug_build()?.join("xtask");
+    let release = stage::build(&stage.root, true)?.join("xtask");
+    let mut rows = Vec::new();
+    for Measurement { name, unit, note, .. } in [OUT, IN] {
+        let probe = format!("--probe=switch-{name}");
+        let sample = |xtask| printed_number(process::command(xtask).args(["bench", &probe]));
+        let (ours, peer) = side_by_side(stage.runs(), |_| sample(&debug), |_| sample(&release))?;
+        let name = format!("net-debug-{name}");
+        let note = format!("{note}, through the switch at MTU 1500; peer: a release build");
+        rows.push(Row::new(
+            &name,
+            (ours, Some(peer)),
+            unit,
+            Bound::ShareOf(0.5),
+            stage.runs(),
+            note,
+        ));
+    }
+    Ok(rows)
 }
 
 /// Compares both of fleetbox's networks with the peers.

@@ -74,9 +74,7 @@ fn pss_mib(vm: &Vm) -> Outcome<f64> {
         String::from_utf8_lossy(&told).contains(&seed)
     };
     let monitor = processes.flatten().map(|entry| entry.path()).find(is_monitor);
-    let text = std::fs::read_to_string(monitor.unwrap_or_default().join("smaps_rollup"));
-    let pss = text.iter().flat_map(|text| text.lines()).find_map(|line| line.strip_prefix("Pss:"));
-    let kib = pss.and_then(|rest| rest.split_whitespace().next()?.parse::<f64>().ok());
+    let kib = monitor.and_then(|monitor| super::super::sample::pss_kib(&monitor));
     let unknown = || Failure::new(format!("the memory of {}'s monitor is unknown", vm.name()));
     kib.map(|kib| kib / 1024.0).ok_or_else(unknown)
 }

@@ -1,0 +1,16 @@
+//! A test with three VMs that fails at once. It prints the seconds from its failure to its end.
+//!
+//! This file is also compiled as a program of the release that it is compared with, so it may only use that API.
+
+use std::io::Write;
+use std::time::Instant;
+
+use fleetbox::Cluster;
+use fleetbox::testing::Test;
+
+pub(crate) fn main() -> std::io::Result<()> {
+    let test = Test::new("bench::failing_test").vm(|vm| vm.cpus(1).memory_mib(1024));
+    let outcome = test.run(async |_: Cluster| Err(Instant::now()));
+    let failed_at = outcome.err().ok_or_else(|| std::io::Error::other("the test was skipped"))?;
+    writeln!(std::io::stdout(), "{}", failed_at.elapsed().as_secs_f64())
+}
