@@ -28,18 +28,19 @@ fn line(program: impl AsRef<std::ffi::OsStr>, words: &str) -> Command {
     command
 }
 
-/// The seconds of a command whose guest runs `uname`. A guest that fails early must not count as fast.
+/// The seconds of a command whose guest runs `uname`. A guest that fails early must not count as fast, so the output is
+/// checked. The exit code is no help: without udev, virtme-ng cannot learn the guest's and always reports a failure.
 fn time_uname(command: &mut Command) -> Outcome<f64> {
+    let program = command.get_program().display().to_string();
     let began = Instant::now();
-    let output = process::run(command)?;
-    let printed = String::from_utf8_lossy(&output.stdout);
-    if printed.trim() != "Linux" {
-        return Err(Failure::new(format!(
-            "{} printed {printed:?}",
-            command.get_program().display()
-        )));
+    let output = command.output().map_err(Failure::by(format!("cannot run {program}")))?;
+    let took = began.elapsed();
+    let printed = [output.stdout, output.stderr].concat();
+    let printed = String::from_utf8_lossy(&printed);
+    if !printed.lines().any(|line| line.trim() == "Linux") {
+        return Err(Failure::new(format!("the guest of {program} did not run uname: {printed}")));
     }
-    Ok(seconds(began.elapsed()))
+    Ok(seconds(took))
 }
 
 /// This needs virtme-ng's `vng` on PATH, and a static busybox.
@@ -67,6 +68,8 @@ pub(super) fn lean(stage: &Stage) -> Outcome<Vec<Row>> {
             process::command("vng")
         };
         vng.args(["--cpus", "1", "--memory", "1G", "--exec", "uname", "--run", kernel]);
+        // Without udev its guest has no ports for the output, and only a verbose run falls back to the console.
+        vng.args(["--verbose", "--append", "loglevel=0"]);
         if !has_kvm {
             vng.args(EMULATED_VNG.split(' '));
         }

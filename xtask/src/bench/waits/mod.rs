@@ -51,9 +51,8 @@ impl Side {
     /// Saves a fork in which a command has run, as after a setup.
     fn save_fork(&self) -> Outcome<f64> {
         self.time(&format!("up fork --warm --cpus 1 --memory {MEMORY_MIB}"))?;
-        // The fork's helper tidies up first, which is not part of a save.
-        let tidy = "ssh fork -- while grep -qsa '[-]I.-S' /proc/*/cmdline; do sleep 1; done";
-        let saved = self.time(tidy).and_then(|_| self.time("snapshot save fork saved"));
+        let tidied = self.time(&format!("ssh fork -- {}", failing_test::AFTER_TIDYING));
+        let saved = tidied.and_then(|_| self.time("snapshot save fork saved"));
         self.time("rm -f fork")?;
         let took = saved?;
         self.time("snapshot rm saved")?;

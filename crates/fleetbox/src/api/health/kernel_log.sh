@@ -1,10 +1,11 @@
 # shellcheck shell=sh
 # Prints the kernel's taint, then its log, unless the console has shown everything since the taint was $1.
 marked_taint=$1
-# `read` would get only the first digit: a numeric sysctl must be read in one call.
-# shellcheck disable=SC2046
-set -- $(cat /proc/sys/kernel/tainted /proc/sys/kernel/printk)
-taint=$1 level=$2
+# `read` may get only the first digit, because a numeric sysctl must be read in one call. That is enough in the usual
+# case, and saves starting a program: an untainted kernel shows 0, and a level of 10 or more only costs a full read.
+read -r taint </proc/sys/kernel/tainted
+read -r level _ </proc/sys/kernel/printk
+[ "$taint" = 0 ] || taint=$(cat /proc/sys/kernel/tainted)
 echo "$taint"
 
 # The least urgent message that counts is a segfault, at level 6.
