@@ -104,8 +104,8 @@ impl RunningCommand {
                 Ok(None) => {
                     let label = request.label.clone();
                     let ended = tokio::select! {
-                                        ended = run(&session, request, commands, started_sender, &flag) => ended,
-                                        never = panic::watch(&session) => match never {},
+                        ended = run(&session, request, commands, started_sender, &flag) => ended,
+                        never = panic::watch(&session) => match never {},
                     };
                     ended.map_err(|error| panic::explain(&session, &label, error))
                 }
@@ -292,7 +292,9 @@ impl Task<'_> {
                         let write = self.write.clone();
                         // This task must read on: a full connection takes the change only after that. An error means that
                         // the channel is gone, which `read` reports.
-                        task::spawn(async move { drop(write.window_change(columns, rows, 0, 0).await) });
+                        task::spawn(async move {
+                            drop(write.window_change(columns, rows, 0, 0).await);
+                        });
                     }
                 },
                 error = &mut too_late => return Some(CommandStop::Failed(error)),

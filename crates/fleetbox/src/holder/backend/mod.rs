@@ -33,7 +33,7 @@ pub(crate) use self::cloud_hypervisor::fuzz as fuzz_saved_machine;
 pub(crate) use self::monitor::tail as log_tail;
 pub(crate) use self::vz::run_monitor as run_vz_monitor;
 #[cfg(feature = "unstable-fuzz")]
-pub(crate) use self::{block::fuzz as fuzz_block_server, qemu::fuzz_qmp};
+pub(crate) use self::{block::fuzz as fuzz_block_server, qemu::fuzz_migration, qemu::fuzz_qmp};
 
 /// The console of a monitor that only receives a machine in order to save it.
 const NOWHERE: &str = "/dev/null";

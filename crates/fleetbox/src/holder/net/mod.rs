@@ -55,4 +55,5 @@ pub(crate) mod fuzz {
     pub(crate) use super::gateway::fuzz as gateway;
     pub(crate) use super::impairment::{fuzz_frame as frame, fuzz_queue as relay};
     pub(crate) use super::line::fuzz as identity_line;
+    pub(crate) use super::offload::fuzz as segments;
 }

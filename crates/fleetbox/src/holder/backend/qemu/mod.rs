@@ -39,7 +39,7 @@ use crate::model::impairment::DiskImpairment;
 use crate::model::saved::SavePlan;
 
 #[cfg(feature = "unstable-fuzz")]
-pub(crate) use self::qmp::fuzz as fuzz_qmp;
+pub(crate) use self::{qmp::fuzz as fuzz_qmp, relay::fuzz as fuzz_migration};
 
 /// How long QEMU may take to send its greeting: under emulation on a busy host it has much to map.
 const QEMU_GREETING: Duration = Duration::from_secs(30);

@@ -59,8 +59,10 @@ pub(super) async fn save(
     together: &SaveBarrier,
 ) -> Result<SaveOutcome> {
     let save = Save::new(machine, plan, paused, ports, together).await?;
-    let copied =
-        save.watch(async { save.finish(Migration::begin(save.ends(), Pace::Finish).await?).await });
+    let copied = save.watch(async {
+        let migration = Migration::begin(save.ends(), Pace::Finish).await?;
+        save.finish(migration).await
+    });
     let outcome = copied.await?;
     save.make_durable().await.map(|()| outcome)
 }
@@ -86,6 +88,7 @@ pub(super) async fn save_early(
         log::info!("{} was not prepared in time, so its memory is copied again", plan.vm);
         optional::remove_file(&plan.memory)?;
         optional::remove_file(&plan.spare.with_extension(SPARE_VARIABLES))?;
+        plan.spare_tpm.as_deref().map_or(Ok(()), optional::remove_dir)?;
         return Ok(None);
     };
     save.make_durable().await.map(|()| Some(outcome))

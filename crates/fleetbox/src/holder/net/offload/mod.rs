@@ -65,3 +65,30 @@ fn finish_ip_header(frame: &mut [u8]) {
     set_u16(frame, IP_CHECKSUM, 0);
     set_u16(frame, IP_CHECKSUM, !ip_sum(frame));
 }
+
+/// Fuzzes the frames of a guest, each after its length in one byte. Their checksums are corrected, which a fuzzer would
+/// rarely manage.
+#[cfg(feature = "unstable-fuzz")]
+pub(crate) fn fuzz(mut data: &[u8]) {
+    let mut merger = SegmentMerger::default();
+    let mut expected_payload = Vec::new();
+    while let Some((length, rest)) = data.split_first() {
+        let (frame, rest) = rest.split_at(rest.len().min(usize::from(*length)));
+        data = rest;
+        let mut frame = frame.to_vec();
+        if frame.len() >= TCP_OPTIONS {
+            finish_ip_header(&mut frame);
+            set_u16(&mut frame, TCP_CHECKSUM, 0);
+            let checksum = !tcp_sum(&frame);
+            set_u16(&mut frame, TCP_CHECKSUM, checksum);
+        }
+        if !merger.append(&frame) {
+            merger.flush(|merged| assert_eq!(merged[headers_bytes(merged)..], expected_payload));
+            expected_payload.clear();
+            if !merger.begin(&frame) {
+                continue;
+            }
+        }
+        expected_payload.extend_from_slice(&frame[headers_bytes(&frame)..]);
+    }
+}

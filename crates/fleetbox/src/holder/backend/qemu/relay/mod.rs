@@ -199,3 +199,14 @@ impl<R: Read, W: Write> StreamRelay<'_, R, W> {
         Ok(())
     }
 }
+
+/// Fuzzes a migration stream.
+#[cfg(feature = "unstable-fuzz")]
+pub(crate) fn fuzz(data: &[u8]) {
+    const MEMORY_BYTES: usize = 4 * PAGE_BYTES;
+    let memory = crate::sys::memory_file::memory_file(&[0; MEMORY_BYTES]);
+    let mut forwarded = Vec::new();
+    drop(relay(data, &mut forwarded, &memory));
+    assert!(forwarded.len() <= data.len());
+    assert_eq!(memory.metadata().expect("a file").len(), MEMORY_BYTES as u64);
+}
