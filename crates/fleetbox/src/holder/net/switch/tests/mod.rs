@@ -147,7 +147,7 @@ fn talks_to_the_outside(place: fn(u16) -> SocketAddr) {
         heard.len()
     });
     let handle = guest.connect(to);
-    let question: Vec<u8> = (0..300_000).map(|index| (index % 251) as u8).collect();
+    let question: Vec<u8> = (0..300_000_usize).map(|index| (index % 251) as u8).collect();
     let mut sent = 0;
     let mut heard = Vec::new();
     let ended = guest.until(handle, PATIENCE, |socket| {
