@@ -58,6 +58,7 @@ use proc_macro::TokenStream;
 /// | `setup_inputs = ["migrations"]` | Any other files that the setup depends on. |
 /// | `setup_timeout = "1h"` | Timeout for the setup. Default: 30 minutes. |
 /// | `from = "snapshot"` | Runs the test on forks of the VMs in this snapshot. |
+/// | `compose = "compose.yaml"` | Runs the test on one VM for each service of a Compose file; see `Compose`. |
 /// | `images = […]`, `kernels = […]`, `backends = […]` | Generates one test per combination, such as `name::debian_13`. Write an entry as `old = value` to choose its name. |
 /// | `requires(nested, netem, kvm)` | Skips the test if the host lacks the feature, or fails it if `FLEETBOX_REQUIRE` lists the feature. |
 /// | `requires(disk_loss, disk_faults, hot_plug, snapshot, debug, console, …)` | Selects a backend with this `Capability`, and skips the test if none is available. |
@@ -74,6 +75,7 @@ use proc_macro::TokenStream;
 /// |---|---|
 /// | `image = "…"`, `cpus = …`, `memory_mib = …`, `disk_gib = …` | Same as the `VmBuilder` methods. The value can be any expression. |
 /// | `memory = "512M"` | Memory size. Default: 1 GiB. |
+/// | `container = "redis:8"` | Runs a container in the VM. The value is an image, or any expression that is a `Container`. |
 /// | `backend = "qemu"` | The backend to use. Default: the best working backend that supports what the test needs. |
 /// | `cold` | Boots the VM instead of restoring it from a golden snapshot. |
 /// | `durable` | Makes a power cut lose exactly the writes that the guest did not flush. |

@@ -11,8 +11,9 @@ use syn::{Expr, Lit, LitInt, LitStr, Result, Token, parenthesized};
 use crate::value;
 
 /// The methods of `VmBuilder` that are options as they are: `name = value`, `name(values…)`, or `name` for `true`.
-const METHODS: [&str; 39] = [
+const METHODS: [&str; 40] = [
     "image",
+    "container",
     "cpus",
     "memory_mib",
     "disk_gib",
@@ -73,7 +74,7 @@ pub(crate) fn option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
         "timeout" => duration(meta).map(|limit| quote!(.timeout(#limit))),
         "requires" => requires(meta),
         "with" => meta.value()?.parse::<Expr>().map(|options| quote!(.vm(#options))),
-        "allow_health" | "from" => {
+        "allow_health" | "from" | "compose" => {
             let (method, value) = (&meta.path, meta.value()?.parse::<Expr>()?);
             Ok(quote!(.#method(#value)))
         }
@@ -104,7 +105,7 @@ pub(crate) fn machine_option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
         "fixture" => fixture(meta),
         name if !METHODS.contains(&name) => Err(meta.error(format!(
             "unknown option; the VM options are {}, memory, backend, firmware, cold, fixture, host_port and egress; \
-             the test options are vms, with, timeout, setup, setup_inputs, setup_timeout, from, images, kernels, \
+             the test options are vms, with, timeout, setup, setup_inputs, setup_timeout, from, compose, images, kernels, \
              backends, flavor, crate, requires(…) and allow_health",
             METHODS.join(", ")
         ))),

@@ -36,6 +36,7 @@
 //! | Connect to a service in the guest | [`Vm::connect`], [`Vm::forward`] |
 //! | Wait for a unit, port, file or log line | [`Vm::wait`], [`wait`] |
 //! | Run a cluster on a private network | [`Cluster`], [`ClusterBuilder`] |
+//! | Run a container or a Compose file | [`VmBuilder::container`], [`Container`], [`Compose`] |
 //! | Take snapshots and fork them | [`Snapshot`], [`Vm::revert`], [`VmBuilder::warm`] |
 //! | Download or build images | [`images`], [`ImageRecipe`] |
 //! | Boot a custom kernel | [`VmBuilder::kernel`], [`VmBuilder::lean`] |
@@ -110,6 +111,7 @@ pub use api::cluster::{
     Cluster, ClusterBuilder, FaultPlan, FaultPlanBuilder, Link, PlanEvent, PlanKind, PlanOutcome,
     PlanReport, PlanStep, PlannedFault,
 };
+pub use api::container::{Compose, Container, PublishedPort, VmContainer};
 #[expect(deprecated, reason = "programs of earlier releases use these names")]
 pub use api::deprecated::{ChildStderr, ChildStdout, Fault, Image, NetworkFault};
 pub use api::derive::ImageRecipe;
@@ -169,6 +171,7 @@ pub mod host {
 pub mod __private {
     pub use fleetbox_value as value;
 
+    pub use crate::api::container::label_of;
     pub use crate::api::health::check::{
         AllowedHealth, HealthCheck, fails_kernel_check, health_problems, health_report,
     };
@@ -182,7 +185,7 @@ pub mod __private {
     pub use crate::engine::remote::caller::on_host_notice;
     pub use crate::engine::remote::greeting::{BUILD, ENGINE_PROTOCOL, IMAGE_TAG};
     pub use crate::engine::remote::stdio::{serve_stdio, until_idle};
-    pub use crate::ssh::attached::{LocalStreams, hang_up, show_as};
+    pub use crate::ssh::attached::{LocalStreams, as_container_user, hang_up, show_as};
     pub use crate::store::go_tool::go_vms;
     pub use crate::sys::nofollow::append_below;
     pub use crate::sys::process::ignores_hang_up;

@@ -119,7 +119,9 @@ impl Host {
 
     /// Runs [`check`] on this host. With several hosts, each host's results start with a check named `host`.
     pub async fn check(&self) -> Vec<Check> {
-        self.0.doctor().await
+        let (mut checks, tools) = tokio::join!(self.0.doctor(), super::container::check_tools());
+        checks.push(tools);
+        checks
     }
 }
 

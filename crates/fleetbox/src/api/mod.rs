@@ -3,12 +3,14 @@
 pub mod blocking;
 pub(crate) mod capture;
 pub(crate) mod cluster;
+pub(crate) mod container;
 pub(crate) mod deprecated;
 pub(crate) mod derive;
 pub(crate) mod fault;
 pub(crate) mod health;
 pub(crate) mod host;
 pub mod images;
+pub(crate) mod setup_key;
 pub(crate) mod snapshot;
 pub(crate) mod unusable;
 pub(crate) mod vm;

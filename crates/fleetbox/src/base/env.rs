@@ -30,6 +30,8 @@ pub(crate) const BACKEND: &str = "FLEETBOX_BACKEND";
 pub(crate) const CLOUD_HYPERVISOR: &str = "FLEETBOX_CLOUD_HYPERVISOR";
 /// The firmware with which cloud-hypervisor boots images whose kernel fleetbox cannot read.
 pub(crate) const CLOUD_HYPERVISOR_FIRMWARE: &str = "FLEETBOX_CLOUD_HYPERVISOR_FIRMWARE";
+/// The tool that fetches container images: `docker`, `podman` or `skopeo`. Default: the first that works.
+pub(crate) const CONTAINER_TOOL: &str = "FLEETBOX_CONTAINER_TOOL";
 /// The QEMU for guests of the host's architecture, instead of the one on `PATH`.
 pub(crate) const QEMU: &str = "FLEETBOX_QEMU";
 /// Backends that a test run must have, separated by commas. If one is missing, tests fail instead of being skipped.
@@ -301,8 +303,9 @@ pub(crate) fn for_holder() -> Vec<(String, OsString)> {
 }
 
 /// The settings whose values may appear in reports. Any other variable may be a secret.
-const TOLD: [&str; 30] = [
+const TOLD: [&str; 31] = [
     BOOT_TIMEOUT,
+    CONTAINER_TOOL,
     DATAGRAM_PORTS,
     MOUNT_CACHE,
     ASLR,

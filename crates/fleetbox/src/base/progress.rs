@@ -48,6 +48,12 @@ words! {
         Ssh = "ssh",
         /// A file is uploaded to a remote host. This comes before all other stages.
         Upload = "upload",
+        /// A tool on the host builds, pulls or exports a container image.
+        ContainerImage = "container-image",
+        /// A container image is unpacked in the guest.
+        ContainerLoad = "container-load",
+        /// A container starts, and fleetbox waits until it is healthy.
+        ContainerStart = "container-start",
     }
 
     /// The name of the stage, in lowercase.
@@ -78,6 +84,9 @@ impl Stage {
             Self::CloudInitLocal | Self::Network | Self::CloudInit => "configuring the guest",
             Self::Ssh => "waiting for SSH",
             Self::Upload => "uploading",
+            Self::ContainerImage => "fetching the container image",
+            Self::ContainerLoad => "loading the container image",
+            Self::ContainerStart => "starting the container",
         }
     }
 }

@@ -9,6 +9,21 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
     })
 }
 
+/// The last part of a function's path, as a valid name of at most so many bytes.
+pub(crate) fn name_part(test: &str, length: usize) -> String {
+    let mut name = String::new();
+    for c in test.rsplit("::").next().unwrap_or(test).chars() {
+        let c = c.to_ascii_lowercase();
+        if c.is_ascii_alphanumeric() {
+            name.push(c);
+        } else if !name.is_empty() && !name.ends_with('-') {
+            name.push('-');
+        }
+    }
+    name.truncate(length);
+    if name.is_empty() { "test" } else { name.trim_end_matches('-') }.to_owned()
+}
+
 /// The known name that is most similar to `name`, if one is similar enough.
 pub(crate) fn nearest<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     known

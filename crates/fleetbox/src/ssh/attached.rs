@@ -28,6 +28,11 @@ pub fn show_as(command: &mut Command, text: String) {
     command.shown_as = Some(text);
 }
 
+/// Sets the user for a command of [`VmContainer::command`](crate::VmContainer::command).
+pub fn as_container_user(command: &mut Command, user: &str) {
+    command.wrapped_user = Some(user.to_owned());
+}
+
 /// Ends a command whose output nobody reads: with SIGPIPE at its next write, and otherwise as [`Child::end`] does.
 pub async fn hang_up(child: &mut Child) {
     child.hang_up().await;

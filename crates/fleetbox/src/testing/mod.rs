@@ -22,7 +22,6 @@ mod plan;
 mod search;
 mod setup;
 pub(crate) mod setup_call;
-mod setup_key;
 mod shrink;
 mod skipped;
 mod start;
@@ -33,6 +32,7 @@ mod voice;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::future::Future;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use self::conduct::Driver;
@@ -80,6 +80,7 @@ pub struct Test {
     own: Vec<(usize, Options)>,
     setup: Option<Setup>,
     from: Option<String>,
+    compose: Option<PathBuf>,
     multi_thread: bool,
     names: Vec<String>,
     vms: Option<usize>,
@@ -99,6 +100,7 @@ impl Test {
             own: Vec::new(),
             setup: None,
             from: None,
+            compose: None,
             multi_thread: false,
             names: Vec::new(),
             vms: None,
@@ -133,6 +135,14 @@ impl Test {
     /// cluster. The test fails if the snapshot does not exist or does not match the test's VM options.
     pub fn from(self, snapshot: impl Into<String>) -> Self {
         Self { from: Some(snapshot.into()), ..self }
+    }
+
+    /// Runs the test on one VM for each service of a [Compose file](crate::Compose). The services start once, and each
+    /// test gets forks in which all of them are healthy.
+    ///
+    /// The body takes a [`Cluster`](crate::Cluster), or one VM for each service, [named](Test::names) after it.
+    pub fn compose(self, path: impl Into<PathBuf>) -> Self {
+        Self { compose: Some(path.into()), ..self }
     }
 
     /// Runs the body on a multi-threaded runtime with one thread per CPU. By default, the runtime uses only the test's

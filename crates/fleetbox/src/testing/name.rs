@@ -1,6 +1,7 @@
 //! Owns the names of a test's machines.
 
 use crate::base::error::Result;
+use crate::base::text::name_part;
 use crate::sys::random;
 
 /// The maximum length of the part of a VM's name that comes from the test, in bytes. It leaves room for a unique
@@ -11,22 +12,7 @@ const PART_LENGTH: usize = 48;
 /// VM.
 pub(super) fn vm_name(test: &str) -> Result<String> {
     // The letter prevents a suffix of digits from being read as the number of a cluster's member.
-    Ok(format!("{}-t{}", part_of(test, PART_LENGTH), random::hex::<3>()?))
-}
-
-/// The last part of a function's path, as a valid name of at most so many bytes.
-pub(super) fn part_of(test: &str, length: usize) -> String {
-    let mut name = String::new();
-    for c in test.rsplit("::").next().unwrap_or(test).chars() {
-        let c = c.to_ascii_lowercase();
-        if c.is_ascii_alphanumeric() {
-            name.push(c);
-        } else if !name.is_empty() && !name.ends_with('-') {
-            name.push('-');
-        }
-    }
-    name.truncate(length);
-    if name.is_empty() { "test" } else { name.trim_end_matches('-') }.to_owned()
+    Ok(format!("{}-t{}", name_part(test, PART_LENGTH), random::hex::<3>()?))
 }
 
 /// The attribute puts this before the name of each test, and a line break after it. So `fleetbox warm` finds the tests

@@ -1,5 +1,6 @@
 //! Owns the checked form of a [`Test`], and whether this host can run it. It must not do any work.
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use super::breakpoint::PauseAt;
@@ -8,13 +9,15 @@ use super::machines::CLUSTER_VMS;
 use super::setup::Setup;
 use super::start::TestStart;
 use super::status::StartStatus;
-use super::{Required, Requirement, Test};
+use super::{Options, Required, Requirement, Test};
+use crate::api::container::{Compose, label_of};
 use crate::api::health::check::AllowedHealth;
 use crate::api::snapshot::Snapshot;
 use crate::api::vm::Vm;
 use crate::api::vm::builder::VmBuilder;
-use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::progress::Progress;
+use crate::base::{background, env};
 use crate::engine::now;
 use crate::model::machine::Capability;
 use crate::model::spec::Name;
@@ -90,6 +93,42 @@ fn check_order(labels: &[Name], saved: &[String]) -> Result<()> {
     }
 }
 
+/// Turns the test's Compose file into VM names and options.
+fn expand_compose(test: &mut Test, takes: Option<usize>, status: &StartStatus) -> Result<()> {
+    let Some(path) = test.compose.take() else { return Ok(()) };
+    let compose = Rc::new(background::runtime().block_on(Compose::read(path))?);
+    for warning in compose.warnings() {
+        status.hear(Progress::Note(warning.clone()));
+    }
+    let services: Vec<_> = compose.labels().iter().map(Name::to_string).collect();
+    test.names = if test.names.is_empty() {
+        services.clone()
+    } else {
+        test.names.iter().map(|it| label_of(it)).collect()
+    };
+    let count = takes.or(test.vms).unwrap_or(test.names.len());
+    let mut own: Vec<(usize, Options)> = Vec::new();
+    for (index, service) in services.iter().enumerate() {
+        let place =
+            test.names.iter().position(|name| name == service).filter(|_| count == services.len());
+        let place = place.ok_or_else(|| {
+            Error::refused(
+                "the test's VMs are not the services of its Compose file",
+                format!(
+                    "take a Cluster without `vms`, or one VM for each service: {}",
+                    services.join(", ")
+                ),
+            )
+        })?;
+        let compose = compose.clone();
+        own.push((place, Box::new(move |vm| compose.configure_one(index, vm))));
+    }
+    // The test's own options come after the file's, so they win.
+    test.own.splice(0..0, own);
+    test.options.insert(0, Box::new(move |vm| compose.configure_all(vm)));
+    Ok(())
+}
+
 impl TestPlan {
     pub(super) fn of(mut test: Test, takes: Option<usize>) -> Result<Self> {
         let allowed = AllowedHealth::new(&test.allowed)?;
@@ -104,6 +143,7 @@ impl TestPlan {
             ));
         }
         let status = StartStatus::of(&test.name);
+        expand_compose(&mut test, takes, &status)?;
         let (builder, heard) = (Vm::builder("test").ephemeral(true).warm(true), status.clone());
         let builder =
             builder.default_memory_mib(MEMORY_MIB).on_progress(move |event| heard.hear(event));

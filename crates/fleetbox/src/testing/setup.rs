@@ -1,25 +1,23 @@
-//! Owns [`Setup`], and making its snapshot once for all tests of all processes. `setup_key` owns when it is made again. It
+//! Owns [`Setup`], and making its snapshot once for all tests of all processes. `api::setup_key` owns when it is made again. It
 //! must not run the body of a test.
 
 use std::fmt;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-use serde_json::json;
-
 use super::conduct::{Driver, RunningTest, StartFailure};
 use super::machines::{Fleet, Machines};
 use super::outcome::FailureText;
 use super::plan::TestPlan;
 use super::setup_call::{SetupCall, SetupEnd, SetupReturn};
-use super::setup_key::SetupKey;
 use super::{Outcome, voice};
+use crate::api::container;
+use crate::api::setup_key::{SetupIdentity, SetupKey};
 use crate::api::snapshot::Snapshot;
 use crate::api::vm::Vm;
 use crate::api::vm::info::State;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::ProgressSink;
-use crate::model::request::SetupFile;
 
 /// How long the set-up of tests may take, unless they set a limit.
 const SETUP: Duration = Duration::from_mins(30);
@@ -48,7 +46,7 @@ type SetupFunction = Box<dyn Fn(Fleet, &SetupCall<'_>) -> SetupEnd>;
 /// });
 /// ```
 ///
-/// The setup runs again, and prints why, when its version, an input, a fixture, the image or the VMM changes. The new
+/// The setup runs again, and prints why, when its version, an input, a fixture, a container, the image or the VMM changes. The new
 /// snapshot replaces the old one, and setups that have not been used for a week are removed at the same time.
 ///
 /// Nothing is saved if the function fails, times out, leaves a VM unhealthy or not running, or adds or removes cluster
@@ -120,6 +118,18 @@ impl Setup {
         Self { timeout, ..self }
     }
 
+    async fn key(&self, plan: &TestPlan) -> Result<SetupKey> {
+        let mut identity = SetupIdentity {
+            name: self.name.clone(),
+            variant: String::new(),
+            version: self.version.clone(),
+            inputs: self.inputs.clone(),
+        };
+        let members = &plan.start.members;
+        Box::pin(container::launch::add_to_identity(members, &mut identity)).await?;
+        SetupKey::of(&identity, members, &plan.start.engine()?).await
+    }
+
     /// Gives the snapshot to `use_it`. If there is none, it is made first.
     pub(super) fn with_snapshot<T>(
         &self,
@@ -132,7 +142,7 @@ impl Setup {
             Error::new(ErrorKind::Conflict, message).hint("a setup must not write to its inputs");
         let mut damaged = None;
         for _ in 0..ATTEMPTS_MAX {
-            let key = driver.block_on(SetupKey::of(self, &plan.start))?;
+            let key = driver.block_on(self.key(plan))?;
             let found = match key.find(damaged.as_ref())? {
                 None => self.make_in_turn(&key, damaged.as_ref(), plan, driver)?,
                 found => found,
@@ -163,18 +173,13 @@ impl Setup {
             (plan.status.clone(), format!("waiting for another test to finish the setup {name}"));
         let waiting = ProgressSink::new(move |_| status.set(text.clone(), false));
         let _turn = driver.block_on(key.turn(waiting))?;
-        let is_current =
-            || driver.block_on(SetupKey::of(self, &plan.start)).map(|now| now.name() == key.name());
+        let is_current = || driver.block_on(self.key(plan)).map(|now| now.name() == key.name());
         if !is_current()? {
             return Ok(None);
         } else if let Some(snapshot) = key.find(damaged)? {
             return Ok(Some(snapshot));
         }
-        if let Some((of, at, failure)) =
-            key.note::<(String, SystemTime, String)>(SetupFile::Failure)?
-            && of == key.name()
-            && at >= came
-        {
+        if let Some(failure) = key.failure_since(came)? {
             return Err(StartFailure::Setup(failure));
         }
         let why = key.why()?;
@@ -201,7 +206,7 @@ impl Setup {
             let failure = format!("the setup {name} failed in {}: {failure}", plan.name);
             // The set-up's failure is the one to report.
             drop(running.end(Some(&failure)));
-            key.write_note(SetupFile::Failure, json!([key.name(), SystemTime::now(), failure]))?;
+            key.note_failure(&failure)?;
             return Err(StartFailure::Setup(failure));
         }
         plan.status.set(format!("saving the setup {name}"), true);
@@ -210,8 +215,7 @@ impl Setup {
         running.end(None)?;
         if let Err(e) = &saved {
             // The disk may be too full for this, too.
-            let note = json!([key.name(), SystemTime::now(), e.report()]);
-            drop(key.write_note(SetupFile::Failure, note));
+            drop(key.note_failure(&e.report()));
         }
         let saved = saved?;
         key.remove_others()?;

@@ -1,5 +1,6 @@
 //! Owns starting the machines of a test, as new ones or from a snapshot. It must not know what the test does with them.
 
+use super::end::destroy;
 use super::machines::Fleet;
 use super::name::vm_name;
 use crate::api::cluster::Cluster;
@@ -62,6 +63,11 @@ impl TestStart {
 
     /// Does the work that later starts need not repeat.
     pub(super) async fn make_ready(&self) -> Result<()> {
+        if self.from.is_none()
+            && self.members.iter().any(|member| member.container_spec().is_some())
+        {
+            return destroy(Box::pin(self.fleet("warm")).await?.vms()).await;
+        }
         for member in self.members.iter().filter(|_| self.from.is_none()) {
             member.make_ready(None).await?;
         }

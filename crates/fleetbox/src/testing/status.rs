@@ -57,6 +57,9 @@ impl StartStatus {
             Progress::Begin(Stage::Golden | Stage::Prepare | Stage::Restore | Stage::Ssh) => {
                 self.set(STARTING.to_owned(), false);
             }
+            Progress::Begin(stage @ (Stage::ContainerLoad | Stage::ContainerStart)) => {
+                self.set(stage.description().to_owned(), true);
+            }
             Progress::Begin(stage) => self.set(stage.description().to_owned(), false),
             Progress::GoldenStage(stage) => {
                 self.set(format!("one-time first boot: {}", stage.description()), true);

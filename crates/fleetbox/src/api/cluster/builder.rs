@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Cluster;
+use crate::api::container::launch::{self, StartGroup};
 use crate::api::host::Host;
 use crate::api::vm::Vm;
 use crate::api::vm::builder::VmBuilder;
@@ -363,8 +364,21 @@ fn stranger(name: &str, members: &[Name]) -> Error {
     Error::refused(format!("\"{shown}\" has options but is not a member"), hint)
 }
 
-/// Starts the plan that was made of these members.
+/// Starts the plan that was made of these members, and their containers.
 pub(super) async fn start(
+    engine: &Engine,
+    plan: ClusterPlan,
+    members: &[VmBuilder],
+) -> Result<Vec<Vm>> {
+    if members.iter().all(|member| member.container_spec().is_none()) {
+        return start_members(engine, plan, members).await;
+    }
+    let group = StartGroup::Cluster { name: plan.cluster, boots_at_once: plan.boots_at_once };
+    launch::start(engine, &group, members).await
+}
+
+/// The same without the containers.
+pub(crate) async fn start_members(
     engine: &Engine,
     mut plan: ClusterPlan,
     members: &[VmBuilder],

@@ -17,11 +17,13 @@ use std::time::Duration;
 
 pub use self::builder::ClusterBuilder;
 use self::builder::Template;
+pub(crate) use self::builder::start_members;
 pub use self::fault_plan::{
     FaultPlan, FaultPlanBuilder, PlanEvent, PlanKind, PlanOutcome, PlanReport, PlanStep,
     PlannedFault,
 };
 pub use self::link::Link;
+use crate::api::container::label_of;
 use crate::api::vm::Vm;
 use crate::api::vm::builder::VmBuilder;
 use crate::base::erased::join::join_all;
@@ -145,7 +147,8 @@ impl Cluster {
         self.inner.name.as_str()
     }
 
-    /// Returns the member with this name or label. In a forked cluster, the original names also work.
+    /// Returns the member with this name or label. In a forked cluster, the original names also work, and so
+    /// does the name of a Compose service.
     ///
     /// # Errors
     /// - [`ErrorKind::NotFound`] if there is no such member. The hint suggests the closest name.
@@ -154,7 +157,8 @@ impl Cluster {
         let members = self.open()?;
         let named = members.vms.iter().find(|vm| vm.name() == name || vm.label() == name);
         let was_named = |vm: &&Vm| vm.record().aliases.iter().any(|alias| alias.as_str() == name);
-        match named.or_else(|| members.vms.iter().find(was_named)) {
+        let of_service = || members.vms.iter().find(|vm| vm.label() == label_of(name));
+        match named.or_else(|| members.vms.iter().find(was_named)).or_else(of_service) {
             Some(vm) => Ok(vm.clone()),
             None => Err(self.no_member(name, &members.vms)),
         }

@@ -6,6 +6,9 @@ read -r boot </proc/sys/kernel/random/boot_id
 taint=$(cat /proc/sys/kernel/tainted)
 echo "${taint:-0}"
 
+# A container that has died before the mark is still dead.
+if [ -e /run/fleetbox-container/died ]; then cat /run/fleetbox-container/died; fi
+
 # With a filter, --after-cursor skips the first matching entry in systemd 252, even if it comes after the cursor.
 if [ "$boot" = "$marked_boot" ] && [ -n "$cursor" ]; then since=--cursor=$cursor; else since=-b; fi
 

@@ -132,7 +132,8 @@ impl Vm {
     /// Returns the problems that have occurred in the guest since `mark`.
     ///
     /// This scans the console and the journal's kernel and systemd messages for panics, oopses, lockups, hung tasks,
-    /// OOM kills, crashes, failed units, ordering cycles, I/O errors and file systems that became read-only. Each
+    /// OOM kills, crashes, failed units, ordering cycles, I/O errors, file systems that became read-only, and a
+    /// container that has exited. Each
     /// problem is reported once, up to 100 in total. Failures of the distribution's maintenance jobs, such as
     /// `apt-daily` and `fwupd-refresh`, are ignored.
     ///

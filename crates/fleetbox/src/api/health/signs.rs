@@ -37,6 +37,8 @@ words! {
         ReadOnly = "read-only" => "a file system went read-only",
         /// The guest's logs could not be read in full, so it is not known to be healthy.
         Unreadable = "unreadable" => "its health is unknown",
+        /// The VM's [container](crate::VmBuilder::container) has exited.
+        ContainerExit = "container-exit" => "its container died",
     }
 
     /// The stable name of this kind, in kebab-case.
@@ -101,6 +103,8 @@ const SIGNS: &[(Ailment, &[&str])] = &[
     (Ailment::IoError, &["EXT4-fs error (device "]),
     (Ailment::IoError, &["XFS (", "metadata I/O error"]),
     (Ailment::IoError, &["BTRFS error (device "]),
+    // `api/container/guest/control.sh` logs this.
+    (Ailment::ContainerExit, &["fleetbox: the container exited with status "]),
     (Ailment::FailedUnit, &[": Failed with result '"]),
 ];
 
@@ -124,7 +128,9 @@ pub(super) fn selection() -> String {
 pub(super) fn sign(line: &str) -> Option<(Ailment, &str)> {
     let (ailment, _) = SIGNS.iter().find(|(_, parts)| parts.iter().all(|part| has(line, part)))?;
     let essence = essence(line);
-    (!UPKEEP_FAILED.is_match(essence)).then_some((*ailment, essence))
+    // The container's exit has a line of its own, with its status.
+    let is_repeat = essence.starts_with("fleetbox-container.service: Failed with result");
+    (!is_repeat && !UPKEEP_FAILED.is_match(essence)).then_some((*ailment, essence))
 }
 
 pub(super) fn is_panic(line: &str) -> bool {

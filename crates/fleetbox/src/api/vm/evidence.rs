@@ -28,6 +28,12 @@ impl Vm {
         self.act(MemberAction::Detach).await
     }
 
+    /// Makes the VM and this handle behave as if the VM had been started detached.
+    pub(crate) async fn become_detached(&self) -> Result<()> {
+        self.inner.detached.store(true, std::sync::atomic::Ordering::Relaxed);
+        self.act(MemberAction::Detach).await
+    }
+
     pub(crate) async fn log_length(&self, log: LogKind) -> Result<u64> {
         self.engine().log_length(self.id(), log).await.map_err(|e| self.mine(e))
     }

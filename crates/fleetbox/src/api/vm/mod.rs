@@ -24,6 +24,7 @@ use std::ffi::OsStr;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::AsFd;
 use std::path::Path;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, Weak};
 
 use tokio::net::TcpStream;
@@ -86,7 +87,7 @@ struct VmInner {
     held: Mutex<Option<WatchedHold>>,
     timings: Timings,
     /// Whether the machine is to outlive this handle if the handle starts it again.
-    detached: bool,
+    detached: AtomicBool,
     /// The receiver of the events of later boots.
     progress: Mutex<ProgressSink>,
     choice: BackendChoice,
@@ -156,7 +157,7 @@ impl Vm {
             session,
             held,
             timings,
-            detached,
+            detached: detached.into(),
             progress,
             choice,
             attached_check: Mutex::default(),

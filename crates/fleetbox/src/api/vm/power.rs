@@ -1,6 +1,7 @@
 //! Owns what a user can do to a running [`Vm`] from outside: stop, power cut, reboot, reset, pause, resume, balloon and
 //! clock. It must not create or destroy a VM.
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::{State, Vm};
@@ -117,7 +118,8 @@ impl Vm {
     /// ```
     pub async fn power_on(&self) -> Result<()> {
         self.engine().find(self.id().name).await?;
-        let detached = self.inner.detached && self.state().await? == State::Stopped;
+        let detached =
+            self.inner.detached.load(Ordering::Relaxed) && self.state().await? == State::Stopped;
         let request = self.builder_again().detached(detached).request()?;
         let engine = self.engine().telling([self.progress()]);
         let mut launched = engine.start(engine.send_files(request).await?).await?;

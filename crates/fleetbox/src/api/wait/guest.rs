@@ -15,6 +15,7 @@ use crate::api::vm::Vm;
 use crate::base::error::{Error, Result};
 use crate::base::outcome::output::Output;
 use crate::base::timeouts;
+use crate::base::untrusted::console::harmless;
 
 /// The pauses between checks inside of the guest, in seconds, as sleep(1) takes them. The first script ends soon, so
 /// that something is known soon. All further scripts take about five seconds.
@@ -88,8 +89,7 @@ fn told(output: &Output) -> String {
 }
 
 fn refused(output: &Output) -> Error {
-    never("the unit failed")
-        .detail(crate::base::untrusted::console::harmless(told(output).as_bytes()))
+    never("the unit failed").detail(harmless(told(output).as_bytes()))
 }
 
 pub(super) async fn unit(vm: &Vm, name: &str, state: &str, seen: &LastSeen) -> Result<()> {
@@ -166,6 +166,18 @@ pub(super) async fn command(vm: &Vm, line: &str, seen: &LastSeen) -> Result<()> 
         let text = [output.stdout_text(), output.stderr_text()].join("\n");
         let failed = !output.status.success();
         Ok(failed.then(|| format!("{}\n{}", output.status, text.trim())))
+    })
+    .await
+}
+
+pub(super) async fn healthy(vm: &Vm, seen: &LastSeen) -> Result<()> {
+    until(seen, || async move {
+        let output = vm.container().ask(&["healthy"]).await?;
+        match output.status.code() {
+            HOLDS => Ok(None),
+            NEVER => Err(never(format!("{:.200}", harmless(told(&output).as_bytes())))),
+            _ => Ok(Some(told(&output))),
+        }
     })
     .await
 }

@@ -62,6 +62,7 @@ enum ConditionKind {
     Console(Regex),
     Journal(Regex),
     BootFinished,
+    Healthy,
     All(Vec<Condition>),
     Any(Vec<Condition>),
 }
@@ -176,6 +177,14 @@ pub fn boot_finished() -> Condition {
     Condition(ConditionKind::BootFinished)
 }
 
+/// Waits for the VM's [container](crate::VmBuilder::container) to pass its health check. Without a health check, it
+/// waits for the container to run, and for a [job](crate::Container::job), to complete.
+///
+/// The wait fails at once, with the end of the log, if the container has exited and will not be restarted.
+pub fn healthy() -> Condition {
+    Condition(ConditionKind::Healthy)
+}
+
 /// Waits until every condition has been met, though not necessarily at the same time.
 pub fn all<C: Into<Condition>>(conditions: impl IntoIterator<Item = C>) -> Condition {
     Condition(ConditionKind::All(conditions.into_iter().map(Into::into).collect()))
@@ -216,6 +225,7 @@ impl fmt::Display for Condition {
             ConditionKind::Console(pattern) => write!(f, "\"{pattern}\" on the console"),
             ConditionKind::Journal(pattern) => write!(f, "\"{pattern}\" in the journal"),
             ConditionKind::BootFinished => f.write_str("the end of the boot"),
+            ConditionKind::Healthy => f.write_str("a healthy container"),
             ConditionKind::All(all) => f.write_str(&texts(all).join(" and ")),
             ConditionKind::Any(any) => f.write_str(&texts(any).join(" or ")),
         }
@@ -287,6 +297,10 @@ impl IntoFuture for Wait {
             let waited = match tokio::time::timeout(limit, condition.holds(&vm, &seen)).await {
                 Ok(waited) => waited.map_err(|e| condition.failed(e)),
                 Err(_) => Err(late(&condition, limit, &seen)),
+            };
+            let waited = match (waited, &condition.0) {
+                (Err(e), ConditionKind::Healthy) => Err(Box::pin(vm.container().with_log(e)).await),
+                (waited, _) => waited,
             };
             let waited = waited.map_err(|e| vm.mine(e));
             if let Some(place) = place {
@@ -393,6 +407,7 @@ impl Condition {
                 ConditionKind::Console(pattern) => outside::console(vm, pattern, seen).await,
                 ConditionKind::Journal(pattern) => guest::journal(vm, pattern, seen).await,
                 ConditionKind::BootFinished => guest::boot_finished(vm, seen).await,
+                ConditionKind::Healthy => guest::healthy(vm, seen).await,
                 ConditionKind::All(all) => join(all, vm, seen, true).await,
                 ConditionKind::Any(any) => join(any, vm, seen, false).await,
             }

@@ -83,6 +83,9 @@ words! {
         MonitorUnusable = "monitor_unusable",
         /// The engine on a remote host could not be started, or the connection to it was lost.
         HostUnreachable = "host_unreachable",
+        /// docker, podman, skopeo or Docker Compose is missing on this host, or has failed. Tests fail on this error
+        /// instead of being skipped.
+        ContainerTool = "container_tool",
     }
 
     /// The stable name of the kind in `snake_case`, as `--output json` prints it.

@@ -21,6 +21,11 @@ impl GuestText {
         self.0.split_inclusive(|byte| *byte == b'\n').count()
     }
 
+    /// Masks the secrets that this process has given to guests.
+    pub(crate) fn redact(&mut self) {
+        super::secrets::redact(&mut self.0);
+    }
+
     /// Writes the first `bytes_max` bytes, or all if there are fewer, unchanged.
     pub(crate) fn write_to(&self, mut target: impl Write, bytes_max: usize) -> io::Result<()> {
         target.write_all(&self.0[..self.0.len().min(bytes_max)])

@@ -3,3 +3,4 @@
 pub(crate) mod console;
 pub(crate) mod credentials;
 pub(crate) mod guest_text;
+pub(crate) mod secrets;

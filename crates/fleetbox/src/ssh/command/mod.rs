@@ -119,6 +119,10 @@ pub struct Command {
     pub(super) output_limit_bytes: u64,
     terminal: Option<Terminal>,
     unwritten: bool,
+    /// See [`Command::through`].
+    wrapper: Option<&'static str>,
+    /// The user that the wrapper is asked for, unless the command has `sudo`.
+    pub(super) wrapped_user: Option<String>,
     /// What messages show in place of the program and its arguments.
     pub(super) shown_as: Option<String>,
 }
@@ -159,6 +163,8 @@ impl Command {
             output_limit_bytes: DEFAULT_OUTPUT_LIMIT_BYTES,
             terminal: None,
             unwritten: false,
+            wrapper: None,
+            wrapped_user: None,
             shown_as: None,
         }
     }
@@ -366,6 +372,13 @@ impl Command {
     /// the guest's language is.
     pub(crate) fn for_fleetbox(&mut self) -> &mut Self {
         self.unwritten().env("LC_ALL", "C")
+    }
+
+    /// Lets `wrapper` run the program elsewhere, such as in a container. It gets the variables, directory, user and
+    /// terminal as the options of `podman exec`, then `--` and the command.
+    pub(crate) fn through(&mut self, wrapper: &'static str) -> &mut Self {
+        self.wrapper = Some(wrapper);
+        self
     }
 
     /// Keeps the command out of the transcript.

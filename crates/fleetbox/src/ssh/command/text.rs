@@ -97,6 +97,40 @@ impl Command {
     /// Writes `export …; cd …; exec program args <redirections`. The mark is exported before an `exec`, because only
     /// variables that a program was started with appear in `/proc/PID/environ`.
     fn text(&self, mark: &CommandMark, piped: bool) -> Vec<u8> {
+        let mut text = match (self.wrapper, &self.program) {
+            (Some(wrapper), Program::Exec(words)) => self.wrapped_text(mark, wrapper, words),
+            _ => self.direct_text(mark),
+        };
+        if !piped && !matches!(self.stdin, Some(Stdin::Bytes(_))) {
+            text.extend_from_slice(b" </dev/null");
+        }
+        if self.stdout == Some(Stdio::Null) {
+            text.extend_from_slice(b" >/dev/null");
+        }
+        if self.stderr == Some(Stdio::Null) {
+            text.extend_from_slice(b" 2>/dev/null");
+        }
+        text
+    }
+
+    fn wrapped_text(&self, mark: &CommandMark, wrapper: &str, words: &[Vec<u8>]) -> Vec<u8> {
+        let mut options = Vec::new();
+        options.extend(
+            self.env.iter().map(|(name, value)| [b"--env=", &name[..], b"=", value].concat()),
+        );
+        options.extend(self.current_dir.iter().map(|dir| [b"--workdir=", &dir[..]].concat()));
+        let user = if self.sudo { Some("0:0") } else { self.wrapped_user.as_deref() };
+        options.extend(user.map(|user| format!("--user={user}").into_bytes()));
+        options.extend(self.terminal.is_some().then(|| b"--tty".to_vec()));
+        options.push(b"--".to_vec());
+        let mut text = Vec::new();
+        mark.export(&mut text);
+        text.extend_from_slice(format!("exec {wrapper}").as_bytes());
+        quote::words(&mut text, options.iter().chain(words).map(Vec::as_slice));
+        text
+    }
+
+    fn direct_text(&self, mark: &CommandMark) -> Vec<u8> {
         let mut text = Vec::new();
         mark.export(&mut text);
         for (name, value) in &self.env {
@@ -132,15 +166,6 @@ impl Command {
             text.extend_from_slice(b"exec sudo -n -- sh -c");
             quote::words(&mut text, [inner.as_slice()]);
         }
-        if !piped && !matches!(self.stdin, Some(Stdin::Bytes(_))) {
-            text.extend_from_slice(b" </dev/null");
-        }
-        if self.stdout == Some(Stdio::Null) {
-            text.extend_from_slice(b" >/dev/null");
-        }
-        if self.stderr == Some(Stdio::Null) {
-            text.extend_from_slice(b" 2>/dev/null");
-        }
         text
     }
 
@@ -158,6 +183,9 @@ impl Command {
         }
         if self.sudo {
             text.splice(0..0, *b"sudo ");
+        }
+        if let Some(wrapper) = self.wrapper.and_then(|path| path.rsplit('/').next()) {
+            text.splice(0..0, format!("{wrapper} ").into_bytes());
         }
         output::label(&text, LABEL_CHARS)
     }

@@ -43,11 +43,16 @@ const PARTS: &[(FileName, &str)] = &[
         FileName::fixed("cloud-init.txt"),
         "tail -n 1000 /var/log/cloud-init.log; tail -n 200 /var/log/cloud-init-output.log",
     ),
+    (
+        CONTAINER_LOG,
+        "[ ! -e /var/lib/fleetbox/container ] || journalctl -q -a -t container -n 5000 -o short-iso-precise",
+    ),
     (CORES, FIND_CORES),
     (BOOT_TIMES, ""),
 ];
 /// The last part, whose command is [`boot_units::stages_command`]. It becomes the boot report, not a file of its own.
 const BOOT_TIMES: FileName = FileName::fixed("boot-times");
+const CONTAINER_LOG: FileName = FileName::fixed("container.log");
 /// Lists the paths of core dumps in the guest, one per line, in the order in which they are copied.
 const CORES: FileName = FileName::fixed("cores.txt");
 const FIND_CORES: &str = "find /var/lib/systemd/coredump /var/crash -type f -size -65536k 2>/dev/null \
@@ -174,6 +179,7 @@ async fn ask(vm: &Vm) -> Result<Vec<(FileName, GuestText)>> {
     command.timeout(BUNDLE_ANSWER).output_limit_bytes(ANSWER_BYTES_MAX);
     let output = command.output().await?;
     let mut files = parts(&output.stdout, &mark);
+    files.retain(|(name, text)| *name != CONTAINER_LOG || !text.to_string().trim().is_empty());
     let cores = files.iter().find(|(name, _)| *name == CORES);
     let cores = cores.map_or(0, |(_, names)| names.line_count());
     for number in 1..=cores.min(CORES_MAX) {

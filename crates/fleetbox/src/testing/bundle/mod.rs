@@ -28,6 +28,7 @@ use crate::base::error::{Error, Result};
 use crate::base::splitmix;
 use crate::base::untrusted::console::harmless;
 use crate::base::untrusted::credentials::without_credentials;
+use crate::base::untrusted::secrets;
 use crate::engine::Engine;
 use crate::model::spec::Name;
 use crate::ssh::Transcript;
@@ -69,11 +70,14 @@ impl TestRecord {
 /// If a member does not answer, the bundle says so and has the rest.
 pub(crate) async fn write(record: &TestRecord, failure: &str) -> Result<PathBuf> {
     let place = place::BundleDir::of(&record.test)?;
-    let failure = &*without_credentials(failure);
+    let failure = &secrets::redacted(&without_credentials(failure));
     let panics = record.findings.iter().filter(|finding| finding.ailment == Ailment::Panic);
     let dead: Vec<&str> = panics.map(|finding| finding.vm.as_str()).collect();
     let mut evidence = gather::all(&record.members, &dead).await;
     evidence.extend(record.boot.as_ref().and_then(Evidence::of_failed_boot));
+    for (_, content) in evidence.iter_mut().flat_map(|member| &mut member.files) {
+        content.redact();
+    }
     let events = event::all(record, &evidence);
     let mut half = place.begin()?;
     let tree = &mut half.tree;
@@ -87,7 +91,7 @@ pub(crate) async fn write(record: &TestRecord, failure: &str) -> Result<PathBuf>
         page::page(&page::PageContent { record, failure, evidence: &evidence, events: &events });
     for (name, content) in [
         ("failure.txt", harmless(failure.as_bytes())),
-        ("timeline.jsonl", lines(&events)),
+        ("timeline.jsonl", secrets::redacted(&lines(&events))),
         ("REPRODUCE.md", reproduce::text(record, failure, &evidence)),
         (PAGE, page),
     ] {

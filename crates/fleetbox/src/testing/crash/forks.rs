@@ -12,7 +12,7 @@ use serde::Deserialize;
 use super::agent::{AGENT_TIMEOUT, AgentRequest, GuestAgent};
 use super::record::WorkloadRun;
 use super::saved::SavedSetup;
-use super::{CrashCheck, CrashFailure, shell};
+use super::{CrashCheck, CrashFailure, container, shell};
 use crate::api::health::check::{HealthCheck, health_report};
 use crate::api::vm::Vm;
 use crate::base::erased::join::join_all;
@@ -106,13 +106,15 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         check: CrashCheck<'c>,
         progress: &'a ProgressReporter,
     ) -> Self {
+        // A container keeps files and processes that the agent cannot undo.
+        let is_reusable = !container::is_tested(&saved.settings);
         Self {
             saved,
             check,
             progress,
             idle: RefCell::default(),
-            reuses_forks: Cell::new(true),
-            defers_health: Cell::new(true),
+            reuses_forks: Cell::new(is_reusable),
+            defers_health: Cell::new(is_reusable),
             changed_files: RefCell::default(),
             discards: Cell::new(0),
             late_problem: RefCell::default(),
@@ -267,7 +269,11 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         if let Some(message) = failure_of(mounted).await? {
             return Ok(Some(CheckFailure { kind: CrashFailure::Mount, message }));
         }
-        let failure = failure_of((self.check)(fork.vm.clone(), input.marks.clone())).await?;
+        let check = async {
+            container::start(&self.saved.settings, &fork.vm).await?;
+            (self.check)(fork.vm.clone(), input.marks.clone()).await
+        };
+        let failure = failure_of(Box::pin(check)).await?;
         Ok(failure.map(|message| CheckFailure { kind: CrashFailure::Check, message }))
     }
 

@@ -14,6 +14,7 @@
 
 mod agent;
 mod causes;
+mod container;
 mod controls;
 mod explain;
 mod files;
@@ -202,6 +203,16 @@ impl CrashTest {
     pub fn mount_point(mut self, path: impl Into<String>) -> Self {
         self.mount_point = Some(path.into());
         self
+    }
+
+    /// Tests the VM's [container](crate::VmBuilder::container), by making its volumes the recorded disk. This replaces
+    /// the [mount point](CrashTest::mount_point).
+    ///
+    /// The container is running and healthy when the setup, the workload and the check begin. A crash state fails if the
+    /// container exits on it, or does not become healthy within the [check's timeout](CrashTest::check_timeout). Shell
+    /// commands still run in the VM, where `in-container PROGRAM` runs a program in the container.
+    pub fn container(self) -> Self {
+        self.mount_point(crate::api::container::VOLUMES_DIR)
     }
 
     /// Sets the models under which the workload is recorded. Default: lazy, eager and reordered.

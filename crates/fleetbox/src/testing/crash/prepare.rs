@@ -2,7 +2,7 @@
 
 use super::agent::{AGENT_TIMEOUT, AgentRequest, GuestAgent};
 use super::layout::DiskLayout;
-use super::{CrashTest, DISK, FileSystem};
+use super::{CrashTest, DISK, FileSystem, container};
 use crate::api::vm::Vm;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::crash::FindingRecord;
@@ -33,6 +33,9 @@ pub(super) async fn prepare(
 
     // The default mount point always starts empty. A chosen one is a program's own directory, and keeps its files.
     let adopt = settings.mount_point.is_some();
+    if container::is_tested(settings) {
+        container::take_over(vm).await?;
+    }
     if adopt {
         agent.ask::<()>(AgentRequest::ClaimMountPoint, AGENT_TIMEOUT).await.map_err(|e| {
             Error::refused(
@@ -56,7 +59,12 @@ pub(super) async fn prepare(
     })?;
 
     test.progress.say("running the setup");
-    run_step(test, "the setup", setup).await?;
+    let setup = async {
+        container::start(settings, vm).await?;
+        setup.await?;
+        container::stop(settings, vm).await
+    };
+    run_step(test, "the setup", Box::pin(setup)).await?;
     let other_mounts: Vec<String> = match agent.ask(AgentRequest::OtherMounts, AGENT_TIMEOUT).await
     {
         // The setup may reboot the guest, or end its logins.

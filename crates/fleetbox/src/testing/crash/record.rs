@@ -11,7 +11,7 @@ use super::files::FileChange;
 use super::marks::MarkRelay;
 use super::prepare::run_step;
 use super::saved::SavedSetup;
-use super::{CrashTest, CrashWorkload, DISK, FileSystem};
+use super::{CrashTest, CrashWorkload, DISK, FileSystem, container};
 use crate::api::health::check::{HealthCheck, fails_kernel_check, health_report};
 use crate::api::vm::Vm;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -137,7 +137,11 @@ impl WorkloadRecorder<'_, '_> {
                 Some(delay) => Some(vm.disk(DISK).flush_delay(delay).apply().await?),
                 None => None,
             };
-            run_step(self.test, "the workload", (self.workload)(vm.clone(), marks.clone())).await?;
+            let workload = async {
+                container::start(&self.saved.settings, vm).await?;
+                (self.workload)(vm.clone(), marks.clone()).await
+            };
+            run_step(self.test, "the workload", Box::pin(workload)).await?;
             drop(slow_flushes);
             let end = marks.ask(AgentRequest::EndWorkload {
                 allowed_outside: self.test.allowed_outside.clone(),

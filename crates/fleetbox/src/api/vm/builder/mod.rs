@@ -1,5 +1,6 @@
 //! Owns [`VmBuilder`], the options of a VM before its start. It must not start the VM itself: `launch` does.
 
+mod container;
 pub(crate) mod fallback;
 mod hardware;
 mod kernel;
@@ -13,16 +14,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::fallback::BackendChoice;
+use crate::api::container::Container;
+use crate::api::container::launch::{self, StartGroup};
 use crate::api::host::Host;
 use crate::api::vm::Vm;
-use crate::base::error::Result;
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{Progress, ProgressSink};
 use crate::engine::{Engine, HostPool};
 use crate::model::caller::EngineImage;
 use crate::model::egress::Egress;
 use crate::model::machine::{Backend, Capability, NetworkKind};
 use crate::model::nic::Nic;
-use crate::model::request::Origin;
+use crate::model::request::{Origin, StartRequest};
 use crate::model::spec::{Arch, Name, VmSpec};
 
 type SpecChange = Arc<dyn Fn(&mut VmSpec) + Send + Sync>;
@@ -61,6 +64,9 @@ pub struct VmBuilder {
     pub(crate) choice: BackendChoice,
     network: Option<NetworkKind>,
     origin: Origin,
+    /// Whether the caller has chosen between a warm start and a boot.
+    is_origin_given: bool,
+    container: Option<Arc<Container>>,
     index: Option<usize>,
     label: Option<Name>,
     detached: bool,
@@ -83,6 +89,8 @@ impl VmBuilder {
             choice: BackendChoice::default(),
             network: None,
             origin: Origin::Boot,
+            is_origin_given: false,
+            container: None,
             index: None,
             label: None,
             detached: false,
@@ -163,7 +171,7 @@ impl VmBuilder {
     ///
     /// `/dev/kvm` appears in the guest once udev has loaded the kernel module. If
     /// [`nested_virt_supported`](crate::nested_virt_supported) returns `false`, the start fails with
-    /// [`ErrorKind::HostUnsupported`](crate::ErrorKind::HostUnsupported).
+    /// [`ErrorKind::HostUnsupported`].
     pub fn nested_virt(self, nested_virt: bool) -> Self {
         self.given("nested_virt", move |spec| spec.nested_virt = nested_virt)
     }
@@ -185,7 +193,7 @@ impl VmBuilder {
     /// policy](crate::Cluster::egress) can still block the port.
     ///
     /// The ports are fixed when the VM is created. A fork inherits them from its snapshot and can add more. Port 0 is
-    /// rejected up front with [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec).
+    /// rejected up front with [`ErrorKind::InvalidSpec`].
     ///
     /// ```no_run
     /// # async fn example() -> fleetbox::Result<()> {
@@ -218,10 +226,10 @@ impl VmBuilder {
     ///
     /// NICs are fixed when the VM is created, and a fork inherits them from its snapshot. The start fails up front
     /// with:
-    /// - [`ErrorKind::InvalidName`](crate::ErrorKind::InvalidName) if the network name is invalid.
-    /// - [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if there are too many NICs, two NICs with addresses
+    /// - [`ErrorKind::InvalidName`] if the network name is invalid.
+    /// - [`ErrorKind::InvalidSpec`] if there are too many NICs, two NICs with addresses
     ///   on the same network, an invalid MTU or MAC address, or more than fifteen extra networks.
-    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if another member already uses the MAC address.
+    /// - [`ErrorKind::Conflict`] if another member already uses the MAC address.
     ///
     /// ```no_run
     /// # async fn example() -> fleetbox::Result<()> {
@@ -256,9 +264,9 @@ impl VmBuilder {
     /// [`Cluster::egress`](crate::Cluster::egress) overrides it for the lifetime of the returned guard.
     ///
     /// The policy is fixed when the VM is created. Starting an existing VM whose policy is more permissive fails with
-    /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict). A fork inherits the snapshot's policy unless you set
+    /// [`ErrorKind::Conflict`]. A fork inherits the snapshot's policy unless you set
     /// another. Invalid destinations are rejected up front with
-    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec).
+    /// [`ErrorKind::InvalidSpec`].
     ///
     /// ```no_run
     /// # async fn example() -> fleetbox::Result<()> {
@@ -277,8 +285,8 @@ impl VmBuilder {
     /// their own trust store, such as browsers and the JVM, ignore them.
     ///
     /// Certificates are fixed when the VM is created, and a fork inherits them from its snapshot. The start fails up
-    /// front with [`ErrorKind::Io`](crate::ErrorKind::Io) if the file cannot be read, and with
-    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if it contains no certificate or the files total more
+    /// front with [`ErrorKind::Io`] if the file cannot be read, and with
+    /// [`ErrorKind::InvalidSpec`] if it contains no certificate or the files total more
     /// than 256 KiB.
     ///
     /// ```no_run
@@ -313,7 +321,7 @@ impl VmBuilder {
     ///
     /// The proxy is fixed when the VM is created, and a fork inherits it from its snapshot. Every user in the guest can
     /// read the URL, including any password. An invalid URL is rejected up front with
-    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec).
+    /// [`ErrorKind::InvalidSpec`].
     pub fn proxy(self, url: impl Into<String>) -> Self {
         let url = url.into();
         self.given("proxy", move |spec| spec.proxy = Some(url.clone()))
@@ -328,7 +336,7 @@ impl VmBuilder {
     /// members](crate::Cluster::link_between) may not apply, because it identifies the peer by MAC address.
     ///
     /// This setting is fixed when the VM is created. The start fails with
-    /// [`ErrorKind::HostUnsupported`](crate::ErrorKind::HostUnsupported) if the host kernel lacks nftables bridge
+    /// [`ErrorKind::HostUnsupported`] if the host kernel lacks nftables bridge
     /// support, which `fleetbox doctor` checks.
     pub fn allow_foreign_senders(self, allow: bool) -> Self {
         self.given("allow_foreign_senders", move |spec| spec.allow_foreign_senders = allow)
@@ -338,10 +346,10 @@ impl VmBuilder {
     ///
     /// By default, fleetbox picks the best backend that works on the host. If that backend lacks a capability,
     /// operations that depend on it, such as the faults of [`Vm::disk`], fail with
-    /// [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported).
+    /// [`ErrorKind::Unsupported`].
     ///
     /// The start fails up front with `Unsupported` if [`VmBuilder::backend`] names a backend without the capability,
-    /// and with [`ErrorKind::BackendUnavailable`](crate::ErrorKind::BackendUnavailable) if the host or
+    /// and with [`ErrorKind::BackendUnavailable`] if the host or
     /// `FLEETBOX_BACKEND` offers no backend that has it.
     ///
     /// ```no_run
@@ -392,6 +400,7 @@ impl VmBuilder {
     /// space, the VM boots normally and a progress event reports this.
     pub fn warm(mut self, warm: bool) -> Self {
         self.origin = if warm { Origin::Warm } else { Origin::Boot };
+        self.is_origin_given = true;
         self
     }
 
@@ -399,6 +408,7 @@ impl VmBuilder {
     pub(crate) fn restored(mut self, spec: &VmSpec, origin: Origin) -> Self {
         self.base = spec.clone();
         self.origin = origin;
+        self.is_origin_given = true;
         self
     }
 
@@ -415,7 +425,7 @@ impl VmBuilder {
 
     /// Forgets the options of the machine, for a fork of one that was made with them.
     pub(crate) fn without_options(self) -> Self {
-        Self { options: Vec::new(), ca_certificates: Vec::new(), ..self }
+        Self { options: Vec::new(), ca_certificates: Vec::new(), container: None, ..self }
     }
 
     /// Sets the VM's [label](Vm::label).
@@ -448,7 +458,7 @@ impl VmBuilder {
     /// On macOS, this requires [`Backend::Vz`] instead of root. A new VM gets a permanent extra NIC on the macOS NAT
     /// network. Faults and egress policies do not apply to that NIC, and the VM cannot be snapshotted.
     ///
-    /// The start fails with [`ErrorKind::HostUnsupported`](crate::ErrorKind::HostUnsupported) if the host does not
+    /// The start fails with [`ErrorKind::HostUnsupported`] if the host does not
     /// support this. Missing root privileges are detected up front.
     pub fn host_routable(mut self, host_routable: bool) -> Self {
         self.host_routable = host_routable;
@@ -490,21 +500,34 @@ impl VmBuilder {
     /// If the future is dropped early, no VM is left running.
     ///
     /// # Errors
-    /// - [`ErrorKind::InvalidName`](crate::ErrorKind::InvalidName),
-    ///   [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec),
-    ///   [`ErrorKind::InvalidSetting`](crate::ErrorKind::InvalidSetting) or
-    ///   [`ErrorKind::UnknownImage`](crate::ErrorKind::UnknownImage) if the input is invalid. This is checked up front.
-    /// - [`ErrorKind::HostUnsupported`](crate::ErrorKind::HostUnsupported) or
-    ///   [`ErrorKind::BackendUnavailable`](crate::ErrorKind::BackendUnavailable) if the host cannot run the VM. This is
+    /// - [`ErrorKind::InvalidName`],
+    ///   [`ErrorKind::InvalidSpec`],
+    ///   [`ErrorKind::InvalidSetting`] or
+    ///   [`ErrorKind::UnknownImage`] if the input is invalid. This is checked up front.
+    /// - [`ErrorKind::HostUnsupported`] or
+    ///   [`ErrorKind::BackendUnavailable`] if the host cannot run the VM. This is
     ///   checked next.
-    /// - [`ErrorKind::BootFailed`](crate::ErrorKind::BootFailed) if the boot fails. The error shows the stage reached
+    /// - [`ErrorKind::BootFailed`] if the boot fails. The error shows the stage reached
     ///   and the last console lines.
     pub async fn start(self) -> Result<Vm> {
         let request = self.request()?;
         let names = [request.name.likely_cluster(), request.name.clone()];
         let engine = self.hosts()?.place(&names, std::slice::from_ref(&request), &[]).await?;
+        if self.container.is_none() {
+            return self.launch(&engine, request).await;
+        }
+        let started = launch::start(&engine, &StartGroup::Alone, &[self.on(&engine)]).await?.pop();
+        started.ok_or_else(|| Error::new(ErrorKind::Internal, "the start returned no VM"))
+    }
+
+    /// Starts the VM on this host, without its container.
+    pub(crate) async fn start_on(&self, engine: &Engine) -> Result<Vm> {
+        self.launch(&engine.telling([self.progress.clone()]), self.request()?).await
+    }
+
+    async fn launch(&self, engine: &Engine, request: StartRequest) -> Result<Vm> {
         let launched = engine.start(engine.send_files(request).await?).await?;
-        Vm::launched(&engine, launched.value, self.choice).await
+        Vm::launched(engine, launched.value, self.choice).await
     }
 
     /// The same options for another VM.

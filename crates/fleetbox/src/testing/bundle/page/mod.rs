@@ -14,12 +14,14 @@ use super::gather::Evidence;
 use crate::base::digest::Sha256;
 use crate::base::timings::Timings;
 use crate::base::untrusted::console::harmless;
+use crate::base::untrusted::secrets;
 
 /// How much of each file the page shows, in bytes. The complete files are in the same directory.
 const FILE_BYTES_MAX: usize = 256 * 1024;
 /// The files that the page shows, in this order.
 const FILES: &[&str] = &[
     "error.txt",
+    "container.log",
     "console.log",
     "journal.txt",
     "kernel.txt",
@@ -78,7 +80,7 @@ fn member(html: &mut String, number: usize, member: &Evidence) {
     boot(html, member);
     for file in FILES {
         let Some(text) = member.text(file).filter(|text| !text.trim().is_empty()) else { continue };
-        let open = if *file == "error.txt" { " open" } else { "" };
+        let open = if matches!(*file, "error.txt" | "container.log") { " open" } else { "" };
         let _ = writeln!(
             html,
             "<details{open}><summary>{file}</summary><pre>{}</pre></details>",
@@ -123,9 +125,9 @@ fn last(text: &str) -> &str {
 }
 
 /// Escapes text for use between tags or in a double-quoted attribute. Control characters become visible, and markup
-/// becomes text.
+/// becomes text, and secrets are masked.
 pub(crate) fn escaped(text: &str) -> String {
-    harmless(text.as_bytes())
+    harmless(secrets::redacted(text).as_bytes())
         .replace('&', "&amp;")
         .replace('<', "&lt;")
         .replace('>', "&gt;")

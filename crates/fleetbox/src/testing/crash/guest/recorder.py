@@ -87,11 +87,13 @@ def describe(path: str, events: int) -> "dict[str, object]":
 
 def may_be_data(path: str) -> bool:
     """Whether a file outside the recorded disk could hold data, unlike logs, caches and runtime files."""
-    if path.startswith(("/run/", "/dev/", "/var/log/", "/var/cache/")) or "/.cache/" in path:
+    if not os.path.isfile(path):
+        return False
+    if is_within(path, watch.CONTAINER_FILES):
+        path = path[len(watch.CONTAINER_FILES) :]
+    if path.startswith(("/run/", "/var/run/", "/dev/", "/var/log/", "/var/cache/")) or "/.cache/" in path:
         return False
     if path.endswith((".pid", ".lock", "_history")):
         return False
     # Elsewhere a file with such a name may be a write-ahead log.
-    if os.path.dirname(path) == "/tmp" and path.endswith(("log", ".out", ".err")):
-        return False
-    return os.path.isfile(path)
+    return not (os.path.dirname(path) == "/tmp" and path.endswith(("log", ".out", ".err")))

@@ -31,6 +31,9 @@ EVENT = struct.Struct("=I4xQi4x")
 # The record's header and the file system's ID come before the directory's handle.
 HANDLE_OFFSET = EVENT.size + 12
 
+# What a container has written outside its volumes.
+CONTAINER_FILES = "/var/lib/fleetbox/container/upper"
+
 # Prefixes of the files that logins, sudo, mounts and a fork's new identity change.
 SYSTEM_FILES = (
     RUN_DIR,
@@ -136,6 +139,9 @@ class OutsideWatch:
 
     def __init__(self) -> None:
         self.watches: "list[Watch | Scan]" = []
+        if os.path.isdir(CONTAINER_FILES):
+            # The kernel reports no writes that arrive through an overlay.
+            self.watches.append(Scan(CONTAINER_FILES))
         covered = set()
         for mount in mounts():
             has_files = not mount.device_number.startswith("0:") or mount.file_system in ("tmpfs", "btrfs", "zfs")

@@ -8,30 +8,44 @@
 //! A family is one function of one package on machines with the same options. It keeps only its newest snapshot.
 
 use std::path::PathBuf;
+use std::time::SystemTime;
 
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::name::part_of;
-use super::setup::Setup;
-use super::start::TestStart;
 use crate::api::derive::key;
 use crate::api::snapshot::Snapshot;
+use crate::api::vm::builder::VmBuilder;
 use crate::base::digest::Sha256;
 use crate::base::env;
 use crate::base::erased::json;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::ProgressSink;
+use crate::base::text::name_part;
 use crate::engine::answer::Leased;
 use crate::engine::{Engine, HostPool, now};
 use crate::model::file_name::FileWord;
 use crate::model::request::{Origin, SetupFile, SnapshotId};
 
 const DIGITS: usize = 10;
-const PARTS: [&str; 3] =
-    ["its image, kernel, VMM, host CPU or login key", "its function", "an input or fixture"];
+const PARTS: [&str; 3] = [
+    "its image, kernel, VMM, host CPU or login key",
+    "its function or container",
+    "an input or fixture",
+];
 
-pub(super) struct SetupKey {
+/// What is done to the VMs before they are saved: a test's setup, or the start of containers.
+#[derive(Default)]
+pub(crate) struct SetupIdentity {
+    pub name: String,
+    /// Snapshots of different variants are kept side by side.
+    pub variant: String,
+    /// A new version replaces the snapshot.
+    pub version: String,
+    pub inputs: Vec<PathBuf>,
+}
+
+pub(crate) struct SetupKey {
     engine: Engine,
     family: String,
     digests: String,
@@ -42,10 +56,14 @@ fn digest(value: &Value) -> String {
 }
 
 impl SetupKey {
-    pub(super) async fn of(setup: &Setup, start: &TestStart) -> Result<Self> {
+    pub(crate) async fn of(
+        setup: &SetupIdentity,
+        members: &[VmBuilder],
+        engine: &Engine,
+    ) -> Result<Self> {
         let (mut options, mut machines, mut inputs) =
             (Vec::new(), Vec::new(), setup.inputs.clone());
-        for member in &start.members {
+        for member in members {
             let request = member.request()?;
             let spec = &request.spec;
             if let Some(what) = spec.unsavable(spec.disks.iter()) {
@@ -59,10 +77,10 @@ impl SetupKey {
             options.push(json!([spec, request.label, request.backend, network]));
             inputs.extend(spec.fixtures.iter().map(|fixture| fixture.host.clone()));
         }
-        let places = format!("{:?} {inputs:?}", std::env::current_dir()?);
+        let places = format!("{:?} {inputs:?}{}", std::env::current_dir()?, setup.variant);
         let family = digest(&json!([setup.name, places, options, env::text(env::BACKEND)?]));
-        let family = format!("setup-{}-{family:.8}-", part_of(&setup.name, 16));
-        let key = Self { engine: start.engine()?, family, digests: String::new() };
+        let family = format!("setup-{}-{family:.8}-", name_part(&setup.name, 16));
+        let key = Self { engine: engine.clone(), family, digests: String::new() };
         let content = key.content(&inputs).map_err(|e| match e.kind() {
             ErrorKind::InvalidPath => e.hint(
                 "setup inputs must be files or directories; relative paths start at the working directory",
@@ -86,26 +104,39 @@ impl SetupKey {
     }
 
     /// A note that an earlier test has left for the family.
-    pub(super) fn note<T: DeserializeOwned>(&self, file: SetupFile) -> Result<Option<T>> {
+    fn note<T: DeserializeOwned>(&self, file: SetupFile) -> Result<Option<T>> {
         let note = now(self.engine.setup_note(FileWord(self.family.clone()), file))?;
         Ok(note.and_then(|note| json::from_value(&note).ok()))
     }
 
-    pub(super) fn write_note(&self, file: SetupFile, note: Value) -> Result<()> {
+    fn write_note(&self, file: SetupFile, note: Value) -> Result<()> {
         now(self.engine.write_setup_note(FileWord(self.family.clone()), file, note))
     }
 
+    /// Tells those who are waiting for their turn that they need not try.
+    pub(crate) fn note_failure(&self, failure: &str) -> Result<()> {
+        self.write_note(SetupFile::Failure, json!([self.name(), SystemTime::now(), failure]))
+    }
+
+    /// Why another attempt to make this very snapshot has failed since that time, if one has.
+    pub(crate) fn failure_since(&self, since: SystemTime) -> Result<Option<String>> {
+        let note = self.note::<(String, SystemTime, String)>(SetupFile::Failure)?;
+        Ok(note
+            .filter(|(of, at, _)| *of == self.name() && *at >= since)
+            .map(|(.., failure)| failure))
+    }
+
     /// Waits until no other test makes a snapshot of the family. `waiting` hears if one does.
-    pub(super) async fn turn(&self, waiting: ProgressSink) -> Result<Leased<()>> {
+    pub(crate) async fn turn(&self, waiting: ProgressSink) -> Result<Leased<()>> {
         self.engine.telling([waiting]).setup_turn(FileWord(self.family.clone())).await
     }
 
-    pub(super) fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         format!("{}{}", self.family, self.digests)
     }
 
     /// The snapshot, unless it cannot be read or is the one that could not be restored.
-    pub(super) fn find(&self, damaged: Option<&Snapshot>) -> Result<Option<Snapshot>> {
+    pub(crate) fn find(&self, damaged: Option<&Snapshot>) -> Result<Option<Snapshot>> {
         match now(Snapshot::on(&HostPool::of(&self.engine), &self.name())) {
             Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::SnapshotUnusable) => {
                 Ok(None)
@@ -130,7 +161,7 @@ impl SetupKey {
     }
 
     /// Why the snapshot has to be made. The text reads on after "because".
-    pub(super) fn why(&self) -> Result<String> {
+    pub(crate) fn why(&self) -> Result<String> {
         if now(self.engine.snapshot_names())?.contains(&self.name()) {
             return Ok("its snapshot is damaged".to_owned());
         }
@@ -147,12 +178,12 @@ impl SetupKey {
         Ok(format!("{} changed", changed.join(" and ")))
     }
 
-    pub(super) fn discard(&self) -> Result<()> {
+    pub(crate) fn discard(&self) -> Result<()> {
         self.remove(&self.name())
     }
 
     /// Removes the family's other snapshots, and all of the families that no test uses any more.
-    pub(super) fn remove_others(&self) -> Result<()> {
+    pub(crate) fn remove_others(&self) -> Result<()> {
         self.others()?.iter().try_for_each(|name| self.remove(name))?;
         now(self.engine.remove_old_setups())
     }

@@ -1,0 +1,222 @@
+//! Owns [`Compose`]: a Compose file as a cluster. `docker compose config` parses the file; this module only translates
+//! the model that it prints.
+
+mod keys;
+mod links;
+mod service;
+mod storage;
+#[cfg(test)]
+mod tests;
+mod vm_options;
+
+use std::path::Path;
+
+use serde_json::{Map, Value};
+use yaml_rust2::YamlLoader;
+
+use self::keys::{ComposeKeys, ComposeProblems};
+use self::service::{ComposeProject, ComposeService};
+use self::vm_options::{ComposeVmOptions, EXTENSION};
+use super::spec::label_of;
+use super::{Container, tool};
+use crate::api::cluster::{Cluster, ClusterBuilder};
+use crate::api::vm::builder::VmBuilder;
+use crate::base::erased::json;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::model::spec::{Name, absolute};
+
+/// The memory of a service's VM, unless something sets it.
+const MEMORY_MIB: u32 = 1024;
+
+/// A Compose file, translated into one VM for each service.
+///
+/// Services reach each other by their Compose names. **Bind mounts are copies**, and services cannot share writable
+/// storage. The book's page on containers lists the supported keys and the VM options of `x-fleetbox`.
+///
+/// In a test, use `#[fleetbox::test(compose = "compose.yaml")]` instead.
+///
+/// ```no_run
+/// # async fn example() -> fleetbox::Result<()> {
+/// use fleetbox::Compose;
+///
+/// let shop = Compose::read("compose.yaml").await?.cluster("shop").ephemeral(true).start().await?;
+/// let apart = shop.partition([["web"], ["db"]]).await?;
+/// println!("{}", shop.vm("web")?.container().logs().await?);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug, Clone)]
+pub struct Compose {
+    name: String,
+    vm: ComposeVmOptions,
+    services: Vec<ComposeService>,
+    labels: Vec<Name>,
+    warnings: Vec<String>,
+}
+
+/// An entry of a service's `ports`, returned by [`Compose::ports`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PublishedPort {
+    /// The service's name.
+    pub service: String,
+    /// The port in the container, which is also the port of its VM.
+    pub target: u16,
+    /// The host port, if the file names one.
+    pub published: Option<u16>,
+    /// Whether the protocol is UDP. [`Vm::forward`](crate::Vm::forward) only supports TCP.
+    pub is_udp: bool,
+}
+
+impl Compose {
+    /// Reads a Compose file. For a directory, it reads the default files there, including `compose.override.yaml`.
+    ///
+    /// This runs `docker compose config`, or `docker-compose config`, so variables, `.env`, `env_file`, `extends` and
+    /// profiles work as usual. It needs no Docker daemon, and fetches no image.
+    ///
+    /// # Errors
+    /// - [`ErrorKind::InvalidPath`] if the path does not exist.
+    /// - [`ErrorKind::ContainerTool`] if Docker Compose is not installed.
+    /// - [`ErrorKind::InvalidSpec`] if the file is invalid or uses anything unsupported. The error lists every such
+    ///   key with its service.
+    pub async fn read(path: impl AsRef<Path>) -> Result<Self> {
+        let path = absolute(path.as_ref().to_owned());
+        let read = Box::pin(Self::read_absolute(&path)).await;
+        read.map_err(|e| e.within(format!("cannot use the Compose file {}", path.display())))
+    }
+
+    async fn read_absolute(path: &Path) -> Result<Self> {
+        if !path.exists() {
+            return Err(Error::new(ErrorKind::InvalidPath, "it does not exist")
+                .hint("relative paths start at the working directory"));
+        }
+        let program = tool::ComposeProgram::find().await?;
+        let config = |format| program.on(path).args(["config", "--format", format]).output();
+        let (json, yaml) = tokio::try_join!(config("json"), config("yaml")).map_err(|e| {
+            e.of_kind(ErrorKind::InvalidSpec)
+                .hint("fix the file; `docker compose config` checks it")
+        })?;
+        // Compose doubles every dollar sign, so that its output can be read as a Compose file again.
+        let unescaped = |output: &[u8]| String::from_utf8_lossy(output).replace("$$", "$");
+        let unreadable = || {
+            Error::new(ErrorKind::ContainerTool, "Docker Compose printed an unreadable model")
+                .hint("use Docker Compose 2 or later")
+        };
+        let mut model: Map<String, Value> = json::from_slice(unescaped(&json.stdout).as_bytes())
+            .map_err(|e| unreadable().source(e))?;
+        let documents = YamlLoader::load_from_str(&unescaped(&yaml.stdout))
+            .map_err(|e| unreadable().source(e))?;
+        vm_options::add_service_extensions(&mut model, documents.first().ok_or_else(unreadable)?);
+        let mut compose = Self::translate(model.into(), path)?;
+        compose.warnings = json.stderr.lines().map(warning_text).collect();
+        compose.warnings.dedup();
+        Ok(compose)
+    }
+
+    fn translate(model: Value, path: &Path) -> Result<Self> {
+        let directory = if path.is_dir() { path } else { path.parent().unwrap_or(path) };
+        let problems = ComposeProblems::default();
+        let mut top = ComposeKeys::new("top level".to_owned(), model, &problems);
+        let name = top.text("name").unwrap_or_default();
+        let vm = ComposeVmOptions::read(&mut top.section(EXTENSION), directory);
+        let project = ComposeProject {
+            name: &name,
+            path,
+            directory,
+            networks: top.take("networks").unwrap_or_default(),
+            volumes: top.take("volumes").unwrap_or_default(),
+            secrets: top.take("secrets").unwrap_or_default(),
+            vm: &vm,
+        };
+        let mut services = Vec::new();
+        for (name, keys) in top.take::<Map<String, Value>>("services").unwrap_or_default() {
+            let keys = ComposeKeys::new(format!("service {name}"), keys, &problems);
+            services.push(service::translate(&name, keys, &project));
+        }
+        if services.is_empty() {
+            top.refuse("services", "has no active service");
+        }
+        drop(top);
+        let labels = links::link(&mut services, &problems);
+
+        let problems = problems.into_inner();
+        if !problems.is_empty() {
+            let hint =
+                "change these keys, or override them in a file for tests that includes this one";
+            return Err(
+                Error::refused("fleetbox cannot run it as it is", hint).detail(problems.join("\n"))
+            );
+        }
+        Ok(Self { name: label_of(&name), vm, services, labels, warnings: Vec::new() })
+    }
+
+    /// The project's name, in a form that is valid for a cluster.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// What Docker Compose warned about, such as a variable that is not set.
+    #[must_use]
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
+    }
+
+    /// The ports that the services publish. Starting the cluster does not forward them; use
+    /// [`Vm::forward`](crate::Vm::forward) or [`Vm::forward_at`](crate::Vm::forward_at).
+    #[must_use]
+    pub fn ports(&self) -> Vec<PublishedPort> {
+        let mut ports = Vec::new();
+        for service in &self.services {
+            ports.extend(service.ports.iter().map(|port| PublishedPort {
+                service: service.name.clone(),
+                target: port.target,
+                published: port.published,
+                is_udp: port.is_udp,
+            }));
+        }
+        ports
+    }
+
+    /// Returns a builder for a cluster with this name. Its start returns once every service is healthy.
+    ///
+    /// The VM of the service `my_db` is named `NAME-my-db` and has the [label](crate::Vm::label) `my-db`.
+    /// [`Cluster::vm`] finds it by either spelling. Options that you set on the builder override the file's top-level
+    /// `x-fleetbox`, but not a service's own.
+    pub fn cluster(&self, name: impl Into<String>) -> ClusterBuilder {
+        let name = name.into();
+        let names: Vec<_> = self.labels.iter().map(|label| format!("{name}-{label}")).collect();
+        let mut builder = Cluster::builder(name).members(&names).every(|vm| self.configure_all(vm));
+        let shared = std::sync::Arc::new(self.clone());
+        for (place, member) in names.into_iter().enumerate() {
+            let compose = shared.clone();
+            builder = builder.member(member, move |vm| compose.configure_one(place, vm));
+        }
+        builder
+    }
+
+    pub(crate) fn labels(&self) -> &[Name] {
+        &self.labels
+    }
+
+    pub(crate) fn configure_all(&self, vm: VmBuilder) -> VmBuilder {
+        self.vm.apply(vm.default_memory_mib(MEMORY_MIB))
+    }
+
+    /// Makes the VM that of the service at this place in [`Compose::labels`].
+    pub(crate) fn configure_one(&self, place: usize, vm: VmBuilder) -> VmBuilder {
+        let service = &self.services[place];
+        service
+            .vm
+            .apply(vm)
+            .labelled(self.labels[place].clone())
+            .container(Container(service.container.clone()))
+    }
+}
+
+/// Without a terminal, Compose logs `time="…" level=warning msg="TEXT"`.
+fn warning_text(line: &str) -> String {
+    let message =
+        line.split_once(" msg=").and_then(|(_, quoted)| json::from_slice(quoted.as_bytes()).ok());
+    message.unwrap_or_else(|| line.to_owned())
+}

@@ -1,0 +1,224 @@
+//! Owns translating one service of a Compose model. `links` handles what concerns several services.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::keys::ComposeKeys;
+use super::storage::{self, StorageUse};
+use super::vm_options::{ComposeVmOptions, EXTENSION};
+use crate::api::container::image::archive_path;
+use crate::api::container::spec::{ContainerSpec, DependsCondition, RestartPolicy};
+
+/// The guest's sshd and resolver listen on these, and the container shares their network.
+const RESERVED_PORTS: [u16; 2] = [22, 53];
+/// What a VM needs beside its container's memory limit.
+const GUEST_MEMORY_MIB: u32 = 256;
+/// Docker's defaults for a health check.
+const HEALTH_INTERVAL: Duration = Duration::from_secs(30);
+const HEALTH_RETRIES: u32 = 3;
+
+/// What a service may refer to.
+pub(super) struct ComposeProject<'a> {
+    pub name: &'a str,
+    /// The file, or the directory that contains the default files.
+    pub path: &'a Path,
+    pub directory: &'a Path,
+    pub networks: Value,
+    pub volumes: Value,
+    pub secrets: Value,
+    pub vm: &'a ComposeVmOptions,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct ComposeService {
+    pub name: String,
+    pub container: ContainerSpec,
+    pub vm: ComposeVmOptions,
+    pub ports: Vec<ServicePort>,
+    /// The names of the service on each of its networks.
+    pub networks: BTreeMap<String, Vec<String>>,
+    pub depends_on: BTreeMap<String, DependsCondition>,
+    pub storage: Vec<StorageUse>,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct ServicePort {
+    pub target: u16,
+    pub published: Option<u16>,
+    pub is_udp: bool,
+}
+
+pub(super) fn translate(
+    name: &str,
+    mut keys: ComposeKeys<'_>,
+    project: &ComposeProject<'_>,
+) -> ComposeService {
+    let mut service = ComposeService { name: name.to_owned(), ..ComposeService::default() };
+    service.container.service.name = Some(name.to_owned());
+    // Compose has already left out the services whose profiles are not active.
+    keys.accept(&["profiles"]);
+    let mut extension = keys.section(EXTENSION);
+    service.vm = ComposeVmOptions::read(&mut extension, project.directory);
+    service.container.is_job = extension.take("job").unwrap_or(false);
+
+    service.read_image(&mut keys, project);
+    service.read_process(&mut keys);
+    service.read_health_check(keys.section("healthcheck"));
+    if let Some(timeout) = service.vm.start_timeout.or(project.vm.start_timeout) {
+        service.container.start_timeout = Some(timeout);
+    }
+    service.read_resources(keys.section("deploy"), project);
+    service.read_networks(&mut keys, project);
+    service.read_ports(&mut keys);
+    service.read_dependencies(&mut keys);
+    storage::read_volumes(&mut service, &mut keys, project);
+    storage::read_secrets(&mut service, &mut keys, project);
+    service
+}
+
+impl ComposeService {
+    fn read_image(&mut self, keys: &mut ComposeKeys<'_>, project: &ComposeProject<'_>) {
+        if keys.take::<Value>("build").is_some() {
+            self.container.service.built_by = Some(project.path.to_owned());
+        }
+        // This is the name that Compose gives to an image that it builds.
+        let image = keys.text("image").unwrap_or_else(|| format!("{}-{}", project.name, self.name));
+        self.container.image = match archive_path(&image) {
+            Some(path) => project.directory.join(path).display().to_string(),
+            None => image,
+        };
+    }
+
+    fn read_process(&mut self, keys: &mut ComposeKeys<'_>) {
+        let container = &mut self.container;
+        container.env = keys.take("environment").unwrap_or_default();
+        container.entrypoint = keys.take("entrypoint");
+        container.command = keys.take("command");
+        container.user = keys.text("user");
+        let service = &mut container.service;
+        service.hostname = keys.text("hostname");
+        service.stop_signal = keys.text("stop_signal");
+        service.restart = keys.parsed("restart", restart_policy).unwrap_or_default();
+
+        let options = &mut service.podman_options;
+        let capabilities: Vec<String> = keys.take("cap_add").unwrap_or_default();
+        options.extend(capabilities.iter().map(|capability| format!("--cap-add={capability}")));
+        let labels: BTreeMap<String, String> = keys.take("labels").unwrap_or_default();
+        options.extend(labels.iter().map(|(name, value)| format!("--label={name}={value}")));
+        if keys.take("stdin_open") == Some(true) {
+            options.push("--interactive".to_owned());
+        }
+        for (name, value) in keys.take::<BTreeMap<String, String>>("sysctls").unwrap_or_default() {
+            if name.starts_with("net.") {
+                service.network_sysctls.push(format!("{name}={value}"));
+            } else {
+                options.push(format!("--sysctl={name}={value}"));
+            }
+        }
+    }
+
+    fn read_health_check(&mut self, mut keys: ComposeKeys<'_>) {
+        self.container.health_test = keys.take("test");
+        if keys.take("disable") == Some(true) {
+            self.container.health_test = Some(vec!["NONE".to_owned()]);
+        }
+        // The check is polled as fast as it runs, so its schedule only says how long the start may take.
+        keys.accept(&["start_interval"]);
+        let timeout = keys.parsed("timeout", humantime::parse_duration);
+        let interval =
+            keys.parsed("interval", humantime::parse_duration).unwrap_or(HEALTH_INTERVAL);
+        let start_period =
+            keys.parsed("start_period", humantime::parse_duration).unwrap_or_default();
+        let retries = keys.take("retries").unwrap_or(HEALTH_RETRIES);
+        self.container.service.health_timeout = timeout;
+        self.container
+            .allow_start_time(start_period.saturating_add(interval.saturating_mul(retries)));
+    }
+
+    fn read_resources(&mut self, mut deploy: ComposeKeys<'_>, project: &ComposeProject<'_>) {
+        deploy.accept_only("replicas", "1");
+        drop(deploy.section("placement"));
+        let mut resources = deploy.section("resources");
+        let mut limits = resources.section("limits");
+        let options = &mut self.container.service.podman_options;
+        options
+            .extend(limits.parsed("cpus", str::parse::<f64>).map(|cpus| format!("--cpus={cpus}")));
+        let limit = limits.parsed("memory", str::parse::<u64>);
+        options.extend(limit.map(|bytes| format!("--memory={bytes}")));
+        let reservation = resources.section("reservations").parsed("memory", str::parse::<u64>);
+
+        let needed_mib =
+            limit.max(reservation).map(|bytes| u32::try_from(bytes >> 20).unwrap_or(u32::MAX));
+        let needed_mib = needed_mib.map(|mib| mib.saturating_add(GUEST_MEMORY_MIB));
+        let default_mib = project.vm.memory_mib.unwrap_or(super::MEMORY_MIB);
+        self.vm.memory_mib = self.vm.memory_mib.or(needed_mib.filter(|mib| *mib > default_mib));
+    }
+
+    fn read_networks(&mut self, keys: &mut ComposeKeys<'_>, project: &ComposeProject<'_>) {
+        let mut own_names = vec![self.name.clone()];
+        own_names.extend(keys.text("container_name"));
+        own_names.extend(self.container.service.hostname.clone());
+        for (network, mut attachment) in keys.named("networks") {
+            let aliases: Vec<String> = attachment.take("aliases").unwrap_or_default();
+            let mut definition =
+                keys.child(&format!("networks.{network}"), project.networks[&network].clone());
+            definition.accept(&["name", "labels", "attachable"]);
+            definition.accept_only("driver", "bridge");
+            drop(definition.section("ipam"));
+            self.networks.insert(network, [&own_names[..], &aliases].concat());
+        }
+    }
+
+    fn read_ports(&mut self, keys: &mut ComposeKeys<'_>) {
+        // Of a range, Docker uses the first port that is free.
+        let first_port = |text: &str| text.split(['-', '/']).next().unwrap_or(text).parse::<u16>();
+        for mut port in keys.list("ports") {
+            // Published ports are only forwarded from the host's loopback interface.
+            port.accept(&["mode", "host_ip", "name", "app_protocol"]);
+            let published = port.parsed("published", first_port);
+            let is_udp = port.text("protocol").is_some_and(|protocol| protocol == "udp");
+            let Some(target) = port.take("target") else { continue };
+            refuse_reserved(keys, "ports", target);
+            self.ports.push(ServicePort { target, published, is_udp });
+        }
+        let exposed: Vec<String> = keys.take("expose").unwrap_or_default();
+        for port in exposed.iter().filter_map(|text| first_port(text).ok()) {
+            refuse_reserved(keys, "expose", port);
+        }
+    }
+
+    fn read_dependencies(&mut self, keys: &mut ComposeKeys<'_>) {
+        for (other, mut dependency) in keys.named("depends_on") {
+            // `restart` concerns `docker compose restart`, and a service that is not required is absent or must start anyway.
+            dependency.accept(&["required", "restart"]);
+            let condition = dependency.parsed("condition", |text| match text {
+                "service_started" => Ok(DependsCondition::Started),
+                "service_healthy" => Ok(DependsCondition::Healthy),
+                "service_completed_successfully" => Ok(DependsCondition::Completed),
+                _ => Err("it is not a known condition"),
+            });
+            self.depends_on.insert(other, condition.unwrap_or(DependsCondition::Started));
+        }
+    }
+}
+
+fn refuse_reserved(keys: &ComposeKeys<'_>, key: &str, port: u16) {
+    if RESERVED_PORTS.contains(&port) {
+        keys.refuse(key, &format!("has the container port {port}, which the VM uses itself"));
+    }
+}
+
+fn restart_policy(text: &str) -> Result<RestartPolicy, &'static str> {
+    match text {
+        "no" => Ok(RestartPolicy::Never),
+        "always" | "unless-stopped" => Ok(RestartPolicy::Always),
+        "on-failure" => Ok(RestartPolicy::OnFailure { retries: None }),
+        _ => match text.strip_prefix("on-failure:").and_then(|count| count.parse().ok()) {
+            Some(retries) => Ok(RestartPolicy::OnFailure { retries: Some(retries) }),
+            None => Err("use no, always, unless-stopped or on-failure"),
+        },
+    }
+}

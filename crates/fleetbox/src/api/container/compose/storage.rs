@@ -1,0 +1,143 @@
+//! Owns translating a service's volumes, bind mounts and secrets.
+
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+
+use super::keys::ComposeKeys;
+use super::service::{ComposeProject, ComposeService};
+use crate::api::container::spec::{ContainerMount, ContainerSecret, MountSource};
+use crate::base::env;
+use crate::base::untrusted::secrets;
+use crate::sys::user;
+
+/// Docker's limit.
+const SECRET_BYTES_MAX: u64 = 500 << 10;
+/// Copies of these would be empty or endless.
+const LIVE_DIRECTORIES: [&str; 3] = ["/dev", "/proc", "/sys"];
+
+/// Storage that another service might use too.
+#[derive(Debug, Clone)]
+pub(super) enum StorageUse {
+    Volume(String),
+    Bind { host: PathBuf, is_read_only: bool },
+}
+
+pub(super) fn read_volumes(
+    service: &mut ComposeService,
+    keys: &mut ComposeKeys<'_>,
+    project: &ComposeProject<'_>,
+) {
+    for mut volume in keys.list("volumes") {
+        volume.accept(&["consistency"]);
+        let is_read_only = volume.take("read_only").unwrap_or(false);
+        let target = volume.text("target").unwrap_or_default();
+        let kind = volume.text("type").unwrap_or_default();
+        drop(volume.section("volume"));
+        let source = match (kind.as_str(), volume.text("source")) {
+            ("volume", Some(name)) => {
+                let mut definition =
+                    keys.child(&format!("volumes.{name}"), project.volumes[&name].clone());
+                definition.accept(&["labels"]);
+                definition.accept_only("driver", "local");
+                // Two keys can have the same name, and are then the same volume.
+                service.storage.push(StorageUse::Volume(
+                    definition.text("name").unwrap_or_else(|| name.clone()),
+                ));
+                MountSource::Volume(name)
+            }
+            ("volume", None) => MountSource::Anonymous,
+            ("tmpfs", _) => MountSource::Tmpfs,
+            ("bind", Some(host)) => {
+                service.storage.push(StorageUse::Bind { host: host.clone().into(), is_read_only });
+                bind_source(&mut volume, host.into())
+            }
+            _ => {
+                volume.refuse("type", &format!("cannot be {kind:?}"));
+                continue;
+            }
+        };
+        service.container.mounts.push(ContainerMount { source, target, is_read_only });
+    }
+}
+
+fn bind_source(volume: &mut ComposeKeys<'_>, host: PathBuf) -> MountSource {
+    // The short syntax always has this mapping, and lets Docker create a missing directory.
+    let has_options = volume.has("bind");
+    let mut options = volume.section("bind");
+    options.accept(&["selinux"]);
+    let may_create = options.take("create_host_path").unwrap_or(has_options);
+    let shown = host.display();
+    let is_special = host.exists() && !host.is_file() && !host.is_dir();
+    if is_special || is_live(&host) {
+        volume.refuse(
+            "",
+            &format!(
+                "cannot bind {shown}: a bind mount is a copy, so sockets and devices do not work"
+            ),
+        );
+    } else if host.exists() {
+        return MountSource::Copy(host);
+    } else if !may_create {
+        volume.refuse("", &format!("binds {shown}, which does not exist"));
+    }
+    MountSource::Empty
+}
+
+fn is_live(host: &Path) -> bool {
+    let is_socket = host.extension().is_some_and(|extension| extension == "sock");
+    is_socket || host.parent().is_none() || LIVE_DIRECTORIES.iter().any(|dir| host.starts_with(dir))
+}
+
+pub(super) fn read_secrets(
+    service: &mut ComposeService,
+    keys: &mut ComposeKeys<'_>,
+    project: &ComposeProject<'_>,
+) {
+    for mut secret in keys.list("secrets") {
+        let name = secret.text("source").unwrap_or_default();
+        let target = secret.text("target").unwrap_or_else(|| name.clone());
+        let definition = keys.child(&format!("secrets.{name}"), project.secrets[&name].clone());
+        let content = secret_content(definition).unwrap_or_default();
+        secrets::remember(&content);
+        let mode = match secret.take("mode") {
+            Some(Value::String(octal)) => u32::from_str_radix(&octal, 8).ok(),
+            Some(number) => number.as_u64().and_then(|mode| mode.try_into().ok()),
+            None => None,
+        };
+        service.container.service.secrets.push(ContainerSecret {
+            target: Path::new("/run/secrets").join(target).display().to_string(),
+            content,
+            uid: secret.parsed("uid", str::parse).unwrap_or(0),
+            gid: secret.parsed("gid", str::parse).unwrap_or(0),
+            mode: mode.unwrap_or(0o444),
+        });
+    }
+}
+
+fn secret_content(mut definition: ComposeKeys<'_>) -> Option<Vec<u8>> {
+    definition.accept(&["name", "labels"]);
+    if let Some(variable) = definition.text("environment") {
+        let value = env::os(&variable);
+        if value.is_none() {
+            definition.refuse(
+                "environment",
+                &format!("names {variable}, which is not set in this process"),
+            );
+        }
+        return value.map(std::ffi::OsString::into_encoded_bytes);
+    }
+    let path: PathBuf = definition.take("file")?;
+    let mut content = Vec::new();
+    let read = user::open_as_invoking(&path)
+        .and_then(|file| file.take(SECRET_BYTES_MAX + 1).read_to_end(&mut content));
+    match read {
+        Ok(bytes) if bytes as u64 > SECRET_BYTES_MAX => {
+            definition.refuse("file", "is larger than 500 KiB")
+        }
+        Ok(_) => return Some(content),
+        Err(e) => definition.refuse("file", &format!("cannot be read: {}: {e}", path.display())),
+    }
+    None
+}

@@ -1,0 +1,9 @@
+#!/bin/sh
+# Runs a command in this VM's container: in-container [OPTION... --] PROGRAM [ARGUMENT...]
+# The options are those of `podman exec`.
+case ${1:-} in
+'') echo 'usage: in-container [OPTION... --] PROGRAM [ARGUMENT...]' >&2 && exit 125 ;;
+-*) ;;
+*) set -- -- "$@" ;;
+esac
+exec sudo -n "FLEETBOX_COMMAND=${FLEETBOX_COMMAND:-}" sh /var/lib/fleetbox/container/control exec "$@"

@@ -1,0 +1,178 @@
+//! Owns finding a container's image on the host: what it contains, and how to get at its layers.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::path::Path;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::sync::OnceCell;
+
+use super::archive::{ImageArchive, damaged};
+use super::spec::ContainerSpec;
+use super::tool::{self, ImageTool};
+use crate::base::erased::json;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::progress::{ProgressSink, Stage};
+use crate::base::work;
+use crate::model::spec::Arch;
+use crate::sys::user;
+
+/// Docker's own limit.
+const LAYERS_MAX: usize = 127;
+const ARCHIVE_SUFFIXES: [&str; 4] = [".tar", ".tar.gz", ".tgz", ".tar.zst"];
+
+/// What an image ID stands for. Unlike the ID, it is the same for every tool and archive format.
+#[derive(Debug, Clone, Default, Serialize)]
+pub(super) struct ImageDescription {
+    #[serde(skip)]
+    pub platform: String,
+    /// The digests of the uncompressed layers, lowest first.
+    pub layer_digests: Vec<String>,
+    pub defaults: ImageDefaults,
+}
+
+/// The `config` object of the OCI image specification, with Docker's health check. Tools write null for missing lists.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct ImageDefaults {
+    pub user: Option<String>,
+    pub env: Option<Vec<String>>,
+    pub entrypoint: Option<Vec<String>>,
+    pub cmd: Option<Vec<String>>,
+    pub volumes: Option<BTreeMap<String, Value>>,
+    pub working_dir: Option<String>,
+    pub stop_signal: Option<String>,
+    pub healthcheck: Option<ImageHealthCheck>,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct ImageHealthCheck {
+    pub test: Option<Vec<String>>,
+    #[serde(rename = "Timeout")]
+    pub timeout_ns: u64,
+}
+
+impl ImageDescription {
+    /// Reads an image's configuration document.
+    pub(super) fn of_config(config: &Value) -> Result<Self> {
+        let platform = [&config["os"], &config["architecture"]];
+        Self::new(platform, &config["rootfs"]["diff_ids"], &config["config"])
+    }
+
+    /// Reads one entry of `docker image inspect` or `podman image inspect`.
+    pub(super) fn of_inspection(image: &Value) -> Result<Self> {
+        let platform = [&image["Os"], &image["Architecture"]];
+        let mut description = Self::new(platform, &image["RootFS"]["Layers"], &image["Config"])?;
+        // podman lists it beside the configuration.
+        if let Ok(Some(check)) = json::from_value(&image["Healthcheck"]) {
+            description.defaults.healthcheck = Some(check);
+        }
+        Ok(description)
+    }
+
+    fn new(platform: [&Value; 2], layers: &Value, defaults: &Value) -> Result<Self> {
+        let invalid = |e| damaged(&format!("its configuration is invalid: {e}"));
+        let layer_digests: Vec<String> = json::from_value(layers).map_err(invalid)?;
+        if !(1..=LAYERS_MAX).contains(&layer_digests.len()) {
+            let message = format!("the image has {} layers", layer_digests.len());
+            let hint = format!("use an image with 1 to {LAYERS_MAX} layers");
+            return Err(Error::new(ErrorKind::ImageUnreadable, message).hint(hint));
+        }
+        let defaults: Option<ImageDefaults> = json::from_value(defaults).map_err(invalid)?;
+        Ok(Self {
+            platform: platform.map(|part| part.as_str().unwrap_or("unknown")).join("/"),
+            layer_digests,
+            defaults: defaults.unwrap_or_default(),
+        })
+    }
+}
+
+pub(super) struct ContainerImage {
+    pub reference: String,
+    pub description: ImageDescription,
+    pub arch: Arch,
+    /// `None` for an archive, which is open already.
+    tool: Option<ImageTool>,
+    archive: OnceCell<Arc<ImageArchive>>,
+}
+
+/// The path, if the image is given as an archive.
+pub(super) fn archive_path(image: &str) -> Option<&Path> {
+    let is_path = image.starts_with(['/', '.'])
+        || ARCHIVE_SUFFIXES.iter().any(|suffix| image.ends_with(suffix));
+    is_path.then(|| Path::new(image))
+}
+
+impl ContainerImage {
+    /// Builds or pulls the image if necessary, but does not read its layers.
+    pub(super) async fn find(
+        spec: &ContainerSpec,
+        arch: Arch,
+        progress: &ProgressSink,
+    ) -> Result<Self> {
+        let reference = spec.image.clone();
+        let image = if let Some(path) = archive_path(&spec.image) {
+            let archive = read_archive(open_file(path)?, arch).await;
+            let archive = archive.map_err(|e| e.within(format!("cannot read {reference}")))?;
+            let description = archive.description.clone();
+            Self { reference, description, arch, tool: None, archive: archive.into() }
+        } else {
+            if let (Some(file), Some(service)) = (&spec.service.built_by, &spec.service.name) {
+                progress.begin(Stage::ContainerImage);
+                tool::compose_build(file, service).await?;
+            }
+            let tool = ImageTool::find().await?;
+            let description = tool.describe(&reference, arch, progress).await?;
+            Self { reference, description, arch, tool: Some(tool), archive: OnceCell::new() }
+        };
+        let wanted = format!("linux/{}", arch.debian());
+        if image.description.platform != wanted {
+            let platform = image.description.platform.escape_debug().to_string();
+            return Err(Error::refused(
+                format!("the image is for {platform:.100}, but the VM runs {wanted}"),
+                format!(
+                    "build or pull it with `--platform {wanted}`, or change the VM's architecture"
+                ),
+            ));
+        }
+        Ok(image)
+    }
+
+    /// The archive with the layers. A tool exports it on first use.
+    pub(super) async fn archive(&self, progress: &ProgressSink) -> Result<Arc<ImageArchive>> {
+        let export = async || {
+            let tool = self.tool.expect("an image without a tool is an open archive");
+            progress.begin(Stage::ContainerImage);
+            let archive =
+                read_archive(tool.export(&self.reference, self.arch).await?, self.arch).await?;
+            if archive.description.layer_digests != self.description.layer_digests {
+                let message = format!("the image {} changed while it was read", self.reference);
+                return Err(Error::new(ErrorKind::Conflict, message).hint("try again"));
+            }
+            Ok(archive)
+        };
+        self.archive.get_or_try_init(export).await.cloned()
+    }
+}
+
+fn open_file(path: &Path) -> Result<File> {
+    // Opening a FIFO would block.
+    if !path.is_file() {
+        return Err(Error::new(
+            ErrorKind::InvalidPath,
+            format!("{} is not a file", path.display()),
+        )
+        .hint("create an archive with `docker save -o FILE IMAGE`, or use an image reference"));
+    }
+    user::open_as_invoking(path).map_err(|e| Error::io("read", path, e))
+}
+
+async fn read_archive(file: File, arch: Arch) -> Result<Arc<ImageArchive>> {
+    work::run("read an image archive", move |cancel| {
+        ImageArchive::open(file, arch, cancel).map(Arc::new)
+    })
+    .await
+}

@@ -1,0 +1,270 @@
+//! Owns turning a container and its image's defaults into the guest's settings: podman's arguments, and the unit's
+//! options. It is pure.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::handle::{CONTAINER_DIR, VOLUMES_DIR};
+use super::image::ImageDescription;
+use super::spec::{ContainerMount, ContainerSpec, MountSource, RestartPolicy};
+use crate::ssh::shell_word;
+
+/// A health check's own timeout is meant for a native container. `podman exec` alone takes seconds in an emulated guest.
+const HEALTH_TIMEOUT_MIN: Duration = Duration::from_mins(1);
+const HEALTH_TIMEOUT_MAX: Duration = Duration::from_mins(4);
+
+const FIXED_OPTIONS: [&str; 8] = [
+    "--network=host",
+    // The container then stays in its unit, so systemd stops it in order and filters its traffic.
+    "--cgroups=split",
+    // The attached output already goes to the journal.
+    "--log-driver=none",
+    "--sdnotify=ignore",
+    "--systemd=false",
+    "--security-opt=label=disable",
+    // Docker's defaults, where podman's differ.
+    "--cap-add=AUDIT_WRITE,MKNOD,NET_RAW",
+    "--pids-limit=-1",
+];
+/// Docker lets every user of a container listen on low ports and send pings.
+const DOCKER_SYSCTLS: [&str; 2] =
+    ["net.ipv4.ip_unprivileged_port_start=0", "net.ipv4.ping_group_range=0 2147483647"];
+
+pub(super) struct GuestSettings<'a> {
+    pub spec: &'a ContainerSpec,
+    pub image: &'a ImageDescription,
+    pub hostname: &'a str,
+    pub address: IpAddr,
+    /// The addresses of the VMs that start together, by label.
+    pub addresses: &'a BTreeMap<String, IpAddr>,
+}
+
+/// A mount with its place in the guest.
+pub(super) struct PlacedMount {
+    pub mount: ContainerMount,
+    pub path: String,
+}
+
+pub(super) fn secret_path(index: usize) -> String {
+    format!("{CONTAINER_DIR}/secrets/{index}")
+}
+
+/// The entrypoint followed by the command, by Docker's rules.
+pub(super) fn process(spec: &ContainerSpec, image: &ImageDescription) -> Vec<String> {
+    let entrypoint = spec.entrypoint.as_ref().or(image.defaults.entrypoint.as_ref());
+    let default_command = image.defaults.cmd.as_ref().filter(|_| spec.entrypoint.is_none());
+    let command = spec.command.as_ref().or(default_command);
+    // A single empty word is how Docker's users clear an entrypoint.
+    let entrypoint = entrypoint.filter(|words| **words != [""]);
+    entrypoint.into_iter().chain(command).flatten().cloned().collect()
+}
+
+/// The words of the health check. Empty if there is none.
+pub(super) fn health_check(spec: &ContainerSpec, image: &ImageDescription) -> Vec<String> {
+    let of_image = image.defaults.healthcheck.as_ref().and_then(|check| check.test.as_ref());
+    match spec.health_test.as_ref().or(of_image).and_then(|test| test.split_first()) {
+        Some((kind, words)) if kind == "CMD" => words.to_vec(),
+        Some((kind, words)) if kind == "CMD-SHELL" => {
+            vec!["/bin/sh".into(), "-c".into(), words.join(" ")]
+        }
+        _ => Vec::new(),
+    }
+}
+
+impl GuestSettings<'_> {
+    /// The container's own mounts, then a volume for each of the image's that they do not replace.
+    pub(super) fn mounts(&self) -> Vec<PlacedMount> {
+        let mut mounts = self.spec.mounts.clone();
+        for target in self.image.defaults.volumes.iter().flat_map(BTreeMap::keys) {
+            let target = format!("/{}", target.trim_matches('/'));
+            if mounts.iter().all(|mount| mount.target.trim_end_matches('/') != target) {
+                mounts.push(ContainerMount {
+                    source: MountSource::Anonymous,
+                    target,
+                    is_read_only: false,
+                });
+            }
+        }
+        let place = |(index, mount): (usize, ContainerMount)| {
+            // No volume's name can start with an underscore.
+            let path = match &mount.source {
+                MountSource::Volume(name) => format!("{VOLUMES_DIR}/{name}"),
+                _ if mount.is_read_only => format!("{CONTAINER_DIR}/read-only/{index}"),
+                _ => format!("{VOLUMES_DIR}/_{index}"),
+            };
+            PlacedMount { mount, path }
+        };
+        mounts.into_iter().enumerate().map(place).collect()
+    }
+
+    /// The shell variables that `guest/control.sh` reads. Lists are quoted twice, for its `eval`.
+    pub(super) fn variables(&self) -> String {
+        let list = |words: &[String]| {
+            words.iter().map(|word| shell_word(word)).collect::<Vec<_>>().join(" ")
+        };
+        let layers: Vec<_> =
+            (0..self.image.layer_digests.len()).rev().map(|layer| layer.to_string()).collect();
+        let sysctls =
+            [&DOCKER_SYSCTLS.map(String::from)[..], &self.spec.service.network_sysctls].concat();
+        let variables = [
+            ("layers", layers.join(":")),
+            ("is_job", self.spec.is_job.to_string()),
+            ("sysctls", list(&sysctls)),
+            ("run_arguments", list(&self.run_arguments())),
+            ("health_check", list(&health_check(self.spec, self.image))),
+            ("health_timeout_s", self.health_timeout().as_secs().to_string()),
+        ];
+        variables.map(|(name, value)| format!("{name}={}\n", shell_word(&value))).concat()
+    }
+
+    fn health_timeout(&self) -> Duration {
+        let of_image = self
+            .image
+            .defaults
+            .healthcheck
+            .as_ref()
+            .map(|check| Duration::from_nanos(check.timeout_ns));
+        let timeout = self.spec.service.health_timeout.or(of_image).unwrap_or_default();
+        timeout.clamp(HEALTH_TIMEOUT_MIN, HEALTH_TIMEOUT_MAX)
+    }
+
+    fn run_arguments(&self) -> Vec<String> {
+        let defaults = &self.image.defaults;
+        let service = &self.spec.service;
+        let mut words = FIXED_OPTIONS.map(String::from).to_vec();
+        let optional = [
+            ("user", self.spec.user.as_ref().or(defaults.user.as_ref())),
+            ("workdir", defaults.working_dir.as_ref()),
+            ("stop-signal", service.stop_signal.as_ref().or(defaults.stop_signal.as_ref())),
+        ];
+        for (option, value) in optional {
+            words.extend(
+                value.filter(|value| !value.is_empty()).map(|value| format!("--{option}={value}")),
+            );
+        }
+        words.extend(self.environment().map(|variable| format!("--env={variable}")));
+        words.push(format!("--hostname={}", self.hostname));
+        words.push(format!("--add-host={}:{}", self.hostname, self.address));
+        for peer in &service.peers {
+            let Some(address) = self.addresses.get(peer.label.as_str()) else { continue };
+            words.extend(peer.names.iter().map(|name| format!("--add-host={name}:{address}")));
+        }
+        for PlacedMount { mount, path } in self.mounts() {
+            let access = if mount.is_read_only { "ro" } else { "rw" };
+            words.push(match mount.source {
+                MountSource::Tmpfs => format!("--tmpfs={}:{access}", mount.target),
+                _ => format!("--volume={path}:{}:{access}", mount.target),
+            });
+        }
+        for (index, secret) in service.secrets.iter().enumerate() {
+            words.push(format!("--volume={}:{}:ro", secret_path(index), secret.target));
+        }
+        words.extend_from_slice(&service.podman_options);
+        words.extend(["--rootfs".to_owned(), format!("{CONTAINER_DIR}/root")]);
+        words.extend(process(self.spec, self.image));
+        words
+    }
+
+    fn environment(&self) -> impl Iterator<Item = String> {
+        let of_image =
+            self.image.defaults.env.iter().flatten().filter_map(|pair| pair.split_once('='));
+        let inherited = of_image.filter(|(name, _)| !self.spec.env.contains_key(*name));
+        let own = self
+            .spec
+            .env
+            .iter()
+            .filter_map(|(name, value)| Some((name.as_str(), value.as_deref()?)));
+        inherited.chain(own).map(|(name, value)| format!("{name}={value}"))
+    }
+
+    /// The lines to append to `guest/container.service`. They contain no text from the user.
+    pub(super) fn unit_options(&self) -> String {
+        let mut lines = Vec::new();
+        let mut starts_max = 0;
+        match self.spec.service.restart {
+            RestartPolicy::Never => {}
+            RestartPolicy::Always if !self.spec.is_job => lines.push("Restart=always".to_owned()),
+            RestartPolicy::Always => lines.push("Restart=on-failure".to_owned()),
+            RestartPolicy::OnFailure { retries } => {
+                lines.push("Restart=on-failure".to_owned());
+                starts_max = retries.map_or(0, |retries| retries.saturating_add(1));
+            }
+        }
+        let unreachable = self.spec.service.peers.iter().filter(|peer| peer.names.is_empty());
+        let addresses = unreachable.filter_map(|peer| self.addresses.get(peer.label.as_str()));
+        lines.extend(addresses.map(|address| format!("IPAddressDeny={address}")));
+        // A burst of 0 turns the limit off.
+        lines.push(format!(
+            "\n[Unit]\nStartLimitIntervalSec=infinity\nStartLimitBurst={starts_max}\n"
+        ));
+        lines.join("\n")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Container;
+    use super::super::image::ImageDefaults;
+    use super::*;
+
+    fn image() -> ImageDescription {
+        let words = |text: &str| Some(text.split(' ').map(String::from).collect());
+        let defaults = ImageDefaults {
+            entrypoint: words("entry point"),
+            cmd: words("default"),
+            env: words("KEPT=image REPLACED=image"),
+            volumes: Some([("/data/".into(), ().into()), ("/logs".into(), ().into())].into()),
+            ..ImageDefaults::default()
+        };
+        ImageDescription {
+            defaults,
+            layer_digests: vec![String::new(); 3],
+            ..ImageDescription::default()
+        }
+    }
+
+    #[test]
+    fn the_entrypoint_and_the_command_combine_as_in_docker() {
+        let base = || Container::new("x");
+        for (container, expected) in [
+            (base(), "entry point default"),
+            (base().command(["own"]), "entry point own"),
+            (base().entrypoint(["other"]), "other"),
+            (base().entrypoint([""]).command(["own"]), "own"),
+        ] {
+            assert_eq!(process(&container.0, &image()).join(" "), expected);
+        }
+    }
+
+    #[test]
+    fn the_guests_shell_gets_every_word_unchanged() {
+        let awkward = "it's \"$HOME\" `id` %h\n\\ *";
+        let container = Container::new("x")
+            .env("REPLACED", awkward)
+            .command([awkward, ""])
+            .volume("v", "/data");
+        let settings = GuestSettings {
+            spec: &container.0,
+            image: &image(),
+            hostname: "db",
+            address: [10, 0, 0, 1].into(),
+            addresses: &BTreeMap::new(),
+        };
+        let script =
+            settings.variables() + r#"eval "set -- $layers $run_arguments"; printf '%s\0' "$@""#;
+        let printed =
+            std::process::Command::new("sh").args(["-c", &script]).output().unwrap().stdout;
+        let printed = String::from_utf8(printed).unwrap();
+        let words: Vec<_> = printed.split_terminator('\0').collect();
+
+        assert_eq!(words[0], "2:1:0");
+        assert!(words.ends_with(&["entry", "point", awkward, ""]), "{words:?}");
+        let with = |prefix: &str| {
+            words.iter().filter_map(|word| word.strip_prefix(prefix)).collect::<Vec<_>>()
+        };
+        assert_eq!(with("--env=REPLACED="), [awkward]);
+        assert_eq!(with("--env=KEPT="), ["image"]);
+        assert_eq!(with("--volume=/var/lib/fleetbox/volumes/"), ["v:/data:rw", "_1:/logs:rw"]);
+    }
+}

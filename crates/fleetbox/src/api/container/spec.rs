@@ -1,0 +1,204 @@
+//! Owns the settings of a container as plain data, and their checks.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde::Serialize;
+
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::model::spec::{Name, is_default};
+
+const START_TIMEOUT: Duration = Duration::from_mins(5);
+
+/// Its JSON identifies a container in cache keys and in existing VMs, so a new field must be skipped by default.
+#[derive(Debug, Clone, Default, Serialize)]
+pub(super) struct ContainerSpec {
+    pub image: String,
+    /// `None` removes a variable of the image.
+    pub env: BTreeMap<String, Option<String>>,
+    pub entrypoint: Option<Vec<String>>,
+    pub command: Option<Vec<String>>,
+    pub user: Option<String>,
+    pub mounts: Vec<ContainerMount>,
+    /// In Docker's form, which starts with `CMD`, `CMD-SHELL` or `NONE`.
+    pub health_test: Option<Vec<String>>,
+    #[serde(skip)]
+    pub start_timeout: Option<Duration>,
+    pub is_job: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub service: ServiceSettings,
+}
+
+/// The settings that only a Compose file provides.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+pub(super) struct ServiceSettings {
+    pub name: Option<String>,
+    /// The Compose file that builds the image.
+    #[serde(skip)]
+    pub built_by: Option<PathBuf>,
+    pub hostname: Option<String>,
+    pub stop_signal: Option<String>,
+    pub restart: RestartPolicy,
+    /// How long one run of the health check may take.
+    pub health_timeout: Option<Duration>,
+    /// Passed to `podman run` as they are.
+    pub podman_options: Vec<String>,
+    /// `NAME=VALUE` pairs. They are set in the VM, because the container has no network namespace of its own.
+    pub network_sysctls: Vec<String>,
+    pub secrets: Vec<ContainerSecret>,
+    pub peers: Vec<ServicePeer>,
+    pub depends_on: Vec<ServiceDependency>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
+pub(super) enum RestartPolicy {
+    #[default]
+    Never,
+    Always,
+    OnFailure {
+        retries: Option<u32>,
+    },
+}
+
+#[derive(Debug, Clone, Serialize)]
+pub(super) struct ContainerMount {
+    pub source: MountSource,
+    pub target: String,
+    pub is_read_only: bool,
+}
+
+#[derive(Debug, Clone, Serialize)]
+pub(super) enum MountSource {
+    Volume(String),
+    Anonymous,
+    Copy(PathBuf),
+    /// A bind mount whose host path does not exist, for which Docker would create a directory.
+    Empty,
+    Tmpfs,
+}
+
+#[derive(Clone, PartialEq, Serialize)]
+pub(super) struct ContainerSecret {
+    pub target: String,
+    #[serde(with = "crate::base::base64")]
+    pub content: Vec<u8>,
+    pub uid: u32,
+    pub gid: u32,
+    pub mode: u32,
+}
+
+impl fmt::Debug for ContainerSecret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ContainerSecret").field("target", &self.target).finish_non_exhaustive()
+    }
+}
+
+/// A service of the same file, as one container sees it.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub(super) struct ServicePeer {
+    pub label: Name,
+    /// The names that resolve to it. Empty if the two share no network, which also blocks their traffic.
+    pub names: Vec<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub(super) struct ServiceDependency {
+    pub label: Name,
+    pub condition: DependsCondition,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
+pub(super) enum DependsCondition {
+    Started,
+    Healthy,
+    Completed,
+}
+
+/// The VM label for a service name, which may contain capitals, underscores and dots.
+pub fn label_of(service: &str) -> String {
+    service.to_ascii_lowercase().replace(['_', '.'], "-").trim_matches('-').to_owned()
+}
+
+impl ContainerSpec {
+    /// How messages refer to the container.
+    pub(super) fn title(&self) -> String {
+        match &self.service.name {
+            Some(name) => format!("the service {name}"),
+            None => format!("the container {}", self.image.escape_debug()),
+        }
+    }
+
+    pub(super) fn start_timeout(&self) -> Duration {
+        self.start_timeout.unwrap_or(START_TIMEOUT)
+    }
+
+    /// Allows at least this long for the start, if the default is shorter.
+    pub(super) fn allow_start_time(&mut self, time: Duration) {
+        self.start_timeout = Some(time.max(START_TIMEOUT));
+    }
+
+    pub(super) fn copied_paths(&self) -> impl Iterator<Item = &PathBuf> {
+        self.mounts.iter().filter_map(|mount| match &mount.source {
+            MountSource::Copy(path) => Some(path),
+            _ => None,
+        })
+    }
+
+    pub(super) fn check(&self) -> Result<()> {
+        if self.image.is_empty() || self.image.starts_with('-') {
+            let hint = "use a reference such as redis:8, or the path of an archive";
+            return Err(Error::refused(format!("{:?} is not an image", self.image), hint));
+        }
+        if let Some(name) = self.env.keys().find(|name| name.is_empty() || name.contains('=')) {
+            let message = format!("{name:?} is not the name of an environment variable");
+            return Err(Error::refused(message, "use a name without `=`"));
+        }
+        let mut texts = (self.env.keys().chain(self.env.values().flatten()))
+            .chain(
+                [&self.entrypoint, &self.command, &self.health_test]
+                    .into_iter()
+                    .flatten()
+                    .flatten(),
+            )
+            .chain(&self.user);
+        if texts.any(|text| text.contains('\0')) {
+            let hint = "remove it; programs cannot receive that byte";
+            return Err(Error::refused("a command or variable contains NUL", hint));
+        }
+        self.mounts.iter().try_for_each(ContainerMount::check)?;
+        self.service.secrets.iter().try_for_each(|secret| check_target(&secret.target))
+    }
+}
+
+impl ContainerMount {
+    fn check(&self) -> Result<()> {
+        check_target(&self.target)?;
+        match &self.source {
+            MountSource::Volume(name) if !is_volume_name(name) => Err(Error::refused(
+                format!("{name:?} is not a volume name"),
+                "start with a letter or digit, and use only those, `_`, `.` and `-`",
+            )),
+            MountSource::Copy(path) if !path.is_file() && !path.is_dir() => {
+                let message = format!("{} is not a file or directory", path.display());
+                Err(Error::new(ErrorKind::InvalidPath, message).hint("check the host path"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+fn is_volume_name(name: &str) -> bool {
+    name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c))
+}
+
+fn check_target(path: &str) -> Result<()> {
+    // podman separates the parts of a mount with colons.
+    if path.starts_with('/') && !path.trim_matches('/').is_empty() && !path.contains([':', '\0']) {
+        return Ok(());
+    }
+    Err(Error::new(ErrorKind::InvalidPath, format!("cannot mount anything at {path:?}"))
+        .hint("use an absolute path below /, without a colon"))
+}
