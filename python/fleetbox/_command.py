@@ -34,10 +34,12 @@ def find_binary() -> Path:
 
 
 def to_flags(options: Mapping[str, object]) -> list[str]:
-    """Converts keyword arguments: `True` is a plain flag, and a list repeats its flag."""
+    """Converts keyword arguments: `True` is a plain flag, a list repeats its flag, and a dictionary gives KEY=VALUE pairs."""
     flags = []
     for name, value in options.items():
         flag = "--" + name.replace("_", "-")
+        if isinstance(value, Mapping):
+            value = [f"{key}={item}" for key, item in value.items()]
         for item in value if isinstance(value, list | tuple) else [value]:
             if item is True:
                 flags.append(flag)

@@ -39,18 +39,13 @@ class Address(NamedTuple):
     port: int
 
 
-class Vm:
-    """A running VM. Other VMs of the test reach it by its `label` or `address`; its `name` is unique on the host."""
+class _CommandRunner:
+    """Runs commands in a VM or in its container."""
 
-    def __init__(self, caller: Caller, label: str) -> None:
-        prefix = "FLEETBOX_VM_" + label.upper().replace("-", "_")
-        self._caller = caller
-        self.label = label
-        self.name = caller.environment[f"{prefix}_NAME"]
-        self.address = caller.environment[f"{prefix}_ADDRESS"]
-
-    def __repr__(self) -> str:
-        return f"<Vm {self.label}>"
+    _EXEC: Sequence[str]
+    _SHELL: str
+    _caller: Caller
+    label: str
 
     def run(
         self,
@@ -63,19 +58,60 @@ class Vm:
         input: str | bytes = b"",
         timeout: float | None = None,
     ) -> CommandResult:
-        """Runs a string with bash, or a list without a shell. Raises `CommandError` on failure, unless `check=False`."""
+        """Runs a string with the shell, or a list without one. Raises `CommandError` on failure, unless `check=False`."""
         __tracebackhide__ = True
-        words = ["bash", "-c", command] if isinstance(command, str) else command
+        words = [self._SHELL, "-c", command] if isinstance(command, str) else command
         variables = [f"{name}={value}" for name, value in (env or {}).items()]
         flags = to_flags({"user": user, "workdir": cwd, "env": variables})
         stdin = input.encode() if isinstance(input, str) else input
-        ended = self._caller.call(["exec", *flags, self.label, "--", *words], stdin, timeout)
+        ended = self._caller.call([*self._EXEC, *flags, self.label, "--", *words], stdin, timeout)
         result = CommandResult(
             ended.returncode, ended.stdout.decode(errors="replace"), ended.stderr.decode(errors="replace")
         )
         if check and not result:
             raise CommandError(f"{self.label}: {command!r}", result)
         return result
+
+
+class Container(_CommandRunner):
+    """The container in a VM. `run` uses the container's sh, user and working directory."""
+
+    _EXEC = ("container", "exec")
+    _SHELL = "sh"
+
+    def __init__(self, caller: Caller, label: str) -> None:
+        self._caller = caller
+        self.label = label
+
+    def logs(self) -> str:
+        """Returns the container's standard output and standard error."""
+        return self._caller.output("container", "logs", self.label)
+
+    def stop(self) -> None:
+        """Stops the container. Unlike an exit of its own, this does not fail the test."""
+        self._caller.output("container", "stop", self.label)
+
+    def start(self) -> None:
+        """Starts the container again. Use `vm.wait(healthy=True)` to wait until it is ready."""
+        self._caller.output("container", "start", self.label)
+
+
+class Vm(_CommandRunner):
+    """A running VM. Other VMs of the test reach it by its `label` or `address`; its `name` is unique on the host."""
+
+    _EXEC = ("exec",)
+    _SHELL = "bash"
+
+    def __init__(self, caller: Caller, label: str) -> None:
+        prefix = "FLEETBOX_VM_" + label.upper().replace("-", "_")
+        self._caller = caller
+        self.label = label
+        self.name = caller.environment[f"{prefix}_NAME"]
+        self.address = caller.environment[f"{prefix}_ADDRESS"]
+        self.container = Container(caller, label)
+
+    def __repr__(self) -> str:
+        return f"<Vm {self.label}>"
 
     def copy_to(self, source: HostPath, destination: str) -> None:
         """Copies a file or directory into the guest, like `cp -r`."""
@@ -99,6 +135,7 @@ class Vm:
         journal: str | None = None,
         console: str | None = None,
         boot_finished: bool = False,
+        healthy: bool = False,
         timeout: float | None = None,
     ) -> None:
         """Waits until all the given conditions hold, by default for two minutes. See `fleetbox wait --help`."""
@@ -115,6 +152,7 @@ class Vm:
             "journal": journal,
             "console": console,
             "boot_finished": boot_finished,
+            "healthy": healthy,
             "timeout": None if timeout is None else f"{round(timeout * 1000)}ms",
         }
         self._caller.output("wait", self.label, *to_flags(options))
@@ -161,7 +199,10 @@ class Cluster:
         return f"<Cluster {' '.join(self._vms)}>"
 
     def __getitem__(self, key: str | int) -> Vm:
-        return self._vms[key] if isinstance(key, str) else list(self)[key]
+        if isinstance(key, int):
+            return list(self)[key]
+        # The name of a Compose service may contain more than a label can.
+        return self._vms[key.lower().replace("_", "-").replace(".", "-").strip("-")]
 
     def __iter__(self) -> Iterator[Vm]:
         return iter(self._vms.values())

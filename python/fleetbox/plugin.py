@@ -35,7 +35,7 @@ def vm(_fleetbox_vms: Cluster) -> Vm:
 
 @pytest.fixture
 def cluster(_fleetbox_vms: Cluster) -> Cluster:
-    """Fresh VMs on one network: three, unless the marker's `vms` gives a count or labels."""
+    """Fresh VMs on one network: three, unless the marker's `vms` gives a count or labels, or it has `compose`."""
     return _fleetbox_vms
 
 
@@ -46,7 +46,7 @@ def _fleetbox_vms(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempP
     takes_cluster = "cluster" in request.fixturenames
     if isinstance(options.get("vms"), list | tuple):
         options["vms"] = ",".join(options["vms"])
-    if takes_cluster and "from" not in options:
+    if takes_cluster and "from" not in options and "compose" not in options:
         options.setdefault("vms", CLUSTER_SIZE)
     options.setdefault("name", request.node.nodeid)
     options["reproduce"] = shlex.join(["pytest", request.node.nodeid])

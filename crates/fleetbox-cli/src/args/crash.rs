@@ -75,7 +75,7 @@ pub(crate) struct CrashArgs {
     #[arg(long, value_name = "PATTERN", help_heading = "Test")]
     pub allow_health: Vec<String>,
     /// Where to mount the test disk; existing files in the directory are copied onto it [default: an empty /data]
-    #[arg(long, value_name = "DIR", help_heading = "Recording")]
+    #[arg(long, value_name = "DIR", conflicts_with = "container", help_heading = "Recording")]
     pub mount_point: Option<String>,
     /// Writeback models; the workload runs once for each [default: lazy,eager,reordered]
     #[arg(long, value_name = "MODELS", value_delimiter = ',', value_parser = models(), help_heading = "Recording")]

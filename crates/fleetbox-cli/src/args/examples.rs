@@ -34,7 +34,9 @@ Examples:
   fleetbox up web --image ubuntu-24.04 --memory 2G --cpus 4
   fleetbox up a b c                Start three VMs that can reach each other by name
   fleetbox up node -n 3            Start a cluster of node-1, node-2 and node-3
-  fleetbox up copy --from before   Start a VM from the snapshot `before`";
+  fleetbox up copy --from before   Start a VM from the snapshot `before`
+  fleetbox up cache --container redis:8
+  fleetbox up --compose compose.yaml";
 
 pub(super) const TEST: &str = "\
 Examples:
@@ -146,6 +148,30 @@ Examples:
   fleetbox exec -e LANG=C -w /var/log web ls -l
   fleetbox exec -u root web systemctl restart nginx
   fleetbox exec -it web bash";
+
+pub(super) const CONTAINER: &str = "\
+Examples:
+  fleetbox up cache --container redis:8
+  fleetbox container exec cache redis-cli ping
+  fleetbox container logs cache";
+
+pub(super) const CONTAINER_EXEC: &str = "\
+Examples:
+  fleetbox container exec cache redis-cli ping
+  fleetbox container exec -it -u root cache sh";
+
+pub(super) const CONTAINER_LOGS: &str = "\
+Examples:
+  fleetbox container logs cache -n 20";
+
+pub(super) const CONTAINER_STOP: &str = "\
+Examples:
+  fleetbox container stop cache";
+
+pub(super) const CONTAINER_START: &str = "\
+Examples:
+  fleetbox container start cache
+  fleetbox wait cache --healthy";
 
 pub(super) const CP: &str = "\
 Examples:
@@ -304,6 +330,7 @@ Examples:
 
 The setup, workload and check run in the guest with `sh -e`, in the mount point of a new disk.
 The check can also read the marks from the file $FLEETBOX_MARKS.
+With --container, the disk holds the container's volumes; `in-container PROGRAM` runs inside it.
 The exit code is 1 if a state fails, and 5 if the result is inconclusive.";
 
 pub(super) const CRASH_REPLAY: &str = "\

@@ -77,5 +77,7 @@ pub(crate) struct Machine {
     #[arg(long, value_name = "TIME", value_parser = time, help_heading = "Startup")]
     pub timeout: Option<Duration>,
     #[command(flatten)]
+    pub container: super::container::ContainerOptions,
+    #[command(flatten)]
     pub additions: super::additions::Additions,
 }

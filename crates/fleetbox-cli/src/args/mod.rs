@@ -1,6 +1,7 @@
 //! Owns the grammar of the command line. It must not run commands.
 
 pub(crate) mod additions;
+pub(crate) mod container;
 pub(crate) mod crash;
 pub(crate) mod disk;
 mod examples;
@@ -106,6 +107,9 @@ pub(crate) enum Command {
     /// Run a program in a VM, without a shell
     #[command(after_help = examples::EXEC)]
     Exec(Exec),
+    /// Run commands in, read the logs of, stop and start the container in a VM
+    #[command(subcommand, after_help = examples::CONTAINER)]
+    Container(container::ContainerCommand),
     /// Copy a file or directory to or from a VM
     #[command(after_help = examples::CP)]
     Cp(Cp),
@@ -209,6 +213,7 @@ impl Command {
                 | Command::Test(_)
                 | Command::Ssh(_)
                 | Command::Exec(_)
+                | Command::Container(container::ContainerCommand::Exec { .. })
                 | Command::Crash(crash::CrashCommand::Shell { .. })
                 | Command::Net(net::Net { command: net::NetCommand::Run { .. } })
         )
@@ -235,6 +240,7 @@ impl Command {
             self,
             Command::Ssh(_)
                 | Command::Exec(_)
+                | Command::Container(_)
                 | Command::Cp(_)
                 | Command::Console(_)
                 | Command::Port(_)

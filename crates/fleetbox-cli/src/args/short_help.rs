@@ -19,14 +19,20 @@ const COMMON: &[(&str, &str)] = &[
         "fleetbox",
         "up down ls run test ssh exec cp wait logs port net fault crash rm snapshot image doctor",
     ),
-    ("fleetbox up", "image cpus memory disk fixture packages count warm from output"),
+    (
+        "fleetbox up",
+        "image cpus memory disk fixture packages container compose count warm from output",
+    ),
     ("fleetbox run", "image cpus memory fixture packages kernel env workdir user tty quiet"),
     ("fleetbox runner", "image cpus memory packages kernel sudo env collect quiet"),
     (
         "fleetbox crash test",
         "setup workload check strict mount-point fs max-time image fixture packages",
     ),
-    ("fleetbox test", "vms setup setup-input test-timeout in-network allow-health image durable"),
+    (
+        "fleetbox test",
+        "vms setup setup-input test-timeout in-network allow-health image compose durable",
+    ),
     ("fleetbox fault search", "workload check kinds over seed max-plans"),
     ("fleetbox image build", "file as arch include"),
 ];

@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use clap::builder::ArgPredicate;
 use clap::{Args as ClapArgs, ValueHint};
 use clap_complete::engine::ArgValueCompleter;
 
@@ -16,8 +17,8 @@ use crate::complete;
 #[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct Up {
     /// VM names, or cluster names with `-n`. VMs listed together form a cluster: they can reach each other by name, and
-    /// either all of them start or none do
-    #[arg(default_value = "default", value_name = "NAME", add = ArgValueCompleter::new(complete::names))]
+    /// either all of them start or none do. With `--compose`, the cluster's name (by default, the project's name)
+    #[arg(default_value = "default", default_value_if("compose", ArgPredicate::IsPresent, None), value_name = "NAME", add = ArgValueCompleter::new(complete::names))]
     pub names: Vec<String>,
     /// Start a cluster of VMs named NAME-1 to NAME-COUNT
     #[arg(short = 'n', long, value_name = "COUNT", value_parser = count, help_heading = "Startup")]
@@ -34,6 +35,11 @@ pub(crate) struct Up {
     #[arg(long, value_name = "SNAPSHOT", conflicts_with = "count", help_heading = "Startup",
           add = ArgValueCompleter::new(complete::snapshots))]
     pub from: Option<String>,
+    /// Start one VM for each service of this Compose file or project directory, and forward its published ports. Bind
+    /// mounts are copies
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::AnyPath, conflicts_with_all = ["count", "from", "container"],
+          help_heading = "Container")]
+    pub compose: Option<PathBuf>,
     /// Use a durable disk: a power cut loses exactly the writes that the guest has not flushed
     #[arg(long, help_heading = "VM")]
     pub durable: bool,

@@ -51,6 +51,10 @@ pub(crate) struct TestArgs {
     pub reproduce: Option<String>,
     #[command(flatten)]
     pub machine: Machine,
+    /// Use one VM for each service of this Compose file or project directory. Bind mounts are copies
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::AnyPath, conflicts_with_all = ["vms", "from", "container"],
+          help_heading = "Container")]
+    pub compose: Option<PathBuf>,
     /// Use a durable disk: a power cut loses exactly the writes that the guest has not flushed
     #[arg(long, help_heading = "VM")]
     pub durable: bool,
@@ -123,6 +127,9 @@ pub(crate) struct WaitConditions {
     /// A console line matches the regular expression
     #[arg(long, value_name = "PATTERN", help_heading = "Conditions")]
     pub console: Vec<String>,
+    /// The VM's container passes its health check
+    #[arg(long, help_heading = "Conditions")]
+    pub healthy: bool,
     /// systemd and cloud-init have finished
     #[arg(long, help_heading = "Conditions")]
     pub boot_finished: bool,

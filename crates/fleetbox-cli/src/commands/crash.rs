@@ -70,6 +70,7 @@ async fn test(mut args: CrashArgs) -> Outcome {
     let test = args.allow_outside.into_iter().fold(test, CrashTest::allow_outside);
     let test = args.mount_point.into_iter().fold(test, CrashTest::mount_point);
     let test = args.models.into_iter().fold(test, CrashTest::models);
+    let test = if args.machine.container.container.is_some() { test.container() } else { test };
     test.validate()?;
     args.machine.memory.get_or_insert(args.machine.mem.unwrap_or(1024));
     args.machine.additions.disk_slots.get_or_insert(1);

@@ -41,7 +41,7 @@ async fn follow(vm: &Vm, mut offset: u64) -> Outcome {
     }
 }
 
-fn last_lines(text: &str, lines: usize) -> &str {
+pub(super) fn last_lines(text: &str, lines: usize) -> &str {
     let body = text.strip_suffix('\n').unwrap_or(text);
     let mut start = text.len();
     if lines > 0 {

@@ -43,6 +43,7 @@ impl Machine {
             .flag(self.nested, VmBuilder::nested_virt)
             .each(self.backend, VmBuilder::backend)
             .each(self.needs.clone(), VmBuilder::needs)
+            .each(self.container.container(), VmBuilder::container)
             .each(self.timeout, VmBuilder::timeout);
         self.additions.of(given).0
     }

@@ -2,6 +2,7 @@
 
 mod cache;
 mod console;
+mod container;
 mod cp;
 mod crash;
 mod disk;
@@ -77,6 +78,7 @@ pub(crate) async fn run(command: Command) -> Outcome {
         Command::Resume(args) => resume::run(args.names).await,
         Command::Ssh(args) => ssh::run(args).await,
         Command::Exec(args) => ssh::exec(args).await,
+        Command::Container(command) => container::run(command).await,
         Command::Cp(args) => cp::run(args).await,
         Command::SshConfig(args) => ssh_config(args).await,
         Command::Logs(args) => logs::run(args).await,

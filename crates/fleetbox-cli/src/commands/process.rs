@@ -17,6 +17,8 @@ pub(super) enum Program<'a> {
     Line(&'a OsStr),
     /// A program and its arguments, which no shell interprets.
     Words(&'a [OsString]),
+    /// The same in the VM's container.
+    InContainer(&'a [OsString]),
 }
 
 impl Program<'_> {
@@ -27,7 +29,9 @@ impl Program<'_> {
             Program::Line(line) => {
                 vec!["sh".as_ref(), "-c".as_ref(), LINE.as_ref(), "sh".as_ref(), line]
             }
-            Program::Words(words) => words.iter().map(OsString::as_os_str).collect(),
+            Program::Words(words) | Program::InContainer(words) => {
+                words.iter().map(OsString::as_os_str).collect()
+            }
         }
     }
 }
@@ -38,6 +42,13 @@ pub(super) async fn command(
     options: &Process,
     program: &Program<'_>,
 ) -> Result<Command, Error> {
+    if let Program::InContainer(_) = program {
+        let mut command = as_login(vm, options, program);
+        if let Some(user) = &options.user {
+            fleetbox::__private::as_container_user(&mut command, user);
+        }
+        return Ok(command);
+    }
     let user = match &options.user {
         Some(user) if *user != vm.info().await?.user => user,
         _ => return Ok(as_login(vm, options, program)),
@@ -52,6 +63,11 @@ fn as_login(vm: &Vm, options: &Process, program: &Program<'_>) -> Command {
         Program::Words(words) => {
             let mut command = vm.command(words.first().map_or(OsStr::new(""), OsString::as_os_str));
             command.args(words.iter().skip(1));
+            command
+        }
+        Program::InContainer(words) => {
+            let mut command = vm.container().command(&words[0]);
+            command.args(&words[1..]);
             command
         }
     };
@@ -85,7 +101,7 @@ fn as_user(vm: &Vm, options: &Process, user: &str, program: &Program<'_>) -> Com
     let shown = match program {
         Program::LoginShell => "$SHELL".into(),
         Program::Line(line) => line.into(),
-        Program::Words(words) => words.join(OsStr::new(" ")),
+        Program::Words(words) | Program::InContainer(words) => words.join(OsStr::new(" ")),
     };
     fleetbox::__private::show_as(&mut command, shown.display().to_string());
     command

@@ -86,6 +86,8 @@ fn describe(args: &TestArgs) -> Test {
     let mut test = Test::new(args.name.clone().unwrap_or_else(|| program.display().to_string()));
     if let Some(labels) = &args.vms {
         test = test.vms(labels.0.len()).names(&labels.0);
+    } else if let Some(path) = &args.compose {
+        test = test.compose(path);
     } else if args.from.is_none() {
         test = test.names(["vm"]);
     }

@@ -1,8 +1,12 @@
 //! Owns `up`: starts VMs concurrently and prints their state and addresses.
 
 use std::io::Write;
+use std::net::Ipv4Addr;
+use std::path::Path;
 
-use fleetbox::{Cluster, ClusterBuilder, Error, Snapshot, Vm, VmBuilder, VmInfo};
+use fleetbox::{
+    Cluster, ClusterBuilder, Compose, Error, PublishedPort, Snapshot, Vm, VmBuilder, VmInfo,
+};
 use tokio::task::JoinSet;
 
 use super::printed;
@@ -20,6 +24,9 @@ pub(super) async fn run(args: Up) -> Outcome {
         return Ok(2);
     }
     let (display, timings) = (Display::new(), args.timings);
+    if let Some(path) = &args.compose {
+        return compose(&args, &display, path).await;
+    }
     let mut starts: JoinSet<(usize, Result<Vec<VmInfo>, Error>)> = JoinSet::new();
     let mut names: Vec<&String> = Vec::new();
     for name in &args.names {
@@ -71,6 +78,46 @@ pub(super) async fn run(args: Up) -> Outcome {
     infos.sort_by_key(|(place, _)| *place);
     let infos: Vec<VmInfo> = infos.into_iter().flat_map(|(_, infos)| infos).collect();
     Ok(worst.max(printed(print(&infos, args.output.output))))
+}
+
+async fn compose(args: &Up, display: &Display, path: &Path) -> Outcome {
+    if args.names.len() > 1 {
+        report::refused("--compose starts one cluster", "give at most one name");
+        return Ok(2);
+    }
+    let compose = Compose::read(path).await?;
+    for warning in compose.warnings() {
+        report::warning(warning);
+    }
+    let name = args.names.first().map_or(compose.name(), String::as_str);
+    let infos = together(cluster(args, display, compose.cluster(name)), args.timings).await?;
+    let started = Cluster::find(name)?;
+    for port in compose.ports() {
+        publish(&started.vm(&port.service)?, &port).await?;
+    }
+    Ok(printed(print(&infos, args.output.output)))
+}
+
+/// Forwards the port that the file names, or else any free one.
+async fn publish(vm: &Vm, port: &PublishedPort) -> Result<(), Error> {
+    let PublishedPort { service, target, .. } = port;
+    if port.is_udp {
+        report::warning(&format!(
+            "{service}: UDP port {target} is only reachable inside the cluster"
+        ));
+        return Ok(());
+    }
+    let wanted = (Ipv4Addr::LOCALHOST, port.published.unwrap_or(0));
+    let address = match vm.forward_at(*target, wanted.into()).await {
+        Ok(address) => address,
+        Err(e) => {
+            report::warning(&format!("{service}: using another host port: {}", e.message()));
+            vm.forward(*target).await?
+        }
+    };
+    // Writing fails if nobody reads standard error any more; the port is forwarded all the same.
+    drop(writeln!(std::io::stderr(), "{}: port {target} is at {address}", vm.name()));
+    Ok(())
 }
 
 /// The machine or cluster that `--from` starts from a snapshot.

@@ -47,6 +47,7 @@ fn condition(args: &WaitArgs) -> Result<Condition> {
     for pattern in &given.console {
         all.push(wait::console(pattern)?);
     }
+    all.extend(given.healthy.then(wait::healthy));
     all.extend(given.boot_finished.then(wait::boot_finished));
     Ok(match all.as_slice() {
         [only] => only.clone(),

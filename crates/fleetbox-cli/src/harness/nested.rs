@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fleetbox::__private::{CallOutput, new_error};
+use fleetbox::__private::{CallOutput, label_of, new_error};
 use fleetbox::{ErrorKind, Result, Vm};
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -31,12 +31,12 @@ fn recorded() -> MutexGuard<'static, Option<RecordedCall>> {
     RECORDED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The unique name of the test's VM that has this label or name.
+/// The unique name of the test's VM that has this label, name or Compose service name.
 fn test_vm(wanted: &str) -> Option<String> {
     let labels = std::env::var(variables::VMS).ok()?;
     labels.split(' ').find_map(|label| {
         let name = std::env::var(variables::of_vm(label, "NAME")).ok()?;
-        (label == wanted || name == wanted).then_some(name)
+        (label == label_of(wanted) || name == wanted).then_some(name)
     })
 }
 
