@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # The parts of ./check, which its header describes.
 
-PARTS=(hardened macos slow switch crash hosts host-setups host-guests crash-cases lost-writes tutorials recipes languages from-go ubuntu long releases serve container likenesses qemus vz vz-modes macs arm nested machines campaign fuzz fresh)
+PARTS=(containers hardened macos slow switch crash hosts host-setups host-guests crash-cases lost-writes tutorials recipes languages from-go ubuntu long releases serve container likenesses qemus vz vz-modes macs arm nested machines campaign fuzz fresh)
 
 part_slow() {
     get_test_images
@@ -47,6 +47,20 @@ part_lost-writes() {
     FLEETBOX_REQUIRE=qemu nextest lost-writes "$tests" --run-ignored all --success-output final
 }
 
+part_containers() {
+    more_packages='/usr/bin/skopeo:skopeo /usr/bin/docker-registry:docker-registry' install_packages
+    get_from_conda docker-compose
+    step 'an image with podman, and container images'
+    build_image debian-12-podman debian-12 --include podman,crun
+    scripts/container-images "$tools/containers"
+    local through=(scripts/with-registry "$tools/containers")
+    step 'containers and Compose files'
+    FLEETBOX_REQUIRE=qemu attempt nextest containers 'test(/^containers::/)' --run-ignored all
+    step "the book's page on containers"
+    PATH=${fleetbox%/*}:$PATH libtest containers-page "${through[@]}" \
+        scripts/follow-tutorial "$results/containers-page" docs/src/containers.md
+}
+
 part_tutorials() {
     get_test_images
     get_python_linters
@@ -73,7 +87,7 @@ part_recipes() {
     "$fleetbox" image import "$small" debian-12
     "$fleetbox" image import "$with_tools" debian-12-tools
     FLEETBOX_REQUIRE=qemu libtest recipes cargo test --locked "${crates[@]}" --test guide -- \
-        --test-threads 1 --skip raft:: --skip upgrade::
+        --test-threads 1 --skip container:: --skip raft:: --skip upgrade::
 }
 
 part_languages() {

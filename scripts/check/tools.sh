@@ -38,6 +38,7 @@ prepare() {
     fi
     get_cargo_tool nextest 0.9.132
     get_cloud_init || true
+    get_from_conda docker-compose || true
 }
 
 # Tests hold user data against cloud-init's own reader. The package is only unpacked: installed, it would configure this host.

@@ -4,6 +4,7 @@
 //! To add a measurement, add an entry to [`FIGURES`].
 
 mod bare;
+mod container;
 mod crash;
 mod daily;
 mod fixture;
@@ -67,6 +68,12 @@ const FIGURES: &[(&str, &str, Measure)] = &[
     ("wait-size", "the first start with a new memory size, against 34a6117", waits::new_size),
     ("scale-forks", "30 lean forks in a cluster, against 3", scale::forks),
     ("scale-stored", "`ls` and a start with 1,000 stored VMs, against 100", scale::stored),
+    ("container-load", "loading a 380 MB image, against tar in the guest", container::load),
+    (
+        "container-start",
+        "a warm start with a container, against one without",
+        container::warm_start,
+    ),
     ("kept", "a second `exec`, against ssh with a control master", daily::kept),
     (
         "own-devices",
@@ -110,7 +117,8 @@ pub(crate) const KVM: &str = "kvm";
 const HOST: &str = "host";
 
 /// These measurements only run other programs, which they build themselves. They need no release build of this one.
-const WHOLE_PROGRAMS: [&str; 6] = ["crates", "test-build", "lean", "wait", "scale", "net-debug"];
+const WHOLE_PROGRAMS: [&str; 7] =
+    ["container", "crates", "test-build", "lean", "wait", "scale", "net-debug"];
 
 /// The options of `bench`. Exits with 1 if a measurement fails or is outside its bound.
 #[derive(Debug, clap::Args)]

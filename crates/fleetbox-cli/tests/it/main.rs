@@ -19,6 +19,8 @@ mod cluster;
 mod commands;
 #[cfg(feature = "unstable-fake")]
 mod copies;
+#[cfg(feature = "unstable-fake")]
+mod containers;
 mod crash;
 #[cfg(feature = "unstable-fake")]
 mod derived;

@@ -1,11 +1,13 @@
 //! Owns the book's Rust examples that an ordinary test run leaves out. `tests/it/recipes.rs` runs the others.
 //!
 //! `./check --part recipes` runs these one at a time in an empty state directory, because their VMs have fixed names.
-//! `cluster`, `derived`, `raft` and `upgrade` need the internet or a reader's own program, so they are only compiled.
+//! `cluster`, `container`, `derived`, `raft` and `upgrade` need the internet or a reader's own program, so they are only
+//! compiled.
 #![expect(dead_code, reason = "some examples are only compiled")]
 #![expect(clippy::print_stdout, reason = "the examples print for their readers")]
 
 mod cluster;
+mod container;
 mod derived;
 mod fixtures;
 mod machine;

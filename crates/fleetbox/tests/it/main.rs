@@ -18,6 +18,7 @@ mod cluster;
 #[cfg(feature = "unstable-fake")]
 mod combined;
 mod conformance;
+mod containers;
 mod crash;
 mod derived;
 #[cfg(target_os = "linux")]
