@@ -16,9 +16,9 @@ impl GuestText {
         self.0.len()
     }
 
-    /// The number of lines, including an unfinished last one.
+    /// The number of lines that are not empty, including an unfinished last one.
     pub(crate) fn line_count(&self) -> usize {
-        self.0.split_inclusive(|byte| *byte == b'\n').count()
+        self.0.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).count()
     }
 
     /// Masks the secrets that this process has given to guests.
@@ -61,6 +61,7 @@ mod tests {
         assert_eq!(text.to_string(), "a^[[2J\n\u{fffd}");
         assert_eq!((text.len(), text.line_count()), (7, 2));
         assert_eq!(GuestText::default().line_count(), 0);
+        assert_eq!(GuestText(b"\n".to_vec()).line_count(), 0);
         let mut stored = Vec::new();
         text.write_to(&mut stored, 6).unwrap();
         assert_eq!(stored, b"a\x1b[2J\n");
