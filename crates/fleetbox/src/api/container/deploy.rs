@@ -174,7 +174,7 @@ async fn fill_mounts(vm: &Vm, mounts: &[PlacedMount]) -> Result<()> {
     for PlacedMount { mount, path } in mounts {
         match &mount.source {
             MountSource::Volume(_) | MountSource::Anonymous => {
-                volumes.extend([path, &mount.target])
+                volumes.extend([path, &mount.target]);
             }
             MountSource::Copy(host) => {
                 copy::copy_to(vm.session(), host, path, GuestUser::Root, CopyPlacement::Exact)

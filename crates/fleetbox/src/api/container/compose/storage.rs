@@ -134,7 +134,7 @@ fn secret_content(mut definition: ComposeKeys<'_>) -> Option<Vec<u8>> {
         .and_then(|file| file.take(SECRET_BYTES_MAX + 1).read_to_end(&mut content));
     match read {
         Ok(bytes) if bytes as u64 > SECRET_BYTES_MAX => {
-            definition.refuse("file", "is larger than 500 KiB")
+            definition.refuse("file", "is larger than 500 KiB");
         }
         Ok(_) => return Some(content),
         Err(e) => definition.refuse("file", &format!("cannot be read: {}: {e}", path.display())),

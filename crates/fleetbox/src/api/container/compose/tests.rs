@@ -156,7 +156,6 @@ fn a_secret_is_read_on_the_host_and_not_shown() {
 }
 
 #[tokio::test]
-#[expect(clippy::print_stderr, reason = "a skipped test says why")]
 async fn docker_compose_resolves_the_file_and_its_escapes_are_undone() {
     if tool::ComposeProgram::find().await.is_err() {
         return eprintln!("skipped: this host has no Docker Compose");

@@ -29,8 +29,12 @@ run() {
     [ ! -e $DIR/completed ] || exit 0
     mount_root
     eval "sysctl -q -w $sysctls"
+    # `run --replace` would print the old container's name into the log.
+    [ ! -e $RUN/storage ] || pod rm --force --ignore main >/dev/null
+    # A FIFO that is also open for writing never ends, so `stdin_open` keeps a reader waiting.
+    [ -p $RUN/stdin ] || mkfifo $RUN/stdin
     code=0
-    eval "pod run --replace --name main --pidfile $RUN/pid $run_arguments" || code=$?
+    eval "pod run --name main --pidfile $RUN/pid $run_arguments" <>$RUN/stdin || code=$?
     [ ! -e $RUN/stopping ] || exit 0
     if $is_job && [ $code = 0 ]; then
         # The job's results must be on the disk before the note that it need not run again.
