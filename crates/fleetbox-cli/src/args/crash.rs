@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args as ClapArgs, Subcommand, ValueHint};
 use clap_complete::ArgValueCompleter;
-use fleetbox::testing::{CrashModel, FileSystem};
+use fleetbox::testing::{CrashModel, FileSystem, IoFault};
 
 use super::machine::Machine;
 use super::value::{amount_mib, count, time};
@@ -109,7 +109,7 @@ pub(crate) struct CrashArgs {
     #[arg(long, help_heading = "Crash states")]
     pub by_sector: bool,
     /// Check at most this many states, starting with the most likely to reveal a bug
-    #[arg(long, value_name = "COUNT", value_parser = count, help_heading = "Crash states")]
+    #[arg(long, value_name = "COUNT", help_heading = "Crash states")]
     pub max_states: Option<usize>,
     /// Stop starting new checks after checking for this long
     #[arg(long, value_name = "TIME", value_parser = time, help_heading = "Crash states")]
@@ -120,6 +120,34 @@ pub(crate) struct CrashArgs {
     /// Use a new fork for each state, for checks that leave data in the kernel or in a running server
     #[arg(long, help_heading = "Crash states")]
     pub fresh_forks: bool,
+    /// Also run the workload once for each failing write, failing flush and amount of free space [default: all three kinds]
+    #[arg(long, value_name = "KINDS", value_delimiter = ',', num_args = 0.., default_missing_values = ["write", "flush", "full"],
+          value_parser = io_faults(), help_heading = "Modes")]
+    pub io_errors: Option<Vec<IoFault>>,
+    /// Try at most this many I/O errors
+    #[arg(
+        long,
+        value_name = "COUNT",
+        default_value = "100",
+        requires = "io_errors",
+        help_heading = "Modes"
+    )]
+    pub max_faults: usize,
+    /// Also record the check as the program's recovery, and cut the power again during it
+    #[arg(long, help_heading = "Modes")]
+    pub recovery: bool,
+    /// Record the recovery from at most this many crash states
+    #[arg(
+        long,
+        value_name = "COUNT",
+        default_value = "10",
+        requires = "recovery",
+        help_heading = "Modes"
+    )]
+    pub max_recoveries: usize,
+    /// Continue after the first finding, and report one finding for each group of alike failures
+    #[arg(long, help_heading = "Modes")]
+    pub all_findings: bool,
     #[command(flatten)]
     pub machine: Machine,
     /// Do not print progress
@@ -136,4 +164,9 @@ fn file_systems() -> impl TypedValueParser<Value = FileSystem> {
 fn models() -> impl TypedValueParser<Value = CrashModel> {
     PossibleValuesParser::new(["lazy", "eager", "reordered", "portable"])
         .try_map(|word| word.parse::<CrashModel>())
+}
+
+fn io_faults() -> impl TypedValueParser<Value = IoFault> {
+    PossibleValuesParser::new(IoFault::ALL.map(IoFault::as_str))
+        .try_map(|word| word.parse::<IoFault>())
 }

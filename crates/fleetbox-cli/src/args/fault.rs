@@ -91,7 +91,7 @@ pub(crate) enum FaultCommand {
 
 #[derive(Debug, ClapArgs)]
 #[group(id = "done", required = true, multiple = true)]
-#[command(mut_group("done", |g| g.args(["iops", "kib_per_s", "read_errors", "write_errors", "flush_delay", "leave", "heal"])))]
+#[command(mut_group("done", |g| g.args(["iops", "kib_per_s", "read_errors", "write_errors", "fail_write", "fail_flush", "flush_delay", "leave", "heal"])))]
 pub(crate) struct Disk {
     #[command(flatten)]
     pub machines: Machines,
@@ -116,11 +116,17 @@ pub(crate) struct Disk {
     /// Fail every write
     #[arg(long)]
     pub write_errors: bool,
+    /// Fail only the Nth write from now on
+    #[arg(long, value_name = "N")]
+    pub fail_write: Option<u64>,
+    /// Fail only the Nth flush from now on
+    #[arg(long, value_name = "N")]
+    pub fail_flush: Option<u64>,
     /// Fill the root file system, leaving this much free (default unit: MiB)
     #[arg(long, alias = "leave-mib", value_name = "SIZE", value_parser = amount_mib)]
     pub leave: Option<u32>,
     /// Heal all faults on all disks, and free the space filled by `--leave`
-    #[arg(long, conflicts_with_all = ["iops", "kib_per_s", "read_errors", "write_errors", "flush_delay", "leave"])]
+    #[arg(long, conflicts_with_all = ["iops", "kib_per_s", "read_errors", "write_errors", "fail_write", "fail_flush", "flush_delay", "leave"])]
     pub heal: bool,
 }
 

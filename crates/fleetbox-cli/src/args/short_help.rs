@@ -27,7 +27,7 @@ const COMMON: &[(&str, &str)] = &[
     ("fleetbox runner", "image cpus memory packages kernel sudo env collect quiet"),
     (
         "fleetbox crash test",
-        "setup workload check strict mount-point fs max-time image fixture packages",
+        "setup workload check strict io-errors recovery mount-point fs max-time image fixture packages",
     ),
     (
         "fleetbox test",

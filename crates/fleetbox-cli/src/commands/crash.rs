@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use fleetbox::testing::{
     CrashFinding, CrashOutcome, CrashReplay, CrashReport, CrashTest, CrashWarning, DifferingFile,
-    LostBlock, ModelCoverage, UnrepeatedFailure,
+    FaultCoverage, LostBlock, ModelCoverage, RecoveryCoverage, UnrepeatedFailure,
 };
 use serde_json::{Value, json};
 
@@ -57,6 +57,11 @@ async fn test(mut args: CrashArgs) -> Outcome {
         .max_states(args.max_states.unwrap_or(usize::MAX))
         .max_time(args.max_time.unwrap_or(Duration::MAX))
         .fresh_forks(args.fresh_forks)
+        .io_errors(args.io_errors.unwrap_or_default())
+        .max_faults(args.max_faults)
+        .recovery(args.recovery)
+        .max_recoveries(args.max_recoveries)
+        .all_findings(args.all_findings)
         .workload_timeout(args.workload_timeout)
         .check_timeout(args.check_timeout)
         .on_progress(move |line| {
@@ -108,6 +113,9 @@ fn show(report: &CrashReport, output: &Output) -> u8 {
             "unconfirmed": report.unconfirmed,
             "checking_ms": report.checking.as_millis(),
             "finding": report.finding.as_ref().map(finding),
+            "findings": report.findings.iter().map(finding).collect::<Value>(),
+            "faults": report.faults.iter().map(faults).collect::<Value>(),
+            "recovery": report.recovery.as_ref().map(recovery),
             "page": report.page.as_ref().map(|page| page.to_string_lossy()),
         })),
     };
@@ -125,6 +133,27 @@ fn coverage(coverage: &ModelCoverage) -> Value {
         "states": coverage.states,
         "checked": coverage.checked,
         "all_subsets": coverage.has_all_subsets,
+    })
+}
+
+fn faults(coverage: &FaultCoverage) -> Value {
+    json!({
+        "kind": coverage.kind.as_str(),
+        "points": coverage.points,
+        "tried": coverage.tried,
+        "checked": coverage.checked,
+        "unreached": coverage.unreached,
+        "hung": coverage.hung,
+        "read_only": coverage.read_only,
+    })
+}
+
+fn recovery(coverage: &RecoveryCoverage) -> Value {
+    json!({
+        "recorded": coverage.recorded,
+        "without_writes": coverage.without_writes,
+        "states": coverage.states,
+        "checked": coverage.checked,
     })
 }
 
@@ -161,6 +190,9 @@ fn finding(found: &CrashFinding) -> Value {
         "lost_marks": found.lost_marks,
         "lost_blocks": found.lost_blocks.iter().map(block).collect::<Value>(),
         "shrunk": found.is_shrunk,
+        "fault": found.fault,
+        "during_recovery": found.is_during_recovery,
+        "alike": found.alike,
         "replay": found.replay,
         "shell": found.shell,
     })

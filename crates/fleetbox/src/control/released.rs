@@ -37,7 +37,9 @@ pub(super) fn reply(mut status: Value) -> Value {
 /// The request for the holder that gave that answer to [`status`].
 pub(super) fn request(envelope: &Envelope, status: &Value) -> Result<Value> {
     let is_newer = match &envelope.request {
-        Request::Fault { fault: FaultKind::Disk { disk, .. }, .. } => disk.flush_delay.is_some(),
+        Request::Fault { fault: FaultKind::Disk { disk, .. }, .. } => {
+            disk.flush_delay.is_some() || disk.fails_once()
+        }
         request => matches!(request, Request::PowerCut { .. } | Request::Record { .. }),
     };
     if status["status"].get("network").is_some() && !is_newer {

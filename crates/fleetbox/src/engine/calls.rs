@@ -133,9 +133,10 @@ calls! {
     fn finish_image(key: FileWord, name: Option<String>) -> Option<ImageInfo> = call;
 
     fn claim_search(name: Name) -> Leased<()> = call_leased;
-    fn record_writes(vm: VmId, disk: String, into: Name, limit_mib: u32, #[serde(default, skip_serializing_if = "CrashModel::is_lazy")] model: CrashModel) -> u64 = call;
-    fn recorded_writes(of: Name, #[serde(default, skip_serializing_if = "CrashModel::is_lazy")] model: CrashModel) -> Vec<DiskEvent> = call;
-    fn show_crash(vm: VmId, disk: String, of: Name, state: CrashState, #[serde(default, skip_serializing_if = "CrashModel::is_lazy")] model: CrashModel) -> () = call;
+    fn record_writes(vm: VmId, disk: String, into: Name, limit_mib: u32, #[serde(default, skip_serializing_if = "CrashModel::is_lazy")] model: CrashModel, #[serde(default, skip_serializing_if = "Option::is_none")] number: Option<u32>) -> u64 = call;
+    fn recorded_writes(of: Name, #[serde(default, skip_serializing_if = "CrashModel::is_lazy")] model: CrashModel, #[serde(default, skip_serializing_if = "Option::is_none")] number: Option<u32>) -> Vec<DiskEvent> = call;
+    fn forget_writes(of: Name, number: u32) -> () = call;
+    fn show_crash(vm: VmId, disk: String, of: Name, state: CrashState, #[serde(default, skip_serializing_if = "CrashModel::is_lazy")] model: CrashModel, #[serde(default, skip_serializing_if = "Option::is_none")] number: Option<u32>) -> () = call;
     fn keep_finding(of: Name, finding: FindingRecord) -> () = call;
     fn finding(of: Name) -> FindingRecord = call;
     fn setup_note(family: FileWord, file: SetupFile) -> Option<Value> = call;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::base::erased::json;
 use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, Result};
 use crate::base::words::{Worded, words};
@@ -73,6 +74,117 @@ pub(crate) enum DiskEvent {
     Mark(String),
 }
 
+/// No mark of a user can contain a line break.
+const NOTE_PREFIX: char = '\n';
+
+/// What fleetbox itself notes in a recording. It is stored as a mark, but is none for a check.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum RecordingNote {
+    /// Faults count the requests from here on.
+    WorkloadBegins,
+    FailedWrite {
+        offset: u64,
+    },
+    FailedFlush,
+    /// The events before this one are a crash state, and those after it are the recovery from it.
+    RecoveryBegins {
+        first_cut: String,
+    },
+}
+
+impl RecordingNote {
+    pub(crate) fn text(&self) -> String {
+        format!("{NOTE_PREFIX}{}", serde_json::json!(self))
+    }
+
+    pub(crate) fn is_failed_request(&self) -> bool {
+        matches!(self, Self::FailedWrite { .. } | Self::FailedFlush)
+    }
+}
+
+impl From<RecordingNote> for DiskEvent {
+    fn from(note: RecordingNote) -> Self {
+        Self::Mark(note.text())
+    }
+}
+
+/// One of a crash test's recordings. Each model has one of the workload; those of recoveries and faults are numbered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct RecordingId {
+    pub model: CrashModel,
+    pub number: Option<u32>,
+}
+
+impl RecordingId {
+    pub(crate) fn of(model: CrashModel) -> Self {
+        Self { model, number: None }
+    }
+}
+
+words! {
+    /// A kind of I/O error that a [`CrashTest`](crate::testing::CrashTest) can inject.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    #[serde(rename_all = "lowercase")]
+    #[non_exhaustive]
+    pub enum IoFault {
+        /// One write to the disk fails. The program usually learns of it from its next `fsync`.
+        Write = "write",
+        /// One flush of the disk's cache fails, and so does the `fsync` that asked for it.
+        Flush = "flush",
+        /// The file system runs out of space.
+        Full = "full",
+    }
+
+    /// Returns the name used on the command line and in JSON output.
+    pub fn as_str;
+}
+
+impl IoFault {
+    /// All kinds.
+    pub const ALL: [Self; 3] = [Self::Write, Self::Flush, Self::Full];
+}
+
+impl std::str::FromStr for IoFault {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        Self::of_word(text).ok_or_else(|| {
+            Error::refused(
+                format!("{text:?} is not a kind of I/O error"),
+                "use write, flush or full",
+            )
+        })
+    }
+}
+
+/// The I/O error behind a [`CrashFinding`](crate::testing::CrashFinding). `Display` describes it in a clause.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct InjectedFault {
+    /// The kind of error.
+    pub kind: IoFault,
+    /// The number of the failing write or flush, counted from 1. For a full disk, the free bytes at the workload's start.
+    pub number: u64,
+    /// Whether the check failed right after the workload, with the page cache kept. Otherwise it failed after a power cut.
+    pub page_cache_kept: bool,
+}
+
+impl InjectedFault {
+    pub(crate) fn new(kind: IoFault, number: u64) -> Self {
+        Self { kind, number, page_cache_kept: false }
+    }
+}
+
+impl std::fmt::Display for InjectedFault {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.kind {
+            IoFault::Full => write!(f, "the disk has {} KiB free", self.number >> 10),
+            kind => write!(f, "{kind} {} fails", self.number),
+        }
+    }
+}
+
 /// A part of a write that reaches the disk whole or not at all.
 pub(crate) struct WritePiece {
     /// The index of its event.
@@ -91,7 +203,19 @@ impl DiskEvent {
     }
 
     pub(crate) fn mark(&self) -> Option<&str> {
-        if let Self::Mark(text) = self { Some(text) } else { None }
+        match self {
+            Self::Mark(text) if !text.starts_with(NOTE_PREFIX) => Some(text),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn note(&self) -> Option<RecordingNote> {
+        let Self::Mark(text) = self else { return None };
+        json::from_slice(text.strip_prefix(NOTE_PREFIX)?.as_bytes()).ok()
+    }
+
+    pub(crate) fn is_write(&self) -> bool {
+        matches!(self, Self::Write(..) | Self::Fua(..))
     }
 
     /// Whether it makes something durable.
@@ -191,7 +315,8 @@ impl CrashState {
     }
 }
 
-/// A failing state, as it is kept beside its recording. Format 1 has no model, causes or mount point.
+/// A failing state, as it is kept beside its recording. Format 1 has no model, causes or mount point. Format 3 adds the
+/// fields after the check's timeout, and is only written if one of them is needed.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct FindingRecord {
     pub format: u32,
@@ -208,10 +333,38 @@ pub(crate) struct FindingRecord {
     pub check: Option<String>,
     pub allowed: Vec<String>,
     pub check_timeout: Duration,
+    /// The number of the recording, unless it is the model's recording of the workload.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recording: Option<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fault: Option<FaultRecord>,
+    /// The test's other findings, which share its snapshot.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub others: Vec<FindingRecord>,
+}
+
+/// What it takes to run a workload with a finding's fault again.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct FaultRecord {
+    pub injected: InjectedFault,
+    /// The workload, if it is a shell command.
+    pub workload: Option<String>,
+    pub workload_timeout: Duration,
+    pub limit_mib: u32,
 }
 
 impl FindingRecord {
-    pub(crate) const FORMAT: u32 = 2;
+    pub(crate) const FORMAT: u32 = 3;
+
+    /// Sets the oldest format that can hold this record, so that an engine of an earlier release can still read most.
+    pub(crate) fn with_format(self) -> Self {
+        let is_plain = self.recording.is_none() && self.others.is_empty();
+        Self { format: if is_plain { 2 } else { Self::FORMAT }, ..self }
+    }
+
+    pub(crate) fn recording_id(&self) -> RecordingId {
+        RecordingId { model: self.model, number: self.recording }
+    }
 
     pub(crate) fn mount_point(&self) -> &str {
         self.mount_point.as_deref().unwrap_or("/data")

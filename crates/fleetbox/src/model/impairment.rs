@@ -120,6 +120,25 @@ pub struct DiskImpairment {
     /// The delay added to each flush of a durable disk.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub flush_delay: Option<Duration>,
+    /// The number of the one write that fails, counted from 1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fail_write: Option<u64>,
+    /// The number of the one flush that fails, counted from 1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fail_flush: Option<u64>,
+}
+
+/// QEMU needs one rule for each request that it counts.
+pub(crate) const NTH_REQUEST_MAX: u64 = 10_000;
+
+impl DiskImpairment {
+    pub(crate) fn fails_once(&self) -> bool {
+        self.fail_write.is_some() || self.fail_flush.is_some()
+    }
+
+    pub(crate) fn has_errors(&self) -> bool {
+        self.read_errors || self.write_errors || self.fails_once()
+    }
 }
 
 /// Formats the impairment as CLI options.
@@ -132,6 +151,8 @@ impl fmt::Display for DiskImpairment {
             .flush_delay
             .map(|delay| humantime::format_duration(delay).to_string().replace(' ', ""));
         parts.extend(delay.map(|delay| format!("--flush-delay {delay}")));
+        parts.extend(self.fail_write.map(|nth| format!("--fail-write {nth}")));
+        parts.extend(self.fail_flush.map(|nth| format!("--fail-flush {nth}")));
         for (on, word) in
             [(self.read_errors, "--read-errors"), (self.write_errors, "--write-errors")]
         {

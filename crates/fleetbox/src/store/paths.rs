@@ -370,10 +370,11 @@ impl SnapshotPaths {
     }
 
     /// A recording of a crash test that began at this snapshot.
-    pub(crate) fn writes(&self, model: CrashModel) -> PathBuf {
-        match model {
-            CrashModel::Lazy => self.dir.join("writes.log"),
-            _ => self.dir.join(format!("writes-{model}.log")),
+    pub(crate) fn writes(&self, model: CrashModel, number: Option<u32>) -> PathBuf {
+        match (model, number) {
+            (_, Some(number)) => self.dir.join(format!("writes-{number}.log")),
+            (CrashModel::Lazy, None) => self.dir.join("writes.log"),
+            (_, None) => self.dir.join(format!("writes-{model}.log")),
         }
     }
 

@@ -38,8 +38,8 @@ use std::time::Duration;
 use self::conduct::Driver;
 pub use self::crash::{
     CrashFailure, CrashFinding, CrashOutcome, CrashReplay, CrashReport, CrashTest, CrashWarning,
-    CrashWarningKind, DifferingFile, FileDifference, FileSystem, LostBlock, ModelCoverage,
-    UnrepeatedFailure,
+    CrashWarningKind, DifferingFile, FaultCoverage, FileDifference, FileSystem, LostBlock,
+    ModelCoverage, RecoveryCoverage, UnrepeatedFailure,
 };
 pub use self::machines::Machines;
 pub use self::outcome::Outcome;
@@ -50,7 +50,7 @@ use crate::api::vm::builder::VmBuilder;
 use crate::base::error::Result;
 use crate::base::{background, env};
 pub use crate::model::check::Requirement;
-pub use crate::model::crash::CrashModel;
+pub use crate::model::crash::{CrashModel, InjectedFault, IoFault};
 use crate::model::machine::{Backend, Capability};
 
 type Options = Box<dyn FnOnce(VmBuilder) -> VmBuilder>;

@@ -4,7 +4,7 @@ mod plan;
 mod search;
 mod timeline;
 
-use fleetbox::{Error, VmDisk};
+use fleetbox::VmDisk;
 
 use super::each;
 use crate::Outcome;
@@ -43,21 +43,9 @@ pub(super) async fn run(args: Fault) -> Outcome {
 
 /// Impairs disks until they are healed, or heals them.
 async fn disk(args: Disk) -> Outcome {
-    let Disk {
-        machines,
-        which,
-        controller,
-        iops,
-        kib_per_s,
-        read_errors,
-        write_errors,
-        flush_delay,
-        leave: leave_mib,
-        heal,
-    } = args;
-    each(&machines.names, move |vm| {
-        let disk = controller.into_iter().fold(vm.disk(&which), VmDisk::controller);
-        let disk = flush_delay.into_iter().fold(disk, VmDisk::flush_delay);
+    let Disk { heal, leave: leave_mib, .. } = args;
+    each(&args.machines.names, |vm| {
+        let impaired = impaired(vm.disk(&args.which), &args);
         async move {
             if heal {
                 return vm.heal_disk().await;
@@ -66,37 +54,31 @@ async fn disk(args: Disk) -> Outcome {
             if let Some(left_mib) = leave_mib {
                 vm.fill_disk(left_mib).await?;
             }
-            if iops.is_some()
-                || kib_per_s.is_some()
-                || flush_delay.is_some()
-                || read_errors
-                || write_errors
-            {
-                bad(disk, (iops, kib_per_s), read_errors, write_errors).await?;
+            match impaired {
+                Some(disk) => disk.apply().await?.keep().await,
+                None => Ok(()),
             }
-            Ok(())
         }
     })
     .await
 }
 
-async fn bad(
-    mut disk: VmDisk,
-    (iops, kib_per_s): (Option<u64>, Option<u64>),
-    read_errors: bool,
-    write_errors: bool,
-) -> Result<(), Error> {
-    if let Some(iops) = iops {
-        disk = disk.iops(iops);
-    }
-    if let Some(kib_per_s) = kib_per_s {
-        disk = disk.kib_per_s(kib_per_s);
-    }
-    if read_errors {
+/// The disk with the requested impairments, if there are any.
+fn impaired(mut disk: VmDisk, args: &Disk) -> Option<VmDisk> {
+    disk = args.controller.into_iter().fold(disk, VmDisk::controller);
+    disk = args.flush_delay.into_iter().fold(disk, VmDisk::flush_delay);
+    disk = args.iops.into_iter().fold(disk, VmDisk::iops);
+    disk = args.kib_per_s.into_iter().fold(disk, VmDisk::kib_per_s);
+    disk = args.fail_write.into_iter().fold(disk, VmDisk::fail_write);
+    disk = args.fail_flush.into_iter().fold(disk, VmDisk::fail_flush);
+    if args.read_errors {
         disk = disk.read_errors();
     }
-    if write_errors {
+    if args.write_errors {
         disk = disk.write_errors();
     }
-    disk.apply().await?.keep().await
+    let has_number =
+        [args.iops, args.kib_per_s, args.fail_write, args.fail_flush].iter().any(Option::is_some);
+    (has_number || args.flush_delay.is_some() || args.read_errors || args.write_errors)
+        .then_some(disk)
 }

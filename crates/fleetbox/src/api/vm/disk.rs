@@ -7,11 +7,11 @@ use std::time::Duration;
 use super::Vm;
 use super::recording::Recording;
 use crate::api::fault::FaultGuard;
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::now;
 use crate::model::disk::{ROOT, not_durable};
 use crate::model::fault::{FaultFilter, FaultKind};
-use crate::model::impairment::DiskImpairment;
+use crate::model::impairment::{DiskImpairment, NTH_REQUEST_MAX};
 
 /// The file in the guest that [`Vm::fill_disk`] makes.
 const FILL: &str = "/.fleetbox-fill";
@@ -55,7 +55,7 @@ impl VmDisk {
     /// `/dev/vda` for the root disk.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the VM has no disk with this name.
+    /// [`ErrorKind::NotFound`] if the VM has no disk with this name.
     pub fn path(&self) -> Result<String> {
         if self.name == ROOT {
             return Ok("/dev/vda".to_owned());
@@ -93,6 +93,24 @@ impl VmDisk {
         self
     }
 
+    /// Makes one write fail with an I/O error: the `nth` that the disk receives from now on, from 1 to 10,000. The write
+    /// changes nothing on the disk.
+    ///
+    /// Requests are counted as the guest's kernel sends them, including those of the file system's journal. The count
+    /// restarts if the VM is powered on again. This cannot be combined with other errors on the same disk, and does not
+    /// work on a multipath disk.
+    pub fn fail_write(mut self, nth: u64) -> Self {
+        self.impairment.fail_write = Some(nth);
+        self
+    }
+
+    /// Like [`VmDisk::fail_write`], but for a flush. The unflushed writes stay in the disk's cache. A flush that follows
+    /// no write is not counted. This requires QEMU.
+    pub fn fail_flush(mut self, nth: u64) -> Self {
+        self.impairment.fail_flush = Some(nth);
+        self
+    }
+
     /// Delays each flush of a durable disk, by at most 10 s. Default: no delay. Other requests queue behind the flush,
     /// and a power cut during the delay loses the data being flushed.
     pub fn flush_delay(mut self, delay: Duration) -> Self {
@@ -104,9 +122,9 @@ impl VmDisk {
     /// be between 1 and 1024.
     ///
     /// # Errors
-    /// - [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported) if the disk is not durable (checked up front).
-    /// - [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the limit is out of range (checked up front).
-    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the disk is already being recorded.
+    /// - [`ErrorKind::Unsupported`] if the disk is not durable (checked up front).
+    /// - [`ErrorKind::InvalidSpec`] if the limit is out of range (checked up front).
+    /// - [`ErrorKind::Conflict`] if the disk is already being recorded.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
@@ -127,11 +145,11 @@ impl VmDisk {
     ///
     /// # Errors
     /// These are checked up front:
-    /// - [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if no impairment was set or a limit is out of range.
-    /// - [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported) if the backend lacks
+    /// - [`ErrorKind::InvalidSpec`] if no impairment was set or a limit is out of range.
+    /// - [`ErrorKind::Unsupported`] if the backend lacks
     ///   [`Capabilities::disk_faults`](crate::Capabilities).
-    /// - [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the VM has no disk with this name.
-    /// - [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning) if the VM is not running.
+    /// - [`ErrorKind::NotFound`] if the VM has no disk with this name.
+    /// - [`ErrorKind::NotRunning`] if the VM is not running.
     pub async fn apply(self) -> Result<FaultGuard> {
         let Self { vm, name, controller, impairment } = self;
         check(&impairment).map_err(|e| vm.mine(e))?;
@@ -156,9 +174,30 @@ impl VmDisk {
                 vm.mine(Error::refused(message, "a multipath disk has controllers 0 and 1"))
             );
         }
+        if impairment.fails_once() && controllers > 1 {
+            let message = "the requests of a multipath disk cannot be counted";
+            return Err(vm.mine(Error::refused(message, "use a disk with one controller")));
+        }
+        if impairment.fail_flush.is_some() {
+            // Apple's framework sends no flushes.
+            vm.able("fail a flush", |can| can.disk_loss)?;
+        }
         let fault =
             FaultKind::Disk { vm: vm.name().to_owned(), disk: impairment, name, controller };
-        FaultGuard::cause(vm.inner.client.clone(), fault, None).await.map_err(|e| vm.mine(e))
+        let guard = FaultGuard::cause(vm.inner.client.clone(), fault.clone(), None)
+            .await
+            .map_err(|e| vm.mine(e))?;
+        // The holder of an earlier release ignores the fields that it does not know.
+        if impairment.fails_once()
+            && vm.inner.client.faults().await?.iter().all(|active| active.what != fault)
+        {
+            let error = Error::new(
+                ErrorKind::ProtocolMismatch,
+                "an earlier release of fleetbox runs this VM",
+            );
+            return Err(vm.mine(error.hint("stop the VMs of its cluster, and start them again")));
+        }
+        Ok(guard)
     }
 }
 
@@ -190,8 +229,8 @@ impl Vm {
     /// frees the space used by [`Vm::fill_disk`]. Does nothing if there are no faults.
     ///
     /// # Errors
-    /// - [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning) if the VM is not running.
-    /// - [`ErrorKind::CommandFailed`](crate::ErrorKind::CommandFailed) if the guest cannot remove the file that fills
+    /// - [`ErrorKind::NotRunning`] if the VM is not running.
+    /// - [`ErrorKind::CommandFailed`] if the guest cannot remove the file that fills
     ///   the disk, for example because its file system became read-only.
     pub async fn heal_disk(&self) -> Result<()> {
         let vm = self.inner.record.name.clone();
@@ -215,10 +254,10 @@ impl Vm {
     /// If the future is dropped early, the disk may be partly filled.
     ///
     /// # Errors
-    /// - [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported) if the backend lacks
+    /// - [`ErrorKind::Unsupported`] if the backend lacks
     ///   [`Capabilities::disk_fill`](crate::Capabilities) (checked up front).
-    /// - [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning) if the VM is not running.
-    /// - [`ErrorKind::CommandFailed`](crate::ErrorKind::CommandFailed) if the guest cannot fill the disk.
+    /// - [`ErrorKind::NotRunning`] if the VM is not running.
+    /// - [`ErrorKind::CommandFailed`] if the guest cannot fill the disk.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
@@ -261,6 +300,19 @@ pub(crate) fn check(impairment: &DiskImpairment) -> Result<()> {
             "limit IOPS or throughput, or make reads or writes fail",
         ));
     }
+    if let Some(nth) = impairment.fail_write.or(impairment.fail_flush) {
+        let has_both = impairment.fail_write.is_some() && impairment.fail_flush.is_some();
+        if has_both || impairment.read_errors || impairment.write_errors {
+            let message = "a single failing request cannot be combined with other errors";
+            return Err(Error::refused(message, "choose one kind of error"));
+        }
+        if !(1..=NTH_REQUEST_MAX).contains(&nth) {
+            return Err(Error::refused(
+                format!("request {nth} cannot be made to fail"),
+                format!("use 1 to {NTH_REQUEST_MAX}"),
+            ));
+        }
+    }
     for (what, limit, max) in
         [("requests", impairment.iops, IOPS_MAX), ("KiB", impairment.kib_per_s, KIB_PER_S_MAX)]
     {
@@ -300,11 +352,11 @@ mod tests {
     #[test]
     fn it_is_the_same_after_the_wire_and_said_as_it_is_typed() {
         let all = DiskImpairment {
-            flush_delay: None,
             iops: Some(20),
             kib_per_s: Some(512),
             read_errors: true,
             write_errors: true,
+            ..DiskImpairment::default()
         };
         let wire = serde_json::to_string(&all).unwrap();
         assert_eq!(serde_json::from_str::<DiskImpairment>(&wire).unwrap(), all);

@@ -8,7 +8,7 @@ use crate::base::error::ErrorKind;
 use crate::base::error::{Error, Result};
 use crate::control::message::MemberAction;
 use crate::engine::answer::FileRecording;
-use crate::model::crash::{END_MARK, MARK_BYTES_MAX};
+use crate::model::crash::{END_MARK, MARK_BYTES_MAX, RecordingNote};
 
 /// A recording of disk writes, started by [`VmDisk::record`](crate::VmDisk::record). The file uses the Linux
 /// dm-log-writes format and is incomplete until you call [`Recording::stop`].
@@ -71,6 +71,10 @@ impl Vm {
             return Err(self.mine(Error::refused(message, hint)));
         }
         self.act(MemberAction::Mark { disk: disk.to_owned(), text }).await
+    }
+
+    pub(crate) async fn place_note(&self, disk: &str, note: &RecordingNote) -> Result<()> {
+        self.act(MemberAction::Mark { disk: disk.to_owned(), text: note.text() }).await
     }
 
     pub(crate) async fn end_recording(&self, disk: &str) -> Result<()> {

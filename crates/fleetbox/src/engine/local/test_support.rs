@@ -32,9 +32,10 @@ impl LocalEngine {
         into: Name,
         limit_mib: u32,
         model: CrashModel,
+        number: Option<u32>,
     ) -> Result<u64> {
         let client = self.client(&vm.cluster);
-        let path = self.paths.snapshot(&into).writes(model);
+        let path = self.paths.snapshot(&into).writes(model, number);
         let recording = FileRecording::begin(client, (&vm.name, &disk), &path, limit_mib).await?;
         self.progress().send(Progress::Ready);
         recording.ended().await
@@ -45,8 +46,14 @@ impl LocalEngine {
         &self,
         of: Name,
         model: CrashModel,
+        number: Option<u32>,
     ) -> Result<Vec<DiskEvent>> {
-        Ok(WriteLog::open(&self.paths.snapshot(&of).writes(model))?.events)
+        Ok(WriteLog::open(&self.paths.snapshot(&of).writes(model, number))?.events)
+    }
+
+    /// Deletes a numbered recording.
+    pub(in crate::engine) async fn forget_writes(&self, of: Name, number: u32) -> Result<()> {
+        optional::remove_file(&self.paths.snapshot(&of).writes(CrashModel::Lazy, Some(number)))
     }
 
     /// Sets a VM's disk to one crash state of a recording.
@@ -57,8 +64,9 @@ impl LocalEngine {
         of: Name,
         state: CrashState,
         model: CrashModel,
+        number: Option<u32>,
     ) -> Result<()> {
-        let log = self.paths.snapshot(&of).writes(model);
+        let log = self.paths.snapshot(&of).writes(model, number);
         self.client(&vm.cluster).act(&vm.name, MemberAction::ShowCrash { disk, log, state }).await
     }
 

@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use super::lent::LentPorts;
 use super::together::{
-    ActiveFault, Seat, Seats, named, on_disk, on_slots, places, rules, unplugged, wanted,
+    ActiveFault, Seat, Seats, errors_conflict, named, on_disk, on_slots, places, rules, unplugged,
+    wanted,
 };
 use super::{HolderState, Member, Phase};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -95,6 +96,12 @@ impl HolderState {
             _ => None,
         };
         let mut faults = self.faults.lock().await;
+        if faults.active.values().any(|active| errors_conflict(&active.fault, &fault)) {
+            let message =
+                "a single failing request cannot be combined with other errors on the same disk";
+            return Err(Error::new(ErrorKind::Conflict, message)
+                .hint("heal the disk's earlier fault first"));
+        }
         let id = faults.next;
         faults.next += 1;
         log::info!("fault {id}: {fault:?}");

@@ -163,6 +163,8 @@ pub(super) fn on_disk<'a>(
                 read_errors: all.read_errors || disk.read_errors,
                 write_errors: all.write_errors || disk.write_errors,
                 flush_delay: all.flush_delay.max(disk.flush_delay),
+                fail_write: all.fail_write.or(disk.fail_write),
+                fail_flush: all.fail_flush.or(disk.fail_flush),
             };
         }
     }
@@ -185,6 +187,19 @@ pub(super) fn on_slots<'a, I: Iterator<Item = &'a FaultKind>>(
     }
     slots.retain(|_, impairment| *impairment != DiskImpairment::default());
     slots
+}
+
+/// Whether both faults make requests of one disk fail, and one of them counts these requests. They cannot be combined.
+pub(super) fn errors_conflict(one: &FaultKind, other: &FaultKind) -> bool {
+    let FaultKind::Disk { vm, name, disk, .. } = one else { return false };
+    let FaultKind::Disk { vm: other_vm, name: other_name, disk: other_disk, .. } = other else {
+        return false;
+    };
+    let is_same_disk = vm == other_vm && name == other_name;
+    is_same_disk
+        && disk.has_errors()
+        && other_disk.has_errors()
+        && (disk.fails_once() || other_disk.fails_once())
 }
 
 /// Which network cards of a member have no cable. Its cards are given by their networks and MAC addresses.

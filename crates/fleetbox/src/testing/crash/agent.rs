@@ -21,12 +21,13 @@ pub(super) const MARK_FUNCTION: &str = include_str!("guest/mark.sh");
 /// The agent writes the marks of a state here when it mounts that state.
 pub(super) const MARKS_FILE: &str = "/run/fleetbox-crash/marks";
 const INSTALL_DIR: &str = "/run/fleetbox-crash";
-const FILES: [(&str, &str); 13] = [
+const FILES: [(&str, &str); 14] = [
     ("__init__.py", include_str!("guest/__init__.py")),
     ("agent.py", include_str!("guest/agent.py")),
     ("channel.py", include_str!("guest/channel.py")),
     ("disk.py", include_str!("guest/disk.py")),
     ("ext4.py", include_str!("guest/ext4.py")),
+    ("fault_run.py", include_str!("guest/fault_run.py")),
     ("files.py", include_str!("guest/files.py")),
     ("leftovers.py", include_str!("guest/leftovers.py")),
     ("mark.sh", MARK_FUNCTION),
@@ -45,7 +46,7 @@ pub(super) const AGENT_TIMEOUT: Duration = Duration::from_mins(3);
 pub(super) enum AgentRequest {
     Release,
     ClaimMountPoint,
-    Format { user: String, adopt: bool },
+    Format { user: String, adopt: bool, will_fill: bool },
     OtherMounts,
     BeginWorkload { options: String, early_writeback: bool },
     OpenOutput,
@@ -53,6 +54,10 @@ pub(super) enum AgentRequest {
     AcknowledgeMarks,
     NoteMark,
     EndWorkload { allowed_outside: Vec<String> },
+    BeginFaultRun { free_bytes: Option<u64>, measures_space: bool },
+    CloseMarks,
+    EndFaultRun { marks: String },
+    WriteMarks { marks: String },
     TakeBaseline { back_up: Vec<String> },
     Mount { marks: String },
     CleanUp,

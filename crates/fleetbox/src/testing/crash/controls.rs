@@ -84,7 +84,7 @@ pub(super) fn warnings(control: &NegativeControl, runs: &[WorkloadRun]) -> Vec<C
         NegativeControl::Failed { .. } => (),
     }
     // Timely marks in the eager model prove nothing, because it flushes every write itself.
-    let mut telling_runs = runs.iter().filter(|run| run.model != CrashModel::Eager).peekable();
+    let mut telling_runs = runs.iter().filter(|run| run.id.model != CrashModel::Eager).peekable();
     if telling_runs.peek().is_some() && telling_runs.all(has_only_final_marks) {
         warnings.push(CrashWarning::new(
             CrashWarningKind::LateMarks,

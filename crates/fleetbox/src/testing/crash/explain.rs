@@ -15,7 +15,8 @@ use super::states::follows_mark;
 use super::{CrashFinding, FileSystem, LostBlock, minimize, page};
 use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::model::crash::{CrashState, DiskEvent};
+use crate::base::untrusted::console::harmless;
+use crate::model::crash::{CrashState, DiskEvent, InjectedFault, RecordingNote};
 use crate::testing::bundle::reproduce;
 
 /// How many lost blocks, kept blocks, changed paths and differing files are looked at.
@@ -41,11 +42,18 @@ struct FileComparison {
 pub(super) async fn explain(
     pool: &ForkPool<'_, '_>,
     found: &ConfirmedFailure<'_>,
-    is_shrunk: bool,
+    name: String,
+    fault: Option<InjectedFault>,
 ) -> Result<ExplainedFinding> {
-    let ConfirmedFailure { run, state, failure } = found;
+    let ConfirmedFailure { run, state, failure, .. } = found;
     let marks = state.marks(&run.events);
-    let lost_marks = minimize::lost_marks(pool, found).await?;
+    // The page cache is gone by now, so the check cannot be repeated with fewer marks.
+    let is_cached = fault.is_some_and(|fault| fault.page_cache_kept);
+    let lost_marks = if is_cached { Vec::new() } else { minimize::lost_marks(pool, found).await? };
+    let failed_offset = run.events.iter().find_map(|event| match event.note()? {
+        RecordingNote::FailedWrite { offset } => Some(offset),
+        _ => None,
+    });
     let lost_offsets: Vec<_> =
         state.lost_pieces(&run.events).map(|piece| piece.range.start).take(LOOKUPS_MAX).collect();
     let kept = state.unflushed(&run.events).enumerate().filter(|(index, _)| !state.loses(*index));
@@ -54,7 +62,7 @@ pub(super) async fn explain(
     let mut offsets = BTreeSet::new();
     // btrfs reports addresses of its own, and not those of the disk.
     if pool.saved.settings.file_system != FileSystem::Btrfs.as_str() {
-        offsets.extend(lost_offsets.iter().chain(&kept_offsets));
+        offsets.extend(lost_offsets.iter().chain(&kept_offsets).chain(&failed_offset));
         offsets.extend(page::labelled_offsets(&run.events, state.point));
     }
     let mut inspector =
@@ -94,24 +102,35 @@ pub(super) async fn explain(
         bytes: piece.range.end - piece.range.start,
         file: owners.get(&piece.range.start).cloned(),
     });
-    let name = pool.saved.name.to_string();
-    let finding = CrashFinding {
+    let mut finding = CrashFinding {
         when: describe_moment(&run.events, state.point),
-        model: run.model,
+        model: run.id.model,
         failure: failure.kind,
         message: failure.message.clone(),
         next_mark: run.events.iter().skip(state.point).find_map(DiskEvent::mark).map(str::to_owned),
         causes: evidence.likely_causes(),
         files: files.iter().filter_map(ComparedFile::difference).take(LOOKUPS_MAX).collect(),
         lost_blocks: lost_blocks.collect(),
-        replay: replay_command(pool.saved),
+        replay: replay_command(pool.saved, &name),
         shell: format!("{}fleetbox crash shell {name}", pool.saved.snapshot.engine.setting()),
         name,
         marks,
         lost_marks,
         files_note,
-        is_shrunk,
+        is_shrunk: true,
+        fault,
+        is_during_recovery: run.recovery_start().is_some(),
+        alike: 0,
     };
+    if fault.is_some() {
+        // The usual explanations compare with a disk that has every write, and this run has no such disk.
+        let file = failed_offset.and_then(|offset| owners.get(&offset));
+        finding.causes =
+            file.map(|file| format!("the failed write belongs to {file:?}")).into_iter().collect();
+        finding.files.clear();
+        finding.files_note = None;
+        finding.lost_blocks.clear();
+    }
     Ok(ExplainedFinding { finding, owners })
 }
 
@@ -154,7 +173,7 @@ impl FileInspector<'_> {
         name: &'static str,
         state: &CrashState,
     ) -> Result<()> {
-        self.saved.show(&fork.vm, self.found.run.model, state).await?;
+        self.saved.show(&fork.vm, self.found.run.id, state).await?;
         let offsets = self.offsets.iter().copied().collect();
         let request =
             AgentRequest::ListFiles { state: name, offsets, limit_s: LISTING_TIME.as_secs() };
@@ -175,10 +194,19 @@ impl FileInspector<'_> {
 /// When the power was cut, in words.
 pub(super) fn describe_moment(events: &[DiskEvent], point: usize) -> String {
     let (before, after) = events.split_at(point.min(events.len()));
+    for (index, event) in before.iter().enumerate() {
+        if let Some(RecordingNote::RecoveryBegins { first_cut }) = event.note() {
+            let second_cut = describe_moment(&events[index + 1..], before.len() - index - 1);
+            return format!(
+                "{}, and again {second_cut} of the recovery",
+                harmless(first_cut.as_bytes())
+            );
+        }
+    }
     if let Some(mark) = before.last().and_then(DiskEvent::mark) {
         return format!("after the mark {mark:?}");
     }
-    match after.first() {
+    match after.iter().find(|event| event.note().is_none()) {
         None => "at the end".to_owned(),
         Some(DiskEvent::Mark(mark)) => format!("before the mark {mark:?}"),
         Some(_) => {
@@ -187,9 +215,8 @@ pub(super) fn describe_moment(events: &[DiskEvent], point: usize) -> String {
     }
 }
 
-fn replay_command(saved: &SavedSetup) -> String {
+fn replay_command(saved: &SavedSetup, name: &str) -> String {
     let place = saved.snapshot.engine.setting();
-    let name = &saved.name;
     if saved.settings.check.is_some() {
         return format!("{place}fleetbox crash replay {name}");
     }

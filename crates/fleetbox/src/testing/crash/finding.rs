@@ -1,7 +1,7 @@
 //! Owns the public description of a crash state that fails.
 
 use crate::base::words::words;
-use crate::model::crash::CrashModel;
+use crate::model::crash::{CrashModel, InjectedFault};
 
 words! {
     /// The way in which a crash state failed.
@@ -59,6 +59,13 @@ pub struct CrashFinding {
     pub replay: String,
     /// The command that opens a shell with this state mounted.
     pub shell: String,
+    /// The [I/O error](super::CrashTest::io_errors) that was injected, if any. The finding then lists no files or blocks.
+    pub fault: Option<InjectedFault>,
+    /// Whether the power was cut a second time, [during the recovery](super::CrashTest::recovery).
+    pub is_during_recovery: bool,
+    /// How many other states or runs failed in the same way. Only [`CrashTest::all_findings`](super::CrashTest::all_findings)
+    /// looks for them.
+    pub alike: usize,
 }
 
 /// A file or directory that differs between a crash state and the uncrashed disk.

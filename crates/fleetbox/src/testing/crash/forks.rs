@@ -7,6 +7,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures_util::future::LocalBoxFuture;
 use serde::Deserialize;
 
 use super::agent::{AGENT_TIMEOUT, AgentRequest, GuestAgent};
@@ -18,7 +19,7 @@ use crate::api::vm::Vm;
 use crate::base::erased::join::join_all;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::untrusted::console::{KERNEL_PANIC, harmless};
-use crate::model::crash::{CrashModel, CrashState};
+use crate::model::crash::{CrashState, RecordingId};
 use crate::testing::trial::{ProgressReporter, failure_of, overdue};
 
 /// How often the console of a slow fork is searched for a kernel panic.
@@ -33,7 +34,7 @@ const DISCARDS_BEFORE_NOTICE: usize = 5;
 /// What a check is given.
 #[derive(Clone)]
 pub(super) struct CheckInput {
-    pub model: CrashModel,
+    pub recording: RecordingId,
     pub state: CrashState,
     pub marks: Vec<String>,
 }
@@ -41,11 +42,15 @@ pub(super) struct CheckInput {
 impl CheckInput {
     /// The state with the marks before it.
     pub(super) fn of(run: &WorkloadRun, state: CrashState) -> Self {
-        Self { model: run.model, marks: state.marks(&run.events), state }
+        Self { recording: run.id, marks: state.marks(&run.events), state }
     }
 
     pub(super) fn with_first_marks(&self, count: usize) -> Self {
-        Self { model: self.model, state: self.state.clone(), marks: self.marks[..count].to_vec() }
+        Self {
+            recording: self.recording,
+            state: self.state.clone(),
+            marks: self.marks[..count].to_vec(),
+        }
     }
 }
 
@@ -231,7 +236,7 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         timing: HealthTiming,
     ) -> Result<Option<CheckFailure>> {
         let vm = fork.vm.clone();
-        self.saved.show(&vm, input.model, &input.state).await?;
+        self.saved.show(&vm, input.recording, &input.state).await?;
         fork.is_used = true;
         fork.is_broken = true;
         let timeout = self.saved.settings.check_timeout;
@@ -269,12 +274,37 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         if let Some(message) = failure_of(mounted).await? {
             return Ok(Some(CheckFailure { kind: CrashFailure::Mount, message }));
         }
+        self.start_and_check(&fork.vm, input.marks.clone()).await
+    }
+
+    async fn start_and_check(&self, vm: &Vm, marks: Vec<String>) -> Result<Option<CheckFailure>> {
         let check = async {
-            container::start(&self.saved.settings, &fork.vm).await?;
-            (self.check)(fork.vm.clone(), input.marks.clone()).await
+            container::start(&self.saved.settings, vm).await?;
+            self.call_check(vm.clone(), marks).await
         };
         let failure = failure_of(Box::pin(check)).await?;
         Ok(failure.map(|message| CheckFailure { kind: CrashFailure::Check, message }))
+    }
+
+    pub(super) fn call_check(&self, vm: Vm, marks: Vec<String>) -> LocalBoxFuture<'c, Result<()>> {
+        (self.check)(vm, marks)
+    }
+
+    /// Checks the disk as it is mounted in a VM that is not one of the pool's.
+    pub(super) async fn check_mounted(
+        &self,
+        vm: &Vm,
+        marks: Vec<String>,
+    ) -> Result<Option<CheckFailure>> {
+        let timeout = self.saved.settings.check_timeout;
+        let checked =
+            tokio::time::timeout(timeout, Box::pin(self.start_and_check(vm, marks))).await;
+        checked.unwrap_or_else(|_| {
+            Ok(Some(CheckFailure {
+                kind: CrashFailure::Timeout,
+                message: overdue("the check", timeout),
+            }))
+        })
     }
 
     /// Returns whether the fork can check another state.

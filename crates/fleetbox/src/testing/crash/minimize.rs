@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::CrashFailure;
 use super::forks::{CheckInput, ForkPool, HealthTiming};
+use super::groups::FindingKey;
 use super::search::ConfirmedFailure;
 use crate::base::error::Result;
 use crate::model::crash::CrashState;
@@ -16,6 +17,7 @@ const SHRINK_TIME: Duration = Duration::from_mins(5);
 pub(super) async fn lose_fewest_blocks(
     pool: &ForkPool<'_, '_>,
     found: &mut ConfirmedFailure<'_>,
+    keeps_group: bool,
 ) -> Result<bool> {
     let deadline = Instant::now() + SHRINK_TIME;
     if found.failure.kind == CrashFailure::Health {
@@ -28,7 +30,13 @@ pub(super) async fn lose_fewest_blocks(
             }
             let input = CheckInput::of(found.run, state.clone());
             let failure = pool.check(pool.any().await?, &input, HealthTiming::Later).await?;
-            let is_alike = failure.is_some_and(|failure| failure.kind == found.failure.kind);
+            // Among several findings, one must not shrink into another.
+            let is_of_group = |failure: &_| {
+                FindingKey::of(found.key.mode, failure, input.marks.last()) == found.key
+            };
+            let is_alike = failure.is_some_and(|failure| {
+                failure.kind == found.failure.kind && (!keeps_group || is_of_group(&failure))
+            });
             Ok(if is_alike { ShrinkAttempt::Fails } else { ShrinkAttempt::Passes })
         };
         let shrunk = shrink(found.state.clone(), losing_fewer, attempt).await?;

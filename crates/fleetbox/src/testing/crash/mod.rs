@@ -7,8 +7,10 @@
 //! | test the test | `controls` |
 //! | enumerate the states, and order them | `states`, `order` |
 //! | check each in isolation, and confirm a failure | `search`, `forks` |
-//! | shrink it | `minimize` |
-//! | explain it | `explain`, `causes`, `text`, `page` |
+//! | optionally, record recoveries and search those too | `recovery` |
+//! | optionally, run the workload with I/O errors | `faults`, `fault_run` |
+//! | group and shrink the failures | `groups`, `findings`, `minimize` |
+//! | explain them | `explain`, `causes`, `text`, `page` |
 //!
 //! The work inside guests is done by the Python package in `guest/`, through `agent`.
 
@@ -17,17 +19,23 @@ mod causes;
 mod container;
 mod controls;
 mod explain;
+mod fault_run;
+mod faults;
 mod files;
 mod finding;
+mod findings;
 mod forks;
+mod groups;
 mod layout;
 mod marks;
 mod minimize;
+mod modes;
 mod order;
 mod page;
 mod pipeline;
 mod prepare;
 mod record;
+mod recovery;
 mod replay;
 mod report;
 mod saved;
@@ -45,7 +53,8 @@ pub use self::finding::{CrashFailure, CrashFinding, DifferingFile, FileDifferenc
 pub use self::marks::Marks;
 pub use self::replay::CrashReplay;
 pub use self::report::{
-    CrashOutcome, CrashReport, CrashWarning, CrashWarningKind, ModelCoverage, UnrepeatedFailure,
+    CrashOutcome, CrashReport, CrashWarning, CrashWarningKind, FaultCoverage, ModelCoverage,
+    RecoveryCoverage, UnrepeatedFailure,
 };
 use super::trial::ProgressReporter;
 use crate::api::health::check::AllowedHealth;
@@ -53,7 +62,7 @@ use crate::api::vm::Vm;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::words::{Worded, words};
 use crate::model::crash::{
-    CrashModel, CrashState, FindingRecord, check_mount_point, recording_bytes,
+    CrashModel, CrashState, FindingRecord, IoFault, check_mount_point, recording_bytes,
 };
 use crate::model::disk::Disk;
 use crate::model::impairment::DiskImpairment;
@@ -153,6 +162,12 @@ pub struct CrashTest {
     check_timeout: Duration,
     allowed: Vec<String>,
     check_line: Option<String>,
+    workload_line: Option<String>,
+    io_faults: Vec<IoFault>,
+    faults_max: usize,
+    tests_recovery: bool,
+    recoveries_max: usize,
+    finds_all: bool,
     progress: ProgressReporter,
 }
 
@@ -188,6 +203,12 @@ impl CrashTest {
             check_timeout: Duration::from_mins(2),
             allowed: Vec::new(),
             check_line: None,
+            workload_line: None,
+            io_faults: Vec::new(),
+            faults_max: 100,
+            tests_recovery: false,
+            recoveries_max: 10,
+            finds_all: false,
             progress: ProgressReporter::of_test(),
         }
     }
@@ -344,8 +365,8 @@ impl CrashTest {
     /// `setup` runs once in `vm`, and must not leave any process using the disk. The VM needs a free [disk
     /// slot](crate::VmBuilder::disk_slots) and cannot be [reverted](Vm::revert) afterwards.
     ///
-    /// `workload` runs at most once per model: first in `vm`, then in forks taken after the setup. It must use the VM
-    /// that is passed to it, and must communicate with the check only through marks.
+    /// `workload` runs once per model and [fault](CrashTest::io_errors): first in `vm`, then in forks taken after the setup.
+    /// It must use the VM that is passed to it, and must communicate with the check only through marks.
     ///
     /// `check` receives a fork taken after the setup, with a crash state mounted, and the marks recorded before the
     /// crash. It rejects a state by returning an error or panicking. It must accept a disk that contains more changes
@@ -415,7 +436,11 @@ impl CrashTest {
         check: &str,
     ) -> Result<CrashReport> {
         let mount_point = self.stored_settings().mount_point().to_owned();
-        let test = Self { check_line: Some(check.to_owned()), ..self };
+        let test = Self {
+            check_line: Some(check.to_owned()),
+            workload_line: Some(workload.to_owned()),
+            ..self
+        };
         test.run_all(
             vm,
             async |vm| shell::setup(vm, &mount_point, setup).await,
@@ -447,6 +472,7 @@ impl CrashTest {
             ));
         }
         self.validate_models()?;
+        self.validate_modes()?;
         if let Some(path) = &self.mount_point {
             check_mount_point(path)?;
         }
@@ -515,6 +541,9 @@ impl CrashTest {
             check: self.check_line.clone(),
             allowed: self.allowed.clone(),
             check_timeout: self.check_timeout,
+            recording: None,
+            fault: None,
+            others: Vec::new(),
         }
     }
 }

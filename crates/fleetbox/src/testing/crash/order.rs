@@ -22,6 +22,13 @@ enum StateClass {
     Sample,
 }
 
+impl StatePriority {
+    /// An order in which the classes take turns.
+    pub(super) fn spread(self) -> usize {
+        self.turn
+    }
+}
+
 /// The priority of each power cut of one recording. Sorting several recordings by it lets them take turns.
 pub(super) fn priorities(
     model: CrashModel,

@@ -15,7 +15,7 @@ use super::saved::SavedSetup;
 use super::search::PointVerdict;
 use super::{CrashReport, DifferingFile};
 use crate::base::error::Result;
-use crate::model::crash::{CrashState, DiskEvent};
+use crate::model::crash::{CrashState, DiskEvent, RecordingNote};
 use crate::testing::bundle;
 use crate::testing::bundle::page::{escaped, head};
 
@@ -180,7 +180,19 @@ Lost writes and failed checks are red.</p>
                 lane: TimelineLane::Marks,
                 box_class: "mark",
                 row_class: "fault",
-                text: format!("mark {text}"),
+                text: match event.note() {
+                    None => format!("mark {text}"),
+                    Some(RecordingNote::WorkloadBegins) => "the workload begins".to_owned(),
+                    Some(RecordingNote::FailedWrite { offset }) => {
+                        format!("FAILED: a write to {}", self.target(&DiskEvent::Write(offset, 1)))
+                    }
+                    Some(RecordingNote::FailedFlush) => "FAILED: a flush".to_owned(),
+                    Some(RecordingNote::RecoveryBegins { first_cut }) => {
+                        format!(
+                            "the recovery begins; the entries above are what the power cut {first_cut} has left"
+                        )
+                    }
+                },
             },
         };
         if is_lost {
@@ -236,12 +248,10 @@ mod tests {
         let mut events = vec![DiskEvent::Write(0, 4096); 5000];
         events[2999] = DiskEvent::Mark("</title><script>\x1b".to_owned());
         let page = FindingPage {
-            run: &WorkloadRun {
-                model: CrashModel::Lazy,
+            run: &WorkloadRun::stored(
+                crate::model::crash::RecordingId::of(CrashModel::Lazy),
                 events,
-                changes: None,
-                outside: Vec::new(),
-            },
+            ),
             state: &CrashState::whole(3000, false).losing([2998]),
             verdicts: &[PointVerdict { point: 3000, has_passed: false }],
             owners: &BlockOwners::from([(0, "/data/<script>".to_owned())]),

@@ -1,22 +1,27 @@
 //! Owns the course of a crash test, from the setup to the report.
 
+use std::cell::RefCell;
+use std::sync::atomic::AtomicU32;
 use std::time::Instant;
 
 use futures_util::future::LocalBoxFuture;
 
 use super::controls::{self, NegativeControl};
-use super::explain::explain;
-use super::forks::{self, ForkPool};
+use super::fault_run::FaultRunner;
+use super::faults::FaultSweep;
+use super::findings::FindingList;
+use super::forks::{self, CheckInput, ForkPool};
+use super::groups::FindingGroups;
 use super::layout::{DiskLayout, is_journal_ordered};
-use super::page::FindingPage;
 use super::prepare::prepare;
 use super::record::{WorkloadRecorder, WorkloadRun};
+use super::recovery::{self, RecoveryRecording};
 use super::saved::SavedSetup;
-use super::search::{ConfirmedFailure, CrashSearch, PointVerdict};
+use super::search::{CrashSearch, PassedState};
 use super::states::StateRules;
 use super::{
     CrashCheck, CrashReplay, CrashReport, CrashTest, CrashWarning, CrashWarningKind, CrashWorkload,
-    minimize,
+    ModelCoverage, RecoveryCoverage,
 };
 use crate::api::health::check::{AllowedHealth, HealthCheck};
 use crate::api::vm::Vm;
@@ -35,7 +40,10 @@ pub(super) async fn run(
 ) -> Result<CrashReport> {
     test.validate()?;
     if let Some(name) = env::text(env::REPLAY)? {
-        return CrashReplay::on(&HostPool::of(vm.engine()), &name).await?.check(check).await;
+        return CrashReplay::on(&HostPool::of(vm.engine()), &name)
+            .await?
+            .check(Some(workload), check)
+            .await;
     }
 
     let settings = test.stored_settings();
@@ -45,7 +53,14 @@ pub(super) async fn run(
     test.progress.say("saving the VM");
     let (name, _claim) = trial::claim(vm.engine(), "crash").await?;
     let snapshot = vm.snapshot(name.as_str()).await?;
-    let saved = SavedSetup { name, snapshot, settings, allowed, has_agent: true };
+    let saved = SavedSetup {
+        name,
+        snapshot,
+        settings,
+        allowed,
+        has_agent: true,
+        next_recording: AtomicU32::new(0),
+    };
 
     let pool = ForkPool::new(&saved, check, &test.progress);
     if test.fresh_forks {
@@ -56,9 +71,21 @@ pub(super) async fn run(
         let first_run = recorder.record(test.chosen_models()[0], vm, disk.agent, &health).await?;
         recorder.expected_flushes = first_run.count(DiskEvent::is_barrier);
         let report = CrashReport { is_strict: test.is_strict, ..CrashReport::of(&first_run) };
-        CrashPipeline { test, pool: &pool, recorder, layout: &disk.layout, report }
-            .run(first_run)
-            .await
+        let groups = FindingGroups::default();
+        let findings = FindingList::new(test, &pool);
+        let layout = &disk.layout;
+        CrashPipeline {
+            test,
+            pool: &pool,
+            recorder,
+            layout,
+            groups: &groups,
+            findings,
+            passed: Vec::new(),
+            report,
+        }
+        .run(first_run)
+        .await
     };
     let report = Box::pin(stages).await;
     pool.destroy_idle().await;
@@ -68,11 +95,18 @@ pub(super) async fn run(
     report
 }
 
+/// How many crash states may be tried for each recovery in the budget, because a check writes nothing on most.
+const STATES_PER_RECOVERY: usize = 10;
+
 struct CrashPipeline<'a, 'c, 'w> {
     test: &'a CrashTest,
     pool: &'a ForkPool<'a, 'c>,
     recorder: WorkloadRecorder<'a, 'w>,
     layout: &'a DiskLayout,
+    groups: &'a FindingGroups,
+    findings: FindingList<'a, 'c>,
+    /// The crash states whose recovery may be recorded.
+    passed: Vec<PassedState>,
     report: CrashReport,
 }
 
@@ -90,25 +124,38 @@ impl CrashPipeline<'_, '_, '_> {
         // Many bugs show in the first model, and then the others need not be recorded. But a budget is shared by all.
         let mut searched = 0;
         if !self.test.has_budget() {
-            self.search(&runs, &control).await?;
+            self.search_workload(&runs, &control).await?;
             searched = 1;
         }
-        if self.report.finding.is_none() {
+        if self.goes_on() {
             for model in &self.test.chosen_models()[1..] {
                 runs.extend(Box::pin(self.record_in_fork(*model)).await?);
             }
-            self.search(&runs[searched..], &control).await?;
+            self.search_workload(&runs[searched..], &control).await?;
         }
 
         if self.report.checked == 0 {
             return Err(Error::refused("no crash state was checked", "raise the budget"));
         }
-        // A finding shows that the test can fail, and ends it early.
-        if self.report.finding.is_none() {
+        if self.test.tests_recovery && self.goes_on() {
+            Box::pin(self.search_recoveries(&runs, &control)).await?;
+        }
+        if !self.test.io_faults.is_empty() && self.goes_on() {
+            Box::pin(self.search_faults()).await?;
+        }
+        // A finding shows that the test can fail, and usually ends it early.
+        if self.findings.is_empty() {
             self.report.warnings.splice(0..0, controls::warnings(&control, &runs));
+        }
+        if self.goes_on() {
             self.warn_about_gaps();
         }
+        Box::pin(self.findings.finish(self.groups, self.layout, &mut self.report)).await;
         Ok(self.report)
+    }
+
+    fn goes_on(&self) -> bool {
+        self.findings.is_empty() || self.test.finds_all
     }
 
     /// Runs the workload again, from the same setup. If that fails, the test goes on without this model, with a warning.
@@ -131,9 +178,24 @@ impl CrashPipeline<'_, '_, '_> {
         Ok(run)
     }
 
-    async fn search(&mut self, runs: &[WorkloadRun], control: &NegativeControl) -> Result<()> {
+    async fn search_workload(
+        &mut self,
+        runs: &[WorkloadRun],
+        control: &NegativeControl,
+    ) -> Result<()> {
+        for coverage in self.search(runs, control).await? {
+            self.report.add_coverage(coverage);
+        }
+        Ok(())
+    }
+
+    async fn search(
+        &mut self,
+        runs: &[WorkloadRun],
+        control: &NegativeControl,
+    ) -> Result<Vec<ModelCoverage>> {
         if runs.is_empty() {
-            return Ok(());
+            return Ok(Vec::new());
         }
         let test = self.test;
         // Whoever tears blocks into sectors is testing the file system, too.
@@ -146,40 +208,84 @@ impl CrashPipeline<'_, '_, '_> {
             grouped,
         };
         let began = Instant::now();
-        let mut search = CrashSearch::new(test, self.pool, rules, runs, self.report.models.first());
+        let mut search =
+            CrashSearch::new(test, self.pool, rules, self.groups, runs, self.report.models.first());
         let found = Box::pin(search.run(control, &mut self.report)).await?;
         self.report.checking += began.elapsed();
-        if let Some(found) = found {
-            let verdicts = search.verdicts(found.run.model);
-            Box::pin(self.report_finding(found, &verdicts)).await?;
+        for found in found {
+            let verdicts = search.verdicts(found.run.id);
+            Box::pin(self.findings.add(found, None, verdicts)).await?;
         }
+        if test.tests_recovery && runs[0].recovery_start().is_none() {
+            self.passed
+                .extend(search.passed(test.recoveries_max.saturating_mul(STATES_PER_RECOVERY)));
+        }
+        Ok(search.coverage)
+    }
+
+    async fn search_recoveries(
+        &mut self,
+        runs: &[WorkloadRun],
+        control: &NegativeControl,
+    ) -> Result<()> {
+        let test = self.test;
+        let began = Instant::now();
+        let mut coverage = RecoveryCoverage::default();
+        let mut unusable = None;
+        let mut attempts = 0;
+        for crash in recovery::in_order(std::mem::take(&mut self.passed)) {
+            if attempts == test.recoveries_max
+                || began.elapsed() >= test.time_max
+                || !self.goes_on()
+            {
+                break;
+            }
+            let Some(run) = runs.iter().find(|run| run.id == crash.recording) else { continue };
+            test.progress.count("recording the recovery from a crash state");
+            let crash = CheckInput::of(run, crash.state);
+            match Box::pin(recovery::record(test, self.pool, run, &crash)).await? {
+                RecoveryRecording::WritesNothing => {
+                    coverage.without_writes += 1;
+                    continue;
+                }
+                RecoveryRecording::Unusable(warning) => unusable = Some(warning),
+                RecoveryRecording::Recorded(recoveries) => {
+                    coverage.recorded += 1;
+                    for of_model in self.search(&recoveries, control).await? {
+                        coverage.states += of_model.states;
+                        coverage.checked += of_model.checked;
+                    }
+                    for recovery in recoveries.iter().filter(|it| !self.findings.uses(it.id)) {
+                        self.pool.saved.forget(recovery.id).await?;
+                    }
+                }
+            }
+            attempts += 1;
+        }
+        if self.goes_on() {
+            self.report.warnings.extend(unusable.or_else(|| recovery::gap(&coverage)));
+        }
+        self.report.recovery = Some(coverage);
         Ok(())
     }
 
-    async fn report_finding(
-        &mut self,
-        mut found: ConfirmedFailure<'_>,
-        verdicts: &[PointVerdict],
-    ) -> Result<()> {
-        let saved = self.pool.saved;
-        self.test.progress.say("shrinking and explaining the finding");
-        let is_shrunk = minimize::lose_fewest_blocks(self.pool, &mut found).await?;
-        let explained = explain(self.pool, &found, is_shrunk).await?;
-        saved.keep(found.run.model, &found.state, &explained.finding.causes).await?;
-        self.report.finding = Some(explained.finding);
-        let page = FindingPage {
-            run: found.run,
-            state: &found.state,
-            verdicts,
-            owners: &explained.owners,
-            layout: self.layout,
+    async fn search_faults(&mut self) -> Result<()> {
+        let test = self.test;
+        let runner = FaultRunner {
+            pool: self.pool,
+            workload: self.recorder.workload,
+            timeout: test.timeout,
+            limit_mib: test.limit_mib,
         };
-        match page.write(saved, &self.report).await {
-            Ok(path) => self.report.page = Some(path),
-            Err(e) => self
-                .test
-                .progress
-                .say(&format!("cannot write the finding's failure page: {}", e.report())),
+        let sweep = FaultSweep {
+            test,
+            runner,
+            groups: self.groups,
+            report: RefCell::new(&mut self.report),
+            found: RefCell::default(),
+        };
+        for failed in Box::pin(sweep.run(self.layout)).await? {
+            Box::pin(self.findings.add(failed.confirmed(), Some(failed.fault), Vec::new())).await?;
         }
         Ok(())
     }

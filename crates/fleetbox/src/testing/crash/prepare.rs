@@ -5,7 +5,7 @@ use super::layout::DiskLayout;
 use super::{CrashTest, DISK, FileSystem, container};
 use crate::api::vm::Vm;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::model::crash::FindingRecord;
+use crate::model::crash::{FindingRecord, IoFault};
 use crate::model::disk::Disk;
 use crate::testing::trial::overdue;
 
@@ -45,7 +45,8 @@ pub(super) async fn prepare(
             .source(e)
         })?;
     }
-    let format = AgentRequest::Format { user: vm.record().user.clone(), adopt };
+    let will_fill = test.io_faults.contains(&IoFault::Full);
+    let format = AgentRequest::Format { user: vm.record().user.clone(), adopt, will_fill };
     let layout: DiskLayout = agent.ask(format, test.timeout.max(AGENT_TIMEOUT)).await.map_err(|e| {
         let package = match test.file_system {
             FileSystem::Ext4 => "e2fsprogs",

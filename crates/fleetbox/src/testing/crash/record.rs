@@ -1,10 +1,8 @@
 //! Owns recording one run of the workload under one [`CrashModel`].
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Deserialize;
-use tokio::sync::Notify;
 
 use super::agent::{AGENT_TIMEOUT, AgentRequest, GuestAgent};
 use super::files::FileChange;
@@ -15,18 +13,19 @@ use super::{CrashTest, CrashWorkload, DISK, FileSystem, container};
 use crate::api::health::check::{HealthCheck, fails_kernel_check, health_report};
 use crate::api::vm::Vm;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::progress::ProgressSink;
-use crate::model::crash::{CrashModel, CrashState, DiskEvent};
+use crate::model::crash::{CrashModel, CrashState, DiskEvent, RecordingId, RecordingNote};
 
 /// The flush delay of the reordered model. It lets a printed mark overtake the flush that follows it.
 const SLOW_FLUSH: Duration = Duration::from_millis(100);
 /// A workload with many flushes gets a shorter delay, which adds up to this.
 const SLOW_FLUSHES_TOTAL: Duration = Duration::from_secs(10);
 
+const FIRST_CUT_BYTES_MAX: usize = 200;
+
 /// One recorded run of the workload.
 #[derive(Debug)]
 pub(super) struct WorkloadRun {
-    pub model: CrashModel,
+    pub id: RecordingId,
     pub events: Vec<DiskEvent>,
     /// What it did to the files of the disk, in order. `None` if the guest could not track all of it.
     pub changes: Option<Vec<FileChange>>,
@@ -35,6 +34,18 @@ pub(super) struct WorkloadRun {
 }
 
 impl WorkloadRun {
+    /// A run of which only the recording is known.
+    pub(super) fn stored(id: RecordingId, events: Vec<DiskEvent>) -> Self {
+        Self { id, events, changes: None, outside: Vec::new() }
+    }
+
+    /// The index of the note at which the recovery begins, if this is a recording of one.
+    pub(super) fn recovery_start(&self) -> Option<usize> {
+        self.events
+            .iter()
+            .position(|event| matches!(event.note(), Some(RecordingNote::RecoveryBegins { .. })))
+    }
+
     pub(super) fn uncrashed(&self) -> CrashState {
         CrashState::whole(self.events.len(), false)
     }
@@ -55,6 +66,17 @@ struct WorkloadSummary {
     outside: Vec<String>,
 }
 
+/// The disk that a recording starts from.
+#[derive(Clone, Copy)]
+pub(super) enum RecordingStart<'a> {
+    Setup,
+    /// The VM's disk shows a crash state. `marks` has one line for each mark before that crash.
+    Recovery {
+        first_cut: &'a str,
+        marks: &'a str,
+    },
+}
+
 pub(super) struct WorkloadRecorder<'a, 'w> {
     pub test: &'a CrashTest,
     pub saved: &'a SavedSetup,
@@ -73,24 +95,11 @@ impl WorkloadRecorder<'_, '_> {
         health: &HealthCheck,
     ) -> Result<WorkloadRun> {
         self.test.progress.say(&format!("recording the workload ({model} model)"));
-        // The engine sends one progress event, when the recording has begun.
-        let began = Arc::new(Notify::new());
-        let on_event = began.clone();
-        let engine = vm.engine().telling([ProgressSink::new(move |_| on_event.notify_one())]);
-        let recording = engine.record_writes(
-            vm.id(),
-            DISK.to_owned(),
-            self.saved.name.clone(),
-            self.test.limit_mib,
-            model,
-        );
+        let id = RecordingId::of(model);
         let mut relay = MarkRelay::new(vm, self.saved.settings.mount_point());
-        let work = async {
-            began.notified().await;
-            let summary = self.run_workload(model, vm, &mut agent, &mut relay).await?;
-            vm.end_recording(DISK).await.map(|()| summary)
-        };
-        let (_, summary) = tokio::try_join!(recording, work)?;
+        let work =
+            Box::pin(self.run_workload(model, vm, &mut agent, &mut relay, RecordingStart::Setup));
+        let summary = self.saved.record(vm, id, self.test.limit_mib, work).await?;
         agent.close().await;
         self.check_health(health).await?;
         if !summary.has_written {
@@ -108,11 +117,30 @@ impl WorkloadRecorder<'_, '_> {
             });
         }
         Ok(WorkloadRun {
-            model,
-            events: self.saved.events(model).await?,
+            id,
+            events: self.saved.events(id).await?,
             changes: summary.has_all_changes.then_some(relay.changes),
             outside: summary.outside,
         })
+    }
+
+    /// Like [`WorkloadRecorder::record`], where the workload is the check. Returns `None` if that writes nothing.
+    pub(super) async fn record_recovery(
+        &self,
+        id: RecordingId,
+        vm: &Vm,
+        mut agent: GuestAgent,
+        health: &HealthCheck,
+        start: RecordingStart<'_>,
+    ) -> Result<Option<WorkloadRun>> {
+        let mut relay = MarkRelay::new(vm, self.saved.settings.mount_point());
+        let work = Box::pin(self.run_workload(id.model, vm, &mut agent, &mut relay, start));
+        let summary = self.saved.record(vm, id, self.test.limit_mib, work).await?;
+        if !summary.has_written {
+            return self.saved.forget(id).await.map(|()| None);
+        }
+        self.check_health(health).await?;
+        Ok(Some(WorkloadRun::stored(id, self.saved.events(id).await?)))
     }
 
     async fn run_workload(
@@ -121,7 +149,17 @@ impl WorkloadRecorder<'_, '_> {
         vm: &Vm,
         agent: &mut GuestAgent,
         relay: &mut MarkRelay,
+        start: RecordingStart<'_>,
     ) -> Result<WorkloadSummary> {
+        if let RecordingStart::Recovery { first_cut, marks } = start {
+            // Even with JSON's escapes, this fits into a mark.
+            let first_cut =
+                first_cut[..first_cut.floor_char_boundary(FIRST_CUT_BYTES_MAX)].to_owned();
+            vm.place_note(DISK, &RecordingNote::RecoveryBegins { first_cut }).await?;
+            agent
+                .ask::<()>(AgentRequest::WriteMarks { marks: marks.to_owned() }, AGENT_TIMEOUT)
+                .await?;
+        }
         let options = mount_options(model, self.test.file_system, &self.test.mount_options);
         let begin = AgentRequest::BeginWorkload {
             options,

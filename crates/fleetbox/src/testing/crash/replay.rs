@@ -1,27 +1,32 @@
 //! Owns [`CrashReplay`]: the way back to the state of a stored finding.
 
+use std::sync::atomic::AtomicU32;
 use std::time::Instant;
 
 use super::explain::explain;
-use super::forks::{self, CheckInput, ForkPool, HealthTiming};
+use super::fault_run::FaultRunner;
+use super::forks::{self, CheckFailure, CheckInput, ForkPool, HealthTiming};
+use super::groups::{FindingKey, SearchMode};
 use super::record::WorkloadRun;
 use super::saved::SavedSetup;
 use super::search::ConfirmedFailure;
-use super::{CrashCheck, CrashReport, shell};
+use super::{CrashCheck, CrashReport, CrashWorkload, shell};
 use crate::api::health::check::AllowedHealth;
 use crate::api::snapshot::Snapshot;
 use crate::api::vm::Vm;
 use crate::base::env;
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::untrusted::console::harmless;
 use crate::engine::HostPool;
+use crate::model::crash::FaultRecord;
 use crate::model::spec::Name;
+use crate::sys::random;
 use crate::testing::trial::ProgressReporter;
 
 /// Reopens a finding saved by a [`CrashTest`](super::CrashTest), so that you can inspect it or check it again.
 ///
 /// A finding is stored as a [`Snapshot`] with the same name. The state directory keeps the ten most recently used
-/// findings.
+/// findings. All findings of one test share a snapshot, and the later ones have names such as `crash-1a2b3c4dx.2`.
 ///
 /// ```no_run
 /// # async fn example() -> fleetbox::Result<()> {
@@ -38,6 +43,8 @@ use crate::testing::trial::ProgressReporter;
 pub struct CrashReplay {
     saved: SavedSetup,
     run: WorkloadRun,
+    /// Differs from the snapshot's name for all but the first finding of a test.
+    name: String,
 }
 
 impl CrashReplay {
@@ -50,19 +57,34 @@ impl CrashReplay {
     }
 
     pub(super) async fn on(hosts: &HostPool, name: &str) -> Result<Self> {
-        let snapshot = Snapshot::on(hosts, name).await?;
-        let name = Name::new(name)?;
-        let settings = snapshot.engine.finding(name.clone()).await?;
-        let model = settings.model;
-        let allowed = AllowedHealth::new(&settings.allowed)?;
-        let saved = SavedSetup { name, snapshot, settings, allowed, has_agent: false };
-        let run = WorkloadRun {
-            model,
-            events: saved.events(model).await?,
-            changes: None,
-            outside: Vec::new(),
+        let (snapshot_name, number) = name.split_once('.').unwrap_or((name, "1"));
+        let snapshot = Snapshot::on(hosts, snapshot_name).await?;
+        let snapshot_name = Name::new(snapshot_name)?;
+        let mut first = snapshot.engine.finding(snapshot_name.clone()).await?;
+        let others = std::mem::take(&mut first.others);
+        let count = others.len() + 1;
+        let index = number.parse::<usize>().ok().and_then(|number| number.checked_sub(1));
+        let settings = index
+            .and_then(|index| std::iter::once(first).chain(others).nth(index))
+            .ok_or_else(|| {
+                Error::new(
+                    ErrorKind::NotFound,
+                    format!("there is no finding {}", name.escape_debug()),
+                )
+                .hint(format!("use the name that the crash test printed; it had {count}"))
+            })?;
+        let id = settings.recording_id();
+        let saved = SavedSetup {
+            name: snapshot_name,
+            snapshot,
+            allowed: AllowedHealth::new(&settings.allowed)?,
+            settings,
+            has_agent: false,
+            // Several replays may run at once, and none may overwrite a recording of the test.
+            next_recording: AtomicU32::new(u32::from_le_bytes(random::bytes()?) | 1 << 31),
         };
-        Ok(Self { saved, run })
+        let run = WorkloadRun::stored(id, saved.events(id).await?);
+        Ok(Self { saved, run, name: name.to_owned() })
     }
 
     /// Returns the marks recorded before the crash.
@@ -86,7 +108,7 @@ impl CrashReplay {
         let settings = &self.saved.settings;
         let vm = Box::pin(self.saved.fork()?.start()).await?;
         let mut agent = self.saved.start_agent(&vm).await?;
-        self.saved.show(&vm, settings.model, &settings.state).await?;
+        self.saved.show(&vm, self.run.id, &settings.state).await?;
         let mounted =
             forks::mount(&self.saved, &mut agent, &self.marks(), settings.check_timeout).await;
         if mounted.is_ok() {
@@ -98,11 +120,11 @@ impl CrashReplay {
     /// Checks the state with a shell command. If `check` is `None`, the original test's check command is used.
     ///
     /// # Errors
-    /// Returns [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if `check` is `None` and the original check
+    /// Returns [`ErrorKind::InvalidSpec`] if `check` is `None` and the original check
     /// was not a shell command. Also fails in the same cases as [`CrashReplay::open`].
     pub async fn run_shell(&self, check: Option<&str>) -> Result<CrashReport> {
         let Some(line) = check.or(self.saved.settings.check.as_deref()) else {
-            let name = &self.saved.name;
+            let name = &self.name;
             let hint =
                 format!("run that test with {}={name}, or specify a check command", env::REPLAY);
             return Err(Error::refused(
@@ -110,19 +132,34 @@ impl CrashReplay {
                 hint,
             ));
         };
-        self.check(&|vm, marks| {
+        let workload_line =
+            self.saved.settings.fault.as_ref().and_then(|fault| fault.workload.as_deref());
+        let workload: CrashWorkload<'_> = &|_, marks| {
+            Box::pin(async move { marks.shell(workload_line.unwrap_or_default()).await })
+        };
+        self.check(workload_line.map(|_| workload), &|vm, marks| {
             Box::pin(async move { shell::check(&vm, self.mount_point(), line, &marks).await })
         })
         .await
     }
 
-    pub(super) async fn check(&self, check: CrashCheck<'_>) -> Result<CrashReport> {
+    pub(super) async fn check(
+        &self,
+        workload: Option<CrashWorkload<'_>>,
+        check: CrashCheck<'_>,
+    ) -> Result<CrashReport> {
         let began = Instant::now();
         let silent = ProgressReporter::new(|_| ());
         let pool = ForkPool::new(&self.saved, check, &silent);
         let input = CheckInput::of(&self.run, self.saved.settings.state.clone());
-        let failure =
-            Box::pin(pool.check(Box::pin(pool.fresh()).await?, &input, HealthTiming::Now)).await?;
+        let fault = self.saved.settings.fault.as_ref();
+        let failure = match fault.filter(|fault| fault.injected.page_cache_kept) {
+            Some(fault) => Box::pin(self.run_with_fault(&pool, workload, fault)).await?,
+            None => {
+                Box::pin(pool.check(Box::pin(pool.fresh()).await?, &input, HealthTiming::Now))
+                    .await?
+            }
+        };
         let mut report = CrashReport {
             states: 1,
             checked: 1,
@@ -130,14 +167,50 @@ impl CrashReplay {
             ..CrashReport::of(&self.run)
         };
         if let Some(failure) = failure {
-            let found = ConfirmedFailure { run: &self.run, state: input.state, failure };
-            let mut finding = Box::pin(explain(&pool, &found, true)).await?.finding;
+            let key = FindingKey::of(SearchMode::PowerCut, &failure, None);
+            let found = ConfirmedFailure { run: &self.run, state: input.state, failure, key };
+            let injected = fault.map(|fault| fault.injected);
+            let mut finding =
+                Box::pin(explain(&pool, &found, self.name.clone(), injected)).await?.finding;
             // Their evidence was only there while the workload ran.
             finding.causes =
                 self.saved.settings.causes.iter().map(|cause| harmless(cause.as_bytes())).collect();
-            report.finding = Some(finding);
+            report.add_finding(finding);
         }
         pool.destroy_idle().await;
         Ok(report)
+    }
+
+    /// A page cache cannot be stored, so the workload has to run again.
+    async fn run_with_fault(
+        &self,
+        pool: &ForkPool<'_, '_>,
+        workload: Option<CrashWorkload<'_>>,
+        fault: &FaultRecord,
+    ) -> Result<Option<CheckFailure>> {
+        let workload = workload.ok_or_else(|| {
+            let message = format!("the workload for {} is Rust code in a test", self.name);
+            Error::refused(message, format!("run that test with {}={}", env::REPLAY, self.name))
+        })?;
+        let runner = FaultRunner {
+            pool,
+            workload,
+            timeout: fault.workload_timeout,
+            limit_mib: fault.limit_mib,
+        };
+        let ran = runner.run(Some(fault.injected)).await?;
+        if let Some(run) = &ran.run {
+            self.saved.forget(run.id).await?;
+        }
+        if ran.cached_failure.is_none()
+            && (!ran.is_reached || ran.is_read_only || ran.run.is_none())
+        {
+            let message =
+                format!("the workload ran differently this time, in which {}", fault.injected);
+            return Err(
+                Error::new(ErrorKind::CommandFailed, message).hint("replay the finding again")
+            );
+        }
+        Ok(ran.cached_failure)
     }
 }

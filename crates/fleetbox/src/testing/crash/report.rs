@@ -7,8 +7,10 @@ use super::record::WorkloadRun;
 use super::states::is_crash_point;
 use super::{CrashFailure, CrashFinding};
 use crate::base::words::words;
-use crate::model::crash::{CrashModel, DiskEvent};
+use crate::model::crash::{CrashModel, DiskEvent, IoFault};
 use crate::testing::trial::ProgressReporter;
+
+const UNREPEATED_LISTED: usize = 20;
 
 /// The result of a [`CrashTest`](super::CrashTest). `Display` prints the full report.
 ///
@@ -53,6 +55,53 @@ pub struct CrashReport {
     pub finding: Option<CrashFinding>,
     /// The path of the finding's failure page.
     pub page: Option<PathBuf>,
+    /// All findings, starting with `finding`. There is at most one, unless the test asks for
+    /// [all of them](super::CrashTest::all_findings).
+    pub findings: Vec<CrashFinding>,
+    /// The counts for each kind of [I/O error](super::CrashTest::io_errors) that the test got to.
+    pub faults: Vec<FaultCoverage>,
+    /// The counts for [crashes during recovery](super::CrashTest::recovery), if the test got to them.
+    pub recovery: Option<RecoveryCoverage>,
+}
+
+/// How many faults of one kind were tried, each in one run of the workload.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct FaultCoverage {
+    /// The kind of fault.
+    pub kind: IoFault,
+    /// The number of writes, flushes or amounts of free space at which the workload could fail.
+    pub points: usize,
+    /// The number of them that were tried.
+    pub tried: usize,
+    /// The runs that reached their fault and were checked.
+    pub checked: usize,
+    /// The runs that ended before their fault.
+    pub unreached: usize,
+    /// The runs that had to be stopped.
+    pub hung: usize,
+    /// The runs after which the file system was read-only. They were only checked after a power cut.
+    pub read_only: usize,
+}
+
+impl FaultCoverage {
+    pub(super) fn new(kind: IoFault, points: usize) -> Self {
+        Self { kind, points, tried: 0, checked: 0, unreached: 0, hung: 0, read_only: 0 }
+    }
+}
+
+/// How many second crashes were checked.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RecoveryCoverage {
+    /// The number of crash states whose recovery was recorded.
+    pub recorded: usize,
+    /// The number of crash states on which the check wrote nothing.
+    pub without_writes: usize,
+    /// The number of states that a second crash could leave, in all recorded recoveries.
+    pub states: usize,
+    /// The number of those states that were checked.
+    pub checked: usize,
 }
 
 words! {
@@ -65,6 +114,7 @@ words! {
         /// A crash state failed; see [`CrashReport::finding`].
         Failed = "failed",
         /// A failure could not be reproduced, or a [strict](super::CrashTest::strict) test produced warnings.
+        /// It is also the outcome if I/O errors were requested, but no run reached one.
         Inconclusive = "inconclusive",
     }
 
@@ -125,8 +175,14 @@ words! {
         DataElsewhere = "data_elsewhere",
         /// A model was not recorded, or its recording could not be used.
         ModelNotCovered = "model_not_covered",
-        /// The budget ran out before all states were checked.
+        /// The budget ran out before all states, faults or recoveries were checked.
         Unfinished = "unfinished",
+        /// A run of the workload ended before its I/O error.
+        FaultNotReached = "fault_not_reached",
+        /// A run of the workload with an I/O error did not end by itself.
+        WorkloadHung = "workload_hung",
+        /// A recovery could not be recorded, or no recovery writes anything.
+        RecoveryNotCovered = "recovery_not_covered",
     }
 
     /// Returns the name used in JSON output.
@@ -167,6 +223,9 @@ impl CrashReport {
             checking: Duration::ZERO,
             finding: None,
             page: None,
+            findings: Vec::new(),
+            faults: Vec::new(),
+            recovery: None,
         }
     }
 
@@ -176,12 +235,40 @@ impl CrashReport {
         self.models.push(coverage);
     }
 
+    pub(super) fn add_finding(&mut self, finding: CrashFinding) {
+        self.finding.get_or_insert_with(|| finding.clone());
+        self.findings.push(finding);
+    }
+
+    pub(super) fn add_unrepeated(&mut self, failure: UnrepeatedFailure) {
+        self.unconfirmed += 1;
+        if self.inconclusive.len() < UNREPEATED_LISTED {
+            self.inconclusive.push(failure);
+        }
+    }
+
+    /// Adds a health problem that no single state could be blamed for.
+    pub(super) fn add_unattributed(&mut self, problem: Option<String>) {
+        if let Some(message) = problem {
+            let when = "at an unknown point".to_owned();
+            self.add_unrepeated(UnrepeatedFailure { when, failure: CrashFailure::Health, message });
+        }
+    }
+
+    /// Whether I/O errors were requested, but none was tested.
+    pub(super) fn lacks_faults(&self) -> bool {
+        !self.faults.is_empty() && self.faults.iter().all(|coverage| coverage.checked == 0)
+    }
+
     /// Returns whether the test passed, failed or was inconclusive.
     #[must_use]
     pub fn outcome(&self) -> CrashOutcome {
         if self.finding.is_some() {
             CrashOutcome::Failed
-        } else if !self.inconclusive.is_empty() || (self.is_strict && !self.warnings.is_empty()) {
+        } else if !self.inconclusive.is_empty()
+            || self.lacks_faults()
+            || (self.is_strict && !self.warnings.is_empty())
+        {
             CrashOutcome::Inconclusive
         } else {
             CrashOutcome::Passed

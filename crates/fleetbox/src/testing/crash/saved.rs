@@ -1,5 +1,11 @@
 //! Owns the snapshot that a crash test takes after the setup. The recordings and the finding are stored in it.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use futures_util::future::LocalBoxFuture;
+use tokio::sync::Notify;
+
 use super::DISK;
 use super::agent::GuestAgent;
 use crate::api::health::check::AllowedHealth;
@@ -7,8 +13,9 @@ use crate::api::snapshot::Snapshot;
 use crate::api::vm::Vm;
 use crate::api::vm::builder::VmBuilder;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::progress::ProgressSink;
 use crate::model::crash::{
-    CrashModel, CrashState, DiskEvent, FindingRecord, RECORDING_MIB_MAX, SECTOR_BYTES,
+    CrashModel, CrashState, DiskEvent, FindingRecord, RECORDING_MIB_MAX, RecordingId, SECTOR_BYTES,
 };
 use crate::model::spec::Name;
 use crate::testing::trial;
@@ -22,6 +29,8 @@ pub(super) struct SavedSetup {
     pub allowed: AllowedHealth,
     /// False for a stored finding, which may have another release's agent, or none.
     pub has_agent: bool,
+    /// The number of the next recording. None is used twice, because a holder keeps the one that it has shown open.
+    pub next_recording: AtomicU32,
 }
 
 impl SavedSetup {
@@ -42,19 +51,62 @@ impl SavedSetup {
     }
 
     /// Gives the fork's unmounted disk the content of the state.
-    pub(super) async fn show(
-        &self,
-        fork: &Vm,
-        model: CrashModel,
-        state: &CrashState,
-    ) -> Result<()> {
+    pub(super) async fn show(&self, fork: &Vm, id: RecordingId, state: &CrashState) -> Result<()> {
         fork.engine()
-            .show_crash(fork.id(), DISK.to_owned(), self.name.clone(), state.clone(), model)
+            .show_crash(
+                fork.id(),
+                DISK.to_owned(),
+                self.name.clone(),
+                state.clone(),
+                id.model,
+                id.number,
+            )
             .await
     }
 
-    pub(super) async fn events(&self, model: CrashModel) -> Result<Vec<DiskEvent>> {
-        let events = self.snapshot.engine.recorded_writes(self.name.clone(), model).await?;
+    pub(super) fn new_recording(&self, model: CrashModel) -> RecordingId {
+        RecordingId { model, number: Some(self.next_recording.fetch_add(1, Ordering::Relaxed)) }
+    }
+
+    /// Records the VM's disk while `work` runs.
+    pub(super) async fn record<T>(
+        &self,
+        vm: &Vm,
+        id: RecordingId,
+        limit_mib: u32,
+        work: LocalBoxFuture<'_, Result<T>>,
+    ) -> Result<T> {
+        // The engine sends one progress event, when the recording has begun.
+        let began = Arc::new(Notify::new());
+        let on_event = began.clone();
+        let engine = vm.engine().telling([ProgressSink::new(move |_| on_event.notify_one())]);
+        let recording = engine.record_writes(
+            vm.id(),
+            DISK.to_owned(),
+            self.name.clone(),
+            limit_mib,
+            id.model,
+            id.number,
+        );
+        let work = async {
+            began.notified().await;
+            let done = work.await?;
+            vm.end_recording(DISK).await.map(|()| done)
+        };
+        tokio::try_join!(recording, work).map(|(_, done)| done)
+    }
+
+    /// Deletes a numbered recording, so that a test's use of the disk does not grow with its runs.
+    pub(super) async fn forget(&self, id: RecordingId) -> Result<()> {
+        match id.number {
+            Some(number) => self.snapshot.engine.forget_writes(self.name.clone(), number).await,
+            None => Ok(()),
+        }
+    }
+
+    pub(super) async fn events(&self, id: RecordingId) -> Result<Vec<DiskEvent>> {
+        let events =
+            self.snapshot.engine.recorded_writes(self.name.clone(), id.model, id.number).await?;
         // A remote host's answer must not describe more than a recording can hold.
         let stored_bytes = |event: &DiskEvent| match event {
             DiskEvent::Write(_, bytes) => SECTOR_BYTES + u64::from(*bytes),
@@ -67,19 +119,15 @@ impl SavedSetup {
         Ok(events)
     }
 
-    /// Stores the finding, so that the snapshot outlives the test.
-    pub(super) async fn keep(
-        &self,
-        model: CrashModel,
-        state: &CrashState,
-        causes: &[String],
-    ) -> Result<()> {
-        let finding = FindingRecord {
-            model,
-            state: state.clone(),
-            causes: causes.to_vec(),
-            ..self.settings.clone()
-        };
-        self.snapshot.engine.keep_finding(self.name.clone(), finding).await
+    /// Stores the findings, so that the snapshot outlives the test.
+    pub(super) async fn keep(&self, findings: &[FindingRecord]) -> Result<()> {
+        let Some((first, others)) = findings.split_first() else { return Ok(()) };
+        let all = FindingRecord { others: others.to_vec(), ..first.clone() };
+        self.snapshot.engine.keep_finding(self.name.clone(), all.with_format()).await
+    }
+
+    /// The name of the finding at this index. The first one has the snapshot's name.
+    pub(super) fn finding_name(&self, index: usize) -> String {
+        if index == 0 { self.name.to_string() } else { format!("{}.{}", self.name, index + 1) }
     }
 }

@@ -2,6 +2,8 @@
 //!
 //! States are checked in the order of their priority. Once one fails, only earlier states of its recording are checked. The
 //! earliest failure is then repeated in a new fork. If nothing fails, the passes are verified before they count.
+//!
+//! A test that wants all findings checks every state, and repeats the earliest failure of each group.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
@@ -12,6 +14,7 @@ use tokio::sync::watch;
 use super::controls::NegativeControl;
 use super::explain::describe_moment;
 use super::forks::{CheckFailure, CheckInput, ForkPool, HealthTiming};
+use super::groups::{FindingGroups, FindingKey, SearchMode};
 use super::order::{StatePriority, priorities};
 use super::record::WorkloadRun;
 use super::states::{PowerCut, StateRules};
@@ -19,11 +22,10 @@ use super::{CrashFailure, CrashReport, CrashTest, CrashWarning, ModelCoverage, U
 use crate::base::erased::join::try_join_all;
 use crate::base::erased::sort::Sort;
 use crate::base::error::Result;
-use crate::model::crash::{CrashModel, CrashState};
+use crate::model::crash::{CrashState, RecordingId};
 
 /// How many new forks may try to repeat a failure.
 const REPEATS: usize = 2;
-const UNREPEATED_LISTED: usize = 20;
 /// Without a budget, an added model gets this many states, or as many as the first model has. The eager model has several
 /// states for each system call, so a workload that loads data could take days.
 const ADDED_MODEL_STATES: usize = 1000;
@@ -44,7 +46,10 @@ enum CaseStatus {
     Failed {
         failure: Box<CheckFailure>,
         in_used_fork: bool,
+        key: Box<FindingKey>,
     },
+    /// It has failed, and is a finding or like one.
+    Reported,
     Inconclusive,
     /// Its recording has turned out to be useless.
     Skipped,
@@ -54,6 +59,14 @@ pub(super) struct ConfirmedFailure<'a> {
     pub run: &'a WorkloadRun,
     pub state: CrashState,
     pub failure: CheckFailure,
+    pub key: FindingKey,
+}
+
+/// A state that the check has accepted.
+pub(super) struct PassedState {
+    pub recording: RecordingId,
+    pub state: CrashState,
+    pub priority: StatePriority,
 }
 
 /// The verdict on one state, for the page.
@@ -66,8 +79,9 @@ pub(super) struct CrashSearch<'a, 'c> {
     test: &'a CrashTest,
     pool: &'a ForkPool<'a, 'c>,
     rules: StateRules<'a>,
+    groups: &'a FindingGroups,
     runs: &'a [WorkloadRun],
-    coverage: Vec<ModelCoverage>,
+    pub coverage: Vec<ModelCoverage>,
     /// Sorted by recording, then by time.
     cases: Vec<SearchCase>,
     statuses: RefCell<Vec<CaseStatus>>,
@@ -82,6 +96,7 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         test: &'a CrashTest,
         pool: &'a ForkPool<'a, 'c>,
         rules: StateRules<'a>,
+        groups: &'a FindingGroups,
         runs: &'a [WorkloadRun],
         first_model: Option<&ModelCoverage>,
     ) -> Self {
@@ -90,15 +105,18 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         let mut cases = Vec::new();
         let mut coverage = Vec::new();
         for (index, run) in runs.iter().enumerate() {
-            let found = rules.enumerate(&run.events);
+            let mut found = rules.enumerate(&run.events);
+            if let Some(start) = run.recovery_start() {
+                found.cuts.retain(|cut| cut.point > start);
+            }
             coverage.push(ModelCoverage {
-                model: run.model,
+                model: run.id.model,
                 states: found.cuts.len(),
                 checked: 0,
                 has_all_subsets: found.is_complete,
             });
             let ranked =
-                priorities(run.model, &run.events, &found.cuts).into_iter().zip(found.cuts);
+                priorities(run.id.model, &run.events, &found.cuts).into_iter().zip(found.cuts);
             let mut chosen: Vec<_> =
                 ranked.map(|(priority, cut)| SearchCase { run: index, cut, priority }).collect();
             chosen.order_by_key(|case| case.priority);
@@ -111,6 +129,7 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
             test,
             pool,
             rules,
+            groups,
             runs,
             coverage,
             cases,
@@ -120,20 +139,19 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         }
     }
 
-    /// Adds what was checked, and what stays in doubt, to the report.
+    /// Adds what stays in doubt to the report, and what was checked to `coverage`.
     pub(super) async fn run(
         &mut self,
         control: &NegativeControl,
         report: &mut CrashReport,
-    ) -> Result<Option<ConfirmedFailure<'a>>> {
+    ) -> Result<Vec<ConfirmedFailure<'a>>> {
         self.test.progress.say(&format!("{} states to check", self.cases.len()));
         let mut unattributed_problem = None;
-        let found = loop {
+        let mut found = Vec::new();
+        while found.is_empty() || self.test.finds_all {
             self.sweep().await?;
             if let Some(index) = self.earliest_failure() {
-                if let Some(confirmed) = self.confirm(index, report).await? {
-                    break Some(confirmed);
-                }
+                found.extend(self.confirm(index, report).await?);
             } else if let Some(problem) = self.pool.unattributed_problem().await? {
                 self.pool.stop_deferring_health().await;
                 self.restart(
@@ -143,24 +161,13 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
             } else if self.used_forks_hide_losses(control).await? {
                 self.restart_with_fresh_forks().await;
             } else {
-                break None;
+                break;
             }
-        };
-        if let Some(message) = unattributed_problem.filter(|_| found.is_none()) {
-            report.unconfirmed += 1;
-            let when = "at an unknown point".to_owned();
-            report.inconclusive.push(UnrepeatedFailure {
-                when,
-                failure: CrashFailure::Health,
-                message,
-            });
         }
+        report.add_unattributed(unattributed_problem.filter(|_| found.is_empty()));
         for (case, status) in self.cases.iter().zip(self.statuses.get_mut()) {
             self.coverage[case.run].checked +=
                 usize::from(!matches!(status, CaseStatus::Open | CaseStatus::Skipped));
-        }
-        for coverage in &self.coverage {
-            report.add_coverage(coverage.clone());
         }
         Ok(found)
     }
@@ -181,7 +188,8 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         let mut open: Vec<_> = (0..self.cases.len())
             .filter(|index| matches!(statuses[*index], CaseStatus::Open))
             .collect();
-        if let Some(failed) = self.earliest_failure().map(|index| &self.cases[index]) {
+        let limit = self.earliest_failure().filter(|_| !self.test.finds_all);
+        if let Some(failed) = limit.map(|index| &self.cases[index]) {
             // In the order of time, the next failure is the earliest one.
             open.retain(|index| {
                 self.cases[*index].run == failed.run
@@ -223,11 +231,13 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
             let number = self.begun_states.get();
             self.statuses.borrow_mut()[index] = CaseStatus::Running;
             let in_used_fork = fork.is_used;
-            if let Some(failure) =
-                self.pool.check(fork, &self.input(index), HealthTiming::Later).await?
-            {
+            let input = self.input(index);
+            if let Some(failure) = self.pool.check(fork, &input, HealthTiming::Later).await? {
+                let is_recovery = input.recording.number.is_some();
+                let mode = if is_recovery { SearchMode::Recovery } else { SearchMode::PowerCut };
+                let key = Box::new(FindingKey::of(mode, &failure, input.marks.last()));
                 self.statuses.borrow_mut()[index] =
-                    CaseStatus::Failed { failure: Box::new(failure), in_used_fork };
+                    CaseStatus::Failed { failure: Box::new(failure), in_used_fork, key };
                 queue.send_replace(self.open_cases());
             } else {
                 self.statuses.borrow_mut()[index] = CaseStatus::Passed;
@@ -242,11 +252,15 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         index: usize,
         report: &mut CrashReport,
     ) -> Result<Option<ConfirmedFailure<'a>>> {
-        let CaseStatus::Failed { failure: first_failure, in_used_fork } =
+        let CaseStatus::Failed { failure: first_failure, in_used_fork, key } =
             self.statuses.get_mut()[index].clone()
         else {
             return Ok(None);
         };
+        if self.groups.count_if_known(&key) {
+            self.statuses.get_mut()[index] = CaseStatus::Reported;
+            return Ok(None);
+        }
         self.test.progress.say("a state failed; confirming the failure in a new fork");
         let run = &self.runs[self.cases[index].run];
         let input = self.input(index);
@@ -254,38 +268,33 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
             if let Some(failure) =
                 self.pool.check(self.pool.fresh().await?, &input, HealthTiming::Now).await?
             {
-                let is_valid = self.passes_uncrashed(run, report).await?;
-                return Ok(is_valid.then_some(ConfirmedFailure {
-                    run,
-                    state: input.state,
-                    failure,
-                }));
+                if !self.passes_uncrashed(run, report).await? {
+                    return Ok(None);
+                }
+                self.groups.add(&key);
+                self.statuses.get_mut()[index] = CaseStatus::Reported;
+                return Ok(Some(ConfirmedFailure { run, state: input.state, failure, key: *key }));
             }
         }
-        report.unconfirmed += 1;
         // If even the uncrashed disk fails in the fork that has just passed, the check trips over its own traces.
         if in_used_fork && self.pool.check_uncrashed(self.pool.any().await?, run).await?.is_some() {
+            report.unconfirmed += 1;
             self.restart_with_fresh_forks().await;
             return Ok(None);
         }
         self.statuses.get_mut()[index] = CaseStatus::Inconclusive;
-        if report.inconclusive.len() < UNREPEATED_LISTED {
-            report.inconclusive.push(UnrepeatedFailure {
-                when: format!(
-                    "{} ({} model)",
-                    describe_moment(&run.events, input.state.point),
-                    run.model
-                ),
-                failure: first_failure.kind,
-                message: first_failure.message,
-            });
-        }
+        let moment = describe_moment(&run.events, input.state.point);
+        report.add_unrepeated(UnrepeatedFailure {
+            when: format!("{moment} ({} model)", run.id.model),
+            failure: first_failure.kind,
+            message: first_failure.message,
+        });
         Ok(None)
     }
 
     /// The positive control of an added recording. It only guards against false alarms, so it can wait for a failure.
     async fn passes_uncrashed(&self, run: &WorkloadRun, report: &mut CrashReport) -> Result<bool> {
-        if run.model == self.test.chosen_models()[0] {
+        if run.id.model == self.test.chosen_models()[0] {
             return Ok(true);
         }
         let Some(failure) = self.pool.check_uncrashed(self.pool.fresh().await?, run).await? else {
@@ -295,9 +304,9 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
             "the check fails on this run of the workload without a crash: {}",
             failure.message
         );
-        report.warnings.push(CrashWarning::model_failed(run.model, &cause));
+        report.warnings.push(CrashWarning::model_failed(run.id.model, &cause));
         for (case, status) in self.cases.iter().zip(self.statuses.borrow_mut().iter_mut()) {
-            if self.runs[case.run].model == run.model {
+            if self.runs[case.run].id == run.id {
                 *status = CaseStatus::Skipped;
             }
         }
@@ -337,15 +346,36 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         self.began.take();
     }
 
-    pub(super) fn verdicts(&self, model: CrashModel) -> Vec<PointVerdict> {
+    /// Up to `count` of the accepted states, spread over the recordings.
+    pub(super) fn passed(&self, count: usize) -> Vec<PassedState> {
         let statuses = self.statuses.borrow();
-        let of_model = self
-            .cases
-            .iter()
-            .zip(statuses.iter())
-            .filter(|(case, _)| self.runs[case.run].model == model);
+        let cases = self.cases.iter().zip(statuses.iter());
+        let mut passed: Vec<_> = cases
+            .filter_map(|(case, status)| matches!(status, CaseStatus::Passed).then_some(case))
+            .collect();
+        passed.order_by_key(|case| case.priority.spread());
+        let describe = |case: &SearchCase| {
+            let run = &self.runs[case.run];
+            PassedState {
+                recording: run.id,
+                state: self.rules.state(&run.events, &case.cut),
+                priority: case.priority,
+            }
+        };
+        passed.into_iter().take(count).map(describe).collect()
+    }
+
+    pub(super) fn verdicts(&self, id: RecordingId) -> Vec<PointVerdict> {
+        let statuses = self.statuses.borrow();
+        let of_model =
+            self.cases.iter().zip(statuses.iter()).filter(|(case, _)| self.runs[case.run].id == id);
         of_model
-            .filter(|(_, status)| matches!(status, CaseStatus::Passed | CaseStatus::Failed { .. }))
+            .filter(|(_, status)| {
+                matches!(
+                    status,
+                    CaseStatus::Passed | CaseStatus::Failed { .. } | CaseStatus::Reported
+                )
+            })
             .map(|(case, status)| PointVerdict {
                 point: case.cut.point,
                 has_passed: matches!(status, CaseStatus::Passed),

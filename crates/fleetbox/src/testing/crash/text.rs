@@ -2,7 +2,10 @@
 
 use std::fmt;
 
-use super::{CrashFinding, CrashOutcome, CrashReport, DifferingFile, FileDifference, LostBlock};
+use super::{
+    CrashFinding, CrashOutcome, CrashReport, DifferingFile, FaultCoverage, FileDifference,
+    LostBlock, RecoveryCoverage,
+};
 use crate::model::crash::CrashModel;
 
 /// How many lines of one kind are printed.
@@ -58,9 +61,34 @@ fn describe_file(file: &DifferingFile) -> String {
     }
 }
 
+fn describe_recovery(coverage: &RecoveryCoverage) -> String {
+    let RecoveryCoverage { recorded, without_writes, states, checked } = coverage;
+    format!(
+        "checked {checked} of {states} states (recoveries: {recorded}, without writes: {without_writes})"
+    )
+}
+
+fn describe_faults(coverage: &FaultCoverage) -> String {
+    let FaultCoverage { kind, points, checked, unreached, hung, read_only, .. } = coverage;
+    let mut parts = vec![format!("{kind} {checked} of {points}")];
+    for (count, what) in
+        [(unreached, "not reached"), (hung, "hung"), (read_only, "left the disk read-only")]
+    {
+        parts.extend((*count > 0).then(|| format!("{count} {what}")));
+    }
+    parts.join(", ")
+}
+
 impl fmt::Display for CrashFinding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{} if the power is cut {}", self.failure, self.when)?;
+        let Self { failure, when, .. } = self;
+        match self.fault {
+            None => writeln!(f, "{failure} if the power is cut {when}")?,
+            Some(fault) if fault.page_cache_kept => {
+                writeln!(f, "{failure} if {fault}, even without a power cut")?;
+            }
+            Some(fault) => writeln!(f, "{failure} if {fault}, and the power is cut {when}")?,
+        }
         quote(f, &self.message)?;
         list(f, "likely:", self.causes.iter())?;
         list(f, "lost mark:", self.lost_marks.iter().map(|mark| format!("{mark:?}")))?;
@@ -77,6 +105,9 @@ impl fmt::Display for CrashFinding {
             mark_or(self.next_mark.as_ref(), "the end")
         )?;
         writeln!(f, "model:      {} ({})", self.model, describe_model(self.model))?;
+        if self.alike > 0 {
+            writeln!(f, "alike:      {} more", self.alike)?;
+        }
         if !self.is_shrunk {
             writeln!(
                 f,
@@ -91,9 +122,17 @@ impl fmt::Display for CrashReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { writes, flushes, marks, points, states, checked, .. } = self;
         match &self.finding {
+            Some(_) if self.findings.len() > 1 => {
+                for (index, finding) in self.findings.iter().enumerate() {
+                    writeln!(f, "finding {} of {}: {finding}\n", index + 1, self.findings.len())?;
+                }
+            }
             Some(finding) => writeln!(f, "{finding}")?,
             None if !self.inconclusive.is_empty() => {
                 writeln!(f, "inconclusive: a failure could not be reproduced in a new fork")?;
+            }
+            None if self.lacks_faults() => {
+                writeln!(f, "inconclusive: no run of the workload reached an I/O error")?;
             }
             None if self.outcome() == CrashOutcome::Inconclusive => {
                 writeln!(f, "inconclusive: a strict test must have no warnings")?;
@@ -128,6 +167,8 @@ impl fmt::Display for CrashReport {
                 .collect();
             writeln!(f, "coverage:   {extent} ({})", counts.join(", "))?;
         }
+        list(f, "recovery:", self.recovery.iter().map(describe_recovery))?;
+        list(f, "faults:", self.faults.iter().map(describe_faults))?;
         write!(
             f,
             "checked {checked} of {states} states in {:.0} s (crash points: {points}, writes: {writes}, flushes: {flushes}, marks: {marks})",

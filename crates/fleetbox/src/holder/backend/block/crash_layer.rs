@@ -1,5 +1,5 @@
-//! Owns a crash state as a layer over a disk: a map from ranges of the disk to places in a recording. It must not copy
-//! recorded data, nor change the disk.
+//! Owns a crash state as a layer over a disk: a map from ranges of the disk to places in a recording. Showing a state
+//! copies no recorded data, and never changes the disk.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -9,11 +9,13 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use crate::base::error::{Error, Result};
-use crate::disk::write_log::WriteLog;
+use crate::disk::write_log::{WriteLog, WriteLogger};
 use crate::model::crash::{CrashState, DiskEvent, WritePiece};
 
 /// More than the sectors of the largest recording. It bounds the memory that a guest's writes take.
 const EXTENTS_MAX: usize = 3 << 20;
+
+const COPY_BYTES_MAX: u64 = 1 << 20;
 
 pub(super) struct CrashLayer {
     pub path: PathBuf,
@@ -22,6 +24,8 @@ pub(super) struct CrashLayer {
     scratch: File,
     /// The end and the source of each range, by its start. None overlap.
     extents: BTreeMap<u64, (u64, ExtentSource)>,
+    /// How many events of the recording came before the state.
+    point: usize,
 }
 
 #[derive(Clone, Copy)]
@@ -35,11 +39,12 @@ impl CrashLayer {
     pub(super) fn open(path: PathBuf, scratch_dir: &Path) -> Result<Self> {
         let scratch = tempfile::tempfile_in(scratch_dir)
             .map_err(|e| Error::io("write to", scratch_dir, e))?;
-        Ok(Self { log: WriteLog::open(&path)?, path, scratch, extents: BTreeMap::new() })
+        Ok(Self { log: WriteLog::open(&path)?, path, scratch, extents: BTreeMap::new(), point: 0 })
     }
 
     pub(super) fn show(&mut self, state: &CrashState) -> io::Result<()> {
         self.extents.clear();
+        self.point = state.point;
         for WritePiece { event, range } in state.kept(&self.log.events) {
             let is_discard = matches!(self.log.events[event], DiskEvent::Discard(..));
             self.put(
@@ -48,6 +53,26 @@ impl CrashLayer {
             );
         }
         self.scratch.set_len(0)
+    }
+
+    /// Records the layer as flushed writes, followed by the marks from before the crash.
+    pub(super) fn copy_state_to(&self, logger: &mut WriteLogger) -> Result<()> {
+        for (&start, &(end, source)) in &self.extents {
+            for offset in (start..end).step_by(COPY_BYTES_MAX as usize) {
+                let bytes = (end - offset).min(COPY_BYTES_MAX) as u32;
+                if matches!(source, ExtentSource::Zeros) {
+                    logger.add(&DiskEvent::Discard(offset, bytes), &[])?;
+                    continue;
+                }
+                let mut data = vec![0; bytes as usize];
+                self.read_over(offset, &mut data)?;
+                logger.add(&DiskEvent::Write(offset, bytes), &data)?;
+            }
+        }
+        logger.add(&DiskEvent::Flush, &[])?;
+        let mut marks =
+            self.log.events.iter().take(self.point).filter(|event| event.mark().is_some());
+        marks.try_for_each(|mark| logger.add(mark, &[]))
     }
 
     /// Writes to the range, or discards it if there is no data.

@@ -12,6 +12,7 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 
 use super::cache::Cache;
+use super::countdown::SingleFaults;
 use super::crash_layer::CrashLayer;
 use super::device::BlockDevice;
 use super::protocol::{self, ClientEnd};
@@ -19,8 +20,9 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::{recovered, unpoisoned};
 use crate::disk::write_log::WriteLogger;
 use crate::holder::backend::monitor::in_background;
-use crate::model::crash::{CrashState, DiskEvent, END_MARK};
+use crate::model::crash::{CrashState, DiskEvent, END_MARK, RecordingNote};
 use crate::model::disk::DiskPlan;
+use crate::model::impairment::DiskImpairment;
 use crate::model::plan::BootPlan;
 
 pub(crate) struct DurableDisk {
@@ -46,6 +48,7 @@ struct CacheFaults {
     /// Chooses the unflushed blocks that the power cut keeps.
     keep_seed: Option<u64>,
     is_off: bool,
+    single: SingleFaults,
 }
 
 impl DurableDisk {
@@ -98,6 +101,13 @@ impl DurableDisk {
         self.changed.notify_all();
     }
 
+    /// Takes over the faults that fail a single request, because a recording must show where that happened. Returns the
+    /// rest of the impairment.
+    pub(crate) fn fail_once(&self, impairment: DiskImpairment) -> DiskImpairment {
+        unpoisoned(&self.faults).single.set(&impairment);
+        DiskImpairment { fail_write: None, fail_flush: None, ..impairment }
+    }
+
     pub(crate) fn keep_at_power_cut(&self, seed: u64) {
         unpoisoned(&self.faults).keep_seed = Some(seed);
     }
@@ -133,7 +143,8 @@ impl DurableDisk {
         .await
     }
 
-    /// Records until [`END_MARK`], or until the receiver is dropped.
+    /// Records until [`END_MARK`], or until the receiver is dropped. If the disk shows a crash state, the recording
+    /// begins with that state, so that it still describes changes to the disk below.
     pub(crate) async fn record(
         self: Arc<Self>,
         file: File,
@@ -145,7 +156,11 @@ impl DurableDisk {
                     .hint("stop that recording first"));
             }
             let (end, ended) = oneshot::channel();
-            content.recording = Some((WriteLogger::new(file, bytes_max)?, end));
+            let mut logger = WriteLogger::new(file, bytes_max)?;
+            if let Some(layer) = &content.shown {
+                layer.copy_state_to(&mut logger)?;
+            }
+            content.recording = Some((logger, end));
             Ok(ended)
         })
         .await
@@ -201,6 +216,12 @@ impl DurableDisk {
                 return Err(ended());
             }
         }
+        if let Some(note) = self.injected_failure(event) {
+            return self.with(|content| {
+                content.note(&note.into(), &[]);
+                Err(io::Error::other("the request is made to fail"))
+            });
+        }
         self.with(|content| {
             let (cache, range) = (&mut content.cache, event.range());
             cache.check(range.end, 0)?;
@@ -214,6 +235,19 @@ impl DurableDisk {
             content.note(event, data);
             Ok(())
         })
+    }
+
+    /// A failed write changes nothing, and a failed flush leaves the cache as it is.
+    fn injected_failure(&self, event: &DiskEvent) -> Option<RecordingNote> {
+        let single = &mut unpoisoned(&self.faults).single;
+        if event.is_write() {
+            return single
+                .write
+                .fails_next()
+                .then(|| RecordingNote::FailedWrite { offset: event.range().start });
+        }
+        (*event == DiskEvent::Flush && single.flush.fails_next())
+            .then_some(RecordingNote::FailedFlush)
     }
 }
 

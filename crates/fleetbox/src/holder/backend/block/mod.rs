@@ -4,6 +4,7 @@
 //! A [`DurableDisk`] has a write cache that a power cut loses. A [`GuestDisk`] has none.
 
 mod cache;
+mod countdown;
 mod crash_layer;
 mod device;
 mod durable;

@@ -11,6 +11,8 @@ use crate::model::impairment::DiskImpairment;
 /// The QOM path of devices with an id.
 const DEVICE_PATH: &str = "/machine/peripheral/";
 
+const EIO: i32 = 5;
+
 /// The filters between the device and its disk now.
 pub(super) struct Filters {
     /// The id of the device, and the node that it uses while it has no fault.
@@ -19,13 +21,15 @@ pub(super) struct Filters {
     bus: Bus,
     /// The node that fails requests, if there is one.
     failing: Option<String>,
+    /// The errors of that node. A new node would restart its count of requests.
+    errors: DiskImpairment,
     /// The number of nodes made so far, so that no name is used twice.
     made: u32,
 }
 
 impl Filters {
     pub(super) fn of(device: String, node: String, bus: Bus) -> Self {
-        Self { device, node, bus, failing: None, made: 0 }
+        Self { device, node, bus, failing: None, errors: DiskImpairment::default(), made: 0 }
     }
 
     /// The node that is left over when the device is gone, if there is one.
@@ -43,7 +47,16 @@ impl Filters {
             "bps": disk.kib_per_s.map_or(0, |kib| kib << 10), "bps_rd": 0, "bps_wr": 0,
         });
         machine.ask("block_set_io_throttle", limits).await?;
-        if !disk.read_errors && !disk.write_errors {
+        let errors = DiskImpairment { iops: None, kib_per_s: None, flush_delay: None, ..disk };
+        if errors != self.errors {
+            self.set_errors(machine, &errors).await?;
+            self.errors = errors;
+        }
+        Ok(())
+    }
+
+    async fn set_errors(&mut self, machine: &QemuMachine, disk: &DiskImpairment) -> Result<()> {
+        if !disk.has_errors() {
             if let Some(failing) = self.failing.take() {
                 // The device must never be moved to the node it already uses: QEMU 7.2 crashes then.
                 stand(machine, &self.device, &self.node).await?;
@@ -53,7 +66,7 @@ impl Filters {
         }
         self.made += 1;
         let node = format!("{}-failing{}", self.device, self.made);
-        machine.ask("blockdev-add", failing(&node, &self.node, &disk)).await?;
+        machine.ask("blockdev-add", failing(&node, &self.node, disk)).await?;
         if let Err(e) = stand(machine, &self.device, &node).await {
             remove(machine, &node).await?;
             return Err(e);
@@ -77,7 +90,11 @@ async fn remove(machine: &QemuMachine, node: &str) -> Result<()> {
 
 /// A node of QEMU's blkdebug (docs/devel/blkdebug.rst), where the event `none` matches every request.
 fn failing(node: &str, below: &str, disk: &DiskImpairment) -> serde_json::Value {
-    const EIO: i32 = 5;
+    if let Some(nth) = disk.fail_write {
+        return failing_once(node, below, "write_aio", "write", nth);
+    } else if let Some(nth) = disk.fail_flush {
+        return failing_once(node, below, "flush_to_disk", "flush", nth);
+    }
     let kinds: [(bool, &[&str]); 2] =
         [(disk.read_errors, &["read"]), (disk.write_errors, &["write", "write-zeroes", "discard"])];
     let rules: Vec<_> = kinds
@@ -87,4 +104,17 @@ fn failing(node: &str, below: &str, disk: &DiskImpairment) -> serde_json::Value 
         .map(|kind| json!({ "event": "none", "iotype": kind, "errno": EIO }))
         .collect();
     json!({ "driver": "blkdebug", "node-name": node, "image": below, "inject-error": rules })
+}
+
+/// blkdebug has no counter, but it has a state that starts at 1 and that events advance. Only a format driver above it sends
+/// those events, so a `raw` node goes on top.
+fn failing_once(node: &str, below: &str, event: &str, kind: &str, nth: u64) -> serde_json::Value {
+    let advance = |state: u64| json!({ "event": event, "state": state, "new_state": state + 1 });
+    let counter = json!({
+        "driver": "blkdebug",
+        "image": below,
+        "set-state": (1..=nth).map(advance).collect::<Vec<_>>(),
+        "inject-error": [{ "event": event, "state": nth, "iotype": kind, "errno": EIO, "once": true }],
+    });
+    json!({ "driver": "raw", "node-name": node, "file": counter })
 }

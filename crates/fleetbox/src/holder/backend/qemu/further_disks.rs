@@ -41,18 +41,23 @@ impl FurtherDisks {
         wanted: &BTreeMap<u8, DiskImpairment>,
     ) -> Result<()> {
         for DiskPlan { placed, .. } in &self.attached {
-            if let Some(disk) = unpoisoned(&machine.durable).get(placed.name.as_str()) {
+            let durable = unpoisoned(&machine.durable).get(placed.name.as_str()).cloned();
+            if let Some(disk) = &durable {
                 disk.delay_flushes(
                     placed.slots.iter().filter_map(|slot| wanted.get(slot)?.flush_delay).max(),
                 );
             }
             for slot in &placed.slots {
+                let mut impairment = wanted.get(slot).copied().unwrap_or_default();
+                if let Some(disk) = &durable {
+                    impairment = disk.fail_once(impairment);
+                }
                 if wanted.contains_key(slot) || self.filters.contains_key(slot) {
                     let bus = placed.disk.bus;
                     let new =
                         || Filters::of(slots::drive_id(bus, *slot), slots::node_name(placed), bus);
                     let filters = self.filters.entry(*slot).or_insert_with(new);
-                    filters.set(machine, wanted.get(slot).copied().unwrap_or_default()).await?;
+                    filters.set(machine, impairment).await?;
                 }
             }
         }

@@ -169,9 +169,10 @@ impl Machine for QemuMachine {
         Box::pin(self.ask("balloon", json!({ "value": left_kib << 10 })))
     }
 
-    fn set_disk(&self, disk: DiskImpairment) -> MachineFuture<'_, ()> {
+    fn set_disk(&self, mut disk: DiskImpairment) -> MachineFuture<'_, ()> {
         if let Some(root) = self.durable_disks().get(ROOT) {
             root.delay_flushes(disk.flush_delay);
+            disk = root.fail_once(disk);
         }
         Box::pin(async move { self.disk.lock().await.set(self, disk).await })
     }

@@ -13,7 +13,9 @@ from .system import RUN_DIR, Failure, native, printable
 
 # Most forks need neither, and imports are slow in an emulated guest.
 if TYPE_CHECKING:
+    from .fault_run import FaultRun
     from .files import Comparison
+    from .marks import MarkCollector
     from .recorder import Recorder
 
 # How long processes that are ending may take to let go of the disk.
@@ -23,7 +25,9 @@ BACKUPS_MAX = 64
 
 class Agent:
     baseline: Baseline
-    recorder: "Recorder"
+    recorder: "Recorder | None" = None
+    fault_run: "FaultRun"
+    marks: "MarkCollector"
     comparison: "Comparison"
 
     def __init__(self, disk: Disk, options: str) -> None:
@@ -36,10 +40,10 @@ class Agent:
     def claim_mount_point(self) -> None:
         self.disk.require_unused_mount_point()
 
-    def format(self, user: str, adopt: bool) -> "dict[str, object]":
+    def format(self, user: str, adopt: bool, will_fill: bool) -> "dict[str, object]":
         from . import ext4
 
-        self.disk.format(self.options, user, adopt)
+        self.disk.format(self.options, user, adopt, will_fill)
         if self.disk.file_system != "ext4":
             return {}
         layout = {"journal": ext4.journal(self.disk), "metadata": ext4.fixed_metadata(self.disk)}
@@ -52,29 +56,50 @@ class Agent:
         from .recorder import Recorder
 
         self.recorder = Recorder(self.disk, options, early_writeback)
+        self.marks = self.recorder.marks
 
     def open_output(self) -> "dict[str, object]":
-        return self.recorder.marks.open_output()
+        return self.marks.open_output()
 
     def close_output(self, number: int) -> str:
-        return self.recorder.marks.outputs[number].finish()
+        return self.marks.outputs[number].finish()
 
     def acknowledge_marks(self) -> None:
-        self.recorder.marks.acknowledge()
+        self.marks.acknowledge()
 
     def note_mark(self) -> None:
         channel.send("host_mark", None)
-        self.recorder.send_changes()
+        if self.recorder:
+            self.recorder.send_changes()
 
     def end_workload(self, allowed_outside: "list[str]") -> "dict[str, object]":
+        assert self.recorder
         return self.recorder.finish([native(path) for path in allowed_outside])
+
+    def begin_fault_run(self, free_bytes: "int | None", measures_space: bool) -> None:
+        from .fault_run import FaultRun
+
+        self.fault_run = FaultRun(self.disk, self.options, free_bytes)
+        self.marks = self.fault_run.marks
+        if measures_space:
+            self.fault_run.watch_free_space()
+
+    def close_marks(self) -> None:
+        self.marks.stop_listening()
+
+    def end_fault_run(self, marks: str) -> "dict[str, object]":
+        self.write_marks(marks)
+        return self.fault_run.finish()
 
     def take_baseline(self, back_up: "list[str]") -> None:
         self.baseline = Baseline([native(path) for path in back_up])
 
-    def mount(self, marks: str) -> None:
+    def write_marks(self, marks: str) -> None:
         with open(RUN_DIR + "/marks", "wb") as file:
             file.write(marks.encode())
+
+    def mount(self, marks: str) -> None:
+        self.write_marks(marks)
         self.disk.mount(self.options)
 
     def clean_up(self) -> "dict[str, object] | None":

@@ -76,9 +76,11 @@ class Disk:
         if users:
             raise Failure("it is in use by " + ", ".join(users))
 
-    def format(self, options: str, user: str, adopt: bool) -> None:
+    def format(self, options: str, user: str, adopt: bool, will_fill: bool) -> None:
         """Makes and mounts the file system. With `adopt`, it takes over the files, owner and mode of the directory."""
-        run("mkfs." + self.file_system, *MKFS_OPTIONS[self.file_system], self.device)
+        # With blocks reserved for root, the disk would be full at different times for different users.
+        no_reserve = ["-m", "0"] if will_fill and self.file_system == "ext4" else []
+        run("mkfs." + self.file_system, *MKFS_OPTIONS[self.file_system], *no_reserve, self.device)
         os.makedirs(self.mount_point, exist_ok=True)
         is_unclaimed = os.stat(self.mount_point).st_uid == 0 and not os.listdir(self.mount_point)
         if adopt:

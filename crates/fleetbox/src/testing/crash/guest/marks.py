@@ -123,6 +123,11 @@ class MarkCollector:
                 # The caller was killed.
                 continue
 
+    def stop_listening(self) -> None:
+        """Sends the last marks. A workload that hangs is still running, and its later marks must not reach the host."""
+        self.take_calls([])
+        self.on_marks = lambda marks, is_awaited: None
+
     def close(self) -> None:
         self.take_calls([])
         run("rm", "-rf", REPLIES, *self.installed, check=False)

@@ -97,17 +97,23 @@ def process_name(pid: str) -> str:
 
 
 def users_of(directory: str) -> "list[str]":
-    """Names the processes that have something open below the directory."""
+    return [f"{process_name(pid)} (pid {pid})" for pid in user_ids_of(directory)[:5]]
+
+
+def user_ids_of(directory: str) -> "list[str]":
+    """The processes that have something open below the directory."""
     users = []
     for pid in sorted(process_ids(), key=int):
         try:
+            # Most processes are kernel threads, for which this fails at once.
+            os.readlink(f"/proc/{pid}/exe")
             links = ["cwd", "exe"] + ["fd/" + fd for fd in os.listdir(f"/proc/{pid}/fd")]
             has_open = any(is_within(link_target(f"/proc/{pid}/{link}"), directory) for link in links)
             if has_open or f" {directory}/" in read(f"/proc/{pid}/maps"):
-                users.append(f"{process_name(pid)} (pid {pid})")
+                users.append(pid)
         except OSError:
             continue
-    return users[:5]
+    return users
 
 
 def link_target(link: str) -> str:

@@ -13,6 +13,7 @@ use std::time::Duration;
 use tokio::net::UnixListener;
 use tokio::task::AbortHandle;
 
+use super::countdown::SingleFaults;
 use super::device::BlockDevice;
 use super::protocol;
 use crate::base::absent::absent_is_none;
@@ -39,6 +40,7 @@ struct SharedDisk {
     connection: Mutex<Option<UnixStream>>,
     impairment: Mutex<DiskImpairment>,
     impaired: Condvar,
+    single: Mutex<SingleFaults>,
 }
 
 impl GuestDisk {
@@ -56,6 +58,7 @@ impl GuestDisk {
             connection: Mutex::default(),
             impairment: Mutex::default(),
             impaired: Condvar::new(),
+            single: Mutex::default(),
         });
         let (served, vm) = (shared.clone(), plan.vm.clone());
         let listening = task::spawn(async move {
@@ -72,6 +75,7 @@ impl GuestDisk {
 
     pub(in crate::holder::backend) fn impair(&self, impairment: DiskImpairment) {
         *unpoisoned(&self.shared.impairment) = impairment;
+        unpoisoned(&self.shared.single).set(&impairment);
         self.shared.impaired.notify_all();
     }
 
@@ -181,6 +185,9 @@ impl BlockDevice for &SharedDisk {
 
     fn write(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.admit(bytes.len(), |disk| disk.write_errors)?;
+        if unpoisoned(&self.single).write.fails_next() {
+            return Err(io::Error::other("the write is made to fail"));
+        }
         self.with_chain(|chain| chain.write_at(bytes, offset))
     }
 

@@ -141,6 +141,10 @@ async fn requests_fail_as_asked() {
         assert_eq!(client_does(&disk, &["read 0 4k"]).await, !read_errors);
         assert_eq!(client_does(&disk, &["write 0 4k"]).await, !write_errors);
     }
+    disk.impair(DiskImpairment { fail_write: Some(2), ..DiskImpairment::default() });
+    for passes in [true, false, true] {
+        assert_eq!(client_does(&disk, &["write 0 4k"]).await, passes);
+    }
 }
 
 #[test]
