@@ -18,6 +18,7 @@ check_sources() {
     step 'format and scripts'
     cargo fmt --all --check
     cargo fmt --manifest-path fuzz/Cargo.toml --check
+    cargo fmt --manifest-path examples/storage-survey/Cargo.toml --check
     # It has a lock file of its own, which must match the library's dependencies.
     cargo metadata --locked --format-version 1 --manifest-path fuzz/Cargo.toml >/dev/null
     if [ ! -e .git ]; then

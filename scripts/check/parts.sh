@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # The parts of ./check, which its header describes.
 
-PARTS=(containers hardened macos slow switch crash hosts host-setups host-guests crash-cases lost-writes tutorials recipes languages from-go ubuntu long releases serve container likenesses qemus vz vz-modes macs arm nested machines campaign fuzz fresh)
+PARTS=(containers hardened macos slow switch crash hosts host-setups host-guests crash-cases crash-modes survey lost-writes tutorials recipes languages from-go ubuntu long releases serve container likenesses qemus vz vz-modes macs arm nested machines campaign fuzz fresh)
 
 part_slow() {
     get_test_images
@@ -33,11 +33,45 @@ part_crash-cases() {
     libtest crash-cases scripts/crash-cases "$fleetbox" g h i
 }
 
+# Debian 11's Redis, with the libraries that debian-12-stores lacks.
+get_old_redis() {
+    local root=$tools/redis-6.0.root
+    [ ! -d "$tools/redis-6.0" ] || return 0
+    rm -rf "$root"
+    mmdebstrap --quiet --mode=chrootless --variant=extract --include=redis-tools bullseye "$root" http://deb.debian.org/debian
+    mkdir "$root/picked"
+    cp "$root"/usr/lib/*/lib{ssl.so.1.1,crypto.so.1.1,lua5.1*.so.0} "$root/picked"
+    # The program behaves according to its name.
+    cp "$root/usr/bin/redis-check-rdb" "$root/picked/redis-server"
+    mv "$root/picked" "$tools/redis-6.0"
+    rm -rf "$root"
+}
+
+FAILED_FSYNC='package(lost-writes) & test(a_failed_fsync)'
+
+part_crash-modes() {
+    get_small_image
+    get_stores_image
+    get_old_redis
+    step 'I/O errors, crashes during recovery, and several findings'
+    attempt libtest crash-mode-cases scripts/crash-cases "$fleetbox" j k l
+    step "single faults, replays, and Redis's failed fsync"
+    REDIS_6_0=$tools/redis-6.0 FLEETBOX_REQUIRE=qemu \
+        nextest crash-modes "test(/^crash_modes::/) | ($FAILED_FSYNC)" --run-ignored all
+}
+
+part_survey() {
+    local survey=examples/storage-survey
+    step 'the programs of the storage survey'
+    cargo clippy --quiet --locked --manifest-path $survey/Cargo.toml --target-dir target/storage-survey -- -D warnings
+    for library in redb duckdb leveldb lmdb rocksdb sqlite; do $survey/build $library; done
+}
+
 part_lost-writes() {
     get_test_images
     get_stores_image
     build_image debian-13-redis debian-13 --include redis-server
-    local tests="(package(lost-writes) | test(/^crash::/)) - $CRASH"
+    local tests="(package(lost-writes) | test(/^crash::/)) - $CRASH - ($FAILED_FSYNC)"
     local -x ETCD_3_4_16=$tools/etcd-3.4.16/bin/etcd
     if [ ! -x "$ETCD_3_4_16" ] && ! micromamba create -q -y -p "$tools/etcd-3.4.16" -c conda-forge etcd=3.4.16; then
         left_out 'etcd 3.4.16' 'micromamba cannot install it'

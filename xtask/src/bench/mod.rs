@@ -92,6 +92,8 @@ const FIGURES: &[(&str, &str, Measure)] = &[
         "the cost of recording, and the memory and replays of a crash test",
         crash::costs,
     ),
+    ("crash-fault-time", "a run with an I/O error, against a plain one", crash::faults::time),
+    ("crash-fault-memory", "the memory of 200 runs with I/O errors", crash::faults::memory),
     ("warm-command", "a command over the warm connection, against ssh", ssh::warm_command),
     ("copy-to-guest", "200 MB into the guest, against scp", ssh::copy_to_guest),
     ("copy-from-guest", "200 MB out of the guest, against scp", ssh::copy_from_guest),

@@ -20,6 +20,7 @@ mod combined;
 mod conformance;
 mod containers;
 mod crash;
+mod crash_modes;
 mod derived;
 #[cfg(target_os = "linux")]
 mod device_servers;

@@ -1,7 +1,8 @@
 //! Redis 7.0 answers `ACL SAVE` without any fsync (<https://github.com/redis/redis/pull/10924>). With `appendfsync everysec`
-//! it loses the last second, as its manual says.
+//! it loses the last second, as its manual says. With `appendfsync always`, Redis 6.0 ignores an fsync that fails, which
+//! Rebello et al. found with CuttleFS (<https://github.com/redis/redis/issues/8111>).
 
-use fleetbox::testing::{CrashReport, CrashTest};
+use fleetbox::testing::{CrashModel, CrashReport, CrashTest, IoFault};
 use fleetbox::{Result, Vm};
 
 use crate::{found, passed};
@@ -25,14 +26,19 @@ async fn saves_users(vm: &Vm) -> Result<CrashReport> {
     CrashTest::new().run_shell(vm, "touch users.acl", &workload, &check).await
 }
 
-async fn sets_keys(vm: &Vm, policy: &str) -> Result<CrashReport> {
+async fn sets_keys(vm: &Vm, test: CrashTest, policy: &str) -> Result<CrashReport> {
     let [setup, workload, check] = [
         "",
         r#"for key in a b c d; do [ "$(cli set $key 1)" = OK ]; mark $key; done"#,
         "keys=$(cli keys '*'); while read -r key; do echo $keys | grep -w $key; done",
     ]
     .map(|script| with_server(&format!("--appendonly yes --appendfsync {policy}"), script));
-    CrashTest::new().run_shell(vm, &setup, &workload, &check).await
+    test.run_shell(vm, &setup, &workload, &check).await
+}
+
+async fn sets_keys_while_writes_fail(vm: &Vm) -> Result<CrashReport> {
+    let test = CrashTest::new().models([CrashModel::Lazy]).subsets(0).io_errors([IoFault::Write]);
+    sets_keys(vm, test, "always").await
 }
 
 #[fleetbox::test(image = "debian-12-stores", disk_slots = 1)]
@@ -52,13 +58,37 @@ async fn version_8_0_keeps_them(vm: Vm) -> Result<()> {
 #[fleetbox::test(image = "debian-12-stores", disk_slots = 1)]
 #[ignore = "needs its image"]
 async fn appendfsync_everysec_loses_keys(vm: Vm) -> Result<()> {
-    assert!(!found(sets_keys(&vm, "everysec").await?).lost_marks.is_empty());
+    assert!(!found(sets_keys(&vm, CrashTest::new(), "everysec").await?).lost_marks.is_empty());
     Ok(())
 }
 
 #[fleetbox::test(image = "debian-12-stores", disk_slots = 1)]
 #[ignore = "needs its image"]
 async fn appendfsync_always_keeps_them(vm: Vm) -> Result<()> {
-    passed(sets_keys(&vm, "always").await?);
+    passed(sets_keys(&vm, CrashTest::new(), "always").await?);
+    Ok(())
+}
+
+#[fleetbox::test(image = "debian-12-stores", disk_slots = 1, lean)]
+#[ignore = "needs its image, and that version"]
+async fn version_6_0_ignores_a_failed_fsync(vm: Vm) -> Result<()> {
+    let files = std::env::var("REDIS_6_0")
+        .expect("REDIS_6_0 must name a directory with that version and its libraries");
+    vm.copy_to_exact(files, "/var/tmp/old").await?;
+    vm.ssh("cd /var/tmp/old && sudo cp lib* /usr/lib && sudo install redis-server /usr/local/bin")
+        .await?;
+    assert!(vm.ssh("redis-server --version").await?.contains("v=6.0."));
+    let finding = found(sets_keys_while_writes_fail(&vm).await?);
+    assert_eq!(finding.fault.map(|fault| fault.kind), Some(IoFault::Write));
+    assert!(!finding.lost_marks.is_empty());
+    Ok(())
+}
+
+#[fleetbox::test(image = "debian-12-stores", disk_slots = 1, lean)]
+#[ignore = "needs its image"]
+async fn version_7_0_exits_after_a_failed_fsync(vm: Vm) -> Result<()> {
+    let report = sets_keys_while_writes_fail(&vm).await?;
+    assert!(report.faults[0].checked >= 4, "{report}");
+    passed(report);
     Ok(())
 }

@@ -16,7 +16,7 @@ use crate::process;
 const MEMORY: &str = r"below() { cat /proc/$1/smaps_rollup; for child in $(pgrep -P $1); do [ $child = $$ ] || below $child; done; }
 below $0 2>/dev/null | awk '/^Pss:/ { all += $2 } END { print all }'";
 
-fn memory_mib() -> Outcome<f64> {
+pub(super) fn memory_mib() -> Outcome<f64> {
     let kib =
         process::run(process::command("sh").args(["-c", MEMORY, &std::process::id().to_string()]))?;
     Ok(String::from_utf8_lossy(&kib.stdout)

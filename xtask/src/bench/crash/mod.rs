@@ -1,6 +1,7 @@
 //! Owns measuring crash tests through the command, in the small image of `./check`: what they find, and how fast.
 
 mod costs;
+pub(super) mod faults;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
