@@ -3,6 +3,7 @@
 # Verdict: finding
 # Expect: the check fails if write 1 fails, and the power is cut
 # Expect: lost a
+# Expect: failed before any mark
 # shellcheck disable=SC2016
 exec "${FLEETBOX:-fleetbox}" crash test --models lazy --subsets 0 --io-errors write \
   --setup 'echo first > log' \

@@ -97,10 +97,6 @@ impl RecordingNote {
     pub(crate) fn text(&self) -> String {
         format!("{NOTE_PREFIX}{}", serde_json::json!(self))
     }
-
-    pub(crate) fn is_failed_request(&self) -> bool {
-        matches!(self, Self::FailedWrite { .. } | Self::FailedFlush)
-    }
 }
 
 impl From<RecordingNote> for DiskEvent {
@@ -212,6 +208,10 @@ impl DiskEvent {
     pub(crate) fn note(&self) -> Option<RecordingNote> {
         let Self::Mark(text) = self else { return None };
         json::from_slice(text.strip_prefix(NOTE_PREFIX)?.as_bytes()).ok()
+    }
+
+    pub(crate) fn is_failed_request(&self) -> bool {
+        matches!(self.note(), Some(RecordingNote::FailedWrite { .. } | RecordingNote::FailedFlush))
     }
 
     pub(crate) fn is_write(&self) -> bool {

@@ -125,13 +125,24 @@ pub(super) async fn explain(
     if fault.is_some() {
         // The usual explanations compare with a disk that has every write, and this run has no such disk.
         let file = failed_offset.and_then(|offset| owners.get(&offset));
-        finding.causes =
-            file.map(|file| format!("the failed write belongs to {file:?}")).into_iter().collect();
+        finding.causes = describe_failed_request(&run.events, file).into_iter().collect();
         finding.files.clear();
         finding.files_note = None;
         finding.lost_blocks.clear();
     }
     Ok(ExplainedFinding { finding, owners })
+}
+
+/// Where the fault struck, since a request's number means little to the workload's author.
+fn describe_failed_request(events: &[DiskEvent], file: Option<&String>) -> Option<String> {
+    let index = events.iter().position(DiskEvent::is_failed_request)?;
+    let last_mark = events[..index].iter().rev().find_map(DiskEvent::mark);
+    let moment = last_mark
+        .map_or_else(|| "before any mark".to_owned(), |mark| format!("after the mark {mark:?}"));
+    Some(match file {
+        Some(file) => format!("a write to {file:?} failed {moment}"),
+        None => format!("the request failed {moment}"),
+    })
 }
 
 struct FileInspector<'a> {

@@ -15,7 +15,7 @@ use crate::api::health::Finding;
 use crate::api::health::check::{HealthCheck, health_report};
 use crate::api::vm::Vm;
 use crate::base::error::{ErrorKind, Result};
-use crate::model::crash::{CrashModel, InjectedFault, IoFault, RecordingNote};
+use crate::model::crash::{CrashModel, DiskEvent, InjectedFault, IoFault, RecordingNote};
 use crate::testing::trial::{failure_of, overdue};
 
 /// Gives the agent time to see the space that a file takes while it is synced.
@@ -99,10 +99,7 @@ impl FaultRunner<'_, '_, '_> {
             let message = health_report(&findings).trim_start().to_owned();
             cached_failure = Some(CheckFailure { kind: CrashFailure::Health, message });
         }
-        let has_failed_request = run
-            .events
-            .iter()
-            .any(|event| event.note().is_some_and(|note| note.is_failed_request()));
+        let has_failed_request = run.events.iter().any(DiskEvent::is_failed_request);
         Ok(FaultRun {
             run: Some(run),
             end,

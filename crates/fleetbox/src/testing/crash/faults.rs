@@ -212,8 +212,7 @@ fn flushed_only(events: &[DiskEvent], point: usize) -> CrashState {
 
 /// After the first mark that follows the fault, because a later flush may repair the loss, and at the end.
 fn cut_points(events: &[DiskEvent]) -> Vec<usize> {
-    let is_failure = |event: &DiskEvent| event.note().is_some_and(|note| note.is_failed_request());
-    let fault = events.iter().position(is_failure).unwrap_or(events.len());
+    let fault = events.iter().position(DiskEvent::is_failed_request).unwrap_or(events.len());
     let after_mark =
         (fault..events.len()).find(|index| events[*index].mark().is_some()).map(|index| index + 1);
     after_mark.filter(|point| *point < events.len()).into_iter().chain([events.len()]).collect()
@@ -247,9 +246,11 @@ fn candidates(kinds: &[IoFault], control: &FaultRun, layout: &DiskLayout) -> Vec
     ];
     let mut ranked = Vec::new();
     for (kind, is_last, numbers) in series.into_iter().filter(|(kind, ..)| kinds.contains(kind)) {
-        for (index, number) in numbers.into_iter().enumerate() {
-            // Reversed bits visit eight faults as 0, 4, 2, 6, 1, 5, 3, 7.
-            ranked.push(((is_last, index.reverse_bits()), InjectedFault::new(kind, number)));
+        let mut spread: Vec<_> = numbers.into_iter().enumerate().collect();
+        // Reversed bits visit eight faults as 0, 4, 2, 6, 1, 5, 3, 7.
+        spread.order_by_key(|(index, _)| index.reverse_bits());
+        for (turn, (_, number)) in spread.into_iter().enumerate() {
+            ranked.push(((is_last, turn), InjectedFault::new(kind, number)));
         }
     }
     ranked.order_by_key(|(rank, _)| *rank);
@@ -313,7 +314,7 @@ mod tests {
             is_reached: false,
             is_read_only: false,
             cached_failure: None,
-            used_bytes: 5000,
+            used_bytes: 13_000,
             took: Duration::ZERO,
         };
         let layout =
@@ -328,7 +329,7 @@ mod tests {
         };
         assert_eq!(
             order(&IoFault::ALL),
-            "write 1, flush 1, full 0, write 3, flush 2, full 4096, write 2, write 4"
+            "write 1, flush 1, full 0, write 3, flush 2, full 8192, full 4096, full 12288, write 2, write 4"
         );
         assert_eq!(order(&[IoFault::Flush]), "flush 1, flush 2");
     }

@@ -228,7 +228,6 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
                 return Ok(());
             };
             self.begun_states.update(|count| count + 1);
-            let number = self.begun_states.get();
             self.statuses.borrow_mut()[index] = CaseStatus::Running;
             let in_used_fork = fork.is_used;
             let input = self.input(index);
@@ -242,6 +241,7 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
             } else {
                 self.statuses.borrow_mut()[index] = CaseStatus::Passed;
             }
+            let number = self.begun_states.get();
             self.test.progress.count(&format!("checked {number} of {} states", self.cases.len()));
         }
     }
