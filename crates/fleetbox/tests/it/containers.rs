@@ -32,7 +32,7 @@ fn failure_of(name: &str, run: impl FnOnce(Test) + std::panic::UnwindSafe) -> (S
     let name = crate::unique(name);
     let panic = std::panic::catch_unwind(|| run(Test::new(&name))).expect_err("the test passed");
     let bundles = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).with_file_name("fleetbox");
-    let script = r#"find "$0" -path "*$1*" -type f -exec tail -v -n +1 {} + -delete"#;
+    let script = r#"find "$0" -path "*$1*" -type f -exec tail -v -n +1 {} ';' -delete"#;
     #[expect(clippy::disallowed_methods, reason = "find reads the whole bundle")]
     let files =
         std::process::Command::new("sh").args(["-c", script]).arg(bundles).arg(name).output();
@@ -134,7 +134,8 @@ fn compose_keys_take_effect_and_a_secret_stays_off_the_failure_page() {
             proxy.container().exec("ip address add 127.9.9.9 dev lo").await?;
             // The two share no network, although their VMs do.
             let address = db.address();
-            proxy.ssh(&format!("bash -c ': </dev/tcp/{address}/80'")).await?;
+            proxy.ssh(&format!("bash -c ': </dev/tcp/{address}/22'")).await?;
+            proxy.container().exec(&format!("! timeout 10 nc {address} 22 | grep SSH")).await?;
             proxy.container().exec(&format!("! timeout 10 wget -qO- http://{address}/")).await?;
             db.container().exec("! touch /site/new").await?;
             let secret = db.container().exec("cat /run/secrets/password").await?;

@@ -7,8 +7,9 @@
 //!
 //! So a changed variable or command starts the containers again, but does not load their images again.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
 use futures_util::future::BoxFuture;
@@ -25,6 +26,7 @@ use crate::api::vm::builder::VmBuilder;
 use crate::api::vm::{self, Vm};
 use crate::base::erased::join::{join_all, try_join_all};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::mutex::unpoisoned;
 use crate::base::progress::{Progress, ProgressSink};
 use crate::engine::Engine;
 use crate::model::machine::Capability;
@@ -50,7 +52,7 @@ pub(crate) fn start<'a>(
 ) -> BoxFuture<'a, Result<Vec<Vm>>> {
     Box::pin(async move {
         let containers = resolve(members, matches!(group, StartGroup::Cluster { .. })).await?;
-        let quiet: Vec<_> = members.iter().map(without_ready_event).collect();
+        let quiet: Vec<_> = members.iter().map(without_repeats).collect();
         let launch = ContainerLaunch { engine, group, members: &quiet, containers: &containers };
         let vms = match launch.run().await {
             // The snapshot was damaged, or another version has just replaced it.
@@ -84,13 +86,14 @@ fn describe(containers: &[Option<ResolvedContainer>], identity: &mut SetupIdenti
     Ok(())
 }
 
-/// A VM answers over SSH several times on the way, but is only ready with its container.
-fn without_ready_event(member: &VmBuilder) -> VmBuilder {
+/// Several VMs start on the way to one with a running container. The caller hears each note once, and no early `Ready`.
+fn without_repeats(member: &VmBuilder) -> VmBuilder {
     let progress = member.progress.clone();
-    member.clone().on_progress(move |event| {
-        if !matches!(event, Progress::Ready) {
-            progress.send(event);
-        }
+    let notes = Mutex::new(BTreeSet::new());
+    member.clone().on_progress(move |event| match &event {
+        Progress::Ready => {}
+        Progress::Note(note) if !unpoisoned(&notes).insert(note.clone()) => {}
+        _ => progress.send(event),
     })
 }
 

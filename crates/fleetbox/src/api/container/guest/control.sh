@@ -47,7 +47,7 @@ run() {
 terminate() {
     [ -n "${MAINPID:-}" ] || return 0
     touch $RUN/stopping
-    pod stop --ignore main >/dev/null
+    pod --log-level error stop --ignore main >/dev/null
 }
 
 # The kernel log reaches the console, so the host learns of the exit even if a power cut follows.
