@@ -92,18 +92,18 @@ impl ImageArchive {
     ) -> io::Result<Box<dyn Read + 'a>> {
         let slice = self.layers[index];
         let stored = SliceReader { file: &self.file, left: slice, on_read };
-        Compression::at(&self.file, slice.offset)?.decoder(stored)
+        TarCompression::at(&self.file, slice.offset)?.decoder(stored)
     }
 }
 
 #[derive(PartialEq)]
-enum Compression {
+enum TarCompression {
     None,
     Gzip,
     Zstd,
 }
 
-impl Compression {
+impl TarCompression {
     fn at(file: &File, offset: u64) -> io::Result<Self> {
         let mut magic = [0; 4];
         let count = file.read_at(&mut magic, offset)?;
@@ -127,8 +127,8 @@ impl Compression {
 /// `docker save | gzip` compresses the whole archive, whose members can then only be found in a decompressed copy.
 fn uncompressed(mut file: File, cancel: &Cancel) -> Result<File> {
     file.rewind()?;
-    let compression = Compression::at(&file, 0)?;
-    if compression == Compression::None {
+    let compression = TarCompression::at(&file, 0)?;
+    if compression == TarCompression::None {
         return Ok(file);
     }
     let mut decoder = compression.decoder(file)?.take(UNPACKED_BYTES_MAX);

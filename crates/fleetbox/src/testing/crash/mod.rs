@@ -43,6 +43,7 @@ mod search;
 mod shell;
 mod states;
 mod text;
+mod validate;
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -57,15 +58,10 @@ pub use self::report::{
     RecoveryCoverage, UnrepeatedFailure,
 };
 use super::trial::ProgressReporter;
-use crate::api::health::check::AllowedHealth;
 use crate::api::vm::Vm;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::words::{Worded, words};
-use crate::model::crash::{
-    CrashModel, CrashState, FindingRecord, IoFault, check_mount_point, recording_bytes,
-};
-use crate::model::disk::Disk;
-use crate::model::impairment::DiskImpairment;
+use crate::model::crash::{CrashModel, CrashState, FindingRecord, IoFault};
 
 /// The name of the extra disk.
 const DISK: &str = "crash-test";
@@ -373,7 +369,8 @@ impl CrashTest {
     /// than the marks promise. As a control, it is also run on a disk that it should reject, so even a passing test may
     /// print its panic message.
     ///
-    /// If `FLEETBOX_REPLAY` is set to the name of a finding, only the check runs, and only on that state.
+    /// If `FLEETBOX_REPLAY` is set to the name of a finding, only the check runs, and only on that state. For a finding
+    /// that needs the page cache, the workload also runs again, with the same fault.
     ///
     /// # Errors
     /// A finding is returned in the report, not as an error.
@@ -448,71 +445,6 @@ impl CrashTest {
             async |vm, marks| shell::check(vm, &mount_point, check, marks).await,
         )
         .await
-    }
-
-    /// Validates the settings without running the test. [`CrashTest::run_all`] does this automatically.
-    ///
-    /// # Errors
-    /// Returns [`ErrorKind::InvalidSpec`] if a setting is invalid.
-    pub fn validate(&self) -> Result<()> {
-        for (what, count, allowed) in
-            [("subsets", self.subsets, 0..=SUBSETS_MAX), ("forks", self.forks, 1..=FORKS_MAX)]
-        {
-            if !allowed.contains(&count) {
-                return Err(Error::refused(
-                    format!("a crash test cannot have {count} {what}"),
-                    format!("use a value from {} to {}", allowed.start(), allowed.end()),
-                ));
-            }
-        }
-        if self.states_max == 0 || self.time_max.is_zero() {
-            return Err(Error::refused(
-                "a budget of zero would check no crash state",
-                "raise the budget",
-            ));
-        }
-        self.validate_models()?;
-        self.validate_modes()?;
-        if let Some(path) = &self.mount_point {
-            check_mount_point(path)?;
-        }
-        if let Some(path) =
-            self.allowed_outside.iter().find(|path| !path.starts_with('/') || path.contains('\0'))
-        {
-            return Err(Error::refused(
-                format!("cannot allow writes to {path:?}"),
-                "use an absolute path in the guest",
-            ));
-        }
-        if self.flush_delay.is_some() {
-            crate::api::vm::disk::check(&DiskImpairment {
-                flush_delay: self.flush_delay,
-                ..DiskImpairment::default()
-            })?;
-        }
-        recording_bytes(self.limit_mib)?;
-        crate::model::disk::check(&[Disk::blank(DISK, &self.size)])?;
-        AllowedHealth::new(&self.allowed).map(drop)
-    }
-
-    fn validate_models(&self) -> Result<()> {
-        let models = self.chosen_models();
-        if models.is_empty() {
-            return Err(Error::refused("the crash test has no model", "choose at least one"));
-        }
-        if self.runs_once && models.len() > 1 {
-            return Err(Error::refused(
-                "`CrashTest::run` can record only one model",
-                "use `CrashTest::run_all`",
-            ));
-        }
-        if models.contains(&CrashModel::Portable) && self.file_system != FileSystem::Ext4 {
-            return Err(Error::refused(
-                format!("the portable model does not work on {}", self.file_system),
-                "use ext4; this model works by turning off ext4's safeguards",
-            ));
-        }
-        Ok(())
     }
 
     fn chosen_models(&self) -> Vec<CrashModel> {

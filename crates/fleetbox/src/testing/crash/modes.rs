@@ -1,7 +1,6 @@
 //! Owns the settings of a [`CrashTest`] for its optional modes.
 
 use super::CrashTest;
-use crate::base::error::{Error, Result};
 use crate::model::crash::IoFault;
 
 impl CrashTest {
@@ -54,19 +53,5 @@ impl CrashTest {
     pub fn all_findings(mut self, finds_all: bool) -> Self {
         self.finds_all = finds_all;
         self
-    }
-
-    pub(super) fn validate_modes(&self) -> Result<()> {
-        if self.faults_max == 0 || self.recoveries_max == 0 {
-            return Err(Error::refused(
-                "a budget of zero would test no fault or recovery",
-                "raise the budget",
-            ));
-        }
-        if self.runs_once && !self.io_faults.is_empty() {
-            let message = "I/O errors need a workload that can run many times";
-            return Err(Error::refused(message, "use `CrashTest::run_all`"));
-        }
-        Ok(())
     }
 }

@@ -14,8 +14,6 @@ from .system import RUN_DIR, Failure, libc, read, user_ids_of
 BLOCK_BYTES = 4096
 KILL_PATIENCE_S = 20
 SPACE_INTERVAL_S = 0.002
-# Without the kernel's tracing, a disk counts as having filled up if the workload leaves less than this.
-NEARLY_FULL_BYTES = 64 << 10
 
 
 class FaultRun:
@@ -53,11 +51,12 @@ class FaultRun:
         self.is_finished.set()
         self.note_free_space()
         self.kill_users()
-        ran_out_of_space = self.filler is not None and self.filler.remove(self.least_free)
+        used_bytes = self.free_at_start - self.least_free
+        ran_out_of_space = self.filler is not None and self.filler.remove(used_bytes)
         return {
             "is_writable": is_writable(self.disk.mount_point),
             "ran_out_of_space": ran_out_of_space,
-            "used_bytes": self.free_at_start - self.least_free,
+            "used_bytes": used_bytes,
         }
 
     def kill_users(self) -> None:
@@ -80,6 +79,7 @@ class Filler:
     """Takes the disk's space with a file that has no name, so the program cannot see it and a crash leaves nothing of it."""
 
     def __init__(self, directory: str, free_bytes: int) -> None:
+        self.free_bytes = free_bytes
         self.fd = os.open(directory, os.O_TMPFILE | os.O_WRONLY, 0o600)
         size = 0
         step = free_space(directory) // BLOCK_BYTES
@@ -96,9 +96,13 @@ class Filler:
         os.fsync(self.fd)
         self.trace = trace_no_space()
 
-    def remove(self, least_free: int) -> bool:
+    def remove(self, used_bytes: int) -> bool:
         """Returns whether the workload ran out of space."""
-        ran_out = least_free < NEARLY_FULL_BYTES if self.trace is None else "sys_exit" in read(self.trace)
+        if self.trace is None:
+            ran_out = used_bytes >= self.free_bytes
+        else:
+            # A write that fills the last block is only short. If the program gives up then, it never sees ENOSPC.
+            ran_out = "sys_exit" in read(self.trace) or used_bytes >= self.free_bytes > 0
         os.close(self.fd)
         return ran_out
 
