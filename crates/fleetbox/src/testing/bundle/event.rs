@@ -8,6 +8,7 @@ use super::gather::Evidence;
 use crate::base::erased::sort::Sort;
 use crate::base::untrusted::console::harmless;
 use crate::base::untrusted::credentials::without_credentials;
+use crate::base::untrusted::secrets;
 use crate::base::words::words;
 use crate::engine::now;
 use crate::model::timeline::TimelineEvent;
@@ -70,6 +71,15 @@ pub(super) fn all(record: &TestRecord, evidence: &[Evidence]) -> Vec<BundleEvent
         Some(finding(&member.vm, format!("the boot failed: {}", member.boot.as_ref()?.cause?)))
     }));
     events.order_by_key(|event| event.at);
+    // A secret would no longer be recognised once the text is shortened or escaped for JSON.
+    for event in &mut events {
+        for text in [&mut event.text, &mut event.stdout, &mut event.stderr]
+            .into_iter()
+            .chain(&mut event.end)
+        {
+            *text = secrets::redacted(text);
+        }
+    }
     events
 }
 
@@ -138,4 +148,19 @@ fn done(record: &TestRecord) -> Vec<BundleEvent> {
         }
     }
     events
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_secret_that_an_assertion_has_quoted_stays_out_of_the_timeline() {
+        let secret = "event\"secret-4417";
+        secrets::remember(secret.as_bytes());
+        let mut record = TestRecord::new("it::x");
+        record.body_failure = Some((SystemTime::now(), format!("it is {secret:?}")));
+        let timeline = super::super::lines(&all(&record, &[]));
+        assert!(timeline.contains("[secret]") && !timeline.contains("4417"), "{timeline}");
+    }
 }

@@ -91,7 +91,7 @@ pub(crate) async fn write(record: &TestRecord, failure: &str) -> Result<PathBuf>
         page::page(&page::PageContent { record, failure, evidence: &evidence, events: &events });
     for (name, content) in [
         ("failure.txt", harmless(failure.as_bytes())),
-        ("timeline.jsonl", secrets::redacted(&lines(&events))),
+        ("timeline.jsonl", lines(&events)),
         ("REPRODUCE.md", reproduce::text(record, failure, &evidence)),
         (PAGE, page),
     ] {
