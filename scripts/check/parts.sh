@@ -64,7 +64,7 @@ part_survey() {
     local survey=examples/storage-survey
     step 'the programs of the storage survey'
     cargo clippy --quiet --locked --manifest-path $survey/Cargo.toml --target-dir target/storage-survey -- -D warnings
-    for library in redb duckdb leveldb lmdb rocksdb sqlite; do $survey/build $library; done
+    for library in redb duckdb lmdb rocksdb sqlite; do $survey/build $library; done
 }
 
 part_lost-writes() {

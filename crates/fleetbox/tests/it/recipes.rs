@@ -58,6 +58,7 @@ macro_rules! not_run {
 
 not_run! {
     cluster: "its machines install packages from the network",
+    container: "its image comes from a public registry",
     derived: "its image needs packages from the network",
     raft: "its image has a program that only its readers have; examples/etcd-raft is run instead",
     upgrade: "its machine installs packages from the network",
