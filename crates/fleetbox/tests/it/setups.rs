@@ -163,7 +163,7 @@ fn a_setup_runs_once_for_all_processes_and_again_after_a_change() {
     write("input", "one");
     round(0, "");
     write("version", "2");
-    round(1, "because its function changed");
+    round(1, "because its function or container changed");
     write("input", "two");
     write("next", "three");
     round(2, "because an input or fixture changed");
