@@ -20,6 +20,9 @@ class FaultRun:
     def __init__(self, disk: Disk, options: str, free_bytes: "int | None") -> None:
         self.disk = disk
         self.marks = MarkCollector(self.send_marks)
+        # The kernel's periodic writeback would give a slow run more requests than a fast one.
+        with open("/proc/sys/vm/dirty_writeback_centisecs", "w") as interval:
+            interval.write("0")
         disk.mount(options)
         self.filler = None if free_bytes is None else Filler(disk.mount_point, free_bytes)
         self.free_at_start = self.least_free = free_space(disk.mount_point)
