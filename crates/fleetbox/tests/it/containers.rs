@@ -144,7 +144,8 @@ fn compose_keys_take_effect_and_a_secret_stays_off_the_failure_page() {
         outcome.unwrap();
     });
     assert!(message.starts_with("all is well, and the secret is \"sw0rd"), "{message}");
-    assert!(bundle.contains("]: [secret]") && !bundle.contains("sw0rd"));
+    assert_eq!(bundle.lines().find(|line| line.contains("sw0rd")), None);
+    assert!(bundle.contains("]: [secret]"), "the bundle lacks the container's log");
 }
 
 async fn etcdctl(vm: &Vm, words: &str) -> Result<String> {
