@@ -214,6 +214,6 @@ pub(crate) fn remove_half_made(dir: &Path) -> Result<Vec<PathBuf>> {
 }
 
 /// The text of the helper that waits in guests. A golden machine made with another version of it is not used.
-pub(crate) fn waiter_program() -> &'static str {
-    &waiter::PROGRAM
+pub(crate) fn waiter_program() -> String {
+    waiter::common_text()
 }

@@ -22,11 +22,12 @@ const HELPER_PATIENCE: Duration = Duration::from_mins(15);
 const HELPER_SSHD: Duration = Duration::from_secs(10);
 /// How long the helper waits for a restored guest to be idle before it tidies up. Some guests are never idle.
 const HELPER_TIDY: Duration = Duration::from_secs(10);
-/// How long the guest's journal daemon may take to answer earlier callers, and then to restart.
-const HELPER_JOURNAL_ANSWER: Duration = Duration::from_secs(2);
-const HELPER_JOURNAL: Duration = Duration::from_secs(3);
+/// How long the guest's journal daemon may take to answer earlier callers, and then to restart. Logins are frozen only
+/// until it has done so. If a limit runs out first, their `journalctl` fails, so the limits allow for an overloaded host.
+const HELPER_JOURNAL_ANSWER: Duration = Duration::from_secs(10);
+const HELPER_JOURNAL: Duration = Duration::from_secs(30);
 /// The helper. It runs in the Python that cloud-init needs in every guest, and mounts fixtures as a boot does.
-pub(super) static PROGRAM: LazyLock<String> =
+static PROGRAM: LazyLock<String> =
     LazyLock::new(|| [MOUNT_PROGRAM, include_str!("waiter.py")].join("\n\n"));
 /// Enterprise Linux 8 has its Python outside of PATH.
 const START: &str =
@@ -61,11 +62,9 @@ pub(super) async fn start(
     };
     let mac = mac.to_ascii_lowercase();
     let write_through = if holds_back_writes { "True" } else { "False" };
-    let limits = LIMITS.map(|(name, limit)| format!("{name} = {}\n", limit.as_secs())).concat();
     let program = format!(
-        "TOKEN = '{token}'\nMAC = '{mac}'\nWRITE_THROUGH = {write_through}\n{}{limits}{}",
-        upkeep_setting(),
-        *PROGRAM
+        "TOKEN = '{token}'\nMAC = '{mac}'\nWRITE_THROUGH = {write_through}\n{}",
+        common_text()
     );
     let output = Command::new(session.clone(), "sh")
         .args(["-c", START])
@@ -79,6 +78,12 @@ pub(super) async fn start(
     Err(Error::new(ErrorKind::Unsupported, "the guest cannot be prepared for a snapshot")
         .hint("the guest needs Python 3 and sudo, which cloud images include")
         .detail(crate::base::untrusted::console::harmless(&output.stdout)))
+}
+
+/// The helper, with the settings that are the same in every guest.
+pub(super) fn common_text() -> String {
+    let limits = LIMITS.map(|(name, limit)| format!("{name} = {}\n", limit.as_secs())).concat();
+    format!("{}{limits}{}", upkeep_setting(), *PROGRAM)
 }
 
 fn upkeep_setting() -> String {

@@ -31,8 +31,8 @@ menuentry 'new' --id new {
 END
 systemd-run -q --unit stops --remain-after-exit -p 'ExecStop=/bin/sh -c "touch /var/lib/polite; sync"' true
 logger -t boots noted
-# On a starved host, the journald of a new fork restarts for longer than logins are frozen.
-timeout 120 sh -c 'until journalctl --flush && journalctl --sync; do sleep 1; done'"#;
+journalctl --flush
+journalctl --sync"#;
 
 /// What a machine was before its boot.
 struct Before {

@@ -18,6 +18,14 @@ const CLOCK_OFF_MAX_MS: i128 = 50;
 const CLOCK_GOES_ON: Duration = Duration::from_secs(1);
 /// The time limit for a restored guest to finish its work after the restore.
 const SETTLED: Duration = Duration::from_mins(2);
+/// The guest's helper restarts journald. Until the helper has ended, journalctl must always get an answer.
+const ASK_JOURNALD: &str =
+    "while pgrep -f '[p]ython3 -I -S'; do sudo journalctl --sync || exit; done";
+/// Makes journald take as long to start as it does on an overloaded host.
+const SLOW_JOURNALD: &str = r"set -e
+mkdir -p /run/systemd/system/systemd-journald.service.d
+printf '[Service]\nExecStartPre=sleep 6\n' >/run/systemd/system/systemd-journald.service.d/slow.conf
+systemctl daemon-reload";
 
 /// Prints the guest's addresses, IPv4 first.
 const ADDRESSES: &str = "echo $(ip -o addr show scope global | awk '{print $4}')";
@@ -42,9 +50,7 @@ async fn two_of_one_golden_machine_are_two(first: Vm) -> Result<()> {
         {
             assert_ne!(one, other, "{what}");
         }
-        // The guest's helper restarts the journal daemon. Until it has ended, journalctl must always get an answer.
-        let asks = "while pgrep -f '[p]ython3 -I -S'; do sudo journalctl --sync || exit; done";
-        first.ssh(asks).await?;
+        first.ssh(ASK_JOURNALD).await?;
         for vm in [&first, &second] {
             its_clock_is_right(vm).await?;
             is_whole(vm).await?;
@@ -235,6 +241,9 @@ async fn a_reverted_one_is_as_it_was(vm: Vm) -> Result<()> {
     let snapshot = unique("snap");
     vm.ssh("echo before > file && sync").await?;
     let id = vm.ssh("cat /etc/machine-id").await?;
+    if has_guest(&vm).await? {
+        vm.shell(SLOW_JOURNALD).sudo().run().await?;
+    }
     let saved = vm.snapshot(&snapshot).await?;
     for _ in 0..2 {
         vm.ssh("echo after > file && sync").await?;
@@ -244,6 +253,7 @@ async fn a_reverted_one_is_as_it_was(vm: Vm) -> Result<()> {
         assert_eq!(vm.ssh("cat /etc/machine-id").await?, id);
     }
     if has_guest(&vm).await? {
+        vm.ssh(ASK_JOURNALD).await?;
         its_clock_is_right(&vm).await?;
         is_whole(&vm).await?;
     }
