@@ -2,7 +2,7 @@
 # A replacement that stops at the first error. A failed write to the journal makes the file system read-only.
 # Verdict: pass
 # Expect: left the disk read-only
-# Expect: faults:     full 1 of 1
+# Expect: faults:     full
 # shellcheck disable=SC2016
 exec "${FLEETBOX:-fleetbox}" crash test --models lazy --subsets 0 --io-errors \
   --setup 'echo old > f' \

@@ -1,8 +1,8 @@
 #!/bin/sh
 # The workload waits for free space that never comes. It is stopped, and what it acknowledged is still checked.
 # Verdict: warning
-# Expect: 1 of 1 runs did not end by themselves
-# Expect: full 1 of 1, 1 hung
+# Expect: runs did not end by themselves
+# Expect: , 1 hung
 # shellcheck disable=SC2016
 exec "${FLEETBOX:-fleetbox}" crash test --models lazy --subsets 0 --io-errors full \
   --setup 'echo old > f' \

@@ -81,7 +81,7 @@ impl FaultSweep<'_, '_, '_, '_> {
             {
                 let Some(fault) = faults.get(next.get()) else { break };
                 next.update(|index| index + 1);
-                Box::pin(self.try_fault(*fault)).await?;
+                Box::pin(self.try_fault(*fault, control.used_bytes)).await?;
                 test.progress.count(&format!("tried {} of {} faults", next.get(), faults.len()));
             }
             Ok::<_, Error>(())
@@ -118,9 +118,9 @@ impl FaultSweep<'_, '_, '_, '_> {
         self.forget(control.run.as_ref()).await.map(|()| control)
     }
 
-    async fn try_fault(&self, fault: InjectedFault) -> Result<()> {
+    async fn try_fault(&self, fault: InjectedFault, measured_bytes: u64) -> Result<()> {
         let mut first = self.runner.run(Some(fault)).await?;
-        self.count(fault.kind, &first);
+        self.count(fault, &first, measured_bytes);
         let Some(failed) = self.judge(fault, &mut first, false).await? else { return Ok(()) };
         self.forget(Some(&failed.run)).await?;
         if self.groups.count_if_known(&failed.key) {
@@ -172,11 +172,16 @@ impl FaultSweep<'_, '_, '_, '_> {
         self.forget(Some(&run)).await.map(|()| None)
     }
 
-    fn count(&self, kind: IoFault, ran: &FaultRun) {
+    fn count(&self, fault: InjectedFault, ran: &FaultRun, measured_bytes: u64) {
+        let kind = fault.kind;
         let mut report = self.report.borrow_mut();
         let Some(coverage) = report.faults.iter_mut().find(|coverage| coverage.kind == kind) else {
             return;
         };
+        if !ran.is_reached && may_be_enough_space(fault, measured_bytes) {
+            coverage.points -= 1;
+            return;
+        }
         coverage.tried += 1;
         coverage.checked += usize::from(ran.is_reached && ran.run.is_some());
         coverage.unreached += usize::from(!ran.is_reached);
@@ -190,6 +195,12 @@ impl FaultSweep<'_, '_, '_, '_> {
             None => Ok(()),
         }
     }
+}
+
+/// Whether the workload may fit into the space that this fault leaves, although it was measured to need more. While ext4
+/// allocates a delayed write, it counts the blocks as both reserved and used, so the measurement can be twice too high.
+fn may_be_enough_space(fault: InjectedFault, measured_bytes: u64) -> bool {
+    fault.kind == IoFault::Full && fault.number >= measured_bytes / 2
 }
 
 async fn check_cut(
@@ -332,6 +343,15 @@ mod tests {
             "write 1, flush 1, full 0, write 3, flush 2, full 8192, full 4096, full 12288, write 2, write 4"
         );
         assert_eq!(order(&[IoFault::Flush]), "flush 1, flush 2");
+    }
+
+    #[test]
+    fn only_the_upper_half_of_the_measured_space_may_go_unreached() {
+        let is_excused =
+            |kind, number| may_be_enough_space(InjectedFault::new(kind, number), 16_384);
+        assert!(is_excused(IoFault::Full, 8192));
+        assert!(!is_excused(IoFault::Full, 4096));
+        assert!(!is_excused(IoFault::Write, 8192));
     }
 
     #[test]

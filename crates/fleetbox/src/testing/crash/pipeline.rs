@@ -229,6 +229,7 @@ impl CrashPipeline<'_, '_, '_> {
         control: &NegativeControl,
     ) -> Result<()> {
         let test = self.test;
+        test.progress.say("cutting the power again during recoveries");
         let began = Instant::now();
         let mut coverage = RecoveryCoverage::default();
         let mut unusable = None;
