@@ -7,7 +7,11 @@ SLOW='test(/an_ordinary_user_boots|all_that_a_guest_is_given|a_hidden_kernel/)'
 LONG='test(/a_reset_keeps|boots::a_reboot_keeps_all|also_after_a_power_cut|single_faults|a_boot_with_caches|another_cloud|nor_size_of_a_profile/)
     | test(/a_failing_step_fails_the_start|boots::a_stop_is_polite|memory::it_is_that_of_one|outlast_a_stall|^derived::a_machine_is_made_of/)
     | test(/^diagnose::(a_root_that|an_emergency|a_cloud_init|an_image_without|a_missing_shell|a_guest_without|an_sshd)/)
-    | test(/^recipes::(first::all_five|crash::|plan::|setup::|snapshots::|wireguard::)|^user_path::(a_test_is|a_cluster_of)/)'
+    | test(/^recipes::(first::all_five|crash::|plan::|setup::|snapshots::|wireguard::)|^user_path::(a_test_is|a_cluster_of)/)
+    | test(/^conformance::(additions::|lean::(a_tree|its_forks)|fixtures::a_snapshot_has|snapshots::a_formed_cluster)/)
+    | test(/^conformance::clusters::(a_nic_comes|a_network_breaks|a_further_network)/)
+    | test(/^conformance::(machine::(a_balloon|a_clock_jumps|a_paused_one_has)|net_faults::(corruption|bandwidth))/)
+    | test(/^diagnose::a_boot_that_goes_well|^health::a_guest_that_fills|^real::three_machines|paramiko_and_ansible_get_into/)'
 # The example's cases for another image. The part `machines` runs them.
 DEBIAN_13='package(tallyd) & test(debian_13)'
 
