@@ -90,6 +90,10 @@ part_containers() {
     local through=(scripts/with-registry "$tools/containers")
     step 'containers and Compose files'
     FLEETBOX_REQUIRE=qemu attempt nextest containers 'test(/^containers::/)' --run-ignored all
+    step 'containers in pytest'
+    get_python_linters
+    PATH=${fleetbox%/*}:$PATH PYTHONPATH=$PWD/python:$tools/linters attempt "${through[@]}" python3 -m pytest -q \
+        -p fleetbox.plugin -p no:cacheprovider --junit-xml "$results/pytest-containers.xml" python/tests/containers.py
     step "the book's page on containers"
     PATH=${fleetbox%/*}:$PATH libtest containers-page "${through[@]}" \
         scripts/follow-tutorial "$results/containers-page" docs/src/containers.md
