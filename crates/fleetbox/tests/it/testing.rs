@@ -150,6 +150,22 @@ fn a_failure_leaves_all_that_is_known_of_it() {
 }
 
 #[test]
+fn a_failure_leaves_the_logs_of_a_guest_that_was_started_again() {
+    failure(|| {
+        test("started_again").vms(2).run(async |nodes: Cluster| -> Result<(), String> {
+            let first = &nodes.vms()[0];
+            first.power_cut().await.unwrap();
+            let again = Cluster::builder(nodes.name()).size(2);
+            let again = again.every(|vm| vm.backend(Backend::Fake)).start().await.unwrap();
+            again.vms()[0].ssh("true").await.unwrap();
+            Err("on purpose".to_owned())
+        })
+    });
+    let member = bundle("started_again").join("node-1");
+    assert!(member.join("journal.txt").exists(), "{}", read(&member.join("guest.missing")));
+}
+
+#[test]
 fn a_guest_that_reads_how_it_is_asked_names_no_file_of_the_host() {
     let victim = tempfile::tempdir().unwrap();
     // The guest's answer to the host has several parts. The word that separates them is the last argument of the shell

@@ -125,8 +125,8 @@ pub(super) async fn read(
             }
             // This handle was closed, and another one has started the VM again.
             Err(e) if e.kind() == ErrorKind::NotRunning => {
-                if let Some(record) = vm.engine().record(vm.id()).await? {
-                    command = log_command(&Vm::found(vm.engine(), record)?, since);
+                if let Some(reopened) = vm.reopened().await? {
+                    command = log_command(&reopened, since);
                 }
             }
             Err(e) => log::debug!("cannot read the guest's log yet: {}", e.report()),

@@ -130,6 +130,12 @@ impl Vm {
         Ok(Self::new(engine, found, session, None, BackendChoice::default()))
     }
 
+    /// A new handle to the VM, if it still exists. A handle stays closed even if another one starts its VM again.
+    pub(crate) async fn reopened(&self) -> Result<Option<Self>> {
+        let record = self.engine().record(self.id()).await?;
+        record.map(|record| Self::found(self.engine(), record)).transpose()
+    }
+
     pub(super) async fn launched(
         engine: &Engine,
         mut launched: Launched,

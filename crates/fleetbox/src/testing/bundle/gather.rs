@@ -10,7 +10,7 @@ use crate::api::vm::boot_units;
 use crate::api::vm::info::State;
 use crate::base::erased::sort::Sort;
 use crate::base::erased::task::TaskSet;
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::outcome::boot::BootReport;
 use crate::base::timings::Timings;
 use crate::base::untrusted::console::harmless;
@@ -136,7 +136,7 @@ async fn of(vm: &Vm, dead: bool) -> Evidence {
         Err(e) => (format!("unknown: {}", e.report()), false),
     };
     let boot = if boot {
-        match ask(vm).await {
+        match ask_running(vm).await {
             Ok(told) => files.extend(told),
             Err(e) => files.push((GUEST.missing(), e.report().into())),
         }
@@ -167,6 +167,16 @@ fn noted(name: FileName, content: Result<Vec<u8>>) -> (FileName, GuestText) {
     match content {
         Ok(content) => (name, content.into()),
         Err(e) => (name.missing(), e.report().into()),
+    }
+}
+
+/// Also asks a guest that the test has stopped, and then started through another handle.
+async fn ask_running(vm: &Vm) -> Result<Vec<(FileName, GuestText)>> {
+    match Box::pin(ask(vm)).await {
+        Err(e) if e.kind() == ErrorKind::NotRunning => {
+            Box::pin(ask(&vm.reopened().await?.ok_or(e)?)).await
+        }
+        answer => answer,
     }
 }
 
