@@ -1,6 +1,8 @@
 //! Owns the library's tests of single disk faults and of a crash test's optional modes, in real guests. The part
 //! `crash-modes` runs them, beside the command's cases.
 
+use std::cell::RefCell;
+
 use fleetbox::testing::{CrashModel, CrashOutcome, CrashReplay, CrashTest, IoFault};
 use fleetbox::{Disk, ErrorKind, Result, Snapshot, Vm};
 
@@ -68,6 +70,33 @@ async fn a_workload_may_panic_after_an_io_error(vm: Vm) -> Result<()> {
     let report = report.await?;
     report.assert_passed();
     assert_eq!((report.faults[0].points, report.faults[0].checked), (1, 1), "{report}");
+    Ok(())
+}
+
+/// If the spare did not answer, runs would only get slower, which no other test notices.
+#[fleetbox::test(image = "debian-12-small", disk_slots = 1)]
+#[ignore = "the part crash-modes runs it"]
+async fn runs_with_a_fault_use_the_spare_agent_even_if_logouts_kill_processes(
+    vm: Vm,
+) -> Result<()> {
+    vm.ssh("echo KillUserProcesses=yes | sudo tee -a /etc/systemd/logind.conf").await?;
+    vm.ssh("sudo systemctl restart systemd-logind").await?;
+    let uses_spare = RefCell::new(Vec::new());
+    let report = quick().max_states(1).io_errors([IoFault::Flush]).run_all(
+        &vm,
+        async |vm| vm.ssh("echo old > /data/f").await.map(drop),
+        async |vm, marks| {
+            let callers = vm.ssh("grep -sl 'spare-call[s]' /proc/[0-9]*/cmdline || true").await?;
+            uses_spare.borrow_mut().push(!callers.is_empty());
+            vm.ssh("echo new 1<> /data/f && sync -d /data/f").await?;
+            marks.add("saved").await
+        },
+        async |_, _| Ok(()),
+    );
+    assert_eq!(report.await?.faults[0].checked, 1);
+    // The first run is in the VM itself. The run without a fault and the one with it are in forks.
+    assert_eq!(uses_spare.take(), [false, true, true]);
+    assert_eq!(vm.ssh("grep -slx fleetbox-crash /proc/[0-9]*/comm || true").await?, "");
     Ok(())
 }
 

@@ -15,13 +15,13 @@ use crate::base::erased::json;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::crash::FindingRecord;
 use crate::model::disk::Disk;
-use crate::ssh::{Child, ChildOutput, PYTHON, Stdio};
+use crate::ssh::{Child, ChildOutput, Command, PYTHON, Stdio};
 
 pub(super) const MARK_FUNCTION: &str = include_str!("guest/mark.sh");
 /// The agent writes the marks of a state here when it mounts that state.
 pub(super) const MARKS_FILE: &str = "/run/fleetbox-crash/marks";
 const INSTALL_DIR: &str = "/run/fleetbox-crash";
-const FILES: [(&str, &str); 14] = [
+const FILES: [(&str, &str); 15] = [
     ("__init__.py", include_str!("guest/__init__.py")),
     ("agent.py", include_str!("guest/agent.py")),
     ("channel.py", include_str!("guest/channel.py")),
@@ -33,6 +33,7 @@ const FILES: [(&str, &str); 14] = [
     ("mark.sh", MARK_FUNCTION),
     ("marks.py", include_str!("guest/marks.py")),
     ("recorder.py", include_str!("guest/recorder.py")),
+    ("spare.py", include_str!("guest/spare.py")),
     ("system.py", include_str!("guest/system.py")),
     ("watch.py", include_str!("guest/watch.py")),
     ("writeback.py", include_str!("guest/writeback.py")),
@@ -48,6 +49,8 @@ pub(super) enum AgentRequest {
     ClaimMountPoint,
     Format { user: String, adopt: bool, will_fill: bool },
     OtherMounts,
+    StartSpare { user: String },
+    EndSpare,
     BeginWorkload { options: String, early_writeback: bool },
     OpenOutput,
     CloseOutput { number: usize },
@@ -103,14 +106,9 @@ impl GuestAgent {
             .arg(if is_installed { "installed" } else { "install" })
             .arg(Disk::blank(DISK, "1").guest_path())
             .args([settings.mount_point(), &settings.file_system, &settings.mount_options])
-            .stdin(Stdio::Piped)
-            .stderr(Stdio::Null)
-            .sudo()
-            .for_fleetbox();
+            .sudo();
         let started = async {
-            let mut child = command.spawn_drained().await?;
-            let output = BufReader::new(child.stdout.take().ok_or_else(ended)?);
-            let mut agent = Self { child, output, unfinished_line: Vec::new() };
+            let mut agent = Self::spawn(command).await?;
             if !is_installed {
                 agent.send(&BTreeMap::from(FILES)).await?;
             }
@@ -121,6 +119,25 @@ impl GuestAgent {
             e.within("cannot start the crash test's agent in the guest")
                 .hint("the guest needs sudo, and Python 3.6 or later with its standard library")
         })
+    }
+
+    /// Connects to the agent that [`AgentRequest::StartSpare`] has left in the snapshot. This works once in each fork.
+    pub(super) async fn call_spare(fork: &Vm) -> Result<Self> {
+        let mut command = fork.command("sh");
+        command.args(["-c", include_str!("guest/call_spare.sh"), "sh", INSTALL_DIR]);
+        let called = async {
+            let mut agent = Self::spawn(command).await?;
+            agent.answer::<()>().await?;
+            Ok(agent)
+        };
+        within(AGENT_TIMEOUT, called).await
+    }
+
+    async fn spawn(mut command: Command) -> Result<Self> {
+        command.stdin(Stdio::Piped).stderr(Stdio::Null).for_fleetbox();
+        let mut child = command.spawn_drained().await?;
+        let output = BufReader::new(child.stdout.take().ok_or_else(ended)?);
+        Ok(Self { child, output, unfinished_line: Vec::new() })
     }
 
     /// Sends the request and waits for its answer. After a timeout the agent cannot be used again.

@@ -13,10 +13,10 @@ use super::findings::FindingList;
 use super::forks::{self, CheckInput, ForkPool};
 use super::groups::FindingGroups;
 use super::layout::{DiskLayout, is_journal_ordered};
-use super::prepare::prepare;
+use super::prepare::{prepare, snapshot_with_spare};
 use super::record::{WorkloadRecorder, WorkloadRun};
 use super::recovery::{self, RecoveryRecording};
-use super::saved::SavedSetup;
+use super::saved::{SavedAgent, SavedSetup};
 use super::search::{CrashSearch, PassedState};
 use super::states::StateRules;
 use super::{
@@ -49,18 +49,17 @@ pub(super) async fn run(
     let settings = test.stored_settings();
     let allowed = AllowedHealth::new(&test.allowed)?;
     let health = HealthCheck::of_kernel(vm, &allowed).await?;
-    let disk = prepare(test, &settings, vm, setup).await?;
+    let mut disk = prepare(test, &settings, vm, setup).await?;
     test.progress.say("saving the VM");
     let (name, _claim) = trial::claim(vm.engine(), "crash").await?;
-    let snapshot = vm.snapshot(name.as_str()).await?;
-    let saved = SavedSetup {
-        name,
-        snapshot,
-        settings,
-        allowed,
-        has_agent: true,
-        next_recording: AtomicU32::new(0),
+    // Each run with an I/O error needs a new fork. Other modes reuse their forks, so a spare would gain them little.
+    let agent = if test.io_faults.is_empty() { SavedAgent::Files } else { SavedAgent::Spare };
+    let snapshot = match agent {
+        SavedAgent::Spare => snapshot_with_spare(vm, &name, &mut disk.agent).await?,
+        _ => vm.snapshot(name.as_str()).await?,
     };
+    let saved =
+        SavedSetup { name, snapshot, settings, allowed, agent, next_recording: AtomicU32::new(0) };
 
     let pool = ForkPool::new(&saved, check, &test.progress);
     if test.fresh_forks {

@@ -29,6 +29,7 @@ class Agent:
     fault_run: "FaultRun"
     marks: "MarkCollector"
     comparison: "Comparison"
+    spare_pid: int
 
     def __init__(self, disk: Disk, options: str) -> None:
         self.disk = disk
@@ -51,6 +52,18 @@ class Agent:
 
     def other_mounts(self) -> "list[str]":
         return [printable(path) for path in self.disk.mounted_at() if path != self.disk.mount_point]
+
+    def start_spare(self, user: str) -> None:
+        """In a fork, the spare returns from here too. Its answer tells the host that it is ready."""
+        # The spare inherits the modules that a run with a fault needs.
+        from . import fault_run, spare  # noqa: F401
+
+        self.spare_pid = spare.fork(user)
+
+    def end_spare(self) -> None:
+        from . import spare
+
+        spare.end(self.spare_pid)
 
     def begin_workload(self, options: str, early_writeback: bool) -> None:
         from .recorder import Recorder
