@@ -79,6 +79,18 @@ fn a_member_does_not_come_back_without_its_fault() {
     home.ok(["rm", "-f", "node"]);
 }
 
+/// A real monitor refuses the button while it exits after its guest's shutdown, and may be slow to answer on a busy host.
+#[test]
+fn a_refused_power_button_does_not_shorten_the_grace_period() {
+    let home = Home::new();
+    home.up("web");
+    std::fs::write(home.path().join("fake-stop"), "the connection is closed").unwrap();
+    let began = std::time::Instant::now();
+    home.ok(["down", "web", "--grace", "2s"]);
+    assert!(began.elapsed().as_secs() >= 2, "the power was cut after {:?}", began.elapsed());
+    assert!(home.ok(["fault", "timeline", "web"]).contains("it was cut off"));
+}
+
 #[test]
 fn a_reboot_that_becomes_a_reset_says_so() {
     let home = Home::new();

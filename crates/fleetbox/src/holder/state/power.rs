@@ -32,10 +32,8 @@ impl HolderState {
             self.note(Some(vm), TimelineEvent::PowerCut);
         } else {
             self.note(Some(vm), TimelineEvent::StopAsked { grace });
-            match tokio::time::timeout(grace, self.press_until_ended(vm, &*machine)).await {
-                Ok(Ok(())) => {}
-                Ok(Err(e)) => log::warn!("{vm} cannot be asked to stop: {}", e.report()),
-                Err(_) => log::warn!("{vm} did not stop within {grace:?}"),
+            if tokio::time::timeout(grace, self.press_until_ended(vm, &*machine)).await.is_err() {
+                log::warn!("{vm} did not stop within {grace:?}");
             }
         }
         // This does nothing if the machine has ended.
@@ -46,14 +44,24 @@ impl HolderState {
 
     /// Presses the power button again and again. The machine is resumed each time, because a paused machine does not
     /// react to the button.
-    async fn press_until_ended(&self, vm: &Name, machine: &dyn Machine) -> Result<()> {
+    async fn press_until_ended(&self, vm: &Name, machine: &dyn Machine) {
         let mut ended = machine.ended();
+        let mut has_warned = false;
         loop {
-            self.run_on(vm).await?;
-            machine.power_button().await?;
+            let pressed = async {
+                self.run_on(vm).await?;
+                machine.power_button().await
+            };
+            // An earlier press may still be at work: a monitor refuses the button while it exits after a shutdown.
+            if let Err(e) = pressed.await
+                && !has_warned
+            {
+                has_warned = true;
+                log::warn!("{vm} cannot be asked to stop: {}", e.report());
+            }
             let ended = ended.wait_for(Option::is_some);
             if tokio::time::timeout(POWER_BUTTON_AGAIN, ended).await.is_ok() {
-                return Ok(());
+                return;
             }
         }
     }

@@ -1,5 +1,6 @@
-//! Owns the faults of the fake monitor, which a test asks for by a file in the state root: `fake-save`, `fake-restore` or
-//! `fake-impair`. If the file says `killed`, the monitor is killed in that step. Otherwise it refuses, with the file's text as its log.
+//! Owns the faults of the fake monitor, which a test asks for by a file in the state root: `fake-save`, `fake-restore`,
+//! `fake-impair` or `fake-stop`. If the file says `killed`, the monitor is killed in that step. Otherwise it refuses, with
+//! the file's text as its log.
 
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;

@@ -221,7 +221,10 @@ impl FakeMachine {
 
 impl Machine for FakeMachine {
     fn power_button(&self) -> MachineFuture<'_, ()> {
-        Box::pin(self.end("the guest shut down"))
+        Box::pin(async {
+            fault::before(&self.state_root, &Name::new("fake")?, "stop").await?;
+            self.end("the guest shut down").await
+        })
     }
 
     fn reset(&self) -> MachineFuture<'_, ()> {
