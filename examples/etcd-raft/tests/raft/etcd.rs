@@ -15,14 +15,6 @@ const HEARTBEAT: Duration = Duration::from_millis(500);
 const WAIT: Duration = Duration::from_mins(5);
 /// The number of writes that are acknowledged before the power is cut.
 pub(crate) const WRITES: usize = 6;
-/// etcd reports that it is ready only when it has a quorum. After a power cut the other machines may take minutes to
-/// boot, and systemd would give up on it. With `Type=exec`, systemd does not wait for that report.
-const START: &str = "set -e
-    sudo mkdir -p /etc/systemd/system/etcd.service.d
-    printf '[Service]\\nType=exec\\n' | sudo tee /etc/systemd/system/etcd.service.d/no-wait.conf
-    sudo systemctl enable -q etcd
-    sudo systemctl restart etcd
-    sync";
 
 pub(crate) type Outcome<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
@@ -52,7 +44,7 @@ pub(crate) async fn form(cluster: &Cluster) -> Outcome<()> {
         starts.spawn(async move {
             let file = "/etc/default/etcd";
             vm.command("tee").arg(file).sudo().stdin_bytes(settings).run().await?;
-            vm.ssh(START).await
+            vm.ssh(include_str!("start.sh")).await
         });
     }
     while let Some(started) = starts.join_next().await {
