@@ -5,6 +5,7 @@ use std::cell::RefCell;
 
 use fleetbox::testing::{CrashModel, CrashOutcome, CrashReplay, CrashTest, IoFault};
 use fleetbox::{Disk, ErrorKind, Result, Snapshot, Vm};
+use futures_util::FutureExt;
 
 fn quick() -> CrashTest {
     CrashTest::new().models([CrashModel::Lazy]).forks(1)
@@ -97,6 +98,33 @@ async fn runs_with_a_fault_use_the_spare_agent_even_if_logouts_kill_processes(
     // The first run is in the VM itself. The run without a fault and the one with it are in forks.
     assert_eq!(uses_spare.take(), [false, true, true]);
     assert_eq!(vm.ssh("grep -slx fleetbox-crash /proc/[0-9]*/comm || true").await?, "");
+    Ok(())
+}
+
+#[fleetbox::test(image = "debian-12-small", disk_slots = 1, lean)]
+#[ignore = "the part crash-modes runs it"]
+async fn a_test_interrupted_during_its_snapshot_leaves_no_spare_agent(vm: Vm) -> Result<()> {
+    let crash_test = || {
+        quick().max_states(1).io_errors([IoFault::Flush]).run_shell(
+            &vm,
+            "echo old > f",
+            "echo new 1<> f && sync -d f && mark saved",
+            r#"[ ! -s "$FLEETBOX_MARKS" ] || grep new f"#,
+        )
+    };
+    let mut interrupted = Box::pin(crash_test());
+    // The crash test only advances when it is polled, so it cannot get past the snapshot between two looks.
+    while vm.ssh("ls /run/fleetbox-crash/spare-calls || true").await?.is_empty() {
+        assert!(interrupted.as_mut().now_or_never().is_none());
+    }
+    // Dropping the test would kill both agents. If its process dies instead, only the first agent ends, with its login.
+    vm.ssh("timeout 30 sh -c 'until [ $(pgrep -cx fleetbox-crash) = 2 ]; do sleep 0.1; done'")
+        .await?;
+    vm.ssh("sudo pkill --oldest --exact fleetbox-crash").await?;
+    vm.ssh("timeout 30 sh -c 'while pgrep -x fleetbox-crash; do sleep 0.1; done'").await?;
+
+    drop(interrupted);
+    assert_eq!(crash_test().await?.outcome(), CrashOutcome::Passed);
     Ok(())
 }
 
