@@ -4,7 +4,7 @@
 # scripts_in LANGUAGE: prints the files of sh or python that are not exempt.
 scripts_in() {
     local file
-    git ls-files --cached --others --exclude-standard ':!fuzz/corpus' ':!*.rs' | grep -vxFf scripts/check/exempt.txt |
+    git ls-files --cached --others --exclude-standard ':!fuzz/corpus' ':!releases' ':!*.rs' | grep -vxFf scripts/check/exempt.txt |
         while read -r file; do
             case $1:$file in
             sh:*.sh | python:*.py) [ ! -f "$file" ] || echo "$file" ;;

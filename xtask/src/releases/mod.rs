@@ -3,8 +3,9 @@
 
 mod api;
 mod engine;
-mod finding;
+mod guests;
 mod programs;
+mod python;
 mod rustdoc;
 mod session;
 mod words;
@@ -129,7 +130,8 @@ fn add(root: &Path, commit: &str) -> Outcome<()> {
     programs::keep(&checkout.source, &out.join(programs::DIR))?;
     session::record(&fleetbox, out)?;
     engine::record(&fleetbox, out)?;
-    finding::record(root, &fleetbox, out)?;
+    python::record(root, &checkout.source, &fleetbox, out)?;
+    guests::record(root, &fleetbox, out)?;
     let wire = checkout.source.join("crates/fleetbox/src/control/samples");
     for file in files(&wire)? {
         write(&out.join("wire").join(&file), &read(&wire.join(&file))?)?;

@@ -60,7 +60,8 @@ fn attribute(manual: &str) -> Outcome<String> {
     }
     let mut program = vec!["async fn prepare(_: fleetbox::Vm) {}".to_owned()];
     for (number, option) in uses.iter().enumerate() {
-        let machines = if option.starts_with("vms") { "Cluster" } else { "Vm" };
+        let is_cluster = matches!(words(option)[0], "vms" | "compose");
+        let machines = if is_cluster { "Cluster" } else { "Vm" };
         program.push(format!("\n#[fleetbox::test({option})]\nasync fn test_{number}(_machines: fleetbox::{machines}) {{}}"));
     }
     Ok(super::lines(program))

@@ -74,6 +74,8 @@ fn step(home: &Home, step: &Value) -> Value {
     let mut shell = home.program("sh");
     shell.args(["-c", step["line"].as_str().unwrap()]).current_dir(home.path().parent().unwrap());
     shell.env("PATH", path).env("FLEETBOX_BACKEND", "fake").env("FLEETBOX_OFFLINE", "1");
+    // Under nextest, a failed `fleetbox test` would print an attachment line.
+    shell.env_remove("NEXTEST");
     serde_json::from_str(&Ran::from(shell.output().unwrap()).ok()).unwrap_or_default()
 }
 
@@ -157,6 +159,16 @@ fn what_each_release_stored_is_read_whole_and_left_unchanged() {
         home.ok(["rm", "--yes", "web", "node"]);
         home.ok(["snapshot", "rm", "ready", "pair"]);
         home.ok(["image", "rm", "derived", "imported"]);
+    }
+}
+
+#[test]
+fn the_container_vms_of_a_release_are_listed() {
+    let samples = releases().into_iter().map(|release| release.join("compose"));
+    let samples: Vec<_> = samples.filter(|sample| sample.exists()).collect();
+    assert!(!samples.is_empty());
+    for sample in samples {
+        assert_eq!(stored(&sample).ok(["ls", "-q"]), "sample-migrate\nsample-my-db\n");
     }
 }
 

@@ -14,6 +14,8 @@ pub(crate) mod mutex;
 pub(crate) mod outcome;
 pub(crate) mod progress;
 #[cfg(test)]
+pub(crate) mod released;
+#[cfg(test)]
 pub(crate) mod skip;
 pub(crate) mod splitmix;
 pub(crate) mod text;

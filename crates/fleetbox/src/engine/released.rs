@@ -1,6 +1,4 @@
-//! Tests today's engine against the samples in `releases/`: the wire protocol and a stored crash finding.
-
-use std::path::{Path, PathBuf};
+//! Tests today's engine against the samples in `releases/`: the wire protocol and stored crash findings.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -9,30 +7,26 @@ use serde_json::Value;
 use super::Engine;
 use super::calls::EngineCall;
 use super::remote::greeting;
+use crate::base::released::{read_json, samples};
 use crate::model::spec::Name;
 use crate::store::whole::{make_private_dir, write_atomic};
-
-/// The sample of this name from each release that has one.
-pub(super) fn samples(name: &str) -> Vec<PathBuf> {
-    let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../releases").read_dir().unwrap();
-    let paths = releases.map(|release| release.unwrap().path().join(name));
-    let found: Vec<_> = paths.filter(|path| path.exists()).collect();
-    assert!(!found.is_empty(), "no release has {name}");
-    found
-}
 
 pub(super) fn reencode<T: Serialize + DeserializeOwned>(message: &Value) -> Value {
     let parsed = T::deserialize(message).unwrap_or_else(|e| panic!("{e}: {message}"));
     serde_json::to_value(parsed).unwrap()
 }
 
-/// Engines still accept the greeting of these releases, so they may neither drop nor add a field of these messages.
+/// Engines still accept the greeting of 34a6117, which later releases also use for the pods of other builds. So they may
+/// neither drop nor add a field of these messages.
 #[test]
 fn the_calls_and_answers_of_a_release_are_unchanged() {
     for sample in samples("engine.jsonl") {
-        let text = std::fs::read_to_string(sample).unwrap();
+        let text = std::fs::read_to_string(&sample).unwrap();
         let mut lines = text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-        assert_eq!(lines.next().unwrap()["greeting"], greeting::RELEASED);
+        let first = lines.next().unwrap();
+        if sample.ends_with("34a6117/engine.jsonl") {
+            assert_eq!(first["greeting"], greeting::RELEASED);
+        }
         let mut answers = 0;
         for stream in lines {
             let request = &stream["sent"][0]["json"];
@@ -54,15 +48,14 @@ fn the_calls_and_answers_of_a_release_are_unchanged() {
 
 #[tokio::test]
 async fn the_crash_finding_of_a_release_is_read_whole() {
-    for sample in samples("finding") {
-        let json = |file: &str| -> Value {
-            serde_json::from_slice(&std::fs::read(sample.join(file)).unwrap()).unwrap()
-        };
+    for sample in [samples("finding"), samples("finding-modes")].concat() {
+        let json = |file: &str| read_json(&sample.join(file));
         let root = tempfile::tempdir().unwrap();
         let stored = root.path().join("snapshots/found");
         make_private_dir(&stored).unwrap();
-        for file in ["snapshot.json", "finding.json", "writes.log"] {
-            write_atomic(&stored.join(file), &std::fs::read(sample.join(file)).unwrap()).unwrap();
+        for file in sample.read_dir().unwrap().map(Result::unwrap) {
+            write_atomic(&stored.join(file.file_name()), &std::fs::read(file.path()).unwrap())
+                .unwrap();
         }
         let engine = Engine::at(root.path()).unwrap();
         let name = Name::new("found").unwrap();
@@ -71,8 +64,19 @@ async fn the_crash_finding_of_a_release_is_read_whole() {
         assert_eq!(serde_json::to_value(snapshot).unwrap(), json("snapshot.json"));
         let finding = engine.finding(name.clone()).await.unwrap();
         assert_eq!(serde_json::to_value(&finding).unwrap(), json("finding.json"));
-        let events = engine.recorded_writes(name, finding.model, None).await.unwrap();
         assert_eq!(finding.mount_point(), "/data");
-        assert_eq!(finding.state.marks(&events), ["a"]);
+        let report = json("report.json");
+        let reported = report["findings"]
+            .as_array()
+            .cloned()
+            .unwrap_or_else(|| vec![report["finding"].clone()]);
+        assert_eq!(reported.len(), 1 + finding.others.len());
+        for (record, reported) in std::iter::once(&finding).chain(&finding.others).zip(reported) {
+            let events =
+                engine.recorded_writes(name.clone(), record.model, record.recording).await.unwrap();
+            let marks = record.state.marks(&events);
+            assert!(!marks.is_empty());
+            assert_eq!(serde_json::json!(marks), reported["marks"], "{}", sample.display());
+        }
     }
 }

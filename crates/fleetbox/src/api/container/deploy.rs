@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use super::handle::{CONTAINER_DIR, CONTROL_SCRIPT, EXEC_PROGRAM};
-use super::image::ContainerImage;
+use super::image::{ContainerImage, ImageDescription};
 use super::load::{self, as_root};
 use super::settings::{GuestSettings, PlacedMount, secret_path};
 use super::spec::{ContainerSpec, DependsCondition, MountSource};
@@ -39,11 +39,15 @@ pub(super) struct ResolvedContainer {
 }
 
 impl ResolvedContainer {
-    /// Differs if the container or its image does.
     pub(super) fn digest(&self) -> Result<String> {
-        let described = json::to_vec(&(&*self.spec, &self.image.description));
-        Ok(hex(&Sha256::digest(described.map_err(std::io::Error::from)?)))
+        digest(&self.spec, &self.image.description)
     }
+}
+
+/// Differs if the container or its image does. Guests store it, so it must stay the same for a container of a release.
+pub(super) fn digest(spec: &ContainerSpec, image: &ImageDescription) -> Result<String> {
+    let described = json::to_vec(&(spec, image));
+    Ok(hex(&Sha256::digest(described.map_err(std::io::Error::from)?)))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -321,7 +321,7 @@ pub(super) type Bootable = (CachedImage, BootSource);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::released::samples;
+    use crate::base::released::samples;
     use crate::model::record::SnapshotRecord;
     use crate::store::paths::SnapshotPaths;
 

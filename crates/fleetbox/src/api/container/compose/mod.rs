@@ -3,6 +3,8 @@
 
 mod keys;
 mod links;
+#[cfg(test)]
+mod released;
 mod service;
 mod storage;
 #[cfg(test)]
