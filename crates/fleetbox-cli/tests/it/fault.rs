@@ -101,3 +101,12 @@ fn a_reboot_that_becomes_a_reset_says_so() {
     assert!(restarted.stderr.contains("reset without a shutdown"), "{}", restarted.stderr);
     home.ok(["rm", "-f", "web"]);
 }
+
+#[test]
+fn a_restart_obeys_the_boot_timeout() {
+    let home = Home::new();
+    home.up("web");
+    let output = home.command(["restart", "web"]).env("FLEETBOX_BOOT_TIMEOUT", "1ms").output();
+    crate::process::Ran::from(output.unwrap())
+        .refused(4, &["did not respond", "FLEETBOX_BOOT_TIMEOUT"]);
+}

@@ -107,7 +107,7 @@ calls! {
     fn log_length(vm: VmId, log: LogKind) -> u64 = call;
     fn console_tail(vm: VmId) -> String = call;
     fn boot_report(vm: VmId) -> BootReport = call;
-    fn follow_reboot(vm: VmId) -> () = call;
+    fn follow_reboot(vm: VmId, #[serde(default, skip_serializing_if = "std::ops::Not::not")] is_reset: bool) -> () = call;
     fn timeline(cluster: Name) -> Vec<TimelineEntry> = call;
 
     fn save(vms: Vec<VmId>, #[serde(skip)] sessions: Vec<Session>, whole: bool, name: Name) -> SnapshotRecord = call;

@@ -61,7 +61,9 @@ fn no_string_of_a_reply_is_opened_run_or_printed_raw() {
     let line = "mkdir files; echo 1 >files/a; truncate -s 1M disk; printf 'from debian-12\\nrun true\\nrun true\\n' >recipe";
     shell(&format!("cd {}; {line}", dir.path().display()));
     let run_in_dir = |host: &str, words: &str| -> Ran {
-        on(&caller, host, words).current_dir(&dir).output().unwrap().into()
+        // With a wrong host key, a restart waits for the whole boot timeout.
+        let mut command = on(&caller, host, words);
+        command.env("FLEETBOX_BOOT_TIMEOUT", "15s").current_dir(&dir).output().unwrap().into()
     };
     let honest = address(&far, "FLEETBOX_BACKEND=fake");
     for words in [
@@ -90,7 +92,6 @@ fn no_string_of_a_reply_is_opened_run_or_printed_raw() {
         })
     };
     let replaced = caller.path().join("replaced");
-    // `restart` is left out: given a false host key, it keeps waiting for the guest for many minutes.
     for words in [
         "ls",
         "inspect absent",
@@ -100,6 +101,7 @@ fn no_string_of_a_reply_is_opened_run_or_printed_raw() {
         "image ls",
         "up another --from saved",
         "snapshot revert fork",
+        "restart web",
         "image build -f recipe --as app",
     ] {
         for index in 0.. {

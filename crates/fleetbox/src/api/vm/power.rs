@@ -151,7 +151,8 @@ impl Vm {
     ///
     /// # Errors
     /// - [`ErrorKind::NotRunning`] if the VM is not running.
-    /// - [`ErrorKind::TimedOut`] if the guest does not respond again within ten minutes.
+    /// - [`ErrorKind::TimedOut`] if the guest does not respond again within ten minutes or, if
+    ///   `FLEETBOX_BOOT_TIMEOUT` is set, within that time from the start of its new boot.
     pub async fn reboot(&self) -> Result<()> {
         if self.state().await? == State::Paused {
             self.resume().await?;
@@ -208,16 +209,18 @@ impl Vm {
         self.booted_again(None).await
     }
 
-    /// Waits until the guest answers and its boot id is not `before`.
+    /// Waits until the guest answers and its boot id is not `before`, which is `None` after a reset.
     async fn booted_again(&self, before: Option<&str>) -> Result<()> {
         let (progress, engine) = (self.progress(), self.engine().telling([self.progress()]));
         progress.begin(Stage::Firmware);
         tokio::select! {
             answered = self.answers_again(before) => return answered.inspect(|()| progress.send(Progress::Ready)),
-            late = engine.follow_reboot(self.id()) => late?,
+            late = engine.follow_reboot(self.id(), before.is_none()) => late?,
         }
         let error = Error::new(ErrorKind::TimedOut, "the guest did not respond after the reboot");
-        let hint = format!("read {}", self.inner.record.console_place());
+        let console = self.inner.record.console_place();
+        let hint =
+            format!("read {console}; give a slow host more time with FLEETBOX_BOOT_TIMEOUT=900");
         Err(self.mine(error.detail(self.console_tail().await).hint(hint)))
     }
 

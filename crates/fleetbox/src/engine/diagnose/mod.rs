@@ -9,6 +9,9 @@ mod timeout;
 pub(crate) use self::follow::Follower;
 pub(crate) use self::timeout::BootTimeout;
 use std::path::Path;
+use std::time::Duration;
+
+use tokio::sync::Notify;
 
 use crate::base::error::{Error, Result};
 use crate::base::outcome::boot::BootReport;
@@ -26,20 +29,42 @@ pub(super) fn report(console: &Path) -> Result<BootReport> {
 }
 
 /// Reports the stages of the boot that has not begun yet, until it has taken too long.
-pub(super) async fn follow_reboot(console: &Path, progress: &ProgressSink) {
-    let (mut follower, mut backoff) =
-        (Follower::of_next_boot(console.to_owned()), timeouts::READY_POLL);
+///
+/// `boot_timeout` is the user's limit. Like that of a start, it does not count a shutdown: systemd may wait 90 s for one
+/// service, which is longer than a whole boot on KVM. After a reset there is no shutdown.
+pub(super) async fn follow_reboot(
+    console: &Path,
+    progress: &ProgressSink,
+    boot_timeout: Option<Duration>,
+    is_reset: bool,
+) {
+    let mut follower = Follower::of_next_boot(console.to_owned());
+    let mut backoff = timeouts::READY_POLL;
+    let booting = Notify::new();
     let shown = async {
         loop {
             if let Ok(Some(stage)) = follower.advance() {
+                booting.notify_one();
                 progress.begin(stage);
             }
             backoff.pause().await;
         }
     };
+    let late = async {
+        let Some(limit) = boot_timeout else {
+            return BootTimeout::Default(timeouts::REBOOT).passed(console).await;
+        };
+        if !is_reset {
+            tokio::select! {
+                () = booting.notified() => {}
+                waited = BootTimeout::Default(timeouts::REBOOT.max(limit)).passed(console) => return waited,
+            }
+        }
+        BootTimeout::Set(limit).passed(console).await
+    };
     tokio::select! {
         never = shown => never,
-        _ = BootTimeout::Default(timeouts::REBOOT).passed(console) => {}
+        _ = late => {}
     }
 }
 
@@ -66,12 +91,21 @@ pub(crate) fn fuzz(data: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     use crate::base::outcome::boot::{BootCause, BootStage};
     use crate::base::progress::Stage;
+
+    #[tokio::test]
+    async fn the_boot_timeout_of_a_reboot_starts_after_the_shutdown() {
+        let console = tempfile::NamedTempFile::new().unwrap();
+        let progress = ProgressSink::new(|_| ());
+        let limit = Duration::from_millis(10);
+        let mut late = Box::pin(follow_reboot(console.path(), &progress, Some(limit), false));
+        tokio::time::timeout(20 * limit, &mut late).await.expect_err("the shutdown counts");
+        std::fs::write(&console, "[    0.000000] Linux version 6.1.0\n").unwrap();
+        tokio::time::timeout(Duration::from_mins(1), late).await.expect("the limit is ignored");
+    }
 
     #[test]
     fn of_several_boots_on_a_console_the_last_counts() {

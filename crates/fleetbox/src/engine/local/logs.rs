@@ -1,6 +1,7 @@
 //! The local engine's operations for logs and consoles.
 
 use super::LocalEngine;
+use crate::base::env;
 use crate::base::error::{Error, Result};
 use crate::base::outcome::boot::BootReport;
 use crate::engine::answer::LogPiece;
@@ -44,9 +45,10 @@ impl LocalEngine {
         diagnose::report(&self.paths.member(&vm).console())
     }
 
-    /// Reports the stages of a reboot as progress events.
-    pub(in crate::engine) async fn follow_reboot(&self, vm: VmId) -> Result<()> {
-        diagnose::follow_reboot(&self.paths.member(&vm).console(), &self.progress()).await;
+    /// Reports the stages of a reboot as progress events. Returns when the reboot has taken too long.
+    pub(in crate::engine) async fn follow_reboot(&self, vm: VmId, is_reset: bool) -> Result<()> {
+        let console = self.paths.member(&vm).console();
+        diagnose::follow_reboot(&console, &self.progress(), env::boot_timeout()?, is_reset).await;
         Ok(())
     }
 
