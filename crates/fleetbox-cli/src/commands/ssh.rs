@@ -288,6 +288,18 @@ async fn pump_observed(
 /// Passes a connected socket to the OpenSSH client over this process's standard output (`ssh_config(5)`,
 /// `ProxyUseFdpass`). Other clients give this process pipes; then it copies data both ways.
 pub(super) async fn proxy(name: &str, port: u16) -> Outcome {
+    if ignores_hang_up() {
+        return relay(name, port).await;
+    }
+    // OpenSSH ends its proxy with SIGHUP. If that killed this process, a remote engine would wait for it to reconnect.
+    let mut hung_up = signal(SignalKind::hangup())?;
+    tokio::select! {
+        _ = hung_up.recv() => Ok(0),
+        outcome = relay(name, port) => outcome,
+    }
+}
+
+async fn relay(name: &str, port: u16) -> Outcome {
     let mut stream = find_vm(name)?.connect(port).await?;
     // A connection to another host ends with this process.
     let passed = if super::host().is_empty() {

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::home::Home;
@@ -197,14 +196,15 @@ fn a_test_runs_on_a_remote_host() {
         port=$(fleetbox port vm 22 | cut -d : -f 2)
         bash -c "head -c 4 </dev/tcp/127.0.0.1/$port"
         ssh -F "$FLEETBOX_SSH_CONFIG" vm ls prepared"#;
-    let ran = project.test(&format!("{host} --setup 'fleetbox exec vm touch prepared'"), script);
+    project.write("body", script);
+    // An engine that has lost its caller waits for twice the grace time, so it would still be there at the end.
+    let setup = "--setup 'fleetbox exec vm touch prepared'";
+    let ran =
+        project.run(&format!("FLEETBOX_HOST_GRACE=1h fleetbox test {host} {setup} -- sh -e body"));
     assert_eq!(ran.ok(), "SSH-prepared\n");
     project.test(&host, OOPS).fails(4, &["a.c:7"]);
     project.test(&format!("{host} --in-network"), "").fails(255, &["fleetbox port"]);
     assert!(far.rows().is_empty() && project.home.clusters().is_empty());
     far.assert_no_cluster_within(SOON);
-    // ssh kills its proxy, whose engine would then wait a minute for it to reconnect.
-    for pid in far.processes().into_iter().filter_map(|pid| Pid::from_raw(pid.cast_signed())) {
-        _ = kill_process(pid, Signal::KILL);
-    }
+    far.assert_no_process_within(SOON);
 }
