@@ -1,7 +1,7 @@
 //! SQLite commits by deleting its journal. By default it does not sync the directory then, so the journal can come back and
 //! undo the commit (<https://sqlite.org/pragma.html#pragma_synchronous>).
 
-use fleetbox::testing::{CrashModel, CrashReport, CrashTest, FileSystem};
+use fleetbox::testing::{CrashReport, CrashTest, FileSystem};
 use fleetbox::{Result, Vm};
 
 use crate::{found, passed};
@@ -11,12 +11,7 @@ async fn sql(vm: &Vm, statements: &str) -> Result<String> {
 }
 
 async fn commits(vm: &Vm, file_system: FileSystem, pragma: &str) -> Result<CrashReport> {
-    let mut test = CrashTest::new().file_system(file_system).strict(true);
-    if matches!(file_system, FileSystem::Btrfs) {
-        // The eager model has more states on btrfs than the default budget, which a strict test does not accept.
-        test = test.models([CrashModel::Lazy, CrashModel::Reordered]);
-    }
-    let report = test.run_all(
+    let report = CrashTest::new().file_system(file_system).strict(true).run_all(
         vm,
         async |vm| sql(vm, "create table t(row)").await.map(drop),
         async |vm, marks| {

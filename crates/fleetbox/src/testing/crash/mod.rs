@@ -305,7 +305,7 @@ impl CrashTest {
     /// Checks at most this many states, starting with the ones most likely to expose a bug.
     ///
     /// By default, every state of the first model is checked. Each other model is limited to that same number of states
-    /// or 1,000, whichever is greater.
+    /// or 1,000, whichever is greater. A [strict](CrashTest::strict) test checks every state of every model.
     pub fn max_states(mut self, states: usize) -> Self {
         self.states_max = states;
         self

@@ -30,6 +30,15 @@ const REPEATS: usize = 2;
 /// states for each system call, so a workload that loads data could take days.
 const ADDED_MODEL_STATES: usize = 1000;
 
+/// The limit that applies besides the user's own budget. A strict test has none, because it could never pass with
+/// unchecked states.
+fn states_per_model(test: &CrashTest, first_model: Option<&ModelCoverage>) -> usize {
+    match first_model {
+        Some(first) if !test.is_strict => first.states.max(ADDED_MODEL_STATES),
+        _ => usize::MAX,
+    }
+}
+
 /// A state to check.
 struct SearchCase {
     /// The index of its recording.
@@ -100,8 +109,7 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         runs: &'a [WorkloadRun],
         first_model: Option<&ModelCoverage>,
     ) -> Self {
-        let states_max =
-            first_model.map_or(usize::MAX, |first| first.states.max(ADDED_MODEL_STATES));
+        let states_max = states_per_model(test, first_model);
         let mut cases = Vec::new();
         let mut coverage = Vec::new();
         for (index, run) in runs.iter().enumerate() {
@@ -381,5 +389,23 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
                 has_passed: matches!(status, CaseStatus::Passed),
             })
             .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::crash::CrashModel;
+
+    #[test]
+    fn no_default_limit_makes_a_strict_test_inconclusive() {
+        let first = ModelCoverage {
+            model: CrashModel::Lazy,
+            states: 300,
+            checked: 300,
+            has_all_subsets: true,
+        };
+        assert_eq!(states_per_model(&CrashTest::new(), Some(&first)), 1000);
+        assert_eq!(states_per_model(&CrashTest::new().strict(true), Some(&first)), usize::MAX);
     }
 }
