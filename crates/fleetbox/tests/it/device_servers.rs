@@ -27,7 +27,10 @@ async fn a_device_server_that_misses_files_is_named_with_a_hint_that_works() -> 
         test.envs(shows_loader.then_some(("FLEETBOX_MONITOR_FILES", &loader)));
         let said = String::from_utf8_lossy(&test.output()?.stderr).into_owned();
         assert!(said.lines().next().unwrap().ends_with("/swtpm"), "{said}");
-        assert!(!shows_loader || said.contains("libtpms"), "{said}");
+        let hint = said.lines().find(|line| line.starts_with("hint: ")).expect(&said);
+        assert!(hint.contains("FLEETBOX_MONITOR_FILES"), "{said}");
+        // Only following the hint lets the program run far enough to print this.
+        assert_eq!(said.contains("libtpms"), shows_loader, "{said}");
     }
     Ok(())
 }

@@ -29,7 +29,8 @@ async fn saves_users(vm: &Vm) -> Result<CrashReport> {
 async fn sets_keys(vm: &Vm, test: CrashTest, policy: &str) -> Result<CrashReport> {
     let [setup, workload, check] = [
         "",
-        r#"for key in a b c d; do [ "$(cli set $key 1)" = OK ]; mark $key; done"#,
+        // After an error, this waits for the server to exit. If the server stays, the report warns that the workload hung.
+        r#"for key in a b c d; do [ "$(cli set $key 1)" = OK ] || { wait; exit 1; }; mark $key; done"#,
         "keys=$(cli keys '*'); while read -r key; do echo $keys | grep -w $key; done",
     ]
     .map(|script| with_server(&format!("--appendonly yes --appendfsync {policy}"), script));
@@ -89,6 +90,7 @@ async fn version_6_0_ignores_a_failed_fsync(vm: Vm) -> Result<()> {
 async fn version_7_0_exits_after_a_failed_fsync(vm: Vm) -> Result<()> {
     let report = sets_keys_while_writes_fail(&vm).await?;
     assert!(report.faults[0].checked >= 4, "{report}");
+    assert_eq!(report.faults[0].hung, 0, "the server has not exited: {report}");
     passed(report);
     Ok(())
 }
