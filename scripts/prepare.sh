@@ -56,6 +56,22 @@ install_packages() {
     install_missing
 }
 
+# apt_get ARGUMENT...: waits for up to an hour while another apt runs. apt's own DPkg::Lock::Timeout does not cover the
+# locks of its lists and downloads.
+apt_get() {
+    local errors deadline=$((SECONDS + 3600)) has_waited=
+    until { errors=$(as_root env DEBIAN_FRONTEND=noninteractive LC_ALL=C apt-get "$@" 2>&1 >&3); } 3>&2; do
+        if [[ ! $errors =~ Could\ not\ get\ lock|locked\ by\ another ]] || [ $SECONDS -ge $deadline ]; then
+            say "$errors"
+            return 1
+        fi
+        [ -n "$has_waited" ] || say "waiting for another package manager: ${errors%%$'\n'*}"
+        has_waited=1
+        sleep 2
+    done
+    [ -z "$errors" ] || say "$errors"
+}
+
 install_missing() {
     local packages
     packages=$(missing_packages)
@@ -72,8 +88,7 @@ install_missing() {
     fi
     say "installing $packages"
     # shellcheck disable=SC2086
-    if ! { as_root env DEBIAN_FRONTEND=noninteractive apt-get update -qq &&
-        as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $packages >&2; }; then
+    if ! { apt_get update -qq && apt_get install -y -qq --no-install-recommends $packages; }; then
         say "hint: as root: apt-get install --no-install-recommends $packages"
         exit 3
     fi
