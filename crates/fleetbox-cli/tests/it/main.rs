@@ -36,6 +36,7 @@ mod home;
 mod host;
 mod image;
 mod input;
+mod journeys;
 mod like_local;
 mod kept;
 #[cfg(feature = "unstable-fake")]

@@ -1,0 +1,57 @@
+//! Runs the scripts in `tests/journeys`. Each uses several features together on real guests, as a user would.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use crate::process::FLEETBOX;
+
+/// Runs the script in an empty directory. Its output is the test's.
+fn run_journey(name: &str) {
+    let journeys = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/journeys");
+    let binaries = Path::new(FLEETBOX).parent().unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let mut bash = Command::new("bash");
+    bash.arg(journeys.join(name)).current_dir(&directory).stdin(Stdio::null());
+    bash.env("PATH", format!("{}:{}", binaries.display(), std::env::var("PATH").unwrap()));
+    assert!(bash.status().unwrap().success(), "{name} failed");
+}
+
+#[test]
+#[ignore = "./check --part journeys prepares it"]
+fn a_service_under_fleetbox_test() {
+    run_journey("service.sh");
+}
+
+#[test]
+#[ignore = "./check --part journeys prepares it"]
+fn crashes_with_io_errors_and_recovery() {
+    run_journey("crash-modes.sh");
+}
+
+#[test]
+#[ignore = "./check --part journeys prepares it"]
+fn a_fault_search_with_a_custom_lean_kernel_on_the_switch() {
+    run_journey("fault-search.sh");
+}
+
+#[test]
+#[ignore = "./check --part journeys prepares it"]
+fn a_derived_image_with_user_data_disks_and_a_live_mount() {
+    run_journey("first-boot.sh");
+}
+
+mod over_ssh {
+    #[test]
+    #[ignore = "needs scripts/ssh-host"]
+    fn pytest_with_compose_from_a_restored_cache() {
+        super::run_journey("compose.sh");
+    }
+}
+
+mod over_kubernetes {
+    #[test]
+    #[ignore = "needs scripts/kubernetes-host"]
+    fn a_lean_guest_in_a_pod() {
+        super::run_journey("pod.sh");
+    }
+}

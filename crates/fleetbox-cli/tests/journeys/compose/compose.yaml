@@ -1,0 +1,13 @@
+x-fleetbox: {image: debian-12-small, cpus: 1}
+
+services:
+  shop:
+    image: ./tools.tar
+    # The service has a bug: it exits as soon as anything arrives on port 81.
+    command: sh -c 'httpd -p 80 -h /data; echo "cannot serve $$(nc -l -p 81) items"; exit 3'
+    healthcheck:
+      test: wget -qO- http://127.0.0.1/seed
+  client:
+    image: ./tools.tar
+    depends_on:
+      shop: {condition: service_healthy}

@@ -1,0 +1,21 @@
+"""compose.sh runs these tests, and expects the second one to fail."""
+
+import pytest
+
+pytestmark = pytest.mark.fleetbox(compose="compose.yaml")
+FETCH = "wget -qO- http://shop/seed"
+
+
+def test_a_partition_heals(cluster):
+    client = cluster["client"]
+    assert client.container.run(FETCH).stdout == "from the image\n"
+    cluster.partition("shop", "client")
+    client.container.run(f"! timeout 10 {FETCH}")
+    cluster.heal()
+    client.wait(command=f"in-container {FETCH}")
+
+
+def test_a_request_kills_the_service(cluster):
+    """Nothing here raises an exception, so only the health check can fail it."""
+    cluster["client"].container.run("echo 42 | nc shop 81")
+    cluster["shop"].wait(console="container exited")

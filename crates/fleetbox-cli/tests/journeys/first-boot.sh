@@ -1,0 +1,46 @@
+# shellcheck shell=bash disable=SC2016 source-path=SCRIPTDIR
+# One boot of a derived image with user data, extra disks, a TPM and live mounts.
+. "$(dirname "$0")/expect.sh"
+
+if [ $# = 0 ]; then
+    image=journey-$$
+    build=(fleetbox image build --file recipe --as "$image" --cpus 1 --memory 1G)
+    echo "$image" >version
+    printf 'from debian-12-small\nrun echo "$((6 * 7)) is wrong"; false\n' >recipe
+    exits 4 "${build[@]}"
+    prints '42 is wrong'
+    printf 'from debian-12-small\ncopy version /opt/version\nrun cp /etc/machine-id /opt/builder\n' >recipe
+    exits 0 "${build[@]}"
+    trap 'fleetbox image rm --force "$image"' EXIT
+
+    mkdir live frozen
+    echo 'from the host' >disk.raw
+    truncate -s 64M disk.raw
+    exits 0 fleetbox test --image "$image" --cpus 1 --memory 512 --tpm \
+        --user-data "$JOURNEYS/user-data.yaml" --run-once 'cp /opt/version /opt/seen' \
+        --add-disk given:file=disk.raw --add-disk blank:128M,bus=scsi --mount live:/live --mount frozen:/frozen:ro \
+        -- bash "$0" inside
+    prints 'no-such-program: not found'
+    exit
+fi
+
+# guest_prints COMMAND OUTPUT
+guest_prints() {
+    local printed
+    printed=$(fleetbox ssh vm "$1")
+    [ "$printed" = "$2" ] || fail "$1 prints \"$printed\" instead of \"$2\""
+}
+
+guest_prints 'cat /opt/seen' "$(cat version)"
+guest_prints 'sort -u /opt/builder /etc/machine-id | wc -l' 2
+guest_prints 'echo $(stat -c %U /etc/greeting) $(cat /etc/greeting)' 'alice grüße'
+guest_prints 'sudo head -n 1 /dev/disk/by-id/virtio-given' 'from the host'
+guest_prints 'lsblk -dnro SIZE /dev/sda' 128M
+guest_prints 'cat /sys/class/tpm/tpm0/tpm_version_major' 2
+
+for text in first 'a longer edit'; do
+    echo "$text" | tee live/in >frozen/in
+    guest_prints 'cp /live/in /live/out && cat /frozen/in' "$text"
+    cmp live/in live/out
+done
+guest_prints 'sudo mount -o remount,rw /frozen; sudo touch /frozen/out; ls /frozen' in

@@ -1,0 +1,26 @@
+# shellcheck shell=bash disable=SC2016 source-path=SCRIPTDIR
+# A systemd service under `fleetbox test`: a cached setup, the verdict, the failure page, and kill -9.
+. "$(dirname "$0")/expect.sh"
+
+cp "$JOURNEYS/greeter.py" .
+install='printf x >>setups
+    fleetbox cp greeter.py vm:/var/tmp/
+    fleetbox exec -u root vm -- systemd-run -q --unit greeter python3 /var/tmp/greeter.py
+    fleetbox wait vm --command "ss -ltn | grep :7000"'
+run_test() { fleetbox test --setup "$install" --setup-input greeter.py -- bash -ec "$1"; }
+client='address=$(fleetbox port vm 7000)
+    [ "$(cat <"/dev/tcp/${address/://}")" = hello ]
+    fleetbox wait vm --inactive greeter || true'
+
+exits 0 run_test "$client"
+
+exits 137 run_test 'echo "$FLEETBOX_VM_VM_NAME" >name; pgrep -f "$FLEETBOX_VM_VM_NAME" && kill -9 $PPID'
+is_gone() { ! pgrep -f "$1" >/dev/null && ! compgen -G "$FLEETBOX_HOME/clusters/*/$1"; }
+eventually is_gone "$(cat name)"
+[ "$(cat setups)" = x ] || fail 'the setup did not run exactly once'
+
+# This version still answers, so only the health check can fail the test. A stale setup would pass.
+echo 'raise SystemExit("cannot save the count")' >>greeter.py
+exits 4 run_test "$client"
+prints greeter.service
+page_shows 'cannot save the count'
