@@ -114,49 +114,6 @@ fn a_colon_in_a_guest_path_is_pointed_out() {
     Desk::new().says(up, &["\":frozen\" is treated as part", "\":1\" is treated as part"]);
 }
 
-/// One machine has all cases that need a guest. A step reboots it, and `power_state` once more.
-#[test]
-#[ignore = "needs virtiofsd 1.13; the part slow runs it"]
-fn all_that_a_guest_is_given_arrives() {
-    let Some(image) = crate::real::image() else { return };
-    let desk = Desk::new();
-    let up = format!(
-        "fleetbox up web --cpus 1 --memory 512 --egress deny --image '{}'",
-        image.display()
-    );
-    desk.run(&format!("{up} --initrd bom.yaml")).fails(4, &["did not come up"]);
-
-    desk.run(
-        r"mkdir d; gzip multipart.txt; echo data >raw; truncate -s 64M raw; qemu-img convert -O qcow2 raw d.qcow2
-        printf '#cloud-config\nruncmd: [sleep 3600]' >stay.yaml; printf '#Cloud-Boothook\r\n#!/bin/sh\r\necho boot >>/boots\r\n' >hook",
-    )
-    .ok();
-    let files = "runcmd-fails-early.yaml power-state.yaml default-user.yaml hostname.yaml bootcmd-order.yaml jinja.yaml \
-                 multipart.txt.gz blank-line.yaml bom.yaml comments.yaml tolerated.yaml hook reboot.yaml stay.yaml";
-    let options = "--mount d:/mnt/ro:ro,z --mount d:/src:rw --add-disk q:file=d.qcow2 --run-once 'cp /var/tmp/order /first'";
-    let warnings = [
-        "recreating the VM",
-        "fqdn, hostname",
-        "no-such-program: not found",
-        "exit code 127",
-        "empty cloud config",
-        "permissions: 416",
-        "FLEETBOX_MOUNT_CACHE=1",
-    ];
-    desk.says(&format!("{up} {options} $(printf -- '--user-data %s ' {files})"), &warnings);
-    let seen = desk.run(
-        r"fleetbox ssh web 'set -e; wc -l </boots; cat /first /var/tmp/done; hostname
-        grep -c tester@example.org .ssh/authorized_keys; echo trial-word | su -c true fleetbox
-        sudo grep -cE ^uid=0\|^web$ /var/log/cloud-init-output.log
-        disk=/dev/disk/by-id/virtio-q; lsblk -dnro SIZE $disk; sudo head -n 1 $disk
-        touch /src/own; sudo touch /mnt/ro/other || ls /mnt/ro'",
-    );
-    assert_eq!(seen.ok(), "3\nearly\nset-up\nweb\n1\n4\n64M\ndata\nown\n");
-    let tolerated = desk.run("fleetbox ssh web 'stat -c %a /etc/tolerated; sudo -u carol sudo -n cat /etc/tolerated; id -gn carol'");
-    assert_eq!(tolerated.ok(), "640\napplied\nusers\n");
-    an_edit_is_read_whole(&desk, &desk.1.path().join("d/own"));
-}
-
 fn an_edit_is_read_whole(desk: &Desk, file: &Path) {
     let mut reader = desk.shell(
         r#"fleetbox exec web -- python3 -uc 'import os, sys
@@ -170,4 +127,51 @@ for _ in sys.stdin: text = open("/src/own").read(); os.stat("/src/own"); print(t
         assert_eq!(lines.next().unwrap().unwrap(), text);
     }
     assert!(reader.wait().unwrap().success());
+}
+
+mod slow {
+    use super::*;
+
+    /// One machine has all cases that need a guest. A step reboots it, and `power_state` once more.
+    #[test]
+    #[ignore = "needs virtiofsd 1.13"]
+    fn all_that_a_guest_is_given_arrives() {
+        let Some(image) = crate::real::image() else { return };
+        let desk = Desk::new();
+        let up = format!(
+            "fleetbox up web --cpus 1 --memory 512 --egress deny --image '{}'",
+            image.display()
+        );
+        desk.run(&format!("{up} --initrd bom.yaml")).fails(4, &["did not come up"]);
+
+        desk.run(
+            r"mkdir d; gzip multipart.txt; echo data >raw; truncate -s 64M raw; qemu-img convert -O qcow2 raw d.qcow2
+            printf '#cloud-config\nruncmd: [sleep 3600]' >stay.yaml; printf '#Cloud-Boothook\r\n#!/bin/sh\r\necho boot >>/boots\r\n' >hook",
+        )
+        .ok();
+        let files = "runcmd-fails-early.yaml power-state.yaml default-user.yaml hostname.yaml bootcmd-order.yaml jinja.yaml \
+                     multipart.txt.gz blank-line.yaml bom.yaml comments.yaml tolerated.yaml hook reboot.yaml stay.yaml";
+        let options = "--mount d:/mnt/ro:ro,z --mount d:/src:rw --add-disk q:file=d.qcow2 --run-once 'cp /var/tmp/order /first'";
+        let warnings = [
+            "recreating the VM",
+            "fqdn, hostname",
+            "no-such-program: not found",
+            "exit code 127",
+            "empty cloud config",
+            "permissions: 416",
+            "FLEETBOX_MOUNT_CACHE=1",
+        ];
+        desk.says(&format!("{up} {options} $(printf -- '--user-data %s ' {files})"), &warnings);
+        let seen = desk.run(
+            r"fleetbox ssh web 'set -e; wc -l </boots; cat /first /var/tmp/done; hostname
+            grep -c tester@example.org .ssh/authorized_keys; echo trial-word | su -c true fleetbox
+            sudo grep -cE ^uid=0\|^web$ /var/log/cloud-init-output.log
+            disk=/dev/disk/by-id/virtio-q; lsblk -dnro SIZE $disk; sudo head -n 1 $disk
+            touch /src/own; sudo touch /mnt/ro/other || ls /mnt/ro'",
+        );
+        assert_eq!(seen.ok(), "3\nearly\nset-up\nweb\n1\n4\n64M\ndata\nown\n");
+        let tolerated = desk.run("fleetbox ssh web 'stat -c %a /etc/tolerated; sudo -u carol sudo -n cat /etc/tolerated; id -gn carol'");
+        assert_eq!(tolerated.ok(), "640\napplied\nusers\n");
+        an_edit_is_read_whole(&desk, &desk.1.path().join("d/own"));
+    }
 }

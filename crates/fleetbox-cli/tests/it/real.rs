@@ -116,60 +116,6 @@ fn can_open_tun(uid: Option<u32>) -> bool {
     sh.output().unwrap().status.success()
 }
 
-#[test]
-fn an_ordinary_user_boots_works_loses_the_holder_boots_again_and_leaves_nothing() {
-    let Some(image) = image() else { return };
-    let required = fleetbox::testing::required(fleetbox::Backend::Qemu).unwrap();
-    if !can_open_tun(is_root().then_some(NOBODY)) {
-        assert!(!required, "an ordinary user cannot open /dev/net/tun; `fleetbox doctor` tells");
-        process::skipped("an ordinary user cannot open /dev/net/tun");
-        return;
-    }
-    let before = interfaces();
-    let user = Account::new(&image);
-    let image = user.image.to_str().unwrap();
-    let printed = user.ok(&["up", "web", "--image", image, "--memory", "1024", "--egress", "deny"]);
-    assert!(printed.starts_with("web running "), "{printed}");
-    assert_eq!(interfaces(), before, "the host's network was touched");
-    let uname = user.ok(&["ssh", "web", "--", "uname", "-a"]);
-    assert!(uname.starts_with("Linux web "), "{uname}");
-    let state = user.ok(&["ssh", "web", "--", "systemctl", "is-system-running", "--wait"]);
-    assert_eq!(state, "running\n");
-
-    host_programs_are_unprivileged(&user, "web");
-
-    let file = user.home().join("file");
-    let content: Vec<u8> = (0..500_000_u32).flat_map(u32::to_le_bytes).collect();
-    std::fs::write(&file, &content).unwrap();
-    user.ok(&["cp", file.to_str().unwrap(), "web:/var/tmp/"]);
-    let back = user.home().join("back");
-    user.ok(&["cp", "web:/var/tmp/file", back.to_str().unwrap()]);
-    assert_eq!(std::fs::read(&back).unwrap(), content);
-
-    let known_hosts = user.home().join("clusters/web/web/known_hosts");
-    let key = std::fs::read(&known_hosts).unwrap();
-    user.ok(&["ssh", "web", "--", "sync"]);
-    kill_holder(&user);
-    assert_eq!(user.ok(&["up", "web"]), printed, "the same address");
-    assert_eq!(std::fs::read(&known_hosts).unwrap(), key);
-    user.ok(&["ssh", "web", "--", "test $(stat -c %s /var/tmp/file) = 2000000"]);
-    let state = user.ok(&["ssh", "web", "--", "systemctl", "is-system-running", "--wait"]);
-    assert_eq!(state, "running\n", "its disk was damaged");
-    if has_tool("ssh") {
-        strict_client_gets_in(&user);
-    }
-
-    user.ok(&["down", "web"]);
-    no_process(&user.home());
-    user.ok(&["rm", "-f", "web"]);
-    no_process(&user.home());
-    until("the removal of the cluster", GONE, || {
-        std::fs::read_dir(user.home().join("clusters")).unwrap().next().is_none()
-    });
-    assert_eq!(interfaces(), before);
-    assert_eq!(user.ok(&["ls", "-q"]), "");
-}
-
 /// Kills the holder, which ends the machine, too.
 fn kill_holder(user: &Account) {
     let socket = user.home().join("clusters/web/holder.sock");
@@ -280,4 +226,66 @@ fn a_state_directory_of_root_gets_a_hint_that_works() {
     };
     let error = list("unset FLEETBOX_HOME").refused(3, &["belongs to root"]);
     list(error.split('`').nth(1).unwrap()).ok();
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn an_ordinary_user_boots_works_loses_the_holder_boots_again_and_leaves_nothing() {
+        let Some(image) = image() else { return };
+        let required = fleetbox::testing::required(fleetbox::Backend::Qemu).unwrap();
+        if !can_open_tun(is_root().then_some(NOBODY)) {
+            assert!(
+                !required,
+                "an ordinary user cannot open /dev/net/tun; `fleetbox doctor` tells"
+            );
+            process::skipped("an ordinary user cannot open /dev/net/tun");
+            return;
+        }
+        let before = interfaces();
+        let user = Account::new(&image);
+        let image = user.image.to_str().unwrap();
+        let printed =
+            user.ok(&["up", "web", "--image", image, "--memory", "1024", "--egress", "deny"]);
+        assert!(printed.starts_with("web running "), "{printed}");
+        assert_eq!(interfaces(), before, "the host's network was touched");
+        let uname = user.ok(&["ssh", "web", "--", "uname", "-a"]);
+        assert!(uname.starts_with("Linux web "), "{uname}");
+        let state = user.ok(&["ssh", "web", "--", "systemctl", "is-system-running", "--wait"]);
+        assert_eq!(state, "running\n");
+
+        host_programs_are_unprivileged(&user, "web");
+
+        let file = user.home().join("file");
+        let content: Vec<u8> = (0..500_000_u32).flat_map(u32::to_le_bytes).collect();
+        std::fs::write(&file, &content).unwrap();
+        user.ok(&["cp", file.to_str().unwrap(), "web:/var/tmp/"]);
+        let back = user.home().join("back");
+        user.ok(&["cp", "web:/var/tmp/file", back.to_str().unwrap()]);
+        assert_eq!(std::fs::read(&back).unwrap(), content);
+
+        let known_hosts = user.home().join("clusters/web/web/known_hosts");
+        let key = std::fs::read(&known_hosts).unwrap();
+        user.ok(&["ssh", "web", "--", "sync"]);
+        kill_holder(&user);
+        assert_eq!(user.ok(&["up", "web"]), printed, "the same address");
+        assert_eq!(std::fs::read(&known_hosts).unwrap(), key);
+        user.ok(&["ssh", "web", "--", "test $(stat -c %s /var/tmp/file) = 2000000"]);
+        let state = user.ok(&["ssh", "web", "--", "systemctl", "is-system-running", "--wait"]);
+        assert_eq!(state, "running\n", "its disk was damaged");
+        if has_tool("ssh") {
+            strict_client_gets_in(&user);
+        }
+
+        user.ok(&["down", "web"]);
+        no_process(&user.home());
+        user.ok(&["rm", "-f", "web"]);
+        no_process(&user.home());
+        until("the removal of the cluster", GONE, || {
+            std::fs::read_dir(user.home().join("clusters")).unwrap().next().is_none()
+        });
+        assert_eq!(interfaces(), before);
+        assert_eq!(user.ok(&["ls", "-q"]), "");
+    }
 }

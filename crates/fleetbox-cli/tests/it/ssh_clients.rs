@@ -134,20 +134,25 @@ fn other_clients_get_into_a_fake_guest() {
     home.assert_no_process_within(crate::home::GONE);
 }
 
-/// The image has no rsync, which needs itself on both sides.
-#[test]
-fn paramiko_and_ansible_get_into_a_real_guest() {
-    if crate::real::image().is_none() || !has("paramiko") || !has("ansible") {
-        return;
+mod slow {
+    use super::*;
+
+    /// The image has no rsync, which needs itself on both sides.
+    #[test]
+    fn paramiko_and_ansible_get_into_a_real_guest() {
+        if crate::real::image().is_none() || !has("paramiko") || !has("ansible") {
+            return;
+        }
+        let name = format!("clients-{}", std::process::id());
+        let fleetbox =
+            |words: &[&str]| Ran::from(Command::new(FLEETBOX).args(words).output().unwrap());
+        fleetbox(&["up", &name, "--warm", "--memory", "1G", "--backend", "qemu"]).ok();
+        let target = Target::new(&name, &fleetbox(&["ssh-config", &name]).ok());
+        let tried = std::panic::catch_unwind(|| {
+            target.paramiko();
+            target.ansible();
+        });
+        fleetbox(&["rm", "-f", &name]).ok();
+        tried.unwrap();
     }
-    let name = format!("clients-{}", std::process::id());
-    let fleetbox = |words: &[&str]| Ran::from(Command::new(FLEETBOX).args(words).output().unwrap());
-    fleetbox(&["up", &name, "--warm", "--memory", "1G", "--backend", "qemu"]).ok();
-    let target = Target::new(&name, &fleetbox(&["ssh-config", &name]).ok());
-    let tried = std::panic::catch_unwind(|| {
-        target.paramiko();
-        target.ansible();
-    });
-    fleetbox(&["rm", "-f", &name]).ok();
-    tried.unwrap();
 }

@@ -96,45 +96,6 @@ async fn a_machine_that_does_not_boot_is_kept_for_the_debugger() -> Result<()> {
     Ok(())
 }
 
-/// The failing step tells what the guest sees, which saves a second boot.
-#[tokio::test]
-async fn a_failing_step_fails_the_start_and_the_hardware_is_as_asked() {
-    if !can_boot_x86().await {
-        return;
-    }
-    // Only the guest can find what is wrong with this.
-    let included = "## template: jinja\n#cloud-config\nusers: [{name: alice}]\nssh_quiet_keygen: {{ no_such_variable }}\nlocale: false";
-    let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let (name, port) = (unique("hardware"), server.local_addr().unwrap().port());
-    std::thread::spawn(move || {
-        for mut client in server.incoming().flatten() {
-            drop(
-                client
-                    .read(&mut [0; 4096])
-                    .and_then(|_| write!(client, "HTTP/1.0 200 OK\r\n\r\n{included}")),
-            );
-        }
-    });
-    let vm = small(&name).ephemeral(false).cpu_topology(2, 1, 1).numa_nodes(2).cpu_model("Nehalem");
-    let vm = vm.rtc_base(UNIX_EPOCH + Duration::from_secs(1 << 31)).host_port(port);
-    let host = format!("host.fleetbox.internal:{port}");
-    let vm =
-        vm.egress(fleetbox::Egress::only([&host])).user_data(format!("#include\nhttp://{host}/"));
-    let vm = vm.qemu_args(["-smbios", "type=1,serial=own"]).run_once(
-        "echo seen $(date +%Y) $(cat /sys/devices/system/node/online /sys/class/dmi/id/product_serial) \
-         $(grep -o Nehalem /proc/cpuinfo) $(grep 'physical id' /proc/cpuinfo | cut -d: -f2); false; echo went on",
-    );
-    let error = vm.start().await.unwrap_err();
-    let report = error.report();
-    assert_eq!(error.kind(), ErrorKind::BootFailed, "{report}");
-    assert!(report.contains("seen 2038 0-1 own Nehalem Nehalem 0 1\n"), "{report}");
-    for cause in ["variables in file", "ssh_quiet_keygen"] {
-        assert!(error.causes().concat().contains(cause), "{cause}: {report}");
-    }
-    assert!(!report.contains("went on"), "{report}");
-    assert_eq!(Vm::find(&name).unwrap_err().kind(), ErrorKind::NotFound);
-}
-
 /// cloud-init would not try the step again.
 #[tokio::test]
 async fn an_interrupted_first_boot_with_user_data_leaves_no_machine() {
@@ -263,4 +224,49 @@ async fn a_handle_works_at_once_after_power_on(vm: Vm) -> Result<()> {
     vm.ssh("touch go").await?;
     assert!(reader.wait().await?.success());
     Ok(())
+}
+
+mod slow {
+    use super::*;
+
+    /// The failing step tells what the guest sees, which saves a second boot.
+    #[tokio::test]
+    async fn a_failing_step_fails_the_start_and_the_hardware_is_as_asked() {
+        if !can_boot_x86().await {
+            return;
+        }
+        // Only the guest can find what is wrong with this.
+        let included = "## template: jinja\n#cloud-config\nusers: [{name: alice}]\nssh_quiet_keygen: {{ no_such_variable }}\nlocale: false";
+        let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let (name, port) = (unique("hardware"), server.local_addr().unwrap().port());
+        std::thread::spawn(move || {
+            for mut client in server.incoming().flatten() {
+                drop(
+                    client
+                        .read(&mut [0; 4096])
+                        .and_then(|_| write!(client, "HTTP/1.0 200 OK\r\n\r\n{included}")),
+                );
+            }
+        });
+        let vm =
+            small(&name).ephemeral(false).cpu_topology(2, 1, 1).numa_nodes(2).cpu_model("Nehalem");
+        let vm = vm.rtc_base(UNIX_EPOCH + Duration::from_secs(1 << 31)).host_port(port);
+        let host = format!("host.fleetbox.internal:{port}");
+        let vm = vm
+            .egress(fleetbox::Egress::only([&host]))
+            .user_data(format!("#include\nhttp://{host}/"));
+        let vm = vm.qemu_args(["-smbios", "type=1,serial=own"]).run_once(
+            "echo seen $(date +%Y) $(cat /sys/devices/system/node/online /sys/class/dmi/id/product_serial) \
+             $(grep -o Nehalem /proc/cpuinfo) $(grep 'physical id' /proc/cpuinfo | cut -d: -f2); false; echo went on",
+        );
+        let error = vm.start().await.unwrap_err();
+        let report = error.report();
+        assert_eq!(error.kind(), ErrorKind::BootFailed, "{report}");
+        assert!(report.contains("seen 2038 0-1 own Nehalem Nehalem 0 1\n"), "{report}");
+        for cause in ["variables in file", "ssh_quiet_keygen"] {
+            assert!(error.causes().concat().contains(cause), "{cause}: {report}");
+        }
+        assert!(!report.contains("went on"), "{report}");
+        assert_eq!(Vm::find(&name).unwrap_err().kind(), ErrorKind::NotFound);
+    }
 }

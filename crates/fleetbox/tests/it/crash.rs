@@ -11,7 +11,7 @@ use fleetbox::testing::{
 use fleetbox::{ErrorKind, Result, Snapshot, Vm};
 
 #[fleetbox::test(image = "debian-12-small", disk_slots = 1, lean)]
-#[ignore = "the part crash runs it"]
+#[ignore = "the part lost-writes runs it"]
 async fn a_torn_write_is_shrunk_to_one_block_of_its_file(vm: Vm) -> Result<()> {
     let setup = "head -c 64k /dev/zero > '<b>'";
     let workload = "echo 'mark <i>'; mark begins; yes | dd of='<b>' bs=64k count=1 iflag=fullblock conv=notrunc,fdatasync";

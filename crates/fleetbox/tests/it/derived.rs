@@ -156,45 +156,49 @@ mod fake {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_machine_is_made_of_an_image_that_was_built_once() -> Result<()> {
-    if !can_boot().await {
-        return Ok(());
-    }
-    let (name, told, dir) = (unique("derived"), Told::default(), tempfile::tempdir().unwrap());
-    let site = dir.path().join("site");
-    std::fs::create_dir(&site).unwrap();
-    std::fs::write(site.join("index.html"), &name).unwrap();
-    let image = || {
-        ImageRecipe::from("debian-12")
-            .memory_mib(crate::MEMORY_MIB)
-            .env("MARK", &name)
-            .run("echo $MARK > /opt/mark; cat /etc/machine-id > /opt/id; hostname > /opt/host")
-            .copy(&site, "/opt/site")
-            .run("echo $(id -un) $(pwd) $(stat -c %U:%G /opt/site/index.html) > /opt/who")
-            .name(&name)
-            .on_progress(told.sink())
-    };
-    image().build().await?;
-    told.take();
-    let again = image().build().await?;
-    assert_eq!(
-        told.take(),
-        ["1/3 cached", "2/3 cached", "3/3 cached", "ready"],
-        "the build booted a machine"
-    );
+mod slow {
+    use super::*;
 
-    let small = Vm::builder(&name).image(&name).disk_gib(4).start().await.unwrap_err();
-    assert!(small.report().contains("20 GiB or more"), "{}", small.report());
-    let vm = Vm::builder(&name).image(&name).memory_mib(crate::MEMORY_MIB).start().await?;
-    fleetbox::images::remove(&again.reference, false).await?;
-    assert_eq!(vm.ssh("cat /opt/mark /opt/site/index.html").await?, format!("{name}\n{name}"));
-    assert_eq!(vm.ssh("cat /opt/who").await?, "root / root:root");
-    assert_eq!(vm.ssh("systemctl is-system-running --wait").await?, "running");
-    assert_eq!(vm.ssh("hostname -f").await?, format!("{name}.fleetbox.internal"));
-    let (own, builder) = (vm.ssh("cat /etc/machine-id").await?, vm.ssh("cat /opt/id").await?);
-    assert!(own.len() == 32 && builder.len() == 32 && own != builder, "{own} {builder}");
-    let of_builder = "grep -rlwF -e $(cat /opt/host) /etc /var/lib/systemd || true";
-    assert_eq!(vm.command("sh").args(["-c", of_builder]).sudo().run().await?.stdout_text(), "");
-    vm.destroy().await
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_machine_is_made_of_an_image_that_was_built_once() -> Result<()> {
+        if !can_boot().await {
+            return Ok(());
+        }
+        let (name, told, dir) = (unique("derived"), Told::default(), tempfile::tempdir().unwrap());
+        let site = dir.path().join("site");
+        std::fs::create_dir(&site).unwrap();
+        std::fs::write(site.join("index.html"), &name).unwrap();
+        let image = || {
+            ImageRecipe::from("debian-12")
+                .memory_mib(crate::MEMORY_MIB)
+                .env("MARK", &name)
+                .run("echo $MARK > /opt/mark; cat /etc/machine-id > /opt/id; hostname > /opt/host")
+                .copy(&site, "/opt/site")
+                .run("echo $(id -un) $(pwd) $(stat -c %U:%G /opt/site/index.html) > /opt/who")
+                .name(&name)
+                .on_progress(told.sink())
+        };
+        image().build().await?;
+        told.take();
+        let again = image().build().await?;
+        assert_eq!(
+            told.take(),
+            ["1/3 cached", "2/3 cached", "3/3 cached", "ready"],
+            "the build booted a machine"
+        );
+
+        let small = Vm::builder(&name).image(&name).disk_gib(4).start().await.unwrap_err();
+        assert!(small.report().contains("20 GiB or more"), "{}", small.report());
+        let vm = Vm::builder(&name).image(&name).memory_mib(crate::MEMORY_MIB).start().await?;
+        fleetbox::images::remove(&again.reference, false).await?;
+        assert_eq!(vm.ssh("cat /opt/mark /opt/site/index.html").await?, format!("{name}\n{name}"));
+        assert_eq!(vm.ssh("cat /opt/who").await?, "root / root:root");
+        assert_eq!(vm.ssh("systemctl is-system-running --wait").await?, "running");
+        assert_eq!(vm.ssh("hostname -f").await?, format!("{name}.fleetbox.internal"));
+        let (own, builder) = (vm.ssh("cat /etc/machine-id").await?, vm.ssh("cat /opt/id").await?);
+        assert!(own.len() == 32 && builder.len() == 32 && own != builder, "{own} {builder}");
+        let of_builder = "grep -rlwF -e $(cat /opt/host) /etc /var/lib/systemd || true";
+        assert_eq!(vm.command("sh").args(["-c", of_builder]).sudo().run().await?.stdout_text(), "");
+        vm.destroy().await
+    }
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use fleetbox::{Backend, BootCause, ErrorKind, Result, Stage, Vm};
 
-use crate::conformance::shapes::{SMALL_IMAGE, small};
+use crate::conformance::shapes::SMALL_IMAGE;
 use crate::require::{can_boot, can_boot_x86};
 use crate::unique;
 
@@ -18,7 +18,13 @@ async fn is_told(cause: BootCause, breaking: &str) -> Result<()> {
     if !can_boot().await {
         return Ok(());
     }
-    let vm = small(Vm::builder(unique("broken"))).start().await?;
+    let vm = Vm::builder(unique("broken"))
+        .image(*SMALL_IMAGE)
+        .cpus(1)
+        .memory_mib(crate::MEMORY_MIB)
+        .warm(true)
+        .start()
+        .await?;
     // Without its disk the shell may never exit.
     vm.shell(format!("{breaking}; sync")).sudo().timeout(Duration::from_mins(5)).output().await?;
     vm.power_cut().await?;
@@ -40,21 +46,8 @@ async fn is_told(cause: BootCause, breaking: &str) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_root_that_is_not_there_is_told() -> Result<()> {
-    let zap = "dd if=/dev/zero of=/dev/vda bs=512 count=34 oflag=direct; \
-               dd if=/dev/zero of=/dev/vda bs=512 count=34 oflag=direct seek=$(( $(cat /sys/block/vda/size) - 34 ))";
-    is_told(BootCause::NoRootDevice, zap).await
-}
-
-#[tokio::test]
 async fn a_panic_is_told_long_before_the_time_is_up() -> Result<()> {
     is_told(BootCause::Panic, "ln -sf /bin/false /sbin/init").await
-}
-
-#[tokio::test]
-async fn an_emergency_shell_is_told() -> Result<()> {
-    let line = "UUID=dead-beef /mnt ext4 defaults,x-systemd.device-timeout=1s 0 2";
-    is_told(BootCause::EmergencyShell, &format!("echo '{line}' >> /etc/fstab")).await
 }
 
 #[tokio::test]
@@ -73,39 +66,6 @@ async fn too_little_memory_is_told() -> Result<()> {
     eprintln!("{}\n", error.report());
     assert_eq!(error.boot_report().unwrap().cause, Some(BootCause::OutOfMemory), "{error:?}");
     Ok(())
-}
-
-#[tokio::test]
-async fn a_cloud_init_that_fails_is_told() -> Result<()> {
-    let fail =
-        "printf '#!/bin/sh\\nexit 1\\n' > /usr/bin/cloud-init; rm -f /home/*/.ssh/authorized_keys";
-    is_told(BootCause::CloudInit, fail).await
-}
-
-#[tokio::test]
-async fn an_image_without_cloud_init_is_told() -> Result<()> {
-    let remove = "rm -rf /usr/bin/cloud-init /lib/systemd/system/cloud-* /home/*/.ssh \
-                  /lib/systemd/system-generators/cloud-init-generator";
-    is_told(BootCause::NoCloudInit, remove).await
-}
-
-#[tokio::test]
-async fn a_missing_shell_is_told() -> Result<()> {
-    // sshd refuses users whose shell does not exist.
-    let gone = "sed -i 's,/bin/bash$,/bin/gone,' /etc/passwd";
-    is_told(BootCause::LoginRefused, gone).await
-}
-
-#[tokio::test]
-async fn a_guest_without_an_address_is_told() -> Result<()> {
-    let cut = "echo 'network: {config: disabled}' > /etc/cloud/cloud.cfg.d/99-none.cfg; \
-               rm -rf /etc/netplan/* /run/systemd/network/* /etc/systemd/network/* /etc/network/interfaces.d/*";
-    is_told(BootCause::NoAddress, cut).await
-}
-
-#[tokio::test]
-async fn an_sshd_that_is_down_is_told() -> Result<()> {
-    is_told(BootCause::SshDown, "systemctl mask ssh.service ssh.socket").await
 }
 
 /// A kernel whose first instructions stop the processor: `cli; hlt; jmp -3`, where a boot loader enters it
@@ -162,4 +122,53 @@ async fn a_boot_that_goes_well_is_reported_too(vm: Vm) -> Result<()> {
     vm.ssh("sudo chmod a-x /usr/bin/systemctl").await?;
     vm.boot_report().await.expect_err("an unanswered question is not an empty report");
     Ok(())
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_root_that_is_not_there_is_told() -> Result<()> {
+        let zap = "dd if=/dev/zero of=/dev/vda bs=512 count=34 oflag=direct; \
+                   dd if=/dev/zero of=/dev/vda bs=512 count=34 oflag=direct seek=$(( $(cat /sys/block/vda/size) - 34 ))";
+        is_told(BootCause::NoRootDevice, zap).await
+    }
+
+    #[tokio::test]
+    async fn an_emergency_shell_is_told() -> Result<()> {
+        let line = "UUID=dead-beef /mnt ext4 defaults,x-systemd.device-timeout=1s 0 2";
+        is_told(BootCause::EmergencyShell, &format!("echo '{line}' >> /etc/fstab")).await
+    }
+
+    #[tokio::test]
+    async fn a_cloud_init_that_fails_is_told() -> Result<()> {
+        let fail = "printf '#!/bin/sh\\nexit 1\\n' > /usr/bin/cloud-init; rm -f /home/*/.ssh/authorized_keys";
+        is_told(BootCause::CloudInit, fail).await
+    }
+
+    #[tokio::test]
+    async fn an_image_without_cloud_init_is_told() -> Result<()> {
+        let remove = "rm -rf /usr/bin/cloud-init /lib/systemd/system/cloud-* /home/*/.ssh \
+                      /lib/systemd/system-generators/cloud-init-generator";
+        is_told(BootCause::NoCloudInit, remove).await
+    }
+
+    #[tokio::test]
+    async fn a_missing_shell_is_told() -> Result<()> {
+        // sshd refuses users whose shell does not exist.
+        let gone = "sed -i 's,/bin/bash$,/bin/gone,' /etc/passwd";
+        is_told(BootCause::LoginRefused, gone).await
+    }
+
+    #[tokio::test]
+    async fn a_guest_without_an_address_is_told() -> Result<()> {
+        let cut = "echo 'network: {config: disabled}' > /etc/cloud/cloud.cfg.d/99-none.cfg; \
+                   rm -rf /etc/netplan/* /run/systemd/network/* /etc/systemd/network/* /etc/network/interfaces.d/*";
+        is_told(BootCause::NoAddress, cut).await
+    }
+
+    #[tokio::test]
+    async fn an_sshd_that_is_down_is_told() -> Result<()> {
+        is_told(BootCause::SshDown, "systemctl mask ssh.service ssh.socket").await
+    }
 }

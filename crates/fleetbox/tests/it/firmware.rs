@@ -24,36 +24,6 @@ const EFI_BYTES: u64 = 64 * MIB;
 /// A kernel argument that only the loader's menu has. It proves that the loader booted the kernel.
 const MARK: &str = "fleetbox.booted_by=grub";
 
-#[tokio::test]
-async fn an_image_with_a_hidden_kernel_boots_by_its_loader() -> Result<()> {
-    if !require::can_boot_x86().await {
-        return Ok(());
-    }
-    if let Some(missing) = [LOADER, FIRMWARE].iter().find(|file| !Path::new(file).is_file()) {
-        require::missing(Backend::Qemu, &format!("there is no {missing}"));
-        return Ok(());
-    }
-    let dir = tempfile::tempdir().unwrap();
-    let image = hidden(&plain_image().await, dir.path(), |_| ());
-    let name = unique("loader");
-    // No package has a firmware for cloud-hypervisor, so this uses QEMU.
-    let builder = Vm::builder(&name).backend(Backend::Qemu).memory_mib(1024);
-    let vm = builder.image(image.to_str().unwrap()).start().await?;
-    assert!(vm.ssh("cat /proc/cmdline").await?.contains(MARK));
-    assert_eq!(
-        vm.ssh("test -d /sys/firmware/efi && ls /boot | grep -c vmlinuz || true").await?,
-        "0"
-    );
-    assert_eq!(vm.state().await?, State::Running);
-    let saved = vm.snapshot(&name).await?;
-    vm.destroy().await?;
-    let fork = saved.fork(unique("loader"))?.ephemeral(true).start().await?;
-    fork.reboot().await?;
-    assert!(fork.ssh("cat /proc/cmdline").await?.contains(MARK));
-    fork.destroy().await?;
-    saved.remove()
-}
-
 /// Puts shim before the boot loader, as a distribution does.
 fn with_shim(files: &mut Vec<(&str, Vec<u8>)>) {
     let first = std::mem::replace(&mut files[0].0, "EFI/BOOT/grubx64.efi");
@@ -198,4 +168,38 @@ pub(crate) fn run(program: &str, args: &[&OsStr]) -> String {
     let output = std::process::Command::new(program).args(args).output().unwrap();
     assert!(output.status.success(), "{program} {args:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_image_with_a_hidden_kernel_boots_by_its_loader() -> Result<()> {
+        if !require::can_boot_x86().await {
+            return Ok(());
+        }
+        if let Some(missing) = [LOADER, FIRMWARE].iter().find(|file| !Path::new(file).is_file()) {
+            require::missing(Backend::Qemu, &format!("there is no {missing}"));
+            return Ok(());
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let image = hidden(&plain_image().await, dir.path(), |_| ());
+        let name = unique("loader");
+        // No package has a firmware for cloud-hypervisor, so this uses QEMU.
+        let builder = Vm::builder(&name).backend(Backend::Qemu).memory_mib(1024);
+        let vm = builder.image(image.to_str().unwrap()).start().await?;
+        assert!(vm.ssh("cat /proc/cmdline").await?.contains(MARK));
+        assert_eq!(
+            vm.ssh("test -d /sys/firmware/efi && ls /boot | grep -c vmlinuz || true").await?,
+            "0"
+        );
+        assert_eq!(vm.state().await?, State::Running);
+        let saved = vm.snapshot(&name).await?;
+        vm.destroy().await?;
+        let fork = saved.fork(unique("loader"))?.ephemeral(true).start().await?;
+        fork.reboot().await?;
+        assert!(fork.ssh("cat /proc/cmdline").await?.contains(MARK));
+        fork.destroy().await?;
+        saved.remove()
+    }
 }

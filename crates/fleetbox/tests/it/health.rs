@@ -108,33 +108,6 @@ async fn a_panic_is_found_on_the_console_of_a_dead_guest(vm: Vm) -> Result<()> {
     vm.destroy().await
 }
 
-/// The test fails with the body's own error, and evidence is collected although the guest has no space left.
-#[test]
-fn a_guest_that_fills_its_disk_leaves_all_that_is_known() {
-    let dir = tempfile::tempdir().unwrap();
-    let output = child::test("health::fills_its_disk")
-        .env("FLEETBOX_BUNDLE_DIR", dir.path())
-        .output()
-        .unwrap();
-    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    if let Some((_, why)) = said.split_once(" skipped: ") {
-        return crate::require::skipped(why.lines().next().unwrap_or_default());
-    }
-    assert!(!output.status.success() && said.contains("No space left on device"), "{said}");
-    let page = said.split_whitespace().find(|word| word.ends_with("index.html"));
-    let page = Path::new(page.unwrap_or_else(|| panic!("no page in {said}")));
-    assert!(page.starts_with(dir.path()));
-    assert!(std::fs::read_to_string(page).unwrap().contains("No space left on device"));
-    let members = std::fs::read_dir(page.parent().unwrap()).unwrap().map(|entry| entry.unwrap());
-    let member = members.map(|entry| entry.path()).find(|path| path.is_dir()).unwrap();
-    for file in ["journal.txt", "processes.txt", "network.txt"] {
-        let told = std::fs::read(member.join(file)).unwrap_or_else(|e| panic!("{file}: {e}"));
-        assert!(told.len() > 100, "{file} has {} bytes", told.len());
-    }
-    let vm = member.file_name().unwrap().to_str().unwrap();
-    assert!(Vm::find(vm).is_err(), "{vm} is still there");
-}
-
 /// Fails on purpose, for the test above, which runs it in a process of its own.
 #[test]
 #[ignore = "fails on purpose"]
@@ -210,4 +183,36 @@ fn a_member_that_another_handle_has_restarted_is_healthy() -> Result<()> {
         nodes[0].stop().await?;
         nodes.add(nodes[0].name()).await.map(drop)
     })
+}
+
+mod slow {
+    use super::*;
+
+    /// The test fails with the body's own error, and evidence is collected although the guest has no space left.
+    #[test]
+    fn a_guest_that_fills_its_disk_leaves_all_that_is_known() {
+        let dir = tempfile::tempdir().unwrap();
+        let output = child::test("health::fills_its_disk")
+            .env("FLEETBOX_BUNDLE_DIR", dir.path())
+            .output()
+            .unwrap();
+        let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        if let Some((_, why)) = said.split_once(" skipped: ") {
+            return crate::require::skipped(why.lines().next().unwrap_or_default());
+        }
+        assert!(!output.status.success() && said.contains("No space left on device"), "{said}");
+        let page = said.split_whitespace().find(|word| word.ends_with("index.html"));
+        let page = Path::new(page.unwrap_or_else(|| panic!("no page in {said}")));
+        assert!(page.starts_with(dir.path()));
+        assert!(std::fs::read_to_string(page).unwrap().contains("No space left on device"));
+        let members =
+            std::fs::read_dir(page.parent().unwrap()).unwrap().map(|entry| entry.unwrap());
+        let member = members.map(|entry| entry.path()).find(|path| path.is_dir()).unwrap();
+        for file in ["journal.txt", "processes.txt", "network.txt"] {
+            let told = std::fs::read(member.join(file)).unwrap_or_else(|e| panic!("{file}: {e}"));
+            assert!(told.len() > 100, "{file} has {} bytes", told.len());
+        }
+        let vm = member.file_name().unwrap().to_str().unwrap();
+        assert!(Vm::find(vm).is_err(), "{vm} is still there");
+    }
 }

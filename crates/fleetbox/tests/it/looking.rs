@@ -121,16 +121,6 @@ async fn collects_profiles(vm: Vm) -> Result<()> {
 }
 
 #[test]
-fn a_guest_chooses_neither_name_nor_kind_nor_size_of_a_profile() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut test = child::test("looking::collects_profiles");
-    let ran = test.env("LLVM_PROFILE_FILE", dir.path().join("app-%p.profraw")).output().unwrap();
-    assert!(ran.status.success(), "{ran:?}");
-    let names: Vec<_> = dir.path().read_dir().unwrap().map(|it| it.unwrap().file_name()).collect();
-    assert!(names.len() == 1 && names[0].to_string_lossy().starts_with("app-guest-"), "{names:?}");
-}
-
-#[test]
 #[ignore = "the test below runs it"]
 fn waits_for_its_setup() {
     let setup = Setup::new("endless", "1", |_: Vm| std::future::pending::<()>());
@@ -142,4 +132,23 @@ async fn long_work_is_told_while_it_runs() {
     let mut test = Watched::of("looking::waits_for_its_setup", "");
     let elapsed = test.after("testing::waits: running the setup endless (").await;
     assert!(elapsed.ends_with(" s)"), "{elapsed}");
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_guest_chooses_neither_name_nor_kind_nor_size_of_a_profile() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut test = child::test("looking::collects_profiles");
+        let ran =
+            test.env("LLVM_PROFILE_FILE", dir.path().join("app-%p.profraw")).output().unwrap();
+        assert!(ran.status.success(), "{ran:?}");
+        let names: Vec<_> =
+            dir.path().read_dir().unwrap().map(|it| it.unwrap().file_name()).collect();
+        assert!(
+            names.len() == 1 && names[0].to_string_lossy().starts_with("app-guest-"),
+            "{names:?}"
+        );
+    }
 }

@@ -50,6 +50,7 @@ mod require;
 mod search;
 #[cfg(feature = "unstable-fake")]
 mod setups;
+mod shared;
 #[cfg(feature = "unstable-fake")]
 mod testing;
 #[cfg(feature = "unstable-fake")]

@@ -8,37 +8,6 @@ use fleetbox::{Result, State, Vm};
 use crate::require::can_boot;
 use crate::unique;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_machines_start_at_once() -> Result<()> {
-    if !can_boot().await {
-        return Ok(());
-    }
-    let part = unique("three");
-    let starts: Vec<_> = ["a", "b", "c"]
-        .map(|n| {
-            Vm::builder(format!("{part}{n}"))
-                .memory_mib(crate::MEMORY_MIB)
-                .ephemeral(true)
-                .warm(true)
-                .start()
-        })
-        .into_iter()
-        .map(tokio::spawn)
-        .collect();
-    let mut vms = Vec::new();
-    for start in starts {
-        vms.push(start.await.unwrap()?);
-    }
-    for vm in &vms {
-        assert_eq!(vm.ssh("hostname").await?, vm.name());
-        assert_eq!(vm.state().await?, State::Running);
-    }
-    for vm in vms {
-        vm.destroy().await?;
-    }
-    Ok(())
-}
-
 #[tokio::test]
 async fn a_guest_that_never_comes_up_is_explained() -> Result<()> {
     if !can_boot().await {
@@ -65,4 +34,39 @@ async fn a_guest_that_never_comes_up_is_explained() -> Result<()> {
     let vm = Vm::find(&name)?;
     assert_eq!(vm.state().await?, State::Stopped, "the machine still runs");
     vm.destroy().await
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn three_machines_start_at_once() -> Result<()> {
+        if !can_boot().await {
+            return Ok(());
+        }
+        let part = unique("three");
+        let starts: Vec<_> = ["a", "b", "c"]
+            .map(|n| {
+                Vm::builder(format!("{part}{n}"))
+                    .memory_mib(crate::MEMORY_MIB)
+                    .ephemeral(true)
+                    .warm(true)
+                    .start()
+            })
+            .into_iter()
+            .map(tokio::spawn)
+            .collect();
+        let mut vms = Vec::new();
+        for start in starts {
+            vms.push(start.await.unwrap()?);
+        }
+        for vm in &vms {
+            assert_eq!(vm.ssh("hostname").await?, vm.name());
+            assert_eq!(vm.state().await?, State::Running);
+        }
+        for vm in vms {
+            vm.destroy().await?;
+        }
+        Ok(())
+    }
 }

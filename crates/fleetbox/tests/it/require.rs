@@ -1,17 +1,15 @@
 //! Owns the question whether this host can run a test's machines. If it cannot, the test is skipped with the reason, or
 //! fails if `FLEETBOX_REQUIRE` names the backend.
 
-use std::io::Write;
-
 use fleetbox::{Backend, ErrorKind, Result};
+
+use crate::shared;
 
 /// Prints why a test is skipped, even though the test harness captures the test's output.
 pub(crate) fn skipped(reason: &str) {
     let thread = std::thread::current();
-    let test = thread.name().unwrap_or("a test");
-    // The harness captures `eprintln`, but not direct writes.
-    let mut stderr = std::io::stderr();
-    writeln!(stderr, "{test} skipped: {}", reason.trim()).unwrap();
+    let test = shared::CURRENT.get().or(thread.name()).unwrap_or("a test");
+    shared::report(&format!("{test} skipped: {}", reason.trim()));
 }
 
 /// Prints why a test is skipped, or fails it if the backend is required.

@@ -16,21 +16,6 @@ async fn note_the_boot(vm: Vm) -> Result<()> {
     vm.ssh(&format!("{BOOT_ID} >noted")).await.map(drop)
 }
 
-#[fleetbox::test(setup = note_the_boot)]
-async fn a_test_is_a_fork_of_its_setup(vm: Vm) -> Result<()> {
-    assert_eq!(vm.ssh(BOOT_ID).await?, vm.ssh("cat noted").await?);
-    Ok(())
-}
-
-#[fleetbox::test]
-async fn a_cluster_of_two_is_warm(web: Vm, db: Vm) -> Result<()> {
-    assert_eq!(web.ssh(BOOT_ID).await?, db.ssh(BOOT_ID).await?);
-    web.ssh("ping -c 1 -W 60 db").await?;
-    let mtu = "cat /sys/class/net/$(ip -o route show default | cut -d ' ' -f 5)/mtu";
-    assert_eq!(web.ssh(mtu).await?, "1500", "not that of the tap");
-    Ok(())
-}
-
 #[test]
 #[ignore = "scripts/user-path runs it"]
 fn a_panic_before_a_reboot_fails_its_test() {
@@ -166,4 +151,23 @@ async fn repeated_saves_do_not_fail_a_timer(vm: Vm) -> Result<()> {
     .await?;
     vm.snapshot(&unique("timer")).await?.remove()?;
     vm.wait(fleetbox::wait::command("systemctl is-active own.timer").succeeds()).await
+}
+
+mod slow {
+    use super::*;
+
+    #[fleetbox::test(setup = note_the_boot)]
+    async fn a_test_is_a_fork_of_its_setup(vm: Vm) -> Result<()> {
+        assert_eq!(vm.ssh(BOOT_ID).await?, vm.ssh("cat noted").await?);
+        Ok(())
+    }
+
+    #[fleetbox::test]
+    async fn a_cluster_of_two_is_warm(web: Vm, db: Vm) -> Result<()> {
+        assert_eq!(web.ssh(BOOT_ID).await?, db.ssh(BOOT_ID).await?);
+        web.ssh("ping -c 1 -W 60 db").await?;
+        let mtu = "cat /sys/class/net/$(ip -o route show default | cut -d ' ' -f 5)/mtu";
+        assert_eq!(web.ssh(mtu).await?, "1500", "not that of the tap");
+        Ok(())
+    }
 }

@@ -1,6 +1,6 @@
 //! Unchanged programs that lose acknowledged writes, each beside a setting or a version that does not.
 //!
-//! The parts `crash`, `crash-modes` and `lost-writes` of `./check` build the images and run these tests.
+//! The suites `journeys`, `crash-modes` and `lost-writes` of `./check` build the images and run these tests.
 //! With the published images,
 //! `packages = ["sqlite3"]` in the attribute takes the place of such an image.
 

@@ -70,27 +70,33 @@ async fn appendfsync_always_keeps_them(vm: Vm) -> Result<()> {
     Ok(())
 }
 
-#[fleetbox::test(image = "debian-12-stores", disk_slots = 1, lean)]
-#[ignore = "needs its image, and that version"]
-async fn version_6_0_ignores_a_failed_fsync(vm: Vm) -> Result<()> {
-    let files = std::env::var("REDIS_6_0")
-        .expect("REDIS_6_0 must name a directory with that version and its libraries");
-    vm.copy_to_exact(files, "/var/tmp/old").await?;
-    vm.ssh("cd /var/tmp/old && sudo cp lib* /usr/lib && sudo install redis-server /usr/local/bin")
-        .await?;
-    assert!(vm.ssh("redis-server --version").await?.contains("v=6.0."));
-    let finding = found(sets_keys_while_writes_fail(&vm).await?);
-    assert_eq!(finding.fault.map(|fault| fault.kind), Some(IoFault::Write));
-    assert!(!finding.lost_marks.is_empty());
-    Ok(())
-}
+mod failed_fsync {
+    use super::*;
 
-#[fleetbox::test(image = "debian-12-stores", disk_slots = 1, lean)]
-#[ignore = "needs its image"]
-async fn version_7_0_exits_after_a_failed_fsync(vm: Vm) -> Result<()> {
-    let report = sets_keys_while_writes_fail(&vm).await?;
-    assert!(report.faults[0].checked >= 4, "{report}");
-    assert_eq!(report.faults[0].hung, 0, "the server has not exited: {report}");
-    passed(report);
-    Ok(())
+    #[fleetbox::test(image = "debian-12-stores", disk_slots = 1, lean)]
+    #[ignore = "needs its image, and that version"]
+    async fn version_6_0_ignores_a_failed_fsync(vm: Vm) -> Result<()> {
+        let files = std::env::var("REDIS_6_0")
+            .expect("REDIS_6_0 must name a directory with that version and its libraries");
+        vm.copy_to_exact(files, "/var/tmp/old").await?;
+        vm.ssh(
+            "cd /var/tmp/old && sudo cp lib* /usr/lib && sudo install redis-server /usr/local/bin",
+        )
+        .await?;
+        assert!(vm.ssh("redis-server --version").await?.contains("v=6.0."));
+        let finding = found(sets_keys_while_writes_fail(&vm).await?);
+        assert_eq!(finding.fault.map(|fault| fault.kind), Some(IoFault::Write));
+        assert!(!finding.lost_marks.is_empty());
+        Ok(())
+    }
+
+    #[fleetbox::test(image = "debian-12-stores", disk_slots = 1, lean)]
+    #[ignore = "needs its image"]
+    async fn version_7_0_exits_after_a_failed_fsync(vm: Vm) -> Result<()> {
+        let report = sets_keys_while_writes_fail(&vm).await?;
+        assert!(report.faults[0].checked >= 4, "{report}");
+        assert_eq!(report.faults[0].hung, 0, "the server has not exited: {report}");
+        passed(report);
+        Ok(())
+    }
 }

@@ -35,32 +35,36 @@ async fn commits(vm: &Vm, file_system: FileSystem, pragma: &str) -> Result<Crash
 
 const EXTRA: &str = "pragma synchronous=EXTRA;";
 
-#[fleetbox::test(image = "debian-12-small", disk_slots = 1, lean)]
+#[fleetbox::test(image = "debian-12-small", cpus = 1, disk_slots = 1, lean)]
 #[ignore = "needs its image"]
 async fn by_default_the_last_commit_is_lost(vm: Vm) -> Result<()> {
     assert_eq!(found(commits(&vm, FileSystem::Ext4, "").await?).lost_marks.len(), 1);
     Ok(())
 }
 
-#[fleetbox::test(image = "debian-12-small", disk_slots = 1, lean)]
+#[fleetbox::test(image = "debian-12-small", cpus = 1, disk_slots = 1, lean)]
 #[ignore = "needs its image"]
 async fn with_synchronous_extra_it_stays(vm: Vm) -> Result<()> {
     passed(commits(&vm, FileSystem::Ext4, EXTRA).await?);
     Ok(())
 }
 
-#[fleetbox::test(image = "debian-12-stores", disk_slots = 1)]
-#[ignore = "needs its image"]
-async fn on_xfs_it_is_the_same(vm: Vm) -> Result<()> {
-    assert_eq!(found(commits(&vm, FileSystem::Xfs, "").await?).lost_marks.len(), 1);
-    passed(commits(&vm, FileSystem::Xfs, EXTRA).await?);
-    Ok(())
-}
+mod other_file_systems {
+    use super::*;
 
-#[fleetbox::test(image = "debian-12-stores", disk_slots = 1)]
-#[ignore = "needs its image"]
-async fn on_btrfs_it_is_the_same(vm: Vm) -> Result<()> {
-    assert_eq!(found(commits(&vm, FileSystem::Btrfs, "").await?).lost_marks.len(), 1);
-    passed(commits(&vm, FileSystem::Btrfs, EXTRA).await?);
-    Ok(())
+    #[fleetbox::test(image = "debian-12-stores", disk_slots = 1)]
+    #[ignore = "needs its image"]
+    async fn on_xfs_it_is_the_same(vm: Vm) -> Result<()> {
+        assert_eq!(found(commits(&vm, FileSystem::Xfs, "").await?).lost_marks.len(), 1);
+        passed(commits(&vm, FileSystem::Xfs, EXTRA).await?);
+        Ok(())
+    }
+
+    #[fleetbox::test(image = "debian-12-stores", disk_slots = 1)]
+    #[ignore = "needs its image"]
+    async fn on_btrfs_it_is_the_same(vm: Vm) -> Result<()> {
+        assert_eq!(found(commits(&vm, FileSystem::Btrfs, "").await?).lost_marks.len(), 1);
+        passed(commits(&vm, FileSystem::Btrfs, EXTRA).await?);
+        Ok(())
+    }
 }

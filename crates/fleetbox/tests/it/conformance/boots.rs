@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use fleetbox::{Backend, Cluster, Result, State, Vm};
 use tokio::net::TcpStream;
 
-use super::clusters::{forgets, greets};
-use super::fixtures::{HostFiles, is_read_only, word};
+use super::clusters::{forgets, greets, members_reach_each_other_by_name, reaches};
+use super::fixtures::{HostFiles, nobody_writes_to_it, word};
 use super::shapes::available;
 use super::{boot_id, booted, can, has_guest, until};
 
@@ -68,7 +68,7 @@ impl Before {
         assert_eq!(found, format!("node-2\nkept\n{}", self.machine_id));
         assert_eq!(word(vm).await?, fixture);
         if has_guest(vm).await? {
-            is_read_only(vm).await?;
+            nobody_writes_to_it(vm).await?;
             assert_eq!(vm.ssh("grep -c ^LABEL=fleetbox /etc/fstab").await?, "5");
             let drive =
                 "systemctl show --value -p JobRunningTimeoutUSec /dev/disk/by-label/fleetbox-0";
@@ -92,84 +92,11 @@ fn on_pair(name: &str, body: impl AsyncFnOnce(&Cluster, &HostFiles) -> Result<()
 }
 
 #[test]
-fn a_reboot_keeps_all_and_the_console() -> Result<()> {
-    on_pair("reboot", async |nodes, files| {
-        let vm = &nodes[1];
-        let before = Before::of(vm).await?;
-        let (holder, console) = (vm.info().await?.holder_pid, vm.console_log().await?);
-        if has_guest(vm).await? {
-            // Ubuntu's console is as quiet.
-            vm.ssh("sudo dmesg --console-level 4").await?;
-        }
-        vm.ssh("echo unsynced > unsynced").await?;
-        files.say("second");
-        let (sender, events) = std::sync::mpsc::channel();
-        vm.on_progress(move |event| drop(sender.send(format!("{event:?}"))));
-        vm.reboot().await?;
-        let events: String = events.try_iter().collect();
-        assert!(
-            events.ends_with("Ready") && (events.contains("CloudInit") || !has_guest(vm).await?),
-            "{events}"
-        );
-        assert!(vm.console_log().await?.starts_with(&console), "the reboot has erased the console");
-        assert_eq!(vm.info().await?.holder_pid, holder);
-        assert_eq!(vm.ssh("cat unsynced").await?, "unsynced");
-        before.outlasts(vm, "first", true).await?;
-        greets(&nodes[0], &["node-2"]).await
-    })
-}
-
-#[test]
-fn a_reset_keeps_all_that_was_synced_and_resumes_a_paused_one() -> Result<()> {
-    on_pair("reset", async |nodes, _| {
-        let vm = &nodes[1];
-        let (before, boot) = (Before::of(vm).await?, boot_id(&nodes[0]).await?);
-        vm.pause().await?;
-        vm.reset().await?;
-        // The monitor goes on, with the kernel that it has loaded.
-        assert_ne!(boot_id(vm).await?, before.boot_id);
-        assert_eq!(vm.ssh("hostname; cat kept; test ! -e /var/lib/polite").await?, "node-2\nkept");
-        assert_eq!((vm.address(), word(vm).await?), (before.address, "first".to_owned()));
-        assert_eq!(boot_id(&nodes[0]).await?, boot);
-        Ok(())
-    })
-}
-
-#[test]
-fn a_stop_is_polite_even_to_a_paused_one_and_a_start_brings_all_back() -> Result<()> {
-    on_pair("stop", async |nodes, files| {
-        let (first, vm) = (&nodes[0], &nodes[1]);
-        let before = Before::of(vm).await?;
-        let forwarded = vm.forward(22).await?;
-        vm.pause().await?;
-        // An emulated guest needs long to shut down.
-        vm.stop_within(Duration::from_mins(3)).await?;
-        assert_eq!((vm.state().await?, first.state().await?), (State::Stopped, State::Running));
-        vm.stop().await?;
-        assert!(!vm.console_log().await?.is_empty(), "the console has gone with the machine");
-        until("the forwarded port's end", async || TcpStream::connect(forwarded).await.is_err())
-            .await;
-        forgets(first, "node-2").await?;
-        nodes.stop_within(Duration::ZERO).await?;
-        assert_eq!((first.state().await?, nodes.len()), (State::Stopped, 2));
-
-        files.say("second");
-        let again = Vm::start(vm.name()).await?;
-        assert!(booted(&again));
-        // A virtio console begins when the guest has loaded its driver.
-        let is_vz = again.info().await?.backend == Backend::Vz;
-        let early = if is_vz { "Cloud-init" } else { "Linux version" };
-        assert!(String::from_utf8_lossy(&again.console_log().await?).contains(early));
-        before.outlasts(&again, "second", true).await?;
-        again.destroy().await
-    })
-}
-
-#[test]
 fn a_power_cut_takes_one_alone_and_keeps_only_what_was_synced() -> Result<()> {
     on_pair("power_cut", async |nodes, _| {
         let (first, vm) = (&nodes[0], &nodes[1].clone());
         if has_guest(vm).await? {
+            members_reach_each_other_by_name(nodes).await?;
             // Otherwise the file system flushes every five seconds.
             vm.ssh("sudo mount -o remount,commit=600 /").await?;
         }
@@ -187,6 +114,93 @@ fn a_power_cut_takes_one_alone_and_keeps_only_what_was_synced() -> Result<()> {
         if can(vm).await?.disk_loss {
             assert_eq!(back.ssh("cat lost || true").await?, "", "a write survived without a flush");
         }
-        greets(first, &["node-2"]).await
+        reaches(first, &back).await
     })
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_reboot_keeps_all_and_the_console() -> Result<()> {
+        on_pair("reboot", async |nodes, files| {
+            let vm = &nodes[1];
+            let before = Before::of(vm).await?;
+            let (holder, console) = (vm.info().await?.holder_pid, vm.console_log().await?);
+            if has_guest(vm).await? {
+                // Ubuntu's console is as quiet.
+                vm.ssh("sudo dmesg --console-level 4").await?;
+            }
+            vm.ssh("echo unsynced > unsynced").await?;
+            files.say("second");
+            let (sender, events) = std::sync::mpsc::channel();
+            vm.on_progress(move |event| drop(sender.send(format!("{event:?}"))));
+            vm.reboot().await?;
+            let events: String = events.try_iter().collect();
+            assert!(
+                events.ends_with("Ready")
+                    && (events.contains("CloudInit") || !has_guest(vm).await?),
+                "{events}"
+            );
+            assert!(
+                vm.console_log().await?.starts_with(&console),
+                "the reboot has erased the console"
+            );
+            assert_eq!(vm.info().await?.holder_pid, holder);
+            assert_eq!(vm.ssh("cat unsynced").await?, "unsynced");
+            before.outlasts(vm, "first", true).await?;
+            greets(&nodes[0], &["node-2"]).await
+        })
+    }
+
+    #[test]
+    fn a_reset_keeps_all_that_was_synced_and_resumes_a_paused_one() -> Result<()> {
+        on_pair("reset", async |nodes, _| {
+            let vm = &nodes[1];
+            let (before, boot) = (Before::of(vm).await?, boot_id(&nodes[0]).await?);
+            vm.pause().await?;
+            vm.reset().await?;
+            // The monitor goes on, with the kernel that it has loaded.
+            assert_ne!(boot_id(vm).await?, before.boot_id);
+            assert_eq!(
+                vm.ssh("hostname; cat kept; test ! -e /var/lib/polite").await?,
+                "node-2\nkept"
+            );
+            assert_eq!((vm.address(), word(vm).await?), (before.address, "first".to_owned()));
+            assert_eq!(boot_id(&nodes[0]).await?, boot);
+            Ok(())
+        })
+    }
+
+    #[test]
+    fn a_stop_is_polite_even_to_a_paused_one_and_a_start_brings_all_back() -> Result<()> {
+        on_pair("stop", async |nodes, files| {
+            let (first, vm) = (&nodes[0], &nodes[1]);
+            let before = Before::of(vm).await?;
+            let forwarded = vm.forward(22).await?;
+            vm.pause().await?;
+            // An emulated guest needs long to shut down.
+            vm.stop_within(Duration::from_mins(3)).await?;
+            assert_eq!((vm.state().await?, first.state().await?), (State::Stopped, State::Running));
+            vm.stop().await?;
+            assert!(!vm.console_log().await?.is_empty(), "the console has gone with the machine");
+            until("the forwarded port's end", async || {
+                TcpStream::connect(forwarded).await.is_err()
+            })
+            .await;
+            forgets(first, "node-2").await?;
+            nodes.stop_within(Duration::ZERO).await?;
+            assert_eq!((first.state().await?, nodes.len()), (State::Stopped, 2));
+
+            files.say("second");
+            let again = Vm::start(vm.name()).await?;
+            assert!(booted(&again));
+            // A virtio console begins when the guest has loaded its driver.
+            let is_vz = again.info().await?.backend == Backend::Vz;
+            let early = if is_vz { "Cloud-init" } else { "Linux version" };
+            assert!(String::from_utf8_lossy(&again.console_log().await?).contains(early));
+            before.outlasts(&again, "second", true).await?;
+            again.destroy().await
+        })
+    }
 }

@@ -5,8 +5,9 @@ use std::net::IpAddr;
 
 use fleetbox::{Cluster, ErrorKind, Result, Vm};
 
-use super::shapes::{BACK, BACK_MTU, small};
+use super::shapes::{BACK, BACK_MTU, lean, small};
 use super::{can, has_guest, until};
+use crate::shared::Scenarios;
 use crate::{require, unique};
 
 /// Checks that the guest, if there is one, reaches sshd at these hosts.
@@ -21,7 +22,7 @@ pub(crate) async fn greets(from: &Vm, hosts: &[&str]) -> Result<()> {
 }
 
 /// Checks that `from` reaches `to` by name on both networks, also over IPv6.
-async fn reaches(from: &Vm, to: &Vm) -> Result<()> {
+pub(super) async fn reaches(from: &Vm, to: &Vm) -> Result<()> {
     let names = ["", ".ip6", ".back", ".back.ip6"].map(|end| format!("{}{end}", to.label()));
     greets(from, &names.each_ref().map(String::as_str)).await
 }
@@ -44,8 +45,18 @@ async fn is_apart(from: &Vm, address: IpAddr) {
     assert!(error.output().is_some(), "{}", error.report());
 }
 
-#[fleetbox::test(with = small, vms = 2)]
-async fn members_reach_each_other_by_name(nodes: &Cluster) -> Result<()> {
+#[fleetbox::test(with = lean, vms = 2)]
+async fn on_one_pair(nodes: &Cluster) -> Result<()> {
+    Scenarios::on_cluster(nodes)
+        .then(members_reach_each_other_by_name)
+        .then(a_further_network_has_no_way_out)
+        .then(a_network_breaks_alone)
+        .then(a_cable_is_pulled)
+        .run()
+        .await
+}
+
+pub(super) async fn members_reach_each_other_by_name(nodes: &Cluster) -> Result<()> {
     assert_eq!(nodes[0].info().await?.holder_pid, nodes[1].info().await?.holder_pid);
     for vm in nodes {
         assert_eq!(vm.info().await?.cluster, nodes.name());
@@ -64,7 +75,7 @@ async fn members_reach_each_other_by_name(nodes: &Cluster) -> Result<()> {
     Ok(())
 }
 
-#[fleetbox::test(with = small, vms = 1)]
+#[fleetbox::test(with = lean, vms = 1)]
 async fn a_running_cluster_takes_one_in_and_forgets_one_that_is_removed(
     nodes: &Cluster,
 ) -> Result<()> {
@@ -81,7 +92,6 @@ async fn a_running_cluster_takes_one_in_and_forgets_one_that_is_removed(
 }
 
 /// Only members are on a further network. It has a subnet of its own.
-#[fleetbox::test(with = small, vms = 2)]
 async fn a_further_network_has_no_way_out(nodes: &Cluster) -> Result<()> {
     let (first, second) = (&nodes[0], &nodes[1]);
     let subnet = |address| match address {
@@ -109,7 +119,6 @@ async fn a_further_network_has_no_way_out(nodes: &Cluster) -> Result<()> {
 }
 
 /// A fault of one network leaves the other alone. Packets there may be large.
-#[fleetbox::test(with = small, vms = 2)]
 async fn a_network_breaks_alone(nodes: &Cluster) -> Result<()> {
     let (first, second) = (&nodes[0], &nodes[1]);
     let [main, further] = [second.address(), second.address_on(BACK)?];
@@ -134,7 +143,6 @@ async fn a_network_breaks_alone(nodes: &Cluster) -> Result<()> {
 }
 
 /// The guest sees that the link is down, and only that one.
-#[fleetbox::test(with = small, vms = 2)]
 async fn a_cable_is_pulled(nodes: &Cluster) -> Result<()> {
     let (first, second) = (&nodes[0], &nodes[1]);
     needs!(can(first).await?.unplug, "cables to pull");
@@ -155,38 +163,8 @@ async fn a_cable_is_pulled(nodes: &Cluster) -> Result<()> {
     reaches(first, second).await
 }
 
-/// The guests get interfaces, by which they reach each other, and lose them again.
-#[fleetbox::test(with = small, vms = 2)]
-async fn a_nic_comes_and_goes(nodes: &Cluster) -> Result<()> {
-    let (first, second) = (&nodes[0], &nodes[1]);
-    needs!(can(first).await?.hot_plug, "hot plug");
-    assert_eq!(first.attach_nic("front").await.unwrap_err().kind(), ErrorKind::NotFound);
-    let interface =
-        |mac: &str| format!("grep -l {mac} /sys/class/net/*/address | cut -d/ -f5 | grep .");
-    let mut cards = Vec::new();
-    for (vm, address) in [(first, "10.99.0.1/24"), (second, "10.99.0.2/24")] {
-        let card = vm.attach_nic(BACK).await?;
-        assert_eq!(vm.attach_nic(BACK).await.unwrap_err().kind(), ErrorKind::Conflict);
-        until("the interface", async || vm.ssh(&interface(&card.mac)).await.is_ok()).await;
-        // udev renames the interface.
-        let name = vm.ssh(&format!("sudo udevadm settle; {}", interface(&card.mac))).await?;
-        let up = format!("ip address add {address} dev {name} && ip link set {name} up");
-        vm.command("sudo").args(["sh", "-c", &up]).run().await?;
-        cards.push((vm, card.mac));
-    }
-    first.ssh("ping -c 3 -W 20 10.99.0.2").await?;
-    let traffic = nodes.traffic().await?;
-    for (vm, mac) in cards {
-        assert!(traffic.iter().any(|seen| seen.mac == mac && seen.sent > 0), "{traffic:?}");
-        vm.detach_nic(&mac).await?;
-        assert!(vm.ssh(&interface(&mac)).await.is_err(), "the interface is still there");
-        assert_eq!(vm.detach_nic(&mac).await.unwrap_err().kind(), ErrorKind::NotFound);
-    }
-    reaches(first, second).await
-}
-
 /// Members of one side still reach each other, and the host reaches both sides.
-#[fleetbox::test(with = small, vms = 3)]
+#[fleetbox::test(with = lean, vms = 3)]
 async fn a_partition_splits_it_in_two(nodes: &Cluster) -> Result<()> {
     let [first, second, third] = [&nodes[0], &nodes[1], &nodes[2]];
     needs!(has_guest(first).await?, "guest");
@@ -203,7 +181,7 @@ async fn a_partition_splits_it_in_two(nodes: &Cluster) -> Result<()> {
 #[tokio::test]
 async fn a_destroyed_cluster_is_gone() -> Result<()> {
     let name = unique("gone");
-    let started = Cluster::builder(&name).size(2).every(small).start().await;
+    let started = Cluster::builder(&name).size(2).every(lean).start().await;
     let Some(nodes) = require::started(started)? else { return Ok(()) };
     let directory =
         nodes.vms()[0].console_path().ancestors().nth(2).unwrap_or("".as_ref()).to_owned();
@@ -215,4 +193,38 @@ async fn a_destroyed_cluster_is_gone() -> Result<()> {
     assert_eq!(nodes.add(&format!("{name}-1")).await.unwrap_err().kind(), ErrorKind::NotRunning);
     until("the cluster directory's end", async || !directory.exists()).await;
     Ok(())
+}
+
+mod slow {
+    use super::*;
+
+    /// The guests get interfaces, by which they reach each other, and lose them again.
+    #[fleetbox::test(with = small, vms = 2)]
+    async fn a_nic_comes_and_goes(nodes: &Cluster) -> Result<()> {
+        let (first, second) = (&nodes[0], &nodes[1]);
+        needs!(can(first).await?.hot_plug, "hot plug");
+        assert_eq!(first.attach_nic("front").await.unwrap_err().kind(), ErrorKind::NotFound);
+        let interface =
+            |mac: &str| format!("grep -l {mac} /sys/class/net/*/address | cut -d/ -f5 | grep .");
+        let mut cards = Vec::new();
+        for (vm, address) in [(first, "10.99.0.1/24"), (second, "10.99.0.2/24")] {
+            let card = vm.attach_nic(BACK).await?;
+            assert_eq!(vm.attach_nic(BACK).await.unwrap_err().kind(), ErrorKind::Conflict);
+            until("the interface", async || vm.ssh(&interface(&card.mac)).await.is_ok()).await;
+            // udev renames the interface.
+            let name = vm.ssh(&format!("sudo udevadm settle; {}", interface(&card.mac))).await?;
+            let up = format!("ip address add {address} dev {name} && ip link set {name} up");
+            vm.command("sudo").args(["sh", "-c", &up]).run().await?;
+            cards.push((vm, card.mac));
+        }
+        first.ssh("ping -c 3 -W 20 10.99.0.2").await?;
+        let traffic = nodes.traffic().await?;
+        for (vm, mac) in cards {
+            assert!(traffic.iter().any(|seen| seen.mac == mac && seen.sent > 0), "{traffic:?}");
+            vm.detach_nic(&mac).await?;
+            assert!(vm.ssh(&interface(&mac)).await.is_err(), "the interface is still there");
+            assert_eq!(vm.detach_nic(&mac).await.unwrap_err().kind(), ErrorKind::NotFound);
+        }
+        reaches(first, second).await
+    }
 }

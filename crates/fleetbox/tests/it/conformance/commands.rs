@@ -7,8 +7,27 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::shapes::any_system;
 use super::{has_guest, until};
+use crate::shared::Scenarios;
 
 #[fleetbox::test(with = any_system)]
+async fn on_one_fork(vm: &Vm) -> Result<()> {
+    Scenarios::on(vm)
+        .then(output_and_code_are_told_apart)
+        .then(a_signal_that_ends_it_is_named)
+        .then(a_failure_carries_its_output)
+        .then(input_environment_and_directory_arrive)
+        .then(words_arrive_as_they_are)
+        .then(a_background_job_is_not_waited_for)
+        .then(a_timeout_ends_it)
+        .then(a_dropped_one_is_ended)
+        .then(streams_flow_both_ways)
+        .then(many_run_at_once)
+        // This changes the login shell for good, so it comes last.
+        .then(a_login_shell_may_print)
+        .run()
+        .await
+}
+
 async fn output_and_code_are_told_apart(vm: &Vm) -> Result<()> {
     let output = vm.shell("echo out; echo err >&2; exit 3").output().await?;
     assert_eq!(output.stdout, b"out\n");
@@ -18,7 +37,6 @@ async fn output_and_code_are_told_apart(vm: &Vm) -> Result<()> {
     Ok(())
 }
 
-#[fleetbox::test(with = any_system)]
 async fn a_signal_that_ends_it_is_named(vm: &Vm) -> Result<()> {
     // `exec` makes it one process. Otherwise the signal could end the shell while it starts its child, and the child
     // would be left.
@@ -29,7 +47,6 @@ async fn a_signal_that_ends_it_is_named(vm: &Vm) -> Result<()> {
     Ok(())
 }
 
-#[fleetbox::test(with = any_system)]
 async fn a_failure_carries_its_output(vm: &Vm) -> Result<()> {
     let error = vm.ssh("echo said; echo why >&2; exit 4").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::CommandFailed);
@@ -40,7 +57,6 @@ async fn a_failure_carries_its_output(vm: &Vm) -> Result<()> {
     Ok(())
 }
 
-#[fleetbox::test(with = any_system)]
 async fn input_environment_and_directory_arrive(vm: &Vm) -> Result<()> {
     let output = vm
         .command("sh")
@@ -54,7 +70,6 @@ async fn input_environment_and_directory_arrive(vm: &Vm) -> Result<()> {
     Ok(())
 }
 
-#[fleetbox::test(with = any_system)]
 async fn words_arrive_as_they_are(vm: &Vm) -> Result<()> {
     let words = ["", "a b", "'", "\"", "$HOME", "*", "\\", "new\nline", "ünï"];
     let output = vm.command("printf").arg("%s|").args(words).run().await?;
@@ -65,7 +80,6 @@ async fn words_arrive_as_they_are(vm: &Vm) -> Result<()> {
 
 /// The start-up file of a login shell may print text. That text must appear neither in a command's output nor in a
 /// copy.
-#[fleetbox::test(with = any_system)]
 async fn a_login_shell_may_print(vm: &Vm) -> Result<()> {
     vm.ssh("touch .bashrc; cp -p .bashrc kept; { echo 'echo welcome'; cat kept; } > .bashrc")
         .await?;
@@ -85,7 +99,6 @@ async fn a_login_shell_may_print(vm: &Vm) -> Result<()> {
 }
 
 /// A command ends with its own end, also if it leaves a process that holds its output.
-#[fleetbox::test(with = any_system)]
 async fn a_background_job_is_not_waited_for(vm: &Vm) -> Result<()> {
     let began = Instant::now();
     let text = "sleep 600 & echo $! >job; head -c 3000000 /dev/zero; echo end";
@@ -101,7 +114,6 @@ async fn a_background_job_is_not_waited_for(vm: &Vm) -> Result<()> {
     vm.ssh("kill $(cat job)").await.map(drop)
 }
 
-#[fleetbox::test(with = any_system)]
 async fn a_timeout_ends_it(vm: &Vm) -> Result<()> {
     let began = Instant::now();
     let timeout = Duration::from_secs(1);
@@ -111,7 +123,6 @@ async fn a_timeout_ends_it(vm: &Vm) -> Result<()> {
     Ok(())
 }
 
-#[fleetbox::test(with = any_system)]
 async fn a_dropped_one_is_ended(vm: &Vm) -> Result<()> {
     // This must also end commands of root. The command writes its pid, so that `kill -0` can check whether it runs.
     let mut child =
@@ -130,7 +141,6 @@ async fn a_dropped_one_is_ended(vm: &Vm) -> Result<()> {
     Ok(())
 }
 
-#[fleetbox::test(with = any_system)]
 async fn streams_flow_both_ways(vm: &Vm) -> Result<()> {
     let mut child = vm.command("cat").stdin(Stdio::Piped).spawn().await?;
     let (mut stdin, mut stdout) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
@@ -150,31 +160,6 @@ async fn streams_flow_both_ways(vm: &Vm) -> Result<()> {
     Ok(())
 }
 
-/// The stall is longer than the limit for silent TCP connections, and than the period of the ACPI timer.
-#[fleetbox::test(with = any_system, allow_health = "soft lockup|rcu")]
-async fn a_command_and_the_clock_outlast_a_stall(vm: &Vm) -> Result<()> {
-    use rustix::process::{Signal, kill_process};
-
-    const STALL_S: u64 = 40;
-    needs!(has_guest(vm).await?, "guest");
-    needs!(super::is_local(), "process on this host");
-    let monitor = super::monitor(vm.info().await?.holder_pid.expect("a holder"));
-    let script = "began=$(date +%s); echo; read -r _; sleep 1; echo $(($(date +%s) - began))";
-    let mut child = vm.shell(script).stdin(Stdio::Piped).spawn().await?;
-    let (mut stdin, mut stdout) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
-    stdout.read_u8().await?;
-    kill_process(monitor, Signal::STOP).unwrap();
-    tokio::time::sleep(Duration::from_secs(STALL_S)).await;
-    kill_process(monitor, Signal::CONT).unwrap();
-    stdin.write_all(b"\n").await?;
-    let mut took_s = String::new();
-    stdout.read_to_string(&mut took_s).await?;
-    assert!(child.wait().await?.success());
-    assert!(took_s.trim().parse::<u64>().unwrap() >= STALL_S, "the guest counted {took_s}");
-    Ok(())
-}
-
-#[fleetbox::test(with = any_system)]
 async fn many_run_at_once(vm: &Vm) -> Result<()> {
     let runs: Vec<_> = (0..12)
         .map(|n| {
@@ -186,4 +171,32 @@ async fn many_run_at_once(vm: &Vm) -> Result<()> {
         assert_eq!(run.await.unwrap()?, n.to_string());
     }
     Ok(())
+}
+
+mod slow {
+    use super::*;
+
+    /// The stall is longer than the limit for silent TCP connections, and than the period of the ACPI timer.
+    #[fleetbox::test(with = any_system, allow_health = "soft lockup|rcu")]
+    async fn a_command_and_the_clock_outlast_a_stall(vm: &Vm) -> Result<()> {
+        use rustix::process::{Signal, kill_process};
+
+        const STALL_S: u64 = 40;
+        needs!(has_guest(vm).await?, "guest");
+        needs!(crate::conformance::is_local(), "process on this host");
+        let monitor = crate::conformance::monitor(vm.info().await?.holder_pid.expect("a holder"));
+        let script = "began=$(date +%s); echo; read -r _; sleep 1; echo $(($(date +%s) - began))";
+        let mut child = vm.shell(script).stdin(Stdio::Piped).spawn().await?;
+        let (mut stdin, mut stdout) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
+        stdout.read_u8().await?;
+        kill_process(monitor, Signal::STOP).unwrap();
+        tokio::time::sleep(Duration::from_secs(STALL_S)).await;
+        kill_process(monitor, Signal::CONT).unwrap();
+        stdin.write_all(b"\n").await?;
+        let mut took_s = String::new();
+        stdout.read_to_string(&mut took_s).await?;
+        assert!(child.wait().await?.success());
+        assert!(took_s.trim().parse::<u64>().unwrap() >= STALL_S, "the guest counted {took_s}");
+        Ok(())
+    }
 }

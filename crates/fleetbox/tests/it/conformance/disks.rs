@@ -2,7 +2,9 @@
 
 use fleetbox::{Result, Vm};
 
+use super::shapes::lean;
 use super::{can, has_guest};
+use crate::shared::Scenarios;
 
 /// Reads from the disk without the guest's cache. Returns the time in seconds.
 async fn read_disk(vm: &Vm, kib: u32) -> Result<f64> {
@@ -14,7 +16,15 @@ async fn read_disk(vm: &Vm, kib: u32) -> Result<f64> {
     Ok(us / 1e6)
 }
 
-#[fleetbox::test(requires(disk_faults))]
+#[fleetbox::test(with = lean, requires(disk_faults))]
+async fn on_one_fork(vm: &Vm) -> Result<()> {
+    Scenarios::on(vm)
+        .then(a_slow_disk_is_as_slow_as_asked)
+        .then(a_bad_disk_is_listed_until_it_is_healed)
+        .run()
+        .await
+}
+
 async fn a_slow_disk_is_as_slow_as_asked(vm: &Vm) -> Result<()> {
     needs!(has_guest(vm).await?, "guest");
     let free = read_disk(vm, 1024).await?;
@@ -28,7 +38,7 @@ async fn a_slow_disk_is_as_slow_as_asked(vm: &Vm) -> Result<()> {
     Ok(())
 }
 
-#[fleetbox::test(requires(disk_faults), allow_health = ".")]
+#[fleetbox::test(with = lean, requires(disk_faults), allow_health = ".")]
 async fn a_disk_that_fails_reads_says_so(vm: &Vm) -> Result<()> {
     needs!(has_guest(vm).await?, "guest");
     // This first read loads the command's own files into the guest's memory.
@@ -40,7 +50,7 @@ async fn a_disk_that_fails_reads_says_so(vm: &Vm) -> Result<()> {
     read_disk(vm, 64).await.map(drop)
 }
 
-#[fleetbox::test(allow_health = ".")]
+#[fleetbox::test(with = lean, allow_health = ".")]
 async fn a_full_disk_has_no_space(vm: &Vm) -> Result<()> {
     needs!(can(vm).await?.disk_fill, "disk to fill");
     vm.fill_disk(0).await?;
@@ -55,7 +65,7 @@ async fn a_full_disk_has_no_space(vm: &Vm) -> Result<()> {
     vm.ssh("head -c 100M /dev/zero > more && rm more").await.map(drop)
 }
 
-#[fleetbox::test(requires(disk_faults), allow_health = ".")]
+#[fleetbox::test(with = lean, requires(disk_faults), allow_health = ".")]
 async fn a_disk_that_fails_writes_says_so(vm: &Vm) -> Result<()> {
     needs!(has_guest(vm).await?, "guest");
     let write = "echo word > file && sync file";
@@ -68,7 +78,6 @@ async fn a_disk_that_fails_writes_says_so(vm: &Vm) -> Result<()> {
     vm.power_cut().await
 }
 
-#[fleetbox::test(requires(disk_faults))]
 async fn a_bad_disk_is_listed_until_it_is_healed(vm: &Vm) -> Result<()> {
     let bad = vm.disk("root").iops(1000).apply().await?;
     let cluster = fleetbox::Cluster::find(&vm.info().await?.cluster)?;

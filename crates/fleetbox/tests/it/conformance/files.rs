@@ -5,7 +5,8 @@ use std::path::Path;
 
 use fleetbox::{ErrorKind, Result, Vm};
 
-use super::shapes::any_system;
+use super::shapes::lean_or_any_system;
+use crate::shared::Scenarios;
 
 /// Bytes that a text conversion or a lost block would change.
 fn bytes(count: u32) -> Vec<u8> {
@@ -16,7 +17,20 @@ fn mode(path: &Path) -> u32 {
     path.metadata().unwrap().permissions().mode() & 0o7777
 }
 
-#[fleetbox::test(with = any_system)]
+#[fleetbox::test(with = lean_or_any_system)]
+async fn on_one_fork(vm: &Vm) -> Result<()> {
+    Scenarios::on(vm)
+        .then(a_file_comes_back_exact)
+        .then(a_directory_keeps_names_modes_and_links)
+        .then(what_a_guest_sends_stays_in_its_place)
+        .then(holes_and_links_with_several_names_survive)
+        .then(what_cannot_be_copied_is_named_and_the_rest_arrives)
+        .then(bad_paths_are_refused_before_any_work)
+        .then(an_exact_copy_creates_parents_and_replaces_stale_files)
+        .run()
+        .await
+}
+
 async fn a_file_comes_back_exact(vm: &Vm) -> Result<()> {
     let home = vm.ssh("pwd").await?;
     let dir = tempfile::tempdir()?;
@@ -34,7 +48,6 @@ async fn a_file_comes_back_exact(vm: &Vm) -> Result<()> {
     Ok(())
 }
 
-#[fleetbox::test(with = any_system)]
 async fn a_directory_keeps_names_modes_and_links(vm: &Vm) -> Result<()> {
     let home = vm.ssh("pwd").await?;
     let dir = tempfile::tempdir()?;
@@ -60,7 +73,6 @@ async fn a_directory_keeps_names_modes_and_links(vm: &Vm) -> Result<()> {
 }
 
 /// The first copy brings a link that leads out of the destination. Later copies must not write through it.
-#[fleetbox::test(with = any_system)]
 async fn what_a_guest_sends_stays_in_its_place(vm: &Vm) -> Result<()> {
     let home = vm.ssh("pwd").await?;
     let dir = tempfile::tempdir()?;
@@ -90,7 +102,6 @@ async fn what_a_guest_sends_stays_in_its_place(vm: &Vm) -> Result<()> {
     Ok(())
 }
 
-#[fleetbox::test(with = any_system)]
 async fn holes_and_links_with_several_names_survive(vm: &Vm) -> Result<()> {
     let home = vm.ssh("pwd").await?;
     let dir = tempfile::tempdir()?;
@@ -113,7 +124,6 @@ async fn holes_and_links_with_several_names_survive(vm: &Vm) -> Result<()> {
     Ok(())
 }
 
-#[fleetbox::test(with = any_system)]
 async fn what_cannot_be_copied_is_named_and_the_rest_arrives(vm: &Vm) -> Result<()> {
     let home = vm.ssh("pwd").await?;
     let dir = tempfile::tempdir()?;
@@ -125,7 +135,6 @@ async fn what_cannot_be_copied_is_named_and_the_rest_arrives(vm: &Vm) -> Result<
     Ok(())
 }
 
-#[fleetbox::test(with = any_system)]
 async fn bad_paths_are_refused_before_any_work(vm: &Vm) -> Result<()> {
     let dir = tempfile::tempdir()?;
     let error = vm.copy_to(dir.path(), "relative").await.unwrap_err();
@@ -138,7 +147,6 @@ async fn bad_paths_are_refused_before_any_work(vm: &Vm) -> Result<()> {
     Ok(())
 }
 
-#[fleetbox::test(with = any_system)]
 async fn an_exact_copy_creates_parents_and_replaces_stale_files(vm: &Vm) -> Result<()> {
     let home = vm.ssh("echo kept >file; mkdir dir; ln -s dir link; pwd").await?;
     let dir = tempfile::tempdir()?;

@@ -7,10 +7,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use fleetbox::testing::Test;
-use fleetbox::{Fixture, Result, Vm, VmBuilder};
+use fleetbox::{Fixture, Nic, Result, Vm, VmBuilder};
 
-use super::shapes::SMALL_IMAGE;
+use super::machine::cpus_memory_and_disk_are_as_asked;
+use super::shapes::{BACK, BACK_MTU, SMALL_IMAGE};
 use super::{boot_id, booted, has_guest};
+use crate::shared::Scenarios;
 use crate::unique;
 
 /// These differ from the defaults, but do not make the boot slower.
@@ -83,7 +85,9 @@ impl HostFiles {
         let (plain, tools) = (self.plain(), self.tools());
         move |vm| {
             let vm = vm.image(*SMALL_IMAGE).cpus(CPUS).memory_mib(MEMORY_MIB).disk_gib(DISK_GIB);
-            vm.fixture(plain, PLAIN)
+            // Other VMs with a second NIC are lean, so `boots` uses this one to test cloud-init's network.
+            vm.nic(Nic::on(BACK).mtu(BACK_MTU))
+                .fixture(plain, PLAIN)
                 .fixtures([Fixture::new(&tools, ODD).preserve_modes()])
                 .fixtures([HOME, INNER, LINKED].map(|at| (tools.clone(), at)))
         }
@@ -144,12 +148,17 @@ async fn is_as_on_the_host(files: &HostFiles, vm: &Vm) -> Result<()> {
 }
 
 #[test]
-fn nobody_writes_to_it() -> Result<()> {
-    let files = HostFiles::new();
-    files.test("fixtures::read_only").run(async |vm: Vm| is_read_only(&vm).await)
+fn on_one_fork() -> Result<()> {
+    HostFiles::new().test("fixtures::on_one_fork").run(async |vm: Vm| {
+        Scenarios::on(&vm)
+            .then(cpus_memory_and_disk_are_as_asked)
+            .then(nobody_writes_to_it)
+            .run()
+            .await
+    })
 }
 
-pub(super) async fn is_read_only(vm: &Vm) -> Result<()> {
+pub(super) async fn nobody_writes_to_it(vm: &Vm) -> Result<()> {
     needs!(has_guest(vm).await?, "guest");
     let modes = "stat -c '%a %U:%G %F' . noise empty empty/7";
     let asked = "555 root:root directory\n444 root:root regular file\n\
@@ -179,29 +188,6 @@ pub(super) async fn word(vm: &Vm) -> Result<String> {
 }
 
 #[test]
-fn a_snapshot_has_its_own() -> Result<()> {
-    let files = HostFiles::new();
-    files.test("fixtures::saved").run(async |vm: Vm| {
-        let saved = vm.snapshot(&unique("snap")).await?;
-        files.say("second");
-        let fork = saved.fork(unique("fork"))?.ephemeral(true).start().await?;
-        vm.revert().await?;
-        for vm in [&vm, &fork] {
-            assert_eq!(word(vm).await?, "first");
-            // This file was not read before the snapshot, so it is not in the guest's memory.
-            let sum = vm.ssh(&format!("sha256sum < {PLAIN}/noise")).await?;
-            let noise = std::fs::File::open(files.plain().join("noise"))?;
-            let asked = here("sha256sum").stdin(noise).output()?;
-            assert_eq!(sum.as_bytes(), asked.stdout.trim_ascii());
-        }
-        fork.destroy().await?;
-        // The reverted machine runs on the snapshot's memory, so it must end before the snapshot is removed.
-        vm.destroy().await?;
-        saved.remove()
-    })
-}
-
-#[test]
 fn warm_starts_have_new_content() -> Result<()> {
     let files = HostFiles::new();
     files.test("fixtures::warm").run(async |first: Vm| {
@@ -217,4 +203,31 @@ fn warm_starts_have_new_content() -> Result<()> {
         assert_eq!(word(&first).await?, "first", "the fixture of a running machine changed");
         second.destroy().await
     })
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_snapshot_has_its_own() -> Result<()> {
+        let files = HostFiles::new();
+        files.test("fixtures::saved").run(async |vm: Vm| {
+            let saved = vm.snapshot(&unique("snap")).await?;
+            files.say("second");
+            let fork = saved.fork(unique("fork"))?.ephemeral(true).start().await?;
+            vm.revert().await?;
+            for vm in [&vm, &fork] {
+                assert_eq!(word(vm).await?, "first");
+                // This file was not read before the snapshot, so it is not in the guest's memory.
+                let sum = vm.ssh(&format!("sha256sum < {PLAIN}/noise")).await?;
+                let noise = std::fs::File::open(files.plain().join("noise"))?;
+                let asked = here("sha256sum").stdin(noise).output()?;
+                assert_eq!(sum.as_bytes(), asked.stdout.trim_ascii());
+            }
+            fork.destroy().await?;
+            // The reverted machine runs on the snapshot's memory, so it must end before the snapshot is removed.
+            vm.destroy().await?;
+            saved.remove()
+        })
+    }
 }

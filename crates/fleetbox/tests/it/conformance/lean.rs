@@ -83,44 +83,50 @@ cp $(/sbin/modinfo -n veth) own; echo CONFIG_OWN=y | tee tree/.config >deb/boot/
 cp loose/* tree; ls loose | sed -n 's/\.ko$/.o/p' >tree/modules.order
 cp -r loose deb/lib/modules/$r; dpkg-deb -Zgzip -z1 -b deb kernel.deb; rm -r deb"#;
 
-#[fleetbox::test]
-async fn a_tree_a_package_and_loose_modules_boot_or_say_what_they_lack(full: &Vm) -> Result<()> {
-    needs!(has_guest(full).await?, "guest");
-    let dir = tempfile::tempdir()?;
-    full.ssh(FORMS).await?;
-    full.copy_from(&full.ssh("realpath forms").await?, dir.path()).await?;
-    let at = |path: &str| dir.path().join("forms").join(path);
-    let of = |kernel: &Path| lean(Vm::builder(unique("forms"))).kernel(kernel);
-    for form in ["tree", "kernel.deb"] {
-        let vm = of(&at(form)).modules(at("own")).start().await?;
-        // The image has a configuration for this release, too.
-        assert_eq!(vm.ssh("cat /boot/config-$(uname -r)").await?, "CONFIG_OWN=y");
-        vm.ssh("sudo modprobe veth && sudo ip tuntap add t mode tun").await?;
-        // The kernel asks for this module by an alias, and it needs two others.
-        vm.ssh("sudo ip link add v type vxlan id 1 dstport 1 && ! /sbin/modinfo dummy").await?;
-        vm.destroy().await?;
-    }
+mod slow {
+    use super::*;
 
-    let loose = of(&at("tree/arch/x86/boot/bzImage")).modules(at("loose"));
-    std::fs::remove_file(at("loose/virtio_net.ko"))?;
-    std::fs::write(at("cut.deb"), &std::fs::read(at("kernel.deb"))?[..100_000])?;
-    for (builder, said) in [
-        (of(&at("empty.deb")), "no kernel found in"),
-        (of(&at("cut.deb")), "cannot unpack"),
-        (of(&at("loose")), "no kernel found in"),
-        (loose.clone(), "no driver virtio_net"),
-    ] {
-        let error = builder.start().await.unwrap_err();
-        assert!(error.report().contains(said) && error.boot_report().is_none(), "{error:?}");
+    #[fleetbox::test]
+    async fn a_tree_a_package_and_loose_modules_boot_or_say_what_they_lack(
+        full: &Vm,
+    ) -> Result<()> {
+        needs!(has_guest(full).await?, "guest");
+        let dir = tempfile::tempdir()?;
+        full.ssh(FORMS).await?;
+        full.copy_from(&full.ssh("realpath forms").await?, dir.path()).await?;
+        let at = |path: &str| dir.path().join("forms").join(path);
+        let of = |kernel: &Path| lean(Vm::builder(unique("forms"))).kernel(kernel);
+        for form in ["tree", "kernel.deb"] {
+            let vm = of(&at(form)).modules(at("own")).start().await?;
+            // The image has a configuration for this release, too.
+            assert_eq!(vm.ssh("cat /boot/config-$(uname -r)").await?, "CONFIG_OWN=y");
+            vm.ssh("sudo modprobe veth && sudo ip tuntap add t mode tun").await?;
+            // The kernel asks for this module by an alias, and it needs two others.
+            vm.ssh("sudo ip link add v type vxlan id 1 dstport 1 && ! /sbin/modinfo dummy").await?;
+            vm.destroy().await?;
+        }
+
+        let loose = of(&at("tree/arch/x86/boot/bzImage")).modules(at("loose"));
+        std::fs::remove_file(at("loose/virtio_net.ko"))?;
+        std::fs::write(at("cut.deb"), &std::fs::read(at("kernel.deb"))?[..100_000])?;
+        for (builder, said) in [
+            (of(&at("empty.deb")), "no kernel found in"),
+            (of(&at("cut.deb")), "cannot unpack"),
+            (of(&at("loose")), "no kernel found in"),
+            (loose.clone(), "no driver virtio_net"),
+        ] {
+            let error = builder.start().await.unwrap_err();
+            assert!(error.report().contains(said) && error.boot_report().is_none(), "{error:?}");
+        }
+        // Now only the boot can tell.
+        std::fs::remove_file(at("loose/modules.builtin"))?;
+        let error = loose.start().await.unwrap_err();
+        assert_eq!(
+            error.boot_report().and_then(|report| report.cause),
+            Some(BootCause::Init),
+            "{error:?}"
+        );
+        assert!(error.report().contains("CONFIG_VIRTIO_NET"), "{error:?}");
+        Ok(())
     }
-    // Now only the boot can tell.
-    std::fs::remove_file(at("loose/modules.builtin"))?;
-    let error = loose.start().await.unwrap_err();
-    assert_eq!(
-        error.boot_report().and_then(|report| report.cause),
-        Some(BootCause::Init),
-        "{error:?}"
-    );
-    assert!(error.report().contains("CONFIG_VIRTIO_NET"), "{error:?}");
-    Ok(())
 }

@@ -5,8 +5,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use fleetbox::{ErrorKind, Result, State, Vm};
 
-use super::fixtures::{CPUS, DISK_GIB, HostFiles, MEMORY_MIB};
+use super::fixtures::{CPUS, DISK_GIB, MEMORY_MIB};
 use super::{boot_id, can, has_guest, until, until_within};
+use crate::shared::Scenarios;
 
 /// A guest that is not paused answers within this time.
 const STANDS_STILL: Duration = Duration::from_secs(2);
@@ -17,6 +18,22 @@ const STANDS_LONG: Duration = Duration::from_secs(5);
 const BALLOON_WAIT: Duration = Duration::from_mins(3);
 
 #[fleetbox::test]
+async fn on_one_fork(vm: &Vm) -> Result<()> {
+    Scenarios::on(vm)
+        .then(a_start_returns_what_was_asked_for)
+        .then(a_start_of_a_running_one_joins_it)
+        .then(the_console_has_what_the_guest_writes)
+        .then(the_host_key_is_the_pinned_one)
+        .then(the_user_has_the_name_and_sudo)
+        .then(the_system_is_whole)
+        .then(what_the_backend_or_the_machine_cannot_do_is_refused_at_once)
+        .then(a_paused_one_stands_still_and_goes_on)
+        .then(a_start_of_a_paused_one_resumes_it)
+        .then(a_clock_jumps_both_ways)
+        .run()
+        .await
+}
+
 async fn a_start_returns_what_was_asked_for(vm: &Vm) -> Result<()> {
     assert_eq!(vm.state().await?, State::Running);
     let info = vm.info().await?;
@@ -33,7 +50,6 @@ async fn a_start_returns_what_was_asked_for(vm: &Vm) -> Result<()> {
     Ok(())
 }
 
-#[fleetbox::test]
 async fn a_start_of_a_running_one_joins_it(vm: &Vm) -> Result<()> {
     let before = boot_id(vm).await?;
     let joined = Vm::start(vm.name()).await?;
@@ -45,7 +61,6 @@ async fn a_start_of_a_running_one_joins_it(vm: &Vm) -> Result<()> {
     Ok(())
 }
 
-#[fleetbox::test]
 async fn the_console_has_what_the_guest_writes(vm: &Vm) -> Result<()> {
     needs!(has_guest(vm).await?, "guest");
     vm.ssh("echo written | sudo tee /dev/console").await?;
@@ -56,7 +71,6 @@ async fn the_console_has_what_the_guest_writes(vm: &Vm) -> Result<()> {
     Ok(())
 }
 
-#[fleetbox::test]
 async fn the_host_key_is_the_pinned_one(vm: &Vm) -> Result<()> {
     needs!(super::is_local(), "process on this host");
     let config = vm.ssh_config(Path::new("/usr/bin/fleetbox"))?;
@@ -72,7 +86,6 @@ async fn the_host_key_is_the_pinned_one(vm: &Vm) -> Result<()> {
     Ok(())
 }
 
-#[fleetbox::test]
 async fn the_user_has_the_name_and_sudo(vm: &Vm) -> Result<()> {
     assert_eq!(vm.ssh("hostname").await?, vm.label());
     assert_eq!(vm.ssh("echo $USER").await?, fleetbox::DEFAULT_USER);
@@ -86,7 +99,6 @@ async fn the_user_has_the_name_and_sudo(vm: &Vm) -> Result<()> {
     Ok(())
 }
 
-#[fleetbox::test]
 async fn the_system_is_whole(vm: &Vm) -> Result<()> {
     needs!(has_guest(vm).await?, "guest");
     assert_eq!(vm.ssh("systemctl is-system-running --wait").await?, "running");
@@ -96,12 +108,8 @@ async fn the_system_is_whole(vm: &Vm) -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn cpus_memory_and_disk_are_as_asked() -> Result<()> {
-    HostFiles::new().test("sizes").run(async |vm: Vm| has_its_sizes(&vm).await)
-}
-
-async fn has_its_sizes(vm: &Vm) -> Result<()> {
+/// This needs the VM of `fixtures`, whose sizes are not the defaults.
+pub(super) async fn cpus_memory_and_disk_are_as_asked(vm: &Vm) -> Result<()> {
     let info = vm.info().await?;
     assert_eq!((info.cpus, info.memory_mib, info.disk_gib), (CPUS, MEMORY_MIB, DISK_GIB));
     needs!(has_guest(vm).await?, "guest");
@@ -121,7 +129,6 @@ async fn has_its_sizes(vm: &Vm) -> Result<()> {
     Ok(())
 }
 
-#[fleetbox::test]
 async fn a_paused_one_stands_still_and_goes_on(vm: &Vm) -> Result<()> {
     let boot = boot_id(vm).await?;
     // The guest counts, so that a pause can be seen.
@@ -147,22 +154,7 @@ async fn a_paused_one_stands_still_and_goes_on(vm: &Vm) -> Result<()> {
     Ok(())
 }
 
-/// The clock had jumped before the pause, and still has the jump afterwards.
-#[fleetbox::test]
-async fn a_paused_one_has_the_right_clock_again(vm: &Vm) -> Result<()> {
-    const JUMP_MS: i64 = -60_000;
-    needs!(can(vm).await?.clock, "clock");
-    vm.clock_jump(JUMP_MS).await?;
-    let before_s = lead_s(vm).await?;
-    vm.pause().await?;
-    tokio::time::sleep(STANDS_LONG).await;
-    vm.resume().await?;
-    let moved_s = lead_s(vm).await? - before_s;
-    assert!(moved_s.abs() < 1.0, "the clock is off by {moved_s} s after a pause");
-    Ok(())
-}
-
-#[fleetbox::test(with = super::shapes::small)]
+#[fleetbox::test(with = super::shapes::lean)]
 async fn a_plan_needs_no_answer_of_a_guest_and_leaves_its_clock_right(vm: &Vm) -> Result<()> {
     needs!(can(vm).await?.clock, "clock");
     let before_s = lead_s(vm).await?;
@@ -185,7 +177,7 @@ async fn a_plan_needs_no_answer_of_a_guest_and_leaves_its_clock_right(vm: &Vm) -
     Ok(())
 }
 
-#[fleetbox::test(with = super::shapes::small)]
+#[fleetbox::test]
 async fn a_fork_has_its_timers_although_all_python_is_killed(vm: &Vm) -> Result<()> {
     needs!(has_guest(vm).await?, "guest");
     vm.ssh("sudo pkill -KILL python; true").await?;
@@ -207,7 +199,6 @@ async fn lead_s(vm: &Vm) -> Result<f64> {
     Ok(quickest.1)
 }
 
-#[fleetbox::test]
 async fn a_start_of_a_paused_one_resumes_it(vm: &Vm) -> Result<()> {
     vm.pause().await?;
     let joined = Vm::start(vm.name()).await?;
@@ -216,38 +207,6 @@ async fn a_start_of_a_paused_one_resumes_it(vm: &Vm) -> Result<()> {
     Ok(())
 }
 
-#[fleetbox::test]
-async fn a_balloon_takes_memory_gives_it_back_and_leaves_the_snapshot_whole(
-    saved: &Vm,
-) -> Result<()> {
-    const TAKEN_MIB: u32 = 256;
-    needs!(can(saved).await?.balloon, "balloon");
-    // If the balloon damages a snapshot, it must not be the golden machine of other tests.
-    let snapshot = saved.snapshot(&crate::unique("snap")).await?;
-    saved.destroy().await?;
-    let vm = &snapshot.fork(crate::unique("fork"))?.ephemeral(true).start().await?;
-    let before_mib = memory_mib(vm, "MemTotal").await?;
-    vm.set_balloon_mib(TAKEN_MIB).await?;
-    until_within(BALLOON_WAIT, "the balloon's growth", async || {
-        memory_mib(vm, "MemTotal").await.is_ok_and(|mib| mib + TAKEN_MIB <= before_mib)
-    })
-    .await;
-    vm.set_balloon_mib(0).await?;
-    until_within(BALLOON_WAIT, "the balloon's end", async || {
-        memory_mib(vm, "MemTotal").await.is_ok_and(|mib| mib == before_mib)
-    })
-    .await;
-    if super::is_local() {
-        let log = std::fs::read_to_string(vm.console_path().with_file_name("vmm.log"))?;
-        assert!(log.lines().count() < 20 && !log.contains("deprecated"), "{log:.4000}");
-    }
-    // A snapshot whose memory has changed is refused.
-    vm.revert().await?;
-    vm.destroy().await?;
-    snapshot.remove()
-}
-
-#[fleetbox::test]
 async fn what_the_backend_or_the_machine_cannot_do_is_refused_at_once(vm: &Vm) -> Result<()> {
     use ErrorKind::{InvalidSpec, Unsupported};
     let (can, began) = (can(vm).await?, Instant::now());
@@ -281,7 +240,6 @@ async fn what_the_backend_or_the_machine_cannot_do_is_refused_at_once(vm: &Vm) -
     Ok(())
 }
 
-#[fleetbox::test]
 async fn a_clock_jumps_both_ways(vm: &Vm) -> Result<()> {
     const HOUR_MS: i64 = 3_600_000;
     needs!(can(vm).await?.clock, "clock");
@@ -314,4 +272,54 @@ async fn memory_mib(vm: &Vm, key: &str) -> Result<u32> {
 fn number(text: &str) -> u32 {
     let digits: String = text.chars().filter(char::is_ascii_digit).collect();
     digits.parse().unwrap_or_else(|e| panic!("no number in {text:?}: {e}"))
+}
+
+mod slow {
+    use super::*;
+
+    #[fleetbox::test]
+    async fn a_balloon_takes_memory_gives_it_back_and_leaves_the_snapshot_whole(
+        saved: &Vm,
+    ) -> Result<()> {
+        const TAKEN_MIB: u32 = 256;
+        needs!(can(saved).await?.balloon, "balloon");
+        // If the balloon damages a snapshot, it must not be the golden machine of other tests.
+        let snapshot = saved.snapshot(&crate::unique("snap")).await?;
+        saved.destroy().await?;
+        let vm = &snapshot.fork(crate::unique("fork"))?.ephemeral(true).start().await?;
+        let before_mib = memory_mib(vm, "MemTotal").await?;
+        vm.set_balloon_mib(TAKEN_MIB).await?;
+        until_within(BALLOON_WAIT, "the balloon's growth", async || {
+            memory_mib(vm, "MemTotal").await.is_ok_and(|mib| mib + TAKEN_MIB <= before_mib)
+        })
+        .await;
+        vm.set_balloon_mib(0).await?;
+        until_within(BALLOON_WAIT, "the balloon's end", async || {
+            memory_mib(vm, "MemTotal").await.is_ok_and(|mib| mib == before_mib)
+        })
+        .await;
+        if crate::conformance::is_local() {
+            let log = std::fs::read_to_string(vm.console_path().with_file_name("vmm.log"))?;
+            assert!(log.lines().count() < 20 && !log.contains("deprecated"), "{log:.4000}");
+        }
+        // A snapshot whose memory has changed is refused.
+        vm.revert().await?;
+        vm.destroy().await?;
+        snapshot.remove()
+    }
+
+    /// The clock had jumped before the pause, and still has the jump afterwards.
+    #[fleetbox::test]
+    async fn a_paused_one_has_the_right_clock_again(vm: &Vm) -> Result<()> {
+        const JUMP_MS: i64 = -60_000;
+        needs!(can(vm).await?.clock, "clock");
+        vm.clock_jump(JUMP_MS).await?;
+        let before_s = lead_s(vm).await?;
+        vm.pause().await?;
+        tokio::time::sleep(STANDS_LONG).await;
+        vm.resume().await?;
+        let moved_s = lead_s(vm).await? - before_s;
+        assert!(moved_s.abs() < 1.0, "the clock is off by {moved_s} s after a pause");
+        Ok(())
+    }
 }

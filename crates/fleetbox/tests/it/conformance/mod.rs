@@ -1,5 +1,7 @@
-//! Owns the scenarios for the promises of machines and clusters, which every backend must keep. Each is a test on forks
-//! of its own. `FLEETBOX_BACKEND` and `FLEETBOX_NETWORK` choose what is tested, and `CONFORMANCE_IMAGE` the system that
+//! Owns the scenarios for the promises of machines and clusters, which every backend must keep. Those that do not
+//! damage their guest share forks (see `crate::shared`).
+//!
+//! `FLEETBOX_BACKEND` and `FLEETBOX_NETWORK` choose what is tested, and `CONFORMANCE_IMAGE` the system that
 //! `commands` and `files` run on. Coordination between processes and handles is tested elsewhere.
 
 /// Ends a scenario as skipped unless the backend has the feature.

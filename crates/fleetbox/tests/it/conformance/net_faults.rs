@@ -8,7 +8,8 @@ use fleetbox::{Cluster, Direction, Egress, Result, Stdio, Vm};
 use tokio::io::AsyncReadExt;
 
 use super::has_guest;
-use super::shapes::{small, stock};
+use super::shapes::lean;
+use crate::shared::Scenarios;
 use crate::{require, unique};
 
 pub(super) const HOST: &str = "host.fleetbox.internal";
@@ -26,10 +27,20 @@ const SINK: &str = include_str!("../guest/sink.py");
 
 const POUR: &str = include_str!("../guest/pour.py");
 
-/// Starts a program in the guest that listens at the port.
+/// Starts a Python program that outlives its login.
+async fn start_daemon(vm: &Vm, program: &str) -> Result<()> {
+    let detach = r#"setsid -f python3 -c "$0" </dev/null >/dev/null 2>&1"#;
+    vm.command("sh").args(["-c", detach, program]).run().await.map(drop)
+}
+
+/// Starts a program in the guest that listens at the port, unless an earlier scenario has.
 async fn serve(vm: &Vm, program: &str, port: u16) -> Result<()> {
-    vm.command("systemd-run").args(["--quiet", "python3", "-c", program]).sudo().run().await?;
-    vm.wait(fleetbox::wait::command(format!("ss -Htuln sport = :{port} | grep .")).succeeds()).await
+    let listens = format!("ss -Htuln sport = :{port} | grep .");
+    if vm.shell(&listens).output().await?.status.success() {
+        return Ok(());
+    }
+    start_daemon(vm, program).await?;
+    vm.wait(fleetbox::wait::command(listens).succeeds()).await
 }
 
 /// The two members, of which the second has an echo server that the first reaches.
@@ -88,7 +99,18 @@ async fn is_whole_again(from: &Vm, to: &Vm) -> Result<()> {
     Ok(())
 }
 
-#[fleetbox::test(with = small, vms = 2)]
+#[fleetbox::test(with = lean, vms = 2)]
+async fn blocked_on_one_pair(nodes: &Cluster) -> Result<()> {
+    Scenarios::on_cluster(nodes)
+        .then(a_capture_has_each_frame)
+        .then(frames_under_other_addresses_are_dropped)
+        .then(a_cut_has_a_direction_and_isolation_spares_the_host)
+        // Its connection stays busy, so it comes last.
+        .then(a_partition_stalls_an_open_connection)
+        .run()
+        .await
+}
+
 async fn a_cut_has_a_direction_and_isolation_spares_the_host(cluster: &Cluster) -> Result<()> {
     needs!(has_guest(&cluster[0]).await?, "guest");
     let (a, b) = pair(cluster).await?;
@@ -126,19 +148,17 @@ async fn a_cut_has_a_direction_and_isolation_spares_the_host(cluster: &Cluster) 
 }
 
 /// An open connection stops at once, and continues after the fault.
-#[fleetbox::test(with = small, vms = 2)]
 async fn a_partition_stalls_an_open_connection(cluster: &Cluster) -> Result<()> {
     needs!(has_guest(&cluster[0]).await?, "guest");
     let (a, b) = (&cluster[0], &cluster[1]);
     let count = "wc -c < /tmp/flow";
-    b.ssh("sudo systemd-run --quiet --unit flow sh -c 'python3 -c \"import socket\nl = socket.socket(); l.bind((\\\"\\\", 9010)); l.listen(); c, _ = l.accept(); f = open(\\\"/tmp/flow\\\", \\\"wb\\\", 0)\nwhile True: f.write(c.recv(100))\"'").await?;
+    let receive = "import socket\nf = open('/tmp/flow', 'wb', 0)\nl = socket.create_server(('', 9010)); c, _ = l.accept()\nwhile True: f.write(c.recv(100))";
+    serve(b, receive, 9010).await?;
     let flow = format!(
         "import socket, time\nfor n in range(300):\n try: s = socket.create_connection(('{}', 9010)); break\n except OSError: time.sleep(0.1)\nwhile True: s.send(b'x'); time.sleep(0.05)",
         b.address()
     );
-    a.shell("cat > flow.py").stdin_bytes(flow).run().await?;
-    a.ssh("sudo systemd-run --quiet --unit flow python3 $PWD/flow.py").await?;
-    b.ssh("sudo touch /tmp/flow").await?;
+    start_daemon(a, &flow).await?;
     let grows = async || -> Result<bool> {
         let before = b.ssh(count).await?;
         tokio::time::sleep(Duration::from_secs(2)).await;
@@ -159,7 +179,18 @@ async fn a_partition_stalls_an_open_connection(cluster: &Cluster) -> Result<()> 
     Ok(())
 }
 
-#[fleetbox::test(with = small, vms = 2)]
+#[fleetbox::test(with = lean, vms = 2)]
+async fn degraded_on_one_pair(nodes: &Cluster) -> Result<()> {
+    Scenarios::on_cluster(nodes)
+        .then(latency_is_as_asked)
+        .then(loss_is_as_asked)
+        .then(bandwidth_is_as_asked)
+        .then(corruption_an_mtu_and_a_half_open_link_lose_their_frames)
+        .then(idle_connections_of_one_guest_hinder_no_other)
+        .run()
+        .await
+}
+
 async fn loss_is_as_asked(cluster: &Cluster) -> Result<()> {
     needs!(has_guest(&cluster[0]).await?, "guest");
     let (a, b) = pair(cluster).await?;
@@ -177,7 +208,6 @@ async fn loss_is_as_asked(cluster: &Cluster) -> Result<()> {
     fault.heal().await
 }
 
-#[fleetbox::test(with = small, vms = 2)]
 async fn latency_is_as_asked(cluster: &Cluster) -> Result<()> {
     needs!(has_guest(&cluster[0]).await?, "guest");
     let (a, b) = pair(cluster).await?;
@@ -201,7 +231,6 @@ async fn latency_is_as_asked(cluster: &Cluster) -> Result<()> {
     );
 }
 
-#[fleetbox::test(with = small, vms = 2)]
 async fn bandwidth_is_as_asked(cluster: &Cluster) -> Result<()> {
     needs!(has_guest(&cluster[0]).await?, "guest");
     let (a, b) = (&cluster[0], &cluster[1]);
@@ -230,7 +259,6 @@ async fn poured_kbit_per_s(a: &Vm, b: &Vm) -> Result<u64> {
     Ok(kbit as u64)
 }
 
-#[fleetbox::test(with = small, vms = 2)]
 async fn a_capture_has_each_frame(cluster: &Cluster) -> Result<()> {
     needs!(has_guest(&cluster[0]).await?, "guest");
     let (a, b) = pair(cluster).await?;
@@ -253,7 +281,6 @@ async fn a_capture_has_each_frame(cluster: &Cluster) -> Result<()> {
 }
 
 /// Wrong bits are noticed and the frames lost; large packets are lost alone; a half-open link carries one direction.
-#[fleetbox::test(with = small, vms = 2)]
 async fn corruption_an_mtu_and_a_half_open_link_lose_their_frames(cluster: &Cluster) -> Result<()> {
     needs!(has_guest(&cluster[0]).await?, "guest");
     let (a, b) = pair(cluster).await?;
@@ -288,7 +315,7 @@ async fn corruption_an_mtu_and_a_half_open_link_lose_their_frames(cluster: &Clus
 #[tokio::test]
 async fn datagrams_and_echo_requests_pass_the_gateway() -> Result<()> {
     let port = &host_service();
-    let started = stock(Vm::builder(unique("udp"))).host_port(*port).start().await;
+    let started = lean(Vm::builder(unique("udp"))).ephemeral(true).host_port(*port).start().await;
     let Some(a) = require::started(started)? else { return Ok(()) };
     needs!(has_guest(&a).await?, "guest");
     let _open = Cluster::find(a.name())?.egress(Egress::only([HOST])).await?;
@@ -324,7 +351,7 @@ async fn datagrams_and_echo_requests_pass_the_gateway() -> Result<()> {
 async fn a_guest_reaches_the_ports_of_the_host_that_were_asked_for_while_its_policy_allows()
 -> Result<()> {
     let (port, other) = (host_service(), host_service());
-    let started = stock(Vm::builder(unique("ports"))).host_port(port).start().await;
+    let started = lean(Vm::builder(unique("ports"))).ephemeral(true).host_port(port).start().await;
     let Some(a) = require::started(started)? else { return Ok(()) };
     needs!(has_guest(&a).await?, "guest");
     let cluster = Cluster::find(a.name())?;
@@ -366,7 +393,6 @@ pub(super) async fn connecting(from: &Vm, host: &str, port: u16) -> Result<Strin
 }
 
 /// Frames of a guest under another MAC or IPv4 address are dropped. Under its own addresses it reaches the other again.
-#[fleetbox::test(with = small, vms = 2)]
 async fn frames_under_other_addresses_are_dropped(cluster: &Cluster) -> Result<()> {
     needs!(has_guest(&cluster[0]).await?, "guest");
     let (a, b) = pair(cluster).await?;
@@ -393,7 +419,6 @@ async fn frames_under_other_addresses_are_dropped(cluster: &Cluster) -> Result<(
 }
 
 /// A guest that opens many idle connections does not keep the holder from serving others.
-#[fleetbox::test(with = small, vms = 2)]
 async fn idle_connections_of_one_guest_hinder_no_other(cluster: &Cluster) -> Result<()> {
     needs!(has_guest(&cluster[0]).await?, "guest");
     let (a, b) = (&cluster[0], &cluster[1]);

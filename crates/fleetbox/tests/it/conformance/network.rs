@@ -6,6 +6,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::has_guest;
+use crate::shared::Scenarios;
 
 const SSH_PORT: u16 = 22;
 /// The discard port (RFC 863), on which no guest listens.
@@ -17,13 +18,24 @@ async fn greets(mut stream: impl AsyncRead + Unpin) {
     assert_eq!(&banner, b"SSH-");
 }
 
-#[fleetbox::test]
+#[fleetbox::test(with = super::shapes::lean)]
+async fn on_one_fork(vm: &Vm) -> Result<()> {
+    Scenarios::on(vm)
+        .then(a_port_is_reached_through_a_socket)
+        .then(a_port_nobody_listens_at_is_a_connect_error)
+        .then(a_port_is_reached_through_a_loopback_address)
+        .then(connections_at_once_do_not_mix)
+        .then(the_guest_resolves_its_own_name)
+        .then(a_reset_of_the_guest_arrives_as_one)
+        .run()
+        .await
+}
+
 async fn a_port_is_reached_through_a_socket(vm: &Vm) -> Result<()> {
     greets(vm.connect(SSH_PORT).await?).await;
     Ok(())
 }
 
-#[fleetbox::test]
 async fn a_port_nobody_listens_at_is_a_connect_error(vm: &Vm) -> Result<()> {
     let error = vm.connect(REFUSED_PORT).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Connect);
@@ -31,7 +43,6 @@ async fn a_port_nobody_listens_at_is_a_connect_error(vm: &Vm) -> Result<()> {
     Ok(())
 }
 
-#[fleetbox::test]
 async fn a_port_is_reached_through_a_loopback_address(vm: &Vm) -> Result<()> {
     let address = vm.forward(SSH_PORT).await?;
     assert!(address.ip().is_loopback());
@@ -43,7 +54,6 @@ async fn a_port_is_reached_through_a_loopback_address(vm: &Vm) -> Result<()> {
     Ok(())
 }
 
-#[fleetbox::test]
 async fn connections_at_once_do_not_mix(vm: &Vm) -> Result<()> {
     let address = vm.forward(SSH_PORT).await?;
     let (one, two) = tokio::join!(vm.connect(SSH_PORT), vm.connect(SSH_PORT));
@@ -66,7 +76,6 @@ asking.sendto(b"\x12\x34\1\0\0\1\0\0\0\0\0\0" + labels + b"\0\0\1\0\1", (server,
 print(socket.inet_ntoa(asking.recv(512)[-4:]))
 "#;
 
-#[fleetbox::test]
 async fn the_guest_resolves_its_own_name(vm: &Vm) -> Result<()> {
     needs!(has_guest(vm).await?, "guest");
     assert!(vm.ssh("getent hosts \"$(hostname)\"").await?.contains(vm.label()));
@@ -92,7 +101,6 @@ while True:
     client.close()
 "#;
 
-#[fleetbox::test(with = super::shapes::small)]
 async fn a_reset_of_the_guest_arrives_as_one(vm: &Vm) -> Result<()> {
     needs!(has_guest(vm).await?, "guest");
     let mut server = vm.command("python3").args(["-c", RESETS]).spawn().await?;

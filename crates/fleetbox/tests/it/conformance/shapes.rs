@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use fleetbox::blocking::Block;
 use fleetbox::{Backend, Capabilities, Nic, VmBuilder};
 
-/// The network that [`small`] machines are on besides the main one, and its MTU.
+/// The network that [`lean`] and [`small`] VMs are on besides the main one, and its MTU.
 pub(super) const BACK: &str = "back";
 pub(super) const BACK_MTU: u32 = 9000;
 /// Where a machine of `CONFORMANCE_IMAGE` has `tests/files`.
@@ -30,7 +30,12 @@ pub(crate) fn stock(vm: VmBuilder) -> VmBuilder {
     vm.memory_mib(crate::MEMORY_MIB).ephemeral(true).warm(true)
 }
 
-/// A machine that boots quickly, with a second NIC and a slot for a third.
+/// A guest without systemd, with a second NIC. It boots the root of a [`stock`] guest, and its forks are the cheapest.
+pub(super) fn lean(vm: VmBuilder) -> VmBuilder {
+    vm.lean(true).memory_mib(512).cpus(1).warm(true).nic(Nic::on(BACK).mtu(BACK_MTU))
+}
+
+/// A full system that boots quickly, with a second NIC and a slot for a third.
 pub(crate) fn small(vm: VmBuilder) -> VmBuilder {
     let vm = vm.image(*SMALL_IMAGE).memory_mib(512).cpus(1).warm(true);
     vm.nic(Nic::on(BACK).mtu(BACK_MTU)).nic_slots(available().hot_plug.into())
@@ -42,4 +47,9 @@ pub(super) fn any_system(vm: VmBuilder) -> VmBuilder {
         Ok(image) => vm.image(image).fixture("tests/files", FILES),
         Err(_) => vm,
     }
+}
+
+/// Like [`any_system`], but [`lean`] by default.
+pub(super) fn lean_or_any_system(vm: VmBuilder) -> VmBuilder {
+    if std::env::var_os("CONFORMANCE_IMAGE").is_some() { any_system(vm) } else { lean(vm) }
 }

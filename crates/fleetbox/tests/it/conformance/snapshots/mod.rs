@@ -63,26 +63,6 @@ async fn two_of_one_golden_machine_are_two(first: Vm) -> Result<()> {
     second.destroy().await
 }
 
-#[fleetbox::test]
-async fn a_boot_with_caches_leaves_the_same_system(first: Vm) -> Result<()> {
-    needs!(has_guest(&first).await?, "guest");
-    needs!(
-        first.ssh("sudo sh -c 'ls /var/cache/apparmor/*/*'").await.is_ok(),
-        "guest with AppArmor"
-    );
-    let other_size = stock(Vm::builder(unique("cached"))).memory_mib(crate::MEMORY_MIB + 16);
-    let second = other_size.start().await?;
-    let system = async |vm: &Vm| {
-        let mut describe = vm.command("sh");
-        describe.args(["-c", include_str!("../../guest/boot_caches.sh")]).sudo();
-        describe.run().await.map(|output| output.stdout_text())
-    };
-    assert_eq!(system(&first).await?, system(&second).await?);
-    // systemd remounts the root once, and the initrd twice more if it installs caches.
-    assert_eq!(second.ssh("sudo dmesg | grep -c re-mounted").await?, "3");
-    second.destroy().await
-}
-
 async fn its_clock_is_right(vm: &Vm) -> Result<()> {
     let (off_ms, took_ms) = clock_off_ms(vm).await?;
     let said = format!("{}: the clock is off by {off_ms} ms, read within {took_ms} ms", vm.name());
@@ -284,54 +264,6 @@ const CLIENT: &str = "import socket, sys, time\n\
      open('/tmp/count', 'w').write(str(n))\n \
      time.sleep(0.05)\n";
 
-#[tokio::test]
-async fn a_formed_cluster_goes_on_elsewhere() -> Result<()> {
-    let (name, other, snapshot) = (unique("formed"), unique("other"), unique("snap"));
-    let started = Cluster::builder(&name).size(2).every(stock).start().await;
-    let Some(cluster) = require::started(started)? else { return Ok(()) };
-    let vms = cluster.vms();
-    if has_guest(&vms[0]).await? {
-        let run = ["-q", "--unit", "talk", "python3", "-c"];
-        vms[0].command("systemd-run").args(run).arg(SERVER).sudo().run().await?;
-        let client = ["-q", "--unit", "talk", "-p", "Restart=on-failure", "python3", "-c", CLIENT];
-        vms[1].command("systemd-run").args(client).arg(vms[0].name()).sudo().run().await?;
-        until("a conversation", async || count(&vms[1]).await > 3).await;
-        helper_has_ended(&vms[1]).await;
-        vms[1].ssh("sudo systemd-run -q sh -c 'exec ip monitor address >/tmp/addresses'").await?;
-    }
-    let saved = cluster.snapshot(&snapshot).await?;
-    assert_eq!(saved.cluster(), Some(name.as_str()));
-    let forked = saved.fork_cluster(&other)?.every(|vm| vm.ephemeral(true)).start().await?;
-    let copies = forked.vms();
-    let names: Vec<String> = copies.iter().map(|vm| vm.name().to_owned()).collect();
-    assert_eq!(names, [format!("{other}-1"), format!("{other}-2")]);
-    for (vm, copy) in vms.iter().zip(&copies) {
-        assert_eq!(vm.address(), copy.address());
-        assert_eq!(copy.ssh("hostname").await?, copy.name());
-    }
-    if has_guest(&vms[0]).await? {
-        for cluster in [&copies, &vms] {
-            let before = count(&cluster[1]).await;
-            until("more of it", async || count(&cluster[1]).await > before + 3).await;
-            assert_eq!(
-                cluster[0].ssh("wc -l < /tmp/calls").await?,
-                "1",
-                "the client connected again"
-            );
-        }
-        // The second member changed its address at its warm start. Its fork must not lose that address for a moment.
-        helper_has_ended(&copies[1]).await;
-        let changes = copies[1].ssh("cat /tmp/addresses").await?;
-        assert!(!changes.contains("Deleted"), "{changes}");
-        // The forked members reach each other by their saved names and by their new ones.
-        for name in [vms[0].name(), copies[0].name()] {
-            copies[1].command("ping").args(["-c", "1", "-W", "20", name]).run().await?;
-        }
-    }
-    tokio::try_join!(cluster.destroy(), forked.destroy())?;
-    saved.remove()
-}
-
 async fn count(vm: &Vm) -> u64 {
     vm.ssh("cat /tmp/count").await.ok().and_then(|count| count.parse().ok()).unwrap_or(0)
 }
@@ -359,4 +291,79 @@ async fn what_cannot_be_is_refused(vm: Vm) -> Result<()> {
     assert_eq!(kind(Snapshot::find("never").unwrap_err()), ErrorKind::NotFound);
     stopped.destroy().await?;
     saved.remove()
+}
+
+mod slow {
+    use super::*;
+
+    #[fleetbox::test]
+    async fn a_boot_with_caches_leaves_the_same_system(first: Vm) -> Result<()> {
+        needs!(has_guest(&first).await?, "guest");
+        needs!(
+            first.ssh("sudo sh -c 'ls /var/cache/apparmor/*/*'").await.is_ok(),
+            "guest with AppArmor"
+        );
+        let other_size = stock(Vm::builder(unique("cached"))).memory_mib(crate::MEMORY_MIB + 16);
+        let second = other_size.start().await?;
+        let system = async |vm: &Vm| {
+            let mut describe = vm.command("sh");
+            describe.args(["-c", include_str!("../../guest/boot_caches.sh")]).sudo();
+            describe.run().await.map(|output| output.stdout_text())
+        };
+        assert_eq!(system(&first).await?, system(&second).await?);
+        // systemd remounts the root once, and the initrd twice more if it installs caches.
+        assert_eq!(second.ssh("sudo dmesg | grep -c re-mounted").await?, "3");
+        second.destroy().await
+    }
+
+    #[tokio::test]
+    async fn a_formed_cluster_goes_on_elsewhere() -> Result<()> {
+        let (name, other, snapshot) = (unique("formed"), unique("other"), unique("snap"));
+        let started = Cluster::builder(&name).size(2).every(stock).start().await;
+        let Some(cluster) = require::started(started)? else { return Ok(()) };
+        let vms = cluster.vms();
+        if has_guest(&vms[0]).await? {
+            let run = ["-q", "--unit", "talk", "python3", "-c"];
+            vms[0].command("systemd-run").args(run).arg(SERVER).sudo().run().await?;
+            let client =
+                ["-q", "--unit", "talk", "-p", "Restart=on-failure", "python3", "-c", CLIENT];
+            vms[1].command("systemd-run").args(client).arg(vms[0].name()).sudo().run().await?;
+            until("a conversation", async || count(&vms[1]).await > 3).await;
+            helper_has_ended(&vms[1]).await;
+            vms[1]
+                .ssh("sudo systemd-run -q sh -c 'exec ip monitor address >/tmp/addresses'")
+                .await?;
+        }
+        let saved = cluster.snapshot(&snapshot).await?;
+        assert_eq!(saved.cluster(), Some(name.as_str()));
+        let forked = saved.fork_cluster(&other)?.every(|vm| vm.ephemeral(true)).start().await?;
+        let copies = forked.vms();
+        let names: Vec<String> = copies.iter().map(|vm| vm.name().to_owned()).collect();
+        assert_eq!(names, [format!("{other}-1"), format!("{other}-2")]);
+        for (vm, copy) in vms.iter().zip(&copies) {
+            assert_eq!(vm.address(), copy.address());
+            assert_eq!(copy.ssh("hostname").await?, copy.name());
+        }
+        if has_guest(&vms[0]).await? {
+            for cluster in [&copies, &vms] {
+                let before = count(&cluster[1]).await;
+                until("more of it", async || count(&cluster[1]).await > before + 3).await;
+                assert_eq!(
+                    cluster[0].ssh("wc -l < /tmp/calls").await?,
+                    "1",
+                    "the client connected again"
+                );
+            }
+            // The second member changed its address at its warm start. Its fork must not lose that address for a moment.
+            helper_has_ended(&copies[1]).await;
+            let changes = copies[1].ssh("cat /tmp/addresses").await?;
+            assert!(!changes.contains("Deleted"), "{changes}");
+            // The forked members reach each other by their saved names and by their new ones.
+            for name in [vms[0].name(), copies[0].name()] {
+                copies[1].command("ping").args(["-c", "1", "-W", "20", name]).run().await?;
+            }
+        }
+        tokio::try_join!(cluster.destroy(), forked.destroy())?;
+        saved.remove()
+    }
 }
