@@ -23,22 +23,22 @@ jobs:
       parts: ${{ steps.parts.outputs.parts }}
     steps:
       - uses: actions/checkout@v5
-      # `nested` stands in for KVM, which these runners have. `fuzz` needs a nightly compiler.
+      # `kvm` stands in for KVM, which these runners have. The fuzzing in `hours` needs a nightly compiler.
       - id: parts
         if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
         run: |
           names=$(sed -n 's/^PARTS=(\(.*\))/\1/p' scripts/check/parts.sh)
-          echo "parts=$(jq -cR '[""] + split(" ") - ["nested", "fuzz"]' <<<"$names")" >>"$GITHUB_OUTPUT"
+          echo "parts=$(jq -cR '[""] + split(" ") - ["journeys", "remote", "kvm", "hours"] + ["campaign"]' <<<"$names")" >>"$GITHUB_OUTPUT"
 
   check:
     needs: list
     strategy:
       fail-fast: false
       matrix:
-        # The empty part is ./check itself.
+        # The empty part is .ci/run, which includes `journeys` and `remote`.
         part: ${{ fromJSON(needs.list.outputs.parts || '[""]') }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 360
     env:
       PART: ${{ matrix.part }}
       CARGO_INCREMENTAL: 0
@@ -55,4 +55,6 @@ jobs:
           sudo udevadm control --reload-rules && sudo udevadm trigger --name-match=kvm && sudo udevadm settle
           chmod o+x "$HOME"
       # Several parts need root.
-      - run: sudo --preserve-env env -u SUDO_UID -u SUDO_GID -u SUDO_USER PATH="$PATH" ./check --yes ${PART:+--part "$PART"}
+      - run: |
+          if [ -n "$PART" ]; then set -- ./check --yes --part "$PART"; else set -- .ci/run; fi
+          sudo --preserve-env env -u SUDO_UID -u SUDO_GID -u SUDO_USER PATH="$PATH" "$@"

@@ -79,6 +79,7 @@ check_documentation() {
         left_out advisories 'they cannot be fetched, and none are here'
     fi
     step documentation
-    RUSTDOCFLAGS='-D warnings' cargo doc --quiet --locked --workspace --all-features --no-deps
+    # Without --lib, cargo would check the library once more, only to document xtask.
+    RUSTDOCFLAGS='-D warnings' cargo doc --quiet --locked --workspace --all-features --no-deps --lib
     libtest documentation cargo test --locked --workspace --all-features --doc
 }

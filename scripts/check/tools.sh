@@ -1,8 +1,8 @@
 # shellcheck shell=bash
 # What ./check needs of a host: packages, tools in the target directory, and images in the state root of the tests.
 
-# prepare QUICK: installs the packages, and sets the variables of all steps.
-prepare() {
+# get_packages QUICK
+get_packages() {
     more_packages="/bin/ps:procps /bin/ping:iputils-ping /bin/ip:iproute2 /usr/bin/python3:python3 /usr/bin/shellcheck:shellcheck /usr/bin/openssl:openssl"
     local module
     for module in yaml jsonschema jinja2 requests configobj; do more_packages+=" /usr/lib/python3/dist-packages/$module:python3-$module"; done
@@ -19,6 +19,10 @@ prepare() {
         more_packages+=" /usr/sbin/sfdisk:fdisk /usr/sbin/mkfs.vfat:dosfstools /usr/bin/mcopy:mtools"
     fi
     prepare_host
+}
+
+# prepare QUICK: gets the tools, and sets the variables of all steps.
+prepare() {
     if ! is_mac; then
         open_tun
         # Root's sshd needs this directory, which its service would make.
@@ -29,11 +33,13 @@ prepare() {
     # cargo marks the directory only if it makes it itself, and fleetbox finds the place for bundles by the mark.
     mkdir -p "$target"
     [ -e "$target/CACHEDIR.TAG" ] || echo 'Signature: 8a477f597d28d172789f06886806bc55' >"$target/CACHEDIR.TAG"
-    tools=$target/tools fleetbox=$target/debug/fleetbox xtask=$target/debug/xtask
+    tools=$target/tools fleetbox=$target/debug/fleetbox xtask=$target/debug/xtask reports=$target/check
+    # ./quickstart uses this state directory. An empty value selects the default one.
+    user_state=${FLEETBOX_HOME:-}
     # These are the settings of .cargo/config.toml, for the programs that cargo does not run.
     export PATH=$tools/bin:$PATH FLEETBOX_HOME=$PWD/target/state FLEETBOX_EGRESS=deny FLEETBOX_PAUSE=no FLEETBOX_ASLR=off
-    unset FLEETBOX_BACKEND FLEETBOX_NETWORK CONFORMANCE_IMAGE
-    if [ -z "$1" ] && [ "$(id -u)" != 0 ] && [ ! -d "$FLEETBOX_HOME/cache/images" ]; then
+    unset FLEETBOX_BACKEND FLEETBOX_NETWORK CONFORMANCE_IMAGE SCENARIO
+    if [ -z "$1" ] && [ "$(id -u)" != 0 ] && [ ! -d "$FLEETBOX_HOME/cache/images" ] && [ ! -x "$target/quick/fleetbox" ]; then
         agreed 'use sudo to build an image like the published debian-12?' && as_root true && may_sudo=1
     fi
     get_cargo_tool nextest 0.9.132
@@ -91,10 +97,17 @@ get_coverage() {
     export PATH=$PATH:$bin LLVM_COV=$bin/llvm-cov LLVM_PROFDATA=$bin/llvm-profdata
 }
 
-# build_image NAME ARGUMENT...: builds the image unless it is here.
+# build_image NAME ARGUMENT...: builds the image, unless it was built with these arguments.
 build_image() {
-    has_image "$fleetbox" "$1" || "$fleetbox" image build --as "$@"
+    local stamp=$tools/$1.arguments
+    has_image "$fleetbox" "$1" && [ "$(cat "$stamp" 2>/dev/null)" = "$*" ] && return
+    "$fleetbox" image build --as "$@"
+    mkdir -p "$tools"
+    echo "$*" >"$stamp"
 }
+
+# image_path NAME
+image_path() { "$fleetbox" image pull "$1" | cut -d ' ' -f 2-; }
 
 # get_likeness NAME: builds and imports it unless it is here.
 get_likeness() {
@@ -120,24 +133,51 @@ QEMU_MODULE_DIR='$libraries/qemu' exec '$libraries/ld-linux-x86-64.so.2' --libra
 END
 }
 
-get_small_image() { build_image debian-12-small debian-12 --include sqlite3; }
+get_small_image() { build_image debian-12-small debian-12 --include sqlite3,podman,crun; }
+
+# Debian 13's kernel, as a custom kernel for debian-12.
+get_other_kernel() {
+    [ ! -d "$tools/kernel" ] || return 0
+    rm -rf "$tools/kernel.new"
+    mmdebstrap --quiet --mode=chrootless --variant=extract --include="linux-image-cloud-$(dpkg --print-architecture)" \
+        trixie "$tools/kernel.new" http://deb.debian.org/debian
+    mv "$tools/kernel.new" "$tools/kernel"
+}
 
 get_stores_image() {
     build_image debian-12-stores debian-12 --include sqlite3,redis-server,redis-sentinel,git,etcd-server,etcd-client,xfsprogs,btrfs-progs
 }
 
-# No image is downloaded, so that all hosts test the same ones. debian-12 is the likeness of the published image.
-get_test_images() {
-    step images
-    get_small_image &
-    local small=$!
+# The tests' debian-12 is the image that ./quickstart has fetched or built, or else a stand-in for the published one.
+get_default_image() {
+    step 'the default image'
     if has_image "$fleetbox" debian-12; then
         :
+    elif FLEETBOX_HOME=$user_state has_image "$fleetbox" debian-12; then
+        "$fleetbox" image import "$(FLEETBOX_HOME=$user_state image_path debian-12)" debian-12
     elif [ "$(uname -m)" = x86_64 ] && [[ $(id -u) = 0 || ${may_sudo:-} ]] && as_root true; then
         get_likeness debian-12
     else
         "$fleetbox" image build debian-12
     fi
+    [ -e target/likeness/debian-12.qcow2 ] ||
+        left_out 'the stand-in for the published image' 'it is only built by root on x86-64, on a host without debian-12'
+}
+
+# These two create the golden snapshots that most tests fork. A lean test that came first would boot a root of its own.
+get_default_guest() {
+    get_default_image
+    "$fleetbox" run --memory 1G true
+}
+
+get_small_guest() {
+    get_small_image
+    "$fleetbox" run --image debian-12-small --cpus 1 --memory 1G true
+}
+
+get_test_images() {
+    get_small_image &
+    local small=$!
+    get_default_guest
     wait "$small"
-    [ -e target/likeness/debian-12.qcow2 ] || left_out 'the likeness of the published image' 'only root builds it, on x86-64'
 }
