@@ -12,7 +12,8 @@ SCENARIOS=$(modules conformance)
 DEBIAN_13='(package(tallyd) & test(debian_13))'
 
 # Every test that is not ignored belongs to one of four tiers. A new one runs in ./check, unless its module is named here.
-UNITS='(not kind(test))'
+# The unit tests run while the image is built, so those that need it wait for the main tier.
+UNITS="(all() - kind(test) - $(modules holder::backend::block::guest_disk))"
 # The suite `long`: tests that need a boot or several snapshots for a single guarantee.
 SLOW="(kind(test) & (test(::slow::) | $(modules kernels conformance::{additions,snapshots::memory} \
     recipes::{crash,faults,plan,setup,snapshots,wireguard}) | test(=recipes::first::all_five_answer)))"
@@ -20,7 +21,7 @@ SLOW="(kind(test) & (test(::slow::) | $(modules kernels conformance::{additions,
 FEATURES="(kind(test) & $(modules additions diagnose health like_local real recipes user_path waits \
     conformance::{boots,fixtures,guards,lean,net_faults,snapshots}) - $SLOW)"
 # That part also runs the tests of tallyd, with the script of their example.
-MAIN="(kind(test) - $SLOW - $FEATURES - package(tallyd))"
+MAIN="(all() - $UNITS - $SLOW - $FEATURES - package(tallyd))"
 
 # Guests often wait, so one test more than there are processors keeps all busy.
 threads=$(($(getconf _NPROCESSORS_ONLN) + 1))
