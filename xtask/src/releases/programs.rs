@@ -29,6 +29,11 @@ pub(super) fn keep(source: &Path, out: &Path) -> Outcome<()> {
         let text = read(&examples.join(&file))?;
         if text.contains("fleetbox::") {
             write(&out.join(&file), &text)?;
+            let calls = text.split("include_str!(\"").skip(1);
+            for name in calls.filter_map(|rest| rest.split('"').next()) {
+                let included = file.with_file_name(name);
+                write(&out.join(&included), &read(&examples.join(&included))?)?;
+            }
         }
     }
     let manual = read(&source.join("crates/fleetbox-macros/src/lib.rs"))?;
