@@ -57,6 +57,18 @@ pub(crate) fn amend(change: impl FnOnce(&mut ErrorRow)) {
     }
 }
 
+/// The message of an error that shows a mistake in the call itself, if the caller only gets the exit code.
+pub(crate) fn unread_refusal(code: u8) -> Option<String> {
+    let is_mistake = |kind: &str| match kind {
+        // A script may well ask whether a VM exists, but not by running a command in it.
+        "not_found" => code == u8::MAX,
+        _ => matches!(kind, "usage" | "internal") || kind.starts_with("invalid_"),
+    };
+    let errors = errors();
+    let refusal = errors.iter().find(|row| is_mistake(row.kind))?;
+    FILE.get().is_none().then(|| refusal.message.clone())
+}
+
 pub(crate) fn write() -> io::Result<()> {
     let Some(mut file) = FILE.get() else { return Ok(()) };
     errors().iter().try_for_each(|row| writeln!(file, "{}", serde_json::to_string(row)?))

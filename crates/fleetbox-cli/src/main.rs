@@ -32,7 +32,17 @@ use crate::interrupt::interrupted;
 type Outcome = Result<u8, Error>;
 
 fn main() -> ExitCode {
-    let code = run();
+    // Without a row in the error file, the exit code of a panic would pass for a guest's.
+    let code = std::panic::catch_unwind(run).unwrap_or_else(|_| {
+        report::failed_as(
+            ErrorKind::Internal.as_str(),
+            "fleetbox panicked; please report this bug",
+        );
+        70
+    });
+    if let Some(message) = error_file::unread_refusal(code) {
+        harness::nested::record_refusal(message);
+    }
     harness::nested::record_exit(code);
     if let Err(e) = error_file::write() {
         report::failed_by("cannot write the error file", &e);

@@ -37,6 +37,11 @@ impl TestOptions {
             "setup_inputs" => {
                 self.setup_calls.extend(value().map(|paths| quote!(.inputs(#paths)))?);
             }
+            "setup_exclude" => {
+                self.setup_calls.extend(value().map(|patterns| quote!(.exclude(#patterns)))?);
+            }
+            "setup_env" => self.setup_calls.extend(value().map(|names| quote!(.env(#names)))?),
+            "setup_value" => self.setup_calls.extend(value().map(|it| quote!(.value(&(#it))))?),
             "setup_timeout" => {
                 self.setup_calls.extend(duration(meta).map(|limit| quote!(.timeout(#limit)))?);
             }

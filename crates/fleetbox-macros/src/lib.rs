@@ -54,8 +54,10 @@ use proc_macro::TokenStream;
 /// | `timeout = "5m"` | Timeout for the test body (default unit: seconds). Default: `FLEETBOX_TEST_TIMEOUT`, or no timeout. |
 /// | `vms = 5`, `vms = ["a", "b"]` | The number or names of the VMs in a `Cluster`. Default: `node-1` to `node-3`. |
 /// | `with = small` | Applies a function or closure from `VmBuilder` to `VmBuilder`. Use it to share options between tests. |
-/// | `setup = prepare` | Runs a function once and gives each test a fork of the result; see `testing::Setup`. The function must be in this package and take the same VMs, by value or by reference. It may be `async`. It runs again when its source changes, or when an item that it refers to in the same file changes. |
+/// | `setup = prepare` | Runs a function once and gives each test a fork of the result; see `testing::Setup`. The function must be in this package and take the same VMs, by value or by reference. It may be `async`. It runs again when its source changes, or a file that it copies, or an item, module or included file that it refers to. |
 /// | `setup_inputs = ["migrations"]` | Any other files that the setup depends on. |
+/// | `setup_exclude = ["*.log"]` | Paths whose changes do not matter to the setup. |
+/// | `setup_env = ["VERSION"]`, `setup_value = version()` | Environment variables, or any `Debug` value, that the setup depends on. |
 /// | `setup_timeout = "1h"` | Timeout for the setup. Default: 30 minutes. |
 /// | `from = "snapshot"` | Runs the test on forks of the VMs in this snapshot. |
 /// | `compose = "compose.yaml"` | Runs the test on one VM for each service of a Compose file; see `Compose`. |

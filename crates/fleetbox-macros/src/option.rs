@@ -105,8 +105,8 @@ pub(crate) fn machine_option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
         "fixture" => fixture(meta),
         name if !METHODS.contains(&name) => Err(meta.error(format!(
             "unknown option; the VM options are {}, memory, backend, firmware, cold, fixture, host_port and egress; \
-             the test options are vms, with, timeout, setup, setup_inputs, setup_timeout, from, compose, images, kernels, \
-             backends, flavor, crate, requires(…) and allow_health",
+             the test options are vms, with, timeout, setup, setup_inputs, setup_exclude, setup_env, setup_value, \
+             setup_timeout, from, compose, images, kernels, backends, flavor, crate, requires(…) and allow_health",
             METHODS.join(", ")
         ))),
         _ if meta.input.peek(syn::token::Paren) => {

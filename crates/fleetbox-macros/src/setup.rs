@@ -11,8 +11,7 @@ use syn::{Error, ImplItem, Item, Result};
 pub(crate) fn version(function: &syn::Path) -> Result<String> {
     let name = function.segments.last().map(|last| last.ident.to_string()).unwrap_or_default();
     let package = PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_default());
-    let mut sources = BTreeSet::new();
-    search(&package, &name, &mut sources);
+    let sources = sources_of(&package, &name);
     if sources.is_empty() {
         let message = format!(
             "this package has no `fn {name}`; to use a setup from another package, call it from a function in this \
@@ -37,8 +36,66 @@ pub(crate) fn version(function: &syn::Path) -> Result<String> {
     Ok(format!("{:016x}", hash.finish()))
 }
 
-/// Adds the sources of all functions of that name below the directory. What cannot be read is not compiled either.
-fn search(dir: &Path, name: &str, sources: &mut BTreeSet<String>) {
+/// The sources of all functions of that name in the package, and of what they refer to.
+fn sources_of(package: &Path, name: &str) -> BTreeSet<String> {
+    let mut files = Vec::new();
+    list_sources(package, &mut files);
+    let mut sources = BTreeSet::new();
+    for path in &files {
+        // What cannot be read is not compiled either.
+        let Ok(text) = std::fs::read_to_string(path) else { continue };
+        if !["(", "<"].iter().any(|next| text.contains(&format!("fn {name}{next}"))) {
+            continue;
+        }
+        // A function in `tests` cannot name the private modules in `src`.
+        let top = path.ancestors().find(|above| above.parent() == Some(package)).unwrap_or(package);
+        let mut modules: Vec<_> =
+            files.iter().filter(|it| it.starts_with(top) && *it != path).collect();
+        let items = named_by(&text, name).unwrap_or_else(|| vec![text]);
+        add_with_references(path, items.join("\n"), &mut modules, &mut sources);
+    }
+    sources
+}
+
+/// Adds a source text, the files that it includes, and the whole of each module in `modules` that it names in a path.
+fn add_with_references(
+    file: &Path,
+    text: String,
+    modules: &mut Vec<&PathBuf>,
+    sources: &mut BTreeSet<String>,
+) {
+    for included in included_paths(&text) {
+        let mut hash = DefaultHasher::new();
+        std::fs::read(file.with_file_name(included)).ok().hash(&mut hash);
+        sources.insert(format!("{included} {}", hash.finish()));
+    }
+    let named: BTreeSet<_> =
+        text.split("::").filter_map(|before| words(before).next_back()).collect();
+    let is_named = |path: &mut &PathBuf| module_name(path).is_some_and(|name| named.contains(name));
+    for module in modules.extract_if(.., is_named).collect::<Vec<_>>() {
+        add_with_references(
+            module,
+            std::fs::read_to_string(module).unwrap_or_default(),
+            modules,
+            sources,
+        );
+    }
+    sources.insert(text);
+}
+
+fn module_name(file: &Path) -> Option<&str> {
+    let named = if file.ends_with("mod.rs") { file.parent()? } else { file };
+    named.file_stem()?.to_str()
+}
+
+/// The first string after each `include_str!` and `include_bytes!`.
+fn included_paths(text: &str) -> impl Iterator<Item = &str> {
+    let calls =
+        ["include_str", "include_bytes"].into_iter().flat_map(|name| text.split(name).skip(1));
+    calls.filter_map(|rest| rest.split('"').nth(1))
+}
+
+fn list_sources(dir: &Path, files: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
@@ -46,13 +103,10 @@ fn search(dir: &Path, name: &str, sources: &mut BTreeSet<String>) {
                 .iter()
                 .any(|mark| path.join(mark).exists());
             if !is_foreign && !entry.file_name().as_encoded_bytes().starts_with(b".") {
-                search(&path, name, sources);
+                list_sources(&path, files);
             }
-        } else if path.extension().is_some_and(|extension| extension == "rs")
-            && let Ok(text) = std::fs::read_to_string(&path)
-            && ["(", "<"].iter().any(|next| text.contains(&format!("fn {name}{next}")))
-        {
-            sources.extend(named_by(&text, name).unwrap_or_else(|| vec![text]));
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            files.push(path);
         }
     }
 }
@@ -70,10 +124,18 @@ fn named_by(file: &str, function: &str) -> Option<Vec<String>> {
             sources.push(source);
         }
     }
-    (!sources.is_empty()).then_some(sources)
+    if sources.is_empty() {
+        return None;
+    }
+    // Any name may come from a glob import.
+    let globs = items
+        .into_iter()
+        .filter(|(names, item)| matches!(item, Item::Use(_)) && names.contains('*'));
+    sources.extend(globs.map(|(names, _)| names));
+    Some(sources)
 }
 
-fn words(text: &str) -> impl Iterator<Item = &str> {
+fn words(text: &str) -> impl DoubleEndedIterator<Item = &str> {
     text.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty())
 }
 
@@ -126,6 +188,29 @@ mod tests {
             differs("80", "81") && differs("format", "print") && differs("::line()", "::line();")
         );
         assert!(!differs("{ 1 }", "{ 2 }") && !differs("why", "because"));
+    }
+
+    #[test]
+    fn included_files_and_helper_modules_count() {
+        let package = tempfile::tempdir().unwrap();
+        let tests = package.path().join("tests");
+        std::fs::create_dir_all(tests.join("common")).unwrap();
+        let files = [
+            ("it.rs", r#"use common::*; fn prepare() { install(include_str!("a.sql")) }"#, false),
+            ("a.sql", "", true),
+            ("common/mod.rs", "pub fn install() { steps::first() }", true),
+            ("common/steps.rs", r#"pub fn first() { include_bytes!("b.conf") }"#, true),
+            ("common/b.conf", "", true),
+            ("unrelated.rs", "", false),
+        ];
+        for (name, text, _) in files {
+            std::fs::write(tests.join(name), text).unwrap();
+        }
+        for (name, text, counts) in files {
+            let before = sources_of(package.path(), "prepare");
+            std::fs::write(tests.join(name), format!("{text} fn more() {{}}")).unwrap();
+            assert_eq!(sources_of(package.path(), "prepare") != before, counts, "{name}");
+        }
     }
 
     #[test]

@@ -175,18 +175,22 @@ pub mod __private {
     pub use crate::api::health::check::{
         AllowedHealth, HealthCheck, fails_kernel_check, health_problems, health_report,
     };
+    pub use crate::api::setup_cache::{InputExtent, InputPath, InputRecorder, SetupRead};
     pub use crate::api::vm::builder::fallback::without_fallback;
     pub use crate::api::vm::console_from;
+    pub use crate::api::vm::copy::{copy_in, copy_out};
     pub use crate::api::vm::keeper::{
         keep_connection, reuse_connection, share_connection, spawn_attached,
     };
-    pub use crate::base::env::{HOME, HOST, WARM, variables};
+    pub use crate::base::env::{HOME, HOST, STRICT, WARM, is_strict, variables};
     pub use crate::engine::ci_cache::{CiCache, ci_cache};
     pub use crate::engine::remote::caller::on_host_notice;
     pub use crate::engine::remote::greeting::{BUILD, ENGINE_PROTOCOL, IMAGE_TAG};
     pub use crate::engine::remote::stdio::{serve_stdio, until_idle};
     pub use crate::ssh::attached::{LocalStreams, as_container_user, hang_up, show_as};
+    pub use crate::ssh::copy::{CopyPlacement, GuestUser};
     pub use crate::store::go_tool::go_vms;
+    pub use crate::sys::fd::stdin_path;
     pub use crate::sys::nofollow::append_below;
     pub use crate::sys::process::ignores_hang_up;
     pub use crate::sys::user::{as_invoking, open_as_invoking};
@@ -195,6 +199,7 @@ pub mod __private {
         CallOutput, CallRow, FailureText, TestVerdict, new_error, run_external,
     };
     pub use crate::testing::name::MARK;
+    pub use crate::testing::parts::{PartRequest, PartSender, run_in_parts};
     pub use crate::testing::setup_call::{SetupArgument, SetupReturn};
 }
 

@@ -18,7 +18,7 @@ Exit codes:
   2      The request is invalid
   3      The host is missing a requirement; run `fleetbox doctor` for details
   4      The guest failed
-  5      A crash test is inconclusive
+  5      A crash test or a strict test is inconclusive
   70     A bug in fleetbox
   130    Interrupted
 
@@ -41,13 +41,14 @@ Examples:
 pub(super) const TEST: &str = "\
 Examples:
   fleetbox test -- ./test.sh
-  fleetbox test --vms web,db --setup ./install.sh --setup-input dist -- go test -count=1 ./...
+  fleetbox test --vms web,db --setup ./install.sh -- go test -count=1 ./...
 
 Inside the command, use the labels as VM names: `fleetbox exec web -- uname`, or
 `ssh -F $FLEETBOX_SSH_CONFIG web`. Each VM gets 1G of memory by default.
 
-The exit code is the command's own, 4 if it succeeded but a guest is unhealthy, 124 if it timed out,
-127 if it was not found, or 255 if the test could not be run.";
+The exit code is the command's own, 4 if it succeeded but a guest is unhealthy, 5 if --strict
+found that it checked nothing, 124 if it timed out, 127 if it was not found, or 255 if the test could
+not be run.";
 
 pub(super) const WAIT: &str = "\
 Examples:

@@ -63,6 +63,9 @@ pub(crate) struct Cp {
     /// Copy to exactly this path, even if it is a directory, and create missing parent directories
     #[arg(long)]
     pub exact: bool,
+    /// Read or write the guest's files as root
+    #[arg(long)]
+    pub sudo: bool,
     #[command(flatten)]
     pub login: super::process::Login,
     /// Maximum size of a copy from a VM (default unit: bytes) [default: 64G]

@@ -20,7 +20,7 @@ pub(crate) struct Machine {
     /// Number of virtual CPUs [default: 2]
     #[arg(long, value_parser = cpus, help_heading = "VM")]
     pub cpus: Option<u32>,
-    /// Memory size (default unit: MiB) [default: 4G]
+    /// Memory size (default unit: MiB) [default: 4G, or 1G in `test`]
     #[arg(long, value_name = "SIZE", value_parser = memory_mib, help_heading = "VM")]
     pub memory: Option<u32>,
     /// Same as `--memory`, but the default unit is GiB

@@ -31,7 +31,7 @@ const COMMON: &[(&str, &str)] = &[
     ),
     (
         "fleetbox test",
-        "vms setup setup-input test-timeout in-network allow-health image compose durable",
+        "vms setup setup-input strict test-timeout in-network allow-health image compose durable",
     ),
     ("fleetbox fault search", "workload check kinds over seed max-plans"),
     ("fleetbox image build", "file as arch include"),

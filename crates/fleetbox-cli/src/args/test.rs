@@ -1,5 +1,6 @@
 //! The grammar of `test`, and of the commands that test scripts use: `wait` and `health`.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,10 +12,11 @@ use fleetbox::__private::value::Refused;
 use super::Output;
 use super::fault::Machines;
 use super::machine::Machine;
-use super::value::{count, port, time};
+use super::value::{count, port, time, variable};
 use crate::complete;
 
 #[derive(Debug, ClapArgs)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(crate) struct TestArgs {
     /// Comma-separated VM labels, or a count for node-1, node-2 and so on [default: vm]
     #[arg(long, value_name = "LABELS", value_parser = labels, help_heading = "Test")]
@@ -25,9 +27,24 @@ pub(crate) struct TestArgs {
     /// Host shell command that prepares the VMs. It runs once, and later tests fork the result
     #[arg(long, value_name = "COMMAND", help_heading = "Test")]
     pub setup: Option<String>,
-    /// Run the setup again when this file or directory changes (repeatable)
+    /// A file or directory that the setup reads without fleetbox noticing, such as the sources of a build (repeatable)
     #[arg(long, value_name = "PATH", requires = "setup", help_heading = "Test")]
     pub setup_input: Vec<PathBuf>,
+    /// Do not run the setup again for changes to paths that match this glob pattern (repeatable)
+    #[arg(long, value_name = "PATTERN", requires = "setup", help_heading = "Test")]
+    pub setup_exclude: Vec<String>,
+    /// Run the setup again when this environment variable changes (repeatable)
+    #[arg(long, value_name = "NAME", value_parser = variable_name, requires = "setup", help_heading = "Test")]
+    pub setup_env: Vec<String>,
+    /// Set a variable for the setup, and keep a separate snapshot for each value (repeatable)
+    #[arg(long, value_name = "KEY=VALUE", value_parser = variable, requires = "setup", help_heading = "Test")]
+    pub setup_value: Vec<(String, String)>,
+    /// A JSON object of the digests of a setup function's code and values, by name
+    #[arg(long, value_name = "JSON", value_parser = setup_parts, requires = "setup", hide = true)]
+    pub setup_parts: Vec<BTreeMap<String, String>>,
+    /// Run the setup even if its snapshot is up to date
+    #[arg(long, requires = "setup", help_heading = "Test")]
+    pub rerun_setup: bool,
     /// Name of the setup in messages. A changed command then replaces the old snapshot [default: the command]
     #[arg(long, value_name = "NAME", requires = "setup", help_heading = "Test")]
     pub setup_name: Option<String>,
@@ -46,6 +63,15 @@ pub(crate) struct TestArgs {
     /// Ignore guest health problems that match this regular expression (repeatable)
     #[arg(long, value_name = "PATTERN", help_heading = "Test")]
     pub allow_health: Vec<String>,
+    /// Fail instead of warning if the test has probably checked nothing
+    #[arg(long, help_heading = "Test")]
+    pub strict: bool,
+    /// Add a group to the Ansible inventory, with these VMs or all of them (repeatable)
+    #[arg(long, value_name = "NAME[=LABELS]", value_parser = group, help_heading = "Test")]
+    pub group: Vec<InventoryGroup>,
+    /// Let the pytest plugin ask for verdicts. The test then ignores Ctrl-C, and ends when standard input closes
+    #[arg(long, hide = true)]
+    pub in_parts: bool,
     /// Command for the failure bundle to suggest, when a test framework calls this one
     #[arg(long, value_name = "COMMAND", hide = true)]
     pub reproduce: Option<String>,
@@ -80,6 +106,42 @@ fn labels(text: &str) -> Result<VmLabels, Refused> {
     Ok(VmLabels(text.split(',').map(|label| label.trim().to_owned()).collect()))
 }
 
+#[derive(Debug, Clone)]
+pub(crate) struct InventoryGroup {
+    pub name: String,
+    /// Empty for all VMs.
+    pub members: Vec<String>,
+}
+
+fn group(text: &str) -> Result<InventoryGroup, Refused> {
+    let (name, members) = match text.split_once('=') {
+        Some((name, labels)) => (name, labels.split(',').map(|it| it.trim().to_owned()).collect()),
+        None => (text, Vec::new()),
+    };
+    let is_word = name.chars().all(|c| c.is_alphanumeric() || "_-.".contains(c));
+    if !is_word || ["", "all", "ungrouped"].contains(&name) {
+        return Err(Refused::new(
+            "not a valid group name",
+            "use a group such as webservers=web-1,web-2",
+        ));
+    }
+    Ok(InventoryGroup { name: name.to_owned(), members })
+}
+
+fn variable_name(text: &str) -> Result<String, Refused> {
+    if text.contains('=') {
+        return Err(Refused::new(
+            "not the name of a variable",
+            "use --setup-value for a KEY=VALUE pair",
+        ));
+    }
+    variable(&format!("{text}=")).map(|(name, _)| name)
+}
+
+fn setup_parts(text: &str) -> serde_json::Result<BTreeMap<String, String>> {
+    serde_json::from_str(text)
+}
+
 #[derive(Debug, ClapArgs)]
 pub(crate) struct WaitArgs {
     #[command(flatten)]
@@ -92,6 +154,9 @@ pub(crate) struct WaitArgs {
     /// Wait for any one of the conditions instead of all
     #[arg(long)]
     pub any: bool,
+    /// Fail instead of warning if the unit of `--inactive` has never existed
+    #[arg(long)]
+    pub strict: bool,
     /// Give up after this long
     #[arg(long, value_name = "TIME", default_value = "2m", value_parser = time)]
     pub timeout: Duration,

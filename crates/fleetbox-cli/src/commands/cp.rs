@@ -1,9 +1,11 @@
 //! Owns `cp`: copies one file or directory to or from a machine.
 
+use fleetbox::__private::{CopyPlacement, GuestUser, copy_in, copy_out};
 use fleetbox::{CopyLimits, Error, Vm};
 
 use crate::args::existing::Cp;
 use crate::args::value::Side;
+use crate::harness::nested;
 use crate::{Outcome, report};
 
 /// The maximum length of a path in a guest (`PATH_MAX` of Linux), in bytes.
@@ -12,6 +14,8 @@ const PATH_BYTES_MAX: u64 = 4096;
 pub(super) async fn run(args: Cp) -> Outcome {
     let limited = args.limited();
     let limits = limits(&args);
+    let user = if args.sudo { GuestUser::Root } else { GuestUser::Own };
+    let placement = if args.exact { CopyPlacement::Exact } else { CopyPlacement::LikeCp };
     match (args.from, args.to) {
         (Side::Host(_), Side::Guest { .. }) if limited => refuse(
             "limits apply only when copying from a VM",
@@ -20,21 +24,14 @@ pub(super) async fn run(args: Cp) -> Outcome {
         (Side::Host(host), Side::Guest { vm, path }) => {
             let vm = args.login.to(&vm)?;
             let Some(path) = absolute(&vm, &path).await? else { return no_home(&vm) };
-            if args.exact {
-                vm.copy_to_exact(host, &path).await?;
-            } else {
-                vm.copy_to(host, &path).await?;
-            }
+            nested::record_input(host.as_ref())?;
+            copy_in(&vm, host.as_ref(), &path, user, placement).await?;
             Ok(0)
         }
         (Side::Guest { vm, path }, Side::Host(host)) => {
             let vm = args.login.to(&vm)?;
             let Some(path) = absolute(&vm, &path).await? else { return no_home(&vm) };
-            let copied = if args.exact {
-                vm.copy_from_exact_within(&path, host, limits).await?
-            } else {
-                vm.copy_from_within(&path, host, limits).await?
-            };
+            let copied = copy_out(&vm, &path, host.as_ref(), limits, user, placement).await?;
             for link in &copied.left_out {
                 let (path, target) = (&link.path, &link.target);
                 report::warning(&format!(

@@ -17,7 +17,6 @@ use crate::args::{Format, Output};
 use crate::{Outcome, render, report};
 
 const EXIT_FINDING: u8 = 1;
-const EXIT_INCONCLUSIVE: u8 = 5;
 
 pub(super) async fn run(command: CrashCommand) -> Outcome {
     match command {
@@ -122,7 +121,7 @@ fn show(report: &CrashReport, output: &Output) -> u8 {
     let code = match report.outcome() {
         CrashOutcome::Passed => 0,
         CrashOutcome::Failed => EXIT_FINDING,
-        _ => EXIT_INCONCLUSIVE,
+        _ => super::verdict::INCONCLUSIVE,
     };
     printed(written).max(code)
 }

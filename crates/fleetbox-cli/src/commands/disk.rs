@@ -5,12 +5,14 @@ use std::io::Write;
 use super::printed;
 use crate::Outcome;
 use crate::args::disk::DiskCommand;
-use crate::harness::nested::find_vm;
+use crate::harness::nested::{find_vm, record_input};
 
 pub(super) async fn run(command: DiskCommand) -> Outcome {
     match command {
         DiskCommand::Attach { name, disk } => {
-            let path = find_vm(&name)?.attach_disk(disk.as_str()).await?;
+            let disk = fleetbox::Disk::from(disk.as_str());
+            disk.host_file().map(record_input).transpose()?;
+            let path = find_vm(&name)?.attach_disk(disk).await?;
             return Ok(printed(writeln!(std::io::stdout(), "{path}")));
         }
         DiskCommand::Detach { name, disk } => find_vm(&name)?.detach_disk(&disk).await?,

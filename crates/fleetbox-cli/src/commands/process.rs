@@ -1,8 +1,10 @@
-//! Owns building a guest's command from the options of `run` and `exec`. It must not start it.
+//! Owns building a guest's command from the options of `run` and `exec`, and telling whether those options kept it from starting.
 
 use std::ffi::{OsStr, OsString};
+use std::time::Duration;
 
-use fleetbox::{Command, Error, Vm};
+use fleetbox::__private::new_error;
+use fleetbox::{Command, Error, ErrorKind, Vm, harmless};
 
 use crate::args::process::Process;
 
@@ -10,6 +12,8 @@ use crate::args::process::Process;
 const LOGIN_SHELL: &str = "exec \"${SHELL:-/bin/sh}\" -l";
 /// Passes the first argument of `sh`, a shell command line, to the shell of the user that the command runs as.
 const LINE: &str = "exec \"${SHELL:-/bin/sh}\" -c \"$1\"";
+
+const PROBE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The command to run.
 pub(super) enum Program<'a> {
@@ -56,6 +60,48 @@ pub(super) async fn command(
     Ok(as_user(vm, options, user, program))
 }
 
+/// Fails if the exit code is not the program's own, because its user, directory or container does not exist.
+///
+/// sudo, `cd` and podman report that with codes that any program may use. So this tries `true` with the same options.
+pub(super) async fn check_began(
+    vm: &Vm,
+    options: &Process,
+    program: &Program<'_>,
+    code: u8,
+) -> Result<(), Error> {
+    let words = [OsString::from("true")];
+    let probe = match program {
+        Program::InContainer(_) if matches!(code, 125..=127 | 255) => Program::InContainer(&words),
+        Program::InContainer(_) => return Ok(()),
+        _ if code == 1 => Program::Words(&words),
+        _ => return Ok(()),
+    };
+    if code == 127
+        && let Err(error) = vm.container().logs().await
+        && error.kind() == ErrorKind::NotFound
+    {
+        return Err(error);
+    }
+    if options.user.is_none() && options.workdir.is_none() {
+        return Ok(());
+    }
+    let try_with = async |options: &Process| {
+        command(vm, options, &probe).await?.timeout(PROBE_TIMEOUT).run().await
+    };
+    let Err(failure) = try_with(options).await else { return Ok(()) };
+    // A container may have no `true` at all.
+    if let Some(output) =
+        failure.output().filter(|output| output.status.code() == Some(code.into()))
+        && try_with(&Process::default()).await.is_ok()
+    {
+        let message =
+            format!("cannot start the command: {:.500}", harmless(output.stderr.trim_ascii()));
+        let hint = "check that its user and working directory exist in the guest";
+        return Err(new_error(ErrorKind::InvalidSpec, message, Some(hint)));
+    }
+    Ok(())
+}
+
 fn as_login(vm: &Vm, options: &Process, program: &Program<'_>) -> Command {
     let mut command = match program {
         Program::LoginShell => vm.shell(LOGIN_SHELL),
@@ -95,6 +141,8 @@ fn as_user(vm: &Vm, options: &Process, user: &str, program: &Program<'_>) -> Com
         command.args(["-c", include_str!("share_streams.sh"), "sh", "sudo"]);
     }
     command.args(["-n", "-H"]).arg(format!("--user={}", account(user)));
+    // This comment tells `wait --journal` that what sudo logs here is fleetbox's own.
+    script.insert_str(0, "# FLEETBOX_COMMAND=\n");
     command.args(["--", "sh", "-c", &script, "sh"]);
     command.args(&options.workdir).args(options.env.iter().map(|(_, value)| value));
     command.args(program.words());

@@ -3,8 +3,9 @@
 
 use std::ffi::OsStr;
 use std::io::{self, IsTerminal};
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use fleetbox::__private::{LocalStreams, hang_up, ignores_hang_up, spawn_attached};
+use fleetbox::__private::{LocalStreams, hang_up, ignores_hang_up, spawn_attached, stdin_path};
 use fleetbox::{Child, Command, Signal, Stdio, Vm};
 use rustix::fs::{FileType, fstat};
 use rustix::io::Errno;
@@ -41,10 +42,13 @@ const UNREAD: u8 = 141;
 /// The exit code of a command whose end or output is not known, as that of ssh(1).
 const LOST: u8 = 255;
 
+/// Whether the command has printed anything.
+static HAS_OUTPUT: AtomicBool = AtomicBool::new(false);
+
 impl Login {
     /// Finds the machine.
     pub(super) fn to(&self, name: &str) -> Result<Vm, fleetbox::Error> {
-        let vm = find_vm(name)?;
+        let vm = Vm::find(&nested::resolve_for(name, true))?;
         let mut keeper = tokio::process::Command::new(std::env::current_exe()?);
         keeper.args(["keeper", vm.name()]);
         if let Err(e) =
@@ -81,12 +85,20 @@ pub(super) async fn in_vm(vm: &Vm, options: &Process, program: &Program<'_>) -> 
         && !options.no_stdin;
     let mut command = process::command(vm, options, program).await?;
     command.stdin(input(options.no_stdin));
-    if in_terminal {
-        command.tty(terminal::describe());
-        interactive(&mut command).await
-    } else {
-        piped(vm, &mut command).await
+    if let Some(file) = stdin_path().filter(|_| !options.no_stdin) {
+        nested::record_input(&file)?;
     }
+    let code = if in_terminal {
+        command.tty(terminal::describe());
+        interactive(&mut command).await?
+    } else {
+        piped(vm, &mut command).await?
+    };
+    // Whatever keeps a program from starting says so, so a silent failure is the program's own.
+    if HAS_OUTPUT.load(Ordering::Relaxed) {
+        Box::pin(process::check_began(vm, options, program, code)).await?;
+    }
+    Ok(code)
 }
 
 pub(super) fn input(no_stdin: bool) -> Stdio {
@@ -142,10 +154,16 @@ async fn converse(child: &mut Child) -> Outcome {
     }
     let mut output = JoinSet::new();
     if let Some(stdout) = child.stdout.take() {
-        output.spawn(pump_observed(stdout, tokio::io::stdout(), true, nested::record_stdout));
+        output.spawn(pump_observed(stdout, tokio::io::stdout(), true, |bytes| {
+            HAS_OUTPUT.store(true, Ordering::Relaxed);
+            nested::record_stdout(bytes);
+        }));
     }
     if let Some(stderr) = child.stderr.take() {
-        output.spawn(pump_observed(stderr, tokio::io::stderr(), true, nested::record_stderr));
+        output.spawn(pump_observed(stderr, tokio::io::stderr(), true, |bytes| {
+            HAS_OUTPUT.store(true, Ordering::Relaxed);
+            nested::record_stderr(bytes);
+        }));
     }
     let mut interrupted = false;
     let status = loop {

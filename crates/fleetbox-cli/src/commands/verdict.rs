@@ -10,6 +10,7 @@ use crate::{Outcome, report};
 
 /// The exit code if the program has succeeded in an unhealthy guest. Other commands use it for guest failures too.
 pub(super) const UNHEALTHY: u8 = 4;
+pub(super) const INCONCLUSIVE: u8 = 5;
 const NOT_RUN: u8 = 255;
 
 /// The findings that turn a success into a failure.

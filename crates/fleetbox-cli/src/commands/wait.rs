@@ -2,14 +2,19 @@
 
 use fleetbox::__private::new_error;
 use fleetbox::wait::{self, Condition};
-use fleetbox::{Error, ErrorKind, Result, Vm};
+use fleetbox::{Error, ErrorKind, Progress, Result, Vm};
 
-use crate::Outcome;
 use crate::args::test::WaitArgs;
+use crate::{Outcome, report};
 
 pub(super) async fn run(args: WaitArgs) -> Outcome {
     let condition = condition(&args)?;
     let wait = |vm: Vm| {
+        vm.on_progress(|event| {
+            if let Progress::Note(note) = event {
+                report::warning(&note);
+            }
+        });
         let waiting = vm.wait(condition.clone()).within(args.timeout);
         async move { waiting.await.map_err(with_timeout_hint) }
     };
@@ -33,7 +38,8 @@ fn condition(args: &WaitArgs) -> Result<Condition> {
     let given = &args.conditions;
     let mut all: Vec<Condition> = Vec::new();
     all.extend(given.unit.iter().map(|name| wait::unit(name).active()));
-    all.extend(given.inactive.iter().map(|name| wait::unit(name).inactive()));
+    let inactive = if args.strict { wait::Unit::stopped } else { wait::Unit::inactive };
+    all.extend(given.inactive.iter().map(|name| inactive(wait::unit(name))));
     all.extend(given.port.iter().copied().map(wait::port));
     for target in &given.http {
         all.push(wait::http(target.port, &target.path).status(args.status).into());

@@ -2,11 +2,11 @@
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fleetbox::__private::{CallOutput, label_of, new_error};
+use fleetbox::__private::{CallOutput, InputExtent, InputPath, SetupRead, label_of, new_error};
 use fleetbox::{ErrorKind, Result, Vm};
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -46,11 +46,49 @@ pub(crate) fn is_test_vm(name: &str) -> bool {
 
 /// Replaces a label with its VM's name. Any other name is returned as it is.
 pub(crate) fn resolve(given: &str) -> String {
-    let Some(name) = test_vm(given) else { return given.to_owned() };
-    if let Err(error) = begin_recording(&name) {
+    resolve_for(given, false)
+}
+
+/// `is_work` says that this call is a command or copy.
+pub(crate) fn resolve_for(given: &str, is_work: bool) -> String {
+    let name = test_vm(given);
+    let is_cluster = std::env::var(variables::CLUSTER).is_ok_and(|cluster| cluster == given);
+    if (name.is_some() || is_cluster)
+        && let Err(error) = begin_recording(name.as_deref(), is_work)
+    {
         log::info!("cannot add this call to the test's timeline: {error}");
     }
-    name
+    name.unwrap_or_else(|| given.to_owned())
+}
+
+/// If this call is part of a setup, makes the setup depend on a path that the call is about to send to a guest.
+pub(crate) fn record_input(path: &Path) -> Result<()> {
+    let Some(socket) = std::env::var_os(variables::SETUP_SOCKET) else { return Ok(()) };
+    let input = InputPath { path: std::env::current_dir()?.join(path), extent: InputExtent::Copy };
+    tell(socket.as_ref(), NestedAction::Read(SetupRead::Path(input))).map_err(|error| {
+        let message = format!("cannot record {} as an input of the setup: {error}", path.display());
+        new_error(
+            ErrorKind::ConnectionLost,
+            message,
+            Some("make this call before the setup's command exits"),
+        )
+    })
+}
+
+/// Lets the test know that this call was refused. A script may take its exit code for a guest's, as in `! fleetbox exec`.
+pub(crate) fn record_refusal(message: String) {
+    if std::env::var_os(variables::TEST_DIR).is_some()
+        && let Err(error) = tell(&socket(), NestedAction::Refused(message))
+    {
+        log::info!("cannot report this error to the test: {error}");
+    }
+}
+
+/// Returns once the server has handled the action.
+fn tell(socket: &Path, action: NestedAction) -> io::Result<()> {
+    let mut connection = UnixStream::connect(socket)?;
+    connection.write_all(request_line(None, action).as_bytes())?;
+    connection.read_to_end(&mut Vec::new()).map(drop)
 }
 
 /// [`Vm::find`] for a name or a label.
@@ -70,7 +108,7 @@ pub(crate) async fn change_power(vm: Vm, change: PowerChange) -> Result<()> {
 pub(crate) async fn ask<T: DeserializeOwned>(vm: &Vm, action: NestedAction) -> Result<T> {
     let exchange = async {
         let mut connection = tokio::net::UnixStream::connect(socket()).await?;
-        connection.write_all(request_line(vm.name(), action).as_bytes()).await?;
+        connection.write_all(request_line(Some(vm.name()), action).as_bytes()).await?;
         let mut reply = Vec::new();
         connection.read_to_end(&mut reply).await?;
         io::Result::Ok(serde_json::from_slice(&reply)?)
@@ -86,18 +124,19 @@ fn socket() -> PathBuf {
     PathBuf::from(std::env::var_os(variables::TEST_DIR).unwrap_or_default()).join(SOCKET)
 }
 
-fn request_line(vm: &str, action: NestedAction) -> String {
-    format!("{}\n", json!(NestedRequest { vm: vm.to_owned(), action }))
+fn request_line(vm: Option<&str>, action: NestedAction) -> String {
+    format!("{}\n", json!(NestedRequest { vm: vm.map(str::to_owned), action }))
 }
 
-fn begin_recording(vm: &str) -> io::Result<()> {
+fn begin_recording(vm: Option<&str>, is_work: bool) -> io::Result<()> {
     let mut call = recorded();
     if call.is_none() {
         let mut connection = UnixStream::connect(socket())?;
         connection.set_read_timeout(Some(RECORD_TIMEOUT))?;
         connection.set_write_timeout(Some(RECORD_TIMEOUT))?;
         let text = format!("{:.4000}", crate::render::own_command_line());
-        connection.write_all(request_line(vm, NestedAction::Record { text }).as_bytes())?;
+        connection
+            .write_all(request_line(vm, NestedAction::Record { text, is_work }).as_bytes())?;
         *call = Some(RecordedCall { connection, output: CallOutput::default() });
     }
     Ok(())

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use fleetbox::__private::{AllowedHealth, health_problems};
+use fleetbox::__private::{AllowedHealth, PartRequest, SetupRead, health_problems};
 use fleetbox::{Result, Vm};
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +12,8 @@ pub(super) const SOCKET: &str = "socket";
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct NestedRequest {
-    pub vm: String,
+    /// The VM that the action is about, if there is one.
+    pub vm: Option<String>,
     pub action: NestedAction,
 }
 
@@ -21,7 +22,23 @@ pub(crate) enum NestedAction {
     /// Adds a row to the timeline. When the call ends, it sends a second line with its `CallOutput`.
     Record {
         text: String,
+        /// Whether the call is a command or copy.
+        is_work: bool,
     },
+    /// A setup is about to read something.
+    Read(SetupRead),
+    /// A program of a setup is about to run this shell command. Both fields may contain any bytes.
+    Run {
+        command: Vec<u8>,
+        directory: Vec<u8>,
+    },
+    /// A call was refused with this message, so its exit code says nothing about a guest.
+    Refused(String),
+    /// From the pytest plugin.
+    Part(PartRequest),
+    /// Asks how many calls have used the VMs.
+    CountContacts,
+    Blackout(Vec<String>),
     Change(PowerChange),
     Forward {
         port: u16,

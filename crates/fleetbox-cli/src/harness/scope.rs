@@ -7,17 +7,21 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
-use fleetbox::__private::{HOME, HOST, new_error};
+use fleetbox::__private::{HOME, HOST, InputRecorder, PartSender, STRICT, new_error};
 use fleetbox::{Cluster, ErrorKind, Result};
-use serde_json::{Map, json};
 use tempfile::TempDir;
 use tokio::net::UnixListener;
 use tokio::process::Command;
 
 use super::guard::GroupGuard;
+use super::inventory::inventory;
 use super::protocol::SOCKET;
+use super::server::ServedTest;
 use super::{server, variables};
+use crate::args::test::InventoryGroup;
 
 const SSH_CONFIG: &str = "ssh_config";
 const INVENTORY: &str = "inventory.json";
@@ -25,10 +29,18 @@ const INVENTORY: &str = "inventory.json";
 const FAILURE: &str = "failure";
 const FAILURE_BYTES_MAX: u64 = 16 << 10;
 
+#[derive(Default, Clone)]
+pub(crate) struct ScopeOptions {
+    pub in_network: bool,
+    pub is_strict: bool,
+    pub groups: Vec<InventoryGroup>,
+    pub parts: Option<PartSender>,
+}
+
 /// A temporary directory and a process group. Both are gone once this is closed or dropped.
 pub(crate) struct CommandScope {
-    cluster: Cluster,
-    in_network: bool,
+    test: Arc<ServedTest>,
+    options: ScopeOptions,
     listener: UnixListener,
     guard: GroupGuard,
     directory: TempDir,
@@ -46,11 +58,18 @@ pub(crate) fn check_network_access(in_network: bool) -> Result<()> {
 }
 
 impl CommandScope {
-    pub(crate) async fn open(cluster: &Cluster, in_network: bool) -> Result<Self> {
+    pub(crate) async fn open(cluster: &Cluster, mut options: ScopeOptions) -> Result<Self> {
         let directory = private_directory()?;
         let listener = UnixListener::bind(directory.path().join(SOCKET))?;
         let guard = GroupGuard::start(directory.path()).await?;
-        let scope = Self { cluster: cluster.clone(), in_network, listener, guard, directory };
+        let test = Arc::new(ServedTest {
+            cluster: cluster.clone(),
+            recorder: cluster.vms().first().and_then(InputRecorder::of),
+            parts: options.parts.take(),
+            contacts: AtomicU64::default(),
+            refusal: OnceLock::new(),
+        });
+        let scope = Self { test, options, listener, guard, directory };
         scope.write_files()?;
         Ok(scope)
     }
@@ -64,40 +83,40 @@ impl CommandScope {
         std::fs::create_dir(self.file("bin"))?;
         std::os::unix::fs::symlink(&fleetbox, self.file("bin/fleetbox"))?;
         let mut config = String::new();
-        let mut hosts = Map::new();
-        for vm in &self.cluster {
+        for vm in &self.test.cluster {
             let with_label = format!("Host {} ", vm.label());
             config.push_str(&vm.ssh_config(&fleetbox)?.replacen("Host ", &with_label, 1));
-            // Ansible shares connections by host name, so a label could lead it to the VM of another test.
-            hosts.insert(vm.label().to_owned(), json!({ "ansible_host": vm.name() }));
         }
         std::fs::write(self.file(SSH_CONFIG), config)?;
-        let ssh_args =
-            format!("-F {}", crate::render::shell_word(self.file(SSH_CONFIG).as_os_str()));
         let inventory =
-            json!({ "all": { "hosts": hosts, "vars": { "ansible_ssh_common_args": ssh_args } } });
+            inventory(&self.test.cluster, &self.options.groups, &self.file(SSH_CONFIG))?;
         Ok(std::fs::write(self.file(INVENTORY), inventory.to_string())?)
     }
 
     /// Prepares a program that inherits this process's standard streams.
     pub(crate) async fn program(&self, program: &OsStr) -> Result<Command> {
-        let mut command = if self.in_network {
-            Command::from(self.cluster.host_command(program).await?)
+        let mut command = if self.options.in_network {
+            Command::from(self.test.cluster.host_command(program).await?)
         } else {
             Command::new(program)
         };
         command.process_group(self.guard.group.as_raw_pid());
         let mut labels = Vec::new();
-        for vm in &self.cluster {
+        for vm in &self.test.cluster {
             command.env(variables::of_vm(vm.label(), "NAME"), vm.name());
             command.env(variables::of_vm(vm.label(), "ADDRESS"), vm.address().to_string());
             labels.push(vm.label().to_owned());
         }
         command.env(variables::VMS, labels.join(" "));
-        command.env(variables::CLUSTER, self.cluster.name());
+        command.env(variables::CLUSTER, self.test.cluster.name());
         command.env(variables::SSH_CONFIG, self.file(SSH_CONFIG));
         command.env(variables::INVENTORY, self.file(INVENTORY));
         command.env(variables::TEST_DIR, self.directory.path());
+        if self.options.is_strict {
+            command.env(STRICT, "1");
+            // By default, Ansible skips a play whose hosts do not exist, and succeeds.
+            command.env("ANSIBLE_HOST_PATTERN_MISMATCH", "error");
+        }
 
         // Nested calls must find this very build and state directory, whatever their working directory is.
         let mut path = OsString::from(self.file("bin"));
@@ -117,6 +136,33 @@ impl CommandScope {
         Ok(command)
     }
 
+    /// Prepares a shell command whose reads become inputs of the setup.
+    pub(crate) async fn setup_shell(&self, line: &str) -> Result<Command> {
+        self.test.record_command(line, &std::env::current_dir()?);
+        std::fs::create_dir(self.file("python"))?;
+        std::fs::write(self.file("python/sitecustomize.py"), include_str!("sitecustomize.py"))?;
+        let mut python_path = OsString::from(self.file("python"));
+        if let Some(inherited) = std::env::var_os("PYTHONPATH").filter(|path| !path.is_empty()) {
+            python_path.push(":");
+            python_path.push(inherited);
+        }
+        let mut command = self.shell(line).await?;
+        command.env("PYTHONPATH", python_path).env(variables::SETUP_SOCKET, self.file(SOCKET));
+        Ok(command)
+    }
+
+    /// Why the success of the command probably means nothing. The text reads on after the command's name.
+    pub(crate) fn doubt(&self) -> Option<String> {
+        if let Some(refusal) = self.test.refusal.get() {
+            return Some(format!(
+                "succeeded although one of its fleetbox calls was refused: {refusal}"
+            ));
+        }
+        // Inside the network, a command needs no call to reach the VMs.
+        let is_idle = !self.options.in_network && self.test.contacts.load(Ordering::Relaxed) == 0;
+        is_idle.then(|| "never contacted its VMs".to_owned())
+    }
+
     /// Runs the command while answering its nested calls. Returns its exit code as a shell would.
     pub(crate) async fn run(&self, command: &mut Command) -> Result<u8> {
         let mut child = command.spawn().map_err(|error| {
@@ -125,7 +171,7 @@ impl CommandScope {
         })?;
         let status = tokio::select! {
             status = child.wait() => status?,
-            error = server::serve(&self.listener, &self.cluster) => return Err(error.into()),
+            error = server::serve(&self.listener, &self.test) => return Err(error.into()),
         };
         let code = status.code().or(status.signal().map(|number| 128 + number));
         Ok(code.and_then(|code| code.try_into().ok()).unwrap_or(u8::MAX))

@@ -1,27 +1,61 @@
 //! Answers the nested `fleetbox` calls of a host command.
 
+use std::ffi::OsStr;
 use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
-use fleetbox::__private::CallRow;
-use fleetbox::{Cluster, Result};
+use fleetbox::__private::{CallRow, InputRecorder, PartSender, SetupRead, new_error};
+use fleetbox::{Cluster, ErrorKind, Result};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
 
+use super::mentions::{is_incidental_variable, mentions};
 use super::protocol::{HealthProblem, NestedAction, NestedRequest};
 
 /// A fault plan is the longest request.
 const LINE_BYTES_MAX: u64 = 16 << 20;
 
+/// What the calls of one command share.
+pub(super) struct ServedTest {
+    pub cluster: Cluster,
+    /// Only a setup has one.
+    pub recorder: Option<Arc<InputRecorder>>,
+    pub parts: Option<PartSender>,
+    /// How many calls have used the VMs.
+    pub contacts: AtomicU64,
+    /// The error of the first call that was refused.
+    pub refusal: OnceLock<String>,
+}
+
+impl ServedTest {
+    fn record_read(&self, read: SetupRead) {
+        let is_incidental =
+            matches!(&read, SetupRead::Variable(name) if is_incidental_variable(name));
+        if let Some(recorder) = self.recorder.as_ref().filter(|_| !is_incidental) {
+            recorder.add(read);
+        }
+    }
+
+    pub(super) fn record_command(&self, command: &str, directory: &Path) {
+        for read in mentions(command, directory) {
+            self.record_read(read);
+        }
+    }
+}
+
 /// Serves calls until it is dropped. It returns only if the socket fails.
-pub(super) async fn serve(listener: &UnixListener, cluster: &Cluster) -> io::Error {
+pub(super) async fn serve(listener: &UnixListener, test: &Arc<ServedTest>) -> io::Error {
     let mut calls = JoinSet::new();
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
-                Ok((stream, _)) => drop(calls.spawn(answer(BufReader::new(stream), cluster.clone()))),
+                Ok((stream, _)) => drop(calls.spawn(answer(BufReader::new(stream), test.clone()))),
                 Err(error) => return error,
             },
             Some(_) = calls.join_next() => {}
@@ -29,18 +63,48 @@ pub(super) async fn serve(listener: &UnixListener, cluster: &Cluster) -> io::Err
     }
 }
 
-async fn answer(mut stream: BufReader<UnixStream>, cluster: Cluster) {
-    let reply = Box::pin(carry_out(&mut stream, &cluster)).await;
+async fn answer(mut stream: BufReader<UnixStream>, test: Arc<ServedTest>) {
+    let reply = Box::pin(carry_out(&mut stream, &test)).await;
     // This fails if the caller was killed, and then nobody needs the reply.
     drop(stream.write_all(json!(reply).to_string().as_bytes()).await);
 }
 
-async fn carry_out(stream: &mut BufReader<UnixStream>, cluster: &Cluster) -> Result<Value> {
+async fn carry_out(stream: &mut BufReader<UnixStream>, test: &ServedTest) -> Result<Value> {
     let request: NestedRequest = read_line(stream).await?;
-    let vm = cluster.vm(&request.vm)?;
+    let cluster = &test.cluster;
+    let vm = request.vm.map_or_else(|| Ok(cluster[0].clone()), |name| cluster.vm(&name))?;
     match request.action {
-        NestedAction::Record { text } => {
-            let row = CallRow::begin(&vm, &text);
+        NestedAction::Read(read) => {
+            test.record_read(read);
+            Ok(Value::Null)
+        }
+        NestedAction::Run { command, directory } => {
+            test.record_command(
+                &String::from_utf8_lossy(&command),
+                OsStr::from_bytes(&directory).as_ref(),
+            );
+            Ok(Value::Null)
+        }
+        NestedAction::Refused(message) => {
+            test.refusal.get_or_init(|| message);
+            Ok(Value::Null)
+        }
+        NestedAction::Part(request) => {
+            let Some(parts) = &test.parts else {
+                let message = "a setup cannot take a temporary snapshot".to_owned();
+                return Err(new_error(
+                    ErrorKind::Unsupported,
+                    message,
+                    Some("give the snapshot a name"),
+                ));
+            };
+            parts.ask(request).await
+        }
+        NestedAction::CountContacts => Ok(json!(test.contacts.load(Ordering::Relaxed))),
+        NestedAction::Blackout(names) => cluster.blackout(names).await.map(|()| Value::Null),
+        NestedAction::Record { text, is_work } => {
+            test.contacts.fetch_add(1, Ordering::Relaxed);
+            let row = CallRow::begin(&vm, &text, is_work);
             let output = read_line(stream).await.ok();
             if let Some(row) = row {
                 row.end(output);

@@ -59,8 +59,8 @@ fn environment_directory_and_user_are_the_commands() {
     let ran = home.run(line);
     assert_eq!((ran.code, ran.stdout.as_str()), (3, "b\n"));
 
-    home.run(["exec", "-w", "/no/such", "web", "true"]).fails(1, &["/no/such"]);
-    home.run(["exec", "-u", "root", "-w", "/no/such", "web", "true"]).fails(1, &["/no/such"]);
+    home.run(["exec", "-w", "/no/such", "web", "true"]).fails(255, &["/no/such"]);
+    home.run(["exec", "-u", "root", "-w", "/no/such", "web", "true"]).fails(255, &["/no/such"]);
     home.run(["exec", "-w", "tmp", "web", "true"]).refused(2, &["-w tmp is not an absolute path"]);
     home.run(["exec", "-e", "A", "web", "true"]).refused(2, &["-e A is not a KEY=VALUE pair"]);
     home.run(["exec", "-e", "A-B=c", "web", "true"])

@@ -66,6 +66,7 @@ mod routable;
 mod run;
 mod scripts;
 mod setuid;
+mod setup_inputs;
 mod shell;
 mod ssh_clients;
 mod warm;

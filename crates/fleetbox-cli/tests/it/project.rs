@@ -36,8 +36,8 @@ impl Project {
         let mut command = self.home.program("sh");
         command.args(["-ec", script]).current_dir(&self.directory);
         command.env("PATH", format!("{}:{}", binaries.display(), std::env::var("PATH").unwrap()));
-        // Under nextest, a failed test would print an attachment line.
-        command.env_remove("NEXTEST");
+        // Under nextest, a failed test would print an attachment line, and all calls would be one test run.
+        command.env_remove("NEXTEST").env_remove("NEXTEST_RUN_ID");
         command.env("FLEETBOX_BACKEND", "fake").env("FLEETBOX_BUNDLE_DIR", self.file("bundles"));
         command
     }

@@ -45,7 +45,13 @@ fn nested_calls_use_labels_and_appear_on_the_failure_page() {
 #[test]
 fn an_unhealthy_guest_fails_a_command_that_succeeds() {
     let project = Project::new();
-    for then in ["true", "fleetbox down vm", "fleetbox rm -f vm"] {
+    for then in [
+        "true",
+        "fleetbox down vm",
+        "fleetbox rm -f vm",
+        "fleetbox fault power-cut vm",
+        "fleetbox fault blackout vm",
+    ] {
         project.test("", &format!("{OOPS}; {then}")).fails(4, &["a.c:7", "--allow-health"]);
     }
     project.test("--allow-health a.c:7", &format!("{OOPS}; fleetbox health vm")).ok();
@@ -91,6 +97,47 @@ fn a_test_that_cannot_run_fails() {
         .fails(255, &["error"]);
     project.test("--teardown 'exit 5'", "").fails(255, &["the teardown exited with code 5"]);
     assert!(project.home.rows().is_empty());
+}
+
+#[test]
+fn a_command_that_has_checked_nothing_is_a_warning_or_inconclusive() {
+    let project = Project::new();
+    for (script, doubt) in [
+        ("true", "never contacted its VMs"),
+        ("fleetbox exec vm true; ! fleetbox exec mv false", "was refused: no VM"),
+        ("! fleetbox exec -w /absent vm false", "was refused: cannot start the command"),
+    ] {
+        let ran = project.test("", script);
+        assert!(ran.code == 0 && ran.stderr.contains(doubt), "{ran:?}");
+        project.test("--strict", script).fails(5, &[doubt]);
+    }
+    project.test("--strict", "! fleetbox exec -w / vm ls absent").ok();
+    project.test("--strict", r#"ssh -F "$FLEETBOX_SSH_CONFIG" vm true"#).ok();
+    // The snapshot of the first run must not hide the idle setup from the second.
+    assert!(project.test("--setup true", "").stderr.contains("warning: the setup `true` never"));
+    project.test("--setup true --strict", "").fails(255, &["it never contacted"]);
+}
+
+/// Reading the journal first would give the command time to finish.
+#[test]
+fn a_power_cut_during_a_command_is_not_delayed_by_the_health_check() {
+    let script = format!(
+        "{OOPS}; fleetbox ssh vm 'touch busy; sleep 600' &
+        fleetbox wait vm --command 'test -e busy'
+        fleetbox fault power-cut vm"
+    );
+    Project::new().test("", &script).ok();
+}
+
+#[test]
+fn the_vagrant_recipe_runs_the_whole_script() {
+    let page = include_str!("../../../../docs/src/from-vagrant.md");
+    let recipe = page.split("--setup '").nth(1).unwrap().split('\'').next().unwrap();
+    let project = Project::new();
+    project.write("provision.sh", "cat >/dev/null\nexit 7\n");
+    // A fake guest shares the host's users and /var/tmp.
+    let recipe = recipe.replace("-u root", "").replace("/var/tmp/", "");
+    project.test(&format!("--setup '{recipe}'"), "").fails(255, &["code 7"]);
 }
 
 #[test]

@@ -7,7 +7,7 @@ install='printf x >>setups
     fleetbox cp greeter.py vm:/var/tmp/
     fleetbox exec -u root vm -- systemd-run -q --unit greeter python3 /var/tmp/greeter.py
     fleetbox wait vm --command "ss -ltn | grep :7000"'
-run_test() { fleetbox test --setup "$install" --setup-input greeter.py -- bash -ec "$1"; }
+run_test() { fleetbox test --setup "$install" -- bash -ec "$1"; }
 client='address=$(fleetbox port vm 7000)
     [ "$(cat <"/dev/tcp/${address/://}")" = hello ]
     fleetbox wait vm --inactive greeter || true'
@@ -22,5 +22,5 @@ eventually is_gone "$(cat name)"
 # This version still answers, so only the health check can fail the test. A stale setup would pass.
 echo 'raise SystemExit("cannot save the count")' >>greeter.py
 exits 4 run_test "$client"
-prints greeter.service
+prints 'because greeter.py changed' greeter.service
 page_shows 'cannot save the count'

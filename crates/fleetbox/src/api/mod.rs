@@ -10,7 +10,7 @@ pub(crate) mod fault;
 pub(crate) mod health;
 pub(crate) mod host;
 pub mod images;
-pub(crate) mod setup_key;
+pub(crate) mod setup_cache;
 pub(crate) mod snapshot;
 pub(crate) mod unusable;
 pub(crate) mod vm;

@@ -42,6 +42,14 @@ pub(crate) const TEST_TIMEOUT: &str = "FLEETBOX_TEST_TIMEOUT";
 pub(crate) const KEEP: &str = "FLEETBOX_KEEP";
 /// Where tests stand still for a person.
 pub(crate) const PAUSE: &str = "FLEETBOX_PAUSE";
+/// Turns the warnings about tests that have probably checked nothing into failures.
+pub const STRICT: &str = "FLEETBOX_STRICT";
+/// Runs each setup again, once in this test run.
+pub(crate) const RERUN_SETUPS: &str = "FLEETBOX_RERUN_SETUPS";
+/// Processes with the same value belong to one test run.
+pub(crate) const RUN_ID: &str = "FLEETBOX_RUN_ID";
+/// The same, set by cargo-nextest.
+pub(crate) const NEXTEST_RUN_ID: &str = "NEXTEST_RUN_ID";
 /// Makes tests print each command.
 pub(crate) const TRACE: &str = "FLEETBOX_TRACE";
 /// The finding whose state alone a crash test checks.
@@ -115,6 +123,8 @@ pub mod variables {
     pub const INVENTORY: &str = "FLEETBOX_INVENTORY";
     /// A temporary directory.
     pub const TEST_DIR: &str = "FLEETBOX_TEST_DIR";
+    /// In a setup, the socket to which programs report what they read.
+    pub const SETUP_SOCKET: &str = "FLEETBOX_SETUP_SOCKET";
     /// In a teardown, why the test failed.
     pub const FAILURE: &str = "FLEETBOX_FAILURE";
     /// In a teardown, the path of the failure page.
@@ -135,6 +145,11 @@ pub(crate) fn os(name: &str) -> Option<OsString> {
     std::env::var_os(name).filter(|v| !v.is_empty())
 }
 
+/// A variable that a setup depends on. An empty value differs from none.
+pub(crate) fn of_setup(name: &str) -> Option<OsString> {
+    std::env::var_os(name)
+}
+
 pub(crate) fn text(name: &str) -> Result<Option<String>> {
     os(name)
         .map(|v| {
@@ -147,6 +162,12 @@ pub(crate) fn text(name: &str) -> Result<Option<String>> {
 
 pub(crate) fn path(name: &str) -> Option<PathBuf> {
     os(name).map(PathBuf::from)
+}
+
+/// Whether a test that has probably checked nothing fails.
+#[must_use]
+pub fn is_strict() -> bool {
+    is_on(STRICT)
 }
 
 pub(crate) fn offline() -> bool {

@@ -3,17 +3,22 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::snapshot;
+use serde_json::Value;
+
+use super::{Engine, snapshot};
 use crate::base::backoff::Backoff;
 use crate::base::error::{ErrorKind, Result};
 use crate::base::progress::{Progress, ProgressSink};
 use crate::model::record::VmId;
 use crate::model::request::SetupFile;
 use crate::store::paths::{Paths, SnapshotPaths};
+use crate::store::whole::{make_private_dir, write_json};
 use crate::store::{lock, optional};
 
 /// How long the snapshot of a set-up stays after its last use.
 const SETUP_LEFT: Duration = Duration::from_hours(7 * 24);
+/// How long a memo stays after it was written.
+const MEMO_LEFT: Duration = Duration::from_hours(30 * 24);
 /// The pauses between looks at whether a test may leave its breakpoint.
 const BREAKPOINT_POLL: Backoff = Backoff::from_millis(10, 200);
 
@@ -24,6 +29,29 @@ pub(super) fn setup_file(paths: &Paths, family: &str, file: SetupFile) -> PathBu
         SetupFile::Turn => "turn.lock",
     };
     paths.setups().join(format!("{family}{name}"))
+}
+
+/// These use the caller's own state directory, even if its VMs run elsewhere.
+impl Engine {
+    pub(crate) fn own_clusters_dir() -> Option<PathBuf> {
+        Some(Paths::from_env().ok()?.clusters())
+    }
+
+    pub(crate) fn own_setup_memo(name: &str) -> Option<Value> {
+        optional::read_json(&Paths::from_env().ok()?.setup_memos().join(name))
+    }
+
+    /// Also removes the old memos.
+    pub(crate) fn write_own_setup_memo(name: &str, memo: &Value) -> Result<()> {
+        let directory = Paths::from_env()?.open()?.setup_memos();
+        make_private_dir(&directory)?;
+        for entry in optional::entries(&directory)? {
+            if optional::is_older(&entry.path(), MEMO_LEFT) {
+                optional::remove_file(&entry.path())?;
+            }
+        }
+        write_json(&directory.join(name), memo)
+    }
 }
 
 /// Removes the families of set-ups that no test uses any more.

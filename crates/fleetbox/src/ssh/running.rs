@@ -95,7 +95,8 @@ impl RunningCommand {
         let lost = Arc::new(AtomicBool::new(false));
         let (flag, session) = (lost.clone(), session.clone());
         let written = session.transcript().filter(|_| !request.unwritten);
-        let place = written.map(|transcript| transcript.begin(session.vm(), &request.label));
+        let place =
+            written.map(|transcript| transcript.begin(session.vm(), &request.label).of_work());
         task::spawn_on(background::runtime(), async move {
             let result = match session.dial_keeper().await {
                 Ok(Some(keeper)) => {

@@ -208,6 +208,11 @@ impl Session {
         Some(self.transcript()?.begin(self.vm(), label))
     }
 
+    /// Whether the test that this session belongs to is running a command or copy.
+    pub(crate) fn is_test_working(&self) -> bool {
+        self.transcript().is_some_and(Transcript::has_running_work)
+    }
+
     pub(super) fn transcript(&self) -> Option<&Transcript> {
         self.inner.transcript.get()
     }

@@ -48,6 +48,8 @@ pub(crate) struct TranscriptEntry {
     pub began: SystemTime,
     pub took: Option<Duration>,
     pub end: End,
+    /// Whether it is a command or copy, rather than something like a wait.
+    is_work: bool,
     /// The ends of the output that was collected. Output that a caller streamed is not recorded.
     pub stdout: Vec<u8>,
     pub stderr: Vec<u8>,
@@ -88,6 +90,7 @@ impl Transcript {
             began: SystemTime::now(),
             took: None,
             end: End::None,
+            is_work: false,
             stdout: Vec::new(),
             stderr: Vec::new(),
         });
@@ -98,6 +101,11 @@ impl Transcript {
     /// All commands in the list, the oldest first.
     pub(crate) fn commands(&self) -> Vec<TranscriptEntry> {
         self.lock().kept.iter().cloned().collect()
+    }
+
+    /// Whether a command or copy is running in any of the VMs.
+    pub(super) fn has_running_work(&self) -> bool {
+        self.lock().kept.iter().any(|entry| entry.is_work && matches!(entry.end, End::None))
     }
 
     /// Notes that network traffic is captured to this file.
@@ -117,6 +125,17 @@ impl Transcript {
 }
 
 impl TranscriptPlace {
+    /// Marks the entry as a command or copy.
+    pub(crate) fn of_work(self) -> Self {
+        let mut commands = self.transcript.lock();
+        let index = self.number.checked_sub(commands.first).and_then(|index| index.try_into().ok());
+        if let Some(entry) = index.and_then(|index| commands.kept.get_mut(index)) {
+            entry.is_work = true;
+        }
+        drop(commands);
+        self
+    }
+
     pub(super) fn end(self, result: &Result<CommandEnd>) {
         match result {
             Ok(ended) => self.exited(ended.status.clone(), &ended.stdout, &ended.stderr),

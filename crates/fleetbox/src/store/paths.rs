@@ -81,6 +81,8 @@ paths! { Paths.root:
     goldens = "cache/golden",
     /// The locks and notes of the set-ups of tests. Their machines are snapshots.
     setups = "cache/setups",
+    /// What this caller remembers about the input files of its setups, on whichever host they run.
+    setup_memos = "cache/setup-memos",
     /// A lock for each snapshot that a search has made for itself, under the snapshot's name.
     searches = "cache/searches",
     /// The layers of derived images. Each is in a directory named by its key.

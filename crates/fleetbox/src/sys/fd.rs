@@ -17,6 +17,16 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::system;
 
+/// The path of the regular file that standard input was redirected from, if it still has one.
+#[must_use]
+pub fn stdin_path() -> Option<std::path::PathBuf> {
+    #[cfg(target_os = "linux")]
+    let path = std::fs::read_link("/proc/self/fd/0").ok()?;
+    #[cfg(target_os = "macos")]
+    let path = std::path::PathBuf::from(rustix::fs::getpath(io::stdin()).ok()?.to_str().ok()?);
+    (path.is_absolute() && path.is_file()).then_some(path)
+}
+
 /// A frame that was received into a caller's buffer.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ReceivedFrame {

@@ -205,13 +205,7 @@ impl RunningTest<'_> {
         panics: Option<&str>,
         body: impl FnOnce(&BodyLimit) -> Option<T>,
     ) -> (BodyEnd<T>, Option<String>) {
-        if env::is_on(env::TRACE) {
-            self.record.transcript.echo_to(&self.plan.name, voice::trace);
-        }
-        for vm in self.fleet.vms() {
-            vm.session().write_down(&self.record.transcript);
-            vm.on_progress(self.plan.status.of_later_boots(vm.label()));
-        }
+        self.listen();
         panic_place::watch();
         let started = self.fleet.vms();
         let (ending, checks) = match self.driver.block_on(self.watch(&started)) {
@@ -231,7 +225,18 @@ impl RunningTest<'_> {
         (ending, failure)
     }
 
-    async fn watch(&self, vms: &[Vm]) -> Result<Vec<Arc<HealthCheck>>> {
+    /// Records the commands and progress of the VMs from now on.
+    pub(super) fn listen(&self) {
+        if env::is_on(env::TRACE) {
+            self.record.transcript.echo_to(&self.plan.name, voice::trace);
+        }
+        for vm in self.fleet.vms() {
+            vm.session().write_down(&self.record.transcript);
+            vm.on_progress(self.plan.status.of_later_boots(vm.label()));
+        }
+    }
+
+    pub(super) async fn watch(&self, vms: &[Vm]) -> Result<Vec<Arc<HealthCheck>>> {
         let begin = async |vm| {
             let check = HealthCheck::begin(vm, &self.plan.allowed).await?;
             // What happened before a user's snapshot is not this test's doing.
@@ -242,7 +247,7 @@ impl RunningTest<'_> {
     }
 
     /// The findings about the `started` VMs, and about those that the body has added.
-    async fn examine(
+    pub(super) async fn examine(
         &self,
         started: &[Vm],
         mut checks: Vec<Arc<HealthCheck>>,
@@ -319,7 +324,7 @@ impl RunningTest<'_> {
 
     /// Why the test failed, if it did.
     #[expect(clippy::print_stderr, reason = "a failed test has no other voice")]
-    fn judge(&mut self, examined: Result<Vec<Finding>>) -> Option<String> {
+    pub(super) fn judge(&mut self, examined: Result<Vec<Finding>>) -> Option<String> {
         let of_body = self.record.body_failure.clone().map(|(_, why)| why);
         let findings = match examined {
             Ok(findings) => findings,
@@ -330,7 +335,7 @@ impl RunningTest<'_> {
         };
         let ill = self.plan.allowed.unexpected(&findings);
         // The harness shows only the body's own failure, which these may have caused.
-        for finding in ill.iter().filter(|_| of_body.is_some()) {
+        for finding in ill.iter().filter(|_| of_body.is_some() && !self.record.is_quiet) {
             let after = finding.at.and_then(|at| at.duration_since(self.record.began).ok());
             let when = after.map(|after| format!(" at {:.1} s", after.as_secs_f64()));
             eprintln!("problem{}: {finding}", when.unwrap_or_default());
@@ -395,6 +400,7 @@ pub(super) fn words(panic: &(dyn Any + Send)) -> String {
 #[expect(clippy::print_stderr, clippy::print_stdout, reason = "a failed test has no other voice")]
 pub(super) fn leave_bundle(driver: &Driver, record: &TestRecord, failure: &str) -> Option<PathBuf> {
     match driver.block_on(bundle::write(record, failure)) {
+        Ok(path) if record.is_quiet => Some(path.join(bundle::PAGE)),
         Ok(path) => {
             eprintln!("failure page: {}", path.join(bundle::PAGE).display());
             if env::os(env::NEXTEST).is_some() {

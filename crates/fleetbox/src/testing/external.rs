@@ -33,6 +33,25 @@ pub fn run_external(
     body: impl AsyncFnOnce(&Cluster) -> Result<(), FailureText>,
     teardown: impl AsyncFnOnce(&Cluster, &TestVerdict) -> Result<()>,
 ) -> Result<TestVerdict> {
+    with_vms(test, command_line, |mut running| {
+        let RunningTest { driver, plan, .. } = running;
+        let cluster = Cluster::take(running.fleet.clone());
+        let (_, failure) =
+            running.judged(plan.timeout, None, |limit| driver.within(limit, body(&cluster)));
+        let page = failure.as_deref().and_then(|failure| running.report(failure));
+        let verdict = TestVerdict { failure, page };
+        let torn_down = driver.block_on(teardown(&cluster, &verdict));
+        running.clean_up(verdict.failure.is_some())?;
+        torn_down.map(|()| verdict)
+    })
+}
+
+/// Runs the setup if necessary, and starts the VMs for `conduct`.
+pub(super) fn with_vms<T>(
+    test: Test,
+    command_line: String,
+    conduct: impl FnOnce(RunningTest<'_>) -> Result<T>,
+) -> Result<T> {
     // A Rust test replaces an argument name that is not a valid label, but these were chosen as labels.
     test.names.iter().try_for_each(|label| Name::new(label).map(drop))?;
     let driver = &Driver::Own(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
@@ -44,20 +63,12 @@ pub fn run_external(
         let fleet = driver.block_on(start.fleet(&plan.name))?;
         Ok(RunningTest { driver, plan, fleet, record })
     });
-    let mut running = started.map_err(|failure| match failure {
+    let running = started.map_err(|failure| match failure {
         StartFailure::Setup(why) => Error::new(ErrorKind::CommandFailed, why),
         StartFailure::Vms(error) => report_failed_boot(plan, driver, error),
     })?;
-
-    let cluster = Cluster::take(running.fleet.clone());
     running.pause_at(PauseAt::Start, "before its command");
-    let (_, failure) =
-        running.judged(plan.timeout, None, |limit| driver.within(limit, body(&cluster)));
-    let page = failure.as_deref().and_then(|failure| running.report(failure));
-    let verdict = TestVerdict { failure, page };
-    let torn_down = driver.block_on(teardown(&cluster, &verdict));
-    running.clean_up(verdict.failure.is_some())?;
-    torn_down.map(|()| verdict)
+    conduct(running)
 }
 
 /// Only a boot leaves evidence that is worth a failure page.
@@ -92,9 +103,10 @@ pub struct CallOutput {
 pub struct CallRow(TranscriptPlace);
 
 impl CallRow {
-    /// Returns `None` if no test records this VM's commands.
-    pub fn begin(vm: &Vm, text: &str) -> Option<Self> {
-        vm.session().note(text).map(Self)
+    /// Returns `None` if no test records this VM's commands. `is_work` says that the call is a command or copy.
+    pub fn begin(vm: &Vm, text: &str, is_work: bool) -> Option<Self> {
+        let place = vm.session().note(text)?;
+        Some(Self(if is_work { place.of_work() } else { place }))
     }
 
     /// Ends the row. A call that was killed has no output.

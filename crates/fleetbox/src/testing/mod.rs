@@ -18,6 +18,7 @@ mod machines;
 pub(crate) mod name;
 mod outcome;
 mod panic_place;
+pub(crate) mod parts;
 mod plan;
 mod search;
 mod setup;
@@ -229,7 +230,7 @@ impl Test {
     /// `FLEETBOX_KEEP=failed`, the VMs also keep running, and the test prints how to log in.
     ///
     /// If this host cannot boot VMs, the test prints the reason to standard error and returns as if it had passed,
-    /// unless `FLEETBOX_REQUIRE` lists a backend.
+    /// unless `FLEETBOX_REQUIRE` lists a backend or `FLEETBOX_STRICT` is set.
     ///
     /// # Panics
     /// Panics if the VMs fail to start for any other reason, if the body panics or times out, or if the health check
@@ -341,11 +342,13 @@ struct Required {
     capabilities: Vec<Capability>,
     /// Whether `FLEETBOX_EMULATION` insists that every VM runs on KVM.
     denies_emulation: bool,
+    is_strict: bool,
 }
 
 impl Required {
     fn from_env() -> Result<Self> {
         let mut required = Self::of(&env::text(env::REQUIRE)?.unwrap_or_default())?;
+        required.is_strict = env::is_strict();
         if env::denies_emulation()? {
             required.denies_emulation = true;
             required.requirements.push(Requirement::Kvm);
@@ -369,7 +372,9 @@ impl Required {
 
     /// Whether real guests are required, so that a test must not be skipped if they cannot boot.
     fn machines(&self) -> bool {
-        self.denies_emulation || self.backends.iter().any(|backend| backend.capabilities().guest)
+        self.denies_emulation
+            || self.is_strict
+            || self.backends.iter().any(|backend| backend.capabilities().guest)
     }
 
     /// Whether one of these capabilities is required, or a backend that has it.

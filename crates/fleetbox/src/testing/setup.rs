@@ -1,9 +1,11 @@
-//! Owns [`Setup`], and making its snapshot once for all tests of all processes. `api::setup_key` owns when it is made again. It
+//! Owns [`Setup`], and making its snapshot once for all tests of all processes. `api::setup_cache` owns when it is made again. It
 //! must not run the body of a test.
 
 use std::fmt;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
+
+use serde_json::json;
 
 use super::conduct::{Driver, RunningTest, StartFailure};
 use super::machines::{Fleet, Machines};
@@ -12,10 +14,11 @@ use super::plan::TestPlan;
 use super::setup_call::{SetupCall, SetupEnd, SetupReturn};
 use super::{Outcome, voice};
 use crate::api::container;
-use crate::api::setup_key::{SetupIdentity, SetupKey};
+use crate::api::setup_cache::{RecordedInputs, SetupIdentity, SetupKey, SetupLookup};
 use crate::api::snapshot::Snapshot;
 use crate::api::vm::Vm;
 use crate::api::vm::info::State;
+use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::ProgressSink;
 
@@ -40,22 +43,22 @@ type SetupFunction = Box<dyn Fn(Fleet, &SetupCall<'_>) -> SetupEnd>;
 ///     vm.copy_to("site", "/var/tmp").await
 /// }
 ///
-/// let setup = Setup::new("install", "1", install).inputs(["site"]);
+/// let setup = Setup::new("install", "1", install);
 /// Test::new("has_the_site").setup(setup).run(async |vm: Vm| {
 ///     vm.ssh("ls /var/tmp/site").await.unwrap();
 /// });
 /// ```
 ///
-/// The setup runs again, and prints why, when its version, an input, a fixture, a container, the image or the VMM changes. The new
-/// snapshot replaces the old one, and setups that have not been used for a week are removed at the same time.
+/// The setup runs again, and prints why, when its version, a file that it copies, a declared input, a fixture, a
+/// container, the image or the VMM changes. `FLEETBOX_RERUN_SETUPS=1` forces that. The new snapshot replaces the old one,
+/// and setups that have not been used for a week are removed at the same time.
 ///
 /// Nothing is saved if the function fails, times out, leaves a VM unhealthy or not running, or adds or removes cluster
 /// members. In that case, the tests that were waiting for it also fail. Injected faults are not saved.
 #[must_use]
 pub struct Setup {
-    pub(super) name: String,
-    pub(super) version: String,
-    pub(super) inputs: Vec<PathBuf>,
+    identity: SetupIdentity,
+    is_strict: bool,
     pub(super) takes: Option<usize>,
     timeout: Duration,
     function: SetupFunction,
@@ -85,30 +88,76 @@ impl Setup {
         function: impl Fn(M, &SetupCall<'_>) -> SetupEnd + 'static,
     ) -> Self {
         Self {
-            name: name.to_owned(),
-            version: version.to_owned(),
-            inputs: Vec::new(),
+            identity: SetupIdentity {
+                name: name.to_owned(),
+                parts: [("its code".to_owned(), version.to_owned())].into(),
+                ..SetupIdentity::default()
+            },
+            is_strict: env::is_strict(),
             takes: M::VMS,
             timeout: SETUP,
             function: Box::new(move |fleet, call| function(M::take(fleet), call)),
         }
     }
 
-    /// Adds host files and directories whose contents the setup depends on. The test fails if any of them is missing.
+    /// Adds host files and directories that the setup reads by itself, including the targets of their links. What it
+    /// passes to [`Vm::copy_to`] is tracked automatically. The test fails if any of them is missing.
     pub fn inputs<I: IntoIterator<Item: Into<PathBuf>>>(mut self, paths: I) -> Self {
-        self.inputs.extend(paths.into_iter().map(Into::into));
+        self.identity.inputs.extend(paths.into_iter().map(Into::into));
         self
+    }
+
+    /// Ignores changes to the paths that match these glob patterns. A pattern without a slash, such as `*.log`, matches
+    /// a name at any depth. Other patterns start at the working directory.
+    pub fn exclude<I: IntoIterator<Item: Into<String>>>(mut self, patterns: I) -> Self {
+        self.identity.exclusions.extend(patterns.into_iter().map(Into::into));
+        self
+    }
+
+    /// Runs the setup again when one of these environment variables changes.
+    pub fn env<I: IntoIterator<Item: AsRef<str>>>(self, names: I) -> Self {
+        names.into_iter().fold(self, |setup, name| {
+            let name = name.as_ref();
+            setup.part(&format!("the variable {name}"), &format!("{:?}", env::of_setup(name)))
+        })
+    }
+
+    /// Makes the setup depend on a parameter, by its `Debug` form. Each value has a snapshot of its own, so tests with
+    /// different values do not replace each other's snapshots. Can be called more than once.
+    pub fn value(mut self, value: impl fmt::Debug) -> Self {
+        self.identity.variant += &json!(format!("{value:?}")).to_string();
+        self
+    }
+
+    /// Ignores the snapshots of earlier test runs, like `FLEETBOX_RERUN_SETUPS=1`. The tests of this run still share one.
+    pub fn rerun(mut self, rerun: bool) -> Self {
+        self.identity.is_forced = rerun;
+        self
+    }
+
+    /// Adds a text whose change replaces the snapshot. `name` appears in the reason for the rerun.
+    #[doc(hidden)]
+    pub fn part(mut self, name: &str, text: &str) -> Self {
+        self.identity.parts.insert(name.to_owned(), text.to_owned());
+        self
+    }
+
+    /// For `fleetbox test --strict`. A snapshot that was saved despite a warning must not satisfy it.
+    #[doc(hidden)]
+    pub fn strict(self) -> Self {
+        Self { is_strict: true, ..self }
     }
 
     /// Fails a test whose function is of none of these crates: the attribute has not seen its source.
     #[doc(hidden)]
     pub fn of_crates(self, crates: [&str; 2]) -> Self {
-        let is_own =
-            crates.iter().any(|name| self.name.starts_with(&(name.replace('-', "_") + "::")));
+        let is_own = crates
+            .iter()
+            .any(|name| self.identity.name.starts_with(&(name.replace('-', "_") + "::")));
         assert!(
             is_own,
             "call the setup {} from a function in this crate, and list its source files in `setup_inputs`",
-            self.name
+            self.identity.name
         );
         self
     }
@@ -119,12 +168,10 @@ impl Setup {
     }
 
     async fn key(&self, plan: &TestPlan) -> Result<SetupKey> {
-        let mut identity = SetupIdentity {
-            name: self.name.clone(),
-            variant: String::new(),
-            version: self.version.clone(),
-            inputs: self.inputs.clone(),
-        };
+        let mut identity = self.identity.clone();
+        if self.is_strict {
+            identity.variant += "strict";
+        }
         let members = &plan.start.members;
         Box::pin(container::launch::add_to_identity(members, &mut identity)).await?;
         SetupKey::of(&identity, members, &plan.start.engine()?).await
@@ -137,60 +184,79 @@ impl Setup {
         driver: &Driver,
         use_it: impl Fn(Snapshot) -> Result<T>,
     ) -> Result<T, StartFailure> {
-        let message = format!("the inputs of the setup {} changed while it was running", self.name);
-        let mut error =
-            Error::new(ErrorKind::Conflict, message).hint("a setup must not write to its inputs");
         let mut damaged = None;
-        for _ in 0..ATTEMPTS_MAX {
+        let mut attempts_left = ATTEMPTS_MAX;
+        loop {
             let key = driver.block_on(self.key(plan))?;
-            let found = match key.find(damaged.as_ref())? {
-                None => self.make_in_turn(&key, damaged.as_ref(), plan, driver)?,
-                found => found,
+            let attempt = match key.look_up(damaged.as_ref())? {
+                SetupLookup::Current(snapshot) => SetupAttempt::Saved(snapshot),
+                _ => self.make_in_turn(&key, damaged.as_ref(), plan, driver)?,
             };
-            let Some(snapshot) = found else { continue };
-            match use_it(snapshot.clone()) {
-                Err(e) if e.kind() == ErrorKind::SnapshotUnusable => {
-                    (error, damaged) = (e, Some(snapshot));
+            let error = match attempt {
+                SetupAttempt::Overtaken { changed } => {
+                    let name = &self.identity.name;
+                    let message = format!("{changed} changed while the setup {name} was running");
+                    voice::say(&format!("{}: {message}", plan.name));
+                    Error::new(ErrorKind::Conflict, message).hint(
+                        "if the setup writes that file, exclude it with `setup_exclude` (--setup-exclude)",
+                    )
                 }
-                // Another version has replaced it.
-                Err(e) if e.kind() == ErrorKind::NotFound => error = e,
-                outcome => return Ok(outcome?),
+                SetupAttempt::Saved(snapshot) => match use_it(Snapshot::clone(&snapshot)) {
+                    Err(e) if e.kind() == ErrorKind::SnapshotUnusable => {
+                        damaged = Some(*snapshot);
+                        e
+                    }
+                    // Another version has replaced it.
+                    Err(e) if e.kind() == ErrorKind::NotFound => e,
+                    outcome => return Ok(outcome?),
+                },
+            };
+            attempts_left -= 1;
+            if attempts_left == 0 {
+                return Err(error.into());
             }
         }
-        Err(error.into())
     }
 
-    /// Returns `None` if the key has changed meanwhile.
     fn make_in_turn(
         &self,
         key: &SetupKey,
         damaged: Option<&Snapshot>,
         plan: &TestPlan,
         driver: &Driver,
-    ) -> Result<Option<Snapshot>, StartFailure> {
-        let (name, came) = (&self.name, SystemTime::now());
-        let (status, text) =
-            (plan.status.clone(), format!("waiting for another test to finish the setup {name}"));
+    ) -> Result<SetupAttempt, StartFailure> {
+        let name = &self.identity.name;
+        let came = SystemTime::now();
+        let status = plan.status.clone();
+        let text = format!("waiting for another test to finish the setup {name}");
         let waiting = ProgressSink::new(move |_| status.set(text.clone(), false));
         let _turn = driver.block_on(key.turn(waiting))?;
-        let is_current = || driver.block_on(self.key(plan)).map(|now| now.name() == key.name());
-        if !is_current()? {
-            return Ok(None);
-        } else if let Some(snapshot) = key.find(damaged)? {
-            return Ok(Some(snapshot));
+        if let Some(changed) = key.changed_part(&driver.block_on(self.key(plan))?) {
+            return Ok(SetupAttempt::Overtaken { changed });
         }
+        let why = match key.look_up(damaged)? {
+            SetupLookup::Current(snapshot) => return Ok(SetupAttempt::Saved(snapshot)),
+            SetupLookup::New => "it has no snapshot for these VMs and values yet".to_owned(),
+            SetupLookup::Stale(why) => why,
+        };
         if let Some(failure) = key.failure_since(came)? {
             return Err(StartFailure::Setup(failure));
         }
-        let why = key.why()?;
-        key.discard()?;
-        // Other machines run on it, so it can be restored after all.
-        if let Some(snapshot) = key.find(None)? {
-            return Ok(Some(snapshot));
-        }
         voice::say(&format!("{}: running the setup {name} because {why}", plan.name));
+        self.make(key, plan, driver)
+    }
+
+    fn make(
+        &self,
+        key: &SetupKey,
+        plan: &TestPlan,
+        driver: &Driver,
+    ) -> Result<SetupAttempt, StartFailure> {
+        let name = &self.identity.name;
+        let recorder = key.record()?;
         let record = plan.record();
         let fleet = driver.block_on(plan.start.fleet(name))?;
+        recorder.attach(&fleet.vms()[0]);
         plan.status.set(format!("running the setup {name}"), true);
         let mut running = RunningTest { driver, plan, fleet: fleet.clone(), record };
         let (_, failure) = running.judged(Some(self.timeout), None, |limit| {
@@ -210,17 +276,50 @@ impl Setup {
             return Err(StartFailure::Setup(failure));
         }
         plan.status.set(format!("saving the setup {name}"), true);
-        let saved = is_current()
-            .and_then(|is| is.then(|| driver.block_on(fleet.snapshot(&key.name()))).transpose());
+        let saved = recorder
+            .finish()
+            .and_then(|inputs| driver.block_on(self.save(key, inputs, &fleet, plan)));
         running.end(None)?;
         if let Err(e) = &saved {
             // The disk may be too full for this, too.
             drop(key.note_failure(&e.report()));
         }
-        let saved = saved?;
-        key.remove_others()?;
-        Ok(saved)
+        if let Ok(SetupAttempt::Saved(snapshot)) = &saved {
+            key.remove_others(snapshot)?;
+        }
+        Ok(saved?)
     }
+
+    async fn save(
+        &self,
+        key: &SetupKey,
+        inputs: RecordedInputs,
+        fleet: &Fleet,
+        plan: &TestPlan,
+    ) -> Result<SetupAttempt> {
+        let changed_part = key.changed_part(&Box::pin(self.key(plan)).await?);
+        if let Some(changed) = inputs.changed_declared.clone().or(changed_part) {
+            return Ok(SetupAttempt::Overtaken { changed });
+        }
+        // A setup may write to files that it has not declared, so this one test may still use its result.
+        if let Some(why) = inputs.unsettled() {
+            let message = format!("the setup {} cannot be cached: {why}", self.identity.name);
+            if self.is_strict {
+                return Err(Error::new(ErrorKind::Conflict, message));
+            }
+            voice::say(&format!("warning: {message}"));
+        }
+        let save = |name: String| async move { fleet.snapshot(&name).await };
+        Ok(SetupAttempt::Saved(Box::new(Box::pin(key.store(inputs, save)).await?)))
+    }
+}
+
+enum SetupAttempt {
+    Saved(Box<Snapshot>),
+    /// Something that the setup is declared to depend on changed meanwhile.
+    Overtaken {
+        changed: String,
+    },
 }
 
 async fn can_be_saved(before: &[Vm], now: &[Vm]) -> Result<(), FailureText> {
@@ -238,6 +337,6 @@ async fn can_be_saved(before: &[Vm], now: &[Vm]) -> Result<(), FailureText> {
 
 impl fmt::Debug for Setup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Setup").field("name", &self.name).finish_non_exhaustive()
+        f.debug_struct("Setup").field("name", &self.identity.name).finish_non_exhaustive()
     }
 }

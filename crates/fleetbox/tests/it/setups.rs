@@ -32,7 +32,7 @@ fn write_blocking(web: &Vm, _db: &Vm) -> Result<()> {
     fleetbox::blocking::Block::block(web.ssh("echo set >up")).map(drop)
 }
 
-#[fleetbox::test(backend = "fake", setup = write_blocking, setup_timeout = "1m")]
+#[fleetbox::test(backend = "fake", setup = write_blocking, setup_timeout = "1m", setup_env = ["LANG"], setup_value = 1 + 1, setup_exclude = ["*.log"])]
 async fn a_setup_may_block_and_a_vm_knows_its_cluster(web: Vm, db: Vm) -> Result<()> {
     assert_eq!(web.ssh("cat up").await?, "set");
     let nodes = web.cluster()?;
@@ -101,6 +101,37 @@ fn a_setup_that_goes_wrong_fails_its_test_and_is_not_saved() {
     );
 }
 
+#[test]
+fn a_setup_depends_on_what_it_copies_and_on_its_values() {
+    let dir = tempfile::tempdir().unwrap();
+    let runs = std::rc::Rc::new(std::cell::Cell::new(0));
+    let name = unique("copies");
+    let installed = |version: u8| {
+        let site = dir.path().to_owned();
+        let runs = runs.clone();
+        let setup = Setup::new(&name, "1", move |vm: Vm| {
+            runs.set(runs.get() + 1);
+            let site = site.clone();
+            async move {
+                let home = vm.ssh(&format!("printf {version} >version; pwd")).await?;
+                // This is another handle than the one that the setup was given.
+                Vm::find(vm.name())?.copy_to_exact(site, &format!("{home}/site")).await
+            }
+        });
+        let mut seen = String::new();
+        test("copies").setup(setup.value(version).exclude(["*.log"])).run(async |vm: Vm| {
+            seen = vm.ssh("cat version site/page").await.unwrap();
+        });
+        seen
+    };
+    std::fs::write(dir.path().join("page"), "good").unwrap();
+    assert_eq!([installed(1), installed(2)], ["1good", "2good"]);
+    std::fs::write(dir.path().join("debug.log"), "").unwrap();
+    assert_eq!((installed(1).as_str(), runs.get()), ("1good", 2));
+    std::fs::write(dir.path().join("page"), "evil").unwrap();
+    assert_eq!(installed(1), "1evil");
+}
+
 /// Runs 25 tests at once, whose set-up copies the file `input` and counts its runs. The file `next` replaces the input
 /// while the set-up runs.
 #[test]
@@ -163,10 +194,10 @@ fn a_setup_runs_once_for_all_processes_and_again_after_a_change() {
     write("input", "one");
     round(0, "");
     write("version", "2");
-    round(1, "because its function or container changed");
+    round(1, "because its code changed");
     write("input", "two");
     write("next", "three");
-    round(2, "because an input or fixture changed");
+    round(2, "because input changed");
     std::fs::write(saved()[0].join("snapshot.json"), "damaged").unwrap();
     round(1, "because its snapshot is damaged");
 

@@ -81,13 +81,22 @@ async fn every_condition_comes_true_in_a_real_guest(vm: Vm) -> Result<()> {
     vm.ssh("(sleep 1; echo from the guest | sudo tee /dev/console) >/dev/null 2>&1 &").await?;
     vm.wait(console("^from the guest")?).await?;
     vm.ssh("sudo systemctl stop web").await?;
-    vm.wait(unit("web").inactive()).await?;
+    vm.wait(all([unit("web").stopped(), unit("wbe").inactive()])).await?;
+    let misspelled = vm.wait(unit("wbe").stopped()).await.unwrap_err();
+    assert!(misspelled.report().contains("never existed"), "{misspelled:?}");
     vm.wait(any([port(8080), command("true").succeeds()])).await?;
 
-    // sudo logs the script that reads the journal, which must not satisfy the wait.
-    let own_script = journal("sleep .*pause")?;
-    let absent =
-        vm.wait(any([unit("absent").active(), own_script])).within(Duration::from_secs(30)).await;
+    // sudo logs these commands, and a condition's shell is a process too. None of that may satisfy a wait.
+    vm.ssh("sudo true WIDGET").await?;
+    vm.command("true").arg("WIDGET").sudo().run().await?;
+    vm.wait(journal("sudo.*true WIDGET")?).await?;
+    let own = [
+        journal("WIDGET|sleep .*pause")?,
+        command("grep -qs 'widget[d]' /proc/[0-9]*/cmdline && : widgetd").succeeds(),
+        file("/run/widgetd.pid"),
+        unit("absent").active(),
+    ];
+    let absent = vm.wait(any(own)).within(Duration::from_secs(30)).await;
     let absent = late(&absent.unwrap_err());
     assert!(absent.contains("LoadState=not-found"), "{absent}");
     Ok(())

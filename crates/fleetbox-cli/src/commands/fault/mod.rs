@@ -10,12 +10,18 @@ use super::each;
 use crate::Outcome;
 use crate::args::fault::{Disk, Fault, FaultCommand};
 use crate::harness::nested;
-use crate::harness::protocol::PowerChange;
+use crate::harness::protocol::{NestedAction, PowerChange};
 
 pub(super) async fn run(args: Fault) -> Outcome {
     match args.command {
         FaultCommand::Blackout(on) => {
             let vms = super::resolve_all(&on.names)?;
+            if let Some(first) =
+                vms.first().filter(|_| vms.iter().all(|vm| nested::is_test_vm(vm.name())))
+            {
+                let names = vms.iter().map(|vm| vm.name().to_owned()).collect();
+                return nested::ask(first, NestedAction::Blackout(names)).await.map(|()| 0);
+            }
             let cluster = super::net::clusters(&on.names[0]).await?;
             cluster.blackout(vms.iter().map(fleetbox::Vm::name)).await.map(|()| 0)
         }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::args::Format;
 use crate::args::fault::SearchArgs;
 use crate::commands::{net, printed};
-use crate::harness::scope::{CommandScope, check_network_access};
+use crate::harness::scope::{CommandScope, ScopeOptions, check_network_access};
 use crate::harness::variables;
 use crate::{Outcome, render, report};
 
@@ -55,8 +55,13 @@ struct SearchCommands<'a> {
 }
 
 impl SearchCommands<'_> {
+    async fn scope(&self, fork: &Cluster) -> Result<CommandScope> {
+        let options = ScopeOptions { in_network: self.args.in_network, ..ScopeOptions::default() };
+        CommandScope::open(fork, options).await
+    }
+
     async fn workload(&self, fork: &Cluster, history: &History) -> Result<()> {
-        let scope = CommandScope::open(fork, self.args.in_network).await?;
+        let scope = self.scope(fork).await?;
         let mut acknowledged = Vec::new();
         for number in 1..=u64::MAX {
             // One last operation runs on the healed cluster, so even a very short plan has one.
@@ -94,7 +99,7 @@ impl SearchCommands<'_> {
     }
 
     async fn check_with(&self, fork: &Cluster, acknowledged: &[u64]) -> Result<()> {
-        let scope = CommandScope::open(fork, self.args.in_network).await?;
+        let scope = self.scope(fork).await?;
         let list = scope.file("acknowledged");
         let lines: Vec<_> = acknowledged.iter().map(|number| format!("{number}\n")).collect();
         std::fs::write(&list, lines.concat())?;

@@ -1,6 +1,7 @@
 //! Owns cutting the power of several members at once.
 
 use super::Cluster;
+use crate::api::health::check::save_findings_before_cut;
 use crate::api::vm::Vm;
 use crate::base::erased::join::try_join_all;
 use crate::base::error::Result;
@@ -23,6 +24,7 @@ impl Cluster {
     pub async fn blackout<I: IntoIterator<Item: AsRef<str>>>(&self, members: I) -> Result<()> {
         let vms =
             members.into_iter().map(|name| self.vm(name.as_ref())).collect::<Result<Vec<_>>>()?;
+        Box::pin(save_findings_before_cut(&vms)).await;
         self.client().power_cut(vms.iter().map(|vm| vm.id().name).collect(), None, false).await?;
         try_join_all(vms.iter().map(Vm::power_cut)).await.map(drop)
     }

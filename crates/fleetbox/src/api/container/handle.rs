@@ -122,7 +122,9 @@ impl VmContainer {
 
     /// Runs a verb of `guest/control.sh`.
     pub(crate) async fn ask(&self, words: &[&str]) -> Result<Output> {
-        let script = format!(r#"[ -e "$0" ] || exit {NO_CONTAINER}; exec sudo -n sh "$0" "$@""#);
+        let script = format!(
+            r#"[ -e "$0" ] || exit {NO_CONTAINER}; exec sudo -n env "FLEETBOX_COMMAND=$FLEETBOX_COMMAND" sh "$0" "$@""#
+        );
         let mut command = self.vm.command("sh");
         command.args(["-c", &script, CONTROL_SCRIPT]).args(words).for_fleetbox();
         let output = command.timeout(CONTROL_TIMEOUT).output().await?;

@@ -20,7 +20,7 @@ use super::image::ContainerImage;
 use super::spec::{ContainerSpec, DependsCondition, MountSource};
 use super::{load, settings};
 use crate::api::cluster::start_members;
-use crate::api::setup_key::{SetupIdentity, SetupKey};
+use crate::api::setup_cache::{SetupIdentity, SetupKey, SetupLookup};
 use crate::api::snapshot::Snapshot;
 use crate::api::vm::builder::VmBuilder;
 use crate::api::vm::{self, Vm};
@@ -80,8 +80,9 @@ fn describe(containers: &[Option<ResolvedContainer>], identity: &mut SetupIdenti
     for (place, container) in containers.iter().enumerate() {
         let Some(container) = container else { continue };
         identity.variant += &json!([place, *container.spec]).to_string();
-        identity.version += &(container.digest()? + &GUEST_FILES.concat());
-        identity.inputs.extend(container.spec.copied_paths().map(PathBuf::clone));
+        let part = identity.parts.entry(container.spec.title()).or_default();
+        *part += &(container.digest()? + &GUEST_FILES.concat());
+        identity.copies.extend(container.spec.copied_paths().map(PathBuf::clone));
     }
     Ok(())
 }
@@ -296,8 +297,9 @@ impl ContainerLaunch<'_> {
         let identity = SetupIdentity {
             name: "container-image".to_owned(),
             variant: container.image.reference.clone(),
-            version: container.image.description.layer_digests.concat(),
-            inputs: Vec::new(),
+            parts: [("its image".to_owned(), container.image.description.layer_digests.concat())]
+                .into(),
+            ..SetupIdentity::default()
         };
         let make = async {
             let vm = members[0].start_on(self.engine).await?;
@@ -346,8 +348,8 @@ impl ContainerLaunch<'_> {
         make: BoxFuture<'_, Result<Vec<Vm>>>,
     ) -> Result<Snapshot> {
         let key = SetupKey::of(identity, members, self.engine).await?;
-        if let Some(snapshot) = key.find(None)? {
-            return Ok(snapshot);
+        if let SetupLookup::Current(snapshot) = key.look_up(None)? {
+            return Ok(*snapshot);
         }
         let came = SystemTime::now();
         let progress = members[0].progress.clone();
@@ -355,8 +357,12 @@ impl ContainerLaunch<'_> {
         let _turn = key
             .turn(ProgressSink::new(move |_| progress.send(Progress::Note(waiting.to_owned()))))
             .await?;
-        if let Some(snapshot) = key.find(None)? {
-            return Ok(snapshot);
+        match key.look_up(None)? {
+            SetupLookup::Current(snapshot) => return Ok(*snapshot),
+            SetupLookup::Stale(why) => {
+                members[0].progress.note(format!("preparing the container again because {why}"));
+            }
+            SetupLookup::New => {}
         }
         if let Some(failure) = key.failure_since(came)? {
             let error = Error::new(
@@ -365,18 +371,21 @@ impl ContainerLaunch<'_> {
             );
             return Err(error.detail(failure));
         }
-        key.discard()?;
+        let recorder = key.record()?;
         let vms = make.await.inspect_err(|e| drop(key.note_failure(&e.report())))?;
-        if SetupKey::of(identity, members, self.engine).await?.name() != key.name() {
-            let message = "a file that the container copies changed during its start";
+        let recorded = recorder.finish()?;
+        let changed_part = key.changed_part(&SetupKey::of(identity, members, self.engine).await?);
+        if let Some(input) = recorded.changed_declared.clone().or(changed_part) {
+            let message = format!("{input} changed while the container was starting");
             return Err(Error::new(ErrorKind::Conflict, message).hint("try again"));
         }
-        let saved = Box::pin(vm::snapshot::save(self.engine, &vms, true, &key.name())).await;
+        let vms = &vms;
+        let save =
+            |name: String| async move { vm::snapshot::save(self.engine, vms, true, &name).await };
+        let saved = Box::pin(key.store(recorded, save)).await;
         destroy(vms.iter()).await;
-        let mut snapshot = saved?;
-        // A boot from the disks would not have a running container yet.
-        snapshot.may_boot = false;
-        key.remove_others()?;
+        let snapshot = saved?;
+        key.remove_others(&snapshot)?;
         Ok(snapshot)
     }
 }

@@ -4,8 +4,8 @@
 use std::fs::File;
 use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 
 use super::DeriveStep;
 use crate::base::digest::Sha256;
@@ -46,33 +46,9 @@ pub(super) fn of_step(parent: &str, step: &DeriveStep) -> Result<String> {
             add(&mut hash, guest.as_bytes());
             // If the destination is an existing directory, the copy gets its own name below it.
             add(&mut hash, host.file_name().unwrap_or_default().as_bytes());
-            add_source(&mut hash, host, add_file)?;
+            add_source(&mut hash, host)?;
         }
     }
-    Ok(hex(&hash.finalize()))
-}
-
-/// How a regular file is added to a hash.
-type AddFile = fn(&mut Sha256, &Path) -> Result<()>;
-
-/// The key of these files and directories, by their content.
-pub(crate) fn of_content(paths: &[PathBuf]) -> Result<String> {
-    of_files(paths, add_file)
-}
-
-/// A key that differs once one of the files was written to. It reads none of them.
-pub(crate) fn of_stamps(paths: &[PathBuf]) -> Result<String> {
-    of_files(paths, |hash, path| {
-        let file = path.metadata().map_err(|e| Error::io("read", path, e))?;
-        let stamp = (file.ino(), file.len(), file.mtime(), file.mtime_nsec(), file.ctime());
-        add(hash, format!("{stamp:?}").as_bytes());
-        Ok(())
-    })
-}
-
-fn of_files(paths: &[PathBuf], add_file: AddFile) -> Result<String> {
-    let mut hash = Sha256::new();
-    paths.iter().try_for_each(|path| add_source(&mut hash, path, add_file))?;
     Ok(hex(&hash.finalize()))
 }
 
@@ -83,7 +59,7 @@ fn add(hash: &mut Sha256, part: &[u8]) {
 }
 
 /// Adds the copied files. A link given as the path itself is followed; links below it count as links.
-fn add_source(hash: &mut Sha256, path: &Path, add_file: AddFile) -> Result<()> {
+fn add_source(hash: &mut Sha256, path: &Path) -> Result<()> {
     let metadata = path.metadata().map_err(|e| {
         Error::new(ErrorKind::InvalidPath, format!("cannot find {}", path.display()))
             .hint("files that an image copies must exist on the host")
@@ -91,7 +67,7 @@ fn add_source(hash: &mut Sha256, path: &Path, add_file: AddFile) -> Result<()> {
     })?;
     add_mode(hash, &metadata);
     if metadata.is_dir() {
-        return add_tree(hash, path, add_file);
+        return add_tree(hash, path);
     }
     if !metadata.is_file() {
         return Err(special(path));
@@ -99,7 +75,7 @@ fn add_source(hash: &mut Sha256, path: &Path, add_file: AddFile) -> Result<()> {
     add_file(hash, path)
 }
 
-fn add_tree(hash: &mut Sha256, dir: &Path, add_file: AddFile) -> Result<()> {
+fn add_tree(hash: &mut Sha256, dir: &Path) -> Result<()> {
     add(hash, b"directory");
     let read = std::fs::read_dir(dir).map_err(|e| Error::io("list", dir, e))?;
     let mut entries =
@@ -117,7 +93,7 @@ fn add_tree(hash: &mut Sha256, dir: &Path, add_file: AddFile) -> Result<()> {
         }
         add_mode(hash, &metadata);
         if metadata.is_dir() {
-            add_tree(hash, &path, add_file)?;
+            add_tree(hash, &path)?;
         } else if metadata.is_file() {
             add_file(hash, &path)?;
         } else {

@@ -3,7 +3,7 @@
 
 mod build;
 mod guest;
-pub(crate) mod key;
+mod key;
 mod recipe;
 mod variables;
 

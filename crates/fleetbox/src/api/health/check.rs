@@ -11,6 +11,7 @@ use super::scan::HealthScan;
 use super::{Ailment, Finding, HEALTH_ANSWER, HealthMark};
 use crate::api::vm::Vm;
 use crate::api::vm::info::State;
+use crate::base::erased::join::join_all;
 use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
@@ -116,6 +117,21 @@ impl HealthCheck {
         self.vm.scan_health(&self.mark, patience, &mut scan).await?;
         Ok(scan.findings())
     }
+}
+
+/// Saves the findings before a power cut or reset loses the guests' journals.
+///
+/// That takes a moment, in which a program could finish a write or sync it late. So it is skipped where the instant of
+/// the cut is the point of the test: on durable disks, and while one of the test's commands is running.
+pub(crate) async fn save_findings_before_cut(vms: &[Vm]) {
+    for vm in vms {
+        let is_watched = unpoisoned(vm.attached_check()).strong_count() > 0;
+        if !is_watched || vm.session().is_test_working() || vm.durable_disks(None).await.is_ok() {
+            return;
+        }
+    }
+    // A lean guest has no journal, and its console survives the cut.
+    join_all(vms.iter().filter(|vm| !vm.record().is_lean()).map(Vm::save_findings)).await;
 }
 
 impl Vm {

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use super::Vm;
+use crate::api::setup_cache::InputRecorder;
 use crate::base::error::Result;
 use crate::ssh::copy::{self, CopyLimits, CopyPlacement, CopyReport, GuestUser};
 
@@ -17,15 +18,7 @@ impl Vm {
     ///   up front).
     /// - [`ErrorKind::Copy`](crate::ErrorKind::Copy) if the guest refuses the copy.
     pub async fn copy_to(&self, host: impl AsRef<Path>, guest: &str) -> Result<()> {
-        copy::copy_to(
-            &self.inner.session,
-            host.as_ref(),
-            guest,
-            GuestUser::Own,
-            CopyPlacement::LikeCp,
-        )
-        .await
-        .map_err(|e| self.mine(e))
+        copy_in(self, host.as_ref(), guest, GuestUser::Own, CopyPlacement::LikeCp).await
     }
 
     /// Copies a file or directory from the guest to the host, following the same rules as [`Vm::copy_to`] and the
@@ -48,15 +41,7 @@ impl Vm {
     /// # Errors
     /// Same as [`Vm::copy_to`]. It refuses `/`, a symbolic link, a file onto a directory, and a directory onto a file.
     pub async fn copy_to_exact(&self, host: impl AsRef<Path>, guest: &str) -> Result<()> {
-        copy::copy_to(
-            &self.inner.session,
-            host.as_ref(),
-            guest,
-            GuestUser::Own,
-            CopyPlacement::Exact,
-        )
-        .await
-        .map_err(|e| self.mine(e))
+        copy_in(self, host.as_ref(), guest, GuestUser::Own, CopyPlacement::Exact).await
     }
 
     /// Like [`Vm::copy_from`], with the destination rules of [`Vm::copy_to_exact`].
@@ -71,9 +56,7 @@ impl Vm {
         host: impl AsRef<Path>,
         limits: CopyLimits,
     ) -> Result<CopyReport> {
-        copy::copy_from(&self.inner.session, guest, host.as_ref(), limits, CopyPlacement::Exact)
-            .await
-            .map_err(|e| self.mine(e))
+        copy_out(self, guest, host.as_ref(), limits, GuestUser::Own, CopyPlacement::Exact).await
     }
 
     /// Like [`Vm::copy_from`], with custom limits.
@@ -98,8 +81,32 @@ impl Vm {
         host: impl AsRef<Path>,
         limits: CopyLimits,
     ) -> Result<CopyReport> {
-        copy::copy_from(&self.inner.session, guest, host.as_ref(), limits, CopyPlacement::LikeCp)
-            .await
-            .map_err(|e| self.mine(e))
+        copy_out(self, guest, host.as_ref(), limits, GuestUser::Own, CopyPlacement::LikeCp).await
     }
+}
+
+/// Every form of [`Vm::copy_to`]. During a setup, the source becomes one of its inputs.
+pub async fn copy_in(
+    vm: &Vm,
+    host: &Path,
+    guest: &str,
+    user: GuestUser,
+    placement: CopyPlacement,
+) -> Result<()> {
+    InputRecorder::note_copy(vm, host);
+    copy::copy_to(vm.session(), host, guest, user, placement).await.map_err(|e| vm.mine(e))
+}
+
+/// Every form of [`Vm::copy_from`].
+pub async fn copy_out(
+    vm: &Vm,
+    guest: &str,
+    host: &Path,
+    limits: CopyLimits,
+    user: GuestUser,
+    placement: CopyPlacement,
+) -> Result<CopyReport> {
+    copy::copy_from(vm.session(), guest, host, limits, user, placement)
+        .await
+        .map_err(|e| vm.mine(e))
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::{State, Vm};
+use crate::api::setup_cache::InputRecorder;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::caller::FromCaller;
 use crate::model::disk::{Disk, PlacedDisk, ROOT};
@@ -41,6 +42,9 @@ impl Vm {
     pub async fn attach_disk(&self, disk: impl Into<Disk>) -> Result<String> {
         let disk = disk.into();
         self.can_change("attach disks").await?;
+        if let Some(file) = disk.host_file() {
+            InputRecorder::note_copy(self, file);
+        }
         let (sent_disk, sent) =
             self.engine().send_disk(FromCaller::argument(&disk), self.record().spec.arch).await?;
         self.engine().attach_disk(self.id(), sent_disk, sent).await.map_err(|e| self.mine(e))?;

@@ -9,7 +9,7 @@ mod collect;
 mod console;
 pub(crate) mod disk;
 mod disk_change;
-mod copy;
+pub(crate) mod copy;
 mod dump;
 mod evidence;
 mod fork;

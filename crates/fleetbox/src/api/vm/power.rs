@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::{State, Vm};
+use crate::api::health::check::save_findings_before_cut;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::progress::{Progress, ProgressSink, Stage};
@@ -31,7 +32,7 @@ impl Vm {
         *unpoisoned(&self.inner.progress) = ProgressSink::new(f);
     }
 
-    fn progress(&self) -> ProgressSink {
+    pub(crate) fn progress(&self) -> ProgressSink {
         unpoisoned(&self.inner.progress).clone()
     }
 
@@ -65,6 +66,9 @@ impl Vm {
     /// [durable](crate::VmBuilder::durable) disk, it is always lost. The next start boots from this disk. An
     /// [ephemeral](crate::VmBuilder::ephemeral) VM only keeps its disk while a handle holds it.
     ///
+    /// In a test, the guest's journal is checked first, because the cut loses it. That is skipped if the VM has a durable
+    /// disk or one of the test's commands is running, so that the delay cannot hide a lost write.
+    ///
     /// If the future is dropped after the request was sent, the power is still cut.
     ///
     /// # Errors
@@ -80,6 +84,7 @@ impl Vm {
     /// # }
     /// ```
     pub async fn power_cut(&self) -> Result<()> {
+        Box::pin(save_findings_before_cut(std::slice::from_ref(self))).await;
         self.stop_within(Duration::ZERO).await
     }
 
@@ -186,7 +191,7 @@ impl Vm {
             "{} cannot reboot, so it is being reset without a shutdown: {why}",
             self.label()
         ));
-        self.reset().await
+        self.press_reset().await
     }
 
     /// Presses the reset button and waits until the guest responds again. A paused VM is resumed.
@@ -205,6 +210,11 @@ impl Vm {
     /// # }
     /// ```
     pub async fn reset(&self) -> Result<()> {
+        Box::pin(save_findings_before_cut(std::slice::from_ref(self))).await;
+        self.press_reset().await
+    }
+
+    async fn press_reset(&self) -> Result<()> {
         self.act(MemberAction::Reset).await?;
         self.booted_again(None).await
     }

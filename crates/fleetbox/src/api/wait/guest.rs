@@ -16,6 +16,7 @@ use crate::base::error::{Error, Result};
 use crate::base::outcome::output::Output;
 use crate::base::timeouts;
 use crate::base::untrusted::console::harmless;
+use crate::ssh::shell_word;
 
 /// The pauses between checks inside of the guest, in seconds, as sleep(1) takes them. The first script ends soon, so
 /// that something is known soon. All further scripts take about five seconds.
@@ -40,16 +41,9 @@ const HOLDS: Option<i32> = Some(0);
 const NEVER: Option<i32> = Some(1);
 const OUTPUT_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-const UNIT: &str = "look() {
-    state=$(systemctl show -p LoadState -p ActiveState -p SubState -p Result -- \"$1\" | tr '\\n' ' ')
-    case $state in
-    *\"ActiveState=$2 \"*) exit 0;;
-    *'ActiveState=failed '*) systemctl status --no-pager -l -n 20 -- \"$1\"; exit 1;;
-    esac
-    last=$state
-}
-trap 'echo \"$last\"' EXIT
-";
+const UNIT: &str = include_str!("unit.sh");
+/// That script prints this for a unit that is only inactive because it has never existed.
+const UNKNOWN_UNIT: &str = "unknown unit";
 
 const PATH: &str = "look() { if [ \"$1\" \"$2\" ]; then exit 0; fi; }
 trap 'echo the path does not exist' EXIT
@@ -62,7 +56,10 @@ async fn ask(vm: &Vm, script: &str, args: &[&str], seen: &LastSeen) -> Result<Ou
     let mut pauses = CONDITION_GUEST_FIRST_PAUSES;
     loop {
         let mut command = vm.command("sh");
-        command.args(["-c", &script, "sh", pauses]).args(args).sudo().for_fleetbox();
+        // As arguments, these words would appear in sudo's log and in the process list, where other conditions search.
+        let words: Vec<_> = [pauses].iter().chain(args).map(|word| shell_word(word)).collect();
+        command.stdin_bytes(format!("set -- {}\n{{\n{script}}} </dev/null", words.join(" ")));
+        command.sudo().for_fleetbox();
         command.timeout(CONDITION_GUEST_ANSWER).output_limit_bytes(OUTPUT_BYTES_MAX);
         match command.output().await {
             Ok(output) if output.status.code() == HOLDS => return Ok(output),
@@ -92,12 +89,28 @@ fn refused(output: &Output) -> Error {
     never("the unit failed").detail(harmless(told(output).as_bytes()))
 }
 
-pub(super) async fn unit(vm: &Vm, name: &str, state: &str, seen: &LastSeen) -> Result<()> {
+pub(super) async fn unit(
+    vm: &Vm,
+    name: &str,
+    state: &str,
+    is_strict: bool,
+    seen: &LastSeen,
+) -> Result<()> {
     let hint = format!("see `fleetbox ssh {} -- journalctl -u {name}`", vm.name());
-    ask(vm, UNIT, &[name, state], seen)
+    let output = ask(vm, UNIT, &[name, state], seen)
         .await
-        .map(drop)
-        .map_err(|e| if e.kind() == crate::ErrorKind::WaitFailed { e.hint(hint) } else { e })
+        .map_err(|e| if e.kind() == crate::ErrorKind::WaitFailed { e.hint(hint) } else { e })?;
+    if output.stdout_text().starts_with(UNKNOWN_UNIT) {
+        let doubt = format!(
+            "the unit {} is only inactive because it has never existed",
+            name.escape_debug()
+        );
+        if is_strict {
+            return Err(never(doubt).hint("check the unit's name"));
+        }
+        vm.progress().note(doubt);
+    }
+    Ok(())
 }
 
 pub(super) async fn path(vm: &Vm, test: &str, path: &str, seen: &LastSeen) -> Result<()> {
@@ -120,7 +133,7 @@ pub(super) async fn journal(vm: &Vm, pattern: &Regex, seen: &LastSeen) -> Result
     let mut again = CONDITION_JOURNAL_AGAIN;
     loop {
         let mut cursor = String::new();
-        let mut sudo_lines = SudoLines::default();
+        let mut sudo_lines = SudoLines::new(&vm.record().user, pattern.as_str());
         if journal_matches(vm, pattern, &mut cursor, &mut sudo_lines, seen).await? {
             return Ok(());
         }
@@ -161,7 +174,9 @@ async fn journal_matches(
 
 pub(super) async fn command(vm: &Vm, line: &str, seen: &LastSeen) -> Result<()> {
     until(seen, || async move {
-        let mut command = vm.shell(line);
+        // If the line were the shell's argument, `pgrep -f server >/dev/null` would always find that shell.
+        let mut command = vm.shell("eval \"$fleetbox_condition\"");
+        command.env("fleetbox_condition", line);
         let output = command.unwritten().output_limit_bytes(OUTPUT_BYTES_MAX).output().await?;
         let text = [output.stdout_text(), output.stderr_text()].join("\n");
         let failed = !output.status.success();

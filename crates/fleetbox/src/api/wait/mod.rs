@@ -17,6 +17,8 @@
 mod guest;
 mod outside;
 mod sudo_lines;
+#[cfg(test)]
+mod tests;
 
 use std::fmt;
 use std::pin::Pin;
@@ -29,7 +31,7 @@ use crate::api::vm::Vm;
 use crate::base::erased::task::TaskSet;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
-use crate::base::timeouts;
+use crate::base::{env, timeouts};
 
 /// How long a condition is waited for by default.
 const CONDITION: Duration = Duration::from_mins(2);
@@ -54,7 +56,7 @@ pub struct Condition(ConditionKind);
 /// The state of a unit is systemd's word for it. A path fulfils `test` of the shell with the option `-e` or `-S`.
 #[derive(Debug, Clone)]
 enum ConditionKind {
-    Unit { name: String, state: &'static str },
+    Unit { name: String, state: &'static str, is_strict: bool },
     Port(u16),
     Path { test: &'static str, path: String },
     Http(Http),
@@ -82,13 +84,25 @@ impl Unit {
     /// Waits for the unit to be active. If the unit has failed, the wait fails immediately and shows its last log
     /// lines.
     pub fn active(self) -> Condition {
-        Condition(ConditionKind::Unit { name: self.0, state: "active" })
+        Condition(ConditionKind::Unit { name: self.0, state: "active", is_strict: false })
     }
 
-    /// Waits for the unit to be inactive. If the unit has failed, the wait fails immediately. systemd also reports
-    /// nonexistent units as inactive, so wait for [`Unit::active`] first to catch a misspelled name.
+    /// Waits for the unit to be inactive. If the unit has failed, the wait fails immediately.
+    ///
+    /// A unit that has never existed also counts as inactive. That causes a [note](Vm::on_progress), or an error if
+    /// `FLEETBOX_STRICT` is set.
     pub fn inactive(self) -> Condition {
-        Condition(ConditionKind::Unit { name: self.0, state: "inactive" })
+        Condition(ConditionKind::Unit {
+            name: self.0,
+            state: "inactive",
+            is_strict: env::is_strict(),
+        })
+    }
+
+    /// Like [`Unit::inactive`], but always fails for a unit that has never existed. A transient unit that has ended
+    /// satisfies it.
+    pub fn stopped(self) -> Condition {
+        Condition(ConditionKind::Unit { name: self.0, state: "inactive", is_strict: true })
     }
 }
 
@@ -163,8 +177,8 @@ pub fn console(pattern: &str) -> Result<Condition> {
 }
 
 /// Waits for a journal line from the current boot to match a regular expression. Lines are formatted as by
-/// `journalctl -o short`. sudo's log entries for fleetbox's own commands and for
-/// [`Command::sudo`](crate::Command::sudo) are ignored.
+/// `journalctl -o short`. The entries in which sudo repeats a command of the login user are ignored. A pattern that
+/// contains `sudo`, `COMMAND=` or `USER=` still sees the sudo calls that you wrote yourself.
 ///
 /// # Errors
 /// [`ErrorKind::InvalidSpec`] if the pattern is not a valid regular expression.
@@ -206,7 +220,7 @@ impl fmt::Display for Condition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let texts = |all: &[Condition]| all.iter().map(ToString::to_string).collect::<Vec<_>>();
         match &self.0 {
-            ConditionKind::Unit { name, state } => {
+            ConditionKind::Unit { name, state, .. } => {
                 write!(f, "unit {} {state}", name.escape_debug())
             }
             ConditionKind::Port(port) => write!(f, "port {port}"),
@@ -399,7 +413,9 @@ impl Condition {
                 ConditionKind::BootFinished if vm.record().is_lean() => {
                     guest::command(vm, "true", seen).await
                 }
-                ConditionKind::Unit { name, state } => guest::unit(vm, name, state, seen).await,
+                ConditionKind::Unit { name, state, is_strict } => {
+                    guest::unit(vm, name, state, *is_strict, seen).await
+                }
                 ConditionKind::Port(port) => outside::port(vm, *port, seen).await,
                 ConditionKind::Path { test, path } => guest::path(vm, test, path, seen).await,
                 ConditionKind::Http(http) => outside::http(vm, http, seen).await,
@@ -444,52 +460,5 @@ async fn join(conditions: &[Condition], vm: &Vm, seen: &LastSeen, all: bool) -> 
                 seen.set(&words.join("; "));
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn conditions_say_themselves_in_words() {
-        let all = all([unit("nginx").active(), port(80), http(80, "/x").status(204).into()]);
-        assert_eq!(
-            all.to_string(),
-            "unit nginx active and port 80 and status 204 of http port 80 /x"
-        );
-        assert_eq!(any([file("/a"), socket("/b")]).to_string(), "file /a or socket /b");
-        assert_eq!(command("a\nb").succeeds().to_string(), "success of `a\\nb`");
-    }
-
-    #[test]
-    fn what_cannot_be_is_refused_before_any_work() {
-        let none: [Condition; 0] = [];
-        for condition in [
-            unit("").active(),
-            unit("-x").active(),
-            port(0),
-            file("relative"),
-            socket("x\0"),
-            all(none.clone()),
-            any([port(1), all(none)]),
-            http(80, "no-slash").into(),
-            http(80, "/a b\r\nX: y").into(),
-            http(0, "/").into(),
-        ] {
-            let error = condition.check().unwrap_err();
-            assert_eq!(error.kind(), ErrorKind::InvalidSpec, "{condition}");
-            assert!(error.hint_text().is_some());
-        }
-        assert_eq!(console("(").unwrap_err().kind(), ErrorKind::InvalidSpec);
-    }
-
-    #[test]
-    fn what_was_seen_last_is_bounded_and_harmless() {
-        let seen = LastSeen::default();
-        assert_eq!(seen.last(), None);
-        seen.set(&format!("{}\x1b[2J", "ä".repeat(10_000)));
-        let last = seen.last().unwrap();
-        assert!(last.chars().count() <= SEEN_CHARS + 1 && last.ends_with("^[[2J"));
     }
 }

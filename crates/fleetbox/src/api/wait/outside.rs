@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use regex_lite::Regex;
 
+use super::sudo_lines::SudoLines;
 use super::{Http, LastSeen};
 use crate::api::vm::Vm;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -92,11 +93,13 @@ async fn ask(vm: &Vm, wanted: &Http) -> Result<std::result::Result<u16, String>>
 pub(super) async fn console(vm: &Vm, pattern: &Regex, seen: &LastSeen) -> Result<()> {
     let mut backoff = timeouts::CONDITION_POLL;
     let (mut offset, mut lines) = (0, LineCutter::default());
+    // journald may be set to forward its messages to the console.
+    let mut sudo_lines = SudoLines::new(&vm.record().user, pattern.as_str());
     loop {
         let bytes = vm.log(LogKind::Console, &mut offset, READ_BYTES_MAX).await?;
         let (mut last, mut holds) = (String::new(), false);
         let mut look = |line: &str| {
-            holds |= pattern.is_match(line);
+            holds |= !sudo_lines.is_own(line.trim_start()) && pattern.is_match(line);
             if !line.is_empty() {
                 line.clone_into(&mut last);
             }

@@ -7,17 +7,26 @@ use std::collections::VecDeque;
 
 /// Each command that fleetbox passes to sudo sets this variable.
 const MARK: &str = "FLEETBOX_COMMAND=";
+const SUDO_WORDS: [&str; 3] = ["sudo", "COMMAND=", "USER="];
 const PROCESSES_MAX: usize = 256;
 
 /// Follows the output of `journalctl -o short`.
-#[derive(Default)]
 pub(super) struct SudoLines {
+    /// The login user. The test's commands also reach sudo without the mark: as part of a shell command, or through
+    /// testinfra and Ansible. `None` if the wait is about sudo's log itself.
+    login: Option<String>,
     /// The latest sudo processes that fleetbox started. Only the first entry of each contains the mark.
     pids: VecDeque<u32>,
     is_in_own_entry: bool,
 }
 
 impl SudoLines {
+    pub(super) fn new(login: &str, pattern: &str) -> Self {
+        let is_about_sudo = SUDO_WORDS.iter().any(|word| pattern.contains(word));
+        let login = (!is_about_sudo).then(|| login.to_owned());
+        Self { login, pids: VecDeque::new(), is_in_own_entry: false }
+    }
+
     /// Whether the journal's next line is such a line.
     pub(super) fn is_own(&mut self, line: &str) -> bool {
         // journalctl indents the later lines of an entry.
@@ -31,9 +40,16 @@ impl SudoLines {
         if self.pids.len() > PROCESSES_MAX {
             self.pids.pop_front();
         }
-        self.is_in_own_entry = pid.is_some_and(|pid| self.pids.contains(&pid));
+        let repeats_command = self.login.is_some() && invoking_user(line) == self.login.as_deref();
+        self.is_in_own_entry = pid.is_some_and(|pid| repeats_command || self.pids.contains(&pid));
         self.is_in_own_entry
     }
+}
+
+/// sudo begins each part of a logged command with "USER : ".
+fn invoking_user(line: &str) -> Option<&str> {
+    let (_head, message) = line.split_once("]: ")?;
+    Some(message.split_once(" : ")?.0.trim_start())
 }
 
 fn sudo_pid(line: &str) -> Option<u32> {
@@ -46,9 +62,11 @@ fn sudo_pid(line: &str) -> Option<u32> {
 mod tests {
     use super::*;
 
+    const UNMARKED: &str = "May 01 10:00:00 web sudo[10]: fleetbox : COMMAND=/bin/echo done";
+
     #[test]
     fn only_the_entries_of_fleetboxs_own_sudo_are_left_out() {
-        let mut lines = SudoLines::default();
+        let mut lines = SudoLines::new("fleetbox", "done");
         for (line, is_own) in [
             (
                 "May 01 10:00:00 web sudo[7]: fleetbox : COMMAND=/bin/sh -c 'export FLEETBOX_COMMAND=1",
@@ -59,8 +77,10 @@ mod tests {
             ("                            done", false),
             ("May 01 10:00:00 web sudo[7]: fleetbox : (command continued) done", true),
             ("May 01 10:00:00 web sudo[9]: alice : COMMAND=/bin/id", false),
+            (UNMARKED, true),
         ] {
             assert_eq!(lines.is_own(line), is_own, "{line}");
         }
+        assert!(!SudoLines::new("fleetbox", "sudo.*done").is_own(UNMARKED));
     }
 }

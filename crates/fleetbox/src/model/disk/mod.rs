@@ -185,6 +185,16 @@ impl Disk {
         Self { multipath: true, bus: Bus::Scsi, ..self }
     }
 
+    /// The host file that the disk starts from.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn host_file(&self) -> Option<&std::path::Path> {
+        match &self.source {
+            DiskSource::File(path) => Some(path),
+            _ => None,
+        }
+    }
+
     /// The number of its controllers.
     pub(crate) fn controllers(&self) -> usize {
         1 + usize::from(self.multipath)

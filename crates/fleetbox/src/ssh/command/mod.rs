@@ -13,7 +13,7 @@ use super::running::RunningCommand;
 use super::session::Session;
 use super::sink::Sink;
 use super::{output, quote};
-use crate::base::error::{ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::outcome::output::{ExitStatus, Output};
 use crate::base::words::words;
 
@@ -206,7 +206,9 @@ impl Command {
     }
 
     /// Sets the working directory, which must be an absolute guest path. Default: the user's home directory. With
-    /// [`Command::sudo`], the directory is entered as root.
+    /// [`Command::sudo`], the directory is entered as root. If it cannot be entered, [`Command::output`] and
+    /// [`Command::status`] return [`ErrorKind::InvalidPath`](crate::ErrorKind::InvalidPath), and a spawned command exits
+    /// with code 1.
     pub fn current_dir(&mut self, dir: impl AsRef<OsStr>) -> &mut Self {
         self.current_dir = Some(bytes(dir));
         self
@@ -292,6 +294,11 @@ impl Command {
     /// # }
     /// ```
     pub async fn output(&mut self) -> Result<Output> {
+        let output = self.collect().await?;
+        Box::pin(self.check_began(&output.status)).await.map(|()| output)
+    }
+
+    async fn collect(&self) -> Result<Output> {
         let limit = self.output_limit_bytes;
         let collect = |stdio: Option<Stdio>| match stdio {
             Some(Stdio::Null) => Sink::Discard,
@@ -317,7 +324,7 @@ impl Command {
     /// # }
     /// ```
     pub async fn run(&mut self) -> Result<Output> {
-        let output = self.output().await?;
+        let output = self.collect().await?;
         if output.status.success() {
             return Ok(output);
         }
@@ -331,7 +338,30 @@ impl Command {
         let mut quiet = self.clone();
         (quiet.stdout, quiet.stderr) = (null(self.stdout), null(self.stderr));
         let request = quiet.request(Sink::Discard, Sink::Discard, false)?;
-        Ok(RunningCommand::start(&self.session, request).ended().await?.status)
+        let status = RunningCommand::start(&self.session, request).ended().await?.status;
+        self.check_began(&status).await.map(|()| status)
+    }
+
+    /// Fails if the exit code is not the program's own, because the shell could not enter the working directory.
+    async fn check_began(&self, status: &ExitStatus) -> Result<()> {
+        if status.code() != Some(1) || self.current_dir.is_none() || self.wrapper.is_some() {
+            return Ok(());
+        }
+        let mut probe = Self::new(self.session.clone(), "true");
+        probe.current_dir.clone_from(&self.current_dir);
+        probe.sudo = self.sudo;
+        probe.timeout = self.timeout;
+        let request = probe.for_fleetbox().request(Sink::Discard, Sink::Tail(Vec::new()), false)?;
+        match RunningCommand::start(&self.session, request).ended().await {
+            Ok(ended) if ended.status.code() == Some(1) => Err(Error::new(
+                ErrorKind::InvalidPath,
+                format!("cannot start `{}`", self.label()),
+            )
+            .vm(self.session.vm())
+            .because(&output::tail(&ended.stderr))
+            .hint("use a working directory that exists in the guest, and that the user may enter")),
+            _ => Ok(()),
+        }
     }
 
     /// Starts the command and returns a [`Child`] with its piped streams. A command blocks when a pipe is full, so read

@@ -65,16 +65,18 @@ const LABEL_CHARS: usize = 200;
 /// How GNU tar's last line ends if something went wrong.
 const CLOSING_WORDS: [&str; 2] = ["due to previous errors", "exiting now"];
 
-/// The user who writes in the guest.
+/// The user who reads or writes in the guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum GuestUser {
+pub enum GuestUser {
+    /// The login user.
     Own,
     /// Root, through `sudo -n`. Root owns the copy.
     Root,
 }
 
+/// Where a copy ends up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CopyPlacement {
+pub enum CopyPlacement {
     /// As in the table above.
     LikeCp,
     /// The source's base name is never appended, and missing parents are created.
@@ -161,7 +163,7 @@ fn check(what: &str, session: &Session, ended: &CommandEnd) -> Result<()> {
     let telling = |line: &&str| !CLOSING_WORDS.iter().any(|words| line.ends_with(words));
     let why = said.lines().rfind(telling).map_or_else(status, str::to_owned);
     let hint = if said.contains("ermission denied") {
-        "the guest user lacks permission; copy to or from /tmp, and move the files with sudo"
+        "the guest user lacks permission; use `cp --sudo` (sudo=True in Python), or copy to or from /tmp and move the files with sudo"
     } else {
         "see the guest's message; the guest needs tar, and enough free space for the copy"
     };

@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use super::destination::{self, CopyKind, base_name};
 use super::limits::{CopyLimits, CopyReport};
 use super::unpack::{self, UnpackFailure, Unpacked};
-use super::{CopyPlacement, LABEL_CHARS, blocking, check, partly, place, request};
+use super::{CopyPlacement, GuestUser, LABEL_CHARS, blocking, check, partly, place, request};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::{background, timeouts};
 use crate::ssh::child::ChildOutput;
@@ -34,7 +34,7 @@ use crate::ssh::sink::Sink;
 /// How many packets the connection may be ahead of the disk.
 const PACKETS_AHEAD: usize = 64;
 
-/// Copies an absolute path in the guest to the host. The guest's user reads it.
+/// Copies an absolute path in the guest to the host.
 ///
 /// A file appears whole or not at all. Dropping the future ends both sides. What was already copied of a directory
 /// stays.
@@ -43,6 +43,7 @@ pub(crate) async fn copy_from(
     guest: &str,
     host: &Path,
     limits: CopyLimits,
+    user: GuestUser,
     placement: CopyPlacement,
 ) -> Result<CopyReport> {
     let what =
@@ -53,7 +54,10 @@ pub(crate) async fn copy_from(
     blocking(move || if is_exact { place::prepare_exact(&path) } else { place::check(&path) })
         .await??;
     let (packets, receiver) = mpsc::channel(PACKETS_AHEAD);
-    let command = destination::send(session, guest);
+    let mut command = destination::send(session, guest);
+    if user == GuestUser::Root {
+        command.sudo();
+    }
     let request = request(&command, &what, None, Sink::Stream(packets))?;
     let running = RunningCommand::start(session, request);
     let output = ChildOutput::new(receiver, running.lost());

@@ -83,9 +83,16 @@ async fn to(lab: &Lab, host: &str, guest: &str) -> crate::Result<()> {
 }
 
 async fn from(lab: &Lab, guest: &str, host: &str) -> crate::Result<()> {
-    copy_from(&lab.session, &lab.at(guest), &lab.path(host), CopyLimits::default(), LikeCp)
-        .await
-        .map(drop)
+    copy_from(
+        &lab.session,
+        &lab.at(guest),
+        &lab.path(host),
+        CopyLimits::default(),
+        GuestUser::Own,
+        LikeCp,
+    )
+    .await
+    .map(drop)
 }
 
 fn read(lab: &Lab, name: &str) -> String {
@@ -205,9 +212,16 @@ async fn bad_paths_are_refused_before_any_work(lab: &Lab) {
     for guest in ["tmp/x", "", "~/x", "/tmp/\0x"] {
         let result = copy_to(&lab.session, &lab.path("f"), guest, GuestUser::Own, LikeCp).await;
         assert_eq!(kind(result), ErrorKind::InvalidPath);
-        let result = copy_from(&lab.session, guest, &lab.path("g"), CopyLimits::default(), LikeCp)
-            .await
-            .map(drop);
+        let result = copy_from(
+            &lab.session,
+            guest,
+            &lab.path("g"),
+            CopyLimits::default(),
+            GuestUser::Own,
+            LikeCp,
+        )
+        .await
+        .map(drop);
         assert_eq!(kind(result), ErrorKind::InvalidPath);
     }
     assert_eq!(kind(to(lab, "missing", "g").await), ErrorKind::InvalidPath);
@@ -323,7 +337,9 @@ async fn a_dropped_copy_ends_both_sides(lab: &Lab) {
             if up {
                 copy_to(&session, &path, &to_text, GuestUser::Own, LikeCp).await
             } else {
-                copy_from(&session, &text, &to_dir, CopyLimits::default(), LikeCp).await.map(drop)
+                copy_from(&session, &text, &to_dir, CopyLimits::default(), GuestUser::Own, LikeCp)
+                    .await
+                    .map(drop)
             }
         });
         lab.until(|| (temporary(&dir) == 1).then_some(())).await;
@@ -384,7 +400,9 @@ async fn a_guest_that_never_ends_is_not_waited_for(lab: &Lab) {
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
         let (guest, host) = (lab.at("src"), lab.path("back"));
         let began = std::time::Instant::now();
-        let error = copy_from(&lab.session, &guest, &host, limits, LikeCp).await.unwrap_err();
+        let error = copy_from(&lab.session, &guest, &host, limits, GuestUser::Own, LikeCp)
+            .await
+            .unwrap_err();
         assert!(began.elapsed() < Duration::from_secs(20), "{tar}: {:?}", began.elapsed());
         assert_eq!(error.kind(), kind, "{tar}: {error:?}");
         assert!(error.report().contains(word), "{tar}: {error:?}");

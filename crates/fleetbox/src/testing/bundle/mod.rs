@@ -38,9 +38,11 @@ pub(crate) const PAGE: &str = "index.html";
 
 /// The events and failures of a test, recorded while it runs.
 pub(crate) struct TestRecord {
-    test: String,
+    pub test: String,
     /// How to run the test again, if not with cargo.
     pub command_line: Option<String>,
+    /// A test framework shows the problems and the page. It would attribute printed lines to its next test.
+    pub is_quiet: bool,
     pub began: SystemTime,
     pub transcript: Transcript,
     pub members: Vec<Vm>,
@@ -56,6 +58,7 @@ impl TestRecord {
         Self {
             test: test.to_owned(),
             command_line: None,
+            is_quiet: false,
             began: SystemTime::now(),
             transcript: Transcript::default(),
             members: Vec::new(),

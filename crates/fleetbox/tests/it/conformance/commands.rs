@@ -67,6 +67,9 @@ async fn input_environment_and_directory_arrive(vm: &Vm) -> Result<()> {
         .run()
         .await?;
     assert_eq!(output.stdout, b"in\nb  c\n/\n");
+    assert_eq!(vm.command("false").current_dir("/").status().await?.code(), Some(1));
+    let not_run = vm.command("false").current_dir("/no/such").output().await.unwrap_err();
+    assert_eq!(not_run.kind(), ErrorKind::InvalidPath);
     Ok(())
 }
 

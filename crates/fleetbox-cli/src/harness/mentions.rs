@@ -1,0 +1,276 @@
+//! Finds the files and variables that a setup's shell command mentions, directly or in the shell scripts that it names.
+//!
+//! This does not interpret the shell language. A wrong guess only costs a rerun of the setup, so it guesses generously.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use fleetbox::__private::{InputExtent, InputPath, SetupRead};
+
+const SCRIPT_BYTES_MAX: u64 = 1 << 20;
+/// How deeply scripts and quoted commands may be nested.
+const DEPTH_MAX: usize = 16;
+/// These do not read the files that their arguments name.
+const NON_READERS: [&str; 6] = ["echo", "printf", "mkdir", "rm", "tee", "touch"];
+/// These `fleetbox` commands report what they read, and their other arguments belong to the guest.
+const SELF_REPORTING: [&str; 5] = ["cp", "exec", "ssh", "wait", "container"];
+const SHELLS: [&str; 6] = ["sh", "bash", "dash", "zsh", ".", "source"];
+const KEYWORDS: [&str; 9] = ["!", "{", "if", "then", "else", "while", "until", "do", "exec"];
+
+/// Whether a variable differs between terminals or test runs without affecting a setup.
+pub(super) fn is_incidental_variable(name: &str) -> bool {
+    const NAMES: &str =
+        "_ COLORTERM COLUMNS DISPLAY LINES OLDPWD PATH PYTHONPATH SHLVL TEMP TERM TMP TMPDIR";
+    NAMES.split(' ').any(|known| known == name)
+        || ["FLEETBOX_", "PYTEST_", "SSH_AUTH_"].iter().any(|prefix| name.starts_with(prefix))
+}
+
+/// What the command mentions, if it runs in `directory`.
+pub(super) fn mentions(command: &str, directory: &Path) -> Vec<SetupRead> {
+    let mut search =
+        MentionSearch { bases: [directory.to_owned()].into(), ..MentionSearch::default() };
+    search.text(command, 0);
+    let variables = search.variables.into_iter().map(SetupRead::Variable);
+    search.paths.into_iter().map(SetupRead::Mentioned).chain(variables).collect()
+}
+
+#[derive(Default)]
+struct MentionSearch {
+    /// Where a relative path may start: the working directory, the targets of `cd`, and the directories of scripts.
+    bases: BTreeSet<PathBuf>,
+    scripts: BTreeSet<PathBuf>,
+    paths: BTreeSet<InputPath>,
+    variables: BTreeSet<String>,
+}
+
+impl MentionSearch {
+    fn text(&mut self, text: &str, depth: usize) {
+        if depth > DEPTH_MAX {
+            return;
+        }
+        let names = text.split('$').skip(1).map(|rest| split_variable(rest).0);
+        self.variables.extend(names.filter(|name| !name.is_empty()).map(str::to_owned));
+        for command in split_commands(text) {
+            self.command(&command, depth);
+        }
+    }
+
+    fn command(&mut self, command: &SimpleCommand, depth: usize) {
+        let words = command.words.iter().map(String::as_str);
+        let words: Vec<_> = words.skip_while(|word| KEYWORDS.contains(word)).collect();
+        let program = words.first().and_then(|word| word.rsplit('/').next()).unwrap_or_default();
+        let first_argument = words.get(1).copied().unwrap_or_default();
+        if matches!(program, "cd" | "pushd") {
+            let targets = self.candidates(first_argument);
+            return self.bases.extend(targets.iter().flat_map(|path| path.canonicalize()));
+        }
+        let reads_nothing = NON_READERS.contains(&program)
+            || program == "fleetbox" && SELF_REPORTING.contains(&first_argument);
+        let is_shell = words.iter().any(|word| SHELLS.contains(word));
+        for word in &command.inputs {
+            self.word(word, false, depth);
+        }
+        for word in words.into_iter().skip(usize::from(program == ".")) {
+            if !reads_nothing {
+                self.word(word, is_shell, depth);
+            }
+            if !reads_nothing && word.contains(char::is_whitespace) {
+                // This may be the argument of `sh -c`.
+                self.text(word, depth + 1);
+            } else if let Some(at) = word.find("$(").or_else(|| word.find('`')) {
+                self.text(&word[at..], depth + 1);
+            }
+        }
+    }
+
+    fn word(&mut self, word: &str, is_for_shell: bool, depth: usize) {
+        for path in self.candidates(word) {
+            if path.exists() {
+                self.path(path, is_for_shell, depth);
+            } else if word.contains(['*', '?']) && !word.contains("**") {
+                self.pattern(&path, is_for_shell, depth);
+            }
+        }
+    }
+
+    /// The paths that a word such as `--config=$DIR/app.conf` or `@vars.yml` may stand for.
+    fn candidates(&self, word: &str) -> Vec<PathBuf> {
+        let value = word.rsplit(['=', '@']).next().unwrap_or_default();
+        let mut texts = BTreeSet::from([word.to_owned(), expand(word), expand(value)]);
+        // Both meanings of `${NAME:-default}`.
+        if let Some((variable, rest)) = value.split_once(":-")
+            && let Some((default, tail)) = rest.split_once('}')
+        {
+            texts.extend([
+                expand(&format!("{variable}}}{tail}")),
+                expand(&format!("{default}{tail}")),
+            ]);
+        }
+        let texts = texts.iter().filter(|text| !text.is_empty());
+        texts.flat_map(|text| self.bases.iter().map(move |base| base.join(text))).collect()
+    }
+
+    fn pattern(&mut self, pattern: &Path, is_for_shell: bool, depth: usize) {
+        // A lone star is more often a `case` label or part of a query, and an absolute pattern is usually the guest's.
+        if self.bases.iter().any(|base| pattern == base.join("*")) || !is_in_project(pattern) {
+            return;
+        }
+        for path in glob::glob(&pattern.to_string_lossy()).into_iter().flatten().flatten() {
+            // The listing shows when another file begins to match.
+            let directory = path.parent().unwrap_or(&path).to_owned();
+            self.paths.insert(InputPath { path: directory, extent: InputExtent::Content });
+            self.path(path, is_for_shell, depth);
+        }
+    }
+
+    fn path(&mut self, path: PathBuf, is_for_shell: bool, depth: usize) {
+        let Ok(real) = path.canonicalize() else { return };
+        if real.is_dir() {
+            // Words such as `.` and `/tmp` rarely mean that everything in the directory is read.
+            if !is_in_project(&path)
+                || std::env::current_dir().is_ok_and(|own| own.starts_with(&real))
+            {
+                return;
+            }
+        } else if !real.is_file() {
+            return;
+        } else if let Some(script) = read_script(&real, is_for_shell)
+            && self.scripts.insert(real.clone())
+        {
+            self.bases.extend(real.parent().map(Path::to_owned));
+            self.text(&script, depth + 1);
+        }
+        self.paths.insert(InputPath { path, extent: InputExtent::Reachable });
+    }
+}
+
+/// Whether a path was written as a relative one, or lies below the working directory anyway.
+fn is_in_project(path: &Path) -> bool {
+    std::env::current_dir().is_ok_and(|directory| path.starts_with(directory))
+}
+
+fn read_script(path: &Path, is_for_shell: bool) -> Option<String> {
+    // The files in /proc report a length of zero, and reading one may block.
+    let length = path.metadata().ok()?.len().min(SCRIPT_BYTES_MAX);
+    let mut bytes = Vec::new();
+    File::open(path).ok()?.take(length).read_to_end(&mut bytes).ok()?;
+    let text = String::from_utf8_lossy(&bytes);
+    let is_script = match text.lines().next()?.strip_prefix("#!") {
+        Some(interpreter) => interpreter.split([' ', '/']).any(|word| SHELLS.contains(&word)),
+        None => is_for_shell || path.extension().is_some_and(|extension| extension == "sh"),
+    };
+    (is_script && !text.contains('\0')).then(|| text.into_owned())
+}
+
+/// Splits the text after a dollar sign into the variable's name and the rest.
+fn split_variable(text: &str) -> (&str, &str) {
+    let inner = text.strip_prefix('{').unwrap_or(text);
+    let end = inner.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(inner.len());
+    let (name, rest) = inner.split_at(end);
+    (name, rest.strip_prefix('}').unwrap_or(rest))
+}
+
+/// Replaces environment variables. Anything else, as in `$(dirname "$0")/lib.sh`, is assumed to be one of the bases.
+fn expand(word: &str) -> String {
+    let word =
+        word.strip_prefix("~/").map_or_else(|| word.to_owned(), |rest| format!("$HOME/{rest}"));
+    let mut pieces = word.split('$');
+    let mut expanded = pieces.next().unwrap_or_default().to_owned();
+    for piece in pieces {
+        let (name, rest) = split_variable(piece);
+        // The shell sets PWD by itself.
+        expanded = if let Ok(value) = std::env::var(name)
+            && name != "PWD"
+        {
+            expanded + &value + rest
+        } else {
+            let after = rest.rsplit([')', '}']).next().unwrap_or_default();
+            after.strip_prefix('/').unwrap_or_default().to_owned()
+        };
+    }
+    expanded
+}
+
+#[derive(Default)]
+struct SimpleCommand {
+    words: Vec<String>,
+    /// The words after `<`. Those after `>` are left out.
+    inputs: Vec<String>,
+}
+
+fn split_commands(text: &str) -> Vec<SimpleCommand> {
+    let mut commands = Vec::new();
+    let mut command = SimpleCommand::default();
+    let mut word = String::new();
+    let mut redirection = None;
+    let mut characters = text.chars();
+    loop {
+        let next = characters.next();
+        match next.unwrap_or('\n') {
+            '\\' => word.extend(characters.next().filter(|c| *c != '\n')),
+            quote @ ('\'' | '"') => word.extend(characters.by_ref().take_while(|c| *c != quote)),
+            '#' if word.is_empty() => {
+                characters.find(|c| *c == '\n');
+                commands.push(std::mem::take(&mut command));
+            }
+            end if end.is_whitespace() || ";|&()`<>".contains(end) => {
+                if !word.is_empty() {
+                    match redirection.take() {
+                        None => command.words.push(word.clone()),
+                        Some('<') => command.inputs.push(word.clone()),
+                        Some(_) => {}
+                    }
+                    word.clear();
+                }
+                match end {
+                    '<' | '>' => redirection = Some(end),
+                    ' ' | '\t' => {}
+                    _ => {
+                        redirection = None;
+                        commands.push(std::mem::take(&mut command));
+                    }
+                }
+                // What follows a command substitution continues a path whose beginning is unknown.
+                word.extend((end == ')').then_some('$'));
+            }
+            other => word.push(other),
+        }
+        if next.is_none() {
+            return commands;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_is_found_however_it_is_spelled_unless_it_is_only_written() {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::create_dir(directory.path().join("sub")).unwrap();
+        std::fs::write(directory.path().join("sub/conf"), "").unwrap();
+        for (command, is_read) in [
+            ("cd sub && cat conf", true),
+            ("cat $PWD/sub/conf", true),
+            ("cat $(pwd)/sub/conf", true),
+            ("cat \"${NO_SUCH_VARIABLE:-sub}/conf\"", true),
+            ("CONF=sub/conf ./install", true),
+            ("ansible-playbook -e @sub/conf", true),
+            ("bash -c 'true; cat sub/conf'", true),
+            ("fleetbox ssh vm \"$(cat sub/conf)\"", true),
+            ("true 2>&1 \\\n sub/conf", true),
+            ("date > sub/conf; date | tee sub/conf # sub/conf", false),
+            ("fleetbox cp vm:conf sub/conf", false),
+        ] {
+            let is_conf = |read: &SetupRead| matches!(read, SetupRead::Mentioned(it) if it.path.ends_with("sub/conf"));
+            assert_eq!(
+                mentions(command, directory.path()).iter().any(is_conf),
+                is_read,
+                "{command}"
+            );
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! The list of what a setup has read, which is stored on the host that has its snapshot.
+
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+use std::time::SystemTime;
+
+use serde::{Deserialize, Serialize};
+
+use super::exclusions::InputExclusions;
+use super::memo::InputMemo;
+use super::scan::{InputPath, InputScan};
+use super::{digest, shown};
+use crate::base::env;
+use crate::base::error::Result;
+
+/// A manifest must fit into one message to a remote host.
+pub(super) const INPUTS_MAX: usize = 50_000;
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct SetupManifest {
+    /// The digests of what was known beforehand, by the name that messages use.
+    pub parts: BTreeMap<String, String>,
+    /// The digests of environment variables.
+    pub variables: BTreeMap<String, String>,
+    pub paths: Vec<ManifestPath>,
+    /// A file that changed while the setup ran. Nobody knows which content the snapshot has, so it is never reused.
+    pub unsettled: Option<String>,
+    /// A source file that changed after the test run had loaded it. Only that run may reuse the snapshot.
+    pub outdated: Option<String>,
+    /// The test run that made the snapshot.
+    pub run: String,
+    /// The end of the snapshot's name. It is random, so a manifest can never describe another snapshot.
+    pub suffix: String,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct ManifestPath {
+    pub input: InputPath,
+    pub digest: String,
+}
+
+impl SetupManifest {
+    /// Names a variable or file that differs from what the setup read.
+    pub(super) fn changed_input(
+        &self,
+        exclusions: &InputExclusions,
+        memo: &mut InputMemo,
+    ) -> Result<Option<String>> {
+        let outdated = self.outdated.as_ref().filter(|_| self.run != current_run());
+        if let Some(file) = self.unsettled.as_ref().or(outdated) {
+            return Ok(Some(file.clone()));
+        }
+        for (name, recorded) in &self.variables {
+            if variable_digest(name) != *recorded {
+                return Ok(Some(format!("the variable {name}")));
+            }
+        }
+        for ManifestPath { input, digest } in &self.paths {
+            let scan = InputScan::of(input, exclusions)?;
+            let stamp = scan.stamp();
+            if !memo.proves(stamp.as_deref(), digest) {
+                let content = scan.content();
+                if content.digest != *digest {
+                    let file = memo.changed_file(digest, &content);
+                    return Ok(Some(file.unwrap_or_else(|| shown(&input.path))));
+                }
+                memo.learn(stamp, digest);
+            }
+        }
+        Ok(None)
+    }
+}
+
+pub(super) fn variable_digest(name: &str) -> String {
+    let value = env::of_setup(name);
+    value.map(|value| digest(value.as_encoded_bytes())).unwrap_or_default()
+}
+
+/// Identifies one invocation of the test runner, which may consist of many processes.
+pub(super) fn current_run() -> &'static str {
+    static RUN: OnceLock<String> = OnceLock::new();
+    RUN.get_or_init(|| match env::os(env::RUN_ID).or_else(|| env::os(env::NEXTEST_RUN_ID)) {
+        Some(id) => digest(id.as_encoded_bytes()),
+        None => digest(format!("{} {:?}", std::process::id(), SystemTime::now())),
+    })
+}

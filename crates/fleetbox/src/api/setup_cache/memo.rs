@@ -1,0 +1,73 @@
+//! What the caller remembers about its own files, so that it need not read unchanged inputs and can name a changed file.
+//!
+//! This stays in the caller's state directory. Inodes and file times mean nothing to other callers, and a remote host must
+//! not learn about files by naming them in a manifest. Losing it only costs time and detail.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use super::scan::{InputContent, first_difference};
+use crate::base::erased::json;
+use crate::engine::Engine;
+
+/// A longer list would be too large for a record.
+const FILE_NAMES_MAX: usize = 100_000;
+
+pub(super) struct InputMemo {
+    family: String,
+    /// The stamp that an input had when it was read, by the digest of its content.
+    stamps: BTreeMap<String, String>,
+    is_changed: bool,
+}
+
+impl InputMemo {
+    pub(super) fn load(family: &str) -> Self {
+        let stored = Engine::own_setup_memo(&format!("{family}stamps")).unwrap_or_default();
+        let stamps = json::from_value(&stored).unwrap_or_default();
+        Self { family: family.to_owned(), stamps, is_changed: false }
+    }
+
+    /// Starts again for a new snapshot.
+    pub(super) fn reset(family: &str, contents: &[InputContent]) -> Self {
+        let mut files = serde_json::Map::new();
+        let mut room = FILE_NAMES_MAX;
+        for content in contents {
+            if let Some(left) = room.checked_sub(content.files.len()) {
+                room = left;
+                files.insert(content.digest.clone(), json!(content.files));
+            }
+        }
+        write(&format!("{family}files"), &files.into());
+        Self { family: family.to_owned(), stamps: BTreeMap::new(), is_changed: true }
+    }
+
+    /// Whether an input with this stamp is known to have that content.
+    pub(super) fn proves(&self, stamp: Option<&str>, content_digest: &str) -> bool {
+        stamp.is_some() && stamp == self.stamps.get(content_digest).map(String::as_str)
+    }
+
+    pub(super) fn learn(&mut self, stamp: Option<String>, content_digest: &str) {
+        if let Some(stamp) = stamp {
+            self.stamps.insert(content_digest.to_owned(), stamp);
+            self.is_changed = true;
+        }
+    }
+
+    pub(super) fn changed_file(&self, old_digest: &str, now: &InputContent) -> Option<String> {
+        let stored = Engine::own_setup_memo(&format!("{}files", self.family))?;
+        first_difference(&json::from_value(stored.get(old_digest)?).ok()?, &now.files)
+    }
+
+    pub(super) fn save(&self) {
+        if self.is_changed {
+            write(&format!("{}stamps", self.family), &json!(self.stamps));
+        }
+    }
+}
+
+fn write(name: &str, memo: &Value) {
+    if let Err(e) = Engine::write_own_setup_memo(name, memo) {
+        log::info!("cannot remember the state of a setup's inputs: {}", e.report());
+    }
+}

@@ -1,0 +1,170 @@
+//! Lends VMs to a test framework that asks for many verdicts: after a test, after its teardown, and after each further
+//! test that shares the VMs. Each failed part gets a failure page of its own.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::sync::{mpsc, oneshot};
+
+use super::conduct::RunningTest;
+use super::external::with_vms;
+use super::machines::sealed::Take;
+use super::{Test, trial};
+use crate::api::cluster::Cluster;
+use crate::api::health::Finding;
+use crate::api::health::check::{HealthCheck, fails_kernel_check, health_report};
+use crate::api::snapshot::Snapshot;
+use crate::api::vm::Vm;
+use crate::api::vm::info::State;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::engine::answer::Leased;
+
+/// What the framework can ask.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum PartRequest {
+    /// Checks the VMs' health, and answers with the failure, the health problems and the page.
+    Judge(EndedPart),
+    /// Saves the VM with this name, or else all VMs. The snapshot is removed with them.
+    Snapshot(Option<String>),
+}
+
+/// A test, or a phase of one, that has just ended.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct EndedPart {
+    name: String,
+    /// How to run it again.
+    command_line: String,
+    /// Why the framework has failed it.
+    failure: Option<String>,
+    duration_s: f64,
+}
+
+struct PartCall {
+    request: PartRequest,
+    reply: oneshot::Sender<Result<Value>>,
+}
+
+/// Passes requests to [`run_in_parts`].
+#[derive(Clone)]
+pub struct PartSender(mpsc::UnboundedSender<PartCall>);
+
+impl PartSender {
+    /// Waits for the answer.
+    pub async fn ask(&self, request: PartRequest) -> Result<Value> {
+        let (reply, answer) = oneshot::channel();
+        // If this fails, it drops `reply`.
+        drop(self.0.send(PartCall { request, reply }));
+        answer.await.map_err(|_| Error::new(ErrorKind::NotRunning, "the test has ended"))?
+    }
+}
+
+/// Answers the requests of `body` until it returns, and then removes the VMs.
+pub fn run_in_parts(
+    test: Test,
+    command_line: String,
+    body: impl AsyncFnOnce(&Cluster, PartSender) -> Result<()>,
+) -> Result<()> {
+    with_vms(test, command_line, |mut running| {
+        running.record.is_quiet = true;
+        let driver = running.driver;
+        let cluster = Cluster::take(running.fleet.clone());
+        let vms = cluster.vms();
+        running.listen();
+        let checks = driver.block_on(running.watch(&vms))?;
+        let mut test = PartedTest { running, vms, checks, has_failed: false };
+        let mut snapshots = Vec::new();
+        let (sender, mut calls) = mpsc::unbounded_channel();
+        let mut body = pin!(body(&cluster, PartSender(sender)));
+        let ended = loop {
+            let next = driver.block_on(async {
+                tokio::select! {
+                    Some(call) = calls.recv() => Ok(call),
+                    ended = &mut body => Err(ended),
+                }
+            });
+            let PartCall { request, reply } = match next {
+                Ok(call) => call,
+                Err(ended) => break ended,
+            };
+            let answer = match request {
+                PartRequest::Judge(part) => Ok(test.judge(part)),
+                PartRequest::Snapshot(vm) => driver.block_on(save(&cluster, vm)).map(|saved| {
+                    snapshots.push(saved);
+                    Value::Null
+                }),
+            };
+            // The framework may have been interrupted.
+            drop(reply.send(answer));
+        };
+        test.running.clean_up(test.has_failed)?;
+        for saved in &snapshots {
+            trial::discard(&saved.snapshot);
+        }
+        ended
+    })
+}
+
+struct TemporarySnapshot {
+    snapshot: Snapshot,
+    /// If this process is killed, the next command removes the snapshot.
+    _claim: Leased<()>,
+}
+
+async fn save(cluster: &Cluster, vm: Option<String>) -> Result<TemporarySnapshot> {
+    let (name, claim) = trial::claim(cluster.engine(), "test").await?;
+    let snapshot = match vm {
+        Some(vm) => cluster.vm(&vm)?.snapshot(name.as_str()).await?,
+        None => cluster.snapshot(name.as_str()).await?,
+    };
+    Ok(TemporarySnapshot { snapshot, _claim: claim })
+}
+
+struct PartedTest<'a> {
+    running: RunningTest<'a>,
+    vms: Vec<Vm>,
+    /// One for each VM.
+    checks: Vec<Arc<HealthCheck>>,
+    has_failed: bool,
+}
+
+impl PartedTest<'_> {
+    fn judge(&mut self, part: EndedPart) -> Value {
+        let running = &mut self.running;
+        let exceeded = running.plan.timeout.filter(|limit| part.duration_s > limit.as_secs_f64());
+        let failure = part.failure.or(exceeded.map(|limit| trial::overdue("the test", limit)));
+        running.record.test = part.name;
+        running.record.command_line = Some(part.command_line);
+        running.record.body_failure = failure.map(|why| (SystemTime::now(), why));
+        let examined = running.driver.block_on(running.examine(&self.vms, self.checks.clone()));
+        let failure = running.judge(examined);
+        let page = failure.as_deref().and_then(|failure| running.report(failure));
+        self.has_failed |= failure.is_some();
+        let problems =
+            running.plan.allowed.unexpected(&std::mem::take(&mut running.record.findings));
+        self.forget(&problems);
+        json!({
+            "failure": failure.unwrap_or_default(),
+            "problems": health_report(&problems),
+            "page": page.unwrap_or_default().display().to_string(),
+        })
+    }
+
+    /// Keeps a failed unit from also failing all later parts. A VM whose kernel has failed keeps its findings, because
+    /// nothing that runs on it can be trusted any more.
+    fn forget(&mut self, reported: &[Finding]) {
+        let RunningTest { driver, plan, .. } = &self.running;
+        for (vm, check) in self.vms.iter().zip(&mut self.checks) {
+            let own: Vec<_> = reported.iter().filter(|finding| finding.vm == vm.label()).collect();
+            let can_go_on = !own.is_empty() && !own.into_iter().any(fails_kernel_check);
+            if can_go_on
+                && driver.block_on(vm.state()).is_ok_and(|state| state == State::Running)
+                && let Ok(fresh) = driver.block_on(HealthCheck::begin(vm, &plan.allowed))
+            {
+                *check = fresh.attached();
+            }
+        }
+    }
+}
