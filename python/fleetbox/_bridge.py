@@ -1,7 +1,7 @@
 """The command that `fleetbox test` runs for each phase of a pytest test.
 
 It sends its environment to pytest, which does the actual work, and exits with the code that pytest sends back. If
-pytest dies, the socket closes and the phase fails. It imports almost nothing, because it starts twice for every test.
+pytest dies, the socket closes and the phase fails. It imports almost nothing, because it starts for every test.
 """
 
 import marshal

@@ -1,13 +1,23 @@
 """Calls the `fleetbox` command."""
 
+# Tests often replace `socket.socket`, to mock or forbid network access.
+import _socket
+import contextlib
 import functools
 import json
+import shlex
 import shutil
 import subprocess
 import tempfile
+import warnings
 from collections.abc import Mapping, Sequence
 from importlib import metadata
 from pathlib import Path
+from typing import IO, Any
+
+OUTPUT_CHARACTERS_SHOWN = 4000
+# A broken program in the guest can cause these. Every other kind means that the test did not check what it meant to.
+GUEST_ERROR_KINDS = {"command_failed", "connection_lost", "copy", "timed_out", "wait_failed"}
 
 
 class FleetboxError(Exception):
@@ -18,6 +28,34 @@ class FleetboxError(Exception):
         self.message = message
         self.kind = kind
         self.hint = hint
+        self._is_result = kind in GUEST_ERROR_KINDS
+
+
+class FleetboxWarning(UserWarning):
+    """A test has probably checked nothing. With `--fleetbox-strict`, it fails instead."""
+
+
+def report_doubt(message: str, *, is_strict: bool) -> None:
+    __tracebackhide__ = True
+    if is_strict:
+        raise FleetboxError(message, "inconclusive")
+    try:
+        warnings.warn(message, FleetboxWarning, stacklevel=3)
+    except FleetboxWarning:
+        # Many projects turn all warnings into errors, but only the strict option may fail their tests.
+        with warnings.catch_warnings():
+            warnings.simplefilter("always")
+            warnings.warn(message, FleetboxWarning, stacklevel=3)
+
+
+def describe_output(stdout: bytes | None, stderr: bytes | None) -> str:
+    """The end of both streams, to be appended to an error message."""
+    text = ""
+    for name, data in {"stdout": stdout, "stderr": stderr}.items():
+        if output := (data or b"").decode(errors="replace").rstrip():
+            title = f"end of {name}" if len(output) > OUTPUT_CHARACTERS_SHOWN else name
+            text += f"\n--- {title} ---\n{output[-OUTPUT_CHARACTERS_SHOWN:]}"
+    return text
 
 
 @functools.cache
@@ -48,9 +86,10 @@ def to_flags(options: Mapping[str, object]) -> list[str]:
     return flags
 
 
-def read_error(error_file: Path) -> FleetboxError | None:
+def read_error(error_file: IO[bytes]) -> FleetboxError | None:
     """Returns the first error that `--error-file` has recorded."""
-    lines = error_file.read_bytes().splitlines() if error_file.exists() else []
+    error_file.seek(0)
+    lines = error_file.read().splitlines()
     if not lines:
         return None
     error = json.loads(lines[0])
@@ -63,24 +102,35 @@ def read_error(error_file: Path) -> FleetboxError | None:
 class Caller:
     """Makes calls in the environment that `fleetbox test` provides."""
 
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        self.environment: dict[str, str] = {}
+    def __init__(self, environment: dict[str, str]) -> None:
+        self.environment = environment
+        self.directory = Path(environment["FLEETBOX_TEST_DIR"])
+        self.is_strict = is_on(environment.get("FLEETBOX_STRICT"))
+        # A forwarded port or a shared SSH connection reaches a guest without any further call.
+        self.has_open_route = False
+        self.has_relative_paths = False
 
     def call(
-        self, arguments: Sequence[str], stdin: bytes = b"", timeout: float | None = None
+        self, arguments: Sequence[str], stdin: bytes = b"", timeout: float | None = None, description: str = ""
     ) -> subprocess.CompletedProcess[bytes]:
         """Raises for fleetbox's own errors, so the exit code of the result is a guest command's."""
         __tracebackhide__ = True
+        if not self.directory.exists():
+            raise FleetboxError("the VMs have been removed", "not_found", "use a VM only within the scope of its fixture")
+        self.has_open_route |= "port" in arguments[:1]
         with tempfile.NamedTemporaryFile(dir=self.directory) as error_file:
             command = [str(find_binary()), f"--error-file={error_file.name}", *arguments]
             try:
                 result = subprocess.run(
                     command, env=self.environment, input=stdin, capture_output=True, timeout=timeout, check=False
                 )
-            except subprocess.TimeoutExpired:
-                raise FleetboxError(f"the command did not finish within {timeout} s", "timed_out") from None
-            if error := read_error(Path(error_file.name)):
+            except subprocess.TimeoutExpired as late:
+                message = f"the command did not finish within {timeout} s: {description}"
+                raise FleetboxError(message + describe_output(late.stdout, late.stderr), "timed_out") from None
+            if error := read_error(error_file):
+                if description:
+                    evidence = f"\nwhile running {description}{describe_output(result.stdout, result.stderr)}"
+                    error.args = (f"{error}{evidence}",)
                 raise error
         if result.returncode < 0:
             raise FleetboxError(f"fleetbox was killed by signal {-result.returncode}")
@@ -91,6 +141,34 @@ class Caller:
         __tracebackhide__ = True
         result = self.call(arguments)
         if result.returncode != 0:
-            output = (result.stdout + result.stderr).decode(errors="replace")
-            raise FleetboxError(f"fleetbox {arguments[0]} exited with code {result.returncode}\n{output}")
+            command = shlex.join(map(str, arguments))
+            message = f"fleetbox {arguments[0]} exited with code {result.returncode}: {command}"
+            error = FleetboxError(message + describe_output(result.stdout, result.stderr))
+            error._is_result = True
+            raise error
+        # Other commands may pass on a guest's standard error.
+        if arguments[0] in ("cp", "wait"):
+            for line in result.stderr.decode(errors="replace").splitlines():
+                if line.startswith("warning: "):
+                    report_doubt(line.removeprefix("warning: "), is_strict=False)
         return result.stdout.decode(errors="replace")
+
+    def ask(self, action: object) -> Any:
+        """Sends a `NestedAction` to the `fleetbox test` process, and returns its answer."""
+        __tracebackhide__ = True
+        request = json.dumps({"action": action}, ensure_ascii=False) + "\n"
+        try:
+            with contextlib.closing(_socket.socket(_socket.AF_UNIX)) as connection:
+                connection.settimeout(None)
+                connection.connect(str(self.directory / "socket"))
+                connection.sendall(request.encode(errors="replace"))
+                reply = json.loads(b"".join(iter(lambda: connection.recv(1 << 16), b"")))
+        except (OSError, ValueError) as error:
+            raise FleetboxError(f"the fleetbox process that holds the VMs has ended: {error}") from None
+        if "Err" in reply:
+            raise FleetboxError(reply["Err"]["message"], reply["Err"]["kind"], reply["Err"]["hint"])
+        return reply["Ok"]
+
+
+def is_on(variable: str | None) -> bool:
+    return variable not in (None, "", "0", "false")

@@ -1,103 +1,129 @@
-"""Drives one `fleetbox test` process through its phases: the setup if it is not cached, the body, and the teardown."""
+"""Drives one `fleetbox test` process: its setup if that is not cached, and then any number of verdicts."""
 
 import contextlib
-import inspect
 import marshal
 import os
 import selectors
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
+import tempfile
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+import pytest
+
 from fleetbox._command import Caller, FleetboxError, find_binary, read_error
+from fleetbox._setup import SetupFunction
 from fleetbox._vm import Cluster
 
 # The text of a setup is part of its cache key, so it must not contain paths into the virtual environment.
 BRIDGE = 'exec "$PYTEST_FLEETBOX_PYTHON" -IS "$PYTEST_FLEETBOX_BRIDGE"'
 # A shared SSH connection can inherit the socket and keep it open, so the process is checked as well.
 EXIT_POLL_SECONDS = 0.5
+FAILURE_CHARACTERS_MAX = 16_000
 
 
 @dataclass(frozen=True)
 class Verdict:
     failure: str
-    page: str
-
-
-def setup_flags(function: object) -> list[str]:
-    """The flags that make `fleetbox test` call back for this setup, and run it again when its file changes."""
-    # Closures and partial functions differ in values that the cache key cannot see.
-    if not inspect.isfunction(function) or "<" in function.__qualname__:
-        raise FleetboxError("a setup must be a module-level function or a shell command", "usage")
-    # Calling one of these would do nothing, and save the VMs unprepared.
-    lazy_kinds = [inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction]
-    if any(is_kind(function) for is_kind in lazy_kinds):
-        raise FleetboxError("a setup cannot be async or a generator", "usage")
-    return [
-        f"--setup={BRIDGE} setup",
-        f"--setup-name={function.__qualname__}",
-        f"--setup-input={inspect.getfile(inspect.unwrap(function))}",
-    ]
+    problems: str = ""
+    page: str = ""
 
 
 class Run:
-    def __init__(self, flags: Sequence[str], working_directory: Path, scratch: Path) -> None:
-        self._caller = Caller(scratch)
-        self._error_file = scratch / "errors.jsonl"
-        self._verdict: Verdict | None = None
+    cluster: Cluster
+    _caller: Caller
+
+    def __init__(
+        self, flags: Sequence[str], setup: SetupFunction | None, working_directory: Path, variables: Mapping[str, str]
+    ) -> None:
+        __tracebackhide__ = True
+        if setup:
+            flags = [*flags, f"--setup={BRIDGE} setup", *setup.flags()]
+            # A function that uses relative paths depends on this.
+            variables = {**variables, "PWD": os.getcwd()}
+        self._judged_contacts: int | None = None
+        self._error_file = tempfile.TemporaryFile()
         self._socket, theirs = socket.socketpair()
-        command = [str(find_binary()), f"--error-file={self._error_file}", "test", *flags]
-        command += [f"--teardown={BRIDGE} teardown", "--", "sh", "-c", f"{BRIDGE} body"]
+        command = [str(find_binary()), f"--error-file=/dev/fd/{self._error_file.fileno()}", "test", "--in-parts", *flags]
         environment = {
             **os.environ,
+            **variables,
             "PYTEST_FLEETBOX_PYTHON": sys.executable,
             "PYTEST_FLEETBOX_BRIDGE": str(Path(__file__).with_name("_bridge.py")),
             "PYTEST_FLEETBOX_SOCKET": str(theirs.fileno()),
         }
         with theirs:
             self._process = subprocess.Popen(
-                command, cwd=working_directory, env=environment, stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()]
+                [*command, "--", "sh", "-c", f"{BRIDGE} body"],
+                cwd=working_directory,
+                env=environment,
+                stdin=subprocess.PIPE,
+                pass_fds=[theirs.fileno(), self._error_file.fileno()],
             )
+        try:
+            while self._next_phase() == "setup" and setup:
+                self._run_setup(setup)
+        except BaseException:
+            self._release()
+            raise
+        self.cluster = Cluster(self._caller)
 
-    def start(self, setup: Callable[[Cluster], object]) -> Cluster:
-        """Returns once the test's own VMs are running."""
+    def _run_setup(self, setup: SetupFunction) -> None:
         __tracebackhide__ = True
-        while (phase := self._next_phase()) == "setup":
-            try:
-                setup(Cluster(self._caller))
-            except KeyboardInterrupt:
-                raise
-            # pytest.fail does not raise an Exception.
-            except BaseException as error:
-                self._end_phase(f"{type(error).__name__}: {error}")
-                self._process.wait()
-                raise
-            self._end_phase(None)
-        if phase != "body":
-            raise FleetboxError(self._caller.environment["FLEETBOX_FAILURE"])
-        return Cluster(self._caller)
+        try:
+            setup.run(self._caller)
+        # The other workers that wait for this setup should skip too, rather than report its failure.
+        except (KeyboardInterrupt, pytest.skip.Exception):
+            raise
+        # pytest.fail does not raise an Exception.
+        except BaseException as error:
+            self._end_phase(f"{type(error).__name__}: {error}")
+            self._process.wait()
+            raise
+        self._end_phase(None)
 
-    def judge(self, failure: str | None) -> Verdict:
-        """Ends the body, which runs the health check. The VMs keep running for the teardown of other fixtures."""
-        self._end_phase(failure)
-        self._next_phase()
-        environment = self._caller.environment
-        self._verdict = Verdict(environment["FLEETBOX_FAILURE"], environment["FLEETBOX_FAILURE_PAGE"])
-        return self._verdict
+    @property
+    def is_strict(self) -> bool:
+        return self._caller.is_strict
+
+    def was_contacted(self) -> bool:
+        """Whether anything had used the VMs at the last verdict."""
+        return self._judged_contacts != 0
+
+    def may_have_changed(self) -> bool:
+        """Whether the test may have reached a guest since the last verdict."""
+        try:
+            return self._caller.has_open_route or self._caller.ask("CountContacts") != self._judged_contacts
+        except FleetboxError:
+            return True
+
+    def judge(self, name: str, command_line: str, failure: str | None, duration_s: float) -> Verdict:
+        """Checks the health of the VMs, and writes a failure page if anything has failed."""
+        failure = failure and failure[:FAILURE_CHARACTERS_MAX]
+        part = {"name": name, "command_line": command_line, "failure": failure, "duration_s": duration_s}
+        try:
+            self._judged_contacts = self._caller.ask("CountContacts")
+            verdict = self._caller.ask({"Part": {"Judge": part}})
+        # pytest-timeout raises the second one.
+        except (FleetboxError, pytest.fail.Exception) as error:
+            return Verdict(failure=f"cannot check the health of the VMs: {error}")
+        return Verdict(**verdict)
 
     def close(self) -> None:
         """Removes the VMs."""
-        with self._socket:
-            if self._verdict is None:
-                self._process.terminate()
-                self._process.wait()
-                return
+        try:
             self._end_phase(None)
-            if self._process.wait() != 0 and not self._verdict.failure:
+            if self._process.wait() != 0:
                 raise self._exit_error()
+        finally:
+            self._release()
+
+    def _release(self) -> None:
+        with self._socket, self._error_file, self._process:
+            self._process.terminate()
 
     def _next_phase(self) -> str:
         __tracebackhide__ = True
@@ -111,14 +137,14 @@ class Run:
                 message = marshal.load(from_bridge)
         except (EOFError, OSError):
             raise self._exit_error() from None
-        self._caller.environment = message["environment"]
+        self._caller = Caller(message["environment"])
         return str(message["phase"])
 
     def _end_phase(self, failure: str | None) -> None:
         # If fleetbox has already ended this phase, the next step reports why.
         with contextlib.suppress(OSError):
             if failure is not None:
-                explanation = Path(self._caller.environment["FLEETBOX_TEST_DIR"]) / "failure"
+                explanation = self._caller.directory / "failure"
                 explanation.write_text(failure, encoding="utf-8", errors="replace")
         with contextlib.suppress(OSError):
             self._socket.sendall(bytes([failure is not None]))

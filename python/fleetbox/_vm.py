@@ -2,22 +2,32 @@
 
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from fleetbox._command import Caller, to_flags
+from fleetbox._command import Caller, describe_output, report_doubt, to_flags
 
 HostPath = str | os.PathLike[str]
+CONTAINER_NOT_RUNNING = "fleetbox: the container is not running\n"
 
 
 @dataclass(frozen=True)
 class CommandResult:
-    """How a guest command ended."""
+    """How a guest command ended. The texts replace invalid UTF-8, so compare binary output with `stdout_bytes`."""
 
     returncode: int
     stdout: str
     stderr: str
+    stdout_bytes: bytes = field(default=b"", repr=False)
+    stderr_bytes: bytes = field(default=b"", repr=False)
+
+    def __post_init__(self) -> None:
+        # A result that a test builds from texts must equal the real one.
+        for stream in ("stdout", "stderr"):
+            text = getattr(self, stream)
+            if getattr(self, f"{stream}_bytes").decode(errors="replace") != text:
+                object.__setattr__(self, f"{stream}_bytes", text.encode(errors="replace"))
 
     def __bool__(self) -> bool:
         # Otherwise `assert vm.run("false", check=False)` would pass.
@@ -28,7 +38,8 @@ class CommandError(Exception):
     """A guest command failed. This is not a `FleetboxError`, so expecting it cannot hide an unreachable VM."""
 
     def __init__(self, description: str, result: CommandResult) -> None:
-        super().__init__(f"{description} exited with code {result.returncode}\n{result.stderr[-4000:]}".rstrip())
+        output = describe_output(result.stdout_bytes, result.stderr_bytes)
+        super().__init__(f"{description} exited with code {result.returncode}{output}")
         self.result = result
 
 
@@ -44,6 +55,7 @@ class _CommandRunner:
 
     _EXEC: Sequence[str]
     _SHELL: str
+    _STRICT_MODE: str
     _caller: Caller
     label: str
 
@@ -58,18 +70,47 @@ class _CommandRunner:
         input: str | bytes = b"",
         timeout: float | None = None,
     ) -> CommandResult:
-        """Runs a string with the shell, or a list without one. Raises `CommandError` on failure, unless `check=False`."""
+        """Runs a string with the shell, or a list without one. Raises `CommandError` on failure, unless `check=False`.
+
+        Only the shell's last command decides the result. Use `sh` for several commands or a pipeline.
+        """
         __tracebackhide__ = True
         words = [self._SHELL, "-c", command] if isinstance(command, str) else command
-        variables = [f"{name}={value}" for name, value in (env or {}).items()]
-        flags = to_flags({"user": user, "workdir": cwd, "env": variables})
+        flags = to_flags({"user": user, "workdir": cwd, "env": env})
+        return self._execute(flags, words, shown=repr(command), check=check, input=input, timeout=timeout)
+
+    def sh(
+        self,
+        script: str,
+        *,
+        check: bool = True,
+        user: str | None = None,
+        cwd: str | None = None,
+        env: Mapping[str, str] | None = None,
+        input: str | bytes = b"",
+        timeout: float | None = None,
+    ) -> CommandResult:
+        """Like `run`, but stops at the first command or pipeline stage that fails, as with `set -e -o pipefail`."""
+        __tracebackhide__ = True
+        words = [self._SHELL, "-c", self._STRICT_MODE + script]
+        flags = to_flags({"user": user, "workdir": cwd, "env": env})
+        return self._execute(flags, words, shown=repr(script), check=check, input=input, timeout=timeout)
+
+    def _execute(
+        self, flags: list[str], words: Sequence[str], *, shown: str, check: bool, input: str | bytes, timeout: float | None
+    ) -> CommandResult:
+        __tracebackhide__ = True
+        description = f"{self.label}: {shown}"
         stdin = input.encode() if isinstance(input, str) else input
-        ended = self._caller.call([*self._EXEC, *flags, self.label, "--", *words], stdin, timeout)
-        result = CommandResult(
-            ended.returncode, ended.stdout.decode(errors="replace"), ended.stderr.decode(errors="replace")
-        )
+        ended = self._caller.call([*self._EXEC, *flags, self.label, "--", *words], stdin, timeout, description)
+        stdout = ended.stdout.decode(errors="replace")
+        stderr = ended.stderr.decode(errors="replace")
+        result = CommandResult(ended.returncode, stdout, stderr, ended.stdout, ended.stderr)
+        if stderr == CONTAINER_NOT_RUNNING:
+            doubt = f"{description} did not run, because the container is not running"
+            report_doubt(doubt, is_strict=self._caller.is_strict)
         if check and not result:
-            raise CommandError(f"{self.label}: {command!r}", result)
+            raise CommandError(description, result)
         return result
 
 
@@ -78,6 +119,8 @@ class Container(_CommandRunner):
 
     _EXEC = ("container", "exec")
     _SHELL = "sh"
+    # Old versions of dash have no pipefail, and exit if it is requested.
+    _STRICT_MODE = "(set -o pipefail) 2>/dev/null && set -o pipefail; set -e; "
 
     def __init__(self, caller: Caller, label: str) -> None:
         self._caller = caller
@@ -101,6 +144,7 @@ class Vm(_CommandRunner):
 
     _EXEC = ("exec",)
     _SHELL = "bash"
+    _STRICT_MODE = "shopt -s inherit_errexit 2>/dev/null; set -e -o pipefail; "
 
     def __init__(self, caller: Caller, label: str) -> None:
         prefix = "FLEETBOX_VM_" + label.upper().replace("-", "_")
@@ -109,17 +153,21 @@ class Vm(_CommandRunner):
         self.name = caller.environment[f"{prefix}_NAME"]
         self.address = caller.environment[f"{prefix}_ADDRESS"]
         self.container = Container(caller, label)
+        self._hosts: dict[bool, Any] = {}
 
     def __repr__(self) -> str:
         return f"<Vm {self.label}>"
 
-    def copy_to(self, source: HostPath, destination: str) -> None:
-        """Copies a file or directory into the guest, like `cp -r`."""
-        self._caller.output("cp", _unambiguous(source), f"{self.label}:{destination}")
+    def copy_to(self, source: HostPath, destination: str, *, sudo: bool = False) -> None:
+        """Copies a file or directory into the guest, like `cp -r`. With `sudo`, root writes and owns the copy."""
+        __tracebackhide__ = True
+        self._caller.has_relative_paths |= not os.path.isabs(source)
+        self._caller.output("cp", *to_flags({"sudo": sudo}), _unambiguous(source), f"{self.label}:{destination}")
 
-    def copy_from(self, source: str, destination: HostPath) -> None:
-        """Copies a file or directory out of the guest, like `cp -r`."""
-        self._caller.output("cp", f"{self.label}:{source}", _unambiguous(destination))
+    def copy_from(self, source: str, destination: HostPath, *, sudo: bool = False) -> None:
+        """Copies a file or directory out of the guest, like `cp -r`. With `sudo`, root reads it."""
+        __tracebackhide__ = True
+        self._caller.output("cp", *to_flags({"sudo": sudo}), f"{self.label}:{source}", _unambiguous(destination))
 
     def wait(
         self,
@@ -170,21 +218,44 @@ class Vm(_CommandRunner):
         """Cuts the power. With `durable=True` in the marker, the disk also loses its unflushed writes."""
         self._caller.output("fault", "power-cut", self.label)
 
+    def check_health(self) -> None:
+        """Raises if the guest has a health problem now. A power cut of a durable VM does not check that by itself."""
+        __tracebackhide__ = True
+        self._caller.output("health", self.label)
+
+    def snapshot(self, name: str | None = None) -> None:
+        """Saves the VM's memory and disks for `revert`. A snapshot without a name is removed with the VM."""
+        __tracebackhide__ = True
+        if name is None:
+            self._caller.ask({"Part": {"Snapshot": self.name}})
+        else:
+            self._caller.output("snapshot", "save", self.label, name)
+
+    def revert(self) -> None:
+        """Returns to the latest snapshot, or else to the state after the setup."""
+        __tracebackhide__ = True
+        self._caller.output("snapshot", "revert", self.label)
+
     @property
     def ssh_config(self) -> Path:
         """An OpenSSH configuration with a host for the label of each of the test's VMs."""
-        # The original is replaced when the teardown begins.
-        copy = self._caller.directory / f"{self.name}.ssh_config"
-        if not copy.exists():
-            copy.write_bytes(Path(self._caller.environment["FLEETBOX_SSH_CONFIG"]).read_bytes())
-        return copy
+        self._caller.has_open_route = True
+        return Path(self._caller.environment["FLEETBOX_SSH_CONFIG"])
+
+    @property
+    def inventory(self) -> Path:
+        """An Ansible inventory of the test's VMs, with the marker's `groups`."""
+        self._caller.has_open_route = True
+        return Path(self._caller.environment["FLEETBOX_INVENTORY"])
 
     def testinfra(self, *, sudo: bool = False) -> Any:
-        """Returns a testinfra host for this VM. It needs the `pytest-testinfra` package and OpenSSH."""
-        import testinfra
+        """Returns a testinfra host for this VM. It needs the `pytest-testinfra` package."""
+        from fleetbox._testinfra import new_host
 
-        # An emulated guest on a busy host can exceed testinfra's default of 10 s.
-        return testinfra.get_host(f"ssh://{self.name}", ssh_config=str(self.ssh_config), sudo=sudo, timeout=120)
+        if sudo not in self._hosts:
+            self._hosts[sudo] = new_host(sudo=sudo)
+            self._hosts[sudo].backend.connect(self)
+        return self._hosts[sudo]
 
 
 class Cluster:
@@ -217,6 +288,19 @@ class Cluster:
     def heal(self) -> None:
         """Ends all network faults."""
         self.fleetbox("net", "heal", self.name)
+
+    def snapshot(self, name: str | None = None) -> None:
+        """Saves all VMs at the same instant for `revert`. A snapshot without a name is removed with the VMs."""
+        __tracebackhide__ = True
+        if name is None:
+            self._caller.ask({"Part": {"Snapshot": None}})
+        else:
+            self.fleetbox("snapshot", "save", self.name, name)
+
+    def revert(self) -> None:
+        """Returns each VM to its latest snapshot, or else to the state after the setup."""
+        __tracebackhide__ = True
+        self.fleetbox("snapshot", "revert", self.name)
 
     def fleetbox(self, *arguments: str) -> str:
         """Runs any other `fleetbox` command, in which labels name the VMs. Returns its standard output."""

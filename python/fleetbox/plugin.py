@@ -1,117 +1,42 @@
-"""The pytest plugin: the `vm` and `cluster` fixtures and the `fleetbox` marker."""
-
-import shlex
-from collections.abc import Generator, Iterator
-from typing import Any
+"""The pytest plugin's entry point: its options, the `fleetbox` marker, and the modules with its fixtures and hooks."""
 
 import pytest
 
-from fleetbox._command import FleetboxError, to_flags
-from fleetbox._run import Run, Verdict, setup_flags
-from fleetbox._vm import Cluster, Vm
+from fleetbox import _fixtures, _host, _reports
+from fleetbox._fixtures import cluster, vm
+from fleetbox._paths import root_directories
+from fleetbox._pool import POOL, VmPool
 
-RUN = pytest.StashKey[Run]()
-IS_RUNNING = pytest.StashKey[bool]()
-CLUSTER_SIZE = 3
-# These would apply to the bridge process instead of the test.
-UNSUPPORTED = {
-    "in_network": "use vm.forward, or cluster.fleetbox('net', 'run', ...)",
-    "teardown": "use a fixture that yields",
-    "test_timeout": "use pytest-timeout",
-}
+__all__ = ["cluster", "vm"]
+
+
+def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
+    group = parser.getgroup("fleetbox")
+    group.addoption(
+        "--fleetbox-strict", action="store_true", help="fail instead of warning if a test has probably checked nothing"
+    )
+    group.addoption("--fleetbox-rerun-setups", action="store_true", help="run each setup once, even if it is cached")
+    # This must happen before any conftest.py is loaded, so that its fixtures can override ours.
+    for module in (_fixtures, _host, _reports):
+        pluginmanager.register(module)
+
+
+def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
+    """Lets a conftest.py call `project_path` while it is being imported."""
+    root_directories.append(early_config.rootpath)
+    early_config.add_cleanup(lambda: root_directories.remove(early_config.rootpath))
 
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers", "fleetbox(**options): options of `fleetbox test` for the vm and cluster fixtures, such as vms and setup"
     )
+    # pytest does not call that hook for a plugin that a conftest.py loads.
+    pytest_load_initial_conftests(config)
+    config.stash[POOL] = VmPool(config)
 
 
-@pytest.fixture
-def vm(_fleetbox_vms: Cluster) -> Vm:
-    """A fresh VM. If the test also takes `cluster`, this is its first VM."""
-    return _fleetbox_vms[0]
-
-
-@pytest.fixture
-def cluster(_fleetbox_vms: Cluster) -> Cluster:
-    """Fresh VMs on one network: three, unless the marker's `vms` gives a count or labels, or it has `compose`."""
-    return _fleetbox_vms
-
-
-@pytest.fixture
-def _fleetbox_vms(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    __tracebackhide__ = True
-    options = _marker_options(request.node)
-    takes_cluster = "cluster" in request.fixturenames
-    if isinstance(options.get("vms"), list | tuple):
-        options["vms"] = ",".join(options["vms"])
-    if takes_cluster and "from" not in options and "compose" not in options:
-        options.setdefault("vms", CLUSTER_SIZE)
-    options.setdefault("name", request.node.nodeid)
-    options["reproduce"] = shlex.join(["pytest", request.node.nodeid])
-
-    setup: Any = options.pop("setup") if callable(options.get("setup")) else None
-    flags = to_flags(options) + (setup_flags(setup) if setup else [])
-    run = Run(flags, request.config.rootpath, tmp_path_factory.mktemp("fleetbox"))
-    try:
-        started = run.start(lambda vms: setup(vms if takes_cluster else vms[0]))
-        request.node.stash[RUN] = run
-        yield started
-    finally:
-        run.close()
-
-
-def _marker_options(item: pytest.Item) -> dict[str, Any]:
-    options: dict[str, Any] = {}
-    # The closest marker comes first, and wins.
-    for marker in item.iter_markers("fleetbox"):
-        if marker.args:
-            raise FleetboxError("the fleetbox marker only takes keyword arguments", "usage")
-        for name, value in marker.kwargs.items():
-            if name in UNSUPPORTED:
-                raise FleetboxError(f"the fleetbox marker does not support {name}", "usage", UNSUPPORTED[name])
-            # `from` is a keyword, so it is written `from_`.
-            options.setdefault(name.rstrip("_"), value)
-    return options
-
-
-@pytest.hookimpl(wrapper=True, tryfirst=True)
-def pytest_runtest_makereport(
-    item: pytest.Item, call: pytest.CallInfo[None]
-) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Adds the health check to the test's own result, rather than reporting it as a teardown error."""
-    report = yield
-    # pytest also reports each subtest through this hook, while the test is still running.
-    if RUN not in item.stash or item.stash.get(IS_RUNNING, False):
-        return report
-    if report.when != "call" and not (report.when == "setup" and report.failed):
-        return report
-    run = item.stash[RUN]
-    del item.stash[RUN]
-    try:
-        verdict = run.judge(_summary(call, report) if report.failed else None)
-    except FleetboxError as error:
-        verdict = Verdict(failure=str(error), page="")
-    if verdict.failure and not report.failed:
-        report.outcome = "failed"
-        report.longrepr = verdict.failure
-        # With this attribute, pytest would not count the failure.
-        vars(report).pop("wasxfail", None)
-    if verdict.page:
-        report.sections.append(("fleetbox", f"failure page: {verdict.page}"))
-        item.user_properties.append(("attachment", verdict.page))
-    return report
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
-    item.stash[IS_RUNNING] = True
-    try:
-        return (yield)
-    finally:
-        item.stash[IS_RUNNING] = False
-
-
-def _summary(call: pytest.CallInfo[None], report: pytest.TestReport) -> str:
-    return call.excinfo.exconly() if call.excinfo else report.longreprtext
+@pytest.hookimpl(tryfirst=True)
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    """Fixtures are only left at this point if the session was cut short, and then no report could show a verdict."""
+    session.config.stash[POOL].is_interrupted = True

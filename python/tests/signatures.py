@@ -6,8 +6,8 @@ import json
 import fleetbox
 
 SPECIAL_METHODS = {"__bool__", "__getitem__", "__iter__", "__len__"}
-# Only the fixtures create these.
-PRIVATE_CONSTRUCTORS = {"Vm", "Cluster", "Container"}
+# Only the plugin creates these.
+PRIVATE_CONSTRUCTORS = {"Vm", "Cluster", "Container", "FleetboxWarning"}
 
 
 def parameters(item):

@@ -1,39 +1,7 @@
-"""Runs small suites on the fake backend, whose guests run their commands on this host."""
+"""Tests of the fixtures' methods, and of how verdicts reach pytest's reports."""
 
 import re
-import time
 from pathlib import Path
-
-import pytest
-
-PRELUDE = """
-import os, signal, socket, pytest
-from pathlib import Path
-from fleetbox import CommandError, FleetboxError
-
-def oops(vm):
-    with next(Path(os.environ["FLEETBOX_HOME"]).glob(f"clusters/*/{vm.name}/console.log")).open("a") as console:
-        console.write("kernel BUG at broken.c:7!\\n")
-"""
-
-
-@pytest.fixture
-def suite(pytester, monkeypatch, tmp_path):
-    home = tmp_path / "state"
-    monkeypatch.setenv("FLEETBOX_HOME", str(home))
-    monkeypatch.setenv("FLEETBOX_BUNDLE_DIR", str(tmp_path / "bundles"))
-    monkeypatch.setenv("FLEETBOX_BACKEND", "fake")
-    pytester.makepyfile(prelude=PRELUDE)
-
-    def run(source, *options):
-        pytester.makepyfile(test_suite="\n        from prelude import *" + source)
-        return pytester.runpytest_subprocess("-p", "fleetbox.plugin", "--strict-markers", *options, timeout=600)
-
-    yield run
-    deadline = time.monotonic() + 120
-    while left := list(home.glob("clusters/*/*/config.json")):
-        assert time.monotonic() < deadline, f"VMs are left: {left}"
-        time.sleep(0.1)
 
 
 def pages(result):
@@ -159,3 +127,118 @@ def test_a_killed_worker_leaves_no_vm(suite):
             os.kill(os.getpid(), signal.SIGKILL)
     """
     suite(source, "-n1").assert_outcomes(failed=1)
+
+
+def test_errors_show_the_evidence_and_sh_stops_at_a_failure(suite):
+    result = suite(r"""
+        def test_errors(vm):
+            noisy = "echo out$((6 * 7)); echo err$((6 * 7)) >&2; "
+            with pytest.raises(CommandError, match="(?s)exit 2.*out42.*err42"):
+                vm.run(noisy + "exit 2")
+            with pytest.raises(FleetboxError, match="(?s)sleep 600.*out42.*err42"):
+                vm.run(noisy + "sleep 600", timeout=10)
+            with pytest.raises(FleetboxError, match="cannot start"):
+                vm.run("false", cwd="/absent", check=False)
+
+        def test_sh(vm):
+            for script in ["cp /missing .\necho done", "cat /missing | sort", "a=$(false; true)"]:
+                assert vm.run(script) and not vm.sh(script, check=False)
+            assert vm.sh("cat\necho end", input="in ").stdout == "in end\n"
+
+        def test_bytes(vm):
+            assert vm.run("cat", input=b"\xff").stdout_bytes == b"\xff"
+            assert vm.run("cat", input=b"\xff") != vm.run("cat", input=b"\xfe")
+
+        @pytest.mark.fleetbox(vms=2)
+        def test_revert(cluster):
+            for saved in (cluster, cluster[1]):
+                cluster[1].sh("echo >>file")
+                saved.snapshot()
+                cluster[1].sh("rm file")
+                saved.revert()
+            assert cluster[1].sh("cat file").stdout == "\n\n"
+
+        def test_the_snapshots_are_gone():
+            assert not list(Path(os.environ["FLEETBOX_HOME"]).glob("snapshots/test-*"))
+    """)
+    result.assert_outcomes(passed=5)
+
+
+def test_health_is_checked_after_the_teardown_and_subtests_get_a_page(suite):
+    result = suite("""
+        @pytest.fixture
+        def service(vm):
+            yield
+            fail_unit(vm)
+
+        def test_teardown(service):
+            pass
+
+        @pytest.mark.xfail
+        def test_teardown_of_an_expected_failure(service):
+            assert False
+
+        def test_subtest(vm, subtests):
+            with subtests.test():
+                assert False, "in a part"
+    """)
+    result.assert_outcomes(passed=1, xfailed=1, errors=2, failed=2)
+    assert sum("widget.service" in page for page in pages(result)) == 2
+    assert any("in a part" in page for page in pages(result))
+
+
+def test_our_own_failure_is_not_an_expected_failure(suite):
+    result = suite("""
+        pytestmark = pytest.mark.xfail
+
+        def broken(vm):
+            vm.run("false")
+
+        @pytest.mark.fleetbox(memroy=1)
+        def test_no_start(vm): pass
+
+        @pytest.mark.fleetbox(setup=broken)
+        def test_no_setup(vm): pass
+
+        def test_bad_request(vm):
+            vm.copy_to("absent", "there")
+
+        def test_guest_fails(vm):
+            vm.run("false")
+
+        def test_guest_is_late(vm):
+            vm.wait(file="/never", timeout=0.1)
+    """)
+    result.assert_outcomes(errors=2, failed=1, xfailed=2)
+
+
+def test_a_test_that_checked_nothing_warns_or_fails(suite):
+    source = """
+        def test_idle(vm): pass
+
+        @pytest.mark.fleetbox(setup="exit 1")
+        def test_no_fixture(): pass
+
+        def test_busy(vm):
+            vm.run("true")
+    """
+    suite(source, "-Werror").assert_outcomes(passed=3, warnings=2)
+    suite(source, "--fleetbox-strict").assert_outcomes(passed=1, failed=2)
+
+
+def test_fixtures_can_use_the_vm_after_ctrl_c(suite):
+    result = suite("""
+        import time
+        os.setsid()
+
+        @pytest.fixture
+        def logs(vm):
+            yield
+            Path("collected").write_text(vm.run("sleep 1; echo logs").stdout)
+
+        def test_interrupted(logs):
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+            os.killpg(os.getpid(), signal.SIGINT)
+            time.sleep(600)
+    """)
+    assert (result.ret, Path("collected").read_text()) == (2, "logs\n")

@@ -7,6 +7,7 @@ LOCAL_JOURNEYS="($(modules journeys) - $(modules journeys::{over_ssh,over_kubern
 suite_journeys() {
     attempt get_virtiofsd
     attempt get_other_kernel
+    attempt get_python_linters
     get_default_guest
     attempt get_small_guest
     export FLEETBOX_REQUIRE=fake,qemu TEST_KERNEL=$tools/kernel
@@ -20,7 +21,7 @@ suite_journeys() {
 
 run_journeys() {
     step 'the journeys'
-    attempt nextest journeys "$LOCAL_JOURNEYS | $SQLITE" --run-ignored all
+    PYTHONPATH=$PWD/python:$tools/linters attempt nextest journeys "$LOCAL_JOURNEYS | $SQLITE" --run-ignored all
     attempt libtest crash-combined scripts/crash-cases "$fleetbox" combined
     attempt test_team
 }

@@ -24,6 +24,12 @@ fn a_service_under_fleetbox_test() {
 
 #[test]
 #[ignore = "./check --part journeys prepares it"]
+fn pytest_and_testinfra_on_a_shared_vm_with_a_changing_setup() {
+    run_journey("pytest.sh");
+}
+
+#[test]
+#[ignore = "./check --part journeys prepares it"]
 fn crashes_with_io_errors_and_recovery() {
     run_journey("crash-modes.sh");
 }
