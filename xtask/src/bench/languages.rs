@@ -1,4 +1,4 @@
-//! Compares empty tests from the command line and from pytest with an empty Rust test, and times a restored CI cache.
+//! Measures `fleetbox test` and the pytest plugin: empty tests, shared VMs, testinfra, setup inputs and a restored CI cache.
 
 use std::path::Path;
 use std::time::Instant;
@@ -24,7 +24,7 @@ pub(super) fn empty_tests(stage: &Stage) -> Outcome<Vec<Row>> {
     // The first test may have to create the golden snapshot.
     command(0)?;
     let [rust_s, command_s, pytest_s] =
-        in_turns(runs, [&mut rust, &mut command, &mut |_| pytest_seconds(stage)])?;
+        in_turns(runs, [&mut rust, &mut command, &mut |_| pytest_seconds(stage, "test_empty")])?;
     let row = |name, ours, note| {
         Row::new(name, (ours, Some(rust_s)), "s", Bound::TimesAsLong(1.2), runs, note)
     };
@@ -38,11 +38,84 @@ pub(super) fn empty_tests(stage: &Stage) -> Outcome<Vec<Row>> {
     ])
 }
 
-/// The test's time as pytest reports it, which leaves out the start of pytest itself.
-fn pytest_seconds(stage: &Stage) -> Outcome<f64> {
-    let source = stage.file("test_empty.py");
+pub(super) fn shared_vms(stage: &Stage) -> Outcome<Vec<Row>> {
+    let runs = stage.runs_or(3);
+    pytest_seconds(stage, "test_empty")?;
+    let (shared_s, own_s) = side_by_side(
+        runs,
+        |_| pytest_seconds(stage, "test_shared"),
+        |_| pytest_seconds(stage, "test_own"),
+    )?;
+    let note = "twenty one-line pytest tests on a module's VM, against a fork for each";
+    Ok(vec![Row::new(
+        "languages-scope",
+        (shared_s, Some(own_s)),
+        "s",
+        Bound::TimesAsLong(0.25),
+        runs,
+        note,
+    )])
+}
+
+pub(super) fn testinfra(stage: &Stage) -> Outcome<Vec<Row>> {
+    let report = pytest_report(stage, "test_testinfra")?;
+    let property = |name: &str| {
+        let value = numbers_after(&report, &format!("name=\"{name}\" value=\"")).pop();
+        value.ok_or_else(|| Failure::new(format!("pytest's report contains no {name}")))
+    };
+    let times_s = (property("testinfra")?, Some(property("run")?));
+    let note = "a command through testinfra, against `vm.run`";
+    Ok(vec![Row::new("languages-testinfra", times_s, "s", Bound::TimesAsLong(1.3), 40, note)])
+}
+
+pub(super) fn setup_inputs(stage: &Stage) -> Outcome<Vec<Row>> {
+    let runs = stage.runs_or(15);
+    let many = stage.file("many");
+    for number in 0..10_000 {
+        let directory = many.join((number / 100).to_string());
+        std::fs::create_dir_all(&directory).map_err(Failure::io("create", &directory))?;
+        let file = directory.join(number.to_string());
+        std::fs::write(&file, [b'x'; 4096]).map_err(Failure::io("write", &file))?;
+    }
+    let test = |input: &Path| {
+        stage.check_interrupted()?;
+        let mut command = process::command(stage.cli()?);
+        command.args(["test", "--setup", "true", "--setup-input"]).arg(input).args(["--", "true"]);
+        process::time(&mut command).map(seconds)
+    };
+    let one = many.join("0/0");
+    test(&one)?;
+    test(&many)?;
+    let (many_s, one_s) = side_by_side(runs, |_| test(&many), |_| test(&one))?;
+    let note = "an empty test whose setup has 10,000 unchanged input files, against one file";
+    Ok(vec![Row::new(
+        "languages-inputs",
+        (many_s, Some(one_s)),
+        "s",
+        Bound::TimesAsLong(1.1),
+        runs,
+        note,
+    )])
+}
+
+/// The time of all cases of a test as pytest reports it, which leaves out the start of pytest itself.
+fn pytest_seconds(stage: &Stage, test: &str) -> Outcome<f64> {
+    // The first time is that of the whole suite.
+    match numbers_after(&pytest_report(stage, test)?, " time=\"").as_slice() {
+        [] | [_] => Err(Failure::new("pytest's report contains no time")),
+        [_, cases @ ..] => Ok(cases.iter().sum()),
+    }
+}
+
+fn numbers_after(xml: &str, prefix: &str) -> Vec<f64> {
+    xml.split(prefix).skip(1).filter_map(|rest| rest.split('"').next()?.parse().ok()).collect()
+}
+
+/// Runs one test of `languages_test.py`, and returns its XML report.
+fn pytest_report(stage: &Stage, test: &str) -> Outcome<String> {
+    stage.check_interrupted()?;
+    let source = stage.root.join(format!("xtask/src/bench/languages_test.py::{test}"));
     let report = stage.file("pytest.xml");
-    std::fs::write(&source, "def test_empty(vm): pass\n").map_err(Failure::io("write", &source))?;
     let binaries = stage.cli()?.with_file_name("");
     let mut pytest = process::command("python3");
     pytest
@@ -55,9 +128,7 @@ fn pytest_seconds(stage: &Stage) -> Outcome<f64> {
         format!("{}:{}", binaries.display(), std::env::var("PATH").unwrap_or_default()),
     );
     process::run(&mut pytest)?;
-    let xml = std::fs::read_to_string(&report).map_err(Failure::io("read", &report))?;
-    let time = xml.rsplit(" time=\"").next().and_then(|rest| rest.split('"').next()?.parse().ok());
-    time.ok_or_else(|| Failure::new("pytest's report contains no time"))
+    std::fs::read_to_string(&report).map_err(Failure::io("read", &report))
 }
 
 pub(super) fn restored_cache(stage: &Stage) -> Outcome<Vec<Row>> {

@@ -1,0 +1,30 @@
+"""The tests that languages.rs times."""
+
+import statistics
+import timeit
+
+import pytest
+
+
+def test_empty(vm):
+    pass
+
+
+@pytest.mark.parametrize("number", range(20))
+def test_shared(module_vm, number):
+    module_vm.run("true")
+
+
+@pytest.mark.parametrize("number", range(20))
+def test_own(vm, number):
+    vm.run("true")
+
+
+def test_testinfra(vm, record_testsuite_property):
+    runners = {"run": vm, "testinfra": vm.testinfra()}
+    times = {name: [] for name in runners}
+    for _ in range(40):
+        for name, runner in runners.items():
+            times[name].append(timeit.timeit(lambda: runner.run("true"), number=1))
+    for name, samples in times.items():
+        record_testsuite_property(name, statistics.median(samples))
