@@ -1,4 +1,4 @@
-- hosts: all
+- hosts: webservers
   become: true
   gather_facts: false
   roles: [motd]

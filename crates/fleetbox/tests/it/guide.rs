@@ -104,7 +104,7 @@ fn the_book_shows_the_examples_for_other_languages() {
         ("any-language.md", "test.sh"),
         ("any-language.md", "site_test.go"),
         ("pytest.md", "tests/test_site.py"),
-        ("pytest.md", "tests/test_role.py"),
+        ("ansible.md", "tests/test_role.py"),
     ] {
         let code =
             std::fs::read_to_string(book().join("../../examples/any-language").join(file)).unwrap();
