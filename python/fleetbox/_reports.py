@@ -43,7 +43,8 @@ def pytest_runtest_makereport(
         item.stash[SUBTEST_FAILURES] += failures
         return report
     if report.when == "call" and SUBTEST_FAILURES in item.stash:
-        failures += item.stash[SUBTEST_FAILURES]
+        of_subtests = item.stash[SUBTEST_FAILURES]
+        failures += of_subtests
     if report.when == "teardown":
         pool.judge_teardown()
     elif report.when == "call" or report.failed:
