@@ -66,6 +66,42 @@ async fn negative(pool: &ForkPool<'_, '_>, run: &WorkloadRun) -> Result<Negative
     Ok(NegativeControl::Passed)
 }
 
+/// Detects a check that only verifies its first mark, typically because a program in its `while read` loop consumes the
+/// others. The negative control cannot see that, since the first mark is enough to fail it.
+pub(super) async fn ignored_marks(
+    pool: &ForkPool<'_, '_>,
+    run: &WorkloadRun,
+) -> Result<Option<CrashWarning>> {
+    let uncrashed = CheckInput::of(run, run.uncrashed());
+    let first_mark = run.events.iter().position(|event| event.mark().is_some());
+    let (Some(first_mark), [_, .., last]) = (first_mark, uncrashed.marks.as_slice()) else {
+        return Ok(None);
+    };
+    let passes = async |state: &CrashState, marks: &[String]| {
+        let input = CheckInput { recording: run.id, state: state.clone(), marks: marks.to_vec() };
+        pool.check(pool.any().await?, &input, HealthTiming::Now)
+            .await
+            .map(|failure| failure.is_none())
+    };
+    let early = CrashState::whole(first_mark + 1, false);
+    let all = uncrashed.marks.len();
+    for count in std::iter::once(all).chain((2..all).take(SHORTER_LISTS)) {
+        if !passes(&early, &uncrashed.marks[..count]).await? {
+            return Ok(None);
+        }
+    }
+    // Later marks may demand nothing. So this needs proof: given alone, the last mark tells the two disks apart.
+    let alone = std::slice::from_ref(last);
+    let is_ignored = !passes(&early, alone).await? && passes(&uncrashed.state, alone).await?;
+    Ok(is_ignored.then(|| {
+        CrashWarning::new(
+            CrashWarningKind::CheckIgnoresLaterMarks,
+            format!("the check only verifies the mark {last:?} if it comes first"),
+            "a program in a `while read` loop may consume the remaining marks; give it `</dev/null`",
+        )
+    }))
+}
+
 /// The reasons to doubt that this test could have failed.
 pub(super) fn warnings(control: &NegativeControl, runs: &[WorkloadRun]) -> Vec<CrashWarning> {
     let mut warnings = Vec::new();

@@ -145,6 +145,9 @@ impl CrashPipeline<'_, '_, '_> {
         // A finding shows that the test can fail, and usually ends it early.
         if self.findings.is_empty() {
             self.report.warnings.splice(0..0, controls::warnings(&control, &runs));
+            self.report
+                .warnings
+                .extend(Box::pin(controls::ignored_marks(self.pool, &runs[0])).await?);
         }
         if self.goes_on() {
             self.warn_about_gaps();

@@ -183,6 +183,8 @@ words! {
         WorkloadHung = "workload_hung",
         /// A recovery could not be recorded, or no recovery writes anything.
         RecoveryNotCovered = "recovery_not_covered",
+        /// The check verifies the first mark, but not the later ones.
+        CheckIgnoresLaterMarks = "check_ignores_later_marks",
     }
 
     /// Returns the name used in JSON output.
