@@ -58,16 +58,31 @@ esac"#;
 
     run_in(&home, dir.path(), "up web --backend fake --container app:1")
         .refused(2, &["app:1", "is for linux/s390x"]);
-    assert!(calls().contains("docker.io/app:1\nimage inspect app:1\n"), "{}", calls());
+    assert!(calls().contains("docker.io/app:1\nimage inspect --platform=linux/"), "{}", calls());
     // The image exists now, but it may be older than its source.
     run_in(&home, dir.path(), "up --backend fake --compose compose.yaml")
         .refused(2, &["service my_api", "s390x"]);
     assert!(
-        calls().ends_with("build --quiet my_api\nversion\nimage inspect shop-my_api\n"),
+        calls().contains("build --quiet my_api\nversion\nimage inspect")
+            && calls().ends_with(" shop-my_api\n"),
         "{}",
         calls()
     );
     home.assert_untouched();
+}
+
+#[test]
+fn every_image_is_built_before_any_is_read() {
+    let (home, dir) = (Home::new(), tempfile::tempdir().unwrap());
+    let script = r#"case $* in
+*config*) echo '{"services": {"migrate": {"image": "app:latest"}, "web": {"image": "app", "build": {}}}}' ;;
+*build*) echo new >image ;;
+image*) read -r age <image; echo '[{"Os": "'$age'", "RootFS": {"Layers": ["sha256:0"]}}]' ;;
+esac"#;
+    write_program(&dir.path().join("docker"), script);
+    std::fs::write(dir.path().join("image"), "old").unwrap();
+    run_in(&home, dir.path(), "up shop --backend fake --compose .")
+        .refused(2, &["service migrate", "is for new/"]);
 }
 
 #[test]
@@ -81,7 +96,11 @@ fn a_registry_that_refuses_is_reported_with_the_service() {
     ] {
         std::fs::write(&file, format!("services: {{my_db: {{image: '{image}'}}}}")).unwrap();
         let words = ["up", "shop", "--compose", file.to_str().unwrap()];
-        home.run(words).refused(3, &["service my_db", said, "skopeo login 127.0.0.1:"]);
+        for tool in ["skopeo", "podman"] {
+            let ran = home.command(words).env("FLEETBOX_CONTAINER_TOOL", tool).output().unwrap();
+            Ran::from(ran)
+                .refused(3, &["service my_db", said, &format!("{tool} login 127.0.0.1:")]);
+        }
     }
     home.assert_untouched();
 }

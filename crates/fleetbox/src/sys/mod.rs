@@ -7,6 +7,7 @@
 pub(crate) mod at_exit;
 pub(crate) mod checksum;
 pub(crate) mod fd;
+pub(crate) mod filter;
 pub(crate) mod holes;
 pub(crate) mod host_library;
 #[cfg(target_os = "linux")]

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Read, Seek};
+use std::io::{self, BufReader, Read, Seek};
 use std::os::unix::fs::FileExt;
 use std::path::{Component, Path, PathBuf};
 
@@ -16,6 +16,7 @@ use crate::base::erased::json;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::work::Cancel;
 use crate::model::spec::Arch;
+use crate::sys::filter::by_program;
 
 const ENTRIES_MAX: usize = 10_000;
 const DOCUMENT_BYTES_MAX: u64 = 4 << 20;
@@ -115,12 +116,14 @@ impl TarCompression {
     }
 
     fn decoder<'a>(&self, stored: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
-        let stored: Box<dyn Read + 'a> = Box::new(stored);
-        Ok(match self {
-            Self::None => stored,
-            Self::Gzip => Box::new(flate2::read::MultiGzDecoder::new(stored)),
-            Self::Zstd => Box::new(zstd::Decoder::new(stored)?),
-        })
+        let stored = BufReader::with_capacity(CHUNK_BYTES, Box::new(stored) as Box<dyn Read + 'a>);
+        match self {
+            Self::None => Ok(stored.into_inner()),
+            Self::Gzip => by_program("gzip -d", stored)
+                .or_else(|stored| Ok(Box::new(flate2::bufread::MultiGzDecoder::new(stored)))),
+            Self::Zstd => by_program("zstd -dq", stored)
+                .or_else(|stored| Ok(Box::new(zstd::Decoder::with_buffer(stored)?))),
+        }
     }
 }
 

@@ -4,18 +4,22 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::OnceCell;
 
 use super::archive::{ImageArchive, damaged};
-use super::spec::ContainerSpec;
-use super::tool::{self, ImageTool};
+use super::spec::{ContainerSpec, HealthSchedule, PullPolicy};
+use super::tool::ImageTool;
+use crate::base::digest::Sha256;
 use crate::base::erased::json;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{ProgressSink, Stage};
+use crate::base::text::hex;
 use crate::base::work;
+use crate::engine::Engine;
 use crate::model::spec::Arch;
 use crate::sys::user;
 
@@ -31,6 +35,12 @@ pub(super) struct ImageDescription {
     /// The digests of the uncompressed layers, lowest first.
     pub layer_digests: Vec<String>,
     pub defaults: ImageDefaults,
+    /// The ID of an image whose description may lack its health check.
+    #[serde(skip)]
+    pub doubtful_id: Option<String>,
+    /// That health check. It is not part of the JSON, which identifies the containers of existing VMs.
+    #[serde(skip)]
+    pub recovered_check: Option<ImageHealthCheck>,
 }
 
 /// The `config` object of the OCI image specification, with Docker's health check. Tools write null for missing lists.
@@ -45,6 +55,11 @@ pub(super) struct ImageDefaults {
     pub working_dir: Option<String>,
     pub stop_signal: Option<String>,
     pub healthcheck: Option<ImageHealthCheck>,
+    #[serde(skip_serializing)]
+    pub exposed_ports: Option<BTreeMap<String, Value>>,
+    /// What runs a `CMD-SHELL` health check.
+    #[serde(skip_serializing)]
+    pub shell: Option<Vec<String>>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -53,9 +68,41 @@ pub(super) struct ImageHealthCheck {
     pub test: Option<Vec<String>>,
     #[serde(rename = "Timeout")]
     pub timeout_ns: u64,
+    /// The fields of the schedule.
+    #[serde(flatten, skip_serializing)]
+    others: serde_json::Map<String, Value>,
+}
+
+impl ImageHealthCheck {
+    pub(super) fn schedule(&self) -> HealthSchedule {
+        let number = |name| self.others.get(name).and_then(Value::as_u64).unwrap_or_default();
+        HealthSchedule {
+            interval: Duration::from_nanos(number("Interval")),
+            start_period: Duration::from_nanos(number("StartPeriod")),
+            start_interval: Duration::from_nanos(number("StartInterval")),
+            retries: number("Retries").try_into().unwrap_or(u32::MAX),
+        }
+    }
+
+    /// Unlike its serialization, this includes the schedule.
+    fn whole_json(&self) -> Value {
+        let mut whole = Value::Object(self.others.clone());
+        whole["Test"] = self.test.clone().into();
+        whole["Timeout"] = self.timeout_ns.into();
+        whole
+    }
 }
 
 impl ImageDescription {
+    pub(super) fn health_check(&self) -> Option<&ImageHealthCheck> {
+        self.defaults.healthcheck.as_ref().or(self.recovered_check.as_ref())
+    }
+
+    pub(super) fn exposed_tcp_ports(&self) -> impl Iterator<Item = u16> {
+        let ports = self.defaults.exposed_ports.iter().flat_map(BTreeMap::keys);
+        ports.filter_map(|port| port.trim_end_matches("/tcp").parse().ok())
+    }
+
     /// Reads an image's configuration document.
     pub(super) fn of_config(config: &Value) -> Result<Self> {
         let platform = [&config["os"], &config["architecture"]];
@@ -69,6 +116,9 @@ impl ImageDescription {
         // podman lists it beside the configuration.
         if let Ok(Some(check)) = json::from_value(&image["Healthcheck"]) {
             description.defaults.healthcheck = Some(check);
+        } else if image["ManifestType"].as_str().is_some_and(|kind| kind.contains(".oci.")) {
+            // The OCI specification has no health checks, so podman does not show the one that BuildKit has stored.
+            description.doubtful_id = Some(image["Id"].to_string());
         }
         Ok(description)
     }
@@ -86,6 +136,7 @@ impl ImageDescription {
             platform: platform.map(|part| part.as_str().unwrap_or("unknown")).join("/"),
             layer_digests,
             defaults: defaults.unwrap_or_default(),
+            ..Self::default()
         })
     }
 }
@@ -107,25 +158,24 @@ pub(super) fn archive_path(image: &str) -> Option<&Path> {
 }
 
 impl ContainerImage {
-    /// Builds or pulls the image if necessary, but does not read its layers.
+    /// Pulls the image if necessary, but does not read its layers. `is_built` says that Compose has just built it.
     pub(super) async fn find(
         spec: &ContainerSpec,
         arch: Arch,
+        is_built: bool,
         progress: &ProgressSink,
     ) -> Result<Self> {
         let reference = spec.image.clone();
-        let image = if let Some(path) = archive_path(&spec.image) {
+        let mut image = if let Some(path) = archive_path(&spec.image) {
             let archive = read_archive(open_file(path)?, arch).await;
             let archive = archive.map_err(|e| e.within(format!("cannot read {reference}")))?;
             let description = archive.description.clone();
             Self { reference, description, arch, tool: None, archive: archive.into() }
         } else {
-            if let (Some(file), Some(service)) = (&spec.service.built_by, &spec.service.name) {
-                progress.begin(Stage::ContainerImage);
-                tool::compose_build(file, service).await?;
-            }
-            let tool = ImageTool::find().await?;
-            let description = tool.describe(&reference, arch, progress).await?;
+            let tool =
+                if is_built { ImageTool::of_builds().await? } else { ImageTool::find().await? };
+            let policy = if is_built { PullPolicy::Never } else { spec.service.pull_policy };
+            let description = tool.describe(&reference, arch, policy, progress).await?;
             Self { reference, description, arch, tool: Some(tool), archive: OnceCell::new() }
         };
         let wanted = format!("linux/{}", arch.debian());
@@ -138,7 +188,28 @@ impl ContainerImage {
                 ),
             ));
         }
+        if let Some(id) = image.description.doubtful_id.take() {
+            image.description.recovered_check = image.stored_health_check(&id, progress).await?;
+        }
         Ok(image)
+    }
+
+    /// Reads the health check from the exported image. An ID always means the same image, so one export is enough.
+    async fn stored_health_check(
+        &self,
+        id: &str,
+        progress: &ProgressSink,
+    ) -> Result<Option<ImageHealthCheck>> {
+        let memo = format!("health-check-{}", hex(&Sha256::digest(id)));
+        if let Some(known) = Engine::own_setup_memo(&memo).and_then(|it| json::from_value(&it).ok())
+        {
+            return Ok(known);
+        }
+        let check = self.archive(progress).await?.description.defaults.healthcheck.clone();
+        let whole = check.as_ref().map(ImageHealthCheck::whole_json).unwrap_or_default();
+        Engine::write_own_setup_memo(&memo, &whole)
+            .unwrap_or_else(|e| log::info!("{}", e.report()));
+        Ok(check)
     }
 
     /// The archive with the layers. A tool exports it on first use.

@@ -15,10 +15,10 @@ use std::time::SystemTime;
 use futures_util::future::BoxFuture;
 use serde_json::json;
 
-use super::deploy::{GUEST_FILES, ResolvedContainer, cannot_start, deploy};
+use super::deploy::{ResolvedContainer, cannot_start, deploy};
 use super::image::ContainerImage;
-use super::spec::{ContainerSpec, DependsCondition, MountSource};
-use super::{load, settings};
+use super::spec::{ContainerSpec, DependsCondition, MountSource, PullPolicy};
+use super::{load, settings, tool};
 use crate::api::cluster::start_members;
 use crate::api::setup_cache::{SetupIdentity, SetupKey, SetupLookup};
 use crate::api::snapshot::Snapshot;
@@ -27,7 +27,7 @@ use crate::api::vm::{self, Vm};
 use crate::base::erased::join::{join_all, try_join_all};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
-use crate::base::progress::{Progress, ProgressSink};
+use crate::base::progress::{Progress, ProgressSink, Stage};
 use crate::engine::Engine;
 use crate::model::machine::Capability;
 use crate::model::request::{ClusterPlan, Origin};
@@ -81,7 +81,7 @@ fn describe(containers: &[Option<ResolvedContainer>], identity: &mut SetupIdenti
         let Some(container) = container else { continue };
         identity.variant += &json!([place, *container.spec]).to_string();
         let part = identity.parts.entry(container.spec.title()).or_default();
-        *part += &(container.digest()? + &GUEST_FILES.concat());
+        *part += &container.version()?;
         identity.copies.extend(container.spec.copied_paths().map(PathBuf::clone));
     }
     Ok(())
@@ -106,13 +106,32 @@ async fn resolve(
     for member in members {
         if let Some(spec) = member.container_spec() {
             spec.0.check().map_err(|e| cannot_start(&spec.0, e))?;
+            if member.request().is_ok_and(|request| request.spec.kernel.lean) {
+                let error = Error::refused(
+                    "a lean VM has no systemd to run a container",
+                    "leave out `lean`",
+                );
+                return Err(cannot_start(&spec.0, error));
+            }
+        }
+    }
+    // One service may use the image that another one builds.
+    let mut built = Vec::new();
+    for member in members {
+        if let Some(spec) = member.container_spec().map(|container| &container.0)
+            && let (Some(file), Some(service)) = (&spec.service.built_by, &spec.service.name)
+        {
+            member.progress.begin(Stage::ContainerImage);
+            tool::compose_build(file, service).await.map_err(|e| cannot_start(spec, e))?;
+            built.push(spec.image.as_str());
         }
     }
     let mut containers: Vec<Option<ResolvedContainer>> = Vec::new();
     for member in members {
         containers.push(match member.container_spec() {
             Some(container) => {
-                let resolved = resolve_one(member, &container.0, is_cluster, &containers).await;
+                let resolved =
+                    resolve_one(member, &container.0, is_cluster, &built, &containers).await;
                 Some(resolved.map_err(|e| cannot_start(&container.0, e))?)
             }
             None => None,
@@ -126,20 +145,16 @@ async fn resolve_one(
     member: &VmBuilder,
     spec: &ContainerSpec,
     is_cluster: bool,
+    built: &[&str],
     earlier: &[Option<ResolvedContainer>],
 ) -> Result<ResolvedContainer> {
     let request = member.request()?;
-    if request.spec.kernel.lean {
-        return Err(Error::refused(
-            "a lean VM has no systemd to run a container",
-            "leave out `lean`",
-        ));
-    }
     let arch = request.spec.arch;
+    let is_built = built.iter().any(|image| tool::is_same_image(image, &spec.image));
     let mut known = earlier.iter().flatten().map(|it| &it.image);
     let image = match known.find(|image| image.reference == spec.image && image.arch == arch) {
-        Some(image) if spec.service.built_by.is_none() => image.clone(),
-        _ => Arc::new(ContainerImage::find(spec, arch, &member.progress).await?),
+        Some(image) if spec.service.pull_policy != PullPolicy::Always => image.clone(),
+        _ => Arc::new(ContainerImage::find(spec, arch, is_built, &member.progress).await?),
     };
     if settings::process(spec, &image.description).is_empty() {
         return Err(Error::refused("the image has no command", "give the container one"));
@@ -194,7 +209,11 @@ impl ContainerLaunch<'_> {
         let mut is_new = Vec::new();
         let mut is_cacheable = Vec::new();
         for member in self.members {
-            let exists = self.engine.find(member.request()?.name).await.is_ok();
+            // A failed start destroys the new VMs, so any doubt must end the start here.
+            let exists = match self.engine.find(member.request()?.name).await {
+                Err(e) if e.kind() == ErrorKind::NotFound => false,
+                found => found.map(|_| true)?,
+            };
             is_new.push(!exists);
             is_cacheable.push(!exists && self.can_use_snapshots(member).await?);
         }
@@ -261,7 +280,10 @@ impl ContainerLaunch<'_> {
             StartGroup::Alone => self.members[0].request()?.name.likely_cluster(),
             StartGroup::Cluster { name, .. } => name.clone(),
         };
-        Ok(self.engine.members(cluster).await.unwrap_or_default().is_empty())
+        match self.engine.members(cluster).await {
+            Err(e) if e.kind() == ErrorKind::NotFound => Ok(true),
+            members => Ok(members?.is_empty()),
+        }
     }
 
     /// The snapshot of all VMs with healthy containers.
@@ -297,8 +319,11 @@ impl ContainerLaunch<'_> {
         let identity = SetupIdentity {
             name: "container-image".to_owned(),
             variant: container.image.reference.clone(),
-            parts: [("its image".to_owned(), container.image.description.layer_digests.concat())]
-                .into(),
+            parts: [(
+                "its image".to_owned(),
+                container.image.description.layer_digests.concat() + load::RECEIVE_LAYERS,
+            )]
+            .into(),
             ..SetupIdentity::default()
         };
         let make = async {

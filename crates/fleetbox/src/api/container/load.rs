@@ -25,6 +25,7 @@ use crate::ssh::attached::show_as;
 use crate::ssh::{Child, Command, PYTHON, Stdio};
 use crate::sys::random;
 
+pub(super) const RECEIVE_LAYERS: &str = include_str!("guest/receive_layers.py");
 /// For each command, and for the transfer of all layers.
 const STEP_TIMEOUT: Duration = Duration::from_hours(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_mins(1);
@@ -76,17 +77,29 @@ pub(super) async fn load(vm: &Vm, image: &ContainerImage, progress: &ProgressSin
 
 async fn prepare_guest(vm: &Vm, progress: &ProgressSink) -> Result<()> {
     // An interrupted load may have left some layers.
-    let script = format!("rm -rf {CONTAINER_DIR}/layers && (command -v podman || true)");
-    if !as_root(vm, "look for podman", &script).run().await?.stdout.is_empty() {
+    let script = format!("rm -rf {CONTAINER_DIR}/layers");
+    as_root(vm, "remove old layers", &script).run().await?;
+    require_program(vm, &["podman", "crun"], progress).await
+}
+
+/// Installs the packages, unless the guest has the program that the first one is named after.
+pub(super) async fn require_program(
+    vm: &Vm,
+    packages: &[&str],
+    progress: &ProgressSink,
+) -> Result<()> {
+    let program = packages[0];
+    let mut search =
+        as_root(vm, "look for a program", r#"PATH=$PATH:/usr/libexec/podman command -v "$0""#);
+    if search.arg(program).status().await?.success() {
         return Ok(());
     }
-    progress.note("installing podman in the guest");
-    let installed =
-        as_root(vm, "install podman", include_str!("guest/install-podman.sh")).run().await;
-    installed.map(drop).map_err(|e| {
-        e.within("the VM's image has no podman, and it cannot be installed").hint(
-            "let the VM reach its package mirror, or use an image with podman: \
-             fleetbox image build debian-12 --include podman,crun --as debian-12-podman",
+    progress.note(format!("installing {program} in the guest"));
+    let mut install = as_root(vm, &format!("install {program}"), include_str!("guest/install.sh"));
+    install.arg("sh").args(packages).run().await.map(drop).map_err(|e| {
+        e.within(format!("the VM's image has no {program}, and it cannot be installed")).hint(
+            "let the VM reach its package mirror, or use an image that has it: \
+             fleetbox image build debian-12 --include podman,crun,catatonit --as debian-12-podman",
         )
     })
 }
@@ -94,7 +107,7 @@ async fn prepare_guest(vm: &Vm, progress: &ProgressSink) -> Result<()> {
 async fn transfer(vm: &Vm, archive: &Arc<ImageArchive>, progress: &ProgressSink) -> Result<()> {
     let token = random::hex::<16>()?;
     let mut command = as_root(vm, "unpack the image", PYTHON);
-    command.args([include_str!("guest/receive_layers.py"), &format!("{CONTAINER_DIR}/layers")]);
+    command.args([RECEIVE_LAYERS, &format!("{CONTAINER_DIR}/layers")]);
     command.arg(archive.layers.len().to_string()).stdin_bytes(format!("{token}\n"));
     let mut receiver = command.stdout(Stdio::Piped).stderr(Stdio::Piped).spawn().await?;
     let sent = async {
@@ -164,14 +177,14 @@ fn read_layer(
     let count = |bytes| done.update(|done| done + bytes);
     let mut layer = archive.read_layer(index, &count)?.take(UNPACKED_BYTES_MAX);
     let mut hash = Sha256::new();
+    let mut buffer = vec![0; CHUNK_BYTES];
     loop {
-        let mut chunk = vec![0; CHUNK_BYTES];
         let length =
-            layer.read(&mut chunk).map_err(|e| damaged(&format!("layer {}: {e}", index + 1)))?;
+            layer.read(&mut buffer).map_err(|e| damaged(&format!("layer {}: {e}", index + 1)))?;
         if length == 0 {
             break;
         }
-        chunk.truncate(length);
+        let chunk = buffer[..length].to_vec();
         hash.update(&chunk);
         chunks
             .blocking_send(chunk)

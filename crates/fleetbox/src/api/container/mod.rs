@@ -5,7 +5,7 @@
 //! | find the image, with a tool on the host or in an archive | `image`, `tool`, `archive` |
 //! | choose between cached snapshots and a new deployment | `launch` |
 //! | unpack the layers in the guest | `load` |
-//! | configure the containers, and start them in order | `deploy`, `settings` |
+//! | configure the containers, and start them in order | `deploy`, `install`, `settings`, `health` |
 //! | use a running container | `handle` |
 //!
 //! `compose` translates a Compose file into these descriptions. The scripts in `guest/` do the work inside the VM.
@@ -14,7 +14,9 @@ mod archive;
 mod compose;
 mod deploy;
 mod handle;
+mod health;
 mod image;
+mod install;
 pub(crate) mod launch;
 mod load;
 mod settings;
@@ -106,7 +108,7 @@ impl Container {
     }
 
     fn mount(mut self, source: MountSource, target: String, is_read_only: bool) -> Self {
-        self.0.mounts.push(ContainerMount { source, target, is_read_only });
+        self.0.mounts.push(ContainerMount { source, target, is_read_only, options: Vec::new() });
         self
     }
 

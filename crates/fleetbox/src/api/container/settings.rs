@@ -1,20 +1,23 @@
 //! Owns turning a container and its image's defaults into the guest's settings: podman's arguments, and the unit's
 //! options. It is pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
+
+use serde_json::json;
 
 use super::handle::{CONTAINER_DIR, VOLUMES_DIR};
 use super::image::ImageDescription;
 use super::spec::{ContainerMount, ContainerSpec, MountSource, RestartPolicy};
+use crate::model::address::in_ipv6;
 use crate::ssh::shell_word;
 
 /// A health check's own timeout is meant for a native container. `podman exec` alone takes seconds in an emulated guest.
 const HEALTH_TIMEOUT_MIN: Duration = Duration::from_mins(1);
 const HEALTH_TIMEOUT_MAX: Duration = Duration::from_mins(4);
 
-const FIXED_OPTIONS: [&str; 8] = [
+const FIXED_OPTIONS: [&str; 11] = [
     "--network=host",
     // The container then stays in its unit, so systemd stops it in order and filters its traffic.
     "--cgroups=split",
@@ -24,9 +27,17 @@ const FIXED_OPTIONS: [&str; 8] = [
     "--systemd=false",
     "--security-opt=label=disable",
     // Docker's defaults, where podman's differ.
-    "--cap-add=AUDIT_WRITE,MKNOD,NET_RAW",
     "--pids-limit=-1",
+    "--passwd=false",
+    "--read-only-tmpfs=false",
+    "--shm-size=67108864",
+    "--http-proxy=false",
 ];
+const DOCKER_CAPABILITIES: &str = "AUDIT_WRITE CHOWN DAC_OVERRIDE FOWNER FSETID KILL MKNOD NET_BIND_SERVICE NET_RAW SETFCAP \
+    SETGID SETPCAP SETUID SYS_CHROOT";
+const DOCKER_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+/// `guest/resolver.py` listens at this address.
+const DNS_OPTIONS: [&str; 3] = ["--dns=127.0.0.11", "--dns-search=.", "--dns-opt=ndots:0"];
 /// Docker lets every user of a container listen on low ports and send pings.
 const DOCKER_SYSCTLS: [&str; 2] =
     ["net.ipv4.ip_unprivileged_port_start=0", "net.ipv4.ping_group_range=0 2147483647"];
@@ -62,14 +73,20 @@ pub(super) fn process(spec: &ContainerSpec, image: &ImageDescription) -> Vec<Str
 
 /// The words of the health check. Empty if there is none.
 pub(super) fn health_check(spec: &ContainerSpec, image: &ImageDescription) -> Vec<String> {
-    let of_image = image.defaults.healthcheck.as_ref().and_then(|check| check.test.as_ref());
+    let of_image = image.health_check().and_then(|check| check.test.as_ref());
     match spec.health_test.as_ref().or(of_image).and_then(|test| test.split_first()) {
         Some((kind, words)) if kind == "CMD" => words.to_vec(),
         Some((kind, words)) if kind == "CMD-SHELL" => {
-            vec!["/bin/sh".into(), "-c".into(), words.join(" ")]
+            let shell = image.defaults.shell.clone().filter(|shell| !shell.is_empty());
+            [shell.unwrap_or_else(|| vec!["/bin/sh".into(), "-c".into()]), vec![words.join(" ")]]
+                .concat()
         }
         _ => Vec::new(),
     }
+}
+
+fn capability(option: &str, prefix: &str) -> Option<String> {
+    Some(option.strip_prefix(prefix)?.to_uppercase().trim_start_matches("CAP_").to_owned())
 }
 
 impl GuestSettings<'_> {
@@ -83,6 +100,7 @@ impl GuestSettings<'_> {
                     source: MountSource::Anonymous,
                     target,
                     is_read_only: false,
+                    options: Vec::new(),
                 });
             }
         }
@@ -107,24 +125,104 @@ impl GuestSettings<'_> {
             (0..self.image.layer_digests.len()).rev().map(|layer| layer.to_string()).collect();
         let sysctls =
             [&DOCKER_SYSCTLS.map(String::from)[..], &self.spec.service.network_sysctls].concat();
+        let check = health_check(self.spec, self.image);
+        let exposed: Vec<_> = self.image.exposed_tcp_ports().map(|port| port.to_string()).collect();
+        // Any number in the health check may be a port.
+        let numbers = check.iter().flat_map(|word| word.split(|c: char| !c.is_ascii_digit()));
+        let mut own_ports: Vec<_> = numbers.filter(|it| it.parse::<u16>().is_ok()).collect();
+        own_ports.extend(exposed.iter().map(String::as_str));
+        let peers = self
+            .spec
+            .service
+            .peers
+            .iter()
+            .filter_map(|peer| self.addresses.get(peer.label.as_str()));
         let variables = [
+            ("user", self.user().cloned().unwrap_or_else(|| "0".to_owned())),
+            ("address", self.address.to_string()),
+            ("peer_addresses", peers.map(IpAddr::to_string).collect::<Vec<_>>().join(" ")),
+            ("service_names", self.service_names()),
+            ("exposed_ports", exposed.join(" ")),
+            ("own_ports", own_ports.join(" ")),
+            ("tmpfs_mounts", list(&self.tmpfs_mounts())),
             ("layers", layers.join(":")),
             ("is_job", self.spec.is_job.to_string()),
             ("sysctls", list(&sysctls)),
             ("run_arguments", list(&self.run_arguments())),
-            ("health_check", list(&health_check(self.spec, self.image))),
+            ("health_check", list(&check)),
             ("health_timeout_s", self.health_timeout().as_secs().to_string()),
         ];
         variables.map(|(name, value)| format!("{name}={}\n", shell_word(&value))).concat()
     }
 
-    fn health_timeout(&self) -> Duration {
-        let of_image = self
-            .image
-            .defaults
-            .healthcheck
+    /// The argument of `guest/resolver.py`. As in Docker, only a Compose service has that server.
+    fn service_names(&self) -> String {
+        let mut names: BTreeMap<String, BTreeSet<IpAddr>> = BTreeMap::new();
+        for peer in &self.spec.service.peers {
+            if peer.names.is_empty() {
+                // Otherwise the cluster's server would answer for the VM's label.
+                names.entry(peer.label.to_string()).or_default();
+                continue;
+            }
+            for name in peer.names.iter().chain(&peer.default_name) {
+                names
+                    .entry(name.to_lowercase())
+                    .or_default()
+                    .extend(self.addresses.get(peer.label.as_str()));
+            }
+        }
+        if names.is_empty() { String::new() } else { json!(names).to_string() }
+    }
+
+    /// Each is `PATH:OPTIONS`. By itself, podman would copy the image's files into a tmpfs and let them run.
+    fn tmpfs_mounts(&self) -> Vec<String> {
+        let describe = |mount: &ContainerMount| {
+            let mut options: Vec<_> = mount.options.iter().map(String::as_str).collect();
+            if !options.iter().any(|option| option.ends_with("exec")) {
+                options.push("noexec");
+            }
+            options.extend(mount.is_read_only.then_some("ro"));
+            format!("{}:notmpcopyup,{}", mount.target, options.join(","))
+        };
+        self.spec
+            .mounts
+            .iter()
+            .filter(|mount| matches!(mount.source, MountSource::Tmpfs))
+            .map(describe)
+            .collect()
+    }
+
+    /// The text of containers.conf(5). Capabilities go here, because podman also gives those from `--cap-add` to a user
+    /// other than root, and Docker does not.
+    pub(super) fn podman_configuration(&self) -> String {
+        let named = |prefix| {
+            let options = self.spec.service.podman_options.iter();
+            options.filter_map(|option| capability(option, prefix)).collect::<BTreeSet<_>>()
+        };
+        let dropped = named("--cap-drop=");
+        let mut capabilities = named("--cap-add=");
+        capabilities.remove("ALL");
+        let defaults = DOCKER_CAPABILITIES.split(' ').map(str::to_owned);
+        capabilities
+            .extend(defaults.filter(|it| !dropped.contains(it) && !dropped.contains("ALL")));
+        format!("[containers]\ndefault_capabilities = {}\n", json!(capabilities))
+    }
+
+    fn user(&self) -> Option<&String> {
+        self.spec
+            .user
             .as_ref()
-            .map(|check| Duration::from_nanos(check.timeout_ns));
+            .or(self.image.defaults.user.as_ref())
+            .filter(|user| !user.is_empty())
+    }
+
+    pub(super) fn working_dir(&self) -> Option<&String> {
+        self.spec.service.working_dir.as_ref().or(self.image.defaults.working_dir.as_ref())
+    }
+
+    fn health_timeout(&self) -> Duration {
+        let of_image =
+            self.image.health_check().map(|check| Duration::from_nanos(check.timeout_ns));
         let timeout = self.spec.service.health_timeout.or(of_image).unwrap_or_default();
         timeout.clamp(HEALTH_TIMEOUT_MIN, HEALTH_TIMEOUT_MAX)
     }
@@ -134,8 +232,8 @@ impl GuestSettings<'_> {
         let service = &self.spec.service;
         let mut words = FIXED_OPTIONS.map(String::from).to_vec();
         let optional = [
-            ("user", self.spec.user.as_ref().or(defaults.user.as_ref())),
-            ("workdir", defaults.working_dir.as_ref()),
+            ("user", self.user()),
+            ("workdir", self.working_dir()),
             ("stop-signal", service.stop_signal.as_ref().or(defaults.stop_signal.as_ref())),
         ];
         for (option, value) in optional {
@@ -143,24 +241,32 @@ impl GuestSettings<'_> {
                 value.filter(|value| !value.is_empty()).map(|value| format!("--{option}={value}")),
             );
         }
+        // podman's defaults are `container` and TERM. Docker only sets TERM with a terminal.
+        words.extend(["--unsetenv-all".to_owned(), format!("--env=PATH={DOCKER_PATH}")]);
+        if service.podman_options.iter().any(|option| option == "--tty") {
+            words.push("--env=TERM=xterm".to_owned());
+        }
         words.extend(self.environment().map(|variable| format!("--env={variable}")));
         words.push(format!("--hostname={}", self.hostname));
         words.push(format!("--add-host={}:{}", self.hostname, self.address));
-        for peer in &service.peers {
-            let Some(address) = self.addresses.get(peer.label.as_str()) else { continue };
-            words.extend(peer.names.iter().map(|name| format!("--add-host={name}:{address}")));
+        if !service.peers.is_empty() {
+            words.extend(DNS_OPTIONS.map(String::from));
         }
         for PlacedMount { mount, path } in self.mounts() {
             let access = if mount.is_read_only { "ro" } else { "rw" };
-            words.push(match mount.source {
-                MountSource::Tmpfs => format!("--tmpfs={}:{access}", mount.target),
-                _ => format!("--volume={path}:{}:{access}", mount.target),
-            });
+            if !matches!(mount.source, MountSource::Tmpfs) {
+                words.push(format!("--volume={path}:{}:{access}", mount.target));
+            }
         }
         for (index, secret) in service.secrets.iter().enumerate() {
             words.push(format!("--volume={}:{}:ro", secret_path(index), secret.target));
         }
-        words.extend_from_slice(&service.podman_options);
+        // The configuration file cannot name all capabilities at once.
+        let options = || service.podman_options.iter();
+        let adds_all =
+            options().any(|option| capability(option, "--cap-add=").as_deref() == Some("ALL"));
+        words.extend(options().filter(|option| adds_all || !option.starts_with("--cap-")).cloned());
+        words.extend(service.has_init.then(|| "--init".to_owned()));
         words.extend(["--rootfs".to_owned(), format!("{CONTAINER_DIR}/root")]);
         words.extend(process(self.spec, self.image));
         words
@@ -193,7 +299,12 @@ impl GuestSettings<'_> {
         }
         let unreachable = self.spec.service.peers.iter().filter(|peer| peer.names.is_empty());
         let addresses = unreachable.filter_map(|peer| self.addresses.get(peer.label.as_str()));
-        lines.extend(addresses.map(|address| format!("IPAddressDeny={address}")));
+        for address in addresses {
+            lines.push(format!("IPAddressDeny={address}"));
+            if let IpAddr::V4(address) = address {
+                lines.push(format!("IPAddressDeny={}", in_ipv6(*address)));
+            }
+        }
         // A burst of 0 turns the limit off.
         lines.push(format!(
             "\n[Unit]\nStartLimitIntervalSec=infinity\nStartLimitBurst={starts_max}\n"

@@ -10,8 +10,6 @@ use serde::Serialize;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::spec::{Name, is_default};
 
-const START_TIMEOUT: Duration = Duration::from_mins(5);
-
 /// Its JSON identifies a container in cache keys and in existing VMs, so a new field must be skipped by default.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(super) struct ContainerSpec {
@@ -50,6 +48,31 @@ pub(super) struct ServiceSettings {
     pub secrets: Vec<ContainerSecret>,
     pub peers: Vec<ServicePeer>,
     pub depends_on: Vec<ServiceDependency>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub working_dir: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub has_init: bool,
+    #[serde(skip)]
+    pub pull_policy: PullPolicy,
+    #[serde(skip)]
+    pub health_schedule: HealthSchedule,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(super) enum PullPolicy {
+    #[default]
+    Missing,
+    Always,
+    Never,
+}
+
+/// When Docker would run a health check. A zero duration or count stands for the default.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(super) struct HealthSchedule {
+    pub interval: Duration,
+    pub start_period: Duration,
+    pub start_interval: Duration,
+    pub retries: u32,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
@@ -67,6 +90,9 @@ pub(super) struct ContainerMount {
     pub source: MountSource,
     pub target: String,
     pub is_read_only: bool,
+    /// The mount options of a tmpfs.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub options: Vec<String>,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -87,11 +113,24 @@ pub(super) struct ContainerSecret {
     pub uid: u32,
     pub gid: u32,
     pub mode: u32,
+    /// Compose binds a secret's file as it is, and ignores the three fields above.
+    #[serde(skip)]
+    pub file_access: Option<FileAccess>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) struct FileAccess {
+    pub uid: u32,
+    pub gid: u32,
+    pub mode: u32,
 }
 
 impl fmt::Debug for ContainerSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ContainerSecret").field("target", &self.target).finish_non_exhaustive()
+        f.debug_struct("ContainerSecret")
+            .field("target", &self.target)
+            .field("file_access", &self.file_access)
+            .finish_non_exhaustive()
     }
 }
 
@@ -101,6 +140,9 @@ pub(super) struct ServicePeer {
     pub label: Name,
     /// The names that resolve to it. Empty if the two share no network, which also blocks their traffic.
     pub names: Vec<String>,
+    /// The name that Compose gives to its container, unless the file has one.
+    #[serde(skip)]
+    pub default_name: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -128,15 +170,6 @@ impl ContainerSpec {
             Some(name) => format!("the service {name}"),
             None => format!("the container {}", self.image.escape_debug()),
         }
-    }
-
-    pub(super) fn start_timeout(&self) -> Duration {
-        self.start_timeout.unwrap_or(START_TIMEOUT)
-    }
-
-    /// Allows at least this long for the start, if the default is shorter.
-    pub(super) fn allow_start_time(&mut self, time: Duration) {
-        self.start_timeout = Some(time.max(START_TIMEOUT));
     }
 
     pub(super) fn copied_paths(&self) -> impl Iterator<Item = &PathBuf> {

@@ -13,6 +13,7 @@ use tokio::process::Command;
 
 use super::archive::temporary_file;
 use super::image::ImageDescription;
+use super::spec::PullPolicy;
 use crate::base::env;
 use crate::base::erased::json;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -66,6 +67,14 @@ impl ImageTool {
             .hint("install docker, podman or skopeo, or pass the path of an image archive"))
     }
 
+    /// The tool that sees what Compose has built. Without Docker's client, Compose may have used podman's socket.
+    pub(super) async fn of_builds() -> Result<Self> {
+        match Self::Docker.probe().await {
+            Ok(()) => Ok(Self::Docker),
+            Err(e) => Self::find().await.ok().filter(|tool| *tool == Self::Podman).ok_or(e),
+        }
+    }
+
     /// Docker's client is often installed without a daemon, or without the right to use it.
     async fn probe(self) -> Result<()> {
         let question = if self == Self::Skopeo { "--version" } else { "version" };
@@ -77,9 +86,20 @@ impl ImageTool {
         self,
         reference: &str,
         arch: Arch,
+        policy: PullPolicy,
         progress: &ProgressSink,
     ) -> Result<ImageDescription> {
-        if self == Self::Skopeo {
+        let not_local = |error: Error| {
+            error
+                .within(format!(
+                    "the image {} is not on this host, and must not be pulled",
+                    reference.escape_debug()
+                ))
+                .hint("build or load it with docker or podman, or change `pull_policy`")
+        };
+        if self == Self::Skopeo && policy == PullPolicy::Never {
+            return Err(not_local(Error::new(ErrorKind::ContainerTool, "skopeo stores no images")));
+        } else if self == Self::Skopeo {
             require_online(reference)?;
             let source = format!("docker://{reference}");
             let call = skopeo(arch, "inspect", "--tls-verify", reference)
@@ -87,17 +107,34 @@ impl ImageTool {
             let config = call.json().await.map_err(|e| self.fetch_failed(reference, e))?;
             return ImageDescription::of_config(&config);
         }
-        let inspect = || ToolCall::new(self.as_str(), ["image", "inspect", reference]).json();
-        if let Ok(images) = inspect().await {
-            return ImageDescription::of_inspection(&images[0]);
+        let inspect = async || match self.inspect_variant(reference, arch).await {
+            Some(images) => Ok(images),
+            None => ToolCall::new(self.as_str(), ["image", "inspect", reference]).json().await,
+        };
+        match inspect().await {
+            Ok(images) if policy != PullPolicy::Always => {
+                return ImageDescription::of_inspection(&images[0]);
+            }
+            Err(e) if policy == PullPolicy::Never => return Err(not_local(e)),
+            _ => {}
         }
         require_online(reference)?;
         progress.begin(Stage::ContainerImage);
-        let platform = format!("--platform=linux/{}", arch.debian());
-        let pull =
-            ToolCall::new(self.as_str(), ["pull", "--quiet", &platform, &qualified(reference)]);
+        let platform = platform_option(arch);
+        let plain_http =
+            (self == Self::Podman && is_on_loopback(reference)).then_some("--tls-verify=false");
+        let pull = ToolCall::new(self.as_str(), ["pull", "--quiet", &platform])
+            .args(plain_http)
+            .args([qualified(reference)]);
         pull.slow().output().await.map_err(|e| self.fetch_failed(reference, e))?;
         ImageDescription::of_inspection(&inspect().await?[0])
+    }
+
+    /// With Docker's containerd store, one name can have an image for each platform. Returns `None` if there is no such
+    /// variant, or if the tool cannot select one, like Docker before 28.1.
+    async fn inspect_variant(self, reference: &str, arch: Arch) -> Option<Value> {
+        let words = ["image", "inspect", &platform_option(arch), reference];
+        (self == Self::Docker).then(|| ToolCall::new(self.as_str(), words))?.json().await.ok()
     }
 
     /// Writes the image to a temporary archive.
@@ -111,7 +148,13 @@ impl ImageTool {
                 "docker-archive:/dev/stdout",
             ])
         } else {
-            ToolCall::new(self.as_str(), ["save", reference])
+            let platform =
+                self.inspect_variant(reference, arch).await.map(|_| platform_option(arch));
+            // Given a name without a tag, Docker would save all its tags.
+            let is_id =
+                reference.len() >= 12 && reference.bytes().all(|byte| byte.is_ascii_hexdigit());
+            let name = if is_id { reference.to_owned() } else { tagged(reference) };
+            ToolCall::new(self.as_str(), ["save"]).args(platform).args([name])
         };
         let file = temporary_file()?;
         let exported = call.slow().stdout(file.try_clone()?).output().await;
@@ -124,6 +167,22 @@ impl ImageTool {
             .within(format!("cannot fetch the image {}", reference.escape_debug()))
             .hint(format!("check the image's name and tag; if it is private, run `{login}`"))
     }
+}
+
+fn platform_option(arch: Arch) -> String {
+    format!("--platform=linux/{}", arch.debian())
+}
+
+fn tagged(reference: &str) -> String {
+    let has_tag = reference.rsplit('/').next().is_some_and(|name| name.contains(':'));
+    format!("{reference}{}", if has_tag { "" } else { ":latest" })
+}
+
+/// Whether two references, such as `app` and `docker.io/library/app:latest`, name one image.
+pub(super) fn is_same_image(one: &str, other: &str) -> bool {
+    let full =
+        |reference| tagged(&qualified(reference)).replace("docker.io/library/", "docker.io/");
+    full(one) == full(other)
 }
 
 fn skopeo(arch: Arch, action: &str, tls_option: &str, reference: &str) -> ToolCall {
@@ -178,6 +237,17 @@ impl ComposeProgram {
 
     fn call(&self) -> ToolCall {
         ToolCall::new(self.0[0], &self.0[1..])
+    }
+
+    /// The values that Compose sees for these variables, which includes those in `.env`.
+    pub(super) async fn variables(&self, directory: &Path, names: &[String]) -> Result<Value> {
+        let probe = serde_json::json!({"name": "probe", "services": {"probe": {"image": "none", "environment": names}}});
+        let file = temporary_file()?;
+        std::os::unix::fs::FileExt::write_all_at(&file, probe.to_string().as_bytes(), 0)?;
+        let mut call = self.call().args(["--project-directory"]).args([directory]);
+        call.command.stdin(file);
+        let model = call.args(["--file", "-", "config", "--format", "json"]).json().await?;
+        Ok(model["services"]["probe"]["environment"].clone())
     }
 
     /// A call for a file, or for a directory in which Compose looks for its default files.

@@ -22,6 +22,12 @@ fn digest(bytes: impl AsRef<[u8]>) -> String {
     hex(&Sha256::digest(bytes)[..12])
 }
 
+/// A digest of everything that a copy of the path transfers.
+pub(crate) fn copy_digest(path: &std::path::Path) -> crate::Result<String> {
+    let input = InputPath { path: path.to_owned(), extent: InputExtent::Copy };
+    Ok(scan::InputScan::of(&input, &exclusions::InputExclusions::new(&[])?)?.content().digest)
+}
+
 /// A path for a message: relative if it is inside the working directory.
 fn shown(path: &std::path::Path) -> String {
     let directory = std::env::current_dir().unwrap_or_default();

@@ -39,7 +39,7 @@ pub(super) fn by_magic(bytes: &[u8]) -> Option<Vec<u8>> {
             let memory_kib = (2 * KERNEL_BYTES_MAX / 1024) as u32;
             let own =
                 |bytes| bounded(lzma_rust2::XzReader::new_mem_limit(bytes, false, memory_kib));
-            crate::disk::decode::by_program("xz -d --single-stream --memlimit=256MiB", bytes)
+            crate::sys::filter::by_program("xz -d --single-stream --memlimit=256MiB", bytes)
                 .map_or_else(own, bounded)
         }
         [0x28, 0xb5, 0x2f, ..] => {

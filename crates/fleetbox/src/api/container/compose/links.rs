@@ -33,7 +33,11 @@ pub(super) fn link(services: &mut [ComposeService], problems: &ComposeProblems) 
         for (other, label) in all.iter().zip(&labels) {
             let names = names_seen_by(service, other);
             let settings = &mut service.container.service;
-            settings.peers.push(ServicePeer { label: label.clone(), names });
+            settings.peers.push(ServicePeer {
+                label: label.clone(),
+                names,
+                default_name: other.default_name.clone(),
+            });
             if let Some(condition) = service.depends_on.get(&other.name) {
                 settings
                     .depends_on
@@ -55,6 +59,12 @@ fn names_seen_by(service: &ComposeService, other: &ComposeService) -> Vec<String
         if !names.contains(name) {
             names.push(name.clone());
         }
+    }
+    if !names.is_empty() {
+        let links = service.links.iter().filter_map(|link| link.split_once(':'));
+        names.extend(
+            links.filter(|(linked, _)| *linked == other.name).map(|(_, alias)| alias.to_owned()),
+        );
     }
     names
 }

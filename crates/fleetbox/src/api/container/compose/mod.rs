@@ -5,6 +5,7 @@ mod keys;
 mod links;
 #[cfg(test)]
 mod released;
+mod runtime;
 mod service;
 mod storage;
 #[cfg(test)]
@@ -109,14 +110,15 @@ impl Compose {
         let documents = YamlLoader::load_from_str(&unescaped(&yaml.stdout))
             .map_err(|e| unreadable().source(e))?;
         vm_options::add_service_extensions(&mut model, documents.first().ok_or_else(unreadable)?);
+        add_secret_variables(&mut model, &program, project_directory(path)).await?;
         let mut compose = Self::translate(model.into(), path)?;
-        compose.warnings = json.stderr.lines().map(warning_text).collect();
+        compose.warnings.extend(json.stderr.lines().map(warning_text));
         compose.warnings.dedup();
         Ok(compose)
     }
 
     fn translate(model: Value, path: &Path) -> Result<Self> {
-        let directory = if path.is_dir() { path } else { path.parent().unwrap_or(path) };
+        let directory = project_directory(path);
         let problems = ComposeProblems::default();
         let mut top = ComposeKeys::new("top level".to_owned(), model, &problems);
         let name = top.text("name").unwrap_or_default();
@@ -143,13 +145,20 @@ impl Compose {
 
         let problems = problems.into_inner();
         if !problems.is_empty() {
-            let hint =
-                "change these keys, or override them in a file for tests that includes this one";
+            let hint = "change these keys; or remove each with `KEY: !reset null` in an override.yaml, and use a third file \
+                that contains `include: [{path: [compose.yaml, override.yaml]}]`";
             return Err(
                 Error::refused("fleetbox cannot run it as it is", hint).detail(problems.join("\n"))
             );
         }
-        Ok(Self { name: label_of(&name), vm, services, labels, warnings: Vec::new() })
+        let mut warnings = Vec::new();
+        for ComposeService { name, ignored_keys, .. } in &services {
+            let note = |key| {
+                format!("service {name}: `{key}` is ignored, because it has no effect on a test")
+            };
+            warnings.extend(ignored_keys.iter().map(note));
+        }
+        Ok(Self { name: label_of(&name), vm, services, labels, warnings })
     }
 
     /// The project's name, in a form that is valid for a cluster.
@@ -158,7 +167,7 @@ impl Compose {
         &self.name
     }
 
-    /// What Docker Compose warned about, such as a variable that is not set.
+    /// What Docker Compose warned about, such as a variable that is not set, and the keys that are ignored.
     #[must_use]
     pub fn warnings(&self) -> &[String] {
         &self.warnings
@@ -210,10 +219,39 @@ impl Compose {
         let service = &self.services[place];
         service
             .vm
-            .apply(vm)
+            .apply(service.arch.into_iter().fold(vm, VmBuilder::arch))
             .labelled(self.labels[place].clone())
             .container(Container(service.container.clone()))
     }
+}
+
+fn project_directory(path: &Path) -> &Path {
+    if path.is_dir() { path } else { path.parent().unwrap_or(path) }
+}
+
+/// Gives each secret that comes from a variable its `content`, which Compose leaves out of the model.
+async fn add_secret_variables(
+    model: &mut Map<String, Value>,
+    program: &tool::ComposeProgram,
+    directory: &Path,
+) -> Result<()> {
+    let Some(secrets) = model.get_mut("secrets").and_then(Value::as_object_mut) else {
+        return Ok(());
+    };
+    let variable = |secret: &Value| secret["environment"].as_str().map(str::to_owned);
+    let mut names: Vec<_> = secrets.values().filter_map(variable).collect();
+    names.sort_unstable();
+    names.dedup();
+    if !names.is_empty() {
+        let values = program.variables(directory, &names).await?;
+        for secret in secrets.values_mut() {
+            if let Some(name) = variable(secret) {
+                secret["content"] =
+                    values[name].as_str().map(|text| text.replace("$$", "$")).into();
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Without a terminal, Compose logs `time="…" level=warning msg="TEXT"`.

@@ -2,23 +2,25 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Duration;
 
 use serde_json::Value;
 
 use super::keys::ComposeKeys;
+use super::runtime;
 use super::storage::{self, StorageUse};
 use super::vm_options::{ComposeVmOptions, EXTENSION};
 use crate::api::container::image::archive_path;
-use crate::api::container::spec::{ContainerSpec, DependsCondition, RestartPolicy};
+use crate::api::container::spec::{
+    ContainerSpec, DependsCondition, HealthSchedule, PullPolicy, RestartPolicy,
+};
+use crate::model::spec::Arch;
 
 /// The guest's sshd and resolver listen on these, and the container shares their network.
 const RESERVED_PORTS: [u16; 2] = [22, 53];
 /// What a VM needs beside its container's memory limit.
 const GUEST_MEMORY_MIB: u32 = 256;
-/// Docker's defaults for a health check.
-const HEALTH_INTERVAL: Duration = Duration::from_secs(30);
-const HEALTH_RETRIES: u32 = 3;
+/// These only matter to a person who runs `docker compose`.
+const IGNORED_KEYS: [&str; 4] = ["annotations", "attach", "develop", "logging"];
 
 /// What a service may refer to.
 pub(super) struct ComposeProject<'a> {
@@ -42,6 +44,12 @@ pub(super) struct ComposeService {
     pub networks: BTreeMap<String, Vec<String>>,
     pub depends_on: BTreeMap<String, DependsCondition>,
     pub storage: Vec<StorageUse>,
+    /// The name of its container, unless the file gives one.
+    pub default_name: Option<String>,
+    /// Each is `SERVICE` or `SERVICE:ALIAS`.
+    pub links: Vec<String>,
+    pub arch: Option<Arch>,
+    pub ignored_keys: Vec<&'static str>,
 }
 
 #[derive(Debug, Clone)]
@@ -60,6 +68,8 @@ pub(super) fn translate(
     service.container.service.name = Some(name.to_owned());
     // Compose has already left out the services whose profiles are not active.
     keys.accept(&["profiles"]);
+    service.ignored_keys = IGNORED_KEYS.into_iter().filter(|key| keys.has(key)).collect();
+    keys.accept(&IGNORED_KEYS);
     let mut extension = keys.section(EXTENSION);
     service.vm = ComposeVmOptions::read(&mut extension, project.directory);
     service.container.is_job = extension.take("job").unwrap_or(false);
@@ -71,10 +81,12 @@ pub(super) fn translate(
         service.container.start_timeout = Some(timeout);
     }
     service.read_resources(keys.section("deploy"), project);
+    runtime::read(&mut service.container.service, &mut keys);
     service.read_networks(&mut keys, project);
     service.read_ports(&mut keys);
     service.read_dependencies(&mut keys);
     storage::read_volumes(&mut service, &mut keys, project);
+    storage::read_tmpfs(&mut service, &mut keys);
     storage::read_secrets(&mut service, &mut keys, project);
     service
 }
@@ -84,6 +96,19 @@ impl ComposeService {
         if keys.take::<Value>("build").is_some() {
             self.container.service.built_by = Some(project.path.to_owned());
         }
+        self.arch = keys.parsed("platform", |text| {
+            match text.trim_start_matches("linux/").split('/').next() {
+                Some("amd64" | "x86_64") => Ok(Arch::X86_64),
+                Some("arm64" | "aarch64") => Ok(Arch::Aarch64),
+                _ => Err("use linux/amd64 or linux/arm64"),
+            }
+        });
+        self.container.service.pull_policy = match keys.text("pull_policy").as_deref() {
+            None | Some("missing" | "if_not_present" | "build") => PullPolicy::Missing,
+            Some("never") => PullPolicy::Never,
+            // This includes `daily` and the like.
+            Some(_) => PullPolicy::Always,
+        };
         // This is the name that Compose gives to an image that it builds.
         let image = keys.text("image").unwrap_or_else(|| format!("{}-{}", project.name, self.name));
         self.container.image = match archive_path(&image) {
@@ -125,17 +150,15 @@ impl ComposeService {
         if keys.take("disable") == Some(true) {
             self.container.health_test = Some(vec!["NONE".to_owned()]);
         }
-        // The check is polled as fast as it runs, so its schedule only says how long the start may take.
-        keys.accept(&["start_interval"]);
-        let timeout = keys.parsed("timeout", humantime::parse_duration);
-        let interval =
-            keys.parsed("interval", humantime::parse_duration).unwrap_or(HEALTH_INTERVAL);
-        let start_period =
-            keys.parsed("start_period", humantime::parse_duration).unwrap_or_default();
-        let retries = keys.take("retries").unwrap_or(HEALTH_RETRIES);
-        self.container.service.health_timeout = timeout;
-        self.container
-            .allow_start_time(start_period.saturating_add(interval.saturating_mul(retries)));
+        let retries = keys.take("retries").unwrap_or_default();
+        let mut duration = |key| keys.parsed(key, humantime::parse_duration);
+        self.container.service.health_timeout = duration("timeout");
+        self.container.service.health_schedule = HealthSchedule {
+            interval: duration("interval").unwrap_or_default(),
+            start_period: duration("start_period").unwrap_or_default(),
+            start_interval: duration("start_interval").unwrap_or_default(),
+            retries,
+        };
     }
 
     fn read_resources(&mut self, mut deploy: ComposeKeys<'_>, project: &ComposeProject<'_>) {
@@ -159,6 +182,9 @@ impl ComposeService {
 
     fn read_networks(&mut self, keys: &mut ComposeKeys<'_>, project: &ComposeProject<'_>) {
         let mut own_names = vec![self.name.clone()];
+        self.links = keys.take("links").unwrap_or_default();
+        self.default_name =
+            (!keys.has("container_name")).then(|| format!("{}-{}-1", project.name, self.name));
         own_names.extend(keys.text("container_name"));
         own_names.extend(self.container.service.hostname.clone());
         for (network, mut attachment) in keys.named("networks") {

@@ -1,14 +1,14 @@
 //! Owns translating a service's volumes, bind mounts and secrets.
 
 use std::io::Read;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
 use super::keys::ComposeKeys;
 use super::service::{ComposeProject, ComposeService};
-use crate::api::container::spec::{ContainerMount, ContainerSecret, MountSource};
-use crate::base::env;
+use crate::api::container::spec::{ContainerMount, ContainerSecret, FileAccess, MountSource};
 use crate::base::untrusted::secrets;
 use crate::sys::user;
 
@@ -35,6 +35,11 @@ pub(super) fn read_volumes(
         let target = volume.text("target").unwrap_or_default();
         let kind = volume.text("type").unwrap_or_default();
         drop(volume.section("volume"));
+        if kind != "bind" {
+            // Compose puts `:Z` here for every kind of mount. Containers run without SELinux labels.
+            volume.section("bind").accept(&["selinux", "create_host_path"]);
+        }
+        let mut options = Vec::new();
         let source = match (kind.as_str(), volume.text("source")) {
             ("volume", Some(name)) => {
                 let mut definition =
@@ -45,10 +50,20 @@ pub(super) fn read_volumes(
                 service.storage.push(StorageUse::Volume(
                     definition.text("name").unwrap_or_else(|| name.clone()),
                 ));
-                MountSource::Volume(name)
+                if definition.has("driver_opts") {
+                    options = memory_volume(definition.section("driver_opts"));
+                    MountSource::Tmpfs
+                } else {
+                    MountSource::Volume(name)
+                }
             }
             ("volume", None) => MountSource::Anonymous,
-            ("tmpfs", _) => MountSource::Tmpfs,
+            ("tmpfs", _) => {
+                let mut tmpfs = volume.section("tmpfs");
+                options.extend(tmpfs.text("size").map(|size| format!("size={size}")));
+                options.extend(tmpfs.take::<u32>("mode").map(|mode| format!("mode={mode:o}")));
+                MountSource::Tmpfs
+            }
             ("bind", Some(host)) => {
                 service.storage.push(StorageUse::Bind { host: host.clone().into(), is_read_only });
                 bind_source(&mut volume, host.into())
@@ -58,8 +73,45 @@ pub(super) fn read_volumes(
                 continue;
             }
         };
-        service.container.mounts.push(ContainerMount { source, target, is_read_only });
+        service.container.mounts.push(ContainerMount { source, target, is_read_only, options });
     }
+}
+
+/// The mount options of a named volume that is a tmpfs. Unlike a plain tmpfs, it lets programs run.
+fn memory_volume(mut driver: ComposeKeys<'_>) -> Vec<String> {
+    driver.accept_only("type", "tmpfs");
+    driver.accept(&["device"]);
+    let mut options = tmpfs_options(&driver.text("o").unwrap_or_default(), &driver, "o");
+    if !options.iter().any(|option| option.ends_with("exec")) {
+        options.push("exec".to_owned());
+    }
+    if !options.iter().any(|option| option.starts_with("mode=")) {
+        options.push("mode=1777".to_owned());
+    }
+    options
+}
+
+pub(super) fn read_tmpfs(service: &mut ComposeService, keys: &mut ComposeKeys<'_>) {
+    for entry in keys.take::<Vec<String>>("tmpfs").unwrap_or_default() {
+        let (target, options) = entry.split_once(':').unwrap_or((&entry, ""));
+        service.container.mounts.push(ContainerMount {
+            source: MountSource::Tmpfs,
+            target: target.to_owned(),
+            is_read_only: false,
+            options: tmpfs_options(options, keys, "tmpfs"),
+        });
+    }
+}
+
+fn tmpfs_options(list: &str, keys: &ComposeKeys<'_>, key: &str) -> Vec<String> {
+    const OF_PODMAN: [&str; 7] = ["size", "mode", "ro", "rw", "exec", "suid", "dev"];
+    let options: Vec<_> = list.split_terminator(',').map(str::to_owned).collect();
+    for name in options.iter().filter_map(|option| option.split('=').next()) {
+        if !OF_PODMAN.contains(&name.trim_start_matches("no")) {
+            keys.refuse(key, &format!("cannot have the mount option {name:?}"));
+        }
+    }
+    options
 }
 
 fn bind_source(volume: &mut ComposeKeys<'_>, host: PathBuf) -> MountSource {
@@ -99,6 +151,7 @@ pub(super) fn read_secrets(
         let name = secret.text("source").unwrap_or_default();
         let target = secret.text("target").unwrap_or_else(|| name.clone());
         let definition = keys.child(&format!("secrets.{name}"), project.secrets[&name].clone());
+        let file_access = project.secrets[&name]["file"].as_str().and_then(file_access);
         let content = secret_content(definition).unwrap_or_default();
         secrets::remember(&content);
         let mode = match secret.take("mode") {
@@ -112,21 +165,28 @@ pub(super) fn read_secrets(
             uid: secret.parsed("uid", str::parse).unwrap_or(0),
             gid: secret.parsed("gid", str::parse).unwrap_or(0),
             mode: mode.unwrap_or(0o444),
+            file_access,
         });
     }
+}
+
+/// On a Mac, Docker lets every user of a container read a bound file.
+fn file_access(path: &str) -> Option<FileAccess> {
+    let file = std::fs::metadata(path).ok().filter(|_| std::env::consts::OS == "linux")?;
+    Some(FileAccess { uid: file.uid(), gid: file.gid(), mode: file.mode() & 0o777 })
 }
 
 fn secret_content(mut definition: ComposeKeys<'_>) -> Option<Vec<u8>> {
     definition.accept(&["name", "labels"]);
     if let Some(variable) = definition.text("environment") {
-        let value = env::os(&variable);
+        let value = definition.text("content");
         if value.is_none() {
             definition.refuse(
                 "environment",
-                &format!("names {variable}, which is not set in this process"),
+                &format!("names {variable}, which is set neither here nor in .env"),
             );
         }
-        return value.map(std::ffi::OsString::into_encoded_bytes);
+        return value.map(String::into_bytes);
     }
     let path: PathBuf = definition.take("file")?;
     let mut content = Vec::new();

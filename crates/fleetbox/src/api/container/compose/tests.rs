@@ -2,6 +2,8 @@
 
 use serde_json::json;
 
+use super::super::health::start_timeout;
+use super::super::image::ImageDescription;
 use super::super::spec::{DependsCondition, MountSource, RestartPolicy};
 use super::*;
 
@@ -52,6 +54,28 @@ fn every_unsupported_key_is_named_with_its_service() {
         "service b: `volumes",
     ];
     assert_eq!(keys, expected);
+}
+
+#[test]
+fn runtime_keys_are_translated_or_refused_by_their_value() {
+    let compose = translate(json!({"a": {
+        "platform": "linux/arm64/v8",
+        "extra_hosts": ["host.docker.internal=host-gateway", "six=::1"],
+        "ulimits": {"memlock": {"soft": -1, "hard": -1}, "nproc": 5},
+        "init": false,
+        "develop": {"watch": []},
+    }}))
+    .unwrap();
+    assert_eq!(
+        compose.services[0].container.service.podman_options.join(" "),
+        "--ulimit=memlock=-1:-1 --ulimit=nproc=5:5 --add-host=host.docker.internal:10.213.77.1 --add-host=six:::1"
+    );
+    let vm = compose.configure_one(0, crate::Vm::builder("x"));
+    assert_eq!(vm.request().unwrap().spec.arch, crate::Arch::Aarch64);
+    assert!(compose.warnings()[0].contains("`develop` is ignored"));
+
+    let refused = json!({"a": {"platform": "windows", "security_opt": ["seccomp=a.json"], "tmpfs": ["/a:uid=1"]}});
+    assert_eq!(problems(refused).len(), 3);
 }
 
 #[test]
@@ -187,7 +211,7 @@ services:
     assert_eq!(container.image, "x:1");
     assert_eq!(container.command.as_ref().unwrap()[2], "echo $HOME $$");
     assert_eq!(json!(container.env), json!({"A": "$b", "ALSO_NOT_SET": null, "LINES": "one\ntwo"}));
-    assert_eq!(container.start_timeout().as_secs(), 3 * 3600);
+    assert_eq!(start_timeout(container, &ImageDescription::default()).as_secs(), 3 * 3600);
     assert_eq!((compose.vm.memory_mib, service.vm.cpus), (Some(512), Some(1)));
     let ports: Vec<_> =
         compose.ports().iter().map(|it| (it.published.unwrap(), it.target, it.is_udp)).collect();

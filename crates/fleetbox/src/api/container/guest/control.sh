@@ -10,8 +10,8 @@ ENABLED=/etc/systemd/system/multi-user.target.wants/$UNIT
 
 # podman's own state is in /run, where a power cut cannot corrupt it. The container's files are not part of that state.
 pod() {
-    podman --root $RUN/storage --runroot $RUN/run --tmpdir $RUN/tmp --storage-driver vfs --events-backend none \
-        --cgroup-manager cgroupfs "$@"
+    CONTAINERS_CONF=$DIR/containers.conf podman --root $RUN/storage --runroot $RUN/run --tmpdir $RUN/tmp \
+        --storage-driver vfs --events-backend none --cgroup-manager cgroupfs "$@"
 }
 
 # podman would mount the root of a `--rm` container as volatile, which ignores fsync. This mount never is.
@@ -20,6 +20,16 @@ mount_root() {
     mkdir -p $DIR/root $DIR/upper $DIR/work
     # Relative names keep the options of an image with many layers below the kernel's limit.
     (cd $DIR/layers && mount -t overlay overlay -o "lowerdir=$layers,upperdir=../upper,workdir=../work" $DIR/root)
+}
+
+python() { "$(command -v python3 || echo /usr/libexec/platform-python)" -IS "$@"; }
+
+# As under Docker, a tmpfs gets the mode of the image's directory that it covers.
+image_mode() {
+    for layer in $(echo "$layers" | tr : ' '); do
+        if [ -d "$DIR/layers/$layer$1" ]; then stat -Lc %a "$DIR/layers/$layer$1" && return; fi
+    done
+    echo 1777
 }
 
 # The unit's main process.
@@ -33,8 +43,18 @@ run() {
     [ ! -e $RUN/storage ] || pod rm --force --ignore main >/dev/null
     # A FIFO that is also open for writing never ends, so `stdin_open` keeps a reader waiting.
     [ -p $RUN/stdin ] || mkfifo $RUN/stdin
+    if [ -n "$health_check$service_names" ]; then python $DIR/hide_daemons.py "$own_ports" "$address" "$peer_addresses"; fi
+    if [ -n "$service_names" ]; then python $DIR/resolver.py "$service_names"; fi
+    eval "set -- $tmpfs_mounts"
+    for mount; do
+        shift
+        case ${mount#*:} in *mode=*) ;; *) mount=$mount,mode=$(image_mode "${mount%%:*}") ;; esac
+        set -- "$@" "--tmpfs=$mount"
+    done
+    # podman sets no home for a user without an account. A later option of the image or the service overrides this one.
+    grep -qsE "^(${user%%:*}|[^:]*:[^:]*:${user%%:*}):" $DIR/root/etc/passwd || set -- "$@" --env=HOME=/
     code=0
-    eval "pod run --name main --pidfile $RUN/pid $run_arguments" <>$RUN/stdin || code=$?
+    eval "pod --log-level error run --name main --pidfile $RUN/pid \"\$@\" $run_arguments" <>$RUN/stdin || code=$?
     [ ! -e $RUN/stopping ] || exit 0
     if $is_job && [ $code = 0 ]; then
         # The job's results must be on the disk before the note that it need not run again.
@@ -86,6 +106,16 @@ healthy() {
     return 2
 }
 
+# Succeeds while an entrypoint script is still running and none of the image's ports is open. Database images are in that
+# state while a temporary server, which only has a Unix socket, runs their initialization scripts.
+initializing() {
+    [ -s $RUN/pid ] && [ -n "$exposed_ports" ] || return 1
+    case $(readlink "/proc/$(cat $RUN/pid)/exe") in *sh | */busybox | *init) ;; *) return 1 ;; esac
+    for port in $exposed_ports; do
+        if grep -qs "$(printf ':%04X 0*:0000 0A' "$port")" /proc/net/tcp /proc/net/tcp6; then return 1; fi
+    done
+}
+
 start() {
     if [ -e $RUN/stopping ] || [ -e $RUN/died ]; then
         systemctl reset-failed $UNIT 2>/dev/null || true
@@ -95,24 +125,39 @@ start() {
     while [ ! -s $RUN/pid ] && [ ! -e $RUN/died ] && [ ! -e $DIR/completed ]; do sleep 0.2; done
 }
 
+has_shell() { [ -L $DIR/root/bin/sh ] || [ -x $DIR/root/bin/sh ]; }
+
 # Takes options of `podman exec`, then `--`, then the command.
 execute() {
     if [ ! -s $RUN/pid ]; then
         echo 'fleetbox: the container is not running' >&2 && exit 125
     fi
+    # podman reads all of its input at once, which would take the remaining marks from a crash check's `while read` loop.
+    # So the program gets the descriptor itself. Only a shell in the container can make that its standard input.
+    input=--interactive
+    if [ -n "${FLEETBOX_MARKS:-}" ] && [ ! -t 0 ] && has_shell; then
+        input=--preserve-fds=1
+        [ ! -p /dev/stdin ] || chmod a+r /dev/stdin
+        exec 3<&0 </dev/null
+    fi
     has_name=false
     for word; do
         shift
-        if [ "$word" = -- ] && ! $has_name; then word=main has_name=true; fi
-        set -- "$@" "$word"
+        if [ "$word" = -- ] && ! $has_name; then
+            has_name=true
+            set -- "$@" main
+            [ $input = --interactive ] || set -- "$@" /bin/sh -c 'exec "$@" <&3 3<&-' sh
+        else
+            set -- "$@" "$word"
+        fi
     done
     $has_name || { echo 'in-container: put -- between the options and the command' >&2 && exit 125; }
     # The variable lets the host find the command's processes, to end them.
-    pod exec --interactive --env "FLEETBOX_COMMAND=${FLEETBOX_COMMAND:-}" "$@"
+    pod exec $input --env "FLEETBOX_COMMAND=${FLEETBOX_COMMAND:-}" "$@"
 }
 
 case $1 in
-mount_root | run | terminate | ended | started | healthy | start) "$1" ;;
+mount_root | run | terminate | ended | started | healthy | initializing | start) "$1" ;;
 stop) systemctl stop $UNIT && mkdir -p $RUN && touch $RUN/stopping && rm -f $RUN/died ;;
 # `systemctl enable` would reload systemd, which takes half a minute in an emulated guest.
 enable) ln -sf ../$UNIT $ENABLED && sync ;;

@@ -6,4 +6,5 @@ case ${1:-} in
 -*) ;;
 *) set -- -- "$@" ;;
 esac
-exec sudo -n "FLEETBOX_COMMAND=${FLEETBOX_COMMAND:-}" sh /var/lib/fleetbox/container/control exec "$@"
+exec sudo -n "FLEETBOX_COMMAND=${FLEETBOX_COMMAND:-}" "FLEETBOX_MARKS=${FLEETBOX_MARKS:-}" \
+    sh /var/lib/fleetbox/container/control exec "$@"

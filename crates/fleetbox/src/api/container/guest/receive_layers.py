@@ -4,13 +4,15 @@ It reads a token from standard input and prints a port. Each layer then arrives 
 own, after the token. Decrypting SSH would take an emulated guest longer than the unpacking.
 """
 
+import collections
 import os
 import socket
 import stat
 import subprocess
 import sys
 
-TAR = ["tar", "-xp", "--blocking-factor=512", "--numeric-owner", "--xattrs", "--xattrs-include=security.capability"]
+TAR = ["tar", "-xp", "--blocking-factor=512", "--numeric-owner", "--warning=none"]
+ATTRIBUTES = ["--xattrs", "--xattrs-include=security.capability", "--xattrs-include=user.*"]
 WHITEOUT = ".wh."
 OPAQUE = ".wh..wh..opq"
 
@@ -21,6 +23,14 @@ def accept(listener: socket.socket, token: bytes) -> socket.socket:
         if connection.recv(len(token), socket.MSG_WAITALL) == token:
             return connection
         connection.close()
+
+
+def unpack(connection: socket.socket, layer: str) -> None:
+    """tar may complain about every file, and nobody reads this program's output until it has ended."""
+    with subprocess.Popen([*TAR, *ATTRIBUTES, "-C", layer], stdin=connection.fileno(), stderr=subprocess.PIPE) as tar:
+        last_lines = collections.deque(tar.stderr or [], maxlen=10)
+    if tar.returncode != 0:
+        sys.exit(b"".join(last_lines)[-2000:].decode(errors="replace"))
 
 
 def convert_whiteouts(layer: str) -> None:
@@ -51,9 +61,8 @@ def main() -> None:
         layer = os.path.join(parent, str(number))
         os.makedirs(layer)
         with accept(listener, token) as connection:
-            is_empty = not connection.recv(1, socket.MSG_PEEK)
-            if not is_empty and subprocess.call([*TAR, "-C", layer], stdin=connection.fileno()) != 0:
-                sys.exit(1)
+            if connection.recv(1, socket.MSG_PEEK):
+                unpack(connection, layer)
             # tar does not read the padding after the archive's end.
             while connection.recv(1 << 16):
                 pass

@@ -1,6 +1,6 @@
-"""Creates volumes with the image's files, owner and mode at their paths, as Docker does.
+"""Creates volumes with the image's files, owner and mode at their paths, and a missing working directory, as Docker does.
 
-The arguments are the container's root, then a directory and a path in the container for each volume.
+The arguments are the container's root and working directory, then a directory and a path in the container for each volume.
 """
 
 import os
@@ -19,10 +19,16 @@ def resolve(root: str, paths: "list[str]") -> "list[str]":
 
 
 def main() -> None:
-    root, *pairs = sys.argv[1:]
+    root, working_directory, *pairs = sys.argv[1:]
+    os.umask(0o022)
+    os.makedirs(resolve(root, [os.path.join("/", working_directory)])[0], exist_ok=True)
+    # Programs look for this file to tell whether they run in a container.
+    if not os.path.lexists(root + "/.dockerenv"):
+        os.close(os.open(root + "/.dockerenv", os.O_CREAT, 0o755))
     for volume, source in zip(pairs[::2], resolve(root, pairs[1::2])):
         os.makedirs(volume, exist_ok=True)
-        if os.path.isdir(source):
+        # A volume that is mounted twice is only filled once.
+        if os.path.isdir(source) and not os.listdir(volume):
             subprocess.run(["cp", "-a", source + "/.", volume], check=True)
 
 
