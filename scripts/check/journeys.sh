@@ -2,19 +2,21 @@
 # The suites that CI runs after ./check. Together they take every main feature to a real guest.
 
 SQLITE="($(modules sqlite) - $(modules sqlite::other_file_systems))"
-LOCAL_JOURNEYS="($(modules journeys) - $(modules journeys::{over_ssh,over_kubernetes}))"
+LOCAL_JOURNEYS="($(modules journeys) - $(modules journeys::{over_ssh,over_kubernetes,with_docker}))"
 
 suite_journeys() {
     attempt get_virtiofsd
     attempt get_other_kernel
     attempt get_python_linters
+    attempt scripts/container-images "$tools/containers" tools awkward
     get_default_guest
     attempt get_small_guest
-    export FLEETBOX_REQUIRE=fake,qemu TEST_KERNEL=$tools/kernel
+    export FLEETBOX_REQUIRE=fake,qemu TEST_KERNEL=$tools/kernel TEST_ARCHIVES=$tools/containers
     # Two lanes share the processors, so that none is idle while a step waits for its last boot.
     local others=() threads=$((threads / 2 + 1))
     beside run_journeys
     attempt test_features
+    attempt test_team
     attempt test_without_root
     gather
 }
@@ -22,8 +24,7 @@ suite_journeys() {
 run_journeys() {
     step 'the journeys'
     PYTHONPATH=$PWD/python:$tools/linters attempt nextest journeys "$LOCAL_JOURNEYS | $SQLITE" --run-ignored all
-    attempt libtest crash-combined scripts/crash-cases "$fleetbox" combined
-    attempt test_team
+    attempt libtest crash-combined scripts/crash-cases "$fleetbox" combined h24
 }
 
 test_features() {

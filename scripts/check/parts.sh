@@ -87,12 +87,30 @@ suite_lost-writes() {
     FLEETBOX_REQUIRE=qemu nextest lost-writes "$tests" --run-ignored all --success-output final
 }
 
+test_with_docker() {
+    step 'Docker as the reference, and the real image tools'
+    if [ "$(id -u)" != 0 ]; then
+        left_out 'the tests with a Docker daemon' 'they need root'
+        return
+    fi
+    local more_packages='/usr/sbin/dockerd:docker.io /usr/bin/buildah:buildah /usr/bin/umoci:umoci'
+    more_packages+=' /usr/bin/bsdtar:libarchive-tools'
+    install_packages
+    get_small_guest
+    # Compose 5 needs a newer daemon than Debian 12's.
+    [ -d "$tools/compose-2" ] || micromamba create -q -y -p "$tools/compose-2" -c conda-forge docker-compose=2
+    local through=(scripts/with-docker)
+    PATH=$tools/compose-2/bin:$PATH TEST_ARCHIVES=$tools/containers \
+        nextest docker "$(modules journeys::with_docker)" --run-ignored all
+}
+
 suite_containers() {
-    more_packages='/usr/bin/skopeo:skopeo /usr/bin/docker-registry:docker-registry' install_packages
+    more_packages='/usr/bin/skopeo:skopeo /usr/bin/podman:podman /usr/bin/docker-registry:docker-registry' install_packages
     get_from_conda docker-compose
     step 'an image with podman, and container images'
-    build_image debian-12-podman debian-12 --include podman,crun
+    build_image debian-12-podman debian-12 --include podman,crun,catatonit
     scripts/container-images "$tools/containers"
+    attempt test_with_docker
     local through=(scripts/with-registry "$tools/containers")
     step 'containers and Compose files'
     FLEETBOX_REQUIRE=qemu attempt nextest containers 'test(/^containers::/)' --run-ignored all

@@ -133,7 +133,7 @@ QEMU_MODULE_DIR='$libraries/qemu' exec '$libraries/ld-linux-x86-64.so.2' --libra
 END
 }
 
-get_small_image() { build_image debian-12-small debian-12 --include sqlite3,podman,crun; }
+get_small_image() { build_image debian-12-small debian-12 --include sqlite3,podman,crun,catatonit; }
 
 # Debian 13's kernel, as a custom kernel for debian-12.
 get_other_kernel() {

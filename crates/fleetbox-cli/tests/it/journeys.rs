@@ -7,11 +7,15 @@ use crate::process::FLEETBOX;
 
 /// Runs the script in an empty directory. Its output is the test's.
 fn run_journey(name: &str) {
+    run_with_arguments(name, &[]);
+}
+
+fn run_with_arguments(name: &str, arguments: &[&str]) {
     let journeys = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/journeys");
     let binaries = Path::new(FLEETBOX).parent().unwrap();
     let directory = tempfile::tempdir().unwrap();
     let mut bash = Command::new("bash");
-    bash.arg(journeys.join(name)).current_dir(&directory).stdin(Stdio::null());
+    bash.arg(journeys.join(name)).args(arguments).current_dir(&directory).stdin(Stdio::null());
     bash.env("PATH", format!("{}:{}", binaries.display(), std::env::var("PATH").unwrap()));
     assert!(bash.status().unwrap().success(), "{name} failed");
 }
@@ -44,6 +48,32 @@ fn a_fault_search_with_a_custom_lean_kernel_on_the_switch() {
 #[ignore = "./check --part journeys prepares it"]
 fn a_derived_image_with_user_data_disks_and_a_live_mount() {
     run_journey("first-boot.sh");
+}
+
+#[test]
+#[ignore = "./check --part journeys prepares it"]
+fn compose_services_see_what_they_see_under_docker() {
+    run_journey("like-docker.sh");
+}
+
+#[test]
+#[ignore = "./check --part journeys prepares it"]
+fn a_container_is_only_healthy_once_its_own_server_runs() {
+    run_journey("container.sh");
+}
+
+mod with_docker {
+    #[test]
+    #[ignore = "needs scripts/with-docker"]
+    fn the_expected_answers_are_dockers() {
+        super::run_with_arguments("like-docker.sh", &["docker"]);
+    }
+
+    #[test]
+    #[ignore = "needs scripts/with-docker"]
+    fn images_from_real_builders_and_stores() {
+        super::run_journey("container-tools.sh");
+    }
 }
 
 mod over_ssh {

@@ -148,6 +148,18 @@ fn compose_keys_take_effect_and_a_secret_stays_off_the_failure_page() {
     assert!(bundle.contains("]: [secret]"), "the bundle lacks the container's log");
 }
 
+#[fleetbox::test(with = with_podman, container = postgres())]
+#[ignore = "the part containers runs it"]
+async fn a_temporary_server_does_not_count_as_healthy(vm: Vm) -> Result<()> {
+    vm.container().exec("psql -h 127.0.0.1 -c 'select * from initialized'").await.map(drop)
+}
+
+fn postgres() -> Container {
+    Container::new("postgres:15")
+        .copy_read_only("tests/files/compose/slow.sql", "/docker-entrypoint-initdb.d/slow.sql")
+        .health_check("pg_isready")
+}
+
 async fn etcdctl(vm: &Vm, words: &str) -> Result<String> {
     vm.container().exec(&format!("etcdctl --command-timeout 30s --dial-timeout 30s {words}")).await
 }

@@ -7,6 +7,7 @@ services:
     command: sh -c 'httpd -p 80 -h /data; echo "cannot serve $$(nc -l -p 81) items"; exit 3'
     healthcheck:
       test: wget -qO- http://127.0.0.1/seed
+      interval: 1s
   client:
     image: ./tools.tar
     depends_on:

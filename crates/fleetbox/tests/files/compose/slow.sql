@@ -1,0 +1,2 @@
+select pg_sleep(45);
+create table initialized ();
