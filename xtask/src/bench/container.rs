@@ -68,6 +68,31 @@ pub(super) fn load(stage: &Stage) -> Outcome<Vec<Row>> {
     ])
 }
 
+pub(super) fn gzip_load(stage: &Stage) -> Outcome<Vec<Row>> {
+    let cli = stage.debug_build()?.join("fleetbox");
+    let plain = archive("postgres.tar")?;
+    let compressed = stage.file("gzip.tar");
+    let places = [
+        format!("docker-archive:{}", plain.display()),
+        format!("oci-archive:{}", compressed.display()),
+    ];
+    process::run(
+        process::command("skopeo").args(["copy", "--dest-compress-format=gzip"]).args(places),
+    )?;
+    let runs = stage.runs_or(2);
+    let load = |image| load_once(&cli, image).map(|cost| cost.seconds);
+    let (ours, peer) = side_by_side(runs, |_| load(&compressed), |_| load(&plain))?;
+    let note = "loading gzip layers in a debug build, against the same layers uncompressed";
+    Ok(vec![Row::new(
+        "container-gzip",
+        (ours, Some(peer)),
+        "s",
+        Bound::TimesAsLong(1.5),
+        runs,
+        note,
+    )])
+}
+
 struct LoadCost {
     seconds: f64,
     memory_mib: f64,

@@ -68,6 +68,7 @@ const FIGURES: &[(&str, &str, Measure)] = &[
     ("wait-size", "the first start with a new memory size, against 34a6117", waits::new_size),
     ("scale-forks", "30 lean forks in a cluster, against 3", scale::forks),
     ("scale-stored", "`ls` and a start with 1,000 stored VMs, against 100", scale::stored),
+    ("container-gzip", "loading gzip layers, against plain ones", container::gzip_load),
     ("container-load", "loading a 380 MB image, against tar in the guest", container::load),
     (
         "container-start",
