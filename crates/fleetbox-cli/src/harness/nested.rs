@@ -170,4 +170,6 @@ pub(crate) fn record_exit(code: u8) {
     if let Err(error) = sent {
         log::info!("cannot complete this call in the test's timeline: {error}");
     }
+    // The connection closes with this process, which tells the test that the exit handlers have run.
+    std::mem::forget(connection);
 }

@@ -9,12 +9,14 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use fleetbox::__private::{HOME, HOST, InputRecorder, PartSender, STRICT, new_error};
 use fleetbox::{Cluster, ErrorKind, Result};
 use tempfile::TempDir;
 use tokio::net::UnixListener;
 use tokio::process::Command;
+use tokio::sync::watch;
 
 use super::guard::GroupGuard;
 use super::inventory::inventory;
@@ -28,6 +30,8 @@ const INVENTORY: &str = "inventory.json";
 /// A command can explain its failure in this file.
 const FAILURE: &str = "failure";
 const FAILURE_BYTES_MAX: u64 = 16 << 10;
+/// How long the calls that outlive a command get to close their sessions on a remote host.
+const FAREWELL: Duration = Duration::from_secs(2);
 
 #[derive(Default, Clone)]
 pub(crate) struct ScopeOptions {
@@ -46,10 +50,13 @@ pub(crate) struct CommandScope {
     directory: TempDir,
 }
 
+fn is_remote() -> bool {
+    std::env::var_os(HOST).is_some_and(|host| !host.is_empty())
+}
+
 /// Refuses `--in-network` before any VM starts, as far as that is possible.
 pub(crate) fn check_network_access(in_network: bool) -> Result<()> {
-    let is_remote = std::env::var_os(HOST).is_some_and(|host| !host.is_empty());
-    if in_network && (is_remote || std::env::consts::OS != "linux") {
+    if in_network && (is_remote() || std::env::consts::OS != "linux") {
         let message = "--in-network only works with local VMs on Linux".to_owned();
         let hint = "forward single ports with `fleetbox port`, or run the client in a guest";
         return Err(new_error(ErrorKind::Unsupported, message, Some(hint)));
@@ -68,6 +75,7 @@ impl CommandScope {
             parts: options.parts.take(),
             contacts: AtomicU64::default(),
             refusal: OnceLock::new(),
+            connections: watch::Sender::new(()),
         });
         let scope = Self { test, options, listener, guard, directory };
         scope.write_files()?;
@@ -169,8 +177,16 @@ impl CommandScope {
             let program = command.as_std().get_program().display();
             new_error(ErrorKind::Io, format!("cannot run {program}: {error}"), None)
         })?;
+        let ended = async {
+            let status = child.wait().await;
+            // ssh does not wait for its proxy. If the guard killed that too early, the host would wait for it to reconnect.
+            if is_remote() {
+                _ = tokio::time::timeout(FAREWELL, self.test.connections.closed()).await;
+            }
+            status
+        };
         let status = tokio::select! {
-            status = child.wait() => status?,
+            status = ended => status?,
             error = server::serve(&self.listener, &self.test) => return Err(error.into()),
         };
         let code = status.code().or(status.signal().map(|number| 128 + number));

@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::mentions::{is_incidental_variable, mentions};
@@ -31,6 +32,8 @@ pub(super) struct ServedTest {
     pub contacts: AtomicU64,
     /// The error of the first call that was refused.
     pub refusal: OnceLock<String>,
+    /// Each open connection has a receiver.
+    pub connections: watch::Sender<()>,
 }
 
 impl ServedTest {
@@ -64,9 +67,13 @@ pub(super) async fn serve(listener: &UnixListener, test: &Arc<ServedTest>) -> io
 }
 
 async fn answer(mut stream: BufReader<UnixStream>, test: Arc<ServedTest>) {
+    let _open = test.connections.subscribe();
     let reply = Box::pin(carry_out(&mut stream, &test)).await;
     // This fails if the caller was killed, and then nobody needs the reply.
     drop(stream.write_all(json!(reply).to_string().as_bytes()).await);
+    drop(stream.shutdown().await);
+    // This returns when the caller has closed its end.
+    drop(stream.read_u8().await);
 }
 
 async fn carry_out(stream: &mut BufReader<UnixStream>, test: &ServedTest) -> Result<Value> {

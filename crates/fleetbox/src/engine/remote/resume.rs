@@ -36,6 +36,8 @@ const RECORD_BYTES_MAX: usize = 128 << 10;
 /// With this many unacknowledged records, the sender waits.
 const UNACKNOWLEDGED_MAX: usize = 256;
 const ACKNOWLEDGE_EVERY: u64 = 16;
+/// How long the input is still read after a write has failed.
+const LATE_FAREWELL: Duration = Duration::from_secs(1);
 const HEARTBEAT: u32 = 0;
 const FAREWELL: u32 = u32::MAX;
 
@@ -132,11 +134,19 @@ impl Resumable {
         resumed();
         let resend = unpoisoned(&ledger.sent).unacknowledged.clone();
         let (from_upper, to_upper) = tokio::io::split(upper);
+        let send = async {
+            let sent = ledger.send(from_upper, output, resend, hello.grace).await;
+            if sent.is_err() {
+                // The peer may have exited after a farewell that has not been read yet. Reading it, or the end of the
+                // input, cuts this wait short.
+                tokio::time::sleep(LATE_FAREWELL).await;
+            }
+            sent
+        };
         tokio::select! {
-            // A farewell takes precedence over the write error that follows it.
             biased;
             ended = ledger.receive(input, to_upper, undelivered, hello.grace) => ended,
-            ended = ledger.send(from_upper, output, resend, hello.grace) => ended,
+            ended = send => ended,
         }
     }
 }
