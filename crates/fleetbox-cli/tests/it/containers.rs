@@ -73,7 +73,8 @@ esac"#;
 
 #[test]
 fn every_image_is_built_before_any_is_read() {
-    let (home, dir) = (Home::new(), tempfile::tempdir().unwrap());
+    let home = Home::new();
+    let dir = tempfile::tempdir().unwrap();
     let script = r#"case $* in
 *config*) echo '{"services": {"migrate": {"image": "app:latest"}, "web": {"image": "app", "build": {}}}}' ;;
 *build*) echo new >image ;;

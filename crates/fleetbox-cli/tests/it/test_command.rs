@@ -145,7 +145,7 @@ fn nothing_is_left_however_the_test_ends() {
     let project = Project::new();
     let script = "fleetbox fault power-cut vm; fleetbox restart vm; fleetbox exec vm true
         echo $FLEETBOX_TEST_DIR > directory
-        (trap '' TERM; exec sleep 600) &
+        trap '' TERM; sleep 600 & trap - TERM
         echo $! > child";
     let assert_nothing_is_left = || {
         let child = project.read("child").parse().unwrap();
