@@ -24,7 +24,7 @@ suite_journeys() {
 run_journeys() {
     step 'the journeys'
     PYTHONPATH=$PWD/python:$tools/linters attempt nextest journeys "$LOCAL_JOURNEYS | $SQLITE" --run-ignored all
-    attempt libtest crash-combined scripts/crash-cases "$fleetbox" combined h24
+    attempt libtest crash-combined scripts/crash-cases "$fleetbox" combined h23 h24
 }
 
 test_features() {

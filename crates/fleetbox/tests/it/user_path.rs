@@ -32,23 +32,41 @@ fn a_panic_before_a_reboot_fails_its_test() {
     assert!(said.contains("Kernel panic - not syncing: sysrq"), "{said}");
 }
 
-#[tokio::test]
-#[ignore = "scripts/user-path runs it"]
-async fn a_fork_of_the_eleventh_generation_has_the_files_of_all() -> Result<()> {
+/// Forks a chain in which each unit may start only twice an hour, which is how a fast guest sees systemd's default limit.
+async fn fork_in_a_chain(generations: usize) -> Result<()> {
     let first = Vm::builder(unique("chain")).memory_mib(MEMORY_MIB).warm(true);
     let mut vm = first.ephemeral(true).start().await?;
+    vm.command("sh").args(["-ec", include_str!("guest/long_start_limits.sh")]).sudo().run().await?;
     let mut before: Option<Snapshot> = None;
-    for generation in 1..=11 {
+    for generation in 1..=generations {
         vm.ssh(&format!("touch generation-{generation} && sync")).await?;
         let snapshot = vm.snapshot(&unique("chain")).await?;
         vm.destroy().await?;
         vm = snapshot.fork(unique("chain"))?.ephemeral(true).start().await?;
         before.replace(snapshot).iter().try_for_each(Snapshot::remove)?;
+        // The other generations are saved before they have restarted journald.
+        if generation <= 3 || generation % 10 == 0 {
+            let has_own_journal = "logger x; sudo journalctl -qn1 _MACHINE_ID=$(cat /etc/machine-id) | grep .";
+            vm.wait(fleetbox::wait::command(has_own_journal).succeeds()).await?;
+        }
     }
     let files = "sudo sysctl -q vm.drop_caches=3 && ls generation-* | wc -l";
-    assert_eq!(vm.ssh(files).await?, "11");
+    assert_eq!(vm.ssh(files).await?, generations.to_string());
+    assert_eq!(vm.ssh("systemctl --failed --no-legend").await?, "");
+    assert_eq!(vm.ssh("find /var/lib/landscape -mtime +0").await?, "", "the MOTD cache is old");
     vm.destroy().await?;
     before.iter().try_for_each(Snapshot::remove)
+}
+
+#[tokio::test]
+async fn three_generations_of_forks_hit_no_start_limit() -> Result<()> {
+    if require::can_boot().await { fork_in_a_chain(3).await } else { Ok(()) }
+}
+
+#[tokio::test]
+#[ignore = "scripts/user-path runs it"]
+async fn a_fork_of_the_twentieth_generation_has_the_files_of_all() -> Result<()> {
+    fork_in_a_chain(20).await
 }
 
 #[fleetbox::test(egress = "deny")]

@@ -18,6 +18,8 @@ JOURNAL = "/run/systemd/journal/io.systemd.journal"
 # The additions to files of systemd-networkd (systemd.network(5)).
 KEPT_NETWORK, KEPT_NETWORK_FILE = "/run/systemd/network/%s.d", "fleetbox.conf"
 changed_configuration = []
+own_machine_ids = []
+MOTD_CACHE = "/var/lib/landscape/landscape-sysinfo.cache"
 CONFIGURATION = [
     "/etc/netplan/*", "/etc/network/interfaces.d/*", "/etc/systemd/network/*",
     "/run/systemd/network/*", "/etc/NetworkManager/system-connections/*",
@@ -106,8 +108,8 @@ def stop_timers():
     listed = quietly("systemctl", "list-units", "--type=timer", "--state=active", "--plain",
                      "--no-legend")
     timers = [line.split()[0] for line in listed.splitlines() if line.strip()]
+    quietly("systemctl", "reset-failed", *timers, "ssh.service", "sshd.service")
     if timers:
-        quietly("systemctl", "reset-failed", *timers)
         quietly("systemctl", "stop", *timers)
     return timers
 
@@ -195,6 +197,7 @@ def machine_id(ask):
     if new is None or old == new:
         return
     write("/etc/machine-id", new + "\n", 0o444)
+    own_machine_ids.append(new)
     dbus = "/var/lib/dbus/machine-id"
     if os.path.exists(dbus) and not os.path.islink(dbus):
         write(dbus, new + "\n", 0o444)
@@ -351,6 +354,8 @@ def set_clock(ask):
         time.clock_settime_ns(time.CLOCK_REALTIME, now_ns)
     else:
         time.clock_settime(time.CLOCK_REALTIME, now_ns / 1e9)
+    # On Ubuntu, a login first runs a large Python program if this cache is a minute old.
+    attempt((lambda: os.utime(MOTD_CACHE),))
     return {"now_ns": int(time.time() * 1e9)}
 
 
@@ -397,6 +402,10 @@ def journal():
     daemon = process("systemd-journal")
     if daemon is None:
         return
+    # A quick chain of forks leaves one helper for each generation. Each would freeze the users and restart the daemon.
+    if own_machine_ids and read("/etc/machine-id").strip() not in own_machine_ids:
+        return
+    quietly("systemctl", "reset-failed", "systemd-journald.service")
     if not (os.path.exists(FREEZER) and os.path.exists(JOURNAL)):
         os.kill(daemon, signal.SIGTERM)
         return

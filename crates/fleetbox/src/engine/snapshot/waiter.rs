@@ -1,8 +1,8 @@
 //! Owns starting the helper: a program that waits in a guest while the guest is saved, until the holder tells it the
 //! guest's identity. The helper must not run any longer than that.
 //!
-//! The helper stops the guest's timers during a save. It also resets their start limit, since systemd fails a unit that starts more
-//! than five times in ten seconds.
+//! The helper stops the guest's timers during a save. It resets the start limit of every unit that it restarts, since systemd
+//! fails a unit that starts more than five times in ten seconds.
 
 use std::sync::LazyLock;
 use std::time::Duration;

@@ -21,7 +21,7 @@ pub(super) const MARK_FUNCTION: &str = include_str!("guest/mark.sh");
 /// The agent writes the marks of a state here when it mounts that state.
 pub(super) const MARKS_FILE: &str = "/run/fleetbox-crash/marks";
 const INSTALL_DIR: &str = "/run/fleetbox-crash";
-const FILES: [(&str, &str); 15] = [
+const FILES: [(&str, &str); 16] = [
     ("__init__.py", include_str!("guest/__init__.py")),
     ("agent.py", include_str!("guest/agent.py")),
     ("channel.py", include_str!("guest/channel.py")),
@@ -34,6 +34,7 @@ const FILES: [(&str, &str); 15] = [
     ("marks.py", include_str!("guest/marks.py")),
     ("recorder.py", include_str!("guest/recorder.py")),
     ("spare.py", include_str!("guest/spare.py")),
+    ("start_limits.py", include_str!("guest/start_limits.py")),
     ("system.py", include_str!("guest/system.py")),
     ("watch.py", include_str!("guest/watch.py")),
     ("writeback.py", include_str!("guest/writeback.py")),

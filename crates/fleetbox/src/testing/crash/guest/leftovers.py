@@ -6,6 +6,7 @@ import time
 from typing import NamedTuple
 
 from . import watch
+from .start_limits import StartLimits
 from .system import Failure, mounts, process_ids, process_name, read, run
 
 BACKUP_BYTES_MAX = 1 << 20
@@ -39,6 +40,7 @@ class Baseline:
         self.processes = process_ids()
         self.mounts = mount_paths()
         self.ipc_objects = ipc_objects()
+        self.start_limits = StartLimits()
         self.files = watch.OutsideWatch()
 
     def restore(self) -> None:
@@ -48,6 +50,7 @@ class Baseline:
             raise Failure(f"the check changes the mount at {min(changed_mounts)}")
         if ipc_objects() != self.ipc_objects:
             raise Failure("the check leaves a System V IPC object")
+        self.start_limits.reset()
         self.restore_files()
 
     def wait_for_processes(self) -> None:
