@@ -66,6 +66,18 @@ async fn what_ails_a_guest_is_found(vm: Vm) -> Result<()> {
     vm.destroy().await
 }
 
+#[fleetbox::test(allow_health = ".")]
+async fn no_log_limit_hides_a_failure_after_a_flood(vm: Vm) -> Result<()> {
+    vm.ssh("! sudo systemd-run -q --wait --unit before-the-mark false").await?;
+    let mark = vm.health_mark().await?;
+    vm.command("sh").args(["-ec", include_str!("guest/flood.sh")]).sudo().run().await?;
+    let findings = vm.health(&mark).await?;
+    let counts = ["before-the-mark", "logged.service", "suppressed.service", "last-crash["]
+        .map(|text| findings.iter().filter(|finding| finding.line.contains(text)).count());
+    assert_eq!(counts, [0, 1, 1, 1], "{findings:#?}");
+    Ok(())
+}
+
 #[fleetbox::test(requires(disk_faults), allow_health = ".")]
 async fn a_bad_disk_is_found(vm: Vm) -> Result<()> {
     let mark = vm.health_mark().await?;

@@ -26,6 +26,7 @@ pub(super) struct GuestPosition {
     /// When the guest's kernel began to count, by the host's clock.
     pub booted: Option<SystemTime>,
     boot_id: String,
+    uptime: Duration,
     /// Without it, the kernel log is read even if the console seems complete.
     taint: Option<u64>,
     log: LogPosition,
@@ -82,6 +83,7 @@ pub(super) async fn position(vm: &Vm) -> Result<GuestPosition> {
     Ok(GuestPosition {
         booted: uptime.and_then(|uptime| SystemTime::now().checked_sub(uptime)),
         boot_id: value("boot ").unwrap_or_default().to_owned(),
+        uptime: uptime.unwrap_or_default(),
         taint: value("taint ").and_then(|taint| taint.parse().ok()),
         log,
     })
@@ -140,6 +142,9 @@ fn log_command(vm: &Vm, since: &GuestPosition) -> Command {
     if let LogPosition::Journal(cursor) = &since.log {
         let mut command = script(vm, JOURNAL_SCRIPT);
         command.args([&since.boot_id, cursor, &signs::selection(), JOURNAL_FILES]).sudo();
+        if vm.is_able(|can| can.guest) {
+            command.arg(since.uptime.as_micros().to_string());
+        }
         return command;
     }
     let mut command = script(vm, include_str!("kernel_log.sh"));
