@@ -11,7 +11,7 @@ pub(crate) const BOOT: Duration = Duration::from_mins(3);
 /// such guests may boot side by side on a laptop.
 pub(crate) const BOOT_EMULATED: Duration = Duration::from_mins(10);
 /// The pauses between attempts to log in, and between looks at the console, during a boot.
-pub(crate) const READY_POLL: Backoff = Backoff::from_millis(20, 250);
+pub(crate) const READY_POLL: Backoff = Backoff::from_millis(20, 100);
 /// How long a guest may take to shut down by itself: systemd stops most services well within this.
 pub(crate) const STOP_GRACE: Duration = Duration::from_mins(1);
 /// How long the guest may take to read or to set its clock around a pause.
@@ -19,7 +19,7 @@ pub(crate) const CLOCK_ANSWER: Duration = Duration::from_secs(30);
 /// How long a guest may take from the request to reboot to its next login.
 pub(crate) const REBOOT: Duration = Duration::from_mins(10);
 /// The pauses between looks at whether a guest has rebooted.
-pub(crate) const REBOOT_POLL: Backoff = Backoff::from_millis(100, 1_000);
+pub(crate) const REBOOT_POLL: Backoff = Backoff::from_millis(50, 250);
 /// How long a new holder waits for its token, which can be read at once: it is written before the holder is started.
 pub(crate) const HOLDER_TOKEN: Duration = Duration::from_secs(5);
 /// How long a peer that has connected to the holder may take to send its request. Then it is dropped.

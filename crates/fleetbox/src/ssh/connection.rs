@@ -17,6 +17,7 @@ use tokio::sync::{Semaphore, SetOnce};
 
 use super::keys::{KeyPair, parse_public};
 use super::panic::PanicSource;
+use crate::base::backoff::Backoff;
 use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::sys::system::sockets::set_silence;
@@ -26,6 +27,10 @@ const END_TOLD: Duration = Duration::from_secs(1);
 /// How long a guest may stay silent before its connections are considered lost. A guest that swaps, or whose host is
 /// busy, stands still for a minute and goes on. The end of a machine is noticed at once in another way.
 const GUEST_SILENCE: Duration = Duration::from_mins(5);
+/// What sshd says when it turns a connection away, before and since OpenSSH 9.8.
+const REFUSALS: [&[u8]; 2] = [b"Exceeded MaxStartups", b"Not allowed at this time"];
+/// Some servers, such as sslh, wait for the client to speak first.
+const REFUSAL_WAIT: Duration = Duration::from_secs(2);
 /// The port of the guest's sshd.
 const PORT: u16 = 22;
 /// How many sessions OpenSSH allows on a connection (`MaxSessions`).
@@ -172,10 +177,7 @@ impl Drop for OwnSocket {
 pub(super) async fn connect(target: &SshTarget) -> Result<Connection> {
     let silence = env::guest_silence()?.unwrap_or(GUEST_SILENCE);
     let pinned = parse_public(&target.host_key).map_err(|e| e.vm(&target.vm))?;
-    let stream = (target.dial)(PORT).await.map_err(|e| e.vm(&target.vm))?;
-    if let Some(console) = &target.console {
-        console.guest_is_alive();
-    }
+    let stream = dial_until_admitted(target).await?;
     let os = |e: std::io::Error| {
         Error::new(ErrorKind::Connect, "cannot prepare the socket to the guest")
             .vm(&target.vm)
@@ -203,6 +205,25 @@ pub(super) async fn connect(target: &SshTarget) -> Result<Connection> {
         places: Arc::new(Semaphore::new(SESSIONS_PER_CONNECTION)),
         lone: AtomicBool::new(false),
     })
+}
+
+/// Dials until sshd does not turn the connection away. It does that while too many logins are under way (`MaxStartups`),
+/// and for at least 15 seconds after a few quick failures from the host's address (`PerSourcePenalties`).
+async fn dial_until_admitted(target: &SshTarget) -> Result<TcpStream> {
+    let mut backoff = Backoff::from_millis(20, 1_000);
+    loop {
+        let stream = (target.dial)(PORT).await.map_err(|e| e.vm(&target.vm))?;
+        if let Some(console) = &target.console {
+            console.guest_is_alive();
+        }
+        // sshd sends the reason instead of its version. Any other outcome is for the handshake to report.
+        let mut first_line = [0; 32];
+        drop(tokio::time::timeout(REFUSAL_WAIT, stream.peek(&mut first_line)).await);
+        if !REFUSALS.iter().any(|reason| first_line.starts_with(reason)) {
+            return Ok(stream);
+        }
+        backoff.pause().await;
+    }
 }
 
 async fn log_in(

@@ -400,7 +400,8 @@ impl Session {
         tokio::time::timeout(limit, work).await.unwrap_or_else(|_| {
             let text = format!("the guest's sshd did not answer within {limit:?}");
             Err(Error::new(ErrorKind::TimedOut, text).vm(self.vm()).hint(
-                "check the VM's console: the guest may still be booting, may be hung, or may not run sshd",
+                "check the VM's console: the guest may still be booting, may be hung, may not run sshd, or \
+                 may have locked the host out after failed logins (PerSourcePenalties)",
             ))
         })
     }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use crate::base::backoff::Backoff;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::outcome::boot::{BootCause, BootReport};
@@ -39,6 +40,8 @@ const BOOT_REST: Duration = Duration::from_secs(30);
 const BOOT_REST_REFUSED: Duration = Duration::from_secs(10);
 /// The last refused login counts only up to this age: tries that follow one another are closer together.
 const BOOT_REFUSAL_AGE_MAX: Duration = Duration::from_secs(10);
+/// The pauses after a refused key. sshd adds a penalty of 5 s for each, lets it run down, and locks the host out above 15 s.
+const REFUSED_KEY_POLL: Backoff = Backoff::from_millis(1_000, 5_000);
 /// The maximum of the console's output that the error of a failed boot keeps, in bytes.
 const CONSOLE_BYTES_MAX: u64 = 1024 * 1024;
 
@@ -169,6 +172,7 @@ type LastTry = Mutex<Option<LoginRefusal>>;
 
 async fn log_in(session: &Session, refusal: &LastTry) -> Result<()> {
     let mut backoff = timeouts::READY_POLL;
+    let mut key_backoff = REFUSED_KEY_POLL;
     loop {
         match session.try_connect(BOOT_LOGIN).await {
             Ok(()) => return Ok(()),
@@ -183,6 +187,9 @@ async fn log_in(session: &Session, refusal: &LastTry) -> Result<()> {
                 let last = [vec![e.to_string()], e.causes()].concat().join(": ");
                 *unpoisoned(refusal) =
                     Some(LoginRefusal { kind, os_error, last, at: Instant::now() });
+                if kind == ErrorKind::Authentication {
+                    key_backoff.pause().await;
+                }
             }
         }
         backoff.pause().await;
