@@ -28,6 +28,14 @@ pub(crate) fn snapshot_of(time: SystemTime) -> String {
     time.replace(['-', ':', 'Z'], "").replace('T', "-")
 }
 
+/// The inverse of [`snapshot_of`]. `None` for a publisher's version.
+pub(super) fn time_of(version: &str) -> Option<SystemTime> {
+    let (day, time) = version.split_once('-')?;
+    let day = [day.get(..4)?, day.get(4..6)?, day.get(6..8)?].join("-");
+    let time = [time.get(..2)?, time.get(2..4)?, time.get(4..6)?].join(":");
+    humantime::parse_rfc3339(&format!("{day}T{time}Z")).ok()
+}
+
 /// Refuses the name of a published image, which could not be fetched any more, and names that cannot be an alias.
 pub(crate) fn check_name(name: &str) -> Result<()> {
     check_alias(name)?;

@@ -10,6 +10,7 @@ use std::time::SystemTime;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
+use super::alias;
 use super::unusable::{self, UnusableImage};
 use crate::base::digest::Sha256;
 use crate::base::erased::sort::Sort;
@@ -341,6 +342,16 @@ pub(super) fn local(paths: &Paths, name: &str, arch: Arch) -> Option<(Slot, Imag
     scan(paths, &format!("{name}-")).into_iter().find(|(_, record)| {
         record.reference == name && record.arch == arch && record.origin.is_local()
     })
+}
+
+/// A version for a new image of that name. It is later than all cached ones, even those from the same second, because
+/// VMs may be running on their files.
+pub(super) fn next_version(paths: &Paths, name: &str, arch: Arch) -> String {
+    let cached = scan(paths, &format!("{name}-"));
+    let own = cached.iter().filter(|(slot, record)| slot.stem == Slot::new(paths, name, &record.snapshot, arch).stem);
+    let times = own.filter_map(|(_, record)| alias::time_of(&record.snapshot));
+    let after_each = times.map(|time| time + std::time::Duration::from_secs(1));
+    alias::snapshot_of(after_each.fold(SystemTime::now(), SystemTime::max))
 }
 
 /// The newest version of the image that was fetched for a URL or an alias, whose files begin with `name`.

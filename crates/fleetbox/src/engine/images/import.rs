@@ -2,9 +2,8 @@
 //! one. It must not read the content of an image.
 
 use std::path::Path;
-use std::time::SystemTime;
 
-use super::alias::{check_alias, check_name, snapshot_of};
+use super::alias::{check_alias, check_name};
 use super::cache::{self, DiskOrigin, ImageRecord, Slot};
 use super::{catalog, download, layer, resolve};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -26,7 +25,9 @@ pub(crate) async fn import_at(
     check_alias(alias)?;
     check_not_derived(paths, alias)?;
     let (path, metadata) = resolve::local_file(path)?;
-    let snapshot = snapshot_of(SystemTime::now());
+    let turn = Slot::new(paths, alias, "build", arch);
+    let _turn = turn.hold(&format!("is creating {alias}"), progress).await?;
+    let snapshot = cache::next_version(paths, alias, arch);
     let slot = Slot::new(paths, alias, &snapshot, arch);
     let held = slot.hold(&format!("is importing {alias}"), progress).await?;
     let digest = cache::file_identity(&path, &metadata);
@@ -75,10 +76,28 @@ fn check_free(name: &str, owner: &str, is_free: bool) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::images::alias::snapshot_of;
+    use std::time::SystemTime;
 
     #[test]
     fn an_image_is_named_by_the_second_it_was_made_in() {
         let time = SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(951_782_405);
         assert_eq!(snapshot_of(time), "20000229-000005");
+    }
+
+    #[tokio::test]
+    async fn an_import_in_the_same_second_does_not_overwrite_an_image() {
+        let dir = tempfile::tempdir().unwrap();
+        let paths = Paths::at(&dir.path().join("state")).unwrap().open().unwrap();
+        let file = dir.path().join("disk.raw");
+        let mut sectors = [0; 4096];
+        sectors[510..512].copy_from_slice(&[0x55, 0xaa]);
+        std::fs::write(&file, sectors).unwrap();
+        let silent = ProgressSink::new(drop);
+        let mut disks = Vec::new();
+        for _ in 0..5 {
+            disks.push(import_at(&paths, &file, "own", Arch::host(), false, &silent).await.unwrap().path);
+        }
+        assert!(disks.is_sorted_by(|older, newer| older < newer), "{disks:?}");
     }
 }

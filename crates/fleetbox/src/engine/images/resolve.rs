@@ -17,7 +17,6 @@ use crate::base::progress::ProgressSink;
 use crate::base::work::{self, Cancel};
 use crate::disk::content::Content;
 use crate::disk::image::CachedImage;
-use crate::engine::images::alias::snapshot_of;
 use crate::model::machine::Backend;
 use crate::model::spec::Arch;
 use crate::store::paths::Paths;
@@ -160,7 +159,7 @@ pub(super) async fn refresh(
             return Ok(remote.slot.image(record));
         }
     }
-    remote.record.snapshot = snapshot_of(SystemTime::now());
+    remote.record.snapshot = cache::next_version(paths, &url_name(reference), arch);
     remote.newer = Some(Slot::new(paths, &url_name(reference), &remote.record.snapshot, arch));
     let image = download::fetch(remote, settings, progress).await?;
     cache::forget(paths, |slot, record| {

@@ -16,6 +16,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 
 /// The name of a single file in its archive. The guest renames it to its destination.
 const FILE_NAME: &[u8] = b"f";
+const RECENT: std::time::Duration = std::time::Duration::from_hours(1);
 /// The space for a name in a tar header. A longer name needs an extra entry before the entry it belongs to.
 const NAME_BYTES: usize = 100;
 
@@ -174,12 +175,23 @@ fn append_file(
     let metadata = file.metadata().map_err(|e| read(path, e))?;
     let size = metadata.len();
     let mut header = header(EntryType::Regular, &metadata, size);
+    append_exact_mtime(archive, &metadata).map_err(|_| PackFailure::Closed)?;
     let holes_bytes = size.saturating_sub(metadata.blocks().saturating_mul(512));
     if holes_bytes > HOLES_BYTES_MIN && keeps_holes() {
         let file = HoledFile::new(file, size, &mut header).map_err(|e| read(path, e))?;
         return append(archive, &mut header, name, None, file, path);
     }
     append(archive, &mut header, name, None, ExactReader { file, left: size }, path)
+}
+
+/// A tar header has whole seconds. A file that was just edited would then look older than what the guest built from its
+/// previous version in the same second, and make would not rebuild that. Old files are spared the extra header.
+fn append_exact_mtime(archive: &mut Builder<impl Write>, metadata: &Metadata) -> io::Result<()> {
+    if metadata.modified()?.elapsed().is_ok_and(|age| age > RECENT) {
+        return Ok(());
+    }
+    let time = format!("{}.{:09}", mtime(metadata), metadata.mtime_nsec());
+    archive.append_pax_extensions([("mtime", time.as_bytes())])
 }
 
 fn header(kind: EntryType, metadata: &Metadata, size: u64) -> Header {
