@@ -77,7 +77,7 @@ pub(crate) fn rows_with_hosts(
 }
 
 pub(crate) fn images_table(images: &[ImageInfo]) -> io::Result<()> {
-    let mut table = table(&["IMAGE", "ARCH", "SNAPSHOT", "STATE", "AGE", "SIZE", "ON DISK"]);
+    let mut table = table(&["IMAGE", "ARCH", "SNAPSHOT", "STATE", "AGE", "SIZE", "ON DISK", "END OF LIFE"]);
     for image in images {
         let state = match image.state {
             ImageState::Cached => "cached",
@@ -96,6 +96,7 @@ pub(crate) fn images_table(images: &[ImageInfo]) -> io::Result<()> {
             image.created_at.as_deref().map(age).unwrap_or_default(),
             image.size_bytes.map(mib).unwrap_or_default(),
             if image.disk_bytes > 0 { mib(image.disk_bytes) } else { String::new() },
+            image.end_of_life.clone().unwrap_or_default(),
         ]);
     }
     print_table(&table)

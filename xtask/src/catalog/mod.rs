@@ -40,6 +40,7 @@ type Catalog = BTreeMap<String, Entry>;
 #[serde(deny_unknown_fields)]
 struct Entry {
     synonym: String,
+    end_of_life: String,
     snapshot: String,
     amd64: Pinned,
     arm64: Pinned,

@@ -28,6 +28,9 @@ pub struct ImageInfo {
     /// The base image of a derived image, as the caller specified it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,
+    /// For a built-in alias, the last day on which its distribution provides free security updates (`YYYY-MM-DD`).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub end_of_life: Option<String>,
     /// The raw disk, or the topmost layer of a derived image; `None` until the image is cached.
     pub path: Option<PathBuf>,
 }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
+use std::time::{Duration, SystemTime};
 
 use serde::Deserialize;
 
@@ -15,11 +16,16 @@ use crate::model::spec::Arch;
 /// a dated snapshot and to the published checksum of the file at its URL.
 const CATALOG: &str = include_str!("catalog.json");
 
+/// How long before its end of life an image is announced.
+const NOTICE_PERIOD: Duration = Duration::from_hours(90 * 24);
+
 /// One published distribution.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Distribution {
     synonym: String,
+    /// The last day of free security updates, from distro-info-data.
+    end_of_life: String,
     snapshot: String,
     amd64: PinnedImage,
     arm64: PinnedImage,
@@ -84,6 +90,25 @@ pub(super) fn find(alias: &str, arch: Arch) -> Option<Published> {
     })
 }
 
+pub(super) fn end_of_life(alias: &str) -> Option<String> {
+    Some(ENTRIES.get(alias)?.end_of_life.clone())
+}
+
+/// The warning for a canonical alias that is near or past its end of life.
+pub(super) fn age_warning(alias: &str, now: SystemTime) -> Option<String> {
+    let day = end_of_life(alias)?;
+    let end = humantime::parse_rfc3339(&format!("{day}T23:59:59Z")).ok()?;
+    let what = match end.duration_since(now) {
+        Ok(left) if left > NOTICE_PERIOD => return None,
+        Ok(_) => format!("reaches its end of life on {day}"),
+        Err(_) => format!("reached its end of life on {day}, so installing packages may fail"),
+    };
+    let family = alias.split('-').next()?;
+    let newest = aliases().filter(|other| other.starts_with(family)).last()?;
+    let remedy = if newest == alias { "a newer release" } else { newest };
+    Some(format!("{alias} {what}; consider {remedy}"))
+}
+
 /// The error for a name that no image has. The hint suggests a similar name from the catalog or from `local`.
 pub(super) fn unknown(name: &str, local: &[String]) -> Error {
     let shown: String = name.chars().take(80).collect();
@@ -127,6 +152,15 @@ mod tests {
             }
         }
         assert!(find(crate::model::spec::DEFAULT_IMAGE, Arch::X86_64).is_some());
+    }
+
+    #[test]
+    fn an_image_is_announced_before_and_after_its_end_of_life() {
+        let on = |day, alias| age_warning(alias, humantime::parse_rfc3339(&format!("{day}T12:00:00Z")).unwrap());
+        assert_eq!(on("2026-05-01", "debian-11"), None);
+        assert!(on("2026-08-31", "debian-11").unwrap().contains("reaches its end of life on 2026-08-31"));
+        assert!(on("2026-09-01", "debian-11").unwrap().ends_with("may fail; consider debian-13"));
+        assert!(aliases().all(|alias| on("2050-01-01", alias).is_some()));
     }
 
     #[test]

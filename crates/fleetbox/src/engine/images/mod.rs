@@ -84,6 +84,7 @@ pub(super) fn list_at(paths: &Paths) -> Vec<ImageInfo> {
                 state: ImageState::Available,
                 created_at: None,
                 from: None,
+                end_of_life: catalog::end_of_life(alias),
                 path: None,
             });
         }
@@ -109,6 +110,7 @@ fn describe(path: PathBuf, record: &ImageRecord, made_at: Option<SystemTime>) ->
         },
         created_at: made_at.map(|time| humantime::format_rfc3339_seconds(time).to_string()),
         from: None,
+        end_of_life: catalog::end_of_life(&record.reference),
         path: Some(path),
     }
 }

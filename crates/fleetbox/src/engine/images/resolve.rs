@@ -1,7 +1,6 @@
 //! Owns what a reference means: an alias, a URL or a path, and which of several images is used. It must not transfer or
 //! convert by itself.
 
-use std::collections::HashSet;
 use std::fs::{File, Metadata};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -106,9 +105,12 @@ pub(super) async fn resolve_with(
     }
     let alias = catalog::canonical(reference);
     cache::check_readable(paths, alias, arch)?;
+    if let Some(warning) = catalog::age_warning(alias, SystemTime::now()) {
+        note_once(warning, progress);
+    }
     if let Some((slot, record)) = cache::local(paths, alias, arch) {
         if record.origin == DiskOrigin::Built && catalog::find(alias, arch).is_some() {
-            say_once(&slot, &record, progress);
+            note_once(built_locally(&slot, &record), progress);
         }
         return Ok(slot.image(record));
     }
@@ -208,18 +210,20 @@ pub(crate) fn check(paths: &Paths, reference: &str, arch: Arch) -> Result<()> {
     if is_known { Ok(()) } else { Err(unknown(paths, reference)) }
 }
 
-/// Notes once per process, not per VM, that a published name stands for an image that was built here.
-fn say_once(slot: &Slot, record: &ImageRecord, progress: &ProgressSink) {
-    static SAID: Mutex<Option<HashSet<PathBuf>>> = Mutex::new(None);
+/// Once per process, not per VM.
+fn note_once(text: String, progress: &ProgressSink) {
+    static SAID: Mutex<Vec<String>> = Mutex::new(Vec::new());
     let mut said = unpoisoned(&SAID);
-    if said.get_or_insert_default().insert(slot.raw()) {
-        let day = slot.made_at().map(|time| humantime::format_rfc3339_seconds(time).to_string());
-        progress.note(format!(
-            "{} is the image built locally on {}, not the published one",
-            record.reference,
-            day.as_deref().and_then(|day| day.split('T').next()).unwrap_or("an unknown date"),
-        ));
+    if !said.contains(&text) {
+        said.push(text.clone());
+        progress.note(text);
     }
+}
+
+fn built_locally(slot: &Slot, record: &ImageRecord) -> String {
+    let time = slot.made_at().map(|time| humantime::format_rfc3339_seconds(time).to_string());
+    let day = time.as_deref().and_then(|time| time.split('T').next()).unwrap_or("an unknown date");
+    format!("{} is the image built locally on {day}, not the published one", record.reference)
 }
 
 /// The catalog's URL, with the mirror's URL in place of its scheme and host.

@@ -31,6 +31,7 @@ impl UnusableImage {
 
     pub(super) fn info(&self) -> ImageInfo {
         ImageInfo {
+            end_of_life: None,
             reference: without_credentials(&self.reference).into_owned(),
             arch: field(&self.record, "arch")
                 .and_then(|arch| arch.parse().ok())

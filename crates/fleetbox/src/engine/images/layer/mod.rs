@@ -137,6 +137,7 @@ impl Layer {
     pub(crate) fn describe(&self, paths: &Paths, reference: &str) -> ImageInfo {
         let dir = dir(paths, &self.key);
         ImageInfo {
+            end_of_life: None,
             reference: reference.to_owned(),
             arch: self.arch,
             snapshot: String::new(),
