@@ -89,6 +89,7 @@ mod store;
 mod control;
 mod disk;
 mod ssh;
+mod guest;
 mod holder;
 mod engine;
 mod api;

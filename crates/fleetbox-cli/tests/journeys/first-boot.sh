@@ -1,5 +1,5 @@
 # shellcheck shell=bash disable=SC2016 source-path=SCRIPTDIR
-# One boot of a derived image with user data, extra disks, a TPM and live mounts.
+# One boot of a derived image with a dead package source, user data, extra disks, a TPM and live mounts.
 . "$(dirname "$0")/expect.sh"
 
 if [ $# = 0 ]; then
@@ -9,18 +9,22 @@ if [ $# = 0 ]; then
     printf 'from debian-12-small\nrun echo "$((6 * 7)) is wrong"; false\n' >recipe
     exits 4 "${build[@]}"
     prints '42 is wrong'
-    printf 'from debian-12-small\ncopy version /opt/version\nrun cp /etc/machine-id /opt/builder\n' >recipe
+    mkdir files && cp version "$JOURNEYS/aged-sources.sh" files
+    printf '%s\n' 'from debian-12-small' 'copy files /opt/files' \
+        'run cp /etc/machine-id /opt/builder && sh -e /opt/files/aged-sources.sh && apt-get update' >recipe
     exits 0 "${build[@]}"
+    skipped="skipping a package source: The repository 'http://127.0.0.1:8404/debian old-backports Release'"
+    prints "$skipped"
     trap 'fleetbox image rm --force "$image"' EXIT
 
     mkdir live frozen
     echo 'from the host' >disk.raw
     truncate -s 64M disk.raw
-    exits 0 fleetbox test --image "$image" --cpus 1 --memory 512 --tpm \
-        --user-data "$JOURNEYS/user-data.yaml" --run-once 'cp /opt/version /opt/seen' \
+    exits 0 fleetbox test --image "$image" --cpus 1 --memory 512 --tpm --packages greeting \
+        --user-data "$JOURNEYS/user-data.yaml" --run-once 'cp /opt/files/version /opt/seen' \
         --add-disk given:file=disk.raw --add-disk blank:128M,bus=scsi --mount live:/live --mount frozen:/frozen:ro \
         -- bash "$0" inside
-    prints 'no-such-program: not found'
+    prints 'no-such-program: not found' "$skipped"
     exit
 fi
 
@@ -32,6 +36,7 @@ guest_prints() {
 }
 
 guest_prints 'cat /opt/seen' "$(cat version)"
+guest_prints 'dpkg-query -Wf \${db:Status-Status} greeting; ls /usr/local/sbin' installed
 guest_prints 'sort -u /opt/builder /etc/machine-id | wc -l' 2
 guest_prints 'echo $(stat -c %U /etc/greeting) $(cat /etc/greeting)' 'alice grüße'
 guest_prints 'sudo head -n 1 /dev/disk/by-id/virtio-given' 'from the host'

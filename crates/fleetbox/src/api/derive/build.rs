@@ -168,7 +168,9 @@ impl<'a> BuildPlan<'a> {
     async fn run(&self, vm: &Vm, at: usize) -> Result<()> {
         match &self.steps[at].step {
             DeriveStep::Run { line, env, exports } => {
-                guest::run(vm, &format!("{exports}{line}"), env, &self.progress).await
+                guest::tolerate_dead_sources(vm, true).await?;
+                guest::run(vm, &format!("{exports}{line}"), env, &self.progress).await?;
+                guest::tolerate_dead_sources(vm, false).await
             }
             DeriveStep::Copy { host, guest } => {
                 guest::copy(vm, host, guest).await?;

@@ -14,6 +14,7 @@ use crate::base::mutex::{recovered, unpoisoned};
 use crate::base::outcome::output::Output;
 use crate::base::progress::{Progress, ProgressSink};
 use crate::base::untrusted::console::harmless;
+use crate::guest;
 use crate::ssh::copy::{self, GuestUser};
 
 /// How long the machine that an image is built in may take from its first login to the end of its boot. A system that
@@ -85,6 +86,15 @@ pub(super) async fn forget(vm: &Vm) -> Result<()> {
 /// Undoes [`forget`] in the running machine.
 pub(super) async fn remember(vm: &Vm) -> Result<()> {
     as_root(vm, REMEMBER).await.map(drop)
+}
+
+/// Makes `apt-get update` tolerate a source that is gone, or restores the image's own apt.
+pub(super) async fn tolerate_dead_sources(vm: &Vm, is_on: bool) -> Result<()> {
+    if vm.backend().capabilities().guest {
+        let mode = if is_on { "on" } else { "off" };
+        vm.command("sh").args(["-c", guest::WRAP_APT, "sh", guest::APT, mode]).sudo().run().await?;
+    }
+    Ok(())
 }
 
 /// Runs a script as root. Without a guest it does nothing, because the commands of such a machine run on the host.

@@ -24,7 +24,10 @@ section() { tail -c 65536 | tr -d '\000' && printf '\000'; }
 section </run/cloud-init/result.json
 # The log may have the boots of those who made the image.
 warnings=$(sed -n "\\|instances/$(cat /var/lib/cloud/data/instance-id)|,\$p" /var/log/cloud-init.log | grep -aE '^[^[]*\[(WARNING|ERROR)\]')
-printf %s "$warnings" | section
+{
+    sed -n 's/^fleetbox: \(skipping a package source\)/\1/p' $output
+    printf %s "$warnings"
+} | section
 # The log does not say what is wrong with a cloud-config, nor whether it is the image's own.
 config=/var/lib/cloud/instance/cloud-config.txt
 violations=

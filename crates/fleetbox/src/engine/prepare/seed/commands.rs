@@ -4,6 +4,7 @@
 use serde_json::{Value, json};
 
 use super::{MOUNT_PROGRAM, SeedSpec, network_config};
+use crate::guest;
 use crate::model::address;
 use crate::model::vz::REBOOT_MARK;
 use crate::ssh::PYTHON;
@@ -103,6 +104,9 @@ pub(super) fn of(spec: &SeedSpec<'_>) -> Vec<Value> {
         commands.push(shell(OWN_NAME, &[&line]));
     }
     commands.extend(spec.machine_id.map(|id| shell(MACHINE_ID, &[id])));
+    if !spec.user_data.packages.is_empty() && !spec.is_restored {
+        commands.push(shell(guest::WRAP_APT, &["sh", guest::APT, "for-cloud-init"]));
+    }
     commands.push(shell(LATE_ASLR, &[]));
     // cloud-init writes the host key once and does not flush it. After a power cut soon after the first boot the key would
     // be an empty file, and no sshd would start again.
