@@ -62,7 +62,7 @@ use proc_macro::TokenStream;
 /// | `from = "snapshot"` | Runs the test on forks of the VMs in this snapshot. |
 /// | `compose = "compose.yaml"` | Runs the test on one VM for each service of a Compose file; see `Compose`. |
 /// | `images = […]`, `kernels = […]`, `backends = […]` | Generates one test per combination, such as `name::debian_13`. Write an entry as `old = value` to choose its name. |
-/// | `requires(nested, netem, kvm)` | Skips the test if the host lacks the feature, or fails it if `FLEETBOX_REQUIRE` lists the feature. |
+/// | `requires(nested, netem, kvm, host_command)` | Skips the test if the host lacks the feature, or fails it if `FLEETBOX_REQUIRE` lists the feature. |
 /// | `requires(disk_loss, disk_faults, hot_plug, snapshot, debug, console, …)` | Selects a backend with this `Capability`, and skips the test if none is available. |
 /// | `allow_health = "regex"` | Ignores health problems that match the pattern. Can be repeated. |
 /// | `flavor = "multi_thread"` | Selects the tokio runtime flavor. |

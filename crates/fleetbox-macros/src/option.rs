@@ -246,6 +246,7 @@ fn requires(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
             Some("nested") => feature(quote!(Nested)),
             Some("netem") => feature(quote!(Netem)),
             Some("kvm") => feature(quote!(Kvm)),
+            Some("host_command") => feature(quote!(HostCommand)),
             Some("disk_faults") => capability(quote!(DiskFaults)),
             Some("disk_loss") => capability(quote!(DiskLoss)),
             Some("hot_plug") => capability(quote!(HotPlug)),
@@ -256,7 +257,7 @@ fn requires(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
             Some("console") => capability(quote!(Console)),
             Some("mounts") => capability(quote!(Mounts)),
             _ => {
-                let known = "nested, netem, kvm, disk_faults, disk_loss, hot_plug, snapshot, disks, hardware, debug, console or mounts";
+                let known = "nested, netem, kvm, host_command, disk_faults, disk_loss, hot_plug, snapshot, disks, hardware, debug, console or mounts";
                 return Err(word.error(format!("unknown requirement; a test can require {known}")));
             }
         });

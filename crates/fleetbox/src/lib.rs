@@ -185,6 +185,7 @@ pub mod __private {
     };
     pub use crate::base::env::{HOME, HOST, STRICT, WARM, is_strict, variables};
     pub use crate::engine::ci_cache::{CiCache, ci_cache};
+    pub use crate::engine::doctor::unmet;
     pub use crate::engine::remote::caller::on_host_notice;
     pub use crate::engine::remote::greeting::{BUILD, ENGINE_PROTOCOL, IMAGE_TAG};
     pub use crate::engine::remote::stdio::{serve_stdio, until_idle};

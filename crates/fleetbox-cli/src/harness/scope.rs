@@ -11,7 +11,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use fleetbox::__private::{HOME, HOST, InputRecorder, PartSender, STRICT, new_error};
+use fleetbox::testing::Requirement;
+use fleetbox::__private::{unmet, HOME, HOST, InputRecorder, PartSender, STRICT, new_error};
 use fleetbox::{Cluster, ErrorKind, Result};
 use tempfile::TempDir;
 use tokio::net::UnixListener;
@@ -60,6 +61,10 @@ pub(crate) fn check_network_access(in_network: bool) -> Result<()> {
         let message = "--in-network only works with local VMs on Linux".to_owned();
         let hint = "forward single ports with `fleetbox port`, or run the client in a guest";
         return Err(new_error(ErrorKind::Unsupported, message, Some(hint)));
+    }
+    if in_network && let Some(why) = unmet(Requirement::HostCommand) {
+        let hint = "`fleetbox doctor` shows how to allow namespaces; or forward single ports with `fleetbox port`";
+        return Err(new_error(ErrorKind::Unsupported, format!("cannot use --in-network: {why}"), Some(hint)));
     }
     Ok(())
 }

@@ -9,6 +9,7 @@ use super::{Engine, snapshot};
 use crate::base::backoff::Backoff;
 use crate::base::error::{ErrorKind, Result};
 use crate::base::progress::{Progress, ProgressSink};
+use crate::model::check::Requirement;
 use crate::model::record::VmId;
 use crate::model::request::SetupFile;
 use crate::store::paths::{Paths, SnapshotPaths};
@@ -29,6 +30,16 @@ pub(super) fn setup_file(paths: &Paths, family: &str, file: SetupFile) -> PathBu
         SetupFile::Turn => "turn.lock",
     };
     paths.setups().join(format!("{family}{name}"))
+}
+
+impl Engine {
+    /// Why this caller cannot use the feature on this host, or `None` if it can.
+    pub(crate) async fn why_unmet(&self, requirement: Requirement) -> Result<Option<String>> {
+        if requirement == Requirement::HostCommand && self.link().is_some() {
+            return Ok(Some("the VMs run on another host".to_owned()));
+        }
+        self.unmet(requirement).await
+    }
 }
 
 /// These use the caller's own state directory, even if its VMs run elsewhere.

@@ -89,6 +89,9 @@ words! {
         Netem = "netem",
         /// Guests run on KVM, at native CPU speed.
         Kvm = "kvm",
+        /// [Host programs](crate::Cluster::host_command) can run in a cluster's network. This requires local VMs and
+        /// Linux network namespaces.
+        HostCommand = "host_command",
     }
 
     /// Returns the name used in `requires(…)` and `FLEETBOX_REQUIRE`.
@@ -101,7 +104,7 @@ impl FromStr for Requirement {
     fn from_str(text: &str) -> Result<Self> {
         Self::of_word(text).ok_or_else(|| {
             let message = format!("unknown requirement \"{}\"", text.escape_debug());
-            Error::new(ErrorKind::InvalidSetting, message).hint("use nested, netem or kvm")
+            Error::new(ErrorKind::InvalidSetting, message).hint("use nested, netem, kvm or host_command")
         })
     }
 }

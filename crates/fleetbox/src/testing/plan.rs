@@ -204,7 +204,7 @@ impl TestPlan {
         // The start reports what is wrong with the host or the request itself.
         let engine = self.start.engine().ok()?;
         for requirement in &self.requires {
-            let Some(why) = now(engine.unmet(*requirement)).ok()? else { continue };
+            let Some(why) = now(engine.why_unmet(*requirement)).ok()? else { continue };
             let required = self.required.requirements.contains(requirement);
             assert!(!required, "{requirement} is required: {why}");
             return Some(why);

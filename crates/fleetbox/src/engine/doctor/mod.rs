@@ -9,7 +9,7 @@ mod macos;
 use std::fmt::Display;
 use std::path::Path;
 
-use super::choose::network::best_kind;
+use super::choose::network::{best_kind, named_kind};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::choose::select::{self, Choice};
 use crate::engine::choose::{nested, qemu, vz};
@@ -188,7 +188,7 @@ fn build_tools() -> Result<String> {
 }
 
 /// Why the host lacks the feature; `None` if it has it.
-pub(crate) fn unmet(requirement: Requirement) -> Option<String> {
+pub fn unmet(requirement: Requirement) -> Option<String> {
     match requirement {
         Requirement::Nested if nested::of_this_host().is_ok() => None,
         Requirement::Nested => Some("KVM does not work inside guests here".to_owned()),
@@ -196,6 +196,12 @@ pub(crate) fn unmet(requirement: Requirement) -> Option<String> {
         Requirement::Netem if Path::new("/proc/net/packet").exists() => None,
         Requirement::Netem if best_kind() == NetworkKind::Switch => None,
         Requirement::Netem => Some("this kernel has no packet sockets".to_owned()),
+        Requirement::HostCommand => {
+            // A start reports an invalid variable.
+            let kind = named_kind(None).ok().flatten().unwrap_or_else(best_kind);
+            let why = "clusters use the userspace switch here instead of a network namespace";
+            (kind != NetworkKind::Kernel).then(|| why.to_owned())
+        }
         Requirement::Kvm => match select::accel(Arch::host()) {
             (Accel::Kvm | Accel::Hvf, _) => None,
             (Accel::Tcg, why) => Some(why.unwrap_or_else(|| "there is no KVM".to_owned())),

@@ -217,7 +217,7 @@ impl StartNeeds<'_> {
 
 pub(super) async fn meets(engine: &Engine, requirements: &[Requirement]) -> Result<bool> {
     for requirement in requirements {
-        if engine.unmet(*requirement).await?.is_some() {
+        if engine.why_unmet(*requirement).await?.is_some() {
             return Ok(false);
         }
     }

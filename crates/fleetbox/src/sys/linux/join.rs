@@ -34,6 +34,8 @@ struct NetworkEntry {
     holder: OwnedFd,
     caller: OwnedFd,
     hosts: Vec<u8>,
+    /// `None` if the host has no such file.
+    nsswitch: Option<String>,
     uid_map: String,
     gid_map: String,
 }
@@ -55,6 +57,7 @@ pub(crate) fn join_network(
         network: cluster_network(holder_pid)?,
         user_namespace: File::open(format!("/proc/{holder_pid}/ns/user"))?,
         hosts,
+        nsswitch: std::fs::read("/etc/nsswitch.conf").ok().map(|text| with_files_first(&text)),
         // The holder's namespace maps the user to 0, and the program's maps that back.
         uid_map: format!("{} 0 1", rustix::process::getuid().as_raw()),
         gid_map: format!("{} 0 1", rustix::process::getgid().as_raw()),
@@ -62,6 +65,11 @@ pub(crate) fn join_network(
     // SAFETY: `enter` only makes system calls.
     unsafe { command.pre_exec(move || entry.enter()) };
     Ok(())
+}
+
+/// With `hosts: resolve [!UNAVAIL=return] files`, the host's systemd-resolved would answer, and it knows no member.
+fn with_files_first(nsswitch: &[u8]) -> String {
+    String::from_utf8_lossy(nsswitch).replace("hosts:", "hosts: files ")
 }
 
 /// Only the holder's thread `network` is in the cluster's namespace.
@@ -110,7 +118,13 @@ impl NetworkEntry {
         mount(c"tmpfs", c"/proc", c"tmpfs", MountFlags::empty(), None)?;
         write(c"/proc/hosts", &self.hosts)?;
         mount_bind(c"/proc/hosts", c"/etc/hosts")?;
+        if let Some(nsswitch) = &self.nsswitch {
+            write(c"/proc/nsswitch.conf", nsswitch.as_bytes())?;
+            mount_bind(c"/proc/nsswitch.conf", c"/etc/nsswitch.conf")?;
+        }
         unmount(c"/proc", UnmountFlags::DETACH)?;
+        // glibc asks nscd before it reads either file. Most hosts have no such directory.
+        let _ = mount(c"tmpfs", c"/var/run/nscd", c"tmpfs", MountFlags::empty(), None);
         // A container that masks parts of /proc refuses this. The program then sees the host's process ids there.
         let _ = mount(
             c"proc",
