@@ -18,12 +18,17 @@ pub(crate) struct Display {
     bars: Option<MultiProgress>,
     /// Whether `-v` asked for every stage, under the name that `--timings` uses.
     verbose: bool,
+    is_quiet: bool,
 }
 
 impl Display {
     pub(crate) fn new() -> Self {
         let bars = std::io::stderr().is_terminal().then(MultiProgress::new);
-        Self { bars, verbose: log::max_level() >= log::LevelFilter::Info }
+        Self { bars, verbose: log::max_level() >= log::LevelFilter::Info, is_quiet: false }
+    }
+
+    pub(crate) fn quiet() -> Self {
+        Self { bars: None, verbose: false, is_quiet: true }
     }
 
     /// The progress sink for the machine or image called `name`.
@@ -73,6 +78,7 @@ impl Line {
 
     fn take(&mut self, event: Progress) {
         match event {
+            _ if self.display.is_quiet => {}
             Progress::Begin(stage) => self.begin(stage),
             // Its time counts for the enclosing stage, `golden`.
             Progress::GoldenStage(stage) => self.announce(stage, "golden: "),

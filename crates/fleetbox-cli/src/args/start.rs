@@ -46,6 +46,9 @@ pub(crate) struct Up {
     /// Print the duration of each startup stage and the guest's own boot times to standard error
     #[arg(long, help_heading = "Output")]
     pub timings: bool,
+    /// Do not print startup progress
+    #[arg(short, long, help_heading = "Output")]
+    pub quiet: bool,
     /// Give each VM an address that is reachable from the host until the cluster's last VM stops (requires root)
     #[arg(long, help_heading = "Network")]
     pub host_routable: bool,

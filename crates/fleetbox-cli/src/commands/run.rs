@@ -35,29 +35,38 @@ pub(super) async fn run(args: Run) -> Outcome {
 }
 
 async fn in_guest(vm: &Vm, args: &Run) -> Outcome {
-    let Some(guest) = bring_program(vm, args).await? else {
+    let host = host_program(&args.command);
+    let guest = match host {
+        Some(path) => bring_program(vm, args, path).await?,
+        None => None,
+    };
+    let (Some(host), Some(guest)) = (host, guest) else {
         return ssh::in_vm(vm, &args.process, &program(&args.command)).await;
     };
     let given = args.process.env.iter().rfind(|(name, _)| name == libraries::SEARCH_PATH);
     let given = given.map(|(_, path)| path.clone());
-    let host = Path::new(&args.command[0]);
-    let search_path = libraries::bring_in(vm, host, given.as_deref()).await?.or(given);
+    let search_path = libraries::bring_in(vm, host.as_ref(), given.as_deref()).await?.or(given);
     let mut options = args.process.clone();
     options.env.extend(search_path.clone().map(|path| (libraries::SEARCH_PATH.to_owned(), path)));
     let mut words = args.command.clone();
-    words[0] = guest.clone().into();
-    let code = ssh::in_vm(vm, &options, &Program::Words(&words)).await?;
+    let is_line = words[0] != host;
+    words[0] = words[0].to_string_lossy().replacen(host, &guest, 1).into();
+    let program = if is_line { Program::Line(&words[0]) } else { Program::Words(&words) };
+    let code = ssh::in_vm(vm, &options, &program).await?;
     libraries::explain(vm, code, &guest, search_path.as_deref()).await;
     Ok(code)
 }
 
-/// Copies in the program `./NAME` of this host, unless the guest has one of that name. Returns the path to run it by.
-async fn bring_program(vm: &Vm, args: &Run) -> Result<Option<String>, Error> {
-    let first = args.command.first().and_then(|word| word.to_str());
-    let Some(path) = first.filter(|word| word.starts_with("./") && Path::new(word).is_file())
-    else {
-        return Ok(None);
-    };
+/// The file `./NAME` of this host with which the command or its shell line begins.
+fn host_program(command: &[OsString]) -> Option<&str> {
+    let first = command.first()?.to_str().filter(|word| word.starts_with("./"))?;
+    let ends_word = |c: char| c.is_whitespace() || ";&|<>".contains(c);
+    let in_line = first.split(ends_word).next().filter(|_| command.len() == 1);
+    [first].into_iter().chain(in_line).find(|path| Path::new(path).is_file())
+}
+
+/// Copies in a program of this host, unless the guest has one of that name. Returns the path to run it by.
+async fn bring_program(vm: &Vm, args: &Run, path: &str) -> Result<Option<String>, Error> {
     let place = Process { env: Vec::new(), ..args.process.clone() };
     let test = ["test", "-e", path].map(OsString::from);
     if process::command(vm, &place, &Program::Words(&test)).await?.status().await?.success() {

@@ -23,7 +23,8 @@ pub(super) async fn run(args: Up) -> Outcome {
         report::refused(&format!("{name} belongs to the running test"), &hint);
         return Ok(2);
     }
-    let (display, timings) = (Display::new(), args.timings);
+    let display = if args.quiet { Display::quiet() } else { Display::new() };
+    let timings = args.timings;
     if let Some(path) = &args.compose {
         return compose(&args, &display, path).await;
     }

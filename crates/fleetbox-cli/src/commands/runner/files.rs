@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use fleetbox::__private::{append_below, as_invoking};
-use fleetbox::{Command, Result, Vm};
+use fleetbox::{Command, Result, Vm, VmInfo};
 
 use super::GUEST_DIR;
 use crate::args::start::Runner;
@@ -93,6 +93,18 @@ impl GuestFiles {
                 Path::new(&package).ancestors().find(|dir| dir.join("Cargo.lock").exists())
         {
             command.env("INSTA_WORKSPACE_ROOT", root);
+        }
+    }
+
+    /// After a failure outside Cargo, says how to give the program the files of its working directory.
+    pub(super) async fn explain_missing_files(&self, vm: &Vm) {
+        let has_files = |info: VmInfo| !info.fixtures.is_empty() || !info.mounts.is_empty();
+        if std::env::var_os("CARGO_MANIFEST_DIR").is_none() && !vm.info().await.is_ok_and(has_files) {
+            report::hint(&format!(
+                "only the program was copied to the guest; if it needs a directory such as testdata, add \
+                 --fixture testdata:{}/testdata",
+                fleetbox::harmless(self.dir.as_bytes())
+            ));
         }
     }
 

@@ -94,6 +94,9 @@ async fn in_guest(vm: &Vm, args: &Runner, guest: &str) -> Outcome {
     command.stdin(ssh::input(args.no_stdin));
     let code = ssh::piped(vm, &mut command).await?;
     libraries::explain(vm, code, guest, search_path.as_deref()).await;
+    if code != 0 {
+        files.explain_missing_files(vm).await;
+    }
     if let Err(e) = files.bring_back(vm, &args.collect).await {
         report::error(&e);
         // The program's own failure tells more.

@@ -55,7 +55,7 @@ pub(crate) fn write(
             call(&["show_config"]);
         }
     }
-    call(&["kernel_setup"]);
+    call(&["kernel_setup", include_str!("lean_power.sh")]);
     let extra = spec.nics.iter().map(|nic| (nic.mac.as_str(), nic.address, nic.mtu));
     for (mac, at, mtu) in [(spec.mac, Some(spec.address), spec.mtu)].into_iter().chain(extra) {
         let mac = &mac.to_ascii_lowercase();

@@ -106,6 +106,13 @@ device_files() {
     [ ! -e /dev/rtc0 ] || echo 'L /dev/rtc - - - - rtc0'
 }
 
+# power_commands TEXT: installs the program, and prints tmpfiles.d(5) lines for its mode and its names.
+power_commands() {
+    printf %s "$1" >/usr/local/sbin/fleetbox-power
+    echo 'z /usr/local/sbin/fleetbox-power 0755'
+    printf 'L /usr/local/sbin/%s - - - - /usr/local/sbin/fleetbox-power\n' reboot poweroff halt shutdown
+}
+
 # Mounts the file systems that may be modules. The mount point of configfs only appears with its module.
 module_mounts() {
     [ -d /sys/kernel/config ] || modprobe -q configfs
@@ -124,11 +131,11 @@ image_settings() {
     /lib/systemd/systemd-sysctl
 }
 
-# Gives the kernel the setup that it has in a full boot. The modules must be mounted by now.
+# kernel_setup POWER_PROGRAM: gives the kernel the setup that it has in a full boot. The modules must be mounted by now.
 kernel_setup() {
     systemd_defaults
     log_crashes
-    device_files | systemd-tmpfiles --create - &
+    { device_files; power_commands "$1"; } | systemd-tmpfiles --create - &
     module_mounts
     wait
     image_settings
