@@ -6,7 +6,6 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 use std::process::Stdio;
-use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use super::handle::Engine;
@@ -16,7 +15,6 @@ use crate::base::erased::task::TaskSet;
 use crate::base::error::{Error, Result};
 use crate::base::text::hex;
 use crate::model::record::VmRecord;
-use crate::ssh::kept::login::KeptLogin;
 use crate::ssh::{Session, kept};
 use crate::store::paths::Paths;
 use crate::store::whole::make_private_dir;
@@ -85,7 +83,7 @@ impl Engine {
     }
 
     /// Serves the listener that is standard input, until it was idle for a while, or the machine ends.
-    pub(crate) async fn keep(&self, record: &VmRecord, login: Arc<KeptLogin>) -> Result<()> {
+    pub(crate) async fn keep(&self, record: &VmRecord, session: &Session) -> Result<()> {
         let path = self.keeper_socket(record)?;
         let own = path.metadata()?.ino();
         let listener = UnixListener::from(std::io::stdin().as_fd().try_clone_to_owned()?);
@@ -122,13 +120,13 @@ impl Engine {
                     .is_ok_and(|wall| wall.as_secs() > since.1.elapsed().as_secs() + 2)
                     && commands.is_empty()
                 {
-                    login.reset().await;
+                    session.reset();
                 }
                 if caller
                     .peer_cred()
                     .is_ok_and(|peer| peer.uid() == rustix::process::geteuid().as_raw())
                 {
-                    commands.spawn(kept::socket::serve(login.clone(), caller));
+                    commands.spawn(kept::socket::serve(session.clone(), caller));
                 }
             }
         };

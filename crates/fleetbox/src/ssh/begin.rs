@@ -1,6 +1,8 @@
 //! Owns how a command begins: it opens a channel, and requests a terminal if one is wanted. Nothing runs in the guest
 //! yet, so giving up leaves nothing behind there.
 
+use std::time::Duration;
+
 use russh::ChannelMsg;
 use tokio::sync::oneshot;
 
@@ -9,20 +11,40 @@ use super::session::{Channel, ChannelUse, Lease, Session};
 use crate::base::erased::task;
 use crate::base::error::{Error, ErrorKind, Result};
 
+/// How long the guest may take to confirm that an unused channel is closed.
+const CLOSE: Duration = Duration::from_secs(30);
+
+pub(super) struct OpenChannel {
+    pub channel: Channel,
+    pub lease: Lease,
+    /// Messages for the command that were already taken from the channel.
+    pub received: Vec<ChannelMsg>,
+}
+
+pub(super) async fn begin(session: &Session, wanted: ChannelUse, terminal: Option<Terminal>) -> Result<OpenChannel> {
+    let session = session.clone();
+    uncancelled(async move { open(&session, wanted, terminal).await }).await
+}
+
 /// Opens a channel in a task of its own, because russh cannot cancel a request to open one. If the future is dropped,
 /// that task closes the channel: an open channel would keep its place in the guest for as long as the connection lives.
-pub(super) async fn begin(
-    session: &Session,
-    wanted: ChannelUse,
-    terminal: Option<Terminal>,
-) -> Result<(Channel, Lease)> {
-    let session = session.clone();
+pub(super) async fn uncancelled<T: Into<Option<OpenChannel>> + Send + 'static>(
+    opening: impl Future<Output = Result<T>> + Send + 'static,
+) -> Result<T> {
     let (sender, begun) = oneshot::channel();
     task::spawn(async move {
-        let Err(Ok((mut channel, mut lease))) = sender.send(open(&session, wanted, terminal).await)
-        else {
-            return;
-        };
+        if let Err(Ok(unwanted)) = sender.send(opening.await)
+            && let Some(open) = unwanted.into()
+        {
+            close(open).await;
+        }
+    });
+    let died = |e| Err(Error::new(ErrorKind::Internal, "the connecting task died").source(e));
+    begun.await.unwrap_or_else(died)
+}
+
+pub(super) async fn close(OpenChannel { mut channel, mut lease, .. }: OpenChannel) {
+    let closed = async {
         // An error means that the connection is gone, and the channel with it.
         if channel.close().await.is_ok() {
             while let Some(message) = channel.wait().await {
@@ -31,16 +53,15 @@ pub(super) async fn begin(
                 }
             }
         }
-    });
-    let died = |e| Err(Error::new(ErrorKind::Internal, "the connecting task died").source(e));
-    begun.await.unwrap_or_else(died)
+    };
+    drop(tokio::time::timeout(CLOSE, closed).await);
 }
 
 async fn open(
     session: &Session,
     wanted: ChannelUse,
     terminal: Option<Terminal>,
-) -> Result<(Channel, Lease)> {
+) -> Result<OpenChannel> {
     let (mut channel, lease) = session.open(wanted).await?;
     if let Some(Terminal { term, columns, rows }) = terminal {
         // If this fails, the loop below sees the end of the channel.
@@ -59,5 +80,5 @@ async fn open(
             }
         }
     }
-    Ok((channel, lease))
+    Ok(OpenChannel { channel, lease, received: Vec::new() })
 }

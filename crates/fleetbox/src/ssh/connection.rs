@@ -126,6 +126,8 @@ pub(super) struct Connection {
     pub(super) places: Arc<Semaphore>,
     /// Whether the only command may pause the connection, so that nothing else can use it.
     pub(super) lone: AtomicBool,
+    /// Whether the settings of its login are outdated, so that no further command may use it.
+    pub(super) is_stale: AtomicBool,
 }
 
 impl Connection {
@@ -204,6 +206,7 @@ pub(super) async fn connect(target: &SshTarget) -> Result<Connection> {
         loss,
         places: Arc::new(Semaphore::new(SESSIONS_PER_CONNECTION)),
         lone: AtomicBool::new(false),
+        is_stale: AtomicBool::new(false),
     })
 }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use russh::ChannelMsg;
 use serde::{Deserialize, Serialize};
 
-use super::begin::begin;
+use super::begin::{OpenChannel, begin};
 use super::command::Signal;
 use super::session::{ChannelUse, Session};
 use super::{kept, quote};
@@ -145,7 +145,7 @@ pub(super) async fn signal(
         }
     };
     let begun = tokio::time::timeout(COMMAND_END, begun).await;
-    let (mut channel, mut lease) = begun.map_err(|_| failed("the guest is not responding"))??;
+    let OpenChannel { mut channel, mut lease, .. } = begun.map_err(|_| failed("the guest is not responding"))??;
     let work = async {
         channel.exec(false, text).await.map_err(|e| failed(&e.to_string()))?;
         let mut code = None;

@@ -18,6 +18,7 @@ mod end;
 mod input;
 pub(crate) mod kept;
 pub(crate) mod keys;
+mod login_check;
 mod output;
 mod panic;
 mod preamble;

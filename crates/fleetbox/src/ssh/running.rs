@@ -22,19 +22,22 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
 use super::answers::Answers;
-use super::begin::begin;
+use super::begin::{OpenChannel, begin, close};
 use super::command::{Signal, Terminal};
 use super::end::{self, CommandMark};
 use super::input::{Feeder, Input};
 use super::preamble::Preamble;
 use super::session::{ChannelUse, Lease, Session};
 use super::sink::{HeldOutput, Sink};
-use super::{kept, panic};
+use super::{kept, login_check, panic};
 use crate::base::background;
 use crate::base::erased::task;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::outcome::output::ExitStatus;
 
+/// The longest single argument that Linux accepts (`MAX_ARG_STRLEN`), without its NUL. sshd passes the whole text to
+/// the user's shell as one argument.
+pub(super) const TEXT_BYTES_MAX: usize = 128 * 1024 - 1;
 /// How long a channel may stay open after its command was killed.
 const COMMAND_CLOSE: Duration = Duration::from_secs(3);
 
@@ -55,6 +58,8 @@ pub(super) struct CommandRequest {
     pub drained: bool,
     /// fleetbox runs this command for itself, so it does not appear in the transcript.
     pub unwritten: bool,
+    /// See [`login_check`].
+    pub checks_login: bool,
 }
 
 /// How a command ended.
@@ -184,14 +189,32 @@ async fn run(
     };
     let mut too_late = pin!(too_late(session, &label, timeout));
     let unwanted = async { while let Some(Control::Resize { .. }) = control.recv().await {} };
-    let (channel, lease) = tokio::select! {
-        begun = begin(session, wanted, request.terminal) => begun?,
+    let mut is_held = false;
+    let opening = async {
+        if request.checks_login {
+            // A terminal would echo the check, so that gets a channel of its own, as for a text without room for it.
+            let can_hold = request.terminal.is_none() && login_check::PREFIX.len() + request.text.len() <= TEXT_BYTES_MAX;
+            let text = if can_hold { &request.text[..] } else { b"" };
+            match login_check::hold(session, wanted, text).await? {
+                Some(held) if can_hold => {
+                    is_held = true;
+                    return Ok(held);
+                }
+                Some(unused) => close(unused).await,
+                None => {}
+            }
+        }
+        begin(session, wanted, request.terminal).await
+    };
+    let OpenChannel { channel, lease, received } = tokio::select! {
+        opened = opening => opened?,
         error = &mut too_late => return Err(error),
         () = unwanted => {
             return Err(Error::new(ErrorKind::ConnectionLost, "the command did not start"));
         }
     };
-    if channel.exec(true, request.text).await.is_err() {
+    let sent = if is_held { channel.data_bytes(login_check::RELEASE).await } else { channel.exec(true, request.text).await };
+    if sent.is_err() {
         let text = format!("`{label}` lost its connection");
         return Err(Error::new(ErrorKind::ConnectionLost, text)
             .vm(session.vm())
@@ -217,7 +240,10 @@ async fn run(
         output: Arrival::Part,
         closed: false,
     };
-    let stop = task.drive(&mut control, too_late).await;
+    let stop = match received.into_iter().try_for_each(|message| task.take(message)) {
+        Ok(()) => task.drive(&mut control, too_late).await,
+        Err(error) => Some(CommandStop::Failed(error)),
+    };
     drop(feeder);
     match &stop {
         Some(CommandStop::HungUp) => return Err(task.hang_up().await),

@@ -75,6 +75,8 @@ struct SessionInner {
     closed: watch::Sender<bool>,
     transcript: OnceLock<Transcript>,
     keeper: OnceLock<PathBuf>,
+    /// What the last login check has read.
+    login_inputs: Mutex<Option<Vec<u8>>>,
 }
 
 /// The purpose of a channel.
@@ -118,6 +120,7 @@ impl Session {
                 closed: watch::Sender::new(false),
                 transcript: OnceLock::new(),
                 keeper: OnceLock::new(),
+                login_inputs: Mutex::default(),
             }),
         }
     }
@@ -159,6 +162,20 @@ impl Session {
             }
         }))
         .await;
+    }
+
+    /// Takes the result of a login check on that connection. If the files have changed, or could not be read, all open
+    /// connections become stale.
+    pub(super) fn is_login_current(&self, connection: &Connection, inputs: Option<Vec<u8>>) -> bool {
+        let mut known = unpoisoned(&self.inner.login_inputs);
+        let has_changed = inputs.is_none() || known.is_some() && *known != inputs;
+        *known = Some(inputs.unwrap_or_default());
+        if has_changed {
+            for open in unpoisoned(&self.inner.open).iter() {
+                open.is_stale.store(true, Ordering::Relaxed);
+            }
+        }
+        !has_changed && !connection.is_stale.load(Ordering::Relaxed)
     }
 
     pub(super) fn console(&self) -> Option<&dyn PanicSource> {
@@ -355,9 +372,10 @@ impl Session {
     async fn existing(&self, wanted: ChannelUse) -> Option<ConnectionPlace> {
         let connection = {
             let mut open = unpoisoned(&self.inner.open);
-            open.retain(|c| !c.is_closed());
+            let is_current = |c: &Connection| !c.is_stale.load(Ordering::Relaxed);
+            open.retain(|c| !c.is_closed() && (is_current(c) || !c.is_unused()));
             if wanted != ChannelUse::Reserve {
-                return open.iter().find_map(|c| place(c, wanted));
+                return open.iter().filter(|c| is_current(c)).find_map(|c| place(c, wanted));
             }
             // Takes the connection with most free places, because many commands may be ended at once.
             let shared = open.iter().filter(|c| !c.lone.load(Ordering::Relaxed));

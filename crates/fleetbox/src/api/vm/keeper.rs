@@ -3,7 +3,6 @@
 use super::Vm;
 use crate::base::error::Result;
 use crate::ssh::attached::{self, LocalStreams};
-use crate::ssh::kept::login::KeptLogin;
 use crate::ssh::{Child, Command};
 
 /// Makes the handle's commands use the kept connection. `keeper` is a process that calls [`keep_connection`]; without one
@@ -22,11 +21,7 @@ pub fn reuse_connection(vm: &Vm) -> Result<()> {
 
 /// Keeps the machine's connection for other processes.
 pub async fn keep_connection(vm: &Vm) -> Result<()> {
-    let kept = vm.clone();
-    let login = KeptLogin::new(move || {
-        Ok(Vm::found(kept.engine(), kept.record().clone())?.session().clone())
-    })?;
-    vm.engine().keep(vm.record(), login.into()).await
+    vm.engine().keep(vm.record(), vm.session()).await
 }
 
 /// Starts a command of this VM in place of a local process.

@@ -8,13 +8,10 @@ use crate::base::value::is_variable;
 use crate::ssh::end::CommandMark;
 use crate::ssh::input::Input;
 use crate::ssh::preamble::Preamble;
-use crate::ssh::running::CommandRequest;
+use crate::ssh::running::{CommandRequest, TEXT_BYTES_MAX};
 use crate::ssh::sink::Sink;
 use crate::ssh::{output, quote};
 
-/// The longest single argument that Linux accepts (`MAX_ARG_STRLEN`), without its NUL. sshd passes the whole text to
-/// the user's shell as one argument.
-const TEXT_BYTES_MAX: usize = 128 * 1024 - 1;
 /// How many characters of a command are shown in messages.
 const LABEL_CHARS: usize = 120;
 
@@ -91,6 +88,7 @@ impl Command {
             alone: false,
             drained: false,
             unwritten: self.unwritten,
+            checks_login: self.session.keeper().get().is_some(),
         })
     }
 

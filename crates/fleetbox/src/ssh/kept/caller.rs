@@ -59,6 +59,7 @@ pub(in crate::ssh) async fn run(
         sinks: [&stdout, &stderr].map(kind_of),
         alone: request.alone,
         drained: request.drained,
+        checks_login: request.checks_login,
     };
     let (room, ending, mut late) = (Semaphore::new(INPUT_PIECES), SetOnce::new(), None);
     // The reader tells why a write fails.

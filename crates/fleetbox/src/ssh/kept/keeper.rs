@@ -47,6 +47,7 @@ pub(crate) async fn serve(
             sinks,
             alone,
             drained,
+            checks_login,
         } => {
             let [(stdout, output), (stderr, errors)] =
                 sinks.each_ref().map(|kind| sink_of(kind, drained));
@@ -63,6 +64,7 @@ pub(crate) async fn serve(
                 alone,
                 drained,
                 unwritten: true,
+                checks_login,
             };
             (request, [output, errors])
         }

@@ -6,7 +6,6 @@
 
 mod caller;
 mod keeper;
-pub(crate) mod login;
 pub(crate) mod socket;
 
 use std::time::Duration;
@@ -68,6 +67,8 @@ pub(super) enum KeptRequest {
         alone: bool,
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         drained: bool,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        checks_login: bool,
     },
     Signal(CommandMark, Vec<Signal>),
     DropSilent(Duration),

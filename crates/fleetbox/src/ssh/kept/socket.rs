@@ -1,7 +1,6 @@
 //! The Unix socket to a keeper on this host. `base::codec` defines its framing.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -10,13 +9,15 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 
-use super::login::KeptLogin;
 use super::{KeptReader, KeptWire, KeptWriter, send_json};
 use crate::base::codec::{self, HEAD_BYTES, PartHead};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::ssh::Session;
 use crate::sys::socket_path::SocketPath;
 
 const GREETING: Duration = Duration::from_secs(5);
+/// A kept connection that is silent for this long is replaced.
+const PING: Duration = Duration::from_secs(2);
 
 /// The keeper at that path, if it answers a knock. Otherwise the caller can still log in by itself.
 pub(in crate::ssh) async fn dial(path: &Path) -> Option<KeptWire> {
@@ -31,12 +32,12 @@ pub(in crate::ssh) async fn dial(path: &Path) -> Option<KeptWire> {
 }
 
 /// Returns false for a caller that only looks whether the keeper lives.
-pub(crate) async fn serve(login: Arc<KeptLogin>, caller: UnixStream) -> bool {
+pub(crate) async fn serve(session: Session, caller: UnixStream) -> bool {
     let (mut reader, mut writer) = wire(caller);
     let has_knocked = reader.receive().await.is_ok();
     if has_knocked {
         drop(send_json(&mut *writer, &()).await);
-        let session = login.current().await;
+        session.drop_silent(PING).await;
         drop(super::serve(&session, &mut *reader, &mut *writer).await);
     }
     has_knocked
