@@ -36,11 +36,18 @@ impl HostLink {
         match &self.route {
             HostRoute::Shell(_) => dial().await,
             HostRoute::Ssh(route) => {
+                // Without a usable state directory, this caller just does not take turns.
+                let _lead = route.first_contact(&self.activity).await;
+                let dial = || async {
+                    let transport = dial().await?;
+                    route.note_reached().await;
+                    Ok(transport)
+                };
                 // An install is skipped if another process has just done one. That process may have reached another
                 // machine behind the same name, so there is a second round.
                 for _ in 0..2 {
                     let began = SystemTime::now();
-                    let error = match ssh::retry_dropped(dial).await {
+                    let error = match route.retry_dropped(dial).await {
                         Err(error) => error,
                         connected => return connected,
                     };
@@ -50,7 +57,7 @@ impl HostLink {
                     let _busy = self.activity.busy();
                     route.install(platform, began, &self.activity, progress).await?;
                 }
-                ssh::retry_dropped(dial).await
+                route.retry_dropped(dial).await
             }
             HostRoute::Pod(route) => {
                 let error = match dial().await {

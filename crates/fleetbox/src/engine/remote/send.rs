@@ -22,7 +22,7 @@ use crate::model::disk::{Disk, DiskSource};
 use crate::model::file_name::FileWord;
 use crate::model::request::{Origin, SentFiles, StartRequest};
 use crate::model::spec::{Arch, VmSpec};
-use crate::store::optional;
+use crate::store::{lock, optional};
 use crate::store::paths::MemberPaths;
 use crate::store::whole::{HalfMade, half_made_dir, write_json};
 
@@ -170,6 +170,11 @@ pub(super) async fn identified(path: &Path) -> Result<(File, BlobId)> {
     let paths = caller::own_paths()?;
     let key = Sha256::digest(format!("{} {stamp}", path.display()));
     let note = paths.blobs().join(hex(&key)).with_extension("json");
+    if let Some(id) = optional::read_json(&note) {
+        return Ok((file, id));
+    }
+    // Callers that start together would each hash the file.
+    let _turn = lock::lock(&caller::shared_file("hashing", &path.to_string_lossy())?, || ()).await?;
     if let Some(id) = optional::read_json(&note) {
         return Ok((file, id));
     }

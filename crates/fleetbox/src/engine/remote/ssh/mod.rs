@@ -2,6 +2,7 @@
 
 mod binary;
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::json;
@@ -15,6 +16,7 @@ use crate::base::env;
 use crate::base::error::{Error, Result};
 use crate::base::progress::ProgressSink;
 use crate::ssh::shell_word;
+use crate::store::lock::Lock;
 use crate::store::whole::write_json;
 use crate::store::{lock, optional};
 
@@ -32,6 +34,8 @@ const OPTIONS: [&str; 8] = [
     "-oForkAfterAuthentication=no",
 ];
 const RETRY_LIMIT: Duration = Duration::from_mins(1);
+const BUSY_RETRY_LIMIT: Duration = Duration::from_mins(10);
+const FIRST_LOGIN: Duration = Duration::from_secs(5);
 const INSTALL_LIMIT: Duration = Duration::from_mins(20);
 
 pub(in crate::engine) struct SshRoute {
@@ -80,6 +84,64 @@ impl SshRoute {
         Ok(self.ssh(option, include_str!("serve.sh"), arguments))
     }
 
+    /// A note or lock that the local callers of this host and build share.
+    async fn shared_file(&self, kind: &str) -> Result<PathBuf> {
+        let key = json!([self.destination, self.port, BUILD, binary::accepted_digests().await?]);
+        caller::shared_file(kind, &key.to_string())
+    }
+
+    /// Of the callers that start together for a new host, one gets the lock and goes first. The others wait while it
+    /// installs the binary, instead of each logging in to find it missing.
+    pub(super) async fn first_contact(&self, activity: &LinkActivity) -> Result<Option<Lock>> {
+        let reached = self.shared_file("reached").await?;
+        if reached.exists() {
+            return Ok(None);
+        }
+        let lead = reached.with_extension("lock");
+        if let Some(lead) = lock::try_lock(&lead)? {
+            return Ok(Some(lead));
+        }
+        let _busy = activity.busy();
+        // The host may be down, and then waiting for the first caller gains nothing.
+        drop(tokio::time::timeout(FIRST_LOGIN, lock::lock(&lead, || ())).await);
+        let install = self.shared_file("installed").await?.with_extension("lock");
+        lock::lock(&install, || ()).await.map(|_| None)
+    }
+
+    /// Records that an engine has answered. This only serves other callers, so a failure does not matter.
+    pub(super) async fn note_reached(&self) {
+        if let Ok(reached) = self.shared_file("reached").await {
+            drop(write_json(&reached, &()));
+        }
+    }
+
+/// Repeats an attempt for as long as the server drops it before the login.
+///
+/// A default sshd drops connections at random once ten are logging in (`MaxStartups 10:30:100`), and a test runner starts more
+/// than that. Nothing has run on the host at that point. A refused login is never repeated.
+pub(super) async fn retry_dropped<T, F: Future<Output = Result<T>>>(
+    &self, attempt: impl Fn() -> F,
+) -> Result<T> {
+    let began = Instant::now();
+    let mut backoff = Backoff::from_millis(200, 4000);
+    loop {
+        match attempt().await {
+            Err(error) if is_dropped(&error.report()) => {
+                // While other callers get through, the host is busy rather than broken.
+                let reached = self.shared_file("reached").await?;
+                let is_busy = reached.exists() && !optional::is_older(&reached, RETRY_LIMIT);
+                if began.elapsed() > if is_busy { BUSY_RETRY_LIMIT } else { RETRY_LIMIT } {
+                    return Err(error);
+                }
+            }
+            outcome => return outcome,
+        }
+        // Random pauses keep the callers from returning together.
+        let [jitter] = crate::sys::random::bytes()?;
+        tokio::time::sleep(backoff.step() * u32::from(jitter) / 255).await;
+    }
+}
+
     /// Sends the binary, unless another local process has done so since it was found `missing_at`.
     pub(super) async fn install(
         &self,
@@ -88,9 +150,7 @@ impl SshRoute {
         activity: &LinkActivity,
         progress: &ProgressSink,
     ) -> Result<()> {
-        let key = json!([self.destination, self.port, BUILD, binary::accepted_digests().await?])
-            .to_string();
-        let receipt = caller::shared_file("installed", &key)?;
+        let receipt = self.shared_file("installed").await?;
         let _turn = lock::lock(&receipt.with_extension("lock"), || ()).await?;
         if optional::read_json::<SystemTime>(&receipt).is_some_and(|sent_at| sent_at > missing_at) {
             return Ok(());
@@ -104,7 +164,7 @@ impl SshRoute {
         let name = format!("fleetbox-{BUILD}-{}", binary::digest(&binary.path).await?);
         let command = self.ssh(Some("-C"), include_str!("install.sh"), vec![name, binary.sha256]);
         let sent =
-            retry_dropped(|| transport::run(&command, activity, &binary.content, INSTALL_LIMIT))
+            self.retry_dropped(|| transport::run(&command, activity, &binary.content, INSTALL_LIMIT))
                 .await;
         sent.map_err(install_error)?;
         write_json(&receipt, &SystemTime::now())
@@ -123,26 +183,6 @@ fn install_error(error: Error) -> Error {
 /// The output of `uname -sm`, if a connection failed because the host has no binary of this build.
 pub(super) fn platform_without_engine(error: &Error) -> Option<&str> {
     error.detail_text()?.lines().find_map(|line| line.strip_prefix("no fleetbox for "))
-}
-
-/// Repeats an attempt for as long as the server drops it before the login.
-///
-/// A default sshd drops connections at random once ten are logging in (`MaxStartups 10:30:100`), and a test runner starts more
-/// than that. Nothing has run on the host at that point. A refused login is never repeated.
-pub(super) async fn retry_dropped<T, F: Future<Output = Result<T>>>(
-    attempt: impl Fn() -> F,
-) -> Result<T> {
-    let began = Instant::now();
-    let mut backoff = Backoff::from_millis(200, 4000);
-    loop {
-        match attempt().await {
-            Err(error) if is_dropped(&error.report()) && began.elapsed() < RETRY_LIMIT => {}
-            outcome => return outcome,
-        }
-        // Random pauses keep the callers from returning together.
-        let [jitter] = crate::sys::random::bytes()?;
-        tokio::time::sleep(backoff.step() * u32::from(jitter) / 255).await;
-    }
 }
 
 fn is_dropped(stderr: &str) -> bool {
