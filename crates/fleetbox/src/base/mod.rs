@@ -12,6 +12,7 @@ pub(crate) mod error;
 pub(crate) mod http;
 pub(crate) mod mutex;
 pub(crate) mod outcome;
+pub(crate) mod padding;
 pub(crate) mod progress;
 #[cfg(test)]
 pub(crate) mod released;

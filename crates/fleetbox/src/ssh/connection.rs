@@ -9,8 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use russh::client::{self, AuthResult};
-use russh::keys::{Algorithm, HashAlg, PrivateKeyWithHashAlg, PublicKey, PublicKeyOrCertificate};
+use fleetbox_ssh::{ConnectRefusal, HostKeyCheck};
+use russh::client::{self, AuthResult, DisconnectReason};
+use russh::keys::{Algorithm, PrivateKeyWithHashAlg};
 use russh::{Preferred, cipher, compression, kex};
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, SetOnce};
@@ -194,11 +195,13 @@ pub(super) async fn connect(target: &SshTarget) -> Result<Connection> {
     let socket = OwnSocket(socket);
     let loss = Arc::new(SetOnce::new());
     let algorithm = pinned.algorithm();
-    let guard = HostKeyCheck { pinned, loss: loss.clone() };
-    let mut handle =
-        client::connect_stream(config(silence, algorithm, target.is_native), stream, guard)
-            .await
-            .map_err(|refusal| refusal.into_error(target))?;
+    let noted = loss.clone();
+    // Only the first reason is kept.
+    let on_loss = Box::new(move |reason| drop(describe_loss(reason).map(|why| noted.set(why))));
+    let config = config(silence, algorithm, target.is_native);
+    let mut handle = fleetbox_ssh::connect(config, stream, HostKeyCheck { pinned, on_loss })
+        .await
+        .map_err(|refusal| refusal_error(refusal, target))?;
     log_in(target, &mut handle, &loss).await?;
     Ok(Connection {
         handle,
@@ -263,88 +266,35 @@ async fn log_in(
     }
 }
 
-/// Checks the guest's host key for russh, and records why the connection ended.
-pub(super) struct HostKeyCheck {
-    pinned: PublicKey,
-    loss: Arc<SetOnce<String>>,
-}
-
-impl client::Handler for HostKeyCheck {
-    type Error = ConnectRefusal;
-
-    async fn check_server_key(
-        &mut self,
-        shown: &PublicKeyOrCertificate,
-    ) -> Result<bool, ConnectRefusal> {
-        let shown = match shown {
-            PublicKeyOrCertificate::PublicKey { key, .. }
-                if key.key_data() == self.pinned.key_data() =>
-            {
-                return Ok(true);
-            }
-            PublicKeyOrCertificate::PublicKey { key, .. } => {
-                key.fingerprint(HashAlg::Sha256).to_string()
-            }
-            PublicKeyOrCertificate::Certificate(_) => "a certificate".to_owned(),
-        };
-        let pinned = self.pinned.fingerprint(HashAlg::Sha256).to_string();
-        Err(ConnectRefusal::HostKey { pinned, shown })
-    }
-
-    async fn disconnected(
-        &mut self,
-        reason: client::DisconnectReason<ConnectRefusal>,
-    ) -> Result<(), ConnectRefusal> {
-        let why = match reason {
-            client::DisconnectReason::ReceivedDisconnect(info) => {
-                format!(
-                    "the guest disconnected: {}",
-                    super::output::label(info.message.as_bytes(), 200)
-                )
-            }
-            client::DisconnectReason::Error(ConnectRefusal::Ssh(
-                russh::Error::KeepaliveTimeout,
-            )) => "the guest stopped answering".to_owned(),
-            client::DisconnectReason::Error(ConnectRefusal::Ssh(
-                russh::Error::Disconnect | russh::Error::HUP,
-            )) => return Ok(()),
-            // A reset gives no reason. If the machine has ended, that is told next.
-            client::DisconnectReason::Error(ConnectRefusal::Ssh(russh::Error::IO(e)))
-                if e.kind() == std::io::ErrorKind::ConnectionReset =>
-            {
-                return Ok(());
-            }
-            client::DisconnectReason::Error(refusal) => refusal.to_string(),
-        };
-        // Only the first reason is kept.
-        let _ = self.loss.set(why);
-        Ok(())
+/// Why the connection has ended, if that says more than that it has.
+fn describe_loss(reason: DisconnectReason<ConnectRefusal>) -> Option<String> {
+    match reason {
+        DisconnectReason::ReceivedDisconnect(info) => {
+            Some(format!("the guest disconnected: {}", super::output::label(info.message.as_bytes(), 200)))
+        }
+        DisconnectReason::Error(ConnectRefusal::Ssh(error)) => match error {
+            russh::Error::KeepaliveTimeout => Some("the guest stopped answering".to_owned()),
+            russh::Error::Disconnect | russh::Error::HUP => None,
+            // A reset gives no reason. If the VM has ended, that is reported next.
+            russh::Error::IO(e) if e.kind() == std::io::ErrorKind::ConnectionReset => None,
+            other => Some(other.to_string()),
+        },
+        DisconnectReason::Error(refusal) => Some(refusal.to_string()),
     }
 }
 
-/// Why a connection was not made.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum ConnectRefusal {
-    #[error("the guest presented the host key {shown}, but the pinned key is {pinned}")]
-    HostKey { pinned: String, shown: String },
-    #[error(transparent)]
-    Ssh(#[from] russh::Error),
-}
-
-impl ConnectRefusal {
-    fn into_error(self, target: &SshTarget) -> Error {
-        let error = match &self {
-            ConnectRefusal::HostKey { .. } => {
-                Error::new(ErrorKind::HostKeyMismatch, "the guest's host key has changed").hint(
-                    "another VM is using this address, or the guest generated new host keys; remove the VM and start \
-                     it again",
-                )
-            }
-            ConnectRefusal::Ssh(
-                russh::Error::IO(_) | russh::Error::HUP | russh::Error::Disconnect,
-            ) => Error::new(ErrorKind::ConnectionLost, "cannot connect to the guest's sshd"),
-            ConnectRefusal::Ssh(_) => Error::new(ErrorKind::Connect, "cannot negotiate SSH with the guest"),
-        };
-        error.vm(&target.vm).source(self)
-    }
+    fn refusal_error(refusal: ConnectRefusal, target: &SshTarget) -> Error {
+    let error = match &refusal {
+        ConnectRefusal::HostKey { .. } => {
+            Error::new(ErrorKind::HostKeyMismatch, "the guest's host key has changed").hint(
+                "another VM is using this address, or the guest generated new host keys; remove the VM and start \
+                 it again",
+            )
+        }
+        ConnectRefusal::Ssh(
+            russh::Error::IO(_) | russh::Error::HUP | russh::Error::Disconnect,
+        ) => Error::new(ErrorKind::ConnectionLost, "cannot connect to the guest's sshd"),
+        ConnectRefusal::Ssh(_) => Error::new(ErrorKind::Connect, "cannot negotiate SSH with the guest"),
+    };
+    error.vm(&target.vm).source(refusal)
 }

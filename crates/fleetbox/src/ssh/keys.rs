@@ -1,12 +1,13 @@
 //! Owns key pairs, in the formats of OpenSSH.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use russh::keys::ssh_key::LineEnding;
 use russh::keys::{Algorithm, EcdsaCurve, PrivateKey, PublicKey};
 use serde::{Deserialize, Serialize};
 
+use crate::base::mutex::unpoisoned;
 use crate::base::error::{Error, ErrorKind, Result};
 
 /// What kind of keys a guest and its callers use.
@@ -65,6 +66,18 @@ impl KeyPair {
 
     /// Reads a private key in OpenSSH's format. It must be of this kind, and without a passphrase.
     pub(crate) fn parse(kind: KeyKind, private_openssh: &str) -> Result<Self> {
+        // A start reads the same key several times, and decoding takes milliseconds in a debug build.
+        static LAST: Mutex<Option<KeyPair>> = Mutex::new(None);
+        let is_same = |last: &Self| last.private_openssh == private_openssh && KeyKind::of(&last.public_openssh) == kind;
+        if let Some(last) = unpoisoned(&LAST).clone().filter(is_same) {
+            return Ok(last);
+        }
+        let pair = Self::decode(kind, private_openssh)?;
+        *unpoisoned(&LAST) = Some(pair.clone());
+        Ok(pair)
+    }
+
+    fn decode(kind: KeyKind, private_openssh: &str) -> Result<Self> {
         let damaged = |e| Error::new(ErrorKind::Io, "cannot read a private key").source(e);
         let key = PrivateKey::from_openssh(private_openssh)
             .map_err(|e| damaged(Box::<dyn std::error::Error + Send + Sync>::from(e)))?;

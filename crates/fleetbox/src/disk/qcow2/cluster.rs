@@ -43,7 +43,7 @@ impl Inflater {
     ) -> Result<()> {
         // `length` is at most 2^(cluster_bits - 8) sectors, twice a cluster.
         let rest = source.length_bytes.saturating_sub(offset);
-        self.input.resize(length.min(usize::try_from(rest).unwrap_or(usize::MAX)), 0);
+        self.input = vec![0; length.min(usize::try_from(rest).unwrap_or(usize::MAX))];
         source.read_at(&mut self.input, offset)?;
         let is_zstd = matches!(self.engine, ClusterDecoder::Zstd(_));
         let mut decode = |input: &[u8], output: &mut [u8]| match (&mut self.host, &mut self.engine)

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use rustix::fs::OFlags;
 
+use crate::base::padding::pad_to;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::record::VmRecord;
 use crate::store::whole::write_atomic;
@@ -127,17 +128,17 @@ fn render(backing: &[u8], format: &str, size_bytes: u64) -> Vec<u8> {
     file.extend(EXTENSION_BACKING_FORMAT.to_be_bytes());
     file.extend((format.len() as u32).to_be_bytes());
     file.extend(format.bytes());
-    file.resize(backing_offset as usize, 0); // padding, and the end of the extensions
+    pad_to(&mut file, backing_offset as usize, 0); // padding, and the end of the extensions
     file.extend(backing);
 
-    file.resize(CLUSTER_BYTES as usize, 0);
+    pad_to(&mut file, CLUSTER_BYTES as usize, 0);
     file.extend((2 * CLUSTER_BYTES).to_be_bytes());
-    file.resize(2 * CLUSTER_BYTES as usize, 0);
+    pad_to(&mut file, 2 * CLUSTER_BYTES as usize, 0);
     // One block counts 32768 clusters, and the first-level table of 64 TiB needs only 16.
     for _ in 0..clusters {
         file.extend(1u16.to_be_bytes());
     }
-    file.resize((clusters * CLUSTER_BYTES) as usize, 0);
+    pad_to(&mut file, (clusters * CLUSTER_BYTES) as usize, 0);
     file
 }
 

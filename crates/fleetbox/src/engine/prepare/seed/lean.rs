@@ -7,6 +7,7 @@ use std::path::Path;
 use serde_json::json;
 
 use super::{SeedSpec, VOLUME_BYTES};
+use crate::base::padding::pad_to;
 use crate::base::error::Result;
 use crate::disk::seed::LEAN_HEAD;
 use crate::model::address;
@@ -82,6 +83,7 @@ pub(crate) fn write(
     call(&["serve", REBOOT_MARK]);
     let keys = json!({ "ssh_keys": { format!("{kind}_private"): spec.host_key_private_openssh } });
     let mut script = format!("{LEAN_HEAD}{keys}\n{PROGRAM}{calls}").into_bytes();
-    script.resize(script.len().next_multiple_of(VOLUME_BYTES), b'\n');
+    let length = script.len().next_multiple_of(VOLUME_BYTES);
+    pad_to(&mut script, length, b'\n');
     write_atomic(path, &script)
 }

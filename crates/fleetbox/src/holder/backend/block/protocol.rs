@@ -5,6 +5,7 @@
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::net::UnixStream;
 
+use crate::base::padding::pad_to;
 use super::device::BlockDevice;
 
 const MAGIC: u64 = 0x4e42_444d_4147_4943;
@@ -166,23 +167,25 @@ impl<R: Read, W: Write> BlockClient<R, W> {
     }
 
     fn answer_all(&mut self, disk: &mut impl BlockDevice) -> io::Result<ClientEnd> {
-        let mut payload = Vec::new();
+        let mut buffer = Vec::new();
         loop {
             let request = self.request()?;
             let forced = request.flags & FLAG_FUA != 0;
+            let has_payload = matches!(request.command, COMMAND_READ | COMMAND_WRITE);
+            let payload_bytes = if has_payload { request.length as usize } else { 0 };
+            pad_to(&mut buffer, payload_bytes, 0);
+            let payload = &mut buffer[..payload_bytes];
             let done = match request.command {
                 COMMAND_DISCONNECT => return Ok(ClientEnd::Goodbye),
                 COMMAND_READ => {
-                    payload.resize(request.length as usize, 0);
-                    disk.read(request.offset, &mut payload)
+                    disk.read(request.offset, payload)
                 }
                 COMMAND_WRITE => {
-                    payload.resize(request.length as usize, 0);
-                    self.from.read_exact(&mut payload)?;
+                    self.from.read_exact(payload)?;
                     if forced {
-                        disk.write_through(request.offset, &payload)
+                        disk.write_through(request.offset, payload)
                     } else {
-                        disk.write(request.offset, &payload)
+                        disk.write(request.offset, payload)
                     }
                 }
                 COMMAND_TRIM | COMMAND_WRITE_ZEROES if disk.discards() => {
@@ -198,7 +201,7 @@ impl<R: Read, W: Write> BlockClient<R, W> {
             self.to.write_all(&error.to_be_bytes())?;
             self.to.write_all(&request.cookie.to_be_bytes())?;
             if request.command == COMMAND_READ && done.is_ok() {
-                self.to.write_all(&payload)?;
+                self.to.write_all(payload)?;
             }
             self.to.flush()?;
         }

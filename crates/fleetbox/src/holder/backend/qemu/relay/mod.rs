@@ -11,11 +11,11 @@ mod memory_file;
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashSet;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
 
 use self::memory_file::{MemoryFile, PAGE_BYTES};
+use crate::base::padding::pad_to;
 use super::args::MEMORY;
 
 const MAGIC_AND_VERSION: [u8; 8] = *b"QEVM\0\0\0\x03";
@@ -47,7 +47,7 @@ pub(super) fn relay(source: impl Read, receiver: impl Write, memory: &File) -> i
         memory: MemoryFile::new(memory)?,
         ram_section: None,
         is_in_memory: false,
-        forwarded_pages: HashSet::new(),
+        is_forwarded: vec![false; memory.metadata()?.len() as usize / PAGE_BYTES],
     };
     if relay.forward_array()? == MAGIC_AND_VERSION {
         while relay.part()? {}
@@ -74,8 +74,8 @@ struct StreamRelay<'a, R, W> {
     ram_section: Option<[u8; 4]>,
     /// Whether the current RAM block is the guest's main memory, as opposed to a ROM.
     is_in_memory: bool,
-    /// The offsets of the pages of main memory that the receiver has been sent.
-    forwarded_pages: HashSet<u64>,
+    /// For each page of main memory, whether the receiver has been sent it.
+    is_forwarded: Vec<bool>,
 }
 
 impl<R: Read, W: Write> StreamRelay<'_, R, W> {
@@ -124,7 +124,7 @@ impl<R: Read, W: Write> StreamRelay<'_, R, W> {
             // A record that names a block is forwarded, so the receiver always knows the current one. The receiver
             // writes that page at some later time, so it must also get every newer version of the page.
             let is_ours = is_page && flags & SAME_BLOCK != 0 && self.is_in_memory;
-            if is_ours && !self.forwarded_pages.contains(&offset) {
+            if is_ours && !self.is_forwarded[self.memory.index_of(offset)?] {
                 self.store_page(offset, kind)?;
                 continue;
             }
@@ -153,8 +153,7 @@ impl<R: Read, W: Write> StreamRelay<'_, R, W> {
             self.is_in_memory = self.forward_name()? == MEMORY.as_bytes();
         }
         if self.is_in_memory {
-            self.memory.index_of(offset)?;
-            self.forwarded_pages.insert(offset);
+            self.is_forwarded[self.memory.index_of(offset)?] = true;
         }
         self.forward(if flags & DATA_PAGE == 0 { 1 } else { PAGE_BYTES }).map(drop)
     }
@@ -185,8 +184,7 @@ impl<R: Read, W: Write> StreamRelay<'_, R, W> {
             self.flush()?;
         }
         let begin = self.unsent.len();
-        // Unoptimized, `resize` would add byte by byte.
-        self.unsent.extend_from_slice(&vec![0; count]);
+        pad_to(&mut self.unsent, begin + count, 0);
         self.source.read_exact(&mut self.unsent[begin..])?;
         Ok(&self.unsent[begin..])
     }
