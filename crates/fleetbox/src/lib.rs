@@ -98,6 +98,7 @@ pub mod testing;
 #[cfg(feature = "unstable-bench")]
 #[doc(hidden)]
 pub mod bench {
+    pub use crate::holder::backend::block::serve_blank_disk;
     pub use crate::holder::net::lab::{LabGuest, NetLab};
 }
 #[cfg(feature = "unstable-fuzz")]

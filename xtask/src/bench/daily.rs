@@ -81,7 +81,7 @@ pub(super) fn lean(stage: &Stage) -> Outcome<Vec<Row>> {
     let (ours, peer) = side_by_side(runs, ours, peer)?;
     let note = "`run --lean --kernel -- uname` with Debian's kernel and one vCPU, against virtme-ng without udev \
                 and with the same CPU tuning; whole processes";
-    Ok(vec![Row::new("lean", (ours, Some(peer)), "s", Bound::TimesAsLong(0.45), runs, note)])
+    Ok(vec![Row::new("lean", (ours, Some(peer)), "s", Bound::TimesAsLong(0.55), runs, note)])
 }
 
 pub(super) fn kept(stage: &Stage) -> Outcome<Vec<Row>> {

@@ -58,14 +58,20 @@ pub(super) fn shared_vms(stage: &Stage) -> Outcome<Vec<Row>> {
 }
 
 pub(super) fn testinfra(stage: &Stage) -> Outcome<Vec<Row>> {
-    let report = pytest_report(stage, "test_testinfra")?;
-    let property = |name: &str| {
-        let value = numbers_after(&report, &format!("name=\"{name}\" value=\"")).pop();
-        value.ok_or_else(|| Failure::new(format!("pytest's report contains no {name}")))
-    };
-    let times_s = (property("testinfra")?, Some(property("run")?));
+    let report = pytest_report(stage, stage.cli()?, "test_testinfra")?;
+    let times_s = (property(&report, "testinfra")?, Some(property(&report, "run")?));
     let note = "a command through testinfra, against `vm.run`";
     Ok(vec![Row::new("languages-testinfra", times_s, "s", Bound::TimesAsLong(1.3), 40, note)])
+}
+
+/// The time of `vm.run("true")` with that build of the command.
+pub(super) fn command_seconds(stage: &Stage, cli: &Path) -> Outcome<f64> {
+    property(&pytest_report(stage, cli, "test_testinfra")?, "run")
+}
+
+fn property(report: &str, name: &str) -> Outcome<f64> {
+    let value = numbers_after(report, &format!("name=\"{name}\" value=\"")).pop();
+    value.ok_or_else(|| Failure::new(format!("pytest's report contains no {name}")))
 }
 
 pub(super) fn setup_inputs(stage: &Stage) -> Outcome<Vec<Row>> {
@@ -101,7 +107,7 @@ pub(super) fn setup_inputs(stage: &Stage) -> Outcome<Vec<Row>> {
 /// The time of all cases of a test as pytest reports it, which leaves out the start of pytest itself.
 fn pytest_seconds(stage: &Stage, test: &str) -> Outcome<f64> {
     // The first time is that of the whole suite.
-    match numbers_after(&pytest_report(stage, test)?, " time=\"").as_slice() {
+    match numbers_after(&pytest_report(stage, stage.cli()?, test)?, " time=\"").as_slice() {
         [] | [_] => Err(Failure::new("pytest's report contains no time")),
         [_, cases @ ..] => Ok(cases.iter().sum()),
     }
@@ -112,11 +118,11 @@ fn numbers_after(xml: &str, prefix: &str) -> Vec<f64> {
 }
 
 /// Runs one test of `languages_test.py`, and returns its XML report.
-fn pytest_report(stage: &Stage, test: &str) -> Outcome<String> {
+fn pytest_report(stage: &Stage, cli: &Path, test: &str) -> Outcome<String> {
     stage.check_interrupted()?;
     let source = stage.root.join(format!("xtask/src/bench/languages_test.py::{test}"));
     let report = stage.file("pytest.xml");
-    let binaries = stage.cli()?.with_file_name("");
+    let binaries = cli.with_file_name("");
     let mut pytest = process::command("python3");
     pytest
         .args(["-m", "pytest", "-p", "fleetbox.plugin", "-p", "no:cacheprovider", "--junit-xml"])

@@ -14,6 +14,7 @@ mod image;
 mod kvm;
 mod languages;
 mod net;
+mod overhead;
 mod own;
 mod report;
 mod sample;
@@ -28,7 +29,7 @@ mod warm;
 use std::path::Path;
 
 use self::report::Row;
-use self::stage::Stage;
+use self::stage::{Profile, Stage};
 use crate::failure::{Failure, Outcome};
 use crate::process;
 
@@ -82,7 +83,8 @@ const FIGURES: &[(&str, &str, Measure)] = &[
         own::devices,
     ),
     ("own-mount", "5,000 small files of a live mount, against bare virtiofsd", own::mount),
-    ("machinery", "a test and a command over the fake backend", suite::machinery),
+    ("overhead", "the host's share of each wait, against a release build", overhead::measure),
+    ("first-contact", "64 first callers of an SSH host, against plain logins", overhead::first_contact),
     ("suite", "a test with a set-up, a snapshot, and the bundle of a failure", suite::suite),
     ("languages-test", "`fleetbox test` and pytest, against a Rust test", languages::empty_tests),
     ("languages-scope", "pytest tests on a shared VM, against forks", languages::shared_vms),
@@ -123,8 +125,8 @@ pub(crate) const KVM: &str = "kvm";
 const HOST: &str = "host";
 
 /// These measurements only run other programs, which they build themselves. They need no release build of this one.
-const WHOLE_PROGRAMS: [&str; 7] =
-    ["container", "crates", "test-build", "lean", "wait", "scale", "net-debug"];
+const WHOLE_PROGRAMS: [&str; 9] =
+    ["container", "crates", "test-build", "lean", "wait", "scale", "net-debug", "overhead", "first-contact"];
 
 /// The options of `bench`. Exits with 1 if a measurement fails or is outside its bound.
 #[derive(Debug, clap::Args)]
@@ -144,6 +146,9 @@ pub(crate) struct Args {
     /// Take one sample with this very build, and print it
     #[arg(long, hide = true)]
     probe: Option<Probe>,
+    /// The same for a sample of `overhead`
+    #[arg(long, hide = true)]
+    time: Option<overhead::Wait>,
 }
 
 /// The samples that a measurement needs from another build of this program.
@@ -171,16 +176,19 @@ pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
     if let Some(probe) = args.probe {
         return probe.print().map(|()| true);
     }
+    if let Some(wait) = args.time {
+        return process::say(&wait.time(&Stage::new(root, None)?)?.to_string()).map(|()| true);
+    }
     let chosen = choose(&args.names)?;
     let runs_library = |figure: &str| !WHOLE_PROGRAMS.iter().any(|name| is(figure, name));
     if cfg!(debug_assertions) && !args.as_built && chosen.iter().any(|it| runs_library(it.0)) {
-        return run_built(root, args, true);
+        return run_built(root, args, Profile::Release);
     }
     let file = root.join("target/bench.json");
     // This comes first, because a measurement may keep its ports until the process ends.
     if args.debug {
         report::write_json(&file, &[])?;
-        run_built(root, args, false)?;
+        run_built(root, args, Profile::Debug)?;
     }
     let stage = Stage::new(root, args.runs.map(usize::from))?;
     let (mut rows, mut failures) = (Vec::new(), Vec::new());
@@ -227,13 +235,13 @@ fn choose(names: &[String]) -> Outcome<Vec<(&'static str, &'static str, Measure)
 }
 
 /// Runs this program again, as a release build or a debug build.
-fn run_built(root: &Path, args: &Args, is_release: bool) -> Outcome<bool> {
-    let mut xtask = process::command(stage::build(root, is_release)?.join("xtask"));
+fn run_built(root: &Path, args: &Args, profile: Profile) -> Outcome<bool> {
+    let mut xtask = process::command(stage::build(root, profile)?.join("xtask"));
     xtask
         .args(["bench", "--as-built"])
         .args(&args.names)
         .args(args.runs.map(|runs| format!("--runs={runs}")));
-    if is_release {
+    if profile == Profile::Release {
         xtask.args(args.debug.then_some("--debug"));
     } else {
         xtask.stdout(std::process::Stdio::null());

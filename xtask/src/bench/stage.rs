@@ -138,7 +138,8 @@ impl Stage {
         if let Some(cli) = self.cli.get() {
             return Ok(cli);
         }
-        let built = build(&self.root, !cfg!(debug_assertions))?;
+        let profile = if cfg!(debug_assertions) { Profile::Debug } else { Profile::Release };
+        let built = build(&self.root, profile)?;
         // Another build cannot replace the copy.
         let (from, to) = (built.join("fleetbox"), self.file("fleetbox"));
         std::fs::copy(&from, &to).map_err(Failure::io("copy", &from))?;
@@ -150,7 +151,7 @@ impl Stage {
         if let Some(dir) = self.debug_build.get() {
             return Ok(dir);
         }
-        let built = build(&self.root, false)?;
+        let built = build(&self.root, Profile::Debug)?;
         let dir = self.file("debug");
         std::fs::create_dir_all(&dir).map_err(Failure::io("make", &dir))?;
         for program in ["fleetbox", "xtask"] {
@@ -236,18 +237,30 @@ pub(super) fn machine_name(what: &str) -> String {
     format!("bench-p{}-{what}", std::process::id())
 }
 
+/// A Cargo profile of this workspace.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Profile {
+    Debug,
+    Quick,
+    Release,
+}
+
 /// Builds the command and this program with one library, and returns their directory.
-pub(super) fn build(root: &Path, is_release: bool) -> Outcome<PathBuf> {
+pub(super) fn build(root: &Path, profile: Profile) -> Outcome<PathBuf> {
     report::progress("building");
-    let options = if is_release {
-        "--release -p xtask -p fleetbox-cli --features fleetbox/unstable-fake"
-    } else {
-        "--workspace --all-features --all-targets"
+    let name = match profile {
+        Profile::Debug => "debug",
+        Profile::Quick => "quick",
+        Profile::Release => "release",
     };
-    process::run(
-        process::cargo(root)
-            .args(["build", "--quiet", "--target-dir=target"])
-            .args(options.split(' ')),
-    )?;
-    Ok(root.join(if is_release { "target/release" } else { "target/debug" }))
+    let mut cargo = process::cargo(root);
+    cargo.args(["build", "--quiet", "--target-dir=target"]);
+    if profile == Profile::Debug {
+        // `./check` has built these already.
+        cargo.args(["--workspace", "--all-features", "--all-targets"]);
+    } else {
+        cargo.args(["--profile", name, "-p", "xtask", "-p", "fleetbox-cli", "--features=fleetbox/unstable-fake"]);
+    }
+    process::run(&mut cargo)?;
+    Ok(root.join("target").join(name))
 }

@@ -1,20 +1,15 @@
-//! Owns measuring what a suite waits for besides its bodies: the fork of a set-up, its snapshot, a failure's bundle, and
-//! fleetbox's own work for each test and command.
+//! Owns measuring what a suite waits for besides its bodies: the fork of a set-up, its snapshot and a failure's bundle.
 
 use std::cell::Cell;
 use std::time::Instant;
 
 use fleetbox::testing::{Setup, Test};
-use fleetbox::{Backend, Cluster, Vm, wait};
-use tokio::task::JoinSet;
+use fleetbox::{Cluster, Vm, wait};
 
 use super::report::{Bound, Row};
-use super::sample::{alone, ms, seconds, side_by_side};
+use super::sample::{alone, seconds, side_by_side};
 use super::stage::{Stage, machine_name};
 use crate::failure::{Failure, Outcome};
-
-const TESTS: u32 = 100;
-const COMMANDS: u32 = 500;
 
 async fn serve(vm: Vm) -> fleetbox::Result<()> {
     vm.ssh("sudo apt-get update && sudo apt-get install -y --no-install-recommends nginx").await?;
@@ -75,34 +70,5 @@ pub(super) fn suite(stage: &Stage) -> Outcome<Vec<Row>> {
             Bound::AtMost(5.0),
             "from the failure of a body with three machines to the test's end",
         ),
-    ])
-}
-
-/// The fake backend has no guest, so all time is fleetbox's own.
-pub(super) fn machinery(stage: &Stage) -> Outcome<Vec<Row>> {
-    let runs = stage.runs();
-    let test = || Test::new("bench::machinery").vm(|vm| vm.backend(Backend::Fake));
-    let each = alone(runs, |_| {
-        stage.check_interrupted()?;
-        let began = Instant::now();
-        (0..TESTS).try_for_each(|_| measured(test(), async |_| Ok(0.0)).map(drop))?;
-        Ok(ms(began.elapsed()) / f64::from(TESTS))
-    })?;
-    let command = alone(runs, |_| {
-        measured(test(), async |vm| {
-            let began = Instant::now();
-            let all =
-                (0..COMMANDS).map(|_| vm.clone()).map(|vm| async move { vm.ssh("true").await });
-            for ran in all.collect::<JoinSet<_>>().join_all().await {
-                ran?;
-            }
-            Ok(ms(began.elapsed()) / f64::from(COMMANDS))
-        })
-    })?;
-    let row =
-        |name, ms, most, note| Row::new(name, (ms, None), "ms", Bound::AtMost(most), runs, note);
-    Ok(vec![
-        row("machinery-test", each, 10.0, "each of 100 empty tests, one after the other"),
-        row("machinery-command", command, 5.0, "each of 500 commands that start at once"),
     ])
 }

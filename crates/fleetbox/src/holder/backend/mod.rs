@@ -1,7 +1,7 @@
 //! Owns the list of backends, and starting a machine on one of them. A backend sees a [`BootPlan`] and fds; it must
 //! not see the store.
 
-pub(super) mod block;
+pub(crate) mod block;
 #[cfg(target_os = "linux")]
 mod cloud_hypervisor;
 #[cfg(target_os = "linux")]
