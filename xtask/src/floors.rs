@@ -11,6 +11,7 @@ use crate::imports::{self, Import};
 /// from any module.
 const FLOORS: &[&str] = &[
     "base",
+    "guest",
     "model",
     "sys",
     "store",

@@ -76,11 +76,17 @@ fn a_host_program_has_its_input_its_library_and_its_signal() {
         echo 'void copy(void); int getpid(), kill(); void _start(void) { copy(); kill(getpid(), 31); }' |
             cc -std=gnu11 -w -nostartfiles -Wl,-z,now -xc - -Llib -lown -o a=b && chmod 700 a=b";
     bench.run(build).ok();
-    let probe = |prefix: &str| {
-        bench.run(&format!("echo hello | LD_LIBRARY_PATH=$PWD/lib {prefix} ./a=b; echo $?"))
+    let probe = |command: &str| {
+        bench.run(&format!("echo hello | LD_LIBRARY_PATH=$PWD/lib {command}; echo $?"))
     };
-    for prefix in ["", "fleetbox runner $SHAPE --sudo", "fleetbox run $SHAPE -u nobody"] {
-        let ran = probe(prefix);
-        assert_eq!(ran.stdout, "hello\n159\n", "{prefix}: {ran:?}");
+    for command in [
+        "./a=b",
+        "fleetbox runner $SHAPE --sudo ./a=b",
+        "fleetbox run $SHAPE -u nobody ./a=b",
+        "fleetbox run $SHAPE './a=b -v'",
+    ] {
+        let ran = probe(command);
+        assert_eq!(ran.stdout, "hello\n159\n", "{command}: {ran:?}");
+        assert_eq!(ran.stderr.contains("--fixture testdata:"), command.contains("runner"), "{ran:?}");
     }
 }

@@ -17,6 +17,7 @@ super::scenarios!(
     another_host_key_is_refused,
     another_client_key_is_refused,
     one_connection_serves_all,
+    a_penalty_of_sshd_is_waited_out,
     a_lost_connection_is_replaced,
     a_command_cut_off_is_an_error_and_not_run_again,
     reset_cuts_off_and_connects_anew,
@@ -39,6 +40,20 @@ async fn another_client_key_is_refused(lab: &Lab) {
     assert_eq!(error.kind(), ErrorKind::Authentication);
     // The right key is accepted afterwards.
     lab.own.try_connect(ATTEMPT).await.unwrap();
+}
+
+async fn a_penalty_of_sshd_is_waited_out(lab: &Lab) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let real = lab.target.dial.clone();
+    tokio::spawn(async move {
+        for reason in ["Exceeded MaxStartups\r\n", "Not allowed at this time\r\n"] {
+            listener.accept().await?.0.write_all(reason.as_bytes()).await?;
+        }
+        tokio::io::copy_bidirectional(&mut listener.accept().await?.0, &mut real(22).await.unwrap()).await
+    });
+    let dial: crate::ssh::Dial = Arc::new(move |_| Box::pin(async move { Ok(tokio::net::TcpStream::connect(address).await?) }));
+    Session::new(SshTarget { dial, ..lab.target.clone() }).try_connect(ATTEMPT).await.unwrap();
 }
 
 async fn one_connection_serves_all(lab: &Lab) {

@@ -25,10 +25,18 @@ super::scenarios!(
     a_dropped_copy_ends_both_sides,
     a_guest_that_never_ends_is_not_waited_for,
     large_files,
+    an_edit_is_newer_than_a_build_of_the_same_second,
     holes_stay_holes_beyond_8_gib,
     very_many_files,
     the_guests_language_does_not_matter,
 );
+
+async fn an_edit_is_newer_than_a_build_of_the_same_second(lab: &Lab) {
+    fs::write(lab.path("edited.c"), "").unwrap();
+    copy_to(&lab.own, &lab.path("edited.c"), &lab.at("copy.c"), GuestUser::Login, LikeCp).await.unwrap();
+    let [original, copy] = ["edited.c", "copy.c"].map(|name| lab.path(name).metadata().unwrap().modified().unwrap());
+    assert_eq!(copy, original);
+}
 
 fn tree(root: &Path) {
     fs::create_dir_all(root.join("sub/empty")).unwrap();

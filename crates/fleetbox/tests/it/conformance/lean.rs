@@ -51,6 +51,11 @@ async fn it_is_a_machine_like_any_other_but_for_systemd(full: &Vm) -> Result<()>
     let before = boot_id(&vm).await?;
     vm.reboot().await?;
     assert_ne!(boot_id(&vm).await?, before);
+    let before = boot_id(&vm).await?;
+    // The reboot may end the connection before the command's status arrives.
+    drop(vm.ssh("sudo reboot").await);
+    let is_back = format!("! grep {before} /proc/sys/kernel/random/boot_id");
+    vm.wait(wait::command(&is_back).succeeds()).await?;
     assert_eq!(vm.ssh("cat /var/tmp/kept").await?, "given");
     vm.stop().await?;
     assert_eq!(vm.state().await?, State::Stopped);
