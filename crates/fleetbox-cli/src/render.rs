@@ -77,7 +77,8 @@ pub(crate) fn rows_with_hosts(
 }
 
 pub(crate) fn images_table(images: &[ImageInfo]) -> io::Result<()> {
-    let mut table = table(&["IMAGE", "ARCH", "SNAPSHOT", "STATE", "AGE", "SIZE", "ON DISK", "END OF LIFE"]);
+    let mut table =
+        table(&["IMAGE", "ARCH", "SNAPSHOT", "STATE", "AGE", "SIZE", "ON DISK", "END OF LIFE"]);
     for image in images {
         let state = match image.state {
             ImageState::Cached => "cached",

@@ -32,19 +32,29 @@ pub struct HostKeyCheck {
 impl client::Handler for HostKeyCheck {
     type Error = ConnectRefusal;
 
-    async fn check_server_key(&mut self, shown: &PublicKeyOrCertificate) -> Result<bool, ConnectRefusal> {
+    async fn check_server_key(
+        &mut self,
+        shown: &PublicKeyOrCertificate,
+    ) -> Result<bool, ConnectRefusal> {
         let shown = match shown {
-            PublicKeyOrCertificate::PublicKey { key, .. } if key.key_data() == self.pinned.key_data() => {
+            PublicKeyOrCertificate::PublicKey { key, .. }
+                if key.key_data() == self.pinned.key_data() =>
+            {
                 return Ok(true);
             }
-            PublicKeyOrCertificate::PublicKey { key, .. } => key.fingerprint(HashAlg::Sha256).to_string(),
+            PublicKeyOrCertificate::PublicKey { key, .. } => {
+                key.fingerprint(HashAlg::Sha256).to_string()
+            }
             PublicKeyOrCertificate::Certificate(_) => "a certificate".to_owned(),
         };
         let pinned = self.pinned.fingerprint(HashAlg::Sha256).to_string();
         Err(ConnectRefusal::HostKey { pinned, shown })
     }
 
-    async fn disconnected(&mut self, reason: DisconnectReason<ConnectRefusal>) -> Result<(), ConnectRefusal> {
+    async fn disconnected(
+        &mut self,
+        reason: DisconnectReason<ConnectRefusal>,
+    ) -> Result<(), ConnectRefusal> {
         (self.on_loss)(reason);
         Ok(())
     }

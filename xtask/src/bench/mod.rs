@@ -84,7 +84,11 @@ const FIGURES: &[(&str, &str, Measure)] = &[
     ),
     ("own-mount", "5,000 small files of a live mount, against bare virtiofsd", own::mount),
     ("overhead", "the host's share of each wait, against a release build", overhead::measure),
-    ("first-contact", "64 first callers of an SSH host, against plain logins", overhead::first_contact),
+    (
+        "first-contact",
+        "64 first callers of an SSH host, against plain logins",
+        overhead::first_contact,
+    ),
     ("suite", "a test with a set-up, a snapshot, and the bundle of a failure", suite::suite),
     ("languages-test", "`fleetbox test` and pytest, against a Rust test", languages::empty_tests),
     ("languages-scope", "pytest tests on a shared VM, against forks", languages::shared_vms),
@@ -125,8 +129,17 @@ pub(crate) const KVM: &str = "kvm";
 const HOST: &str = "host";
 
 /// These measurements only run other programs, which they build themselves. They need no release build of this one.
-const WHOLE_PROGRAMS: [&str; 9] =
-    ["container", "crates", "test-build", "lean", "wait", "scale", "net-debug", "overhead", "first-contact"];
+const WHOLE_PROGRAMS: [&str; 9] = [
+    "container",
+    "crates",
+    "test-build",
+    "lean",
+    "wait",
+    "scale",
+    "net-debug",
+    "overhead",
+    "first-contact",
+];
 
 /// The options of `bench`. Exits with 1 if a measurement fails or is outside its bound.
 #[derive(Debug, clap::Args)]

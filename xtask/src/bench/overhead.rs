@@ -60,10 +60,18 @@ pub(super) fn measure(stage: &Stage) -> Outcome<Vec<Row>> {
             printed_number(on_fake(build.join("xtask")).args(["bench", "--time", wait.get_name()]))
         };
         let runs = stage.runs_or(3);
-        let [release_ms, quick_ms, debug_ms] = in_turns(runs, [&|_| sample(&release), &|_| sample(&quick), &|_| sample(&debug)])?;
+        let [release_ms, quick_ms, debug_ms] =
+            in_turns(runs, [&|_| sample(&release), &|_| sample(&quick), &|_| sample(&debug)])?;
         let row = |build, ours, ratio_max, note: String| {
             let name = format!("overhead-{}-{build}", wait.get_name());
-            Row::new(&name, (ours, Some(release_ms)), "ms", Bound::TimesAsLong(ratio_max), runs, note)
+            Row::new(
+                &name,
+                (ours, Some(release_ms)),
+                "ms",
+                Bound::TimesAsLong(ratio_max),
+                runs,
+                note,
+            )
         };
         let note = format!("{}; peer: a release build", wait.get_help().unwrap_or_default());
         Ok([row("quick", quick_ms, 1.5, note), row("debug", debug_ms, 2.0, String::new())])
@@ -93,7 +101,9 @@ impl Wait {
             Self::Pytest => Ok(languages::command_seconds(stage, &cli)? * 1e3),
             Self::CopyIn => time_cli(&["cp", "noise", &copy]),
             Self::CopyOut => time_cli(&["cp", &copy, "back"]),
-            Self::Blocks => time_block_server().map_err(Failure::by("cannot time the block server")),
+            Self::Blocks => {
+                time_block_server().map_err(Failure::by("cannot time the block server"))
+            }
             Self::Save => suite::measured(Test::new("bench::overhead"), async |vm| {
                 let began = Instant::now();
                 let snapshot = vm.snapshot("overhead").await?;
@@ -112,7 +122,13 @@ fn time_block_server() -> std::io::Result<f64> {
     let mut client = process::command("qemu-io");
     client.args(["-f", "raw", "-t", "writeback", &format!("nbd:unix:{}", socket.display())]);
     for mib in 1..=100 {
-        for request in [&format!("write {mib}M 1M"), "write 0 4k", "flush", &format!("read {mib}M 1M"), "read 0 4k"] {
+        for request in [
+            &format!("write {mib}M 1M"),
+            "write 0 4k",
+            "flush",
+            &format!("read {mib}M 1M"),
+            "read 0 4k",
+        ] {
             client.args(["-c", request]);
         }
     }
@@ -131,6 +147,7 @@ pub(super) fn first_contact(stage: &Stage) -> Outcome<Vec<Row>> {
     let ours = printed_number(&mut callers("64", &["fleetbox", "ls", "-q"]))?;
     // A default sshd would drop some of 64 plain logins.
     let peer = printed_number(&mut callers("8", &["ssh", "lab", "true"]))?;
-    let note = "the CPU time of each of 64 first callers of an SSH host, against that of `ssh true`";
+    let note =
+        "the CPU time of each of 64 first callers of an SSH host, against that of `ssh true`";
     Ok(vec![Row::new("first-contact", (ours, Some(peer)), "s", Bound::Stated, 1, note)])
 }

@@ -259,7 +259,15 @@ pub(super) fn build(root: &Path, profile: Profile) -> Outcome<PathBuf> {
         // `./check` has built these already.
         cargo.args(["--workspace", "--all-features", "--all-targets"]);
     } else {
-        cargo.args(["--profile", name, "-p", "xtask", "-p", "fleetbox-cli", "--features=fleetbox/unstable-fake"]);
+        cargo.args([
+            "--profile",
+            name,
+            "-p",
+            "xtask",
+            "-p",
+            "fleetbox-cli",
+            "--features=fleetbox/unstable-fake",
+        ]);
     }
     process::run(&mut cargo)?;
     Ok(root.join("target").join(name))

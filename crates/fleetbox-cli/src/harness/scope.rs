@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use fleetbox::__private::{HOME, HOST, InputRecorder, PartSender, STRICT, new_error, unmet};
 use fleetbox::testing::Requirement;
-use fleetbox::__private::{unmet, HOME, HOST, InputRecorder, PartSender, STRICT, new_error};
 use fleetbox::{Cluster, ErrorKind, Result};
 use tempfile::TempDir;
 use tokio::net::UnixListener;
@@ -64,7 +64,11 @@ pub(crate) fn check_network_access(in_network: bool) -> Result<()> {
     }
     if in_network && let Some(why) = unmet(Requirement::HostCommand) {
         let hint = "`fleetbox doctor` shows how to allow namespaces; or forward single ports with `fleetbox port`";
-        return Err(new_error(ErrorKind::Unsupported, format!("cannot use --in-network: {why}"), Some(hint)));
+        return Err(new_error(
+            ErrorKind::Unsupported,
+            format!("cannot use --in-network: {why}"),
+            Some(hint),
+        ));
     }
     Ok(())
 }

@@ -47,7 +47,8 @@ fn a_host_program_reaches_members_by_name_and_leaves_nothing() {
             "$0" net run db getent ahostsv4 db-2"#;
         let file = tempfile::NamedTempFile::new().unwrap();
         let mut unshare = std::process::Command::new("unshare");
-        unshare.envs(home.command(["ls"]).get_envs().filter_map(|(name, value)| Some((name, value?))));
+        unshare
+            .envs(home.command(["ls"]).get_envs().filter_map(|(name, value)| Some((name, value?))));
         unshare.args(["--mount", "sh", "-ec", script, FLEETBOX]).arg(file.path());
         assert!(Ran::from(unshare.output().unwrap()).ok().contains("db-2"));
     }
@@ -78,7 +79,8 @@ fn the_switch_and_a_remote_host_name_the_alternative() {
     .ok();
     home.run(["net", "run", "web", "true"]).refused(255, &["userspace switch", "fleetbox port"]);
     let mut test = home.command(["test", "--in-network", "--image", "absent", "--", "true"]);
-    Ran::from(test.env("FLEETBOX_NETWORK", "switch").output().unwrap()).fails(255, &["cannot use --in-network"]);
+    Ran::from(test.env("FLEETBOX_NETWORK", "switch").output().unwrap())
+        .fails(255, &["cannot use --in-network"]);
     let host = format!("exec:{FLEETBOX} serve --stdio");
     home.run(["--host", &host, "net", "run", "web", "true"])
         .refused(255, &[&host, "fleetbox port"]);

@@ -7,7 +7,7 @@ pub(crate) mod ci_cache;
 mod derived;
 pub(crate) mod diagnose;
 mod disks;
-mod doctor;
+pub(crate) mod doctor;
 mod handle;
 pub(crate) mod held;
 pub(crate) mod images;

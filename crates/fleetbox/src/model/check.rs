@@ -104,7 +104,8 @@ impl FromStr for Requirement {
     fn from_str(text: &str) -> Result<Self> {
         Self::of_word(text).ok_or_else(|| {
             let message = format!("unknown requirement \"{}\"", text.escape_debug());
-            Error::new(ErrorKind::InvalidSetting, message).hint("use nested, netem, kvm or host_command")
+            Error::new(ErrorKind::InvalidSetting, message)
+                .hint("use nested, netem, kvm or host_command")
         })
     }
 }

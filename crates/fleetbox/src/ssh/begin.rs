@@ -21,7 +21,11 @@ pub(super) struct OpenChannel {
     pub received: Vec<ChannelMsg>,
 }
 
-pub(super) async fn begin(session: &Session, wanted: ChannelUse, terminal: Option<Terminal>) -> Result<OpenChannel> {
+pub(super) async fn begin(
+    session: &Session,
+    wanted: ChannelUse,
+    terminal: Option<Terminal>,
+) -> Result<OpenChannel> {
     let session = session.clone();
     uncancelled(async move { open(&session, wanted, terminal).await }).await
 }

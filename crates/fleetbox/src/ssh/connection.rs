@@ -269,9 +269,10 @@ async fn log_in(
 /// Why the connection has ended, if that says more than that it has.
 fn describe_loss(reason: DisconnectReason<ConnectRefusal>) -> Option<String> {
     match reason {
-        DisconnectReason::ReceivedDisconnect(info) => {
-            Some(format!("the guest disconnected: {}", super::output::label(info.message.as_bytes(), 200)))
-        }
+        DisconnectReason::ReceivedDisconnect(info) => Some(format!(
+            "the guest disconnected: {}",
+            super::output::label(info.message.as_bytes(), 200)
+        )),
         DisconnectReason::Error(ConnectRefusal::Ssh(error)) => match error {
             russh::Error::KeepaliveTimeout => Some("the guest stopped answering".to_owned()),
             russh::Error::Disconnect | russh::Error::HUP => None,
@@ -283,7 +284,7 @@ fn describe_loss(reason: DisconnectReason<ConnectRefusal>) -> Option<String> {
     }
 }
 
-    fn refusal_error(refusal: ConnectRefusal, target: &SshTarget) -> Error {
+fn refusal_error(refusal: ConnectRefusal, target: &SshTarget) -> Error {
     let error = match &refusal {
         ConnectRefusal::HostKey { .. } => {
             Error::new(ErrorKind::HostKeyMismatch, "the guest's host key has changed").hint(

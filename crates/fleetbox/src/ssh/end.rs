@@ -145,7 +145,8 @@ pub(super) async fn signal(
         }
     };
     let begun = tokio::time::timeout(COMMAND_END, begun).await;
-    let OpenChannel { mut channel, mut lease, .. } = begun.map_err(|_| failed("the guest is not responding"))??;
+    let OpenChannel { mut channel, mut lease, .. } =
+        begun.map_err(|_| failed("the guest is not responding"))??;
     let work = async {
         channel.exec(false, text).await.map_err(|e| failed(&e.to_string()))?;
         let mut code = None;

@@ -7,8 +7,8 @@ use russh::keys::ssh_key::LineEnding;
 use russh::keys::{Algorithm, EcdsaCurve, PrivateKey, PublicKey};
 use serde::{Deserialize, Serialize};
 
-use crate::base::mutex::unpoisoned;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::mutex::unpoisoned;
 
 /// What kind of keys a guest and its callers use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -68,7 +68,9 @@ impl KeyPair {
     pub(crate) fn parse(kind: KeyKind, private_openssh: &str) -> Result<Self> {
         // A start reads the same key several times, and decoding takes milliseconds in a debug build.
         static LAST: Mutex<Option<KeyPair>> = Mutex::new(None);
-        let is_same = |last: &Self| last.private_openssh == private_openssh && KeyKind::of(&last.public_openssh) == kind;
+        let is_same = |last: &Self| {
+            last.private_openssh == private_openssh && KeyKind::of(&last.public_openssh) == kind
+        };
         if let Some(last) = unpoisoned(&LAST).clone().filter(is_same) {
             return Ok(last);
         }

@@ -24,7 +24,11 @@ const SILENCE: Duration = Duration::from_mins(1);
 
 /// Starts the shell for `text`, which then waits for [`RELEASE`]. Returns `None` if the login is stale or cannot be
 /// checked. Nothing has run then, and the session's next channel gets a new login.
-pub(super) async fn hold(session: &Session, wanted: ChannelUse, text: &[u8]) -> Result<Option<OpenChannel>> {
+pub(super) async fn hold(
+    session: &Session,
+    wanted: ChannelUse,
+    text: &[u8],
+) -> Result<Option<OpenChannel>> {
     let session = session.clone();
     let text = [PREFIX, text].concat();
     uncancelled(async move {
@@ -43,8 +47,13 @@ pub(super) async fn hold(session: &Session, wanted: ChannelUse, text: &[u8]) -> 
 }
 
 /// Messages that belong to the command go to `received`.
-async fn login_inputs(channel: &mut Channel, text: Vec<u8>, received: &mut Vec<ChannelMsg>) -> Option<Vec<u8>> {
-    let lines: Vec<_> = include_str!("login_check.sh").lines().filter(|line| !line.starts_with('#')).collect();
+async fn login_inputs(
+    channel: &mut Channel,
+    text: Vec<u8>,
+    received: &mut Vec<ChannelMsg>,
+) -> Option<Vec<u8>> {
+    let lines: Vec<_> =
+        include_str!("login_check.sh").lines().filter(|line| !line.starts_with('#')).collect();
     channel.exec(true, text).await.ok()?;
     channel.data_bytes(lines.join("; ") + "\n").await.ok()?;
     let mut output = Vec::new();

@@ -193,7 +193,8 @@ async fn run(
     let opening = async {
         if request.checks_login {
             // A terminal would echo the check, so that gets a channel of its own, as for a text without room for it.
-            let can_hold = request.terminal.is_none() && login_check::PREFIX.len() + request.text.len() <= TEXT_BYTES_MAX;
+            let can_hold = request.terminal.is_none()
+                && login_check::PREFIX.len() + request.text.len() <= TEXT_BYTES_MAX;
             let text = if can_hold { &request.text[..] } else { b"" };
             match login_check::hold(session, wanted, text).await? {
                 Some(held) if can_hold => {
@@ -213,7 +214,11 @@ async fn run(
             return Err(Error::new(ErrorKind::ConnectionLost, "the command did not start"));
         }
     };
-    let sent = if is_held { channel.data_bytes(login_check::RELEASE).await } else { channel.exec(true, request.text).await };
+    let sent = if is_held {
+        channel.data_bytes(login_check::RELEASE).await
+    } else {
+        channel.exec(true, request.text).await
+    };
     if sent.is_err() {
         let text = format!("`{label}` lost its connection");
         return Err(Error::new(ErrorKind::ConnectionLost, text)

@@ -166,7 +166,11 @@ impl Session {
 
     /// Takes the result of a login check on that connection. If the files have changed, or could not be read, all open
     /// connections become stale.
-    pub(super) fn is_login_current(&self, connection: &Connection, inputs: Option<Vec<u8>>) -> bool {
+    pub(super) fn is_login_current(
+        &self,
+        connection: &Connection,
+        inputs: Option<Vec<u8>>,
+    ) -> bool {
         let mut known = unpoisoned(&self.inner.login_inputs);
         let has_changed = inputs.is_none() || known.is_some() && *known != inputs;
         *known = Some(inputs.unwrap_or_default());

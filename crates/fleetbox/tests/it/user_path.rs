@@ -46,7 +46,8 @@ async fn fork_in_a_chain(generations: usize) -> Result<()> {
         before.replace(snapshot).iter().try_for_each(Snapshot::remove)?;
         // The other generations are saved before they have restarted journald.
         if generation <= 3 || generation % 10 == 0 {
-            let has_own_journal = "logger x; sudo journalctl -qn1 _MACHINE_ID=$(cat /etc/machine-id) | grep .";
+            let has_own_journal =
+                "logger x; sudo journalctl -qn1 _MACHINE_ID=$(cat /etc/machine-id) | grep .";
             vm.wait(fleetbox::wait::command(has_own_journal).succeeds()).await?;
         }
     }

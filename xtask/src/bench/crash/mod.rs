@@ -135,7 +135,7 @@ fn report_of(command: &mut Command) -> Outcome<Value> {
 }
 
 pub(super) fn speed(stage: &Stage) -> Outcome<Vec<Row>> {
-    let ours = stage::build(&stage.root, false)?.join("fleetbox");
+    let ours = stage::build(&stage.root, stage::Profile::Debug)?.join("fleetbox");
     let released = releases::command_of(&stage.root, RELEASE)?;
     let sqlite_test = |cli: &Path, workload: &str| {
         let mut command = process::command(cli);

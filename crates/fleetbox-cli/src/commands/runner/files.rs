@@ -99,7 +99,8 @@ impl GuestFiles {
     /// After a failure outside Cargo, says how to give the program the files of its working directory.
     pub(super) async fn explain_missing_files(&self, vm: &Vm) {
         let has_files = |info: VmInfo| !info.fixtures.is_empty() || !info.mounts.is_empty();
-        if std::env::var_os("CARGO_MANIFEST_DIR").is_none() && !vm.info().await.is_ok_and(has_files) {
+        if std::env::var_os("CARGO_MANIFEST_DIR").is_none() && !vm.info().await.is_ok_and(has_files)
+        {
             report::hint(&format!(
                 "only the program was copied to the guest; if it needs a directory such as testdata, add \
                  --fixture testdata:{}/testdata",

@@ -96,13 +96,14 @@ pub(super) async fn require_program(
     }
     progress.note(format!("installing {program} in the guest"));
     let mut install = as_root(vm, &format!("install {program}"), include_str!("guest/install.sh"));
-    let output = install.args(["sh", crate::guest::APT]).args(packages).run().await.map_err(|e| {
-        e.within(format!("the VM's image has no {program}, and it cannot be installed")).hint(
-            "let the VM reach its package mirror, or use an image that has it: \
+    let output =
+        install.args(["sh", crate::guest::APT]).args(packages).run().await.map_err(|e| {
+            e.within(format!("the VM's image has no {program}, and it cannot be installed")).hint(
+                "let the VM reach its package mirror, or use an image that has it: \
              fleetbox image build debian-12 --include podman,crun,catatonit --as debian-12-podman",
-        )
-    })?;
-    let messages = crate::base::untrusted::console::harmless(&output.stderr);
+            )
+        })?;
+    let messages = harmless(&output.stderr);
     for warning in messages.lines().filter_map(|line| line.strip_prefix("fleetbox: ")).take(10) {
         progress.note(format!("{warning:.500}"));
     }

@@ -348,7 +348,9 @@ pub(super) fn local(paths: &Paths, name: &str, arch: Arch) -> Option<(Slot, Imag
 /// VMs may be running on their files.
 pub(super) fn next_version(paths: &Paths, name: &str, arch: Arch) -> String {
     let cached = scan(paths, &format!("{name}-"));
-    let own = cached.iter().filter(|(slot, record)| slot.stem == Slot::new(paths, name, &record.snapshot, arch).stem);
+    let own = cached
+        .iter()
+        .filter(|(slot, record)| slot.stem == Slot::new(paths, name, &record.snapshot, arch).stem);
     let times = own.filter_map(|(_, record)| alias::time_of(&record.snapshot));
     let after_each = times.map(|time| time + std::time::Duration::from_secs(1));
     alias::snapshot_of(after_each.fold(SystemTime::now(), SystemTime::max))

@@ -156,9 +156,15 @@ mod tests {
 
     #[test]
     fn an_image_is_announced_before_and_after_its_end_of_life() {
-        let on = |day, alias| age_warning(alias, humantime::parse_rfc3339(&format!("{day}T12:00:00Z")).unwrap());
+        let on = |day, alias| {
+            age_warning(alias, humantime::parse_rfc3339(&format!("{day}T12:00:00Z")).unwrap())
+        };
         assert_eq!(on("2026-05-01", "debian-11"), None);
-        assert!(on("2026-08-31", "debian-11").unwrap().contains("reaches its end of life on 2026-08-31"));
+        assert!(
+            on("2026-08-31", "debian-11")
+                .unwrap()
+                .contains("reaches its end of life on 2026-08-31")
+        );
         assert!(on("2026-09-01", "debian-11").unwrap().ends_with("may fail; consider debian-13"));
         assert!(aliases().all(|alias| on("2050-01-01", alias).is_some()));
     }

@@ -96,7 +96,9 @@ mod tests {
         let silent = ProgressSink::new(drop);
         let mut disks = Vec::new();
         for _ in 0..5 {
-            disks.push(import_at(&paths, &file, "own", Arch::host(), false, &silent).await.unwrap().path);
+            disks.push(
+                import_at(&paths, &file, "own", Arch::host(), false, &silent).await.unwrap().path,
+            );
         }
         assert!(disks.is_sorted_by(|older, newer| older < newer), "{disks:?}");
     }

@@ -7,8 +7,8 @@ use std::path::Path;
 
 use rustix::fs::OFlags;
 
-use crate::base::padding::pad_to;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::padding::pad_to;
 use crate::model::record::VmRecord;
 use crate::store::whole::write_atomic;
 use crate::sys::nofollow;

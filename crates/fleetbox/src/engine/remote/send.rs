@@ -22,9 +22,9 @@ use crate::model::disk::{Disk, DiskSource};
 use crate::model::file_name::FileWord;
 use crate::model::request::{Origin, SentFiles, StartRequest};
 use crate::model::spec::{Arch, VmSpec};
-use crate::store::{lock, optional};
 use crate::store::paths::MemberPaths;
 use crate::store::whole::{HalfMade, half_made_dir, write_json};
+use crate::store::{lock, optional};
 
 /// A smaller file is hashed each time.
 const NOTED_FROM_BYTES: u64 = 16 << 20;
@@ -174,7 +174,8 @@ pub(super) async fn identified(path: &Path) -> Result<(File, BlobId)> {
         return Ok((file, id));
     }
     // Callers that start together would each hash the file.
-    let _turn = lock::lock(&caller::shared_file("hashing", &path.to_string_lossy())?, || ()).await?;
+    let _turn =
+        lock::lock(&caller::shared_file("hashing", &path.to_string_lossy())?, || ()).await?;
     if let Some(id) = optional::read_json(&note) {
         return Ok((file, id));
     }

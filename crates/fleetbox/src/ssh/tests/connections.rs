@@ -50,9 +50,12 @@ async fn a_penalty_of_sshd_is_waited_out(lab: &Lab) {
         for reason in ["Exceeded MaxStartups\r\n", "Not allowed at this time\r\n"] {
             listener.accept().await?.0.write_all(reason.as_bytes()).await?;
         }
-        tokio::io::copy_bidirectional(&mut listener.accept().await?.0, &mut real(22).await.unwrap()).await
+        tokio::io::copy_bidirectional(&mut listener.accept().await?.0, &mut real(22).await.unwrap())
+            .await
     });
-    let dial: crate::ssh::Dial = Arc::new(move |_| Box::pin(async move { Ok(tokio::net::TcpStream::connect(address).await?) }));
+    let dial: crate::ssh::Dial = Arc::new(move |_| {
+        Box::pin(async move { Ok(tokio::net::TcpStream::connect(address).await?) })
+    });
     Session::new(SshTarget { dial, ..lab.target.clone() }).try_connect(ATTEMPT).await.unwrap();
 }
 

@@ -33,8 +33,11 @@ super::scenarios!(
 
 async fn an_edit_is_newer_than_a_build_of_the_same_second(lab: &Lab) {
     fs::write(lab.path("edited.c"), "").unwrap();
-    copy_to(&lab.own, &lab.path("edited.c"), &lab.at("copy.c"), GuestUser::Login, LikeCp).await.unwrap();
-    let [original, copy] = ["edited.c", "copy.c"].map(|name| lab.path(name).metadata().unwrap().modified().unwrap());
+    copy_to(&lab.own, &lab.path("edited.c"), &lab.at("copy.c"), GuestUser::Own, LikeCp)
+        .await
+        .unwrap();
+    let [original, copy] =
+        ["edited.c", "copy.c"].map(|name| lab.path(name).metadata().unwrap().modified().unwrap());
     assert_eq!(copy, original);
 }
 

@@ -9,7 +9,7 @@ mod root;
 use std::fs::File;
 use std::io::{Seek, Write};
 use std::path::{Path, PathBuf};
-use std::time::{Instant, SystemTime};
+use std::time::Instant;
 
 use super::alias::{check_name, suite};
 use super::cache::{self, DiskOrigin, ImageRecord, Slot};

@@ -67,8 +67,11 @@ echo 2 >/proc/sys/kernel/randomize_va_space && /lib/systemd/systemd-sysctl --pre
 
 const NIC_NAMES: &str = include_str!("nic_names.sh");
 const NIC_NAME_POLICY: &str = include_str!("nic_name_policy.sh");
-const LOG_CRASHES: &str = concat!(include_str!("log_crashes.sh"), "log_crashes\n/lib/systemd/systemd-sysctl --prefix=/debug/exception-trace --prefix=/kernel/printk_ratelimit \
-     --prefix=/kernel/hung_task_warnings || true");
+const LOG_CRASHES: &str = concat!(
+    include_str!("log_crashes.sh"),
+    "log_crashes\n/lib/systemd/systemd-sysctl --prefix=/debug/exception-trace --prefix=/kernel/printk_ratelimit \
+     --prefix=/kernel/hung_task_warnings || true"
+);
 
 /// The value of `bootcmd`.
 pub(super) fn of(spec: &SeedSpec<'_>) -> Vec<Value> {

@@ -7,8 +7,8 @@ use std::path::Path;
 use serde_json::json;
 
 use super::{SeedSpec, VOLUME_BYTES};
-use crate::base::padding::pad_to;
 use crate::base::error::Result;
+use crate::base::padding::pad_to;
 use crate::disk::seed::LEAN_HEAD;
 use crate::model::address;
 use crate::model::kernel::MODULES;

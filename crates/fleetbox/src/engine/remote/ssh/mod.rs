@@ -115,32 +115,33 @@ impl SshRoute {
         }
     }
 
-/// Repeats an attempt for as long as the server drops it before the login.
-///
-/// A default sshd drops connections at random once ten are logging in (`MaxStartups 10:30:100`), and a test runner starts more
-/// than that. Nothing has run on the host at that point. A refused login is never repeated.
-pub(super) async fn retry_dropped<T, F: Future<Output = Result<T>>>(
-    &self, attempt: impl Fn() -> F,
-) -> Result<T> {
-    let began = Instant::now();
-    let mut backoff = Backoff::from_millis(200, 4000);
-    loop {
-        match attempt().await {
-            Err(error) if is_dropped(&error.report()) => {
-                // While other callers get through, the host is busy rather than broken.
-                let reached = self.shared_file("reached").await?;
-                let is_busy = reached.exists() && !optional::is_older(&reached, RETRY_LIMIT);
-                if began.elapsed() > if is_busy { BUSY_RETRY_LIMIT } else { RETRY_LIMIT } {
-                    return Err(error);
+    /// Repeats an attempt for as long as the server drops it before the login.
+    ///
+    /// A default sshd drops connections at random once ten are logging in (`MaxStartups 10:30:100`), and a test runner starts more
+    /// than that. Nothing has run on the host at that point. A refused login is never repeated.
+    pub(super) async fn retry_dropped<T, F: Future<Output = Result<T>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<T> {
+        let began = Instant::now();
+        let mut backoff = Backoff::from_millis(200, 4000);
+        loop {
+            match attempt().await {
+                Err(error) if is_dropped(&error.report()) => {
+                    // While other callers get through, the host is busy rather than broken.
+                    let reached = self.shared_file("reached").await?;
+                    let is_busy = reached.exists() && !optional::is_older(&reached, RETRY_LIMIT);
+                    if began.elapsed() > if is_busy { BUSY_RETRY_LIMIT } else { RETRY_LIMIT } {
+                        return Err(error);
+                    }
                 }
+                outcome => return outcome,
             }
-            outcome => return outcome,
+            // Random pauses keep the callers from returning together.
+            let [jitter] = crate::sys::random::bytes()?;
+            tokio::time::sleep(backoff.step() * u32::from(jitter) / 255).await;
         }
-        // Random pauses keep the callers from returning together.
-        let [jitter] = crate::sys::random::bytes()?;
-        tokio::time::sleep(backoff.step() * u32::from(jitter) / 255).await;
     }
-}
 
     /// Sends the binary, unless another local process has done so since it was found `missing_at`.
     pub(super) async fn install(
@@ -163,9 +164,9 @@ pub(super) async fn retry_dropped<T, F: Future<Output = Result<T>>>(
         );
         let name = format!("fleetbox-{BUILD}-{}", binary::digest(&binary.path).await?);
         let command = self.ssh(Some("-C"), include_str!("install.sh"), vec![name, binary.sha256]);
-        let sent =
-            self.retry_dropped(|| transport::run(&command, activity, &binary.content, INSTALL_LIMIT))
-                .await;
+        let sent = self
+            .retry_dropped(|| transport::run(&command, activity, &binary.content, INSTALL_LIMIT))
+            .await;
         sent.map_err(install_error)?;
         write_json(&receipt, &SystemTime::now())
     }

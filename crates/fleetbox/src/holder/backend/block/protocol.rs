@@ -5,8 +5,8 @@
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::net::UnixStream;
 
-use crate::base::padding::pad_to;
 use super::device::BlockDevice;
+use crate::base::padding::pad_to;
 
 const MAGIC: u64 = 0x4e42_444d_4147_4943;
 const OPTION_MAGIC: u64 = 0x4948_4156_454f_5054;
@@ -177,9 +177,7 @@ impl<R: Read, W: Write> BlockClient<R, W> {
             let payload = &mut buffer[..payload_bytes];
             let done = match request.command {
                 COMMAND_DISCONNECT => return Ok(ClientEnd::Goodbye),
-                COMMAND_READ => {
-                    disk.read(request.offset, payload)
-                }
+                COMMAND_READ => disk.read(request.offset, payload),
                 COMMAND_WRITE => {
                     self.from.read_exact(payload)?;
                     if forced {

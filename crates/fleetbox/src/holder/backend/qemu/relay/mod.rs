@@ -15,8 +15,8 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
 
 use self::memory_file::{MemoryFile, PAGE_BYTES};
-use crate::base::padding::pad_to;
 use super::args::MEMORY;
+use crate::base::padding::pad_to;
 
 const MAGIC_AND_VERSION: [u8; 8] = *b"QEVM\0\0\0\x03";
 const BUFFER_BYTES: usize = 256 << 10;
