@@ -6,7 +6,8 @@ use std::{fs, io};
 
 fn main() -> io::Result<()> {
     println!("cargo::rerun-if-changed=src");
-    println!("cargo::rustc-env=SOURCE_DIGEST={}", source_digest(Path::new("src"))?);
+    println!("cargo::rerun-if-changed=guest");
+    println!("cargo::rustc-env=SOURCE_DIGEST={}", source_digest()?);
     println!("cargo::rerun-if-changed=build.rs");
     println!("cargo::rustc-check-cfg=cfg(unoptimised)");
     if std::env::var("OPT_LEVEL").is_ok_and(|level| level == "0") {
@@ -22,8 +23,9 @@ fn main() -> io::Result<()> {
 /// Identifies a build. A checkout and a published package of the same source get the same digest, on any platform.
 ///
 /// The hash is FNV-1a: it only has to tell honest builds apart, and needs no build dependency.
-fn source_digest(root: &Path) -> io::Result<String> {
-    let mut files = source_files(root)?;
+fn source_digest() -> io::Result<String> {
+    let mut files = source_files("src".as_ref())?;
+    files.extend(source_files("guest".as_ref())?);
     files.sort();
     let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
     for file in files {

@@ -70,6 +70,13 @@ test_pytest_plugin() {
         python3 -m pytest -q -n 2 -p pytester -p no:cacheprovider --junit-xml "$results/pytest.xml" python/tests scripts/check
 }
 
+test_guest_programs() {
+    step 'guest programs on the host'
+    get_python_linters
+    # The build script watches that directory, so a new cache file would make cargo compile the library again.
+    PYTHONPATH=$tools/linters python3 -B -m pytest -q -p no:cacheprovider --junit-xml "$results/guest.xml" crates/fleetbox/guest/tests
+}
+
 test_units() {
     step 'unit tests'
     FLEETBOX_REQUIRE=fake,qemu nextest units "$UNITS" --status-level fail
@@ -80,6 +87,7 @@ test_on_fakes() {
     attempt test_served fake
     attempt test_datagram_ports
     attempt test_pytest_plugin
+    is_mac || attempt test_guest_programs
 }
 
 test_main() {

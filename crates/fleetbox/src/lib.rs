@@ -184,12 +184,14 @@ pub mod __private {
     pub use crate::api::vm::keeper::{
         keep_connection, reuse_connection, share_connection, spawn_attached,
     };
+    pub use crate::api::vm::programs::guest_script;
     pub use crate::base::env::{HOME, HOST, STRICT, WARM, is_strict, variables};
     pub use crate::engine::ci_cache::{CiCache, ci_cache};
     pub use crate::engine::doctor::unmet;
     pub use crate::engine::remote::caller::on_host_notice;
     pub use crate::engine::remote::greeting::{BUILD, ENGINE_PROTOCOL, IMAGE_TAG};
     pub use crate::engine::remote::stdio::{serve_stdio, until_idle};
+    pub use crate::guest::cli::{COLLECT_FILE, MAKE_DIRECTORIES, SHARE_STREAMS};
     pub use crate::ssh::attached::{LocalStreams, as_container_user, hang_up, show_as};
     pub use crate::ssh::copy::{CopyPlacement, GuestUser};
     pub use crate::store::go_tool::go_vms;

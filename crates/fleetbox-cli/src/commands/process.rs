@@ -3,7 +3,7 @@
 use std::ffi::{OsStr, OsString};
 use std::time::Duration;
 
-use fleetbox::__private::new_error;
+use fleetbox::__private::{SHARE_STREAMS, guest_script, new_error};
 use fleetbox::{Command, Error, ErrorKind, Vm, harmless};
 
 use crate::args::process::Process;
@@ -136,9 +136,9 @@ fn as_user(vm: &Vm, options: &Process, user: &str, program: &Program<'_>) -> Com
     script.extend(exports.map(|(name, _)| format!("{name}=$1; export {name}; shift; ")));
     script.push_str("exec \"$@\"");
     let is_root = matches!(user, "root" | "0");
-    let mut command = vm.command(if is_root { "sudo" } else { "sh" });
+    let mut command = if is_root { vm.command("sudo") } else { guest_script(vm, SHARE_STREAMS) };
     if !is_root {
-        command.args(["-c", include_str!("share_streams.sh"), "sh", "sudo"]);
+        command.arg("sudo");
     }
     command.args(["-n", "-H"]).arg(format!("--user={}", account(user)));
     // This comment tells `wait --journal` that what sudo logs here is fleetbox's own.

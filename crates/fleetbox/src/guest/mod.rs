@@ -1,4 +1,190 @@
-//! The programs in `guest/`, which run in guests.
+//! The programs in the crate's `guest/` directory, whose README describes them. `ssh::command::programs` starts them.
 
-pub(crate) const APT: &str = include_str!("../../guest/packages/apt.sh");
-pub(crate) const WRAP_APT: &str = include_str!("../../guest/packages/wrap_apt.sh");
+mod program;
+
+pub(crate) use self::program::{CACHE_DIR, PythonProgram, Script, digest};
+
+macro_rules! text {
+    ($path:literal) => {
+        include_str!(concat!("../../guest/", $path))
+    };
+}
+
+/// The files one after the other, under the path of the first.
+macro_rules! script {
+    ($first:literal $(, $more:literal)*) => {
+        Script { path: $first, text: concat!(text!($first) $(, text!($more))*) }
+    };
+}
+
+/// mount.py with the variable that it needs.
+macro_rules! mount_text {
+    () => {
+        concat!(
+            "KERNEL_FILES = r'''",
+            text!("boot/kernel_files.sh"),
+            "'''\n",
+            text!("boot/mount.py")
+        )
+    };
+}
+
+pub(crate) const PYTHON: Script = script!("python.sh");
+const START: Script = script!("start.py");
+
+pub(crate) mod boot {
+    use super::Script;
+
+    pub(crate) const BOOT_CACHE: Script = script!("boot/boot_cache.sh");
+    pub(crate) const CERTIFICATES: Script = script!("boot/certificates.sh");
+    pub(crate) const LATE_ASLR: Script = script!("boot/late_aslr.sh");
+    pub(crate) const LEAN: Script =
+        script!("boot/lean.sh", "boot/kernel_files.sh", "boot/log_crashes.sh");
+    pub(crate) const LEAN_POWER: Script = script!("boot/lean_power.sh");
+    pub(crate) const LOG_CRASHES: Script =
+        script!("boot/log_crashes.sh", "boot/log_crashes_now.sh");
+    pub(crate) const MACHINE_ID: Script = script!("boot/machine_id.sh");
+    pub(crate) const MARK_REBOOTS: Script = script!("boot/mark_reboots.sh");
+    pub(crate) const NIC_NAMES: Script = script!("boot/nic_names.sh");
+    pub(crate) const NIC_NAME_POLICY: Script = script!("boot/nic_name_policy.sh");
+    pub(crate) const NO_LLMNR: Script = script!("boot/no_llmnr.sh");
+    pub(crate) const NO_TIME_WAIT: Script = script!("boot/no_time_wait.sh");
+    pub(crate) const OWN_NAME: Script = script!("boot/own_name.sh");
+    pub(crate) const ROUTE6: Script = script!("boot/route6.sh");
+    pub(crate) const WATCH: Script = script!("boot/watch.sh");
+    pub(crate) const MOUNT: Script = Script { path: "boot/mount.py", text: mount_text!() };
+}
+
+pub(crate) mod cli {
+    use super::Script;
+
+    /// Makes a file readable for `runner --collect`.
+    pub const COLLECT_FILE: Script = script!("runner/collect_file.sh");
+    /// Creates the directories of a test binary.
+    pub const MAKE_DIRECTORIES: Script = script!("runner/make_directories.sh");
+    /// Lets another user reopen a command's standard streams.
+    pub const SHARE_STREAMS: Script = script!("commands/share_streams.sh");
+}
+
+pub(crate) mod commands {
+    use super::Script;
+
+    pub(crate) const LOGIN_CHECK: Script = script!("commands/login_check.sh");
+    pub(crate) const PARENT: Script = script!("commands/parent.sh");
+    pub(crate) const SIGNAL: Script = script!("commands/signal.sh");
+}
+
+pub(crate) mod container {
+    use super::{PythonProgram, Script};
+
+    pub(crate) const CONTROL: Script = script!("container/control.sh");
+    pub(crate) const HIDE_DAEMONS: Script = script!("container/hide_daemons.py");
+    pub(crate) const IN_CONTAINER: Script = script!("container/in-container.sh");
+    pub(crate) const RESOLVER: Script = script!("container/resolver.py");
+    pub(crate) const UNIT: Script = script!("container/container.service");
+    pub(crate) const RECEIVE_LAYERS: PythonProgram =
+        PythonProgram { main: script!("container/receive_layers.py"), modules: &[] };
+    pub(crate) const SEED_VOLUMES: PythonProgram =
+        PythonProgram { main: script!("container/seed_volumes.py"), modules: &[] };
+}
+
+pub(crate) mod copy {
+    use super::Script;
+
+    pub(crate) const RECEIVE: Script = script!("copy/receive.sh");
+    pub(crate) const RECEIVE_EXACTLY: Script = script!("copy/exact.sh", "copy/receive.sh");
+    pub(crate) const SEND: Script = script!("copy/send.sh");
+}
+
+pub(crate) mod crash {
+    use super::{PythonProgram, Script};
+
+    pub(crate) const CALL_SPARE: Script = script!("crash/call_spare.sh");
+    pub(crate) const COMMAND: Script = script!("crash/command.sh");
+    pub(crate) const WORKLOAD: Script = script!("crash/mark.sh", "crash/command.sh");
+    pub(crate) const AGENT: PythonProgram = PythonProgram {
+        main: script!("crash/agent.py"),
+        modules: &[
+            script!("crash/__init__.py"),
+            script!("crash/channel.py"),
+            script!("crash/disk.py"),
+            script!("crash/ext4.py"),
+            script!("crash/fault_run.py"),
+            script!("crash/files.py"),
+            script!("crash/leftovers.py"),
+            script!("crash/marks.py"),
+            script!("crash/recorder.py"),
+            script!("crash/spare.py"),
+            script!("crash/start_limits.py"),
+            script!("crash/system.py"),
+            script!("crash/watch.py"),
+            script!("crash/writeback.py"),
+            script!("crash/mark.sh"),
+        ],
+    };
+}
+
+pub(crate) mod faults {
+    use super::{PythonProgram, Script};
+
+    pub(crate) const CATCH_UP: Script = script!("faults/catch_up.sh");
+    pub(crate) const FILL_DISK: Script = script!("faults/fill_disk.sh");
+    pub(crate) const CLOCK: PythonProgram =
+        PythonProgram { main: script!("faults/clock.py"), modules: &[] };
+}
+
+pub(crate) mod health {
+    use super::Script;
+
+    pub(crate) const JOURNAL: Script = script!("health/journal.sh");
+    pub(crate) const KERNEL_LOG: Script = script!("health/kernel_log.sh");
+    pub(crate) const MARK: Script = script!("health/mark.sh");
+    pub(crate) const WITHOUT_ASLR: Script = script!("health/without_aslr.sh");
+}
+
+pub(crate) mod packages {
+    use super::Script;
+
+    pub(crate) const APT: Script = script!("packages/apt.sh");
+    pub(crate) const INSTALL: Script = script!("packages/install.sh");
+    pub(crate) const WRAP_APT: Script = script!("packages/wrap_apt.sh");
+}
+
+pub(crate) mod ready {
+    use super::Script;
+
+    pub(crate) const DROPPED_KEYS: Script = script!("ready/dropped_keys.py");
+    pub(crate) const MOUNTS: Script = script!("ready/mounts.sh");
+    pub(crate) const SETTLE: Script = script!("ready/settle.sh");
+    pub(crate) const USER_DATA: Script = script!("ready/user_data.sh");
+}
+
+pub(crate) mod recipe {
+    use super::Script;
+
+    pub(crate) const BOOT_FILES: Script = script!("recipe/boot_files.sh");
+    pub(crate) const FORGET: Script = script!("recipe/forget.sh");
+    pub(crate) const REMEMBER: Script = script!("recipe/remember.sh");
+}
+
+pub(crate) mod snapshot {
+    use super::{PythonProgram, Script};
+
+    /// It mounts fixtures as a boot does.
+    pub(crate) const HELPER: PythonProgram = PythonProgram {
+        main: Script {
+            path: "snapshot/helper.py",
+            text: concat!(mount_text!(), text!("snapshot/helper.py")),
+        },
+        modules: &[],
+    };
+}
+
+pub(crate) mod wait {
+    use super::Script;
+
+    pub(crate) const BOOT: Script = script!("wait/boot.sh");
+    pub(crate) const JOURNAL: Script = script!("wait/journal.sh", "wait/loop.sh");
+    pub(crate) const PATH: Script = script!("wait/path.sh", "wait/loop.sh");
+    pub(crate) const UNIT: Script = script!("wait/unit.sh", "wait/loop.sh");
+}

@@ -1,13 +1,10 @@
 //! Owns commands that stand in for a local process, as those of `fleetbox exec` do.
 
-use std::io::Cursor;
-
-use tokio::io::AsyncReadExt;
-
 use super::child::Child;
 use super::command::Command;
 use super::running::CommandRequest;
 use crate::base::error::Result;
+use crate::guest;
 
 /// Where the caller writes the command's output.
 #[derive(Debug, Clone, Copy)]
@@ -42,10 +39,8 @@ fn under_parent(request: &mut CommandRequest, streams: LocalStreams) {
     let merge = if streams.merged { " 2>&1" } else { "" };
     // The braces make a text that was cut short a syntax error, rather than another command.
     let text = [b"{\n", &request.text[..], merge.as_bytes(), b"\n}"].concat();
-    let script: Vec<_> =
-        include_str!("parent.sh").lines().filter(|line| !line.starts_with('#')).collect();
-    request.text = format!("set -- {}\n{}", text.len(), script.join("\n")).into_bytes();
-    let input = request.input.take().unwrap_or_else(|| Box::new(tokio::io::empty()));
-    request.input = Some(Box::new(Cursor::new(text).chain(input)));
+    request.text =
+        format!("set -- {}\n{}", text.len(), guest::commands::PARENT.code()).into_bytes();
+    request.prepend_input(text);
     request.drained = streams.drained;
 }

@@ -69,7 +69,7 @@ impl Child {
         let mut request = command.request(out, err, stdin)?;
         let stdin = stdin.then(|| {
             let (near, far) = tokio::io::duplex(STDIN_BYTES);
-            request.input = Some(Box::new(far));
+            request.append_input(Box::new(far));
             ChildStdin(near)
         });
         adjust(&mut request);

@@ -11,6 +11,7 @@ use russh::ChannelMsg;
 use super::begin::{OpenChannel, close, uncancelled};
 use super::session::{Channel, ChannelUse, Session};
 use crate::base::error::Result;
+use crate::guest;
 
 /// The check arrives on standard input. In the shell's arguments, its file names would match a user's `pgrep -f`.
 pub(super) const PREFIX: &[u8] = b"read -r _check && eval \"$_check\" || exit 255; ";
@@ -52,10 +53,11 @@ async fn login_inputs(
     text: Vec<u8>,
     received: &mut Vec<ChannelMsg>,
 ) -> Option<Vec<u8>> {
-    let lines: Vec<_> =
-        include_str!("login_check.sh").lines().filter(|line| !line.starts_with('#')).collect();
     channel.exec(true, text).await.ok()?;
-    channel.data_bytes(lines.join("; ") + "\n").await.ok()?;
+    channel
+        .data_bytes(guest::commands::LOGIN_CHECK.code().replace('\n', "; ") + "\n")
+        .await
+        .ok()?;
     let mut output = Vec::new();
     while !output.ends_with(INPUTS_END) {
         match tokio::time::timeout(SILENCE, channel.wait()).await.ok()?? {

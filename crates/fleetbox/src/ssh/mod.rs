@@ -36,6 +36,6 @@ pub(crate) use command::{settle, ssh};
 pub(crate) use connection::{Dial, SshTarget};
 pub use copy::{CopyLimits, CopyReport, LeftOutLink};
 pub(crate) use panic::{KernelPanic, PanicSource};
-pub(crate) use quote::{PYTHON, shell_word};
+pub(crate) use quote::shell_word;
 pub(crate) use session::{Session, WeakSession};
 pub(crate) use transcript::{End, Transcript, TranscriptEntry, TranscriptPlace};

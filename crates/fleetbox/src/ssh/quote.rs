@@ -33,11 +33,6 @@ pub(super) fn words<'a>(script: &mut Vec<u8>, words: impl IntoIterator<Item = &'
     }
 }
 
-/// A line of shell that runs `$0` in the Python that cloud-init needs in every guest. Enterprise Linux 8 has it outside
-/// of PATH.
-pub(crate) const PYTHON: &str =
-    "exec \"$(command -v python3 || echo /usr/libexec/platform-python)\" -I -S -c \"$0\" \"$@\"";
-
 #[cfg(test)]
 mod tests {
     use std::os::unix::ffi::OsStringExt;

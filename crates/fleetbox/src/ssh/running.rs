@@ -19,6 +19,7 @@ use std::time::Duration;
 use russh::client::Msg;
 use russh::{ChannelMsg, ChannelReadHalf, ChannelWriteHalf, Sig};
 use serde::{Deserialize, Serialize};
+use tokio::io::AsyncReadExt;
 use tokio::sync::{mpsc, oneshot};
 
 use super::answers::Answers;
@@ -60,6 +61,20 @@ pub(super) struct CommandRequest {
     pub unwritten: bool,
     /// See [`login_check`].
     pub checks_login: bool,
+}
+
+impl CommandRequest {
+    pub(super) fn prepend_input(&mut self, bytes: Vec<u8>) {
+        let rest = self.input.take().unwrap_or_else(|| Box::new(tokio::io::empty()));
+        self.input = Some(Box::new(std::io::Cursor::new(bytes).chain(rest)));
+    }
+
+    pub(super) fn append_input(&mut self, rest: Input) {
+        self.input = Some(match self.input.take() {
+            Some(first) => Box::new(first.chain(rest)),
+            None => rest,
+        });
+    }
 }
 
 /// How a command ended.

@@ -5,29 +5,15 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use fleetbox::__private::{append_below, as_invoking};
+use fleetbox::__private::{
+    COLLECT_FILE, MAKE_DIRECTORIES, append_below, as_invoking, guest_script,
+};
 use fleetbox::{Command, Result, Vm, VmInfo};
 
 use super::GUEST_DIR;
 use crate::args::start::Runner;
 use crate::report;
 
-/// Prints the user's home, and for each directory whether it is free: no mount, and without files. It gives the free ones to the
-/// user, and opens the way to them, which may lead through `/root`.
-const MAKE: &str = r#"pwd; exec sudo -n sh -ec 'for dir; do
-    if [ -e "$dir" ] && { mountpoint -q "$dir" || [ "$(find "$dir/" -xdev -type f -print -quit)" ]; }; then echo taken; continue; fi
-    install -d -o "$0" "$dir" || { echo taken; continue; }
-    case $dir in /root/*) chmod o+x /root; esac
-    echo free
-done; touch -d "1 second ago" "$3/.before"' "$(id -u)" "$@""#;
-/// Prints the kind of a file, if it exists. If the user cannot read all of it, this copies it to `$2`, and says so.
-const OPEN: &str = r#"path=$1
-if [ ! -e "$1" ] || [ "$(find -H "$1" ! -type l ! -readable -print -quit)" ]; then
-    sudo -n test -e "$1" || exit 0
-    sudo -n sh -ec 'cp -aH "$1" "$2"; chown -hR "$0" "$2"' "$(id -u)" "$1" "$2"
-    path=$2; echo copied
-fi
-if [ -d "$path" ]; then echo directory; else echo file; fi"#;
 /// Deletes the files of a directory that were last changed between two other files. A test may set the clock back.
 const DELETE_COPIES: &str =
     r#"exec find "$1" -xdev ! -type d -newercm "$2/.before" ! -newercc "$2/.after" -delete"#;
@@ -49,9 +35,8 @@ impl GuestFiles {
         let program = std::path::absolute(&args.program)?;
         let target = program.ancestors().skip_while(|dir| !dir.ends_with("deps")).nth(2);
         let bin = binaries.first().and_then(|first| first.parent());
-        let mut make = vm.command("sh");
-        make.args(["-c", MAKE, "sh", package.as_deref().unwrap_or(GUEST_DIR)])
-            .arg(bin.unwrap_or(GUEST_DIR.as_ref()));
+        let mut make = guest_script(vm, MAKE_DIRECTORIES);
+        make.arg(package.as_deref().unwrap_or(GUEST_DIR)).arg(bin.unwrap_or(GUEST_DIR.as_ref()));
         let said = make
             .arg(GUEST_DIR)
             .args(target.map(|target| target.join("tmp")))
@@ -121,12 +106,8 @@ impl GuestFiles {
         for (number, path) in asked.iter().enumerate() {
             let guest = Path::new(&self.dir).join(path).to_string_lossy().into_owned();
             let copy = format!("/var/tmp/fleetbox-collected-{number}");
-            let said = vm
-                .command("sh")
-                .args(["-ec", OPEN, "sh", &guest, &copy])
-                .run()
-                .await?
-                .stdout_text();
+            let said =
+                guest_script(vm, COLLECT_FILE).args([&guest, &copy]).run().await?.stdout_text();
             // Not every test binary writes it.
             if said.is_empty() {
                 continue;

@@ -6,14 +6,14 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::handle::{CONTAINER_DIR, CONTROL_SCRIPT, EXEC_PROGRAM};
-use super::load::{as_root, read_stamp};
+use super::load::{as_root, read_stamp, step};
 use super::settings::{GuestSettings, PlacedMount, secret_path};
 use super::spec::{ContainerSpec, FileAccess, MountSource};
 use crate::api::setup_cache::copy_digest;
 use crate::api::vm::Vm;
 use crate::base::error::{Error, Result};
 use crate::base::progress::ProgressSink;
-use crate::ssh::PYTHON;
+use crate::guest::container;
 use crate::ssh::copy::{self, CopyPlacement, GuestUser};
 
 pub(super) struct GuestScript {
@@ -23,12 +23,12 @@ pub(super) struct GuestScript {
 }
 
 pub(super) const GUEST_SCRIPTS: [GuestScript; 4] = [
-    GuestScript { path: CONTROL_SCRIPT, text: include_str!("guest/control.sh") },
-    GuestScript { path: EXEC_PROGRAM, text: include_str!("guest/in-container.sh") },
-    GuestScript { path: "resolver.py", text: include_str!("guest/resolver.py") },
-    GuestScript { path: "hide_daemons.py", text: include_str!("guest/hide_daemons.py") },
+    GuestScript { path: CONTROL_SCRIPT, text: container::CONTROL.text },
+    GuestScript { path: EXEC_PROGRAM, text: container::IN_CONTAINER.text },
+    GuestScript { path: "resolver.py", text: container::RESOLVER.text },
+    GuestScript { path: "hide_daemons.py", text: container::HIDE_DAEMONS.text },
 ];
-pub(super) const UNIT: &str = include_str!("guest/container.service");
+pub(super) const UNIT: &str = container::UNIT.text;
 const UNIT_PATH: &str = "/etc/systemd/system/fleetbox-container.service";
 /// The stamp with the digest of each copied path.
 const COPIES: &str = "copies";
@@ -120,8 +120,8 @@ async fn fill_mounts(vm: &Vm, settings: &GuestSettings<'_>) -> Result<()> {
             MountSource::Tmpfs => {}
         }
     }
-    let mut command = as_root(vm, "create the volumes", PYTHON);
-    command.args([include_str!("guest/seed_volumes.py"), &format!("{CONTAINER_DIR}/root")]);
+    let mut command = step("create the volumes", vm.python(&container::SEED_VOLUMES));
+    command.arg(format!("{CONTAINER_DIR}/root"));
     command.arg(settings.working_dir().map_or("/", String::as_str));
     command.args(volumes).run().await.map(drop)
 }

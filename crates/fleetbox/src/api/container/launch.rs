@@ -29,6 +29,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::progress::{Progress, ProgressSink, Stage};
 use crate::engine::Engine;
+use crate::guest;
 use crate::model::machine::Capability;
 use crate::model::request::{ClusterPlan, Origin};
 use crate::model::spec::Name;
@@ -321,7 +322,8 @@ impl ContainerLaunch<'_> {
             variant: container.image.reference.clone(),
             parts: [(
                 "its image".to_owned(),
-                container.image.description.layer_digests.concat() + load::RECEIVE_LAYERS,
+                container.image.description.layer_digests.concat()
+                    + guest::container::RECEIVE_LAYERS.main.text,
             )]
             .into(),
             ..SetupIdentity::default()

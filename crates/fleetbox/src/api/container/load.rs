@@ -21,11 +21,11 @@ use crate::base::progress::{ProgressSink, Stage};
 use crate::base::text::hex;
 use crate::base::untrusted::console::harmless;
 use crate::base::work;
+use crate::guest::{container, packages};
 use crate::ssh::attached::show_as;
-use crate::ssh::{Child, Command, PYTHON, Stdio};
+use crate::ssh::{Child, Command, Stdio};
 use crate::sys::random;
 
-pub(super) const RECEIVE_LAYERS: &str = include_str!("guest/receive_layers.py");
 /// For each command, and for the transfer of all layers.
 const STEP_TIMEOUT: Duration = Duration::from_hours(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_mins(1);
@@ -34,10 +34,16 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// With [`CHUNK_BYTES`], this bounds the host's memory for an image of any size.
 const CHUNKS_QUEUED: usize = 4;
 
-/// A shell script that runs as root. Errors show `what` in place of its text.
+/// A [`step`] that is one line of shell.
 pub(super) fn as_root(vm: &Vm, what: &str, script: &str) -> Command {
     let mut command = vm.command("sh");
-    command.args(["-c", script]).sudo().for_fleetbox().timeout(STEP_TIMEOUT);
+    command.args(["-c", script]);
+    step(what, command)
+}
+
+/// Makes the command run as root. Errors show `what` in place of its text.
+pub(super) fn step(what: &str, mut command: Command) -> Command {
+    command.sudo().for_fleetbox().timeout(STEP_TIMEOUT);
     show_as(&mut command, what.to_owned());
     command
 }
@@ -95,14 +101,13 @@ pub(super) async fn require_program(
         return Ok(());
     }
     progress.note(format!("installing {program} in the guest"));
-    let mut install = as_root(vm, &format!("install {program}"), include_str!("guest/install.sh"));
-    let output =
-        install.args(["sh", crate::guest::APT]).args(packages).run().await.map_err(|e| {
-            e.within(format!("the VM's image has no {program}, and it cannot be installed")).hint(
-                "let the VM reach its package mirror, or use an image that has it: \
+    let mut install = step(&format!("install {program}"), vm.script(packages::INSTALL));
+    let output = install.arg(packages::APT.text).args(packages).run().await.map_err(|e| {
+        e.within(format!("the VM's image has no {program}, and it cannot be installed")).hint(
+            "let the VM reach its package mirror, or use an image that has it: \
              fleetbox image build debian-12 --include podman,crun,catatonit --as debian-12-podman",
-            )
-        })?;
+        )
+    })?;
     let messages = harmless(&output.stderr);
     for warning in messages.lines().filter_map(|line| line.strip_prefix("fleetbox: ")).take(10) {
         progress.note(format!("{warning:.500}"));
@@ -112,8 +117,8 @@ pub(super) async fn require_program(
 
 async fn transfer(vm: &Vm, archive: &Arc<ImageArchive>, progress: &ProgressSink) -> Result<()> {
     let token = random::hex::<16>()?;
-    let mut command = as_root(vm, "unpack the image", PYTHON);
-    command.args([RECEIVE_LAYERS, &format!("{CONTAINER_DIR}/layers")]);
+    let mut command = step("unpack the image", vm.python(&container::RECEIVE_LAYERS));
+    command.arg(format!("{CONTAINER_DIR}/layers"));
     command.arg(archive.layers.len().to_string()).stdin_bytes(format!("{token}\n"));
     let mut receiver = command.stdout(Stdio::Piped).stderr(Stdio::Piped).spawn().await?;
     let sent = async {

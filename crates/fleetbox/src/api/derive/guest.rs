@@ -14,7 +14,8 @@ use crate::base::mutex::{recovered, unpoisoned};
 use crate::base::outcome::output::Output;
 use crate::base::progress::{Progress, ProgressSink};
 use crate::base::untrusted::console::harmless;
-use crate::guest;
+use crate::guest::recipe::{BOOT_FILES, FORGET, REMEMBER};
+use crate::guest::{Script, packages};
 use crate::ssh::copy::{self, GuestUser};
 
 /// How long the machine that an image is built in may take from its first login to the end of its boot. A system that
@@ -28,45 +29,6 @@ const TAIL_BYTES: usize = 64 * 1024;
 const LINE_BYTES: usize = 4096;
 const CHUNK_BYTES: usize = 16 * 1024;
 
-/// Empties the files that identify the machine (machine-id(5), `hosts(5)`), keeps copies of them aside, and flushes
-/// everything to the disk. Host keys stay: each VM's seed replaces them. Two machines must not share a random seed,
-/// so it is removed; its service is stopped because the service would write the seed again at shutdown.
-const FORGET: &str = r#"
-set -e
-aside=/run/fleetbox-image
-rm -rf $aside
-mkdir -m 700 $aside
-for file in /etc/machine-id /etc/hostname /etc/hosts; do
-    [ ! -f $file ] || cp -a $file $aside/
-done
-[ ! -e $aside/machine-id ] || : > /etc/machine-id
-if [ -f /var/lib/dbus/machine-id ] && [ ! -L /var/lib/dbus/machine-id ]; then
-    cp -a /var/lib/dbus/machine-id $aside/dbus
-    rm /var/lib/dbus/machine-id
-fi
-[ ! -e $aside/hosts ] || grep -vwF -- "$(uname -n)" $aside/hosts > /etc/hosts || :
-[ ! -e $aside/hostname ] || echo localhost > /etc/hostname
-systemctl stop systemd-random-seed.service 2>/dev/null || :
-rm -f /var/lib/systemd/random-seed
-sync
-"#;
-
-/// Puts the files back, so that the machine has its identity again.
-const REMEMBER: &str = r"
-aside=/run/fleetbox-image
-for file in machine-id hostname hosts; do
-    [ ! -e $aside/$file ] || cat $aside/$file > /etc/$file
-done
-[ ! -e $aside/dbus ] || cp -a $aside/dbus /var/lib/dbus/machine-id
-rm -rf $aside
-";
-
-/// Prints a checksum over the metadata of the files that the kernel is extracted from and booted with. The metadata
-/// include the ctime, which programs cannot set.
-const BOOT: &str = r"
-find /boot /vmlinuz /initrd.img /etc/fstab -printf '%p %l %s %i %C@\n' 2>/dev/null | sort | cksum
-";
-
 /// Waits for the end of the boot.
 pub(super) async fn settle(vm: &Vm) -> Result<()> {
     let script = "systemctl is-system-running --wait";
@@ -75,7 +37,7 @@ pub(super) async fn settle(vm: &Vm) -> Result<()> {
 
 /// The state of /boot, as text. If two texts are equal, /boot has not changed in between.
 pub(super) async fn boot_files(vm: &Vm) -> Result<String> {
-    as_root(vm, BOOT).await
+    as_root(vm, BOOT_FILES).await
 }
 
 /// Removes the machine's identity from its disk and flushes all writes.
@@ -92,17 +54,17 @@ pub(super) async fn remember(vm: &Vm) -> Result<()> {
 pub(super) async fn tolerate_dead_sources(vm: &Vm, is_on: bool) -> Result<()> {
     if vm.backend().capabilities().guest {
         let mode = if is_on { "on" } else { "off" };
-        vm.command("sh").args(["-c", guest::WRAP_APT, "sh", guest::APT, mode]).sudo().run().await?;
+        vm.script(packages::WRAP_APT).args([packages::APT.text, mode]).sudo().run().await?;
     }
     Ok(())
 }
 
 /// Runs a script as root. Without a guest it does nothing, because the commands of such a machine run on the host.
-async fn as_root(vm: &Vm, script: &str) -> Result<String> {
+async fn as_root(vm: &Vm, script: Script) -> Result<String> {
     if !vm.backend().capabilities().guest {
         return Ok(String::new());
     }
-    let output = vm.command("sh").args(["-c", script]).sudo().run().await?;
+    let output = vm.script(script).sudo().run().await?;
     Ok(output.stdout_text())
 }
 

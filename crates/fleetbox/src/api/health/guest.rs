@@ -8,9 +8,9 @@ use crate::api::vm::Vm;
 use crate::api::vm::info::State;
 use crate::base::error::{ErrorKind, Result};
 use crate::base::timeouts;
+use crate::guest::{Script, health};
 use crate::ssh::Command;
 
-pub(super) const JOURNAL_SCRIPT: &str = include_str!("journal.sh");
 /// The patterns of the journal's files (systemd-journald.service(8)).
 const JOURNAL_FILES: &str = "/run/log/journal/*/* /var/log/journal/*/*";
 const LOG_BYTES_MAX: u64 = 16 << 20;
@@ -62,14 +62,14 @@ impl GuestPosition {
     }
 }
 
-fn script(vm: &Vm, text: &str) -> Command {
-    let mut command = vm.command("sh");
-    command.args(["-c", text, "sh"]).for_fleetbox().output_limit_bytes(LOG_BYTES_MAX);
+fn script(vm: &Vm, script: Script) -> Command {
+    let mut command = vm.script(script);
+    command.for_fleetbox().output_limit_bytes(LOG_BYTES_MAX);
     command
 }
 
 pub(super) async fn position(vm: &Vm) -> Result<GuestPosition> {
-    let mut command = script(vm, include_str!("mark.sh"));
+    let mut command = script(vm, health::MARK);
     // A fake guest has a stand-in for journalctl, but no journald.
     command.args((!vm.is_able(|can| can.guest)).then_some("journal"));
     let output = command.timeout(HEALTH_ANSWER).output().await?;
@@ -140,14 +140,14 @@ pub(super) async fn read(
 
 fn log_command(vm: &Vm, since: &GuestPosition) -> Command {
     if let LogPosition::Journal(cursor) = &since.log {
-        let mut command = script(vm, JOURNAL_SCRIPT);
+        let mut command = script(vm, health::JOURNAL);
         command.args([&since.boot_id, cursor, &signs::selection(), JOURNAL_FILES]).sudo();
         if vm.is_able(|can| can.guest) {
             command.arg(since.uptime.as_micros().to_string());
         }
         return command;
     }
-    let mut command = script(vm, include_str!("kernel_log.sh"));
+    let mut command = script(vm, health::KERNEL_LOG);
     command.arg(since.taint.map(|taint| taint.to_string()).unwrap_or_default());
     command
 }

@@ -103,7 +103,7 @@ const SIGNS: &[(Ailment, &[&str])] = &[
     (Ailment::IoError, &["EXT4-fs error (device "]),
     (Ailment::IoError, &["XFS (", "metadata I/O error"]),
     (Ailment::IoError, &["BTRFS error (device "]),
-    // `api/container/guest/control.sh` logs this.
+    // `guest/container/control.sh` logs this.
     (Ailment::ContainerExit, &["fleetbox: the container exited with status "]),
     (Ailment::FailedUnit, &[": Failed with result '"]),
 ];

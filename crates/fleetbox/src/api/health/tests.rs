@@ -61,7 +61,8 @@ fn the_taint_reveals_a_report_that_no_log_has() {
 fn read_journal(journalctl: &str, journal: &str) -> std::process::Output {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("system.journal"), journal).unwrap();
-    let script = format!("journalctl() {{ {journalctl}; }}\n{}", guest::JOURNAL_SCRIPT);
+    let script =
+        format!("journalctl() {{ {journalctl}; }}\n{}", crate::guest::health::JOURNAL.text);
     let mut shell = std::process::Command::new("sh");
     shell.args(["-c", &script, "sh", "", "", &signs::selection(), "*.journal"]);
     shell.current_dir(&dir).output().unwrap()

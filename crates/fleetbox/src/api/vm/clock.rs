@@ -1,7 +1,6 @@
 //! Owns the guest's wall clock: jumps, and setting it right after the machine has stood still. It must not know how a
 //! backend pauses a machine.
 
-use std::sync::LazyLock;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -10,31 +9,12 @@ use super::Vm;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
 use crate::control::message::MemberAction;
+use crate::guest::faults::CLOCK;
 use crate::model::upkeep::PACKAGE_TIMERS;
-use crate::ssh::{PYTHON, Stdio};
+use crate::ssh::Stdio;
 
 /// The largest jump: a hundred years.
 pub(crate) const JUMP_MS_MAX: u64 = 100 * 366 * 24 * 3600 * 1000;
-
-/// Shell commands that stop what would undo a jump, or be fired by it.
-pub(crate) static BEFORE_JUMP: LazyLock<String> = LazyLock::new(|| {
-    format!("timedatectl set-ntp false 2>/dev/null; systemctl stop {PACKAGE_TIMERS} 2>/dev/null; ")
-});
-
-/// Writes down how far the guest's clock is ahead of the host's. Like [`SET_RIGHT`], this program first reports that it
-/// runs, and then reads the host's time, so that its own start takes no part in the result.
-const NOTE_LEAD: &str = "import sys, time
-print(flush=True)
-now = float(sys.stdin.readline())
-with open('/run/fleetbox-clock', 'w') as file:
-    file.write(repr(time.time() - now))";
-/// Sets the clock as far ahead of the host's as it was then.
-const SET_RIGHT: &str = "import os, sys, time
-with open('/run/fleetbox-clock') as file:
-    lead = float(file.read())
-os.unlink('/run/fleetbox-clock')
-print(flush=True)
-time.clock_settime(time.CLOCK_REALTIME, float(sys.stdin.readline()) + lead)";
 
 impl Vm {
     /// Steps the guest's wall clock by `by_ms` milliseconds, as a bad time correction would. Negative values move it
@@ -67,13 +47,11 @@ impl Vm {
             )));
         }
         self.able("change a guest's clock", |can| can.clock)?;
-        // One process reads and sets the clock. With a `date` for each, a busy guest's clock would lose the seconds that
-        // pass between the two.
-        let script = format!(
-            "import time; time.clock_settime(time.CLOCK_REALTIME, time.time() + {by_ms} / 1000)"
-        );
-        let line = format!("{}{PYTHON}", *BEFORE_JUMP);
-        self.command("sh").args(["-c", &line, &script]).sudo().run().await?;
+        self.python(&CLOCK)
+            .args(["jump", PACKAGE_TIMERS])
+            .stdin_bytes(format!("{by_ms}e-3\n"))
+            .run()
+            .await?;
         self.note_jump(by_ms).await
     }
 
@@ -84,24 +62,24 @@ impl Vm {
 
     /// Prepares the guest for [`Vm::set_clock_right`], before the machine stands still.
     pub(super) async fn note_clock(&self) {
-        self.with_time(NOTE_LEAD).await;
+        self.with_time("note-lead").await;
     }
 
     /// Moves the guest's clock forward by the time for which the machine stood still, if the clock stood still, too.
     /// Jumps that the clock had made before stay.
     pub(super) async fn set_clock_right(&self) {
-        self.with_time(SET_RIGHT).await;
+        self.with_time("restore-lead").await;
     }
 
-    /// Runs a program in the guest's Python, as root, and tells it the host's time. A guest that does not answer may
+    /// Runs `clock.py` and tells it the host's time. A guest that does not answer may
     /// still be paused and resumed, so a failure is only logged.
-    async fn with_time(&self, program: &str) {
+    async fn with_time(&self, verb: &str) {
         if !self.is_able(|can| can.clock) {
             return;
         }
         let told = async {
-            let mut command = self.command("sh");
-            command.args(["-c", PYTHON, program]).sudo().stdin(Stdio::Piped).stdout(Stdio::Piped);
+            let mut command = self.python(&CLOCK);
+            command.arg(verb).stdin(Stdio::Piped).stdout(Stdio::Piped);
             let mut child = command.spawn().await?;
             let (stdin, stdout) = (child.stdin.take(), child.stdout.take());
             let (Some(mut stdin), Some(mut stdout)) = (stdin, stdout) else {

@@ -9,6 +9,7 @@ use super::recording::Recording;
 use crate::api::fault::FaultGuard;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::now;
+use crate::guest;
 use crate::model::disk::{ROOT, not_durable};
 use crate::model::fault::{FaultFilter, FaultKind};
 use crate::model::impairment::{DiskImpairment, NTH_REQUEST_MAX};
@@ -270,20 +271,12 @@ impl Vm {
     /// ```
     pub async fn fill_disk(&self, left_mib: u32) -> Result<()> {
         self.able("fill a disk", |can| can.disk_fill)?;
-        // `%f` counts all free blocks, `%a` those for ordinary users (statfs(2)). The last blocks of all are written: a
-        // file system refuses to reserve some of them (ext4: 16 MiB, its `s_resv_clusters`).
-        let (count, written_mib) = if left_mib == 0 { ("%f", WRITTEN_MIB) } else { ("%a", 0) };
-        // The space of a removed file becomes free when the removal is synced.
-        let line = format!(
-            "rm -f {FILL}; sync -f /; set -- $(stat -f -c '{count} %S' /); umask 077
-             take=$(($1 * $2 - ({left_mib} + {written_mib}) * 1048576))
-             [ $take -le 0 ] || fallocate -l $take {FILL} || exit 1
-             [ {left_mib} -gt 0 ] ||
-             dd if=/dev/zero of={FILL} bs=64k oflag=append conv=notrunc status=none 2>/dev/null
-             sync -f /; set -- $(stat -f -c '{count} %S' /); left=$(($1 * $2 / 1048576))
-             [ $left -le $(({left_mib} + 16)) ] || {{ echo \"$left MiB are left\" >&2; exit 1; }}"
-        );
-        self.command("sh").args(["-c", &line]).sudo().run().await.map(drop)
+        let mut fill = self.script(guest::faults::FILL_DISK);
+        fill.args([FILL, &left_mib.to_string(), &WRITTEN_MIB.to_string()])
+            .sudo()
+            .run()
+            .await
+            .map(drop)
     }
 }
 

@@ -17,6 +17,7 @@ pub(crate) mod info;
 pub(crate) mod keeper;
 mod network;
 mod power;
+pub(crate) mod programs;
 pub(crate) mod recording;
 pub(crate) mod snapshot;
 
@@ -31,7 +32,7 @@ use tokio::net::TcpStream;
 
 use self::builder::VmBuilder;
 use self::builder::fallback::BackendChoice;
-pub(crate) use self::clock::{BEFORE_JUMP, JUMP_MS_MAX};
+pub(crate) use self::clock::JUMP_MS_MAX;
 pub use self::console::{Console, console_from};
 pub use self::disk::VmDisk;
 use self::info::{State, VmInfo};

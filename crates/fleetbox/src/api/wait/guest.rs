@@ -16,7 +16,9 @@ use crate::base::error::{Error, Result};
 use crate::base::outcome::output::Output;
 use crate::base::timeouts;
 use crate::base::untrusted::console::harmless;
-use crate::ssh::shell_word;
+use crate::guest::Script;
+use crate::guest::wait::{BOOT, JOURNAL, PATH, UNIT};
+use crate::ssh::Command;
 
 /// The pauses between checks inside of the guest, in seconds, as sleep(1) takes them. The first script ends soon, so
 /// that something is known soon. All further scripts take about five seconds.
@@ -27,38 +29,20 @@ const CONDITION_GUEST_PAUSES: &str =
 const CONDITION_JOURNAL_AGAIN: Duration = Duration::from_secs(3);
 /// How long a script may take beyond its own pauses, on a slow guest.
 const CONDITION_GUEST_ANSWER: Duration = Duration::from_mins(3);
-/// Calls `look` again after each pause in the first argument. `look` ends the script when it has an answer. Exit codes:
-/// 0 the condition holds, 1 it can no longer come true, 2 not yet.
-const LOOP: &str = "pauses=$1
-shift
-for pause in $pauses; do
-    look \"$@\"
-    sleep $pause
-done
-exit 2
-";
 const HOLDS: Option<i32> = Some(0);
 const NEVER: Option<i32> = Some(1);
 const OUTPUT_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-const UNIT: &str = include_str!("unit.sh");
-/// That script prints this for a unit that is only inactive because it has never existed.
+/// `unit.sh` prints this for a unit that is only inactive because it has never existed.
 const UNKNOWN_UNIT: &str = "unknown unit";
 
-const PATH: &str = "look() { if [ \"$1\" \"$2\" ]; then exit 0; fi; }
-trap 'echo the path does not exist' EXIT
-";
-
 /// Runs the script until the condition holds or can no longer come true. `seen` gets what the script saw last.
-async fn ask(vm: &Vm, script: &str, args: &[&str], seen: &LastSeen) -> Result<Output> {
-    let script = format!("{script}{LOOP}");
+async fn ask(vm: &Vm, script: Script, args: &[&str], seen: &LastSeen) -> Result<Output> {
     let mut backoff = timeouts::CONDITION_POLL;
     let mut pauses = CONDITION_GUEST_FIRST_PAUSES;
     loop {
-        let mut command = vm.command("sh");
-        // As arguments, these words would appear in sudo's log and in the process list, where other conditions search.
-        let words: Vec<_> = [pauses].iter().chain(args).map(|word| shell_word(word)).collect();
-        command.stdin_bytes(format!("set -- {}\n{{\n{script}}} </dev/null", words.join(" ")));
+        // Other conditions search sudo's log and the process list.
+        let mut command = Command::hidden_script(vm.session(), script, &[&[pauses], args].concat());
         command.sudo().for_fleetbox();
         command.timeout(CONDITION_GUEST_ANSWER).output_limit_bytes(OUTPUT_BYTES_MAX);
         match command.output().await {
@@ -116,16 +100,6 @@ pub(super) async fn unit(
 pub(super) async fn path(vm: &Vm, test: &str, path: &str, seen: &LastSeen) -> Result<()> {
     ask(vm, PATH, &[test, path], seen).await.map(drop)
 }
-
-/// Prints the journal's new lines since the cursor in the first argument, and then the new cursor.
-const JOURNAL: &str = "look() {
-    text=$(journalctl -q -b -o short --no-pager --show-cursor ${1:+\"--after-cursor=$1\"} | tail -c 8000000)
-    case $text in
-    ''|'-- cursor: '*) ;;
-    *) printf '%s\\n' \"$text\"; exit 0;;
-    esac
-}
-";
 
 /// journalctl silently leaves out a file that journald renames at that moment, as it does when it rotates or restarts. A
 /// cursor would skip those lines for ever, so the whole journal is read again, ever more rarely.
@@ -197,12 +171,6 @@ pub(super) async fn healthy(vm: &Vm, seen: &LastSeen) -> Result<()> {
     .await
 }
 
-/// Both commands wait by themselves. Their exit codes do not matter: a degraded boot has ended too. But systemd
-/// must have answered, and without D-Bus it only answers root.
-const BOOT: &str = "until [ -n \"$(systemctl is-system-running --wait || sudo -n systemctl is-system-running --wait)\" ] || [ ! -d /run/systemd/system ]; do sleep 1; done
-if command -v cloud-init >/dev/null; then cloud-init status --wait; fi
-true";
-
 pub(super) async fn boot_finished(vm: &Vm, seen: &LastSeen) -> Result<()> {
-    until(seen, || async move { vm.shell(BOOT).for_fleetbox().run().await.map(|_| None) }).await
+    until(seen, || async move { vm.script(BOOT).for_fleetbox().run().await.map(|_| None) }).await
 }

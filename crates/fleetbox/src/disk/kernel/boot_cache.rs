@@ -15,6 +15,7 @@ use super::filesystem::ImageVolume;
 use super::{find, initramfs};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::disk::qcow2::DiskChain;
+use crate::guest;
 
 /// A directory with caches in it.
 struct CacheLocation {
@@ -52,7 +53,7 @@ fn append_caches(mut initrd: Vec<u8>, booted: &dyn ImageDisk) -> Result<Option<V
     let Some(archive) = pack(&root)? else { return Ok(None) };
     initrd.resize(initrd.len().next_multiple_of(4), 0);
     initrd.extend(initramfs::cpio(&[
-        (HOOK, 0o100_644, include_bytes!("boot_cache.sh")),
+        (HOOK, 0o100_644, guest::boot::BOOT_CACHE.text.as_bytes()),
         (ARCHIVE, 0o100_600, &archive),
         ("TRAILER!!!", 0, &[]),
     ]));

@@ -12,6 +12,7 @@ use crate::base::mutex::unpoisoned;
 use crate::base::untrusted::console;
 use crate::base::work;
 use crate::disk::fixture;
+use crate::guest;
 use crate::model::fixture::FixtureSpec;
 use crate::model::kernel::MODULES;
 use crate::model::record::VmRecord;
@@ -31,14 +32,6 @@ const FIXTURE_LOOK: Duration = Duration::from_mins(3);
 const FIXTURE_MOUNT: Duration = Duration::from_secs(30);
 /// The pauses between these questions.
 const FIXTURE_POLL: Backoff = Backoff::from_millis(20, 250);
-/// Prints the first path where nothing is mounted, and the end of cloud-init's log.
-const LACKS_MOUNT: &str = r#"for path; do
-    [ "$path" != '/lib/modules/$(uname -r)' ] || path=/lib/modules/$(uname -r)
-    mountpoint -q "$path" && continue
-    echo "nothing is mounted at $path"
-    sudo -n tail -n 20 /var/log/cloud-init-output.log
-    exit 1
-done"#;
 
 /// The fixtures that were packed by the starts which share this. Other members of a cluster get links to them.
 #[derive(Debug, Clone, Default)]
@@ -150,10 +143,9 @@ pub(super) async fn has_mounted(session: &Session, record: &VmRecord) -> Result<
     let deadline = Instant::now() + FIXTURE_MOUNT;
     let mut backoff = FIXTURE_POLL;
     loop {
-        let looks = ["-c", LACKS_MOUNT, "sh"].into_iter().map(str::to_owned);
         let paths = mounts.iter().map(|mount| mount.path.clone());
-        let mut look = Command::new(session.clone(), "sh");
-        let output = look.args(looks.chain(paths)).timeout(FIXTURE_LOOK).output().await?;
+        let mut look = Command::script(session, guest::ready::MOUNTS);
+        let output = look.args(paths).timeout(FIXTURE_LOOK).output().await?;
         if output.status.success() {
             return Ok(());
         }

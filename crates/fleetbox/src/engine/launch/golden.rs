@@ -20,6 +20,7 @@ use crate::engine::choose::select::Choice;
 use crate::engine::held::WatchedHold;
 use crate::engine::snapshot::{self, SaveSource, given_up};
 use crate::engine::{images, keys};
+use crate::guest;
 use crate::model::egress::Egress;
 use crate::model::record::{SnapshotRecord, VmRecord};
 use crate::model::request::{Origin, StartRequest};
@@ -36,7 +37,7 @@ const GOLDEN_SETTLE: Duration = Duration::from_mins(5);
 /// How long it may be busy after the end of its boot, and the pause between looks at that.
 const GOLDEN_BUSY: Duration = Duration::from_secs(15);
 const GOLDEN_LOOK: Duration = Duration::from_millis(500);
-const SETTLE: &str = include_str!("settle.sh");
+const SETTLE: &str = guest::ready::SETTLE.text;
 
 /// The outcome of looking for a golden machine.
 enum Golden {
@@ -210,8 +211,8 @@ pub(super) async fn key(
         "image": &image.0.digest,
         "files": stamps,
         "seed": create::seed_shape(&client_key, &request.spec)?,
-        "waiter": snapshot::waiter_program(),
-        "init": request.spec.kernel.lean.then_some(crate::engine::prepare::seed::lean::PROGRAM),
+        "helper": snapshot::helper_version(),
+        "init": request.spec.kernel.lean.then(|| guest::digest(&[guest::boot::LEAN, guest::boot::LEAN_POWER])),
     });
     // The kernel and the VMM may be in the state directory, whose own location must not matter.
     let root = json!(paths.root().join("")).to_string();

@@ -11,6 +11,7 @@ use crate::base::timeouts;
 use crate::base::untrusted::console;
 use crate::control::client::Hold;
 use crate::engine::prepare::seed;
+use crate::guest;
 use crate::model::record::VmRecord;
 use crate::model::request::Origin;
 use crate::model::spec::is_default;
@@ -18,8 +19,7 @@ use crate::ssh::{Command, Session};
 
 /// The pause between a guest's looks for the result of its user data.
 const USER_DATA_LOOK: Duration = Duration::from_millis(250);
-const SCRIPT: &str = include_str!("user_data.sh");
-const DROPPED_KEYS: &str = include_str!("dropped_keys.py");
+const DROPPED_KEYS: &str = guest::ready::DROPPED_KEYS.text;
 const ANSWER_BYTES_MAX: u64 = 1 << 20;
 /// The most warnings that are shown.
 const WARNINGS_MAX: usize = 20;
@@ -99,12 +99,9 @@ async fn ask(
     last_try: &mut Option<String>,
 ) -> Result<CloudInitOutcome> {
     let (pause, mut backoff) = (USER_DATA_LOOK.as_secs_f64().to_string(), timeouts::REBOOT_POLL);
-    let dropped_keys = DROPPED_KEYS.replace('\'', r"'\''");
-    let script = format!("dropped_keys='{dropped_keys}'\n{{\n{SCRIPT}}} </dev/null\n");
     loop {
-        let mut asking = Command::new(session.clone(), "sh");
-        // The script is the input, so that no error shows it.
-        asking.args(["-s", &pause]).stdin_bytes(script.clone().into_bytes());
+        let mut asking =
+            Command::hidden_script(session, guest::ready::USER_DATA, &[&pause, DROPPED_KEYS]);
         let why = match asking.sudo().output_limit_bytes(ANSWER_BYTES_MAX).output().await {
             Ok(answer) => {
                 let sections: Vec<_> =

@@ -8,16 +8,13 @@ use rustix::fs::OFlags;
 
 use crate::base::error::Result;
 use crate::base::timeouts;
+use crate::guest;
 use crate::ssh::{Command, Session};
 use crate::store::optional;
 use crate::sys::{nofollow, sleep};
 
 /// Shorter sleeps are less than the error of setting a clock.
 const SLEEP_S_MIN: i64 = 5;
-/// Moves the clock towards the host's time `$0`, by at most `$1` seconds: a time server may have set it already, and a
-/// test may have moved it back.
-const CATCH_UP: &str = r#"now=$(date +%s) && behind=$(($0 - now))
-[ $behind -le 0 ] || date -s "@$((now + (behind < $1 ? behind : $1)))""#;
 
 /// The seconds that the host has slept since the last call with this file, if it has.
 pub(super) fn since_last(file: &Path) -> Option<i64> {
@@ -35,6 +32,11 @@ pub(super) fn since_last(file: &Path) -> Option<i64> {
 pub(super) async fn catch_up(session: Session, slept_s: i64) -> Result<()> {
     session.try_connect(timeouts::CLOCK_ANSWER).await?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let line = format!("sudo -n sh -c '{CATCH_UP}' {now} {slept_s}");
-    Command::shell(session, line).timeout(timeouts::CLOCK_ANSWER).run().await.map(drop)
+    Command::script(&session, guest::faults::CATCH_UP)
+        .args([now.to_string(), slept_s.to_string()])
+        .sudo()
+        .timeout(timeouts::CLOCK_ANSWER)
+        .run()
+        .await
+        .map(drop)
 }

@@ -3,7 +3,7 @@
 pub(crate) mod given_up;
 pub(crate) mod maker;
 mod save;
-mod waiter;
+mod helper;
 
 use std::collections::HashSet;
 use std::os::unix::fs::MetadataExt;
@@ -214,6 +214,6 @@ pub(crate) fn remove_half_made(dir: &Path) -> Result<Vec<PathBuf>> {
 }
 
 /// The text of the helper that waits in guests. A golden machine made with another version of it is not used.
-pub(crate) fn waiter_program() -> String {
-    waiter::common_text()
+pub(crate) fn helper_version() -> String {
+    helper::version()
 }

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::SystemTime;
 
-use super::{maker, waiter};
+use super::{helper, maker};
 use crate::base::erased::join::try_join_all;
 use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -88,7 +88,7 @@ pub(crate) async fn save(
         prepared.push(prepare(cluster, &source.record, &paths)?);
     }
     let tokens =
-        sources.iter().map(|it| waiter::token(it.record.backend)).collect::<Result<Vec<_>>>()?;
+        sources.iter().map(|it| helper::token(it.record.backend)).collect::<Result<Vec<_>>>()?;
     let plans = sources.iter().zip(&prepared).zip(&tokens);
     let plans = plans.map(|((source, layers), token)| {
         save_plan(&source.record, &paths.member(&source.record.name), layers, token)
@@ -264,7 +264,7 @@ async fn start_helpers(sources: &[SaveSource], tokens: &[String]) -> Result<()> 
     let mut starts = Vec::new();
     for (SaveSource { record, session }, token) in sources.iter().zip(tokens) {
         starts.push(async move {
-            let started = waiter::start(session, token, &record.mac, record.backend).await;
+            let started = helper::start(session, token, &record.mac, record.backend).await;
             started.map_err(|e| e.vm(record.name.as_str()))
         });
     }

@@ -1,5 +1,6 @@
 //! Owns how a command is described, in the manner of `std::process::Command`. It must not talk to the guest.
 
+mod programs;
 mod text;
 
 use std::ffi::OsStr;
@@ -113,6 +114,8 @@ pub struct Command {
     current_dir: Option<Vec<u8>>,
     sudo: bool,
     stdin: Option<Stdin>,
+    /// The source of a guest program, which precedes the input.
+    delivery: Vec<u8>,
     stdout: Option<Stdio>,
     stderr: Option<Stdio>,
     timeout: Option<Duration>,
@@ -157,6 +160,7 @@ impl Command {
             current_dir: None,
             sudo: false,
             stdin: None,
+            delivery: Vec::new(),
             stdout: None,
             stderr: None,
             timeout: None,

@@ -57,10 +57,11 @@ impl Command {
         let mark = CommandMark::new();
         // Callers that write to standard input set their pipe afterwards.
         let input = match &self.stdin {
-            Some(Stdin::Bytes(bytes)) => Some(Box::new(Cursor::new(bytes.clone())) as Input),
-            _ => None,
+            Some(Stdin::Bytes(bytes)) => Some([&self.delivery[..], bytes].concat()),
+            _ => Some(self.delivery.clone()).filter(|source| !source.is_empty()),
         };
-        let mut text = self.text(&mark, piped);
+        let input = input.map(|bytes| Box::new(Cursor::new(bytes)) as Input);
+        let mut text = self.text(&mark, piped || input.is_some());
         // The login shell's start-up files may have printed something. A terminal shows that, too.
         let preamble = Preamble::until(self.terminal.is_none().then_some(mark.as_str()));
         if self.terminal.is_none() {
@@ -94,12 +95,12 @@ impl Command {
 
     /// Writes `export …; cd …; exec program args <redirections`. The mark is exported before an `exec`, because only
     /// variables that a program was started with appear in `/proc/PID/environ`.
-    fn text(&self, mark: &CommandMark, piped: bool) -> Vec<u8> {
+    fn text(&self, mark: &CommandMark, has_input: bool) -> Vec<u8> {
         let mut text = match (self.wrapper, &self.program) {
             (Some(wrapper), Program::Exec(words)) => self.wrapped_text(mark, wrapper, words),
             _ => self.direct_text(mark),
         };
-        if !piped && !matches!(self.stdin, Some(Stdin::Bytes(_))) {
+        if !has_input {
             text.extend_from_slice(b" </dev/null");
         }
         if self.stdout == Some(Stdio::Null) {

@@ -7,6 +7,8 @@ use std::os::unix::ffi::OsStrExt;
 use super::CopyPlacement;
 use super::pack::CopySource;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::guest::Script;
+use crate::guest::copy::{RECEIVE, RECEIVE_EXACTLY, SEND};
 use crate::ssh::command::Command;
 use crate::ssh::output;
 use crate::ssh::session::Session;
@@ -17,60 +19,6 @@ pub(super) enum CopyKind {
     File,
     Dir,
 }
-
-/// Receives a copy in the guest. The arguments are the destination, the base name or nothing, the kind, the mode, and
-/// the modification time.
-const RECEIVE: &str = r#"
-dst=$1 base=$2 kind=$3 mode=$4 mtime=$5
-fail() { printf '%s\n' "$1" >&2; exit 1; }
-bare=${dst%"${dst##*[!/]}"}; : "${bare:=/}"
-if [ -d "$dst" ]; then
-  target=$bare; [ -z "$base" ] || target=${bare%/}/$base
-else
-  [ "$kind" = d ] || [ "$dst" = "$bare" ] || fail "$bare is not a directory"
-  target=$bare
-fi
-if [ "$kind" = f ] && [ -L "$target" ]; then
-  link=$(readlink -f -- "$target" && echo x) || fail "$target is a broken link"
-  target=${link%?x}
-fi
-parent=${target%/*}; : "${parent:=/}"
-[ -d "$parent" ] || fail "there is no directory $parent"
-if [ "$kind" = d ]; then
-  made=
-  if [ ! -d "$target" ]; then
-    [ -e "$target" ] || [ -L "$target" ] && fail "$target exists and is not a directory"
-    mkdir -- "$target" || exit 1
-    made=1
-  fi
-  cd "$target" && tar -xpof - || exit $?
-  if [ "$made" ]; then touch -d "@$mtime" . && chmod "$mode" .; fi
-  exit $?
-fi
-[ ! -d "$target" ] || fail "$target is a directory"
-tmp=$(mktemp -d "$parent/.fleetbox-XXXXXX") || exit 1
-trap 'rm -rf -- "$tmp"' EXIT
-trap 'exit 1' HUP INT TERM
-tar -xpof - -C "$tmp" && mv -f -- "$tmp/f" "$target"
-"#;
-
-/// Sends a copy from the guest. The argument is the source. The first line of the output is the kind.
-const SEND: &str = r#"
-src=$1
-fail() { printf '%s\n' "$1" >&2; exit 1; }
-# Other tars than GNU's are links to a program with many names.
-case $(readlink -f "$(command -v tar)") in */tar | */gtar) set -- --sparse --format=gnu;; *) set --;; esac
-if [ -d "$src" ]; then
-  cd "$src" && echo d && exec tar -c "$@" -f - .
-elif [ -f "$src" ]; then
-  cd "${src%/*}/" && echo f && exec tar -ch "$@" -f - "./${src##*/}"
-elif [ -e "$src" ]; then
-  fail "$src is neither a file nor a directory"
-else
-  fail "there is no $src"
-fi
-exit 1
-"#;
 
 /// Checks that this is an absolute path.
 pub(super) fn check(guest: &str) -> Result<()> {
@@ -92,8 +40,7 @@ pub(super) fn receive(
     placement: CopyPlacement,
 ) -> Command {
     let is_exact = placement == CopyPlacement::Exact;
-    let preparation = if is_exact { include_str!("exact.sh") } else { "" };
-    let mut command = script(session, &format!("{preparation}{RECEIVE}"), guest);
+    let mut command = script(session, if is_exact { RECEIVE_EXACTLY } else { RECEIVE }, guest);
     command.arg(OsStr::from_bytes(source.base().filter(|_| !is_exact).unwrap_or_default()));
     command.arg(if source.kind == CopyKind::Dir { "d" } else { "f" });
     command.args([format!("{:o}", source.mode), source.mtime.to_string()]);
@@ -105,10 +52,10 @@ pub(super) fn send(session: &Session, guest: &str) -> Command {
     script(session, SEND, guest)
 }
 
-fn script(session: &Session, script: &str, guest: &str) -> Command {
-    let mut command = Command::new(session.clone(), "sh");
+fn script(session: &Session, script: Script, guest: &str) -> Command {
+    let mut command = Command::script(session, script);
     // The answers of tar are read below, so they must not depend on the guest's language.
-    command.args(["-c", script, "sh", guest]).env("LC_ALL", "C");
+    command.arg(guest).env("LC_ALL", "C");
     command
 }
 

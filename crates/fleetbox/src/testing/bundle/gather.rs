@@ -15,6 +15,7 @@ use crate::base::outcome::boot::BootReport;
 use crate::base::timings::Timings;
 use crate::base::untrusted::console::harmless;
 use crate::base::untrusted::guest_text::GuestText;
+use crate::guest;
 use crate::model::request::LogKind;
 use crate::model::spec::Name;
 use crate::sys::random;
@@ -183,8 +184,8 @@ async fn ask_running(vm: &Vm) -> Result<Vec<(FileName, GuestText)>> {
 /// Reads the guest's own state with one command, and then copies its core dumps.
 async fn ask(vm: &Vm) -> Result<Vec<(FileName, GuestText)>> {
     let mark = format!("fleetbox-{}", random::hex::<16>()?);
-    let mut command = vm.command("sh");
-    command.args(["-c", include_str!("without_aslr.sh"), "sh", &script(), &mark]);
+    let mut command = vm.script(guest::health::WITHOUT_ASLR);
+    command.args([&script(), &mark]);
     command.sudo().for_fleetbox();
     command.timeout(BUNDLE_ANSWER).output_limit_bytes(ANSWER_BYTES_MAX);
     let output = command.output().await?;

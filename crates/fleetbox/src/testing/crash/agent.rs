@@ -1,6 +1,5 @@
-//! Owns the connection to the crash test's agent in a guest. `guest/agent.py` has a method for each request.
+//! Owns the connection to the crash test's agent in a guest. `guest/crash/agent.py` has a method for each request.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
@@ -13,32 +12,14 @@ use super::files::FileChange;
 use crate::api::vm::Vm;
 use crate::base::erased::json;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::guest;
 use crate::model::crash::FindingRecord;
 use crate::model::disk::Disk;
-use crate::ssh::{Child, ChildOutput, Command, PYTHON, Stdio};
+use crate::ssh::{Child, ChildOutput, Command, Stdio};
 
-pub(super) const MARK_FUNCTION: &str = include_str!("guest/mark.sh");
 /// The agent writes the marks of a state here when it mounts that state.
 pub(super) const MARKS_FILE: &str = "/run/fleetbox-crash/marks";
-const INSTALL_DIR: &str = "/run/fleetbox-crash";
-const FILES: [(&str, &str); 16] = [
-    ("__init__.py", include_str!("guest/__init__.py")),
-    ("agent.py", include_str!("guest/agent.py")),
-    ("channel.py", include_str!("guest/channel.py")),
-    ("disk.py", include_str!("guest/disk.py")),
-    ("ext4.py", include_str!("guest/ext4.py")),
-    ("fault_run.py", include_str!("guest/fault_run.py")),
-    ("files.py", include_str!("guest/files.py")),
-    ("leftovers.py", include_str!("guest/leftovers.py")),
-    ("mark.sh", MARK_FUNCTION),
-    ("marks.py", include_str!("guest/marks.py")),
-    ("recorder.py", include_str!("guest/recorder.py")),
-    ("spare.py", include_str!("guest/spare.py")),
-    ("start_limits.py", include_str!("guest/start_limits.py")),
-    ("system.py", include_str!("guest/system.py")),
-    ("watch.py", include_str!("guest/watch.py")),
-    ("writeback.py", include_str!("guest/writeback.py")),
-];
+const RUN_DIR: &str = "/run/fleetbox-crash";
 const LINE_BYTES_MAX: usize = 8 << 20;
 /// For requests whose work does not depend on the user's program.
 pub(super) const AGENT_TIMEOUT: Duration = Duration::from_mins(3);
@@ -95,28 +76,11 @@ pub(super) struct GuestAgent {
 }
 
 impl GuestAgent {
-    /// Starts the agent. Unless `is_installed`, its files are sent first.
-    pub(super) async fn start(
-        vm: &Vm,
-        settings: &FindingRecord,
-        is_installed: bool,
-    ) -> Result<Self> {
-        let mut command = vm.command("sh");
-        command
-            .args(["-c", PYTHON, include_str!("guest/start.py"), INSTALL_DIR])
-            .arg(if is_installed { "installed" } else { "install" })
-            .arg(Disk::blank(DISK, "1").guest_path())
-            .args([settings.mount_point(), &settings.file_system, &settings.mount_options])
-            .sudo();
-        let started = async {
-            let mut agent = Self::spawn(command).await?;
-            if !is_installed {
-                agent.send(&BTreeMap::from(FILES)).await?;
-            }
-            agent.answer::<()>().await?;
-            Ok(agent)
-        };
-        within(AGENT_TIMEOUT, started).await.map_err(|e| {
+    pub(super) async fn start(vm: &Vm, settings: &FindingRecord) -> Result<Self> {
+        let mut command = vm.python(&guest::crash::AGENT);
+        command.arg(Disk::blank(DISK, "1").guest_path());
+        command.args([settings.mount_point(), &settings.file_system, &settings.mount_options]);
+        within(AGENT_TIMEOUT, Self::spawn(command)).await.map_err(|e| {
             e.within("cannot start the crash test's agent in the guest")
                 .hint("the guest needs sudo, and Python 3.6 or later with its standard library")
         })
@@ -124,21 +88,18 @@ impl GuestAgent {
 
     /// Connects to the agent that [`AgentRequest::StartSpare`] has left in the snapshot. This works once in each fork.
     pub(super) async fn call_spare(fork: &Vm) -> Result<Self> {
-        let mut command = fork.command("sh");
-        command.args(["-c", include_str!("guest/call_spare.sh"), "sh", INSTALL_DIR]);
-        let called = async {
-            let mut agent = Self::spawn(command).await?;
-            agent.answer::<()>().await?;
-            Ok(agent)
-        };
-        within(AGENT_TIMEOUT, called).await
+        let mut command = fork.script(guest::crash::CALL_SPARE);
+        command.arg(RUN_DIR);
+        within(AGENT_TIMEOUT, Self::spawn(command)).await
     }
 
     async fn spawn(mut command: Command) -> Result<Self> {
         command.stdin(Stdio::Piped).stderr(Stdio::Null).for_fleetbox();
         let mut child = command.spawn_drained().await?;
         let output = BufReader::new(child.stdout.take().ok_or_else(ended)?);
-        Ok(Self { child, output, unfinished_line: Vec::new() })
+        let mut agent = Self { child, output, unfinished_line: Vec::new() };
+        // The agent says when it is ready.
+        agent.answer::<()>().await.map(|()| agent)
     }
 
     /// Sends the request and waits for its answer. After a timeout the agent cannot be used again.
@@ -154,7 +115,7 @@ impl GuestAgent {
         within(timeout, asked).await
     }
 
-    pub(super) async fn send(&mut self, request: &impl Serialize) -> Result<()> {
+    pub(super) async fn send(&mut self, request: &AgentRequest) -> Result<()> {
         let mut line = json::to_vec(request).map_err(std::io::Error::from)?;
         line.push(b'\n');
         let input = self.child.stdin.as_mut().ok_or_else(ended)?;

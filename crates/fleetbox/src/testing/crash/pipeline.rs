@@ -16,7 +16,7 @@ use super::layout::{DiskLayout, is_journal_ordered};
 use super::prepare::{prepare, snapshot_with_spare};
 use super::record::{WorkloadRecorder, WorkloadRun};
 use super::recovery::{self, RecoveryRecording};
-use super::saved::{SavedAgent, SavedSetup};
+use super::saved::SavedSetup;
 use super::search::{CrashSearch, PassedState};
 use super::states::StateRules;
 use super::{
@@ -53,13 +53,20 @@ pub(super) async fn run(
     test.progress.say("saving the VM");
     let (name, _claim) = trial::claim(vm.engine(), "crash").await?;
     // Each run with an I/O error needs a new fork. Other modes reuse their forks, so a spare would gain them little.
-    let agent = if test.io_faults.is_empty() { SavedAgent::Files } else { SavedAgent::Spare };
-    let snapshot = match agent {
-        SavedAgent::Spare => snapshot_with_spare(vm, &name, &mut disk.agent).await?,
-        _ => vm.snapshot(name.as_str()).await?,
+    let has_spare = !test.io_faults.is_empty();
+    let snapshot = if has_spare {
+        snapshot_with_spare(vm, &name, &mut disk.agent).await?
+    } else {
+        vm.snapshot(name.as_str()).await?
     };
-    let saved =
-        SavedSetup { name, snapshot, settings, allowed, agent, next_recording: AtomicU32::new(0) };
+    let saved = SavedSetup {
+        name,
+        snapshot,
+        settings,
+        allowed,
+        has_spare,
+        next_recording: AtomicU32::new(0),
+    };
 
     let pool = ForkPool::new(&saved, check, &test.progress);
     if test.fresh_forks {

@@ -26,7 +26,7 @@ pub(super) async fn prepare(
     let mount_point = settings.mount_point();
     test.progress.say(&format!("creating the {} file system at {mount_point}", test.file_system));
     vm.attach_disk(Disk::blank(DISK, &test.size).durable()).await?;
-    let mut agent = GuestAgent::start(vm, settings, false).await?;
+    let mut agent = GuestAgent::start(vm, settings).await?;
     // An earlier crash test in this VM has left the disk mounted.
     agent.ask::<()>(AgentRequest::Release, AGENT_TIMEOUT).await.map_err(|e| {
         e.within(format!("{mount_point} is still in use"))
@@ -72,7 +72,7 @@ pub(super) async fn prepare(
     {
         // The setup may reboot the guest, or end its logins.
         Err(e) if e.kind() == ErrorKind::ConnectionLost => {
-            agent = GuestAgent::start(vm, settings, false).await?;
+            agent = GuestAgent::start(vm, settings).await?;
             agent.ask(AgentRequest::OtherMounts, AGENT_TIMEOUT).await?
         }
         answer => answer?,

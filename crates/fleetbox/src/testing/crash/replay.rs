@@ -8,7 +8,7 @@ use super::fault_run::FaultRunner;
 use super::forks::{self, CheckFailure, CheckInput, ForkPool, HealthTiming};
 use super::groups::{FindingKey, SearchMode};
 use super::record::WorkloadRun;
-use super::saved::{SavedAgent, SavedSetup};
+use super::saved::SavedSetup;
 use super::search::ConfirmedFailure;
 use super::{CrashCheck, CrashReport, CrashWorkload, shell};
 use crate::api::health::check::AllowedHealth;
@@ -79,7 +79,7 @@ impl CrashReplay {
             snapshot,
             allowed: AllowedHealth::new(&settings.allowed)?,
             settings,
-            agent: SavedAgent::Unknown,
+            has_spare: false,
             // Several replays may run at once, and none may overwrite a recording of the test.
             next_recording: AtomicU32::new(u32::from_le_bytes(random::bytes()?) | 1 << 31),
         };

@@ -20,16 +20,6 @@ use crate::model::crash::{
 use crate::model::spec::Name;
 use crate::testing::trial;
 
-/// What the snapshot holds of this release's agent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum SavedAgent {
-    /// A stored finding may have another release's agent, or none.
-    Unknown,
-    Files,
-    /// The files, and a running copy that waits for a fork's host.
-    Spare,
-}
-
 #[derive(Debug)]
 pub(super) struct SavedSetup {
     pub name: Name,
@@ -37,7 +27,8 @@ pub(super) struct SavedSetup {
     /// How to mount and check a state. Its state and model mean nothing until there is a finding.
     pub settings: FindingRecord,
     pub allowed: AllowedHealth,
-    pub agent: SavedAgent,
+    /// Whether a running agent of this build waits in the snapshot. A stored finding may have another release's.
+    pub has_spare: bool,
     /// The number of the next recording. None is used twice, because a holder keeps the one that it has shown open.
     pub next_recording: AtomicU32,
 }
@@ -50,19 +41,13 @@ impl SavedSetup {
     }
 
     pub(super) async fn start_agent(&self, fork: &Vm) -> Result<GuestAgent> {
-        if self.agent == SavedAgent::Spare {
+        if self.has_spare {
             match GuestAgent::call_spare(fork).await {
                 Ok(agent) => return Ok(agent),
                 Err(e) => log::info!("the spare agent does not answer: {}", e.report()),
             }
         }
-        // The files are in /run, so a fork that had to boot from its disks has lost them.
-        if self.agent != SavedAgent::Unknown
-            && let Ok(agent) = GuestAgent::start(fork, &self.settings, true).await
-        {
-            return Ok(agent);
-        }
-        GuestAgent::start(fork, &self.settings, false).await
+        GuestAgent::start(fork, &self.settings).await
     }
 
     /// Gives the fork's unmounted disk the content of the state.

@@ -1,27 +1,29 @@
 //! Owns running a user's setup, workload or check as a shell command.
 
-use super::agent::{MARK_FUNCTION, MARKS_FILE};
+use super::agent::MARKS_FILE;
 use crate::api::vm::Vm;
 use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::outcome::output::ExitStatus;
+use crate::guest::Script;
+use crate::guest::crash::{COMMAND, WORKLOAD};
 use crate::ssh::Command;
+use crate::ssh::attached::show_as;
 
-const SCRIPT: &str = include_str!("guest/command.sh");
 /// How much of a failed command's output its error shows.
 const TAIL_BYTES: usize = 2000;
 
 pub(super) async fn setup(vm: &Vm, mount_point: &str, line: &str) -> Result<()> {
-    run(&mut command(vm, SCRIPT, mount_point, line)).await
+    run(&mut command(vm, COMMAND, mount_point, line)).await
 }
 
 /// The caller adds the paths for standard output and standard error.
 pub(super) fn workload(vm: &Vm, mount_point: &str, line: &str) -> Command {
-    command(vm, &[MARK_FUNCTION, SCRIPT].concat(), mount_point, line)
+    command(vm, WORKLOAD, mount_point, line)
 }
 
 pub(super) async fn check(vm: &Vm, mount_point: &str, line: &str, marks: &[String]) -> Result<()> {
-    let mut command = command(vm, SCRIPT, mount_point, line);
+    let mut command = command(vm, COMMAND, mount_point, line);
     run(command.env(env::GUEST_MARKS, MARKS_FILE).stdin_bytes(as_lines(marks))).await
 }
 
@@ -29,12 +31,9 @@ pub(super) fn as_lines(marks: &[String]) -> String {
     marks.iter().flat_map(|mark| [mark, "\n"]).collect()
 }
 
-fn command(vm: &Vm, script: &str, mount_point: &str, line: &str) -> Command {
-    // `pgrep -f` would match the words of comments.
-    let code: Vec<_> =
-        script.lines().map(str::trim).filter(|line| !line.starts_with('#')).collect();
-    let mut command = vm.command("sh");
-    command.args(["-c", &code.join("\n"), "sh", mount_point, line]);
+fn command(vm: &Vm, script: Script, mount_point: &str, line: &str) -> Command {
+    let mut command = vm.script(script);
+    show_as(command.args([mount_point, line]), line.to_owned());
     command
 }
 

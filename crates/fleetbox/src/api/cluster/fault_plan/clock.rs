@@ -7,17 +7,13 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use crate::api::vm::{BEFORE_JUMP, Vm};
+use crate::api::vm::Vm;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
-use crate::ssh::{Child, PYTHON, Stdio};
+use crate::guest::faults::CLOCK;
+use crate::model::upkeep::PACKAGE_TIMERS;
+use crate::ssh::{Child, Stdio};
 
-/// Moves the wall clock by the seconds in each line, and answers with the monotonic time.
-const PROGRAM: &str = "import sys, time
-for line in sys.stdin:
-    if float(line):
-        time.clock_settime(time.CLOCK_REALTIME, time.time() + float(line))
-    print(time.monotonic(), flush=True)";
 const ANSWER_BYTES_MAX: u64 = 64;
 
 #[derive(Default)]
@@ -39,11 +35,9 @@ struct ClockSetter {
 
 impl ClockSetter {
     async fn start(vm: &Vm, jumps: bool) -> Result<Self> {
-        let line = format!("{}{PYTHON}", if jumps { &BEFORE_JUMP } else { "" });
-        let mut command = vm.command("sh");
+        let mut command = vm.python(&CLOCK);
         command
-            .args(["-c", &line, PROGRAM])
-            .sudo()
+            .args(if jumps { &["jump", PACKAGE_TIMERS][..] } else { &["move"] })
             .for_fleetbox()
             .stdin(Stdio::Piped)
             .stdout(Stdio::Piped);

@@ -10,18 +10,13 @@ use super::{SeedSpec, VOLUME_BYTES};
 use crate::base::error::Result;
 use crate::base::padding::pad_to;
 use crate::disk::seed::LEAN_HEAD;
+use crate::guest;
 use crate::model::address;
 use crate::model::kernel::MODULES;
 use crate::model::vz::REBOOT_MARK;
 use crate::ssh::keys::KeyKind;
 use crate::ssh::shell_word;
 use crate::store::whole::write_atomic;
-
-pub(crate) const PROGRAM: &str = concat!(
-    include_str!("lean.sh"),
-    include_str!("kernel_files.sh"),
-    include_str!("log_crashes.sh")
-);
 
 /// `has_devices` says that the machine has, or may get, more devices than every machine has.
 pub(crate) fn write(
@@ -56,7 +51,7 @@ pub(crate) fn write(
             call(&["show_config"]);
         }
     }
-    call(&["kernel_setup", include_str!("lean_power.sh")]);
+    call(&["kernel_setup", guest::boot::LEAN_POWER.text]);
     let extra = spec.nics.iter().map(|nic| (nic.mac.as_str(), nic.address, nic.mtu));
     for (mac, at, mtu) in [(spec.mac, Some(spec.address), spec.mtu)].into_iter().chain(extra) {
         let mac = &mac.to_ascii_lowercase();
@@ -82,7 +77,7 @@ pub(crate) fn write(
     }
     call(&["serve", REBOOT_MARK]);
     let keys = json!({ "ssh_keys": { format!("{kind}_private"): spec.host_key_private_openssh } });
-    let mut script = format!("{LEAN_HEAD}{keys}\n{PROGRAM}{calls}").into_bytes();
+    let mut script = format!("{LEAN_HEAD}{keys}\n{}{calls}", guest::boot::LEAN.text).into_bytes();
     let length = script.len().next_multiple_of(VOLUME_BYTES);
     pad_to(&mut script, length, b'\n');
     write_atomic(path, &script)

@@ -63,14 +63,6 @@ const FINAL_MODULES: &[&str] = &[
     "final_message",
 ];
 
-/// The program that mounts fixtures in the guest. It runs in the Python that cloud-init needs in every guest.
-pub(crate) const MOUNT_PROGRAM: &str = concat!(
-    "KERNEL_FILES = r'''",
-    include_str!("kernel_files.sh"),
-    "'''\n",
-    include_str!("../mount.py")
-);
-
 /// The content of one guest's seed.
 #[derive(Debug, Clone)]
 pub(crate) struct SeedSpec<'a> {

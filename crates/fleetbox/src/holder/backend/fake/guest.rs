@@ -40,28 +40,12 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("init", REFUSE),
     ("systemctl", SYSTEMCTL),
     ("mountpoint", "[ -d \"$2\" ]\n"),
-    ("journalctl", JOURNAL),
+    ("journalctl", include_str!("journalctl.sh")),
     ("dmesg", "exit 0\n"),
     ("ps", "echo no processes of its own\n"),
     ("ip", "echo no network of its own\n"),
     ("ss", "echo no sockets of its own\n"),
 ];
-/// `journalctl` shows the file `journal` that a test writes into the guest's home.
-const JOURNAL: &str = r#"from=0 show= lines=0
-for word; do
-    case $word in
-    --show-cursor) show=y;;
-    --cursor=* | --after-cursor=*) from=${word#*=line=};;
-    esac
-done
-if [ -e "$HOME/journal" ]; then
-    while read -r line; do
-        lines=$((lines + 1))
-        [ "$lines" -le "$from" ] || printf '%s\n' "$line"
-    done <"$HOME/journal"
-fi
-[ -z "$show" ] || echo "-- cursor: line=$lines"
-"#;
 /// There is no system manager, which systemctl(1) calls offline.
 const SYSTEMCTL: &str = "[ \"$1\" != is-system-running ] || echo offline; exit 1\n";
 /// The file in which the host's kernel has the id of the host's boot.

@@ -9,6 +9,7 @@ use super::SeedSpec;
 use super::modules::{self, CONFIG, FINAL, INIT};
 use crate::base::text::nearest;
 use crate::disk::seed::OWN_PART;
+use crate::guest;
 use crate::model::spec::is_default;
 use crate::model::user_data::{CLOUD_CONFIG, UserData, UserPart, UserParts, mime};
 
@@ -24,7 +25,7 @@ const ONCE: [&str; 5] =
 const EARLY_KEYS: [&str; 5] = ["random_seed", "disk_setup", "resolv_conf", "ca_certs", "rsyslog"];
 /// The most keys that a warning names.
 const NAMED_MAX: usize = 20;
-const WATCH: &str = include_str!("../watch.sh");
+const WATCH: &str = guest::boot::WATCH.text;
 
 /// fleetbox's own cloud-config as it fits the caller's parts, and those parts.
 pub(super) struct SeedAdditions {

@@ -6,7 +6,7 @@ import tty
 from typing import Callable
 
 from . import channel
-from .system import RUN_DIR, read, run
+from .system import RUN_DIR, run
 
 REPLIES = RUN_DIR + "/replies"
 # Enterprise Linux leaves /usr/local/bin out of sudo's path.
@@ -142,7 +142,7 @@ def make_fifo(name: str) -> str:
 
 def install_command(path: str) -> bool:
     """Leaves another program of that name, or a read-only /usr, as it is. The shell function still works then."""
-    function = read(os.path.join(os.path.dirname(__file__), "mark.sh"))
+    function = globals()["__loader__"].get_data(os.path.join(os.path.dirname(__file__), "mark.sh")).decode()
     try:
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o755), "w") as file:
             file.write(f'#!/bin/sh\n{function}mark "$@"\n')

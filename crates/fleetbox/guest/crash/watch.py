@@ -37,6 +37,7 @@ CONTAINER_FILES = "/var/lib/fleetbox/container/upper"
 # Prefixes of the files that logins, sudo, mounts and a fork's new identity change.
 SYSTEM_FILES = (
     RUN_DIR,
+    "/run/fleetbox-guest",
     *("/run/" + name for name in ("blkid", "faillock", "log/", "motd", "mount/", "sshd", "sudo", "udev/", "utmp")),
     *("/run/systemd/" + name for name in ("journal/", "netif/", "network/", "propagate/", "resolve/", "timesync/")),
     *("/run/systemd/" + name for name in ("sessions/", "transient/session-", "units/", "users/")),

@@ -145,6 +145,7 @@ def main() -> None:
     agent = Agent(Disk(device, mount_point, file_system), options)
     os.chdir("/")
     os.umask(0o022)
+    os.makedirs(RUN_DIR, exist_ok=True)
     os.environ["PATH"] += ":/usr/sbin:/sbin"
     # The workload's terminal must not hang up on this process, nor `pkill python3` end it.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
@@ -167,7 +168,13 @@ def main() -> None:
                 channel.send("failed", printable(str(error)))
 
     channel.readers[0] = read_requests
+    # The host waits for this, so no request is left in the buffer through which this program was read.
+    channel.send("done", None)
     try:
         channel.run_forever()
     except Exception as error:
         channel.send("broken", repr(error))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,6 +1,6 @@
 # shellcheck shell=sh
 # Waits for the end of cloud-init, with pauses of $1 seconds. Then prints what it came to, in sections that end with a NUL.
-# The caller sets $dropped_keys to the source of dropped_keys.py.
+# $2 is the source of dropped_keys.py.
 # If the guest is about to reboot, this ends with the guest.
 output=/var/log/cloud-init-output.log
 until [ -s /run/cloud-init/result.json ]; do sleep "$1"; done
@@ -38,7 +38,7 @@ printf %s "$violations" | section
 if [ -n "$violations" ]; then
     python=$(command -v python3 || echo /usr/libexec/platform-python)
     # If the violations cannot be told apart, any of them may mean that content was dropped.
-    "$python" -I -c "${dropped_keys:?}" $config || printf %s "$violations"
+    "$python" -I -c "$2" $config || printf %s "$violations"
 fi | section
 grep -a -B 2 'fleetbox: exit code ' $output | section
 grep -av '^ci-info' $output | tail -n 40 | tail -c 8192 | section

@@ -4,12 +4,11 @@
 //! The helper stops the guest's timers during a save. It resets the start limit of every unit that it restarts, since systemd
 //! fails a unit that starts more than five times in ten seconds.
 
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
-use crate::engine::prepare::seed::MOUNT_PROGRAM;
+use crate::guest::snapshot::HELPER;
 use crate::model::machine::{Backend, Capabilities};
 use crate::model::upkeep;
 use crate::ssh::{Command, Session};
@@ -26,12 +25,6 @@ const HELPER_TIDY: Duration = Duration::from_secs(10);
 /// until it has done so. If a limit runs out first, their `journalctl` fails, so the limits allow for an overloaded host.
 const HELPER_JOURNAL_ANSWER: Duration = Duration::from_secs(10);
 const HELPER_JOURNAL: Duration = Duration::from_secs(30);
-/// The helper. It runs in the Python that cloud-init needs in every guest, and mounts fixtures as a boot does.
-static PROGRAM: LazyLock<String> =
-    LazyLock::new(|| [MOUNT_PROGRAM, include_str!("waiter.py")].join("\n\n"));
-/// Enterprise Linux 8 has its Python outside of PATH.
-const START: &str =
-    "exec \"$(command -v python3 || echo /usr/libexec/platform-python)\" -I -S - 2>&1";
 /// The limits that the helper keeps, by their names in its text.
 const LIMITS: [(&str, Duration); 6] = [
     ("PATIENCE_S", HELPER_PATIENCE),
@@ -62,28 +55,26 @@ pub(super) async fn start(
     };
     let mac = mac.to_ascii_lowercase();
     let write_through = if holds_back_writes { "True" } else { "False" };
-    let program = format!(
-        "TOKEN = '{token}'\nMAC = '{mac}'\nWRITE_THROUGH = {write_through}\n{}",
-        common_text()
-    );
-    let output = Command::new(session.clone(), "sh")
-        .args(["-c", START])
-        .sudo()
-        .stdin_bytes(program.into_bytes())
-        .output()
-        .await?;
+    let own = format!("TOKEN = '{token}'\nMAC = '{mac}'\nWRITE_THROUGH = {write_through}\n");
+    let output =
+        Command::python_with(session, &HELPER, &(own + &common_settings())).output().await?;
     if output.stdout.trim_ascii() == WAITS.as_bytes() {
         return Ok(());
     }
     Err(Error::new(ErrorKind::Unsupported, "the guest cannot be prepared for a snapshot")
         .hint("the guest needs Python 3 and sudo, which cloud images include")
-        .detail(crate::base::untrusted::console::harmless(&output.stdout)))
+        .detail(crate::base::untrusted::console::harmless(&output.stderr)))
 }
 
-/// The helper, with the settings that are the same in every guest.
-pub(super) fn common_text() -> String {
+/// Differs between helpers that behave differently.
+pub(super) fn version() -> String {
+    HELPER.digest() + &common_settings()
+}
+
+/// The settings that are the same in every guest.
+fn common_settings() -> String {
     let limits = LIMITS.map(|(name, limit)| format!("{name} = {}\n", limit.as_secs())).concat();
-    format!("{}{limits}{}", upkeep_setting(), *PROGRAM)
+    upkeep_setting() + &limits
 }
 
 fn upkeep_setting() -> String {
@@ -98,7 +89,7 @@ mod tests {
 
     #[test]
     fn the_helper_gets_each_limit_that_it_uses() {
-        let words = PROGRAM.split(|c: char| !c.is_ascii_uppercase() && c != '_');
+        let words = HELPER.main.text.split(|c: char| !c.is_ascii_uppercase() && c != '_');
         let mut used: Vec<&str> = words.filter(|word| word.ends_with("_S")).collect();
         used.sort_unstable();
         used.dedup();
@@ -113,10 +104,12 @@ mod tests {
     /// Runs the helper on files of its own in place of a guest's, and kills its working process in a step. Returns what
     /// the helper reports.
     fn killed_in(step: &str, place: &std::path::Path) -> Option<String> {
-        let (definitions, _) = PROGRAM.split_once(RUNS).unwrap();
+        let (definitions, _) = HELPER.main.text.split_once(RUNS).unwrap();
         let setting =
             format!("PLACE, STEP = {:?}, {step:?}\n{}", place.to_str().unwrap(), upkeep_setting());
-        let script = [definitions, &setting, include_str!("waiter_test.py")].concat();
+        let script =
+            [definitions, &setting, include_str!("../../../guest/snapshot/helper_test.py")]
+                .concat();
         let file = place.join("helper.py");
         std::fs::write(&file, script).unwrap();
         let Ok(said) = Command::new("python3").args(["-I", "-S"]).arg(&file).output() else {

@@ -1,0 +1,9 @@
+# shellcheck shell=sh disable=SC2016
+# Prints the first path where nothing is mounted, and the end of cloud-init's log.
+for path; do
+    [ "$path" != '/lib/modules/$(uname -r)' ] || path=/lib/modules/$(uname -r)
+    mountpoint -q "$path" && continue
+    echo "nothing is mounted at $path"
+    sudo -n tail -n 20 /var/log/cloud-init-output.log
+    exit 1
+done

@@ -1,0 +1,44 @@
+//! Starts the programs of `guest/`. Each travels with the command that starts it, so it needs no writable or executable
+//! directory, and a guest never runs another release's copy.
+
+use super::Command;
+use crate::guest::{self, PythonProgram, Script};
+use crate::ssh::{Session, shell_word};
+
+impl Command {
+    /// Runs a shell script. The caller adds its arguments.
+    pub(crate) fn script(session: &Session, script: Script) -> Self {
+        let mut command = Self::shell_for(session, script);
+        command.args(["-c", &script.code(), "sh"]);
+        command
+    }
+
+    /// The same for a script without input, whose text and arguments must not appear in the process list or in sudo's log.
+    pub(crate) fn hidden_script(session: &Session, script: Script, arguments: &[&str]) -> Self {
+        let words: Vec<_> = arguments.iter().map(|word| shell_word(word)).collect();
+        // The braces make the shell read the whole text before any of it runs.
+        let text = format!("set -- {}\n{{\n{}\n}} </dev/null\n", words.join(" "), script.code());
+        Self { delivery: text.into_bytes(), ..Self::shell_for(session, script) }
+    }
+
+    /// Runs a Python program as root. The caller adds its arguments and its input.
+    pub(crate) fn python(session: &Session, program: &PythonProgram) -> Self {
+        Self::python_with(session, program, "")
+    }
+
+    /// `settings` is Python code that defines global variables for the program.
+    pub(crate) fn python_with(session: &Session, program: &PythonProgram, settings: &str) -> Self {
+        let delivery = program.delivery(settings, guest::CACHE_DIR);
+        let mut command =
+            Self { delivery: delivery.input, ..Self::shell_for(session, program.main) };
+        command.args(["-c", &guest::PYTHON.code(), &delivery.bootstrap]).sudo();
+        command
+    }
+
+    fn shell_for(session: &Session, script: Script) -> Self {
+        Self {
+            shown_as: Some(format!("fleetbox's {}", script.path)),
+            ..Self::new(session.clone(), "sh")
+        }
+    }
+}

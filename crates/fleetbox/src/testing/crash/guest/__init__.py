@@ -1,1 +1,0 @@
-"""The guest side of a crash test. It runs as root on Python 3.6 or later; `../agent.rs` is its client."""
