@@ -21,6 +21,7 @@ const FLOORS: &[&str] = &[
     "holder",
     "engine",
     "api",
+    "container",
     "testing",
     "fuzz",
     "bench",
@@ -28,14 +29,19 @@ const FLOORS: &[&str] = &[
     "__private",
 ];
 /// Lower modules that a module must not import from all the same: holder, engine and caller are three programs.
-const APART: &[(&str, &[&str])] =
-    &[("holder", &["ssh"]), ("api", BEHIND_THE_ENGINE), ("testing", BEHIND_THE_ENGINE)];
+const APART: &[(&str, &[&str])] = &[
+    ("holder", &["ssh"]),
+    ("api", BEHIND_THE_ENGINE),
+    ("container", BEHIND_THE_ENGINE),
+    ("testing", BEHIND_THE_ENGINE),
+];
 const BEHIND_THE_ENGINE: &[&str] = &["store", "disk", "holder", "engine"];
 /// What a caller has of the engine.
 const ENGINE_DOORS: [&str; 4] =
     ["engine::handle", "engine::pool", "engine::answer", "engine::held"];
 /// No circle of imports may run through the children of these.
-const WITHOUT_CIRCLES: [&str; 4] = ["disk::", "holder::", "engine::launch::", "engine::images::"];
+const WITHOUT_CIRCLES: [&str; 5] =
+    ["api::", "disk::", "holder::", "engine::launch::", "engine::images::"];
 
 /// Finds imports from a higher module, and modules that are not in the list.
 pub(crate) fn check(root: &Path) -> Outcome<Vec<String>> {

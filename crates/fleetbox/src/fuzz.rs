@@ -18,7 +18,7 @@ pub const TARGETS: &[Target] = &[
     ("boot_files", crate::disk::kernel::fuzz_boot_files),
     ("bundle", crate::testing::bundle::fuzz),
     ("console", crate::engine::diagnose::fuzz),
-    ("container_archive", crate::api::container::fuzz),
+    ("container_archive", crate::container::fuzz),
     ("control", crate::control::frame::fuzz),
     ("copies", crate::ssh::copy::fuzz),
     ("dns", crate::holder::net::fuzz::dns),

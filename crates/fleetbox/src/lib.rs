@@ -86,6 +86,7 @@ mod base;
 mod model;
 mod sys;
 mod store;
+mod container;
 mod control;
 mod disk;
 mod ssh;
@@ -113,19 +114,20 @@ pub use api::cluster::{
     Cluster, ClusterBuilder, FaultPlan, FaultPlanBuilder, Link, PlanEvent, PlanKind, PlanOutcome,
     PlanReport, PlanStep, PlannedFault,
 };
-pub use api::container::{Compose, Container, PublishedPort, VmContainer};
 #[expect(deprecated, reason = "programs of earlier releases use these names")]
 pub use api::deprecated::{ChildStderr, ChildStdout, Fault, Image, NetworkFault};
 pub use api::derive::ImageRecipe;
 pub use api::fault::FaultGuard;
 pub use api::health::{Ailment, Finding, HealthMark};
-pub use api::host::{
-    Host, hardware_nested_virt_supported, list, nested_virt_supported, prune, resolve, snapshots,
+pub use api::host::Host;
+pub use api::inventory::{
+    hardware_nested_virt_supported, list, nested_virt_supported, prune, resolve, snapshots,
     unusable,
 };
 pub use api::snapshot::Snapshot;
 pub use api::unusable::Unusable;
 pub use api::vm::builder::VmBuilder;
+pub use api::vm::container::VmContainer;
 pub use api::vm::info::{DiskInfo, NicInfo, State, VmInfo};
 pub use api::vm::recording::Recording;
 pub use api::vm::{Console, Vm, VmDisk, pass_connection};
@@ -136,6 +138,7 @@ pub use base::outcome::output::{ExitStatus, Output};
 pub use base::progress::{Progress, Stage};
 pub use base::timings::Timings;
 pub use base::untrusted::console::harmless;
+pub use container::{Compose, Container, PublishedPort};
 pub use engine::answer::UnusableKind;
 pub use model::image::{ImageInfo, ImageState};
 pub use model::timeline::{TimelineEntry, TimelineEvent};
@@ -164,7 +167,7 @@ pub use sys::user_file::read_user_data;
 
 /// Check whether the default [`Host`] can run VMs. Each check tries a requirement and, if it fails, suggests a fix.
 pub mod host {
-    pub use crate::api::host::check;
+    pub use crate::container::doctor::check;
     pub use crate::model::check::{Check, Verdict};
 }
 
@@ -173,11 +176,10 @@ pub mod host {
 pub mod __private {
     pub use fleetbox_value as value;
 
-    pub use crate::api::container::label_of;
     pub use crate::api::health::check::{
         AllowedHealth, HealthCheck, fails_kernel_check, health_problems, health_report,
     };
-    pub use crate::api::setup_cache::{InputExtent, InputPath, InputRecorder, SetupRead};
+    pub use crate::api::inputs::{InputExtent, InputPath, InputRecorder, SetupRead};
     pub use crate::api::vm::builder::fallback::without_fallback;
     pub use crate::api::vm::console_from;
     pub use crate::api::vm::copy::{copy_in, copy_out};
@@ -192,6 +194,7 @@ pub mod __private {
     pub use crate::engine::remote::greeting::{BUILD, ENGINE_PROTOCOL, IMAGE_TAG};
     pub use crate::engine::remote::stdio::{serve_stdio, until_idle};
     pub use crate::guest::cli::{COLLECT_FILE, MAKE_DIRECTORIES, SHARE_STREAMS};
+    pub use crate::model::spec::label_of;
     pub use crate::ssh::attached::{LocalStreams, as_container_user, hang_up, show_as};
     pub use crate::ssh::copy::{CopyPlacement, GuestUser};
     pub use crate::store::go_tool::go_vms;

@@ -3,13 +3,14 @@
 pub mod blocking;
 pub(crate) mod capture;
 pub(crate) mod cluster;
-pub(crate) mod container;
 pub(crate) mod deprecated;
 pub(crate) mod derive;
 pub(crate) mod fault;
 pub(crate) mod health;
 pub(crate) mod host;
 pub mod images;
+pub(crate) mod inputs;
+pub(crate) mod inventory;
 pub(crate) mod setup_cache;
 pub(crate) mod snapshot;
 pub(crate) mod unusable;

@@ -410,6 +410,11 @@ fn within(what: &str, value: u32, min: u32, max: u32) -> Result<()> {
     ))
 }
 
+/// The VM label for a service name, which may contain capitals, underscores and dots.
+pub fn label_of(service: &str) -> String {
+    service.to_ascii_lowercase().replace(['_', '.'], "-").trim_matches('-').to_owned()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -153,7 +153,7 @@ impl<T: Outcome> BodyEnd<T> {
             Self::Returned(outcome) => outcome.failure(),
             Self::Panicked(panic) => {
                 let place = panic_place::take().map(|place| place + ": ");
-                Some(place.unwrap_or_default() + &words(panic.as_ref()))
+                Some(place.unwrap_or_default() + &panic_place::message(panic.as_ref()))
             }
             Self::Failed(why) => Some(why.clone()),
         }
@@ -165,7 +165,7 @@ impl<T: Outcome> BodyEnd<T> {
             let why = "the test did not panic as expected".to_owned();
             return if let BodyEnd::Returned(_) = self { BodyEnd::Failed(why) } else { self };
         };
-        let said = words(panic.as_ref());
+        let said = panic_place::message(panic.as_ref());
         if said.contains(expected) {
             return BodyEnd::Returned(T::skipped());
         }
@@ -388,13 +388,6 @@ impl RunningTest<'_> {
         }
         !kept.is_empty()
     }
-}
-
-/// The message of a panic.
-pub(super) fn words(panic: &(dyn Any + Send)) -> String {
-    let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
-    text.or_else(|| panic.downcast_ref::<String>().cloned())
-        .unwrap_or_else(|| "the test panicked".to_owned())
 }
 
 #[expect(clippy::print_stderr, clippy::print_stdout, reason = "a failed test has no other voice")]

@@ -1,5 +1,6 @@
-//! Owns finding out where a body has panicked. Only a panic hook learns that.
+//! Owns finding out where and why a body has panicked. Only a panic hook learns the place.
 
+use std::any::Any;
 use std::cell::Cell;
 use std::sync::Once;
 
@@ -24,4 +25,11 @@ pub(super) fn watch() {
 /// The file, line and column of this thread's last panic.
 pub(super) fn take() -> Option<String> {
     LAST.take()
+}
+
+/// The message of a panic.
+pub(super) fn message(panic: &(dyn Any + Send)) -> String {
+    let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
+    text.or_else(|| panic.downcast_ref::<String>().cloned())
+        .unwrap_or_else(|| "the test panicked".to_owned())
 }

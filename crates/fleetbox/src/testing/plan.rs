@@ -10,7 +10,6 @@ use super::setup::Setup;
 use super::start::TestStart;
 use super::status::StartStatus;
 use super::{Options, Required, Requirement, Test};
-use crate::api::container::{Compose, label_of};
 use crate::api::health::check::AllowedHealth;
 use crate::api::snapshot::Snapshot;
 use crate::api::vm::Vm;
@@ -18,9 +17,11 @@ use crate::api::vm::builder::VmBuilder;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::Progress;
 use crate::base::{background, env};
+use crate::container::Compose;
 use crate::engine::now;
 use crate::model::machine::Capability;
 use crate::model::spec::Name;
+use crate::model::spec::label_of;
 
 /// The memory of a test's machine, unless the test sets it.
 const MEMORY_MIB: u32 = 1024;

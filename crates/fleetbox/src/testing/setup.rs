@@ -13,14 +13,15 @@ use super::outcome::FailureText;
 use super::plan::TestPlan;
 use super::setup_call::{SetupCall, SetupEnd, SetupReturn};
 use super::{Outcome, voice};
-use crate::api::container;
-use crate::api::setup_cache::{RecordedInputs, SetupIdentity, SetupKey, SetupLookup};
+use crate::api::inputs::RecordedInputs;
+use crate::api::setup_cache::{SetupIdentity, SetupKey, SetupLookup};
 use crate::api::snapshot::Snapshot;
 use crate::api::vm::Vm;
 use crate::api::vm::info::State;
 use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::ProgressSink;
+use crate::container;
 
 /// How long the set-up of tests may take, unless they set a limit.
 const SETUP: Duration = Duration::from_mins(30);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 
-use super::{conduct, voice};
+use super::{panic_place, voice};
 use crate::api::snapshot::Snapshot;
 use crate::base::error::{ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
@@ -55,7 +55,7 @@ pub(super) async fn failure_of(work: impl Future<Output = Result<()>>) -> Result
             Err(e)
         }
         Ok(done) => Ok(done.err().map(|e| e.report())),
-        Err(panic) => Ok(Some(harmless(conduct::words(panic.as_ref()).as_bytes()))),
+        Err(panic) => Ok(Some(harmless(panic_place::message(panic.as_ref()).as_bytes()))),
     }
 }
 

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Cluster;
-use crate::api::container::launch::{self, StartGroup};
 use crate::api::host::Host;
 use crate::api::vm::Vm;
 use crate::api::vm::builder::VmBuilder;
+use crate::api::vm::builder::payload::StartGroup;
 use crate::base::erased::join::try_join_all;
 use crate::base::error::{Error, Result};
 use crate::base::progress::Progress;
@@ -370,11 +370,11 @@ pub(super) async fn start(
     plan: ClusterPlan,
     members: &[VmBuilder],
 ) -> Result<Vec<Vm>> {
-    if members.iter().all(|member| member.container_spec().is_none()) {
+    let Some(payload) = members.iter().find_map(VmBuilder::payload) else {
         return start_members(engine, plan, members).await;
-    }
+    };
     let group = StartGroup::Cluster { name: plan.cluster, boots_at_once: plan.boots_at_once };
-    launch::start(engine, &group, members).await
+    payload.start(engine, &group, members).await
 }
 
 /// The same without the containers.

@@ -23,7 +23,6 @@ pub use self::fault_plan::{
     PlannedFault,
 };
 pub use self::link::Link;
-use crate::api::container::label_of;
 use crate::api::vm::Vm;
 use crate::api::vm::builder::VmBuilder;
 use crate::base::erased::join::join_all;
@@ -36,6 +35,7 @@ use crate::engine::pool::OnHost;
 use crate::engine::{Engine, HostPool, now};
 use crate::model::request::ClusterPlan;
 use crate::model::spec::Name;
+use crate::model::spec::label_of;
 use crate::model::timeline::TimelineEntry;
 use crate::sys::random;
 

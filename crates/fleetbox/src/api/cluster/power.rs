@@ -1,8 +1,8 @@
 //! Owns cutting the power of several members at once.
 
 use super::Cluster;
-use crate::api::health::check::save_findings_before_cut;
 use crate::api::vm::Vm;
+use crate::api::vm::watcher::save_findings_before_cut;
 use crate::base::erased::join::try_join_all;
 use crate::base::error::Result;
 

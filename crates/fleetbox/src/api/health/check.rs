@@ -1,8 +1,10 @@
 //! Owns the health check that tests, crash tests, fault searches, `run` and `runner` share, and the text of its report.
 
+use std::any::Any;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
+use futures_util::future::BoxFuture;
 use regex_lite::Regex;
 
 use super::console::{self, ConsolePosition};
@@ -11,7 +13,7 @@ use super::scan::HealthScan;
 use super::{Ailment, Finding, HEALTH_ANSWER, HealthMark};
 use crate::api::vm::Vm;
 use crate::api::vm::info::State;
-use crate::base::erased::join::join_all;
+use crate::api::vm::watcher::LogWatcher;
 use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
@@ -95,7 +97,7 @@ impl HealthCheck {
     /// Makes the VM's handle save the findings before it reboots, stops, reverts or destroys the VM, which loses its logs.
     pub(crate) fn attached(self) -> Arc<Self> {
         let check = Arc::new(self);
-        *unpoisoned(check.vm.attached_check()) = Arc::downgrade(&check);
+        check.vm.set_watcher(Arc::downgrade(&check));
         check
     }
 
@@ -119,40 +121,28 @@ impl HealthCheck {
     }
 }
 
-/// Saves the findings before a power cut or reset loses the guests' journals.
-///
-/// That takes a moment, in which a program could finish a write or sync it late. So it is skipped where the instant of
-/// the cut is the point of the test: on durable disks, and while one of the test's commands is running.
-pub(crate) async fn save_findings_before_cut(vms: &[Vm]) {
-    for vm in vms {
-        let is_watched = unpoisoned(vm.attached_check()).strong_count() > 0;
-        if !is_watched || vm.session().is_test_working() || vm.durable_disks(None).await.is_ok() {
-            return;
-        }
-    }
-    // A lean guest has no journal, and its console survives the cut.
-    join_all(vms.iter().filter(|vm| !vm.record().is_lean()).map(Vm::save_findings)).await;
-}
-
-impl Vm {
-    /// See [`HealthCheck::attached`].
-    pub(crate) async fn save_findings(&self) {
-        let Some(check) = unpoisoned(self.attached_check()).upgrade() else { return };
-        match Box::pin(check.findings_at_hand()).await {
-            Ok(mut findings) => {
-                // Tests stop and revert guests that they have broken on purpose.
-                findings.retain(|finding| finding.ailment != Ailment::Unreadable);
-                *unpoisoned(&check.saved) = findings;
+impl LogWatcher for HealthCheck {
+    fn save_findings(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            match self.findings_at_hand().await {
+                Ok(mut findings) => {
+                    // Tests stop and revert guests that they have broken on purpose.
+                    findings.retain(|finding| finding.ailment != Ailment::Unreadable);
+                    *unpoisoned(&self.saved) = findings;
+                }
+                // The host has failed, which the caller's next step reports.
+                Err(e) => {
+                    log::warn!("cannot check the health of {}: {}", self.vm.name(), e.report())
+                }
             }
-            // The host has failed, which the caller's next step reports.
-            Err(e) => log::warn!("cannot check the health of {}: {}", self.name(), e.report()),
-        }
+        })
     }
 }
 
 /// The problems that would fail the VM's test now. Outside a test, all problems since the VM booted.
 pub async fn health_problems(vm: &Vm, allowed: &AllowedHealth) -> Result<Vec<Finding>> {
-    let of_test = unpoisoned(vm.attached_check()).upgrade();
+    let of_test =
+        vm.watcher().and_then(|watcher| (watcher as Arc<dyn Any + Send + Sync>).downcast().ok());
     let check = of_test.unwrap_or_else(|| {
         let mut check = HealthCheck::of_whole_console(vm, allowed);
         check.mark.guest = GuestPosition::at_journal_start(vm);

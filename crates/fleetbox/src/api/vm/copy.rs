@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::Vm;
-use crate::api::setup_cache::InputRecorder;
+use crate::api::inputs::InputRecorder;
 use crate::base::error::Result;
 use crate::ssh::copy::{self, CopyLimits, CopyPlacement, CopyReport, GuestUser};
 

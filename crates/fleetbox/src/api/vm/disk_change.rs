@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{State, Vm};
-use crate::api::setup_cache::InputRecorder;
+use crate::api::inputs::InputRecorder;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::caller::FromCaller;
 use crate::model::disk::{Disk, PlacedDisk, ROOT};

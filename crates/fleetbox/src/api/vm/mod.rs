@@ -7,6 +7,7 @@ mod boot_report;
 mod clock;
 mod collect;
 mod console;
+pub(crate) mod container;
 pub(crate) mod disk;
 mod disk_change;
 pub(crate) mod copy;
@@ -20,6 +21,8 @@ mod power;
 pub(crate) mod programs;
 pub(crate) mod recording;
 pub(crate) mod snapshot;
+pub(crate) mod watcher;
+mod inputs;
 
 use std::ffi::OsStr;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -36,7 +39,7 @@ pub(crate) use self::clock::JUMP_MS_MAX;
 pub use self::console::{Console, console_from};
 pub use self::disk::VmDisk;
 use self::info::{State, VmInfo};
-use crate::api::health::check::HealthCheck;
+use self::watcher::LogWatcher;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::progress::ProgressSink;
@@ -44,7 +47,7 @@ use crate::base::timings::Timings;
 use crate::control::client::Client;
 use crate::engine::answer::Launched;
 use crate::engine::held::{FoundWatch, WatchedHold};
-use crate::engine::{Engine, now};
+use crate::engine::{Engine, HostPool, now};
 use crate::model::record::{VmId, VmRecord};
 use crate::model::request::LogKind;
 use crate::model::spec::Name;
@@ -93,7 +96,7 @@ struct VmInner {
     progress: Mutex<ProgressSink>,
     choice: BackendChoice,
     /// The health check of the test that this VM belongs to.
-    attached_check: Mutex<Weak<HealthCheck>>,
+    watcher: Mutex<Option<Weak<dyn LogWatcher>>>,
 }
 
 impl Vm {
@@ -117,8 +120,13 @@ impl Vm {
     /// # Errors
     /// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if there is no such VM. The hint suggests the closest names.
     pub fn find(name: &str) -> Result<Self> {
-        Name::new(name)?;
-        now(crate::api::host::Host::from_env()?.find(name))
+        let name = Name::new(name)?;
+        now(Self::on(&HostPool::from_env()?, &name))
+    }
+
+    pub(super) async fn on(hosts: &HostPool, name: &Name) -> Result<Self> {
+        let found = hosts.locate(name, Engine::find).await?;
+        Self::found(&found.engine, found.value)
     }
 
     /// A handle to the VM of this record. It does not keep the VM running.
@@ -167,7 +175,7 @@ impl Vm {
             detached: detached.into(),
             progress,
             choice,
-            attached_check: Mutex::default(),
+            watcher: Mutex::default(),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -391,10 +399,6 @@ impl Vm {
         let mut builder = Self::builder(self.name());
         builder.choice = self.inner.choice;
         builder
-    }
-
-    pub(crate) fn attached_check(&self) -> &Mutex<Weak<HealthCheck>> {
-        &self.inner.attached_check
     }
 
     pub(crate) fn session(&self) -> &Session {

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::{State, Vm};
-use crate::api::health::check::save_findings_before_cut;
+use crate::api::vm::watcher::save_findings_before_cut;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::progress::{Progress, ProgressSink, Stage};

@@ -1,6 +1,6 @@
 //! Owns [`VmBuilder`], the options of a VM before its start. It must not start the VM itself: `launch` does.
 
-mod container;
+pub(crate) mod payload;
 pub(crate) mod fallback;
 mod hardware;
 mod kernel;
@@ -14,8 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::fallback::BackendChoice;
-use crate::api::container::Container;
-use crate::api::container::launch::{self, StartGroup};
+use self::payload::{Payload, StartGroup};
 use crate::api::host::Host;
 use crate::api::vm::Vm;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -66,7 +65,7 @@ pub struct VmBuilder {
     origin: Origin,
     /// Whether the caller has chosen between a warm start and a boot.
     is_origin_given: bool,
-    container: Option<Arc<Container>>,
+    payload: Option<Arc<dyn Payload>>,
     index: Option<usize>,
     label: Option<Name>,
     detached: bool,
@@ -90,7 +89,7 @@ impl VmBuilder {
             network: None,
             origin: Origin::Boot,
             is_origin_given: false,
-            container: None,
+            payload: None,
             index: None,
             label: None,
             detached: false,
@@ -425,7 +424,7 @@ impl VmBuilder {
 
     /// Forgets the options of the machine, for a fork of one that was made with them.
     pub(crate) fn without_options(self) -> Self {
-        Self { options: Vec::new(), ca_certificates: Vec::new(), container: None, ..self }
+        Self { options: Vec::new(), ca_certificates: Vec::new(), payload: None, ..self }
     }
 
     /// Sets the VM's [label](Vm::label).
@@ -513,10 +512,10 @@ impl VmBuilder {
         let request = self.request()?;
         let names = [request.name.likely_cluster(), request.name.clone()];
         let engine = self.hosts()?.place(&names, std::slice::from_ref(&request), &[]).await?;
-        if self.container.is_none() {
+        let Some(payload) = self.payload.clone() else {
             return self.launch(&engine, request).await;
-        }
-        let started = launch::start(&engine, &StartGroup::Alone, &[self.on(&engine)]).await?.pop();
+        };
+        let started = payload.start(&engine, &StartGroup::Alone, &[self.on(&engine)]).await?.pop();
         started.ok_or_else(|| Error::new(ErrorKind::Internal, "the start returned no VM"))
     }
 

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::handle::{CONTAINER_DIR, VOLUMES_DIR};
 use super::image::ImageDescription;
 use super::spec::{ContainerMount, ContainerSpec, MountSource, RestartPolicy};
+use crate::api::vm::container::{CONTAINER_DIR, VOLUMES_DIR};
 use crate::model::address::in_ipv6;
 use crate::ssh::shell_word;
 

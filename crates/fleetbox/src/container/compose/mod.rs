@@ -20,12 +20,12 @@ use yaml_rust2::YamlLoader;
 use self::keys::{ComposeKeys, ComposeProblems};
 use self::service::{ComposeProject, ComposeService};
 use self::vm_options::{ComposeVmOptions, EXTENSION};
-use super::spec::label_of;
 use super::{Container, tool};
 use crate::api::cluster::{Cluster, ClusterBuilder};
 use crate::api::vm::builder::VmBuilder;
 use crate::base::erased::json;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::model::spec::label_of;
 use crate::model::spec::{Name, absolute};
 
 /// The memory of a service's VM, unless something sets it.

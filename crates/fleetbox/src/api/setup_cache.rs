@@ -16,12 +16,12 @@ use std::time::SystemTime;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::digest;
-use super::exclusions::InputExclusions;
-use super::manifest::{INPUTS_MAX, SetupManifest, current_run};
-use super::memo::InputMemo;
-use super::recorder::{InputRecorder, RecordedInputs};
-use super::scan::first_difference;
+use super::inputs::digest;
+use super::inputs::exclusions::InputExclusions;
+use super::inputs::manifest::{INPUTS_MAX, SetupManifest, current_run};
+use super::inputs::memo::InputMemo;
+use super::inputs::recorder::{InputRecorder, RecordedInputs};
+use super::inputs::scan::first_difference;
 use crate::api::snapshot::Snapshot;
 use crate::api::vm::builder::VmBuilder;
 use crate::base::env;

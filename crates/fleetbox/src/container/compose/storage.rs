@@ -8,8 +8,8 @@ use serde_json::Value;
 
 use super::keys::ComposeKeys;
 use super::service::{ComposeProject, ComposeService};
-use crate::api::container::spec::{ContainerMount, ContainerSecret, FileAccess, MountSource};
 use crate::base::untrusted::secrets;
+use crate::container::spec::{ContainerMount, ContainerSecret, FileAccess, MountSource};
 use crate::sys::user;
 
 /// Docker's limit.

@@ -15,7 +15,7 @@ const VOLATILE_PATHS: [&str; 7] =
     ["/proc", "/sys", "/var/log", "/dev/fd", "/dev/stdin", "/dev/stdout", "/dev/stderr"];
 
 #[derive(Clone)]
-pub(super) struct InputExclusions {
+pub(in crate::api) struct InputExclusions {
     working_directory: PathBuf,
     volatile: Vec<PathBuf>,
     names: Vec<Pattern>,
@@ -23,7 +23,7 @@ pub(super) struct InputExclusions {
 }
 
 impl InputExclusions {
-    pub(super) fn new(patterns: &[String]) -> Result<Self> {
+    pub(in crate::api) fn new(patterns: &[String]) -> Result<Self> {
         let working_directory = std::env::current_dir()?;
         let mut volatile = VOLATILE_PATHS.map(PathBuf::from).to_vec();
         // An SSH client reads a VM's host key from there, and that file disappears with the VM.
@@ -50,19 +50,19 @@ impl InputExclusions {
     }
 
     /// Whether this entry of a directory is excluded.
-    pub(super) fn matches(&self, path: &Path, name: &OsStr) -> bool {
+    pub(in crate::api) fn matches(&self, path: &Path, name: &OsStr) -> bool {
         let options = MatchOptions { require_literal_separator: true, ..MatchOptions::new() };
         CACHE_NAMES.iter().any(|cache| name == *cache)
             || self.names.iter().any(|pattern| pattern.matches(&name.to_string_lossy()))
             || self.paths.iter().any(|pattern| pattern.matches_path_with(path, options))
     }
 
-    pub(super) fn is_volatile(&self, path: &Path) -> bool {
+    pub(in crate::api) fn is_volatile(&self, path: &Path) -> bool {
         self.volatile.iter().any(|directory| path.starts_with(directory))
     }
 
     /// Whether the path or a directory above it is excluded.
-    pub(super) fn covers(&self, path: &Path) -> bool {
+    pub(in crate::api) fn covers(&self, path: &Path) -> bool {
         // Otherwise `build` would exclude every file of a project that is checked out in /build.
         let mut ancestors =
             path.ancestors().take_while(|above| !self.working_directory.starts_with(above));

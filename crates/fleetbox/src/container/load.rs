@@ -12,9 +12,9 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::mpsc;
 
 use super::archive::{CHUNK_BYTES, ImageArchive, UNPACKED_BYTES_MAX, damaged};
-use super::handle::CONTAINER_DIR;
 use super::image::ContainerImage;
 use crate::api::vm::Vm;
+use crate::api::vm::container::CONTAINER_DIR;
 use crate::base::digest::Sha256;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{ProgressSink, Stage};

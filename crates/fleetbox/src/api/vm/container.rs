@@ -11,9 +11,9 @@ use crate::base::untrusted::secrets;
 use crate::ssh::Command;
 
 /// The scripts in `guest/` have these paths too.
-pub(super) const CONTAINER_DIR: &str = "/var/lib/fleetbox/container";
-pub(super) const CONTROL_SCRIPT: &str = "/var/lib/fleetbox/container/control";
-pub(super) const EXEC_PROGRAM: &str = "/usr/local/bin/in-container";
+pub(crate) const CONTAINER_DIR: &str = "/var/lib/fleetbox/container";
+pub(crate) const CONTROL_SCRIPT: &str = "/var/lib/fleetbox/container/control";
+pub(crate) const EXEC_PROGRAM: &str = "/usr/local/bin/in-container";
 /// All volumes are below one directory, so that a crash test can put them on its recorded disk.
 pub(crate) const VOLUMES_DIR: &str = "/var/lib/fleetbox/volumes";
 

@@ -75,7 +75,7 @@ struct ScanEntry {
 }
 
 /// The metadata of all files of an input.
-pub(super) struct InputScan {
+pub(in crate::api) struct InputScan {
     began: SystemTime,
     /// The first one is the input itself.
     entries: Vec<ScanEntry>,
@@ -83,14 +83,14 @@ pub(super) struct InputScan {
 
 /// The digests of an input's content, modes and owners.
 #[derive(Clone)]
-pub(super) struct InputContent {
+pub(in crate::api) struct InputContent {
     pub digest: String,
     /// The digest of each file, by the name that messages use.
     pub files: BTreeMap<String, String>,
 }
 
 impl InputScan {
-    pub(super) fn of(input: &InputPath, exclusions: &InputExclusions) -> Result<Self> {
+    pub(in crate::api) fn of(input: &InputPath, exclusions: &InputExclusions) -> Result<Self> {
         let mut scan = Self { began: SystemTime::now(), entries: Vec::new() };
         scan.walk(&input.path, input.extent, exclusions)?;
         if input.extent == InputExtent::Reachable {
@@ -170,17 +170,17 @@ impl InputScan {
         Ok(())
     }
 
-    pub(super) fn has_links(&self) -> bool {
+    pub(in crate::api) fn has_links(&self) -> bool {
         self.entries.iter().any(|entry| entry.is(Metadata::is_symlink))
     }
 
     /// When the input itself was created or last changed, or `None` if it does not exist.
-    pub(super) fn changed_at(&self) -> Option<SystemTime> {
+    pub(in crate::api) fn changed_at(&self) -> Option<SystemTime> {
         self.entries[0].metadata.as_ref().ok().map(changed_at)
     }
 
     /// Fails if the content of some file cannot be compared.
-    pub(super) fn check_readable(&self) -> Result<()> {
+    pub(in crate::api) fn check_readable(&self) -> Result<()> {
         for ScanEntry { path, metadata, .. } in &self.entries {
             let problem = match metadata {
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {
@@ -203,7 +203,7 @@ impl InputScan {
 
     /// A digest that changes whenever a file is written, and that needs no file to be read. Returns `None` if a file is
     /// too young for its times to prove anything.
-    pub(super) fn stamp(&self) -> Option<String> {
+    pub(in crate::api) fn stamp(&self) -> Option<String> {
         let settled = self.began - TIME_RESOLUTION;
         let mut bytes = Vec::new();
         for entry in &self.entries {
@@ -222,7 +222,7 @@ impl InputScan {
     }
 
     /// Reads all files.
-    pub(super) fn content(&self) -> InputContent {
+    pub(in crate::api) fn content(&self) -> InputContent {
         let mut files = BTreeMap::new();
         let mut digests = Vec::new();
         let mut block = vec![0; BLOCK_BYTES];
@@ -267,7 +267,7 @@ impl ScanEntry {
 }
 
 /// The first file that is different, new or gone.
-pub(super) fn first_difference(
+pub(in crate::api) fn first_difference(
     old: &BTreeMap<String, String>,
     new: &BTreeMap<String, String>,
 ) -> Option<String> {

@@ -4,8 +4,9 @@
 use super::keys::ComposeProblems;
 use super::service::ComposeService;
 use super::storage::StorageUse;
-use crate::api::container::spec::{DependsCondition, ServiceDependency, ServicePeer, label_of};
+use crate::container::spec::{DependsCondition, ServiceDependency, ServicePeer};
 use crate::model::spec::Name;
+use crate::model::spec::label_of;
 
 /// Completes each service's container. Returns the VM labels, in the order of the services.
 pub(super) fn link(services: &mut [ComposeService], problems: &ComposeProblems) -> Vec<Name> {

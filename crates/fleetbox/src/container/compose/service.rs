@@ -9,8 +9,8 @@ use super::keys::ComposeKeys;
 use super::runtime;
 use super::storage::{self, StorageUse};
 use super::vm_options::{ComposeVmOptions, EXTENSION};
-use crate::api::container::image::archive_path;
-use crate::api::container::spec::{
+use crate::container::image::archive_path;
+use crate::container::spec::{
     ContainerSpec, DependsCondition, HealthSchedule, PullPolicy, RestartPolicy,
 };
 use crate::model::spec::Arch;

@@ -158,11 +158,6 @@ pub(super) enum DependsCondition {
     Completed,
 }
 
-/// The VM label for a service name, which may contain capitals, underscores and dots.
-pub fn label_of(service: &str) -> String {
-    service.to_ascii_lowercase().replace(['_', '.'], "-").trim_matches('-').to_owned()
-}
-
 impl ContainerSpec {
     /// How messages refer to the container.
     pub(super) fn title(&self) -> String {

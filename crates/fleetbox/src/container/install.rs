@@ -5,12 +5,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::handle::{CONTAINER_DIR, CONTROL_SCRIPT, EXEC_PROGRAM};
 use super::load::{as_root, read_stamp, step};
 use super::settings::{GuestSettings, PlacedMount, secret_path};
 use super::spec::{ContainerSpec, FileAccess, MountSource};
-use crate::api::setup_cache::copy_digest;
+use crate::api::inputs::copy_digest;
 use crate::api::vm::Vm;
+use crate::api::vm::container::{CONTAINER_DIR, CONTROL_SCRIPT, EXEC_PROGRAM};
 use crate::base::error::{Error, Result};
 use crate::base::progress::ProgressSink;
 use crate::guest::container;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::keys::ComposeKeys;
-use crate::api::container::spec::ServiceSettings;
+use crate::container::spec::ServiceSettings;
 use crate::model::address;
 
 pub(super) fn read(service: &mut ServiceSettings, keys: &mut ComposeKeys<'_>) {

@@ -1,24 +1,21 @@
-//! The cache of prepared VMs, which test setups and containers share.
+//! The host files and variables that a setup depends on.
 //!
-//! What is known before a setup runs selects one candidate snapshot (`key`). While the setup runs, `recorder` notes what
-//! it reads, much as a compiler writes a dependency file. That `manifest` is stored beside the snapshot, and compared
-//! with the host's files (`scan`) before each reuse.
+//! While the setup runs, `recorder` notes what it reads, much as a compiler writes a dependency file. `setup_cache` stores
+//! that `manifest` beside the snapshot, and compares it with the host's files (`scan`) before each reuse.
 
-mod exclusions;
-mod key;
-mod manifest;
-mod memo;
-mod recorder;
-mod scan;
+pub(super) mod exclusions;
+pub(super) mod manifest;
+pub(super) mod memo;
+pub(super) mod recorder;
+pub(super) mod scan;
 
-pub(crate) use self::key::{SetupIdentity, SetupKey, SetupLookup};
 pub(crate) use self::recorder::RecordedInputs;
 pub use self::recorder::{InputRecorder, SetupRead};
 pub use self::scan::{InputExtent, InputPath};
 use crate::base::digest::Sha256;
 use crate::base::text::hex;
 
-fn digest(bytes: impl AsRef<[u8]>) -> String {
+pub(super) fn digest(bytes: impl AsRef<[u8]>) -> String {
     hex(&Sha256::digest(bytes)[..12])
 }
 

@@ -23,6 +23,7 @@ use crate::api::cluster::start_members;
 use crate::api::setup_cache::{SetupIdentity, SetupKey, SetupLookup};
 use crate::api::snapshot::Snapshot;
 use crate::api::vm::builder::VmBuilder;
+use crate::api::vm::builder::payload::StartGroup;
 use crate::api::vm::{self, Vm};
 use crate::base::erased::join::{join_all, try_join_all};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -38,12 +39,6 @@ use crate::sys::random;
 /// The host name of a container whose VM is neither in a cluster nor in a test. The VM's own name would give each such
 /// VM a snapshot of its own.
 const LONE_HOSTNAME: &str = "container";
-
-/// How the caller starts the VMs.
-pub(crate) enum StartGroup {
-    Alone,
-    Cluster { name: Name, boots_at_once: Option<usize> },
-}
 
 /// Starts the VMs and their containers. If a container fails, the VMs that this call created are destroyed.
 pub(crate) fn start<'a>(

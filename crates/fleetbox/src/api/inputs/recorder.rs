@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
@@ -11,17 +11,11 @@ use super::exclusions::InputExclusions;
 use super::manifest::{INPUTS_MAX, ManifestPath, SetupManifest, variable_digest};
 use super::scan::{InputContent, InputExtent, InputPath, InputScan, first_difference};
 use super::shown;
-use crate::api::vm::Vm;
 use crate::base::error::{Error, Result};
 use crate::base::mutex::unpoisoned;
-use crate::model::spec::Name;
 
-pub(super) const EXCLUDE_HINT: &str =
+pub(in crate::api) const EXCLUDE_HINT: &str =
     "exclude what the VMs do not depend on with `setup_exclude` (--setup-exclude)";
-
-/// The setups that run in this process, by cluster. A setup can get further handles to its VMs, for example from
-/// `Vm::cluster`, so a recorder cannot be a field of the handle.
-static RUNNING: Mutex<BTreeMap<Name, Weak<InputRecorder>>> = Mutex::new(BTreeMap::new());
 
 /// Something that a setup is about to read.
 #[derive(Debug, Serialize, Deserialize)]
@@ -72,10 +66,10 @@ struct RecorderState {
 
 /// All that a finished setup has read.
 pub(crate) struct RecordedInputs {
-    pub(super) manifest: SetupManifest,
+    pub(in crate::api) manifest: SetupManifest,
     /// These two have an item for each path of the manifest.
-    pub(super) contents: Vec<InputContent>,
-    pub(super) stamps: Vec<Option<String>>,
+    pub(in crate::api) contents: Vec<InputContent>,
+    pub(in crate::api) stamps: Vec<Option<String>>,
     /// A file of a declared input that changed while the setup ran.
     pub changed_declared: Option<String>,
 }
@@ -91,34 +85,12 @@ impl RecordedInputs {
 }
 
 impl InputRecorder {
-    pub(super) fn new(exclusions: InputExclusions) -> Arc<Self> {
+    pub(in crate::api) fn new(exclusions: InputExclusions) -> Arc<Self> {
         Arc::new(Self { began: SystemTime::now(), exclusions, state: Mutex::default() })
     }
 
-    /// Receives the reads for this VM's cluster, until the recorder is dropped.
-    pub(crate) fn attach(self: &Arc<Self>, vm: &Vm) {
-        let mut running = unpoisoned(&RUNNING);
-        running.retain(|_, recorder| recorder.strong_count() > 0);
-        running.insert(vm.record().cluster.clone(), Arc::downgrade(self));
-    }
-
-    /// The recorder of the setup that is preparing this VM, if there is one.
-    pub fn of(vm: &Vm) -> Option<Arc<Self>> {
-        unpoisoned(&RUNNING).get(&vm.record().cluster)?.upgrade()
-    }
-
-    /// If a setup is preparing the VM, makes it depend on a path that is about to be sent there.
-    pub(crate) fn note_copy(vm: &Vm, host: &Path) {
-        if let Some(recorder) = Self::of(vm) {
-            recorder.add(SetupRead::Path(InputPath {
-                path: host.to_owned(),
-                extent: InputExtent::Copy,
-            }));
-        }
-    }
-
     /// Adds an input that must exist and be readable.
-    pub(super) fn declare(&self, path: &Path, follows_links: bool) -> Result<()> {
+    pub(in crate::api) fn declare(&self, path: &Path, follows_links: bool) -> Result<()> {
         let input = InputPath { path: std::path::absolute(path)?, extent: InputExtent::Copy };
         let scan = InputScan::of(&input, &self.exclusions)?;
         scan.check_readable()?;

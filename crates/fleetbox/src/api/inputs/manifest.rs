@@ -14,10 +14,10 @@ use crate::base::env;
 use crate::base::error::Result;
 
 /// A manifest must fit into one message to a remote host.
-pub(super) const INPUTS_MAX: usize = 50_000;
+pub(in crate::api) const INPUTS_MAX: usize = 50_000;
 
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct SetupManifest {
+pub(in crate::api) struct SetupManifest {
     /// The digests of what was known beforehand, by the name that messages use.
     pub parts: BTreeMap<String, String>,
     /// The digests of environment variables.
@@ -34,14 +34,14 @@ pub(super) struct SetupManifest {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct ManifestPath {
+pub(in crate::api) struct ManifestPath {
     pub input: InputPath,
     pub digest: String,
 }
 
 impl SetupManifest {
     /// Names a variable or file that differs from what the setup read.
-    pub(super) fn changed_input(
+    pub(in crate::api) fn changed_input(
         &self,
         exclusions: &InputExclusions,
         memo: &mut InputMemo,
@@ -71,13 +71,13 @@ impl SetupManifest {
     }
 }
 
-pub(super) fn variable_digest(name: &str) -> String {
+pub(in crate::api) fn variable_digest(name: &str) -> String {
     let value = env::of_setup(name);
     value.map(|value| digest(value.as_encoded_bytes())).unwrap_or_default()
 }
 
 /// Identifies one invocation of the test runner, which may consist of many processes.
-pub(super) fn current_run() -> &'static str {
+pub(in crate::api) fn current_run() -> &'static str {
     static RUN: OnceLock<String> = OnceLock::new();
     RUN.get_or_init(|| match env::os(env::RUN_ID).or_else(|| env::os(env::NEXTEST_RUN_ID)) {
         Some(id) => digest(id.as_encoded_bytes()),

@@ -14,7 +14,7 @@ use crate::engine::Engine;
 /// A longer list would be too large for a record.
 const FILE_NAMES_MAX: usize = 100_000;
 
-pub(super) struct InputMemo {
+pub(in crate::api) struct InputMemo {
     family: String,
     /// The stamp that an input had when it was read, by the digest of its content.
     stamps: BTreeMap<String, String>,
@@ -22,14 +22,14 @@ pub(super) struct InputMemo {
 }
 
 impl InputMemo {
-    pub(super) fn load(family: &str) -> Self {
+    pub(in crate::api) fn load(family: &str) -> Self {
         let stored = Engine::own_setup_memo(&format!("{family}stamps")).unwrap_or_default();
         let stamps = json::from_value(&stored).unwrap_or_default();
         Self { family: family.to_owned(), stamps, is_changed: false }
     }
 
     /// Starts again for a new snapshot.
-    pub(super) fn reset(family: &str, contents: &[InputContent]) -> Self {
+    pub(in crate::api) fn reset(family: &str, contents: &[InputContent]) -> Self {
         let mut files = serde_json::Map::new();
         let mut room = FILE_NAMES_MAX;
         for content in contents {
@@ -43,23 +43,27 @@ impl InputMemo {
     }
 
     /// Whether an input with this stamp is known to have that content.
-    pub(super) fn proves(&self, stamp: Option<&str>, content_digest: &str) -> bool {
+    pub(in crate::api) fn proves(&self, stamp: Option<&str>, content_digest: &str) -> bool {
         stamp.is_some() && stamp == self.stamps.get(content_digest).map(String::as_str)
     }
 
-    pub(super) fn learn(&mut self, stamp: Option<String>, content_digest: &str) {
+    pub(in crate::api) fn learn(&mut self, stamp: Option<String>, content_digest: &str) {
         if let Some(stamp) = stamp {
             self.stamps.insert(content_digest.to_owned(), stamp);
             self.is_changed = true;
         }
     }
 
-    pub(super) fn changed_file(&self, old_digest: &str, now: &InputContent) -> Option<String> {
+    pub(in crate::api) fn changed_file(
+        &self,
+        old_digest: &str,
+        now: &InputContent,
+    ) -> Option<String> {
         let stored = Engine::own_setup_memo(&format!("{}files", self.family))?;
         first_difference(&json::from_value(stored.get(old_digest)?).ok()?, &now.files)
     }
 
-    pub(super) fn save(&self) {
+    pub(in crate::api) fn save(&self) {
         if self.is_changed {
             write(&format!("{}stamps", self.family), &json!(self.stamps));
         }

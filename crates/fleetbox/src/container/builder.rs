@@ -1,9 +1,26 @@
-//! Owns the option of a [`VmBuilder`] for a container. `api::container` starts it.
+//! Attaches a container to a [`VmBuilder`].
 
-use std::sync::Arc;
+use std::any::Any;
 
-use super::VmBuilder;
-use crate::api::container::Container;
+use futures_util::future::BoxFuture;
+
+use super::{Container, launch};
+use crate::api::vm::Vm;
+use crate::api::vm::builder::VmBuilder;
+use crate::api::vm::builder::payload::{Payload, StartGroup};
+use crate::base::error::Result;
+use crate::engine::Engine;
+
+impl Payload for Container {
+    fn start<'a>(
+        &self,
+        engine: &'a Engine,
+        group: &'a StartGroup,
+        members: &'a [VmBuilder],
+    ) -> BoxFuture<'a, Result<Vec<Vm>>> {
+        launch::start(engine, group, members)
+    }
+}
 
 impl VmBuilder {
     /// Runs a container in the VM, given as a [`Container`] or as its image. A VM has at most one. The start returns
@@ -27,11 +44,10 @@ impl VmBuilder {
     /// # }
     /// ```
     pub fn container(self, container: impl Into<Container>) -> Self {
-        let builder = Self { container: Some(Arc::new(container.into())), ..self };
-        if builder.is_origin_given { builder } else { builder.warm(true) }
+        self.with_payload(container.into())
     }
 
     pub(crate) fn container_spec(&self) -> Option<&Container> {
-        self.container.as_deref()
+        (self.payload()? as &dyn Any).downcast_ref()
     }
 }

@@ -6,14 +6,15 @@
 //! | choose between cached snapshots and a new deployment | `launch` |
 //! | unpack the layers in the guest | `load` |
 //! | configure the containers, and start them in order | `deploy`, `install`, `settings`, `health` |
-//! | use a running container | `handle` |
 //!
-//! `compose` translates a Compose file into these descriptions. The scripts in `guest/` do the work inside the VM.
+//! `compose` translates a Compose file into these descriptions. The scripts in `guest/container/` do the work inside
+//! the VM. `builder` is the only way in from `api`.
 
 mod archive;
 mod compose;
 mod deploy;
-mod handle;
+mod builder;
+pub(crate) mod doctor;
 mod health;
 mod image;
 mod install;
@@ -29,11 +30,7 @@ use std::time::Duration;
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) use self::archive::fuzz;
 pub use self::compose::{Compose, PublishedPort};
-pub(crate) use self::handle::VOLUMES_DIR;
-pub use self::handle::VmContainer;
-pub use self::spec::label_of;
 use self::spec::{ContainerMount, ContainerSpec, MountSource};
-pub(crate) use self::tool::check_tools;
 use crate::model::spec::absolute;
 
 /// A container for a VM to run, passed to [`VmBuilder::container`](crate::VmBuilder::container).
