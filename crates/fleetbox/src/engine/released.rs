@@ -64,7 +64,7 @@ async fn the_crash_finding_of_a_release_is_read_whole() {
         assert_eq!(serde_json::to_value(snapshot).unwrap(), json("snapshot.json"));
         let finding = engine.finding(name.clone()).await.unwrap();
         assert_eq!(serde_json::to_value(&finding).unwrap(), json("finding.json"));
-        assert_eq!(finding.mount_point(), "/data");
+        assert_eq!(finding.mount_point, None);
         let report = json("report.json");
         let reported = report["findings"]
             .as_array()

@@ -365,10 +365,6 @@ impl FindingRecord {
     pub(crate) fn recording_id(&self) -> RecordingId {
         RecordingId { model: self.model, number: self.recording }
     }
-
-    pub(crate) fn mount_point(&self) -> &str {
-        self.mount_point.as_deref().unwrap_or("/data")
-    }
 }
 
 /// Refuses what can be told from the path alone. The guest checks whether the directory is in use.

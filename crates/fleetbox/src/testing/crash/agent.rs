@@ -9,11 +9,11 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 
 use super::DISK;
 use super::files::FileChange;
+use super::settings::CheckSettings;
 use crate::api::vm::Vm;
 use crate::base::erased::json;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::guest;
-use crate::model::crash::FindingRecord;
 use crate::model::disk::Disk;
 use crate::ssh::{Child, ChildOutput, Command, Stdio};
 
@@ -76,7 +76,7 @@ pub(super) struct GuestAgent {
 }
 
 impl GuestAgent {
-    pub(super) async fn start(vm: &Vm, settings: &FindingRecord) -> Result<Self> {
+    pub(super) async fn start(vm: &Vm, settings: &CheckSettings) -> Result<Self> {
         let mut command = vm.python(&guest::crash::AGENT);
         command.arg(Disk::blank(DISK, "1").guest_path());
         command.args([settings.mount_point(), &settings.file_system, &settings.mount_options]);

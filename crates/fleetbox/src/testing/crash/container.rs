@@ -3,15 +3,14 @@
 
 use std::time::Duration;
 
-use crate::api::container::VOLUMES_DIR;
+use super::settings::{CheckSettings, DiskRole};
 use crate::api::vm::Vm;
+use crate::api::vm::container::VOLUMES_DIR;
 use crate::api::wait;
 use crate::base::error::{Error, Result};
-use crate::model::crash::FindingRecord;
 
-/// The mount point says it, so a stored finding needs no field for it.
-pub(super) fn is_tested(settings: &FindingRecord) -> bool {
-    settings.mount_point() == VOLUMES_DIR
+pub(super) fn is_tested(settings: &CheckSettings) -> bool {
+    settings.role == DiskRole::ContainerVolumes
 }
 
 /// Takes the container away from systemd, before the recorded disk replaces its volumes.
@@ -27,7 +26,7 @@ pub(super) async fn take_over(vm: &Vm) -> Result<()> {
 }
 
 /// Starts the container, if it is tested, and waits until it is healthy. The caller's step has the timeout.
-pub(super) async fn start(settings: &FindingRecord, vm: &Vm) -> Result<()> {
+pub(super) async fn start(settings: &CheckSettings, vm: &Vm) -> Result<()> {
     if !is_tested(settings) {
         return Ok(());
     }
@@ -35,6 +34,6 @@ pub(super) async fn start(settings: &FindingRecord, vm: &Vm) -> Result<()> {
     vm.wait(wait::healthy()).within(Duration::MAX).await
 }
 
-pub(super) async fn stop(settings: &FindingRecord, vm: &Vm) -> Result<()> {
+pub(super) async fn stop(settings: &CheckSettings, vm: &Vm) -> Result<()> {
     if is_tested(settings) { vm.container().stop().await } else { Ok(()) }
 }

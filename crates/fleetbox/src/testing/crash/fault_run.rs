@@ -10,11 +10,12 @@ use super::agent::{AGENT_TIMEOUT, AgentRequest, GuestAgent};
 use super::forks::{self, CheckFailure, ForkPool};
 use super::marks::{MarkRelay, Marks};
 use super::record::WorkloadRun;
+use super::saved::RecordingFailure;
 use super::{CrashFailure, CrashWorkload, DISK, container, shell};
 use crate::api::health::Finding;
 use crate::api::health::check::{HealthCheck, health_report};
 use crate::api::vm::Vm;
-use crate::base::error::{ErrorKind, Result};
+use crate::base::error::Result;
 use crate::model::crash::{CrashModel, DiskEvent, InjectedFault, IoFault, RecordingNote};
 use crate::testing::trial::{failure_of, overdue};
 
@@ -76,7 +77,7 @@ impl FaultRunner<'_, '_, '_> {
         let workload = Box::pin(self.run_workload(vm, &mut agent, fault));
         let RecordedWorkload { end, took } =
             match saved.record(vm, id, self.limit_mib, workload).await {
-                Err(e) if e.kind() == ErrorKind::InvalidSpec && fault.is_some() => {
+                Err(RecordingFailure::Overflow(e)) if fault.is_some() => {
                     return saved.forget(id).await.map(|()| FaultRun::overflowed(e.report()));
                 }
                 recorded => recorded?,
@@ -97,7 +98,7 @@ impl FaultRunner<'_, '_, '_> {
         findings.retain(Finding::is_kernel_failure);
         if !findings.is_empty() {
             let message = health_report(&findings).trim_start().to_owned();
-            cached_failure = Some(CheckFailure { kind: CrashFailure::Health, message });
+            cached_failure = Some(CheckFailure::new(CrashFailure::Health, message));
         }
         let has_failed_request = run.events.iter().any(DiskEvent::is_failed_request);
         Ok(FaultRun {

@@ -138,7 +138,7 @@ impl FaultSweep<'_, '_, '_, '_> {
             }
             return self.forget(Some(&repeated.run)).await;
         }
-        let CheckFailure { kind, message } = failed.failure;
+        let CheckFailure { kind, message, .. } = failed.failure;
         let when = format!("after a run in which {fault}");
         self.report.borrow_mut().add_unrepeated(UnrepeatedFailure { when, failure: kind, message });
         Ok(())

@@ -58,12 +58,9 @@ impl<'a, 'c> FindingList<'a, 'c> {
             limit_mib: test.limit_mib,
         });
         self.records.push(FindingRecord {
-            model: found.run.id.model,
-            recording: found.run.id.number,
-            state: found.state,
             causes: explained.finding.causes.clone(),
             fault,
-            ..saved.settings.clone()
+            ..saved.settings.clone().into_finding(found.run.id, found.state)
         });
         saved.keep(&self.records).await?;
         self.findings.push((found.key, CrashFinding { is_shrunk, ..explained.finding }));

@@ -58,6 +58,14 @@ impl CheckInput {
 pub(super) struct CheckFailure {
     pub kind: CrashFailure,
     pub message: String,
+    /// Whether a shell check has failed without any output, so that the message only has its exit status.
+    pub is_silent: bool,
+}
+
+impl CheckFailure {
+    pub(super) fn new(kind: CrashFailure, message: String) -> Self {
+        Self { kind, message, is_silent: false }
+    }
 }
 
 /// When the guest's logs are searched for problems, which takes longer than most checks.
@@ -244,10 +252,10 @@ impl<'a, 'c> ForkPool<'a, 'c> {
             failure = Box::pin(self.mount_and_check(fork, input)) => failure?,
             () = tokio::time::sleep(timeout) => {
                 let message = overdue("the check", timeout);
-                return Ok(Some(CheckFailure { kind: CrashFailure::Timeout, message }));
+                return Ok(Some(CheckFailure::new(CrashFailure::Timeout, message)));
             }
             message = kernel_panic(&vm) => {
-                return Ok(Some(CheckFailure { kind: CrashFailure::Health, message }));
+                return Ok(Some(CheckFailure::new(CrashFailure::Health, message)));
             }
         };
         fork.is_broken = false;
@@ -259,9 +267,9 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         Ok(Some(match failure {
             // A check whose guest has panicked fails too, but that is not the news.
             Some(failure) if !problem.contains(KERNEL_PANIC) => {
-                CheckFailure { message: format!("{}\n{problem}", failure.message), ..failure }
+                CheckFailure::new(failure.kind, format!("{}\n{problem}", failure.message))
             }
-            _ => CheckFailure { kind: CrashFailure::Health, message: problem },
+            _ => CheckFailure::new(CrashFailure::Health, problem),
         }))
     }
 
@@ -272,18 +280,21 @@ impl<'a, 'c> ForkPool<'a, 'c> {
     ) -> Result<Option<CheckFailure>> {
         let mounted = mount(self.saved, &mut fork.agent, &input.marks, Duration::MAX);
         if let Some(message) = failure_of(mounted).await? {
-            return Ok(Some(CheckFailure { kind: CrashFailure::Mount, message }));
+            return Ok(Some(CheckFailure::new(CrashFailure::Mount, message)));
         }
         self.start_and_check(&fork.vm, input.marks.clone()).await
     }
 
     async fn start_and_check(&self, vm: &Vm, marks: Vec<String>) -> Result<Option<CheckFailure>> {
+        let mut is_silent = false;
         let check = async {
             container::start(&self.saved.settings, vm).await?;
-            self.call_check(vm.clone(), marks).await
+            self.call_check(vm.clone(), marks)
+                .await
+                .inspect_err(|e| is_silent = shell::is_silent(e))
         };
         let failure = failure_of(Box::pin(check)).await?;
-        Ok(failure.map(|message| CheckFailure { kind: CrashFailure::Check, message }))
+        Ok(failure.map(|message| CheckFailure { kind: CrashFailure::Check, message, is_silent }))
     }
 
     pub(super) fn call_check(&self, vm: Vm, marks: Vec<String>) -> LocalBoxFuture<'c, Result<()>> {
@@ -300,10 +311,7 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         let checked =
             tokio::time::timeout(timeout, Box::pin(self.start_and_check(vm, marks))).await;
         checked.unwrap_or_else(|_| {
-            Ok(Some(CheckFailure {
-                kind: CrashFailure::Timeout,
-                message: overdue("the check", timeout),
-            }))
+            Ok(Some(CheckFailure::new(CrashFailure::Timeout, overdue("the check", timeout))))
         })
     }
 

@@ -29,10 +29,8 @@ pub(super) struct FindingKey {
 impl FindingKey {
     /// A check that prints nothing says too little, so then the step of the workload tells failures apart.
     pub(super) fn of(mode: SearchMode, failure: &CheckFailure, last_mark: Option<&String>) -> Self {
-        let is_silent = failure.message.starts_with("the command ended with")
-            && !failure.message.contains('\n');
         let mut shape = without_numbers(&failure.message);
-        if is_silent {
+        if failure.is_silent {
             // Its exit code is all that it says.
             shape = format!(
                 "{} {}",
@@ -108,7 +106,7 @@ mod tests {
     use super::*;
 
     fn key(message: &str, mark: &str) -> FindingKey {
-        let failure = CheckFailure { kind: CrashFailure::Check, message: message.to_owned() };
+        let failure = CheckFailure::new(CrashFailure::Check, message.to_owned());
         FindingKey::of(SearchMode::PowerCut, &failure, Some(&mark.to_owned()))
     }
 
@@ -123,6 +121,14 @@ mod tests {
 
     #[test]
     fn a_silent_check_is_grouped_by_its_exit_code_and_the_last_mark() {
+        let key = |message: &str, mark: &str| {
+            let failure = CheckFailure {
+                kind: CrashFailure::Check,
+                message: message.to_owned(),
+                is_silent: true,
+            };
+            FindingKey::of(SearchMode::PowerCut, &failure, Some(&mark.to_owned()))
+        };
         let silent = "the command ended with exit code 1";
         assert_eq!(key(silent, "row 1"), key(silent, "row 2"));
         assert_ne!(key(silent, "row 1"), key(silent, "index 1"));

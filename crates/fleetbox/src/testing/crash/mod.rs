@@ -40,6 +40,7 @@ mod replay;
 mod report;
 mod saved;
 mod search;
+mod settings;
 mod shell;
 mod states;
 mod text;
@@ -57,11 +58,12 @@ pub use self::report::{
     CrashOutcome, CrashReport, CrashWarning, CrashWarningKind, FaultCoverage, ModelCoverage,
     RecoveryCoverage, UnrepeatedFailure,
 };
+use self::settings::{CheckSettings, DiskRole};
 use super::trial::ProgressReporter;
 use crate::api::vm::Vm;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::words::{Worded, words};
-use crate::model::crash::{CrashModel, CrashState, FindingRecord, IoFault};
+use crate::model::crash::{CrashModel, IoFault};
 
 /// The name of the extra disk.
 const DISK: &str = "crash-test";
@@ -136,7 +138,7 @@ impl std::str::FromStr for FileSystem {
 #[expect(clippy::struct_excessive_bools, reason = "independent settings")]
 pub struct CrashTest {
     file_system: FileSystem,
-    mount_point: Option<String>,
+    role: DiskRole,
     mount_options: String,
     size: String,
     limit_mib: u32,
@@ -178,7 +180,7 @@ impl CrashTest {
     pub fn new() -> Self {
         Self {
             file_system: FileSystem::Ext4,
-            mount_point: None,
+            role: DiskRole::Empty,
             mount_options: "defaults".to_owned(),
             size: "1G".to_owned(),
             limit_mib: 256,
@@ -218,7 +220,7 @@ impl CrashTest {
     /// Mounts the disk at this directory, such as `/var/lib/postgresql`. The directory's files, owner and mode are copied to the
     /// disk. No process may be using it. Default: an empty `/data`.
     pub fn mount_point(mut self, path: impl Into<String>) -> Self {
-        self.mount_point = Some(path.into());
+        self.role = DiskRole::at(path.into());
         self
     }
 
@@ -229,7 +231,7 @@ impl CrashTest {
     /// container exits on it, or does not become healthy within the [check's timeout](CrashTest::check_timeout). Shell
     /// commands still run in the VM, where `in-container PROGRAM` runs a program in the container.
     pub fn container(self) -> Self {
-        self.mount_point(crate::api::container::VOLUMES_DIR)
+        Self { role: DiskRole::ContainerVolumes, ..self }
     }
 
     /// Sets the models under which the workload is recorded. Default: lazy, eager and reordered.
@@ -432,7 +434,7 @@ impl CrashTest {
         workload: &str,
         check: &str,
     ) -> Result<CrashReport> {
-        let mount_point = self.stored_settings().mount_point().to_owned();
+        let mount_point = self.role.mount_point().to_owned();
         let test = Self {
             check_line: Some(check.to_owned()),
             workload_line: Some(workload.to_owned()),
@@ -461,21 +463,14 @@ impl CrashTest {
     }
 
     /// The settings that a replay needs.
-    fn stored_settings(&self) -> FindingRecord {
-        FindingRecord {
-            format: FindingRecord::FORMAT,
-            state: CrashState::whole(0, self.by_sector),
-            model: CrashModel::Lazy,
-            causes: Vec::new(),
+    fn check_settings(&self) -> CheckSettings {
+        CheckSettings {
             file_system: self.file_system.to_string(),
-            mount_point: self.mount_point.clone(),
+            role: self.role.clone(),
             mount_options: self.mount_options.clone(),
             check: self.check_line.clone(),
             allowed: self.allowed.clone(),
             check_timeout: self.check_timeout,
-            recording: None,
-            fault: None,
-            others: Vec::new(),
         }
     }
 }

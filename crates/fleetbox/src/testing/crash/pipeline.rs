@@ -46,7 +46,7 @@ pub(super) async fn run(
             .await;
     }
 
-    let settings = test.stored_settings();
+    let settings = test.check_settings();
     let allowed = AllowedHealth::new(&test.allowed)?;
     let health = HealthCheck::of_kernel(vm, &allowed).await?;
     let mut disk = prepare(test, &settings, vm, setup).await?;

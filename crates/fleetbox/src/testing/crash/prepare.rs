@@ -2,11 +2,12 @@
 
 use super::agent::{AGENT_TIMEOUT, AgentRequest, GuestAgent};
 use super::layout::DiskLayout;
+use super::settings::{CheckSettings, DiskRole};
 use super::{CrashTest, DISK, FileSystem, container};
 use crate::api::snapshot::Snapshot;
 use crate::api::vm::Vm;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::model::crash::{FindingRecord, IoFault};
+use crate::model::crash::IoFault;
 use crate::model::disk::Disk;
 use crate::model::spec::Name;
 use crate::testing::trial::overdue;
@@ -19,7 +20,7 @@ pub(super) struct PreparedDisk {
 /// Leaves the disk unmounted, with the files that the setup wrote.
 pub(super) async fn prepare(
     test: &CrashTest,
-    settings: &FindingRecord,
+    settings: &CheckSettings,
     vm: &Vm,
     setup: impl Future<Output = Result<()>>,
 ) -> Result<PreparedDisk> {
@@ -33,8 +34,7 @@ pub(super) async fn prepare(
             .hint("stop the processes left by the earlier crash test, or use another VM")
     })?;
 
-    // The default mount point always starts empty. A chosen one is a program's own directory, and keeps its files.
-    let adopt = settings.mount_point.is_some();
+    let adopt = settings.role != DiskRole::Empty;
     if container::is_tested(settings) {
         container::take_over(vm).await?;
     }

@@ -10,6 +10,7 @@ use super::groups::{FindingKey, SearchMode};
 use super::record::WorkloadRun;
 use super::saved::SavedSetup;
 use super::search::ConfirmedFailure;
+use super::settings::CheckSettings;
 use super::{CrashCheck, CrashReport, CrashWorkload, shell};
 use crate::api::health::check::AllowedHealth;
 use crate::api::snapshot::Snapshot;
@@ -19,6 +20,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::untrusted::console::harmless;
 use crate::engine::HostPool;
 use crate::model::crash::FaultRecord;
+use crate::model::crash::FindingRecord;
 use crate::model::spec::Name;
 use crate::sys::random;
 use crate::testing::trial::ProgressReporter;
@@ -42,6 +44,7 @@ use crate::testing::trial::ProgressReporter;
 #[derive(Debug)]
 pub struct CrashReplay {
     saved: SavedSetup,
+    finding: FindingRecord,
     run: WorkloadRun,
     /// Differs from the snapshot's name for all but the first finding of a test.
     name: String,
@@ -64,7 +67,7 @@ impl CrashReplay {
         let others = std::mem::take(&mut first.others);
         let count = others.len() + 1;
         let index = number.parse::<usize>().ok().and_then(|number| number.checked_sub(1));
-        let settings = index
+        let finding = index
             .and_then(|index| std::iter::once(first).chain(others).nth(index))
             .ok_or_else(|| {
                 Error::new(
@@ -73,24 +76,24 @@ impl CrashReplay {
                 )
                 .hint(format!("use the name that the crash test printed; it had {count}"))
             })?;
-        let id = settings.recording_id();
+        let id = finding.recording_id();
         let saved = SavedSetup {
             name: snapshot_name,
             snapshot,
-            allowed: AllowedHealth::new(&settings.allowed)?,
-            settings,
+            allowed: AllowedHealth::new(&finding.allowed)?,
+            settings: CheckSettings::of(finding.clone()),
             has_spare: false,
             // Several replays may run at once, and none may overwrite a recording of the test.
             next_recording: AtomicU32::new(u32::from_le_bytes(random::bytes()?) | 1 << 31),
         };
         let run = WorkloadRun::stored(id, saved.events(id).await?);
-        Ok(Self { saved, run, name: name.to_owned() })
+        Ok(Self { saved, finding, run, name: name.to_owned() })
     }
 
     /// Returns the marks recorded before the crash.
     #[must_use]
     pub fn marks(&self) -> Vec<String> {
-        self.saved.settings.state.marks(&self.run.events)
+        self.finding.state.marks(&self.run.events)
     }
 
     /// Returns the guest path where the crash state is mounted.
@@ -108,7 +111,7 @@ impl CrashReplay {
         let settings = &self.saved.settings;
         let vm = Box::pin(self.saved.fork()?.start()).await?;
         let mut agent = self.saved.start_agent(&vm).await?;
-        self.saved.show(&vm, self.run.id, &settings.state).await?;
+        self.saved.show(&vm, self.run.id, &self.finding.state).await?;
         let mounted =
             forks::mount(&self.saved, &mut agent, &self.marks(), settings.check_timeout).await;
         if mounted.is_ok() {
@@ -132,8 +135,7 @@ impl CrashReplay {
                 hint,
             ));
         };
-        let workload_line =
-            self.saved.settings.fault.as_ref().and_then(|fault| fault.workload.as_deref());
+        let workload_line = self.finding.fault.as_ref().and_then(|fault| fault.workload.as_deref());
         let workload: CrashWorkload<'_> = &|_, marks| {
             Box::pin(async move { marks.shell(workload_line.unwrap_or_default()).await })
         };
@@ -151,8 +153,8 @@ impl CrashReplay {
         let began = Instant::now();
         let silent = ProgressReporter::new(|_| ());
         let pool = ForkPool::new(&self.saved, check, &silent);
-        let input = CheckInput::of(&self.run, self.saved.settings.state.clone());
-        let fault = self.saved.settings.fault.as_ref();
+        let input = CheckInput::of(&self.run, self.finding.state.clone());
+        let fault = self.finding.fault.as_ref();
         let failure = match fault.filter(|fault| fault.injected.page_cache_kept) {
             Some(fault) => Box::pin(self.run_with_fault(&pool, workload, fault)).await?,
             None => {
@@ -174,7 +176,7 @@ impl CrashReplay {
                 Box::pin(explain(&pool, &found, self.name.clone(), injected)).await?.finding;
             // Their evidence was only there while the workload ran.
             finding.causes =
-                self.saved.settings.causes.iter().map(|cause| harmless(cause.as_bytes())).collect();
+                self.finding.causes.iter().map(|cause| harmless(cause.as_bytes())).collect();
             report.add_finding(finding);
         }
         pool.destroy_idle().await;

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{LocalBoxFuture, TryFutureExt};
 use tokio::sync::Notify;
 
 use super::DISK;
 use super::agent::GuestAgent;
+use super::settings::CheckSettings;
 use crate::api::health::check::AllowedHealth;
 use crate::api::snapshot::Snapshot;
 use crate::api::vm::Vm;
@@ -20,12 +21,25 @@ use crate::model::crash::{
 use crate::model::spec::Name;
 use crate::testing::trial;
 
+pub(super) enum RecordingFailure {
+    /// The work has written more than the recording may hold.
+    Overflow(Error),
+    Other(Error),
+}
+
+impl From<RecordingFailure> for Error {
+    fn from(failure: RecordingFailure) -> Self {
+        match failure {
+            RecordingFailure::Overflow(error) | RecordingFailure::Other(error) => error,
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct SavedSetup {
     pub name: Name,
     pub snapshot: Snapshot,
-    /// How to mount and check a state. Its state and model mean nothing until there is a finding.
-    pub settings: FindingRecord,
+    pub settings: CheckSettings,
     pub allowed: AllowedHealth,
     /// Whether a running agent of this build waits in the snapshot. A stored finding may have another release's.
     pub has_spare: bool,
@@ -75,7 +89,7 @@ impl SavedSetup {
         id: RecordingId,
         limit_mib: u32,
         work: LocalBoxFuture<'_, Result<T>>,
-    ) -> Result<T> {
+    ) -> Result<T, RecordingFailure> {
         // The engine sends one progress event, when the recording has begun.
         let began = Arc::new(Notify::new());
         let on_event = began.clone();
@@ -93,7 +107,12 @@ impl SavedSetup {
             let done = work.await?;
             vm.end_recording(DISK).await.map(|()| done)
         };
-        tokio::try_join!(recording, work).map(|(_, done)| done)
+        // The limit was validated, so the only thing that the engine can still refuse is more writes.
+        let recording = recording.map_err(|error| match error.kind() {
+            ErrorKind::InvalidSpec => RecordingFailure::Overflow(error),
+            _ => RecordingFailure::Other(error),
+        });
+        tokio::try_join!(recording, work.map_err(RecordingFailure::Other)).map(|(_, done)| done)
     }
 
     /// Deletes a numbered recording, so that a test's use of the disk does not grow with its runs.

@@ -240,7 +240,7 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
             let in_used_fork = fork.is_used;
             let input = self.input(index);
             if let Some(failure) = self.pool.check(fork, &input, HealthTiming::Later).await? {
-                let is_recovery = input.recording.number.is_some();
+                let is_recovery = self.runs[self.cases[index].run].recovery_start().is_some();
                 let mode = if is_recovery { SearchMode::Recovery } else { SearchMode::PowerCut };
                 let key = Box::new(FindingKey::of(mode, &failure, input.marks.last()));
                 self.statuses.borrow_mut()[index] =

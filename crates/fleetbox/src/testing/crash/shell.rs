@@ -49,5 +49,14 @@ pub(super) fn require_success(status: &ExitStatus, output: &str) -> Result<()> {
     }
     let error = Error::new(ErrorKind::CommandFailed, format!("the command ended with {status}"));
     let tail = &output[output.ceil_char_boundary(output.len().saturating_sub(TAIL_BYTES))..];
-    Err(if tail.is_empty() { error } else { error.detail(tail) })
+    Err(if tail.is_empty() { error.source(SilentExit(status.clone())) } else { error.detail(tail) })
+}
+
+/// The cause of a command's failure if it printed nothing.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct SilentExit(ExitStatus);
+
+pub(super) fn is_silent(error: &Error) -> bool {
+    std::error::Error::source(error).is_some_and(<dyn std::error::Error>::is::<SilentExit>)
 }

@@ -1,5 +1,6 @@
 //! Owns checking the settings of a [`CrashTest`], before any work.
 
+use super::settings::DiskRole;
 use super::{CrashTest, DISK, FORKS_MAX, FileSystem, SUBSETS_MAX};
 use crate::api::health::check::AllowedHealth;
 use crate::base::error::{Error, Result};
@@ -31,7 +32,7 @@ impl CrashTest {
         }
         self.validate_models()?;
         self.validate_modes()?;
-        if let Some(path) = &self.mount_point {
+        if let DiskRole::Directory(path) = &self.role {
             check_mount_point(path)?;
         }
         if let Some(path) =
