@@ -40,8 +40,6 @@ pub(crate) const HOLDER_SAVE: Duration = Duration::from_mins(10);
 pub(crate) const SNAPSHOT_LEFT: Duration = Duration::from_mins(30);
 /// How long a guest may take to let a network card or a disk go that is detached.
 pub(crate) const DEVICE_LET_GO: Duration = Duration::from_secs(30);
-/// How long a golden machine that only another release of fleetbox can use stays after its last use.
-pub(crate) const FOREIGN_GOLDEN_LEFT: Duration = Duration::from_hours(7 * 24);
 /// The pauses before a question to the helper is sent again, because frames may be lost. The guest does what is asked
 /// only once.
 pub(crate) const IDENTITY_ASK: Backoff = Backoff::from_millis(250, 2_000);

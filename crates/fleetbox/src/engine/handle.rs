@@ -4,7 +4,6 @@ use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
 
 use super::answer::{FileRecording, Launched};
 use super::held::FoundWatch;
@@ -275,19 +274,6 @@ impl PartialEq for Engine {
 /// Blocks on an operation that only reads or writes files, in or outside of a runtime. A local one is ready at once, and a
 /// remote one is driven by its link's thread.
 pub(crate) fn now<T>(operation: impl Future<Output = T>) -> T {
-    struct Unpark(std::thread::Thread);
-    impl Wake for Unpark {
-        fn wake(self: Arc<Self>) {
-            self.0.unpark();
-        }
-    }
-    let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
     // A task that has used up its budget would wait for the runtime, which this thread blocks.
-    let mut operation = std::pin::pin!(tokio::task::unconstrained(operation));
-    loop {
-        match operation.as_mut().poll(&mut Context::from_waker(&waker)) {
-            Poll::Ready(done) => return done,
-            Poll::Pending => std::thread::park(),
-        }
-    }
+    pollster::block_on(tokio::task::unconstrained(operation))
 }

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 use std::process::Stdio;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::Duration;
 
 use super::handle::Engine;
 use crate::base::digest::Sha256;
@@ -20,7 +20,7 @@ use crate::store::paths::Paths;
 use crate::store::whole::make_private_dir;
 use crate::store::{lock, optional};
 use crate::sys::socket_path::SocketPath;
-use crate::sys::user;
+use crate::sys::{sleep, user};
 
 const IDLE: Duration = Duration::from_mins(5);
 
@@ -102,7 +102,7 @@ impl Engine {
         let mut used = tokio::time::Instant::now();
         let served = async {
             loop {
-                let since = (SystemTime::now(), Instant::now());
+                let slept_before_s = sleep::slept_s();
                 let caller = tokio::select! {
                     accepted = listener.accept() => accepted?.0,
                     Some(done) = commands.join_next() => {
@@ -114,11 +114,7 @@ impl Engine {
                     () = tokio::time::sleep_until(used + IDLE), if commands.is_empty() => return Ok(()),
                 };
                 // After a sleep of the host, a new login sets the guest's clock.
-                if since
-                    .0
-                    .elapsed()
-                    .is_ok_and(|wall| wall.as_secs() > since.1.elapsed().as_secs() + 2)
-                    && commands.is_empty()
+                if sleep::slept_s() - slept_before_s >= sleep::NOTICED_S_MIN && commands.is_empty()
                 {
                     session.reset();
                 }

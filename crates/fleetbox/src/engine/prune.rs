@@ -43,7 +43,7 @@ mod tests {
     use std::time::SystemTime;
 
     use super::*;
-    use crate::base::timeouts;
+    use crate::store::expiry;
     use crate::store::lock;
 
     #[test]
@@ -67,7 +67,7 @@ mod tests {
         std::fs::create_dir_all(&fresh).unwrap();
         std::fs::copy(golden.join("snapshot.json"), fresh.join("snapshot.json")).unwrap();
         let used = std::fs::File::create(golden.join("used")).unwrap();
-        used.set_modified(SystemTime::now() - timeouts::FOREIGN_GOLDEN_LEFT * 2).unwrap();
+        used.set_modified(SystemTime::now() - expiry::UNUSED_LIMIT * 2).unwrap();
         let _held = lock::try_lock(&holder).unwrap().unwrap();
         let removed = sweep_all(&paths).unwrap();
         assert!(removed.contains(&left) && removed.contains(&golden), "{removed:?}");

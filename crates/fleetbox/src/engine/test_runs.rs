@@ -14,10 +14,8 @@ use crate::model::record::VmId;
 use crate::model::request::SetupFile;
 use crate::store::paths::{Paths, SnapshotPaths};
 use crate::store::whole::{make_private_dir, write_json};
-use crate::store::{lock, optional};
+use crate::store::{expiry, lock, optional};
 
-/// How long the snapshot of a set-up stays after its last use.
-const SETUP_LEFT: Duration = Duration::from_hours(7 * 24);
 /// How long a memo stays after it was written.
 const MEMO_LEFT: Duration = Duration::from_hours(30 * 24);
 /// The pauses between looks at whether a test may leave its breakpoint.
@@ -74,7 +72,7 @@ pub(super) fn remove_old_setups(paths: &Paths) -> Result<()> {
             .map(|file| setup_file(paths, family, file));
         let [inputs, _, turn] = &files;
         if inputs.exists()
-            && optional::is_older(&saved.used(), SETUP_LEFT)
+            && optional::is_older(&saved.used(), expiry::UNUSED_LIMIT)
             && let Some(_turn) = lock::try_lock(turn)?
         {
             match snapshot::remove(&saved) {

@@ -1,6 +1,7 @@
 //! Owns the files below the state root: their paths, records and locks. It must not know what a backend, an image
 //! format or SSH is.
 
+pub(crate) mod expiry;
 pub(crate) mod format;
 pub(crate) mod go_tool;
 pub(crate) mod lock;

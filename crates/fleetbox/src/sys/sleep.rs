@@ -2,6 +2,9 @@
 
 use super::system::process::SLEEP_CLOCKS;
 
+/// Shorter sleeps are less than the error of setting a clock.
+pub(crate) const NOTICED_S_MIN: i64 = 5;
+
 /// The seconds for which the host was suspended since its boot.
 pub(crate) fn slept_s() -> i64 {
     let [with, without] = SLEEP_CLOCKS.map(|clock| {

@@ -24,6 +24,7 @@ use crate::disk::{space, sparse};
 use crate::engine::images;
 use crate::model::file_name::FileWord;
 use crate::model::spec::Arch;
+use crate::store::expiry;
 use crate::store::lock::{self, Lock};
 use crate::store::optional;
 use crate::store::paths::Paths;
@@ -33,7 +34,6 @@ use crate::sys::{holes, nofollow};
 const CHUNK_BYTES: u64 = 256 << 10;
 /// A transfer that is cut after this many bytes is kept, and the next one goes on from there.
 const RESUMED_FROM_BYTES: u64 = 16 << 20;
-const KEPT_FOR: Duration = Duration::from_hours(168);
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct BlobId {
@@ -215,7 +215,7 @@ pub(in crate::engine) async fn image(
 
 /// An imported image is a copy, so its blob only has to stay for callers that are importing it at the same time.
 pub(in crate::engine) fn expire_soon(blob: &Path) {
-    let last_used = SystemTime::now() - KEPT_FOR + Duration::from_mins(10);
+    let last_used = SystemTime::now() - expiry::UNUSED_LIMIT + Duration::from_mins(10);
     let times = std::fs::FileTimes::new().set_accessed(last_used).set_modified(last_used);
     // If this fails, the blob expires at the usual time.
     drop(nofollow::open_file(blob, OFlags::RDONLY).and_then(|file| file.set_times(times)));
@@ -228,9 +228,7 @@ pub(super) fn image_alias(sent: &FileWord) -> String {
 
 /// Machines have copies of the blobs that they need, or links to them.
 pub(in crate::engine) fn remove_unused(paths: &Paths) -> Result<Vec<PathBuf>> {
-    let is_old = |time: std::io::Result<SystemTime>| {
-        time.is_ok_and(|time| time.elapsed().is_ok_and(|age| age > KEPT_FOR))
-    };
+    let is_old = |time: std::io::Result<SystemTime>| time.is_ok_and(expiry::has_expired);
     let mut old: Vec<_> =
         optional::entries(&paths.blobs())?.into_iter().map(|entry| entry.path()).collect();
     old.retain(|path| {

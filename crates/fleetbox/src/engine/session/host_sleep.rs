@@ -13,14 +13,11 @@ use crate::ssh::{Command, Session};
 use crate::store::optional;
 use crate::sys::{nofollow, sleep};
 
-/// Shorter sleeps are less than the error of setting a clock.
-const SLEEP_S_MIN: i64 = 5;
-
 /// The seconds that the host has slept since the last call with this file, if it has.
 pub(super) fn since_last(file: &Path) -> Option<i64> {
     let now = sleep::slept_s();
     let slept = optional::read_json(file).map(|before| now.saturating_sub(before));
-    if slept.is_some_and(|slept| slept.saturating_abs() < SLEEP_S_MIN) {
+    if slept.is_some_and(|slept| slept.saturating_abs() < sleep::NOTICED_S_MIN) {
         return None;
     }
     let mut file =

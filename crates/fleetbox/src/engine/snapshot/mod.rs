@@ -24,6 +24,7 @@ use crate::model::file_name::FileWord;
 use crate::model::record::SnapshotRecord;
 use crate::model::request::SnapshotId;
 use crate::model::spec::Name;
+use crate::store::expiry;
 use crate::store::paths::{Paths, SnapshotPaths};
 use crate::store::snapshot::FORMAT;
 use crate::store::whole::{GONE, HALF_MADE};
@@ -84,8 +85,7 @@ pub(crate) fn remove_unusable_goldens(paths: &Paths) -> Result<Vec<PathBuf>> {
     let mut removed = Vec::new();
     for name in optional::subdirectories(&paths.goldens())? {
         let saved = SnapshotPaths::at(paths.goldens().join(name));
-        let unused =
-            last_used(&saved).elapsed().is_ok_and(|age| age > timeouts::FOREIGN_GOLDEN_LEFT);
+        let unused = expiry::has_expired(last_used(&saved));
         if !unused || read(&saved, true).is_ok() {
             continue;
         }

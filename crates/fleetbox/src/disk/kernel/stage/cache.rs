@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use crate::base::digest::Sha256;
 use crate::base::error::{Error, Result};
 use crate::base::text::hex;
+use crate::store::expiry;
 use crate::store::optional;
 use crate::store::paths::Paths;
 use crate::store::whole::half_made_dir;
@@ -14,8 +15,7 @@ use crate::sys::nofollow;
 
 /// Raise this when the content of a directory changes, so that those of an earlier release are made again.
 const LAYOUT: u32 = 2;
-/// How long a directory stays after its last use, and after its source has changed.
-const KEPT_FOR: Duration = Duration::from_hours(7 * 24);
+/// How long a directory stays after its source has changed.
 const OUTDATED_KEPT_FOR: Duration = Duration::from_mins(30);
 
 /// The directory for these sources. `fill` makes it, unless there is one with the same stamp.
@@ -50,7 +50,7 @@ pub(crate) fn remove_unused(paths: &Paths, outdated: Option<&str>) -> Result<Vec
         let kept = if outdated.is_some_and(|family| name.starts_with(family)) {
             OUTDATED_KEPT_FOR
         } else {
-            KEPT_FOR
+            expiry::UNUSED_LIMIT
         };
         let dir = paths.modules().join(name);
         if dir
