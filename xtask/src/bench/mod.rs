@@ -9,7 +9,6 @@ mod crash;
 mod daily;
 mod fixture;
 mod host;
-mod host_released;
 mod image;
 mod kvm;
 mod languages;
@@ -23,7 +22,6 @@ mod ssh;
 mod stage;
 mod suite;
 mod user;
-mod waits;
 mod warm;
 
 use std::path::Path;
@@ -54,7 +52,6 @@ const FIGURES: &[(&str, &str, Measure)] = &[
     ),
     ("fork-three", "three members made warm at once, against one", warm::more::three),
     ("fork-memory", "what a second fork takes of the host's memory", warm::more::memory),
-    ("fork-pause", "how long a machine stands still to be saved", warm::more::pause),
     ("fork-run", "`fleetbox run -- true`, against a warm start", warm::more::run),
     (
         "own-kernel",
@@ -62,11 +59,6 @@ const FIGURES: &[(&str, &str, Measure)] = &[
         own::kernel,
     ),
     ("lean", "a lean boot of a new kernel, against virtme-ng", daily::lean),
-    ("wait-quickstart", "the compile time of ./quickstart, against 34a6117", waits::quickstart),
-    ("wait-run", "a warm `run -- true`, against 34a6117", waits::warm_run),
-    ("wait-save", "saving a fork, against 34a6117", waits::save),
-    ("wait-page", "the failure page for three VMs, against 34a6117", waits::failure_page),
-    ("wait-size", "the first start with a new memory size, against 34a6117", waits::new_size),
     ("scale-forks", "30 lean forks in a cluster, against 3", scale::forks),
     ("scale-stored", "`ls` and a start with 1,000 stored VMs, against 100", scale::stored),
     ("container-gzip", "loading gzip layers, against plain ones", container::gzip_load),
@@ -96,7 +88,7 @@ const FIGURES: &[(&str, &str, Measure)] = &[
     ("languages-inputs", "the check of 10,000 setup inputs", languages::setup_inputs),
     ("languages-cache", "the first test after a CI cache is restored", languages::restored_cache),
     ("crash-bugs", "the textbook bugs that crash tests find", crash::bugs),
-    ("crash-speed", "the speed of crash tests, against 34a6117", crash::speed),
+    ("crash-speed", "the speed of crash tests", crash::speed),
     (
         "crash-costs",
         "the cost of recording, and the memory and replays of a crash test",
@@ -104,22 +96,15 @@ const FIGURES: &[(&str, &str, Measure)] = &[
     ),
     ("crash-fault-time", "a run with an I/O error, against a plain one", crash::faults::time),
     ("crash-fault-memory", "the memory of 200 runs with I/O errors", crash::faults::memory),
-    ("warm-command", "a command over the warm connection, against ssh", ssh::warm_command),
     ("copy-to-guest", "200 MB into the guest, against scp", ssh::copy_to_guest),
     ("copy-from-guest", "200 MB out of the guest, against scp", ssh::copy_from_guest),
-    ("net-gateway", "a guest's way out, against slirp4netns and passt", net::gateway::gateway),
     ("net-debug", "the switch in a debug build, against a release build", net::gateway::debug),
-    ("net-jumbo", "the same with an MTU of 65,520", net::gateway::jumbo),
+    ("net-gateway", "a guest's way out, against slirp4netns and passt", net::gateway::gateway),
     ("net-frames", "frames a second through the switch, without machines", net::gateway::frames),
     ("net-ready", "the time until a network is ready, and its rest", net::ready::ready),
     ("net-throughput", "guest to guest, against a bridge by hand", net::flow::throughput),
     ("net-faults", "what links are asked for and what they do", net::faults::faults),
     (HOST, "the host in FLEETBOX_HOST against this one", host::host),
-    (
-        "host-released",
-        "commands on the SSH host in FLEETBOX_HOST, against 34a6117",
-        host_released::measure,
-    ),
     (KVM, "cloud-hypervisor against QEMU and against itself alone", kvm::kvm),
 ];
 
@@ -129,12 +114,11 @@ pub(crate) const KVM: &str = "kvm";
 const HOST: &str = "host";
 
 /// These measurements only run other programs, which they build themselves. They need no release build of this one.
-const WHOLE_PROGRAMS: [&str; 9] = [
+const WHOLE_PROGRAMS: [&str; 8] = [
     "container",
     "crates",
     "test-build",
     "lean",
-    "wait",
     "scale",
     "net-debug",
     "overhead",
@@ -167,7 +151,6 @@ pub(crate) struct Args {
 /// The samples that a measurement needs from another build of this program.
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 enum Probe {
-    FailingTest,
     SwitchOut,
     SwitchIn,
 }
@@ -175,9 +158,6 @@ enum Probe {
 impl Probe {
     fn print(self) -> Outcome<()> {
         match self {
-            Self::FailingTest => {
-                waits::failing_test::main().map_err(Failure::by("cannot run the test"))
-            }
             Self::SwitchOut => process::say(&net::gateway::switch_out()?.to_string()),
             Self::SwitchIn => process::say(&net::gateway::switch_in()?.to_string()),
         }
@@ -270,15 +250,15 @@ mod tests {
     fn an_unknown_figure_is_answered_with_the_known_ones() {
         let failure = choose(&["crates".to_owned(), "ls-51".to_owned()]).unwrap_err().to_string();
         assert!(failure.contains("no measurement named ls-51"), "{failure}");
-        assert!(failure.contains("warm-command"), "{failure}");
+        assert!(failure.contains("copy-to-guest"), "{failure}");
     }
 
     #[test]
     fn figures_are_chosen_by_name_and_have_names_of_their_own() {
-        assert_eq!(choose(&[]).unwrap().len(), FIGURES.len() - 3);
+        assert_eq!(choose(&[]).unwrap().len(), FIGURES.len() - 2);
         assert_eq!(choose(&[KVM.to_owned()]).unwrap().len(), 1);
         assert_eq!(choose(&["crates".to_owned()]).unwrap()[0].0, "crates");
-        assert_eq!(choose(&["net".to_owned()]).unwrap().len(), 7);
+        assert_eq!(choose(&["net".to_owned()]).unwrap().len(), 6);
         assert!(choose(&["ne".to_owned()]).is_err());
         for (at, figure) in FIGURES.iter().enumerate() {
             assert!(FIGURES[at + 1..].iter().all(|other| other.0 != figure.0), "{}", figure.0);

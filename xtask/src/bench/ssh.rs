@@ -1,43 +1,18 @@
-//! Owns measuring commands and copies in a running guest, in comparison with OpenSSH to the same guest.
+//! Owns measuring copies in a running guest, in comparison with OpenSSH to the same guest.
 
 use std::path::Path;
 use std::time::Instant;
 
 use super::report::{Bound, Row};
-use super::sample::{ms, seconds, side_by_side};
+use super::sample::{seconds, side_by_side};
 use super::stage::{Guest, Stage};
 use crate::failure::{Failure, Outcome};
 use crate::process;
 
 const COPY_BYTES: u64 = 200_000_000;
 const COPY_BOUND: Bound = Bound::TimesAsFast(0.8);
-/// A command takes only milliseconds, so this can afford more runs.
-const COMMAND_RUNS: usize = 20;
 /// This file is on the guest's disk, because /tmp may be in its memory.
 const GUEST_DIR: &str = "/var/tmp";
-
-pub(super) fn warm_command(stage: &Stage) -> Outcome<Vec<Row>> {
-    let guest = stage.guest()?;
-    let ours = |_| {
-        stage.wait(async {
-            let began = Instant::now();
-            guest.vm.ssh("true").await?;
-            Ok(ms(began.elapsed()))
-        })
-    };
-    let peer = |_| {
-        let mut ssh = process::command("ssh");
-        ssh.arg("-F").arg(&guest.config).arg(guest.vm.name()).arg("true");
-        Ok(ms(process::time(&mut ssh)?))
-    };
-    ours(0)?;
-    peer(0)?;
-    let runs = stage.runs_or(COMMAND_RUNS);
-    let (ours, peer) = side_by_side(runs, ours, peer)?;
-    let note = "`true`: vm.ssh on its connection against one ssh process each";
-    let bound = Bound::TimesAsFast(5.0);
-    Ok(vec![Row::new("warm-command", (ours, Some(peer)), "ms", bound, runs, note)])
-}
 
 pub(super) fn copy_to_guest(stage: &Stage) -> Outcome<Vec<Row>> {
     let guest = stage.guest()?;

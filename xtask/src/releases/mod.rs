@@ -44,24 +44,8 @@ pub(crate) fn run(root: &Path, task: &Task) -> Outcome<bool> {
 }
 
 /// The command of a commit, as a debug build.
-pub(crate) fn command_of(root: &Path, commit: &str) -> Outcome<PathBuf> {
+fn command_of(root: &Path, commit: &str) -> Outcome<PathBuf> {
     Checkout::of(root, commit)?.build()
-}
-
-/// The directory with the source of a commit.
-pub(crate) fn source_of(root: &Path, commit: &str) -> Outcome<PathBuf> {
-    Ok(Checkout::of(root, commit)?.source)
-}
-
-/// A debug build of a program that uses the library of a commit.
-pub(crate) fn program_of(root: &Path, commit: &str, name: &str, source: &str) -> Outcome<PathBuf> {
-    let checkout = Checkout::of(root, commit)?;
-    // Beside the command, it shares the command's build of the library.
-    let file = checkout.source.join(format!("crates/fleetbox-cli/src/bin/{name}.rs"));
-    write(&file, source)?;
-    let built = output(checkout.cargo("build").args(COMMAND_BUILD).args(["--bin", name]));
-    std::fs::remove_file(&file).map_err(Failure::io("remove", &file))?;
-    built.map(|_| checkout.target.join("debug").join(name))
 }
 
 /// The source of a commit, below `target/releases`. All commits share one build directory.

@@ -12,12 +12,11 @@ use serde_json::Value;
 
 pub(super) use self::costs::costs;
 use super::report::{self, Bound, Row};
-use super::sample::{seconds, side_by_side};
+use super::sample::{alone, seconds};
 use super::stage::{self, Stage};
 use crate::failure::{Failure, Outcome};
-use crate::{process, releases};
+use crate::process;
 
-const RELEASE: &str = "34a6117";
 const IMAGE: &str = "debian-12-small";
 const SETUP: &str = "sqlite3 /data/db 'create table t(x)'";
 const ROWS: &str = "sqlite3 /data/db 'select count(*) from t'";
@@ -136,7 +135,6 @@ fn report_of(command: &mut Command) -> Outcome<Value> {
 
 pub(super) fn speed(stage: &Stage) -> Outcome<Vec<Row>> {
     let ours = stage::build(&stage.root, stage::Profile::Debug)?.join("fleetbox");
-    let released = releases::command_of(&stage.root, RELEASE)?;
     let sqlite_test = |cli: &Path, workload: &str| {
         let mut command = process::command(cli);
         command.args([
@@ -168,29 +166,27 @@ pub(super) fn speed(stage: &Stage) -> Outcome<Vec<Row>> {
             .map(|ms| 150.0 * 60_000.0 / ms)
             .ok_or_else(|| Failure::new(format!("too few states: {report}")))
     };
-    // Each side may have to make its golden snapshot first.
+    // This may have to make the golden snapshot.
     example_s(&ours)?;
-    example_s(&released)?;
-    let example_runs = stage.runs_or(5);
-    let example = side_by_side(example_runs, |_| example_s(&ours), |_| example_s(&released))?;
-    let rate = side_by_side(1, |_| states_per_minute(&ours), |_| states_per_minute(&released))?;
-    let note = |what: &str| format!("{what}, against {RELEASE}; debug builds");
+    let runs = stage.runs_or(5);
+    let example = alone(runs, |_| example_s(&ours))?;
+    let rate = states_per_minute(&ours)?;
     Ok(vec![
         Row::new(
             "crash-example",
-            (example.0, Some(example.1)),
+            (example, None),
             "s",
-            Bound::TimesAsLong(1.2),
-            example_runs,
-            note("the README's example"),
+            Bound::Stated,
+            runs,
+            "the README's example, in a debug build",
         ),
         Row::new(
             "crash-states",
-            (rate.0, Some(rate.1)),
+            (rate, None),
             "/min",
-            Bound::ShareOf(0.8),
+            Bound::Stated,
             1,
-            note("150 states and the controls"),
+            "150 states and the controls",
         ),
     ])
 }

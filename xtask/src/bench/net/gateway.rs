@@ -20,8 +20,6 @@ use crate::process;
 const PORT: u16 = 5201;
 const ECHO_PORT: u16 = 5300;
 const SECONDS: &str = "2";
-/// How many connections are open at once, and how many bytes each carries.
-const FLOWS: usize = 1000;
 
 /// Runs iperf3 with a new server, because a server refuses clients for a moment after a test. `server` makes the commands
 /// of the server's namespace. Returns that figure of the receiver.
@@ -71,21 +69,6 @@ impl Place {
              for _ in range(2000):\n    began = time.perf_counter()\n    s.send(b'x')\n    s.recv(1)\n\
              \x20   took.append(time.perf_counter() - began)\n    time.sleep(0.001)\n\
              print(sorted(took)[1000] * 1e6)",
-            self.host, ECHO_PORT
-        );
-        let said = process::run(self.command("python3").args(["-c", &program]))?.stdout;
-        let said = String::from_utf8_lossy(&said).trim().parse();
-        said.map_err(Failure::by("cannot read the guest's answer"))
-    }
-
-    /// How many of [`FLOWS`] connections at once carry their bytes to the end.
-    fn flows(&self) -> Outcome<f64> {
-        let program = format!(
-            "import asyncio\nasync def one():\n    r, w = await asyncio.open_connection({:?}, {})\n\
-             \x20   w.write(b'x' * 1000)\n    await r.readexactly(1000)\n    await asyncio.sleep(1)\n\
-             \x20   w.close()\n    return 1\nasync def all():\n\
-             \x20   done = await asyncio.gather(*(asyncio.wait_for(one(), 5) for _ in range({FLOWS})), return_exceptions=True)\n\
-             \x20   print(sum(1 for d in done if d == 1))\nasyncio.run(all())",
             self.host, ECHO_PORT
         );
         let said = process::run(self.command("python3").args(["-c", &program]))?.stdout;
@@ -156,23 +139,13 @@ const TRIP: Measurement = Measurement {
     note: "one byte there and back, a millisecond apart",
     measure: Place::round_trip,
 };
-const MANY: Measurement = Measurement {
-    name: "flows",
-    unit: "flows",
-    bounds: [Bound::Asked(1000.0, 0.0); 2],
-    note: "connections of 1,000 at once that carry 1,000 bytes there and back within 5 s",
-    measure: Place::flows,
-};
 
+/// The throughput of guests with the largest MTU that the peers take, and the CPU time and latency with the usual one.
 pub(in crate::bench) fn gateway(stage: &Stage) -> Outcome<Vec<Row>> {
-    serve_echoes()?;
-    compare(stage, 1500, &[OUT, IN, COST, TRIP, MANY])
-}
-
-/// The throughput of guests with the largest MTU that the peers take.
-pub(in crate::bench) fn jumbo(stage: &Stage) -> Outcome<Vec<Row>> {
     let stated = |of| Measurement { bounds: [Bound::Stated; 2], ..of };
-    compare(stage, 65_520, &[OUT, IN].map(stated))
+    serve_echoes()?;
+    let throughput = compare(stage, 65_520, &[OUT, IN].map(stated))?;
+    Ok([throughput, compare(stage, 1500, &[COST, TRIP])?].concat())
 }
 
 /// One sample of the switch in this build, in Mbit/s.

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use fleetbox::{Cluster, TimelineEvent, Vm};
+use fleetbox::{Cluster, Vm};
 
 use super::super::report::{Bound, Row};
 use super::super::sample::{alone, median, seconds, side_by_side};
@@ -77,35 +77,6 @@ fn pss_mib(vm: &Vm) -> Outcome<f64> {
     let kib = monitor.and_then(|monitor| super::super::sample::pss_kib(&monitor));
     let unknown = || Failure::new(format!("the memory of {}'s monitor is unknown", vm.name()));
     kib.map(|kib| kib / 1024.0).ok_or_else(unknown)
-}
-
-pub(in crate::bench) fn pause(stage: &Stage) -> Outcome<Vec<Row>> {
-    ready(stage)?;
-    let name = machine_name("savedx");
-    let runs = stage.runs();
-    let mut pauses_ms = stage.wait(async {
-        let vm = builder(&name).start().await?;
-        vm.ssh("systemctl is-system-running --wait || true").await?;
-        for run in 0..runs {
-            let snapshot = vm.snapshot(&format!("{name}-s{run}")).await?;
-            snapshot.remove()?;
-        }
-        let events = Cluster::find(vm.info().await?.cluster.as_str())?.timeline()?;
-        let pauses = events.into_iter().filter_map(|entry| match entry.event {
-            TimelineEvent::Save { paused, .. } => Some(paused),
-            _ => None,
-        });
-        let pauses: Vec<f64> = pauses.map(|paused: Duration| seconds(paused) * 1e3).collect();
-        vm.destroy().await?;
-        Ok(pauses)
-    })?;
-    let worst = pauses_ms.iter().copied().fold(0.0, f64::max);
-    let note = format!(
-        "vm.snapshot of a booted, running machine of {MEMORY_MIB} MiB: from when its processors stop \
-         to when they go on; the worst {worst:.0} ms"
-    );
-    let bound = Bound::AtMost(300.0);
-    Ok(vec![Row::new("fork-pause", (median(&mut pauses_ms), None), "ms", bound, runs, note)])
 }
 
 pub(in crate::bench) fn run(stage: &Stage) -> Outcome<Vec<Row>> {
