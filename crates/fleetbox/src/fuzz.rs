@@ -1,4 +1,4 @@
-//! Owns the entry points for fuzzing: a function for each kind of input that comes from a guest, an image, a monitor,
+//! Owns the entry points for fuzzing: a function for each kind of input that comes from a guest, an image, a VMM,
 //! a peer or a user. They need the feature `unstable-fuzz` and semver does not cover them. It must not know its caller.
 
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Owns what a start is compared with: a monitor alone, with the arguments and files of a fleetbox machine, on a tap made
+//! Owns what a start is compared with: a VMM alone, with the arguments and files of a fleetbox machine, on a tap made
 //! by hand.
 
 use std::io::Read;
@@ -23,7 +23,7 @@ const SSH_PORT: u16 = 22;
 
 /// The tap that [`SCRIPT`] makes.
 pub(super) const OWN_TAP: &str = "bare0";
-/// Creates the tap, runs the given monitor on it, and waits for the first output of the guest. `$1` is the OpenSSH
+/// Creates the tap, runs the given VMM on it, and waits for the first output of the guest. `$1` is the OpenSSH
 /// client's configuration, `$2` the guest's name in it, `$3` its address. The login starts when the guest's sshd sends
 /// its greeting, and has no time limit, so that a slow login does not have to start again.
 const SCRIPT: &str = "
@@ -49,19 +49,19 @@ pub(super) struct Kept {
     address: String,
 }
 
-/// A running monitor. Dropping this value ends it.
-pub(super) struct Monitor(pub(super) Child);
+/// A running VMM. Dropping this value ends it.
+pub(super) struct Vmm(pub(super) Child);
 
-impl Drop for Monitor {
+impl Drop for Vmm {
     fn drop(&mut self) {
-        // An error means that the monitor has ended already.
+        // An error means that the VMM has ended already.
         drop(self.0.kill());
         drop(self.0.wait());
     }
 }
 
 impl Kept {
-    /// Copies the arguments and files of a running machine, for a monitor on that tap.
+    /// Copies the arguments and files of a running machine, for a VMM on that tap.
     pub(super) fn of(stage: &Stage, vm: &Vm, tap: &str) -> Outcome<Self> {
         let console = vm.console_path();
         let member = console.parent().unwrap_or(&console);
@@ -95,7 +95,7 @@ impl Kept {
             .map_err(Failure::io("write", &self.known_hosts))
     }
 
-    /// The command for the monitor, with a new disk on the image.
+    /// The command for the VMM, with a new disk on the image.
     pub(super) fn command(&self, image: &Path) -> Outcome<Command> {
         let Some((program, arguments)) = self.arguments.split_first() else {
             return Err(Failure::new("the monitor's log does not begin with its command line"));
@@ -103,18 +103,18 @@ impl Kept {
         let mut create = process::command("qemu-img");
         create.args(["create", "-q", "-f", "qcow2", "-F", "raw", "-b"]);
         process::run(create.args([image, &self.disk]).arg("20G"))?;
-        let mut monitor = process::command(program);
-        monitor.args(arguments).stdout(Stdio::null()).stderr(Stdio::inherit());
-        Ok(monitor)
+        let mut vmm = process::command(program);
+        vmm.args(arguments).stdout(Stdio::null()).stderr(Stdio::inherit());
+        Ok(vmm)
     }
 
     /// Boots the machine in a network namespace of its own, which needs no root, and waits for its first output.
     pub(super) fn boot_apart(&self, image: &Path) -> Outcome<Duration> {
-        let monitor = self.command(image)?;
+        let vmm = self.command(image)?;
         let mut apart = process::command("unshare");
         apart.args(["--user", "--map-root-user", "--net", "--pid", "--fork", "--kill-child"]);
         apart.args(["sh", "-c", SCRIPT, "sh"]).arg(&self.config).args([&self.host, &self.address]);
-        apart.arg(monitor.get_program()).args(monitor.get_args()).stderr(Stdio::inherit());
+        apart.arg(vmm.get_program()).args(vmm.get_args()).stderr(Stdio::inherit());
         let began = Instant::now();
         let output = apart.output().map_err(Failure::by("cannot run unshare"))?;
         let took = began.elapsed();
@@ -125,14 +125,14 @@ impl Kept {
     }
 
     /// Waits for the machine's first output.
-    pub(super) fn wait(&self, stage: &Stage, monitor: &mut Monitor) -> Outcome<()> {
+    pub(super) fn wait(&self, stage: &Stage, vmm: &mut Vmm) -> Outcome<()> {
         let began = Instant::now();
         let mut pause = POLL_FIRST;
         loop {
             if self.greets() && process::run(&mut self.ssh("uname")).is_ok() {
                 return Ok(());
             }
-            if let Ok(Some(status)) = monitor.0.try_wait() {
+            if let Ok(Some(status)) = vmm.0.try_wait() {
                 return Err(Failure::new(format!("bare QEMU ended with {status}")));
             }
             if began.elapsed() > BOOT_LIMIT {
@@ -165,7 +165,7 @@ impl Kept {
     }
 }
 
-/// Splits a monitor's command line at its spaces. Only the kernel's command line contains spaces itself.
+/// Splits a VMM's command line at its spaces. Only the kernel's command line contains spaces itself.
 fn split(line: &str) -> Vec<String> {
     let mut arguments: Vec<String> = Vec::new();
     let mut in_cmdline = false;

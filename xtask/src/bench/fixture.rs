@@ -62,7 +62,7 @@ fn fill(stage: &Stage, dir: &Path) -> Outcome<()> {
     std::fs::rename(&large, &target).map_err(Failure::io("move", &large))
 }
 
-/// Starts a machine and cancels the start as soon as its monitor runs. Returns how long packing took, in milliseconds.
+/// Starts a machine and cancels the start as soon as its VMM runs. Returns how long packing took, in milliseconds.
 fn pack_ours(stage: &Stage, name: &str, dir: &Path) -> Outcome<f64> {
     let (sender, mut events) = mpsc::unbounded_channel();
     let packed = stage.wait(async {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use fleetbox::{Vm, VmBuilder};
 
-use super::bare::{Kept, Monitor, OWN_TAP};
+use super::bare::{Kept, OWN_TAP, Vmm};
 use super::net::hand::Bridge;
 use super::report::{Bound, Row};
 use super::sample::{alone, in_turns, seconds, side_by_side};
@@ -40,7 +40,7 @@ fn start(stage: &Stage, builder: VmBuilder) -> Outcome<f64> {
     })
 }
 
-/// Starts a machine with the small kernel, and keeps what a bare monitor on that tap needs.
+/// Starts a machine with the small kernel, and keeps what a bare VMM on that tap needs.
 fn with_bare_twin(stage: &Stage, builder: VmBuilder, tap: &str) -> Outcome<(Vm, Kept)> {
     let kernel = small_kernel(stage).display().to_string();
     let vm = stage.wait(async { Ok(builder.kernel(&kernel).start().await?) })?;
@@ -126,12 +126,12 @@ pub(super) fn mount(stage: &Stage) -> Outcome<Vec<Row>> {
     let mut server = process::command("virtiofsd");
     server.args(std::env::var_os("FLEETBOX_MOUNT_CACHE").is_none().then_some("--cache=never"));
     server.args(["--log-level=error", "--shared-dir"]).arg(&dir).arg("--socket-path").arg(&socket);
-    let mut server = Monitor(server.spawn().map_err(Failure::by("cannot run virtiofsd"))?);
+    let mut server = Vmm(server.spawn().map_err(Failure::by("cannot run virtiofsd"))?);
     while !socket.exists() && matches!(server.0.try_wait(), Ok(None)) {
         stage.pause(Duration::from_millis(10))?;
     }
     let mut bare =
-        Monitor(kept.command(&stage.image()?)?.spawn().map_err(Failure::by("cannot run QEMU"))?);
+        Vmm(kept.command(&stage.image()?)?.spawn().map_err(Failure::by("cannot run QEMU"))?);
     kept.wait(stage, &mut bare)?;
     let ms = |said: &str| said.trim().parse::<f64>().map_err(Failure::by("the guest told no time"));
     let ours = |_| ms(&stage.wait(async { Ok(vm.ssh(READ_ALL).await?) })?);

@@ -14,7 +14,7 @@ const TIDY: Duration = Duration::from_secs(20);
 pub(super) enum Role {
     Warden,
     Holder,
-    Monitor,
+    Vmm,
 }
 
 /// The processes that work for machines whose names begin with `prefix`.
@@ -31,7 +31,7 @@ pub(super) fn processes(prefix: &str) -> Vec<(u32, Role)> {
         let role = match (is_holder(pid), is_holder(parent)) {
             (true, true) => Role::Holder,
             (true, false) => Role::Warden,
-            (false, true) => Role::Monitor,
+            (false, true) => Role::Vmm,
             (false, false) => return None,
         };
         Some((pid, role))

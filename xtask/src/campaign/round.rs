@@ -43,7 +43,7 @@ const VICTIMS: [Victim; 4] = [
     Victim::Command,
     Victim::Process(Role::Warden),
     Victim::Process(Role::Holder),
-    Victim::Process(Role::Monitor),
+    Victim::Process(Role::Vmm),
 ];
 
 /// Runs all rounds, and then removes everything that they share.

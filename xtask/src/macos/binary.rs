@@ -34,7 +34,7 @@ pub(super) fn read_back(tools: &Toolchain, program: &Path, target: &str) -> Outc
     for (text, wanted) in [
         (&headers, processor),
         (&headers, &format!("minos {DEPLOYMENT_TARGET}")),
-        // The hook that makes it a holder or a monitor is in this section.
+        // The hook that makes it a holder or a VMM is in this section.
         (&headers, "S_MOD_INIT_FUNC_POINTERS"),
         (&signature, "ADHOC"),
         (&signature, "<key>com.apple.security.virtualization</key>"),

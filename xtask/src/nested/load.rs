@@ -18,16 +18,11 @@ pub(super) const GUEST_IMAGE: &str = "debian-12";
 /// The names of the files in the directory.
 pub(super) const CLI: &str = "fleetbox";
 pub(super) const TASK: &str = "task";
-pub(super) const MONITOR: &str = "cloud-hypervisor";
+pub(super) const VMM: &str = "cloud-hypervisor";
 pub(super) const GUEST_DISK: &str = "debian-12.qcow2";
 
 /// Makes the directory, below `dir`.
-pub(super) async fn pack(
-    dir: &Path,
-    built: &Built,
-    monitor: &Path,
-    clock: &Clock,
-) -> Outcome<TempDir> {
+pub(super) async fn pack(dir: &Path, built: &Built, vmm: &Path, clock: &Clock) -> Outcome<TempDir> {
     let made = tempfile::Builder::new()
         .prefix("load-")
         .permissions(Permissions::from_mode(0o755))
@@ -36,8 +31,8 @@ pub(super) async fn pack(
     let load = made.path();
     strip(&built.cli, &load.join(CLI))?;
     strip(built.task.executable(), &load.join(TASK))?;
-    let to = load.join(MONITOR);
-    std::fs::copy(monitor, &to).map_err(Failure::io("copy", monitor))?;
+    let to = load.join(VMM);
+    std::fs::copy(vmm, &to).map_err(Failure::io("copy", vmm))?;
 
     let image = fleetbox::images::pull(GUEST_IMAGE, Arch::host(), silent).await?;
     let raw = image.path.ok_or_else(|| Failure::new(format!("{GUEST_IMAGE} has no disk")))?;

@@ -88,7 +88,7 @@ impl Machine {
         let mut run = self.vm.command("sh");
         let line = "unset SUDO_UID SUDO_GID SUDO_USER; exec \"$0\" \"$@\" 2>&1";
         run.args(["-c", line, &format!("{PLACE}/{program}")]);
-        run.env(super::CLOUD_HYPERVISOR, format!("{PLACE}/{}", load::MONITOR));
+        run.env(super::CLOUD_HYPERVISOR, format!("{PLACE}/{}", load::VMM));
         if self.as_root {
             run.sudo().env("HOME", "/root");
         }

@@ -43,7 +43,7 @@ pub(crate) struct Args {
 
 /// Runs the tests. Returns true if they pass.
 pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
-    let monitor = monitor()?;
+    let vmm = vmm()?;
     if !fleetbox::nested_virt_supported() {
         return Err(Failure::new(
             "KVM cannot work inside guests of this host; `fleetbox doctor` tells why",
@@ -65,7 +65,7 @@ pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
             // Polled first, so that signals are handled before anything is created.
             biased;
             () = interrupted() => Err(Failure::new("interrupted; the machine is ended")),
-            outcome = on_kvm(&dir, &built, &monitor, args, &clock) => outcome,
+            outcome = on_kvm(&dir, &built, &vmm, args, &clock) => outcome,
         }
     });
     runtime.shutdown_timeout(TIDY_WAIT);
@@ -86,11 +86,11 @@ fn arguments(args: &Args) -> Vec<String> {
 async fn on_kvm(
     dir: &Path,
     built: &cargo::Built,
-    monitor: &Path,
+    vmm: &Path,
     args: &Args,
     clock: &Clock,
 ) -> Outcome<bool> {
-    let load = load::pack(dir, built, monitor, clock).await?;
+    let load = load::pack(dir, built, vmm, clock).await?;
     machine::ensure_image(clock).await?;
     clock.say("booting the machine, by emulation");
     let machine = Machine::boot(args.root, clock).await?;
@@ -152,7 +152,7 @@ fn qemu_is_sound() -> Outcome<()> {
 }
 
 /// The path of the tested cloud-hypervisor. It is required, because a run without it would not test its backend.
-fn monitor() -> Outcome<PathBuf> {
+fn vmm() -> Outcome<PathBuf> {
     let hint = "hint: set it to a cloud-hypervisor executable";
     let path = std::env::var_os(CLOUD_HYPERVISOR)
         .filter(|value| !value.is_empty())

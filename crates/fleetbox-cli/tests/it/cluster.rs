@@ -30,7 +30,7 @@ fn names_without_a_cluster_make_one_called_like_the_first() {
         assert_eq!(home.ok(["ssh", vm, "--", "hostname"]), format!("{vm}\n"));
     }
     assert_eq!(directories(&home), [home.cluster("web")]);
-    // These are one warden, one holder, two monitors and the keepers of two connections.
+    // These are one warden, one holder, two VMMs and the keepers of two connections.
     assert_eq!(home.processes().len(), 6);
 
     // A machine is found by its own name in any cluster.

@@ -79,7 +79,7 @@ fn a_member_does_not_come_back_without_its_fault() {
     home.ok(["rm", "-f", "node"]);
 }
 
-/// A real monitor refuses the button while it exits after its guest's shutdown, and may be slow to answer on a busy host.
+/// A real VMM refuses the button while it exits after its guest's shutdown, and may be slow to answer on a busy host.
 #[test]
 fn a_refused_power_button_does_not_shorten_the_grace_period() {
     let home = Home::new();

@@ -60,7 +60,7 @@ pub(crate) fn holder(home: &Home, cluster: &str) -> u32 {
 fn a_program_that_is_killed_leaves_neither_process_nor_socket() {
     let home = Home::new();
     let mut child = start_victim(&home, "web");
-    // These are the program, its warden, its holder and the monitor.
+    // These are the program, its warden, its holder and the VMM.
     assert!(home.processes().len() >= 4, "{}", process::describe(&home.processes()));
     child.kill().unwrap();
     child.wait().unwrap();
@@ -85,7 +85,7 @@ fn a_killed_programs_throw_away_machine_goes_with_its_disk() {
 fn a_killed_program_takes_its_cluster_along() {
     let home = Home::new();
     let mut child = start_victim(&home, "node-1,db,web");
-    // These are the program, its warden, its holder and three monitors.
+    // These are the program, its warden, its holder and three VMMs.
     assert!(home.processes().len() >= 6, "{}", process::describe(&home.processes()));
     let addresses = |home: &Home| -> Vec<String> {
         home.rows().iter().map(|row| row["address"].to_string()).collect()
@@ -216,14 +216,14 @@ fn a_forked_process_keeps_no_machine_after_the_end_of_its_parent() {
 }
 
 #[test]
-fn a_monitor_that_is_killed_is_a_machine_that_stopped() {
+fn a_vmm_that_is_killed_is_a_machine_that_stopped() {
     let home = Home::new();
     home.ok(["up", "node", "-n", "2", "--backend", "fake"]);
     let holder = holder(&home, "node");
-    let monitors: Vec<u32> =
+    let vmms: Vec<u32> =
         home.processes().into_iter().filter(|pid| parent(*pid) == holder).collect();
-    assert_eq!(monitors.len(), 2, "{}", process::describe(&home.processes()));
-    signal(monitors[0], Signal::KILL);
+    assert_eq!(vmms.len(), 2, "{}", process::describe(&home.processes()));
+    signal(vmms[0], Signal::KILL);
     let running = || home.rows().iter().filter(|row| row["state"] == "running").count();
     until("one machine less", GONE, || running() == 1);
     home.ok(["up", "node", "-n", "2", "--backend", "fake"]);

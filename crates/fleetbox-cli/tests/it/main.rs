@@ -45,7 +45,7 @@ mod kill;
 mod life;
 #[cfg(feature = "unstable-fake")]
 mod memory;
-mod monitors;
+mod vmms;
 #[cfg(feature = "unstable-fake")]
 mod net;
 #[cfg(feature = "unstable-fake")]

@@ -125,8 +125,8 @@ fn kill_holder(user: &Account) {
         peer.pid.as_raw_nonzero().get().cast_unsigned()
     };
     let all = process::with_text(&user.home()).into_iter();
-    let monitors: Vec<u32> = all.filter(|pid| process::parent(*pid) == holder).collect();
-    assert!(process::describe(&monitors).contains("qemu-system-"), "{monitors:?}");
+    let vmms: Vec<u32> = all.filter(|pid| process::parent(*pid) == holder).collect();
+    assert!(process::describe(&vmms).contains("qemu-system-"), "{vmms:?}");
 
     process::signal(holder, Signal::KILL);
     no_process(&user.home());

@@ -23,7 +23,7 @@ fn two_starts_of_one_name_give_one_machine() {
             finish((0..2).map(|_| start(&home, &["up", "web", "--backend", "fake"])).collect());
         assert_eq!(printed[0], printed[1]);
         assert_eq!(home.rows().len(), 1);
-        // These are one warden, one holder and one monitor.
+        // These are one warden, one holder and one VMM.
         assert_eq!(home.processes().len(), 3);
         assert_eq!(home.ok(["ssh", "web", "--", "hostname"]), "web\n");
     }
@@ -56,7 +56,7 @@ fn members_of_one_cluster_started_by_many_processes_share_its_holder() {
     let addresses: std::collections::HashSet<&str> =
         rows.iter().map(|row| row["address"].as_str().unwrap()).collect();
     assert_eq!(addresses.len(), 8, "{rows:?}");
-    // These are one warden, one holder and eight monitors.
+    // These are one warden, one holder and eight VMMs.
     assert_eq!(home.processes().len(), 10);
 }
 

@@ -156,7 +156,7 @@ fn a_damaged_one_that_is_in_use_is_passed_over() {
 }
 
 #[test]
-fn one_that_cannot_be_saved_or_restored_costs_once_and_is_told_in_the_monitors_words() {
+fn one_that_cannot_be_saved_or_restored_costs_once_and_is_told_in_the_vmms_words() {
     for step in ["save", "restore"] {
         let home = Home::new();
         let fault = home.path().join(format!("fake-{step}"));
@@ -205,7 +205,7 @@ fn a_kill_says_nothing_about_a_golden_machine() {
 }
 
 #[test]
-fn a_fork_that_fails_has_the_monitors_words() {
+fn a_fork_that_fails_has_the_vmms_words() {
     let home = Home::new();
     home.up("web");
     home.ok(["snapshot", "save", "web", "one"]);
@@ -275,7 +275,7 @@ fn a_budget_is_kept_but_not_with_what_is_used() {
 }
 
 #[test]
-fn a_snapshot_of_another_monitor_boots_from_its_disks_and_says_so() {
+fn a_snapshot_of_another_vmm_boots_from_its_disks_and_says_so() {
     let home = Home::new();
     home.up("web");
     home.ok(["snapshot", "save", "web", "one"]);

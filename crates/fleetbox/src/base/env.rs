@@ -20,7 +20,7 @@ pub(crate) const HOST_COMMAND: &str = "FLEETBOX_HOST_COMMAND";
 pub(crate) const HOST_GRACE: &str = "FLEETBOX_HOST_GRACE";
 /// The executable that runs as holder. Default: the running one.
 pub(crate) const HOLDER: &str = "FLEETBOX_HOLDER";
-/// A signed executable that runs as the monitor of Virtualization.framework. Default: a copy of the running one.
+/// A signed executable that runs as the VMM of Virtualization.framework. Default: a copy of the running one.
 pub(crate) const HELPER: &str = "FLEETBOX_HELPER";
 /// Forbids downloads, unless it is empty, `0` or `false`.
 pub(crate) const OFFLINE: &str = "FLEETBOX_OFFLINE";
@@ -83,16 +83,16 @@ pub(crate) const MEMORY_MIB: &str = "FLEETBOX_MEMORY_MIB";
 /// The kind of network that new clusters get: `kernel` or `switch`. Without it they get the kernel's, if the host allows
 /// that.
 pub(crate) const NETWORK: &str = "FLEETBOX_NETWORK";
-/// `off` runs holders and monitors without namespaces, as on a host that forbids them.
+/// `off` runs holders and VMMs without namespaces, as on a host that forbids them.
 pub(crate) const NAMESPACES: &str = "FLEETBOX_NAMESPACES";
 /// A base URL that replaces the scheme and host of every URL in the catalog.
 pub(crate) const MIRROR: &str = "FLEETBOX_MIRROR";
 /// The maximum size of all snapshots and image layers together. A number alone is GiB. The least recently used ones are
 /// removed.
 pub(crate) const CACHE_GIB: &str = "FLEETBOX_CACHE_GIB";
-/// Lets a monitor that crashes write a core file, which has its guest's memory, unless it is empty, `0` or `false`.
+/// Lets a VMM that crashes write a core file, which has its guest's memory, unless it is empty, `0` or `false`.
 const MONITOR_CORE: &str = "FLEETBOX_MONITOR_CORE";
-/// More files and directories that monitors may read, separated by colons.
+/// More files and directories that VMMs may read, separated by colons.
 const MONITOR_FILES: &str = "FLEETBOX_MONITOR_FILES";
 /// The egress policy of new machines that are given none: `allow` or `deny`.
 const EGRESS: &str = "FLEETBOX_EGRESS";
@@ -194,13 +194,13 @@ pub(crate) fn datagram_ports() -> bool {
     is_on(DATAGRAM_PORTS)
 }
 
-/// Whether monitors may leave core files.
-pub(crate) fn monitor_core_files() -> bool {
+/// Whether VMMs may leave core files.
+pub(crate) fn vmm_core_files() -> bool {
     is_on(MONITOR_CORE)
 }
 
-/// Files that monitors may read, in addition to those that fleetbox knows they need. Relative paths are ignored.
-pub(crate) fn monitor_files() -> Vec<PathBuf> {
+/// Files that VMMs may read, in addition to those that fleetbox knows they need. Relative paths are ignored.
+pub(crate) fn vmm_files() -> Vec<PathBuf> {
     let named = os(MONITOR_FILES).unwrap_or_default();
     std::env::split_paths(&named).filter(|path| path.is_absolute()).collect()
 }
@@ -294,7 +294,7 @@ pub(crate) fn run_id() -> String {
 }
 
 /// The variables that a holder gets from the process that starts it: the owner of the files, the library path of a
-/// test's executable, the settings of monitors, and the proxy through which guests may have to go. A holder outlives that
+/// test's executable, the settings of VMMs, and the proxy through which guests may have to go. A holder outlives that
 /// process and needs no other secrets, so it gets no others.
 pub(crate) fn for_holder() -> Vec<(String, OsString)> {
     const PASSED: [&str; 21] = [

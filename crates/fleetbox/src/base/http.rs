@@ -124,7 +124,7 @@ impl<S: AsyncRead + Unpin> Answer<S> {
     }
 }
 
-/// Fuzzes the answer of a server or a monitor.
+/// Fuzzes the answer of a server or a VMM.
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz(data: &[u8]) {
     const BODY_BYTES_MAX: usize = 1 << 16;

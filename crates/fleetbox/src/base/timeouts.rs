@@ -46,19 +46,19 @@ pub(crate) const IDENTITY_ASK: Backoff = Backoff::from_millis(250, 2_000);
 /// How long the helper waits for the next question after its work is done: longer than the pauses of
 /// [`IDENTITY_ASK`].
 pub(crate) const HELPER_REPORT: Duration = Duration::from_secs(5);
-/// How long a start waits for a monitor that still has the VM's disk: the monitor of a killed holder is killed, too, and
+/// How long a start waits for a VMM that still has the VM's disk: the VMM of a killed holder is killed, too, and
 /// the kernel then frees the guest's memory.
-pub(crate) const MONITOR_EXIT: Duration = Duration::from_secs(10);
+pub(crate) const VMM_EXIT: Duration = Duration::from_secs(10);
 /// The pauses between looks at whether a disk is free.
 pub(crate) const DISK_LOCK_POLL: Backoff = Backoff::from_millis(1, 200);
-/// How long Virtualization.framework may take for a call. At a monitor's first start macOS also checks its signature.
+/// How long Virtualization.framework may take for a call. At a VMM's first start macOS also checks its signature.
 pub(crate) const VZ_ANSWER: Duration = Duration::from_mins(1);
 /// How long Virtualization.framework may take to cut a machine's power.
 pub(crate) const VZ_STOP: Duration = Duration::from_secs(10);
 /// How long Virtualization.framework may take to save or restore a machine, and to get an answer from a slow disk.
 pub(crate) const VZ_DISK: Duration = Duration::from_mins(3);
-/// How long after a monitor's sockets have closed its exit and the end of its output may arrive.
-pub(crate) const MONITOR_EXIT_TOLD: Duration = Duration::from_secs(1);
+/// How long after a VMM's sockets have closed its exit and the end of its output may arrive.
+pub(crate) const VMM_EXIT_TOLD: Duration = Duration::from_secs(1);
 /// How long the guest's program may take to exit after the end of its archive. An emulated guest under load is slow.
 pub(crate) const COPY_END: Duration = Duration::from_secs(if cfg!(test) { 5 } else { 30 });
 /// The pauses between checks of a condition from outside of the guest.

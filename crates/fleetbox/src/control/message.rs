@@ -210,7 +210,7 @@ pub(crate) struct HolderStatus {
     pub network: NetworkKind,
     /// Whether frames that a member sends with a foreign source address are dropped at its port.
     pub filters: bool,
-    /// Why monitors have no root directory and network of their own, if they do not.
+    /// Why VMMs have no root directory and network of their own, if they do not.
     pub unconfined: Option<String>,
     /// Whether landlock then restricts them to their files.
     pub landlock: bool,
@@ -235,7 +235,7 @@ impl HolderStatus {
     }
 }
 
-/// The event on a hold connection: the monitor of a member exited.
+/// The event on a hold connection: the VMM of a member exited.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct MemberEnded {
     pub vm: Name,

@@ -38,14 +38,14 @@ const FOR_CLOUD_HYPERVISOR: [&str; 4] = [
 /// Features that only Secure Boot wants: they need more of a machine than it has, or refuse unknown boot loaders.
 const UNWANTED: [&str; 2] = ["requires-smm", "enrolled-keys"];
 
-/// The firmware of that kind for guests of `arch`. `monitor` may have been installed with one.
+/// The firmware of that kind for guests of `arch`. `vmm` may have been installed with one.
 ///
 /// # Errors
 /// [`ErrorKind::BackendUnavailable`] if there is none; [`ErrorKind::InvalidSetting`] if the environment names a file
 /// that does not exist.
 pub(crate) fn find(
     kind: FirmwareKind,
-    monitor: &Path,
+    vmm: &Path,
     arch: Arch,
     firmware: Firmware,
 ) -> Result<FirmwareFiles> {
@@ -55,7 +55,7 @@ pub(crate) fn find(
             Ok(FirmwareFiles { code: PathBuf::new(), variables: None, format: String::new() })
         }
         FirmwareKind::Described => described(&DESCRIPTIONS.map(Path::new), arch, firmware)
-            .or_else(|| described(&[&beside(monitor)?], arch, firmware))
+            .or_else(|| described(&[&beside(vmm)?], arch, firmware))
             .ok_or_else(|| {
                 let keys =
                     if firmware == Firmware::SecureBoot { " with enrolled keys" } else { "" };
@@ -99,7 +99,7 @@ fn for_cloud_hypervisor() -> Result<FirmwareFiles> {
 /// may store there what it needs at the next one.
 pub(crate) fn of_machine(mut files: FirmwareFiles, member: &MemberPaths) -> Result<FirmwareFiles> {
     if files.code.as_os_str().is_empty() {
-        // The monitor makes the file.
+        // The VMM makes the file.
         files.variables = Some(member.firmware_variables());
     } else if let Some(template) = &mut files.variables {
         let own = member.firmware_variables();

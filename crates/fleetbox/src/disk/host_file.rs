@@ -102,7 +102,7 @@ impl<'a> HostFile<'a> {
         Ok(crate::base::text::hex(&hash.finalize()))
     }
 
-    /// Refuses a file that a monitor has locked: its copy might be inconsistent.
+    /// Refuses a file that a VMM has locked: its copy might be inconsistent.
     pub(crate) fn check_unused(&self) -> Result<()> {
         // A file system may have no locks at all.
         if !fd::is_locked(&self.file).unwrap_or(false) {

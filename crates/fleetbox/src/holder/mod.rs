@@ -4,7 +4,7 @@
 //! ```text
 //! caller ──re-exec──► warden ──fork──► holder (pid 1 of its pid namespace)
 //!                       │                ├─ thread "network" in the cluster's network namespace
-//!                       │                └─ monitors, killed by the kernel when the holder dies
+//!                       │                └─ VMMs, killed by the kernel when the holder dies
 //!                       └─ waits, then removes what the holder left on disk
 //! ```
 
@@ -56,7 +56,7 @@ pub(crate) fn enter(role: Role, mut control: UnixStream) -> ! {
     let begin: fn(Opening, &UnixStream) -> Result<Begun> = match role {
         Role::Warden => warden::begin,
         Role::Holder => |opening, _| warden::take_over(opening),
-        Role::Monitor => backend::run_vz_monitor(control),
+        Role::Vmm => backend::run_vz_vmm(control),
     };
     system::files::close_from(4);
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));

@@ -3,7 +3,7 @@
 //! | who | keeps | for |
 //! |---|---|---|
 //! | thread `network` | all below | taps, bridge and rules of the cluster's network |
-//! | the holder's other threads | [`HOLDER`] | monitors' namespaces and users, files of a machine, low ports |
+//! | the holder's other threads | [`HOLDER`] | VMMs' namespaces and users, files of a machine, low ports |
 //! | the holder's first thread | nothing | it only waits |
 //! | warden | [`WARDEN`] | killing and removing what a dead holder left |
 //!
@@ -14,8 +14,8 @@ use rustix::thread::CapabilitySet;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::sys::linux::{capability, confine};
 
-/// These allow giving files to monitors' users and still reading them, killing those users' processes, switching to
-/// those users, making namespaces and a monitor's own `/dev/kvm`, and listening on a low port.
+/// These allow giving files to VMMs' users and still reading them, killing those users' processes, switching to
+/// those users, making namespaces and a VMM's own `/dev/kvm`, and listening on a low port.
 const HOLDER: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::DAC_OVERRIDE)
     .union(CapabilitySet::FOWNER)

@@ -59,7 +59,7 @@ impl Check {
             Ok(detail) => Self { name, verdict: Verdict::Good, detail, fix: None },
             Err(e) => {
                 let fix = Some(e.hint_text().unwrap_or("see the message").to_owned());
-                // The first line of a monitor's log is its command line, and the last one tells most.
+                // The first line of a VMM's log is its command line, and the last one tells most.
                 let said = e.detail_text().and_then(|log| log.lines().skip(1).last());
                 let detail = said.map_or(e.line(), |said| format!("{}: {said}", e.line()));
                 Self { name, verdict: otherwise, detail, fix }

@@ -1,4 +1,4 @@
-//! Owns the settings of a machine's firmware, processors and further devices. It must not know how a monitor gets them.
+//! Owns the settings of a machine's firmware, processors and further devices. It must not know how a VMM gets them.
 
 use std::str::FromStr;
 
@@ -57,7 +57,7 @@ pub(crate) struct Hardware {
     pub topology: Option<[u32; 3]>,
     pub numa_nodes: Option<u32>,
     pub hugepages: bool,
-    /// Whether the monitor has a stub for gdb.
+    /// Whether the VMM has a stub for gdb.
     pub gdb: bool,
     pub qemu_args: Vec<String>,
     pub cloud_hypervisor_args: Vec<String>,

@@ -120,7 +120,7 @@ pub struct Capabilities {
     pub(crate) firmware: FirmwareKind,
     /// Its machines have a virtio console in place of a serial port.
     pub(crate) virtio_console: bool,
-    /// The host reaches a guest directly by a further network card, which the monitor connects.
+    /// The host reaches a guest directly by a further network card, which the VMM connects.
     pub(crate) host_card: bool,
 }
 
@@ -197,7 +197,7 @@ pub(crate) enum FirmwareKind {
     CloudHypervisor,
     /// QEMU's packages describe them.
     Described,
-    /// The monitor has its own.
+    /// The VMM has its own.
     BuiltIn,
 }
 

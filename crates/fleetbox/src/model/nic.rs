@@ -192,7 +192,7 @@ fn check_mac(text: &str) -> Result<()> {
         let is_of_one = mac[0] & 1 == 0 && *mac != address::Mac::default();
         is_of_one && !mac.starts_with(&HOST_MAC_PREFIX) && !mac.starts_with(&DOOR_PREFIX)
     };
-    // Monitors take only two digits for each byte.
+    // VMMs take only two digits for each byte.
     let is_plain = |mac: &address::Mac| mac.map(|byte| format!("{byte:02x}")).join(":") == text;
     match address::mac(text).filter(|mac| is_for_guests(mac) && is_plain(mac)) {
         Some(_) => Ok(()),

@@ -29,11 +29,11 @@ pub(crate) enum Turns {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Boot {
-    /// A kernel that the monitor loads.
+    /// A kernel that the VMM loads.
     Kernel { kernel: PathBuf, initrd: Option<PathBuf>, cmdline: String },
     /// A UEFI firmware that finds the boot loader on the disk.
     Firmware(FirmwareFiles),
-    /// The monitor's own BIOS, which starts the boot loader on the disk.
+    /// The VMM's own BIOS, which starts the boot loader on the disk.
     Bios,
     /// Nothing: there is no processor.
     Nothing,
@@ -41,9 +41,9 @@ pub(crate) enum Boot {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FirmwareFiles {
-    /// Empty if the firmware is a part of the monitor.
+    /// Empty if the firmware is a part of the VMM.
     pub code: PathBuf,
-    /// The machine's own file, which the firmware writes to, or the template for it; `None` if the monitor keeps no
+    /// The machine's own file, which the firmware writes to, or the template for it; `None` if the VMM keeps no
     /// variables.
     pub variables: Option<PathBuf>,
     /// The format of both files.
@@ -95,7 +95,7 @@ pub(crate) struct BootPlan {
     pub layers: Vec<PathBuf>,
     /// Further names under which the other members can resolve it.
     pub aliases: Vec<Name>,
-    /// A directory for files that the monitor writes on request. It is made when the monitor starts.
+    /// A directory for files that the VMM writes on request. It is made when the VMM starts.
     pub scratch: PathBuf,
     /// The directory outside of which the backend changes no file's owner or mode.
     pub state_root: PathBuf,

@@ -135,7 +135,7 @@ pub(crate) struct SavedMember {
     pub layers: Vec<String>,
     /// The token that the guest's helper waits for.
     pub token: String,
-    /// The monitor and host that can restore it.
+    /// The VMM and host that can restore it.
     pub maker: Maker,
     pub memory: ImageStamp,
     /// The sha256 of the device state, in hexadecimal.
@@ -148,20 +148,20 @@ pub(crate) struct SavedMember {
     pub login_key: Option<String>,
 }
 
-/// The monitor and host that made a snapshot. Only the same ones can restore it.
+/// The VMM and host that made a snapshot. Only the same ones can restore it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Maker {
     pub backend: Backend,
-    /// The monitor's program: its path, size and modification time.
+    /// The VMM's program: its path, size and modification time.
     pub program: String,
-    /// The sha256 of the machine's description for the monitor.
+    /// The sha256 of the machine's description for the VMM.
     pub machine: String,
     /// The host's processor and kernel, if guests depend on them.
     pub host: String,
 }
 
 impl Maker {
-    /// Says why this monitor and host cannot restore what `made` has saved, or returns `None` if they can.
+    /// Says why this VMM and host cannot restore what `made` has saved, or returns `None` if they can.
     pub(crate) fn differs(&self, made: &Maker) -> Option<String> {
         let pairs = [
             ("the VMM is", &self.program, &made.program),

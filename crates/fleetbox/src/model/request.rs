@@ -137,7 +137,8 @@ pub(crate) enum LogKind {
     Console,
     /// The consoles of the starts before the current one, one after the other.
     EarlierConsoles,
-    Monitor,
+    #[serde(rename = "Monitor")]
+    Vmm,
     Holder,
 }
 

@@ -24,7 +24,7 @@ pub(crate) struct SavePlan {
     pub disk: PathBuf,
     /// A disk of the same size that the backend may use as it needs. The caller removes it.
     pub spare: PathBuf,
-    /// The log of the monitors that the backend starts in order to save.
+    /// The log of the VMMs that the backend starts in order to save.
     pub vmm_log: PathBuf,
     /// The token for the message that tells the guest's helper to keep the guest's own identity.
     pub token: String,

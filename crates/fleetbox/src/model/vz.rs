@@ -1,4 +1,4 @@
-//! Owns the calls of Apple's Virtualization.framework as data: what a holder asks of a monitor, what the monitor answers,
+//! Owns the calls of Apple's Virtualization.framework as data: what a holder asks of a VMM, what the VMM answers,
 //! and what a Mac must have for it. It must not call anything.
 
 use std::os::fd::RawFd;
@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-/// The version of these messages. A monitor of version 1 serves, too: it exits by itself when its guest stops.
+/// The version of these messages. A VMM of version 1 serves, too: it exits by itself when its guest stops.
 pub(crate) const WIRE: u32 = 2;
 /// A guest writes this to its console before it reboots, which the framework does not tell.
 pub(crate) const REBOOT_MARK: &str = "fleetbox: the guest reboots";
@@ -40,7 +40,7 @@ pub(crate) struct VzConfiguration {
     /// The further disks, which are raw and read-only.
     pub drives: Vec<VzDrive>,
     pub cards: Vec<VzCard>,
-    /// The monitor's descriptor that gets the output of the virtio console.
+    /// The VMM's descriptor that gets the output of the virtio console.
     pub console_fd: RawFd,
 }
 
@@ -67,7 +67,7 @@ pub(crate) struct VzDrive {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VzCard {
     pub mac: String,
-    /// The monitor's descriptor of the card's port on the switch. A card without one is on the framework's NAT.
+    /// The VMM's descriptor of the card's port on the switch. A card without one is on the framework's NAT.
     pub port_fd: Option<RawFd>,
     pub mtu: u32,
 }
@@ -79,7 +79,7 @@ pub(crate) enum VzCall {
     /// Makes a stopped machine, in place of the one before. The answer is its identifier.
     Create(Box<VzConfiguration>),
     Start,
-    /// Cuts the machine's power. The monitor stays.
+    /// Cuts the machine's power. The VMM stays.
     Stop,
     /// Presses the power button.
     RequestStop,
@@ -96,11 +96,11 @@ pub(crate) enum VzCall {
     Restore {
         file: PathBuf,
     },
-    /// Ends the monitor, without an answer.
+    /// Ends the VMM, without an answer.
     Exit,
 }
 
-/// A monitor's message: first `Hello`, then an answer for each call, and the machine's ends.
+/// A VMM's message: first `Hello`, then an answer for each call, and the machine's ends.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "report", rename_all = "snake_case")]
 pub(crate) enum VzReport {
@@ -121,7 +121,7 @@ pub(crate) enum VzReport {
     },
     /// The guest has stopped the machine, for good or to reboot.
     GuestStopped,
-    /// The framework has stopped the machine, and the monitor exits.
+    /// The framework has stopped the machine, and the VMM exits.
     Crashed {
         why: String,
     },

@@ -27,7 +27,7 @@ impl Reservation {
         self.share.path()
     }
 
-    /// Records the holder, which is the parent process of the machine's monitor.
+    /// Records the holder, which is the parent process of the machine's VMM.
     pub(crate) fn runs_under(&self, holder: u32) -> Result<()> {
         let entry = MemoryEntry { holder: Some(holder), ..MemoryEntry::read(self.path()) };
         write(&self.share, &entry)
@@ -58,7 +58,7 @@ fn write(share: &FileShare, value: &impl Serialize) -> Result<()> {
 pub(crate) struct MemoryEntry {
     pub memory_mib: u64,
     pub cpus: u64,
-    /// The pid of the holder, which is the parent of the machine's monitor, once the machine has one.
+    /// The pid of the holder, which is the parent of the machine's VMM, once the machine has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holder: Option<u32>,
 }

@@ -34,7 +34,7 @@ pub(crate) fn relocate_image(root: &Path, path: &mut PathBuf, stamp: &ImageStamp
 /// The same for a VMM that fleetbox has downloaded.
 pub(super) fn relocate_vmm(root: &Path, maker: &mut Maker) {
     let Some((path, stamp)) = maker.program.rsplit_once(" (") else { return };
-    if let Some(own) = counterpart(root, path.as_ref(), Paths::monitors) {
+    if let Some(own) = counterpart(root, path.as_ref(), Paths::vmms) {
         maker.program = format!("{} ({stamp}", own.display());
     }
 }
@@ -105,7 +105,7 @@ mod tests {
     #[test]
     fn a_downloaded_vmm_moves_and_an_installed_one_stays() {
         let root = tempfile::tempdir().unwrap();
-        let own = Paths::at(root.path()).unwrap().monitor("vmm");
+        let own = Paths::at(root.path()).unwrap().vmm("vmm");
         std::fs::create_dir_all(own.parent().unwrap()).unwrap();
         std::fs::write(&own, "").unwrap();
         for (recorded, expected) in

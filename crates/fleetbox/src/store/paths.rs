@@ -56,8 +56,8 @@ pub(crate) struct Paths {
 paths! { Paths.root:
     images = "cache/images",
     kernels = "cache/kernels",
-    /// Downloaded monitors, and the files that a download needs.
-    monitors = "cache/monitors",
+    /// Downloaded VMMs, and the files that a download needs.
+    vmms = "cache/monitors",
     /// The files that callers on other hosts have sent, each named by its digest.
     blobs = "cache/blobs",
     /// The modules of callers' build trees and packages.
@@ -136,7 +136,7 @@ impl Paths {
             self.keys(),
             self.images(),
             self.kernels(),
-            self.monitors(),
+            self.vmms(),
             self.layers(),
             self.derived(),
             self.goldens(),
@@ -145,8 +145,8 @@ impl Paths {
         ]
     }
 
-    pub(crate) fn monitor(&self, file: &str) -> PathBuf {
-        self.monitors().join(file)
+    pub(crate) fn vmm(&self, file: &str) -> PathBuf {
+        self.vmms().join(file)
     }
 
     pub(crate) fn snapshot(&self, name: &Name) -> SnapshotPaths {
@@ -190,7 +190,7 @@ impl Paths {
         match log {
             LogKind::Console => self.member(vm).console(),
             LogKind::EarlierConsoles => self.member(vm).earlier_consoles(),
-            LogKind::Monitor => self.member(vm).vmm_log(),
+            LogKind::Vmm => self.member(vm).vmm_log(),
             LogKind::Holder => self.cluster(&vm.cluster).holder_log(),
         }
     }
@@ -279,9 +279,9 @@ directory! {
     never_up = "never.up",
     /// The seconds that the host had slept when the guest was last dialled.
     host_slept = "host-slept",
-    /// The log of the monitor.
+    /// The log of the VMM.
     vmm_log = "vmm.log",
-    /// The directory in which the monitor writes files on request, before they are moved to their place.
+    /// The directory in which the VMM writes files on request, before they are moved to their place.
     scratch = "scratch",
     /// The variables of the guest's firmware, if it has any.
     firmware_variables = "firmware.fd",

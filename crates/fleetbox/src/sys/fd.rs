@@ -132,7 +132,7 @@ pub(crate) fn waited_for(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     Ok(unsafe { AsyncFd::register_with_interest(fd, tokio::io::Interest::READABLE) }?)
 }
 
-/// Whether another process has a lock on some part of the file (fcntl(2)). Monitors lock their disks in this way.
+/// Whether another process has a lock on some part of the file (fcntl(2)). VMMs lock their disks in this way.
 /// The locks of `store::lock`, which are of flock(2), do not count.
 pub(crate) fn is_locked(file: impl AsFd) -> io::Result<bool> {
     // rustix has this call, too, but panics when the lock belongs to a file instead of a process: its pid is then -1.
@@ -140,9 +140,9 @@ pub(crate) fn is_locked(file: impl AsFd) -> io::Result<bool> {
     Ok(lock.l_type != libc::F_UNLCK as libc::c_short)
 }
 
-/// Locks the file as a monitor does, until it is closed.
+/// Locks the file as a VMM does, until it is closed.
 #[cfg(test)]
-pub(crate) fn lock_as_monitor(file: impl AsFd) {
+pub(crate) fn lock_as_vmm(file: impl AsFd) {
     fcntl_lock(&file, libc::F_OFD_SETLK).expect("nobody else has a lock on the file");
 }
 
@@ -217,7 +217,7 @@ mod tests {
         let (mut ours, theirs) = UnixStream::pair().unwrap();
         let mut command = Command::new("sh");
         command.args(["-c", "echo seen >&7"]);
-        // A monitor gets one for each network card, and some more.
+        // A VMM gets one for each network card, and some more.
         let others = (10..30).map(|number| (theirs.try_clone().unwrap().into(), number));
         let mut fds: Vec<_> = others.collect();
         fds.push((theirs.into(), 7));

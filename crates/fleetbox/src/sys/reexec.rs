@@ -32,17 +32,17 @@ pub(crate) enum Role {
     /// It is the holder that a warden starts.
     Holder,
     /// It runs one machine by Virtualization.framework.
-    Monitor,
+    Vmm,
 }
 
 impl Role {
-    const ALL: [Self; 3] = [Self::Warden, Self::Holder, Self::Monitor];
+    const ALL: [Self; 3] = [Self::Warden, Self::Holder, Self::Vmm];
 
     const fn as_str(self) -> &'static str {
         match self {
             Self::Warden => "warden",
             Self::Holder => "holder",
-            Self::Monitor => "monitor",
+            Self::Vmm => "monitor",
         }
     }
 }

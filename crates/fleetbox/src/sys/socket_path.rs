@@ -30,7 +30,7 @@ impl SocketPath {
 
     /// The place for a new socket that another process dials, which may resolve links first: the path itself if it is short
     /// enough, else one in a private directory.
-    pub(crate) fn for_monitor(path: &Path) -> io::Result<Self> {
+    pub(crate) fn for_vmm(path: &Path) -> io::Result<Self> {
         let (dir, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
         let lengths = [path, &dir.canonicalize()?.join(name)].map(|path| path.as_os_str().len());
         if lengths.iter().all(|length| *length <= ADDRESS_BYTES_MAX) {
@@ -67,7 +67,7 @@ mod tests {
             let path = dir.join("holder.sock");
             let listener = UnixListener::bind(SocketPath::of(&path).unwrap().path()).unwrap();
             assert!(path.exists(), "{length}");
-            let short = SocketPath::for_monitor(&dir.join("nbd")).unwrap();
+            let short = SocketPath::for_vmm(&dir.join("nbd")).unwrap();
             let _served = UnixListener::bind(short.path()).unwrap();
             assert!(short.path().canonicalize().unwrap().as_os_str().len() <= ADDRESS_BYTES_MAX);
             let seen = std::process::Command::new("test").arg("-S").arg(short.path()).status();

@@ -9,7 +9,7 @@ use rustix::process::{Signal, kill_process};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::conformance::monitor;
+use crate::conformance::vmm;
 use crate::unique;
 
 /// The port on which the fake guest echoes.
@@ -206,14 +206,14 @@ async fn two_starts_of_one_name_at_once_give_one_machine() -> Result<()> {
 async fn a_start_goes_on_if_the_machine_that_it_joined_ends() -> Result<()> {
     let name = unique("ends-meanwhile");
     let first = fake(&name).start().await?;
-    let monitor = monitor(first.info().await?.holder_pid.expect("a holder"));
+    let vmm = vmm(first.info().await?.holder_pid.expect("a holder"));
     // The machine does not answer, so the second start waits until the machine ends.
-    kill_process(monitor, Signal::STOP).unwrap();
+    kill_process(vmm, Signal::STOP).unwrap();
     let (told, mut stages) = tokio::sync::mpsc::unbounded_channel();
     let second = fake(&name).on_progress(move |progress| drop(told.send(progress))).start();
     let ends = async {
         while !matches!(stages.recv().await, Some(Progress::Begin(Stage::Ssh)) | None) {}
-        kill_process(monitor, Signal::KILL).unwrap();
+        kill_process(vmm, Signal::KILL).unwrap();
     };
     let (second, ()) = tokio::join!(second, ends);
     let second = second?;

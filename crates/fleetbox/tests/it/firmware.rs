@@ -86,7 +86,7 @@ pub(crate) fn copied(plain: &Path, dir: &Path) -> (PathBuf, gpt::partition::Part
     let image = dir.join("copy.raw");
     let copy = ["--sparse=always", "--reflink=auto"].map(OsStr::new);
     run("cp", &[copy[0], copy[1], plain.as_os_str(), image.as_os_str()]);
-    // The cache is private. As root, the monitor runs as another user.
+    // The cache is private. As root, the VMM runs as another user.
     std::fs::set_permissions(&image, std::fs::Permissions::from_mode(0o644)).unwrap();
     let table = GptConfig::new().open(plain).unwrap();
     let root = table.partitions().values().find(|p| p.is_used()).unwrap().clone();

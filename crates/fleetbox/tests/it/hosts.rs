@@ -1,4 +1,4 @@
-//! Owns the tests of other hosts' monitors. The parts `qemus` and `vz-modes` of `./check` bring those.
+//! Owns the tests of other hosts' VMMs. The parts `qemus` and `vz-modes` of `./check` bring those.
 
 use fleetbox::{Backend, Cluster, Progress, Result, Stage, Vm};
 

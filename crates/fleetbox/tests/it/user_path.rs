@@ -84,14 +84,14 @@ async fn a_stock_system_is_healthy_also_two_days_later(vm: Vm) -> Result<()> {
     Ok(())
 }
 
-/// Runs [`with_another_monitor`] with a shell script in the place of the monitor that the variable names. Returns
+/// Runs [`with_another_vmm`] with a shell script in the place of the VMM that the variable names. Returns
 /// whether it has passed, and its output.
-fn with_monitor(variable: &str, script: &str, backend: &str) -> (bool, String) {
+fn with_vmm(variable: &str, script: &str, backend: &str) -> (bool, String) {
     let dir = tempfile::tempdir().unwrap();
     let program = dir.path().join("monitor");
     std::fs::write(&program, script).unwrap();
     std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
-    let mut test = child::test("user_path::with_another_monitor");
+    let mut test = child::test("user_path::with_another_vmm");
     test.env(variable, program).env("FLEETBOX_BACKEND", backend).env_remove("FLEETBOX_REQUIRE");
     let output = test.env("FLEETBOX_BUNDLE_DIR", dir.path()).output().unwrap();
     (
@@ -102,17 +102,17 @@ fn with_monitor(variable: &str, script: &str, backend: &str) -> (bool, String) {
 
 #[fleetbox::test]
 #[ignore = "other tests run it with a monitor of theirs"]
-fn with_another_monitor(vm: Vm) {
+fn with_another_vmm(vm: Vm) {
     let log = std::fs::read_to_string(vm.console_path().with_file_name("vmm.log")).unwrap();
     eprintln!("runs on {}", if log.contains(" -accel ") { "qemu" } else { "another monitor" });
 }
 
 #[tokio::test]
-async fn a_monitor_that_is_installed_and_cannot_start_fails_a_test() {
+async fn a_vmm_that_is_installed_and_cannot_start_fails_a_test() {
     if !require::can_boot().await {
         return;
     }
-    let (passed, said) = with_monitor("FLEETBOX_QEMU", "#!/outside/the/sandbox\n", "qemu");
+    let (passed, said) = with_vmm("FLEETBOX_QEMU", "#!/outside/the/sandbox\n", "qemu");
     assert!(
         !passed && said.contains("FLEETBOX_MONITOR_FILES") && !said.contains("skipped"),
         "{said}"
@@ -130,7 +130,7 @@ async fn a_cloud_hypervisor_that_fails_gives_way_to_qemu() {
         return require::skipped("without KVM cloud-hypervisor is not tried");
     }
     let script = "#!/bin/sh\necho cloud-hypervisor v53.0; echo its own words >&2; exit 1\n";
-    let (passed, said) = with_monitor("FLEETBOX_CLOUD_HYPERVISOR", script, "");
+    let (passed, said) = with_vmm("FLEETBOX_CLOUD_HYPERVISOR", script, "");
     assert!(passed && said.contains("runs on qemu") && !said.contains("a cold boot"), "{said}");
     assert!(
         said.contains("because cloud-hypervisor failed") && said.contains("its own words"),

@@ -1,7 +1,7 @@
 //! Owns what a cluster's network is compared with: a bridge and two taps that root creates with `ip` in the host's own
 //! network, with bare QEMU on them. Dropping the value removes everything, even after a failure.
 
-use super::super::bare::{Kept, Monitor};
+use super::super::bare::{Kept, Vmm};
 use super::super::report;
 use super::super::stage::Stage;
 use super::{Pair, prepare};
@@ -23,7 +23,7 @@ pub(super) struct ByHand {
 
 struct Guest {
     kept: Kept,
-    monitor: Monitor,
+    vmm: Vmm,
 }
 
 impl ByHand {
@@ -36,12 +36,12 @@ impl ByHand {
         for (vm, tap) in [&pair.a, &pair.b].into_iter().zip(&bridge.taps) {
             let kept = Kept::of(stage, vm, tap)?;
             let child = kept.command(&image)?.spawn().map_err(Failure::by("cannot run QEMU"))?;
-            let monitor = Monitor(child);
-            guests.push(Guest { kept, monitor });
+            let vmm = Vmm(child);
+            guests.push(Guest { kept, vmm });
         }
         let mut by_hand = Self { guests, bridge };
         for guest in &mut by_hand.guests {
-            guest.kept.wait(stage, &mut guest.monitor)?;
+            guest.kept.wait(stage, &mut guest.vmm)?;
         }
         for number in 0..by_hand.guests.len() {
             by_hand.ssh(number, "systemctl is-system-running --wait || true")?;

@@ -65,16 +65,16 @@ pub(in crate::bench) fn memory(stage: &Stage) -> Outcome<Vec<Row>> {
     Ok(vec![Row::new("fork-memory", (fork, Some(cold)), "MiB", bound, 1, note)])
 }
 
-/// The memory of the VM's monitor in MiB, where shared pages count in proportion (Pss).
+/// The memory of the VM's VMM in MiB, where shared pages count in proportion (Pss).
 fn pss_mib(vm: &Vm) -> Outcome<f64> {
     let seed = vm.console_path().with_file_name("seed.img").display().to_string();
     let processes = std::fs::read_dir("/proc").map_err(Failure::io("list", "/proc".as_ref()))?;
-    let is_monitor = |process: &PathBuf| {
+    let is_vmm = |process: &PathBuf| {
         let told = std::fs::read(process.join("cmdline")).unwrap_or_default();
         String::from_utf8_lossy(&told).contains(&seed)
     };
-    let monitor = processes.flatten().map(|entry| entry.path()).find(is_monitor);
-    let kib = monitor.and_then(|monitor| super::super::sample::pss_kib(&monitor));
+    let vmm = processes.flatten().map(|entry| entry.path()).find(is_vmm);
+    let kib = vmm.and_then(|vmm| super::super::sample::pss_kib(&vmm));
     let unknown = || Failure::new(format!("the memory of {}'s monitor is unknown", vm.name()));
     kib.map(|kib| kib / 1024.0).ok_or_else(unknown)
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use fleetbox::Vm;
 use serde_json::{Value, json};
 
-use super::super::bare::{Kept, Monitor};
+use super::super::bare::{Kept, Vmm};
 use super::super::net::hand::Bridge;
 use super::super::stage::Stage;
 use crate::failure::{Failure, Outcome};
@@ -55,9 +55,9 @@ impl Restored {
         qemu.stdin(Stdio::piped()).stdout(Stdio::piped());
         let began = Instant::now();
         let child = qemu.spawn().map_err(Failure::by("cannot run QEMU"))?;
-        let mut monitor = Monitor(child);
-        restore(stage, &mut monitor, &self.device)?;
-        self.kept.wait(stage, &mut monitor)?;
+        let mut vmm = Vmm(child);
+        restore(stage, &mut vmm, &self.device)?;
+        self.kept.wait(stage, &mut vmm)?;
         Ok(began.elapsed())
     }
 
@@ -77,9 +77,9 @@ fn host_key(golden: &Path) -> Outcome<String> {
 }
 
 /// Loads the saved state of the machine and lets it run, because it was saved while paused.
-fn restore(stage: &Stage, monitor: &mut Monitor, device: &Path) -> Outcome<()> {
+fn restore(stage: &Stage, vmm: &mut Vmm, device: &Path) -> Outcome<()> {
     let failed = || Failure::new("QEMU's monitor fell silent");
-    let (Some(mut asks), Some(answers)) = (monitor.0.stdin.take(), monitor.0.stdout.take()) else {
+    let (Some(mut asks), Some(answers)) = (vmm.0.stdin.take(), vmm.0.stdout.take()) else {
         return Err(failed());
     };
     let mut lines = BufReader::new(answers).lines();
@@ -103,6 +103,6 @@ fn restore(stage: &Stage, monitor: &mut Monitor, device: &Path) -> Outcome<()> {
     }
     ask("cont", json!({}))?;
     // The pipe must stay open while QEMU runs.
-    monitor.0.stdin = Some(asks);
+    vmm.0.stdin = Some(asks);
     Ok(())
 }

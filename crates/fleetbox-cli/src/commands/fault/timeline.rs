@@ -96,7 +96,7 @@ pub(super) async fn run(name: &str, output: &Output) -> Outcome {
             rows.map(|row| {
                 let since = Duration::from_micros(row.since_start_us).as_secs_f64();
                 let vm = row.vm.unwrap_or_else(|| "-".to_owned());
-                // The last output of a monitor may contain any characters.
+                // The last output of a VMM may contain any characters.
                 let event = fleetbox::harmless(row.summary.as_bytes());
                 vec![row.at, format!("{since:.6} s"), vm, event]
             }),

@@ -66,7 +66,7 @@ impl Error {
     /// (`a cluster needs at least one member`), or `cannot ACTION OBJECT` if an action failed; then the cause follows as
     /// [`Error::source`] or [`Error::because`], never in the message.
     ///
-    /// The message may contain text from a guest, an image or a monitor. As in the hint and the detail, its control
+    /// The message may contain text from a guest, an image or a VMM. As in the hint and the detail, its control
     /// characters are made visible. Credentials of URLs are hidden.
     pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self {
@@ -152,7 +152,7 @@ impl Error {
         self
     }
 
-    /// Adds lines to show below the message, such as the end of a console or of a monitor's log.
+    /// Adds lines to show below the message, such as the end of a console or of a VMM's log.
     #[must_use]
     pub(crate) fn detail(mut self, detail: impl Into<String>) -> Self {
         self.inner.detail = Some(harmless(detail.into().as_bytes()));

@@ -31,7 +31,7 @@ use crate::model::spec::Name;
 use crate::sys::socket_path::SocketPath;
 use crate::sys::system;
 
-/// How long a holder may take to start a monitor and, for a restored guest, to give it its identity. Each step has a
+/// How long a holder may take to start a VMM and, for a restored guest, to give it its identity. Each step has a
 /// limit of its own in the holder, whose error says more.
 const HOLDER_BOOT: Duration = Duration::from_mins(5);
 

@@ -5,7 +5,7 @@ use crate::model::machine::{Accel, Backend};
 use crate::model::spec::Arch;
 
 /// Kernel arguments that every guest gets. The arguments after cloud-init's make the boot shorter, and no test misses what
-/// they leave out. They were chosen by the monitor's processor time until the first login of an emulated Debian 12, with one boot each on a busy
+/// they leave out. They were chosen by the VMM's processor time until the first login of an emulated Debian 12, with one boot each on a busy
 /// host: 50.6 s without arguments, 47.5 s with these, 41.3 s with [`EMULATED_BOOT_ARGS`], too. `audit=0`, `nokaslr` and
 /// `loglevel=4` showed no gain.
 const BOOT_ARGS: [&str; 6] = [

@@ -1,4 +1,4 @@
-//! Owns the smallest kernel that a monitor loads. It does nothing, and serves to find out whether a monitor starts.
+//! Owns the smallest kernel that a VMM loads. It does nothing, and serves to find out whether a VMM starts.
 
 use crate::model::spec::Arch;
 

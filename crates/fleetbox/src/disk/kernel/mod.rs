@@ -61,7 +61,7 @@ const INITRD_BYTES_MAX: u64 = 512 << 20;
 /// How a guest of an image is booted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum BootSource {
-    /// The monitor starts the image's kernel directly.
+    /// The VMM starts the image's kernel directly.
     Kernel(BootFiles),
     /// A firmware starts the image's own boot loader, because no kernel can be read here.
     Loader { why: String },

@@ -1,4 +1,4 @@
-//! Owns finding out whether a monitor's file can be run, and what it says of its version. Its errors are reasons, which
+//! Owns finding out whether a VMM's file can be run, and what it says of its version. Its errors are reasons, which
 //! read on after the file's name.
 
 use std::path::{Path, PathBuf};
@@ -9,12 +9,12 @@ use crate::base::env;
 use crate::sys::system::files;
 use crate::sys::which::which;
 
-/// How long a monitor may take to print its version. It does that at once, but a file that is not a monitor may do
+/// How long a VMM may take to print its version. It does that at once, but a file that is not a VMM may do
 /// anything.
-const MONITOR_VERSION: Duration = Duration::from_secs(10);
+const VMM_VERSION: Duration = Duration::from_secs(10);
 /// The pauses before a program that was just written is run again. Running it fails with "text file busy" until every
 /// child that inherited the descriptor has closed it.
-const MONITOR_BUSY_POLL: Backoff = Backoff::from_millis(5, 1_000);
+const VMM_BUSY_POLL: Backoff = Backoff::from_millis(5, 1_000);
 pub(super) const NOEXEC: &str = "its file system is mounted with noexec";
 
 /// The program on PATH. If none of that name can be run, the first that cannot: it is installed all the same.
@@ -41,7 +41,7 @@ pub(super) fn check(program: &Path) -> Result<(), String> {
 /// What the program prints for `--version`.
 pub(super) async fn version_text(program: &Path) -> Result<String, String> {
     check(program)?;
-    match tokio::time::timeout(MONITOR_VERSION, ask_version(program)).await {
+    match tokio::time::timeout(VMM_VERSION, ask_version(program)).await {
         Ok(Ok(said)) => Ok(said),
         Ok(Err(e)) => Err(format!("it failed to run: {e}")),
         Err(_) => Err("it does not report its version".to_owned()),
@@ -49,7 +49,7 @@ pub(super) async fn version_text(program: &Path) -> Result<String, String> {
 }
 
 async fn ask_version(program: &Path) -> std::io::Result<String> {
-    let mut backoff = MONITOR_BUSY_POLL;
+    let mut backoff = VMM_BUSY_POLL;
     loop {
         let mut command = tokio::process::Command::new(program);
         command.arg("--version").stdin(std::process::Stdio::null()).kill_on_drop(true);

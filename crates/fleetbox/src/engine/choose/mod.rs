@@ -1,4 +1,4 @@
-//! Owns the choice of monitor, acceleration and executable for a machine, and whether guests can have KVM. It must not
+//! Owns the choice of VMM, acceleration and executable for a machine, and whether guests can have KVM. It must not
 //! start a machine.
 
 mod executable;

@@ -26,14 +26,14 @@ pub(crate) struct Choice {
     pub network: NetworkKind,
     /// Whether the caller asked for this backend, so that no other may be used.
     pub only: bool,
-    /// The backend that takes over if this one's monitor fails before its guest runs.
+    /// The backend that takes over if this one's VMM fails before its guest runs.
     pub next: Option<Backend>,
     /// The reason if the choice is second best; reported once per start.
     pub note: Option<String>,
 }
 
 impl Choice {
-    /// Whether its machines can be saved on this host. Neither monitor of an Intel Mac can do that.
+    /// Whether its machines can be saved on this host. Neither VMM of an Intel Mac can do that.
     pub(crate) fn can_save(&self) -> bool {
         let is_intel_mac = self.accel == Accel::Hvf && Arch::host() == Arch::X86_64;
         self.backend.capabilities().snapshot && !is_intel_mac
@@ -221,7 +221,7 @@ async fn choose_cloud_hypervisor(
 }
 
 async fn choose_vz(paths: &Paths, wanted: WantedBackend, arch: Arch) -> Result<Choice> {
-    let (program, accel) = vz::monitor(paths, arch).await?;
+    let (program, accel) = vz::vmm(paths, arch).await?;
     if wanted.network == Some(NetworkKind::Kernel) {
         return Err(Error::new(ErrorKind::BackendUnavailable, "vz needs the switch network")
             .hint("unset FLEETBOX_NETWORK, or set it to switch"));

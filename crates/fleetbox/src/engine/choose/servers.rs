@@ -1,4 +1,4 @@
-//! Owns finding the programs that serve a device to a monitor: swtpm and virtiofsd. It must not start them.
+//! Owns finding the programs that serve a device to a VMM: swtpm and virtiofsd. It must not start them.
 
 use std::path::PathBuf;
 

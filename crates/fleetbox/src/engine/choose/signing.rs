@@ -24,8 +24,8 @@ use crate::sys::{fd, nofollow};
 
 const ENTITLEMENTS: &str = include_str!("entitlements.plist");
 const FILE: &str = "fleetbox-monitor";
-/// A monitor has these parts. Executables with the same parts share one copy, so that snapshots, which belong to their
-/// monitor, outlive each new build of a test.
+/// A VMM has these parts. Executables with the same parts share one copy, so that snapshots, which belong to their
+/// VMM, outlive each new build of a test.
 const PARTS: [&str; 6] = [
     env!("CARGO_PKG_VERSION"),
     ENTITLEMENTS,
@@ -57,14 +57,14 @@ pub(super) fn copy(
             Error::new(ErrorKind::BackendUnavailable, message).hint("run this without sudo")
         );
     }
-    let dir = paths.monitor(&format!("vz-{}", hex(&Sha256::digest(PARTS.concat())[..8])));
+    let dir = paths.vmm(&format!("vz-{}", hex(&Sha256::digest(PARTS.concat())[..8])));
     let signed = dir.join(FILE);
     let was_there = signed.is_file();
     if was_there && runs(&signed).is_ok() {
         return Ok(signed);
     }
-    make_private_dir(&paths.monitors())?;
-    let new = half_made_dir(&paths.monitors())?;
+    make_private_dir(&paths.vmms())?;
+    let new = half_made_dir(&paths.vmms())?;
     let (program, entitlements) = (new.path().join(FILE), new.path().join("entitlements.plist"));
     write_atomic(&entitlements, ENTITLEMENTS.as_bytes())?;
     sign(executable, &program, &entitlements, codesign).and_then(|()| runs(&program)).map_err(
@@ -90,9 +90,9 @@ pub(super) fn copy(
     Ok(signed)
 }
 
-/// Starts the program as a holder starts a monitor, without any environment, and waits for its greeting.
+/// Starts the program as a holder starts a VMM, without any environment, and waits for its greeting.
 pub(super) fn greets(program: &Path) -> io::Result<()> {
-    let Invitation { ours, theirs, variable } = Invitation::new(Role::Monitor)?;
+    let Invitation { ours, theirs, variable } = Invitation::new(Role::Vmm)?;
     ours.set_read_timeout(Some(timeouts::VZ_ANSWER))?;
     let log = tempfile::tempfile()?;
     #[expect(clippy::disallowed_methods, reason = "only a start shows what the loader misses")]
@@ -136,7 +136,7 @@ fn sign(executable: &Path, copy: &Path, entitlements: &Path, codesign: &Path) ->
     signed.sync_all()
 }
 
-/// Checks the monitor that the user names, and removes the mark with which macOS refuses to run a download.
+/// Checks the VMM that the user names, and removes the mark with which macOS refuses to run a download.
 pub(super) fn accept(named: &Path, runs: fn(&Path) -> io::Result<()>) -> Result<PathBuf> {
     let accepted = File::open(named).and_then(|file| {
         check(&file, Arch::host())?;
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_named_monitor_is_refused_for_what_it_lacks() {
+    fn a_named_vmm_is_refused_for_what_it_lacks() {
         let (dir, own) = (tempfile::tempdir().unwrap(), processor(Arch::host()));
         let why = |path: &Path| accept(path, |_| Ok(())).unwrap_err().report();
         assert!(why(&program(dir.path(), own, "by the linker")).contains("not signed with"));
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_named_monitor_leaves_quarantine() {
+    fn a_named_vmm_leaves_quarantine() {
         let dir = tempfile::tempdir().unwrap();
         let good = program(dir.path(), processor(Arch::host()), ENTITLEMENTS);
         if rustix::fs::setxattr(&good, QUARANTINE, b"0081;", rustix::fs::XattrFlags::empty())
@@ -242,7 +242,7 @@ mod tests {
         }
         assert!(made("", "false").unwrap_err().report().contains("codesign failed"));
         assert!(made("", "true").unwrap_err().report().contains("not signed with"));
-        assert_eq!(std::fs::read_dir(paths.monitors()).unwrap().count(), 0);
+        assert_eq!(std::fs::read_dir(paths.vmms()).unwrap().count(), 0);
         assert_eq!(made(ENTITLEMENTS, "true").unwrap(), made("", "false").unwrap());
     }
 

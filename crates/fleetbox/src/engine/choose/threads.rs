@@ -9,7 +9,7 @@ use crate::model::plan::{BootPlan, Turns};
 /// then dies with "Oops: int3".
 const SAFE_SINCE: Version = Version(8, 1);
 
-/// Lets the plan's processors take turns if its monitor cannot run them side by side correctly.
+/// Lets the plan's processors take turns if its VMM cannot run them side by side correctly.
 pub(crate) async fn limit(plan: &mut BootPlan) {
     let is_emulated = plan.backend == Backend::Qemu && plan.accel == Accel::Tcg;
     let has_threads = is_emulated && plan.cpus > 1 && plan.turns == Turns::SideBySide;

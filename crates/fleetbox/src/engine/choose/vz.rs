@@ -1,4 +1,4 @@
-//! Owns the question whether Virtualization.framework can run a guest here, and which program is its monitor. It must not
+//! Owns the question whether Virtualization.framework can run a guest here, and which program is its VMM. It must not
 //! start a machine.
 
 use std::path::{Path, PathBuf};
@@ -22,10 +22,10 @@ pub(crate) fn is_native(arch: Arch) -> bool {
     check(virtualization::mac(), arch).is_ok()
 }
 
-/// The monitor for a guest of `arch`, and how it runs the guest. The first call signs a copy of this executable.
-pub(crate) async fn monitor(paths: &Paths, arch: Arch) -> Result<(PathBuf, Accel)> {
+/// The VMM for a guest of `arch`, and how it runs the guest. The first call signs a copy of this executable.
+pub(crate) async fn vmm(paths: &Paths, arch: Arch) -> Result<(PathBuf, Accel)> {
     let (mac, named) = (virtualization::mac(), env::path(env::HELPER));
-    // The tests name a monitor that emulates the framework's machine.
+    // The tests name a VMM that emulates the framework's machine.
     let accel = if mac.is_none() && named.is_some() {
         Accel::Tcg
     } else {

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::{Probe, lacking, start_monitor};
+use super::{Probe, lacking, start_vmm};
 use crate::base::env;
 use crate::base::error::Result;
 use crate::engine::choose::network::{best_kind, named_kind};
@@ -91,7 +91,7 @@ fn sysctl_fix(dir: &Path) -> Option<String> {
     })
 }
 
-/// Whether monitors are isolated from the host's files and network.
+/// Whether VMMs are isolated from the host's files and network.
 pub(super) fn confinement(unconfined: Option<String>, landlock: bool) -> Result<String> {
     let Some(why) = unconfined else {
         return Ok("each VMM sees only its own files and has no network access".to_owned());
@@ -136,7 +136,7 @@ async fn cloud_hypervisor(paths: &Paths, probe: Option<&Probe>) -> Result<String
     match program::at_hand(&paths.open()?) {
         Some(program) => {
             let version = program::version_of(&program).await?;
-            start_monitor(probe, Choice::of(Backend::CloudHypervisor, program, Accel::Kvm), version)
+            start_vmm(probe, Choice::of(Backend::CloudHypervisor, program, Accel::Kvm), version)
                 .await
         }
         None if env::offline() => Err(lacking(

@@ -1,4 +1,4 @@
-//! Owns the checks of what only Macs have. It must leave nothing behind but the signed monitor.
+//! Owns the checks of what only Macs have. It must leave nothing behind but the signed VMM.
 
 use super::lacking;
 use crate::base::error::Result;
@@ -34,8 +34,8 @@ fn processor() -> Result<String> {
 }
 
 async fn framework(paths: &Paths) -> Result<String> {
-    let (monitor, _) = vz::monitor(&paths.open()?, Arch::host()).await?;
-    Ok(format!("{} starts and has the Virtualization.framework entitlement", monitor.display()))
+    let (vmm, _) = vz::vmm(&paths.open()?, Arch::host()).await?;
+    Ok(format!("{} starts and has the Virtualization.framework entitlement", vmm.display()))
 }
 
 pub(super) fn confinement(_unconfined: Option<String>, _landlock: bool) -> Result<String> {

@@ -27,7 +27,7 @@ use self::macos as system;
 
 /// With less free space than this, a boot or an image may fail.
 const FREE_GIB_WANTED: u64 = 10;
-/// The end of the detail of a monitor that works.
+/// The end of the detail of a VMM that works.
 const STARTS: &str = "starts";
 
 /// The error of a check that failed.
@@ -41,7 +41,7 @@ pub(super) async fn check(paths: &Paths) -> Vec<Check> {
         Check::of("state", Missing, state_root(paths)),
         Check::of("disk", Limited, disk_space(paths)),
     ];
-    // A holder tries everything that a cluster needs, and reports how it would confine monitors and filter frames with
+    // A holder tries everything that a cluster needs, and reports how it would confine VMMs and filter frames with
     // foreign senders.
     let mut probe = None;
     match Probe::start(paths).await {
@@ -132,7 +132,7 @@ async fn check_qemu(probe: Option<&Probe>, otherwise: Verdict) -> Check {
         let program = choice.program.clone();
         let version = qemu::version(&program).await?;
         let (started, age) =
-            (start_monitor(probe, choice, version).await, qemu::check_age(&program).await);
+            (start_vmm(probe, choice, version).await, qemu::check_age(&program).await);
         Ok(match (started, age) {
             (started, Ok(())) => Check::of("qemu", otherwise, started),
             // It runs guests on the kernel's network only.
@@ -143,15 +143,11 @@ async fn check_qemu(probe: Option<&Probe>, otherwise: Verdict) -> Check {
     checked.await.unwrap_or_else(|e| Check::of("qemu", otherwise, Err(e)))
 }
 
-/// Starts the monitor, if there is a holder to run it.
-async fn start_monitor(
-    probe: Option<&Probe>,
-    choice: Choice,
-    version: impl Display,
-) -> Result<String> {
+/// Starts the VMM, if there is a holder to run it.
+async fn start_vmm(probe: Option<&Probe>, choice: Choice, version: impl Display) -> Result<String> {
     let named = format!("{}, version {version}", choice.program.display());
     let Some(probe) = probe else { return Ok(format!("{named}, is installed")) };
-    probe.monitor(choice).await.map_err(|e| e.within("it does not start"))?;
+    probe.vmm(choice).await.map_err(|e| e.within("it does not start"))?;
     Ok(format!("{named}, {STARTS}"))
 }
 

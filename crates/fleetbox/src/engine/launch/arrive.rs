@@ -1,4 +1,4 @@
-//! Owns the last step of a start: from a monitor that runs to a guest that a test can use, or to its end.
+//! Owns the last step of a start: from a VMM that runs to a guest that a test can use, or to its end.
 
 use super::boot::RunningMachine;
 use super::context::Launch;

@@ -1,5 +1,5 @@
 //! Owns the part of a start that only one caller may do at a time: joining a VM that runs, or making and booting it
-//! until its monitor runs. It must not wait for the guest.
+//! until its VMM runs. It must not wait for the guest.
 
 use std::time::{Duration, Instant};
 
@@ -26,11 +26,11 @@ use crate::store::{lock, optional};
 /// How long a holder without machines may take to exit: usually it takes well under a second.
 const HOLDER_END: Duration = Duration::from_secs(5);
 
-/// A machine whose monitor runs.
+/// A machine whose VMM runs.
 pub(super) struct RunningMachine {
     pub record: VmRecord,
     pub hold: Hold,
-    /// How the monitor runs the guest; `None` if this call did not start the machine.
+    /// How the VMM runs the guest; `None` if this call did not start the machine.
     pub accel: Option<Accel>,
     /// Whether the machine was restored from a snapshot instead of booted.
     pub restored: bool,
@@ -175,8 +175,8 @@ async fn hold_or_spawn(
     client.hold(Some(vm)).await.map_err(client::lost)
 }
 
-/// Boots or restores the machine, and returns how the monitor runs the guest, and which backend's monitor it is. A
-/// monitor that cannot start gives way to the next backend. A booting guest that writes nothing on KVM is booted again with
+/// Boots or restores the machine, and returns how the VMM runs the guest, and which backend's VMM it is. A
+/// VMM that cannot start gives way to the next backend. A booting guest that writes nothing on KVM is booted again with
 /// emulation, where [`fallback`] allows that. A note says so.
 async fn boot_until_alive(
     launch: &Launch,
@@ -206,7 +206,7 @@ async fn boot_until_alive(
             Err(error) if restored => return Err(restore::unusable(error).into()),
             Err(error) => {
                 let next = start.give_way(paths, &record.spec, error, progress).await;
-                start = next.map_err(|error| Setback(error, FailedAt::Monitor))?;
+                start = next.map_err(|error| Setback(error, FailedAt::Vmm))?;
                 continue;
             }
         }

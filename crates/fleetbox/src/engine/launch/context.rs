@@ -96,8 +96,8 @@ pub(super) struct Setback(pub Error, pub FailedAt);
 pub(super) enum FailedAt {
     /// The machine was another start's.
     Join,
-    /// The monitor, before the guest ran.
-    Monitor,
+    /// The VMM, before the guest ran.
+    Vmm,
     /// The restore of this snapshot, whose machine may boot instead.
     Restore(SnapshotPaths),
     Other,

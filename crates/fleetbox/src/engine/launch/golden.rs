@@ -44,8 +44,8 @@ enum Golden {
     Saved(Box<SavedMachine>),
     /// There cannot be one: a note has told the reason, and the VM boots cold.
     None,
-    /// The monitor failed before the golden machine's guest ran.
-    MonitorFailed(Error),
+    /// The VMM failed before the golden machine's guest ran.
+    VmmFailed(Error),
 }
 
 /// Gives a warm start its golden machine, which is made now if there is none. If there cannot be one, the VM boots.
@@ -55,7 +55,7 @@ pub(super) async fn provide(launch: &Launch, prepared: &mut Prepared) -> Result<
         match Box::pin(find_or_make(launch, prepared)).await? {
             Golden::Saved(saved) => break *saved,
             Golden::None => return Ok(()),
-            Golden::MonitorFailed(error) => {
+            Golden::VmmFailed(error) => {
                 prepared.start =
                     prepared.start.give_way(paths, &request.spec, error, progress).await?;
             }
@@ -125,7 +125,7 @@ async fn find_or_make(launch: &Launch, prepared: &Prepared) -> Result<Golden> {
     let _initrd = with_boot_caches(launch, &mut first_boot).await;
     let up = match bring_up(&mut golden, first_boot).await {
         Ok(up) => up,
-        Err(Setback(error, FailedAt::Monitor)) => return Ok(Golden::MonitorFailed(error.vm(name))),
+        Err(Setback(error, FailedAt::Vmm)) => return Ok(Golden::VmmFailed(error.vm(name))),
         Err(Setback(error, _)) => return Err(error.vm(name)),
     };
     if let Some(refusal) = save(golden, up, &dir).await? {
@@ -325,7 +325,7 @@ pub(super) async fn until_idle(record: &VmRecord, session: &Session) -> Result<(
     Ok(())
 }
 
-/// Saves the golden machine and removes it. Returns the refusal of a host, monitor or guest that cannot save it.
+/// Saves the golden machine and removes it. Returns the refusal of a host, VMM or guest that cannot save it.
 async fn save(
     Launch { cluster, client, .. }: Launch,
     (record, session, hold): (VmRecord, Session, Hold),

@@ -25,7 +25,7 @@ use crate::store::paths::{MemberPaths, Paths};
 /// A kernel cuts off a longer command line (`COMMAND_LINE_SIZE`).
 const COMMAND_LINE_BYTES_MAX: usize = 2047;
 
-/// The monitor that runs the guest, and the kernel or firmware that starts it.
+/// The VMM that runs the guest, and the kernel or firmware that starts it.
 #[derive(Clone)]
 pub(super) struct PlannedStart {
     pub choice: Choice,
@@ -149,7 +149,7 @@ impl PlannedStart {
         }
     }
 
-    /// The monitor, machine and host that a snapshot of the recorded machine would depend on.
+    /// The VMM, machine and host that a snapshot of the recorded machine would depend on.
     pub(super) fn maker(&self, record: &VmRecord) -> Result<Maker> {
         let boot = self.shape(&record.spec)?;
         maker::of(&self.plan_with(record, &MemberPaths::at("/".into()), boot))
@@ -264,7 +264,7 @@ impl PlannedStart {
         self.on(Choice { network: self.choice.network, ..qemu }, spec).ok()
     }
 
-    /// The same guest on the next backend, after this one's monitor failed with `error` before the guest ran. A note
+    /// The same guest on the next backend, after this one's VMM failed with `error` before the guest ran. A note
     /// says so. If no other backend can run the guest, this returns the error.
     pub(super) async fn give_way(
         &self,
@@ -273,12 +273,11 @@ impl PlannedStart {
         error: Error,
         progress: &ProgressSink,
     ) -> Result<Self> {
-        let is_monitors =
-            matches!(error.kind(), ErrorKind::BootFailed | ErrorKind::MonitorUnusable);
-        // Another monitor would ignore these.
+        let is_vmms = matches!(error.kind(), ErrorKind::BootFailed | ErrorKind::MonitorUnusable);
+        // Another VMM would ignore these.
         let has_arguments =
             !(spec.hardware.cloud_hypervisor_args.is_empty() && spec.hardware.qemu_args.is_empty());
-        if !is_monitors || has_arguments {
+        if !is_vmms || has_arguments {
             return Err(error);
         }
         let next = select::instead(paths, &self.choice, spec.arch).await;

@@ -1,4 +1,4 @@
-//! Owns trying a holder and monitors on this host, the way a start runs them, but without a guest. It must leave nothing
+//! Owns trying a holder and VMMs on this host, the way a start runs them, but without a guest. It must leave nothing
 //! behind.
 
 use tempfile::TempDir;
@@ -49,8 +49,8 @@ impl Probe {
         Ok((Self { paths, cluster, client, network, _hold: hold, _dir: dir }, status))
     }
 
-    /// Runs that monitor in its sandbox, with a machine that does nothing, and ends it.
-    pub(crate) async fn monitor(&self, choice: Choice) -> Result<()> {
+    /// Runs that VMM in its sandbox, with a machine that does nothing, and ends it.
+    pub(crate) async fn vmm(&self, choice: Choice) -> Result<()> {
         let spec = VmSpec { cpus: 1, memory_mib: MEMORY_MIB, disk_gib: 1, ..VmSpec::default() };
         let mut record = VmRecord::described(&spec, choice.backend)?;
         record.name = Name::new(&choice.backend.to_string())?;

@@ -26,7 +26,7 @@ pub(crate) struct SavedMachine {
     pub member: SavedMember,
     /// The snapshot's name, if it has one.
     pub of: Option<SnapshotOf>,
-    /// Whether the snapshot has format 1. Only an attempt then shows whether the monitor builds the same machine.
+    /// Whether the snapshot has format 1. Only an attempt then shows whether the VMM builds the same machine.
     pub is_of_format_1: bool,
     /// Whether a VM that is made of it boots from its disks, without its memory.
     pub boots: bool,
@@ -70,7 +70,7 @@ impl SavedMachine {
         Ok(Self { paths, member, of, is_of_format_1, boots: false, fellows, alias, _used: used })
     }
 
-    /// Refuses a machine that this monitor, machine type or host cannot restore.
+    /// Refuses a machine that this VMM, machine type or host cannot restore.
     pub(super) fn check(&self, start: &PlannedStart) -> Result<()> {
         let mut here = start.maker(&self.member.record)?;
         if self.is_of_format_1 {
@@ -180,8 +180,8 @@ fn check_login_key(paths: &SnapshotPaths, member: &SavedMember) -> Result<()> {
         .hint("restore the `keys` directory together with it, or save another snapshot"))
 }
 
-/// The error of a VM whose restore has failed. Only a monitor that ran and refused, or a guest that did not go on, says
-/// something about the snapshot. Any other error, such as that of a holder or monitor that was killed, stays as it is.
+/// The error of a VM whose restore has failed. Only a VMM that ran and refused, or a guest that did not go on, says
+/// something about the snapshot. Any other error, such as that of a holder or VMM that was killed, stays as it is.
 pub(super) fn unusable(error: Error) -> Error {
     if error.kind() != ErrorKind::BootFailed {
         return error;

@@ -97,7 +97,7 @@ async fn until_up(launch: &mut Launch) -> Result<(VmRecord, Session, Hold)> {
     }
 }
 
-/// Returns when the machine's monitor runs.
+/// Returns when the machine's VMM runs.
 async fn boot_or_join(launch: &mut Launch) -> Result<RunningMachine, Setback> {
     loop {
         // A golden machine takes long to boot. So a warm start takes its permit afterwards: it holds up nobody, and leaves
@@ -153,7 +153,7 @@ async fn gather(launch: &mut Launch, known: Option<&VmRecord>) -> Result<Prepare
 }
 
 /// Does what all starts with this request share. Returns a text that differs once the request would lead to another
-/// machine: with another image, monitor or kernel.
+/// machine: with another image, VMM or kernel.
 pub(crate) async fn make_ready(
     paths: &Paths,
     request: StartRequest,

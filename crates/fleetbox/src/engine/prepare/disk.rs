@@ -68,7 +68,7 @@ pub(crate) fn create_overlay_on_layer(path: &Path, layer: &str, size_bytes: u64)
     write_atomic(path, &render(layer.as_bytes(), "qcow2", size_bytes))
 }
 
-/// The same without the name of a backing file. The monitor is told what is below it, if anything is.
+/// The same without the name of a backing file. The VMM is told what is below it, if anything is.
 pub(crate) fn create_empty(path: &Path, size_bytes: u64) -> Result<()> {
     write_atomic(path, &render(b"", "raw", size_bytes))
 }

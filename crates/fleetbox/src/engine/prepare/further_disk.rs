@@ -1,4 +1,4 @@
-//! Owns the files of the disks that a VM has besides its root disk. It must not know how a monitor connects them.
+//! Owns the files of the disks that a VM has besides its root disk. It must not know how a VMM connects them.
 //!
 //! ```text
 //! overlay N ─► layer N-1 ─► … ─► layer 0 ─► base, unless the disk began blank
@@ -86,7 +86,7 @@ fn link_below(placed: &PlacedDisk, from: &AddedPaths, to: &AddedPaths) -> Result
     })
 }
 
-/// Makes the disk's files in a snapshot. If the disk is attached, its monitor still has to fill the overlay.
+/// Makes the disk's files in a snapshot. If the disk is attached, its VMM still has to fill the overlay.
 pub(crate) fn prepare_save(
     placed: &PlacedDisk,
     member: &AddedPaths,

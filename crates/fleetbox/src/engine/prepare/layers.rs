@@ -1,4 +1,4 @@
-//! Owns keeping a chain of layers short enough for every monitor, by merging its upper layers into one. It must not
+//! Owns keeping a chain of layers short enough for every VMM, by merging its upper layers into one. It must not
 //! change a layer: others have links to it.
 
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Owns the facts that a snapshot depends on besides its files: the monitor, the machine that the monitor builds, and
+//! Owns the facts that a snapshot depends on besides its files: the VMM, the machine that the VMM builds, and
 //! the host as far as the guest sees it. It must not decide what follows from a difference.
 
 use std::os::unix::fs::MetadataExt;

@@ -1,5 +1,5 @@
 //! Owns the contract between the holder and a virtual machine monitor: what a running machine can be asked to do.
-//! It must not know any particular monitor.
+//! It must not know any particular VMM.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -18,7 +18,7 @@ use crate::model::disk::DiskPlan;
 use crate::model::impairment::DiskImpairment;
 use crate::model::saved::SavePlan;
 
-/// The files in the scratch directory that the holder writes for a monitor which restores a machine from a directory.
+/// The files in the scratch directory that the holder writes for a VMM which restores a machine from a directory.
 pub(super) const RESTORED_FROM: [&str; 2] = ["config.json", "state.json"];
 
 pub(crate) type MachineFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
@@ -27,7 +27,7 @@ pub(crate) type MachineFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + 
 pub(crate) type EndWatch = watch::Receiver<Option<String>>;
 
 /// A running machine. Every method may be called at any time and more than once. After the machine has ended, the
-/// methods do nothing and succeed. Dropping the machine kills the monitor.
+/// methods do nothing and succeed. Dropping the machine kills the VMM.
 pub(crate) trait Machine: Send + Sync {
     /// Presses the power button; the guest decides how to react.
     fn power_button(&self) -> MachineFuture<'_, ()>;
@@ -114,7 +114,7 @@ pub(crate) trait Machine: Send + Sync {
     /// on the same backing file. Fails if the backend [holds back writes](crate::Capabilities::holds_back_writes). The machine runs
     /// on meanwhile. When this returns, the file is complete and on the host's disk.
     fn copy_disk<'a>(&'a self, target: &'a Path) -> MachineFuture<'a, ()>;
-    /// Kills the monitor at once, as a power cut would.
+    /// Kills the VMM at once, as a power cut would.
     fn kill(&self) -> MachineFuture<'_, ()>;
     /// A channel that gets the reason when the machine has ended.
     fn ended(&self) -> EndWatch;

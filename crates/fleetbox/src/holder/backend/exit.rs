@@ -1,4 +1,4 @@
-//! Owns the reasons why a monitor exits, and telling one that somebody killed from one that failed.
+//! Owns the reasons why a VMM exits, and telling one that somebody killed from one that failed.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -10,11 +10,11 @@ use crate::base::timeouts;
 use crate::model::spec::Name;
 
 const KILLED_BY: &str = "its monitor was killed by signal";
-/// Monitors exit with 0 on SIGTERM and SIGINT.
+/// VMMs exit with 0 on SIGTERM and SIGINT.
 const ASKED_TO_QUIT: &str = "its monitor was asked to quit";
 
-/// Why a monitor that nobody here killed has exited. Only the kernel's count of such kills, in all control groups, tells
-/// whether memory ran out while the monitor ran.
+/// Why a VMM that nobody here killed has exited. Only the kernel's count of such kills, in all control groups, tells
+/// whether memory ran out while the VMM ran.
 pub(super) fn describe(
     status: io::Result<ExitStatus>,
     guest_did_it: bool,
@@ -37,12 +37,11 @@ pub(super) fn describe(
     }
 }
 
-/// The error of a request that has just failed, if the cause is that somebody killed the monitor. Such a failure says
-/// nothing about the monitor or a snapshot.
+/// The error of a request that has just failed, if the cause is that somebody killed the VMM. Such a failure says
+/// nothing about the VMM or a snapshot.
 pub(crate) async fn killed(vm: &Name, mut ended: EndWatch) -> Option<Error> {
-    // A monitor's sockets close a moment before its exit is reported.
-    let why =
-        tokio::time::timeout(timeouts::MONITOR_EXIT_TOLD, ended.wait_for(Option::is_some)).await;
+    // A VMM's sockets close a moment before its exit is reported.
+    let why = tokio::time::timeout(timeouts::VMM_EXIT_TOLD, ended.wait_for(Option::is_some)).await;
     let why = why.ok()?.ok()?.clone().filter(|why| is_from_outside(why))?;
     let error = Error::new(ErrorKind::HolderDied, "the VM has stopped").because(&why);
     Some(error.vm(vm.as_str()).hint("start it again").of_ended_machine())

@@ -10,7 +10,7 @@ pub(crate) mod contract;
 pub(crate) mod exit;
 #[cfg(feature = "unstable-fake")]
 pub(crate) mod fake;
-mod monitor;
+mod vmm;
 mod noise;
 mod qemu;
 mod server;
@@ -30,12 +30,12 @@ use self::unconfined as confine;
 
 #[cfg(all(feature = "unstable-fuzz", target_os = "linux"))]
 pub(crate) use self::cloud_hypervisor::fuzz as fuzz_saved_machine;
-pub(crate) use self::monitor::tail as log_tail;
-pub(crate) use self::vz::run_monitor as run_vz_monitor;
+pub(crate) use self::vmm::tail as log_tail;
+pub(crate) use self::vz::run_vmm as run_vz_vmm;
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) use self::{block::fuzz as fuzz_block_server, qemu::fuzz_migration, qemu::fuzz_qmp};
 
-/// The console of a monitor that only receives a machine in order to save it.
+/// The console of a VMM that only receives a machine in order to save it.
 const NOWHERE: &str = "/dev/null";
 
 /// The arguments that describe the machine. A snapshot fits a machine with the same ones.
@@ -49,7 +49,7 @@ pub(crate) fn command_line(plan: &BootPlan) -> Vec<String> {
     }
 }
 
-/// Starts the machine of `plan` on the ports with those numbers, one for each network card. Returns once the monitor
+/// Starts the machine of `plan` on the ports with those numbers, one for each network card. Returns once the VMM
 /// answers. A restored machine runs then, and its ports are not connected to the network yet.
 pub(crate) async fn boot(
     plan: &BootPlan,
@@ -102,7 +102,7 @@ async fn guest_ends(
     Ok(ends)
 }
 
-/// Why monitors cannot have a root directory of their own here, if so, and whether landlock can keep them to their
+/// Why VMMs cannot have a root directory of their own here, if so, and whether landlock can keep them to their
 /// files.
 pub(crate) fn confinement_limits() -> (Option<String>, bool) {
     confine::limits()

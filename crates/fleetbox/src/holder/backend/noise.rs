@@ -1,4 +1,4 @@
-//! Owns keeping a monitor's harmless, endless warnings out of its log, of which errors show only the end.
+//! Owns keeping a VMM's harmless, endless warnings out of its log, of which errors show only the end.
 
 use std::fs::File;
 use std::io::Write;
@@ -26,7 +26,7 @@ pub(super) fn of(backend: Backend, has_memory_file: bool) -> &'static [&'static 
     }
 }
 
-/// Appends the monitor's output to the log until it ends, without the lines that have one of those texts.
+/// Appends the VMM's output to the log until it ends, without the lines that have one of those texts.
 pub(super) async fn copy_without(
     noise: &[&str],
     mut output: impl AsyncRead + Unpin,
@@ -35,7 +35,7 @@ pub(super) async fn copy_without(
     let (mut lines, mut bytes) = (LineCutter::default(), vec![0; 64 << 10]);
     let mut keep = |line: &str| {
         if !line.is_empty() && !noise.iter().any(|text| line.contains(text)) {
-            // On a full disk the line is lost, as it would be if the monitor wrote it.
+            // On a full disk the line is lost, as it would be if the VMM wrote it.
             drop(log.write_all(format!("{line}\n").as_bytes()));
         }
     };

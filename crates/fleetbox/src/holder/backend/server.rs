@@ -1,5 +1,5 @@
-//! Owns the programs that serve a device to a monitor: swtpm for the TPM, and a virtiofsd for each live mount. They are
-//! children of the holder, and `monitor` ends them with the machine. It must not know which monitor they serve.
+//! Owns the programs that serve a device to a VMM: swtpm for the TPM, and a virtiofsd for each live mount. They are
+//! children of the holder, and `vmm` ends them with the machine. It must not know which VMM they serve.
 
 use std::fs::File;
 use std::io;
@@ -16,7 +16,7 @@ use crate::model::mount::LiveMount;
 use crate::sys::socket_path::SocketPath;
 use crate::sys::{fd, nofollow, user};
 
-/// The monitor's descriptors of the TPM and of the first mount; the other mounts follow.
+/// The VMM's descriptors of the TPM and of the first mount; the other mounts follow.
 pub(super) const TPM_FD: RawFd = 30;
 pub(super) const MOUNTS_FD: RawFd = 31;
 /// The server's descriptor of its socket.
@@ -39,7 +39,7 @@ pub(super) struct DeviceServer {
     pub child: Child,
 }
 
-/// Why a server's process could not be made. It travels inside an [`io::Error`], so that the monitor is not blamed.
+/// Why a server's process could not be made. It travels inside an [`io::Error`], so that the VMM is not blamed.
 #[derive(Debug)]
 pub(super) struct ServerNotRun {
     pub program: PathBuf,
@@ -54,7 +54,7 @@ impl std::fmt::Display for ServerNotRun {
 
 impl std::error::Error for ServerNotRun {}
 
-/// Starts the servers of the plan's devices, which write to `log`. Adds the monitor's end of each to `fds`.
+/// Starts the servers of the plan's devices, which write to `log`. Adds the VMM's end of each to `fds`.
 pub(super) fn start_all(
     plan: &BootPlan,
     log: &File,
@@ -82,15 +82,15 @@ pub(super) fn start_all(
     };
     if let Some(tpm) = &plan.tpm {
         nofollow::make_dirs(&tpm.state)?;
-        let (monitor, server) = UnixStream::pair()?;
+        let (vmm, server) = UnixStream::pair()?;
         start(&tpm.swtpm, ServedDevice::Tpm(&tpm.state), server.into(), "swtpm".to_owned())?;
-        fds.push((monitor.into(), TPM_FD));
+        fds.push((vmm.into(), TPM_FD));
     }
     for (mount, number) in plan.mounts.iter().zip(MOUNTS_FD..) {
-        let (monitor, listener) = connected_listener(&plan.scratch)?;
+        let (vmm, listener) = connected_listener(&plan.scratch)?;
         let name = format!("virtiofsd for {}", mount.guest);
         start(&plan.virtiofsd, ServedDevice::Mount(mount), listener.into(), name)?;
-        fds.push((monitor.into(), number));
+        fds.push((vmm.into(), number));
     }
     Ok(servers)
 }

@@ -1,4 +1,4 @@
-//! Owns the functions of `confine.rs` for systems where a monitor runs with the rights of the holder's user. It must not
+//! Owns the functions of `confine.rs` for systems where a VMM runs with the rights of the holder's user. It must not
 //! start a machine.
 
 use std::io;
@@ -15,7 +15,7 @@ use crate::sys::system::limits::Limits;
 /// `-sandbox` exists on Linux only.
 pub(super) const QEMU_CONFINEMENT: [&str; 0] = [];
 
-/// The limits of the monitor of this plan. This also creates the file that it writes the console to.
+/// The limits of the VMM of this plan. This also creates the file that it writes the console to.
 pub(super) fn of(
     plan: &BootPlan,
     program: &Path,
@@ -25,7 +25,7 @@ pub(super) fn of(
     nofollow::open_file(&plan.console, OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND)?;
     let can_follow = plan.backend == Backend::Qemu && can_exit_with_parent(program)?;
     let arguments: &[&str] = if can_follow { &["-run-with", "exit-with-parent=on"] } else { &[] };
-    Ok(Limits { arguments, core_files: env::monitor_core_files(), directory: directory.to_owned() })
+    Ok(Limits { arguments, core_files: env::vmm_core_files(), directory: directory.to_owned() })
 }
 
 /// The limits of a program that serves a device.

@@ -1,5 +1,5 @@
 //! Owns a cluster's network: what carries frames between guests, what is done to them on the way, and the gateway to
-//! names and to the outside. It must not know what a monitor or an image is.
+//! names and to the outside. It must not know what a VMM or an image is.
 
 mod answers;
 mod budget;

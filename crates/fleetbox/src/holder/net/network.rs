@@ -209,7 +209,7 @@ impl Network {
         }
     }
 
-    /// Makes a listener with that name for a monitor that inherits it.
+    /// Makes a listener with that name for a VMM that inherits it.
     pub(crate) async fn listen_local(&self, name: &str) -> io::Result<OwnedFd> {
         self.of_kernel()?.listen_local(name).await
     }

@@ -1,4 +1,4 @@
-//! Owns the bound on the consoles and logs that a guest and its monitor write, which would otherwise fill the host's
+//! Owns the bound on the consoles and logs that a guest and its VMM write, which would otherwise fill the host's
 //! disk: the disk space of their beginning is freed. It must not interpret these files.
 
 use std::io::{self, Read, Seek, SeekFrom};

@@ -55,7 +55,7 @@ impl HolderState {
         }
     }
 
-    /// Kills all monitors before it waits for any. Returns the outages, if the cut `lasts`.
+    /// Kills all VMMs before it waits for any. Returns the outages, if the cut `lasts`.
     pub(in crate::holder) async fn cut_power(
         self: &Arc<Self>,
         vms: &[Name],

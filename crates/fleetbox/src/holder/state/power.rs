@@ -52,7 +52,7 @@ impl HolderState {
                 self.run_on(vm).await?;
                 machine.power_button().await
             };
-            // An earlier press may still be at work: a monitor refuses the button while it exits after a shutdown.
+            // An earlier press may still be at work: a VMM refuses the button while it exits after a shutdown.
             if let Err(e) = pressed.await
                 && !has_warned
             {
@@ -86,7 +86,7 @@ impl HolderState {
         Ok(())
     }
 
-    /// Asks nothing of a machine that is already in the wanted state: some monitors refuse such a request.
+    /// Asks nothing of a machine that is already in the wanted state: some VMMs refuse such a request.
     pub(in crate::holder) async fn set_paused(&self, vm: &Name, paused: bool) -> Result<()> {
         let (machine, turn) = self.machine_in_turn(vm).await?;
         match (self.is_paused(vm), paused) {

@@ -1,5 +1,5 @@
-//! Owns the kernel that a member boots: the one that its own disk asks for, also after a reboot from inside. A monitor
-//! starts the same kernel at each reset, so a member whose disk asks for another one gets a new monitor. This file must
+//! Owns the kernel that a member boots: the one that its own disk asks for, also after a reboot from inside. A VMM
+//! starts the same kernel at each reset, so a member whose disk asks for another one gets a new VMM. This file must
 //! not know how a disk tells its kernel; `prepare` reads that.
 
 use std::sync::Arc;
@@ -46,7 +46,7 @@ impl HolderState {
         })
     }
 
-    /// Boots the member with another monitor and plan, as a part of its reboot. For callers it runs on meanwhile.
+    /// Boots the member with another VMM and plan, as a part of its reboot. For callers it runs on meanwhile.
     pub(super) async fn replace(
         self: &Arc<Self>,
         plan: BootPlan,

@@ -1,5 +1,5 @@
-//! Owns a filter of system calls that no monitor needs (seccomp(2)): calls that load code into the kernel, look into
-//! other processes or make namespaces. It comes in addition to the monitors' own filters, which are stricter and start
+//! Owns a filter of system calls that no VMM needs (seccomp(2)): calls that load code into the kernel, look into
+//! other processes or make namespaces. It comes in addition to the VMMs' own filters, which are stricter and start
 //! later. It must not know the program.
 
 use std::io;
@@ -39,7 +39,7 @@ const REFUSED: &[libc::c_long] = &[
     libc::SYS_pidfd_getfd,
     libc::SYS_pidfd_open,
     libc::SYS_kcmp,
-    // Threads of a monitor signal each other by `tgkill`, or by `tkill` with musl. Landlock keeps these two inside.
+    // Threads of a VMM signal each other by `tgkill`, or by `tkill` with musl. Landlock keeps these two inside.
     libc::SYS_kill,
     libc::SYS_rt_sigqueueinfo,
     libc::SYS_rt_tgsigqueueinfo,
@@ -69,7 +69,7 @@ const REFUSED: &[libc::c_long] = &[
     libc::SYS_quotactl,
 ];
 
-/// Further calls that are refused to a process without namespaces, because landlock does not concern them. A monitor gets all
+/// Further calls that are refused to a process without namespaces, because landlock does not concern them. A VMM gets all
 /// of its sockets from the holder, and must not reach the user's D-Bus, ssh-agent or Docker, or the holder's own socket.
 const REFUSED_IN_HOST: &[libc::c_long] = &[
     libc::SYS_connect,
@@ -116,7 +116,7 @@ pub(crate) struct Filter(Vec<BpfProgram>);
 impl Filter {
     /// A filter that refuses the calls above, and kills a process that makes calls of another architecture. Without
     /// `may_connect` it also refuses [`REFUSED_IN_HOST`].
-    pub(crate) fn for_monitors(may_connect: bool) -> Self {
+    pub(crate) fn for_vmms(may_connect: bool) -> Self {
         let always = |call: &libc::c_long| (*call, Vec::new());
         let mut refused: Vec<_> = REFUSED.iter().map(always).collect();
         refused.push((libc::SYS_clone, NEW_NAMESPACES.map(|flag| rule([has(0, flag)])).into()));
@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_monitor_without_namespaces_reaches_no_socket_and_changes_no_mode() {
+    fn a_vmm_without_namespaces_reaches_no_socket_and_changes_no_mode() {
         use std::os::unix::fs::PermissionsExt;
         use std::os::unix::net::{UnixListener, UnixStream};
         let dir = tempfile::tempdir().unwrap();
@@ -191,7 +191,7 @@ mod tests {
         for has_namespaces in [true, false] {
             let tried = || {
                 crate::sys::linux::confine::no_new_privileges().unwrap();
-                Filter::for_monitors(has_namespaces).install().unwrap();
+                Filter::for_vmms(has_namespaces).install().unwrap();
                 UnixStream::pair().unwrap();
                 let file = tempfile::tempfile().unwrap();
                 file.set_permissions(PermissionsExt::from_mode(0o777)).unwrap();
@@ -215,7 +215,7 @@ mod tests {
         };
         std::thread::spawn(move || {
             crate::sys::linux::confine::no_new_privileges().unwrap();
-            Filter::for_monitors(true).install().unwrap();
+            Filter::for_vmms(true).install().unwrap();
             // SAFETY: signal 0 only checks the process.
             let killed = unsafe { libc::syscall(libc::SYS_kill, std::process::id(), 0) };
             assert_eq!(error(killed), Some(libc::EPERM));
@@ -248,7 +248,7 @@ mod tests {
         let page = rustix::param::page_size() as u64;
         let tried = move || {
             crate::sys::linux::confine::no_new_privileges().unwrap();
-            Filter::for_monitors(true).keeping_pages().install().unwrap();
+            Filter::for_vmms(true).keeping_pages().install().unwrap();
             let file = tempfile::tempfile().unwrap();
             [page, 16 * page].map(|bytes| make_hole(&file, 0, bytes).map_err(|e| e.raw_os_error()))
         };

@@ -11,7 +11,7 @@ pub(crate) const PATH: &str = "/dev/net/tun";
 /// Makes a tap named `name` in the calling thread's network namespace. It lives as long as the fd
 /// and its copies: it is not persistent, so nothing is left when the last process dies.
 pub(crate) fn tap(name: &str) -> io::Result<OwnedFd> {
-    // VNET_HDR lets the guest send large segments without checksums; both monitors need it.
+    // VNET_HDR lets the guest send large segments without checksums; both VMMs need it.
     make(name, libc::IFF_VNET_HDR)
 }
 

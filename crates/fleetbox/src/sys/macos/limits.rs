@@ -1,4 +1,4 @@
-//! Owns the few things that a monitor gives up on macOS between `fork` and `exec`. It must not know which program is run.
+//! Owns the few things that a VMM gives up on macOS between `fork` and `exec`. It must not know which program is run.
 
 use std::io;
 use std::os::unix::process::CommandExt;

@@ -7,7 +7,7 @@
 //! in a directory that root owns, such as `/var/run`. A process of an ordinary user gains nothing by this and follows
 //! links as usual: the user may keep a cache on another disk.
 //!
-//! What root makes under sudo in a directory of the invoking user belongs to that user from the start. Monitors run as
+//! What root makes under sudo in a directory of the invoking user belongs to that user from the start. VMMs run as
 //! that user, and a file that has several names by then could not be given away safely.
 
 use std::ffi::{CStr, OsStr, OsString};

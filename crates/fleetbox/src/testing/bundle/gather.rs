@@ -1,4 +1,4 @@
-//! Owns collecting evidence from a machine after a failure: its console, the guest's own state, the monitor's log. It
+//! Owns collecting evidence from a machine after a failure: its console, the guest's own state, the VMM's log. It
 //! must not fail if a machine does not answer: that is evidence, too.
 
 use std::fmt::Write;
@@ -124,7 +124,7 @@ async fn of(vm: &Vm, dead: bool) -> Evidence {
             FileName::fixed("console.log"),
             vm.log_end(LogKind::Console, CONSOLE_BYTES_MAX).await,
         ),
-        noted(FileName::fixed("monitor.log"), vm.log_end(LogKind::Monitor, LOG_BYTES_MAX).await),
+        noted(FileName::fixed("monitor.log"), vm.log_end(LogKind::Vmm, LOG_BYTES_MAX).await),
         noted(FileName::fixed("holder.log"), vm.log_end(LogKind::Holder, LOG_BYTES_MAX).await),
     ];
     let mut facts = vm.facts();

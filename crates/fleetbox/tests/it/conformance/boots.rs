@@ -160,7 +160,7 @@ mod slow {
             let (before, boot) = (Before::of(vm).await?, boot_id(&nodes[0]).await?);
             vm.pause().await?;
             vm.reset().await?;
-            // The monitor goes on, with the kernel that it has loaded.
+            // The VMM goes on, with the kernel that it has loaded.
             assert_ne!(boot_id(vm).await?, before.boot_id);
             assert_eq!(
                 vm.ssh("hostname; cat kept; test ! -e /var/lib/polite").await?,

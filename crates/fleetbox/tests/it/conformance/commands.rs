@@ -187,14 +187,14 @@ mod slow {
         const STALL_S: u64 = 40;
         needs!(has_guest(vm).await?, "guest");
         needs!(crate::conformance::is_local(), "process on this host");
-        let monitor = crate::conformance::monitor(vm.info().await?.holder_pid.expect("a holder"));
+        let vmm = crate::conformance::vmm(vm.info().await?.holder_pid.expect("a holder"));
         let script = "began=$(date +%s); echo; read -r _; sleep 1; echo $(($(date +%s) - began))";
         let mut child = vm.shell(script).stdin(Stdio::Piped).spawn().await?;
         let (mut stdin, mut stdout) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
         stdout.read_u8().await?;
-        kill_process(monitor, Signal::STOP).unwrap();
+        kill_process(vmm, Signal::STOP).unwrap();
         tokio::time::sleep(Duration::from_secs(STALL_S)).await;
-        kill_process(monitor, Signal::CONT).unwrap();
+        kill_process(vmm, Signal::CONT).unwrap();
         stdin.write_all(b"\n").await?;
         let mut took_s = String::new();
         stdout.read_to_string(&mut took_s).await?;

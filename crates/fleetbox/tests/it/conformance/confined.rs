@@ -1,4 +1,4 @@
-//! Owns the test of how monitors and holders are confined: facts from `/proc` are compared with the table of
+//! Owns the test of how VMMs and holders are confined: facts from `/proc` are compared with the table of
 //! `SECURITY.md`.
 
 use std::collections::BTreeSet;
@@ -6,11 +6,11 @@ use std::path::Path;
 
 use fleetbox::{Backend, Result, Vm};
 
-use super::ends::monitor;
+use super::ends::vmm;
 
 const SECURITY: &str = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../SECURITY.md"));
 
-/// The rows of the table. Each has the name of a fact, a cell for the monitor, and a cell for the holder.
+/// The rows of the table. Each has the name of a fact, a cell for the VMM, and a cell for the holder.
 fn rows() -> Vec<[&'static str; 3]> {
     let table = SECURITY.split("| Entry in `/proc/PID` |").nth(1).expect("the table");
     let rows: Vec<_> = table
@@ -32,7 +32,7 @@ fn quoted(cell: &str) -> Vec<&str> {
 }
 
 #[fleetbox::test]
-async fn monitor_and_holder_have_what_the_table_says(vm: &Vm) -> Result<()> {
+async fn vmm_and_holder_have_what_the_table_says(vm: &Vm) -> Result<()> {
     needs!(cfg!(target_os = "linux"), "sandbox on this system");
     needs!(super::is_local(), "process on this host");
     let backend = vm.info().await?.backend;
@@ -43,17 +43,17 @@ async fn monitor_and_holder_have_what_the_table_says(vm: &Vm) -> Result<()> {
     let needs_them = |what: &str| {
         ["`CapBnd`", "thread", "`ns`", "`mountinfo`"].iter().any(|word| what.contains(word))
     };
-    for [what, of_monitor, of_holder] in rows() {
+    for [what, of_vmm, of_holder] in rows() {
         if needs_them(what) && !has_namespaces {
             continue;
         }
         compared += compare(holder, what, of_holder);
-        // The fake backend has no monitor. The holder's child is then a shell, which no guest attacks.
+        // The fake backend has no VMM. The holder's child is then a shell, which no guest attacks.
         if backend != Backend::Fake {
-            let monitor = monitor(holder).as_raw_nonzero().get().cast_unsigned();
+            let vmm = vmm(holder).as_raw_nonzero().get().cast_unsigned();
             let has_token = backend == Backend::Vz && what == "`environ`";
-            let of_monitor = if has_token { "`FLEETBOX_HOLDER_TOKEN`" } else { of_monitor };
-            compared += compare(monitor, what, of_monitor);
+            let of_vmm = if has_token { "`FLEETBOX_HOLDER_TOKEN`" } else { of_vmm };
+            compared += compare(vmm, what, of_vmm);
         }
     }
     let least = match (has_namespaces, backend) {
@@ -64,13 +64,12 @@ async fn monitor_and_holder_have_what_the_table_says(vm: &Vm) -> Result<()> {
     };
     assert!(compared >= least, "{compared} cells");
     if backend != Backend::Fake {
-        let monitor = monitor(holder).as_raw_nonzero().get().cast_unsigned();
+        let vmm = vmm(holder).as_raw_nonzero().get().cast_unsigned();
         if has_namespaces {
-            sees_only_its_own(vm, monitor);
+            sees_only_its_own(vm, vmm);
         }
-        // The monitor runs as the user of this process. Under root, and in a root directory of its own, it has a user of its own.
-        let uid =
-            field(&read(monitor, "status"), "Uid:").split_whitespace().next().map(str::to_owned);
+        // The VMM runs as the user of this process. Under root, and in a root directory of its own, it has a user of its own.
+        let uid = field(&read(vmm, "status"), "Uid:").split_whitespace().next().map(str::to_owned);
         let ours = rustix::process::geteuid();
         let has_own_user = ours.is_root() && has_namespaces;
         assert_eq!(uid != Some(ours.as_raw().to_string()), has_own_user, "{uid:?}");
@@ -121,8 +120,8 @@ fn compare(pid: u32, what: &str, cell: &str) -> usize {
     1
 }
 
-/// Checks that each file system in the monitor's view is in the table or belongs to the machine.
-fn sees_only_its_own(vm: &Vm, monitor: u32) {
+/// Checks that each file system in the VMM's view is in the table or belongs to the machine.
+fn sees_only_its_own(vm: &Vm, vmm: u32) {
     let cell = |what: &str| {
         let row = rows().into_iter().find(|[name, ..]| *name == what).expect("the row");
         quoted(row[1]).into_iter().map(str::to_owned).collect::<BTreeSet<_>>()
@@ -131,12 +130,12 @@ fn sees_only_its_own(vm: &Vm, monitor: u32) {
     let home =
         std::path::absolute(vm.console_path().ancestors().nth(4).expect("the state root")).unwrap();
     // The program, and the directories of its prefix.
-    let program = std::fs::read(format!("/proc/{monitor}/cmdline")).unwrap();
+    let program = std::fs::read(format!("/proc/{vmm}/cmdline")).unwrap();
     let program = String::from_utf8_lossy(program.split(|byte| *byte == 0).next().unwrap());
     let program = Path::new(&*program);
     let is_installed = |path: &Path| path == program || path.parent() == program.ancestors().nth(2);
     let mut own_writable = BTreeSet::new();
-    for line in read(monitor, "mountinfo").lines() {
+    for line in read(vmm, "mountinfo").lines() {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let (place, is_writable) = (fields[4], fields[5].split(',').any(|flag| flag == "rw"));
         let path = Path::new(place);

@@ -9,16 +9,16 @@ use super::{can, has_guest, until};
 use crate::{require, unique};
 
 #[fleetbox::test(with = |vm| vm.ephemeral(false))]
-async fn a_killed_monitor_is_noticed_and_named(vm: &Vm) -> Result<()> {
+async fn a_killed_vmm_is_noticed_and_named(vm: &Vm) -> Result<()> {
     needs!(super::is_local(), "process on this host");
     let is_real = has_guest(vm).await?;
-    let monitor = monitor(vm.info().await?.holder_pid.expect("a holder"));
+    let vmm = vmm(vm.info().await?.holder_pid.expect("a holder"));
     let mut waiting = vm.command("sleep").arg("600").spawn().await?;
     // A handle that does not keep the machine hears of its end, too.
     let found = Vm::find(vm.name())?;
     let mut also_waiting = found.command("sleep").arg("600").spawn().await?;
     let began = Instant::now();
-    rustix::process::kill_process(monitor, rustix::process::Signal::KILL).unwrap();
+    rustix::process::kill_process(vmm, rustix::process::Signal::KILL).unwrap();
     assert_eq!(also_waiting.wait().await.unwrap_err().kind(), ErrorKind::ConnectionLost);
     let lost = waiting.wait().await.unwrap_err();
     assert_eq!(lost.kind(), ErrorKind::ConnectionLost);
@@ -92,15 +92,15 @@ async fn a_destroyed_one_leaves_nothing() -> Result<()> {
     Ok(())
 }
 
-/// The monitor, which is the holder's only child.
-pub(crate) fn monitor(holder: u32) -> rustix::process::Pid {
+/// The VMM, which is the holder's only child.
+pub(crate) fn vmm(holder: u32) -> rustix::process::Pid {
     let mut children = processes()
         .into_iter()
         .filter(|process| process.parent == holder)
         .map(|process| process.pid);
-    let monitor = children.next().expect("a monitor");
+    let vmm = children.next().expect("a monitor");
     assert_eq!(children.next(), None, "the holder has other children");
-    rustix::process::Pid::from_raw(monitor.cast_signed()).unwrap()
+    rustix::process::Pid::from_raw(vmm.cast_signed()).unwrap()
 }
 
 pub(super) struct HostProcess {

@@ -13,7 +13,7 @@ use crate::shared::Scenarios;
 const STANDS_STILL: Duration = Duration::from_secs(2);
 /// A clock that stood still for this time is clearly wrong.
 const STANDS_LONG: Duration = Duration::from_secs(5);
-/// The time limit for the balloon. The guest gives up memory page by page, and an emulated one exits to the monitor for
+/// The time limit for the balloon. The guest gives up memory page by page, and an emulated one exits to the VMM for
 /// each page.
 const BALLOON_WAIT: Duration = Duration::from_mins(3);
 

@@ -39,7 +39,7 @@ use fleetbox::{Backend, Capabilities, Result, Vm};
 
 pub(crate) use self::additions::kill_server;
 pub(crate) use self::clusters::greets;
-pub(crate) use self::ends::monitor;
+pub(crate) use self::ends::vmm;
 
 /// The timeout for events that normally follow at once, on a busy host.
 const SOON: Duration = Duration::from_mins(2);

@@ -1,4 +1,4 @@
-//! Owns writing to the topmost overlay of a disk, for monitors that do not know qcow2 (QEMU's `docs/interop/qcow2.txt`).
+//! Owns writing to the topmost overlay of a disk, for VMMs that do not know qcow2 (QEMU's `docs/interop/qcow2.txt`).
 //! It must not free or move a cluster: new ones are added at the end of the file.
 //!
 //! The tables name a new cluster only after its data and its reference count are on the host's disk. A crash therefore

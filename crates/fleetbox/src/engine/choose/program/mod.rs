@@ -22,8 +22,8 @@ use crate::sys::system::files;
 use crate::sys::which::which;
 use crate::sys::{nofollow, user};
 
-/// After a failed fetch of a monitor that QEMU can replace, no start tries to fetch it again for this long.
-const MONITOR_FETCH_GIVEN_UP: Duration = Duration::from_hours(1);
+/// After a failed fetch of a VMM that QEMU can replace, no start tries to fetch it again for this long.
+const VMM_FETCH_GIVEN_UP: Duration = Duration::from_hours(1);
 
 mod root;
 
@@ -96,7 +96,7 @@ pub(crate) async fn cloud_hypervisor(
         }
     }
     let fetched = fetched(paths, pinned(Arch::host()), want, progress).await;
-    // That the host is offline must not hide a monitor that is installed.
+    // That the host is offline must not hide a VMM that is installed.
     fetched
         .map_err(|error| unusable.filter(|_| error.kind() == ErrorKind::Offline).unwrap_or(error))
 }
@@ -116,7 +116,7 @@ fn cannot_run(program: &Path, why: &str) -> Error {
 pub(crate) fn at_hand(paths: &Paths) -> Option<PathBuf> {
     let place = root::place(paths).ok();
     let files = [Some(paths), place.as_ref()].into_iter().flatten();
-    let file = files.map(|paths| paths.monitor(&file_name())).find(|file| file.is_file());
+    let file = files.map(|paths| paths.vmm(&file_name())).find(|file| file.is_file());
     env::path(env::CLOUD_HYPERVISOR)
         .or_else(|| which(NAME))
         .or(file)
@@ -148,9 +148,9 @@ async fn fetched(
     want: Want,
     progress: &ProgressSink,
 ) -> Result<PathBuf> {
-    let theirs = paths.monitor(&file_name());
+    let theirs = paths.vmm(&file_name());
     let paths = &root::place(paths)?;
-    let file = paths.monitor(&file_name());
+    let file = paths.vmm(&file_name());
     if file.ancestors().find(|dir| dir.exists()).is_some_and(files::is_noexec) {
         return Err(cannot_run(&file, executable::NOEXEC));
     }
@@ -164,14 +164,14 @@ async fn fetched(
         );
         return Err(Error::new(ErrorKind::Offline, message).hint(ELSEWHERE));
     }
-    let given_up = paths.monitor("given-up");
+    let given_up = paths.vmm("given-up");
     if want == Want::Rather && is_recent(&given_up) {
         let message = format!("a recent attempt to fetch {NAME} failed");
         return Err(Error::new(ErrorKind::Download, message).hint(ELSEWHERE));
     }
-    make_private_dir(&paths.monitors())?;
+    make_private_dir(&paths.vmms())?;
     let waiting = || progress.note(format!("waiting for another process that is fetching {NAME}"));
-    let held = lock::lock(&paths.monitor("lock"), waiting).await?;
+    let held = lock::lock(&paths.vmm("lock"), waiting).await?;
     if is_ready(&theirs, &file, pinned, progress)? {
         return Ok(file);
     }
@@ -254,7 +254,7 @@ fn install(half: &Path, target: &Path) -> Result<()> {
         .map_err(|e| Error::io("make", target, e))
 }
 
-/// Lets every user run the file, because root's monitors run as other users. Its directory is private.
+/// Lets every user run the file, because root's VMMs run as other users. Its directory is private.
 fn let_run(path: &Path) -> Result<()> {
     const MODE: u32 = 0o755;
     if path.metadata().is_ok_and(|metadata| metadata.permissions().mode() & 0o777 == MODE) {
@@ -268,7 +268,7 @@ fn let_run(path: &Path) -> Result<()> {
 fn is_recent(path: &Path) -> bool {
     let age =
         path.metadata().and_then(|m| m.modified()).map(|at| SystemTime::now().duration_since(at));
-    matches!(age, Ok(Ok(age)) if age < MONITOR_FETCH_GIVEN_UP)
+    matches!(age, Ok(Ok(age)) if age < VMM_FETCH_GIVEN_UP)
 }
 
 #[cfg(test)]

@@ -77,7 +77,7 @@ async fn a_release_with_another_checksum_leaves_nothing() {
     let pinned = PinnedProgram { url: serve(), sha256: SHA256 };
     let error = fetched(&paths, pinned, Want::Only, &ProgressSink::default()).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ChecksumMismatch);
-    let left: Vec<_> = std::fs::read_dir(paths.monitors()).unwrap().map(|e| e.unwrap()).collect();
+    let left: Vec<_> = std::fs::read_dir(paths.vmms()).unwrap().map(|e| e.unwrap()).collect();
     assert!(left.iter().all(|e| e.file_name() == "lock"), "{left:?}");
 }
 

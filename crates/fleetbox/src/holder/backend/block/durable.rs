@@ -1,5 +1,5 @@
 //! Owns a durable disk while its machine runs: the write cache, slow flushes, a recording, and a crash state in place of its
-//! content. It must not know the monitor.
+//! content. It must not know the VMM.
 
 use std::fs::File;
 use std::io;
@@ -19,7 +19,7 @@ use super::protocol::{self, ClientEnd};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::{recovered, unpoisoned};
 use crate::disk::write_log::WriteLogger;
-use crate::holder::backend::monitor::in_background;
+use crate::holder::backend::vmm::in_background;
 use crate::model::crash::{CrashState, DiskEvent, END_MARK, RecordingNote};
 use crate::model::disk::DiskPlan;
 use crate::model::impairment::DiskImpairment;
@@ -27,7 +27,7 @@ use crate::model::plan::BootPlan;
 
 pub(crate) struct DurableDisk {
     overlay: PathBuf,
-    /// `None` once the monitor has left.
+    /// `None` once the VMM has left.
     content: Mutex<Option<ServedContent>>,
     faults: Mutex<CacheFaults>,
     changed: Condvar,
@@ -52,7 +52,7 @@ struct CacheFaults {
 }
 
 impl DurableDisk {
-    /// Serves the root disk or an extra one on a thread, until the returned socket is closed. Unless the monitor disconnects
+    /// Serves the root disk or an extra one on a thread, until the returned socket is closed. Unless the VMM disconnects
     /// properly, that is a power cut.
     pub(crate) async fn serve(
         plan: &BootPlan,
@@ -112,13 +112,13 @@ impl DurableDisk {
         unpoisoned(&self.faults).keep_seed = Some(seed);
     }
 
-    /// Tells that the monitor is dead, so that a delayed flush never happens.
+    /// Tells that the VMM is dead, so that a delayed flush never happens.
     pub(crate) fn switch_off(&self) {
         unpoisoned(&self.faults).is_off = true;
         self.changed.notify_all();
     }
 
-    /// Waits until the overlay is in its final state, after the monitor has ended.
+    /// Waits until the overlay is in its final state, after the VMM has ended.
     pub(crate) async fn closed(&self) -> Result<()> {
         let mut outcome = self.outcome.clone();
         let cause = match outcome.wait_for(Option::is_some).await.as_deref() {

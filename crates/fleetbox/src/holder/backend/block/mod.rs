@@ -1,4 +1,4 @@
-//! Owns disks that the holder serves to a monitor by the network block device protocol, as their guests see them. It must not
+//! Owns disks that the holder serves to a VMM by the network block device protocol, as their guests see them. It must not
 //! know what is on a disk.
 //!
 //! A [`DurableDisk`] has a write cache that a power cut loses. A [`GuestDisk`] has none.

@@ -253,7 +253,7 @@ fn nonsense(what: &str) -> io::Error {
     )
 }
 
-/// Fuzzes a monitor that sends anything to the server of its disk, and a monitor that follows the protocol, whose disk
+/// Fuzzes a VMM that sends anything to the server of its disk, and a VMM that follows the protocol, whose disk
 /// must have what it wrote.
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz(data: &[u8]) {

@@ -1,4 +1,4 @@
-//! Owns the monitor's REST interface: each request has a connection of its own and gets one answer (cloud-hypervisor's
+//! Owns the VMM's REST interface: each request has a connection of its own and gets one answer (cloud-hypervisor's
 //! `docs/api.md`). It must not know what the requests mean.
 
 use std::io;
@@ -7,12 +7,12 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::base::http::Request;
-use crate::holder::backend::monitor;
+use crate::holder::backend::vmm;
 use crate::holder::net::Network;
 
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 
-/// The client of the monitor's interface. Its socket's name exists only in the cluster's network namespace.
+/// The client of the VMM's interface. Its socket's name exists only in the cluster's network namespace.
 #[derive(Debug, Clone)]
 pub(super) struct Api {
     network: Network,
@@ -42,7 +42,7 @@ impl Api {
         action: &str,
         body: Option<Value>,
     ) -> io::Result<()> {
-        monitor::within(answer_wait, self.exchange(action, body)).await
+        vmm::within(answer_wait, self.exchange(action, body)).await
     }
 
     async fn exchange(&self, action: &str, body: Option<Value>) -> io::Result<()> {
@@ -59,7 +59,7 @@ impl Api {
     }
 }
 
-/// The monitor's own error: a list of texts, from the outermost to the cause.
+/// The VMM's own error: a list of texts, from the outermost to the cause.
 fn refusal(status: u16, body: &[u8]) -> io::Error {
     let chain: Vec<String> = serde_json::from_slice(body).unwrap_or_default();
     if chain.is_empty() {
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_is_told_in_the_monitors_words() {
+    fn a_refusal_is_told_in_the_vmms_words() {
         let body = br#"["Error from API","The VM could not be paused"]"#;
         assert_eq!(
             refusal(500, &body[..]).to_string(),

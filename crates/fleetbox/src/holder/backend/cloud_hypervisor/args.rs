@@ -31,9 +31,9 @@ pub(super) fn fixture_id(number: usize) -> String {
     format!("fixture{number}")
 }
 
-/// The arguments of a machine that boots. `landlock` is whether the host's kernel can confine the monitor to its files.
+/// The arguments of a machine that boots. `landlock` is whether the host's kernel can confine the VMM to its files.
 pub(super) fn arguments(plan: &BootPlan, landlock: bool) -> Vec<String> {
-    // The console's file is the monitor's standard output. With `file=` the monitor would empty it at each reset.
+    // The console's file is the VMM's standard output. With `file=` the VMM would empty it at each reset.
     with_serial(plan, "tty".to_owned(), OFFLOADS, landlock)
 }
 
@@ -92,7 +92,7 @@ fn with_serial(plan: &BootPlan, serial: String, nic_options: &str, landlock: boo
 }
 
 /// The command line for a machine that is restored: everything else is in that directory. That includes landlock,
-/// because the monitor takes `--landlock` only together with `--kernel` or `--firmware`.
+/// because the VMM takes `--landlock` only together with `--kernel` or `--firmware`.
 pub(super) fn restored(source: &Path, nics: usize) -> Vec<String> {
     let mut args = connections();
     let source = text(Path::new(&url(source)));
@@ -114,7 +114,7 @@ fn connections() -> Vec<String> {
     api.into_iter().chain(events).collect()
 }
 
-/// The paths that the monitor may touch besides those of its command line: the layers of its disk, and a directory to
+/// The paths that the VMM may touch besides those of its command line: the layers of its disk, and a directory to
 /// write to.
 pub(super) fn rules(plan: &BootPlan) -> impl Iterator<Item = (&Path, &'static str)> {
     let below = plan.layers.iter().chain([&plan.image]).map(|path| (path.as_path(), "r"));
@@ -207,7 +207,7 @@ mod tests {
         assert!(!line.contains("--kernel") && !line.contains("--cmdline"), "{line}");
     }
 
-    /// Returns the monitor's exit code and its message. No kernel, disk or snapshot of the arguments exists, so the monitor
+    /// Returns the VMM's exit code and its message. No kernel, disk or snapshot of the arguments exists, so the VMM
     /// ends after it has parsed them.
     fn parsed_by(program: &Path, args: &[String]) -> (Option<i32>, String) {
         #[expect(clippy::disallowed_methods, reason = "only the monitor knows its grammar")]
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn the_real_monitor_parses_every_form_of_the_command_line() {
+    fn the_real_vmm_parses_every_form_of_the_command_line() {
         let Some(program) = crate::base::env::path(crate::base::env::CLOUD_HYPERVISOR) else {
             return crate::base::skip::unless_required(
                 Backend::CloudHypervisor,
@@ -250,7 +250,7 @@ mod tests {
             forms.extend([false, true].map(|landlock| arguments(&plan, landlock)));
         }
         let is_refused = |args: &[String]| {
-            // Without these descriptors the monitor would end before it reads the values of other options.
+            // Without these descriptors the VMM would end before it reads the values of other options.
             let (code, said) = parsed_by(&program, &args[connections().len()..]);
             let values = said.contains("Error parsing") || said.contains("Error validating");
             (values || code == Some(2) || parsed_by(&program, args).0 == Some(2)).then_some(said)

@@ -19,7 +19,7 @@ use tokio::net::unix::pipe;
 use tokio::sync::watch;
 
 use self::api::Api;
-use super::monitor::{self, MachineEvent, MachineEvents, Monitor};
+use super::vmm::{self, MachineEvent, MachineEvents, Vmm};
 use super::{BootPlan, Machine};
 use crate::base::erased::task;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -43,7 +43,7 @@ const EVENT_BYTES_MAX: usize = 64 << 10;
 
 pub(crate) struct CloudHypervisor {
     api: Api,
-    monitor: Monitor,
+    vmm: Vmm,
     plan: BootPlan,
 }
 
@@ -59,38 +59,38 @@ pub(crate) async fn boot(
     number: u32,
     ports: Vec<OwnedFd>,
 ) -> Result<CloudHypervisor> {
-    let failed = |what| move |e: io::Error| monitor::failed(plan, what, e);
-    monitor::await_disk(&plan.disk).await.map_err(failed("prepare the disk of"))?;
+    let failed = |what| move |e: io::Error| vmm::failed(plan, what, e);
+    vmm::await_disk(&plan.disk).await.map_err(failed("prepare the disk of"))?;
     let name = format!("vmm-{number}");
     let listener = network.listen_local(&name).await.map_err(failed("prepare"))?;
     let (event_sender, events) = pipe::pipe().map_err(failed("prepare"))?;
     let event_sender = event_sender.into_blocking_fd().map_err(failed("prepare"))?;
-    let console = monitor::console(plan).map_err(failed("prepare"))?;
+    let console = vmm::console(plan).map_err(failed("prepare"))?;
     let mut fds = vec![(listener, args::API_FD), (event_sender, args::EVENTS_FD), console];
     fds.extend(ports.into_iter().zip(args::nic_fds()));
     let arguments = arguments(plan).map_err(failed("prepare"))?;
     let memory = plan.restore.as_deref().map(|restore| restore.memory.as_path());
-    let (monitor, told) =
-        Monitor::spawn(plan, &arguments, memory, fds).map_err(|e| monitor::not_run(plan, e))?;
+    let (vmm, told) =
+        Vmm::spawn(plan, &arguments, memory, fds).map_err(|e| vmm::not_run(plan, e))?;
     let (runs_sender, mut runs) = watch::channel(false);
     task::spawn(read_events(events, runs_sender, told));
-    // The events end when the monitor exits.
+    // The events end when the VMM exits.
     let said = async { runs.wait_for(|it| *it).await.map(|_| ()) };
     let outcome = match tokio::time::timeout(CLOUD_HYPERVISOR_BOOTED, said).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(_)) => {
-            monitor.wait().await;
+            vmm.wait().await;
             Err(io::Error::other("cloud-hypervisor exited immediately"))
         }
         Err(_) => Err(io::ErrorKind::TimedOut.into()),
     };
     if let Err(e) = outcome {
         let what = if plan.restore.is_some() { "restore a VM with" } else { "start" };
-        return Err(monitor.give_up(plan, what, e).await);
+        return Err(vmm.give_up(plan, what, e).await);
     }
     save::clear(&plan.scratch).map_err(failed("clean up after"))?;
     let api = Api::new(network.clone(), name, CLOUD_HYPERVISOR_ANSWER);
-    Ok(CloudHypervisor { api, monitor, plan: plan.clone() })
+    Ok(CloudHypervisor { api, vmm, plan: plan.clone() })
 }
 
 fn arguments(plan: &BootPlan) -> io::Result<Vec<String>> {
@@ -102,9 +102,9 @@ fn arguments(plan: &BootPlan) -> io::Result<Vec<String>> {
     Ok(args::arguments(plan, landlock))
 }
 
-/// An event of the monitor (`event_monitor` in its source): JSON values one after another.
+/// An event of the VMM (`event_monitor` in its source): JSON values one after another.
 #[derive(Debug, Deserialize)]
-struct MonitorEvent {
+struct VmmEvent {
     source: String,
     event: String,
 }
@@ -120,9 +120,9 @@ async fn read_events(
             Ok(0) | Err(_) => return,
             Ok(_) => {}
         }
-        let mut values = serde_json::Deserializer::from_slice(&unread).into_iter::<MonitorEvent>();
+        let mut values = serde_json::Deserializer::from_slice(&unread).into_iter::<VmmEvent>();
         let mut read_to = 0;
-        while let Some(Ok(MonitorEvent { source, event })) = values.next() {
+        while let Some(Ok(VmmEvent { source, event })) = values.next() {
             read_to = values.byte_offset();
             log::debug!("cloud-hypervisor's event {source} {event}");
             match (source.as_str(), event.as_str()) {
@@ -193,22 +193,22 @@ impl Machine for CloudHypervisor {
     }
 
     fn kill(&self) -> MachineFuture<'_, ()> {
-        self.monitor.cut_off()
+        self.vmm.cut_off()
     }
 
     fn ended(&self) -> EndWatch {
-        self.monitor.ended()
+        self.vmm.ended()
     }
 
     fn resets(&self) -> watch::Receiver<u32> {
-        self.monitor.resets()
+        self.vmm.resets()
     }
 }
 
 impl CloudHypervisor {
     async fn ask(&self, action: &str, body: Option<serde_json::Value>) -> Result<()> {
         let asked = self.api.put(action, body).await;
-        self.monitor.outcome("cloud-hypervisor", action, asked)
+        self.vmm.outcome("cloud-hypervisor", action, asked)
     }
 }
 

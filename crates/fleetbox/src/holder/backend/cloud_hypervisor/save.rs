@@ -21,7 +21,7 @@ use super::{CloudHypervisor, args, saved, sparse};
 use crate::base::absent::absent_is_none;
 use crate::base::error::Result;
 use crate::holder::backend::contract::{SaveBarrier, SaveOutcome};
-use crate::holder::backend::monitor;
+use crate::holder::backend::vmm;
 use crate::model::plan::BootPlan;
 use crate::model::saved::{Restore, SavePlan};
 use crate::sys::nofollow;
@@ -37,10 +37,10 @@ pub(super) async fn save(
     paused: bool,
     together: &SaveBarrier,
 ) -> Result<SaveOutcome> {
-    let failed = |e| monitor::not_saved(&plan.vm, "VM", &plan.memory, e);
+    let failed = |e| vmm::not_saved(&plan.vm, "VM", &plan.memory, e);
     let saved = tokio::select! {
         saved = stand_still(machine, plan, paused, together) => saved,
-        () = machine.monitor.wait() => Err(io::Error::other("the VM stopped")),
+        () = machine.vmm.wait() => Err(io::Error::other("the VM stopped")),
     };
     let saved = match saved {
         Ok(saved) => saved,
@@ -51,7 +51,7 @@ pub(super) async fn save(
         }
     };
     let (scratch, places) = (machine.plan.scratch.clone(), plan.clone());
-    let put = monitor::in_background(move || put_in_place(&scratch, &places)).await;
+    let put = vmm::in_background(move || put_in_place(&scratch, &places)).await;
     put.map(|()| saved).map_err(failed)
 }
 
@@ -70,7 +70,7 @@ async fn stand_still(
     let target = json!({ "destination_url": args::url(scratch) });
     let write = machine.api.put_within(CLOUD_HYPERVISOR_SAVE, "vm.snapshot", Some(target));
     let (from, to) = (machine.plan.disk.clone(), plan.disk.clone());
-    let copy = monitor::in_background(move || sparse::copy(&from, &to));
+    let copy = vmm::in_background(move || sparse::copy(&from, &to));
     let (written, copied) = tokio::join!(write, copy);
     written.and(copied)?;
     log::info!("{} is written after {:?}", plan.vm, since.elapsed());
@@ -106,10 +106,10 @@ fn put_in_place(scratch: &Path, plan: &SavePlan) -> io::Result<()> {
     // A machine that was itself restored writes all of its memory.
     sparse::dig(&file)?;
     file.sync_all()?;
-    monitor::sync(&plan.device)?;
-    monitor::sync(&plan.disk)?;
+    vmm::sync(&plan.device)?;
+    vmm::sync(&plan.disk)?;
     nofollow::rename(&memory, &plan.memory)?;
-    // The monitor still runs and could have exchanged the file in its directory, but it cannot do so in the new place.
+    // The VMM still runs and could have exchanged the file in its directory, but it cannot do so in the new place.
     let (taken, seen) = (plan.memory.symlink_metadata()?, file.metadata()?);
     if (taken.dev(), taken.ino()) != (seen.dev(), seen.ino()) {
         nofollow::remove_file(&plan.memory)?;
@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_monitor_wrote_is_a_file_of_its_own_and_has_an_end() {
+    fn what_a_vmm_wrote_is_a_file_of_its_own_and_has_an_end() {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
         std::fs::write(path("state"), b"{}").unwrap();

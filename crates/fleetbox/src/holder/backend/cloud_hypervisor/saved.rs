@@ -13,7 +13,7 @@ use super::args::{self, DISK_ID, SEED_ID};
 use crate::holder::backend::contract::RESTORED_FROM;
 use crate::model::plan::{Boot, BootPlan};
 
-/// The monitor's name for memory that has no other, and for the part of its state that describes memory
+/// The VMM's name for memory that has no other, and for the part of its state that describes memory
 /// (`DEFAULT_MEMORY_ZONE` and `MEMORY_MANAGER_SNAPSHOT_ID` in its source).
 const MEMORY_ZONE: &str = "mem0";
 const MEMORY_STATE: &str = "memory-manager";
@@ -68,12 +68,12 @@ pub(super) fn come_back(kept: &[u8], plan: &BootPlan, landlock: bool) -> io::Res
     let config = config.ok_or_else(|| odd("the saved configuration"))?;
     configure(config, plan).ok_or_else(|| odd("the saved configuration"))?;
     confine(config, plan, landlock);
-    // A monitor that has saved no clock sets none.
+    // A VMM that has saved no clock sets none.
     let _ = stop_clock(&mut kept["state"]);
     Ok(["config", "state"].map(|part| kept[part].to_string().into_bytes()))
 }
 
-/// Lets the guest's monotonic clock go on from where it stood, as on other monitors. cloud-hypervisor would advance it by
+/// Lets the guest's monotonic clock go on from where it stood, as on other VMMs. cloud-hypervisor would advance it by
 /// the snapshot's age (its `restore_clock`), which ends every timeout in the guest at once, also that of the helper.
 fn stop_clock(state: &mut Value) -> Option<()> {
     /// The place of the flags among the bytes of `struct kvm_clock_data`, and the flag `KVM_CLOCK_REALTIME`.
@@ -85,7 +85,7 @@ fn stop_clock(state: &mut Value) -> Option<()> {
     if let Some(flags) = clock.pointer_mut(FLAGS) {
         *flags = json!(flags.as_u64()? & !REALTIME);
     } else {
-        // On aarch64 the monitor computes the age itself. That of a snapshot from the future is zero.
+        // On aarch64 the VMM computes the age itself. That of a snapshot from the future is zero.
         *clock.get_mut("host_realtime_ns")? = json!(u64::MAX);
     }
     *text = Value::String(machine.to_string());
@@ -105,7 +105,7 @@ fn configure(config: &mut Map<String, Value>, plan: &BootPlan) -> Option<()> {
     for (number, mac) in macs.enumerate() {
         named(config, "net", &args::nic_id(number))?.insert("mac".to_owned(), json!(mac));
     }
-    // The console is the monitor's standard output, also if the saved machine had a file.
+    // The console is the VMM's standard output, also if the saved machine had a file.
     *config.get_mut("serial")? = json!({ "mode": "Tty" });
     let memory = config.get_mut("memory")?.as_object_mut()?;
     let file = &plan.restore.as_ref()?.memory;
@@ -147,13 +147,13 @@ fn named<'a>(
     devices.iter_mut().find(|device| device["id"] == id)?.as_object_mut()
 }
 
-/// The error of a monitor that wrote something else than version 53 does.
+/// The error of a VMM that wrote something else than version 53 does.
 pub(super) fn odd(what: &str) -> io::Error {
     let text = format!("{what} does not match what cloud-hypervisor 53 writes");
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
-/// The files that a monitor saved of its machine: its configuration, a zero byte, its state; or one file with both.
+/// The files that a VMM saved of its machine: its configuration, a zero byte, its state; or one file with both.
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz(data: &[u8]) {
     let plan = BootPlan::fuzzed();

@@ -1,4 +1,4 @@
-//! Tests of the real monitor that need no guest that makes progress: it starts, answers, refuses, hangs, dies. They
+//! Tests of the real VMM that need no guest that makes progress: it starts, answers, refuses, hangs, dies. They
 //! need `FLEETBOX_CLOUD_HYPERVISOR`, /dev/kvm and root, and are skipped without them.
 
 use std::path::{Path, PathBuf};
@@ -83,7 +83,7 @@ impl Lab {
     }
 }
 
-/// The monitor's pid: that of the process with `disk` in its arguments.
+/// The VMM's pid: that of the process with `disk` in its arguments.
 fn pid(disk: &Path) -> rustix::process::Pid {
     let disk = disk.to_str().unwrap();
     let is_it = |pid: &str| {
@@ -181,9 +181,9 @@ impl Lab {
     }
 }
 
-/// The permissions of each mapping of the file in the monitor.
+/// The permissions of each mapping of the file in the VMM.
 fn mappings(console: &Path, file: &Path) -> Vec<String> {
-    // A restored monitor has no file of the machine in its arguments, but has the console open.
+    // A restored VMM has no file of the machine in its arguments, but has the console open.
     let opens = |pid: &str| {
         let fds = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
         fds.filter_map(|fd| fd.path().read_link().ok()).any(|path| path == console)

@@ -1,4 +1,4 @@
-//! Owns how a monitor of root, which runs as another user, gets to open `/dev/kvm`. It must not change the host's device.
+//! Owns how a VMM of root, which runs as another user, gets to open `/dev/kvm`. It must not change the host's device.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -10,13 +10,13 @@ pub(super) const PATH: &str = "/dev/kvm";
 /// The way to the device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum KvmAccess {
-    /// Everybody may open the host's device, or the monitor needs none.
+    /// Everybody may open the host's device, or the VMM needs none.
     Open,
-    /// The monitor's root directory has a node of its own with this device number, which its user may open.
+    /// The VMM's root directory has a node of its own with this device number, which its user may open.
     OwnNode(u64),
-    /// The monitor is in the device's group.
+    /// The VMM is in the device's group.
     Group(u32),
-    /// Only root may open the device, and cannot make nodes. The monitor stays root, without any capability.
+    /// Only root may open the device, and cannot make nodes. The VMM stays root, without any capability.
     AsRoot,
 }
 

@@ -1,7 +1,7 @@
-//! Owns the confinement of a monitor: which files it sees, which user it runs as, and the ownership of the files that
-//! this user needs. It must not start anything; `monitor` does.
+//! Owns the confinement of a VMM: which files it sees, which user it runs as, and the ownership of the files that
+//! this user needs. It must not start anything; `vmm` does.
 //!
-//! The table in `SECURITY.md` shows the result; a test compares it with running monitors.
+//! The table in `SECURITY.md` shows the result; a test compares it with running VMMs.
 
 mod installation;
 mod kvm;
@@ -32,13 +32,13 @@ use crate::sys::linux::confine::{
 use crate::sys::linux::{landlock, seccomp};
 use crate::sys::{nofollow, user};
 
-/// The most file descriptors of a monitor. QEMU has a few for each drive, and one for each pending request.
+/// The most file descriptors of a VMM. QEMU has a few for each drive, and one for each pending request.
 const DESCRIPTORS_MAX: u64 = 4096;
-/// The first user id of root's monitors: it is in no range of users that systemd, distributions or container engines
+/// The first user id of root's VMMs: it is in no range of users that systemd, distributions or container engines
 /// give out (systemd's "Users, Groups, UIDs and GIDs on systemd Systems").
 const FIRST_UID: u32 = 1_900_000_000;
 const UIDS: u32 = 1 << 24;
-/// The group of all monitors of root, and of the files that several of them read.
+/// The group of all VMMs of root, and of the files that several of them read.
 const GID: u32 = FIRST_UID - 1;
 /// `nobody`, used if root's user namespace maps few users.
 const NOBODY: u32 = 65_534;
@@ -47,7 +47,7 @@ const NOBODY: u32 = 65_534;
 pub(super) const QEMU_CONFINEMENT: [&str; 2] =
     ["-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny"];
 
-/// Directories that every monitor may read, for its libraries and firmware.
+/// Directories that every VMM may read, for its libraries and firmware.
 const SYSTEM: [&str; 6] = ["/usr", "/lib", "/lib64", "/lib32", "/bin", "/sbin"];
 const LIBRARY_CACHE: [&str; 2] = ["/etc/ld.so.cache", "/etc/alternatives"];
 const DEVICES: [&str; 4] = ["/dev/null", "/dev/zero", "/dev/random", "/dev/urandom"];
@@ -55,26 +55,26 @@ const DEVICES: [&str; 4] = ["/dev/null", "/dev/zero", "/dev/random", "/dev/urand
 /// `vm_config.rs`). It cannot make a tap with them: it has no network and no capability for that.
 const CLOUD_HYPERVISOR: [&str; 2] = ["/dev/net/tun", "/sys/devices/system/cpu"];
 
-/// A monitor's access to a file or directory.
+/// A VMM's access to a file or directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum PathUse {
     Read,
     Write,
-    /// The monitor opens the file for writing, as other monitors do.
+    /// The VMM opens the file for writing, as other VMMs do.
     Share,
 }
 
-/// A file or directory that the monitor sees.
+/// A file or directory that the VMM sees.
 #[derive(Debug)]
 struct VisiblePath {
     path: PathBuf,
     used: PathUse,
-    /// The file that was there when the path was checked. The monitor gets this one or none.
+    /// The file that was there when the path was checked. The VMM gets this one or none.
     file: File,
 }
 
-/// The confinement of the monitor of this plan. `memory` is the file of the guest's memory, if it is in a file. This
-/// also creates the files that the monitor writes, and gives them to the user it runs as.
+/// The confinement of the VMM of this plan. `memory` is the file of the guest's memory, if it is in a file. This
+/// also creates the files that the VMM writes, and gives them to the user it runs as.
 pub(super) fn of(
     plan: &BootPlan,
     program: &Path,
@@ -82,11 +82,11 @@ pub(super) fn of(
     memory: Option<&Path>,
 ) -> io::Result<Confinement> {
     if plan.console != Path::new(NOWHERE) {
-        // A file that the monitor writes to must exist when the monitor's root is made.
+        // A file that the VMM writes to must exist when the VMM's root is made.
         nofollow::open_file(&plan.console, OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND)?;
     }
-    // Without a root directory of its own, a monitor of another user could not reach its files.
-    let user = confine::can_make_root().ok().and_then(|()| monitor_user(plan));
+    // Without a root directory of its own, a VMM of another user could not reach its files.
+    let user = confine::can_make_root().ok().and_then(|()| vmm_user(plan));
     let needs_access = user.is_some() && plan.accel == Accel::Kvm;
     let access = if needs_access { KvmAccess::of_this_host() } else { KvmAccess::Open };
     let user = user.and_then(|user| match access {
@@ -124,9 +124,9 @@ pub(super) fn of(
     Ok(confinement)
 }
 
-/// The paths in `FLEETBOX_MONITOR_FILES`, which monitors and the servers of their devices may read.
+/// The paths in `FLEETBOX_MONITOR_FILES`, which VMMs and the servers of their devices may read.
 fn named_files() -> Vec<(PathBuf, PathUse)> {
-    env::monitor_files().into_iter().map(|path| (path, PathUse::Read)).collect()
+    env::vmm_files().into_iter().map(|path| (path, PathUse::Read)).collect()
 }
 
 /// Opens files of the machine for a process of that user.
@@ -169,26 +169,26 @@ fn with(
         namespaces,
         files,
         user,
-        core_files: env::monitor_core_files(),
+        core_files: env::vmm_core_files(),
         descriptors_max: DESCRIPTORS_MAX,
         directory: text(directory)?,
         kept: CapabilitySet::empty(),
         // On Linux vz has only the stand-in of the tests, which must connect to the socket of its disk.
-        filter: seccomp::Filter::for_monitors(namespaces || plan.backend == Backend::Vz),
+        filter: seccomp::Filter::for_vmms(namespaces || plan.backend == Backend::Vz),
     })
 }
 
-/// Why a monitor cannot have a root directory of its own here, if so, and whether landlock can keep it to its files.
+/// Why a VMM cannot have a root directory of its own here, if so, and whether landlock can keep it to its files.
 pub(super) fn limits() -> (Option<String>, bool) {
     (confine::can_make_root().err(), landlock::version() > 0)
 }
 
-/// The files of this machine: its monitor may write some of them, and reads the others.
+/// The files of this machine: its VMM may write some of them, and reads the others.
 fn own_files(plan: &BootPlan, memory: Option<&Path>) -> Vec<(PathBuf, PathUse)> {
     let read = |path: &Path| (path.to_owned(), PathUse::Read);
     let write = |path: &Path| (path.to_owned(), PathUse::Write);
     let mut files = vec![write(&plan.console), read(&plan.seed)];
-    // The holder serves the disk of a durable machine, so the monitor never opens the file.
+    // The holder serves the disk of a durable machine, so the VMM never opens the file.
     if !plan.durable {
         files.push(write(&plan.disk));
     }
@@ -218,7 +218,7 @@ fn own_files(plan: &BootPlan, memory: Option<&Path>) -> Vec<(PathBuf, PathUse)> 
     files.extend(memory.map(|memory| (memory.to_owned(), PathUse::Share)));
     if plan.backend == Backend::CloudHypervisor {
         files.push(write(&plan.scratch));
-        // The holder has just made these. Any other name there may be a link that an earlier monitor has left.
+        // The holder has just made these. Any other name there may be a link that an earlier VMM has left.
         files.extend(RESTORED_FROM.map(|name| write(&plan.scratch.join(name))));
     }
     if plan.backend == Backend::Vz {
@@ -228,7 +228,7 @@ fn own_files(plan: &BootPlan, memory: Option<&Path>) -> Vec<(PathBuf, PathUse)> 
     files
 }
 
-/// All files that the monitor sees. Directories come before what is in them.
+/// All files that the VMM sees. Directories come before what is in them.
 fn seen(
     plan: &BootPlan,
     program: &Path,
@@ -309,9 +309,9 @@ fn steps(seen: &[VisiblePath]) -> io::Result<Vec<RootStep>> {
     Ok(steps)
 }
 
-/// The user that the monitor runs as. Under sudo this is the invoking user, who owns the files or will own them; for
-/// root itself it is a user id that nobody else has. Without root it is `None`: the monitor runs as the holder's user.
-fn monitor_user(plan: &BootPlan) -> Option<ChildUser> {
+/// The user that the VMM runs as. Under sudo this is the invoking user, who owns the files or will own them; for
+/// root itself it is a user id that nobody else has. Without root it is `None`: the VMM runs as the holder's user.
+fn vmm_user(plan: &BootPlan) -> Option<ChildUser> {
     if !rustix::process::geteuid().is_root() || !confine::is_mapped(NOBODY) {
         return None;
     }
@@ -327,7 +327,7 @@ fn monitor_user(plan: &BootPlan) -> Option<ChildUser> {
     Some(ChildUser { uid: FIRST_UID + number % UIDS, gid: GID, groups })
 }
 
-/// Opens a file of the machine, and makes sure that `user` can use it: the user then owns a file that the monitor
+/// Opens a file of the machine, and makes sure that `user` can use it: the user then owns a file that the VMM
 /// writes, and the user's group may read the others. Only files below the state root change. Nobody else can reach them,
 /// because their directories are private.
 ///
@@ -363,7 +363,7 @@ fn give(file: &File, used: PathUse, user: &ChildUser, may_change: bool) -> io::R
     }
     let is_invoking = user::invoking_uid() == Some(user.uid);
     if is_invoking && !(may_change && [0, user.uid].contains(&metadata.uid())) {
-        // The monitor uses the file with the invoking user's own rights, of which the mode does not tell all.
+        // The VMM uses the file with the invoking user's own rights, of which the mode does not tell all.
         return Ok(());
     }
     if !may_change {

@@ -1,4 +1,4 @@
-//! Owns the confinement of a program that serves a device: it is that of a monitor, with one directory in place of the
+//! Owns the confinement of a program that serves a device: it is that of a VMM, with one directory in place of the
 //! machine's files. It must not start the program.
 
 use std::io;
@@ -6,7 +6,7 @@ use std::path::Path;
 
 use rustix::thread::CapabilitySet;
 
-use super::{BootPlan, PathUse, VisiblePath, monitor_user, named_files, opened, seen, text, with};
+use super::{BootPlan, PathUse, VisiblePath, named_files, opened, seen, text, vmm_user, with};
 use crate::holder::backend::server::{ServedDevice, caller};
 use crate::model::mount::LiveMount;
 use crate::sys::linux::confine::{self, ChildUser, Confinement, Files, OLD_ROOT, RootStep};
@@ -25,7 +25,7 @@ pub(in crate::holder::backend) fn of_server(
 ) -> io::Result<Confinement> {
     match served {
         ServedDevice::Tpm(state) => {
-            let user = confine::can_make_root().ok().and_then(|()| monitor_user(plan));
+            let user = confine::can_make_root().ok().and_then(|()| vmm_user(plan));
             let own = opened(plan, vec![(state.to_owned(), PathUse::Write)], user.as_ref())?;
             with(plan, &seen(plan, program, named_files(), own), user, state)
         }

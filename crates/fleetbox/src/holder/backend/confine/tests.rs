@@ -1,4 +1,4 @@
-//! Tests of which files root changes for a monitor's user. They need files of two users, so they run as root only.
+//! Tests of which files root changes for a VMM's user. They need files of two users, so they run as root only.
 
 use std::os::unix::fs::{chown, symlink};
 
@@ -52,7 +52,7 @@ impl Lab {
 }
 
 #[test]
-fn a_monitor_gets_its_own_files() {
+fn a_vmm_gets_its_own_files() {
     let Some(lab) = Lab::new() else { return };
     lab.file("root/vm/disk");
     lab.file("root/vm/seed");
@@ -107,7 +107,7 @@ fn a_layer_with_several_names_is_shared_in_roots_own_tree() {
 }
 
 #[test]
-fn a_link_that_a_monitor_left_in_its_directory_is_not_shown_to_the_next() {
+fn a_link_that_a_vmm_left_in_its_directory_is_not_shown_to_the_next() {
     let scratch = tempfile::tempdir().unwrap();
     symlink("/home", scratch.path().join("left")).unwrap();
     let sample = BootPlan::sample(Backend::CloudHypervisor, Accel::Kvm);

@@ -1,5 +1,5 @@
-//! Owns the faults of the fake monitor, which a test asks for by a file in the state root: `fake-save`, `fake-restore`,
-//! `fake-impair` or `fake-stop`. If the file says `killed`, the monitor is killed in that step. Otherwise it refuses, with
+//! Owns the faults of the fake VMM, which a test asks for by a file in the state root: `fake-save`, `fake-restore`,
+//! `fake-impair` or `fake-stop`. If the file says `killed`, the VMM is killed in that step. Otherwise it refuses, with
 //! the file's text as its log.
 
 use std::os::unix::process::ExitStatusExt;
@@ -19,7 +19,7 @@ pub(super) async fn before(state_root: &Path, vm: &Name, step: &str) -> Result<(
     let status =
         ExitStatus::from_raw(if words == "killed" { libc::SIGKILL } else { libc::SIGABRT });
     let (_end, ended) = watch::channel(Some(exit::describe(Ok(status), false, false)));
-    // These are the kinds that real monitors' refusals have.
+    // These are the kinds that real VMMs' refusals have.
     let kind = if step == "save" { ErrorKind::HolderDied } else { ErrorKind::BootFailed };
     let refusal = || Error::new(kind, format!("cannot {step} the fake machine")).detail(words);
     Err(exit::killed(vm, ended).await.unwrap_or_else(refusal))

@@ -1,4 +1,4 @@
-//! Owns the fake backend: a process that does nothing in place of the monitor, and an SSH server that runs commands on
+//! Owns the fake backend: a process that does nothing in place of the VMM, and an SSH server that runs commands on
 //! the host in place of the guest. It tests callers, control and holder across processes; it must not be taken as a
 //! proof of anything about machines.
 

@@ -84,7 +84,7 @@ impl FurtherDisks {
         Ok(())
     }
 
-    /// Makes the disk's block nodes. A confined monitor cannot open files by their names, so each comes in a set of
+    /// Makes the disk's block nodes. A confined VMM cannot open files by their names, so each comes in a set of
     /// descriptors, which is added to `sets`.
     async fn open(
         &mut self,
@@ -130,7 +130,7 @@ impl FurtherDisks {
             // QEMU frees a SCSI disk a moment after it has reported its controller as gone.
             let (mut backoff, began) = (timeouts::DISK_LOCK_POLL, Instant::now());
             while let Err(e) = machine.ask("blockdev-del", json!({ "node-name": node })).await {
-                if began.elapsed() > timeouts::MONITOR_EXIT {
+                if began.elapsed() > timeouts::VMM_EXIT {
                     return Err(e);
                 }
                 backoff.pause().await;

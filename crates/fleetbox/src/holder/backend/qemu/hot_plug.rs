@@ -37,7 +37,7 @@ impl Slots {
         // The network behind the card has the id of the slot's bus, which is another kind of id.
         let named = json!({ "fdname": bus });
         let passed = machine.qmp.pass("getfd", &named, port.as_fd()).await;
-        machine.monitor.outcome("QEMU", "getfd", passed)?;
+        machine.vmm.outcome("QEMU", "getfd", passed)?;
         let network = match machine.plan.network {
             NetworkKind::Kernel => json!({ "type": "tap", "id": bus, "fd": bus, "vhost": false }),
             NetworkKind::Switch => {
@@ -72,7 +72,7 @@ pub(super) async fn take_out(machine: &QemuMachine, device: &str, what: &str) ->
     // The guest let it go after an earlier call had given up.
     let is_gone = asked.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::NotFound);
     if !is_gone {
-        machine.monitor.outcome("QEMU", "device_del", asked)?;
+        machine.vmm.outcome("QEMU", "device_del", asked)?;
         let deleted = async {
             loop {
                 match events.recv().await {

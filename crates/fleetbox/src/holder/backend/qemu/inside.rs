@@ -14,7 +14,7 @@ use tokio::net::UnixStream;
 use super::qmp::Qmp;
 use super::{args, migration};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::holder::backend::{NOWHERE, monitor};
+use crate::holder::backend::{NOWHERE, vmm};
 use crate::model::plan::BootPlan;
 
 /// How long input may wait for room, if the guest does not read its console.
@@ -27,11 +27,11 @@ pub(super) struct WaysIn {
 }
 
 impl WaysIn {
-    /// Opens the ways, and adds the monitor's ends to `fds`.
+    /// Opens the ways, and adds the VMM's ends to `fds`.
     pub(super) fn open(plan: &BootPlan, fds: &mut Vec<(OwnedFd, RawFd)>) -> io::Result<Self> {
         let (ours, theirs) = UnixStream::pair()?;
         if plan.console != Path::new(NOWHERE) {
-            fds.extend([(theirs.into_std()?.into(), libc::STDIN_FILENO), monitor::console(plan)?]);
+            fds.extend([(theirs.into_std()?.into(), libc::STDIN_FILENO), vmm::console(plan)?]);
         }
         let listener =
             plan.hardware.gdb.then(|| TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).transpose()?;

@@ -18,7 +18,7 @@ use tokio::sync::broadcast::error::RecvError;
 use super::qmp::{Qmp, QmpEvent};
 use super::relay;
 use crate::base::erased::task;
-use crate::holder::backend::monitor::{in_background, within};
+use crate::holder::backend::vmm::{in_background, within};
 use crate::model::machine::Accel;
 use crate::sys::nofollow;
 
@@ -267,7 +267,7 @@ pub(super) fn is_unknown(error: &io::Error) -> bool {
 /// after this returns; [`end_disk_copy`] waits for it.
 pub(super) async fn begin_disk_copy(qmp: &Qmp, node: &str, target: &Path) -> io::Result<()> {
     let file = nofollow::open_file(target, OFlags::RDWR)?;
-    // A confined monitor cannot open files by their names on the host.
+    // A confined VMM cannot open files by their names on the host.
     qmp.pass("add-fd", &json!({ "fdset-id": COPY_FILE }), file.as_fd()).await?;
     let target = json!({
         "driver": "qcow2", "node-name": COPY, "discard": "unmap",

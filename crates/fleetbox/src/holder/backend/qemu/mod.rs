@@ -28,7 +28,7 @@ use tokio::sync::watch;
 use self::args::MemoryBacking;
 use self::qmp::Qmp;
 use super::block::DurableDisk;
-use super::monitor::{self, Monitor};
+use super::vmm::{self, Vmm};
 use super::{BootPlan, Machine};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
@@ -46,7 +46,7 @@ const QEMU_GREETING: Duration = Duration::from_secs(30);
 
 pub(crate) struct QemuMachine {
     qmp: Qmp,
-    monitor: Monitor,
+    vmm: Vmm,
     plan: BootPlan,
     disk: tokio::sync::Mutex<disk::Filters>,
     slots: tokio::sync::Mutex<hot_plug::Slots>,
@@ -77,11 +77,11 @@ pub(crate) async fn boot(plan: &BootPlan, ports: Vec<OwnedFd>) -> Result<QemuMac
     };
     let restored = tokio::select! {
         restored = restored => restored,
-        () = machine.monitor.wait() => Err(io::Error::other("QEMU exited")),
+        () = machine.vmm.wait() => Err(io::Error::other("QEMU exited")),
     };
     match restored {
         Ok(()) => Ok(machine),
-        Err(e) => Err(machine.monitor.give_up(plan, "restore a VM with", e).await),
+        Err(e) => Err(machine.vmm.give_up(plan, "restore a VM with", e).await),
     }
 }
 
@@ -91,18 +91,18 @@ async fn start(
     memory: MemoryBacking<'_>,
     ports: Vec<OwnedFd>,
 ) -> Result<QemuMachine> {
-    let (ours, theirs) = UnixStream::pair().map_err(|e| monitor::failed(plan, "prepare", e))?;
+    let (ours, theirs) = UnixStream::pair().map_err(|e| vmm::failed(plan, "prepare", e))?;
     let mut fds = vec![(theirs.into(), args::QMP_FD)];
     fds.extend(ports.into_iter().zip(std::iter::once(args::TAP_FD).chain(args::NICS_FD..)));
     let mut durable = BTreeMap::new();
     if !plan.durable {
-        let free = monitor::await_disk(&plan.disk).await;
-        free.map_err(|e| monitor::failed(plan, "prepare the disk of", e))?;
+        let free = vmm::await_disk(&plan.disk).await;
+        free.map_err(|e| vmm::failed(plan, "prepare the disk of", e))?;
     }
     let extra = plan.disks.iter().filter(|disk| disk.placed.disk.durable).map(Some);
     for extra in extra.chain(plan.durable.then_some(None)) {
         let served = DurableDisk::serve(plan, extra).await;
-        let (disk, socket) = served.map_err(|e| monitor::failed(plan, "prepare a disk of", e))?;
+        let (disk, socket) = served.map_err(|e| vmm::failed(plan, "prepare a disk of", e))?;
         fds.push((
             socket.into(),
             extra.map_or(args::DISK_FD, |it| args::slots::served_fd(&it.placed)),
@@ -110,21 +110,21 @@ async fn start(
         durable.insert(extra.map_or(ROOT, |it| it.placed.name.as_str()).to_owned(), disk);
     }
     let ways_in =
-        inside::WaysIn::open(plan, &mut fds).map_err(|e| monitor::failed(plan, "prepare", e))?;
+        inside::WaysIn::open(plan, &mut fds).map_err(|e| vmm::failed(plan, "prepare", e))?;
     let file = match memory {
         MemoryBacking::Anonymous => None,
         MemoryBacking::Received(file) | MemoryBacking::Restored(file) => Some(file),
     };
-    let (monitor, events) = Monitor::spawn(plan, &args::arguments(plan, memory), file, fds)
-        .map_err(|e| monitor::not_run(plan, e))?;
+    let (vmm, events) = Vmm::spawn(plan, &args::arguments(plan, memory), file, fds)
+        .map_err(|e| vmm::not_run(plan, e))?;
     let greeted = tokio::select! {
-        greeted = monitor::within(QEMU_GREETING, greet(ours, events)) => greeted,
-        () = monitor.wait() => Err(io::Error::other("QEMU exited immediately")),
+        greeted = vmm::within(QEMU_GREETING, greet(ours, events)) => greeted,
+        () = vmm.wait() => Err(io::Error::other("QEMU exited immediately")),
     };
     match greeted {
         Ok(qmp) => Ok(QemuMachine {
             qmp,
-            monitor,
+            vmm,
             plan: plan.clone(),
             disk: disk::Filters::of(args::DISK_DEVICE.into(), args::DISK_NODE.into(), Bus::Virtio)
                 .into(),
@@ -133,11 +133,11 @@ async fn start(
             ways_in,
             durable: durable.into(),
         }),
-        Err(e) => Err(monitor.give_up(plan, "start", e).await),
+        Err(e) => Err(vmm.give_up(plan, "start", e).await),
     }
 }
 
-async fn greet(socket: UnixStream, events: monitor::MachineEvents) -> io::Result<Qmp> {
+async fn greet(socket: UnixStream, events: vmm::MachineEvents) -> io::Result<Qmp> {
     socket.set_nonblocking(true)?;
     Qmp::connect(tokio::net::UnixStream::from_std(socket)?, events).await
 }
@@ -222,7 +222,7 @@ impl Machine for QemuMachine {
     fn dump_memory(&self, file: OwnedFd) -> MachineFuture<'_, ()> {
         Box::pin(async {
             let dumped =
-                monitor::within(timeouts::HOLDER_SAVE, inside::dump_memory(&self.qmp, file)).await;
+                vmm::within(timeouts::HOLDER_SAVE, inside::dump_memory(&self.qmp, file)).await;
             dumped
                 .map_err(|e| Error::new(ErrorKind::Io, "cannot dump the guest's memory").source(e))
         })
@@ -257,24 +257,24 @@ impl Machine for QemuMachine {
 
     fn kill(&self) -> MachineFuture<'_, ()> {
         Box::pin(async {
-            self.monitor.kill().await;
+            self.vmm.kill().await;
             self.durable_disks().values().for_each(|disk| disk.switch_off());
             Ok(())
         })
     }
 
     fn ended(&self) -> EndWatch {
-        self.monitor.ended()
+        self.vmm.ended()
     }
 
     fn resets(&self) -> watch::Receiver<u32> {
-        self.monitor.resets()
+        self.vmm.resets()
     }
 }
 
 impl QemuMachine {
     async fn ask(&self, command: &str, arguments: Value) -> Result<()> {
         let asked = self.qmp.execute_with(command, &arguments).await;
-        self.monitor.outcome("QEMU", command, asked)
+        self.vmm.outcome("QEMU", command, asked)
     }
 }

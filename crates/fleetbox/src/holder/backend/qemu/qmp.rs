@@ -15,7 +15,7 @@ use tokio::sync::{broadcast, oneshot};
 
 use crate::base::erased::task;
 use crate::base::mutex::unpoisoned;
-use crate::holder::backend::monitor::{MachineEvent, MachineEvents};
+use crate::holder::backend::vmm::{MachineEvent, MachineEvents};
 use crate::sys;
 
 /// How long QEMU may take to answer a command: its main loop answers at once unless it hangs.
@@ -236,7 +236,7 @@ fn kind(class: &Value) -> io::ErrorKind {
     }
 }
 
-/// Fuzzes a monitor that may send anything.
+/// Fuzzes a VMM that may send anything.
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz(data: &[u8]) {
     let runtime =
@@ -255,7 +255,7 @@ pub(crate) fn fuzz(data: &[u8]) {
         );
         drop(written);
         if let Ok(qmp) = qmp {
-            // The monitor is gone, so this must fail without waiting.
+            // The VMM is gone, so this must fail without waiting.
             let answer = tokio::time::timeout(QEMU_ANSWER / 2, qmp.execute("stop")).await;
             drop(answer.expect("an answer or an error"));
         }
@@ -317,7 +317,7 @@ mod tests {
         assert!(migration::is_unknown(&qmp.execute("new").await.unwrap_err()));
         assert!(qmp.execute("anything").await.is_err());
     }
-    /// A monitor can close the connection and live on: no caller may wait for its events then.
+    /// A VMM can close the connection and live on: no caller may wait for its events then.
     #[tokio::test]
     async fn the_end_of_the_connection_ends_the_wait_for_events() {
         let (qmp, _shutdown) = talk(&[(

@@ -27,7 +27,7 @@ use super::{QemuMachine, clock, early_copy, start};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::disk::sparse;
 use crate::holder::backend::contract::{Machine, SaveBarrier, SaveOutcome};
-use crate::holder::backend::{NOWHERE, exit, monitor};
+use crate::holder::backend::{NOWHERE, exit, vmm};
 use crate::model::disk::{DiskPlan, ROOT};
 use crate::model::machine::Accel;
 use crate::model::plan::{Boot, BootPlan, FirmwareFiles, TpmPlan};
@@ -127,28 +127,28 @@ impl<'a> Save<'a> {
         let Self { machine, plan, receiver, .. } = self;
         let copied = tokio::select! {
             copied = copy => copied,
-            () = machine.monitor.wait() => Err(io::Error::other("the VM stopped")),
+            () = machine.vmm.wait() => Err(io::Error::other("the VM stopped")),
             never = write_back(&plan.memory) => match never {},
         };
         let killed = match copied {
             Ok(_) => None,
-            Err(_) => exit::killed(&plan.vm, receiver.monitor.ended()).await,
+            Err(_) => exit::killed(&plan.vm, receiver.vmm.ended()).await,
         };
-        receiver.monitor.kill().await;
+        receiver.vmm.kill().await;
         let error = match copied {
             Ok(outcome) => return Ok(outcome),
             Err(error) => error,
         };
         self.together.fail();
         go_on(machine, self.paused).await;
-        let logs = [&machine.plan.vmm_log, &plan.vmm_log].map(|log| monitor::tail(log));
+        let logs = [&machine.plan.vmm_log, &plan.vmm_log].map(|log| vmm::tail(log));
         Err(killed.unwrap_or_else(|| self.failed(error).detail(logs.join("\n"))))
     }
 
     async fn finish(&self, migration: Migration<'_>) -> io::Result<SaveOutcome> {
         tokio::select! {
             saved = run(self, migration) => saved,
-            () = self.receiver.monitor.wait() => Err(io::Error::other("the VMM that was receiving the VM's state exited")),
+            () = self.receiver.vmm.wait() => Err(io::Error::other("the VMM that was receiving the VM's state exited")),
         }
     }
 
@@ -157,16 +157,16 @@ impl<'a> Save<'a> {
         let copies = plan.disks.iter().map(|disk| &disk.copy);
         let files: Vec<_> = [&plan.device, &plan.disk].into_iter().chain(copies).cloned().collect();
         let memory = self.memory.clone();
-        let finished = monitor::in_background(move || {
+        let finished = vmm::in_background(move || {
             clock::take_from_memory(&files[0])?;
             memory.sync_all()?;
-            files.iter().try_for_each(|file| monitor::sync(file))
+            files.iter().try_for_each(|file| vmm::sync(file))
         });
         finished.await.map_err(|e| self.failed(e))
     }
 
     fn failed(&self, error: io::Error) -> Error {
-        monitor::not_saved(&self.plan.vm, "VM", &self.plan.memory, error)
+        vmm::not_saved(&self.plan.vm, "VM", &self.plan.memory, error)
     }
 }
 
@@ -175,7 +175,7 @@ async fn write_back(memory: &Path) -> Infallible {
     loop {
         tokio::time::sleep(WRITEBACK_PAUSE).await;
         let memory = memory.to_owned();
-        drop(monitor::in_background(move || monitor::sync(&memory)).await);
+        drop(vmm::in_background(move || vmm::sync(&memory)).await);
     }
 }
 
@@ -230,7 +230,7 @@ async fn receiver(
         ..machine.plan.clone()
     };
     like.hardware.gdb = false;
-    // Each monitor needs a file of its own, which may belong to a user of its own. The content comes with the machine.
+    // Each VMM needs a file of its own, which may belong to a user of its own. The content comes with the machine.
     if let Boot::Firmware(FirmwareFiles { variables: Some(variables), .. }) = &mut like.boot {
         let spare = plan.spare.with_extension(SPARE_VARIABLES);
         sparse::copy(&std::mem::replace(variables, spare), variables)?;
@@ -296,13 +296,13 @@ pub(super) async fn copy_disk(machine: &QemuMachine, target: &Path) -> Result<()
             migration::begin_disk_copy(qmp, DISK_NODE, target).await?;
             migration::end_disk_copy(qmp, &mut events).await?;
         }
-        monitor::in_background(move || monitor::sync(&file)).await
+        vmm::in_background(move || vmm::sync(&file)).await
     };
     let copied = tokio::select! {
         copied = copying => copied,
-        () = machine.monitor.wait() => Err(io::Error::other("the VM stopped")),
+        () = machine.vmm.wait() => Err(io::Error::other("the VM stopped")),
     };
-    copied.map_err(|e| monitor::not_saved(&machine.plan.vm, "disk", target, e))
+    copied.map_err(|e| vmm::not_saved(&machine.plan.vm, "disk", target, e))
 }
 
 /// Lets the machine run on as before, after a failure.

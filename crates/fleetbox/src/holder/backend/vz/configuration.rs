@@ -8,7 +8,7 @@ use crate::model::address::MTU;
 use crate::model::plan::{Boot, BootPlan};
 use crate::model::vz::{VzCard, VzConfiguration, VzDrive, VzLoader};
 
-/// The monitor's descriptor of the console, and that of the first network card's port; the other ports follow.
+/// The VMM's descriptor of the console, and that of the first network card's port; the other ports follow.
 pub(super) const CONSOLE_FD: RawFd = 10;
 pub(super) const CARDS_FD: RawFd = 11;
 

@@ -75,10 +75,10 @@ impl<F: Framework> VzDriver<F> {
         self.call(VzCall::Start).await
     }
 
-    /// Tells the monitor to exit if its machine is still stopped when no reset is under way. Returns whether it did.
+    /// Tells the VMM to exit if its machine is still stopped when no reset is under way. Returns whether it did.
     pub(super) async fn exit_if(&self, is_stopped: impl FnOnce() -> bool) -> bool {
         let _state = self.state.lock().await;
-        // The monitor's exit is the call's error.
+        // The VMM's exit is the call's error.
         is_stopped() && self.call(VzCall::Exit).await.is_err()
     }
 

@@ -1,4 +1,4 @@
-//! Owns the holder's end of the connection to a monitor: the greeting, and the answer to each call. It must not know what
+//! Owns the holder's end of the connection to a VMM: the greeting, and the answer to each call. It must not know what
 //! a call does.
 
 use std::io;
@@ -11,19 +11,19 @@ use crate::base::erased::task;
 use crate::base::timeouts;
 use crate::base::untrusted::console::harmless;
 use crate::control::frame::Frames;
-use crate::holder::backend::monitor::{self, MachineEvent, MachineEvents};
+use crate::holder::backend::vmm::{self, MachineEvent, MachineEvents};
 use crate::model::vz::{VzCall, VzReport, WIRE};
 
 type VzAnswer = oneshot::Sender<io::Result<Vec<u8>>>;
 
-/// Dropping it closes the connection, and the monitor then exits.
-pub(super) struct MonitorLine {
+/// Dropping it closes the connection, and the VMM then exits.
+pub(super) struct VmmLine {
     calls: mpsc::UnboundedSender<(VzCall, VzAnswer)>,
     /// Whether the guest has stopped the machine that was made last.
     pub stopped: watch::Receiver<bool>,
 }
 
-impl MonitorLine {
+impl VmmLine {
     pub(super) fn open(socket: UnixStream, events: MachineEvents) -> io::Result<Self> {
         socket.set_nonblocking(true)?;
         let frames = Frames::new(tokio::net::UnixStream::from_std(socket)?);
@@ -46,7 +46,7 @@ impl MonitorLine {
     }
 }
 
-impl Framework for MonitorLine {
+impl Framework for VmmLine {
     async fn call(&self, call: VzCall) -> io::Result<Vec<u8>> {
         let limit = match call {
             VzCall::Save { .. } | VzCall::Restore { .. } => timeouts::VZ_DISK,
@@ -55,7 +55,7 @@ impl Framework for MonitorLine {
         };
         let (answer, answered) = oneshot::channel();
         self.calls.send((call, answer)).map_err(|_| exited())?;
-        monitor::within(limit, async { answered.await.map_err(|_| exited())? }).await
+        vmm::within(limit, async { answered.await.map_err(|_| exited())? }).await
     }
 }
 
@@ -76,7 +76,7 @@ async fn converse(
                 // A caller that has given up does not expect its call to happen later.
                 if !answer.is_closed() {
                     *waiting = Some(answer);
-                    // If the monitor is gone, its last report tells why.
+                    // If the VMM is gone, its last report tells why.
                     drop(frames.send(&call, None).await);
                 }
                 continue;

@@ -1,5 +1,5 @@
-//! Owns the backend for Apple's Virtualization.framework: a monitor process, the disk that the holder serves to it, and its
-//! console. It must not call the framework; the monitor does, by `sys`.
+//! Owns the backend for Apple's Virtualization.framework: a VMM process, the disk that the holder serves to it, and its
+//! console. It must not call the framework; the VMM does, by `sys`.
 //!
 //! ```text
 //! plan ─► configuration ─► driver ─► line ══ a JSON line for each call ══► process ─► sys ─► the framework
@@ -21,11 +21,11 @@ use tokio::sync::watch;
 
 use self::console::ConsoleCopy;
 use self::driver::VzDriver;
-use self::line::MonitorLine;
-pub(crate) use self::process::run as run_monitor;
+use self::line::VmmLine;
+pub(crate) use self::process::run as run_vmm;
 use super::block::GuestDisk;
 use super::contract::{EndWatch, MachineFuture, SaveBarrier, SaveOutcome};
-use super::monitor::{self, Monitor};
+use super::vmm::{self, Vmm};
 use super::{BootPlan, Machine};
 use crate::base::erased::task::{self, TaskSet};
 use crate::base::error::Result;
@@ -37,33 +37,33 @@ use crate::sys::reexec::{self, Invitation, Role};
 const NAME: &str = "Virtualization.framework";
 
 pub(crate) struct VzMachine {
-    running: Arc<VzMonitor>,
+    running: Arc<VzVmm>,
     disk: Arc<GuestDisk>,
     /// It gets the reason only when the disk's file is complete.
     ended: EndWatch,
     plan: BootPlan,
 }
 
-/// A monitor, and the machine in it.
-struct VzMonitor {
-    process: Monitor,
-    driver: VzDriver<MonitorLine>,
+/// A VMM, and the machine in it.
+struct VzVmm {
+    process: Vmm,
+    driver: VzDriver<VmmLine>,
     resets: watch::Sender<u32>,
 }
 
-/// The machine as the monitor gets it.
+/// The machine as the VMM gets it.
 pub(crate) fn command_line(plan: &BootPlan) -> Vec<String> {
     vec![serde_json::json!(configuration::of(plan, &plan.scratch)).to_string()]
 }
 
-/// Starts a monitor, which boots or restores the machine.
+/// Starts a VMM, which boots or restores the machine.
 pub(crate) async fn boot(plan: &BootPlan, ports: Vec<OwnedFd>) -> Result<VzMachine> {
     let served = async {
-        monitor::await_disk(&plan.disk).await?;
+        vmm::await_disk(&plan.disk).await?;
         GuestDisk::serve(plan).await
     };
-    let disk = served.await.map_err(|e| monitor::failed(plan, "prepare the disk of", e))?;
-    let machine = spawn(plan, Arc::new(disk), ports).map_err(|e| monitor::not_run(plan, e))?;
+    let disk = served.await.map_err(|e| vmm::failed(plan, "prepare the disk of", e))?;
+    let machine = spawn(plan, Arc::new(disk), ports).map_err(|e| vmm::not_run(plan, e))?;
     let started = match &plan.restore {
         Some(restore) => save::restore(&machine, restore).await,
         None => machine.running.driver.boot().await,
@@ -71,24 +71,24 @@ pub(crate) async fn boot(plan: &BootPlan, ports: Vec<OwnedFd>) -> Result<VzMachi
     if let Err(e) = started {
         let killed = super::exit::killed(&plan.vm, machine.ended()).await;
         machine.kill().await?;
-        return Err(killed.unwrap_or_else(|| monitor::failed(plan, "start", e)));
+        return Err(killed.unwrap_or_else(|| vmm::failed(plan, "start", e)));
     }
     Ok(machine)
 }
 
 fn spawn(plan: &BootPlan, disk: Arc<GuestDisk>, ports: Vec<OwnedFd>) -> io::Result<VzMachine> {
-    let Invitation { ours, theirs, variable } = Invitation::new(Role::Monitor)?;
+    let Invitation { ours, theirs, variable } = Invitation::new(Role::Vmm)?;
     let (console, guest_end) = ConsoleCopy::to(&plan.console)?;
     let mut fds = vec![theirs, (guest_end, configuration::CONSOLE_FD)];
     fds.extend(ports.into_iter().zip(configuration::CARDS_FD..));
     let arguments = reexec::ARGUMENTS.map(str::to_owned);
     let state = plan.restore.as_ref().map(|restore| restore.memory.as_path());
-    let (process, events) = Monitor::spawn_with(plan, &arguments, Some(variable), state, fds)?;
+    let (process, events) = Vmm::spawn_with(plan, &arguments, Some(variable), state, fds)?;
     let exited = process.ended();
-    let line = MonitorLine::open(ours, events)?;
+    let line = VmmLine::open(ours, events)?;
     let stopped = line.stopped.clone();
     let driver = VzDriver::new(line, configuration::of(plan, disk.socket()));
-    let running = Arc::new(VzMonitor { process, driver, resets: watch::Sender::new(0) });
+    let running = Arc::new(VzVmm { process, driver, resets: watch::Sender::new(0) });
     let (end, ended) = watch::channel(None);
     let (watched, closed) = (Arc::downgrade(&running), disk.clone());
     task::spawn(async move {
@@ -99,13 +99,13 @@ fn spawn(plan: &BootPlan, disk: Arc<GuestDisk>, ports: Vec<OwnedFd>) -> io::Resu
     Ok(VzMachine { running, disk, ended, plan: plan.clone() })
 }
 
-/// Copies the console until the monitor has exited, and returns why it has. Resets a guest that reboots, and ends the monitor
+/// Copies the console until the VMM has exited, and returns why it has. Resets a guest that reboots, and ends the VMM
 /// of one that stops. Apple does not say whether a reboot stops the machine, so a stop after the mark is a reboot, too.
 async fn follow(
     mut console: ConsoleCopy,
     mut exited: EndWatch,
     mut stopped: watch::Receiver<bool>,
-    running: Weak<VzMonitor>,
+    running: Weak<VzVmm>,
 ) -> String {
     let mut acting = TaskSet::new();
     loop {
@@ -138,12 +138,12 @@ async fn follow(
 }
 
 async fn close(disk: Arc<GuestDisk>) {
-    if let Err(e) = monitor::in_background(move || disk.close()).await {
+    if let Err(e) = vmm::in_background(move || disk.close()).await {
         log::warn!("the last writes to a disk are lost: {e}");
     }
 }
 
-impl VzMonitor {
+impl VzVmm {
     async fn end_if(&self, stopped: &watch::Receiver<bool>) {
         if self.driver.exit_if(|| *stopped.borrow()).await
             && tokio::time::timeout(timeouts::VZ_STOP, self.process.wait()).await.is_err()
@@ -177,7 +177,7 @@ impl VzMachine {
 
     async fn copy_overlay(&self, target: &Path) -> io::Result<()> {
         let (disk, target) = (self.disk.clone(), target.to_owned());
-        monitor::in_background(move || disk.copy_to(&target)).await
+        vmm::in_background(move || disk.copy_to(&target)).await
     }
 }
 
@@ -218,13 +218,13 @@ impl Machine for VzMachine {
     }
 
     fn copy_disk<'a>(&'a self, target: &'a Path) -> MachineFuture<'a, ()> {
-        let failed = |e| monitor::not_saved(&self.plan.vm, "disk", target, e);
+        let failed = |e| vmm::not_saved(&self.plan.vm, "disk", target, e);
         Box::pin(async move { self.copy_overlay(target).await.map_err(failed) })
     }
 
     fn kill(&self) -> MachineFuture<'_, ()> {
         Box::pin(async {
-            // The guest runs in a service of macOS, which outlives the monitor by a moment. So the disk goes first.
+            // The guest runs in a service of macOS, which outlives the VMM by a moment. So the disk goes first.
             close(self.disk.clone()).await;
             self.running.process.kill().await;
             drop(self.ended().wait_for(Option::is_some).await);

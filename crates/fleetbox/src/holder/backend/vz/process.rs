@@ -1,4 +1,4 @@
-//! Owns the life of a monitor: it is entered before `main` in a signed copy of the executable, passes the holder's calls to
+//! Owns the life of a VMM: it is entered before `main` in a signed copy of the executable, passes the holder's calls to
 //! the framework, and exits with its holder. It must not decide anything.
 
 use std::io::{self, BufRead, BufReader, Write};

@@ -10,7 +10,7 @@ use super::VzMachine;
 use crate::base::absent::absent_is_none;
 use crate::base::error::Result;
 use crate::holder::backend::contract::{SaveBarrier, SaveOutcome};
-use crate::holder::backend::monitor;
+use crate::holder::backend::vmm;
 use crate::model::saved::{Restore, SavePlan};
 use crate::sys::nofollow;
 
@@ -42,17 +42,17 @@ pub(super) async fn save(
     let written = driver.set_paused(paused).await.and(written);
     let outcome = SaveOutcome { paused: if paused { Duration::ZERO } else { since.elapsed() } };
     let SavePlan { memory, device, .. } = plan.clone();
-    let kept = monitor::in_background(move || {
+    let kept = vmm::in_background(move || {
         let moved = written.and_then(|hardware| {
             let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
             nofollow::open_file(&device, flags)?.write_all(&hardware)?;
-            monitor::sync(&device)?;
+            vmm::sync(&device)?;
             nofollow::open_strange_file(&state, OFlags::RDONLY)?.sync_all()?;
             nofollow::rename(&state, &memory)
         });
         moved.and(absent_is_none(nofollow::remove_file(&state)))
     });
-    kept.await.map_err(|e| monitor::not_saved(&plan.vm, "VM", &plan.memory, e))?;
+    kept.await.map_err(|e| vmm::not_saved(&plan.vm, "VM", &plan.memory, e))?;
     Ok(outcome)
 }
 

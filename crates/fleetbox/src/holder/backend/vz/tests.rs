@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::driver::{Framework, VzHardware};
 use super::*;
-use crate::holder::backend::monitor::MachineEvent;
+use crate::holder::backend::vmm::MachineEvent;
 use crate::model::machine::{Accel, Backend};
 use crate::model::nic::PlacedNic;
 use crate::model::plan::{Boot, FirmwareFiles};
@@ -182,7 +182,7 @@ async fn a_machine_that_its_guest_has_stopped_is_reset_all_the_same() {
     assert_eq!(framework.taken(), "stop, create [] own, start");
 }
 
-/// The error of a first call to a monitor that says `first`, and `then` after the call. Also whether its guest shut down.
+/// The error of a first call to a VMM that says `first`, and `then` after the call. Also whether its guest shut down.
 async fn refusal(first: &'static str, then: &'static str) -> (io::Error, bool) {
     let (ours, mut theirs) = UnixStream::pair().unwrap();
     let (events, mut heard) = tokio::sync::mpsc::unbounded_channel();
@@ -191,12 +191,12 @@ async fn refusal(first: &'static str, then: &'static str) -> (io::Error, bool) {
         BufReader::new(&theirs).read_line(&mut String::new())?;
         writeln!(theirs, "{then}")
     });
-    let error = MonitorLine::open(ours, events).unwrap().call(VzCall::Start).await.unwrap_err();
+    let error = VmmLine::open(ours, events).unwrap().call(VzCall::Start).await.unwrap_err();
     (error, heard.recv().await == Some(MachineEvent::GuestShutdown))
 }
 
 #[tokio::test]
-async fn what_goes_wrong_with_a_monitor_is_named() {
+async fn what_goes_wrong_with_a_vmm_is_named() {
     const HELLO: &str = r#"{"report":"hello","wire":1,"version":"0.1.0"}"#;
     for (first, then, told) in [
         (r#"{"report":"hello","wire":99,"version":"7.0"}"#, "", "the VMM is from fleetbox 7.0"),
@@ -215,9 +215,9 @@ async fn what_goes_wrong_with_a_monitor_is_named() {
 }
 
 #[test]
-fn this_executable_becomes_a_monitor_and_ends_with_its_holder() {
+fn this_executable_becomes_a_vmm_and_ends_with_its_holder() {
     let (own, log) = (std::env::current_exe().unwrap(), tempfile::tempfile().unwrap());
-    let (mut child, control) = reexec::spawn(&own, Role::Monitor, "monitor", log.into()).unwrap();
+    let (mut child, control) = reexec::spawn(&own, Role::Vmm, "monitor", log.into()).unwrap();
     writeln!(&control, "{}", json!(VzCall::Start)).unwrap();
     let reports = BufReader::new(control).lines().take(2);
     let reports: Vec<_> =

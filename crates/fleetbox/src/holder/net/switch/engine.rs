@@ -25,7 +25,7 @@ use crate::holder::net::vnet::VnetHeader;
 use crate::model::address::{self, GATEWAY_MAC, HOST_MAC};
 use crate::sys::system::process::give_up_privileges;
 
-/// How soon the switch tries again to send to a monitor that has not read its frames, where no event tells that.
+/// How soon the switch tries again to send to a VMM that has not read its frames, where no event tells that.
 const FULL_PORT_RETRY: Duration = Duration::from_millis(5);
 const WAKE: Token = Token(0);
 /// The first token of lines. Those below it belong to ports.

@@ -1,5 +1,5 @@
-//! Owns serving a machine's disk as its guest sees it, at a socket, with the faults that a test asks for. The monitor may
-//! connect again at any time. It must not know the monitor.
+//! Owns serving a machine's disk as its guest sees it, at a socket, with the faults that a test asks for. The VMM may
+//! connect again at any time. It must not know the VMM.
 //!
 //! Apple's client sends no flush and no goodbye. So there is no cache: a write is in the overlay when it is answered.
 
@@ -51,7 +51,7 @@ impl GuestDisk {
         nofollow::make_dirs(&plan.scratch)?;
         let path = plan.scratch.join("nbd");
         absent_is_none(nofollow::remove_file(&path))?;
-        let socket = SocketPath::for_monitor(&path)?;
+        let socket = SocketPath::for_vmm(&path)?;
         let listener = UnixListener::bind(socket.path())?;
         let shared = Arc::new(SharedDisk {
             chain: Mutex::new(Some(disk)),

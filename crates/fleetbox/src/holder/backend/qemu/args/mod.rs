@@ -42,7 +42,7 @@ const SLOW_WHEN_EMULATED: &str = ",erms=off,fsrm=off";
 /// The backing of the guest's memory.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum MemoryBacking<'a> {
-    /// Anonymous memory of the monitor.
+    /// Anonymous memory of the VMM.
     Anonymous,
     /// A file that always has the content of the guest's memory. A guest is received over QMP and stays paused.
     Received(&'a Path),
@@ -277,7 +277,7 @@ fn read_only(args: &mut Args, node: &str, file: &Path) {
 /// Names the layers below the disk one by one, because the names in the files are relative to the directory they were
 /// made in. Returns the option that puts the disk on it.
 fn layers(args: &mut Args, plan: &BootPlan) -> String {
-    // The name in the disk's own header is not trusted: a monitor that wrote the disk may have changed it.
+    // The name in the disk's own header is not trusted: a VMM that wrote the disk may have changed it.
     if plan.image.as_os_str().is_empty() {
         return String::new();
     }

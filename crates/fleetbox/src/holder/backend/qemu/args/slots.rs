@@ -67,7 +67,7 @@ pub(crate) fn drive_id(bus: Bus, slot: u8) -> String {
 }
 
 /// The disk's block node with all below it. `server` is QEMU's name for the connection of a durable disk, and `name` gives
-/// its name for a file. No backing file is taken from a header, which a monitor may have changed.
+/// its name for a file. No backing file is taken from a header, which a VMM may have changed.
 pub(crate) fn node(
     plan: &DiskPlan,
     ephemeral: bool,

@@ -19,7 +19,7 @@ const FLOW_PROBE: Duration = Duration::from_mins(1);
 /// How long a guest may acknowledge nothing before its connection gets congestion control. It is shorter than the second
 /// after which smoltcp sends again.
 const FLOW_STALL: Duration = Duration::from_millis(500);
-/// How long the guest may be silent then. It may stand still for minutes, for example while its monitor is stopped.
+/// How long the guest may be silent then. It may stand still for minutes, for example while its VMM is stopped.
 const FLOW_SILENCE: Duration = Duration::from_mins(5);
 /// The memory for each direction of a connection. It bounds how much is under way, and is only used as data passes. With
 /// one byte more, smoltcp would scale its window by 16, and a guest could fill 65,535 × 16 bytes before it knows the

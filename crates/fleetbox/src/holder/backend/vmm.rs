@@ -1,4 +1,4 @@
-//! Owns a monitor's process: its log, its inherited fds, and how it exits. It must not know which monitor it is, and
+//! Owns a VMM's process: its log, its inherited fds, and how it exits. It must not know which VMM it is, and
 //! must not talk to it.
 
 use std::io::{self, Write};
@@ -25,9 +25,9 @@ use crate::model::spec::Name;
 use crate::store::logs;
 use crate::sys::{fd, memory, nofollow};
 
-/// How long a monitor that ends may outlive the server of one of its devices.
-const MONITOR_AFTER_SERVER: Duration = Duration::from_secs(10);
-/// How much of the monitor's log an error shows.
+/// How long a VMM that ends may outlive the server of one of its devices.
+const VMM_AFTER_SERVER: Duration = Duration::from_secs(10);
+/// How much of the VMM's log an error shows.
 const LOG_TAIL_BYTES: u64 = 2048;
 /// What glibc's loader, a wrapper's shell and QEMU say of a file of the installation that they do not find.
 const NOT_IN_SANDBOX: [&str; 4] =
@@ -37,27 +37,27 @@ const SANDBOX_HINT: &str = "the sandbox exposes only /usr and the VMM's installa
     directories that the program needs in FLEETBOX_MONITOR_FILES, separated by colons";
 const DOCTOR_HINT: &str = "run `fleetbox doctor` to check the VMM and its dependencies";
 
-/// A running monitor. Dropping it kills the process.
-pub(super) struct Monitor {
+/// A running VMM. Dropping it kills the process.
+pub(super) struct Vmm {
     kill: mpsc::Sender<()>,
     ended: EndWatch,
     resets: watch::Receiver<u32>,
 }
 
-/// An event that the monitor reports about its machine.
+/// An event that the VMM reports about its machine.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum MachineEvent {
-    /// The monitor is about to exit because the guest shut down by itself.
+    /// The VMM is about to exit because the guest shut down by itself.
     GuestShutdown,
     Reset,
 }
 
 pub(super) type MachineEvents = mpsc::UnboundedSender<MachineEvent>;
 
-impl Monitor {
+impl Vmm {
     /// Runs the plan's program, confined to the files that the plan names and to `memory`, the file of the guest's
-    /// memory if there is one. The monitor inherits each fd under the number beside it. The log begins with the command
-    /// line; the monitor's output follows.
+    /// memory if there is one. The VMM inherits each fd under the number beside it. The log begins with the command
+    /// line; the VMM's output follows.
     pub(super) fn spawn(
         plan: &BootPlan,
         arguments: &[String],
@@ -86,7 +86,7 @@ impl Monitor {
         let noise = noise::of(plan.backend, memory.is_some());
         let errors = if noise.is_empty() { log.try_clone()?.into() } else { Stdio::piped() };
         command.args(arguments).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(errors);
-        // The holder has the caller's environment variables, and a monitor needs none of them.
+        // The holder has the caller's environment variables, and a VMM needs none of them.
         command.env_clear().envs(variable);
         fd::inherit(&mut command, fds);
         // Disks name their layers without a directory, and cloud-hypervisor opens them in its working directory.
@@ -106,14 +106,14 @@ impl Monitor {
         Ok((Self { kill, ended, resets }, events_sender))
     }
 
-    /// Kills the monitor and waits until it has exited.
+    /// Kills the VMM and waits until it has exited.
     pub(super) async fn kill(&self) {
-        // The channel is full or closed if the kill was requested already, or the monitor is gone.
+        // The channel is full or closed if the kill was requested already, or the VMM is gone.
         let _ = self.kill.try_send(());
         self.wait().await;
     }
 
-    /// Ends a monitor that could not `what` its machine, and returns the error.
+    /// Ends a VMM that could not `what` its machine, and returns the error.
     pub(super) async fn give_up(&self, plan: &BootPlan, what: &str, source: io::Error) -> Error {
         let killed = exit::killed(&plan.vm, self.ended()).await;
         self.kill().await;
@@ -121,7 +121,7 @@ impl Monitor {
             .map_or_else(|| failed(plan, what, source), |killed| killed.detail(tail(&plan.vmm_log)))
     }
 
-    /// Does the same as [`Monitor::kill`] for [`Machine::kill`](super::Machine::kill).
+    /// Does the same as [`Vmm::kill`] for [`Machine::kill`](super::Machine::kill).
     pub(super) fn cut_off(&self) -> MachineFuture<'_, ()> {
         Box::pin(async {
             self.kill().await;
@@ -141,7 +141,7 @@ impl Monitor {
         self.resets.clone()
     }
 
-    /// The outcome of a request to the monitor `name`. After the machine has ended, every request succeeds.
+    /// The outcome of a request to the VMM `name`. After the machine has ended, every request succeeds.
     pub(super) fn outcome(&self, name: &str, request: &str, asked: io::Result<()>) -> Result<()> {
         let Err(e) = asked else { return Ok(()) };
         if self.ended.borrow().is_some() {
@@ -155,7 +155,7 @@ impl Monitor {
     }
 }
 
-/// Waits until the child exits. Kills it when asked to, when its [`Monitor`] was dropped, and when one of its servers
+/// Waits until the child exits. Kills it when asked to, when its [`Vmm`] was dropped, and when one of its servers
 /// fails. The servers end with it. `copy` is the task that writes its log, if there is one.
 async fn reap(
     (mut child, copy): (Child, Option<JoinHandle<()>>),
@@ -192,10 +192,10 @@ async fn reap(
         drop(server.child.kill().await);
     }
     if let Some(copy) = copy {
-        // A child of the monitor may keep the pipe open.
-        drop(tokio::time::timeout(timeouts::MONITOR_EXIT_TOLD, copy).await);
+        // A child of the VMM may keep the pipe open.
+        drop(tokio::time::timeout(timeouts::VMM_EXIT_TOLD, copy).await);
     }
-    // The monitor's last messages may still be on their way until their reader reaches the end and drops its sender.
+    // The VMM's last messages may still be on their way until their reader reaches the end and drops its sender.
     while !guest_did_it && let Some(event) = events.recv().await {
         guest_did_it = event == MachineEvent::GuestShutdown;
     }
@@ -208,8 +208,8 @@ async fn reap(
     ended.send_replace(Some(why));
 }
 
-/// Waits until a server fails, and says how. A server ends with success when its monitor has no more use for it, but
-/// swtpm also does on SIGTERM. So success is a failure if the monitor goes on.
+/// Waits until a server fails, and says how. A server ends with success when its VMM has no more use for it, but
+/// swtpm also does on SIGTERM. So success is a failure if the VMM goes on.
 async fn first_failure(servers: &mut [DeviceServer]) -> Option<String> {
     let mut ends = FuturesUnordered::new();
     for DeviceServer { name, child } in servers {
@@ -217,7 +217,7 @@ async fn first_failure(servers: &mut [DeviceServer]) -> Option<String> {
     }
     Some(match ends.next().await? {
         (name, Ok(status)) if status.success() => {
-            tokio::time::sleep(MONITOR_AFTER_SERVER).await;
+            tokio::time::sleep(VMM_AFTER_SERVER).await;
             format!("its {name} was asked to quit")
         }
         (name, Ok(status)) => format!("its {name} ended with {status}"),
@@ -225,23 +225,23 @@ async fn first_failure(servers: &mut [DeviceServer]) -> Option<String> {
     })
 }
 
-/// Waits until no other monitor has locked the machine's disk: a monitor whose holder was killed exits a moment later.
-/// If it does not exit, this returns after a while, and the new monitor reports the lock.
+/// Waits until no other VMM has locked the machine's disk: a VMM whose holder was killed exits a moment later.
+/// If it does not exit, this returns after a while, and the new VMM reports the lock.
 pub(super) async fn await_disk(disk: &Path) -> io::Result<()> {
     let file = nofollow::open_file(disk, OFlags::RDWR)?;
     let began = Instant::now();
     let mut backoff = timeouts::DISK_LOCK_POLL;
-    // A file system may have no locks at all, and then monitors do without them.
-    while fd::is_locked(&file).unwrap_or(false) && began.elapsed() < timeouts::MONITOR_EXIT {
+    // A file system may have no locks at all, and then VMMs do without them.
+    while fd::is_locked(&file).unwrap_or(false) && began.elapsed() < timeouts::VMM_EXIT {
         backoff.pause().await;
     }
     Ok(())
 }
 
-/// The error of a monitor that did not start, with the end of its log.
+/// The error of a VMM that did not start, with the end of its log.
 pub(super) fn failed(plan: &BootPlan, what: &str, source: io::Error) -> Error {
     let said = tail(&plan.vmm_log);
-    // Both monitors lock their disks (fcntl(2), open file description locks).
+    // Both VMMs lock their disks (fcntl(2), open file description locks).
     let taken = said.contains("\"write\" lock") || said.to_ascii_lowercase().contains("disklock");
     let (kind, hint) = if taken {
         (ErrorKind::Conflict, "another VMM is using the VM's disk: stop it first")
@@ -254,12 +254,12 @@ pub(super) fn failed(plan: &BootPlan, what: &str, source: io::Error) -> Error {
     error_of(plan, &program, kind, what, source).detail(said).hint(hint)
 }
 
-/// The error of a monitor whose process could not be made.
+/// The error of a VMM whose process could not be made.
 pub(super) fn not_run(plan: &BootPlan, source: io::Error) -> Error {
     let program = failed_program(plan, &source, "");
     let error = |kind, source| error_of(plan, &program, kind, "run", source);
     match source.kind() {
-        // The host lacks what a device needs. Only this skips a test: the monitor itself is installed.
+        // The host lacks what a device needs. Only this skips a test: the VMM itself is installed.
         io::ErrorKind::Unsupported => {
             error(ErrorKind::BackendUnavailable, source).hint(DOCTOR_HINT)
         }
@@ -274,12 +274,12 @@ pub(super) fn not_run(plan: &BootPlan, source: io::Error) -> Error {
     }
 }
 
-/// The program to name in an error: a device's server if that could not run, or else the monitor.
+/// The program to name in an error: a device's server if that could not run, or else the VMM.
 fn failed_program(plan: &BootPlan, source: &io::Error, log: &str) -> PathBuf {
     if let Some(server) = source.get_ref().and_then(|it| it.downcast_ref::<ServerNotRun>()) {
         return server.program.clone();
     }
-    // A server that lacks a library does start. Its loader then writes to the monitor's log.
+    // A server that lacks a library does start. Its loader then writes to the VMM's log.
     let servers = plan.tpm.iter().map(|tpm| &tpm.swtpm).chain([&plan.virtiofsd]);
     servers
         .filter_map(|server| server.canonicalize().ok())
@@ -298,13 +298,13 @@ fn error_of(
     Error::new(kind, message).vm(plan.vm.as_str()).source(source)
 }
 
-/// The machine's console as the monitor's standard output.
+/// The machine's console as the VMM's standard output.
 pub(super) fn console(plan: &BootPlan) -> io::Result<(OwnedFd, RawFd)> {
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND;
     Ok((nofollow::open_file(&plan.console, flags)?.into(), libc::STDOUT_FILENO))
 }
 
-/// The end of a monitor's log; empty if the monitor has not written one.
+/// The end of a VMM's log; empty if the VMM has not written one.
 pub(crate) fn tail(path: &Path) -> String {
     match logs::end(path, LOG_TAIL_BYTES) {
         Ok(bytes) => console::harmless(&bytes),
@@ -321,7 +321,7 @@ pub(super) async fn within<T>(
     tokio::time::timeout(limit, work).await.unwrap_or_else(late)
 }
 
-/// Syncs a file that the monitor or this process wrote.
+/// Syncs a file that the VMM or this process wrote.
 pub(super) fn sync(file: &Path) -> io::Result<()> {
     nofollow::open_file(file, OFlags::RDONLY)?.sync_all()
 }
@@ -333,7 +333,7 @@ pub(super) async fn in_background<T: Send + 'static>(
     task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
-/// With less free space than this, a failed save is taken for a full disk: a monitor whose memory file finds no space
+/// With less free space than this, a failed save is taken for a full disk: a VMM whose memory file finds no space
 /// is killed and cannot report why.
 const ROOM_BYTES_MIN: u64 = 64 << 20;
 
@@ -360,7 +360,7 @@ pub(super) fn not_saved(vm: &Name, what: &str, target: &Path, source: io::Error)
     if hint.is_empty() { error } else { error.hint(hint) }
 }
 
-/// Whether a disk is full. Monitors tell that only by the text of the error (errno(3)).
+/// Whether a disk is full. VMMs tell that only by the text of the error (errno(3)).
 fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
         || error.to_string().contains("No space left")
@@ -371,22 +371,22 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_disk_is_waited_for_until_its_monitor_is_gone() {
+    async fn a_disk_is_waited_for_until_its_vmm_is_gone() {
         let disk = tempfile::NamedTempFile::new().unwrap();
         await_disk(disk.path()).await.unwrap();
-        let monitor = disk.reopen().unwrap();
-        fd::lock_as_monitor(&monitor);
+        let vmm = disk.reopen().unwrap();
+        fd::lock_as_vmm(&vmm);
         let waiting = await_disk(disk.path());
         tokio::pin!(waiting);
         let soon = tokio::time::timeout(Duration::from_millis(100), &mut waiting).await;
         assert!(soon.is_err(), "the disk is locked");
-        drop(monitor);
+        drop(vmm);
         waiting.await.unwrap();
         assert!(!fd::is_locked(disk.as_file()).unwrap());
     }
 
     #[test]
-    fn a_full_disk_is_told_by_the_kind_or_by_a_monitor() {
+    fn a_full_disk_is_told_by_the_kind_or_by_a_vmm() {
         assert!(is_full(&io::ErrorKind::StorageFull.into()));
         assert!(is_full(&io::Error::other("qemu: write: No space left on device")));
         assert!(!is_full(&io::Error::other("the machine ended")));

@@ -1,4 +1,4 @@
-//! Owns the tests of monitors as hosts have them installed. Scripts stand in for other installations; most end by running
+//! Owns the tests of VMMs as hosts have them installed. Scripts stand in for other installations; most end by running
 //! the host's own QEMU.
 
 use std::os::unix::fs::{PermissionsExt, symlink};
