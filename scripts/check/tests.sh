@@ -38,7 +38,7 @@ libtest() { "${@:2}" 2>&1 | tee "$results/$1.log"; }
 
 test_without_machines() {
     step 'tests without machines'
-    # An empty state root has no image. The tests of the API would fetch one; all others download from local servers.
+    # An empty state directory has no image. The tests of the API would fetch one; all others download from local servers.
     local api='binary_id(fleetbox::it) | package(tallyd) | test(/^like_local::/)'
     export FLEETBOX_HOME=$results/state FLEETBOX_REQUIRE=fake
     nextest units "not ($api)" --status-level fail

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# What ./check needs of a host: packages, tools in the target directory, and images in the state root of the tests.
+# What ./check needs of a host: packages, tools in the target directory, and images in the state directory of the tests.
 
 # get_packages QUICK
 get_packages() {

@@ -53,7 +53,7 @@ pub(crate) fn images(current: &OsStr) -> Vec<CompletionCandidate> {
         .collect()
 }
 
-/// Names of snapshots, without golden machines.
+/// Names of snapshots, without golden snapshots.
 pub(crate) fn snapshots(current: &OsStr) -> Vec<CompletionCandidate> {
     let snapshots = fleetbox::snapshots().unwrap_or_default();
     let named = snapshots.iter().flatten().filter(|snapshot| !snapshot.is_golden());

@@ -61,7 +61,7 @@ impl TestOptions {
         Ok(())
     }
 
-    /// The call that gives the test its set-up, if it has one.
+    /// The call that gives the test its setup, if it has one.
     fn setup(&self, arguments: &Arguments) -> Result<Tokens> {
         let ((pattern, kind), machines, calls) =
             (arguments.closure(), &arguments.machines, &self.setup_calls);

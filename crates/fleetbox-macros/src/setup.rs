@@ -1,5 +1,5 @@
-//! Owns the version of a set-up function: a hash of its source. An attribute sees only its own item, so this looks for the
-//! function in the files of the package. It must not miss a change; a change too many costs only one run of the set-up.
+//! Owns the version of a setup function: a hash of its source. An attribute sees only its own item, so this looks for the
+//! function in the files of the package. It must not miss a change; a change too many costs only one run of the setup.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};

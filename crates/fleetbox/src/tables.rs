@@ -33,7 +33,7 @@ fn the_book_has_every_capability() {
     }
     check!(
         pause balloon clock disk_fill disk_faults unplug hot_plug disk_loss snapshot disks hardware debug console mounts;
-        guest holds_back_writes firmware virtio_console host_card
+        guest holds_back_writes firmware virtio_console host_nic
     );
 }
 

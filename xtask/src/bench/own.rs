@@ -80,7 +80,7 @@ pub(super) fn devices(stage: &Stage) -> Outcome<Vec<Row>> {
         .tpm(true)
         .run_once("true");
     let (ours, peer) = (|_| start(stage, full.clone()), |_| start(stage, plain().warm(true)));
-    // This makes the golden machines.
+    // This makes the golden snapshots.
     side_by_side(1, ours, peer)?;
     let runs = stage.runs();
     let (ours, peer) = side_by_side(runs, ours, peer)?;

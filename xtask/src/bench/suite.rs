@@ -1,4 +1,4 @@
-//! Owns measuring what a suite waits for besides its bodies: the fork of a set-up, its snapshot and a failure's bundle.
+//! Owns measuring what a suite waits for besides its bodies: the fork of a setup, its snapshot and a failure's bundle.
 
 use std::cell::Cell;
 use std::time::Instant;

@@ -19,7 +19,7 @@ const MEMORY: &str = "1G";
 pub(super) struct Field {
     program: PathBuf,
     home: PathBuf,
-    /// The state root over the fake backend, which is removed at the end. Real machines use the user's, which has the
+    /// The state directory over the fake backend, which is removed at the end. Real machines use the user's, which has the
     /// images.
     own: Option<TempDir>,
     pub prefix: String,
@@ -46,7 +46,7 @@ impl Field {
         &self.home
     }
 
-    /// Keeps the state root, for whoever looks into a failed round.
+    /// Keeps the state directory, for whoever looks into a failed round.
     pub(super) fn keep(&mut self) {
         if let Some(own) = &mut self.own {
             own.disable_cleanup(true);
@@ -56,7 +56,7 @@ impl Field {
     /// The words of a start of machines with these names.
     pub(super) fn up<'a>(&self, names: &[&'a str]) -> Vec<&'a str> {
         let mut words = vec!["up", "--memory", MEMORY];
-        // A warm start restores a golden machine in seconds, and a boot takes a minute where there is no KVM.
+        // A warm start restores a golden snapshot in seconds, and a boot takes a minute where there is no KVM.
         if !self.is_fake() {
             words.push("--warm");
         }

@@ -25,7 +25,7 @@ pub(crate) struct Args {
     /// The number that decides all random choices [default: the time]
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
-    /// Instead of killing, use a cluster for this many minutes, and watch whether its holder or the state root grows
+    /// Instead of killing, use a cluster for this many minutes, and watch whether its holder or the state directory grows
     #[arg(long, value_name = "MINUTES")]
     soak: Option<u64>,
     /// With --soak: use real machines

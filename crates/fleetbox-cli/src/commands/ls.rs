@@ -1,4 +1,4 @@
-//! Owns `ls`: lists the VMs of this state root.
+//! Owns `ls`: lists the VMs of this state directory.
 
 use std::io::Write;
 

@@ -53,7 +53,7 @@ pub(crate) async fn run(command: Command) -> Outcome {
     // An engine on another host does this itself.
     if command.needs_a_tidy_root() && host().is_empty() {
         // What killed processes left is gone before any command looks at the machines. If that fails, the command
-        // reports what is wrong with the state root.
+        // reports what is wrong with the state directory.
         if let Err(e) = fleetbox::prune().await {
             log::warn!("remove what killed processes left: {}", e.report());
         }

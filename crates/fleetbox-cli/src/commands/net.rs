@@ -37,8 +37,8 @@ pub(super) async fn run(args: Net) -> Outcome {
             told(&cluster, find_vm(&vm)?.unplug(&nic).await?).await
         }
         NetCommand::Attach { vm, nic } => {
-            let card = find_vm(&vm)?.attach_nic(nic).await?;
-            Ok(printed(writeln!(std::io::stdout(), "{}", card.mac)))
+            let nic = find_vm(&vm)?.attach_nic(nic).await?;
+            Ok(printed(writeln!(std::io::stdout(), "{}", nic.mac)))
         }
         NetCommand::Detach { vm, mac } => {
             find_vm(&vm)?.detach_nic(&mac).await?;
@@ -349,22 +349,22 @@ async fn named(names: Vec<String>) -> Result<Vec<Cluster>, Error> {
 }
 
 async fn traffic(names: Vec<String>, output: &Output) -> Outcome {
-    let mut cards = Vec::new();
+    let mut nics = Vec::new();
     for cluster in named(names).await? {
-        cards.extend(cluster.traffic().await?);
+        nics.extend(cluster.traffic().await?);
     }
-    if cards.is_empty() {
+    if nics.is_empty() {
         report::nothing("no running VMs");
     }
     Ok(printed(match output.output {
-        Format::Json => render::json(&cards),
-        Format::Text if cards.is_empty() => Ok(()),
+        Format::Json => render::json(&nics),
+        Format::Text if nics.is_empty() => Ok(()),
         Format::Text => render::rows(
             &["NAME", "NETWORK", "MAC", "SENT", "RECEIVED", "LOST", "DROPPED"],
-            cards.into_iter().map(|card| {
-                let counts = [card.sent, card.received, card.lost, card.dropped]
-                    .map(|count| count.to_string());
-                [card.vm, card.network, card.mac].into_iter().chain(counts).collect()
+            nics.into_iter().map(|nic| {
+                let counts =
+                    [nic.sent, nic.received, nic.lost, nic.dropped].map(|count| count.to_string());
+                [nic.vm, nic.network, nic.mac].into_iter().chain(counts).collect()
             }),
         ),
     }))

@@ -1,4 +1,4 @@
-//! Owns `prune`: removes the leftovers of killed processes and unusable golden machines, and lists them.
+//! Owns `prune`: removes the leftovers of killed processes and unusable golden snapshots, and lists them.
 
 use std::io::Write;
 

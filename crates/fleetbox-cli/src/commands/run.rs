@@ -102,7 +102,7 @@ pub(super) async fn start(
     cold: bool,
     quiet: bool,
 ) -> Result<Option<Vm>, Error> {
-    // A golden machine would cost a kernel that runs once more time than its lean boot.
+    // A golden snapshot would cost a kernel that runs once more time than its lean boot.
     let cold = cold || machine.additions.lean;
     let mut builder = machine.of(Vm::builder(name)).ephemeral(true).warm(!cold);
     let display = (!quiet).then(Display::new);

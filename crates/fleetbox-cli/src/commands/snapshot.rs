@@ -171,7 +171,7 @@ async fn remove(names: &[String], force: bool) -> Outcome {
     Ok(worst)
 }
 
-/// Deletes a snapshot by its name, or a golden machine by at least the first 4 digits of its number.
+/// Deletes a snapshot by its name, or a golden snapshot by at least the first 4 digits of its number.
 async fn remove_one(name: &str) -> Result<(), Error> {
     let error = match Snapshot::find(name) {
         Ok(snapshot) => return snapshot.remove(),

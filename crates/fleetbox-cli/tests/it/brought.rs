@@ -10,7 +10,7 @@ use crate::process::{FLEETBOX, Ran};
 
 const CASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fleetbox/tests/cases");
 
-/// A state root, and a working directory with the cases.
+/// A state directory, and a working directory with the cases.
 struct Desk(Home, tempfile::TempDir);
 
 impl Desk {

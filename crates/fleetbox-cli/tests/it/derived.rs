@@ -11,7 +11,7 @@ use crate::process::{Ran, until};
 
 const SOON: Duration = Duration::from_mins(2);
 
-/// A state root, and a host directory that the steps of its images write to.
+/// A state directory, and a host directory that the steps of its images write to.
 struct Bench {
     home: Home,
     dir: tempfile::TempDir,

@@ -187,7 +187,7 @@ fn every_member_of_a_cluster_has_the_same() {
 }
 
 #[test]
-fn other_content_makes_no_other_golden_machine() {
+fn other_content_makes_no_other_golden_snapshot() {
     let lab = Lab::new();
     for content in ["one\n", "two\n"] {
         lab.host("site", &[("file", content)]);
@@ -200,7 +200,7 @@ fn other_content_makes_no_other_golden_machine() {
     }
     let goldens = |home: &Home| home.ok(["snapshot", "ls"]).matches("golden").count();
     assert_eq!(goldens(&lab.home), 1, "{}", lab.home.ok(["snapshot", "ls"]));
-    // A machine without a fixture's drive needs another golden machine.
+    // A machine without a fixture's drive needs another golden snapshot.
     lab.home.ok(["run", "-q", "--backend", "fake", "--", "true"]);
     assert_eq!(goldens(&lab.home), 2);
 }

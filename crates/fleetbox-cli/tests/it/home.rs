@@ -1,4 +1,4 @@
-//! Owns a private state root for a test. Dropping it deletes its machines through the command, and fails the test if
+//! Owns a private state directory for a test. Dropping it deletes its machines through the command, and fails the test if
 //! anything is left.
 
 use std::ffi::OsStr;
@@ -25,7 +25,7 @@ impl Home {
         Self::below("")
     }
 
-    /// A state root that is to be made at that place in a temporary directory.
+    /// A state directory that is to be made at that place in a temporary directory.
     pub(crate) fn below(place: &str) -> Self {
         let dir = tempfile::Builder::new().prefix("fbt").tempdir_in("/tmp").unwrap();
         Self {
@@ -46,7 +46,7 @@ impl Home {
         self.cluster(cluster).join("holder.sock")
     }
 
-    /// A command for any program, with this state root and none of the caller's other fleetbox settings.
+    /// A command for any program, with this state directory and none of the caller's other fleetbox settings.
     pub(crate) fn program(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new(program);
         for (name, _) in std::env::vars_os() {
@@ -93,7 +93,7 @@ impl Home {
         Some(row["state"].as_str().unwrap().to_owned())
     }
 
-    /// Every process that belongs to this state root.
+    /// Every process that belongs to this state directory.
     pub(crate) fn processes(&self) -> Vec<u32> {
         process::with_text(self.path())
     }
@@ -139,7 +139,7 @@ impl Home {
         }
     }
 
-    /// Asserts that nothing is left in the state root: no process, no VM, no cluster.
+    /// Asserts that nothing is left in the state directory: no process, no VM, no cluster.
     #[track_caller]
     pub(crate) fn assert_untouched(&self) {
         self.assert_no_process_within(GONE);
@@ -149,7 +149,7 @@ impl Home {
 
 impl Drop for Home {
     fn drop(&mut self) {
-        // If a test gave the state root to another user, root deletes the machines as that user would with sudo.
+        // If a test gave the state directory to another user, root deletes the machines as that user would with sudo.
         let owner = std::fs::metadata(self.path()).map_or(0, |metadata| metadata.uid());
         let run = |words: Vec<&str>| -> Ran {
             let mut command = self.command(words);

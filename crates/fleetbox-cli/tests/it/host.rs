@@ -12,7 +12,7 @@ fn with(home: &Home, name: &str, value: impl AsRef<std::ffi::OsStr>, words: &[&s
 }
 
 #[test]
-fn a_state_root_that_cannot_be_is_refused() {
+fn a_state_dir_that_cannot_be_is_refused() {
     let home = Home::new();
     let file = home.path().join("file");
     std::fs::write(&file, "").unwrap();
@@ -41,7 +41,7 @@ fn the_recipe_for_gitlab_survives_its_own_cache() {
 }
 
 #[test]
-fn a_state_root_that_is_read_only_is_refused() {
+fn a_state_dir_that_is_read_only_is_refused() {
     if !is_root() || !has_tool("unshare") {
         crate::process::skipped("only root can mount");
         return;

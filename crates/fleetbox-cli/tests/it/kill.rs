@@ -254,7 +254,7 @@ fn an_up_that_is_killed_leaves_a_running_machine_or_none() {
     assert!(seen_none > 0, "every moment was too late: {running}");
 }
 
-/// Waits until either no process of the state root is left, or the machine is running.
+/// Waits until either no process of the state directory is left, or the machine is running.
 #[track_caller]
 fn settle(home: &Home, name: &str) {
     until("an end or a machine", GONE, || {

@@ -72,10 +72,10 @@ fn what_a_machine_reaches_of_the_host_is_asked_for_and_stays_its_own() {
 }
 
 #[test]
-fn a_machine_keeps_its_cards_on_further_networks() {
+fn a_machine_keeps_its_nics_on_further_networks() {
     let home = Home::new();
-    let cards = ["--nic", "back", "--nic", "back:bare", "--nic", "front"];
-    home.run([&["up", "node-1", "--backend", "fake"], &cards[..]].concat()).ok();
+    let nics = ["--nic", "back", "--nic", "back:bare", "--nic", "front"];
+    home.run([&["up", "node-1", "--backend", "fake"], &nics[..]].concat()).ok();
     home.ok(["up", "node-2", "--backend", "fake", "--nic", "front"]);
     let said = |at: usize| home.rows()[at]["nics"].clone();
     let (first, second) = (said(0), said(1));
@@ -135,7 +135,7 @@ fn a_record_that_cannot_be_read_does_not_hide_the_others() {
 }
 
 #[test]
-fn a_copied_state_root_is_private() {
+fn a_copied_state_dir_is_private() {
     use std::os::unix::fs::PermissionsExt;
     let home = Home::new();
     home.up("web");
@@ -162,7 +162,7 @@ fn a_copied_state_root_is_private() {
 }
 
 #[test]
-fn a_state_root_may_be_anywhere() {
+fn a_state_dir_may_be_anywhere() {
     let home = Home::below(&format!("100%h Büro/{}", "deep/".repeat(25)));
     assert!(home.path().as_os_str().len() > 143);
     home.ok(["up", "node", "-n", "2", "--backend", "fake"]);

@@ -16,7 +16,7 @@ const WAITS: &str = "queued for memory: ";
 /// How long to wait for eight processes on a busy host.
 const SOON: Duration = Duration::from_mins(1);
 
-/// A state root, and a directory outside it where machines create files that show that they work.
+/// A state directory, and a directory outside it where machines create files that show that they work.
 struct Lab {
     home: Home,
     marks: tempfile::TempDir,

@@ -186,9 +186,9 @@ fn one_network_of_several_is_broken_alone() {
     assert!(unknown.stderr.contains("the cluster's networks: back, main"), "{}", unknown.stderr);
     let unable = home.run(["net", "unplug", "node-1", "back"]);
     assert!(unable.stderr.contains("cannot unplug a network cable"), "{}", unable.stderr);
-    let cards = home.ok(["net", "show", "--traffic", "node"]);
-    assert_eq!(cards.lines().count(), 5, "{cards}");
-    assert!(cards.contains("DROPPED") && cards.trim_end().ends_with(" 0"), "{cards}");
+    let nics = home.ok(["net", "show", "--traffic", "node"]);
+    assert_eq!(nics.lines().count(), 5, "{nics}");
+    assert!(nics.contains("DROPPED") && nics.trim_end().ends_with(" 0"), "{nics}");
 }
 
 #[test]

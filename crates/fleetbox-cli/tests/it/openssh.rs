@@ -61,7 +61,7 @@ fn another_host_key_is_refused_by_every_client() {
     assert_eq!(home.ok(["ssh", "web", "--", "hostname"]), "web\n");
 }
 
-/// Graphical programs have neither the state root's variable nor a socket for the proxy command.
+/// Graphical programs have neither the state directory's variable nor a socket for the proxy command.
 #[test]
 fn the_printed_configuration_needs_no_variable_and_no_socket() {
     let home = Home::new();

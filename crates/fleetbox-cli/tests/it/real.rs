@@ -15,7 +15,7 @@ use crate::process::{self, FLEETBOX, Ran, has_tool, is_root, until};
 /// The uid of `nobody`, an account without privileges that every Linux has.
 const NOBODY: u32 = 65534;
 
-/// The disk of debian-12 in the state root of the tests, the small one if it is there. `None` if it is missing, which is an error
+/// The disk of debian-12 in the state directory of the tests, the small one if it is there. `None` if it is missing, which is an error
 /// if QEMU is required.
 pub(crate) fn image() -> Option<PathBuf> {
     let required = fleetbox::testing::required(fleetbox::Backend::Qemu).unwrap();
@@ -38,7 +38,7 @@ fn interfaces() -> BTreeSet<String> {
     entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
 }
 
-/// A state root of an ordinary user, and the command as that user runs it.
+/// A state directory of an ordinary user, and the command as that user runs it.
 struct Account {
     dir: tempfile::TempDir,
     /// The uid to switch to; `None` if an ordinary user runs the tests.

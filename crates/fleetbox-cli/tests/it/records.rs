@@ -53,7 +53,7 @@ fn assert_row(table: &str, name: &str, word: &str) {
     );
 }
 
-/// A state root with the image `mine`.
+/// A state directory with the image `mine`.
 fn with_image() -> Home {
     let home = Home::below("home");
     let (disk, mut bytes) = (home.path().with_file_name("disk.raw"), vec![0; 1 << 20]);

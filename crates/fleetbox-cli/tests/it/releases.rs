@@ -24,7 +24,7 @@ fn releases() -> Vec<PathBuf> {
     found
 }
 
-/// A sample's text, for a state root that is `home` in some directory.
+/// A sample's text, for a state directory that is `home` in some directory.
 fn placed(sample: &Path, home: &Home) -> String {
     let dir = home.path().parent().unwrap().to_str().unwrap();
     std::fs::read_to_string(sample).unwrap().replace("@DIR@", dir)
@@ -47,7 +47,7 @@ fn tree(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     paths.flat_map(below).collect()
 }
 
-/// A state root with the release's records, and an empty disk for each image.
+/// A state directory with the release's records, and an empty disk for each image.
 fn stored(release: &Path) -> Home {
     let (home, state) = (Home::below("home"), release.join("state"));
     for sample in tree(&state).into_keys() {
@@ -125,7 +125,7 @@ fn what_each_release_stored_is_read_whole_and_left_unchanged() {
         for released in
             lines(&release.join("session.jsonl"), &home).iter().filter(|step| step["reads"] == true)
         {
-            // The catalog is not stored, golden machines are a cache, and the time of an image is that of its record's file.
+            // The catalog is not stored, golden snapshots are a cache, and the time of an image is that of its record's file.
             let rows = |json: &Value| {
                 let rows = json
                     .as_array()
@@ -190,7 +190,7 @@ fn an_image_below_a_snapshot_of_a_release_stays() {
 }
 
 #[test]
-fn the_golden_machine_of_1d7dc80_is_listed_and_pruned() {
+fn the_golden_snapshot_of_1d7dc80_is_listed_and_pruned() {
     let home = stored(releases().iter().find(|release| release.ends_with("1d7dc80")).unwrap());
     assert!(home.ok(["snapshot", "ls"]).contains("unusable golden"));
     assert!(home.ok(["prune"]).contains("cache/golden/"));

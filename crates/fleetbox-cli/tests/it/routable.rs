@@ -46,7 +46,7 @@ impl Host {
         Some(host)
     }
 
-    /// A command that runs in the namespace with this state root.
+    /// A command that runs in the namespace with this state directory.
     fn command(&self, home: &Home, words: &[&str]) -> Command {
         let mut command = home.program("nsenter");
         command.arg(format!("--net=/proc/{}/ns/net", self.sleeper.id())).args(words);
@@ -82,7 +82,7 @@ impl Drop for Host {
     }
 }
 
-/// The files of a state root, without those that guests and logs write.
+/// The files of a state directory, without those that guests and logs write.
 fn files(home: &Home) -> Vec<String> {
     let listed = home.program("find").arg(home.path()).output().unwrap();
     let mut files: Vec<String> =
@@ -149,7 +149,7 @@ fn subnets_in_use_are_left_alone() {
     let second = host_addresses(host.fleetbox(&home, &words)).remove(0);
     assert_ne!(first, second);
     assert!(echoes(&host, &home, &second));
-    // This is another state root on the same host.
+    // This is another state directory on the same host.
     let other = Home::new();
     let third = host_addresses(host.fleetbox(&other, &words)).remove(0);
     assert_ne!(second, third);
@@ -272,7 +272,7 @@ fn apart(home: &Home, fleetbox: &dyn Fn(&[&str]) -> Ran) {
         serde_json::from_str(&fleetbox(&["net", "show", "-o", "json"]).ok()).unwrap();
     assert_eq!(faults.as_array().unwrap().len(), 1);
     assert_eq!(faults[0]["cluster"], "one");
-    // The machines are deleted here, by their own user: another one may delete the state root.
+    // The machines are deleted here, by their own user: another one may delete the state directory.
     fleetbox(&["rm", "-f", "one", "two"]).ok();
 }
 
@@ -282,7 +282,7 @@ fn two_clusters_with_equal_addresses_run_apart() {
     apart(&home, &|words| home.run(words));
 }
 
-/// Gives the state root to an ordinary user, and returns a function that runs the command as that user. Only root can
+/// Gives the state directory to an ordinary user, and returns a function that runs the command as that user. Only root can
 /// do that.
 fn as_user(home: &Home) -> Option<(tempfile::TempDir, impl Fn(&[&str]) -> Ran + '_)> {
     if !is_root() {

@@ -1,4 +1,4 @@
-//! Owns the tests of root under sudo: which files it creates in a user's state root, and whether the user can still use
+//! Owns the tests of root under sudo: which files it creates in a user's state directory, and whether the user can still use
 //! them.
 
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, chown, symlink};
@@ -96,7 +96,7 @@ fn no_option_reads_a_file_of_root() {
 }
 
 #[test]
-fn a_state_root_of_somebody_else_is_refused() {
+fn a_state_dir_of_somebody_else_is_refused() {
     if !is_root() {
         crate::process::skipped("only root can give it to somebody else");
         return;
@@ -211,7 +211,7 @@ impl Prepared {
         std::fs::write(path, record.to_string()).unwrap();
     }
 
-    /// Starts the machine by sudo, and asserts that this changes nothing outside of the state root.
+    /// Starts the machine by sudo, and asserts that this changes nothing outside of the state directory.
     fn up(&self, what: &str) -> Ran {
         let rights = |path: &Path| {
             let metadata = path.metadata().unwrap();
@@ -283,7 +283,7 @@ fn a_machine_of_the_invoking_user_gets_no_file_of_root() {
 }
 
 #[test]
-fn a_state_root_of_somebody_else_or_for_everybody_is_refused() {
+fn a_state_dir_of_somebody_else_or_for_everybody_is_refused() {
     let home = Home::new();
     std::fs::set_permissions(home.path(), std::fs::Permissions::from_mode(0o777)).unwrap();
     for words in [&["up", "web", "--backend", "fake"][..], &["ls"]] {

@@ -1,4 +1,4 @@
-//! Owns the tests of golden machines and snapshots with many processes: one process creates them and all use them. If a
+//! Owns the tests of golden snapshots and snapshots with many processes: one process creates them and all use them. If a
 //! process is killed at any moment, a snapshot is left either complete or not at all.
 
 use std::fs::File;
@@ -50,7 +50,7 @@ fn quiet_child(mut command: Command) -> Child {
 }
 
 #[test]
-fn two_processes_have_one_golden_machine() {
+fn two_processes_have_one_golden_snapshot() {
     let home = Home::new();
     let children: Vec<Child> = (0..4).map(|_| quiet_child(warm(&home))).collect();
     for mut child in children {
@@ -64,7 +64,7 @@ fn two_processes_have_one_golden_machine() {
 }
 
 #[test]
-fn a_golden_machine_is_never_listed_and_its_stages_are_told() {
+fn a_golden_snapshot_is_never_listed_and_its_stages_are_told() {
     let home = Home::new();
     let mut command = warm(&home);
     command.stdout(Stdio::null()).stderr(Stdio::piped());
@@ -190,7 +190,7 @@ fn one_that_cannot_be_saved_or_restored_costs_once_and_is_told_in_the_vmms_words
 }
 
 #[test]
-fn a_kill_says_nothing_about_a_golden_machine() {
+fn a_kill_says_nothing_about_a_golden_snapshot() {
     let home = Home::new();
     for (step, is_kept) in [("save", false), ("restore", true)] {
         let fault = home.path().join(format!("fake-{step}"));
@@ -213,7 +213,7 @@ fn a_fork_that_fails_has_the_vmms_words() {
     home.run(["up", "copy", "--from", "one"]).fails(3, &["cannot restore", "its own words"]);
 }
 
-/// The directory of the first golden machine, even if its record cannot be read.
+/// The directory of the first golden snapshot, even if its record cannot be read.
 fn dir_of_any(home: &Home) -> PathBuf {
     let entries = std::fs::read_dir(home.path().join("cache/golden")).unwrap().flatten();
     entries.map(|entry| entry.path()).find(|path| path.is_dir()).unwrap()
@@ -222,7 +222,7 @@ fn dir_of_any(home: &Home) -> PathBuf {
 #[test]
 fn whoever_is_killed_while_it_is_made_leaves_none_or_a_whole_one() {
     let home = Home::new();
-    // The kills cover the time from an empty state root to a complete golden machine.
+    // The kills cover the time from an empty state directory to a complete golden snapshot.
     for step in 0..20 {
         if let Some((key, _)) = snapshots(&home).pop() {
             // The last killed process may still be ending.

@@ -28,8 +28,8 @@ impl Host {
     }
 
     /// Returns the local host with a custom state directory, which is created when the first VM starts.
-    pub fn at(state_root: impl AsRef<Path>) -> Result<Self> {
-        Ok(Self(HostPool::of(&Engine::at(state_root.as_ref())?)))
+    pub fn at(state_dir: impl AsRef<Path>) -> Result<Self> {
+        Ok(Self(HostPool::of(&Engine::at(state_dir.as_ref())?)))
     }
 
     /// Connects to a remote host.

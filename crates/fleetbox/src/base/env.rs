@@ -12,7 +12,7 @@ use crate::base::value::{self, Refused};
 
 /// The directory of all state. Default: `~/.fleetbox`.
 pub const HOME: &str = "FLEETBOX_HOME";
-/// The address of the engine that runs machines. Default: this process, on the state root.
+/// The address of the engine that runs machines. Default: this process, on the state directory.
 pub const HOST: &str = "FLEETBOX_HOST";
 /// The command that is sent to a host that has none, or a directory of static ones.
 pub(crate) const HOST_COMMAND: &str = "FLEETBOX_HOST_COMMAND";
@@ -78,7 +78,7 @@ pub(crate) const BOOT_TIMEOUT: &str = "FLEETBOX_BOOT_TIMEOUT";
 const IP_WAIT_TIMEOUT: &str = "FLEETBOX_IP_WAIT_TIMEOUT";
 /// How long a guest may stand still before its connections are given up: a time.
 pub(crate) const GUEST_SILENCE: &str = "FLEETBOX_GUEST_SILENCE";
-/// The memory for all machines of the state root together, a size, or `unlimited`. A number alone is MiB.
+/// The memory for all machines of the state directory together, a size, or `unlimited`. A number alone is MiB.
 pub(crate) const MEMORY_MIB: &str = "FLEETBOX_MEMORY_MIB";
 /// The kind of network that new clusters get: `kernel` or `switch`. Without it they get the kernel's, if the host allows
 /// that.
@@ -410,7 +410,7 @@ pub(crate) fn cache_bytes() -> Result<Option<u64>> {
     parsed(CACHE_GIB, hint, |text| value::bytes(text, value::GIB))
 }
 
-/// The memory that all machines of the state root may have together.
+/// The memory that all machines of the state directory may have together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MemoryLimit {
     Mib(u64),

@@ -38,7 +38,7 @@ pub(crate) const HOLDER_REPLY: Duration = Duration::from_secs(30);
 pub(crate) const HOLDER_SAVE: Duration = Duration::from_mins(10);
 /// The age from which the files of an unfinished snapshot are left over: a snapshot is made in seconds.
 pub(crate) const SNAPSHOT_LEFT: Duration = Duration::from_mins(30);
-/// How long a guest may take to let a network card or a disk go that is detached.
+/// How long a guest may take to let a NIC or a disk go that is detached.
 pub(crate) const DEVICE_LET_GO: Duration = Duration::from_secs(30);
 /// The pauses before a question to the helper is sent again, because frames may be lost. The guest does what is asked
 /// only once.

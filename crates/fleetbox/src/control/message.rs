@@ -90,11 +90,11 @@ pub(crate) enum Request {
     /// Records a durable disk to the file whose fd comes with this message. [`Reply::Done`] says that it began, and
     /// [`Reply::Recorded`] follows its last mark. It also ends with the connection.
     Record { vm: Name, disk: String, bytes_max: u64 },
-    /// Attaches a network card to a running member.
+    /// Attaches a NIC to a running member.
     AttachNic { vm: Name, nic: Nic },
     /// Writes a member's memory to the file whose fd comes with this message.
     DumpMemory { vm: Name },
-    /// Asks how many frames passed the members' network cards.
+    /// Asks how many frames passed the members' NICs.
     Traffic,
     /// Gives present and later members addresses that the host reaches; does nothing if they have them already.
     RouteToHost,
@@ -145,11 +145,11 @@ pub(crate) enum MemberAction {
     Balloon { mib: u32 },
     /// Copies a running member's own disk to an empty overlay on the same backing file.
     CopyDisk { target: PathBuf },
-    /// Takes out the attached network card with that MAC address.
+    /// Takes out the attached NIC with that MAC address.
     DetachNic { mac: String },
-    /// Attaches a further disk, unless it is attached already.
+    /// Attaches an extra disk, unless it is attached already.
     AttachDisk { disk: Box<DiskPlan> },
-    /// Takes out the further disk with that name, if it is attached.
+    /// Takes out the extra disk with that name, if it is attached.
     DetachDisk { name: Name },
     /// Gives the root disk a larger size.
     GrowDisk { bytes: u64 },
@@ -185,7 +185,7 @@ pub(crate) enum Reply {
     Faults(Vec<FaultInfo>),
     /// The plans of the saved members, in the order of the request.
     Saved(Vec<BootPlan>),
-    /// The attached network card.
+    /// The attached NIC.
     Nic(PlacedNic),
     Traffic(Vec<NicTraffic>),
     Captured {

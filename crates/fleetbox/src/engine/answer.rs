@@ -90,7 +90,7 @@ pub(crate) struct UnusableEntry {
 pub(crate) enum HostOffer {
     /// One of them, or their cluster.
     Has,
-    /// A golden machine of their shape.
+    /// A golden snapshot of their shape.
     Golden,
     Cold,
 }

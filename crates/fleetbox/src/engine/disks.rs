@@ -2,7 +2,7 @@
 
 use super::launch::additions::make_disk;
 use super::launch::sources::Sources;
-use super::prepare::further_disk;
+use super::prepare::extra_disk;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::ProgressSink;
 use crate::control::client::Client;
@@ -41,7 +41,7 @@ pub(super) async fn attach(sources: Sources<'_>, vm: &VmId, disk: &Disk) -> Resu
     // The record comes first: if this process dies now, no other disk gets these slots or these files.
     record.placed_disks[place].slots = slots;
     record.write(&member)?;
-    let plan = further_disk::plan(&record.placed_disks[place], &member.added());
+    let plan = extra_disk::plan(&record.placed_disks[place], &member.added());
     client.act(&vm.name, MemberAction::AttachDisk { disk: plan.into() }).await
 }
 

@@ -1,4 +1,4 @@
-//! Owns all that reads or writes a state root, or judges a host. An [`Engine`] is one host, either `local` or
+//! Owns all that reads or writes a state directory, or judges a host. An [`Engine`] is one host, either `local` or
 //! `remote`, and `calls` lists what it can do. A [`HostPool`] chooses among engines.
 
 pub(crate) mod answer;

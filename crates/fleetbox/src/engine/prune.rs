@@ -1,4 +1,4 @@
-//! Owns removing leftovers of killed processes from the state root. It must not touch anything that a living
+//! Owns removing leftovers of killed processes from the state directory. It must not touch anything that a living
 //! process works on.
 
 use std::path::PathBuf;

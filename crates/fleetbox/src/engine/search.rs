@@ -1,4 +1,4 @@
-//! Owns what searches keep in a state root: a snapshot each, with the recording and the finding of a crash test. Without a
+//! Owns what searches keep in a state directory: a snapshot each, with the recording and the finding of a crash test. Without a
 //! finding the snapshot goes with its search, even if that is killed.
 
 use std::os::fd::AsFd;

@@ -8,7 +8,7 @@ use crate::ssh::keys::KeyKind;
 use crate::ssh::shell_word;
 
 /// Writes an entry for `ssh_config(5)`. The proxy command passes the connected socket to OpenSSH, so it copies no data;
-/// for a client without `ProxyUseFdpass` it copies. It names the state root, because a client may run with any
+/// for a client without `ProxyUseFdpass` it copies. It names the state directory, because a client may run with any
 /// environment. OpenSSH accepts only the pinned host key.
 pub(crate) fn ssh_config(
     record: &VmRecord,

@@ -1,4 +1,4 @@
-//! Owns what tests of several processes share through a state root: breakpoints, and the files of set-ups.
+//! Owns what tests of several processes share through a state directory: breakpoints, and the files of setups.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -63,7 +63,7 @@ impl Engine {
     }
 }
 
-/// Removes the families of set-ups that no test uses any more.
+/// Removes the families of setups that no test uses any more.
 pub(super) fn remove_old_setups(paths: &Paths) -> Result<()> {
     for name in optional::subdirectories(&paths.snapshots())? {
         let (family, saved) =

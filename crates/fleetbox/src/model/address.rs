@@ -17,7 +17,7 @@ pub(crate) const HOST: Ipv4Addr = Ipv4Addr::new(NETWORK[0], NETWORK[1], NETWORK[
 pub(crate) const NETWORK_MAX: u8 = 15;
 /// In the number of a port, the number of its network comes from this bit on.
 const PORT_BITS: u32 = 24;
-/// What stands for the address of a network card that has none.
+/// What stands for the address of a NIC that has none.
 pub(crate) const UNADDRESSED: Ipv4Addr = Ipv4Addr::BROADCAST;
 /// A unique local network (RFC 4193), whose 40 random bits were drawn once for all clusters.
 const NETWORK6: [u16; 4] = [0xfdc5, 0x2eca, 0x8db9, 0];
@@ -140,7 +140,7 @@ pub(crate) fn place(index: usize) -> Result<MemberAddress> {
     })
 }
 
-/// The addresses of a member's further network card: its place among them, from 1 on, and its network's number.
+/// The addresses of a member's extra NIC: its place among them, from 1 on, and its network's number.
 pub(crate) fn of_nic(member: Ipv4Addr, place: u8, network: u8) -> MemberAddress {
     let [a, b, c, host] = member.octets();
     MemberAddress {

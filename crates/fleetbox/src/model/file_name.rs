@@ -1,6 +1,6 @@
 //! Owns the check that a word of a record can be the name of a file. It must not know the records.
 //!
-//! Whoever owns the state root can write anything into a record, and root works there under sudo. With a `..` in such a
+//! Whoever owns the state directory can write anything into a record, and root works there under sudo. With a `..` in such a
 //! word, root would link or remove files elsewhere.
 
 use serde::de::{Deserialize, DeserializeOwned, Deserializer, Error};

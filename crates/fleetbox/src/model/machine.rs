@@ -120,8 +120,8 @@ pub struct Capabilities {
     pub(crate) firmware: FirmwareKind,
     /// Its machines have a virtio console in place of a serial port.
     pub(crate) virtio_console: bool,
-    /// The host reaches a guest directly by a further network card, which the VMM connects.
-    pub(crate) host_card: bool,
+    /// The host reaches a guest directly by an extra NIC, which the VMM connects.
+    pub(crate) host_nic: bool,
 }
 
 words! {
@@ -225,7 +225,7 @@ impl Backend {
                 holds_back_writes: true,
                 firmware: FirmwareKind::CloudHypervisor,
                 virtio_console: false,
-                host_card: false,
+                host_nic: false,
             },
             Backend::Qemu => Capabilities {
                 disk_faults: true,
@@ -246,7 +246,7 @@ impl Backend {
                 holds_back_writes: false,
                 firmware: FirmwareKind::BuiltIn,
                 virtio_console: true,
-                host_card: true,
+                host_nic: true,
                 ..Backend::CloudHypervisor.capabilities()
             },
             Backend::Fake => Capabilities {

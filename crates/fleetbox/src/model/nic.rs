@@ -1,5 +1,5 @@
-//! Owns the description of the network cards that a VM has besides its first one, and the addresses that follow from a
-//! card's place. It must not make a card.
+//! Owns the description of the NICs that a VM has besides its first one, and the addresses that follow from a
+//! NIC's place. It must not make a NIC.
 
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -11,11 +11,11 @@ use super::address::{self, DOOR_PREFIX, HOST_MAC_PREFIX, IPV6, MAIN_NETWORK, Mem
 use super::spec::Name;
 use crate::base::error::{Error, Result};
 
-/// The most further cards of one VM.
+/// The most extra NICs of one VM.
 const NICS_MAX: usize = 7;
-/// The most slots for cards that are attached while the machine runs.
+/// The most slots for NICs that are attached while the machine runs.
 const SLOTS_MAX: u8 = 8;
-/// The word after a network's name for a card without an address.
+/// The word after a network's name for a NIC without an address.
 const BARE: &str = "bare";
 const MTU_MIN: u32 = 1280;
 const MTU_MAX: u32 = 65_520;
@@ -130,7 +130,7 @@ impl fmt::Display for Nic {
     }
 }
 
-/// Refuses an MTU that no card can have. IPv6 needs the smallest one (RFC 8200), and a tap takes no more than the largest.
+/// Refuses an MTU that no NIC can have. IPv6 needs the smallest one (RFC 8200), and a tap takes no more than the largest.
 pub(super) fn check_mtu(bytes: Option<u32>) -> Result<()> {
     match bytes {
         Some(bytes) if !(MTU_MIN..=MTU_MAX).contains(&bytes) => Err(Error::refused(
@@ -149,7 +149,7 @@ pub(super) fn check_slots(slots: u8) -> Result<()> {
     Err(Error::refused(message, format!("a VM can have at most {SLOTS_MAX}")))
 }
 
-/// Refuses cards that no VM can have.
+/// Refuses NICs that no VM can have.
 pub(crate) fn check(nics: &[Nic]) -> Result<()> {
     if nics.len() > NICS_MAX {
         let message = format!("too many extra NICs: {}", nics.len());
@@ -203,7 +203,7 @@ fn check_mac(text: &str) -> Result<()> {
     }
 }
 
-/// A further card of a member, with the addresses that its place gives it.
+/// An extra NIC of a member, with the addresses that its place gives it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PlacedNic {
     pub network: String,
@@ -236,13 +236,13 @@ pub struct NicTraffic {
     pub dropped: u64,
 }
 
-/// The further cards of the member with that address. `numbers` has the network's number for each.
+/// The extra NICs of the member with that address. `numbers` has the network's number for each.
 pub(crate) fn placed(member: Ipv4Addr, nics: &[Nic], numbers: &[u8]) -> Vec<PlacedNic> {
-    let cards = (1..).zip(nics).zip(numbers);
-    cards.map(|((at, nic), number)| place(member, at, nic, *number)).collect()
+    let nics = (1..).zip(nics).zip(numbers);
+    nics.map(|((at, nic), number)| place(member, at, nic, *number)).collect()
 }
 
-/// The card at that place among the member's further cards, from 1 on.
+/// The NIC at that place among the member's extra NICs, from 1 on.
 pub(crate) fn place(member: Ipv4Addr, place: u8, nic: &Nic, number: u8) -> PlacedNic {
     let MemberAddress { address, mac } = address::of_nic(member, place, number);
     let address = (!nic.bare).then_some(address);
@@ -250,7 +250,7 @@ pub(crate) fn place(member: Ipv4Addr, place: u8, nic: &Nic, number: u8) -> Place
     PlacedNic { network: nic.network.clone(), number, mac, address, mtu: nic.mtu }
 }
 
-/// The number of each card's network. `known` has those that other members are on. A new network gets its number in
+/// The number of each NIC's network. `known` has those that other members are on. A new network gets its number in
 /// `preferred`, if no other has that, else the lowest free one.
 pub(crate) fn numbers(
     mut known: Vec<(String, u8)>,
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn each_card_has_addresses_of_its_own() {
+    fn each_nic_has_addresses_of_its_own() {
         let member = Ipv4Addr::new(10, 213, 77, 12);
         let placed = placed(member, &nics(&["back", "back:bare"]), &[3, 3]);
         assert_eq!(placed[0].address, Some(Ipv4Addr::new(10, 213, 80, 12)));
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn cards_that_cannot_be_are_refused() {
+    fn nics_that_cannot_be_are_refused() {
         let same = "a:bare,mac=02:00:00:00:00:07";
         for bad in [
             &["Back"][..],

@@ -68,16 +68,16 @@ pub(crate) struct BootPlan {
     pub seed: PathBuf,
     pub mac: String,
     pub address: Ipv4Addr,
-    /// The MTU of the card with these addresses, if it is not the usual one.
+    /// The MTU of the NIC with these addresses, if it is not the usual one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
-    /// The MAC address of its [card for the host](Capabilities::host_card), if it has one.
+    /// The MAC address of its [NIC for the host](Capabilities::host_nic), if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_mac: Option<String>,
-    /// The network cards on further networks.
+    /// The NICs on further networks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nics: Vec<PlacedNic>,
-    /// How many network cards can be attached later.
+    /// How many NICs can be attached later.
     #[serde(default, skip_serializing_if = "is_default")]
     pub nic_slots: u8,
     pub console: PathBuf,
@@ -98,7 +98,8 @@ pub(crate) struct BootPlan {
     /// A directory for files that the VMM writes on request. It is made when the VMM starts.
     pub scratch: PathBuf,
     /// The directory outside of which the backend changes no file's owner or mode.
-    pub state_root: PathBuf,
+    #[serde(rename = "state_root")]
+    pub state_dir: PathBuf,
     /// The snapshot from which the machine is restored instead of booting.
     pub restore: Option<Box<Restore>>,
     /// The file of its memory reservation, if any: the holder keeps a share of it while the machine runs.
@@ -125,10 +126,10 @@ pub(crate) struct BootPlan {
     /// The end of the command line of any kernel that it boots.
     #[serde(default, skip_serializing_if = "is_default")]
     pub kernel_args: String,
-    /// The further disks that are attached.
+    /// The extra disks that are attached.
     #[serde(default, skip_serializing_if = "is_default")]
     pub disks: Vec<DiskPlan>,
-    /// The number of slots for further disks, whether they are free or not.
+    /// The number of slots for extra disks, whether they are free or not.
     #[serde(default, skip_serializing_if = "is_default")]
     pub disk_slots: u8,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -207,7 +208,7 @@ impl BootPlan {
             layers: Vec::new(),
             aliases: Vec::new(),
             scratch: "/scratch".into(),
-            state_root: "/".into(),
+            state_dir: "/".into(),
             restore: None,
             memory: None,
             fixtures: Vec::new(),

@@ -22,10 +22,10 @@ pub(crate) struct VmRecord {
     pub index: usize,
     pub address: Ipv4Addr,
     pub mac: String,
-    /// The numbers of the networks of its further network cards, in the order of [`VmSpec::nics`].
+    /// The numbers of the networks of its extra NICs, in the order of [`VmSpec::nics`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<u8>,
-    /// The MAC address of the card by which a Mac reaches it directly, if it has one.
+    /// The MAC address of the NIC by which a Mac reaches it directly, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_mac: Option<String>,
     pub user: String,
@@ -43,7 +43,7 @@ pub(crate) struct VmRecord {
     /// the last one on the image. Empty if the disk is based on the image directly.
     #[serde(deserialize_with = "file_name::read")]
     pub layers: Vec<String>,
-    /// The further disks as they are now, also the detached ones.
+    /// The extra disks as they are now, also the detached ones.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub placed_disks: Vec<PlacedDisk>,
     /// More names by which the other members reach it.
@@ -57,7 +57,7 @@ pub(crate) struct VmRecord {
     pub machine_id: Option<String>,
     /// Whether the disk is removed when the machine is.
     pub ephemeral: bool,
-    /// Whether it only runs to be saved as a golden machine.
+    /// Whether it only runs to be saved as a golden snapshot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub golden: bool,
     /// The time in UTC, in the format of RFC 3339.
@@ -89,7 +89,7 @@ impl VmRecord {
         VmId { cluster: self.cluster.clone(), name: self.name.clone() }
     }
 
-    /// Its further network cards.
+    /// Its extra NICs.
     pub(crate) fn nics(&self) -> Vec<PlacedNic> {
         nic::placed(self.address, &self.spec.nics, &self.networks)
     }

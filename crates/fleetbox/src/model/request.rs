@@ -67,9 +67,9 @@ pub(crate) enum Origin {
     /// The VM boots its image.
     #[default]
     Boot,
-    /// The VM boots its image, to be saved as a golden machine.
+    /// The VM boots its image, to be saved as a golden snapshot.
     Golden,
-    /// The VM is restored from a golden machine, which was booted once for all that want the same.
+    /// The VM is restored from a golden snapshot, which was booted once for all that want the same.
     Warm,
     /// The VM is a fork of a snapshot.
     Snapshot(SnapshotOf, Forking),
@@ -156,7 +156,7 @@ pub(crate) struct LayerPlan {
     pub kernel_of: Option<FileWord>,
 }
 
-/// The files of a family of set-ups. The first two are notes that only tests interpret.
+/// The files of a family of setups. The first two are notes that only tests interpret.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) enum SetupFile {
     Inputs,

@@ -28,7 +28,7 @@ pub(crate) struct SavePlan {
     pub vmm_log: PathBuf,
     /// The token for the message that tells the guest's helper to keep the guest's own identity.
     pub token: String,
-    /// The same two disks for each further disk that is attached.
+    /// The same two disks for each extra disk that is attached.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disks: Vec<DiskSave>,
     /// A directory that the backend may use for a TPM, if the machine has one. The caller removes it.
@@ -39,7 +39,7 @@ pub(crate) struct SavePlan {
 /// The extension of the file beside the spare disk that the backend may use for a firmware's variables.
 pub(crate) const SPARE_VARIABLES: &str = "fd";
 
-/// Where to save one further disk.
+/// Where to save one extra disk.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct DiskSave {
     pub name: Name,

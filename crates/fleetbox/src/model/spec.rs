@@ -195,13 +195,13 @@ pub(crate) struct VmSpec {
     /// The destinations outside the cluster that the guest reaches, unless a fault of the network sets others.
     #[serde(default)]
     pub egress: Egress,
-    /// The network cards besides the first one.
+    /// The NICs besides the first one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nics: Vec<Nic>,
-    /// The size of the largest packet that the guest sends by its first network card, in bytes.
+    /// The size of the largest packet that the guest sends by its first NIC, in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
-    /// How many network cards can be attached while the machine runs.
+    /// How many NICs can be attached while the machine runs.
     #[serde(default, skip_serializing_if = "is_default")]
     pub nic_slots: u8,
     /// The capabilities that the caller named, besides those that follow from the other settings.
@@ -215,7 +215,7 @@ pub(crate) struct VmSpec {
     pub proxy: Option<String>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub kernel: KernelSpec,
-    /// The further disks that the VM is created with.
+    /// The extra disks that the VM is created with.
     #[serde(default, skip_serializing_if = "is_default")]
     pub disks: Vec<Disk>,
     /// How many slots for disks the machine has besides those that these disks take.

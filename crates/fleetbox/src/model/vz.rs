@@ -37,9 +37,10 @@ pub(crate) struct VzConfiguration {
     pub loader: VzLoader,
     /// The NBD server of the first disk.
     pub disk_url: String,
-    /// The further disks, which are raw and read-only.
+    /// The extra disks, which are raw and read-only.
     pub drives: Vec<VzDrive>,
-    pub cards: Vec<VzCard>,
+    #[serde(rename = "cards")]
+    pub nics: Vec<VzNic>,
     /// The VMM's descriptor that gets the output of the virtio console.
     pub console_fd: RawFd,
 }
@@ -65,9 +66,9 @@ pub(crate) struct VzDrive {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct VzCard {
+pub(crate) struct VzNic {
     pub mac: String,
-    /// The VMM's descriptor of the card's port on the switch. A card without one is on the framework's NAT.
+    /// The VMM's descriptor of the NIC's port on the switch. A NIC without one is on the framework's NAT.
     pub port_fd: Option<RawFd>,
     pub mtu: u32,
 }

@@ -1,4 +1,4 @@
-//! Owns the state root's list of the memory and processors of its machines: a reservation for each machine that runs or
+//! Owns the state directory's list of the memory and processors of its machines: a reservation for each machine that runs or
 //! is about to start, and the queue of starts that wait for one. Each is a file that counts while a process has a share
 //! in it, so a process that dies gives back what it had. It must not decide who gets memory.
 

@@ -1,4 +1,4 @@
-//! Owns the files below the state root: their paths, records and locks. It must not know what a backend, an image
+//! Owns the files below the state directory: their paths, records and locks. It must not know what a backend, an image
 //! format or SSH is.
 
 pub(crate) mod expiry;

@@ -100,7 +100,7 @@ pub(crate) fn read(path: &Path) -> Result<Option<Vec<u8>>> {
         Ok(Some(bytes))
     };
     match read() {
-        // A state root that is a file has no records. Whoever writes to it reports what is wrong.
+        // A state directory that is a file has no records. Whoever writes to it reports what is wrong.
         Err(e) if e.kind() == io::ErrorKind::NotADirectory && is_below_a_file(path) => Ok(None),
         read => read.map_err(|e| Error::io("read", path, e)),
     }
@@ -110,7 +110,7 @@ fn is_below_a_file(path: &Path) -> bool {
     path.ancestors().skip(1).any(Path::is_file)
 }
 
-/// Whether both paths lead to the same file. A state root may be spelled in several ways, for example through a link.
+/// Whether both paths lead to the same file. A state directory may be spelled in several ways, for example through a link.
 pub(crate) fn is_same(one: &Path, other: &Path) -> bool {
     let file = |path: &Path| path.metadata().map(|metadata| (metadata.dev(), metadata.ino())).ok();
     one == other || file(one).is_some_and(|one| file(other) == Some(one))

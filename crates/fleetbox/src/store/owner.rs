@@ -1,5 +1,5 @@
-//! Owns giving the state root to the user for whom root works in it, as under sudo: the files that root made become the
-//! user's. It must not follow a link, nor change the owner of anything outside the state root.
+//! Owns giving the state directory to the user for whom root works in it, as under sudo: the files that root made become the
+//! user's. It must not follow a link, nor change the owner of anything outside the state directory.
 
 use std::ffi::CStr;
 use std::os::fd::OwnedFd;
@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{AtFlags, CWD, Dir, FileType, Gid, Mode, OFlags, Stat, Uid};
 use rustix::io::Result;
 
-/// How deep the state root is searched. fleetbox's own files are at most five directories deep.
+/// How deep the state directory is searched. fleetbox's own files are at most five directories deep.
 const DEPTH_MAX: usize = 16;
 
-/// Gives a state root to the invoking user when it is dropped.
+/// Gives a state directory to the invoking user when it is dropped.
 #[derive(Debug)]
 pub(super) struct Handover {
     root: PathBuf,
@@ -40,7 +40,7 @@ impl Drop for Handover {
     }
 }
 
-/// Gives all files of root in the state root to the invoking user, if [`heir`] says that the state root is theirs.
+/// Gives all files of root in the state directory to the invoking user, if [`heir`] says that the state directory is theirs.
 fn hand_over(root: &Path, invoking_uid: u32) -> Result<()> {
     let dir = open(CWD, root, OFlags::DIRECTORY)?;
     let parent = open(&dir, c"..", OFlags::DIRECTORY)?;
@@ -52,7 +52,7 @@ fn hand_over(root: &Path, invoking_uid: u32) -> Result<()> {
     hand_over_entries(&dir, &stat, heir, DEPTH_MAX)
 }
 
-/// The new owner of a state root. It is the invoking user if the state root is already theirs, or if it is root's and
+/// The new owner of a state directory. It is the invoking user if the state directory is already theirs, or if it is root's and
 /// lies in a directory of theirs. Otherwise the owner stays as it is.
 fn heir(invoking_uid: u32, root: Owner, parent: Owner) -> Option<Owner> {
     let found = if root.uid == 0 { parent } else { root };

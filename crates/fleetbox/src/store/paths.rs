@@ -1,4 +1,4 @@
-//! Owns every name on disk below the state root. No other file may spell such a name. It must not read or write the
+//! Owns every name on disk below the state directory. No other file may spell such a name. It must not read or write the
 //! files, but makes the private directories.
 
 use std::path::{Path, PathBuf};
@@ -46,7 +46,7 @@ macro_rules! directory {
     };
 }
 
-/// The state root, and the paths below it.
+/// The state directory, and the paths below it.
 #[derive(Debug, Clone)]
 pub(crate) struct Paths {
     root: PathBuf,
@@ -76,10 +76,10 @@ paths! { Paths.root:
     names_lock = "names.lock",
     /// The snapshots that have a name.
     snapshots = "snapshots",
-    /// The snapshots of golden machines, which warm starts make for themselves. Each is named by the hash of what it
+    /// The snapshots of golden snapshots, which warm starts make for themselves. Each is named by the hash of what it
     /// depends on.
     goldens = "cache/golden",
-    /// The locks and notes of the set-ups of tests. Their machines are snapshots.
+    /// The locks and notes of the setups of tests. Their machines are snapshots.
     setups = "cache/setups",
     /// What this caller remembers about the input files of its setups, on whichever host they run.
     setup_memos = "cache/setup-memos",
@@ -99,7 +99,7 @@ paths! { Paths.root:
 }
 
 impl Paths {
-    /// The state root of this process's user, or under sudo of the invoking one: `FLEETBOX_HOME`, or else `~/.fleetbox`.
+    /// The state directory of this process's user, or under sudo of the invoking one: `FLEETBOX_HOME`, or else `~/.fleetbox`.
     pub(crate) fn from_env() -> Result<Self> {
         match env::path(env::HOME) {
             Some(root) => Self::at(&root),
@@ -107,7 +107,7 @@ impl Paths {
         }
     }
 
-    /// Refuses a state root that belongs to another user, or that others can write to. Under sudo the invoking user gets
+    /// Refuses a state directory that belongs to another user, or that others can write to. Under sudo the invoking user gets
     /// the files that root made there when the last clone of the result is dropped.
     pub(crate) fn open(&self) -> Result<Self> {
         if crate::sys::system::process::has_rights_of_its_file() {
@@ -157,7 +157,7 @@ impl Paths {
         SnapshotPaths { dir: self.goldens().join(key) }
     }
 
-    /// The lock that is held while this golden machine is made.
+    /// The lock that is held while this golden snapshot is made.
     pub(crate) fn golden_lock(&self, key: &str) -> PathBuf {
         self.goldens().join(format!("{key}.lock"))
     }
@@ -195,7 +195,7 @@ impl Paths {
         }
     }
 
-    /// Makes the state root for its owner only.
+    /// Makes the state directory for its owner only.
     pub(crate) fn prepare_root(&self) -> Result<()> {
         make_private_dir(&self.root)?;
         // Another user may have made it since the first check, if it was missing then.
@@ -248,7 +248,7 @@ impl ClusterPaths {
         Name::new(&self.dir.file_name().unwrap_or_default().to_string_lossy())
     }
 
-    /// The lock that is held for the instant in which a cluster of this state root takes a subnet of the host.
+    /// The lock that is held for the instant in which a cluster of this state directory takes a subnet of the host.
     pub(crate) fn subnets_lock(&self) -> PathBuf {
         let root = self.dir.ancestors().nth(2).unwrap_or(&self.dir);
         root.join("subnets.lock")
@@ -307,12 +307,12 @@ directory! {
 }
 
 impl AddedPaths {
-    /// The overlay of a further disk that has so many layers below it. In a snapshot it is a layer itself.
+    /// The overlay of an extra disk that has so many layers below it. In a snapshot it is a layer itself.
     pub(crate) fn overlay(&self, disk: &Name, below: u16) -> PathBuf {
         self.dir.join(format!("disk-{disk}.{below}.qcow2"))
     }
 
-    /// The copy of the file or image that a further disk was made from.
+    /// The copy of the file or image that an extra disk was made from.
     pub(crate) fn base(&self, disk: &Name) -> PathBuf {
         self.dir.join(format!("disk-{disk}.raw"))
     }
@@ -333,8 +333,8 @@ impl MemberPaths {
         AddedPaths::at(self.dir.clone())
     }
 
-    /// The state root that the member is in.
-    pub(crate) fn state_root(&self) -> &Path {
+    /// The state directory that the member is in.
+    pub(crate) fn state_dir(&self) -> &Path {
         self.dir.ancestors().nth(3).unwrap_or(&self.dir)
     }
 
@@ -365,8 +365,8 @@ directory! {
 }
 
 impl SnapshotPaths {
-    /// The state root that the snapshot is in.
-    pub(crate) fn state_root(&self) -> &Path {
+    /// The state directory that the snapshot is in.
+    pub(crate) fn state_dir(&self) -> &Path {
         let is_golden = self.dir.parent().is_some_and(|parent| parent.ends_with("cache/golden"));
         self.dir.ancestors().nth(if is_golden { 3 } else { 2 }).unwrap_or(&self.dir)
     }
@@ -380,7 +380,7 @@ impl SnapshotPaths {
         }
     }
 
-    /// Marks a golden machine whose disk is the provisioned root with that key.
+    /// Marks a golden snapshot whose disk is the provisioned root with that key.
     pub(crate) fn root_mark(&self, key: &str) -> PathBuf {
         self.dir.join(format!("{key}.root"))
     }

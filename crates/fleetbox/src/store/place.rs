@@ -35,7 +35,7 @@ pub(crate) fn cluster_of(paths: &Paths, vm: &Name) -> Result<Option<Name>> {
 fn has(paths: &Paths, cluster: &Name, vm: &Name) -> Result<bool> {
     let config = paths.cluster(cluster).member(vm).config();
     match config.try_exists() {
-        // This state root cannot be used and has no VMs. A start reports what is wrong with it.
+        // This state directory cannot be used and has no VMs. A start reports what is wrong with it.
         Err(e) if e.kind() == std::io::ErrorKind::NotADirectory => Ok(false),
         exists => exists.map_err(|e| Error::io("find", &config, e)),
     }
@@ -52,7 +52,7 @@ pub(crate) fn cluster_for(paths: &Paths, vm: &Name, asked: Option<&Name>) -> Res
     }
 }
 
-/// Claims a VM name for a cluster, because names are unique in the state root. The lock is held for the instant in
+/// Claims a VM name for a cluster, because names are unique in the state directory. The lock is held for the instant in
 /// which the VM is created.
 pub(crate) fn claim(paths: &Paths, vm: &Name, cluster: &Name) -> Result<Lock> {
     let claim = lock::lock_briefly(&paths.names_lock())?;
@@ -91,7 +91,7 @@ mod tests {
         Name::new(text).unwrap()
     }
 
-    /// A state root with these members, each named as `cluster/vm`.
+    /// A state directory with these members, each named as `cluster/vm`.
     fn root(members: &[&str]) -> (tempfile::TempDir, Paths) {
         let dir = tempfile::tempdir().unwrap();
         let paths = Paths::at(dir.path()).unwrap();

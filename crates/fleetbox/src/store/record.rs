@@ -100,7 +100,7 @@ impl VmRecord {
         let mut record = FORMAT.read::<Self>(&member.config(), &format!("fleetbox rm {name}"));
         match &mut record {
             Ok(Some(vm)) => {
-                moved::relocate_image(member.state_root(), &mut vm.image_path, &vm.image_stamp);
+                moved::relocate_image(member.state_dir(), &mut vm.image_path, &vm.image_stamp);
             }
             _ => go_tool::refuse(member)?,
         }
@@ -182,7 +182,7 @@ pub(crate) fn lowest_free(taken: &[usize]) -> usize {
 
 /// The names of all clusters that have a directory.
 pub(crate) fn clusters(paths: &Paths) -> Result<Vec<Name>> {
-    // A state root that cannot be used has no VMs. A start reports what is wrong with it.
+    // A state directory that cannot be used has no VMs. A start reports what is wrong with it.
     names(&paths.clusters())
 }
 

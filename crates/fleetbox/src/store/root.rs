@@ -1,4 +1,4 @@
-//! Owns the check whether a directory may be the state root: who owns it, and who may write to it. It must not make or
+//! Owns the check whether a directory may be the state directory: who owns it, and who may write to it. It must not make or
 //! change anything.
 
 use std::io;
@@ -9,7 +9,7 @@ use rustix::fs::{FileType, Mode, Stat};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::sys::{nofollow, user};
 
-/// The user who wants to use a state root.
+/// The user who wants to use a state directory.
 #[derive(Debug, Clone, Copy)]
 struct RootUser {
     uid: u32,
@@ -17,7 +17,7 @@ struct RootUser {
     invoking_uid: Option<u32>,
 }
 
-/// Refuses a state root in which another user may have prepared files, or could read and replace fleetbox's files. A
+/// Refuses a state directory in which another user may have prepared files, or could read and replace fleetbox's files. A
 /// missing one is fine: it will be made for its owner only.
 pub(super) fn check(root: &Path) -> Result<()> {
     let stat = match stat(root) {
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn root_uses_no_state_root_behind_a_link_of_a_users() {
+    fn root_uses_no_state_dir_behind_a_link_of_a_users() {
         if !user::is_privileged() {
             crate::base::skip::skipped("only root can make files of other users");
             return;

@@ -41,8 +41,8 @@ impl SnapshotRecord {
             FORMAT.read(&paths.record(), &format!("fleetbox snapshot rm {name}"))?;
         for SavedMember { record, maker, .. } in snapshot.iter_mut().flat_map(|it| &mut it.members)
         {
-            moved::relocate_image(paths.state_root(), &mut record.image_path, &record.image_stamp);
-            moved::relocate_vmm(paths.state_root(), maker);
+            moved::relocate_image(paths.state_dir(), &mut record.image_path, &record.image_stamp);
+            moved::relocate_vmm(paths.state_dir(), maker);
         }
         Ok(snapshot)
     }

@@ -217,7 +217,7 @@ mod tests {
         let (mut ours, theirs) = UnixStream::pair().unwrap();
         let mut command = Command::new("sh");
         command.args(["-c", "echo seen >&7"]);
-        // A VMM gets one for each network card, and some more.
+        // A VMM gets one for each NIC, and some more.
         let others = (10..30).map(|number| (theirs.try_clone().unwrap().into(), number));
         let mut fds: Vec<_> = others.collect();
         fds.push((theirs.into(), 7));

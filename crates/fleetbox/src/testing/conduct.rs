@@ -117,7 +117,7 @@ impl From<Error> for StartFailure {
     }
 }
 
-/// Gives `work` the machines to start, once their set-up is saved. The progress is shown meanwhile.
+/// Gives `work` the machines to start, once their setup is saved. The progress is shown meanwhile.
 pub(super) fn with_start<T>(
     plan: &TestPlan,
     driver: &Driver,
@@ -131,7 +131,7 @@ pub(super) fn with_start<T>(
     })
 }
 
-/// A test, or its set-up, with running machines.
+/// A test, or its setup, with running machines.
 pub(super) struct RunningTest<'a> {
     pub driver: &'a Driver,
     pub plan: &'a TestPlan,

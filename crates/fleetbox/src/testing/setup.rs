@@ -23,9 +23,9 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::ProgressSink;
 use crate::container;
 
-/// How long the set-up of tests may take, unless they set a limit.
+/// How long the setup of tests may take, unless they set a limit.
 const SETUP: Duration = Duration::from_mins(30);
-/// How often a test begins again if the inputs change while its set-up runs, or if the snapshot goes away before its use.
+/// How often a test begins again if the inputs change while its setup runs, or if the snapshot goes away before its use.
 const ATTEMPTS_MAX: usize = 3;
 
 type SetupFunction = Box<dyn Fn(Fleet, &SetupCall<'_>) -> SetupEnd>;
@@ -81,7 +81,7 @@ impl Setup {
         })
     }
 
-    /// Describes a set-up of the attribute.
+    /// Describes a setup of the attribute.
     #[doc(hidden)]
     pub fn called<M: Machines>(
         name: &str,
@@ -271,7 +271,7 @@ impl Setup {
         });
         if let Some(failure) = failure {
             let failure = format!("the setup {name} failed in {}: {failure}", plan.name);
-            // The set-up's failure is the one to report.
+            // The setup's failure is the one to report.
             drop(running.end(Some(&failure)));
             key.note_failure(&failure)?;
             return Err(StartFailure::Setup(failure));

@@ -1,4 +1,4 @@
-//! Owns calling a set-up whose signature the attribute cannot see. The compiler infers whether it takes each machine by value
+//! Owns calling a setup whose signature the attribute cannot see. The compiler infers whether it takes each machine by value
 //! or by reference, and whether it is `async`. Only the attribute's expansion may use this.
 #![expect(missing_docs, reason = "only `__private` has these")]
 
@@ -35,13 +35,13 @@ impl SetupArgument<'_, Self> for Cluster {
     }
 }
 
-/// One run of a set-up.
+/// One run of a setup.
 pub struct SetupCall<'a> {
     pub(super) driver: &'a Driver,
     pub(super) limit: &'a BodyLimit,
 }
 
-/// Why a set-up has failed, if it has; `None` if it took too long.
+/// Why a setup has failed, if it has; `None` if it took too long.
 pub type SetupEnd = Option<Result<(), String>>;
 
 #[diagnostic::on_unimplemented(

@@ -77,7 +77,7 @@ mod fake {
             move |vm| vm.backend(Backend::Fake).image(image),
             async move |vm: Vm| assert_eq!(vm.ssh("cat mark").await.unwrap(), told),
         );
-        // The machine started warm, from a golden machine of this image.
+        // The machine started warm, from a golden snapshot of this image.
         let snapshots = fleetbox::snapshots().unwrap().into_iter().flatten();
         let golden: Vec<_> = snapshots.filter(|s| s.is_golden() && s.image() == name).collect();
         assert_eq!(golden.len(), 1);

@@ -29,7 +29,7 @@ async fn provoked(vm: &Vm, ailment: Ailment, how: &str) -> Result<()> {
 
 #[fleetbox::test(allow_health = ".")]
 async fn what_ails_a_guest_is_found(vm: Vm) -> Result<()> {
-    // The journal daemon of a fork still has the golden machine's id.
+    // The journal daemon of a fork still has the golden snapshot's id.
     let rotated = "sudo journalctl --rotate; find /var/log/journal -mindepth 1 -type d ! -name $(cat /etc/machine-id)";
     assert_eq!(vm.ssh(rotated).await?, "", "journalctl does not read this directory");
     let mark = vm.health_mark().await?;

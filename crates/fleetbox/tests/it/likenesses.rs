@@ -21,7 +21,7 @@ grep -E '\[(WARNING|ERROR|DEPRECATED)\]' /var/log/cloud-init.log | grep -v 'Fail
 grep -qF "$0" /etc/ssl/certs/ca-certificates.crt || echo the certificate is not trusted
 journalctl -q -b -u ssh -p err | grep -i bind || true"#;
 
-/// Checks that the second member has nothing of its golden machine, and that both find each other.
+/// Checks that the second member has nothing of its golden snapshot, and that both find each other.
 async fn is_itself(nodes: &Cluster) -> Result<()> {
     let (vm, address) = (&nodes[1], nodes[1].address());
     let certificate = std::fs::read_to_string(CERTIFICATE).unwrap();

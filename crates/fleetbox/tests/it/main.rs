@@ -58,7 +58,7 @@ mod timeline;
 mod user_path;
 mod waits;
 
-/// The memory of machines in tests that need no certain amount. Equal machines start warm from one golden machine, so
+/// The memory of machines in tests that need no certain amount. Equal machines start warm from one golden snapshot, so
 /// only one of them boots.
 const MEMORY_MIB: u32 = 1024;
 

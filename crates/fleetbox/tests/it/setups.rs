@@ -1,4 +1,4 @@
-//! Owns the tests of set-ups and of tests from snapshots, over the fake backend.
+//! Owns the tests of setups and of tests from snapshots, over the fake backend.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -132,8 +132,8 @@ fn a_setup_depends_on_what_it_copies_and_on_its_values() {
     assert_eq!(installed(1), "1evil");
 }
 
-/// Runs 25 tests at once, whose set-up copies the file `input` and counts its runs. The file `next` replaces the input
-/// while the set-up runs.
+/// Runs 25 tests at once, whose setup copies the file `input` and counts its runs. The file `next` replaces the input
+/// while the setup runs.
 #[test]
 #[ignore = "the test below runs it"]
 fn twenty_five_tests() {
@@ -201,7 +201,7 @@ fn a_setup_runs_once_for_all_processes_and_again_after_a_change() {
     std::fs::write(saved()[0].join("snapshot.json"), "damaged").unwrap();
     round(1, "because its snapshot is damaged");
 
-    // A set-up that nobody uses goes when another one is made.
+    // A setup that nobody uses goes when another one is made.
     std::fs::create_dir(dir.path().join("state/snapshots/setup-old-1-2")).unwrap();
     write("state/cache/setups/setup-old-1-inputs.json", "");
     let used =

@@ -26,7 +26,7 @@ async fn started(name: &str) -> Outcome<(Vm, Duration)> {
     Ok((vm, began.elapsed()))
 }
 
-/// Starts a machine once, so that the golden machine exists.
+/// Starts a machine once, so that the golden snapshot exists.
 fn ready(stage: &Stage) -> Outcome<()> {
     stage.image()?;
     stage.wait(async {

@@ -88,7 +88,7 @@ pub(in crate::bench) fn run(stage: &Stage) -> Outcome<Vec<Row>> {
         run.args(["run", "--quiet", "--image", IMAGE, "--memory", &memory, "--cpus", &cpus]);
         Ok(seconds(process::time(run.args(["--", "true"]))?))
     };
-    // The command and the library use the same golden machine.
+    // The command and the library use the same golden snapshot.
     alone(1, command)?;
     let start = |run: usize| {
         stage.wait(async {

@@ -1,4 +1,4 @@
-//! Owns what a warm start is compared with: bare QEMU that restores the same golden machine on a tap made with `ip`,
+//! Owns what a warm start is compared with: bare QEMU that restores the same golden snapshot on a tap made with `ip`,
 //! and OpenSSH that asks for its first output. The guest does not get a new identity.
 
 use std::io::{BufRead, BufReader, Write};
@@ -37,7 +37,7 @@ impl Restored {
             Some(match argument {
                 "-S" | "-incoming" | "defer" | "-sandbox" => return None,
                 _ if argument.starts_with("on,obsolete=") => return None,
-                // The VM's own links to the golden machine's files are deleted with the VM, so this uses the originals.
+                // The VM's own links to the golden snapshot's files are deleted with the VM, so this uses the originals.
                 _ if argument.contains("node-name=layer") => {
                     argument.replace(&member, &golden.display().to_string())
                 }
@@ -66,7 +66,7 @@ impl Restored {
     }
 }
 
-/// The host key of the golden machine.
+/// The host key of the golden snapshot.
 fn host_key(golden: &Path) -> Outcome<String> {
     let record = golden.with_file_name("snapshot.json");
     let text = std::fs::read_to_string(&record).map_err(Failure::io("read", &record))?;

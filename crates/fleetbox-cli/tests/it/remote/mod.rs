@@ -18,7 +18,7 @@ use crate::process::{FLEETBOX, Ran};
 
 const HELPERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/remote");
 
-/// An engine on that state root, behind a relay that notes its pid.
+/// An engine on that state directory, behind a relay that notes its pid.
 fn address(home: &Home, settings: &str) -> String {
     let root = home.path().display();
     format!(

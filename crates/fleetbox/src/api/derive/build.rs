@@ -133,7 +133,7 @@ impl<'a> BuildPlan<'a> {
             }
         };
         let name = format!("build-{}x", random::hex::<4>()?);
-        // A golden machine of the base image is useful to other starts; a golden machine of an intermediate layer
+        // A golden snapshot of the base image is useful to other starts; a golden snapshot of an intermediate layer
         // hardly ever is.
         let vm = self.builder(&name).engine_image(reference).warm(last.is_none()).start().await?;
         if vm.record().image_digest != digest {

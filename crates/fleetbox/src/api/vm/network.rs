@@ -1,4 +1,4 @@
-//! Owns a [`Vm`]'s connections other than TCP from this host: UDP, published ports, captures, and network cards while it runs. It must not open them
+//! Owns a [`Vm`]'s connections other than TCP from this host: UDP, published ports, captures, and NICs while it runs. It must not open them
 //! itself: the holder does.
 
 use std::net::{IpAddr, SocketAddr};

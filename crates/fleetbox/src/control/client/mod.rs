@@ -223,7 +223,7 @@ impl Client {
 
     pub(crate) async fn traffic(&self) -> Result<Vec<NicTraffic>> {
         let reply = self.ask(Request::Traffic, timeouts::HOLDER_REPLY).await?.0;
-        expect!(reply, Reply::Traffic(cards) => cards)
+        expect!(reply, Reply::Traffic(nics) => nics)
     }
 
     async fn done(&self, request: Request, wait: Duration) -> Result<()> {

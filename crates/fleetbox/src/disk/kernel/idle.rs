@@ -6,7 +6,7 @@ use crate::model::spec::Arch;
 pub(crate) fn idle(arch: Arch) -> Vec<u8> {
     let mut kernel = vec![0; 4096];
     match arch {
-        // A bzImage (Linux's Documentation/arch/x86/boot.rst): one sector of set-up, and code that halts for ever.
+        // A bzImage (Linux's Documentation/arch/x86/boot.rst): one sector of setup, and code that halts for ever.
         Arch::X86_64 => {
             kernel[0x1f1] = 1;
             kernel[0x1fe..0x200].copy_from_slice(&[0x55, 0xaa]);

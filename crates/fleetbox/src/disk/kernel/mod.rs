@@ -219,7 +219,7 @@ pub(crate) fn of_machine(plan: &BootPlan) -> Result<Option<Boot>> {
     }
     let member = MemberPaths::at(plan.disk.parent().unwrap_or(&plan.disk).to_owned());
     let overlays = std::iter::once(&plan.disk).chain(&plan.layers);
-    let disk = DiskChain::open(&plan.state_root, &plan.image, overlays)?;
+    let disk = DiskChain::open(&plan.state_dir, &plan.image, overlays)?;
     if disk.is_as_its_base() {
         return Ok(None);
     }

@@ -13,7 +13,7 @@ use crate::model::spec::VmSpec;
 const NEEDED: [&str; 3] = ["virtio_pci", "virtio_blk", "virtio_net"];
 /// The other devices of every machine, and the checksum that file systems ask for by an alias.
 const ALWAYS: &str = "virtio_rng virtio_balloon unix af_packet crc32c_generic";
-/// File systems that every boot mounts. A golden machine boots without the drive of the modules, so it could not load them.
+/// File systems that every boot mounts. A golden snapshot boots without the drive of the modules, so it could not load them.
 const MOUNTED_AT_BOOT: [&str; 2] = ["configfs", "binfmt_misc"];
 /// What systemd and cloud-init use before all modules are mounted.
 const FULL_BOOT: &str =

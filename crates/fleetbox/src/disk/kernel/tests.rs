@@ -341,7 +341,7 @@ async fn a_machine_boots_what_its_own_disk_asks_for() {
         },
         disk: disk.clone(),
         image: image.path.clone(),
-        state_root: dir.path().to_owned(),
+        state_dir: dir.path().to_owned(),
         ..BootPlan::sample(Backend::Qemu, Accel::Tcg)
     };
     crate::engine::prepare::disk::create_overlay(&disk, &image.path, 8 << 20).unwrap();

@@ -174,7 +174,7 @@ pub(crate) fn implied(spec: &VmSpec, host_routable: bool) -> Option<Backend> {
 /// The only backend that may be used, if there is one.
 fn only(wanted: WantedBackend) -> Result<Option<Backend>> {
     let named = env::text(env::BACKEND)?.map(|word| word.parse::<Backend>()).transpose()?;
-    // No other backend has a VM's card for the host, or reads the variables of that firmware.
+    // No other backend has a VM's NIC for the host, or reads the variables of that firmware.
     let bound = wanted.recorded.filter(|backend| *backend == Backend::Vz);
     Ok(named.or(bound).or(wanted.asked.filter(|_| wanted.recorded.is_none())))
 }

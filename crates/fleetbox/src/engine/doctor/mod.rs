@@ -38,7 +38,7 @@ fn lacking(detail: impl Into<String>, fix: &str) -> Error {
 pub(super) async fn check(paths: &Paths) -> Vec<Check> {
     use Verdict::{Limited, Missing};
     let mut checks = vec![
-        Check::of("state", Missing, state_root(paths)),
+        Check::of("state", Missing, state_dir(paths)),
         Check::of("disk", Limited, disk_space(paths)),
     ];
     // A holder tries everything that a cluster needs, and reports how it would confine VMMs and filter frames with
@@ -87,7 +87,7 @@ pub(super) async fn check(paths: &Paths) -> Vec<Check> {
     checks
 }
 
-fn state_root(paths: &Paths) -> Result<String> {
+fn state_dir(paths: &Paths) -> Result<String> {
     let paths = paths.open()?;
     crate::store::whole::make_private_dir(paths.root())?;
     tempfile::tempfile_in(paths.root()).map_err(|e| Error::io("write to", paths.root(), e))?;

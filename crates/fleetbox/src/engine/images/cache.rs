@@ -252,7 +252,7 @@ impl Slot {
     }
 
     /// The VMs whose disks are backed by this one, and the derived images and snapshots that are based on it. Whatever
-    /// has a record that cannot be read may be. Golden machines do not count: they can be made again.
+    /// has a record that cannot be read may be. Golden snapshots do not count: they can be made again.
     pub(super) fn users(&self, paths: &Paths) -> Result<Vec<String>> {
         let raw = self.raw();
         let mut users = Vec::new();

@@ -15,7 +15,7 @@ use crate::disk::kernel::stage::StagedKernel;
 use crate::disk::kernel::{self, given};
 use crate::disk::qcow2::DiskChain;
 use crate::engine::images;
-use crate::engine::prepare::further_disk;
+use crate::engine::prepare::extra_disk;
 use crate::model::disk::{self, Disk, DiskSource, PlacedDisk};
 use crate::model::record::VmRecord;
 use crate::model::spec::VmSpec;
@@ -121,7 +121,7 @@ pub(super) async fn make(
     Ok(())
 }
 
-/// Makes the files of a further disk of that VM. The caller has the cluster's lock.
+/// Makes the files of an extra disk of that VM. The caller has the cluster's lock.
 pub(crate) async fn make_disk(
     sources: Sources<'_>,
     (record, member): (&VmRecord, &MemberPaths),
@@ -145,8 +145,7 @@ pub(crate) async fn make_disk(
         DiskSource::Blank { .. } | DiskSource::Invalid(_) => (PathBuf::new(), None),
     };
     let added = member.added();
-    work::run("create a disk", move |cancel| further_disk::make(disk, &source, &added, cancel))
-        .await
+    work::run("create a disk", move |cancel| extra_disk::make(disk, &source, &added, cancel)).await
 }
 
 /// Finds the caller's kernel and modules, and unpacks them if need be.

@@ -14,7 +14,7 @@ use crate::ssh::Session;
 use crate::store::paths::SnapshotPaths;
 use crate::store::whole::write_atomic;
 
-/// Waits until the guest answers, has its fixtures, and has done its user data. `not_restored` is a golden machine that has
+/// Waits until the guest answers, has its fixtures, and has done its user data. `not_restored` is a golden snapshot that has
 /// failed this start.
 pub(super) async fn wait(
     launch: &Launch,

@@ -7,7 +7,7 @@ use super::context::{FailedAt, Launch, Setback};
 use super::permit::StartPermit;
 use super::plan::PlannedStart;
 use super::prepared::{Prepared, keys_for};
-use super::{additions, create, existing, fallback, fixtures, host_card, ready, restore, spawn};
+use super::{additions, create, existing, fallback, fixtures, host_nic, ready, restore, spawn};
 use crate::base::error::{ErrorKind, Result};
 use crate::base::progress::Stage;
 use crate::control::client::{self, Client, Hold};
@@ -139,8 +139,8 @@ async fn write_files(
 
 /// Lets the host reach the VM directly, if the caller asks for that.
 async fn route_to_host(request: &StartRequest, record: &VmRecord, client: &Client) -> Result<()> {
-    if host_card::is_asked(request, record.backend) {
-        host_card::check(request, Some(record))
+    if host_nic::is_asked(request, record.backend) {
+        host_nic::check(request, Some(record))
     } else if request.host_routable {
         client.route_to_host().await
     } else {

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use super::context::Launch;
 use super::restore::{self, SavedMachine};
-use super::{additions, fixtures, host_card};
+use super::{additions, fixtures, host_nic};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::disk::image::CachedImage;
 use crate::engine::choose::select::Choice;
@@ -129,7 +129,7 @@ fn new_record(
         index,
         address: place.address,
         mac: place.mac,
-        host_mac: host_card::mac(request, choice)?,
+        host_mac: host_nic::mac(request, choice)?,
         networks: nic::numbers(known.collect(), &request.spec.nics, preferred)?,
         image_path: image.path.clone(),
         image_stamp: ImageStamp::of(&image.path)?,

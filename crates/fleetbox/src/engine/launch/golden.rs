@@ -1,4 +1,4 @@
-//! Owns the golden machine of warm starts: it is booted once for all starts that want the same machine, saved when it
+//! Owns the golden snapshot of warm starts: it is booted once for all starts that want the same machine, saved when it
 //! is idle after its boot, and restored by each of these starts. It must not know what is restored from it.
 
 use std::time::Duration;
@@ -31,7 +31,7 @@ use crate::store::whole::{HalfMade, write_atomic};
 use crate::store::{lock, optional};
 use crate::sys::random;
 
-/// How long a golden machine may take from its first login until it is idle. A booted system settles in a minute even
+/// How long a golden snapshot may take from its first login until it is idle. A booted system settles in a minute even
 /// under emulation. A system that does not settle is saved as it is.
 const GOLDEN_SETTLE: Duration = Duration::from_mins(5);
 /// How long it may be busy after the end of its boot, and the pause between looks at that.
@@ -39,16 +39,16 @@ const GOLDEN_BUSY: Duration = Duration::from_secs(15);
 const GOLDEN_LOOK: Duration = Duration::from_millis(500);
 const SETTLE: &str = guest::ready::SETTLE.text;
 
-/// The outcome of looking for a golden machine.
+/// The outcome of looking for a golden snapshot.
 enum Golden {
     Saved(Box<SavedMachine>),
     /// There cannot be one: a note has told the reason, and the VM boots cold.
     None,
-    /// The VMM failed before the golden machine's guest ran.
+    /// The VMM failed before the golden snapshot's guest ran.
     VmmFailed(Error),
 }
 
-/// Gives a warm start its golden machine, which is made now if there is none. If there cannot be one, the VM boots.
+/// Gives a warm start its golden snapshot, which is made now if there is none. If there cannot be one, the VM boots.
 pub(super) async fn provide(launch: &Launch, prepared: &mut Prepared) -> Result<()> {
     let Launch { paths, request, progress, .. } = launch;
     let saved = loop {
@@ -110,9 +110,9 @@ async fn find_or_make(launch: &Launch, prepared: &Prepared) -> Result<Golden> {
         progress.note(format!("cannot reuse the cached golden snapshot: {reason}"));
     }
     snapshot::remove_half_made(&paths.goldens())?;
-    // Whatever is left in the directory is not a usable golden machine.
+    // Whatever is left in the directory is not a usable golden snapshot.
     match snapshot::remove(&dir) {
-        // The golden machine is damaged, but other machines still run on it.
+        // The golden snapshot is damaged, but other machines still run on it.
         Err(e) if e.kind() == ErrorKind::Conflict => {
             progress.note(format!("using a cold boot: {}", e.report()));
             return Ok(Golden::None);
@@ -137,7 +137,7 @@ async fn find_or_make(launch: &Launch, prepared: &Prepared) -> Result<Golden> {
     if !spec.kernel.is_fixed() && spec.disks.is_empty() && spec.hardware.firmware.is_none() {
         write_atomic(&dir.root_mark(&root_key(launch, prepared)?), b"")?;
     }
-    // The golden machine is in use from here on, so it is not removed.
+    // The golden snapshot is in use from here on, so it is not removed.
     let made = usable(&dir, progress);
     snapshot::keep_within_budget(paths, dir.dir())?;
     Ok(made.map_or(Golden::None, |made| Golden::Saved(made.into())))
@@ -173,7 +173,7 @@ fn known(dir: &SnapshotPaths, progress: &ProgressSink) -> Option<Golden> {
     usable(dir, progress).map(|saved| Golden::Saved(saved.into()))
 }
 
-/// The golden machine in the directory, unless it is damaged; a damaged one is removed, and the reason is logged.
+/// The golden snapshot in the directory, unless it is damaged; a damaged one is removed, and the reason is logged.
 pub(super) fn usable(dir: &SnapshotPaths, progress: &ProgressSink) -> Option<SavedMachine> {
     let opened = SnapshotRecord::read(dir).and_then(|record| {
         let Some(record) = record else { return Ok(None) };
@@ -194,7 +194,7 @@ pub(super) fn usable(dir: &SnapshotPaths, progress: &ProgressSink) -> Option<Sav
     }
 }
 
-/// The key of the golden machine: a hash of everything that shapes it.
+/// The key of the golden snapshot: a hash of everything that shapes it.
 pub(super) async fn key(
     launch: &Launch,
     Prepared { start, image, .. }: &Prepared,
@@ -246,8 +246,8 @@ fn miss_reason(launch: &Launch, prepared: &Prepared) -> Result<Option<String>> {
     Ok(Some(reason))
 }
 
-/// The spec of the golden machine, without the settings that each VM has for itself: whether a power cut loses writes,
-/// and which files and ports of the host the VM has. The golden machine has the same number of fixture drives, but they
+/// The spec of the golden snapshot, without the settings that each VM has for itself: whether a power cut loses writes,
+/// and which files and ports of the host the VM has. The golden snapshot has the same number of fixture drives, but they
 /// are empty and not mounted. It has the ports of the host only if its user data may need them, as for a proxy.
 fn spec_of(StartRequest { spec, .. }: &StartRequest) -> VmSpec {
     let connects = spec.user_data.has_scripts() || !spec.user_data.packages.is_empty();
@@ -260,7 +260,7 @@ fn spec_of(StartRequest { spec, .. }: &StartRequest) -> VmSpec {
     }
 }
 
-/// The golden machine boots the image, so it must not reach more than its VMs may. A stock image needs no network to
+/// The golden snapshot boots the image, so it must not reach more than its VMs may. A stock image needs no network to
 /// boot, so all lists of destinations share one golden snapshot with the policy that allows none.
 fn egress_of(spec: &VmSpec) -> Egress {
     let is_stock = images::is_in_catalog(&spec.image) && is_default(&spec.user_data);
@@ -270,7 +270,7 @@ fn egress_of(spec: &VmSpec) -> Egress {
     }
 }
 
-/// The start of the golden machine, under a name that no other machine has.
+/// The start of the golden snapshot, under a name that no other machine has.
 pub(super) fn described(launch: &Launch, choice: &Choice) -> Result<Launch> {
     let Launch { request, progress, .. } = launch;
     progress.note(format!(
@@ -325,7 +325,7 @@ pub(super) async fn until_idle(record: &VmRecord, session: &Session) -> Result<(
     Ok(())
 }
 
-/// Saves the golden machine and removes it. Returns the refusal of a host, VMM or guest that cannot save it.
+/// Saves the golden snapshot and removes it. Returns the refusal of a host, VMM or guest that cannot save it.
 async fn save(
     Launch { cluster, client, .. }: Launch,
     (record, session, hold): (VmRecord, Session, Hold),

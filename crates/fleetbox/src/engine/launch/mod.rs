@@ -14,7 +14,7 @@ mod existing;
 mod fallback;
 mod fixtures;
 mod golden;
-mod host_card;
+mod host_nic;
 mod mount_notes;
 pub(crate) mod offer;
 mod permit;

@@ -12,7 +12,7 @@ use crate::disk::{firmware, fixture};
 use crate::engine::choose::select::{self, Choice};
 use crate::engine::choose::servers;
 use crate::engine::prepare::disk::point_at_image;
-use crate::engine::prepare::further_disk;
+use crate::engine::prepare::extra_disk;
 use crate::engine::snapshot::maker;
 use crate::model::hardware::Firmware;
 use crate::model::machine::{Accel, Backend};
@@ -231,7 +231,7 @@ impl PlannedStart {
             layers: record.layers.iter().map(|layer| member.layer(layer)).collect(),
             aliases: record.aliases.iter().chain(&record.label).cloned().collect(),
             scratch: member.scratch(),
-            state_root: member.state_root().to_owned(),
+            state_dir: member.state_dir().to_owned(),
             restore: None,
             memory: None,
             fixtures: drives(record, member),
@@ -245,7 +245,7 @@ impl PlannedStart {
             kernel_args: self.kernel_args(&record.spec),
             disks: record
                 .attached_disks()
-                .map(|disk| further_disk::plan(disk, &member.added()))
+                .map(|disk| extra_disk::plan(disk, &member.added()))
                 .collect(),
             disk_slots: record.spec.all_disk_slots(),
             hardware: record.spec.hardware.clone(),

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use super::context::Launch;
 use super::plan::{self, Bootable, PlannedStart};
 use super::restore::{self, SavedMachine};
-use super::{fallback, host_card};
+use super::{fallback, host_nic};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::disk::image::CachedImage;
 use crate::disk::kernel::{self, BootSource};
@@ -25,7 +25,7 @@ pub(super) struct Prepared {
     pub start: PlannedStart,
     /// The snapshot that the machine is restored from, if it is made now.
     pub saved: Option<SavedMachine>,
-    /// The golden machine whose disk is among the layers of the image.
+    /// The golden snapshot whose disk is among the layers of the image.
     pub root: Option<SavedMachine>,
 }
 
@@ -47,8 +47,8 @@ pub(super) async fn prepare(launch: &mut Launch, known: Option<&VmRecord>) -> Re
     };
     saved.iter().try_for_each(|saved| as_saved(&mut launch.request, saved))?;
     let choice = choose(launch, known.or(saved.as_ref().map(|saved| &saved.member.record))).await?;
-    if host_card::is_asked(&launch.request, choice.backend) {
-        host_card::check(&launch.request, known)?;
+    if host_nic::is_asked(&launch.request, choice.backend) {
+        host_nic::check(&launch.request, known)?;
         if known.is_none() && launch.request.origin == Origin::Warm {
             launch.progress.note("using a cold boot because snapshots have no host-facing NIC");
             launch.request.origin = Origin::Boot;
@@ -124,7 +124,7 @@ async fn choose(
             progress.note(doubts);
         }
     }
-    // No machine starts for the key of a golden machine.
+    // No machine starts for the key of a golden snapshot.
     if let Some(note) = choice.note.as_ref().filter(|_| request.origin != Origin::Golden) {
         let is_fork = matches!(request.origin, Origin::Snapshot(..));
         let boots = known.is_some() && !is_fork || request.origin == Origin::Boot;

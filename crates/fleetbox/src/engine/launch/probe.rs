@@ -68,8 +68,8 @@ impl Probe {
             boot = Boot::Kernel { kernel, initrd: None, cmdline: String::new() };
         }
         let start = PlannedStart::plain(Choice { network: self.network, ..choice }, boot);
-        let state_root = self.paths.root().to_owned();
-        let plan = BootPlan { state_root, keeps_kernel: true, ..start.plan(&record, &member)? };
+        let state_dir = self.paths.root().to_owned();
+        let plan = BootPlan { state_dir, keeps_kernel: true, ..start.plan(&record, &member)? };
         let _hold = self.client.hold(Some(&record.name)).await?;
         self.client.boot(plan).await?;
         self.client.act(&record.name, MemberAction::POWER_CUT).await

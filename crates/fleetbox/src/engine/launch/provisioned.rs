@@ -1,4 +1,4 @@
-//! Owns the root that a lean machine boots: the disk of a golden machine, on which cloud-init has done its work. One
+//! Owns the root that a lean machine boots: the disk of a golden snapshot, on which cloud-init has done its work. One
 //! serves every kernel, and any vCPUs, memory and devices.
 
 use super::context::Launch;

@@ -8,7 +8,7 @@ use super::plan::PlannedStart;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::disk::fixture;
 use crate::disk::kernel::given;
-use crate::engine::prepare::further_disk;
+use crate::engine::prepare::extra_disk;
 use crate::engine::{keys, snapshot};
 use crate::model::address;
 use crate::model::disk::PlacedDisk;
@@ -106,9 +106,9 @@ impl SavedMachine {
         self.member.layers.iter().map(|layer| saved.layer(layer)).collect()
     }
 
-    /// The further disks of a VM that is restored from this machine.
+    /// The extra disks of a VM that is restored from this machine.
     pub(super) fn disks(&self) -> Vec<PlacedDisk> {
-        self.member.record.placed_disks.iter().map(further_disk::restored).collect()
+        self.member.record.placed_disks.iter().map(extra_disk::restored).collect()
     }
 
     pub(super) fn member_paths(&self) -> SavedPaths {
@@ -121,7 +121,7 @@ impl SavedMachine {
         snapshot::link_into_member(&self.member.layers, &saved, member)?;
         let (from, to) = (saved.added(), member.added());
         given::link(&self.member.record.spec.kernel, &from, &to)?;
-        self.disks().iter().try_for_each(|placed| further_disk::restore(placed, &from, &to))?;
+        self.disks().iter().try_for_each(|placed| extra_disk::restore(placed, &from, &to))?;
         snapshot::restore_fixtures(&self.member, &saved, member)
     }
 
@@ -130,7 +130,7 @@ impl SavedMachine {
         self.member.record.spec.mounted_fixtures().next().is_some()
     }
 
-    /// The new identity of each network card of the saved machine, in a VM with this record.
+    /// The new identity of each NIC of the saved machine, in a VM with this record.
     fn nics(&self, record: &VmRecord) -> Vec<NicIdentity> {
         let saved = &self.member.record;
         let first =
@@ -171,7 +171,7 @@ impl SavedMachine {
 /// With another key, the restored guest would refuse every login until the start timed out.
 fn check_login_key(paths: &SnapshotPaths, member: &SavedMember) -> Result<()> {
     let Some(saved_key) = &member.login_key else { return Ok(()) };
-    if *saved_key == keys::login_key(paths.state_root(), &member.record)? {
+    if *saved_key == keys::login_key(paths.state_dir(), &member.record)? {
         return Ok(());
     }
     let message =

@@ -100,7 +100,7 @@ async fn until_up(launch: &mut Launch) -> Result<(VmRecord, Session, Hold)> {
 /// Returns when the machine's VMM runs.
 async fn boot_or_join(launch: &mut Launch) -> Result<RunningMachine, Setback> {
     loop {
-        // A golden machine takes long to boot. So a warm start takes its permit afterwards: it holds up nobody, and leaves
+        // A golden snapshot takes long to boot. So a warm start takes its permit afterwards: it holds up nobody, and leaves
         // nothing behind if it is killed.
         let is_warm = launch.request.origin == Origin::Warm
             && place::find(&launch.paths, &launch.request.name)?.is_none();
@@ -127,7 +127,7 @@ async fn boot_or_join(launch: &mut Launch) -> Result<RunningMachine, Setback> {
     }
 }
 
-/// Gets what the machine is made of: backend, image, kernel, and the snapshot or golden machine.
+/// Gets what the machine is made of: backend, image, kernel, and the snapshot or golden snapshot.
 async fn gather(launch: &mut Launch, known: Option<&VmRecord>) -> Result<Prepared> {
     let is_fork = known.is_none() && matches!(launch.request.origin, Origin::Snapshot(..));
     if !is_fork {

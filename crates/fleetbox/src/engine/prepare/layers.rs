@@ -14,7 +14,7 @@ use crate::sys::{nofollow, random};
 
 /// cloud-hypervisor opens ten qcow2 files above an image (`MAX_NESTING_DEPTH`), and one is the machine's own disk.
 const LAYERS_MAX: usize = 9;
-/// The lowest layers are not merged: they are those of images and golden machines, which are large and shared.
+/// The lowest layers are not merged: they are those of images and golden snapshots, which are large and shared.
 const LAYERS_KEPT: usize = 4;
 const PIECE_BYTES_MAX: u64 = 64 << 10;
 
@@ -24,7 +24,7 @@ pub(crate) fn new_name() -> Result<String> {
 }
 
 /// Returns layers that make the same disk on `image`, and are few enough. They are files in `dir`, the topmost first.
-/// Those that were merged are removed from there. `root` is the state root.
+/// Those that were merged are removed from there. `root` is the state directory.
 pub(crate) async fn shorten(
     root: &Path,
     image: &Path,

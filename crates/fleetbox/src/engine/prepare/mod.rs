@@ -2,6 +2,6 @@
 //! anything.
 
 pub(crate) mod disk;
-pub(crate) mod further_disk;
+pub(crate) mod extra_disk;
 pub(crate) mod layers;
 pub(crate) mod seed;

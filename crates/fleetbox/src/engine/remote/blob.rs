@@ -1,4 +1,4 @@
-//! Owns a caller's files on another host: their digests, their transfer, and their place in the state root.
+//! Owns a caller's files on another host: their digests, their transfer, and their place in the state directory.
 //!
 //! A file is its length and those of its chunks that are not all zeros, so holes cost nothing. On the wire a chunk is its
 //! offset and a frame of zstd.
@@ -150,7 +150,7 @@ pub(super) async fn receive(
     let part = PartialBlob { _lock: lock::lock(&path, || ()).await?, path };
     let failed = |e| Error::io("write", &blob, e);
     if let Ok(file) = nofollow::open_file(&blob, OFlags::RDONLY) {
-        // The time of modification is part of the keys of golden machines.
+        // The time of modification is part of the keys of golden snapshots.
         file.set_times(std::fs::FileTimes::new().set_accessed(SystemTime::now()))
             .map_err(failed)?;
     } else {

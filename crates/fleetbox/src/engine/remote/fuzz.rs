@@ -10,7 +10,7 @@ use crate::engine::calls::EngineCall;
 use crate::store::paths::Paths;
 
 /// The first byte says whether the rest is the whole byte stream, or one stream of which kind. Every request is parsed,
-/// but those are not run that reach beyond the state root, or wait.
+/// but those are not run that reach beyond the state directory, or wait.
 pub(crate) fn dispatcher(data: &[u8]) {
     let Some((kind, data)) = data.split_first() else { return };
     let root = tempfile::tempdir().expect("a directory");

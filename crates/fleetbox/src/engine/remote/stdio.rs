@@ -16,7 +16,7 @@ use crate::store::paths::Paths;
 use crate::store::whole::make_private_dir;
 use crate::sys::socket_path::SocketPath;
 
-/// Serves the state root of this process on its standard input and output, until the caller hangs up.
+/// Serves the state directory of this process on its standard input and output, until the caller hangs up.
 pub async fn serve_stdio() -> Result<()> {
     let input = std::io::stdin().as_fd().try_clone_to_owned()?;
     let output = std::io::stdout().as_fd().try_clone_to_owned()?;
@@ -42,7 +42,7 @@ pub async fn serve_stdio() -> Result<()> {
     if hello.resumes {
         return rejoin(io, &path, hello).await;
     }
-    // On a state root that cannot be used nobody can come back, and each operation says why.
+    // On a state directory that cannot be used nobody can come back, and each operation says why.
     let listener = listen(&paths, &path).ok();
     if let Err(e) = paths.open().and_then(|paths| prune::sweep_all(&paths)) {
         log::warn!("cannot clean up after killed processes: {}", e.report());
@@ -123,7 +123,7 @@ async fn carry(
     }
 }
 
-/// Returns when the state root has had neither a caller nor a machine for that long. This is a pod's first process.
+/// Returns when the state directory has had neither a caller nor a machine for that long. This is a pod's first process.
 pub async fn until_idle(idle: Duration) -> Result<()> {
     let paths = Paths::from_env()?.open()?;
     let mut busy = Instant::now();

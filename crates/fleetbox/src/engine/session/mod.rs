@@ -31,7 +31,7 @@ pub(super) fn reach(
     Ok((record, session))
 }
 
-/// The SSH session of a VM of this state root; nothing is dialled yet.
+/// The SSH session of a VM of this state directory; nothing is dialled yet.
 pub(super) fn session(paths: &Paths, record: &VmRecord, client: &Client) -> Result<Session> {
     session_with(paths, record, client, None, None)
 }

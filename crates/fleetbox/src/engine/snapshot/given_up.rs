@@ -1,4 +1,4 @@
-//! Owns the memory that a golden machine could not be saved or restored, so that later starts do not boot twice. It
+//! Owns the memory that a golden snapshot could not be saved or restored, so that later starts do not boot twice. It
 //! must not decide which failures count.
 
 use std::path::{Path, PathBuf};
@@ -10,9 +10,9 @@ use crate::store::paths::SnapshotPaths;
 use crate::store::whole::write_atomic;
 use crate::store::{logs, optional};
 
-/// After a golden machine could not be saved or restored, starts with its key boot cold for this long.
+/// After a golden snapshot could not be saved or restored, starts with its key boot cold for this long.
 const GOLDEN_GIVEN_UP: Duration = Duration::from_hours(24);
-/// The file is beside the golden machine's directory, under the same key, and has the error's text.
+/// The file is beside the golden snapshot's directory, under the same key, and has the error's text.
 const EXTENSION: &str = "given-up";
 const TEXT_BYTES_MAX: u64 = 16 << 10;
 
@@ -28,7 +28,7 @@ pub(crate) fn remember(golden: &SnapshotPaths, error: &Error) {
     }
 }
 
-/// The note for a start that boots cold, if this golden machine was given up a short while ago.
+/// The note for a start that boots cold, if this golden snapshot was given up a short while ago.
 pub(crate) fn why(golden: &SnapshotPaths) -> Option<String> {
     let file = file(golden);
     if !file.exists() || optional::is_older(&file, GOLDEN_GIVEN_UP) {
@@ -42,7 +42,7 @@ pub(crate) fn why(golden: &SnapshotPaths) -> Option<String> {
     ))
 }
 
-/// Removes the files in the directory of golden machines whose time is over. Returns them.
+/// Removes the files in the directory of golden snapshots whose time is over. Returns them.
 pub(crate) fn remove_old(dir: &Path) -> Result<Vec<PathBuf>> {
     let files = optional::entries(dir)?.into_iter().map(|entry| entry.path());
     let is_old = |file: &PathBuf| {
@@ -52,7 +52,7 @@ pub(crate) fn remove_old(dir: &Path) -> Result<Vec<PathBuf>> {
     files.filter(is_old).map(|file| optional::remove_file(&file).map(|()| file)).collect()
 }
 
-/// Gives up the golden machine from which a VM could not be restored, after that VM has booted cold: so the fault is not
+/// Gives up the golden snapshot from which a VM could not be restored, after that VM has booted cold: so the fault is not
 /// the VM's own. The files stay while other machines run on them.
 pub(crate) fn give_up(dir: &SnapshotPaths, error: &Error) -> Result<()> {
     remember(dir, error);

@@ -19,7 +19,7 @@ use crate::model::record::Maker;
 use crate::model::spec::{Arch, Name};
 use crate::sys::hypervisor;
 
-/// What stands for the MAC addresses of the machine's network cards.
+/// What stands for the MAC addresses of the machine's NICs.
 const MAC: &str = "52:54:00:00:00:00";
 
 /// The maker that can save and restore the plan's machine.

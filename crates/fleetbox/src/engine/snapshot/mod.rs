@@ -60,7 +60,7 @@ fn all(dir: &Path, golden: bool) -> Result<Vec<Result<(SnapshotId, SnapshotRecor
     Ok(found)
 }
 
-/// The record of a snapshot. That of a golden machine is an error, too, if no warm start can use it any more.
+/// The record of a snapshot. That of a golden snapshot is an error, too, if no warm start can use it any more.
 pub(crate) fn read(paths: &SnapshotPaths, golden: bool) -> Result<Option<SnapshotRecord>> {
     let record = SnapshotRecord::read(paths)?;
     let Some(saved) = record.as_ref().filter(|_| golden) else { return Ok(record) };
@@ -79,7 +79,7 @@ pub(crate) fn read(paths: &SnapshotPaths, golden: bool) -> Result<Option<Snapsho
         .hint("`fleetbox prune` removes it"))
 }
 
-/// Removes golden machines that this release cannot use. Another release may, so they stay until they were not used for a
+/// Removes golden snapshots that this release cannot use. Another release may, so they stay until they were not used for a
 /// while.
 pub(crate) fn remove_unusable_goldens(paths: &Paths) -> Result<Vec<PathBuf>> {
     let mut removed = Vec::new();
@@ -213,7 +213,7 @@ pub(crate) fn remove_half_made(dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(removed)
 }
 
-/// The text of the helper that waits in guests. A golden machine made with another version of it is not used.
+/// The text of the helper that waits in guests. A golden snapshot made with another version of it is not used.
 pub(crate) fn helper_version() -> String {
     helper::version()
 }

@@ -12,7 +12,7 @@ use crate::base::{env, work};
 use crate::control::client::Client;
 use crate::disk::fixture::stored;
 use crate::disk::kernel::given;
-use crate::engine::prepare::{disk, further_disk, layers};
+use crate::engine::prepare::{disk, extra_disk, layers};
 use crate::engine::{keys, session};
 use crate::model::record::{
     ImageStamp, Maker, SavedMember, SnapshotOf, SnapshotRecord, VmId, VmRecord,
@@ -113,7 +113,7 @@ pub(crate) async fn save(
         let saved = paths.member(&source.record.name);
         tidy(&source.record, &saved)?;
         store_fixtures(&source.record, cluster.member(&source.record.name), saved.clone()).await?;
-        let layers = layers::shorten(&plan.state_root, &plan.image, saved.dir(), layers).await?;
+        let layers = layers::shorten(&plan.state_dir, &plan.image, saved.dir(), layers).await?;
         members.push(SavedMember {
             layers,
             token,
@@ -122,7 +122,7 @@ pub(crate) async fn save(
             device_digest: digest(&saved.device())
                 .map_err(|e| Error::io("read", &saved.device(), e))?,
             file_sizes: moved::file_sizes(saved.dir())?,
-            login_key: Some(keys::login_key(target.state_root(), &source.record)?),
+            login_key: Some(keys::login_key(target.state_dir(), &source.record)?),
             record: source.record,
         });
     }
@@ -162,7 +162,7 @@ pub(crate) async fn save_disk(
         layers: std::iter::once(top).chain(record.layers.clone()).collect(),
         token: String::new(),
         file_sizes: moved::file_sizes(saved.dir())?,
-        login_key: Some(keys::login_key(target.state_root(), record)?),
+        login_key: Some(keys::login_key(target.state_dir(), record)?),
         maker,
         memory: ImageStamp::of(&saved.memory())?,
         device_digest: digest(&saved.device())
@@ -215,7 +215,7 @@ fn prepare(
     let member = cluster.member(&record.name);
     given::link(&record.spec.kernel, &member.added(), &saved.added())?;
     for placed in &record.placed_disks {
-        further_disk::prepare_save(placed, &member.added(), &saved.added())?;
+        extra_disk::prepare_save(placed, &member.added(), &saved.added())?;
     }
     let top = layers::new_name()?;
     disk::create_for(record, &saved.layer(&top))?;
@@ -282,7 +282,7 @@ fn save_plan(record: &VmRecord, saved: &SavedPaths, layers: &[String], token: &s
         token: token.to_owned(),
         disks: record
             .attached_disks()
-            .map(|placed| further_disk::save_plan(placed, &saved.added()))
+            .map(|placed| extra_disk::save_plan(placed, &saved.added()))
             .collect(),
         spare_tpm: record.spec.hardware.tpm.then(|| saved.spare_tpm()),
     }

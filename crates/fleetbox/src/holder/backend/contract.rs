@@ -42,22 +42,22 @@ pub(crate) trait Machine: Send + Sync {
     fn set_balloon(&self, mib: u32) -> MachineFuture<'_, ()>;
     /// Impairs the disk or makes it good again, if the backend is [able](Capabilities) to.
     fn set_disk(&self, disk: DiskImpairment) -> MachineFuture<'_, ()>;
-    /// Pulls the cables of these network cards, and plugs those of all others in, if the backend is [able](Capabilities)
-    /// to. The first card is number 0.
-    fn set_unplugged<'a>(&'a self, cards: &'a BTreeSet<usize>) -> MachineFuture<'a, ()> {
-        let able = if cards.is_empty() { Ok(()) } else { Err(unable("pull network cables")) };
+    /// Pulls the cables of these NICs, and plugs those of all others in, if the backend is [able](Capabilities)
+    /// to. The first NIC is number 0.
+    fn set_unplugged<'a>(&'a self, nics: &'a BTreeSet<usize>) -> MachineFuture<'a, ()> {
+        let able = if nics.is_empty() { Ok(()) } else { Err(unable("pull network cables")) };
         Box::pin(async { able })
     }
-    /// Puts a network card with that MAC address into a free slot, if the backend is [able](Capabilities) to. `port` is the
+    /// Puts a NIC with that MAC address into a free slot, if the backend is [able](Capabilities) to. `port` is the
     /// end of its port.
     fn attach_nic<'a>(&'a self, _mac: &'a str, _port: OwnedFd) -> MachineFuture<'a, ()> {
         Box::pin(async { Err(unable("attach network cards")) })
     }
-    /// Takes out the attached card with that MAC address. Returns once the guest has let it go.
+    /// Takes out the attached NIC with that MAC address. Returns once the guest has let it go.
     fn detach_nic<'a>(&'a self, _mac: &'a str) -> MachineFuture<'a, ()> {
         Box::pin(async { Err(unable("detach network cards")) })
     }
-    /// Impairs the further disks in these slots, and makes all others good again.
+    /// Impairs the extra disks in these slots, and makes all others good again.
     fn set_slots<'a>(&'a self, _slots: &'a BTreeMap<u8, DiskImpairment>) -> MachineFuture<'a, ()> {
         Box::pin(async { Ok(()) })
     }
@@ -66,11 +66,11 @@ pub(crate) trait Machine: Send + Sync {
         BTreeMap::new()
     }
 
-    /// Puts a further disk into its slots, which are free.
+    /// Puts an extra disk into its slots, which are free.
     fn attach_disk<'a>(&'a self, _disk: &'a DiskPlan) -> MachineFuture<'a, ()> {
         Box::pin(async { Err(unable("attach disks")) })
     }
-    /// Takes out a further disk. Returns once the guest has let it go.
+    /// Takes out an extra disk. Returns once the guest has let it go.
     fn detach_disk<'a>(&'a self, _disk: &'a DiskPlan) -> MachineFuture<'a, ()> {
         Box::pin(async { Err(unable("detach disks")) })
     }

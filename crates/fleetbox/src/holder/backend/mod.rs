@@ -49,7 +49,7 @@ pub(crate) fn command_line(plan: &BootPlan) -> Vec<String> {
     }
 }
 
-/// Starts the machine of `plan` on the ports with those numbers, one for each network card. Returns once the VMM
+/// Starts the machine of `plan` on the ports with those numbers, one for each NIC. Returns once the VMM
 /// answers. A restored machine runs then, and its ports are not connected to the network yet.
 pub(crate) async fn boot(
     plan: &BootPlan,

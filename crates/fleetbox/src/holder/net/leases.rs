@@ -22,7 +22,7 @@ const FILE: &str = "/var/db/dhcpd_leases";
 /// Only the beginning of a longer file is read. The newest leases come first.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// The address that the guest with this name has leased for its card with that MAC address, if it has one yet.
+/// The address that the guest with this name has leased for its NIC with that MAC address, if it has one yet.
 pub(crate) fn leased_address(vm: &Name, mac: &str) -> Option<Ipv4Addr> {
     let text = read(Path::new(FILE)).inspect_err(|e| log::debug!("read {FILE}: {e}")).ok()?;
     let now_s = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
@@ -42,7 +42,7 @@ fn newest(text: &str, name: &str, mac: &str, now_s: u64) -> Option<Ipv4Addr> {
     entries(text).find_map(|lease| {
         let is_its = match lease.get("hw_address")?.split_once(',')? {
             ("1", hardware) => numbers(hardware)? == numbers(mac)?,
-            // Most guests identify themselves by a DUID, which says nothing about their card.
+            // Most guests identify themselves by a DUID, which says nothing about their NIC.
             _ => *lease.get("name")? == name,
         };
         let until_s = u64::from_str_radix(lease.get("lease")?.strip_prefix("0x")?, 16).ok()?;

@@ -25,7 +25,7 @@ fn absent() -> Error {
         .hint("unset FLEETBOX_NETWORK, or set it to switch")
 }
 
-/// No right is needed: a VMM connects a card of the guest to the host.
+/// No right is needed: a VMM connects a NIC of the guest to the host.
 pub(crate) fn check_host_routable() -> Result<()> {
     Ok(())
 }

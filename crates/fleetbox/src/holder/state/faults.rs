@@ -29,11 +29,11 @@ pub(super) struct Faults {
     active: BTreeMap<u64, StartedFault>,
     next: u64,
     plane: Plane,
-    /// The state that was last set on the disk and the network cards of each machine.
+    /// The state that was last set on the disk and the NICs of each machine.
     devices: Vec<AskedDevices>,
 }
 
-/// A machine, and how its disk and its network cards are. `None` after a failure, because that is then unknown.
+/// A machine, and how its disk and its NICs are. `None` after a failure, because that is then unknown.
 struct AskedDevices {
     machine: Arc<dyn Machine>,
     disk: Option<DiskImpairment>,
@@ -86,7 +86,7 @@ impl HolderState {
             }
         }
         if let FaultKind::Unplug { vm, nic } = &fault {
-            self.has_card(&Name::new(vm)?, nic)?;
+            self.has_nic(&Name::new(vm)?, nic)?;
         }
         if let FaultKind::Egress { policy, .. } = &fault {
             CheckedEgress::try_from(policy)?;
@@ -215,7 +215,7 @@ impl HolderState {
         network.map_err(|e| failed("apply the network faults", e)).and(devices)
     }
 
-    /// Sets the wanted impairment on the disk of each running machine, and which of its network cards have a cable, unless
+    /// Sets the wanted impairment on the disk of each running machine, and which of its NICs have a cable, unless
     /// they are so already.
     async fn settle_devices<'a, I: Iterator<Item = &'a FaultKind>>(
         &self,
@@ -249,11 +249,11 @@ impl HolderState {
                 is.slots = set.is_ok().then_some(slots);
                 outcome = outcome.and(set.map_err(|e| e.vm(vm.as_str())));
             }
-            let cards = |member: &Member| unplugged(faults(), &vm, &member.planned_cards());
-            let Ok(cards) = self.running(&vm, cards) else { continue };
-            if is.unplugged.as_ref() != Some(&cards) {
-                let set = is.machine.set_unplugged(&cards).await;
-                is.unplugged = set.is_ok().then_some(cards);
+            let nics = |member: &Member| unplugged(faults(), &vm, &member.planned_nics());
+            let Ok(nics) = self.running(&vm, nics) else { continue };
+            if is.unplugged.as_ref() != Some(&nics) {
+                let set = is.machine.set_unplugged(&nics).await;
+                is.unplugged = set.is_ok().then_some(nics);
                 outcome = outcome.and(set.map_err(|e| e.vm(vm.as_str())));
             }
             now.push(is);
@@ -266,7 +266,7 @@ impl HolderState {
     pub(super) fn network_number(&self, name: &Name) -> Result<u8> {
         let mut known = BTreeMap::from([(MAIN_NETWORK.to_owned(), 0)]);
         for member in self.lock().members.values() {
-            known.extend(member.further_nics().map(|nic| (nic.network.clone(), nic.number)));
+            known.extend(member.extra_nics().map(|nic| (nic.network.clone(), nic.number)));
         }
         known.get(name.as_str()).copied().ok_or_else(|| {
             let known: Vec<&str> = known.keys().map(String::as_str).collect();
@@ -287,15 +287,15 @@ impl HolderState {
         ))
     }
 
-    /// Returns an error if the member has no network card that `nic` names.
-    fn has_card(&self, vm: &Name, nic: &str) -> Result<()> {
+    /// Returns an error if the member has no NIC that `nic` names.
+    fn has_nic(&self, vm: &Name, nic: &str) -> Result<()> {
         self.running(vm, |member| {
-            let cards = member.planned_cards();
-            if places(&cards, nic).next().is_some() {
+            let nics = member.planned_nics();
+            if places(&nics, nic).next().is_some() {
                 return Ok(());
             }
             let known: Vec<String> =
-                cards.iter().map(|(network, mac)| format!("{mac} on {network}")).collect();
+                nics.iter().map(|(network, mac)| format!("{mac} on {network}")).collect();
             let message = format!("no NIC matches \"{}\"", nic.escape_debug());
             Err(Error::new(ErrorKind::NotFound, message)
                 .vm(vm.as_str())
@@ -343,15 +343,15 @@ impl Member {
     }
 }
 
-/// The port of each network card of a machine with that plan. `new_port` gives a port's number on a network.
+/// The port of each NIC of a machine with that plan. `new_port` gives a port's number on a network.
 pub(super) fn ports(plan: &BootPlan, mut new_port: impl FnMut(u8) -> u32) -> Result<Vec<Port>> {
     let first = (0, &plan.mac, Some(plan.address));
     let further = plan.nics.iter().map(|nic| (nic.number, &nic.mac, nic.address));
-    let cards = std::iter::once(first).chain(further);
-    cards.map(|card| port(card, plan.allow_foreign_senders, &mut new_port)).collect()
+    let nics = std::iter::once(first).chain(further);
+    nics.map(|nic| port(nic, plan.allow_foreign_senders, &mut new_port)).collect()
 }
 
-/// A port for a card with that network, MAC address and address. Without an address the guest may send from any.
+/// A port for a NIC with that network, MAC address and address. Without an address the guest may send from any.
 pub(super) fn port(
     (network, mac, address): (u8, &String, Option<Ipv4Addr>),
     is_open: bool,

@@ -1,5 +1,5 @@
 //! Owns the holder's members, their boot and their end. The modules below it own the rest: `power` the buttons,
-//! `cards` and `disks` network cards and disks that come and go,
+//! `nics` and `disks` NICs and disks that come and go,
 //! `sockets` connections to members, `faults` and `together` what is broken, `outage` members that are away, `growth`
 //! the size of their logs, `holds` who keeps members alive, `timeline` what was done, `save` and `clock` saving and
 //! restoring.
@@ -9,7 +9,7 @@
 //! (none) ──boot──► Booting ──► Running ──ended──► Ended ──boot──► Booting …
 //! ```
 
-mod cards;
+mod nics;
 mod clock;
 mod disks;
 mod faults;
@@ -32,10 +32,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::{broadcast, watch};
 use tokio::task::AbortHandle;
 
-use self::cards::AttachedNic;
 use self::faults::Faults;
 pub(super) use self::holds::Holding;
 use self::holds::Life;
+use self::nics::AttachedNic;
 use super::cleanup;
 use crate::base::digest::Sha256;
 use crate::base::erased::task;
@@ -96,9 +96,9 @@ impl StateInner {
 
 struct Member {
     plan: BootPlan,
-    /// The port of each network card; each boot gets new ones. The first is the one by which the host reaches it.
+    /// The port of each NIC; each boot gets new ones. The first is the one by which the host reaches it.
     ports: Vec<Port>,
-    /// The network cards that it got since it was booted.
+    /// The NICs that it got since it was booted.
     attached: Vec<AttachedNic>,
     phase: Phase,
     /// Whether its processors stand still.
@@ -285,11 +285,11 @@ impl HolderState {
         }
     }
 
-    /// Forgets the attached network cards of a machine that has ended. Returns their ports.
+    /// Forgets the attached NICs of a machine that has ended. Returns their ports.
     fn attached_ports(&self, vm: &Name) -> Vec<Port> {
         let mut inner = self.lock();
         let attached = inner.members.get_mut(vm).map(|member| std::mem::take(&mut member.attached));
-        attached.into_iter().flatten().map(|card| card.port).collect()
+        attached.into_iter().flatten().map(|nic| nic.port).collect()
     }
 
     /// Starts the machine. A restored machine has its new identity when this returns.

@@ -109,12 +109,12 @@ impl HolderState {
         together: &SaveBarrier,
     ) -> Result<bool> {
         let (machine, _turn) = self.machine_in_turn(&plan.vm).await?;
-        let (cards, attached) =
+        let (nics, attached) =
             self.running(&plan.vm, |member| (member.ports.len(), member.attached.len()))?;
         if attached > 0 {
             return Err(has_attached(&plan.vm));
         }
-        let numbers: Vec<_> = (0..cards).map(|_| self.lock().new_port(0)).collect();
+        let numbers: Vec<_> = (0..nics).map(|_| self.lock().new_port(0)).collect();
         let saved = async {
             let mut spares = Vec::new();
             for number in &numbers {

@@ -62,16 +62,15 @@ impl HolderState {
             .map_err(|e| Error::new(ErrorKind::Io, "cannot write the capture").source(e))
     }
 
-    /// The frames that passed the network cards of all running members.
+    /// The frames that passed the NICs of all running members.
     pub(in crate::holder) async fn traffic(&self) -> Result<Vec<NicTraffic>> {
         let mut traffic = Vec::new();
         for (vm, _) in self.running_machines() {
-            let cards = |member: &Member| {
-                let cards =
-                    member.cards().map(|(network, mac)| (network.to_owned(), mac.to_owned()));
-                cards.zip(member.all_ports()).collect::<Vec<_>>()
+            let nics = |member: &Member| {
+                let nics = member.nics().map(|(network, mac)| (network.to_owned(), mac.to_owned()));
+                nics.zip(member.all_ports()).collect::<Vec<_>>()
             };
-            for ((network, mac), port) in self.running(&vm, cards).unwrap_or_default() {
+            for ((network, mac), port) in self.running(&vm, nics).unwrap_or_default() {
                 // A machine that has just ended has no port any more, and the fake backend never has any.
                 let counts = match self.network.counts(port.tap).await {
                     Err(e) if e.raw_os_error() == Some(libc::ENODEV) => PortCounts::default(),

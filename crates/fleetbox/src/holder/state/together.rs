@@ -30,7 +30,7 @@ impl ActiveFault<'_> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Seat {
     pub address: Ipv4Addr,
-    /// The ports of its network cards.
+    /// The ports of its NICs.
     pub ports: Vec<Port>,
     /// The destinations outside that the member reaches while no fault sets others.
     pub reach: Reach,
@@ -171,7 +171,7 @@ pub(super) fn on_disk<'a>(
     all
 }
 
-/// The same for each slot of the machine's further disks that is impaired.
+/// The same for each slot of the machine's extra disks that is impaired.
 pub(super) fn on_slots<'a, I: Iterator<Item = &'a FaultKind>>(
     faults: impl Fn() -> I,
     plan: &BootPlan,
@@ -202,30 +202,30 @@ pub(super) fn errors_conflict(one: &FaultKind, other: &FaultKind) -> bool {
         && (disk.fails_once() || other_disk.fails_once())
 }
 
-/// Which network cards of a member have no cable. Its cards are given by their networks and MAC addresses.
+/// Which NICs of a member have no cable. Its NICs are given by their networks and MAC addresses.
 pub(super) fn unplugged<'a>(
     faults: impl Iterator<Item = &'a FaultKind>,
     vm: &Name,
-    cards: &[(&str, &str)],
+    nics: &[(&str, &str)],
 ) -> BTreeSet<usize> {
     let mut unplugged = BTreeSet::new();
     for fault in faults {
         let FaultKind::Unplug { vm: at, nic } = fault else { continue };
         if vm.as_str() == at {
-            unplugged.extend(places(cards, nic));
+            unplugged.extend(places(nics, nic));
         }
     }
     unplugged
 }
 
-/// The places of the cards that are on the network with that name or have that MAC address.
+/// The places of the NICs that are on the network with that name or have that MAC address.
 pub(super) fn places<'a>(
-    cards: &'a [(&str, &str)],
+    nics: &'a [(&str, &str)],
     nic: &'a str,
 ) -> impl Iterator<Item = usize> + 'a {
     let is_it =
         move |(network, mac): &(&str, &str)| *network == nic || mac.eq_ignore_ascii_case(nic);
-    cards.iter().enumerate().filter(move |(_, card)| is_it(card)).map(|(place, _)| place)
+    nics.iter().enumerate().filter(move |(_, nic)| is_it(nic)).map(|(place, _)| place)
 }
 
 /// The destinations that each member may reach outside. Of several policies of faults the newest applies, and one for a
@@ -334,11 +334,11 @@ mod tests {
     }
 
     #[test]
-    fn a_card_is_unplugged_by_its_network_or_its_address() {
-        let cards = [("main", "52:54:00:0a"), ("back", "52:54:01:0a"), ("back", "52:54:02:0a")];
+    fn a_nic_is_unplugged_by_its_network_or_its_address() {
+        let nics = [("main", "52:54:00:0a"), ("back", "52:54:01:0a"), ("back", "52:54:02:0a")];
         let of = |nic: &str| FaultKind::Unplug { vm: "a".into(), nic: nic.into() };
         let there = |vm: &str, faults: &[FaultKind]| {
-            unplugged(faults.iter(), &name(vm), &cards).into_iter().collect::<Vec<_>>()
+            unplugged(faults.iter(), &name(vm), &nics).into_iter().collect::<Vec<_>>()
         };
         assert_eq!(there("a", &[of("back")]), [1, 2]);
         assert_eq!(there("a", &[of("52:54:02:0A"), of("main")]), [0, 2]);

@@ -44,7 +44,7 @@ pub(super) struct UnfinishedBundle<'a> {
 }
 
 impl BundleDir {
-    /// Opens the test's directory in `FLEETBOX_BUNDLE_DIR`, else in cargo's target directory, else in the state root.
+    /// Opens the test's directory in `FLEETBOX_BUNDLE_DIR`, else in cargo's target directory, else in the state directory.
     pub(super) fn of(test: &str) -> Result<Self> {
         let root = match env::path(env::BUNDLE_DIR) {
             Some(root) => root,

@@ -1,5 +1,5 @@
 //! Owns the scenarios that boot a fork again. A boot is slow, so each checks all that must outlast it. The machine is the
-//! second member of a cluster, whose address and NIC are not those of its golden machine.
+//! second member of a cluster, whose address and NIC are not those of its golden snapshot.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};

@@ -105,11 +105,11 @@ async fn a_further_network_has_no_way_out(nodes: &Cluster) -> Result<()> {
     assert_eq!(first.address_on("front").unwrap_err().kind(), ErrorKind::NotFound);
     reaches(first, second).await?;
     let traffic = nodes.traffic().await?;
-    let cards = traffic.iter().filter(|card| card.vm == first.name());
-    let cards: Vec<_> = cards.map(|card| (card.network.as_str(), card)).collect();
-    assert_eq!(cards.iter().map(|card| card.0).collect::<Vec<_>>(), ["main", BACK]);
+    let nics = traffic.iter().filter(|nic| nic.vm == first.name());
+    let nics: Vec<_> = nics.map(|nic| (nic.network.as_str(), nic)).collect();
+    assert_eq!(nics.iter().map(|nic| nic.0).collect::<Vec<_>>(), ["main", BACK]);
     if has_guest(first).await? {
-        assert!(cards.iter().all(|(_, card)| card.sent > 0 && card.received > 0), "{cards:?}");
+        assert!(nics.iter().all(|(_, nic)| nic.sent > 0 && nic.received > 0), "{nics:?}");
         for host in [1, 2] {
             let [a, b, c] = subnet(there[0]).try_into().expect("three bytes");
             is_apart(first, [a, b, c, host].into()).await;
@@ -206,20 +206,20 @@ mod slow {
         assert_eq!(first.attach_nic("front").await.unwrap_err().kind(), ErrorKind::NotFound);
         let interface =
             |mac: &str| format!("grep -l {mac} /sys/class/net/*/address | cut -d/ -f5 | grep .");
-        let mut cards = Vec::new();
+        let mut nics = Vec::new();
         for (vm, address) in [(first, "10.99.0.1/24"), (second, "10.99.0.2/24")] {
-            let card = vm.attach_nic(BACK).await?;
+            let nic = vm.attach_nic(BACK).await?;
             assert_eq!(vm.attach_nic(BACK).await.unwrap_err().kind(), ErrorKind::Conflict);
-            until("the interface", async || vm.ssh(&interface(&card.mac)).await.is_ok()).await;
+            until("the interface", async || vm.ssh(&interface(&nic.mac)).await.is_ok()).await;
             // udev renames the interface.
-            let name = vm.ssh(&format!("sudo udevadm settle; {}", interface(&card.mac))).await?;
+            let name = vm.ssh(&format!("sudo udevadm settle; {}", interface(&nic.mac))).await?;
             let up = format!("ip address add {address} dev {name} && ip link set {name} up");
             vm.command("sudo").args(["sh", "-c", &up]).run().await?;
-            cards.push((vm, card.mac));
+            nics.push((vm, nic.mac));
         }
         first.ssh("ping -c 3 -W 20 10.99.0.2").await?;
         let traffic = nodes.traffic().await?;
-        for (vm, mac) in cards {
+        for (vm, mac) in nics {
             assert!(traffic.iter().any(|seen| seen.mac == mac && seen.sent > 0), "{traffic:?}");
             vm.detach_nic(&mac).await?;
             assert!(vm.ssh(&interface(&mac)).await.is_err(), "the interface is still there");

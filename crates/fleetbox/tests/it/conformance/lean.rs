@@ -14,7 +14,7 @@ fn lean(vm: VmBuilder) -> VmBuilder {
     stock(vm).lean(true).warm(false).ephemeral(true)
 }
 
-/// `full` is there for its golden machine, whose root the lean ones share.
+/// `full` is there for its golden snapshot, whose root the lean ones share.
 #[fleetbox::test]
 async fn it_is_a_machine_like_any_other_but_for_systemd(full: &Vm) -> Result<()> {
     needs!(has_guest(full).await?, "guest");

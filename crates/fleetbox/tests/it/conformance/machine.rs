@@ -283,7 +283,7 @@ mod slow {
     ) -> Result<()> {
         const TAKEN_MIB: u32 = 256;
         needs!(can(saved).await?.balloon, "balloon");
-        // If the balloon damages a snapshot, it must not be the golden machine of other tests.
+        // If the balloon damages a snapshot, it must not be the golden snapshot of other tests.
         let snapshot = saved.snapshot(&crate::unique("snap")).await?;
         saved.destroy().await?;
         let vm = &snapshot.fork(crate::unique("fork"))?.ephemeral(true).start().await?;

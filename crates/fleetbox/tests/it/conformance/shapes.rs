@@ -1,4 +1,4 @@
-//! Owns the kinds of machines that several tests use. Each kind has one golden machine, so a new kind costs a boot.
+//! Owns the kinds of machines that several tests use. Each kind has one golden snapshot, so a new kind costs a boot.
 
 use std::sync::LazyLock;
 

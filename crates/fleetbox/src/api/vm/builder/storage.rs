@@ -1,4 +1,4 @@
-//! Owns the options of a [`VmBuilder`] for directories of the host and for further disks. It must not check them.
+//! Owns the options of a [`VmBuilder`] for directories of the host and for extra disks. It must not check them.
 
 use std::path::PathBuf;
 

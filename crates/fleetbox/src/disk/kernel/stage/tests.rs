@@ -207,7 +207,7 @@ fn an_own_module_that_could_never_load_is_refused() {
 }
 
 #[test]
-fn a_golden_machine_gets_configfs_from_its_initramfs() {
+fn a_golden_snapshot_gets_configfs_from_its_initramfs() {
     let lab = Lab::new();
     lab.write("own/configfs.ko", module(""));
     let early = lab.stage(&lab.whole_package(), Some("own")).unwrap().early.unwrap();

@@ -36,7 +36,7 @@ struct Overlay {
 }
 
 impl DiskChain {
-    /// Opens the overlays, the topmost first, on the image at `base`, which a record in the state root `root` names.
+    /// Opens the overlays, the topmost first, on the image at `base`, which a record in the state directory `root` names.
     pub(crate) fn open<'a>(
         root: &Path,
         base: &Path,

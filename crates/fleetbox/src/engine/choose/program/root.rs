@@ -1,7 +1,7 @@
 //! Owns the directory of the executables that root fetched: no other user can change it, and each file is checked
 //! before each use. It must not fetch.
 //!
-//! Under sudo the state root belongs to another user, who can replace a file in it at any time, also between a check
+//! Under sudo the state directory belongs to another user, who can replace a file in it at any time, also between a check
 //! and the start of the program. Root therefore runs no fetched file from there. It runs a copy below root's
 //! own home directory, where every directory on the path is root's alone. A file that the user has already is copied
 //! if it is the published file; its digest is computed from the very bytes that are written.
@@ -20,8 +20,8 @@ use crate::sys::{nofollow, user};
 /// The published executables have some 5 MiB.
 const BYTES_MAX: u64 = 64 << 20;
 
-/// The paths below which this process keeps fetched executables: the state root, unless the process is root and
-/// others could change the state root.
+/// The paths below which this process keeps fetched executables: the state directory, unless the process is root and
+/// others could change the state directory.
 pub(super) fn place(paths: &Paths) -> Result<Paths> {
     if !user::is_privileged() || is_roots_alone(paths.root()) {
         return Ok(paths.clone());

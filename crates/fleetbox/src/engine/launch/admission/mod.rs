@@ -1,4 +1,4 @@
-//! Owns deciding whether machines may have their memory now, beside all other machines of the state root in any
+//! Owns deciding whether machines may have their memory now, beside all other machines of the state directory in any
 //! process, and waiting until they may. `store::memory` records what was promised. This file must not start anything.
 //!
 //! The first start in the queue is served first. Members of a cluster that are started together get their memory

@@ -81,7 +81,7 @@ pub(crate) struct SeedSpec<'a> {
     pub address: Ipv4Addr,
     /// The MTU of the guest's first interface, if it is not the usual one.
     pub mtu: Option<u32>,
-    /// The guest's further interfaces.
+    /// The guest's extra interfaces.
     pub nics: Vec<PlacedNic>,
     /// The MAC address of the interface by which a Mac reaches the guest, if it has one.
     pub host_mac: Option<&'a str>,

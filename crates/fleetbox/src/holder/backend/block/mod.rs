@@ -55,7 +55,7 @@ async fn open(plan: &BootPlan, extra: Option<&DiskPlan>) -> io::Result<WritableC
     lock(&file).await?;
     let overlays = std::iter::once(top).chain(layers);
     let chain = match base {
-        Some(base) => DiskChain::open(&plan.state_root, base, overlays),
+        Some(base) => DiskChain::open(&plan.state_dir, base, overlays),
         None => DiskChain::on_zeros(overlays),
     };
     // Nobody reads an ephemeral disk after a crash of the host.

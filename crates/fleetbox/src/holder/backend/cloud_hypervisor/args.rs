@@ -16,12 +16,12 @@ pub(super) const SEED_ID: &str = "seed0";
 /// These are the defaults of version 53. Naming them gives the guest the same NIC on versions whose defaults differ.
 const OFFLOADS: &str = ",offload_tso=on,offload_ufo=on,offload_csum=on";
 
-/// The descriptors of the network cards, in their order.
+/// The descriptors of the NICs, in their order.
 pub(super) fn nic_fds() -> impl Iterator<Item = RawFd> {
     std::iter::once(TAP_FD).chain(EVENTS_FD + 1..)
 }
 
-/// The id of the network card with that number; the first one is 0.
+/// The id of the NIC with that number; the first one is 0.
 pub(super) fn nic_id(number: usize) -> String {
     format!("net{number}")
 }
@@ -69,7 +69,7 @@ fn with_serial(plan: &BootPlan, serial: String, nic_options: &str, landlock: boo
     for (id, image, more) in std::iter::once(seed).chain(fixtures) {
         args.push(format!("path={},image_type=raw,readonly=on,id={id}{more}", text(image)));
     }
-    // All network cards follow one flag, too.
+    // All NICs follow one flag, too.
     let macs = std::iter::once(&plan.mac).chain(plan.nics.iter().map(|nic| &nic.mac));
     let nics = macs.zip(nic_fds()).enumerate();
     args.push("--net".to_owned());

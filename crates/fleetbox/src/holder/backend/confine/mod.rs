@@ -137,7 +137,7 @@ fn opened(
 ) -> io::Result<Vec<VisiblePath>> {
     let mut own = Vec::new();
     for (path, used) in files {
-        let opened = open_own(&plan.state_root, &path, used, user);
+        let opened = open_own(&plan.state_dir, &path, used, user);
         // A file that is absent is made later.
         if let Some(file) = absent_is_none(opened)? {
             own.push(VisiblePath { path, used, file });
@@ -328,23 +328,23 @@ fn vmm_user(plan: &BootPlan) -> Option<ChildUser> {
 }
 
 /// Opens a file of the machine, and makes sure that `user` can use it: the user then owns a file that the VMM
-/// writes, and the user's group may read the others. Only files below the state root change. Nobody else can reach them,
+/// writes, and the user's group may read the others. Only files below the state directory change. Nobody else can reach them,
 /// because their directories are private.
 ///
-/// Whoever owns the state root may have put links there, and any path into a record. `nofollow` refuses what does not
+/// Whoever owns the state directory may have put links there, and any path into a record. `nofollow` refuses what does not
 /// belong there, and only the open file is changed, whatever its name leads to by now.
 fn open_own(
-    state_root: &Path,
+    state_dir: &Path,
     path: &Path,
     used: PathUse,
     user: Option<&ChildUser>,
 ) -> io::Result<File> {
     let named = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", path.display()));
-    let is_ours = nofollow::is_below(state_root, path);
+    let is_ours = nofollow::is_below(state_dir, path);
     let opened = if is_ours && path.is_dir() {
         nofollow::open_file(path, OFlags::RDONLY | OFlags::DIRECTORY)
     } else {
-        nofollow::open_recorded(state_root, path)
+        nofollow::open_recorded(state_dir, path)
     };
     let file = opened.map_err(named)?;
     if let Some(user) = user {

@@ -6,7 +6,7 @@ use super::*;
 
 const USER: u32 = 54_321;
 
-/// A state root of a user with the directory of a machine in it, and a directory of root beside it.
+/// A state directory of a user with the directory of a machine in it, and a directory of root beside it.
 struct Lab {
     base: tempfile::TempDir,
 }

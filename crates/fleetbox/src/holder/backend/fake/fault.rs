@@ -1,4 +1,4 @@
-//! Owns the faults of the fake VMM, which a test asks for by a file in the state root: `fake-save`, `fake-restore`,
+//! Owns the faults of the fake VMM, which a test asks for by a file in the state directory: `fake-save`, `fake-restore`,
 //! `fake-impair` or `fake-stop`. If the file says `killed`, the VMM is killed in that step. Otherwise it refuses, with
 //! the file's text as its log.
 
@@ -12,8 +12,8 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::holder::backend::exit;
 use crate::model::spec::Name;
 
-pub(super) async fn before(state_root: &Path, vm: &Name, step: &str) -> Result<()> {
-    let Ok(words) = std::fs::read_to_string(state_root.join(format!("fake-{step}"))) else {
+pub(super) async fn before(state_dir: &Path, vm: &Name, step: &str) -> Result<()> {
+    let Ok(words) = std::fs::read_to_string(state_dir.join(format!("fake-{step}"))) else {
         return Ok(());
     };
     let status =

@@ -46,7 +46,7 @@ struct FakeMachine {
     reboot: Box<dyn Fn() + Send + Sync>,
     paused: watch::Sender<bool>,
     home: PathBuf,
-    state_root: PathBuf,
+    state_dir: PathBuf,
 }
 
 /// Boots the fake machine. Its guest answers when this returns.
@@ -61,7 +61,7 @@ pub(super) async fn boot(
         }
     };
     if plan.restore.is_some() {
-        fault::before(&plan.state_root, &plan.vm, "restore").await?;
+        fault::before(&plan.state_dir, &plan.vm, "restore").await?;
     }
     let at = |port| SocketAddrV4::new(plan.address, port);
     let ssh = network.listen_at(at(SSH_PORT)).await.map_err(failed("listen as the fake guest"))?;
@@ -117,7 +117,7 @@ pub(super) async fn boot(
             log::warn!("write the fake console: {e}");
         }
     });
-    Ok(FakeMachine { end, ended, reboot, paused, home, state_root: plan.state_root.clone() })
+    Ok(FakeMachine { end, ended, reboot, paused, home, state_dir: plan.state_dir.clone() })
 }
 
 fn serve(ssh: &std::net::TcpListener, guest: &FakeGuest) -> JoinHandle<()> {
@@ -222,7 +222,7 @@ impl FakeMachine {
 impl Machine for FakeMachine {
     fn power_button(&self) -> MachineFuture<'_, ()> {
         Box::pin(async {
-            fault::before(&self.state_root, &Name::new("fake")?, "stop").await?;
+            fault::before(&self.state_dir, &Name::new("fake")?, "stop").await?;
             self.end("the guest shut down").await
         })
     }
@@ -252,7 +252,7 @@ impl Machine for FakeMachine {
 
     /// There is no disk to impair: tests only check who asks for a fault, and how long it lasts.
     fn set_disk(&self, _disk: DiskImpairment) -> MachineFuture<'_, ()> {
-        Box::pin(async { fault::before(&self.state_root, &Name::new("fake")?, "impair").await })
+        Box::pin(async { fault::before(&self.state_dir, &Name::new("fake")?, "impair").await })
     }
 
     /// There is no memory to save: tests only check who saves and restores, and when.
@@ -264,7 +264,7 @@ impl Machine for FakeMachine {
         together: &'a SaveBarrier,
     ) -> MachineFuture<'a, SaveOutcome> {
         Box::pin(async move {
-            fault::before(&self.state_root, &plan.vm, "save").await?;
+            fault::before(&self.state_dir, &plan.vm, "save").await?;
             let began = Instant::now();
             self.paused.send_replace(true);
             let all_still = together.wait().await;

@@ -1,5 +1,5 @@
-//! Owns the slots of a QEMU machine for network cards that are attached while it runs. It must not know what is behind
-//! a card.
+//! Owns the slots of a QEMU machine for NICs that are attached while it runs. It must not know what is behind
+//! a NIC.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,7 +13,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
 use crate::model::machine::NetworkKind;
 
-/// The MAC address of the card in each slot that is taken.
+/// The MAC address of the NIC in each slot that is taken.
 #[derive(Debug, Default)]
 pub(super) struct Slots(BTreeMap<u8, String>);
 
@@ -34,7 +34,7 @@ impl Slots {
                 .hint("create the VM with more slots, using the builder's `nic_slots` or `up --nic-slots`")
         })?;
         let (bus, device) = (args::slot_id(slot), device(slot));
-        // The network behind the card has the id of the slot's bus, which is another kind of id.
+        // The network behind the NIC has the id of the slot's bus, which is another kind of id.
         let named = json!({ "fdname": bus });
         let passed = machine.qmp.pass("getfd", &named, port.as_fd()).await;
         machine.vmm.outcome("QEMU", "getfd", passed)?;
@@ -45,10 +45,10 @@ impl Slots {
             }
         };
         machine.ask("netdev_add", network).await?;
-        let card = json!({
+        let nic = json!({
             "driver": "virtio-net-pci", "id": device, "bus": bus, "netdev": bus, "mac": mac, "romfile": "",
         });
-        if let Err(e) = machine.ask("device_add", card).await {
+        if let Err(e) = machine.ask("device_add", nic).await {
             machine.ask("netdev_del", json!({ "id": bus })).await?;
             return Err(e);
         }
@@ -93,7 +93,7 @@ pub(super) async fn take_out(machine: &QemuMachine, device: &str, what: &str) ->
     Ok(())
 }
 
-/// The id of the card in that slot.
+/// The id of the NIC in that slot.
 fn device(slot: u8) -> String {
     format!("card{slot}")
 }

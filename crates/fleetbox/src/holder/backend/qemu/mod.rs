@@ -5,7 +5,7 @@ mod args;
 mod clock;
 mod disk;
 mod early_copy;
-mod further_disks;
+mod extra_disks;
 mod inside;
 mod migration;
 mod qmp;
@@ -50,7 +50,7 @@ pub(crate) struct QemuMachine {
     plan: BootPlan,
     disk: tokio::sync::Mutex<disk::Filters>,
     slots: tokio::sync::Mutex<hot_plug::Slots>,
-    further: tokio::sync::Mutex<further_disks::FurtherDisks>,
+    further: tokio::sync::Mutex<extra_disks::ExtraDisks>,
     ways_in: inside::WaysIn,
     durable: std::sync::Mutex<BTreeMap<String, Arc<DurableDisk>>>,
 }
@@ -69,8 +69,8 @@ pub(crate) async fn boot(plan: &BootPlan, ports: Vec<OwnedFd>) -> Result<QemuMac
     let restored = async {
         migration::restore(&machine.qmp, &restore.device).await?;
         // A cable that was pulled when the machine was saved is pulled in the saved state, too.
-        for card in 0..=plan.nics.len() {
-            let link = json!({ "name": args::nic_id(card), "up": true });
+        for nic in 0..=plan.nics.len() {
+            let link = json!({ "name": args::nic_id(nic), "up": true });
             machine.qmp.execute_with("set_link", &link).await?;
         }
         machine.qmp.execute("cont").await
@@ -129,7 +129,7 @@ async fn start(
             disk: disk::Filters::of(args::DISK_DEVICE.into(), args::DISK_NODE.into(), Bus::Virtio)
                 .into(),
             slots: tokio::sync::Mutex::default(),
-            further: further_disks::FurtherDisks::of(plan.disks.clone()).into(),
+            further: extra_disks::ExtraDisks::of(plan.disks.clone()).into(),
             ways_in,
             durable: durable.into(),
         }),
@@ -181,10 +181,10 @@ impl Machine for QemuMachine {
         unpoisoned(&self.durable).clone()
     }
 
-    fn set_unplugged<'a>(&'a self, cards: &'a BTreeSet<usize>) -> MachineFuture<'a, ()> {
+    fn set_unplugged<'a>(&'a self, nics: &'a BTreeSet<usize>) -> MachineFuture<'a, ()> {
         Box::pin(async move {
-            for card in 0..=self.plan.nics.len() {
-                let link = json!({ "name": args::nic_id(card), "up": !cards.contains(&card) });
+            for nic in 0..=self.plan.nics.len() {
+                let link = json!({ "name": args::nic_id(nic), "up": !nics.contains(&nic) });
                 self.ask("set_link", link).await?;
             }
             Ok(())

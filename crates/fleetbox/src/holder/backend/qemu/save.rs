@@ -102,7 +102,7 @@ impl<'a> Save<'a> {
         ports: Vec<OwnedFd>,
         together: &'a SaveBarrier,
     ) -> Result<Self> {
-        let disks = further_disks(machine, plan).await.inspect_err(|_| together.fail())?;
+        let disks = extra_disks(machine, plan).await.inspect_err(|_| together.fail())?;
         let memory = create_memory_file(machine, plan).inspect_err(|_| together.fail())?.into();
         let receiver = receiver(machine, plan, &disks, ports).await;
         let receiver = receiver.inspect_err(|_| together.fail())?;
@@ -179,11 +179,8 @@ async fn write_back(memory: &Path) -> Infallible {
     }
 }
 
-/// Each further disk of the machine, and where to save it.
-async fn further_disks(
-    machine: &QemuMachine,
-    plan: &SavePlan,
-) -> Result<Vec<(DiskPlan, DiskSave)>> {
+/// Each extra disk of the machine, and where to save it.
+async fn extra_disks(machine: &QemuMachine, plan: &SavePlan) -> Result<Vec<(DiskPlan, DiskSave)>> {
     let attached = machine.further.lock().await.attached.clone();
     let pair = |disk: DiskPlan| {
         let save = plan.disks.iter().find(|save| save.name == disk.placed.name)?;

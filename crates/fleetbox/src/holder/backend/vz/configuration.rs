@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 
 use crate::model::address::MTU;
 use crate::model::plan::{Boot, BootPlan};
-use crate::model::vz::{VzCard, VzConfiguration, VzDrive, VzLoader};
+use crate::model::vz::{VzConfiguration, VzDrive, VzLoader, VzNic};
 
-/// The VMM's descriptor of the console, and that of the first network card's port; the other ports follow.
+/// The VMM's descriptor of the console, and that of the first NIC's port; the other ports follow.
 pub(super) const CONSOLE_FD: RawFd = 10;
-pub(super) const CARDS_FD: RawFd = 11;
+pub(super) const NICS_FD: RawFd = 11;
 
 /// The configuration of the plan's machine, whose disk is served at `socket`.
 pub(super) fn of(plan: &BootPlan, socket: &Path) -> VzConfiguration {
@@ -30,22 +30,22 @@ pub(super) fn of(plan: &BootPlan, socket: &Path) -> VzConfiguration {
         loader,
         disk_url: url(socket),
         drives: std::iter::once(drive(&plan.seed, "seed")).chain(fixtures).collect(),
-        cards: cards(plan),
+        nics: nics(plan),
         console_fd: CONSOLE_FD,
     }
 }
 
-fn cards(plan: &BootPlan) -> Vec<VzCard> {
+fn nics(plan: &BootPlan) -> Vec<VzNic> {
     let further = plan.nics.iter().map(|nic| (&nic.mac, nic.mtu));
-    let switched = std::iter::once((&plan.mac, plan.mtu)).chain(further).zip(CARDS_FD..);
-    let switched = switched.map(|((mac, mtu), fd)| VzCard {
+    let switched = std::iter::once((&plan.mac, plan.mtu)).chain(further).zip(NICS_FD..);
+    let switched = switched.map(|((mac, mtu), fd)| VzNic {
         mac: mac.clone(),
         port_fd: Some(fd),
         // The framework refuses a smaller one. The guest sets its own.
         mtu: mtu.unwrap_or(MTU).max(MTU),
     });
     switched
-        .chain(plan.host_mac.clone().map(|mac| VzCard { mac, port_fd: None, mtu: MTU }))
+        .chain(plan.host_mac.clone().map(|mac| VzNic { mac, port_fd: None, mtu: MTU }))
         .collect()
 }
 

@@ -47,15 +47,15 @@ impl<F: Framework> VzDriver<F> {
         self.call(VzCall::Start).await
     }
 
-    /// Runs the machine from a saved state. Its cards have the saved addresses until a reset; the guest sets others.
+    /// Runs the machine from a saved state. Its NICs have the saved addresses until a reset; the guest sets others.
     pub(super) async fn restore(&self, saved: VzHardware, file: &Path) -> io::Result<()> {
         let mut state = self.state.lock().await;
-        if saved.macs.len() != self.own.cards.len() {
+        if saved.macs.len() != self.own.nics.len() {
             return Err(io::Error::other("the saved VM has different NICs"));
         }
         let mut configuration =
             VzConfiguration { identifier: saved.identifier, ..self.own.clone() };
-        configuration.cards.iter_mut().zip(saved.macs).for_each(|(card, mac)| card.mac = mac);
+        configuration.nics.iter_mut().zip(saved.macs).for_each(|(nic, mac)| nic.mac = mac);
         *state = self.create(configuration).await?;
         self.call(VzCall::Restore { file: file.to_owned() }).await?;
         self.call(VzCall::Resume).await
@@ -105,7 +105,7 @@ impl<F: Framework> VzDriver<F> {
 
     /// Pauses the machine, and writes its state to a new file. The machine stays paused, also after an error.
     pub(super) async fn save(&self, file: &Path) -> io::Result<VzHardware> {
-        if self.own.cards.iter().any(|card| card.port_fd.is_none()) {
+        if self.own.nics.iter().any(|nic| nic.port_fd.is_none()) {
             let why = "its forks would all share the address that the host uses to reach it";
             return Err(io::Error::new(io::ErrorKind::Unsupported, why));
         }
@@ -116,7 +116,7 @@ impl<F: Framework> VzDriver<F> {
     }
 
     async fn create(&self, configuration: VzConfiguration) -> io::Result<DriverState> {
-        let macs = configuration.cards.iter().map(|card| card.mac.clone()).collect();
+        let macs = configuration.nics.iter().map(|nic| nic.mac.clone()).collect();
         let identifier = self.framework.call(VzCall::Create(Box::new(configuration))).await?;
         Ok(DriverState { hardware: VzHardware { identifier, macs }, paused: false })
     }

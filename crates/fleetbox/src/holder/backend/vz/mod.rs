@@ -80,7 +80,7 @@ fn spawn(plan: &BootPlan, disk: Arc<GuestDisk>, ports: Vec<OwnedFd>) -> io::Resu
     let Invitation { ours, theirs, variable } = Invitation::new(Role::Vmm)?;
     let (console, guest_end) = ConsoleCopy::to(&plan.console)?;
     let mut fds = vec![theirs, (guest_end, configuration::CONSOLE_FD)];
-    fds.extend(ports.into_iter().zip(configuration::CARDS_FD..));
+    fds.extend(ports.into_iter().zip(configuration::NICS_FD..));
     let arguments = reexec::ARGUMENTS.map(str::to_owned);
     let state = plan.restore.as_ref().map(|restore| restore.memory.as_path());
     let (process, events) = Vmm::spawn_with(plan, &arguments, Some(variable), state, fds)?;

@@ -76,7 +76,7 @@ impl KernelNetwork {
                 link::move_to(netlink, peer, host.as_raw_fd())
             };
             match self.run(moved).await {
-                // The link belongs to another state root, or to a killed holder whose network a socket keeps alive.
+                // The link belongs to another state directory, or to a killed holder whose network a socket keeps alive.
                 Err(e) if e.kind() == io::ErrorKind::AlreadyExists => continue,
                 moved => moved?,
             }

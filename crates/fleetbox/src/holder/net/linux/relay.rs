@@ -206,7 +206,7 @@ impl Runner {
             Way::FromGuest => &self.taps.bridge,
             Way::ToGuest => &self.taps.guest,
         };
-        // A full tap loses the frame, as a network card does.
+        // A full tap loses the frame, as a NIC does.
         if let Err(e) = rustix::io::write(tap.as_fd(), frame) {
             log::debug!("a relay lost a frame: {e}");
         }

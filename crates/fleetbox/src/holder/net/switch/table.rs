@@ -83,7 +83,7 @@ impl Table {
                 return false;
             };
             // Nobody may pass for the host, or for a member that only sends as itself. The address of another open port
-            // moves to this one, as it does when a bond changes its card.
+            // moves to this one, as it does when a bond changes its NIC.
             let is_taken = |other: &u32| {
                 *other != port && self.members.get(other).is_some_and(|member| !member.open)
             };
@@ -163,7 +163,7 @@ mod tests {
     use crate::model::address::UNADDRESSED;
 
     #[test]
-    fn an_address_moves_between_the_cards_of_a_bond_and_is_nobody_elses() {
+    fn an_address_moves_between_the_nics_of_a_bond_and_is_nobody_elses() {
         let mut table = Table::default();
         let mac = |port: u32| [2, 0, 0, 0, 0, port as u8];
         for port in 1..=3 {

@@ -23,7 +23,7 @@ use objc2_virtualization::{
 };
 
 use crate::base::timeouts;
-use crate::model::vz::{VzCard, VzConfiguration, VzDrive, VzLoader, VzReport};
+use crate::model::vz::{VzConfiguration, VzDrive, VzLoader, VzNic, VzReport};
 
 type Built<T> = Result<Retained<T>, VzReport>;
 
@@ -48,7 +48,7 @@ pub(super) fn configure(
     let disks =
         std::iter::once(served_disk(&wanted.disk_url)).chain(wanted.drives.iter().map(drive));
     let disks = disks.collect::<Result<Vec<_>, _>>()?;
-    let cards = wanted.cards.iter().map(card).collect::<Result<Vec<_>, _>>()?;
+    let nics = wanted.nics.iter().map(nic).collect::<Result<Vec<_>, _>>()?;
     let (platform, loader) = (platform(wanted)?, loader(&wanted.loader)?);
     // SAFETY: see the top of this file.
     unsafe {
@@ -68,7 +68,7 @@ pub(super) fn configure(
         machine.setPlatform(&platform);
         machine.setBootLoader(Some(&loader));
         machine.setStorageDevices(&NSArray::from_retained_slice(&disks));
-        machine.setNetworkDevices(&NSArray::from_retained_slice(&cards));
+        machine.setNetworkDevices(&NSArray::from_retained_slice(&nics));
         machine.setSerialPorts(&NSArray::from_retained_slice(&[console.into_super()]));
         machine.setEntropyDevices(&NSArray::from_retained_slice(&[entropy.into_super()]));
         machine.setMemoryBalloonDevices(&NSArray::from_retained_slice(&[balloon.into_super()]));
@@ -165,7 +165,7 @@ fn drive(wanted: &VzDrive) -> Built<VZStorageDeviceConfiguration> {
     }
 }
 
-fn card(wanted: &VzCard) -> Built<VZNetworkDeviceConfiguration> {
+fn nic(wanted: &VzNic) -> Built<VZNetworkDeviceConfiguration> {
     // SAFETY: see the top of this file. A port is a connected datagram socket.
     unsafe {
         let mac =
@@ -179,9 +179,9 @@ fn card(wanted: &VzCard) -> Built<VZNetworkDeviceConfiguration> {
         } else {
             VZNATNetworkDeviceAttachment::new().into_super()
         };
-        let card = VZVirtioNetworkDeviceConfiguration::new();
-        card.setMACAddress(&mac);
-        card.setAttachment(Some(&attachment));
-        Ok(card.into_super())
+        let nic = VZVirtioNetworkDeviceConfiguration::new();
+        nic.setMACAddress(&mac);
+        nic.setAttachment(Some(&attachment));
+        Ok(nic.into_super())
     }
 }

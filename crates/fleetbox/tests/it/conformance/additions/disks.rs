@@ -1,4 +1,4 @@
-//! Owns the scenarios for further disks. Their reads and writes go past the guest's cache.
+//! Owns the scenarios for extra disks. Their reads and writes go past the guest's cache.
 
 use fleetbox::{Disk, ErrorKind, Result, Vm};
 

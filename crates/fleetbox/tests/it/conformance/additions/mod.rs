@@ -1,5 +1,5 @@
-//! Owns the scenarios for what a caller adds to a stock machine: further disks, a TPM, user data and the console. All
-//! machines are restored from one golden machine that has everything.
+//! Owns the scenarios for what a caller adds to a stock machine: extra disks, a TPM, user data and the console. All
+//! machines are restored from one golden snapshot that has everything.
 
 mod disks;
 

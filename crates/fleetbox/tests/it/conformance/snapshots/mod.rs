@@ -38,7 +38,7 @@ async fn identity(vm: &Vm) -> Result<Vec<String>> {
 }
 
 #[fleetbox::test]
-async fn two_of_one_golden_machine_are_two(first: Vm) -> Result<()> {
+async fn two_of_one_golden_snapshot_are_two(first: Vm) -> Result<()> {
     let second = stock(Vm::builder(unique("fork"))).start().await?;
     assert!(!booted(&first) && !booted(&second), "a warm start booted");
     if has_guest(&first).await? {
@@ -135,7 +135,7 @@ fn both(vm: &Vm) -> String {
 }
 
 #[fleetbox::test(vms = 2)]
-async fn a_cluster_of_one_golden_machine_has_its_addresses(cluster: Cluster) -> Result<()> {
+async fn a_cluster_of_one_golden_snapshot_has_its_addresses(cluster: Cluster) -> Result<()> {
     let vms = cluster.vms();
     assert_ne!(vms[0].address(), vms[1].address());
     if has_guest(&vms[0]).await? {

@@ -18,7 +18,7 @@ pub(super) const QMP_FD: RawFd = 11;
 
 /// The descriptor of the connection to the server of a durable VM's disk.
 pub(super) const DISK_FD: RawFd = 12;
-/// The descriptor of the first further network card; the others follow.
+/// The descriptor of the first extra NIC; the others follow.
 pub(super) const NICS_FD: RawFd = 13;
 /// The descriptor of the listener for gdb.
 pub(super) const GDB_FD: RawFd = 29;
@@ -107,17 +107,17 @@ fn all(plan: &BootPlan, memory: MemoryBacking<'_>, is_description: bool) -> Vec<
     args.0
 }
 
-/// The id of the network behind the card with that number.
+/// The id of the network behind the NIC with that number.
 pub(super) fn nic_id(number: usize) -> String {
     format!("net{number}")
 }
 
-/// The id of a slot for a card that is attached later.
+/// The id of a slot for a NIC that is attached later.
 pub(super) fn slot_id(slot: u8) -> String {
     format!("slot{slot}")
 }
 
-/// A network card with its number, behind that descriptor.
+/// A NIC with its number, behind that descriptor.
 fn nic(args: &mut Args, network: NetworkKind, (number, fd): (i32, RawFd), mac: &str) {
     args.add(
         "-netdev",

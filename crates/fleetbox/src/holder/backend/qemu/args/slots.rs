@@ -1,4 +1,4 @@
-//! Owns the description of further disks for QEMU. Its command line and its QMP commands take the same JSON, so a machine
+//! Owns the description of extra disks for QEMU. Its command line and its QMP commands take the same JSON, so a machine
 //! with an attached disk equals one that was started with it. It must not do any I/O.
 
 use std::os::fd::RawFd;
@@ -12,7 +12,7 @@ use crate::model::plan::BootPlan;
 
 /// The descriptor of the server of a durable disk in the first slot.
 const SERVED_FD: RawFd = 40;
-/// The first PCI device whose eight functions are slots, and the first chassis after those for network cards.
+/// The first PCI device whose eight functions are slots, and the first chassis after those for NICs.
 const SLOTS_DEVICE: u8 = 0x1d;
 const CHASSIS: u8 = 16;
 /// The rotation rates of SBC-3: 1 means that the medium does not spin.

@@ -122,7 +122,7 @@ impl Lab {
             match rustix::io::read(self.tap(at), &mut bytes) {
                 Ok(length) if length >= VNET_HEADER_BYTES + 18 => {
                     let frame = &bytes[VNET_HEADER_BYTES..];
-                    // A bridge may flood frames; a guest's network card takes only those for it.
+                    // A bridge may flood frames; a guest's NIC takes only those for it.
                     let ours = frame[..6] == mac(at) || frame[..6] == [0xff; 6];
                     if ours && frame[12..14] == [0x88, 0xb5] {
                         let number = u32::from_be_bytes(frame[14..18].try_into().unwrap());

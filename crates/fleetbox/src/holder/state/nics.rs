@@ -1,4 +1,4 @@
-//! Owns the list of a member's network cards, and the cards that it gets and loses while it runs. It must not decide what a
+//! Owns the list of a member's NICs, and the NICs that it gets and loses while it runs. It must not decide what a
 //! member boots with.
 
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::model::address::MAIN_NETWORK;
 use crate::model::nic::{self, Nic, PlacedNic};
 use crate::model::spec::Name;
 
-/// A network card that was attached to a running machine. It is gone with the machine.
+/// A NIC that was attached to a running machine. It is gone with the machine.
 #[derive(Debug, Clone)]
 pub(super) struct AttachedNic {
     pub nic: PlacedNic,
@@ -19,31 +19,31 @@ pub(super) struct AttachedNic {
 }
 
 impl Member {
-    /// Its network cards besides the first one, attached ones included.
-    pub(super) fn further_nics(&self) -> impl Iterator<Item = &PlacedNic> {
-        self.plan.nics.iter().chain(self.attached.iter().map(|card| &card.nic))
+    /// Its NICs besides the first one, attached ones included.
+    pub(super) fn extra_nics(&self) -> impl Iterator<Item = &PlacedNic> {
+        self.plan.nics.iter().chain(self.attached.iter().map(|nic| &nic.nic))
     }
 
-    /// The network and the MAC address of each of its network cards, in the order of its ports.
-    pub(super) fn cards(&self) -> impl Iterator<Item = (&str, &str)> {
-        let further = self.further_nics().map(|nic| (nic.network.as_str(), nic.mac.as_str()));
+    /// The network and the MAC address of each of its NICs, in the order of its ports.
+    pub(super) fn nics(&self) -> impl Iterator<Item = (&str, &str)> {
+        let further = self.extra_nics().map(|nic| (nic.network.as_str(), nic.mac.as_str()));
         std::iter::once((MAIN_NETWORK, self.plan.mac.as_str())).chain(further)
     }
 
-    /// The ports of all its network cards.
+    /// The ports of all its NICs.
     pub(super) fn all_ports(&self) -> Vec<Port> {
-        self.ports.iter().copied().chain(self.attached.iter().map(|card| card.port)).collect()
+        self.ports.iter().copied().chain(self.attached.iter().map(|nic| nic.port)).collect()
     }
 
-    /// The same without attached cards.
-    pub(super) fn planned_cards(&self) -> Vec<(&str, &str)> {
-        self.cards().take(self.ports.len()).collect()
+    /// The same without attached NICs.
+    pub(super) fn planned_nics(&self) -> Vec<(&str, &str)> {
+        self.nics().take(self.ports.len()).collect()
     }
 }
 
 impl HolderState {
-    /// Puts a network card without an address into a free slot of the running member. The records of the members decide
-    /// which networks there are, so a card makes none.
+    /// Puts a NIC without an address into a free slot of the running member. The records of the members decide
+    /// which networks there are, so a NIC makes none.
     pub(in crate::holder) async fn attach_nic(&self, vm: &Name, nic: &Nic) -> Result<PlacedNic> {
         nic::check(std::slice::from_ref(nic))?;
         let number = self.network_number(&Name::new(nic.network())?)?;
@@ -52,13 +52,13 @@ impl HolderState {
         let put = async {
             self.admit(&[port]).await?;
             let end = self.network.port(port.tap).await?;
-            // A member that is cut off is cut off before the card's first frame.
+            // A member that is cut off is cut off before the NIC's first frame.
             self.extend_faults().await?;
             machine.attach_nic(&nic.mac, end).await
         };
         let put = put.await;
-        let is_it = |card: &AttachedNic| card.port.tap == port.tap;
-        // After the machine's end every request succeeds, and the card is forgotten.
+        let is_it = |nic: &AttachedNic| nic.port.tap == port.tap;
+        // After the machine's end every request succeeds, and the NIC is forgotten.
         let is_there = self.running(vm, |member| member.attached.iter().any(is_it));
         if put.is_ok() && matches!(is_there, Ok(true)) {
             log::info!("{vm} got the network card {} on {}", nic.mac, nic.network);
@@ -68,7 +68,7 @@ impl HolderState {
         put.and_then(|()| Err(Error::not_running(vm.as_str()))).map_err(|e| e.vm(vm.as_str()))
     }
 
-    /// Takes an attached network card out of the running member.
+    /// Takes an attached NIC out of the running member.
     pub(in crate::holder) async fn detach_nic(&self, vm: &Name, mac: &str) -> Result<()> {
         let (machine, turn) = self.machine_in_turn(vm).await?;
         if self.is_paused(vm) {
@@ -78,8 +78,8 @@ impl HolderState {
                 .hint("resume the VM first"));
         }
         let known = self.running(vm, |member| member.attached.clone())?;
-        let card = known.iter().find(|card| card.nic.mac.eq_ignore_ascii_case(mac));
-        let AttachedNic { nic, port } = card.ok_or_else(|| {
+        let nic = known.iter().find(|nic| nic.nic.mac.eq_ignore_ascii_case(mac));
+        let AttachedNic { nic, port } = nic.ok_or_else(|| {
             let message = format!("no attached NIC matches \"{}\"", mac.escape_debug());
             Error::new(ErrorKind::NotFound, message)
                 .vm(vm.as_str())
@@ -94,13 +94,13 @@ impl HolderState {
 
     async fn forget(&self, vm: &Name, port: Port) {
         if let Some(member) = self.lock().members.get_mut(vm) {
-            member.attached.retain(|card| card.port.tap != port.tap);
+            member.attached.retain(|nic| nic.port.tap != port.tap);
         }
         self.dismiss(&[port]).await;
         self.follow().await;
     }
 
-    /// Notes a card that this machine is about to get, with a MAC address and a port of its own.
+    /// Notes a NIC that this machine is about to get, with a MAC address and a port of its own.
     fn register(
         &self,
         vm: &Name,
@@ -109,7 +109,7 @@ impl HolderState {
     ) -> Result<AttachedNic> {
         let mut inner = self.lock();
         let is_taken = |mac: &str| {
-            let mut others = inner.members.values().flat_map(Member::cards);
+            let mut others = inner.members.values().flat_map(Member::nics);
             others.any(|(_, other)| other == mac)
         };
         let member = inner.members.get(vm).filter(|member| match &member.phase {
@@ -118,19 +118,19 @@ impl HolderState {
         });
         let address = member.ok_or_else(|| Error::not_running(vm.as_str()))?.plan.address;
         let nic = nic.clone().without_address();
-        // A card without a MAC address of its own gets that of the first place where no other card is.
+        // A NIC without a MAC address of its own gets that of the first place where no other NIC is.
         let mut places = (1..=u8::MAX).map(|place| nic::place(address, place, &nic, number));
-        let placed = places.find(|card| !is_taken(&card.mac)).ok_or_else(|| {
+        let placed = places.find(|nic| !is_taken(&nic.mac)).ok_or_else(|| {
             Error::new(ErrorKind::Conflict, "another NIC already uses this MAC address")
                 .vm(vm.as_str())
                 .hint("give each NIC a unique MAC address")
         })?;
         let port =
             faults::port((number, &placed.mac, None), true, |network| inner.new_port(network))?;
-        let card = AttachedNic { nic: placed, port };
+        let nic = AttachedNic { nic: placed, port };
         if let Some(member) = inner.members.get_mut(vm) {
-            member.attached.push(card.clone());
+            member.attached.push(nic.clone());
         }
-        Ok(card)
+        Ok(nic)
     }
 }

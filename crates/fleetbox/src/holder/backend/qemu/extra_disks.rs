@@ -1,4 +1,4 @@
-//! Owns the further disks of a running QEMU machine: attaching, detaching and impairing them. It must not make or remove
+//! Owns the extra disks of a running QEMU machine: attaching, detaching and impairing them. It must not make or remove
 //! their files.
 
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ use crate::model::impairment::DiskImpairment;
 use crate::sys::nofollow;
 
 /// The disks that the machine has now.
-pub(super) struct FurtherDisks {
+pub(super) struct ExtraDisks {
     pub attached: Vec<DiskPlan>,
     /// The filters of each slot that was ever impaired.
     filters: BTreeMap<u8, Filters>,
@@ -30,7 +30,7 @@ pub(super) struct FurtherDisks {
     last_set: u32,
 }
 
-impl FurtherDisks {
+impl ExtraDisks {
     pub(super) fn of(attached: Vec<DiskPlan>) -> Self {
         Self { attached, filters: BTreeMap::new(), last_set: 100 }
     }

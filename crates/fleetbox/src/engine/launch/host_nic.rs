@@ -1,5 +1,5 @@
-//! Owns the rules for the network card by which a Mac reaches a guest directly. The card is on the NAT of
-//! Virtualization.framework, outside the cluster's switch. This file must not look for the card's address.
+//! Owns the rules for the NIC by which a Mac reaches a guest directly. The NIC is on the NAT of
+//! Virtualization.framework, outside the cluster's switch. This file must not look for the NIC's address.
 
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::engine::choose::select::Choice;
@@ -9,12 +9,12 @@ use crate::model::record::VmRecord;
 use crate::model::request::{Origin, StartRequest};
 use crate::sys::random;
 
-/// Whether the request asks for such a card on that backend.
+/// Whether the request asks for such a NIC on that backend.
 pub(super) fn is_asked(request: &StartRequest, backend: Backend) -> bool {
-    request.host_routable && backend.capabilities().host_card
+    request.host_routable && backend.capabilities().host_nic
 }
 
-/// Refuses a card that the VM cannot have.
+/// Refuses a NIC that the VM cannot have.
 pub(super) fn check(request: &StartRequest, known: Option<&VmRecord>) -> Result<()> {
     let (why, hint) = match known {
         Some(record) if record.host_mac.is_none() => {
@@ -33,7 +33,7 @@ pub(super) fn check(request: &StartRequest, known: Option<&VmRecord>) -> Result<
     Err(error.because(why).hint(hint))
 }
 
-/// A MAC address for the card of a new VM, if it gets one. All guests of the Mac share that network, so it is random.
+/// A MAC address for the NIC of a new VM, if it gets one. All guests of the Mac share that network, so it is random.
 pub(super) fn mac(request: &StartRequest, choice: &Choice) -> Result<Option<String>> {
     if !is_asked(request, choice.backend) {
         return Ok(None);
@@ -48,7 +48,7 @@ mod tests {
     use crate::api::vm::builder::VmBuilder;
 
     #[test]
-    fn a_card_is_refused_where_it_would_break_a_promise() {
+    fn a_nic_is_refused_where_it_would_break_a_promise() {
         let request = VmBuilder::new("web".to_owned()).egress(Egress::Allow).request().unwrap();
         let mut request = StartRequest { host_routable: true, ..request };
         assert!(is_asked(&request, Backend::Vz) && !is_asked(&request, Backend::Qemu));
