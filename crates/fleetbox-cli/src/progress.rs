@@ -12,7 +12,7 @@ use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 /// How often a running transfer is reported if there is no terminal.
 const TRANSFER_REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Shows the progress of any number of machines or images at once.
+/// Shows the progress of any number of VMs or images at once.
 #[derive(Clone)]
 pub(crate) struct Display {
     bars: Option<MultiProgress>,
@@ -31,13 +31,13 @@ impl Display {
         Self { bars: None, verbose: false, is_quiet: true }
     }
 
-    /// The progress sink for the machine or image called `name`.
+    /// The progress sink for the VM or image called `name`.
     pub(crate) fn sink(&self, name: &str) -> impl Fn(Progress) + Send + Sync + use<> {
         let line = Arc::new(Mutex::new(Line::new(self.clone(), name.to_owned())));
         move |event| line.lock().unwrap_or_else(PoisonError::into_inner).take(event)
     }
 
-    /// The progress sink for several machines; the library passes the machine's name with each event.
+    /// The progress sink for several VMs; the library passes the VM's name with each event.
     pub(crate) fn sinks(&self) -> impl Fn(&str, Progress) + Send + Sync + 'static {
         let display = self.clone();
         let lines = Mutex::new(HashMap::new());

@@ -14,7 +14,7 @@ pub(crate) fn error(error: &Error) {
     error_with(error, None);
 }
 
-/// Reports an error of a command that needs a machine. If the machine does not exist, the hint says how to create it.
+/// Reports an error of a command that needs a VM. If the VM does not exist, the hint says how to create it.
 pub(crate) fn error_of_use(error: &Error) {
     let make = match (error.kind(), error.vm_name()) {
         (ErrorKind::NotFound, Some(name)) => Some(format!("`fleetbox up {name}` creates it")),

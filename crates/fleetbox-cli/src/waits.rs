@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// How long tasks may take to release machines and to remove incomplete files after a command. The time is limited
+/// How long tasks may take to release VMs and to remove incomplete files after a command. The time is limited
 /// because a thread that reads standard input may never end.
 pub(crate) const CLEANUP: Duration = Duration::from_secs(2);
 /// The same after a command that ends with the exit code of a guest's command: its caller waits for that code.

@@ -95,7 +95,7 @@ mod holder;
 mod engine;
 mod api;
 pub mod testing;
-/// A network without machines, for measurements.
+/// A network without VMs, for measurements.
 #[cfg(feature = "unstable-bench")]
 #[doc(hidden)]
 pub mod bench {

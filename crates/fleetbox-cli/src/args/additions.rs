@@ -1,4 +1,4 @@
-//! Owns the grammar of what a user adds to a stock machine: a kernel, storage, hardware and user data. It must not run
+//! Owns the grammar of what a user adds to a stock VM: a kernel, storage, hardware and user data. It must not run
 //! commands.
 
 use std::io::Read;

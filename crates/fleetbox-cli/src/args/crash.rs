@@ -8,7 +8,7 @@ use clap::{Args as ClapArgs, Subcommand, ValueHint};
 use clap_complete::ArgValueCompleter;
 use fleetbox::testing::{CrashModel, FileSystem, IoFault};
 
-use super::machine::Machine;
+use super::machine::VmOptions;
 use super::value::{amount_mib, count, time};
 use super::{Output, examples};
 use crate::complete;
@@ -149,7 +149,7 @@ pub(crate) struct CrashArgs {
     #[arg(long, help_heading = "Modes")]
     pub all_findings: bool,
     #[command(flatten)]
-    pub machine: Machine,
+    pub machine: VmOptions,
     /// Do not print progress
     #[arg(short, long, help_heading = "Output")]
     pub quiet: bool,

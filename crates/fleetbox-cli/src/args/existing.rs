@@ -1,4 +1,4 @@
-//! Owns the grammar of commands about existing machines. It must not run commands.
+//! Owns the grammar of commands about existing VMs. It must not run commands.
 
 use std::net::SocketAddr;
 use std::time::Duration;

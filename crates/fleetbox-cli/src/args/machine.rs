@@ -1,4 +1,4 @@
-//! Owns the grammar of the options of a new machine. It must not run commands.
+//! Owns the grammar of the options of a new VM. It must not run commands.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::complete;
 
 /// The options of a machine to start.
 #[derive(Debug, ClapArgs)]
-pub(crate) struct Machine {
+pub(crate) struct VmOptions {
     /// Image alias, URL or path [default: debian-12]
     #[arg(long, add = ArgValueCompleter::new(complete::images), help_heading = "VM")]
     pub image: Option<String>,

@@ -1,4 +1,4 @@
-//! Owns the grammar of commands that run something in an existing machine. It must not run commands.
+//! Owns the grammar of commands that run something in an existing VM. It must not run commands.
 
 use std::ffi::OsString;
 

@@ -8,7 +8,7 @@ use clap::{Arg, Args as _, Command, CommandFactory};
 use snapbox::{Assert, Data};
 
 use super::Args;
-use super::machine::Machine;
+use super::machine::VmOptions;
 
 const INTRODUCTION: &str = "\
 # Command reference
@@ -118,7 +118,7 @@ impl Page {
 fn render() -> String {
     let mut root = Args::command();
     root.build();
-    let mut vm = Machine::augment_args(Command::new("vm")).disable_help_flag(true);
+    let mut vm = VmOptions::augment_args(Command::new("vm")).disable_help_flag(true);
     vm.build();
     let vm_options: Vec<&Arg> = vm.get_arguments().collect();
 

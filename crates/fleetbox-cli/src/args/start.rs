@@ -1,4 +1,4 @@
-//! Owns the grammar of commands that start machines. It must not run commands.
+//! Owns the grammar of commands that start VMs. It must not run commands.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use clap::{Args as ClapArgs, ValueHint};
 use clap_complete::engine::ArgValueCompleter;
 
 use super::Output;
-use super::machine::Machine;
+use super::machine::VmOptions;
 use super::process::Process;
 use super::value::count;
 use crate::complete;
@@ -27,7 +27,7 @@ pub(crate) struct Up {
     #[arg(long, value_name = "COUNT", value_parser = count, help_heading = "Startup")]
     pub at_once: Option<usize>,
     #[command(flatten)]
-    pub machine: Machine,
+    pub machine: VmOptions,
     /// Skip the boot by restoring a golden snapshot, which is created once for each VM configuration
     #[arg(long, conflicts_with = "from", help_heading = "Startup")]
     pub warm: bool,
@@ -71,7 +71,7 @@ pub(crate) struct Health {
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Run {
     #[command(flatten)]
-    pub machine: Machine,
+    pub machine: VmOptions,
     /// Boot the VM instead of restoring it from a golden snapshot
     #[arg(long, help_heading = "Startup")]
     pub cold: bool,
@@ -92,7 +92,7 @@ pub(crate) struct Run {
 #[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct Runner {
     #[command(flatten)]
-    pub machine: Machine,
+    pub machine: VmOptions,
     /// Boot the VM instead of restoring it from a golden snapshot
     #[arg(long, help_heading = "Startup")]
     pub cold: bool,

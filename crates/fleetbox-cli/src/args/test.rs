@@ -11,7 +11,7 @@ use fleetbox::__private::value::Refused;
 
 use super::Output;
 use super::fault::Machines;
-use super::machine::Machine;
+use super::machine::VmOptions;
 use super::value::{count, port, time, variable};
 use crate::complete;
 
@@ -76,7 +76,7 @@ pub(crate) struct TestArgs {
     #[arg(long, value_name = "COMMAND", hide = true)]
     pub reproduce: Option<String>,
     #[command(flatten)]
-    pub machine: Machine,
+    pub machine: VmOptions,
     /// Use one VM for each service of this Compose file or project directory. Bind mounts are copies
     #[arg(long, value_name = "FILE", value_hint = ValueHint::AnyPath, conflicts_with_all = ["vms", "from", "container"],
           help_heading = "Container")]

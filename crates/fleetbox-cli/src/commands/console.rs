@@ -1,4 +1,4 @@
-//! Owns `console`: connects standard input and output to a machine's serial console, until the escape or the machine's end.
+//! Owns `console`: connects standard input and output to a VM's serial console, until the escape or the VM's end.
 
 use std::io::Write;
 

@@ -1,4 +1,4 @@
-//! Owns `cp`: copies one file or directory to or from a machine.
+//! Owns `cp`: copies one file or directory to or from a VM.
 
 use fleetbox::__private::{CopyPlacement, GuestUser, copy_in, copy_out};
 use fleetbox::{CopyLimits, Error, Vm};

@@ -1,4 +1,4 @@
-//! Owns `disk`: attaches, detaches and grows the disks of a running machine.
+//! Owns `disk`: attaches, detaches and grows the disks of a running VM.
 
 use std::io::Write;
 

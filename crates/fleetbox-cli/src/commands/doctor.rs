@@ -1,4 +1,4 @@
-//! Owns `doctor`: the checks of the host, and with `--boot` a trial with real machines, as one table.
+//! Owns `doctor`: the checks of the host, and with `--boot` a trial with real VMs, as one table.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write};
@@ -88,7 +88,7 @@ struct Trial {
 }
 
 impl Trial {
-    /// The machines are ephemeral, so they go with this process, however it ends.
+    /// The VMs are ephemeral, so they go with this process, however it ends.
     async fn run(&mut self, image: &str, strict: bool) -> Result<(), Error> {
         use Verdict::{Good, Limited, Missing};
         let (display, random) = (Display::new(), RandomState::new().hash_one(0) as u32);
@@ -114,7 +114,7 @@ impl Trial {
         let forks =
             Cluster::builder(format!("doctor-{random:08x}y")).size(2).every(shape).warm(true);
         let forks = forks.on_progress(display.sinks()).start().await?;
-        // The second member has another address than the machine that was saved.
+        // The second member has another address than the VM that was saved.
         let (first, vm) = (&forks[0], &forks[1]);
         let stages = vm.timings().stages();
         let is_restored = stages.iter().all(|(stage, _)| *stage != Stage::Firmware);

@@ -1,4 +1,4 @@
-//! Owns `inspect`: prints all details of machines. It must not change anything.
+//! Owns `inspect`: prints all details of VMs. It must not change anything.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use crate::args::Format;
 use crate::args::existing::Inspect;
 use crate::{Outcome, render};
 
-/// One machine of `inspect -o json`.
+/// One VM of `inspect -o json`.
 #[derive(Debug, Serialize)]
 struct Inspected {
     #[serde(flatten)]
@@ -53,7 +53,7 @@ pub(super) async fn run(args: Inspect) -> Outcome {
 async fn inspected(vm: &Vm, format: Format) -> Result<Inspected, Error> {
     let info = vm.info().await?;
     let console = vm.console_path();
-    // The files of another engine's machine are not known.
+    // The files of another engine's VM are not known.
     let files = console.parent().map(files).transpose()?.unwrap_or_default();
     let directory = console.parent().unwrap_or(&console).to_owned();
     Ok(Inspected {
@@ -84,7 +84,7 @@ fn files(directory: &Path) -> io::Result<Vec<File>> {
     Ok(files)
 }
 
-/// Prints a block of `key: value` lines for each machine, with the same fields as the JSON output.
+/// Prints a block of `key: value` lines for each VM, with the same fields as the JSON output.
 fn text(machines: &[Inspected]) -> io::Result<()> {
     let mut out = io::stdout().lock();
     for (place, machine) in machines.iter().enumerate() {

@@ -3,7 +3,7 @@
 use fleetbox::VmBuilder;
 
 use crate::args::additions::Additions;
-use crate::args::machine::Machine;
+use crate::args::machine::VmOptions;
 
 /// A builder that gets only the options that the user gave. Any call would tell the library that the VM is to be so.
 struct GivenOptions(VmBuilder);
@@ -22,7 +22,7 @@ impl GivenOptions {
     }
 }
 
-impl Machine {
+impl VmOptions {
     /// The builder with the options that the user gave; other settings keep their values.
     pub(super) fn of(&self, builder: VmBuilder) -> VmBuilder {
         let given = GivenOptions(builder)

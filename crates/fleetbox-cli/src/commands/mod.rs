@@ -52,7 +52,7 @@ use crate::{Outcome, render, report};
 pub(crate) async fn run(command: Command) -> Outcome {
     // An engine on another host does this itself.
     if command.needs_a_tidy_root() && host().is_empty() {
-        // What killed processes left is gone before any command looks at the machines. If that fails, the command
+        // What killed processes left is gone before any command looks at the VMs. If that fails, the command
         // reports what is wrong with the state directory.
         if let Err(e) = fleetbox::prune().await {
             log::warn!("remove what killed processes left: {}", e.report());
@@ -116,7 +116,7 @@ pub(crate) fn host() -> String {
     std::env::var(fleetbox::__private::HOST).unwrap_or_default()
 }
 
-/// The machines that names of VMs and clusters stand for, in order and without duplicates.
+/// The VMs that names of VMs and clusters stand for, in order and without duplicates.
 #[derive(Default)]
 struct Chosen {
     vms: Vec<Vm>,
@@ -206,7 +206,7 @@ fn reported<'a>(errors: impl IntoIterator<Item = &'a Error>) -> u8 {
     errors.into_iter().inspect(|error| report::error(error)).map(crate::code_of).max().unwrap_or(0)
 }
 
-/// Runs `act` on all machines at once. Reports each failure and returns the highest exit code.
+/// Runs `act` on all VMs at once. Reports each failure and returns the highest exit code.
 async fn each<F>(names: &[String], act: impl Fn(Vm) -> F) -> Outcome
 where
     F: Future<Output = Result<(), Error>> + Send + 'static,

@@ -13,7 +13,7 @@ pub(super) async fn run(args: &Output) -> Outcome {
     for golden in unusable(&[UnusableKind::Golden])? {
         match golden.remove().await {
             Ok(()) => removed.push(golden.path),
-            // Machines run on it.
+            // VMs run on it.
             Err(e) if e.kind() == ErrorKind::Conflict => {}
             Err(e) => return Err(e),
         }

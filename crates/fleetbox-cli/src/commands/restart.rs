@@ -1,4 +1,4 @@
-//! Owns `restart`: reboots running machines and starts stopped ones, all at once.
+//! Owns `restart`: reboots running VMs and starts stopped ones, all at once.
 
 use fleetbox::{Error, State, Vm};
 

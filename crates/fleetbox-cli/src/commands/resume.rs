@@ -1,4 +1,4 @@
-//! Owns `resume`: lets tests go on that stand still. It must not touch their machines.
+//! Owns `resume`: lets tests go on that stand still. It must not touch their VMs.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -11,7 +11,7 @@ use crate::{Outcome, report};
 pub(super) async fn run(names: Vec<String>) -> Outcome {
     let mut vms = resolve_all(&names)?;
     if names.is_empty() {
-        // Machines of other tests come and go meanwhile.
+        // VMs of other tests come and go meanwhile.
         vms.extend(fleetbox::list().await?.iter().flatten().flat_map(|info| Vm::find(&info.name)));
     }
     let mut resumed = BTreeSet::new();

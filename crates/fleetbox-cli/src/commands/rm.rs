@@ -1,4 +1,4 @@
-//! Owns `rm`: deletes machines after asking the user.
+//! Owns `rm`: deletes VMs after asking the user.
 
 use std::io::{BufRead, IsTerminal, Write};
 

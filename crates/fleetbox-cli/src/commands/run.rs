@@ -9,7 +9,7 @@ use fleetbox::{Error, Vm};
 use super::process::{self, Program};
 use super::verdict::{FailOn, HealthPolicy};
 use super::{libraries, ssh};
-use crate::args::machine::Machine;
+use crate::args::machine::VmOptions;
 use crate::args::process::Process;
 use crate::args::start::Run;
 use crate::progress::Display;
@@ -98,7 +98,7 @@ pub(super) fn program(words: &[OsString]) -> Program<'_> {
 /// Starts a VM that is deleted when this process ends. Returns `None` if the start is interrupted by a signal.
 pub(super) async fn start(
     name: &str,
-    machine: &Machine,
+    machine: &VmOptions,
     cold: bool,
     quiet: bool,
 ) -> Result<Option<Vm>, Error> {

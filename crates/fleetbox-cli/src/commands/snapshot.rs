@@ -1,4 +1,4 @@
-//! Owns `snapshot`: saves, lists and deletes snapshots, and reverts machines to them.
+//! Owns `snapshot`: saves, lists and deletes snapshots, and reverts VMs to them.
 
 use std::io::Write;
 

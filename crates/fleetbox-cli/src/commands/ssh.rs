@@ -46,7 +46,7 @@ const LOST: u8 = 255;
 static HAS_OUTPUT: AtomicBool = AtomicBool::new(false);
 
 impl Login {
-    /// Finds the machine.
+    /// Finds the VM.
     pub(super) fn to(&self, name: &str) -> Result<Vm, fleetbox::Error> {
         let vm = Vm::find(&nested::resolve_for(name, true))?;
         let mut keeper = tokio::process::Command::new(std::env::current_exe()?);

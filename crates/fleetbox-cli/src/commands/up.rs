@@ -121,7 +121,7 @@ async fn publish(vm: &Vm, port: &PublishedPort) -> Result<(), Error> {
     Ok(())
 }
 
-/// The machine or cluster that `--from` starts from a snapshot.
+/// The VM or cluster that `--from` starts from a snapshot.
 enum Forked {
     Vm(VmBuilder),
     Cluster(ClusterBuilder),

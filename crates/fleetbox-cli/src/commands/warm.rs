@@ -1,4 +1,4 @@
-//! Owns `warm`: builds the tests of a workspace, and lets those with machines prepare them. It must not run any other test.
+//! Owns `warm`: builds the tests of a workspace, and lets those with VMs prepare them. It must not run any other test.
 
 use std::ffi::OsStr;
 use std::path::Path;

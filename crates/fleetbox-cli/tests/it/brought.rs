@@ -132,7 +132,7 @@ for _ in sys.stdin: text = open("/src/own").read(); os.stat("/src/own"); print(t
 mod slow {
     use super::*;
 
-    /// One machine has all cases that need a guest. A step reboots it, and `power_state` once more.
+    /// One VM has all cases that need a guest. A step reboots it, and `power_state` once more.
     #[test]
     #[ignore = "needs virtiofsd 1.13"]
     fn all_that_a_guest_is_given_arrives() {

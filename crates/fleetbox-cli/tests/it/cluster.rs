@@ -1,11 +1,11 @@
-//! Owns the tests of commands about clusters: which cluster a machine joins, that all machines start or none, and what
+//! Owns the tests of commands about clusters: which cluster a VM joins, that all VMs start or none, and what
 //! a cluster's name stands for.
 
 use std::path::PathBuf;
 
 use crate::home::{GONE, Home};
 
-/// One field of a machine's row of `ls -o json`.
+/// One field of a VM's row of `ls -o json`.
 #[track_caller]
 fn field(home: &Home, vm: &str, field: &str) -> String {
     let rows = home.rows();
@@ -33,7 +33,7 @@ fn names_without_a_cluster_make_one_called_like_the_first() {
     // These are one warden, one holder, two VMMs and the keepers of two connections.
     assert_eq!(home.processes().len(), 6);
 
-    // A machine is found by its own name in any cluster.
+    // A VM is found by its own name in any cluster.
     let address = field(&home, "db", "address");
     home.ok(["down", "db"]);
     assert!(home.ok(["logs", "db"]).contains("Linux version"));
@@ -57,7 +57,7 @@ fn new_names_join_the_cluster_of_those_that_exist() {
     let clusters: Vec<_> = rows.as_array().unwrap().iter().map(|row| &row["cluster"]).collect();
     assert_eq!(clusters, ["shop", "shop"]);
     assert_eq!(home.processes().len(), holder + 1, "one monitor more, no holder");
-    // A machine whose name ends with a number joins its siblings' cluster, too.
+    // A VM whose name ends with a number joins its siblings' cluster, too.
     home.up("shop-2");
     assert_eq!(home.processes().len(), holder + 2);
     assert_eq!(field(&home, "shop-2", "cluster"), "shop");
@@ -88,7 +88,7 @@ fn a_start_that_fails_leaves_what_was_there_as_it_was() {
     let home = Home::new();
     home.ok(["up", "node", "-n", "2", "--backend", "fake"]);
     home.ok(["down", "node-2"]);
-    // A record that cannot be read is noticed only when its machine is started.
+    // A record that cannot be read is noticed only when its VM is started.
     let record = home.cluster("node").join("node-2/config.json");
     let kept = std::fs::read(&record).unwrap();
     std::fs::write(&record, b"{").unwrap();
@@ -150,7 +150,7 @@ fn two_commands_that_claim_one_name_for_two_clusters_leave_it_in_one() {
         assert_eq!(home.rows().iter().filter(|row| row["name"] == "db").count(), 1);
         let cluster = field(&home, "db", "cluster");
         assert!(home.cluster(&cluster).join("db/config.json").exists());
-        // Machines that ran before the failed start still run.
+        // VMs that ran before the failed start still run.
         assert_eq!(home.state("one").as_deref(), Some("running"));
         assert_eq!(home.state("two").as_deref(), Some("running"));
     }

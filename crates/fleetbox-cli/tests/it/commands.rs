@@ -1,4 +1,4 @@
-//! Owns the tests of commands that work on a machine, with the fake backend.
+//! Owns the tests of commands that work on a VM, with the fake backend.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -301,7 +301,7 @@ fn a_name_is_a_vm_or_else_a_clusters() {
         assert_eq!(home.state(name).as_deref(), Some("stopped"));
     }
     home.run(["down", "nod"]).refused(1, &["did you mean node-"]);
-    // A prefix that is not a cluster's name does not match any machine.
+    // A prefix that is not a cluster's name does not match any VM.
     home.run(["rm", "-f", "no"]).ok();
     assert_eq!(home.rows().len(), 3);
     home.ok(["remove", "-f", "node"]);

@@ -58,7 +58,7 @@ impl Bench {
         self.command(name, lines).output().unwrap().into()
     }
 
-    /// The lines that the image's steps wrote, read in a new machine.
+    /// The lines that the image's steps wrote, read in a new VM.
     #[track_caller]
     fn lines(&self, image: &str) -> String {
         let words = ["run", "-q", "--image", image, "--", "cat", "lines"];
@@ -113,7 +113,7 @@ fn a_copy_is_made_again_when_what_is_copied_changes() {
     std::fs::create_dir(bench.path("site")).unwrap();
     std::fs::write(bench.path("site/index"), "one").unwrap();
     std::fs::create_dir(bench.path("srv")).unwrap();
-    // A fake machine uses the host's files.
+    // A fake VM uses the host's files.
     let copy = format!("copy site {}", bench.path("srv").display());
     let build = || {
         let ran = bench.build("web", &["from debian-12", &copy, &bench.step("a")]);
@@ -226,7 +226,7 @@ fn what_is_wrong_in_a_file_is_refused_before_any_work() {
     both.refused(2, &["ALIAS cannot be used together with --file"]);
     bench.home.run(["image", "build"]).refused(2, &["ALIAS or --file is missing"]);
     bench.home.run(["image", "build", "-f", "/nowhere"]).refused(2, &["/nowhere"]);
-    // An image that fake machines built has no disk for other backends.
+    // An image that fake VMs built has no disk for other backends.
     bench.build("web", &["from debian-12", "run true"]).ok();
     let up = bench.home.run(["up", "real", "--image", "web", "--backend", "qemu"]);
     up.refused(3, &["built by the fake backend"]);

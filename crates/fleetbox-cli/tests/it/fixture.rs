@@ -136,7 +136,7 @@ fn content_is_taken_at_each_start_and_a_directory_that_is_gone_is_told() {
     std::fs::rename(dir.with_file_name("moved"), &dir).unwrap();
     lab.home.ok(["up", "web"]);
     assert_eq!(lab.home.ok(cat), "two\n");
-    // A machine keeps the fixtures that it was created with.
+    // A VM keeps the fixtures that it was created with.
     let other = up("web", &lab.at("site", "/elsewhere")).map(str::to_owned);
     let said = lab.home.run(other);
     assert!(said.stderr.contains("keeps its") && said.stderr.contains("at /srv/site"), "{said:?}");
@@ -200,7 +200,7 @@ fn other_content_makes_no_other_golden_snapshot() {
     }
     let goldens = |home: &Home| home.ok(["snapshot", "ls"]).matches("golden").count();
     assert_eq!(goldens(&lab.home), 1, "{}", lab.home.ok(["snapshot", "ls"]));
-    // A machine without a fixture's drive needs another golden snapshot.
+    // A VM without a fixture's drive needs another golden snapshot.
     lab.home.ok(["run", "-q", "--backend", "fake", "--", "true"]);
     assert_eq!(goldens(&lab.home), 2);
 }
@@ -223,7 +223,7 @@ fn a_snapshot_has_its_fixtures_and_forks_have_them_too() {
     lab.home.ok(["snapshot", "revert", "web"]);
     assert_eq!(lab.home.ok(["ssh", "web", "--", cat]), "then\n");
     std::fs::rename(dir.with_file_name("moved"), &dir).unwrap();
-    // The machine has the snapshot's content until it boots again.
+    // The VM has the snapshot's content until it boots again.
     lab.home.ok(["down", "copy"]);
     lab.home.ok(["up", "copy"]);
     assert_eq!(lab.home.ok(["ssh", "copy", "--", cat]), "now\n");

@@ -1,4 +1,4 @@
-//! Owns a private state directory for a test. Dropping it deletes its machines through the command, and fails the test if
+//! Owns a private state directory for a test. Dropping it deletes its VMs through the command, and fails the test if
 //! anything is left.
 
 use std::ffi::OsStr;
@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use crate::process::{self, FLEETBOX, Ran};
 
-/// Nothing of a machine is left soon after the process that held it has ended. On a busy host that takes longer than the
+/// Nothing of a VM is left soon after the process that held it has ended. On a busy host that takes longer than the
 /// usual instant.
 pub(crate) const GONE: Duration = Duration::from_mins(1);
 
@@ -73,7 +73,7 @@ impl Home {
         self.run(words).ok()
     }
 
-    /// Starts a machine with the fake backend.
+    /// Starts a VM with the fake backend.
     #[track_caller]
     pub(crate) fn up(&self, name: &str) {
         self.ok(["up", name, "--backend", "fake"]);
@@ -149,7 +149,7 @@ impl Home {
 
 impl Drop for Home {
     fn drop(&mut self) {
-        // If a test gave the state directory to another user, root deletes the machines as that user would with sudo.
+        // If a test gave the state directory to another user, root deletes the VMs as that user would with sudo.
         let owner = std::fs::metadata(self.path()).map_or(0, |metadata| metadata.uid());
         let run = |words: Vec<&str>| -> Ran {
             let mut command = self.command(words);
@@ -172,7 +172,7 @@ impl Drop for Home {
             return;
         }
         assert!(listed.code == 0, "{listed:?}");
-        // If there is no machine, `rm` gets no name and fails.
+        // If there is no VM, `rm` gets no name and fails.
         assert!(removed.code == 0 || listed.stdout.is_empty(), "{removed:?}");
         self.assert_untouched();
     }

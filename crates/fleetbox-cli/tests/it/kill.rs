@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use crate::home::{GONE, Home};
 use crate::process::{self, Ran, alive, parent, signal, until};
 
-/// The machines that the re-executed test binary starts: a name, a name with `!` for an ephemeral VM, or names
+/// The VMs that the re-executed test binary starts: a name, a name with `!` for an ephemeral VM, or names
 /// separated by commas for a cluster that is called like the first.
 const VICTIM: &str = "FLEETBOX_TEST_VICTIM";
 
@@ -254,13 +254,13 @@ fn an_up_that_is_killed_leaves_a_running_machine_or_none() {
     assert!(seen_none > 0, "every moment was too late: {running}");
 }
 
-/// Waits until either no process of the state directory is left, or the machine is running.
+/// Waits until either no process of the state directory is left, or the VM is running.
 #[track_caller]
 fn settle(home: &Home, name: &str) {
     until("an end or a machine", GONE, || {
         home.processes().is_empty() || home.state(name).as_deref() == Some("running")
     });
-    // The machine may have run only for a moment more, until its holder noticed the end of its owner.
+    // The VM may have run only for a moment more, until its holder noticed the end of its owner.
     if home.state(name).as_deref() != Some("running") {
         home.assert_no_process_within(GONE);
     }
@@ -276,7 +276,7 @@ fn interrupting_an_up_ends_with_130_and_leaves_nothing_running() {
         signal(child.id(), Signal::INT);
         let ran: Ran = collect(&mut child);
         match ran.code {
-            // The signal arrived after the command released the machine, but before it printed the machine.
+            // The signal arrived after the command released the VM, but before it printed the VM.
             130 if home.state("web").as_deref() == Some("running") => {}
             130 if ran.stdout.is_empty() => {
                 interrupted += 1;
@@ -321,7 +321,7 @@ fn a_holder_killed_in_the_middle_of_a_boot_is_a_typed_error() {
     for _ in 0..10 {
         let home = Home::new();
         let mut child = home.command(["up", "web", "--backend", "fake"]).spawn_quietly();
-        // The socket exists before the machine does.
+        // The socket exists before the VM does.
         until("a holder", Duration::from_secs(20), || home.socket("web").exists());
         // The socket exists a moment before the holder listens on it.
         until("a holder that listens", GONE, || UnixStream::connect(home.socket("web")).is_ok());
@@ -329,7 +329,7 @@ fn a_holder_killed_in_the_middle_of_a_boot_is_a_typed_error() {
         let ran = collect(&mut child);
         home.assert_no_process_within(GONE);
         assert!(!home.socket("web").exists());
-        // If the machine was ready before the kill, the command may succeed or fail with another message.
+        // If the VM was ready before the kill, the command may succeed or fail with another message.
         if ran.code != 0 && !ran.stderr.contains("ready after") {
             failed += 1;
             ran.refused(3, &["web: ", "holder"]);

@@ -1,4 +1,4 @@
-//! Owns the tests of a machine's life from `up` to `rm`: what each command keeps and what it deletes.
+//! Owns the tests of a VM's life from `up` to `rm`: what each command keeps and what it deletes.
 
 use crate::home::{GONE, Home};
 use crate::process::{has_tool, run};
@@ -82,7 +82,7 @@ fn a_machine_keeps_its_nics_on_further_networks() {
     assert_eq!(first[0]["network"], "back");
     assert_eq!(first[0]["address"], "10.213.78.10");
     assert_eq!((&first[1]["network"], first[1]["address"].is_null()), (&first[0]["network"], true));
-    // The second machine is on the network that the first one made.
+    // The second VM is on the network that the first one made.
     assert_eq!(first[2]["address"], "10.213.79.10");
     assert_eq!(second[0]["address"], "10.213.79.11");
     home.ok(["down", "node-1", "--grace", "0"]);

@@ -1,5 +1,5 @@
 //! Owns the tests of the built command: real processes, real holders, and what they leave behind. Most tests use the
-//! fake backend, where a machine starts in milliseconds; `real` boots real machines. They look at processes as
+//! fake backend, where a VM starts in milliseconds; `real` boots real VMs. They look at processes as
 //! Linux shows them.
 #![cfg(target_os = "linux")]
 #![expect(

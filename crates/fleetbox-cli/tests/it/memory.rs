@@ -1,4 +1,4 @@
-//! Owns the tests of memory reservations: many processes together start no more machines than fit into memory, even if
+//! Owns the tests of memory reservations: many processes together start no more VMs than fit into memory, even if
 //! some processes are killed.
 
 use std::fs::File;
@@ -16,7 +16,7 @@ const WAITS: &str = "queued for memory: ";
 /// How long to wait for eight processes on a busy host.
 const SOON: Duration = Duration::from_mins(1);
 
-/// A state directory, and a directory outside it where machines create files that show that they work.
+/// A state directory, and a directory outside it where VMs create files that show that they work.
 struct Lab {
     home: Home,
     marks: tempfile::TempDir,
@@ -46,7 +46,7 @@ impl Lab {
         Job { child, said }
     }
 
-    /// Starts a machine of 1024 MiB. It keeps a file in the directory of marks while it works, until the test lets it
+    /// Starts a VM of 1024 MiB. It keeps a file in the directory of marks while it works, until the test lets it
     /// end.
     fn run(&self, limit: &str, name: &str) -> Job {
         let marks = self.marks.path().display();
@@ -65,7 +65,7 @@ impl Lab {
         self.marks.path().join(format!("up-{name}")).exists()
     }
 
-    /// How many machines are working now.
+    /// How many VMs are working now.
     fn up(&self) -> usize {
         let entries = std::fs::read_dir(self.marks.path()).unwrap().flatten();
         entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("up-")).count()
@@ -128,7 +128,7 @@ fn of_eight_processes_as_many_run_as_memory_holds_and_all_succeed() {
     let waiting = |jobs: &[Job]| jobs.iter().filter(|job| job.waits()).count();
     until("three that wait", SOON, || waiting(&jobs) >= 3);
     until("a place in the queue", SOON, || lab.reserved().len() == 8);
-    // The machines end one by one, so that each new one is seen next to the remaining ones.
+    // The VMs end one by one, so that each new one is seen next to the remaining ones.
     for n in 0..8 {
         let place = jobs.iter().position(|job| !job.waits() || lab.is_up(&job_name(job)));
         let name = place.map(|place| job_name(&jobs[place])).expect("one is up");
@@ -286,7 +286,7 @@ fn of_two_clusters_started_at_once_one_is_whole_and_the_other_waits() {
     until("a note", SOON, || other.waits());
     assert!(other.said().contains("3072 MiB requested for 3 VMs"), "{}", other.said());
     assert!(!other.has_ended());
-    // A running machine can be removed while another one waits, even in the same cluster.
+    // A running VM can be removed while another one waits, even in the same cluster.
     for n in 1..=3 {
         lab.home.ok(["rm", "-f", &format!("{whole}-{n}")]);
     }

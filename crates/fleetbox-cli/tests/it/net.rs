@@ -59,7 +59,7 @@ fn faults_stay_until_they_are_healed_and_show_says_how_to_repeat_them() {
     let table = home.ok(["net", "show", "node"]);
     assert_eq!(table.lines().count(), 7, "{table}");
 
-    // The host still reaches the machines in spite of all these faults.
+    // The host still reaches the VMs in spite of all these faults.
     for name in ["node-1", "node-2", "node-3"] {
         assert_eq!(home.ok(["ssh", name, "--", "hostname"]), format!("{name}\n"));
     }

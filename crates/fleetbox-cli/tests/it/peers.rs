@@ -68,7 +68,7 @@ fn garbage_does_not_hurt_a_holder() {
     let mut half = dial(&home);
     half.write_all(b"{\"protocol\":1,").unwrap();
     let silent = dial(&home);
-    // The holder reads this request, but the machine in it does not exist.
+    // The holder reads this request, but the VM in it does not exist.
     let stranger = error(
         &home,
         b"{\"protocol\":1,\"version\":\"0.1.0\",\"op\":\"connect\",\"vm\":\"nobody\",\"port\":1,\"kind\":\"tcp\"}\n",

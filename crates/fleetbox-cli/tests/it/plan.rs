@@ -42,7 +42,7 @@ fn a_seed_is_a_plan_and_a_printed_plan_is_replayed() {
     assert!(ran.stderr.contains(&format!("done: {steps} faults, all healed")), "{ran:?}");
     assert_eq!(ran.stderr.lines().count(), 2 * steps + 1, "{ran:?}");
     assert!(is_whole(&home));
-    // The machines still run, detached as before.
+    // The VMs still run, detached as before.
     for vm in ["node-1", "node-2", "node-3"] {
         assert_eq!(home.ok(["ssh", vm, "--", "hostname"]), format!("{vm}\n"));
     }
@@ -83,7 +83,7 @@ fn a_killed_plan_is_healed() {
         let code = child.wait().unwrap().code();
         assert_eq!(code, if by == Signal::KILL { None } else { Some(130) });
         until("all healed", Duration::from_secs(20), || is_whole(&home));
-        // The machines work again.
+        // The VMs work again.
         for vm in ["node-2", "node-3"] {
             assert_eq!(home.ok(["ssh", vm, "--", "hostname"]), format!("{vm}\n"));
         }

@@ -1,4 +1,4 @@
-//! Owns the test of a real machine that an ordinary user starts, and whose holder is killed meanwhile.
+//! Owns the test of a real VM that an ordinary user starts, and whose holder is killed meanwhile.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -101,7 +101,7 @@ impl Account {
 
 impl Drop for Account {
     fn drop(&mut self) {
-        // This matters only if the test failed; otherwise the machine is gone already.
+        // This matters only if the test failed; otherwise the VM is gone already.
         drop(self.run(self.program(), &["rm", "-f", "web"]));
     }
 }
@@ -116,7 +116,7 @@ fn can_open_tun(uid: Option<u32>) -> bool {
     sh.output().unwrap().status.success()
 }
 
-/// Kills the holder, which ends the machine, too.
+/// Kills the holder, which ends the VM, too.
 fn kill_holder(user: &Account) {
     let socket = user.home().join("clusters/web/holder.sock");
     let holder = {

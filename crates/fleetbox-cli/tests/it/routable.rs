@@ -128,7 +128,7 @@ fn a_host_reaches_members_by_address_until_the_last_has_ended() {
     let listed = host_addresses(host.fleetbox(&home, &["ls", "late", "plain", "-o", "json"]));
     assert!(echoes(&host, &home, &listed[0]));
     assert_eq!(listed[1], "none");
-    // The host still reaches a machine that is isolated.
+    // The host still reaches a VM that is isolated.
     host.fleetbox(&home, &["net", "isolate", "node-1"]).ok();
     assert!(echoes(&host, &home, &addresses[0]));
     host.fleetbox(&home, &["down", "node"]).ok();
@@ -167,7 +167,7 @@ fn a_holder_killed_with_every_fault_active_leaves_nothing() {
     let home = Home::new();
     let up = ["up", "node", "-n", "3", "--backend", "fake", "--host-routable"];
     let fleetbox = |words: &[&str]| host.fleetbox(&home, words).ok();
-    // Stopped machines keep their addresses, and from their second start on their earlier consoles.
+    // Stopped VMs keep their addresses, and from their second start on their earlier consoles.
     for _ in 0..2 {
         fleetbox(&up);
         fleetbox(&["down", "node"]);
@@ -225,7 +225,7 @@ fn a_socket_that_somebody_keeps_does_not_keep_the_link() {
     host.fleetbox(&home, &up).ok();
 }
 
-/// Runs two clusters of two machines each and checks that they are separate. `fleetbox` runs the command with the given
+/// Runs two clusters of two VMs each and checks that they are separate. `fleetbox` runs the command with the given
 /// words.
 fn apart(home: &Home, fleetbox: &dyn Fn(&[&str]) -> Ran) {
     for cluster in ["one", "two"] {
@@ -272,7 +272,7 @@ fn apart(home: &Home, fleetbox: &dyn Fn(&[&str]) -> Ran) {
         serde_json::from_str(&fleetbox(&["net", "show", "-o", "json"]).ok()).unwrap();
     assert_eq!(faults.as_array().unwrap().len(), 1);
     assert_eq!(faults[0]["cluster"], "one");
-    // The machines are deleted here, by their own user: another one may delete the state directory.
+    // The VMs are deleted here, by their own user: another one may delete the state directory.
     fleetbox(&["rm", "-f", "one", "two"]).ok();
 }
 

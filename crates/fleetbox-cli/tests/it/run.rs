@@ -62,7 +62,7 @@ fn a_program_of_the_host_runs_in_a_vm_of_its_own() {
         "{ran:?}"
     );
     assert!(home.rows().is_empty(), "a VM is left");
-    // A command that only lists tests needs no machine.
+    // A command that only lists tests needs no VM.
     let listed = home.run(["runner", "--backend", "nonsense-is-never-looked-at", program]);
     assert_eq!(listed.code, 2, "{listed:?}");
     let listed = home.run(["runner", "-q", program, "--list"]);

@@ -10,7 +10,7 @@ use crate::process::{self, FLEETBOX, Ran, has_tool};
 /// Debian's Python, which has the packages that Debian installs. Another one may come first in PATH.
 const PYTHON: &str = "/usr/bin/python3";
 
-/// Runs a command, and sends and fetches a file. The words are the configuration's path and the machine's name.
+/// Runs a command, and sends and fetches a file. The words are the configuration's path and the VM's name.
 const PARAMIKO: &str = r#"
 import sys
 import paramiko
@@ -48,7 +48,7 @@ assert open(path).read() == open(path + "-back").read()
 client.close()
 "#;
 
-/// A machine, and a directory with its configuration for SSH.
+/// A VM, and a directory with its configuration for SSH.
 struct Target {
     name: String,
     dir: tempfile::TempDir,

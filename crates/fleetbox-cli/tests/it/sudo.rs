@@ -46,7 +46,7 @@ fn what_is_made_under_sudo_is_the_invoking_users() {
     };
     sudo(&["up", "web", "--backend", "fake"]).ok();
     assert_eq!(not_theirs(&home), Vec::<PathBuf>::new());
-    // Root can use the machine, too.
+    // Root can use the VM, too.
     sudo(&["down", "web"]).ok();
     sudo(&["up", "web"]).ok();
     sudo(&["down", "web"]).ok();
@@ -152,8 +152,8 @@ fn links_of_the_invoking_user_lead_root_nowhere() {
     }
 }
 
-/// A machine of an ordinary user that runs on QEMU, and a program in QEMU's place that ends at once. What root does with
-/// the machine's files happens before the program runs.
+/// A VM of an ordinary user that runs on QEMU, and a program in QEMU's place that ends at once. What root does with
+/// the VM's files happens before the program runs.
 struct Prepared {
     home: Home,
     /// A directory of root, with one file that only root can read.
@@ -196,7 +196,7 @@ impl Prepared {
         self.home.cluster("web").join("web")
     }
 
-    /// Changes the machine's record, as its owner can.
+    /// Changes the VM's record, as its owner can.
     fn record(&self, field: &str, value: serde_json::Value) {
         let path = self.member().join("config.json");
         let mut record: serde_json::Value =
@@ -211,7 +211,7 @@ impl Prepared {
         std::fs::write(path, record.to_string()).unwrap();
     }
 
-    /// Starts the machine by sudo, and asserts that this changes nothing outside of the state directory.
+    /// Starts the VM by sudo, and asserts that this changes nothing outside of the state directory.
     fn up(&self, what: &str) -> Ran {
         let rights = |path: &Path| {
             let metadata = path.metadata().unwrap();

@@ -72,7 +72,7 @@ fn starts_stops_and_removals_of_one_name_never_break_it() {
         ];
         for child in children {
             let ran: Ran = child.wait_with_output().unwrap().into();
-            // Another command may stop the machine that this one starts, or it may find no machine. Those are errors,
+            // Another command may stop the VM that this one starts, or it may find no VM. Those are errors,
             // but not bugs.
             assert!([0, 1, 3, 4].contains(&ran.code), "round {round}: {ran:?}");
         }

@@ -39,7 +39,7 @@ fn dir(home: &Home) -> PathBuf {
     home.path().join("cache/golden").join(golden(home))
 }
 
-/// The directory of the only machine in a snapshot.
+/// The directory of the only VM in a snapshot.
 fn saved(snapshot: &std::path::Path) -> PathBuf {
     let entries = std::fs::read_dir(snapshot).unwrap().flatten();
     entries.map(|entry| entry.path()).find(|path| path.is_dir()).unwrap()
@@ -240,7 +240,7 @@ fn whoever_is_killed_while_it_is_made_leaves_none_or_a_whole_one() {
         assert_eq!(next.code, 0, "after {step} steps: {}", next.stderr);
         golden(&home);
     }
-    // Machines that killed processes had started disappear when their holders end.
+    // VMs that killed processes had started disappear when their holders end.
     until("the end of all machines", SOON, || {
         home.ok(["prune"]);
         home.rows().is_empty()
@@ -262,7 +262,7 @@ fn a_budget_is_kept_but_not_with_what_is_used() {
     within("0", &["snapshot", "save", "web", "one"]).ok();
     assert_eq!(golden(&home), key);
     assert_eq!(snapshots(&home).len(), 2);
-    // The previous snapshot is deleted: it exceeds the budget, and no machine uses it.
+    // The previous snapshot is deleted: it exceeds the budget, and no VM uses it.
     within("0", &["snapshot", "save", "web", "next"]).ok();
     assert_eq!(snapshots(&home).len(), 2);
     within("5", &["snapshot", "save", "web", "two"]).ok();
@@ -298,7 +298,7 @@ fn a_snapshot_of_another_vmm_boots_from_its_disks_and_says_so() {
             .fails(0, &["booting from the snapshot's disks", told]);
         home.ok(["rm", "-f", "copy"]);
     }
-    // Format 1 describes the machine in another way, so only an attempt tells.
+    // Format 1 describes the VM in another way, so only an attempt tells.
     let first = text
         .replacen("\"format\": 3", "\"format\": 1", 1)
         .replace("\"machine\": \"", "\"machine\": \"0");
@@ -332,7 +332,7 @@ fn what_cannot_be_saved_or_made_is_said() {
     let refused = home.run(["snapshot", "save", "web", "late"]);
     assert!(refused.stderr.contains("not running"), "{}", refused.stderr);
     assert_eq!(snapshots(&home).len(), 1);
-    // Machines that were started from a snapshot do not need it.
+    // VMs that were started from a snapshot do not need it.
     home.ok(["up", "copy", "--from", "one"]);
     home.ok(["down", "--grace", "0", "copy"]);
     home.ok(["snapshot", "rm", "one"]);

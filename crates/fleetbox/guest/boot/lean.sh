@@ -1,5 +1,5 @@
 # shellcheck shell=sh
-# The init of a lean boot. The seed calls these functions with the machine's values. Each program that starts costs an
+# The init of a lean boot. The seed calls these functions with the VM's values. Each program that starts costs an
 # emulated guest some 50 ms, so the shell does by itself what it can.
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 

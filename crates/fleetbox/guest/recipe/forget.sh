@@ -1,6 +1,6 @@
 # shellcheck shell=sh
-# Empties the files that identify the machine (machine-id(5), `hosts(5)`), keeps copies of them aside, and flushes
-# everything to the disk. Host keys stay: each VM's seed replaces them. Two machines must not share a random seed, so it
+# Empties the files that identify the VM (machine-id(5), `hosts(5)`), keeps copies of them aside, and flushes
+# everything to the disk. Host keys stay: each VM's seed replaces them. Two VMs must not share a random seed, so it
 # is removed; its service is stopped because the service would write the seed again at shutdown.
 set -e
 aside=/run/fleetbox-image

@@ -1,5 +1,5 @@
 # shellcheck shell=sh
-# Puts the files back, so that the machine has its identity again.
+# Puts the files back, so that the VM has its identity again.
 aside=/run/fleetbox-image
 for file in machine-id hostname hosts; do
     [ ! -e $aside/$file ] || cat $aside/$file > /etc/$file

@@ -1,4 +1,4 @@
-//! Owns what a caller holds: hosts, machines, clusters, snapshots and images. It reaches them through an engine only.
+//! Owns what a caller holds: hosts, VMs, clusters, snapshots and images. It reaches them through an engine only.
 
 pub mod blocking;
 pub(crate) mod capture;

@@ -226,7 +226,7 @@ impl SetupKey {
         now(self.engine.remove_old_setups())
     }
 
-    /// A snapshot that machines run on stays until the next one is made.
+    /// A snapshot that VMs run on stays until the next one is made.
     fn remove(&self, name: &str) -> Result<()> {
         match now(self.engine.remove_snapshot(SnapshotId::named(name))) {
             Err(e) if e.kind() == ErrorKind::Conflict => Ok(()),

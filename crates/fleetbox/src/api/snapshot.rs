@@ -1,4 +1,4 @@
-//! Owns [`Snapshot`], the handle of saved machines.
+//! Owns [`Snapshot`], the handle of saved VMs.
 
 use std::borrow::Cow;
 use std::time::SystemTime;

@@ -12,7 +12,7 @@ use crate::base::value::{self, Refused};
 
 /// The directory of all state. Default: `~/.fleetbox`.
 pub const HOME: &str = "FLEETBOX_HOME";
-/// The address of the engine that runs machines. Default: this process, on the state directory.
+/// The address of the engine that runs VMs. Default: this process, on the state directory.
 pub const HOST: &str = "FLEETBOX_HOST";
 /// The command that is sent to a host that has none, or a directory of static ones.
 pub(crate) const HOST_COMMAND: &str = "FLEETBOX_HOST_COMMAND";
@@ -38,7 +38,7 @@ pub(crate) const QEMU: &str = "FLEETBOX_QEMU";
 pub(crate) const REQUIRE: &str = "FLEETBOX_REQUIRE";
 /// The time limit for the body of a test that does not set its own.
 pub(crate) const TEST_TIMEOUT: &str = "FLEETBOX_TEST_TIMEOUT";
-/// `failed` leaves the machines of failed tests running.
+/// `failed` leaves the VMs of failed tests running.
 pub(crate) const KEEP: &str = "FLEETBOX_KEEP";
 /// Where tests stand still for a person.
 pub(crate) const PAUSE: &str = "FLEETBOX_PAUSE";
@@ -56,7 +56,7 @@ pub(crate) const TRACE: &str = "FLEETBOX_TRACE";
 pub(crate) const REPLAY: &str = "FLEETBOX_REPLAY";
 /// Set in a guest, and never read on the host: the file with the marks for a crash test's check.
 pub(crate) const GUEST_MARKS: &str = "FLEETBOX_MARKS";
-/// Makes tests prepare their machines, and leave out their bodies.
+/// Makes tests prepare their VMs, and leave out their bodies.
 pub const WARM: &str = "FLEETBOX_WARM";
 /// The pattern for the names of coverage profiles.
 pub(crate) const LLVM_PROFILE_FILE: &str = "LLVM_PROFILE_FILE";
@@ -78,7 +78,7 @@ pub(crate) const BOOT_TIMEOUT: &str = "FLEETBOX_BOOT_TIMEOUT";
 const IP_WAIT_TIMEOUT: &str = "FLEETBOX_IP_WAIT_TIMEOUT";
 /// How long a guest may stand still before its connections are given up: a time.
 pub(crate) const GUEST_SILENCE: &str = "FLEETBOX_GUEST_SILENCE";
-/// The memory for all machines of the state directory together, a size, or `unlimited`. A number alone is MiB.
+/// The memory for all VMs of the state directory together, a size, or `unlimited`. A number alone is MiB.
 pub(crate) const MEMORY_MIB: &str = "FLEETBOX_MEMORY_MIB";
 /// The kind of network that new clusters get: `kernel` or `switch`. Without it they get the kernel's, if the host allows
 /// that.
@@ -94,7 +94,7 @@ pub(crate) const CACHE_GIB: &str = "FLEETBOX_CACHE_GIB";
 const MONITOR_CORE: &str = "FLEETBOX_MONITOR_CORE";
 /// More files and directories that VMMs may read, separated by colons.
 const MONITOR_FILES: &str = "FLEETBOX_MONITOR_FILES";
-/// The egress policy of new machines that are given none: `allow` or `deny`.
+/// The egress policy of new VMs that are given none: `allow` or `deny`.
 const EGRESS: &str = "FLEETBOX_EGRESS";
 /// `deny` fails every start that would emulate its guest.
 const EMULATION: &str = "FLEETBOX_EMULATION";
@@ -219,7 +219,7 @@ pub(crate) fn guest_silence() -> Result<Option<Duration>> {
     duration(GUEST_SILENCE)
 }
 
-/// Whether a new machine that is given no policy has no way out.
+/// Whether a new VM that is given no policy has no way out.
 pub(crate) fn denies_egress() -> Result<bool> {
     is_denied(EGRESS)
 }
@@ -241,7 +241,7 @@ fn is_denied(name: &'static str) -> Result<bool> {
     }
 }
 
-/// Whether the machines of a failed test are left running.
+/// Whether the VMs of a failed test are left running.
 pub(crate) fn keep_failed() -> Result<bool> {
     match text(KEEP)?.as_deref() {
         None | Some("no") => Ok(false),
@@ -410,7 +410,7 @@ pub(crate) fn cache_bytes() -> Result<Option<u64>> {
     parsed(CACHE_GIB, hint, |text| value::bytes(text, value::GIB))
 }
 
-/// The memory that all machines of the state directory may have together.
+/// The memory that all VMs of the state directory may have together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MemoryLimit {
     Mib(u64),

@@ -178,7 +178,7 @@ impl fmt::Debug for ProgressSink {
     }
 }
 
-/// The receivers of the events of one call: one for each of its machines.
+/// The receivers of the events of one call: one for each of its VMs.
 #[derive(Clone, Default)]
 pub(crate) struct Listeners(pub Arc<[ProgressSink]>);
 

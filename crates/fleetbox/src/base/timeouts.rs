@@ -27,14 +27,14 @@ pub(crate) const HOLDER_REQUEST: Duration = Duration::from_secs(10);
 /// The pause between looks at the size of consoles and logs: a serial line at full speed writes less than their bound
 /// in this time.
 pub(crate) const GROWTH_LOOK: Duration = Duration::from_secs(5);
-/// How long it may take until the holder knows that a machine has ended.
+/// How long it may take until the holder knows that a VM has ended.
 pub(crate) const GONE: Duration = Duration::from_secs(1);
 /// The pauses between looks at whether it knows.
 pub(crate) const GONE_POLL: Backoff = Backoff::from_millis(2, 250);
 /// How long a holder may take to reply. It does no slow work before it answers, except for booting, saving, stopping
 /// and connecting, which have limits of their own.
 pub(crate) const HOLDER_REPLY: Duration = Duration::from_secs(30);
-/// How long a holder may take to save machines: it reads and writes all of their memory.
+/// How long a holder may take to save VMs: it reads and writes all of their memory.
 pub(crate) const HOLDER_SAVE: Duration = Duration::from_mins(10);
 /// The age from which the files of an unfinished snapshot are left over: a snapshot is made in seconds.
 pub(crate) const SNAPSHOT_LEFT: Duration = Duration::from_mins(30);
@@ -53,9 +53,9 @@ pub(crate) const VMM_EXIT: Duration = Duration::from_secs(10);
 pub(crate) const DISK_LOCK_POLL: Backoff = Backoff::from_millis(1, 200);
 /// How long Virtualization.framework may take for a call. At a VMM's first start macOS also checks its signature.
 pub(crate) const VZ_ANSWER: Duration = Duration::from_mins(1);
-/// How long Virtualization.framework may take to cut a machine's power.
+/// How long Virtualization.framework may take to cut a VM's power.
 pub(crate) const VZ_STOP: Duration = Duration::from_secs(10);
-/// How long Virtualization.framework may take to save or restore a machine, and to get an answer from a slow disk.
+/// How long Virtualization.framework may take to save or restore a VM, and to get an answer from a slow disk.
 pub(crate) const VZ_DISK: Duration = Duration::from_mins(3);
 /// How long after a VMM's sockets have closed its exit and the end of its output may arrive.
 pub(crate) const VMM_EXIT_TOLD: Duration = Duration::from_secs(1);

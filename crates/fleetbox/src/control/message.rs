@@ -103,7 +103,7 @@ pub(crate) enum Request {
     /// The same, but the holder may begin while the caller still prepares the guests. After a first reply, the caller
     /// sends `true` when they are prepared, or closes the connection. The second reply is that of a save.
     SaveEarly { members: Vec<SavePlan> },
-    /// Stops the holder and all its machines.
+    /// Stops the holder and all its VMs.
     Close,
 }
 

@@ -1,7 +1,7 @@
 //! Owns what differs on the wire for a holder of protocol 1. It must not do any I/O.
 //!
 //! Two releases have that number. The messages of 0d87953 are a part of today's. Those of 1d7dc80 have another form, and
-//! only what lists, reaches and stops its machines is translated.
+//! only what lists, reaches and stops its VMs is translated.
 
 use serde_json::{Value, json};
 

@@ -35,7 +35,7 @@ const FOR_CLOUD_HYPERVISOR: [&str; 4] = [
     "/usr/local/share/cloud-hypervisor/CLOUDHV.fd",
 ];
 
-/// Features that only Secure Boot wants: they need more of a machine than it has, or refuse unknown boot loaders.
+/// Features that only Secure Boot wants: they need more of a VM than it has, or refuse unknown boot loaders.
 const UNWANTED: [&str; 2] = ["requires-smm", "enrolled-keys"];
 
 /// The firmware of that kind for guests of `arch`. `vmm` may have been installed with one.
@@ -95,7 +95,7 @@ fn for_cloud_hypervisor() -> Result<FirmwareFiles> {
     })
 }
 
-/// The same firmware with the machine's own copy of the variables. It is made at the first boot: the guest's boot loader
+/// The same firmware with the VM's own copy of the variables. It is made at the first boot: the guest's boot loader
 /// may store there what it needs at the next one.
 pub(crate) fn of_machine(mut files: FirmwareFiles, member: &MemberPaths) -> Result<FirmwareFiles> {
     if files.code.as_os_str().is_empty() {
@@ -123,7 +123,7 @@ fn described(dirs: &[&Path], arch: Arch, firmware: Firmware) -> Option<FirmwareF
         }
     }
     descriptions.values().find_map(|path| {
-        // An empty file hides others of its name. Descriptions that cannot be parsed are for other machines.
+        // An empty file hides others of its name. Descriptions that cannot be parsed are for other VMs.
         usable(&json::from_slice(&std::fs::read(path).ok()?).ok()?, arch, firmware)
     })
 }

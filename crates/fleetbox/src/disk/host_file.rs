@@ -1,4 +1,4 @@
-//! Owns opening and copying the files of the host that a caller names for a machine. Under sudo they are read with the
+//! Owns opening and copying the files of the host that a caller names for a VM. Under sudo they are read with the
 //! rights of the invoking user.
 
 use std::fs::File;

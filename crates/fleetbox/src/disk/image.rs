@@ -15,7 +15,7 @@ pub(crate) const IN_USE: &str = "use";
 #[derive(Debug, Clone)]
 pub(crate) struct CachedImage {
     pub reference: String,
-    /// The raw file. It must only be opened for reading. The path is empty for machines that boot no image.
+    /// The raw file. It must only be opened for reading. The path is empty for VMs that boot no image.
     pub path: PathBuf,
     /// The identity of the content, 64 hex digits: the sha256 of the fetched file; for a local file, a hash of its
     /// path, size, times and inode; for a derived image, a value that each build of its last layer makes new.
@@ -39,7 +39,7 @@ impl CachedImage {
         Ok(self.path.exists().then(|| Self { _in_use: Some(Arc::new(share)), ..self }))
     }
 
-    /// Whether there is no disk, because the image is for machines that boot none.
+    /// Whether there is no disk, because the image is for VMs that boot none.
     pub(crate) fn is_without_disk(&self) -> bool {
         self.path.as_os_str().is_empty()
     }

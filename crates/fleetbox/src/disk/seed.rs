@@ -13,7 +13,7 @@ pub(crate) const OWN_PART: &str = "fleetbox";
 
 pub(crate) const USER_DATA: &str = "user-data";
 
-/// The seed of a lean machine is a script. The rest of this first line is its user data.
+/// The seed of a lean VM is a script. The rest of this first line is its user data.
 pub(crate) const LEAN_HEAD: &str = "# lean ";
 
 /// Reads fleetbox's own user data from a guest's seed.

@@ -85,7 +85,7 @@ pub(crate) struct UnusableEntry {
     pub alias: String,
 }
 
-/// What a host that can run some machines has for them, the best first.
+/// What a host that can run some VMs has for them, the best first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum HostOffer {
     /// One of them, or their cluster.

@@ -1,4 +1,4 @@
-//! Owns the engine's part in deriving an image: which layers exist, and making one of a machine's disk. The caller runs
+//! Owns the engine's part in deriving an image: which layers exist, and making one of a VM's disk. The caller runs
 //! the steps.
 
 use std::time::SystemTime;
@@ -72,7 +72,7 @@ pub(super) async fn claim(
     }
 }
 
-/// Makes a layer of the machine's disk. The caller has claimed it, and has stopped a machine that holds back writes.
+/// Makes a layer of the VM's disk. The caller has claimed it, and has stopped a VM that holds back writes.
 pub(super) async fn take(
     paths: &Paths,
     vm: &VmId,

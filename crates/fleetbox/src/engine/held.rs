@@ -1,4 +1,4 @@
-//! Owns a handle's hold on its running machine. It cuts off the machine's connections as soon as the machine or its
+//! Owns a handle's hold on its running VM. It cuts off the VM's connections as soon as the VM or its
 //! holder ends, so that no call waits for a guest that is gone. It must not ask the holder for anything.
 
 use std::io;
@@ -20,7 +20,7 @@ pub(crate) struct WatchedHold {
 }
 
 impl WatchedHold {
-    /// Starts the watching task. It outlives the caller's runtime, because the machine may be used from another one.
+    /// Starts the watching task. It outlives the caller's runtime, because the VM may be used from another one.
     pub(crate) fn new(hold: Hold, vm: Name, session: &Session) -> Result<Self> {
         let socket = hold.socket()?;
         let _context = background::runtime().enter();
@@ -69,13 +69,13 @@ impl Drop for WatchedHold {
     }
 }
 
-/// Cuts off the connections of a handle that does not keep its machine, when the machine or its holder ends.
+/// Cuts off the connections of a handle that does not keep its VM, when the VM or its holder ends.
 pub(crate) struct FoundWatch {
     client: Client,
     vm: Name,
     session: OnceLock<WeakSession>,
     watched: tokio::sync::Mutex<Option<WatchedHold>>,
-    /// Whether the machine that was watched has ended.
+    /// Whether the VM that was watched has ended.
     over: Arc<AtomicBool>,
 }
 
@@ -90,10 +90,10 @@ impl FoundWatch {
         let _ = self.session.set(session.downgrade());
     }
 
-    /// Watches the machine, unless that is done already.
+    /// Watches the VM, unless that is done already.
     pub(crate) async fn begin(&self) {
         if let Err(e) = self.try_begin().await {
-            // If the machine does not run, dialling tells why.
+            // If the VM does not run, dialling tells why.
             log::debug!("{} is not watched: {}", self.vm, e.report());
         }
     }
@@ -104,7 +104,7 @@ impl FoundWatch {
             return Ok(());
         }
         let Some(session) = self.session.get().cloned() else { return Ok(()) };
-        // This keeps the holder, which tells the end of the machine, but not the machine.
+        // This keeps the holder, which tells the end of the VM, but not the VM.
         let hold = self.client.hold(None).await?;
         let socket = hold.socket()?;
         self.over.store(false, Ordering::Relaxed);
@@ -115,7 +115,7 @@ impl FoundWatch {
     }
 }
 
-/// Watches the machine until the hold is released. With `over`, it releases the hold itself when the machine ends.
+/// Watches the VM until the hold is released. With `over`, it releases the hold itself when the VM ends.
 async fn watch(mut hold: Hold, vm: Name, session: WeakSession, over: Option<Arc<AtomicBool>>) {
     loop {
         let mut lost = None;
@@ -129,7 +129,7 @@ async fn watch(mut hold: Hold, vm: Name, session: WeakSession, over: Option<Arc<
         };
         // Without a session there are no connections to cut off.
         let Some(session) = session.upgrade() else { return };
-        // A machine that is kept may be started again under the same hold.
+        // A VM that is kept may be started again under the same hold.
         let is_last = why.is_none() || over.is_some();
         if let Some(over) = &over {
             over.store(true, Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! Owns the life of a keeper, which keeps the connection to one machine for the command `fleetbox`: its socket, its start
+//! Owns the life of a keeper, which keeps the connection to one VM for the command `fleetbox`: its socket, its start
 //! and its end.
 
 use std::os::fd::{AsFd, OwnedFd};
@@ -25,7 +25,7 @@ use crate::sys::{sleep, user};
 const IDLE: Duration = Duration::from_mins(5);
 
 impl Engine {
-    /// A machine that is made again has another host key, and so another keeper. So has another build of the command.
+    /// A VM that is made again has another host key, and so another keeper. So has another build of the command.
     fn keeper_socket(&self, record: &VmRecord) -> Result<PathBuf> {
         let (paths, built) =
             (Paths::from_env()?.open()?, std::env::current_exe()?.metadata()?.mtime());
@@ -82,7 +82,7 @@ impl Engine {
         optional::remove_file(&self.keeper_socket(record)?)
     }
 
-    /// Serves the listener that is standard input, until it was idle for a while, or the machine ends.
+    /// Serves the listener that is standard input, until it was idle for a while, or the VM ends.
     pub(crate) async fn keep(&self, record: &VmRecord, session: &Session) -> Result<()> {
         let path = self.keeper_socket(record)?;
         let own = path.metadata()?.ino();

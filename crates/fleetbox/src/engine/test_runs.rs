@@ -85,7 +85,7 @@ pub(super) fn remove_old_setups(paths: &Paths) -> Result<()> {
     Ok(())
 }
 
-/// Sends [`Progress::Ready`] once the test can be resumed at any of the machines, and returns when it is.
+/// Sends [`Progress::Ready`] once the test can be resumed at any of the VMs, and returns when it is.
 pub(super) async fn stand_still(
     paths: &Paths,
     vms: &[VmId],

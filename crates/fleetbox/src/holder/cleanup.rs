@@ -70,7 +70,7 @@ fn remove_leftovers(dir: &ClusterPaths) -> Result<Vec<PathBuf>> {
     Ok(removed)
 }
 
-/// Removes a member that does not run, if it is not to outlive its machine, or if the start that made it was given up.
+/// Removes a member that does not run, if it is not to outlive its VM, or if the start that made it was given up.
 /// Returns whether it did. The caller holds the cluster's lock.
 pub(super) fn remove_if_done(member: &MemberPaths) -> Result<bool> {
     let is_ephemeral = matches!(VmRecord::read(member), Ok(Some(record)) if record.ephemeral);

@@ -3,7 +3,7 @@
 //! | who | keeps | for |
 //! |---|---|---|
 //! | thread `network` | all below | taps, bridge and rules of the cluster's network |
-//! | the holder's other threads | [`HOLDER`] | VMMs' namespaces and users, files of a machine, low ports |
+//! | the holder's other threads | [`HOLDER`] | VMMs' namespaces and users, files of a VM, low ports |
 //! | the holder's first thread | nothing | it only waits |
 //! | warden | [`WARDEN`] | killing and removing what a dead holder left |
 //!

@@ -30,7 +30,7 @@ const HOLDER_ORPHAN: Duration = Duration::from_secs(1);
 /// How long a holder waits before it exits, so that replies on their way arrive.
 const HOLDER_FAREWELL: Duration = Duration::from_millis(200);
 
-/// Serves until the holder's life is over, then kills its machines.
+/// Serves until the holder's life is over, then kills its VMs.
 pub(super) async fn serve(
     dir: &ClusterPaths,
     label: String,

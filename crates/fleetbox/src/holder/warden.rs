@@ -1,5 +1,5 @@
 //! Owns the warden: the process that starts a holder, waits for its end, kills what it started and removes what it left on
-//! disk. It must not run machines.
+//! disk. It must not run VMs.
 //!
 //! With namespaces the warden forks the holder, and the kernel kills the holder's processes. Without them the warden
 //! starts the executable a second time, because after a fork some systems allow little but that, and the holder leads a

@@ -102,7 +102,7 @@ pub(crate) struct FixtureSpec {
     /// A directory of the host. If it is empty, the fixture has no content.
     pub host: PathBuf,
     /// The path in the guest. If it is empty, nothing is mounted, and the drive is a placeholder for the fixture of
-    /// a machine that is restored later.
+    /// a VM that is restored later.
     pub guest: String,
     pub preserve_modes: bool,
 }

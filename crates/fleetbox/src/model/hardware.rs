@@ -1,4 +1,4 @@
-//! Owns the settings of a machine's firmware, processors and further devices. It must not know how a VMM gets them.
+//! Owns the settings of a VM's firmware, processors and further devices. It must not know how a VMM gets them.
 
 use std::str::FromStr;
 
@@ -42,7 +42,7 @@ impl FromStr for Firmware {
     }
 }
 
-/// How a machine differs from the usual one.
+/// How a VM differs from the usual one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Hardware {
@@ -72,7 +72,7 @@ impl Hardware {
     }
 }
 
-/// Refuses hardware that does not fit the rest of the machine.
+/// Refuses hardware that does not fit the rest of the VM.
 pub(super) fn check(spec: &VmSpec) -> Result<()> {
     let hardware = &spec.hardware;
     let nodes = hardware.numa_nodes.unwrap_or(1);

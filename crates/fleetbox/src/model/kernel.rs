@@ -43,7 +43,7 @@ impl KernelSpec {
         self.file.iter().chain(&self.initrd)
     }
 
-    /// Whether the machine boots this kernel whatever its guest installs.
+    /// Whether the VM boots this kernel whatever its guest installs.
     pub(crate) fn is_fixed(&self) -> bool {
         self.lean || self.files().next().is_some()
     }

@@ -113,12 +113,12 @@ pub struct Capabilities {
     pub console: bool,
     /// [`VmBuilder::mount`](crate::VmBuilder::mount).
     pub mounts: bool,
-    /// Its machines boot an image into an operating system of their own, in memory that they need.
+    /// Its VMs boot an image into an operating system of their own, in memory that they need.
     pub(crate) guest: bool,
     /// The disk's file may lack what the guest wrote until the guest flushes it.
     pub(crate) holds_back_writes: bool,
     pub(crate) firmware: FirmwareKind,
-    /// Its machines have a virtio console in place of a serial port.
+    /// Its VMs have a virtio console in place of a serial port.
     pub(crate) virtio_console: bool,
     /// The host reaches a guest directly by an extra NIC, which the VMM connects.
     pub(crate) host_nic: bool,

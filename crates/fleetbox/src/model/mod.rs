@@ -1,4 +1,4 @@
-//! Owns the data that higher floors share: specs, boot plans, saved machines and faults. It has types, their checks
+//! Owns the data that higher floors share: specs, boot plans, saved VMs and faults. It has types, their checks
 //! and their text forms only; it must not act on anything.
 
 pub(crate) mod address;

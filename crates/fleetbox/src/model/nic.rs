@@ -13,7 +13,7 @@ use crate::base::error::{Error, Result};
 
 /// The most extra NICs of one VM.
 const NICS_MAX: usize = 7;
-/// The most slots for NICs that are attached while the machine runs.
+/// The most slots for NICs that are attached while the VM runs.
 const SLOTS_MAX: u8 = 8;
 /// The word after a network's name for a NIC without an address.
 const BARE: &str = "bare";

@@ -1,4 +1,4 @@
-//! Owns the boot plan: all that a backend needs to know of a machine.
+//! Owns the boot plan: all that a backend needs to know of a VM.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use super::nic::PlacedNic;
 use super::saved::Restore;
 use super::spec::{Arch, Name, is_default};
 
-/// How the processors of an emulated machine share those of the host.
+/// How the processors of an emulated VM share those of the host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Turns {
@@ -25,7 +25,7 @@ pub(crate) enum Turns {
     InTurn,
 }
 
-/// The first program that a machine's processor runs.
+/// The first program that a VM's processor runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Boot {
@@ -43,14 +43,14 @@ pub(crate) enum Boot {
 pub(crate) struct FirmwareFiles {
     /// Empty if the firmware is a part of the VMM.
     pub code: PathBuf,
-    /// The machine's own file, which the firmware writes to, or the template for it; `None` if the VMM keeps no
+    /// The VM's own file, which the firmware writes to, or the template for it; `None` if the VMM keeps no
     /// variables.
     pub variables: Option<PathBuf>,
     /// The format of both files.
     pub format: String,
 }
 
-/// Everything a backend needs to boot one machine; made by `launch`, sent to the holder.
+/// Everything a backend needs to boot one VM; made by `launch`, sent to the holder.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(crate) struct BootPlan {
@@ -100,9 +100,9 @@ pub(crate) struct BootPlan {
     /// The directory outside of which the backend changes no file's owner or mode.
     #[serde(rename = "state_root")]
     pub state_dir: PathBuf,
-    /// The snapshot from which the machine is restored instead of booting.
+    /// The snapshot from which the VM is restored instead of booting.
     pub restore: Option<Box<Restore>>,
-    /// The file of its memory reservation, if any: the holder keeps a share of it while the machine runs.
+    /// The file of its memory reservation, if any: the holder keeps a share of it while the VM runs.
     pub memory: Option<PathBuf>,
     /// Further drives, read-only for the guest.
     pub fixtures: Vec<Drive>,
@@ -143,7 +143,7 @@ pub(crate) struct BootPlan {
     pub virtiofsd: PathBuf,
 }
 
-/// The program that is a machine's TPM, and the directory for its state.
+/// The program that is a VM's TPM, and the directory for its state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TpmPlan {
     pub swtpm: PathBuf,

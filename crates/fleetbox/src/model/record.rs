@@ -55,7 +55,7 @@ pub(crate) struct VmRecord {
     pub snapshot: Option<SnapshotOf>,
     /// The machine-id(5) that the guest was given, if it did not choose one itself.
     pub machine_id: Option<String>,
-    /// Whether the disk is removed when the machine is.
+    /// Whether the disk is removed when the VM is.
     pub ephemeral: bool,
     /// Whether it only runs to be saved as a golden snapshot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -64,11 +64,11 @@ pub(crate) struct VmRecord {
     pub created_at: String,
 }
 
-/// A machine in a named snapshot.
+/// A VM in a named snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotOf {
     pub snapshot: Name,
-    /// The machine's name in the snapshot.
+    /// The VM's name in the snapshot.
     pub vm: Name,
 }
 
@@ -121,16 +121,16 @@ pub(crate) struct SnapshotRecord {
     pub cluster: Option<Name>,
     /// The time in UTC, in the format of RFC 3339.
     pub created_at: String,
-    /// The machines, sorted by their index.
+    /// The VMs, sorted by their index.
     pub members: Vec<SavedMember>,
 }
 
-/// One machine of a snapshot.
+/// One VM of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SavedMember {
     /// The VM's record when it was saved.
     pub record: VmRecord,
-    /// The machine's disk and the layers below it, without the image, as files in the member's directory.
+    /// The VM's disk and the layers below it, without the image, as files in the member's directory.
     #[serde(deserialize_with = "file_name::read")]
     pub layers: Vec<String>,
     /// The token that the guest's helper waits for.
@@ -154,7 +154,7 @@ pub(crate) struct Maker {
     pub backend: Backend,
     /// The VMM's program: its path, size and modification time.
     pub program: String,
-    /// The sha256 of the machine's description for the VMM.
+    /// The sha256 of the VM's description for the VMM.
     pub machine: String,
     /// The host's processor and kernel, if guests depend on them.
     pub host: String,

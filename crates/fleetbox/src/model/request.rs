@@ -37,12 +37,12 @@ pub(crate) struct StartRequest {
     pub fallback: Fallback,
     /// The kind of network that the cluster gets, if this start makes it.
     pub network: Option<NetworkKind>,
-    /// The origin of the machine if it is made now.
+    /// The origin of the VM if it is made now.
     pub origin: Origin,
     pub detached: bool,
     pub ephemeral: bool,
     pub host_routable: bool,
-    /// Whether a machine that does not come up is left running.
+    /// Whether a VM that does not come up is left running.
     pub keep_failed: bool,
     pub timeout: Option<Duration>,
     pub sent: Option<SentFiles>,
@@ -142,7 +142,7 @@ pub(crate) enum LogKind {
     Holder,
 }
 
-/// The layer that a step of a recipe has left on a machine's disk.
+/// The layer that a step of a recipe has left on a VM's disk.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct LayerPlan {
     pub key: FileWord,

@@ -1,4 +1,4 @@
-//! Owns the plans that tell a backend how to save a running machine, and how to restore one. It must not save or
+//! Owns the plans that tell a backend how to save a running VM, and how to restore one. It must not save or
 //! restore.
 
 use std::fmt;
@@ -11,16 +11,16 @@ use crate::model::address;
 use crate::model::nic::PlacedNic;
 use crate::model::spec::Name;
 
-/// How and where to save one running machine. The directory of the files exists already, and so do both disks, as
-/// empty overlays on the backing file of the machine's own disk.
+/// How and where to save one running VM. The directory of the files exists already, and so do both disks, as
+/// empty overlays on the backing file of the VM's own disk.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct SavePlan {
     pub vm: Name,
     /// The file for the guest's memory, byte by byte.
     pub memory: PathBuf,
-    /// The file for the rest of the machine's state.
+    /// The file for the rest of the VM's state.
     pub device: PathBuf,
-    /// The disk that gets a copy of the machine's own overlay.
+    /// The disk that gets a copy of the VM's own overlay.
     pub disk: PathBuf,
     /// A disk of the same size that the backend may use as it needs. The caller removes it.
     pub spare: PathBuf,
@@ -31,7 +31,7 @@ pub(crate) struct SavePlan {
     /// The same two disks for each extra disk that is attached.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disks: Vec<DiskSave>,
-    /// A directory that the backend may use for a TPM, if the machine has one. The caller removes it.
+    /// A directory that the backend may use for a TPM, if the VM has one. The caller removes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spare_tpm: Option<PathBuf>,
 }
@@ -47,7 +47,7 @@ pub(crate) struct DiskSave {
     pub spare: PathBuf,
 }
 
-/// The snapshot from which a machine is restored instead of booting.
+/// The snapshot from which a VM is restored instead of booting.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Restore {
     /// The guest's memory. It is mapped privately, so the file is not written to.

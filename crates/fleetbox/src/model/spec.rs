@@ -201,7 +201,7 @@ pub(crate) struct VmSpec {
     /// The size of the largest packet that the guest sends by its first NIC, in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
-    /// How many NICs can be attached while the machine runs.
+    /// How many NICs can be attached while the VM runs.
     #[serde(default, skip_serializing_if = "is_default")]
     pub nic_slots: u8,
     /// The capabilities that the caller named, besides those that follow from the other settings.
@@ -218,7 +218,7 @@ pub(crate) struct VmSpec {
     /// The extra disks that the VM is created with.
     #[serde(default, skip_serializing_if = "is_default")]
     pub disks: Vec<Disk>,
-    /// How many slots for disks the machine has besides those that these disks take.
+    /// How many slots for disks the VM has besides those that these disks take.
     #[serde(default, skip_serializing_if = "is_default")]
     pub disk_slots: u8,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -265,7 +265,7 @@ impl VmSpec {
         self.kernel.files().next().is_some() || self.modules().is_some()
     }
 
-    /// The capabilities that the machine's backend must have.
+    /// The capabilities that the VM's backend must have.
     pub(crate) fn needed(&self) -> BTreeSet<Capability> {
         let implied = [
             (self.durable, Capability::DiskLoss),
@@ -280,7 +280,7 @@ impl VmSpec {
         self.needs.iter().copied().chain(implied).collect()
     }
 
-    /// The number of the machine's slots for disks, whether they are free or not.
+    /// The number of the VM's slots for disks, whether they are free or not.
     pub(crate) fn all_disk_slots(&self) -> u8 {
         let taken: usize = self.disks.iter().map(Disk::controllers).sum();
         u8::try_from(taken).unwrap_or(u8::MAX).saturating_add(self.disk_slots)
@@ -292,7 +292,7 @@ impl VmSpec {
         mut disks: impl Iterator<Item = &'a Disk>,
     ) -> Option<&'static str> {
         let reasons = [
-            // The memory of a restored machine is one private mapping of an ordinary file.
+            // The memory of a restored VM is one private mapping of an ordinary file.
             (!self.mounts.is_empty(), "a live mount"),
             (self.hardware.numa_nodes.is_some(), "NUMA nodes"),
             (self.hardware.hugepages, "huge pages"),
@@ -314,7 +314,7 @@ impl VmSpec {
         fixtures.filter(|(_, fixture)| !fixture.is_blank()).map(|(place, _)| place)
     }
 
-    /// This spec without the settings that only concern the network around the machine or the choice of its backend.
+    /// This spec without the settings that only concern the network around the VM or the choice of its backend.
     pub(crate) fn machine(&self) -> Self {
         Self {
             host_ports: Vec::new(),
@@ -371,7 +371,7 @@ impl VmSpec {
         self.check_additions()
     }
 
-    /// Checks what the caller adds to the stock machine.
+    /// Checks what the caller adds to the stock VM.
     fn check_additions(&self) -> Result<()> {
         disk::check(&self.disks)?;
         if usize::from(self.all_disk_slots()) > disk::SLOTS_MAX {

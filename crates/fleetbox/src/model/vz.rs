@@ -26,7 +26,7 @@ pub(crate) struct MacHost {
     pub nested: bool,
 }
 
-/// A `VZVirtualMachineConfiguration`. Every machine also has a source of entropy and a balloon.
+/// A `VZVirtualMachineConfiguration`. Every VM also has a source of entropy and a balloon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VzConfiguration {
     pub cpus: u32,
@@ -77,10 +77,10 @@ pub(crate) struct VzNic {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "call", rename_all = "snake_case")]
 pub(crate) enum VzCall {
-    /// Makes a stopped machine, in place of the one before. The answer is its identifier.
+    /// Makes a stopped VM, in place of the one before. The answer is its identifier.
     Create(Box<VzConfiguration>),
     Start,
-    /// Cuts the machine's power. The VMM stays.
+    /// Cuts the VM's power. The VMM stays.
     Stop,
     /// Presses the power button.
     RequestStop,
@@ -89,11 +89,11 @@ pub(crate) enum VzCall {
     Balloon {
         left_bytes: u64,
     },
-    /// Writes the state of a paused machine to a new file.
+    /// Writes the state of a paused VM to a new file.
     Save {
         file: PathBuf,
     },
-    /// Gives a stopped machine a saved state. The machine is paused afterwards.
+    /// Gives a stopped VM a saved state. The VM is paused afterwards.
     Restore {
         file: PathBuf,
     },
@@ -101,7 +101,7 @@ pub(crate) enum VzCall {
     Exit,
 }
 
-/// A VMM's message: first `Hello`, then an answer for each call, and the machine's ends.
+/// A VMM's message: first `Hello`, then an answer for each call, and the VM's ends.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "report", rename_all = "snake_case")]
 pub(crate) enum VzReport {
@@ -120,9 +120,9 @@ pub(crate) enum VzReport {
     Unable {
         why: String,
     },
-    /// The guest has stopped the machine, for good or to reboot.
+    /// The guest has stopped the VM, for good or to reboot.
     GuestStopped,
-    /// The framework has stopped the machine, and the VMM exits.
+    /// The framework has stopped the VM, and the VMM exits.
     Crashed {
         why: String,
     },

@@ -23,10 +23,10 @@ use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::sys::system::sockets::set_silence;
 
-/// How long after a lost connection the end of its machine may be told.
+/// How long after a lost connection the end of its VM may be told.
 const END_TOLD: Duration = Duration::from_secs(1);
 /// How long a guest may stay silent before its connections are considered lost. A guest that swaps, or whose host is
-/// busy, stands still for a minute and goes on. The end of a machine is noticed at once in another way.
+/// busy, stands still for a minute and goes on. The end of a VM is noticed at once in another way.
 const GUEST_SILENCE: Duration = Duration::from_mins(5);
 /// What sshd says when it turns a connection away, before and since OpenSSH 9.8.
 const REFUSALS: [&[u8]; 2] = [b"Exceeded MaxStartups", b"Not allowed at this time"];
@@ -151,7 +151,7 @@ impl Connection {
         let _ = self.loss.set(why.to_owned());
     }
 
-    /// Why the connection was lost, as far as it is known. The end of the machine may be told a moment after its connections
+    /// Why the connection was lost, as far as it is known. The end of the VM may be told a moment after its connections
     /// are gone.
     pub(super) async fn loss(&self) -> &str {
         let told = tokio::time::timeout(END_TOLD, self.loss.wait()).await;

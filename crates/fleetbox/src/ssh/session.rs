@@ -278,7 +278,7 @@ impl Session {
         self.end_all(true, None);
     }
 
-    /// Undoes [`Session::close`], for a machine that runs again.
+    /// Undoes [`Session::close`], for a VM that runs again.
     pub(crate) fn reopen(&self) {
         self.inner.closed.send_replace(false);
     }
@@ -296,7 +296,7 @@ impl Session {
         }
     }
 
-    /// A reference for a watcher of the machine that must not keep its connections open.
+    /// A reference for a watcher of the VM that must not keep its connections open.
     pub(crate) fn downgrade(&self) -> WeakSession {
         WeakSession(Arc::downgrade(&self.inner))
     }

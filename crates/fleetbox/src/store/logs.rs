@@ -1,4 +1,4 @@
-//! Owns reading the consoles and logs of machines and VMMs. It must not interpret them.
+//! Owns reading the consoles and logs of VMs and VMMs. It must not interpret them.
 
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Owns the state directory's list of the memory and processors of its machines: a reservation for each machine that runs or
+//! Owns the state directory's list of the memory and processors of its VMs: a reservation for each VM that runs or
 //! is about to start, and the queue of starts that wait for one. Each is a file that counts while a process has a share
 //! in it, so a process that dies gives back what it had. It must not decide who gets memory.
 
@@ -15,8 +15,8 @@ use crate::base::error::{Error, Result};
 use crate::model::spec::Name;
 use crate::store::optional;
 
-/// The memory reserved for one machine. The starting process has a share in it until the start is over, the holder
-/// while the machine runs.
+/// The memory reserved for one VM. The starting process has a share in it until the start is over, the holder
+/// while the VM runs.
 #[derive(Debug)]
 pub(crate) struct Reservation {
     share: FileShare,
@@ -27,7 +27,7 @@ impl Reservation {
         self.share.path()
     }
 
-    /// Records the holder, which is the parent process of the machine's VMM.
+    /// Records the holder, which is the parent process of the VM's VMM.
     pub(crate) fn runs_under(&self, holder: u32) -> Result<()> {
         let entry = MemoryEntry { holder: Some(holder), ..MemoryEntry::read(self.path()) };
         write(&self.share, &entry)
@@ -58,7 +58,7 @@ fn write(share: &FileShare, value: &impl Serialize) -> Result<()> {
 pub(crate) struct MemoryEntry {
     pub memory_mib: u64,
     pub cpus: u64,
-    /// The pid of the holder, which is the parent of the machine's VMM, once the machine has one.
+    /// The pid of the holder, which is the parent of the VM's VMM, once the VM has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holder: Option<u32>,
 }
@@ -89,7 +89,7 @@ pub(crate) struct QueueTurn {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct WaitingStart {
     pub number: u64,
-    /// The cluster that wants to add members, if that is what waits. Its running machines will not end to make room.
+    /// The cluster that wants to add members, if that is what waits. Its running VMs will not end to make room.
     pub cluster: Option<Name>,
 }
 
@@ -131,7 +131,7 @@ impl Ledger {
         Ok(Self { paths: paths.clone(), promises, queue, _lock: lock })
     }
 
-    /// Whether that machine already has a reservation.
+    /// Whether that VM already has a reservation.
     pub(crate) fn has(&self, cluster: &Name, vm: &Name) -> bool {
         self.promises.iter().any(|promise| (&promise.cluster, &promise.vm) == (cluster, vm))
     }
@@ -146,7 +146,7 @@ impl Ledger {
         hold(&self.paths.memory_of(cluster, vm), memory_mib, cpus)
     }
 
-    /// Takes the last place in the queue, for a machine, or for a cluster that wants to add members.
+    /// Takes the last place in the queue, for a VM, or for a cluster that wants to add members.
     pub(crate) fn queue_up(&self, cluster: Option<&Name>) -> Result<QueueTurn> {
         let number = self.queue.last().map_or(1, |last| last.number + 1);
         let share = lock::share(&self.paths.memory_turn(number))?;

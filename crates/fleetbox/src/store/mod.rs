@@ -18,7 +18,7 @@ pub(crate) mod snapshot;
 pub(crate) mod timeline;
 pub(crate) mod whole;
 
-/// Fuzzes the records of machines and snapshots.
+/// Fuzzes the records of VMs and snapshots.
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz(data: &[u8]) {
     use crate::model::record::{SnapshotRecord, VmRecord};

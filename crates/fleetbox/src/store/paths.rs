@@ -79,7 +79,7 @@ paths! { Paths.root:
     /// The snapshots of golden snapshots, which warm starts make for themselves. Each is named by the hash of what it
     /// depends on.
     goldens = "cache/golden",
-    /// The locks and notes of the setups of tests. Their machines are snapshots.
+    /// The locks and notes of the setups of tests. Their VMs are snapshots.
     setups = "cache/setups",
     /// What this caller remembers about the input files of its setups, on whichever host they run.
     setup_memos = "cache/setup-memos",
@@ -93,7 +93,7 @@ paths! { Paths.root:
     bundles = "bundles",
     /// The lock that is held for the instant in which memory is given out.
     memory_lock = "memory.lock",
-    /// The memory reservations of machines, and the queue of starts that wait for memory.
+    /// The memory reservations of VMs, and the queue of starts that wait for memory.
     memory = "memory",
     clusters = "clusters",
 }
@@ -167,7 +167,7 @@ impl Paths {
         self.keys().join(format!("id_{kind}"))
     }
 
-    /// The memory reservation of one machine.
+    /// The memory reservation of one VM.
     pub(crate) fn memory_of(&self, cluster: &Name, vm: &Name) -> PathBuf {
         self.memory().join(format!("{cluster}.{vm}"))
     }
@@ -287,9 +287,9 @@ directory! {
     firmware_variables = "firmware.fd",
     /// The directory with the kernel that the guest installed, if it is not that of the image.
     own_kernel = "kernel",
-    /// The directory with the state of the machine's TPM.
+    /// The directory with the state of the VM's TPM.
     tpm = "tpm",
-    /// A test that stands still at the machine has a share of this file, and goes on when the file is gone.
+    /// A test that stands still at the VM has a share of this file, and goes on when the file is gone.
     breakpoint = "breakpoint.lock",
     known_hosts = "known_hosts",
     /// Marks a member that is made together with others, until all of them are up. The process that starts them has a
@@ -298,7 +298,7 @@ directory! {
 }
 
 directory! {
-    /// The files of what a caller has added to a machine. They have the same names in a VM and in a snapshot.
+    /// The files of what a caller has added to a VM. They have the same names in a VM and in a snapshot.
     AddedPaths:
     kernel = "given-kernel",
     /// The release of that kernel, as text.
@@ -317,7 +317,7 @@ impl AddedPaths {
         self.dir.join(format!("disk-{disk}.raw"))
     }
 
-    /// An overlay that is only needed while the machine is saved.
+    /// An overlay that is only needed while the VM is saved.
     pub(crate) fn spare(&self, disk: &Name) -> PathBuf {
         self.dir.join(format!("disk-{disk}.spare.qcow2"))
     }
@@ -391,13 +391,13 @@ impl SnapshotPaths {
 }
 
 directory! {
-    /// The directory of one machine in a snapshot.
+    /// The directory of one VM in a snapshot.
     SavedPaths:
     /// The guest's memory. It is locked while it is in use.
     memory = "memory",
-    /// The rest of the machine's state.
+    /// The rest of the VM's state.
     device = "device",
-    /// A disk that is only needed while the machine is saved.
+    /// A disk that is only needed while the VM is saved.
     spare = "spare.qcow2",
     /// The same for the state of a TPM.
     spare_tpm = "spare-tpm",

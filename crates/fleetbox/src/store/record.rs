@@ -39,7 +39,7 @@ pub(super) fn upgrade(number: u32, record: &mut Value) {
 }
 
 impl ImageStamp {
-    /// The stamp of the file at `path`. A machine that boots no image has an empty path and an empty stamp.
+    /// The stamp of the file at `path`. A VM that boots no image has an empty path and an empty stamp.
     pub(crate) fn of(path: &Path) -> Result<Self> {
         if path.as_os_str().is_empty() {
             return Ok(Self::default());

@@ -1,4 +1,4 @@
-//! Owns the record of a snapshot, `snapshot.json`: its machines, what they need to be restored, and whether its files
+//! Owns the record of a snapshot, `snapshot.json`: its VMs, what they need to be restored, and whether its files
 //! are unchanged. It must not save or restore.
 
 use std::io::{self, Read};
@@ -17,7 +17,7 @@ use crate::model::record::{ImageStamp, SavedMember, SnapshotRecord};
 use crate::store::{moved, optional};
 use crate::sys::nofollow;
 
-/// The record of format 1 differs only in its machines' records. Its guests have an earlier helper, and its
+/// The record of format 1 differs only in its VMs' records. Its guests have an earlier helper, and its
 /// [`Maker::machine`] is a hash of another description. Format 3 adds two optional fields, and stores fixture drives
 /// without their padding.
 pub(crate) const FORMAT: Format = Format {

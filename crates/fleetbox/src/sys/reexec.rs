@@ -31,7 +31,7 @@ pub(crate) enum Role {
     Warden,
     /// It is the holder that a warden starts.
     Holder,
-    /// It runs one machine by Virtualization.framework.
+    /// It runs one VM by Virtualization.framework.
     Vmm,
 }
 

@@ -1,5 +1,5 @@
 //! Owns breakpoints: a test stands still until a person lets it go on, and its time limit stands still with it. It must
-//! not pause the machines.
+//! not pause the VMs.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -129,7 +129,7 @@ impl Vm {
     }
 }
 
-/// Says how to reach the machines, and waits until the test is resumed at any of them.
+/// Says how to reach the VMs, and waits until the test is resumed at any of them.
 pub(super) async fn stand_still(vms: &[Vm], headline: &str) {
     // The test may have destroyed some.
     let vms: Vec<&Vm> =

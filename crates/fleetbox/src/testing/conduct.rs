@@ -1,5 +1,5 @@
-//! Owns running a test: it starts the machines, limits the time, decides whether the test failed, and destroys the
-//! machines. `bundle` writes the report of a failure. This module must not know how a test is described.
+//! Owns running a test: it starts the VMs, limits the time, decides whether the test failed, and destroys the
+//! VMs. `bundle` writes the report of a failure. This module must not know how a test is described.
 
 use std::any::Any;
 use std::future::Future;
@@ -31,7 +31,7 @@ use crate::testing::bundle::{self, TestRecord};
 /// How long the removal of a test's VMs may take: each is a kill and the removal of a directory.
 const TEST_DESTROY: Duration = Duration::from_mins(1);
 
-/// The runtime that drives a test's machines.
+/// The runtime that drives a test's VMs.
 pub(super) enum Driver {
     /// A runtime on the test's own thread, which makes progress only while the thread waits for it.
     Own(Runtime),
@@ -66,7 +66,7 @@ impl Driver {
     }
 }
 
-/// Starts the machines and runs the test. Skips it if this host lacks a feature or cannot boot machines. The body returns
+/// Starts the VMs and runs the test. Skips it if this host lacks a feature or cannot boot VMs. The body returns
 /// nothing if it exceeded the timeout.
 pub(super) fn begin<M: Machines, T: Outcome>(
     test: Test,
@@ -117,7 +117,7 @@ impl From<Error> for StartFailure {
     }
 }
 
-/// Gives `work` the machines to start, once their setup is saved. The progress is shown meanwhile.
+/// Gives `work` the VMs to start, once their setup is saved. The progress is shown meanwhile.
 pub(super) fn with_start<T>(
     plan: &TestPlan,
     driver: &Driver,
@@ -131,7 +131,7 @@ pub(super) fn with_start<T>(
     })
 }
 
-/// A test, or its setup, with running machines.
+/// A test, or its setup, with running VMs.
 pub(super) struct RunningTest<'a> {
     pub driver: &'a Driver,
     pub plan: &'a TestPlan,
@@ -268,7 +268,7 @@ impl RunningTest<'_> {
         Ok(try_join_all(findings).await?.concat())
     }
 
-    /// Reports the failure, if there is one, and destroys the machines unless they are kept for it.
+    /// Reports the failure, if there is one, and destroys the VMs unless they are kept for it.
     pub(super) fn end(mut self, failure: Option<&str>) -> Result<()> {
         if let Some(failure) = failure {
             self.report(failure);
@@ -353,7 +353,7 @@ impl RunningTest<'_> {
         of_body.or_else(|| (!ill.is_empty()).then(problems))
     }
 
-    /// The machines that the test started, and those that the body added to the cluster.
+    /// The VMs that the test started, and those that the body added to the cluster.
     fn members(&self) -> Vec<Vm> {
         let mut members = self.fleet.vms();
         if let Fleet::Cluster(cluster) = &self.fleet {
@@ -366,7 +366,7 @@ impl RunningTest<'_> {
         members
     }
 
-    /// Keeps the machines running if `FLEETBOX_KEEP` asks for it, and prints how to log in. Returns whether any is
+    /// Keeps the VMs running if `FLEETBOX_KEEP` asks for it, and prints how to log in. Returns whether any is
     /// kept.
     #[expect(clippy::print_stderr, reason = "a failed test has no other voice")]
     fn keep(&self) -> bool {

@@ -1,4 +1,4 @@
-//! Owns the time limit of a test's body, and destroying its machines: after the test, or by a watch if its body blocks its thread for too long.
+//! Owns the time limit of a test's body, and destroying its VMs: after the test, or by a watch if its body blocks its thread for too long.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use crate::model::spec::Name;
 /// How long the body of a test may take to yield after it was cancelled.
 const TEST_BODY_YIELD: Duration = Duration::from_secs(10);
 
-/// Destroys the machines concurrently.
+/// Destroys the VMs concurrently.
 pub(super) async fn destroy(vms: Vec<Vm>) -> Result<()> {
     let ends = vms.into_iter().map(|vm| async move { vm.destroy().await });
     ends.collect::<TaskSet<_>>().join_all().await.into_iter().collect()
@@ -48,7 +48,7 @@ impl BodyLimit {
     }
 }
 
-/// Destroys the machines if the body exceeds its timeout and blocks its thread. Calls of the body to them then fail.
+/// Destroys the VMs if the body exceeds its timeout and blocks its thread. Calls of the body to them then fail.
 pub(super) struct TimeoutWatch {
     /// Dropping the sender ends the watch.
     _over: mpsc::Sender<()>,

@@ -1,4 +1,4 @@
-//! Owns the arguments of a test: one VM, several, or a cluster. It must not start machines.
+//! Owns the arguments of a test: one VM, several, or a cluster. It must not start VMs.
 
 use crate::api::cluster::Cluster;
 use crate::api::snapshot::Snapshot;
@@ -12,7 +12,7 @@ pub(super) const CLUSTER_VMS: usize = 3;
 /// [`Cluster`]. This trait is sealed.
 ///
 /// ```
-/// fn accepts<T: fleetbox::testing::Machines>() {}
+/// fn accepts<T: fleetbox::testing::VMs>() {}
 /// accepts::<fleetbox::Vm>();
 /// accepts::<(fleetbox::Vm, fleetbox::Vm)>();
 /// accepts::<fleetbox::Cluster>();
@@ -27,7 +27,7 @@ pub trait Machines: sealed::Take {}
 #[diagnostic::do_not_recommend]
 impl<T: sealed::Take> Machines for T {}
 
-/// The machines of a test.
+/// The VMs of a test.
 #[derive(Debug, Clone)]
 pub enum Fleet {
     /// A single VM.
@@ -58,7 +58,7 @@ pub(super) mod sealed {
     pub trait Take: Sized {
         /// The number of VMs that a body takes; `None` if it takes a cluster, whose size the test sets.
         const VMS: Option<usize>;
-        /// Converts the machines, which match [`VMS`](Self::VMS).
+        /// Converts the VMs, which match [`VMS`](Self::VMS).
         fn take(fleet: Fleet) -> Self;
     }
 

@@ -77,7 +77,7 @@ type Options = Box<dyn FnOnce(VmBuilder) -> VmBuilder>;
 pub struct Test {
     name: String,
     options: Vec<Options>,
-    /// The options of single machines, each with its place.
+    /// The options of single VMs, each with its place.
     own: Vec<(usize, Options)>,
     setup: Option<Setup>,
     from: Option<String>,

@@ -1,4 +1,4 @@
-//! Owns the names of a test's machines.
+//! Owns the names of a test's VMs.
 
 use crate::base::error::Result;
 use crate::base::text::name_part;
@@ -16,7 +16,7 @@ pub(super) fn vm_name(test: &str) -> Result<String> {
 }
 
 /// The attribute puts this before the name of each test, and a line break after it. So `fleetbox warm` finds the tests
-/// with machines in an executable.
+/// with VMs in an executable.
 pub const MARK: &str = "a fleetbox test is named ";
 
 #[cfg(test)]

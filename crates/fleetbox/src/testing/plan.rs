@@ -23,7 +23,7 @@ use crate::model::machine::Capability;
 use crate::model::spec::Name;
 use crate::model::spec::label_of;
 
-/// The memory of a test's machine, unless the test sets it.
+/// The memory of a test's VM, unless the test sets it.
 const MEMORY_MIB: u32 = 1024;
 
 /// A validated test, before any work is done.
@@ -43,7 +43,7 @@ pub(super) struct TestPlan {
     pub command_line: Option<String>,
 }
 
-/// The number of the test's machines. Its body `takes` so many, or else a cluster.
+/// The number of the test's VMs. Its body `takes` so many, or else a cluster.
 fn count(test: &Test, takes: Option<usize>, from: Option<&Snapshot>) -> Result<usize> {
     let saved = from.map(|snapshot| snapshot.members().len());
     let named = (!test.names.is_empty()).then_some(test.names.len());
@@ -65,7 +65,7 @@ fn count(test: &Test, takes: Option<usize>, from: Option<&Snapshot>) -> Result<u
     Err(Error::refused(format!("the test takes {vms} VMs, but {problem}"), hint))
 }
 
-/// The label of each machine.
+/// The label of each VM.
 fn labels(names: &[String], vms: usize) -> Result<Vec<Name>> {
     let mut labels = Vec::new();
     for place in 0..vms {
@@ -82,7 +82,7 @@ fn labels(names: &[String], vms: usize) -> Result<Vec<Name>> {
     Ok(labels)
 }
 
-/// Refuses a label that another saved machine has: the members still know that machine by it.
+/// Refuses a label that another saved VM has: the members still know that VM by it.
 fn check_order(labels: &[Name], saved: &[String]) -> Result<()> {
     let mut pairs = labels.iter().map(Name::to_string).zip(saved);
     match pairs.find(|(label, own)| label != *own && saved.contains(label)) {

@@ -1,4 +1,4 @@
-//! Owns calling a setup whose signature the attribute cannot see. The compiler infers whether it takes each machine by value
+//! Owns calling a setup whose signature the attribute cannot see. The compiler infers whether it takes each VM by value
 //! or by reference, and whether it is `async`. Only the attribute's expansion may use this.
 #![expect(missing_docs, reason = "only `__private` has these")]
 

@@ -1,4 +1,4 @@
-//! Owns starting the machines of a test, as new ones or from a snapshot. It must not know what the test does with them.
+//! Owns starting the VMs of a test, as new ones or from a snapshot. It must not know what the test does with them.
 
 use super::end::destroy;
 use super::machines::Fleet;
@@ -11,12 +11,12 @@ use crate::engine::{Engine, HostPool, now};
 use crate::model::check::Requirement;
 use crate::model::spec::Name;
 
-/// The machines to start.
+/// The VMs to start.
 pub(super) struct TestStart {
     /// The options of members that the test adds later; `None` for one VM without a cluster.
     pub every: Option<VmBuilder>,
     pub members: Vec<VmBuilder>,
-    /// The snapshot that has as many machines, in the same order.
+    /// The snapshot that has as many VMs, in the same order.
     pub from: Option<Snapshot>,
 }
 
@@ -55,7 +55,7 @@ impl TestStart {
         })
     }
 
-    /// The start of forks of these very machines.
+    /// The start of forks of these very VMs.
     pub(super) fn forked(&self, from: Snapshot) -> Self {
         let members = self.members.iter().cloned().map(VmBuilder::without_options).collect();
         Self { every: self.every.clone(), members, from: Some(from) }
@@ -74,7 +74,7 @@ impl TestStart {
         Ok(())
     }
 
-    /// Starts the machines under new names, which begin with that of the test.
+    /// Starts the VMs under new names, which begin with that of the test.
     pub(super) async fn fleet(&self, test: &str) -> Result<Fleet> {
         let name = vm_name(test)?;
         let Some(every) = &self.every else {

@@ -1,4 +1,4 @@
-//! Owns showing what the start of a test's machines is busy with: in one line on a terminal, else in a line for each change.
+//! Owns showing what the start of a test's VMs is busy with: in one line on a terminal, else in a line for each change.
 //! It must be silent about a start that is quick, because a suite has thousands.
 
 use std::collections::HashSet;
@@ -10,7 +10,7 @@ use super::voice;
 use crate::base::mutex::unpoisoned;
 use crate::base::progress::{Progress, Stage};
 
-/// How long the start of a test's machines is silent, unless it has work that is known to be long.
+/// How long the start of a test's VMs is silent, unless it has work that is known to be long.
 const TEST_SILENT: Duration = Duration::from_secs(15);
 /// The pause between looks at that start, and between equal lines about it where there is no terminal.
 const TEST_PROGRESS_TICK: Duration = Duration::from_millis(100);
@@ -32,7 +32,7 @@ struct Doing {
     amount: String,
     /// Whether it has begun work that is known to be long.
     is_long: bool,
-    /// The notes that were printed. Several machines may send the same one.
+    /// The notes that were printed. Several VMs may send the same one.
     told: HashSet<String>,
 }
 
@@ -48,7 +48,7 @@ impl StartStatus {
         doing.is_long |= is_long;
     }
 
-    /// Takes an event of one of the machines. The harness shows the notes if the test fails.
+    /// Takes an event of one of the VMs. The harness shows the notes if the test fails.
     #[expect(clippy::print_stderr, reason = "the harness captures only this way of printing")]
     pub(super) fn hear(&self, event: Progress) {
         match event {
@@ -84,7 +84,7 @@ impl StartStatus {
         }
     }
 
-    /// The receiver for the boots of a machine during the test. It prints the notes, and the stages of a slow boot.
+    /// The receiver for the boots of a VM during the test. It prints the notes, and the stages of a slow boot.
     pub(super) fn of_later_boots(&self, vm: &str) -> impl Fn(Progress) + Send + Sync + use<> {
         let whose = format!("{}: {vm}", unpoisoned(&self.0).test);
         let began = Mutex::new(None);

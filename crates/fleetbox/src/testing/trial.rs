@@ -20,7 +20,7 @@ use crate::sys::random;
 /// The least time between two lines of counts.
 const COUNT_PAUSE: Duration = Duration::from_secs(5);
 
-/// A new name for a machine or a snapshot. Its last letter keeps it from being read as a cluster's member.
+/// A new name for a VM or a snapshot. Its last letter keeps it from being read as a cluster's member.
 pub(super) fn unique(prefix: &str) -> Result<String> {
     Ok(format!("{prefix}-{}x", random::hex::<4>()?))
 }

@@ -1,4 +1,4 @@
-//! Owns the tests of additions to a stock machine that need a boot of their own, or that are refused before any.
+//! Owns the tests of additions to a stock VM that need a boot of their own, or that are refused before any.
 //! `conformance` has the others. `./check --part machines` prepares and runs the ignored ones.
 
 use std::io::{Read, Write};
@@ -77,7 +77,7 @@ async fn a_machine_that_does_not_boot_is_kept_for_the_debugger() -> Result<()> {
     let error = vm.keep_failed(true).start().await.unwrap_err();
     let vm = Vm::find(&name)?;
     let core = dir.path().join("vmcore");
-    // A kept machine would outlive a test that fails, so all checks come after its end.
+    // A kept VM would outlive a test that fails, so all checks come after its end.
     let looked = async {
         vm.console().since_start().expect("(?s)nokaslr.*Kernel panic").await?;
         vm.dump_memory(&core).await?;
@@ -218,7 +218,7 @@ async fn a_handle_works_at_once_after_power_on(vm: Vm) -> Result<()> {
         vm.power_on().await?;
         vm.ssh("true").await?;
     }
-    // A machine that runs keeps its connections.
+    // A VM that runs keeps its connections.
     let mut reader = vm.shell("until [ -e go ]; do sleep 0.05; done").spawn().await?;
     vm.power_on().await?;
     vm.ssh("touch go").await?;

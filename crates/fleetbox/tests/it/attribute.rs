@@ -1,4 +1,4 @@
-//! Owns the tests of `#[fleetbox::test]` as users write it. With `FLEETBOX_BACKEND=fake` they need no real machine.
+//! Owns the tests of `#[fleetbox::test]` as users write it. With `FLEETBOX_BACKEND=fake` they need no real VM.
 
 use fleetbox::{State, Vm};
 

@@ -1,5 +1,5 @@
 //! Owns the tests of derived images through the library: a build's progress and the layers it leaves, over the fake
-//! backend, and one real image with a machine that boots it. The command's tests build in several processes at once.
+//! backend, and one real image with a VM that boots it. The command's tests build in several processes at once.
 
 use std::sync::{Arc, Mutex};
 
@@ -77,7 +77,7 @@ mod fake {
             move |vm| vm.backend(Backend::Fake).image(image),
             async move |vm: Vm| assert_eq!(vm.ssh("cat mark").await.unwrap(), told),
         );
-        // The machine started warm, from a golden snapshot of this image.
+        // The VM started warm, from a golden snapshot of this image.
         let snapshots = fleetbox::snapshots().unwrap().into_iter().flatten();
         let golden: Vec<_> = snapshots.filter(|s| s.is_golden() && s.image() == name).collect();
         assert_eq!(golden.len(), 1);

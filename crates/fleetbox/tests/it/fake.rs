@@ -1,5 +1,5 @@
 //! Owns the tests of coordination over the fake backend: callers, holders, namespaces and processes are real, only the
-//! machines are not. `conformance` tests what a single machine does.
+//! VMs are not. `conformance` tests what a single VM does.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -56,7 +56,7 @@ async fn options_are_frozen_at_creation_and_ignoring_them_is_said() -> Result<()
     vm.destroy().await
 }
 
-/// As with a machine in a static that several tests use, each with a runtime of its own.
+/// As with a VM in a static that several tests use, each with a runtime of its own.
 #[test]
 fn a_machine_outlives_the_runtime_that_started_it() {
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -68,7 +68,7 @@ fn a_machine_outlives_the_runtime_that_started_it() {
     runtime().block_on(async {
         assert!(child.wait_with_output().await.unwrap().status.success());
         assert_eq!(vm.ssh("echo on").await.unwrap(), "on");
-        // The end of the machine is still noticed.
+        // The end of the VM is still noticed.
         let running = vm.command("sleep").arg("600").spawn().await.unwrap();
         vm.power_cut().await.unwrap();
         let error = running.wait_with_output().await.unwrap_err();
@@ -207,7 +207,7 @@ async fn a_start_goes_on_if_the_machine_that_it_joined_ends() -> Result<()> {
     let name = unique("ends-meanwhile");
     let first = fake(&name).start().await?;
     let vmm = vmm(first.info().await?.holder_pid.expect("a holder"));
-    // The machine does not answer, so the second start waits until the machine ends.
+    // The VM does not answer, so the second start waits until the VM ends.
     kill_process(vmm, Signal::STOP).unwrap();
     let (told, mut stages) = tokio::sync::mpsc::unbounded_channel();
     let second = fake(&name).on_progress(move |progress| drop(told.send(progress))).start();
@@ -226,7 +226,7 @@ async fn a_start_that_is_dropped_leaves_nothing_running() -> Result<()> {
     let name = unique("dropped");
     for delay_ms in [0, 5, 10, 15, 20, 30] {
         let start = fake(&name).start();
-        // Nobody holds the machine afterwards, whether or not the start was finished.
+        // Nobody holds the VM afterwards, whether or not the start was finished.
         drop(tokio::time::timeout(Duration::from_millis(delay_ms), start).await);
         until("its end", async || match Vm::find(&name) {
             Ok(vm) => vm.state().await.is_ok_and(|state| state == State::Stopped),

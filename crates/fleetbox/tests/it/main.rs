@@ -1,5 +1,5 @@
 //! Owns the tests of the public API, as users call it: over the fake backend where only coordination counts, and with
-//! real machines if this host can run them. `FLEETBOX_REQUIRE` turns a skipped test into a failure.
+//! real VMs if this host can run them. `FLEETBOX_REQUIRE` turns a skipped test into a failure.
 #![expect(clippy::print_stderr, reason = "a skipped test says why")]
 
 mod additions;
@@ -58,7 +58,7 @@ mod timeline;
 mod user_path;
 mod waits;
 
-/// The memory of machines in tests that need no certain amount. Equal machines start warm from one golden snapshot, so
+/// The memory of VMs in tests that need no certain amount. Equal VMs start warm from one golden snapshot, so
 /// only one of them boots.
 const MEMORY_MIB: u32 = 1024;
 

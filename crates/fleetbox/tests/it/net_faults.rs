@@ -97,7 +97,7 @@ async fn a_machines_own_policy_outlives_guards_restarts_and_its_snapshot() -> Re
     let again = cluster.add(vm.name()).await?;
     assert_eq!(again.info().await?.egress, own);
     let saved = cluster.snapshot(&unique("own")).await?;
-    // An option of all members does not replace the other settings of a saved machine.
+    // An option of all members does not replace the other settings of a saved VM.
     let forks = saved.fork_cluster(unique("fork"))?.host_port(80).ephemeral(true).start().await?;
     let info = forks.vms()[0].info().await?;
     assert_eq!((info.egress, info.host_ports, info.memory_mib), (own, vec![80], 512));

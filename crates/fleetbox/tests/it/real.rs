@@ -1,4 +1,4 @@
-//! Owns the tests that need several real machines, or one that fails to boot. `conformance` tests what a single machine
+//! Owns the tests that need several real VMs, or one that fails to boot. `conformance` tests what a single VM
 //! does.
 
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Owns the question whether this host can run a test's machines. If it cannot, the test is skipped with the reason, or
+//! Owns the question whether this host can run a test's VMs. If it cannot, the test is skipped with the reason, or
 //! fails if `FLEETBOX_REQUIRE` names the backend.
 
 use fleetbox::{Backend, ErrorKind, Result};
@@ -26,7 +26,7 @@ pub(crate) fn is_on_switch() -> bool {
     named || is_bare || !std::path::Path::new("/dev/net/tun").exists()
 }
 
-/// The result of a start; `None` if this host cannot run the machine.
+/// The result of a start; `None` if this host cannot run the VM.
 pub(crate) fn started<T>(start: Result<T>) -> Result<Option<T>> {
     use ErrorKind::{BackendUnavailable, HostUnsupported, Offline};
     match start {
@@ -42,7 +42,7 @@ pub(crate) fn started<T>(start: Result<T>) -> Result<Option<T>> {
     }
 }
 
-/// Whether this host can run real machines, and has the default image.
+/// Whether this host can run real VMs, and has the default image.
 pub(crate) async fn can_boot() -> bool {
     let images = fleetbox::images::list().await.unwrap();
     if !images.iter().any(|it| it.reference == fleetbox::DEFAULT_IMAGE && it.path.is_some()) {

@@ -9,7 +9,7 @@ use fleetbox::{Result, Snapshot, Vm};
 
 use crate::{MEMORY_MIB, child, require, unique};
 
-/// Forks of one machine have the same.
+/// Forks of one VM have the same.
 const BOOT_ID: &str = "cat /proc/sys/kernel/random/boot_id";
 
 async fn note_the_boot(vm: Vm) -> Result<()> {

@@ -1,4 +1,4 @@
-//! Owns `fault`: injects faults into running machines, into several at once.
+//! Owns `fault`: injects faults into running VMs, into several at once.
 
 mod plan;
 mod search;

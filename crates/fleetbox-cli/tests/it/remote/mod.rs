@@ -73,7 +73,7 @@ fn shell(line: &str) -> String {
     Ran::from(Command::new("sh").args(["-ec", line]).output().unwrap()).ok()
 }
 
-/// A bound machine whose command echoes lines.
+/// A bound VM whose command echoes lines.
 struct Echo(Child);
 
 impl Echo {

@@ -1,5 +1,5 @@
 //! Owns [`Snapshot::fork_cluster`], which describes a cluster that is made from a snapshot. It must not restore the
-//! machines: their start does.
+//! VMs: their start does.
 
 use super::{Cluster, ClusterBuilder};
 use crate::api::snapshot::Snapshot;

@@ -1,4 +1,4 @@
-//! Owns [`Cluster`], a set of machines on one network. `builder` has its options and its start, `network` impairs
+//! Owns [`Cluster`], a set of VMs on one network. `builder` has its options and its start, `network` impairs
 //! its network, and `fault_plan` causes faults on a schedule. It must not do what concerns one member only: its [`Vm`]
 //! does.
 

@@ -209,7 +209,7 @@ impl<'a> BuildPlan<'a> {
             self.engine.take_layer(vm.id(), layer).await?;
             return guest::remember(vm).await;
         }
-        // This disk cannot be copied while its machine runs.
+        // This disk cannot be copied while its VM runs.
         let _holder = self.engine.client(&vm.record().cluster).hold(None).await?;
         vm.stop_within(DERIVE_STOP_GRACE).await?;
         self.engine.take_layer(vm.id(), layer).await?;

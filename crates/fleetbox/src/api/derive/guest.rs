@@ -18,7 +18,7 @@ use crate::guest::recipe::{BOOT_FILES, FORGET, REMEMBER};
 use crate::guest::{Script, packages};
 use crate::ssh::copy::{self, GuestUser};
 
-/// How long the machine that an image is built in may take from its first login to the end of its boot. A system that
+/// How long the VM that an image is built in may take from its first login to the end of its boot. A system that
 /// has not finished by then is used as it is.
 const DERIVE_SETTLE: Duration = Duration::from_mins(5);
 /// Lines of both streams shown with a failure.
@@ -40,12 +40,12 @@ pub(super) async fn boot_files(vm: &Vm) -> Result<String> {
     as_root(vm, BOOT_FILES).await
 }
 
-/// Removes the machine's identity from its disk and flushes all writes.
+/// Removes the VM's identity from its disk and flushes all writes.
 pub(super) async fn forget(vm: &Vm) -> Result<()> {
     as_root(vm, FORGET).await.map(drop)
 }
 
-/// Undoes [`forget`] in the running machine.
+/// Undoes [`forget`] in the running VM.
 pub(super) async fn remember(vm: &Vm) -> Result<()> {
     as_root(vm, REMEMBER).await.map(drop)
 }
@@ -59,7 +59,7 @@ pub(super) async fn tolerate_dead_sources(vm: &Vm, is_on: bool) -> Result<()> {
     Ok(())
 }
 
-/// Runs a script as root. Without a guest it does nothing, because the commands of such a machine run on the host.
+/// Runs a script as root. Without a guest it does nothing, because the commands of such a VM run on the host.
 async fn as_root(vm: &Vm, script: Script) -> Result<String> {
     if !vm.backend().capabilities().guest {
         return Ok(String::new());

@@ -1,4 +1,4 @@
-//! Owns the health of a machine: the problems that its console and its logs show since a given moment.
+//! Owns the health of a VM: the problems that its console and its logs show since a given moment.
 //!
 //! `console` and `guest` read the two sources, `scan` collects findings from their lines, and `check` is the health check that
 //! tests, crash tests, `run` and `runner` share.

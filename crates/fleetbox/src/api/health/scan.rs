@@ -6,7 +6,7 @@ use super::check::AllowedHealth;
 use super::{Ailment, Finding, signs};
 use crate::base::untrusted::console::{harmless, uncoloured};
 
-/// The most findings that are reported for one machine.
+/// The most findings that are reported for one VM.
 pub(super) const FINDINGS_MAX: usize = 100;
 const TRACE_BYTES_MAX: usize = 8 << 10;
 

@@ -48,7 +48,7 @@ impl Vm {
             }
         }
         stages.order_by_key(|stage| stage.stage);
-        // The console of a restored machine lacks the beginning of the boot.
+        // The console of a restored VM lacks the beginning of the boot.
         let begins_here = stages.iter().any(|stage| stage.stage == Stage::Kernel);
         let restored = self.record().machine_id.is_some() && !begins_here;
         Ok(BootReport { stages, units, cause: None, evidence: None, restored })

@@ -1,5 +1,5 @@
-//! Owns the guest's wall clock: jumps, and setting it right after the machine has stood still. It must not know how a
-//! backend pauses a machine.
+//! Owns the guest's wall clock: jumps, and setting it right after the VM has stood still. It must not know how a
+//! backend pauses a VM.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -60,12 +60,12 @@ impl Vm {
         self.act(MemberAction::NoteClockJump { by_ms }).await
     }
 
-    /// Prepares the guest for [`Vm::set_clock_right`], before the machine stands still.
+    /// Prepares the guest for [`Vm::set_clock_right`], before the VM stands still.
     pub(super) async fn note_clock(&self) {
         self.with_time("note-lead").await;
     }
 
-    /// Moves the guest's clock forward by the time for which the machine stood still, if the clock stood still, too.
+    /// Moves the guest's clock forward by the time for which the VM stood still, if the clock stood still, too.
     /// Jumps that the clock had made before stay.
     pub(super) async fn set_clock_right(&self) {
         self.with_time("restore-lead").await;

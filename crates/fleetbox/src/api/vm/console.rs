@@ -17,7 +17,7 @@ use crate::model::request::LogKind;
 const CONSOLE_EXPECT: Duration = Duration::from_mins(2);
 /// The pauses between looks at a console that is read. A person who types notices longer ones.
 const CONSOLE_POLL: Backoff = Backoff::from_millis(2, 30);
-/// How often the reader of a silent console asks whether the machine still runs.
+/// How often the reader of a silent console asks whether the VM still runs.
 const CONSOLE_ALIVE: Duration = Duration::from_secs(1);
 /// The most bytes that are read or sent at once.
 const CHUNK_BYTES: usize = 16 << 10;
@@ -80,7 +80,7 @@ impl Console {
     pub async fn write(&self, bytes: impl AsRef<[u8]>) -> Result<()> {
         self.vm.able("write to a console", |can| can.console)?;
         let mut chunks = bytes.as_ref().chunks(CHUNK_BYTES);
-        // Without any bytes the holder still tells whether the machine runs.
+        // Without any bytes the holder still tells whether the VM runs.
         for chunk in [chunks.next().unwrap_or_default()].into_iter().chain(chunks) {
             self.vm.act(MemberAction::TypeIn { bytes: chunk.to_vec() }).await?;
         }

@@ -1,4 +1,4 @@
-//! Owns [`Snapshot::fork`], which describes a VM that is made from a snapshot. It must not restore the machine: its
+//! Owns [`Snapshot::fork`], which describes a VM that is made from a snapshot. It must not restore the VM: its
 //! start does.
 
 use crate::api::snapshot::Snapshot;
@@ -28,7 +28,7 @@ impl Snapshot {
         Ok(VmBuilder::new(vm.into()).on(&self.engine).restored(&member.record.spec, origin))
     }
 
-    /// The origin for a fork of the snapshot's machine `vm`.
+    /// The origin for a fork of the snapshot's VM `vm`.
     pub(crate) fn origin(&self, vm: &Name) -> Result<Origin> {
         if self.is_golden() {
             return Err(Error::refused(

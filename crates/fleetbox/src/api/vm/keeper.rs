@@ -19,7 +19,7 @@ pub fn reuse_connection(vm: &Vm) -> Result<()> {
     vm.engine().join_keeper(vm.record(), vm.session())
 }
 
-/// Keeps the machine's connection for other processes.
+/// Keeps the VM's connection for other processes.
 pub async fn keep_connection(vm: &Vm) -> Result<()> {
     vm.engine().keep(vm.record(), vm.session()).await
 }

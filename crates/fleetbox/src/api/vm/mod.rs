@@ -1,4 +1,4 @@
-//! Owns [`Vm`], the handle to one machine. Its methods are spread over the files in `vm/`. It must not do the work
+//! Owns [`Vm`], the handle to one VM. Its methods are spread over the files in `vm/`. It must not do the work
 //! itself: every method calls the module that does.
 
 pub(crate) mod boot_units;
@@ -90,7 +90,7 @@ struct VmInner {
     session: Session,
     held: Mutex<Option<WatchedHold>>,
     timings: Timings,
-    /// Whether the machine is to outlive this handle if the handle starts it again.
+    /// Whether the VM is to outlive this handle if the handle starts it again.
     detached: AtomicBool,
     /// The receiver of the events of later boots.
     progress: Mutex<ProgressSink>,

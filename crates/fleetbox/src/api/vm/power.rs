@@ -374,7 +374,7 @@ impl Vm {
     }
 }
 
-/// Notices a machine that does not get from its kernel's last line to the first one of its next boot. That happened with
+/// Notices a VM that does not get from its kernel's last line to the first one of its next boot. That happened with
 /// OVMF 2022.11 in QEMU 7.2's emulation, for an unknown reason. The file systems are unmounted by then, so a reset loses
 /// nothing.
 #[derive(Default)]
@@ -384,7 +384,7 @@ struct RestartWatch {
 }
 
 impl RestartWatch {
-    /// Whether the machine with that console needs a reset now. The answer is yes only once.
+    /// Whether the VM with that console needs a reset now. The answer is yes only once.
     fn hangs(&mut self, console: &str, now: Instant) -> bool {
         let is_down = console.trim_end().ends_with("reboot: machine restart");
         self.silent_since = is_down.then(|| self.silent_since.unwrap_or(now));

@@ -83,7 +83,7 @@ impl Vm {
     }
 }
 
-/// Saves the machines as they are at the same instant, as a snapshot with this name. `whole` says that they
+/// Saves the VMs as they are at the same instant, as a snapshot with this name. `whole` says that they
 /// are all of their cluster.
 pub(crate) async fn save(engine: &Engine, vms: &[Vm], whole: bool, name: &str) -> Result<Snapshot> {
     let checked = Name::new(name)?;

@@ -113,7 +113,7 @@ pub(super) async fn console(vm: &Vm, pattern: &Regex, seen: &LastSeen) -> Result
             seen.set(&last);
             backoff = timeouts::CONDITION_POLL;
         } else if vm.state().await? == crate::State::Stopped {
-            // A machine that has ended writes nothing more.
+            // A VM that has ended writes nothing more.
             return Err(super::never("the VM is not running, and no console line matches"));
         } else {
             backoff.pause().await;

@@ -49,7 +49,7 @@ struct ErrorInner {
     detail: Option<String>,
     output: Option<Output>,
     boot: Option<Box<FailedBoot>>,
-    /// Whether a machine was asked for something after it had ended. The cause then is the reason for its end.
+    /// Whether a VM was asked for something after it had ended. The cause then is the reason for its end.
     of_ended_machine: bool,
     source: Option<Box<dyn StdError + Send + Sync>>,
 }
@@ -171,7 +171,7 @@ impl Error {
         self
     }
 
-    /// Notes that the machine that the error is about had run and ended. The error's cause must be the reason.
+    /// Notes that the VM that the error is about had run and ended. The error's cause must be the reason.
     #[must_use]
     pub(crate) fn of_ended_machine(mut self) -> Self {
         self.inner.of_ended_machine = true;

@@ -456,7 +456,7 @@ fn unexpected(reply: &Reply) -> Error {
 mod tests {
     use super::*;
 
-    /// The machine's `destroy` failed when its holder was just about to end by itself.
+    /// The VM's `destroy` failed when its holder was just about to end by itself.
     #[tokio::test]
     async fn a_holder_that_ends_with_us_in_its_queue_counts_as_none() {
         let dir = tempfile::tempdir().unwrap();

@@ -207,7 +207,7 @@ pub(crate) fn check_loader(paths: &Paths, image: &CachedImage, firmware: Firmwar
     ))
 }
 
-/// What the boot loader on the machine's own disk would start now: a guest may have installed another kernel, or changed
+/// What the boot loader on the VM's own disk would start now: a guest may have installed another kernel, or changed
 /// its arguments. `None` if that is what the plan boots. Files that the plan does not have are taken out of the disk, and
 /// kept beside it.
 ///

@@ -11,7 +11,7 @@ use crate::model::spec::VmSpec;
 
 /// Without these a guest has no disk or no network.
 const NEEDED: [&str; 3] = ["virtio_pci", "virtio_blk", "virtio_net"];
-/// The other devices of every machine, and the checksum that file systems ask for by an alias.
+/// The other devices of every VM, and the checksum that file systems ask for by an alias.
 const ALWAYS: &str = "virtio_rng virtio_balloon unix af_packet crc32c_generic";
 /// File systems that every boot mounts. A golden snapshot boots without the drive of the modules, so it could not load them.
 const MOUNTED_AT_BOOT: [&str; 2] = ["configfs", "binfmt_misc"];

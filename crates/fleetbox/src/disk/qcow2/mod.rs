@@ -1,4 +1,4 @@
-//! Owns reading qcow2 images, writing to a machine's overlay, and writing an image, or several overlays on a raw image, as
+//! Owns reading qcow2 images, writing to a VM's overlay, and writing an image, or several overlays on a raw image, as
 //! one sparse raw file. It must not trust any byte of an image, and must not know where images come from.
 
 mod chain;

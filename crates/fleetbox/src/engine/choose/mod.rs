@@ -1,5 +1,5 @@
-//! Owns the choice of VMM, acceleration and executable for a machine, and whether guests can have KVM. It must not
-//! start a machine.
+//! Owns the choice of VMM, acceleration and executable for a VM, and whether guests can have KVM. It must not
+//! start a VM.
 
 mod executable;
 pub(crate) mod nested;

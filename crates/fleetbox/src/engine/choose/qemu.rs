@@ -1,4 +1,4 @@
-//! Owns finding QEMU's executable, and its version. It must not start a machine with it.
+//! Owns finding QEMU's executable, and its version. It must not start a VM with it.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,5 +1,5 @@
 //! Owns the choice of backend and acceleration on this host, and the note that explains it. It
-//! must not start a machine.
+//! must not start a VM.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -22,7 +22,7 @@ pub(crate) struct Choice {
     pub backend: Backend,
     pub program: PathBuf,
     pub accel: Accel,
-    /// The kind of the network that carries the machine's frames.
+    /// The kind of the network that carries the VM's frames.
     pub network: NetworkKind,
     /// Whether the caller asked for this backend, so that no other may be used.
     pub only: bool,
@@ -33,7 +33,7 @@ pub(crate) struct Choice {
 }
 
 impl Choice {
-    /// Whether its machines can be saved on this host. Neither VMM of an Intel Mac can do that.
+    /// Whether its VMs can be saved on this host. Neither VMM of an Intel Mac can do that.
     pub(crate) fn can_save(&self) -> bool {
         let is_intel_mac = self.accel == Accel::Hvf && Arch::host() == Arch::X86_64;
         self.backend.capabilities().snapshot && !is_intel_mac

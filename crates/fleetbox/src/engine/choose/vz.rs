@@ -1,5 +1,5 @@
 //! Owns the question whether Virtualization.framework can run a guest here, and which program is its VMM. It must not
-//! start a machine.
+//! start a VM.
 
 use std::path::{Path, PathBuf};
 
@@ -25,7 +25,7 @@ pub(crate) fn is_native(arch: Arch) -> bool {
 /// The VMM for a guest of `arch`, and how it runs the guest. The first call signs a copy of this executable.
 pub(crate) async fn vmm(paths: &Paths, arch: Arch) -> Result<(PathBuf, Accel)> {
     let (mac, named) = (virtualization::mac(), env::path(env::HELPER));
-    // The tests name a VMM that emulates the framework's machine.
+    // The tests name a VMM that emulates the framework's VM.
     let accel = if mac.is_none() && named.is_some() {
         Accel::Tcg
     } else {

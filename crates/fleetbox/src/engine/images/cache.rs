@@ -157,7 +157,7 @@ impl Slot {
 
     /// Takes the lock of whoever fills the slot. `what` tells what another process may be doing, such as "fetches x".
     pub(super) async fn hold(&self, what: &str, progress: &ProgressSink) -> Result<Lock> {
-        // The disk of a record that cannot be read is not replaced: machines may be based on it.
+        // The disk of a record that cannot be read is not replaced: VMs may be based on it.
         self.read()?;
         // What killed processes left may take the room that is needed.
         let dir = self.dir.clone();

@@ -61,8 +61,8 @@ pub(super) fn earlier_pin(
     Ok(slot.image(record))
 }
 
-/// The image for machines of that backend, or of the one that the host has if there is none. Machines that boot no
-/// image use the layers that such machines made, and nothing else of an image.
+/// The image for VMs of that backend, or of the one that the host has if there is none. VMs that boot no
+/// image use the layers that such VMs made, and nothing else of an image.
 pub(crate) async fn resolve_for(
     backend: Option<Backend>,
     paths: &Paths,

@@ -159,7 +159,7 @@ async fn aliases_that_look_like_paths_are_refused() {
     assert_eq!(error.kind(), ErrorKind::UnknownImage);
 }
 
-/// The state directory of the machine's record is spelled through a link, as with `/home` on another disk.
+/// The state directory of the VM's record is spelled through a link, as with `/home` on another disk.
 #[tokio::test]
 async fn an_image_is_in_use_however_its_path_is_spelled() {
     let (dir, paths) = home();

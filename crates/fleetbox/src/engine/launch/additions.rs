@@ -1,4 +1,4 @@
-//! Owns the steps of a start for what a caller adds to a stock machine: a kernel, extra disks and live mounts.
+//! Owns the steps of a start for what a caller adds to a stock VM: a kernel, extra disks and live mounts.
 //! It must not know their formats; `prepare` does.
 
 use std::path::PathBuf;
@@ -55,7 +55,7 @@ pub(super) fn check_disk(sources: Sources<'_>, disk: &Disk) -> Result<()> {
     disk.check_size(file.size_bytes)
 }
 
-/// Texts that differ once a file or image was changed that the machine is made from.
+/// Texts that differ once a file or image was changed that the VM is made from.
 pub(super) async fn stamps(
     sources: Sources<'_>,
     spec: &VmSpec,

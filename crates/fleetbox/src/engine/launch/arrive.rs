@@ -1,6 +1,6 @@
 //! Owns the last step of a start: from a VMM that runs to a guest that a test can use, or to its end.
 
-use super::boot::RunningMachine;
+use super::boot::RunningVm;
 use super::context::Launch;
 use super::destroy::destroy;
 use super::{fixtures, ready, user_data};
@@ -18,11 +18,11 @@ use crate::store::whole::write_atomic;
 /// failed this start.
 pub(super) async fn wait(
     launch: &Launch,
-    running: RunningMachine,
+    running: RunningVm,
     not_restored: Option<&(SnapshotPaths, Error)>,
 ) -> Result<(VmRecord, Session, Hold)> {
     let Launch { paths, request, cluster, client, progress, .. } = launch;
-    let RunningMachine { record, mut hold, accel, restored } = running;
+    let RunningVm { record, mut hold, accel, restored } = running;
     let session = session::session_with(paths, &record, client, accel, None)?;
     if record.spec.hardware.gdb {
         tell_gdb(launch).await?;
@@ -59,7 +59,7 @@ pub(super) async fn wait(
     }
 }
 
-/// Ends the machine that this start has booted in vain, unless the caller wants to look at it. A guest that `is_up`
+/// Ends the VM that this start has booted in vain, unless the caller wants to look at it. A guest that `is_up`
 /// has failed in its user data.
 async fn give_up(
     Launch { cluster, client, request, trail, .. }: &Launch,
@@ -92,7 +92,7 @@ async fn give_up(
     error
 }
 
-/// Notes how to connect gdb to the machine.
+/// Notes how to connect gdb to the VM.
 async fn tell_gdb(Launch { request, client, progress, .. }: &Launch) -> Result<()> {
     if let Some(address) =
         client.status().await?.running(&request.name).and_then(|member| member.gdb)

@@ -23,25 +23,21 @@ use crate::ssh::keys::KeyKind;
 use crate::store::paths::ClusterPaths;
 use crate::store::{lock, optional};
 
-/// How long a holder without machines may take to exit: usually it takes well under a second.
+/// How long a holder without VMs may take to exit: usually it takes well under a second.
 const HOLDER_END: Duration = Duration::from_secs(5);
 
-/// A machine whose VMM runs.
-pub(super) struct RunningMachine {
+/// A VM whose VMM runs.
+pub(super) struct RunningVm {
     pub record: VmRecord,
     pub hold: Hold,
-    /// How the VMM runs the guest; `None` if this call did not start the machine.
+    /// How the VMM runs the guest; `None` if this call did not start the VM.
     pub accel: Option<Accel>,
-    /// Whether the machine was restored from a snapshot instead of booted.
+    /// Whether the VM was restored from a snapshot instead of booted.
     pub restored: bool,
 }
 
 /// Takes a hold on a VM that runs.
-pub(super) async fn join(
-    launch: &Launch,
-    record: VmRecord,
-    paused: bool,
-) -> Result<RunningMachine> {
+pub(super) async fn join(launch: &Launch, record: VmRecord, paused: bool) -> Result<RunningVm> {
     let Launch { request, client, .. } = launch;
     fallback::check_accel(request, record.backend, record.spec.arch)?;
     let hold = client.hold(Some(&request.name)).await?;
@@ -54,7 +50,7 @@ pub(super) async fn join(
         client.act(&request.name, MemberAction::Resume).await?;
     }
     launch.progress.begin(Stage::Ssh);
-    Ok(RunningMachine { record, hold, accel: None, restored: false })
+    Ok(RunningVm { record, hold, accel: None, restored: false })
 }
 
 /// Boots the VM, and makes it first if it does not exist. Afterwards another start of the same name finds it running.
@@ -62,7 +58,7 @@ pub(super) async fn boot(
     launch: &Launch,
     prepared: Prepared,
     mut permit: StartPermit,
-) -> Result<RunningMachine, Setback> {
+) -> Result<RunningVm, Setback> {
     let Launch { request, cluster, client, .. } = launch;
     let (is_new, holder_lives) = (permit.known.is_none(), permit.holder.is_some());
     launch.progress.begin(Stage::Prepare);
@@ -83,7 +79,7 @@ pub(super) async fn boot(
         if std::mem::replace(&mut record.backend, backend) != backend {
             record.write(&launch.member())?;
         }
-        Ok(RunningMachine { record, hold, accel: Some(accel), restored })
+        Ok(RunningVm { record, hold, accel: Some(accel), restored })
     };
     let mut booted = booted.await;
     if let Err(Setback(error, at)) = &mut booted {
@@ -175,7 +171,7 @@ async fn hold_or_spawn(
     client.hold(Some(vm)).await.map_err(client::lost)
 }
 
-/// Boots or restores the machine, and returns how the VMM runs the guest, and which backend's VMM it is. A
+/// Boots or restores the VM, and returns how the VMM runs the guest, and which backend's VMM it is. A
 /// VMM that cannot start gives way to the next backend. A booting guest that writes nothing on KVM is booted again with
 /// emulation, where [`fallback`] allows that. A note says so.
 async fn boot_until_alive(

@@ -2,7 +2,7 @@
 
 use super::context::Launch;
 use super::prepared::Prepared;
-use super::restore::SavedMachine;
+use super::restore::SavedVm;
 use crate::base::error::{Error, Result};
 use crate::base::work;
 use crate::disk::kernel::boot_cache::initrd_with_caches;
@@ -20,7 +20,7 @@ fn depends_only_on_image(spec: &VmSpec) -> bool {
 pub(super) async fn add(
     Launch { paths, request, .. }: &Launch,
     prepared: &mut Prepared,
-    source: SavedMachine,
+    source: SavedVm,
 ) -> Result<Option<HalfMade>> {
     let image = &prepared.image.0;
     // A derived image has booted before, so it contains its caches.

@@ -1,5 +1,5 @@
 //! Owns starting all members of a cluster or none: which may boot when, and what is undone if one fails. It must not
-//! know how one machine is started: `start` does.
+//! know how one VM is started: `start` does.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -65,7 +65,7 @@ pub(crate) async fn start(
         Err(error) => {
             members.give_up().await;
             let mut undone = undo(paths, &plan.cluster, &asked).await;
-            // The holds live until here, because a bound machine that nobody holds is killed instead of being
+            // The holds live until here, because a bound VM that nobody holds is killed instead of being
             // stopped politely.
             drop(members);
             undone.retain(|error| error.kind() != ErrorKind::NotFound);
@@ -208,7 +208,7 @@ async fn undo(paths: &Paths, cluster: &Name, asked: &[(StartRequest, Trail)]) ->
     join_all(undone).await.into_iter().filter_map(Result::err).collect()
 }
 
-/// Adds to the failed member's error that its machine was removed, and what could not be undone.
+/// Adds to the failed member's error that its VM was removed, and what could not be undone.
 fn explain(mut error: Error, asked: &[(StartRequest, Trail)], failed: &[Error]) -> Error {
     let member = asked.iter().find(|(member, _)| {
         error.vm_name() == Some(member.label.as_ref().unwrap_or(&member.name).as_str())

@@ -77,8 +77,8 @@ impl Launch {
         }
     }
 
-    /// Waits for the machine's memory, unless the start has it. The caller has no lock: a start that waits must not keep
-    /// others from removing the machines that have the memory.
+    /// Waits for the VM's memory, unless the start has it. The caller has no lock: a start that waits must not keep
+    /// others from removing the VMs that have the memory.
     pub(super) async fn admit(&mut self) -> Result<()> {
         if self.memory.is_none() {
             let (asks, cluster) = ([&self.request], self.cluster.name()?);
@@ -94,11 +94,11 @@ pub(super) struct Setback(pub Error, pub FailedAt);
 
 /// Where an attempt has failed, as far as another attempt may do better.
 pub(super) enum FailedAt {
-    /// The machine was another start's.
+    /// The VM was another start's.
     Join,
     /// The VMM, before the guest ran.
     Vmm,
-    /// The restore of this snapshot, whose machine may boot instead.
+    /// The restore of this snapshot, whose VM may boot instead.
     Restore(SnapshotPaths),
     Other,
 }

@@ -4,7 +4,7 @@
 use std::time::SystemTime;
 
 use super::context::Launch;
-use super::restore::{self, SavedMachine};
+use super::restore::{self, SavedVm};
 use super::{additions, fixtures, host_nic};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::disk::image::CachedImage;
@@ -28,7 +28,7 @@ use crate::sys::nofollow;
 pub(super) struct VmSource<'a> {
     pub image: &'a CachedImage,
     pub keys: KeyKind,
-    pub saved: Option<&'a SavedMachine>,
+    pub saved: Option<&'a SavedVm>,
 }
 
 /// Makes the VM's directory, whole or not at all.
@@ -115,7 +115,7 @@ fn new_record(
     request: &StartRequest,
     cluster: &ClusterPaths,
     choice: &Choice,
-    (image, saved): (&CachedImage, Option<&SavedMachine>),
+    (image, saved): (&CachedImage, Option<&SavedVm>),
     host_key: &KeyPair,
 ) -> Result<VmRecord> {
     let members: Vec<_> = record::members(cluster)?.into_iter().flatten().collect();
@@ -166,7 +166,7 @@ fn free_index(taken: &[usize], asked: Option<usize>) -> usize {
     asked.filter(|index| !taken.contains(index)).unwrap_or_else(|| record::lowest_free(taken))
 }
 
-/// `boots_a_copy` is whether the VM boots from the disk of a snapshot, which has another machine's id.
+/// `boots_a_copy` is whether the VM boots from the disk of a snapshot, which has another VM's id.
 fn write_seed(
     record: &VmRecord,
     member: &MemberPaths,

@@ -74,7 +74,7 @@ async fn power_off_if_deaf(
     Ok(())
 }
 
-/// Without a holder no machine runs.
+/// Without a holder no VM runs.
 fn unless_gone(stopped: Result<()>) -> Result<()> {
     match stopped {
         Err(e) if matches!(e.kind(), ErrorKind::NotRunning | ErrorKind::HolderDied) => Ok(()),

@@ -1,4 +1,4 @@
-//! Owns what becomes of a caller's options if the machine exists already.
+//! Owns what becomes of a caller's options if the VM exists already.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

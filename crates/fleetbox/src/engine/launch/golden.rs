@@ -1,4 +1,4 @@
-//! Owns the golden snapshot of warm starts: it is booted once for all starts that want the same machine, saved when it
+//! Owns the golden snapshot of warm starts: it is booted once for all starts that want the same VM, saved when it
 //! is idle after its boot, and restored by each of these starts. It must not know what is restored from it.
 
 use std::time::Duration;
@@ -9,7 +9,7 @@ use super::context::{FailedAt, Launch, Setback};
 use super::destroy::destroy;
 use super::permit::StartPermit;
 use super::prepared::{Prepared, keys_for};
-use super::restore::SavedMachine;
+use super::restore::SavedVm;
 use super::{additions, arrive, boot, boot_cache, create, fixtures};
 use crate::base::digest::Sha256;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -41,7 +41,7 @@ const SETTLE: &str = guest::ready::SETTLE.text;
 
 /// The outcome of looking for a golden snapshot.
 enum Golden {
-    Saved(Box<SavedMachine>),
+    Saved(Box<SavedVm>),
     /// There cannot be one: a note has told the reason, and the VM boots cold.
     None,
     /// The VMM failed before the golden snapshot's guest ran.
@@ -88,7 +88,7 @@ async fn find_or_make(launch: &Launch, prepared: &Prepared) -> Result<Golden> {
             .note("using a cold boot because the user data may need fixtures, which golden snapshots do not include");
         return Ok(Golden::None);
     }
-    // The boot that may fail must be that of the caller's own machine.
+    // The boot that may fail must be that of the caller's own VM.
     if request.keep_failed {
         return Ok(Golden::None);
     }
@@ -112,7 +112,7 @@ async fn find_or_make(launch: &Launch, prepared: &Prepared) -> Result<Golden> {
     snapshot::remove_half_made(&paths.goldens())?;
     // Whatever is left in the directory is not a usable golden snapshot.
     match snapshot::remove(&dir) {
-        // The golden snapshot is damaged, but other machines still run on it.
+        // The golden snapshot is damaged, but other VMs still run on it.
         Err(e) if e.kind() == ErrorKind::Conflict => {
             progress.note(format!("using a cold boot: {}", e.report()));
             return Ok(Golden::None);
@@ -156,7 +156,7 @@ async fn with_boot_caches(launch: &Launch, prepared: &mut Prepared) -> Option<Ha
 }
 
 /// Any golden snapshot whose first boot left the root file system that this start's would leave.
-pub(super) fn with_same_root(launch: &Launch, prepared: &Prepared) -> Result<Option<SavedMachine>> {
+pub(super) fn with_same_root(launch: &Launch, prepared: &Prepared) -> Result<Option<SavedVm>> {
     let key = root_key(launch, prepared)?;
     let names = optional::subdirectories(&launch.paths.goldens())?;
     let goldens = names.iter().map(|name| launch.paths.golden(name));
@@ -174,13 +174,13 @@ fn known(dir: &SnapshotPaths, progress: &ProgressSink) -> Option<Golden> {
 }
 
 /// The golden snapshot in the directory, unless it is damaged; a damaged one is removed, and the reason is logged.
-pub(super) fn usable(dir: &SnapshotPaths, progress: &ProgressSink) -> Option<SavedMachine> {
+pub(super) fn usable(dir: &SnapshotPaths, progress: &ProgressSink) -> Option<SavedVm> {
     let opened = SnapshotRecord::read(dir).and_then(|record| {
         let Some(record) = record else { return Ok(None) };
         let Some(vm) = record.members.first().map(|member| member.record.name.clone()) else {
             return Ok(None);
         };
-        SavedMachine::open(dir.clone(), record, &vm, None).map(Some)
+        SavedVm::open(dir.clone(), record, &vm, None).map(Some)
     });
     match opened {
         Ok(saved) => saved,
@@ -270,7 +270,7 @@ fn egress_of(spec: &VmSpec) -> Egress {
     }
 }
 
-/// The start of the golden snapshot, under a name that no other machine has.
+/// The start of the golden snapshot, under a name that no other VM has.
 pub(super) fn described(launch: &Launch, choice: &Choice) -> Result<Launch> {
     let Launch { request, progress, .. } = launch;
     progress.note(format!(
@@ -318,7 +318,7 @@ pub(super) async fn until_idle(record: &VmRecord, session: &Session) -> Result<(
     let script = format!("exec bash -c {} bash {looks} {pause}", shell_word(SETTLE));
     settle(session, &script, GOLDEN_SETTLE).await?;
     if record.backend.capabilities().guest && !record.spec.kernel.lean {
-        // Lean machines boot from this disk. A freeze leaves them no journal to replay.
+        // Lean VMs boot from this disk. A freeze leaves them no journal to replay.
         settle(session, "sync; sudo -n sh -c 'fsfreeze -f / && fsfreeze -u /'", GOLDEN_SETTLE)
             .await?;
     }
@@ -346,7 +346,7 @@ async fn save(
     }
 }
 
-/// Whether another attempt to save would end in the same way. It would not if somebody killed the machine.
+/// Whether another attempt to save would end in the same way. It would not if somebody killed the VM.
 fn is_refusal(error: &Error) -> bool {
     use ErrorKind as K;
     !error.is_of_ended_machine()

@@ -9,7 +9,7 @@ use crate::model::spec::{Name, VmSpec};
 use crate::store::paths::Paths;
 use crate::store::place;
 
-/// The error says why the machines cannot run here.
+/// The error says why the VMs cannot run here.
 pub(crate) fn of(paths: &Paths, names: &[Name], requests: &[StartRequest]) -> Result<HostOffer> {
     for name in names {
         if paths.cluster(name).dir().exists() || place::cluster_of(paths, name)?.is_some() {

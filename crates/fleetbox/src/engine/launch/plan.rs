@@ -29,14 +29,14 @@ const COMMAND_LINE_BYTES_MAX: usize = 2047;
 #[derive(Clone)]
 pub(super) struct PlannedStart {
     pub choice: Choice,
-    /// Whether the machine is made now, and so has a seed of this release.
+    /// Whether the VM is made now, and so has a seed of this release.
     pub is_new: bool,
     pub may_retry_emulated: bool,
     pub lent_ports: Option<Vec<(u16, u16)>>,
-    /// What starts the guest, without the files and arguments that only one machine has: the firmware's variables are
+    /// What starts the guest, without the files and arguments that only one VM has: the firmware's variables are
     /// the template, and the kernel's command line is the image's.
     boot: Boot,
-    /// The programs that serve the machine's TPM and its live mounts, if it has any.
+    /// The programs that serve the VM's TPM and its live mounts, if it has any.
     swtpm: Option<PathBuf>,
     virtiofsd: Option<PathBuf>,
 }
@@ -149,13 +149,13 @@ impl PlannedStart {
         }
     }
 
-    /// The VMM, machine and host that a snapshot of the recorded machine would depend on.
+    /// The VMM, VM and host that a snapshot of the recorded VM would depend on.
     pub(super) fn maker(&self, record: &VmRecord) -> Result<Maker> {
         let boot = self.shape(&record.spec)?;
         maker::of(&self.plan_with(record, &MemberPaths::at("/".into()), boot))
     }
 
-    /// The same for a machine that has a spec but no record.
+    /// The same for a VM that has a spec but no record.
     pub(super) fn maker_of(&self, spec: &VmSpec) -> Result<Maker> {
         self.maker(&VmRecord::described(spec, self.choice.backend)?)
     }

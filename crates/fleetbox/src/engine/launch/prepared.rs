@@ -1,11 +1,11 @@
-//! Owns the facts that are needed before a machine is made or booted: the backend that runs it, its image and kernel,
-//! and the snapshot it is restored from. It must not make or boot the machine.
+//! Owns the facts that are needed before a VM is made or booted: the backend that runs it, its image and kernel,
+//! and the snapshot it is restored from. It must not make or boot the VM.
 
 use std::path::PathBuf;
 
 use super::context::Launch;
 use super::plan::{self, Bootable, PlannedStart};
-use super::restore::{self, SavedMachine};
+use super::restore::{self, SavedVm};
 use super::{fallback, host_nic};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::disk::image::CachedImage;
@@ -19,14 +19,14 @@ use crate::model::request::{Forking, Origin, StartRequest};
 use crate::model::spec::{Arch, VmSpec};
 use crate::ssh::keys::KeyKind;
 
-/// The facts that are needed before a machine is made or booted.
+/// The facts that are needed before a VM is made or booted.
 pub(super) struct Prepared {
     pub image: Bootable,
     pub start: PlannedStart,
-    /// The snapshot that the machine is restored from, if it is made now.
-    pub saved: Option<SavedMachine>,
+    /// The snapshot that the VM is restored from, if it is made now.
+    pub saved: Option<SavedVm>,
     /// The golden snapshot whose disk is among the layers of the image.
-    pub root: Option<SavedMachine>,
+    pub root: Option<SavedVm>,
 }
 
 impl Prepared {
@@ -39,7 +39,7 @@ impl Prepared {
     }
 }
 
-/// Decides what runs the machine and what it is made from, and fetches or makes what is missing for that.
+/// Decides what runs the VM and what it is made from, and fetches or makes what is missing for that.
 pub(super) async fn prepare(launch: &mut Launch, known: Option<&VmRecord>) -> Result<Prepared> {
     let mut saved = match &launch.request.origin {
         Origin::Snapshot(of, _) if known.is_none() => Some(restore::named(&launch.paths, of)?),
@@ -78,8 +78,8 @@ pub(super) async fn prepare(launch: &mut Launch, known: Option<&VmRecord>) -> Re
     Ok(Prepared { image, start, saved, root: None })
 }
 
-/// Gives the request the spec of the saved machine, because a restored machine is as it was saved.
-fn as_saved(request: &mut StartRequest, saved: &SavedMachine) -> Result<()> {
+/// Gives the request the spec of the saved VM, because a restored VM is as it was saved.
+fn as_saved(request: &mut StartRequest, saved: &SavedVm) -> Result<()> {
     let spec = &saved.member.record.spec;
     if !request.given.is_empty() && request.spec.machine() != spec.machine() {
         return Err(Error::new(
@@ -88,7 +88,7 @@ fn as_saved(request: &mut StartRequest, saved: &SavedMachine) -> Result<()> {
         )
         .hint("remove these options"));
     }
-    // The settings for the network around the machine may differ.
+    // The settings for the network around the VM may differ.
     if request.given.is_empty() {
         request.spec = spec.clone();
     }
@@ -124,7 +124,7 @@ async fn choose(
             progress.note(doubts);
         }
     }
-    // No machine starts for the key of a golden snapshot.
+    // No VM starts for the key of a golden snapshot.
     if let Some(note) = choice.note.as_ref().filter(|_| request.origin != Origin::Golden) {
         let is_fork = matches!(request.origin, Origin::Snapshot(..));
         let boots = known.is_some() && !is_fork || request.origin == Origin::Boot;
@@ -139,7 +139,7 @@ async fn choose(
     Ok(choice)
 }
 
-/// The kind of the keys for a new machine that boots this image.
+/// The kind of the keys for a new VM that boots this image.
 pub(super) fn keys_for((_, source): &Bootable, spec: &VmSpec) -> KeyKind {
     match source {
         BootSource::Kernel(files) => {
@@ -151,11 +151,11 @@ pub(super) fn keys_for((_, source): &Bootable, spec: &VmSpec) -> KeyKind {
     }
 }
 
-/// The VM's image: of an existing VM or a saved machine the one that its disk is based on, else the requested one.
+/// The VM's image: of an existing VM or a saved VM the one that its disk is based on, else the requested one.
 async fn image(
     Launch { paths, request, progress, .. }: &Launch,
     known: Option<&VmRecord>,
-    saved: Option<&SavedMachine>,
+    saved: Option<&SavedVm>,
     choice: &Choice,
 ) -> Result<Bootable> {
     let spec = &request.spec;

@@ -20,7 +20,7 @@ use crate::store::paths::{ClusterPaths, Paths};
 use crate::store::whole::{make_private_dir, write_atomic};
 
 const MEMORY_MIB: u32 = 128;
-/// The content of the machine's image and seed.
+/// The content of the VM's image and seed.
 const SECTOR: [u8; 512] = [0; 512];
 
 /// A holder of its own, in a temporary directory.
@@ -49,7 +49,7 @@ impl Probe {
         Ok((Self { paths, cluster, client, network, _hold: hold, _dir: dir }, status))
     }
 
-    /// Runs that VMM in its sandbox, with a machine that does nothing, and ends it.
+    /// Runs that VMM in its sandbox, with a VM that does nothing, and ends it.
     pub(crate) async fn vmm(&self, choice: Choice) -> Result<()> {
         let spec = VmSpec { cpus: 1, memory_mib: MEMORY_MIB, disk_gib: 1, ..VmSpec::default() };
         let mut record = VmRecord::described(&spec, choice.backend)?;

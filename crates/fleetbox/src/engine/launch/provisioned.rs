@@ -1,9 +1,9 @@
-//! Owns the root that a lean machine boots: the disk of a golden snapshot, on which cloud-init has done its work. One
+//! Owns the root that a lean VM boots: the disk of a golden snapshot, on which cloud-init has done its work. One
 //! serves every kernel, and any vCPUs, memory and devices.
 
 use super::context::Launch;
 use super::prepared::{Prepared, prepare};
-use super::restore::SavedMachine;
+use super::restore::SavedVm;
 use super::{destroy, golden};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::Stage;
@@ -31,7 +31,7 @@ pub(super) async fn provide(launch: &Launch, prepared: &mut Prepared) -> Result<
     Ok(())
 }
 
-async fn make(Launch { paths, request, progress, memory, .. }: &Launch) -> Result<SavedMachine> {
+async fn make(Launch { paths, request, progress, memory, .. }: &Launch) -> Result<SavedVm> {
     let VmSpec {
         image,
         arch,
@@ -83,7 +83,7 @@ async fn make(Launch { paths, request, progress, memory, .. }: &Launch) -> Resul
 
 /// Where memory cannot be saved, this keeps the disk of a stopped VM. It is stored like a golden snapshot, so that the same
 /// budget and cleanup apply, but under a key that no warm start looks up.
-async fn make_without_memory(stock: &Launch, prepared: &Prepared) -> Result<SavedMachine> {
+async fn make_without_memory(stock: &Launch, prepared: &Prepared) -> Result<SavedVm> {
     let Launch { paths, progress, .. } = stock;
     let key = golden::root_key(stock, prepared)?;
     let dir = paths.golden(&key);

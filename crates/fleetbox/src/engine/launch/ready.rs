@@ -67,7 +67,7 @@ pub(super) async fn is_silent(hold: &mut Hold, console: &Path) -> Result<bool> {
             return Ok(false);
         }
         tokio::select! {
-            // If the machine has ended, the following wait reports it, because the holder refuses to dial.
+            // If the VM has ended, the following wait reports it, because the holder refuses to dial.
             event = hold.next() => drop(event?),
             () = backoff.pause() => {}
         }
@@ -123,7 +123,7 @@ pub(super) async fn wait(
     }
 }
 
-/// Waits until a guest that runs already accepts a login. Ends early if the machine or its holder ends.
+/// Waits until a guest that runs already accepts a login. Ends early if the VM or its holder ends.
 pub(super) async fn answers(
     vm: &Name,
     session: &Session,
@@ -176,7 +176,7 @@ async fn log_in(session: &Session, refusal: &LastTry) -> Result<()> {
     loop {
         match session.try_connect(BOOT_LOGIN).await {
             Ok(()) => return Ok(()),
-            // Another machine answers, or somebody intercepts the connection: waiting cannot help.
+            // Another VM answers, or somebody intercepts the connection: waiting cannot help.
             Err(e) if e.kind() == ErrorKind::HostKeyMismatch => return Err(e),
             // If the holder is gone instead, the connection to it tells that.
             Err(e) if e.is_of_ended_machine() => return Err(ended_early(&e.causes().join(": "))),

@@ -1,4 +1,4 @@
-//! Owns the saved machine that a new VM is restored from: finding it, refusing it if it cannot be restored here, and
+//! Owns the saved VM that a new VM is restored from: finding it, refusing it if it cannot be restored here, and
 //! the data that the backend and the guest get. It must not save or boot.
 
 use std::net::Ipv4Addr;
@@ -20,24 +20,24 @@ use crate::store::lock::{self, Lock};
 use crate::store::paths::{MemberPaths, Paths, SavedPaths, SnapshotPaths};
 use crate::sys::random;
 
-/// A machine of a snapshot. Its files cannot be removed while this value exists.
-pub(crate) struct SavedMachine {
+/// A VM of a snapshot. Its files cannot be removed while this value exists.
+pub(crate) struct SavedVm {
     pub paths: SnapshotPaths,
     pub member: SavedMember,
     /// The snapshot's name, if it has one.
     pub of: Option<SnapshotOf>,
-    /// Whether the snapshot has format 1. Only an attempt then shows whether the VMM builds the same machine.
+    /// Whether the snapshot has format 1. Only an attempt then shows whether the VMM builds the same VM.
     pub is_of_format_1: bool,
     /// Whether a VM that is made of it boots from its disks, without its memory.
     pub boots: bool,
     fellows: Vec<Ipv4Addr>,
-    /// The name that the machine had when it was saved. The other saved machines know it by that name.
+    /// The name that the VM had when it was saved. The other saved VMs know it by that name.
     alias: Option<Name>,
     _used: Lock,
 }
 
-impl SavedMachine {
-    /// Opens the machine `vm` of that snapshot, and marks the snapshot as used.
+impl SavedVm {
+    /// Opens the VM `vm` of that snapshot, and marks the snapshot as used.
     pub(super) fn open(
         paths: SnapshotPaths,
         record: SnapshotRecord,
@@ -70,12 +70,12 @@ impl SavedMachine {
         Ok(Self { paths, member, of, is_of_format_1, boots: false, fellows, alias, _used: used })
     }
 
-    /// Refuses a machine that this VMM, machine type or host cannot restore.
+    /// Refuses a VM that this VMM, machine type or host cannot restore.
     pub(super) fn check(&self, start: &PlannedStart) -> Result<()> {
         let mut here = start.maker(&self.member.record)?;
         if self.is_of_format_1 {
             here.machine.clone_from(&self.member.maker.machine);
-            // That format says nothing about the host of an emulated machine.
+            // That format says nothing about the host of an emulated VM.
             if start.choice.accel == Accel::Tcg {
                 here.host.clear();
             }
@@ -130,7 +130,7 @@ impl SavedMachine {
         self.member.record.spec.mounted_fixtures().next().is_some()
     }
 
-    /// The new identity of each NIC of the saved machine, in a VM with this record.
+    /// The new identity of each NIC of the saved VM, in a VM with this record.
     fn nics(&self, record: &VmRecord) -> Vec<NicIdentity> {
         let saved = &self.member.record;
         let first =
@@ -192,7 +192,7 @@ pub(super) fn unusable(error: Error) -> Error {
         .hint("run `fleetbox doctor` to check the VMM; if it works, save another snapshot")
 }
 
-/// The note of a machine whose memory cannot be restored.
+/// The note of a VM whose memory cannot be restored.
 pub(super) fn boots_instead(error: &Error) -> String {
     let words =
         error.detail_text().map(|words| format!("\n{}", words.trim_end())).unwrap_or_default();
@@ -204,8 +204,8 @@ pub(super) fn machine_id() -> Result<String> {
     Ok(crate::base::text::hex(&random::uuid()?.0))
 }
 
-/// The machine of a snapshot that has a name.
-pub(super) fn named(paths: &Paths, of: &SnapshotOf) -> Result<SavedMachine> {
+/// The VM of a snapshot that has a name.
+pub(super) fn named(paths: &Paths, of: &SnapshotOf) -> Result<SavedVm> {
     let record = snapshot::find(paths, &of.snapshot)?;
-    SavedMachine::open(paths.snapshot(&of.snapshot), record, &of.vm, Some(of.clone()))
+    SavedVm::open(paths.snapshot(&of.snapshot), record, &of.vm, Some(of.clone()))
 }

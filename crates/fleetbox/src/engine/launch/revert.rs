@@ -3,7 +3,7 @@
 
 use super::context::Launch;
 use super::prepared::{Prepared, prepare};
-use super::restore::{self, SavedMachine};
+use super::restore::{self, SavedVm};
 use super::{admission, ready};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::ProgressSink;
@@ -44,14 +44,14 @@ pub(crate) async fn revert(
     let mut refusal = saved.check(&start).err();
 
     let away = client.outage(&request.name, Outage::Off).await?;
-    // After a restore that failed, the holder has forgotten that the machine is away, and ends it unless it is held.
+    // After a restore that failed, the holder has forgotten that the VM is away, and ends it unless it is held.
     let _kept = client.hold(Some(&request.name)).await.map_err(client::lost)?;
     let booted = async {
         // Other processes that start or remove the VM wait for this lock, and then find the VM running or stopped.
         let _starter = lock::lock(&cluster.lock(), || ()).await?;
         let record = swap(cluster, &member, &record, &saved)?;
         let key = seed::host_key_private_openssh(&member.seed())?;
-        // The machine keeps its reservation of memory.
+        // The VM keeps its reservation of memory.
         let memory = paths.memory_of(&record.cluster, &record.name);
         let memory = memory.exists().then_some(memory);
         let turns = admission::turns(paths, &record.spec)?;
@@ -75,7 +75,7 @@ pub(crate) async fn revert(
         Ok::<_, Error>(accel)
     };
     let booted = booted.await;
-    // If the machine could not be restored, it boots from its disk now.
+    // If the VM could not be restored, it boots from its disk now.
     let back = away.end().await;
     let accel = booted?;
     back?;
@@ -89,7 +89,7 @@ fn swap(
     cluster: &ClusterPaths,
     member: &MemberPaths,
     record: &VmRecord,
-    saved: &SavedMachine,
+    saved: &SavedVm,
 ) -> Result<VmRecord> {
     let half_made = half_made_dir(cluster.dir())?;
     let fresh = MemberPaths::at(half_made.path().to_owned());

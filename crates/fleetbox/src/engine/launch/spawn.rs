@@ -14,7 +14,7 @@ use crate::sys::reexec::{self, Role};
 use crate::sys::which::which;
 use crate::sys::{nofollow, system};
 
-/// How long a new holder may take to answer. Namespaces and network take some 20 ms; the rest is for a busy machine.
+/// How long a new holder may take to answer. Namespaces and network take some 20 ms; the rest is for a busy VM.
 const HOLDER_HANDSHAKE: Duration = Duration::from_mins(2);
 
 /// Starts a holder for the cluster and waits until it serves.

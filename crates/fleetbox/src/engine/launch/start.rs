@@ -1,6 +1,6 @@
 //! Owns the order of a start's steps, and when they are tried again. It must not do a step's work itself.
 
-use super::boot::{self, RunningMachine};
+use super::boot::{self, RunningVm};
 use super::context::{FailedAt, Launch, Setback};
 use super::permit::StartPermit;
 use super::prepared::{Prepared, prepare};
@@ -28,7 +28,7 @@ pub(crate) async fn start(
     run(Launch::new(paths, request, progress).map_err(&named)?).await.map_err(named)
 }
 
-/// Names the request's machine in an error.
+/// Names the request's VM in an error.
 pub(super) fn naming(request: &StartRequest) -> impl Fn(Error) -> Error + use<> {
     let (name, label) = (request.name.clone(), request.label.clone());
     move |error| error.labelled(name.as_str(), label.as_ref().unwrap_or(&name).as_str())
@@ -97,8 +97,8 @@ async fn until_up(launch: &mut Launch) -> Result<(VmRecord, Session, Hold)> {
     }
 }
 
-/// Returns when the machine's VMM runs.
-async fn boot_or_join(launch: &mut Launch) -> Result<RunningMachine, Setback> {
+/// Returns when the VM's VMM runs.
+async fn boot_or_join(launch: &mut Launch) -> Result<RunningVm, Setback> {
     loop {
         // A golden snapshot takes long to boot. So a warm start takes its permit afterwards: it holds up nobody, and leaves
         // nothing behind if it is killed.
@@ -127,7 +127,7 @@ async fn boot_or_join(launch: &mut Launch) -> Result<RunningMachine, Setback> {
     }
 }
 
-/// Gets what the machine is made of: backend, image, kernel, and the snapshot or golden snapshot.
+/// Gets what the VM is made of: backend, image, kernel, and the snapshot or golden snapshot.
 async fn gather(launch: &mut Launch, known: Option<&VmRecord>) -> Result<Prepared> {
     let is_fork = known.is_none() && matches!(launch.request.origin, Origin::Snapshot(..));
     if !is_fork {
@@ -153,7 +153,7 @@ async fn gather(launch: &mut Launch, known: Option<&VmRecord>) -> Result<Prepare
 }
 
 /// Does what all starts with this request share. Returns a text that differs once the request would lead to another
-/// machine: with another image, VMM or kernel.
+/// VM: with another image, VMM or kernel.
 pub(crate) async fn make_ready(
     paths: &Paths,
     request: StartRequest,

@@ -79,7 +79,7 @@ pub(super) async fn is_done(
             return Err(last_try.into_iter().fold(error, Error::detail));
         }
     };
-    // The logs of a machine that has been up are no news, and must not keep it from starting.
+    // The logs of a VM that has been up are no news, and must not keep it from starting.
     if !launch.trail.is_first_boot() || matches!(launch.request.origin, Origin::Snapshot(..)) {
         outcome = CloudInitOutcome {
             result: outcome.result,

@@ -25,8 +25,8 @@ const EXTENSION_BACKING_FORMAT: u32 = 0xe279_2aca;
 /// The number of clusters before the first-level table: the header, the table of reference counts, and its one block.
 const FIXED_CLUSTERS: u64 = 3;
 
-/// Writes an empty disk for the machine at `path`, based on the topmost of its layers, or on its image if it has no
-/// layers. A machine that boots no image gets no disk.
+/// Writes an empty disk for the VM at `path`, based on the topmost of its layers, or on its image if it has no
+/// layers. A VM that boots no image gets no disk.
 pub(crate) fn create_for(record: &VmRecord, path: &Path) -> Result<()> {
     let size_bytes = u64::from(record.spec.disk_gib) << 30;
     match record.layers.first() {

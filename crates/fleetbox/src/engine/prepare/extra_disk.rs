@@ -4,7 +4,7 @@
 //! overlay N ─► layer N-1 ─► … ─► layer 0 ─► base, unless the disk began blank
 //! ```
 //!
-//! A snapshot has a copy of the overlay, and links to the rest. A machine that is made from it links to all of these.
+//! A snapshot has a copy of the overlay, and links to the rest. A VM that is made from it links to all of these.
 
 use std::path::{Path, PathBuf};
 
@@ -106,7 +106,7 @@ pub(crate) fn save_plan(placed: &PlacedDisk, saved: &AddedPaths) -> DiskSave {
     DiskSave { copy: saved.overlay(&name, placed.layers), spare: saved.spare(&name), name }
 }
 
-/// The disk of a machine that is made from a snapshot with this disk.
+/// The disk of a VM that is made from a snapshot with this disk.
 pub(crate) fn restored(saved: &PlacedDisk) -> PlacedDisk {
     PlacedDisk { layers: saved.layers.saturating_add(1), ..saved.clone() }
 }

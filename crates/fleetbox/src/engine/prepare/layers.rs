@@ -12,7 +12,7 @@ use crate::disk::qcow2::{DiskChain, WritableChain};
 use crate::store::optional;
 use crate::sys::{nofollow, random};
 
-/// cloud-hypervisor opens ten qcow2 files above an image (`MAX_NESTING_DEPTH`), and one is the machine's own disk.
+/// cloud-hypervisor opens ten qcow2 files above an image (`MAX_NESTING_DEPTH`), and one is the VM's own disk.
 const LAYERS_MAX: usize = 9;
 /// The lowest layers are not merged: they are those of images and golden snapshots, which are large and shared.
 const LAYERS_KEPT: usize = 4;
@@ -31,7 +31,7 @@ pub(crate) async fn shorten(
     dir: &Path,
     layers: Vec<String>,
 ) -> Result<Vec<String>> {
-    // The layers of a machine without an image are no disks.
+    // The layers of a VM without an image are no disks.
     if layers.len() <= LAYERS_MAX || image.as_os_str().is_empty() {
         return Ok(layers);
     }

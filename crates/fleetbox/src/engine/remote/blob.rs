@@ -226,7 +226,7 @@ pub(super) fn image_alias(sent: &FileWord) -> String {
     format!("sent-{:.32}", sent.0)
 }
 
-/// Machines have copies of the blobs that they need, or links to them.
+/// VMs have copies of the blobs that they need, or links to them.
 pub(in crate::engine) fn remove_unused(paths: &Paths) -> Result<Vec<PathBuf>> {
     let is_old = |time: std::io::Result<SystemTime>| time.is_ok_and(expiry::has_expired);
     let mut old: Vec<_> =

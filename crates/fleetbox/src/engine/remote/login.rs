@@ -29,7 +29,7 @@ use crate::store::paths::Paths;
 struct LoginOpening {
     number: u64,
     vm: VmId,
-    /// A handle must not reach a later machine of the same name.
+    /// A handle must not reach a later VM of the same name.
     host_key: String,
 }
 

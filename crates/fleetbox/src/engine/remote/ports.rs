@@ -1,4 +1,4 @@
-//! Owns the caller's ports for machines on another host: listeners that lead to a guest, and the ports that the caller
+//! Owns the caller's ports for VMs on another host: listeners that lead to a guest, and the ports that the caller
 //! lends to guests. The caller connects only to ports that it has lent, whatever the engine says.
 
 use std::collections::BTreeMap;

@@ -123,7 +123,7 @@ async fn carry(
     }
 }
 
-/// Returns when the state directory has had neither a caller nor a machine for that long. This is a pod's first process.
+/// Returns when the state directory has had neither a caller nor a VM for that long. This is a pod's first process.
 pub async fn until_idle(idle: Duration) -> Result<()> {
     let paths = Paths::from_env()?.open()?;
     let mut busy = Instant::now();

@@ -53,7 +53,7 @@ pub(crate) fn remove_old(dir: &Path) -> Result<Vec<PathBuf>> {
 }
 
 /// Gives up the golden snapshot from which a VM could not be restored, after that VM has booted cold: so the fault is not
-/// the VM's own. The files stay while other machines run on them.
+/// the VM's own. The files stay while other VMs run on them.
 pub(crate) fn give_up(dir: &SnapshotPaths, error: &Error) -> Result<()> {
     remember(dir, error);
     match super::remove(dir) {

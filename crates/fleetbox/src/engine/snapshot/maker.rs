@@ -1,4 +1,4 @@
-//! Owns the facts that a snapshot depends on besides its files: the VMM, the machine that the VMM builds, and
+//! Owns the facts that a snapshot depends on besides its files: the VMM, the VM that the VMM builds, and
 //! the host as far as the guest sees it. It must not decide what follows from a difference.
 
 use std::os::unix::fs::MetadataExt;
@@ -19,10 +19,10 @@ use crate::model::record::Maker;
 use crate::model::spec::{Arch, Name};
 use crate::sys::hypervisor;
 
-/// What stands for the MAC addresses of the machine's NICs.
+/// What stands for the MAC addresses of the VM's NICs.
 const MAC: &str = "52:54:00:00:00:00";
 
-/// The maker that can save and restore the plan's machine.
+/// The maker that can save and restore the plan's VM.
 pub(crate) fn of(plan: &BootPlan) -> Result<Maker> {
     Ok(Maker {
         backend: plan.backend,
@@ -53,7 +53,7 @@ pub(crate) fn program(path: &Path) -> Result<String> {
     Ok(format!("{} ({} bytes, {})", path.display(), metadata.len(), metadata.mtime()))
 }
 
-/// A hash of the machine, without the names, files and addresses that belong to one VM.
+/// A hash of the VM, without the names, files and addresses that belong to one VM.
 fn machine(plan: &BootPlan) -> Result<String> {
     let mut boot = plan.boot.clone();
     match &mut boot {
@@ -61,7 +61,7 @@ fn machine(plan: &BootPlan) -> Result<String> {
             let has_them = files.variables.is_some() || files.code.as_os_str().is_empty();
             files.variables = has_them.then(|| "/variables".into());
         }
-        // The kernel is in the guest's memory. The machine has the same devices with any other.
+        // The kernel is in the guest's memory. The VM has the same devices with any other.
         Boot::Kernel { kernel, initrd, cmdline } => {
             (*kernel, *initrd, *cmdline) = ("/kernel".into(), None, String::new());
         }

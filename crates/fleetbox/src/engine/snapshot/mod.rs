@@ -1,4 +1,4 @@
-//! Owns the list of saved machines, and their removal. It must not restore a machine: that is a start.
+//! Owns the list of saved VMs, and their removal. It must not restore a VM: that is a start.
 
 pub(crate) mod given_up;
 pub(crate) mod maker;

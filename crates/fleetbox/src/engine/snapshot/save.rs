@@ -1,5 +1,5 @@
-//! Owns saving running machines as a snapshot: preparing the guests, asking the holder to save, and writing the record.
-//! A snapshot appears as a whole or not at all. This file must not restore a machine.
+//! Owns saving running VMs as a snapshot: preparing the guests, asking the holder to save, and writing the record.
+//! A snapshot appears as a whole or not at all. This file must not restore a VM.
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -26,7 +26,7 @@ use crate::store::whole::{HalfMade, half_made_dir, make_private_dir, write_atomi
 use crate::store::{moved, optional, record};
 use crate::sys::nofollow;
 
-/// One running machine that is to be saved.
+/// One running VM that is to be saved.
 pub(crate) struct SaveSource {
     pub record: VmRecord,
     pub session: Session,
@@ -66,7 +66,7 @@ pub(crate) async fn save_named(
     super::keep_within_budget(paths, target.dir()).map(|()| saved)
 }
 
-/// Saves the machines, which all belong to one cluster, as they are at one instant. They keep running. `whole` is the
+/// Saves the VMs, which all belong to one cluster, as they are at one instant. They keep running. `whole` is the
 /// cluster if these are all its members. `alone` means that only the caller has connections to the guests, which are
 /// closed then.
 pub(crate) async fn save(
@@ -192,8 +192,8 @@ fn exists(target: &SnapshotPaths) -> Error {
         .hint(format!("choose another name, or run `fleetbox snapshot rm {name}` first"))
 }
 
-/// Makes the directory of one machine, with the empty disks that are filled while it is saved, and with the layers
-/// below them. Returns the names of the machine's layers; the first one is still to be filled.
+/// Makes the directory of one VM, with the empty disks that are filled while it is saved, and with the layers
+/// below them. Returns the names of the VM's layers; the first one is still to be filled.
 fn prepare(
     cluster: &ClusterPaths,
     record: &VmRecord,
@@ -225,7 +225,7 @@ fn prepare(
     Ok([top].into_iter().chain(below).collect())
 }
 
-/// Puts the drives of a saved machine into the directory of a machine that is made from it.
+/// Puts the drives of a saved VM into the directory of a VM that is made from it.
 pub(crate) fn restore_fixtures(
     saved_member: &SavedMember,
     saved: &SavedPaths,
@@ -245,7 +245,7 @@ async fn store_fixtures(record: &VmRecord, member: MemberPaths, saved: SavedPath
     .await
 }
 
-/// Links the layers of a saved machine into the directory of a machine that is made from it. A layer is one file with a
+/// Links the layers of a saved VM into the directory of a VM that is made from it. A layer is one file with a
 /// name in each directory that needs it.
 pub(crate) fn link_into_member(
     layers: &[String],

@@ -1,4 +1,4 @@
-//! Owns the contract between the holder and a virtual machine monitor: what a running machine can be asked to do.
+//! Owns the contract between the holder and a virtual machine monitor: what a running VM can be asked to do.
 //! It must not know any particular VMM.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,47 +18,47 @@ use crate::model::disk::DiskPlan;
 use crate::model::impairment::DiskImpairment;
 use crate::model::saved::SavePlan;
 
-/// The files in the scratch directory that the holder writes for a VMM which restores a machine from a directory.
+/// The files in the scratch directory that the holder writes for a VMM which restores a VM from a directory.
 pub(super) const RESTORED_FROM: [&str; 2] = ["config.json", "state.json"];
 
-pub(crate) type MachineFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
+pub(crate) type VmFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
 
-/// Why a machine is no longer running; `None` while it is.
+/// Why a VM is no longer running; `None` while it is.
 pub(crate) type EndWatch = watch::Receiver<Option<String>>;
 
-/// A running machine. Every method may be called at any time and more than once. After the machine has ended, the
-/// methods do nothing and succeed. Dropping the machine kills the VMM.
-pub(crate) trait Machine: Send + Sync {
+/// A running VM. Every method may be called at any time and more than once. After the VM has ended, the
+/// methods do nothing and succeed. Dropping the VM kills the VMM.
+pub(crate) trait BackendVm: Send + Sync {
     /// Presses the power button; the guest decides how to react.
-    fn power_button(&self) -> MachineFuture<'_, ()>;
-    /// Presses the reset button. A paused machine runs again afterwards.
-    fn reset(&self) -> MachineFuture<'_, ()>;
-    /// Stops the processors, if the backend is [able](Capabilities) to. Not called on a paused machine.
-    fn pause(&self) -> MachineFuture<'_, ()>;
-    /// Starts the processors again. Not called on a machine that is not paused.
-    fn resume(&self) -> MachineFuture<'_, ()>;
+    fn power_button(&self) -> VmFuture<'_, ()>;
+    /// Presses the reset button. A paused VM runs again afterwards.
+    fn reset(&self) -> VmFuture<'_, ()>;
+    /// Stops the processors, if the backend is [able](Capabilities) to. Not called on a paused VM.
+    fn pause(&self) -> VmFuture<'_, ()>;
+    /// Starts the processors again. Not called on a VM that is not paused.
+    fn resume(&self) -> VmFuture<'_, ()>;
     /// Asks the guest to give up that much of its memory, if the backend is [able](Capabilities) to; 0 gives all of it
     /// back. The guest decides when it follows.
-    fn set_balloon(&self, mib: u32) -> MachineFuture<'_, ()>;
+    fn set_balloon(&self, mib: u32) -> VmFuture<'_, ()>;
     /// Impairs the disk or makes it good again, if the backend is [able](Capabilities) to.
-    fn set_disk(&self, disk: DiskImpairment) -> MachineFuture<'_, ()>;
+    fn set_disk(&self, disk: DiskImpairment) -> VmFuture<'_, ()>;
     /// Pulls the cables of these NICs, and plugs those of all others in, if the backend is [able](Capabilities)
     /// to. The first NIC is number 0.
-    fn set_unplugged<'a>(&'a self, nics: &'a BTreeSet<usize>) -> MachineFuture<'a, ()> {
+    fn set_unplugged<'a>(&'a self, nics: &'a BTreeSet<usize>) -> VmFuture<'a, ()> {
         let able = if nics.is_empty() { Ok(()) } else { Err(unable("pull network cables")) };
         Box::pin(async { able })
     }
     /// Puts a NIC with that MAC address into a free slot, if the backend is [able](Capabilities) to. `port` is the
     /// end of its port.
-    fn attach_nic<'a>(&'a self, _mac: &'a str, _port: OwnedFd) -> MachineFuture<'a, ()> {
+    fn attach_nic<'a>(&'a self, _mac: &'a str, _port: OwnedFd) -> VmFuture<'a, ()> {
         Box::pin(async { Err(unable("attach network cards")) })
     }
     /// Takes out the attached NIC with that MAC address. Returns once the guest has let it go.
-    fn detach_nic<'a>(&'a self, _mac: &'a str) -> MachineFuture<'a, ()> {
+    fn detach_nic<'a>(&'a self, _mac: &'a str) -> VmFuture<'a, ()> {
         Box::pin(async { Err(unable("detach network cards")) })
     }
     /// Impairs the extra disks in these slots, and makes all others good again.
-    fn set_slots<'a>(&'a self, _slots: &'a BTreeMap<u8, DiskImpairment>) -> MachineFuture<'a, ()> {
+    fn set_slots<'a>(&'a self, _slots: &'a BTreeMap<u8, DiskImpairment>) -> VmFuture<'a, ()> {
         Box::pin(async { Ok(()) })
     }
     /// The disks whose write caches the holder has, by their names.
@@ -67,30 +67,30 @@ pub(crate) trait Machine: Send + Sync {
     }
 
     /// Puts an extra disk into its slots, which are free.
-    fn attach_disk<'a>(&'a self, _disk: &'a DiskPlan) -> MachineFuture<'a, ()> {
+    fn attach_disk<'a>(&'a self, _disk: &'a DiskPlan) -> VmFuture<'a, ()> {
         Box::pin(async { Err(unable("attach disks")) })
     }
     /// Takes out an extra disk. Returns once the guest has let it go.
-    fn detach_disk<'a>(&'a self, _disk: &'a DiskPlan) -> MachineFuture<'a, ()> {
+    fn detach_disk<'a>(&'a self, _disk: &'a DiskPlan) -> VmFuture<'a, ()> {
         Box::pin(async { Err(unable("detach disks")) })
     }
     /// Gives the root disk a larger size.
-    fn grow_disk(&self, _bytes: u64) -> MachineFuture<'_, ()> {
+    fn grow_disk(&self, _bytes: u64) -> VmFuture<'_, ()> {
         Box::pin(async { Err(unable("grow disks")) })
     }
     /// Sends bytes to the guest's serial console.
-    fn type_in<'a>(&'a self, _bytes: &'a [u8]) -> MachineFuture<'a, ()> {
+    fn type_in<'a>(&'a self, _bytes: &'a [u8]) -> VmFuture<'a, ()> {
         Box::pin(async { Err(unable("write to consoles")) })
     }
-    /// Writes the guest's memory and registers to the file, as an ELF core. It is an error if the machine ends meanwhile.
-    fn dump_memory(&self, _file: OwnedFd) -> MachineFuture<'_, ()> {
+    /// Writes the guest's memory and registers to the file, as an ELF core. It is an error if the VM ends meanwhile.
+    fn dump_memory(&self, _file: OwnedFd) -> VmFuture<'_, ()> {
         Box::pin(async { Err(unable("dump memory")) })
     }
     /// Where its stub for gdb listens, if it has one.
     fn gdb(&self) -> Option<SocketAddr> {
         None
     }
-    /// Saves the machine as it is at one instant, if the backend is [able](Capabilities) to, and then lets it run on
+    /// Saves the VM as it is at one instant, if the backend is [able](Capabilities) to, and then lets it run on
     /// unless it was `paused`. `ports` are as many spare ports as it has, which the guest does not see. When this returns, the files are
     /// complete and on the host's disk.
     fn save<'a>(
@@ -99,26 +99,26 @@ pub(crate) trait Machine: Send + Sync {
         paused: bool,
         ports: Vec<OwnedFd>,
         together: &'a SaveBarrier,
-    ) -> MachineFuture<'a, SaveOutcome>;
-    /// Like [`Machine::save`] for a running machine, but begins before its guest is [prepared](SaveBarrier::prepared).
-    /// Returns `None` if that does not work out. The machine then runs, and nothing is left of the attempt.
+    ) -> VmFuture<'a, SaveOutcome>;
+    /// Like [`BackendVm::save`] for a running VM, but begins before its guest is [prepared](SaveBarrier::prepared).
+    /// Returns `None` if that does not work out. The VM then runs, and nothing is left of the attempt.
     fn save_early<'a>(
         &'a self,
         _plan: &'a SavePlan,
         _ports: Vec<OwnedFd>,
         _together: &'a SaveBarrier,
-    ) -> MachineFuture<'a, Option<SaveOutcome>> {
+    ) -> VmFuture<'a, Option<SaveOutcome>> {
         Box::pin(async { Ok(None) })
     }
-    /// Copies the machine's own disk as it is at one instant, without its backing files, to `target`, an empty overlay
-    /// on the same backing file. Fails if the backend [holds back writes](crate::Capabilities::holds_back_writes). The machine runs
+    /// Copies the VM's own disk as it is at one instant, without its backing files, to `target`, an empty overlay
+    /// on the same backing file. Fails if the backend [holds back writes](crate::Capabilities::holds_back_writes). The VM runs
     /// on meanwhile. When this returns, the file is complete and on the host's disk.
-    fn copy_disk<'a>(&'a self, target: &'a Path) -> MachineFuture<'a, ()>;
+    fn copy_disk<'a>(&'a self, target: &'a Path) -> VmFuture<'a, ()>;
     /// Kills the VMM at once, as a power cut would.
-    fn kill(&self) -> MachineFuture<'_, ()>;
-    /// A channel that gets the reason when the machine has ended.
+    fn kill(&self) -> VmFuture<'_, ()>;
+    /// A channel that gets the reason when the VM has ended.
     fn ended(&self) -> EndWatch;
-    /// Counts how often the machine was reset, by its guest or by [`Machine::reset`].
+    /// Counts how often the VM was reset, by its guest or by [`BackendVm::reset`].
     fn resets(&self) -> watch::Receiver<u32>;
 }
 
@@ -133,12 +133,12 @@ pub(crate) struct SaveOutcome {
     pub paused: Duration,
 }
 
-/// Keeps machines that are saved together paused until all of them stand still: a frame that one sent to another is
+/// Keeps VMs that are saved together paused until all of them stand still: a frame that one sent to another is
 /// then in the state of both, or of neither.
 #[derive(Debug)]
 pub(crate) struct SaveBarrier {
     members: usize,
-    /// The number of machines that stand still; `None` once one has failed.
+    /// The number of VMs that stand still; `None` once one has failed.
     still: watch::Sender<Option<usize>>,
     /// Whether the guests are prepared for the snapshot, once that is known.
     prepared: SetOnce<bool>,
@@ -160,7 +160,7 @@ impl SaveBarrier {
         *self.prepared.wait().await
     }
 
-    /// Reports that one more machine stands still. Waits until all do or one has failed; returns whether all do.
+    /// Reports that one more VM stands still. Waits until all do or one has failed; returns whether all do.
     pub(crate) async fn wait(&self) -> bool {
         self.still.send_modify(|still| *still = still.map(|still| still + 1));
         let mut still = self.still.subscribe();
@@ -169,7 +169,7 @@ impl SaveBarrier {
         still.wait_for(all).await.is_ok_and(|still| still.is_some())
     }
 
-    /// Reports that one machine failed, so that the others do not wait for it.
+    /// Reports that one VM failed, so that the others do not wait for it.
     pub(crate) fn fail(&self) {
         self.still.send_replace(None);
     }

@@ -1,4 +1,4 @@
-//! Owns the list of backends, and starting a machine on one of them. A backend sees a [`BootPlan`] and fds; it must
+//! Owns the list of backends, and starting a VM on one of them. A backend sees a [`BootPlan`] and fds; it must
 //! not see the store.
 
 pub(crate) mod block;
@@ -20,7 +20,7 @@ mod vz;
 
 use std::os::fd::OwnedFd;
 
-use self::contract::Machine;
+use self::contract::BackendVm;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::machine::Backend;
 use crate::model::plan::BootPlan;
@@ -35,10 +35,10 @@ pub(crate) use self::vz::run_vmm as run_vz_vmm;
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) use self::{block::fuzz as fuzz_block_server, qemu::fuzz_migration, qemu::fuzz_qmp};
 
-/// The console of a VMM that only receives a machine in order to save it.
+/// The console of a VMM that only receives a VM in order to save it.
 const NOWHERE: &str = "/dev/null";
 
-/// The arguments that describe the machine. A snapshot fits a machine with the same ones.
+/// The arguments that describe the VM. A snapshot fits a VM with the same ones.
 pub(crate) fn command_line(plan: &BootPlan) -> Vec<String> {
     match plan.backend {
         Backend::Qemu => qemu::command_line(plan),
@@ -49,13 +49,13 @@ pub(crate) fn command_line(plan: &BootPlan) -> Vec<String> {
     }
 }
 
-/// Starts the machine of `plan` on the ports with those numbers, one for each NIC. Returns once the VMM
-/// answers. A restored machine runs then, and its ports are not connected to the network yet.
+/// Starts the VM of `plan` on the ports with those numbers, one for each NIC. Returns once the VMM
+/// answers. A restored VM runs then, and its ports are not connected to the network yet.
 pub(crate) async fn boot(
     plan: &BootPlan,
     network: &crate::holder::net::Network,
     ports: &[u32],
-) -> Result<Box<dyn Machine>> {
+) -> Result<Box<dyn BackendVm>> {
     match plan.backend {
         #[cfg(target_os = "linux")]
         Backend::CloudHypervisor => {

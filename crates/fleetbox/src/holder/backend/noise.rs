@@ -14,7 +14,7 @@ pub(super) fn of(backend: Backend, has_memory_file: bool) -> &'static [&'static 
         // It has no level below warnings.
         Backend::CloudHypervisor => &[
             // Its balloon punches a hole into the memory's file for each page (`release_memory_range`). A restored
-            // machine shares that file with all other forks, so it is read-only, and must stay so.
+            // VM shares that file with all other forks, so it is read-only, and must stay so.
             "Failed to release memory for PFN",
             "Failed to release reported memory range",
             // The tap is in another network namespace. So the guest has an MTU of 1500, not the tap's 65,521.

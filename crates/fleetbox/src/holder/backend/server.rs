@@ -1,5 +1,5 @@
 //! Owns the programs that serve a device to a VMM: swtpm for the TPM, and a virtiofsd for each live mount. They are
-//! children of the holder, and `vmm` ends them with the machine. It must not know which VMM they serve.
+//! children of the holder, and `vmm` ends them with the VM. It must not know which VMM they serve.
 
 use std::fs::File;
 use std::io;
@@ -34,7 +34,7 @@ pub(super) enum ServedDevice<'a> {
 
 /// A running server. Dropping it kills the process.
 pub(super) struct DeviceServer {
-    /// Its name in the reason for a machine's end.
+    /// Its name in the reason for a VM's end.
     pub name: String,
     pub child: Child,
 }

@@ -1,5 +1,5 @@
 //! Owns the functions of `confine.rs` for systems where a VMM runs with the rights of the holder's user. It must not
-//! start a machine.
+//! start a VM.
 
 use std::io;
 use std::path::Path;

@@ -20,7 +20,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
 use crate::base::untrusted::console;
 use crate::disk::space;
-use crate::holder::backend::contract::{EndWatch, MachineFuture};
+use crate::holder::backend::contract::{EndWatch, VmFuture};
 use crate::model::spec::Name;
 use crate::store::logs;
 use crate::sys::{fd, memory, nofollow};
@@ -44,15 +44,15 @@ pub(super) struct Vmm {
     resets: watch::Receiver<u32>,
 }
 
-/// An event that the VMM reports about its machine.
+/// An event that the VMM reports about its VM.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum MachineEvent {
+pub(super) enum VmEvent {
     /// The VMM is about to exit because the guest shut down by itself.
     GuestShutdown,
     Reset,
 }
 
-pub(super) type MachineEvents = mpsc::UnboundedSender<MachineEvent>;
+pub(super) type VmEvents = mpsc::UnboundedSender<VmEvent>;
 
 impl Vmm {
     /// Runs the plan's program, confined to the files that the plan names and to `memory`, the file of the guest's
@@ -63,7 +63,7 @@ impl Vmm {
         arguments: &[String],
         memory: Option<&Path>,
         fds: Vec<(OwnedFd, RawFd)>,
-    ) -> io::Result<(Self, MachineEvents)> {
+    ) -> io::Result<(Self, VmEvents)> {
         Self::spawn_with(plan, arguments, None, memory, fds)
     }
 
@@ -74,7 +74,7 @@ impl Vmm {
         variable: Option<(&str, String)>,
         memory: Option<&Path>,
         mut fds: Vec<(OwnedFd, RawFd)>,
-    ) -> io::Result<(Self, MachineEvents)> {
+    ) -> io::Result<(Self, VmEvents)> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
         let log = nofollow::open_file(&plan.vmm_log, flags)?;
         writeln!(&log, "{} {}", plan.program.display(), arguments.join(" "))?;
@@ -113,7 +113,7 @@ impl Vmm {
         self.wait().await;
     }
 
-    /// Ends a VMM that could not `what` its machine, and returns the error.
+    /// Ends a VMM that could not `what` its VM, and returns the error.
     pub(super) async fn give_up(&self, plan: &BootPlan, what: &str, source: io::Error) -> Error {
         let killed = exit::killed(&plan.vm, self.ended()).await;
         self.kill().await;
@@ -121,8 +121,8 @@ impl Vmm {
             .map_or_else(|| failed(plan, what, source), |killed| killed.detail(tail(&plan.vmm_log)))
     }
 
-    /// Does the same as [`Vmm::kill`] for [`Machine::kill`](super::Machine::kill).
-    pub(super) fn cut_off(&self) -> MachineFuture<'_, ()> {
+    /// Does the same as [`Vmm::kill`] for [`BackendVm::kill`](super::BackendVm::kill).
+    pub(super) fn cut_off(&self) -> VmFuture<'_, ()> {
         Box::pin(async {
             self.kill().await;
             Ok(())
@@ -141,7 +141,7 @@ impl Vmm {
         self.resets.clone()
     }
 
-    /// The outcome of a request to the VMM `name`. After the machine has ended, every request succeeds.
+    /// The outcome of a request to the VMM `name`. After the VM has ended, every request succeeds.
     pub(super) fn outcome(&self, name: &str, request: &str, asked: io::Result<()>) -> Result<()> {
         let Err(e) = asked else { return Ok(()) };
         if self.ended.borrow().is_some() {
@@ -161,7 +161,7 @@ async fn reap(
     (mut child, copy): (Child, Option<JoinHandle<()>>),
     mut servers: Vec<DeviceServer>,
     mut kill_asked: mpsc::Receiver<()>,
-    mut events: mpsc::UnboundedReceiver<MachineEvent>,
+    mut events: mpsc::UnboundedReceiver<VmEvent>,
     ended: watch::Sender<Option<String>>,
     resets: watch::Sender<u32>,
 ) {
@@ -182,8 +182,8 @@ async fn reap(
                 drop(child.start_kill());
             }
             Some(event) = events.recv() => match event {
-                MachineEvent::GuestShutdown => guest_did_it = true,
-                MachineEvent::Reset => resets.send_modify(|resets| *resets += 1),
+                VmEvent::GuestShutdown => guest_did_it = true,
+                VmEvent::Reset => resets.send_modify(|resets| *resets += 1),
             },
         }
     };
@@ -197,7 +197,7 @@ async fn reap(
     }
     // The VMM's last messages may still be on their way until their reader reaches the end and drops its sender.
     while !guest_did_it && let Some(event) = events.recv().await {
-        guest_did_it = event == MachineEvent::GuestShutdown;
+        guest_did_it = event == VmEvent::GuestShutdown;
     }
     let memory_ran_out = memory::out_of_memory_kills() > kills_before;
     let why = if killed {
@@ -225,7 +225,7 @@ async fn first_failure(servers: &mut [DeviceServer]) -> Option<String> {
     })
 }
 
-/// Waits until no other VMM has locked the machine's disk: a VMM whose holder was killed exits a moment later.
+/// Waits until no other VMM has locked the VM's disk: a VMM whose holder was killed exits a moment later.
 /// If it does not exit, this returns after a while, and the new VMM reports the lock.
 pub(super) async fn await_disk(disk: &Path) -> io::Result<()> {
     let file = nofollow::open_file(disk, OFlags::RDWR)?;
@@ -298,7 +298,7 @@ fn error_of(
     Error::new(kind, message).vm(plan.vm.as_str()).source(source)
 }
 
-/// The machine's console as the VMM's standard output.
+/// The VM's console as the VMM's standard output.
 pub(super) fn console(plan: &BootPlan) -> io::Result<(OwnedFd, RawFd)> {
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND;
     Ok((nofollow::open_file(&plan.console, flags)?.into(), libc::STDOUT_FILENO))
@@ -337,7 +337,7 @@ pub(super) async fn in_background<T: Send + 'static>(
 /// is killed and cannot report why.
 const ROOM_BYTES_MIN: u64 = 64 << 20;
 
-/// The error of a machine whose state or disk was not saved to `target`.
+/// The error of a VM whose state or disk was not saved to `target`.
 pub(super) fn not_saved(vm: &Name, what: &str, target: &Path, source: io::Error) -> Error {
     let dir = target.parent().unwrap_or(Path::new("/"));
     let has_no_room = || {

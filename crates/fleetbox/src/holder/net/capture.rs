@@ -165,7 +165,7 @@ fn run(
                         break;
                     }
                     Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-                    // The machine has ended, and its tap is gone.
+                    // The VM has ended, and its tap is gone.
                     Err(e) if e.kind() == io::ErrorKind::NetworkDown => {
                         more = false;
                         break;

@@ -50,7 +50,7 @@ impl IdentityLine {
     pub(crate) async fn open(network: &Network, tap: u32, token: &str) -> io::Result<Self> {
         let GuestLine { socket, send, port, guard } = network.line(tap).await?;
         let socket = fd::waited_for(socket)?;
-        // All machines of one snapshot have the same token, and every line receives the answers of all of them. A
+        // All VMs of one snapshot have the same token, and every line receives the answers of all of them. A
         // random first number for each line tells the answers apart.
         let beginning = random::bytes::<4>().map_err(io::Error::other)?;
         let asked = u64::from(u32::from_le_bytes(beginning)) << 16;
@@ -105,7 +105,7 @@ fn answer_in(frame: &[u8], token: &str, asked: u64) -> Option<Value> {
     (said["token"] == token && said["answers"] == asked).then(|| said["answer"].take())
 }
 
-/// Fuzzes frames of others in the network of a machine that gets its identity.
+/// Fuzzes frames of others in the network of a VM that gets its identity.
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz(data: &[u8]) {
     let token = "a secret word";

@@ -44,7 +44,7 @@ impl HolderState {
         self.machine(vm)?.durable_disks().remove(disk).ok_or_else(|| not_durable(disk))
     }
 
-    /// Changes the plan, and applies the faults to its disks. Returns an error if the machine has ended meanwhile.
+    /// Changes the plan, and applies the faults to its disks. Returns an error if the VM has ended meanwhile.
     async fn change_plan(&self, vm: &Name, change: impl FnOnce(&mut BootPlan)) -> Result<()> {
         self.machine(vm)?;
         if let Some(member) = self.lock().members.get_mut(vm) {

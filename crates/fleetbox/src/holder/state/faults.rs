@@ -15,7 +15,7 @@ use super::together::{
 use super::{HolderState, Member, Phase};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
-use crate::holder::backend::contract::Machine;
+use crate::holder::backend::contract::BackendVm;
 use crate::holder::net::{Network, Plane, Port};
 use crate::model::address::{self, MAIN_NETWORK, UNADDRESSED};
 use crate::model::fault::{FaultFilter, FaultInfo, FaultKind};
@@ -29,13 +29,13 @@ pub(super) struct Faults {
     active: BTreeMap<u64, StartedFault>,
     next: u64,
     plane: Plane,
-    /// The state that was last set on the disk and the NICs of each machine.
+    /// The state that was last set on the disk and the NICs of each VM.
     devices: Vec<AskedDevices>,
 }
 
-/// A machine, and how its disk and its NICs are. `None` after a failure, because that is then unknown.
+/// A VM, and how its disk and its NICs are. `None` after a failure, because that is then unknown.
 struct AskedDevices {
-    machine: Arc<dyn Machine>,
+    machine: Arc<dyn BackendVm>,
     disk: Option<DiskImpairment>,
     slots: Option<BTreeMap<u8, DiskImpairment>>,
     unplugged: Option<BTreeSet<usize>>,
@@ -204,7 +204,7 @@ impl HolderState {
             differs
         });
         let mut network = plane.bring_about(&wanted(active(), &seats)).await;
-        // The tap of a machine that ends is gone before its end is recorded.
+        // The tap of a VM that ends is gone before its end is recorded.
         let (mut backoff, began) = (timeouts::GONE_POLL, Instant::now());
         while is_gone(&network) && began.elapsed() < timeouts::GONE {
             backoff.pause().await;
@@ -215,7 +215,7 @@ impl HolderState {
         network.map_err(|e| failed("apply the network faults", e)).and(devices)
     }
 
-    /// Sets the wanted impairment on the disk of each running machine, and which of its NICs have a cable, unless
+    /// Sets the wanted impairment on the disk of each running VM, and which of its NICs have a cable, unless
     /// they are so already.
     async fn settle_devices<'a, I: Iterator<Item = &'a FaultKind>>(
         &self,
@@ -303,7 +303,7 @@ impl HolderState {
         })?
     }
 
-    pub(super) fn running_machines(&self) -> Vec<(Name, Arc<dyn Machine>)> {
+    pub(super) fn running_machines(&self) -> Vec<(Name, Arc<dyn BackendVm>)> {
         let inner = self.lock();
         let running = |(vm, member): (&Name, &Member)| match &member.phase {
             Phase::Running(machine) => Some((vm.clone(), machine.clone())),
@@ -343,7 +343,7 @@ impl Member {
     }
 }
 
-/// The port of each NIC of a machine with that plan. `new_port` gives a port's number on a network.
+/// The port of each NIC of a VM with that plan. `new_port` gives a port's number on a network.
 pub(super) fn ports(plan: &BootPlan, mut new_port: impl FnMut(u8) -> u32) -> Result<Vec<Port>> {
     let first = (0, &plan.mac, Some(plan.address));
     let further = plan.nics.iter().map(|nic| (nic.number, &nic.mac, nic.address));

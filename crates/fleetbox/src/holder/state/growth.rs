@@ -21,11 +21,11 @@ const BLOCK_BYTES: u64 = 512;
 /// The size of a hole is a multiple of this.
 const PAGE_BYTES: u64 = 4096;
 
-/// Bounds the files until the machine has ended.
+/// Bounds the files until the VM has ended.
 pub(super) async fn keep_bounded(files: Vec<PathBuf>, mut ended: EndWatch) {
     loop {
         tokio::select! {
-            // An error means that the machine is gone.
+            // An error means that the VM is gone.
             _ = ended.wait_for(Option::is_some) => return,
             () = tokio::time::sleep(timeouts::GROWTH_LOOK) => {}
         }

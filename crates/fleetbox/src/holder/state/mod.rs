@@ -43,7 +43,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::control::message::{HolderStatus, MemberEnded, MemberStatus};
 use crate::holder::backend;
-use crate::holder::backend::contract::Machine;
+use crate::holder::backend::contract::BackendVm;
 use crate::holder::net::{Budget, Names, Network, Port, PortChange, leased_address};
 use crate::model::address::{self, HostSubnet};
 use crate::model::plan::BootPlan;
@@ -103,7 +103,7 @@ struct Member {
     phase: Phase,
     /// Whether its processors stand still.
     paused: bool,
-    /// Locked while `paused` is changed, so that the machine and `paused` agree.
+    /// Locked while `paused` is changed, so that the VM and `paused` agree.
     pausing: Arc<tokio::sync::Mutex<()>>,
     /// Whether it runs on when nobody holds it any more.
     detached: bool,
@@ -117,7 +117,7 @@ struct Member {
 
 enum Phase {
     Booting,
-    Running(Arc<dyn Machine>),
+    Running(Arc<dyn BackendVm>),
     Ended(String),
 }
 
@@ -218,7 +218,7 @@ impl HolderState {
             let before = inner.members.insert(vm.clone(), member);
             (ports, before.is_some_and(|member| member.away))
         };
-        // A restored machine does not boot.
+        // A restored VM does not boot.
         let plan = if plan.restore.is_some() { plan } else { self.as_its_disk_asks(plan).await };
         let booted = async {
             growth::archive(&plan.console, &self.dir.member(&plan.vm).earlier_consoles())?;
@@ -236,7 +236,7 @@ impl HolderState {
                 let event = if restored { TimelineEvent::Restore } else { TimelineEvent::Boot };
                 self.note(Some(&vm), event);
                 self.has_booted(&vm, ports, machine.into(), memory);
-                // If the starter left during the boot, no machine existed to kill. After an outage, the task that ends it checks this.
+                // If the starter left during the boot, no VM existed to kill. After an outage, the task that ends it checks this.
                 if !was_away {
                     self.kill_if_let_go(&vm);
                 }
@@ -285,19 +285,19 @@ impl HolderState {
         }
     }
 
-    /// Forgets the attached NICs of a machine that has ended. Returns their ports.
+    /// Forgets the attached NICs of a VM that has ended. Returns their ports.
     fn attached_ports(&self, vm: &Name) -> Vec<Port> {
         let mut inner = self.lock();
         let attached = inner.members.get_mut(vm).map(|member| std::mem::take(&mut member.attached));
         attached.into_iter().flatten().map(|nic| nic.port).collect()
     }
 
-    /// Starts the machine. A restored machine has its new identity when this returns.
+    /// Starts the VM. A restored VM has its new identity when this returns.
     async fn boot_on(
         self: &Arc<Self>,
         plan: &BootPlan,
         ports: &[Port],
-    ) -> Result<Box<dyn Machine>> {
+    ) -> Result<Box<dyn BackendVm>> {
         if let Some(restore) = &plan.restore {
             let used = lock::try_share(&restore.memory)?;
             if let Some(member) = self.lock().members.get_mut(&plan.vm) {
@@ -316,7 +316,7 @@ impl HolderState {
         self: &Arc<Self>,
         vm: &Name,
         ports: Vec<Port>,
-        machine: Arc<dyn Machine>,
+        machine: Arc<dyn BackendVm>,
         memory: Option<Reservation>,
     ) {
         let (mut ended, mut resets) = (machine.ended(), machine.resets());
@@ -436,7 +436,7 @@ impl HolderState {
         self.lock().members.get(vm).map(read).ok_or_else(|| Error::not_running(vm.as_str()))
     }
 
-    pub(super) fn machine(&self, vm: &Name) -> Result<Arc<dyn Machine>> {
+    pub(super) fn machine(&self, vm: &Name) -> Result<Arc<dyn BackendVm>> {
         match self.lock().members.get(vm).map(|m| &m.phase) {
             Some(Phase::Running(machine)) => Ok(machine.clone()),
             Some(Phase::Booting) => Err(Error::new(ErrorKind::Conflict, "the VM is still booting")
@@ -450,7 +450,7 @@ impl HolderState {
     }
 }
 
-/// The holder's own share of the machine's memory reservation: the share of the start ends earlier.
+/// The holder's own share of the VM's memory reservation: the share of the start ends earlier.
 fn reservation(plan: &BootPlan) -> Result<Option<Reservation>> {
     plan.memory.as_deref().map(|path| memory::hold(path, plan.memory_mib, plan.cpus)).transpose()
 }

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use super::{HolderState, Member, Phase, faults};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::holder::backend::contract::Machine;
+use crate::holder::backend::contract::BackendVm;
 use crate::holder::net::Port;
 use crate::model::address::MAIN_NETWORK;
 use crate::model::nic::{self, Nic, PlacedNic};
 use crate::model::spec::Name;
 
-/// A NIC that was attached to a running machine. It is gone with the machine.
+/// A NIC that was attached to a running VM. It is gone with the VM.
 #[derive(Debug, Clone)]
 pub(super) struct AttachedNic {
     pub nic: PlacedNic,
@@ -58,7 +58,7 @@ impl HolderState {
         };
         let put = put.await;
         let is_it = |nic: &AttachedNic| nic.port.tap == port.tap;
-        // After the machine's end every request succeeds, and the NIC is forgotten.
+        // After the VM's end every request succeeds, and the NIC is forgotten.
         let is_there = self.running(vm, |member| member.attached.iter().any(is_it));
         if put.is_ok() && matches!(is_there, Ok(true)) {
             log::info!("{vm} got the network card {} on {}", nic.mac, nic.network);
@@ -85,7 +85,7 @@ impl HolderState {
                 .vm(vm.as_str())
                 .hint("specify the MAC address of a NIC that was attached while the VM was running")
         })?;
-        // The guest may take long, and whoever stops or pauses the machine must not wait for it.
+        // The guest may take long, and whoever stops or pauses the VM must not wait for it.
         drop(turn);
         machine.detach_nic(&nic.mac).await.map_err(|e| e.vm(vm.as_str()))?;
         self.forget(vm, *port).await;
@@ -104,7 +104,7 @@ impl HolderState {
     fn register(
         &self,
         vm: &Name,
-        machine: &Arc<dyn Machine>,
+        machine: &Arc<dyn BackendVm>,
         (nic, number): (&Nic, u8),
     ) -> Result<AttachedNic> {
         let mut inner = self.lock();

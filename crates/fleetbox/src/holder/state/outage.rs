@@ -22,9 +22,9 @@ pub(in crate::holder) enum OutageState {
     Off {
         plan: Box<BootPlan>,
         detached: bool,
-        /// The reservation is kept, so that no other machine gets the memory during the outage.
+        /// The reservation is kept, so that no other VM gets the memory during the outage.
         memory: Option<Reservation>,
-        /// The holder is held, because a holder without machines would exit.
+        /// The holder is held, because a holder without VMs would exit.
         holding: Holding,
     },
 }
@@ -65,7 +65,7 @@ impl HolderState {
         let machines = vms.iter().map(|vm| self.machine(vm)).collect::<Result<Vec<_>>>()?;
         let off = vms.iter().filter(|_| lasts).map(|vm| Ok((vm.clone(), self.state_when_off(vm)?)));
         let off = off.collect::<Result<_>>()?;
-        // The holder would exit with its last machine, while the disks still write the blocks that they keep.
+        // The holder would exit with its last VM, while the disks still write the blocks that they keep.
         let _holding = self.hold(None);
         let disks: Vec<_> =
             machines.iter().flat_map(|it| it.durable_disks().into_values()).collect();

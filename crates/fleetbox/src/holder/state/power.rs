@@ -1,4 +1,4 @@
-//! Owns a machine's buttons: stop, kill, reset, pause, resume, balloon. It must not know how they work; that is the
+//! Owns a VM's buttons: stop, kill, reset, pause, resume, balloon. It must not know how they work; that is the
 //! backend's part.
 
 use std::sync::Arc;
@@ -9,18 +9,18 @@ use tokio::sync::OwnedMutexGuard;
 use super::HolderState;
 use crate::base::erased::task::TaskSet;
 use crate::base::error::{ErrorKind, Result};
-use crate::holder::backend::contract::Machine;
+use crate::holder::backend::contract::BackendVm;
 use crate::model::spec::Name;
 use crate::model::timeline::TimelineEvent;
 
 /// How long a guest may ignore the power button before it is pressed again: a guest early in its boot does not hear it.
 const POWER_BUTTON_AGAIN: Duration = Duration::from_secs(3);
 
-/// The right to pause, resume, reset, save or copy one machine.
+/// The right to pause, resume, reset, save or copy one VM.
 type PowerTurn = OwnedMutexGuard<()>;
 
 impl HolderState {
-    /// Presses the power button until the machine ends or the grace time is over, and then cuts the power. Without any
+    /// Presses the power button until the VM ends or the grace time is over, and then cuts the power. Without any
     /// grace time it only cuts the power.
     pub(in crate::holder) async fn stop(&self, vm: &Name, grace: Duration) -> Result<()> {
         self.boot_ended(vm).await;
@@ -36,15 +36,15 @@ impl HolderState {
                 log::warn!("{vm} did not stop within {grace:?}");
             }
         }
-        // This does nothing if the machine has ended.
+        // This does nothing if the VM has ended.
         machine.kill().await?;
         self.settled(vm).await;
         Ok(())
     }
 
-    /// Presses the power button again and again. The machine is resumed each time, because a paused machine does not
+    /// Presses the power button again and again. The VM is resumed each time, because a paused VM does not
     /// react to the button.
-    async fn press_until_ended(&self, vm: &Name, machine: &dyn Machine) {
+    async fn press_until_ended(&self, vm: &Name, machine: &dyn BackendVm) {
         let mut ended = machine.ended();
         let mut has_warned = false;
         loop {
@@ -72,7 +72,7 @@ impl HolderState {
         drop(life.wait_for(|_| self.machine(vm).is_err()).await);
     }
 
-    /// Presses the reset button. A paused machine boots, too.
+    /// Presses the reset button. A paused VM boots, too.
     pub(in crate::holder) async fn reset(&self, vm: &Name) -> Result<()> {
         let (machine, turn) = self.machine_in_turn(vm).await?;
         machine.reset().await?;
@@ -86,7 +86,7 @@ impl HolderState {
         Ok(())
     }
 
-    /// Asks nothing of a machine that is already in the wanted state: some VMMs refuse such a request.
+    /// Asks nothing of a VM that is already in the wanted state: some VMMs refuse such a request.
     pub(in crate::holder) async fn set_paused(&self, vm: &Name, paused: bool) -> Result<()> {
         let (machine, turn) = self.machine_in_turn(vm).await?;
         match (self.is_paused(vm), paused) {
@@ -107,14 +107,17 @@ impl HolderState {
         self.lock().members.get(vm).is_some_and(|member| member.paused)
     }
 
-    /// The machine, once no other action of this kind is under way.
-    pub(super) async fn machine_in_turn(&self, vm: &Name) -> Result<(Arc<dyn Machine>, PowerTurn)> {
+    /// The VM, once no other action of this kind is under way.
+    pub(super) async fn machine_in_turn(
+        &self,
+        vm: &Name,
+    ) -> Result<(Arc<dyn BackendVm>, PowerTurn)> {
         let machine = self.machine(vm)?;
         let turn = self.running(vm, |member| member.pausing.clone())?;
         Ok((machine, turn.lock_owned().await))
     }
 
-    /// Records the state that was set in that turn. Returns an error if the machine ended meanwhile.
+    /// Records the state that was set in that turn. Returns an error if the VM ended meanwhile.
     fn note_paused(&self, vm: &Name, turn: &PowerTurn, paused: bool) -> Result<()> {
         if let Some(member) = self.lock().members.get_mut(vm)
             // A member that was booted again meanwhile has another lock, and is left alone.
@@ -125,7 +128,7 @@ impl HolderState {
         self.machine(vm).map(drop)
     }
 
-    /// Resumes the machine if it is paused. Does nothing if it has ended.
+    /// Resumes the VM if it is paused. Does nothing if it has ended.
     pub(super) async fn run_on(&self, vm: &Name) -> Result<()> {
         match self.set_paused(vm, false).await {
             Err(e) if e.kind() == ErrorKind::NotRunning => Ok(()),
@@ -133,7 +136,7 @@ impl HolderState {
         }
     }
 
-    /// Kills all machines at the same time.
+    /// Kills all VMs at the same time.
     pub(in crate::holder) async fn kill_all(&self) {
         let mut kills = TaskSet::new();
         for (_, machine) in self.running_machines() {

@@ -8,14 +8,14 @@ use super::{HolderState, Phase, faults};
 use crate::base::error::Error;
 use crate::base::work;
 use crate::disk::kernel;
-use crate::holder::backend::contract::Machine;
+use crate::holder::backend::contract::BackendVm;
 use crate::model::plan::{Boot, BootPlan};
 use crate::model::spec::Name;
 use crate::model::timeline::TimelineEvent;
 use crate::store::memory::Reservation;
 
 impl HolderState {
-    /// The plan with the kernel that the machine's disk asks for. Nothing may write to the disk meanwhile.
+    /// The plan with the kernel that the VM's disk asks for. Nothing may write to the disk meanwhile.
     pub(super) async fn as_its_disk_asks(&self, plan: BootPlan) -> BootPlan {
         let Some(boot) = other_kernel(&plan).await else { return plan };
         if let Some(member) = self.lock().members.get_mut(&plan.vm) {
@@ -50,7 +50,7 @@ impl HolderState {
     pub(super) async fn replace(
         self: &Arc<Self>,
         plan: BootPlan,
-        old: Arc<dyn Machine>,
+        old: Arc<dyn BackendVm>,
         memory: Option<Reservation>,
     ) {
         log::info!("{} asked for another kernel, and gets a new monitor", plan.vm);
@@ -95,7 +95,7 @@ impl HolderState {
     }
 }
 
-/// The kernel that the machine's disk asks for, if the plan has another one. If the disk cannot tell, the plan stays.
+/// The kernel that the VM's disk asks for, if the plan has another one. If the disk cannot tell, the plan stays.
 async fn other_kernel(plan: &BootPlan) -> Option<Boot> {
     let asked = plan.clone();
     let found = work::run("find a kernel", move |_| kernel::of_machine(&asked)).await;

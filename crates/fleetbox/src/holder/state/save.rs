@@ -14,7 +14,7 @@ use super::{HolderState, Member, identity};
 use crate::base::erased::task::{self, TaskSet};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::text::hex;
-use crate::holder::backend::contract::{Machine, SaveBarrier, SaveOutcome};
+use crate::holder::backend::contract::{BackendVm, SaveBarrier, SaveOutcome};
 use crate::holder::backend::{self, exit};
 use crate::holder::net::IdentityLine;
 use crate::model::plan::BootPlan;
@@ -169,7 +169,7 @@ impl HolderState {
         };
         match told.await {
             Ok(line) => drop(task::spawn(self.clone().hear_the_end(plan.vm.clone(), tap, line))),
-            // The helper exits by itself later, or with its machine.
+            // The helper exits by itself later, or with its VM.
             Err(e) => {
                 log::warn!(
                     "the helper in {} was not told that the machine was saved: {e}",
@@ -189,7 +189,7 @@ impl HolderState {
                 };
                 steps.map(say).collect::<Vec<_>>().join(", ")
             }
-            // A machine that has ended or has booted again has no helper.
+            // A VM that has ended or has booted again has no helper.
             Err(_) if self.running(&vm, Member::main_port).ok() != Some(tap) => return,
             Err(e) => e.to_string(),
         };
@@ -200,11 +200,11 @@ impl HolderState {
         }
     }
 
-    /// Gives a restored machine its identity, or ends it.
+    /// Gives a restored VM its identity, or ends it.
     pub(super) async fn identify(
         self: &Arc<Self>,
         vm: &Name,
-        machine: &dyn Machine,
+        machine: &dyn BackendVm,
         ports: &[u32],
         restore: &Restore,
     ) -> Result<()> {

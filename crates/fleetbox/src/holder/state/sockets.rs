@@ -71,7 +71,7 @@ impl HolderState {
                 nics.zip(member.all_ports()).collect::<Vec<_>>()
             };
             for ((network, mac), port) in self.running(&vm, nics).unwrap_or_default() {
-                // A machine that has just ended has no port any more, and the fake backend never has any.
+                // A VM that has just ended has no port any more, and the fake backend never has any.
                 let counts = match self.network.counts(port.tap).await {
                     Err(e) if e.raw_os_error() == Some(libc::ENODEV) => PortCounts::default(),
                     counts => counts.map_err(|e| {
@@ -91,7 +91,7 @@ impl HolderState {
         self.running(vm, |member| SocketAddrV4::new(member.plan.address, port))
     }
 
-    /// Relays a port of the host to a port of the guest until the machine ends. Only a published port may be at another
+    /// Relays a port of the host to a port of the guest until the VM ends. Only a published port may be at another
     /// address than the loopback's. `way` is the guest's port, and whether it is published. A second call for the same
     /// way returns the existing address.
     pub(in crate::holder) async fn forward(

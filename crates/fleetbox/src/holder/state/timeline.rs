@@ -1,5 +1,5 @@
 //! Owns what the holder writes to the cluster's timeline. An error of the timeline must not fail the action that it
-//! records: the machines matter more.
+//! records: the VMs matter more.
 
 use super::HolderState;
 use crate::base::mutex::unpoisoned;

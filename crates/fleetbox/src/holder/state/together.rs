@@ -171,7 +171,7 @@ pub(super) fn on_disk<'a>(
     all
 }
 
-/// The same for each slot of the machine's extra disks that is impaired.
+/// The same for each slot of the VM's extra disks that is impaired.
 pub(super) fn on_slots<'a, I: Iterator<Item = &'a FaultKind>>(
     faults: impl Fn() -> I,
     plan: &BootPlan,

@@ -14,7 +14,7 @@ use crate::base::words::words;
 
 /// The name by which callers mean the disk with the root file system.
 pub(crate) const ROOT: &str = "root";
-/// The most slots that a machine has for disks. Each path to a disk takes one.
+/// The most slots that a VM has for disks. Each path to a disk takes one.
 pub(crate) const SLOTS_MAX: usize = 16;
 /// The most bytes in the serial number of a virtio or NVMe disk.
 const SERIAL_BYTES_MAX: usize = 20;
@@ -215,7 +215,7 @@ impl Disk {
         }
     }
 
-    /// What keeps a machine with this disk from being saved, if anything does.
+    /// What keeps a VM with this disk from being saved, if anything does.
     pub(crate) fn unsavable(&self) -> Option<&'static str> {
         let nvme = (self.bus == Bus::Nvme).then_some("an NVMe disk");
         nvme.or(self.shared.then_some("a shared disk"))
@@ -281,7 +281,7 @@ impl Disk {
     }
 }
 
-/// Refuses disks that no machine can have together.
+/// Refuses disks that no VM can have together.
 pub(crate) fn check(disks: &[Disk]) -> Result<()> {
     for (place, disk) in disks.iter().enumerate() {
         disk.check()?;
@@ -320,7 +320,7 @@ impl PlacedDisk {
     }
 }
 
-/// The slots for the disk's controllers, in a machine with `all` slots that has the `others` already.
+/// The slots for the disk's controllers, in a VM with `all` slots that has the `others` already.
 pub(crate) fn free_slots(disk: &Disk, others: &[PlacedDisk], all: u8) -> Result<Vec<u8>> {
     let free = (0..all).filter(|slot| others.iter().all(|other| !other.slots.contains(slot)));
     let slots: Vec<u8> = free.take(disk.controllers()).collect();

@@ -84,7 +84,7 @@ impl UserData {
         !self.parts.is_empty() || self.vendor_data.is_some()
     }
 
-    /// Checks all but the texts, which only a new machine must pass.
+    /// Checks all but the texts, which only a new VM must pass.
     pub(super) fn check(&self) -> Result<()> {
         let bytes: usize = self.parts.iter().chain(&self.vendor_data).map(String::len).sum();
         if bytes > BYTES_MAX || serde_json::json!(self).to_string().len() > BYTES_MAX {

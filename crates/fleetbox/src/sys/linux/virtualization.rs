@@ -10,9 +10,9 @@ pub(crate) fn mac() -> Option<MacHost> {
 }
 
 /// A queue on which every call fails.
-pub(crate) struct MachineQueue(Arc<dyn Fn(VzReport) + Send + Sync>);
+pub(crate) struct VmQueue(Arc<dyn Fn(VzReport) + Send + Sync>);
 
-impl MachineQueue {
+impl VmQueue {
     pub(crate) fn new(report: Arc<dyn Fn(VzReport) + Send + Sync>) -> Self {
         Self(report)
     }

@@ -1,4 +1,4 @@
-//! Owns the list of events of a failed test, ordered by time: commands, events of machines and network, findings. It
+//! Owns the list of events of a failed test, ordered by time: commands, events of VMs and network, findings. It
 //! must not ask guests or holders.
 
 use std::time::{Duration, SystemTime};
@@ -19,7 +19,7 @@ words! {
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub(super) enum EventKind {
         Command = "command",
-        Machine = "machine",
+        BackendVm = "machine",
         Fault = "fault",
         Heal = "heal",
         Finding = "finding",
@@ -138,7 +138,7 @@ fn done(record: &TestRecord) -> Vec<BundleEvent> {
             let kind = match &entry.event {
                 TimelineEvent::Fault { .. } => EventKind::Fault,
                 TimelineEvent::Heal { .. } => EventKind::Heal,
-                _ => EventKind::Machine,
+                _ => EventKind::BackendVm,
             };
             let text = harmless(labelled(entry.event.to_string()).as_bytes());
             events.push(BundleEvent {

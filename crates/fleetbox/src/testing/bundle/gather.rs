@@ -1,5 +1,5 @@
-//! Owns collecting evidence from a machine after a failure: its console, the guest's own state, the VMM's log. It
-//! must not fail if a machine does not answer: that is evidence, too.
+//! Owns collecting evidence from a VM after a failure: its console, the guest's own state, the VMM's log. It
+//! must not fail if a VM does not answer: that is evidence, too.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -63,23 +63,23 @@ const NOTES: FileName = FileName::fixed("guest-notes.txt");
 const NOTES_MAX: usize = 100;
 const GUEST: FileName = FileName::fixed("guest");
 
-/// The evidence of one machine.
+/// The evidence of one VM.
 #[derive(Debug)]
 pub(super) struct Evidence {
     pub vm: String,
     /// The directory of its files.
     pub dir: FileName,
-    /// The state of the machine after the failure, on one line.
+    /// The state of the VM after the failure, on one line.
     pub state: String,
     pub files: Vec<(FileName, GuestText)>,
     pub boot: Option<BootReport>,
     pub timings: Option<Timings>,
-    /// The machine's image, sizes and backend, as pairs of name and value.
+    /// The VM's image, sizes and backend, as pairs of name and value.
     pub facts: Vec<(&'static str, String)>,
 }
 
 impl Evidence {
-    /// The evidence of a machine whose boot failed, which comes from the error.
+    /// The evidence of a VM whose boot failed, which comes from the error.
     pub(super) fn of_failed_boot(error: &Error) -> Option<Self> {
         let report = error.boot_report()?;
         let files = vec![
@@ -106,7 +106,7 @@ impl Evidence {
     }
 }
 
-/// Collects the evidence of all machines concurrently, and returns it in their order. Guests of the `dead` machines are
+/// Collects the evidence of all VMs concurrently, and returns it in their order. Guests of the `dead` VMs are
 /// not asked.
 pub(super) async fn all(vms: &[Vm], dead: &[&str]) -> Vec<Evidence> {
     let asked = vms.iter().cloned().enumerate().map(|(place, vm)| {

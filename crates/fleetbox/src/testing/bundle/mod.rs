@@ -49,7 +49,7 @@ pub(crate) struct TestRecord {
     pub findings: Vec<Finding>,
     /// When and why the body failed.
     pub body_failure: Option<(SystemTime, String)>,
-    /// Why the test's machines did not start.
+    /// Why the test's VMs did not start.
     pub boot: Option<Error>,
 }
 

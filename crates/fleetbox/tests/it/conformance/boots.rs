@@ -1,4 +1,4 @@
-//! Owns the scenarios that boot a fork again. A boot is slow, so each checks all that must outlast it. The machine is the
+//! Owns the scenarios that boot a fork again. A boot is slow, so each checks all that must outlast it. The VM is the
 //! second member of a cluster, whose address and NIC are not those of its golden snapshot.
 
 use std::net::IpAddr;
@@ -34,7 +34,7 @@ logger -t boots noted
 journalctl --flush
 journalctl --sync"#;
 
-/// What a machine was before its boot.
+/// What a VM was before its boot.
 struct Before {
     boot_id: String,
     machine_id: String,
@@ -82,7 +82,7 @@ impl Before {
     }
 }
 
-/// Runs a scenario with two machines that stay when they stop.
+/// Runs a scenario with two VMs that stay when they stop.
 fn on_pair(name: &str, body: impl AsyncFnOnce(&Cluster, &HostFiles) -> Result<()>) -> Result<()> {
     let files = HostFiles::new();
     let is_durable = name == "power_cut" && available().disk_loss;

@@ -120,7 +120,7 @@ fn compare(pid: u32, what: &str, cell: &str) -> usize {
     1
 }
 
-/// Checks that each file system in the VMM's view is in the table or belongs to the machine.
+/// Checks that each file system in the VMM's view is in the table or belongs to the VM.
 fn sees_only_its_own(vm: &Vm, vmm: u32) {
     let cell = |what: &str| {
         let row = rows().into_iter().find(|[name, ..]| *name == what).expect("the row");

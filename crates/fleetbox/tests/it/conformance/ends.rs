@@ -1,4 +1,4 @@
-//! Owns the scenarios that end a machine, and check what is left of it.
+//! Owns the scenarios that end a VM, and check what is left of it.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ async fn a_killed_vmm_is_noticed_and_named(vm: &Vm) -> Result<()> {
     let is_real = has_guest(vm).await?;
     let vmm = vmm(vm.info().await?.holder_pid.expect("a holder"));
     let mut waiting = vm.command("sleep").arg("600").spawn().await?;
-    // A handle that does not keep the machine hears of its end, too.
+    // A handle that does not keep the VM hears of its end, too.
     let found = Vm::find(vm.name())?;
     let mut also_waiting = found.command("sleep").arg("600").spawn().await?;
     let began = Instant::now();

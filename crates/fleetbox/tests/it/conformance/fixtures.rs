@@ -1,4 +1,4 @@
-//! Owns the scenarios for the promises of fixtures, and the machine that has them. `boots` tests them across boots.
+//! Owns the scenarios for the promises of fixtures, and the VM that has them. `boots` tests them across boots.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -93,7 +93,7 @@ impl HostFiles {
         }
     }
 
-    /// A test whose machines have these fixtures.
+    /// A test whose VMs have these fixtures.
     pub(super) fn test(&self, name: &str) -> Test {
         Test::new(format!("conformance::{name}")).vm(self.options())
     }
@@ -225,7 +225,7 @@ mod slow {
                 assert_eq!(sum.as_bytes(), asked.stdout.trim_ascii());
             }
             fork.destroy().await?;
-            // The reverted machine runs on the snapshot's memory, so it must end before the snapshot is removed.
+            // The reverted VM runs on the snapshot's memory, so it must end before the snapshot is removed.
             vm.destroy().await?;
             saved.remove()
         })

@@ -1,4 +1,4 @@
-//! Owns the scenarios for a running machine: its identity and size, pause, balloon and clock.
+//! Owns the scenarios for a running VM: its identity and size, pause, balloon and clock.
 
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -55,7 +55,7 @@ async fn a_start_of_a_running_one_joins_it(vm: &Vm) -> Result<()> {
     let joined = Vm::start(vm.name()).await?;
     assert_eq!(joined.info().await?.holder_pid, vm.info().await?.holder_pid);
     assert_eq!(boot_id(&joined).await?, before);
-    // The machine runs on without the second handle.
+    // The VM runs on without the second handle.
     joined.release().await;
     assert_eq!(vm.ssh("echo here").await?, "here");
     Ok(())
@@ -158,7 +158,7 @@ async fn a_paused_one_stands_still_and_goes_on(vm: &Vm) -> Result<()> {
 async fn a_plan_needs_no_answer_of_a_guest_and_leaves_its_clock_right(vm: &Vm) -> Result<()> {
     needs!(can(vm).await?.clock, "clock");
     let before_s = lead_s(vm).await?;
-    // Once the clock has jumped, all Python stands still until the machine has been paused.
+    // Once the clock has jumped, all Python stands still until the VM has been paused.
     let stall = "now=$(date +%s); echo; until [ $(date +%s) -gt $((now + 3000)) ]; do sleep 0.2; done; \
                  pkill -STOP -f '[m]onotonic'; read -r _; pkill -CONT -f '[m]onotonic'";
     let mut stall = vm.shell(stall).sudo().stdin(fleetbox::Stdio::Piped).spawn().await?;

@@ -1,4 +1,4 @@
-//! Owns the scenarios for the promises of machines and clusters, which every backend must keep. Those that do not
+//! Owns the scenarios for the promises of VMs and clusters, which every backend must keep. Those that do not
 //! damage their guest share forks (see `crate::shared`).
 //!
 //! `FLEETBOX_BACKEND` and `FLEETBOX_NETWORK` choose what is tested, and `CONFORMANCE_IMAGE` the system that
@@ -53,7 +53,7 @@ async fn can(vm: &Vm) -> Result<Capabilities> {
     Ok(vm.info().await?.backend.capabilities())
 }
 
-/// Whether the machine has an operating system of its own, which one of the fake backend lacks.
+/// Whether the VM has an operating system of its own, which one of the fake backend lacks.
 async fn has_guest(vm: &Vm) -> Result<bool> {
     Ok(vm.info().await?.backend != Backend::Fake)
 }

@@ -1,4 +1,4 @@
-//! Owns the kinds of machines that several tests use. Each kind has one golden snapshot, so a new kind costs a boot.
+//! Owns the kinds of VMs that several tests use. Each kind has one golden snapshot, so a new kind costs a boot.
 
 use std::sync::LazyLock;
 
@@ -8,7 +8,7 @@ use fleetbox::{Backend, Capabilities, Nic, VmBuilder};
 /// The network that [`lean`] and [`small`] VMs are on besides the main one, and its MTU.
 pub(super) const BACK: &str = "back";
 pub(super) const BACK_MTU: u32 = 9000;
-/// Where a machine of `CONFORMANCE_IMAGE` has `tests/files`.
+/// Where a VM of `CONFORMANCE_IMAGE` has `tests/files`.
 pub(super) const FILES: &str = "/srv/fixture";
 
 /// The image for boots: Debian with few packages, if `./check` has built it.
@@ -19,7 +19,7 @@ pub(crate) static SMALL_IMAGE: LazyLock<&str> = LazyLock::new(|| {
     if images.iter().any(|image| image.reference == name) { name } else { fleetbox::DEFAULT_IMAGE }
 });
 
-/// What a machine may ask for: fleetbox chooses QEMU for it, unless the environment names a backend.
+/// What a VM may ask for: fleetbox chooses QEMU for it, unless the environment names a backend.
 pub(super) fn available() -> Capabilities {
     let named = std::env::var("FLEETBOX_BACKEND").ok().and_then(|word| word.parse().ok());
     named.unwrap_or(Backend::Qemu).capabilities()
@@ -41,7 +41,7 @@ pub(crate) fn small(vm: VmBuilder) -> VmBuilder {
     vm.nic(Nic::on(BACK).mtu(BACK_MTU)).nic_slots(available().hot_plug.into())
 }
 
-/// A stock machine, or one of `CONFORMANCE_IMAGE` with a fixture.
+/// A stock VM, or one of `CONFORMANCE_IMAGE` with a fixture.
 pub(super) fn any_system(vm: VmBuilder) -> VmBuilder {
     match std::env::var("CONFORMANCE_IMAGE") {
         Ok(image) => vm.image(image).fixture("tests/files", FILES),

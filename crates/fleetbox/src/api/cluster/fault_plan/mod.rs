@@ -202,7 +202,7 @@ impl PlanKind {
         matches!(self, Self::Cut | Self::Partition | Self::Blackout)
     }
 
-    /// Whether the fault concerns a machine and not the network. A member has at most one such fault at a time.
+    /// Whether the fault concerns a VM and not the network. A member has at most one such fault at a time.
     fn is_of_machine(self) -> bool {
         self.cuts_power() || matches!(self, Self::Pause | Self::ClockJump)
     }

@@ -243,7 +243,7 @@ async fn lost(hold: &mut Hold) -> Error {
 /// The locks that a member's faults wait for.
 #[derive(Default)]
 struct Gate {
-    /// Held by the machine's current fault. The faults take it in the order of the plan.
+    /// Held by the VM's current fault. The faults take it in the order of the plan.
     turn: Mutex<()>,
     /// Write-locked while the member is off, read-locked by faults that need the member to run.
     on: RwLock<()>,
@@ -262,8 +262,8 @@ fn gates(plan: &FaultPlan) -> BTreeMap<String, Gate> {
     gates
 }
 
-/// The locks that a fault holds while it lasts, so that no other fault of the machine comes between.
-type MachineTurn<'a> = (MutexGuard<'a, ()>, Option<RwLockWriteGuard<'a, ()>>);
+/// The locks that a fault holds while it lasts, so that no other fault of the VM comes between.
+type VmTurn<'a> = (MutexGuard<'a, ()>, Option<RwLockWriteGuard<'a, ()>>);
 
 /// The data that each step of a running plan shares.
 struct PlanRun<'a> {
@@ -334,10 +334,7 @@ impl PlanRun<'_> {
     }
 
     /// Waits until no other fault of the plan conflicts with this one.
-    async fn pass(
-        &self,
-        fault: &PlannedFault,
-    ) -> (Vec<MachineTurn<'_>>, Vec<RwLockReadGuard<'_, ()>>) {
+    async fn pass(&self, fault: &PlannedFault) -> (Vec<VmTurn<'_>>, Vec<RwLockReadGuard<'_, ()>>) {
         let mut machine = Vec::new();
         let mut on = Vec::new();
         // Faults of several members take the locks in one order, so that none waits for another in a circle.

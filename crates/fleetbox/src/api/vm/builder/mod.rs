@@ -52,7 +52,7 @@ type SpecChange = Arc<dyn Fn(&mut VmSpec) + Send + Sync>;
 #[expect(clippy::struct_excessive_bools, reason = "independent options, each set by name")]
 pub struct VmBuilder {
     name: String,
-    /// The spec without the caller's options: the default one, or that of a saved machine.
+    /// The spec without the caller's options: the default one, or that of a saved VM.
     base: VmSpec,
     /// The caller's options in their order, each with the name of its setting in a record.
     options: Vec<(&'static str, SpecChange)>,
@@ -403,7 +403,7 @@ impl VmBuilder {
         self
     }
 
-    /// Restores a saved machine. The VM has the machine's spec, changed by the options before and after this call.
+    /// Restores a saved VM. The VM has the VM's spec, changed by the options before and after this call.
     pub(crate) fn restored(mut self, spec: &VmSpec, origin: Origin) -> Self {
         self.base = spec.clone();
         self.origin = origin;
@@ -422,7 +422,7 @@ impl VmBuilder {
         self
     }
 
-    /// Forgets the options of the machine, for a fork of one that was made with them.
+    /// Forgets the options of the VM, for a fork of one that was made with them.
     pub(crate) fn without_options(self) -> Self {
         Self { options: Vec::new(), ca_certificates: Vec::new(), payload: None, ..self }
     }

@@ -21,8 +21,8 @@ impl VmBuilder {
         Ok(self.hosts.clone().map_or_else(HostPool::from_env, Ok)?.telling(self.progress.clone()))
     }
 
-    /// Does what all starts with these options share, and returns the key of their machine. With [`Origin::Golden`] no
-    /// machine boots for that.
+    /// Does what all starts with these options share, and returns the key of their VM. With [`Origin::Golden`] no
+    /// VM boots for that.
     pub(crate) async fn make_ready(&self, origin: Option<Origin>) -> Result<String> {
         let mut request = self.request()?;
         let engine = self.hosts()?.place(&[], std::slice::from_ref(&request), &[]).await?;

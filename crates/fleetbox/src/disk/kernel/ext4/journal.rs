@@ -1,4 +1,4 @@
-//! Owns finding the blocks that a journal has and its file system does not have yet, as on the disk of a machine that
+//! Owns finding the blocks that a journal has and its file system does not have yet, as on the disk of a VM that
 //! was cut off. It must not write them back.
 //!
 //! The journal is a ring of transactions. Each has descriptors with their blocks after them, revocations, and a commit.

@@ -1,5 +1,5 @@
 //! Owns finding cloud-hypervisor's executable: the named one, else the installed one, else the pinned release, which
-//! is fetched once and checked. It must not start a machine with it.
+//! is fetched once and checked. It must not start a VM with it.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};

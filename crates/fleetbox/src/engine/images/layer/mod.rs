@@ -1,12 +1,12 @@
 //! Owns the cache of layers: the disks that the steps of derived images wrote, found by key. `name` owns the names of
 //! derived images, `remove` removes layers. A layer exists if its directory does, which appears and disappears by a
-//! rename. Machines and layers based on a layer have links of their own to its files, so a layer can be removed at any
+//! rename. VMs and layers based on a layer have links of their own to its files, so a layer can be removed at any
 //! time. This file must not build a layer.
 //!
 //! ```text
 //! cache/layers/KEY/layer.json, used     cache/layers/KEY.lock: held while the layer is made or removed
-//!                  layer-1.qcow2        the changes of this step, and of earlier ones on the same machine
-//!                  layer-2.qcow2 …      the layers below that machine's disk, down to the raw image
+//!                  layer-1.qcow2        the changes of this step, and of earlier ones on the same VM
+//!                  layer-2.qcow2 …      the layers below that VM's disk, down to the raw image
 //! cache/derived/NAME-ARCH.json          the key of the layer that has this name
 //! ```
 
@@ -68,7 +68,7 @@ pub(crate) struct Layer {
     pub step: String,
     pub arch: Arch,
     pub disk_gib: u32,
-    /// The raw image below all layers; empty if a machine that boots no image made the layer.
+    /// The raw image below all layers; empty if a VM that boots no image made the layer.
     pub image_path: PathBuf,
     pub image_stamp: ImageStamp,
     /// The names of the disk files in the layer's directory; the layer's own is the first.

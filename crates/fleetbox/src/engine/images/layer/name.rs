@@ -58,7 +58,7 @@ pub(in crate::engine::images) fn is_reference(paths: &Paths, reference: &str, ar
     reference.starts_with(PREFIX) || !matches!(named(paths, reference, arch), Ok(None))
 }
 
-/// Refuses an image that fake machines made, because it has no disk.
+/// Refuses an image that fake VMs made, because it has no disk.
 pub(in crate::engine::images) fn for_guests(image: CachedImage) -> Result<CachedImage> {
     if image.is_without_disk() {
         return Err(broken(&image.reference, "it was built by the fake backend"));

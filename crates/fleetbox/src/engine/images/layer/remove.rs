@@ -28,7 +28,7 @@ pub(in crate::engine::images) async fn remove_on_image(paths: &Paths, path: &Pat
 }
 
 /// Removes the derived image with that name or key, and the layers below it that nothing else needs. Returns `None` if
-/// there is no such image. Machines that were made from it keep all the files they need.
+/// there is no such image. VMs that were made from it keep all the files they need.
 pub(in crate::engine::images) async fn remove(
     paths: &Paths,
     reference: &str,
@@ -93,7 +93,7 @@ fn remove_locked(paths: &Paths, key: &str) -> Result<u64> {
     Ok(freed_bytes)
 }
 
-/// Removes a layer's directory, and the kernel that was extracted from the layer unless a machine needs it.
+/// Removes a layer's directory, and the kernel that was extracted from the layer unless a VM needs it.
 pub(super) fn clear(paths: &Paths, dir: &Path) -> Result<()> {
     if let Ok(Some(layer)) = Layer::read(dir)
         && !has_machines(paths, &layer.digest)?

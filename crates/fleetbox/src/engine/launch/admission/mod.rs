@@ -1,4 +1,4 @@
-//! Owns deciding whether machines may have their memory now, beside all other machines of the state directory in any
+//! Owns deciding whether VMs may have their memory now, beside all other VMs of the state directory in any
 //! process, and waiting until they may. `store::memory` records what was promised. This file must not start anything.
 //!
 //! The first start in the queue is served first. Members of a cluster that are started together get their memory
@@ -22,10 +22,10 @@ use crate::store::memory::{Ledger, Promise, QueueTurn, Reservation, WaitingStart
 use crate::store::paths::Paths;
 use crate::sys::memory;
 
-/// The pauses between looks at whether there is memory for a machine that waits for it.
+/// The pauses between looks at whether there is memory for a VM that waits for it.
 const ADMISSION_POLL: Backoff = Backoff::from_millis(20, 500);
 
-/// The memory that a start was given, until the start is over. The machine's holder has a share of its own.
+/// The memory that a start was given, until the start is over. The VM's holder has a share of its own.
 #[derive(Debug, Clone)]
 pub(crate) struct GrantedMemory {
     reservation: Arc<Reservation>,
@@ -33,30 +33,30 @@ pub(crate) struct GrantedMemory {
 }
 
 impl GrantedMemory {
-    /// Adds the machine's reservation, and how its processors run, to the boot plan.
+    /// Adds the VM's reservation, and how its processors run, to the boot plan.
     pub(super) fn give(&self, plan: &mut BootPlan) {
         plan.memory = Some(self.reservation.path().to_owned());
         plan.turns = self.turns;
     }
 
-    /// Records the holder's process in the reservation, which shows how much of the memory its machines have taken.
+    /// Records the holder's process in the reservation, which shows how much of the memory its VMs have taken.
     pub(super) fn runs_under(&self, hold: &Hold) -> Result<()> {
         hold.holder_pid().map_or(Ok(()), |pid| self.reservation.runs_under(pid))
     }
 }
 
-/// A machine that is to be started, and the memory it will have.
+/// A VM that is to be started, and the memory it will have.
 #[derive(Debug, Clone)]
 struct MemoryRequest {
     vm: Name,
     memory_mib: u32,
     cpus: u32,
-    /// Whether the machine runs already. It then needs no further memory, even if it has no reservation.
+    /// Whether the VM runs already. It then needs no further memory, even if it has no reservation.
     runs: bool,
 }
 
 /// Waits until all these starts may have their memory, and returns it by their names. `grows` says
-/// that they are starts of a cluster, whose running machines will not end before these run.
+/// that they are starts of a cluster, whose running VMs will not end before these run.
 pub(crate) async fn all(
     paths: &Paths,
     requests: &[&StartRequest],
@@ -69,7 +69,7 @@ pub(crate) async fn all(
     Ok(asks.into_iter().map(|ask| ask.vm).zip(granted).collect())
 }
 
-/// The memory that these starts ask for. Machines of the fake backend need hardly any memory. They are only counted if
+/// The memory that these starts ask for. VMs of the fake backend need hardly any memory. They are only counted if
 /// a limit is set, which lets tests check the limit.
 async fn asks(
     paths: &Paths,
@@ -192,10 +192,10 @@ enum AdmissionVerdict {
     },
 }
 
-/// No other machine has memory that it could give back.
+/// No other VM has memory that it could give back.
 const ALONE: &str =
     "no other running VM could free memory, and guests often use less than they request";
-/// All machines that have memory belong to clusters that wait for more.
+/// All VMs that have memory belong to clusters that wait for more.
 const ALL_WAIT: &str = "all clusters with running VMs are also waiting for memory, and guests often use less than they request";
 
 impl<'a> AdmissionCase<'a> {
@@ -207,7 +207,7 @@ impl<'a> AdmissionCase<'a> {
         turn: Option<&QueueTurn>,
         grows: bool,
     ) -> Self {
-        // A machine that a sibling start already has a reservation for is not counted again.
+        // A VM that a sibling start already has a reservation for is not counted again.
         let new = || asks.iter().filter(|ask| !ask.runs && !ledger.has(cluster, &ask.vm));
         let mut queue = ledger.queue.clone();
         let own_number = turn.map_or(u64::MAX, |turn| turn.number);
@@ -307,12 +307,12 @@ impl AdmissionVerdict {
     }
 }
 
-/// How the processors of a machine run that has its memory already.
+/// How the processors of a VM run that has its memory already.
 pub(super) fn turns(paths: &Paths, spec: &VmSpec) -> Result<Turns> {
     Ok(turns_of(cores(), spec.cpus.into(), cpus(&Ledger::open(paths)?)))
 }
 
-/// The number of processors of all machines that run or start.
+/// The number of processors of all VMs that run or start.
 fn cpus(ledger: &Ledger) -> u64 {
     ledger.promises.iter().map(|promise| promise.entry.cpus).sum()
 }
@@ -321,7 +321,7 @@ fn cores() -> u64 {
     std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64)
 }
 
-/// Decides how a machine's processors run. They take turns if the machine's share of the host's cores, with all
+/// Decides how a VM's processors run. They take turns if the VM's share of the host's cores, with all
 /// processors busy, is nearer to one core than to two: a processor that waits for another one without a core would keep
 /// its own core busy.
 fn turns_of(cores: u64, cpus: u64, all_cpus: u64) -> Turns {
@@ -332,8 +332,8 @@ fn promised(promises: &[Promise]) -> u64 {
     promises.iter().map(|promise| promise.entry.memory_mib).sum()
 }
 
-/// The host's memory that would be left if each running machine had taken all that it was promised. The memory already
-/// taken is only known per holder, for all its machines together.
+/// The host's memory that would be left if each running VM had taken all that it was promised. The memory already
+/// taken is only known per holder, for all its VMs together.
 fn free_of(
     available_mib: u64,
     promises: &[Promise],

@@ -1,4 +1,4 @@
-//! Tests of the rule by which machines get their memory.
+//! Tests of the rule by which VMs get their memory.
 
 use super::*;
 use crate::store::memory::MemoryEntry;
@@ -7,7 +7,7 @@ fn name(text: &str) -> Name {
     Name::new(text).unwrap()
 }
 
-/// Promises of 1024 MiB each, for one machine of each cluster, whose holder has the given pid.
+/// Promises of 1024 MiB each, for one VM of each cluster, whose holder has the given pid.
 fn promises(clusters: &[(&str, Option<u32>)]) -> Vec<Promise> {
     let promise = |(cluster, holder): &(&str, Option<u32>)| {
         let entry = MemoryEntry { memory_mib: 1024, cpus: 2, holder: *holder };
@@ -87,7 +87,7 @@ fn what_machines_may_still_take_is_not_free() {
     let nobody = || -> HashMap<u32, u64> { panic!("nobody to look at") };
     assert_eq!(free_of(8000, &promises(&[]), nobody), 8000);
     assert_eq!(free_of(8000, &promises(&[("a", None), ("b", None)]), nobody), 5952);
-    // The machines under 7 have taken 600 of 2048 MiB, the machine under 8 more than its 1024.
+    // The VMs under 7 have taken 600 of 2048 MiB, the VM under 8 more than its 1024.
     let up = promises(&[("a", Some(7)), ("a", Some(7)), ("b", Some(8)), ("c", Some(9))]);
     let resident = || HashMap::from([(7, 600), (8, 1500)]);
     assert_eq!(free_of(8000, &up, resident), 8000 - 1448 - 1024);
@@ -152,10 +152,10 @@ fn a_note_says_what_is_wanted_what_is_there_and_what_to_set() {
 #[test]
 fn processors_take_turns_where_their_machine_has_one_core_to_itself() {
     let turns = |cores, cpus, all| turns_of(cores, cpus, all) == Turns::InTurn;
-    // The machine is alone on two cores; it is one of two; it is one of three that start together.
+    // The VM is alone on two cores; it is one of two; it is one of three that start together.
     assert!(!turns(2, 2, 2) && turns(2, 2, 4) && turns(2, 2, 6));
     // One core has no room for two processors anyway, and eight cores have room for all.
     assert!(turns(1, 2, 2) && !turns(8, 2, 10));
-    // A small machine does not make a large one take turns.
+    // A small VM does not make a large one take turns.
     assert!(!turns(8, 8, 10) && turns(2, 3, 5));
 }

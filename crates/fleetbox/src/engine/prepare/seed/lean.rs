@@ -1,4 +1,4 @@
-//! Owns the seed of a lean machine: a shell script on the bare drive, which the kernel runs as init. So the kernel needs
+//! Owns the seed of a lean VM: a shell script on the bare drive, which the kernel runs as init. So the kernel needs
 //! neither an initramfs nor FAT.
 
 use std::net::Ipv4Addr;
@@ -18,7 +18,7 @@ use crate::ssh::keys::KeyKind;
 use crate::ssh::shell_word;
 use crate::store::whole::write_atomic;
 
-/// `has_devices` says that the machine has, or may get, more devices than every machine has.
+/// `has_devices` says that the VM has, or may get, more devices than every VM has.
 pub(crate) fn write(
     path: &Path,
     spec: &SeedSpec<'_>,

@@ -1,4 +1,4 @@
-//! Owns a durable disk while its machine runs: the write cache, slow flushes, a recording, and a crash state in place of its
+//! Owns a durable disk while its VM runs: the write cache, slow flushes, a recording, and a crash state in place of its
 //! content. It must not know the VMM.
 
 use std::fs::File;

@@ -32,7 +32,7 @@ use crate::model::disk::DiskPlan;
 use crate::model::plan::BootPlan;
 use crate::sys::nofollow;
 
-/// How long a start waits for the machine that had the durable disk before: its server may still be finishing a
+/// How long a start waits for the VM that had the durable disk before: its server may still be finishing a
 /// flush.
 const DURABLE_LOCK: Duration = Duration::from_secs(20);
 

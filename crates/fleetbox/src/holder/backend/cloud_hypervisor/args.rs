@@ -31,7 +31,7 @@ pub(super) fn fixture_id(number: usize) -> String {
     format!("fixture{number}")
 }
 
-/// The arguments of a machine that boots. `landlock` is whether the host's kernel can confine the VMM to its files.
+/// The arguments of a VM that boots. `landlock` is whether the host's kernel can confine the VMM to its files.
 pub(super) fn arguments(plan: &BootPlan, landlock: bool) -> Vec<String> {
     // The console's file is the VMM's standard output. With `file=` the VMM would empty it at each reset.
     with_serial(plan, "tty".to_owned(), OFFLOADS, landlock)
@@ -91,7 +91,7 @@ fn with_serial(plan: &BootPlan, serial: String, nic_options: &str, landlock: boo
     args
 }
 
-/// The command line for a machine that is restored: everything else is in that directory. That includes landlock,
+/// The command line for a VM that is restored: everything else is in that directory. That includes landlock,
 /// because the VMM takes `--landlock` only together with `--kernel` or `--firmware`.
 pub(super) fn restored(source: &Path, nics: usize) -> Vec<String> {
     let mut args = connections();

@@ -19,11 +19,11 @@ use tokio::net::unix::pipe;
 use tokio::sync::watch;
 
 use self::api::Api;
-use super::vmm::{self, MachineEvent, MachineEvents, Vmm};
-use super::{BootPlan, Machine};
+use super::vmm::{self, VmEvent, VmEvents, Vmm};
+use super::{BackendVm, BootPlan};
 use crate::base::erased::task;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::holder::backend::contract::{EndWatch, MachineFuture, SaveBarrier, SaveOutcome};
+use crate::holder::backend::contract::{EndWatch, SaveBarrier, SaveOutcome, VmFuture};
 use crate::holder::net::Network;
 use crate::model::impairment::DiskImpairment;
 use crate::model::saved::SavePlan;
@@ -47,7 +47,7 @@ pub(crate) struct CloudHypervisor {
     plan: BootPlan,
 }
 
-/// The arguments that describe the machine.
+/// The arguments that describe the VM.
 pub(crate) fn command_line(plan: &BootPlan) -> Vec<String> {
     args::description(plan)
 }
@@ -112,7 +112,7 @@ struct VmmEvent {
 async fn read_events(
     mut events: impl AsyncRead + Unpin,
     runs: watch::Sender<bool>,
-    told: MachineEvents,
+    told: VmEvents,
 ) {
     let mut unread = Vec::new();
     loop {
@@ -127,9 +127,9 @@ async fn read_events(
             log::debug!("cloud-hypervisor's event {source} {event}");
             match (source.as_str(), event.as_str()) {
                 ("vm", "booted" | "resumed") => drop(runs.send_replace(true)),
-                // There is no receiver any more once the machine is gone.
-                ("vm", "shutdown") => drop(told.send(MachineEvent::GuestShutdown)),
-                ("vm", "rebooted") => drop(told.send(MachineEvent::Reset)),
+                // There is no receiver any more once the VM is gone.
+                ("vm", "shutdown") => drop(told.send(VmEvent::GuestShutdown)),
+                ("vm", "rebooted") => drop(told.send(VmEvent::Reset)),
                 _ => {}
             }
         }
@@ -141,29 +141,29 @@ async fn read_events(
     }
 }
 
-impl Machine for CloudHypervisor {
-    fn power_button(&self) -> MachineFuture<'_, ()> {
+impl BackendVm for CloudHypervisor {
+    fn power_button(&self) -> VmFuture<'_, ()> {
         Box::pin(self.ask("vm.power-button", None))
     }
 
-    fn reset(&self) -> MachineFuture<'_, ()> {
+    fn reset(&self) -> VmFuture<'_, ()> {
         Box::pin(self.ask("vm.reboot", None))
     }
 
-    fn pause(&self) -> MachineFuture<'_, ()> {
+    fn pause(&self) -> VmFuture<'_, ()> {
         Box::pin(self.ask("vm.pause", None))
     }
 
-    fn resume(&self) -> MachineFuture<'_, ()> {
+    fn resume(&self) -> VmFuture<'_, ()> {
         Box::pin(self.ask("vm.resume", None))
     }
 
-    fn set_balloon(&self, mib: u32) -> MachineFuture<'_, ()> {
+    fn set_balloon(&self, mib: u32) -> VmFuture<'_, ()> {
         let balloon_bytes = u64::from(mib) << 20;
         Box::pin(self.ask("vm.resize", Some(json!({ "desired_balloon": balloon_bytes }))))
     }
 
-    fn set_disk(&self, disk: DiskImpairment) -> MachineFuture<'_, ()> {
+    fn set_disk(&self, disk: DiskImpairment) -> VmFuture<'_, ()> {
         Box::pin(async move {
             if disk == DiskImpairment::default() {
                 return Ok(());
@@ -181,18 +181,18 @@ impl Machine for CloudHypervisor {
         paused: bool,
         _ports: Vec<OwnedFd>,
         together: &'a SaveBarrier,
-    ) -> MachineFuture<'a, SaveOutcome> {
+    ) -> VmFuture<'a, SaveOutcome> {
         Box::pin(save::save(self, plan, paused, together))
     }
 
-    fn copy_disk<'a>(&'a self, _target: &'a Path) -> MachineFuture<'a, ()> {
+    fn copy_disk<'a>(&'a self, _target: &'a Path) -> VmFuture<'a, ()> {
         Box::pin(async {
             let what = "cannot copy the disk of a running VM: cloud-hypervisor buffers writes";
             Err(Error::new(ErrorKind::Unsupported, what))
         })
     }
 
-    fn kill(&self) -> MachineFuture<'_, ()> {
+    fn kill(&self) -> VmFuture<'_, ()> {
         self.vmm.cut_off()
     }
 

@@ -1,4 +1,4 @@
-//! Owns saving a running machine and laying out the files from which one is restored: the requests to cloud-hypervisor,
+//! Owns saving a running VM and laying out the files from which one is restored: the requests to cloud-hypervisor,
 //! and the places of its files. The content of the files is `saved`'s part.
 //!
 //! ```text
@@ -26,7 +26,7 @@ use crate::model::plan::BootPlan;
 use crate::model::saved::{Restore, SavePlan};
 use crate::sys::nofollow;
 
-/// How long cloud-hypervisor may take to save a machine: enough for a few gigabytes on a slow host.
+/// How long cloud-hypervisor may take to save a VM: enough for a few gigabytes on a slow host.
 const CLOUD_HYPERVISOR_SAVE: Duration = Duration::from_mins(3);
 /// The largest state that is read; usually it has some hundred kilobytes.
 const STATE_BYTES_MAX: u64 = 64 << 20;
@@ -86,9 +86,9 @@ async fn stand_still(
     Ok(SaveOutcome { paused: since.elapsed() })
 }
 
-/// Lets the machine run on as before, after a failure.
+/// Lets the VM run on as before, after a failure.
 async fn go_on(machine: &CloudHypervisor, paused: bool) {
-    // A machine that was not paused refuses this, which is fine.
+    // A VM that was not paused refuses this, which is fine.
     if !paused && let Err(e) = machine.api.put("vm.resume", None).await {
         log::warn!("a machine that was not saved cannot be resumed: {e}");
     }
@@ -103,7 +103,7 @@ fn put_in_place(scratch: &Path, plan: &SavePlan) -> io::Result<()> {
     write(&plan.device, &kept)?;
     let memory = scratch.join(saved::MEMORY);
     let file = nofollow::open_strange_file(&memory, OFlags::RDWR)?;
-    // A machine that was itself restored writes all of its memory.
+    // A VM that was itself restored writes all of its memory.
     sparse::dig(&file)?;
     file.sync_all()?;
     vmm::sync(&plan.device)?;
@@ -128,7 +128,7 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Writes the files from which the plan's machine is restored into its scratch directory. Returns that directory.
+/// Writes the files from which the plan's VM is restored into its scratch directory. Returns that directory.
 pub(super) fn lay_out(plan: &BootPlan, restore: &Restore, landlock: bool) -> io::Result<PathBuf> {
     clear(&plan.scratch)?;
     let mut kept = Vec::new();

@@ -1,8 +1,8 @@
-//! Owns the configuration and the state that cloud-hypervisor writes for a saved machine, both JSON: they are kept in
-//! one file, and adapted to the machine that is restored from it. It must not do any I/O.
+//! Owns the configuration and the state that cloud-hypervisor writes for a saved VM, both JSON: they are kept in
+//! one file, and adapted to the VM that is restored from it. It must not do any I/O.
 //!
-//! The memory of the restored machine is the saved machine's file, mapped privately: pages are read when they are
-//! needed and shared with all other machines, and pages that the machine writes are its own. Version 53 offers this for
+//! The memory of the restored VM is the saved VM's file, mapped privately: pages are read when they are
+//! needed and shared with all other VMs, and pages that the VM writes are its own. Version 53 offers this for
 //! memory with a file; the saved state must then have no memory left to load.
 
 use std::io;
@@ -61,7 +61,7 @@ fn memory_from_file(state: &mut Value) -> Option<()> {
     Some(())
 }
 
-/// The configuration and the state from which the plan's machine is restored.
+/// The configuration and the state from which the plan's VM is restored.
 pub(super) fn come_back(kept: &[u8], plan: &BootPlan, landlock: bool) -> io::Result<[Vec<u8>; 2]> {
     let mut kept: Value = serde_json::from_slice(kept)?;
     let config = kept.get_mut("config").and_then(Value::as_object_mut);
@@ -100,12 +100,12 @@ fn configure(config: &mut Map<String, Value>, plan: &BootPlan) -> Option<()> {
         let disk = named(config, "disks", &args::fixture_id(number))?;
         disk.insert("path".to_owned(), json!(drive.image));
     }
-    // Until the machine boots again, the MAC in its state counts.
+    // Until the VM boots again, the MAC in its state counts.
     let macs = std::iter::once(&plan.mac).chain(plan.nics.iter().map(|nic| &nic.mac));
     for (number, mac) in macs.enumerate() {
         named(config, "net", &args::nic_id(number))?.insert("mac".to_owned(), json!(mac));
     }
-    // The console is the VMM's standard output, also if the saved machine had a file.
+    // The console is the VMM's standard output, also if the saved VM had a file.
     *config.get_mut("serial")? = json!({ "mode": "Tty" });
     let memory = config.get_mut("memory")?.as_object_mut()?;
     let file = &plan.restore.as_ref()?.memory;
@@ -127,7 +127,7 @@ fn confine(config: &mut Map<String, Value>, plan: &BootPlan, landlock: bool) {
     config.insert("landlock_rules".to_owned(), if landlock { json!(rules) } else { Value::Null });
 }
 
-/// The kernel or firmware that the machine boots when it is reset.
+/// The kernel or firmware that the VM boots when it is reset.
 fn payload(boot: &Boot) -> Value {
     match boot {
         Boot::Kernel { kernel, initrd, cmdline } => {
@@ -153,7 +153,7 @@ pub(super) fn odd(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
-/// The files that a VMM saved of its machine: its configuration, a zero byte, its state; or one file with both.
+/// The files that a VMM saved of its VM: its configuration, a zero byte, its state; or one file with both.
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz(data: &[u8]) {
     let plan = BootPlan::fuzzed();
@@ -167,7 +167,7 @@ pub(crate) fn fuzz(data: &[u8]) {
         let Ok([config, state]) = come_back(&kept, &plan, true) else { continue };
         let config: Value = serde_json::from_slice(&config).expect("JSON");
         serde_json::from_slice::<Value>(&state).expect("JSON");
-        // Whatever the input is, the machine has the plan's files and may open no others.
+        // Whatever the input is, the VM has the plan's files and may open no others.
         assert_eq!(config["landlock_enable"], true);
         assert_eq!(
             config["landlock_rules"].as_array().map(Vec::len),

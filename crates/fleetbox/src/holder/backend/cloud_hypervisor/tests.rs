@@ -11,13 +11,13 @@ use crate::model::plan::Boot;
 use crate::model::saved::{Identity, Restore};
 use crate::model::spec::Arch;
 
-/// The number of a port that no machine has.
+/// The number of a port that no VM has.
 fn spare() -> u32 {
     static NEXT: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(1000);
     NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed)
 }
 
-/// A network and the files of one machine.
+/// A network and the files of one VM.
 struct Lab {
     network: Network,
     program: PathBuf,
@@ -117,7 +117,7 @@ async fn it_starts_answers_refuses_and_goes() {
 }
 
 impl Lab {
-    /// Saves the machine into a new directory that has only the disk's file. `None` if KVM does not return all of a
+    /// Saves the VM into a new directory that has only the disk's file. `None` if KVM does not return all of a
     /// processor's state.
     async fn save(&self, machine: &CloudHypervisor, name: &str) -> Option<SavePlan> {
         let dir = self.dir.path().join(name);
@@ -147,7 +147,7 @@ impl Lab {
         }
     }
 
-    /// The plan of a machine that is restored from that save.
+    /// The plan of a VM that is restored from that save.
     fn fork(&self, like: &BootPlan, saved: &SavePlan, name: &str) -> BootPlan {
         let dir = self.dir.path().join(name);
         std::fs::create_dir(&dir).unwrap();
@@ -183,7 +183,7 @@ impl Lab {
 
 /// The permissions of each mapping of the file in the VMM.
 fn mappings(console: &Path, file: &Path) -> Vec<String> {
-    // A restored VMM has no file of the machine in its arguments, but has the console open.
+    // A restored VMM has no file of the VM in its arguments, but has the console open.
     let opens = |pid: &str| {
         let fds = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
         fds.filter_map(|fd| fd.path().read_link().ok()).any(|path| path == console)
@@ -315,6 +315,6 @@ async fn events_are_read_however_they_are_cut() {
         let (shutdown, mut shutdowns) = tokio::sync::mpsc::unbounded_channel();
         read_events(first.chain(second), runs, shutdown).await;
         assert!(*is_running.borrow_and_update(), "cut at {cut}");
-        assert_eq!(shutdowns.recv().await, Some(MachineEvent::GuestShutdown), "cut at {cut}");
+        assert_eq!(shutdowns.recv().await, Some(VmEvent::GuestShutdown), "cut at {cut}");
     }
 }

@@ -129,7 +129,7 @@ fn named_files() -> Vec<(PathBuf, PathUse)> {
     env::vmm_files().into_iter().map(|path| (path, PathUse::Read)).collect()
 }
 
-/// Opens files of the machine for a process of that user.
+/// Opens files of the VM for a process of that user.
 fn opened(
     plan: &BootPlan,
     files: Vec<(PathBuf, PathUse)>,
@@ -188,7 +188,7 @@ fn own_files(plan: &BootPlan, memory: Option<&Path>) -> Vec<(PathBuf, PathUse)> 
     let read = |path: &Path| (path.to_owned(), PathUse::Read);
     let write = |path: &Path| (path.to_owned(), PathUse::Write);
     let mut files = vec![write(&plan.console), read(&plan.seed)];
-    // The holder serves the disk of a durable machine, so the VMM never opens the file.
+    // The holder serves the disk of a durable VM, so the VMM never opens the file.
     if !plan.durable {
         files.push(write(&plan.disk));
     }
@@ -322,12 +322,12 @@ fn vmm_user(plan: &BootPlan) -> Option<ChildUser> {
     if !confine::is_mapped(FIRST_UID + UIDS - 1) {
         return Some(ChildUser { uid: NOBODY, gid: NOBODY, groups });
     }
-    // The id is the same at each start, and most likely differs between machines.
+    // The id is the same at each start, and most likely differs between VMs.
     let number = crate::base::digest::crc32(plan.disk.as_os_str().as_bytes());
     Some(ChildUser { uid: FIRST_UID + number % UIDS, gid: GID, groups })
 }
 
-/// Opens a file of the machine, and makes sure that `user` can use it: the user then owns a file that the VMM
+/// Opens a file of the VM, and makes sure that `user` can use it: the user then owns a file that the VMM
 /// writes, and the user's group may read the others. Only files below the state directory change. Nobody else can reach them,
 /// because their directories are private.
 ///

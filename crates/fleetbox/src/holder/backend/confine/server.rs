@@ -1,5 +1,5 @@
 //! Owns the confinement of a program that serves a device: it is that of a VMM, with one directory in place of the
-//! machine's files. It must not start the program.
+//! VM's files. It must not start the program.
 
 use std::io;
 use std::path::Path;

@@ -6,7 +6,7 @@ use super::*;
 
 const USER: u32 = 54_321;
 
-/// A state directory of a user with the directory of a machine in it, and a directory of root beside it.
+/// A state directory of a user with the directory of a VM in it, and a directory of root beside it.
 struct Lab {
     base: tempfile::TempDir,
 }
@@ -95,7 +95,7 @@ fn what_is_not_a_machines_own_file_is_neither_given_away_nor_shown() {
     assert_eq!(lab.rights("outside/file"), (0, 0, 0o644));
 }
 
-/// Each machine that needs a layer has a name of its own for the layer's file.
+/// Each VM that needs a layer has a name of its own for the layer's file.
 #[test]
 fn a_layer_with_several_names_is_shared_in_roots_own_tree() {
     let Some(lab) = Lab::new() else { return };

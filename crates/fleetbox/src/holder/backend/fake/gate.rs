@@ -1,4 +1,4 @@
-//! Owns a connection that stands still while the fake machine is paused. It must not know what the connection carries.
+//! Owns a connection that stands still while the fake VM is paused. It must not know what the connection carries.
 
 use std::future::Future;
 use std::io;
@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 
-/// Whether the machine is paused.
+/// Whether the VM is paused.
 pub(super) type Paused = watch::Receiver<bool>;
 
 pub(super) struct PausableStream<S> {
@@ -25,7 +25,7 @@ impl<S> PausableStream<S> {
     fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<()> {
         if self.waiting.is_none() && *self.paused.borrow() {
             let mut paused = self.paused.clone();
-            // If the sender is gone, so is the machine, and this connection ends, too.
+            // If the sender is gone, so is the VM, and this connection ends, too.
             self.waiting =
                 Some(Box::pin(async move { drop(paused.wait_for(|paused| !paused).await) }));
         }

@@ -1,6 +1,6 @@
 //! Owns the fake backend: a process that does nothing in place of the VMM, and an SSH server that runs commands on
 //! the host in place of the guest. It tests callers, control and holder across processes; it must not be taken as a
-//! proof of anything about machines.
+//! proof of anything about VMs.
 
 mod command;
 mod fault;
@@ -26,10 +26,10 @@ use tokio::task::JoinHandle;
 
 use self::gate::{PausableStream, Paused};
 use self::guest::FakeGuest;
-use super::{BootPlan, Machine, exit};
+use super::{BackendVm, BootPlan, exit};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
-use crate::holder::backend::contract::{EndWatch, MachineFuture, SaveBarrier, SaveOutcome};
+use crate::holder::backend::contract::{EndWatch, SaveBarrier, SaveOutcome, VmFuture};
 use crate::holder::net::Network;
 use crate::model::impairment::DiskImpairment;
 use crate::model::saved::SavePlan;
@@ -40,7 +40,7 @@ use crate::sys::nofollow;
 const SSH_PORT: u16 = 22;
 const ECHO_PORT: u16 = 7;
 
-struct FakeMachine {
+struct FakeVm {
     end: mpsc::Sender<&'static str>,
     ended: EndWatch,
     reboot: Box<dyn Fn() + Send + Sync>,
@@ -49,12 +49,12 @@ struct FakeMachine {
     state_dir: PathBuf,
 }
 
-/// Boots the fake machine. Its guest answers when this returns.
+/// Boots the fake VM. Its guest answers when this returns.
 pub(super) async fn boot(
     plan: &BootPlan,
     network: &Network,
     ports: &[u32],
-) -> Result<impl Machine + use<>> {
+) -> Result<impl BackendVm + use<>> {
     let failed = |step: &'static str| {
         move |e: io::Error| {
             Error::new(ErrorKind::BackendUnavailable, format!("cannot {step}")).source(e)
@@ -117,7 +117,7 @@ pub(super) async fn boot(
             log::warn!("write the fake console: {e}");
         }
     });
-    Ok(FakeMachine { end, ended, reboot, paused, home, state_dir: plan.state_dir.clone() })
+    Ok(FakeVm { end, ended, reboot, paused, home, state_dir: plan.state_dir.clone() })
 }
 
 fn serve(ssh: &std::net::TcpListener, guest: &FakeGuest) -> JoinHandle<()> {
@@ -210,48 +210,48 @@ fn save_files(home: &Path, plan: &SavePlan) -> io::Result<()> {
     layer::write(home, &plan.disk)
 }
 
-impl FakeMachine {
+impl FakeVm {
     async fn end(&self, why: &'static str) -> Result<()> {
-        // The channel is full or closed if the machine is ending already.
+        // The channel is full or closed if the VM is ending already.
         let _ = self.end.try_send(why);
         drop(self.ended.clone().wait_for(Option::is_some).await);
         Ok(())
     }
 }
 
-impl Machine for FakeMachine {
-    fn power_button(&self) -> MachineFuture<'_, ()> {
+impl BackendVm for FakeVm {
+    fn power_button(&self) -> VmFuture<'_, ()> {
         Box::pin(async {
             fault::before(&self.state_dir, &Name::new("fake")?, "stop").await?;
             self.end("the guest shut down").await
         })
     }
 
-    fn reset(&self) -> MachineFuture<'_, ()> {
+    fn reset(&self) -> VmFuture<'_, ()> {
         (self.reboot)();
         self.paused.send_replace(false);
         Box::pin(async { Ok(()) })
     }
 
-    fn pause(&self) -> MachineFuture<'_, ()> {
+    fn pause(&self) -> VmFuture<'_, ()> {
         self.paused.send_replace(true);
         Box::pin(async { Ok(()) })
     }
 
-    fn resume(&self) -> MachineFuture<'_, ()> {
+    fn resume(&self) -> VmFuture<'_, ()> {
         self.paused.send_replace(false);
         Box::pin(async { Ok(()) })
     }
 
     /// Never called: this backend has no balloon.
-    fn set_balloon(&self, _mib: u32) -> MachineFuture<'_, ()> {
+    fn set_balloon(&self, _mib: u32) -> VmFuture<'_, ()> {
         Box::pin(async {
             Err(Error::new(ErrorKind::Unsupported, "the fake backend has no balloon"))
         })
     }
 
     /// There is no disk to impair: tests only check who asks for a fault, and how long it lasts.
-    fn set_disk(&self, _disk: DiskImpairment) -> MachineFuture<'_, ()> {
+    fn set_disk(&self, _disk: DiskImpairment) -> VmFuture<'_, ()> {
         Box::pin(async { fault::before(&self.state_dir, &Name::new("fake")?, "impair").await })
     }
 
@@ -262,7 +262,7 @@ impl Machine for FakeMachine {
         paused: bool,
         _ports: Vec<OwnedFd>,
         together: &'a SaveBarrier,
-    ) -> MachineFuture<'a, SaveOutcome> {
+    ) -> VmFuture<'a, SaveOutcome> {
         Box::pin(async move {
             fault::before(&self.state_dir, &plan.vm, "save").await?;
             let began = Instant::now();
@@ -281,13 +281,13 @@ impl Machine for FakeMachine {
         })
     }
 
-    fn copy_disk<'a>(&'a self, target: &'a Path) -> MachineFuture<'a, ()> {
+    fn copy_disk<'a>(&'a self, target: &'a Path) -> VmFuture<'a, ()> {
         Box::pin(async move {
             layer::write(&self.home, target).map_err(|e| Error::io("write", target, e))
         })
     }
 
-    fn kill(&self) -> MachineFuture<'_, ()> {
+    fn kill(&self) -> VmFuture<'_, ()> {
         Box::pin(self.end("it was cut off"))
     }
 

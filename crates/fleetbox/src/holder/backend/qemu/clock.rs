@@ -1,8 +1,8 @@
-//! Owns correcting the one error in the state that QEMU writes for a machine which it received but never ran: the clock
+//! Owns correcting the one error in the state that QEMU writes for a VM which it received but never ran: the clock
 //! of a guest on KVM. It must not know the rest of the state.
 //!
-//! When QEMU writes the state, it reads the guest's clock again from KVM, unless its machine ran and was stopped
-//! (`kvmclock_pre_save` in its source). In a QEMU that received a machine only to save it, KVM was never given that
+//! When QEMU writes the state, it reads the guest's clock again from KVM, unless its VM ran and was stopped
+//! (`kvmclock_pre_save` in its source). In a QEMU that received a VM only to save it, KVM was never given that
 //! clock, and returns its own age. A guest restored from such a state would see its time stand still until KVM's clock
 //! reaches the old value. So the state is changed to say that the clock is not reliable: QEMU then computes it from the
 //! guest's memory and the processor's counter, which are both as they were.
@@ -22,7 +22,7 @@ const RELIABLE: &[u8] = b"\x05\x1akvmclock/clock_is_reliable\0\0\0\x01";
 /// How much of a state is searched. Without the memory a state has some megabytes, and processors come first.
 const STATE_BYTES_MAX: u64 = 256 << 20;
 
-/// Makes a machine that is restored from that state take the clock from its memory. Without KVM there is no such
+/// Makes a VM that is restored from that state take the clock from its memory. Without KVM there is no such
 /// clock, and nothing to change.
 pub(super) fn take_from_memory(device: &Path) -> io::Result<()> {
     let mut file = nofollow::open_file(device, OFlags::RDWR)?;

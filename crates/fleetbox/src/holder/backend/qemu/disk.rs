@@ -3,7 +3,7 @@
 
 use serde_json::json;
 
-use super::QemuMachine;
+use super::QemuVm;
 use crate::base::error::Result;
 use crate::model::disk::Bus;
 use crate::model::impairment::DiskImpairment;
@@ -38,7 +38,7 @@ impl Filters {
     }
 
     /// Makes the disk behave exactly as `disk` says.
-    pub(super) async fn set(&mut self, machine: &QemuMachine, disk: DiskImpairment) -> Result<()> {
+    pub(super) async fn set(&mut self, machine: &QemuVm, disk: DiskImpairment) -> Result<()> {
         // The inner half of a virtio device has the drive (QEMU's qom-tree); 0 means no limit.
         let half = if self.bus == Bus::Virtio { "/virtio-backend" } else { "" };
         let limits = json!({
@@ -55,7 +55,7 @@ impl Filters {
         Ok(())
     }
 
-    async fn set_errors(&mut self, machine: &QemuMachine, disk: &DiskImpairment) -> Result<()> {
+    async fn set_errors(&mut self, machine: &QemuVm, disk: &DiskImpairment) -> Result<()> {
         if !disk.has_errors() {
             if let Some(failing) = self.failing.take() {
                 // The device must never be moved to the node it already uses: QEMU 7.2 crashes then.
@@ -79,12 +79,12 @@ impl Filters {
 }
 
 /// Moves the device to a node.
-async fn stand(machine: &QemuMachine, device: &str, node: &str) -> Result<()> {
+async fn stand(machine: &QemuVm, device: &str, node: &str) -> Result<()> {
     let path = format!("{DEVICE_PATH}{device}");
     machine.ask("qom-set", json!({ "path": path, "property": "drive", "value": node })).await
 }
 
-async fn remove(machine: &QemuMachine, node: &str) -> Result<()> {
+async fn remove(machine: &QemuVm, node: &str) -> Result<()> {
     machine.ask("blockdev-del", json!({ "node-name": node })).await
 }
 

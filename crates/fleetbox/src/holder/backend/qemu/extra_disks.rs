@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::args::slots;
 use super::disk::Filters;
-use super::{QemuMachine, hot_plug};
+use super::{QemuVm, hot_plug};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::timeouts;
@@ -21,7 +21,7 @@ use crate::model::disk::DiskPlan;
 use crate::model::impairment::DiskImpairment;
 use crate::sys::nofollow;
 
-/// The disks that the machine has now.
+/// The disks that the VM has now.
 pub(super) struct ExtraDisks {
     pub attached: Vec<DiskPlan>,
     /// The filters of each slot that was ever impaired.
@@ -37,7 +37,7 @@ impl ExtraDisks {
 
     pub(super) async fn impair(
         &mut self,
-        machine: &QemuMachine,
+        machine: &QemuVm,
         wanted: &BTreeMap<u8, DiskImpairment>,
     ) -> Result<()> {
         for DiskPlan { placed, .. } in &self.attached {
@@ -64,7 +64,7 @@ impl ExtraDisks {
         Ok(())
     }
 
-    pub(super) async fn attach(&mut self, machine: &QemuMachine, disk: &DiskPlan) -> Result<()> {
+    pub(super) async fn attach(&mut self, machine: &QemuVm, disk: &DiskPlan) -> Result<()> {
         let mut sets = BTreeMap::new();
         let opened = self.open(machine, disk, &mut sets).await;
         for set in sets.into_values() {
@@ -88,7 +88,7 @@ impl ExtraDisks {
     /// descriptors, which is added to `sets`.
     async fn open(
         &mut self,
-        machine: &QemuMachine,
+        machine: &QemuVm,
         disk: &DiskPlan,
         sets: &mut BTreeMap<PathBuf, u32>,
     ) -> io::Result<()> {
@@ -118,7 +118,7 @@ impl ExtraDisks {
         qmp.execute_with("blockdev-add", &node).await
     }
 
-    pub(super) async fn detach(&mut self, machine: &QemuMachine, disk: &DiskPlan) -> Result<()> {
+    pub(super) async fn detach(&mut self, machine: &QemuVm, disk: &DiskPlan) -> Result<()> {
         for slot in &disk.placed.slots {
             hot_plug::take_out(machine, &slots::controller_id(*slot), "disk").await?;
         }

@@ -8,7 +8,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use serde_json::json;
 use tokio::sync::broadcast::error::RecvError;
 
-use super::{QemuMachine, args};
+use super::{QemuVm, args};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
 use crate::model::machine::NetworkKind;
@@ -20,7 +20,7 @@ pub(super) struct Slots(BTreeMap<u8, String>);
 impl Slots {
     pub(super) async fn attach(
         &mut self,
-        machine: &QemuMachine,
+        machine: &QemuVm,
         mac: &str,
         port: OwnedFd,
     ) -> Result<()> {
@@ -56,7 +56,7 @@ impl Slots {
         Ok(())
     }
 
-    pub(super) async fn detach(&mut self, machine: &QemuMachine, mac: &str) -> Result<()> {
+    pub(super) async fn detach(&mut self, machine: &QemuVm, mac: &str) -> Result<()> {
         let Some((slot, _)) = self.0.iter().find(|(_, known)| *known == mac) else { return Ok(()) };
         let (slot, device) = (*slot, device(*slot));
         take_out(machine, &device, "NIC").await?;
@@ -66,7 +66,7 @@ impl Slots {
 }
 
 /// Takes a device out of its slot, and waits until the guest has let it go.
-pub(super) async fn take_out(machine: &QemuMachine, device: &str, what: &str) -> Result<()> {
+pub(super) async fn take_out(machine: &QemuVm, device: &str, what: &str) -> Result<()> {
     let mut events = machine.qmp.events();
     let asked = machine.qmp.execute_with("device_del", &json!({ "id": device })).await;
     // The guest let it go after an earlier call had given up.
@@ -79,7 +79,7 @@ pub(super) async fn take_out(machine: &QemuMachine, device: &str, what: &str) ->
                     Ok(event) if event.name != "DEVICE_DELETED" => {}
                     Ok(event) if event.data["device"] != device => {}
                     Err(RecvError::Lagged(_)) => {}
-                    // The machine has ended, or the device is gone.
+                    // The VM has ended, or the device is gone.
                     Ok(_) | Err(RecvError::Closed) => return,
                 }
             }

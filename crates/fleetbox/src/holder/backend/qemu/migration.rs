@@ -1,4 +1,4 @@
-//! Owns moving a machine's state between two QEMUs, or between QEMU and a file (QEMU's docs/devel/migration): the QMP
+//! Owns moving a VM's state between two QEMUs, or between QEMU and a file (QEMU's docs/devel/migration): the QMP
 //! commands, and waiting until they are done. It must not know the purpose of a move.
 
 use std::fs::File;
@@ -29,7 +29,7 @@ const QEMU_LIVE_SAVE: Duration = Duration::from_secs(20);
 const QEMU_STILL: Duration = Duration::from_millis(100);
 /// How long saving the memory of a paused guest may take: enough for a few gigabytes on a slow host.
 const QEMU_STILL_SAVE: Duration = Duration::from_mins(3);
-/// How long saving or loading the device state of a machine may take: it takes some 10 ms, and the rest is for a busy
+/// How long saving or loading the device state of a VM may take: it takes some 10 ms, and the rest is for a busy
 /// host.
 const QEMU_RESTORE: Duration = Duration::from_secs(30);
 /// QEMU's name for the fd that the state goes through.
@@ -59,13 +59,13 @@ pub(super) enum Pace {
 pub(super) struct Ends<'a> {
     pub source: &'a Qmp,
     pub accel: Accel,
-    /// A QEMU that waits for a machine.
+    /// A QEMU that waits for a VM.
     pub receiver: &'a Qmp,
     /// The receiver's memory, if the [`relay`] can write it.
     pub memory: Option<&'a Arc<File>>,
 }
 
-/// A running machine that is being copied.
+/// A running VM that is being copied.
 pub(super) struct Migration<'a> {
     source: &'a Qmp,
     source_events: broadcast::Receiver<QmpEvent>,
@@ -116,7 +116,7 @@ impl<'a> Migration<'a> {
         self.source.execute_with("migrate-set-parameters", &parameters).await
     }
 
-    /// Returns when the machine stands still and is copied completely, with the time at which it stopped, if it ran
+    /// Returns when the VM stands still and is copied completely, with the time at which it stopped, if it ran
     /// before.
     pub(super) async fn finish(self) -> io::Result<Option<Instant>> {
         let Self { source, mut source_events, receiver, mut receiver_events, relayed } = self;
@@ -173,7 +173,7 @@ fn is_hang_up(error: &io::Error) -> bool {
     matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
 }
 
-/// Writes the state that is not in the machine's memory file.
+/// Writes the state that is not in the VM's memory file.
 pub(super) async fn save_device(receiver: &Qmp, device: &Path) -> io::Result<()> {
     let mut file = nofollow::open_file(device, OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC)?;
     let mut events = tell_events(receiver).await?;
@@ -187,7 +187,7 @@ pub(super) async fn save_device(receiver: &Qmp, device: &Path) -> io::Result<()>
     within(QEMU_RESTORE, ended(receiver, &mut events, &mut None)).await
 }
 
-/// Loads that state into a machine that has the memory file already.
+/// Loads that state into a VM that has the memory file already.
 pub(super) async fn restore(qmp: &Qmp, device: &Path) -> io::Result<()> {
     let mut file = nofollow::open_file(device, OFlags::RDONLY)?;
     let mut events = tell_events(qmp).await?;

@@ -29,11 +29,11 @@ use self::args::MemoryBacking;
 use self::qmp::Qmp;
 use super::block::DurableDisk;
 use super::vmm::{self, Vmm};
-use super::{BootPlan, Machine};
+use super::{BackendVm, BootPlan};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 use crate::base::timeouts;
-use crate::holder::backend::contract::{EndWatch, MachineFuture, SaveBarrier, SaveOutcome};
+use crate::holder::backend::contract::{EndWatch, SaveBarrier, SaveOutcome, VmFuture};
 use crate::model::disk::{Bus, DiskPlan, ROOT};
 use crate::model::impairment::DiskImpairment;
 use crate::model::saved::SavePlan;
@@ -44,7 +44,7 @@ pub(crate) use self::{qmp::fuzz as fuzz_qmp, relay::fuzz as fuzz_migration};
 /// How long QEMU may take to send its greeting: under emulation on a busy host it has much to map.
 const QEMU_GREETING: Duration = Duration::from_secs(30);
 
-pub(crate) struct QemuMachine {
+pub(crate) struct QemuVm {
     qmp: Qmp,
     vmm: Vmm,
     plan: BootPlan,
@@ -55,20 +55,20 @@ pub(crate) struct QemuMachine {
     durable: std::sync::Mutex<BTreeMap<String, Arc<DurableDisk>>>,
 }
 
-/// The arguments that describe the machine.
+/// The arguments that describe the VM.
 pub(crate) fn command_line(plan: &BootPlan) -> Vec<String> {
     args::description(plan)
 }
 
-/// Starts QEMU and waits for its greeting. A restored machine runs when this returns.
-pub(crate) async fn boot(plan: &BootPlan, ports: Vec<OwnedFd>) -> Result<QemuMachine> {
+/// Starts QEMU and waits for its greeting. A restored VM runs when this returns.
+pub(crate) async fn boot(plan: &BootPlan, ports: Vec<OwnedFd>) -> Result<QemuVm> {
     let Some(restore) = &plan.restore else {
         return start(plan, MemoryBacking::Anonymous, ports).await;
     };
     let machine = start(plan, MemoryBacking::Restored(&restore.memory), ports).await?;
     let restored = async {
         migration::restore(&machine.qmp, &restore.device).await?;
-        // A cable that was pulled when the machine was saved is pulled in the saved state, too.
+        // A cable that was pulled when the VM was saved is pulled in the saved state, too.
         for nic in 0..=plan.nics.len() {
             let link = json!({ "name": args::nic_id(nic), "up": true });
             machine.qmp.execute_with("set_link", &link).await?;
@@ -86,11 +86,7 @@ pub(crate) async fn boot(plan: &BootPlan, ports: Vec<OwnedFd>) -> Result<QemuMac
 }
 
 /// Starts QEMU with that memory.
-async fn start(
-    plan: &BootPlan,
-    memory: MemoryBacking<'_>,
-    ports: Vec<OwnedFd>,
-) -> Result<QemuMachine> {
+async fn start(plan: &BootPlan, memory: MemoryBacking<'_>, ports: Vec<OwnedFd>) -> Result<QemuVm> {
     let (ours, theirs) = UnixStream::pair().map_err(|e| vmm::failed(plan, "prepare", e))?;
     let mut fds = vec![(theirs.into(), args::QMP_FD)];
     fds.extend(ports.into_iter().zip(std::iter::once(args::TAP_FD).chain(args::NICS_FD..)));
@@ -122,7 +118,7 @@ async fn start(
         () = vmm.wait() => Err(io::Error::other("QEMU exited immediately")),
     };
     match greeted {
-        Ok(qmp) => Ok(QemuMachine {
+        Ok(qmp) => Ok(QemuVm {
             qmp,
             vmm,
             plan: plan.clone(),
@@ -137,39 +133,39 @@ async fn start(
     }
 }
 
-async fn greet(socket: UnixStream, events: vmm::MachineEvents) -> io::Result<Qmp> {
+async fn greet(socket: UnixStream, events: vmm::VmEvents) -> io::Result<Qmp> {
     socket.set_nonblocking(true)?;
     Qmp::connect(tokio::net::UnixStream::from_std(socket)?, events).await
 }
 
-impl Machine for QemuMachine {
-    fn power_button(&self) -> MachineFuture<'_, ()> {
+impl BackendVm for QemuVm {
+    fn power_button(&self) -> VmFuture<'_, ()> {
         Box::pin(self.ask("system_powerdown", json!({})))
     }
 
-    fn reset(&self) -> MachineFuture<'_, ()> {
+    fn reset(&self) -> VmFuture<'_, ()> {
         Box::pin(async {
             self.ask("system_reset", json!({})).await?;
-            // A reset leaves a stopped machine stopped. `cont` does nothing to a running machine.
+            // A reset leaves a stopped VM stopped. `cont` does nothing to a running VM.
             self.ask("cont", json!({})).await
         })
     }
 
-    fn pause(&self) -> MachineFuture<'_, ()> {
+    fn pause(&self) -> VmFuture<'_, ()> {
         Box::pin(self.ask("stop", json!({})))
     }
 
-    fn resume(&self) -> MachineFuture<'_, ()> {
+    fn resume(&self) -> VmFuture<'_, ()> {
         Box::pin(self.ask("cont", json!({})))
     }
 
-    fn set_balloon(&self, mib: u32) -> MachineFuture<'_, ()> {
+    fn set_balloon(&self, mib: u32) -> VmFuture<'_, ()> {
         // QEMU expects the amount of memory that is left to the guest.
         let left_kib = args::memory_kib(&self.plan).saturating_sub(u64::from(mib) << 10);
         Box::pin(self.ask("balloon", json!({ "value": left_kib << 10 })))
     }
 
-    fn set_disk(&self, mut disk: DiskImpairment) -> MachineFuture<'_, ()> {
+    fn set_disk(&self, mut disk: DiskImpairment) -> VmFuture<'_, ()> {
         if let Some(root) = self.durable_disks().get(ROOT) {
             root.delay_flushes(disk.flush_delay);
             disk = root.fail_once(disk);
@@ -181,7 +177,7 @@ impl Machine for QemuMachine {
         unpoisoned(&self.durable).clone()
     }
 
-    fn set_unplugged<'a>(&'a self, nics: &'a BTreeSet<usize>) -> MachineFuture<'a, ()> {
+    fn set_unplugged<'a>(&'a self, nics: &'a BTreeSet<usize>) -> VmFuture<'a, ()> {
         Box::pin(async move {
             for nic in 0..=self.plan.nics.len() {
                 let link = json!({ "name": args::nic_id(nic), "up": !nics.contains(&nic) });
@@ -191,35 +187,35 @@ impl Machine for QemuMachine {
         })
     }
 
-    fn attach_nic<'a>(&'a self, mac: &'a str, port: OwnedFd) -> MachineFuture<'a, ()> {
+    fn attach_nic<'a>(&'a self, mac: &'a str, port: OwnedFd) -> VmFuture<'a, ()> {
         Box::pin(async move { self.slots.lock().await.attach(self, mac, port).await })
     }
 
-    fn detach_nic<'a>(&'a self, mac: &'a str) -> MachineFuture<'a, ()> {
+    fn detach_nic<'a>(&'a self, mac: &'a str) -> VmFuture<'a, ()> {
         Box::pin(async move { self.slots.lock().await.detach(self, mac).await })
     }
 
-    fn set_slots<'a>(&'a self, slots: &'a BTreeMap<u8, DiskImpairment>) -> MachineFuture<'a, ()> {
+    fn set_slots<'a>(&'a self, slots: &'a BTreeMap<u8, DiskImpairment>) -> VmFuture<'a, ()> {
         Box::pin(async { self.further.lock().await.impair(self, slots).await })
     }
 
-    fn attach_disk<'a>(&'a self, disk: &'a DiskPlan) -> MachineFuture<'a, ()> {
+    fn attach_disk<'a>(&'a self, disk: &'a DiskPlan) -> VmFuture<'a, ()> {
         Box::pin(async { self.further.lock().await.attach(self, disk).await })
     }
 
-    fn detach_disk<'a>(&'a self, disk: &'a DiskPlan) -> MachineFuture<'a, ()> {
+    fn detach_disk<'a>(&'a self, disk: &'a DiskPlan) -> VmFuture<'a, ()> {
         Box::pin(async { self.further.lock().await.detach(self, disk).await })
     }
 
-    fn grow_disk(&self, bytes: u64) -> MachineFuture<'_, ()> {
+    fn grow_disk(&self, bytes: u64) -> VmFuture<'_, ()> {
         Box::pin(self.ask("block_resize", json!({ "node-name": args::DISK_NODE, "size": bytes })))
     }
 
-    fn type_in<'a>(&'a self, bytes: &'a [u8]) -> MachineFuture<'a, ()> {
+    fn type_in<'a>(&'a self, bytes: &'a [u8]) -> VmFuture<'a, ()> {
         Box::pin(self.ways_in.type_in(bytes))
     }
 
-    fn dump_memory(&self, file: OwnedFd) -> MachineFuture<'_, ()> {
+    fn dump_memory(&self, file: OwnedFd) -> VmFuture<'_, ()> {
         Box::pin(async {
             let dumped =
                 vmm::within(timeouts::HOLDER_SAVE, inside::dump_memory(&self.qmp, file)).await;
@@ -238,7 +234,7 @@ impl Machine for QemuMachine {
         paused: bool,
         ports: Vec<OwnedFd>,
         together: &'a SaveBarrier,
-    ) -> MachineFuture<'a, SaveOutcome> {
+    ) -> VmFuture<'a, SaveOutcome> {
         Box::pin(save::save(self, plan, paused, ports, together))
     }
 
@@ -247,15 +243,15 @@ impl Machine for QemuMachine {
         plan: &'a SavePlan,
         ports: Vec<OwnedFd>,
         together: &'a SaveBarrier,
-    ) -> MachineFuture<'a, Option<SaveOutcome>> {
+    ) -> VmFuture<'a, Option<SaveOutcome>> {
         Box::pin(save::save_early(self, plan, ports, together))
     }
 
-    fn copy_disk<'a>(&'a self, target: &'a Path) -> MachineFuture<'a, ()> {
+    fn copy_disk<'a>(&'a self, target: &'a Path) -> VmFuture<'a, ()> {
         Box::pin(save::copy_disk(self, target))
     }
 
-    fn kill(&self) -> MachineFuture<'_, ()> {
+    fn kill(&self) -> VmFuture<'_, ()> {
         Box::pin(async {
             self.vmm.kill().await;
             self.durable_disks().values().for_each(|disk| disk.switch_off());
@@ -272,7 +268,7 @@ impl Machine for QemuMachine {
     }
 }
 
-impl QemuMachine {
+impl QemuVm {
     async fn ask(&self, command: &str, arguments: Value) -> Result<()> {
         let asked = self.qmp.execute_with(command, &arguments).await;
         self.vmm.outcome("QEMU", command, asked)

@@ -15,7 +15,7 @@ use tokio::sync::{broadcast, oneshot};
 
 use crate::base::erased::task;
 use crate::base::mutex::unpoisoned;
-use crate::holder::backend::vmm::{MachineEvent, MachineEvents};
+use crate::holder::backend::vmm::{VmEvent, VmEvents};
 use crate::sys;
 
 /// How long QEMU may take to answer a command: its main loop answers at once unless it hangs.
@@ -53,7 +53,7 @@ pub(super) struct Qmp {
 
 impl Qmp {
     /// Reads the greeting and leaves negotiation mode.
-    pub(super) async fn connect(stream: UnixStream, told: MachineEvents) -> io::Result<Self> {
+    pub(super) async fn connect(stream: UnixStream, told: VmEvents) -> io::Result<Self> {
         let (reader, writer) = stream.into_split();
         let mut reader = BufReader::new(reader);
         if read_line(&mut reader, &mut String::new()).await? == 0 {
@@ -167,7 +167,7 @@ async fn read_line(
 async fn read_all(
     mut reader: impl tokio::io::AsyncBufRead + Unpin,
     waiting: WaitingReplies,
-    told: MachineEvents,
+    told: VmEvents,
     events: broadcast::Sender<QmpEvent>,
 ) {
     let mut line = String::new();
@@ -195,18 +195,18 @@ async fn read_all(
 fn take(
     mut message: Value,
     waiting: &WaitingReplies,
-    told: &MachineEvents,
+    told: &VmEvents,
     events: &broadcast::Sender<QmpEvent>,
 ) {
     if let Some(name) = message["event"].as_str() {
         log::debug!("QEMU event {name}");
         let told_event = match name {
-            "SHUTDOWN" if message["data"]["guest"] == true => Some(MachineEvent::GuestShutdown),
-            "RESET" => Some(MachineEvent::Reset),
+            "SHUTDOWN" if message["data"]["guest"] == true => Some(VmEvent::GuestShutdown),
+            "RESET" => Some(VmEvent::Reset),
             _ => None,
         };
         if let Some(event) = told_event {
-            // There is no receiver any more once the machine is gone.
+            // There is no receiver any more once the VM is gone.
             drop(told.send(event));
         }
         let name = name.to_owned();
@@ -270,7 +270,7 @@ mod tests {
 
     async fn talk(
         script: &'static [(&'static str, &'static str)],
-    ) -> (Qmp, mpsc::UnboundedReceiver<MachineEvent>) {
+    ) -> (Qmp, mpsc::UnboundedReceiver<VmEvent>) {
         let (ours, mut theirs) = UnixStream::pair().unwrap();
         tokio::spawn(async move {
             theirs.write_all(b"{\"QMP\": {}}\r\n").await.unwrap();
@@ -297,7 +297,7 @@ mod tests {
         ])
         .await;
         qmp.execute("system_powerdown").await.unwrap();
-        assert_eq!(events.recv().await, Some(MachineEvent::GuestShutdown));
+        assert_eq!(events.recv().await, Some(VmEvent::GuestShutdown));
     }
 
     #[tokio::test]

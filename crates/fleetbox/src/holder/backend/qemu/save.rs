@@ -1,5 +1,5 @@
-//! Owns saving a running QEMU machine: its memory to a file that other machines can map, the rest of its state, and a
-//! copy of its disk. It must not end the machine, which runs on unchanged.
+//! Owns saving a running QEMU machine: its memory to a file that other VMs can map, the rest of its state, and a
+//! copy of its disk. It must not end the VM, which runs on unchanged.
 //!
 //! ```text
 //! source ══ live migration ══► relay ══► receiver, whose memory is the file ──► device state
@@ -7,8 +7,8 @@
 //!    └─ backup of its disk's overlay
 //! ```
 //!
-//! The machine's own memory is not in a file, or, if the machine was restored, in a file that must not change. So a
-//! second QEMU, whose memory is the new file, receives the machine as if from another host.
+//! The VM's own memory is not in a file, or, if the VM was restored, in a file that must not change. So a
+//! second QEMU, whose memory is the new file, receives the VM as if from another host.
 
 use std::convert::Infallible;
 use std::fs::File;
@@ -23,10 +23,10 @@ use serde_json::json;
 
 use super::args::{self, DISK_NODE, MemoryBacking};
 use super::migration::{self, Ends, Migration, Pace};
-use super::{QemuMachine, clock, early_copy, start};
+use super::{QemuVm, clock, early_copy, start};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::disk::sparse;
-use crate::holder::backend::contract::{Machine, SaveBarrier, SaveOutcome};
+use crate::holder::backend::contract::{BackendVm, SaveBarrier, SaveOutcome};
 use crate::holder::backend::{NOWHERE, exit, vmm};
 use crate::model::disk::{DiskPlan, ROOT};
 use crate::model::machine::Accel;
@@ -39,20 +39,20 @@ use crate::sys::{holes, nofollow};
 /// The pause between two flushes of the memory file while it is filled.
 const WRITEBACK_PAUSE: Duration = Duration::from_millis(200);
 
-/// One attempt to save a machine.
+/// One attempt to save a VM.
 struct Save<'a> {
-    machine: &'a QemuMachine,
+    machine: &'a QemuVm,
     plan: &'a SavePlan,
     paused: bool,
     together: &'a SaveBarrier,
     disks: Vec<(DiskPlan, DiskSave)>,
-    receiver: QemuMachine,
+    receiver: QemuVm,
     /// Open from the start, because the kernel reports a failed write only to those who had the file open.
     memory: Arc<File>,
 }
 
 pub(super) async fn save(
-    machine: &QemuMachine,
+    machine: &QemuVm,
     plan: &SavePlan,
     paused: bool,
     ports: Vec<OwnedFd>,
@@ -68,7 +68,7 @@ pub(super) async fn save(
 }
 
 pub(super) async fn save_early(
-    machine: &QemuMachine,
+    machine: &QemuVm,
     plan: &SavePlan,
     ports: Vec<OwnedFd>,
     together: &SaveBarrier,
@@ -96,7 +96,7 @@ pub(super) async fn save_early(
 
 impl<'a> Save<'a> {
     async fn new(
-        machine: &'a QemuMachine,
+        machine: &'a QemuVm,
         plan: &'a SavePlan,
         paused: bool,
         ports: Vec<OwnedFd>,
@@ -110,7 +110,7 @@ impl<'a> Save<'a> {
     }
 
     fn ends(&self) -> Ends<'_> {
-        // On Arm, the size of a page in the stream depends on the machine.
+        // On Arm, the size of a page in the stream depends on the VM.
         let has_known_pages = self.machine.plan.arch == Arch::X86_64;
         // The relay skips zero pages, so the receiver must not have written anything when it started.
         let is_blank = matches!(holes::next_part(&self.memory, 0), Ok(None));
@@ -122,7 +122,7 @@ impl<'a> Save<'a> {
         }
     }
 
-    /// Runs the copy for as long as both VMMs live, and then ends the receiver. After a failure the machine runs on.
+    /// Runs the copy for as long as both VMMs live, and then ends the receiver. After a failure the VM runs on.
     async fn watch<T>(&self, copy: impl Future<Output = io::Result<T>>) -> Result<T> {
         let Self { machine, plan, receiver, .. } = self;
         let copied = tokio::select! {
@@ -179,8 +179,8 @@ async fn write_back(memory: &Path) -> Infallible {
     }
 }
 
-/// Each extra disk of the machine, and where to save it.
-async fn extra_disks(machine: &QemuMachine, plan: &SavePlan) -> Result<Vec<(DiskPlan, DiskSave)>> {
+/// Each extra disk of the VM, and where to save it.
+async fn extra_disks(machine: &QemuVm, plan: &SavePlan) -> Result<Vec<(DiskPlan, DiskSave)>> {
     let attached = machine.further.lock().await.attached.clone();
     let pair = |disk: DiskPlan| {
         let save = plan.disks.iter().find(|save| save.name == disk.placed.name)?;
@@ -193,7 +193,7 @@ async fn extra_disks(machine: &QemuMachine, plan: &SavePlan) -> Result<Vec<(Disk
     })
 }
 
-fn create_memory_file(machine: &QemuMachine, plan: &SavePlan) -> Result<File> {
+fn create_memory_file(machine: &QemuVm, plan: &SavePlan) -> Result<File> {
     let failed = |e| Error::io("make", &plan.memory, e);
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
     let memory = nofollow::open_file(&plan.memory, flags).map_err(failed)?;
@@ -201,13 +201,13 @@ fn create_memory_file(machine: &QemuMachine, plan: &SavePlan) -> Result<File> {
     Ok(memory)
 }
 
-/// Starts a QEMU like the machine's own, with the plan's file as its memory.
+/// Starts a QEMU like the VM's own, with the plan's file as its memory.
 async fn receiver(
-    machine: &QemuMachine,
+    machine: &QemuVm,
     plan: &SavePlan,
     disks: &[(DiskPlan, DiskSave)],
     ports: Vec<OwnedFd>,
-) -> Result<QemuMachine> {
+) -> Result<QemuVm> {
     let spare = |(disk, save): &(DiskPlan, DiskSave)| {
         let mut spare = DiskPlan { file: save.spare.clone(), ..disk.clone() };
         spare.placed.disk.durable = false;
@@ -227,7 +227,7 @@ async fn receiver(
         ..machine.plan.clone()
     };
     like.hardware.gdb = false;
-    // Each VMM needs a file of its own, which may belong to a user of its own. The content comes with the machine.
+    // Each VMM needs a file of its own, which may belong to a user of its own. The content comes with the VM.
     if let Boot::Firmware(FirmwareFiles { variables: Some(variables), .. }) = &mut like.boot {
         let spare = plan.spare.with_extension(SPARE_VARIABLES);
         sparse::copy(&std::mem::replace(variables, spare), variables)?;
@@ -240,8 +240,8 @@ async fn run(save: &Save<'_>, migration: Migration<'_>) -> io::Result<SaveOutcom
     let Save { machine, plan, paused, together, disks, receiver, .. } = save;
     let (source, mut events) = (&machine.qmp, machine.qmp.events());
     let still = migration.finish().await?;
-    // A machine whose state was sent has released its disk. QEMU 10 can take the disk back while the machine stands
-    // still. Older versions cannot, so the disk is copied completely before the machine runs on.
+    // A VM whose state was sent has released its disk. QEMU 10 can take the disk back while the VM stands
+    // still. Older versions cannot, so the disk is copied completely before the VM runs on.
     let active = match source.execute_with("blockdev-set-active", &json!({ "active": true })).await
     {
         Ok(()) => true,
@@ -283,7 +283,7 @@ async fn run(save: &Save<'_>, migration: Migration<'_>) -> io::Result<SaveOutcom
 }
 
 /// Copies the disk's own overlay, as it is now, to the empty overlay at `target`.
-pub(super) async fn copy_disk(machine: &QemuMachine, target: &Path) -> Result<()> {
+pub(super) async fn copy_disk(machine: &QemuVm, target: &Path) -> Result<()> {
     let (qmp, mut events) = (&machine.qmp, machine.qmp.events());
     let file = target.to_owned();
     let copying = async {
@@ -302,8 +302,8 @@ pub(super) async fn copy_disk(machine: &QemuMachine, target: &Path) -> Result<()
     copied.map_err(|e| vmm::not_saved(&machine.plan.vm, "disk", target, e))
 }
 
-/// Lets the machine run on as before, after a failure.
-async fn go_on(machine: &QemuMachine, paused: bool) {
+/// Lets the VM run on as before, after a failure.
+async fn go_on(machine: &QemuVm, paused: bool) {
     let began = Instant::now();
     // A migration that is over cannot be cancelled.
     drop(machine.qmp.execute("migrate_cancel").await);

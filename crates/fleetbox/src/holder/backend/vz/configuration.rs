@@ -1,4 +1,4 @@
-//! Owns the machine that the framework builds: a plan in, a configuration out. It must not do any I/O.
+//! Owns the VM that the framework builds: a plan in, a configuration out. It must not do any I/O.
 
 use std::os::fd::RawFd;
 use std::os::unix::ffi::OsStrExt;
@@ -12,7 +12,7 @@ use crate::model::vz::{VzConfiguration, VzDrive, VzLoader, VzNic};
 pub(super) const CONSOLE_FD: RawFd = 10;
 pub(super) const NICS_FD: RawFd = 11;
 
-/// The configuration of the plan's machine, whose disk is served at `socket`.
+/// The configuration of the plan's VM, whose disk is served at `socket`.
 pub(super) fn of(plan: &BootPlan, socket: &Path) -> VzConfiguration {
     let loader = match plan.boot.clone() {
         Boot::Kernel { kernel, initrd, cmdline } => VzLoader::Linux { kernel, initrd, cmdline },

@@ -1,5 +1,5 @@
 //! Owns the order of the framework's calls: which of them make a boot, a reset or a restore, and which are allowed in a
-//! machine's state. It must not know how a call travels.
+//! VM's state. It must not know how a call travels.
 
 use std::io;
 use std::path::Path;
@@ -11,21 +11,21 @@ use crate::model::vz::{VzCall, VzConfiguration};
 
 /// Whatever carries out the framework's calls.
 pub(super) trait Framework: Send + Sync {
-    /// Returns the machine's identifier for [`VzCall::Create`], and no bytes for other calls.
+    /// Returns the VM's identifier for [`VzCall::Create`], and no bytes for other calls.
     fn call(&self, call: VzCall) -> impl Future<Output = io::Result<Vec<u8>>> + Send;
 }
 
-/// The framework restores a state only into a machine that has these of the saved one.
+/// The framework restores a state only into a VM that has these of the saved one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct VzHardware {
     pub identifier: Vec<u8>,
     pub macs: Vec<String>,
 }
 
-/// One machine. Calls of several tasks do not mix.
+/// One VM. Calls of several tasks do not mix.
 pub(super) struct VzDriver<F> {
     framework: F,
-    /// The machine as it boots.
+    /// The VM as it boots.
     own: VzConfiguration,
     state: Mutex<DriverState>,
 }
@@ -47,7 +47,7 @@ impl<F: Framework> VzDriver<F> {
         self.call(VzCall::Start).await
     }
 
-    /// Runs the machine from a saved state. Its NICs have the saved addresses until a reset; the guest sets others.
+    /// Runs the VM from a saved state. Its NICs have the saved addresses until a reset; the guest sets others.
     pub(super) async fn restore(&self, saved: VzHardware, file: &Path) -> io::Result<()> {
         let mut state = self.state.lock().await;
         if saved.macs.len() != self.own.nics.len() {
@@ -61,12 +61,12 @@ impl<F: Framework> VzDriver<F> {
         self.call(VzCall::Resume).await
     }
 
-    /// The framework has no reset button. The machine is made again, so that a fork boots with its own addresses.
+    /// The framework has no reset button. The VM is made again, so that a fork boots with its own addresses.
     pub(super) async fn reset(&self) -> io::Result<()> {
         let mut state = self.state.lock().await;
         match self.call(VzCall::Stop).await {
             Err(e) if e.kind() == io::ErrorKind::TimedOut => return Err(e),
-            // A guest that reboots may have stopped the machine already.
+            // A guest that reboots may have stopped the VM already.
             Err(e) => log::debug!("a machine is not stopped for its reset: {e}"),
             Ok(()) => {}
         }
@@ -75,14 +75,14 @@ impl<F: Framework> VzDriver<F> {
         self.call(VzCall::Start).await
     }
 
-    /// Tells the VMM to exit if its machine is still stopped when no reset is under way. Returns whether it did.
+    /// Tells the VMM to exit if its VM is still stopped when no reset is under way. Returns whether it did.
     pub(super) async fn exit_if(&self, is_stopped: impl FnOnce() -> bool) -> bool {
         let _state = self.state.lock().await;
         // The VMM's exit is the call's error.
         is_stopped() && self.call(VzCall::Exit).await.is_err()
     }
 
-    /// Does nothing to a paused machine, for which the framework refuses the call.
+    /// Does nothing to a paused VM, for which the framework refuses the call.
     pub(super) async fn power_button(&self) -> io::Result<()> {
         let state = self.state.lock().await;
         if state.paused { Ok(()) } else { self.call(VzCall::RequestStop).await }
@@ -103,7 +103,7 @@ impl<F: Framework> VzDriver<F> {
         self.call(VzCall::Balloon { left_bytes }).await
     }
 
-    /// Pauses the machine, and writes its state to a new file. The machine stays paused, also after an error.
+    /// Pauses the VM, and writes its state to a new file. The VM stays paused, also after an error.
     pub(super) async fn save(&self, file: &Path) -> io::Result<VzHardware> {
         if self.own.nics.iter().any(|nic| nic.port_fd.is_none()) {
             let why = "its forks would all share the address that the host uses to reach it";

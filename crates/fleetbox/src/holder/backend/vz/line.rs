@@ -11,7 +11,7 @@ use crate::base::erased::task;
 use crate::base::timeouts;
 use crate::base::untrusted::console::harmless;
 use crate::control::frame::Frames;
-use crate::holder::backend::vmm::{self, MachineEvent, MachineEvents};
+use crate::holder::backend::vmm::{self, VmEvent, VmEvents};
 use crate::model::vz::{VzCall, VzReport, WIRE};
 
 type VzAnswer = oneshot::Sender<io::Result<Vec<u8>>>;
@@ -19,12 +19,12 @@ type VzAnswer = oneshot::Sender<io::Result<Vec<u8>>>;
 /// Dropping it closes the connection, and the VMM then exits.
 pub(super) struct VmmLine {
     calls: mpsc::UnboundedSender<(VzCall, VzAnswer)>,
-    /// Whether the guest has stopped the machine that was made last.
+    /// Whether the guest has stopped the VM that was made last.
     pub stopped: watch::Receiver<bool>,
 }
 
 impl VmmLine {
-    pub(super) fn open(socket: UnixStream, events: MachineEvents) -> io::Result<Self> {
+    pub(super) fn open(socket: UnixStream, events: VmEvents) -> io::Result<Self> {
         socket.set_nonblocking(true)?;
         let frames = Frames::new(tokio::net::UnixStream::from_std(socket)?);
         let (calls, mut asked) = mpsc::unbounded_channel();
@@ -64,7 +64,7 @@ async fn converse(
     mut frames: Frames,
     asked: &mut mpsc::UnboundedReceiver<(VzCall, VzAnswer)>,
     waiting: &mut Option<VzAnswer>,
-    events: MachineEvents,
+    events: VmEvents,
     stopped: watch::Sender<bool>,
 ) -> io::Result<()> {
     check_greeting(frames.receive().await.ok().flatten())?;
@@ -92,7 +92,7 @@ async fn converse(
             VzReport::Failed { why } => Err(failed(io::ErrorKind::Other, why)),
             VzReport::Unable { why } => Err(failed(io::ErrorKind::Unsupported, why)),
             VzReport::GuestStopped => {
-                drop(events.send(MachineEvent::GuestShutdown));
+                drop(events.send(VmEvent::GuestShutdown));
                 stopped.send_replace(true);
                 continue;
             }

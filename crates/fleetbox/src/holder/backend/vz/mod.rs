@@ -24,9 +24,9 @@ use self::driver::VzDriver;
 use self::line::VmmLine;
 pub(crate) use self::process::run as run_vmm;
 use super::block::GuestDisk;
-use super::contract::{EndWatch, MachineFuture, SaveBarrier, SaveOutcome};
+use super::contract::{EndWatch, SaveBarrier, SaveOutcome, VmFuture};
 use super::vmm::{self, Vmm};
-use super::{BootPlan, Machine};
+use super::{BackendVm, BootPlan};
 use crate::base::erased::task::{self, TaskSet};
 use crate::base::error::Result;
 use crate::base::timeouts;
@@ -36,7 +36,7 @@ use crate::sys::reexec::{self, Invitation, Role};
 
 const NAME: &str = "Virtualization.framework";
 
-pub(crate) struct VzMachine {
+pub(crate) struct VzVm {
     running: Arc<VzVmm>,
     disk: Arc<GuestDisk>,
     /// It gets the reason only when the disk's file is complete.
@@ -44,20 +44,20 @@ pub(crate) struct VzMachine {
     plan: BootPlan,
 }
 
-/// A VMM, and the machine in it.
+/// A VMM, and the VM in it.
 struct VzVmm {
     process: Vmm,
     driver: VzDriver<VmmLine>,
     resets: watch::Sender<u32>,
 }
 
-/// The machine as the VMM gets it.
+/// The VM as the VMM gets it.
 pub(crate) fn command_line(plan: &BootPlan) -> Vec<String> {
     vec![serde_json::json!(configuration::of(plan, &plan.scratch)).to_string()]
 }
 
-/// Starts a VMM, which boots or restores the machine.
-pub(crate) async fn boot(plan: &BootPlan, ports: Vec<OwnedFd>) -> Result<VzMachine> {
+/// Starts a VMM, which boots or restores the VM.
+pub(crate) async fn boot(plan: &BootPlan, ports: Vec<OwnedFd>) -> Result<VzVm> {
     let served = async {
         vmm::await_disk(&plan.disk).await?;
         GuestDisk::serve(plan).await
@@ -76,7 +76,7 @@ pub(crate) async fn boot(plan: &BootPlan, ports: Vec<OwnedFd>) -> Result<VzMachi
     Ok(machine)
 }
 
-fn spawn(plan: &BootPlan, disk: Arc<GuestDisk>, ports: Vec<OwnedFd>) -> io::Result<VzMachine> {
+fn spawn(plan: &BootPlan, disk: Arc<GuestDisk>, ports: Vec<OwnedFd>) -> io::Result<VzVm> {
     let Invitation { ours, theirs, variable } = Invitation::new(Role::Vmm)?;
     let (console, guest_end) = ConsoleCopy::to(&plan.console)?;
     let mut fds = vec![theirs, (guest_end, configuration::CONSOLE_FD)];
@@ -96,11 +96,11 @@ fn spawn(plan: &BootPlan, disk: Arc<GuestDisk>, ports: Vec<OwnedFd>) -> io::Resu
         close(closed).await;
         end.send_replace(Some(why));
     });
-    Ok(VzMachine { running, disk, ended, plan: plan.clone() })
+    Ok(VzVm { running, disk, ended, plan: plan.clone() })
 }
 
 /// Copies the console until the VMM has exited, and returns why it has. Resets a guest that reboots, and ends the VMM
-/// of one that stops. Apple does not say whether a reboot stops the machine, so a stop after the mark is a reboot, too.
+/// of one that stops. Apple does not say whether a reboot stops the VM, so a stop after the mark is a reboot, too.
 async fn follow(
     mut console: ConsoleCopy,
     mut exited: EndWatch,
@@ -127,7 +127,7 @@ async fn follow(
             let stopped = stopped.clone();
             acting.spawn(async move {
                 if reboots {
-                    // A failure ends the machine.
+                    // A failure ends the VM.
                     drop(running.reset().await);
                 } else {
                     running.end_if(&stopped).await;
@@ -152,7 +152,7 @@ impl VzVmm {
         }
     }
 
-    /// A machine that does not boot again ends.
+    /// A VM that does not boot again ends.
     async fn reset(&self) -> Result<()> {
         let outcome = self.process.outcome(NAME, "a reset", self.driver.reset().await);
         match &outcome {
@@ -166,12 +166,12 @@ impl VzVmm {
     }
 }
 
-impl VzMachine {
+impl VzVm {
     fn asked<'a>(
         &'a self,
         what: &'a str,
         call: impl Future<Output = io::Result<()>> + Send + 'a,
-    ) -> MachineFuture<'a, ()> {
+    ) -> VmFuture<'a, ()> {
         Box::pin(async move { self.running.process.outcome(NAME, what, call.await) })
     }
 
@@ -181,28 +181,28 @@ impl VzMachine {
     }
 }
 
-impl Machine for VzMachine {
-    fn power_button(&self) -> MachineFuture<'_, ()> {
+impl BackendVm for VzVm {
+    fn power_button(&self) -> VmFuture<'_, ()> {
         self.asked("a stop request", self.running.driver.power_button())
     }
 
-    fn reset(&self) -> MachineFuture<'_, ()> {
+    fn reset(&self) -> VmFuture<'_, ()> {
         Box::pin(self.running.reset())
     }
 
-    fn pause(&self) -> MachineFuture<'_, ()> {
+    fn pause(&self) -> VmFuture<'_, ()> {
         self.asked("a pause request", self.running.driver.set_paused(true))
     }
 
-    fn resume(&self) -> MachineFuture<'_, ()> {
+    fn resume(&self) -> VmFuture<'_, ()> {
         self.asked("a resume request", self.running.driver.set_paused(false))
     }
 
-    fn set_balloon(&self, mib: u32) -> MachineFuture<'_, ()> {
+    fn set_balloon(&self, mib: u32) -> VmFuture<'_, ()> {
         self.asked("a balloon resize", self.running.driver.set_balloon(mib))
     }
 
-    fn set_disk(&self, disk: DiskImpairment) -> MachineFuture<'_, ()> {
+    fn set_disk(&self, disk: DiskImpairment) -> VmFuture<'_, ()> {
         self.disk.impair(disk);
         Box::pin(async { Ok(()) })
     }
@@ -213,16 +213,16 @@ impl Machine for VzMachine {
         paused: bool,
         _ports: Vec<OwnedFd>,
         together: &'a SaveBarrier,
-    ) -> MachineFuture<'a, SaveOutcome> {
+    ) -> VmFuture<'a, SaveOutcome> {
         Box::pin(save::save(self, plan, paused, together))
     }
 
-    fn copy_disk<'a>(&'a self, target: &'a Path) -> MachineFuture<'a, ()> {
+    fn copy_disk<'a>(&'a self, target: &'a Path) -> VmFuture<'a, ()> {
         let failed = |e| vmm::not_saved(&self.plan.vm, "disk", target, e);
         Box::pin(async move { self.copy_overlay(target).await.map_err(failed) })
     }
 
-    fn kill(&self) -> MachineFuture<'_, ()> {
+    fn kill(&self) -> VmFuture<'_, ()> {
         Box::pin(async {
             // The guest runs in a service of macOS, which outlives the VMM by a moment. So the disk goes first.
             close(self.disk.clone()).await;

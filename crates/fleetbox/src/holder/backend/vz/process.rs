@@ -8,9 +8,9 @@ use std::sync::{Arc, Mutex};
 use crate::base::mutex::unpoisoned;
 use crate::model::vz::{VzCall, VzReport, WIRE};
 use crate::sys::process::exit_now;
-use crate::sys::system::virtualization::MachineQueue;
+use crate::sys::system::virtualization::VmQueue;
 
-/// Serves the holder at the other end of `control`. The machine ends when this process does.
+/// Serves the holder at the other end of `control`. The VM ends when this process does.
 pub(crate) fn run(control: UnixStream) -> ! {
     let Ok(reports) = control.try_clone().map(Mutex::new) else { exit_now(1) };
     let report = move |report: VzReport| {
@@ -20,7 +20,7 @@ pub(crate) fn run(control: UnixStream) -> ! {
         }
     };
     report(VzReport::Hello { wire: WIRE, version: env!("CARGO_PKG_VERSION").to_owned() });
-    let queue = MachineQueue::new(Arc::new(report));
+    let queue = VmQueue::new(Arc::new(report));
     // No call is waited for, so the holder's end is noticed even while the framework hangs.
     let served = BufReader::new(control).lines().try_for_each(|line| -> io::Result<()> {
         queue.call(serde_json::from_str::<VzCall>(&line?)?);

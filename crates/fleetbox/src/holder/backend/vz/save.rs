@@ -1,4 +1,4 @@
-//! Owns the files of a saved machine. The framework's state, which has the memory, is the snapshot's memory file. The device
+//! Owns the files of a saved VM. The framework's state, which has the memory, is the snapshot's memory file. The device
 //! file has what the framework wants to be the same at a restore. This file must not look into the state.
 
 use std::io::{self, Read, Write};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::OFlags;
 
-use super::VzMachine;
+use super::VzVm;
 use crate::base::absent::absent_is_none;
 use crate::base::error::Result;
 use crate::holder::backend::contract::{SaveBarrier, SaveOutcome};
@@ -18,7 +18,7 @@ use crate::sys::nofollow;
 const DEVICE_BYTES_MAX: u64 = 64 << 10;
 
 pub(super) async fn save(
-    machine: &VzMachine,
+    machine: &VzVm,
     plan: &SavePlan,
     paused: bool,
     together: &SaveBarrier,
@@ -56,7 +56,7 @@ pub(super) async fn save(
     Ok(outcome)
 }
 
-pub(super) async fn restore(machine: &VzMachine, restore: &Restore) -> io::Result<()> {
+pub(super) async fn restore(machine: &VzVm, restore: &Restore) -> io::Result<()> {
     let device = nofollow::open_file(&restore.device, OFlags::RDONLY)?.take(DEVICE_BYTES_MAX);
     let hardware = serde_json::from_reader(io::BufReader::new(device))?;
     machine.running.driver.restore(hardware, &restore.memory).await

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::driver::{Framework, VzHardware};
 use super::*;
-use crate::holder::backend::vmm::MachineEvent;
+use crate::holder::backend::vmm::VmEvent;
 use crate::model::machine::{Accel, Backend};
 use crate::model::nic::PlacedNic;
 use crate::model::plan::{Boot, FirmwareFiles};
@@ -192,7 +192,7 @@ async fn refusal(first: &'static str, then: &'static str) -> (io::Error, bool) {
         writeln!(theirs, "{then}")
     });
     let error = VmmLine::open(ours, events).unwrap().call(VzCall::Start).await.unwrap_err();
-    (error, heard.recv().await == Some(MachineEvent::GuestShutdown))
+    (error, heard.recv().await == Some(VmEvent::GuestShutdown))
 }
 
 #[tokio::test]

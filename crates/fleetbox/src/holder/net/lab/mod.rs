@@ -1,4 +1,4 @@
-//! Owns a network whose guests are network namespaces in place of machines, to measure what carries frames and the
+//! Owns a network whose guests are network namespaces in place of VMs, to measure what carries frames and the
 //! gateway alone. It needs root and the program `ip`. It must not be used for anything else.
 
 use std::fs::File;
@@ -29,7 +29,7 @@ pub struct NetLab {
     _runtime: Runtime,
 }
 
-/// A namespace that is connected as a machine would be.
+/// A namespace that is connected as a VM would be.
 #[derive(Debug)]
 pub struct LabGuest {
     address: Ipv4Addr,

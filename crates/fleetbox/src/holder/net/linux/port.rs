@@ -42,7 +42,7 @@ impl FrameSource for PacketSocket {
 
     fn receive(&self, buffer: &mut [u8]) -> io::Result<ReceivedFrame> {
         let received = packet::receive(self.0.as_fd(), buffer).map_err(|e| {
-            // The machine has ended, and its tap is gone.
+            // The VM has ended, and its tap is gone.
             let is_gone = e.raw_os_error() == Some(libc::ENODEV);
             if is_gone { io::ErrorKind::NetworkDown.into() } else { e }
         })?;

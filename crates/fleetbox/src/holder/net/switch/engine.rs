@@ -308,7 +308,7 @@ impl SwitchEngine {
                 }
                 Ok(None) => return,
                 Err(_) => {
-                    // The holder tells the machine's end first, and then removes the member. Its connections end with that.
+                    // The holder tells the VM's end first, and then removes the member. Its connections end with that.
                     self.ports.remove(&number);
                     return;
                 }

@@ -36,7 +36,7 @@ pub(super) fn file_url(path: &Path) -> Built<NSURL> {
         .ok_or_else(|| failed(format!("\"{}\" is not a valid path", path.display())))
 }
 
-/// The descriptor stays open when the handle goes, because the machine is made again at each reset.
+/// The descriptor stays open when the handle goes, because the VM is made again at each reset.
 fn handle(fd: RawFd) -> Retained<NSFileHandle> {
     NSFileHandle::initWithFileDescriptor_closeOnDealloc(NSFileHandle::alloc(), fd, false)
 }

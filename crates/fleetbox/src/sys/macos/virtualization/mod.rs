@@ -1,4 +1,4 @@
-//! Owns the calls of Virtualization.framework. A machine may be touched, and even dropped, only on its own serial queue:
+//! Owns the calls of Virtualization.framework. A VM may be touched, and even dropped, only on its own serial queue:
 //! the framework aborts the process otherwise. This file must never wait for that queue.
 
 mod devices;
@@ -62,7 +62,7 @@ define_class!(
 
     // SAFETY: the method has the signature that the protocol declares.
     unsafe impl VZNetworkBlockDeviceStorageDeviceAttachmentDelegate for EndDelegate {
-        // The client has given up for good, but the framework lets the machine run on.
+        // The client has given up for good, but the framework lets the VM run on.
         #[unsafe(method(attachment:didEncounterError:))]
         fn disk_lost(&self, _disk: &VZNetworkBlockDeviceStorageDeviceAttachment, error: &NSError) {
             self.ivars()(VzReport::Crashed { why: format!("its disk is lost: {error}") });
@@ -70,28 +70,28 @@ define_class!(
     }
 );
 
-/// A machine, and what must live as long: it has only a weak reference to its delegate.
-struct QueuedMachine {
+/// A VM, and what must live as long: it has only a weak reference to its delegate.
+struct QueuedVm {
     machine: Retained<VZVirtualMachine>,
     configuration: Retained<VZVirtualMachineConfiguration>,
     _delegate: Retained<EndDelegate>,
 }
 
-// SAFETY: only blocks on the machine's serial queue make, use and drop it, whichever thread runs them.
-unsafe impl Send for QueuedMachine {}
+// SAFETY: only blocks on the VM's serial queue make, use and drop it, whichever thread runs them.
+unsafe impl Send for QueuedVm {}
 
-/// The queue of this process's one machine.
+/// The queue of this process's one VM.
 #[derive(Clone)]
-pub(crate) struct MachineQueue {
+pub(crate) struct VmQueue {
     queue: DispatchRetained<DispatchQueue>,
     report: Reporter,
 }
 
 /// A static is never dropped, and so never off the queue.
-static MACHINE: Mutex<Option<QueuedMachine>> = Mutex::new(None);
+static MACHINE: Mutex<Option<QueuedVm>> = Mutex::new(None);
 
-impl MachineQueue {
-    /// `report` gets the answer to each call, and the machine's end. A process may make only one queue.
+impl VmQueue {
+    /// `report` gets the answer to each call, and the VM's end. A process may make only one queue.
     pub(crate) fn new(report: Reporter) -> Self {
         Self { queue: DispatchQueue::new("fleetbox.machine", DispatchQueueAttr::SERIAL), report }
     }
@@ -114,7 +114,7 @@ impl MachineQueue {
             // SAFETY: the framework passes null, or an error that lives through this call.
             report(unsafe { error.as_ref() }.map_or(VzReport::Done, failed));
         });
-        // SAFETY: this runs on the machine's queue. The holder uses macOS 14 or later, which has all these methods.
+        // SAFETY: this runs on the VM's queue. The holder uses macOS 14 or later, which has all these methods.
         unsafe {
             match call {
                 VzCall::Create(wanted) => {
@@ -155,8 +155,8 @@ impl MachineQueue {
         Ok(None)
     }
 
-    /// Makes a machine. Also returns its identifier.
-    fn create(&self, wanted: &VzConfiguration) -> Result<(QueuedMachine, Vec<u8>), VzReport> {
+    /// Makes a VM. Also returns its identifier.
+    fn create(&self, wanted: &VzConfiguration) -> Result<(QueuedVm, Vec<u8>), VzReport> {
         let (configuration, identifier) = devices::configure(wanted)?;
         let delegate = EndDelegate::alloc().set_ivars(self.report.clone());
         // SAFETY: the configuration is valid, the queue is serial, and this runs on it.
@@ -174,13 +174,13 @@ impl MachineQueue {
                 &self.queue,
             );
             machine.setDelegate(Some(ProtocolObject::from_ref(&*delegate)));
-            Ok((QueuedMachine { machine, configuration, _delegate: delegate }, identifier))
+            Ok((QueuedVm { machine, configuration, _delegate: delegate }, identifier))
         }
     }
 }
 
-impl QueuedMachine {
-    /// The machine, if its state can be saved and restored.
+impl QueuedVm {
+    /// The VM, if its state can be saved and restored.
     fn saveable(&self) -> Result<&VZVirtualMachine, VzReport> {
         if !cfg!(target_arch = "aarch64") {
             return Err(VzReport::Unable {

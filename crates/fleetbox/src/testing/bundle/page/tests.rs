@@ -45,7 +45,7 @@ fn hostile() -> String {
     let lane = Some(evidence.vm.as_str());
     let kinds = [
         EventKind::Command,
-        EventKind::Machine,
+        EventKind::BackendVm,
         EventKind::Fault,
         EventKind::Heal,
         EventKind::Finding,

@@ -74,7 +74,7 @@ fn shape(html: &mut String, event: &BundleEvent, scale: &Scale, lanes: &[&str], 
         _ if event.failed => "var(--bad)",
         EventKind::Command => "var(--command)",
         EventKind::Fault | EventKind::Heal => "var(--fault)",
-        EventKind::Machine | EventKind::Finding | EventKind::Failure => "var(--dim)",
+        EventKind::BackendVm | EventKind::Finding | EventKind::Failure => "var(--dim)",
     };
     let title = format!("<title>{}</title>", escaped(&event.text));
     let top = lane.map(|lane| TOP + LANE * f64::from(lane));

@@ -1,5 +1,5 @@
-//! Owns the scenarios for what a caller adds to a stock machine: extra disks, a TPM, user data and the console. All
-//! machines are restored from one golden snapshot that has everything.
+//! Owns the scenarios for what a caller adds to a stock VM: extra disks, a TPM, user data and the console. All
+//! VMs are restored from one golden snapshot that has everything.
 
 mod disks;
 
@@ -50,14 +50,14 @@ async fn the_first_boot_has_done_what_was_asked(vm: Vm) -> Result<()> {
     assert_eq!(vm.ssh("stat -c %U /etc/deferred; cat /etc/deferred").await?, "alice\ngrüße");
     assert!(vm.ssh("cat /proc/cmdline").await?.ends_with(" fleetbox.own=yes"));
     vm.ssh("sudo grep -q rack=7,row=2 /sys/firmware/dmi/entries/11-0/raw").await?;
-    // A machine does not run on without its TPM.
+    // A VM does not run on without its TPM.
     if super::is_local() {
         kill_server(&vm, "swtpm", "-TERM", "was asked to quit").await?;
     }
     Ok(())
 }
 
-/// Signals the holder's children of that name, and checks that the machine ends and tells why.
+/// Signals the holder's children of that name, and checks that the VM ends and tells why.
 pub(crate) async fn kill_server(vm: &Vm, program: &str, signal: &str, why: &str) -> Result<()> {
     let holder = vm.info().await?.holder_pid.expect("a holder").to_string();
     crate::firmware::run("pkill", &[signal, "-x", "-P", &holder, program].map(AsRef::as_ref));

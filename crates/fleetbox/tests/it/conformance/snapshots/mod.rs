@@ -30,7 +30,7 @@ systemctl daemon-reload";
 /// Prints the guest's addresses, IPv4 first.
 const ADDRESSES: &str = "echo $(ip -o addr show scope global | awk '{print $4}')";
 
-/// The properties that tell one machine from another.
+/// The properties that tell one VM from another.
 async fn identity(vm: &Vm) -> Result<Vec<String>> {
     let line = "hostname; cat /etc/machine-id; cut -d ' ' -f 2 /etc/ssh/ssh_host_ed25519_key.pub; \
                 head -c 1048576 /dev/urandom | sha256sum";
@@ -195,7 +195,7 @@ async fn a_fork_goes_on_where_it_was_saved() -> Result<()> {
         assert_eq!(fork.ssh("hostname").await?, fork.name());
         if has_guest(&vm).await? {
             assert_eq!(fork.ssh("systemctl is-active lasting").await?, "active");
-            // The SSH connection that was open when the machine was saved is gone.
+            // The SSH connection that was open when the VM was saved is gone.
             let open = "ss -Htn state established sport = :22 | wc -l";
             assert_eq!(fork.ssh(open).await?, "1");
             its_clock_is_right(fork).await?;

@@ -178,9 +178,9 @@ fn ms(duration: Duration) -> u64 {
 struct PlanDraw<'a> {
     dice: RandomNumbers,
     members: &'a [String],
-    /// When the last fault of each machine ends, in milliseconds.
+    /// When the last fault of each VM ends, in milliseconds.
     busy_until: BTreeMap<String, u64>,
-    /// When each machine that is off boots again, in milliseconds.
+    /// When each VM that is off boots again, in milliseconds.
     off_until: BTreeMap<String, u64>,
 }
 

@@ -1,4 +1,4 @@
-//! Owns serving a machine's disk as its guest sees it, at a socket, with the faults that a test asks for. The VMM may
+//! Owns serving a VM's disk as its guest sees it, at a socket, with the faults that a test asks for. The VMM may
 //! connect again at any time. It must not know the VMM.
 //!
 //! Apple's client sends no flush and no goodbye. So there is no cache: a write is in the overlay when it is answered.

@@ -1,4 +1,4 @@
-//! Owns QEMU's arguments for what a caller changes of the usual machine: processors, memory, firmware, TPM, live mounts
+//! Owns QEMU's arguments for what a caller changes of the usual VM: processors, memory, firmware, TPM, live mounts
 //! and the debugger. It must not do any I/O.
 
 use std::time::{Duration, UNIX_EPOCH};
@@ -23,7 +23,7 @@ pub(super) fn processors(plan: &BootPlan) -> String {
     }
 }
 
-/// Whether the machine has memory of a kind that is never saved.
+/// Whether the VM has memory of a kind that is never saved.
 pub(super) fn has_own_memory(plan: &BootPlan) -> bool {
     plan.hardware.numa_nodes.is_some() || plan.hardware.hugepages || !plan.mounts.is_empty()
 }

@@ -76,7 +76,7 @@ fn all(plan: &BootPlan, memory: MemoryBacking<'_>, is_description: bool) -> Vec<
     args.add("-device", "virtio-rng-pci,rng=rng0");
     args.add("-device", "virtio-balloon-pci");
     if plan.arch == Arch::X86_64 {
-        // A guest with the driver of this device renews its randomness when it is restored as another machine.
+        // A guest with the driver of this device renews its randomness when it is restored as another VM.
         args.add("-device", "vmgenid,guid=auto");
     }
     // Fixtures come last, so that they do not move the other devices.
@@ -85,7 +85,7 @@ fn all(plan: &BootPlan, memory: MemoryBacking<'_>, is_description: bool) -> Vec<
         nic(&mut args, plan.network, (place + 1, NICS_FD + place), &further.mac);
     }
     for slot in 0..plan.nic_slots {
-        // Nothing can be attached to the root bus of these machines while they run.
+        // Nothing can be attached to the root bus of these VMs while they run.
         args.add("-device", format!("pcie-root-port,id={},chassis={}", slot_id(slot), slot + 1));
     }
     // The console's file is QEMU's standard output. Only newer versions have input for a chardev `file`.
@@ -175,7 +175,7 @@ fn machine(args: &mut Args, plan: &BootPlan) {
     }
 }
 
-/// How much memory a machine has. An emulated machine has two pages more than asked for: QEMU before 9.0 loses what a
+/// How much memory a VM has. An emulated VM has two pages more than asked for: QEMU before 9.0 loses what a
 /// guest writes while its memory is copied, if the memory is a multiple of 64 pages. When QEMU collects the dirty marks
 /// page by page, it makes the emulated processors' TLBs notice writes again; when it collects them for 64 pages at
 /// once, it forgets to (`cpu_physical_memory_sync_dirty_bitmap`; fixed by "physmem: Fix migration dirty bitmap

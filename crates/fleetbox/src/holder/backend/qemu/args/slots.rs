@@ -1,4 +1,4 @@
-//! Owns the description of extra disks for QEMU. Its command line and its QMP commands take the same JSON, so a machine
+//! Owns the description of extra disks for QEMU. Its command line and its QMP commands take the same JSON, so a VM
 //! with an attached disk equals one that was started with it. It must not do any I/O.
 
 use std::os::fd::RawFd;

@@ -128,7 +128,7 @@ impl KernelPlane {
         // Frames under way arrive before those that no longer pass the relay.
         relay.flush();
         if let Err(e) = self.network.leave_relay(tap).await {
-            // The machine has ended, and its tap is gone.
+            // The VM has ended, and its tap is gone.
             log::debug!("move tap {tap} to the bridge: {e}");
         }
         drop(relay);

@@ -1,5 +1,5 @@
 //! Owns the tests of the switch and its gateway: guests with a TCP stack of their own at both ends, real sockets on the
-//! host, and a real clock. No machine runs.
+//! host, and a real clock. No VM runs.
 
 mod congestion;
 mod guest;

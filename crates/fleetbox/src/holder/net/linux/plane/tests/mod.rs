@@ -1,4 +1,4 @@
-//! Owns the tests of the data plane: real taps on a real bridge, real frames, a real clock. No machine runs; a test
+//! Owns the tests of the data plane: real taps on a real bridge, real frames, a real clock. No VM runs; a test
 //! plays the guests at both ends. `senders` tests which frames a guest may send.
 
 mod senders;
