@@ -11,7 +11,7 @@ suites_of() {
         remote) echo hosts ;;
         boots) echo long switch serve qemus ;;
         images) echo containers crash-cases crash-modes lost-writes survey machines hardened from-go tutorials recipes languages ;;
-        root) echo likenesses ubuntu container fresh ;;
+        root) echo stand-ins ubuntu container fresh ;;
         kubernetes) echo host-setups host-guests ;;
         cross) echo arm macos macs vz vz-modes ;;
         kvm) echo nested ;;
@@ -19,6 +19,7 @@ suites_of() {
         hours) echo campaign fuzz ;;
         # Aliases.
         slow) echo long ;;
+        likenesses) echo stand-ins ;;
         crash) echo journeys ;;
         *) declare -F "suite_$name" >/dev/null && echo "$name" || return ;;
         esac
@@ -257,12 +258,12 @@ suite_container() {
     libtest container-qemu scripts/other-hosts container
 }
 
-suite_likenesses() {
+suite_stand-ins() {
     step 'guests like those of other distributions'
     more_packages=/usr/bin/btrfs:btrfs-progs install_packages
     local name
-    for name in debian-11 debian-sid fedora-like ubuntu-like; do get_likeness $name; done
-    FLEETBOX_REQUIRE=qemu nextest likenesses 'test(/^likenesses::/)' --run-ignored all
+    for name in debian-11 debian-sid fedora-like ubuntu-like; do get_stand_in $name; done
+    FLEETBOX_REQUIRE=qemu nextest stand-ins 'test(/^stand_ins::/)' --run-ignored all
 }
 
 suite_qemus() {
@@ -322,7 +323,7 @@ suite_arm() {
 
 suite_nested() {
     get_test_images
-    step 'both monitors on KVM'
+    step 'both VMMs on KVM'
     libtest nested scripts/user-path kvm
 }
 
@@ -350,5 +351,5 @@ suite_fuzz() {
 
 suite_fresh() {
     step 'a new project, the packaged crates and the installed command'
-    FLEETBOX_EGRESS='' libtest fresh scripts/user-path likeness crates project commands
+    FLEETBOX_EGRESS='' libtest fresh scripts/user-path stand-in crates project commands
 }

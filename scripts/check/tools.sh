@@ -109,12 +109,12 @@ build_image() {
 # image_path NAME
 image_path() { "$fleetbox" image pull "$1" | cut -d ' ' -f 2-; }
 
-# get_likeness NAME: builds and imports it unless it is here.
-get_likeness() {
+# get_stand_in NAME: builds and imports it unless it is here.
+get_stand_in() {
     has_image "$fleetbox" "$1" && return
-    as_root "$xtask" likeness "$1"
-    as_root chown -R "$(id -u):$(id -g)" target/likeness
-    "$fleetbox" image import "target/likeness/$1.qcow2" "$1"
+    as_root "$xtask" stand-in "$1"
+    as_root chown -R "$(id -u):$(id -g)" target/stand-in
+    "$fleetbox" image import "target/stand-in/$1.qcow2" "$1"
 }
 
 # get_qemu SUITE: unpacks that suite's QEMU with its libraries, and writes $tools/qemu-SUITE/qemu, which runs it.
@@ -156,11 +156,11 @@ get_default_image() {
     elif FLEETBOX_HOME=$user_state has_image "$fleetbox" debian-12; then
         "$fleetbox" image import "$(FLEETBOX_HOME=$user_state image_path debian-12)" debian-12
     elif [ "$(uname -m)" = x86_64 ] && [[ $(id -u) = 0 || ${may_sudo:-} ]] && as_root true; then
-        get_likeness debian-12
+        get_stand_in debian-12
     else
         "$fleetbox" image build debian-12
     fi
-    [ -e target/likeness/debian-12.qcow2 ] ||
+    [ -e target/stand-in/debian-12.qcow2 ] ||
         left_out 'the stand-in for the published image' 'it is only built by root on x86-64, on a host without debian-12'
 }
 

@@ -1,5 +1,5 @@
 //! Owns finding the imports between the library's modules: it follows each path in the code through re-exports to the
-//! module that defines the item. It must not judge the imports; `floors` does.
+//! module that defines the item. It must not judge the imports; `layers` does.
 
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};

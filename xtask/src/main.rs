@@ -1,6 +1,6 @@
 //! Owns the project's chores: `tidy` checks rules about the source, `bench` measures performance, `campaign` kills processes
 //! at random moments, `catalog` refreshes the pinned images, `fuzz` runs the fuzz targets, `nested` runs the tests on a
-//! working KVM, `likeness` builds images like published ones, `check-arm` tests for aarch64 Linux, `check-macos` links for
+//! working KVM, `stand-in` builds images like published ones, `check-arm` tests for aarch64 Linux, `check-macos` links for
 //! Macs, `release` builds what users install, and `releases` holds today's code against the releases.
 //! Nothing here is part of a release.
 
@@ -9,10 +9,10 @@ mod bench;
 mod campaign;
 mod catalog;
 mod failure;
-mod floors;
+mod layers;
 mod fuzz;
 mod imports;
-mod likeness;
+mod stand_in;
 mod macos;
 mod nested;
 mod process;
@@ -58,8 +58,9 @@ enum Task {
     /// Keep samples of a release in `releases/`, and hold today's code against them
     #[command(subcommand)]
     Releases(releases::Task),
-    /// Build an image like a published one from Debian's packages, in target/likeness
-    Likeness(likeness::Args),
+    /// Build an image like a published one from Debian's packages, in target/stand-in
+    #[command(alias = "likeness")]
+    StandIn(stand_in::Args),
 }
 
 fn main() -> ExitCode {
@@ -73,7 +74,7 @@ fn main() -> ExitCode {
         Task::CheckMacos(args) => macos::check(&root(), &args),
         Task::Release(args) => release::run(&root(), &args),
         Task::Releases(task) => releases::run(&root(), &task),
-        Task::Likeness(args) => likeness::run(&root(), &args),
+        Task::StandIn(args) => stand_in::run(&root(), &args),
         Task::Nested(args) => nested::run(&root(), &args),
     };
     conclude(outcome)

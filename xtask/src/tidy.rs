@@ -6,7 +6,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use crate::failure::{Failure, Outcome};
-use crate::floors;
+use crate::layers;
 
 const LINES_WARN: usize = 500;
 const LINES_MAX: usize = 600;
@@ -139,7 +139,7 @@ pub(crate) fn run(root: &Path) -> Outcome<bool> {
             findings.violations.push(format!("xtask/src/tidy.rs: there is no {place}"));
         }
     }
-    findings.violations.extend(floors::check(root)?);
+    findings.violations.extend(layers::check(root)?);
     check_type_names(&sources, &mut findings);
     report(&findings, sources.len()).map_err(Failure::by("cannot print the findings"))?;
     Ok(findings.violations.is_empty())

@@ -37,7 +37,7 @@ mod health;
 mod hosts;
 mod input;
 mod kernels;
-mod likenesses;
+mod stand_ins;
 #[cfg(feature = "unstable-fake")]
 mod looking;
 #[cfg(feature = "unstable-fake")]

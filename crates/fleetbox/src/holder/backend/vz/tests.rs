@@ -43,8 +43,8 @@ fn a_plain_machine_is_this_call() {
 
 #[test]
 fn each_option_changes_its_own_part() {
-    let nic = |mac: &str, fd: Value, mtu: u32| json!({ "mac": mac, "port_fd": fd, "mtu": mtu });
-    let main = |mtu| nic("52:54:00:00:00:01", json!(11), mtu);
+    let entry = |mac: &str, fd: Value, mtu: u32| json!({ "mac": mac, "port_fd": fd, "mtu": mtu });
+    let main = |mtu| entry("52:54:00:00:00:01", json!(11), mtu);
     let nic = PlacedNic {
         network: "back".into(),
         number: 1,
@@ -73,12 +73,12 @@ fn each_option_changes_its_own_part() {
         (
             BootPlan { nics: vec![nic], ..plan() },
             "cards",
-            json!([main(1500), nic("b", json!(12), 1500)]),
+            json!([main(1500), entry("b", json!(12), 1500)]),
         ),
         (
             BootPlan { host_mac: Some("h".into()), ..plan() },
             "cards",
-            json!([main(1500), nic("h", Value::Null, 1500)]),
+            json!([main(1500), entry("h", Value::Null, 1500)]),
         ),
     ];
     for (changed, part, value) in options {

@@ -1,4 +1,4 @@
-//! Owns likenesses: images that are built from Debian's packages, and have the packages, partitions, boot loader and
+//! Owns stand-ins: images that are built from Debian's packages, and have the packages, partitions, boot loader and
 //! settings of a published one. They stand in for it where it cannot be fetched. This file must not know how a disk is
 //! made; `build.sh` does.
 
@@ -42,14 +42,14 @@ pub(crate) struct Args {
     mirror: String,
 }
 
-/// Builds `target/likeness/NAME.qcow2`, and prints its path.
+/// Builds `target/stand-in/NAME.qcow2`, and prints its path.
 pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
     let row = row(&args.name)?;
     if std::env::consts::ARCH != "x86_64" || !rustix::process::geteuid().is_root() {
-        return Err(Failure::new("a likeness is built by root, on x86-64")
+        return Err(Failure::new("a stand-in is built by root, on x86-64")
             .hint("run this with sudo, or in a container"));
     }
-    let dir = root.join("target/likeness");
+    let dir = root.join("target/stand-in");
     std::fs::create_dir_all(&dir).map_err(Failure::io("make", &dir))?;
     let work = tempfile::tempdir_in(&dir).map_err(Failure::io("make a directory in", &dir))?;
     // Its mounts end with their namespace, also if the build is killed.
@@ -65,7 +65,7 @@ pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
         ("MIRROR", &args.mirror),
     ]);
     if !build.status().map_err(Failure::by("cannot run unshare"))?.success() {
-        return Err(Failure::new(format!("cannot build the likeness of {}", args.name)).hint(
+        return Err(Failure::new(format!("cannot build the stand-in of {}", args.name)).hint(
             "it needs: apt-get install mmdebstrap fdisk e2fsprogs btrfs-progs dosfstools mtools qemu-utils",
         ));
     }
@@ -79,7 +79,7 @@ fn row(name: &str) -> Outcome<Row> {
         serde_json::from_str(ROWS).map_err(Failure::by("cannot read rows.json"))?;
     rows.remove(name).ok_or_else(|| {
         let known: Vec<&str> = rows.keys().map(String::as_str).collect();
-        Failure::new(format!("there is no likeness of {name}"))
+        Failure::new(format!("there is no stand-in of {name}"))
             .hint(format!("use one of {}", known.join(", ")))
     })
 }

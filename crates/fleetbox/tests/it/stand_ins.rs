@@ -1,4 +1,4 @@
-//! Owns the tests of guests like those of other distributions. `./check --part likenesses` builds their images.
+//! Owns the tests of guests like those of other distributions. `./check --part stand-ins` builds their images.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -48,9 +48,9 @@ async fn catches_up(vm: &Vm) -> Result<()> {
     Ok(())
 }
 
-/// `likeness` is a line of shell that succeeds in a fork of the image. The test's end has the health verdict.
-fn lives(image: &'static str, likeness: &str) -> Result<()> {
-    let test = Test::new(format!("likenesses::{image}")).vms(2).vm(move |vm| {
+/// `stand-in` is a line of shell that succeeds in a fork of the image. The test's end has the health verdict.
+fn lives(image: &'static str, traits: &str) -> Result<()> {
+    let test = Test::new(format!("stand_ins::{image}")).vms(2).vm(move |vm| {
         let vm = vm.image(image).memory_mib(MEMORY_MIB).cpus(1).egress(Egress::Deny);
         // The backend that has this also pulls cables.
         vm.ca_certificate(CERTIFICATE).needs(Capability::HotPlug)
@@ -58,7 +58,7 @@ fn lives(image: &'static str, likeness: &str) -> Result<()> {
     test.timeout(Duration::from_mins(30)).run(async |nodes: Cluster| {
         let (first, vm) = (&nodes[0], &nodes[1]);
         assert!(!booted(first) && !booted(vm));
-        vm.ssh(likeness).await?;
+        vm.ssh(traits).await?;
         is_itself(&nodes).await?;
 
         let pulled = vm.unplug("main").await?;

@@ -9,7 +9,7 @@ use crate::imports::{self, Import};
 
 /// The top-level modules of the library. Each one is above all modules that it imports from. Code for tests may import
 /// from any module.
-const FLOORS: &[&str] = &[
+const LAYERS: &[&str] = &[
     "base",
     "guest",
     "model",
@@ -48,7 +48,7 @@ pub(crate) fn check(root: &Path) -> Outcome<Vec<String>> {
     let library = root.join("crates/fleetbox/src/lib.rs");
     let imports = imports::of_crate(&library)?;
     let circles = WITHOUT_CIRCLES.iter().filter_map(|parent| circle(&imports, parent));
-    Ok(judge(&imports, FLOORS, root).into_iter().chain(circles).collect())
+    Ok(judge(&imports, LAYERS, root).into_iter().chain(circles).collect())
 }
 
 fn circle<'a>(imports: &'a [Import], parent: &str) -> Option<String> {
@@ -67,9 +67,9 @@ fn circle<'a>(imports: &'a [Import], parent: &str) -> Option<String> {
     }
 }
 
-fn judge(imports: &[Import], floors: &[&str], root: &Path) -> Vec<String> {
+fn judge(imports: &[Import], layers: &[&str], root: &Path) -> Vec<String> {
     let top = |module: &str| module.split("::").next().unwrap_or_default().to_owned();
-    let floor = |module: &str| floors.iter().position(|floor| *floor == module);
+    let layer = |module: &str| layers.iter().position(|layer| *layer == module);
     let (mut violations, mut homeless) = (Vec::new(), BTreeSet::new());
     for import in imports {
         // The crate's root only exports items, so it may import from any module.
@@ -83,21 +83,21 @@ fn judge(imports: &[Import], floors: &[&str], root: &Path) -> Vec<String> {
         if is_apart && !ENGINE_DOORS.contains(&&*import.to) {
             violations.push(format!("{at}: `{from}` must not import from `{}`", import.to));
         }
-        match (floor(&from), floor(&to)) {
+        match (layer(&from), layer(&to)) {
             (Some(below), Some(above)) if above > below => violations.push(format!(
-                "{at}: `{}` is of `{}`, a floor above `{from}`",
+                "{at}: `{}` is of `{}`, a layer above `{from}`",
                 import.path, import.to
             )),
             (Some(_), None) if to.is_empty() => {
                 violations
-                    .push(format!("{at}: `{}` is of the root, above all floors", import.path));
+                    .push(format!("{at}: `{}` is of the root, above all layers", import.path));
             }
             (None, _) => drop(homeless.insert(from)),
             (_, None) => drop(homeless.insert(to)),
             _ => {}
         }
     }
-    let named = |module| format!("crates/fleetbox/src/lib.rs: `{module}` has no floor");
+    let named = |module| format!("crates/fleetbox/src/lib.rs: `{module}` has no layer");
     violations.extend(homeless.into_iter().map(named));
     violations
 }
@@ -161,7 +161,7 @@ mod tests {
     #[test]
     fn a_caller_reaches_no_store_and_files_form_no_circle() {
         let text = "mod store { pub struct Lock; } mod api { use crate::store::Lock; }";
-        assert_eq!(judge(&imports(&[("lib.rs", text)]), FLOORS, Path::new("/")).len(), 1);
+        assert_eq!(judge(&imports(&[("lib.rs", text)]), LAYERS, Path::new("/")).len(), 1);
         for (back, is_circle) in [("", false), ("use super::a::A;", true)] {
             let text = format!(
                 "mod x {{ mod a {{ struct A(super::b::B); }} mod b {{ {back} struct B; }} }}"
