@@ -108,6 +108,7 @@ fn catalog() -> String {
     let entry = |synonym: &str, snapshot: &str, url: &dyn Fn(&str) -> String| {
         let pinned = |arch| Pinned { url: url(arch), checksum: Checksum::Sha256("0".repeat(64)) };
         Entry {
+            end_of_life: "2030-06-30".to_owned(),
             synonym: synonym.to_owned(),
             snapshot: snapshot.to_owned(),
             amd64: pinned("amd64"),

@@ -160,7 +160,7 @@ pub(in crate::bench) fn switch_in() -> Outcome<f64> {
 /// Compares the switch in a debug build, which is what `cargo test` runs, with a release build.
 pub(in crate::bench) fn debug(stage: &Stage) -> Outcome<Vec<Row>> {
     let debug = stage.debug_build()?.join("xtask");
-    let release = stage::build(&stage.root, crate::bench::stage::Profile::Release)?.join("xtask");
+    let release = stage::build(&stage.root, stage::Profile::Release)?.join("xtask");
     let mut rows = Vec::new();
     for Measurement { name, unit, note, .. } in [OUT, IN] {
         let probe = format!("--probe=switch-{name}");

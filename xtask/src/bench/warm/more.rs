@@ -1,12 +1,12 @@
 //! Owns further measurements of forks: three at once, their memory, the pause during a snapshot, and `fleetbox run`.
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use fleetbox::{Cluster, Vm};
 
 use super::super::report::{Bound, Row};
-use super::super::sample::{alone, median, seconds, side_by_side};
+use super::super::sample::{alone, seconds, side_by_side};
 use super::super::stage::{IMAGE, MEMORY_MIB, Stage, machine_name};
 use super::{CPUS, builder, ready, started};
 use crate::failure::{Failure, Outcome};
