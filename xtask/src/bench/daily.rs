@@ -53,7 +53,6 @@ pub(super) fn lean(stage: &Stage) -> Outcome<Vec<Row>> {
     let has_kvm = checks
         .iter()
         .any(|check| check.name == "kvm" && check.verdict == fleetbox::host::Verdict::Good);
-    // Nothing of a kernel with installed modules is cached, so each run is like the first.
     let ours = |_| {
         let mut run = line(cli, "run -q --lean --cpus 1 --memory 1G --modules");
         time_uname(run.arg(&modules).args(["--kernel", kernel, "--", "uname"]))
@@ -75,7 +74,7 @@ pub(super) fn lean(stage: &Stage) -> Outcome<Vec<Row>> {
         }
         time_uname(&mut vng)
     };
-    // This warms the page cache for both, and provisions fleetbox's root.
+    // This warms the page cache for both, provisions fleetbox's root and unpacks the kernel.
     side_by_side(1, ours, peer)?;
     let runs = stage.runs_or(3);
     let (ours, peer) = side_by_side(runs, ours, peer)?;

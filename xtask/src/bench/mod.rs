@@ -58,7 +58,7 @@ const FIGURES: &[(&str, &str, Measure)] = &[
         "a boot of a small kernel, against bare QEMU and the image's kernel",
         own::kernel,
     ),
-    ("lean", "a lean boot of a new kernel, against virtme-ng", daily::lean),
+    ("lean", "a lean boot of a custom kernel, against virtme-ng", daily::lean),
     ("scale-forks", "30 lean forks in a cluster, against 3", scale::forks),
     ("scale-stored", "`ls` and a start with 1,000 stored VMs, against 100", scale::stored),
     ("container-gzip", "loading gzip layers, against plain ones", container::gzip_load),

@@ -10,13 +10,16 @@ use memchr::memmem;
 
 use super::modules;
 use super::packed::{self, number};
+use super::stage::cache::cached;
+use crate::base::digest::Sha256;
 use crate::base::error::{Error, Result};
+use crate::base::text::hex;
 use crate::base::work::Cancel;
 use crate::disk::host_file::HostFile;
 use crate::model::kernel::KernelSpec;
 use crate::model::spec::{Arch, VmSpec};
-use crate::store::paths::AddedPaths;
-use crate::store::whole::write_atomic;
+use crate::store::paths::{AddedPaths, Paths};
+use crate::store::whole::{make_private_dir, write_atomic};
 use crate::sys::nofollow;
 
 /// The most bytes of a file that is read. A vmlinux with debugging information is that large.
@@ -48,6 +51,7 @@ pub(crate) fn link(kernel: &KernelSpec, from: &AddedPaths, to: &AddedPaths) -> R
 
 /// Checks the caller's files, and makes the copies in a directory that is being made.
 pub(crate) fn copy(
+    state: &Paths,
     spec: &VmSpec,
     paths: &AddedPaths,
     initramfs: Option<Vec<u8>>,
@@ -60,19 +64,27 @@ pub(crate) fn copy(
         let hint = format!("specify a complete bzImage, vmlinux or Image for {}", spec.arch);
         let kernel = packed::unpacked(read(path)?).map_err(|why| refused(&why, &hint))?;
         check_form(&kernel, spec.arch).map_err(|why| refused(&why, &hint))?;
-        // The drivers of an initramfs are checked when it is made.
-        let flat = (spec.kernel.lean || initramfs.is_none()).then(|| vmlinux(&kernel)).flatten();
-        let configuration =
-            initramfs.is_none().then(|| configuration(flat.as_ref().unwrap_or(&kernel))).flatten();
+        // An emulated guest takes seconds to unpack itself.
+        let unpacked =
+            if spec.kernel.lean { bootable_vmlinux(state, path, &kernel)? } else { None };
+        let configuration = match &unpacked {
+            // The drivers of an initramfs are checked when it is made.
+            _ if initramfs.is_some() => None,
+            Some(file) => configuration(&read(file)?),
+            None => configuration(vmlinux(&kernel).as_ref().unwrap_or(&kernel)),
+        };
         let lacking = configuration.map(|text| lacking(&text, &spec.kernel));
         if let Some(lacking) = lacking.filter(|lacking| !lacking.is_empty()) {
             let hint = "build these options into the kernel, or also provide its modules";
             return Err(refused(&format!("lacks CONFIG_{}", lacking.join(", CONFIG_")), hint));
         }
         write_atomic(&paths.release(), release(&kernel).unwrap_or_default())?;
-        // An emulated guest takes seconds to unpack itself.
-        let flat = flat.filter(|flat| spec.kernel.lean && memmem::find(flat, PVH_NOTE).is_some());
-        write_atomic(&paths.kernel(), &flat.unwrap_or(kernel))?;
+        match unpacked {
+            // The cache may be on another file system.
+            Some(file) if nofollow::hard_link(&file, &paths.kernel()).is_ok() => {}
+            Some(file) => HostFile::open(&file)?.copy(&paths.kernel(), cancel)?,
+            None => write_atomic(&paths.kernel(), &kernel)?,
+        }
     }
     initramfs.into_iter().try_for_each(|it| write_atomic(&paths.initrd(), &it))?;
     spec.kernel
@@ -203,6 +215,21 @@ pub(super) fn check_module(given: &Path, module: &Path, ours: &str) -> Result<()
     }
 }
 
+/// A file with the kernel inside a bzImage, if a VMM can start that directly. Unpacking takes longer than a lean boot
+/// on KVM does, so the file is cached by the content of its `source`.
+fn bootable_vmlinux(state: &Paths, source: &Path, kernel: &[u8]) -> Result<Option<PathBuf>> {
+    const NAME: &str = "vmlinux";
+    if bz_code(kernel).is_none() {
+        return Ok(None);
+    }
+    make_private_dir(&state.modules())?;
+    let dir = cached(state, &[source, NAME.as_ref()], &hex(&Sha256::digest(kernel)), |dir| {
+        let flat = vmlinux(kernel).filter(|flat| memmem::find(flat, PVH_NOTE).is_some());
+        flat.map_or(Ok(()), |flat| write_atomic(&dir.join(NAME), &flat))
+    })?;
+    Ok(Some(dir.join(NAME)).filter(|file| file.exists()))
+}
+
 /// The kernel inside a bzImage.
 fn vmlinux(kernel: &[u8]) -> Option<Vec<u8>> {
     packed::by_magic(kernel.get(bz_code(kernel)? + number(kernel, 0x248, 4)?..)?)
@@ -235,11 +262,25 @@ mod tests {
         let vm = VmBuilder::new("web".into()).arch(arch).kernel(dir.path().join("kernel"));
         let spec = vm.modules(dir.path()).request().unwrap().spec;
         let paths = AddedPaths::at(dir.path().to_owned());
-        let copied = copy(&spec, &paths, None, &Cancel::default()).and_then(|()| {
-            let dir = spec.modules().unwrap();
-            check_module(dir, &dir.join("a.ko"), &release_of(&paths.kernel())?)
-        });
+        let copied = copy(&Paths::at(dir.path()).unwrap(), &spec, &paths, None, &Cancel::default())
+            .and_then(|()| {
+                let dir = spec.modules().unwrap();
+                check_module(dir, &dir.join("a.ko"), &release_of(&paths.kernel())?)
+            });
         copied.map_or_else(|e| e.message().to_owned(), |()| "fine".to_owned())
+    }
+
+    #[test]
+    fn a_rebuilt_kernel_is_unpacked_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = Paths::at(dir.path()).unwrap();
+        for build in [b"first", b"later", b"first"] {
+            let flat = [PVH_NOTE, build].concat();
+            let kernel =
+                [&bz_image(&[], 'y')[..1024], &zstd::encode_all(&flat[..], 1).unwrap()].concat();
+            let file = bootable_vmlinux(&state, "/bzImage".as_ref(), &kernel).unwrap().unwrap();
+            assert_eq!(read(&file).unwrap(), flat);
+        }
     }
 
     #[test]

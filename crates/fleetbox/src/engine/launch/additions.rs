@@ -178,18 +178,19 @@ async fn copy_kernel(
         .clone()
         .unwrap_or_else(|| kernel::extracted(sources.paths, &record.image_digest));
     let layers: Vec<_> = record.layers.iter().map(|layer| member.layer(layer)).collect();
-    let (root, image) = (sources.paths.root().to_owned(), record.image_path.clone());
+    let state = sources.paths.clone();
+    let image = record.image_path.clone();
     let needs_one = spec.kernel.initrd.is_none() && record.backend.capabilities().guest;
     work::run("copy a kernel", move |cancel| {
         let make = || {
             kernel::initramfs::for_kernel(
                 &spec,
                 &file,
-                &DiskChain::open(&root, &image, &layers)?,
+                &DiskChain::open(state.root(), &image, &layers)?,
                 early,
             )
         };
-        given::copy(&spec, &added, needs_one.then(make).transpose()?.flatten(), cancel)
+        given::copy(&state, &spec, &added, needs_one.then(make).transpose()?.flatten(), cancel)
     })
     .await
 }

@@ -19,7 +19,7 @@ const LAYOUT: u32 = 2;
 const OUTDATED_KEPT_FOR: Duration = Duration::from_mins(30);
 
 /// The directory for these sources. `fill` makes it, unless there is one with the same stamp.
-pub(super) fn cached(
+pub(in crate::disk::kernel) fn cached(
     paths: &Paths,
     sources: &[&Path],
     stamp: &str,

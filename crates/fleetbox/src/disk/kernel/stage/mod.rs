@@ -1,7 +1,7 @@
 //! Owns bringing a kernel into one form, however the caller has it: one file, and a directory of installed modules. What
 //! is made for that is cached until its source changes.
 
-mod cache;
+pub(super) mod cache;
 mod merge;
 mod module_set;
 mod split;
