@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
+#[cfg(doc)]
+use crate::ErrorKind;
 use crate::base::error::Result;
 use crate::engine::{Engine, HostPool};
-#[cfg(doc)]
-use crate::{ErrorKind, Vm};
 
 /// A local or remote state directory, with its VMs, snapshots and images. Functions that do not take a host, such as
-/// [`Vm::find`], use [`Host::from_env`]. Handles are cheap to clone.
+/// [`Vm::find`](crate::Vm::find), use [`Host::from_env`]. Handles are cheap to clone.
 ///
 /// ```no_run
 /// # async fn example() -> fleetbox::Result<()> {

@@ -36,7 +36,7 @@ const FIXED_OPTIONS: [&str; 11] = [
 const DOCKER_CAPABILITIES: &str = "AUDIT_WRITE CHOWN DAC_OVERRIDE FOWNER FSETID KILL MKNOD NET_BIND_SERVICE NET_RAW SETFCAP \
     SETGID SETPCAP SETUID SYS_CHROOT";
 const DOCKER_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// `guest/resolver.py` listens at this address.
+/// `guest/container/resolver.py` listens at this address.
 const DNS_OPTIONS: [&str; 3] = ["--dns=127.0.0.11", "--dns-search=.", "--dns-opt=ndots:0"];
 /// Docker lets every user of a container listen on low ports and send pings.
 const DOCKER_SYSCTLS: [&str; 2] =
@@ -116,7 +116,7 @@ impl GuestSettings<'_> {
         mounts.into_iter().enumerate().map(place).collect()
     }
 
-    /// The shell variables that `guest/control.sh` reads. Lists are quoted twice, for its `eval`.
+    /// The shell variables that `guest/container/control.sh` reads. Lists are quoted twice, for its `eval`.
     pub(super) fn variables(&self) -> String {
         let list = |words: &[String]| {
             words.iter().map(|word| shell_word(word)).collect::<Vec<_>>().join(" ")
@@ -155,7 +155,7 @@ impl GuestSettings<'_> {
         variables.map(|(name, value)| format!("{name}={}\n", shell_word(&value))).concat()
     }
 
-    /// The argument of `guest/resolver.py`. As in Docker, only a Compose service has that server.
+    /// The argument of `guest/container/resolver.py`. As in Docker, only a Compose service has that server.
     fn service_names(&self) -> String {
         let mut names: BTreeMap<String, BTreeSet<IpAddr>> = BTreeMap::new();
         for peer in &self.spec.service.peers {

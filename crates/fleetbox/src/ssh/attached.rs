@@ -2,7 +2,7 @@
 
 use super::child::Child;
 use super::command::Command;
-use super::running::CommandRequest;
+use super::request::CommandRequest;
 use crate::base::error::Result;
 use crate::guest;
 

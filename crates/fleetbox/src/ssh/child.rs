@@ -13,7 +13,8 @@ use tokio::sync::mpsc;
 
 use super::command::{Command, Signal};
 use super::end::{self, CommandMark};
-use super::running::{CommandRequest, Control, RunningCommand};
+use super::request::CommandRequest;
+use super::running::{Control, RunningCommand};
 use super::session::Session;
 use super::sink::Sink;
 use crate::base::background;

@@ -23,6 +23,7 @@ mod output;
 mod panic;
 mod preamble;
 mod quote;
+mod request;
 mod running;
 mod session;
 mod sink;

@@ -19,15 +19,15 @@ use std::time::Duration;
 use russh::client::Msg;
 use russh::{ChannelMsg, ChannelReadHalf, ChannelWriteHalf, Sig};
 use serde::{Deserialize, Serialize};
-use tokio::io::AsyncReadExt;
 use tokio::sync::{mpsc, oneshot};
 
 use super::answers::Answers;
 use super::begin::{OpenChannel, begin, close};
-use super::command::{Signal, Terminal};
+use super::command::Signal;
 use super::end::{self, CommandMark};
-use super::input::{Feeder, Input};
+use super::input::Feeder;
 use super::preamble::Preamble;
+use super::request::{CommandRequest, TEXT_BYTES_MAX};
 use super::session::{ChannelUse, Lease, Session};
 use super::sink::{HeldOutput, Sink};
 use super::{kept, login_check, panic};
@@ -36,46 +36,8 @@ use crate::base::erased::task;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::outcome::output::ExitStatus;
 
-/// The longest single argument that Linux accepts (`MAX_ARG_STRLEN`), without its NUL. sshd passes the whole text to
-/// the user's shell as one argument.
-pub(super) const TEXT_BYTES_MAX: usize = 128 * 1024 - 1;
 /// How long a channel may stay open after its command was killed.
 const COMMAND_CLOSE: Duration = Duration::from_secs(3);
-
-/// A command that is ready to be sent.
-pub(super) struct CommandRequest {
-    pub text: Vec<u8>,
-    pub mark: CommandMark,
-    pub preamble: Preamble,
-    pub label: String,
-    pub terminal: Option<Terminal>,
-    pub input: Option<Input>,
-    pub stdout: Sink,
-    pub stderr: Sink,
-    pub timeout: Option<Duration>,
-    /// Uses a connection of its own even if no output is streamed.
-    pub alone: bool,
-    /// Shares a connection even if output is streamed, because its reader does not pause.
-    pub drained: bool,
-    /// fleetbox runs this command for itself, so it does not appear in the transcript.
-    pub unwritten: bool,
-    /// See [`login_check`].
-    pub checks_login: bool,
-}
-
-impl CommandRequest {
-    pub(super) fn prepend_input(&mut self, bytes: Vec<u8>) {
-        let rest = self.input.take().unwrap_or_else(|| Box::new(tokio::io::empty()));
-        self.input = Some(Box::new(std::io::Cursor::new(bytes).chain(rest)));
-    }
-
-    pub(super) fn append_input(&mut self, rest: Input) {
-        self.input = Some(match self.input.take() {
-            Some(first) => Box::new(first.chain(rest)),
-            None => rest,
-        });
-    }
-}
 
 /// How a command ended.
 #[derive(Debug)]

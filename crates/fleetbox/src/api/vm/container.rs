@@ -107,7 +107,7 @@ impl VmContainer {
         done
     }
 
-    /// Runs a verb of `guest/control.sh`, which must succeed.
+    /// Runs a verb of `guest/container/control.sh`, which must succeed.
     pub(crate) async fn control(&self, words: &[&str]) -> Result<Output> {
         let output = self.ask(words).await?;
         if output.status.success() {
@@ -120,7 +120,7 @@ impl VmContainer {
         Err(self.vm.mine(error.because(&format!("{:.2000}", harmless(&output.stderr)))))
     }
 
-    /// Runs a verb of `guest/control.sh`.
+    /// Runs a verb of `guest/container/control.sh`.
     pub(crate) async fn ask(&self, words: &[&str]) -> Result<Output> {
         let script = format!(
             r#"[ -e "$0" ] || exit {NO_CONTAINER}; exec sudo -n env "FLEETBOX_COMMAND=$FLEETBOX_COMMAND" sh "$0" "$@""#

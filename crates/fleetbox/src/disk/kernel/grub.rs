@@ -35,7 +35,7 @@ struct MenuItem {
 
 impl GrubMenu {
     pub(super) fn read(config: &str, saved: &str) -> Self {
-        let mut script = Script { rest: config, saved, ..Script::default() };
+        let mut script = GrubScript { rest: config, saved, ..GrubScript::default() };
         let mut menu = Self::default();
         // The blocks around the command: an item of the menu, or `None` for a function and for what is skipped.
         let mut blocks: Vec<Option<usize>> = Vec::new();
@@ -109,7 +109,7 @@ impl MenuItem {
 
 /// A script that is run from front to back.
 #[derive(Default)]
-struct Script<'a> {
+struct GrubScript<'a> {
     rest: &'a str,
     saved: &'a str,
     variables: HashMap<String, String>,
@@ -125,7 +125,7 @@ struct IfBlock {
     is_settled: bool,
 }
 
-impl Script<'_> {
+impl GrubScript<'_> {
     fn skips(&self) -> bool {
         self.conditions.iter().any(|condition| !condition.holds)
     }

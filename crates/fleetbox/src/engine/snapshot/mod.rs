@@ -3,7 +3,7 @@
 pub(crate) mod given_up;
 pub(crate) mod maker;
 mod save;
-mod helper;
+mod guest_side;
 
 use std::collections::HashSet;
 use std::os::unix::fs::MetadataExt;
@@ -215,5 +215,5 @@ pub(crate) fn remove_half_made(dir: &Path) -> Result<Vec<PathBuf>> {
 
 /// The text of the helper that waits in guests. A golden snapshot made with another version of it is not used.
 pub(crate) fn helper_version() -> String {
-    helper::version()
+    guest_side::version()
 }

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::SystemTime;
 
-use super::{helper, maker};
+use super::{guest_side, maker};
 use crate::base::erased::join::try_join_all;
 use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -87,8 +87,10 @@ pub(crate) async fn save(
     for source in &sources {
         prepared.push(prepare(cluster, &source.record, &paths)?);
     }
-    let tokens =
-        sources.iter().map(|it| helper::token(it.record.backend)).collect::<Result<Vec<_>>>()?;
+    let tokens = sources
+        .iter()
+        .map(|it| guest_side::token(it.record.backend))
+        .collect::<Result<Vec<_>>>()?;
     let plans = sources.iter().zip(&prepared).zip(&tokens);
     let plans = plans.map(|((source, layers), token)| {
         save_plan(&source.record, &paths.member(&source.record.name), layers, token)
@@ -264,7 +266,7 @@ async fn start_helpers(sources: &[SaveSource], tokens: &[String]) -> Result<()> 
     let mut starts = Vec::new();
     for (SaveSource { record, session }, token) in sources.iter().zip(tokens) {
         starts.push(async move {
-            let started = helper::start(session, token, &record.mac, record.backend).await;
+            let started = guest_side::start(session, token, &record.mac, record.backend).await;
             started.map_err(|e| e.vm(record.name.as_str()))
         });
     }

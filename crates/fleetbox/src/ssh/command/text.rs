@@ -8,7 +8,7 @@ use crate::base::value::is_variable;
 use crate::ssh::end::CommandMark;
 use crate::ssh::input::Input;
 use crate::ssh::preamble::Preamble;
-use crate::ssh::running::{CommandRequest, TEXT_BYTES_MAX};
+use crate::ssh::request::{CommandRequest, TEXT_BYTES_MAX};
 use crate::ssh::sink::Sink;
 use crate::ssh::{output, quote};
 

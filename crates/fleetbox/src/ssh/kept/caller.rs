@@ -15,7 +15,8 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::outcome::output::ExitStatus;
 use crate::ssh::command::Terminal;
 use crate::ssh::input::Input;
-use crate::ssh::running::{self, CommandEnd, CommandRequest, Control};
+use crate::ssh::request::CommandRequest;
+use crate::ssh::running::{self, CommandEnd, Control};
 use crate::ssh::session::Session;
 use crate::ssh::sink::Sink;
 

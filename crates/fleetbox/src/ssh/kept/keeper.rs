@@ -14,7 +14,8 @@ use super::{
 use crate::base::codec::parse_request;
 use crate::base::error::{Error, Result};
 use crate::ssh::command::Terminal;
-use crate::ssh::running::{CommandRequest, Control, RunningCommand};
+use crate::ssh::request::CommandRequest;
+use crate::ssh::running::{Control, RunningCommand};
 use crate::ssh::sink::Sink;
 use crate::ssh::{ChildOutput, Session, end};
 
