@@ -16,6 +16,7 @@ use super::sink::Sink;
 pub(super) const TEXT_BYTES_MAX: usize = 128 * 1024 - 1;
 
 /// A command that is ready to be sent.
+#[expect(clippy::struct_excessive_bools, reason = "independent options")]
 pub(super) struct CommandRequest {
     pub text: Vec<u8>,
     pub mark: CommandMark,

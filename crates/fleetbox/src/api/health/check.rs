@@ -132,7 +132,7 @@ impl LogWatcher for HealthCheck {
                 }
                 // The host has failed, which the caller's next step reports.
                 Err(e) => {
-                    log::warn!("cannot check the health of {}: {}", self.vm.name(), e.report())
+                    log::warn!("cannot check the health of {}: {}", self.vm.name(), e.report());
                 }
             }
         })

@@ -101,16 +101,24 @@ impl SshRoute {
         if let Some(lead) = lock::try_lock(&lead)? {
             return Ok(Some(lead));
         }
-        let _busy = activity.busy();
-        // The host may be down, and then waiting for the first caller gains nothing.
-        drop(tokio::time::timeout(FIRST_LOGIN, lock::lock(&lead, || ())).await);
         let install = self.shared_file("installed").await?.with_extension("lock");
+        let is_held = |path| matches!(lock::try_share(path), Ok(None));
+        let began = Instant::now();
+        let mut backoff = Backoff::from_millis(20, 200);
+        // The host may be down, and then waiting for the first caller gains nothing.
+        while is_held(&lead) && !is_held(&install) && began.elapsed() < FIRST_LOGIN {
+            backoff.pause().await;
+        }
+        // Waiting for an installation is no sign of a silent host.
+        let _busy = activity.busy();
         lock::lock(&install, || ()).await.map(|_| None)
     }
 
     /// Records that an engine has answered. This only serves other callers, so a failure does not matter.
     pub(super) async fn note_reached(&self) {
-        if let Ok(reached) = self.shared_file("reached").await {
+        if let Ok(reached) = self.shared_file("reached").await
+            && (!reached.exists() || optional::is_older(&reached, RETRY_LIMIT / 4))
+        {
             drop(write_json(&reached, &()));
         }
     }
