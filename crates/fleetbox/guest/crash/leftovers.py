@@ -56,7 +56,7 @@ class Baseline:
     def wait_for_processes(self) -> None:
         deadline = time.monotonic() + PROCESS_PATIENCE_S
         while True:
-            names = map(process_name, process_ids() - self.processes)
+            names = [process_name(pid) for pid in process_ids() - self.processes if not is_of_snapshot_helper(pid)]
             running = [name for name in names if name and not name.startswith(SYSTEM_PROCESSES)]
             if not running:
                 return
@@ -103,6 +103,14 @@ class Baseline:
             file.truncate()
         os.utime(path, ns=(old.st_atime_ns, old.st_mtime_ns))
         return True
+
+
+def is_of_snapshot_helper(pid: str) -> bool:
+    """The helper restarts timers in a new fork. It runs in the root cgroup, where systemd puts no login or service."""
+    try:
+        return process_name(pid) in ("systemctl", "networkctl") and read(f"/proc/{pid}/cgroup") == "0::/\n"
+    except OSError:
+        return False
 
 
 def has_ancestor_in(path: str, paths: "set[str]") -> bool:

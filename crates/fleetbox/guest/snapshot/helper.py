@@ -108,7 +108,7 @@ def stop_timers():
     listed = quietly("systemctl", "list-units", "--type=timer", "--state=active", "--plain",
                      "--no-legend")
     timers = [line.split()[0] for line in listed.splitlines() if line.strip()]
-    quietly("systemctl", "reset-failed", *timers, "ssh.service", "sshd.service")
+    quietly("systemctl", "reset-failed", *timers, "ssh.service", "sshd.service", "systemd-journald.service")
     if timers:
         quietly("systemctl", "stop", *timers)
     return timers
@@ -405,7 +405,6 @@ def journal():
     # A quick chain of forks leaves one helper for each generation. Each would freeze the users and restart the daemon.
     if own_machine_ids and read("/etc/machine-id").strip() not in own_machine_ids:
         return
-    quietly("systemctl", "reset-failed", "systemd-journald.service")
     if not (os.path.exists(FREEZER) and os.path.exists(JOURNAL)):
         os.kill(daemon, signal.SIGTERM)
         return
