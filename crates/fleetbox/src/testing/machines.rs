@@ -12,7 +12,7 @@ pub(super) const CLUSTER_VMS: usize = 3;
 /// [`Cluster`]. This trait is sealed.
 ///
 /// ```
-/// fn accepts<T: fleetbox::testing::VMs>() {}
+/// fn accepts<T: fleetbox::testing::Machines>() {}
 /// accepts::<fleetbox::Vm>();
 /// accepts::<(fleetbox::Vm, fleetbox::Vm)>();
 /// accepts::<fleetbox::Cluster>();
