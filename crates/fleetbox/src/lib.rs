@@ -52,7 +52,7 @@
 //! | Make a disk slow, faulty or full | [`VmDisk`], [`Vm::fill_disk`] |
 //! | Cut the power, pause a VM or move its clock | [`Vm::power_cut`], [`Vm::pause`], [`Vm::clock_jump`] |
 //! | Run a repeatable schedule of faults | [`FaultPlan`], [`Cluster::run_plan`] |
-//! | Search for a fault plan that breaks your system | [`testing::FaultSearch`] |
+//! | Search for a fault plan that breaks your system | [`testing::FaultTest`], [`testing::FaultSearch`] |
 //! | Test crash consistency and find a missing `fsync` | [`testing::CrashTest`], [`VmBuilder::durable`] |
 //!
 //! # Errors and logging
@@ -208,6 +208,9 @@ pub mod __private {
     };
     pub use crate::testing::name::MARK;
     pub use crate::testing::parts::{PartRequest, PartSender, run_in_parts};
+    #[cfg(feature = "unstable-bench")]
+    pub use crate::testing::search::check::set::time_set_check;
+    pub use crate::testing::search::fault_test::run_fault_test;
     pub use crate::testing::setup_call::{SetupArgument, SetupReturn};
 }
 

@@ -56,6 +56,12 @@ pub(crate) const TRACE: &str = "FLEETBOX_TRACE";
 pub(crate) const REPLAY: &str = "FLEETBOX_REPLAY";
 /// Set in a guest, and never read on the host: the file with the marks for a crash test's check.
 pub(crate) const GUEST_MARKS: &str = "FLEETBOX_MARKS";
+/// Set in a guest for the commands of a fault test: the member's label, its number from 1, and its address.
+pub(crate) const GUEST_MEMBER: &str = "FLEETBOX_MEMBER";
+pub(crate) const GUEST_NUMBER: &str = "FLEETBOX_NUMBER";
+pub(crate) const GUEST_ADDRESS: &str = "FLEETBOX_ADDRESS";
+/// The same for the addresses of all members.
+pub(crate) const GUEST_ADDRESSES: &str = "FLEETBOX_ADDRESSES";
 /// Makes tests prepare their VMs, and leave out their bodies.
 pub const WARM: &str = "FLEETBOX_WARM";
 /// The pattern for the names of coverage profiles.
@@ -133,6 +139,10 @@ pub mod variables {
     pub const OPERATION: &str = "FLEETBOX_OPERATION";
     /// In a search's check, the file that lists the acknowledged operations.
     pub const ACKNOWLEDGED: &str = "FLEETBOX_ACKNOWLEDGED";
+    /// In the check of a search or a fault test, the file with the history in Jepsen's format.
+    pub const HISTORY: &str = "FLEETBOX_HISTORY";
+    /// In a search or a fault test, the name of the cluster that was forked. It stands for the fork.
+    pub const ORIGINAL: &str = "FLEETBOX_ORIGINAL";
 
     /// The variable for a property of one VM, such as `FLEETBOX_VM_NODE_1_ADDRESS`.
     #[must_use]

@@ -66,6 +66,24 @@ pub(crate) mod cli {
     pub const SHARE_STREAMS: Script = script!("commands/share_streams.sh");
 }
 
+pub(crate) mod cluster {
+    use super::{PythonProgram, Script};
+
+    pub(crate) const CLIENT: Script = script!("cluster/client.sh");
+    pub(crate) const KEEP_NEIGHBOURS: Script = script!("cluster/keep_neighbours.sh");
+    pub(crate) const AGENT: PythonProgram = PythonProgram {
+        main: script!("cluster/agent.py"),
+        modules: &[
+            script!("cluster/__init__.py"),
+            script!("cluster/client.py"),
+            script!("cluster/events.py"),
+            script!("cluster/login.py"),
+            script!("cluster/processes.py"),
+            script!("cluster/server.py"),
+        ],
+    };
+}
+
 pub(crate) mod commands {
     use super::Script;
 

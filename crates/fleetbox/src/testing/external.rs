@@ -9,6 +9,7 @@ use super::conduct::{Driver, RunningTest, StartFailure, leave_bundle, with_start
 use super::machines::sealed::Take;
 pub use super::outcome::FailureText;
 use super::plan::TestPlan;
+use super::start::TestStart;
 use crate::api::cluster::Cluster;
 use crate::api::vm::Vm;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -52,6 +53,18 @@ pub(super) fn with_vms<T>(
     command_line: String,
     conduct: impl FnOnce(RunningTest<'_>) -> Result<T>,
 ) -> Result<T> {
+    with_started(test, command_line, |running, _| {
+        running.pause_at(PauseAt::Start, "before its command");
+        conduct(running)
+    })
+}
+
+/// Also tells `conduct` how to start more such VMs.
+pub(super) fn with_started<T>(
+    test: Test,
+    command_line: String,
+    conduct: impl FnOnce(RunningTest<'_>, TestStart) -> Result<T>,
+) -> Result<T> {
     // A Rust test replaces an argument name that is not a valid label, but these were chosen as labels.
     test.names.iter().try_for_each(|label| Name::new(label).map(drop))?;
     let driver = &Driver::Own(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
@@ -61,14 +74,13 @@ pub(super) fn with_vms<T>(
     let started = with_start(plan, driver, |start| {
         let record = plan.record();
         let fleet = driver.block_on(start.fleet(&plan.name))?;
-        Ok(RunningTest { driver, plan, fleet, record })
+        Ok((RunningTest { driver, plan, fleet, record }, start.clone()))
     });
-    let running = started.map_err(|failure| match failure {
+    let (running, start) = started.map_err(|failure| match failure {
         StartFailure::Setup(why) => Error::new(ErrorKind::CommandFailed, why),
         StartFailure::Vms(error) => report_failed_boot(plan, driver, error),
     })?;
-    running.pause_at(PauseAt::Start, "before its command");
-    conduct(running)
+    conduct(running, start)
 }
 
 /// Only a boot leaves evidence that is worth a failure page.

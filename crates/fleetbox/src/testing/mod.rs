@@ -3,7 +3,8 @@
 //! - [`Test`] is the builder behind `#[fleetbox::test]`. It starts the VMs, runs the test body and cleans up.
 //! - [`Setup`] prepares VMs once and gives each test its own fork.
 //! - [`CrashTest`] checks that a program's data survives a power cut, and [`CrashReplay`] reopens a failing state.
-//! - [`FaultSearch`] looks for a fault plan that breaks a cluster, and shrinks it.
+//! - [`FaultTest`] finds the bugs of a replicated system, given commands that start it, write and read.
+//! - [`FaultSearch`] runs your own workload and check under random fault plans.
 //!
 //! This is the only part of the library that writes to standard error, because a test has no other way to report that
 //! it was skipped, is waiting or has failed.
@@ -20,7 +21,7 @@ mod outcome;
 mod panic_place;
 pub(crate) mod parts;
 mod plan;
-mod search;
+pub(crate) mod search;
 mod setup;
 pub(crate) mod setup_call;
 mod shrink;
@@ -44,7 +45,10 @@ pub use self::crash::{
 };
 pub use self::machines::Machines;
 pub use self::outcome::Outcome;
-pub use self::search::{FailingPlan, FaultSearch, History, Operation, SearchReport};
+pub use self::search::{
+    Anomaly, Availability, FailingPlan, FaultScenario, FaultSearch, FaultTest, History, Operation,
+    SearchCoverage, SearchOutcome, SearchReport, SearchWarning, SearchWarningKind,
+};
 pub use self::setup::Setup;
 use crate::api::vm::Vm;
 use crate::api::vm::builder::VmBuilder;

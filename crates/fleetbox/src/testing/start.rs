@@ -12,6 +12,7 @@ use crate::model::check::Requirement;
 use crate::model::spec::Name;
 
 /// The VMs to start.
+#[derive(Clone)]
 pub(super) struct TestStart {
     /// The options of members that the test adds later; `None` for one VM without a cluster.
     pub every: Option<VmBuilder>,

@@ -128,3 +128,25 @@ async fn an_oops_fails_a_run_whose_check_passes() -> Result<()> {
     short().allow_health("a.c:7").run(&cluster, oops, async |_, _| Ok(())).await?.assert_passed();
     cluster.destroy().await
 }
+
+#[tokio::test]
+async fn a_finding_survives_other_failures_and_errors_while_it_is_shrunk() -> Result<()> {
+    let cluster = three().await?;
+    let runs = std::cell::Cell::new(0);
+    let workload = async |_: &Cluster, _: &fleetbox::testing::History| {
+        runs.set(runs.get() + 1);
+        assert!(runs.get() != 3, "another failure");
+        Ok(())
+    };
+    let check = async |_: &Cluster, _: &fleetbox::testing::History| match runs.get() {
+        1 => Ok(()),
+        2 => panic!("the bug"),
+        _ => Err(fleetbox::__private::new_error(ErrorKind::NoSpace, "a full host".into(), None)),
+    };
+    let report = search(&[PlanKind::Isolate]).run(&cluster, workload, check).await?;
+    assert!(report.summary().contains("a full host"), "{}", report.summary());
+    let found = report.finding.unwrap();
+    assert_eq!(found.message, "the bug");
+    assert_eq!(FaultPlan::from_file(found.plan_file.unwrap())?, found.drawn);
+    cluster.destroy().await
+}

@@ -22,6 +22,7 @@ pub use self::fault_plan::{
     FaultPlan, FaultPlanBuilder, PlanEvent, PlanKind, PlanOutcome, PlanReport, PlanStep,
     PlannedFault,
 };
+pub(crate) use self::fault_plan::{MemberRole, PlanServers, ServerAction};
 pub use self::link::Link;
 use crate::api::vm::Vm;
 use crate::api::vm::builder::VmBuilder;

@@ -129,6 +129,23 @@ pub(super) async fn write_finding_page(
     place.finish_as(half, &format!("{finding}{suffix}"))
 }
 
+/// Writes a bundle that is never deleted automatically, and returns its directory. It replaces one of the same name.
+pub(super) fn write_named(
+    test: &str,
+    name: &str,
+    files: Vec<(&'static str, String)>,
+) -> Result<PathBuf> {
+    let place = place::BundleDir::of(test)?;
+    let mut half = place.begin()?;
+    for (file, content) in files {
+        half.tree.put(&FileName::fixed(file), &content.into())?;
+    }
+    if let Some(old) = place.bundles().iter().find(|old| old.to_bytes() == name.as_bytes()) {
+        place.remove(old);
+    }
+    place.finish_as(half, name)
+}
+
 /// Writes a bundle that is only the VM's console log, and returns the log's path.
 pub async fn keep_console(vm: &Vm, name: &str) -> Result<PathBuf> {
     let console = vm.console_log().await?;

@@ -1,18 +1,19 @@
 //! Owns the history of a workload's operations, and its form for Jepsen's checkers (<https://github.com/jepsen-io/history>).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::api::cluster::PlanEvent;
 use crate::base::mutex::unpoisoned;
+use crate::base::words::words;
 
-/// A log of the client operations and injected faults in one run of a [`FaultSearch`](super::FaultSearch). Clones share
-/// the same log.
+/// A log of the client operations and injected faults in one run of a [`FaultSearch`](super::FaultSearch) or a
+/// [`FaultTest`](super::FaultTest), in the order of the host's clock. Clones share the same log.
 ///
 /// ```no_run
 /// # async fn example(vm: &fleetbox::Vm, history: &fleetbox::testing::History) -> fleetbox::Result<()> {
@@ -30,22 +31,69 @@ use crate::base::mutex::unpoisoned;
 /// ```
 #[derive(Debug, Clone)]
 pub struct History {
-    shared: Arc<SharedHistory>,
+    log: Arc<Mutex<HistoryLog>>,
 }
 
 #[derive(Debug)]
-struct SharedHistory {
+pub(super) struct HistoryLog {
     began: Instant,
-    is_over: AtomicBool,
-    log: Mutex<HistoryLog>,
-}
-
-#[derive(Debug, Default)]
-struct HistoryLog {
-    entries: Vec<Value>,
+    /// In the order in which they began.
+    pub operations: Vec<OperationRecord>,
+    pub faults: Vec<FaultSpan>,
+    /// The number of beginnings and ends, of operations and of faults.
+    pub events: usize,
+    /// The number of operations that began before the last fault was healed.
+    healed_after: Option<usize>,
     /// Jepsen's process of each client that has no operation under way.
     idle: BTreeMap<u32, usize>,
     processes: usize,
+}
+
+/// When an event happened. Checkers compare the indexes, since two events can have the same time.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct EventTime {
+    pub index: usize,
+    pub time: Duration,
+}
+
+#[derive(Debug)]
+pub(super) struct OperationRecord {
+    process: usize,
+    /// Where the client ran, in a fault test.
+    pub member: Option<Arc<str>>,
+    pub function: String,
+    pub argument: Value,
+    pub result: Option<ReadResult>,
+    pub outcome: OperationOutcome,
+    pub invoked: EventTime,
+    pub completed: Option<EventTime>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+pub(super) enum ReadResult {
+    Json(Value),
+    /// Takes an eighth of the memory of a JSON array.
+    Set(Vec<u32>),
+}
+
+words! {
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    pub(super) enum OperationOutcome {
+        Ok = "ok",
+        Failed = "fail" => "failed",
+        Unknown = "info" => "unknown",
+    }
+
+    /// Jepsen's word.
+    fn as_str;
+}
+
+#[derive(Debug)]
+pub(super) struct FaultSpan {
+    pub text: String,
+    pub began: EventTime,
+    pub healed: Option<EventTime>,
 }
 
 /// An operation in progress, returned by [`History::invoke`]. Dropping it records an unknown outcome (`info` in
@@ -55,31 +103,38 @@ struct HistoryLog {
 pub struct Operation {
     history: History,
     client: u32,
-    process: usize,
-    function: String,
-    value: Value,
-    outcome: &'static str,
+    index: usize,
+    result: Option<ReadResult>,
+    outcome: OperationOutcome,
 }
 
 impl History {
     pub(super) fn new() -> Self {
-        Self {
-            shared: Arc::new(SharedHistory {
-                began: Instant::now(),
-                is_over: false.into(),
-                log: Mutex::default(),
-            }),
-        }
+        let log = HistoryLog {
+            began: Instant::now(),
+            operations: Vec::new(),
+            faults: Vec::new(),
+            events: 0,
+            healed_after: None,
+            idle: BTreeMap::new(),
+            processes: 0,
+        };
+        Self { log: Arc::new(Mutex::new(log)) }
+    }
+
+    pub(super) fn log(&self) -> MutexGuard<'_, HistoryLog> {
+        unpoisoned(&self.log)
     }
 
     /// Returns whether all of the plan's faults have been healed. The workload should finish once this is true.
     #[must_use]
     pub fn faults_are_over(&self) -> bool {
-        self.shared.is_over.load(Ordering::Relaxed)
+        self.log().healed_after.is_some()
     }
 
     pub(super) fn end_faults(&self) {
-        self.shared.is_over.store(true, Ordering::Relaxed);
+        let mut log = self.log();
+        log.healed_after = Some(log.operations.len());
     }
 
     /// Records that a client is starting an operation, such as `add` or `read`. Call this before sending the request.
@@ -87,34 +142,48 @@ impl History {
     /// # Panics
     /// Panics if the value cannot be serialized as JSON.
     pub fn invoke(&self, client: u32, function: &str, value: impl Serialize) -> Operation {
-        let (value, mut log) = (json!(value), unpoisoned(&self.shared.log));
+        self.invoke_on(None, client, function, json!(value))
+    }
+
+    pub(super) fn invoke_on(
+        &self,
+        member: Option<Arc<str>>,
+        client: u32,
+        function: &str,
+        argument: Value,
+    ) -> Operation {
+        let mut log = self.log();
         // A process whose outcome is unknown never acts again.
         let process = log.idle.remove(&client).unwrap_or(log.processes);
         log.processes = log.processes.max(process + 1);
-        drop(log);
-        self.add(&json!(process), "invoke", function, &value);
-        Operation {
-            history: self.clone(),
-            client,
+        let outcome = OperationOutcome::Unknown;
+        let invoked = log.next_event();
+        let index = log.operations.len();
+        log.operations.push(OperationRecord {
             process,
+            member,
             function: function.to_owned(),
-            value,
-            outcome: "info",
-        }
+            argument,
+            result: None,
+            outcome,
+            invoked,
+            completed: None,
+        });
+        Operation { history: self.clone(), client, index, result: None, outcome }
     }
 
     pub(super) fn fault(&self, event: &PlanEvent) {
-        let (function, step) = match event {
-            PlanEvent::Began { step, .. } => ("start", step),
-            PlanEvent::Healed { step, .. } => ("stop", step),
-        };
-        self.add(&json!("nemesis"), "info", function, &json!(step.fault.to_string()));
-    }
-
-    fn add(&self, process: &Value, kind: &str, function: &str, value: &Value) {
-        let entries = &mut unpoisoned(&self.shared.log).entries;
-        let (index, time) = (entries.len(), self.shared.began.elapsed().as_nanos() as u64);
-        entries.push(json!({ "index": index, "time": time, "process": process, "type": kind, "f": function, "value": value }));
+        let (PlanEvent::Began { step, .. } | PlanEvent::Healed { step, .. }) = event;
+        let text = step.fault.to_string();
+        let mut log = self.log();
+        let now = log.next_event();
+        if matches!(event, PlanEvent::Began { .. }) {
+            log.faults.push(FaultSpan { text, began: now, healed: None });
+        } else if let Some(fault) =
+            log.faults.iter_mut().find(|fault| fault.healed.is_none() && fault.text == text)
+        {
+            fault.healed = Some(now);
+        }
     }
 
     /// Returns the values, as JSON, that were acknowledged for `function` but are missing from `present`.
@@ -126,11 +195,13 @@ impl History {
     pub fn lost(&self, function: &str, present: impl IntoIterator<Item: Serialize>) -> Vec<String> {
         let present: BTreeSet<_> =
             present.into_iter().map(|value| json!(value).to_string()).collect();
-        let log = unpoisoned(&self.shared.log);
-        let acknowledged =
-            log.entries.iter().filter(|entry| entry["type"] == "ok" && entry["f"] == function);
-        acknowledged
-            .map(|entry| entry["value"].to_string())
+        let log = self.log();
+        let acknowledged = log.operations.iter().filter(|it| it.is_ok() && it.function == function);
+        // The values are listed in the order of their acknowledgements.
+        let in_order: BTreeMap<_, _> = acknowledged.map(|it| (it.end_index(), it)).collect();
+        in_order
+            .values()
+            .map(|operation| operation.final_value().to_string())
             .filter(|value| !present.contains(value))
             .collect()
     }
@@ -139,38 +210,135 @@ impl History {
     /// process.
     #[must_use]
     pub fn to_json(&self) -> String {
-        let lines: Vec<_> =
-            unpoisoned(&self.shared.log).entries.iter().map(Value::to_string).collect();
+        let log = self.log();
+        let mut lines = vec![String::new(); log.events];
+        let mut add = |at: EventTime, mut entry: Value| {
+            entry["index"] = at.index.into();
+            entry["time"] = (at.time.as_nanos() as u64).into();
+            lines[at.index] = entry.to_string();
+        };
+        for operation in &log.operations {
+            add(operation.invoked, operation.entry("invoke", operation.argument.clone()));
+            if let Some(at) = operation.completed {
+                add(at, operation.entry(operation.outcome.as_str(), operation.final_value()));
+            }
+        }
+        for fault in &log.faults {
+            let entry = |function| json!({ "process": "nemesis", "type": "info", "f": function, "value": fault.text });
+            add(fault.began, entry("start"));
+            if let Some(at) = fault.healed {
+                add(at, entry("stop"));
+            }
+        }
         format!("[\n{}\n]\n", lines.join(",\n"))
+    }
+}
+
+impl HistoryLog {
+    pub(super) fn elapsed(&self) -> Duration {
+        self.began.elapsed()
+    }
+
+    fn next_event(&mut self) -> EventTime {
+        self.events += 1;
+        EventTime { index: self.events - 1, time: self.elapsed() }
+    }
+
+    pub(super) fn count(&self, outcome: OperationOutcome) -> usize {
+        self.operations.iter().filter(|operation| operation.outcome == outcome).count()
+    }
+
+    pub(super) fn after_healing(&self) -> &[OperationRecord] {
+        self.healed_after.map_or(&[], |count| &self.operations[count..])
+    }
+}
+
+impl OperationRecord {
+    pub(super) fn is_ok(&self) -> bool {
+        self.outcome == OperationOutcome::Ok
+    }
+
+    pub(super) fn end_index(&self) -> usize {
+        self.completed.map_or(usize::MAX, |at| at.index)
+    }
+
+    pub(super) fn has_read_a_value(&self) -> bool {
+        self.result.as_ref().is_some_and(|result| match result {
+            ReadResult::Json(value) => !value.is_null(),
+            ReadResult::Set(values) => !values.is_empty(),
+        })
+    }
+
+    fn final_value(&self) -> Value {
+        self.result.as_ref().map_or_else(|| self.argument.clone(), |result| json!(result))
+    }
+
+    fn entry(&self, kind: &str, value: Value) -> Value {
+        let mut entry = json!({ "process": self.process, "type": kind, "f": self.function });
+        entry["value"] = value;
+        if let Some(member) = &self.member {
+            entry["node"] = (**member).into();
+        }
+        entry
+    }
+}
+
+impl fmt::Display for OperationRecord {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let end = self.completed.unwrap_or(self.invoked);
+        write!(f, "{:.3}s to {:.3}s  ", self.invoked.time.as_secs_f64(), end.time.as_secs_f64())?;
+        if let Some(member) = &self.member {
+            write!(f, "{member}  ")?;
+        }
+        f.write_str(&self.function)?;
+        if !self.argument.is_null() {
+            write!(f, " {:.100}", self.argument.to_string())?;
+        }
+        write!(f, ": {}", self.outcome)?;
+        match &self.result {
+            Some(ReadResult::Set(values)) => write!(f, ", {} values", values.len()),
+            Some(ReadResult::Json(value)) => write!(f, ", {:.100}", value.to_string()),
+            None => Ok(()),
+        }
     }
 }
 
 impl Operation {
     /// Records that the operation was acknowledged.
     pub fn ok(mut self) {
-        self.outcome = "ok";
+        self.outcome = OperationOutcome::Ok;
     }
 
     /// Records that the operation was acknowledged and returned a value, such as the result of a read.
     ///
     /// # Panics
     /// Panics if the value cannot be serialized as JSON.
-    pub fn ok_with(mut self, value: impl Serialize) {
-        (self.value, self.outcome) = (json!(value), "ok");
+    pub fn ok_with(self, value: impl Serialize) {
+        self.returns(ReadResult::Json(json!(value)));
+    }
+
+    pub(super) fn returns(mut self, result: ReadResult) {
+        self.result = Some(result);
+        self.ok();
     }
 
     /// Records that the operation definitely had no effect. After a timeout the outcome is unknown, so drop the
     /// operation instead.
     pub fn fail(mut self) {
-        self.outcome = "fail";
+        self.outcome = OperationOutcome::Failed;
     }
 }
 
 impl Drop for Operation {
     fn drop(&mut self) {
-        self.history.add(&json!(self.process), self.outcome, &self.function, &self.value);
-        if self.outcome != "info" {
-            unpoisoned(&self.history.shared.log).idle.insert(self.client, self.process);
+        let log = &mut *self.history.log();
+        let now = log.next_event();
+        let record = &mut log.operations[self.index];
+        record.completed = Some(now);
+        record.outcome = self.outcome;
+        record.result = self.result.take();
+        if self.outcome != OperationOutcome::Unknown {
+            log.idle.insert(self.client, record.process);
         }
     }
 }

@@ -4,6 +4,7 @@
 mod clock;
 mod draw;
 mod run;
+mod servers;
 mod suffer;
 mod text;
 
@@ -12,6 +13,7 @@ use std::time::Duration;
 
 pub use self::draw::FaultPlanBuilder;
 pub use self::run::{PlanEvent, PlanOutcome, PlanReport};
+pub(crate) use self::servers::{MemberRole, PlanServers, ServerAction};
 use super::link;
 use crate::api::vm::{JUMP_MS_MAX, disk};
 use crate::base::erased::sort::Sort;
@@ -29,6 +31,9 @@ const STEPS_MAX: usize = 10_000;
 /// `Display` writes a comment line, which includes the seed of a generated plan, followed by one line per fault: start
 /// time, duration and fault. `FromStr` parses that text back into an equal plan. It ignores blank lines and lines that
 /// start with `#`, and rejects text with no steps.
+///
+/// In a [fault test](crate::testing::FaultTest), a step can name a role instead of a member: `@leader`, `@follower-1`,
+/// `@follower-2` and so on.
 ///
 /// ```
 /// use fleetbox::FaultPlan;
@@ -144,6 +149,16 @@ pub enum PlannedFault {
         /// The members.
         vms: Vec<String>,
     },
+    /// Sends SIGKILL to the server of a [fault test](crate::testing::FaultTest), and starts it again when the fault ends.
+    Kill {
+        /// The member.
+        vm: String,
+    },
+    /// Sends SIGSTOP to the server of a [fault test](crate::testing::FaultTest), and SIGCONT when the fault ends.
+    PauseProcess {
+        /// The member.
+        vm: String,
+    },
 }
 
 words! {
@@ -171,6 +186,10 @@ words! {
         TornCut = "torn-cut",
         /// `blackout`; generated plans apply it to two or more members.
         Blackout = "blackout",
+        /// `kill`; only in a fault test.
+        Kill = "kill",
+        /// `pause-process`; only in a fault test.
+        PauseProcess = "pause-process",
     }
 
     /// Returns the keyword for this kind in the plan text format.
@@ -189,12 +208,16 @@ impl PlanKind {
         Self::ClockJump,
     ];
 
-    /// Returns every kind, including the opt-in kinds that are not in [`PlanKind::ALL`].
+    /// The kinds that need a [fault test](crate::testing::FaultTest), which knows the server's processes.
+    pub const OF_SERVER: [Self; 2] = [Self::Kill, Self::PauseProcess];
+
+    /// Returns every kind that [`Cluster::run_plan`](crate::Cluster::run_plan) accepts, including the opt-in kinds that
+    /// are not in [`PlanKind::ALL`].
     pub fn every() -> impl Iterator<Item = Self> {
         Self::ALL.into_iter().chain([Self::SlowFlush, Self::TornCut, Self::Blackout])
     }
 
-    fn cuts_power(self) -> bool {
+    pub(crate) fn cuts_power(self) -> bool {
         matches!(self, Self::PowerCut | Self::TornCut | Self::Blackout)
     }
 
@@ -204,7 +227,8 @@ impl PlanKind {
 
     /// Whether the fault concerns a VM and not the network. A member has at most one such fault at a time.
     fn is_of_machine(self) -> bool {
-        self.cuts_power() || matches!(self, Self::Pause | Self::ClockJump)
+        self.cuts_power()
+            || matches!(self, Self::Pause | Self::ClockJump | Self::Kill | Self::PauseProcess)
     }
 }
 
@@ -223,6 +247,8 @@ impl PlannedFault {
             Self::SlowFlush { .. } => PlanKind::SlowFlush,
             Self::TornCut { .. } => PlanKind::TornCut,
             Self::Blackout { .. } => PlanKind::Blackout,
+            Self::Kill { .. } => PlanKind::Kill,
+            Self::PauseProcess { .. } => PlanKind::PauseProcess,
         }
     }
 
@@ -238,10 +264,29 @@ impl PlannedFault {
             Self::Isolate { vm }
             | Self::PowerCut { vm }
             | Self::Pause { vm }
+            | Self::Kill { vm }
+            | Self::PauseProcess { vm }
             | Self::ClockJump { vm, .. }
             | Self::SlowFlush { vm, .. }
             | Self::TornCut { vm, .. } => vec![vm],
             Self::Blackout { vms } => vms.iter().map(String::as_str).collect(),
+        }
+    }
+
+    pub(crate) fn members_mut(&mut self) -> Vec<&mut String> {
+        match self {
+            Self::Cut { from, to } => vec![from, to],
+            Self::Partition { groups } => groups.iter_mut().flatten().collect(),
+            Self::Link { vm, peer, .. } => std::iter::once(vm).chain(peer).collect(),
+            Self::Isolate { vm }
+            | Self::PowerCut { vm }
+            | Self::Pause { vm }
+            | Self::Kill { vm }
+            | Self::PauseProcess { vm }
+            | Self::ClockJump { vm, .. }
+            | Self::SlowFlush { vm, .. }
+            | Self::TornCut { vm, .. } => vec![vm],
+            Self::Blackout { vms } => vms.iter_mut().collect(),
         }
     }
 
@@ -335,7 +380,7 @@ impl FaultPlan {
 }
 
 impl PlanStep {
-    fn end(&self) -> Duration {
+    pub(crate) fn end(&self) -> Duration {
         self.at.saturating_add(self.length)
     }
 }
@@ -343,7 +388,11 @@ impl PlanStep {
 /// Checks a step by itself.
 fn check(step: &PlanStep) -> Result<()> {
     for name in step.fault.members() {
-        Name::new(name)?;
+        if MemberRole::of(name).is_none() {
+            let for_role =
+                |e: Error| if name.starts_with('@') { e.hint(MemberRole::HINT) } else { e };
+            Name::new(name).map_err(for_role)?;
+        }
     }
     if step.length.is_zero() {
         return Err(refused(step, "has zero duration", "use a duration greater than zero"));

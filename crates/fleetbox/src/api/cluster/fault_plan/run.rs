@@ -9,10 +9,10 @@ use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard, 
 use tokio::time::{Instant, sleep_until};
 
 use super::clock::PlanClock;
-use super::{FaultPlan, PlanKind, PlanStep, PlannedFault, suffer};
+use super::{FaultPlan, PlanKind, PlanServers, PlanStep, PlannedFault, ServerAction, suffer};
 use crate::api::cluster::Cluster;
 use crate::api::vm::Vm;
-use crate::base::erased::join::join_all;
+use crate::base::erased::join::{join_all, try_join_all};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
 use crate::control::client::Hold;
@@ -144,6 +144,16 @@ impl Cluster {
         plan: &FaultPlan,
         on_event: impl Fn(&PlanEvent) + Send + Sync + 'static,
     ) -> Result<PlanReport> {
+        plan.refuse_fault_test_steps()?;
+        self.run_plan_for(plan, &on_event, None).await
+    }
+
+    pub(crate) async fn run_plan_for(
+        &self,
+        plan: &FaultPlan,
+        on_event: &(dyn Fn(&PlanEvent) + Send + Sync),
+        servers: Option<&dyn PlanServers>,
+    ) -> Result<PlanReport> {
         self.check_plan(plan).await?;
         if plan.steps.is_empty() {
             return Ok(PlanReport { outcomes: Vec::new(), took: Duration::ZERO });
@@ -159,7 +169,8 @@ impl Cluster {
             span: plan.span(),
             start: Instant::now(),
             failed: watch::Sender::new(None),
-            told: &on_event,
+            told: on_event,
+            servers,
         };
         let mut steps = pin!(join_all(plan.steps.iter().map(|step| run.step(step))));
         let outcomes = tokio::select! {
@@ -274,6 +285,7 @@ struct PlanRun<'a> {
     /// The first failure, which stops the plan.
     failed: watch::Sender<Option<Error>>,
     told: &'a (dyn Fn(&PlanEvent) + Send + Sync),
+    servers: Option<&'a dyn PlanServers>,
 }
 
 impl PlanRun<'_> {
@@ -309,12 +321,20 @@ impl PlanRun<'_> {
         let first = step.fault.members()[0];
         let clocks: Vec<_> =
             step.fault.members().into_iter().map(|name| &self.gates[name].clock).collect();
+        self.tell_servers(step, ServerAction::at_start_of(step.fault.kind())).await?;
         let suffering = suffer::begin(self.cluster, &step.fault, &clocks).await?;
         drop(needed_on);
         let began = self.start.elapsed();
         (self.told)(&PlanEvent::Began { step: step.clone(), at: began });
         self.wait_until(self.start + began + step.length).await;
+        if let Some(servers) = self.servers {
+            tokio::select! {
+                () = self.stopped() => {}
+                () = servers.before_heal(step) => {}
+            }
+        }
         suffering.heal(self.cluster, &clocks).await?;
+        self.tell_servers(step, ServerAction::at_end_of(step.fault.kind())).await?;
         drop(machine);
         let healed = self.start.elapsed();
         (self.told)(&PlanEvent::Healed { step: step.clone(), at: healed });
@@ -331,6 +351,15 @@ impl PlanRun<'_> {
             }
         }
         Ok(Some(PlanOutcome { step: step.clone(), began, healed }))
+    }
+
+    async fn tell_servers(&self, step: &PlanStep, action: Option<ServerAction>) -> Result<()> {
+        let (Some(servers), Some(action)) = (self.servers, action) else { return Ok(()) };
+        let mut actions = Vec::new();
+        for name in step.fault.members() {
+            actions.push(servers.act(self.cluster.vm(name)?, action));
+        }
+        try_join_all(actions).await.map(drop)
     }
 
     /// Waits until no other fault of the plan conflicts with this one.

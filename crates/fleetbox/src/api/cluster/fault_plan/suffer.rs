@@ -71,6 +71,10 @@ pub(super) async fn begin(
                 .map(|disk| vm.disk(&disk).flush_delay(*by).apply());
             return try_join_all(disks).await.map(ActivePlanFault::Guarded);
         }
+        // The plan's `PlanServers` inject and heal these.
+        PlannedFault::Kill { .. } | PlannedFault::PauseProcess { .. } => {
+            return Ok(ActivePlanFault::Guarded(Vec::new()));
+        }
         PlannedFault::ClockJump { vm, by_ms } => {
             let vm = cluster.vm(vm)?;
             let cuts = clock.cuts();

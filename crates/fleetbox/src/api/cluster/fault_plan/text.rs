@@ -47,7 +47,11 @@ impl fmt::Display for PlannedFault {
                 let groups: Vec<String> = groups.iter().map(|group| group.join(",")).collect();
                 write!(f, " {}", groups.join(" / "))
             }
-            Self::Isolate { vm } | Self::PowerCut { vm } | Self::Pause { vm } => write!(f, " {vm}"),
+            Self::Isolate { vm }
+            | Self::PowerCut { vm }
+            | Self::Pause { vm }
+            | Self::Kill { vm }
+            | Self::PauseProcess { vm } => write!(f, " {vm}"),
             Self::Link { vm, peer, impairment, seed } => {
                 write!(f, " {vm}")?;
                 if let Some(peer) = peer {
@@ -88,7 +92,7 @@ impl FromStr for PlanKind {
 
     fn from_str(text: &str) -> Result<Self> {
         Self::of_word(text).ok_or_else(|| {
-            let words: Vec<&str> = Self::every().map(Self::as_str).collect();
+            let words: Vec<&str> = Self::every().chain(Self::OF_SERVER).map(Self::as_str).collect();
             let message = format!("\"{}\" is not a kind of fault", text.escape_debug());
             Error::refused(message, format!("use {}", words.join(", ")))
         })
@@ -193,6 +197,8 @@ fn fault(kind: PlanKind, words: &[&str]) -> Result<PlannedFault> {
         (PlanKind::Isolate, [vm]) => PlannedFault::Isolate { vm: name(vm) },
         (PlanKind::PowerCut, [vm]) => PlannedFault::PowerCut { vm: name(vm) },
         (PlanKind::Pause, [vm]) => PlannedFault::Pause { vm: name(vm) },
+        (PlanKind::Kill, [vm]) => PlannedFault::Kill { vm: name(vm) },
+        (PlanKind::PauseProcess, [vm]) => PlannedFault::PauseProcess { vm: name(vm) },
         (PlanKind::Partition, words) => {
             let line = words.join(" ");
             let members = |group: &str| {

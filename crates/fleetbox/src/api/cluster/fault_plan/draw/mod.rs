@@ -90,8 +90,10 @@ impl FaultPlanBuilder {
     /// - [`ErrorKind::InvalidName`](crate::ErrorKind::InvalidName) if a name is invalid.
     pub fn build(self) -> Result<FaultPlan> {
         self.check()?;
-        let kinds: Vec<PlanKind> =
-            PlanKind::every().filter(|kind| self.kinds.contains(kind)).collect();
+        let kinds: Vec<PlanKind> = PlanKind::every()
+            .chain(PlanKind::OF_SERVER)
+            .filter(|kind| self.kinds.contains(kind))
+            .collect();
         let mut draw = PlanDraw {
             dice: RandomNumbers::new(self.seed),
             members: &self.members,
@@ -213,6 +215,8 @@ impl PlanDraw<'_> {
             PlanKind::Link => self.link(free),
             PlanKind::PowerCut => PlannedFault::PowerCut { vm: self.dice.take(&mut free) },
             PlanKind::Pause => PlannedFault::Pause { vm: self.dice.take(&mut free) },
+            PlanKind::Kill => PlannedFault::Kill { vm: self.dice.take(&mut free) },
+            PlanKind::PauseProcess => PlannedFault::PauseProcess { vm: self.dice.take(&mut free) },
             PlanKind::SlowFlush => PlannedFault::SlowFlush {
                 vm: self.dice.take(&mut free),
                 by: Duration::from_millis(100 * (1 + self.dice.below(20))),

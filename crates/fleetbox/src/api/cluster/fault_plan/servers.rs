@@ -1,0 +1,89 @@
+//! The parts of a plan that concern the servers in its VMs: their roles, and the calls that kill and restart them.
+
+use std::fmt;
+
+use futures_util::future::BoxFuture;
+
+use super::{FaultPlan, PlanKind, PlanStep};
+use crate::api::vm::Vm;
+use crate::base::error::{Error, Result};
+
+/// A place in the cluster: 0 is the leader, and the followers count from 1.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct MemberRole(pub usize);
+
+impl MemberRole {
+    pub(super) const HINT: &str = "the roles are @leader, @follower-1, @follower-2 and so on";
+
+    pub(crate) fn of(name: &str) -> Option<Self> {
+        let place = name.strip_prefix("@follower-").map_or(Ok(0), str::parse).ok()?;
+        Some(Self(place)).filter(|role| role.to_string() == name)
+    }
+}
+
+impl fmt::Display for MemberRole {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            0 => f.write_str("@leader"),
+            number => write!(f, "@follower-{number}"),
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ServerAction {
+    Kill,
+    Restart,
+    Pause,
+    Resume,
+    ExpectPowerCut,
+    StartAfterBoot,
+}
+
+impl ServerAction {
+    pub(super) fn at_start_of(kind: PlanKind) -> Option<Self> {
+        match kind {
+            PlanKind::Kill => Some(Self::Kill),
+            PlanKind::PauseProcess => Some(Self::Pause),
+            _ => kind.cuts_power().then_some(Self::ExpectPowerCut),
+        }
+    }
+
+    pub(super) fn at_end_of(kind: PlanKind) -> Option<Self> {
+        match kind {
+            PlanKind::Kill => Some(Self::Restart),
+            PlanKind::PauseProcess => Some(Self::Resume),
+            _ => kind.cuts_power().then_some(Self::StartAfterBoot),
+        }
+    }
+}
+
+/// Looks after the servers while a plan runs.
+pub(crate) trait PlanServers: Sync {
+    fn act(&self, vm: Vm, action: ServerAction) -> BoxFuture<'_, Result<()>>;
+
+    /// The fault has lasted its planned time, and is healed when this returns.
+    fn before_heal(&self, _step: &PlanStep) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
+    }
+}
+
+impl PlanStep {
+    pub(crate) fn has_roles(&self) -> bool {
+        self.fault.members().into_iter().any(|name| MemberRole::of(name).is_some())
+    }
+}
+
+impl FaultPlan {
+    pub(crate) fn refuse_fault_test_steps(&self) -> Result<()> {
+        let needs_servers =
+            |step: &&PlanStep| step.has_roles() || PlanKind::OF_SERVER.contains(&step.fault.kind());
+        match self.steps.iter().find(needs_servers) {
+            Some(step) => Err(Error::refused(
+                format!("the fault `{step}` needs to know the cluster's servers"),
+                "run this plan with `fleetbox fault test --plan` or `FaultTest::plan`",
+            )),
+            None => Ok(()),
+        }
+    }
+}

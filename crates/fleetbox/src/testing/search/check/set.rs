@@ -1,0 +1,268 @@
+//! Checks the history of a set, to which each number is added at most once. The time is linear in the history's size.
+//!
+//! A value is *certain* once its write was acknowledged or a read has returned it. Every read that begins later must
+//! return it.
+
+use std::collections::BTreeSet;
+
+use super::ADD;
+use crate::testing::search::history::{HistoryLog, OperationOutcome, OperationRecord, ReadResult};
+use crate::testing::search::report::{Anomaly, RunFailure};
+
+const VALUES_SHOWN: usize = 10;
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(in crate::testing::search) struct SetRules {
+    pub allows_stale: bool,
+    pub allows_duplicates: bool,
+}
+
+/// The numbers are indexes of operations.
+#[derive(Clone, Copy)]
+struct ValueTrace {
+    write: usize,
+    /// The first operation that made the value certain.
+    witness: Option<usize>,
+    latest_read: Option<usize>,
+}
+
+#[derive(Clone, Copy)]
+struct SetRead<'a> {
+    index: usize,
+    values: &'a [u32],
+}
+
+struct SetCheck<'a> {
+    operations: &'a [OperationRecord],
+    rules: SetRules,
+    /// By value. Clients count up from 1, so there are no large gaps.
+    traces: Vec<Option<ValueTrace>>,
+}
+
+/// The reads from the operation `final_from` on ran after the cluster had recovered.
+pub(in crate::testing::search) fn check(
+    log: &HistoryLog,
+    final_from: usize,
+    rules: SetRules,
+) -> Result<(), RunFailure> {
+    let mut set = SetCheck { operations: &log.operations, rules, traces: Vec::new() };
+    let mut reads = Vec::new();
+    for (index, operation) in log.operations.iter().enumerate() {
+        match &operation.result {
+            Some(ReadResult::Set(values)) => reads.push(SetRead { index, values }),
+            Some(ReadResult::Json(text)) => return Err(RunFailure::never_written(text, index)),
+            None if operation.function == ADD => set.add_write(index),
+            None => {}
+        }
+    }
+    reads.iter().try_for_each(|read| set.add_read(*read))?;
+    set.find_lost(&reads[reads.partition_point(|read| read.index < final_from)..])?;
+    if rules.allows_stale { Ok(()) } else { set.find_stale(&reads, log.events) }
+}
+
+impl SetCheck<'_> {
+    fn add_write(&mut self, index: usize) {
+        let write = &self.operations[index];
+        let value = write.argument.as_u64().unwrap_or_default() as usize;
+        self.traces.resize(self.traces.len().max(value + 1), None);
+        self.traces[value] = Some(ValueTrace {
+            write: index,
+            witness: write.is_ok().then_some(index),
+            latest_read: None,
+        });
+    }
+
+    fn add_read(&mut self, SetRead { index, values }: SetRead<'_>) -> Result<(), RunFailure> {
+        let end = self.operations[index].end_index();
+        for value in values {
+            let Some(Some(trace)) = self.traces.get_mut(*value as usize) else {
+                return Err(RunFailure::never_written(value, index));
+            };
+            let write = &self.operations[trace.write];
+            let failure = |kind, what: &str| {
+                Err(RunFailure::new(kind, format!("a read returned {value} {what}"))
+                    .shown_by([trace.write, index]))
+            };
+            if write.outcome == OperationOutcome::Failed {
+                return failure(Anomaly::Unexpected, "although its write had definitely failed");
+            } else if write.invoked.index > end {
+                return failure(Anomaly::Unexpected, "before it was written");
+            } else if trace.latest_read == Some(index) && !self.rules.allows_duplicates {
+                return failure(Anomaly::Duplicated, "more than once");
+            }
+            trace.latest_read = Some(index);
+            // A system that allows stale reads makes no promise about what one replica happens to show.
+            let is_first =
+                trace.witness.is_none_or(|witness| end < self.operations[witness].end_index());
+            if is_first && !self.rules.allows_stale {
+                trace.witness = Some(index);
+            }
+        }
+        Ok(())
+    }
+
+    /// The event that made the value certain.
+    fn certain_since(&self, value: usize) -> Option<usize> {
+        Some(self.operations[self.traces[value]?.witness?].end_index())
+    }
+
+    fn must_return(&self, read: SetRead<'_>, value: usize) -> bool {
+        self.certain_since(value)
+            .is_some_and(|event| event < self.operations[read.index].invoked.index)
+    }
+
+    fn missing(&self, read: SetRead<'_>) -> BTreeSet<usize> {
+        let mut is_present = vec![false; self.traces.len()];
+        for value in read.values {
+            is_present[*value as usize] = true;
+        }
+        (0..self.traces.len())
+            .filter(|value| !is_present[*value] && self.must_return(read, *value))
+            .collect()
+    }
+
+    fn find_lost(&self, final_reads: &[SetRead<'_>]) -> Result<(), RunFailure> {
+        for read in final_reads {
+            let mut lost = self.missing(*read);
+            // If another member still has the value, this read is stale. Where that is allowed, the member has had
+            // its time to catch up.
+            if !self.rules.allows_stale {
+                lost.retain(|value| {
+                    self.traces[*value]
+                        .is_some_and(|trace| trace.latest_read < Some(final_reads[0].index))
+                });
+            }
+            self.require_none(&lost, *read, Anomaly::Lost, "the final read lacks")?;
+        }
+        Ok(())
+    }
+
+    fn find_stale(&self, reads: &[SetRead<'_>], events: usize) -> Result<(), RunFailure> {
+        // Comparing counts avoids a pass over all values for each read.
+        let mut certain_after = vec![0_usize; events];
+        for event in (0..self.traces.len()).filter_map(|value| self.certain_since(value)) {
+            certain_after[event] += 1;
+        }
+        for event in 1..events {
+            certain_after[event] += certain_after[event - 1];
+        }
+        let mut counted_by = vec![usize::MAX; self.traces.len()];
+        for read in reads {
+            let mut returned = 0;
+            for value in read.values.iter().map(|value| *value as usize) {
+                returned +=
+                    usize::from(counted_by[value] != read.index && self.must_return(*read, value));
+                counted_by[value] = read.index;
+            }
+            if returned < certain_after[self.operations[read.index].invoked.index] {
+                self.require_none(&self.missing(*read), *read, Anomaly::Stale, "a read lacks")?;
+            }
+        }
+        Ok(())
+    }
+
+    fn require_none(
+        &self,
+        values: &BTreeSet<usize>,
+        read: SetRead<'_>,
+        kind: Anomaly,
+        lacks: &str,
+    ) -> Result<(), RunFailure> {
+        let Some(first) = values.first().and_then(|value| self.traces[*value]) else {
+            return Ok(());
+        };
+        let shown: Vec<_> = values.iter().take(VALUES_SHOWN).map(usize::to_string).collect();
+        let more = match values.len() - shown.len() {
+            0 => String::new(),
+            count => format!(" and {count} more"),
+        };
+        let message = format!(
+            "{lacks} {}{more}, which had been acknowledged or read before",
+            shown.join(", ")
+        );
+        Err(RunFailure::new(kind, message)
+            .shown_by([first.write, read.index].into_iter().chain(first.witness)))
+    }
+}
+
+/// Times the check of a correct history with this many writes and ten complete reads.
+#[cfg(any(test, feature = "unstable-bench"))]
+pub fn time_set_check(writes: u32) -> std::time::Duration {
+    let history = crate::testing::search::History::new();
+    for value in 1..=writes {
+        history.invoke(0, ADD, value).ok();
+        if value % (writes / 10) == 0 {
+            history.invoke(1, super::READ, ()).returns(ReadResult::Set((1..=value).collect()));
+        }
+    }
+    let log = history.log();
+    let began = std::time::Instant::now();
+    assert!(check(&log, log.operations.len() - 1, SetRules::default()).is_ok());
+    began.elapsed()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::search::History;
+    use crate::testing::search::check::READ;
+
+    const STRICT: SetRules = SetRules { allows_stale: false, allows_duplicates: false };
+    const EVENTUAL: SetRules = SetRules { allows_stale: true, ..STRICT };
+    const AT_LEAST_ONCE: SetRules = SetRules { allows_duplicates: true, ..STRICT };
+
+    /// `+1` is acknowledged, `-1` failed and `?1` unknown. `r12` reads 1 and 2. The final reads follow `|`.
+    fn verdict(script: &str, rules: SetRules) -> Option<Anomaly> {
+        let history = History::new();
+        let mut final_from = usize::MAX;
+        for word in script.split(' ') {
+            let values: Vec<_> = word.chars().filter_map(|c| c.to_digit(10)).collect();
+            match &word[..1] {
+                "+" => history.invoke(0, ADD, values[0]).ok(),
+                "-" => history.invoke(0, ADD, values[0]).fail(),
+                "?" => drop(history.invoke(0, ADD, values[0])),
+                "r" => history.invoke(0, READ, ()).returns(ReadResult::Set(values)),
+                _ => final_from = history.log().operations.len(),
+            }
+        }
+        check(&history.log(), final_from, rules).err().map(|failure| failure.kind)
+    }
+
+    #[test]
+    fn each_anomaly_is_told_from_the_others() {
+        for (script, rules, expected) in [
+            ("+1 -2 ?3 ?4 r1 | r31", STRICT, None),
+            ("+1 +2 r12 | r1 r1", STRICT, Some(Anomaly::Lost)),
+            ("?1 r1 | r", STRICT, Some(Anomaly::Lost)),
+            ("?1 r1 | r", EVENTUAL, None),
+            ("+1 r | r1", STRICT, Some(Anomaly::Stale)),
+            ("+1 ?2 r2 | r12", STRICT, Some(Anomaly::Stale)),
+            ("+1 | r r1", STRICT, Some(Anomaly::Stale)),
+            ("+1 r | r1", EVENTUAL, None),
+            ("+1 | r1 r", EVENTUAL, Some(Anomaly::Lost)),
+            ("?1 | r11", STRICT, Some(Anomaly::Duplicated)),
+            ("+1 | r11", AT_LEAST_ONCE, None),
+            ("+1 +2 r11 | r12", AT_LEAST_ONCE, Some(Anomaly::Stale)),
+            ("-1 | r1", STRICT, Some(Anomaly::Unexpected)),
+            ("+1 | r19", STRICT, Some(Anomaly::Unexpected)),
+            ("r1 +1 | r1", STRICT, Some(Anomaly::Unexpected)),
+        ] {
+            assert_eq!(verdict(script, rules), expected, "{script} with {rules:?}");
+        }
+    }
+
+    #[test]
+    fn a_read_may_or_may_not_see_a_concurrent_write() {
+        let history = History::new();
+        let read = history.invoke(1, READ, ());
+        history.invoke(0, ADD, 1).ok();
+        history.invoke(0, ADD, 2).ok();
+        read.returns(ReadResult::Set(vec![2]));
+        assert!(check(&history.log(), 0, STRICT).is_ok());
+    }
+
+    #[test]
+    fn a_million_operations_are_checked() {
+        time_set_check(1_000_000);
+    }
+}

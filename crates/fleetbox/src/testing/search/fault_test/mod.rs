@@ -1,0 +1,336 @@
+//! [`FaultTest`] and its settings. `baseline` measures the system, `scenarios` turns that into plans, and `run` tries each.
+
+mod baseline;
+mod clients;
+mod phases;
+mod pipeline;
+mod run;
+mod scenarios;
+
+use std::time::Duration;
+
+pub use self::pipeline::run_fault_test;
+pub use self::scenarios::FaultScenario;
+use super::check::set::SetRules;
+use super::explore::SearchSettings;
+use super::forks::{ForkSource, with_snapshot};
+use super::{History, SearchReport};
+use crate::api::cluster::{Cluster, FaultPlan};
+use crate::api::health::check::AllowedHealth;
+use crate::api::vm::container::CONTROL_SCRIPT;
+use crate::base::error::{Error, Result};
+use crate::base::timeouts;
+use crate::base::words::words;
+use crate::testing::trial::ProgressReporter;
+
+const CLIENTS_MAX: usize = 32;
+const COMMAND_BYTES_MAX: usize = 64 << 10;
+
+/// Looks for the bugs of a replicated system, given shell commands that start it, write a value and read the values.
+///
+/// Each run forks the cluster, starts the servers, and runs clients on every member during a [scenario](FaultScenario) or
+/// a random plan. It fails if a value is lost, duplicated, unexpected or stale, if a server crashes, or if the cluster does
+/// not recover.
+///
+/// The commands run in each member as the login user, with `bash -e -o pipefail`. `$FLEETBOX_MEMBER`, `$FLEETBOX_NUMBER`
+/// and `$FLEETBOX_ADDRESS` describe that member, and `$FLEETBOX_VMS` and `$FLEETBOX_ADDRESSES` list all members.
+///
+/// ```no_run
+/// # use fleetbox::{Cluster, Result, testing::FaultTest};
+/// # async fn example(cluster: Cluster) -> Result<()> {
+/// let test = FaultTest::new("store add $FLEETBOX_VALUE", "store list")
+///     .start("store serve --peers $FLEETBOX_VMS")
+///     .leader("store is-leader");
+/// test.run(&cluster).await?.assert_passed();
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug)]
+#[must_use = "nothing happens until `run`"]
+pub struct FaultTest {
+    start: String,
+    write: String,
+    read: String,
+    leader: Option<String>,
+    cas: Option<String>,
+    is_register: bool,
+    rules: SetRules,
+    availability: Availability,
+    members: Vec<String>,
+    clients: usize,
+    interval: Duration,
+    scenarios: Option<Vec<FaultScenario>>,
+    seed: Option<u64>,
+    recovery_timeout: Duration,
+    operation_timeout: Option<Duration>,
+    check_timeout: Duration,
+    settings: SearchSettings,
+}
+
+words! {
+    /// When the cluster of a [`FaultTest`] must accept writes.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    #[non_exhaustive]
+    pub enum Availability {
+        /// `Majority` if the cluster replaces an isolated leader, and otherwise `Healed`.
+        Auto = "auto",
+        /// Whenever a majority of its members can communicate.
+        Majority = "majority",
+        /// Only after all faults are healed.
+        Healed = "healed",
+    }
+
+    /// Returns the name used on the command line.
+    pub fn as_str;
+}
+
+impl FaultTest {
+    /// Creates a test of a set of numbers, which must be empty at first.
+    ///
+    /// `write` adds `$FLEETBOX_VALUE`. Exit code 0 acknowledges the write, 99 says that it definitely had no effect, and any
+    /// other code leaves the outcome unknown. `read` prints one value on each line, and fails if it has no answer.
+    pub fn new(write: impl Into<String>, read: impl Into<String>) -> Self {
+        Self {
+            start: format!("[ ! -e {CONTROL_SCRIPT} ] || sudo -n sh {CONTROL_SCRIPT} start"),
+            write: write.into(),
+            read: read.into(),
+            leader: None,
+            cas: None,
+            is_register: false,
+            rules: SetRules::default(),
+            availability: Availability::Auto,
+            members: Vec::new(),
+            clients: 1,
+            interval: Duration::from_millis(50),
+            scenarios: None,
+            seed: None,
+            recovery_timeout: Duration::from_mins(1),
+            operation_timeout: None,
+            check_timeout: Duration::from_mins(5),
+            settings: SearchSettings::new("fault-test"),
+        }
+    }
+
+    /// Sets the command that starts a member's server, in each fork and after each kill or power cut. The server may
+    /// stay in the foreground, become a daemon, or be a systemd service. Default: start the VM's container.
+    pub fn start(mut self, line: impl Into<String>) -> Self {
+        self.start = line.into();
+        self
+    }
+
+    /// Sets a command that exits with 0 only on the leader. By default, the leader is the only member that answers reads
+    /// or writes. If there is no such member, the scenarios hit every member in turn.
+    pub fn leader(mut self, line: impl Into<String>) -> Self {
+        self.leader = Some(line.into());
+        self
+    }
+
+    /// Tests a register instead of a set: a write replaces the value, and a read prints it, or nothing before the first
+    /// write. The history must be linearizable.
+    pub fn register(mut self, is_register: bool) -> Self {
+        self.is_register = is_register;
+        self
+    }
+
+    /// Adds compare-and-set to a [register](FaultTest::register), which it implies. The command stores `$FLEETBOX_VALUE`
+    /// if the register holds `$FLEETBOX_EXPECTED`, and exits like a write.
+    pub fn cas(mut self, line: impl Into<String>) -> Self {
+        self.cas = Some(line.into());
+        self
+    }
+
+    /// Accepts stale reads of a set, as long as every member that answers catches up after healing.
+    pub fn allow_stale(mut self, is_allowed: bool) -> Self {
+        self.rules.allows_stale = is_allowed;
+        self
+    }
+
+    /// Accepts values that appear twice in a set, as with at-least-once delivery.
+    pub fn allow_duplicates(mut self, is_allowed: bool) -> Self {
+        self.rules.allows_duplicates = is_allowed;
+        self
+    }
+
+    /// Sets when the cluster must accept writes. Default: [`Availability::Auto`].
+    pub fn availability(mut self, availability: Availability) -> Self {
+        self.availability = availability;
+        self
+    }
+
+    /// Sets the VMs that run servers and clients, and suffer faults. Default: all.
+    pub fn members(mut self, members: impl IntoIterator<Item: Into<String>>) -> Self {
+        self.members = members.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Sets the number of writers on each member, from 1 to 32. There are as many readers. Default: 1.
+    pub fn clients(mut self, count: usize) -> Self {
+        self.clients = count;
+        self
+    }
+
+    /// Sets the shortest time between the starts of one client's operations. Default: 50 ms.
+    pub fn interval(mut self, interval: Duration) -> Self {
+        self.interval = interval;
+        self
+    }
+
+    /// Sets the scenarios and their order. Default: those of [`FaultScenario::all`] that fit the cluster's size.
+    pub fn scenarios(mut self, scenarios: impl IntoIterator<Item = FaultScenario>) -> Self {
+        self.scenarios = Some(scenarios.into_iter().collect());
+        self
+    }
+
+    /// Sets how many random plans follow the scenarios. Default: 3.
+    pub fn max_plans(mut self, plans: usize) -> Self {
+        self.settings.plans_max = plans;
+        self
+    }
+
+    /// Sets the seed of the first random plan. Default: random.
+    pub fn seed(mut self, seed: u64) -> Self {
+        self.seed = Some(seed);
+        self
+    }
+
+    /// Starts no further plan after this much time. Scenarios that are left out cause a warning. Default: unlimited.
+    pub fn max_time(mut self, time: Duration) -> Self {
+        self.settings.time_max = time;
+        self
+    }
+
+    /// Runs only this plan, as many times as [`FaultTest::repeats`] says. Use it to test the fix for a finding.
+    pub fn plan(mut self, plan: FaultPlan) -> Self {
+        self.settings.plan = Some(plan);
+        self
+    }
+
+    /// Sets how many runs may be spent on shrinking. Default: 5.
+    pub fn shrink_runs(mut self, runs: usize) -> Self {
+        self.settings.shrink_runs = runs;
+        self
+    }
+
+    /// Sets how many times the shrunk plan is rerun to measure its failure rate. Default: 3.
+    pub fn repeats(mut self, repeats: usize) -> Self {
+        self.settings.repeats = repeats;
+        self
+    }
+
+    /// Sets how long a failover or a recovery may take. The first start may take twice as long, and a system that starts
+    /// slowly gets three times its start time to recover. Default: 1 minute.
+    pub fn recovery_timeout(mut self, timeout: Duration) -> Self {
+        self.recovery_timeout = timeout;
+        self
+    }
+
+    /// Sets when an operation is abandoned. Default: three times the slowest operation without faults, and at least 5 s.
+    pub fn operation_timeout(mut self, timeout: Duration) -> Self {
+        self.operation_timeout = Some(timeout);
+        self
+    }
+
+    /// Sets how long the linearizability checker and your own check may take for each run. Default: 5 minutes.
+    pub fn check_timeout(mut self, timeout: Duration) -> Self {
+        self.check_timeout = timeout;
+        self
+    }
+
+    /// Makes the test inconclusive if it has [warnings](SearchReport::warnings). Default: `FLEETBOX_STRICT`.
+    pub fn strict(mut self, is_strict: bool) -> Self {
+        self.settings.is_strict = is_strict;
+        self
+    }
+
+    /// Ignores kernel failures and crashes of other processes that match this regular expression.
+    pub fn allow_health(mut self, pattern: impl Into<String>) -> Self {
+        self.settings.allowed.push(pattern.into());
+        self
+    }
+
+    /// Calls `f` with each progress message. By default, progress is printed to standard error.
+    pub fn on_progress(mut self, f: impl Fn(&str) + Send + Sync + 'static) -> Self {
+        self.settings.progress = ProgressReporter::new(f);
+        self
+    }
+
+    /// Takes a snapshot of the cluster, and runs the test on forks of it. The cluster's VMs cannot be
+    /// [reverted](crate::Vm::revert) afterwards.
+    ///
+    /// # Errors
+    /// A finding is returned in the report, not as an error. Returns
+    /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if a setting is invalid, or if the commands do not work
+    /// without faults. Errors from [`Cluster::snapshot`] and from starting a fork are propagated.
+    pub async fn run(self, cluster: &Cluster) -> Result<SearchReport> {
+        self.run_with_check(cluster, async |_, _| Ok(())).await
+    }
+
+    /// Like [`FaultTest::run`], but also calls `check` with the recovered fork and the history of each run.
+    ///
+    /// # Errors
+    /// Same as [`FaultTest::run`].
+    pub async fn run_with_check(
+        self,
+        cluster: &Cluster,
+        check: impl AsyncFn(&Cluster, &History) -> Result<()>,
+    ) -> Result<SearchReport> {
+        self.validate()?;
+        self.members_of(cluster)?;
+        with_snapshot(cluster, async |snapshot| {
+            self.run_on(&ForkSource::of_snapshot(snapshot), &check).await
+        })
+        .await
+    }
+
+    fn has_register(&self) -> bool {
+        self.is_register || self.cas.is_some()
+    }
+
+    fn validate(&self) -> Result<()> {
+        let refuse = |what: &str, hint: &str| Err(Error::refused(what, hint));
+        for line in
+            [&self.start, &self.write, &self.read].into_iter().chain(&self.leader).chain(&self.cas)
+        {
+            if line.trim().is_empty() || line.contains('\0') || line.len() > COMMAND_BYTES_MAX {
+                return refuse(
+                    "a command of the fault test is empty, contains NUL or exceeds 64 KiB",
+                    "check its quoting, or copy a script into the VMs",
+                );
+            }
+        }
+        if !(1..=CLIENTS_MAX).contains(&self.clients) {
+            return refuse(
+                &format!("cannot run {} writers on each member", self.clients),
+                &format!("use 1 to {CLIENTS_MAX}"),
+            );
+        }
+        let times = [
+            self.recovery_timeout,
+            self.check_timeout,
+            self.interval,
+            self.operation_timeout.unwrap_or_default(),
+        ];
+        if times.iter().any(|time| *time > timeouts::FAULT_PLAN_SPAN_MAX) {
+            return refuse("a timeout or the interval is longer than a week", "use a shorter time");
+        }
+        if self.has_register() && (self.rules.allows_stale || self.rules.allows_duplicates) {
+            return refuse(
+                "a register cannot allow stale reads or duplicates",
+                "test a set instead",
+            );
+        }
+        let has_no_faults = match &self.settings.plan {
+            Some(plan) => plan.steps().is_empty(),
+            None => {
+                self.settings.plans_max == 0 && self.scenarios.as_ref().is_some_and(Vec::is_empty)
+            }
+        };
+        if has_no_faults {
+            return refuse(
+                "the fault test has no faults",
+                "choose a scenario, or allow a random plan",
+            );
+        }
+        AllowedHealth::new(&self.settings.allowed).map(drop)
+    }
+}

@@ -1,0 +1,161 @@
+//! Splits a plan into phases, which are groups of overlapping faults.
+//!
+//! Roles are resolved once for each phase, so that its faults agree on who the leader is. A phase only begins when the
+//! previous one is over, however long its boots take.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::api::cluster::{FaultPlan, MemberRole, PlanOutcome, PlanReport, PlanStep, PlannedFault};
+use crate::base::error::Result;
+
+pub(super) struct PlanPhase {
+    /// The time without faults before it.
+    pub gap: Duration,
+    /// Their times count from the start of the phase.
+    pub steps: Vec<PlanStep>,
+}
+
+pub(super) fn phases(plan: &FaultPlan) -> Vec<PlanPhase> {
+    let mut phases: Vec<PlanPhase> = Vec::new();
+    let mut begin = Duration::ZERO;
+    let mut end = Duration::ZERO;
+    for step in plan.steps() {
+        if let Some(gap) = step.at.checked_sub(end) {
+            phases.push(PlanPhase { gap, steps: Vec::new() });
+            begin = step.at;
+        }
+        end = end.max(step.end());
+        let phase = phases.last_mut().expect("the first step begins a phase");
+        phase.steps.push(PlanStep { at: step.at.saturating_sub(begin), ..step.clone() });
+    }
+    phases
+}
+
+impl PlanPhase {
+    /// The followers keep the order of `members`.
+    pub(super) fn resolved(mut self, members: &[String], leader: usize) -> Result<FaultPlan> {
+        let mut cast = members.to_vec();
+        cast[..=leader].rotate_right(1);
+        for name in self.steps.iter_mut().flat_map(|step| step.fault.members_mut()) {
+            if let Some(member) = MemberRole::of(name).and_then(|role| cast.get(role.0)) {
+                name.clone_from(member);
+            }
+        }
+        FaultPlan::of(self.steps)
+    }
+}
+
+/// Whether a majority is healthy and fully connected, even with all of these faults at once. In doubt, it is not.
+pub(super) fn spares_a_majority(phase: &FaultPlan, members: &[String]) -> bool {
+    let mut healthy: BTreeSet<_> = members.iter().map(String::as_str).collect();
+    let mut broken_links = Vec::new();
+    for step in phase.steps() {
+        if step.fault.members().iter().any(|name| !members.iter().any(|member| member == name)) {
+            // The cluster may depend on that VM.
+            return false;
+        }
+        match &step.fault {
+            // A slow leader is still the leader, and may make every operation time out.
+            PlannedFault::Link { .. } | PlannedFault::SlowFlush { .. } => return false,
+            PlannedFault::Cut { from, to } => broken_links.push([from.as_str(), to]),
+            PlannedFault::Partition { groups } => {
+                for (place, group) in groups.iter().enumerate() {
+                    for other in groups[..place].iter().flatten() {
+                        broken_links.extend(group.iter().map(|member| [member.as_str(), other]));
+                    }
+                }
+            }
+            fault => healthy.retain(|member| !fault.members().contains(member)),
+        }
+    }
+    // The member with the most broken links leaves first.
+    loop {
+        broken_links.retain(|link| link.iter().all(|member| healthy.contains(member)));
+        let links_of =
+            |member: &&str| broken_links.iter().filter(|link| link.contains(member)).count();
+        match healthy.iter().copied().max_by_key(links_of) {
+            Some(worst) if !broken_links.is_empty() => healthy.remove(worst),
+            _ => return healthy.len() * 2 > members.len(),
+        };
+    }
+}
+
+/// A late fault still lasts its full time. It only spoils a run if it has missed a fault that it should have overlapped.
+pub(super) fn missed_overlap(report: &PlanReport) -> Option<String> {
+    let has_missed = |late: &PlanOutcome, other: &PlanOutcome| {
+        let planned =
+            late.step.end().min(other.step.end()).saturating_sub(late.step.at.max(other.step.at));
+        let actual = late.healed.min(other.healed).saturating_sub(late.began.max(other.began));
+        // Random plans contain brief overlaps by accident.
+        planned * 4 >= late.step.length.max(other.step.length) && actual * 2 < planned
+    };
+    report.late().find_map(|late| {
+        let other = report.outcomes.iter().find(|other| has_missed(late, other))?;
+        Some(format!(
+            "`{}` began {:.1} s late, and missed most of `{}`",
+            late.step.fault,
+            late.delay().as_secs_f64(),
+            other.step.fault
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn members() -> Vec<String> {
+        ["a", "b", "c"].map(String::from).into()
+    }
+
+    #[test]
+    fn each_phase_has_its_own_leader() {
+        let plan =
+            "1s +4s isolate @leader\n2s +1s kill @follower-2\n8s +1s cut @leader @follower-1"
+                .parse()
+                .unwrap();
+        let [first, second] = phases(&plan).try_into().ok().unwrap();
+        assert_eq!([first.gap, second.gap], [1, 3].map(Duration::from_secs));
+        assert_eq!(
+            first.resolved(&members(), 2).unwrap(),
+            "0s +4s isolate c\n1s +1s kill b".parse().unwrap()
+        );
+        assert_eq!(second.resolved(&members(), 1).unwrap(), "0s +1s cut b a".parse().unwrap());
+    }
+
+    #[test]
+    fn progress_is_only_required_of_a_connected_majority() {
+        for (faults, expected) in [
+            ("isolate a; pause a", true),
+            ("cut b a; cut c a", true),
+            ("partition a / c", true),
+            ("partition a,b / c", true),
+            ("partition a / b / c", false),
+            ("kill a; cut b c", false),
+            ("blackout b c", false),
+            ("link a --latency 1s", false),
+            ("isolate proxy", false),
+        ] {
+            let plan = format!("0s +1s {}", faults.replace(';', "\n0s +1s")).parse().unwrap();
+            assert_eq!(spares_a_majority(&plan, &members()), expected, "{faults}");
+        }
+    }
+
+    #[test]
+    fn a_delay_matters_if_it_separates_two_faults() {
+        let outcome = |line: &str, began| PlanOutcome {
+            step: line.parse().unwrap(),
+            began: Duration::from_secs(began),
+            healed: Duration::from_secs(began + 8),
+        };
+        for (delay, is_missed) in [(0, false), (3, false), (29, true)] {
+            let outcomes =
+                vec![outcome("0s +8s clock a --by=-1h", delay), outcome("0s +8s isolate a", 0)];
+            assert_eq!(
+                missed_overlap(&PlanReport { outcomes, took: Duration::ZERO }).is_some(),
+                is_missed
+            );
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! The stages of a fault test: the baseline, then the scenarios, then random plans.
+
+use std::cell::Cell;
+
+use super::FaultTest;
+use super::baseline::SystemProfile;
+use super::run::TestRun;
+use super::scenarios::{FaultScenario, PlanMaker};
+use crate::api::cluster::{Cluster, FaultPlan, MemberRole, PlanStep};
+use crate::api::vm::Vm;
+use crate::base::error::{Error, Result};
+use crate::sys::random;
+use crate::testing::Test;
+use crate::testing::external::with_started;
+use crate::testing::machines::sealed::Take;
+use crate::testing::search::explore::{Exploration, NamedPlan};
+use crate::testing::search::forks::{ForkSource, SearchPart};
+use crate::testing::search::{History, SearchReport, SearchWarning, SearchWarningKind};
+
+/// Runs a fault test on this thread. Each run gets the VMs that the body of `vms` would get.
+pub fn run_fault_test(
+    vms: Test,
+    command_line: String,
+    test: &FaultTest,
+    check: &impl AsyncFn(&Cluster, &History) -> Result<()>,
+) -> Result<SearchReport> {
+    test.validate()?;
+    with_started(vms, command_line, |running, start| {
+        let forks = ForkSource { start, unused: Cell::new(Some(Cluster::take(running.fleet))) };
+        running.driver.block_on(test.run_on(&forks, check))
+    })
+}
+
+impl FaultTest {
+    pub(super) async fn run_on(
+        &self,
+        forks: &ForkSource,
+        check: &impl AsyncFn(&Cluster, &History) -> Result<()>,
+    ) -> Result<SearchReport> {
+        Box::pin(self.run_stages(forks, &|fork, history| {
+            Box::pin(async move { check(&fork, &history).await })
+        }))
+        .await
+    }
+
+    async fn run_stages(&self, forks: &ForkSource, check: SearchPart<'_>) -> Result<SearchReport> {
+        let settings = &self.settings;
+        let mut report = SearchReport::new(settings.is_strict);
+        let mut profile = SystemProfile::default();
+        settings.progress.say("running once without faults");
+        let mut baseline = forks
+            .with(async |fork| self.baseline(fork, check, &mut profile, &mut report).await)
+            .await?;
+
+        let profile = &profile;
+        let run = async |plan: FaultPlan| {
+            forks
+                .with(async |fork| TestRun::new(self, fork, profile)?.run_plan(&plan, check).await)
+                .await
+        };
+        let mut exploration = Exploration { settings, run: &|plan| Box::pin(run(plan)), report };
+        if let Some(failure) = baseline.failure.take() {
+            let named = NamedPlan {
+                origin: "the run without faults".to_owned(),
+                scenario: None,
+                plan: FaultPlan::of([])?,
+            };
+            return exploration.investigate(named, failure, baseline).await;
+        }
+        let report = &mut exploration.report;
+        if let Some(why) = baseline.inconclusive {
+            report.inconclusive.push(why);
+            return Ok(exploration.report);
+        }
+        if profile.leader.is_none()
+            && settings.plan.iter().flat_map(FaultPlan::steps).any(PlanStep::has_roles)
+        {
+            return Err(Error::refused(
+                "the plan names roles, but the leader is unknown",
+                "add --leader",
+            ));
+        }
+
+        // Four bytes make a seed that is easy to copy.
+        let seed = self.seed.unwrap_or(u32::from_ne_bytes(random::bytes()?).into());
+        report.coverage.seed = Some(seed);
+        let maker = PlanMaker {
+            members: &profile.members,
+            has_leader: profile.leader.is_some(),
+            kinds: &profile.kinds,
+            length: profile.fault_length(),
+        };
+        let scenarios =
+            if settings.plan.is_none() { self.scenario_plans(&maker, report)? } else { Vec::new() };
+        let random = (0..settings.plans_max).map(|number| {
+            let seed = seed.wrapping_add(number as u64);
+            Ok(NamedPlan::random(number + 1, seed, maker.random(seed)?))
+        });
+        exploration.run_all(&mut scenarios.into_iter().map(Ok).chain(random)).await
+    }
+
+    fn scenario_plans(
+        &self,
+        maker: &PlanMaker<'_>,
+        report: &mut SearchReport,
+    ) -> Result<Vec<NamedPlan>> {
+        let fitting =
+            || FaultScenario::all().filter(|it| it.members_min() <= maker.members.len()).collect();
+        let mut plans = Vec::new();
+        for scenario in self.scenarios.clone().unwrap_or_else(fitting) {
+            let plan = maker.scenario(scenario)?;
+            let missing = plan
+                .steps()
+                .iter()
+                .map(|step| step.fault.kind())
+                .find(|kind| !maker.kinds.contains(kind));
+            let Some(kind) = missing else {
+                plans.push(NamedPlan {
+                    origin: format!("scenario {scenario}"),
+                    scenario: Some(scenario.as_str()),
+                    plan,
+                });
+                continue;
+            };
+            let list = if self.scenarios.is_some() {
+                &mut report.inconclusive
+            } else {
+                &mut report.warnings
+            };
+            list.push(SearchWarning::new(
+                SearchWarningKind::NotCovered,
+                format!("scenario {scenario} did not run, because `{kind}` faults do not work with these VMs"),
+                "`fleetbox doctor` shows what this host supports; choose other scenarios with --scenarios",
+            ));
+        }
+        Ok(plans)
+    }
+
+    /// The VMs that run servers. Refuses scenarios and plans that do not fit them.
+    pub(super) fn members_of(&self, cluster: &Cluster) -> Result<Vec<Vm>> {
+        let named = self.members.iter().map(|name| cluster.vm(name)).collect::<Result<Vec<_>>>()?;
+        let mut vms = cluster.vms();
+        vms.retain(|vm| named.is_empty() || named.iter().any(|member| member.name() == vm.name()));
+        let require = |what: String, needed: usize| {
+            let message = format!("{what} needs {needed} members, but the test has {}", vms.len());
+            if needed <= vms.len() { Ok(()) } else { Err(Error::refused(message, "use more VMs")) }
+        };
+        for scenario in self.scenarios.iter().flatten() {
+            require(format!("scenario {scenario}"), scenario.members_min())?;
+        }
+        for name in self
+            .settings
+            .plan
+            .iter()
+            .flat_map(FaultPlan::steps)
+            .flat_map(|step| step.fault.members())
+        {
+            match MemberRole::of(name) {
+                Some(role) => require(format!("the role {role}"), role.0.saturating_add(1))?,
+                None => drop(cluster.vm(name)?),
+            }
+        }
+        Ok(vms)
+    }
+}

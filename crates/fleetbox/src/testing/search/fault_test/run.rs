@@ -1,0 +1,441 @@
+//! One run of a fault test: start the servers, inject the faults under load, wait for the recovery, and judge.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::time::{Instant, sleep};
+
+use super::FaultTest;
+use super::baseline::SystemProfile;
+use super::clients::{ClientCommand, ClientProgress, Clients, RETRY_INTERVAL};
+use super::phases::{PlanPhase, missed_overlap, phases, spares_a_majority};
+use crate::api::cluster::{
+    Cluster, FaultPlan, PlanEvent, PlanKind, PlanServers, PlanStep, PlannedFault, ServerAction,
+};
+use crate::api::health::check::AllowedHealth;
+use crate::api::vm::Vm;
+use crate::base::erased::join::try_join_all;
+use crate::base::erased::task;
+use crate::base::error::{Error, Result};
+use crate::base::mutex::unpoisoned;
+use crate::guest::cluster::KEEP_NEIGHBOURS;
+use crate::testing::search::check::register::{self, RegisterVerdict};
+use crate::testing::search::check::set;
+use crate::testing::search::explore::RunResult;
+use crate::testing::search::forks::{ForkHealth, SearchPart, member_logs, run_check};
+use crate::testing::search::report::{
+    ACKNOWLEDGEMENTS_MIN, Anomaly, RunFailure, SearchWarning, SearchWarningKind,
+};
+use crate::testing::search::servers::{ServerTrouble, Servers};
+use crate::testing::trial::failure_of;
+
+const PREPARATION_TIMEOUT: Duration = Duration::from_mins(5);
+
+/// Why a run ends early.
+pub(super) enum RunStop {
+    Failed(RunFailure),
+    Inconclusive(SearchWarning),
+    Error(Error),
+}
+
+impl RunStop {
+    fn inconclusive(kind: SearchWarningKind, message: impl Into<String>, hint: &str) -> Self {
+        Self::Inconclusive(SearchWarning::new(kind, message, hint))
+    }
+}
+
+impl From<Error> for RunStop {
+    fn from(error: Error) -> Self {
+        Self::Error(error)
+    }
+}
+
+#[derive(Default)]
+struct RunState {
+    leader: Option<usize>,
+    leader_changes: usize,
+    /// Whether writes must succeed during the current phase.
+    needs_progress: bool,
+    latest_fault: Option<Instant>,
+    unavailable: Option<RunFailure>,
+    /// The index of the first final read.
+    final_from: Option<usize>,
+}
+
+pub(super) struct TestRun<'a> {
+    test: &'a FaultTest,
+    fork: &'a Cluster,
+    profile: &'a SystemProfile,
+    pub vms: Vec<Vm>,
+    pub clients: Clients<'a>,
+    /// How long a failover or a recovery may take.
+    patience: Duration,
+    state: Mutex<RunState>,
+}
+
+impl<'a> TestRun<'a> {
+    pub(super) fn new(
+        test: &'a FaultTest,
+        fork: &'a Cluster,
+        profile: &'a SystemProfile,
+    ) -> Result<Self> {
+        let vms = test.members_of(fork)?;
+        let clients = Clients::new(test, Servers::new(fork, &vms, &test.start, &profile.shapes));
+        let patience = test.recovery_timeout.max(profile.start_time * 3);
+        Ok(Self { test, fork, profile, vms, clients, patience, state: Mutex::default() })
+    }
+
+    pub(super) async fn run_plan(
+        &self,
+        plan: &FaultPlan,
+        check: SearchPart<'_>,
+    ) -> Result<RunResult> {
+        // A power cut must not take the programs and settings that the setup has copied.
+        if plan.steps().iter().any(|step| step.fault.kind().cuts_power()) {
+            try_join_all(
+                self.fork
+                    .iter()
+                    .map(async |vm| vm.command("sync").timeout(PREPARATION_TIMEOUT).run().await),
+            )
+            .await?;
+        }
+        self.start_servers().await?;
+        let under_load = async {
+            self.form().await?;
+            for phase in phases(plan) {
+                self.run_phase(phase).await?;
+            }
+            self.clients.history.end_faults();
+            self.rejoin(plan).await
+        };
+        let steps = async {
+            self.clients.during(Box::pin(under_load)).await?;
+            self.read_finally().await?;
+            self.find_leader().await.map(drop)
+        };
+        self.judge(self.watched(steps).await.err(), check).await
+    }
+
+    pub(super) async fn start_servers(&self) -> Result<()> {
+        try_join_all(self.vms.iter().map(|vm| self.act(vm.clone(), ServerAction::StartAfterBoot)))
+            .await
+            .map(drop)
+    }
+
+    /// Ends the steps early if the history is full, or if a server has trouble, which `judge` then reports.
+    pub(super) async fn watched(
+        &self,
+        steps: impl Future<Output = Result<(), RunStop>>,
+    ) -> Result<(), RunStop> {
+        tokio::select! {
+            result = Box::pin(steps) => result,
+            () = self.clients.servers.until_trouble() => Ok(()),
+            true = self.clients.wait_for(Duration::MAX, ClientProgress::is_full) => Err(RunStop::inconclusive(
+                SearchWarningKind::Unfinished,
+                "the history reached its limit of a million operations or 30 million values read",
+                "use a shorter plan, fewer clients or a longer --interval",
+            )),
+        }
+    }
+
+    /// Waits until the new cluster works.
+    pub(super) async fn form(&self) -> Result<(), RunStop> {
+        let not_working = |why| {
+            let hint =
+                "try the commands in a VM; if the system is only slow, raise --recovery-timeout";
+            RunStop::inconclusive(SearchWarningKind::FewOperations, why, hint)
+        };
+        let limit = self.patience * 2;
+        if !self
+            .clients
+            .wait_for(limit, |progress| progress.acknowledged >= ACKNOWLEDGEMENTS_MIN)
+            .await
+        {
+            let count = self.clients.progress.borrow().acknowledged;
+            let errors = self.clients.errors(ClientCommand::Write);
+            return Err(not_working(format!(
+                "{count} writes were acknowledged in the first {} s{errors}",
+                limit.as_secs()
+            )));
+        }
+        self.read_round(Instant::now() + self.patience).await.map_err(not_working)?;
+        if let Some(timeout) = self.profile.operation_timeout {
+            self.clients.timeout.send_replace(timeout);
+        }
+        self.find_leader().await.map(drop)
+    }
+
+    /// Reads on all members, until those that should answer do. Returns the index of the first read of that round.
+    async fn read_round(&self, deadline: Instant) -> Result<usize, String> {
+        let needed = if self.profile.all_answer_reads { self.vms.len() } else { 1 };
+        loop {
+            let first = self.clients.history.log().operations.len();
+            if self.clients.probe(ClientCommand::Read).await.len() >= needed {
+                return Ok(first);
+            }
+            if Instant::now() >= deadline {
+                return Err(format!(
+                    "reads still fail after {} s{}",
+                    self.patience.as_secs(),
+                    self.clients.errors(ClientCommand::Read)
+                ));
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    pub(super) async fn find_leader(&self) -> Result<Option<usize>, RunStop> {
+        let Some(command) = self.profile.leader else { return Ok(None) };
+        let deadline = Instant::now() + self.patience;
+        loop {
+            let leaders = self.clients.probe(command).await;
+            if let [leader] = leaders[..] {
+                let mut state = unpoisoned(&self.state);
+                let previous = state.leader.replace(leader);
+                state.leader_changes +=
+                    usize::from(previous.is_some_and(|previous| previous != leader));
+                return Ok(Some(leader));
+            }
+            if Instant::now() >= deadline {
+                let labels: Vec<_> =
+                    leaders.iter().map(|leader| self.vms[*leader].label()).collect();
+                let message = if labels.is_empty() {
+                    format!("no member is the leader{}", self.clients.errors(command))
+                } else {
+                    format!("several members claim to be the leader: {}", labels.join(", "))
+                };
+                let hint = "--leader must exit with 0 on exactly one member of a healthy cluster";
+                return Err(RunStop::inconclusive(
+                    SearchWarningKind::NoSingleLeader,
+                    message,
+                    hint,
+                ));
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn run_phase(&self, phase: PlanPhase) -> Result<(), RunStop> {
+        sleep(phase.gap).await;
+        let has_had_faults = unpoisoned(&self.state).latest_fault.is_some();
+        if phase.steps.iter().any(PlanStep::has_roles) && (has_had_faults || !phase.gap.is_zero()) {
+            self.recover().await?;
+            self.find_leader().await?;
+        }
+        let on_event = |event: &PlanEvent| {
+            self.clients.history.fault(event);
+            if matches!(event, PlanEvent::Began { .. }) {
+                unpoisoned(&self.state).latest_fault = Some(Instant::now());
+            }
+        };
+        let mut late = None;
+        let faults = async {
+            let members = &self.profile.members;
+            let plan = phase.resolved(members, unpoisoned(&self.state).leader.unwrap_or(0))?;
+            unpoisoned(&self.state).needs_progress =
+                self.profile.needs_majority_progress && spares_a_majority(&plan, members);
+            self.prepare_cuts(&plan).await?;
+            late = missed_overlap(&self.fork.run_plan_for(&plan, &on_event, Some(self)).await?);
+            Ok(())
+        };
+        if let Some(why) = failure_of(faults).await? {
+            let message = format!("a fault could not be injected or healed: {why}");
+            return Err(RunStop::inconclusive(
+                SearchWarningKind::FaultNotApplied,
+                message,
+                "fix the cause, or leave out this plan",
+            ));
+        }
+        late.map_or(Ok(()), |why| {
+            Err(RunStop::inconclusive(
+                SearchWarningKind::LateFault,
+                why,
+                "use longer faults, or a host that is less busy",
+            ))
+        })
+    }
+
+    async fn prepare_cuts(&self, plan: &FaultPlan) -> Result<()> {
+        let mut unheard = BTreeMap::<_, Vec<_>>::new();
+        for step in plan.steps() {
+            if let PlannedFault::Cut { from, to } = &step.fault {
+                unheard.entry(to).or_default().push(self.fork.vm(from)?.address().to_string());
+            }
+        }
+        for (member, addresses) in unheard {
+            let mut command = self.fork.vm(member)?.script(KEEP_NEIGHBOURS);
+            command.args(addresses).sudo().timeout(PREPARATION_TIMEOUT).run().await?;
+        }
+        Ok(())
+    }
+
+    async fn recover(&self) -> Result<(), RunStop> {
+        let healed = Instant::now();
+        if self.clients.wait_for(self.patience, |progress| progress.has_write_since(healed)).await {
+            return Ok(());
+        }
+        Err(RunStop::Failed(self.no_writes(Anomaly::NoRecovery, "after the faults were healed")))
+    }
+
+    /// The majority may never have stopped, and many bugs only strike when the other members return. So the clients keep
+    /// working until that has had time to happen.
+    async fn rejoin(&self, plan: &FaultPlan) -> Result<(), RunStop> {
+        self.recover().await?;
+        let restarts =
+            |step: &PlanStep| step.fault.kind().cuts_power() || step.fault.kind() == PlanKind::Kill;
+        if self.profile.all_answer_reads {
+            self.read_round(Instant::now() + self.patience).await.map_err(no_recovery)?;
+        } else if plan.steps().iter().any(restarts) {
+            // Nothing shows when a follower that refuses reads is back.
+            sleep(self.profile.start_time).await;
+        }
+        sleep(self.profile.fault_length() / 2).await;
+        self.recover().await
+    }
+
+    fn no_writes(&self, kind: Anomaly, when: &str) -> RunFailure {
+        let errors = self.clients.errors(ClientCommand::Write);
+        RunFailure::new(
+            kind,
+            format!("no write was acknowledged for {} s {when}{errors}", self.patience.as_secs()),
+        )
+    }
+
+    pub(super) async fn read_finally(&self) -> Result<(), RunStop> {
+        let deadline = Instant::now() + self.patience;
+        let rules = self.test.rules;
+        loop {
+            let first = self.read_round(deadline).await.map_err(no_recovery)?;
+            let is_catching_up = rules.allows_stale
+                && Instant::now() < deadline
+                && set::check(&self.clients.history.log(), first, rules)
+                    .is_err_and(|failure| failure.kind == Anomaly::Lost);
+            if !is_catching_up {
+                unpoisoned(&self.state).final_from = Some(first);
+                return Ok(());
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Also judges the history of a run that has ended early. Of several failures, the likely cause is reported.
+    pub(super) async fn judge(
+        &self,
+        stop: Option<RunStop>,
+        check: SearchPart<'_>,
+    ) -> Result<RunResult> {
+        let Clients { servers, history, .. } = &self.clients;
+        let health =
+            ForkHealth::of(self.fork, &AllowedHealth::new(&self.test.settings.allowed)?).await?;
+        servers.flush().await;
+        let crash = |why| RunStop::Failed(RunFailure::new(Anomaly::Crash, why));
+        let unhealthy = |why| RunStop::Inconclusive(ForkHealth::warning(why));
+        let trouble = servers.trouble().map(|trouble| match trouble {
+            ServerTrouble::Crashed(why) => crash(why),
+            ServerTrouble::CannotRun(why) => ServerTrouble::start_error(&why).into(),
+            ServerTrouble::AgentLost(why) => unhealthy(why),
+        });
+        let anomaly = self.check_history().await.err();
+        let unavailable = unpoisoned(&self.state).unavailable.take().map(RunStop::Failed);
+        let stops = [
+            health.kernel.map(RunStop::Failed),
+            trouble,
+            health.crashes.map(crash),
+            anomaly,
+            stop,
+            unavailable,
+            health.unreadable.map(unhealthy),
+        ];
+
+        let mut result = RunResult::of(history.clone());
+        result.leader_changes = unpoisoned(&self.state).leader_changes;
+        for stop in stops.into_iter().flatten() {
+            match stop {
+                RunStop::Failed(failure) => {
+                    result.failure = Some(failure);
+                    result.inconclusive = None;
+                    break;
+                }
+                RunStop::Inconclusive(why) => _ = result.inconclusive.get_or_insert(why),
+                RunStop::Error(error) => return Err(error),
+            }
+        }
+        if result.failure.is_none() && result.inconclusive.is_none() {
+            match run_check(check, self.fork, history, self.test.check_timeout).await? {
+                Some(late) if late.kind == Anomaly::Timeout => {
+                    result.inconclusive = Some(unfinished_check(&late.message));
+                }
+                failure => result.failure = failure,
+            }
+        }
+        if result.failure.is_some() {
+            result.logs = member_logs(self.fork, Some(servers)).await;
+        }
+        Ok(result)
+    }
+
+    async fn check_history(&self) -> Result<(), RunStop> {
+        let history = self.clients.history.clone();
+        if !self.test.has_register() {
+            let final_from = unpoisoned(&self.state).final_from.unwrap_or(usize::MAX);
+            return set::check(&history.log(), final_from, self.test.rules)
+                .map_err(RunStop::Failed);
+        }
+        let deadline = std::time::Instant::now() + self.test.check_timeout;
+        let verdict =
+            task::spawn_blocking(move || register::check(&history.log().operations, deadline))
+                .await;
+        match verdict.map_err(|e| Error::from(std::io::Error::other(e)))? {
+            RegisterVerdict::Linearizable => Ok(()),
+            RegisterVerdict::Violation(failure) => Err(RunStop::Failed(failure)),
+            RegisterVerdict::Undecided => Err(RunStop::Inconclusive(unfinished_check(
+                "the linearizability checker ran out of time or memory",
+            ))),
+        }
+    }
+
+    /// Prolongs a fault until the majority has made progress under it. One failover can take much longer than the
+    /// measured one, so the planned length alone would neither test it nor justify a finding.
+    async fn hold_fault(&self, length: Duration) {
+        let planned_end = Instant::now();
+        let since = {
+            let state = unpoisoned(&self.state);
+            if !state.needs_progress || state.unavailable.is_some() {
+                return;
+            }
+            // A doomed leader may still acknowledge writes early in the fault.
+            state.latest_fault.unwrap_or(planned_end).max(planned_end - length / 2)
+        };
+        if self.clients.wait_for(self.patience, |progress| progress.has_write_since(since)).await {
+            // The old leader needs a chance to contradict a new one that has only just appeared.
+            sleep(planned_end.elapsed().min(length / 2)).await;
+        } else {
+            unpoisoned(&self.state).unavailable =
+                Some(self.no_writes(Anomaly::Unavailable, "although a majority could communicate"));
+        }
+    }
+}
+
+fn no_recovery(why: String) -> RunStop {
+    RunStop::Failed(RunFailure::new(Anomaly::NoRecovery, why))
+}
+
+fn unfinished_check(message: &str) -> SearchWarning {
+    SearchWarning::new(
+        SearchWarningKind::Unfinished,
+        message,
+        "use fewer clients, or raise --check-timeout",
+    )
+}
+
+impl PlanServers for TestRun<'_> {
+    fn act(&self, vm: Vm, action: ServerAction) -> BoxFuture<'_, Result<()>> {
+        self.clients.servers.act(vm, action)
+    }
+
+    fn before_heal(&self, step: &PlanStep) -> BoxFuture<'_, ()> {
+        Box::pin(self.hold_fault(step.length))
+    }
+}

@@ -1,0 +1,245 @@
+//! Makes the plans of a fault test. These are pure functions of what the baseline has measured.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::api::cluster::{FaultPlan, MemberRole, PlanKind, PlanStep, PlannedFault};
+use crate::base::error::Result;
+use crate::base::words::words;
+use crate::model::impairment::Impairment;
+
+const HOUR_MS: i64 = 3_600_000;
+/// The boot makes a power cut last much longer.
+const BLACKOUT: Duration = Duration::from_secs(1);
+
+words! {
+    /// A sequence of faults that has broken many replicated systems.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    #[non_exhaustive]
+    pub enum FaultScenario {
+        /// Cuts the leader off from the other members.
+        IsolateLeader = "isolate-leader",
+        /// The leader can send, but not receive.
+        DeafenLeader = "deafen-leader",
+        /// Delays the leader's traffic, so that clients and members retry.
+        SlowLeader = "slow-leader",
+        /// Sets the leader's clock back by an hour, and isolates it.
+        ClockBack = "clock-back",
+        /// Cuts the power of all members at once.
+        Blackout = "blackout",
+        /// Kills the leader's server.
+        KillLeader = "kill-leader",
+        /// Pauses the leader's server, while its kernel keeps running.
+        PauseLeader = "pause-leader",
+        /// Cuts the leader's power.
+        PowerOffLeader = "power-off-leader",
+        /// Splits the cluster into halves, which both still reach one follower.
+        Bridge = "bridge",
+        /// Cuts off the largest minority, first without the leader and then with it.
+        Minority = "minority",
+        /// Sets the followers' clocks ahead by an hour, and isolates the leader.
+        ClockAhead = "clock-ahead",
+        /// Pauses the leader's VM, which stops its clocks, and resumes it while it is still isolated.
+        PauseIsolated = "pause-isolated",
+        /// Isolates the leader, and after the failover cuts the power of all others. The old leader is back before them.
+        FailoverRestart = "failover-restart",
+    }
+
+    /// Returns the name used on the command line and in reports.
+    pub fn as_str;
+}
+
+impl FaultScenario {
+    /// Returns every scenario in the default order, which begins with those that differ most.
+    pub fn all() -> impl Iterator<Item = Self> {
+        [
+            Self::IsolateLeader,
+            Self::DeafenLeader,
+            Self::SlowLeader,
+            Self::ClockBack,
+            Self::Blackout,
+            Self::KillLeader,
+            Self::PauseLeader,
+            Self::PowerOffLeader,
+            Self::Bridge,
+            Self::Minority,
+            Self::ClockAhead,
+            Self::PauseIsolated,
+            Self::FailoverRestart,
+        ]
+        .into_iter()
+    }
+
+    pub(super) fn members_min(self) -> usize {
+        match self {
+            Self::Blackout | Self::KillLeader | Self::PauseLeader => 1,
+            Self::Bridge | Self::Minority => 3,
+            _ => 2,
+        }
+    }
+
+    /// `cast` begins with the leader.
+    fn steps(self, cast: &[String], length: Duration) -> Vec<PlanStep> {
+        let leader = || cast[0].clone();
+        let followers = &cast[1..];
+        let half = length / 2;
+        let first = |fault| PlanStep::new(Duration::ZERO, length, fault);
+        let longer = |fault| PlanStep::new(Duration::ZERO, length + half, fault);
+        let isolate = PlannedFault::Isolate { vm: leader() };
+        let isolate_later = PlanStep::new(half / 2, length, isolate.clone());
+        let split = |one: &[String], other: &[String]| PlannedFault::Partition {
+            groups: vec![one.to_vec(), other.to_vec()],
+        };
+        let minority = (cast.len() - 1) / 2;
+        let majority = cast.len() - minority;
+        match self {
+            Self::IsolateLeader => vec![first(isolate)],
+            Self::DeafenLeader => followers
+                .iter()
+                .map(|from| first(PlannedFault::Cut { from: from.clone(), to: leader() }))
+                .collect(),
+            Self::SlowLeader => {
+                // A round trip then takes a good part of the failover time, but rarely causes a failover.
+                let impairment = Impairment {
+                    latency: (length / 10).min(Duration::from_secs(5)),
+                    ..Impairment::default()
+                };
+                vec![first(PlannedFault::Link { vm: leader(), peer: None, impairment, seed: None })]
+            }
+            Self::ClockBack => vec![
+                longer(PlannedFault::ClockJump { vm: leader(), by_ms: -HOUR_MS }),
+                isolate_later,
+            ],
+            Self::Blackout => vec![PlanStep::new(
+                Duration::ZERO,
+                BLACKOUT,
+                PlannedFault::Blackout { vms: cast.to_vec() },
+            )],
+            Self::KillLeader => vec![first(PlannedFault::Kill { vm: leader() })],
+            Self::PauseLeader => vec![first(PlannedFault::PauseProcess { vm: leader() })],
+            Self::PowerOffLeader => vec![first(PlannedFault::PowerCut { vm: leader() })],
+            // A partition does not affect a member that is in none of its groups.
+            Self::Bridge => vec![first(split(&cast[..minority], &cast[minority + 1..]))],
+            Self::Minority => vec![
+                first(split(&cast[..majority], &cast[majority..])),
+                // The followers that have fallen behind must then help to elect a leader.
+                PlanStep::new(length, length, split(&cast[..minority], &cast[minority..])),
+            ],
+            Self::ClockAhead => {
+                let jumps = followers
+                    .iter()
+                    .map(|vm| longer(PlannedFault::ClockJump { vm: vm.clone(), by_ms: HOUR_MS }));
+                jumps.chain([isolate_later]).collect()
+            }
+            Self::PauseIsolated => {
+                vec![longer(isolate), first(PlannedFault::Pause { vm: leader() })]
+            }
+            Self::FailoverRestart => vec![
+                longer(isolate),
+                PlanStep::new(length, half, PlannedFault::Blackout { vms: followers.to_vec() }),
+            ],
+        }
+    }
+}
+
+pub(super) struct PlanMaker<'a> {
+    pub members: &'a [String],
+    pub has_leader: bool,
+    pub kinds: &'a [PlanKind],
+    /// How long a fault lasts.
+    pub length: Duration,
+}
+
+impl PlanMaker<'_> {
+    pub(super) fn scenario(&self, scenario: FaultScenario) -> Result<FaultPlan> {
+        if scenario == FaultScenario::Blackout {
+            return FaultPlan::of(scenario.steps(self.members, self.length));
+        }
+        if self.has_leader {
+            let roles: Vec<_> =
+                (0..self.members.len()).map(|place| MemberRole(place).to_string()).collect();
+            return FaultPlan::of(scenario.steps(&roles, self.length));
+        }
+        // If there is a leader, it stays one until its turn comes.
+        let mut cast = self.members.to_vec();
+        let mut steps: Vec<PlanStep> = Vec::new();
+        for _ in self.members {
+            let offset =
+                steps.iter().map(|step| step.end() + self.length / 2).max().unwrap_or_default();
+            steps.extend(
+                scenario
+                    .steps(&cast, self.length)
+                    .into_iter()
+                    .map(|step| PlanStep { at: step.at + offset, ..step }),
+            );
+            cast.rotate_left(1);
+        }
+        FaultPlan::of(steps)
+    }
+
+    /// About six faults, two at a time.
+    pub(super) fn random(&self, seed: u64) -> Result<FaultPlan> {
+        let builder = FaultPlan::builder(seed).members(self.members).kinds(self.kinds.to_vec());
+        let plan = builder
+            .over(self.length * 7 / 2)
+            .mean_gap(self.length / 2)
+            .mean_length(self.length)
+            .build()?;
+        // Nobody knows how long a boot takes, so a later fault of that member would come late.
+        let mut booting = BTreeSet::new();
+        let mut steps = Vec::new();
+        for step in plan.steps() {
+            if step.fault.members().iter().any(|member| booting.contains(member)) {
+                continue;
+            }
+            if step.fault.kind().cuts_power() {
+                booting.extend(step.fault.members());
+            }
+            steps.push(step.clone());
+        }
+        FaultPlan::of(steps)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_plan_is_valid_for_every_size_and_survives_its_file() {
+        let kinds: Vec<_> = PlanKind::every().chain(PlanKind::OF_SERVER).collect();
+        for size in 1..=7 {
+            let members: Vec<_> = (1..=size).map(|number| format!("n{number}")).collect();
+            for has_leader in [true, false] {
+                let maker = PlanMaker {
+                    members: &members,
+                    has_leader,
+                    kinds: &kinds,
+                    length: Duration::from_secs(7),
+                };
+                let named = FaultScenario::all()
+                    .filter(|it| it.members_min() <= size)
+                    .map(|it| maker.scenario(it));
+                for plan in named.chain((0..30).map(|seed| maker.random(seed))).map(Result::unwrap)
+                {
+                    assert_eq!(plan.to_string().parse::<FaultPlan>().unwrap(), plan);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn without_a_known_leader_each_member_has_its_turn() {
+        let members = ["a", "b"].map(String::from);
+        let maker = PlanMaker {
+            members: &members,
+            has_leader: false,
+            kinds: &[],
+            length: Duration::from_secs(4),
+        };
+        assert_eq!(
+            maker.scenario(FaultScenario::KillLeader).unwrap(),
+            "0s +4s kill a\n6s +4s kill b".parse().unwrap()
+        );
+    }
+}

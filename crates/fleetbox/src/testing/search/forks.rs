@@ -1,0 +1,149 @@
+//! Gives each run a new cluster, and reads its health and logs before it is destroyed.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use futures_util::future::LocalBoxFuture;
+
+use super::History;
+use super::report::{Anomaly, RunFailure, SearchWarning, SearchWarningKind};
+use super::servers::Servers;
+use crate::api::cluster::Cluster;
+use crate::api::health::check::{AllowedHealth, HealthCheck, health_report};
+use crate::api::health::{Ailment, Finding};
+use crate::api::snapshot::Snapshot;
+use crate::api::vm::Vm;
+use crate::base::erased::join::{join_all, try_join_all};
+use crate::base::error::Result;
+use crate::base::untrusted::console::harmless;
+use crate::testing::machines::sealed::Take;
+use crate::testing::start::TestStart;
+use crate::testing::trial::{self, failure_of, overdue};
+
+const JOURNAL_TIMEOUT: Duration = Duration::from_secs(30);
+const JOURNAL_BYTES_MAX: u64 = 4 << 20;
+
+/// The user's workload or check.
+pub(super) type SearchPart<'a> = &'a dyn Fn(Cluster, History) -> LocalBoxFuture<'a, Result<()>>;
+
+/// Saves the cluster for as long as `work` runs.
+pub(super) async fn with_snapshot<T>(
+    cluster: &Cluster,
+    work: impl AsyncFnOnce(&Snapshot) -> Result<T>,
+) -> Result<T> {
+    let (name, _claim) = trial::claim(cluster.engine(), "search").await?;
+    let snapshot = cluster.snapshot(name.as_str()).await?;
+    let result = Box::pin(work(&snapshot)).await;
+    trial::discard(&snapshot);
+    result
+}
+
+pub(super) struct ForkSource {
+    pub start: TestStart,
+    /// A cluster that is already running, for the first run.
+    pub unused: Cell<Option<Cluster>>,
+}
+
+impl ForkSource {
+    pub(super) fn of_snapshot(snapshot: &Snapshot) -> Self {
+        let every = Vm::builder("fork").on(&snapshot.engine).ephemeral(true);
+        let saved = snapshot.record().members.iter();
+        let members =
+            saved.map(|saved| every.clone().labelled(saved.record.label().clone())).collect();
+        Self {
+            start: TestStart { every: Some(every), members, from: Some(snapshot.clone()) },
+            unused: Cell::default(),
+        }
+    }
+
+    pub(super) async fn with<T>(&self, work: impl AsyncFnOnce(&Cluster) -> Result<T>) -> Result<T> {
+        let fork = match self.unused.take() {
+            Some(fork) => fork,
+            None => Cluster::take(Box::pin(self.start.fleet("search")).await?),
+        };
+        let result = Box::pin(work(&fork)).await;
+        // This must not cost a finding. The VMs are ephemeral, so they also end with their handles.
+        if let Err(e) = fork.destroy().await {
+            log::warn!("cannot destroy {}: {}", fork.name(), e.report());
+        }
+        result
+    }
+}
+
+pub(super) async fn run_check(
+    check: SearchPart<'_>,
+    fork: &Cluster,
+    history: &History,
+    timeout: Duration,
+) -> Result<Option<RunFailure>> {
+    match tokio::time::timeout(timeout, failure_of(check(fork.clone(), history.clone()))).await {
+        Ok(why) => Ok(why?.map(|why| RunFailure::new(Anomaly::Check, why))),
+        Err(_) => Ok(Some(RunFailure::new(Anomaly::Timeout, overdue("the check", timeout)))),
+    }
+}
+
+/// The health problems that faults do not explain, unlike I/O errors and failed units.
+pub(super) struct ForkHealth {
+    pub kernel: Option<RunFailure>,
+    pub crashes: Option<String>,
+    pub unreadable: Option<String>,
+}
+
+impl ForkHealth {
+    pub(super) async fn of(fork: &Cluster, allowed: &AllowedHealth) -> Result<Self> {
+        let looks = fork
+            .iter()
+            .map(async |vm| HealthCheck::of_whole_console(&vm, allowed).findings_at_hand().await);
+        let findings = allowed.unexpected(&try_join_all(looks).await?.concat());
+        let report = |title: &str, is_meant: fn(&Finding) -> bool| {
+            let meant: Vec<_> =
+                findings.iter().filter(|finding| is_meant(finding)).cloned().collect();
+            (!meant.is_empty()).then(|| format!("{title}:\n{}", health_report(&meant)))
+        };
+        Ok(Self {
+            kernel: report("a guest kernel failed", Finding::is_kernel_failure)
+                .map(|why| RunFailure::new(Anomaly::Kernel, why)),
+            crashes: report("a process crashed", |it| {
+                matches!(it.ailment, Ailment::Segfault | Ailment::OomKill)
+            }),
+            unreadable: report("a guest does not answer", |it| it.ailment == Ailment::Unreadable),
+        })
+    }
+
+    pub(super) fn warning(message: String) -> SearchWarning {
+        let hint = "check that the VMs have enough memory, and that the host is not overloaded";
+        SearchWarning::new(SearchWarningKind::UnhealthyGuest, message, hint)
+    }
+}
+
+pub(super) struct MemberLog {
+    pub title: String,
+    pub text: String,
+}
+
+pub(super) async fn member_logs(fork: &Cluster, servers: Option<&Servers>) -> Vec<MemberLog> {
+    let of_member = async |vm: Vm| {
+        let log =
+            |what: &str, text: String| MemberLog { title: format!("{}: {what}", vm.label()), text };
+        let mut journal = vm
+            .shell("[ ! -d /run/systemd/system ] || sudo -n journalctl -q -o short-precise -n 500");
+        let journal = match journal
+            .for_fleetbox()
+            .timeout(JOURNAL_TIMEOUT)
+            .output_limit_bytes(JOURNAL_BYTES_MAX)
+            .output()
+            .await
+        {
+            Ok(output) => harmless(&output.stdout),
+            Err(e) => format!("cannot read it: {}", e.line()),
+        };
+        let output = servers.map(|servers| servers.output_of(vm.label())).unwrap_or_default();
+        [
+            log("server output", output),
+            log("journal", journal),
+            log("console", vm.console_tail().await),
+        ]
+    };
+    let logs = join_all(fork.iter().map(of_member)).await;
+    logs.into_iter().flatten().filter(|log| !log.text.trim().is_empty()).collect()
+}

@@ -1,0 +1,205 @@
+//! Stores a finding: its plans, history and logs, and a page that plots the operations against the faults.
+// Writing to a String cannot fail, so those results are dropped.
+
+use std::collections::BTreeSet;
+use std::fmt::Write;
+use std::time::{Duration, SystemTime};
+
+use super::check::READ;
+use super::forks::MemberLog;
+use super::history::{History, HistoryLog, OperationOutcome, OperationRecord};
+use super::report::{FailingPlan, RunFailure};
+use crate::base::error::Result;
+use crate::base::untrusted::secrets::redacted;
+use crate::testing::bundle::page::{escaped, head};
+use crate::testing::bundle::{self, PAGE};
+
+const PLAN: &str = "plan.txt";
+const POINTS_MAX: usize = 8000;
+const FAULT_ROWS_MAX: usize = 40;
+const LEFT_PX: f64 = 60.0;
+const WIDTH_PX: f64 = 1120.0;
+const PANEL_PX: f64 = 170.0;
+const DECADE_PX: f64 = 27.0;
+const ROW_PX: f64 = 24.0;
+
+pub(super) struct StoredFinding {
+    title: String,
+    name: String,
+    pub finding: FailingPlan,
+    evidence: BTreeSet<usize>,
+    logs: Vec<MemberLog>,
+}
+
+impl StoredFinding {
+    pub(super) fn new(title: String, name: String, finding: FailingPlan) -> Self {
+        Self { title, name, finding, evidence: BTreeSet::new(), logs: Vec::new() }
+    }
+
+    pub(super) fn show_run(&mut self, failure: RunFailure, history: History, logs: Vec<MemberLog>) {
+        self.finding.operations = failure
+            .evidence
+            .iter()
+            .map(|index| history.log().operations[*index].to_string())
+            .collect();
+        self.finding.message = failure.message;
+        self.finding.history = history;
+        self.evidence = failure.evidence;
+        self.logs = logs;
+    }
+
+    pub(super) fn write(&mut self) -> Result<()> {
+        let logs: Vec<_> =
+            self.logs.iter().map(|log| format!("== {}\n{}\n", log.title, log.text)).collect();
+        let mut files = vec![
+            (PLAN, self.finding.plan.to_string()),
+            ("original-plan.txt", self.finding.drawn.to_string()),
+            ("history.json", redacted(&self.finding.history.to_json())),
+            ("logs.txt", redacted(&logs.concat())),
+        ];
+        let page = self.page(files.iter().map(|(name, _)| *name));
+        files.extend([("failure.txt", redacted(&self.finding.description())), (PAGE, page)]);
+        let directory = bundle::write_named(&self.title, &self.name, files)?;
+        self.finding.page = Some(directory.join(PAGE));
+        self.finding.plan_file =
+            (!self.finding.plan.steps().is_empty()).then(|| directory.join(PLAN));
+        Ok(())
+    }
+
+    fn page<'a>(&self, files: impl Iterator<Item = &'a str>) -> String {
+        let log = self.finding.history.log();
+        let mut html =
+            head(&self.title, SystemTime::now() - log.elapsed(), &self.finding.description());
+        html.push_str("<nav>");
+        for file in files {
+            let _ = write!(html, r#"<a href="{file}">{file}</a>"#);
+        }
+        html.push_str(
+            "</nav>\n<h2>Operations and faults</h2>\n<p class=\"dim\">Each point shows when an operation began and how long it \
+             took. Green is an acknowledged write, blue a successful read, grey a failure and red an unknown outcome. \
+             The operations listed above are circled.</p>\n",
+        );
+        html += &LatencyPlot::draw(&log, &self.evidence);
+        html.push_str("<h2>Logs</h2>\n");
+        for MemberLog { title, text } in &self.logs {
+            let _ = writeln!(
+                html,
+                "<details><summary>{}</summary><pre>{}</pre></details>",
+                escaped(title),
+                escaped(text)
+            );
+        }
+        html + "</html>\n"
+    }
+}
+
+/// A row for each fault, and below them a panel for each member.
+struct LatencyPlot {
+    span: Duration,
+    shapes: String,
+    /// The bottom of what has been drawn.
+    bottom: f64,
+}
+
+impl LatencyPlot {
+    fn draw(log: &HistoryLog, evidence: &BTreeSet<usize>) -> String {
+        let ends = log.operations.iter().filter_map(|operation| operation.completed);
+        let ends = ends.chain(log.faults.iter().map(|fault| fault.healed.unwrap_or(fault.began)));
+        let span = ends.map(|at| at.time).fold(Duration::from_secs(1), Duration::max);
+        let mut plot = Self { span, shapes: String::new(), bottom: 0.0 };
+        for fault in log.faults.iter().take(FAULT_ROWS_MAX) {
+            plot.fault(&fault.text, fault.began.time, fault.healed.map_or(span, |at| at.time));
+        }
+        let members: BTreeSet<_> =
+            log.operations.iter().map(|operation| operation.member.as_deref()).collect();
+        let stride = log.operations.len().div_ceil(POINTS_MAX);
+        for member in members {
+            plot.panel(member.unwrap_or("workload"));
+            let is_here = |operation: &&OperationRecord| operation.member.as_deref() == member;
+            for operation in log.operations.iter().filter(is_here).step_by(stride) {
+                plot.point(operation, class_of(operation), 2);
+            }
+            for operation in evidence.iter().map(|index| &log.operations[*index]).filter(is_here) {
+                plot.point(operation, "evidence", 7);
+            }
+        }
+        plot.time_axis();
+        format!(
+            r#"<svg viewBox="0 0 1200 {}" role="img" aria-label="Latency over time">{}</svg>"#,
+            plot.bottom + 10.0,
+            plot.shapes
+        )
+    }
+
+    fn x(&self, time: Duration) -> f64 {
+        LEFT_PX + WIDTH_PX * time.div_duration_f64(self.span)
+    }
+
+    fn label(&mut self, x: f64, y: f64, anchor: &str, text: &str) {
+        let _ = write!(
+            self.shapes,
+            r#"<text x="{x:.0}" y="{y:.0}" text-anchor="{anchor}">{}</text>"#,
+            escaped(text)
+        );
+    }
+
+    fn fault(&mut self, text: &str, began: Duration, healed: Duration) {
+        self.bottom += ROW_PX;
+        let left = self.x(began);
+        let right = self.x(healed).max(left + 1.0);
+        let place = format!(r#"x="{left:.0}" y="{}" width="{:.0}""#, self.bottom, right - left);
+        let _ = write!(
+            self.shapes,
+            r#"<rect class="band" {place} height="100%"/><rect class="mark" {place} height="4"/>"#
+        );
+        if left < WIDTH_PX * 0.7 {
+            self.label(left, self.bottom - 4.0, "start", text);
+        } else {
+            self.label(right, self.bottom - 4.0, "end", text);
+        }
+    }
+
+    fn panel(&mut self, title: &str) {
+        self.label(8.0, self.bottom + 36.0, "start", title);
+        self.bottom += PANEL_PX;
+        for (decade, text) in (0..).zip(["1 ms", "10 ms", "100 ms", "1 s", "10 s"]) {
+            let y = self.bottom - f64::from(decade) * DECADE_PX;
+            let _ = write!(self.shapes, r#"<path class="grid" d="M{LEFT_PX} {y}h{WIDTH_PX}"/>"#);
+            self.label(LEFT_PX - 6.0, y + 4.0, "end", text);
+        }
+    }
+
+    fn point(&mut self, operation: &OperationRecord, class: &str, radius: u8) {
+        let began = operation.invoked.time;
+        let latency = operation.completed.map_or(self.span, |at| at.time).saturating_sub(began);
+        let x = self.x(began);
+        let y = self.bottom - (latency.as_secs_f64() * 1000.0).log10().clamp(0.0, 5.0) * DECADE_PX;
+        let title = escaped(&operation.to_string());
+        let _ = write!(
+            self.shapes,
+            r#"<circle class="{class}" cx="{x:.1}" cy="{y:.1}" r="{radius}"><title>{title}</title></circle>"#
+        );
+    }
+
+    fn time_axis(&mut self) {
+        self.bottom += ROW_PX;
+        let seconds = self.span.as_secs();
+        for second in (0..=seconds).step_by(seconds.div_ceil(15) as usize) {
+            self.label(
+                self.x(Duration::from_secs(second)),
+                self.bottom,
+                "middle",
+                &format!("{second} s"),
+            );
+        }
+    }
+}
+
+fn class_of(operation: &OperationRecord) -> &'static str {
+    match operation.outcome {
+        OperationOutcome::Ok if operation.function == READ => "read",
+        OperationOutcome::Ok => "passed",
+        OperationOutcome::Failed => "refused",
+        OperationOutcome::Unknown => "unknown",
+    }
+}

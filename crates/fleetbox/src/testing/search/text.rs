@@ -1,0 +1,101 @@
+//! The text of a [`SearchReport`].
+
+use std::fmt;
+
+use super::report::{Anomaly, FailingPlan, SearchCoverage, SearchReport};
+use crate::base::untrusted::secrets;
+use crate::ssh::shell_word;
+
+impl SearchReport {
+    /// Returns the full report: the outcome, the finding, what was covered, and the warnings.
+    #[must_use]
+    pub fn summary(&self) -> String {
+        let mut lines = vec![match &self.finding {
+            Some(finding) => finding.description(),
+            None => format!("{}: {self}", self.outcome()),
+        }];
+        if self.plans > 0 {
+            lines.extend(self.coverage.lines());
+        }
+        lines.extend(self.inconclusive.iter().map(|reason| format!("no verdict: {reason}")));
+        lines.extend(self.warnings.iter().map(|warning| format!("warning: {warning}")));
+        if let Some(FailingPlan { page, plan_file, .. }) = &self.finding {
+            lines.extend(page.iter().map(|page| format!("failure page: {}", page.display())));
+            lines.extend(plan_file.iter().map(|file| {
+                format!("to test a fix, add: --plan {}", shell_word(&file.to_string_lossy()))
+            }));
+        }
+        secrets::redacted(&lines.join("\n"))
+    }
+}
+
+impl FailingPlan {
+    pub(super) fn description(&self) -> String {
+        let mut lines = vec![format!("failed: {} in {}", self.kind, self.origin)];
+        lines.extend(self.message.lines().map(|line| format!("  {line}")));
+        lines.extend(self.operations.iter().map(|line| format!("    {line}")));
+        let option = match self.kind {
+            Anomaly::Stale => Some("--allow-stale"),
+            Anomaly::Duplicated => Some("--allow-duplicates"),
+            Anomaly::Unavailable => Some("--availability healed"),
+            _ => None,
+        };
+        lines.extend(
+            option.map(|option| format!("  hint: if your system permits this, use {option}")),
+        );
+        if self.repeats > 0 {
+            lines.push(format!(
+                "plan, which failed in {} of {} repeats:",
+                self.failures, self.repeats
+            ));
+        } else if !self.plan.steps().is_empty() {
+            lines.push("plan:".to_owned());
+        }
+        lines.extend(self.plan.steps().iter().map(|step| format!("  {step}")));
+        lines.join("\n")
+    }
+}
+
+impl SearchCoverage {
+    fn lines(&self) -> Vec<String> {
+        let Self { ok, failed, unknown, faults, leader_changes, .. } = self;
+        let mut lines = vec![
+            format!("operations: {ok} ok, {failed} failed, {unknown} unknown"),
+            format!("faults: {faults}"),
+        ];
+        // The rest is only known in a fault test.
+        let Some(seed) = self.seed else { return lines };
+        lines.push(format!("leader changes seen: {leader_changes}"));
+        lines.push(match self.failover {
+            Some(time) => format!("failover time: {:.1} s", time.as_secs_f64()),
+            None => "failover time: no failover was seen".to_owned(),
+        });
+        let when = if self.requires_majority_progress {
+            "whenever a majority could communicate"
+        } else {
+            "only after healing"
+        };
+        lines.push(format!("writes had to succeed: {when}"));
+        if !self.scenarios.is_empty() {
+            lines.push(format!("scenarios: {}", self.scenarios.join(", ")));
+        }
+        lines.push(format!("seed: {seed}"));
+        lines
+    }
+}
+
+impl fmt::Display for SearchReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Some(FailingPlan { drawn, plan, message, repeats, failures, origin, .. }) =
+            &self.finding
+        else {
+            return write!(f, "none of the {} fault plans failed", self.plans);
+        };
+        write!(f, "{plan}# failed in {failures} of {repeats} repeats; shrunk from ")?;
+        match drawn.seed() {
+            Some(seed) => writeln!(f, "plan {}, with seed {seed}", self.plans)?,
+            None => writeln!(f, "{origin}")?,
+        }
+        message.lines().try_for_each(|line| writeln!(f, "# | {line}"))
+    }
+}
