@@ -10,7 +10,7 @@ suites_of() {
         case $name in
         remote) echo hosts ;;
         boots) echo long switch serve qemus ;;
-        images) echo containers crash-cases crash-modes lost-writes survey machines hardened from-go tutorials recipes languages ;;
+        images) echo containers crash-cases crash-modes etcd lost-writes survey machines hardened from-go tutorials recipes languages ;;
         root) echo stand-ins ubuntu container fresh ;;
         kubernetes) echo host-setups host-guests ;;
         cross) echo arm macos macs vz vz-modes ;;
@@ -32,6 +32,12 @@ suite_long() {
     build_image debian-12-etcd debian-12 --include etcd-server,etcd-client
     step 'more boots, long recipes, and etcd'
     FLEETBOX_REQUIRE=qemu nextest long "$SLOW | package(etcd-raft)" --run-ignored all
+}
+
+suite_etcd() {
+    build_image debian-12-etcd debian-12 --include etcd-server,etcd-client
+    step 'a fault test of etcd'
+    nextest etcd "$(modules journeys::with_etcd)" --run-ignored all
 }
 
 suite_crash-cases() {

@@ -65,10 +65,20 @@ code is 4 if there are any.";
 
 pub(super) const FAULT_SEARCH: &str = "\
 Examples:
-  fleetbox fault search node --kinds partition --workload ./write.sh --check ./check.sh > plan
-  fleetbox fault replay node plan
+  fleetbox fault search node --kinds partition --workload ./write.sh --check ./check.sh
+  fleetbox fault search node --plan plan.txt --workload ./write.sh --check ./check.sh
 
-Inside both commands, the VMs' names refer to the current fork. The exit code is 1 if a plan fails.";
+Inside both commands, the names of the cluster and its VMs refer to the current fork. The exit code
+is 1 if a plan fails, and 5 if there are warnings with --strict.";
+
+pub(super) const FAULT_TEST: &str = "\
+Examples:
+  fleetbox fault test --setup ./install.sh --start ./serve --write ./add --read ./list
+  fleetbox fault test node --start ./serve --write ./add --read ./list --plan plan.txt
+
+The commands run in each member. $FLEETBOX_MEMBER, $FLEETBOX_NUMBER and $FLEETBOX_ADDRESS describe
+it, and $FLEETBOX_VMS and $FLEETBOX_ADDRESSES list all members. The exit code is 1 for a finding,
+and 5 if the test is inconclusive.";
 
 pub(super) const CACHE: &str = "\
 Examples:

@@ -8,6 +8,7 @@ use clap::{Args as ClapArgs, Subcommand, ValueHint};
 use clap_complete::ArgValueCompleter;
 use fleetbox::PlanKind;
 
+use super::fault_test::FaultTestArgs;
 use super::value::{amount_mib, jump_ms, rate_kib, time};
 use super::{Output, examples};
 use crate::complete;
@@ -65,6 +66,9 @@ pub(crate) enum FaultCommand {
     /// Generate, print and run a random fault plan, then heal all faults
     #[command(after_help = examples::FAULT_PLAN)]
     Plan(Plan),
+    /// Find the bugs of a replicated system, given commands that start it, write and read
+    #[command(after_help = examples::FAULT_TEST)]
+    Test(Box<FaultTestArgs>),
     /// Search for a fault plan under which a check fails
     #[command(after_help = examples::FAULT_SEARCH)]
     Search(Box<SearchArgs>),
@@ -178,6 +182,15 @@ pub(crate) struct SearchArgs {
     /// Guest shell command to run in every VM of a fork before the plan starts
     #[arg(long, value_name = "COMMAND")]
     pub ready: Option<String>,
+    /// Guest shell command that starts a VM's server again after a power cut
+    #[arg(long, value_name = "COMMAND")]
+    pub start: Option<String>,
+    /// Run only this plan, `--repeats` times, instead of random plans
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    pub plan: Option<PathBuf>,
+    /// Treat warnings as inconclusive
+    #[arg(long)]
+    pub strict: bool,
     /// Run the workload and the check inside the cluster's network, like `net run`
     #[arg(long)]
     pub in_network: bool,

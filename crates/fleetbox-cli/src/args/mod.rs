@@ -7,6 +7,7 @@ pub(crate) mod disk;
 mod examples;
 pub(crate) mod existing;
 pub(crate) mod fault;
+pub(crate) mod fault_test;
 pub(crate) mod image;
 pub(crate) mod machine;
 pub(crate) mod net;

@@ -16,7 +16,6 @@ use super::value::{count, port, time, variable};
 use crate::complete;
 
 #[derive(Debug, ClapArgs)]
-#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(crate) struct TestArgs {
     /// Comma-separated VM labels, or a count for node-1, node-2 and so on [default: vm]
     #[arg(long, value_name = "LABELS", value_parser = labels, help_heading = "Test")]
@@ -24,6 +23,41 @@ pub(crate) struct TestArgs {
     /// Test name, used for the VMs and the failure page [default: the command's name]
     #[arg(long, help_heading = "Test")]
     pub name: Option<String>,
+    #[command(flatten)]
+    pub setup: SetupOptions,
+    /// Host shell command to run after the verdict, before the VMs are removed
+    #[arg(long, value_name = "COMMAND", help_heading = "Test")]
+    pub teardown: Option<String>,
+    /// Timeout for the command [default: `FLEETBOX_TEST_TIMEOUT`, or none]
+    #[arg(long, value_name = "TIME", value_parser = time, help_heading = "Test")]
+    pub test_timeout: Option<Duration>,
+    /// Run the command inside the cluster's network, like `net run`
+    #[arg(long, help_heading = "Test")]
+    pub in_network: bool,
+    /// Ignore guest health problems that match this regular expression (repeatable)
+    #[arg(long, value_name = "PATTERN", help_heading = "Test")]
+    pub allow_health: Vec<String>,
+    /// Fail instead of warning if the test has probably checked nothing
+    #[arg(long, help_heading = "Test")]
+    pub strict: bool,
+    /// Add a group to the Ansible inventory, with these VMs or all of them (repeatable)
+    #[arg(long, value_name = "NAME[=LABELS]", value_parser = group, help_heading = "Test")]
+    pub group: Vec<InventoryGroup>,
+    /// Let the pytest plugin ask for verdicts. The test then ignores Ctrl-C, and ends when standard input closes
+    #[arg(long, hide = true)]
+    pub in_parts: bool,
+    /// Command for the failure bundle to suggest, when a test framework calls this one
+    #[arg(long, value_name = "COMMAND", hide = true)]
+    pub reproduce: Option<String>,
+    #[command(flatten)]
+    pub source: VmSource,
+    /// Host program and its arguments
+    #[arg(required = true, trailing_var_arg = true, value_name = "COMMAND", value_hint = ValueHint::CommandWithArguments)]
+    pub command: Vec<OsString>,
+}
+
+#[derive(Debug, ClapArgs)]
+pub(crate) struct SetupOptions {
     /// Host shell command that prepares the VMs. It runs once, and later tests fork the result
     #[arg(long, value_name = "COMMAND", help_heading = "Test")]
     pub setup: Option<String>,
@@ -51,30 +85,10 @@ pub(crate) struct TestArgs {
     /// Timeout for the setup, and for the teardown
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "30m", help_heading = "Test")]
     pub setup_timeout: Duration,
-    /// Host shell command to run after the verdict, before the VMs are removed
-    #[arg(long, value_name = "COMMAND", help_heading = "Test")]
-    pub teardown: Option<String>,
-    /// Timeout for the command [default: `FLEETBOX_TEST_TIMEOUT`, or none]
-    #[arg(long, value_name = "TIME", value_parser = time, help_heading = "Test")]
-    pub test_timeout: Option<Duration>,
-    /// Run the command inside the cluster's network, like `net run`
-    #[arg(long, help_heading = "Test")]
-    pub in_network: bool,
-    /// Ignore guest health problems that match this regular expression (repeatable)
-    #[arg(long, value_name = "PATTERN", help_heading = "Test")]
-    pub allow_health: Vec<String>,
-    /// Fail instead of warning if the test has probably checked nothing
-    #[arg(long, help_heading = "Test")]
-    pub strict: bool,
-    /// Add a group to the Ansible inventory, with these VMs or all of them (repeatable)
-    #[arg(long, value_name = "NAME[=LABELS]", value_parser = group, help_heading = "Test")]
-    pub group: Vec<InventoryGroup>,
-    /// Let the pytest plugin ask for verdicts. The test then ignores Ctrl-C, and ends when standard input closes
-    #[arg(long, hide = true)]
-    pub in_parts: bool,
-    /// Command for the failure bundle to suggest, when a test framework calls this one
-    #[arg(long, value_name = "COMMAND", hide = true)]
-    pub reproduce: Option<String>,
+}
+
+#[derive(Debug, ClapArgs)]
+pub(crate) struct VmSource {
     #[command(flatten)]
     pub machine: VmOptions,
     /// Use one VM for each service of this Compose file or project directory. Bind mounts are copies
@@ -91,15 +105,12 @@ pub(crate) struct TestArgs {
     #[arg(long, value_name = "SNAPSHOT", conflicts_with_all = ["setup", "cold"], help_heading = "Startup",
           add = ArgValueCompleter::new(complete::snapshots))]
     pub from: Option<String>,
-    /// Host program and its arguments
-    #[arg(required = true, trailing_var_arg = true, value_name = "COMMAND", value_hint = ValueHint::CommandWithArguments)]
-    pub command: Vec<OsString>,
 }
 
 #[derive(Debug, Clone)]
 pub(crate) struct VmLabels(pub Vec<String>);
 
-fn labels(text: &str) -> Result<VmLabels, Refused> {
+pub(super) fn labels(text: &str) -> Result<VmLabels, Refused> {
     if text.bytes().all(|byte| byte.is_ascii_digit()) {
         return Ok(VmLabels((1..=count(text)?).map(|number| format!("node-{number}")).collect()));
     }

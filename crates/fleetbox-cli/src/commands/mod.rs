@@ -30,6 +30,7 @@ mod shell;
 mod snapshot;
 mod ssh;
 mod test;
+mod test_vms;
 mod up;
 mod verdict;
 mod wait;

@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::printed;
 use crate::args::net::{Egress, Link, Net, NetCommand, OnNetwork, PolicyWord};
 use crate::args::{Format, Output};
-use crate::harness::nested::find_vm;
+use crate::harness::nested::{find_vm, resolve};
 use crate::{Outcome, render, report};
 
 pub(super) async fn run(args: Net) -> Outcome {
@@ -76,7 +76,7 @@ async fn of(vm: &str) -> Result<Cluster, Error> {
 /// The cluster that the VM of that name belongs to, or the cluster of that name.
 pub(super) async fn clusters(name: &str) -> Result<Cluster, Error> {
     match of(name).await {
-        Err(e) if e.kind() == ErrorKind::NotFound => Cluster::find(name),
+        Err(e) if e.kind() == ErrorKind::NotFound => Cluster::find(&resolve(name)),
         found => found,
     }
 }
@@ -181,8 +181,8 @@ async fn capture(name: &str, write: &Path, network: Option<&str>) -> Outcome {
             (Ok(vm), false) => vm.capture(write).await,
             (Ok(vm), true) => vm.capture_to(stdout).await,
             (Err(e), _) if e.kind() != ErrorKind::NotFound => Err(e),
-            (Err(_), false) => Cluster::find(name)?.capture(write).await,
-            (Err(_), true) => Cluster::find(name)?.capture_to(stdout).await,
+            (Err(_), false) => clusters(name).await?.capture(write).await,
+            (Err(_), true) => clusters(name).await?.capture_to(stdout).await,
         }
     };
     let capture = tokio::select! {

@@ -57,7 +57,7 @@ async fn save(source: &str, name: &str) -> Result<Snapshot, Error> {
             vm.snapshot(name).await
         }
         Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::HostUnreachable) => {
-            match Cluster::find(source) {
+            match Cluster::find(&nested::resolve(source)) {
                 Ok(cluster) => cluster.snapshot(name).await,
                 Err(ambiguous) if ambiguous.kind() == ErrorKind::Conflict => Err(ambiguous),
                 // The error about the VM suggests the most similar name of a VM or cluster.

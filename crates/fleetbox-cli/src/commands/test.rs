@@ -8,12 +8,12 @@ use std::time::Duration;
 use fleetbox::__private::{
     FailureText, TestVerdict, is_strict, new_error, run_external, run_in_parts,
 };
-use fleetbox::testing::{Setup, Test};
+use fleetbox::testing::Test;
 use fleetbox::{Cluster, ErrorKind, Result};
 use tokio::io::AsyncReadExt;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::oneshot;
 
+use super::test_vms::{TestVms, on_own_thread};
 use super::verdict::{INCONCLUSIVE, UNHEALTHY};
 use crate::args::test::TestArgs;
 use crate::harness::inventory::check_groups;
@@ -24,8 +24,6 @@ use crate::{Outcome, render, report};
 /// The exit codes that timeout(1) and shells use for these cases.
 const TIMED_OUT: u8 = 124;
 const NOT_FOUND: u8 = 127;
-/// Unoptimized builds keep large futures on the stack. This is what a main thread gets.
-const STACK_BYTES: usize = 8 << 20;
 
 /// How far the test's command got.
 #[derive(Clone, Copy)]
@@ -40,7 +38,7 @@ enum CommandState {
 pub(super) async fn run(args: TestArgs) -> Outcome {
     check_network_access(args.in_network)?;
     // The labels of a snapshot or a Compose file are not known yet.
-    if args.from.is_none() && args.compose.is_none() {
+    if args.source.from.is_none() && args.source.compose.is_none() {
         check_groups(
             &args.group,
             &args.vms.clone().map_or_else(|| vec!["vm".to_owned()], |it| it.0),
@@ -54,17 +52,12 @@ pub(super) async fn run(args: TestArgs) -> Outcome {
         return Ok(NOT_FOUND);
     }
     let in_parts = args.in_parts;
-    // A test drives its own runtime, so it needs its own thread.
-    let (sender, outcome) = oneshot::channel();
-    std::thread::Builder::new()
-        .stack_size(STACK_BYTES)
-        .spawn(move || drop(sender.send(conduct(args))))?;
     tokio::select! {
         biased;
         // When this process exits, the holder removes the VMs and the guard ends the command.
         () = crate::interrupted(), if !in_parts => Ok(130),
         ended = abandoned(), if in_parts => ended.map(|()| 130),
-        outcome = outcome => outcome.unwrap_or_else(|_| Err(new_error(ErrorKind::Internal, "the test panicked".to_owned(), None))),
+        outcome = on_own_thread(move || conduct(args)) => outcome,
     }
 }
 
@@ -87,12 +80,17 @@ fn conduct(args: TestArgs) -> Outcome {
         groups: args.group.clone(),
         ..ScopeOptions::default()
     };
-    let test = describe(&args, &options);
-    let TestArgs { machine, durable, cold, .. } = args;
-    let test = test.vm(move |vm| {
-        let vm = machine.of(vm).warm(!cold);
-        if durable { vm.durable(true) } else { vm }
-    });
+    let program = Path::new(&args.command[0]).file_name().unwrap_or_default();
+    let test = Test::new(args.name.unwrap_or_else(|| program.display().to_string()));
+    let vms = TestVms {
+        labels: args.vms,
+        default_labels: &["vm"],
+        source: args.source,
+        setup: &args.setup,
+    };
+    let test = vms.add_to(test, &options);
+    let test = args.test_timeout.into_iter().fold(test, Test::timeout);
+    let test = args.allow_health.iter().fold(test, Test::allow_health);
     let command_line = args.reproduce.unwrap_or_else(render::own_command_line);
     if args.in_parts {
         run_in_parts(test, command_line, async |cluster, parts| {
@@ -111,7 +109,9 @@ fn conduct(args: TestArgs) -> Outcome {
         command_line,
         async |cluster| run_command(cluster, &args.command, body_options, &mut state).await,
         async |cluster, verdict| match &args.teardown {
-            Some(line) => tear_down(cluster, options, line, verdict, args.setup_timeout).await,
+            Some(line) => {
+                tear_down(cluster, options, line, verdict, args.setup.setup_timeout).await
+            }
             None => Ok(()),
         },
     )?;
@@ -125,71 +125,6 @@ fn conduct(args: TestArgs) -> Outcome {
     };
     report::failed_as(kind, &failure);
     Ok(code)
-}
-
-/// The test, without its VM options.
-fn describe(args: &TestArgs, options: &ScopeOptions) -> Test {
-    let program = Path::new(&args.command[0]).file_name().unwrap_or_default();
-    let mut test = Test::new(args.name.clone().unwrap_or_else(|| program.display().to_string()));
-    if let Some(labels) = &args.vms {
-        test = test.vms(labels.0.len()).names(&labels.0);
-    } else if let Some(path) = &args.compose {
-        test = test.compose(path);
-    } else if args.from.is_none() {
-        test = test.names(["vm"]);
-    }
-    if let Some(line) = &args.setup {
-        test = test.setup(setup(args, line, options));
-    }
-    let test = args.from.iter().fold(test, Test::from);
-    let test = args.test_timeout.into_iter().fold(test, Test::timeout);
-    args.allow_health.iter().fold(test, Test::allow_health)
-}
-
-fn setup(args: &TestArgs, line: &str, options: &ScopeOptions) -> Setup {
-    let name = args.setup_name.clone().unwrap_or_else(|| format!("`{line}`"));
-    let command = SetupCommand {
-        name: name.clone(),
-        line: line.to_owned(),
-        variables: args.setup_value.clone(),
-        options: options.clone(),
-    };
-    let mut setup = Setup::new(&name, line, move |cluster| command.clone().run(cluster))
-        .inputs(&args.setup_input)
-        .exclude(&args.setup_exclude)
-        .env(&args.setup_env)
-        .rerun(args.rerun_setup)
-        .timeout(args.setup_timeout);
-    setup = args.setup_value.iter().fold(setup, Setup::value);
-    setup = args.group.iter().fold(setup, Setup::value);
-    for (name, digest) in args.setup_parts.iter().flatten() {
-        setup = setup.part(name, digest);
-    }
-    if options.is_strict { setup.strict() } else { setup }
-}
-
-#[derive(Clone)]
-struct SetupCommand {
-    name: String,
-    line: String,
-    variables: Vec<(String, String)>,
-    options: ScopeOptions,
-}
-
-impl SetupCommand {
-    async fn run(self, cluster: Cluster) -> Result<(), FailureText> {
-        let is_strict = self.options.is_strict;
-        let scope = CommandScope::open(&cluster, self.options).await?;
-        let code = scope.run(scope.setup_shell(&self.line).await?.envs(self.variables)).await?;
-        let doubt = scope.doubt();
-        scope.conclude("it", code).await?;
-        match doubt {
-            Some(doubt) if is_strict => return Err(FailureText(format!("it {doubt}"))),
-            Some(doubt) => report::warning(&format!("the setup {} {doubt}", self.name)),
-            None => {}
-        }
-        Ok(())
-    }
 }
 
 async fn run_command(

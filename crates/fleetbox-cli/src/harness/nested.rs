@@ -44,7 +44,7 @@ pub(crate) fn is_test_vm(name: &str) -> bool {
     test_vm(name).is_some()
 }
 
-/// Replaces a label with its VM's name. Any other name is returned as it is.
+/// Replaces a label with its VM's name, and a forked cluster with its fork. Any other name is returned as it is.
 pub(crate) fn resolve(given: &str) -> String {
     resolve_for(given, false)
 }
@@ -52,13 +52,17 @@ pub(crate) fn resolve(given: &str) -> String {
 /// `is_work` says that this call is a command or copy.
 pub(crate) fn resolve_for(given: &str, is_work: bool) -> String {
     let name = test_vm(given);
-    let is_cluster = std::env::var(variables::CLUSTER).is_ok_and(|cluster| cluster == given);
-    if (name.is_some() || is_cluster)
+    // Otherwise the workload of a search could reach the original cluster, which has no faults.
+    let is_original = !given.is_empty()
+        && std::env::var(variables::ORIGINAL).is_ok_and(|original| original == given);
+    let cluster =
+        std::env::var(variables::CLUSTER).ok().filter(|cluster| is_original || cluster == given);
+    if (name.is_some() || cluster.is_some())
         && let Err(error) = begin_recording(name.as_deref(), is_work)
     {
         log::info!("cannot add this call to the test's timeline: {error}");
     }
-    name.unwrap_or_else(|| given.to_owned())
+    name.or(cluster).unwrap_or_else(|| given.to_owned())
 }
 
 /// If this call is part of a setup, makes the setup depend on a path that the call is about to send to a guest.

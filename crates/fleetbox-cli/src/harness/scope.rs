@@ -40,6 +40,8 @@ pub(crate) struct ScopeOptions {
     pub is_strict: bool,
     pub groups: Vec<InventoryGroup>,
     pub parts: Option<PartSender>,
+    /// The cluster that this one is a fork of.
+    pub original: Option<String>,
 }
 
 /// A temporary directory and a process group. Both are gone once this is closed or dropped.
@@ -126,6 +128,7 @@ impl CommandScope {
         }
         command.env(variables::VMS, labels.join(" "));
         command.env(variables::CLUSTER, self.test.cluster.name());
+        command.env(variables::ORIGINAL, self.options.original.as_deref().unwrap_or_default());
         command.env(variables::SSH_CONFIG, self.file(SSH_CONFIG));
         command.env(variables::INVENTORY, self.file(INVENTORY));
         command.env(variables::TEST_DIR, self.directory.path());

@@ -46,6 +46,12 @@ fn a_fault_search_with_a_custom_lean_kernel_on_the_switch() {
 
 #[test]
 #[ignore = "./check --part journeys prepares it"]
+fn a_fault_test_of_a_broken_and_a_correct_raft() {
+    run_journey("fault-test.sh");
+}
+
+#[test]
+#[ignore = "./check --part journeys prepares it"]
 fn a_derived_image_with_user_data_disks_and_a_live_mount() {
     run_journey("first-boot.sh");
 }
@@ -60,6 +66,14 @@ fn compose_services_see_what_they_see_under_docker() {
 #[ignore = "./check --part journeys prepares it"]
 fn a_container_is_only_healthy_once_its_own_server_runs() {
     run_journey("container.sh");
+}
+
+mod with_etcd {
+    #[test]
+    #[ignore = "./check --part etcd prepares it"]
+    fn only_linearizable_reads_pass_a_fault_test() {
+        super::run_journey("etcd.sh");
+    }
 }
 
 mod with_docker {

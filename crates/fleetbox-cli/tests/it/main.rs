@@ -28,6 +28,8 @@ mod derived;
 mod exec;
 mod fault;
 #[cfg(feature = "unstable-fake")]
+mod fault_test;
+#[cfg(feature = "unstable-fake")]
 mod fixture;
 mod guest;
 mod health;

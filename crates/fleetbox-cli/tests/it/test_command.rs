@@ -211,7 +211,7 @@ fn a_search_finds_the_store_that_acknowledges_during_a_partition() {
     project.run("fleetbox up node -n 2").ok();
     let search = |workload: &str, check: &str| {
         let plan = "--seed 1 --kinds partition --over 3s --mean-gap 100ms --mean-length 3s";
-        let budget = "--max-plans 1 --shrink-runs 0 --repeats 0";
+        let budget = "--max-plans 1 --shrink-runs 0 --repeats 0 --timeout 20s";
         project.run(&format!(
             "fleetbox fault search node {plan} {budget} --workload '{workload}' --check '{check}'"
         ))
@@ -227,7 +227,9 @@ fn a_search_finds_the_store_that_acknowledges_during_a_partition() {
     let broken = search(&store(0), check);
     assert!(broken.code == 1 && broken.stdout.contains("partition"), "{broken:?}");
     let correct = search(&store(1), check);
-    assert!(correct.code == 0 && !correct.stderr.contains("warning"), "{correct:?}");
+    assert!(correct.code == 0 && !correct.stderr.contains("cannot detect"), "{correct:?}");
+    // It loses nothing, but it also never accepts a write again.
+    assert!(correct.stderr.contains("nothing was acknowledged after"), "{correct:?}");
     search("sleep 1; false", check).fails(2, &["never exited with code 0"]);
     assert!(search("sleep 1", "true").stderr.contains("cannot detect lost operations"));
     assert_eq!(project.home.rows().len(), 2);

@@ -32,4 +32,4 @@ prints partition 'the check exited with code 1'
 
 exits 0 search 'read -r -n 1 -t 3 <&3'
 prints 'not acknowledged'
-! grep 'cannot detect' output || fail 'the check is blind'
+! grep -E 'cannot detect|were paused|no longer listens' output || fail 'a control has failed'

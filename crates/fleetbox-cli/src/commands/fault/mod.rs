@@ -2,6 +2,8 @@
 
 mod plan;
 mod search;
+mod search_report;
+mod test;
 mod timeline;
 
 use fleetbox::VmDisk;
@@ -39,6 +41,7 @@ pub(super) async fn run(args: Fault) -> Outcome {
         FaultCommand::Disk(args) => disk(args).await,
         FaultCommand::Plan(args) => plan::run(args).await,
         FaultCommand::Search(args) => search::run(*args).await,
+        FaultCommand::Test(args) => Box::pin(test::run(*args)).await,
         FaultCommand::Replay { name, file } => plan::replay(&name, &file).await,
         FaultCommand::Timeline { name, output } => timeline::run(&name, &output).await,
         FaultCommand::Clock { machines: on, by } => {

@@ -1,19 +1,22 @@
 //! `fault search`: a [`FaultSearch`] whose workload and check are host commands.
 
 use std::cell::{Cell, RefCell};
-use std::io::Write;
+use std::time::{Duration, Instant};
 
-use fleetbox::__private::new_error;
-use fleetbox::testing::{FaultSearch, History, SearchReport};
-use fleetbox::{Cluster, ErrorKind, Result};
-use serde_json::{Value, json};
+use fleetbox::__private::{is_strict, new_error};
+use fleetbox::testing::{FaultSearch, History, SearchWarning, SearchWarningKind};
+use fleetbox::{Cluster, ErrorKind, FaultPlan, Result};
 
-use crate::args::Format;
+use super::search_report::show;
+use super::test::run_check;
+use crate::Outcome;
 use crate::args::fault::SearchArgs;
-use crate::commands::{net, printed};
+use crate::commands::net;
 use crate::harness::scope::{CommandScope, ScopeOptions, check_network_access};
 use crate::harness::variables;
-use crate::{Outcome, render, report};
+
+/// How long the workload goes on after healing, unless an operation is acknowledged.
+const RECOVERY: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(args: SearchArgs) -> Outcome {
     check_network_access(args.in_network)?;
@@ -23,27 +26,43 @@ pub(super) async fn run(args: SearchArgs) -> Outcome {
         .shrink_runs(args.shrink_runs)
         .repeats(args.repeats)
         .timeout(args.timeout)
+        .strict(args.strict || is_strict())
+        .control(true)
         .on_progress(|line| eprintln!("{line}"));
     let search = args.max_time.into_iter().fold(search, FaultSearch::max_time);
     let search = args.ready.iter().fold(search, FaultSearch::ready);
+    let search = args.start.iter().fold(search, FaultSearch::start);
+    let plan = args.plan.as_ref().map(FaultPlan::from_file).transpose()?;
+    let search = plan.into_iter().fold(search, FaultSearch::plan);
     let search = args.allow_health.iter().fold(search, FaultSearch::allow_health);
 
     let commands = SearchCommands {
         args: &args,
         acknowledged: RefCell::default(),
         is_baseline: Cell::new(true),
+        is_check_blind: Cell::new(false),
+        options: ScopeOptions {
+            in_network: args.in_network,
+            original: Some(cluster.name().to_owned()),
+            ..ScopeOptions::default()
+        },
     };
-    let report = Box::pin(search.run(
+    let mut report = Box::pin(search.run(
         &cluster,
         async |fork, history| commands.workload(fork, history).await,
-        async |fork, _| commands.check(fork).await,
+        async |fork, history| commands.check(fork, history).await,
     ))
     .await?;
-    let written = match args.output.output {
-        Format::Text => writeln!(std::io::stdout(), "{}", report.to_string().trim_end()),
-        Format::Json => render::json(&to_json(&report)),
-    };
-    Ok(printed(written).max(report.finding.is_some().into()))
+    if commands.is_check_blind.get() {
+        report.warnings.push(SearchWarning::new(
+            SearchWarningKind::CheckIgnoresLoss,
+            "the check accepts an operation that never ran, so it cannot detect lost operations",
+            "look up each number in the file $FLEETBOX_ACKNOWLEDGED",
+        ));
+    }
+    // Standard output stays a plan file.
+    eprintln!("{}", report.summary());
+    Ok(show(&report, &report.to_string(), &args.output))
 }
 
 struct SearchCommands<'a> {
@@ -52,26 +71,33 @@ struct SearchCommands<'a> {
     acknowledged: RefCell<Vec<u64>>,
     /// The first run has no faults.
     is_baseline: Cell<bool>,
+    is_check_blind: Cell<bool>,
+    options: ScopeOptions,
 }
 
 impl SearchCommands<'_> {
-    async fn scope(&self, fork: &Cluster) -> Result<CommandScope> {
-        let options = ScopeOptions { in_network: self.args.in_network, ..ScopeOptions::default() };
-        CommandScope::open(fork, options).await
-    }
-
     async fn workload(&self, fork: &Cluster, history: &History) -> Result<()> {
-        let scope = self.scope(fork).await?;
+        let scope = CommandScope::open(fork, self.options.clone()).await?;
         let mut acknowledged = Vec::new();
+        let mut healed = None;
+        // Waiting for the recovery must not run into the timeout of the workload.
+        let recovery = if self.is_baseline.get() {
+            Duration::ZERO
+        } else {
+            RECOVERY.min(self.args.timeout / 4)
+        };
         for number in 1..=u64::MAX {
-            // One last operation runs on the healed cluster, so even a very short plan has one.
-            let is_last = history.faults_are_over();
+            // At least one operation runs on the healed cluster, so even a very short plan has one.
+            healed = healed.or(history.faults_are_over().then(Instant::now));
             let mut command = scope.shell(&self.args.workload).await?;
             command.env(variables::OPERATION, number.to_string());
-            if scope.run(&mut command).await? == 0 {
+            let operation = history.invoke(0, "add", number);
+            let is_acknowledged = scope.run(&mut command).await? == 0;
+            if is_acknowledged {
+                operation.ok();
                 acknowledged.push(number);
             }
-            if is_last {
+            if healed.is_some_and(|at| is_acknowledged || at.elapsed() >= recovery) {
                 break;
             }
         }
@@ -79,9 +105,13 @@ impl SearchCommands<'_> {
         scope.close().await
     }
 
-    async fn check(&self, fork: &Cluster) -> Result<()> {
+    async fn check(&self, fork: &Cluster, history: &History) -> Result<()> {
         let mut acknowledged = self.acknowledged.take();
-        self.check_with(fork, &acknowledged).await?;
+        let check = async |acknowledged: &[u64]| {
+            run_check(fork, history, &self.args.check, self.options.clone(), Some(acknowledged))
+                .await
+        };
+        check(&acknowledged).await?;
         if !self.is_baseline.replace(false) {
             return Ok(());
         }
@@ -92,32 +122,7 @@ impl SearchCommands<'_> {
         }
         eprintln!("control: the check should fail for operation 0, which never ran");
         acknowledged.insert(0, 0);
-        if self.check_with(fork, &acknowledged).await.is_ok() {
-            report::warning("the check passed that control, so it cannot detect lost operations");
-        }
+        self.is_check_blind.set(check(&acknowledged).await.is_ok());
         Ok(())
     }
-
-    async fn check_with(&self, fork: &Cluster, acknowledged: &[u64]) -> Result<()> {
-        let scope = self.scope(fork).await?;
-        let list = scope.file("acknowledged");
-        let lines: Vec<_> = acknowledged.iter().map(|number| format!("{number}\n")).collect();
-        std::fs::write(&list, lines.concat())?;
-        let mut command = scope.shell(&self.args.check).await?;
-        let code = scope.run(command.env(variables::ACKNOWLEDGED, list)).await?;
-        scope.conclude("the check", code).await
-    }
-}
-
-fn to_json(report: &SearchReport) -> Value {
-    let finding = report.finding.as_ref().map(|finding| {
-        json!({
-            "plan": finding.plan.to_string(),
-            "seed": finding.drawn.seed(),
-            "message": finding.message,
-            "repeats": finding.repeats,
-            "failures": finding.failures,
-        })
-    });
-    json!({ "plans": report.plans, "finding": finding })
 }

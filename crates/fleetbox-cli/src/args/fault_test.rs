@@ -1,0 +1,137 @@
+//! The grammar of `fault test`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::{Args as ClapArgs, Command, Id, ValueHint};
+use clap_complete::ArgValueCompleter;
+use fleetbox::testing::{Availability, FaultScenario};
+
+use super::Output;
+use super::test::{SetupOptions, VmLabels, VmSource, labels};
+use super::value::time;
+use crate::complete;
+
+#[derive(Debug, ClapArgs)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
+pub(crate) struct FaultTestArgs {
+    /// Test forks of this running cluster, instead of new VMs
+    #[arg(conflicts_with_all = options_of_new_vms(), add = ArgValueCompleter::new(complete::names))]
+    pub cluster: Option<String>,
+    /// Start a member's server, also after a kill or a power cut [default: start the VM's container]
+    #[arg(long, value_name = "COMMAND", help_heading = "Guest commands",
+          required_unless_present_any = ["compose", "container", "cluster", "from"])]
+    pub start: Option<String>,
+    /// Store `$FLEETBOX_VALUE`. Exit code 0 acknowledges it, 99 means that it had no effect, and others leave that open
+    #[arg(long, value_name = "COMMAND", help_heading = "Guest commands")]
+    pub write: String,
+    /// Print the stored values, one on each line
+    #[arg(long, value_name = "COMMAND", help_heading = "Guest commands")]
+    pub read: String,
+    /// Exit with 0 only on the leader
+    #[arg(long, value_name = "COMMAND", help_heading = "Guest commands")]
+    pub leader: Option<String>,
+    /// Store `$FLEETBOX_VALUE` if the register holds `$FLEETBOX_EXPECTED`. Implies `--register`
+    #[arg(long, value_name = "COMMAND", help_heading = "Guest commands")]
+    pub cas: Option<String>,
+
+    /// Check a linearizable register, whose value each write replaces, instead of a set
+    #[arg(long, help_heading = "Checks")]
+    pub register: bool,
+    /// Accept stale reads, if every member catches up after healing
+    #[arg(long, help_heading = "Checks")]
+    pub allow_stale: bool,
+    /// Accept values that appear twice
+    #[arg(long, help_heading = "Checks")]
+    pub allow_duplicates: bool,
+    /// When writes must succeed: whenever a majority can communicate, or only once healed. `auto` requires the first of
+    /// a cluster that replaces an isolated leader
+    #[arg(long, value_name = "WHEN", default_value = "auto", value_parser = availability(), help_heading = "Checks")]
+    pub availability: Availability,
+    /// Host shell command that also checks each run. The file `$FLEETBOX_HISTORY` is in Jepsen's JSON format
+    #[arg(long, value_name = "COMMAND", help_heading = "Checks")]
+    pub check: Option<String>,
+    /// Timeout for the linearizability checker, and for `--check`
+    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = time, help_heading = "Checks")]
+    pub check_timeout: Duration,
+    /// Ignore kernel failures and crashes of other processes that match this regular expression (repeatable)
+    #[arg(long, value_name = "PATTERN", help_heading = "Checks")]
+    pub allow_health: Vec<String>,
+    /// Treat warnings as inconclusive
+    #[arg(long, help_heading = "Checks")]
+    pub strict: bool,
+
+    /// Comma-separated scenarios to run [default: all]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = scenario(), help_heading = "Faults")]
+    pub scenarios: Option<Vec<FaultScenario>>,
+    /// Number of random plans after the scenarios
+    #[arg(long, value_name = "COUNT", default_value = "3", help_heading = "Faults")]
+    pub max_plans: usize,
+    /// Seed of the first random plan [default: random]
+    #[arg(long, value_name = "NUMBER", help_heading = "Faults")]
+    pub seed: Option<u64>,
+    /// Start no new plan after this long
+    #[arg(long, value_name = "TIME", value_parser = time, help_heading = "Faults")]
+    pub max_time: Option<Duration>,
+    /// Run only this plan, such as a finding's, instead of scenarios and random plans
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, help_heading = "Faults")]
+    pub plan: Option<PathBuf>,
+    /// Number of runs to spend on shrinking a failing plan
+    #[arg(long, value_name = "COUNT", default_value = "5", help_heading = "Faults")]
+    pub shrink_runs: usize,
+    /// Number of times to repeat the shrunk plan, or to run `--plan`
+    #[arg(long, value_name = "COUNT", default_value = "3", help_heading = "Faults")]
+    pub repeats: usize,
+    /// Time allowed for a failover or a recovery. The first start gets twice as long
+    #[arg(long, value_name = "TIME", default_value = "1m", value_parser = time, help_heading = "Faults")]
+    pub recovery_timeout: Duration,
+
+    /// Number of writers on each member, and of readers
+    #[arg(long, value_name = "COUNT", default_value = "1", help_heading = "Clients")]
+    pub clients: usize,
+    /// Shortest time between the starts of one client's operations
+    #[arg(long, value_name = "TIME", default_value = "50ms", value_parser = time, help_heading = "Clients")]
+    pub interval: Duration,
+    /// Abandon an operation after this long [default: three times the slowest without faults, at least 5s]
+    #[arg(long, value_name = "TIME", value_parser = time, help_heading = "Clients")]
+    pub operation_timeout: Option<Duration>,
+
+    /// Comma-separated VM labels, or a count for node-1, node-2 and so on [default: 3]
+    #[arg(long, value_name = "LABELS", value_parser = labels, help_heading = "Test")]
+    pub vms: Option<VmLabels>,
+    /// Comma-separated VMs that run the servers and clients [default: all]
+    #[arg(long, value_name = "LABELS", value_delimiter = ',', help_heading = "Test")]
+    pub members: Vec<String>,
+    #[command(flatten)]
+    pub setup: SetupOptions,
+    #[command(flatten)]
+    pub source: VmSource,
+    #[command(flatten)]
+    pub output: Output,
+}
+
+fn options_of_new_vms() -> Vec<Id> {
+    let options = SetupOptions::augment_args(VmSource::augment_args(Command::new("")));
+    options.get_arguments().map(|option| option.get_id().clone()).chain([Id::from("vms")]).collect()
+}
+
+fn availability() -> impl TypedValueParser<Value = Availability> {
+    one_of(
+        vec![Availability::Auto, Availability::Majority, Availability::Healed],
+        Availability::as_str,
+    )
+}
+
+fn scenario() -> impl TypedValueParser<Value = FaultScenario> {
+    one_of(FaultScenario::all().collect(), FaultScenario::as_str)
+}
+
+fn one_of<T: Copy + Send + Sync + 'static>(
+    values: Vec<T>,
+    word_of: fn(T) -> &'static str,
+) -> impl TypedValueParser<Value = T> {
+    PossibleValuesParser::new(values.iter().copied().map(word_of)).try_map(move |word| {
+        values.iter().copied().find(|value| word_of(*value) == word).ok_or("unknown value")
+    })
+}

@@ -1,0 +1,64 @@
+//! Prints the report of `fault test` or `fault search`.
+
+use std::io::Write;
+
+use fleetbox::testing::{FailingPlan, SearchOutcome, SearchReport, SearchWarning};
+use serde_json::{Value, json};
+
+use crate::args::{Format, Output};
+use crate::commands::printed;
+use crate::commands::verdict::INCONCLUSIVE;
+use crate::render;
+
+/// Prints `text` or JSON, and returns the exit code.
+pub(super) fn show(report: &SearchReport, text: &str, output: &Output) -> u8 {
+    let written = match output.output {
+        Format::Text => writeln!(std::io::stdout(), "{}", text.trim_end()),
+        Format::Json => render::json(&to_json(report)),
+    };
+    printed(written).max(match report.outcome() {
+        SearchOutcome::Passed => 0,
+        SearchOutcome::Failed => 1,
+        _ => INCONCLUSIVE,
+    })
+}
+
+fn to_json(report: &SearchReport) -> Value {
+    let coverage = &report.coverage;
+    json!({
+        "outcome": report.outcome().as_str(),
+        "strict": report.is_strict,
+        "plans": report.plans,
+        "finding": report.finding.as_ref().map(finding),
+        "operations": { "ok": coverage.ok, "failed": coverage.failed, "unknown": coverage.unknown },
+        "operations_per_s": coverage.operations_per_s,
+        "faults": coverage.faults,
+        "leader_changes": coverage.leader_changes,
+        "failover_ms": coverage.failover.map(|time| time.as_millis()),
+        "requires_majority_progress": coverage.requires_majority_progress,
+        "scenarios": coverage.scenarios,
+        "seed": coverage.seed,
+        "warnings": report.warnings.iter().map(warning).collect::<Value>(),
+        "inconclusive": report.inconclusive.iter().map(warning).collect::<Value>(),
+        "summary": report.summary(),
+    })
+}
+
+fn finding(finding: &FailingPlan) -> Value {
+    json!({
+        "kind": finding.kind.as_str(),
+        "origin": finding.origin,
+        "plan": finding.plan.to_string(),
+        "seed": finding.drawn.seed(),
+        "message": finding.message,
+        "operations": finding.operations,
+        "repeats": finding.repeats,
+        "failures": finding.failures,
+        "page": finding.page.as_ref().map(|path| path.to_string_lossy()),
+        "plan_file": finding.plan_file.as_ref().map(|path| path.to_string_lossy()),
+    })
+}
+
+fn warning(warning: &SearchWarning) -> Value {
+    json!({ "kind": warning.kind.as_str(), "message": warning.message, "hint": warning.hint })
+}

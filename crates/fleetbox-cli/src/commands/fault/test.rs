@@ -1,0 +1,100 @@
+//! `fault test`: a [`FaultTest`] on new VMs, or on forks of a running cluster.
+
+use std::io::Write;
+
+use fleetbox::__private::{is_strict, run_fault_test};
+use fleetbox::testing::{FaultTest, History, Test};
+use fleetbox::{Cluster, FaultPlan, Result};
+
+use super::search_report::show;
+use crate::args::fault_test::FaultTestArgs;
+use crate::commands::net;
+use crate::commands::test_vms::{TestVms, on_own_thread};
+use crate::harness::scope::{CommandScope, ScopeOptions};
+use crate::harness::variables;
+use crate::{Outcome, render};
+
+pub(super) async fn run(args: FaultTestArgs) -> Outcome {
+    let mut options =
+        ScopeOptions { is_strict: args.strict || is_strict(), ..ScopeOptions::default() };
+    let test = describe(&args)?.strict(options.is_strict);
+    if let Some(name) = &args.cluster {
+        let cluster = net::clusters(name).await?;
+        options.original = Some(cluster.name().to_owned());
+        let report = test.run_with_check(&cluster, host_check(args.check, options)).await?;
+        return Ok(show(&report, &report.summary(), &args.output));
+    }
+    on_own_thread(move || {
+        let default_labels = &["node-1", "node-2", "node-3"];
+        let vms =
+            TestVms { labels: args.vms, default_labels, source: args.source, setup: &args.setup };
+        let vms = vms.add_to(Test::new("fault-test"), &options);
+        let report = run_fault_test(
+            vms,
+            render::own_command_line(),
+            &test,
+            &host_check(args.check, options),
+        )?;
+        Ok(show(&report, &report.summary(), &args.output))
+    })
+    .await
+}
+
+fn describe(args: &FaultTestArgs) -> Result<FaultTest> {
+    let test = FaultTest::new(&args.write, &args.read)
+        .register(args.register)
+        .allow_stale(args.allow_stale)
+        .allow_duplicates(args.allow_duplicates)
+        .availability(args.availability)
+        .members(&args.members)
+        .clients(args.clients)
+        .interval(args.interval)
+        .max_plans(args.max_plans)
+        .shrink_runs(args.shrink_runs)
+        .repeats(args.repeats)
+        .recovery_timeout(args.recovery_timeout)
+        .check_timeout(args.check_timeout)
+        .on_progress(|line| drop(writeln!(std::io::stderr(), "{line}")));
+    let test = args.start.iter().fold(test, FaultTest::start);
+    let test = args.leader.iter().fold(test, FaultTest::leader);
+    let test = args.cas.iter().fold(test, FaultTest::cas);
+    let test = args.scenarios.iter().cloned().fold(test, FaultTest::scenarios);
+    let test = args.seed.into_iter().fold(test, FaultTest::seed);
+    let test = args.max_time.into_iter().fold(test, FaultTest::max_time);
+    let test = args.operation_timeout.into_iter().fold(test, FaultTest::operation_timeout);
+    let test = args.allow_health.iter().fold(test, FaultTest::allow_health);
+    let plan = args.plan.as_ref().map(FaultPlan::from_file).transpose()?;
+    Ok(plan.into_iter().fold(test, FaultTest::plan))
+}
+
+fn host_check(
+    line: Option<String>,
+    options: ScopeOptions,
+) -> impl AsyncFn(&Cluster, &History) -> Result<()> {
+    async move |fork, history| match &line {
+        Some(line) => run_check(fork, history, line, options.clone(), None).await,
+        None => Ok(()),
+    }
+}
+
+pub(super) async fn run_check(
+    fork: &Cluster,
+    history: &History,
+    line: &str,
+    options: ScopeOptions,
+    acknowledged: Option<&[u64]>,
+) -> Result<()> {
+    let scope = CommandScope::open(fork, options).await?;
+    let mut command = scope.shell(line).await?;
+    let mut provide = |variable: &str, name: &str, content: String| {
+        command.env(variable, scope.file(name));
+        std::fs::write(scope.file(name), content)
+    };
+    provide(variables::HISTORY, "history.json", history.to_json())?;
+    if let Some(numbers) = acknowledged {
+        let lines: Vec<_> = numbers.iter().map(|number| format!("{number}\n")).collect();
+        provide(variables::ACKNOWLEDGED, "acknowledged", lines.concat())?;
+    }
+    let code = scope.run(&mut command).await?;
+    scope.conclude("the check", code).await
+}

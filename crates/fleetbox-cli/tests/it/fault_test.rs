@@ -1,0 +1,183 @@
+//! The verdicts of `fault test` and `fault search` on the fake backend, whose guests run real processes on this host.
+
+use std::process::Stdio;
+
+use serde_json::Value;
+
+use crate::process::{Ran, until};
+use crate::project::{Project, SOON};
+
+/// The server does nothing, but the clients only succeed while it is running.
+const SERVE: &str = "touch data; echo $BASHPID >pid; while echo serving; do sleep 1; done";
+const IS_UP: &str = r#"grep -q "^State:.[RSD]" /proc/$(cat pid)/status"#;
+const ADD: &str = "echo $FLEETBOX_VALUE >>data";
+const ONE_KILL: &str = "--scenarios kill-leader --max-plans 0 --shrink-runs 0 --repeats 0";
+
+struct Store<'a> {
+    /// Runs before the server, but only after a kill.
+    on_restart: &'a str,
+    start: &'a str,
+    write: &'a str,
+    read: &'a str,
+    guard: &'a str,
+    vms: &'a str,
+}
+
+const CORRECT: Store<'_> = Store {
+    on_restart: ":",
+    start: SERVE,
+    write: ADD,
+    read: "cat data",
+    guard: IS_UP,
+    vms: "--vms 1",
+};
+
+impl Store<'_> {
+    fn line(&self, options: &str) -> String {
+        let Self { on_restart, start, write, read, guard, vms } = self;
+        format!(
+            "fleetbox fault test {vms} {options} --operation-timeout 2s --start 'if [ -e pid ]; then {on_restart}; fi; {start}' \
+             --write '{guard}; {write}' --read '{guard}; {read}'"
+        )
+    }
+
+    fn test(&self, options: &str) -> Ran {
+        let project = Project::new();
+        let ran = project.run(&self.line(options));
+        project.home.assert_no_cluster_within(SOON);
+        ran
+    }
+}
+
+#[track_caller]
+fn reports(ran: &Ran, code: i32, words: &[&str]) {
+    assert!(ran.code == code && words.iter().all(|word| ran.stdout.contains(word)), "{ran:?}");
+}
+
+#[test]
+fn a_finding_is_shrunk_stored_and_can_be_tested_again() {
+    let project = Project::new();
+    let broken = Store { on_restart: r#"rm data; echo "<b>""#, ..CORRECT };
+    let ran = project.run(
+        &broken.line("--scenarios pause-leader,kill-leader --shrink-runs 1 --repeats 1 -o json"),
+    );
+    reports(
+        &ran,
+        1,
+        &["lost writes in scenario kill-leader", "+2.500s kill @leader", "1 of 1 repeats"],
+    );
+    assert!(ran.stderr.find("it is saved").unwrap() < ran.stderr.find("shrinking").unwrap());
+    let finding = &serde_json::from_str::<Value>(&ran.stdout).unwrap()["finding"];
+    let page = std::fs::read_to_string(finding["page"].as_str().unwrap()).unwrap();
+    assert!(page.contains("[fleetbox: killed]") && page.contains("&lt;b&gt;"), "{page}");
+
+    let plan = &finding["plan_file"];
+    let again =
+        format!("--strict --repeats 1 --plan {plan} --check 'cp $FLEETBOX_HISTORY history'");
+    reports(&project.run(&broken.line(&again)), 1, &["lost writes in the given plan"]);
+    reports(&project.run(&CORRECT.line(&again)), 0, &["passed", "faults: 1"]);
+    assert!(project.read("history").contains("kill node-1"));
+    project
+        .run(&format!("fleetbox up a >&2; fleetbox fault replay a {plan}"))
+        .fails(2, &["fault test --plan"]);
+}
+
+#[test]
+fn a_daemon_that_exits_by_itself_is_a_finding() {
+    let start = &format!("({SERVE}) &");
+    let ran = Store { start, on_restart: "(echo corrupt log; sleep 1; exit 3) & :", ..CORRECT }
+        .test(ONE_KILL);
+    reports(&ran, 1, &["a crash", "exited with code 3", "corrupt log"]);
+}
+
+#[test]
+fn a_server_that_never_works_again_is_a_finding() {
+    let ran = Store { on_restart: "sleep 100", ..CORRECT }
+        .test(&format!("{ONE_KILL} --recovery-timeout 10s"));
+    reports(&ran, 1, &["no recovery", "node-1: exit code 2"]);
+}
+
+#[test]
+fn a_register_that_goes_back_is_not_linearizable() {
+    let write = "echo $FLEETBOX_VALUE >$$; mv $$ data";
+    let broken =
+        Store { write, read: "cat old || cat data", on_restart: "rm -f old; : >old", ..CORRECT };
+    reports(
+        &broken.test(&format!("{ONE_KILL} --register")),
+        1,
+        &["linearizability violation in scenario", "no value"],
+    );
+}
+
+#[test]
+fn clients_that_do_not_need_the_server_prove_nothing() {
+    reports(&Store { guard: ":", ..CORRECT }.test(""), 5, &["while all servers were paused"]);
+    let without_server = Store { guard: ":", start: "touch data", ..CORRECT };
+    reports(
+        &without_server.test(ONE_KILL),
+        5,
+        &["left no server on node-1", "kill-leader did not run"],
+    );
+}
+
+#[test]
+fn a_check_that_runs_out_of_time_is_inconclusive() {
+    reports(&CORRECT.test("--check 'sleep 100' --check-timeout 1s"), 5, &["did not finish"]);
+}
+
+#[test]
+fn broken_clients_are_explained() {
+    Store { write: "sleep 100", ..CORRECT }
+        .test("--recovery-timeout 5s")
+        .fails(2, &["0 writes", "timed out", "serving"]);
+    Store { read: "yes", ..CORRECT }
+        .test("--recovery-timeout 5s")
+        .fails(2, &["reads still fail", "more than 4 MiB"]);
+    Store { read: r#"printf "\377\033[2Jjunk""#, ..CORRECT }
+        .test("")
+        .fails(2, &["junk", "--read must print"]);
+    Store { write: ":", ..CORRECT }.test("").fails(2, &["single quotes"]);
+}
+
+#[test]
+fn broken_servers_and_options_are_explained() {
+    Store { start: "./missing", ..CORRECT }
+        .test("")
+        .fails(2, &["does not start a server", "./missing"]);
+    CORRECT.test("--leader false --recovery-timeout 5s").fails(2, &["no member is the leader"]);
+    let two = Store { vms: "--vms 2", ..CORRECT };
+    two.test("--leader true --allow-stale --recovery-timeout 5s")
+        .fails(2, &["several members", "node-1, node-2"]);
+    two.test("--scenarios bridge").fails(2, &["needs 3 members"]);
+    CORRECT.test("--clients 0").fails(2, &["1 to 32"]);
+    Store { vms: "node --lean", ..CORRECT }.test("").fails(2, &["--lean"]);
+}
+
+#[test]
+fn ctrl_c_leaves_nothing() {
+    let project = Project::new();
+    let read = &format!("touch {}; cat data", project.file("running").display());
+    let mut command = project.command(&format!("exec {}", Store { read, ..CORRECT }.line("")));
+    let mut child = command.stderr(Stdio::null()).spawn().unwrap();
+    until("a client runs", SOON, || project.file("running").exists());
+    project.run(&format!("kill -INT {}", child.id())).ok();
+    assert_eq!(child.wait().unwrap().code(), Some(130));
+    project.home.assert_no_cluster_within(SOON);
+    project.home.assert_no_process_within(SOON);
+}
+
+#[test]
+fn a_search_doubts_a_pass_that_proves_little() {
+    let project = Project::new();
+    project.write("plan", "0s +1s power-cut node-2");
+    project.run("fleetbox up node -n 2").ok();
+    let search =
+        "fleetbox fault search node --plan plan --repeats 1 --timeout 20s --check true -o json";
+    // This only fails after the fault if the cluster's name stands for the fork.
+    let workload = "--workload '! fleetbox fault timeline node | grep -qi power'";
+    let doubts = ["wrong_cluster", "no_recovery", "check_ignores_loss"];
+    reports(&project.run(&format!("{search} {workload}")), 0, &doubts);
+    reports(&project.run(&format!("{search} --strict --workload 'sleep 1'")), 5, &["inconclusive"]);
+    let crash = format!("{search} --workload 'sleep 2' --start 'exit 7'");
+    reports(&project.run(&crash), 1, &["the server on node-2 exited with code 7"]);
+}
