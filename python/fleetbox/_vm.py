@@ -1,12 +1,13 @@
 """The values of the `vm` and `cluster` fixtures."""
 
+import json
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from fleetbox._command import Caller, describe_output, report_doubt, to_flags
+from fleetbox._command import Caller, FleetboxError, describe_output, report_doubt, to_flags
 
 HostPath = str | os.PathLike[str]
 CONTAINER_NOT_RUNNING = "fleetbox: the container is not running\n"
@@ -301,6 +302,24 @@ class Cluster:
         """Returns each VM to its latest snapshot, or else to the state after the setup."""
         __tracebackhide__ = True
         self.fleetbox("snapshot", "revert", self.name)
+
+    def fault_test(
+        self, *, write: str, read: str, start: str | None = None, leader: str | None = None, **options: object
+    ) -> dict[str, Any]:
+        """Runs `fleetbox fault test` on forks of these VMs, and returns its JSON report. `options` are its other flags.
+
+        A finding raises `AssertionError`, and an inconclusive test `FleetboxError`. The VMs cannot be reverted afterwards.
+        """
+        __tracebackhide__ = True
+        flags = to_flags({"start": start, "write": write, "read": read, "leader": leader, **options})
+        report: dict[str, Any] = json.loads(self._caller.call(["fault", "test", self.name, "--output=json", *flags]).stdout)
+        if report["outcome"] == "failed":
+            raise AssertionError(report["summary"])
+        if report["outcome"] != "passed":
+            raise FleetboxError(report["summary"], "inconclusive")
+        for warning in report["warnings"]:
+            report_doubt(f"{warning['message']}\nhint: {warning['hint']}", is_strict=False)
+        return report
 
     def fleetbox(self, *arguments: str) -> str:
         """Runs any other `fleetbox` command, in which labels name the VMs. Returns its standard output."""

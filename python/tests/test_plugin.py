@@ -242,3 +242,22 @@ def test_fixtures_can_use_the_vm_after_ctrl_c(suite):
             time.sleep(600)
     """)
     assert (result.ret, Path("collected").read_text()) == (2, "logs\n")
+
+
+def test_a_fault_test_passes_fails_or_is_inconclusive(suite):
+    result = suite("""
+        IS_UP = "grep -q '^State:.[RSD]' /proc/$(cat pid)/status"
+
+        @pytest.mark.fleetbox(vms=["store"])
+        @pytest.mark.parametrize("load, guard", [("touch data", IS_UP), (": >data", IS_UP), ("touch data", ":")])
+        def test_store(cluster, load, guard):
+            report = cluster.fault_test(
+                start=f"{load}; echo $$ >pid; while echo; do sleep 1; done",
+                write=f"{guard}; echo $FLEETBOX_VALUE >>data",
+                read="cat data",
+                scenarios=["kill-leader"], max_plans=0, shrink_runs=0, repeats=0, operation_timeout="2s",
+            )
+            assert report["faults"] == 1
+    """, "--fleetbox-strict")
+    result.assert_outcomes(passed=1, failed=2)
+    result.stdout.fnmatch_lines(["*AssertionError: failed: lost writes*", "*FleetboxError: inconclusive*"])
