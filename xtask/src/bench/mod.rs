@@ -7,6 +7,7 @@ mod bare;
 mod container;
 mod crash;
 mod daily;
+mod fault;
 mod fixture;
 mod host;
 mod image;
@@ -96,6 +97,10 @@ const FIGURES: &[(&str, &str, Measure)] = &[
     ),
     ("crash-fault-time", "a run with an I/O error, against a plain one", crash::faults::time),
     ("crash-fault-memory", "the memory of 200 runs with I/O errors", crash::faults::memory),
+    ("fault-bugs", "the textbook bugs that fault tests find", fault::bugs),
+    ("fault-correct", "fault tests of a correct program", fault::correct),
+    ("fault-clients", "a fault test's clients, against a loop of `exec`", fault::clients),
+    ("fault-checker", "checking ten times the history of a set", fault::checker),
     ("copy-to-guest", "200 MB into the guest, against scp", ssh::copy_to_guest),
     ("copy-from-guest", "200 MB out of the guest, against scp", ssh::copy_from_guest),
     ("net-debug", "the switch in a debug build, against a release build", net::gateway::debug),

@@ -1,0 +1,140 @@
+//! Measures fault tests on the small Raft in `kv.c`, which has a switch for seven textbook bugs.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use serde_json::Value;
+
+use super::report::{self, Bound, Row};
+use super::sample::{median, ms, printed_number, side_by_side};
+use super::stage::Stage;
+use crate::failure::{Failure, Outcome};
+use crate::process;
+
+const BUGS: [&str; 7] =
+    ["early-ack", "stale-read", "wedge", "one-way", "dup-retry", "clock-lease", "no-fsync"];
+const COPY: &str = "for vm in $FLEETBOX_VMS; do fleetbox cp kv $vm:; done";
+
+struct KvProject {
+    cli: PathBuf,
+    directory: PathBuf,
+}
+
+impl KvProject {
+    fn build(stage: &Stage) -> Outcome<Self> {
+        let source = stage.root.join("crates/fleetbox-cli/tests/journeys/kv.c");
+        process::run(
+            process::command("cc").args(["-O1", "-static", "-o"]).arg(stage.file("kv")).arg(source),
+        )?;
+        Ok(Self { cli: stage.cli()?.to_owned(), directory: stage.file("") })
+    }
+
+    fn command(&self, words: &str) -> Command {
+        let mut command = process::command(&self.cli);
+        command.current_dir(&self.directory).args(words.split_whitespace());
+        command.args(["--vms", "3", "--lean", "--cpus", "1", "--memory", "256", "--setup", COPY]);
+        command
+    }
+
+    fn report(&self, bug: &str, options: &str) -> Outcome<Value> {
+        let mut command =
+            self.command(&format!("fault test -o json --shrink-runs 0 --repeats 0 {options}"));
+        command.args([
+            "--start",
+            &format!("./kv serve {bug}"),
+            "--read",
+            &format!("./kv list {bug}"),
+        ]);
+        command.args(["--write", &format!("./kv add {bug} $FLEETBOX_VALUE")]);
+        let output = command.output().map_err(Failure::by("cannot run fleetbox"))?;
+        let report: Value = serde_json::from_slice(&output.stdout)
+            .map_err(|_| Failure::new(String::from_utf8_lossy(&output.stderr)))?;
+        report::progress(&format!("{bug}: {}", report["summary"].as_str().unwrap_or_default()));
+        Ok(report)
+    }
+}
+
+pub(super) fn bugs(stage: &Stage) -> Outcome<Vec<Row>> {
+    let project = KvProject::build(stage)?;
+    let seeds = stage.runs_or(3);
+    let mut missed = 0.0;
+    let mut plans = Vec::new();
+    for seed in 1..=seeds {
+        for bug in BUGS {
+            let report = project.report(bug, &format!("--seed {seed}00"))?;
+            missed += f64::from(report["outcome"] != "failed");
+            plans.extend(report["plans"].as_f64());
+        }
+    }
+    Ok(vec![
+        Row::new(
+            "fault-bugs-missed",
+            (missed, None),
+            "bugs",
+            Bound::AtMost(0.0),
+            seeds,
+            "of seven for each seed, with default settings",
+        ),
+        Row::new(
+            "fault-bugs-plans",
+            (median(&mut plans), None),
+            "plans",
+            Bound::AtMost(5.0),
+            seeds,
+            "until the median bug is found",
+        ),
+    ])
+}
+
+pub(super) fn correct(stage: &Stage) -> Outcome<Vec<Row>> {
+    let project = KvProject::build(stage)?;
+    let runs = stage.runs_or(10);
+    let mut alarms = 0.0;
+    for seed in 1..=runs {
+        alarms += f64::from(
+            project.report("correct", &format!("--strict --seed {seed}00"))?["outcome"] != "passed",
+        );
+    }
+    Ok(vec![Row::new(
+        "fault-correct",
+        (alarms, None),
+        "runs",
+        Bound::AtMost(0.0),
+        runs,
+        "complete tests of the correct program that did not pass",
+    )])
+}
+
+pub(super) fn clients(stage: &Stage) -> Outcome<Vec<Row>> {
+    let project = KvProject::build(stage)?;
+    let ours = |_| {
+        let report = project.report("correct", "--scenarios kill-leader --max-plans 0")?;
+        Ok(report["operations_per_s"].as_f64().unwrap_or_default())
+    };
+    let peer = |_| {
+        printed_number(project.command("test").args([
+            "--",
+            "bash",
+            "-ec",
+            include_str!("exec_loop.sh"),
+        ]))
+    };
+    let runs = stage.runs_or(3);
+    let (ours, peer) = side_by_side(runs, ours, peer)?;
+    let note = "operations of the default clients, against one loop of `fleetbox exec` with the same commands";
+    Ok(vec![Row::new("fault-clients", (ours, Some(peer)), "1/s", Bound::ShareOf(10.0), runs, note)])
+}
+
+pub(super) fn checker(stage: &Stage) -> Outcome<Vec<Row>> {
+    let check = |writes| Ok(ms(fleetbox::__private::time_set_check(writes)));
+    let (large, small) = side_by_side(stage.runs(), |_| check(1_000_000), |_| check(100_000))?;
+    let note = "checking a set with a million writes and ten complete reads, against a tenth of the writes";
+    Ok(vec![Row::new(
+        "fault-checker",
+        (large, Some(small)),
+        "ms",
+        Bound::TimesAsLong(12.0),
+        stage.runs(),
+        note,
+    )])
+}
