@@ -111,8 +111,8 @@ mod tables;
 
 pub use api::capture::{Capture, Captured};
 pub use api::cluster::{
-    Cluster, ClusterBuilder, FaultPlan, FaultPlanBuilder, Link, PlanEvent, PlanKind, PlanOutcome,
-    PlanReport, PlanStep, PlannedFault,
+    Cluster, ClusterBuilder, FaultPlan, FaultPlanBuilder, FlushCut, Link, PlanEvent, PlanKind,
+    PlanOutcome, PlanReport, PlanStep, PlannedFault,
 };
 #[expect(deprecated, reason = "programs of earlier releases use these names")]
 pub use api::deprecated::{ChildStderr, ChildStdout, Fault, Image, NetworkFault};
@@ -128,6 +128,7 @@ pub use api::snapshot::Snapshot;
 pub use api::unusable::Unusable;
 pub use api::vm::builder::VmBuilder;
 pub use api::vm::container::VmContainer;
+pub use api::vm::damage::{DamageKind, DamagedFile, FileDamage, PreparedDamage};
 pub use api::vm::info::{DiskInfo, NicInfo, State, VmInfo};
 pub use api::vm::recording::Recording;
 pub use api::vm::{Console, Vm, VmDisk, pass_connection};

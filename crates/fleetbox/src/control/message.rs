@@ -12,6 +12,7 @@ use crate::base::error::wire::WireError;
 use crate::model::crash::CrashState;
 use crate::model::disk::DiskPlan;
 use crate::model::fault::{FaultFilter, FaultInfo, FaultKind};
+use crate::model::impairment::FlushAim;
 use crate::model::machine::NetworkKind;
 use crate::model::nic::{Nic, NicTraffic, PlacedNic};
 use crate::model::plan::BootPlan;
@@ -87,6 +88,11 @@ pub(crate) enum Request {
     /// Cuts the power of members at one instant. With a seed, their durable disks keep some unflushed blocks. If it
     /// `lasts`, it ends as a [`Request::Outage`] does.
     PowerCut { vms: Vec<Name>, seed: Option<u64>, lasts: bool },
+    /// Makes each durable disk of the members stand still at one of its flushes, until the connection ends. A first
+    /// [`Reply::Done`] says that the disks are counting, and a second one that one of them has stalled.
+    StallFlush { vms: Vec<Name>, aim: FlushAim },
+    /// Asks how many KiB each flush of the member's durable disks has stored since this was last asked.
+    FlushSizes { vm: Name },
     /// Records a durable disk to the file whose fd comes with this message. [`Reply::Done`] says that it began, and
     /// [`Reply::Recorded`] follows its last mark. It also ends with the connection.
     Record { vm: Name, disk: String, bytes_max: u64 },
@@ -196,6 +202,7 @@ pub(crate) enum Reply {
     Recorded {
         entries: u64,
     },
+    FlushSizes(Vec<u64>),
     Error(WireError),
 }
 

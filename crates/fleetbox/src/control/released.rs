@@ -38,9 +38,15 @@ pub(super) fn reply(mut status: Value) -> Value {
 pub(super) fn request(envelope: &Envelope, status: &Value) -> Result<Value> {
     let is_newer = match &envelope.request {
         Request::Fault { fault: FaultKind::Disk { disk, .. }, .. } => {
-            disk.flush_delay.is_some() || disk.fails_once()
+            disk.flush_delay.is_some() || disk.fails_once() || disk.bad_sector.is_some()
         }
-        request => matches!(request, Request::PowerCut { .. } | Request::Record { .. }),
+        request => matches!(
+            request,
+            Request::PowerCut { .. }
+                | Request::Record { .. }
+                | Request::StallFlush { .. }
+                | Request::FlushSizes { .. }
+        ),
     };
     if status["status"].get("network").is_some() && !is_newer {
         return Ok(first(json!(envelope)));

@@ -149,6 +149,15 @@ pub(crate) mod faults {
     pub(crate) const FILL_DISK: Script = script!("faults/fill_disk.sh");
     pub(crate) const CLOCK: PythonProgram =
         PythonProgram { main: script!("faults/clock.py"), modules: &[] };
+    pub(crate) const DAMAGE: PythonProgram = PythonProgram {
+        main: script!("damage/main.py"),
+        modules: &[
+            script!("damage/__init__.py"),
+            script!("damage/files.py"),
+            script!("damage/history.py"),
+            script!("damage/storage.py"),
+        ],
+    };
 }
 
 pub(crate) mod health {

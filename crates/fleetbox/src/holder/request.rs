@@ -5,6 +5,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
 use tokio::io::unix::AsyncFd;
+use tokio::sync::Notify;
 
 use super::state::outage::OutageState;
 use super::state::{HolderState, Holding};
@@ -13,6 +14,7 @@ use crate::control::frame::Frames;
 use crate::control::message::{MemberAction, Reply, Request};
 use crate::holder::net::CaptureTotals;
 use crate::model::fault::FaultKind;
+use crate::model::impairment::FlushAim;
 use crate::model::spec::Name;
 use crate::model::timeline::TimelineEvent;
 use crate::sys::{fd, system};
@@ -56,6 +58,16 @@ pub(super) async fn answer(
         }
         Request::PowerCut { vms, seed, lasts } => {
             stay_away(frames, state, state.cut_power(&vms, seed, lasts).await?).await?;
+        }
+        Request::StallFlush { vms, aim } => {
+            stall_until_hung_up(frames, state, &vms, aim).await?;
+            return Ok(None);
+        }
+        Request::FlushSizes { vm } => {
+            let disks = state.durable_disks(&vm)?;
+            reply = Reply::FlushSizes(
+                disks.iter().flat_map(|disk| disk.take_flush_sizes_kib()).collect(),
+            );
         }
         Request::Record { vm, disk, bytes_max } => {
             let ended =
@@ -192,6 +204,29 @@ async fn break_until_hung_up(
         hung_up(frames, &mut None).await;
     }
     state.let_fault_go(id).await;
+    Ok(())
+}
+
+async fn stall_until_hung_up(
+    frames: &mut Frames,
+    state: &HolderState,
+    vms: &[Name],
+    aim: FlushAim,
+) -> Result<()> {
+    let sprung = Arc::new(Notify::new());
+    let mut stalls = Vec::new();
+    for vm in vms {
+        for disk in state.durable_disks(vm)? {
+            stalls.push(disk.stall_at(aim, Arc::clone(&sprung)).map_err(|e| e.vm(vm.as_str()))?);
+        }
+    }
+    frames.send(&Reply::Done, None).await?;
+    let mut process = None;
+    tokio::select! {
+        () = hung_up(frames, &mut process) => return Ok(()),
+        () = sprung.notified() => frames.send(&Reply::Done, None).await?,
+    }
+    hung_up(frames, &mut process).await;
     Ok(())
 }
 

@@ -126,6 +126,18 @@ pub struct DiskImpairment {
     /// The number of the one flush that fails, counted from 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fail_flush: Option<u64>,
+    /// The 512-byte sector that cannot be read, after [`Vm::damage`](crate::Vm::damage) with a read error.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bad_sector: Option<u64>,
+}
+
+/// Chooses one flush of a durable disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FlushAim {
+    /// Counted from 1.
+    pub nth: u64,
+    /// The count begins with the first flush that stores at least this much.
+    pub from_kib: u64,
 }
 
 /// QEMU needs one rule for each request that it counts.
@@ -137,7 +149,7 @@ impl DiskImpairment {
     }
 
     pub(crate) fn has_errors(&self) -> bool {
-        self.read_errors || self.write_errors || self.fails_once()
+        self.read_errors || self.write_errors || self.fails_once() || self.bad_sector.is_some()
     }
 }
 
@@ -153,6 +165,7 @@ impl fmt::Display for DiskImpairment {
         parts.extend(delay.map(|delay| format!("--flush-delay {delay}")));
         parts.extend(self.fail_write.map(|nth| format!("--fail-write {nth}")));
         parts.extend(self.fail_flush.map(|nth| format!("--fail-flush {nth}")));
+        parts.extend(self.bad_sector.map(|sector| format!("(bad sector {sector})")));
         for (on, word) in
             [(self.read_errors, "--read-errors"), (self.write_errors, "--write-errors")]
         {

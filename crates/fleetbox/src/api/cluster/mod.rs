@@ -4,6 +4,7 @@
 
 mod builder;
 mod fault_plan;
+mod flush_cut;
 mod fork;
 mod host_command;
 mod index;
@@ -23,6 +24,7 @@ pub use self::fault_plan::{
     PlannedFault,
 };
 pub(crate) use self::fault_plan::{MemberRole, PlanServers, ServerAction};
+pub use self::flush_cut::FlushCut;
 pub use self::link::Link;
 use crate::api::vm::Vm;
 use crate::api::vm::builder::VmBuilder;

@@ -88,6 +88,12 @@ impl VmDisk {
         self
     }
 
+    /// Makes every read that includes this 512-byte sector fail, even after it has been written again.
+    pub(super) fn bad_sector(mut self, sector: u64) -> Self {
+        self.impairment.bad_sector = Some(sector);
+        self
+    }
+
     /// Makes every write fail with an I/O error. Default: no write fails.
     pub fn write_errors(mut self) -> Self {
         self.impairment.write_errors = true;
@@ -189,7 +195,7 @@ impl VmDisk {
             .await
             .map_err(|e| vm.mine(e))?;
         // The holder of an earlier release ignores the fields that it does not know.
-        if impairment.fails_once()
+        if (impairment.fails_once() || impairment.bad_sector.is_some())
             && vm.inner.client.faults().await?.iter().all(|active| active.what != fault)
         {
             let error = Error::new(

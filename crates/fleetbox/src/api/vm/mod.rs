@@ -8,6 +8,7 @@ mod clock;
 mod collect;
 mod console;
 pub(crate) mod container;
+pub(crate) mod damage;
 pub(crate) mod disk;
 mod disk_change;
 pub(crate) mod copy;

@@ -1,4 +1,4 @@
-//! Owns the requests that last until a second reply: outages, captures and recordings.
+//! Owns the requests that last until a second reply: outages, stalls, captures and recordings.
 
 use std::os::fd::BorrowedFd;
 
@@ -7,6 +7,7 @@ use crate::base::erased::task;
 use crate::base::error::{ErrorKind, Result};
 use crate::control::frame::Frames;
 use crate::control::message::{Outage, Reply, Request};
+use crate::model::impairment::FlushAim;
 use crate::model::spec::Name;
 
 impl Client {
@@ -61,6 +62,11 @@ impl Client {
         expect!(reply, Reply::Done => OutageHold { frames })
     }
 
+    pub(crate) async fn stall_flush(&self, vms: Vec<Name>, aim: FlushAim) -> Result<StallHold> {
+        let (reply, frames) = self.begin_lasting(Request::StallFlush { vms, aim }, None).await?;
+        expect!(reply, Reply::Done => StallHold { frames })
+    }
+
     pub(crate) async fn record(
         &self,
         vm: &Name,
@@ -72,6 +78,19 @@ impl Client {
         let (reply, frames) =
             self.begin_lasting(request, Some(file)).await.map_err(|e| about(vm, e))?;
         expect!(reply, Reply::Done => RecordingHold { frames })
+    }
+}
+
+/// Disks that stand still from one of their flushes on, until this is dropped.
+#[derive(Debug)]
+pub(crate) struct StallHold {
+    frames: Frames,
+}
+
+impl StallHold {
+    /// Waits until the first disk has reached its flush.
+    pub(crate) async fn reached(&mut self) -> Result<()> {
+        expect!(next_reply(&mut self.frames).await?, Reply::Done => ())
     }
 }
 

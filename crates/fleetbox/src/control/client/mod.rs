@@ -47,7 +47,7 @@ macro_rules! expect {
 
 mod lasting;
 
-pub(crate) use self::lasting::{CaptureHold, OutageHold, RecordingHold};
+pub(crate) use self::lasting::{CaptureHold, OutageHold, RecordingHold, StallHold};
 
 /// The address of one cluster's holder. It is cheap to clone. Every request opens a connection of its own, so a
 /// request can be dropped at any time without leaving half a conversation behind.
@@ -219,6 +219,11 @@ impl Client {
         let asked =
             self.begin(Request::DumpMemory { vm: vm.clone() }, Some(file), timeouts::HOLDER_SAVE);
         expect!(asked.await.map_err(|e| about(vm, e))?.0, Reply::Done => ())
+    }
+
+    pub(crate) async fn take_flush_sizes_kib(&self, vm: Name) -> Result<Vec<u64>> {
+        let reply = self.ask(Request::FlushSizes { vm }, timeouts::HOLDER_REPLY).await?.0;
+        expect!(reply, Reply::FlushSizes(sizes) => sizes)
     }
 
     pub(crate) async fn traffic(&self) -> Result<Vec<NicTraffic>> {

@@ -44,6 +44,10 @@ impl HolderState {
         self.machine(vm)?.durable_disks().remove(disk).ok_or_else(|| not_durable(disk))
     }
 
+    pub(in crate::holder) fn durable_disks(&self, vm: &Name) -> Result<Vec<Arc<DurableDisk>>> {
+        Ok(self.machine(vm)?.durable_disks().into_values().collect())
+    }
+
     /// Changes the plan, and applies the faults to its disks. Returns an error if the VM has ended meanwhile.
     async fn change_plan(&self, vm: &Name, change: impl FnOnce(&mut BootPlan)) -> Result<()> {
         self.machine(vm)?;

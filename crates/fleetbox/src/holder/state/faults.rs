@@ -97,8 +97,7 @@ impl HolderState {
         };
         let mut faults = self.faults.lock().await;
         if faults.active.values().any(|active| errors_conflict(&active.fault, &fault)) {
-            let message =
-                "a single failing request cannot be combined with other errors on the same disk";
+            let message = "a single failing request cannot be combined with other errors on the same disk, nor one bad sector with another";
             return Err(Error::new(ErrorKind::Conflict, message)
                 .hint("heal the disk's earlier fault first"));
         }

@@ -165,6 +165,7 @@ pub(super) fn on_disk<'a>(
                 flush_delay: all.flush_delay.max(disk.flush_delay),
                 fail_write: all.fail_write.or(disk.fail_write),
                 fail_flush: all.fail_flush.or(disk.fail_flush),
+                bad_sector: all.bad_sector.or(disk.bad_sector),
             };
         }
     }
@@ -196,10 +197,11 @@ pub(super) fn errors_conflict(one: &FaultKind, other: &FaultKind) -> bool {
         return false;
     };
     let is_same_disk = vm == other_vm && name == other_name;
+    let has_two_sectors = disk.bad_sector.is_some() && other_disk.bad_sector.is_some();
     is_same_disk
         && disk.has_errors()
         && other_disk.has_errors()
-        && (disk.fails_once() || other_disk.fails_once())
+        && (disk.fails_once() || other_disk.fails_once() || has_two_sectors)
 }
 
 /// Which NICs of a member have no cable. Its NICs are given by their networks and MAC addresses.

@@ -71,6 +71,7 @@ pub(super) struct RunResult {
     pub inconclusive: Option<SearchWarning>,
     pub warnings: Vec<SearchWarning>,
     pub leader_changes: usize,
+    pub damaged_files: Vec<String>,
     /// Only collected after a failure.
     pub logs: Vec<MemberLog>,
 }
@@ -83,6 +84,7 @@ impl RunResult {
             inconclusive: None,
             warnings: Vec::new(),
             leader_changes: 0,
+            damaged_files: Vec::new(),
             logs: Vec::new(),
         }
     }
@@ -156,9 +158,13 @@ impl Exploration<'_> {
             message: format!("in {}, {}", named.origin, warning.message),
             ..warning.clone()
         };
-        match &result.inconclusive {
-            Some(why) => inconclusive.push(placed(why)),
-            None => coverage.scenarios.extend(named.scenario.map(str::to_owned)),
+        if let Some(why) = &result.inconclusive {
+            inconclusive.push(placed(why));
+        } else {
+            coverage.scenarios.extend(named.scenario.map(str::to_owned));
+            // Some scenarios consist of several plans.
+            coverage.scenarios.dedup();
+            coverage.damaged_files.extend(result.damaged_files.iter().cloned());
         }
         for warning in &result.warnings {
             if warnings.iter().filter(|known| known.kind == warning.kind).count()

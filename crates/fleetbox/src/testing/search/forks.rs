@@ -90,23 +90,29 @@ pub(super) struct ForkHealth {
 }
 
 impl ForkHealth {
-    pub(super) async fn of(fork: &Cluster, allowed: &AllowedHealth) -> Result<Self> {
+    /// Processes may crash on the members with `damaged` files.
+    pub(super) async fn of(
+        fork: &Cluster,
+        allowed: &AllowedHealth,
+        damaged: &[&str],
+    ) -> Result<Self> {
         let looks = fork
             .iter()
             .map(async |vm| HealthCheck::of_whole_console(&vm, allowed).findings_at_hand().await);
         let findings = allowed.unexpected(&try_join_all(looks).await?.concat());
-        let report = |title: &str, is_meant: fn(&Finding) -> bool| {
+        let report = |title: &str, is_meant: &dyn Fn(&Finding) -> bool| {
             let meant: Vec<_> =
                 findings.iter().filter(|finding| is_meant(finding)).cloned().collect();
             (!meant.is_empty()).then(|| format!("{title}:\n{}", health_report(&meant)))
         };
         Ok(Self {
-            kernel: report("a guest kernel failed", Finding::is_kernel_failure)
+            kernel: report("a guest kernel failed", &Finding::is_kernel_failure)
                 .map(|why| RunFailure::new(Anomaly::Kernel, why)),
-            crashes: report("a process crashed", |it| {
+            crashes: report("a process crashed", &|it| {
                 matches!(it.ailment, Ailment::Segfault | Ailment::OomKill)
+                    && !damaged.contains(&it.vm.as_str())
             }),
-            unreadable: report("a guest does not answer", |it| it.ailment == Ailment::Unreadable),
+            unreadable: report("a guest does not answer", &|it| it.ailment == Ailment::Unreadable),
         })
     }
 

@@ -96,6 +96,10 @@ pub struct SearchCoverage {
     pub requires_majority_progress: bool,
     /// How many operations per second a fault test's clients completed without faults.
     pub operations_per_s: usize,
+    /// The guest paths of the files that a fault test has damaged.
+    pub damaged_files: BTreeSet<String>,
+    /// Whether the members of a fault test have durable disks. Aimed power cuts need them.
+    pub has_durable_disks: bool,
 }
 
 words! {

@@ -55,6 +55,8 @@ struct ServerState {
     output: String,
     power_cuts: usize,
     is_on: bool,
+    /// A server with damaged files may exit, or refuse to start.
+    is_damaged: bool,
 }
 
 pub(super) struct ServerMember {
@@ -83,6 +85,16 @@ impl ServerMember {
             ServerShape::Unknown => ServerShape::Processes,
             shape => shape.clone(),
         }
+    }
+
+    pub(super) fn is_damaged(&self) -> bool {
+        unpoisoned(&self.state).is_damaged
+    }
+
+    pub(super) fn note_damage(&self, what: &str) {
+        let mut state = unpoisoned(&self.state);
+        state.is_damaged = true;
+        state.add_output(&format!("[fleetbox: {what}]\n"));
     }
 
     pub(super) fn last_words(&self) -> String {
@@ -139,9 +151,14 @@ impl Servers {
         drop(tokio::time::timeout(FLUSH_TIMEOUT, flushed).await);
     }
 
+    pub(super) fn member(&self, label: &str) -> Option<&ServerMember> {
+        self.members.iter().find(|member| *member.label == *label)
+    }
+
     pub(super) fn output_of(&self, label: &str) -> String {
-        let member = self.members.iter().find(|member| *member.label == *label);
-        member.map(|member| unpoisoned(&member.state).output.clone()).unwrap_or_default()
+        self.member(label)
+            .map(|member| unpoisoned(&member.state).output.clone())
+            .unwrap_or_default()
     }
 
     async fn launch(&self, place: usize, vm: &Vm) -> Result<()> {
@@ -154,8 +171,12 @@ impl Servers {
             let mut state = unpoisoned(&state);
             let is_expected =
                 state.power_cuts != power_cuts && matches!(event, MemberEvent::Broken(_));
-            if !is_expected && let Some(trouble) = state.handle(&label, event) {
-                troubles.send_modify(|first| _ = first.get_or_insert(trouble));
+            match state.handle(&label, event).filter(|_| !is_expected) {
+                Some(ServerTrouble::Crashed(_)) if state.is_damaged => {
+                    state.add_output("[fleetbox: the damaged server has exited]\n")
+                }
+                Some(trouble) => troubles.send_modify(|first| _ = first.get_or_insert(trouble)),
+                None => {}
             }
         };
         let agent = MemberAgent::start(vm, on_event).await?;
@@ -202,7 +223,7 @@ impl Servers {
             }
         };
         let answer = member.agent().ok_or_else(no_process)?.ask(request).await?;
-        if answer.code == Some(0) { Ok(()) } else { Err(no_process()) }
+        if answer.code == Some(0) || member.is_damaged() { Ok(()) } else { Err(no_process()) }
     }
 }
 

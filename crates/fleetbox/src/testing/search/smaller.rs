@@ -8,7 +8,7 @@ use crate::testing::shrink::without_runs;
 /// Shorter times are not halved.
 const TIME_MIN: Duration = Duration::from_millis(500);
 
-/// First those with fewer steps, then with fewer members, then with shorter times.
+/// First those with fewer steps, then with simpler cuts, then with fewer members, then with shorter times.
 pub(super) fn smaller(plan: &FaultPlan) -> Box<dyn Iterator<Item = FaultPlan> + '_> {
     let steps = plan.steps();
     let changed = move |change: fn(&PlanStep) -> Vec<PlanStep>| {
@@ -18,15 +18,35 @@ pub(super) fn smaller(plan: &FaultPlan) -> Box<dyn Iterator<Item = FaultPlan> + 
                 .map(move |step| [&steps[..at], &[step], &steps[at + 1..]].concat())
         })
     };
-    let all = without_runs(steps.to_vec()).chain(changed(narrower)).chain(changed(shorter));
+    let all = without_runs(steps.to_vec())
+        .chain(changed(simpler))
+        .chain(changed(narrower))
+        .chain(changed(shorter));
     Box::new(all.filter(|steps| !steps.is_empty()).filter_map(|steps| FaultPlan::of(steps).ok()))
+}
+
+/// An aimed cut without torn writes, or at an earlier flush.
+fn simpler(step: &PlanStep) -> Vec<PlanStep> {
+    let mut untorn = step.clone();
+    if let PlannedFault::CutAtFlush { torn, .. } | PlannedFault::CutAfterAck { torn, .. } =
+        &mut untorn.fault
+    {
+        *torn = None;
+    }
+    let mut earlier = step.clone();
+    if let PlannedFault::CutAtFlush { nth, .. } = &mut earlier.fault {
+        *nth = nth.div_ceil(2);
+    }
+    [untorn, earlier].into_iter().filter(|changed| changed != step).collect()
 }
 
 fn narrower(step: &PlanStep) -> Vec<PlanStep> {
     let without = |member: &str| {
         let mut step = step.clone();
         match &mut step.fault {
-            PlannedFault::Blackout { vms } => vms.retain(|vm| vm != member),
+            PlannedFault::Blackout { vms }
+            | PlannedFault::CutAtFlush { vms, .. }
+            | PlannedFault::CutAfterAck { vms, .. } => vms.retain(|vm| vm != member),
             PlannedFault::Partition { groups } => groups.retain_mut(|group| {
                 group.retain(|vm| vm != member);
                 !group.is_empty()
@@ -52,6 +72,16 @@ fn shorter(step: &PlanStep) -> Vec<PlanStep> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_aimed_cut_shrinks_but_keeps_its_anchor() {
+        let mut plan: FaultPlan =
+            "0s +0.1s cut-at-flush a b --nth 7 --from-kib 16 --torn 3".parse().unwrap();
+        while let Some(next) = { smaller(&plan).next() } {
+            plan = next;
+        }
+        assert_eq!(plan, "0s +0.1s cut-at-flush b --nth 1 --from-kib 16".parse().unwrap());
+    }
 
     #[test]
     fn steps_members_and_times_shrink() {

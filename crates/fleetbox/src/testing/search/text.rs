@@ -79,6 +79,13 @@ impl SearchCoverage {
         if !self.scenarios.is_empty() {
             lines.push(format!("scenarios: {}", self.scenarios.join(", ")));
         }
+        lines.extend(self.damaged_files.iter().map(|path| format!("damaged: {path}")));
+        if !self.has_durable_disks {
+            lines.push(
+                "not tested: lost disk caches and aimed power cuts, which need --durable"
+                    .to_owned(),
+            );
+        }
         lines.push(format!("seed: {seed}"));
         lines
     }

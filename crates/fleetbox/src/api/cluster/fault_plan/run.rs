@@ -5,91 +5,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::future::try_join;
 use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard, watch};
 use tokio::time::{Instant, sleep_until};
 
 use super::clock::PlanClock;
-use super::{FaultPlan, PlanKind, PlanServers, PlanStep, PlannedFault, ServerAction, suffer};
+use super::suffer::{self, ActivePlanFault};
+use super::{
+    FaultPlan, PlanEvent, PlanKind, PlanOutcome, PlanReport, PlanServers, PlanStep, PlannedFault,
+    ServerAction, storage,
+};
 use crate::api::cluster::Cluster;
 use crate::api::vm::Vm;
+use crate::api::vm::damage::PreparedDamage;
 use crate::base::erased::join::{join_all, try_join_all};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
 use crate::control::client::Hold;
 use crate::control::message::MemberStatus;
 
-/// A step of a fault plan that begins so long after its time is reported as late.
-const PLAN_LATE: Duration = Duration::from_secs(1);
-
-/// The result of running a fault plan.
-///
-/// ```no_run
-/// # async fn example(cluster: fleetbox::Cluster, plan: fleetbox::FaultPlan) -> fleetbox::Result<()> {
-/// let report = cluster.run_plan(&plan).await?;
-/// for outcome in report.late() {
-///     println!("{} was {:?} late", outcome.step, outcome.delay());
-/// }
-/// # Ok(())
-/// # }
-/// ```
-#[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
-pub struct PlanReport {
-    /// The outcome of each fault, in the order of the plan.
-    pub outcomes: Vec<PlanOutcome>,
-    /// The time that the whole plan took.
-    pub took: Duration,
-}
-
-/// When a planned fault was actually active.
-#[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
-pub struct PlanOutcome {
-    /// The step of the plan.
-    pub step: PlanStep,
-    /// When the fault took effect, relative to the start of the run.
-    pub began: Duration,
-    /// When the fault was healed, relative to the start of the run. For a power cut, the member is responding again by
-    /// this time.
-    pub healed: Duration,
-}
-
-impl PlanReport {
-    /// Returns the faults that started at least one second late. Each was also logged as a warning.
-    pub fn late(&self) -> impl Iterator<Item = &PlanOutcome> {
-        self.outcomes.iter().filter(|outcome| outcome.delay() >= PLAN_LATE)
-    }
-}
-
-impl PlanOutcome {
-    /// Returns how far behind schedule the fault took effect.
-    #[must_use]
-    pub fn delay(&self) -> Duration {
-        self.began.saturating_sub(self.step.at)
-    }
-}
-
-/// An event that [`Cluster::run_plan_with`] reports while the plan runs.
-#[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
-pub enum PlanEvent {
-    /// A fault is active.
-    #[non_exhaustive]
-    Began {
-        /// The step of the plan.
-        step: PlanStep,
-        /// The time since the start of the run.
-        at: Duration,
-    },
-    /// A fault is healed.
-    #[non_exhaustive]
-    Healed {
-        /// The step of the plan.
-        step: PlanStep,
-        /// The time since the start of the run.
-        at: Duration,
-    },
-}
+/// How long before its step a file's damage is prepared. This is also the age of the content that comes back.
+const DAMAGE_LEAD: Duration = Duration::from_secs(10);
 
 impl Cluster {
     /// Runs a fault plan, injecting and healing each fault on schedule. Returns once all faults are healed and every
@@ -166,7 +102,8 @@ impl Cluster {
         let run = PlanRun {
             cluster: self,
             gates,
-            span: plan.span(),
+            plan,
+            damaged: watch::Sender::new(0),
             start: Instant::now(),
             failed: watch::Sender::new(None),
             told: on_event,
@@ -203,7 +140,12 @@ impl Cluster {
             for name in step.fault.members() {
                 let vm = self.vm(name)?;
                 able(&vm, step.fault.kind())?;
-                if matches!(step.fault.kind(), PlanKind::SlowFlush | PlanKind::TornCut) {
+                if let PlannedFault::Damage { kind, .. } = &step.fault {
+                    kind.check_backend(&vm)?;
+                }
+                if matches!(step.fault.kind(), PlanKind::SlowFlush | PlanKind::TornCut)
+                    || step.fault.kind().is_aimed()
+                {
                     vm.durable_disks(None).await?;
                 }
                 vms.insert(name, vm);
@@ -281,7 +223,9 @@ struct PlanRun<'a> {
     cluster: &'a Cluster,
     gates: BTreeMap<String, Gate>,
     start: Instant,
-    span: Duration,
+    plan: &'a FaultPlan,
+    /// How many of the plan's damage steps have been applied.
+    damaged: watch::Sender<usize>,
     /// The first failure, which stops the plan.
     failed: watch::Sender<Option<Error>>,
     told: &'a (dyn Fn(&PlanEvent) + Send + Sync),
@@ -308,30 +252,34 @@ impl PlanRun<'_> {
     }
 
     async fn carry_out(&self, step: &PlanStep) -> Result<Option<PlanOutcome>> {
-        if self.wait_until(self.start + step.at).await {
-            return Ok(None);
-        }
-        let (machine, needed_on) = tokio::select! {
+        let turn = async {
+            sleep_until(self.start + step.at).await;
+            Ok(self.pass(&step.fault).await)
+        };
+        let ((machine, needed_on), prepared) = tokio::select! {
             biased;
             () = self.stopped() => return Ok(None),
-            passed = self.pass(&step.fault) => passed,
+            // A slow preparation must not cost the step its place in the order.
+            ready = try_join(turn, self.prepare_early(step)) => ready?,
         };
         // Only the guest can move its clock, and no later fault may wait for that.
         let machine = (step.fault.kind() != PlanKind::ClockJump).then_some(machine);
         let first = step.fault.members()[0];
         let clocks: Vec<_> =
             step.fault.members().into_iter().map(|name| &self.gates[name].clock).collect();
-        self.tell_servers(step, ServerAction::at_start_of(step.fault.kind())).await?;
-        let suffering = suffer::begin(self.cluster, &step.fault, &clocks).await?;
+        let held_disks = tokio::select! {
+            () = self.stopped() => return Ok(None),
+            held = Box::pin(storage::aim(self.cluster, &step.fault, self.servers)) => held?,
+        };
+        let suffering = Box::pin(self.inject(step, prepared, &clocks)).await?;
+        drop(held_disks);
         drop(needed_on);
         let began = self.start.elapsed();
         (self.told)(&PlanEvent::Began { step: step.clone(), at: began });
         self.wait_until(self.start + began + step.length).await;
-        if let Some(servers) = self.servers {
-            tokio::select! {
-                () = self.stopped() => {}
-                () = servers.before_heal(step) => {}
-            }
+        tokio::select! {
+            () = self.stopped() => {}
+            () = self.prolong(step) => {}
         }
         suffering.heal(self.cluster, &clocks).await?;
         self.tell_servers(step, ServerAction::at_end_of(step.fault.kind())).await?;
@@ -346,11 +294,60 @@ impl PlanRun<'_> {
                 tokio::time::sleep(timeouts::CLOCK_ANSWER).await;
             };
             tokio::select! {
-                () = clocks[0].catch_up(&vm, self.start + self.span) => {}
+                () = clocks[0].catch_up(&vm, self.start + self.plan.span()) => {}
                 () = given_up => {}
             }
         }
         Ok(Some(PlanOutcome { step: step.clone(), began, healed }))
+    }
+
+    async fn prepare_early(&self, step: &PlanStep) -> Result<Option<PreparedDamage>> {
+        if step.fault.kind() != PlanKind::Damage {
+            return Ok(None);
+        }
+        // A power cut would end the prepared program, and a pause would keep it from starting.
+        let member = step.fault.members()[0];
+        let disturbs = |other: &PlanStep| {
+            other.at < step.at
+                && other.fault.kind().is_of_machine()
+                && other.fault.members().contains(&member)
+        };
+        if self.plan.steps.iter().any(disturbs)
+            || self.wait_until(self.start + step.at.saturating_sub(DAMAGE_LEAD)).await
+        {
+            return Ok(None);
+        }
+        storage::prepare_damage(self.cluster, &step.fault).await
+    }
+
+    async fn inject(
+        &self,
+        step: &PlanStep,
+        mut prepared: Option<PreparedDamage>,
+        clocks: &[&PlanClock],
+    ) -> Result<ActivePlanFault> {
+        if prepared.is_none() {
+            prepared = storage::prepare_damage(self.cluster, &step.fault).await?;
+        }
+        if let Some(prepared) = prepared {
+            let vm = self.cluster.vm(step.fault.members()[0])?;
+            let faults = storage::damage(vm, prepared, self.servers).await?;
+            self.damaged.send_modify(|count| *count += 1);
+            return Ok(ActivePlanFault::Guarded(faults));
+        }
+        self.tell_servers(step, ServerAction::at_start_of(step.fault.kind())).await?;
+        suffer::begin(self.cluster, &step.fault, clocks).await
+    }
+
+    /// Nobody knows how long damage takes, so a fault stays until the damage that was planned before its end is done.
+    async fn prolong(&self, step: &PlanStep) {
+        let is_due =
+            |other: &&PlanStep| other.fault.kind() == PlanKind::Damage && other.at < step.end();
+        let due = self.plan.steps.iter().filter(is_due).count();
+        drop(self.damaged.subscribe().wait_for(|count| *count >= due).await);
+        if let Some(servers) = self.servers {
+            servers.before_heal(step).await;
+        }
     }
 
     async fn tell_servers(&self, step: &PlanStep, action: Option<ServerAction>) -> Result<()> {

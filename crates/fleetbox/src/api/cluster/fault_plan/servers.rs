@@ -6,6 +6,7 @@ use futures_util::future::BoxFuture;
 
 use super::{FaultPlan, PlanKind, PlanStep};
 use crate::api::vm::Vm;
+use crate::api::vm::damage::DamagedFile;
 use crate::base::error::{Error, Result};
 
 /// A place in the cluster: 0 is the leader, and the followers count from 1.
@@ -62,6 +63,19 @@ impl ServerAction {
 pub(crate) trait PlanServers: Sync {
     fn act(&self, vm: Vm, action: ServerAction) -> BoxFuture<'_, Result<()>>;
 
+    fn before_damage(&self, _vm: Vm) -> BoxFuture<'_, Result<()>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    fn after_damage(&self, _vm: Vm, _file: &DamagedFile) -> BoxFuture<'_, Result<()>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Returns as soon as a write that begins after this call has been acknowledged.
+    fn next_acknowledgement(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::pending())
+    }
+
     /// The fault has lasted its planned time, and is healed when this returns.
     fn before_heal(&self, _step: &PlanStep) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
@@ -76,8 +90,11 @@ impl PlanStep {
 
 impl FaultPlan {
     pub(crate) fn refuse_fault_test_steps(&self) -> Result<()> {
-        let needs_servers =
-            |step: &&PlanStep| step.has_roles() || PlanKind::OF_SERVER.contains(&step.fault.kind());
+        let needs_servers = |step: &&PlanStep| {
+            step.has_roles()
+                || PlanKind::OF_SERVER.contains(&step.fault.kind())
+                || step.fault.kind() == PlanKind::CutAfterAck
+        };
         match self.steps.iter().find(needs_servers) {
             Some(step) => Err(Error::refused(
                 format!("the fault `{step}` needs to know the cluster's servers"),

@@ -3,6 +3,7 @@
 
 use super::PlannedFault;
 use super::clock::PlanClock;
+use super::storage::slow_flushes;
 use crate::api::cluster::{Cluster, Link};
 use crate::api::fault::FaultGuard;
 use crate::api::vm::Vm;
@@ -50,27 +51,23 @@ pub(super) async fn begin(
             let outage = cluster.client().outage(&vm, Outage::Off).await?;
             return Ok(ActivePlanFault::Off { vms: vec![vm], outage });
         }
-        PlannedFault::TornCut { .. } | PlannedFault::Blackout { .. } => {
-            let seed =
-                if let PlannedFault::TornCut { seed, .. } = fault { Some(*seed) } else { None };
+        PlannedFault::TornCut { .. }
+        | PlannedFault::Blackout { .. }
+        | PlannedFault::CutAtFlush { .. }
+        | PlannedFault::CutAfterAck { .. } => {
             let vms = fault
                 .members()
                 .into_iter()
                 .map(|vm| cluster.member(vm))
                 .collect::<Result<Vec<_>>>()?;
             clocks.iter().copied().for_each(PlanClock::loses_power);
-            let outage = cluster.client().power_cut(vms.clone(), seed, true).await?;
+            let outage = cluster.client().power_cut(vms.clone(), fault.torn(), true).await?;
             return Ok(ActivePlanFault::Off { vms, outage });
         }
         PlannedFault::SlowFlush { vm, by } => {
-            let vm = cluster.vm(vm)?;
-            let disks = vm
-                .durable_disks(None)
-                .await?
-                .into_iter()
-                .map(|disk| vm.disk(&disk).flush_delay(*by).apply());
-            return try_join_all(disks).await.map(ActivePlanFault::Guarded);
+            return slow_flushes(&cluster.vm(vm)?, *by).await.map(ActivePlanFault::Guarded);
         }
+        PlannedFault::Damage { .. } => unreachable!("`storage::damage` injects it"),
         // The plan's `PlanServers` inject and heal these.
         PlannedFault::Kill { .. } | PlannedFault::PauseProcess { .. } => {
             return Ok(ActivePlanFault::Guarded(Vec::new()));

@@ -89,7 +89,7 @@ impl Recipe {
         };
         progress.begin(Stage::Image);
         say(format!(
-            "building {} from this host's Debian packages: this takes about a minute and temporarily needs {} \
+            "building {} from this host's Debian packages: this takes a minute or more and temporarily needs {} \
              MiB in {}",
             record.reference,
             WORK_BYTES >> 20,

@@ -9,12 +9,13 @@ use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 
 use super::cache::Cache;
 use super::countdown::SingleFaults;
 use super::crash_layer::CrashLayer;
 use super::device::BlockDevice;
+use super::flush_watch::{FlushTrap, FlushWatch};
 use super::protocol::{self, ClientEnd};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::{recovered, unpoisoned};
@@ -22,7 +23,7 @@ use crate::disk::write_log::WriteLogger;
 use crate::holder::backend::vmm::in_background;
 use crate::model::crash::{CrashState, DiskEvent, END_MARK, RecordingNote};
 use crate::model::disk::DiskPlan;
-use crate::model::impairment::DiskImpairment;
+use crate::model::impairment::{DiskImpairment, FlushAim};
 use crate::model::plan::BootPlan;
 
 pub(crate) struct DurableDisk {
@@ -42,13 +43,24 @@ struct ServedContent {
     recording: Option<(WriteLogger, oneshot::Sender<Result<u64>>)>,
 }
 
-#[derive(Default, Clone, Copy, PartialEq)]
+#[derive(Default)]
 struct CacheFaults {
     flush_delay: Duration,
     /// Chooses the unflushed blocks that the power cut keeps.
     keep_seed: Option<u64>,
     is_off: bool,
     single: SingleFaults,
+    flushes: FlushWatch,
+}
+
+/// Lets the disk continue when it is dropped.
+pub(crate) struct FlushStall(Arc<DurableDisk>);
+
+impl Drop for FlushStall {
+    fn drop(&mut self) {
+        unpoisoned(&self.0.faults).flushes.trap = None;
+        self.0.changed.notify_all();
+    }
 }
 
 impl DurableDisk {
@@ -106,6 +118,28 @@ impl DurableDisk {
     pub(crate) fn fail_once(&self, impairment: DiskImpairment) -> DiskImpairment {
         unpoisoned(&self.faults).single.set(&impairment);
         DiskImpairment { fail_write: None, fail_flush: None, ..impairment }
+    }
+
+    /// Makes the disk stand still just before that flush, and notifies `sprung` then.
+    pub(crate) fn stall_at(
+        self: &Arc<Self>,
+        aim: FlushAim,
+        sprung: Arc<Notify>,
+    ) -> Result<FlushStall> {
+        let trap = &mut unpoisoned(&self.faults).flushes.trap;
+        if trap.is_some() {
+            return Err(Error::new(
+                ErrorKind::Conflict,
+                "a power cut is already aimed at this disk",
+            )
+            .hint("wait for that cut, or cancel it"));
+        }
+        *trap = Some(FlushTrap::new(aim, sprung));
+        Ok(FlushStall(Arc::clone(self)))
+    }
+
+    pub(crate) fn take_flush_sizes_kib(&self) -> Vec<u64> {
+        std::mem::take(&mut unpoisoned(&self.faults).flushes.sizes_kib)
     }
 
     pub(crate) fn keep_at_power_cut(&self, seed: u64) {
@@ -208,13 +242,9 @@ impl DurableDisk {
 
     /// Carries out a request. It is recorded before it is answered, so no mark can overtake it.
     fn apply(&self, event: &DiskEvent, data: &[u8]) -> io::Result<()> {
+        unpoisoned(&self.faults).flushes.count_write(data.len());
         if event.is_barrier() {
-            let faults = unpoisoned(&self.faults);
-            let asked = faults.flush_delay;
-            let waits = |now: &mut CacheFaults| now.flush_delay == asked && !now.is_off;
-            if recovered(self.changed.wait_timeout_while(faults, asked, waits)).0.is_off {
-                return Err(ended());
-            }
+            self.admit_flush()?;
         }
         if let Some(note) = self.injected_failure(event) {
             return self.with(|content| {
@@ -235,6 +265,20 @@ impl DurableDisk {
             content.note(event, data);
             Ok(())
         })
+    }
+
+    /// Holds a flush back while it is stalled or delayed. Fails if the power is cut meanwhile.
+    fn admit_flush(&self) -> io::Result<()> {
+        let mut faults = unpoisoned(&self.faults);
+        faults.flushes.count_flush();
+        let is_stalled = |now: &mut CacheFaults| now.flushes.is_stalled() && !now.is_off;
+        let faults = recovered(self.changed.wait_while(faults, is_stalled));
+        let asked = faults.flush_delay;
+        let waits = |now: &mut CacheFaults| now.flush_delay == asked && !now.is_off;
+        if recovered(self.changed.wait_timeout_while(faults, asked, waits)).0.is_off {
+            return Err(ended());
+        }
+        Ok(())
     }
 
     /// A failed write changes nothing, and a failed flush leaves the cache as it is.

@@ -8,6 +8,7 @@ mod countdown;
 mod crash_layer;
 mod device;
 mod durable;
+mod flush_watch;
 mod guest_disk;
 mod protocol;
 mod spill;

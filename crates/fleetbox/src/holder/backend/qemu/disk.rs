@@ -102,6 +102,9 @@ fn failing(node: &str, below: &str, disk: &DiskImpairment) -> serde_json::Value 
         .filter(|(fails, _)| *fails)
         .flat_map(|(_, kinds)| *kinds)
         .map(|kind| json!({ "event": "none", "iotype": kind, "errno": EIO }))
+        .chain(disk.bad_sector.map(
+            |sector| json!({ "event": "none", "iotype": "read", "errno": EIO, "sector": sector }),
+        ))
         .collect();
     json!({ "driver": "blkdebug", "node-name": node, "image": below, "inject-error": rules })
 }

@@ -118,7 +118,7 @@ impl SearchRuns<'_> {
             None => {}
         }
         if result.failure.is_none() {
-            let health = ForkHealth::of(fork, &self.allowed).await?;
+            let health = ForkHealth::of(fork, &self.allowed, &[]).await?;
             result.failure = health.kernel;
             result.warnings.extend(
                 health.crashes.into_iter().chain(health.unreadable).map(ForkHealth::warning),

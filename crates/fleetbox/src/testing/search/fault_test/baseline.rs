@@ -6,6 +6,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::clients::{ClientCommand, ClientProgress, RETRY_INTERVAL};
 use super::run::{RunStop, TestRun};
+use super::storage::StorageProfile;
 use super::{Availability, FaultTest};
 use crate::api::cluster::{Cluster, PlanKind, PlanServers, ServerAction};
 use crate::api::vm::Vm;
@@ -36,6 +37,7 @@ pub(super) struct SystemProfile {
     pub leader: Option<ClientCommand>,
     pub failover: Option<Duration>,
     pub needs_majority_progress: bool,
+    pub storage: StorageProfile,
 }
 
 impl SystemProfile {
@@ -69,6 +71,10 @@ impl FaultTest {
         profile.members = run.vms.iter().map(|vm| vm.label().to_owned()).collect();
         profile.shapes = servers.members.iter().map(ServerMember::shape).collect();
         profile.kinds = possible_faults(fork, &run.vms, &profile.shapes).await?;
+        report.coverage.has_durable_disks = profile.kinds.contains(&PlanKind::TornCut);
+        let leader = &run.vms[possible_leaders(&run, profile).await[0]];
+        profile.storage =
+            Box::pin(self.measure_storage(fork, &run, leader, &mut report.warnings)).await?;
         if run.vms.len() > 1 {
             self.settings.progress.say("measuring a failover");
             profile.failover =
@@ -144,15 +150,8 @@ impl FaultTest {
         run: &TestRun<'_>,
         profile: &SystemProfile,
     ) -> Result<Option<Duration>> {
-        let mut suspects = match profile.leader {
-            Some(command) => run.clients.probe(command).await,
-            None => Vec::new(),
-        };
-        if suspects.is_empty() {
-            suspects.extend(0..run.vms.len());
-        }
         let mut longest = Duration::ZERO;
-        for suspect in suspects {
+        for suspect in possible_leaders(run, profile).await {
             let isolation = fork.isolate(run.vms[suspect].label()).await?;
             let began = Instant::now();
             let has_failed_over = |progress: &ClientProgress| {
@@ -220,6 +219,15 @@ impl FaultTest {
             )
         }))
     }
+}
+
+/// The leader, or all members if it is unknown.
+async fn possible_leaders(run: &TestRun<'_>, profile: &SystemProfile) -> Vec<usize> {
+    let leaders = match profile.leader {
+        Some(command) => run.clients.probe(command).await,
+        None => Vec::new(),
+    };
+    if leaders.is_empty() { (0..run.vms.len()).collect() } else { leaders }
 }
 
 /// Returns the time by which another member had become the leader.
@@ -296,9 +304,15 @@ async fn possible_faults(
     kinds.push(PlanKind::Blackout);
     if !shapes.contains(&ServerShape::Nothing) {
         kinds.extend(PlanKind::OF_SERVER);
+        kinds.push(PlanKind::Damage);
     }
     if join_all(vms.iter().map(|vm| vm.durable_disks(None))).await.iter().all(Result::is_ok) {
-        kinds.extend([PlanKind::SlowFlush, PlanKind::TornCut]);
+        kinds.extend([
+            PlanKind::SlowFlush,
+            PlanKind::TornCut,
+            PlanKind::CutAtFlush,
+            PlanKind::CutAfterAck,
+        ]);
     }
     // The host's kernel may lack netem.
     match fork.link(vms[0].label()).latency(Duration::from_millis(1)).apply().await {

@@ -6,6 +6,8 @@ mod phases;
 mod pipeline;
 mod run;
 mod scenarios;
+mod storage;
+mod storage_plans;
 
 use std::time::Duration;
 
@@ -18,6 +20,7 @@ use super::{History, SearchReport};
 use crate::api::cluster::{Cluster, FaultPlan};
 use crate::api::health::check::AllowedHealth;
 use crate::api::vm::container::CONTROL_SCRIPT;
+use crate::api::vm::damage::DamageKind;
 use crate::base::error::{Error, Result};
 use crate::base::timeouts;
 use crate::base::words::words;
@@ -61,6 +64,8 @@ pub struct FaultTest {
     interval: Duration,
     scenarios: Option<Vec<FaultScenario>>,
     seed: Option<u64>,
+    damage: Vec<String>,
+    damage_kinds: Option<Vec<DamageKind>>,
     recovery_timeout: Duration,
     operation_timeout: Option<Duration>,
     check_timeout: Duration,
@@ -104,6 +109,8 @@ impl FaultTest {
             interval: Duration::from_millis(50),
             scenarios: None,
             seed: None,
+            damage: Vec::new(),
+            damage_kinds: None,
             recovery_timeout: Duration::from_mins(1),
             operation_timeout: None,
             check_timeout: Duration::from_mins(5),
@@ -175,9 +182,23 @@ impl FaultTest {
         self
     }
 
-    /// Sets the scenarios and their order. Default: those of [`FaultScenario::all`] that fit the cluster's size.
+    /// Sets the scenarios and their order. Default: those of [`FaultScenario::all`] that fit the cluster's size and
+    /// disks. The damage scenarios also need [`FaultTest::damage`].
     pub fn scenarios(mut self, scenarios: impl IntoIterator<Item = FaultScenario>) -> Self {
         self.scenarios = Some(scenarios.into_iter().collect());
+        self
+    }
+
+    /// Adds scenarios that [damage](crate::Vm::damage) the files of this pattern on a minority of the members. A damaged
+    /// member may refuse to start, but the cluster must not lose or invent data. Call it again for further patterns.
+    pub fn damage(mut self, pattern: impl Into<String>) -> Self {
+        self.damage.push(pattern.into());
+        self
+    }
+
+    /// Sets the kinds of damage. Default: all that the backend supports, with a warning about the others.
+    pub fn damage_kinds(mut self, kinds: impl IntoIterator<Item = DamageKind>) -> Self {
+        self.damage_kinds = Some(kinds.into_iter().collect());
         self
     }
 
@@ -331,6 +352,7 @@ impl FaultTest {
                 "choose a scenario, or allow a random plan",
             );
         }
+        self.validate_damage()?;
         AllowedHealth::new(&self.settings.allowed).map(drop)
     }
 }

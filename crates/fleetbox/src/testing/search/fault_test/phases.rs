@@ -6,7 +6,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::api::cluster::{FaultPlan, MemberRole, PlanOutcome, PlanReport, PlanStep, PlannedFault};
+use crate::api::cluster::{
+    FaultPlan, MemberRole, PlanKind, PlanOutcome, PlanReport, PlanStep, PlannedFault,
+};
 use crate::base::error::Result;
 
 pub(super) struct PlanPhase {
@@ -33,6 +35,14 @@ pub(super) fn phases(plan: &FaultPlan) -> Vec<PlanPhase> {
 }
 
 impl PlanPhase {
+    /// Damage is prepared ahead of its time, while the files still change. So the gap becomes a part of the phase.
+    pub(super) fn include_gap_before_damage(&mut self) {
+        if self.steps.iter().any(|step| step.fault.kind() == PlanKind::Damage) {
+            let gap = std::mem::take(&mut self.gap);
+            self.steps.iter_mut().for_each(|step| step.at += gap);
+        }
+    }
+
     /// The followers keep the order of `members`.
     pub(super) fn resolved(mut self, members: &[String], leader: usize) -> Result<FaultPlan> {
         let mut cast = members.to_vec();
@@ -90,7 +100,7 @@ pub(super) fn missed_overlap(report: &PlanReport) -> Option<String> {
         // Random plans contain brief overlaps by accident.
         planned * 4 >= late.step.length.max(other.step.length) && actual * 2 < planned
     };
-    report.late().find_map(|late| {
+    report.delayed().find_map(|late| {
         let other = report.outcomes.iter().find(|other| has_missed(late, other))?;
         Some(format!(
             "`{}` began {:.1} s late, and missed most of `{}`",

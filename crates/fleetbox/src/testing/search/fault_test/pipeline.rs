@@ -89,6 +89,8 @@ impl FaultTest {
             has_leader: profile.leader.is_some(),
             kinds: &profile.kinds,
             length: profile.fault_length(),
+            start_time: profile.start_time,
+            storage: &profile.storage,
         };
         let scenarios =
             if settings.plan.is_none() { self.scenario_plans(&maker, report)? } else { Vec::new() };
@@ -104,36 +106,36 @@ impl FaultTest {
         maker: &PlanMaker<'_>,
         report: &mut SearchReport,
     ) -> Result<Vec<NamedPlan>> {
-        let fitting =
-            || FaultScenario::all().filter(|it| it.members_min() <= maker.members.len()).collect();
-        let mut plans = Vec::new();
-        for scenario in self.scenarios.clone().unwrap_or_else(fitting) {
-            let plan = maker.scenario(scenario)?;
-            let missing = plan
-                .steps()
-                .iter()
-                .map(|step| step.fault.kind())
-                .find(|kind| !maker.kinds.contains(kind));
-            let Some(kind) = missing else {
-                plans.push(NamedPlan {
-                    origin: format!("scenario {scenario}"),
+        let is_durable = report.coverage.has_durable_disks;
+        let fits = |scenario: &FaultScenario| {
+            scenario.members_min() <= maker.members.len()
+                && (is_durable || !scenario.is_aimed())
+                && !(scenario.is_damage() && self.damage.is_empty())
+        };
+        let mut named = Vec::new();
+        for scenario in
+            self.scenarios.clone().unwrap_or_else(|| FaultScenario::all().filter(fits).collect())
+        {
+            let plans = maker.plans(scenario)?;
+            if let Some(warning) = obstacle(scenario, &plans, maker, is_durable) {
+                let is_requested = self.scenarios.is_some() || scenario.is_damage();
+                let list =
+                    if is_requested { &mut report.inconclusive } else { &mut report.warnings };
+                list.push(warning);
+                continue;
+            }
+            let count = plans.len();
+            for (number, plan) in (1..).zip(plans) {
+                let part =
+                    if count > 1 { format!(", run {number} of {count}") } else { String::new() };
+                named.push(NamedPlan {
+                    origin: format!("scenario {scenario}{part}"),
                     scenario: Some(scenario.as_str()),
                     plan,
                 });
-                continue;
-            };
-            let list = if self.scenarios.is_some() {
-                &mut report.inconclusive
-            } else {
-                &mut report.warnings
-            };
-            list.push(SearchWarning::new(
-                SearchWarningKind::NotCovered,
-                format!("scenario {scenario} did not run, because `{kind}` faults do not work with these VMs"),
-                "`fleetbox doctor` shows what this host supports; choose other scenarios with --scenarios",
-            ));
+            }
         }
-        Ok(plans)
+        Ok(named)
     }
 
     /// The VMs that run servers. Refuses scenarios and plans that do not fit them.
@@ -145,6 +147,9 @@ impl FaultTest {
             let message = format!("{what} needs {needed} members, but the test has {}", vms.len());
             if needed <= vms.len() { Ok(()) } else { Err(Error::refused(message, "use more VMs")) }
         };
+        if !self.damage.is_empty() && self.settings.plan.is_none() {
+            require("damage to a minority".to_owned(), FaultScenario::DamageLeader.members_min())?;
+        }
         for scenario in self.scenarios.iter().flatten() {
             require(format!("scenario {scenario}"), scenario.members_min())?;
         }
@@ -162,4 +167,32 @@ impl FaultTest {
         }
         Ok(vms)
     }
+}
+
+/// Why a scenario cannot run, if so.
+fn obstacle(
+    scenario: FaultScenario,
+    plans: &[FaultPlan],
+    maker: &PlanMaker<'_>,
+    is_durable: bool,
+) -> Option<SearchWarning> {
+    let because = |why: &str, hint: &str| {
+        let message = format!("scenario {scenario} did not run, because {why}");
+        Some(SearchWarning::new(SearchWarningKind::NotCovered, message, hint))
+    };
+    if scenario.is_aimed() && !is_durable {
+        return because("the disks are not durable", "add --durable");
+    }
+    if plans.is_empty() {
+        return because(
+            "the server hardly ever flushes a durable disk",
+            "check where and when it syncs its data, or choose other scenarios with --scenarios",
+        );
+    }
+    let mut kinds = plans.iter().flat_map(FaultPlan::steps).map(|step| step.fault.kind());
+    let missing = kinds.find(|kind| !maker.kinds.contains(kind))?;
+    because(
+        &format!("`{missing}` faults do not work with these VMs"),
+        "`fleetbox doctor` shows what this host supports; choose other scenarios with --scenarios",
+    )
 }

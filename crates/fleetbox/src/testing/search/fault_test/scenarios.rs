@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use super::storage::StorageProfile;
+use super::storage_plans::StoragePlans;
 use crate::api::cluster::{FaultPlan, MemberRole, PlanKind, PlanStep, PlannedFault};
 use crate::base::error::Result;
 use crate::base::words::words;
@@ -43,6 +45,14 @@ words! {
         PauseIsolated = "pause-isolated",
         /// Isolates the leader, and after the failover cuts the power of all others. The old leader is back before them.
         FailoverRestart = "failover-restart",
+        /// Cuts the power of all members right after an acknowledgement. Needs durable disks.
+        CutAfterAck = "cut-after-ack",
+        /// Cuts the power of all members at up to ten different flushes, one in each run. Needs durable disks.
+        CutAtFlush = "cut-at-flush",
+        /// Kills all servers, damages a minority that includes the leader, and restarts that minority first.
+        DamageLeader = "damage-leader",
+        /// Damages the leader, and lets it reach only followers that have missed the latest writes.
+        DamageLagging = "damage-lagging",
     }
 
     /// Returns the name used on the command line and in reports.
@@ -53,11 +63,14 @@ impl FaultScenario {
     /// Returns every scenario in the default order, which begins with those that differ most.
     pub fn all() -> impl Iterator<Item = Self> {
         [
+            Self::DamageLeader,
+            Self::DamageLagging,
             Self::IsolateLeader,
             Self::DeafenLeader,
             Self::SlowLeader,
             Self::ClockBack,
             Self::Blackout,
+            Self::CutAfterAck,
             Self::KillLeader,
             Self::PauseLeader,
             Self::PowerOffLeader,
@@ -66,16 +79,29 @@ impl FaultScenario {
             Self::ClockAhead,
             Self::PauseIsolated,
             Self::FailoverRestart,
+            Self::CutAtFlush,
         ]
         .into_iter()
     }
 
     pub(super) fn members_min(self) -> usize {
         match self {
-            Self::Blackout | Self::KillLeader | Self::PauseLeader => 1,
-            Self::Bridge | Self::Minority => 3,
+            Self::Blackout
+            | Self::KillLeader
+            | Self::PauseLeader
+            | Self::CutAfterAck
+            | Self::CutAtFlush => 1,
+            Self::Bridge | Self::Minority | Self::DamageLeader | Self::DamageLagging => 3,
             _ => 2,
         }
+    }
+
+    pub(super) fn is_damage(self) -> bool {
+        matches!(self, Self::DamageLeader | Self::DamageLagging)
+    }
+
+    pub(super) fn is_aimed(self) -> bool {
+        matches!(self, Self::CutAfterAck | Self::CutAtFlush)
     }
 
     /// `cast` begins with the leader.
@@ -93,6 +119,9 @@ impl FaultScenario {
         let minority = (cast.len() - 1) / 2;
         let majority = cast.len() - minority;
         match self {
+            Self::CutAfterAck | Self::CutAtFlush | Self::DamageLeader | Self::DamageLagging => {
+                unreachable!("`StoragePlans` makes these")
+            }
             Self::IsolateLeader => vec![first(isolate)],
             Self::DeafenLeader => followers
                 .iter()
@@ -148,17 +177,45 @@ pub(super) struct PlanMaker<'a> {
     pub kinds: &'a [PlanKind],
     /// How long a fault lasts.
     pub length: Duration,
+    pub start_time: Duration,
+    pub storage: &'a StorageProfile,
 }
 
 impl PlanMaker<'_> {
-    pub(super) fn scenario(&self, scenario: FaultScenario) -> Result<FaultPlan> {
+    /// Empty if the system gives the scenario nothing to aim at.
+    pub(super) fn plans(&self, scenario: FaultScenario) -> Result<Vec<FaultPlan>> {
+        let cast =
+            if self.has_leader && scenario.is_damage() { &self.roles() } else { self.members };
+        let storage = self.storage_plans(cast);
+        let plans = match scenario {
+            FaultScenario::CutAfterAck => storage.cut_after_ack(),
+            FaultScenario::CutAtFlush => storage.cut_at_flush(),
+            FaultScenario::DamageLeader => storage.damage_leader(),
+            FaultScenario::DamageLagging => storage.damage_lagging(),
+            _ => return Ok(vec![self.scenario(scenario)?]),
+        };
+        plans.into_iter().map(FaultPlan::of).collect()
+    }
+
+    fn storage_plans<'a>(&'a self, cast: &'a [String]) -> StoragePlans<'a> {
+        StoragePlans {
+            storage: self.storage,
+            cast,
+            length: self.length,
+            start_time: self.start_time,
+        }
+    }
+
+    fn roles(&self) -> Vec<String> {
+        (0..self.members.len()).map(|place| MemberRole(place).to_string()).collect()
+    }
+
+    fn scenario(&self, scenario: FaultScenario) -> Result<FaultPlan> {
         if scenario == FaultScenario::Blackout {
             return FaultPlan::of(scenario.steps(self.members, self.length));
         }
         if self.has_leader {
-            let roles: Vec<_> =
-                (0..self.members.len()).map(|place| MemberRole(place).to_string()).collect();
-            return FaultPlan::of(scenario.steps(&roles, self.length));
+            return FaultPlan::of(scenario.steps(&self.roles(), self.length));
         }
         // If there is a leader, it stays one until its turn comes.
         let mut cast = self.members.to_vec();
@@ -177,9 +234,11 @@ impl PlanMaker<'_> {
         FaultPlan::of(steps)
     }
 
-    /// About six faults, two at a time.
+    /// About six faults, two at a time. If there are files to damage, that comes first.
     pub(super) fn random(&self, seed: u64) -> Result<FaultPlan> {
-        let builder = FaultPlan::builder(seed).members(self.members).kinds(self.kinds.to_vec());
+        let kinds =
+            self.kinds.iter().copied().filter(|kind| !PlanKind::NOT_GENERATED.contains(kind));
+        let builder = FaultPlan::builder(seed).members(self.members).kinds(kinds);
         let plan = builder
             .over(self.length * 7 / 2)
             .mean_gap(self.length / 2)
@@ -187,7 +246,8 @@ impl PlanMaker<'_> {
             .build()?;
         // Nobody knows how long a boot takes, so a later fault of that member would come late.
         let mut booting = BTreeSet::new();
-        let mut steps = Vec::new();
+        let mut steps = Vec::from_iter(self.storage_plans(self.members).random_damage(seed));
+        let offset = steps.first().map(PlanStep::end).unwrap_or_default();
         for step in plan.steps() {
             if step.fault.members().iter().any(|member| booting.contains(member)) {
                 continue;
@@ -195,7 +255,7 @@ impl PlanMaker<'_> {
             if step.fault.kind().cuts_power() {
                 booting.extend(step.fault.members());
             }
-            steps.push(step.clone());
+            steps.push(PlanStep { at: step.at + offset, ..step.clone() });
         }
         FaultPlan::of(steps)
     }
@@ -204,10 +264,17 @@ impl PlanMaker<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::vm::damage::DamageKind;
+    use crate::testing::search::fault_test::storage::DamageTarget;
 
     #[test]
     fn every_plan_is_valid_for_every_size_and_survives_its_file() {
         let kinds: Vec<_> = PlanKind::every().chain(PlanKind::OF_SERVER).collect();
+        let storage = StorageProfile {
+            targets: vec![DamageTarget { pattern: "data/*".to_owned(), files: 2 }],
+            damage_kinds: DamageKind::all().collect(),
+            flush_sizes_kib: (1..50).collect(),
+        };
         for size in 1..=7 {
             let members: Vec<_> = (1..=size).map(|number| format!("n{number}")).collect();
             for has_leader in [true, false] {
@@ -216,13 +283,17 @@ mod tests {
                     has_leader,
                     kinds: &kinds,
                     length: Duration::from_secs(7),
+                    start_time: Duration::ZERO,
+                    storage: &storage,
                 };
                 let named = FaultScenario::all()
                     .filter(|it| it.members_min() <= size)
-                    .map(|it| maker.scenario(it));
-                for plan in named.chain((0..30).map(|seed| maker.random(seed))).map(Result::unwrap)
-                {
+                    .flat_map(|it| maker.plans(it).unwrap());
+                for plan in named.chain((0..30).map(|seed| maker.random(seed).unwrap())) {
                     assert_eq!(plan.to_string().parse::<FaultPlan>().unwrap(), plan);
+                    let damaged =
+                        plan.steps().iter().filter(|step| step.fault.kind() == PlanKind::Damage);
+                    assert!(damaged.count() * 2 < size, "{plan}");
                 }
             }
         }
@@ -236,6 +307,8 @@ mod tests {
             has_leader: false,
             kinds: &[],
             length: Duration::from_secs(4),
+            start_time: Duration::ZERO,
+            storage: &StorageProfile::default(),
         };
         assert_eq!(
             maker.scenario(FaultScenario::KillLeader).unwrap(),

@@ -138,7 +138,12 @@ impl FaultPlanBuilder {
                 "list the members to inject faults into",
             ));
         }
-
+        if let Some(kind) = self.kinds.iter().find(|kind| PlanKind::NOT_GENERATED.contains(kind)) {
+            return Err(Error::refused(
+                format!("`{kind}` faults cannot be generated"),
+                "write such steps yourself, or use a fault test",
+            ));
+        }
         if self.kinds.iter().all(|kind| self.members.len() < 2 && kind.needs_two()) {
             return Err(Error::refused(
                 "none of the selected fault kinds works with a single member",
@@ -213,6 +218,7 @@ impl PlanDraw<'_> {
             }
             PlanKind::Isolate => PlannedFault::Isolate { vm: self.dice.take(&mut free) },
             PlanKind::Link => self.link(free),
+            PlanKind::Damage | PlanKind::CutAtFlush | PlanKind::CutAfterAck => return None,
             PlanKind::PowerCut => PlannedFault::PowerCut { vm: self.dice.take(&mut free) },
             PlanKind::Pause => PlannedFault::Pause { vm: self.dice.take(&mut free) },
             PlanKind::Kill => PlannedFault::Kill { vm: self.dice.take(&mut free) },

@@ -1,5 +1,7 @@
 //! One run of a fault test: start the servers, inject the faults under load, wait for the recovery, and judge.
 
+mod verdict;
+
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -12,23 +14,21 @@ use super::baseline::SystemProfile;
 use super::clients::{ClientCommand, ClientProgress, Clients, RETRY_INTERVAL};
 use super::phases::{PlanPhase, missed_overlap, phases, spares_a_majority};
 use crate::api::cluster::{
-    Cluster, FaultPlan, PlanEvent, PlanKind, PlanServers, PlanStep, PlannedFault, ServerAction,
+    Cluster, FaultPlan, PlanEvent, PlanServers, PlanStep, PlannedFault, ServerAction,
 };
-use crate::api::health::check::AllowedHealth;
 use crate::api::vm::Vm;
+use crate::api::vm::damage::DamagedFile;
 use crate::base::erased::join::try_join_all;
-use crate::base::erased::task;
 use crate::base::error::{Error, Result};
 use crate::base::mutex::unpoisoned;
 use crate::guest::cluster::KEEP_NEIGHBOURS;
-use crate::testing::search::check::register::{self, RegisterVerdict};
 use crate::testing::search::check::set;
 use crate::testing::search::explore::RunResult;
-use crate::testing::search::forks::{ForkHealth, SearchPart, member_logs, run_check};
+use crate::testing::search::forks::SearchPart;
 use crate::testing::search::report::{
     ACKNOWLEDGEMENTS_MIN, Anomaly, RunFailure, SearchWarning, SearchWarningKind,
 };
-use crate::testing::search::servers::{ServerTrouble, Servers};
+use crate::testing::search::servers::Servers;
 use crate::testing::trial::failure_of;
 
 const PREPARATION_TIMEOUT: Duration = Duration::from_mins(5);
@@ -62,6 +62,12 @@ struct RunState {
     unavailable: Option<RunFailure>,
     /// The index of the first final read.
     final_from: Option<usize>,
+    damage: Vec<AppliedDamage>,
+}
+
+struct AppliedDamage {
+    path: String,
+    description: String,
 }
 
 pub(super) struct TestRun<'a> {
@@ -113,7 +119,10 @@ impl<'a> TestRun<'a> {
         let steps = async {
             self.clients.during(Box::pin(under_load)).await?;
             self.read_finally().await?;
-            self.find_leader().await.map(drop)
+            if !self.may_stay_down() {
+                self.find_leader().await?;
+            }
+            Ok(())
         };
         self.judge(self.watched(steps).await.err(), check).await
     }
@@ -169,10 +178,15 @@ impl<'a> TestRun<'a> {
 
     /// Reads on all members, until those that should answer do. Returns the index of the first read of that round.
     async fn read_round(&self, deadline: Instant) -> Result<usize, String> {
-        let needed = if self.profile.all_answer_reads { self.vms.len() } else { 1 };
+        let members = &self.clients.servers.members;
+        let must_answer = |member: &usize| {
+            self.profile.all_answer_reads && !members[*member].is_damaged() && !self.may_stay_down()
+        };
         loop {
             let first = self.clients.history.log().operations.len();
-            if self.clients.probe(ClientCommand::Read).await.len() >= needed {
+            let readers = self.clients.probe(ClientCommand::Read).await;
+            let mut needed = (0..members.len()).filter(must_answer);
+            if !readers.is_empty() && needed.all(|member| readers.contains(&member)) {
                 return Ok(first);
             }
             if Instant::now() >= deadline {
@@ -217,7 +231,8 @@ impl<'a> TestRun<'a> {
         }
     }
 
-    async fn run_phase(&self, phase: PlanPhase) -> Result<(), RunStop> {
+    async fn run_phase(&self, mut phase: PlanPhase) -> Result<(), RunStop> {
+        phase.include_gap_before_damage();
         sleep(phase.gap).await;
         let has_had_faults = unpoisoned(&self.state).latest_fault.is_some();
         if phase.steps.iter().any(PlanStep::has_roles) && (has_had_faults || !phase.gap.is_zero()) {
@@ -234,8 +249,9 @@ impl<'a> TestRun<'a> {
         let faults = async {
             let members = &self.profile.members;
             let plan = phase.resolved(members, unpoisoned(&self.state).leader.unwrap_or(0))?;
-            unpoisoned(&self.state).needs_progress =
-                self.profile.needs_majority_progress && spares_a_majority(&plan, members);
+            unpoisoned(&self.state).needs_progress = self.profile.needs_majority_progress
+                && self.damaged_members().is_empty()
+                && spares_a_majority(&plan, members);
             self.prepare_cuts(&plan).await?;
             late = missed_overlap(&self.fork.run_plan_for(&plan, &on_event, Some(self)).await?);
             Ok(())
@@ -271,9 +287,33 @@ impl<'a> TestRun<'a> {
         Ok(())
     }
 
+    fn damaged_members(&self) -> Vec<&str> {
+        let members = self.clients.servers.members.iter();
+        members.filter(|member| member.is_damaged()).map(|member| &*member.label).collect()
+    }
+
+    /// Damaged members may refuse to start. The others only have to carry on if they are a majority that can fail over.
+    fn may_stay_down(&self) -> bool {
+        let damaged = self.damaged_members().len();
+        damaged > 0 && (!self.profile.needs_majority_progress || damaged * 2 >= self.vms.len())
+    }
+
+    fn unreadable(&self, why: String) -> RunStop {
+        if self.may_stay_down() {
+            let message = format!("the data cannot be checked without the damaged members: {why}");
+            let hint = "let --read work on a follower, or damage only followers with --plan";
+            return RunStop::inconclusive(SearchWarningKind::NoRecovery, message, hint);
+        }
+        RunStop::Failed(RunFailure::new(Anomaly::NoRecovery, why))
+    }
+
     async fn recover(&self) -> Result<(), RunStop> {
         let healed = Instant::now();
-        if self.clients.wait_for(self.patience, |progress| progress.has_write_since(healed)).await {
+        let may_stay_down = self.may_stay_down();
+        let limit = if may_stay_down { self.profile.fault_length() } else { self.patience };
+        if self.clients.wait_for(limit, |progress| progress.has_write_since(healed)).await
+            || may_stay_down
+        {
             return Ok(());
         }
         Err(RunStop::Failed(self.no_writes(Anomaly::NoRecovery, "after the faults were healed")))
@@ -283,10 +323,11 @@ impl<'a> TestRun<'a> {
     /// working until that has had time to happen.
     async fn rejoin(&self, plan: &FaultPlan) -> Result<(), RunStop> {
         self.recover().await?;
-        let restarts =
-            |step: &PlanStep| step.fault.kind().cuts_power() || step.fault.kind() == PlanKind::Kill;
+        let restarts = |step: &PlanStep| step.fault.kind().restarts_server();
         if self.profile.all_answer_reads {
-            self.read_round(Instant::now() + self.patience).await.map_err(no_recovery)?;
+            self.read_round(Instant::now() + self.patience)
+                .await
+                .map_err(|why| self.unreadable(why))?;
         } else if plan.steps().iter().any(restarts) {
             // Nothing shows when a follower that refuses reads is back.
             sleep(self.profile.start_time).await;
@@ -307,7 +348,7 @@ impl<'a> TestRun<'a> {
         let deadline = Instant::now() + self.patience;
         let rules = self.test.rules;
         loop {
-            let first = self.read_round(deadline).await.map_err(no_recovery)?;
+            let first = self.read_round(deadline).await.map_err(|why| self.unreadable(why))?;
             let is_catching_up = rules.allows_stale
                 && Instant::now() < deadline
                 && set::check(&self.clients.history.log(), first, rules)
@@ -317,82 +358,6 @@ impl<'a> TestRun<'a> {
                 return Ok(());
             }
             sleep(RETRY_INTERVAL).await;
-        }
-    }
-
-    /// Also judges the history of a run that has ended early. Of several failures, the likely cause is reported.
-    pub(super) async fn judge(
-        &self,
-        stop: Option<RunStop>,
-        check: SearchPart<'_>,
-    ) -> Result<RunResult> {
-        let Clients { servers, history, .. } = &self.clients;
-        let health =
-            ForkHealth::of(self.fork, &AllowedHealth::new(&self.test.settings.allowed)?).await?;
-        servers.flush().await;
-        let crash = |why| RunStop::Failed(RunFailure::new(Anomaly::Crash, why));
-        let unhealthy = |why| RunStop::Inconclusive(ForkHealth::warning(why));
-        let trouble = servers.trouble().map(|trouble| match trouble {
-            ServerTrouble::Crashed(why) => crash(why),
-            ServerTrouble::CannotRun(why) => ServerTrouble::start_error(&why).into(),
-            ServerTrouble::AgentLost(why) => unhealthy(why),
-        });
-        let anomaly = self.check_history().await.err();
-        let unavailable = unpoisoned(&self.state).unavailable.take().map(RunStop::Failed);
-        let stops = [
-            health.kernel.map(RunStop::Failed),
-            trouble,
-            health.crashes.map(crash),
-            anomaly,
-            stop,
-            unavailable,
-            health.unreadable.map(unhealthy),
-        ];
-
-        let mut result = RunResult::of(history.clone());
-        result.leader_changes = unpoisoned(&self.state).leader_changes;
-        for stop in stops.into_iter().flatten() {
-            match stop {
-                RunStop::Failed(failure) => {
-                    result.failure = Some(failure);
-                    result.inconclusive = None;
-                    break;
-                }
-                RunStop::Inconclusive(why) => _ = result.inconclusive.get_or_insert(why),
-                RunStop::Error(error) => return Err(error),
-            }
-        }
-        if result.failure.is_none() && result.inconclusive.is_none() {
-            match run_check(check, self.fork, history, self.test.check_timeout).await? {
-                Some(late) if late.kind == Anomaly::Timeout => {
-                    result.inconclusive = Some(unfinished_check(&late.message));
-                }
-                failure => result.failure = failure,
-            }
-        }
-        if result.failure.is_some() {
-            result.logs = member_logs(self.fork, Some(servers)).await;
-        }
-        Ok(result)
-    }
-
-    async fn check_history(&self) -> Result<(), RunStop> {
-        let history = self.clients.history.clone();
-        if !self.test.has_register() {
-            let final_from = unpoisoned(&self.state).final_from.unwrap_or(usize::MAX);
-            return set::check(&history.log(), final_from, self.test.rules)
-                .map_err(RunStop::Failed);
-        }
-        let deadline = std::time::Instant::now() + self.test.check_timeout;
-        let verdict =
-            task::spawn_blocking(move || register::check(&history.log().operations, deadline))
-                .await;
-        match verdict.map_err(|e| Error::from(std::io::Error::other(e)))? {
-            RegisterVerdict::Linearizable => Ok(()),
-            RegisterVerdict::Violation(failure) => Err(RunStop::Failed(failure)),
-            RegisterVerdict::Undecided => Err(RunStop::Inconclusive(unfinished_check(
-                "the linearizability checker ran out of time or memory",
-            ))),
         }
     }
 
@@ -418,21 +383,30 @@ impl<'a> TestRun<'a> {
     }
 }
 
-fn no_recovery(why: String) -> RunStop {
-    RunStop::Failed(RunFailure::new(Anomaly::NoRecovery, why))
-}
-
-fn unfinished_check(message: &str) -> SearchWarning {
-    SearchWarning::new(
-        SearchWarningKind::Unfinished,
-        message,
-        "use fewer clients, or raise --check-timeout",
-    )
-}
-
 impl PlanServers for TestRun<'_> {
     fn act(&self, vm: Vm, action: ServerAction) -> BoxFuture<'_, Result<()>> {
         self.clients.servers.act(vm, action)
+    }
+
+    /// Most servers only read their files when they start.
+    fn before_damage(&self, vm: Vm) -> BoxFuture<'_, Result<()>> {
+        self.act(vm, ServerAction::Kill)
+    }
+
+    fn after_damage(&self, vm: Vm, file: &DamagedFile) -> BoxFuture<'_, Result<()>> {
+        if let Some(member) = self.clients.servers.member(vm.label()) {
+            member.note_damage(&file.to_string());
+        }
+        let description = format!("on {}, the test had {file}", vm.label());
+        unpoisoned(&self.state).damage.push(AppliedDamage { path: file.path.clone(), description });
+        self.act(vm, ServerAction::Restart)
+    }
+
+    fn next_acknowledgement(&self) -> BoxFuture<'_, ()> {
+        let since = Instant::now();
+        Box::pin(async move {
+            self.clients.wait_for(Duration::MAX, |progress| progress.has_write_since(since)).await;
+        })
     }
 
     fn before_heal(&self, step: &PlanStep) -> BoxFuture<'_, ()> {

@@ -1,0 +1,1 @@
+"""Damages stored files."""

@@ -1,0 +1,153 @@
+//! A power cut that is aimed at a flush. The holder stalls the disks at exactly that request, so the moment of the cut
+//! itself no longer matters.
+
+use std::time::Duration;
+
+use super::Cluster;
+use crate::api::vm::Vm;
+use crate::base::erased::join::try_join_all;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::control::client::StallHold;
+use crate::model::impairment::FlushAim;
+
+/// How long an aimed cut waits for its moment by default.
+pub(super) const AIM_TIMEOUT: Duration = Duration::from_mins(2);
+/// How long the flush hangs before the cut. A program that does not wait for it can deliver its acknowledgement meanwhile,
+/// and the other members can reach the same flush.
+const STALL: Duration = Duration::from_secs(1);
+
+/// A power cut at a flush, returned by [`Cluster::cut_at_flush`].
+///
+/// ```no_run
+/// # async fn example(cluster: fleetbox::Cluster) -> fleetbox::Result<()> {
+/// let vm = cluster.vm("node-1")?;
+/// cluster.cut_at_flush([&vm], 3).torn(7).during(vm.ssh("store compact")).await?;
+/// vm.power_on().await?;
+/// vm.ssh("store verify").await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug, Clone)]
+#[must_use = "nothing happens until it is applied"]
+pub struct FlushCut {
+    cluster: Cluster,
+    members: Vec<String>,
+    aim: FlushAim,
+    torn: Option<u64>,
+    timeout: Duration,
+}
+
+impl Cluster {
+    /// Describes a power cut at the `nth` flush, counted from 1. That flush never completes.
+    ///
+    /// Each durable disk of these members counts its own flushes, and stands still at the `nth`. A second after the first
+    /// has done so, all the members lose power. One `fsync` is usually one or two flushes. A write with the FUA flag
+    /// counts as a flush, and a flush that follows no write does not.
+    pub fn cut_at_flush<I: IntoIterator<Item: AsRef<str>>>(
+        &self,
+        members: I,
+        nth: u64,
+    ) -> FlushCut {
+        FlushCut {
+            cluster: self.clone(),
+            members: members.into_iter().map(|name| name.as_ref().to_owned()).collect(),
+            aim: FlushAim { nth, from_kib: 0 },
+            torn: None,
+            timeout: AIM_TIMEOUT,
+        }
+    }
+
+    /// The sizes of the member's flushes since the last call.
+    pub(crate) async fn take_flush_sizes_kib(&self, vm: &Vm) -> Result<Vec<u64>> {
+        self.client().take_flush_sizes_kib(vm.id().name).await
+    }
+}
+
+impl FlushCut {
+    /// Begins the count with the first flush that stores at least this many KiB. Use it to aim at a checkpoint among small
+    /// commits. Default: 0.
+    pub fn count_from_kib(mut self, kib: u64) -> Self {
+        self.aim.from_kib = kib;
+        self
+    }
+
+    /// Keeps about half of the unflushed blocks, like [`Vm::power_cut_torn`]. Default: all are lost.
+    pub fn torn(mut self, seed: u64) -> Self {
+        self.torn = Some(seed);
+        self
+    }
+
+    /// Sets how long to wait for the flush. Default: 2 minutes.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    /// Waits for the flush, and cuts the power.
+    ///
+    /// # Errors
+    /// In these cases, the VMs keep running:
+    /// - [`ErrorKind::InvalidSpec`] if there is no member, or `nth` is 0.
+    /// - [`ErrorKind::Unsupported`] if a member has no durable disk.
+    /// - [`ErrorKind::TimedOut`] if the flush does not come.
+    pub async fn apply(self) -> Result<()> {
+        self.during(async { Ok(()) }).await
+    }
+
+    /// Like [`FlushCut::apply`], but runs `work` once the disks are counting. The work is dropped at the cut.
+    ///
+    /// # Errors
+    /// Same as [`FlushCut::apply`], or the error of `work`, which cancels the cut.
+    pub async fn during<T>(self, work: impl Future<Output = Result<T>>) -> Result<()> {
+        let _stall = Box::pin(self.stall(work)).await?;
+        let vms = self.vms()?;
+        let names = vms.iter().map(|vm| vm.id().name).collect();
+        self.cluster.client().power_cut(names, self.torn, false).await?;
+        try_join_all(vms.iter().map(Vm::power_cut)).await.map(drop)
+    }
+
+    /// Returns when it is time for the cut.
+    pub(super) async fn stall<T>(
+        &self,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<StallHold> {
+        if self.members.is_empty() || self.aim.nth == 0 {
+            return Err(Error::refused(
+                "the power cut is aimed at no flush",
+                "name a member, and count its flushes from 1",
+            ));
+        }
+        let vms = self.vms()?;
+        try_join_all(vms.iter().map(|vm| vm.durable_disks(None))).await?;
+        let names = vms.iter().map(|vm| vm.id().name).collect();
+        let mut hold = self.cluster.client().stall_flush(names, self.aim).await?;
+        let stalled = async {
+            tokio::time::timeout(self.timeout, hold.reached())
+                .await
+                .map_err(|_| self.missed())??;
+            tokio::time::sleep(STALL).await;
+            Ok::<_, Error>(())
+        };
+        tokio::select! {
+            stalled = stalled => stalled?,
+            Err(error) = work => return Err(error),
+        }
+        Ok(hold)
+    }
+
+    fn vms(&self) -> Result<Vec<Vm>> {
+        self.members.iter().map(|name| self.cluster.vm(name)).collect()
+    }
+
+    fn missed(&self) -> Error {
+        let message = format!(
+            "flush {} did not come within {} on {}, so the power was not cut",
+            self.aim.nth,
+            humantime::format_duration(self.timeout),
+            self.members.join(", ")
+        );
+        Error::new(ErrorKind::TimedOut, message).hint(
+            "check that the program syncs to a durable disk, or aim at an earlier or smaller flush",
+        )
+    }
+}

@@ -1,0 +1,132 @@
+//! Learns how the system stores its data, so that damage and power cuts can be aimed.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::run::TestRun;
+use super::{FaultScenario, FaultTest};
+use crate::api::cluster::{Cluster, FaultPlan, MemberRole, PlanStep, PlannedFault};
+use crate::api::vm::Vm;
+use crate::api::vm::damage::DamageKind;
+use crate::base::error::{Error, Result};
+use crate::testing::search::{SearchWarning, SearchWarningKind};
+
+/// The flushes are watched until either limit is reached.
+const FLUSHES_WATCHED: usize = 1000;
+const WATCH_TIME: Duration = Duration::from_secs(30);
+const WATCH_POLL: Duration = Duration::from_millis(500);
+
+#[derive(Clone, Default)]
+pub(super) struct StorageProfile {
+    pub targets: Vec<DamageTarget>,
+    pub damage_kinds: Vec<DamageKind>,
+    /// Of one member under a steady load, in order.
+    pub flush_sizes_kib: Vec<u64>,
+}
+
+#[derive(Clone)]
+pub(super) struct DamageTarget {
+    pub pattern: String,
+    pub files: u64,
+}
+
+impl FaultTest {
+    pub(super) fn validate_damage(&self) -> Result<()> {
+        let is_named = self.scenarios.iter().flatten().any(|scenario| scenario.is_damage());
+        if self.damage.is_empty() {
+            if is_named || self.damage_kinds.is_some() {
+                return Err(Error::refused(
+                    "there are no files to damage",
+                    "name them with --damage",
+                ));
+            }
+            return Ok(());
+        }
+        if self.damage_kinds.as_ref().is_some_and(Vec::is_empty) {
+            return Err(Error::refused("no kind of damage is chosen", "choose at least one"));
+        }
+        if self.scenarios.is_some() && !is_named && self.settings.plan.is_none() {
+            return Err(Error::refused(
+                "none of the chosen scenarios damages files",
+                "add damage-leader or damage-lagging, or leave out --damage",
+            ));
+        }
+        for pattern in self.damage.iter().cloned() {
+            let fault = PlannedFault::Damage {
+                vm: MemberRole(0).to_string(),
+                pattern,
+                kind: DamageKind::FlipBit,
+                seed: 0,
+            };
+            FaultPlan::of([PlanStep::new(Duration::ZERO, Duration::from_secs(1), fault)])?;
+        }
+        Ok(())
+    }
+
+    /// `leader` may be any member if there is none.
+    pub(super) async fn measure_storage(
+        &self,
+        fork: &Cluster,
+        run: &TestRun<'_>,
+        leader: &Vm,
+        warnings: &mut Vec<SearchWarning>,
+    ) -> Result<StorageProfile> {
+        let mut storage = StorageProfile::default();
+        if self.settings.plan.is_some() {
+            return Ok(storage);
+        }
+        for pattern in &self.damage {
+            let files =
+                leader.damage(pattern, DamageKind::FlipBit).prepare().await?.count_files().await?;
+            storage.targets.push(DamageTarget { pattern: pattern.clone(), files });
+        }
+        if !self.damage.is_empty() {
+            storage.damage_kinds = self.possible_damage(leader, warnings)?;
+        }
+        let aims_at_flushes = self
+            .scenarios
+            .as_ref()
+            .is_none_or(|chosen| chosen.contains(&FaultScenario::CutAtFlush));
+        if aims_at_flushes && leader.durable_disks(None).await.is_ok() {
+            self.settings.progress.say("watching the disk's flushes");
+            storage.flush_sizes_kib = run.clients.during(watch_flushes(fork, leader)).await?;
+        }
+        Ok(storage)
+    }
+
+    fn possible_damage(
+        &self,
+        vm: &Vm,
+        warnings: &mut Vec<SearchWarning>,
+    ) -> Result<Vec<DamageKind>> {
+        if let Some(chosen) = &self.damage_kinds {
+            chosen.iter().try_for_each(|kind| kind.check_backend(vm))?;
+            return Ok(chosen.clone());
+        }
+        let mut kinds = Vec::new();
+        for kind in DamageKind::all() {
+            match kind.check_backend(vm) {
+                Ok(()) => kinds.push(kind),
+                Err(e) => warnings.push(SearchWarning::new(
+                    SearchWarningKind::NotCovered,
+                    format!("`{kind}` was left out: {}", e.line()),
+                    "use --backend qemu, or choose with --damage-kinds",
+                )),
+            }
+        }
+        Ok(kinds)
+    }
+}
+
+async fn watch_flushes(fork: &Cluster, vm: &Vm) -> Result<Vec<u64>> {
+    // The flushes of the server's start will not come again.
+    fork.take_flush_sizes_kib(vm).await?;
+    let deadline = Instant::now() + WATCH_TIME;
+    let mut sizes = Vec::new();
+    while sizes.len() < FLUSHES_WATCHED && Instant::now() < deadline {
+        sleep(WATCH_POLL).await;
+        sizes.extend(fork.take_flush_sizes_kib(vm).await?);
+    }
+    Ok(sizes)
+}
