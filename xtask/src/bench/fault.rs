@@ -1,4 +1,4 @@
-//! Measures fault tests on the small Raft in `kv.c`, which has a switch for seven textbook bugs.
+//! Measures fault tests on the small Raft in `kv.c`, which has a switch for seven textbook bugs and three storage bugs.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -37,11 +37,14 @@ impl KvProject {
     }
 
     fn report(&self, bug: &str, options: &str) -> Outcome<Value> {
-        let mut command =
-            self.command(&format!("fault test -o json --shrink-runs 0 --repeats 0 {options}"));
+        self.report_with_storage(bug, "plain", &format!("--repeats 0 {options}"))
+    }
+
+    fn report_with_storage(&self, bug: &str, storage: &str, options: &str) -> Outcome<Value> {
+        let mut command = self.command(&format!("fault test -o json --shrink-runs 0 {options}"));
         command.args([
             "--start",
-            &format!("./kv serve {bug}"),
+            &format!("STORAGE={storage} ./kv serve {bug}"),
             "--read",
             &format!("./kv list {bug}"),
         ]);
@@ -49,7 +52,10 @@ impl KvProject {
         let output = command.output().map_err(Failure::by("cannot run fleetbox"))?;
         let report: Value = serde_json::from_slice(&output.stdout)
             .map_err(|_| Failure::new(String::from_utf8_lossy(&output.stderr)))?;
-        report::progress(&format!("{bug}: {}", report["summary"].as_str().unwrap_or_default()));
+        report::progress(&format!(
+            "{bug}, {storage}: {}",
+            report["summary"].as_str().unwrap_or_default()
+        ));
         Ok(report)
     }
 }
@@ -103,6 +109,43 @@ pub(super) fn correct(stage: &Stage) -> Outcome<Vec<Row>> {
         runs,
         "complete tests of the correct program that did not pass",
     )])
+}
+
+/// A broken log format of `kv-log.h`, and its fix.
+struct StorageBug {
+    broken: &'static str,
+    fixed: &'static str,
+    options: &'static str,
+}
+
+const STORAGE_BUGS: [StorageBug; 3] = [
+    StorageBug { broken: "no-checksum", fixed: "refuse", options: "--damage log" },
+    StorageBug { broken: "drop-tail", fixed: "rejoin", options: "--damage log" },
+    StorageBug { broken: "rewrite", fixed: "rename", options: "--durable" },
+];
+
+pub(super) fn storage(stage: &Stage) -> Outcome<Vec<Row>> {
+    let project = KvProject::build(stage)?;
+    let mut wrong = 0.0;
+    for bug in STORAGE_BUGS {
+        let options = format!("--strict --repeats 0 {}", bug.options);
+        wrong += f64::from(
+            project.report_with_storage("correct", bug.broken, &options)?["outcome"] != "failed",
+        );
+        wrong += f64::from(
+            project.report_with_storage("correct", bug.fixed, &options)?["outcome"] != "passed",
+        );
+    }
+    let note = "wrong verdicts on three storage bugs and their fixes";
+    Ok(vec![Row::new("fault-storage", (wrong, None), "tests", Bound::AtMost(0.0), 1, note)])
+}
+
+pub(super) fn rerun(stage: &Stage) -> Outcome<Vec<Row>> {
+    let options = "--durable --scenarios cut-at-flush --max-plans 0 --repeats 10";
+    let report = KvProject::build(stage)?.report_with_storage("correct", "rewrite", options)?;
+    let missed = 10.0 - report["finding"]["failures"].as_f64().unwrap_or_default();
+    let note = "of ten reruns that did not repeat the finding";
+    Ok(vec![Row::new("fault-rerun", (missed, None), "runs", Bound::AtMost(1.0), 1, note)])
 }
 
 pub(super) fn clients(stage: &Stage) -> Outcome<Vec<Row>> {

@@ -99,6 +99,8 @@ const FIGURES: &[(&str, &str, Measure)] = &[
     ("crash-fault-memory", "the memory of 200 runs with I/O errors", crash::faults::memory),
     ("fault-bugs", "the textbook bugs that fault tests find", fault::bugs),
     ("fault-correct", "fault tests of a correct program", fault::correct),
+    ("fault-storage", "the storage bugs that fault tests find, and their fixes", fault::storage),
+    ("fault-rerun", "how often an aimed power cut repeats its finding", fault::rerun),
     ("fault-clients", "a fault test's clients, against a loop of `exec`", fault::clients),
     ("fault-checker", "checking ten times the history of a set", fault::checker),
     ("copy-to-guest", "200 MB into the guest, against scp", ssh::copy_to_guest),

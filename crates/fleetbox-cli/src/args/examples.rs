@@ -287,6 +287,16 @@ pub(super) const FAULT_BLACKOUT: &str = "\
 Examples:
   fleetbox fault blackout node-1 node-2";
 
+pub(super) const FAULT_CUT_AT_FLUSH: &str = "\
+Examples:
+  fleetbox fault cut-at-flush db --nth 3 --during 'store compact'
+  fleetbox fault cut-at-flush node-1 node-2 node-3 --torn 7";
+
+pub(super) const FAULT_DAMAGE: &str = "\
+Examples:
+  fleetbox fault damage db '/var/lib/store/*.log'
+  fleetbox fault damage db /var/lib/store --kind old-block --after 'store add 1'";
+
 pub(super) const FAULT_RESET: &str = "\
 Examples:
   fleetbox fault reset web";

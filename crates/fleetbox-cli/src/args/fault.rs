@@ -6,9 +6,9 @@ use std::time::Duration;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args as ClapArgs, Subcommand, ValueHint};
 use clap_complete::ArgValueCompleter;
-use fleetbox::PlanKind;
+use fleetbox::{DamageKind, PlanKind};
 
-use super::fault_test::FaultTestArgs;
+use super::fault_test::{FaultTestArgs, damage_kind};
 use super::value::{amount_mib, jump_ms, rate_kib, time};
 use super::{Output, examples};
 use crate::complete;
@@ -33,6 +33,12 @@ pub(crate) enum FaultCommand {
     /// Cut the power to several VMs in a cluster at the same instant
     #[command(after_help = examples::FAULT_BLACKOUT)]
     Blackout(Machines),
+    /// Wait for a flush of a durable disk, and cut the power of all named VMs before it completes
+    #[command(after_help = examples::FAULT_CUT_AT_FLUSH)]
+    CutAtFlush(FlushCutArgs),
+    /// Damage one stored file, and print what was done
+    #[command(after_help = examples::FAULT_DAMAGE)]
+    Damage(DamageArgs),
     /// Hard-reset VMs and wait until they are ready again
     #[command(after_help = examples::FAULT_RESET)]
     Reset(Machines),
@@ -91,6 +97,47 @@ pub(crate) enum FaultCommand {
         #[command(flatten)]
         output: Output,
     },
+}
+
+#[derive(Debug, ClapArgs)]
+pub(crate) struct FlushCutArgs {
+    #[command(flatten)]
+    pub machines: Machines,
+    /// Number of the flush. Each disk counts its own, from now on
+    #[arg(long, value_name = "N", default_value = "1")]
+    pub nth: u64,
+    /// Begin the count with the first flush that stores at least this many KiB
+    #[arg(long, value_name = "KIB", default_value = "0")]
+    pub from_kib: u64,
+    /// Keep about half of the unflushed blocks, chosen with this random seed
+    #[arg(long, value_name = "SEED")]
+    pub torn: Option<u64>,
+    /// Shell command to run in the first VM once the disks are counting
+    #[arg(long, value_name = "COMMAND")]
+    pub during: Option<String>,
+    /// Fail without a cut if the flush has not come after this long
+    #[arg(long, value_name = "TIME", default_value = "2m", value_parser = time)]
+    pub timeout: Duration,
+}
+
+#[derive(Debug, ClapArgs)]
+pub(crate) struct DamageArgs {
+    /// VM name
+    #[arg(value_name = "VM", add = ArgValueCompleter::new(complete::names))]
+    pub name: String,
+    /// Guest file, directory or quoted pattern
+    pub pattern: String,
+    /// Kind of damage. `old-block` waits for a write and undoes it, and `read-error` lasts until `fault disk --heal`
+    #[arg(long, default_value = "flip-bit", value_parser = damage_kind())]
+    pub kind: DamageKind,
+    /// Choose another file and position than the middle of the largest file
+    #[arg(long, value_name = "NUMBER", default_value = "0")]
+    pub seed: u64,
+    /// Shell command to run in the VM first. `old-block` brings back content from before it
+    #[arg(long, value_name = "COMMAND")]
+    pub after: Option<String>,
+    #[command(flatten)]
+    pub output: Output,
 }
 
 #[derive(Debug, ClapArgs)]

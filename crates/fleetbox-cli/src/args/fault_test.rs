@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args as ClapArgs, Command, Id, ValueHint};
 use clap_complete::ArgValueCompleter;
+use fleetbox::DamageKind;
 use fleetbox::testing::{Availability, FaultScenario};
 
 use super::Output;
@@ -62,9 +63,15 @@ pub(crate) struct FaultTestArgs {
     #[arg(long, help_heading = "Checks")]
     pub strict: bool,
 
-    /// Comma-separated scenarios to run [default: all]
+    /// Comma-separated scenarios to run [default: all; the aimed cuts need `--durable`, and damage needs `--damage`]
     #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = scenario(), help_heading = "Faults")]
     pub scenarios: Option<Vec<FaultScenario>>,
+    /// Also damage these guest files on a minority of members: a file, a directory or a pattern (repeatable)
+    #[arg(long, value_name = "PATTERN", help_heading = "Faults")]
+    pub damage: Vec<String>,
+    /// Comma-separated kinds of damage [default: all]
+    #[arg(long, value_name = "KINDS", value_delimiter = ',', value_parser = damage_kind(), requires = "damage", help_heading = "Faults")]
+    pub damage_kinds: Option<Vec<DamageKind>>,
     /// Number of random plans after the scenarios
     #[arg(long, value_name = "COUNT", default_value = "3", help_heading = "Faults")]
     pub max_plans: usize,
@@ -125,6 +132,10 @@ fn availability() -> impl TypedValueParser<Value = Availability> {
 
 fn scenario() -> impl TypedValueParser<Value = FaultScenario> {
     one_of(FaultScenario::all().collect(), FaultScenario::as_str)
+}
+
+pub(super) fn damage_kind() -> impl TypedValueParser<Value = DamageKind> {
+    one_of(DamageKind::all().collect(), DamageKind::as_str)
 }
 
 fn one_of<T: Copy + Send + Sync + 'static>(

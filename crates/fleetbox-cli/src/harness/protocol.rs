@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use fleetbox::__private::{AllowedHealth, PartRequest, SetupRead, health_problems};
-use fleetbox::{Result, Vm};
+use fleetbox::{Cluster, FlushCut, Result, Vm};
 use serde::{Deserialize, Serialize};
 
 /// The socket's name in the test directory.
@@ -39,6 +39,7 @@ pub(crate) enum NestedAction {
     /// Asks how many calls have used the VMs.
     CountContacts,
     Blackout(Vec<String>),
+    CutAtFlush(AimedCut),
     Change(PowerChange),
     Forward {
         port: u16,
@@ -75,6 +76,31 @@ impl PowerChange {
             Self::Reset => vm.reset().await,
             Self::Revert => vm.revert().await,
             Self::Destroy => vm.destroy().await,
+        }
+    }
+}
+
+/// The options of `fault cut-at-flush`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct AimedCut {
+    pub names: Vec<String>,
+    pub nth: u64,
+    pub from_kib: u64,
+    pub torn: Option<u64>,
+    pub during: Option<String>,
+    pub timeout: Duration,
+}
+
+impl AimedCut {
+    pub(crate) async fn apply(&self, cluster: &Cluster) -> Result<()> {
+        let cut = cluster
+            .cut_at_flush(&self.names, self.nth)
+            .count_from_kib(self.from_kib)
+            .timeout(self.timeout);
+        let cut = self.torn.into_iter().fold(cut, FlushCut::torn);
+        match (&self.during, self.names.first()) {
+            (Some(line), Some(first)) => cut.during(Box::pin(cluster.vm(first)?.ssh(line))).await,
+            _ => cut.apply().await,
         }
     }
 }

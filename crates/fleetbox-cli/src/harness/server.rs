@@ -109,6 +109,7 @@ async fn carry_out(stream: &mut BufReader<UnixStream>, test: &ServedTest) -> Res
         }
         NestedAction::CountContacts => Ok(json!(test.contacts.load(Ordering::Relaxed))),
         NestedAction::Blackout(names) => cluster.blackout(names).await.map(|()| Value::Null),
+        NestedAction::CutAtFlush(cut) => cut.apply(cluster).await.map(|()| Value::Null),
         NestedAction::Record { text, is_work } => {
             test.contacts.fetch_add(1, Ordering::Relaxed);
             let row = CallRow::begin(&vm, &text, is_work);

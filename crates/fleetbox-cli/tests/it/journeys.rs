@@ -52,6 +52,12 @@ fn a_fault_test_of_a_broken_and_a_correct_raft() {
 
 #[test]
 #[ignore = "./check --part journeys prepares it"]
+fn damaged_files_and_a_power_cut_at_a_flush() {
+    run_journey("storage-faults.sh");
+}
+
+#[test]
+#[ignore = "./check --part journeys prepares it"]
 fn a_derived_image_with_user_data_disks_and_a_live_mount() {
     run_journey("first-boot.sh");
 }

@@ -1,14 +1,14 @@
 # shellcheck shell=bash disable=SC2016 source-path=SCRIPTDIR
-# Fault tests of a small Raft in lean guests: two bugs, and then their plans against the correct program.
+# Fault tests of a small Raft in lean guests: three bugs, and then their faults against the correct program.
 . "$(dirname "$0")/expect.sh"
 
 cc -O1 -static -o kv "$JOURNEYS/kv.c"
 
 # test_kv BUG OPTION...
 test_kv() {
-    fleetbox fault test --lean --cpus 1 --memory 256 --strict --shrink-runs 0 --repeats 0 --max-plans 0 --interval 300ms --recovery-timeout 2m \
+    fleetbox fault test --lean --durable --cpus 1 --memory 256 --strict --shrink-runs 0 --repeats 0 --max-plans 0 --interval 300ms --recovery-timeout 2m \
         --setup 'for vm in $FLEETBOX_VMS; do fleetbox cp kv $vm:; done' \
-        --start "./kv serve $1" --write "./kv add $1 \$FLEETBOX_VALUE" --read "./kv list $1" "${@:2}"
+        --start "STORAGE=${STORAGE:-plain} ./kv serve $1" --write "./kv add $1 \$FLEETBOX_VALUE" --read "./kv list $1" "${@:2}"
 }
 
 exits 1 test_kv stale-read --scenarios isolate-leader
@@ -16,11 +16,14 @@ prints 'a stale read in scenario isolate-leader' 'isolate @leader'
 page_shows 'leader of term' 'class="evidence"'
 cp "$(sed -n 's/^to test a fix, add: --plan //p' output)" plan
 
-exits 1 test_kv no-fsync --scenarios blackout
-prints 'lost writes in scenario blackout'
+exits 1 test_kv no-fsync --scenarios cut-after-ack
+prints 'lost writes in scenario cut-after-ack'
+
+STORAGE=drop-tail exits 1 test_kv correct --damage log --damage-kinds truncate --scenarios damage-lagging
+prints 'lost writes in scenario damage-lagging' 'the test had truncated'
 
 end=$(sed -n 's/.* +\([0-9]*\).* isolate .*/\1/p' plan)
-printf '%s\n' "${end}s +2s kill @leader" "$((end + 4))s +1s blackout node-1 node-2 node-3" >>plan
-exits 0 test_kv correct --plan plan
-prints 'faults: 3' 'whenever a majority could communicate'
+printf '%s\n' "${end}s +1s cut-after-ack node-1 node-2 node-3" "$((end + 1))s +2s damage @leader log --kind truncate" >>plan
+STORAGE=refuse exits 0 test_kv correct --plan plan
+prints 'faults: 3' 'damaged: /home/fleetbox/log' 'whenever a majority could communicate'
 ! grep 'leader changes seen: 0' output || fail 'the faults have missed the leader'

@@ -1,6 +1,6 @@
 /* A three-node replicated set (a small Raft over UDP), with a switch for textbook bugs. It runs in a fault test.
  *
- *   kv serve BUG    run this member's node, with its files in the current directory
+ *   kv serve BUG    run this member's node, with its files in the current directory; $STORAGE is a format of kv-log.h
  *   kv add BUG N    add N through any node; exit 0 if acknowledged
  *   kv list BUG     print the set as this member has it; fail unless it leads */
 #include <arpa/inet.h>
@@ -60,9 +60,11 @@ static void post(int fd, struct sockaddr_in to, Message *m, size_t body) {
 static Entry entries[MAX]; /* entries[0] is unused */
 static struct { struct sockaddr_in to; int kind, value, tag; } waiting[MAX];
 static int me, role, term, vote = -1, last, commit, first_own, wedged, next[3], match[3];
-static int clients, peers, log_file, vote_file;
+static int clients, peers, vote_file;
 static double deadline, heard = -9, lease, beat;
 static Message in, out;
+
+#include "kv-log.h"
 
 static double lease_now(void) { return bug == CLOCK_LEASE ? clock_of(CLOCK_REALTIME) : now(); }
 static void rest(void) { deadline = now() + 1.5 + drand48(); }
@@ -71,11 +73,10 @@ static void store_vote(void) {
     must(pwrite(vote_file, record, 8, 0) == 8 && !fdatasync(vote_file), "vote");
 }
 static void store(int index, Entry e) {
-    int record[] = {index, e.term, e.value};
-    must(index < MAX && write(log_file, record, 12) == 12, "log");
+    must(index < MAX, "log");
     entries[last = index] = e;
+    append_record(index);
 }
-static void sync_log(void) { if (bug != NO_FSYNC) must(!fdatasync(log_file), "sync"); }
 static void follow(void) { role = FOLLOWER, rest(), memset(waiting, 0, sizeof *waiting * (last + 1)); }
 static int has(int value, int upto) {
     while (upto && entries[upto].value != value) upto--;
@@ -119,7 +120,7 @@ static void on_peer(void) {
     if (in.term < term) return in.kind == APPEND ? tell(peer, APPENDED, 0, 0, 0, 0) : (void)0;
     if (in.kind == VOTE) {
         int fresh = in.log_term > entries[last].term || (in.log_term == entries[last].term && in.index >= last);
-        if (fresh && (vote < 0 || vote == peer)) vote = peer, store_vote(), rest(), tell(peer, VOTED, 0, 0, 0, 0);
+        if (fresh && !owed && (vote < 0 || vote == peer)) vote = peer, store_vote(), rest(), tell(peer, VOTED, 0, 0, 0, 0);
     } else if (in.kind == VOTED && role == CANDIDATE) {
         role = LEADER, heard = now(), lease = 0;
         printf("%.3f leader of term %d\n", clock_of(CLOCK_REALTIME), term);
@@ -156,6 +157,8 @@ static void on_time(void) {
         int stays = bug == STALE_READ || bug == ONE_WAY || (bug == CLOCK_LEASE && lease_now() < lease);
         if (now() > heard + 2 && !stays) follow();
         else if (now() >= beat) broadcast();
+    } else if (owed) {
+        rest();
     } else if (now() >= deadline) {
         role = CANDIDATE, term++, vote = me, store_vote(), rest();
         for (int i = 1; i < 3; i++) tell((me + i) % 3, VOTE, last, entries[last].term, 0, 0);
@@ -169,18 +172,15 @@ static int listen_on(int for_peers) {
     return fd;
 }
 
-static _Noreturn void serve(const char *directory) {
-    char name[64];
-    int record[3];
-    off_t size = 0;
-    must(!chdir(directory), directory), setlinebuf(stdout);
+static _Noreturn void serve(void) {
+    int record[2];
+    while (storage < STORAGES && strcmp(getenv("STORAGE") ?: "plain", STORAGE_NAMES[storage])) storage++;
+    must(storage < STORAGES, "STORAGE"), setlinebuf(stdout);
     clients = listen_on(0), peers = listen_on(1);
-    sprintf(name, "%s.log", NAMES[bug]), log_file = open(name, O_RDWR | O_CREAT | O_APPEND, 0644);
-    sprintf(name, "%s.vote", NAMES[bug]), vote_file = open(name, O_RDWR | O_CREAT, 0644);
-    while (read(log_file, record, 12) == 12 && record[0] > 0 && record[0] <= last + 1 && record[1] > 0)
-        entries[last = record[0]] = (Entry){record[1], record[2]}, size += 12;
+    vote_file = open("vote", O_RDWR | O_CREAT, 0644);
     if (read(vote_file, record, 8) == 8) term = record[0], vote = record[1];
-    must(!ftruncate(log_file, size) && !fsync(log_file) && !fsync(vote_file) && !fsync(open(".", O_RDONLY)), "open");
+    must(!fsync(vote_file), "open");
+    open_log();
     srand48(now() * 1e6 + me), rest();
     if (me && !term && !last) deadline += 30; /* node 0 is the first leader, so that a fixed plan can aim at it */
     for (;;) {
@@ -192,6 +192,7 @@ static _Noreturn void serve(const char *directory) {
         while (recvfrom(clients, &in, sizeof in, 0, (struct sockaddr *)&from, &length) > 0) on_client(from);
         while (recv(peers, &in, sizeof in, 0) > 0) on_peer();
         on_time();
+        compact_if_due();
     }
 }
 
@@ -223,7 +224,7 @@ int main(int count, char **words) {
     me = atoi(getenv("FLEETBOX_NUMBER")) - 1;
     while (count > 2 && bug < BUGS && strcmp(words[2], NAMES[bug])) bug++;
     const char *verb = count > 2 && bug < BUGS ? words[1] : "";
-    if (!strcmp(verb, "serve")) serve(".");
+    if (!strcmp(verb, "serve")) serve();
     if (!strcmp(verb, "add") && count > 3) return !add(atoi(words[3]));
     if (!strcmp(verb, "list")) return !list();
     return fputs("usage: see the top of kv.c\n", stderr), 2;

@@ -3,6 +3,7 @@
 mod plan;
 mod search;
 mod search_report;
+mod storage;
 mod test;
 mod timeline;
 
@@ -38,6 +39,8 @@ pub(super) async fn run(args: Fault) -> Outcome {
         FaultCommand::Memory { machines: on, take: take_mib } => {
             each(&on.names, move |vm| async move { vm.set_balloon_mib(take_mib).await }).await
         }
+        FaultCommand::Damage(args) => Box::pin(storage::damage(args)).await,
+        FaultCommand::CutAtFlush(args) => Box::pin(storage::cut_at_flush(args)).await,
         FaultCommand::Disk(args) => disk(args).await,
         FaultCommand::Plan(args) => plan::run(args).await,
         FaultCommand::Search(args) => search::run(*args).await,

@@ -37,6 +37,8 @@ fn to_json(report: &SearchReport) -> Value {
         "failover_ms": coverage.failover.map(|time| time.as_millis()),
         "requires_majority_progress": coverage.requires_majority_progress,
         "scenarios": coverage.scenarios,
+        "damaged_files": coverage.damaged_files,
+        "durable": coverage.has_durable_disks,
         "seed": coverage.seed,
         "warnings": report.warnings.iter().map(warning).collect::<Value>(),
         "inconclusive": report.inconclusive.iter().map(warning).collect::<Value>(),

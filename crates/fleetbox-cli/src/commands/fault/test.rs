@@ -59,6 +59,8 @@ fn describe(args: &FaultTestArgs) -> Result<FaultTest> {
     let test = args.leader.iter().fold(test, FaultTest::leader);
     let test = args.cas.iter().fold(test, FaultTest::cas);
     let test = args.scenarios.iter().cloned().fold(test, FaultTest::scenarios);
+    let test = args.damage.iter().fold(test, FaultTest::damage);
+    let test = args.damage_kinds.iter().cloned().fold(test, FaultTest::damage_kinds);
     let test = args.seed.into_iter().fold(test, FaultTest::seed);
     let test = args.max_time.into_iter().fold(test, FaultTest::max_time);
     let test = args.operation_timeout.into_iter().fold(test, FaultTest::operation_timeout);

@@ -1,0 +1,46 @@
+//! `fault damage` and `fault cut-at-flush`.
+
+use std::io::Write;
+
+use serde_json::json;
+
+use crate::args::Format;
+use crate::args::fault::{DamageArgs, FlushCutArgs};
+use crate::commands::{net, printed, resolve_all};
+use crate::harness::nested;
+use crate::harness::protocol::{AimedCut, NestedAction};
+use crate::{Outcome, render};
+
+pub(super) async fn damage(args: DamageArgs) -> Outcome {
+    let vm = nested::find_vm(&args.name)?;
+    let damage = vm.damage(args.pattern, args.kind).seed(args.seed);
+    let mut file = match &args.after {
+        Some(line) => {
+            let prepared = damage.prepare().await?;
+            vm.ssh(line).await?;
+            prepared.apply().await?
+        }
+        None => damage.apply().await?,
+    };
+    if let Some(fault) = file.fault.take() {
+        fault.keep().await?;
+    }
+    Ok(printed(match args.output.output {
+        Format::Text => writeln!(std::io::stdout(), "{file}"),
+        Format::Json => render::json(
+            &json!({ "vm": vm.label(), "path": file.path, "kind": file.kind.as_str(), "offset": file.offset }),
+        ),
+    }))
+}
+
+pub(super) async fn cut_at_flush(args: FlushCutArgs) -> Outcome {
+    let FlushCutArgs { machines, nth, from_kib, torn, during, timeout } = args;
+    let vms = resolve_all(&machines.names)?;
+    let names = vms.iter().map(|vm| vm.name().to_owned()).collect();
+    let cut = AimedCut { names, nth, from_kib, torn, during, timeout };
+    match vms.iter().find(|vm| nested::is_test_vm(vm.name())) {
+        Some(vm) => nested::ask(vm, NestedAction::CutAtFlush(cut)).await?,
+        None => cut.apply(&net::clusters(&machines.names[0]).await?).await?,
+    }
+    Ok(0)
+}
