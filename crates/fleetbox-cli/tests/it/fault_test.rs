@@ -98,6 +98,26 @@ fn a_server_that_never_works_again_is_a_finding() {
 }
 
 #[test]
+fn reads_that_only_fail_under_load_are_no_finding() {
+    let read = "[ ! -e busy ] || [ $(($(date +%s) - $(stat -c %Y data))) -gt 2 ]; cat data";
+    let ran = Store { on_restart: "touch busy", read, ..CORRECT }
+        .test(&format!("{ONE_KILL} --recovery-timeout 10s"));
+    reports(&ran, 0, &["passed"]);
+}
+
+#[test]
+fn storage_faults_that_cannot_happen_never_pass() {
+    CORRECT.test("--scenarios damage-leader").fails(2, &["no files to damage"]);
+    CORRECT.test("--scenarios blackout --damage data").fails(2, &["none of the chosen scenarios"]);
+    CORRECT.test("--damage data").fails(2, &["needs 3 members"]);
+    reports(&CORRECT.test("--scenarios cut-after-ack --max-plans 0"), 5, &["add --durable"]);
+    // The files of a fake guest are the host's.
+    Project::new()
+        .run("fleetbox test --vms a -- fleetbox fault damage a data")
+        .fails(3, &["damage a file"]);
+}
+
+#[test]
 fn a_register_that_goes_back_is_not_linearizable() {
     let write = "echo $FLEETBOX_VALUE >$$; mv $$ data";
     let broken =

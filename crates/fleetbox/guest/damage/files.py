@@ -7,7 +7,7 @@ import stat
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Iterator
+    from typing import Callable, Iterator
 
 BLOCK = 4096
 ZEROS = bytes(BLOCK)
@@ -59,13 +59,15 @@ def data_ranges(fd: int) -> "list[range]":
         ranges.append(range(start - start % BLOCK, end, BLOCK))
 
 
-def used_blocks(path: str) -> "list[int]":
-    """The offsets of the blocks that are not all zeros, or an even sample of them.
+def has_data(block: bytes) -> bool:
+    """Logs are often preallocated, and damage to their unused part would test nothing."""
+    return not ZEROS.startswith(block)
 
-    Logs are often preallocated, and damage to their unused part would test nothing.
-    """
+
+def used_blocks(path: str, is_wanted: "Callable[[bytes], object]") -> "list[int]":
+    """The offsets of the wanted blocks. Of a large file, only an even sample is read."""
     with open(path, "rb", buffering=0) as file:
         fd = file.fileno()
         ranges = data_ranges(fd)
         stride = (sum(map(len, ranges)) - 1) // BLOCKS_SAMPLED + 1
-        return [offset for part in ranges for offset in part[::stride] if not ZEROS.startswith(os.pread(fd, BLOCK, offset))]
+        return [offset for part in ranges for offset in part[::stride] if is_wanted(os.pread(fd, BLOCK, offset))]

@@ -3,7 +3,7 @@
 import itertools
 import os
 
-from .files import BLOCK, ZEROS, data_ranges
+from .files import BLOCK, data_ranges, has_data
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ class History:
                     break
                 block = os.pread(file.fileno(), BLOCK, offset)
                 self.read += 1
-                if not ZEROS.startswith(block):
+                if has_data(block):
                     old.blocks[offset] = block
                     self.kept += 1
         return old

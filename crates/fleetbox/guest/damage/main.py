@@ -9,11 +9,12 @@ and no write-back can undo it. Only a read error needs the block layer, where th
 import errno
 import json
 import os
+import re
 import sys
 import time
 
 from . import storage
-from .files import BLOCK, ZEROS, Refusal, matching_files, used_blocks
+from .files import BLOCK, ZEROS, Refusal, has_data, matching_files, used_blocks
 from .history import History
 
 # Only the largest files are candidates, because each has to be read.
@@ -22,6 +23,9 @@ CHANGE_TIMEOUT_S = 60
 EVICTION_TIMEOUT_S = 5
 POLL_S = 0.2
 GOLDEN_RATIO = 0x9E3779B97F4A7C15
+# About the first thousand numbers from `RECOGNIZABLE_VALUES` in src/api/vm/damage/mod.rs: in decimal, and as little-endian
+# and big-endian integers. With the lowest bit of a match's first byte inverted, it is a number that nobody has written.
+TEST_VALUE = re.compile(rb"9(?<![1-9]9)6\d{3}(?!\d)|\x01(?<=[\x77-\x7a]\x01)\x00|\x01(?<=\x00\x01)[\x77-\x7a]")
 
 
 def position(seed: int) -> float:
@@ -36,17 +40,31 @@ class Damage:
         self.seed = int(seed)
         self.disks = list(disks)
         self.history: "History | None" = None
+        self.aims_at_values = False
 
     def prepare(self) -> None:
         if self.kind == "old-block":
             self.history = History(matching_files(self.pattern))
+
+    def prefer_test_values(self) -> None:
+        """A bit at random often hits a length or an index, which a program notices even without a checksum."""
+        if self.kind != "flip-bit" or self.seed % 2:
+            return
+        self.aims_at_values = True
+        try:
+            self.candidates(1)
+        except Refusal:
+            self.aims_at_values = False
+
+    def is_wanted(self, block: bytes) -> object:
+        return has_data(block) and (not self.aims_at_values or TEST_VALUE.search(block))
 
     def candidates(self, limit: int) -> "dict[str, list[int]]":
         """The files that can be damaged, with the offsets of their suitable blocks."""
         found = {}
         for path in matching_files(self.pattern):
             try:
-                blocks = self.history.changed_blocks(path) if self.history else used_blocks(path)
+                blocks = self.history.changed_blocks(path) if self.history else used_blocks(path, self.is_wanted)
             except FileNotFoundError:
                 continue
             if blocks:
@@ -103,12 +121,16 @@ class Damage:
             return
         # Zeros are often padding, which no program looks at.
         used = [index for index, byte in enumerate(block) if byte]
+        bit = self.seed % 8
+        if self.aims_at_values:
+            used = [match.start() for match in TEST_VALUE.finditer(block)]
+            bit = 0
         index = used[int(share * len(used))]
         self.offset += index
         if self.kind == "truncate":
             os.ftruncate(fd, self.offset)
         else:
-            os.pwrite(fd, bytes([block[index] ^ (1 << self.seed % 8)]), self.offset)
+            os.pwrite(fd, bytes([block[index] ^ (1 << bit)]), self.offset)
 
     def evict(self) -> None:
         """Drops the file from the page cache, and proves that the block can no longer be read."""

@@ -52,6 +52,19 @@ def test_seeds_go_through_the_files_by_size(tmp_path):
     assert [prepared("flip-bit", tmp_path, seed).apply()["path"][-1] for seed in range(4)] == list("bdab")
 
 
+@pytest.mark.parametrize(
+    ("stored", "damaged"),
+    [(b"096007", b"086007"), (b"\x07\x77\x01\x00", b"\x07\x77\x00\x00"), (b"\x00\x01\x77\x07", b"\x00\x00\x77\x07")],
+)
+def test_a_fault_test_flips_a_bit_of_its_own_value(tmp_path, stored, damaged):
+    (tmp_path / "large").write_bytes(b"1796007 " * BLOCK)
+    (tmp_path / "log").write_bytes(b"header " * 50 + stored)
+    damage = prepared("flip-bit", tmp_path)
+    damage.prefer_test_values()
+    damage.apply()
+    assert (tmp_path / "log").read_bytes() == b"header " * 50 + damaged
+
+
 def test_an_old_block_undoes_an_append(tmp_path):
     (tmp_path / "large").write_bytes(b"x" * 9 * BLOCK)
     (tmp_path / "log").write_bytes(b"one")

@@ -1,6 +1,7 @@
 //! `fault test`: a [`FaultTest`] on new VMs, or on forks of a running cluster.
 
 use std::io::Write;
+use std::time::Instant;
 
 use fleetbox::__private::{is_strict, run_fault_test};
 use fleetbox::testing::{FaultTest, History, Test};
@@ -41,6 +42,7 @@ pub(super) async fn run(args: FaultTestArgs) -> Outcome {
 }
 
 fn describe(args: &FaultTestArgs) -> Result<FaultTest> {
+    let began = Instant::now();
     let test = FaultTest::new(&args.write, &args.read)
         .register(args.register)
         .allow_stale(args.allow_stale)
@@ -54,7 +56,9 @@ fn describe(args: &FaultTestArgs) -> Result<FaultTest> {
         .repeats(args.repeats)
         .recovery_timeout(args.recovery_timeout)
         .check_timeout(args.check_timeout)
-        .on_progress(|line| drop(writeln!(std::io::stderr(), "{line}")));
+        .on_progress(move |line| {
+            drop(writeln!(std::io::stderr(), "{line} ({} s)", began.elapsed().as_secs()));
+        });
     let test = args.start.iter().fold(test, FaultTest::start);
     let test = args.leader.iter().fold(test, FaultTest::leader);
     let test = args.cas.iter().fold(test, FaultTest::cas);

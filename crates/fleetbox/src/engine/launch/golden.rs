@@ -99,7 +99,9 @@ async fn find_or_make(launch: &Launch, prepared: &Prepared) -> Result<Golden> {
     }
     crate::store::whole::make_private_dir(&paths.goldens())?;
     let waiting = || {
-        progress.note("waiting for another process or member that is creating the same golden snapshot");
+        progress.note(
+            "waiting for another process or member that is creating the same golden snapshot",
+        );
     };
     let _making = lock::lock(&paths.golden_lock(&key), waiting).await?;
     if let Some(known) = known(&dir, progress) {

@@ -34,7 +34,8 @@ impl StartPermit {
         } else {
             let name = cluster.name()?;
             let waiting = || {
-                let note = format!("waiting for another process that is working on {name}");
+                let note =
+                    format!("waiting for another process or member that is working on {name}");
                 launch.progress.send(Progress::Note(note));
             };
             Arc::new(lock::lock(&cluster.lock(), waiting).await?)

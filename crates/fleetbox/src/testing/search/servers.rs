@@ -173,7 +173,7 @@ impl Servers {
                 state.power_cuts != power_cuts && matches!(event, MemberEvent::Broken(_));
             match state.handle(&label, event).filter(|_| !is_expected) {
                 Some(ServerTrouble::Crashed(_)) if state.is_damaged => {
-                    state.add_output("[fleetbox: the damaged server has exited]\n")
+                    state.add_output("[fleetbox: the damaged server has exited]\n");
                 }
                 Some(trouble) => troubles.send_modify(|first| _ = first.get_or_insert(trouble)),
                 None => {}

@@ -68,7 +68,7 @@ impl SearchCoverage {
         lines.push(format!("leader changes seen: {leader_changes}"));
         lines.push(match self.failover {
             Some(time) => format!("failover time: {:.1} s", time.as_secs_f64()),
-            None => "failover time: no failover was seen".to_owned(),
+            None => "failover time: none was measured".to_owned(),
         });
         let when = if self.requires_majority_progress {
             "whenever a majority could communicate"

@@ -88,6 +88,7 @@ pub enum PlannedFault {
     },
     /// [`Vm::damage`](crate::Vm::damage). Only a read error is healed when the fault ends. Older content is from up to ten
     /// seconds before the step. A fault test kills the server first, and starts it again right after the damage.
+    /// There, a bit flip with an even seed hits one of the written values, if it can find one.
     Damage {
         /// The member.
         vm: String,

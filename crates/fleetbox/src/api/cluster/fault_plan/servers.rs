@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 
 use super::{FaultPlan, PlanKind, PlanStep};
 use crate::api::vm::Vm;
-use crate::api::vm::damage::DamagedFile;
+use crate::api::vm::damage::{DamagedFile, PreparedDamage};
 use crate::base::error::{Error, Result};
 
 /// A place in the cluster: 0 is the leader, and the followers count from 1.
@@ -63,7 +63,11 @@ impl ServerAction {
 pub(crate) trait PlanServers: Sync {
     fn act(&self, vm: Vm, action: ServerAction) -> BoxFuture<'_, Result<()>>;
 
-    fn before_damage(&self, _vm: Vm) -> BoxFuture<'_, Result<()>> {
+    fn before_damage<'a>(
+        &'a self,
+        _vm: Vm,
+        _damage: &'a mut PreparedDamage,
+    ) -> BoxFuture<'a, Result<()>> {
         Box::pin(std::future::ready(Ok(())))
     }
 

@@ -70,7 +70,7 @@ pub(super) async fn damage(
 ) -> Result<Vec<FaultGuard>> {
     prepared.wait_for_change().await?;
     if let Some(servers) = servers {
-        servers.before_damage(vm.clone()).await?;
+        servers.before_damage(vm.clone(), &mut prepared).await?;
     }
     let file = prepared.apply().await?;
     log::info!("{}: {file}", vm.label());

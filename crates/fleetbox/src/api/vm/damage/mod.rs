@@ -15,6 +15,8 @@ use crate::guest;
 use crate::model::disk::ROOT;
 
 const PATTERN_BYTES_MAX: usize = 4096;
+/// The guest program can find the numbers from this one on in a file.
+pub(crate) const RECOGNIZABLE_VALUES: u32 = 96_000;
 
 words! {
     /// What happens to a damaged file. A block is 4 KiB.
@@ -178,6 +180,11 @@ impl PreparedDamage {
 
     pub(crate) async fn wait_for_change(&mut self) -> Result<()> {
         self.program.call("wait_for_change").await.map_err(|e| self.damage.explain(e))
+    }
+
+    /// Makes a bit flip with an even seed hit one of the [`RECOGNIZABLE_VALUES`], if the files contain any.
+    pub(crate) async fn prefer_test_values(&mut self) -> Result<()> {
+        self.program.call("prefer_test_values").await.map_err(|e| self.damage.explain(e))
     }
 
     /// The number of files that the seed chooses from.

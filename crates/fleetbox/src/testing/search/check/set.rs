@@ -35,7 +35,7 @@ struct SetRead<'a> {
 struct SetCheck<'a> {
     operations: &'a [OperationRecord],
     rules: SetRules,
-    /// By value. Clients count up from 1, so there are no large gaps.
+    /// By value. Clients count up from a small number, so there are no large gaps.
     traces: Vec<Option<ValueTrace>>,
 }
 

@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::clients::{ClientCommand, ClientProgress, RETRY_INTERVAL};
 use super::run::{RunStop, TestRun};
 use super::storage::StorageProfile;
-use super::{Availability, FaultTest};
+use super::{Availability, FaultScenario, FaultTest};
 use crate::api::cluster::{Cluster, PlanKind, PlanServers, ServerAction};
 use crate::api::vm::Vm;
 use crate::base::erased::join::{join_all, try_join_all};
@@ -75,7 +75,7 @@ impl FaultTest {
         let leader = &run.vms[possible_leaders(&run, profile).await[0]];
         profile.storage =
             Box::pin(self.measure_storage(fork, &run, leader, &mut report.warnings)).await?;
-        if run.vms.len() > 1 {
+        if run.vms.len() > 1 && self.needs_failover_time() {
             self.settings.progress.say("measuring a failover");
             profile.failover =
                 run.clients.during(self.measure_failover(fork, &run, profile)).await?;
@@ -104,6 +104,14 @@ impl FaultTest {
             result.inconclusive = self.control(&run, profile, report).await?;
         }
         Ok(result)
+    }
+
+    /// A power cut of all members does not depend on it, and measuring takes long if there is no failover.
+    fn needs_failover_time(&self) -> bool {
+        let hits_all =
+            |scenario: &FaultScenario| scenario.is_aimed() || *scenario == FaultScenario::Blackout;
+        let all_hit_all = self.scenarios.as_ref().is_some_and(|chosen| chosen.iter().all(hits_all));
+        !all_hit_all || self.settings.plans_max > 0 || self.settings.plan.is_some()
     }
 
     async fn measure(

@@ -22,6 +22,8 @@ const NO_EFFECT: i32 = 99;
 const FIRST_TIMEOUT: Duration = Duration::from_secs(30);
 /// After a failure, a client leaves the processor to the servers that are recovering.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// The same while servers are starting, which takes more work.
+const RETRY_INTERVAL_AT_START: Duration = Duration::from_secs(1);
 /// Readers slow down as the set grows, or the history would grow with the square of the time.
 const PAUSE_PER_VALUE: Duration = Duration::from_micros(200);
 const OPERATIONS_MAX: usize = 1_000_000;
@@ -103,7 +105,7 @@ impl<'a> Clients<'a> {
             timeout: watch::Sender::new(
                 test.operation_timeout.unwrap_or(FIRST_TIMEOUT.min(test.recovery_timeout)),
             ),
-            next_value: AtomicU32::new(1),
+            next_value: AtomicU32::new(test.first_value()),
             latest_value: AtomicU32::new(0),
         }
     }
@@ -139,11 +141,17 @@ impl<'a> Clients<'a> {
                 );
             }
             sleep_until(
-                began + if has_succeeded { interval } else { interval.max(RETRY_INTERVAL) },
+                began + if has_succeeded { interval } else { interval.max(self.retry_interval()) },
             )
             .await;
         }
         std::future::pending::<()>().await;
+    }
+
+    fn retry_interval(&self) -> Duration {
+        let is_starting = self.progress.borrow().acknowledged == 0
+            || self.servers.members.iter().any(|member| member.agent().is_none());
+        if is_starting { RETRY_INTERVAL_AT_START } else { RETRY_INTERVAL }
     }
 
     /// Runs the command once on every member, and returns those on which it succeeded.

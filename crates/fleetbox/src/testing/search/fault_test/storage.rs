@@ -6,9 +6,9 @@ use tokio::time::{Instant, sleep};
 
 use super::run::TestRun;
 use super::{FaultScenario, FaultTest};
-use crate::api::cluster::{Cluster, FaultPlan, MemberRole, PlanStep, PlannedFault};
+use crate::api::cluster::{Cluster, FaultPlan, MemberRole, PlanKind, PlanStep, PlannedFault};
 use crate::api::vm::Vm;
-use crate::api::vm::damage::DamageKind;
+use crate::api::vm::damage::{DamageKind, RECOGNIZABLE_VALUES};
 use crate::base::error::{Error, Result};
 use crate::testing::search::{SearchWarning, SearchWarningKind};
 
@@ -32,6 +32,14 @@ pub(super) struct DamageTarget {
 }
 
 impl FaultTest {
+    /// Small numbers are easier to read, but in a file they look like lengths and indexes.
+    pub(super) fn first_value(&self) -> u32 {
+        let mut steps = self.settings.plan.iter().flat_map(FaultPlan::steps);
+        let damages =
+            !self.damage.is_empty() || steps.any(|step| step.fault.kind() == PlanKind::Damage);
+        if damages { RECOGNIZABLE_VALUES } else { 1 }
+    }
+
     pub(super) fn validate_damage(&self) -> Result<()> {
         let is_named = self.scenarios.iter().flatten().any(|scenario| scenario.is_damage());
         if self.damage.is_empty() {

@@ -7,7 +7,7 @@ use crate::api::cluster::{PlanStep, PlannedFault};
 use crate::api::vm::damage::DamageKind;
 use crate::base::splitmix;
 
-/// How many files of a pattern are damaged, and how many bits are tried.
+/// How many files of a pattern are damaged.
 const PLACES_MAX: u64 = 3;
 /// On ext4, these are two commits with an `fsync` each, and a rare operation with three.
 const USUAL_FLUSHES: u64 = 4;
@@ -71,9 +71,10 @@ impl StoragePlans<'_> {
         let mut plans = Vec::new();
         for seed in 0..PLACES_MAX {
             for target in &self.storage.targets {
-                // One bit is easily harmless, so even a single file gets several.
-                let is_new =
-                    |kind: &&DamageKind| seed < target.files || **kind == DamageKind::FlipBit;
+                // The first bit flip is aimed at a value, so even a single file gets a second one elsewhere.
+                let is_new = |kind: &&DamageKind| {
+                    seed < target.files || (seed == 1 && **kind == DamageKind::FlipBit)
+                };
                 for kind in self.storage.damage_kinds.iter().filter(is_new) {
                     let damage = members.iter().map(|vm| {
                         let fault = PlannedFault::Damage {

@@ -2,7 +2,7 @@
 
 mod verdict;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::api::cluster::{
     Cluster, FaultPlan, PlanEvent, PlanServers, PlanStep, PlannedFault, ServerAction,
 };
 use crate::api::vm::Vm;
-use crate::api::vm::damage::DamagedFile;
+use crate::api::vm::damage::{DamagedFile, PreparedDamage};
 use crate::base::erased::join::try_join_all;
 use crate::base::error::{Error, Result};
 use crate::base::mutex::unpoisoned;
@@ -176,15 +176,16 @@ impl<'a> TestRun<'a> {
         self.find_leader().await.map(drop)
     }
 
-    /// Reads on all members, until those that should answer do. Returns the index of the first read of that round.
+    /// Reads on all members, until each that should answer has done so. Returns the index of the first of these reads.
     async fn read_round(&self, deadline: Instant) -> Result<usize, String> {
         let members = &self.clients.servers.members;
         let must_answer = |member: &usize| {
             self.profile.all_answer_reads && !members[*member].is_damaged() && !self.may_stay_down()
         };
+        let first = self.clients.history.log().operations.len();
+        let mut readers = BTreeSet::new();
         loop {
-            let first = self.clients.history.log().operations.len();
-            let readers = self.clients.probe(ClientCommand::Read).await;
+            readers.extend(self.clients.probe(ClientCommand::Read).await);
             let mut needed = (0..members.len()).filter(must_answer);
             if !readers.is_empty() && needed.all(|member| readers.contains(&member)) {
                 return Ok(first);
@@ -325,9 +326,8 @@ impl<'a> TestRun<'a> {
         self.recover().await?;
         let restarts = |step: &PlanStep| step.fault.kind().restarts_server();
         if self.profile.all_answer_reads {
-            self.read_round(Instant::now() + self.patience)
-                .await
-                .map_err(|why| self.unreadable(why))?;
+            // On a busy host, the load alone can make a member's reads time out. The final reads decide, without load.
+            drop(self.read_round(Instant::now() + self.patience).await);
         } else if plan.steps().iter().any(restarts) {
             // Nothing shows when a follower that refuses reads is back.
             sleep(self.profile.start_time).await;
@@ -347,15 +347,24 @@ impl<'a> TestRun<'a> {
     pub(super) async fn read_finally(&self) -> Result<(), RunStop> {
         let deadline = Instant::now() + self.patience;
         let rules = self.test.rules;
+        let mut has_waited = false;
         loop {
-            let first = self.read_round(deadline).await.map_err(|why| self.unreadable(why))?;
+            let began = Instant::now();
+            let first =
+                self.read_round(began + self.patience).await.map_err(|why| self.unreadable(why))?;
             let is_catching_up = rules.allows_stale
-                && Instant::now() < deadline
+                && began < deadline
                 && set::check(&self.clients.history.log(), first, rules)
                     .is_err_and(|failure| failure.kind == Anomaly::Lost);
             if !is_catching_up {
                 unpoisoned(&self.state).final_from = Some(first);
                 return Ok(());
+            }
+            if !std::mem::replace(&mut has_waited, true) {
+                self.test.settings.progress.say(&format!(
+                    "values are missing; the members have {} s to catch up",
+                    self.patience.as_secs()
+                ));
             }
             sleep(RETRY_INTERVAL).await;
         }
@@ -389,8 +398,15 @@ impl PlanServers for TestRun<'_> {
     }
 
     /// Most servers only read their files when they start.
-    fn before_damage(&self, vm: Vm) -> BoxFuture<'_, Result<()>> {
-        self.act(vm, ServerAction::Kill)
+    fn before_damage<'a>(
+        &'a self,
+        vm: Vm,
+        damage: &'a mut PreparedDamage,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async {
+            self.act(vm, ServerAction::Kill).await?;
+            damage.prefer_test_values().await
+        })
     }
 
     fn after_damage(&self, vm: Vm, file: &DamagedFile) -> BoxFuture<'_, Result<()>> {
