@@ -49,7 +49,7 @@ jobs:
           # Installing a package can make udev undo a plain chmod, so this uses a rule.
           echo 'KERNEL=="kvm", MODE="0666", OPTIONS+="static_node=kvm"' | sudo tee /etc/udev/rules.d/99-kvm.rules
           sudo udevadm control --reload-rules && sudo udevadm trigger --name-match=kvm && sudo udevadm settle
-      - run: ./fleetbox doctor --strict --boot ${{ matrix.image }}
+      - run: ./fleetbox doctor --strict --boot ${{ matrix.image }} ${{ matrix.backend == 'qemu' && '--full' || '' }}
       - if: matrix.image == 'debian-12'
         run: ./fleetbox run --lean --strict-health -- uname -a
       - name: A crash test finds a missing fsync

@@ -2,7 +2,7 @@
 # The suites that CI runs after ./check. Together they take every main feature to a real guest.
 
 SQLITE="($(modules sqlite) - $(modules sqlite::other_file_systems))"
-LOCAL_JOURNEYS="($(modules journeys) - $(modules journeys::{over_ssh,over_kubernetes,with_docker,with_etcd}))"
+LOCAL_JOURNEYS="($(modules journeys) - $(modules journeys::{over_ssh,over_kubernetes,with_docker,with_etcd,with_many_boots}))"
 
 suite_journeys() {
     attempt get_virtiofsd

@@ -9,8 +9,8 @@ suites_of() {
     for name; do
         case $name in
         remote) echo hosts ;;
-        boots) echo long switch serve qemus ;;
-        images) echo containers crash-cases crash-modes etcd lost-writes survey machines hardened from-go tutorials recipes languages ;;
+        boots) echo long switch serve qemus doctor ;;
+        images) echo containers crash-cases crash-modes etcd lost-writes replicated survey machines hardened from-go tutorials recipes languages ;;
         root) echo stand-ins ubuntu container fresh ;;
         kubernetes) echo host-setups host-guests ;;
         cross) echo arm macos macs vz vz-modes ;;
@@ -34,10 +34,22 @@ suite_long() {
     FLEETBOX_REQUIRE=qemu nextest long "$SLOW | package(etcd-raft)" --run-ignored all
 }
 
+suite_doctor() {
+    get_small_image
+    scripts/container-images "$tools/containers" tools
+    step 'doctor --boot --full'
+    TEST_ARCHIVES=$tools/containers nextest doctor "$(modules journeys::with_many_boots)" --run-ignored all
+}
+
 suite_etcd() {
     build_image debian-12-etcd debian-12 --include etcd-server,etcd-client
     step 'a fault test of etcd'
     nextest etcd "$(modules journeys::with_etcd)" --run-ignored all
+}
+
+suite_replicated() {
+    step 'published losses of replicated systems, and their controls'
+    PATH=${fleetbox%/*}:$PATH libtest replicated examples/replicated-stores/reproduce
 }
 
 suite_crash-cases() {
@@ -78,6 +90,8 @@ suite_survey() {
     step 'the programs of the storage survey'
     cargo clippy --quiet --locked --manifest-path $survey/Cargo.toml --target-dir target/storage-survey -- -D warnings
     for library in redb duckdb lmdb rocksdb sqlite; do $survey/build $library; done
+    step "the survey's findings, on the host"
+    $survey/reproduce/run
 }
 
 suite_lost-writes() {

@@ -194,7 +194,7 @@ pub mod __private {
     pub use crate::engine::remote::caller::on_host_notice;
     pub use crate::engine::remote::greeting::{BUILD, ENGINE_PROTOCOL, IMAGE_TAG};
     pub use crate::engine::remote::stdio::{serve_stdio, until_idle};
-    pub use crate::guest::cli::{COLLECT_FILE, MAKE_DIRECTORIES, SHARE_STREAMS};
+    pub use crate::guest::cli::{COLLECT_FILE, DOCTOR_SERVICE, MAKE_DIRECTORIES, SHARE_STREAMS};
     pub use crate::model::spec::label_of;
     pub use crate::ssh::attached::{LocalStreams, as_container_user, hang_up, show_as};
     pub use crate::ssh::copy::{CopyPlacement, GuestUser};

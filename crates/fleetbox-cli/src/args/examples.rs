@@ -442,7 +442,7 @@ Examples:
 pub(super) const DOCTOR: &str = "\
 Examples:
   fleetbox doctor
-  fleetbox doctor --boot
+  fleetbox doctor --boot --full
   fleetbox doctor --boot ubuntu-24.04 -o json";
 
 pub(super) const VERSION: &str = "\

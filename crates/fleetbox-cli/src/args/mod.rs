@@ -294,6 +294,17 @@ pub(crate) struct Doctor {
     /// With `--boot`, also fail if guests would be emulated, a fallback backend would be used, or forking does not work
     #[arg(long, requires = "boot")]
     pub strict: bool,
+    /// With `--boot`, also try a lean boot, a crash test of a systemd service, and a container
+    #[arg(long, requires = "boot")]
+    pub full: bool,
+    /// Container image or archive for `--full`. It must keep running, and contain a shell
+    #[arg(
+        long,
+        value_name = "IMAGE",
+        default_value = "docker.io/library/redis:8",
+        requires = "full"
+    )]
+    pub container: String,
     #[command(flatten)]
     pub output: Output,
 }

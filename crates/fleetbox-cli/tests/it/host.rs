@@ -279,6 +279,9 @@ fn the_doctors_trial_has_a_row_for_each_step_and_leaves_no_machine() {
     let all = "boot good, stop good, fork good, cluster limited, reboot good, health good, power-cut good";
     assert_eq!(trial("fake", &["doctor", "--boot"]).1, all);
     assert_eq!(trial("fake", &["doctor"]).1, "");
+    let (is_ok, steps) =
+        trial("fake", &["doctor", "--boot", "--full", "--container", "./none.tar"]);
+    assert!(!is_ok && steps.ends_with("crash-test missing, container missing"), "{steps}");
     assert_eq!(
         trial("qemu", &["doctor", "--boot", "./none.qcow2"]),
         (false, "boot missing".to_owned())

@@ -74,6 +74,14 @@ fn a_container_is_only_healthy_once_its_own_server_runs() {
     run_journey("container.sh");
 }
 
+mod with_many_boots {
+    #[test]
+    #[ignore = "./check --part doctor prepares it"]
+    fn the_full_trial_of_doctor() {
+        super::run_journey("doctor.sh");
+    }
+}
+
 mod with_etcd {
     #[test]
     #[ignore = "./check --part etcd prepares it"]

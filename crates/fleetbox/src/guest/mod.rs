@@ -60,6 +60,8 @@ pub(crate) mod cli {
 
     /// Makes a file readable for `runner --collect`.
     pub const COLLECT_FILE: Script = script!("runner/collect_file.sh");
+    /// The setup of the crash test in `doctor --full`.
+    pub const DOCTOR_SERVICE: Script = script!("doctor/service.sh");
     /// Creates the directories of a test binary.
     pub const MAKE_DIRECTORIES: Script = script!("runner/make_directories.sh");
     /// Lets another user reopen a command's standard streams.

@@ -1,5 +1,7 @@
 //! Owns `doctor`: the checks of the host, and with `--boot` a trial with real VMs, as one table.
 
+mod features;
+
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write};
 use std::time::Instant;
@@ -15,8 +17,20 @@ use crate::progress::Display;
 use crate::{Outcome, render, report, waits};
 
 const MEMORY_MIB: u32 = 1024;
-/// The steps of a trial. Each needs the one before.
-const STEPS: [&str; 7] = ["boot", "stop", "fork", "cluster", "reboot", "health", "power-cut"];
+const STEPS: [&str; 10] = [
+    "boot",
+    "stop",
+    "fork",
+    "cluster",
+    "reboot",
+    "health",
+    "power-cut",
+    "lean",
+    "crash-test",
+    "container",
+];
+/// These steps run without `--full`. Each needs the one before.
+const BASIC_STEPS: usize = 7;
 const VERSIONS: &str = r#". /etc/os-release; echo "$PRETTY_NAME"; uname -sr
 systemctl --version | head -n 1; ssh -V 2>&1 | cut -d , -f 1; cloud-init --version 2>&1 | sed 's|.*/||'"#;
 const DETAIL_CHARS_MAX: usize = 400;
@@ -52,6 +66,9 @@ pub(super) async fn run(args: &Doctor) -> Outcome {
             Err(error) => trial.fail(&error),
         };
         code = code.max(failed);
+        if args.full {
+            code = code.max(Box::pin(trial.run_features(image, args)).await);
+        }
         rows.insert(0, own_version());
         rows.extend(trial.rows);
     }
@@ -81,6 +98,11 @@ fn table(rows: &[DoctorRow]) -> io::Result<()> {
     Ok(())
 }
 
+fn shaped(vm: VmBuilder, image: &str, strict: bool) -> VmBuilder {
+    let vm = vm.image(image).memory_mib(MEMORY_MIB).ephemeral(true);
+    if strict { without_fallback(vm) } else { vm }
+}
+
 /// The steps that are done, and when the next one began.
 struct Trial {
     rows: Vec<DoctorRow>,
@@ -92,10 +114,7 @@ impl Trial {
     async fn run(&mut self, image: &str, strict: bool) -> Result<(), Error> {
         use Verdict::{Good, Limited, Missing};
         let (display, random) = (Display::new(), RandomState::new().hash_one(0) as u32);
-        let shape = |vm: VmBuilder| {
-            let vm = vm.image(image).memory_mib(MEMORY_MIB).ephemeral(true);
-            if strict { without_fallback(vm) } else { vm }
-        };
+        let shape = |vm| shaped(vm, image, strict);
         let cold = shape(Vm::builder(format!("doctor-{random:08x}x")));
         let cold = cold.on_progress(display.sink("boot")).start().await?;
         let backend = cold.info().await?.backend;
@@ -160,6 +179,34 @@ impl Trial {
         Ok(())
     }
 
+    /// Returns the exit code.
+    async fn run_features(&mut self, image: &str, args: &Doctor) -> u8 {
+        if self.rows[0].verdict == Verdict::Missing {
+            self.skip_until(STEPS.len());
+            return 0;
+        }
+        let display = Display::new();
+        let vm = |step: &str| {
+            let random = RandomState::new().hash_one(0) as u32;
+            shaped(Vm::builder(format!("doctor-{random:08x}z")), image, args.strict)
+                .on_progress(display.sink(step))
+        };
+        let lean = self.conclude(features::lean(vm("lean")).await);
+        let crash = self.conclude(features::crash_test(vm("crash-test")).await);
+        let container = self.conclude(features::container(vm("container"), &args.container).await);
+        lean.max(crash).max(container)
+    }
+
+    fn conclude(&mut self, result: Result<String, Error>) -> u8 {
+        match result {
+            Ok(detail) => {
+                self.done(Verdict::Good, &detail);
+                0
+            }
+            Err(error) => self.fail(&error),
+        }
+    }
+
     /// Ends the current step. The detail may have a guest's words.
     fn done(&mut self, verdict: Verdict, detail: &str) {
         let detail = detail.chars().filter(|c| !c.is_control()).take(DETAIL_CHARS_MAX).collect();
@@ -174,7 +221,7 @@ impl Trial {
         });
     }
 
-    /// Ends the current step with that error, and the trial. Returns the exit code.
+    /// Ends the current step with that error, and skips the steps that need it. Returns the exit code.
     fn fail(&mut self, error: &Error) -> u8 {
         report::error(error);
         let step = self.rows.len();
@@ -183,7 +230,12 @@ impl Trial {
             &[vec![error.message().to_owned()], error.causes()].concat().join(": "),
         );
         self.rows[step].fix = error.hint_text().map(str::to_owned);
-        for name in &STEPS[step + 1..] {
+        self.skip_until(BASIC_STEPS);
+        crate::code_of(error)
+    }
+
+    fn skip_until(&mut self, count: usize) {
+        for name in STEPS.iter().take(count).skip(self.rows.len()) {
             let detail = "not tried".to_owned();
             self.rows.push(DoctorRow {
                 name,
@@ -193,6 +245,5 @@ impl Trial {
                 seconds: None,
             });
         }
-        crate::code_of(error)
     }
 }

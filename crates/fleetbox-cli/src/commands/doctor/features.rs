@@ -1,0 +1,59 @@
+//! The steps that `--full` adds. Each starts its own VM, so one failure does not hide the other results.
+
+use std::cell::Cell;
+use std::io::Write;
+
+use fleetbox::__private::{DOCTOR_SERVICE, guest_script, new_error};
+use fleetbox::testing::{CrashModel, CrashOutcome, CrashTest};
+use fleetbox::{Capability, Container, ErrorKind, Result, VmBuilder};
+
+const WORKLOAD: &str = "for n in 1 2; do sudo systemctl start ledger; mark $n; done";
+
+pub(super) async fn lean(vm: VmBuilder) -> Result<String> {
+    let vm = vm.lean(true).start().await?;
+    let kernel = vm.ssh("uname -sr").await?;
+    vm.destroy().await?;
+    Ok(format!("{kernel} started without systemd"))
+}
+
+pub(super) async fn crash_test(vm: VmBuilder) -> Result<String> {
+    let vm = vm.needs(Capability::DiskLoss).warm(true).start().await?;
+    let test = CrashTest::new()
+        .models([CrashModel::Lazy])
+        .forks(1)
+        .strict(false)
+        .on_progress(|line| drop(writeln!(std::io::stderr(), "crash-test: {line}")));
+    // The check only notes the expected loss. A finding would be stored, and could displace one of the user's.
+    let has_seen_loss = Cell::new(false);
+    let run = test.run(
+        &vm,
+        async |vm| guest_script(vm, DOCTOR_SERVICE).sudo().run().await.map(drop),
+        async |_, marks| marks.shell(WORKLOAD).await,
+        async |vm, marks| {
+            let count = marks.len();
+            let line = format!("[ $(wc -l </data/synced) -ge {count} ] && cat /data/unsynced && sudo systemctl start ledger");
+            if vm.ssh(&line).await?.lines().count() < count {
+                has_seen_loss.set(true);
+            }
+            Ok(())
+        },
+    );
+    let report = Box::pin(run).await?;
+    vm.destroy().await?;
+    let wrong =
+        |message| Err(new_error(ErrorKind::Internal, message, Some("please report this table")));
+    if report.outcome() != CrashOutcome::Passed {
+        return wrong(format!("a correct service did not pass: {report}"));
+    }
+    if !has_seen_loss.get() {
+        return wrong("no crash state lost the data that was not synced".to_owned());
+    }
+    Ok("a systemd service kept its synced data, and lost the rest".to_owned())
+}
+
+pub(super) async fn container(vm: VmBuilder, image: &str) -> Result<String> {
+    let vm = vm.container(Container::new(image)).start().await?;
+    vm.container().exec("true").await?;
+    vm.destroy().await?;
+    Ok(format!("{image} started, and ran a command"))
+}
