@@ -19,8 +19,8 @@ cp "$(sed -n 's/^to test a fix, add: --plan //p' output)" plan
 exits 1 test_kv no-fsync --scenarios cut-after-ack
 prints 'lost writes in scenario cut-after-ack'
 
-STORAGE=drop-tail exits 1 test_kv correct --damage log --damage-kinds truncate --scenarios damage-lagging
-prints 'lost writes in scenario damage-lagging' 'the test had truncated'
+STORAGE=drop-tail exits 1 test_kv correct --damage log --scenarios damage-lagging
+prints 'lost writes in scenario damage-lagging' 'the test had' /home/fleetbox/log
 
 end=$(sed -n 's/.* +\([0-9]*\).* isolate .*/\1/p' plan)
 printf '%s\n' "${end}s +1s cut-after-ack node-1 node-2 node-3" "$((end + 1))s +2s damage @leader log --kind truncate" >>plan

@@ -3,7 +3,7 @@
 . "$(dirname "$0")/expect.sh"
 
 if [ $# = 0 ]; then
-    exec fleetbox test --vms db --lean --durable --cpus 1 --memory 256 --allow-health 'I/O error' \
+    exec fleetbox test --vms db --lean --add-disk raw:16M,durable --cpus 1 --memory 256 --allow-health 'I/O error' \
         --setup 'fleetbox exec db -- sh -ec "seq 9000 >original; for f in bit zero old short bad; do cp original \$f; done; sync"' \
         -- bash "$0" inside
 fi
@@ -13,7 +13,7 @@ guest() { fleetbox exec db -- sh -ec "$1"; }
 guest 'echo 1 >/dev/shm/volatile'
 exits 3 fleetbox fault damage db /dev/shm/volatile
 prints 'is on tmpfs'
-exits 1 fleetbox fault cut-at-flush db --nth 1000 --timeout 1s
+exits 4 fleetbox fault cut-at-flush db --nth 1000 --timeout 1s
 prints 'so the power was not cut'
 
 exits 0 fleetbox fault damage db 'bi?'
@@ -26,12 +26,12 @@ damaged='[ "$(cmp -l original bit | wc -l)" = 1 ]; [ "$(cmp -l original zero | w
     cmp original short 2>&1 | grep EOF; cat bad 2>&1 >/dev/null | grep "Input/output error"'
 guest "$damaged"
 
-# The second flush is that of the second block, which is therefore lost.
-exits 0 fleetbox fault cut-at-flush db --nth 2 --from-kib 256 --during '
-    dd if=/dev/zero of=blocks bs=128k count=4 oflag=sync; sync
-    yes | dd of=blocks bs=256k count=2 iflag=fullblock oflag=dsync conv=notrunc'
+# Only this disk is durable, and it has no file system that could add flushes. The cut loses the third block.
+raw=/dev/disk/by-id/virtio-raw
+exits 0 fleetbox fault cut-at-flush db --nth 3 --during "sudo dd if=original of=$raw bs=4k count=5 oflag=dsync"
 fleetbox restart db
-guest '[ "$(tr -d "\000" <blocks | wc -c)" = 262144 ]'
+exits 1 guest "sudo cmp original $raw"
+prints ' 8193,'
 guest "$damaged"
 fleetbox fault disk db --heal
 guest 'cmp original bad'

@@ -124,7 +124,7 @@ impl FlushCut {
         let stalled = async {
             tokio::time::timeout(self.timeout, hold.reached())
                 .await
-                .map_err(|_| self.missed())??;
+                .map_err(|_| self.missed(&vms))??;
             tokio::time::sleep(STALL).await;
             Ok::<_, Error>(())
         };
@@ -139,12 +139,12 @@ impl FlushCut {
         self.members.iter().map(|name| self.cluster.vm(name)).collect()
     }
 
-    fn missed(&self) -> Error {
+    fn missed(&self, vms: &[Vm]) -> Error {
         let message = format!(
             "flush {} did not come within {} on {}, so the power was not cut",
             self.aim.nth,
             humantime::format_duration(self.timeout),
-            self.members.join(", ")
+            vms.iter().map(Vm::label).collect::<Vec<_>>().join(", ")
         );
         Error::new(ErrorKind::TimedOut, message).hint(
             "check that the program syncs to a durable disk, or aim at an earlier or smaller flush",

@@ -112,7 +112,8 @@ pub enum PlannedFault {
         torn: Option<u64>,
     },
     /// Cuts the power as soon as the next write of a [fault test](crate::testing::FaultTest) is acknowledged, and restarts
-    /// the members when the fault ends. Until the cut, their flushes are slow, so that a late one cannot save the write.
+    /// the members when the fault ends. Their flushes are slow for up to 20 seconds before the cut, so that a late one
+    /// cannot save the write.
     CutAfterAck {
         /// The members.
         vms: Vec<String>,

@@ -32,7 +32,8 @@ impl Cluster {
     /// member that was powered off or paused is responding again. Everything is recorded on the
     /// [timeline](Cluster::timeline).
     ///
-    /// A busy guest can only delay its own clock jumps. However, a member that was powered off may boot more slowly
+    /// A busy guest can only delay its own clock jumps and damage. Faults that overlap late damage last longer.
+    /// However, a member that was powered off may boot more slowly
     /// than the plan allows. Faults that involve it then wait until it responds, and still last their full duration.
     /// The report contains the actual times, and [`PlanReport::late`] lists delayed faults.
     ///
@@ -103,7 +104,7 @@ impl Cluster {
             cluster: self,
             gates,
             plan,
-            damaged: watch::Sender::new(0),
+            damaged: watch::Sender::new(Vec::new()),
             start: Instant::now(),
             failed: watch::Sender::new(None),
             told: on_event,
@@ -218,14 +219,19 @@ fn gates(plan: &FaultPlan) -> BTreeMap<String, Gate> {
 /// The locks that a fault holds while it lasts, so that no other fault of the VM comes between.
 type VmTurn<'a> = (MutexGuard<'a, ()>, Option<RwLockWriteGuard<'a, ()>>);
 
+struct AppliedStep {
+    step: PlanStep,
+    at: Instant,
+}
+
 /// The data that each step of a running plan shares.
 struct PlanRun<'a> {
     cluster: &'a Cluster,
     gates: BTreeMap<String, Gate>,
     start: Instant,
     plan: &'a FaultPlan,
-    /// How many of the plan's damage steps have been applied.
-    damaged: watch::Sender<usize>,
+    /// When each of the damage steps so far was applied.
+    damaged: watch::Sender<Vec<AppliedStep>>,
     /// The first failure, which stops the plan.
     failed: watch::Sender<Option<Error>>,
     told: &'a (dyn Fn(&PlanEvent) + Send + Sync),
@@ -332,19 +338,28 @@ impl PlanRun<'_> {
         if let Some(prepared) = prepared {
             let vm = self.cluster.vm(step.fault.members()[0])?;
             let faults = storage::damage(vm, prepared, self.servers).await?;
-            self.damaged.send_modify(|count| *count += 1);
+            self.damaged.send_modify(|applied| {
+                applied.push(AppliedStep { step: step.clone(), at: Instant::now() })
+            });
             return Ok(ActivePlanFault::Guarded(faults));
         }
         self.tell_servers(step, ServerAction::at_start_of(step.fault.kind())).await?;
         suffer::begin(self.cluster, &step.fault, clocks).await
     }
 
-    /// Nobody knows how long damage takes, so a fault stays until the damage that was planned before its end is done.
+    /// Nobody knows how long damage takes, so the faults that overlap it end as much later as it is late.
     async fn prolong(&self, step: &PlanStep) {
-        let is_due =
-            |other: &&PlanStep| other.fault.kind() == PlanKind::Damage && other.at < step.end();
-        let due = self.plan.steps.iter().filter(is_due).count();
-        drop(self.damaged.subscribe().wait_for(|count| *count >= due).await);
+        let overlaps = |other: &&PlanStep| {
+            other.fault.kind() == PlanKind::Damage && other.at < step.end() && step.at < other.end()
+        };
+        for damage in self.plan.steps.iter().filter(overlaps) {
+            let time_of = |applied: &[AppliedStep]| {
+                applied.iter().find(|it| it.step == *damage).map(|it| it.at)
+            };
+            drop(self.damaged.subscribe().wait_for(|applied| time_of(applied).is_some()).await);
+            let applied = time_of(&self.damaged.borrow()).unwrap_or(self.start);
+            sleep_until(applied + step.end().saturating_sub(damage.at)).await;
+        }
         if let Some(servers) = self.servers {
             servers.before_heal(step).await;
         }

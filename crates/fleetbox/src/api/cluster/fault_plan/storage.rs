@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use tokio::time::timeout;
+
 use super::{PlanServers, PlannedFault};
 use crate::api::cluster::Cluster;
 use crate::api::cluster::flush_cut::AIM_TIMEOUT;
@@ -12,8 +14,11 @@ use crate::base::erased::join::try_join_all;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::control::client::StallHold;
 
-/// Longer than an acknowledgement needs to reach the host, but shorter than common election timeouts.
-const FLUSH_DELAY_BEFORE_ACK: Duration = Duration::from_millis(250);
+/// The first is longer than an acknowledgement needs to reach the host. A program that does wait for its flushes may then
+/// miss its clients' timeouts, so the delay shrinks until a write succeeds.
+const FLUSH_DELAYS_BEFORE_ACK: [Duration; 2] =
+    [Duration::from_millis(250), Duration::from_millis(40)];
+const TIME_FOR_EACH_DELAY: Duration = Duration::from_secs(10);
 
 /// Keeps the disks from flushing between the moment of an aimed cut and the cut itself.
 #[derive(Default)]
@@ -35,17 +40,32 @@ pub(super) async fn aim(
             held.stall = Some(cut.stall(async { Ok(()) }).await?);
         }
         (PlannedFault::CutAfterAck { vms, .. }, Some(servers)) => {
-            for vm in vms {
-                held.delays.extend(slow_flushes(&cluster.vm(vm)?, FLUSH_DELAY_BEFORE_ACK).await?);
-            }
-            tokio::time::timeout(AIM_TIMEOUT, servers.next_acknowledgement()).await.map_err(|_| {
-                Error::new(ErrorKind::TimedOut, "no write was acknowledged, so the power was not cut")
-                    .hint(format!("writes must succeed while each flush takes {FLUSH_DELAY_BEFORE_ACK:?}; raise the clients' timeouts"))
-            })?;
+            held.delays = next_acknowledgement(cluster, vms, servers).await?;
         }
         _ => {}
     }
     Ok(held)
+}
+
+/// Returns the slow flushes that are still in force.
+async fn next_acknowledgement(
+    cluster: &Cluster,
+    vms: &[String],
+    servers: &dyn PlanServers,
+) -> Result<Vec<FaultGuard>> {
+    for delay in FLUSH_DELAYS_BEFORE_ACK {
+        let mut faults = Vec::new();
+        for vm in vms {
+            faults.extend(slow_flushes(&cluster.vm(vm)?, delay).await?);
+        }
+        if timeout(TIME_FOR_EACH_DELAY, servers.next_acknowledgement()).await.is_ok() {
+            return Ok(faults);
+        }
+    }
+    timeout(AIM_TIMEOUT, servers.next_acknowledgement()).await.map_err(|_| {
+        Error::new(ErrorKind::TimedOut, "no write was acknowledged, so the power was not cut")
+    })?;
+    Ok(Vec::new())
 }
 
 pub(super) async fn slow_flushes(vm: &Vm, by: Duration) -> Result<Vec<FaultGuard>> {
