@@ -86,8 +86,10 @@ pub enum PlannedFault {
         /// The member.
         vm: String,
     },
-    /// [`Vm::damage`](crate::Vm::damage). Only a read error is healed when the fault ends. Older content is from up to ten
-    /// seconds before the step. A fault test kills the server first, and starts it again right after the damage.
+    /// [`Vm::damage`](crate::Vm::damage). Only a read error is healed when the fault ends. Older content is from the start of
+    /// the plan, or from the step's time if the member has been damaged or off before.
+    ///
+    /// A fault test kills the server first, and starts it again right after the damage.
     /// There, a bit flip with an even seed hits one of the written values, if it can find one.
     Damage {
         /// The member.

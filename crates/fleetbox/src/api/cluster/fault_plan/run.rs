@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::future::try_join;
 use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard, watch};
 use tokio::time::{Instant, sleep_until};
 
@@ -23,9 +22,6 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
 use crate::control::client::Hold;
 use crate::control::message::MemberStatus;
-
-/// How long before its step a file's damage is prepared. This is also the age of the content that comes back.
-const DAMAGE_LEAD: Duration = Duration::from_secs(10);
 
 impl Cluster {
     /// Runs a fault plan, injecting and healing each fault on schedule. Returns once all faults are healed and every
@@ -100,6 +96,9 @@ impl Cluster {
         let gates = gates(plan);
         let vms = gates.keys().map(|name| self.vm(name)).collect::<Result<Vec<_>>>()?;
         join_all(gates.values().zip(&vms).map(|(gate, vm)| gate.clock.prepare(vm))).await;
+        let prepared =
+            try_join_all(plan.steps.iter().map(|step| storage::prepare_ahead(self, plan, step)))
+                .await?;
         let run = PlanRun {
             cluster: self,
             gates,
@@ -110,7 +109,9 @@ impl Cluster {
             told: on_event,
             servers,
         };
-        let mut steps = pin!(join_all(plan.steps.iter().map(|step| run.step(step))));
+        let mut steps = pin!(join_all(
+            plan.steps.iter().zip(prepared).map(|(step, prepared)| run.step(step, prepared))
+        ));
         let outcomes = tokio::select! {
             outcomes = &mut steps => outcomes,
             error = lost(&mut hold) => {
@@ -241,8 +242,8 @@ struct PlanRun<'a> {
 impl PlanRun<'_> {
     /// Causes one fault at its time and heals it at its end. Returns `None` if the plan was stopped before, or if this
     /// step stops it.
-    async fn step(&self, step: &PlanStep) -> Option<PlanOutcome> {
-        match self.carry_out(step).await {
+    async fn step(&self, step: &PlanStep, prepared: Option<PreparedDamage>) -> Option<PlanOutcome> {
+        match self.carry_out(step, prepared).await {
             Ok(outcome) => outcome,
             Err(error) => {
                 self.fail(explained(error, step));
@@ -257,16 +258,18 @@ impl PlanRun<'_> {
         });
     }
 
-    async fn carry_out(&self, step: &PlanStep) -> Result<Option<PlanOutcome>> {
-        let turn = async {
-            sleep_until(self.start + step.at).await;
-            Ok(self.pass(&step.fault).await)
-        };
-        let ((machine, needed_on), prepared) = tokio::select! {
+    async fn carry_out(
+        &self,
+        step: &PlanStep,
+        prepared: Option<PreparedDamage>,
+    ) -> Result<Option<PlanOutcome>> {
+        if self.wait_until(self.start + step.at).await {
+            return Ok(None);
+        }
+        let (machine, needed_on) = tokio::select! {
             biased;
             () = self.stopped() => return Ok(None),
-            // A slow preparation must not cost the step its place in the order.
-            ready = try_join(turn, self.prepare_early(step)) => ready?,
+            passed = self.pass(&step.fault) => passed,
         };
         // Only the guest can move its clock, and no later fault may wait for that.
         let machine = (step.fault.kind() != PlanKind::ClockJump).then_some(machine);
@@ -305,25 +308,6 @@ impl PlanRun<'_> {
             }
         }
         Ok(Some(PlanOutcome { step: step.clone(), began, healed }))
-    }
-
-    async fn prepare_early(&self, step: &PlanStep) -> Result<Option<PreparedDamage>> {
-        if step.fault.kind() != PlanKind::Damage {
-            return Ok(None);
-        }
-        // A power cut would end the prepared program, and a pause would keep it from starting.
-        let member = step.fault.members()[0];
-        let disturbs = |other: &PlanStep| {
-            other.at < step.at
-                && other.fault.kind().is_of_machine()
-                && other.fault.members().contains(&member)
-        };
-        if self.plan.steps.iter().any(disturbs)
-            || self.wait_until(self.start + step.at.saturating_sub(DAMAGE_LEAD)).await
-        {
-            return Ok(None);
-        }
-        storage::prepare_damage(self.cluster, &step.fault).await
     }
 
     async fn inject(

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::{PlanServers, PlannedFault};
+use super::{FaultPlan, PlanKind, PlanServers, PlanStep, PlannedFault};
 use crate::api::cluster::Cluster;
 use crate::api::cluster::flush_cut::AIM_TIMEOUT;
 use crate::api::fault::FaultGuard;
@@ -71,6 +71,27 @@ async fn next_acknowledgement(
 pub(super) async fn slow_flushes(vm: &Vm, by: Duration) -> Result<Vec<FaultGuard>> {
     let disks = vm.durable_disks(None).await?;
     try_join_all(disks.iter().map(|disk| vm.disk(disk).flush_delay(by).apply())).await
+}
+
+/// Prepares a member's first damage before the plan starts. A busy guest may need longer for that than the files keep
+/// changing.
+pub(super) async fn prepare_ahead(
+    cluster: &Cluster,
+    plan: &FaultPlan,
+    step: &PlanStep,
+) -> Result<Option<PreparedDamage>> {
+    let PlannedFault::Damage { vm, .. } = &step.fault else { return Ok(None) };
+    // A power cut would end the prepared program.
+    let comes_between = |other: &PlanStep| {
+        let kind = other.fault.kind();
+        other.at < step.at
+            && (kind.cuts_power() || kind == PlanKind::Damage)
+            && other.fault.members().contains(&vm.as_str())
+    };
+    if plan.steps.iter().any(comes_between) {
+        return Ok(None);
+    }
+    prepare_damage(cluster, &step.fault).await
 }
 
 /// `None` for any other fault.
