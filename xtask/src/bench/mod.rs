@@ -144,8 +144,8 @@ pub(crate) struct Args {
     /// Measure again without optimisation, as a user's `cargo test` builds, and add that as a column
     #[arg(long)]
     debug: bool,
-    /// Measure with this very build
-    #[arg(long, hide = true)]
+    /// Measure only with this build, which is a debug build under `cargo xtask`
+    #[arg(long)]
     as_built: bool,
     /// Take one sample with this very build, and print it
     #[arg(long, hide = true)]
