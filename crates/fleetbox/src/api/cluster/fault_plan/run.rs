@@ -323,7 +323,7 @@ impl PlanRun<'_> {
             let vm = self.cluster.vm(step.fault.members()[0])?;
             let faults = storage::damage(vm, prepared, self.servers).await?;
             self.damaged.send_modify(|applied| {
-                applied.push(AppliedStep { step: step.clone(), at: Instant::now() })
+                applied.push(AppliedStep { step: step.clone(), at: Instant::now() });
             });
             return Ok(ActivePlanFault::Guarded(faults));
         }
