@@ -7,8 +7,9 @@ export FLEETBOX_HOST='k8s://tests?run=journey' FLEETBOX_BACKEND=qemu
 fleetbox image ls >/dev/null
 pod=$(kubectl -n tests get pods -l fleetbox/run=journey -o name)
 trap 'kubectl --context admin -n tests delete "$pod" --wait=false' EXIT
+# tar must also read the archive's padding, since `kubectl exec` can hang if its program leaves input unread.
 "$JOURNEYS/../../../../scripts/pack-cache" "$TEST_STATE" debian-12-small |
-    kubectl -n tests exec -i "$pod" -- sh -c 'tar -xC "$FLEETBOX_HOME"'
+    kubectl -n tests exec -i "$pod" -- sh -c 'tar --ignore-zeros -xC "$FLEETBOX_HOME"'
 
 run_test() { fleetbox test --image debian-12-small --lean --cpus 1 --memory 512 -- fleetbox ssh vm "$1"; }
 exits 0 run_test 'echo "$(hostname) runs $(cat /proc/1/comm)"'
