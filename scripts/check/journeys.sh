@@ -1,14 +1,17 @@
 # shellcheck shell=bash
 # The suites that CI runs after ./check. Together they take every main feature to a real guest.
 
-SQLITE="($(modules sqlite) - $(modules sqlite::other_file_systems))"
-LOCAL_JOURNEYS="($(modules journeys) - $(modules journeys::{over_ssh,over_kubernetes,with_docker,with_etcd,with_many_boots}))"
+LOCAL_JOURNEYS="($(modules journeys) - $(modules journeys::{over_ssh,over_kubernetes,like_docker,with_docker,with_etcd,with_many_boots}))"
+
+get_journey_tools() {
+    get_virtiofsd
+    get_other_kernel
+    scripts/container-images "$tools/containers" tools awkward
+}
 
 suite_journeys() {
-    attempt get_virtiofsd
-    attempt get_other_kernel
+    attempt get_journey_tools
     attempt get_python_linters
-    attempt scripts/container-images "$tools/containers" tools awkward
     get_default_guest
     attempt get_small_guest
     export FLEETBOX_REQUIRE=fake,qemu TEST_KERNEL=$tools/kernel TEST_ARCHIVES=$tools/containers
@@ -16,6 +19,7 @@ suite_journeys() {
     local others=() threads=$((threads / 2 + 1))
     beside run_journeys
     attempt test_features
+    beside test_crash_cases
     attempt test_team
     attempt test_without_root
     gather
@@ -23,8 +27,12 @@ suite_journeys() {
 
 run_journeys() {
     step 'the journeys'
-    PYTHONPATH=$PWD/python:$tools/linters attempt nextest journeys "$LOCAL_JOURNEYS | $SQLITE" --run-ignored all
-    attempt libtest crash-combined scripts/crash-cases "$fleetbox" combined h23 h24
+    PYTHONPATH=$PWD/python:$tools/linters attempt nextest journeys "$LOCAL_JOURNEYS" --run-ignored all
+}
+
+test_crash_cases() {
+    step 'crash tests in guests with systemd'
+    libtest crash-combined scripts/crash-cases "$fleetbox" combined h23 h24
 }
 
 test_features() {

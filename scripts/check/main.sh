@@ -22,13 +22,14 @@ refuse() {
 }
 
 main() {
-    local arguments=("$@") quick='' tests='' lints='' suites='' suite
+    local arguments=("$@") quick='' tests='' lints='' prefetch='' suites='' suite
     while [ $# != 0 ]; do
         case $1 in
         # prepare.sh reads it.
         --yes) ;;
         --quick) quick=1 ;;
         --lints) lints=1 ;;
+        --prefetch) prefetch=1 ;;
         --full) tests=1 lints=1 suites=$(suites_of "${PARTS[@]}") ;;
         --part)
             suites+=" $(suites_of "${2:-}")" || refuse "there is no part \"${2:-}\""
@@ -40,6 +41,7 @@ main() {
         shift
     done
     [ -z "$quick" ] || [ -z "$lints$suites" ] || refuse '--quick cannot be combined with --lints, --part or --full'
+    [ -z "$prefetch" ] || [ -z "$quick$lints$suites" ] || refuse '--prefetch can only be combined with --yes'
     [ -n "$lints$suites" ] || tests=1
 
     if is_mac && [ -z "$quick" ]; then
@@ -56,7 +58,9 @@ main() {
     note_time 0 prepare
     # These take seconds, so their failure should not wait for the build.
     [ -z "$quick$lints" ] || check_sources
+    [ -z "$prefetch" ] || when_idle get_journey_tools
     build
+    [ -z "$prefetch" ] || when_idle get_small_image
     if [ -n "$quick" ]; then
         check_quickly
         return
@@ -66,6 +70,7 @@ main() {
     if [ -n "$lints" ] && [ -n "$suites" ]; then beside run_lints; elif [ -n "$lints" ]; then run_lints; fi
     for suite in $suites; do attempt "suite_$suite"; done
     gather
+    [ -z "$prefetch" ] || wait
     [ -n "$lints$suites" ] || left_out "the lints, and the parts ${PARTS[*]}" './check --help describes them'
 }
 

@@ -31,7 +31,7 @@ suite_long() {
     get_virtiofsd
     build_image debian-12-etcd debian-12 --include etcd-server,etcd-client
     step 'more boots, long recipes, and etcd'
-    FLEETBOX_REQUIRE=qemu nextest long "$SLOW | package(etcd-raft)" --run-ignored all
+    FLEETBOX_REQUIRE=qemu nextest long "$SLOW | $VARIATIONS | package(etcd-raft)" --run-ignored all
 }
 
 suite_doctor() {
@@ -98,7 +98,7 @@ suite_lost-writes() {
     get_test_images
     get_stores_image
     build_image debian-13-redis debian-13 --include redis-server
-    local tests="(package(lost-writes) | test(/^crash::/)) - $SQLITE - ($FAILED_FSYNC)"
+    local tests="(package(lost-writes) | test(/^crash::/)) - ($FAILED_FSYNC)"
     local -x ETCD_3_4_16=$tools/etcd-3.4.16/bin/etcd
     if [ ! -x "$ETCD_3_4_16" ] && ! micromamba create -q -y -p "$tools/etcd-3.4.16" -c conda-forge etcd=3.4.16; then
         left_out 'etcd 3.4.16' 'micromamba cannot install it'
@@ -131,6 +131,9 @@ suite_containers() {
     step 'an image with podman, and container images'
     build_image debian-12-podman debian-12 --include podman,crun,catatonit
     scripts/container-images "$tools/containers"
+    get_small_guest
+    step 'what Compose services see'
+    TEST_ARCHIVES=$tools/containers attempt nextest like-docker "$(modules journeys::like_docker)" --run-ignored all
     attempt test_with_docker
     local through=(scripts/with-registry "$tools/containers")
     step 'containers and Compose files'

@@ -26,6 +26,15 @@ beside() {
     others+=("$!:$1")
 }
 
+# when_idle FUNCTION: starts a step with the lowest priority. The part that needs its result runs it again, and reports
+# any failure then.
+when_idle() {
+    (
+        renice --priority 19 --pid $BASHPID
+        "$1"
+    ) >/dev/null 2>&1 &
+}
+
 gather() {
     local other
     for other in ${others[@]+"${others[@]}"}; do

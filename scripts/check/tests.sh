@@ -16,12 +16,19 @@ DEBIAN_13='(package(tallyd) & test(debian_13))'
 UNITS="(all() - kind(test) - $(modules holder::backend::block::guest_disk))"
 # The suite `long`: tests that need a boot or several snapshots for a single guarantee.
 SLOW="(kind(test) & (test(::slow::) | $(modules kernels conformance::{additions,snapshots::memory} \
-    recipes::{crash,faults,plan,setup,snapshots,wireguard}) | test(=recipes::first::all_five_answer)))"
+    recipes::{crash,faults,plan,setup,snapshots,wireguard})))"
+# That suite also runs these variations on features that CI already takes to a real guest.
+VARIATIONS="(kind(test) & ($(modules recipes::{cases,commands,first,unit,waiting}) \
+    | test(=conformance::lean::its_forks_make_a_cluster_and_revert) \
+    | test(=conformance::snapshots::a_cluster_of_one_golden_snapshot_has_its_addresses) \
+    | test(=conformance::snapshots::a_fork_goes_on_where_it_was_saved) \
+    | test(=user_path::a_stock_system_is_healthy_also_two_days_later) \
+    | test(=user_path::three_generations_of_forks_hit_no_start_limit)))"
 # The part `journeys`, which CI runs.
 FEATURES="(kind(test) & $(modules additions diagnose health like_local real recipes user_path waits \
-    conformance::{boots,fixtures,guards,lean,net_faults,snapshots}) - $SLOW)"
+    conformance::{boots,fixtures,guards,lean,net_faults,snapshots}) - $SLOW - $VARIATIONS)"
 # That part also runs the tests of tallyd, with the script of their example.
-MAIN="(all() - $UNITS - $SLOW - $FEATURES - package(tallyd))"
+MAIN="(all() - $UNITS - $SLOW - $VARIATIONS - $FEATURES - package(tallyd))"
 
 # Guests often wait, so one test more than there are processors keeps all busy.
 threads=$(($(getconf _NPROCESSORS_ONLN) + 1))

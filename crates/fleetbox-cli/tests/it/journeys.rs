@@ -64,14 +64,16 @@ fn a_derived_image_with_user_data_disks_and_a_live_mount() {
 
 #[test]
 #[ignore = "./check --part journeys prepares it"]
-fn compose_services_see_what_they_see_under_docker() {
-    run_journey("like-docker.sh");
-}
-
-#[test]
-#[ignore = "./check --part journeys prepares it"]
 fn a_container_is_only_healthy_once_its_own_server_runs() {
     run_journey("container.sh");
+}
+
+mod like_docker {
+    #[test]
+    #[ignore = "./check --part containers prepares it"]
+    fn compose_services_see_what_they_see_under_docker() {
+        super::run_journey("like-docker.sh");
+    }
 }
 
 mod with_many_boots {

@@ -3,6 +3,7 @@
 . "$(dirname "$0")/expect.sh"
 
 cp -r "$JOURNEYS/compose/." "$TEST_ARCHIVES/tools.tar" .
+export TOKEN=opensesame
 run_test() { python3 -m pytest -p fleetbox.plugin -p no:cacheprovider -q --rootdir . "shop_test.py::$1"; }
 golden_count() { fleetbox snapshot ls -o json | grep -c '"kind": "golden"'; }
 

@@ -8,7 +8,19 @@ services:
     healthcheck:
       test: wget -qO- http://127.0.0.1/seed
       interval: 1s
+    networks:
+      default: {aliases: [store]}
   client:
     image: ./tools.tar
     depends_on:
       shop: {condition: service_healthy}
+    read_only: true
+    cap_drop: [ALL]
+    pids_limit: 99
+    volumes: ["data:/data"]
+    secrets: [token]
+
+volumes:
+  data:
+secrets:
+  token: {environment: TOKEN}

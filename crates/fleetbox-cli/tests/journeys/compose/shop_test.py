@@ -4,11 +4,18 @@ import pytest
 
 pytestmark = pytest.mark.fleetbox(compose="compose.yaml")
 FETCH = "wget -qO- http://shop/seed"
+SETTINGS = """set -e
+    wget -qO- http://store/seed | cmp /data/seed
+    grep -x opensesame /run/secrets/token
+    grep -x 99 /sys/fs/cgroup/pids.max
+    grep -x 'CapBnd:.0*' /proc/self/status
+    grep ' / overlay ro,' /proc/mounts"""
 
 
 def test_a_partition_heals(cluster):
     client = cluster["client"]
     assert client.container.run(FETCH).stdout == "from the image\n"
+    client.container.run(SETTINGS)
     cluster.partition("shop", "client")
     client.container.run(f"! timeout 10 {FETCH}")
     cluster.heal()
