@@ -19,7 +19,12 @@ services:
     pids_limit: 99
     volumes: ["data:/data"]
     secrets: [token]
+  outsider:
+    image: ./tools.tar
+    networks: [other]
 
+networks:
+  other:
 volumes:
   data:
 secrets:

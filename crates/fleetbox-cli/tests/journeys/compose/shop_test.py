@@ -16,10 +16,13 @@ def test_a_partition_heals(cluster):
     client = cluster["client"]
     assert client.container.run(FETCH).stdout == "from the image\n"
     client.container.run(SETTINGS)
-    cluster.partition("shop", "client")
+    by_address = f"wget -qO- http://{cluster['shop'].address}/seed"
+    cluster["outsider"].container.run(f"! timeout 10 {by_address}")
+    cluster["outsider"].container.stop()
+    cluster.partition("shop", ["client", "outsider"])
     client.container.run(f"! timeout 10 {FETCH}")
     cluster.heal()
-    client.wait(command=f"in-container {FETCH}")
+    client.wait(command=f"in-container {by_address}")
 
 
 def test_a_request_kills_the_service(cluster):
