@@ -32,7 +32,8 @@ run_journeys() {
 
 test_crash_cases() {
     step 'crash tests in guests with systemd'
-    libtest crash-combined scripts/crash-cases "$fleetbox" combined h23 h24
+    attempt libtest crash-combined scripts/crash-cases "$fleetbox" combined h23 h24
+    nextest doctor-crash "$(modules commands::doctor::features)" --run-ignored all
 }
 
 test_features() {

@@ -17,7 +17,7 @@ pub(super) async fn lean(vm: VmBuilder) -> Result<String> {
 }
 
 pub(super) async fn crash_test(vm: VmBuilder) -> Result<String> {
-    let vm = vm.needs(Capability::DiskLoss).warm(true).start().await?;
+    let vm = vm.needs(Capability::DiskLoss).disk_slots(1).warm(true).start().await?;
     let test = CrashTest::new()
         .models([CrashModel::Lazy])
         .forks(1)
@@ -56,4 +56,19 @@ pub(super) async fn container(vm: VmBuilder, image: &str) -> Result<String> {
     vm.container().exec("true").await?;
     vm.destroy().await?;
     Ok(format!("{image} started, and ran a command"))
+}
+
+#[cfg(test)]
+mod tests {
+    use fleetbox::Vm;
+
+    use super::*;
+
+    /// The whole trial needs five boots, so CI runs only this step. Its VM shares a golden snapshot with the crash cases.
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "./check --part journeys prepares it"]
+    async fn the_crash_step_passes_on_a_real_guest() {
+        let vm = Vm::builder(format!("doctor-t{}", std::process::id())).ephemeral(true);
+        crash_test(vm.image("debian-12-small").cpus(1).memory_mib(768)).await.unwrap();
+    }
 }
