@@ -55,6 +55,8 @@ pub(super) fn lean(stage: &Stage) -> Outcome<Vec<Row>> {
         .any(|check| check.name == "kvm" && check.verdict == fleetbox::host::Verdict::Good);
     let ours = |_| {
         let mut run = line(cli, "run -q --lean --cpus 1 --memory 1G --modules");
+        // Without KVM this adds `norandmaps`, which the peer gets too.
+        run.env("FLEETBOX_ASLR", "off");
         time_uname(run.arg(&modules).args(["--kernel", kernel, "--", "uname"]))
     };
     let peer = |_| {
@@ -70,7 +72,7 @@ pub(super) fn lean(stage: &Stage) -> Outcome<Vec<Row>> {
         // Without udev its guest has no ports for the output, and only a verbose run falls back to the console.
         vng.args(["--verbose", "--append", "loglevel=0"]);
         if !has_kvm {
-            vng.args(EMULATED_VNG.split(' '));
+            vng.args(EMULATED_VNG.split(' ')).args(["--append", "norandmaps"]);
         }
         time_uname(&mut vng)
     };
