@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from fleetbox import CommandError, FleetboxError
+from fleetbox import CommandError, FleetboxError, FleetboxWarning, project_path
 
 pytestmark = pytest.mark.fleetbox(memory="512M", cpus=1)
 
@@ -37,3 +37,31 @@ def test_a_setup_command_and_errors(vm):
     with pytest.raises(FleetboxError) as late:
         vm.wait(file="/never", timeout=0.1)
     assert late.value.kind == "timed_out" and late.value.message and late.value.hint
+
+
+@pytest.mark.fleetbox(images=["debian-13"], groups={"servers": ["vm"]})
+def test_scripts_bytes_and_snapshots(vm):
+    assert "servers" in vm.inventory.read_text()
+    vm.copy_to(project_path("marker_test.py"), "copied", sudo=False)
+    vm.snapshot()
+    result = vm.sh("rm copied; cat; echo why >&2", input=b"\xff")
+    assert (result.stdout_bytes, result.stderr_bytes) == (b"\xff", b"why\n")
+    assert not vm.sh("cat copied | sort", check=False)
+    vm.revert()
+    vm.sh("test -e copied")
+    vm.check_health()
+
+
+@pytest.mark.fleetbox(scope="module")
+def test_a_scope_shares_its_vm(vm, module_vm):
+    vm.sh("touch shared")
+    module_vm.sh("test -e shared")
+
+
+def test_the_other_fixtures_and_options_exist(pytestconfig, request):
+    for scope in ("class", "module", "session"):
+        assert request.getfixturevalue(f"{scope}_cluster")[0].sh("true")
+        assert request.getfixturevalue(f"{scope}_vm").sh("true")
+    assert pytestconfig.getoption("--fleetbox-strict") is False
+    assert pytestconfig.getoption("--fleetbox-rerun-setups") is False
+    assert issubclass(FleetboxWarning, Warning)

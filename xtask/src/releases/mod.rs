@@ -3,11 +3,13 @@
 
 mod api;
 mod engine;
+mod fault_test;
 mod guests;
 mod programs;
 mod python;
 mod rustdoc;
 mod session;
+mod setup;
 mod words;
 
 use std::path::{Path, PathBuf};
@@ -114,6 +116,8 @@ fn add(root: &Path, commit: &str) -> Outcome<()> {
     programs::keep(&checkout.source, &out.join(programs::DIR))?;
     session::record(&fleetbox, out)?;
     engine::record(&fleetbox, out)?;
+    setup::record(&fleetbox, out)?;
+    fault_test::record(&fleetbox, out)?;
     python::record(root, &checkout.source, &fleetbox, out)?;
     guests::record(root, &fleetbox, out)?;
     let wire = checkout.source.join("crates/fleetbox/src/control/samples");

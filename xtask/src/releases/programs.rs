@@ -13,6 +13,8 @@ use crate::process::{cargo, command, run};
 pub(super) const DIR: &str = "programs";
 /// Options of the attribute, one on each line.
 const OPTIONS: &str = include_str!("options.txt");
+/// No example uses `FaultTest` from Rust, so this program does.
+const FAULT_PROGRAM: &str = include_str!("fault_program.txt");
 /// The crates that the programs may use.
 const LIBRARIES: [&str; 5] = ["fleetbox", "rstest", "serde_json", "test_case", "tokio"];
 
@@ -36,6 +38,7 @@ pub(super) fn keep(source: &Path, out: &Path) -> Outcome<()> {
             }
         }
     }
+    write(&out.join("fault-test/main.rs"), FAULT_PROGRAM)?;
     let manual = read(&source.join("crates/fleetbox-macros/src/lib.rs"))?;
     write(&out.join("attribute/main.rs"), &attribute(&manual)?)
 }

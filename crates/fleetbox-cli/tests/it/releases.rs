@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use crate::home::Home;
 use crate::process::{FLEETBOX, Ran};
+use crate::project::Project;
 
 /// Fields that do not come from a record: they depend on files that the samples lack, or are prose.
 const NOT_STORED: [&str; 4] = ["disk_bytes", "last_used_at", "path", "summary"];
@@ -21,6 +22,14 @@ fn releases() -> Vec<PathBuf> {
     let found: Vec<_> =
         all.map(|entry| entry.unwrap().path()).filter(|path| path.is_dir()).collect();
     assert!(found.len() >= 2);
+    found
+}
+
+/// The sample of this name from each release that has one.
+fn samples(name: &str) -> Vec<PathBuf> {
+    let paths = releases().into_iter().map(|release| release.join(name));
+    let found: Vec<_> = paths.filter(|path| path.exists()).collect();
+    assert!(!found.is_empty(), "no release has {name}");
     found
 }
 
@@ -164,11 +173,64 @@ fn what_each_release_stored_is_read_whole_and_left_unchanged() {
 
 #[test]
 fn the_container_vms_of_a_release_are_listed() {
-    let samples = releases().into_iter().map(|release| release.join("compose"));
-    let samples: Vec<_> = samples.filter(|sample| sample.exists()).collect();
-    assert!(!samples.is_empty());
-    for sample in samples {
+    for sample in samples("compose") {
         assert_eq!(stored(&sample).ok(["ls", "-q"]), "sample-migrate\nsample-my-db\n");
+    }
+}
+
+fn read_json(path: &Path) -> Value {
+    serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap()
+}
+
+/// Runs the plan of a release's fault finding against its broken or its correct store. Returns the report.
+fn rerun_fault_finding(project: &Project, sample: &Path, store: &str) -> Value {
+    let line = r#"sh "$SAMPLE/store.sh" $STORE --plan "$SAMPLE/finding/plan.txt" --repeats 1 \
+        --check 'cp $FLEETBOX_HISTORY history.json'"#;
+    let output = project.command(line).env("SAMPLE", sample).env("STORE", store).output();
+    let ran = Ran::from(output.unwrap());
+    serde_json::from_str(&ran.stdout).unwrap_or_else(|_| panic!("{ran:?}"))
+}
+
+#[test]
+fn the_fault_finding_of_a_release_is_found_again() {
+    for sample in samples("fault-test") {
+        let project = Project::new();
+        let today = &rerun_fault_finding(&project, &sample, "broken")["finding"];
+        let released = &read_json(&sample.join("failed.json"))["finding"];
+        assert!(has_shape(today, released), "{today}");
+        assert_eq!(today["kind"], released["kind"]);
+        assert_eq!(today["plan"], released["plan"]);
+        let page = Path::new(today["page"].as_str().unwrap());
+        for file in tree(&sample.join("finding")).keys() {
+            assert!(page.with_file_name(file.file_name().unwrap()).exists(), "{file:?}");
+        }
+    }
+}
+
+#[test]
+fn a_fault_test_reports_a_pass_and_exports_its_history_as_a_release_did() {
+    for sample in samples("fault-test") {
+        let project = Project::new();
+        let report = rerun_fault_finding(&project, &sample, "correct");
+        assert_eq!(report["outcome"], "passed", "{report}");
+        assert!(has_shape(&report, &read_json(&sample.join("passed.json"))), "{report}");
+
+        let history = read_json(&project.file("history.json"));
+        for released in read_json(&sample.join("history.json")).as_array().unwrap() {
+            // Only a read that happens to be running when the clients stop has no outcome.
+            if released["f"] == "read" && released["type"] == "info" {
+                continue;
+            }
+            let is_alike = |event: &Value| {
+                event["type"] == released["type"]
+                    && event["f"] == released["f"]
+                    && has_shape(event, released)
+            };
+            assert!(
+                history.as_array().unwrap().iter().any(is_alike),
+                "{released}\ntoday: {history}"
+            );
+        }
     }
 }
 

@@ -84,3 +84,22 @@ pub(in crate::api) fn current_run() -> &'static str {
         None => digest(format!("{} {:?}", std::process::id(), SystemTime::now())),
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::released::{read_json, samples};
+
+    #[test]
+    fn the_manifest_of_a_release_is_read_whole() {
+        for sample in samples("setup-manifest.json") {
+            let stored = read_json(&sample);
+            let manifest = SetupManifest::deserialize(&stored).unwrap();
+            assert!(!manifest.parts.is_empty() && !manifest.paths.is_empty());
+            let read = serde_json::to_value(manifest).unwrap();
+            for (field, value) in stored.as_object().unwrap() {
+                assert_eq!(read.get(field), Some(value), "{field} of {}", sample.display());
+            }
+        }
+    }
+}
