@@ -3,7 +3,7 @@
 //! Directories are read from front to back: the nodes of a hash tree look like unused entries.
 
 use super::super::disk::{ReadFault, le16, le32};
-use super::{Ext4, Inode, InodeKind, ROOT};
+use super::{Ext4, Inode, InodeKind, ROOT, ZEROS};
 
 /// These are the limits of Linux (`PATH_MAX`, `MAXSYMLINKS`).
 const LINK_BYTES_MAX: u64 = 4095;
@@ -99,7 +99,8 @@ impl Ext4<'_> {
                 let entry_bytes = entry_bytes(rest);
                 let name_end = ENTRY_HEAD_BYTES + usize::from(rest[6]);
                 // A hole in the directory reads as an empty block.
-                if entry_bytes == 0 && rest.iter().all(|byte| *byte == 0) {
+                if entry_bytes == 0 && rest.chunks(ZEROS.len()).all(|part| ZEROS.starts_with(part))
+                {
                     break;
                 }
                 if entry_bytes < ENTRY_HEAD_BYTES

@@ -33,6 +33,8 @@ const INODE_BYTES: usize = 128;
 const PRECISE_INODE_BYTES: usize = 0x8c;
 const ENCRYPTED: u32 = 0x800;
 const INLINE_DATA: u32 = 0x1000_0000;
+/// For holes. A debug build copies and compares slices at full speed, but runs `fill` and `all` one byte at a time.
+static ZEROS: [u8; 4096] = [0; 4096];
 
 /// The kind of an inode, as far as it matters here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -245,7 +247,9 @@ impl<'a> Ext4<'a> {
             match run.first {
                 None => {
                     self.stretch.budget.step(length)?;
-                    piece.fill(0);
+                    for part in piece.chunks_mut(ZEROS.len()) {
+                        part.copy_from_slice(&ZEROS[..part.len()]);
+                    }
                 }
                 Some(first) => self.read_run(first, within, piece)?,
             }

@@ -159,6 +159,8 @@ fn every_kind_that_mke2fs_makes_reads_as_what_it_was_made_of() {
     symlink("../small", lab.root().join("many/short")).unwrap();
     symlink(long, lab.root().join("long")).unwrap();
     symlink("/many", lab.root().join("dir")).unwrap();
+    let files = ["empty", "small", "large", "sparse"]
+        .map(|path| (path, std::fs::read(lab.root().join(path)).unwrap()));
     for options in [
         &["-t", "ext4"][..],
         &["-t", "ext4", "-b", "1024"],
@@ -176,10 +178,9 @@ fn every_kind_that_mke2fs_makes_reads_as_what_it_was_made_of() {
                 assert!(said.status.code().is_some_and(|code| code <= 1), "{said:?}");
             }
             lab.with(|ext4| {
-                let of_host = |path: &str| std::fs::read(lab.root().join(path)).unwrap();
-                for path in ["empty", "small", "large", "sparse"] {
+                for (path, of_host) in &files {
                     let content = content(ext4, path).unwrap().unwrap();
-                    assert!(content == of_host(path), "{path} of {options:?}");
+                    assert!(content == *of_host, "{path} of {options:?}");
                 }
                 for path in ["many/short", "long", "/dir/./short", "dir/../small", "../small"] {
                     assert_eq!(content(ext4, path).unwrap().unwrap(), b"text\n", "{path}");
