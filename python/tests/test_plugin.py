@@ -136,7 +136,7 @@ def test_errors_show_the_evidence_and_sh_stops_at_a_failure(suite):
             with pytest.raises(CommandError, match="(?s)exit 2.*out42.*err42"):
                 vm.run(noisy + "exit 2")
             with pytest.raises(FleetboxError, match="(?s)sleep 600.*out42.*err42"):
-                vm.run(noisy + "sleep 600", timeout=10)
+                vm.run(noisy + "sleep 600", timeout=4)
             with pytest.raises(FleetboxError, match="cannot start"):
                 vm.run("false", cwd="/absent", check=False)
 
@@ -255,7 +255,7 @@ def test_a_fault_test_passes_fails_or_is_inconclusive(suite):
                 start=f"{load}; echo $$ >pid; while echo; do sleep 1; done",
                 write=f"{guard}; echo $FLEETBOX_VALUE >>data",
                 read="cat data",
-                scenarios=["kill-leader"], max_plans=0, shrink_runs=0, repeats=0, operation_timeout="2s",
+                scenarios=["kill-leader"], max_plans=0, shrink_runs=0, repeats=0, interval="200ms", operation_timeout="2s",
             )
             assert report["faults"] == 1
     """, "--fleetbox-strict")

@@ -36,7 +36,8 @@ impl Store<'_> {
     fn line(&self, options: &str) -> String {
         let Self { on_restart, start, write, read, guard, vms } = self;
         format!(
-            "fleetbox fault test {vms} {options} --operation-timeout 2s --start 'if [ -e pid ]; then {on_restart}; fi; {start}' \
+            "fleetbox fault test {vms} {options} --interval 200ms --operation-timeout 2s \
+             --start 'if [ -e pid ]; then {on_restart}; fi; {start}' \
              --write '{guard}; {write}' --read '{guard}; {read}'"
         )
     }
@@ -192,7 +193,7 @@ fn a_search_doubts_a_pass_that_proves_little() {
     project.write("plan", "0s +1s power-cut node-2");
     project.run("fleetbox up node -n 2").ok();
     let search =
-        "fleetbox fault search node --plan plan --repeats 1 --timeout 20s --check true -o json";
+        "fleetbox fault search node --plan plan --repeats 1 --timeout 10s --check true -o json";
     // This only fails after the fault if the cluster's name stands for the fork.
     let workload = "--workload '! fleetbox fault timeline node | grep -qi power'";
     let doubts = ["wrong_cluster", "no_recovery", "check_ignores_loss"];

@@ -211,7 +211,7 @@ fn a_search_finds_the_store_that_acknowledges_during_a_partition() {
     project.run("fleetbox up node -n 2").ok();
     let search = |workload: &str, check: &str| {
         let plan = "--seed 1 --kinds partition --over 3s --mean-gap 100ms --mean-length 3s";
-        let budget = "--max-plans 1 --shrink-runs 0 --repeats 0 --timeout 20s";
+        let budget = "--max-plans 1 --shrink-runs 0 --repeats 0 --timeout 10s";
         project.run(&format!(
             "fleetbox fault search node {plan} {budget} --workload '{workload}' --check '{check}'"
         ))

@@ -136,7 +136,7 @@ fn a_setup_depends_on_what_it_copies_and_on_its_values() {
 /// while the setup runs.
 #[test]
 #[ignore = "the test below runs it"]
-fn twenty_five_tests() {
+fn many_tests() {
     async fn copy(vm: Vm) -> Result<()> {
         std::fs::File::options().append(true).open("runs")?.write_all(b"x")?;
         vm.shell("cat >input").stdin_bytes(std::fs::read("input")?).run().await?;
@@ -155,7 +155,8 @@ fn twenty_five_tests() {
             );
         });
     };
-    std::thread::scope(|scope| (0..25).for_each(|_| drop(scope.spawn(one))));
+    let count: usize = std::fs::read_to_string("count").unwrap().parse().unwrap();
+    std::thread::scope(|scope| (0..count).for_each(|_| drop(scope.spawn(one))));
 }
 
 #[test]
@@ -172,7 +173,7 @@ fn a_setup_runs_once_for_all_processes_and_again_after_a_change() {
     };
     let round = |runs: usize, why: &str| {
         write("runs", "");
-        let mut tests = child::test("setups::twenty_five_tests");
+        let mut tests = child::test("setups::many_tests");
         tests
             .current_dir(&dir)
             .env("FLEETBOX_HOME", dir.path().join("state"))
@@ -190,7 +191,10 @@ fn a_setup_runs_once_for_all_processes_and_again_after_a_change() {
     };
     write("input", "one");
     write("version", "1");
+    write("count", "25");
     round(1, "because it has no snapshot");
+    // A few tests in each process are enough to race for the later runs.
+    write("count", "4");
     write("input", "one");
     round(0, "");
     write("version", "2");

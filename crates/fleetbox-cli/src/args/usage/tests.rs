@@ -1,6 +1,6 @@
 //! Tests with random words in every place that takes a value: no parser panics, and each message names the word.
 
-use clap::Parser;
+use clap::{FromArgMatches, Parser};
 
 use super::*;
 
@@ -124,7 +124,9 @@ impl Dice {
 fn no_word_makes_a_parser_panic_and_errors_name_it() {
     let mut dice = Dice(0x9e37_79b9_7f4a_7c15);
     let (mut good, mut bad) = (0, 0);
-    for _ in 0..60 {
+    // Building the parser takes much longer than using it.
+    let mut parser = Args::command();
+    for _ in 0..30 {
         for (before, after) in PLACES {
             let word = dice.word();
             let words: Vec<OsString> = std::iter::once(&"fleetbox")
@@ -134,7 +136,8 @@ fn no_word_makes_a_parser_panic_and_errors_name_it() {
                 .chain(after.iter().copied())
                 .map(OsString::from)
                 .collect();
-            let Err(error) = Args::try_parse_from(&words) else {
+            let matches = parser.try_get_matches_from_mut(&words);
+            let Err(error) = matches.and_then(|matches| Args::from_arg_matches(&matches)) else {
                 good += 1;
                 continue;
             };

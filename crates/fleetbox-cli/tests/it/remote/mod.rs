@@ -17,6 +17,7 @@ use crate::home::{GONE, Home};
 use crate::process::{FLEETBOX, Ran};
 
 const HELPERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/remote");
+const GRACE: &str = "12s";
 
 /// An engine on that state directory, behind a relay that notes its pid.
 fn address(home: &Home, settings: &str) -> String {
@@ -28,7 +29,7 @@ fn address(home: &Home, settings: &str) -> String {
 
 fn on(caller: &Home, host: &str, words: &str) -> Command {
     let mut command = caller.command(["--host", host].into_iter().chain(words.split(' ')));
-    command.env("FLEETBOX_HOST_GRACE", "12").stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.env("FLEETBOX_HOST_GRACE", GRACE).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }
 
@@ -78,8 +79,13 @@ struct Echo(Child);
 
 impl Echo {
     fn start(caller: &Home, host: &str) -> Self {
+        Self::with_grace(caller, host, GRACE)
+    }
+
+    fn with_grace(caller: &Home, host: &str, grace: &str) -> Self {
         let mut echo = Self(
             on(caller, host, "run -q --cold --backend fake --cpus 1 --memory 256 -- cat")
+                .env("FLEETBOX_HOST_GRACE", grace)
                 .stdin(Stdio::piped())
                 .spawn()
                 .unwrap(),
@@ -107,7 +113,8 @@ impl Echo {
 #[test]
 fn a_command_goes_on_after_its_transport_was_killed_or_has_stalled() {
     let (caller, far) = (Home::new(), Home::new());
-    let mut echo = Echo::start(&caller, &address(&far, ""));
+    // Each signal only takes effect after the grace time.
+    let mut echo = Echo::with_grace(&caller, &address(&far, ""), "4s");
     for signal in ["KILL", "STOP", "KILL"] {
         let relay = shell(&format!("cat {}/relay", far.path().display()));
         shell(&format!("kill -{signal} {relay}"));
