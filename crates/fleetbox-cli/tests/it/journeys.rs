@@ -34,6 +34,12 @@ fn pytest_and_testinfra_on_a_shared_vm_with_a_changing_setup() {
 
 #[test]
 #[ignore = "./check --part journeys prepares it"]
+fn the_readmes_crash_test_of_sqlite_and_its_correct_twin() {
+    run_journey("readme-crash.sh");
+}
+
+#[test]
+#[ignore = "./check --part journeys prepares it"]
 fn crashes_with_io_errors_and_recovery() {
     run_journey("crash-modes.sh");
 }

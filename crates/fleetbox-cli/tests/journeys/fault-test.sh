@@ -16,14 +16,21 @@ prints 'a stale read in scenario isolate-leader' 'isolate @leader'
 page_shows 'leader of term' 'class="evidence"'
 cp "$(sed -n 's/^to test a fix, add: --plan //p' output)" plan
 
-exits 1 test_kv no-fsync --scenarios cut-after-ack
-prints 'lost writes in scenario cut-after-ack'
+for scenario in blackout cut-after-ack; do
+    exits 1 test_kv no-fsync --scenarios $scenario
+    prints "lost writes in scenario $scenario"
+done
 
 STORAGE=drop-tail exits 1 test_kv correct --damage log --scenarios damage-lagging
 prints 'lost writes in scenario damage-lagging' 'the test had' /home/fleetbox/log
 
 end=$(sed -n 's/.* +\([0-9]*\).* isolate .*/\1/p' plan)
-printf '%s\n' "${end}s +1s cut-after-ack node-1 node-2 node-3" "$((end + 1))s +2s damage @leader log --kind truncate" >>plan
+cat >>plan <<END
+${end}s +2s kill @leader
+$((end + 2))s +1s blackout node-1 node-2 node-3
+$((end + 3))s +1s cut-after-ack node-1 node-2 node-3
+$((end + 4))s +2s damage @leader log --kind truncate
+END
 STORAGE=refuse exits 0 test_kv correct --plan plan
-prints 'faults: 3' 'damaged: /home/fleetbox/log' 'whenever a majority could communicate'
+prints 'faults: 5' 'damaged: /home/fleetbox/log' 'whenever a majority could communicate'
 ! grep 'leader changes seen: 0' output || fail 'the faults have missed the leader'
