@@ -4,7 +4,7 @@
 
 name=awkward$$x
 trap 'fleetbox rm -f $name' EXIT
-options=(--image debian-12-small --cpus 1 --memory 1G --container "$TEST_ARCHIVES/awkward.tar")
+options=(--image debian-12-small --cpus 1 --memory 1G --disk-slots 1 --container "$TEST_ARCHIVES/awkward.tar")
 up() { fleetbox up $name "${options[@]}" --volume ./app.conf:/app.conf:ro "$@"; }
 
 echo old >app.conf

@@ -4,7 +4,7 @@
 
 # crash_test ON_ERROR END_OF_RECOVERY: the program overwrites g in place, and updates f through a log.
 crash_test() {
-    fleetbox crash test --image debian-12-small --lean --cpus 1 --memory 768 --forks 1 --models lazy --subsets 0 \
+    fleetbox crash test --image debian-12-small --lean --cpus 1 --memory 1G --forks 1 --models lazy --subsets 0 \
         --all-findings --recovery --max-recoveries 1 --io-errors write,flush,full --max-faults 3 \
         --setup 'echo old | tee f g' \
         --workload "echo new 1<> g; sync -d g || $1; mark g; echo new > t || $1; sync t; mv t log; sync .; mark f" \

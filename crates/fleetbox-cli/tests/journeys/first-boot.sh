@@ -4,13 +4,13 @@
 
 if [ $# = 0 ]; then
     image=journey-$$
-    build=(fleetbox image build --file recipe --as "$image" --cpus 1 --memory 1G)
+    build=(fleetbox image build --file recipe --as "$image" --memory 1G)
     echo "$image" >version
-    printf 'from debian-12-small\nrun echo "$((6 * 7)) is wrong"; false\n' >recipe
+    printf 'from debian-12\nrun echo "$((6 * 7)) is wrong"; false\n' >recipe
     exits 4 "${build[@]}"
     prints '42 is wrong'
     mkdir files && cp version "$JOURNEYS/aged-sources.sh" files
-    printf '%s\n' 'from debian-12-small' 'copy files /opt/files' \
+    printf '%s\n' 'from debian-12' 'copy files /opt/files' \
         'run cp /etc/machine-id /opt/builder && sh -e /opt/files/aged-sources.sh && apt-get update' >recipe
     exits 0 "${build[@]}"
     skipped="skipping a package source: The repository 'http://127.0.0.1:8404/debian old-backports Release'"

@@ -11,7 +11,7 @@ def install(vm):
     vm.copy_to(project_path("stop.sh"), "/etc/", sudo=True)
 
 
-pytestmark = pytest.mark.fleetbox(image="debian-12-small", cpus=1, setup=install, scope="module")
+pytestmark = pytest.mark.fleetbox(image="debian-12-small", cpus=1, disk_slots=1, setup=install, scope="module")
 
 
 @pytest.fixture

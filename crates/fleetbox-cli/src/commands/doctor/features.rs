@@ -69,6 +69,6 @@ mod tests {
     #[ignore = "./check --part journeys prepares it"]
     async fn the_crash_step_passes_on_a_real_guest() {
         let vm = Vm::builder(format!("doctor-t{}", std::process::id())).ephemeral(true);
-        crash_test(vm.image("debian-12-small").cpus(1).memory_mib(768)).await.unwrap();
+        crash_test(vm.image("debian-12-small").cpus(1).memory_mib(1024)).await.unwrap();
     }
 }

@@ -2,7 +2,7 @@
 
 import pytest
 
-pytestmark = pytest.mark.fleetbox(compose="compose.yaml")
+pytestmark = pytest.mark.fleetbox(compose="compose.yaml", disk_slots=1)
 FETCH = "wget -qO- http://shop/seed"
 SETTINGS = """set -e
     wget -qO- http://store/seed | cmp /data/seed
