@@ -126,6 +126,10 @@ prepare_host() {
         say 'hint: run `xcode-select --install`, then run this again'
         exit 3
     fi
+    require_cargo
+}
+
+require_cargo() {
     if ! command -v cargo >/dev/null; then
         say 'there is no cargo'
         say 'hint: install Rust from https://rustup.rs, then run this again'

@@ -23,21 +23,23 @@ jobs:
       parts: ${{ steps.parts.outputs.parts }}
     steps:
       - uses: actions/checkout@v5
-      # `kvm` stands in for KVM, which these runners have. The fuzzing in `hours` needs a nightly compiler.
+      # `nested` stands in for KVM, which these runners have. They lack what `fuzz` and `porcupine` need.
       - id: parts
         if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
         run: |
-          names=$(sed -n 's/^PARTS=(\(.*\))/\1/p' scripts/check/parts.sh)
-          echo "parts=$(jq -cR '[""] + split(" ") - ["journeys", "remote", "kvm", "hours"] + ["campaign"]' <<<"$names")" >>"$GITHUB_OUTPUT"
+          names='[""] + map(select(.in_ci | not).name) - ["nested", "fuzz", "porcupine"]'
+          parts=$(./check --list --full --json | jq -ce "$names")
+          echo "parts=$parts" >>"$GITHUB_OUTPUT"
 
   check:
     needs: list
     strategy:
       fail-fast: false
       matrix:
-        # The empty part is .ci/run, which includes `journeys` and `remote`.
+        runner: [ubuntu-24.04, ubuntu-26.04]
+        # The empty part is .ci/run.
         part: ${{ fromJSON(needs.list.outputs.parts || '[""]') }}
-    runs-on: ubuntu-24.04
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 360
     env:
       PART: ${{ matrix.part }}
@@ -54,7 +56,8 @@ jobs:
           echo 'KERNEL=="kvm", MODE="0666", OPTIONS+="static_node=kvm"' | sudo tee /etc/udev/rules.d/99-kvm.rules
           sudo udevadm control --reload-rules && sudo udevadm trigger --name-match=kvm && sudo udevadm settle
           chmod o+x "$HOME"
-      # Several parts need root.
+      # Several parts need root. Ubuntu 26.04 has sudo-rs, which ignores a bare --preserve-env.
       - run: |
           if [ -n "$PART" ]; then set -- ./check --yes --part "$PART"; else set -- .ci/run; fi
-          sudo --preserve-env env -u SUDO_UID -u SUDO_GID -u SUDO_USER PATH="$PATH" "$@"
+          sudo --preserve-env=CI,CARGO_INCREMENTAL,RUSTUP_TOOLCHAIN,MAMBA_ROOT_PREFIX \
+            env -u SUDO_UID -u SUDO_GID -u SUDO_USER HOME="$HOME" PATH="$PATH" "$@"

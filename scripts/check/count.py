@@ -1,19 +1,17 @@
-"""Prints the last lines of ./check from the reports in a directory, and exits with 1 if anything has failed.
-
-Usage: count.py RESULTS EXIT_STATUS KEPT_RUNS
+"""Counts the tests in the reports of ./check, and prints what was slow, skipped or broken.
 
 Neither libtest nor nextest lets a test skip itself while it runs. Such a test writes `NAME skipped: REASON` and passes, so it
 is counted here. The scenarios that share the VMs of one test are counted one by one, from the lines that they write.
 """
 
 import re
-import shutil
-import sys
-import time
 from collections import defaultdict
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from xml.etree import ElementTree
+
+from jobs import Job
 
 SKIPPED = re.compile(r"([\w:]+) skipped: (.*)")
 SCENARIO_STARTED = re.compile(r"scenario (conformance::\S+) started")
@@ -40,6 +38,12 @@ class Count:
     # The tests that ran to their end in at least one report.
     covered: set[str] = field(default_factory=set)
     timings: list[Timing] = field(default_factory=list)
+
+    def add_job(self, job: Job) -> None:
+        if job.junit.exists():
+            self.add_junit(job.junit)
+        elif job.log.exists():
+            self.add_libtest(job.log)
 
     def add_junit(self, report: Path) -> None:
         for case in ElementTree.parse(report).iter("testcase"):
@@ -80,15 +84,6 @@ def lines(path: Path) -> list[str]:
     return path.read_text(errors="replace").splitlines() if path.exists() else []
 
 
-def keep_reports(results: Path, kept_runs: Path) -> Path:
-    kept = kept_runs / time.strftime("%Y%m%d-%H%M%S")
-    kept.mkdir(parents=True, exist_ok=True)
-    for pattern in ("*.xml", "*.log", "*.beside", "step-times"):
-        for report in results.glob(pattern):
-            shutil.copy(report, kept)
-    return kept
-
-
 def print_slowest(kind: str, timings: list[Timing], limit: int) -> None:
     for timing in sorted(timings, reverse=True)[:limit]:
         print(f"slow {kind}: {timing.seconds:4.0f} s {timing.name}")
@@ -102,34 +97,16 @@ def print_skips(count: Count) -> None:
             print(f"not covered by this run: {reason} ({uncovered[0]}{more})")
 
 
-def main(results: Path, status: int, kept_runs: Path) -> int:
-    print(f"reports: {keep_reports(results, kept_runs)}")
-    count = Count()
-    for report in sorted(results.glob("*.xml")):
-        count.add_junit(report)
-    for report in sorted(results.glob("*.log")):
-        count.add_libtest(report)
-
-    step_times = (line.split(" ", 1) for line in lines(results / "step-times"))
-    print_slowest("step", [Timing(float(seconds), name) for seconds, name in step_times], SLOWEST_STEPS)
+def print_details(count: Count, jobs: Sequence[Job]) -> None:
+    print_slowest("step", [Timing(job.seconds, job.name) for job in jobs], SLOWEST_STEPS)
     print_slowest("test", count.timings, SLOWEST_TESTS)
     print_skips(count)
-    for line in dict.fromkeys(lines(results / "left-out")):
+    for line in dict.fromkeys(line for job in jobs for line in lines(job.log) if line.startswith("left out: ")):
         print(line)
-    steps = lines(results / "failed-steps") or (["the last one above"] if status else [])
-    # The output of a step that ran beside others is far above.
-    for step in steps:
-        for line in lines(results / f"{step.split()[0]}.beside")[-LAST_LINES:]:
-            print(f"{step}: {line}")
-    for what in count.failed + [f"the step {step}" for step in steps]:
+    failed_jobs = [job for job in jobs if job.failure]
+    # Their output may be far above.
+    for job in failed_jobs:
+        for line in lines(job.log)[-LAST_LINES:]:
+            print(f"{job.name} | {line}")
+    for what in count.failed + [f"the step {job.name}: {job.failure}" for job in failed_jobs]:
         print(f"FAILED: {what}")
-
-    # A run in which only a step has failed must not end with "0 failed".
-    failed = len(count.failed) or len(steps)
-    skipped = sum(map(len, count.skipped.values()))
-    print(f"{count.passed} passed, {failed} failed, {skipped} skipped")
-    return 1 if failed else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main(Path(sys.argv[1]), int(sys.argv[2]), Path(sys.argv[3])))

@@ -15,7 +15,6 @@ scripts_in() {
 
 # These take seconds, and need no build.
 check_sources() {
-    step 'format and scripts'
     cargo fmt --all --check
     cargo fmt --manifest-path fuzz/Cargo.toml --check
     cargo fmt --manifest-path examples/storage-survey/Cargo.toml --check
@@ -31,29 +30,29 @@ check_sources() {
     fi
     # The files of ./check share variables, so they are checked as a whole, from the one that reads the others.
     scripts_in sh | grep -v '^scripts/check/' | xargs shellcheck --external-sources
-    shellcheck --external-sources --check-sourced scripts/check/main.sh
-    get_python_linters
+    shellcheck --external-sources --check-sourced scripts/check/steps.sh
     local -x PYTHONPATH=$tools/linters
     scripts_in python | xargs "$tools/linters/bin/ruff" check --quiet --no-cache
     scripts_in python | grep -vE '(^|/)tests/|_test\.py$' |
         xargs python3 -m mypy --strict --scripts-are-modules --no-error-summary --cache-dir "$tools/linters/cache"
 }
 
+check_table() {
+    if is_mac; then
+        left_out 'the lint of the suites' 'some of their tests only exist on Linux'
+    else
+        python3 -B scripts/check/selection.py "$reports/tests.json"
+    fi
+}
+
 check_code() {
-    step 'tidy and clippy'
     if is_mac; then left_out tidy 'xtask is for Linux'; else "$xtask" tidy; fi
     cargo clippy --locked "${crates[@]}" --all-targets -- -D warnings
     # `--all-targets` leaves out a test that is not run.
     cargo clippy --locked "${crates[@]}" --test guide -- -D warnings
 }
 
-check_releases() {
-    step 'the API and the programs of the releases'
-    "$xtask" releases check
-}
-
 check_book() {
-    step 'the book and its links'
     if ! get_from_conda mdbook || ! get_from_conda lychee; then
         left_out 'the book and its links' 'they need mdbook and lychee, or micromamba'
         return
@@ -63,13 +62,10 @@ check_book() {
     lychee --offline --include-fragments --no-progress --root-dir "$PWD/target/book" ./*.md docs/*/*.md target/book/*.html
 }
 
-check_documentation() {
-    check_book
-    step licences
+check_dependencies() {
     get_cargo_tool deny 0.20.2
     cargo deny --all-features check bans licenses sources
     # The advisories are on GitHub, which not every host reaches. An old copy is better than none.
-    step advisories
     if cargo deny fetch db; then
         cargo deny --all-features check advisories
     elif compgen -G "${CARGO_HOME:-$HOME/.cargo}/advisory-dbs/*/crates" >/dev/null; then
@@ -78,8 +74,10 @@ check_documentation() {
     else
         left_out advisories 'they cannot be fetched, and none are here'
     fi
-    step documentation
+}
+
+check_documentation() {
     # Without --lib, cargo would check the library once more, only to document xtask.
     RUSTDOCFLAGS='-D warnings' cargo doc --quiet --locked --workspace --all-features --no-deps --lib
-    libtest documentation cargo test --locked --workspace --all-features --doc
+    cargo test --locked --workspace --all-features --doc
 }

@@ -1,65 +1,50 @@
 # shellcheck shell=bash
-# Runs the steps of ./check, times them, and cleans up after them.
+# The variables and functions that the commands in suites.py can use. Each job reads this file first.
 
-step() { printf '\n== %s (at %d:%02d)\n' "$*" $((SECONDS / 60)) $((SECONDS % 60)); }
+# The probes of main.py run before it has set all of these.
+target=${CHECK_TARGET:-}
+reports=${CHECK_REPORTS:-}
+# An empty directory that is removed after the job, and the place for the job's JUnit report.
+scratch=${CHECK_SCRATCH:-}
+junit=${CHECK_JUNIT:-}
+tools=$target/tools
+fleetbox=$target/debug/fleetbox
+xtask=$target/debug/xtask
 
-# left_out WHAT WHY: notes what is not done, for the last lines.
-left_out() { echo "left out: $1: $2" >>"$results/left-out"; }
+# shellcheck source=/dev/null
+. scripts/prepare.sh ${CHECK_YES:+--yes}
+. scripts/check/tools.sh
+. scripts/check/lints.sh
+. scripts/check/wrappers.sh
+. scripts/check/scripts.sh
 
-# attempt FUNCTION...: runs a step. Its failure fails the check, but the other steps go on.
-attempt() {
-    # The first words identify a step. A filterset among them would only clutter the summary.
-    local began=$SECONDS name=${*:1:3}
-    name=${name%%[(/]*}
-    # In a condition, such as the left side of ||, the step would go on after a command that fails.
-    (set -e && "$@") <&0 &
-    wait $! || echo "$name" >>"$results/failed-steps"
-    note_time "$began" "$name"
-}
+crates=(--workspace --all-features)
+# xtask, and the features for fuzzing and measuring, are for Linux.
+if is_mac; then crates=(--package 'fleetbox*' --features unstable-fake); fi
+# With these options nextest does not call cargo, so it need not wait for a lint that has locked the build directory.
+built=(--cargo-metadata "$reports/workspace.json" --binaries-metadata "$reports/binaries.json")
 
-# note_time BEGAN STEP
-note_time() { echo "$((SECONDS - $1)) $2" >>"$results/step-times"; }
+# ./quickstart uses this state directory. An empty value selects the default one.
+user_state=${FLEETBOX_HOME:-}
+# These are the settings of .cargo/config.toml, for the programs that cargo does not run.
+export PATH=$tools/bin:$PATH FLEETBOX_HOME=$PWD/target/state FLEETBOX_EGRESS=deny FLEETBOX_PAUSE=no FLEETBOX_ASLR=off
+export TEST_KERNEL=$tools/kernel TEST_ARCHIVES=$tools/containers TEST_STATE=$FLEETBOX_HOME
+unset FLEETBOX_BACKEND FLEETBOX_NETWORK CONFORMANCE_IMAGE SCENARIO
 
-# beside FUNCTION: starts a step that keeps one processor busy. Its output is shown by `gather`.
-beside() {
-    attempt "$1" >"$results/$1.beside" 2>&1 &
-    others+=("$!:$1")
-}
+# left_out WHAT WHY: notes what is not done. count.py repeats these lines at the end.
+left_out() { echo "left out: $1: $2"; }
 
-# when_idle FUNCTION: starts a step with the lowest priority. The part that needs its result runs it again, and reports
-# any failure then.
-when_idle() {
-    (
-        renice --priority 19 --pid $BASHPID
-        "$1"
-    ) >/dev/null 2>&1 &
-}
+has_kvm() { "$fleetbox" doctor -o json | tr -d ' \n' | grep '"name":"kvm","verdict":"good"' >/dev/null; }
 
-gather() {
-    local other
-    for other in ${others[@]+"${others[@]}"}; do
-        wait "${other%%:*}"
-        cat "$results/${other#*:}.beside"
-    done
-    others=()
-}
+# Without the tests, cargo would compile the library with other features.
+build_everything() { cargo build --locked "${crates[@]}" --all-targets; }
 
-# Tests start detached VMs, which init would adopt. This replaces the script with one that adopts them itself, so that an
-# interrupt can find them.
-adopt_orphans() {
-    if is_mac || [ "${CHECK_ADOPTER:-}" = $$ ]; then return; fi
-    exec env CHECK_ADOPTER=$$ SECONDS=$SECONDS python3 scripts/check/orphans.py adopt "$@"
-}
-
-finish() {
-    local status=$?
-    set +e
-    trap '' INT TERM HUP
-    # Steps in the background do not hear Ctrl-C.
-    [ "$status" -lt 128 ] || python3 scripts/check/orphans.py end $$
-    step 'the result'
-    python3 scripts/check/count.py "$results" "$status" "$reports"
-    status=$?
-    rm -rf "$results"
-    exit "$status"
+build() {
+    local selection=("${crates[@]}")
+    get_cargo_tool nextest 0.9.132
+    # The main suite needs neither the xtask command nor the examples' tests.
+    if [ "$CHECK_SUITES" = main ]; then selection+=(--lib --bins --test it); else build_everything; fi
+    cargo nextest list --locked "${selection[@]}" --list-type binaries-only --message-format json >"$reports/binaries.json"
+    cargo metadata --locked --no-deps --format-version 1 >"$reports/workspace.json"
+    cargo nextest list "${built[@]}" --message-format json >"$reports/tests.json"
 }

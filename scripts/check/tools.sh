@@ -1,50 +1,24 @@
 # shellcheck shell=bash
 # What ./check needs of a host: packages, tools in the target directory, and images in the state directory of the tests.
 
-# get_packages QUICK
-get_packages() {
-    more_packages="/bin/ps:procps /bin/ping:iputils-ping /bin/ip:iproute2 /usr/bin/python3:python3 /usr/bin/shellcheck:shellcheck /usr/bin/openssl:openssl"
-    local module
-    for module in yaml jsonschema jinja2 requests configobj; do more_packages+=" /usr/lib/python3/dist-packages/$module:python3-$module"; done
-    more_packages+=" /usr/lib/python3/dist-packages/jsonpatch.py:python3-jsonpatch"
+# prepare PACKAGES: does everything that may ask a question, before any job starts.
+prepare() {
+    local more_packages=$1
     python3 -m pip --version >/dev/null 2>&1 || more_packages+=" /usr/bin/pip3:python3-pip"
     # Unit tests run sshd on sockets of their own. Where systemd runs, the package would also start it on port 22.
     [ -d /run/systemd/system ] || more_packages+=" /usr/sbin/sshd:openssh-server"
-    if [ -z "$1" ]; then
-        more_packages+=" /usr/bin/rsync:rsync /usr/bin/ansible:ansible-core /usr/lib/python3/dist-packages/paramiko:python3-paramiko"
-        more_packages+=" /usr/lib/openssh/sftp-server:openssh-sftp-server /usr/sbin/nft:nftables /usr/bin/swtpm:swtpm"
-    fi
-    if [ -z "$1" ] && [ "$(uname -m)" = x86_64 ]; then
-        more_packages+=" /usr/share/OVMF/OVMF_CODE_4M.fd:ovmf /usr/lib/grub/x86_64-efi-signed/grubx64.efi.signed:grub-efi-amd64-signed"
-        more_packages+=" /usr/sbin/sfdisk:fdisk /usr/sbin/mkfs.vfat:dosfstools /usr/bin/mcopy:mtools"
-    fi
     prepare_host
-}
-
-# prepare QUICK: gets the tools, and sets the variables of all steps.
-prepare() {
     if ! is_mac; then
         open_tun
         # Root's sshd needs this directory, which its service would make.
         [ "$(id -u)" != 0 ] || mkdir -p /run/sshd
     fi
-    local target
-    target=$(target_dir)
+    mkdir -p "$tools"
     # cargo marks the directory only if it makes it itself, and fleetbox finds the place for bundles by the mark.
-    mkdir -p "$target"
     [ -e "$target/CACHEDIR.TAG" ] || echo 'Signature: 8a477f597d28d172789f06886806bc55' >"$target/CACHEDIR.TAG"
-    tools=$target/tools fleetbox=$target/debug/fleetbox xtask=$target/debug/xtask reports=$target/check
-    # ./quickstart uses this state directory. An empty value selects the default one.
-    user_state=${FLEETBOX_HOME:-}
-    # These are the settings of .cargo/config.toml, for the programs that cargo does not run.
-    export PATH=$tools/bin:$PATH FLEETBOX_HOME=$PWD/target/state FLEETBOX_EGRESS=deny FLEETBOX_PAUSE=no FLEETBOX_ASLR=off
-    unset FLEETBOX_BACKEND FLEETBOX_NETWORK CONFORMANCE_IMAGE SCENARIO
-    if [ -z "$1" ] && [ "$(id -u)" != 0 ] && [ ! -d "$FLEETBOX_HOME/cache/images" ] && [ ! -x "$target/quick/fleetbox" ]; then
-        agreed 'use sudo to build an image like the published debian-12?' && as_root true && may_sudo=1
+    if [[ " $CHECK_PREREQUISITES " = *' debian-12 '* && $(id -u) != 0 && ! -d $FLEETBOX_HOME/cache/images && ! -x $target/quick/fleetbox ]]; then
+        if agreed 'use sudo to build an image like the published debian-12?' && as_root true; then touch "$reports/may-sudo"; fi
     fi
-    get_cargo_tool nextest 0.9.132
-    get_cloud_init || true
-    get_from_conda docker-compose || true
 }
 
 # Tests hold user data against cloud-init's own reader. The package is only unpacked: installed, it would configure this host.
@@ -63,18 +37,22 @@ get_from_conda() {
         mkdir -p "$tools/bin" && ln -sf "../$1/bin/$1" "$tools/bin/"
 }
 
+# get_conda_environment DIRECTORY PACKAGE: installs the package below $tools.
+get_conda_environment() {
+    compgen -G "$tools/$1/conda-meta/${2%=*}-*.json" >/dev/null || micromamba create -q -y -p "$tools/$1" -c conda-forge "$2"
+}
+
 # get_cargo_tool NAME VERSION: unless the host has cargo-NAME, gets conda-forge's, or else builds it, which takes minutes.
 get_cargo_tool() {
     cargo "$1" --version >/dev/null 2>&1 && return
     get_from_conda "cargo-$1" && return
-    cargo install --quiet --locked --debug --version "$2" --root "$tools" --target-dir "$tools/build" "cargo-$1"
-    rm -rf "$tools/build"
+    cargo install --quiet --locked --debug --version "$2" --root "$tools" --target-dir "$tools/build-$1" "cargo-$1"
+    rm -rf "$tools/build-$1"
 }
 
 # Debian 12 has none that is new enough.
 get_virtiofsd() {
     [ ! -x "$tools/bin/virtiofsd" ] || return 0
-    more_packages="/usr/include/seccomp.h:libseccomp-dev /usr/include/cap-ng.h:libcap-ng-dev /usr/bin/qemu-img:qemu-utils" install_packages
     CARGO_PROFILE_DEV_DEBUG=0 cargo install --quiet --locked --debug --version 1.14.0 --root "$tools" virtiofsd
 }
 
@@ -102,18 +80,24 @@ build_image() {
     local stamp=$tools/$1.arguments
     has_image "$fleetbox" "$1" && [ "$(cat "$stamp" 2>/dev/null)" = "$*" ] && return
     "$fleetbox" image build --as "$@"
-    mkdir -p "$tools"
     echo "$*" >"$stamp"
 }
 
 # image_path NAME
 image_path() { "$fleetbox" image pull "$1" | cut -d ' ' -f 2-; }
 
+# build_stand_in NAME
+build_stand_in() {
+    [ ! -e "target/stand-in/$1.qcow2" ] || return 0
+    [ "$CHECK_SUITES" != main ] || build_everything
+    as_root "$xtask" stand-in "$1"
+    as_root chown -R "$(id -u):$(id -g)" target/stand-in
+}
+
 # get_stand_in NAME: builds and imports it unless it is here.
 get_stand_in() {
     has_image "$fleetbox" "$1" && return
-    as_root "$xtask" stand-in "$1"
-    as_root chown -R "$(id -u):$(id -g)" target/stand-in
+    build_stand_in "$1"
     "$fleetbox" image import "target/stand-in/$1.qcow2" "$1"
 }
 
@@ -133,8 +117,6 @@ QEMU_MODULE_DIR='$libraries/qemu' exec '$libraries/ld-linux-x86-64.so.2' --libra
 END
 }
 
-get_small_image() { build_image debian-12-small debian-12 --include sqlite3,podman,crun,catatonit; }
-
 # Debian 13's kernel, as a custom kernel for debian-12.
 get_other_kernel() {
     [ ! -d "$tools/kernel" ] || return 0
@@ -144,18 +126,13 @@ get_other_kernel() {
     mv "$tools/kernel.new" "$tools/kernel"
 }
 
-get_stores_image() {
-    build_image debian-12-stores debian-12 --include sqlite3,redis-server,redis-sentinel,git,etcd-server,etcd-client,xfsprogs,btrfs-progs
-}
-
 # The tests' debian-12 is the image that ./quickstart has fetched or built, or else a stand-in for the published one.
 get_default_image() {
-    step 'the default image'
     if has_image "$fleetbox" debian-12; then
         :
     elif FLEETBOX_HOME=$user_state has_image "$fleetbox" debian-12; then
         "$fleetbox" image import "$(FLEETBOX_HOME=$user_state image_path debian-12)" debian-12
-    elif [ "$(uname -m)" = x86_64 ] && [[ $(id -u) = 0 || ${may_sudo:-} ]] && as_root true; then
+    elif [ "$(uname -m)" = x86_64 ] && [[ $(id -u) = 0 || -e $reports/may-sudo ]] && as_root true; then
         get_stand_in debian-12
     else
         "$fleetbox" image build debian-12
@@ -164,20 +141,16 @@ get_default_image() {
         left_out 'the stand-in for the published image' 'it is only built by root on x86-64, on a host without debian-12'
 }
 
-# These two create the golden snapshots that most tests fork. A lean test that came first would boot a root of its own.
-get_default_guest() {
-    get_default_image
-    "$fleetbox" run --memory 1G true
-}
-
-get_small_guest() {
-    get_small_image
-    "$fleetbox" run --image debian-12-small --cpus 1 --memory 1G true
-}
-
-get_test_images() {
-    get_small_image &
-    local small=$!
-    get_default_guest
-    wait "$small"
+# Debian 11's Redis, with the libraries that debian-12-stores lacks.
+get_old_redis() {
+    local root=$tools/redis-6.0.root
+    [ ! -d "$tools/redis-6.0" ] || return 0
+    rm -rf "$root"
+    mmdebstrap --quiet --mode=chrootless --variant=extract --include=redis-tools bullseye "$root" http://deb.debian.org/debian
+    mkdir "$root/picked"
+    cp "$root"/usr/lib/*/lib{ssl.so.1.1,crypto.so.1.1,lua5.1*.so.0} "$root/picked"
+    # The program behaves according to its name.
+    cp "$root/usr/bin/redis-check-rdb" "$root/picked/redis-server"
+    mv "$root/picked" "$tools/redis-6.0"
+    rm -rf "$root"
 }

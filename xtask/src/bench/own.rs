@@ -1,4 +1,4 @@
-//! Owns measuring what a user adds to a stock machine. The measurements need what `scripts/more-machines` builds, and
+//! Owns measuring what a user adds to a stock machine. The measurements need what `./check --part machines` builds, and
 //! `virtiofsd` on PATH.
 
 use std::path::PathBuf;

@@ -4,8 +4,16 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 use std::process::Command;
 
-const PROGRAMS: &str =
-    "bash cat dirname env getconf git grep head id mkdir mktemp pgrep rm sed tr xargs";
+const PROGRAMS: &str = "bash cat dirname env git grep head id mkdir mktemp ps rm sed tr xargs";
+/// Answers every question with the build directory and a list that has one test for each step, and reports a passed test.
+const CARGO: &str = r#"
+[ "$1 $2" != "nextest run" ] || echo '<testsuite><testcase/></testsuite>' >"$CHECK_JUNIT"
+cat <<END
+{"target_directory":"${0%/*}", "rust-suites": {
+  "fleetbox": {"kind": "lib", "testcases": {"holder::net::switch::tests::a": {"ignored": false}}},
+  "fleetbox::it": {"kind": "test", "package-name": "fleetbox",
+    "testcases": {"conformance::b": {"ignored": false}, "c": {"ignored": false}}}}}
+END"#;
 
 /// Runs the script. Returns its exit code, and all that it and the stand-ins of programs printed.
 fn on_a_mac(line: &str, has_compiler: bool) -> (Option<i32>, String) {
@@ -21,12 +29,9 @@ fn on_a_mac(line: &str, has_compiler: bool) -> (Option<i32>, String) {
     }
     stub("uname", "[ \"$1\" = -m ] && echo arm64 || echo Darwin");
     stub("cc", &has_compiler.to_string());
-    stub("cargo", &format!("echo '{{\"target_directory\":\"{}\"}}'", dir.path().display()));
+    stub("cargo", CARGO);
     stub("quick/fleetbox", "[ \"$2\" != \"$FAILS\" ]");
-    stub(
-        "python3",
-        "[ \"$1\" != scripts/check/count.py ] || { ! cat \"$2/failed-steps\" && exit \"$3\"; }",
-    );
+    stub("python3", r#"[ "$2" != scripts/check/main.py ] || exec /usr/bin/python3 "$@""#);
     let mut shell = Command::new("/bin/sh");
     shell.args(["-c", &format!("{line} 2>&1")]).env("PATH", dir.path()).current_dir("../..");
     let ran = shell.output().unwrap();

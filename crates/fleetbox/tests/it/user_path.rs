@@ -1,5 +1,5 @@
 //! Owns the tests of what nearly every user does, on whichever backend fleetbox chooses. Each fails if a start that is to
-//! be warm boots instead. `scripts/user-path` runs all of them, also on a working KVM.
+//! be warm boots instead. The suite `machines` runs all of them, and `nested` runs most on a working KVM.
 
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
@@ -17,7 +17,7 @@ async fn note_the_boot(vm: Vm) -> Result<()> {
 }
 
 #[test]
-#[ignore = "scripts/user-path runs it"]
+#[ignore = "the suite machines runs it"]
 fn a_panic_before_a_reboot_fails_its_test() {
     let body = async |vm: Vm| -> Result<()> {
         let before = vm.ssh(BOOT_ID).await?;
@@ -65,7 +65,7 @@ async fn three_generations_of_forks_hit_no_start_limit() -> Result<()> {
 }
 
 #[tokio::test]
-#[ignore = "scripts/user-path runs it"]
+#[ignore = "the suite machines runs it"]
 async fn a_fork_of_the_twentieth_generation_has_the_files_of_all() -> Result<()> {
     fork_in_a_chain(20).await
 }
@@ -120,7 +120,7 @@ async fn a_vmm_that_is_installed_and_cannot_start_fails_a_test() {
 }
 
 #[tokio::test]
-#[ignore = "scripts/user-path runs it"]
+#[ignore = "the suite machines runs it"]
 async fn a_cloud_hypervisor_that_fails_gives_way_to_qemu() {
     let checks = fleetbox::host::check().await;
     if !checks
@@ -139,7 +139,7 @@ async fn a_cloud_hypervisor_that_fails_gives_way_to_qemu() {
 }
 
 #[tokio::test]
-#[ignore = "scripts/user-path runs it"]
+#[ignore = "the suite machines runs it"]
 async fn a_lean_guest_boots() -> Result<()> {
     let builder = Vm::builder(unique("lean")).memory_mib(MEMORY_MIB).lean(true);
     let vm = builder.ephemeral(true).start().await?;
@@ -149,7 +149,7 @@ async fn a_lean_guest_boots() -> Result<()> {
 }
 
 #[fleetbox::test(cpus = 1, disk_slots = 1, lean)]
-#[ignore = "scripts/user-path runs it"]
+#[ignore = "the suite machines runs it"]
 async fn the_crash_test_finds_a_missing_fsync(vm: Vm) -> Result<()> {
     let report = fleetbox::testing::CrashTest::new()
         .run_shell(&vm, "true", "date >a; mark a", "xargs -r ls")
@@ -161,7 +161,7 @@ async fn the_crash_test_finds_a_missing_fsync(vm: Vm) -> Result<()> {
 
 /// On KVM, six saves fit into systemd's default limit of five starts in ten seconds. This timer's limit is stricter.
 #[fleetbox::test]
-#[ignore = "scripts/user-path runs it"]
+#[ignore = "the suite machines runs it"]
 async fn repeated_saves_do_not_fail_a_timer(vm: Vm) -> Result<()> {
     let unit = r"[Unit]\nStartLimitIntervalSec=1h\nStartLimitBurst=1\n[Timer]\nOnActiveSec=1d\nUnit=fstrim.service\n";
     vm.ssh(&format!(
