@@ -16,7 +16,7 @@ from pathlib import Path
 import listing
 from jobs import shell
 from orphans import INTERRUPTS, continue_under_guard
-from run import Run, succeeds
+from runner import Run, succeeds
 from suites import MAIN, QUICK, TABLE
 from table import Suite, Table
 

@@ -49,7 +49,7 @@ class RustJob(Job):
     def threads(self) -> int:
         cores = os.cpu_count() or 1
         if self.in_ci and not self.step.is_light:
-            # Other steps are running, too.
+            # Another step has half of the cores.
             return max(cores // 2, 1)
         # Tests often wait, so one more than there are cores keeps all busy.
         return cores + 1

@@ -71,12 +71,12 @@ SUITES = [
         Script("dependencies", "check_dependencies", uses_build=False),
     ]),
     Suite(MAIN, "units, the fake backend, main scenarios", part="main", minutes=20, in_ci=True, steps=[
-        Tests("scenarios", ["conformance"], without=ELSEWHERE, uses=["default-guest"]),
+        Tests("scenarios", ["readme", "conformance", *UNITS_WITH_GUESTS], without=ELSEWHERE, uses=["default-guest"]),
         Tests("scenarios-on-qemu", ["conformance"], without=ELSEWHERE, prefix="on_backend qemu", uses=["default-guest"],
               is_kvm_repeat=True),
         Tests("command", ["fleetbox-cli/*"], without=ELSEWHERE, uses=["default-guest", "compose", "ssh-clients", "nft"],
               is_light=True),
-        Tests("api", ["fleetbox/*", *UNITS_WITH_GUESTS], without=["conformance", *ELSEWHERE], uses=["default-guest", "compose"],
+        Tests("api", ["fleetbox/*"], without=["readme", "conformance", *ELSEWHERE], uses=["default-guest", "compose"],
               is_light=True),
         Tests("units", ["unit/*"], without=UNITS_WITH_GUESTS, uses=["cloud-init", "compose"], is_light=True),
         PYTEST,
@@ -237,7 +237,7 @@ SUITES = [
               needs=["root", "history"]),
         Tests("pods", ["remote::over_kubernetes::setup_*"], ignored="all", prefix="with_release 34a6117 on_backend fake on_host kubernetes",
               needs=["root", "history", "micromamba"]),
-        Tests("scenarios", ["conformance"], without=LOCAL_SCENARIOS, prefix="on_backend fake on_host kubernetes",
+        Tests("scenarios", ["readme", "conformance", *UNITS_WITH_GUESTS], without=LOCAL_SCENARIOS, prefix="on_backend fake on_host kubernetes",
               needs=["root", "micromamba"]),
     ]),
     Suite("host-guests", "more real guests on remote hosts", part="kubernetes", minutes=40, needs=["root"], steps=[

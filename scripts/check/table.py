@@ -76,7 +76,7 @@ class Suite:
     steps: Sequence[Tests | Script]
     needs: Sequence[str] = ()
     uses: Sequence[str] = ()
-    # CI's suites run together, several steps at a time. Any other suite has the host to itself.
+    # CI's suites run together, two steps at a time. Any other suite has the host to itself.
     in_ci: bool = False
 
     def needs_of(self, step: Step) -> list[str]:

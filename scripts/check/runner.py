@@ -4,6 +4,7 @@ import functools
 import os
 import shlex
 import subprocess
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,10 +14,11 @@ from jobs import Job, announce, run_jobs, shell
 from listing import print_columns
 from passes import Pass, Passes, current_commit
 from rust_tests import RustJob
+from suites import QUICK
 from table import Script, Suite, Table, Tests
 
-# On two cores, fewer would leave a core idle, and more would make the emulated guests slow each other down.
-CI_STEPS_AT_ONCE = 3
+# One would often leave a core idle, and more would make the emulated guests slow each other down.
+CI_STEPS_AT_ONCE = 2
 EXIT_FAILED = 1
 EXIT_NOTHING_RAN = 3
 EXIT_INTERRUPTED = 130
@@ -35,15 +37,14 @@ class SuiteRun:
     lacking: set[str] = field(default_factory=set)
     jobs: list[Job] = field(default_factory=list)
     passed: Pass | None = None
+    # Includes its prerequisites, and any steps of other suites that ran in between.
+    seconds: float = 0
 
     def has_ended(self) -> bool:
         return sum(job.has_ended for job in self.jobs) == len(self.steps)
 
     def failed_steps(self) -> list[str]:
         return [step.name for step, job in zip(self.steps, self.jobs) if job.failure]
-
-    def seconds(self) -> float:
-        return self.passed.seconds if self.passed else sum(job.seconds for job in self.jobs)
 
     def result(self) -> str:
         if self.passed:
@@ -75,16 +76,17 @@ class Run:
         self.prefetched: list[str] = []
 
     def choose_steps(self, suite: Suite, *, resumes: bool) -> SuiteRun:
-        run = SuiteRun(suite, passed=self.passes.get(suite.name) if resumes else None)
-        if not run.passed:
-            for step in suite.steps:
-                if self.only and step.name not in self.only and not (self.test_texts and isinstance(step, Tests)):
-                    continue
-                needs = [self.table.needs[name] for name in suite.needs_of(step)]
-                lacking = {need.description for need in needs if not succeeds(need.probe)}
-                run.lacking |= lacking
-                if not lacking:
-                    run.steps.append(step)
+        if resumes and (passed := self.passes.get(suite.name)):
+            return SuiteRun(suite, passed=passed, seconds=passed.seconds)
+        run = SuiteRun(suite)
+        for step in suite.steps:
+            if self.only and step.name not in self.only and not (self.test_texts and isinstance(step, Tests)):
+                continue
+            needs = [self.table.needs[name] for name in suite.needs_of(step)]
+            lacking = {need.description for need in needs if not succeeds(need.probe)}
+            run.lacking |= lacking
+            if not lacking:
+                run.steps.append(step)
         return run
 
     def execute(self) -> None:
@@ -109,17 +111,19 @@ class Run:
                 self.run_together([run], at_once=1)
 
     def run_together(self, runs: Sequence[SuiteRun], at_once: int) -> None:
+        began = time.monotonic()
         first_commit = current_commit()
         jobs = self.plan(runs)
         self.jobs += jobs
         for job in run_jobs(jobs, at_once, self.scratch):
             for run in (run for run in runs if job in run.jobs):
+                run.seconds = time.monotonic() - began
                 if job.failure:
                     self.passes.forget(run.suite.name)
                 elif run.has_ended() and not (run.failed_steps() or run.lacking or self.only):
                     # Scripts are read while the suite runs, so an edit in that time counts.
                     commit = " and ".join(dict.fromkeys([first_commit, current_commit()]))
-                    run.passed = Pass(commit, run.seconds())
+                    run.passed = Pass(commit, run.seconds)
                     self.passes.record(run.suite.name, run.passed)
 
     def plan(self, runs: Sequence[SuiteRun]) -> list[Job]:
@@ -155,10 +159,10 @@ class Run:
             count.add_job(job)
         print(f"reports: {self.reports}")
         print_details(count, ended)
-        rows = [[run.suite.name, f"{run.seconds() / 60:.1f}", run.result()] for run in self.suites]
+        rows = [[run.suite.name, f"{run.seconds / 60:.1f}", run.result()] for run in self.suites]
         print_columns([["suite", "minutes", "result"], *rows])
-        if others := len(self.table.suites) - len(self.suites):
-            print(f"./check --list shows the other {others}")
+        if others := {suite.name for suite in self.table.suites} - {QUICK, *(run.suite.name for run in self.suites)}:
+            print(f"left out: {len(others)} other suites, which ./check --list shows")
 
         if is_interrupted:
             print("interrupted; add --resume to skip the suites that have passed")
