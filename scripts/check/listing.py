@@ -39,7 +39,7 @@ def print_overview(table: Table) -> None:
         row = [suite.name, suite.part, "yes" if suite.in_ci else "", str(suite.minutes), suite.about]
         rows.append([*row, " ".join(needs_of(suite)), " ".join(images_of(suite, table))])
     print_columns(rows)
-    print("\nThe times are rough, for two cores without KVM. Add --part NAME or --full to see each step.")
+    print("\nThe times are estimates for two cores without KVM. Add --part NAME or --full to see each step.")
 
 
 def print_steps(suites: Sequence[Suite], table: Table) -> None:

@@ -71,7 +71,7 @@ class Suite:
     about: str
     _: KW_ONLY
     part: str
-    # The usual time on two cores without KVM.
+    # An estimate for two cores without KVM.
     minutes: int
     steps: Sequence[Tests | Script]
     needs: Sequence[str] = ()
