@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use fleetbox::{Backend, BootCause, ErrorKind, Result, Stage, Vm};
+use fleetbox::{Backend, BootCause, ErrorKind, Result, Stage, Vm, VmBuilder};
 
 use crate::conformance::shapes::SMALL_IMAGE;
 use crate::require::{can_boot, can_boot_x86};
@@ -13,18 +13,16 @@ use crate::unique;
 /// on two cores was seen to need more than 230 s until its login prompt.
 const PATIENCE: Duration = Duration::from_mins(8);
 
-/// Breaks a guest's disk and boots the guest again. The error must name the cause, long before the timeout.
 async fn is_told(cause: BootCause, breaking: &str) -> Result<()> {
+    is_told_on(Vm::builder(unique("broken")).image(*SMALL_IMAGE).cpus(1), cause, breaking).await
+}
+
+/// Breaks a guest's disk and boots the guest again. The error must name the cause, long before the timeout.
+async fn is_told_on(vm: VmBuilder, cause: BootCause, breaking: &str) -> Result<()> {
     if !can_boot().await {
         return Ok(());
     }
-    let vm = Vm::builder(unique("broken"))
-        .image(*SMALL_IMAGE)
-        .cpus(1)
-        .memory_mib(crate::MEMORY_MIB)
-        .warm(true)
-        .start()
-        .await?;
+    let vm = vm.memory_mib(crate::MEMORY_MIB).warm(true).start().await?;
     // Without its disk the shell may never exit.
     vm.shell(format!("{breaking}; sync")).sudo().timeout(Duration::from_mins(5)).output().await?;
     vm.power_cut().await?;
@@ -47,7 +45,9 @@ async fn is_told(cause: BootCause, breaking: &str) -> Result<()> {
 
 #[tokio::test]
 async fn a_panic_is_told_long_before_the_time_is_up() -> Result<()> {
-    is_told(BootCause::Panic, "ln -sf /bin/false /sbin/init").await
+    // This boot ends early, so a small guest would not make up for the boot of its own golden snapshot.
+    is_told_on(Vm::builder(unique("broken")), BootCause::Panic, "ln -sf /bin/false /sbin/init")
+        .await
 }
 
 #[tokio::test]
