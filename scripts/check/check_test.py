@@ -79,6 +79,7 @@ def test_a_run_goes_on_after_a_failure_and_only_resumes_when_asked(tmp_path):
         "exotic": "not possible on this host: it needs magic",
         "partly": "not possible on this host: it needs magic; its other steps passed",
     }
+    assert len(list(tmp_path.glob("check/*/*.log"))) == len(ALL_STEPS)
     (tmp_path / "second").unlink()
     assert SmallCheck(tmp_path, "--part=second", "--only=after").ends(0, ["after"]) == {"second": "only run in part"}
     resumed = SmallCheck(tmp_path, "--full", "--resume").ends(0, ["second", "after", "partly"])
