@@ -12,6 +12,8 @@ import errno, fcntl, glob, json, os, re, signal, socket, struct, subprocess, sys
 ETHERTYPE = 0x88B5
 RNDADDENTROPY, RNDRESEEDCRNG = 0x40085203, 0x5207  # random(4)
 TIMER_STAMPS = "/var/lib/systemd/timers/stamp-*"
+# This exists once a crash test has begun. The test would take the files that maintenance writes for the workload's.
+CRASH_TEST = "/run/fleetbox-crash"
 RANDOM_SEED = "/var/lib/systemd/random-seed"
 FREEZER = "/sys/fs/cgroup/user.slice/cgroup.freeze"
 JOURNAL = "/run/systemd/journal/io.systemd.journal"
@@ -110,7 +112,8 @@ def stop_timers():
     timers = [line.split()[0] for line in listed.splitlines() if line.strip()]
     quietly("systemctl", "reset-failed", *timers, "ssh.service", "sshd.service", "systemd-journald.service")
     if timers:
-        quietly("systemctl", "stop", *timers)
+        jobs = [timer[:-len("timer")] + "service" for timer in timers if re.match(UPKEEP, timer)]
+        quietly("systemctl", "stop", *timers, *(jobs if os.path.isdir(CRASH_TEST) else []))
     return timers
 
 
@@ -541,7 +544,8 @@ def work(line, timers, disks):
         start_timers([timer for timer in timers if not re.match(UPKEEP, timer)])
 
     def upkeep_timers():
-        start_timers([timer for timer in timers if re.match(UPKEEP, timer)])
+        if not os.path.isdir(CRASH_TEST):
+            start_timers([timer for timer in timers if re.match(UPKEEP, timer)])
 
     is_restored = serve(line, disks)
     # Only what a restored machine can do without for a moment comes after it is idle.
