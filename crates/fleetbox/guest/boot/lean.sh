@@ -115,15 +115,16 @@ power_commands() {
 
 # Mounts the file systems that may be modules. The mount point of configfs only appears with its module.
 module_mounts() {
-    [ -d /sys/kernel/config ] || modprobe -q configfs
+    [ -d /sys/kernel/config ] || modprobe -qb configfs
     printf '%s nosuid,nofail\n' 'configfs /sys/kernel/config configfs' 'fusectl /sys/fs/fuse/connections fusectl' \
         'binfmt_misc /proc/sys/fs/binfmt_misc binfmt_misc' >/run/fstab.lean
     mount -nia -T /run/fstab.lean 2>/dev/null
 }
 
-# Applies modules-load.d(5) and sysctl.d(5). Most images list no module, which saves starting a program.
+# Applies `modules_load=`, modules-load.d(5) and sysctl.d(5). Most images list no module, which saves starting a program.
 image_settings() {
-    if grep -qs '^[[:space:]]*[[:alnum:]]' /etc/modules-load.d/*.conf /lib/modules-load.d/*.conf; then
+    if [ "${arguments#*modules[-_]load=}" != "$arguments" ] ||
+        grep -qs '^[[:space:]]*[[:alnum:]]' /etc/modules-load.d/*.conf /lib/modules-load.d/*.conf; then
         /lib/systemd/systemd-modules-load
     fi
     # An emulated guest boots without address space randomization. The image's own setting still counts.

@@ -53,6 +53,40 @@ impl KernelSpec {
         self.args.rsplit(' ').find_map(|word| word.strip_prefix(name)?.strip_prefix('='))
     }
 
+    /// The caller's parameters for a module, as `init_module` takes them. `module` is spelled with underscores.
+    pub(crate) fn module_parameters(&self, module: &str) -> String {
+        let scoped = self.words().filter_map(|word| word.split_once('.'));
+        let parameters: Vec<_> = scoped
+            .filter(|(name, _)| name.trim_start_matches('"').replace('-', "_") == module)
+            // The quotes may enclose the whole argument.
+            .map(|(name, rest)| if name.starts_with('"') { format!("\"{rest}") } else { rest.into() })
+            .collect();
+        parameters.join(" ")
+    }
+
+    /// Whether `modprobe.blacklist=` keeps udev from loading this module.
+    pub(crate) fn blacklists(&self, module: &str) -> bool {
+        let lists = self.words().filter_map(|word| word.strip_prefix("modprobe.blacklist="));
+        lists.flat_map(|list| list.split(',')).any(|name| name.replace('-', "_") == module)
+    }
+
+    /// The caller's arguments for programs that a lean boot does not run.
+    pub(crate) fn unused_arguments(&self) -> Vec<&str> {
+        const PREFIXES: [&str; 7] =
+            ["systemd.", "udev.", "fsck.", "luks.", "cloud-init=", "ds=", "net.ifnames=1"];
+        let is_unused = |word: &&str| PREFIXES.iter().any(|prefix| word.starts_with(prefix));
+        self.words().filter(|_| self.lean).filter(is_unused).collect()
+    }
+
+    /// The arguments. A space between double quotes does not separate them.
+    fn words(&self) -> impl Iterator<Item = &str> {
+        let mut is_quoted = false;
+        self.args.split(move |c| {
+            is_quoted ^= c == '"';
+            c == ' ' && !is_quoted
+        })
+    }
+
     pub(crate) fn root_type(&self) -> &str {
         self.argument("rootfstype").unwrap_or("ext4")
     }
@@ -92,4 +126,18 @@ pub(crate) fn is_package(path: &Path) -> bool {
 pub(crate) fn omitted_arguments(args: &str) -> impl Iterator<Item = &str> {
     let lists = args.split(' ').filter_map(|word| word.strip_prefix("fleetbox.omit="));
     lists.flat_map(|list| list.split(','))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn arguments_are_read_as_modprobe_reads_them() {
+        let args = r#" a-b.x=1 a_b.y="2 a_b.z=3" a_bc.w=4 "a-b.v=5 6" modprobe.blacklist=c,d-e systemd.unit=u"#;
+        let kernel = KernelSpec { args: args.into(), lean: true, ..KernelSpec::default() };
+        assert_eq!(kernel.module_parameters("a_b"), r#"x=1 y="2 a_b.z=3" "v=5 6""#);
+        assert!(kernel.blacklists("d_e") && !kernel.blacklists("d"));
+        assert_eq!(kernel.unused_arguments(), ["systemd.unit=u"]);
+    }
 }

@@ -182,9 +182,7 @@ pub(crate) fn for_kernel(
 fn make(spec: &VmSpec, device: &str, modules: &EarlyModules) -> Vec<u8> {
     let (mut init, kernel) = (InitProgram::new(spec.arch), &spec.kernel);
     for module in modules {
-        let prefix = format!("{}.", module.name);
-        let parameters = kernel.args.split(' ').filter_map(|word| word.strip_prefix(&prefix));
-        let parameters = init.put(parameters.collect::<Vec<_>>().join(" "));
+        let parameters = init.put(kernel.module_parameters(&module.name));
         let code = init.put(&module.code);
         init.call(INIT_MODULE, &[code, module.code.len() as u64, parameters])
             .or_say(&format!("the kernel refuses the module {}", module.name), false);

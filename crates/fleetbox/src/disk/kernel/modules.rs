@@ -96,6 +96,7 @@ pub(super) fn early(spec: &VmSpec, read: impl Fn(&str) -> Result<Vec<u8>>) -> Re
     let (mut modules, mut seen, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
     let paths = wanted
         .into_iter()
+        .filter(|it| !spec.kernel.blacklists(it))
         .filter_map(|it| rows.get(it))
         .flat_map(|(path, needs)| needs.split_whitespace().rev().chain([*path]));
     for path in paths.filter(|path| seen.insert(*path)) {

@@ -136,6 +136,12 @@ async fn gather(launch: &mut Launch, known: Option<&VmRecord>) -> Result<Prepare
         if let Some(warning) = &staged.warning {
             launch.progress.note(warning.clone());
         }
+        let unused = spec.kernel.unused_arguments().join(" ");
+        if !unused.is_empty() {
+            launch.progress.note(format!(
+                "a lean boot does not run the programs that read these kernel arguments: {unused}"
+            ));
+        }
         launch.staged = Some(staged.into());
     }
     let mut prepared = prepare(launch, known).await?;
