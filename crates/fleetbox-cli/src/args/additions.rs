@@ -22,8 +22,8 @@ pub(crate) struct Additions {
     /// Initrd to boot with [default: the image's initrd, or one containing the modules for `--kernel`]
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, help_heading = "Kernel")]
     pub initrd: Option<PathBuf>,
-    /// Directory or .deb with modules for `--kernel`, to add to /lib/modules/RELEASE
-    #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath, help_heading = "Kernel")]
+    /// Modules to add to /lib/modules/RELEASE: a directory, a .ko file or a .deb
+    #[arg(long, value_name = "DIR", value_hint = ValueHint::AnyPath, help_heading = "Kernel")]
     pub modules: Option<PathBuf>,
     /// Append arguments to the kernel command line (repeatable)
     #[arg(long, value_name = "ARGS", help_heading = "Kernel")]

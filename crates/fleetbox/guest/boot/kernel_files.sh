@@ -2,6 +2,76 @@
 # Sets up what a stock boot derives from /lib/modules. A lean boot has no systemd to do that, and a full boot mounts the
 # modules of a custom kernel only after systemd has looked for them.
 
+# The drive with the caller's modules is mounted here.
+MODULES_DRIVE=/run/fleetbox-modules/drive
+
+# Makes the content of the drive appear in /lib/modules/RELEASE, where headers and DKMS must be able to write.
+#
+# An overlay would need a module that a small kernel lacks, and that a test could no longer unload. So a directory on the
+# root disk gets copies of the indexes and the added modules, and bind mounts of the large directories.
+show_modules() {
+    read -r release </proc/sys/kernel/osrelease
+    shown=/lib/modules/$release
+    writable=/var/lib/fleetbox/modules/$release
+    binds=/run/fleetbox-modules/fstab
+    needs_depmod=
+    if [ -d "$writable" ]; then
+        # The copies of the last boot have a fixture's mode. An index that remains was written by the guest's depmod.
+        find "$writable" -xdev -type f -perm 0444 -delete
+        [ ! -e "$writable/modules.dep" ] || needs_depmod=1
+    fi
+    if ! fill_writable_modules; then
+        # The root is full or read-only.
+        echo "$MODULES_DRIVE $shown none bind,X-mount.mkdir" >"$binds"
+    fi
+    mount -nia -T "$binds" || return
+    [ -z "$needs_depmod" ] || depmod
+    # The health check compares these with the caller's files. No test can have loaded them.
+    print_builds >/run/fleetbox-modules/at-boot
+}
+
+# Copies files to $writable, and writes the mounts that complete it to $binds.
+fill_writable_modules() {
+    : >"$binds"
+    if [ -d "$MODULES_DRIVE/fleetbox" ]; then
+        # The drive only adds to the image's modules, and must also win after a depmod.
+        mkdir -p "$writable" /run/depmod.d || return
+        echo 'search fleetbox updates ubuntu built-in' >/run/depmod.d/00-fleetbox.conf
+        set -- "$MODULES_DRIVE"/* "$shown"/*
+    else
+        mkdir -p "$writable" || return
+        set -- "$MODULES_DRIVE"/* "$shown/build" "$shown/source"
+    fi
+    taken=/lost+found/
+    # This loop replaces the arguments by the paths to copy.
+    for path; do
+        shift
+        name=${path##*/}
+        case $taken in */"$name"/*) continue ;; esac
+        if [ -L "$path" ]; then
+            # A link that works wins over one that names a directory of the host.
+            [ ! -e "$writable/$name" ] || continue
+            [ -e "$path" ] || [ ! -e "$shown/$name" ] || continue
+        elif [ ! -e "$path" ]; then
+            continue
+        fi
+        taken=$taken$name/
+        if is_bound "$path"; then
+            echo "$path $writable/$name none bind,X-mount.mkdir" >>"$binds"
+        else
+            set -- "$@" "$path"
+        fi
+    done
+    echo "$writable $shown none rbind,X-mount.mkdir" >>"$binds"
+    cp -RP --remove-destination "$@" "$writable"
+}
+
+# A name with unusual characters is copied, since it would need escapes in an fstab.
+is_bound() {
+    case ${1#"$MODULES_DRIVE"/} in updates | extra | fleetbox | *[[:space:]\\]*) return 1 ;; esac
+    [ -d "$1" ] && [ ! -L "$1" ]
+}
+
 # Prints tmpfiles.d(5) lines for the nodes that load their module when they are opened, as `kmod static-nodes` does.
 static_nodes() {
     read -r release </proc/sys/kernel/osrelease

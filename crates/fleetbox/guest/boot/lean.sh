@@ -65,8 +65,9 @@ with() {
 fixture() {
     # shellcheck disable=SC2016
     if [ "$2" = '/lib/modules/$(uname -r)' ]; then
-        read -r release </proc/sys/kernel/osrelease
-        set -- "$1" "/lib/modules/$release"
+        fixture "$1" "$MODULES_DRIVE"
+        show_modules || fail 'cannot mount the modules'
+        return
     fi
     case $1 in
     live-*) mount -n -t virtiofs -o "${1##*-},nosuid,nodev,X-mount.mkdir" "$1" "$2" ;;

@@ -5,6 +5,7 @@ import fcntl, glob, os, subprocess, sys
 
 BLKFLSBUF = 0x1261  # mount.h
 MODULES = "/lib/modules/$(uname -r)"
+MODULES_DRIVE = "/run/fleetbox-modules/drive"
 OPTIONS = "ro,nosuid,nodev"
 if os.path.exists("/sys/fs/selinux/enforce"):
     # The files of a fixture have no context, and confined services could not read them. mount(8) ignores the option where
@@ -52,8 +53,14 @@ def mount_live(tag, path):
 
 def mount_fixture(serial, path):
     if path == MODULES:
-        mount_fixture(serial, "/lib/modules/" + os.uname().release)
-        must_run("sh", "-c", KERNEL_FILES + "use_mounted_modules")
+        if os.path.ismount(MODULES_DRIVE):
+            return
+        os.makedirs(MODULES_DRIVE, exist_ok=True)
+        mount_drive(serial, MODULES_DRIVE)
+        if not os.path.isdir(MODULES_DRIVE + "/fleetbox"):
+            # The drive has all modules, so a later boot can use it before cloud-init runs.
+            note_in_fstab(serial, os.path.realpath("/lib/modules/" + os.uname().release))
+        must_run("sh", "-c", KERNEL_FILES + "show_modules && use_mounted_modules")
         # Devices whose drivers are among these modules get them now.
         must_run("udevadm", "trigger", "--action=add", "--subsystem-match=pci", "--subsystem-match=virtio")
         return
@@ -61,8 +68,11 @@ def mount_fixture(serial, path):
     path = os.path.realpath(path)
     os.makedirs(path, exist_ok=True)
     note_in_fstab(serial, path)
-    if os.path.ismount(path):
-        return
+    if not os.path.ismount(path):
+        mount_drive(serial, path)
+
+
+def mount_drive(serial, path):
     drive = drive_of(serial)
     device = os.open(drive, os.O_RDONLY)
     # The blocks that the kernel has cached of the drive may be outdated.

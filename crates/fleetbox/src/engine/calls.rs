@@ -24,6 +24,7 @@ use crate::model::check::{Check, Requirement};
 use crate::model::crash::{CrashModel, CrashState, DiskEvent, FindingRecord};
 use crate::model::disk::Disk;
 use crate::model::file_name::FileWord;
+use crate::model::given_code::GivenCode;
 use crate::model::image::{BuildOptions, ImageInfo};
 use crate::model::machine::{Backend, Capability};
 use crate::model::record::{SnapshotRecord, VmId, VmRecord};
@@ -90,6 +91,7 @@ calls! {
     fn list() -> Vec<ListedVm> = call;
     fn find(name: Name) -> VmRecord = call;
     fn record(vm: VmId) -> Option<VmRecord> = call;
+    fn given_code(vm: VmId, loaded: Option<BTreeSet<String>>) -> Option<GivenCode> = call;
     fn resolve(name: Name) -> Vec<VmRecord> = call;
     fn members(cluster: Name) -> Vec<VmRecord> = call;
     fn cluster_of(names: Vec<Name>) -> Name = call;

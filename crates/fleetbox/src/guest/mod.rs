@@ -23,6 +23,7 @@ macro_rules! mount_text {
         concat!(
             "KERNEL_FILES = r'''",
             text!("boot/kernel_files.sh"),
+            text!("health/builds.sh"),
             "'''\n",
             text!("boot/mount.py")
         )
@@ -39,7 +40,7 @@ pub(crate) mod boot {
     pub(crate) const CERTIFICATES: Script = script!("boot/certificates.sh");
     pub(crate) const LATE_ASLR: Script = script!("boot/late_aslr.sh");
     pub(crate) const LEAN: Script =
-        script!("boot/lean.sh", "boot/kernel_files.sh", "boot/log_crashes.sh");
+        script!("boot/lean.sh", "boot/kernel_files.sh", "health/builds.sh", "boot/log_crashes.sh");
     pub(crate) const LEAN_POWER: Script = script!("boot/lean_power.sh");
     pub(crate) const LOG_CRASHES: Script =
         script!("boot/log_crashes.sh", "boot/log_crashes_now.sh");

@@ -35,6 +35,9 @@ pub(crate) struct KernelSpec {
     pub args: String,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub lean: bool,
+    /// Whether the caller adds modules to the image's own kernel. A golden snapshot has no fixture that would show it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub extends_image: bool,
 }
 
 impl KernelSpec {
@@ -45,7 +48,7 @@ impl KernelSpec {
 
     /// Whether the VM boots this kernel whatever its guest installs.
     pub(crate) fn is_fixed(&self) -> bool {
-        self.lean || self.files().next().is_some()
+        self.lean || self.extends_image || self.files().next().is_some()
     }
 
     /// The value of the caller's last argument with that name.
@@ -59,7 +62,11 @@ impl KernelSpec {
         let parameters: Vec<_> = scoped
             .filter(|(name, _)| name.trim_start_matches('"').replace('-', "_") == module)
             // The quotes may enclose the whole argument.
-            .map(|(name, rest)| if name.starts_with('"') { format!("\"{rest}") } else { rest.into() })
+            .map(
+                |(name, rest)| {
+                    if name.starts_with('"') { format!("\"{rest}") } else { rest.into() }
+                },
+            )
             .collect();
         parameters.join(" ")
     }

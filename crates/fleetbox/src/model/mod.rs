@@ -10,6 +10,7 @@ pub(crate) mod egress;
 pub(crate) mod fault;
 pub(crate) mod file_name;
 pub(crate) mod fixture;
+pub(crate) mod given_code;
 pub(crate) mod hardware;
 pub(crate) mod image;
 pub(crate) mod impairment;

@@ -114,6 +114,12 @@ pub(crate) struct SentFiles {
     pub files: BTreeMap<PathBuf, FileWord>,
     /// The modules for the initramfs, as JSON.
     pub early: Option<FileWord>,
+    /// The builds of the kernel and its modules, as JSON.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub code: Option<FileWord>,
+    /// The modules that the caller adds, by their file names.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub modules: BTreeMap<String, FileWord>,
     /// The caller's ports, each with its stand-in on this host.
     pub ports: Vec<(u16, u16)>,
     /// Lists of fixtures, each with its drives.

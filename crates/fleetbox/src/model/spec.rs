@@ -378,12 +378,6 @@ impl VmSpec {
             let message = format!("a VM can have at most {} disk slots", disk::SLOTS_MAX);
             return Err(Error::refused(message, "each disk uses one slot, or two with multipath"));
         }
-        if self.modules().is_some() && self.kernel.file.is_none() {
-            return Err(Error::refused(
-                "kernel modules were specified without a kernel",
-                "specify the kernel as well",
-            ));
-        }
         self.kernel.check()?;
         self.user_data.check()?;
         mount::check(&self.mounts, &self.fixtures)?;

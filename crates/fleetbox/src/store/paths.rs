@@ -304,6 +304,8 @@ directory! {
     /// The release of that kernel, as text.
     release = "given-release",
     initrd = "given-initrd",
+    /// A [`GivenCode`](crate::model::given_code::GivenCode). VMs of earlier releases have none.
+    code = "given-code.json",
 }
 
 impl AddedPaths {

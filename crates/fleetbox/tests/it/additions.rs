@@ -31,7 +31,7 @@ async fn impossible_additions_are_refused_and_leave_nothing() {
         (vm().kernel("/no/such"), InvalidPath, "cannot be opened"),
         (vm().kernel("Cargo.toml"), InvalidSpec, "is not in a known format"),
         (vm().initrd("/dev/zero"), InvalidPath, "not a regular file"),
-        (vm().modules("src"), InvalidSpec, "without a kernel"),
+        (vm().modules("src"), InvalidPath, "no modules found"),
         (vm().kernel_args("a\nb"), InvalidSpec, "printable"),
         (vm().kernel_args("quiet").firmware(Firmware::Uefi), InvalidSpec, "boot loader chooses"),
         (vm().disk(Disk::file("data", "src")), InvalidPath, "not a regular file"),

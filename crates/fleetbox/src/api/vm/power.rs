@@ -222,6 +222,7 @@ impl Vm {
     /// Waits until the guest answers and its boot id is not `before`, which is `None` after a reset.
     async fn booted_again(&self, before: Option<&str>) -> Result<()> {
         let (progress, engine) = (self.progress(), self.engine().telling([self.progress()]));
+        self.note_kept_builds().await;
         progress.begin(Stage::Firmware);
         tokio::select! {
             answered = self.answers_again(before) => return answered.inspect(|()| progress.send(Progress::Ready)),
@@ -232,6 +233,24 @@ impl Vm {
         let hint =
             format!("read {console}; give a slow host more time with FLEETBOX_BOOT_TIMEOUT=900");
         Err(self.mine(error.detail(self.console_tail().await).hint(hint)))
+    }
+
+    /// A reboot stays in the same VMM, which still has the kernel and the modules of its start.
+    async fn note_kept_builds(&self) {
+        if !self.record().spec.has_own_kernel_code() {
+            return;
+        }
+        let kept = match self.engine().given_code(self.id(), None).await {
+            Ok(Some(code)) if !code.was_uploaded => {
+                let Some(path) = code.rebuilt_path() else { return };
+                format!(
+                    "{} was rebuilt, but a reboot keeps the old kernel and modules",
+                    path.display()
+                )
+            }
+            _ => "a reboot keeps the kernel and modules that the VM was started with".to_owned(),
+        };
+        self.progress().note(format!("{kept}; to load new builds, stop the VM and start it again"));
     }
 
     async fn answers_again(&self, before: Option<&str>) -> Result<()> {

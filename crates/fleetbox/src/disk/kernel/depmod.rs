@@ -11,6 +11,7 @@ use super::{given, modules};
 use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, Result};
 use crate::base::work::Cancel;
+use crate::model::given_code::ModuleBuild;
 use crate::store::optional;
 use crate::store::whole::write_atomic;
 
@@ -24,8 +25,9 @@ const INFO_BYTES_MAX: usize = 64 << 20;
 pub(super) type ModuleInfos = BTreeMap<String, ModuleInfo>;
 
 /// What the indexes need to know about a module.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct ModuleInfo {
+    pub build: ModuleBuild,
     needs: Vec<String>,
     aliases: Vec<String>,
     soft_dependencies: Vec<String>,
@@ -52,14 +54,23 @@ impl ModuleInfo {
 
 /// Reads the modules among these files of `dir`.
 pub(super) fn scan(dir: &Path, files: &[String], cancel: &Cancel) -> Result<ModuleInfos> {
+    scan_with(files, |path| given::read(&dir.join(path)), cancel)
+}
+
+pub(super) fn scan_with(
+    files: &[String],
+    read: impl Fn(&str) -> Result<Vec<u8>>,
+    cancel: &Cancel,
+) -> Result<ModuleInfos> {
     let mut infos = ModuleInfos::new();
     let mut bytes = 0;
     for path in files.iter().filter(|path| modules::name(path).is_some()) {
         cancel.check()?;
         let refused = |problem| Error::refused(format!("{path} {problem}"), "rebuild or remove it");
-        let code = modules::unpacked(given::read(&dir.join(path))?);
-        let mut info = ModuleInfo::default();
-        for (key, value) in modules::info(&code).ok_or_else(|| refused("is not a kernel module"))? {
+        let code = modules::unpacked(read(path)?);
+        let build = modules::build(path, &code).ok_or_else(|| refused("is not a kernel module"))?;
+        let mut info = ModuleInfo { build, ..ModuleInfo::default() };
+        for (key, value) in modules::info(&code).unwrap_or_default() {
             bytes += value.len() + size_of::<String>() * value.split(',').count();
             if bytes > INFO_BYTES_MAX {
                 return Err(refused("has too many aliases or dependencies"));

@@ -16,8 +16,10 @@ use crate::base::error::{Error, Result};
 use crate::base::text::hex;
 use crate::base::work::Cancel;
 use crate::disk::host_file::HostFile;
+use crate::model::given_code::build_ids;
 use crate::model::kernel::KernelSpec;
 use crate::model::spec::{Arch, VmSpec};
+use crate::store::optional;
 use crate::store::paths::{AddedPaths, Paths};
 use crate::store::whole::{make_private_dir, write_atomic};
 use crate::sys::nofollow;
@@ -41,6 +43,7 @@ pub(crate) fn copies(kernel: &KernelSpec, paths: &AddedPaths) -> Vec<PathBuf> {
 
 /// Links these copies into another directory. They never change, because the next start makes new ones.
 pub(crate) fn link(kernel: &KernelSpec, from: &AddedPaths, to: &AddedPaths) -> Result<()> {
+    optional::link(&from.code(), &to.code())?;
     let is_there = |path: &Path| kernel.initrd.is_some() || path != from.initrd() || path.exists();
     let mut pairs =
         copies(kernel, from).into_iter().zip(copies(kernel, to)).filter(|(path, _)| is_there(path));
@@ -101,6 +104,14 @@ pub(super) fn read_listed(path: &Path) -> Result<Vec<u8>> {
 pub(super) fn release_of(kernel: &Path) -> Result<String> {
     let kernel = packed::unpacked(read(kernel)?).unwrap_or_default();
     Ok(String::from_utf8_lossy(release(&kernel).unwrap_or_default()).replace('/', "_"))
+}
+
+pub(super) fn build_ids_of(kernel: &Path) -> Result<Vec<String>> {
+    const IDS_MAX: usize = 100;
+    let kernel = packed::unpacked(read(kernel)?).unwrap_or_default();
+    let flat =
+        if bz_code(&kernel).is_some() { vmlinux(&kernel).unwrap_or_default() } else { kernel };
+    Ok(build_ids(&flat).take(IDS_MAX).collect())
 }
 
 pub(super) fn read(path: &Path) -> Result<Vec<u8>> {

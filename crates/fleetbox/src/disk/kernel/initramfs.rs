@@ -68,6 +68,7 @@ const CHROOT: [u64; 2] = [161, 51];
 const MOUNT: [u64; 2] = [165, 40];
 const INIT_MODULE: [u64; 2] = [175, 105];
 const UNLINKAT: [u64; 2] = [263, 35];
+const MS_BIND: u64 = 0x1000;
 const MS_MOVE: u64 = 0x2000;
 /// With the argument 1 this is tcdrain(3).
 const TCSBRK: u64 = 0x5409;
@@ -75,6 +76,13 @@ const TCSBRK: u64 = 0x5409;
 /// The address of the program's file in memory, and the length of its two headers (elf(5)).
 const BASE: u64 = 0x40_0000;
 const HEADERS_BYTES: u64 = 120;
+
+/// A mount over a part of the image, which keeps a full boot from loading the image's build of a caller's module.
+#[derive(Clone)]
+pub(crate) enum ImageOverride {
+    File { path: String, code: Vec<u8> },
+    EmptyDirectory(String),
+}
 
 struct InitProgram {
     is_arm: bool,
@@ -153,6 +161,7 @@ pub(crate) fn for_kernel(
     kernel: &Path,
     image: &DiskChain,
     given: Option<EarlyModules>,
+    overrides: &[ImageOverride],
 ) -> Result<Option<Vec<u8>>> {
     let budget = super::disk::ReadBudget::new();
     let (system, device) = find::root(image, &budget).unzip();
@@ -174,12 +183,17 @@ pub(crate) fn for_kernel(
         .or(device.as_deref())
         .filter(|device| device.starts_with("/dev/"));
     Ok(device
-        .filter(|_| !modules.is_empty() || spec.kernel.file.is_none())
-        .map(|device| make(spec, device, &modules)))
+        .filter(|_| !modules.is_empty() || !overrides.is_empty() || spec.kernel.file.is_none())
+        .map(|device| make(spec, device, &modules, overrides)))
 }
 
 /// `device` has the root.
-fn make(spec: &VmSpec, device: &str, modules: &EarlyModules) -> Vec<u8> {
+fn make(
+    spec: &VmSpec,
+    device: &str,
+    modules: &EarlyModules,
+    overrides: &[ImageOverride],
+) -> Vec<u8> {
     let (mut init, kernel) = (InitProgram::new(spec.arch), &spec.kernel);
     for module in modules {
         let parameters = init.put(kernel.module_parameters(&module.name));
@@ -211,16 +225,40 @@ fn make(spec: &VmSpec, device: &str, modules: &EarlyModules) -> Vec<u8> {
         &format!("cannot mount {device}: it needs virtio_pci, virtio_blk and {kind}"),
         true,
     );
+    let mut archive = mount_overrides(&mut init, overrides);
     init.call(MOUNT, &[dev, root_dev, 0, MS_MOVE]).call(UNLINKAT, &[0, own]).call(CHDIR, &[root]);
     init.call(MOUNT, &[here, top, 0, MS_MOVE]).call(CHROOT, &[here]);
     init.call(EXECVE, &[program]).or_say(&format!("cannot run {next}"), true);
-    cpio(&[
+    archive.extend(cpio(&[
         ("dev", 0o40_755, &[]),
         ("dev/console", 0o20_600, &[]),
         ("root", 0o40_700, &[]),
         ("init", 0o100_755, &init.file()),
         ("TRAILER!!!", 0, &[]),
-    ])
+    ]));
+    archive
+}
+
+/// Adds the calls for these mounts, and returns the archive entries that they need. If a mount fails, the boot goes on, and
+/// the health check notices any wrong module.
+fn mount_overrides(init: &mut InitProgram, overrides: &[ImageOverride]) -> Vec<u8> {
+    let mut entries = Vec::new();
+    for (number, it) in overrides.iter().enumerate() {
+        let (ImageOverride::File { path, .. } | ImageOverride::EmptyDirectory(path)) = it;
+        let target = init.put(format!("/root{path}"));
+        if let ImageOverride::File { code, .. } = it {
+            // kmod recognizes compression by the content, so this may cover a `.ko.xz`.
+            let name = format!("{number}.ko");
+            entries.extend(cpio(&[(&name, 0o100_444, code)]));
+            let source = init.put(name);
+            init.call(MOUNT, &[source, target, 0, MS_BIND]);
+        } else {
+            let ramfs = init.put("ramfs");
+            init.call(MOUNT, &[ramfs, target, ramfs]);
+        }
+        init.or_say(&format!("cannot cover {path}"), false);
+    }
+    entries
 }
 
 /// The format "newc" (the kernel's `early-userspace/buffer-format.rst`). The only device is the console, 5:1.

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::packed;
 use crate::base::error::{Error, Result};
 use crate::model::disk::Bus;
+use crate::model::given_code::{ModuleBuild, build_ids};
 use crate::model::spec::VmSpec;
 
 /// Without these a guest has no disk or no network.
@@ -18,7 +19,8 @@ const MOUNTED_AT_BOOT: [&str; 2] = ["configfs", "binfmt_misc"];
 /// What systemd and cloud-init use before all modules are mounted.
 const FULL_BOOT: &str =
     "vfat nls_cp437 nls_ascii nls_iso8859_1 nls_utf8 autofs4 evdev button ipv6 fuse";
-const BYTES_MAX: usize = 256 << 20;
+/// The most bytes of modules in an initramfs.
+pub(super) const BYTES_MAX: usize = 256 << 20;
 
 /// Modules in the order in which they are loaded.
 pub(crate) type EarlyModules = Vec<EarlyModule>;
@@ -40,8 +42,25 @@ pub(super) fn unpacked(file: Vec<u8>) -> Vec<u8> {
     packed::by_magic(&file).unwrap_or(file)
 }
 
-/// The pairs in the section `.modinfo` of a 64-bit ELF file.
+/// The pairs in the section `.modinfo`.
 pub(super) fn info(module: &[u8]) -> Option<Vec<(&str, &str)>> {
+    let pairs = section(module, b".modinfo\0")?.split(|byte| *byte == 0);
+    Some(pairs.filter_map(|pair| std::str::from_utf8(pair).ok()?.split_once('=')).collect())
+}
+
+/// Identifies the unpacked module that was read from this path.
+pub(super) fn build(path: &str, module: &[u8]) -> Option<ModuleBuild> {
+    let pairs = info(module)?;
+    let value = |key| pairs.iter().find(|pair| pair.0 == key).map(|pair| pair.1);
+    Some(ModuleBuild {
+        name: value("name").map(str::to_owned).or_else(|| name(path))?,
+        id: section(module, b".note.gnu.build-id\0").and_then(|note| build_ids(note).next()),
+        is_in_tree: value("intree").is_some(),
+    })
+}
+
+/// The content of a section of a 64-bit ELF file. `wanted` ends with a NUL.
+fn section<'a>(module: &'a [u8], wanted: &[u8]) -> Option<&'a [u8]> {
     let number = packed::number;
     let sections =
         module.get(number(module, 40, 8)?..)?.chunks_exact(64).take(number(module, 60, 2)?);
@@ -50,10 +69,9 @@ pub(super) fn info(module: &[u8]) -> Option<Vec<(&str, &str)>> {
     let is_it = |section: &&[u8]| {
         number(section, 0, 4)
             .and_then(|at| names.get(at..))
-            .is_some_and(|name| name.starts_with(b".modinfo\0"))
+            .is_some_and(|name| name.starts_with(wanted))
     };
-    let pairs = content(sections.clone().find(is_it)?)?.split(|byte| *byte == 0);
-    Some(pairs.filter_map(|pair| std::str::from_utf8(pair).ok()?.split_once('=')).collect())
+    content(sections.clone().find(is_it)?)
 }
 
 /// Reads the early modules of a directory that has a `modules.dep`, by paths relative to it.

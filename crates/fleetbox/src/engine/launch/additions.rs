@@ -11,6 +11,8 @@ use crate::base::text::hex;
 use crate::base::work;
 use crate::disk::fixture;
 use crate::disk::host_file::HostFile;
+use crate::disk::image::CachedImage;
+use crate::disk::kernel::initramfs::ImageOverride;
 use crate::disk::kernel::stage::StagedKernel;
 use crate::disk::kernel::{self, given};
 use crate::disk::qcow2::DiskChain;
@@ -68,6 +70,10 @@ pub(super) async fn stamps(
     }
     let early = sources.staged.iter().flat_map(|staged| staged.early.iter().flatten());
     stamps.extend(early.map(|module| hex(&Sha256::digest(&module.code))));
+    stamps.extend(sources.staged.iter().flat_map(|staged| &staged.overrides).map(|it| match it {
+        ImageOverride::File { code, .. } => hex(&Sha256::digest(code)),
+        ImageOverride::EmptyDirectory(path) => path.clone(),
+    }));
     for disk in &spec.disks {
         match &disk.source {
             DiskSource::File(path) => {
@@ -153,13 +159,42 @@ pub(super) async fn stage(
     Sources { paths, sent, .. }: Sources<'_>,
     spec: &VmSpec,
 ) -> Result<StagedKernel> {
-    if sent.is_some() || spec.kernel.file.is_none() {
-        let early =
-            sent.and_then(|sent| optional::read_json(&paths.blobs().join(&sent.early.as_ref()?.0)));
-        return Ok(StagedKernel::sent(early));
+    if let Some(sent) = sent {
+        return Ok(StagedKernel::sent(paths, sent));
+    } else if !spec.has_own_kernel_code() {
+        return Ok(StagedKernel::default());
     }
     let (paths, spec) = (paths.clone(), spec.clone());
     work::run("find a kernel", move |cancel| StagedKernel::of(&paths, &spec, cancel)).await
+}
+
+/// Completes the staging, now that the image is known.
+pub(super) async fn fit_to_image(
+    paths: &Paths,
+    spec: &VmSpec,
+    staged: StagedKernel,
+    image: &CachedImage,
+    is_cold: bool,
+) -> Result<StagedKernel> {
+    if spec.modules().is_none() || image.is_without_disk() {
+        return Ok(staged);
+    }
+    let paths = paths.clone();
+    let spec = spec.clone();
+    let image = image.clone();
+    work::run("read the image's modules", move |cancel| {
+        staged.fit_to_image(&paths, &spec, &image, is_cold, cancel)
+    })
+    .await
+}
+
+/// Stores which builds the VM gets at this start. A fork keeps those of its snapshot.
+pub(super) fn note_code(sources: Sources<'_>, member: &MemberPaths) -> Result<()> {
+    let Some(staged) = sources.staged else { return Ok(()) };
+    match &staged.code {
+        Some(code) => write_json(&member.added().code(), code),
+        None => optional::remove_file(&member.added().code()),
+    }
 }
 
 async fn copy_kernel(
@@ -178,6 +213,7 @@ async fn copy_kernel(
         .clone()
         .unwrap_or_else(|| kernel::extracted(sources.paths, &record.image_digest));
     let layers: Vec<_> = record.layers.iter().map(|layer| member.layer(layer)).collect();
+    let overrides = sources.staged.map(|it| it.overrides.clone()).unwrap_or_default();
     let state = sources.paths.clone();
     let image = record.image_path.clone();
     let needs_one = spec.kernel.initrd.is_none() && record.backend.capabilities().guest;
@@ -188,6 +224,7 @@ async fn copy_kernel(
                 &file,
                 &DiskChain::open(state.root(), &image, &layers)?,
                 early,
+                &overrides,
             )
         };
         given::copy(&state, &spec, &added, needs_one.then(make).transpose()?.flatten(), cancel)
@@ -202,12 +239,13 @@ pub(super) async fn renew(
     record: &VmRecord,
 ) -> Result<()> {
     let (kernel, member) = (&record.spec.kernel, cluster.member(&record.name));
-    if kernel.files().next().is_none() {
+    if !record.spec.has_own_kernel_code() {
         return Ok(());
     }
     let half_made = half_made_dir(cluster.dir())?;
     let fresh = MemberPaths::at(half_made.path().to_owned());
     copy_kernel(sources, (record, &member), &fresh).await?;
+    note_code(sources, &member)?;
     let mut pairs = given::copies(kernel, &fresh.added())
         .into_iter()
         .zip(given::copies(kernel, &member.added()));

@@ -67,6 +67,7 @@ pub(super) async fn create(
     // removes their directory.
     let (made, packed) = tokio::join!(make_files, pack_fixtures);
     made.and(packed)?;
+    additions::note_code(launch.sources(), &member)?;
     disk::create_for(&record, &member.disk())?;
     let boots = saved.is_some_and(|saved| saved.boots);
     write_seed(&record, &member, (&client_key, &host_key), boots)?;
@@ -86,7 +87,7 @@ pub(super) async fn create(
         .map_err(|e| Error::io("make", target.dir(), e))?;
     trail.creates();
     if packs {
-        siblings.packed.note(&record.spec.fixtures, &target);
+        siblings.packed.note(&launch.sources().staged_fixtures(&record.spec.fixtures), &target);
     }
     half_made.keep();
     let restore =

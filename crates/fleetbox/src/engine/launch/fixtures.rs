@@ -65,22 +65,25 @@ pub(super) async fn pack(
     fixtures: &[FixtureSpec],
     member: &MemberPaths,
 ) -> Result<()> {
+    let mut places: Vec<_> = (0..fixtures.len()).collect();
     if let Some(drives) = sources.drives(fixtures)? {
-        return drives.iter().enumerate().try_for_each(|(place, blob)| {
+        // A remote caller packs every drive, except one with modules that were fitted to the image on this host.
+        let has_modules = sources.staged.is_some_and(|staged| staged.modules.is_some());
+        places.retain(|place| has_modules && fixtures[*place].guest == MODULES);
+        for (place, blob) in drives.iter().enumerate().filter(|it| !places.contains(&it.0)) {
             nofollow::hard_link(blob, &member.fixture(place))
-                .map_err(|e| Error::io("link", blob, e))
-        });
-    }
-    if let Some(sibling) = packed.find(fixtures)
+                .map_err(|e| Error::io("link", blob, e))?;
+        }
+    } else if let Some(sibling) = packed.find(&sources.staged_fixtures(fixtures))
         && link_all(fixtures.len(), &sibling, member)?
     {
         return Ok(());
     }
-    let spec = VmSpec { fixtures: fixtures.to_vec(), ..VmSpec::default() };
-    let (fixtures, member) =
-        (sources.staged.map(|it| it.applied_to(&spec)).unwrap_or(spec).fixtures, member.clone());
+    let fixtures = sources.staged_fixtures(fixtures);
+    let member = member.clone();
     work::run("pack fixtures", move |cancel| {
-        (0..fixtures.len())
+        places
+            .into_iter()
             .try_for_each(|place| fixture::pack(&fixtures, place, &member.fixture(place), cancel))
     })
     .await
@@ -104,7 +107,7 @@ pub(super) async fn renew(
         let (from, to) = (fresh.fixture(place), member.fixture(place));
         nofollow::rename(&from, &to).map_err(|e| Error::io("make", &to, e))?;
     }
-    packed.note(fixtures, &member);
+    packed.note(&sources.staged_fixtures(fixtures), &member);
     Ok(())
 }
 

@@ -32,6 +32,12 @@ impl Sources<'_> {
         Ok(spec)
     }
 
+    /// The fixtures with the directories to pack. The same modules give another directory with another kernel or image.
+    pub(super) fn staged_fixtures(self, fixtures: &[FixtureSpec]) -> Vec<FixtureSpec> {
+        let spec = VmSpec { fixtures: fixtures.to_vec(), ..VmSpec::default() };
+        self.staged.map(|staged| staged.applied_to(&spec)).unwrap_or(spec).fixtures
+    }
+
     pub(super) fn has_all(self, spec: &VmSpec) -> bool {
         self.spec(spec).is_ok() && self.drives(&spec.fixtures).is_ok()
     }

@@ -1,5 +1,7 @@
 //! Owns the order of a start's steps, and when they are tried again. It must not do a step's work itself.
 
+use std::sync::Arc;
+
 use super::boot::{self, RunningVm};
 use super::context::{FailedAt, Launch, Setback};
 use super::permit::StartPermit;
@@ -151,6 +153,14 @@ async fn gather(launch: &mut Launch, known: Option<&VmRecord>) -> Result<Prepare
         && launch.request.spec.kernel.lean
     {
         Box::pin(provisioned::provide(launch, &mut prepared)).await?;
+    }
+    if let Some(staged) = launch.staged.take().map(Arc::unwrap_or_clone) {
+        let is_cold = launch.request.origin == Origin::Boot;
+        let spec = known.map_or(&launch.request.spec, |record| &record.spec);
+        let staged =
+            additions::fit_to_image(&launch.paths, spec, staged, &prepared.image.0, is_cold)
+                .await?;
+        launch.staged = Some(staged.into());
     }
     if known.is_none() && launch.request.origin == Origin::Warm {
         golden::provide(launch, &mut prepared).await?;

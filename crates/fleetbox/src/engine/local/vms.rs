@@ -1,15 +1,20 @@
 //! The local engine's operations for VMs and their disks.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::LocalEngine;
-use crate::base::error::Result;
+use crate::base::erased::json;
+use crate::base::error::{Error, Result};
+use crate::base::work;
+use crate::disk::kernel::stage;
 use crate::engine::answer::{Launched, Leased};
 use crate::engine::launch::sources::Sources;
 use crate::engine::launch::{cluster, destroy, start};
 use crate::engine::lookup::ListedVm;
 use crate::engine::{disks, lookup};
 use crate::model::disk::Disk;
+use crate::model::given_code::GivenCode;
 use crate::model::record::{VmId, VmRecord};
 use crate::model::request::{ClusterPlan, SentFiles, StartRequest};
 use crate::model::spec::Name;
@@ -29,6 +34,33 @@ impl LocalEngine {
     /// The current record of a VM, or `None` if it was removed.
     pub(in crate::engine) async fn record(&self, vm: VmId) -> Result<Option<VmRecord>> {
         VmRecord::read(&self.paths.member(&vm))
+    }
+
+    /// The builds that the VM got at its last start, and which of them were rebuilt since. With `loaded`, the modules are
+    /// limited to those names and to the added ones.
+    pub(in crate::engine) async fn given_code(
+        &self,
+        vm: VmId,
+        loaded: Option<BTreeSet<String>>,
+    ) -> Result<Option<GivenCode>> {
+        let paths = self.paths.clone();
+        work::run("compare kernel builds", move |cancel| {
+            let member = paths.member(&vm);
+            let file = member.added().code();
+            let Some((record, text)) = VmRecord::read(&member)?.zip(optional::read(&file)?) else {
+                return Ok(None);
+            };
+            let mut code: GivenCode =
+                json::from_slice(&text).map_err(|e| Error::io("read", &file, e.into()))?;
+            if let Some(loaded) = loaded {
+                code.modules.retain(|it| it.is_added || loaded.contains(&it.build.name));
+            }
+            if !code.was_uploaded {
+                stage::note_rebuilds(&paths, &mut code, record.spec.arch, cancel);
+            }
+            Ok(Some(code))
+        })
+        .await
     }
 
     /// The VM with this name, or else the members of the cluster with this name.

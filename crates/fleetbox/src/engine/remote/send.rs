@@ -91,6 +91,14 @@ impl RemoteEngine {
                 write_json(&path, &staged.early)?;
                 sent.early = Some(self.upload(&path).await?);
             }
+            if let Some(code) = &staged.code {
+                let path = packed.path().join("code.json");
+                write_json(&path, code)?;
+                sent.code = Some(self.upload(&path).await?);
+            }
+            for (file, path) in &staged.added {
+                sent.modules.insert(file.clone(), self.upload(path).await?);
+            }
             let kernel = staged.applied_to(&named).kernel;
             for (path, file) in named.kernel.files().zip(kernel.files()) {
                 sent.files.insert(path.to_owned(), self.upload(file).await?);

@@ -59,13 +59,13 @@ impl VmBuilder {
         self.with("kernel.args", format!(" {args}"), |spec, args| spec.kernel.args += &args)
     }
 
-    /// Mounts modules for a custom [kernel](VmBuilder::kernel) at `/lib/modules/RELEASE`, as a
-    /// [fixture](VmBuilder::fixture).
+    /// Adds modules to `/lib/modules/RELEASE`, for the image's kernel or a custom [kernel](VmBuilder::kernel). They are
+    /// read at every start, like a [fixture](VmBuilder::fixture), and take precedence over the image's modules.
     ///
-    /// `dir` is a directory of `.ko` files (installed or not), a build tree or a Debian package. Modules needed for
-    /// booting are also added to an initramfs. The start fails with
+    /// `dir` is a `.ko` file, a directory of them (installed or not), a build tree or a Debian package. Modules needed
+    /// for booting are also added to an initramfs. The start fails with
     /// [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the modules were built for a different kernel
-    /// release.
+    /// release, or if there are two builds of one module.
     ///
     /// If the kernel comes from a package or a build tree, these modules are added to its own, overriding any with the
     /// same name. A complete set, identified by its `modules.builtin` file, replaces them all.

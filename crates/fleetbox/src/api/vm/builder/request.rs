@@ -58,6 +58,7 @@ impl VmBuilder {
         {
             return self.clone().modules(path).request();
         }
+        spec.kernel.extends_image = spec.kernel.file.is_none() && spec.modules().is_some();
         user_file::check_links(&spec)?;
         for mount in &mut spec.mounts {
             // The root of a mount's server has this path and no other, so the path must not lead through `..`.

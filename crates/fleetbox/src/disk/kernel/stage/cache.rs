@@ -4,17 +4,20 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
 use crate::base::digest::Sha256;
 use crate::base::error::{Error, Result};
 use crate::base::text::hex;
 use crate::store::expiry;
 use crate::store::optional;
 use crate::store::paths::Paths;
-use crate::store::whole::half_made_dir;
+use crate::store::whole::{half_made_dir, write_json};
 use crate::sys::nofollow;
 
 /// Raise this when the content of a directory changes, so that those of an earlier release are made again.
-const LAYOUT: u32 = 2;
+const LAYOUT: u32 = 3;
 /// How long a directory stays after its source has changed.
 const OUTDATED_KEPT_FOR: Duration = Duration::from_mins(30);
 
@@ -41,6 +44,19 @@ pub(in crate::disk::kernel) fn cached(
     let used = File::open(&dir)
         .and_then(|dir| dir.set_times(std::fs::FileTimes::new().set_accessed(SystemTime::now())));
     used.map_err(|e| Error::io("make", &dir, e)).map(|()| dir)
+}
+
+/// The same for a value. `kind` tells the values of one source apart.
+pub(super) fn cached_value<T: Serialize + DeserializeOwned>(
+    paths: &Paths,
+    source: &Path,
+    kind: &str,
+    stamp: &str,
+    compute: impl Fn() -> Result<T>,
+) -> Result<T> {
+    let fill = |dir: &Path| write_json(&dir.join(kind), &compute()?);
+    let dir = cached(paths, &[source, kind.as_ref()], stamp, fill)?;
+    optional::read_json(&dir.join(kind)).map_or_else(compute, Ok)
 }
 
 /// The source of the family `outdated` has changed.

@@ -61,7 +61,7 @@ fn combine(sets: &[ModuleSet], dir: &Path, cancel: &Cancel) -> Result<()> {
     for (place, set) in sets.iter().enumerate() {
         let names: BTreeSet<_> = set.files.iter().filter_map(|path| modules::name(path)).collect();
         if let Some(list) = files.get(BUILT_IN) {
-            refuse_built_in(set, &names, list)?;
+            refuse_built_in(&set.source, &names, &given::read_listed(list)?)?;
         }
         let stays = |path: &str| modules::name(path).is_none_or(|name| !names.contains(&name));
         files.retain(|path, _| stays(path));
@@ -86,19 +86,18 @@ fn combine(sets: &[ModuleSet], dir: &Path, cancel: &Cancel) -> Result<()> {
 }
 
 /// modprobe reports success for a built-in driver, so a test would pass without ever running the caller's module.
-fn refuse_built_in(set: &ModuleSet, names: &BTreeSet<String>, list: &Path) -> Result<()> {
-    let list = given::read_listed(list)?;
-    let list = String::from_utf8_lossy(&list);
+pub(super) fn refuse_built_in(source: &Path, names: &BTreeSet<String>, list: &[u8]) -> Result<()> {
+    let list = String::from_utf8_lossy(list);
     let Some(name) = list.lines().filter_map(modules::name).find(|it| names.contains(it)) else {
         return Ok(());
     };
     Err(Error::refused(
-        format!("the module {name:?} in {} is built into the kernel", set.source.display()),
+        format!("the module {name:?} in {} is built into the kernel", source.display()),
         "rename the module, or use a kernel that has this driver as a module",
     ))
 }
 
-fn link_or_copy(from: &Path, to: &Path, cancel: &Cancel) -> Result<()> {
+pub(super) fn link_or_copy(from: &Path, to: &Path, cancel: &Cancel) -> Result<()> {
     cancel.check()?;
     if nofollow::hard_link(from, to).is_ok() {
         Ok(())

@@ -67,6 +67,17 @@ impl ModuleSet {
         Ok(Self::new(source, &dir, list(&dir)?, SetKind::Package))
     }
 
+    /// `None` if the file's name is not a module's.
+    pub(super) fn of_file(source: &Path) -> Option<Self> {
+        let file = source.file_name()?.to_str().filter(|file| modules::name(file).is_some())?;
+        Some(Self {
+            source: source.to_owned(),
+            dir: source.parent()?.to_owned(),
+            files: vec![file.to_owned()],
+            kind: SetKind::Unindexed,
+        })
+    }
+
     pub(super) fn of_directory(source: &Path, release: &str) -> Result<Self> {
         let inner =
             ["lib/modules", "usr/lib/modules", ""].map(|prefix| source.join(prefix).join(release));
@@ -80,9 +91,7 @@ impl ModuleSet {
         let mut files = list(dir)?;
         files.retain(|path| modules::name(path).is_some());
         if files.is_empty() {
-            let message = format!("no modules found in {}", dir.display());
-            return Err(Error::new(ErrorKind::InvalidPath, message)
-                .hint("specify a directory with .ko files, a build tree or a package"));
+            return Err(no_modules(dir));
         }
         Ok(Self::new(source, dir, files, SetKind::Unindexed))
     }
@@ -102,7 +111,9 @@ impl ModuleSet {
 
     /// Whether these are all modules of a kernel. An out-of-tree build writes no list of built-in modules.
     pub(super) fn is_complete(&self) -> bool {
-        self.first_module().is_some() && HostFile::open(&self.dir.join(BUILT_IN)).is_ok()
+        self.first_module().is_some()
+            && self.files.iter().any(|file| file == BUILT_IN)
+            && HostFile::open(&self.dir.join(BUILT_IN)).is_ok()
     }
 
     /// The kernel configuration, if the source contains one.
@@ -158,6 +169,11 @@ impl ModuleSet {
         }
         Ok(stamp)
     }
+}
+
+pub(super) fn no_modules(source: &Path) -> Error {
+    Error::new(ErrorKind::InvalidPath, format!("no modules found in {}", source.display()))
+        .hint("specify a directory with .ko files, a build tree or a package")
 }
 
 /// The modules that a tree's last build lists. The tree may also contain those of an earlier configuration.

@@ -213,3 +213,32 @@ fn a_golden_snapshot_gets_configfs_from_its_initramfs() {
     let early = lab.stage(&lab.whole_package(), Some("own")).unwrap().early.unwrap();
     assert!(early.iter().any(|module| module.name == "configfs"));
 }
+
+#[test]
+fn two_builds_of_one_module_are_refused() {
+    let lab = Lab::new();
+    let package = lab.whole_package();
+    lab.write("own/my-driver.ko", module("version=2"));
+    lab.write("own/old/my_driver.ko", module("version=2"));
+    lab.stage(&package, Some("own")).unwrap();
+    lab.write("own/old/my_driver.ko", module("version=1.0"));
+    lab.assert_refused(&package, Some("own"), "old/my_driver.ko are different builds");
+    lab.stage(&package, Some("own/my-driver.ko")).unwrap();
+
+    lab.write("built/mine.ko", module("version=2"));
+    lab.write(&format!("built/lib/modules/{RELEASE}/extra/mine.ko"), module("version=1"));
+    lab.assert_refused(&package, Some("built"), "extra/mine.ko are different builds");
+}
+
+#[test]
+fn an_update_that_depmod_has_not_seen_is_refused() {
+    let lab = Lab::new();
+    lab.write("all/modules.builtin", BUILT_IN_LIST);
+    lab.write("all/kernel/virtio_blk.ko", module(""));
+    lab.write("all/updates/virtio_blk.ko", module("version=2"));
+    lab.write("all/modules.dep", "kernel/virtio_blk.ko:\n");
+    lab.assert_refused(&lab.tree(), Some("all"), "are different builds");
+    lab.write("all/modules.dep", "updates/virtio_blk.ko:\n");
+    let code = lab.stage(&lab.tree(), Some("all")).unwrap().code.unwrap();
+    assert_eq!(code.modules[0].path, lab.at("all/updates/virtio_blk.ko"));
+}
