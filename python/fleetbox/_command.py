@@ -147,7 +147,7 @@ class Caller:
             error._is_result = True
             raise error
         # Other commands may pass on a guest's standard error.
-        if arguments[0] in ("cp", "wait"):
+        if arguments[0] in ("cp", "health", "wait"):
             for line in result.stderr.decode(errors="replace").splitlines():
                 if line.startswith("warning: "):
                     report_doubt(line.removeprefix("warning: "), is_strict=False)

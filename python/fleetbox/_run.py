@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from fleetbox._command import Caller, FleetboxError, find_binary, read_error
+from fleetbox._command import Caller, FleetboxError, find_binary, read_error, report_doubt
 from fleetbox._setup import SetupFunction
 from fleetbox._vm import Cluster
 
@@ -110,6 +110,8 @@ class Run:
         # pytest-timeout raises the second one.
         except (FleetboxError, pytest.fail.Exception) as error:
             return Verdict(failure=f"cannot check the health of the VMs: {error}")
+        for warning in verdict.pop("warnings", []):
+            report_doubt(warning, is_strict=False)
         return Verdict(**verdict)
 
     def close(self) -> None:

@@ -2,13 +2,14 @@
 //! at random moments, `catalog` refreshes the pinned images, `fuzz` runs the fuzz targets, `nested` runs the tests on a
 //! working KVM, `stand-in` builds images like published ones, `check-arm` tests for aarch64 Linux, `check-macos` links for
 //! Macs, `release` builds what users install, and `releases` holds today's code against the releases.
-//! Nothing here is part of a release.
+//! `kernel-reports` compares the health check with a kernel's source. Nothing here is part of a release.
 
 mod arm;
 mod bench;
 mod campaign;
 mod catalog;
 mod failure;
+mod kernel_reports;
 mod layers;
 mod fuzz;
 mod imports;
@@ -47,6 +48,8 @@ enum Task {
     Catalog(catalog::Args),
     /// Run the fuzz targets of `fuzz/`, each for a limited time
     Fuzz(fuzz::Args),
+    /// List the report headings in a kernel source tree that the health check does not know by their wording
+    KernelReports(kernel_reports::Args),
     /// Run fleetbox's own tests on a working KVM, inside a machine that fleetbox emulates
     Nested(nested::Args),
     /// Lint and link the crates for aarch64 Linux, and run their unit tests under qemu-user
@@ -70,6 +73,7 @@ fn main() -> ExitCode {
         Task::Campaign(args) => campaign::run(&root(), &args),
         Task::Catalog(args) => catalog::run(&root(), &args),
         Task::Fuzz(args) => fuzz::run(&root(), &args),
+        Task::KernelReports(args) => kernel_reports::run(&args),
         Task::CheckArm(args) => arm::check(&root(), &args),
         Task::CheckMacos(args) => macos::check(&root(), &args),
         Task::Release(args) => release::run(&root(), &args),

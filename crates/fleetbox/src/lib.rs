@@ -180,6 +180,8 @@ pub mod __private {
     pub use crate::api::health::check::{
         AllowedHealth, HealthCheck, fails_kernel_check, health_problems, health_report,
     };
+    #[cfg(feature = "unstable-bench")]
+    pub use crate::api::health::is_known_heading;
     pub use crate::api::inputs::{InputExtent, InputPath, InputRecorder, SetupRead};
     pub use crate::api::vm::builder::fallback::without_fallback;
     pub use crate::api::vm::console_from;

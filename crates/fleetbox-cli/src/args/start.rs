@@ -60,7 +60,7 @@ pub(crate) struct Up {
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Health {
     /// Fail on any health problem, such as a kernel WARNING, a crashed process or a failed unit. Otherwise, only a
-    /// panic, oops, BUG or sanitizer report causes a failure, and only in `runner` and `run --kernel`
+    /// panic, oops, BUG or sanitizer report causes a failure, and only in `runner` and in `run` with `--kernel` or `--modules`
     #[arg(long, help_heading = "Health")]
     pub strict_health: bool,
     /// Ignore guest health problems that match this regular expression (repeatable)

@@ -2,7 +2,8 @@
 
 use std::io::Write;
 
-use fleetbox::__private::AllowedHealth;
+use fleetbox::__private::{AllowedHealth, is_strict};
+use fleetbox::Ailment;
 
 use super::verdict::UNHEALTHY;
 use super::{printed, reported, resolve_all};
@@ -27,9 +28,14 @@ pub(super) async fn run(args: HealthArgs) -> Outcome {
             Err(error) => code = code.max(reported([&error])),
         }
     }
+    let is_doubt = |it: &mut HealthProblem| it.problem == Ailment::KernelReport.to_string();
+    let doubts: Vec<_> = problems.extract_if(.., |it| is_doubt(it) && !is_strict()).collect();
+    for HealthProblem { vm, problem, line, .. } in &doubts {
+        report::warning(&format!("{vm}: {problem}: {line}"));
+    }
     if !problems.is_empty() {
         code = code.max(UNHEALTHY);
-    } else if code == 0 && args.output.output == Format::Text {
+    } else if code == 0 && doubts.is_empty() && args.output.output == Format::Text {
         report::nothing("no health problems");
     }
     Ok(code.max(printed(match args.output.output {

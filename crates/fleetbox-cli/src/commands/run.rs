@@ -19,7 +19,8 @@ use crate::{Outcome, report};
 const SHARED_DIR: &str = "/tmp/fleetbox-run";
 
 pub(super) async fn run(args: Run) -> Outcome {
-    let has_own_kernel = args.machine.additions.kernel.is_some();
+    let additions = &args.machine.additions;
+    let has_own_kernel = additions.kernel.is_some() || additions.modules.is_some();
     let fail_on = if has_own_kernel { FailOn::KernelFailure } else { FailOn::Nothing };
     let Some(health) = HealthPolicy::of(&args.health, fail_on) else { return Ok(2) };
     let name = unique_name();

@@ -31,6 +31,7 @@ pub(super) struct TestVms<'a> {
 impl TestVms<'_> {
     pub(super) fn add_to(self, mut test: Test, options: &ScopeOptions) -> Test {
         let VmSource { machine, compose, durable, cold, from } = self.source;
+        test = test.strict_if(options.is_strict);
         if let Some(labels) = &self.labels {
             test = test.vms(labels.0.len()).names(&labels.0);
         } else if let Some(path) = &compose {

@@ -1,6 +1,6 @@
 # shellcheck shell=sh
-# Prints the kernel's taint, then its log, unless the console has shown everything since the taint was $1.
-marked_taint=$1
+# Prints the kernel's taint, then runs the script $2 as root, unless the console has shown everything since the taint was $1.
+marked_taint=$1 read_state=$2
 # `read` may get only the first digit, because a numeric sysctl must be read in one call. That is enough in the usual
 # case, and saves starting a program: an untainted kernel shows 0, and a level of 10 or more only costs a full read.
 read -r taint </proc/sys/kernel/tainted
@@ -8,6 +8,7 @@ read -r level _ </proc/sys/kernel/printk
 [ "$taint" = 0 ] || taint=$(cat /proc/sys/kernel/tainted)
 echo "$taint"
 
-# The least urgent message that counts is a segfault, at level 6.
-if [ "$taint" = "$marked_taint" ] && [ "$level" -ge 7 ]; then exit 0; fi
-exec sudo -n dmesg
+# The least urgent message that counts is a segfault, at level 6. A tainted kernel may run a module of the user,
+# whose reports the console may not reveal.
+if [ "$taint $marked_taint" = "0 0" ] && [ "$level" -ge 7 ]; then exit 0; fi
+exec sudo -n sh -c "$read_state"

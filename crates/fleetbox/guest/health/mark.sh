@@ -1,5 +1,6 @@
 # shellcheck shell=sh
-# Prints where the guest's logs end now, as lines of a key and a value. The argument `journal` says that there is one.
+# Prints where the guest's logs end now, as lines of a key and a value. Runs as root. The argument `journal`
+# stands for a fake guest, which has a journal but no kernel of its own.
 read -r boot </proc/sys/kernel/random/boot_id
 # `read` would get only the first digit: a numeric sysctl must be read in one call.
 taint=$(cat /proc/sys/kernel/tainted)
@@ -8,14 +9,15 @@ printf 'boot %s\ntaint %s\n' "$boot" "$taint"
 # Without journald, as in a lean boot, the journal on the disk belongs to another boot.
 if [ "${1:-}" = journal ] || [ -S /run/systemd/journal/socket ]; then
     # journalctl prints nothing if journald renames its files at that moment.
-    # The variable tells `wait::journal` that what sudo logs here is fleetbox's own.
     for _ in 1 2 3; do
-        last=$(sudo -n env "FLEETBOX_COMMAND=${FLEETBOX_COMMAND:-}" journalctl -q -n 1 -o cat --show-cursor)
+        last=$(journalctl -q -n 1 -o cat --show-cursor)
         [ -z "$last" ] || break
     done
     printf 'journal %s\n' "${last##*-- cursor: }"
-else
-    printf 'kernel %s\n' "$(sudo -n dmesg | tail -n 1)"
+fi
+if [ "${1:-}" != journal ]; then
+    printf 'kernel %s\n' "$(dmesg --raw --syslog | tail -n 1)"
+    [ ! -e /proc/lockdep_stats ] || grep debug_locks: /proc/lockdep_stats
 fi
 
 read -r uptime _ </proc/uptime

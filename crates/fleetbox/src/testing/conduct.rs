@@ -333,7 +333,11 @@ impl RunningTest<'_> {
                 return of_body.or(Some(unread));
             }
         };
-        let ill = self.plan.allowed.unexpected(&findings);
+        let mut ill = self.plan.allowed.unexpected(&findings);
+        let doubts: Vec<_> = ill.extract_if(.., |it| self.plan.allowed.only_warns_of(it)).collect();
+        if !doubts.is_empty() {
+            self.warn(format!("a strict test would fail for this:\n{}", health_report(&doubts)));
+        }
         // The harness shows only the body's own failure, which these may have caused.
         for finding in ill.iter().filter(|_| of_body.is_some() && !self.record.is_quiet) {
             let after = finding.at.and_then(|at| at.duration_since(self.record.began).ok());
@@ -351,6 +355,16 @@ impl RunningTest<'_> {
             format!("the health check found problems:\n{}\nhint: {hint}", health_report(&ill))
         };
         of_body.or_else(|| (!ill.is_empty()).then(problems))
+    }
+
+    fn warn(&mut self, warning: String) {
+        if self.record.warnings.contains(&warning) {
+            return;
+        }
+        if !self.record.is_quiet {
+            voice::say(&format!("warning: {}: {warning}", self.plan.name));
+        }
+        self.record.warnings.push(warning);
     }
 
     /// The VMs that the test started, and those that the body added to the cluster.

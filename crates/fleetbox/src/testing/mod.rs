@@ -93,6 +93,7 @@ pub struct Test {
     requires: Vec<Requirement>,
     panics: Option<String>,
     allowed: Vec<String>,
+    is_strict: bool,
 }
 
 impl Test {
@@ -113,6 +114,7 @@ impl Test {
             requires: Vec::new(),
             panics: None,
             allowed: Vec::new(),
+            is_strict: false,
         }
     }
 
@@ -129,6 +131,12 @@ impl Test {
             Some(((krate, _), case)) => Self::new(format!("{krate}::{case}")),
             None => Self::new(name),
         }
+    }
+
+    /// For `fleetbox test --strict`.
+    #[doc(hidden)]
+    pub fn strict_if(self, is_strict: bool) -> Self {
+        Self { is_strict, ..self }
     }
 
     /// Runs the test on forks of the VMs that a [`Setup`] prepared.

@@ -139,6 +139,7 @@ impl PartedTest<'_> {
         running.record.command_line = Some(part.command_line);
         running.record.body_failure = failure.map(|why| (SystemTime::now(), why));
         let examined = running.driver.block_on(running.examine(&self.vms, self.checks.clone()));
+        let old_warnings = running.record.warnings.len();
         let failure = running.judge(examined);
         let page = failure.as_deref().and_then(|failure| running.report(failure));
         self.has_failed |= failure.is_some();
@@ -148,6 +149,7 @@ impl PartedTest<'_> {
         json!({
             "failure": failure.unwrap_or_default(),
             "problems": health_report(&problems),
+            "warnings": self.running.record.warnings[old_warnings..],
             "page": page.unwrap_or_default().display().to_string(),
         })
     }

@@ -132,7 +132,7 @@ fn expand_compose(test: &mut Test, takes: Option<usize>, status: &StartStatus) -
 
 impl TestPlan {
     pub(super) fn of(mut test: Test, takes: Option<usize>) -> Result<Self> {
-        let allowed = AllowedHealth::new(&test.allowed)?;
+        let allowed = AllowedHealth::new(&test.allowed)?.strict_if(test.is_strict);
         let timeout = match test.timeout {
             Some(timeout) => Some(timeout),
             None => env::duration(env::TEST_TIMEOUT)?,

@@ -9,11 +9,13 @@ use regex_lite::Regex;
 
 use super::console::{self, ConsolePosition};
 use super::guest::GuestPosition;
+use super::reports::TRACE_BYTES_MAX;
 use super::scan::HealthScan;
 use super::{Ailment, Finding, HEALTH_ANSWER, HealthMark};
 use crate::api::vm::Vm;
 use crate::api::vm::info::State;
 use crate::api::vm::watcher::LogWatcher;
+use crate::base::env;
 use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
@@ -25,7 +27,11 @@ const TRACES_SHOWN: usize = 3;
 
 /// The patterns of the findings that a user expects.
 #[derive(Debug, Clone, Default)]
-pub struct AllowedHealth(Arc<[Regex]>);
+pub struct AllowedHealth {
+    patterns: Arc<[Regex]>,
+    /// Whether a kernel report of an unknown kind is a problem, and not just a warning.
+    is_strict: bool,
+}
 
 impl AllowedHealth {
     /// Compiles the regular expressions.
@@ -38,11 +44,28 @@ impl AllowedHealth {
                     .hint("use a valid regular expression")
             })
         };
-        patterns.iter().map(compile).collect::<Result<_>>().map(Self)
+        let patterns = patterns.iter().map(compile).collect::<Result<_>>()?;
+        Ok(Self { patterns, is_strict: env::is_strict() })
+    }
+
+    /// Makes it strict even without `FLEETBOX_STRICT`.
+    #[must_use]
+    pub fn strict_if(self, is_strict: bool) -> Self {
+        Self { is_strict: self.is_strict || is_strict, ..self }
     }
 
     pub(crate) fn allows(&self, finding: &Finding) -> bool {
-        self.0.iter().any(|pattern| pattern.is_match(&finding.to_string()))
+        self.matches(&finding.to_string())
+    }
+
+    fn matches(&self, text: &str) -> bool {
+        self.patterns.iter().any(|pattern| pattern.is_match(text))
+    }
+
+    /// Whether the finding gets a warning where other problems fail.
+    #[must_use]
+    pub fn only_warns_of(&self, finding: &Finding) -> bool {
+        finding.ailment == Ailment::KernelReport && !self.is_strict
     }
 
     /// The findings that no pattern matches.
@@ -74,21 +97,22 @@ impl HealthCheck {
     pub async fn of_kernel(vm: &Vm, allowed: &AllowedHealth) -> Result<Self> {
         let mut check = Self::of_whole_console(vm, allowed);
         check.mark.console = console::position(vm).await?;
+        check.mark.console.includes_boot = vm.record().spec.has_own_kernel_code();
         Ok(check)
     }
 
     /// The same for a VM that nobody watched when it started.
     pub(crate) fn of_whole_console(vm: &Vm, allowed: &AllowedHealth) -> Self {
-        let guest = GuestPosition::at_boot(vm);
+        let guest = GuestPosition::default();
         let mark = HealthMark { at: SystemTime::now(), console: ConsolePosition::default(), guest };
         Self::new(vm, mark, allowed)
     }
 
-    /// Also counts the kernel failures before the mark, if the kernel or its modules are the user's own.
+    /// Also counts the kernel reports before the mark, if the kernel or its modules are the user's own.
     pub async fn including_boot(self) -> Result<Self> {
         if self.vm.record().spec.has_own_kernel_code() {
             let mut findings = Self::of_whole_console(&self.vm, &self.allowed).findings().await?;
-            findings.retain(Finding::is_kernel_failure);
+            findings.retain(|it| it.ailment == Ailment::Panic || it.counts_during_boot());
             *unpoisoned(&self.saved) = findings;
         }
         Ok(self)
@@ -150,7 +174,7 @@ pub async fn health_problems(vm: &Vm, allowed: &AllowedHealth) -> Result<Vec<Fin
     });
     let problems = allowed.unexpected(&check.allowed.unexpected(&check.findings().await?));
     // Only the console of a stopped or paused VM was read, which does not prove that it is healthy.
-    if problems.is_empty() && vm.state().await? != State::Running {
+    if problems.iter().all(|it| allowed.only_warns_of(it)) && vm.state().await? != State::Running {
         return Err(vm.mine(Error::not_running(vm.name())));
     }
     Ok(problems)
@@ -167,11 +191,14 @@ pub fn health_report(findings: &[Finding]) -> String {
     sorted.order_by_key(|finding| !finding.is_kernel_failure());
     let mut lines = Vec::new();
     let mut traces = 0;
+    let mut trace_bytes = 0;
     for finding in sorted.into_iter().take(FINDINGS_SHOWN) {
         lines.push(format!("  {:.500}", finding.to_string()));
         let trace = finding.trace.trim_end();
-        if traces < TRACES_SHOWN && trace.contains('\n') {
+        let has_room = traces == 0 || trace_bytes + trace.len() <= TRACE_BYTES_MAX;
+        if traces < TRACES_SHOWN && has_room && trace.contains('\n') {
             traces += 1;
+            trace_bytes += trace.len();
             lines.extend(trace.lines().map(|line| format!("    {line}")));
         }
     }

@@ -2,6 +2,8 @@
 //!
 //! Each start gets a new console file, and the holder appends the old one to the log of earlier consoles.
 
+use std::ops::Range;
+
 use super::scan::{HealthScan, LineSource};
 use super::{Ailment, HealthMark};
 use crate::api::vm::Vm;
@@ -20,12 +22,14 @@ const HOLE: [u8; 4096] = [0; 4096];
 pub(super) struct ConsolePosition {
     earlier_bytes: u64,
     current_bytes: u64,
+    /// Whether the boot before the mark is read too. A test may clear the kernel log, or lose it in a reboot.
+    pub includes_boot: bool,
 }
 
 pub(super) async fn position(vm: &Vm) -> Result<ConsolePosition> {
     let earlier_bytes = earlier_bytes(vm).await?;
     let current_bytes = vm.log_length(LogKind::Console).await?;
-    Ok(ConsolePosition { earlier_bytes, current_bytes })
+    Ok(ConsolePosition { earlier_bytes, current_bytes, includes_boot: false })
 }
 
 async fn earlier_bytes(vm: &Vm) -> Result<u64> {
@@ -38,22 +42,31 @@ async fn earlier_bytes(vm: &Vm) -> Result<u64> {
 
 pub(super) async fn read(vm: &Vm, mark: &HealthMark, scan: &mut HealthScan) -> Result<()> {
     let marked = mark.console;
-    scan.begin(LineSource::Console, mark.guest.booted);
-    if earlier_bytes(vm).await? <= marked.earlier_bytes {
-        return read_log(vm, LogKind::Console, marked.current_bytes, scan).await;
+    let has_restarted = earlier_bytes(vm).await? > marked.earlier_bytes;
+    let log = if has_restarted { LogKind::EarlierConsoles } else { LogKind::Console };
+    let start = if has_restarted { marked.earlier_bytes } else { 0 };
+    let offset = start.saturating_add(marked.current_bytes);
+    if marked.includes_boot {
+        scan.begin(LineSource::BootLog, None);
+        read_log(vm, log, start..offset, scan).await?;
     }
-    let offset = marked.earlier_bytes.saturating_add(marked.current_bytes);
-    read_log(vm, LogKind::EarlierConsoles, offset, scan).await?;
-    scan.begin(LineSource::Console, None);
-    read_log(vm, LogKind::Console, 0, scan).await
+    scan.begin(LineSource::Console, mark.guest.booted);
+    read_log(vm, log, offset..u64::MAX, scan).await?;
+    if has_restarted {
+        scan.begin(LineSource::Console, None);
+        read_log(vm, LogKind::Console, 0..u64::MAX, scan).await?;
+    }
+    Ok(())
 }
 
 /// Reads in pieces, so that a large console needs little memory.
-async fn read_log(vm: &Vm, log: LogKind, mut offset: u64, scan: &mut HealthScan) -> Result<()> {
+async fn read_log(vm: &Vm, log: LogKind, range: Range<u64>, scan: &mut HealthScan) -> Result<()> {
     const TOO_LONG: &str = "the console output is too long to be checked in full";
     let mut lines = LineCutter::default();
+    let mut offset = range.start;
     for _ in 0..PIECES_MAX {
-        let bytes = vm.log(log, &mut offset, PIECE_BYTES).await?;
+        let wanted = PIECE_BYTES.min(range.end.saturating_sub(offset));
+        let bytes = vm.log(log, &mut offset, wanted).await?;
         if bytes.starts_with(&HOLE) {
             scan.report(Ailment::Unreadable, TOO_LONG);
         }

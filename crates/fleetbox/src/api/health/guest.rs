@@ -2,8 +2,9 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use super::scan::{HealthScan, LineSource, seconds};
-use super::{Ailment, Finding, HEALTH_ANSWER, signs};
+use super::reports::seconds;
+use super::scan::{HealthScan, LineSource};
+use super::{Ailment, Finding, HEALTH_ANSWER, sections, signs};
 use crate::api::vm::Vm;
 use crate::api::vm::info::State;
 use crate::base::error::{ErrorKind, Result};
@@ -13,22 +14,24 @@ use crate::ssh::Command;
 
 /// The patterns of the journal's files (systemd-journald.service(8)).
 const JOURNAL_FILES: &str = "/run/log/journal/*/* /var/log/journal/*/*";
-const LOG_BYTES_MAX: u64 = 16 << 20;
+const LOG_BYTES_MAX: u64 = 64 << 20;
 
-// Bits of /proc/sys/kernel/tainted (`Documentation/admin-guide/tainted-kernels.rst`). Sanitizers set the first.
+// Bits of /proc/sys/kernel/tainted (`Documentation/admin-guide/tainted-kernels.rst`). Sanitizers report a bad page.
+const TAINT_MACHINE_CHECK: u64 = 1 << 4;
 const TAINT_BAD_PAGE: u64 = 1 << 5;
 const TAINT_DIE: u64 = 1 << 7;
 const TAINT_WARN: u64 = 1 << 9;
 
-/// The state of a guest at a mark.
+/// The state of a guest at a mark. The default is the beginning of the boot.
 #[derive(Debug, Clone, Default)]
 pub(super) struct GuestPosition {
     /// When the guest's kernel began to count, by the host's clock.
     pub booted: Option<SystemTime>,
     boot_id: String,
     uptime: Duration,
-    /// Without it, the kernel log is read even if the console seems complete.
-    taint: Option<u64>,
+    taint: u64,
+    is_lockdep_off: bool,
+    last_kernel_line: String,
     log: LogPosition,
 }
 
@@ -37,8 +40,8 @@ enum LogPosition {
     /// The beginning of the kernel log.
     #[default]
     Boot,
-    /// The last line of the kernel log.
-    KernelLog(String),
+    /// The end of the kernel log, in a guest without a journal.
+    KernelLog,
     /// A cursor. An empty one stands for the beginning of the boot.
     Journal(String),
 }
@@ -51,14 +54,7 @@ impl GuestPosition {
         } else {
             LogPosition::Journal(String::new())
         };
-        Self { log, ..Self::at_boot(vm) }
-    }
-
-    /// The beginning of the boot, which needs no command in the guest.
-    pub(super) fn at_boot(vm: &Vm) -> Self {
-        // A fork's console lacks the boot, and UBSAN leaves no taint. So the log of a user's kernel is always read.
-        let is_stock = !vm.record().spec.has_own_kernel_code();
-        Self { taint: is_stock.then_some(0), ..Self::default() }
+        Self { log, ..Self::default() }
     }
 }
 
@@ -71,20 +67,22 @@ fn script(vm: &Vm, script: Script) -> Command {
 pub(super) async fn position(vm: &Vm) -> Result<GuestPosition> {
     let mut command = script(vm, health::MARK);
     // A fake guest has a stand-in for journalctl, but no journald.
-    command.args((!vm.is_able(|can| can.guest)).then_some("journal"));
+    command.args((!vm.is_able(|can| can.guest)).then_some("journal")).sudo();
     let output = command.timeout(HEALTH_ANSWER).output().await?;
     let text = output.stdout_text();
     let value = |key: &str| text.lines().find_map(|line| line.strip_prefix(key));
     let log = match value("journal ") {
         Some(cursor) => LogPosition::Journal(cursor.to_owned()),
-        None => LogPosition::KernelLog(value("kernel ").unwrap_or_default().to_owned()),
+        None => LogPosition::KernelLog,
     };
     let uptime = value("uptime ").and_then(seconds);
     Ok(GuestPosition {
         booted: uptime.and_then(|uptime| SystemTime::now().checked_sub(uptime)),
         boot_id: value("boot ").unwrap_or_default().to_owned(),
         uptime: uptime.unwrap_or_default(),
-        taint: value("taint ").and_then(|taint| taint.parse().ok()),
+        taint: value("taint ").and_then(|taint| taint.parse().ok()).unwrap_or(0),
+        is_lockdep_off: is_lockdep_off(&text),
+        last_kernel_line: value("kernel ").unwrap_or_default().to_owned(),
         log,
     })
 }
@@ -102,7 +100,7 @@ pub(super) async fn read(
     }
     let began = Instant::now();
     let mut backoff = timeouts::REBOOT_POLL;
-    let mut command = log_command(vm, since);
+    let mut command = log_command(vm, since, scan);
     // A guest that is rebooting or shutting down answers again, or stops.
     while vm.state().await? == State::Running {
         let remaining = patience.saturating_sub(began.elapsed());
@@ -112,7 +110,7 @@ pub(super) async fn read(
         match answer {
             Ok(output) if output.status.signal().is_some() => {}
             Ok(output) => {
-                let has_taint = scan_answer(&output.stdout_text(), since, scan);
+                let has_taint = scan_answer(&output.stdout, since, scan);
                 if has_taint && output.status.success() {
                     return Ok(None);
                 }
@@ -128,7 +126,7 @@ pub(super) async fn read(
             // This handle was closed, and another one has started the VM again.
             Err(e) if e.kind() == ErrorKind::NotRunning => {
                 if let Some(reopened) = vm.reopened().await? {
-                    command = log_command(&reopened, since);
+                    command = log_command(&reopened, since, scan);
                 }
             }
             Err(e) => log::debug!("cannot read the guest's log yet: {}", e.report()),
@@ -138,7 +136,7 @@ pub(super) async fn read(
     Ok(None)
 }
 
-fn log_command(vm: &Vm, since: &GuestPosition) -> Command {
+fn log_command(vm: &Vm, since: &GuestPosition, scan: &HealthScan) -> Command {
     if let LogPosition::Journal(cursor) = &since.log {
         let mut command = script(vm, health::JOURNAL);
         command.args([&since.boot_id, cursor, &signs::selection(), JOURNAL_FILES]).sudo();
@@ -148,7 +146,10 @@ fn log_command(vm: &Vm, since: &GuestPosition) -> Command {
         return command;
     }
     let mut command = script(vm, health::KERNEL_LOG);
-    command.arg(since.taint.map(|taint| taint.to_string()).unwrap_or_default());
+    // A fork's console lacks the boot, and UBSAN leaves no taint. So the log of a user's kernel is always read.
+    let may_skip = !scan.has_mention && !vm.record().spec.has_own_kernel_code();
+    command.arg(if may_skip { since.taint.to_string() } else { String::new() });
+    command.arg(health::KERNEL_STATE.code());
     command
 }
 
@@ -158,31 +159,60 @@ fn is_silence(kind: ErrorKind) -> bool {
 }
 
 /// Returns false if the answer does not begin with the taint.
-pub(super) fn scan_answer(text: &str, since: &GuestPosition, scan: &mut HealthScan) -> bool {
-    let mut lines = text.lines();
-    let Some(taint) = lines.next().and_then(|line| line.parse::<u64>().ok()) else { return false };
-    let mut old_lines = 0;
+pub(super) fn scan_answer(answer: &[u8], since: &GuestPosition, scan: &mut HealthScan) -> bool {
+    let sections = sections::split(answer);
+    let head = sections::text(&sections, "");
+    let mut journal = head.lines();
+    let Some(taint) = journal.next().and_then(|line| line.parse::<u64>().ok()) else {
+        return false;
+    };
+    scan.begin(LineSource::Journal, Some(UNIX_EPOCH));
+    journal.for_each(|line| scan.look(line));
+
     match &since.log {
         LogPosition::Boot => scan.begin(LineSource::BootLog, None),
-        LogPosition::Journal(_) => scan.begin(LineSource::Journal, Some(UNIX_EPOCH)),
-        LogPosition::KernelLog(last) => {
-            scan.begin(LineSource::KernelLog, since.booted);
-            let is_marked = |line: &str| line.trim_end() == last.trim_end();
-            old_lines = lines.clone().position(is_marked).map_or(0, |at| at + 1);
-        }
+        _ => scan.begin(LineSource::KernelLog, since.booted),
     }
-    lines.skip(old_lines).for_each(|line| scan.look(line));
+    let log = sections::text(&sections, "log");
+    let marked = since.last_kernel_line.trim_end();
+    let is_marked = |line: &str| !marked.is_empty() && line.trim_end() == marked;
+    let old_lines = log.lines().position(is_marked).map_or(0, |at| at + 1);
+    // A log that has wrapped may begin in the middle of a report, which must not count as an unknown one.
+    if old_lines == 0 && scan.has(|finding| finding.ailment.has_trace()) {
+        scan.expect_trace();
+    }
+    log.lines().skip(old_lines).for_each(|line| scan.look(line));
+    scan.add_leaks(&sections::text(&sections, "/sys/kernel/debug/kmemleak"));
 
     // The taint also shows a report that was cleared from the log, or whose wording is unknown.
-    let new = taint & !since.taint.unwrap_or(0);
+    let new = taint & !since.taint;
     if new & (TAINT_DIE | TAINT_BAD_PAGE) != 0 && !scan.has(Finding::is_kernel_failure) {
         scan.report(
             Ailment::Oops,
             &format!("an oops or a memory error has tainted the kernel ({taint})"),
         );
     }
-    if new & TAINT_WARN != 0 && !scan.has(|finding| finding.ailment.has_trace()) {
+    if new & TAINT_WARN != 0
+        && !scan.has(|it| it.ailment.has_trace() && it.ailment != Ailment::KernelReport)
+    {
         scan.report(Ailment::Bug, &format!("a WARNING has tainted the kernel ({taint})"));
     }
+    if new & TAINT_MACHINE_CHECK != 0 {
+        scan.report(Ailment::KernelReport, "a machine check has tainted the kernel");
+    }
+    // lockdep sets no taint, but stops at its first report.
+    if is_lockdep_off(&sections::text(&sections, "/proc/lockdep_stats"))
+        && !since.is_lockdep_off
+        && !scan.has(|finding| finding.ailment.has_trace())
+    {
+        scan.report(
+            Ailment::KernelReport,
+            "lockdep has turned itself off, so locks are not checked",
+        );
+    }
     true
+}
+
+fn is_lockdep_off(statistics: &str) -> bool {
+    statistics.lines().any(|line| line.split_whitespace().eq(["debug_locks:", "0"]))
 }

@@ -1,12 +1,14 @@
 //! Owns the health of a VM: the problems that its console and its logs show since a given moment.
 //!
-//! `console` and `guest` read the two sources, `scan` collects findings from their lines, and `check` is the health check that
-//! tests, crash tests, `run` and `runner` share.
+//! `console` and `guest` read the two sources, and `scan` collects findings from their lines: `signs` knows their wording,
+//! and `reports` their structure. `check` is the health check that tests, crash tests, `run` and `runner` share.
 
 pub(crate) mod check;
 mod console;
 mod guest;
+mod reports;
 mod scan;
+mod sections;
 mod signs;
 #[cfg(test)]
 mod tests;
@@ -49,13 +51,13 @@ pub struct Finding {
     pub line: String,
     /// When the problem occurred, if that can be determined from the guest's clocks.
     pub at: Option<SystemTime>,
-    /// The kernel report that starts at this line, such as registers and a call trace. Empty if there is none.
+    /// The kernel report that this line belongs to, such as registers and a call trace. Empty if there is none.
     pub trace: String,
 }
 
 impl Finding {
-    /// Whether this is a panic, an oops, a `BUG` or a sanitizer report, as opposed to a `WARNING` or a problem in user
-    /// space.
+    /// Whether this is a panic, an oops, a `BUG`, a sanitizer report or a wrong build, as opposed to a `WARNING` or a
+    /// problem in user space.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm, mark: fleetbox::HealthMark) -> fleetbox::Result<()> {
@@ -66,13 +68,19 @@ impl Finding {
     #[must_use]
     pub fn is_kernel_failure(&self) -> bool {
         match self.ailment {
-            Ailment::Panic | Ailment::Oops => true,
+            Ailment::Panic | Ailment::Oops | Ailment::WrongBuild => true,
             // A stalled work queue is called a BUG, but a busy host is enough to cause one.
             Ailment::Bug => {
                 !self.line.contains("WARNING") && !self.line.contains("workqueue lockup")
             }
             _ => false,
         }
+    }
+
+    /// A boot on a busy host often stalls, and its units are not the test's. Other kernel reports count.
+    pub(crate) fn counts_during_boot(&self) -> bool {
+        matches!(self.ailment, Ailment::Oops | Ailment::Bug | Ailment::KernelReport)
+            && !self.line.contains("workqueue lockup")
     }
 }
 
@@ -131,7 +139,7 @@ impl Vm {
 
     /// Returns the problems that have occurred in the guest since `mark`.
     ///
-    /// This scans the console and the journal's kernel and systemd messages for panics, oopses, lockups, hung tasks,
+    /// This scans the console and the journal's kernel and systemd messages for kernel reports of any kind,
     /// OOM kills, crashes, failed units, ordering cycles, I/O errors, file systems that became read-only, and a
     /// container that has exited. Each
     /// problem is reported once, up to 100 in total. Failures of the distribution's maintenance jobs, such as
@@ -174,10 +182,20 @@ impl Vm {
     }
 }
 
+/// Whether the health check knows this kernel message by its wording.
+#[cfg(feature = "unstable-bench")]
+#[must_use]
+pub fn is_known_heading(message: &str) -> bool {
+    signs::sign(message).is_some()
+}
+
 /// Fuzzes the search for problems in the lines of a console or journal.
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz(data: &[u8]) {
+    let mut scan = HealthScan::new("fuzz", AllowedHealth::default());
+    guest::scan_answer(&[b"0\n", data].concat(), &GuestPosition::default(), &mut scan);
     for line in String::from_utf8_lossy(data).lines() {
+        scan.look(line);
         if let Some((_, essence)) = signs::sign(line) {
             assert!(line.contains(essence));
         }

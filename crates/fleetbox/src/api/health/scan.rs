@@ -1,14 +1,16 @@
 //! Owns collecting findings from the lines of a console or log, in bounded memory. It must not read either.
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use super::check::AllowedHealth;
+use super::reports::{self, LogLine, ReportTracker};
 use super::{Ailment, Finding, signs};
 use crate::base::untrusted::console::{harmless, uncoloured};
 
 /// The most findings that are reported for one VM.
 pub(super) const FINDINGS_MAX: usize = 100;
-const TRACE_BYTES_MAX: usize = 8 << 10;
+/// How file systems begin the critical messages with which they react to an I/O error.
+const FILE_SYSTEMS: [&str; 4] = ["EXT4-fs", "JBD2", "XFS (", "BTRFS"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LineSource {
@@ -16,7 +18,7 @@ pub(super) enum LineSource {
     /// Only selected lines, so there are no traces.
     Journal,
     KernelLog,
-    /// The kernel log including the boot. Only oopses and bugs count: a boot on a busy host often stalls.
+    /// A log that includes the boot, so only [some findings](Finding::counts_during_boot) count.
     BootLog,
 }
 
@@ -32,6 +34,7 @@ struct ScannedFinding {
     finding: Finding,
     class: FindingClass,
     has_journal_time: bool,
+    traced_in: Option<LineSource>,
 }
 
 pub(super) struct HealthScan {
@@ -45,8 +48,9 @@ pub(super) struct HealthScan {
     /// The time from which the stamps of the lines count.
     zero: Option<SystemTime>,
     found: Vec<ScannedFinding>,
-    /// The index of the finding whose trace is being read.
-    tracing: Option<usize>,
+    reports: ReportTracker,
+    /// Whether a line may be a program's rather than the kernel's, which only dmesg can tell.
+    pub has_mention: bool,
 }
 
 impl HealthScan {
@@ -59,7 +63,8 @@ impl HealthScan {
             source: LineSource::Console,
             zero: None,
             found: Vec::new(),
-            tracing: None,
+            reports: ReportTracker::default(),
+            has_mention: false,
         }
     }
 
@@ -68,45 +73,106 @@ impl HealthScan {
         self.source = source;
         self.zero = zero;
         self.is_dead = false;
-        self.tracing = None;
+        self.end_report();
     }
 
     pub(super) fn look(&mut self, line: &str) {
         let line = uncoloured(line);
-        if line.contains("] Linux version ") {
+        let line = LogLine::parse(&line);
+        if line.message.starts_with("Linux version ") {
             // Another boot counts from another time.
             self.begin(self.source, None);
         }
-        if let Some((ailment, essence)) = signs::sign(&line)
-            && (self.source != LineSource::BootLog
-                || matches!(ailment, Ailment::Oops | Ailment::Bug))
+        self.reports.advance_to(&line);
+        if !line.is_trace_body()
+            && let Some(finding) = self.classify(&line)
         {
-            self.is_dead |= ailment == Ailment::Panic;
-            let finding = Finding { at: self.time_of(&line), ..self.finding(ailment, essence) };
-            let is_new = self.add(finding);
-            // One report often has several lines that are findings. The first gets the trace.
-            if is_new && ailment.has_trace() && self.source != LineSource::Journal {
-                self.tracing.get_or_insert(self.found.len() - 1);
-            }
+            self.take(finding, &line);
         }
-        self.extend_trace(&line);
+        self.reports.add(&line);
+        self.store_traces();
     }
 
-    fn time_of(&self, line: &str) -> Option<SystemTime> {
-        let at = self.zero?.checked_add(seconds(line)?)?;
+    fn classify(&mut self, line: &LogLine<'_>) -> Option<Finding> {
+        if let Some((ailment, message)) = signs::sign(line.text) {
+            if signs::is_mention(message) {
+                self.has_mention = true;
+                if line.is_from_program() {
+                    // The console and the journal were read first, and do not show who wrote a line.
+                    let shown = harmless(message.as_bytes());
+                    self.found.retain(|known| !known.finding.line.ends_with(&shown));
+                }
+                if line.is_from_program() || !line.is_logged() {
+                    return None;
+                }
+            }
+            return Some(self.finding(ailment, message));
+        }
+        if line.is_logged() && signs::is_failed_test(line.message) {
+            return Some(self.finding(Ailment::Bug, line.message));
+        }
+        // Before Linux 6.10, x86 names only the exception. After a BUG, that line is no second finding.
+        if line.message.contains(": 0000 [#") && !self.reports.awaits_trace() {
+            return Some(self.finding(Ailment::Oops, line.message));
+        }
+        let heading = self.reports.unknown_heading(line)?;
+        let is_of_file_system = FILE_SYSTEMS.iter().any(|prefix| heading.starts_with(prefix));
+        let is_explained = is_of_file_system && self.has(|it| it.ailment == Ailment::IoError);
+        (!is_explained).then(|| self.finding(Ailment::KernelReport, &heading))
+    }
+
+    fn take(&mut self, mut finding: Finding, line: &LogLine<'_>) {
+        finding.at = self.time_of(line);
+        let counts = self.source != LineSource::BootLog || finding.counts_during_boot();
+        if counts {
+            self.is_dead |= finding.ailment == Ailment::Panic;
+            self.add(finding.clone());
+        }
+        if finding.ailment.has_trace() && self.source != LineSource::Journal {
+            // A quiet console shows only a part of a report, so each source gets one chance to complete it.
+            let known = self.found.iter_mut().find(|known| counts && known.finding == finding);
+            let is_wanted =
+                known.is_some_and(|it| it.traced_in.replace(self.source) != Some(self.source));
+            self.reports.begin(is_wanted.then_some(finding), line);
+        }
+    }
+
+    fn time_of(&self, line: &LogLine<'_>) -> Option<SystemTime> {
+        let at = self.zero?.checked_add(line.stamp?)?;
         // The guest's clock may have jumped.
         (self.since <= Some(at) && at <= SystemTime::now()).then_some(at)
     }
 
-    fn extend_trace(&mut self, line: &str) {
-        let Some(index) = self.tracing else { return };
-        let trace = &mut self.found[index].finding.trace;
-        trace.extend(harmless(line.trim_end().as_bytes()).chars().take(300));
-        trace.push('\n');
-        // Sanitizers end their reports with a rule.
-        let is_last = line.contains("---[ end ") || line.contains("==========");
-        if is_last || trace.len() >= TRACE_BYTES_MAX {
-            self.tracing = None;
+    fn store_traces(&mut self) {
+        while let Some(ended) = self.reports.ended.pop() {
+            if let Some(known) = self.found.iter_mut().find(|known| known.finding == ended)
+                && ended.trace.len() > known.finding.trace.len()
+            {
+                known.finding.trace = ended.trace;
+            }
+        }
+    }
+
+    fn end_report(&mut self) {
+        self.reports.end();
+        self.store_traces();
+        self.reports = ReportTracker::default();
+    }
+
+    /// Takes the next call trace for the rest of a known report.
+    pub(super) fn expect_trace(&mut self) {
+        self.reports.expect_trace();
+    }
+
+    /// Gives kmemleak's finding the list of leaks.
+    pub(super) fn add_leaks(&mut self, list: &str) {
+        self.end_report();
+        let mut findings = self.found.iter_mut().map(|known| &mut known.finding);
+        if let Some(finding) = findings.find(|it| it.line.contains(signs::MEMORY_LEAKS))
+            && !list.trim().is_empty()
+        {
+            finding.trace.clear();
+            list.lines().for_each(|line| reports::append(&mut finding.trace, line));
         }
     }
 
@@ -120,8 +186,7 @@ impl HealthScan {
         self.add(self.finding(ailment, text));
     }
 
-    /// Returns whether the finding was added.
-    pub(super) fn add(&mut self, finding: Finding) -> bool {
+    pub(super) fn add(&mut self, finding: Finding) {
         let is_journal = self.source == LineSource::Journal;
         if let Some(known) = self.found.iter_mut().find(|known| known.finding == finding) {
             // The journal's first time counts: unlike the console's, its clock is set right after a pause.
@@ -129,7 +194,7 @@ impl HealthScan {
                 known.has_journal_time = true;
                 known.finding.at = finding.at.or(known.finding.at);
             }
-            return false;
+            return;
         }
         let class = FindingClass {
             ailment: finding.ailment,
@@ -139,29 +204,27 @@ impl HealthScan {
         if self.found.len() >= FINDINGS_MAX {
             let count = |class| self.found.iter().filter(|known| known.class == class).count();
             if count(class) > 0 {
-                return false;
+                return;
             }
             // There are far fewer classes than places, so one of them has a finding to spare.
             if let Some(spare) = self.found.iter().rposition(|known| count(known.class) > 1) {
                 self.found.remove(spare);
-                self.tracing = None;
             }
         }
-        self.found.push(ScannedFinding { finding, class, has_journal_time: is_journal });
-        true
+        self.found.push(ScannedFinding {
+            finding,
+            class,
+            has_journal_time: is_journal,
+            traced_in: None,
+        });
     }
 
     pub(super) fn has(&self, test: impl Fn(&Finding) -> bool) -> bool {
         self.found.iter().any(|known| test(&known.finding))
     }
 
-    pub(super) fn findings(self) -> Vec<Finding> {
+    pub(super) fn findings(mut self) -> Vec<Finding> {
+        self.end_report();
         self.found.into_iter().map(|known| known.finding).collect()
     }
-}
-
-/// The seconds that a line begins with, in brackets or not.
-pub(super) fn seconds(line: &str) -> Option<Duration> {
-    let number = line.trim_start_matches(['[', ' ']).split([']', ' ']).next()?;
-    Duration::try_from_secs_f64(number.parse().ok()?).ok()
 }

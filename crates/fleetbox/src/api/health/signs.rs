@@ -17,7 +17,7 @@ words! {
         Panic = "panic" => "kernel panic",
         /// The kernel accessed a bad address or ran a bad instruction.
         Oops = "oops" => "kernel oops",
-        /// A check inside the kernel failed: `BUG`, `WARNING` or a sanitizer.
+        /// A check inside the kernel failed: `BUG`, `WARNING`, lockdep, a sanitizer, kmemleak or a `KUnit` test.
         Bug = "bug" => "a bug in the kernel",
         /// A CPU was stuck in the kernel for too long.
         SoftLockup = "soft-lockup" => "a processor locked up",
@@ -39,6 +39,11 @@ words! {
         Unreadable = "unreadable" => "its health is unknown",
         /// The VM's [container](crate::VmBuilder::container) has exited.
         ContainerExit = "container-exit" => "its container died",
+        /// The kernel logged a stack trace or a critical message of no known kind. Only a strict test fails for it.
+        KernelReport = "kernel-report" => "a kernel report",
+        /// The guest runs another build in place of the VM's [kernel](crate::VmBuilder::kernel) or one of its
+        /// [modules](crate::VmBuilder::modules). [`Vm::health`](crate::Vm::health) does not check this; a test does.
+        WrongBuild = "wrong-build" => "the wrong build runs",
     }
 
     /// The stable name of this kind, in kebab-case.
@@ -52,14 +57,25 @@ words! {
 impl Ailment {
     /// Whether the kernel follows this problem with a call trace.
     pub(super) fn has_trace(self) -> bool {
-        matches!(self, Self::Panic | Self::Oops | Self::Bug | Self::SoftLockup | Self::HungTask)
+        matches!(
+            self,
+            Self::Panic
+                | Self::Oops
+                | Self::Bug
+                | Self::SoftLockup
+                | Self::HungTask
+                | Self::KernelReport
+        )
     }
 }
+
+/// kmemleak only logs a count, and keeps the leaks in debugfs.
+pub(super) const MEMORY_LEAKS: &str = " new suspected memory leaks";
 
 /// The texts that show a problem. A line must contain all parts of an entry, and the first entry that matches counts.
 /// The texts are from the kernel (`kernel/panic.c`, `kernel/watchdog.c`, `kernel/hung_task.c`, `mm/oom_kill.c`,
 /// `arch/*/mm/fault.c`, `block/blk-core.c`, `fs/ext4/super.c`, `fs/xfs`, `fs/btrfs`) and systemd (`src/core/unit.c`,
-/// `transaction.c`).
+/// `transaction.c`). `cargo xtask kernel-reports` lists the headings of a kernel source tree that are missing.
 const SIGNS: &[(Ailment, &[&str])] = &[
     (Ailment::Panic, &[KERNEL_PANIC]),
     (Ailment::SoftLockup, &["soft lockup - CPU#"]),
@@ -78,6 +94,19 @@ const SIGNS: &[(Ailment, &[&str])] = &[
     // The other sanitizers begin their reports with `BUG: `.
     (Ailment::Bug, &["UBSAN: "]),
     (Ailment::Bug, &["BUG: "]),
+    (Ailment::Bug, &["Kernel BUG at "]),
+    // Corruption of slabs, pages and stacks.
+    (Ailment::Bug, &["BUG ", " (Tainted: ", "): "]),
+    (Ailment::Bug, &["BUG ", " (Not tainted", "): "]),
+    (Ailment::Bug, &["Slab corruption (", " start="]),
+    (Ailment::Bug, &["slab error in ", ": cache `"]),
+    (Ailment::Bug, &["SLUB <none>: no slab for object"]),
+    (Ailment::Bug, &["pagealloc: memory corruption"]),
+    (Ailment::Bug, &["pagealloc: single bit error"]),
+    (Ailment::Bug, &["Corrupted low memory at "]),
+    (Ailment::Bug, &[": Corrupted page table at address "]),
+    (Ailment::Bug, &["Thread overran stack, or stack corrupted"]),
+    (Ailment::Bug, &[MEMORY_LEAKS]),
     (Ailment::Bug, &["WARNING: CPU: ", " at "]),
     // The form since Linux 6.19.
     (Ailment::Bug, &["WARNING: ", " at ", ", CPU#"]),
@@ -85,7 +114,22 @@ const SIGNS: &[(Ailment, &[&str])] = &[
     (Ailment::Bug, &["WARNING: possible ", " detected"]),
     (Ailment::Bug, &["WARNING: inconsistent lock state"]),
     (Ailment::Bug, &["WARNING: suspicious RCU usage"]),
-    (Ailment::HungTask, &["INFO: task ", " blocked for more than "]),
+    (Ailment::Bug, &["WARNING: ", "-unsafe lock order detected"]),
+    (Ailment::Bug, &["WARNING: ", " still has locks held!"]),
+    (Ailment::Bug, &["WARNING: Nested lock was not taken"]),
+    (Ailment::Bug, &["WARNING: bad contention detected!"]),
+    (Ailment::Bug, &["WARNING: bad unlock balance detected!"]),
+    (Ailment::Bug, &["WARNING: chain_key collision"]),
+    (Ailment::Bug, &["WARNING: held lock freed!"]),
+    (Ailment::Bug, &["WARNING: lock held when returning to user space!"]),
+    (Ailment::Bug, &["INFO: trying to register non-static key"]),
+    // These have no call trace of their own, so the console would not show that they are reports.
+    (Ailment::KernelReport, &["unregister_netdevice: waiting for "]),
+    (Ailment::KernelReport, &["VFS: Busy inodes after unmount"]),
+    (Ailment::KernelReport, &["dma_pool_", " (corrupted)"]),
+    (Ailment::KernelReport, &["INFO: rcu_tasks", " detected stalls"]),
+    (Ailment::KernelReport, &["INFO: ", " detected expedited stalls"]),
+    (Ailment::HungTask, &["INFO: task ", " blocked", " for more than "]),
     (Ailment::OomKill, &["Out of memory: Killed process"]),
     (Ailment::OomKill, &["Memory cgroup out of memory: Killed process"]),
     (Ailment::OomKill, &["A process of this unit has been killed by the OOM killer"]),
@@ -119,7 +163,7 @@ pub(super) fn selection() -> String {
     let needles = SIGNS.iter().filter_map(|(_, parts)| parts.iter().max_by_key(|part| part.len()));
     let pattern = |needle: &&str| {
         let before = if needle.starts_with(is_of_word) { "(^|[^[:alnum:]_])" } else { "" };
-        format!("{before}{}", needle.replace('(', "[(]"))
+        format!("{before}{}", needle.replace('(', "[(]").replace(')', "[)]"))
     };
     needles.map(pattern).collect::<Vec<_>>().join("|")
 }
@@ -131,6 +175,22 @@ pub(super) fn sign(line: &str) -> Option<(Ailment, &str)> {
     // The container's exit has a line of its own, with its status.
     let is_repeat = essence.starts_with("fleetbox-container.service: Failed with result");
     (!is_repeat && !UPKEEP_FAILED.is_match(essence)).then_some((*ailment, essence))
+}
+
+/// Whether the message is a sign only because of a common word in its middle, as in `testing BUG: 1234`.
+pub(super) fn is_mention(message: &str) -> bool {
+    const WORDS: [&str; 2] = ["BUG: ", "Oops: "];
+    let start = message.trim_start_matches("[ ");
+    let mut matching =
+        SIGNS.iter().filter(|(_, parts)| parts.iter().all(|part| has(message, part)));
+    matching.all(|(_, parts)| WORDS.contains(&parts[0]) && !start.starts_with(parts[0]))
+}
+
+/// Whether the message is the result of a failed `KUnit` test (`Documentation/dev-tools/ktap.rst`).
+pub(super) fn is_failed_test(message: &str) -> bool {
+    let is_result = |rest: &str| rest.starts_with(|c: char| c.is_ascii_digit());
+    message.strip_prefix("not ok ").is_some_and(is_result)
+        && !["# SKIP", "# TODO", "# XFAIL"].iter().any(|directive| message.contains(directive))
 }
 
 pub(super) fn is_panic(line: &str) -> bool {
@@ -148,7 +208,7 @@ fn is_of_word(c: char) -> bool {
 }
 
 /// The line without the prefixes that a console or journal adds: times, `kernel:`, `systemd[1]:`.
-fn essence(line: &str) -> &str {
+pub(super) fn essence(line: &str) -> &str {
     let mut rest = line.trim();
     // A kernel message may follow a login prompt on the same line of the console.
     if let Some((prompt, _)) = rest.split_once(" login: [") {
@@ -158,7 +218,9 @@ fn essence(line: &str) -> &str {
         && let Some((time, after)) = inner.split_once(']')
         && time.trim().bytes().all(|b| b.is_ascii_digit() || b == b'.')
     {
-        rest = after.trim_start();
+        // `CONFIG_PRINTK_CALLER` adds the task or the CPU.
+        let after_caller = after.strip_prefix('[').and_then(|caller| caller.split_once(']'));
+        rest = after_caller.map_or(after, |(_, message)| message).trim_start();
     } else if let Some((time, after)) = rest.split_once(' ')
         && time.contains('.')
         && time.parse::<f64>().is_ok()

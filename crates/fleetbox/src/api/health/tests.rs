@@ -47,14 +47,82 @@ fn a_flood_is_bounded_and_hides_no_other_finding() {
 fn the_taint_reveals_a_report_that_no_log_has() {
     let ailments = |answer: &str| {
         let mut scan = HealthScan::new("web", AllowedHealth::default());
-        assert!(guest::scan_answer(answer, &GuestPosition::default(), &mut scan));
+        assert!(guest::scan_answer(answer.as_bytes(), &GuestPosition::default(), &mut scan));
         let findings = scan.findings();
         findings.iter().map(|it| (it.ailment, it.is_kernel_failure())).collect::<Vec<_>>()
     };
     assert_eq!(ailments("12288"), [], "an unsigned out-of-tree module is no problem");
     assert_eq!(ailments("128"), [(Ailment::Oops, true)]);
     assert_eq!(ailments("512"), [(Ailment::Bug, false)]);
-    assert_eq!(ailments("128\n[ 1.0] kernel BUG at a.c:1!"), [(Ailment::Bug, true)]);
+    assert_eq!(ailments("128\n==> log <==\n[ 1.0] kernel BUG at a.c:1!"), [(Ailment::Bug, true)]);
+}
+
+const TRACE: &str = "CPU: 0 PID: 7 Comm: insmod|Call Trace:| <TASK>| start+0x1/0x2 [acme]| </TASK>";
+
+/// Scans these lines on the console and then in the kernel log. `|` separates them, and the default priority is 4.
+fn of_both_logs(lines: &str) -> Vec<Finding> {
+    let mut scan = HealthScan::new("web", AllowedHealth::default());
+    let mut answer = "0\n==> log <==\n<5>[ 0.0] Linux version 6.1\n".to_owned();
+    for line in lines.replace("TRACE", TRACE).split('|') {
+        let prefixed = line.strip_prefix('<').and_then(|rest| rest.split_once('>'));
+        let (priority, message) = prefixed.unwrap_or(("4", line));
+        let line = format!("[    9.000000][   T7] {message}");
+        scan.look(&line);
+        answer.extend(["<", priority, ">", &line, "\n"]);
+    }
+    assert!(guest::scan_answer(answer.as_bytes(), &GuestPosition::default(), &mut scan));
+    scan.findings()
+}
+
+#[test]
+fn each_report_is_one_finding_whatever_its_wording() {
+    use Ailment::{Bug, HungTask, IoError, KernelReport, OomKill, Oops, SoftLockup};
+    let table: &[(&str, &[Ailment])] = &[
+        ("acme: ring is inconsistent|TRACE", &[KernelReport]),
+        ("TRACE", &[KernelReport]),
+        ("<2>acme: lost a buffer", &[KernelReport]),
+        ("WARNING: a new checker objects", &[KernelReport]),
+        ("<3>acme: bad argument|<8>a program's emergency", &[]),
+        ("BUG kmalloc-32 (Tainted: G O): Right Redzone overwritten|TRACE", &[Bug]),
+        ("WARNING: held lock freed!|stack backtrace:|TRACE|stack backtrace:|TRACE", &[Bug]),
+        ("BUG: known|TRACE|acme: unknown|TRACE", &[Bug, KernelReport]),
+        ("<2>kernel BUG at a.c:1!|invalid opcode: 0000 [#1] SMP|TRACE", &[Bug]),
+        ("stack segment: 0000 [#1] SMP|TRACE", &[Oops]),
+        ("INFO: task a:1 blocked in I/O wait for more than 9 seconds.|TRACE", &[HungTask]),
+        ("rcu: self-detected stall on CPU|TRACE|NMI backtrace for cpu 1|TRACE", &[SoftLockup]),
+        ("a invoked oom-killer: x|TRACE|Out of memory: Killed process 1", &[OomKill]),
+        ("task:a state:D|TRACE|FAULT_INJECTION: forcing a failure.|TRACE", &[]),
+        ("I/O error, dev vdb|<1>XFS (vdb): Filesystem has been shut down", &[IoError]),
+        ("    not ok 2 - adds|    not ok 3 later # SKIP|ok 4 fine", &[Bug]),
+        ("<12>testing BUG: 1234|<12>BUG 1234 is fixed", &[]),
+        ("acme: BUG: no buffer", &[Bug]),
+    ];
+    for (lines, expected) in table {
+        let found: Vec<_> = of_both_logs(lines).iter().map(|finding| finding.ailment).collect();
+        assert_eq!(found, *expected, "{lines}");
+    }
+}
+
+#[test]
+fn a_report_includes_the_explanation_before_its_heading() {
+    for lines in [
+        "---[ cut here ]---|the cause|WARNING: CPU: 0 PID: 7 at a.c:1|TRACE",
+        "the cause|---[ cut here ]---|kernel BUG at a.c:1!|TRACE",
+        "# adds: EXPECTATION FAILED at a.c:1|the cause|not ok 1 adds",
+        "the cause|and more|TRACE",
+    ] {
+        assert!(of_both_logs(lines)[0].trace.contains("the cause"), "{lines}");
+    }
+}
+
+#[test]
+fn lockdep_that_has_stopped_is_a_report() {
+    for (value, count) in [(1, 0), (0, 1)] {
+        let mut scan = HealthScan::new("web", AllowedHealth::default());
+        let answer = format!("0\n==> /proc/lockdep_stats <==\n debug_locks:   {value}\n");
+        assert!(guest::scan_answer(answer.as_bytes(), &GuestPosition::default(), &mut scan));
+        assert_eq!(scan.findings().len(), count);
+    }
 }
 
 #[expect(clippy::disallowed_methods, reason = "the test runs the guest's script")]

@@ -47,6 +47,8 @@ pub(crate) struct TestRecord {
     pub transcript: Transcript,
     pub members: Vec<Vm>,
     pub findings: Vec<Finding>,
+    /// The warnings of the health check, each once.
+    pub warnings: Vec<String>,
     /// When and why the body failed.
     pub body_failure: Option<(SystemTime, String)>,
     /// Why the test's VMs did not start.
@@ -63,6 +65,7 @@ impl TestRecord {
             transcript: Transcript::default(),
             members: Vec::new(),
             findings: Vec::new(),
+            warnings: Vec::new(),
             body_failure: None,
             boot: None,
         }

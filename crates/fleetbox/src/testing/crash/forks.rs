@@ -109,6 +109,7 @@ pub(super) struct ForkPool<'a, 'c> {
     /// Files outside the disk that checks have changed. New forks back them up.
     changed_files: RefCell<BTreeSet<String>>,
     discards: Cell<usize>,
+    has_warned: Cell<bool>,
     /// A problem in the logs of a fork that had checked several states.
     late_problem: RefCell<Option<String>>,
 }
@@ -130,6 +131,7 @@ impl<'a, 'c> ForkPool<'a, 'c> {
             defers_health: Cell::new(is_reusable),
             changed_files: RefCell::default(),
             discards: Cell::new(0),
+            has_warned: Cell::new(false),
             late_problem: RefCell::default(),
         }
     }
@@ -368,7 +370,13 @@ impl<'a, 'c> ForkPool<'a, 'c> {
     }
 
     async fn health_problem(&self, fork: &mut CheckFork) -> Result<Option<String>> {
-        let findings = self.saved.allowed.unexpected(&fork.health.findings().await?);
+        let allowed = &self.saved.allowed;
+        let mut findings = allowed.unexpected(&fork.health.findings().await?);
+        let doubts: Vec<_> = findings.extract_if(.., |it| allowed.only_warns_of(it)).collect();
+        if !doubts.is_empty() && !self.has_warned.replace(true) {
+            self.progress
+                .say(&format!("warning: problems during a check:\n{}", health_report(&doubts)));
+        }
         fork.owes_health_check = false;
         fork.is_broken = !findings.is_empty();
         Ok(fork.is_broken.then(|| health_report(&findings).trim_start().to_owned()))

@@ -47,7 +47,7 @@ pub(super) async fn run(
     }
 
     let settings = test.check_settings();
-    let allowed = AllowedHealth::new(&test.allowed)?;
+    let allowed = AllowedHealth::new(&test.allowed)?.strict_if(test.is_strict);
     let health = HealthCheck::of_kernel(vm, &allowed).await?;
     let mut disk = prepare(test, &settings, vm, setup).await?;
     test.progress.say("saving the VM");

@@ -80,7 +80,8 @@ impl CrashReplay {
         let saved = SavedSetup {
             name: snapshot_name,
             snapshot,
-            allowed: AllowedHealth::new(&finding.allowed)?,
+            // The test may have been strict, and a replay must not pass on what it failed for.
+            allowed: AllowedHealth::new(&finding.allowed)?.strict_if(true),
             settings: CheckSettings::of(finding.clone()),
             has_spare: false,
             // Several replays may run at once, and none may overwrite a recording of the test.

@@ -85,6 +85,8 @@ pub(super) async fn run_check(
 /// The health problems that faults do not explain, unlike I/O errors and failed units.
 pub(super) struct ForkHealth {
     pub kernel: Option<RunFailure>,
+    /// The kernel reports that are not failures.
+    pub reports: Option<SearchWarning>,
     pub crashes: Option<String>,
     pub unreadable: Option<String>,
 }
@@ -108,6 +110,13 @@ impl ForkHealth {
         Ok(Self {
             kernel: report("a guest kernel failed", &Finding::is_kernel_failure)
                 .map(|why| RunFailure::new(Anomaly::Kernel, why)),
+            reports: report("a guest kernel has logged a report", &|it| {
+                it.counts_during_boot() && !it.is_kernel_failure()
+            })
+            .map(|why| {
+                let hint = "if it is expected, match it with `allow_health` or --allow-health";
+                SearchWarning::new(SearchWarningKind::UnhealthyGuest, why, hint)
+            }),
             crashes: report("a process crashed", &|it| {
                 matches!(it.ailment, Ailment::Segfault | Ailment::OomKill)
                     && !damaged.contains(&it.vm.as_str())

@@ -120,6 +120,7 @@ impl SearchRuns<'_> {
         if result.failure.is_none() {
             let health = ForkHealth::of(fork, &self.allowed, &[]).await?;
             result.failure = health.kernel;
+            result.warnings.extend(health.reports);
             result.warnings.extend(
                 health.crashes.into_iter().chain(health.unreadable).map(ForkHealth::warning),
             );

@@ -48,6 +48,7 @@ impl TestRun<'_> {
         ];
 
         let mut result = RunResult::of(history.clone());
+        result.warnings.extend(health.reports);
         result.leader_changes = unpoisoned(&self.state).leader_changes;
         for stop in stops.into_iter().flatten() {
             match stop {
