@@ -117,6 +117,7 @@ fn conduct(args: TestArgs) -> Outcome {
     )?;
     let Some(failure) = verdict.failure else { return Ok(0) };
     let (kind, code) = match state {
+        CommandState::NotRun if verdict.has_failed_kernel => ("unhealthy", UNHEALTHY),
         CommandState::NotRun => ("failed", u8::MAX),
         CommandState::Running => (ErrorKind::TimedOut.as_str(), TIMED_OUT),
         CommandState::Doubted => ("inconclusive", INCONCLUSIVE),

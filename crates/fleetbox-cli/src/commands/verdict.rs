@@ -42,7 +42,12 @@ impl HealthPolicy {
         work: impl Future<Output = Outcome>,
     ) -> Outcome {
         let check = self.begin(vm).await?;
-        let outcome = work.await.inspect_err(report::error);
+        let outcome = if check.crash_at_boot().is_some() && self.fail_on != FailOn::Nothing {
+            report::warning("the command is not run, because a module crashed during the boot");
+            Ok(UNHEALTHY)
+        } else {
+            work.await.inspect_err(report::error)
+        };
         let code = *outcome.as_ref().unwrap_or(&NOT_RUN);
 
         let can_fail = code == 0 && self.fail_on != FailOn::Nothing;
@@ -74,6 +79,10 @@ impl HealthPolicy {
         } else if !findings.is_empty() {
             report::warning(&problems);
         }
+        let unused = HealthCheck::unused_modules(std::iter::once(&check)).filter(|_| code == 0);
+        for warning in check.build_warnings().iter().chain(&unused) {
+            report::warning(warning);
+        }
         if outcome.is_err() || !findings.is_empty() {
             match keep_console(vm, name).await {
                 Ok(path) => eprintln!("console log: {}", path.display()),
@@ -88,7 +97,7 @@ impl HealthPolicy {
             HealthCheck::begin(vm, &self.allowed).await?.including_boot().await
         } else {
             // Reading the journal twice would cost an emulated guest as much as its start.
-            HealthCheck::of_kernel(vm, &self.allowed).await
+            HealthCheck::of_kernel(vm, &self.allowed).await?.including_risky_boot().await
         }
     }
 

@@ -139,6 +139,15 @@ pub(super) struct RunningTest<'a> {
     pub record: TestRecord,
 }
 
+/// What a body is, which decides whether it must load one of the caller's modules.
+#[derive(Clone, Copy)]
+pub(super) enum BodyRole {
+    Setup,
+    Test,
+    /// One of the tests that may share these VMs.
+    Part,
+}
+
 /// How a body ended.
 pub(super) enum BodyEnd<T> {
     Returned(T),
@@ -183,7 +192,9 @@ impl RunningTest<'_> {
         let (plan, machines) = (self.plan, M::take(self.fleet.clone()));
         self.pause_at(PauseAt::Start, "before its body");
         let (ending, failure) =
-            self.judged(plan.timeout, plan.panics.as_deref(), |limit| body(limit, machines));
+            self.judged(BodyRole::Test, plan.timeout, plan.panics.as_deref(), |limit| {
+                body(limit, machines)
+            });
         let destroyed = self.end(failure.as_deref());
         match (ending, failure) {
             (BodyEnd::Panicked(panic), _) => resume_unwind(panic),
@@ -201,6 +212,7 @@ impl RunningTest<'_> {
     /// Runs a body, which may be expected to panic with a text. Returns its end, and why it has failed, if it has.
     pub(super) fn judged<T: Outcome>(
         &mut self,
+        role: BodyRole,
         timeout: Option<Duration>,
         panics: Option<&str>,
         body: impl FnOnce(&BodyLimit) -> Option<T>,
@@ -208,8 +220,11 @@ impl RunningTest<'_> {
         self.listen();
         panic_place::watch();
         let started = self.fleet.vms();
-        let (ending, checks) = match self.driver.block_on(self.watch(&started)) {
-            Ok(checks) => (self.body(timeout, body), checks),
+        let (ending, mut checks) = match self.driver.block_on(self.watch(&started)) {
+            Ok(checks) => match checks.iter().find_map(|check| check.crash_at_boot()) {
+                Some(report) => (BodyEnd::Failed(report), checks),
+                None => (self.body(timeout, body), checks),
+            },
             Err(e) => {
                 let text = format!("failed to inspect the test's VMs: {}", e.report());
                 (BodyEnd::Failed(text), Vec::new())
@@ -220,8 +235,8 @@ impl RunningTest<'_> {
             None => ending,
         };
         self.record.body_failure = ending.failure().map(|why| (SystemTime::now(), why));
-        let examined = self.driver.block_on(self.examine(&started, checks));
-        let failure = self.judge(examined);
+        let examined = self.driver.block_on(self.examine(&started, &mut checks));
+        let failure = self.judge(examined).or_else(|| self.judge_modules(&checks, role));
         (ending, failure)
     }
 
@@ -250,7 +265,7 @@ impl RunningTest<'_> {
     pub(super) async fn examine(
         &self,
         started: &[Vm],
-        mut checks: Vec<Arc<HealthCheck>>,
+        checks: &mut Vec<Arc<HealthCheck>>,
     ) -> Result<Vec<Finding>> {
         let has_failed = self.record.body_failure.is_some();
         for vm in self.members() {
@@ -355,6 +370,24 @@ impl RunningTest<'_> {
             format!("the health check found problems:\n{}\nhint: {hint}", health_report(&ill))
         };
         of_body.or_else(|| (!ill.is_empty()).then(problems))
+    }
+
+    /// Warns about the modules that did not run. Returns the failure of a strict test that has loaded none.
+    pub(super) fn judge_modules(
+        &mut self,
+        checks: &[Arc<HealthCheck>],
+        role: BodyRole,
+    ) -> Option<String> {
+        for warning in checks.iter().flat_map(|check| check.build_warnings()) {
+            self.warn(warning);
+        }
+        let unused = HealthCheck::unused_modules(checks.iter().map(AsRef::as_ref))?;
+        match role {
+            BodyRole::Setup => {}
+            BodyRole::Test if self.plan.allowed.is_strict => return Some(unused),
+            BodyRole::Test | BodyRole::Part => self.warn(unused),
+        }
+        None
     }
 
     fn warn(&mut self, warning: String) {

@@ -5,12 +5,13 @@ use serde::{Deserialize, Serialize};
 
 use super::Test;
 use super::breakpoint::PauseAt;
-use super::conduct::{Driver, RunningTest, StartFailure, leave_bundle, with_start};
+use super::conduct::{BodyRole, Driver, RunningTest, StartFailure, leave_bundle, with_start};
 use super::machines::sealed::Take;
 pub use super::outcome::FailureText;
 use super::plan::TestPlan;
 use super::start::TestStart;
 use crate::api::cluster::Cluster;
+use crate::api::health::Finding;
 use crate::api::vm::Vm;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::outcome::output::ExitStatus;
@@ -24,6 +25,8 @@ pub struct TestVerdict {
     pub failure: Option<String>,
     /// The failure page, if one was written.
     pub page: Option<std::path::PathBuf>,
+    /// Whether the health check has found a kernel failure.
+    pub has_failed_kernel: bool,
 }
 
 /// Runs the test on this thread. `command_line` is shown as the way to run it again. `teardown` runs after the verdict,
@@ -37,10 +40,12 @@ pub fn run_external(
     with_vms(test, command_line, |mut running| {
         let RunningTest { driver, plan, .. } = running;
         let cluster = Cluster::take(running.fleet.clone());
-        let (_, failure) =
-            running.judged(plan.timeout, None, |limit| driver.within(limit, body(&cluster)));
+        let (_, failure) = running.judged(BodyRole::Test, plan.timeout, None, |limit| {
+            driver.within(limit, body(&cluster))
+        });
         let page = failure.as_deref().and_then(|failure| running.report(failure));
-        let verdict = TestVerdict { failure, page };
+        let has_failed_kernel = running.record.findings.iter().any(Finding::is_kernel_failure);
+        let verdict = TestVerdict { failure, page, has_failed_kernel };
         let torn_down = driver.block_on(teardown(&cluster, &verdict));
         running.clean_up(verdict.failure.is_some())?;
         torn_down.map(|()| verdict)

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot};
 
-use super::conduct::RunningTest;
+use super::conduct::{BodyRole, RunningTest};
 use super::external::with_vms;
 use super::machines::sealed::Take;
 use super::{Test, trial};
@@ -74,6 +74,9 @@ pub fn run_in_parts(
         let vms = cluster.vms();
         running.listen();
         let checks = driver.block_on(running.watch(&vms))?;
+        if let Some(report) = checks.iter().find_map(|check| check.crash_at_boot()) {
+            return running.end(Some(&report)).and(Err(Error::new(ErrorKind::BootFailed, report)));
+        }
         let mut test = PartedTest { running, vms, checks, has_failed: false };
         let mut snapshots = Vec::new();
         let (sender, mut calls) = mpsc::unbounded_channel();
@@ -138,9 +141,11 @@ impl PartedTest<'_> {
         running.record.test = part.name;
         running.record.command_line = Some(part.command_line);
         running.record.body_failure = failure.map(|why| (SystemTime::now(), why));
-        let examined = running.driver.block_on(running.examine(&self.vms, self.checks.clone()));
+        let mut checks = self.checks.clone();
+        let examined = running.driver.block_on(running.examine(&self.vms, &mut checks));
         let old_warnings = running.record.warnings.len();
-        let failure = running.judge(examined);
+        let failure =
+            running.judge(examined).or_else(|| running.judge_modules(&checks, BodyRole::Part));
         let page = failure.as_deref().and_then(|failure| running.report(failure));
         self.has_failed |= failure.is_some();
         let problems =

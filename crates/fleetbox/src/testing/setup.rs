@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::json;
 
-use super::conduct::{Driver, RunningTest, StartFailure};
+use super::conduct::{BodyRole, Driver, RunningTest, StartFailure};
 use super::machines::{Fleet, Machines};
 use super::outcome::FailureText;
 use super::plan::TestPlan;
@@ -260,7 +260,7 @@ impl Setup {
         recorder.attach(&fleet.vms()[0]);
         plan.status.set(format!("running the setup {name}"), true);
         let mut running = RunningTest { driver, plan, fleet: fleet.clone(), record };
-        let (_, failure) = running.judged(Some(self.timeout), None, |limit| {
+        let (_, failure) = running.judged(BodyRole::Setup, Some(self.timeout), None, |limit| {
             // The function is called beside the runtime, so that it may block.
             let (before, _context) = (fleet.vms(), driver.handle().enter());
             let ended = (self.function)(fleet.clone(), &SetupCall { driver, limit })?;

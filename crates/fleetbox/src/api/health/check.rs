@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::BoxFuture;
 use regex_lite::Regex;
 
+use super::builds::RESTART;
 use super::console::{self, ConsolePosition};
 use super::guest::GuestPosition;
 use super::reports::TRACE_BYTES_MAX;
@@ -19,6 +20,7 @@ use crate::base::env;
 use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
+use crate::base::untrusted::console::harmless;
 
 /// How long a guest may take to answer when its silence would not be a failure.
 const BRIEF_ANSWER: Duration = Duration::from_secs(20);
@@ -30,7 +32,7 @@ const TRACES_SHOWN: usize = 3;
 pub struct AllowedHealth {
     patterns: Arc<[Regex]>,
     /// Whether a kernel report of an unknown kind is a problem, and not just a warning.
-    is_strict: bool,
+    pub(crate) is_strict: bool,
 }
 
 impl AllowedHealth {
@@ -81,11 +83,28 @@ pub struct HealthCheck {
     allowed: AllowedHealth,
     /// Findings from logs that are gone by now, or that precede the mark.
     saved: Mutex<Vec<Finding>>,
+    modules: Mutex<ModuleUse>,
+}
+
+/// What the scans so far have shown of the caller's modules.
+#[derive(Default)]
+struct ModuleUse {
+    has_added: bool,
+    /// This outlasts a reboot.
+    has_loaded_one: bool,
+    is_loading: bool,
+    warnings: Vec<String>,
 }
 
 impl HealthCheck {
     fn new(vm: &Vm, mark: HealthMark, allowed: &AllowedHealth) -> Self {
-        Self { vm: vm.clone(), mark, allowed: allowed.clone(), saved: Mutex::default() }
+        Self {
+            vm: vm.clone(),
+            mark,
+            allowed: allowed.clone(),
+            saved: Mutex::default(),
+            modules: Mutex::default(),
+        }
     }
 
     /// Watches for every kind of problem from now on.
@@ -109,13 +128,55 @@ impl HealthCheck {
     }
 
     /// Also counts the kernel reports before the mark, if the kernel or its modules are the user's own.
-    pub async fn including_boot(self) -> Result<Self> {
+    pub async fn including_boot(mut self) -> Result<Self> {
         if self.vm.record().spec.has_own_kernel_code() {
-            let mut findings = Self::of_whole_console(&self.vm, &self.allowed).findings().await?;
+            let boot = Self::of_whole_console(&self.vm, &self.allowed);
+            let mut findings = boot.findings().await?;
+            self.modules = boot.modules;
             findings.retain(|it| it.ailment == Ailment::Panic || it.counts_during_boot());
             *unpoisoned(&self.saved) = findings;
         }
         Ok(self)
+    }
+
+    /// The same for [`HealthCheck::of_kernel`], which reads the boot at the end anyway. It asks the guest now only if the boot
+    /// can survive a module's crash. In a plain lean boot, only init loads the caller's modules.
+    pub async fn including_risky_boot(self) -> Result<Self> {
+        let kernel = &self.vm.record().spec.kernel;
+        if kernel.lean && !kernel.args.contains("load=") {
+            Ok(self)
+        } else {
+            self.including_boot().await
+        }
+    }
+
+    /// After [`HealthCheck::including_boot`], the report of a module that has crashed while the boot loaded it. No test can
+    /// run then, because `modprobe` would wait for that module for ever.
+    pub fn crash_at_boot(&self) -> Option<String> {
+        let findings = self.allowed.unexpected(&unpoisoned(&self.saved));
+        let has_crashed =
+            unpoisoned(&self.modules).is_loading && findings.iter().any(Finding::is_kernel_failure);
+        has_crashed
+            .then(|| format!("a module crashed during the boot:\n{}", health_report(&findings)))
+    }
+
+    /// The warnings of the last scan about the builds that run.
+    pub fn build_warnings(&self) -> Vec<String> {
+        let modules = unpoisoned(&self.modules);
+        let lines = modules.warnings.iter().map(|it| format!("{}: {it}", self.vm.label()));
+        let unexpected = lines.filter(|line| !self.allowed.matches(line));
+        unexpected.take(FINDINGS_SHOWN).map(|line| harmless(line.as_bytes())).collect()
+    }
+
+    /// Says so if the scans have seen none of these VMs load a module that the caller has added.
+    pub fn unused_modules<'a>(checks: impl Iterator<Item = &'a Self> + Clone) -> Option<String> {
+        if checks.clone().any(|check| unpoisoned(&check.modules).has_loaded_one) {
+            return None;
+        }
+        let check = checks.into_iter().find(|check| unpoisoned(&check.modules).has_added)?;
+        let source = check.vm.record().spec.modules()?.display();
+        let message = format!("no module from {source} was ever loaded; load one with modprobe");
+        (!check.allowed.matches(&message)).then_some(message)
     }
 
     /// Makes the VM's handle save the findings before it reboots, stops, reverts or destroys the VM, which loses its logs.
@@ -141,7 +202,34 @@ impl HealthCheck {
             scan.add(finding.clone());
         }
         self.vm.scan_health(&self.mark, patience, &mut scan).await?;
+        if self.vm.record().spec.has_own_kernel_code() && self.vm.is_able(|can| can.guest) {
+            self.compare_builds(&mut scan).await?;
+        }
         Ok(scan.findings())
+    }
+
+    async fn compare_builds(&self, scan: &mut HealthScan) -> Result<()> {
+        let asked = self.vm.engine().given_code(self.vm.id(), Some(scan.builds.loaded_names()));
+        let given = match asked.await {
+            Ok(Some(given)) => given,
+            Err(e) if e.kind() != ErrorKind::ProtocolMismatch => return Err(e),
+            // The VM was destroyed, or an earlier release has started it.
+            _ => return Ok(()),
+        };
+        let mut verdict = scan.builds.compare(&given);
+        // A snapshot is meant to keep its builds.
+        if self.vm.record().snapshot.is_some() {
+            verdict.warnings.append(&mut verdict.outdated);
+        }
+        for problem in verdict.wrong.iter().chain(&verdict.outdated) {
+            scan.report(Ailment::WrongBuild, problem);
+        }
+        let mut modules = unpoisoned(&self.modules);
+        modules.has_added = verdict.has_added_modules;
+        modules.has_loaded_one |= verdict.has_loaded_one;
+        modules.is_loading = scan.builds.is_loading_module();
+        modules.warnings = verdict.warnings;
+        Ok(())
     }
 }
 
@@ -152,6 +240,8 @@ impl LogWatcher for HealthCheck {
                 Ok(mut findings) => {
                     // Tests stop and revert guests that they have broken on purpose.
                     findings.retain(|finding| finding.ailment != Ailment::Unreadable);
+                    // A test may rebuild its kernel, and then restart the VM for that very reason.
+                    findings.retain(|finding| !finding.line.ends_with(RESTART));
                     *unpoisoned(&self.saved) = findings;
                 }
                 // The host has failed, which the caller's next step reports.

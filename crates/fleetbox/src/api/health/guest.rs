@@ -183,6 +183,7 @@ pub(super) fn scan_answer(answer: &[u8], since: &GuestPosition, scan: &mut Healt
     }
     log.lines().skip(old_lines).for_each(|line| scan.look(line));
     scan.add_leaks(&sections::text(&sections, "/sys/kernel/debug/kmemleak"));
+    scan.builds.note_answer(&sections, taint);
 
     // The taint also shows a report that was cleared from the log, or whose wording is unknown.
     let new = taint & !since.taint;

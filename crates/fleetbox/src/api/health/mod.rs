@@ -1,8 +1,10 @@
 //! Owns the health of a VM: the problems that its console and its logs show since a given moment.
 //!
 //! `console` and `guest` read the two sources, and `scan` collects findings from their lines: `signs` knows their wording,
-//! and `reports` their structure. `check` is the health check that tests, crash tests, `run` and `runner` share.
+//! and `reports` their structure. `check` is the health check that tests, crash tests, `run` and `runner` share. It also
+//! lets `builds` verify that the guest runs the caller's kernel and modules.
 
+mod builds;
 pub(crate) mod check;
 mod console;
 mod guest;

@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use super::builds::BuildEvidence;
 use super::check::AllowedHealth;
 use super::reports::{self, LogLine, ReportTracker};
 use super::{Ailment, Finding, signs};
@@ -51,6 +52,7 @@ pub(super) struct HealthScan {
     reports: ReportTracker,
     /// Whether a line may be a program's rather than the kernel's, which only dmesg can tell.
     pub has_mention: bool,
+    pub builds: BuildEvidence,
 }
 
 impl HealthScan {
@@ -65,6 +67,7 @@ impl HealthScan {
             found: Vec::new(),
             reports: ReportTracker::default(),
             has_mention: false,
+            builds: BuildEvidence::default(),
         }
     }
 
@@ -79,10 +82,11 @@ impl HealthScan {
     pub(super) fn look(&mut self, line: &str) {
         let line = uncoloured(line);
         let line = LogLine::parse(&line);
-        if line.message.starts_with("Linux version ") {
+        if line.text.contains("] Linux version ") {
             // Another boot counts from another time.
             self.begin(self.source, None);
         }
+        self.builds.note_message(line.message);
         self.reports.advance_to(&line);
         if !line.is_trace_body()
             && let Some(finding) = self.classify(&line)
@@ -111,7 +115,7 @@ impl HealthScan {
         if line.is_logged() && signs::is_failed_test(line.message) {
             return Some(self.finding(Ailment::Bug, line.message));
         }
-        // Before Linux 6.10, x86 names only the exception. After a BUG, that line is no second finding.
+        // In Linux 6.1, x86 names only the exception. After a BUG, that line is no second finding.
         if line.message.contains(": 0000 [#") && !self.reports.awaits_trace() {
             return Some(self.finding(Ailment::Oops, line.message));
         }

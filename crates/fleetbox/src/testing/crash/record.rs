@@ -218,6 +218,10 @@ impl WorkloadRecorder<'_, '_> {
             .detail(health_report(&findings))
             .hint("if this is expected, match it with `allow_health` or --allow-health"));
         }
+        let unused = HealthCheck::unused_modules(std::iter::once(health));
+        for warning in health.build_warnings().iter().chain(&unused) {
+            self.test.progress.say(&format!("warning: {warning}"));
+        }
         if !findings.is_empty() {
             self.test.progress.say(&format!(
                 "warning: problems during the workload:\n{}",

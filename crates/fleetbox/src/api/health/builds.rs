@@ -1,0 +1,270 @@
+//! Compares the kernel and the modules that a guest runs with those that its caller gave. Nothing here does I/O.
+//!
+//! A test may load another build on purpose, for example to test an upgrade. So another build is only wrong if the boot had
+//! loaded it before the caller's modules were mounted, or if it is the caller's own from before a rebuild.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::sections::{self, Section};
+use crate::model::given_code::{GivenCode, GivenKernel, GivenModule, build_ids};
+
+const AT_BOOT: &str = "/run/fleetbox-modules/at-boot";
+/// `TAINT_OOT_MODULE`.
+const TAINT_OUT_OF_TREE: u64 = 1 << 12;
+const NAMES_MAX: usize = 10_000;
+/// The end of each finding about an outdated build.
+pub(super) const RESTART: &str = "stop the VM and start it again to load the new build";
+
+/// What a guest's logs and files reveal about the code that it runs.
+#[derive(Default)]
+pub(super) struct BuildEvidence {
+    /// `None` if the guest was not asked.
+    now: Option<RunningCode>,
+    at_boot: RunningCode,
+    /// The names of the added module files that were read after the boot.
+    read_files: BTreeSet<String>,
+    taint: u64,
+    /// The kernel names the first out-of-tree module of each boot.
+    logged_modules: BTreeSet<String>,
+    /// Whether the guest may have started another kernel by itself.
+    has_kexec: bool,
+}
+
+#[derive(Default)]
+struct RunningCode {
+    release: String,
+    kernel_id: Option<String>,
+    modules: BTreeMap<String, Option<String>>,
+    is_loading_module: bool,
+}
+
+#[derive(Default)]
+pub(super) struct BuildVerdict {
+    pub wrong: Vec<String>,
+    /// The running builds whose files were rebuilt.
+    pub outdated: Vec<String>,
+    pub warnings: Vec<String>,
+    pub has_added_modules: bool,
+    pub has_loaded_one: bool,
+}
+
+impl RunningCode {
+    fn parse(sections: &[Section<'_>]) -> Self {
+        let ids: BTreeMap<_, _> = sections
+            .iter()
+            .filter_map(|section| Some((section.name, build_ids(section.content).next()?)))
+            .collect();
+        let list = sections::text(sections, "/proc/modules");
+        let names = list.lines().filter_map(|line| line.split(' ').next()).take(NAMES_MAX);
+        let id_of =
+            |name| ids.get(&*format!("/sys/module/{name}/notes/.note.gnu.build-id")).cloned();
+        Self {
+            release: sections::text(sections, "/proc/sys/kernel/osrelease").trim().to_owned(),
+            kernel_id: ids.get("/sys/kernel/notes").cloned(),
+            modules: names.map(|name| (name.to_owned(), id_of(name))).collect(),
+            is_loading_module: list.contains(" Loading "),
+        }
+    }
+
+    /// Whether a module of that name is loaded, and nothing shows that it is another build.
+    fn has(&self, name: &str, id: Option<&String>) -> bool {
+        // Without `CONFIG_KALLSYMS`, no module shows its ID.
+        let hides_ids = self.modules.values().all(Option::is_none);
+        self.modules.get(name).is_some_and(|loaded| hides_ids || loaded.as_ref() == id)
+    }
+
+    fn has_given(&self, module: &GivenModule) -> bool {
+        self.has(&module.build.name, module.build.id.as_ref())
+    }
+
+    /// Describes the loaded module of the same name, if it is none of the caller's builds.
+    fn other_build(&self, module: &GivenModule, given: &GivenCode) -> Option<String> {
+        let name = &module.build.name;
+        let id = self.modules.get(name)?;
+        if given.modules.iter().any(|it| it.build.name == *name && self.has_given(it)) {
+            return None;
+        }
+        let stock = module.stock.as_ref().filter(|stock| stock.build_id == *id);
+        let place = stock.map_or_else(|| format!("another build of {name}"), |it| it.place.clone());
+        Some(format!("{place} ({})", describe(id.as_ref())))
+    }
+}
+
+fn describe(id: Option<&String>) -> String {
+    id.map_or_else(|| "no build ID".to_owned(), |id| format!("build ID {id:.12}"))
+}
+
+impl BuildEvidence {
+    pub(super) fn note_message(&mut self, message: &str) {
+        if let Some(name) = message.strip_suffix(": loading out-of-tree module taints kernel.")
+            && self.logged_modules.len() < NAMES_MAX
+        {
+            self.logged_modules.insert(format!("{name:.100}"));
+        }
+        // kdump starts its kernel without a word, but with this argument.
+        self.has_kexec |= message.ends_with("Starting new kernel")
+            || message.starts_with("Kernel command line:") && message.contains("elfcorehdr=");
+    }
+
+    pub(super) fn note_answer(&mut self, sections: &[Section<'_>], taint: u64) {
+        let boot_start = sections.iter().position(|section| section.name == AT_BOOT);
+        let (now, at_boot) = sections.split_at(boot_start.unwrap_or(sections.len()));
+        self.now = Some(RunningCode::parse(now));
+        self.at_boot = RunningCode::parse(at_boot);
+        self.read_files =
+            sections::text(now, "read").lines().take(NAMES_MAX).map(str::to_owned).collect();
+        self.taint = taint;
+    }
+
+    pub(super) fn loaded_names(&self) -> BTreeSet<String> {
+        self.now.iter().chain([&self.at_boot]).flat_map(|it| it.modules.keys()).cloned().collect()
+    }
+
+    /// A module that has crashed in its init function stays in this state.
+    pub(super) fn is_loading_module(&self) -> bool {
+        self.now.as_ref().is_some_and(|now| now.is_loading_module)
+    }
+
+    pub(super) fn compare(&self, given: &GivenCode) -> BuildVerdict {
+        let mut verdict = BuildVerdict::default();
+        if let Some(kernel) = given.kernel.as_ref().filter(|_| !self.has_kexec) {
+            self.compare_kernel(kernel, &mut verdict);
+        }
+        for module in &given.modules {
+            self.compare_module(module, given, &mut verdict);
+        }
+        verdict
+    }
+
+    fn compare_kernel(&self, kernel: &GivenKernel, verdict: &mut BuildVerdict) {
+        let Some(now) = &self.now else { return };
+        let path = kernel.path.display();
+        let running = format!("Linux {:.100} ({})", now.release, describe(now.kernel_id.as_ref()));
+        let is_given = match &now.kernel_id {
+            Some(id) if !kernel.build_ids.is_empty() => kernel.build_ids.contains(id),
+            _ => kernel.release.is_empty() || kernel.release == now.release,
+        };
+        if !is_given {
+            verdict.wrong.push(format!("{running} runs instead of {path} ({})", kernel.release));
+        } else if kernel.is_rebuilt {
+            verdict.outdated.push(format!("{running} is older than {path}; {RESTART}"));
+        }
+    }
+
+    fn compare_module(&self, module: &GivenModule, given: &GivenCode, verdict: &mut BuildVerdict) {
+        let GivenModule { build, path, .. } = module;
+        let nothing = RunningCode::default();
+        let now = self.now.as_ref().unwrap_or(&nothing);
+        let other_at_boot = self.at_boot.other_build(module, given);
+        let other_now = now.other_build(module, given);
+
+        // modinfo and depmod read a file too, but do not taint the kernel.
+        let file_name = path.file_name().unwrap_or_default().to_string_lossy();
+        let was_read = self.read_files.contains(&*file_name)
+            && (build.is_in_tree || self.taint & TAINT_OUT_OF_TREE != 0);
+        // Neither trace of an unloaded module counts if another build may have left it.
+        let was_unloaded = match &other_at_boot {
+            Some(_) => was_read && other_now.is_none(),
+            None => was_read || other_now.is_none() && self.logged_modules.contains(&build.name),
+        };
+        let has_run = now.has_given(module) || self.at_boot.has_given(module) || was_unloaded;
+        let rebuilt = module.rebuilt.as_ref();
+        let runs_rebuilt =
+            other_now.is_some() && rebuilt.is_some_and(|it| now.has(&it.name, it.id.as_ref()));
+        verdict.has_added_modules |= module.is_added;
+        verdict.has_loaded_one |= module.is_added && (has_run || runs_rebuilt);
+        if runs_rebuilt {
+            return;
+        }
+
+        let ours =
+            format!("{} ({})", path.display(), describe(rebuilt.unwrap_or(build).id.as_ref()));
+        if has_run {
+            if rebuilt.is_some() {
+                let old = describe(build.id.as_ref());
+                verdict
+                    .outdated
+                    .push(format!("{} ({old}) is older than {ours}; {RESTART}", build.name));
+            }
+        } else if let Some(other) = other_at_boot {
+            verdict.wrong.push(format!("the boot loaded {other} instead of {ours}"));
+        } else if let Some(other) = other_now.filter(|_| module.is_added) {
+            verdict.warnings.push(format!("{other} was loaded instead of {ours}"));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::given_code::ModuleBuild;
+
+    /// The build IDs are single characters, and `-` stands for a module that is not loaded.
+    fn answer(kernel: char, module: char) -> String {
+        let note = |id| format!("\x04\0\0\0\x01\0\0\0\x03\0\0\0GNU\0{id}");
+        let list = if module == '-' { "" } else { "acme 1 0 - Live\n" };
+        format!(
+            "==> /proc/modules <==\n{list}\n==> /sys/kernel/notes <==\n{}\n\
+             ==> /sys/module/acme/notes/.note.gnu.build-id <==\n{}",
+            note(kernel),
+            note(module)
+        )
+    }
+
+    #[test]
+    fn only_a_build_that_no_test_has_chosen_is_wrong() {
+        let build =
+            |id: &str| ModuleBuild { name: "acme".into(), id: Some(id.into()), is_in_tree: true };
+        // The caller gave the builds `1` (31 in hexadecimal), and a rebuild is `2`.
+        for (kernel, at_boot, now, events, expected) in [
+            ('1', '-', '1', "", "loaded"),
+            ('0', '-', '1', "", "wrong"),
+            ('0', '-', '1', "kexec", "loaded"),
+            ('1', '-', '-', "", "unused"),
+            ('1', '-', '-', "read", "loaded"),
+            ('1', '1', '-', "", "loaded"),
+            ('1', '0', '0', "read", "wrong"),
+            ('1', '0', '-', "", "wrong"),
+            ('1', '0', '1', "", "loaded"),
+            ('1', '-', '0', "", "warning"),
+            ('1', '-', '0', "read", "loaded"),
+            ('1', '-', '1', "rebuilt", "outdated"),
+            ('1', '-', '2', "read rebuilt", "loaded"),
+        ] {
+            let module = GivenModule {
+                path: "/acme.ko".into(),
+                build: build("31"),
+                is_added: true,
+                rebuilt: events.contains("rebuilt").then(|| build("32")),
+                ..GivenModule::default()
+            };
+            let given = GivenCode {
+                kernel: Some(GivenKernel {
+                    build_ids: vec!["31".into()],
+                    ..GivenKernel::default()
+                }),
+                modules: vec![module],
+                was_uploaded: false,
+            };
+            let read = if events.contains("read") { "acme.ko\n" } else { "" };
+            let text = format!(
+                "0\n==> read <==\n{read}{}\n==> {AT_BOOT} <==\n{}",
+                answer(kernel, now),
+                answer(kernel, at_boot)
+            );
+            let mut evidence = BuildEvidence::default();
+            evidence.note_answer(&sections::split(text.as_bytes()), 0);
+            if events == "kexec" {
+                evidence.note_message("kexec_core: Starting new kernel");
+            }
+            let outcome = match evidence.compare(&given) {
+                it if !it.wrong.is_empty() => "wrong",
+                it if !it.outdated.is_empty() => "outdated",
+                it if !it.warnings.is_empty() => "warning",
+                it if it.has_loaded_one => "loaded",
+                _ => "unused",
+            };
+            assert_eq!(outcome, expected, "{kernel} {at_boot} {now} {events}");
+        }
+    }
+}
