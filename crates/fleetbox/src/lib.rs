@@ -180,6 +180,7 @@ pub mod __private {
     pub use crate::api::health::check::{
         AllowedHealth, HealthCheck, fails_kernel_check, health_problems, health_report,
     };
+    pub use crate::api::health::hang::blocked_tasks;
     #[cfg(feature = "unstable-bench")]
     pub use crate::api::health::is_known_heading;
     pub use crate::api::inputs::{InputExtent, InputPath, InputRecorder, SetupRead};

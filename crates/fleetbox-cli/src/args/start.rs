@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::builder::ArgPredicate;
 use clap::{Args as ClapArgs, ValueHint};
@@ -10,7 +11,7 @@ use clap_complete::engine::ArgValueCompleter;
 use super::Output;
 use super::machine::VmOptions;
 use super::process::Process;
-use super::value::count;
+use super::value::{count, time};
 use crate::complete;
 
 #[derive(Debug, ClapArgs)]
@@ -77,6 +78,9 @@ pub(crate) struct Run {
     pub cold: bool,
     #[command(flatten)]
     pub process: Process,
+    /// Give up on the command after this long, show the kernel stacks of blocked tasks, and exit with 124
+    #[arg(long, value_name = "TIME", value_parser = time, help_heading = "Command")]
+    pub command_timeout: Option<Duration>,
     #[command(flatten)]
     pub health: Health,
     /// Do not print startup progress

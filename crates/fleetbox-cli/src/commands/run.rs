@@ -4,10 +4,11 @@ use std::ffi::OsString;
 use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
 
-use fleetbox::{Error, Vm};
+use fleetbox::__private::blocked_tasks;
+use fleetbox::{Error, ErrorKind, Vm};
 
 use super::process::{self, Program};
-use super::verdict::{FailOn, HealthPolicy};
+use super::verdict::{FailOn, HealthPolicy, TIMED_OUT};
 use super::{libraries, ssh};
 use crate::args::machine::VmOptions;
 use crate::args::process::Process;
@@ -27,12 +28,30 @@ pub(super) async fn run(args: Run) -> Outcome {
     let Some(vm) = start(&name, &args.machine, args.cold, args.quiet).await? else {
         return Ok(130);
     };
-    let outcome = health.judge(&vm, "run", in_guest(&vm, &args)).await;
+    let outcome = health.judge(&vm, "run", within_limit(&vm, &args)).await;
     // The VM would be deleted when this process ends; doing it here means that the next command no longer sees it.
     if let Err(e) = vm.destroy().await {
         report::error(&e);
     }
     outcome
+}
+
+async fn within_limit(vm: &Vm, args: &Run) -> Outcome {
+    let mut command = Box::pin(in_guest(vm, args));
+    let Some(limit) = args.command_timeout else { return command.await };
+    if let Ok(outcome) = tokio::time::timeout(limit, &mut command).await {
+        return outcome;
+    }
+    // Dropping the command ends it, which may wake the very task that hangs.
+    let stacks = match blocked_tasks(vm).await {
+        Ok(stacks) if stacks.is_empty() => "no task is blocked in the kernel".to_owned(),
+        Ok(stacks) => stacks,
+        Err(e) => e.report(),
+    };
+    drop(command);
+    let message = format!("the command did not finish within {limit:?}\n{stacks:.40000}");
+    report::failed_as(ErrorKind::TimedOut.as_str(), &message);
+    Ok(TIMED_OUT)
 }
 
 async fn in_guest(vm: &Vm, args: &Run) -> Outcome {

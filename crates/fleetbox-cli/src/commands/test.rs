@@ -14,15 +14,14 @@ use tokio::io::AsyncReadExt;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::test_vms::{TestVms, on_own_thread};
-use super::verdict::{INCONCLUSIVE, UNHEALTHY};
+use super::verdict::{INCONCLUSIVE, TIMED_OUT, UNHEALTHY};
 use crate::args::test::TestArgs;
 use crate::harness::inventory::check_groups;
 use crate::harness::scope::{CommandScope, ScopeOptions, check_network_access, search_path};
 use crate::harness::variables;
 use crate::{Outcome, render, report};
 
-/// The exit codes that timeout(1) and shells use for these cases.
-const TIMED_OUT: u8 = 124;
+/// The exit code that shells use for this case.
 const NOT_FOUND: u8 = 127;
 
 /// How far the test's command got.

@@ -3,7 +3,7 @@
 use fleetbox::__private::{
     AllowedHealth, HealthCheck, fails_kernel_check, health_report, keep_console,
 };
-use fleetbox::{Ailment, Error, Finding, Vm};
+use fleetbox::{Error, Finding, Vm};
 
 use crate::args::start::Health;
 use crate::{Outcome, report};
@@ -11,6 +11,8 @@ use crate::{Outcome, report};
 /// The exit code if the program has succeeded in an unhealthy guest. Other commands use it for guest failures too.
 pub(super) const UNHEALTHY: u8 = 4;
 pub(super) const INCONCLUSIVE: u8 = 5;
+/// As with timeout(1).
+pub(super) const TIMED_OUT: u8 = 124;
 const NOT_RUN: u8 = 255;
 
 /// The findings that turn a success into a failure.
@@ -41,7 +43,7 @@ impl HealthPolicy {
         name: &str,
         work: impl Future<Output = Outcome>,
     ) -> Outcome {
-        let check = self.begin(vm).await?;
+        let check = Box::pin(self.begin(vm)).await?;
         let outcome = if check.crash_at_boot().is_some() && self.fail_on != FailOn::Nothing {
             report::warning("the command is not run, because a module crashed during the boot");
             Ok(UNHEALTHY)
@@ -66,9 +68,9 @@ impl HealthPolicy {
             () = crate::interrupted() => return Ok(130),
         };
         if let Err(error) = &outcome {
-            // The error has already shown the panic's trace, or said that the guest does not answer.
+            // The error has already shown the panic's trace.
             let shown = error.detail_text().unwrap_or_default();
-            findings.retain(|it| it.ailment != Ailment::Unreadable && !shown.contains(&it.line));
+            findings.retain(|it| !shown.contains(&it.line));
         }
 
         let is_unhealthy = findings.iter().any(|finding| self.fails_on(finding));

@@ -38,6 +38,12 @@ tries=0
 look
 # A command that has only just begun may not show its mark yet.
 while [ "$found" = ' ' ] && [ $tries -lt $begin ]; do sleep 0.1 || sleep 1; tries=$((tries+1)); look; done
+# The signal may wake a process that hangs in the kernel, and then nothing would show where. Eight files bound the space.
+if [ -w /run/fleetbox-stacks ] && [ "$polite" != ' ' ]; then
+  set --
+  for pid in $polite; do set -- "$@" "/proc/$pid/comm" "/proc/$pid/task"/*/stack; done
+  head -q -n 40 "$@" >/run/fleetbox-stacks.$(($$ % 8))
+fi
 for signal in $signals; do
   case $signal in KILL) targets=$found;; *) targets=$polite;; esac
   for pid in $targets; do kill -s "$signal" "$pid"; done 2>/dev/null

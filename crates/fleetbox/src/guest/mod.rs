@@ -169,6 +169,7 @@ pub(crate) mod health {
     pub(crate) const JOURNAL: Script =
         script!("health/journal.sh", "health/builds.sh", "health/kernel_state.sh");
     pub(crate) const KERNEL_STATE: Script = script!("health/builds.sh", "health/kernel_state.sh");
+    pub(crate) const BLOCKED_TASKS: Script = script!("health/blocked_tasks.sh");
     pub(crate) const KERNEL_LOG: Script = script!("health/kernel_log.sh");
     pub(crate) const MARK: Script = script!("health/mark.sh");
     pub(crate) const WITHOUT_ASLR: Script = script!("health/without_aslr.sh");

@@ -36,6 +36,8 @@ pub(crate) const HOST_MAC_PREFIX: [u8; 5] = [0x52, 0x54, 0x00, 0xfb, 0x00];
 pub(crate) const DOOR_PREFIX: [u8; 2] = [0x52, 0x56];
 /// The last byte of the first member's address.
 const FIRST_HOST: u8 = 10;
+/// The port of a guest's sshd.
+pub(crate) const SSH_PORT: u16 = 22;
 /// The most members of a cluster: the last byte of an address is 10 to 249.
 pub(crate) const MEMBERS_MAX: usize = 240;
 /// The domain of the members' names.

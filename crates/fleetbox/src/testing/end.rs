@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::breakpoint::stood_still;
 use super::machines::Fleet;
+use crate::api::health::hang::blocked_tasks;
 use crate::api::vm::Vm;
 use crate::base::background;
 use crate::base::erased::task::TaskSet;
@@ -73,6 +74,12 @@ impl TimeoutWatch {
 #[expect(clippy::print_stderr, reason = "a test that hangs has no other voice")]
 fn end(fleet: &Fleet) {
     eprintln!("the test exceeded its timeout and is blocking its thread; destroying its VMs");
+    for vm in fleet.vms() {
+        let stacks = background::runtime().block_on(blocked_tasks(&vm)).unwrap_or_default();
+        if !stacks.is_empty() {
+            eprintln!("kernel stacks in {}:\n{stacks:.20000}", vm.label());
+        }
+    }
     if let Err(e) = background::runtime().block_on(destroy(fleet.vms())) {
         eprintln!("failed to destroy the VMs: {}", e.report());
     }

@@ -50,7 +50,7 @@ pub(super) async fn run(args: Runner) -> Outcome {
     let test = args.arguments.iter().find(|word| !word.as_encoded_bytes().starts_with(b"-"));
     let test = test.map(|test| format!("-{}", test.display())).unwrap_or_default();
     let log_name = format!("{}{test}", name.display());
-    let outcome = health.judge(&vm, &log_name, in_guest(&vm, &args, &guest)).await;
+    let outcome = health.judge(&vm, &log_name, Box::pin(in_guest(&vm, &args, &guest))).await;
     // The VM would be deleted when this process ends; doing it here means that the next command no longer sees it.
     if let Err(e) = vm.destroy().await {
         report::error(&e);

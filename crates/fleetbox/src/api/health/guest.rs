@@ -4,7 +4,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use super::reports::seconds;
 use super::scan::{HealthScan, LineSource};
-use super::{Ailment, Finding, HEALTH_ANSWER, sections, signs};
+use super::{Ailment, Finding, HEALTH_ANSWER, hang, sections, signs};
 use crate::api::vm::Vm;
 use crate::api::vm::info::State;
 use crate::base::error::{ErrorKind, Result};
@@ -73,6 +73,8 @@ pub(super) async fn position(vm: &Vm) -> Result<GuestPosition> {
     let value = |key: &str| text.lines().find_map(|line| line.strip_prefix(key));
     let log = match value("journal ") {
         Some(cursor) => LogPosition::Journal(cursor.to_owned()),
+        // sudo has failed.
+        None if value("boot ").is_none() => GuestPosition::at_journal_start(vm).log,
         None => LogPosition::KernelLog,
     };
     let uptime = value("uptime ").and_then(seconds);
@@ -105,7 +107,11 @@ pub(super) async fn read(
     while vm.state().await? == State::Running {
         let remaining = patience.saturating_sub(began.elapsed());
         let Ok(answer) = tokio::time::timeout(remaining, command.output()).await else {
-            return Ok(Some(format!("the guest did not answer within {} s", patience.as_secs())));
+            let cause = hang::explain_silence(vm).await;
+            return Ok(Some(format!(
+                "the guest did not answer within {} s: {cause}",
+                patience.as_secs()
+            )));
         };
         match answer {
             Ok(output) if output.status.signal().is_some() => {}

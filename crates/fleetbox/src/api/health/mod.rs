@@ -8,6 +8,7 @@ mod builds;
 pub(crate) mod check;
 mod console;
 mod guest;
+pub(crate) mod hang;
 mod reports;
 mod scan;
 mod sections;

@@ -15,6 +15,7 @@ mod leases;
 mod line;
 #[cfg(target_os = "linux")]
 mod linux;
+mod liveness;
 mod names;
 mod network;
 #[cfg(not(target_os = "linux"))]

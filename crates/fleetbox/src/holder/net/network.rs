@@ -18,12 +18,11 @@ use super::port::{CapturePoint, Port, PortChange, PortCounts};
 use super::switch::{AnswerSender, Switch};
 use super::wanted::WantedNetwork;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::model::address::{self, HostSubnet};
+use crate::model::address::{self, HostSubnet, SSH_PORT};
 use crate::model::machine::NetworkKind;
 
 /// How long a port that was refused over IPv4 may take to answer over IPv6.
 const GUEST_CONNECT_IPV6: Duration = Duration::from_secs(1);
-const SSH_PORT: u16 = 22;
 
 /// A cluster's network. It exists until the last clone of this, and the last port and socket made in it, are gone.
 #[derive(Debug, Clone)]
@@ -163,6 +162,14 @@ impl Network {
                 Ok(PortCounts { dropped: counts.dropped, ..kernel.counts(port).await? })
             }
             None => Ok(counts),
+        }
+    }
+
+    /// Broadcasts an ARP message out of that port alone.
+    pub(super) async fn send_arp(&self, port: u32, message: Vec<u8>) -> io::Result<()> {
+        match &self.kernel {
+            Some(kernel) => kernel.send_arp(port, message).await,
+            None => self.switch.send_arp(port, &message),
         }
     }
 

@@ -83,6 +83,9 @@ impl KernelNetwork {
     pub(crate) async fn counts(&self, _: u32) -> io::Result<PortCounts> {
         match *self {}
     }
+    pub(crate) async fn send_arp(&self, _: u32, _: Vec<u8>) -> io::Result<()> {
+        match *self {}
+    }
     pub(crate) async fn line(&self, _: u32) -> io::Result<GuestLine> {
         match *self {}
     }

@@ -15,7 +15,7 @@ use crate::control::message::SocketKind;
 use crate::holder::net::{
     Budget, CAPTURE_BYTES_MAX, CapturePoint, FrameCapture, Network, PortCounts,
 };
-use crate::model::address::in_ipv6;
+use crate::model::address::{HOST, SSH_PORT, in_ipv6};
 use crate::model::nic::NicTraffic;
 use crate::model::spec::Name;
 
@@ -37,7 +37,35 @@ impl HolderState {
             SocketKind::Udp => self.network.connect_udp(to.into()).await,
             SocketKind::Udp6 => self.network.connect_udp((in_ipv6(*to.ip()), port).into()).await,
         };
-        connected.map_err(|e| unreachable_port(vm, port, e))
+        match connected {
+            Err(e) if port == SSH_PORT => {
+                let hint = self.diagnose_login(vm, to, e.kind()).await;
+                Err(unreachable_port(vm, port, e).hint(hint))
+            }
+            connected => connected.map_err(|e| unreachable_port(vm, port, e)),
+        }
+    }
+
+    /// The probable reason why the guest's sshd cannot be reached.
+    async fn diagnose_login(&self, vm: &Name, to: SocketAddrV4, error: io::ErrorKind) -> String {
+        let allow = format!("allow TCP port {SSH_PORT} from {HOST}, and its replies");
+        let is_alive = async {
+            let Ok(port) = self.running(vm, Member::main_port) else { return false };
+            self.network.is_alive(port, *to.ip()).await.unwrap_or(false)
+        };
+        // Only a timeout gets the probe, which would slow down the attempts during a boot.
+        match error {
+            io::ErrorKind::ConnectionRefused => {
+                format!("the guest is alive, but sshd is not running or a firewall rejects it; {allow}")
+            }
+            io::ErrorKind::TimedOut if is_alive.await => {
+                format!("the guest is alive but unreachable, probably because of a firewall rule or a route; {allow}")
+            }
+            io::ErrorKind::TimedOut => {
+                "the guest does not even answer ARP: its kernel hangs, or its NIC is down or has lost its address".to_owned()
+            }
+            _ => format!("the guest's kernel hangs, its NIC is down, or a firewall rejects the host; {allow}"),
+        }
     }
 
     /// Writes the frames that pass the member's first port, or else the whole network, to the file.

@@ -5,6 +5,7 @@ use std::fmt::Write;
 use std::time::Duration;
 
 use super::tree::FileName;
+use crate::api::health::hang::blocked_tasks;
 use crate::api::vm::Vm;
 use crate::api::vm::boot_units;
 use crate::api::vm::info::State;
@@ -137,7 +138,10 @@ async fn of(vm: &Vm, dead: bool) -> Evidence {
         Err(e) => (format!("unknown: {}", e.report()), false),
     };
     let boot = if boot {
-        match ask_running(vm).await {
+        // The other commands may block on whatever these tasks hold.
+        let (stacks, told) = tokio::join!(blocked_tasks(vm), ask_running(vm));
+        files.push(noted(FileName::fixed("blocked-tasks.txt"), stacks.map(String::into_bytes)));
+        match told {
             Ok(told) => files.extend(told),
             Err(e) => files.push((GUEST.missing(), e.report().into())),
         }

@@ -153,6 +153,15 @@ impl KernelNetwork {
         .await
     }
 
+    pub(crate) async fn send_arp(&self, number: u32, message: Vec<u8>) -> io::Result<()> {
+        let arp = smoltcp::wire::EthernetProtocol::Arp.into();
+        self.run(move |netlink| {
+            let tap = link::index(netlink, &address::tap_name(number))?;
+            packet::send_to_all(packet::of_type(arp)?.as_fd(), tap, arp, &message)
+        })
+        .await
+    }
+
     /// Connects the tap to the bridge with that name, or to that of its network.
     async fn move_tap(&self, number: u32, master: Option<String>) -> io::Result<()> {
         self.run(move |netlink| {

@@ -223,6 +223,7 @@ impl SwitchEngine {
             }
             SwitchOrder::End => return false,
             SwitchOrder::ClosePort(number) => self.close_port(number),
+            SwitchOrder::Send(port, frame) => self.write(port, VnetHeader::default(), &frame),
             SwitchOrder::CloseLine(number) => self.mirrors.close_line(number),
             SwitchOrder::Line(number, port, socket) => {
                 let raw = self.mirrors.add_line(number, port, socket);

@@ -103,6 +103,8 @@ enum SwitchOrder {
     /// The switch's end of a datagram socket never learns that the other one is closed.
     CloseLine(usize),
     ClosePort(u32),
+    /// Sends a frame to the guest at a port.
+    Send(u32, Vec<u8>),
     Count(u32, oneshot::Sender<PortCounts>),
     End,
 }
@@ -218,6 +220,12 @@ impl Switch {
         let (told, counts) = oneshot::channel();
         self.order(SwitchOrder::Count(port, told))?;
         counts.await.map_err(|_| gone())
+    }
+
+    pub(crate) fn send_arp(&self, port: u32, message: &[u8]) -> io::Result<()> {
+        let arp = u16::from(smoltcp::wire::EthernetProtocol::Arp).to_be_bytes();
+        let frame = [&[0xff; 6][..], &address::HOST_MAC, &arp, message].concat();
+        self.order(SwitchOrder::Send(port, frame))
     }
 
     /// A socket for the payloads of identity frames to and from the guest at that port.

@@ -21,6 +21,7 @@ const FILE_BYTES_MAX: usize = 256 * 1024;
 /// The files that the page shows, in this order.
 const FILES: &[&str] = &[
     "error.txt",
+    "blocked-tasks.txt",
     "container.log",
     "console.log",
     "journal.txt",
@@ -80,7 +81,11 @@ fn member(html: &mut String, number: usize, member: &Evidence) {
     boot(html, member);
     for file in FILES {
         let Some(text) = member.text(file).filter(|text| !text.trim().is_empty()) else { continue };
-        let open = if matches!(*file, "error.txt" | "container.log") { " open" } else { "" };
+        let open = if matches!(*file, "error.txt" | "blocked-tasks.txt" | "container.log") {
+            " open"
+        } else {
+            ""
+        };
         let _ = writeln!(
             html,
             "<details{open}><summary>{file}</summary><pre>{}</pre></details>",

@@ -1,0 +1,35 @@
+//! Finds out why a command hangs, or why a guest does not answer.
+
+use std::time::Duration;
+
+use crate::api::vm::Vm;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::untrusted::console::harmless;
+use crate::guest;
+use crate::model::address::SSH_PORT;
+
+const ANSWER: Duration = Duration::from_secs(30);
+const STACKS_BYTES_MAX: u64 = 8 << 20;
+
+/// The kernel stacks of the guest's blocked tasks, and of the commands that a test has ended.
+pub async fn blocked_tasks(vm: &Vm) -> Result<String> {
+    // A fake guest would list the host's tasks.
+    if !vm.is_able(|can| can.guest) {
+        return Ok(String::new());
+    }
+    let mut command = vm.script(guest::health::BLOCKED_TASKS);
+    command.sudo().for_fleetbox().output_limit_bytes(STACKS_BYTES_MAX);
+    // The command's own timeout would wait once more for a silent guest, to end the command.
+    match tokio::time::timeout(ANSWER, command.output()).await {
+        Ok(output) => Ok(harmless(output?.stdout.trim_ascii())),
+        Err(_) => Err(Error::new(ErrorKind::TimedOut, "the guest did not list its blocked tasks")),
+    }
+}
+
+/// What a new connection shows about a guest that does not answer. The holder diagnoses one that fails.
+pub(super) async fn explain_silence(vm: &Vm) -> String {
+    match vm.dial(SSH_PORT).await {
+        Ok(_) => "its kernel is alive and accepts connections, so it is overloaded or its processes are blocked".to_owned(),
+        Err(e) => e.hint_text().unwrap_or(e.message()).to_owned(),
+    }
+}

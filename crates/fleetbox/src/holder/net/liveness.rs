@@ -1,0 +1,41 @@
+//! Tells a guest behind its own firewall from a dead one. IP firewalls do not filter ARP, which a live kernel answers.
+
+use std::io;
+use std::net::Ipv4Addr;
+use std::time::{Duration, Instant};
+
+use smoltcp::wire::{ArpOperation, ArpPacket, ArpRepr, EthernetAddress};
+
+use super::network::Network;
+use crate::base::backoff::Backoff;
+use crate::model::address::HOST_MAC;
+
+const ANSWER: Duration = Duration::from_secs(2);
+
+impl Network {
+    /// Whether the guest at that port sends any frame after it was asked for its address.
+    pub(crate) async fn is_alive(&self, port: u32, guest: Ipv4Addr) -> io::Result<bool> {
+        // A probe without a sender (RFC 5227) changes no cache of the guest, and needs no route back.
+        let probe = ArpRepr::EthernetIpv4 {
+            operation: ArpOperation::Request,
+            source_hardware_addr: EthernetAddress(HOST_MAC),
+            source_protocol_addr: Ipv4Addr::UNSPECIFIED,
+            target_hardware_addr: EthernetAddress([0; 6]),
+            target_protocol_addr: guest,
+        };
+        let mut message = vec![0; probe.buffer_len()];
+        probe.emit(&mut ArpPacket::new_unchecked(&mut message));
+
+        let before = self.counts(port).await?.sent;
+        self.send_arp(port, message).await?;
+        let deadline = Instant::now() + ANSWER;
+        let mut backoff = Backoff::from_millis(5, 200);
+        while self.counts(port).await?.sent == before {
+            if Instant::now() > deadline {
+                return Ok(false);
+            }
+            backoff.pause().await;
+        }
+        Ok(true)
+    }
+}
