@@ -43,7 +43,7 @@ def stand_in(command: str, packages: str = "") -> Prerequisite:
 
 IMAGES = {
     "debian-12": stand_in("get_default_image"),
-    **built("debian-12-small", "debian-12 --include sqlite3,podman,crun,catatonit"),
+    **built("debian-12-small", "debian-12 --include sqlite3,podman,crun,catatonit,btrfs-progs,xfsprogs"),
     **built("debian-12-etcd", "debian-12 --include etcd-server,etcd-client"),
     **built("debian-12-podman", "debian-12 --include podman,crun,catatonit"),
     **built("debian-12-storage", "debian-12 --include lvm2,mdadm,tzdata"),

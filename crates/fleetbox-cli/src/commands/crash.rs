@@ -102,6 +102,7 @@ fn show(report: &CrashReport, output: &Output) -> u8 {
             "detects_loss": report.detects_loss,
             "models": report.models.iter().map(coverage).collect::<Value>(),
             "warnings": report.warnings.iter().map(warning).collect::<Value>(),
+            "blind_spots": report.blind_spots,
             "inconclusive": report.inconclusive.iter().map(unrepeated).collect::<Value>(),
             "writes": report.writes,
             "flushes": report.flushes,

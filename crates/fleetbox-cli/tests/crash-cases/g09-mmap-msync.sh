@@ -1,6 +1,7 @@
 #!/bin/sh
 # A store through mmap, then msync.
 # Verdict: pass
+# Expect: not tested: crashes between mmap stores to "/data/
 # shellcheck disable=SC2016
 exec "${FLEETBOX:-fleetbox}" crash test \
   --setup 'echo old > f' \

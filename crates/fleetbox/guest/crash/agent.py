@@ -42,13 +42,11 @@ class Agent:
         self.disk.require_unused_mount_point()
 
     def format(self, user: str, adopt: bool, will_fill: bool) -> "dict[str, object]":
-        from . import ext4
+        from . import layout
 
         self.disk.format(self.options, user, adopt, will_fill)
-        if self.disk.file_system != "ext4":
-            return {}
-        layout = {"journal": ext4.journal(self.disk), "metadata": ext4.fixed_metadata(self.disk)}
-        return {part: [{"start": it.start, "end": it.stop} for it in ranges] for part, ranges in layout.items()}
+        parts = layout.of(self.disk)
+        return {part: [{"start": it.start, "end": it.stop} for it in ranges] for part, ranges in parts.items()}
 
     def other_mounts(self) -> "list[str]":
         return [printable(path) for path in self.disk.mounted_at() if path != self.disk.mount_point]
@@ -65,10 +63,10 @@ class Agent:
 
         spare.end(self.spare_pid)
 
-    def begin_workload(self, options: str, early_writeback: bool) -> None:
+    def begin_workload(self, options: str, model: str) -> None:
         from .recorder import Recorder
 
-        self.recorder = Recorder(self.disk, options, early_writeback)
+        self.recorder = Recorder(self.disk, options, model)
         self.marks = self.recorder.marks
 
     def open_output(self) -> "dict[str, object]":

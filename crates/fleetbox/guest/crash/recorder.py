@@ -4,7 +4,9 @@ import os
 import signal
 
 from . import channel, watch, writeback
+from .commits import Committer
 from .disk import Disk
+from .mappings import MappingWatch
 from .marks import MarkCollector
 from .system import RUN_DIR, is_within, printable, run
 
@@ -16,13 +18,20 @@ OUTSIDE_FILES_MAX = 10
 
 
 class Recorder:
-    def __init__(self, disk: Disk, options: str, early_writeback: bool) -> None:
+    def __init__(self, disk: Disk, options: str, model: str) -> None:
         self.disk = disk
         self.marks = MarkCollector(self.send_marks)
         self.outside = watch.OutsideWatch()
         open(STAMP, "w").close()
         disk.mount(options)
-        self.writers = writeback.start(disk.mount_point) if early_writeback else []
+        self.writers = writeback.start(disk.mount_point) if model == "reordered" else []
+        # Only the eager model promises the states between a program's steps.
+        self.mappings = MappingWatch(disk.mount_point) if model == "eager" else None
+        self.needs_commits = model == "eager" and disk.file_system == "btrfs"
+        try:
+            self.committer = Committer(disk.mount_point) if self.needs_commits else None
+        except OSError:
+            self.committer = None
         self.change_count = 0
         self.path_chars = 0
         try:
@@ -56,6 +65,8 @@ class Recorder:
         for writer in self.writers:
             os.kill(writer, signal.SIGKILL)
             os.waitpid(writer, 0)
+        has_commits = self.committer is not None and self.committer.finish()
+        mapped = self.mappings.finish() if self.mappings else []
         has_written = bool(run("find", self.disk.mount_point, "-cnewer", STAMP, "-print", "-quit", check=False))
         self.disk.settle()
         written = {it.path for it in self.outside.changes() if it.events & (watch.WRITTEN | watch.MOVED_TO)}
@@ -64,6 +75,11 @@ class Recorder:
         return {
             "has_written": has_written,
             "has_all_changes": self.watch is not None,
+            "gaps": {
+                "lacks_commits": self.needs_commits and not has_commits,
+                "may_map": mapped is None,
+                "mapped": [printable(path) for path in mapped or []],
+            },
             "outside": [printable(path) for path in sorted(outside)[:OUTSIDE_FILES_MAX]],
         }
 

@@ -33,7 +33,7 @@ pub(super) enum AgentRequest {
     OtherMounts,
     StartSpare { user: String },
     EndSpare,
-    BeginWorkload { options: String, early_writeback: bool },
+    BeginWorkload { options: String, model: &'static str },
     OpenOutput,
     CloseOutput { number: usize },
     AcknowledgeMarks,

@@ -329,7 +329,7 @@ mod tests {
             took: Duration::ZERO,
         };
         let layout =
-            DiskLayout { journal: std::iter::once(0..4096).collect(), metadata: Vec::new() };
+            DiskLayout { journal: std::iter::once(0..4096).collect(), ..DiskLayout::default() };
         let order = |kinds: &[IoFault]| {
             let faults = candidates(kinds, &control, &layout);
             faults

@@ -15,6 +15,7 @@
 //! The work inside guests is done by the Python package in `guest/`, through `agent`.
 
 mod agent;
+mod blind_spots;
 mod causes;
 mod container;
 mod controls;

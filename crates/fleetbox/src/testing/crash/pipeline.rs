@@ -206,6 +206,9 @@ impl CrashPipeline<'_, '_, '_> {
         if runs.is_empty() {
             return Ok(Vec::new());
         }
+        for run in runs {
+            super::blind_spots::note(run, &mut self.report);
+        }
         let test = self.test;
         // Whoever tears blocks into sectors is testing the file system, too.
         let trusts_journal = is_journal_ordered(&test.mount_options) && !test.by_sector;

@@ -31,12 +31,24 @@ pub(super) struct WorkloadRun {
     pub changes: Option<Vec<FileChange>>,
     /// Some of the files that it wrote elsewhere.
     pub outside: Vec<String>,
+    pub gaps: RecordingGaps,
+}
+
+/// The steps of a workload that an eager recording has not separated.
+#[derive(Debug, Default, Deserialize)]
+pub(super) struct RecordingGaps {
+    /// On btrfs, several changes may have gone into one commit.
+    pub lacks_commits: bool,
+    /// Some of the files that were mapped for writing.
+    pub mapped: Vec<String>,
+    /// The guest could not tell whether there are such files.
+    pub may_map: bool,
 }
 
 impl WorkloadRun {
     /// A run of which only the recording is known.
     pub(super) fn stored(id: RecordingId, events: Vec<DiskEvent>) -> Self {
-        Self { id, events, changes: None, outside: Vec::new() }
+        Self { id, events, changes: None, outside: Vec::new(), gaps: RecordingGaps::default() }
     }
 
     /// The index of the note at which the recovery begins, if this is a recording of one.
@@ -64,6 +76,7 @@ struct WorkloadSummary {
     has_written: bool,
     has_all_changes: bool,
     outside: Vec<String>,
+    gaps: RecordingGaps,
 }
 
 /// The disk that a recording starts from.
@@ -121,6 +134,7 @@ impl WorkloadRecorder<'_, '_> {
             events: self.saved.events(id).await?,
             changes: summary.has_all_changes.then_some(relay.changes),
             outside: summary.outside,
+            gaps: summary.gaps,
         })
     }
 
@@ -140,7 +154,8 @@ impl WorkloadRecorder<'_, '_> {
             return self.saved.forget(id).await.map(|()| None);
         }
         self.check_health(health).await?;
-        Ok(Some(WorkloadRun::stored(id, self.saved.events(id).await?)))
+        let events = self.saved.events(id).await?;
+        Ok(Some(WorkloadRun { gaps: summary.gaps, ..WorkloadRun::stored(id, events) }))
     }
 
     async fn run_workload(
@@ -161,10 +176,7 @@ impl WorkloadRecorder<'_, '_> {
                 .await?;
         }
         let options = mount_options(model, self.test.file_system, &self.test.mount_options);
-        let begin = AgentRequest::BeginWorkload {
-            options,
-            early_writeback: model == CrashModel::Reordered,
-        };
+        let begin = AgentRequest::BeginWorkload { options, model: model.as_str() };
         agent
             .ask::<()>(begin, AGENT_TIMEOUT)
             .await

@@ -47,6 +47,8 @@ pub struct CrashReport {
     pub detects_loss: bool,
     /// The reasons why a pass may prove less than it seems to.
     pub warnings: Vec<CrashWarning>,
+    /// The crashes that this workload could meet, but that no model can produce. They do not affect the outcome.
+    pub blind_spots: Vec<String>,
     /// Whether warnings make the outcome inconclusive.
     pub is_strict: bool,
     /// The time spent checking states, excluding recording and shrinking.
@@ -173,7 +175,7 @@ words! {
         LateMarks = "late_marks",
         /// The workload wrote files outside the recorded disk.
         DataElsewhere = "data_elsewhere",
-        /// A model was not recorded, or its recording could not be used.
+        /// A model was not recorded, or its recording is incomplete or could not be used.
         ModelNotCovered = "model_not_covered",
         /// The budget ran out before all states, faults or recoveries were checked.
         Unfinished = "unfinished",
@@ -221,6 +223,7 @@ impl CrashReport {
             inconclusive: Vec::new(),
             detects_loss: false,
             warnings: Vec::new(),
+            blind_spots: Vec::new(),
             is_strict: false,
             checking: Duration::ZERO,
             finding: None,

@@ -161,6 +161,9 @@ impl StateRules<'_> {
                 _ => (),
             }
             for piece in event.pieces(self.by_sector) {
+                if self.grouped.is_invisible(piece.start) {
+                    continue;
+                }
                 let hash = hash_at(piece.start);
                 hashes.whole ^= hash;
                 if self.is_grouped(piece.start) {
@@ -242,7 +245,8 @@ mod tests {
     use super::DiskEvent::{Discard, Flush, Fua, Mark, Write};
     use super::*;
 
-    static NO_LAYOUT: DiskLayout = DiskLayout { journal: Vec::new(), metadata: Vec::new() };
+    static NO_LAYOUT: DiskLayout =
+        DiskLayout { journal: Vec::new(), metadata: Vec::new(), copy_on_write: Vec::new() };
     static RULES: StateRules<'static> =
         StateRules { samples: 4, seed: 0, by_sector: false, grouped: &NO_LAYOUT };
 
@@ -326,6 +330,17 @@ mod tests {
         let layout = DiskLayout { journal: vec![0..4096, 4096..8192], ..DiskLayout::default() };
         let rules = StateRules { grouped: &layout, ..RULES };
         assert_eq!(losses(rules, &[Write(0, 3 * 4096)]), [vec![0, 1, 2], vec![2], vec![0, 1]]);
+    }
+
+    #[test]
+    fn new_tree_blocks_make_no_state_before_their_superblock() {
+        let trees = std::iter::once(4096..1 << 20).collect();
+        let layout = DiskLayout { copy_on_write: trees, ..DiskLayout::default() };
+        let commit = [Write(4096, 65536), Flush, Write(0, 4096), Flush];
+        let found =
+            StateRules { grouped: &layout, ..RULES }.enumerate(&[&commit[..], &commit].concat());
+        assert_eq!(found.cuts.iter().map(|cut| cut.point).collect::<Vec<_>>(), [1, 3]);
+        assert!(found.is_complete);
     }
 
     #[test]

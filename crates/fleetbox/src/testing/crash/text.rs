@@ -166,6 +166,7 @@ impl fmt::Display for CrashReport {
                 .map(|it| format!("{} {} of {}", it.model, it.checked, it.states))
                 .collect();
             writeln!(f, "coverage:   {extent} ({})", counts.join(", "))?;
+            list(f, "not tested:", self.blind_spots.iter())?;
         }
         list(f, "recovery:", self.recovery.iter().map(describe_recovery))?;
         list(f, "faults:", self.faults.iter().map(describe_faults))?;

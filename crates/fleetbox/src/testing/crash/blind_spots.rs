@@ -1,0 +1,42 @@
+//! Says which crashes a recording cannot show, given what its workload did.
+
+use super::record::WorkloadRun;
+use super::{CrashReport, CrashWarning, CrashWarningKind};
+use crate::model::crash::CrashModel;
+
+const LISTED_MAX: usize = 10;
+
+/// A model that has not kept its promise is a warning. What no model promises is only listed, since a correct program could
+/// do nothing to pass a strict test then.
+pub(super) fn note(run: &WorkloadRun, report: &mut CrashReport) {
+    let incomplete = CrashWarning::new(
+        CrashWarningKind::ModelNotCovered,
+        "the eager model has missed crashes between some directory changes or truncations on btrfs",
+        "this needs Linux 5.9, and a workload that changes files from one thread at a time; otherwise use \
+         --models lazy,reordered, and test the eager model on ext4",
+    );
+    if run.gaps.lacks_commits && !report.warnings.contains(&incomplete) {
+        report.warnings.push(incomplete);
+    }
+    for spot in unreachable(run) {
+        if report.blind_spots.len() < LISTED_MAX && !report.blind_spots.contains(&spot) {
+            report.blind_spots.push(spot);
+        }
+    }
+}
+
+fn unreachable(run: &WorkloadRun) -> Vec<String> {
+    let quoted = |path: &str| format!("{:?}", format!("{path:.200}"));
+    let stores = |path: &String| format!("crashes between mmap stores to {}", quoted(path));
+    let mut spots: Vec<_> = run.gaps.mapped.iter().take(LISTED_MAX).map(stores).collect();
+    if run.gaps.may_map {
+        spots.push("crashes between mmap stores, if there are any".to_owned());
+    }
+    // The other models only speak of the tested file system, on which this cannot happen.
+    let created = run.changes.iter().flatten().find(|it| it.was_created && it.now.is_some());
+    if let Some(file) = created.filter(|_| run.id.model == CrashModel::Portable) {
+        let path = quoted(&file.path);
+        spots.push(format!("the loss of a new file like {path} if its directory is not synced"));
+    }
+    spots
+}
