@@ -51,7 +51,7 @@ IMAGES = {
         "debian-12-stores",
         "debian-12 --include sqlite3,redis-server,redis-sentinel,git,etcd-server,etcd-client,xfsprogs,btrfs-progs",
     ),
-    **built("debian-12-tools", "debian-12 --include make,linux-headers-cloud-$(dpkg --print-architecture),nftables,curl"),
+    **built("debian-12-tools", "debian-12 --include make,linux-headers-cloud-$(dpkg --print-architecture),nftables,curl,dkms"),
     **built(
         "debian-12-arm",
         "debian-12 --arch aarch64",
@@ -105,8 +105,10 @@ TOOLS = {
         uses=["uefi"], packages="/usr/lib/shim/shimx64.efi.signed:shim-signed /usr/lib/grub/i386-pc/boot.img:grub-pc-bin"
     ),
     "other-kernel": Prerequisite("get_other_kernel"),
-    "small-kernel": Prerequisite(
-        "scripts/small-kernel target/small-kernel",
+    "module-kit": Prerequisite("get_module_kit", uses=["small-guest"], packages="/usr/bin/make:make /usr/include/libelf.h:libelf-dev"),
+    "small-kernel": Prerequisite("scripts/small-kernel target/small-kernel", uses=["kernel-source"]),
+    "debug-kernel": Prerequisite("scripts/small-kernel target/debug-kernel scripts/debug-kernel.config", uses=["kernel-source"]),
+    "kernel-source": Prerequisite(
         packages="/usr/share/doc/linux-source:linux-source /usr/bin/flex:flex /usr/bin/bison:bison /usr/bin/bc:bc "
         "/usr/bin/make:make /usr/include/libelf.h:libelf-dev /sbin/depmod:kmod",
     ),

@@ -29,6 +29,7 @@ user_state=${FLEETBOX_HOME:-}
 # These are the settings of .cargo/config.toml, for the programs that cargo does not run.
 export PATH=$tools/bin:$PATH FLEETBOX_HOME=$PWD/target/state FLEETBOX_EGRESS=deny FLEETBOX_PAUSE=no FLEETBOX_ASLR=off
 export TEST_KERNEL=$tools/kernel TEST_ARCHIVES=$tools/containers TEST_STATE=$FLEETBOX_HOME
+export TEST_MODULE_KIT=$tools/module-kit TEST_DEBUG_KERNEL=$PWD/target/debug-kernel/tree
 unset FLEETBOX_BACKEND FLEETBOX_NETWORK CONFORMANCE_IMAGE SCENARIO
 
 # left_out WHAT WHY: notes what is not done. count.py repeats these lines at the end.

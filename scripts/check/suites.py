@@ -86,7 +86,7 @@ SUITES = [
     ]),
     Suite("journeys", "every main feature on real guests", part="journeys", minutes=30, in_ci=True, steps=[
         Tests("scripts", ["journeys"], without=within("journeys", "a_fault_* over_* with_* like_docker"), ignored="all",
-              prefix="with_plugin", uses=[*CI_GUESTS, "virtiofsd", "swtpm", "small-containers", "python-tools"]),
+              prefix="with_plugin", uses=[*CI_GUESTS, "virtiofsd", "swtpm", "small-containers", "python-tools", "module-kit"]),
         Tests("scenarios", FEATURE_SCENARIOS, without=LONG, uses=CI_GUESTS),
         Tests("scenarios-on-qemu", FEATURE_SCENARIOS, without=LONG, prefix="on_backend qemu", uses=CI_GUESTS, is_kvm_repeat=True),
         Tests("faults", ["journeys::a_fault_*"], ignored="all", uses=["default-guest", "other-kernel"]),
@@ -184,6 +184,11 @@ SUITES = [
               uses=["debian-12-storage", "small-kernel", "virtiofsd", "swtpm", "boot-loaders"]),
         Tests("more", ["tallyd/*debian_13*", "combined", "user_path"], ignored="all", uses=["debian-13"]),
     ]),
+    Suite("kernel", "modules, and a debug kernel's reports", part="images", minutes=40, needs=["x86-64"], steps=[
+        Tests("modules", ["journeys::with_modules"], ignored="all", uses=["module-kit", "debian-12-tools"]),
+        Tests("planted", ["journeys::with_debug_kernel"], ignored="all", uses=["small-guest", "debug-kernel"]),
+        Script("headings", '"$xtask" kernel-reports "$TEST_DEBUG_KERNEL"', uses=["debug-kernel"]),
+    ]),
     Suite("hardened", "a guest with FIPS and SELinux", part="images", minutes=15, steps=[
         Tests("tests", within("conformance", "hardened commands files"), without=SLOW, ignored="all",
               prefix="CONFORMANCE_IMAGE=hardened", uses=["hardened"]),
@@ -210,7 +215,8 @@ SUITES = [
               needs=["root"]),
     ]),
     Suite("stand-ins", "guests like other distributions", part="root", minutes=30, needs=["sudo", "x86-64"], steps=[
-        Tests("tests", ["stand_ins"], ignored="all", uses=["debian-11", "debian-sid", "fedora-like", "ubuntu-like", "uefi"]),
+        Tests("tests", ["stand_ins"], ignored="all", prefix="FLEETBOX_STRICT=1",
+              uses=["debian-11", "debian-sid", "fedora-like", "ubuntu-like", "uefi"]),
     ]),
     Suite("ubuntu", "Ubuntu 24.04 as the host", part="root", minutes=10, needs=["sudo", "x86-64"], steps=[
         Script("quickstart", "test_ubuntu_host"),

@@ -126,6 +126,24 @@ get_other_kernel() {
     mv "$tools/kernel.new" "$tools/kernel"
 }
 
+# The package and the headers of debian-12-small's kernel, as image.deb and build.
+get_module_kit() {
+    local release new=$TEST_MODULE_KIT.new
+    release=$("$fleetbox" run -q --image debian-12-small --cpus 1 --memory 1G --lean uname -r)
+    [ ! -d "$TEST_MODULE_KIT/usr/src/linux-headers-$release" ] || return 0
+    rm -rf "$new" "$TEST_MODULE_KIT"
+    # Installing them would bring a second compiler, so this only uses mmdebstrap's apt.
+    local packages="linux-image-$release linux-headers-$release linux-headers-${release%-cloud-*}-common linux-kbuild-${release%.*}"
+    mmdebstrap --quiet --mode=chrootless --variant=extract --include=base-files \
+        --extract-hook="cd \"\$1\" && APT_CONFIG=\$MMDEBSTRAP_APT_CONFIG apt-get download -qq $packages" bookworm "$new"
+    mv "$new"/linux-image-*.deb "$new/image.deb"
+    for package in "$new"/linux-*.deb; do dpkg -x "$package" "$new"; done
+    ln -s "usr/src/linux-headers-$release" "$new/build"
+    sed -i "s,/usr/src/,$TEST_MODULE_KIT&," "$new/build/Makefile"
+    sed -i 's/gcc-[0-9]*/gcc/' "$new/build/.kernelvariables"
+    mv "$new" "$TEST_MODULE_KIT"
+}
+
 # The tests' debian-12 is the image that ./quickstart has fetched or built, or else a stand-in for the published one.
 get_default_image() {
     if has_image "$fleetbox" debian-12; then

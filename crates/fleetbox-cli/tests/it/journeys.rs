@@ -74,6 +74,58 @@ fn a_container_is_only_healthy_once_its_own_server_runs() {
     run_journey("container.sh");
 }
 
+#[test]
+#[ignore = "./check --part journeys prepares it"]
+fn a_correct_module_and_a_broken_replacement_of_a_stock_one() {
+    run_journey("kernel-module.sh");
+}
+
+mod with_modules {
+    #[test]
+    #[ignore = "./check --part kernel prepares it"]
+    fn reports_count_during_a_boot_after_a_reboot_and_in_a_flood() {
+        super::run_with_arguments("kernel-cases.sh", &["reports"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part kernel prepares it"]
+    fn only_the_given_build_passes_as_itself() {
+        super::run_with_arguments("kernel-cases.sh", &["builds"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part kernel prepares it"]
+    fn a_restart_says_that_it_keeps_an_old_module() {
+        super::run_with_arguments("kernel-cases.sh", &["restart"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part kernel prepares it"]
+    fn hangs_explain_themselves() {
+        super::run_with_arguments("kernel-cases.sh", &["hangs"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part kernel prepares it"]
+    fn a_golden_snapshot_does_not_load_the_stock_module() {
+        super::run_with_arguments("kernel-cases.sh", &["warm_start"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part kernel prepares it"]
+    fn dkms_installs_beside_the_given_modules() {
+        super::run_with_arguments("kernel-cases.sh", &["dkms"]);
+    }
+}
+
+mod with_debug_kernel {
+    #[test]
+    #[ignore = "./check --part kernel prepares it"]
+    fn planted_bugs_fail_with_their_reports_and_their_twins_pass() {
+        super::run_journey("debug-kernel.sh");
+    }
+}
+
 mod like_docker {
     #[test]
     #[ignore = "./check --part containers prepares it"]

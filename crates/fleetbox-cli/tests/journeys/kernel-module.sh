@@ -1,0 +1,35 @@
+# shellcheck shell=bash disable=SC2016 source-path=SCRIPTDIR
+# Correct and broken modules for the image's own kernel.
+. "$(dirname "$0")/modules.sh"
+
+exits 0 example
+prints 'hello, developer'
+is_quiet
+KCFLAGS=-DBROKEN exits 4 example
+prints 'Redzone overwritten' '[greeting]'
+
+# systemd loads this module long before cloud-init runs.
+build replacement loop 'BUG()'
+exits 4 fleetbox run -n -u root "${small[@]}" --cold --modules replacement --command-timeout 3m modprobe loop
+prints 'kernel BUG at' replacement/loop.c
+
+exits 0 run --modules replacement --kernel-args 'virtio-blk.queue_depth=8 modules_load=dummy' 'set -e
+    grep -x 8 /sys/module/virtio_blk/parameters/queue_depth
+    grep ^dummy /proc/modules
+    ln -s /usr/src /lib/modules/$(uname -r)/build'
+prints 'no module from'
+
+build odd acme 'pr_err("acme: the ring is inconsistent\n"); dump_stack()'
+exits 4 run --modules odd --strict-health modprobe acme
+prints 'a kernel report: acme: the ring is inconsistent'
+exits 4 fleetbox test "${lean[@]}" --cold --modules odd -- sh -ec '
+    objcopy --remove-section .note.gnu.build-id odd/acme.ko
+    fleetbox exec -u root vm modprobe acme'
+prints 'is older than' odd/acme.ko 'a strict test would fail'
+
+build hang acme 'msleep_interruptible(3600000)'
+exits 124 run --modules hang --command-timeout 20s modprobe acme
+prints msleep_interruptible '[acme]'
+
+exits 124 run --command-timeout 20s 'ip rule add blackhole; sleep 1h'
+prints 'alive but unreachable' 'allow TCP port 22 from'
