@@ -33,6 +33,8 @@ const NEEDED: [&str; 7] =
 const ROOT_FILE_SYSTEMS: [&str; 3] = ["EXT4_FS", "XFS_FS", "BTRFS_FS"];
 /// The type and the name of the ELF note with the entry point for PVH.
 const PVH_NOTE: &[u8] = b"\x12\0\0\0Xen\0";
+/// Linux 6.1 instruments its PVH entry, which runs before KASAN has its shadow memory. It then hangs without any output.
+const KASAN_BANNER: &[u8] = b"KernelAddressSanitizer initialized";
 const ELF: &[u8] = b"\x7fELF";
 
 /// The VM's copies of the caller's files, and the initramfs that it may have in place of an initrd.
@@ -235,7 +237,8 @@ fn bootable_vmlinux(state: &Paths, source: &Path, kernel: &[u8]) -> Result<Optio
     }
     make_private_dir(&state.modules())?;
     let dir = cached(state, &[source, NAME.as_ref()], &hex(&Sha256::digest(kernel)), |dir| {
-        let flat = vmlinux(kernel).filter(|flat| memmem::find(flat, PVH_NOTE).is_some());
+        let has = |flat: &[u8], text| memmem::find(flat, text).is_some();
+        let flat = vmlinux(kernel).filter(|flat| has(flat, PVH_NOTE) && !has(flat, KASAN_BANNER));
         flat.map_or(Ok(()), |flat| write_atomic(&dir.join(NAME), &flat))
     })?;
     Ok(Some(dir.join(NAME)).filter(|file| file.exists()))
