@@ -22,8 +22,8 @@ const DIRECTORIES: [&str; 9] = [
 ];
 const CALLS: [&str; 6] = ["printk", "pr_emerg", "pr_alert", "pr_crit", "pr_err", "pr_warn"];
 const CRITICAL: [&str; 3] = ["emerg", "alert", "crit"];
-const WORDS: [&str; 9] =
-    ["BUG: ", "BUG at", "BUG %", "WARNING:", "Oops", "INFO:", "SAN: ", "orrupt", "LOCKUP"];
+const WORDS: [&str; 10] =
+    ["huh, ", "BUG: ", "BUG at", "BUG %", "WARNING:", "Oops", "INFO:", "SAN: ", "orrupt", "LOCKUP"];
 /// Each `WARNING` and `BUG` of these must be known, so that it also fails a test that is not strict.
 const CHECKERS: [&str; 7] = [
     "kernel/locking/",
@@ -110,6 +110,9 @@ fn headings(function: &str) -> Vec<Heading> {
                 "trace"
             } else if CRITICAL.iter().any(|level| call.contains(level)) {
                 "level"
+            } else if format.starts_with("WARNING: ") {
+                // Unless the file's `pr_fmt` puts something before it.
+                "prefix"
             } else {
                 "missed"
             };

@@ -178,7 +178,8 @@ pub mod __private {
     pub use fleetbox_value as value;
 
     pub use crate::api::health::check::{
-        AllowedHealth, HealthCheck, fails_kernel_check, health_problems, health_report,
+        AllowedHealth, HealthCheck, HealthProblems, fails_kernel_check, health_problems,
+        health_report,
     };
     pub use crate::api::health::hang::blocked_tasks;
     #[cfg(feature = "unstable-bench")]

@@ -2,8 +2,7 @@
 
 use std::io::Write;
 
-use fleetbox::__private::{AllowedHealth, is_strict};
-use fleetbox::Ailment;
+use fleetbox::__private::AllowedHealth;
 
 use super::verdict::UNHEALTHY;
 use super::{printed, reported, resolve_all};
@@ -16,6 +15,7 @@ use crate::{Outcome, render, report};
 pub(super) async fn run(args: HealthArgs) -> Outcome {
     AllowedHealth::new(&args.allow_health)?;
     let mut problems: Vec<HealthProblem> = Vec::new();
+    let mut has_warned = false;
     let mut code = 0;
     for vm in resolve_all(&args.machines.names)? {
         let found = if nested::is_test_vm(vm.name()) {
@@ -24,18 +24,19 @@ pub(super) async fn run(args: HealthArgs) -> Outcome {
             HealthProblem::all_of(&vm, &args.allow_health).await
         };
         match found {
-            Ok(found) => problems.extend(found),
+            Ok(found) => {
+                for warning in &found.warnings {
+                    report::warning(warning);
+                    has_warned = true;
+                }
+                problems.extend(found.problems);
+            }
             Err(error) => code = code.max(reported([&error])),
         }
     }
-    let is_doubt = |it: &mut HealthProblem| it.problem == Ailment::KernelReport.to_string();
-    let doubts: Vec<_> = problems.extract_if(.., |it| is_doubt(it) && !is_strict()).collect();
-    for HealthProblem { vm, problem, line, .. } in &doubts {
-        report::warning(&format!("{vm}: {problem}: {line}"));
-    }
     if !problems.is_empty() {
         code = code.max(UNHEALTHY);
-    } else if code == 0 && doubts.is_empty() && args.output.output == Format::Text {
+    } else if code == 0 && !has_warned && args.output.output == Format::Text {
         report::nothing("no health problems");
     }
     Ok(code.max(printed(match args.output.output {

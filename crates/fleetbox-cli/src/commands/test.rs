@@ -120,6 +120,7 @@ fn conduct(args: TestArgs) -> Outcome {
         CommandState::NotRun => ("failed", u8::MAX),
         CommandState::Running => (ErrorKind::TimedOut.as_str(), TIMED_OUT),
         CommandState::Doubted => ("inconclusive", INCONCLUSIVE),
+        CommandState::Exited(0) if verdict.is_inconclusive => ("inconclusive", INCONCLUSIVE),
         CommandState::Exited(0) => ("unhealthy", UNHEALTHY),
         CommandState::Exited(code) => ("test_failed", code),
     };

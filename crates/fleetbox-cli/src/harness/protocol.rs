@@ -114,15 +114,21 @@ pub(crate) struct HealthProblem {
     pub trace: String,
 }
 
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct HealthAnswer {
+    pub problems: Vec<HealthProblem>,
+    pub warnings: Vec<String>,
+}
+
 impl HealthProblem {
-    pub(crate) async fn all_of(vm: &Vm, allowed: &[String]) -> Result<Vec<Self>> {
-        let findings = health_problems(vm, &AllowedHealth::new(allowed)?).await?;
-        let rows = findings.into_iter().map(|finding| Self {
+    pub(crate) async fn all_of(vm: &Vm, allowed: &[String]) -> Result<HealthAnswer> {
+        let found = health_problems(vm, &AllowedHealth::new(allowed)?).await?;
+        let rows = found.findings.into_iter().map(|finding| Self {
             vm: finding.vm,
             problem: finding.ailment.to_string(),
             line: finding.line,
             trace: finding.trace,
         });
-        Ok(rows.collect())
+        Ok(HealthAnswer { problems: rows.collect(), warnings: found.warnings })
     }
 }

@@ -83,6 +83,12 @@ fn a_correct_module_and_a_broken_replacement_of_a_stock_one() {
 mod with_modules {
     #[test]
     #[ignore = "./check --part kernel prepares it"]
+    fn a_quiet_console_hides_no_report() {
+        super::run_with_arguments("kernel-cases.sh", &["quiet_console"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part kernel prepares it"]
     fn reports_count_during_a_boot_after_a_reboot_and_in_a_flood() {
         super::run_with_arguments("kernel-cases.sh", &["reports"]);
     }

@@ -28,6 +28,23 @@ reports() {
     [ "$(grep -c '^  run-' output)" = 1 ] || fail 'the allowed traces are reported'
 }
 
+quiet_console() {
+    build noisy acme 'pr_err("acme: odd\n"); dump_stack()'
+    exits 4 run --modules noisy --strict-health 'dmesg -n 1; modprobe acme; dmesg --clear'
+    prints 'acme: odd'
+    quiet=(fleetbox test "${lean[@]}" --cold --modules noisy --kernel-args quiet --strict -- sh -ec)
+    exits 4 "${quiet[@]}" 'fleetbox exec -u root vm modprobe acme; fleetbox fault power-cut vm'
+    prints 'acme: odd'
+    exits 4 "${quiet[@]}" '
+        fleetbox exec -u root vm -- sh -c "modprobe acme && touch /run/first && reboot" || true
+        fleetbox wait vm --command "test ! -e /run/first"'
+    prints 'its reports are lost'
+    build calm acme ''
+    exits 0 fleetbox test "${lean[@]}" --cold --modules calm --kernel-args quiet --strict -- \
+        sh -ec 'fleetbox exec -u root vm modprobe acme; fleetbox restart vm'
+    is_quiet
+}
+
 builds() {
     build new dummy 'pr_info("new\n")'
     build old dummy 'pr_info("old\n")'
@@ -35,6 +52,13 @@ builds() {
     prints new/dummy.ko old/dummy.ko 'different builds'
     exits 0 run --kernel "$package" --modules new --fixture old:/old --strict-health \
         'modprobe dummy && rmmod dummy && insmod /old/dummy.ko && ln -s /usr/src /lib/modules/$(uname -r)/build'
+    is_quiet
+
+    exits 0 run --modules new --fixture old:/old 'insmod /old/dummy.ko && rmmod dummy'
+    prints 'no module from'
+    # On a remote host, the engine fits the uploaded modules to the image.
+    exits 0 "$JOURNEYS/../../../../scripts/served" "$(command -v fleetbox)" \
+        fleetbox run -n -u root "${lean[@]}" --modules new --strict-health 'modprobe -a dummy veth && dmesg | grep "] new"'
     is_quiet
 
     objcopy --remove-section .note.gnu.build-id old/dummy.ko dummy.ko
@@ -47,7 +71,7 @@ builds() {
     signed=$(find stock -name veth.ko)
     exits 0 run --modules "$signed" --strict-health 'modprobe veth && rmmod veth'
     is_quiet
-    exits 4 fleetbox test "${lean[@]}" --cold --modules "$signed" --strict -- fleetbox exec vm true
+    exits 5 fleetbox test "${lean[@]}" --cold --modules "$signed" --strict -- fleetbox exec vm true
     prints 'no module from'
 
     # The image's initrd has its own copy of this driver.
@@ -59,13 +83,14 @@ builds() {
 
 restart() {
     vm=restart$$x
-    trap 'fleetbox rm --yes $vm' EXIT
+    trap 'fleetbox rm --yes $vm; fleetbox snapshot rm $vm' EXIT
     build driver acme 'pr_info("acme: first\n")'
     fleetbox up $vm "${lean[@]}" --kernel "$package" --modules driver
     build driver acme 'pr_info("acme: second\n")'
     exits 0 fleetbox restart $vm
     prints 'driver/acme.ko was rebuilt'
     fleetbox exec -u root $vm modprobe acme
+    fleetbox snapshot save $vm $vm
     exits 4 fleetbox health $vm
     prints 'is older than'
 

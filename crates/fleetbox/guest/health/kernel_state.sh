@@ -1,14 +1,13 @@
 # shellcheck shell=sh
 # Prints the kernel's log and what else the kernel knows of its health, in sections like those of builds.sh. Runs as root.
 printf '\n==> log <==\n'
-# Unlike /dev/kmsg, the syslog interface gives each line of a message its priority and time.
-dmesg --raw --syslog || exit
+print_kernel_log || exit
 
 # A module that was loaded and unloaded again leaves only its file's access time.
 read -r release </proc/sys/kernel/osrelease
 if [ -d "/var/lib/fleetbox/modules/$release" ]; then
-    printf '\n==> read <==\n'
-    find "/var/lib/fleetbox/modules/$release" -xdev -type f -perm 0444 -name '*.ko*' \
-        -anewer /run/fleetbox-modules/at-boot -printf '%f\n' 2>/dev/null
+    printf '\n==> files <==\n'
+    find "/var/lib/fleetbox/modules/$release" -xdev -type f -perm 0444 -name '*.ko*' -printf '%A@ %T@ %f\n' 2>/dev/null
 fi
-print_builds /proc/lockdep_stats /sys/kernel/debug/kmemleak /run/fleetbox-modules/at-boot
+print_builds /proc/mounts /proc/sys/kernel/printk /proc/sys/kernel/random/boot_id \
+    /proc/lockdep_stats /sys/kernel/debug/kmemleak /run/fleetbox-modules/at-boot

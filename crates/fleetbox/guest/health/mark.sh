@@ -16,7 +16,7 @@ if [ "${1:-}" = journal ] || [ -S /run/systemd/journal/socket ]; then
     printf 'journal %s\n' "${last##*-- cursor: }"
 fi
 if [ "${1:-}" != journal ]; then
-    printf 'kernel %s\n' "$(dmesg --raw --syslog | tail -n 1)"
+    printf 'kernel %s\n' "$(print_kernel_log | tail -n 1)"
     # From now on, commands/signal.sh keeps stacks for the failure page.
     true 2>/dev/null >/run/fleetbox-stacks
     [ ! -e /proc/lockdep_stats ] || grep debug_locks: /proc/lockdep_stats

@@ -169,12 +169,18 @@ pub(crate) mod faults {
 pub(crate) mod health {
     use super::Script;
 
-    pub(crate) const JOURNAL: Script =
-        script!("health/journal.sh", "health/builds.sh", "health/kernel_state.sh");
-    pub(crate) const KERNEL_STATE: Script = script!("health/builds.sh", "health/kernel_state.sh");
+    pub(crate) const JOURNAL: Script = script!(
+        "health/journal.sh",
+        "health/kmsg.sh",
+        "health/builds.sh",
+        "health/kernel_state.sh"
+    );
+    pub(crate) const KERNEL_STATE: Script =
+        script!("health/kmsg.sh", "health/builds.sh", "health/kernel_state.sh");
     pub(crate) const BLOCKED_TASKS: Script = script!("health/blocked_tasks.sh");
     pub(crate) const KERNEL_LOG: Script = script!("health/kernel_log.sh");
-    pub(crate) const MARK: Script = script!("health/mark.sh");
+    pub(crate) const MARK: Script =
+        Script { path: "health/mark.sh", ..script!("health/kmsg.sh", "health/mark.sh") };
     pub(crate) const WITHOUT_ASLR: Script = script!("health/without_aslr.sh");
 }
 

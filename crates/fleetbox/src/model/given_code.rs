@@ -15,6 +15,8 @@ pub(crate) struct GivenCode {
     pub modules: Vec<GivenModule>,
     /// The files are on the caller's host, where the engine cannot see whether they change.
     pub was_uploaded: bool,
+    /// The host key of the VM whose start read the files. A fork of its snapshot has another key.
+    pub host_key: String,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

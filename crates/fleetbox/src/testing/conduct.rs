@@ -236,7 +236,7 @@ impl RunningTest<'_> {
         };
         self.record.body_failure = ending.failure().map(|why| (SystemTime::now(), why));
         let examined = self.driver.block_on(self.examine(&started, &mut checks));
-        let failure = self.judge(examined).or_else(|| self.judge_modules(&checks, role));
+        let failure = self.judge(examined, &checks).or_else(|| self.judge_modules(&checks, role));
         (ending, failure)
     }
 
@@ -339,7 +339,14 @@ impl RunningTest<'_> {
 
     /// Why the test failed, if it did.
     #[expect(clippy::print_stderr, reason = "a failed test has no other voice")]
-    pub(super) fn judge(&mut self, examined: Result<Vec<Finding>>) -> Option<String> {
+    pub(super) fn judge(
+        &mut self,
+        examined: Result<Vec<Finding>>,
+        checks: &[Arc<HealthCheck>],
+    ) -> Option<String> {
+        for warning in checks.iter().flat_map(|check| check.build_warnings()) {
+            self.warn(warning);
+        }
         let of_body = self.record.body_failure.clone().map(|(_, why)| why);
         let findings = match examined {
             Ok(findings) => findings,
@@ -372,19 +379,19 @@ impl RunningTest<'_> {
         of_body.or_else(|| (!ill.is_empty()).then(problems))
     }
 
-    /// Warns about the modules that did not run. Returns the failure of a strict test that has loaded none.
+    /// Warns if none of the caller's modules was loaded, or returns that as the failure of a strict test.
     pub(super) fn judge_modules(
         &mut self,
         checks: &[Arc<HealthCheck>],
         role: BodyRole,
     ) -> Option<String> {
-        for warning in checks.iter().flat_map(|check| check.build_warnings()) {
-            self.warn(warning);
-        }
         let unused = HealthCheck::unused_modules(checks.iter().map(AsRef::as_ref))?;
         match role {
             BodyRole::Setup => {}
-            BodyRole::Test if self.plan.allowed.is_strict => return Some(unused),
+            BodyRole::Test if self.plan.allowed.is_strict => {
+                self.record.is_inconclusive = true;
+                return Some(unused);
+            }
             BodyRole::Test | BodyRole::Part => self.warn(unused),
         }
         None

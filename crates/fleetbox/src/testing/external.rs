@@ -27,6 +27,8 @@ pub struct TestVerdict {
     pub page: Option<std::path::PathBuf>,
     /// Whether the health check has found a kernel failure.
     pub has_failed_kernel: bool,
+    /// Whether it fails only because it has loaded none of its modules.
+    pub is_inconclusive: bool,
 }
 
 /// Runs the test on this thread. `command_line` is shown as the way to run it again. `teardown` runs after the verdict,
@@ -45,7 +47,12 @@ pub fn run_external(
         });
         let page = failure.as_deref().and_then(|failure| running.report(failure));
         let has_failed_kernel = running.record.findings.iter().any(Finding::is_kernel_failure);
-        let verdict = TestVerdict { failure, page, has_failed_kernel };
+        let verdict = TestVerdict {
+            failure,
+            page,
+            has_failed_kernel,
+            is_inconclusive: running.record.is_inconclusive,
+        };
         let torn_down = driver.block_on(teardown(&cluster, &verdict));
         running.clean_up(verdict.failure.is_some())?;
         torn_down.map(|()| verdict)

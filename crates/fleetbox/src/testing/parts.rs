@@ -144,8 +144,9 @@ impl PartedTest<'_> {
         let mut checks = self.checks.clone();
         let examined = running.driver.block_on(running.examine(&self.vms, &mut checks));
         let old_warnings = running.record.warnings.len();
-        let failure =
-            running.judge(examined).or_else(|| running.judge_modules(&checks, BodyRole::Part));
+        let failure = running
+            .judge(examined, &checks)
+            .or_else(|| running.judge_modules(&checks, BodyRole::Part));
         let page = failure.as_deref().and_then(|failure| running.report(failure));
         self.has_failed |= failure.is_some();
         let problems =

@@ -21,8 +21,9 @@ pub(super) struct BuildEvidence {
     /// `None` if the guest was not asked.
     now: Option<RunningCode>,
     at_boot: RunningCode,
-    /// The names of the added module files that were read after the boot.
-    read_files: BTreeSet<String>,
+    /// Whether each added module's file was read in this boot, by its name. Empty if the guest keeps no access times.
+    was_read: BTreeMap<String, bool>,
+    has_rebooted: bool,
     taint: u64,
     /// The kernel names the first out-of-tree module of each boot.
     logged_modules: BTreeSet<String>,
@@ -90,6 +91,21 @@ impl RunningCode {
     }
 }
 
+/// Each line of the section has a file's access time, its modification time and its name.
+fn files_read(sections: &[Section<'_>]) -> BTreeMap<String, bool> {
+    let mounts = sections::text(sections, "/proc/mounts");
+    if mounts.lines().any(|line| line.contains("/lib/modules/") && line.contains("noatime")) {
+        return BTreeMap::new();
+    }
+    let parse = |line: &str| {
+        let mut words = line.splitn(3, ' ');
+        let accessed: f64 = words.next()?.parse().ok()?;
+        let modified: f64 = words.next()?.parse().ok()?;
+        Some((words.next()?.to_owned(), accessed > modified))
+    };
+    sections::text(sections, "files").lines().take(NAMES_MAX).filter_map(parse).collect()
+}
+
 fn describe(id: Option<&String>) -> String {
     id.map_or_else(|| "no build ID".to_owned(), |id| format!("build ID {id:.12}"))
 }
@@ -106,13 +122,13 @@ impl BuildEvidence {
             || message.starts_with("Kernel command line:") && message.contains("elfcorehdr=");
     }
 
-    pub(super) fn note_answer(&mut self, sections: &[Section<'_>], taint: u64) {
+    pub(super) fn note_answer(&mut self, sections: &[Section<'_>], taint: u64, has_rebooted: bool) {
         let boot_start = sections.iter().position(|section| section.name == AT_BOOT);
         let (now, at_boot) = sections.split_at(boot_start.unwrap_or(sections.len()));
         self.now = Some(RunningCode::parse(now));
         self.at_boot = RunningCode::parse(at_boot);
-        self.read_files =
-            sections::text(now, "read").lines().take(NAMES_MAX).map(str::to_owned).collect();
+        self.was_read = files_read(now);
+        self.has_rebooted = has_rebooted;
         self.taint = taint;
     }
 
@@ -160,12 +176,15 @@ impl BuildEvidence {
 
         // modinfo and depmod read a file too, but do not taint the kernel.
         let file_name = path.file_name().unwrap_or_default().to_string_lossy();
-        let was_read = self.read_files.contains(&*file_name)
+        let was_read = self.was_read.get(&*file_name) == Some(&true)
             && (build.is_in_tree || self.taint & TAINT_OUT_OF_TREE != 0);
+        // The log does not say which build it was, so it only counts where the access time cannot tell.
+        let is_logged = self.logged_modules.contains(&build.name)
+            && (self.has_rebooted || !self.was_read.contains_key(&*file_name));
         // Neither trace of an unloaded module counts if another build may have left it.
         let was_unloaded = match &other_at_boot {
             Some(_) => was_read && other_now.is_none(),
-            None => was_read || other_now.is_none() && self.logged_modules.contains(&build.name),
+            None => was_read || other_now.is_none() && is_logged,
         };
         let has_run = now.has_given(module) || self.at_boot.has_given(module) || was_unloaded;
         let rebuilt = module.rebuilt.as_ref();
@@ -222,6 +241,8 @@ mod tests {
             ('0', '-', '1', "kexec", "loaded"),
             ('1', '-', '-', "", "unused"),
             ('1', '-', '-', "read", "loaded"),
+            ('1', '-', '-', "logged", "unused"),
+            ('1', '-', '-', "logged reboot", "loaded"),
             ('1', '1', '-', "", "loaded"),
             ('1', '0', '0', "read", "wrong"),
             ('1', '0', '-', "", "wrong"),
@@ -244,16 +265,20 @@ mod tests {
                     ..GivenKernel::default()
                 }),
                 modules: vec![module],
-                was_uploaded: false,
+                ..GivenCode::default()
             };
-            let read = if events.contains("read") { "acme.ko\n" } else { "" };
+            let read =
+                if events.contains("read") { "3.0 2.0 acme.ko\n" } else { "1.0 2.0 acme.ko\n" };
             let text = format!(
-                "0\n==> read <==\n{read}{}\n==> {AT_BOOT} <==\n{}",
+                "0\n==> files <==\n{read}{}\n==> {AT_BOOT} <==\n{}",
                 answer(kernel, now),
                 answer(kernel, at_boot)
             );
             let mut evidence = BuildEvidence::default();
-            evidence.note_answer(&sections::split(text.as_bytes()), 0);
+            evidence.note_answer(&sections::split(text.as_bytes()), 0, events.contains("reboot"));
+            if events.contains("logged") {
+                evidence.note_message("acme: loading out-of-tree module taints kernel.");
+            }
             if events == "kexec" {
                 evidence.note_message("kexec_core: Starting new kernel");
             }

@@ -86,13 +86,15 @@ pub struct HealthCheck {
     modules: Mutex<ModuleUse>,
 }
 
-/// What the scans so far have shown of the caller's modules.
+/// What the scans so far have shown of the caller's kernel and modules.
 #[derive(Default)]
 struct ModuleUse {
     has_added: bool,
     /// This outlasts a reboot.
     has_loaded_one: bool,
     is_loading: bool,
+    /// The ID of the last boot that was seen, if its console is quiet and its log has not been saved.
+    quiet_boot: Option<String>,
     warnings: Vec<String>,
 }
 
@@ -203,9 +205,30 @@ impl HealthCheck {
         }
         self.vm.scan_health(&self.mark, patience, &mut scan).await?;
         if self.vm.record().spec.has_own_kernel_code() && self.vm.is_able(|can| can.guest) {
+            self.notice_lost_log(&mut scan).await?;
             self.compare_builds(&mut scan).await?;
         }
         Ok(scan.findings())
+    }
+
+    /// Once a boot has ended, only its console is left, and a quiet one does not show a WARNING.
+    async fn notice_lost_log(&self, scan: &mut HealthScan) -> Result<()> {
+        let quiet_boot = unpoisoned(&self.modules).quiet_boot.clone();
+        let has_ended = match (quiet_boot, &scan.boot) {
+            (None, _) => false,
+            (Some(id), Some(now)) => id != now.id,
+            (Some(_), None) => self.vm.state().await? == State::Stopped,
+        };
+        let mut modules = unpoisoned(&self.modules);
+        if has_ended {
+            let text = "a boot with a quiet console has ended, so its reports are lost; raise the console's log level to 5";
+            scan.report(Ailment::KernelReport, text);
+            // Nor can anyone say that it loaded no module.
+            modules.has_loaded_one = true;
+        } else if let Some(now) = &scan.boot {
+            modules.quiet_boot = now.is_quiet.then(|| now.id.clone());
+        }
+        Ok(())
     }
 
     async fn compare_builds(&self, scan: &mut HealthScan) -> Result<()> {
@@ -218,7 +241,7 @@ impl HealthCheck {
         };
         let mut verdict = scan.builds.compare(&given);
         // A snapshot is meant to keep its builds.
-        if self.vm.record().snapshot.is_some() {
+        if given.host_key != self.vm.record().host_key {
             verdict.warnings.append(&mut verdict.outdated);
         }
         for problem in verdict.wrong.iter().chain(&verdict.outdated) {
@@ -243,6 +266,7 @@ impl LogWatcher for HealthCheck {
                     // A test may rebuild its kernel, and then restart the VM for that very reason.
                     findings.retain(|finding| !finding.line.ends_with(RESTART));
                     *unpoisoned(&self.saved) = findings;
+                    unpoisoned(&self.modules).quiet_boot = None;
                 }
                 // The host has failed, which the caller's next step reports.
                 Err(e) => {
@@ -253,8 +277,16 @@ impl LogWatcher for HealthCheck {
     }
 }
 
+/// The answer of [`health_problems`].
+pub struct HealthProblems {
+    /// These would fail a test.
+    pub findings: Vec<Finding>,
+    /// These would not.
+    pub warnings: Vec<String>,
+}
+
 /// The problems that would fail the VM's test now. Outside a test, all problems since the VM booted.
-pub async fn health_problems(vm: &Vm, allowed: &AllowedHealth) -> Result<Vec<Finding>> {
+pub async fn health_problems(vm: &Vm, allowed: &AllowedHealth) -> Result<HealthProblems> {
     let of_test =
         vm.watcher().and_then(|watcher| (watcher as Arc<dyn Any + Send + Sync>).downcast().ok());
     let check = of_test.unwrap_or_else(|| {
@@ -262,12 +294,14 @@ pub async fn health_problems(vm: &Vm, allowed: &AllowedHealth) -> Result<Vec<Fin
         check.mark.guest = GuestPosition::at_journal_start(vm);
         Arc::new(check)
     });
-    let problems = allowed.unexpected(&check.allowed.unexpected(&check.findings().await?));
+    let mut findings = allowed.unexpected(&check.allowed.unexpected(&check.findings().await?));
+    let doubts = findings.extract_if(.., |it| check.allowed.only_warns_of(it));
+    let warnings = doubts.map(|it| it.to_string()).chain(check.build_warnings()).collect();
     // Only the console of a stopped or paused VM was read, which does not prove that it is healthy.
-    if problems.iter().all(|it| allowed.only_warns_of(it)) && vm.state().await? != State::Running {
+    if findings.is_empty() && vm.state().await? != State::Running {
         return Err(vm.mine(Error::not_running(vm.name())));
     }
-    Ok(problems)
+    Ok(HealthProblems { findings, warnings })
 }
 
 /// Whether the finding fails a check that only insists on a sound kernel.

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use super::reports::seconds;
-use super::scan::{HealthScan, LineSource};
-use super::{Ailment, Finding, HEALTH_ANSWER, hang, sections, signs};
+use super::scan::{CurrentBoot, HealthScan, LineSource};
+use super::{Ailment, Finding, HEALTH_ANSWER, hang, kmsg, sections, signs};
 use crate::api::vm::Vm;
 use crate::api::vm::info::State;
 use crate::base::error::{ErrorKind, Result};
@@ -14,6 +14,8 @@ use crate::ssh::Command;
 
 /// The patterns of the journal's files (systemd-journald.service(8)).
 const JOURNAL_FILES: &str = "/run/log/journal/*/* /var/log/journal/*/*";
+/// The console only shows messages below its level.
+const WARNING_LEVEL: u8 = 4;
 const LOG_BYTES_MAX: u64 = 64 << 20;
 
 // Bits of /proc/sys/kernel/tainted (`Documentation/admin-guide/tainted-kernels.rst`). Sanitizers report a bad page.
@@ -187,9 +189,22 @@ pub(super) fn scan_answer(answer: &[u8], since: &GuestPosition, scan: &mut Healt
     if old_lines == 0 && scan.has(|finding| finding.ailment.has_trace()) {
         scan.expect_trace();
     }
-    log.lines().skip(old_lines).for_each(|line| scan.look(line));
+    for record in log.lines().skip(old_lines) {
+        match kmsg::lines(record) {
+            Some(lines) => lines.iter().for_each(|line| scan.look(line)),
+            None => scan.look(record),
+        }
+    }
+    let levels = sections::text(&sections, "/proc/sys/kernel/printk");
+    let console_level = levels.split_whitespace().next().and_then(|level| level.parse::<u8>().ok());
+    scan.boot = Some(CurrentBoot {
+        id: sections::text(&sections, "/proc/sys/kernel/random/boot_id").trim().to_owned(),
+        is_quiet: console_level.is_some_and(|level| level <= WARNING_LEVEL),
+    });
+    let has_rebooted =
+        scan.boot.as_ref().is_some_and(|now| !since.boot_id.is_empty() && now.id != since.boot_id);
     scan.add_leaks(&sections::text(&sections, "/sys/kernel/debug/kmemleak"));
-    scan.builds.note_answer(&sections, taint);
+    scan.builds.note_answer(&sections, taint, has_rebooted);
 
     // The taint also shows a report that was cleared from the log, or whose wording is unknown.
     let new = taint & !since.taint;

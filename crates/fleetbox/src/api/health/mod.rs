@@ -9,6 +9,7 @@ pub(crate) mod check;
 mod console;
 mod guest;
 pub(crate) mod hang;
+mod kmsg;
 mod reports;
 mod scan;
 mod sections;

@@ -38,6 +38,12 @@ struct ScannedFinding {
     traced_in: Option<LineSource>,
 }
 
+pub(super) struct CurrentBoot {
+    pub id: String,
+    /// Whether its console leaves out warnings.
+    pub is_quiet: bool,
+}
+
 pub(super) struct HealthScan {
     vm: String,
     allowed: AllowedHealth,
@@ -53,6 +59,8 @@ pub(super) struct HealthScan {
     /// Whether a line may be a program's rather than the kernel's, which only dmesg can tell.
     pub has_mention: bool,
     pub builds: BuildEvidence,
+    /// `None` until the guest has answered.
+    pub boot: Option<CurrentBoot>,
 }
 
 impl HealthScan {
@@ -68,6 +76,7 @@ impl HealthScan {
             reports: ReportTracker::default(),
             has_mention: false,
             builds: BuildEvidence::default(),
+            boot: None,
         }
     }
 

@@ -126,6 +126,7 @@ const SIGNS: &[(Ailment, &[&str])] = &[
     // These have no call trace of their own, so the console would not show that they are reports.
     (Ailment::KernelReport, &["unregister_netdevice: waiting for "]),
     (Ailment::KernelReport, &["VFS: Busy inodes after unmount"]),
+    (Ailment::KernelReport, &["huh, entered softirq "]),
     (Ailment::KernelReport, &["dma_pool_", " (corrupted)"]),
     (Ailment::KernelReport, &["INFO: rcu_tasks", " detected stalls"]),
     (Ailment::KernelReport, &["INFO: ", " detected expedited stalls"]),

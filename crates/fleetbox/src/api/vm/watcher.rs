@@ -40,6 +40,8 @@ pub(crate) async fn save_findings_before_cut(vms: &[Vm]) {
             return;
         }
     }
-    // A lean guest has no journal, and its console survives the cut.
-    join_all(vms.iter().filter(|vm| !vm.record().is_lean()).map(Vm::save_findings)).await;
+    // A lean guest has no journal, and its console survives the cut. That is not enough to judge a user's kernel code.
+    let loses_evidence =
+        |vm: &&Vm| !vm.record().is_lean() || vm.record().spec.has_own_kernel_code();
+    join_all(vms.iter().filter(loses_evidence).map(Vm::save_findings)).await;
 }

@@ -19,6 +19,7 @@ use crate::disk::qcow2::DiskChain;
 use crate::engine::images;
 use crate::engine::prepare::extra_disk;
 use crate::model::disk::{self, Disk, DiskSource, PlacedDisk};
+use crate::model::given_code::GivenCode;
 use crate::model::record::VmRecord;
 use crate::model::spec::VmSpec;
 use crate::store::optional;
@@ -189,10 +190,17 @@ pub(super) async fn fit_to_image(
 }
 
 /// Stores which builds the VM gets at this start. A fork keeps those of its snapshot.
-pub(super) fn note_code(sources: Sources<'_>, member: &MemberPaths) -> Result<()> {
+pub(super) fn note_code(
+    sources: Sources<'_>,
+    record: &VmRecord,
+    member: &MemberPaths,
+) -> Result<()> {
     let Some(staged) = sources.staged else { return Ok(()) };
     match &staged.code {
-        Some(code) => write_json(&member.added().code(), code),
+        Some(code) => {
+            let code = GivenCode { host_key: record.host_key.clone(), ..code.clone() };
+            write_json(&member.added().code(), &code)
+        }
         None => optional::remove_file(&member.added().code()),
     }
 }
@@ -245,7 +253,7 @@ pub(super) async fn renew(
     let half_made = half_made_dir(cluster.dir())?;
     let fresh = MemberPaths::at(half_made.path().to_owned());
     copy_kernel(sources, (record, &member), &fresh).await?;
-    note_code(sources, &member)?;
+    note_code(sources, record, &member)?;
     let mut pairs = given::copies(kernel, &fresh.added())
         .into_iter()
         .zip(given::copies(kernel, &member.added()));

@@ -67,7 +67,7 @@ pub(super) async fn create(
     // removes their directory.
     let (made, packed) = tokio::join!(make_files, pack_fixtures);
     made.and(packed)?;
-    additions::note_code(launch.sources(), &member)?;
+    additions::note_code(launch.sources(), &record, &member)?;
     disk::create_for(&record, &member.disk())?;
     let boots = saved.is_some_and(|saved| saved.boots);
     write_seed(&record, &member, (&client_key, &host_key), boots)?;

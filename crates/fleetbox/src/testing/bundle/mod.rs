@@ -49,6 +49,8 @@ pub(crate) struct TestRecord {
     pub findings: Vec<Finding>,
     /// The warnings of the health check, each once.
     pub warnings: Vec<String>,
+    /// Whether it fails only because it has checked nothing.
+    pub is_inconclusive: bool,
     /// When and why the body failed.
     pub body_failure: Option<(SystemTime, String)>,
     /// Why the test's VMs did not start.
@@ -66,6 +68,7 @@ impl TestRecord {
             members: Vec::new(),
             findings: Vec::new(),
             warnings: Vec::new(),
+            is_inconclusive: false,
             body_failure: None,
             boot: None,
         }
