@@ -24,6 +24,7 @@ show_modules() {
         # The root is full or read-only.
         echo "$MODULES_DRIVE $shown none bind,X-mount.mkdir" >"$binds"
     fi
+    show_config
     mount -nia -T "$binds" || return
     [ -z "$needs_depmod" ] || depmod
     # The health check compares these with the caller's files. No test can have loaded them.
@@ -97,18 +98,16 @@ with_permissions() {
     done
 }
 
-# Shows the configuration of a custom kernel where libbpf, bpftool and others look for it.
+# Shows the configuration of a custom kernel where libbpf, bpftool and others look for it. A part of show_modules.
 show_config() {
-    read -r release </proc/sys/kernel/osrelease
-    config=/lib/modules/$release/config
-    shown=/boot/config-$release
-    if [ ! -f "$config" ] || [ -L "$shown" ]; then
+    config=/boot/config-$release
+    if [ ! -f "$MODULES_DRIVE/config" ] || [ -L "$config" ]; then
         return 0
-    elif [ -e "$shown" ]; then
+    elif [ -e "$config" ]; then
         # The image has another build of this release, whose file must stay intact.
-        mount --bind "$config" "$shown"
+        echo "$MODULES_DRIVE/config $config none bind" >>"$binds"
     else
-        ln -s "$config" "$shown"
+        ln -s "$shown/config" "$config"
     fi
 }
 
@@ -117,7 +116,6 @@ show_config() {
 use_mounted_modules() {
     errors=$(
         exec 2>&1
-        show_config
         static_nodes | with_permissions | systemd-tmpfiles --create -
         SYSTEMD_LOG_LEVEL=warning /lib/systemd/systemd-modules-load
     )

@@ -23,12 +23,6 @@ system_mounts() {
     [ -d /sys/class ] || fail 'the kernel lacks CONFIG_SYSFS'
     # Kernels before 5.7 refuse one of those options.
     [ -e /sys/fs/cgroup/cgroup.procs ] || mount -ni -t cgroup2 -o nosuid cgroup2 /sys/fs/cgroup 2>/dev/null
-    [ -e /dev/fd ] || {
-        ln -s /proc/self/fd /dev/fd
-        ln -s fd/0 /dev/stdin
-        ln -s fd/1 /dev/stdout
-        ln -s fd/2 /dev/stderr
-    }
 }
 
 # identity NAME LINE_OF_HOSTS MACHINE_ID RESOLV_CONF: a later boot keeps what the user has changed.
@@ -103,7 +97,8 @@ device_files() {
     # These exist already if their driver is built in.
     printf 'z /dev/%s 0666\n' fuse net/tun vfio/vfio
     printf 'z /dev/%s 0660 - disk\n' 'loop*' 'vd*'
-    printf 'L %s - - - - %s\n' /dev/core /proc/kcore /run/shm /dev/shm
+    printf 'L %s - - - - %s\n' /dev/core /proc/kcore /run/shm /dev/shm \
+        /dev/fd /proc/self/fd /dev/stdin fd/0 /dev/stdout fd/1 /dev/stderr fd/2
     [ ! -e /dev/rtc0 ] || echo 'L /dev/rtc - - - - rtc0'
 }
 

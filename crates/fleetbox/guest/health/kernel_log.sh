@@ -5,10 +5,13 @@ marked_taint=$1 read_state=$2
 # case, and saves starting a program: an untainted kernel shows 0, and a level of 10 or more only costs a full read.
 read -r taint </proc/sys/kernel/tainted
 read -r level _ </proc/sys/kernel/printk
-[ "$taint" = 0 ] || taint=$(cat /proc/sys/kernel/tainted)
-echo "$taint"
 
 # The least urgent message that counts is a segfault, at level 6. A tainted kernel may run a module of the user,
 # whose reports the console may not reveal.
-if [ "$taint $marked_taint" = "0 0" ] && [ "$level" -ge 7 ]; then exit 0; fi
-exec sudo -n sh -c "$read_state"
+if [ "$taint $marked_taint" = "0 0" ] && [ "$level" -ge 7 ]; then
+    echo 0
+    exit 0
+fi
+read_state="cat /proc/sys/kernel/tainted; $read_state"
+# without_aslr.sh explains why this is faster.
+sudo -n linux64 -R sh -c "$read_state" 2>/dev/null || exec sudo -n sh -c "$read_state"

@@ -12,7 +12,6 @@ use crate::base::padding::pad_to;
 use crate::disk::seed::LEAN_HEAD;
 use crate::guest;
 use crate::model::address;
-use crate::model::kernel::MODULES;
 use crate::model::vz::REBOOT_MARK;
 use crate::ssh::keys::KeyKind;
 use crate::ssh::shell_word;
@@ -47,9 +46,6 @@ pub(crate) fn write(
     call(&["host_key", kind, spec.host_key_private_openssh.trim_end(), spec.host_key_public]);
     for mount in &spec.mounts {
         call(&["fixture", &mount.serial, &mount.path]);
-        if mount.path == MODULES {
-            call(&["show_config"]);
-        }
     }
     call(&["kernel_setup", guest::boot::LEAN_POWER.text]);
     let extra = spec.nics.iter().map(|nic| (nic.mac.as_str(), nic.address, nic.mtu));
