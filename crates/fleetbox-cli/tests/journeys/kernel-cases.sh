@@ -102,6 +102,12 @@ restart() {
     fleetbox up $vm
     exits 0 fleetbox ssh $vm 'sudo modprobe -a acme other && sudo dmesg | grep "acme: second"'
     exits 0 fleetbox health $vm
+
+    exits 4 fleetbox test "${lean[@]}" --cold --modules driver -- sh -ec '
+        objcopy --remove-section .note.gnu.build-id driver/acme.ko
+        fleetbox exec -u root vm modprobe acme
+        fleetbox down vm'
+    prints 'is older than'
 }
 
 hangs() {

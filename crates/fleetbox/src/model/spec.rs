@@ -262,7 +262,9 @@ impl Default for VmSpec {
 impl VmSpec {
     /// Whether the caller supplies the kernel, its initrd or its modules.
     pub(crate) fn has_own_kernel_code(&self) -> bool {
-        self.kernel.files().next().is_some() || self.modules().is_some()
+        self.kernel.files().next().is_some()
+            || self.kernel.extends_image
+            || self.modules().is_some()
     }
 
     /// The capabilities that the VM's backend must have.

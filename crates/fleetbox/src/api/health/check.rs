@@ -95,6 +95,8 @@ struct ModuleUse {
     is_loading: bool,
     /// The ID of the last boot that was seen, if its console is quiet and its log has not been saved.
     quiet_boot: Option<String>,
+    /// The outdated builds that ran when the test last ended a boot. They count unless the guest is seen again.
+    outdated: Vec<String>,
     warnings: Vec<String>,
 }
 
@@ -232,12 +234,23 @@ impl HealthCheck {
     }
 
     async fn compare_builds(&self, scan: &mut HealthScan) -> Result<()> {
+        if scan.boot.is_none() {
+            for problem in &unpoisoned(&self.modules).outdated {
+                scan.report(Ailment::WrongBuild, problem);
+            }
+        }
         let asked = self.vm.engine().given_code(self.vm.id(), Some(scan.builds.loaded_names()));
+        let spec = &self.vm.record().spec;
         let given = match asked.await {
             Ok(Some(given)) => given,
             Err(e) if e.kind() != ErrorKind::ProtocolMismatch => return Err(e),
-            // The VM was destroyed, or an earlier release has started it.
-            _ => return Ok(()),
+            // The VM was destroyed, or only its initrd is the caller's.
+            _ if scan.boot.is_none() || spec.kernel.file.is_none() => return Ok(()),
+            _ => {
+                let warning = "its kernel and modules are not verified, because an earlier release has read them";
+                unpoisoned(&self.modules).warnings = vec![warning.to_owned()];
+                return Ok(());
+            }
         };
         let mut verdict = scan.builds.compare(&given);
         // A snapshot is meant to keep its builds.
@@ -264,9 +277,12 @@ impl LogWatcher for HealthCheck {
                     // Tests stop and revert guests that they have broken on purpose.
                     findings.retain(|finding| finding.ailment != Ailment::Unreadable);
                     // A test may rebuild its kernel, and then restart the VM for that very reason.
-                    findings.retain(|finding| !finding.line.ends_with(RESTART));
+                    let outdated = findings.extract_if(.., |it| it.line.ends_with(RESTART));
+                    let outdated: Vec<_> = outdated.map(|finding| finding.line).collect();
                     *unpoisoned(&self.saved) = findings;
-                    unpoisoned(&self.modules).quiet_boot = None;
+                    let mut modules = unpoisoned(&self.modules);
+                    modules.outdated = outdated;
+                    modules.quiet_boot = None;
                 }
                 // The host has failed, which the caller's next step reports.
                 Err(e) => {
