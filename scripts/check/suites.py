@@ -91,7 +91,7 @@ SUITES = [
         Tests("scenarios-on-qemu", FEATURE_SCENARIOS, without=LONG, prefix="on_backend qemu", uses=CI_GUESTS, is_kvm_repeat=True),
         Tests("faults", ["journeys::a_fault_*"], ignored="all", uses=["default-guest", "other-kernel"]),
         Tests("features", FEATURES, without=LONG, uses=[*CI_GUESTS, "ssh-clients"]),
-        Script("crash-cases", 'scripts/crash-cases "$fleetbox" combined g09 h23 h24 m01 m02', uses=["small-guest"]),
+        Script("crash-cases", 'scripts/crash-cases "$fleetbox" combined g09 h23 h24 m01 m02 m05 m06', uses=["small-guest"]),
         Tests("doctor", ["unit/commands::doctor::features"], ignored="all", uses=["small-guest"]),
         Script("team", "test_team", covers=["tallyd/*debian_12*", "tally-store/*"], uses=["default-guest"]),
         Tests("one-golden", ["fleetbox/attribute"], prefix="boots_once with_empty_state on_backend fake", is_light=True),

@@ -53,8 +53,8 @@ class Agent:
 
     def start_spare(self, user: str) -> None:
         """In a fork, the spare returns from here too. Its answer tells the host that it is ready."""
-        # The spare inherits the modules that a run with a fault needs.
-        from . import fault_run, spare  # noqa: F401
+        # The spare inherits the modules, so that no fork has to compile them again.
+        from . import fault_run, recorder, spare  # noqa: F401
 
         self.spare_pid = spare.fork(user)
 

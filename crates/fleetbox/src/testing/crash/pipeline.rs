@@ -52,19 +52,13 @@ pub(super) async fn run(
     let mut disk = prepare(test, &settings, vm, setup).await?;
     test.progress.say("saving the VM");
     let (name, _claim) = trial::claim(vm.engine(), "crash").await?;
-    // Each run with an I/O error needs a new fork. Other modes reuse their forks, so a spare would gain them little.
-    let has_spare = !test.io_faults.is_empty();
-    let snapshot = if has_spare {
-        snapshot_with_spare(vm, &name, &mut disk.agent).await?
-    } else {
-        vm.snapshot(name.as_str()).await?
-    };
+    let snapshot = snapshot_with_spare(vm, &name, &mut disk.agent).await?;
     let saved = SavedSetup {
         name,
         snapshot,
         settings,
         allowed,
-        has_spare,
+        has_spare: true,
         next_recording: AtomicU32::new(0),
     };
 
