@@ -111,11 +111,9 @@ restart() {
 }
 
 hangs() {
-    for sleep in msleep msleep_interruptible; do
-        build $sleep acme "$sleep(3600000)"
-        exits 124 fleetbox test "${lean[@]}" --modules $sleep --test-timeout 20s -- fleetbox exec -u root vm modprobe acme
-        page_shows "$sleep+" '[acme]'
-    done
+    build blocked acme 'msleep(3600000)'
+    exits 124 fleetbox test "${lean[@]}" --modules blocked --test-timeout 20s -- fleetbox exec -u root vm modprobe acme
+    page_shows msleep+ '[acme]'
     build spin acme 'for (;;) cond_resched()'
     exits 124 fleetbox run -n -u root --image debian-12-small --lean --cpus 2 --modules spin --command-timeout 20s modprobe acme
     prints '[acme]'

@@ -20,16 +20,21 @@ exits 0 run --modules replacement --kernel-args 'virtio-blk.queue_depth=8 module
 prints 'no module from'
 
 build odd acme 'pr_err("acme: the ring is inconsistent\n"); dump_stack()'
-exits 4 run --modules odd --strict-health modprobe acme
+# A remote engine has to fit the uploaded module to its own copy of the image.
+exits 4 "$JOURNEYS/../../../../scripts/served" "$(command -v fleetbox)" \
+    fleetbox run -n -u root "${lean[@]}" --modules odd --strict-health modprobe acme
 prints 'a kernel report: acme: the ring is inconsistent'
 exits 4 fleetbox test "${lean[@]}" --cold --modules odd -- sh -ec '
     objcopy --remove-section .note.gnu.build-id odd/acme.ko
+    fleetbox restart vm
     fleetbox exec -u root vm modprobe acme'
-prints 'is older than' odd/acme.ko 'a strict test would fail'
+prints 'odd/acme.ko was rebuilt' 'is older than' 'a strict test would fail'
 
 build hang acme 'msleep_interruptible(3600000)'
 exits 124 run --modules hang --command-timeout 20s modprobe acme
 prints msleep_interruptible '[acme]'
+exits 124 fleetbox test "${lean[@]}" --cold --modules hang --test-timeout 20s -- fleetbox exec -u root vm modprobe acme
+page_shows msleep_interruptible+ '[acme]'
 
 exits 124 run --command-timeout 20s 'ip rule add blackhole; sleep 1h'
 prints 'alive but unreachable' 'allow TCP port 22 from'
