@@ -318,7 +318,7 @@ impl Vm {
     }
 
     /// Forwards a host loopback port to a guest TCP port until the VM stops, and returns the host address. Repeated
-    /// calls for the same port return the same address.
+    /// calls for the same port return the same address. It stays valid across a [revert](Vm::revert).
     ///
     /// # Errors
     /// [`ErrorKind::NotRunning`](crate::ErrorKind::NotRunning) if the VM is not running.

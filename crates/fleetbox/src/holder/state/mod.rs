@@ -213,7 +213,10 @@ impl HolderState {
             }
             // A snapshot is restored only once: a later boot of this member boots its disk.
             let own = BootPlan { restore: None, ..plan.clone() };
-            let member = Member::booting(own, |network| inner.new_port(network))?;
+            let mut member = Member::booting(own, |network| inner.new_port(network))?;
+            if let Some(before) = inner.members.get_mut(&vm) {
+                member.forwards = std::mem::take(&mut before.forwards);
+            }
             let ports = member.ports.clone();
             let before = inner.members.insert(vm.clone(), member);
             (ports, before.is_some_and(|member| member.away))
@@ -390,8 +393,9 @@ impl HolderState {
         self.note(Some(vm), TimelineEvent::End { why: why.clone() });
         let mut was_detached = false;
         if let Some(member) = self.lock().members.get_mut(vm) {
-            for forward in std::mem::take(&mut member.forwards).into_values() {
-                forward.task.abort();
+            // A member that is away comes back, as after a revert, and its clients keep their addresses.
+            if !member.away {
+                member.forwards.clear();
             }
             member.phase = Phase::Ended(why.clone());
             member.snapshot = None;

@@ -125,6 +125,7 @@ impl HolderState {
         if !(self.is_held(vm) || detached) && self.machine(vm).is_err() {
             if let Some(member) = self.lock().members.get_mut(vm) {
                 member.away = false;
+                member.forwards.clear();
             }
             return cleanup::remove_if_done(&member).map(drop);
         }

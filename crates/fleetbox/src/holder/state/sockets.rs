@@ -152,13 +152,17 @@ impl HolderState {
         let listener = TcpListener::bind(listen).await.map_err(busy)?;
         let address = listener.local_addr().map_err(busy)?;
         let carried = relay_all(listener, self.network.clone(), to, self.incoming.clone());
-        let task = task::spawn(carried).abort_handle();
-        if let Some(member) = self.lock().members.get_mut(vm)
-            && let Some(old) = member.forwards.insert(way, Forward { address, task })
-        {
-            old.task.abort();
+        let forward = Forward { address, task: task::spawn(carried).abort_handle() };
+        if let Some(member) = self.lock().members.get_mut(vm) {
+            member.forwards.insert(way, forward);
         }
         Ok(address)
+    }
+}
+
+impl Drop for Forward {
+    fn drop(&mut self) {
+        self.task.abort();
     }
 }
 

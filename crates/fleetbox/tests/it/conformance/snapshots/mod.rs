@@ -225,9 +225,12 @@ async fn a_reverted_one_is_as_it_was(vm: Vm) -> Result<()> {
         vm.shell(SLOW_JOURNALD).sudo().run().await?;
     }
     let saved = vm.snapshot(&snapshot).await?;
+    let forwarded = vm.forward(22).await?;
     for _ in 0..2 {
         vm.ssh("echo after > file && sync").await?;
         vm.revert().await?;
+        let mut sshd = tokio::net::TcpStream::connect(forwarded).await?;
+        assert_eq!(tokio::io::AsyncReadExt::read_u8(&mut sshd).await?, b'S');
         assert_eq!(vm.ssh("cat file").await?, "before");
         assert_eq!(vm.ssh("hostname").await?, vm.label());
         assert_eq!(vm.ssh("cat /etc/machine-id").await?, id);
