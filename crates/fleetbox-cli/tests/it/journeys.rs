@@ -140,6 +140,20 @@ mod like_docker {
     }
 }
 
+mod with_other_podman {
+    #[test]
+    #[ignore = "./check --part podmans prepares it"]
+    fn of_debian_11() {
+        super::run_with_arguments("podman-versions.sh", &["debian-11"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part podmans prepares it"]
+    fn of_debian_13_with_apparmor() {
+        super::run_with_arguments("podman-versions.sh", &["debian-13-podman"]);
+    }
+}
+
 mod with_many_boots {
     #[test]
     #[ignore = "./check --part doctor prepares it"]

@@ -1,5 +1,6 @@
 # shellcheck shell=bash source-path=SCRIPTDIR
-# One container with awkward habits: tar warns 100,000 times about its image, and it seems healthy before it has started.
+# One container with awkward habits: tar warns 100,000 times about its image, whose last layer lacks its padding,
+# and it seems healthy before it has started.
 . "$(dirname "$0")/expect.sh"
 
 name=awkward$$x
@@ -10,6 +11,7 @@ up() { fleetbox up $name "${options[@]}" --volume ./app.conf:/app.conf:ro "$@"; 
 echo old >app.conf
 exits 0 up
 exits 0 fleetbox container exec $name test -e /tmp/initialized
+exits 0 fleetbox container exec $name grep -x unpadded /last
 
 # In a crash check, a program that does not read its input leaves the marks to the loop, and one that does gets them.
 # shellcheck disable=SC2016

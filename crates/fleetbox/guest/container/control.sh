@@ -18,8 +18,9 @@ pod() {
 mount_root() {
     mountpoint -q $DIR/root && return
     mkdir -p $DIR/root $DIR/upper $DIR/work
-    # Relative names keep the options of an image with many layers below the kernel's limit.
-    (cd $DIR/layers && mount -t overlay overlay -o "lowerdir=$layers,upperdir=../upper,workdir=../work" $DIR/root)
+    # Relative names keep the options of an image with many layers below the limit of mount(2). The newer system call
+    # only takes 256 bytes for each option, which is 88 layers.
+    (cd $DIR/layers && LIBMOUNT_FORCE_MOUNT2=always mount -t overlay overlay -o "lowerdir=$layers,upperdir=../upper,workdir=../work" $DIR/root)
 }
 
 python() { "$(command -v python3 || echo /usr/libexec/platform-python)" -IS "$@"; }
@@ -30,6 +31,21 @@ image_mode() {
         if [ -d "$DIR/layers/$layer$1" ]; then stat -Lc %a "$DIR/layers/$layer$1" && return; fi
     done
     echo 1777
+}
+
+# Starting podman takes a second in an emulated guest, so it is only asked once.
+podman_version() {
+    [ -s $DIR/podman-version ] || podman --version >$DIR/podman-version
+    read -r _ _ version <$DIR/podman-version
+    echo "$version"
+}
+
+# Stands in for --pidfile, which came with podman 3.2. systemd ends this with the unit.
+copy_pid_file() {
+    until [ -s $RUN/pid ]; do
+        sleep 0.2
+        cp $RUN/run/vfs-containers/*/userdata/pidfile $RUN/pid 2>/dev/null || true
+    done
 }
 
 # The unit's main process.
@@ -53,8 +69,13 @@ run() {
     done
     # podman sets no home for a user without an account. A later option of the image or the service overrides this one.
     grep -qsE "^(${user%%:*}|[^:]*:[^:]*:${user%%:*}):" $DIR/root/etc/passwd || set -- "$@" --env=HOME=/
+    case $(podman_version) in
+    3.*) copy_pid_file & ;;
+    # Docker adds no account to /etc/passwd, and does not set `container` or TERM.
+    *) set -- --pidfile $RUN/pid --passwd=false --unsetenv-all "$@" ;;
+    esac
     code=0
-    eval "pod --log-level error run --name main --pidfile $RUN/pid \"\$@\" $run_arguments" <>$RUN/stdin || code=$?
+    eval "pod --log-level error run --name main \"\$@\" $run_arguments" <>$RUN/stdin || code=$?
     [ ! -e $RUN/stopping ] || exit 0
     if $is_job && [ $code = 0 ]; then
         # The job's results must be on the disk before the note that it need not run again.

@@ -33,6 +33,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_mins(1);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// With [`CHUNK_BYTES`], this bounds the host's memory for an image of any size.
 const CHUNKS_QUEUED: usize = 4;
+const TAR_BLOCK_BYTES: usize = 512;
 
 /// A [`step`] that is one line of shell.
 pub(super) fn as_root(vm: &Vm, what: &str, script: &str) -> Command {
@@ -189,6 +190,8 @@ fn read_layer(
     let mut layer = archive.read_layer(index, &count)?.take(UNPACKED_BYTES_MAX);
     let mut hash = Sha256::new();
     let mut buffer = vec![0; CHUNK_BYTES];
+    let ended = |_| Error::new(ErrorKind::Io, "the transfer has ended");
+    let mut sent_bytes = 0_usize;
     loop {
         let length =
             layer.read(&mut buffer).map_err(|e| damaged(&format!("layer {}: {e}", index + 1)))?;
@@ -197,13 +200,15 @@ fn read_layer(
         }
         let chunk = buffer[..length].to_vec();
         hash.update(&chunk);
-        chunks
-            .blocking_send(chunk)
-            .map_err(|_| Error::new(ErrorKind::Io, "the transfer has ended"))?;
+        chunks.blocking_send(chunk).map_err(ended)?;
+        sent_bytes += length;
         progress.advance(Stage::ContainerLoad, done.get(), Some(total));
     }
     if format!("sha256:{}", hex(&hash.finalize())) != archive.description.layer_digests[index] {
         return Err(damaged(&format!("layer {} does not match its digest", index + 1)));
     }
-    Ok(())
+    // umoci ends a layer right after its last file. Docker accepts that, but GNU tar only reads whole blocks.
+    chunks
+        .blocking_send(vec![0; sent_bytes.next_multiple_of(TAR_BLOCK_BYTES) - sent_bytes])
+        .map_err(ended)
 }

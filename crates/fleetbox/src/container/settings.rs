@@ -17,7 +17,7 @@ use crate::ssh::shell_word;
 const HEALTH_TIMEOUT_MIN: Duration = Duration::from_mins(1);
 const HEALTH_TIMEOUT_MAX: Duration = Duration::from_mins(4);
 
-const FIXED_OPTIONS: [&str; 11] = [
+const FIXED_OPTIONS: [&str; 10] = [
     "--network=host",
     // The container then stays in its unit, so systemd stops it in order and filters its traffic.
     "--cgroups=split",
@@ -28,7 +28,6 @@ const FIXED_OPTIONS: [&str; 11] = [
     "--security-opt=label=disable",
     // Docker's defaults, where podman's differ.
     "--pids-limit=-1",
-    "--passwd=false",
     "--read-only-tmpfs=false",
     "--shm-size=67108864",
     "--http-proxy=false",
@@ -241,8 +240,8 @@ impl GuestSettings<'_> {
                 value.filter(|value| !value.is_empty()).map(|value| format!("--{option}={value}")),
             );
         }
-        // podman's defaults are `container` and TERM. Docker only sets TERM with a terminal.
-        words.extend(["--unsetenv-all".to_owned(), format!("--env=PATH={DOCKER_PATH}")]);
+        // `guest/container/control.sh` drops podman's default variables. Docker only sets TERM with a terminal.
+        words.push(format!("--env=PATH={DOCKER_PATH}"));
         if service.podman_options.iter().any(|option| option == "--tty") {
             words.push("--env=TERM=xterm".to_owned());
         }
