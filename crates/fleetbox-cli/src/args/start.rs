@@ -41,6 +41,16 @@ pub(crate) struct Up {
     #[arg(long, value_name = "FILE", value_hint = ValueHint::AnyPath, conflicts_with_all = ["count", "from", "container"],
           help_heading = "Container")]
     pub compose: Option<PathBuf>,
+    /// Start only these comma-separated Compose services, and their dependencies
+    #[arg(
+        long,
+        alias = "service",
+        value_name = "NAMES",
+        value_delimiter = ',',
+        requires = "compose",
+        help_heading = "Container"
+    )]
+    pub services: Vec<String>,
     /// Use a durable disk: a power cut loses exactly the writes that the guest has not flushed
     #[arg(long, help_heading = "VM")]
     pub durable: bool,

@@ -86,7 +86,7 @@ async fn compose(args: &Up, display: &Display, path: &Path) -> Outcome {
         report::refused("--compose starts one cluster", "give at most one name");
         return Ok(2);
     }
-    let compose = Compose::read(path).await?;
+    let compose = Compose::read_services(path, &args.services).await?;
     for warning in compose.warnings() {
         report::warning(warning);
     }

@@ -44,6 +44,20 @@ fn what_cannot_run_is_refused_before_any_work() {
 }
 
 #[test]
+fn a_bind_mount_of_a_missing_directory_is_noted_as_a_copy() {
+    let home = Home::new();
+    let dir = tempfile::tempdir().unwrap();
+    let script = r#"case $* in
+*config*) echo '{"name": "a", "services": {"app": {"image": "x", "platform": "linux/amd64",
+    "volumes": [{"type": "bind", "source": "/absent/inbox", "target": "/in", "bind": {}}]}}}' ;;
+image*) echo '[{"Os": "linux", "Architecture": "amd64", "Config": {"Cmd": ["x"]}, "RootFS": {"Layers": ["sha256:0"]}}]' ;;
+esac"#;
+    write_program(&dir.path().join("docker"), script);
+    let ran = run_in(&home, dir.path(), "up --backend fake --compose .");
+    assert!(ran.stderr.contains("/absent/inbox is a copy"), "{ran:?}");
+}
+
+#[test]
 fn docker_builds_or_pulls_an_image_and_its_architecture_is_checked() {
     let (home, dir) = (Home::new(), tempfile::tempdir().unwrap());
     let script = r#"echo "$*" >>calls

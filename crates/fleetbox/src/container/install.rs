@@ -114,7 +114,7 @@ async fn fill_mounts(vm: &Vm, settings: &GuestSettings<'_>) -> Result<()> {
                     chown.arg(owner).stdin_bytes(paths).run().await?;
                 }
             }
-            MountSource::Empty => {
+            MountSource::Empty(_) => {
                 as_root(vm, "create a directory", r#"mkdir -p "$0""#).arg(path).run().await?;
             }
             MountSource::Tmpfs => {}

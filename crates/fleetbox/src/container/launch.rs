@@ -248,7 +248,7 @@ impl ContainerLaunch<'_> {
             self.containers.iter().flatten().filter(|it| it.spec.service.name.is_some())
         {
             for mount in container.spec.mounts.iter().filter(|mount| !mount.is_read_only) {
-                if let MountSource::Copy(host) = &mount.source {
+                if let MountSource::Copy(host) | MountSource::Empty(host) = &mount.source {
                     container.progress.note(format!(
                         "the bind mount of {} is a copy: the host and {} do not see each other's changes",
                         host.display(),

@@ -101,7 +101,7 @@ pub(super) enum MountSource {
     Anonymous,
     Copy(PathBuf),
     /// A bind mount whose host path does not exist, for which Docker would create a directory.
-    Empty,
+    Empty(#[serde(skip)] PathBuf),
     Tmpfs,
 }
 

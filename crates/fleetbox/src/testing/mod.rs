@@ -86,6 +86,7 @@ pub struct Test {
     setup: Option<Setup>,
     from: Option<String>,
     compose: Option<PathBuf>,
+    services: Vec<String>,
     multi_thread: bool,
     names: Vec<String>,
     vms: Option<usize>,
@@ -107,6 +108,7 @@ impl Test {
             setup: None,
             from: None,
             compose: None,
+            services: Vec::new(),
             multi_thread: false,
             names: Vec::new(),
             vms: None,
@@ -156,6 +158,12 @@ impl Test {
     /// The body takes a [`Cluster`](crate::Cluster), or one VM for each service, [named](Test::names) after it.
     pub fn compose(self, path: impl Into<PathBuf>) -> Self {
         Self { compose: Some(path.into()), ..self }
+    }
+
+    /// Starts only these services of the [Compose file](Test::compose), and their dependencies.
+    pub fn services<I: IntoIterator<Item: Into<String>>>(mut self, names: I) -> Self {
+        self.services.extend(names.into_iter().map(Into::into));
+        self
     }
 
     /// Runs the body on a multi-threaded runtime with one thread per CPU. By default, the runtime uses only the test's

@@ -96,8 +96,15 @@ fn check_order(labels: &[Name], saved: &[String]) -> Result<()> {
 
 /// Turns the test's Compose file into VM names and options.
 fn expand_compose(test: &mut Test, takes: Option<usize>, status: &StartStatus) -> Result<()> {
+    if test.compose.is_none() && !test.services.is_empty() {
+        return Err(Error::refused(
+            "the test selects services, but has no Compose file",
+            "add `compose`",
+        ));
+    }
     let Some(path) = test.compose.take() else { return Ok(()) };
-    let compose = Rc::new(background::runtime().block_on(Compose::read(path))?);
+    let compose =
+        Rc::new(background::runtime().block_on(Compose::read_services(path, &test.services))?);
     for warning in compose.warnings() {
         status.hear(Progress::Note(warning.clone()));
     }

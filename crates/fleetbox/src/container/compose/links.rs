@@ -1,5 +1,7 @@
 //! Owns what concerns several services of a Compose file: their names, who reaches whom, the order of their starts, and
-//! storage that they cannot share.
+//! what they cannot share.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::keys::ComposeProblems;
 use super::service::ComposeService;
@@ -8,11 +10,13 @@ use crate::container::spec::{DependsCondition, ServiceDependency, ServicePeer};
 use crate::model::spec::Name;
 use crate::model::spec::label_of;
 
+const OWN_VM: &str = "because each service runs in its own VM";
+
 /// Completes each service's container. Returns the VM labels, in the order of the services.
 pub(super) fn link(services: &mut [ComposeService], problems: &ComposeProblems) -> Vec<Name> {
     let mut problems = problems.borrow_mut();
     let mut labels: Vec<Name> = Vec::new();
-    for (place, service) in services.iter().enumerate() {
+    for service in &*services {
         let name = &service.name;
         match Name::new(&label_of(name)) {
             Ok(label) if labels.contains(&label) => {
@@ -22,9 +26,9 @@ pub(super) fn link(services: &mut [ComposeService], problems: &ComposeProblems) 
             Ok(label) => labels.push(label),
             Err(e) => problems.push(format!("service {name}: {}", e.message())),
         }
-        problems
-            .extend(services[..place].iter().filter_map(|other| shared_storage(service, other)));
     }
+    problems.extend(shared_storage(services));
+    problems.extend(shared_networks(services));
     if labels.len() < services.len() {
         return labels;
     }
@@ -70,11 +74,27 @@ fn names_seen_by(service: &ComposeService, other: &ComposeService) -> Vec<String
     names
 }
 
-/// Each VM would get storage of its own, so one service would never see what the other one writes.
-fn shared_storage(service: &ComposeService, other: &ComposeService) -> Option<String> {
-    let conflict = |own: &StorageUse, theirs: &StorageUse| match (own, theirs) {
+/// Each VM would get storage of its own, so one service would never see what another one writes.
+fn shared_storage(services: &[ComposeService]) -> impl Iterator<Item = String> {
+    let mut users: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
+    for (place, service) in services.iter().enumerate() {
+        for other in &services[..place] {
+            for own in &service.storage {
+                for shared in other.storage.iter().filter_map(|theirs| conflict(own, theirs)) {
+                    users.entry(shared).or_default().extend([service.name.as_str(), &other.name]);
+                }
+            }
+        }
+    }
+    users
+        .into_iter()
+        .map(|(shared, names)| format!("{}: `volumes` cannot share {shared}", listed(&names)))
+}
+
+fn conflict(own: &StorageUse, theirs: &StorageUse) -> Option<String> {
+    match (own, theirs) {
         (StorageUse::Volume(own), StorageUse::Volume(theirs)) if own == theirs => {
-            Some(format!("the volume {own}; give each service its own"))
+            Some(format!("the volume {own}, {OWN_VM}; give each its own volume"))
         }
         (
             StorageUse::Bind { host, is_read_only },
@@ -82,16 +102,29 @@ fn shared_storage(service: &ComposeService, other: &ComposeService) -> Option<St
         ) if (host.starts_with(their_host) || their_host.starts_with(host))
             && !(*is_read_only && *is_theirs_read_only) =>
         {
-            Some(format!(
-                "the writable path {}; add `:ro` to both if neither writes to it",
-                host.display()
-            ))
+            let outer = host.min(their_host).display();
+            Some(format!("the writable path {outer}, {OWN_VM}; add `:ro` if none writes to it"))
         }
         _ => None,
-    };
-    let shared = service
-        .storage
-        .iter()
-        .find_map(|own| other.storage.iter().find_map(|theirs| conflict(own, theirs)))?;
-    Some(format!("services {} and {}: `volumes` cannot share {shared}", other.name, service.name))
+    }
+}
+
+fn shared_networks(services: &[ComposeService]) -> Option<String> {
+    let sharing = services.iter().filter(|service| service.shares_network);
+    let names: BTreeSet<_> = sharing.map(|service| service.name.as_str()).collect();
+    let why = format!(
+        "`network_mode` cannot share a network namespace, {OWN_VM}; use service names and `ports`"
+    );
+    (!names.is_empty()).then(|| format!("{}: {why}", listed(&names)))
+}
+
+/// Such as `services a, b and 5 more`.
+fn listed(names: &BTreeSet<&str>) -> String {
+    match names.iter().collect::<Vec<_>>().as_slice() {
+        [only] => format!("service {only}"),
+        [first, second] => format!("services {first} and {second}"),
+        [first, second, third] => format!("services {first}, {second} and {third}"),
+        [first, second, more @ ..] => format!("services {first}, {second} and {} more", more.len()),
+        [] => String::new(),
+    }
 }

@@ -83,21 +83,40 @@ impl Compose {
     /// - [`ErrorKind::InvalidSpec`] if the file is invalid or uses anything unsupported. The error lists every such
     ///   key with its service.
     pub async fn read(path: impl AsRef<Path>) -> Result<Self> {
+        Self::read_services(path, Vec::<String>::new()).await
+    }
+
+    /// Like [`Compose::read`], but only takes these services and their dependencies, as `docker compose up SERVICE…` does.
+    /// Their profiles need not be active. An empty list selects all active services.
+    ///
+    /// # Errors
+    /// Same as [`Compose::read`]. An unknown service is an [`ErrorKind::InvalidSpec`].
+    pub async fn read_services(
+        path: impl AsRef<Path>,
+        services: impl IntoIterator<Item: Into<String>>,
+    ) -> Result<Self> {
+        let services: Vec<_> = services.into_iter().map(Into::into).collect();
         let path = absolute(path.as_ref().to_owned());
-        let read = Box::pin(Self::read_absolute(&path)).await;
+        let read = Box::pin(Self::read_absolute(&path, &services)).await;
         read.map_err(|e| e.within(format!("cannot use the Compose file {}", path.display())))
     }
 
-    async fn read_absolute(path: &Path) -> Result<Self> {
+    async fn read_absolute(path: &Path, services: &[String]) -> Result<Self> {
         if !path.exists() {
             return Err(Error::new(ErrorKind::InvalidPath, "it does not exist")
                 .hint("relative paths start at the working directory"));
         }
         let program = tool::ComposeProgram::find().await?;
-        let config = |format| program.on(path).args(["config", "--format", format]).output();
+        let config = |format| {
+            program.on(path).args(["config", "--format", format, "--"]).args(services).output()
+        };
         let (json, yaml) = tokio::try_join!(config("json"), config("yaml")).map_err(|e| {
-            e.of_kind(ErrorKind::InvalidSpec)
-                .hint("fix the file; `docker compose config` checks it")
+            let hint = if services.is_empty() {
+                "fix the file; `docker compose config` checks it"
+            } else {
+                "`docker compose config --services` checks the file, and lists its services"
+            };
+            e.of_kind(ErrorKind::InvalidSpec).hint(hint)
         })?;
         // Compose doubles every dollar sign, so that its output can be read as a Compose file again.
         let unescaped = |output: &[u8]| String::from_utf8_lossy(output).replace("$$", "$");
@@ -138,14 +157,15 @@ impl Compose {
             services.push(service::translate(&name, keys, &project));
         }
         if services.is_empty() {
-            top.refuse("services", "has no active service");
+            top.refuse("services", "has no active service; set COMPOSE_PROFILES, or select one");
         }
         drop(top);
         let labels = links::link(&mut services, &problems);
 
         let problems = problems.into_inner();
         if !problems.is_empty() {
-            let hint = "change these keys; or remove each with `KEY: !reset null` in an override.yaml, and use a third file \
+            let hint = "select only the services that you need with `services` (--services); or change these keys; or remove \
+                each with `KEY: !reset null` in an override.yaml, and use a third file \
                 that contains `include: [{path: [compose.yaml, override.yaml]}]`";
             return Err(
                 Error::refused("fleetbox cannot run it as it is", hint).detail(problems.join("\n"))

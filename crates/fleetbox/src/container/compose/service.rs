@@ -42,6 +42,8 @@ pub(super) struct ComposeService {
     pub ports: Vec<ServicePort>,
     /// The names of the service on each of its networks.
     pub networks: BTreeMap<String, Vec<String>>,
+    /// Whether it asks for the network namespace of the host or of another container.
+    pub shares_network: bool,
     pub depends_on: BTreeMap<String, DependsCondition>,
     pub storage: Vec<StorageUse>,
     /// The name of its container, unless the file gives one.
@@ -181,6 +183,11 @@ impl ComposeService {
     }
 
     fn read_networks(&mut self, keys: &mut ComposeKeys<'_>, project: &ComposeProject<'_>) {
+        match keys.text("network_mode") {
+            Some(mode) if mode == "host" || mode.contains(':') => self.shares_network = true,
+            Some(_) => keys.refuse("network_mode", "is not supported"),
+            None => {}
+        }
         let mut own_names = vec![self.name.clone()];
         self.links = keys.take("links").unwrap_or_default();
         self.default_name =

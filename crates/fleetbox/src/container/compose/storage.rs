@@ -65,6 +65,8 @@ pub(super) fn read_volumes(
                 MountSource::Tmpfs
             }
             ("bind", Some(host)) => {
+                // A single file is nearly always a schema, key or configuration that merely lacks `:ro`.
+                let is_read_only = is_read_only || Path::new(&host).is_file();
                 service.storage.push(StorageUse::Bind { host: host.clone().into(), is_read_only });
                 bind_source(&mut volume, host.into())
             }
@@ -134,7 +136,7 @@ fn bind_source(volume: &mut ComposeKeys<'_>, host: PathBuf) -> MountSource {
     } else if !may_create {
         volume.refuse("", &format!("binds {shown}, which does not exist"));
     }
-    MountSource::Empty
+    MountSource::Empty(host)
 }
 
 fn is_live(host: &Path) -> bool {

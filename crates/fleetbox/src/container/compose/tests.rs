@@ -84,7 +84,9 @@ fn storage_that_two_services_write_is_refused() {
     let found = problems(json!({"a": volume("data"), "b": volume("same")}));
     assert_eq!(
         found,
-        ["services a and b: `volumes` cannot share the volume one; give each service its own"]
+        [
+            "services a and b: `volumes` cannot share the volume one, because each service runs in its own VM; give each its own volume"
+        ]
     );
 
     let bind = |path, read_only| json!({"volumes": [{"type": "bind", "source": path, "target": "/x", "read_only": read_only, "bind": {}}]});
@@ -94,7 +96,26 @@ fn storage_that_two_services_write_is_refused() {
     );
     let compose =
         translate(json!({"a": bind("/project", true), "b": bind("/project", true)})).unwrap();
-    assert!(matches!(compose.services[0].container.mounts[0].source, MountSource::Empty));
+    assert!(matches!(compose.services[0].container.mounts[0].source, MountSource::Empty(_)));
+    // A guest stores a digest of this form.
+    assert_eq!(json!(compose.services[0].container.mounts[0].source), "Empty");
+
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
+    translate(json!({"a": bind(file, false), "b": bind(file, false)})).unwrap();
+    problems(json!({"a": bind(file, true), "b": bind(env!("CARGO_MANIFEST_DIR"), false)}));
+}
+
+#[test]
+fn what_many_services_share_is_named_once() {
+    let service = json!({"network_mode": "host", "volumes": [{"type": "volume", "source": "data", "target": "/data"}]});
+    let found = problems((0..9).map(|number| (format!("s{number}"), service.clone())).collect());
+    assert_eq!(found.len(), 2);
+    assert!(
+        found
+            .iter()
+            .all(|line| line.starts_with("services s0, s1 and 7 more:")
+                && line.contains("its own VM"))
+    );
 }
 
 #[test]
