@@ -184,7 +184,11 @@ pub mod __private {
     pub use crate::api::health::hang::blocked_tasks;
     #[cfg(feature = "unstable-bench")]
     pub use crate::api::health::is_known_heading;
-    pub use crate::api::inputs::{InputExtent, InputPath, InputRecorder, SetupRead};
+    pub use crate::api::inputs::{
+        InputExtent, InputPath, InputRecorder, SetupEnvironment, SetupInput, SetupRead,
+        TestSources, note_test_run,
+    };
+    pub use crate::api::setup_cache::setup_inputs;
     pub use crate::api::vm::builder::fallback::without_fallback;
     pub use crate::api::vm::console_from;
     pub use crate::api::vm::copy::{copy_in, copy_out};
@@ -203,13 +207,13 @@ pub mod __private {
     pub use crate::ssh::attached::{LocalStreams, as_container_user, hang_up, show_as};
     pub use crate::ssh::copy::{CopyPlacement, GuestUser};
     pub use crate::store::go_tool::go_vms;
-    pub use crate::sys::fd::stdin_path;
+    pub use crate::sys::fd::path_of;
     pub use crate::sys::nofollow::append_below;
     pub use crate::sys::process::ignores_hang_up;
     pub use crate::sys::user::{as_invoking, open_as_invoking};
     pub use crate::testing::bundle::keep_console;
     pub use crate::testing::external::{
-        CallOutput, CallRow, FailureText, TestVerdict, new_error, run_external,
+        CallOutput, CallRow, FailureText, TestVerdict, new_error, run_external, state_dir,
     };
     pub use crate::testing::name::MARK;
     pub use crate::testing::parts::{PartRequest, PartSender, run_in_parts};

@@ -5,7 +5,7 @@ use std::ffi::OsStr;
 use std::io::{self, IsTerminal};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use fleetbox::__private::{LocalStreams, hang_up, ignores_hang_up, spawn_attached, stdin_path};
+use fleetbox::__private::{LocalStreams, hang_up, ignores_hang_up, path_of, spawn_attached};
 use fleetbox::{Child, Command, Signal, Stdio, Vm};
 use rustix::fs::{FileType, fstat};
 use rustix::io::Errno;
@@ -85,7 +85,7 @@ pub(super) async fn in_vm(vm: &Vm, options: &Process, program: &Program<'_>) -> 
         && !options.no_stdin;
     let mut command = process::command(vm, options, program).await?;
     command.stdin(input(options.no_stdin));
-    if let Some(file) = stdin_path().filter(|_| !options.no_stdin) {
+    if let Some(file) = path_of(io::stdin()).filter(|_| !options.no_stdin) {
         nested::record_input(&file)?;
     }
     let code = if in_terminal {

@@ -16,12 +16,13 @@ use std::time::SystemTime;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::inputs::digest;
+use super::inputs::doubts::PROJECTS_MAX;
 use super::inputs::exclusions::InputExclusions;
-use super::inputs::manifest::{INPUTS_MAX, SetupManifest, current_run};
+use super::inputs::manifest::{INPUTS_MAX, SetupManifest};
 use super::inputs::memo::InputMemo;
 use super::inputs::recorder::{InputRecorder, RecordedInputs};
 use super::inputs::scan::first_difference;
+use super::inputs::{InputRules, ProjectView, SetupEnvironment, SetupInput, current_run, digest};
 use crate::api::snapshot::Snapshot;
 use crate::api::vm::builder::VmBuilder;
 use crate::base::env;
@@ -51,6 +52,11 @@ pub(crate) struct SetupIdentity {
     pub exclusions: Vec<String>,
     /// Snapshots from earlier test runs are not used.
     pub is_forced: bool,
+    /// It may read more than is tracked or declared.
+    pub may_read_unseen: bool,
+    pub is_strict: bool,
+    pub environment: SetupEnvironment,
+    pub projects: ProjectView,
 }
 
 pub(crate) struct SetupKey {
@@ -58,7 +64,7 @@ pub(crate) struct SetupKey {
     family: String,
     setup: SetupIdentity,
     part_digests: BTreeMap<String, String>,
-    exclusions: InputExclusions,
+    rules: InputRules,
 }
 
 pub(crate) enum SetupLookup {
@@ -75,7 +81,13 @@ impl SetupKey {
         engine: &Engine,
     ) -> Result<Self> {
         let mut setup = setup.clone();
-        let exclusions = InputExclusions::new(&setup.exclusions)?;
+        let rules = InputRules {
+            exclusions: InputExclusions::new(&setup.exclusions)?,
+            environment: setup.environment.clone(),
+            projects: setup.projects.clone(),
+            are_inputs_complete: !setup.may_read_unseen,
+            is_strict: setup.is_strict,
+        };
         let mut options = Vec::new();
         let mut machines = Vec::new();
         for member in members {
@@ -106,7 +118,7 @@ impl SetupKey {
         ]);
         let part_digests =
             setup.parts.iter().map(|(name, text)| (name.clone(), digest(text))).collect();
-        Ok(Self { engine: engine.clone(), family, setup, part_digests, exclusions })
+        Ok(Self { engine: engine.clone(), family, setup, part_digests, rules })
     }
 
     /// Names something that was known beforehand and differs in the other key.
@@ -130,8 +142,8 @@ impl SetupKey {
             return stale(&format!("{part} changed"));
         }
         let mut memo = InputMemo::load(&self.family);
-        if let Some(input) = manifest.changed_input(&self.exclusions, &mut memo)? {
-            return stale(&format!("{input} changed"));
+        if let Some(why) = manifest.why_stale(&self.rules, &mut memo)? {
+            return stale(&why);
         }
         memo.save();
         let name = self.name(&manifest);
@@ -147,7 +159,12 @@ impl SetupKey {
 
     fn manifest(&self) -> Result<Option<SetupManifest>> {
         let manifest = self.note::<SetupManifest>(SetupFile::Inputs)?;
-        Ok(manifest.filter(|it| it.paths.len() <= INPUTS_MAX && Name::new(&self.name(it)).is_ok()))
+        Ok(manifest.filter(|it| {
+            let projects = it.doubts.as_ref().map_or(0, |doubts| doubts.projects.len());
+            it.paths.len() <= INPUTS_MAX
+                && projects <= PROJECTS_MAX
+                && Name::new(&self.name(it)).is_ok()
+        }))
     }
 
     fn name(&self, manifest: &SetupManifest) -> String {
@@ -156,7 +173,7 @@ impl SetupKey {
 
     /// Begins a run of the setup. Fails if an input that is known beforehand cannot be read.
     pub(crate) fn record(&self) -> Result<Arc<InputRecorder>> {
-        let recorder = InputRecorder::new(self.exclusions.clone());
+        let recorder = InputRecorder::new(self.rules.clone());
         self.setup.inputs.iter().try_for_each(|path| recorder.declare(path, true))?;
         self.setup.copies.iter().try_for_each(|path| recorder.declare(path, false))?;
         Ok(recorder)
@@ -213,7 +230,7 @@ impl SetupKey {
     }
 
     fn attempt(&self) -> String {
-        digest(json!(self.part_digests).to_string())
+        digest(json!([self.part_digests, self.rules.is_strict]).to_string())
     }
 
     /// Removes the family's other snapshots, and all of the families that no test uses any more.
@@ -233,6 +250,14 @@ impl SetupKey {
             removed => removed,
         }
     }
+}
+
+/// What the snapshot depends on, or `None` if it is not the current snapshot of a setup.
+pub fn setup_inputs(snapshot: &Snapshot) -> Result<Option<Vec<SetupInput>>> {
+    let Some((family, suffix)) = snapshot.name().rsplit_once('-') else { return Ok(None) };
+    let note = now(snapshot.engine.setup_note(FileWord(format!("{family}-")), SetupFile::Inputs))?;
+    let manifest = note.and_then(|note| json::from_value::<SetupManifest>(&note).ok());
+    Ok(manifest.filter(|it| it.suffix == suffix).map(SetupManifest::summary))
 }
 
 /// Tests count on the setup's processes, so it must run again if their memory cannot be restored.

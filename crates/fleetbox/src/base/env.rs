@@ -160,6 +160,11 @@ pub(crate) fn of_setup(name: &str) -> Option<OsString> {
     std::env::var_os(name)
 }
 
+/// The names of all variables.
+pub(crate) fn names() -> impl Iterator<Item = String> {
+    std::env::vars_os().filter_map(|(name, _)| name.into_string().ok())
+}
+
 pub(crate) fn text(name: &str) -> Result<Option<String>> {
     os(name)
         .map(|v| {

@@ -12,6 +12,9 @@ use crate::control::client::{Hold, RecordingHold};
 use crate::model::record::VmRecord;
 use crate::ssh::Session;
 
+/// A lock or a share of a memo. It lasts until it is dropped.
+pub(crate) type MemoGuard = Box<dyn Send>;
+
 /// Keeps what an engine has taken for its caller, such as locks, until it is dropped.
 pub(crate) type EngineLease = Option<Box<dyn Any + Send + Sync>>;
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use super::answer::MemoGuard;
 use super::{Engine, snapshot};
 use crate::base::backoff::Backoff;
 use crate::base::error::{ErrorKind, Result};
@@ -40,14 +41,35 @@ impl Engine {
     }
 }
 
+fn memo_lock_path(name: &str) -> Option<PathBuf> {
+    Some(Paths::from_env().ok()?.open().ok()?.setup_memos().join(format!("{name}.lock")))
+}
+
 /// These use the caller's own state directory, even if its VMs run elsewhere.
 impl Engine {
+    pub(crate) fn own_state_dir() -> Option<PathBuf> {
+        Some(Paths::from_env().ok()?.root().to_owned())
+    }
+
     pub(crate) fn own_clusters_dir() -> Option<PathBuf> {
         Some(Paths::from_env().ok()?.clusters())
     }
 
     pub(crate) fn own_setup_memo(name: &str) -> Option<Value> {
         optional::read_json(&Paths::from_env().ok()?.setup_memos().join(name))
+    }
+
+    /// Waits until no other process updates the memo. Without the lock an update may be lost, which only costs time.
+    pub(crate) fn lock_own_setup_memo(name: &str) -> Option<MemoGuard> {
+        Some(Box::new(lock::lock_briefly(&memo_lock_path(name)?).ok()?))
+    }
+
+    pub(crate) fn share_own_setup_memo(name: &str) -> Option<MemoGuard> {
+        Some(Box::new(lock::share(&memo_lock_path(name)?).ok()?))
+    }
+
+    pub(crate) fn is_own_setup_memo_shared(name: &str) -> bool {
+        memo_lock_path(name).is_some_and(|path| lock::is_shared(&path).unwrap_or(false))
     }
 
     /// Also removes the old memos.

@@ -17,13 +17,13 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::system;
 
-/// The path of the regular file that standard input was redirected from, if it still has one.
+/// The path of the regular file that the descriptor refers to, if it still has one.
 #[must_use]
-pub fn stdin_path() -> Option<std::path::PathBuf> {
+pub fn path_of(fd: impl AsFd) -> Option<std::path::PathBuf> {
     #[cfg(target_os = "linux")]
-    let path = std::fs::read_link("/proc/self/fd/0").ok()?;
+    let path = std::fs::read_link(format!("/proc/self/fd/{}", fd.as_fd().as_raw_fd())).ok()?;
     #[cfg(target_os = "macos")]
-    let path = std::path::PathBuf::from(rustix::fs::getpath(io::stdin()).ok()?.to_str().ok()?);
+    let path = std::path::PathBuf::from(rustix::fs::getpath(fd).ok()?.to_str().ok()?);
     (path.is_absolute() && path.is_file()).then_some(path)
 }
 

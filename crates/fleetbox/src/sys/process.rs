@@ -2,6 +2,7 @@
 //! does.
 
 use std::io;
+use std::time::{Duration, SystemTime};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 
@@ -12,6 +13,35 @@ pub(crate) struct StepError {
     /// The setting of the kernel that may be too low for the step.
     pub limit: Option<&'static str>,
     pub source: io::Error,
+}
+
+/// When the parent process started.
+#[cfg(target_os = "linux")]
+pub(crate) fn parent_began() -> Option<SystemTime> {
+    let parent = std::os::unix::process::parent_id();
+    let status = std::fs::read_to_string(format!("/proc/{parent}/stat")).ok()?;
+    // This is `starttime` of proc_pid_stat(5). The name before it may contain spaces.
+    let ticks: u64 = status.rsplit(") ").next()?.split(' ').nth(19)?.parse().ok()?;
+    let after_boot = Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second());
+    let uptime = std::fs::read_to_string("/proc/uptime").ok()?;
+    let uptime = Duration::try_from_secs_f64(uptime.split(' ').next()?.parse().ok()?).ok()?;
+    SystemTime::now().checked_sub(uptime.checked_sub(after_boot)?)
+}
+
+/// When the parent process started.
+#[cfg(target_os = "macos")]
+pub(crate) fn parent_began() -> Option<SystemTime> {
+    let parent = std::os::unix::process::parent_id().cast_signed();
+    let size = libc::c_int::try_from(size_of::<libc::proc_bsdinfo>()).ok()?;
+    // SAFETY: the structure consists of integers.
+    let mut info: libc::proc_bsdinfo = unsafe { std::mem::zeroed() };
+    // SAFETY: the call writes at most `size` bytes.
+    let written = unsafe {
+        libc::proc_pidinfo(parent, libc::PROC_PIDTBSDINFO, 0, (&raw mut info).cast(), size)
+    };
+    let since_1970 =
+        Duration::from_secs(info.pbi_start_tvsec) + Duration::from_micros(info.pbi_start_tvusec);
+    (written == size).then(|| SystemTime::UNIX_EPOCH + since_1970)
 }
 
 /// Which side of a [`fork`] this is.

@@ -107,6 +107,11 @@ fn report_failed_boot(plan: &TestPlan, driver: &Driver, error: Error) -> Error {
     record.boot.expect("it was set above")
 }
 
+/// This process's state directory, which its nested calls must share.
+pub fn state_dir() -> Option<std::path::PathBuf> {
+    crate::engine::Engine::own_state_dir()
+}
+
 /// Creates an error on behalf of the command.
 pub fn new_error(kind: ErrorKind, message: String, hint: Option<&str>) -> Error {
     hint.into_iter().fold(Error::new(kind, message), Error::hint)

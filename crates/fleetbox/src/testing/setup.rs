@@ -13,7 +13,7 @@ use super::outcome::FailureText;
 use super::plan::TestPlan;
 use super::setup_call::{SetupCall, SetupEnd, SetupReturn};
 use super::{Outcome, voice};
-use crate::api::inputs::RecordedInputs;
+use crate::api::inputs::{ProjectView, RecordedInputs, SetupEnvironment, SetupRead, TestSources};
 use crate::api::setup_cache::{SetupIdentity, SetupKey, SetupLookup};
 use crate::api::snapshot::Snapshot;
 use crate::api::vm::Vm;
@@ -54,12 +54,16 @@ type SetupFunction = Box<dyn Fn(Fleet, &SetupCall<'_>) -> SetupEnd>;
 /// container, the image or the VMM changes. `FLEETBOX_RERUN_SETUPS=1` forces that. The new snapshot replaces the old one,
 /// and setups that have not been used for a week are removed at the same time.
 ///
+/// fleetbox cannot see what else a Rust function reads. So the environment counts too, and every file of the project
+/// that git does not ignore, except for its test functions. [`Setup::inputs_complete`] turns that off.
+///
 /// Nothing is saved if the function fails, times out, leaves a VM unhealthy or not running, or adds or removes cluster
 /// members. In that case, the tests that were waiting for it also fail. Injected faults are not saved.
 #[must_use]
 pub struct Setup {
     identity: SetupIdentity,
-    is_strict: bool,
+    /// Whether the function is a closure that has captured something.
+    has_captures: bool,
     pub(super) takes: Option<usize>,
     timeout: Duration,
     function: SetupFunction,
@@ -70,6 +74,8 @@ impl Setup {
     ///
     /// `name` must be unique within the package; the function's path works well. `version` is any string that changes
     /// whenever the function does. The function must take the same VMs as the tests that use it.
+    ///
+    /// If it captures anything, pass that to [`Setup::value`]. Otherwise the setup runs once in each test run.
     pub fn new<M, T, F>(name: &str, version: &str, function: impl Fn(M) -> F + 'static) -> Self
     where
         M: Machines,
@@ -88,13 +94,18 @@ impl Setup {
         version: &str,
         function: impl Fn(M, &SetupCall<'_>) -> SetupEnd + 'static,
     ) -> Self {
+        let mut projects = ProjectView::default();
+        projects.tests = TestSources::Rust;
         Self {
             identity: SetupIdentity {
                 name: name.to_owned(),
                 parts: [("its code".to_owned(), version.to_owned())].into(),
+                may_read_unseen: true,
+                is_strict: env::is_strict(),
+                projects,
                 ..SetupIdentity::default()
             },
-            is_strict: env::is_strict(),
+            has_captures: size_of_val(&function) > 0,
             takes: M::VMS,
             timeout: SETUP,
             function: Box::new(move |fleet, call| function(M::take(fleet), call)),
@@ -108,8 +119,15 @@ impl Setup {
         self
     }
 
+    /// States that the setup reads nothing except what it copies and what is declared. Changes to the rest of the project
+    /// or the environment then do not run it again.
+    pub fn inputs_complete(mut self, are_complete: bool) -> Self {
+        self.identity.may_read_unseen = !are_complete;
+        self
+    }
+
     /// Ignores changes to the paths that match these glob patterns. A pattern without a slash, such as `*.log`, matches
-    /// a name at any depth. Other patterns start at the working directory.
+    /// a name at any depth. Other patterns start at the working directory. A pattern such as `$AWS_*` matches variables.
     pub fn exclude<I: IntoIterator<Item: Into<String>>>(mut self, patterns: I) -> Self {
         self.identity.exclusions.extend(patterns.into_iter().map(Into::into));
         self
@@ -119,7 +137,8 @@ impl Setup {
     pub fn env<I: IntoIterator<Item: AsRef<str>>>(self, names: I) -> Self {
         names.into_iter().fold(self, |setup, name| {
             let name = name.as_ref();
-            setup.part(&format!("the variable {name}"), &format!("{:?}", env::of_setup(name)))
+            let value = setup.identity.environment.get(name);
+            setup.part(&format!("the variable {name}"), &format!("{value:?}"))
         })
     }
 
@@ -145,8 +164,17 @@ impl Setup {
 
     /// For `fleetbox test --strict`. A snapshot that was saved despite a warning must not satisfy it.
     #[doc(hidden)]
-    pub fn strict(self) -> Self {
-        Self { is_strict: true, ..self }
+    pub fn strict(mut self) -> Self {
+        self.identity.is_strict = true;
+        self
+    }
+
+    /// For a function that runs a host command, and reports what that reads.
+    #[doc(hidden)]
+    pub fn external(mut self, tests: TestSources, environment: SetupEnvironment) -> Self {
+        self.identity.projects.tests = tests;
+        self.identity.environment = environment;
+        self
     }
 
     /// Fails a test whose function is of none of these crates: the attribute has not seen its source.
@@ -170,9 +198,6 @@ impl Setup {
 
     async fn key(&self, plan: &TestPlan) -> Result<SetupKey> {
         let mut identity = self.identity.clone();
-        if self.is_strict {
-            identity.variant += "strict";
-        }
         let members = &plan.start.members;
         Box::pin(container::launch::add_to_identity(members, &mut identity)).await?;
         SetupKey::of(&identity, members, &plan.start.engine()?).await
@@ -255,6 +280,16 @@ impl Setup {
     ) -> Result<SetupAttempt, StartFailure> {
         let name = &self.identity.name;
         let recorder = key.record()?;
+        if matches!(self.identity.projects.tests, TestSources::Rust) {
+            recorder.add(SetupRead::Unseen(
+                "fleetbox cannot see what a Rust function reads".to_owned(),
+            ));
+            if self.has_captures && self.identity.variant.is_empty() {
+                recorder.add(SetupRead::Unknowable(
+                    "its closure captures a value, and has no `Setup::value`".to_owned(),
+                ));
+            }
+        }
         let record = plan.record();
         let fleet = driver.block_on(plan.start.fleet(name))?;
         recorder.attach(&fleet.vms()[0]);
@@ -275,6 +310,9 @@ impl Setup {
             drop(running.end(Some(&failure)));
             key.note_failure(&failure)?;
             return Err(StartFailure::Setup(failure));
+        }
+        if !running.record.warnings.is_empty() {
+            recorder.add(SetupRead::Strictness);
         }
         plan.status.set(format!("saving the setup {name}"), true);
         let saved = recorder
@@ -305,10 +343,17 @@ impl Setup {
         // A setup may write to files that it has not declared, so this one test may still use its result.
         if let Some(why) = inputs.unsettled() {
             let message = format!("the setup {} cannot be cached: {why}", self.identity.name);
-            if self.is_strict {
+            if self.identity.is_strict {
                 return Err(Error::new(ErrorKind::Conflict, message));
             }
             voice::say(&format!("warning: {message}"));
+        }
+        if let Some(notice) = &inputs.notice {
+            voice::say(&format!(
+                "note: the setup {} {notice}; to avoid that, declare its inputs and set `setup_inputs_complete` \
+                 (--setup-inputs-complete)",
+                self.identity.name.lines().next().unwrap_or_default()
+            ));
         }
         let save = |name: String| async move { fleet.snapshot(&name).await };
         Ok(SetupAttempt::Saved(Box::new(Box::pin(key.store(inputs, save)).await?)))

@@ -57,6 +57,16 @@ impl InputExclusions {
             || self.paths.iter().any(|pattern| pattern.matches_path_with(path, options))
     }
 
+    pub(in crate::api) fn has_patterns(&self) -> bool {
+        !self.names.is_empty() || !self.paths.is_empty()
+    }
+
+    /// Whether a pattern such as `$AWS_*` matches the variable.
+    pub(in crate::api) fn covers_variable(&self, name: &str) -> bool {
+        let mut patterns = self.names.iter().filter(|pattern| pattern.as_str().starts_with('$'));
+        patterns.any(|pattern| pattern.matches(&format!("${name}")))
+    }
+
     pub(in crate::api) fn is_volatile(&self, path: &Path) -> bool {
         self.volatile.iter().any(|directory| path.starts_with(directory))
     }

@@ -1,16 +1,13 @@
 //! The list of what a setup has read, which is stored on the host that has its snapshot.
 
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
-use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
-use super::exclusions::InputExclusions;
+use super::doubts::SetupDoubts;
 use super::memo::InputMemo;
 use super::scan::{InputPath, InputScan};
-use super::{digest, shown};
-use crate::base::env;
+use super::{InputRules, current_run, shown};
 use crate::base::error::Result;
 
 /// A manifest must fit into one message to a remote host.
@@ -31,6 +28,8 @@ pub(in crate::api) struct SetupManifest {
     pub run: String,
     /// The end of the snapshot's name. It is random, so a manifest can never describe another snapshot.
     pub suffix: String,
+    /// Release e3c95275 did not record them.
+    pub doubts: Option<SetupDoubts>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -40,23 +39,45 @@ pub(in crate::api) struct ManifestPath {
 }
 
 impl SetupManifest {
-    /// Names a variable or file that differs from what the setup read.
-    pub(in crate::api) fn changed_input(
+    /// Why the snapshot cannot be reused. The text reads on after "because".
+    pub(in crate::api) fn why_stale(
         &self,
-        exclusions: &InputExclusions,
+        rules: &InputRules,
         memo: &mut InputMemo,
     ) -> Result<Option<String>> {
+        if let Some(input) = self.changed_input(rules, memo)? {
+            return Ok(Some(format!("{input} changed")));
+        }
+        let Some(doubts) = &self.doubts else {
+            let is_enough = rules.are_inputs_complete && !rules.is_strict;
+            return Ok((!is_enough).then(|| "an older fleetbox has recorded its inputs".to_owned()));
+        };
+        Ok(if doubts.single_run.is_some() && self.run != current_run() {
+            doubts.single_run.clone()
+        } else if rules.is_strict && doubts.may_fail_if_strict {
+            Some("it has not passed in strict mode yet".to_owned())
+        } else if rules.are_inputs_complete {
+            None
+        } else if doubts.were_ignored {
+            Some("its inputs are no longer declared complete".to_owned())
+        } else {
+            doubts.change(rules, memo)
+        })
+    }
+
+    /// Names a variable or file that differs from what the setup read.
+    fn changed_input(&self, rules: &InputRules, memo: &mut InputMemo) -> Result<Option<String>> {
         let outdated = self.outdated.as_ref().filter(|_| self.run != current_run());
         if let Some(file) = self.unsettled.as_ref().or(outdated) {
             return Ok(Some(file.clone()));
         }
         for (name, recorded) in &self.variables {
-            if variable_digest(name) != *recorded {
+            if rules.environment.digest_of(name) != *recorded {
                 return Ok(Some(format!("the variable {name}")));
             }
         }
         for ManifestPath { input, digest } in &self.paths {
-            let scan = InputScan::of(input, exclusions)?;
+            let scan = InputScan::of(input, &rules.exclusions)?;
             let stamp = scan.stamp();
             if !memo.proves(stamp.as_deref(), digest) {
                 let content = scan.content();
@@ -69,20 +90,6 @@ impl SetupManifest {
         }
         Ok(None)
     }
-}
-
-pub(in crate::api) fn variable_digest(name: &str) -> String {
-    let value = env::of_setup(name);
-    value.map(|value| digest(value.as_encoded_bytes())).unwrap_or_default()
-}
-
-/// Identifies one invocation of the test runner, which may consist of many processes.
-pub(in crate::api) fn current_run() -> &'static str {
-    static RUN: OnceLock<String> = OnceLock::new();
-    RUN.get_or_init(|| match env::os(env::RUN_ID).or_else(|| env::os(env::NEXTEST_RUN_ID)) {
-        Some(id) => digest(id.as_encoded_bytes()),
-        None => digest(format!("{} {:?}", std::process::id(), SystemTime::now())),
-    })
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use crate::base::erased::json;
 use crate::engine::Engine;
 
 /// A longer list would be too large for a record.
-const FILE_NAMES_MAX: usize = 100_000;
+const FILE_NAMES_MAX: usize = 120_000;
 
 pub(in crate::api) struct InputMemo {
     family: String,
@@ -70,7 +70,7 @@ impl InputMemo {
     }
 }
 
-fn write(name: &str, memo: &Value) {
+pub(super) fn write(name: &str, memo: &Value) {
     if let Err(e) = Engine::write_own_setup_memo(name, memo) {
         log::info!("cannot remember the state of a setup's inputs: {}", e.report());
     }

@@ -7,10 +7,11 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
-use super::exclusions::InputExclusions;
-use super::manifest::{INPUTS_MAX, ManifestPath, SetupManifest, variable_digest};
+use super::doubts::{DoubtRecorder, RecordedDoubts};
+use super::environment::is_incidental;
+use super::manifest::{INPUTS_MAX, ManifestPath, SetupManifest};
 use super::scan::{InputContent, InputExtent, InputPath, InputScan, first_difference};
-use super::shown;
+use super::{InputRules, SetupEnvironment, shown};
 use crate::base::error::{Error, Result};
 use crate::base::mutex::unpoisoned;
 
@@ -30,6 +31,18 @@ pub enum SetupRead {
     Variable(String),
     /// A source file that has changed since the test run loaded it.
     Outdated(InputPath),
+    /// A file that the setup writes.
+    Written(InputPath),
+    /// Any environment variable.
+    Environment,
+    /// A directory for a program that may turn out to be [`SetupRead::Unseen`].
+    Near(InputPath),
+    /// Any file or variable, for this reason. If that is only known afterwards, [`SetupRead::Near`] must have come before.
+    Unseen(String),
+    /// Something that cannot be compared, for this reason.
+    Unknowable(String),
+    /// Whether strict mode is on, as by anything that only warns if it is not.
+    Strictness,
 }
 
 /// How an input became known, from the least to the most certain.
@@ -53,7 +66,7 @@ struct SeenInput {
 /// Collects the inputs of one run of a setup.
 pub struct InputRecorder {
     began: SystemTime,
-    exclusions: InputExclusions,
+    rules: InputRules,
     state: Mutex<RecorderState>,
 }
 
@@ -61,17 +74,21 @@ pub struct InputRecorder {
 struct RecorderState {
     seen: BTreeMap<InputPath, SeenInput>,
     manifest: SetupManifest,
+    doubts: DoubtRecorder,
     error: Option<Error>,
 }
 
 /// All that a finished setup has read.
 pub(crate) struct RecordedInputs {
     pub(in crate::api) manifest: SetupManifest,
-    /// These two have an item for each path of the manifest.
+    /// Of each path of the manifest, and then of the environment and the projects.
     pub(in crate::api) contents: Vec<InputContent>,
+    /// Of each path of the manifest.
     pub(in crate::api) stamps: Vec<Option<String>>,
     /// A file of a declared input that changed while the setup ran.
     pub changed_declared: Option<String>,
+    /// What a doubt about the inputs costs. The text reads on after the setup's name.
+    pub notice: Option<String>,
 }
 
 impl RecordedInputs {
@@ -85,14 +102,19 @@ impl RecordedInputs {
 }
 
 impl InputRecorder {
-    pub(in crate::api) fn new(exclusions: InputExclusions) -> Arc<Self> {
-        Arc::new(Self { began: SystemTime::now(), exclusions, state: Mutex::default() })
+    pub(in crate::api) fn new(rules: InputRules) -> Arc<Self> {
+        Arc::new(Self { began: SystemTime::now(), rules, state: Mutex::default() })
+    }
+
+    /// The variables that the setup sees.
+    pub fn environment(&self) -> &SetupEnvironment {
+        &self.rules.environment
     }
 
     /// Adds an input that must exist and be readable.
     pub(in crate::api) fn declare(&self, path: &Path, follows_links: bool) -> Result<()> {
         let input = InputPath { path: std::path::absolute(path)?, extent: InputExtent::Copy };
-        let scan = InputScan::of(&input, &self.exclusions)?;
+        let scan = InputScan::of(&input, &self.rules.exclusions)?;
         scan.check_readable()?;
         self.insert(input.clone(), &scan, InputSource::Declared);
         if follows_links && scan.has_links() {
@@ -106,53 +128,76 @@ impl InputRecorder {
         let looked = match read {
             SetupRead::Path(input) => self.look_at(input, InputSource::Read),
             SetupRead::Mentioned(input) => self.look_at(input, InputSource::Mentioned),
-            SetupRead::Created(input) => {
-                unpoisoned(&self.state).seen.remove(&input);
-                Ok(())
-            }
-            SetupRead::Variable(name) => {
-                let digest = variable_digest(&name);
-                unpoisoned(&self.state).manifest.variables.insert(name, digest);
-                Ok(())
-            }
-            SetupRead::Outdated(input) => {
-                if !self.exclusions.covers(&input.path) {
-                    unpoisoned(&self.state).manifest.outdated = Some(shown(&input.path));
-                }
-                Ok(())
-            }
+            other => self.note(other),
         };
         if let Err(error) = looked {
             unpoisoned(&self.state).error.get_or_insert(error);
         }
     }
 
+    fn note(&self, read: SetupRead) -> Result<()> {
+        let RecorderState { seen, manifest, doubts, .. } = &mut *unpoisoned(&self.state);
+        let exclusions = &self.rules.exclusions;
+        match read {
+            SetupRead::Created(input) => drop(seen.remove(&input)),
+            SetupRead::Variable(name)
+                if !is_incidental(&name) && !exclusions.covers_variable(&name) =>
+            {
+                let digest = self.rules.environment.digest_of(&name);
+                manifest.variables.insert(name, digest);
+            }
+            SetupRead::Outdated(input) if !exclusions.covers(&input.path) => {
+                manifest.outdated = Some(shown(&input.path));
+            }
+            SetupRead::Written(InputPath { path, .. })
+                if doubts.outputs.written.len() < INPUTS_MAX =>
+            {
+                doubts.outputs.written.insert(path.canonicalize().unwrap_or(path));
+            }
+            SetupRead::Environment => doubts.reads_environment = true,
+            SetupRead::Near(input) => doubts.take_baselines(&input.path, &self.rules)?,
+            SetupRead::Unseen(why) => {
+                doubts.unseen.get_or_insert(format!("{why:.300}"));
+                doubts.take_baselines(Path::new("."), &self.rules)?;
+            }
+            SetupRead::Unknowable(why) => {
+                doubts.unknowable.get_or_insert(format!("{why:.300}"));
+            }
+            SetupRead::Strictness => doubts.may_fail_if_strict = true,
+            _ => {}
+        }
+        Ok(())
+    }
+
     fn look_at(&self, mut input: InputPath, source: InputSource) -> Result<()> {
         // Only an empty path fails, and the setup cannot read that either.
         let Ok(path) = std::path::absolute(&input.path) else { return Ok(()) };
         input.path = path;
-        if self.exclusions.covers(&input.path) {
+        if self.rules.exclusions.covers(&input.path) {
             return Ok(());
         }
         if unpoisoned(&self.state).seen.len() >= INPUTS_MAX {
             let message = format!("the setup reads more than {INPUTS_MAX} separate paths");
             return Err(Error::refused(message, EXCLUDE_HINT));
         }
-        let scan = InputScan::of(&input, &self.exclusions)?;
+        let scan = InputScan::of(&input, &self.rules.exclusions)?;
         self.insert(input, &scan, source);
         Ok(())
     }
 
     fn insert(&self, input: InputPath, scan: &InputScan, source: InputSource) {
-        let seen = &mut unpoisoned(&self.state).seen;
+        let RecorderState { seen, doubts, .. } = &mut *unpoisoned(&self.state);
+        let is_fresh = scan.changed_at().is_some_and(|at| at >= self.began);
         if input.extent == InputExtent::Copy {
+            if is_fresh {
+                doubts.outputs.built.extend(input.path.canonicalize());
+            }
             // In `tar cf app.tar src && fleetbox cp app.tar vm:`, only the content at the time of the copy counts.
             let mentioned = InputPath { extent: InputExtent::Reachable, ..input.clone() };
             if seen.get(&mentioned).is_some_and(|it| it.source == InputSource::Mentioned) {
                 seen.remove(&mentioned);
             }
         }
-        let is_fresh = scan.changed_at().is_some_and(|at| at >= self.began);
         if let Some(earlier) = seen.get_mut(&input) {
             earlier.source = earlier.source.max(source);
             earlier.is_fresh |= is_fresh;
@@ -167,22 +212,34 @@ impl InputRecorder {
 
     /// Looks at every input once more.
     pub(crate) fn finish(&self) -> Result<RecordedInputs> {
-        let RecorderState { seen, manifest, error } = std::mem::take(&mut *unpoisoned(&self.state));
+        let RecorderState { seen, manifest, doubts, error } =
+            std::mem::take(&mut *unpoisoned(&self.state));
         error.map_or(Ok(()), Err)?;
+        let RecordedDoubts { stored: mut doubts, contents, notice } = doubts.finish(&self.rules);
         let mut recorded = RecordedInputs {
             manifest,
             contents: Vec::new(),
             stamps: Vec::new(),
             changed_declared: None,
+            notice,
         };
         for (input, mut seen) in seen {
-            let scan = InputScan::of(&input, &self.exclusions)?;
+            let scan = InputScan::of(&input, &self.rules.exclusions)?;
             let is_gone = scan.changed_at().is_none();
             if is_gone && seen.is_fresh && seen.source != InputSource::Declared {
                 // This was one of the setup's temporary files.
                 continue;
             }
             seen.compare(&scan);
+            if let Some(file) = seen.changed_file.take_if(|_| seen.source == InputSource::Mentioned)
+            {
+                // `make -C app` writes into the directory that it names. The project shows whether a source has changed.
+                if !doubts.covers_directory(&input.path) {
+                    doubts.note_concurrent_change(&file, EXCLUDE_HINT);
+                }
+                seen.content = scan.content();
+                seen.stamp = scan.stamp();
+            }
             if let Some(file) = seen.changed_file {
                 if seen.source == InputSource::Declared {
                     recorded.changed_declared = Some(file.clone());
@@ -196,6 +253,8 @@ impl InputRecorder {
             recorded.contents.push(seen.content);
             recorded.stamps.push(seen.stamp);
         }
+        recorded.contents.extend(contents);
+        recorded.manifest.doubts = Some(doubts);
         Ok(recorded)
     }
 }

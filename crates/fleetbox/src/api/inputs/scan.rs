@@ -20,7 +20,7 @@ use crate::base::erased::sort::Sort;
 use crate::base::error::{Error, ErrorKind, Result};
 
 const ENTRIES_MAX: usize = 1_000_000;
-const BLOCK_BYTES: usize = 64 << 10;
+pub(super) const BLOCK_BYTES: usize = 64 << 10;
 const FILE_TYPE_BITS: u32 = 0o170_000;
 /// The coarsest resolution of file times. A file that is younger than this can change again without getting a new time.
 const TIME_RESOLUTION: Duration = Duration::from_secs(2);
@@ -50,14 +50,14 @@ pub struct InputPath {
 }
 
 /// A path that is not UTF-8 becomes an array of bytes.
-fn write_path<S: Serializer>(path: &Path, to: S) -> Result<S::Ok, S::Error> {
+pub(super) fn write_path<S: Serializer>(path: &Path, to: S) -> Result<S::Ok, S::Error> {
     match path.to_str() {
         Some(text) => to.serialize_str(text),
         None => to.serialize_bytes(path.as_os_str().as_bytes()),
     }
 }
 
-fn read_path<'a, D: Deserializer<'a>>(from: D) -> Result<PathBuf, D::Error> {
+pub(super) fn read_path<'a, D: Deserializer<'a>>(from: D) -> Result<PathBuf, D::Error> {
     match Value::deserialize(from)? {
         Value::String(text) => Ok(text.into()),
         bytes => {
@@ -87,6 +87,16 @@ pub(in crate::api) struct InputContent {
     pub digest: String,
     /// The digest of each file, by the name that messages use.
     pub files: BTreeMap<String, String>,
+}
+
+impl InputContent {
+    pub(super) fn of(files: BTreeMap<String, String>) -> Self {
+        let mut text = String::new();
+        for (name, digest) in &files {
+            text.extend([name, "\0", digest, "\0"]);
+        }
+        Self { digest: digest(text), files }
+    }
 }
 
 impl InputScan {
@@ -204,18 +214,13 @@ impl InputScan {
     /// A digest that changes whenever a file is written, and that needs no file to be read. Returns `None` if a file is
     /// too young for its times to prove anything.
     pub(in crate::api) fn stamp(&self) -> Option<String> {
-        let settled = self.began - TIME_RESOLUTION;
         let mut bytes = Vec::new();
         for entry in &self.entries {
             if let Some(file) = entry.describe(&mut bytes) {
-                if changed_at(file) > settled {
+                if !is_settled(file, self.began) {
                     return None;
                 }
-                bytes.extend_from_slice(&file.ino().to_le_bytes());
-                bytes.extend_from_slice(&file.len().to_le_bytes());
-                for time in &[file.mtime(), file.mtime_nsec(), file.ctime(), file.ctime_nsec()] {
-                    bytes.extend_from_slice(&time.to_le_bytes());
-                }
+                append_stamp(file, &mut bytes);
             }
         }
         Some(digest(bytes))
@@ -274,20 +279,34 @@ pub(in crate::api) fn first_difference(
     new.keys().chain(old.keys()).find(|name| old.get(*name) != new.get(*name)).cloned()
 }
 
+/// Whether any later write must change the metadata, which was read after `looked_at`.
+pub(super) fn is_settled(file: &Metadata, looked_at: SystemTime) -> bool {
+    changed_at(file) <= looked_at - TIME_RESOLUTION
+}
+
+/// Appends the metadata that a write changes.
+pub(super) fn append_stamp(file: &Metadata, bytes: &mut Vec<u8>) {
+    bytes.extend_from_slice(&file.ino().to_le_bytes());
+    bytes.extend_from_slice(&file.len().to_le_bytes());
+    for time in &[file.mtime(), file.mtime_nsec(), file.ctime(), file.ctime_nsec()] {
+        bytes.extend_from_slice(&time.to_le_bytes());
+    }
+}
+
 /// Unlike the modification time, no program can set this one back.
-fn changed_at(file: &Metadata) -> SystemTime {
+pub(super) fn changed_at(file: &Metadata) -> SystemTime {
     let seconds = file.ctime().try_into().unwrap_or_default();
     UNIX_EPOCH + Duration::new(seconds, file.ctime_nsec().try_into().unwrap_or_default())
 }
 
 /// Does not block if a FIFO has just replaced the file.
-fn open(path: &Path) -> io::Result<File> {
+pub(super) fn open(path: &Path) -> io::Result<File> {
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
     Ok(rustix::fs::open(path, flags, Mode::empty())?.into())
 }
 
 /// Stops after `length` bytes, because a file may grow for ever.
-fn hash_file(path: &Path, length: u64, block: &mut [u8]) -> io::Result<Vec<u8>> {
+pub(super) fn hash_file(path: &Path, length: u64, block: &mut [u8]) -> io::Result<Vec<u8>> {
     let mut file = open(path)?.take(length);
     let mut hash = Sha256::new();
     loop {

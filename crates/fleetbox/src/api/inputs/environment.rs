@@ -1,0 +1,67 @@
+//! The environment variables that a setup sees.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+
+use super::digest;
+use super::exclusions::InputExclusions;
+use super::scan::InputContent;
+use crate::base::env;
+
+/// These differ between terminals or test runs, and almost every program reads them. They only count if declared.
+const INCIDENTAL: &str = "_ COLORTERM COLUMNS DISPLAY LINES OLDPWD PATH PYTHONPATH SHLVL TEMP TERM TMP TMPDIR FLEETBOX_* PYTEST_* SSH_AUTH_*";
+/// These identify a login, a terminal, a test runner or a CI job. They only count if a setup reads them by name.
+const OF_THE_SESSION: [&str; 4] = [
+    "DBUS_* GNOME_* GPG_* HOME HOSTNAME INVOCATION_ID JOURNAL_STREAM KDE_* LaunchInstanceID PWD SECURITYSESSIONID \
+     SESSION_MANAGER SSH_* SUDO_* SYSTEMD_* WAYLAND_* WSL_* XAUTHORITY XDG_* XPC_* _*",
+    "ALACRITTY_* ATUIN_* COLORFGBG DIRENV_* GHOSTTY_* GIT_ASKPASS ITERM_* KITTY_* KONSOLE_* LS_COLORS NO_COLOR NVIM PS1 \
+     STARSHIP_* STY TERM_* TMUX* VSCODE_* VTE_* WEZTERM_* WINDOW* WT_* ZELLIJ*",
+    "BATS_* CARGO CARGO_BIN_EXE_* CARGO_MANIFEST_* CARGO_PKG_* CARGO_TERM_* CONDA_* COV_CORE_* COVERAGE_* DYLD_* \
+     LD_LIBRARY_PATH LLVM_PROFILE_FILE MAKE_TERM* MAKEFLAGS MAKELEVEL MFLAGS NEXTEST* PYTHONHASHSEED RUST_BACKTRACE \
+     RUST_LOG RUST_RECURSION_COUNT RUST_TEST_* RUSTUP_* SSL_CERT_* TOX_* UV_RUN_* VIRTUAL_ENV* npm_lifecycle_*",
+    "ACTIONS_* AGENT_* BITBUCKET_* BRANCH_NAME BUILD_BUILD* BUILD_DISPLAY_NAME BUILD_ID BUILD_NUMBER BUILD_SOURCE* \
+     BUILD_TAG BUILD_URL BUILDKITE* CI_* CIRCLE_* CIRRUS_* CODEBUILD_* DRONE_* EXECUTOR_NUMBER GH_TOKEN GIT_BRANCH \
+     GIT_COMMIT GIT_PREVIOUS_* GITEA_* GITHUB_* GITLAB_* HUDSON_* ImageVersion JENKINS_* JOB JOB_* KUBERNETES_* NODE_LABELS \
+     NODE_NAME RUN_ARTIFACTS_* RUN_CHANGES_* RUN_DISPLAY_URL RUN_TESTS_DISPLAY_URL RUNNER_* SYSTEM_* TEAMCITY_* TRACEPARENT TRAVIS_*",
+];
+
+fn is_listed(name: &str, list: &str) -> bool {
+    list.split(' ')
+        .any(|it| it.strip_suffix('*').map_or(it == name, |prefix| name.starts_with(prefix)))
+}
+
+pub(super) fn is_incidental(name: &str) -> bool {
+    is_listed(name, INCIDENTAL)
+}
+
+/// This process's environment, with changes that only apply to the setup. `None` removes a variable.
+#[derive(Debug, Clone, Default)]
+pub struct SetupEnvironment(pub BTreeMap<String, Option<String>>);
+
+impl SetupEnvironment {
+    /// The value of a variable.
+    pub fn get(&self, name: &str) -> Option<OsString> {
+        match self.0.get(name) {
+            Some(changed) => changed.as_ref().map(OsString::from),
+            None => env::of_setup(name),
+        }
+    }
+
+    pub(super) fn digest_of(&self, name: &str) -> String {
+        self.get(name).map(|value| digest(value.as_encoded_bytes())).unwrap_or_default()
+    }
+
+    /// The digests of all variables that an unknown program may depend on.
+    pub(super) fn content(&self, exclusions: &InputExclusions) -> InputContent {
+        let mut variables = BTreeMap::new();
+        for name in env::names().chain(self.0.keys().cloned()) {
+            let is_left_out = is_incidental(&name)
+                || OF_THE_SESSION.iter().any(|list| is_listed(&name, list))
+                || exclusions.covers_variable(&name);
+            if !is_left_out && self.get(&name).is_some() {
+                variables.insert(format!("the variable {name}"), self.digest_of(&name));
+            }
+        }
+        InputContent::of(variables)
+    }
+}
