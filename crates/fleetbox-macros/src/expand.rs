@@ -37,6 +37,11 @@ impl TestOptions {
             "setup_inputs" => {
                 self.setup_calls.extend(value().map(|paths| quote!(.inputs(#paths)))?);
             }
+            "setup_inputs_complete" => {
+                let are_complete =
+                    if meta.input.peek(Token![=]) { value()? } else { syn::parse_quote!(true) };
+                self.setup_calls.extend(quote!(.inputs_complete(#are_complete)));
+            }
             "setup_exclude" => {
                 self.setup_calls.extend(value().map(|patterns| quote!(.exclude(#patterns)))?);
             }

@@ -54,13 +54,15 @@ use proc_macro::TokenStream;
 /// | `timeout = "5m"` | Timeout for the test body (default unit: seconds). Default: `FLEETBOX_TEST_TIMEOUT`, or no timeout. |
 /// | `vms = 5`, `vms = ["a", "b"]` | The number or names of the VMs in a `Cluster`. Default: `node-1` to `node-3`. |
 /// | `with = small` | Applies a function or closure from `VmBuilder` to `VmBuilder`. Use it to share options between tests. |
-/// | `setup = prepare` | Runs a function once and gives each test a fork of the result; see `testing::Setup`. The function must be in this package and take the same VMs, by value or by reference. It may be `async`. It runs again when its source changes, or a file that it copies, or an item, module or included file that it refers to. |
+/// | `setup = prepare` | Runs a function once and gives each test a fork of the result; see `testing::Setup`. The function must be in this package and take the same VMs, by value or by reference. It may be `async`. It runs again when a file that it copies changes, or the environment, or anything in the project except a test function. |
 /// | `setup_inputs = ["migrations"]` | Any other files that the setup depends on. |
+/// | `setup_inputs_complete` | The setup depends only on its source, the items, modules and included files that this refers to, and what it copies or declares. |
 /// | `setup_exclude = ["*.log"]` | Paths whose changes do not matter to the setup. |
 /// | `setup_env = ["VERSION"]`, `setup_value = version()` | Environment variables, or any `Debug` value, that the setup depends on. |
 /// | `setup_timeout = "1h"` | Timeout for the setup. Default: 30 minutes. |
 /// | `from = "snapshot"` | Runs the test on forks of the VMs in this snapshot. |
 /// | `compose = "compose.yaml"` | Runs the test on one VM for each service of a Compose file; see `Compose`. |
+/// | `services = ["db"]` | With `compose`, starts only these services and their dependencies. |
 /// | `images = […]`, `kernels = […]`, `backends = […]` | Generates one test per combination, such as `name::debian_13`. Write an entry as `old = value` to choose its name. |
 /// | `requires(nested, netem, kvm, host_command)` | Skips the test if the host lacks the feature, or fails it if `FLEETBOX_REQUIRE` lists the feature. |
 /// | `requires(disk_loss, disk_faults, hot_plug, snapshot, debug, console, …)` | Selects a backend with this `Capability`, and skips the test if none is available. |

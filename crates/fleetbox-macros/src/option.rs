@@ -74,7 +74,7 @@ pub(crate) fn option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
         "timeout" => duration(meta).map(|limit| quote!(.timeout(#limit))),
         "requires" => requires(meta),
         "with" => meta.value()?.parse::<Expr>().map(|options| quote!(.vm(#options))),
-        "allow_health" | "from" | "compose" => {
+        "allow_health" | "from" | "compose" | "services" => {
             let (method, value) = (&meta.path, meta.value()?.parse::<Expr>()?);
             Ok(quote!(.#method(#value)))
         }
@@ -105,8 +105,8 @@ pub(crate) fn machine_option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
         "fixture" => fixture(meta),
         name if !METHODS.contains(&name) => Err(meta.error(format!(
             "unknown option; the VM options are {}, memory, backend, firmware, cold, fixture, host_port and egress; \
-             the test options are vms, with, timeout, setup, setup_inputs, setup_exclude, setup_env, setup_value, \
-             setup_timeout, from, compose, images, kernels, backends, flavor, crate, requires(…) and allow_health",
+             the test options are vms, with, timeout, setup, setup_inputs, setup_inputs_complete, setup_exclude, \
+             setup_env, setup_value, setup_timeout, from, compose, services, images, kernels, backends, flavor, crate, requires(…) and allow_health",
             METHODS.join(", ")
         ))),
         _ if meta.input.peek(syn::token::Paren) => {

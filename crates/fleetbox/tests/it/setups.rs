@@ -16,7 +16,7 @@ async fn write_names(db: &Vm, web: Vm) -> Result<()> {
     web.ssh("hostname >name").await.map(drop)
 }
 
-#[fleetbox::test(backend = "fake", setup = write_names, setup_inputs = ["Cargo.toml"], disk = "data:1G")]
+#[fleetbox::test(backend = "fake", setup = write_names, setup_inputs = ["Cargo.toml"], setup_inputs_complete, disk = "data:1G")]
 #[rstest::rstest]
 async fn each_test_has_forks_of_its_own(
     db: Vm,
@@ -132,6 +132,66 @@ fn a_setup_depends_on_what_it_copies_and_on_its_values() {
     assert_eq!(installed(1), "1evil");
 }
 
+#[test]
+#[ignore = "the test below runs it"]
+fn reads_by_itself() {
+    async fn write(vm: Vm, suffix: &str) -> Result<()> {
+        vm.shell("cat >got")
+            .stdin_bytes(std::fs::read_to_string("data")? + suffix)
+            .run()
+            .await
+            .map(drop)
+    }
+    let captured = std::env::var("CI_CAPTURED").map(|it| &*it.leak());
+    let setup = match captured {
+        Ok(suffix) => Setup::new("captures", "1", move |vm| write(vm, suffix)),
+        Err(_) => Setup::new("reads", "1", |vm| write(vm, "")),
+    };
+    test("reads").setup(setup).run(async |vm: Vm| {
+        let expected = std::fs::read_to_string("data").unwrap() + captured.unwrap_or_default();
+        assert_eq!(vm.ssh("cat got").await.unwrap(), expected);
+    });
+}
+
+#[test]
+fn a_setup_depends_on_all_of_the_project_but_its_tests() {
+    let dir = tempfile::tempdir().unwrap();
+    let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
+    // The shell stands for cargo, which would compile the sources that it finds at its start.
+    let runs_setup = |before: &str| {
+        let test = child::test("setups::reads_by_itself");
+        let mut shell = std::process::Command::new("sh");
+        shell
+            .args(["-c", &format!("{before} \"$0\" \"$@\"; exit")])
+            .arg(test.get_program())
+            .args(test.get_args());
+        shell
+            .current_dir(&dir)
+            .env("FLEETBOX_HOME", dir.path().join("state"))
+            .env_remove("NEXTEST_RUN_ID");
+        let ended = shell.output().unwrap();
+        let said = String::from_utf8_lossy(&ended.stderr);
+        assert!(ended.status.success(), "{said}");
+        said.contains(" because ")
+    };
+    write("data", "one");
+    write("it.rs", "fn helper() { 1 } #[fleetbox::test] fn a(vm: Vm) { 1 }");
+    assert!(runs_setup(""));
+    write("it.rs", "fn helper() { 1 } #[fleetbox::test] fn a(vm: Vm) { 2 }\n\n#[test] fn b() {}");
+    assert!(!runs_setup(""));
+    write("it.rs", "fn helper() { 2 }");
+    assert!(runs_setup(""));
+    write("data", "two");
+    assert!(runs_setup(""));
+    // The executable lacks an edit that came during its build.
+    assert!(
+        runs_setup("sleep 0.2; echo 'fn helper() { 3 }' >it.rs;")
+            && runs_setup("")
+            && !runs_setup("")
+    );
+    assert!(runs_setup("CI_CAPTURED=1") && runs_setup("CI_CAPTURED=2"));
+}
+
 /// Runs 25 tests at once, whose setup copies the file `input` and counts its runs. The file `next` replaces the input
 /// while the setup runs.
 #[test]
@@ -147,7 +207,8 @@ fn many_tests() {
     }
     let one = || {
         let setup = Setup::new("copy", &std::fs::read_to_string("version").unwrap(), copy)
-            .inputs(["input"]);
+            .inputs(["input"])
+            .inputs_complete(true);
         test("one_of_many").setup(setup).run(async |vm: Vm| {
             assert_eq!(
                 vm.ssh("cat input").await.unwrap(),
