@@ -89,6 +89,7 @@ pub(crate) fn failed_by(message: &str, cause: impl fmt::Display) {
 
 /// Warns about something that did not stop the command.
 pub(crate) fn warning(message: &str) {
+    nested::record_warning();
     eprintln!("warning: {}", fleetbox::harmless(message.as_bytes()));
 }
 

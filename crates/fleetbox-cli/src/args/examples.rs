@@ -397,6 +397,11 @@ pub(super) const SNAPSHOT_REVERT: &str = "\
 Examples:
   fleetbox snapshot revert web";
 
+pub(super) const SNAPSHOT_INPUTS: &str = "\
+Examples:
+  fleetbox snapshot inputs
+  fleetbox snapshot inputs install -o json";
+
 pub(super) const SNAPSHOT_LS: &str = "\
 Examples:
   fleetbox snapshot ls

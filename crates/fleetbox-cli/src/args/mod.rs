@@ -193,6 +193,9 @@ pub(crate) enum Command {
     /// Clean up after the command of a test
     #[command(hide = true)]
     Guard { directory: PathBuf },
+    /// Note since when a pytest session has been running, and which reports it writes
+    #[command(hide = true)]
+    NoteRun { began_unix_ns: u64, reports: Vec<PathBuf> },
 }
 
 impl Command {
@@ -228,6 +231,7 @@ impl Command {
                 | Command::Serve { .. }
                 | Command::Keeper { .. }
                 | Command::Guard { .. }
+                | Command::NoteRun { .. }
                 | Command::Version(_)
                 | Command::Completion { .. }
                 | Command::Man { .. }

@@ -33,6 +33,15 @@ pub(crate) enum SnapshotCommand {
     /// List snapshots, including the golden snapshots used for warm starts
     #[command(visible_alias = "list", after_help = examples::SNAPSHOT_LS)]
     Ls(Output),
+    /// Show what cached setups depend on
+    #[command(after_help = examples::SNAPSHOT_INPUTS)]
+    Inputs {
+        /// The name of a setup's snapshot, or a part of it [default: all setups]
+        #[arg(add = ArgValueCompleter::new(complete::snapshots))]
+        name: Option<String>,
+        #[command(flatten)]
+        output: Output,
+    },
     /// Delete snapshots; any VMs restored from them must be stopped first
     #[command(visible_alias = "remove", after_help = examples::SNAPSHOT_RM)]
     Rm {

@@ -61,10 +61,16 @@ pub(crate) struct SetupOptions {
     /// Host shell command that prepares the VMs. It runs once, and later tests fork the result
     #[arg(long, value_name = "COMMAND", help_heading = "Test")]
     pub setup: Option<String>,
-    /// A file or directory that the setup reads without fleetbox noticing, such as the sources of a build (repeatable)
+    /// A file or directory that the setup depends on, beside those that fleetbox finds (repeatable)
     #[arg(long, value_name = "PATH", requires = "setup", help_heading = "Test")]
     pub setup_input: Vec<PathBuf>,
-    /// Do not run the setup again for changes to paths that match this glob pattern (repeatable)
+    /// The setup reads only what is tracked or declared, so do not let it depend on the whole project
+    #[arg(long, requires = "setup", help_heading = "Test")]
+    pub setup_inputs_complete: bool,
+    /// A pattern for the names of pytest's test modules, which are no inputs of the setup
+    #[arg(long, value_name = "PATTERN", requires = "setup", hide = true)]
+    pub setup_test_files: Vec<String>,
+    /// Do not run the setup again for paths that match this glob pattern, or variables that match `$PATTERN` (repeatable)
     #[arg(long, value_name = "PATTERN", requires = "setup", help_heading = "Test")]
     pub setup_exclude: Vec<String>,
     /// Run the setup again when this environment variable changes (repeatable)
@@ -95,6 +101,16 @@ pub(crate) struct VmSource {
     #[arg(long, value_name = "FILE", value_hint = ValueHint::AnyPath, conflicts_with_all = ["vms", "from", "container"],
           help_heading = "Container")]
     pub compose: Option<PathBuf>,
+    /// Start only these comma-separated Compose services, and their dependencies
+    #[arg(
+        long,
+        alias = "service",
+        value_name = "NAMES",
+        value_delimiter = ',',
+        requires = "compose",
+        help_heading = "Container"
+    )]
+    pub services: Vec<String>,
     /// Use a durable disk: a power cut loses exactly the writes that the guest has not flushed
     #[arg(long, help_heading = "VM")]
     pub durable: bool,

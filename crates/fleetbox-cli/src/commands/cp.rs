@@ -31,6 +31,7 @@ pub(super) async fn run(args: Cp) -> Outcome {
         (Side::Guest { vm, path }, Side::Host(host)) => {
             let vm = args.login.to(&vm)?;
             let Some(path) = absolute(&vm, &path).await? else { return no_home(&vm) };
+            nested::record_output(host.as_ref());
             let copied = copy_out(&vm, &path, host.as_ref(), limits, user, placement).await?;
             for link in &copied.left_out {
                 let (path, target) = (&link.path, &link.target);

@@ -26,6 +26,7 @@ mod resume;
 mod rm;
 mod run;
 mod runner;
+mod setup_inputs;
 mod shell;
 mod snapshot;
 mod ssh;
@@ -75,6 +76,10 @@ pub(crate) async fn run(command: Command) -> Outcome {
         Command::Health(args) => health::run(args).await,
         Command::Guard { directory } => {
             Ok(crate::harness::guard::run(&directory).await.map(|()| 0)?)
+        }
+        Command::NoteRun { began_unix_ns, reports } => {
+            let began = std::time::UNIX_EPOCH + std::time::Duration::from_nanos(began_unix_ns);
+            fleetbox::__private::note_test_run(began, &reports).map(|()| 0)
         }
         Command::Resume(args) => resume::run(args.names).await,
         Command::Ssh(args) => ssh::run(args).await,

@@ -43,6 +43,9 @@ pub(super) async fn run(command: SnapshotCommand) -> Outcome {
             .await
         }
         SnapshotCommand::Ls(args) => list(args.output),
+        SnapshotCommand::Inputs { name, output } => {
+            super::setup_inputs::run(name.as_deref(), output.output)
+        }
         SnapshotCommand::Rm { names, force } => remove(&names, force).await,
     }
 }

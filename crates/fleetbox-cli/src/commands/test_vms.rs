@@ -1,6 +1,6 @@
 //! What `test` and `fault test` share: the options that describe their VMs and their setup.
 
-use fleetbox::__private::{FailureText, new_error};
+use fleetbox::__private::{FailureText, SetupEnvironment, TestSources, new_error};
 use fleetbox::testing::{Setup, Test};
 use fleetbox::{Cluster, ErrorKind, Result};
 use tokio::sync::oneshot;
@@ -9,6 +9,8 @@ use crate::args::test::{SetupOptions, VmLabels, VmSource};
 use crate::harness::scope::{CommandScope, ScopeOptions};
 use crate::{Outcome, report};
 
+/// A JSON object of the variables that a pytest test has changed, which apply to its setup but not to fleetbox.
+const PATCHED_VARIABLES: &str = "PYTEST_FLEETBOX_PATCHED";
 /// Unoptimized builds keep large futures on the stack. This is what a main thread gets.
 const STACK_BYTES: usize = 8 << 20;
 
@@ -30,8 +32,8 @@ pub(super) struct TestVms<'a> {
 
 impl TestVms<'_> {
     pub(super) fn add_to(self, mut test: Test, options: &ScopeOptions) -> Test {
-        let VmSource { machine, compose, durable, cold, from } = self.source;
-        test = test.strict_if(options.is_strict);
+        let VmSource { machine, compose, services, durable, cold, from } = self.source;
+        test = test.strict_if(options.is_strict).services(services);
         if let Some(labels) = &self.labels {
             test = test.vms(labels.0.len()).names(&labels.0);
         } else if let Some(path) = &compose {
@@ -51,13 +53,27 @@ impl TestVms<'_> {
 
 fn setup(args: &SetupOptions, line: &str, options: &ScopeOptions) -> Setup {
     let name = args.setup_name.clone().unwrap_or_else(|| format!("`{line}`"));
+    let patched = std::env::var(PATCHED_VARIABLES).unwrap_or_default();
+    let mut environment = SetupEnvironment(serde_json::from_str(&patched).unwrap_or_default());
+    let values = args.setup_value.iter().map(|(name, value)| (name.clone(), Some(value.clone())));
+    environment.0.extend(values.clone());
+    let tests = match args.setup_test_files.as_slice() {
+        [] => TestSources::Unknown,
+        patterns => TestSources::Pytest(patterns.to_vec()),
+    };
+    let is_function = !args.setup_parts.is_empty();
+    // A function runs in pytest, which has that environment already. Its command only waits for it.
+    let for_command =
+        if is_function { SetupEnvironment(values.collect()) } else { environment.clone() };
     let command = SetupCommand {
         name: name.clone(),
         line: line.to_owned(),
-        variables: args.setup_value.clone(),
-        options: options.clone(),
+        is_function,
+        options: ScopeOptions { environment: for_command, ..options.clone() },
     };
     let mut setup = Setup::new(&name, line, move |cluster| command.clone().run(cluster))
+        .external(tests, environment)
+        .inputs_complete(args.setup_inputs_complete)
         .inputs(&args.setup_input)
         .exclude(&args.setup_exclude)
         .env(&args.setup_env)
@@ -75,7 +91,7 @@ fn setup(args: &SetupOptions, line: &str, options: &ScopeOptions) -> Setup {
 struct SetupCommand {
     name: String,
     line: String,
-    variables: Vec<(String, String)>,
+    is_function: bool,
     options: ScopeOptions,
 }
 
@@ -83,7 +99,10 @@ impl SetupCommand {
     async fn run(self, cluster: Cluster) -> Result<(), FailureText> {
         let is_strict = self.options.is_strict;
         let scope = CommandScope::open(&cluster, self.options).await?;
-        let code = scope.run(scope.setup_shell(&self.line).await?.envs(self.variables)).await?;
+        if !self.is_function {
+            scope.record_command(&self.line)?;
+        }
+        let code = scope.run_setup(&self.line).await?;
         let doubt = scope.doubt();
         scope.conclude("it", code).await?;
         match doubt {

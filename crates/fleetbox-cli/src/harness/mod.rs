@@ -10,14 +10,13 @@
 //! A nested call reaches the guest by itself, and only reports to the server for the timeline. But it leaves power
 //! changes to the server, because that process holds the VMs and must read their logs before a reboot discards them.
 //!
-//! During a setup, the server also learns what the command reads: from nested calls, from Python programs
-//! (`sitecustomize.py`), and from the command's own words (`mentions`).
+//! During a setup, the server also learns what the command reads (`reads`).
 
 pub(crate) mod guard;
 pub(crate) mod inventory;
-mod mentions;
 pub(crate) mod nested;
 pub(crate) mod protocol;
+mod reads;
 pub(crate) mod scope;
 mod server;
 

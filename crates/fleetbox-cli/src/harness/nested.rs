@@ -68,7 +68,10 @@ pub(crate) fn resolve_for(given: &str, is_work: bool) -> String {
 /// If this call is part of a setup, makes the setup depend on a path that the call is about to send to a guest.
 pub(crate) fn record_input(path: &Path) -> Result<()> {
     let Some(socket) = std::env::var_os(variables::SETUP_SOCKET) else { return Ok(()) };
-    let input = InputPath { path: std::env::current_dir()?.join(path), extent: InputExtent::Copy };
+    let input = InputPath {
+        path: std::path::absolute(Path::new(".").join(path))?,
+        extent: InputExtent::Copy,
+    };
     tell(socket.as_ref(), NestedAction::Read(SetupRead::Path(input))).map_err(|error| {
         let message = format!("cannot record {} as an input of the setup: {error}", path.display());
         new_error(
@@ -77,6 +80,26 @@ pub(crate) fn record_input(path: &Path) -> Result<()> {
             Some("make this call before the setup's command exits"),
         )
     })
+}
+
+/// If this call is part of a setup, tells it that the call writes this host file.
+pub(crate) fn record_output(path: &Path) {
+    if let Ok(path) = std::path::absolute(path) {
+        tell_setup(SetupRead::Written(InputPath { path, extent: InputExtent::Content }));
+    }
+}
+
+/// If this call is part of a setup, keeps strict tests from using its snapshot.
+pub(crate) fn record_warning() {
+    tell_setup(SetupRead::Strictness);
+}
+
+fn tell_setup(read: SetupRead) {
+    if let Some(socket) = std::env::var_os(variables::SETUP_SOCKET)
+        && let Err(error) = tell(socket.as_ref(), NestedAction::Read(read))
+    {
+        log::info!("cannot reach the setup: {error}");
+    }
 }
 
 /// Lets the test know that this call was refused. A script may take its exit code for a guest's, as in `! fleetbox exec`.

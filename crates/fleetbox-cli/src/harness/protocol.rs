@@ -32,6 +32,10 @@ pub(crate) enum NestedAction {
         command: Vec<u8>,
         directory: Vec<u8>,
     },
+    /// A Python program of a setup has started, and will report its reads.
+    Tracking {
+        script: Vec<u8>,
+    },
     /// A call was refused with this message, so its exit code says nothing about a guest.
     Refused(String),
     /// From the pytest plugin.

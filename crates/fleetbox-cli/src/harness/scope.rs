@@ -11,7 +11,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use fleetbox::__private::{HOME, HOST, InputRecorder, PartSender, STRICT, new_error, unmet};
+use fleetbox::__private::{
+    HOME, HOST, InputRecorder, PartSender, STRICT, SetupEnvironment, SetupRead, new_error,
+    state_dir, unmet,
+};
 use fleetbox::testing::Requirement;
 use fleetbox::{Cluster, ErrorKind, Result};
 use tempfile::TempDir;
@@ -22,6 +25,7 @@ use tokio::sync::watch;
 use super::guard::GroupGuard;
 use super::inventory::inventory;
 use super::protocol::SOCKET;
+use super::reads::{ANSIBLE_MISMATCH, CommandReads, PYTHON_TRACKER};
 use super::server::ServedTest;
 use super::{server, variables};
 use crate::args::test::InventoryGroup;
@@ -40,6 +44,7 @@ pub(crate) struct ScopeOptions {
     pub is_strict: bool,
     pub groups: Vec<InventoryGroup>,
     pub parts: Option<PartSender>,
+    pub environment: SetupEnvironment,
     /// The cluster that this one is a fork of.
     pub original: Option<String>,
 }
@@ -82,7 +87,7 @@ impl CommandScope {
         let guard = GroupGuard::start(directory.path()).await?;
         let test = Arc::new(ServedTest {
             cluster: cluster.clone(),
-            recorder: cluster.vms().first().and_then(InputRecorder::of),
+            reads: cluster.vms().first().and_then(InputRecorder::of).map(CommandReads::new),
             parts: options.parts.take(),
             contacts: AtomicU64::default(),
             refusal: OnceLock::new(),
@@ -120,6 +125,12 @@ impl CommandScope {
             Command::new(program)
         };
         command.process_group(self.guard.group.as_raw_pid());
+        for (name, value) in &self.options.environment.0 {
+            match value {
+                Some(value) => command.env(name, value),
+                None => command.env_remove(name),
+            };
+        }
         let mut labels = Vec::new();
         for vm in &self.test.cluster {
             command.env(variables::of_vm(vm.label(), "NAME"), vm.name());
@@ -134,17 +145,16 @@ impl CommandScope {
         command.env(variables::TEST_DIR, self.directory.path());
         if self.options.is_strict {
             command.env(STRICT, "1");
-            // By default, Ansible skips a play whose hosts do not exist, and succeeds.
-            command.env("ANSIBLE_HOST_PATTERN_MISMATCH", "error");
+            command.env(ANSIBLE_MISMATCH, "error");
         }
 
-        // Nested calls must find this very build and state directory, whatever their working directory is.
+        // Nested calls must find this very build and state directory, whatever their working directory or HOME is.
         let mut path = OsString::from(self.file("bin"));
         path.push(":");
-        path.push(search_path());
+        path.push(self.options.environment.get("PATH").unwrap_or_else(search_path));
         command.env("PATH", path);
-        if let Some(home) = std::env::var_os(HOME).filter(|home| !home.is_empty()) {
-            command.env(HOME, std::path::absolute(home)?);
+        if let Some(home) = state_dir() {
+            command.env(HOME, home);
         }
         Ok(command)
     }
@@ -156,19 +166,32 @@ impl CommandScope {
         Ok(command)
     }
 
-    /// Prepares a shell command whose reads become inputs of the setup.
-    pub(crate) async fn setup_shell(&self, line: &str) -> Result<Command> {
-        self.test.record_command(line, &std::env::current_dir()?);
+    /// Makes what the shell command will read inputs of the setup.
+    pub(crate) fn record_command(&self, line: &str) -> Result<()> {
+        let directory = std::env::current_dir()?;
+        self.test.with_reads(|reads| reads.add_command(line, &directory));
+        Ok(())
+    }
+
+    /// Runs a setup's shell command, whose programs report what they read.
+    pub(crate) async fn run_setup(&self, line: &str) -> Result<u8> {
         std::fs::create_dir(self.file("python"))?;
-        std::fs::write(self.file("python/sitecustomize.py"), include_str!("sitecustomize.py"))?;
+        std::fs::write(self.file("python/sitecustomize.py"), PYTHON_TRACKER)?;
         let mut python_path = OsString::from(self.file("python"));
-        if let Some(inherited) = std::env::var_os("PYTHONPATH").filter(|path| !path.is_empty()) {
+        if let Some(inherited) =
+            self.options.environment.get("PYTHONPATH").filter(|path| !path.is_empty())
+        {
             python_path.push(":");
             python_path.push(inherited);
         }
         let mut command = self.shell(line).await?;
         command.env("PYTHONPATH", python_path).env(variables::SETUP_SOCKET, self.file(SOCKET));
-        Ok(command)
+        let code = self.run(&mut command).await?;
+        self.test.with_reads(CommandReads::finish);
+        if self.doubt().is_some() {
+            self.test.with_reads(|reads| reads.add(SetupRead::Strictness));
+        }
+        Ok(code)
     }
 
     /// Why the success of the command probably means nothing. The text reads on after the command's name.

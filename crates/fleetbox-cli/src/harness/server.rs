@@ -3,11 +3,10 @@
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use fleetbox::__private::{CallRow, InputRecorder, PartSender, SetupRead, new_error};
+use fleetbox::__private::{CallRow, PartSender, new_error};
 use fleetbox::{Cluster, ErrorKind, Result};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -16,8 +15,8 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::mentions::{is_incidental_variable, mentions};
 use super::protocol::{HealthProblem, NestedAction, NestedRequest};
+use super::reads::CommandReads;
 
 /// A fault plan is the longest request.
 const LINE_BYTES_MAX: u64 = 16 << 20;
@@ -26,7 +25,7 @@ const LINE_BYTES_MAX: u64 = 16 << 20;
 pub(super) struct ServedTest {
     pub cluster: Cluster,
     /// Only a setup has one.
-    pub recorder: Option<Arc<InputRecorder>>,
+    pub reads: Option<CommandReads>,
     pub parts: Option<PartSender>,
     /// How many calls have used the VMs.
     pub contacts: AtomicU64,
@@ -37,17 +36,10 @@ pub(super) struct ServedTest {
 }
 
 impl ServedTest {
-    fn record_read(&self, read: SetupRead) {
-        let is_incidental =
-            matches!(&read, SetupRead::Variable(name) if is_incidental_variable(name));
-        if let Some(recorder) = self.recorder.as_ref().filter(|_| !is_incidental) {
-            recorder.add(read);
-        }
-    }
-
-    pub(super) fn record_command(&self, command: &str, directory: &Path) {
-        for read in mentions(command, directory) {
-            self.record_read(read);
+    /// Does nothing outside of a setup.
+    pub(super) fn with_reads(&self, record: impl FnOnce(&CommandReads)) {
+        if let Some(reads) = &self.reads {
+            record(reads);
         }
     }
 }
@@ -82,14 +74,18 @@ async fn carry_out(stream: &mut BufReader<UnixStream>, test: &ServedTest) -> Res
     let vm = request.vm.map_or_else(|| Ok(cluster[0].clone()), |name| cluster.vm(&name))?;
     match request.action {
         NestedAction::Read(read) => {
-            test.record_read(read);
+            test.with_reads(|reads| reads.add(read));
             Ok(Value::Null)
         }
         NestedAction::Run { command, directory } => {
-            test.record_command(
-                &String::from_utf8_lossy(&command),
-                OsStr::from_bytes(&directory).as_ref(),
-            );
+            let command = String::from_utf8_lossy(&command);
+            test.with_reads(|reads| {
+                reads.add_command(&command, OsStr::from_bytes(&directory).as_ref())
+            });
+            Ok(Value::Null)
+        }
+        NestedAction::Tracking { script } => {
+            test.with_reads(|reads| reads.note_tracker(OsStr::from_bytes(&script).as_ref()));
             Ok(Value::Null)
         }
         NestedAction::Refused(message) => {

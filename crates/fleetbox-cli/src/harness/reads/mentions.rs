@@ -1,43 +1,54 @@
 //! Finds the files and variables that a setup's shell command mentions, directly or in the shell scripts that it names.
 //!
-//! This does not interpret the shell language. A wrong guess only costs a rerun of the setup, so it guesses generously.
+//! A wrong guess only costs a rerun of the setup, so it guesses generously. Where the whole project counts anyway, this
+//! still adds the files that git ignores, or that lie outside of it.
 
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use fleetbox::__private::{InputExtent, InputPath, SetupRead};
+use fleetbox::__private::{InputExtent, InputPath, SetupEnvironment, SetupRead};
 
-const SCRIPT_BYTES_MAX: u64 = 1 << 20;
+use super::syntax::{SimpleCommand, parse};
+
+pub(super) const SCRIPT_BYTES_MAX: u64 = 1 << 20;
 /// How deeply scripts and quoted commands may be nested.
-const DEPTH_MAX: usize = 16;
+pub(super) const DEPTH_MAX: usize = 16;
 /// These do not read the files that their arguments name.
 const NON_READERS: [&str; 6] = ["echo", "printf", "mkdir", "rm", "tee", "touch"];
 /// These `fleetbox` commands report what they read, and their other arguments belong to the guest.
 const SELF_REPORTING: [&str; 5] = ["cp", "exec", "ssh", "wait", "container"];
 const SHELLS: [&str; 6] = ["sh", "bash", "dash", "zsh", ".", "source"];
-const KEYWORDS: [&str; 9] = ["!", "{", "if", "then", "else", "while", "until", "do", "exec"];
 
-/// Whether a variable differs between terminals or test runs without affecting a setup.
-pub(super) fn is_incidental_variable(name: &str) -> bool {
-    const NAMES: &str =
-        "_ COLORTERM COLUMNS DISPLAY LINES OLDPWD PATH PYTHONPATH SHLVL TEMP TERM TMP TMPDIR";
-    NAMES.split(' ').any(|known| known == name)
-        || ["FLEETBOX_", "PYTEST_", "SSH_AUTH_"].iter().any(|prefix| name.starts_with(prefix))
+pub(super) struct Mentions {
+    pub reads: Vec<SetupRead>,
+    /// Where its programs may look for further files.
+    pub directories: BTreeSet<PathBuf>,
 }
 
 /// What the command mentions, if it runs in `directory`.
-pub(super) fn mentions(command: &str, directory: &Path) -> Vec<SetupRead> {
-    let mut search =
-        MentionSearch { bases: [directory.to_owned()].into(), ..MentionSearch::default() };
+pub(super) fn mentions(
+    command: &str,
+    directory: &Path,
+    environment: &SetupEnvironment,
+) -> Mentions {
+    let mut search = MentionSearch {
+        environment: environment.clone(),
+        bases: [directory.to_owned()].into(),
+        ..MentionSearch::default()
+    };
     search.text(command, 0);
+    search.directories.extend(search.bases);
     let variables = search.variables.into_iter().map(SetupRead::Variable);
-    search.paths.into_iter().map(SetupRead::Mentioned).chain(variables).collect()
+    let reads = search.paths.into_iter().map(SetupRead::Mentioned).chain(variables).collect();
+    Mentions { reads, directories: search.directories }
 }
 
 #[derive(Default)]
 struct MentionSearch {
+    environment: SetupEnvironment,
+    directories: BTreeSet<PathBuf>,
     /// Where a relative path may start: the working directory, the targets of `cd`, and the directories of scripts.
     bases: BTreeSet<PathBuf>,
     scripts: BTreeSet<PathBuf>,
@@ -52,15 +63,19 @@ impl MentionSearch {
         }
         let names = text.split('$').skip(1).map(|rest| split_variable(rest).0);
         self.variables.extend(names.filter(|name| !name.is_empty()).map(str::to_owned));
-        for command in split_commands(text) {
-            self.command(&command, depth);
+        let script = parse(text);
+        for command in &script.commands {
+            self.command(command, depth);
+        }
+        for document in &script.here_documents {
+            self.text(document, depth + 1);
         }
     }
 
     fn command(&mut self, command: &SimpleCommand, depth: usize) {
-        let words = command.words.iter().map(String::as_str);
-        let words: Vec<_> = words.skip_while(|word| KEYWORDS.contains(word)).collect();
-        let program = words.first().and_then(|word| word.rsplit('/').next()).unwrap_or_default();
+        let words: Vec<_> = command.words.iter().map(|word| word.text.as_str()).collect();
+        let first_word = words.first().copied().unwrap_or_default();
+        let program = first_word.rsplit('/').next().unwrap_or_default();
         let first_argument = words.get(1).copied().unwrap_or_default();
         if matches!(program, "cd" | "pushd") {
             let targets = self.candidates(first_argument);
@@ -68,19 +83,19 @@ impl MentionSearch {
         }
         let reads_nothing = NON_READERS.contains(&program)
             || program == "fleetbox" && SELF_REPORTING.contains(&first_argument);
-        let is_shell = words.iter().any(|word| SHELLS.contains(word));
+        let is_shell = SHELLS.contains(&program) || words.iter().any(|word| SHELLS.contains(word));
         for word in &command.inputs {
-            self.word(word, false, depth);
+            self.word(&word.text, false, depth);
+        }
+        // A relative path may be the project's own wrapper of that name.
+        if reads_nothing && (program == first_word || first_word.starts_with('/')) {
+            return;
         }
         for word in words.into_iter().skip(usize::from(program == ".")) {
-            if !reads_nothing {
-                self.word(word, is_shell, depth);
-            }
-            if !reads_nothing && word.contains(char::is_whitespace) {
+            self.word(word, is_shell, depth);
+            if word.contains([' ', '\t', '\n', '<', ';', '|', '&']) {
                 // This may be the argument of `sh -c`.
                 self.text(word, depth + 1);
-            } else if let Some(at) = word.find("$(").or_else(|| word.find('`')) {
-                self.text(&word[at..], depth + 1);
             }
         }
     }
@@ -97,6 +112,7 @@ impl MentionSearch {
 
     /// The paths that a word such as `--config=$DIR/app.conf` or `@vars.yml` may stand for.
     fn candidates(&self, word: &str) -> Vec<PathBuf> {
+        let expand = |word: &str| expand(word, &self.environment);
         let value = word.rsplit(['=', '@']).next().unwrap_or_default();
         let mut texts = BTreeSet::from([word.to_owned(), expand(word), expand(value)]);
         // Both meanings of `${NAME:-default}`.
@@ -128,6 +144,7 @@ impl MentionSearch {
     fn path(&mut self, path: PathBuf, is_for_shell: bool, depth: usize) {
         let Ok(real) = path.canonicalize() else { return };
         if real.is_dir() {
+            self.directories.insert(real.clone());
             // Words such as `.` and `/tmp` rarely mean that everything in the directory is read.
             if !is_in_project(&path)
                 || std::env::current_dir().is_ok_and(|own| own.starts_with(&real))
@@ -151,7 +168,7 @@ fn is_in_project(path: &Path) -> bool {
     std::env::current_dir().is_ok_and(|directory| path.starts_with(directory))
 }
 
-fn read_script(path: &Path, is_for_shell: bool) -> Option<String> {
+pub(super) fn read_script(path: &Path, is_for_shell: bool) -> Option<String> {
     // The files in /proc report a length of zero, and reading one may block.
     let length = path.metadata().ok()?.len().min(SCRIPT_BYTES_MAX);
     let mut bytes = Vec::new();
@@ -173,7 +190,7 @@ fn split_variable(text: &str) -> (&str, &str) {
 }
 
 /// Replaces environment variables. Anything else, as in `$(dirname "$0")/lib.sh`, is assumed to be one of the bases.
-fn expand(word: &str) -> String {
+fn expand(word: &str, environment: &SetupEnvironment) -> String {
     let word =
         word.strip_prefix("~/").map_or_else(|| word.to_owned(), |rest| format!("$HOME/{rest}"));
     let mut pieces = word.split('$');
@@ -181,66 +198,16 @@ fn expand(word: &str) -> String {
     for piece in pieces {
         let (name, rest) = split_variable(piece);
         // The shell sets PWD by itself.
-        expanded = if let Ok(value) = std::env::var(name)
+        expanded = if let Some(value) = environment.get(name)
             && name != "PWD"
         {
-            expanded + &value + rest
+            expanded + &value.to_string_lossy() + rest
         } else {
             let after = rest.rsplit([')', '}']).next().unwrap_or_default();
             after.strip_prefix('/').unwrap_or_default().to_owned()
         };
     }
     expanded
-}
-
-#[derive(Default)]
-struct SimpleCommand {
-    words: Vec<String>,
-    /// The words after `<`. Those after `>` are left out.
-    inputs: Vec<String>,
-}
-
-fn split_commands(text: &str) -> Vec<SimpleCommand> {
-    let mut commands = Vec::new();
-    let mut command = SimpleCommand::default();
-    let mut word = String::new();
-    let mut redirection = None;
-    let mut characters = text.chars();
-    loop {
-        let next = characters.next();
-        match next.unwrap_or('\n') {
-            '\\' => word.extend(characters.next().filter(|c| *c != '\n')),
-            quote @ ('\'' | '"') => word.extend(characters.by_ref().take_while(|c| *c != quote)),
-            '#' if word.is_empty() => {
-                characters.find(|c| *c == '\n');
-                commands.push(std::mem::take(&mut command));
-            }
-            end if end.is_whitespace() || ";|&()`<>".contains(end) => {
-                if !word.is_empty() {
-                    match redirection.take() {
-                        None => command.words.push(word.clone()),
-                        Some('<') => command.inputs.push(word.clone()),
-                        Some(_) => {}
-                    }
-                    word.clear();
-                }
-                match end {
-                    '<' | '>' => redirection = Some(end),
-                    ' ' | '\t' => {}
-                    _ => {
-                        redirection = None;
-                        commands.push(std::mem::take(&mut command));
-                    }
-                }
-                // What follows a command substitution continues a path whose beginning is unknown.
-                word.extend((end == ')').then_some('$'));
-            }
-            other => word.push(other),
-        }
-        if next.is_none() {
-            return commands;
-        }
-    }
 }
 
 #[cfg(test)]
@@ -262,12 +229,16 @@ mod tests {
             ("bash -c 'true; cat sub/conf'", true),
             ("fleetbox ssh vm \"$(cat sub/conf)\"", true),
             ("true 2>&1 \\\n sub/conf", true),
+            ("echo \"a \\\"b\\\"\"; cat sub/conf", true),
             ("date > sub/conf; date | tee sub/conf # sub/conf", false),
             ("fleetbox cp vm:conf sub/conf", false),
         ] {
             let is_conf = |read: &SetupRead| matches!(read, SetupRead::Mentioned(it) if it.path.ends_with("sub/conf"));
             assert_eq!(
-                mentions(command, directory.path()).iter().any(is_conf),
+                mentions(command, directory.path(), &SetupEnvironment::default())
+                    .reads
+                    .iter()
+                    .any(is_conf),
                 is_read,
                 "{command}"
             );

@@ -1,0 +1,62 @@
+//! `snapshot inputs` shows what cached setups depend on.
+
+use std::io::{self, Write};
+
+use fleetbox::__private::{SetupInput, label_of, new_error, setup_inputs};
+use fleetbox::{ErrorKind, harmless};
+use serde::Serialize;
+
+use super::{answered, printed, reported};
+use crate::args::Format;
+use crate::{Outcome, render, report};
+
+#[derive(Serialize)]
+struct CachedSetup {
+    snapshot: String,
+    inputs: Vec<SetupInput>,
+}
+
+pub(super) fn run(wanted: Option<&str>, format: Format) -> Outcome {
+    let name_part = wanted.map(label_of).unwrap_or_default();
+    let mut setups = Vec::new();
+    let mut code = 0;
+    for snapshot in answered(fleetbox::snapshots()?) {
+        match snapshot {
+            Ok(snapshot)
+                if snapshot.name().starts_with("setup-")
+                    && snapshot.name().contains(&name_part) =>
+            {
+                if let Some(inputs) = setup_inputs(&snapshot)? {
+                    setups.push(CachedSetup { snapshot: snapshot.name().to_owned(), inputs });
+                }
+            }
+            Ok(_) => {}
+            Err(error) => code = code.max(reported([&error])),
+        }
+    }
+    if setups.is_empty() {
+        if let Some(wanted) = wanted {
+            let message = format!("no cached setup has \"{wanted}\" in the name of its snapshot");
+            return Err(new_error(
+                ErrorKind::NotFound,
+                message,
+                Some("`fleetbox snapshot ls` lists the names"),
+            ));
+        }
+        report::nothing("no cached setups");
+    }
+    Ok(code.max(printed(match format {
+        Format::Json => render::json(&setups),
+        Format::Text => setups.iter().try_for_each(print),
+    })))
+}
+
+fn print(setup: &CachedSetup) -> io::Result<()> {
+    let mut out = io::stdout().lock();
+    writeln!(out, "{}", setup.snapshot)?;
+    for SetupInput { kind, name, detail } in &setup.inputs {
+        let separator = if detail.is_empty() { "" } else { ": " };
+        writeln!(out, "  {kind:12} {}", harmless(format!("{name}{separator}{detail}").as_bytes()))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,99 @@
+//! Learns what a setup's command reads, or that it cannot know.
+//!
+//! Nested `fleetbox` calls and Python programs (`sitecustomize.py`) report their own reads. For shell code, `syntax` finds
+//! the commands, `mentions` the files and variables that they name, and `visibility` whether that can be all.
+
+mod mentions;
+mod syntax;
+mod visibility;
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use fleetbox::__private::{InputExtent, InputPath, InputRecorder, STRICT, SetupRead};
+
+use self::mentions::mentions;
+use self::visibility::{AwaitedProgram, unseen_program, visibility};
+
+pub(super) const PYTHON_TRACKER: &str = include_str!("sitecustomize.py");
+/// By default, Ansible skips a play whose hosts do not exist, and succeeds. Strict mode sets this.
+pub(super) const ANSIBLE_MISMATCH: &str = "ANSIBLE_HOST_PATTERN_MISMATCH";
+
+/// The reads of one run of a setup command.
+pub(super) struct CommandReads {
+    recorder: Arc<InputRecorder>,
+    programs: Mutex<SetupPrograms>,
+}
+
+#[derive(Default)]
+struct SetupPrograms {
+    awaited: Vec<AwaitedProgram>,
+    /// How often a tracker has started in each script.
+    starts: HashMap<PathBuf, usize>,
+}
+
+impl CommandReads {
+    pub(super) fn new(recorder: Arc<InputRecorder>) -> Self {
+        Self { recorder, programs: Mutex::default() }
+    }
+
+    fn programs(&self) -> MutexGuard<'_, SetupPrograms> {
+        self.programs.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn add(&self, read: SetupRead) {
+        match &read {
+            SetupRead::Variable(name) if name == STRICT || name == ANSIBLE_MISMATCH => {
+                self.recorder.add(SetupRead::Strictness);
+            }
+            SetupRead::Path(input) | SetupRead::Mentioned(input)
+                if input.extent != InputExtent::Copy && is_installed_program(&input.path) =>
+            {
+                return;
+            }
+            _ => {}
+        }
+        self.recorder.add(read);
+    }
+
+    /// Must be called before the command runs.
+    pub(super) fn add_command(&self, command: &str, directory: &Path) {
+        let environment = self.recorder.environment();
+        let mentioned = mentions(command, directory, environment);
+        let visibility = visibility(command, directory, environment);
+        let whole = |path| InputPath { path, extent: InputExtent::Content };
+        if visibility.unseen.is_some() || !visibility.awaited.is_empty() {
+            mentioned.directories.into_iter().for_each(|it| self.add(SetupRead::Near(whole(it))));
+        }
+        mentioned.reads.into_iter().for_each(|read| self.add(read));
+        visibility.written.into_iter().for_each(|it| self.add(SetupRead::Written(whole(it))));
+        if let Some(why) = visibility.unseen {
+            self.add(SetupRead::Unseen(why));
+        }
+        self.programs().awaited.extend(visibility.awaited);
+    }
+
+    pub(super) fn note_tracker(&self, script: &Path) {
+        let script = script.canonicalize().unwrap_or_else(|_| script.to_owned());
+        *self.programs().starts.entry(script).or_default() += 1;
+    }
+
+    /// Doubts each program that has not reported back, whether it is no Python, ignores `PYTHONPATH` or never ran.
+    pub(super) fn finish(&self) {
+        let SetupPrograms { awaited, mut starts } = std::mem::take(&mut *self.programs());
+        for program in awaited {
+            match starts.get_mut(&program.script) {
+                Some(count @ 1..) => *count -= 1,
+                _ => return self.add(SetupRead::Unseen(unseen_program(&program.name))),
+            }
+        }
+    }
+}
+
+/// Whether this is the `bin` of a virtual environment, or in there. CI jobs often make a new one.
+fn is_installed_program(path: &Path) -> bool {
+    path.ancestors()
+        .take(2)
+        .any(|it| it.ends_with("bin") && it.with_file_name("pyvenv.cfg").exists())
+}
