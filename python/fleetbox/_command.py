@@ -1,19 +1,16 @@
 """Calls the `fleetbox` command."""
 
-# Tests often replace `socket.socket`, to mock or forbid network access.
-import _socket
 import contextlib
 import functools
-import json
 import shlex
 import shutil
-import subprocess
-import tempfile
 import warnings
 from collections.abc import Mapping, Sequence
 from importlib import metadata
 from pathlib import Path
 from typing import IO, Any
+
+from fleetbox._stdlib import _socket, json, os, signal, subprocess, tempfile
 
 OUTPUT_CHARACTERS_SHOWN = 4000
 # A broken program in the guest can cause these. Every other kind means that the test did not check what it meant to.
@@ -104,7 +101,7 @@ class Caller:
 
     def __init__(self, environment: dict[str, str]) -> None:
         self.environment = environment
-        self.directory = Path(environment["FLEETBOX_TEST_DIR"])
+        self.directory = environment["FLEETBOX_TEST_DIR"]
         self.is_strict = is_on(environment.get("FLEETBOX_STRICT"))
         # A forwarded port or a shared SSH connection reaches a guest without any further call.
         self.has_open_route = False
@@ -115,8 +112,10 @@ class Caller:
     ) -> subprocess.CompletedProcess[bytes]:
         """Raises for fleetbox's own errors, so the exit code of the result is a guest command's."""
         __tracebackhide__ = True
-        if not self.directory.exists():
+        if not os.access(self.directory, os.F_OK):
             raise FleetboxError("the VMs have been removed", "not_found", "use a VM only within the scope of its fixture")
+        if signal.getsignal(signal.SIGCHLD) == signal.SIG_IGN:
+            self.doubt("SIGCHLD is ignored, so every command seems to succeed")
         self.has_open_route |= "port" in arguments[:1]
         with tempfile.NamedTemporaryFile(dir=self.directory) as error_file:
             command = [str(find_binary()), f"--error-file={error_file.name}", *arguments]
@@ -135,6 +134,11 @@ class Caller:
         if result.returncode < 0:
             raise FleetboxError(f"fleetbox was killed by signal {-result.returncode}")
         return result
+
+    def doubt(self, message: str) -> None:
+        __tracebackhide__ = True
+        report_doubt(message, is_strict=self.is_strict)
+        self.ask({"Read": "Strictness"})
 
     def output(self, *arguments: str) -> str:
         """Makes a call that must succeed."""
@@ -160,7 +164,7 @@ class Caller:
         try:
             with contextlib.closing(_socket.socket(_socket.AF_UNIX)) as connection:
                 connection.settimeout(None)
-                connection.connect(str(self.directory / "socket"))
+                connection.connect(f"{self.directory}/socket")
                 connection.sendall(request.encode(errors="replace"))
                 reply = json.loads(b"".join(iter(lambda: connection.recv(1 << 16), b"")))
         except (OSError, ValueError) as error:

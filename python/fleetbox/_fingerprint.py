@@ -7,29 +7,53 @@ Python may have loaded outdated bytecode.
 import argparse
 import dataclasses
 import datetime
+import dis
 import enum
 import functools
-import hashlib
+import ipaddress
+import logging
 import numbers
-import os
 import re
 import string
 import sys
+import threading
 import types
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from hashlib import sha256
 from pathlib import PurePath
 from typing import Any
 
+import _pytest
+
+from fleetbox._stdlib import os
+
 PLAIN_TYPES = (type(None), str, bytes, bytearray, numbers.Number, range, slice, PurePath, enum.Enum, uuid.UUID)
-TIME_TYPES = (datetime.date, datetime.time, datetime.timedelta)
+TIME_TYPES = (datetime.date, datetime.time, datetime.timedelta, datetime.timezone)
+ADDRESS_TYPES = (ipaddress.IPv4Address, ipaddress.IPv6Address, ipaddress.IPv4Network, ipaddress.IPv6Network)
 RECORD_TYPES = (types.SimpleNamespace, argparse.Namespace, string.Template)
-FOREIGN_DIRECTORIES = (os.path.dirname(os.__file__) + "/", os.path.dirname(__file__) + "/")
+FOREIGN_DIRECTORIES = tuple(os.path.dirname(file) + "/" for file in (argparse.__file__, _pytest.__file__, __file__))
+# Nothing that these contain can reach a guest, except from the environment, whose reads are tracked.
+STATELESS_TYPES = (
+    logging.Logger,
+    type(os.environ),
+    type(threading.Lock()),
+    type(threading.RLock()),
+    types.EllipsisType,
+    types.GetSetDescriptorType,
+    types.MemberDescriptorType,
+    types.MethodDescriptorType,
+    types.WrapperDescriptorType,
+)
+STATELESS_TYPE_NAMES = ("object", "_abc_data", "_tuplegetter", "NotImplementedType", "_HAS_DEFAULT_FACTORY_CLASS")
+CACHE_TYPE = type(functools.cache(len))
+# With these, code reaches values that it does not name.
+INDIRECT_ACCESS = {"getattr", "globals", "vars", "eval", "exec", "modules", "import_module", "__import__", "__dict__"}
 DEPTH_MAX = 50
 
 
 def is_project_file(path: object) -> bool:
-    """Whether a source file is neither Python's, nor fleetbox's, nor part of an installed package."""
+    """Whether a source file is neither Python's, pytest's or fleetbox's, nor part of an installed package."""
     if not isinstance(path, str) or not os.path.isabs(path) or path.startswith(FOREIGN_DIRECTORIES):
         return False
     return "/site-packages/" not in path and "/dist-packages/" not in path
@@ -49,12 +73,34 @@ def names_in(code: types.CodeType) -> Iterator[str]:
             yield from names_in(constant)
 
 
+def imports_in(code: types.CodeType, package: str) -> Iterator[str]:
+    """The modules that the code may import when it runs."""
+    for instruction in dis.get_instructions(code):
+        if instruction.opname == "IMPORT_NAME":
+            # An unknown name may be a relative one.
+            yield instruction.argval if instruction.argval in sys.modules else package
+    for constant in code.co_consts:
+        if isinstance(constant, types.CodeType):
+            yield from imports_in(constant, package)
+
+
+def is_stub(value: object) -> bool:
+    """Whether a test has put this into a module of the standard library."""
+    if type(value) is types.FunctionType:
+        return is_project_file(value.__code__.co_filename)
+    return any(kind.__name__ == "NonCallableMock" for kind in type(value).__mro__)
+
+
 class Fingerprint:
-    def __init__(self) -> None:
+    def __init__(self, excluded: Sequence[object] = ()) -> None:
         # The digest of each global, by its full name.
         self.globals: dict[str, str] = {}
-        # The types of the values whose content is unknown.
+        # The types of the values whose content is unknown, and the globals that contain them.
         self.opaque: list[str] = []
+        self.opaque_globals: list[str] = []
+        # Why the code may use values that are not described here. The project's code has made those earlier.
+        self.gaps: list[str] = []
+        self._excluded = excluded
         self._digests: dict[int, str] = {}
         # An id is only unique while its object exists.
         self._alive: list[object] = []
@@ -63,29 +109,55 @@ class Fingerprint:
         if id(value) not in self._digests:
             self._alive.append(value)
             self._digests[id(value)] = "cycle"
-            description = self._describe(value, depth + 1) if depth < DEPTH_MAX else None
+            description = self._describe(value, depth + 1)
             text = ascii([type(value).__qualname__, description])
-            self._digests[id(value)] = hashlib.sha256(text.encode()).hexdigest()[:24]
+            self._digests[id(value)] = sha256(text.encode()).hexdigest()[:24]
         return self._digests[id(value)]
 
     def function(self, function: types.FunctionType, depth: int = 0) -> str:
-        self._add_globals(function.__globals__, sorted(set(names_in(function.__code__))), set(), depth)
-        return self.digest([function.__code__, function.__defaults__, function.__kwdefaults__, function.__closure__], depth)
+        names = set(names_in(function.__code__))
+        imported = imports_in(function.__code__, function.__globals__.get("__package__") or "")
+        self.gaps += [f"{function.__qualname__} uses `{name}`" for name in sorted(names & INDIRECT_ACCESS)]
+        self.gaps += [f"{function.__qualname__} imports {name}" for name in imported if is_project_module(sys.modules.get(name))]
+        self._add_globals(function.__globals__, sorted(names), set(), depth)
+        attributes = {name: value for name, value in vars(function).items() if name != "pytestmark"}
+        defaults = [function.__defaults__, function.__kwdefaults__]
+        return self.digest([function.__code__, defaults, function.__closure__, attributes], depth)
 
     def _add_globals(self, namespace: dict[str, Any], names: list[str], visited: set[int], depth: int) -> None:
         visited.add(id(namespace))
+        module = str(namespace.get("__name__"))
+        package = module.partition(".")[0]
+        is_standard = package in sys.stdlib_module_names and not is_project_file(namespace.get("__file__"))
+        is_tool = is_standard or package in ("pytest", "_pytest", "fleetbox")
         for name in filter(namespace.__contains__, names):
             value = namespace[name]
-            if not issubclass(type(value), types.ModuleType):
-                self.globals[f"{namespace.get('__name__')}.{name}"] = self.digest(value, depth)
-            elif is_project_module(value) and id(vars(value)) not in visited:
-                self._add_globals(vars(value), names, visited, depth)
+            full_name = f"{module}.{name}"
+            if full_name in self._excluded:
+                continue
+            if issubclass(type(value), types.ModuleType):
+                if id(vars(value)) not in visited:
+                    self._add_globals(vars(value), names, visited, depth)
+            elif not is_tool or is_stub(value) or full_name == "sys.argv":
+                opaque_before = len(self.opaque)
+                self.globals[full_name] = self.digest(value, depth)
+                if len(self.opaque) > opaque_before:
+                    self.opaque_globals.append(full_name)
 
     def _describe(self, value: Any, depth: int) -> object:
         # `isinstance` would wake a lazy proxy, such as Django's settings.
         kind = type(value)
-        if issubclass(kind, PLAIN_TYPES + TIME_TYPES):
+        if issubclass(kind, PLAIN_TYPES + TIME_TYPES + ADDRESS_TYPES):
             return repr(value)
+        if issubclass(kind, STATELESS_TYPES) or kind.__name__ in STATELESS_TYPE_NAMES:
+            return None
+        if depth > DEPTH_MAX:
+            self.opaque.append(kind.__qualname__)
+            return None
+        if kind is types.ModuleType and is_project_module(value):
+            self.gaps.append(f"it uses the module {value.__name__} as a value")
+        if kind is CACHE_TYPE and value.cache_info().currsize:
+            self.gaps.append(f"{value.__qualname__} has cached a result")
         if issubclass(kind, list | tuple):
             return [self.digest(item, depth) for item in value]
         if issubclass(kind, set | frozenset):
@@ -113,6 +185,17 @@ def members_of(value: Any) -> object:
         return [value.__func__, value.__self__]
     if kind in (staticmethod, classmethod):
         return value.__func__
+    if kind is types.ModuleType:
+        return value.__name__
+    if kind is types.BuiltinFunctionType:
+        return [value.__name__, value.__self__]
+    if kind is types.FunctionType and "__wrapped__" not in vars(value):
+        # This is a library's function.
+        return [value.__module__, value.__qualname__, value.__closure__]
+    if kind is functools.cached_property:
+        return value.func
+    if kind.__module__ == "typing" or kind in (types.GenericAlias, types.UnionType):
+        return repr(value)
     if kind is property:
         return value.fget
     if kind is re.Pattern:

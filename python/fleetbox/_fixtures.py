@@ -131,7 +131,7 @@ def pytest_runtest_setup(item: pytest.Item) -> Generator[None, None, None]:
     """pytest runs a shared fixture only for its first test, so this notes its later uses."""
     __tracebackhide__ = True
     pool = item.config.stash[POOL]
-    pool.item = item
+    pool.begin(item)
     yield
     names = fixture_names(item)
     shared = {name: request for name, request in pool.shared_fixtures.items() if name in names}

@@ -1,13 +1,16 @@
 """Keeps the running VMs of a pytest session. Each set of VMs belongs to a test, a class, a module or the session."""
 
+import contextlib
 import os
 import uuid
 from dataclasses import dataclass, field
 
 import pytest
 
-from fleetbox._command import FleetboxError, is_on
+from fleetbox._command import FleetboxError, find_binary, is_on
+from fleetbox._environment import SessionEnvironment
 from fleetbox._options import Node, Options, Scope, command_flags, command_line, marker_options, scope_node, vm_options
+from fleetbox._outputs import before_setup
 from fleetbox._run import Run, Verdict
 from fleetbox._setup import SetupFunction
 from fleetbox._vm import Cluster
@@ -53,6 +56,7 @@ def fixture_names(item: Node) -> list[str]:
 class VmPool:
     # The test that is running.
     item: pytest.Item
+    _environment: SessionEnvironment
 
     def __init__(self, config: pytest.Config) -> None:
         self._config = config
@@ -67,6 +71,18 @@ class VmPool:
         self._variables = {"FLEETBOX_RUN_ID": run_id}
         if config.getoption("fleetbox_rerun_setups"):
             self._variables["FLEETBOX_RERUN_SETUPS"] = "1"
+
+    def note_host(self) -> None:
+        """Looks up what a test could hide by changing the environment."""
+        self._environment = SessionEnvironment()
+        # Only a test that needs the command may fail without it.
+        with contextlib.suppress(FleetboxError):
+            find_binary()
+
+    def begin(self, item: pytest.Item) -> None:
+        """If a plugin repeats a test, its failed start is repeated too."""
+        self.item = item
+        self._entries = [entry for entry in self._entries if entry.user is not item or isinstance(entry.outcome, Run)]
 
     def get(self, request: VmRequest) -> Cluster:
         """Returns the VMs, which start if necessary, and notes that the current test uses them."""
@@ -91,13 +107,20 @@ class VmPool:
     def _start(self, request: VmRequest) -> Run:
         __tracebackhide__ = True
         options = request.options
+        flags = command_flags(options, request.owner)
+        strict = "1" if options.get("strict", self.is_strict) else ""
+        variables = {**self._environment.for_fleetbox(), **self._variables, "FLEETBOX_STRICT": strict}
+        # A pattern such as *.py also matches the code under test.
+        test_files = [pattern for pattern in self._config.getini("python_files") if pattern not in ("*", "*.py")]
+        if options.get("setup"):
+            before_setup(self._config, variables)
+            flags += [f"--setup-test-files={pattern}" for pattern in test_files]
         setup = None
         if callable(options.get("setup")):
             excluded = options.get("setup_exclude")
             excluded = excluded if isinstance(excluded, list | tuple) else [excluded]
-            setup = SetupFunction(options["setup"], excluded, takes_cluster=request.takes_cluster)
-        variables = {**self._variables, "FLEETBOX_STRICT": "1" if options.get("strict", self.is_strict) else ""}
-        return Run(command_flags(options, request.owner), setup, self._config.rootpath, variables)
+            setup = SetupFunction(options["setup"], excluded, test_files, takes_cluster=request.takes_cluster)
+        return Run(flags, setup, self._config.rootpath, variables)
 
     def is_failed_start(self, error: BaseException) -> bool:
         return any(entry.outcome is error for entry in self._entries)

@@ -13,7 +13,7 @@ from fleetbox._pool import POOL, VmPool, fixture_names
 
 IS_RUNNING = pytest.StashKey[bool]()
 SUBTEST_FAILURES = pytest.StashKey[list[str]]()
-SETUP_NOTICE = re.compile(r"running the setup .* because .*|^warning: the setup .*", re.MULTILINE)
+SETUP_NOTICE = re.compile(r"running the setup .* because .*|^(?:warning|note): the setup .*", re.MULTILINE)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -1,13 +1,7 @@
 """Drives one `fleetbox test` process: its setup if that is not cached, and then any number of verdicts."""
 
 import contextlib
-import marshal
-import os
-import selectors
-import socket
-import subprocess
 import sys
-import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,13 +10,19 @@ import pytest
 
 from fleetbox._command import Caller, FleetboxError, find_binary, read_error, report_doubt
 from fleetbox._setup import SetupFunction
+from fleetbox._stdlib import _socket, io, marshal, os, select, subprocess, tempfile
 from fleetbox._vm import Cluster
 
 # The text of a setup is part of its cache key, so it must not contain paths into the virtual environment.
 BRIDGE = 'exec "$PYTEST_FLEETBOX_PYTHON" -IS "$PYTEST_FLEETBOX_BRIDGE"'
+BRIDGE_VARIABLES = {
+    "PYTEST_FLEETBOX_PYTHON": sys.executable,
+    "PYTEST_FLEETBOX_BRIDGE": str(Path(__file__).with_name("_bridge.py")),
+}
 # A shared SSH connection can inherit the socket and keep it open, so the process is checked as well.
-EXIT_POLL_SECONDS = 0.5
+EXIT_POLL_MS = 500
 FAILURE_CHARACTERS_MAX = 16_000
+TEMPORARY_DIRECTORY = tempfile.gettempdir()
 
 
 @dataclass(frozen=True)
@@ -42,20 +42,18 @@ class Run:
         __tracebackhide__ = True
         if setup:
             flags = [*flags, f"--setup={BRIDGE} setup", *setup.flags()]
-            # A function that uses relative paths depends on this.
-            variables = {**variables, "PWD": os.getcwd()}
+            # A function that uses relative paths depends on this. A test may have removed the directory.
+            with contextlib.suppress(FileNotFoundError):
+                variables = {**variables, "PWD": os.getcwd()}
         self._judged_contacts: int | None = None
-        self._error_file = tempfile.TemporaryFile()
-        self._socket, theirs = socket.socketpair()
+        self._error_file = tempfile.TemporaryFile(dir=TEMPORARY_DIRECTORY)
+        self._socket, theirs = _socket.socketpair()
+        # A default timeout would make them non-blocking.
+        self._socket.settimeout(None)
+        theirs.settimeout(None)
         command = [str(find_binary()), f"--error-file=/dev/fd/{self._error_file.fileno()}", "test", "--in-parts", *flags]
-        environment = {
-            **os.environ,
-            **variables,
-            "PYTEST_FLEETBOX_PYTHON": sys.executable,
-            "PYTEST_FLEETBOX_BRIDGE": str(Path(__file__).with_name("_bridge.py")),
-            "PYTEST_FLEETBOX_SOCKET": str(theirs.fileno()),
-        }
-        with theirs:
+        environment = {**variables, **BRIDGE_VARIABLES, "PYTEST_FLEETBOX_SOCKET": str(theirs.fileno())}
+        with contextlib.closing(theirs):
             self._process = subprocess.Popen(
                 [*command, "--", "sh", "-c", f"{BRIDGE} body"],
                 cwd=working_directory,
@@ -124,18 +122,18 @@ class Run:
             self._release()
 
     def _release(self) -> None:
-        with self._socket, self._error_file, self._process:
+        with contextlib.closing(self._socket), self._error_file, self._process:
             self._process.terminate()
 
     def _next_phase(self) -> str:
         __tracebackhide__ = True
-        with selectors.DefaultSelector() as selector:
-            selector.register(self._socket, selectors.EVENT_READ)
-            while not selector.select(EXIT_POLL_SECONDS):
-                if self._process.poll() is not None:
-                    raise self._exit_error()
+        poller = select.poll()
+        poller.register(self._socket, select.POLLIN)
+        while not poller.poll(EXIT_POLL_MS):
+            if self._process.poll() is not None:
+                raise self._exit_error()
         try:
-            with self._socket.makefile("rb") as from_bridge:
+            with io.open(self._socket.fileno(), "rb", closefd=False) as from_bridge:
                 message = marshal.load(from_bridge)
         except (EOFError, OSError):
             raise self._exit_error() from None
@@ -146,8 +144,8 @@ class Run:
         # If fleetbox has already ended this phase, the next step reports why.
         with contextlib.suppress(OSError):
             if failure is not None:
-                explanation = self._caller.directory / "failure"
-                explanation.write_text(failure, encoding="utf-8", errors="replace")
+                with io.open(f"{self._caller.directory}/failure", "wb") as explanation:
+                    explanation.write(failure.encode(errors="replace"))
         with contextlib.suppress(OSError):
             self._socket.sendall(bytes([failure is not None]))
 

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from testinfra.backend.ansible import AnsibleBackend
 from testinfra.backend.base import BaseBackend, CommandResult
 from testinfra.host import Host
 
@@ -11,6 +12,7 @@ from fleetbox._vm import Vm
 
 class VmBackend(BaseBackend):
     NAME = "fleetbox"
+    HAS_RUN_ANSIBLE = True
     # The `host` fixture gets its value before the VM starts.
     vm: Vm | None = None
 
@@ -18,13 +20,30 @@ class VmBackend(BaseBackend):
         self.vm = vm
         self.hostname = vm.name
 
-    def run(self, command: str, *args: str, **kwargs: Any) -> CommandResult:
+    def _connected_vm(self) -> Vm:
         __tracebackhide__ = True
         if self.vm is None:
             raise FleetboxError("this host has no VM", "usage", "add the fleetbox marker to the test")
+        return self.vm
+
+    def run(self, command: str, *args: str, **kwargs: Any) -> CommandResult:
+        __tracebackhide__ = True
+        vm = self._connected_vm()
         line = self.get_command(command, *args)
-        ended = self.vm._caller.call(["ssh", self.vm.label, "--", line], description=f"{self.vm.label}: {line!r}")
+        ended = vm._caller.call(["ssh", vm.label, "--", line], description=f"{vm.label}: {line!r}")
         return self.result(ended.returncode, line.encode(), ended.stdout, ended.stderr)
+
+    def _ansible(self) -> AnsibleBackend:
+        vm = self._connected_vm()
+        # Ansible makes its own connections. This call shows that the test has used its VM.
+        vm._caller.output("inspect", vm.label)
+        return AnsibleBackend(vm.label, ansible_inventory=str(vm.inventory))
+
+    def run_ansible(self, module_name: str, module_args: str | None = None, **options: Any) -> Any:
+        return self._ansible().run_ansible(module_name, module_args, **options)
+
+    def get_variables(self) -> dict[str, Any]:
+        return self._ansible().get_variables()
 
 
 def new_host(*, sudo: bool, sudo_user: str | None = None) -> Host:

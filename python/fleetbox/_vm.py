@@ -1,13 +1,12 @@
 """The values of the `vm` and `cluster` fixtures."""
 
-import json
-import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from fleetbox._command import Caller, FleetboxError, describe_output, report_doubt, to_flags
+from fleetbox._stdlib import json, os
 
 HostPath = str | os.PathLike[str]
 CONTAINER_NOT_RUNNING = "fleetbox: the container is not running\n"
@@ -108,8 +107,7 @@ class _CommandRunner:
         stderr = ended.stderr.decode(errors="replace")
         result = CommandResult(ended.returncode, stdout, stderr, ended.stdout, ended.stderr)
         if stderr == CONTAINER_NOT_RUNNING:
-            doubt = f"{description} did not run, because the container is not running"
-            report_doubt(doubt, is_strict=self._caller.is_strict)
+            self._caller.doubt(f"{description} did not run, because the container is not running")
         if check and not result:
             raise CommandError(description, result)
         return result

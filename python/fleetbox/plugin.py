@@ -2,7 +2,7 @@
 
 import pytest
 
-from fleetbox import _fixtures, _host, _reports
+from fleetbox import _fixtures, _host, _outputs, _reports
 from fleetbox._fixtures import cluster, vm
 from fleetbox._paths import root_directories
 from fleetbox._pool import POOL, VmPool
@@ -17,7 +17,7 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
     )
     group.addoption("--fleetbox-rerun-setups", action="store_true", help="run each setup once, even if it is cached")
     # This must happen before any conftest.py is loaded, so that its fixtures can override ours.
-    for module in (_fixtures, _host, _reports):
+    for module in (_fixtures, _host, _outputs, _reports):
         pluginmanager.register(module)
 
 
@@ -34,6 +34,11 @@ def pytest_configure(config: pytest.Config) -> None:
     # pytest does not call that hook for a plugin that a conftest.py loads.
     pytest_load_initial_conftests(config)
     config.stash[POOL] = VmPool(config)
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Every conftest.py has configured the session by now, and no fixture has patched anything yet."""
+    session.config.stash[POOL].note_host()
 
 
 @pytest.hookimpl(tryfirst=True)

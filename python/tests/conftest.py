@@ -21,6 +21,8 @@ def oops(vm):
 @pytest.fixture
 def suite(pytester, monkeypatch, tmp_path):
     home = tmp_path / "state"
+    # pytester makes the suite's directory the home, which fleetbox would not take for a project.
+    monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("FLEETBOX_HOME", str(home))
     monkeypatch.setenv("FLEETBOX_BUNDLE_DIR", str(tmp_path / "bundles"))
     monkeypatch.setenv("FLEETBOX_BACKEND", "fake")
