@@ -58,6 +58,7 @@ IMAGES = {
         packages="/usr/bin/qemu-system-aarch64:qemu-system-arm /usr/bin/qemu-aarch64-static:qemu-user-static",
     ),
     **built("debian-13", "debian-13"),
+    **built("debian-13-podman", "debian-13 --include podman,crun,catatonit,apparmor"),
     **built("debian-13-redis", "debian-13 --include redis-server"),
     **built(
         "debian-13-hardened",
@@ -93,6 +94,7 @@ TOOLS = {
         packages="/usr/bin/rsync:rsync /usr/bin/ansible:ansible-core /usr/lib/openssh/sftp-server:openssh-sftp-server "
         + python_modules("paramiko")
     ),
+    "make": Prerequisite(packages="/usr/bin/make:make /usr/bin/git:git"),
     "nft": Prerequisite(packages="/usr/sbin/nft:nftables"),
     "python-tools": Prerequisite("get_python_linters"),
     "shellcheck": Prerequisite(packages="/usr/bin/shellcheck:shellcheck"),
@@ -112,7 +114,7 @@ TOOLS = {
         packages="/usr/share/doc/linux-source:linux-source /usr/bin/flex:flex /usr/bin/bison:bison /usr/bin/bc:bc "
         "/usr/bin/make:make /usr/include/libelf.h:libelf-dev /sbin/depmod:kmod",
     ),
-    "small-containers": Prerequisite('scripts/container-images "$TEST_ARCHIVES" tools awkward'),
+    "small-containers": Prerequisite('scripts/container-images "$TEST_ARCHIVES" tools awkward layers'),
     "all-containers": Prerequisite('scripts/container-images "$TEST_ARCHIVES"'),
     "registry": Prerequisite(packages="/usr/bin/skopeo:skopeo /usr/bin/podman:podman /usr/bin/docker-registry:docker-registry"),
     # Compose 5 needs a newer daemon than Debian 12's.
@@ -123,6 +125,7 @@ TOOLS = {
     "redis-cli": Prerequisite(packages="/usr/bin/redis-cli:redis-tools"),
     "redis-6.0": Prerequisite("get_old_redis"),
     "etcd-3.4.16": Prerequisite("get_conda_environment etcd-3.4.16 etcd=3.4.16"),
+    "node": Prerequisite("get_conda_environment node nodejs"),
     "go": Prerequisite("get_conda_environment go go-nocgo"),
     "venv": Prerequisite(packages="/usr/share/doc/python3-venv:python3-venv"),
     "qemu-trixie": Prerequisite("get_qemu trixie"),

@@ -54,7 +54,7 @@ TERMS = Script("terms", "check_table")
 FAKE = Tests("fake", ["conformance"], prefix="on_backend fake", is_light=True)
 SERVED_FAKE = Tests("served", ["conformance"], prefix="on_backend fake served", is_light=True)
 DATAGRAMS = Tests("datagrams", ["unit/holder::net::switch::tests"], prefix="FLEETBOX_DATAGRAM_PORTS=1", is_light=True)
-PYTEST = Script("pytest", "run_pytest -n 3 -p pytester python/tests", uses=["python-tools"])
+PYTEST = Script("pytest", "run_pytest -n 3 -p pytester python/tests", uses=["python-tools", "make"])
 # The guest programs only run on Linux.
 SCRIPTS = Script(
     "scripts", "run_pytest scripts/check $(is_mac || echo crates/fleetbox/guest/tests)", uses=["python-tools"], uses_build=False
@@ -74,7 +74,7 @@ SUITES = [
         Tests("scenarios", ["readme", "conformance", *UNITS_WITH_GUESTS], without=ELSEWHERE, uses=["default-guest"]),
         Tests("scenarios-on-qemu", ["conformance"], without=ELSEWHERE, prefix="on_backend qemu", uses=["default-guest"],
               is_kvm_repeat=True),
-        Tests("command", ["fleetbox-cli/*"], without=ELSEWHERE, uses=["default-guest", "compose", "ssh-clients", "nft"],
+        Tests("command", ["fleetbox-cli/*"], without=ELSEWHERE, uses=["default-guest", "compose", "ssh-clients", "nft", "make"],
               is_light=True),
         Tests("api", ["fleetbox/*"], without=["readme", "conformance", *ELSEWHERE], uses=["default-guest", "compose"],
               is_light=True),
@@ -86,7 +86,8 @@ SUITES = [
     ]),
     Suite("journeys", "every main feature on real guests", part="journeys", minutes=30, in_ci=True, steps=[
         Tests("scripts", ["journeys"], without=within("journeys", "a_fault_* over_* with_* like_docker"), ignored="all",
-              prefix="with_plugin", uses=[*CI_GUESTS, "virtiofsd", "swtpm", "small-containers", "python-tools", "module-kit"]),
+              prefix="with_plugin", uses=[*CI_GUESTS, "virtiofsd", "swtpm", "small-containers", "python-tools", "module-kit",
+                                          "make", "ssh-clients"]),
         Tests("scenarios", FEATURE_SCENARIOS, without=LONG, uses=CI_GUESTS),
         Tests("scenarios-on-qemu", FEATURE_SCENARIOS, without=LONG, prefix="on_backend qemu", uses=CI_GUESTS, is_kvm_repeat=True),
         Tests("faults", ["journeys::a_fault_*"], ignored="all", uses=["default-guest", "other-kernel"]),
@@ -114,7 +115,7 @@ SUITES = [
         TERMS,
         Script("rust", "check_code"),
         Tests("units", ["unit/*", "fleetbox-cli/*"], without=["like_local"], prefix="FLEETBOX_REQUIRE=fake with_empty_state",
-              uses=["cloud-init", "compose"], is_light=True),
+              uses=["cloud-init", "compose", "make"], is_light=True),
         Tests("api", ["fleetbox/*", "tallyd/*", "like_local"], without=["conformance"],
               prefix="FLEETBOX_REQUIRE=fake FLEETBOX_OFFLINE=1 with_empty_state", is_light=True),
         FAKE,
@@ -205,6 +206,8 @@ SUITES = [
     ]),
     Suite("languages", "the wheel, Ansible, shell and Go", part="images", minutes=15, needs=["micromamba"], steps=[
         Script("wheel", "test_wheel", uses=[*GUESTS, "venv", "go", "ssh-clients"]),
+        Tests("builds", ["setup_doubts::with_*"], ignored="all", prefix='PATH="$tools/go/go/bin:$tools/node/bin:$PATH"',
+              uses=["go", "node", "make"]),
     ]),
 
     Suite("fakes", "more settings for the fake backend", part="root", minutes=2, steps=[
@@ -217,6 +220,9 @@ SUITES = [
     Suite("stand-ins", "guests like other distributions", part="root", minutes=30, needs=["sudo", "x86-64"], steps=[
         Tests("tests", ["stand_ins"], ignored="all", prefix="FLEETBOX_STRICT=1",
               uses=["debian-11", "debian-sid", "fedora-like", "ubuntu-like", "uefi"]),
+    ]),
+    Suite("podmans", "containers on podman 3 and 5", part="root", minutes=15, needs=["sudo", "x86-64"], steps=[
+        Tests("tests", ["journeys::with_other_podman"], ignored="all", uses=["debian-11", "debian-13-podman", "small-containers", "compose"]),
     ]),
     Suite("ubuntu", "Ubuntu 24.04 as the host", part="root", minutes=10, needs=["sudo", "x86-64"], steps=[
         Script("quickstart", "test_ubuntu_host"),
@@ -298,7 +304,7 @@ CHILDREN = [
     "input::tells_its_policies",
     "kill::victim",
     *within("looking", "collects_profiles stops_and_fails waits_for_its_setup"),
-    "setups::many_tests",
+    *within("setups", "many_tests reads_by_itself"),
     *within("testing", "crashes_and_fails_later fails_and_is_kept stands_still wants_an_image"),
     "user_path::with_another_vmm",
     "unit/disk::kernel::tests::hostile_images_are_read_within_a_bound",

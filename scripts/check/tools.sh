@@ -57,9 +57,10 @@ get_virtiofsd() {
 }
 
 get_python_linters() {
-    [ -x "$tools/linters/bin/pytest" ] ||
+    [ -d "$tools/linters/pyfakefs" ] ||
         python3 -m pip install --quiet --disable-pip-version-check --upgrade --target "$tools/linters" \
-            'ruff==0.14.*' 'mypy==1.18.*' 'pytest==9.*' 'pytest-xdist==3.*' 'pytest-testinfra==10.*'
+            'ruff==0.14.*' 'mypy==1.18.*' 'pytest==9.*' 'pytest-xdist==3.*' 'pytest-testinfra==10.*' \
+            'pytest-rerunfailures==16.*' 'pyfakefs==5.*'
 }
 
 # The tools that merge coverage must be of the compiler's LLVM.

@@ -74,15 +74,47 @@ fn property(report: &str, name: &str) -> Outcome<f64> {
     value.ok_or_else(|| Failure::new(format!("pytest's report contains no {name}")))
 }
 
-pub(super) fn setup_inputs(stage: &Stage) -> Outcome<Vec<Row>> {
-    let runs = stage.runs_or(15);
-    let many = stage.file("many");
-    for number in 0..10_000 {
-        let directory = many.join((number / 100).to_string());
+fn write_files(root: &Path, count: usize) -> Outcome<()> {
+    for number in 0..count {
+        let directory = root.join((number / 100).to_string());
         std::fs::create_dir_all(&directory).map_err(Failure::io("create", &directory))?;
         let file = directory.join(number.to_string());
         std::fs::write(&file, [b'x'; 4096]).map_err(Failure::io("write", &file))?;
     }
+    Ok(())
+}
+
+pub(super) fn whole_project(stage: &Stage) -> Outcome<Vec<Row>> {
+    let runs = stage.runs_or(15);
+    let project = stage.file("project");
+    write_files(&project, 20_000)?;
+    process::time(
+        process::command("sh").args(["-ec", "git init -q; git add -A"]).current_dir(&project),
+    )?;
+    let test = |options: &[&str]| {
+        stage.check_interrupted()?;
+        let mut command = process::command(stage.cli()?);
+        command.args(["test", "--setup", "ls"]).args(options).args(["--", "true"]);
+        process::time(command.current_dir(&project)).map(seconds)
+    };
+    test(&[])?;
+    let (whole_s, declared_s) =
+        side_by_side(runs, |_| test(&[]), |_| test(&["--setup-inputs-complete"]))?;
+    let note = "an empty test whose setup depends on a project of 20,000 unchanged files, against one that does not";
+    Ok(vec![Row::new(
+        "languages-project",
+        (whole_s, Some(declared_s)),
+        "s",
+        Bound::TimesAsLong(1.1),
+        runs,
+        note,
+    )])
+}
+
+pub(super) fn setup_inputs(stage: &Stage) -> Outcome<Vec<Row>> {
+    let runs = stage.runs_or(15);
+    let many = stage.file("many");
+    write_files(&many, 10_000)?;
     let test = |input: &Path| {
         stage.check_interrupted()?;
         let mut command = process::command(stage.cli()?);

@@ -87,6 +87,7 @@ const FIGURES: &[(&str, &str, Measure)] = &[
     ("languages-scope", "pytest tests on a shared VM, against forks", languages::shared_vms),
     ("languages-testinfra", "a testinfra command, against `vm.run`", languages::testinfra),
     ("languages-inputs", "the check of 10,000 setup inputs", languages::setup_inputs),
+    ("languages-project", "the check of a project of 20,000 files", languages::whole_project),
     ("languages-cache", "the first test after a CI cache is restored", languages::restored_cache),
     ("crash-bugs", "the textbook bugs that crash tests find", crash::bugs),
     ("crash-speed", "the speed of crash tests", crash::speed),

@@ -68,6 +68,7 @@ mod routable;
 mod run;
 mod scripts;
 mod setuid;
+mod setup_doubts;
 mod setup_inputs;
 mod shell;
 mod ssh_clients;

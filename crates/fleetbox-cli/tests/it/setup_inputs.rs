@@ -5,11 +5,11 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use crate::process::{Ran, has_tool, until};
 use crate::project::{Project, SOON};
 
-const CONTACT: &str = "fleetbox exec vm true";
+pub(crate) const CONTACT: &str = "fleetbox exec vm true";
 
 /// Why the setup ran, or `None` if it did not.
 #[track_caller]
-fn reason(ran: &Ran) -> Option<&str> {
+pub(crate) fn reason(ran: &Ran) -> Option<&str> {
     assert_eq!(ran.code, 0, "{ran:?}");
     ran.stderr.lines().find_map(|line| Some(line.split_once(" because ")?.1))
 }
@@ -63,7 +63,7 @@ fn any_change_to_any_input_runs_the_setup_again() {
     );
     project.write("render.py", "#1000\nimport helper\nprint(open('temp' + 'late').read())\n");
     project.run("ln -s ../behind-link declared/link").ok();
-    let options = r#"--setup "sh -e scripts/install -x --with='named with space'" --setup-input declared --fixture fixture:/mnt/f"#;
+    let options = r#"--setup "sh -e scripts/install -x --with='named with space'" --setup-inputs-complete --setup-input declared --fixture fixture:/mnt/f"#;
     let test = || project.test(options, CONTACT);
     assert!(reason(&test()).is_some());
 

@@ -3,6 +3,7 @@
 . "$(dirname "$0")/expect.sh"
 
 cp "$JOURNEYS/widget_test.py" .
+export ANSIBLE_TIMEOUT=120 ANSIBLE_PIPELINING=1 ANSIBLE_PYTHON_INTERPRETER=/usr/bin/python3
 run_tests() {
     python3 -m pytest -p fleetbox.plugin -p no:cacheprovider -q --rootdir . --fleetbox-strict widget_test.py -k "$1"
 }

@@ -1,10 +1,14 @@
 # shellcheck shell=bash disable=SC2016 source-path=SCRIPTDIR
-# A systemd service under `fleetbox test`: a cached setup, the verdict, the failure page, and kill -9.
+# A systemd service under `fleetbox test`: a setup that builds and copies it, the verdict, the failure page, and kill -9.
 . "$(dirname "$0")/expect.sh"
 
 cp "$JOURNEYS/greeter.py" .
+git init -q
+echo build >.gitignore
+printf 'build/greeter.py: greeter.py\n\tinstall -D $< $@\n' >Makefile
 install='printf x >>setups
-    fleetbox cp greeter.py vm:/var/tmp/
+    make
+    fleetbox cp build/greeter.py vm:/var/tmp/
     fleetbox exec -u root vm -- systemd-run -q --unit greeter python3 /var/tmp/greeter.py
     fleetbox wait vm --command "ss -ltn | grep :7000"'
 run_test() { fleetbox test --setup "$install" -- bash -ec "$1"; }
@@ -13,10 +17,13 @@ client='address=$(fleetbox port vm 7000)
     fleetbox wait vm --inactive greeter || true'
 
 exits 0 run_test "$client"
+prints 'depends on the whole project' --setup-inputs-complete
+exits 0 fleetbox snapshot inputs
+prints "$(pwd -P): 3 files" build/greeter.py
 
-exits 137 run_test 'echo "$FLEETBOX_VM_VM_NAME" >name; pgrep -f "$FLEETBOX_VM_VM_NAME" && kill -9 $PPID'
+exits 137 run_test 'echo "$FLEETBOX_VM_VM_NAME" >build/name; pgrep -f "$FLEETBOX_VM_VM_NAME" && kill -9 $PPID'
 is_gone() { ! pgrep -f "$1" >/dev/null && ! compgen -G "$FLEETBOX_HOME/clusters/*/$1"; }
-eventually is_gone "$(cat name)"
+eventually is_gone "$(cat build/name)"
 [ "$(cat setups)" = x ] || fail 'the setup did not run exactly once'
 
 # This version still answers, so only the health check can fail the test. A stale setup would pass.

@@ -1,5 +1,7 @@
 """pytest.sh runs these tests with a correct and a broken stop.sh."""
 
+import socket
+
 import pytest
 
 from fleetbox import FleetboxError, project_path
@@ -24,6 +26,7 @@ def service(vm):
 def test_teardown(service, host):
     assert host.service("first").is_running
     assert host.file("/etc/stop.sh").user == "root"
+    assert host.ansible("ping")["ping"] == "pong"
 
 
 def test_our_failures_are_not_results(vm):
@@ -46,9 +49,12 @@ def test_waits_are_not_fooled(vm):
 
 def test_revert(vm, tmp_path):
     vm.sh("echo saved >/root/secret", user="root")
+    address = vm.forward(22)
     vm.snapshot()
     vm.sh("rm /root/secret", user="root")
     vm.revert()
+    with socket.create_connection(address) as sshd:
+        assert sshd.recv(4) == b"SSH-"
     vm.copy_from("/root/secret", tmp_path, sudo=True)
     assert (tmp_path / "secret").read_text() == "saved\n"
 

@@ -22,6 +22,10 @@ services:
   outsider:
     image: ./tools.tar
     networks: [other]
+  # The tests do not select this service, which would be refused.
+  debugger:
+    image: ./tools.tar
+    network_mode: service:shop
 
 networks:
   other:

@@ -2,7 +2,7 @@
 
 import pytest
 
-pytestmark = pytest.mark.fleetbox(compose="compose.yaml", disk_slots=1)
+pytestmark = pytest.mark.fleetbox(compose="compose.yaml", services=["client", "outsider"], disk_slots=1)
 FETCH = "wget -qO- http://shop/seed"
 SETTINGS = """set -e
     wget -qO- http://store/seed | cmp /data/seed
