@@ -10,6 +10,7 @@
 mod answers;
 pub(crate) mod attached;
 mod begin;
+pub(crate) mod channel;
 mod child;
 mod command;
 mod connection;

@@ -5,7 +5,6 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 
 use super::DISK;
 use super::files::FileChange;
@@ -15,10 +14,12 @@ use crate::base::erased::json;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::guest;
 use crate::model::disk::Disk;
-use crate::ssh::{Child, ChildOutput, Command, Stdio};
+use crate::ssh::Command;
+use crate::ssh::channel::{ProgramChannel, answer_within, invalid_message};
 
 /// The agent writes the marks of a state here when it mounts that state.
 pub(super) const MARKS_FILE: &str = "/run/fleetbox-crash/marks";
+const NAME: &str = "the crash test's agent";
 const RUN_DIR: &str = "/run/fleetbox-crash";
 const LINE_BYTES_MAX: usize = 8 << 20;
 /// For requests whose work does not depend on the user's program.
@@ -69,10 +70,7 @@ pub(super) enum AgentMessage {
 }
 
 pub(super) struct GuestAgent {
-    child: Child,
-    output: BufReader<ChildOutput>,
-    /// Kept here so that [`GuestAgent::receive`] can be cancelled.
-    unfinished_line: Vec<u8>,
+    channel: ProgramChannel,
 }
 
 impl GuestAgent {
@@ -80,7 +78,7 @@ impl GuestAgent {
         let mut command = vm.python(&guest::crash::AGENT);
         command.arg(Disk::blank(DISK, "1").guest_path());
         command.args([settings.mount_point(), &settings.file_system, &settings.mount_options]);
-        within(AGENT_TIMEOUT, Self::spawn(command)).await.map_err(|e| {
+        answer_within(AGENT_TIMEOUT, Self::spawn(command)).await.map_err(|e| {
             e.within("cannot start the crash test's agent in the guest")
                 .hint("the guest needs sudo, and Python 3.6 or later with its standard library")
         })
@@ -90,14 +88,12 @@ impl GuestAgent {
     pub(super) async fn call_spare(fork: &Vm) -> Result<Self> {
         let mut command = fork.script(guest::crash::CALL_SPARE);
         command.arg(RUN_DIR);
-        within(AGENT_TIMEOUT, Self::spawn(command)).await
+        answer_within(AGENT_TIMEOUT, Self::spawn(command)).await
     }
 
     async fn spawn(mut command: Command) -> Result<Self> {
-        command.stdin(Stdio::Piped).stderr(Stdio::Null).for_fleetbox();
-        let mut child = command.spawn_drained().await?;
-        let output = BufReader::new(child.stdout.take().ok_or_else(ended)?);
-        let mut agent = Self { child, output, unfinished_line: Vec::new() };
+        let mut agent =
+            Self { channel: ProgramChannel::open(&mut command, NAME, LINE_BYTES_MAX).await? };
         // The agent says when it is ready.
         agent.answer::<()>().await.map(|()| agent)
     }
@@ -112,37 +108,24 @@ impl GuestAgent {
             self.send(&request).await?;
             self.answer().await
         };
-        within(timeout, asked).await
+        answer_within(timeout, asked).await
     }
 
     pub(super) async fn send(&mut self, request: &AgentRequest) -> Result<()> {
-        let mut line = json::to_vec(request).map_err(std::io::Error::from)?;
-        line.push(b'\n');
-        let input = self.child.stdin.as_mut().ok_or_else(ended)?;
-        input.write_all(&line).await.map_err(|e| ended().source(e))
+        self.channel.requests.send(&serde_json::json!(request).to_string()).await
     }
 
+    /// Can be cancelled.
     pub(super) async fn receive(&mut self) -> Result<AgentMessage> {
-        let room = LINE_BYTES_MAX - self.unfinished_line.len();
-        let mut bounded = (&mut self.output).take(room as u64);
-        bounded
-            .read_until(b'\n', &mut self.unfinished_line)
-            .await
-            .map_err(|e| ended().source(e))?;
-        let line = std::mem::take(&mut self.unfinished_line);
-        if line.is_empty() {
-            return Err(ended());
-        }
-        json::from_slice(&line).map_err(|e| invalid_answer().source(e))
+        self.channel.messages.receive().await
     }
 
     async fn answer<T: DeserializeOwned>(&mut self) -> Result<T> {
         self.receive().await?.into_answer()
     }
 
-    /// Lets the agent exit by itself. Dropping it would send a command to end it.
-    pub(super) async fn close(mut self) {
-        if let Err(e) = within(AGENT_TIMEOUT, self.child.wait()).await {
+    pub(super) async fn close(self) {
+        if let Err(e) = answer_within(AGENT_TIMEOUT, self.channel.close()).await {
             log::debug!("{}", e.report());
         }
     }
@@ -162,17 +145,6 @@ impl AgentMessage {
     }
 }
 
-async fn within<T>(timeout: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
-    tokio::time::timeout(timeout, work).await.unwrap_or_else(|_| {
-        let waited = humantime::format_duration(timeout);
-        Err(Error::new(ErrorKind::TimedOut, format!("the guest did not respond within {waited}")))
-    })
-}
-
-fn ended() -> Error {
-    Error::new(ErrorKind::ConnectionLost, "the crash test's agent in the guest has exited")
-}
-
 pub(super) fn invalid_answer() -> Error {
-    Error::new(ErrorKind::CommandFailed, "the crash test's agent sent an invalid response")
+    invalid_message(NAME)
 }

@@ -5,19 +5,19 @@ use std::sync::{Arc, Mutex};
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
 use crate::api::vm::Vm;
-use crate::base::erased::{json, task};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::erased::task;
+use crate::base::error::{Error, Result};
 use crate::base::mutex::unpoisoned;
 use crate::guest;
-use crate::ssh::{ChildOutput, Stdio};
+use crate::ssh::channel::{MessageReader, ProgramChannel, program_ended};
 
+pub(super) const NAME: &str = "the fault test's agent";
 /// JSON takes up to six bytes for each byte of a command's 4 MiB of output.
-const LINE_BYTES_MAX: u64 = 25 << 20;
+const LINE_BYTES_MAX: usize = 25 << 20;
 
 #[derive(Serialize)]
 #[serde(tag = "request", rename_all = "snake_case")]
@@ -87,11 +87,8 @@ impl MemberAgent {
         on_event: impl Fn(MemberEvent) + Send + Sync + 'static,
     ) -> Result<Self> {
         let mut command = vm.python(&guest::cluster::AGENT);
-        let mut child =
-            command.stdin(Stdio::Piped).stderr(Stdio::Null).for_fleetbox().spawn_drained().await?;
-        let mut input = child.stdin.take().ok_or_else(ended)?;
-        let mut output = BufReader::new(child.stdout.take().ok_or_else(ended)?);
-        receive(&mut output).await.map_err(|e| {
+        let mut channel = ProgramChannel::open(&mut command, NAME, LINE_BYTES_MAX).await?;
+        channel.messages.receive::<MemberEvent>().await.map_err(|e| {
             e.hint("the guest needs sudo, and Python 3.6 or later with its standard library")
         })?;
 
@@ -99,16 +96,17 @@ impl MemberAgent {
         let open = Arc::<Mutex<OpenRequests>>::default();
         let requests = Arc::clone(&open);
         let task = task::spawn(async move {
-            let _child = child;
+            // Otherwise the task would only capture the two directions, and the program would end at once.
+            let mut channel = channel;
             let send_all = async {
                 while let Some(line) = unsent.recv().await {
                     // The other direction reports a lost connection, after the agent's last words.
-                    drop(input.write_all(line.as_bytes()).await);
+                    drop(channel.requests.send(&line).await);
                 }
             };
             tokio::select! {
                 () = send_all => {}
-                error = dispatch(&mut output, &requests, &on_event) => on_event(MemberEvent::Broken(error.line())),
+                error = dispatch(&mut channel.messages, &requests, &on_event) => on_event(MemberEvent::Broken(error.line())),
             }
             *unpoisoned(&requests) = OpenRequests { is_closed: true, ..OpenRequests::default() };
         });
@@ -121,7 +119,7 @@ impl MemberAgent {
         let id = {
             let open = &mut *unpoisoned(&self.open);
             if open.is_closed {
-                return Err(ended());
+                return Err(program_ended(NAME));
             }
             open.last_id += 1;
             open.answers.insert(open.last_id, sender);
@@ -129,14 +127,14 @@ impl MemberAgent {
         };
         self.send(id, &request);
         let _cancel = CancelOnDrop { agent: self, id };
-        answer.await.map_err(|_| ended())
+        answer.await.map_err(|_| program_ended(NAME))
     }
 
     fn send(&self, id: u64, request: &MemberRequest) {
         let mut line = json!(request);
         line["id"] = id.into();
         // If the task has ended, it has also dropped the senders of the answers.
-        drop(self.lines.send(format!("{line}\n")));
+        drop(self.lines.send(line.to_string()));
     }
 }
 
@@ -160,12 +158,12 @@ impl Drop for CancelOnDrop<'_> {
 }
 
 async fn dispatch(
-    output: &mut BufReader<ChildOutput>,
+    messages: &mut MessageReader,
     open: &Mutex<OpenRequests>,
     on_event: &(dyn Fn(MemberEvent) + Sync),
 ) -> Error {
     loop {
-        match receive(output).await {
+        match messages.receive().await {
             Ok(MemberEvent::Answer(answer)) => {
                 // Nobody waits for the answer to a cancelled request.
                 if let Some(sender) = unpoisoned(open).answers.remove(&answer.id) {
@@ -176,24 +174,4 @@ async fn dispatch(
             Err(error) => return error,
         }
     }
-}
-
-async fn receive(output: &mut BufReader<ChildOutput>) -> Result<MemberEvent> {
-    let mut line = Vec::new();
-    if output
-        .take(LINE_BYTES_MAX)
-        .read_until(b'\n', &mut line)
-        .await
-        .map_err(|e| ended().source(e))?
-        == 0
-    {
-        return Err(ended());
-    }
-    json::from_slice(&line).map_err(|_| {
-        Error::new(ErrorKind::CommandFailed, "the fault test's agent sent an invalid response")
-    })
-}
-
-fn ended() -> Error {
-    Error::new(ErrorKind::ConnectionLost, "the fault test's agent in the guest has exited")
 }

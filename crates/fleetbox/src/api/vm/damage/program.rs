@@ -4,19 +4,18 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 
-use crate::base::erased::json;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::untrusted::console::harmless;
-use crate::ssh::{Child, Command, Stdio};
+use crate::ssh::Command;
+use crate::ssh::channel::{ProgramChannel, answer_within};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_mins(3);
-const ANSWER_BYTES_MAX: u64 = 32 << 10;
+const ANSWER_BYTES_MAX: usize = 32 << 10;
 
 #[derive(Debug)]
 pub(super) struct DamageProgram {
-    child: Child,
+    channel: ProgramChannel,
 }
 
 #[derive(Deserialize)]
@@ -49,34 +48,25 @@ enum DamageRefusal {
 
 impl DamageProgram {
     pub(super) async fn start(command: &mut Command) -> Result<Self> {
-        command.stdin(Stdio::Piped).stdout(Stdio::Piped).stderr(Stdio::Null).for_fleetbox();
-        Ok(Self { child: in_time(command.spawn()).await? })
+        let opened = ProgramChannel::open(command, "the program", ANSWER_BYTES_MAX);
+        Ok(Self { channel: answer_within(ANSWER_TIMEOUT, opened).await? })
     }
 
     pub(super) async fn call<T: DeserializeOwned>(&mut self, method: &str) -> Result<T> {
-        let line = in_time(self.exchange(method)).await?;
-        let answer: Result<T, DamageRefusal> = json::from_slice(&line).map_err(|_| {
-            Error::new(ErrorKind::CommandFailed, "the program in the guest has exited")
-                .hint("the guest must keep running, and needs sudo and Python 3.6 or later")
-        })?;
-        answer.map_err(DamageRefusal::into_error)
-    }
-
-    async fn exchange(&mut self, method: &str) -> Result<Vec<u8>> {
-        let mut line = Vec::new();
-        if let (Some(input), Some(output)) = (&mut self.child.stdin, &mut self.child.stdout) {
-            input.write_all(format!("{method}\n").as_bytes()).await?;
-            BufReader::new(output.take(ANSWER_BYTES_MAX)).read_until(b'\n', &mut line).await?;
+        let exchange = async {
+            self.channel.requests.send(method).await?;
+            self.channel.messages.receive::<Result<T, DamageRefusal>>().await
+        };
+        match answer_within(ANSWER_TIMEOUT, exchange).await {
+            Ok(answer) => answer.map_err(DamageRefusal::into_error),
+            Err(e) if e.kind() == ErrorKind::TimedOut => {
+                Err(e.hint("use a narrower pattern, and check that the VM is not paused"))
+            }
+            Err(e) => Err(e
+                .of_kind(ErrorKind::CommandFailed)
+                .hint("the guest must keep running, and needs sudo and Python 3.6 or later")),
         }
-        Ok(line)
     }
-}
-
-async fn in_time<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
-    tokio::time::timeout(ANSWER_TIMEOUT, Box::pin(work)).await.map_err(|_| {
-        Error::new(ErrorKind::TimedOut, "the guest does not answer")
-            .hint("use a narrower pattern, and check that the VM is not paused")
-    })?
 }
 
 impl DamageRefusal {
