@@ -74,6 +74,10 @@ run() {
     # Docker adds no account to /etc/passwd, and does not set `container` or TERM.
     *) set -- --pidfile $RUN/pid --passwd=false --unsetenv-all "$@" ;;
     esac
+    # AppArmor 4 has a profile for crun, which no-new-privileges stacks onto the container's. Together they deny signals.
+    case $run_arguments in *--security-opt=no-new-privileges*)
+        if grep -qs '^crun ' /sys/kernel/security/apparmor/profiles; then set -- "$@" --security-opt=apparmor=unconfined; fi ;;
+    esac
     code=0
     eval "pod --log-level error run --name main \"\$@\" $run_arguments" <>$RUN/stdin || code=$?
     [ ! -e $RUN/stopping ] || exit 0
