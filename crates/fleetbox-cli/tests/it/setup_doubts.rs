@@ -205,6 +205,22 @@ fn submodules_links_and_neighbours_count_and_a_new_checkout_does_not() {
 }
 
 #[test]
+fn ignored_settings_and_the_commit_count_where_a_setup_may_read_them() {
+    let project = make_project();
+    project.run(&format!("git init -q; printf '.env\\nlocal\\napp*' >.gitignore; echo '-include .env' >>Makefile; {COMMIT}")).ok();
+    let optional = "--setup '(printf one; [ ! -f local ] || cat local) | fleetbox exec vm tee app'";
+    let committed = "--setup 'git show HEAD:src/a.c | fleetbox exec vm tee app'";
+    for (options, before, change) in [
+        (MAKE, "", "echo MODE=two >.env"),
+        (optional, "", "printf two >local"),
+        (committed, "printf two >>src/a.c;", COMMIT),
+    ] {
+        assert_eq!(show_app(&project, before, options).ok(), "one");
+        assert_eq!(show_app(&project, &format!("{change};"), options).ok(), "onetwo");
+    }
+}
+
+#[test]
 fn without_help_from_git_all_files_count() {
     for before in [
         "mkdir -p .git;",

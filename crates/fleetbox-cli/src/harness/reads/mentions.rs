@@ -19,6 +19,8 @@ pub(super) const DEPTH_MAX: usize = 16;
 const NON_READERS: [&str; 6] = ["echo", "printf", "mkdir", "rm", "tee", "touch"];
 /// These `fleetbox` commands report what they read, and their other arguments belong to the guest.
 const SELF_REPORTING: [&str; 5] = ["cp", "exec", "ssh", "wait", "container"];
+/// Scripts use these on optional files, which may appear later.
+const PROBES: [&str; 6] = ["test", "[", "[[", "cat", ".", "source"];
 const SHELLS: [&str; 6] = ["sh", "bash", "dash", "zsh", ".", "source"];
 
 pub(super) struct Mentions {
@@ -40,8 +42,15 @@ pub(super) fn mentions(
     };
     search.text(command, 0);
     search.directories.extend(search.bases);
+    let repository = search.uses_git.then_some(SetupRead::Repository);
     let variables = search.variables.into_iter().map(SetupRead::Variable);
-    let reads = search.paths.into_iter().map(SetupRead::Mentioned).chain(variables).collect();
+    let reads = search
+        .paths
+        .into_iter()
+        .map(SetupRead::Mentioned)
+        .chain(variables)
+        .chain(repository)
+        .collect();
     Mentions { reads, directories: search.directories }
 }
 
@@ -52,6 +61,7 @@ struct MentionSearch {
     /// Where a relative path may start: the working directory, the targets of `cd`, and the directories of scripts.
     bases: BTreeSet<PathBuf>,
     scripts: BTreeSet<PathBuf>,
+    uses_git: bool,
     paths: BTreeSet<InputPath>,
     variables: BTreeSet<String>,
 }
@@ -91,8 +101,19 @@ impl MentionSearch {
         if reads_nothing && (program == first_word || first_word.starts_with('/')) {
             return;
         }
+        self.uses_git |= words.contains(&"git");
         for word in words.into_iter().skip(usize::from(program == ".")) {
             self.word(word, is_shell, depth);
+            // A variable's value may be a secret, and the manifest stores each path.
+            if PROBES.contains(&program)
+                && word != program
+                && !word.starts_with(['-', ']'])
+                && (!word.contains('$') || word.contains('/'))
+            {
+                let missing = self.candidates(word).into_iter().filter(|path| !path.exists());
+                self.paths
+                    .extend(missing.map(|path| InputPath { path, extent: InputExtent::Existence }));
+            }
             if word.contains([' ', '\t', '\n', '<', ';', '|', '&']) {
                 // This may be the argument of `sh -c`.
                 self.text(word, depth + 1);

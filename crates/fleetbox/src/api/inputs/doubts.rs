@@ -31,6 +31,8 @@ pub(in crate::api) struct SetupDoubts {
     pub projects: Vec<ManifestProject>,
     /// The digest of the whole environment, if that counts.
     pub environment: Option<String>,
+    /// The digest of the repository's state, if the setup runs git.
+    pub repository: Option<String>,
     /// Why only the test run that made the snapshot may use it. The text reads on after "because".
     pub single_run: Option<String>,
     /// Whether the setup might have failed in strict mode.
@@ -61,6 +63,13 @@ impl SetupDoubts {
                     variable.as_deref().unwrap_or("the environment")
                 ));
             }
+        }
+        if self
+            .repository
+            .as_ref()
+            .is_some_and(|recorded| *recorded != project::repository_digest())
+        {
+            return Some("the commit, branch or index changed".to_owned());
         }
         self.projects.iter().find_map(|project| project.change(rules, memo))
     }
@@ -112,6 +121,7 @@ pub(super) struct DoubtRecorder {
     /// Why it depends on something that no file shows.
     pub unknowable: Option<String>,
     pub reads_environment: bool,
+    pub repository: Option<String>,
     pub may_fail_if_strict: bool,
     pub outputs: SetupOutputs,
     /// Each project as it was before an unknown program could read it, or why it cannot be compared.
@@ -181,6 +191,7 @@ impl DoubtRecorder {
             recorded.stored.environment = Some(content.digest.clone());
             recorded.contents.push(content);
         }
+        recorded.stored.repository = self.repository;
         let mut unknowable = self.unknowable;
         if let Some(unseen) = self.unseen {
             recorded.notice =

@@ -35,6 +35,8 @@ pub enum SetupRead {
     Written(InputPath),
     /// Any environment variable.
     Environment,
+    /// What git knows about the project.
+    Repository,
     /// A directory for a program that may turn out to be [`SetupRead::Unseen`].
     Near(InputPath),
     /// Any file or variable, for this reason. If that is only known afterwards, [`SetupRead::Near`] must have come before.
@@ -155,6 +157,9 @@ impl InputRecorder {
                 doubts.outputs.written.insert(path.canonicalize().unwrap_or(path));
             }
             SetupRead::Environment => doubts.reads_environment = true,
+            SetupRead::Repository => {
+                _ = doubts.repository.get_or_insert_with(super::project::repository_digest)
+            }
             SetupRead::Near(input) => doubts.take_baselines(&input.path, &self.rules)?,
             SetupRead::Unseen(why) => {
                 doubts.unseen.get_or_insert(format!("{why:.300}"));
@@ -228,6 +233,13 @@ impl InputRecorder {
             let is_gone = scan.changed_at().is_none();
             if is_gone && seen.is_fresh && seen.source != InputSource::Declared {
                 // This was one of the setup's temporary files.
+                continue;
+            }
+            if !is_gone
+                && seen.source == InputSource::Mentioned
+                && input.extent == InputExtent::Existence
+            {
+                // The command has named one of its outputs.
                 continue;
             }
             seen.compare(&scan);

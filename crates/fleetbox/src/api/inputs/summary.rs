@@ -39,6 +39,9 @@ impl SetupManifest {
                 "except those of a terminal, test runner or CI job",
             );
         }
+        if doubts.repository.is_some() {
+            add("value", "the commit, branch and index", "");
+        }
         for path in self.paths {
             let detail = match path.input.extent {
                 InputExtent::Existence => "whether it exists",

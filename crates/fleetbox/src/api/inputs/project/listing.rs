@@ -49,6 +49,8 @@ struct ProjectListing<'a> {
 impl ProjectListing<'_> {
     fn add_tree(&mut self, directory: &Path) -> Result<(), TooManyFiles> {
         let arguments = ["ls-files", "-zt", "--cached", "--others", "--exclude-standard"];
+        // Nearly every project ignores its `.env`, and many tools read that by themselves.
+        let arguments = [&arguments[..], &["-x!.env", "-x!.env.*", "-x.env/"]].concat();
         // git lists nothing in a directory that is ignored as a whole.
         let Some(output) = git(directory, &arguments).filter(|it| !it.is_empty()) else {
             return self.add_directory(directory);
@@ -148,6 +150,20 @@ fn is_never_a_source(relative_path: &[u8]) -> bool {
             || name.ends_with(b".log")
             || name.ends_with(b".swp")
     })
+}
+
+/// A digest of the current commit, branch, nearest tag and staged changes.
+pub(in crate::api) fn repository_digest() -> String {
+    let queries = [
+        "rev-parse HEAD",
+        "symbolic-ref HEAD",
+        "describe --tags",
+        "diff --cached --raw --no-abbrev",
+    ];
+    let answers = queries.map(|query| {
+        git(Path::new("."), &query.split(' ').collect::<Vec<_>>()).unwrap_or_default()
+    });
+    crate::api::inputs::digest(answers.join(&0))
 }
 
 /// Whether a rule of the repository ignores this directory.

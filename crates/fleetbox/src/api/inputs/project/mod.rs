@@ -16,6 +16,7 @@ use std::time::SystemTime;
 
 use self::index::IndexUpdate;
 pub(in crate::api) use self::index::SetupOutputs;
+pub(in crate::api) use self::listing::repository_digest;
 use self::listing::{FILES_MAX, ListedFile, TooManyFiles};
 use self::runs::{ProjectRuns, RunMembership};
 pub use self::test_code::TestSources;
