@@ -9,6 +9,7 @@ import pytest
 
 from fleetbox._command import FleetboxError, find_binary, is_on
 from fleetbox._environment import SessionEnvironment
+from fleetbox._mocks import RealLibrary
 from fleetbox._options import Node, Options, Scope, command_flags, command_line, marker_options, scope_node, vm_options
 from fleetbox._outputs import before_setup
 from fleetbox._run import Run, Verdict
@@ -57,6 +58,7 @@ class VmPool:
     # The test that is running.
     item: pytest.Item
     _environment: SessionEnvironment
+    _library: RealLibrary
 
     def __init__(self, config: pytest.Config) -> None:
         self._config = config
@@ -73,8 +75,9 @@ class VmPool:
             self._variables["FLEETBOX_RERUN_SETUPS"] = "1"
 
     def note_host(self) -> None:
-        """Looks up what a test could hide by changing the environment."""
+        """Looks up what a test could hide with its patches."""
         self._environment = SessionEnvironment()
+        self._library = RealLibrary()
         # Only a test that needs the command may fail without it.
         with contextlib.suppress(FleetboxError):
             find_binary()
@@ -115,12 +118,13 @@ class VmPool:
         if options.get("setup"):
             before_setup(self._config, variables)
             flags += [f"--setup-test-files={pattern}" for pattern in test_files]
-        setup = None
-        if callable(options.get("setup")):
-            excluded = options.get("setup_exclude")
-            excluded = excluded if isinstance(excluded, list | tuple) else [excluded]
+        if not callable(options.get("setup")):
+            return Run(flags, None, self._config.rootpath, variables)
+        excluded = options.get("setup_exclude")
+        excluded = excluded if isinstance(excluded, list | tuple) else [excluded]
+        with self._library.restored():
             setup = SetupFunction(options["setup"], excluded, test_files, takes_cluster=request.takes_cluster)
-        return Run(flags, setup, self._config.rootpath, variables)
+            return Run(flags, setup, self._config.rootpath, variables)
 
     def is_failed_start(self, error: BaseException) -> bool:
         return any(entry.outcome is error for entry in self._entries)

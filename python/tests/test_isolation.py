@@ -10,7 +10,7 @@ def test_mocks_do_not_reach_fleetbox(suite, monkeypatch, tmp_path):
     monkeypatch.delenv("FLEETBOX_HOME")
     Path("conf").write_text("copied")
     result = suite("""
-        import contextlib
+        import contextlib, subprocess
         from unittest import mock
 
         STATE = Path.home() / ".fleetbox"
@@ -44,6 +44,8 @@ def test_mocks_do_not_reach_fleetbox(suite, monkeypatch, tmp_path):
 
         def install(vm, how):
             vm.copy_to(CONF, "conf")
+            with open(CONF, "rb") as file:
+                assert subprocess.run(["/bin/cat", CONF], capture_output=True).stdout == file.read() == b"copied"
 
         def case(how):
             return pytest.param(how, marks=pytest.mark.fleetbox(setup=functools.partial(install, how=how)))
