@@ -80,7 +80,7 @@ async fn carry_out(stream: &mut BufReader<UnixStream>, test: &ServedTest) -> Res
         NestedAction::Run { command, directory } => {
             let command = String::from_utf8_lossy(&command);
             test.with_reads(|reads| {
-                reads.add_command(&command, OsStr::from_bytes(&directory).as_ref())
+                reads.add_command(&command, OsStr::from_bytes(&directory).as_ref());
             });
             Ok(Value::Null)
         }

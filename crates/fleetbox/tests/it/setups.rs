@@ -160,6 +160,7 @@ fn a_setup_depends_on_all_of_the_project_but_its_tests() {
     // The shell stands for cargo, which would compile the sources that it finds at its start.
     let runs_setup = |before: &str| {
         let test = child::test("setups::reads_by_itself");
+        #[expect(clippy::disallowed_methods, reason = "a test starts a process to test")]
         let mut shell = std::process::Command::new("sh");
         shell
             .args(["-c", &format!("{before} \"$0\" \"$@\"; exit")])

@@ -141,7 +141,7 @@ impl<'a> ShellParser<'a> {
         let word = self.word();
         match operator {
             "<<" | "<<-" => {
-                self.pending.push(PendingDocument { end: word, strips_tabs: operator == "<<-" })
+                self.pending.push(PendingDocument { end: word, strips_tabs: operator == "<<-" });
             }
             "<" | "<>" => command.inputs.push(word),
             ">" | ">>" | ">|" => command.outputs.push(word),

@@ -158,7 +158,7 @@ impl InputRecorder {
             }
             SetupRead::Environment => doubts.reads_environment = true,
             SetupRead::Repository => {
-                _ = doubts.repository.get_or_insert_with(super::project::repository_digest)
+                _ = doubts.repository.get_or_insert_with(super::project::repository_digest);
             }
             SetupRead::Near(input) => doubts.take_baselines(&input.path, &self.rules)?,
             SetupRead::Unseen(why) => {
