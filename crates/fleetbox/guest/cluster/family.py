@@ -1,0 +1,109 @@
+"""Keeps the list of the server's processes, and tells its programs from their workers and helpers.
+
+A *program* is a process that ran during the whole run without faults, and is not merely a fork of another. Later runs
+recognize it by its command line.
+"""
+
+import os
+import time
+
+from . import processes
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+# Servers rewrite their command lines, some of them all the time.
+COMMANDS_MAX = 4
+PROGRAMS_MAX = 32
+# The status of an exit arrives within this time, if it ever does.
+STATUS_DELAY_S = 1
+AGENT_COMMAND = processes.command_line(os.getpid())
+
+
+class Process:
+    def __init__(self, pid: int) -> None:
+        self.pid = pid
+        self.seen_at = time.monotonic()
+        self.commands: "list[str]" = []
+        self.executable = ""
+        self.name = ""
+        self.gone_since: "float | None" = None
+        # Its exit would only be a consequence of something that is known already.
+        self.is_excused = False
+
+    def refresh(self) -> None:
+        command = processes.command_line(self.pid)
+        if command not in (*self.commands, "", AGENT_COMMAND):
+            self.commands = [*self.commands[: COMMANDS_MAX - 1], command]
+            self.executable = processes.link_target(f"/proc/{self.pid}/exe")
+            self.name = processes.read(f"/proc/{self.pid}/comm").decode(errors="replace").strip()
+
+
+class Family:
+    def __init__(self, programs: "list[dict[str, Any]]") -> None:
+        self.programs = programs
+        self.members: "dict[int, Process]" = {}
+        self.strangers: "set[int]" = set()
+        self.marked: "list[Process]" = []
+
+    def scan(self, supervisor: "int | None", of_units: "list[int]") -> None:
+        """Reads as little of /proc as it can, since that is slow in an emulated guest."""
+        pids = processes.all_pids()
+        self.strangers &= pids
+        for pid in sorted(set(of_units) - set(self.members)):
+            if processes.stat(pid):
+                # It may have children that an earlier scan could not place.
+                found = processes.with_descendants([pid]) if pid in self.strangers else [pid]
+                self.members.update({it: Process(it) for it in found if it not in self.members})
+                self.strangers.difference_update(found)
+        new = {pid: processes.stat(pid) for pid in pids - self.strangers - set(self.members)}
+        # Parents come first.
+        for _, pid in sorted((int(fields[processes.START_TIME]), pid) for pid, fields in new.items() if fields):
+            parent = int(new[pid][processes.PARENT])
+            if parent == supervisor or parent in self.members:
+                self.members[pid] = Process(pid)
+            # If the parent has just ended, the next scan sees who has adopted the process.
+            elif parent == 0 or parent in self.strangers:
+                self.strangers.add(pid)
+        for process in self.members.values():
+            fields = processes.stat(process.pid)
+            if not fields:
+                process.gone_since = process.gone_since or time.monotonic()
+            elif not int(fields[processes.FLAGS]) & processes.PF_FORKNOEXEC or int(fields[processes.PARENT]) not in self.members:
+                process.refresh()
+
+    def living(self) -> "list[int]":
+        return [pid for pid, process in self.members.items() if process.gone_since is None]
+
+    def long_gone(self) -> "list[int]":
+        before = time.monotonic() - STATUS_DELAY_S
+        return [pid for pid, process in self.members.items() if process.gone_since and process.gone_since < before]
+
+    def excuse(self, are_excused: bool) -> None:
+        for process in self.members.values():
+            process.is_excused = are_excused
+
+    def is_program(self, process: Process) -> bool:
+        return any(command in program["commands"] for program in self.programs for command in process.commands)
+
+    def mark(self) -> None:
+        self.marked = list(self.members.values())
+
+    def programs_since_mark(self) -> "list[dict[str, Any]]":
+        steady = [it for it in self.marked if it.commands and processes.stat(it.pid)][:PROGRAMS_MAX]
+        return [{"commands": it.commands, "executable": it.executable, "serves": processes.uses_network(it.pid)} for it in steady]
+
+    def missing_program(self) -> "str | None":
+        """A restart may use other arguments, so this only compares the executables."""
+        running = [self.members[pid].executable for pid in self.living()]
+        for program in filter(lambda it: it["serves"], self.programs):
+            if program["executable"] not in running:
+                return str(program["commands"][-1])
+            running.remove(program["executable"])
+        return None
+
+    def is_copy_of_server(self, pid: int) -> bool:
+        """Something else, such as cron or a client, may start the server too."""
+        command = processes.command_line(pid)
+        return any(program["serves"] and command in program["commands"] for program in self.programs)
