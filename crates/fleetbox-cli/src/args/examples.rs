@@ -73,7 +73,8 @@ is 1 if a plan fails, and 5 if there are warnings with --strict.";
 
 pub(super) const FAULT_TEST: &str = "\
 Examples:
-  fleetbox fault test --setup ./install.sh --start ./serve --write ./add --read ./list
+  fleetbox fault test --setup ./install.sh --start ./serve --write ./add --read ./list \\
+    --availability majority
   fleetbox fault test node --start ./serve --write ./add --read ./list --plan plan.txt
 
 The commands run in each member. $FLEETBOX_MEMBER, $FLEETBOX_NUMBER and $FLEETBOX_ADDRESS describe

@@ -36,6 +36,9 @@ pub(crate) struct FaultTestArgs {
     /// Store `$FLEETBOX_VALUE` if the register holds `$FLEETBOX_EXPECTED`. Implies `--register`
     #[arg(long, value_name = "COMMAND", help_heading = "Guest commands")]
     pub cas: Option<String>,
+    /// Exit with 0 once the cluster has formed. Clients and faults wait for it on each member
+    #[arg(long, value_name = "COMMAND", help_heading = "Guest commands")]
+    pub ready: Option<String>,
 
     /// Check a linearizable register, whose value each write replaces, instead of a set
     #[arg(long, help_heading = "Checks")]
@@ -46,6 +49,15 @@ pub(crate) struct FaultTestArgs {
     /// Accept values that appear twice
     #[arg(long, help_heading = "Checks")]
     pub allow_duplicates: bool,
+    /// Accept members that never agree on a write whose outcome was unknown
+    #[arg(long, help_heading = "Checks")]
+    pub allow_divergence: bool,
+    /// Restart a server that exits with one of these comma-separated codes, instead of failing. A signal is 128 plus its number
+    #[arg(long, value_name = "CODES", value_delimiter = ',', help_heading = "Checks")]
+    pub allow_exit: Vec<u8>,
+    /// Require every member to answer reads [default: only if all do without faults]
+    #[arg(long, help_heading = "Checks")]
+    pub require_all_reads: bool,
     /// When writes must succeed: whenever a majority can communicate, or only once healed. `auto` requires the first of
     /// a cluster that replaces an isolated leader
     #[arg(long, value_name = "WHEN", default_value = "auto", value_parser = availability(), help_heading = "Checks")]
@@ -66,6 +78,9 @@ pub(crate) struct FaultTestArgs {
     /// Comma-separated scenarios to run [default: all; the aimed cuts need `--durable`, and damage needs `--damage`]
     #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = scenario(), help_heading = "Faults")]
     pub scenarios: Option<Vec<FaultScenario>>,
+    /// Run only random plans
+    #[arg(long, conflicts_with = "scenarios", help_heading = "Faults")]
+    pub no_scenarios: bool,
     /// Also damage these guest files on a minority of members: a file, a directory or a pattern (repeatable)
     #[arg(long, value_name = "PATTERN", help_heading = "Faults")]
     pub damage: Vec<String>,

@@ -33,7 +33,10 @@ const COMMON: &[(&str, &str)] = &[
         "fleetbox test",
         "vms setup setup-input strict test-timeout in-network allow-health image compose durable",
     ),
-    ("fleetbox fault test", "start write read leader register plan vms setup image compose lean"),
+    (
+        "fleetbox fault test",
+        "start write read leader availability plan vms setup image compose lean",
+    ),
     ("fleetbox fault search", "workload check kinds over seed max-plans"),
     ("fleetbox image build", "file as arch include"),
 ];

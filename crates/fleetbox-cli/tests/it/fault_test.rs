@@ -131,6 +131,31 @@ fn a_register_that_goes_back_is_not_linearizable() {
 }
 
 #[test]
+fn a_command_that_never_succeeds_is_refused() {
+    let register = Store { write: "echo $FLEETBOX_VALUE >$$; mv $$ data", ..CORRECT };
+    register
+        .test(&format!("{ONE_KILL} --cas no-such-program"))
+        .fails(2, &["no compare-and-set succeeded", "not found"]);
+    CORRECT.test("--ready false --recovery-timeout 2s").fails(2, &["--ready still fails"]);
+    CORRECT.test("--no-scenarios --max-plans 0").fails(2, &["has no faults"]);
+}
+
+#[test]
+fn an_allowed_exit_is_counted_and_any_other_is_a_finding() {
+    let fenced = Store { on_restart: "[ -e fenced ] || { touch fenced; exit 3; }", ..CORRECT };
+    reports(
+        &fenced.test(&format!("{ONE_KILL} --strict --allow-exit 3")),
+        0,
+        &["allowed or explained: 1"],
+    );
+    reports(
+        &fenced.test(&format!("{ONE_KILL} --allow-exit 4")),
+        1,
+        &["exited with code 3", "--allow-exit"],
+    );
+}
+
+#[test]
 fn clients_that_do_not_need_the_server_prove_nothing() {
     reports(&Store { guard: ":", ..CORRECT }.test(""), 5, &["while all servers were paused"]);
     let without_server = Store { guard: ":", start: "touch data", ..CORRECT };

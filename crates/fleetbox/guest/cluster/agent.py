@@ -4,6 +4,7 @@ The host decides when an operation begins and when it has timed out, because fau
 """
 
 import json
+import os
 import signal
 import sys
 import time
@@ -11,43 +12,59 @@ import time
 from . import events
 from .client import Client
 from .login import Login
-from .server import Server
+from .observer import Observer
+from .server import NotApplied, Server
+from .units import output_of
 
-TICK_S = 0.25
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+# Observations also tick, and come a little more often.
+TICK_S = 0.6
 
 
 class Agent:
-    """Has a method for each request."""
+    """Has a method for each request. Except for `run` and `cancel`, the answer is what the method returns."""
 
     def __init__(self) -> None:
         self.input = b""
         self.clients: "dict[int, Client]" = {}
+        # A VM that is not a member has none.
         self.server: "Server | None" = None
 
-    def configure(self, id: int, variables: "dict[str, str]", start: str, units: "list[str]", script: str) -> None:
+    def configure(
+        self, variables: "dict[str, str]", script: str, addresses: "list[str]", timers: "str | None", server: "dict[str, Any] | None"
+    ) -> None:
         self.login = Login(variables)
         self.script = script
-        self.server = Server(self.login, start, units)
-        self.start(id)
+        self.observer = Observer(addresses, variables["FLEETBOX_ADDRESS"])
+        if timers and os.path.exists("/run/systemd/system"):
+            # These would undo a clock jump, or be fired by it.
+            output_of("timedatectl", "set-ntp", "false")
+            output_of("systemctl", "stop", *timers.replace("'", "").split())
+        if server:
+            self.server = Server(self.login, server)
+            self.server.start()
 
-    def start(self, id: int) -> None:
-        assert self.server
-        self.server.start()
-        events.answer(id, 0)
+    def to_server(self, action: str) -> None:
+        if self.server:
+            getattr(self.server, action)()
 
-    def kill(self, id: int) -> None:
-        events.answer(id, 0 if self.server and self.server.kill() else 1)
+    def note_stall(self, is_stalled: bool) -> None:
+        if self.server:
+            self.server.note_stall(is_stalled)
 
-    def pause(self, id: int) -> None:
-        events.answer(id, 0 if self.server and self.server.send_signal(signal.SIGSTOP) else 1)
+    def list_programs(self) -> "list[dict[str, Any]]":
+        return self.server.family.programs_since_mark() if self.server else []
 
-    def resume(self, id: int) -> None:
-        events.answer(id, 0 if self.server and self.server.send_signal(signal.SIGCONT) else 1)
+    def observe(self, beacon: int, wants_echo: bool) -> "dict[str, object]":
+        return {**self.observer.observe(beacon, wants_echo), "is_server_active": bool(self.server and self.server.is_active())}
 
-    def flush(self, id: int) -> None:
-        assert self.server
-        self.server.tick()
-        events.answer(id, 0)
+    def move_clock(self, seconds: float) -> float:
+        if seconds:
+            time.clock_settime(time.CLOCK_REALTIME, time.time() + seconds)
+        return time.monotonic()
 
     def run(self, id: int, client: int, line: str) -> None:
         if client not in self.clients or not self.clients[client].is_alive:
@@ -64,20 +81,26 @@ class Agent:
             sys.exit()
         *lines, self.input = (self.input + data).split(b"\n")
         for line in lines:
-            request = json.loads(line)
-            getattr(self, request.pop("request"))(**request)
+            self.handle(**json.loads(line))
+
+    def handle(self, id: int, request: str, **arguments: object) -> None:
+        if request in ("run", "cancel"):
+            getattr(self, request)(id, **arguments)
+            return
+        try:
+            events.answer(id, 0, json.dumps(getattr(self, request)(**arguments)).encode())
+        except NotApplied as error:
+            events.answer(id, 1, errors=str(error).encode())
 
     def serve(self) -> None:
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)
         events.watch(0, self.on_input)
         # Until now, input could have ended up in the buffer of start.py.
         events.send("ready", None)
-        next_tick = 0.0
         while True:
             events.run_once(TICK_S)
-            if self.server and time.monotonic() >= next_tick:
+            if self.server and time.monotonic() >= self.server.ticked_at + TICK_S:
                 self.server.tick()
-                next_tick = time.monotonic() + TICK_S
 
 
 try:

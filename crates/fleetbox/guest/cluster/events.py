@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from typing import Callable
 
 _poller = select.poll()
-_readers: "dict[int, Callable[[bytes], None]]" = {}
+_readers: "dict[int, Callable[[], None]]" = {}
 
 
 def send(kind: str, content: object) -> None:
@@ -25,7 +25,11 @@ def answer(request: int, code: "int | None", output: bytes = b"", errors: bytes 
 
 def watch(fd: int, on_data: "Callable[[bytes], None]") -> None:
     """Passes on what arrives at `fd`, and an empty string at its end."""
-    _readers[fd] = on_data
+    when_readable(fd, lambda: read(fd, on_data))
+
+
+def when_readable(fd: int, reader: "Callable[[], None]") -> None:
+    _readers[fd] = reader
     _poller.register(fd, select.POLLIN)
 
 
@@ -46,7 +50,7 @@ class Pipe:
 
     def drain(self) -> None:
         if self.is_open:
-            read(self.fd)
+            read(self.fd, self.receive)
 
     def close(self) -> None:
         if self.is_open:
@@ -56,17 +60,17 @@ class Pipe:
             os.close(self.fd)
 
 
-def read(fd: int) -> None:
+def read(fd: int, on_data: "Callable[[bytes], None]") -> None:
     try:
         # A pipe holds 16 pages.
         data = os.read(fd, 16 * os.sysconf("SC_PAGESIZE"))
     except BlockingIOError:
         return
-    _readers[fd](data)
+    on_data(data)
 
 
 def run_once(timeout_s: float) -> None:
     for fd, _ in _poller.poll(timeout_s * 1000):
         # An earlier event may have closed it.
         if fd in _readers:
-            read(fd)
+            _readers[fd]()

@@ -1,146 +1,299 @@
-"""Starts the user's server, signals it, and reports its output and its exit.
+"""Starts, kills and pauses the user's server, and explains each of its exits to the host.
 
-The start command runs below a supervisor process that adopts orphans, so the server may stay in the foreground or become
-a daemon. If the command succeeds and leaves no process there, the server is a systemd service or the VM's container.
+If the start command succeeds and leaves no process below its supervisor, the server is a systemd service or the VM's
+container. An exit may become known in three ways: from the kernel, from the supervisor, or by a scan that misses the process.
 """
 
-import ctypes
 import os
-import re
 import signal
+import time
 
-from . import events, processes
-from .login import Login, spawn
+from . import events, processes, units
+from .exits import ProcessEvents
+from .family import Family, Process
+from .login import Login
+from .supervisor import EXTRA_FD, Supervisor
 
-PR_SET_CHILD_SUBREAPER = 36
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any, Callable
+
 LOG_BYTES_PER_TICK = 16 << 10
-# Daemons end their own helpers with these.
-HARMLESS_SIGNALS = signal.SIGTERM, signal.SIGHUP, signal.SIGPIPE
-STATUS_FD = 3
+# No process ends by these on purpose, not even a worker.
+FATAL_SIGNALS = signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV, signal.SIGSYS, signal.SIGTRAP
+# A manager such as Patroni stops its server like this. That is only wrong if the server is still gone in the end.
+ORDERLY_CODES = 0, 128 + signal.SIGTERM, 128 + signal.SIGINT, 128 + signal.SIGHUP
+# A daemon's launcher has the same command line, and exits within this time.
+LAUNCH_S = 3
+# The server's own supervisor gets this long to restart it.
+REVIVAL_DELAY_S = 1
+# A watchdog may still fire this long after a fault.
+WATCHDOG_DELAY_S = 10
+# Freeing gigabytes takes long in an emulated guest.
+SIGNAL_TIMEOUT_S = 90
 
 
-def wait_for_failure(command: int) -> int:
-    """Returns a shell's exit code for the first child that fails, or 0 once no child is left."""
-    while True:
-        try:
-            pid, status = os.wait()
-        except ChildProcessError:
-            return 0
-        if os.WIFSIGNALED(status):
-            if pid == command or os.WTERMSIG(status) not in HARMLESS_SIGNALS:
-                return 128 + os.WTERMSIG(status)
-        elif os.WEXITSTATUS(status):
-            return os.WEXITSTATUS(status)
+class NotApplied(Exception):
+    """A request has not had its effect."""
 
 
-def choose_units(command: str, known: "list[str]", before: "set[str]", running: "set[str]") -> "list[str]":
-    """Decides which of the running services a start command stands for."""
-    words = {word.replace(".service", "") for word in re.findall(r"[\w.@-]+", command)}
-    # `systemctl start postgresql` starts postgresql@15-main.service.
-    named = {unit for unit in running if words & {unit[: -len(".service")], unit.partition("@")[0]}}
-    new = {unit for unit in running - before if not unit.startswith("systemd-")}
-    return sorted(running.intersection(known) or named or running & {processes.CONTAINER_UNIT} or new)
+def wait_until(condition: "Callable[[], bool]", otherwise: str) -> None:
+    deadline = time.monotonic() + SIGNAL_TIMEOUT_S
+    while not condition():
+        if time.monotonic() > deadline:
+            raise NotApplied(otherwise)
+        time.sleep(0.01)
 
 
 class Server:
-    def __init__(self, login: Login, command: str, units: "list[str]") -> None:
+    def __init__(self, login: Login, settings: "dict[str, Any]") -> None:
         self.login = login
-        self.command = command
-        self.units = units
+        self.command: str = settings["start"]
+        self.units: "list[str]" = settings["units"]
+        self.allowed_exits: "list[int]" = settings["allowed_exits"]
+        self.family = Family(settings["programs"])
+        self.supervisor: "Supervisor | None" = None
         self.services_before: "set[str]" = set()
-        self.main_pids: "dict[str, int]" = {}
-        self.supervisor: "int | None" = None
-        self.status: "events.Pipe | None" = None
-        self.was_killed = False
+        self.main_pids: "list[int]" = []
+        self.hidden_deaths: "units.HiddenDeaths | None" = None
+        # While the server should be dead or paused, the processes that existed when that began.
+        self.pids_before_fault: "set[int] | None" = None
+        self.is_killed = False
+        self.has_come_back = False
+        self.stalled_until = 0.0
+        self.has_failed = False
+        self.revive_at: "float | None" = None
+        self.ticked_at = 0.0
         self.log = b""
         self.output = events.Pipe(self.on_output)
-        self.null = os.open(os.devnull, os.O_RDWR)
+        self.kernel = ProcessEvents(self.on_exec, self.on_any_exit)
+        if settings["is_real_guest"]:
+            self.kernel.listen()
+        if self.units:
+            units.follow_journal(self.units, self.output.child_end)
+        if self.units and settings["has_booted"]:
+            self.scan()
+            code = units.failure_during_boot(self.units)
+            if code is not None:
+                self.report(code, self.units[0], "allowed" if code in self.allowed_exits else "crash")
 
     def start(self) -> None:
-        self.services_before = set(processes.running_services())
-        self.status = events.Pipe(self.on_status)
-        log = self.output.child_end
-        self.supervisor = spawn([self.null, log, log, self.status.child_end], self.supervise)
-        os.close(self.status.child_end)
+        if self.is_killed and self.is_active():
+            raise NotApplied("something else has started the killed server again")
+        self.launch()
 
-    def supervise(self) -> None:
-        os.setsid()
-        if self.was_killed and self.units:
-            # systemd ignores a start until it has noticed the kill, and refuses one beyond the start limit.
-            for verb in "stop", "reset-failed":
-                os.waitpid(self.systemctl(verb), 0)
-        ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-        command = spawn([0, 1, 2], lambda: self.login.become_shell("-ec", self.command))
-        os.write(STATUS_FD, b"%d" % wait_for_failure(command))
+    def launch(self) -> None:
+        self.scan()
+        # The command may restart a service that is running already.
+        self.family.excuse(True)
+        self.is_killed = self.has_failed = self.has_come_back = False
+        self.revive_at = self.pids_before_fault = None
+        self.services_before = set() if self.units else set(units.running_services())
+        lifeline = self.hidden_deaths.lifeline if self.hidden_deaths else None
+        self.hidden_deaths = None
 
-    def systemctl(self, verb: str) -> int:
-        null = os.open(os.devnull, os.O_RDWR)
-        pid = spawn([null] * 3, lambda: os.execvp("systemctl", ["systemctl", verb, "--", *self.units]))
-        os.close(null)
-        return pid
+        def prepare() -> None:
+            if lifeline is not None:
+                units.prepare_restart(self.units, EXTRA_FD)
 
-    def forget_supervisor(self) -> None:
-        self.supervisor = None
-        if self.status:
-            self.status.close()
+        self.supervisor = Supervisor(self.on_exit, self.on_no_children)
+        self.supervisor.start(self.login, self.command, self.output.child_end, prepare, lifeline)
+        if lifeline is not None:
+            os.close(lifeline)
 
-    def on_status(self, code: bytes) -> None:
-        self.forget_supervisor()
-        if code == b"0":
-            services = processes.running_services()
-            units = choose_units(self.command, self.units, self.services_before, set(services))
-            if units:
-                self.units = units
-                self.main_pids = {unit: processes.oldest(services[unit]) for unit in units}
-                events.send("units", units)
-                return
-        self.output.drain()
+    def scan(self) -> None:
+        services = units.running_services(self.units) if self.units else {}
+        self.family.scan(self.supervisor.pid if self.supervisor else None, [pid for pids in services.values() for pid in pids])
+        if self.pids_before_fault is not None and self.revive_at is None:
+            has_copy = any(map(self.family.is_copy_of_server, self.family.strangers - self.pids_before_fault))
+            self.has_come_back |= has_copy or self.is_killed and bool(self.family.living())
+
+    def is_active(self) -> bool:
+        """Whether the server can answer, unless its watchdog is replacing it because of a fault."""
         self.tick()
-        events.send("exited", int(code or 128 + signal.SIGKILL))
+        is_awake = self.revive_at is None and any(map(processes.is_awake, self.family.living()))
+        return self.has_come_back or is_awake and not (self.pids_before_fault and self.is_work_of_watchdog())
+
+    def is_work_of_watchdog(self) -> bool:
+        return time.monotonic() < self.stalled_until and bool(self.units) and units.has_watchdog_fired(self.units)
+
+    def note_stall(self, is_stalled: bool) -> None:
+        self.stalled_until = float("inf") if is_stalled else time.monotonic() + WATCHDOG_DELAY_S
+
+    def on_exec(self, pid: int) -> None:
+        try:
+            is_client = os.getsid(pid) == os.getsid(0)
+        except OSError:
+            return
+        if not is_client:
+            self.scan()
+
+    def on_any_exit(self, pid: int, parent: int, status: int) -> None:
+        process = self.family.members.get(pid)
+        relative = process or self.family.members.get(parent)
+        if relative is None:
+            return
+        code = processes.exit_code(status)
+        is_fatal = os.WIFSIGNALED(status) and os.WTERMSIG(status) in FATAL_SIGNALS
+        is_server = process is not None and (pid in self.main_pids or self.family.is_program(process))
+        if is_fatal and not is_server and code not in self.allowed_exits:
+            # The test may allow this one, so the server is still watched.
+            self.report(code, relative.name, "worker")
+            is_fatal = False
+        self.on_exit(pid, code, is_fatal)
+
+    def on_exit(self, pid: int, code: "int | None", is_failure: bool) -> None:
+        """`is_failure` says that this would be wrong for any process of the server."""
+        process = self.family.members.pop(pid, None)
+        # The supervisor repeats an exit that the kernel has reported.
+        if process is None and self.revive_at is not None or process and process.is_excused and not is_failure:
+            return
+        process = process or Process(pid)
+        is_program = self.family.is_program(process)
+        if is_failure or pid in self.main_pids or is_program and code is not None and code not in ORDERLY_CODES:
+            if not (process.is_excused and self.revive_at is not None):
+                self.on_server_exit(code, process.name)
+        elif is_program and time.monotonic() - process.seen_at > LAUNCH_S:
+            if code in self.allowed_exits:
+                self.on_server_exit(code, process.name)
+            else:
+                self.report(code, process.name, "orderly")
+
+    def on_server_exit(self, code: "int | None", name: str) -> None:
+        if self.has_failed:
+            return
+        if (code is None or code > 128) and self.is_work_of_watchdog():
+            cause = "fault"
+        else:
+            cause = "allowed" if code in self.allowed_exits else "crash"
+        self.report(code, name, cause)
+        self.has_failed = cause == "crash"
+        if not self.has_failed:
+            self.family.excuse(True)
+            self.main_pids = []
+            self.revive_at = time.monotonic() + REVIVAL_DELAY_S
+
+    def report(self, code: "int | None", name: str, cause: str) -> None:
+        self.send_log()
+        events.send("exited", {"code": code, "process": name, "cause": cause})
+
+    def on_no_children(self) -> None:
+        self.supervisor = None
+        if self.revive_at is not None or self.has_failed:
+            return
+        services = units.running_services(self.units or None)
+        chosen = units.choose_units(self.command, self.units, self.services_before, set(services))
+        if not chosen:
+            # A service that has failed at once says why in the journal.
+            self.kernel.drain()
+            if self.revive_at is None:
+                self.on_server_exit(None if self.units else 0, "")
+            return
+        if not self.units:
+            units.follow_journal(chosen, self.output.child_end)
+            self.units = chosen
+            events.send("units", chosen)
+        self.adopt(services)
+
+    def adopt(self, services: "dict[str, list[int]]") -> None:
+        self.main_pids = [processes.oldest(services[unit]) for unit in self.units if unit in services]
+        self.scan()
+        for pid in self.family.living():
+            self.family.members[pid].is_excused = False
+
+    def revive(self) -> None:
+        services = units.running_services(self.units) if self.units else {}
+        is_back = len(services) == len(self.units) and self.family.living() and not self.family.missing_program()
+        if is_back:
+            self.revive_at = None
+            self.adopt(services)
+        else:
+            self.kill_processes()
+            self.launch()
 
     def on_output(self, data: bytes) -> None:
         self.log += data
         if len(self.log) > LOG_BYTES_PER_TICK:
             self.log = b"\n[output omitted]\n" + self.log[-LOG_BYTES_PER_TICK:]
 
-    def tick(self) -> None:
-        # The host keeps the log, because a power cut would take the end of a file.
+    def send_log(self) -> None:
+        """The host keeps the log, because a power cut would take the end of a file."""
+        self.output.drain()
         if self.log:
             events.send("log", self.log.decode(errors="replace"))
             self.log = b""
-        for unit, pid in list(self.main_pids.items()):
-            if not processes.stat(pid):
-                del self.main_pids[unit]
-                events.send("unit_ended", unit)
 
-    def pids(self) -> "list[int]":
-        pids = processes.with_descendants([self.supervisor])[1:] if self.supervisor else []
-        services = processes.running_services() if self.units else {}
-        return pids + [pid for unit in self.units for pid in services.get(unit, [])]
+    def mark_processes(self) -> None:
+        self.scan()
+        self.family.mark()
 
-    def send_signal(self, number: int) -> bool:
-        """Returns whether the server had any process."""
-        signalled: "set[int]" = set()
+    def tick(self) -> None:
+        self.ticked_at = time.monotonic()
+        self.kernel.drain()
+        if self.supervisor:
+            self.supervisor.status.drain()
+        self.send_log()
+        for pid in self.family.long_gone():
+            self.on_exit(pid, None, False)
+        self.scan()
+        if self.revive_at is not None and time.monotonic() > self.revive_at and self.pids_before_fault is None:
+            self.revive()
+
+    def require_whole(self) -> None:
+        self.tick()
+        missing = self.family.missing_program()
+        # A server that may exit may also be starting again right now.
+        if missing and not self.has_failed and not self.allowed_exits and self.revive_at is None:
+            self.report(None, missing, "crash")
+
+    def stop_processes(self) -> "list[int]":
+        """Parents come first, so that none can react to what happens to its children."""
+        stopped: "list[int]" = []
         while True:
             # A process may have forked just before its signal.
-            new = [pid for pid in self.pids() if pid not in signalled]
-            processes.send_signal(new, number)
-            signalled.update(new)
-            if not new or number == signal.SIGCONT:
-                return bool(signalled)
+            self.scan()
+            new = [pid for pid in self.family.living() if pid not in stopped]
+            if not new:
+                return stopped
+            processes.send_signal(new, signal.SIGSTOP)
+            stopped += new
 
-    def kill(self) -> bool:
-        # A crash from just before must not pass for the kill.
-        if self.status:
-            self.status.drain()
+    def require_processes(self) -> None:
+        # A crash from just before must not pass for the fault.
         self.tick()
-        # The supervisor exits with the first process, and the others could then no longer be found.
-        had_processes = self.send_signal(signal.SIGSTOP)
-        processes.send_signal(self.pids(), signal.SIGKILL)
-        self.forget_supervisor()
-        self.main_pids = {}
-        self.was_killed = True
-        if self.units:
-            # Otherwise Restart= would end the fault early.
-            self.systemctl("stop")
-        return had_processes
+        if not self.family.living() and self.revive_at is None and not self.has_failed:
+            raise NotApplied("no server runs there")
+
+    def pause(self) -> None:
+        self.require_processes()
+        stopped = self.stop_processes()
+        wait_until(lambda: not any(map(processes.is_awake, stopped)), "the server does not stay stopped")
+        self.pids_before_fault = processes.all_pids()
+
+    def resume(self) -> None:
+        self.pids_before_fault = None
+        self.has_come_back = False
+        # sudo would stop itself again if it woke up beside a stopped child.
+        processes.send_signal(self.family.living()[::-1], signal.SIGCONT)
+
+    def kill(self) -> None:
+        self.require_processes()
+        self.kill_processes()
+        self.is_killed = True
+        self.revive_at = None
+        self.pids_before_fault = processes.all_pids()
+
+    def kill_processes(self) -> None:
+        """Returns once they have let go of their ports and locks."""
+        pids = self.stop_processes()
+        if self.units and not self.hidden_deaths:
+            # The first process of a container cannot end while one of its children is traced.
+            self.hidden_deaths = units.HiddenDeaths([pid for pid in pids if processes.parent(pid) not in pids])
+        if self.supervisor:
+            self.supervisor.status.close()
+            pids.insert(0, self.supervisor.pid)
+            self.supervisor = None
+        processes.send_signal(pids, signal.SIGKILL)
+        self.family.members.clear()
+        self.main_pids = []
+        wait_until(lambda: not any(map(processes.stat, pids)), "the killed server does not exit")

@@ -80,6 +80,12 @@ class Damage:
     def count(self) -> int:
         return len(self.candidates(CANDIDATES_MAX))
 
+    def locate_all(self) -> None:
+        """Refuses if a read error would be refused."""
+        for path in self.candidates(CANDIDATES_MAX):
+            with open(path, "rb", buffering=0) as file:
+                storage.disk_of(file.fileno(), path, self.disks)
+
     def wait_for_change(self) -> None:
         deadline = time.monotonic() + CHANGE_TIMEOUT_S
         while self.history:
@@ -104,10 +110,14 @@ class Damage:
             place = storage.locate(fd, self.path, self.offset, self.disks) if is_read_error else None
             if not is_read_error:
                 before = os.fstat(fd)
+                block = self.offset
+                intact = os.pread(fd, BLOCK, block)
                 self.change(fd, share)
                 # A failing disk leaves the timestamps alone.
                 os.utime(fd, ns=(before.st_atime_ns, before.st_mtime_ns))
                 os.fsync(fd)
+                if os.pread(fd, BLOCK, block) == intact:
+                    raise Refusal("io", f"{self.path} reads as it did before the damage")
         return {"path": printable(self.path), "offset": self.offset, "place": place}
 
     def change(self, fd: int, share: float) -> None:

@@ -38,9 +38,12 @@ def require_local(fd: int, path: str) -> None:
         raise Refusal("not_local", f"{path} is on {kind}, not on one of the VM's own disks")
 
 
-def locate(fd: int, path: str, offset: int, disks: "list[str]") -> "dict[str, int]":
-    """The index of the disk that holds this byte, and its sector there."""
-    unmappable = Refusal("unmappable", f"the blocks of {path} on {file_system_type(fd)} cannot be mapped to a disk")
+def unmappable(fd: int, path: str) -> Refusal:
+    return Refusal("unmappable", f"the blocks of {path} on {file_system_type(fd)} cannot be mapped to a disk")
+
+
+def disk_of(fd: int, path: str, disks: "list[str]") -> "dict[str, int]":
+    """The index of the disk that holds the file system, and its first sector there."""
     number = os.fstat(fd).st_dev
     device = os.path.realpath(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}")
     first_sector = 0
@@ -49,13 +52,19 @@ def locate(fd: int, path: str, offset: int, disks: "list[str]") -> "dict[str, in
         device = os.path.dirname(device)
     names = [os.path.basename(os.path.realpath(disk)) for disk in disks]
     if os.path.basename(device) not in names:
-        raise unmappable
+        raise unmappable(fd, path)
+    return {"disk": names.index(os.path.basename(device)), "sector": first_sector}
+
+
+def locate(fd: int, path: str, offset: int, disks: "list[str]") -> "dict[str, int]":
+    """The index of the disk that holds this byte, and its sector there."""
+    start = disk_of(fd, path, disks)
     try:
         answer = fcntl.ioctl(fd, FS_IOC_FIEMAP, REQUEST.pack(offset, 1, FIEMAP_FLAG_SYNC, 0, 1) + bytes(EXTENT.size))
     except OSError:
-        raise unmappable from None
+        raise unmappable(fd, path) from None
     _, _, _, extents, _ = REQUEST.unpack_from(answer)
     logical, physical, flags = EXTENT.unpack_from(answer, REQUEST.size)
     if extents != 1 or flags & ~HARMLESS_FLAGS:
-        raise unmappable
-    return {"disk": names.index(os.path.basename(device)), "sector": first_sector + (physical + offset - logical) // SECTOR}
+        raise unmappable(fd, path)
+    return {"disk": start["disk"], "sector": start["sector"] + (physical + offset - logical) // SECTOR}

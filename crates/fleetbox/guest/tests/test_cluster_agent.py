@@ -1,6 +1,5 @@
 import pytest
-from cluster.processes import CONTAINER_UNIT
-from cluster.server import choose_units
+from cluster.units import CONTAINER_UNIT, choose_units
 
 BEFORE = {"ssh.service", "etcd.service", "postgresql@15-main.service"}
 

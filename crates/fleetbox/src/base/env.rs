@@ -110,6 +110,8 @@ const ASLR: &str = "FLEETBOX_ASLR";
 const MOUNT_CACHE: &str = "FLEETBOX_MOUNT_CACHE";
 /// Gives a switch the datagram sockets of macOS, unless it is empty, `0` or `false`.
 const DATAGRAM_PORTS: &str = "FLEETBOX_DATAGRAM_PORTS";
+/// In a build with `unstable-fake`, makes the faults of plans silently do nothing, to test that this is noticed.
+const INERT_FAULTS: &str = "TEST_INERT_FAULTS";
 /// The one-time token that the process which starts a holder passes to it.
 pub(crate) const HOLDER_TOKEN: &str = "FLEETBOX_HOLDER_TOKEN";
 /// The directories of programs, separated by colons.
@@ -158,6 +160,10 @@ pub(crate) fn os(name: &str) -> Option<OsString> {
 /// A variable that a setup depends on. An empty value differs from none.
 pub(crate) fn of_setup(name: &str) -> Option<OsString> {
     std::env::var_os(name)
+}
+
+pub(crate) fn are_faults_inert() -> bool {
+    cfg!(feature = "unstable-fake") && is_on(INERT_FAULTS)
 }
 
 /// The names of all variables.

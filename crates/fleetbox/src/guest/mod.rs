@@ -80,9 +80,14 @@ pub(crate) mod cluster {
             script!("cluster/__init__.py"),
             script!("cluster/client.py"),
             script!("cluster/events.py"),
+            script!("cluster/exits.py"),
+            script!("cluster/family.py"),
             script!("cluster/login.py"),
+            script!("cluster/observer.py"),
             script!("cluster/processes.py"),
             script!("cluster/server.py"),
+            script!("cluster/supervisor.py"),
+            script!("cluster/units.py"),
         ],
     };
 }

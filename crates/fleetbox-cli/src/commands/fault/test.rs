@@ -47,6 +47,13 @@ fn describe(args: &FaultTestArgs) -> Result<FaultTest> {
         .register(args.register)
         .allow_stale(args.allow_stale)
         .allow_duplicates(args.allow_duplicates)
+        .allow_divergence(args.allow_divergence)
+        .allow_exit(args.allow_exit.iter().copied())
+        .require_all_reads(args.require_all_reads)
+        // The cluster of an enclosing test is gone by the time that anybody reads the page.
+        .command_line(
+            std::env::var_os(variables::TEST_DIR).is_none().then(render::own_command_line),
+        )
         .availability(args.availability)
         .members(&args.members)
         .clients(args.clients)
@@ -63,6 +70,8 @@ fn describe(args: &FaultTestArgs) -> Result<FaultTest> {
     let test = args.leader.iter().fold(test, FaultTest::leader);
     let test = args.cas.iter().fold(test, FaultTest::cas);
     let test = args.scenarios.iter().cloned().fold(test, FaultTest::scenarios);
+    let test = if args.no_scenarios { test.scenarios([]) } else { test };
+    let test = args.ready.iter().fold(test, FaultTest::ready);
     let test = args.damage.iter().fold(test, FaultTest::damage);
     let test = args.damage_kinds.iter().cloned().fold(test, FaultTest::damage_kinds);
     let test = args.seed.into_iter().fold(test, FaultTest::seed);

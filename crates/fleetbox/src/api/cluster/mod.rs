@@ -19,11 +19,11 @@ use std::time::Duration;
 pub use self::builder::ClusterBuilder;
 use self::builder::Template;
 pub(crate) use self::builder::start_members;
+pub(crate) use self::fault_plan::{ClockMover, MemberRole, PlanServers, ServerAction};
 pub use self::fault_plan::{
     FaultPlan, FaultPlanBuilder, PlanEvent, PlanKind, PlanOutcome, PlanReport, PlanStep,
     PlannedFault,
 };
-pub(crate) use self::fault_plan::{MemberRole, PlanServers, ServerAction};
 pub use self::flush_cut::FlushCut;
 pub use self::link::Link;
 use crate::api::vm::Vm;

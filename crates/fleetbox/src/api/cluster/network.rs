@@ -282,7 +282,7 @@ impl Cluster {
         Name::new(self.vm(vm.as_ref())?.name())
     }
 
-    pub(super) fn client(&self) -> Client {
+    pub(crate) fn client(&self) -> Client {
         self.engine().client(&self.inner.name)
     }
 }

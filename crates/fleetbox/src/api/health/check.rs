@@ -60,7 +60,7 @@ impl AllowedHealth {
         self.matches(&finding.to_string())
     }
 
-    fn matches(&self, text: &str) -> bool {
+    pub(crate) fn matches(&self, text: &str) -> bool {
         self.patterns.iter().any(|pattern| pattern.is_match(text))
     }
 

@@ -3,44 +3,111 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
+use futures_util::future::BoxFuture;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
+use crate::api::cluster::ClockMover;
 use crate::api::vm::Vm;
-use crate::base::erased::task;
-use crate::base::error::{Error, Result};
+use crate::base::erased::{json, task};
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
+use crate::base::untrusted::console::harmless;
 use crate::guest;
-use crate::ssh::channel::{MessageReader, ProgramChannel, program_ended};
+use crate::ssh::channel::{MessageReader, ProgramChannel, invalid_message, program_ended};
 
-pub(super) const NAME: &str = "the fault test's agent";
+const NAME: &str = "the fault test's agent";
 /// JSON takes up to six bytes for each byte of a command's 4 MiB of output.
 const LINE_BYTES_MAX: usize = 25 << 20;
+/// For the answers of the agent itself.
+const RESULT_BYTES_MAX: usize = 256 << 10;
 
 #[derive(Serialize)]
 #[serde(tag = "request", rename_all = "snake_case")]
 pub(super) enum MemberRequest {
-    /// Also starts the server.
+    /// Also starts the server, if there is one.
     Configure {
         variables: BTreeMap<String, String>,
-        start: String,
-        units: Vec<String>,
         script: String,
+        /// Of all VMs, for their beacons.
+        addresses: Vec<String>,
+        /// The timers to stop together with the time service, if clocks will jump.
+        timers: Option<&'static str>,
+        server: Option<ServerSettings>,
     },
-    Start,
-    Kill,
-    Pause,
-    Resume,
-    /// Sends the pending events.
-    Flush,
+    ToServer {
+        action: ServerCall,
+    },
+    /// A fault begins or ends that may make the server miss its watchdog's deadline.
+    NoteStall {
+        is_stalled: bool,
+    },
+    /// Lists the programs that have been running since [`ServerCall::MarkProcesses`].
+    ListPrograms,
+    Observe {
+        beacon: usize,
+        wants_echo: bool,
+    },
+    MoveClock {
+        seconds: f64,
+    },
     /// `line` is the input of `client.sh`.
     Run {
         client: usize,
         line: String,
     },
     Cancel,
+}
+
+/// The methods of `guest/cluster/server.py`.
+#[derive(Clone, Copy, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum ServerCall {
+    Start,
+    Kill,
+    Pause,
+    Resume,
+    /// Sends the pending events.
+    Tick,
+    MarkProcesses,
+    /// Reports a program that should be running, but is not.
+    RequireWhole,
+}
+
+#[derive(Serialize)]
+pub(super) struct ServerSettings {
+    pub start: String,
+    pub units: Vec<String>,
+    /// The answer to [`MemberRequest::ListPrograms`] in the run without faults.
+    pub programs: Vec<Value>,
+    pub allowed_exits: Vec<u8>,
+    pub has_booted: bool,
+    pub is_real_guest: bool,
+}
+
+#[derive(Deserialize)]
+pub(super) struct ServerExit {
+    /// As a shell reports it, if it is known.
+    pub code: Option<i32>,
+    /// Empty for the start command as a whole.
+    pub process: String,
+    pub cause: ExitCause,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum ExitCause {
+    Crash,
+    /// A fatal signal has ended some other process of the server.
+    Worker,
+    /// One of several programs has ended without an error.
+    Orderly,
+    Allowed,
+    /// A fault has made a watchdog end it.
+    Fault,
 }
 
 #[derive(Deserialize)]
@@ -60,9 +127,7 @@ pub(super) enum MemberEvent {
     Log(String),
     /// The server consists of these systemd services.
     Units(Vec<String>),
-    UnitEnded(String),
-    /// The start command or a process that it left has failed. With code 0, no process is left.
-    Exited(i32),
+    Exited(ServerExit),
     /// The agent or its connection has failed.
     Broken(String),
 }
@@ -130,11 +195,37 @@ impl MemberAgent {
         answer.await.map_err(|_| program_ended(NAME))
     }
 
+    /// Like [`MemberAgent::ask`], for all requests that the agent carries out itself.
+    pub(super) async fn call<T: DeserializeOwned>(&self, request: MemberRequest) -> Result<T> {
+        let answer = self.ask(request).await?;
+        if answer.code != Some(0) {
+            return Err(Error::new(
+                ErrorKind::CommandFailed,
+                harmless(format!("{:.500}", answer.errors).as_bytes()),
+            ));
+        }
+        let result = Some(answer.output).filter(|text| text.len() <= RESULT_BYTES_MAX);
+        result
+            .and_then(|text| json::from_slice(text.as_bytes()).ok())
+            .ok_or_else(|| invalid_message(NAME))
+    }
+
+    /// Does not wait for the answer. No request has the ID 0.
+    pub(super) fn tell(&self, request: &MemberRequest) {
+        self.send(0, request);
+    }
+
     fn send(&self, id: u64, request: &MemberRequest) {
         let mut line = json!(request);
         line["id"] = id.into();
         // If the task has ended, it has also dropped the senders of the answers.
         drop(self.lines.send(line.to_string()));
+    }
+}
+
+impl ClockMover for MemberAgent {
+    fn move_by(&self, seconds: f64) -> BoxFuture<'_, Result<f64>> {
+        Box::pin(self.call(MemberRequest::MoveClock { seconds }))
     }
 }
 

@@ -1,12 +1,13 @@
 //! Runs plans until one fails, and then stores, shrinks and repeats that plan.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use futures_util::future::LocalBoxFuture;
 
 use super::forks::MemberLog;
 use super::history::{History, OperationOutcome};
-use super::page::StoredFinding;
+use super::page::{StoredFinding, TestDescription};
 use super::report::{FailingPlan, RunFailure, SearchReport, SearchWarning, SearchWarningKind};
 use super::smaller::smaller;
 use crate::api::cluster::FaultPlan;
@@ -31,9 +32,19 @@ pub(super) struct SearchSettings {
     pub is_strict: bool,
     pub allowed: Vec<String>,
     pub progress: ProgressReporter,
+    /// The user's commands by their names, for the page.
+    pub commands: BTreeMap<&'static str, String>,
+    /// A shell command that runs the test again.
+    pub command_line: Option<String>,
 }
 
 impl SearchSettings {
+    /// Adds the command to the page, and returns it.
+    pub(super) fn show_command(&mut self, name: &'static str, line: String) -> String {
+        self.commands.insert(name, line.clone());
+        line
+    }
+
     pub(super) fn new(kind: &str) -> Self {
         Self {
             title: match std::thread::current().name() {
@@ -48,6 +59,8 @@ impl SearchSettings {
             is_strict: env::is_strict(),
             allowed: Vec::new(),
             progress: ProgressReporter::of_test(),
+            commands: BTreeMap::new(),
+            command_line: None,
         }
     }
 }
@@ -70,7 +83,8 @@ pub(super) struct RunResult {
     /// Why the run does not count as a pass.
     pub inconclusive: Option<SearchWarning>,
     pub warnings: Vec<SearchWarning>,
-    pub leader_changes: usize,
+    pub unobserved_faults: usize,
+    pub server_exits: usize,
     pub damaged_files: Vec<String>,
     /// Only collected after a failure.
     pub logs: Vec<MemberLog>,
@@ -83,7 +97,8 @@ impl RunResult {
             failure: None,
             inconclusive: None,
             warnings: Vec::new(),
-            leader_changes: 0,
+            unobserved_faults: 0,
+            server_exits: 0,
             damaged_files: Vec::new(),
             logs: Vec::new(),
         }
@@ -152,8 +167,10 @@ impl Exploration<'_> {
         coverage.ok += log.count(OperationOutcome::Ok);
         coverage.failed += log.count(OperationOutcome::Failed);
         coverage.unknown += log.count(OperationOutcome::Unknown);
-        coverage.faults += log.faults.len();
-        coverage.leader_changes += result.leader_changes;
+        coverage.faults += log.faults.iter().filter(|fault| fault.purpose.is_none()).count();
+        coverage.leader_changes += log.new_leaders().skip(1).count();
+        coverage.unobserved_faults += result.unobserved_faults;
+        coverage.server_exits += result.server_exits;
         let placed = |warning: &SearchWarning| SearchWarning {
             message: format!("in {}, {}", named.origin, warning.message),
             ..warning.clone()
@@ -195,8 +212,13 @@ impl Exploration<'_> {
             page: None,
             plan_file: None,
         };
-        let mut stored =
-            StoredFinding::new(self.settings.title.clone(), trial::unique("finding")?, finding);
+        let test = TestDescription {
+            title: self.settings.title.clone(),
+            commands: self.settings.commands.clone(),
+            command_line: self.settings.command_line.clone(),
+            has_plan: self.settings.plan.is_some(),
+        };
+        let mut stored = StoredFinding::new(test, trial::unique("finding")?, finding);
         stored.show_run(failure, result.history, result.logs);
         let mut written = stored.write();
         let has_budget = self.settings.shrink_runs > 0 || self.settings.repeats > 0;
@@ -251,8 +273,8 @@ impl Exploration<'_> {
         let finding = &mut stored.finding;
         for run in 1..=*repeats {
             progress.say(&format!("measuring the failure rate, run {run} of {repeats}"));
-            finding.failures +=
-                usize::from((self.run)(finding.plan.clone()).await?.failure.is_some());
+            let failure = (self.run)(finding.plan.clone()).await?.failure;
+            finding.failures += usize::from(failure.is_some_and(|it| it.kind == finding.kind));
             finding.repeats += 1;
         }
         Ok(())

@@ -20,8 +20,12 @@ use crate::testing::machines::sealed::Take;
 use crate::testing::start::TestStart;
 use crate::testing::trial::{self, failure_of, overdue};
 
+/// Clients may call sudo for each operation, which logs three lines.
+const JOURNAL: &str = r"[ ! -d /run/systemd/system ] || sudo -n journalctl -q -o short-precise -n 5000 | grep -v ' sudo\[' | tail -n 500";
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(30);
 const JOURNAL_BYTES_MAX: u64 = 4 << 20;
+
+pub(super) const SERVER_OUTPUT: &str = "server output";
 
 /// The user's workload or check.
 pub(super) type SearchPart<'a> = &'a dyn Fn(Cluster, History) -> LocalBoxFuture<'a, Result<()>>;
@@ -83,6 +87,7 @@ pub(super) async fn run_check(
 }
 
 /// The health problems that faults do not explain, unlike I/O errors and failed units.
+#[derive(Default)]
 pub(super) struct ForkHealth {
     pub kernel: Option<RunFailure>,
     /// The kernel reports that are not failures.
@@ -140,8 +145,7 @@ pub(super) async fn member_logs(fork: &Cluster, servers: Option<&Servers>) -> Ve
     let of_member = async |vm: Vm| {
         let log =
             |what: &str, text: String| MemberLog { title: format!("{}: {what}", vm.label()), text };
-        let mut journal = vm
-            .shell("[ ! -d /run/systemd/system ] || sudo -n journalctl -q -o short-precise -n 500");
+        let mut journal = vm.shell(JOURNAL);
         let journal = match journal
             .for_fleetbox()
             .timeout(JOURNAL_TIMEOUT)
@@ -154,9 +158,9 @@ pub(super) async fn member_logs(fork: &Cluster, servers: Option<&Servers>) -> Ve
         };
         let output = servers.map(|servers| servers.output_of(vm.label())).unwrap_or_default();
         [
-            log("server output", output),
-            log("journal", journal),
-            log("console", vm.console_tail().await),
+            log(SERVER_OUTPUT, output),
+            log("journal, on the guest's clock", journal),
+            log("console, on the guest's clock", vm.console_tail().await),
         ]
     };
     let logs = join_all(fork.iter().map(of_member)).await;

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use super::check::WRITE;
 use crate::api::cluster::PlanEvent;
 use crate::base::mutex::unpoisoned;
 use crate::base::words::words;
@@ -31,6 +32,8 @@ use crate::base::words::words;
 /// ```
 #[derive(Debug, Clone)]
 pub struct History {
+    /// Also here, because a checker locks the log for a long time.
+    began: Instant,
     log: Arc<Mutex<HistoryLog>>,
 }
 
@@ -40,6 +43,8 @@ pub(super) struct HistoryLog {
     /// In the order in which they began.
     pub operations: Vec<OperationRecord>,
     pub faults: Vec<FaultSpan>,
+    /// In the order in which they began.
+    pub leaders: Vec<LeaderSpan>,
     /// The number of beginnings and ends, of operations and of faults.
     pub events: usize,
     /// The number of operations that began before the last fault was healed.
@@ -94,6 +99,17 @@ pub(super) struct FaultSpan {
     pub text: String,
     pub began: EventTime,
     pub healed: Option<EventTime>,
+    /// Why the test has added it, if it is not part of the plan.
+    pub purpose: Option<String>,
+}
+
+/// A time in which a member kept claiming to be the leader.
+#[derive(Debug)]
+pub(super) struct LeaderSpan {
+    pub member: Arc<str>,
+    pub first_seen: Duration,
+    pub last_seen: Duration,
+    is_over: bool,
 }
 
 /// An operation in progress, returned by [`History::invoke`]. Dropping it records an unknown outcome (`info` in
@@ -114,12 +130,17 @@ impl History {
             began: Instant::now(),
             operations: Vec::new(),
             faults: Vec::new(),
+            leaders: Vec::new(),
             events: 0,
             healed_after: None,
             idle: BTreeMap::new(),
             processes: 0,
         };
-        Self { log: Arc::new(Mutex::new(log)) }
+        Self { began: log.began, log: Arc::new(Mutex::new(log)) }
+    }
+
+    pub(super) fn elapsed(&self) -> Duration {
+        self.began.elapsed()
     }
 
     pub(super) fn log(&self) -> MutexGuard<'_, HistoryLog> {
@@ -178,11 +199,30 @@ impl History {
         let mut log = self.log();
         let now = log.next_event();
         if matches!(event, PlanEvent::Began { .. }) {
-            log.faults.push(FaultSpan { text, began: now, healed: None });
+            log.faults.push(FaultSpan { text, began: now, healed: None, purpose: None });
         } else if let Some(fault) =
             log.faults.iter_mut().find(|fault| fault.healed.is_none() && fault.text == text)
         {
             fault.healed = Some(now);
+        }
+    }
+
+    /// Notes whether the member claims to be the leader right now.
+    pub(super) fn note_leader(&self, member: &Arc<str>, leads: bool) {
+        let now = self.elapsed();
+        let leaders = &mut self.log().leaders;
+        match leaders.iter_mut().rfind(|span| span.member == *member).filter(|span| !span.is_over) {
+            Some(span) if leads => span.last_seen = now,
+            Some(span) => span.is_over = true,
+            None if leads => {
+                leaders.push(LeaderSpan {
+                    member: member.clone(),
+                    first_seen: now,
+                    last_seen: now,
+                    is_over: false,
+                });
+            }
+            None => {}
         }
     }
 
@@ -217,10 +257,20 @@ impl History {
             entry["time"] = (at.time.as_nanos() as u64).into();
             lines[at.index] = entry.to_string();
         };
+        let writes = log
+            .operations
+            .iter()
+            .filter(|it| it.is_ok() && it.member.is_some() && it.function == WRITE);
+        let first_written = writes.map(OperationRecord::end_index).min().unwrap_or(usize::MAX);
         for operation in &log.operations {
             add(operation.invoked, operation.entry("invoke", operation.argument.clone()));
             if let Some(at) = operation.completed {
-                add(at, operation.entry(operation.outcome.as_str(), operation.final_value()));
+                let mut value = operation.final_value();
+                // Knossos takes `null` for a read of anything, and would accept a register that has lost its value.
+                if operation.is_ok() && value.is_null() && operation.invoked.index > first_written {
+                    value = "empty".into();
+                }
+                add(at, operation.entry(operation.outcome.as_str(), value));
             }
         }
         for fault in &log.faults {
@@ -246,6 +296,30 @@ impl HistoryLog {
 
     pub(super) fn count(&self, outcome: OperationOutcome) -> usize {
         self.operations.iter().filter(|operation| operation.outcome == outcome).count()
+    }
+
+    /// Each span that names another leader than the one before.
+    pub(super) fn new_leaders(&self) -> impl Iterator<Item = &LeaderSpan> {
+        self.leaders.chunk_by(|one, next| one.member == next.member).map(|spans| &spans[0])
+    }
+
+    /// A line for each fault and each new leader, with the times and members of this run.
+    pub(super) fn story(&self) -> Vec<String> {
+        let seconds = |time: Duration| format!("{:.1}s", time.as_secs_f64());
+        let mut lines = BTreeSet::new();
+        for span in self.new_leaders() {
+            lines.insert((
+                span.first_seen,
+                format!("{}  {} leads", seconds(span.first_seen), span.member),
+            ));
+        }
+        for FaultSpan { text, began, healed, purpose } in &self.faults {
+            let end = healed.map_or_else(|| "the end".to_owned(), |at| seconds(at.time));
+            let purpose = purpose.as_ref().map(|it| format!(", {it}")).unwrap_or_default();
+            lines
+                .insert((began.time, format!("{} to {end}  {text}{purpose}", seconds(began.time))));
+        }
+        lines.into_iter().map(|(_, line)| line).collect()
     }
 
     pub(super) fn after_healing(&self) -> &[OperationRecord] {
@@ -346,6 +420,31 @@ impl Drop for Operation {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_emptied_register_is_not_exported_as_a_read_of_anything() {
+        let history = History::new();
+        let invoke = |function, value| history.invoke_on(Some("a".into()), 0, function, value);
+        invoke("read", Value::Null).ok_with(());
+        invoke(WRITE, 1.into()).ok();
+        invoke("read", Value::Null).ok_with(());
+        let entries: Value = serde_json::from_str(&history.to_json()).unwrap();
+        assert_eq!(json!([entries[1]["value"], entries[5]["value"]]), json!([null, "empty"]));
+    }
+
+    #[test]
+    fn a_leader_that_returns_counts_and_a_stale_one_does_not() {
+        let history = History::new();
+        for (member, leads) in
+            [("a", true), ("b", true), ("a", true), ("b", true), ("a", false), ("a", true)]
+        {
+            history.note_leader(&member.into(), leads);
+        }
+        assert_eq!(
+            history.log().new_leaders().map(|span| &*span.member).collect::<String>(),
+            "aba"
+        );
+    }
 
     #[test]
     fn only_acknowledged_writes_are_lost_and_an_unknown_outcome_retires_its_process() {

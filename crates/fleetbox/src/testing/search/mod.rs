@@ -15,6 +15,7 @@ mod forks;
 mod history;
 mod page;
 mod report;
+mod server_state;
 mod servers;
 mod smaller;
 mod text;

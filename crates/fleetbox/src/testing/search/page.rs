@@ -1,20 +1,23 @@
 //! Stores a finding: its plans, history and logs, and a page that plots the operations against the faults.
 // Writing to a String cannot fail, so those results are dropped.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::time::{Duration, SystemTime};
 
 use super::check::READ;
-use super::forks::MemberLog;
-use super::history::{History, HistoryLog, OperationOutcome, OperationRecord};
+use super::forks::{MemberLog, SERVER_OUTPUT};
+use super::history::{History, HistoryLog, LeaderSpan, OperationOutcome, OperationRecord};
 use super::report::{FailingPlan, RunFailure};
 use crate::base::error::Result;
 use crate::base::untrusted::secrets::redacted;
+use crate::ssh::shell_word;
 use crate::testing::bundle::page::{escaped, head};
 use crate::testing::bundle::{self, PAGE};
 
 const PLAN: &str = "plan.txt";
+/// A longer log is folded.
+const OPEN_LINES_MAX: usize = 40;
 const POINTS_MAX: usize = 8000;
 const FAULT_ROWS_MAX: usize = 40;
 const LEFT_PX: f64 = 60.0;
@@ -23,8 +26,16 @@ const PANEL_PX: f64 = 170.0;
 const DECADE_PX: f64 = 27.0;
 const ROW_PX: f64 = 24.0;
 
+pub(super) struct TestDescription {
+    pub title: String,
+    pub commands: BTreeMap<&'static str, String>,
+    pub command_line: Option<String>,
+    /// Whether it was given its plan.
+    pub has_plan: bool,
+}
+
 pub(super) struct StoredFinding {
-    title: String,
+    test: TestDescription,
     name: String,
     pub finding: FailingPlan,
     evidence: BTreeSet<usize>,
@@ -32,8 +43,8 @@ pub(super) struct StoredFinding {
 }
 
 impl StoredFinding {
-    pub(super) fn new(title: String, name: String, finding: FailingPlan) -> Self {
-        Self { title, name, finding, evidence: BTreeSet::new(), logs: Vec::new() }
+    pub(super) fn new(test: TestDescription, name: String, finding: FailingPlan) -> Self {
+        Self { test, name, finding, evidence: BTreeSet::new(), logs: Vec::new() }
     }
 
     pub(super) fn show_run(&mut self, failure: RunFailure, history: History, logs: Vec<MemberLog>) {
@@ -49,6 +60,28 @@ impl StoredFinding {
     }
 
     pub(super) fn write(&mut self) -> Result<()> {
+        // The page names the plan's file, whose place is only known once it has been written.
+        if self.finding.page.is_none() {
+            self.write_files()?;
+        }
+        self.write_files()
+    }
+
+    fn rerun_line(&self) -> Option<String> {
+        let file = self.finding.plan_file.as_ref().filter(|_| !self.test.has_plan);
+        let Some(file) = file.map(|it| it.to_string_lossy()) else {
+            return self.test.command_line.clone();
+        };
+        Some(match &self.test.command_line {
+            Some(line) => format!("{line} --plan {}", shell_word(&file)),
+            None => format!(
+                "Rust:   .plan(FaultPlan::from_file({file:?})?)\npytest: plan={file:?}\nshell:  --plan {}",
+                shell_word(&file)
+            ),
+        })
+    }
+
+    fn write_files(&mut self) -> Result<()> {
         let logs: Vec<_> =
             self.logs.iter().map(|log| format!("== {}\n{}\n", log.title, log.text)).collect();
         let mut files = vec![
@@ -59,7 +92,7 @@ impl StoredFinding {
         ];
         let page = self.page(files.iter().map(|(name, _)| *name));
         files.extend([("failure.txt", redacted(&self.finding.description())), (PAGE, page)]);
-        let directory = bundle::write_named(&self.title, &self.name, files)?;
+        let directory = bundle::write_named(&self.test.title, &self.name, files)?;
         self.finding.page = Some(directory.join(PAGE));
         self.finding.plan_file =
             (!self.finding.plan.steps().is_empty()).then(|| directory.join(PLAN));
@@ -67,9 +100,9 @@ impl StoredFinding {
     }
 
     fn page<'a>(&self, files: impl Iterator<Item = &'a str>) -> String {
+        let description = self.finding.description();
         let log = self.finding.history.log();
-        let mut html =
-            head(&self.title, SystemTime::now() - log.elapsed(), &self.finding.description());
+        let mut html = head(&self.test.title, SystemTime::now() - log.elapsed(), &description);
         html.push_str("<nav>");
         for file in files {
             let _ = write!(html, r#"<a href="{file}">{file}</a>"#);
@@ -77,14 +110,27 @@ impl StoredFinding {
         html.push_str(
             "</nav>\n<h2>Operations and faults</h2>\n<p class=\"dim\">Each point shows when an operation began and how long it \
              took. Green is an acknowledged write, blue a successful read, grey a failure and red an unknown outcome. \
-             The operations listed above are circled.</p>\n",
+             The operations listed above are circled. A bar shows when a member claimed to be the leader.</p>\n",
         );
         html += &LatencyPlot::draw(&log, &self.evidence);
+        if !self.test.commands.is_empty() {
+            let lines: Vec<_> =
+                self.test.commands.iter().map(|(name, line)| format!("{name:7}{line}")).collect();
+            let _ = writeln!(html, "<h2>Commands</h2>\n<pre>{}</pre>", escaped(&lines.join("\n")));
+        }
+        if let Some(line) = self.rerun_line() {
+            let _ = writeln!(html, "<h2>Run it again</h2>\n<pre>{}</pre>", escaped(&line));
+        }
         html.push_str("<h2>Logs</h2>\n");
         for MemberLog { title, text } in &self.logs {
+            let open = if title.ends_with(SERVER_OUTPUT) && text.lines().count() <= OPEN_LINES_MAX {
+                " open"
+            } else {
+                ""
+            };
             let _ = writeln!(
                 html,
-                "<details><summary>{}</summary><pre>{}</pre></details>",
+                "<details{open}><summary>{}</summary><pre>{}</pre></details>",
                 escaped(title),
                 escaped(text)
             );
@@ -115,6 +161,11 @@ impl LatencyPlot {
         let stride = log.operations.len().div_ceil(POINTS_MAX);
         for member in members {
             plot.panel(member.unwrap_or("workload"));
+            for span in
+                log.leaders.iter().filter(|span| Some(&*span.member) == member).take(POINTS_MAX)
+            {
+                plot.leader(span);
+            }
             let is_here = |operation: &&OperationRecord| operation.member.as_deref() == member;
             for operation in log.operations.iter().filter(is_here).step_by(stride) {
                 plot.point(operation, class_of(operation), 2);
@@ -166,6 +217,20 @@ impl LatencyPlot {
             let y = self.bottom - f64::from(decade) * DECADE_PX;
             let _ = write!(self.shapes, r#"<path class="grid" d="M{LEFT_PX} {y}h{WIDTH_PX}"/>"#);
             self.label(LEFT_PX - 6.0, y + 4.0, "end", text);
+        }
+    }
+
+    /// Draws a bar at the top of the current panel.
+    fn leader(&mut self, span: &LeaderSpan) {
+        let left = self.x(span.first_seen.min(self.span));
+        let width = (self.x(span.last_seen.min(self.span)) - left).max(3.0);
+        let top = self.bottom - PANEL_PX + 42.0;
+        let _ = write!(
+            self.shapes,
+            r#"<rect class="leader" x="{left:.0}" y="{top}" width="{width:.0}" height="4"/>"#
+        );
+        if width > LEFT_PX {
+            self.label(left + width / 2.0, top - 4.0, "middle", "leader");
         }
     }
 

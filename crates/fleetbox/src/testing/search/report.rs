@@ -58,7 +58,7 @@ pub struct FailingPlan {
     pub history: History,
     /// The number of times the smallest plan was rerun.
     pub repeats: usize,
-    /// The number of reruns that failed.
+    /// The number of reruns that failed in the same way.
     pub failures: usize,
     /// What went wrong.
     pub kind: Anomaly,
@@ -84,7 +84,7 @@ pub struct SearchCoverage {
     pub unknown: usize,
     /// The faults that were injected.
     pub faults: usize,
-    /// How often a fault test found another leader after a fault than before it.
+    /// How often a fault test saw another member become the leader.
     pub leader_changes: usize,
     /// The names of the scenarios that ran to a verdict.
     pub scenarios: Vec<String>,
@@ -100,6 +100,12 @@ pub struct SearchCoverage {
     pub damaged_files: BTreeSet<String>,
     /// Whether the members of a fault test have durable disks. Aimed power cuts need them.
     pub has_durable_disks: bool,
+    /// How many of a fault test's faults were too short or too slight to have a measurable effect.
+    pub unobserved_faults: usize,
+    /// How often a server exited for a known reason: it was allowed to, or a fault made it.
+    pub server_exits: usize,
+    /// What a fault test did not check, each with its reason and the option that requires it.
+    pub not_tested: BTreeSet<String>,
 }
 
 words! {
@@ -148,6 +154,8 @@ words! {
         Check = "check" => "a failing check",
         /// Your workload or check did not finish in time.
         Timeout = "timeout" => "a timeout",
+        /// The members never agreed on a write whose outcome was unknown.
+        Diverged = "diverged" => "diverged members",
     }
 
     /// Returns the name used in JSON output.
@@ -193,6 +201,8 @@ words! {
         NotCovered = "not_covered",
         /// Time or memory ran out, or an error ended the work on a finding.
         Unfinished = "unfinished",
+        /// Something went wrong while a failover was being measured, but the test has no such scenario.
+        FailoverAnomaly = "failover_anomaly",
     }
 
     /// Returns the name used in JSON output.

@@ -1,134 +1,134 @@
-//! The servers of one run: starts, kills and restarts them, keeps their output, and notices when one exits by itself.
+//! The servers of one run: starts an agent in each VM, has it kill and restart the server, and collects the first trouble.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
-use super::agent::{MemberAgent, MemberEvent, MemberRequest};
+use super::History;
+use super::agent::{MemberAgent, MemberEvent, MemberRequest, ServerCall, ServerSettings};
+use super::server_state::{ServerProfile, ServerShape, ServerState, ServerTrouble};
 use crate::api::cluster::{Cluster, PlanServers, ServerAction};
+use crate::api::health::check::AllowedHealth;
 use crate::api::vm::Vm;
 use crate::base::env::{self, variables};
-use crate::base::erased::join::join_all;
+use crate::base::erased::join::{join_all, try_join_all};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
-use crate::base::untrusted::console::harmless;
 use crate::guest;
+use crate::model::upkeep::PACKAGE_TIMERS;
+use crate::ssh::channel::answer_within;
 
 const AGENT_TIMEOUT: Duration = Duration::from_mins(2);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
-const OUTPUT_BYTES_KEPT: usize = 256 << 10;
-const OUTPUT_BYTES_IN_MESSAGE: usize = 1000;
-const UNITS_MAX: usize = 64;
 
-#[derive(Clone)]
-pub(super) enum ServerTrouble {
-    Crashed(String),
-    /// The shell cannot find or execute the server, which is a mistake in the test.
-    CannotRun(String),
-    AgentLost(String),
+/// How the servers of a run are started and judged.
+pub(super) struct ServerRules {
+    pub start: String,
+    pub allowed_exits: Vec<u8>,
+    pub allowed_health: AllowedHealth,
+    /// One for each member, unless this is the first run.
+    pub profiles: Vec<ServerProfile>,
+    pub will_move_clocks: bool,
 }
 
-impl ServerTrouble {
-    pub(super) fn start_error(why: &str) -> Error {
-        let hint =
-            "the command runs in each VM, also after a power cut, when /tmp and /run are empty";
-        Error::refused("the start command does not start a server", hint).detail(why)
-    }
-}
-
-/// What the start command leaves running in a member.
-#[derive(Clone, Default, PartialEq, Eq)]
-pub(super) enum ServerShape {
-    #[default]
-    Unknown,
-    Nothing,
-    Processes,
-    Units(Vec<String>),
-}
-
-#[derive(Default)]
-struct ServerState {
-    shape: ServerShape,
-    output: String,
-    power_cuts: usize,
-    is_on: bool,
-    /// A server with damaged files may exit, or refuse to start.
-    is_damaged: bool,
-}
-
+/// A VM and its agent.
 pub(super) struct ServerMember {
     pub label: Arc<str>,
-    agent: Mutex<Option<Arc<MemberAgent>>>,
+    agent: watch::Sender<Option<Arc<MemberAgent>>>,
     state: Arc<Mutex<ServerState>>,
+}
+
+#[derive(Clone)]
+struct MemberTrouble {
+    place: usize,
+    trouble: ServerTrouble,
 }
 
 pub(super) struct Servers {
     pub members: Vec<ServerMember>,
-    start: String,
+    /// The other VMs. Their agents only observe the faults.
+    bystanders: Vec<ServerMember>,
+    /// In the order of [`Servers::all`].
+    addresses: Vec<String>,
+    rules: Arc<ServerRules>,
     variables: BTreeMap<String, String>,
     /// The first one.
-    trouble: watch::Sender<Option<ServerTrouble>>,
+    trouble: watch::Sender<Option<MemberTrouble>>,
 }
 
 impl ServerMember {
+    pub(super) fn state(&self) -> MutexGuard<'_, ServerState> {
+        unpoisoned(&self.state)
+    }
+
     /// `None` while the member is powered off.
     pub(super) fn agent(&self) -> Option<Arc<MemberAgent>> {
-        unpoisoned(&self.agent).clone().filter(|_| unpoisoned(&self.state).is_on)
+        let agent = self.agent.borrow().clone();
+        agent.filter(|_| self.state().is_on)
+    }
+
+    /// Returns when the member has booted again. Its old agent may never answer.
+    pub(super) async fn until_new_agent(&self) {
+        drop(self.agent.subscribe().changed().await);
     }
 
     /// Only reliable once the cluster has worked for a while.
     pub(super) fn shape(&self) -> ServerShape {
-        match &unpoisoned(&self.state).shape {
+        match &self.state().profile.shape {
             ServerShape::Unknown => ServerShape::Processes,
             shape => shape.clone(),
         }
     }
 
     pub(super) fn is_damaged(&self) -> bool {
-        unpoisoned(&self.state).is_damaged
+        self.state().is_damaged
     }
 
-    pub(super) fn note_damage(&self, what: &str) {
-        let mut state = unpoisoned(&self.state);
-        state.is_damaged = true;
-        state.add_output(&format!("[fleetbox: {what}]\n"));
-    }
-
-    pub(super) fn last_words(&self) -> String {
-        unpoisoned(&self.state).last_words()
+    fn no_server(&self) -> Error {
+        Error::new(ErrorKind::NotRunning, format!("no server runs on {}", self.label))
     }
 }
 
 impl Servers {
-    /// `shapes` are those of an earlier run, if there was one.
-    pub(super) fn new(fork: &Cluster, vms: &[Vm], start: &str, shapes: &[ServerShape]) -> Self {
+    pub(super) fn new(fork: &Cluster, vms: &[Vm], rules: ServerRules, history: &History) -> Self {
+        let others: Vec<_> =
+            fork.iter().filter(|other| vms.iter().all(|vm| vm.name() != other.name())).collect();
         let mut members = Vec::new();
-        for (place, vm) in vms.iter().enumerate() {
-            let state = ServerState {
-                shape: shapes.get(place).cloned().unwrap_or_default(),
-                ..ServerState::default()
-            };
+        for (place, vm) in vms.iter().chain(&others).enumerate() {
+            let profile = rules.profiles.get(place).cloned().unwrap_or_default();
             members.push(ServerMember {
                 label: vm.label().into(),
-                agent: Mutex::default(),
-                state: Arc::new(Mutex::new(state)),
+                agent: watch::Sender::new(None),
+                state: Arc::new(Mutex::new(ServerState::new(profile, history.clone()))),
             });
         }
+        let bystanders = members.split_off(vms.len());
+
         let address = |vm: &Vm| vm.address().to_string();
+        let addresses: Vec<_> = vms.iter().chain(&others).map(address).collect();
         let mut variables: BTreeMap<_, _> =
             fork.iter().map(|vm| (variables::of_vm(vm.label(), "ADDRESS"), address(&vm))).collect();
         variables.insert(
             variables::VMS.to_owned(),
             vms.iter().map(Vm::label).collect::<Vec<_>>().join(" "),
         );
-        variables.insert(
-            env::GUEST_ADDRESSES.to_owned(),
-            vms.iter().map(address).collect::<Vec<_>>().join(" "),
-        );
-        Self { members, start: start.to_owned(), variables, trouble: watch::Sender::new(None) }
+        variables.insert(env::GUEST_ADDRESSES.to_owned(), addresses[..vms.len()].join(" "));
+        Self {
+            members,
+            bystanders,
+            addresses,
+            rules: Arc::new(rules),
+            variables,
+            trouble: watch::Sender::new(None),
+        }
+    }
+
+    /// The members, and then the other VMs.
+    pub(super) fn all(&self) -> impl Iterator<Item = &ServerMember> {
+        self.members.iter().chain(&self.bystanders)
     }
 
     /// Makes a command known to `client.sh`.
@@ -136,171 +136,131 @@ impl Servers {
         self.variables.insert(format!("_fleetbox_{name}"), line.to_owned());
     }
 
+    /// Includes the server's output up to now, since a journal's last lines only arrive after the exit.
     pub(super) fn trouble(&self) -> Option<ServerTrouble> {
-        self.trouble.borrow().clone()
+        let MemberTrouble { place, mut trouble } = self.trouble.borrow().clone()?;
+        if let ServerTrouble::Crashed(why) | ServerTrouble::CannotRun(why) = &mut trouble {
+            why.push_str(&self.all().nth(place)?.state().last_words());
+        }
+        Some(trouble)
     }
 
     pub(super) async fn until_trouble(&self) {
         drop(self.trouble.subscribe().wait_for(Option::is_some).await);
     }
 
-    /// Fetches the latest output and exits. The health check reports a guest that does not answer.
-    pub(super) async fn flush(&self) {
+    /// Makes the call in each member that is on. The health check reports a guest that does not answer.
+    pub(super) async fn call_all(&self, action: ServerCall) {
         let agents = self.members.iter().filter_map(ServerMember::agent);
-        let flushed = join_all(agents.map(async |agent| agent.ask(MemberRequest::Flush).await));
-        drop(tokio::time::timeout(FLUSH_TIMEOUT, flushed).await);
+        let called =
+            join_all(agents.map(async |agent| agent.ask(MemberRequest::ToServer { action }).await));
+        drop(tokio::time::timeout(FLUSH_TIMEOUT, called).await);
+    }
+
+    pub(super) async fn profiles(&self) -> Result<Vec<ServerProfile>> {
+        let profile = async |member: &ServerMember| {
+            let agent = member.agent().ok_or_else(|| member.no_server())?;
+            Ok(ServerProfile {
+                shape: member.shape(),
+                programs: agent.call(MemberRequest::ListPrograms).await?,
+            })
+        };
+        answer_within(AGENT_TIMEOUT, try_join_all(self.members.iter().map(profile))).await
     }
 
     pub(super) fn member(&self, label: &str) -> Option<&ServerMember> {
-        self.members.iter().find(|member| *member.label == *label)
+        self.all().find(|member| *member.label == *label)
     }
 
     pub(super) fn output_of(&self, label: &str) -> String {
-        self.member(label)
-            .map(|member| unpoisoned(&member.state).output.clone())
-            .unwrap_or_default()
+        self.member(label).map(|member| member.state().output.clone()).unwrap_or_default()
     }
 
-    async fn launch(&self, place: usize, vm: &Vm) -> Result<()> {
-        let member = &self.members[place];
+    async fn launch(&self, member: &ServerMember, place: usize, vm: &Vm) -> Result<()> {
         let label = Arc::clone(&member.label);
         let state = Arc::clone(&member.state);
+        let rules = Arc::clone(&self.rules);
         let troubles = self.trouble.clone();
-        let power_cuts = unpoisoned(&state).power_cuts;
+        let power_cuts = member.state().power_cuts;
         let on_event = move |event| {
             let mut state = unpoisoned(&state);
             let is_expected =
                 state.power_cuts != power_cuts && matches!(event, MemberEvent::Broken(_));
-            match state.handle(&label, event).filter(|_| !is_expected) {
-                Some(ServerTrouble::Crashed(_)) if state.is_damaged => {
-                    state.add_output("[fleetbox: the damaged server has exited]\n");
-                }
-                Some(trouble) => troubles.send_modify(|first| _ = first.get_or_insert(trouble)),
-                None => {}
+            if let Some(trouble) =
+                state.handle(&label, event, &rules.allowed_health).filter(|_| !is_expected)
+            {
+                troubles
+                    .send_modify(|first| _ = first.get_or_insert(MemberTrouble { place, trouble }));
             }
         };
         let agent = MemberAgent::start(vm, on_event).await?;
+        member.state().note("started");
+        agent.call::<()>(self.configuration(member, place, vm)).await?;
+        member.state().is_on = true;
+        member.agent.send_replace(Some(Arc::new(agent)));
+        Ok(())
+    }
+
+    fn configuration(&self, member: &ServerMember, place: usize, vm: &Vm) -> MemberRequest {
         let mut variables = self.variables.clone();
         variables.insert(env::GUEST_MEMBER.to_owned(), vm.label().to_owned());
         variables.insert(env::GUEST_NUMBER.to_owned(), (place + 1).to_string());
         variables.insert(env::GUEST_ADDRESS.to_owned(), vm.address().to_string());
-        let units = if let ServerShape::Units(units) = member.shape() { units } else { Vec::new() };
-        let script = guest::cluster::CLIENT.code();
-        agent
-            .ask(MemberRequest::Configure { variables, start: self.start.clone(), units, script })
-            .await?;
-        *unpoisoned(&member.agent) = Some(Arc::new(agent));
-        unpoisoned(&member.state).is_on = true;
-        Ok(())
+        // A fake guest has the host's network, clock and services.
+        let is_real_guest = vm.is_able(|can| can.guest);
+        let state = member.state();
+        let server = (place < self.members.len()).then(|| ServerSettings {
+            start: self.rules.start.clone(),
+            units: if let ServerShape::Units(units) = &state.profile.shape {
+                units.clone()
+            } else {
+                Vec::new()
+            },
+            programs: state.profile.programs.clone(),
+            allowed_exits: self.rules.allowed_exits.clone(),
+            has_booted: state.power_cuts > 0,
+            is_real_guest,
+        });
+        MemberRequest::Configure {
+            variables,
+            script: guest::cluster::CLIENT.code(),
+            addresses: if is_real_guest { self.addresses.clone() } else { Vec::new() },
+            timers: (is_real_guest && self.rules.will_move_clocks).then_some(PACKAGE_TIMERS),
+            server,
+        }
     }
 
     async fn carry_out(&self, vm: &Vm, action: ServerAction) -> Result<()> {
-        let no_process =
-            || Error::new(ErrorKind::NotRunning, format!("no server runs on {}", vm.label()));
-        let Some(place) = self.members.iter().position(|member| *member.label == *vm.label())
-        else {
-            let is_power =
-                matches!(action, ServerAction::ExpectPowerCut | ServerAction::StartAfterBoot);
-            return if is_power { Ok(()) } else { Err(no_process()) };
-        };
-        let member = &self.members[place];
-        let request = match action {
-            ServerAction::Kill => {
-                unpoisoned(&member.state).add_output("[fleetbox: killed]\n");
-                MemberRequest::Kill
-            }
-            ServerAction::Restart => MemberRequest::Start,
-            ServerAction::Pause => MemberRequest::Pause,
-            ServerAction::Resume => MemberRequest::Resume,
-            ServerAction::StartAfterBoot => return self.launch(place, vm).await,
+        let found = self.all().enumerate().find(|(_, member)| *member.label == *vm.label());
+        // A workload has added this VM.
+        let Some((place, member)) = found else { return Ok(()) };
+        let (action, note) = match action {
+            ServerAction::Kill => (ServerCall::Kill, "killed"),
+            ServerAction::Restart => (ServerCall::Start, "started"),
+            ServerAction::Pause => (ServerCall::Pause, "paused"),
+            ServerAction::Resume => (ServerCall::Resume, "resumed"),
+            ServerAction::StartAfterBoot => return self.launch(member, place, vm).await,
             ServerAction::ExpectPowerCut => {
                 // The agent is left running, so that operations are acknowledged right up to the cut.
-                let mut state = unpoisoned(&member.state);
+                let mut state = member.state();
                 state.power_cuts += 1;
                 state.is_on = false;
-                state.add_output("[fleetbox: power cut]\n");
+                state.note("power cut");
                 return Ok(());
             }
         };
-        let answer = member.agent().ok_or_else(no_process)?.ask(request).await?;
-        if answer.code == Some(0) || member.is_damaged() { Ok(()) } else { Err(no_process()) }
+        let has_server = place < self.members.len() && member.shape() != ServerShape::Nothing;
+        let agent = member.agent().filter(|_| has_server).ok_or_else(|| member.no_server())?;
+        agent.call::<()>(MemberRequest::ToServer { action }).await?;
+        member.state().note(note);
+        Ok(())
     }
 }
 
 impl PlanServers for Servers {
     fn act(&self, vm: Vm, action: ServerAction) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            let done = tokio::time::timeout(AGENT_TIMEOUT, self.carry_out(&vm, action)).await;
-            let late = |_| {
-                Err(Error::new(
-                    ErrorKind::TimedOut,
-                    "the fault test's agent in the guest does not respond",
-                ))
-            };
-            done.unwrap_or_else(late).map_err(|e| vm.mine(e))
+            answer_within(AGENT_TIMEOUT, self.carry_out(&vm, action)).await.map_err(|e| vm.mine(e))
         })
     }
-}
-
-impl ServerState {
-    fn handle(&mut self, label: &str, event: MemberEvent) -> Option<ServerTrouble> {
-        match event {
-            MemberEvent::Ready(()) | MemberEvent::Answer(_) => {}
-            MemberEvent::Log(text) => {
-                self.add_output(&harmless(tail(&text, OUTPUT_BYTES_KEPT).as_bytes()));
-            }
-            MemberEvent::Units(units) => {
-                self.shape = ServerShape::Units(units.into_iter().take(UNITS_MAX).collect());
-            }
-            MemberEvent::Exited(0)
-                if matches!(self.shape, ServerShape::Unknown | ServerShape::Nothing) =>
-            {
-                self.shape = ServerShape::Nothing;
-            }
-            MemberEvent::Exited(code) => {
-                let how = if code > 128 {
-                    format!("died of signal {}", code - 128)
-                } else {
-                    format!("exited with code {code}")
-                };
-                let why = format!("the server on {label} {how}{}", self.last_words());
-                return Some(if matches!(code, 126 | 127) {
-                    ServerTrouble::CannotRun(why)
-                } else {
-                    ServerTrouble::Crashed(why)
-                });
-            }
-            MemberEvent::UnitEnded(unit) => {
-                return Some(ServerTrouble::Crashed(format!(
-                    "the main process of {:.200} on {label} exited",
-                    harmless(unit.as_bytes())
-                )));
-            }
-            MemberEvent::Broken(why) => {
-                return Some(ServerTrouble::AgentLost(format!(
-                    "contact with {label} was lost: {:.2000}",
-                    harmless(why.as_bytes())
-                )));
-            }
-        }
-        None
-    }
-
-    fn add_output(&mut self, text: &str) {
-        self.output.push_str(text);
-        let excess = self.output.len() - tail(&self.output, OUTPUT_BYTES_KEPT).len();
-        self.output.drain(..excess);
-    }
-
-    /// Continues a sentence about the server.
-    fn last_words(&self) -> String {
-        match tail(&self.output, OUTPUT_BYTES_IN_MESSAGE).trim() {
-            "" => String::new(),
-            words => format!("; its output ends with:\n{words}"),
-        }
-    }
-}
-
-fn tail(text: &str, bytes: usize) -> &str {
-    &text[text.ceil_char_boundary(text.len().saturating_sub(bytes))..]
 }

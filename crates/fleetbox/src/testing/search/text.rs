@@ -6,6 +6,8 @@ use super::report::{Anomaly, FailingPlan, SearchCoverage, SearchReport};
 use crate::base::untrusted::secrets;
 use crate::ssh::shell_word;
 
+const STORY_LINES_MAX: usize = 30;
+
 impl SearchReport {
     /// Returns the full report: the outcome, the finding, what was covered, and the warnings.
     #[must_use]
@@ -37,12 +39,22 @@ impl FailingPlan {
         let option = match self.kind {
             Anomaly::Stale => Some("--allow-stale"),
             Anomaly::Duplicated => Some("--allow-duplicates"),
+            Anomaly::Diverged => Some("--allow-divergence"),
+            Anomaly::Crash if self.message.contains("exited with code") => {
+                Some("--allow-exit CODE")
+            }
             Anomaly::Unavailable => Some("--availability healed"),
             _ => None,
         };
         lines.extend(
             option.map(|option| format!("  hint: if your system permits this, use {option}")),
         );
+        let story = self.history.log().story();
+        if !story.is_empty() {
+            lines.push("what happened, on the same clock:".to_owned());
+            lines.extend(story.iter().take(STORY_LINES_MAX).map(|line| format!("  {line}")));
+            lines.extend((story.len() > STORY_LINES_MAX).then(|| "  ...".to_owned()));
+        }
         if self.repeats > 0 {
             lines.push(format!(
                 "plan, which failed in {} of {} repeats:",
@@ -65,6 +77,16 @@ impl SearchCoverage {
         ];
         // The rest is only known in a fault test.
         let Some(seed) = self.seed else { return lines };
+        if self.unobserved_faults > 0 {
+            lines
+                .push(format!("faults too short or slight to observe: {}", self.unobserved_faults));
+        }
+        if self.server_exits > 0 {
+            lines.push(format!(
+                "server exits that were allowed or explained: {}",
+                self.server_exits
+            ));
+        }
         lines.push(format!("leader changes seen: {leader_changes}"));
         lines.push(match self.failover {
             Some(time) => format!("failover time: {:.1} s", time.as_secs_f64()),
@@ -86,6 +108,7 @@ impl SearchCoverage {
                     .to_owned(),
             );
         }
+        lines.extend(self.not_tested.iter().map(|what| format!("not tested: {what}")));
         lines.push(format!("seed: {seed}"));
         lines
     }

@@ -1,20 +1,22 @@
 //! Owns a member's wall clock while a plan runs. A program that was started before the plan moves it, so that a jump costs
 //! one line, and a pause needs nothing of the guest.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use futures_util::future::BoxFuture;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
+use super::{ClockMover, PlanServers};
 use crate::api::vm::Vm;
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::Result;
 use crate::base::timeouts;
 use crate::guest::faults::CLOCK;
 use crate::model::upkeep::PACKAGE_TIMERS;
-use crate::ssh::{Child, Stdio};
+use crate::ssh::channel::ProgramChannel;
 
-const ANSWER_BYTES_MAX: u64 = 64;
+const ANSWER_BYTES_MAX: usize = 64;
 
 #[derive(Default)]
 pub(super) struct PlanClock {
@@ -26,36 +28,50 @@ pub(super) struct PlanClock {
     setter: Mutex<Option<ClockSetter>>,
 }
 
-/// The running program.
+/// `guest/faults/clock.py`.
+struct ClockProgram(Mutex<ProgramChannel>);
+
+impl ClockProgram {
+    async fn start(vm: &Vm, jumps: bool) -> Result<Self> {
+        let mut command = vm.python(&CLOCK);
+        command.args(if jumps { &["jump", PACKAGE_TIMERS][..] } else { &["move"] });
+        let channel =
+            ProgramChannel::open(&mut command, "the program that sets the clock", ANSWER_BYTES_MAX)
+                .await?;
+        Ok(Self(Mutex::new(channel)))
+    }
+}
+
+impl ClockMover for ClockProgram {
+    fn move_by(&self, seconds: f64) -> BoxFuture<'_, Result<f64>> {
+        Box::pin(async move {
+            let mut channel = self.0.lock().await;
+            channel.requests.send(&seconds.to_string()).await?;
+            channel.messages.receive().await
+        })
+    }
+}
+
 struct ClockSetter {
-    child: Child,
+    mover: Arc<dyn ClockMover>,
     /// The host's and the guest's monotonic time when the wall clock was last right.
     right_at: (Instant, f64),
 }
 
 impl ClockSetter {
-    async fn start(vm: &Vm, jumps: bool) -> Result<Self> {
-        let mut command = vm.python(&CLOCK);
-        command
-            .args(if jumps { &["jump", PACKAGE_TIMERS][..] } else { &["move"] })
-            .for_fleetbox()
-            .stdin(Stdio::Piped)
-            .stdout(Stdio::Piped);
-        let mut setter = Self { child: command.spawn().await?, right_at: (Instant::now(), 0.0) };
+    async fn start(vm: &Vm, jumps: bool, servers: Option<&dyn PlanServers>) -> Result<Self> {
+        let mover = match servers.and_then(|servers| servers.clock_of(vm)) {
+            Some(running) => running,
+            None => Arc::new(ClockProgram::start(vm, jumps).await?),
+        };
+        let mut setter = Self { mover, right_at: (Instant::now(), 0.0) };
         setter.right_at = setter.move_by(0.0).await?;
         Ok(setter)
     }
 
-    async fn move_by(&mut self, seconds: f64) -> Result<(Instant, f64)> {
-        let mut answer = String::new();
-        if let (Some(input), Some(output)) = (&mut self.child.stdin, &mut self.child.stdout) {
-            input.write_all(format!("{seconds}\n").as_bytes()).await?;
-            BufReader::new(output.take(ANSWER_BYTES_MAX)).read_line(&mut answer).await?;
-        }
-        let ended = |_| {
-            Error::new(ErrorKind::CommandFailed, "the program that sets the guest clock has exited")
-        };
-        Ok((Instant::now(), answer.trim().parse().map_err(ended)?))
+    async fn move_by(&self, seconds: f64) -> Result<(Instant, f64)> {
+        let guest_s = self.mover.move_by(seconds).await?;
+        Ok((Instant::now(), guest_s))
     }
 
     async fn catch_up(&mut self) -> Result<()> {
@@ -67,9 +83,9 @@ impl ClockSetter {
 
 impl PlanClock {
     /// Starts the program in a guest that has booted. One that does not answer can still be paused.
-    pub(super) async fn prepare(&self, vm: &Vm) {
+    pub(super) async fn prepare(&self, vm: &Vm, servers: Option<&dyn PlanServers>) {
         if (self.pauses || self.jumps) && vm.is_able(|can| can.clock) {
-            let started = ClockSetter::start(vm, self.jumps);
+            let started = ClockSetter::start(vm, self.jumps, servers);
             let started = self.or_warning(vm, Instant::now(), started).await;
             *self.setter.lock().await = started;
         }

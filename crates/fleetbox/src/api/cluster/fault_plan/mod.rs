@@ -17,7 +17,7 @@ use std::time::Duration;
 pub use self::draw::FaultPlanBuilder;
 pub use self::fault::{PlanKind, PlannedFault};
 pub use self::report::{PlanEvent, PlanOutcome, PlanReport};
-pub(crate) use self::servers::{MemberRole, PlanServers, ServerAction};
+pub(crate) use self::servers::{ClockMover, MemberRole, PlanServers, ServerAction};
 use super::link;
 use crate::api::vm::{damage, disk};
 use crate::base::erased::sort::Sort;

@@ -19,7 +19,7 @@ use crate::api::vm::Vm;
 use crate::api::vm::damage::PreparedDamage;
 use crate::base::erased::join::{join_all, try_join_all};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::timeouts;
+use crate::base::{env, timeouts};
 use crate::control::client::Hold;
 use crate::control::message::MemberStatus;
 
@@ -95,7 +95,7 @@ impl Cluster {
         let mut hold = self.client().hold(None).await?;
         let gates = gates(plan);
         let vms = gates.keys().map(|name| self.vm(name)).collect::<Result<Vec<_>>>()?;
-        join_all(gates.values().zip(&vms).map(|(gate, vm)| gate.clock.prepare(vm))).await;
+        join_all(gates.values().zip(&vms).map(|(gate, vm)| gate.clock.prepare(vm, servers))).await;
         let prepared =
             try_join_all(plan.steps.iter().map(|step| storage::prepare_ahead(self, plan, step)))
                 .await?;
@@ -291,7 +291,14 @@ impl PlanRun<'_> {
             () = self.prolong(step) => {}
         }
         suffering.heal(self.cluster, &clocks).await?;
-        self.tell_servers(step, ServerAction::at_end_of(step.fault.kind())).await?;
+        if !env::are_faults_inert() {
+            self.tell_servers(step, ServerAction::at_end_of(step.fault.kind())).await?;
+        }
+        if step.fault.kind().cuts_power() {
+            for (clock, name) in clocks.iter().zip(step.fault.members()) {
+                clock.prepare(&self.cluster.vm(name)?, self.servers).await;
+            }
+        }
         drop(machine);
         let healed = self.start.elapsed();
         (self.told)(&PlanEvent::Healed { step: step.clone(), at: healed });
@@ -316,19 +323,27 @@ impl PlanRun<'_> {
         mut prepared: Option<PreparedDamage>,
         clocks: &[&PlanClock],
     ) -> Result<ActivePlanFault> {
+        if env::are_faults_inert() {
+            self.note_applied(step);
+            return Ok(ActivePlanFault::Guarded(Vec::new()));
+        }
         if prepared.is_none() {
             prepared = storage::prepare_damage(self.cluster, &step.fault).await?;
         }
         if let Some(prepared) = prepared {
             let vm = self.cluster.vm(step.fault.members()[0])?;
             let faults = storage::damage(vm, prepared, self.servers).await?;
-            self.damaged.send_modify(|applied| {
-                applied.push(AppliedStep { step: step.clone(), at: Instant::now() });
-            });
+            self.note_applied(step);
             return Ok(ActivePlanFault::Guarded(faults));
         }
         self.tell_servers(step, ServerAction::at_start_of(step.fault.kind())).await?;
         suffer::begin(self.cluster, &step.fault, clocks).await
+    }
+
+    fn note_applied(&self, step: &PlanStep) {
+        self.damaged.send_modify(|applied| {
+            applied.push(AppliedStep { step: step.clone(), at: Instant::now() });
+        });
     }
 
     /// Nobody knows how long damage takes, so the faults that overlap it end as much later as it is late.

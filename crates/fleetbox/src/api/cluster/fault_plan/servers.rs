@@ -1,6 +1,7 @@
 //! The parts of a plan that concern the servers in its VMs: their roles, and the calls that kill and restart them.
 
 use std::fmt;
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
@@ -59,9 +60,20 @@ impl ServerAction {
     }
 }
 
+/// A program that is already running in a guest, and can set its wall clock.
+pub(crate) trait ClockMover: Send + Sync {
+    /// Returns the guest's monotonic time in seconds.
+    fn move_by(&self, seconds: f64) -> BoxFuture<'_, Result<f64>>;
+}
+
 /// Looks after the servers while a plan runs.
 pub(crate) trait PlanServers: Sync {
     fn act(&self, vm: Vm, action: ServerAction) -> BoxFuture<'_, Result<()>>;
+
+    /// A guest under load may need most of a minute to start a program of the plan's own.
+    fn clock_of(&self, _vm: &Vm) -> Option<Arc<dyn ClockMover>> {
+        None
+    }
 
     fn before_damage<'a>(
         &'a self,
@@ -81,7 +93,7 @@ pub(crate) trait PlanServers: Sync {
     }
 
     /// The fault has lasted its planned time, and is healed when this returns.
-    fn before_heal(&self, _step: &PlanStep) -> BoxFuture<'_, ()> {
+    fn before_heal<'a>(&'a self, _step: &'a PlanStep) -> BoxFuture<'a, ()> {
         Box::pin(std::future::ready(()))
     }
 }

@@ -94,10 +94,7 @@ impl ActivePlanFault {
                 let answers = join_all(vms.iter().map(|vm| restart(cluster, vm.as_str()))).await;
                 // The holder detaches the member again if it was detached before, and boots it if the restart failed.
                 let over = outage.end().await;
-                for (clock, vm) in clocks.iter().zip(answers) {
-                    clock.prepare(&vm?).await;
-                }
-                over
+                answers.into_iter().try_for_each(|vm| vm.map(drop)).and(over)
             }
             Self::Clock(mut off) => {
                 clocks[0].jump(&off.vm, -off.by_ms, off.cuts).await?;

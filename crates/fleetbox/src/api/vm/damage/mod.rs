@@ -192,6 +192,11 @@ impl PreparedDamage {
         self.program.call("count").await.map_err(|e| self.damage.explain(e))
     }
 
+    /// Fails if the files are on a file system on which no read error can be placed, such as btrfs.
+    pub(crate) async fn check_read_errors(&mut self) -> Result<()> {
+        self.program.call("locate_all").await
+    }
+
     async fn inject(&mut self) -> Result<DamagedFile> {
         let DamagedPlace { path, offset, place } = self.program.call("apply").await?;
         let kind = self.damage.kind;

@@ -15,6 +15,7 @@ const VALUES_SHOWN: usize = 10;
 pub(in crate::testing::search) struct SetRules {
     pub allows_stale: bool,
     pub allows_duplicates: bool,
+    pub allows_divergence: bool,
 }
 
 /// The numbers are indexes of operations.
@@ -56,8 +57,12 @@ pub(in crate::testing::search) fn check(
         }
     }
     reads.iter().try_for_each(|read| set.add_read(*read))?;
-    set.find_lost(&reads[reads.partition_point(|read| read.index < final_from)..])?;
-    if rules.allows_stale { Ok(()) } else { set.find_stale(&reads, log.events) }
+    let final_reads = &reads[reads.partition_point(|read| read.index < final_from)..];
+    set.find_lost(final_reads)?;
+    if !rules.allows_stale {
+        set.find_stale(&reads, log.events)?;
+    }
+    if rules.allows_divergence { Ok(()) } else { set.find_divergence(final_reads) }
 }
 
 impl SetCheck<'_> {
@@ -137,6 +142,20 @@ impl SetCheck<'_> {
         Ok(())
     }
 
+    /// A write with an unknown outcome may take effect or not, but in the end it must be the same on all members.
+    fn find_divergence(&self, final_reads: &[SetRead<'_>]) -> Result<(), RunFailure> {
+        for (one, next) in final_reads.iter().zip(final_reads.iter().skip(1)) {
+            let [own, other] = [one, next].map(|read| read.values.iter().collect::<BTreeSet<_>>());
+            if let Some(value) = own.symmetric_difference(&other).next() {
+                let write = self.traces[**value as usize].map(|trace| trace.write);
+                let message = format!("the members still disagree on whether {value} was written");
+                return Err(RunFailure::new(Anomaly::Diverged, message)
+                    .shown_by(write.into_iter().chain([one.index, next.index])));
+            }
+        }
+        Ok(())
+    }
+
     fn find_stale(&self, reads: &[SetRead<'_>], events: usize) -> Result<(), RunFailure> {
         // Comparing counts avoids a pass over all values for each read.
         let mut certain_after = vec![0_usize; events];
@@ -207,7 +226,8 @@ mod tests {
     use crate::testing::search::History;
     use crate::testing::search::check::READ;
 
-    const STRICT: SetRules = SetRules { allows_stale: false, allows_duplicates: false };
+    const STRICT: SetRules =
+        SetRules { allows_stale: false, allows_duplicates: false, allows_divergence: false };
     const EVENTUAL: SetRules = SetRules { allows_stale: true, ..STRICT };
     const AT_LEAST_ONCE: SetRules = SetRules { allows_duplicates: true, ..STRICT };
 
@@ -240,6 +260,10 @@ mod tests {
             ("+1 | r r1", STRICT, Some(Anomaly::Stale)),
             ("+1 r | r1", EVENTUAL, None),
             ("+1 | r1 r", EVENTUAL, Some(Anomaly::Lost)),
+            ("?1 | r1 r", EVENTUAL, Some(Anomaly::Diverged)),
+            ("?1 | r1 r", SetRules { allows_divergence: true, ..EVENTUAL }, None),
+            ("?1 | r r1", STRICT, Some(Anomaly::Diverged)),
+            ("?1 ?2 r1 r2 | r12 r21", EVENTUAL, None),
             ("?1 | r11", STRICT, Some(Anomaly::Duplicated)),
             ("+1 | r11", AT_LEAST_ONCE, None),
             ("+1 +2 r11 | r12", AT_LEAST_ONCE, Some(Anomaly::Stale)),

@@ -15,7 +15,8 @@ use crate::testing::search::history::{History, OperationOutcome, OperationRecord
 use crate::testing::search::report::{
     ACKNOWLEDGEMENTS_MIN, Anomaly, RunFailure, SearchReport, SearchWarning, SearchWarningKind,
 };
-use crate::testing::search::servers::{ServerTrouble, Servers};
+use crate::testing::search::server_state::ServerTrouble;
+use crate::testing::search::servers::{ServerRules, Servers};
 use crate::testing::trial::{failure_of, overdue};
 
 const CONTROL_MIN: Duration = Duration::from_secs(2);
@@ -102,8 +103,17 @@ impl SearchRuns<'_> {
         }
         let vms = fork.vms();
         let ports = join_all(vms.iter().map(listening_ports)).await;
-        let servers = self.search.start.as_ref().map(|start| Servers::new(fork, &vms, start, &[]));
         let mut result = RunResult::of(History::new());
+        let servers = self.search.start.clone().map(|start| {
+            let rules = ServerRules {
+                start,
+                allowed_exits: Vec::new(),
+                allowed_health: self.allowed.clone(),
+                profiles: Vec::new(),
+                will_move_clocks: false,
+            };
+            Servers::new(fork, &vms, rules, &result.history)
+        });
         self.run_workload(fork, plan, calm, servers.as_ref(), &mut result).await?;
         if result.failure.is_none() {
             result.failure =

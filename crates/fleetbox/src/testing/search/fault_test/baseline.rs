@@ -5,47 +5,37 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::clients::{ClientCommand, ClientProgress, RETRY_INTERVAL};
+use super::profile::SystemProfile;
 use super::run::{RunStop, TestRun};
-use super::storage::StorageProfile;
 use super::{Availability, FaultScenario, FaultTest};
-use crate::api::cluster::{Cluster, PlanKind, PlanServers, ServerAction};
+use crate::api::cluster::{
+    Cluster, FaultPlan, PlanEvent, PlanKind, PlanServers, PlanStep, PlannedFault, ServerAction,
+};
 use crate::api::vm::Vm;
 use crate::base::erased::join::{join_all, try_join_all};
 use crate::base::error::{Error, Result};
+use crate::control::message::Outage;
+use crate::ssh::channel::answer_within;
+use crate::testing::search::agent::ServerCall;
 use crate::testing::search::explore::RunResult;
 use crate::testing::search::forks::SearchPart;
 use crate::testing::search::history::OperationRecord;
 use crate::testing::search::report::{Anomaly, SearchReport, SearchWarning, SearchWarningKind};
-use crate::testing::search::servers::{ServerMember, ServerShape, ServerTrouble};
+use crate::testing::search::server_state::{ServerProfile, ServerShape, ServerTrouble};
 
 /// How long the clients work without faults.
 const LOAD_TIME: Duration = Duration::from_secs(3);
 const OPERATION_TIMEOUT_MIN: Duration = Duration::from_secs(5);
+const ALONE_TIME: Duration = Duration::from_secs(1);
+const PAUSE_MEASURED: Duration = Duration::from_secs(2);
+const CLOCK_TIMEOUT: Duration = Duration::from_mins(1);
+/// How often an operation is tried without load before it counts as refused.
+const ATTEMPTS: usize = 3;
 
-/// What the baseline has learned. The default assumes nothing.
-#[derive(Clone, Default)]
-pub(super) struct SystemProfile {
-    pub members: Vec<String>,
-    pub shapes: Vec<ServerShape>,
-    /// The faults that work with these VMs and servers.
-    pub kinds: Vec<PlanKind>,
-    pub start_time: Duration,
-    pub operation_timeout: Option<Duration>,
-    /// If so, they must all do it again after the faults.
-    pub all_answer_reads: bool,
-    /// The command that only succeeds on the leader.
-    pub leader: Option<ClientCommand>,
-    pub failover: Option<Duration>,
-    pub needs_majority_progress: bool,
-    pub storage: StorageProfile,
-}
-
-impl SystemProfile {
-    /// Long enough for a failover, and for as much work again under the new leader.
-    pub(super) fn fault_length(&self) -> Duration {
-        let reaction = self.failover.or(self.operation_timeout).unwrap_or_default();
-        Duration::from_secs(((reaction * 2).as_secs() + 1).max(4))
-    }
+pub(super) struct BaselineResult {
+    pub without_faults: RunResult,
+    /// Of the measurements that follow, which isolate the leader.
+    pub of_failover: Option<RunResult>,
 }
 
 impl FaultTest {
@@ -55,26 +45,28 @@ impl FaultTest {
         check: SearchPart<'_>,
         profile: &mut SystemProfile,
         report: &mut SearchReport,
-    ) -> Result<RunResult> {
+    ) -> Result<BaselineResult> {
         profile.leader = self.leader.as_ref().map(|_| ClientCommand::Leader);
+        profile.all_answer_reads = self.requires_all_reads;
         let assumed = profile.clone();
-        let run = TestRun::new(self, fork, &assumed)?;
+        let no_faults = FaultPlan::of([])?;
+        let run = TestRun::new(self, fork, &assumed, &no_faults)?;
         run.start_servers().await?;
+        let started = Instant::now();
         let stop = run.watched(self.measure(&run, profile, report)).await.err();
-        let mut result = run.judge(stop, check).await?;
-        refuse_mistakes(&run, &result, !profile.start_time.is_zero())?;
-        if result.failure.is_some() || result.inconclusive.is_some() {
+        let mut result = BaselineResult {
+            without_faults: run.judge(stop, Some(check)).await?,
+            of_failover: None,
+        };
+        refuse_mistakes(&run, &result.without_faults, !profile.start_time.is_zero())?;
+        if result.without_faults.failure.is_some() || result.without_faults.inconclusive.is_some() {
             return Ok(result);
         }
 
-        let servers = &run.clients.servers;
         profile.members = run.vms.iter().map(|vm| vm.label().to_owned()).collect();
-        profile.shapes = servers.members.iter().map(ServerMember::shape).collect();
-        profile.kinds = possible_faults(fork, &run.vms, &profile.shapes).await?;
-        report.coverage.has_durable_disks = profile.kinds.contains(&PlanKind::TornCut);
-        let leader = &run.vms[possible_leaders(&run, profile).await[0]];
-        profile.storage =
-            Box::pin(self.measure_storage(fork, &run, leader, &mut report.warnings)).await?;
+        profile.servers = run.clients.servers.profiles().await?;
+        profile.kinds = possible_faults(fork, &run.vms, &profile.servers).await?;
+        profile.formation_time = started.elapsed();
         if run.vms.len() > 1 && self.needs_failover_time() {
             self.settings.progress.say("measuring a failover");
             profile.failover =
@@ -84,26 +76,48 @@ impl FaultTest {
             Availability::Auto => profile.failover.is_some(),
             chosen => chosen == Availability::Majority,
         };
+        report.coverage.has_durable_disks = profile.kinds.contains(&PlanKind::TornCut);
         report.coverage.failover = profile.failover;
         report.coverage.requires_majority_progress = profile.needs_majority_progress;
+        // This takes long, so before the failover it would give the cluster more time to form than any scenario does.
+        if self.needs_storage_profile(report.coverage.has_durable_disks) {
+            // A cluster that does not recover is for the scenarios to find.
+            drop(run.clients.during(run.recover()).await);
+            let leader = &run.vms[possible_leaders(&run, profile).await[0]];
+            profile.storage =
+                Box::pin(self.measure_storage(fork, &run, leader, &mut report.warnings)).await?;
+        }
 
-        servers.flush().await;
-        if let Some(
-            ServerTrouble::Crashed(why)
-            | ServerTrouble::CannotRun(why)
-            | ServerTrouble::AgentLost(why),
-        ) = servers.trouble()
-        {
-            let message = format!("while the failover was being measured, {why}");
+        result.of_failover = Some(run.judge(None, None).await?);
+        if run.clients.servers.trouble().is_some() {
+            let message =
+                "a server or its VM failed during the measurements, so the control did not run";
+            let hint = "scenario isolate-leader repeats that fault";
             report.inconclusive.push(SearchWarning::new(
                 SearchWarningKind::NoServer,
                 message,
-                "scenario isolate-leader repeats that fault",
+                hint,
             ));
-        } else {
-            result.inconclusive = self.control(&run, profile, report).await?;
+            return Ok(result);
+        }
+        result.without_faults.inconclusive = self.control(&run, profile, report).await?;
+        if self.pauses_an_isolated_vm()
+            && run.vms.len() > 1
+            && profile.kinds.contains(&PlanKind::Pause)
+        {
+            profile.pause_stops_clocks = pause_stops_clocks(fork, &run).await?;
         }
         Ok(result)
+    }
+
+    fn pauses_an_isolated_vm(&self) -> bool {
+        match &self.settings.plan {
+            Some(plan) => plan.steps().iter().any(|step| step.fault.kind() == PlanKind::Pause),
+            None => self
+                .scenarios
+                .as_ref()
+                .is_none_or(|chosen| chosen.contains(&FaultScenario::PauseIsolated)),
+        }
     }
 
     /// A power cut of all members does not depend on it, and measuring takes long if there is no failover.
@@ -122,20 +136,23 @@ impl FaultTest {
     ) -> Result<(), RunStop> {
         let clients = &run.clients;
         let began = Instant::now();
+        run.await_ready().await?;
         let load = async {
             run.form().await?;
             profile.start_time = began.elapsed();
+            clients.servers.call_all(ServerCall::MarkProcesses).await;
             // The first operations had to wait for the cluster.
             clients.progress.send_modify(|progress| progress.slowest = Duration::ZERO);
             let before = clients.progress.borrow().operations;
             sleep(LOAD_TIME).await;
             report.coverage.operations_per_s =
                 (clients.progress.borrow().operations - before) / LOAD_TIME.as_secs() as usize;
-            Ok::<_, RunStop>(clients.probe(ClientCommand::Write).await)
+            Ok::<_, RunStop>(())
         };
-        let writers = clients.during(load).await?;
-        let readers = clients.probe(ClientCommand::Read).await;
-        profile.all_answer_reads = readers.len() == run.vms.len();
+        clients.during(load).await?;
+        let writers = clients.probe(ClientCommand::Write).await;
+        let readers = most_readers(run).await;
+        profile.all_answer_reads |= readers.len() == run.vms.len();
         profile.leader = profile.leader.or(match (readers.len(), writers.len()) {
             (1, _) => Some(ClientCommand::Read),
             (_, 1) => Some(ClientCommand::Write),
@@ -146,8 +163,27 @@ impl FaultTest {
             .unwrap_or((clients.progress.borrow().slowest * 3).max(OPERATION_TIMEOUT_MIN));
         profile.operation_timeout = Some(timeout);
         clients.timeout.send_replace(timeout);
+        run.quiet_round(None).await;
+        self.require_cas(run).await?;
         clients.history.end_faults();
         run.read_finally().await
+    }
+
+    /// Under load, every compare-and-set may have lost its race. Alone, one must succeed.
+    async fn require_cas(&self, run: &TestRun<'_>) -> Result<()> {
+        let clients = &run.clients;
+        let mut members = (0..run.vms.len()).cycle().take(ATTEMPTS * run.vms.len());
+        while self.cas.is_some() && !clients.progress.borrow().has_swapped {
+            let Some(member) = members.next() else {
+                let hint = "--cas must store $FLEETBOX_VALUE and exit with 0 if the register holds $FLEETBOX_EXPECTED";
+                let detail =
+                    format!("no compare-and-set succeeded{}", clients.errors(ClientCommand::Cas));
+                return Err(Error::refused("the run without faults fails", hint).detail(detail));
+            };
+            clients.probe(ClientCommand::Read).await;
+            clients.probe_one(member, ClientCommand::Cas).await;
+        }
+        Ok(())
     }
 
     /// How long the other members need to accept a write without the leader. If the leader is unknown, each member is
@@ -156,12 +192,16 @@ impl FaultTest {
         &self,
         fork: &Cluster,
         run: &TestRun<'_>,
-        profile: &SystemProfile,
+        profile: &mut SystemProfile,
     ) -> Result<Option<Duration>> {
         let mut longest = Duration::ZERO;
         for suspect in possible_leaders(run, profile).await {
-            let isolation = fork.isolate(run.vms[suspect].label()).await?;
+            let vm = run.vms[suspect].label().to_owned();
+            let isolation = fork.isolate(&vm).await?;
             let began = Instant::now();
+            let step =
+                PlanStep::new(Duration::ZERO, self.recovery_timeout, PlannedFault::Isolate { vm });
+            run.clients.history.fault(&PlanEvent::Began { step: step.clone(), at: Duration::ZERO });
             let has_failed_over = |progress: &ClientProgress| {
                 progress
                     .members
@@ -178,7 +218,13 @@ impl FaultTest {
                     longest = longest.max(elected - began);
                 }
             }
+            // In a system without a failover to wait for, the isolated member may only be a little slower than the others.
+            let has_written =
+                |progress: &ClientProgress| progress.members[suspect].written >= Some(began);
+            profile.writes_alone |=
+                run.clients.wait_for(ALONE_TIME.saturating_sub(began.elapsed()), has_written).await;
             isolation.heal().await?;
+            run.clients.history.fault(&PlanEvent::Healed { step, at: began.elapsed() });
             if !is_in_time {
                 return Ok(None);
             }
@@ -195,8 +241,8 @@ impl FaultTest {
     ) -> Result<Option<SearchWarning>> {
         let mut with_server = Vec::new();
         let mut without = Vec::new();
-        for (vm, shape) in run.vms.iter().zip(&profile.shapes) {
-            if *shape == ServerShape::Nothing {
+        for (vm, server) in run.vms.iter().zip(&profile.servers) {
+            if server.shape == ServerShape::Nothing {
                 without.push(vm.label());
             } else {
                 with_server.push(vm.clone());
@@ -227,6 +273,42 @@ impl FaultTest {
             )
         }))
     }
+}
+
+/// The members that answer reads. One failed read must not excuse a member from answering after the faults.
+async fn most_readers(run: &TestRun<'_>) -> Vec<usize> {
+    let mut most = Vec::new();
+    for _ in 0..ATTEMPTS {
+        let readers = run.clients.probe(ClientCommand::Read).await;
+        if readers.len() > most.len() {
+            most = readers;
+        }
+        let ever =
+            run.clients.progress.borrow().members.iter().filter(|member| member.has_read).count();
+        if most.len() == ever {
+            break;
+        }
+    }
+    most
+}
+
+/// QEMU stops a paused guest's clocks. cloud-hypervisor moves them ahead when it resumes the guest.
+async fn pause_stops_clocks(fork: &Cluster, run: &TestRun<'_>) -> Result<Option<bool>> {
+    let vm = &run.vms[0];
+    let Some(clock) = run.clock_of(vm).filter(|_| vm.is_able(|can| can.guest)) else {
+        return Ok(None);
+    };
+    let read_clock = || answer_within(CLOCK_TIMEOUT, clock.move_by(0.0));
+    // The agent is still ending the control's clients, which would delay the first reading.
+    read_clock().await?;
+    let guest_before_s = read_clock().await?;
+    let began = Instant::now();
+    let pause = fork.client().outage(&vm.id().name, Outage::Paused).await?;
+    sleep(PAUSE_MEASURED).await;
+    pause.end().await?;
+    read_clock().await?;
+    let host_s = began.elapsed().saturating_sub(PAUSE_MEASURED / 2).as_secs_f64();
+    Ok(Some(read_clock().await? - guest_before_s < host_s))
 }
 
 /// The leader, or all members if it is unknown.
@@ -287,7 +369,7 @@ fn refuse_mistakes(run: &TestRun<'_>, result: &RunResult, has_formed: bool) -> R
                 "{}\nthe server on {} {state}{}",
                 why.message,
                 member.label,
-                member.last_words()
+                member.state().last_words()
             ),
             &why.hint,
         );
@@ -306,11 +388,11 @@ fn refuse_mistakes(run: &TestRun<'_>, result: &RunResult, has_formed: bool) -> R
 async fn possible_faults(
     fork: &Cluster,
     vms: &[Vm],
-    shapes: &[ServerShape],
+    servers: &[ServerProfile],
 ) -> Result<Vec<PlanKind>> {
     let mut kinds = fork.plan_kinds();
     kinds.push(PlanKind::Blackout);
-    if !shapes.contains(&ServerShape::Nothing) {
+    if servers.iter().all(|server| server.shape != ServerShape::Nothing) {
         kinds.extend(PlanKind::OF_SERVER);
         kinds.push(PlanKind::Damage);
     }

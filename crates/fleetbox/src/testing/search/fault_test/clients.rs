@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
+use tokio::sync::{Mutex, Notify, watch};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::FaultTest;
 use crate::base::erased::join::join_all;
@@ -26,6 +26,7 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const RETRY_INTERVAL_AT_START: Duration = Duration::from_secs(1);
 /// Readers slow down as the set grows, or the history would grow with the square of the time.
 const PAUSE_PER_VALUE: Duration = Duration::from_micros(200);
+const LEADER_INTERVAL: Duration = Duration::from_secs(2);
 const OPERATIONS_MAX: usize = 1_000_000;
 const VALUES_MAX: usize = 30_000_000;
 /// The client that asks for the leader and makes the final reads.
@@ -36,6 +37,9 @@ pub(super) enum ClientCommand {
     Write,
     Read,
     Leader,
+    Ready,
+    /// A writer also makes some of its writes like this.
+    Cas,
 }
 
 #[derive(Clone, Copy)]
@@ -51,6 +55,11 @@ pub(super) struct ClientProgress {
     values_read: usize,
     /// Of the operations that succeeded.
     pub slowest: Duration,
+    pub has_swapped: bool,
+    /// How many writes of the writers are under way.
+    pub writing: usize,
+    /// The writers start no operation.
+    pub is_quiet: bool,
     pub members: Vec<MemberProgress>,
 }
 
@@ -58,9 +67,20 @@ pub(super) struct ClientProgress {
 pub(super) struct MemberProgress {
     /// When the latest acknowledged write began.
     pub written: Option<Instant>,
+    pub has_read: bool,
+    /// Its clients start no operation.
+    pub is_resting: bool,
+    /// Its VM is paused, so its operations do not time out.
+    pub is_paused: bool,
     values_in_read: usize,
     /// How the latest run of each [`ClientCommand`] failed.
-    errors: [Option<String>; 3],
+    errors: [Option<String>; 5],
+}
+
+impl MemberProgress {
+    pub(super) fn has_failed(&self, command: ClientCommand) -> bool {
+        self.errors[command as usize].is_some()
+    }
 }
 
 impl ClientProgress {
@@ -85,22 +105,37 @@ pub(super) struct Clients<'a> {
     pub progress: watch::Sender<ClientProgress>,
     /// A change also applies to the operations that are under way.
     pub timeout: watch::Sender<Duration>,
+    /// The command that only succeeds on the leader.
+    leader: Option<ClientCommand>,
+    /// Each member's probe runs one command at a time.
+    probes: Vec<Mutex<()>>,
+    /// Asks a member's probe for one more read.
+    pub extra_reads: Vec<Notify>,
     next_value: AtomicU32,
     /// What a compare-and-set expects: the register's latest known value, or 0.
     latest_value: AtomicU32,
 }
 
 impl<'a> Clients<'a> {
-    pub(super) fn new(test: &'a FaultTest, mut servers: Servers) -> Self {
+    pub(super) fn new(
+        test: &'a FaultTest,
+        mut servers: Servers,
+        history: History,
+        leader: Option<ClientCommand>,
+    ) -> Self {
         servers.define(if test.has_register() { WRITE } else { ADD }, &test.write);
         servers.define(READ, &test.read);
         servers.define(CAS, test.cas.as_deref().unwrap_or_default());
         servers.define("leader", test.leader.as_deref().unwrap_or_default());
+        servers.define("ready", test.ready.as_deref().unwrap_or_default());
         let members = vec![MemberProgress::default(); servers.members.len()];
         Self {
             test,
             servers,
-            history: History::new(),
+            history,
+            leader,
+            probes: members.iter().map(|_| Mutex::default()).collect(),
+            extra_reads: members.iter().map(|_| Notify::new()).collect(),
             progress: watch::Sender::new(ClientProgress { members, ..ClientProgress::default() }),
             timeout: watch::Sender::new(
                 test.operation_timeout.unwrap_or(FIRST_TIMEOUT.min(test.recovery_timeout)),
@@ -115,16 +150,44 @@ impl<'a> Clients<'a> {
         let numbers = PROBE + 1..=2 * self.test.clients;
         let clients = (0..self.servers.members.len())
             .flat_map(|member| numbers.clone().map(move |number| ClientId { member, number }));
-        tokio::select! {
+        let probes = (0..self.servers.members.len()).map(|member| self.keep_probing(member));
+        let result = tokio::select! {
             result = work => result,
             _ = join_all(clients.map(|client| self.keep_busy(client))) => unreachable!("clients never finish"),
-        }
+            _ = join_all(probes) => unreachable!("probes never finish"),
+        };
+        self.progress.send_modify(|progress| progress.writing = 0);
+        result
+    }
+
+    /// Makes the extra reads. If only the user's command shows who leads, it also runs that now and then.
+    async fn keep_probing(&self, member: usize) {
+        let extra_reads = async {
+            loop {
+                self.extra_reads[member].notified().await;
+                self.probe_one(member, ClientCommand::Read).await;
+            }
+        };
+        let leader = async {
+            let client = ClientId { member, number: 2 * self.test.clients + 1 };
+            let mut pause = LEADER_INTERVAL;
+            while self.leader == Some(ClientCommand::Leader) {
+                sleep(pause).await;
+                let began = Instant::now();
+                self.run(client, ClientCommand::Leader).await;
+                // A slow command must not take the processor from the workload.
+                pause = LEADER_INTERVAL.max(began.elapsed() * 4);
+            }
+        };
+        tokio::join!(extra_reads, leader);
     }
 
     async fn keep_busy(&self, client: ClientId) {
         let is_writer = client.number <= self.test.clients;
         let mut has_succeeded = true;
         while !self.progress.borrow().is_full() {
+            self.wait_for(Duration::MAX, |progress| !progress.members[client.member].is_resting)
+                .await;
             let began = Instant::now();
             let mut interval = self.test.interval;
             if is_writer {
@@ -132,7 +195,10 @@ impl<'a> Clients<'a> {
                 if self.test.has_register() && !has_succeeded {
                     self.run(client, ClientCommand::Read).await;
                 }
+                self.wait_for(Duration::MAX, |progress| !progress.is_quiet).await;
+                self.progress.send_modify(|progress| progress.writing += 1);
                 has_succeeded = self.run(client, ClientCommand::Write).await;
+                self.progress.send_modify(|progress| progress.writing -= 1);
             } else {
                 has_succeeded = self.run(client, ClientCommand::Read).await;
                 interval = interval.max(
@@ -162,6 +228,7 @@ impl<'a> Clients<'a> {
     }
 
     pub(super) async fn probe_one(&self, member: usize, command: ClientCommand) -> bool {
+        let _turn = self.probes[member].lock().await;
         self.run(ClientId { member, number: PROBE }, command).await
     }
 
@@ -186,19 +253,30 @@ impl<'a> Clients<'a> {
     }
 
     async fn run(&self, client: ClientId, command: ClientCommand) -> bool {
-        let Some(agent) = self.servers.members[client.member].agent() else { return false };
+        let server = &self.servers.members[client.member];
+        let Some(agent) = server.agent() else {
+            self.history.note_leader(&server.label, false);
+            return false;
+        };
         let began = Instant::now();
         let result = match command {
-            ClientCommand::Write => self.write(&agent, client).await,
+            ClientCommand::Write | ClientCommand::Cas => self.write(&agent, client, command).await,
+            ClientCommand::Ready => {
+                self.execute(&agent, client, "ready".to_owned()).await.map(drop)
+            }
             ClientCommand::Read => self.read(&agent, client).await,
             ClientCommand::Leader => {
                 self.execute(&agent, client, "leader".to_owned()).await.map(drop)
             }
         };
         let has_succeeded = result.is_ok();
+        if self.leader == Some(command) {
+            self.history.note_leader(&server.label, has_succeeded);
+        }
         self.progress.send_modify(|progress| {
             let member = &mut progress.members[client.member];
             member.errors[command as usize] = result.err().map(|error| error.text);
+            member.has_read |= has_succeeded && command == ClientCommand::Read;
             progress.operations += 1;
             if has_succeeded {
                 progress.slowest = progress.slowest.max(began.elapsed());
@@ -217,14 +295,18 @@ impl<'a> Clients<'a> {
         self.history.invoke_on(Some(label), number as u32, function, argument)
     }
 
-    async fn write(&self, agent: &MemberAgent, client: ClientId) -> Result<(), ClientError> {
+    async fn write(
+        &self,
+        agent: &MemberAgent,
+        client: ClientId,
+        command: ClientCommand,
+    ) -> Result<(), ClientError> {
         let value = self.next_value.fetch_add(1, Ordering::Relaxed);
         let expected = self.latest_value.load(Ordering::Relaxed);
         // A probe must only fail if its member cannot write.
-        let is_cas = self.test.cas.is_some()
-            && expected != 0
-            && !value.is_multiple_of(3)
-            && client.number != PROBE;
+        let wants_cas =
+            command == ClientCommand::Cas || client.number != PROBE && !value.is_multiple_of(3);
+        let is_cas = wants_cas && self.test.cas.is_some() && expected != 0;
         let function = match (is_cas, self.test.has_register()) {
             (true, _) => CAS,
             (false, true) => WRITE,
@@ -239,6 +321,7 @@ impl<'a> Clients<'a> {
         match &result {
             Ok(_) => {
                 self.latest_value.store(value, Ordering::Relaxed);
+                self.progress.send_modify(|progress| progress.has_swapped |= is_cas);
                 operation.ok();
             }
             Err(error) if error.had_no_effect => operation.fail(),
@@ -279,7 +362,7 @@ impl<'a> Clients<'a> {
         let unknown = |text| ClientError { had_no_effect: false, text };
         let answer = tokio::select! {
             answer = agent.ask(MemberRequest::Run { client: client.number, line }) => answer.map_err(|e| unknown(e.line()))?,
-            timeout = self.time_out() => return Err(unknown(format!("timed out after {:.1} s", timeout.as_secs_f64()))),
+            timeout = self.time_out(client.member) => return Err(unknown(format!("timed out after {:.1} s", timeout.as_secs_f64()))),
         };
         if answer.code == Some(0) {
             return Ok(answer.output);
@@ -294,7 +377,18 @@ impl<'a> Clients<'a> {
         Err(ClientError { had_no_effect: answer.code == Some(NO_EFFECT), text })
     }
 
-    async fn time_out(&self) -> Duration {
+    /// The time starts again after a pause. What a server answers right after waking up is the point of pausing it.
+    async fn time_out(&self, member: usize) -> Duration {
+        loop {
+            self.wait_for(Duration::MAX, |progress| !progress.members[member].is_paused).await;
+            tokio::select! {
+                timeout = self.time_out_from_now() => return timeout,
+                _ = self.wait_for(Duration::MAX, |progress| progress.members[member].is_paused) => {}
+            }
+        }
+    }
+
+    async fn time_out_from_now(&self) -> Duration {
         let began = Instant::now();
         let mut timeouts = self.timeout.subscribe();
         loop {

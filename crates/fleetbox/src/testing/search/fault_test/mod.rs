@@ -1,13 +1,16 @@
 //! [`FaultTest`] and its settings. `baseline` measures the system, `scenarios` turns that into plans, and `run` tries each.
+//! `witness` decides whether the faults of a run really happened.
 
 mod baseline;
 mod clients;
 mod phases;
 mod pipeline;
+mod profile;
 mod run;
 mod scenarios;
 mod storage;
 mod storage_plans;
+mod witness;
 
 use std::time::Duration;
 
@@ -39,11 +42,12 @@ const COMMAND_BYTES_MAX: usize = 64 << 10;
 /// and `$FLEETBOX_ADDRESS` describe that member, and `$FLEETBOX_VMS` and `$FLEETBOX_ADDRESSES` list all members.
 ///
 /// ```no_run
-/// # use fleetbox::{Cluster, Result, testing::FaultTest};
+/// # use fleetbox::{Cluster, Result, testing::{Availability, FaultTest}};
 /// # async fn example(cluster: Cluster) -> Result<()> {
 /// let test = FaultTest::new("store add $FLEETBOX_VALUE", "store list")
 ///     .start("store serve --peers $FLEETBOX_VMS")
-///     .leader("store is-leader");
+///     .leader("store is-leader")
+///     .availability(Availability::Majority);
 /// test.run(&cluster).await?.assert_passed();
 /// # Ok(())
 /// # }
@@ -56,6 +60,9 @@ pub struct FaultTest {
     read: String,
     leader: Option<String>,
     cas: Option<String>,
+    ready: Option<String>,
+    allowed_exits: Vec<u8>,
+    requires_all_reads: bool,
     is_register: bool,
     rules: SetRules,
     availability: Availability,
@@ -95,12 +102,16 @@ impl FaultTest {
     /// `write` adds `$FLEETBOX_VALUE`. Exit code 0 acknowledges the write, 99 says that it definitely had no effect, and any
     /// other code leaves the outcome unknown. `read` prints one value on each line, and fails if it has no answer.
     pub fn new(write: impl Into<String>, read: impl Into<String>) -> Self {
+        let mut settings = SearchSettings::new("fault-test");
         Self {
             start: format!("[ ! -e {CONTROL_SCRIPT} ] || sudo -n sh {CONTROL_SCRIPT} start"),
-            write: write.into(),
-            read: read.into(),
+            write: settings.show_command("write", write.into()),
+            read: settings.show_command("read", read.into()),
             leader: None,
             cas: None,
+            ready: None,
+            allowed_exits: Vec::new(),
+            requires_all_reads: false,
             is_register: false,
             rules: SetRules::default(),
             availability: Availability::Auto,
@@ -114,21 +125,55 @@ impl FaultTest {
             recovery_timeout: Duration::from_mins(1),
             operation_timeout: None,
             check_timeout: Duration::from_mins(5),
-            settings: SearchSettings::new("fault-test"),
+            settings,
         }
     }
 
     /// Sets the command that starts a member's server, in each fork and after each kill or power cut. The server may
     /// stay in the foreground, become a daemon, or be a systemd service. Default: start the VM's container.
     pub fn start(mut self, line: impl Into<String>) -> Self {
-        self.start = line.into();
+        self.start = self.settings.show_command("start", line.into());
         self
     }
 
     /// Sets a command that exits with 0 only on the leader. By default, the leader is the only member that answers reads
     /// or writes. If there is no such member, the scenarios hit every member in turn.
     pub fn leader(mut self, line: impl Into<String>) -> Self {
-        self.leader = Some(line.into());
+        self.leader = Some(self.settings.show_command("leader", line.into()));
+        self
+    }
+
+    /// Sets a command that exits with 0 once the cluster has formed. Clients and faults wait until it has succeeded on each
+    /// member. By default, faults wait as long as they did in the first run.
+    pub fn ready(mut self, line: impl Into<String>) -> Self {
+        self.ready = Some(self.settings.show_command("ready", line.into()));
+        self
+    }
+
+    /// Lets a server exit with one of these codes, for example to fence itself. It is then started again, and the report
+    /// counts it. A signal has the code 128 plus its number.
+    pub fn allow_exit(mut self, codes: impl IntoIterator<Item = u8>) -> Self {
+        self.allowed_exits.extend(codes);
+        self
+    }
+
+    /// Requires every member to answer reads, before the faults and after them. By default, that is only required if they
+    /// all do in the first run.
+    pub fn require_all_reads(mut self, is_required: bool) -> Self {
+        self.requires_all_reads = is_required;
+        self
+    }
+
+    /// Accepts members that never agree on a write to a set whose outcome was unknown.
+    pub fn allow_divergence(mut self, is_allowed: bool) -> Self {
+        self.rules.allows_divergence = is_allowed;
+        self
+    }
+
+    /// The shell command that a finding's page shows for a rerun.
+    #[doc(hidden)]
+    pub fn command_line(mut self, line: Option<String>) -> Self {
+        self.settings.command_line = line;
         self
     }
 
@@ -142,7 +187,7 @@ impl FaultTest {
     /// Adds compare-and-set to a [register](FaultTest::register), which it implies. The command stores `$FLEETBOX_VALUE`
     /// if the register holds `$FLEETBOX_EXPECTED`, and exits like a write.
     pub fn cas(mut self, line: impl Into<String>) -> Self {
-        self.cas = Some(line.into());
+        self.cas = Some(self.settings.show_command("cas", line.into()));
         self
     }
 
@@ -309,9 +354,7 @@ impl FaultTest {
 
     fn validate(&self) -> Result<()> {
         let refuse = |what: &str, hint: &str| Err(Error::refused(what, hint));
-        for line in
-            [&self.start, &self.write, &self.read].into_iter().chain(&self.leader).chain(&self.cas)
-        {
+        for line in self.settings.commands.values() {
             if line.trim().is_empty() || line.contains('\0') || line.len() > COMMAND_BYTES_MAX {
                 return refuse(
                     "a command of the fault test is empty, contains NUL or exceeds 64 KiB",
@@ -334,9 +377,13 @@ impl FaultTest {
         if times.iter().any(|time| *time > timeouts::FAULT_PLAN_SPAN_MAX) {
             return refuse("a timeout or the interval is longer than a week", "use a shorter time");
         }
-        if self.has_register() && (self.rules.allows_stale || self.rules.allows_duplicates) {
+        if self.has_register()
+            && (self.rules.allows_stale
+                || self.rules.allows_duplicates
+                || self.rules.allows_divergence)
+        {
             return refuse(
-                "a register cannot allow stale reads or duplicates",
+                "a register cannot allow stale reads, duplicates or divergence",
                 "test a set instead",
             );
         }

@@ -2,8 +2,11 @@
 
 use std::cell::Cell;
 
+use futures_util::FutureExt;
+
 use super::FaultTest;
-use super::baseline::SystemProfile;
+use super::baseline::BaselineResult;
+use super::profile::SystemProfile;
 use super::run::TestRun;
 use super::scenarios::{FaultScenario, PlanMaker};
 use crate::api::cluster::{Cluster, FaultPlan, MemberRole, PlanStep};
@@ -13,9 +16,9 @@ use crate::sys::random;
 use crate::testing::Test;
 use crate::testing::external::with_started;
 use crate::testing::machines::sealed::Take;
-use crate::testing::search::explore::{Exploration, NamedPlan};
+use crate::testing::search::explore::{Exploration, NamedPlan, RunResult};
 use crate::testing::search::forks::{ForkSource, SearchPart};
-use crate::testing::search::{History, SearchReport, SearchWarning, SearchWarningKind};
+use crate::testing::search::{Anomaly, History, SearchReport, SearchWarning, SearchWarningKind};
 
 /// Runs a fault test on this thread. Each run gets the VMs that the body of `vms` would get.
 pub fn run_fault_test(
@@ -48,17 +51,13 @@ impl FaultTest {
         let mut report = SearchReport::new(settings.is_strict);
         let mut profile = SystemProfile::default();
         settings.progress.say("running once without faults");
-        let mut baseline = forks
+        let BaselineResult { without_faults: mut baseline, of_failover } = forks
             .with(async |fork| self.baseline(fork, check, &mut profile, &mut report).await)
             .await?;
 
         let profile = &profile;
-        let run = async |plan: FaultPlan| {
-            forks
-                .with(async |fork| TestRun::new(self, fork, profile)?.run_plan(&plan, check).await)
-                .await
-        };
-        let mut exploration = Exploration { settings, run: &|plan| Box::pin(run(plan)), report };
+        let run = |plan| self.run_plan(plan, forks, profile, check).boxed_local();
+        let mut exploration = Exploration { settings, run: &run, report };
         if let Some(failure) = baseline.failure.take() {
             let named = NamedPlan {
                 origin: "the run without faults".to_owned(),
@@ -92,24 +91,116 @@ impl FaultTest {
             start_time: profile.start_time,
             storage: &profile.storage,
         };
-        let scenarios =
-            if settings.plan.is_none() { self.scenario_plans(&maker, report)? } else { Vec::new() };
+        let scenarios = if settings.plan.is_none() {
+            self.scenario_plans(&maker, profile, report)?
+        } else {
+            Vec::new()
+        };
         let random = (0..settings.plans_max).map(|number| {
             let seed = seed.wrapping_add(number as u64);
             Ok(NamedPlan::random(number + 1, seed, maker.random(seed)?))
         });
-        exploration.run_all(&mut scenarios.into_iter().map(Ok).chain(random)).await
+        let mut report =
+            exploration.run_all(&mut scenarios.into_iter().map(Ok).chain(random)).await?;
+        report.coverage.not_tested.extend(profile.not_tested(self.availability));
+        match of_failover.filter(|_| report.finding.is_none()) {
+            Some(result) => {
+                self.report_measurements(
+                    result,
+                    &maker,
+                    Exploration { settings, run: &run, report },
+                )
+                .await
+            }
+            None => Ok(report),
+        }
+    }
+
+    /// Runs the plan on a new fork.
+    async fn run_plan(
+        &self,
+        plan: FaultPlan,
+        forks: &ForkSource,
+        profile: &SystemProfile,
+        check: SearchPart<'_>,
+    ) -> Result<RunResult> {
+        let has_failed_proof = Cell::new(false);
+        let run_once = async |plan: &FaultPlan| {
+            forks
+                .with(async |fork| {
+                    let run = TestRun::new(self, fork, profile, plan)?;
+                    let result = run.run_plan(check).await;
+                    has_failed_proof.set(run.has_failed_proof());
+                    result
+                })
+                .await
+        };
+        let result = run_once(&plan).await?;
+        let blames_a_member = has_failed_proof.get()
+            && result.failure.as_ref().is_some_and(|it| it.kind == Anomaly::NoRecovery);
+        if !blames_a_member || profile.works_with_bare_majority.get().is_some() {
+            return Ok(result);
+        }
+        // Five members that keep three copies of a value survive the loss of one, but not of any two.
+        self.settings
+            .progress
+            .say("control: a bare majority of a healthy cluster should accept writes");
+        run_once(&FaultPlan::of([])?).await?;
+        if *profile.works_with_bare_majority.get_or_init(|| !has_failed_proof.get()) {
+            Ok(result)
+        } else {
+            run_once(&plan).await
+        }
+    }
+
+    /// Reports what went wrong during the baseline's measurements. A scenario's finding is preferred, as it is complete.
+    async fn report_measurements(
+        &self,
+        mut result: RunResult,
+        maker: &PlanMaker<'_>,
+        mut exploration: Exploration<'_>,
+    ) -> Result<SearchReport> {
+        let report = &mut exploration.report;
+        report.inconclusive.extend(result.inconclusive.take());
+        let Some(failure) = result.failure.take() else { return Ok(exploration.report) };
+        let has_isolated = !result.history.log().faults.is_empty();
+        let is_chosen =
+            self.scenarios.as_ref().is_none_or(|it| it.contains(&FaultScenario::IsolateLeader));
+        if has_isolated && (!is_chosen || self.settings.plan.is_some()) {
+            let message =
+                format!("measuring a failover caused {}: {}", failure.kind, failure.message);
+            let hint = "scenario isolate-leader repeats that fault";
+            report.warnings.push(SearchWarning::new(
+                SearchWarningKind::FailoverAnomaly,
+                message,
+                hint,
+            ));
+            return Ok(exploration.report);
+        }
+        let plan = if has_isolated {
+            maker.scenario(FaultScenario::IsolateLeader)?
+        } else {
+            FaultPlan::of([])?
+        };
+        let named = NamedPlan {
+            origin: "the measurements of the first run".to_owned(),
+            scenario: None,
+            plan,
+        };
+        exploration.investigate(named, failure, result).await
     }
 
     fn scenario_plans(
         &self,
         maker: &PlanMaker<'_>,
+        profile: &SystemProfile,
         report: &mut SearchReport,
     ) -> Result<Vec<NamedPlan>> {
         let is_durable = report.coverage.has_durable_disks;
         let fits = |scenario: &FaultScenario| {
             scenario.members_min() <= maker.members.len()
                 && (is_durable || !scenario.is_aimed())
+                && !lacks_stopped_clocks(*scenario, profile)
                 && !(scenario.is_damage() && self.damage.is_empty())
         };
         let mut named = Vec::new();
@@ -117,7 +208,7 @@ impl FaultTest {
             self.scenarios.clone().unwrap_or_else(|| FaultScenario::all().filter(fits).collect())
         {
             let plans = maker.plans(scenario)?;
-            if let Some(warning) = obstacle(scenario, &plans, maker, is_durable) {
+            if let Some(warning) = obstacle(scenario, &plans, profile, is_durable) {
                 let is_requested = self.scenarios.is_some() || scenario.is_damage();
                 let list =
                     if is_requested { &mut report.inconclusive } else { &mut report.warnings };
@@ -169,11 +260,15 @@ impl FaultTest {
     }
 }
 
+fn lacks_stopped_clocks(scenario: FaultScenario, profile: &SystemProfile) -> bool {
+    scenario == FaultScenario::PauseIsolated && profile.pause_stops_clocks == Some(false)
+}
+
 /// Why a scenario cannot run, if so.
 fn obstacle(
     scenario: FaultScenario,
     plans: &[FaultPlan],
-    maker: &PlanMaker<'_>,
+    profile: &SystemProfile,
     is_durable: bool,
 ) -> Option<SearchWarning> {
     let because = |why: &str, hint: &str| {
@@ -183,6 +278,9 @@ fn obstacle(
     if scenario.is_aimed() && !is_durable {
         return because("the disks are not durable", "add --durable");
     }
+    if lacks_stopped_clocks(scenario, profile) {
+        return because("clocks run on in a paused VM", "use --backend qemu");
+    }
     if plans.is_empty() {
         return because(
             "the server hardly ever flushes a durable disk",
@@ -190,7 +288,7 @@ fn obstacle(
         );
     }
     let mut kinds = plans.iter().flat_map(FaultPlan::steps).map(|step| step.fault.kind());
-    let missing = kinds.find(|kind| !maker.kinds.contains(kind))?;
+    let missing = kinds.find(|kind| !profile.kinds.contains(kind))?;
     because(
         &format!("`{missing}` faults do not work with these VMs"),
         "`fleetbox doctor` shows what this host supports; choose other scenarios with --scenarios",

@@ -210,7 +210,7 @@ impl PlanMaker<'_> {
         (0..self.members.len()).map(|place| MemberRole(place).to_string()).collect()
     }
 
-    fn scenario(&self, scenario: FaultScenario) -> Result<FaultPlan> {
+    pub(super) fn scenario(&self, scenario: FaultScenario) -> Result<FaultPlan> {
         if scenario == FaultScenario::Blackout {
             return FaultPlan::of(scenario.steps(self.members, self.length));
         }

@@ -72,6 +72,15 @@ impl FaultTest {
         Ok(())
     }
 
+    fn aims_at_flushes(&self) -> bool {
+        self.scenarios.as_ref().is_none_or(|chosen| chosen.contains(&FaultScenario::CutAtFlush))
+    }
+
+    pub(super) fn needs_storage_profile(&self, is_durable: bool) -> bool {
+        self.settings.plan.is_none()
+            && (!self.damage.is_empty() || is_durable && self.aims_at_flushes())
+    }
+
     /// `leader` may be any member if there is none.
     pub(super) async fn measure_storage(
         &self,
@@ -81,45 +90,40 @@ impl FaultTest {
         warnings: &mut Vec<SearchWarning>,
     ) -> Result<StorageProfile> {
         let mut storage = StorageProfile::default();
-        if self.settings.plan.is_some() {
-            return Ok(storage);
-        }
+        let mut read_errors = Ok(());
         for pattern in &self.damage {
-            let files =
-                leader.damage(pattern, DamageKind::FlipBit).prepare().await?.count_files().await?;
+            let mut prepared = leader.damage(pattern, DamageKind::FlipBit).prepare().await?;
+            read_errors = read_errors.and(prepared.check_read_errors().await);
+            let files = prepared.count_files().await?;
             storage.targets.push(DamageTarget { pattern: pattern.clone(), files });
         }
         if !self.damage.is_empty() {
-            storage.damage_kinds = self.possible_damage(leader, warnings)?;
+            storage.damage_kinds = self.possible_damage(leader, read_errors.err(), warnings)?;
         }
-        let aims_at_flushes = self
-            .scenarios
-            .as_ref()
-            .is_none_or(|chosen| chosen.contains(&FaultScenario::CutAtFlush));
-        if aims_at_flushes && leader.durable_disks(None).await.is_ok() {
+        if self.aims_at_flushes() && leader.durable_disks(None).await.is_ok() {
             self.settings.progress.say("watching the disk's flushes");
             storage.flush_sizes_kib = run.clients.during(watch_flushes(fork, leader)).await?;
         }
         Ok(storage)
     }
 
+    /// `unmappable` says why the files' file system allows no read errors.
     fn possible_damage(
         &self,
         vm: &Vm,
+        mut unmappable: Option<Error>,
         warnings: &mut Vec<SearchWarning>,
     ) -> Result<Vec<DamageKind>> {
-        if let Some(chosen) = &self.damage_kinds {
-            chosen.iter().try_for_each(|kind| kind.check_backend(vm))?;
-            return Ok(chosen.clone());
-        }
         let mut kinds = Vec::new();
-        for kind in DamageKind::all() {
-            match kind.check_backend(vm) {
-                Ok(()) => kinds.push(kind),
-                Err(e) => warnings.push(SearchWarning::new(
+        for kind in self.damage_kinds.clone().unwrap_or_else(|| DamageKind::all().collect()) {
+            let obstacle = kind.check_backend(vm).err();
+            match obstacle.or_else(|| unmappable.take_if(|_| kind == DamageKind::ReadError)) {
+                None => kinds.push(kind),
+                Some(error) if self.damage_kinds.is_some() => return Err(error),
+                Some(error) => warnings.push(SearchWarning::new(
                     SearchWarningKind::NotCovered,
-                    format!("`{kind}` was left out: {}", e.line()),
-                    "use --backend qemu, or choose with --damage-kinds",
+                    format!("`{kind}` was left out: {}", error.line()),
+                    "use --backend qemu and ext4 or XFS, or choose with --damage-kinds",
                 )),
             }
         }

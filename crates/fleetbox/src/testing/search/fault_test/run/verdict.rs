@@ -1,111 +1,133 @@
-//! Judges a run by its history, its servers and its guests' health.
+//! Decides the verdict of a run from the facts about it. Nothing here does I/O.
 
-use super::{RunStop, TestRun};
-use crate::api::health::check::AllowedHealth;
-use crate::base::erased::task;
-use crate::base::error::{Error, Result};
-use crate::base::mutex::unpoisoned;
-use crate::testing::search::check::register::{self, RegisterVerdict};
-use crate::testing::search::check::set;
-use crate::testing::search::explore::RunResult;
-use crate::testing::search::fault_test::clients::Clients;
-use crate::testing::search::forks::{ForkHealth, SearchPart, member_logs, run_check};
+use crate::base::error::Error;
+use crate::testing::search::forks::ForkHealth;
 use crate::testing::search::report::{Anomaly, RunFailure, SearchWarning, SearchWarningKind};
-use crate::testing::search::servers::ServerTrouble;
+use crate::testing::search::server_state::ServerTrouble;
 
-impl TestRun<'_> {
-    /// Also judges the history of a run that has ended early. Of several failures, the likely cause is reported.
-    pub(in crate::testing::search::fault_test) async fn judge(
-        &self,
-        stop: Option<RunStop>,
-        check: SearchPart<'_>,
-    ) -> Result<RunResult> {
-        let Clients { servers, history, .. } = &self.clients;
-        let health = ForkHealth::of(
-            self.fork,
-            &AllowedHealth::new(&self.test.settings.allowed)?,
-            &self.damaged_members(),
-        )
-        .await?;
-        servers.flush().await;
-        let crash = |why| RunStop::Failed(RunFailure::new(Anomaly::Crash, why));
-        let unhealthy = |why| RunStop::Inconclusive(ForkHealth::warning(why));
-        let trouble = servers.trouble().map(|trouble| match trouble {
-            ServerTrouble::Crashed(why) => crash(why),
-            ServerTrouble::CannotRun(why) => ServerTrouble::start_error(&why).into(),
-            ServerTrouble::AgentLost(why) => unhealthy(why),
-        });
-        let anomaly = self.check_history().await.err();
-        let unavailable = unpoisoned(&self.state).unavailable.take().map(RunStop::Failed);
-        let stops = [
-            health.kernel.map(RunStop::Failed),
-            trouble,
-            health.crashes.map(crash),
-            anomaly,
-            stop,
-            unavailable,
-            health.unreadable.map(unhealthy),
-        ];
+/// Why a run does not pass.
+pub(in crate::testing::search::fault_test) enum RunStop {
+    Failed(RunFailure),
+    Inconclusive(SearchWarning),
+    Error(Error),
+}
 
-        let mut result = RunResult::of(history.clone());
-        result.warnings.extend(health.reports);
-        result.leader_changes = unpoisoned(&self.state).leader_changes;
-        for stop in stops.into_iter().flatten() {
-            match stop {
-                RunStop::Failed(failure) => {
-                    result.failure = Some(failure);
-                    result.inconclusive = None;
-                    break;
-                }
-                RunStop::Inconclusive(why) => _ = result.inconclusive.get_or_insert(why),
-                RunStop::Error(error) => return Err(error),
-            }
-        }
-        if result.failure.is_none() && result.inconclusive.is_none() {
-            match run_check(check, self.fork, history, self.test.check_timeout).await? {
-                Some(late) if late.kind == Anomaly::Timeout => {
-                    result.inconclusive = Some(unfinished_check(&late.message));
-                }
-                failure => result.failure = failure,
-            }
-        }
-        for damage in std::mem::take(&mut unpoisoned(&self.state).damage) {
-            if let Some(failure) = &mut result.failure {
-                failure.message = format!("{}\n{}", failure.message, damage.description);
-            }
-            result.damaged_files.push(damage.path);
-        }
-        if result.failure.is_some() {
-            result.logs = member_logs(self.fork, Some(servers)).await;
-        }
-        Ok(result)
-    }
-
-    async fn check_history(&self) -> Result<(), RunStop> {
-        let history = self.clients.history.clone();
-        if !self.test.has_register() {
-            let final_from = unpoisoned(&self.state).final_from.unwrap_or(usize::MAX);
-            return set::check(&history.log(), final_from, self.test.rules)
-                .map_err(RunStop::Failed);
-        }
-        let deadline = std::time::Instant::now() + self.test.check_timeout;
-        let verdict =
-            task::spawn_blocking(move || register::check(&history.log().operations, deadline))
-                .await;
-        match verdict.map_err(|e| Error::from(std::io::Error::other(e)))? {
-            RegisterVerdict::Linearizable => Ok(()),
-            RegisterVerdict::Violation(failure) => Err(RunStop::Failed(failure)),
-            RegisterVerdict::Undecided => Err(RunStop::Inconclusive(unfinished_check(
-                "the linearizability checker ran out of time or memory",
-            ))),
-        }
+impl RunStop {
+    pub(super) fn inconclusive(
+        kind: SearchWarningKind,
+        message: impl Into<String>,
+        hint: &str,
+    ) -> Self {
+        Self::Inconclusive(SearchWarning::new(kind, message, hint))
     }
 }
 
-fn unfinished_check(message: &str) -> SearchWarning {
-    SearchWarning::new(
-        SearchWarningKind::Unfinished,
-        message,
-        "use fewer clients, or raise --check-timeout",
-    )
+impl From<Error> for RunStop {
+    fn from(error: Error) -> Self {
+        Self::Error(error)
+    }
+}
+
+#[derive(Default)]
+pub(super) struct RunFacts {
+    pub health: ForkHealth,
+    pub trouble: Option<ServerTrouble>,
+    /// What the checker says about the history.
+    pub anomaly: Option<RunStop>,
+    /// Why the run ended early.
+    pub stop: Option<RunStop>,
+    pub unavailable: Option<RunFailure>,
+    pub missed_faults: Vec<String>,
+}
+
+/// A run only passes if no fact speaks against it. A failure counts despite any doubt.
+pub(super) fn decide(facts: RunFacts) -> Result<(), RunStop> {
+    let crash = |why| RunStop::Failed(RunFailure::new(Anomaly::Crash, why));
+    let unhealthy = |why| RunStop::Inconclusive(ForkHealth::warning(why));
+    let trouble = facts.trouble.map(|trouble| match trouble {
+        ServerTrouble::Crashed(why) => crash(why),
+        ServerTrouble::CannotRun(why) => ServerTrouble::start_error(&why).into(),
+        ServerTrouble::AgentLost(why) => unhealthy(why),
+    });
+    let missed = (!facts.missed_faults.is_empty()).then(|| {
+        let hint = "stop whatever undoes the fault, such as a time daemon or a cron job, and let guests send to UDP port 1009";
+        RunStop::inconclusive(SearchWarningKind::FaultNotApplied, facts.missed_faults.join("\n"), hint)
+    });
+    // Each of these may have caused the ones after it.
+    let objections = [
+        facts.health.kernel.map(RunStop::Failed),
+        trouble,
+        facts.health.crashes.map(crash),
+        facts.anomaly,
+        missed,
+        facts.stop,
+        facts.unavailable.map(RunStop::Failed),
+        facts.health.unreadable.map(unhealthy),
+    ];
+    let mut doubt = None;
+    for objection in objections.into_iter().flatten() {
+        match objection {
+            RunStop::Inconclusive(_) => _ = doubt.get_or_insert(objection),
+            decisive => return Err(decisive),
+        }
+    }
+    doubt.map_or(Ok(()), Err)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn verdict(words: &str) -> &'static str {
+        let failure = |kind| RunFailure::new(kind, String::new());
+        let doubt = |kind| Some(RunStop::inconclusive(kind, "", ""));
+        let mut facts = RunFacts::default();
+        for word in words.split_whitespace() {
+            match word {
+                "oops" => facts.health.kernel = Some(failure(Anomaly::Kernel)),
+                "segfault" => facts.health.crashes = Some(String::new()),
+                "silent" => facts.health.unreadable = Some(String::new()),
+                "exit" => facts.trouble = Some(ServerTrouble::Crashed(String::new())),
+                "no-program" => facts.trouble = Some(ServerTrouble::CannotRun(String::new())),
+                "no-agent" => facts.trouble = Some(ServerTrouble::AgentLost(String::new())),
+                "lost" => facts.anomaly = Some(RunStop::Failed(failure(Anomaly::Lost))),
+                "undecided" => facts.anomaly = doubt(SearchWarningKind::Unfinished),
+                "stuck" => facts.stop = Some(RunStop::Failed(failure(Anomaly::NoRecovery))),
+                "late" => facts.stop = doubt(SearchWarningKind::LateFault),
+                "outage" => facts.unavailable = Some(failure(Anomaly::Unavailable)),
+                "inert" => facts.missed_faults.push(String::new()),
+                other => panic!("{other}"),
+            }
+        }
+        match decide(facts) {
+            Ok(()) => "passed",
+            Err(RunStop::Failed(failure)) => failure.kind.as_str(),
+            Err(RunStop::Inconclusive(why)) => why.kind.as_str(),
+            Err(RunStop::Error(_)) => "error",
+        }
+    }
+
+    #[test]
+    fn the_likely_cause_is_reported_and_no_doubt_passes() {
+        for (facts, expected) in [
+            ("", "passed"),
+            ("oops exit lost", "kernel"),
+            ("exit lost stuck", "crash"),
+            ("segfault lost", "crash"),
+            ("no-program stuck", "error"),
+            ("lost stuck outage", "lost"),
+            ("stuck outage", "no_recovery"),
+            ("outage late", "unavailable"),
+            ("no-agent inert lost", "lost"),
+            ("no-agent", "unhealthy_guest"),
+            ("silent", "unhealthy_guest"),
+            ("undecided", "unfinished"),
+            ("inert", "fault_not_applied"),
+            ("late", "late_fault"),
+            // Only a late fault is tried again, which must not hide another doubt.
+            ("late inert", "fault_not_applied"),
+        ] {
+            assert_eq!(verdict(facts), expected, "{facts}");
+        }
+    }
 }

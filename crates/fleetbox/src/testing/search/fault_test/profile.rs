@@ -1,0 +1,78 @@
+//! What the baseline has learned about the system, and which checks that turns off.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use super::Availability;
+use super::clients::ClientCommand;
+use super::storage::StorageProfile;
+use crate::api::cluster::PlanKind;
+use crate::testing::search::server_state::ServerProfile;
+
+/// The default assumes nothing.
+#[derive(Clone, Default)]
+pub(super) struct SystemProfile {
+    pub members: Vec<String>,
+    pub servers: Vec<ServerProfile>,
+    /// The faults that work with these VMs and servers.
+    pub kinds: Vec<PlanKind>,
+    pub start_time: Duration,
+    /// How long the servers had been running before their first fault.
+    pub formation_time: Duration,
+    pub operation_timeout: Option<Duration>,
+    /// If so, they must all do it again after the faults.
+    pub all_answer_reads: bool,
+    /// The command that only succeeds on the leader.
+    pub leader: Option<ClientCommand>,
+    pub failover: Option<Duration>,
+    pub needs_majority_progress: bool,
+    /// An isolated member has acknowledged a write, so no other member is ever necessary.
+    pub writes_alone: bool,
+    /// Whether any bare majority of a healthy cluster can write. That is only tried once a run has raised the question.
+    pub works_with_bare_majority: OnceLock<bool>,
+    /// Only known if a plan needs it.
+    pub pause_stops_clocks: Option<bool>,
+    pub storage: StorageProfile,
+}
+
+impl SystemProfile {
+    /// Why a member cannot be made necessary for a write.
+    pub(super) fn why_no_proof(&self) -> Option<&'static str> {
+        if !self.needs_majority_progress {
+            Some("that needs --availability majority")
+        } else if self.writes_alone {
+            Some("an isolated member acknowledges writes by itself")
+        } else if self.works_with_bare_majority.get() == Some(&false) {
+            Some("a bare majority cannot write even without earlier faults")
+        } else {
+            None
+        }
+    }
+
+    /// What the system's own behaviour has kept from being checked.
+    pub(super) fn not_tested(&self, availability: Availability) -> Vec<String> {
+        let mut gaps = Vec::new();
+        if self.members.len() < 2 {
+            return gaps;
+        }
+        if availability == Availability::Auto && !self.needs_majority_progress {
+            gaps.push("writes during faults, as no failover was seen; --availability majority requires them".to_owned());
+        }
+        if !self.all_answer_reads {
+            gaps.push("reads on every member, as some refuse them without faults; --require-all-reads requires them".to_owned());
+        }
+        if let Some(why) = self.why_no_proof() {
+            gaps.push(format!("whether each member takes part in writes again, as {why}"));
+        }
+        if self.pause_stops_clocks == Some(false) {
+            gaps.push("pause-isolated and leases across a pause, as clocks run on in a paused VM; use --backend qemu".to_owned());
+        }
+        gaps
+    }
+
+    /// Long enough for a failover, and for as much work again under the new leader.
+    pub(super) fn fault_length(&self) -> Duration {
+        let reaction = self.failover.or(self.operation_timeout).unwrap_or_default();
+        Duration::from_secs(((reaction * 2).as_secs() + 1).max(4))
+    }
+}

@@ -1,0 +1,111 @@
+//! Waits until a new cluster works, and finds its leader.
+
+use std::collections::BTreeSet;
+
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{RunStop, TestRun};
+use crate::base::erased::join::join_all;
+use crate::base::mutex::unpoisoned;
+use crate::testing::search::fault_test::clients::{ClientCommand, RETRY_INTERVAL};
+use crate::testing::search::report::{ACKNOWLEDGEMENTS_MIN, SearchWarningKind};
+
+fn not_working(why: String) -> RunStop {
+    let hint = "try the commands in a VM; if the system is only slow, raise --recovery-timeout";
+    RunStop::inconclusive(SearchWarningKind::FewOperations, why, hint)
+}
+
+impl TestRun<'_> {
+    /// Waits for the user's own sign that the cluster has formed. A write before that need not be safe.
+    pub(in crate::testing::search::fault_test) async fn await_ready(&self) -> Result<(), RunStop> {
+        let on_member = async |member| {
+            while self.test.ready.is_some()
+                && !self.clients.probe_one(member, ClientCommand::Ready).await
+            {
+                sleep(RETRY_INTERVAL * 3).await;
+            }
+        };
+        let limit = self.patience * 2;
+        timeout(limit, join_all((0..self.vms.len()).map(on_member))).await.map(drop).map_err(|_| {
+            let errors = self.clients.errors(ClientCommand::Ready);
+            not_working(format!("--ready still fails after {} s{errors}", limit.as_secs()))
+        })
+    }
+
+    /// Waits until the new cluster works.
+    pub(in crate::testing::search::fault_test) async fn form(&self) -> Result<(), RunStop> {
+        let limit = self.patience * 2;
+        if !self
+            .clients
+            .wait_for(limit, |progress| progress.acknowledged >= ACKNOWLEDGEMENTS_MIN)
+            .await
+        {
+            let count = self.clients.progress.borrow().acknowledged;
+            let errors = self.clients.errors(ClientCommand::Write);
+            return Err(not_working(format!(
+                "{count} writes were acknowledged in the first {} s{errors}",
+                limit.as_secs()
+            )));
+        }
+        self.read_round(Instant::now() + self.patience).await.map_err(not_working)?;
+        if let Some(timeout) = self.profile.operation_timeout {
+            self.clients.timeout.send_replace(timeout);
+        }
+        self.find_leader().await.map(drop)
+    }
+
+    /// Reads on all members, until each that should answer has done so. Returns the index of the first of these reads.
+    pub(super) async fn read_round(&self, deadline: Instant) -> Result<usize, String> {
+        let members = &self.clients.servers.members;
+        let must_answer = |member: &usize| {
+            self.profile.all_answer_reads && !members[*member].is_damaged() && !self.may_stay_down()
+        };
+        let first = self.clients.history.log().operations.len();
+        let mut readers = BTreeSet::new();
+        loop {
+            readers.extend(self.clients.probe(ClientCommand::Read).await);
+            let mut needed = (0..members.len()).filter(must_answer);
+            if !readers.is_empty() && needed.all(|member| readers.contains(&member)) {
+                return Ok(first);
+            }
+            if Instant::now() >= deadline {
+                return Err(format!(
+                    "reads still fail after {} s{}",
+                    self.patience.as_secs(),
+                    self.clients.errors(ClientCommand::Read)
+                ));
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    pub(in crate::testing::search::fault_test) async fn find_leader(
+        &self,
+    ) -> Result<Option<usize>, RunStop> {
+        let Some(command) = self.profile.leader else { return Ok(None) };
+        let deadline = Instant::now() + self.patience;
+        loop {
+            let leaders = self.clients.probe(command).await;
+            if let [leader] = leaders[..] {
+                unpoisoned(&self.state).leader = Some(leader);
+                return Ok(Some(leader));
+            }
+            if Instant::now() >= deadline {
+                let labels: Vec<_> =
+                    leaders.iter().map(|leader| self.vms[*leader].label()).collect();
+                let message = if labels.is_empty() {
+                    format!("no member is the leader{}", self.clients.errors(command))
+                } else {
+                    format!("several members claim to be the leader: {}", labels.join(", "))
+                };
+                let hint = "--leader must exit with 0 on exactly one member of a healthy cluster";
+                return Err(RunStop::inconclusive(
+                    SearchWarningKind::NoSingleLeader,
+                    message,
+                    hint,
+                ));
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Makes each member that a fault has hit necessary for a write.
+//!
+//! A cluster works just as well without a member that has never rejoined, until the next fault. So after the recovery, other
+//! members are isolated until only a bare majority with that member is left. The leader stays, which avoids a failover.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{RunStop, TestRun};
+use crate::api::cluster::{PlanEvent, PlanStep, PlannedFault};
+use crate::base::erased::join::try_join_all;
+use crate::base::mutex::unpoisoned;
+use crate::testing::search::fault_test::clients::ClientProgress;
+use crate::testing::search::report::Anomaly;
+
+/// The bare majorities that together contain all of `affected`. A leader has shown that it is back by leading.
+fn bare_majorities(
+    size: usize,
+    leader: Option<usize>,
+    affected: &BTreeSet<usize>,
+) -> Vec<BTreeSet<usize>> {
+    let majority = size / 2 + 1;
+    if majority == size {
+        return Vec::new();
+    }
+    let unproven: Vec<_> =
+        affected.iter().copied().filter(|member| Some(*member) != leader).collect();
+    let fill = |needed: &[usize]| {
+        let mut group: BTreeSet<_> = needed.iter().copied().chain(leader).collect();
+        let others: Vec<_> =
+            (0..size).filter(|it| !group.contains(it)).take(majority - group.len()).collect();
+        group.extend(others);
+        group
+    };
+    unproven.chunks(majority - usize::from(leader.is_some())).map(fill).collect()
+}
+
+impl TestRun<'_> {
+    pub(super) fn can_prove_members(&self) -> bool {
+        self.vms.len() > 2
+            && self.profile.why_no_proof().is_none()
+            && self.damaged_members().is_empty()
+    }
+
+    pub(super) async fn prove_members(&self, affected: &BTreeSet<usize>) -> Result<(), RunStop> {
+        // Without a single leader, the final reads must still get their chance to show why.
+        let leader = self.find_leader().await.unwrap_or_default();
+        for group in bare_majorities(self.vms.len(), leader, affected) {
+            let needed = group.iter().filter(|it| affected.contains(it) && Some(**it) != leader);
+            let needed: Vec<_> = needed.map(|member| self.vms[*member].label()).collect();
+            if !self.can_write_with(&group, &needed.join(" and ")).await? {
+                unpoisoned(&self.state).has_failed_proof = true;
+                let when = format!(
+                    "while {} had to take part, and so has not rejoined",
+                    needed.join(" or ")
+                );
+                return Err(RunStop::Failed(self.no_writes(Anomaly::NoRecovery, &when)));
+            }
+            self.recover().await?;
+        }
+        Ok(())
+    }
+
+    async fn can_write_with(&self, group: &BTreeSet<usize>, needed: &str) -> Result<bool, RunStop> {
+        let clients = &self.clients;
+        let others: Vec<_> = (0..self.vms.len()).filter(|member| !group.contains(member)).collect();
+        // The user has not asked for this isolation, so what the isolated members would answer is not tested.
+        let rest = |is_resting| {
+            clients.progress.send_modify(|progress| {
+                for member in &others {
+                    progress.members[*member].is_resting = is_resting;
+                }
+            });
+        };
+        let labels = others.iter().map(|member| self.vms[*member].label());
+        let isolate = |vm: &str| {
+            PlanStep::new(
+                Duration::ZERO,
+                self.patience,
+                PlannedFault::Isolate { vm: vm.to_owned() },
+            )
+        };
+        let steps: Vec<_> = labels.clone().map(isolate).collect();
+
+        rest(true);
+        self.witness.begin_phase().await;
+        let isolations = try_join_all(labels.map(|vm| self.fork.isolate(vm))).await?;
+        let began = Instant::now();
+        for step in &steps {
+            self.witness.began(step);
+            clients.history.fault(&PlanEvent::Began { step: step.clone(), at: Duration::ZERO });
+            if let Some(fault) = clients.history.log().faults.last_mut() {
+                fault.purpose = Some(format!("so that writes need {needed}"));
+            }
+        }
+        let has_written = |progress: &ClientProgress| {
+            group.iter().any(|it| progress.members[*it].written >= Some(began))
+        };
+        let can_write = clients.wait_for(self.patience, has_written).await;
+        for (step, isolation) in steps.into_iter().zip(isolations) {
+            self.witness.await_evidence(&step).await;
+            self.witness.ending(&step);
+            isolation.heal().await?;
+            clients.history.fault(&PlanEvent::Healed { step, at: began.elapsed() });
+        }
+        rest(false);
+        self.note_effects().await;
+        Ok(can_write)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_affected_member_is_in_a_bare_majority_with_the_leader() {
+        for size in 3..=7 {
+            for leader in [None, Some(1)] {
+                for bits in 0..1 << size {
+                    let affected: BTreeSet<_> =
+                        (0..size).filter(|member| bits >> member & 1 == 1).collect();
+                    let groups = bare_majorities(size, leader, &affected);
+                    assert!(
+                        groups.iter().all(|it| it.len() == size / 2 + 1
+                            && leader.is_none_or(|one| it.contains(&one)))
+                    );
+                    assert!(
+                        affected.is_subset(&groups.into_iter().flatten().chain(leader).collect())
+                    );
+                }
+            }
+        }
+        assert!(bare_majorities(2, Some(0), &[1].into()).is_empty());
+    }
+}

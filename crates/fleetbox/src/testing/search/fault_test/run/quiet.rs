@@ -1,0 +1,56 @@
+//! Gives a register rounds in which only one client writes.
+//!
+//! Under load, each write overlaps another that could have replaced it. A member could then drop every write unnoticed.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use super::TestRun;
+use crate::api::cluster::{PlanKind, PlanStep};
+use crate::testing::search::fault_test::clients::{ClientCommand, ClientProgress};
+
+impl TestRun<'_> {
+    /// Each member in turn writes a value and reads it back. `fault` is about to be healed.
+    pub(in crate::testing::search::fault_test) async fn quiet_round(
+        &self,
+        fault: Option<&PlanStep>,
+    ) {
+        if !self.test.has_register() {
+            return;
+        }
+        let clients = &self.clients;
+        let _turn = self.quiet_turn.lock().await;
+        let skewed = fault
+            .filter(|it| it.fault.kind() == PlanKind::ClockJump)
+            .map(|it| self.members_of(it))
+            .unwrap_or_default();
+        // A member that is cut off would only make the others wait for its timeout.
+        let may_write = |progress: &ClientProgress, member: usize| {
+            let state = &progress.members[member];
+            !state.is_paused
+                && (fault.is_none()
+                    || skewed.contains(&member)
+                    || !state.has_failed(ClientCommand::Write))
+        };
+        let limit: Duration = *clients.timeout.borrow();
+        clients.progress.send_modify(|progress| progress.is_quiet = true);
+        // The timeout is at least three times the slowest healthy operation.
+        clients.wait_for(limit / 3, |progress| progress.writing == 0).await;
+        for member in 0..self.vms.len() {
+            let turn = async {
+                if clients.probe_one(member, ClientCommand::Write).await
+                    && !clients.probe_one(member, ClientCommand::Read).await
+                {
+                    clients.probe(ClientCommand::Read).await;
+                }
+            };
+            let has_turn = may_write(&clients.progress.borrow(), member);
+            if has_turn {
+                // Operations do not time out by themselves if their VM is paused meanwhile.
+                drop(timeout(limit * 2, turn).await);
+            }
+        }
+        clients.progress.send_modify(|progress| progress.is_quiet = false);
+    }
+}

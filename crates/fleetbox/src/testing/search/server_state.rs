@@ -1,0 +1,189 @@
+//! What is known about one member's server: its shape, its output, and what each of its exits means for the test.
+
+use std::fmt::Write;
+
+use serde_json::Value;
+
+use super::History;
+use super::agent::{ExitCause, MemberEvent, ServerExit};
+use crate::api::health::check::AllowedHealth;
+use crate::base::error::Error;
+use crate::base::untrusted::console::harmless;
+
+const OUTPUT_BYTES_KEPT: usize = 256 << 10;
+const OUTPUT_BYTES_IN_MESSAGE: usize = 1000;
+const UNITS_MAX: usize = 64;
+
+#[derive(Clone)]
+pub(super) enum ServerTrouble {
+    Crashed(String),
+    /// The shell cannot find or execute the server, which is a mistake in the test.
+    CannotRun(String),
+    AgentLost(String),
+}
+
+impl ServerTrouble {
+    pub(super) fn start_error(why: &str) -> Error {
+        let hint =
+            "the command runs in each VM, also after a power cut, when /tmp and /run are empty";
+        Error::refused("the start command does not start a server", hint).detail(why)
+    }
+}
+
+/// What the start command leaves running in a member.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(super) enum ServerShape {
+    #[default]
+    Unknown,
+    Nothing,
+    Processes,
+    Units(Vec<String>),
+}
+
+/// What the run without faults has learned about a server.
+#[derive(Clone, Default)]
+pub(super) struct ServerProfile {
+    pub shape: ServerShape,
+    /// Only `guest/cluster/family.py` looks into these.
+    pub programs: Vec<Value>,
+}
+
+pub(super) struct ServerState {
+    pub profile: ServerProfile,
+    /// Each line begins with the time at which it arrived, on the clock of `history`.
+    pub output: String,
+    history: History,
+    pub power_cuts: usize,
+    pub is_on: bool,
+    /// A server with damaged files may exit, or refuse to start.
+    pub is_damaged: bool,
+    /// How many exits were no finding.
+    pub explained_exits: usize,
+    /// A program has ended, and nobody knows whether it crashed.
+    pub unexplained_exit: Option<String>,
+}
+
+impl ServerState {
+    pub(super) fn new(profile: ServerProfile, history: History) -> Self {
+        Self {
+            profile,
+            output: String::new(),
+            history,
+            power_cuts: 0,
+            is_on: false,
+            is_damaged: false,
+            explained_exits: 0,
+            unexplained_exit: None,
+        }
+    }
+
+    pub(super) fn handle(
+        &mut self,
+        label: &str,
+        event: MemberEvent,
+        allowed: &AllowedHealth,
+    ) -> Option<ServerTrouble> {
+        match event {
+            MemberEvent::Ready(()) | MemberEvent::Answer(_) => {}
+            MemberEvent::Log(text) => {
+                self.add_output(&harmless(tail(&text, OUTPUT_BYTES_KEPT).as_bytes()));
+            }
+            MemberEvent::Units(units) => {
+                self.profile.shape =
+                    ServerShape::Units(units.into_iter().take(UNITS_MAX).collect());
+            }
+            MemberEvent::Exited(exit) => return self.explain(label, &exit, allowed),
+            MemberEvent::Broken(why) => {
+                let why = harmless(why.as_bytes());
+                return Some(ServerTrouble::AgentLost(format!(
+                    "contact with {label} was lost: {why:.2000}"
+                )));
+            }
+        }
+        None
+    }
+
+    fn explain(
+        &mut self,
+        label: &str,
+        exit: &ServerExit,
+        allowed: &AllowedHealth,
+    ) -> Option<ServerTrouble> {
+        let has_no_server =
+            matches!(self.profile.shape, ServerShape::Unknown | ServerShape::Nothing);
+        if exit.code == Some(0) && exit.cause == ExitCause::Crash && has_no_server {
+            self.profile.shape = ServerShape::Nothing;
+            return None;
+        }
+        let how = match exit.code {
+            Some(code @ 129..) => format!("died of signal {}", code - 128),
+            Some(code) => format!("exited with code {code}"),
+            None => "has exited".to_owned(),
+        };
+        let mut what = format!("the server on {label} {how}");
+        if !exit.process.is_empty() {
+            _ = write!(what, " (process `{:.200}`)", harmless(exit.process.as_bytes()));
+        }
+        let explanation = match exit.cause {
+            ExitCause::Crash if matches!(exit.code, Some(126 | 127)) => {
+                return Some(ServerTrouble::CannotRun(what));
+            }
+            _ if self.is_damaged => "its files are damaged",
+            ExitCause::Allowed => "the test allows that",
+            // The kernel's line for this, which a pattern may be written for, has the same words.
+            ExitCause::Worker
+                if allowed.matches(&format!("{what}: {}[0]: segfault", exit.process)) =>
+            {
+                "the test allows that"
+            }
+            ExitCause::Fault => "a fault made its watchdog end it",
+            ExitCause::Orderly if exit.code.is_some() => "that is no error",
+            ExitCause::Orderly => {
+                self.note(&what);
+                self.unexplained_exit = Some(what);
+                return None;
+            }
+            ExitCause::Crash | ExitCause::Worker => {
+                self.note(&what);
+                return Some(ServerTrouble::Crashed(what));
+            }
+        };
+        self.explained_exits += 1;
+        self.note(&format!("{what}; {explanation}"));
+        None
+    }
+
+    /// Adds a line of fleetbox's own to the output.
+    pub(super) fn note(&mut self, what: &str) {
+        let line_break = if self.is_at_line_start() { "" } else { "\n" };
+        self.add_output(&format!("{line_break}[fleetbox: {what}]\n"));
+    }
+
+    fn is_at_line_start(&self) -> bool {
+        self.output.is_empty() || self.output.ends_with('\n')
+    }
+
+    fn add_output(&mut self, text: &str) {
+        let stamp = format!("{:7.1}s  ", self.history.elapsed().as_secs_f64());
+        for line in text.split_inclusive('\n') {
+            if self.is_at_line_start() {
+                self.output.push_str(&stamp);
+            }
+            self.output.push_str(line);
+        }
+        let excess = self.output.len() - tail(&self.output, OUTPUT_BYTES_KEPT).len();
+        self.output.drain(..excess);
+    }
+
+    /// Continues a sentence about the server.
+    pub(super) fn last_words(&self) -> String {
+        match tail(&self.output, OUTPUT_BYTES_IN_MESSAGE).trim_end() {
+            "" => String::new(),
+            words => format!("; its output ends with:\n{words}"),
+        }
+    }
+}
+
+fn tail(text: &str, bytes: usize) -> &str {
+    &text[text.ceil_char_boundary(text.len().saturating_sub(bytes))..]
+}
