@@ -108,7 +108,13 @@ class Caller:
         self.has_relative_paths = False
 
     def call(
-        self, arguments: Sequence[str], stdin: bytes = b"", timeout: float | None = None, description: str = ""
+        self,
+        arguments: Sequence[str],
+        stdin: bytes = b"",
+        timeout: float | None = None,
+        description: str = "",
+        *,
+        shows_progress: bool = False,
     ) -> subprocess.CompletedProcess[bytes]:
         """Raises for fleetbox's own errors, so the exit code of the result is a guest command's."""
         __tracebackhide__ = True
@@ -119,9 +125,10 @@ class Caller:
         self.has_open_route |= "port" in arguments[:1]
         with tempfile.NamedTemporaryFile(dir=self.directory) as error_file:
             command = [str(find_binary()), f"--error-file={error_file.name}", *arguments]
+            stderr = None if shows_progress else subprocess.PIPE
             try:
                 result = subprocess.run(
-                    command, env=self.environment, input=stdin, capture_output=True, timeout=timeout, check=False
+                    command, env=self.environment, input=stdin, stdout=subprocess.PIPE, stderr=stderr, timeout=timeout, check=False
                 )
             except subprocess.TimeoutExpired as late:
                 message = f"the command did not finish within {timeout} s: {description}"

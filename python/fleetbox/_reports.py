@@ -14,6 +14,7 @@ from fleetbox._pool import POOL, VmPool, fixture_names
 IS_RUNNING = pytest.StashKey[bool]()
 SUBTEST_FAILURES = pytest.StashKey[list[str]]()
 SETUP_NOTICE = re.compile(r"running the setup .* because .*|^(?:warning|note): the setup .*", re.MULTILINE)
+FAULT_TEST_NOTICE = re.compile(r"^note: the fault test .*", re.MULTILINE)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -104,10 +105,11 @@ def _report_doubts(item: pytest.Item, pool: VmPool) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
-    """Shows why setups ran. pytest hides the output of tests that pass."""
+    """Shows why setups ran, and what fault tests left out. pytest hides the output of tests that pass."""
     reports = [report for group in terminalreporter.stats.values() for report in group]
     # The last report of a test contains the output of all its phases.
     outputs = [report.capstderr for report in reports if getattr(report, "when", None) == "teardown"]
-    if notices := SETUP_NOTICE.findall("\n".join(outputs)):
-        terminalreporter.section("fleetbox setups")
-        terminalreporter.line("\n".join(notices))
+    for title, pattern in {"fleetbox setups": SETUP_NOTICE, "fleetbox fault tests": FAULT_TEST_NOTICE}.items():
+        if notices := pattern.findall("\n".join(outputs)):
+            terminalreporter.section(title)
+            terminalreporter.line("\n".join(notices))

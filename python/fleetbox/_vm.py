@@ -1,5 +1,6 @@
 """The values of the `vm` and `cluster` fixtures."""
 
+import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -306,11 +307,17 @@ class Cluster:
     ) -> dict[str, Any]:
         """Runs `fleetbox fault test` on forks of these VMs, and returns its JSON report. `options` are its other flags.
 
+        Progress goes to standard error, which `pytest -s` shows at once.
         A finding raises `AssertionError`, and an inconclusive test `FleetboxError`. The VMs cannot be reverted afterwards.
         """
         __tracebackhide__ = True
         flags = to_flags({"start": start, "write": write, "read": read, "leader": leader, **options})
-        report: dict[str, Any] = json.loads(self._caller.call(["fault", "test", self.name, "--output=json", *flags]).stdout)
+        if options.get("scenarios") in ([], ()):
+            flags.append("--no-scenarios")
+        ended = self._caller.call(["fault", "test", self.name, "--output=json", *flags], shows_progress=True)
+        report: dict[str, Any] = json.loads(ended.stdout)
+        for gap in report["not_tested"]:
+            print(f"note: the fault test has not tested {gap}", file=sys.stderr)
         if report["outcome"] == "failed":
             raise AssertionError(report["summary"])
         if report["outcome"] != "passed":
