@@ -162,6 +162,9 @@ SUITES = [
         Tests("tests", ["crash_modes", "lost-writes/redis::failed_fsync"], ignored="all", prefix='REDIS_6_0="$tools/redis-6.0"',
               uses=["debian-12-stores", "redis-6.0"]),
     ]),
+    Suite("fault-cases", "fault tests with known verdicts", part="images", minutes=30, steps=[
+        Tests("tests", ["journeys::with_witnesses"], ignored="all", uses=[*CI_GUESTS, "small-containers", "compose"]),
+    ]),
     Suite("etcd", "a whole fault test of etcd", part="images", minutes=40, steps=[
         Tests("tests", ["journeys::with_etcd"], ignored="all", uses=["debian-12-etcd"]),
     ]),

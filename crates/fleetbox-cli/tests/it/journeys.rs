@@ -80,6 +80,86 @@ fn a_correct_module_and_a_broken_replacement_of_a_stock_one() {
     run_journey("kernel-module.sh");
 }
 
+#[test]
+#[ignore = "./check --part journeys prepares it"]
+fn named_scenarios_on_a_correct_and_a_broken_systemd_service() {
+    run_journey("fault-systemd.sh");
+}
+
+#[test]
+#[ignore = "./check --part journeys prepares it"]
+fn a_fault_that_does_nothing_never_passes() {
+    run_with_arguments("fault-cases.sh", &["faults_that_do_nothing"]);
+}
+
+#[test]
+#[ignore = "./check --part journeys prepares it"]
+fn a_fault_test_misses_a_member_that_never_rejoins() {
+    run_with_arguments("fault-cases.sh", &["lost_member"]);
+}
+
+#[test]
+#[ignore = "./check --part journeys prepares it"]
+fn a_fault_test_finds_the_lost_writes_of_a_register() {
+    run_with_arguments("fault-cases.sh", &["register"]);
+}
+
+#[test]
+#[ignore = "./check --part journeys prepares it"]
+fn a_fault_test_passes_a_correct_register() {
+    run_with_arguments("fault-cases.sh", &["correct_register"]);
+}
+
+#[test]
+#[ignore = "./check --part journeys prepares it"]
+fn a_fault_test_sees_and_can_allow_an_exit() {
+    run_with_arguments("fault-cases.sh", &["exits_of_servers"]);
+}
+
+mod with_witnesses {
+    #[test]
+    #[ignore = "./check --part fault-cases prepares it"]
+    fn every_kind_of_fault_is_seen() {
+        super::run_with_arguments("fault-cases.sh", &["faults_that_work"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part fault-cases prepares it"]
+    fn no_shell_hides_an_exit() {
+        super::run_with_arguments("fault-cases.sh", &["hidden_exits"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part fault-cases prepares it"]
+    fn a_fault_that_is_undone_never_passes() {
+        super::run_with_arguments("fault-cases.sh", &["undone_faults"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part fault-cases prepares it"]
+    fn what_the_baseline_turns_off_is_stated() {
+        super::run_with_arguments("fault-cases.sh", &["standards"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part fault-cases prepares it"]
+    fn two_and_five_members() {
+        super::run_with_arguments("fault-cases.sh", &["sizes"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part fault-cases prepares it"]
+    fn a_kill_waits_for_a_large_server() {
+        super::run_with_arguments("fault-cases.sh", &["large_server"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part fault-cases prepares it"]
+    fn a_compose_service_that_restarts_itself() {
+        super::run_with_arguments("fault-cases.sh", &["compose"]);
+    }
+}
+
 mod with_modules {
     #[test]
     #[ignore = "./check --part kernel prepares it"]

@@ -1,0 +1,119 @@
+# shellcheck shell=bash disable=SC2016 source-path=SCRIPTDIR
+# Fault tests whose right verdict needs a witness. The argument names one of these functions.
+. "$(dirname "$0")/quorum.sh"
+
+NETWORK_AND_SERVER=('0s +2s cut node-1 node-2' '2s +2s partition node-1 / node-2' '4s +2s isolate node-2' '4s +2s clock node-1 --by=-1h'
+    '6s +5s link node-1 --latency 900ms' '11s +5s slow-flush node-1 --by 800ms' '16s +3s pause node-2' '16s +3s kill node-1'
+    '19s +2s pause-process node-1')
+POWER=('21s +1s power-cut node-1' '21s +1s torn-cut node-2 --seed 1' '22s +1s blackout node-1 node-2' '23s +1s cut-after-ack node-1'
+    '24s +1s cut-at-flush node-2 --nth 1')
+
+faults_that_do_nothing() {
+    plan "${NETWORK_AND_SERVER[@]}" "${POWER[@]}" '25s +1s damage node-1 entries --kind truncate'
+    TEST_INERT_FAULTS=1 exits 5 lean './quorum serve correct' --plan plan
+    while read -r _ _ kind _; do
+        grep -q "\`$kind .*\` had no effect" output || fail "nobody has missed the $kind"
+    done <plan
+}
+
+faults_that_work() {
+    plan "${NETWORK_AND_SERVER[@]}" "${POWER[@]}"
+    exits 0 lean './quorum serve correct' --plan plan
+    prints 'faults: 14'
+}
+
+lost_member() {
+    exits 1 lean './quorum serve gateway,stays-out' --scenarios isolate-leader --recovery-timeout 20s
+    prints 'node-1 had to take part' 'control: a bare majority' 'node-2 leads'
+    page_shows 'class="leader"'
+}
+
+register() {
+    READ=last exits 1 lean './quorum serve wall-clock' --register --scenarios clock-back
+    prints 'linearizability violation in scenario clock-back'
+}
+
+correct_register() {
+    READ=last exits 0 lean './quorum serve correct' --register --leader '[ $FLEETBOX_NUMBER = 1 ]' --scenarios clock-back,pause-isolated
+}
+
+exits_of_servers() {
+    plan '0s +1s kill node-1'
+    exits 1 lean './quorum serve abort-once & sleep 9999 & wait' --vms 1 --plan plan
+    prints 'died of signal 6'
+    # This one daemonizes twice, ignores SIGTERM, and only serves once it is ready.
+    exits 0 lean 'trap "" TERM; (setsid sh -c "sleep 3; touch ready; ./quorum serve abort-once &" &)' --vms 1 --plan plan \
+        --ready 'test -e ready' --allow-exit 134
+    prints 'allowed or explained: 1'
+}
+
+hidden_exits() {
+    plan '0s +1s kill node-1'
+    # On each restart, something sends the server this signal.
+    signal() { echo "[ ! -e entries ] || (sleep 2; pkill -$1 -f '^./quorum serve'; sleep 9999) &"; }
+    exits 1 lean "$(signal PIPE) ./quorum serve correct &" --vms 1 --plan plan
+    prints 'died of signal 13'
+    exits 1 lean "$(signal KILL) while :; do ./quorum serve correct || :; done" --vms 1 --plan plan
+    prints 'died of signal 9'
+    plan '0s +1s kill node-3'
+    exits 1 lean "$(signal TERM) ./quorum serve gateway & wait" --plan plan --availability healed
+    prints 'the server on node-3 has exited'
+}
+
+undone_faults() {
+    plan '0s +4s kill node-1'
+    READ='all || { [ ! -s entries ] || setsid -f ./quorum serve correct >/dev/null 2>&1; false; }' \
+        exits 5 lean './quorum serve correct' --vms 1 --plan plan
+    prints 'has started the killed server again'
+    plan '0s +4s clock node-1 --by=-1h'
+    exits 5 lean './quorum serve correct & began=$(date +%s)
+        while sleep 1; do [ "$(date +%s)" -ge $began ] || sudo date -s "+1 hour"; done' --vms 1 --plan plan
+    prints 'had no effect: the clock'
+}
+
+standards() {
+    exits 0 lean './quorum serve gateway,no-takeover' --scenarios isolate-leader --recovery-timeout 15s
+    prints '--availability majority requires them' '--require-all-reads requires them'
+    exits 2 lean './quorum serve gateway' --require-all-reads --recovery-timeout 15s
+    prints 'reads still fail'
+}
+
+sizes() {
+    exits 0 lean './quorum serve gateway' --vms 5 --scenarios minority --availability majority
+    exits 0 lean './quorum serve gateway' --vms 3 --members node-1,node-2 --scenarios isolate-leader --recovery-timeout 15s
+    # Two of these five are no part of the quorum, so not every three can write.
+    plan '0s +2s isolate node-4' '0s +2s isolate node-5'
+    exits 0 lean '[ $FLEETBOX_NUMBER -lt 4 ] || exec sleep 9999; FLEETBOX_ADDRESSES=${FLEETBOX_ADDRESSES% * *} ./quorum serve gateway' \
+        --vms 5 --plan plan --recovery-timeout 15s
+    prints 'a bare majority cannot write even without'
+}
+
+large_server() {
+    plan '0s +1ms kill node-1'
+    exits 0 test_quorum 'exec 9>lock; flock -n 9; python3 -c "import os; held = bytes(range(256)) * (8 << 20); os.system(\"./quorum serve correct\")"' \
+        --vms 1 --lean --memory 2560 --plan plan --setup 'fleetbox cp quorum node-1:'
+}
+
+# in_container BUG SCENARIOS
+in_container() {
+    BUG=$1 fleetbox fault test --strict --shrink-runs 0 --repeats 0 --max-plans 0 --interval 300ms --cpus 1 --image debian-12-small \
+        --disk-slots 1 --compose compose.yaml --setup 'fleetbox cp quorum store:' \
+        --write './quorum put $FLEETBOX_VALUE' --read './quorum all' --scenarios "$2"
+}
+
+compose() {
+    cat >compose.yaml <<END
+services:
+  store:
+    image: $TEST_ARCHIVES/tools.tar
+    command: sh -c '/quorum serve \$BUG & wait \$\$!'
+    restart: always
+    environment: {FLEETBOX_NUMBER: 1, FLEETBOX_ADDRESSES: 127.0.0.1}
+    volumes: ["./quorum:/quorum:ro"]
+END
+    exits 0 in_container correct kill-leader,pause-leader,blackout
+    exits 1 in_container abort-once kill-leader
+    prints 'died of signal 6'
+}
+
+"$1"
