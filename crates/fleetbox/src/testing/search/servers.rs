@@ -157,6 +157,23 @@ impl Servers {
         drop(tokio::time::timeout(FLUSH_TIMEOUT, called).await);
     }
 
+    /// Has each member report the programs that its server has lost. Without an answer, that is unknown.
+    pub(super) async fn require_whole(&self) {
+        let ask = async |(place, member): (usize, &ServerMember)| {
+            let Some(agent) = member.agent() else { return };
+            let request = MemberRequest::ToServer { action: ServerCall::RequireWhole };
+            if let Err(error) = answer_within(AGENT_TIMEOUT, agent.call::<()>(request)).await {
+                let trouble = ServerTrouble::AgentLost(format!(
+                    "the server on {} could not be checked: {error}",
+                    member.label
+                ));
+                self.trouble
+                    .send_modify(|first| _ = first.get_or_insert(MemberTrouble { place, trouble }));
+            }
+        };
+        join_all(self.members.iter().enumerate().map(ask)).await;
+    }
+
     pub(super) async fn profiles(&self) -> Result<Vec<ServerProfile>> {
         let profile = async |member: &ServerMember| {
             let agent = member.agent().ok_or_else(|| member.no_server())?;

@@ -29,11 +29,12 @@ impl TestRun<'_> {
             health = ForkHealth::of(self.fork, &allowed, &self.damaged_members()).await?;
         }
         // In a run that was cut short, a server may not have been restarted yet.
-        let should_be_whole =
-            servers.trouble().is_none() && matches!(stop, None | Some(RunStop::Failed(_)));
-        servers
-            .call_all(if should_be_whole { ServerCall::RequireWhole } else { ServerCall::Tick })
-            .await;
+        let has_healed = matches!(stop, None | Some(RunStop::Failed(_)));
+        if has_healed && servers.trouble().is_none() && health.kernel.is_none() {
+            servers.require_whole().await;
+        } else {
+            servers.call_all(ServerCall::Tick).await;
+        }
 
         let mut result = self.counts();
         result.warnings.extend(health.reports.take());
