@@ -119,6 +119,12 @@ fn a_fault_test_sees_and_can_allow_an_exit() {
 mod with_witnesses {
     #[test]
     #[ignore = "./check --part fault-cases prepares it"]
+    fn a_read_survives_the_pause_of_its_vm() {
+        super::run_with_arguments("fault-cases.sh", &["lease_across_a_pause"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part fault-cases prepares it"]
     fn every_kind_of_fault_is_seen() {
         super::run_with_arguments("fault-cases.sh", &["faults_that_work"]);
     }

@@ -94,6 +94,14 @@ large_server() {
         --vms 1 --lean --memory 2560 --plan plan --setup 'fleetbox cp quorum node-1:'
 }
 
+lease_across_a_pause() {
+    cc -O1 -static -o kv "$JOURNEYS/kv.c"
+    exits 1 fleetbox fault test --backend qemu --lean --cpus 1 --memory 256 --shrink-runs 0 --repeats 0 --max-plans 0 \
+        --setup 'for vm in $FLEETBOX_VMS; do fleetbox cp kv $vm:; done' --scenarios pause-isolated \
+        --start 'STORAGE=plain ./kv serve clock-lease' --write './kv add clock-lease $FLEETBOX_VALUE' --read './kv list clock-lease'
+    prints 'a stale read in scenario pause-isolated'
+}
+
 # in_container BUG SCENARIOS
 in_container() {
     BUG=$1 fleetbox fault test --strict --shrink-runs 0 --repeats 0 --max-plans 0 --interval 300ms --cpus 1 --image debian-12-small \
