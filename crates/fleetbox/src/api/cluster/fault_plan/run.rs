@@ -304,6 +304,9 @@ impl PlanRun<'_> {
         (self.told)(&PlanEvent::Healed { step: step.clone(), at: healed });
         if step.fault.kind() == PlanKind::Pause {
             let vm = self.cluster.vm(first)?;
+            if let Some(servers) = self.servers {
+                servers.after_pause(step).await;
+            }
             // A guest that never answers must not hold up a plan that has failed.
             let given_up = async {
                 self.stopped().await;

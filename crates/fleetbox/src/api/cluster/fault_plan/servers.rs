@@ -92,6 +92,11 @@ pub(crate) trait PlanServers: Sync {
         Box::pin(std::future::pending())
     }
 
+    /// The VM runs again after a pause. Its wall clock catches up when this returns.
+    fn after_pause<'a>(&'a self, _step: &'a PlanStep) -> BoxFuture<'a, ()> {
+        Box::pin(std::future::ready(()))
+    }
+
     /// The fault has lasted its planned time, and is healed when this returns.
     fn before_heal<'a>(&'a self, _step: &'a PlanStep) -> BoxFuture<'a, ()> {
         Box::pin(std::future::ready(()))

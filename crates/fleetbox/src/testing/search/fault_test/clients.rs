@@ -232,6 +232,10 @@ impl<'a> Clients<'a> {
         self.run(ClientId { member, number: PROBE }, command).await
     }
 
+    pub(super) async fn until_probe_is_idle(&self, member: usize) {
+        drop(self.probes[member].lock().await);
+    }
+
     /// Returns whether the condition came true in time.
     pub(super) async fn wait_for(
         &self,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{AppliedDamage, PREPARATION_TIMEOUT, RunStop, TestRun};
 use crate::api::cluster::{
@@ -21,6 +21,9 @@ use crate::testing::search::fault_test::phases::{PlanPhase, missed_overlap, spar
 use crate::testing::search::fault_test::witness::{FaultEffect, PhaseEvidence};
 use crate::testing::search::report::{Anomaly, SearchWarningKind};
 use crate::testing::trial::failure_of;
+
+/// How long a resumed VM's wall clock may stay behind, for the read that has waited there.
+const STALE_CLOCK_TIME: Duration = Duration::from_secs(5);
 
 impl TestRun<'_> {
     pub(super) async fn run_phase(&self, mut phase: PlanPhase) -> Result<(), RunStop> {
@@ -228,6 +231,15 @@ impl PlanServers for TestRun<'_> {
         let since = Instant::now();
         Box::pin(async move {
             self.clients.wait_for(Duration::MAX, |progress| progress.has_write_since(since)).await;
+        })
+    }
+
+    /// Setting the clock is quicker than starting a client, and would end a lease before any read has tested it.
+    fn after_pause<'a>(&'a self, step: &'a PlanStep) -> BoxFuture<'a, ()> {
+        Box::pin(async {
+            for member in self.members_of(step) {
+                drop(timeout(STALE_CLOCK_TIME, self.clients.until_probe_is_idle(member)).await);
+            }
         })
     }
 
