@@ -1,6 +1,7 @@
 """Tests that a setup function runs again exactly when something that it used has changed."""
 
 import re
+import subprocess
 import sys
 import venv
 from pathlib import Path
@@ -164,6 +165,9 @@ def test_edited_tests_and_reports_do_not_repeat_a_build(suite):
     Path("Makefile").write_text("app: word\n\tcp word app")
     Path("word").write_text("good")
     Path("pom.xml").touch()
+    # pytester itself changes this link between the runs.
+    Path(".gitignore").write_text("runpytest-current")
+    subprocess.run(["git", "init", "-q"], check=True)
     source = """
         import subprocess
 
