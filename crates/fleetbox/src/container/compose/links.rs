@@ -2,15 +2,18 @@
 //! what they cannot share.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 
 use super::keys::ComposeProblems;
 use super::service::ComposeService;
 use super::storage::StorageUse;
-use crate::container::spec::{DependsCondition, ServiceDependency, ServicePeer};
+use crate::container::spec::{DependsCondition, MountSource, ServiceDependency, ServicePeer};
 use crate::model::spec::Name;
 use crate::model::spec::label_of;
 
 const OWN_VM: &str = "because each service runs in its own VM";
+const CONFIGURATION_NAMES: [&str; 6] =
+    ["conf", "conf.d", "config", "configs", "configuration", "etc"];
 
 /// Completes each service's container. Returns the VM labels, in the order of the services.
 pub(super) fn link(services: &mut [ComposeService], problems: &ComposeProblems) -> Vec<Name> {
@@ -72,6 +75,44 @@ fn names_seen_by(service: &ComposeService, other: &ComposeService) -> Vec<String
         );
     }
     names
+}
+
+/// Makes a directory of configuration files read-only if several services bind it. It usually just lacks `:ro`. A service
+/// that does write there gets an error, rather than a change that the others never see. Returns a warning for each.
+pub(super) fn protect_shared_configuration(services: &mut [ComposeService]) -> Vec<String> {
+    let mut users: BTreeMap<PathBuf, BTreeSet<String>> = BTreeMap::new();
+    for service in &*services {
+        for storage in &service.storage {
+            if let StorageUse::Bind { host, is_read_only: false } = storage {
+                users.entry(host.clone()).or_default().insert(service.name.clone());
+            }
+        }
+    }
+    users.retain(|host, names| names.len() > 1 && holds_configuration(host));
+    for service in services {
+        for storage in &mut service.storage {
+            if let StorageUse::Bind { host, is_read_only } = storage {
+                *is_read_only |= users.contains_key(host);
+            }
+        }
+        for mount in &mut service.container.mounts {
+            if let MountSource::Copy(host) = &mount.source {
+                mount.is_read_only |= users.contains_key(host);
+            }
+        }
+    }
+    users
+        .keys()
+        .map(|host| {
+            format!("the shared directory {} is mounted read-only, {OWN_VM}", host.display())
+        })
+        .collect()
+}
+
+/// An empty directory is waiting for one of the services to fill it.
+fn holds_configuration(directory: &Path) -> bool {
+    CONFIGURATION_NAMES.iter().any(|name| directory.ends_with(name))
+        && directory.read_dir().is_ok_and(|mut entries| entries.next().is_some())
 }
 
 /// Each VM would get storage of its own, so one service would never see what another one writes.

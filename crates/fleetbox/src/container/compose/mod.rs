@@ -160,6 +160,7 @@ impl Compose {
             top.refuse("services", "has no active service; set COMPOSE_PROFILES, or select one");
         }
         drop(top);
+        let mut warnings = links::protect_shared_configuration(&mut services);
         let labels = links::link(&mut services, &problems);
 
         let problems = problems.into_inner();
@@ -171,7 +172,6 @@ impl Compose {
                 Error::refused("fleetbox cannot run it as it is", hint).detail(problems.join("\n"))
             );
         }
-        let mut warnings = Vec::new();
         for ComposeService { name, ignored_keys, .. } in &services {
             let note = |key| {
                 format!("service {name}: `{key}` is ignored, because it has no effect on a test")

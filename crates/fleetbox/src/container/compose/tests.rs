@@ -106,6 +106,24 @@ fn storage_that_two_services_write_is_refused() {
 }
 
 #[test]
+fn shared_configuration_becomes_read_only() {
+    let project = tempfile::tempdir().unwrap();
+    let directory = project.path().join("conf");
+    std::fs::create_dir(&directory).unwrap();
+    let service = json!({"volumes": [{"type": "bind", "source": directory, "target": "/conf"}]});
+    let both = json!({"a": service, "b": service});
+    assert!(problems(both.clone())[0].contains("cannot share"));
+
+    std::fs::write(directory.join("settings"), "").unwrap();
+    let shared = translate(both).unwrap();
+    assert!(shared.services.iter().all(|service| service.container.mounts[0].is_read_only));
+    assert!(shared.warnings()[0].contains("is mounted read-only"));
+    assert!(
+        !translate(json!({"a": service})).unwrap().services[0].container.mounts[0].is_read_only
+    );
+}
+
+#[test]
 fn what_many_services_share_is_named_once() {
     let service = json!({"network_mode": "host", "volumes": [{"type": "volume", "source": "data", "target": "/data"}]});
     let found = problems((0..9).map(|number| (format!("s{number}"), service.clone())).collect());
