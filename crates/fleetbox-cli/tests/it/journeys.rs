@@ -3,6 +3,8 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use serde_json::Value;
+
 use crate::process::FLEETBOX;
 
 /// Runs the script in an empty directory. Its output is the test's.
@@ -17,7 +19,22 @@ fn run_with_arguments(name: &str, arguments: &[&str]) {
     let mut bash = Command::new("bash");
     bash.arg(journeys.join(name)).args(arguments).current_dir(&directory).stdin(Stdio::null());
     bash.env("PATH", format!("{}:{}", binaries.display(), std::env::var("PATH").unwrap()));
-    assert!(bash.status().unwrap().success(), "{name} failed");
+    let status = bash.status().unwrap();
+    remove_setups_of(directory.path());
+    assert!(status.success(), "{name} failed");
+}
+
+/// Each takes about 400 MB, and is useless without its project.
+fn remove_setups_of(project: &Path) {
+    let listed =
+        Command::new(FLEETBOX).args(["snapshot", "inputs", "-o", "json"]).output().unwrap();
+    let setups: Vec<Value> = serde_json::from_slice(&listed.stdout).unwrap_or_default();
+    for setup in setups {
+        if setup["inputs"].to_string().contains(project.to_str().unwrap()) {
+            let name = setup["snapshot"].as_str().unwrap();
+            Command::new(FLEETBOX).args(["snapshot", "rm", "--force", name]).status().unwrap();
+        }
+    }
 }
 
 #[test]
