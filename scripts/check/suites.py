@@ -164,6 +164,7 @@ SUITES = [
     ]),
     Suite("fault-cases", "fault tests with known verdicts", part="images", minutes=30, steps=[
         Tests("tests", ["journeys::with_witnesses"], ignored="all", uses=[*CI_GUESTS, "small-containers", "compose"]),
+        Tests("qemu", ["fault_backends"], ignored="all", prefix="on_backend qemu", uses=["default-guest"]),
     ]),
     Suite("etcd", "a whole fault test of etcd", part="images", minutes=40, steps=[
         Tests("tests", ["journeys::with_etcd"], ignored="all", uses=["debian-12-etcd"]),
@@ -283,7 +284,8 @@ SUITES = [
     Suite("nested", "both VMMs on KVM, in an emulated VM", part="kvm", minutes=60, needs=["cloud-hypervisor", "x86-64"],
           uses=["debian-12", "qemu-sid"], steps=[
         Tests("cloud-hypervisor",
-              [*FIRST_USE, *within("user_path", "slow a_panic_* a_fork_of_the_twentieth_*"), "conformance::machine::slow::a_balloon_*"],
+              [*FIRST_USE, *within("user_path", "slow a_panic_* a_fork_of_the_twentieth_*"), "conformance::machine::slow::a_balloon_*",
+               "fault_backends"],
               ignored="all", libtest="nested --backend cloud-hypervisor --"),
         Tests("qemu", [*FIRST_USE, *within("user_path", "a_cloud_hypervisor_that_fails_* the_crash_test_*")],
               ignored="all", libtest="nested --backend qemu --root --"),

@@ -29,6 +29,7 @@ mod diagnose;
 mod fake;
 #[cfg(feature = "unstable-fake")]
 mod fault_plan;
+mod fault_backends;
 mod firmware;
 #[cfg(feature = "unstable-fuzz")]
 mod fuzz;

@@ -1,0 +1,55 @@
+//! A fault has its effect on every backend, or the report says that its scenario did not run.
+
+use std::time::Duration;
+
+use fleetbox::testing::{FaultScenario, FaultTest, SearchOutcome};
+use fleetbox::{Cluster, Result};
+
+/// Each member serves its file, but the clients only use the first member's.
+const SERVE: &str = r#"exec python3 -Sc '
+import _socket, os
+data = os.open("values", os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_SYNC)
+server = _socket.socket(_socket.AF_INET, _socket.SOCK_DGRAM)
+server.bind(("", 7400))
+while True:
+    request, client = server.recvfrom(99)
+    if request.strip():
+        os.write(data, request.strip() + b" ")
+    server.sendto(os.pread(data, 60000, 0) + b" ", client)'"#;
+
+fn client(request: &str) -> String {
+    format!(
+        r#"exec 4<>/dev/udp/${{FLEETBOX_ADDRESSES%% *}}/7400; echo {request} >&4; values=$(dd bs=64k count=1 <&4); printf '%s\n' $values"#
+    )
+}
+
+fn primary_without_failover() -> FaultTest {
+    FaultTest::new(client("$FLEETBOX_VALUE"), client(""))
+        .start(SERVE)
+        .leader("[ $FLEETBOX_NUMBER = 1 ]")
+        .interval(Duration::from_secs(2))
+        .strict(true)
+        .max_plans(0)
+        .repeats(0)
+}
+
+#[fleetbox::test(vms = 2, cpus = 1, memory_mib = 256, lean)]
+#[ignore = "the suites fault-cases and nested run it"]
+async fn faults_are_observed_or_left_out(cluster: Cluster) -> Result<()> {
+    let report =
+        primary_without_failover().scenarios([FaultScenario::PauseIsolated]).run(&cluster).await?;
+    let summary = report.summary();
+    if std::env::var("FLEETBOX_BACKEND").is_ok_and(|backend| backend == "cloud-hypervisor") {
+        assert_eq!(report.outcome(), SearchOutcome::Inconclusive, "{summary}");
+        assert!(summary.contains("pause-isolated did not run"), "{summary}");
+    } else {
+        report.assert_passed();
+        assert_eq!(report.coverage.scenarios, ["pause-isolated"]);
+    }
+
+    let plan = "0s +8s pause @leader\n8s +8s isolate @leader\n16s +8s clock @leader --by=-1h\n24s +8s kill @leader";
+    let report = primary_without_failover().plan(plan.parse()?).run(&cluster).await?;
+    report.assert_passed();
+    assert_eq!(report.coverage.faults - report.coverage.unobserved_faults, 4);
+    Ok(())
+}
