@@ -9,6 +9,27 @@ from .processes import send_signal, with_descendants
 
 OUTPUT_BYTES_MAX = 4 << 20
 ERROR_BYTES_KEPT = 500
+# Busy clients must not starve the server of a small VM.
+NICENESS = 10
+
+
+def start_client(login: Login, script: str, fds: "list[int]") -> int:
+    """Hands the descriptors over to a new shell, and returns its PID."""
+
+    def become_client() -> None:
+        os.setpgid(0, 0)
+        os.nice(NICENESS)
+        login.become_shell("-c", script)
+
+    pid = spawn(fds, become_client)
+    for fd in fds:
+        os.close(fd)
+    return pid
+
+
+def kill_client(pid: int) -> None:
+    # Programs such as timeout(1) leave the process group.
+    send_signal([-pid, *with_descendants([pid])], signal.SIGKILL)
 
 
 class Client:
@@ -21,17 +42,7 @@ class Client:
         self.stderr = events.Pipe(self.on_errors)
         self.status = events.Pipe(self.on_status)
         stdin, self.input = os.pipe()
-
-        def become_client() -> None:
-            os.setpgid(0, 0)
-            # Busy clients must not starve the server of a small VM.
-            os.nice(10)
-            login.become_shell("-c", script)
-
-        fds = [stdin, self.stdout.child_end, self.stderr.child_end, self.status.child_end]
-        self.pid = spawn(fds, become_client)
-        for fd in fds:
-            os.close(fd)
+        self.pid = start_client(login, script, [stdin, self.stdout.child_end, self.stderr.child_end, self.status.child_end])
 
     def run(self, request: int, line: str) -> None:
         self.request = request
@@ -65,8 +76,7 @@ class Client:
         if not self.is_alive:
             return
         self.is_alive = False
-        # Programs such as timeout(1) leave the process group.
-        send_signal([-self.pid, *with_descendants([self.pid])], signal.SIGKILL)
+        kill_client(self.pid)
         os.close(self.input)
         for pipe in self.stdout, self.stderr, self.status:
             pipe.close()

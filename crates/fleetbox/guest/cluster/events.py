@@ -4,6 +4,7 @@ import json
 import os
 import select
 import sys
+import time
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -11,11 +12,30 @@ if TYPE_CHECKING:
 
 _poller = select.poll()
 _readers: "dict[int, Callable[[], None]]" = {}
+# The time at which each muted descriptor is polled again.
+_muted: "dict[int, float]" = {}
+_held: "list[str] | None" = None
 
 
 def send(kind: str, content: object) -> None:
-    sys.stdout.write(json.dumps({kind: content}) + "\n")
+    line = json.dumps({kind: content}) + "\n"
+    if _held is not None and kind not in ("answer", "ready"):
+        _held.append(line)
+        return
+    sys.stdout.write(line)
     sys.stdout.flush()
+
+
+def hold_messages() -> None:
+    global _held
+    _held = []
+
+
+def release_messages() -> None:
+    global _held
+    sys.stdout.writelines(_held or [])
+    sys.stdout.flush()
+    _held = None
 
 
 def answer(request: int, code: "int | None", output: bytes = b"", errors: bytes = b"") -> None:
@@ -31,6 +51,18 @@ def watch(fd: int, on_data: "Callable[[bytes], None]") -> None:
 def when_readable(fd: int, reader: "Callable[[], None]") -> None:
     _readers[fd] = reader
     _poller.register(fd, select.POLLIN)
+
+
+def forget(fd: int) -> None:
+    _muted.pop(fd, None)
+    if _readers.pop(fd, None):
+        _poller.unregister(fd)
+
+
+def mute(fd: int, seconds: float) -> None:
+    """Lets data collect there, so that one wake-up handles more of it."""
+    _muted[fd] = time.monotonic() + seconds
+    _poller.modify(fd, 0)
 
 
 class Pipe:
@@ -55,8 +87,7 @@ class Pipe:
     def close(self) -> None:
         if self.is_open:
             self.is_open = False
-            _poller.unregister(self.fd)
-            del _readers[self.fd]
+            forget(self.fd)
             os.close(self.fd)
 
 
@@ -70,6 +101,13 @@ def read(fd: int, on_data: "Callable[[bytes], None]") -> None:
 
 
 def run_once(timeout_s: float) -> None:
+    for fd, until in list(_muted.items()):
+        left_s = until - time.monotonic()
+        if left_s > 0:
+            timeout_s = min(timeout_s, left_s)
+        else:
+            del _muted[fd]
+            _poller.modify(fd, select.POLLIN)
     for fd, _ in _poller.poll(timeout_s * 1000):
         # An earlier event may have closed it.
         if fd in _readers:

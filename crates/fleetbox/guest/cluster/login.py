@@ -10,6 +10,7 @@ if TYPE_CHECKING:
 
 # The shell gives this exit code to a command that it cannot run.
 CANNOT_RUN = 126
+RUN_DIR = "/run/fleetbox-cluster"
 
 
 class Login:
@@ -35,6 +36,17 @@ class Login:
         for number in signal.SIGPIPE, signal.SIGXFSZ:
             signal.signal(number, signal.SIG_DFL)
         os.execve(self.shell[0], [word.encode() for word in (*self.shell, *arguments)], self.environment)
+
+
+def open_fifo(name: str) -> int:
+    """Makes a FIFO that only the login user can open."""
+    os.makedirs(RUN_DIR, exist_ok=True)
+    os.chmod(RUN_DIR, 0o755)
+    path = f"{RUN_DIR}/{name}"
+    if not os.path.exists(path):
+        os.mkfifo(path, 0o600)
+    os.chown(path, int(os.environ.get("SUDO_UID", 0)), -1)
+    return os.open(path, os.O_RDWR)
 
 
 def spawn(fds: "list[int]", body: "Callable[[], None]") -> int:
