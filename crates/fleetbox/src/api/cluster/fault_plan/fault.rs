@@ -122,6 +122,14 @@ pub enum PlannedFault {
         /// The seed for torn writes, if there are to be any.
         torn: Option<u64>,
     },
+    /// Runs a command of [`FaultTest::step`](crate::testing::FaultTest::step). The step lasts at least until the command has
+    /// ended, and so does each fault that outlasts the step in the plan.
+    Run {
+        /// The member.
+        vm: String,
+        /// The command's name.
+        name: String,
+    },
 }
 
 words! {
@@ -159,6 +167,8 @@ words! {
         CutAtFlush = "cut-at-flush",
         /// `cut-after-ack`; needs a durable disk and a fault test, and is not in generated plans.
         CutAfterAck = "cut-after-ack",
+        /// `run`; only in a fault test.
+        Run = "run",
     }
 
     /// Returns the keyword for this kind in the plan text format.
@@ -181,7 +191,8 @@ impl PlanKind {
     pub const OF_SERVER: [Self; 2] = [Self::Kill, Self::PauseProcess];
 
     /// These need knowledge of the program, which a seed cannot supply.
-    pub(crate) const NOT_GENERATED: [Self; 3] = [Self::Damage, Self::CutAtFlush, Self::CutAfterAck];
+    pub(crate) const NOT_GENERATED: [Self; 4] =
+        [Self::Damage, Self::CutAtFlush, Self::CutAfterAck, Self::Run];
 
     /// Returns every kind that can be generated for [`Cluster::run_plan`](crate::Cluster::run_plan), including the opt-in
     /// kinds that are not in [`PlanKind::ALL`].
@@ -232,6 +243,7 @@ impl PlannedFault {
             Self::Damage { .. } => PlanKind::Damage,
             Self::CutAtFlush { .. } => PlanKind::CutAtFlush,
             Self::CutAfterAck { .. } => PlanKind::CutAfterAck,
+            Self::Run { .. } => PlanKind::Run,
         }
     }
 
@@ -250,6 +262,7 @@ impl PlannedFault {
             | Self::Kill { vm }
             | Self::PauseProcess { vm }
             | Self::Damage { vm, .. }
+            | Self::Run { vm, .. }
             | Self::ClockJump { vm, .. }
             | Self::SlowFlush { vm, .. }
             | Self::TornCut { vm, .. } => vec![vm],
@@ -270,6 +283,7 @@ impl PlannedFault {
             | Self::Kill { vm }
             | Self::PauseProcess { vm }
             | Self::Damage { vm, .. }
+            | Self::Run { vm, .. }
             | Self::ClockJump { vm, .. }
             | Self::SlowFlush { vm, .. }
             | Self::TornCut { vm, .. } => vec![vm],
@@ -315,6 +329,17 @@ impl PlannedFault {
             }
             Self::Damage { pattern, .. } if pattern.contains(char::is_whitespace) => {
                 Some(("has white space in its pattern".to_owned(), "write `?` in its place"))
+            }
+            Self::Run { name, .. }
+                if name.is_empty()
+                    || name.contains(|it: char| {
+                        !it.is_ascii_alphanumeric() && !"-_.".contains(it)
+                    }) =>
+            {
+                Some((
+                    "has an invalid name".to_owned(),
+                    "use letters, digits, dots, hyphens and underscores",
+                ))
             }
             Self::ClockJump { by_ms, .. } if *by_ms == 0 || by_ms.unsigned_abs() > JUMP_MS_MAX => {
                 Some((

@@ -285,6 +285,12 @@ impl PlanRun<'_> {
         drop(needed_on);
         let began = self.start.elapsed();
         (self.told)(&PlanEvent::Began { step: step.clone(), at: began });
+        if let (PlannedFault::Run { vm, name }, Some(servers)) = (&step.fault, self.servers) {
+            tokio::select! {
+                () = self.stopped() => {}
+                () = servers.run_command(vm, name) => {}
+            }
+        }
         self.wait_until(self.start + began + step.length).await;
         tokio::select! {
             () = self.stopped() => {}

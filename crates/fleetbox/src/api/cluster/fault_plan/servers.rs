@@ -92,6 +92,11 @@ pub(crate) trait PlanServers: Sync {
         Box::pin(std::future::pending())
     }
 
+    /// Runs the user's command of this name, and returns when it has ended.
+    fn run_command<'a>(&'a self, _vm: &'a str, _name: &'a str) -> BoxFuture<'a, ()> {
+        Box::pin(std::future::ready(()))
+    }
+
     /// The VM runs again after a pause. Its wall clock catches up when this returns.
     fn after_pause<'a>(&'a self, _step: &'a PlanStep) -> BoxFuture<'a, ()> {
         Box::pin(std::future::ready(()))
@@ -114,7 +119,7 @@ impl FaultPlan {
         let needs_servers = |step: &&PlanStep| {
             step.has_roles()
                 || PlanKind::OF_SERVER.contains(&step.fault.kind())
-                || step.fault.kind() == PlanKind::CutAfterAck
+                || matches!(step.fault.kind(), PlanKind::CutAfterAck | PlanKind::Run)
         };
         match self.steps.iter().find(needs_servers) {
             Some(step) => Err(Error::refused(

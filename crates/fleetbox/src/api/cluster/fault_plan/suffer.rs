@@ -69,7 +69,9 @@ pub(super) async fn begin(
         }
         PlannedFault::Damage { .. } => unreachable!("`storage::damage` injects it"),
         // The plan's `PlanServers` inject and heal these.
-        PlannedFault::Kill { .. } | PlannedFault::PauseProcess { .. } => {
+        PlannedFault::Kill { .. }
+        | PlannedFault::PauseProcess { .. }
+        | PlannedFault::Run { .. } => {
             return Ok(ActivePlanFault::Guarded(Vec::new()));
         }
         PlannedFault::ClockJump { vm, by_ms } => {

@@ -66,8 +66,10 @@ pub(super) fn spares_a_majority(phase: &FaultPlan, members: &[String]) -> bool {
             return false;
         }
         match &step.fault {
-            // A slow leader is still the leader, and may make every operation time out.
-            PlannedFault::Link { .. } | PlannedFault::SlowFlush { .. } => return false,
+            // A slow leader is still the leader, and may make every operation time out. A step may change who has a vote.
+            PlannedFault::Link { .. }
+            | PlannedFault::SlowFlush { .. }
+            | PlannedFault::Run { .. } => return false,
             PlannedFault::Cut { from, to } => broken_links.push([from.as_str(), to]),
             PlannedFault::Partition { groups } => {
                 for (place, group) in groups.iter().enumerate() {

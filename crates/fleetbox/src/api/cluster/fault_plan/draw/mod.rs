@@ -218,7 +218,9 @@ impl PlanDraw<'_> {
             }
             PlanKind::Isolate => PlannedFault::Isolate { vm: self.dice.take(&mut free) },
             PlanKind::Link => self.link(free),
-            PlanKind::Damage | PlanKind::CutAtFlush | PlanKind::CutAfterAck => return None,
+            PlanKind::Damage | PlanKind::CutAtFlush | PlanKind::CutAfterAck | PlanKind::Run => {
+                return None;
+            }
             PlanKind::PowerCut => PlannedFault::PowerCut { vm: self.dice.take(&mut free) },
             PlanKind::Pause => PlannedFault::Pause { vm: self.dice.take(&mut free) },
             PlanKind::Kill => PlannedFault::Kill { vm: self.dice.take(&mut free) },

@@ -61,6 +61,7 @@ impl fmt::Display for PlannedFault {
                 write!(f, " {impairment}")?;
                 seed.map_or(Ok(()), |seed| write!(f, " --seed {seed}"))
             }
+            Self::Run { vm, name } => write!(f, " {vm} {name}"),
             Self::SlowFlush { vm, by } => write!(f, " {vm} --by={}", Seconds(*by)),
             Self::TornCut { vm, seed } => write!(f, " {vm} --seed {seed}"),
             Self::Blackout { vms } => write!(f, " {}", vms.join(" ")),
@@ -218,6 +219,7 @@ fn fault(kind: PlanKind, words: &[&str]) -> Result<PlannedFault> {
         (PlanKind::Pause, [vm]) => PlannedFault::Pause { vm: name(vm) },
         (PlanKind::Kill, [vm]) => PlannedFault::Kill { vm: name(vm) },
         (PlanKind::PauseProcess, [vm]) => PlannedFault::PauseProcess { vm: name(vm) },
+        (PlanKind::Run, [vm, command]) => PlannedFault::Run { vm: name(vm), name: name(command) },
         (PlanKind::Partition, words) => {
             let line = words.join(" ");
             let members = |group: &str| {

@@ -40,6 +40,8 @@ impl PhaseEvidence {
         let view = FaultView { evidence: self, fault };
         match &fault.step.fault {
             PlannedFault::Kill { .. } | PlannedFault::PauseProcess { .. } => view.of_server(first),
+            // Its exit code is the evidence, and a failure has its own report.
+            PlannedFault::Run { .. } => FaultEffect::Seen,
             _ if !self.are_guests_real => FaultEffect::Unobservable,
             PlannedFault::Cut { .. } => view.of_cut(first, places[1]),
             PlannedFault::Isolate { .. } => combined(
@@ -246,8 +248,17 @@ impl FaultView<'_> {
         };
         let count = last.seen.flushes.count.saturating_sub(first.seen.flushes.count);
         let total_ms = last.seen.flushes.ms.saturating_sub(first.seen.flushes.ms);
+        // A stalled flush only counts once it has ended, which may be after the fault.
+        let has_stalled = self.samples(vm).zip(self.samples(vm).skip(1)).any(|(one, next)| {
+            let flushed_ms = next.seen.flushes.ms.saturating_sub(one.seen.flushes.ms);
+            next.asked > self.fault.began
+                && by >= SILENCE_MIN
+                && Duration::from_millis(flushed_ms) >= by / 2
+        });
         // The first flush may have begun before the fault.
-        if count < 3 || self.was_away(vm) {
+        if count < 3 && has_stalled && !self.was_away(vm) {
+            FaultEffect::Seen
+        } else if count < 3 || self.was_away(vm) {
             FaultEffect::Unobservable
         } else if Duration::from_millis(total_ms / count + 1) >= by / 2 {
             FaultEffect::Seen
