@@ -303,11 +303,17 @@ class Cluster:
         self.fleetbox("snapshot", "revert", self.name)
 
     def fault_test(
-        self, *, write: str, read: str, start: str | None = None, leader: str | None = None, **options: object
+        self,
+        *,
+        write: str | None = None,
+        read: str | None = None,
+        start: str | None = None,
+        leader: str | None = None,
+        **options: object,
     ) -> dict[str, Any]:
         """Runs `fleetbox fault test` on forks of these VMs, and returns its JSON report. `options` are its other flags.
 
-        Progress goes to standard error, which `pytest -s` shows at once.
+        It needs `write` and `read`, or `client`. Progress goes to standard error, which `pytest -s` shows at once.
         A finding raises `AssertionError`, and an inconclusive test `FleetboxError`. The VMs cannot be reverted afterwards.
         """
         __tracebackhide__ = True

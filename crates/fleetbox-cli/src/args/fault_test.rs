@@ -25,11 +25,25 @@ pub(crate) struct FaultTestArgs {
           required_unless_present_any = ["compose", "container", "cluster", "from"])]
     pub start: Option<String>,
     /// Store `$FLEETBOX_VALUE`. Exit code 0 acknowledges it, 99 means that it had no effect, and others leave that open
-    #[arg(long, value_name = "COMMAND", help_heading = "Guest commands")]
-    pub write: String,
+    #[arg(
+        long,
+        value_name = "COMMAND",
+        help_heading = "Guest commands",
+        required_unless_present = "client"
+    )]
+    pub write: Option<String>,
     /// Print the stored values, one on each line
-    #[arg(long, value_name = "COMMAND", help_heading = "Guest commands")]
-    pub read: String,
+    #[arg(
+        long,
+        value_name = "COMMAND",
+        help_heading = "Guest commands",
+        required_unless_present = "client"
+    )]
+    pub read: Option<String>,
+    /// A long-lived program to use instead of `--write` and `--read`. It answers each line `ID write VALUE` or `ID read` with
+    /// `ID ok [VALUE...]`, `ID fail` or `ID unknown`
+    #[arg(long, value_name = "COMMAND", conflicts_with_all = ["write", "read"], help_heading = "Guest commands")]
+    pub client: Option<String>,
     /// Exit with 0 only on the leader
     #[arg(long, value_name = "COMMAND", help_heading = "Guest commands")]
     pub leader: Option<String>,
@@ -39,6 +53,12 @@ pub(crate) struct FaultTestArgs {
     /// Exit with 0 once the cluster has formed. Clients and faults wait for it on each member
     #[arg(long, value_name = "COMMAND", help_heading = "Guest commands")]
     pub ready: Option<String>,
+    /// Store data once, before any fault. The numbers up to 100,000 that it adds to the set are checked
+    #[arg(long, value_name = "COMMAND", help_heading = "Guest commands")]
+    pub preload_command: Option<String>,
+    /// A command for scenarios and plans to run on a member, such as a compaction or an upgrade (repeatable)
+    #[arg(long, value_name = "NAME=COMMAND", value_parser = named_command, help_heading = "Guest commands")]
+    pub step: Vec<NamedCommand>,
 
     /// Check a linearizable register, whose value each write replaces, instead of a set
     #[arg(long, help_heading = "Checks")]
@@ -75,7 +95,7 @@ pub(crate) struct FaultTestArgs {
     #[arg(long, help_heading = "Checks")]
     pub strict: bool,
 
-    /// Comma-separated scenarios to run [default: all; the aimed cuts need `--durable`, and damage needs `--damage`]
+    /// Comma-separated scenarios to run [default: all; some need `--durable`, `--damage` or `--step`]
     #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = scenario(), help_heading = "Faults")]
     pub scenarios: Option<Vec<FaultScenario>>,
     /// Run only random plans
@@ -112,9 +132,15 @@ pub(crate) struct FaultTestArgs {
     /// Number of writers on each member, and of readers
     #[arg(long, value_name = "COUNT", default_value = "1", help_heading = "Clients")]
     pub clients: usize,
-    /// Shortest time between the starts of one client's operations
-    #[arg(long, value_name = "TIME", default_value = "50ms", value_parser = time, help_heading = "Clients")]
-    pub interval: Duration,
+    /// Shortest time between the starts of one client's operations [default: 50ms, or none with `--client`]
+    #[arg(long, value_name = "TIME", value_parser = time, help_heading = "Clients")]
+    pub interval: Option<Duration>,
+    /// Make this many writes once, before any fault
+    #[arg(long, value_name = "COUNT", default_value = "0", help_heading = "Clients")]
+    pub preload: usize,
+    /// Also send `ID cas EXPECTED VALUE` to `--client`. Implies `--register`
+    #[arg(long, help_heading = "Clients")]
+    pub client_cas: bool,
     /// Abandon an operation after this long [default: three times the slowest without faults, at least 5s]
     #[arg(long, value_name = "TIME", value_parser = time, help_heading = "Clients")]
     pub operation_timeout: Option<Duration>,
@@ -125,12 +151,29 @@ pub(crate) struct FaultTestArgs {
     /// Comma-separated VMs that run the servers and clients [default: all]
     #[arg(long, value_name = "LABELS", value_delimiter = ',', help_heading = "Test")]
     pub members: Vec<String>,
+    /// Number of plans to run at once, on all hosts together [default: as many as have idle cores, or one for each remote host]
+    #[arg(long, value_name = "COUNT", help_heading = "Test")]
+    pub jobs: Option<usize>,
+    /// Start the servers again for each run, instead of forking them once they are running
+    #[arg(long, help_heading = "Test")]
+    pub fresh_servers: bool,
     #[command(flatten)]
     pub setup: SetupOptions,
     #[command(flatten)]
     pub source: VmSource,
     #[command(flatten)]
     pub output: Output,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct NamedCommand {
+    pub name: String,
+    pub command: String,
+}
+
+fn named_command(text: &str) -> Result<NamedCommand, &'static str> {
+    let (name, command) = text.split_once('=').ok_or("not of the form NAME=COMMAND")?;
+    Ok(NamedCommand { name: name.to_owned(), command: command.to_owned() })
 }
 
 fn options_of_new_vms() -> Vec<Id> {

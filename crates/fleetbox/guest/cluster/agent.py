@@ -18,34 +18,67 @@ from .units import output_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any
+    from typing import Any, Callable
+
+    from .line_client import LineClient
 
 # Observations also tick, and come a little more often.
 TICK_S = 0.6
+IN_CONTAINER = "/usr/local/bin/in-container"
+
+
+def prepare_clock_jumps(timers: "str | None") -> None:
+    if timers and os.path.exists("/run/systemd/system"):
+        # These would undo a clock jump, or be fired by it.
+        output_of("timedatectl", "set-ntp", "false")
+        output_of("systemctl", "stop", *timers.replace("'", "").split())
 
 
 class Agent:
-    """Has a method for each request. Except for `run` and `cancel`, the answer is what the method returns."""
+    """Has a method for each request. Except for those of clients, the answer is what the method returns.
+
+    Optional modules are imported when they are needed, because an emulated guest compiles them again after each boot.
+    """
 
     def __init__(self) -> None:
         self.input = b""
+        self.on_disconnected: "Callable[[], None]"
         self.clients: "dict[int, Client]" = {}
+        self.line_clients: "dict[int, LineClient]" = {}
         # A VM that is not a member has none.
         self.server: "Server | None" = None
 
     def configure(
-        self, variables: "dict[str, str]", script: str, addresses: "list[str]", timers: "str | None", server: "dict[str, Any] | None"
+        self, variables: "dict[str, str]", scripts: "dict[str, str]", addresses: "list[str]", timers: "str | None",
+        server: "dict[str, Any] | None",
     ) -> None:
         self.login = Login(variables)
-        self.script = script
+        self.prelude = ""
+        if "in_container" in scripts and os.path.exists(IN_CONTAINER) and self.login.shell[0] == "/bin/bash":
+            from .container import ContainerCalls
+
+            ContainerCalls()
+            self.prelude = scripts["in_container"] + "\n"
+        self.script = self.prelude + scripts["client"]
         self.observer = Observer(addresses, variables["FLEETBOX_ADDRESS"])
-        if timers and os.path.exists("/run/systemd/system"):
-            # These would undo a clock jump, or be fired by it.
-            output_of("timedatectl", "set-ntp", "false")
-            output_of("systemctl", "stop", *timers.replace("'", "").split())
+        prepare_clock_jumps(timers)
         if server:
             self.server = Server(self.login, server)
             self.server.start()
+
+    def park(self) -> None:
+        from .parking import Parking
+
+        self.on_disconnected = Parking(self.on_connected).on_disconnected
+
+    def resume(self, timers: "str | None", server: "dict[str, Any] | None") -> None:
+        prepare_clock_jumps(timers)
+        if self.server and server:
+            self.server.family.expect(server["programs"], server["may_be_upgraded"])
+            self.server.tick()
+
+    def has_started(self) -> bool:
+        return not self.server or self.server.has_started()
 
     def to_server(self, action: str) -> None:
         if self.server:
@@ -71,6 +104,16 @@ class Agent:
             self.clients[client] = Client(self.login, self.script)
         self.clients[client].run(id, line)
 
+    def send_lines(self, _id: int, client: int, lines: str) -> None:
+        known = self.line_clients.get(client)
+        if known:
+            known.end_if_stuck()
+        if not known or not known.is_alive:
+            from .line_client import LineClient
+
+            self.line_clients[client] = LineClient(self.login, self.prelude)
+        self.line_clients[client].send(lines)
+
     def cancel(self, id: int) -> None:
         for client in self.clients.values():
             if client.request == id:
@@ -78,13 +121,13 @@ class Agent:
 
     def on_input(self, data: bytes) -> None:
         if not data:
-            sys.exit()
+            self.on_disconnected()
         *lines, self.input = (self.input + data).split(b"\n")
         for line in lines:
             self.handle(**json.loads(line))
 
     def handle(self, id: int, request: str, **arguments: object) -> None:
-        if request in ("run", "cancel"):
+        if request in ("run", "send_lines", "cancel"):
             getattr(self, request)(id, **arguments)
             return
         try:
@@ -92,11 +135,15 @@ class Agent:
         except NotApplied as error:
             events.answer(id, 1, errors=str(error).encode())
 
-    def serve(self) -> None:
-        signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    def on_connected(self) -> None:
+        self.on_disconnected = sys.exit
         events.watch(0, self.on_input)
         # Until now, input could have ended up in the buffer of start.py.
         events.send("ready", None)
+
+    def serve(self) -> None:
+        signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+        self.on_connected()
         while True:
             events.run_once(TICK_S)
             if self.server and time.monotonic() >= self.server.ticked_at + TICK_S:

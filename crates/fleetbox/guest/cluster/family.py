@@ -41,11 +41,15 @@ class Process:
 
 
 class Family:
-    def __init__(self, programs: "list[dict[str, Any]]") -> None:
-        self.programs = programs
+    def __init__(self, programs: "list[dict[str, Any]]", may_be_upgraded: bool) -> None:
+        self.expect(programs, may_be_upgraded)
         self.members: "dict[int, Process]" = {}
         self.strangers: "set[int]" = set()
         self.marked: "list[Process]" = []
+
+    def expect(self, programs: "list[dict[str, Any]]", may_be_upgraded: bool) -> None:
+        self.programs = programs
+        self.may_be_upgraded = may_be_upgraded
 
     def scan(self, supervisor: "int | None", of_units: "list[int]") -> None:
         """Reads as little of /proc as it can, since that is slow in an emulated guest."""
@@ -95,9 +99,12 @@ class Family:
         return [{"commands": it.commands, "executable": it.executable, "serves": processes.uses_network(it.pid)} for it in steady]
 
     def missing_program(self) -> "str | None":
-        """A restart may use other arguments, so this only compares the executables."""
+        """A restart may use other arguments, so this only compares the executables. After an upgrade, it can only count."""
+        serving = [program for program in self.programs if program["serves"]]
+        if self.may_be_upgraded and sum(map(processes.uses_network, self.living())) >= len(serving):
+            return None
         running = [self.members[pid].executable for pid in self.living()]
-        for program in filter(lambda it: it["serves"], self.programs):
+        for program in serving:
             if program["executable"] not in running:
                 return str(program["commands"][-1])
             running.remove(program["executable"])

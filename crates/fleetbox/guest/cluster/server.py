@@ -51,7 +51,7 @@ class Server:
         self.command: str = settings["start"]
         self.units: "list[str]" = settings["units"]
         self.allowed_exits: "list[int]" = settings["allowed_exits"]
-        self.family = Family(settings["programs"])
+        self.family = Family(settings["programs"], settings["may_be_upgraded"])
         self.supervisor: "Supervisor | None" = None
         self.services_before: "set[str]" = set()
         self.main_pids: "list[int]" = []
@@ -113,6 +113,12 @@ class Server:
         self.tick()
         is_awake = self.revive_at is None and any(map(processes.is_awake, self.family.living()))
         return self.has_come_back or is_awake and not (self.pids_before_fault and self.is_work_of_watchdog())
+
+    def has_started(self) -> bool:
+        """Whether there is a server to kill. systemd would go on with a start whose command has been killed."""
+        self.tick()
+        is_running = bool(self.family.living()) and not self.family.missing_program()
+        return self.has_failed or is_running and not (self.units and self.supervisor)
 
     def is_work_of_watchdog(self) -> bool:
         return time.monotonic() < self.stalled_until and bool(self.units) and units.has_watchdog_fired(self.units)

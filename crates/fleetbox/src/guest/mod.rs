@@ -73,17 +73,21 @@ pub(crate) mod cluster {
     use super::{PythonProgram, Script};
 
     pub(crate) const CLIENT: Script = script!("cluster/client.sh");
+    pub(crate) const IN_CONTAINER: Script = script!("cluster/in_container.sh");
     pub(crate) const KEEP_NEIGHBOURS: Script = script!("cluster/keep_neighbours.sh");
     pub(crate) const AGENT: PythonProgram = PythonProgram {
         main: script!("cluster/agent.py"),
         modules: &[
             script!("cluster/__init__.py"),
             script!("cluster/client.py"),
+            script!("cluster/container.py"),
             script!("cluster/events.py"),
             script!("cluster/exits.py"),
             script!("cluster/family.py"),
+            script!("cluster/line_client.py"),
             script!("cluster/login.py"),
             script!("cluster/observer.py"),
+            script!("cluster/parking.py"),
             script!("cluster/processes.py"),
             script!("cluster/server.py"),
             script!("cluster/supervisor.py"),

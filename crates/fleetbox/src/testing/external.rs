@@ -3,16 +3,17 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Test;
 use super::breakpoint::PauseAt;
 use super::conduct::{BodyRole, Driver, RunningTest, StartFailure, leave_bundle, with_start};
 use super::machines::sealed::Take;
 pub use super::outcome::FailureText;
 use super::plan::TestPlan;
 use super::start::TestStart;
+use super::{Test, voice};
 use crate::api::cluster::Cluster;
 use crate::api::health::Finding;
 use crate::api::vm::Vm;
+use crate::api::vm::builder::VmBuilder;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::outcome::output::ExitStatus;
 use crate::model::spec::Name;
@@ -65,34 +66,80 @@ pub(super) fn with_vms<T>(
     command_line: String,
     conduct: impl FnOnce(RunningTest<'_>) -> Result<T>,
 ) -> Result<T> {
-    with_started(test, command_line, |running, _| {
+    with_started(test, command_line, HostSpread { hosts_max: 1, adds_pods: false }, |running, _| {
         running.pause_at(PauseAt::Start, "before its command");
         conduct(running)
     })
 }
 
-/// Also tells `conduct` how to start more such VMs.
+/// How far a test may spread over its pool.
+#[derive(Clone, Copy)]
+pub(super) struct HostSpread {
+    pub hosts_max: usize,
+    pub adds_pods: bool,
+}
+
+/// Also tells `conduct` how to start more such VMs, first on their own host and then on each further one.
 pub(super) fn with_started<T>(
     test: Test,
     command_line: String,
-    conduct: impl FnOnce(RunningTest<'_>, TestStart) -> Result<T>,
+    spread: HostSpread,
+    conduct: impl FnOnce(RunningTest<'_>, Vec<TestStart>) -> Result<T>,
 ) -> Result<T> {
     // A Rust test replaces an argument name that is not a valid label, but these were chosen as labels.
     test.names.iter().try_for_each(|label| Name::new(label).map(drop))?;
     let driver = &Driver::Own(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
     let mut plan = TestPlan::of(test, Cluster::VMS)?;
     plan.command_line = Some(command_line);
-    let plan = &plan;
-    let started = with_start(plan, driver, |start| {
+    let started = with_start(&plan, driver, |start| {
         let record = plan.record();
         let fleet = driver.block_on(start.fleet(&plan.name))?;
-        Ok((RunningTest { driver, plan, fleet, record }, start.clone()))
+        Ok((fleet, record, start.clone()))
     });
-    let (running, start) = started.map_err(|failure| match failure {
+    let (fleet, record, start) = started.map_err(|failure| match failure {
         StartFailure::Setup(why) => Error::new(ErrorKind::CommandFailed, why),
-        StartFailure::Vms(error) => report_failed_boot(plan, driver, error),
+        StartFailure::Vms(error) => report_failed_boot(&plan, driver, error),
     })?;
-    conduct(running, start)
+    let mut starts = vec![start];
+    // A snapshot stays on its host.
+    if spread.hosts_max > 1 && plan.start.from.is_none() {
+        starts.extend(further_starts(&mut plan, driver, spread)?);
+    }
+    conduct(RunningTest { driver, plan: &plan, fleet, record }, starts)
+}
+
+/// Runs the setup on the other hosts of the pool. The test does without a host where that fails.
+fn further_starts(
+    plan: &mut TestPlan,
+    driver: &Driver,
+    spread: HostSpread,
+) -> Result<Vec<TestStart>> {
+    let Some(pool) = plan.pool.clone() else { return Ok(Vec::new()) };
+    let own = plan.start.clone();
+    let requests = own.members.iter().map(VmBuilder::request).collect::<Result<Vec<_>>>()?;
+    let hosts = driver.block_on(pool.further_hosts(
+        own.engine()?,
+        &requests,
+        spread.hosts_max,
+        spread.adds_pods,
+    ));
+    let mut starts = Vec::new();
+    for host in hosts {
+        plan.start = own.clone().on(&host);
+        match with_start(plan, driver, |start| {
+            driver.block_on(start.make_ready()).map(|()| start.clone())
+        }) {
+            Ok(start) => starts.push(start),
+            Err(StartFailure::Setup(why)) => {
+                voice::say(&format!("{}: leaving out {host}: {why}", plan.name))
+            }
+            Err(StartFailure::Vms(e)) => {
+                voice::say(&format!("{}: leaving out {host}: {}", plan.name, e.line()))
+            }
+        }
+    }
+    plan.start = own;
+    Ok(starts)
 }
 
 /// Only a boot leaves evidence that is worth a failure page.

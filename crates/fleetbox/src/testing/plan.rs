@@ -18,7 +18,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::Progress;
 use crate::base::{background, env};
 use crate::container::Compose;
-use crate::engine::now;
+use crate::engine::{HostPool, now};
 use crate::model::machine::Capability;
 use crate::model::spec::Name;
 use crate::model::spec::label_of;
@@ -30,6 +30,8 @@ const MEMORY_MIB: u32 = 1024;
 pub(super) struct TestPlan {
     pub name: String,
     pub start: TestStart,
+    /// The hosts from which that of `start` was chosen, if there was a choice.
+    pub pool: Option<HostPool>,
     pub setup: Option<Setup>,
     pub status: StartStatus,
     requires: Vec<Requirement>,
@@ -179,11 +181,13 @@ impl TestPlan {
         for (place, options) in own {
             members[place] = options(members[place].clone());
         }
+        let pool = every.hosts().ok().filter(|hosts| hosts.single().is_none());
         let start = TestStart { every: (takes != Some(1)).then_some(every), members, from }
             .placed(&requires)?;
         Ok(Self {
             name,
             start,
+            pool,
             setup,
             status,
             requires,

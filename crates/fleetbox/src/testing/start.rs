@@ -49,11 +49,15 @@ impl TestStart {
             (None, Ok(requests)) => now(hosts.place(&[], &requests, requirements))?,
             (None, Err(_)) => return Ok(self),
         };
-        Ok(Self {
-            every: self.every.map(|it| it.on(&host)),
-            members: self.members.into_iter().map(|it| it.on(&host)).collect(),
+        Ok(self.on(&host))
+    }
+
+    pub(super) fn on(self, host: &Engine) -> Self {
+        Self {
+            every: self.every.map(|it| it.on(host)),
+            members: self.members.into_iter().map(|it| it.on(host)).collect(),
             from: self.from,
-        })
+        }
     }
 
     /// The start of forks of these very VMs.

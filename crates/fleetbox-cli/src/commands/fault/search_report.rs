@@ -32,6 +32,8 @@ fn to_json(report: &SearchReport) -> Value {
         "finding": report.finding.as_ref().map(finding),
         "operations": { "ok": coverage.ok, "failed": coverage.failed, "unknown": coverage.unknown },
         "operations_per_s": coverage.operations_per_s,
+        "preloaded": coverage.preloaded,
+        "forked_runs": coverage.forked_runs,
         "faults": coverage.faults,
         "unobserved_faults": coverage.unobserved_faults,
         "server_exits": coverage.server_exits,

@@ -43,7 +43,17 @@ pub(super) async fn run(args: FaultTestArgs) -> Outcome {
 
 fn describe(args: &FaultTestArgs) -> Result<FaultTest> {
     let began = Instant::now();
-    let test = FaultTest::new(&args.write, &args.read)
+    let test = match &args.client {
+        Some(client) => FaultTest::with_client(client),
+        None => FaultTest::new(
+            args.write.clone().unwrap_or_default(),
+            args.read.clone().unwrap_or_default(),
+        ),
+    };
+    let test = test
+        .client_cas(args.client_cas)
+        .preload(args.preload)
+        .fresh_servers(args.fresh_servers)
         .register(args.register)
         .allow_stale(args.allow_stale)
         .allow_duplicates(args.allow_duplicates)
@@ -57,7 +67,6 @@ fn describe(args: &FaultTestArgs) -> Result<FaultTest> {
         .availability(args.availability)
         .members(&args.members)
         .clients(args.clients)
-        .interval(args.interval)
         .max_plans(args.max_plans)
         .shrink_runs(args.shrink_runs)
         .repeats(args.repeats)
@@ -67,6 +76,10 @@ fn describe(args: &FaultTestArgs) -> Result<FaultTest> {
             drop(writeln!(std::io::stderr(), "{line} ({} s)", began.elapsed().as_secs()));
         });
     let test = args.start.iter().fold(test, FaultTest::start);
+    let test = args.interval.into_iter().fold(test, FaultTest::interval);
+    let test = args.jobs.into_iter().fold(test, FaultTest::jobs);
+    let test = args.preload_command.iter().fold(test, FaultTest::preload_command);
+    let test = args.step.iter().fold(test, |test, step| test.step(&step.name, &step.command));
     let test = args.leader.iter().fold(test, FaultTest::leader);
     let test = args.cas.iter().fold(test, FaultTest::cas);
     let test = args.scenarios.iter().cloned().fold(test, FaultTest::scenarios);

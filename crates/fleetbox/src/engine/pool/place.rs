@@ -60,16 +60,44 @@ impl HostPool {
         requests: &'a [StartRequest],
         requirements: &[Requirement],
     ) -> BoxFuture<'a, Result<Engine>> {
-        let mut requirements = requirements.to_vec();
-        if requests.iter().any(|request| request.fallback == Fallback::Accelerated) {
-            requirements.push(Requirement::Kvm);
+        Box::pin(self.choose(StartNeeds::new(names, requests, requirements)))
+    }
+
+    /// The other hosts that suit these VMs. `hosts_max` includes the first one.
+    pub(crate) async fn further_hosts(
+        &self,
+        first: Engine,
+        requests: &[StartRequest],
+        hosts_max: usize,
+        adds_pods: bool,
+    ) -> Vec<Engine> {
+        let needs = StartNeeds::new(&[], requests, &[]);
+        let survey = self
+            .survey(
+                SurveyScope::ForStart(needs.demand),
+                |host| needs.assess(host),
+                |fit| fit.is_suitable(),
+            )
+            .await;
+        let mut tried: Vec<_> = survey.answers.iter().map(|host| host.engine.clone()).collect();
+        let suitable = survey
+            .answers
+            .into_iter()
+            .filter(|host| host.value.is_suitable() && host.engine != first);
+        let mut hosts: Vec<_> = suitable.map(|host| host.engine).take(hosts_max - 1).collect();
+        for member in &*self.members {
+            let PoolMember::Pods(group) = member else { continue };
+            while adds_pods && hosts.len() + 1 < hosts_max {
+                let pod = group.another(needs.demand, &tried, true, &self.progress).await;
+                let Ok(Some(pod)) = pod.map_err(|error| self.report_skipped(&[error])) else {
+                    break;
+                };
+                let engine = self.host_in(pod).engine;
+                tried.push(engine.clone());
+                hosts.push(engine);
+            }
         }
-        Box::pin(self.choose(StartNeeds {
-            names,
-            requests,
-            requirements,
-            demand: PodDemand::of(requests),
-        }))
+        hosts
     }
 
     async fn choose(&self, needs: StartNeeds<'_>) -> Result<Engine> {
@@ -146,7 +174,15 @@ impl HostFit {
     }
 }
 
-impl StartNeeds<'_> {
+impl<'a> StartNeeds<'a> {
+    fn new(names: &'a [Name], requests: &'a [StartRequest], requirements: &[Requirement]) -> Self {
+        let mut requirements = requirements.to_vec();
+        if requests.iter().any(|request| request.fallback == Fallback::Accelerated) {
+            requirements.push(Requirement::Kvm);
+        }
+        Self { names, requests, requirements, demand: PodDemand::of(requests) }
+    }
+
     async fn assess(&self, host: PoolHost) -> Result<HostFit> {
         let engine = &host.engine;
         if host.capacity_mib.is_none_or(|capacity| capacity < self.demand.memory_mib) {

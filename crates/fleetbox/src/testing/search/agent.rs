@@ -1,6 +1,7 @@
 //! The connection to `guest/cluster/agent.py` in one member. All of its clients share one SSH channel.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
@@ -10,6 +11,7 @@ use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
+use super::replies::{MemberAnswer, parse_reply};
 use crate::api::cluster::ClockMover;
 use crate::api::vm::Vm;
 use crate::base::erased::{json, task};
@@ -24,6 +26,11 @@ const NAME: &str = "the fault test's agent";
 const LINE_BYTES_MAX: usize = 25 << 20;
 /// For the answers of the agent itself.
 const RESULT_BYTES_MAX: usize = 256 << 10;
+/// Where `guest/cluster/parking.py` waits.
+const RUN_DIR: &str = "/run/fleetbox-cluster";
+
+/// All connections share this, because a client in a snapshot may still owe a reply to an earlier connection.
+static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
 #[derive(Serialize)]
 #[serde(tag = "request", rename_all = "snake_case")]
@@ -31,12 +38,25 @@ pub(super) enum MemberRequest {
     /// Also starts the server, if there is one.
     Configure {
         variables: BTreeMap<String, String>,
-        script: String,
+        scripts: BTreeMap<&'static str, String>,
         /// Of all VMs, for their beacons.
         addresses: Vec<String>,
         /// The timers to stop together with the time service, if clocks will jump.
         timers: Option<&'static str>,
         server: Option<ServerSettings>,
+    },
+    /// Prepares the agent for a snapshot. From then on, it keeps its events for the next connection.
+    Park,
+    /// Takes the place of `Configure` in a fork of that snapshot.
+    Resume {
+        timers: Option<&'static str>,
+        server: Option<ServerSettings>,
+    },
+    /// Whether the server's programs are running.
+    HasStarted,
+    SendLines {
+        client: usize,
+        lines: String,
     },
     ToServer {
         action: ServerCall,
@@ -84,6 +104,7 @@ pub(super) struct ServerSettings {
     /// The answer to [`MemberRequest::ListPrograms`] in the run without faults.
     pub programs: Vec<Value>,
     pub allowed_exits: Vec<u8>,
+    pub may_be_upgraded: bool,
     pub has_booted: bool,
     pub is_real_guest: bool,
 }
@@ -111,19 +132,14 @@ pub(super) enum ExitCause {
 }
 
 #[derive(Deserialize)]
-pub(super) struct MemberAnswer {
-    id: u64,
-    /// `None` if the agent had to end the command. `errors` then says why.
-    pub code: Option<i32>,
-    pub output: String,
-    pub errors: String,
-}
-
-#[derive(Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum MemberEvent {
     Ready(()),
     Answer(MemberAnswer),
+    /// Whole lines from a long-lived client.
+    Replies(String),
+    /// What such a client has done against its protocol.
+    BadClient(String),
     Log(String),
     /// The server consists of these systemd services.
     Units(Vec<String>),
@@ -134,7 +150,6 @@ pub(super) enum MemberEvent {
 
 #[derive(Default)]
 struct OpenRequests {
-    last_id: u64,
     answers: BTreeMap<u64, oneshot::Sender<MemberAnswer>>,
     is_closed: bool,
 }
@@ -149,9 +164,16 @@ impl MemberAgent {
     /// The caller sets the timeout.
     pub(super) async fn start(
         vm: &Vm,
+        is_parked: bool,
         on_event: impl Fn(MemberEvent) + Send + Sync + 'static,
     ) -> Result<Self> {
-        let mut command = vm.python(&guest::cluster::AGENT);
+        let mut command = if is_parked {
+            let mut call = vm.script(guest::crash::CALL_SPARE);
+            call.arg(RUN_DIR);
+            call
+        } else {
+            vm.python(&guest::cluster::AGENT)
+        };
         let mut channel = ProgramChannel::open(&mut command, NAME, LINE_BYTES_MAX).await?;
         channel.messages.receive::<MemberEvent>().await.map_err(|e| {
             e.hint("the guest needs sudo, and Python 3.6 or later with its standard library")
@@ -180,19 +202,31 @@ impl MemberAgent {
 
     /// Dropping the future cancels the request.
     pub(super) async fn ask(&self, request: MemberRequest) -> Result<MemberAnswer> {
-        let (sender, answer) = oneshot::channel();
-        let id = {
-            let open = &mut *unpoisoned(&self.open);
-            if open.is_closed {
-                return Err(program_ended(NAME));
-            }
-            open.last_id += 1;
-            open.answers.insert(open.last_id, sender);
-            open.last_id
-        };
-        self.send(id, &request);
-        let _cancel = CancelOnDrop { agent: self, id };
-        answer.await.map_err(|_| program_ended(NAME))
+        let pending = self.open_request(true);
+        self.send(pending.id, &request);
+        pending.answer().await
+    }
+
+    /// Gives a long-lived client these requests in one message. It answers them in order.
+    pub(super) fn send_lines(&self, client: usize, requests: &[String]) -> Vec<PendingAnswer<'_>> {
+        let pending: Vec<_> = requests.iter().map(|_| self.open_request(false)).collect();
+        let lines: Vec<_> = pending
+            .iter()
+            .zip(requests)
+            .map(|(it, request)| format!("{} {request}\n", it.id))
+            .collect();
+        self.tell(&MemberRequest::SendLines { client, lines: lines.concat() });
+        pending
+    }
+
+    fn open_request(&self, cancels: bool) -> PendingAnswer<'_> {
+        let (sender, receiver) = oneshot::channel();
+        let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+        let mut open = unpoisoned(&self.open);
+        if !open.is_closed {
+            open.answers.insert(id, sender);
+        }
+        PendingAnswer { agent: self, id, receiver, cancels }
     }
 
     /// Like [`MemberAgent::ask`], for all requests that the agent carries out itself.
@@ -235,14 +269,23 @@ impl Drop for MemberAgent {
     }
 }
 
-struct CancelOnDrop<'a> {
+pub(super) struct PendingAnswer<'a> {
     agent: &'a MemberAgent,
     id: u64,
+    receiver: oneshot::Receiver<MemberAnswer>,
+    /// Whether dropping it ends the command.
+    cancels: bool,
 }
 
-impl Drop for CancelOnDrop<'_> {
+impl PendingAnswer<'_> {
+    pub(super) async fn answer(mut self) -> Result<MemberAnswer> {
+        (&mut self.receiver).await.map_err(|_| program_ended(NAME))
+    }
+}
+
+impl Drop for PendingAnswer<'_> {
     fn drop(&mut self) {
-        if unpoisoned(&self.agent.open).answers.remove(&self.id).is_some() {
+        if unpoisoned(&self.agent.open).answers.remove(&self.id).is_some() && self.cancels {
             self.agent.send(self.id, &MemberRequest::Cancel);
         }
     }
@@ -253,12 +296,22 @@ async fn dispatch(
     open: &Mutex<OpenRequests>,
     on_event: &(dyn Fn(MemberEvent) + Sync),
 ) -> Error {
+    let deliver = |answer: MemberAnswer| {
+        // Nobody waits for the answer to a cancelled request.
+        if let Some(sender) = unpoisoned(open).answers.remove(&answer.id) {
+            drop(sender.send(answer));
+        }
+    };
     loop {
         match messages.receive().await {
-            Ok(MemberEvent::Answer(answer)) => {
-                // Nobody waits for the answer to a cancelled request.
-                if let Some(sender) = unpoisoned(open).answers.remove(&answer.id) {
-                    drop(sender.send(answer));
+            Ok(MemberEvent::Answer(answer)) => deliver(answer),
+            Ok(MemberEvent::Replies(lines)) => {
+                if let Err(line) =
+                    lines.lines().try_for_each(|line| parse_reply(line).map(deliver).ok_or(line))
+                {
+                    on_event(MemberEvent::BadClient(format!(
+                        "printed '{line:.100}', which is no reply"
+                    )));
                 }
             }
             Ok(event) => on_event(event),

@@ -4,15 +4,19 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use futures_util::future::LocalBoxFuture;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 
 use super::forks::MemberLog;
 use super::history::{History, OperationOutcome};
 use super::page::{StoredFinding, TestDescription};
+use super::parallel::{PlanProgress, SLOW_ANOMALIES, SLOW_DOUBTS};
 use super::report::{FailingPlan, RunFailure, SearchReport, SearchWarning, SearchWarningKind};
 use super::smaller::smaller;
 use crate::api::cluster::FaultPlan;
 use crate::base::env;
-use crate::base::error::{Error, Result};
+use crate::base::erased::sort::Sort;
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::testing::shrink::{ShrinkAttempt, shrink};
 use crate::testing::trial::{self, ProgressReporter};
 
@@ -33,15 +37,15 @@ pub(super) struct SearchSettings {
     pub allowed: Vec<String>,
     pub progress: ProgressReporter,
     /// The user's commands by their names, for the page.
-    pub commands: BTreeMap<&'static str, String>,
+    pub commands: BTreeMap<String, String>,
     /// A shell command that runs the test again.
     pub command_line: Option<String>,
 }
 
 impl SearchSettings {
     /// Adds the command to the page, and returns it.
-    pub(super) fn show_command(&mut self, name: &'static str, line: String) -> String {
-        self.commands.insert(name, line.clone());
+    pub(super) fn show_command(&mut self, name: &str, line: String) -> String {
+        self.commands.insert(name.to_owned(), line.clone());
         line
     }
 
@@ -86,11 +90,16 @@ pub(super) struct RunResult {
     pub unobserved_faults: usize,
     pub server_exits: usize,
     pub damaged_files: Vec<String>,
+    pub not_tested: Vec<String>,
     /// Only collected after a failure.
     pub logs: Vec<MemberLog>,
 }
 
 impl RunResult {
+    pub(super) fn has_passed(&self) -> bool {
+        self.failure.is_none() && self.inconclusive.is_none()
+    }
+
     pub(super) fn of(history: History) -> Self {
         Self {
             history,
@@ -100,15 +109,25 @@ impl RunResult {
             unobserved_faults: 0,
             server_exits: 0,
             damaged_files: Vec::new(),
+            not_tested: Vec::new(),
             logs: Vec::new(),
         }
     }
 }
 
+struct FinishedRun {
+    named: NamedPlan,
+    job: usize,
+    time: Duration,
+    result: Result<RunResult>,
+}
+
 pub(super) struct Exploration<'a> {
     pub settings: &'a SearchSettings,
-    /// Runs a plan on a new fork.
-    pub run: &'a dyn Fn(FaultPlan) -> LocalBoxFuture<'a, Result<RunResult>>,
+    /// Runs a plan on a new fork. The number is that of the job, which decides on the host.
+    pub run: &'a dyn Fn(FaultPlan, usize) -> LocalBoxFuture<'a, Result<RunResult>>,
+    /// How many plans may run at once.
+    pub jobs: usize,
     pub report: SearchReport,
 }
 
@@ -126,38 +145,112 @@ impl Exploration<'_> {
         });
         let plans: &mut dyn Iterator<Item = _> =
             if settings.plan.is_some() { &mut given } else { plans };
-        let began = Instant::now();
-        for named in plans {
-            let named = named?;
-            // A search without a single plan would pass without having tried anything.
-            if self.report.plans > 0 && began.elapsed() >= settings.time_max {
-                if named.scenario.is_some() || settings.plan.is_some() {
-                    let message = format!("the time ran out before {}", named.origin);
-                    self.report.warnings.push(SearchWarning::new(
-                        SearchWarningKind::Unfinished,
-                        message,
-                        "raise --max-time",
-                    ));
+        let mut progress = PlanProgress::new(plans.size_hint().1, self.jobs, settings.time_max);
+        loop {
+            let mut suspects = self.run_while_passing(plans, &mut progress).await?;
+            if suspects.is_empty() {
+                return Ok(self.report);
+            }
+            // An error on one host must not cost the finding of another.
+            suspects.order_by_key(|run| !run.result.as_ref().is_ok_and(|it| it.failure.is_some()));
+            for FinishedRun { named, result, .. } in suspects {
+                let mut result = self.confirm(&named, result).await?;
+                self.count(&named, &result);
+                if let Some(failure) = result.failure.take() {
+                    return self.investigate(named, failure, result).await;
                 }
-                break;
-            }
-            settings.progress.say(&format!("running {}", named.origin));
-            let mut result = (self.run)(named.plan.clone()).await?;
-            // A busy host is enough to delay a fault once. Any other reason could be a rare bug, which must not be retried away.
-            if result
-                .inconclusive
-                .as_ref()
-                .is_some_and(|why| why.kind == SearchWarningKind::LateFault)
-            {
-                settings.progress.say("a fault was late; running the plan again");
-                result = (self.run)(named.plan.clone()).await?;
-            }
-            self.count(&named, &result);
-            if let Some(failure) = result.failure.take() {
-                return self.investigate(named, failure, result).await;
             }
         }
-        Ok(self.report)
+    }
+
+    /// Keeps all jobs busy until a run does not pass. Returns such runs once no other is under way.
+    async fn run_while_passing(
+        &mut self,
+        plans: &mut dyn Iterator<Item = Result<NamedPlan>>,
+        progress: &mut PlanProgress,
+    ) -> Result<Vec<FinishedRun>> {
+        let mut idle: Vec<_> = (0..self.jobs).rev().collect();
+        let mut running = FuturesUnordered::new();
+        let mut suspects = Vec::new();
+        loop {
+            while suspects.is_empty()
+                && let Some(job) = idle.pop()
+                && let Some(named) = self.next_plan(plans, progress)?
+            {
+                self.settings.progress.say(&progress.start(&named.origin));
+                let began = Instant::now();
+                let run = (self.run)(named.plan.clone(), job);
+                running.push(run.map(move |result| FinishedRun {
+                    named,
+                    job,
+                    time: began.elapsed(),
+                    result,
+                }));
+            }
+            let Some(run) = running.next().await else { return Ok(suspects) };
+            idle.push(run.job);
+            progress.finish(run.time);
+            match &run.result {
+                Ok(result) if result.has_passed() => self.count(&run.named, result),
+                _ => suspects.push(run),
+            }
+        }
+    }
+
+    fn next_plan(
+        &mut self,
+        plans: &mut dyn Iterator<Item = Result<NamedPlan>>,
+        progress: &mut PlanProgress,
+    ) -> Result<Option<NamedPlan>> {
+        if progress.has_stopped {
+            return Ok(None);
+        }
+        let Some(named) = plans.next().transpose()? else { return Ok(None) };
+        if !progress.is_out_of_time() {
+            return Ok(Some(named));
+        }
+        progress.has_stopped = true;
+        if named.scenario.is_some() || self.settings.plan.is_some() {
+            let message = format!("the time ran out before {}", named.origin);
+            self.report.warnings.push(SearchWarning::new(
+                SearchWarningKind::Unfinished,
+                message,
+                "raise --max-time",
+            ));
+        }
+        Ok(None)
+    }
+
+    /// Runs the plan again, alone, if load may have caused its result. That could also be a rare bug, so it is never forgotten.
+    async fn confirm(&self, named: &NamedPlan, first: Result<RunResult>) -> Result<RunResult> {
+        let again = async |why: &str| {
+            self.settings.progress.say(&format!("{why}; running {} again", named.origin));
+            (self.run)(named.plan.clone(), 0).await
+        };
+        let first = match first {
+            Err(e) if self.jobs > 1 && e.kind() != ErrorKind::HostUnreachable => {
+                return again(&e.line()).await;
+            }
+            first => first?,
+        };
+        let doubt = first.inconclusive.as_ref().filter(|why| SLOW_DOUBTS.contains(&why.kind));
+        // A busy host is enough to delay a fault once.
+        if doubt.is_some_and(|why| why.kind == SearchWarningKind::LateFault) {
+            return again("a fault was late").await;
+        }
+        let failure = first.failure.as_ref().filter(|it| SLOW_ANOMALIES.contains(&it.kind));
+        let message = failure.map(|it| &it.message).or(doubt.map(|it| &it.message));
+        let Some(message) = message.filter(|_| self.jobs > 1) else { return Ok(first) };
+        let mut second = again("the parallel runs may have overloaded the host").await?;
+        let message =
+            format!("{message}\nthis happened beside other runs, and not in a run by itself");
+        let overload = SearchWarning::new(SearchWarningKind::Overload, message, "lower --jobs");
+        if second.has_passed() && failure.is_some() {
+            second.inconclusive = Some(overload);
+        } else if second.has_passed() {
+            second.warnings.push(overload);
+        }
+        Ok(second)
     }
 
     fn count(&mut self, named: &NamedPlan, result: &RunResult) {
@@ -171,6 +264,10 @@ impl Exploration<'_> {
         coverage.leader_changes += log.new_leaders().skip(1).count();
         coverage.unobserved_faults += result.unobserved_faults;
         coverage.server_exits += result.server_exits;
+        coverage.forked_runs += usize::from(log.inherited > 0);
+        coverage
+            .not_tested
+            .extend(result.not_tested.iter().map(|what| format!("in {}, {what}", named.origin)));
         let placed = |warning: &SearchWarning| SearchWarning {
             message: format!("in {}, {}", named.origin, warning.message),
             ..warning.clone()
@@ -178,9 +275,10 @@ impl Exploration<'_> {
         if let Some(why) = &result.inconclusive {
             inconclusive.push(placed(why));
         } else {
-            coverage.scenarios.extend(named.scenario.map(str::to_owned));
             // Some scenarios consist of several plans.
-            coverage.scenarios.dedup();
+            let new =
+                named.scenario.map(str::to_owned).filter(|it| !coverage.scenarios.contains(it));
+            coverage.scenarios.extend(new);
             coverage.damaged_files.extend(result.damaged_files.iter().cloned());
         }
         for warning in &result.warnings {
@@ -259,7 +357,7 @@ impl Exploration<'_> {
             let Some(run) = runs.next() else { return Ok(ShrinkAttempt::OutOfBudget) };
             progress
                 .say(&format!("a plan failed; shrinking it, run {run} of at most {shrink_runs}"));
-            let result = (self.run)(plan.clone()).await?;
+            let result = (self.run)(plan.clone(), 0).await?;
             let Some(failure) =
                 result.failure.filter(|failure| failure.kind == stored.finding.kind)
             else {
@@ -273,7 +371,7 @@ impl Exploration<'_> {
         let finding = &mut stored.finding;
         for run in 1..=*repeats {
             progress.say(&format!("measuring the failure rate, run {run} of {repeats}"));
-            let failure = (self.run)(finding.plan.clone()).await?.failure;
+            let failure = (self.run)(finding.plan.clone(), 0).await?.failure;
             finding.failures += usize::from(failure.is_some_and(|it| it.kind == finding.kind));
             finding.repeats += 1;
         }

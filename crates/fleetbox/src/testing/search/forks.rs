@@ -49,15 +49,16 @@ pub(super) struct ForkSource {
 }
 
 impl ForkSource {
+    pub(super) fn of(start: TestStart) -> Self {
+        Self { start, unused: Cell::default() }
+    }
+
     pub(super) fn of_snapshot(snapshot: &Snapshot) -> Self {
         let every = Vm::builder("fork").on(&snapshot.engine).ephemeral(true);
         let saved = snapshot.record().members.iter();
         let members =
             saved.map(|saved| every.clone().labelled(saved.record.label().clone())).collect();
-        Self {
-            start: TestStart { every: Some(every), members, from: Some(snapshot.clone()) },
-            unused: Cell::default(),
-        }
+        Self::of(TestStart { every: Some(every), members, from: Some(snapshot.clone()) })
     }
 
     pub(super) async fn with<T>(&self, work: impl AsyncFnOnce(&Cluster) -> Result<T>) -> Result<T> {

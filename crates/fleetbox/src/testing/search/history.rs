@@ -42,6 +42,9 @@ pub(super) struct HistoryLog {
     began: Instant,
     /// In the order in which they began.
     pub operations: Vec<OperationRecord>,
+    /// How many of them come from the cluster that this run is a fork of, and when the last one ended.
+    pub inherited: usize,
+    pub forked_at: Duration,
     pub faults: Vec<FaultSpan>,
     /// In the order in which they began.
     pub leaders: Vec<LeaderSpan>,
@@ -61,7 +64,7 @@ pub(super) struct EventTime {
     pub time: Duration,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct OperationRecord {
     process: usize,
     /// Where the client ran, in a fault test.
@@ -74,7 +77,7 @@ pub(super) struct OperationRecord {
     pub completed: Option<EventTime>,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Clone, Serialize)]
 #[serde(untagged)]
 pub(super) enum ReadResult {
     Json(Value),
@@ -129,6 +132,8 @@ impl History {
         let log = HistoryLog {
             began: Instant::now(),
             operations: Vec::new(),
+            inherited: 0,
+            forked_at: Duration::ZERO,
             faults: Vec::new(),
             leaders: Vec::new(),
             events: 0,
@@ -141,6 +146,25 @@ impl History {
 
     pub(super) fn elapsed(&self) -> Duration {
         self.began.elapsed()
+    }
+
+    /// A copy for a fork, whose clock goes on from the last operation. There must not have been any faults.
+    pub(super) fn fork(&self) -> Self {
+        let saved = self.log();
+        let ends = saved.operations.iter().filter_map(|operation| operation.completed);
+        let forked_at = ends.map(|at| at.time).max().unwrap_or_default();
+        let log = HistoryLog {
+            began: self.began + self.elapsed().saturating_sub(forked_at),
+            operations: saved.operations.clone(),
+            inherited: saved.operations.len(),
+            forked_at,
+            faults: Vec::new(),
+            leaders: Vec::new(),
+            healed_after: None,
+            idle: saved.idle.clone(),
+            ..*saved
+        };
+        Self { began: log.began, log: Arc::new(Mutex::new(log)) }
     }
 
     pub(super) fn log(&self) -> MutexGuard<'_, HistoryLog> {
@@ -294,8 +318,12 @@ impl HistoryLog {
         EventTime { index: self.events - 1, time: self.elapsed() }
     }
 
+    pub(super) fn own_operations(&self) -> &[OperationRecord] {
+        &self.operations[self.inherited..]
+    }
+
     pub(super) fn count(&self, outcome: OperationOutcome) -> usize {
-        self.operations.iter().filter(|operation| operation.outcome == outcome).count()
+        self.own_operations().iter().filter(|operation| operation.outcome == outcome).count()
     }
 
     /// Each span that names another leader than the one before.

@@ -14,6 +14,8 @@ pub(crate) mod fault_test;
 mod forks;
 mod history;
 mod page;
+mod parallel;
+mod replies;
 mod report;
 mod server_state;
 mod servers;

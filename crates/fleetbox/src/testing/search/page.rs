@@ -28,7 +28,7 @@ const ROW_PX: f64 = 24.0;
 
 pub(super) struct TestDescription {
     pub title: String,
-    pub commands: BTreeMap<&'static str, String>,
+    pub commands: BTreeMap<String, String>,
     pub command_line: Option<String>,
     /// Whether it was given its plan.
     pub has_plan: bool,
@@ -115,7 +115,7 @@ impl StoredFinding {
         html += &LatencyPlot::draw(&log, &self.evidence);
         if !self.test.commands.is_empty() {
             let lines: Vec<_> =
-                self.test.commands.iter().map(|(name, line)| format!("{name:7}{line}")).collect();
+                self.test.commands.iter().map(|(name, line)| format!("{name:6} {line}")).collect();
             let _ = writeln!(html, "<h2>Commands</h2>\n<pre>{}</pre>", escaped(&lines.join("\n")));
         }
         if let Some(line) = self.rerun_line() {
@@ -141,6 +141,7 @@ impl StoredFinding {
 
 /// A row for each fault, and below them a panel for each member.
 struct LatencyPlot {
+    start: Duration,
     span: Duration,
     shapes: String,
     /// The bottom of what has been drawn.
@@ -151,14 +152,15 @@ impl LatencyPlot {
     fn draw(log: &HistoryLog, evidence: &BTreeSet<usize>) -> String {
         let ends = log.operations.iter().filter_map(|operation| operation.completed);
         let ends = ends.chain(log.faults.iter().map(|fault| fault.healed.unwrap_or(fault.began)));
-        let span = ends.map(|at| at.time).fold(Duration::from_secs(1), Duration::max);
-        let mut plot = Self { span, shapes: String::new(), bottom: 0.0 };
+        let span =
+            ends.map(|at| at.time).fold(log.forked_at + Duration::from_secs(1), Duration::max);
+        let mut plot = Self { start: log.forked_at, span, shapes: String::new(), bottom: 0.0 };
         for fault in log.faults.iter().take(FAULT_ROWS_MAX) {
             plot.fault(&fault.text, fault.began.time, fault.healed.map_or(span, |at| at.time));
         }
         let members: BTreeSet<_> =
             log.operations.iter().map(|operation| operation.member.as_deref()).collect();
-        let stride = log.operations.len().div_ceil(POINTS_MAX);
+        let stride = log.own_operations().len().div_ceil(POINTS_MAX).max(1);
         for member in members {
             plot.panel(member.unwrap_or("workload"));
             for span in
@@ -167,7 +169,7 @@ impl LatencyPlot {
                 plot.leader(span);
             }
             let is_here = |operation: &&OperationRecord| operation.member.as_deref() == member;
-            for operation in log.operations.iter().filter(is_here).step_by(stride) {
+            for operation in log.own_operations().iter().filter(is_here).step_by(stride) {
                 plot.point(operation, class_of(operation), 2);
             }
             for operation in evidence.iter().map(|index| &log.operations[*index]).filter(is_here) {
@@ -183,7 +185,11 @@ impl LatencyPlot {
     }
 
     fn x(&self, time: Duration) -> f64 {
-        LEFT_PX + WIDTH_PX * time.div_duration_f64(self.span)
+        LEFT_PX
+            + WIDTH_PX
+                * time
+                    .saturating_sub(self.start)
+                    .div_duration_f64(self.span.saturating_sub(self.start))
     }
 
     fn label(&mut self, x: f64, y: f64, anchor: &str, text: &str) {
@@ -248,8 +254,9 @@ impl LatencyPlot {
 
     fn time_axis(&mut self) {
         self.bottom += ROW_PX;
-        let seconds = self.span.as_secs();
-        for second in (0..=seconds).step_by(seconds.div_ceil(15) as usize) {
+        let first = self.start.as_millis().div_ceil(1000) as u64;
+        let last = self.span.as_secs();
+        for second in (first..=last).step_by((last - first) as usize / 15 + 1) {
             self.label(
                 self.x(Duration::from_secs(second)),
                 self.bottom,

@@ -106,6 +106,10 @@ pub struct SearchCoverage {
     pub server_exits: usize,
     /// What a fault test did not check, each with its reason and the option that requires it.
     pub not_tested: BTreeSet<String>,
+    /// How many of a fault test's runs were forks of its running cluster. The others started their own servers.
+    pub forked_runs: usize,
+    /// How many writes had been acknowledged at the end of a fault test's preload.
+    pub preloaded: usize,
 }
 
 words! {
@@ -203,6 +207,10 @@ words! {
         Unfinished = "unfinished",
         /// Something went wrong while a failover was being measured, but the test has no such scenario.
         FailoverAnomaly = "failover_anomaly",
+        /// The command of a `run` step failed, or did not end.
+        StepFailed = "step_failed",
+        /// A run was too slow beside other runs, but passed by itself.
+        Overload = "overload",
     }
 
     /// Returns the name used in JSON output.

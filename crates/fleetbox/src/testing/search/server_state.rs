@@ -20,9 +20,17 @@ pub(super) enum ServerTrouble {
     /// The shell cannot find or execute the server, which is a mistake in the test.
     CannotRun(String),
     AgentLost(String),
+    /// No reply of such a client can be trusted.
+    BadClient(String),
 }
 
 impl ServerTrouble {
+    pub(super) fn client_error(why: &str) -> Error {
+        let hint = "answer each request with one line, `ID ok [VALUE...]`, `ID fail` or `ID unknown`, and flush it; \
+            catch errors, and log to standard error";
+        Error::refused("the long-lived client does not follow its protocol", hint).detail(why)
+    }
+
     pub(super) fn start_error(why: &str) -> Error {
         let hint =
             "the command runs in each VM, also after a power cut, when /tmp and /run are empty";
@@ -84,7 +92,11 @@ impl ServerState {
         allowed: &AllowedHealth,
     ) -> Option<ServerTrouble> {
         match event {
-            MemberEvent::Ready(()) | MemberEvent::Answer(_) => {}
+            MemberEvent::Ready(()) | MemberEvent::Answer(_) | MemberEvent::Replies(_) => {}
+            MemberEvent::BadClient(what) => {
+                let what = harmless(format!("{what:.500}").as_bytes());
+                return Some(ServerTrouble::BadClient(format!("on {label}, it {what}")));
+            }
             MemberEvent::Log(text) => {
                 self.add_output(&harmless(tail(&text, OUTPUT_BYTES_KEPT).as_bytes()));
             }

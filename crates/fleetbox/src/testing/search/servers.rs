@@ -23,6 +23,7 @@ use crate::ssh::channel::answer_within;
 
 const AGENT_TIMEOUT: Duration = Duration::from_mins(2);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
+const START_POLL: Duration = Duration::from_millis(100);
 
 /// How the servers of a run are started and judged.
 pub(super) struct ServerRules {
@@ -32,6 +33,8 @@ pub(super) struct ServerRules {
     /// One for each member, unless this is the first run.
     pub profiles: Vec<ServerProfile>,
     pub will_move_clocks: bool,
+    /// A step of the plan may replace the programs.
+    pub may_be_upgraded: bool,
 }
 
 /// A VM and its agent.
@@ -73,6 +76,14 @@ impl ServerMember {
     /// Returns when the member has booted again. Its old agent may never answer.
     pub(super) async fn until_new_agent(&self) {
         drop(self.agent.subscribe().changed().await);
+    }
+
+    /// Returns as soon as the server's programs run, which may be long before they have recovered.
+    pub(super) async fn until_started(&self) {
+        let Some(agent) = self.agent() else { return };
+        while let Ok(false) = agent.call(MemberRequest::HasStarted).await {
+            tokio::time::sleep(START_POLL).await;
+        }
     }
 
     /// Only reliable once the cluster has worked for a while.
@@ -193,7 +204,37 @@ impl Servers {
         self.member(label).map(|member| member.state().output.clone()).unwrap_or_default()
     }
 
-    async fn launch(&self, member: &ServerMember, place: usize, vm: &Vm) -> Result<()> {
+    /// Prepares the agents for a snapshot. Returns each server's output so far.
+    pub(super) async fn park(&self) -> Result<Vec<String>> {
+        let park = async |member: &ServerMember| {
+            member
+                .agent()
+                .ok_or_else(|| member.no_server())?
+                .call::<()>(MemberRequest::Park)
+                .await?;
+            Ok(member.state().output.clone())
+        };
+        answer_within(AGENT_TIMEOUT, try_join_all(self.all().map(park))).await
+    }
+
+    /// Connects to the agents in a fork of that snapshot.
+    pub(super) async fn resume(&self, fork: &Cluster, outputs: &[String]) -> Result<()> {
+        let resume = async |(place, member): (usize, &ServerMember)| {
+            member.state().output.clone_from(&outputs[place]);
+            self.connect(member, place, &fork.vm(&*member.label)?, true).await
+        };
+        answer_within(AGENT_TIMEOUT, try_join_all(self.all().enumerate().map(resume)))
+            .await
+            .map(drop)
+    }
+
+    async fn connect(
+        &self,
+        member: &ServerMember,
+        place: usize,
+        vm: &Vm,
+        is_parked: bool,
+    ) -> Result<()> {
         let label = Arc::clone(&member.label);
         let state = Arc::clone(&member.state);
         let rules = Arc::clone(&self.rules);
@@ -210,15 +251,21 @@ impl Servers {
                     .send_modify(|first| _ = first.get_or_insert(MemberTrouble { place, trouble }));
             }
         };
-        let agent = MemberAgent::start(vm, on_event).await?;
-        member.state().note("started");
-        agent.call::<()>(self.configuration(member, place, vm)).await?;
+        let agent = MemberAgent::start(vm, is_parked, on_event).await?;
+        member.state().note(if is_parked { "forked" } else { "started" });
+        agent.call::<()>(self.configuration(member, place, vm, is_parked)).await?;
         member.state().is_on = true;
         member.agent.send_replace(Some(Arc::new(agent)));
         Ok(())
     }
 
-    fn configuration(&self, member: &ServerMember, place: usize, vm: &Vm) -> MemberRequest {
+    fn configuration(
+        &self,
+        member: &ServerMember,
+        place: usize,
+        vm: &Vm,
+        is_parked: bool,
+    ) -> MemberRequest {
         let mut variables = self.variables.clone();
         variables.insert(env::GUEST_MEMBER.to_owned(), vm.label().to_owned());
         variables.insert(env::GUEST_NUMBER.to_owned(), (place + 1).to_string());
@@ -235,14 +282,23 @@ impl Servers {
             },
             programs: state.profile.programs.clone(),
             allowed_exits: self.rules.allowed_exits.clone(),
+            may_be_upgraded: self.rules.may_be_upgraded,
             has_booted: state.power_cuts > 0,
             is_real_guest,
         });
+        let timers = (is_real_guest && self.rules.will_move_clocks).then_some(PACKAGE_TIMERS);
+        if is_parked {
+            return MemberRequest::Resume { timers, server };
+        }
+        let mut scripts = BTreeMap::from([("client", guest::cluster::CLIENT.code())]);
+        if is_real_guest {
+            scripts.insert("in_container", guest::cluster::IN_CONTAINER.code());
+        }
         MemberRequest::Configure {
             variables,
-            script: guest::cluster::CLIENT.code(),
+            scripts,
             addresses: if is_real_guest { self.addresses.clone() } else { Vec::new() },
-            timers: (is_real_guest && self.rules.will_move_clocks).then_some(PACKAGE_TIMERS),
+            timers,
             server,
         }
     }
@@ -256,7 +312,7 @@ impl Servers {
             ServerAction::Restart => (ServerCall::Start, "started"),
             ServerAction::Pause => (ServerCall::Pause, "paused"),
             ServerAction::Resume => (ServerCall::Resume, "resumed"),
-            ServerAction::StartAfterBoot => return self.launch(member, place, vm).await,
+            ServerAction::StartAfterBoot => return self.connect(member, place, vm, false).await,
             ServerAction::ExpectPowerCut => {
                 // The agent is left running, so that operations are acknowledged right up to the cut.
                 let mut state = member.state();

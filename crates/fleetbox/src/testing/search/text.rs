@@ -77,6 +77,12 @@ impl SearchCoverage {
         ];
         // The rest is only known in a fault test.
         let Some(seed) = self.seed else { return lines };
+        if self.preloaded > 0 {
+            lines.push(format!("writes preloaded: {}", self.preloaded));
+        }
+        if self.forked_runs > 0 {
+            lines.push(format!("runs forked from the running cluster: {}", self.forked_runs));
+        }
         if self.unobserved_faults > 0 {
             lines
                 .push(format!("faults too short or slight to observe: {}", self.unobserved_faults));

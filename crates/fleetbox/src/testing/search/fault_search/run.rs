@@ -59,7 +59,9 @@ impl SearchRuns<'_> {
         let mut named = drawn.zip(1..).map(|(plan, number)| {
             plan.map(|plan| NamedPlan::random(number, plan.seed().unwrap_or_default(), plan))
         });
-        Exploration { settings, run: &|plan| Box::pin(run(plan)), report }.run_all(&mut named).await
+        Exploration { settings, run: &|plan, _| Box::pin(run(plan)), jobs: 1, report }
+            .run_all(&mut named)
+            .await
     }
 
     async fn baseline(&self, fork: &Cluster, length: Duration) -> Result<Option<SearchWarning>> {
@@ -111,6 +113,7 @@ impl SearchRuns<'_> {
                 allowed_health: self.allowed.clone(),
                 profiles: Vec::new(),
                 will_move_clocks: false,
+                may_be_upgraded: false,
             };
             Servers::new(fork, &vms, rules, &result.history)
         });
@@ -124,7 +127,9 @@ impl SearchRuns<'_> {
                 result.failure = Some(RunFailure::new(Anomaly::Crash, why));
             }
             Some(ServerTrouble::CannotRun(why)) => return Err(ServerTrouble::start_error(&why)),
-            Some(ServerTrouble::AgentLost(why)) => result.warnings.push(ForkHealth::warning(why)),
+            Some(ServerTrouble::AgentLost(why) | ServerTrouble::BadClient(why)) => {
+                result.warnings.push(ForkHealth::warning(why))
+            }
             None => {}
         }
         if result.failure.is_none() {

@@ -1,4 +1,4 @@
-//! The first fork of a fault test. It runs without faults, measures the system, and proves that the clients depend on it.
+//! The start of a fault test. It runs without faults, saves the cluster, measures the system, and proves that the clients depend on it.
 
 use std::time::Duration;
 
@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::clients::{ClientCommand, ClientProgress, RETRY_INTERVAL};
 use super::profile::SystemProfile;
 use super::run::{RunStop, TestRun};
+use super::site::TestSite;
 use super::{Availability, FaultScenario, FaultTest};
 use crate::api::cluster::{
     Cluster, FaultPlan, PlanEvent, PlanKind, PlanServers, PlanStep, PlannedFault, ServerAction,
@@ -19,8 +20,7 @@ use crate::ssh::channel::answer_within;
 use crate::testing::search::agent::ServerCall;
 use crate::testing::search::explore::RunResult;
 use crate::testing::search::forks::SearchPart;
-use crate::testing::search::history::OperationRecord;
-use crate::testing::search::report::{Anomaly, SearchReport, SearchWarning, SearchWarningKind};
+use crate::testing::search::report::{SearchReport, SearchWarning, SearchWarningKind};
 use crate::testing::search::server_state::{ServerProfile, ServerShape, ServerTrouble};
 
 /// How long the clients work without faults.
@@ -41,36 +41,79 @@ pub(super) struct BaselineResult {
 impl FaultTest {
     pub(super) async fn baseline(
         &self,
-        fork: &Cluster,
+        site: &TestSite<'_>,
         check: SearchPart<'_>,
         profile: &mut SystemProfile,
         report: &mut SearchReport,
     ) -> Result<BaselineResult> {
         profile.leader = self.leader.as_ref().map(|_| ClientCommand::Leader);
         profile.all_answer_reads = self.requires_all_reads;
-        let assumed = profile.clone();
         let no_faults = FaultPlan::of([])?;
-        let run = TestRun::new(self, fork, &assumed, &no_faults)?;
-        run.start_servers().await?;
-        let started = Instant::now();
-        let stop = run.watched(self.measure(&run, profile, report)).await.err();
-        let mut result = BaselineResult {
-            without_faults: run.judge(stop, Some(check)).await?,
-            of_failover: None,
-        };
-        refuse_mistakes(&run, &result.without_faults, !profile.start_time.is_zero())?;
-        if result.without_faults.failure.is_some() || result.without_faults.inconclusive.is_some() {
+        let assumed = profile.clone();
+        let first = site.forks.with(async |fork| {
+            let run = TestRun::new(self, fork, &assumed, &no_faults, None)?;
+            let without_faults = self.run_without_faults(&run, check, profile, report).await?;
+            let mut result = BaselineResult { without_faults, of_failover: None };
+            if profile.can_be_saved {
+                site.save(&run, profile).await;
+            } else if result.without_faults.has_passed() {
+                self.measure_faults(&run, profile, report, &mut result).await?;
+            }
+            Ok(result)
+        });
+        let mut result = first.await?;
+        if !profile.can_be_saved {
             return Ok(result);
         }
+        let assumed = profile.clone();
+        let second = site.with_run(&assumed, &no_faults, async |run| {
+            let stop = run.warm_up().await.err();
+            if run.disturbance().is_some() {
+                return run.judge(stop, None).await.map(Some);
+            }
+            self.measure_faults(run, profile, report, &mut result).await.map(|()| None)
+        });
+        if let Some(failed) = second.await? {
+            result.without_faults = failed;
+        }
+        Ok(result)
+    }
 
-        profile.members = run.vms.iter().map(|vm| vm.label().to_owned()).collect();
-        profile.servers = run.clients.servers.profiles().await?;
-        profile.kinds = possible_faults(fork, &run.vms, &profile.servers).await?;
-        profile.formation_time = started.elapsed();
+    /// The profile is only complete if this run passes.
+    async fn run_without_faults(
+        &self,
+        run: &TestRun<'_>,
+        check: SearchPart<'_>,
+        profile: &mut SystemProfile,
+        report: &mut SearchReport,
+    ) -> Result<RunResult> {
+        run.start_servers().await?;
+        let started = Instant::now();
+        let stop = run.watched(self.measure(run, profile, report)).await.err();
+        let result = run.judge(stop, Some(check)).await?;
+        self.refuse_mistakes(run, &result, !profile.start_time.is_zero())?;
+        if result.has_passed() {
+            profile.members = run.vms.iter().map(|vm| vm.label().to_owned()).collect();
+            profile.servers = run.clients.servers.profiles().await?;
+            profile.kinds = possible_faults(run.fork, &run.vms, &profile.servers).await?;
+            profile.formation_time = started.elapsed();
+            profile.can_be_saved = run.can_be_saved();
+        }
+        Ok(result)
+    }
+
+    async fn measure_faults(
+        &self,
+        run: &TestRun<'_>,
+        profile: &mut SystemProfile,
+        report: &mut SearchReport,
+        result: &mut BaselineResult,
+    ) -> Result<()> {
+        let fork = run.fork;
         if run.vms.len() > 1 && self.needs_failover_time() {
             self.settings.progress.say("measuring a failover");
             profile.failover =
-                run.clients.during(self.measure_failover(fork, &run, profile)).await?;
+                run.clients.during(self.measure_failover(fork, run, profile)).await?;
         }
         profile.needs_majority_progress = match self.availability {
             Availability::Auto => profile.failover.is_some(),
@@ -83,9 +126,9 @@ impl FaultTest {
         if self.needs_storage_profile(report.coverage.has_durable_disks) {
             // A cluster that does not recover is for the scenarios to find.
             drop(run.clients.during(run.recover()).await);
-            let leader = &run.vms[possible_leaders(&run, profile).await[0]];
+            let leader = &run.vms[possible_leaders(run, profile).await[0]];
             profile.storage =
-                Box::pin(self.measure_storage(fork, &run, leader, &mut report.warnings)).await?;
+                Box::pin(self.measure_storage(fork, run, leader, &mut report.warnings)).await?;
         }
 
         result.of_failover = Some(run.judge(None, None).await?);
@@ -98,16 +141,16 @@ impl FaultTest {
                 message,
                 hint,
             ));
-            return Ok(result);
+            return Ok(());
         }
-        result.without_faults.inconclusive = self.control(&run, profile, report).await?;
+        result.without_faults.inconclusive = self.control(run, profile, report).await?;
         if self.pauses_an_isolated_vm()
             && run.vms.len() > 1
             && profile.kinds.contains(&PlanKind::Pause)
         {
-            profile.pause_stops_clocks = pause_stops_clocks(fork, &run).await?;
+            profile.pause_stops_clocks = pause_stops_clocks(fork, run).await?;
         }
-        Ok(result)
+        Ok(())
     }
 
     fn pauses_an_isolated_vm(&self) -> bool {
@@ -137,9 +180,18 @@ impl FaultTest {
         let clients = &run.clients;
         let began = Instant::now();
         run.await_ready().await?;
+        if run.needs_preload() {
+            clients.during(run.form()).await?;
+            profile.start_time = began.elapsed();
+            run.preload().await?;
+            report.coverage.preloaded = clients.progress.borrow().acknowledged;
+        }
         let load = async {
             run.form().await?;
-            profile.start_time = began.elapsed();
+            let formed = Instant::now();
+            if !run.needs_preload() {
+                profile.start_time = formed - began;
+            }
             clients.servers.call_all(ServerCall::MarkProcesses).await;
             // The first operations had to wait for the cluster.
             clients.progress.send_modify(|progress| progress.slowest = Duration::ZERO);
@@ -147,6 +199,18 @@ impl FaultTest {
             sleep(LOAD_TIME).await;
             report.coverage.operations_per_s =
                 (clients.progress.borrow().operations - before) / LOAD_TIME.as_secs() as usize;
+            if self.load.client.is_some() {
+                clients.drain().await;
+            }
+            if let Some(lost) =
+                clients.progress.borrow().lost_client.as_ref().filter(|lost| lost.began > formed)
+            {
+                return Err(ServerTrouble::client_error(&format!(
+                    "a request got no reply, without any fault: {}",
+                    lost.why
+                ))
+                .into());
+            }
             Ok::<_, RunStop>(())
         };
         clients.during(load).await?;
@@ -173,7 +237,7 @@ impl FaultTest {
     async fn require_cas(&self, run: &TestRun<'_>) -> Result<()> {
         let clients = &run.clients;
         let mut members = (0..run.vms.len()).cycle().take(ATTEMPTS * run.vms.len());
-        while self.cas.is_some() && !clients.progress.borrow().has_swapped {
+        while self.has_cas() && !clients.progress.borrow().has_swapped {
             let Some(member) = members.next() else {
                 let hint = "--cas must store $FLEETBOX_VALUE and exit with 0 if the register holds $FLEETBOX_EXPECTED";
                 let detail =
@@ -333,56 +397,6 @@ async fn new_leader(run: &TestRun<'_>, old: usize, command: ClientCommand) -> In
         }
         sleep(RETRY_INTERVAL).await;
     }
-}
-
-/// Without faults, most failures mean that a command is wrong. Lost, stale and duplicated values remain findings.
-fn refuse_mistakes(run: &TestRun<'_>, result: &RunResult, has_formed: bool) -> Result<()> {
-    let refuse = |why: &str, hint: &str| {
-        Err(Error::refused("the run without faults fails", hint).detail(why))
-    };
-    if let Some(failure) = &result.failure {
-        match failure.kind {
-            Anomaly::Crash if !has_formed => {
-                return Err(ServerTrouble::start_error(&failure.message));
-            }
-            Anomaly::Unexpected => {
-                return refuse(
-                    &failure.message,
-                    "--read must print only the values that were written, one on each line",
-                );
-            }
-            Anomaly::Check => {
-                return refuse(
-                    &failure.message,
-                    "make sure that the check passes on a healthy cluster",
-                );
-            }
-            _ => {}
-        }
-    }
-    if let Some(why) = result.inconclusive.as_ref().filter(|_| !has_formed) {
-        let member = &run.clients.servers.members[0];
-        let state =
-            if member.shape() == ServerShape::Nothing { "is not running" } else { "is running" };
-        return refuse(
-            &format!(
-                "{}\nthe server on {} {state}{}",
-                why.message,
-                member.label,
-                member.state().last_words()
-            ),
-            &why.hint,
-        );
-    }
-    let has_read_nothing =
-        !result.history.log().operations.iter().any(OperationRecord::has_read_a_value);
-    if has_formed && result.failure.is_some() && has_read_nothing {
-        return refuse(
-            "no read returned any value",
-            "--write must store $FLEETBOX_VALUE; use single quotes, so that your own shell does not expand it",
-        );
-    }
-    Ok(())
 }
 
 async fn possible_faults(

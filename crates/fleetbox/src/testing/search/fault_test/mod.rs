@@ -1,22 +1,28 @@
 //! [`FaultTest`] and its settings. `baseline` measures the system, `scenarios` turns that into plans, and `run` tries each.
-//! `witness` decides whether the faults of a run really happened.
+//! `site` gives each run a fork of the running cluster, and `witness` decides whether the faults of a run really happened.
 
 mod baseline;
 mod clients;
+mod load;
+mod load_plans;
+mod mistakes;
 mod phases;
 mod pipeline;
 mod profile;
 mod run;
 mod scenarios;
+mod site;
 mod storage;
 mod storage_plans;
 mod witness;
 
 use std::time::Duration;
 
+use self::load::LoadSettings;
 pub use self::pipeline::run_fault_test;
 pub use self::scenarios::FaultScenario;
 use super::check::set::SetRules;
+use super::check::{ADD, WRITE};
 use super::explore::SearchSettings;
 use super::forks::{ForkSource, with_snapshot};
 use super::{History, SearchReport};
@@ -34,9 +40,9 @@ const COMMAND_BYTES_MAX: usize = 64 << 10;
 
 /// Looks for the bugs of a replicated system, given shell commands that start it, write a value and read the values.
 ///
-/// Each run forks the cluster, starts the servers, and runs clients on every member during a [scenario](FaultScenario) or
-/// a random plan. It fails if a value is lost, duplicated, unexpected or stale, if a server crashes, or if the cluster does
-/// not recover.
+/// The test starts the servers once. Each run forks them, and runs clients on every member during a
+/// [scenario](FaultScenario) or a random plan. It fails if a value is lost, duplicated, unexpected or stale, if a server
+/// crashes, or if the cluster does not recover.
 ///
 /// The commands run in each member as the login user, with `bash -e -o pipefail`. `$FLEETBOX_MEMBER`, `$FLEETBOX_NUMBER`
 /// and `$FLEETBOX_ADDRESS` describe that member, and `$FLEETBOX_VMS` and `$FLEETBOX_ADDRESSES` list all members.
@@ -68,7 +74,8 @@ pub struct FaultTest {
     availability: Availability,
     members: Vec<String>,
     clients: usize,
-    interval: Duration,
+    interval: Option<Duration>,
+    load: LoadSettings,
     scenarios: Option<Vec<FaultScenario>>,
     seed: Option<u64>,
     damage: Vec<String>,
@@ -76,6 +83,8 @@ pub struct FaultTest {
     recovery_timeout: Duration,
     operation_timeout: Option<Duration>,
     check_timeout: Duration,
+    /// The user's check need not be safe to run twice at once.
+    check_turn: tokio::sync::Mutex<()>,
     settings: SearchSettings,
 }
 
@@ -117,7 +126,8 @@ impl FaultTest {
             availability: Availability::Auto,
             members: Vec::new(),
             clients: 1,
-            interval: Duration::from_millis(50),
+            interval: None,
+            load: LoadSettings::default(),
             scenarios: None,
             seed: None,
             damage: Vec::new(),
@@ -125,11 +135,12 @@ impl FaultTest {
             recovery_timeout: Duration::from_mins(1),
             operation_timeout: None,
             check_timeout: Duration::from_mins(5),
+            check_turn: tokio::sync::Mutex::default(),
             settings,
         }
     }
 
-    /// Sets the command that starts a member's server, in each fork and after each kill or power cut. The server may
+    /// Sets the command that starts a member's server, at first and after each kill or power cut. The server may
     /// stay in the foreground, become a daemon, or be a systemd service. Default: start the VM's container.
     pub fn start(mut self, line: impl Into<String>) -> Self {
         self.start = self.settings.show_command("start", line.into());
@@ -221,14 +232,14 @@ impl FaultTest {
         self
     }
 
-    /// Sets the shortest time between the starts of one client's operations. Default: 50 ms.
+    /// Sets the shortest time between the starts of one client's operations. Default: 50 ms, or none with a long-lived client.
     pub fn interval(mut self, interval: Duration) -> Self {
-        self.interval = interval;
+        self.interval = Some(interval);
         self
     }
 
     /// Sets the scenarios and their order. Default: those of [`FaultScenario::all`] that fit the cluster's size and
-    /// disks. The damage scenarios also need [`FaultTest::damage`].
+    /// disks. The damage scenarios also need [`FaultTest::damage`], and the step scenarios [`FaultTest::step`].
     pub fn scenarios(mut self, scenarios: impl IntoIterator<Item = FaultScenario>) -> Self {
         self.scenarios = Some(scenarios.into_iter().collect());
         self
@@ -343,13 +354,21 @@ impl FaultTest {
         self.validate()?;
         self.members_of(cluster)?;
         with_snapshot(cluster, async |snapshot| {
-            self.run_on(&ForkSource::of_snapshot(snapshot), &check).await
+            self.run_on(vec![ForkSource::of_snapshot(snapshot)], &check).await
         })
         .await
     }
 
     fn has_register(&self) -> bool {
-        self.is_register || self.cas.is_some()
+        self.is_register || self.has_cas()
+    }
+
+    fn has_cas(&self) -> bool {
+        self.cas.is_some() || self.load.has_client_cas
+    }
+
+    fn write_function(&self) -> &'static str {
+        if self.has_register() { WRITE } else { ADD }
     }
 
     fn validate(&self) -> Result<()> {
@@ -371,7 +390,7 @@ impl FaultTest {
         let times = [
             self.recovery_timeout,
             self.check_timeout,
-            self.interval,
+            self.interval.unwrap_or_default(),
             self.operation_timeout.unwrap_or_default(),
         ];
         if times.iter().any(|time| *time > timeouts::FAULT_PLAN_SPAN_MAX) {
@@ -400,6 +419,7 @@ impl FaultTest {
             );
         }
         self.validate_damage()?;
+        self.validate_load()?;
         AllowedHealth::new(&self.settings.allowed).map(drop)
     }
 }

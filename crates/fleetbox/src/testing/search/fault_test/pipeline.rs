@@ -7,14 +7,14 @@ use futures_util::FutureExt;
 use super::FaultTest;
 use super::baseline::BaselineResult;
 use super::profile::SystemProfile;
-use super::run::TestRun;
 use super::scenarios::{FaultScenario, PlanMaker};
-use crate::api::cluster::{Cluster, FaultPlan, MemberRole, PlanStep};
+use super::site::TestSite;
+use crate::api::cluster::{Cluster, FaultPlan, MemberRole, PlanKind, PlanStep};
 use crate::api::vm::Vm;
 use crate::base::error::{Error, Result};
 use crate::sys::random;
 use crate::testing::Test;
-use crate::testing::external::with_started;
+use crate::testing::external::{HostSpread, with_started};
 use crate::testing::machines::sealed::Take;
 use crate::testing::search::explore::{Exploration, NamedPlan, RunResult};
 use crate::testing::search::forks::{ForkSource, SearchPart};
@@ -28,36 +28,58 @@ pub fn run_fault_test(
     check: &impl AsyncFn(&Cluster, &History) -> Result<()>,
 ) -> Result<SearchReport> {
     test.validate()?;
-    with_started(vms, command_line, |running, start| {
-        let forks = ForkSource { start, unused: Cell::new(Some(Cluster::take(running.fleet))) };
-        running.driver.block_on(test.run_on(&forks, check))
+    let spread = HostSpread {
+        hosts_max: test.load.jobs.unwrap_or(usize::MAX).min(test.plans_at_most()),
+        adds_pods: test.load.jobs.is_some(),
+    };
+    with_started(vms, command_line, spread, |running, starts| {
+        let sources: Vec<_> = starts.into_iter().map(ForkSource::of).collect();
+        sources[0].unused.set(Some(Cluster::take(running.fleet)));
+        running.driver.block_on(test.run_on(sources, check))
     })
 }
 
 impl FaultTest {
+    /// A bound on how many hosts are worth a setup.
+    fn plans_at_most(&self) -> usize {
+        match &self.scenarios {
+            _ if self.settings.plan.is_some() => self.settings.repeats,
+            Some(chosen) => chosen.len().saturating_add(self.settings.plans_max),
+            None => FaultScenario::all().count().saturating_add(self.settings.plans_max),
+        }
+    }
+
+    /// `sources` has one entry for each host.
     pub(super) async fn run_on(
         &self,
-        forks: &ForkSource,
+        sources: Vec<ForkSource>,
         check: &impl AsyncFn(&Cluster, &History) -> Result<()>,
     ) -> Result<SearchReport> {
-        Box::pin(self.run_stages(forks, &|fork, history| {
+        let sites: Vec<_> = sources.into_iter().map(|forks| TestSite::new(self, forks)).collect();
+        Box::pin(self.run_stages(&sites, &|fork, history| {
             Box::pin(async move { check(&fork, &history).await })
         }))
         .await
     }
 
-    async fn run_stages(&self, forks: &ForkSource, check: SearchPart<'_>) -> Result<SearchReport> {
+    async fn run_stages(
+        &self,
+        sites: &[TestSite<'_>],
+        check: SearchPart<'_>,
+    ) -> Result<SearchReport> {
         let settings = &self.settings;
         let mut report = SearchReport::new(settings.is_strict);
         let mut profile = SystemProfile::default();
         settings.progress.say("running once without faults");
-        let BaselineResult { without_faults: mut baseline, of_failover } = forks
-            .with(async |fork| self.baseline(fork, check, &mut profile, &mut report).await)
-            .await?;
+        let BaselineResult { without_faults: mut baseline, of_failover } =
+            Box::pin(self.baseline(&sites[0], check, &mut profile, &mut report)).await?;
 
         let profile = &profile;
-        let run = |plan| self.run_plan(plan, forks, profile, check).boxed_local();
-        let mut exploration = Exploration { settings, run: &run, report };
+        let jobs = self.load.jobs.unwrap_or_else(|| sites.iter().map(TestSite::capacity).sum());
+        let run = |plan, job: usize| {
+            self.run_plan(plan, &sites[job % sites.len()], profile, check).boxed_local()
+        };
+        let mut exploration = Exploration { settings, run: &run, jobs, report };
         if let Some(failure) = baseline.failure.take() {
             let named = NamedPlan {
                 origin: "the run without faults".to_owned(),
@@ -90,6 +112,7 @@ impl FaultTest {
             length: profile.fault_length(),
             start_time: profile.start_time,
             storage: &profile.storage,
+            steps: &self.load.steps,
         };
         let scenarios = if settings.plan.is_none() {
             self.scenario_plans(&maker, profile, report)?
@@ -108,7 +131,7 @@ impl FaultTest {
                 self.report_measurements(
                     result,
                     &maker,
-                    Exploration { settings, run: &run, report },
+                    Exploration { settings, run: &run, jobs, report },
                 )
                 .await
             }
@@ -120,20 +143,18 @@ impl FaultTest {
     async fn run_plan(
         &self,
         plan: FaultPlan,
-        forks: &ForkSource,
+        site: &TestSite<'_>,
         profile: &SystemProfile,
         check: SearchPart<'_>,
     ) -> Result<RunResult> {
         let has_failed_proof = Cell::new(false);
         let run_once = async |plan: &FaultPlan| {
-            forks
-                .with(async |fork| {
-                    let run = TestRun::new(self, fork, profile, plan)?;
-                    let result = run.run_plan(check).await;
-                    has_failed_proof.set(run.has_failed_proof());
-                    result
-                })
-                .await
+            site.with_run(profile, plan, async |run| {
+                let result = run.run_plan(check).await;
+                has_failed_proof.set(run.has_failed_proof());
+                result
+            })
+            .await
         };
         let result = run_once(&plan).await?;
         let blames_a_member = has_failed_proof.get()
@@ -199,7 +220,8 @@ impl FaultTest {
         let is_durable = report.coverage.has_durable_disks;
         let fits = |scenario: &FaultScenario| {
             scenario.members_min() <= maker.members.len()
-                && (is_durable || !scenario.is_aimed())
+                && (is_durable || !scenario.needs_durable_disks())
+                && !(scenario.needs_steps() && self.load.steps.is_empty())
                 && !lacks_stopped_clocks(*scenario, profile)
                 && !(scenario.is_damage() && self.damage.is_empty())
         };
@@ -275,7 +297,7 @@ fn obstacle(
         let message = format!("scenario {scenario} did not run, because {why}");
         Some(SearchWarning::new(SearchWarningKind::NotCovered, message, hint))
     };
-    if scenario.is_aimed() && !is_durable {
+    if scenario.needs_durable_disks() && !is_durable {
         return because("the disks are not durable", "add --durable");
     }
     if lacks_stopped_clocks(scenario, profile) {
@@ -288,7 +310,7 @@ fn obstacle(
         );
     }
     let mut kinds = plans.iter().flat_map(FaultPlan::steps).map(|step| step.fault.kind());
-    let missing = kinds.find(|kind| !profile.kinds.contains(kind))?;
+    let missing = kinds.find(|kind| *kind != PlanKind::Run && !profile.kinds.contains(kind))?;
     because(
         &format!("`{missing}` faults do not work with these VMs"),
         "`fleetbox doctor` shows what this host supports; choose other scenarios with --scenarios",

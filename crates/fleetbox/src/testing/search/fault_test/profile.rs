@@ -11,11 +11,14 @@ use crate::testing::search::server_state::ServerProfile;
 
 /// The default assumes nothing.
 #[derive(Clone, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
 pub(super) struct SystemProfile {
     pub members: Vec<String>,
     pub servers: Vec<ServerProfile>,
     /// The faults that work with these VMs and servers.
     pub kinds: Vec<PlanKind>,
+    /// Whether runs can be forks of running servers.
+    pub can_be_saved: bool,
     pub start_time: Duration,
     /// How long the servers had been running before their first fault.
     pub formation_time: Duration,

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use super::load::UserStep;
+use super::load_plans::LoadPlans;
 use super::storage::StorageProfile;
 use super::storage_plans::StoragePlans;
 use crate::api::cluster::{FaultPlan, MemberRole, PlanKind, PlanStep, PlannedFault};
@@ -53,6 +55,20 @@ words! {
         DamageLeader = "damage-leader",
         /// Damages the leader, and lets it reach only followers that have missed the latest writes.
         DamageLagging = "damage-lagging",
+        /// Kills a follower for long enough that the leader may compact its log, and later gives it the chance to lead.
+        LaggingFollower = "lagging-follower",
+        /// Kills six servers briefly, one after another.
+        RepeatedKills = "repeated-kills",
+        /// Kills a server again at four points of its recovery.
+        KillInRecovery = "kill-in-recovery",
+        /// Delays the leader's flushes by three different times, the last of which is a stall. Needs durable disks.
+        SlowDisk = "slow-disk",
+        /// Drops a fifth of the leader's packets, and then half of them.
+        PacketLoss = "packet-loss",
+        /// The leader runs each [step](super::FaultTest::step) while a follower is isolated, and while it is isolated itself.
+        StepPartition = "step-partition",
+        /// Each member in turn runs a [step](super::FaultTest::step) and is restarted, as in a rolling upgrade.
+        StepRolling = "step-rolling",
     }
 
     /// Returns the name used on the command line and in reports.
@@ -65,6 +81,8 @@ impl FaultScenario {
         [
             Self::DamageLeader,
             Self::DamageLagging,
+            Self::StepPartition,
+            Self::StepRolling,
             Self::IsolateLeader,
             Self::DeafenLeader,
             Self::SlowLeader,
@@ -80,6 +98,11 @@ impl FaultScenario {
             Self::PauseIsolated,
             Self::FailoverRestart,
             Self::CutAtFlush,
+            Self::LaggingFollower,
+            Self::RepeatedKills,
+            Self::KillInRecovery,
+            Self::SlowDisk,
+            Self::PacketLoss,
         ]
         .into_iter()
     }
@@ -90,7 +113,11 @@ impl FaultScenario {
             | Self::KillLeader
             | Self::PauseLeader
             | Self::CutAfterAck
-            | Self::CutAtFlush => 1,
+            | Self::CutAtFlush
+            | Self::RepeatedKills
+            | Self::KillInRecovery
+            | Self::SlowDisk
+            | Self::StepRolling => 1,
             Self::Bridge | Self::Minority | Self::DamageLeader | Self::DamageLagging => 3,
             _ => 2,
         }
@@ -102,6 +129,18 @@ impl FaultScenario {
 
     pub(super) fn is_aimed(self) -> bool {
         matches!(self, Self::CutAfterAck | Self::CutAtFlush)
+    }
+
+    pub(super) fn needs_durable_disks(self) -> bool {
+        self.is_aimed() || self == Self::SlowDisk
+    }
+
+    pub(super) fn needs_steps(self) -> bool {
+        matches!(self, Self::StepPartition | Self::StepRolling)
+    }
+
+    pub(super) fn runs_steps(self) -> bool {
+        self.needs_steps() || self == Self::LaggingFollower
     }
 
     /// `cast` begins with the leader.
@@ -119,9 +158,6 @@ impl FaultScenario {
         let minority = (cast.len() - 1) / 2;
         let majority = cast.len() - minority;
         match self {
-            Self::CutAfterAck | Self::CutAtFlush | Self::DamageLeader | Self::DamageLagging => {
-                unreachable!("`StoragePlans` makes these")
-            }
             Self::IsolateLeader => vec![first(isolate)],
             Self::DeafenLeader => followers
                 .iter()
@@ -167,6 +203,7 @@ impl FaultScenario {
                 longer(isolate),
                 PlanStep::new(length, half, PlannedFault::Blackout { vms: followers.to_vec() }),
             ],
+            _ => unreachable!("`StoragePlans` and `LoadPlans` make the others"),
         }
     }
 }
@@ -179,15 +216,24 @@ pub(super) struct PlanMaker<'a> {
     pub length: Duration,
     pub start_time: Duration,
     pub storage: &'a StorageProfile,
+    pub steps: &'a [UserStep],
 }
 
 impl PlanMaker<'_> {
     /// Empty if the system gives the scenario nothing to aim at.
     pub(super) fn plans(&self, scenario: FaultScenario) -> Result<Vec<FaultPlan>> {
         let cast =
-            if self.has_leader && scenario.is_damage() { &self.roles() } else { self.members };
+            if self.has_leader && !scenario.is_aimed() { &self.roles() } else { self.members };
         let storage = self.storage_plans(cast);
+        let load = self.load_plans(cast);
         let plans = match scenario {
+            FaultScenario::LaggingFollower => load.lagging_follower(),
+            FaultScenario::RepeatedKills => vec![load.repeated_kills()],
+            FaultScenario::KillInRecovery => vec![load.kill_in_recovery()],
+            FaultScenario::SlowDisk => vec![load.slow_disk()],
+            FaultScenario::PacketLoss => vec![load.packet_loss()],
+            FaultScenario::StepPartition => load.step_partition(),
+            FaultScenario::StepRolling => load.step_rolling(),
             FaultScenario::CutAfterAck => storage.cut_after_ack(),
             FaultScenario::CutAtFlush => storage.cut_at_flush(),
             FaultScenario::DamageLeader => storage.damage_leader(),
@@ -203,6 +249,16 @@ impl PlanMaker<'_> {
             cast,
             length: self.length,
             start_time: self.start_time,
+        }
+    }
+
+    fn load_plans<'a>(&'a self, cast: &'a [String]) -> LoadPlans<'a> {
+        LoadPlans {
+            members: self.members,
+            cast,
+            length: self.length,
+            start_time: self.start_time,
+            steps: self.steps,
         }
     }
 
@@ -257,6 +313,7 @@ impl PlanMaker<'_> {
             }
             steps.push(PlanStep { at: step.at + offset, ..step.clone() });
         }
+        steps.extend(self.load_plans(self.members).random_step(seed, &steps));
         FaultPlan::of(steps)
     }
 }
@@ -285,6 +342,7 @@ mod tests {
                     length: Duration::from_secs(7),
                     start_time: Duration::ZERO,
                     storage: &storage,
+                    steps: &[UserStep { name: "compact".to_owned(), command: String::new() }],
                 };
                 let named = FaultScenario::all()
                     .filter(|it| it.members_min() <= size)
@@ -309,6 +367,7 @@ mod tests {
             length: Duration::from_secs(4),
             start_time: Duration::ZERO,
             storage: &StorageProfile::default(),
+            steps: &[],
         };
         assert_eq!(
             maker.scenario(FaultScenario::KillLeader).unwrap(),

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use super::load::PRELOAD_MAX;
 use super::run::TestRun;
 use super::{FaultScenario, FaultTest};
 use crate::api::cluster::{Cluster, FaultPlan, MemberRole, PlanKind, PlanStep, PlannedFault};
@@ -37,7 +38,13 @@ impl FaultTest {
         let mut steps = self.settings.plan.iter().flat_map(FaultPlan::steps);
         let damages =
             !self.damage.is_empty() || steps.any(|step| step.fault.kind() == PlanKind::Damage);
-        if damages { RECOGNIZABLE_VALUES } else { 1 }
+        if damages {
+            RECOGNIZABLE_VALUES
+        } else if self.load.preload_command.is_some() {
+            PRELOAD_MAX + 1
+        } else {
+            1
+        }
     }
 
     pub(super) fn validate_damage(&self) -> Result<()> {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{AppliedDamage, PREPARATION_TIMEOUT, RunStop, TestRun};
@@ -13,6 +14,7 @@ use crate::api::cluster::{
 };
 use crate::api::vm::Vm;
 use crate::api::vm::damage::{DamagedFile, PreparedDamage};
+use crate::base::erased::join::join_all;
 use crate::base::error::Result;
 use crate::base::mutex::unpoisoned;
 use crate::guest::cluster::KEEP_NEIGHBOURS;
@@ -20,6 +22,7 @@ use crate::testing::search::agent::MemberRequest;
 use crate::testing::search::fault_test::phases::{PlanPhase, missed_overlap, spares_a_majority};
 use crate::testing::search::fault_test::witness::{FaultEffect, PhaseEvidence};
 use crate::testing::search::report::{Anomaly, SearchWarningKind};
+use crate::testing::search::servers::ServerMember;
 use crate::testing::trial::failure_of;
 
 /// How long a resumed VM's wall clock may stay behind, for the read that has waited there.
@@ -28,13 +31,28 @@ const STALE_CLOCK_TIME: Duration = Duration::from_secs(5);
 impl TestRun<'_> {
     pub(super) async fn run_phase(&self, mut phase: PlanPhase) -> Result<(), RunStop> {
         phase.include_gap_before_damage();
-        sleep(phase.gap).await;
         let has_had_faults = unpoisoned(&self.state).latest_fault.is_some();
+        let is_only = |kind| phase.steps.iter().all(|step| step.fault.kind() == kind);
+        let has_only_kills = is_only(PlanKind::Kill);
+        let has_real_fault = !is_only(PlanKind::Run);
+        unpoisoned(&self.state).has_had_real_fault |= has_real_fault;
+        if has_had_faults && has_only_kills {
+            // A server that has just been restarted may not exist yet.
+            drop(
+                timeout(
+                    self.patience,
+                    join_all(self.clients.servers.members.iter().map(ServerMember::until_started)),
+                )
+                .await,
+            );
+        }
+        sleep(phase.gap).await;
         if phase.steps.iter().any(PlanStep::has_roles) && (has_had_faults || !phase.gap.is_zero()) {
             self.recover().await?;
             self.find_leader().await?;
         }
-        self.witness.begin_phase().await;
+        // A kill may be aimed at a recovery, and its evidence needs no earlier sample.
+        self.witness.begin_phase(!has_only_kills).await;
         let on_event = |event: &PlanEvent| self.on_event(event);
         let mut late = None;
         let faults = async {
@@ -62,6 +80,7 @@ impl TestRun<'_> {
             ));
         }
         self.note_effects().await;
+        self.repeat_failed_steps(has_real_fault).await?;
         late.map_or(Ok(()), |why| {
             Err(RunStop::inconclusive(
                 SearchWarningKind::LateFault,
@@ -140,6 +159,7 @@ impl TestRun<'_> {
         self.outlast_earlier_faults(step).await;
         self.witness.await_evidence(step).await;
         self.quiet_round(Some(step)).await;
+        self.read_large_set(step).await;
         if matches!(step.fault.kind(), PlanKind::Pause | PlanKind::PauseProcess) {
             // The operations that are already waiting began before the failover, so they may return old values.
             for member in self.members_of(step) {
@@ -147,6 +167,17 @@ impl TestRun<'_> {
             }
         }
         self.witness.ending(step);
+    }
+
+    /// The readers of a large set may pause for longer than a fault lasts, and would miss the stale reads that it causes.
+    async fn read_large_set(&self, step: &PlanStep) {
+        let pause = self.clients.progress.borrow().read_pause();
+        if pause > self.profile.fault_length() / 4 && step.length >= self.profile.fault_length() / 2
+        {
+            self.clients.extra_reads.iter().for_each(Notify::notify_one);
+            let time = self.clients.progress.borrow().read_time;
+            sleep(time * 2).await;
+        }
     }
 
     /// A paused leader must wake up while it is still isolated, even if its pause has been prolonged.
@@ -225,6 +256,10 @@ impl PlanServers for TestRun<'_> {
         let description = format!("on {}, the test had {file}", vm.label());
         unpoisoned(&self.state).damage.push(AppliedDamage { path: file.path.clone(), description });
         self.act(vm, ServerAction::Restart)
+    }
+
+    fn run_command<'a>(&'a self, vm: &'a str, name: &'a str) -> BoxFuture<'a, ()> {
+        Box::pin(self.run_step(vm, name))
     }
 
     fn next_acknowledgement(&self) -> BoxFuture<'_, ()> {

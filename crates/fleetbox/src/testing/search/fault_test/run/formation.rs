@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{RunStop, TestRun};
 use crate::base::erased::join::join_all;
@@ -16,6 +16,49 @@ fn not_working(why: String) -> RunStop {
 }
 
 impl TestRun<'_> {
+    /// Does what comes before the clients' load.
+    pub(in crate::testing::search::fault_test) async fn prepare(&self) -> Result<(), RunStop> {
+        self.await_ready().await?;
+        if self.needs_preload() {
+            self.clients.during(self.form()).await?;
+            self.preload().await?;
+        }
+        Ok(())
+    }
+
+    /// Gets the cluster ready for faults, and stops the load again.
+    pub(in crate::testing::search::fault_test) async fn warm_up(&self) -> Result<(), RunStop> {
+        let under_load = async {
+            self.settle().await?;
+            if self.test.load.client.is_some() {
+                self.clients.drain().await;
+            }
+            Ok(())
+        };
+        self.watched(async {
+            self.prepare().await?;
+            self.clients.during(under_load).await
+        })
+        .await
+    }
+
+    /// Waits, under load, until the cluster is ready for faults.
+    pub(in crate::testing::search::fault_test) async fn settle(&self) -> Result<(), RunStop> {
+        self.form().await?;
+        let formed_at = unpoisoned(&self.state).started.map(|at| at + self.profile.formation_time);
+        if let Some(saved) = self.saved {
+            self.require_undisturbed(saved).await?;
+        } else if let Some(at) =
+            formed_at.filter(|at| self.test.ready.is_none() && Instant::now() < *at)
+        {
+            // Some systems acknowledge writes long before they could survive a fault.
+            sleep_until(at).await;
+            self.find_leader().await?;
+        }
+        unpoisoned(&self.state).has_settled = true;
+        Ok(())
+    }
+
     /// Waits for the user's own sign that the cluster has formed. A write before that need not be safe.
     pub(in crate::testing::search::fault_test) async fn await_ready(&self) -> Result<(), RunStop> {
         let on_member = async |member| {
@@ -75,7 +118,8 @@ impl TestRun<'_> {
                     self.clients.errors(ClientCommand::Read)
                 ));
             }
-            sleep(RETRY_INTERVAL).await;
+            let pause = self.clients.progress.borrow().read_pause() / 4;
+            sleep(pause.min(self.patience / 4).max(RETRY_INTERVAL)).await;
         }
     }
 

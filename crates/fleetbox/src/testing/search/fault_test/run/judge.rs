@@ -52,6 +52,7 @@ impl TestRun<'_> {
         if verdict.is_ok()
             && let Some(check) = check
         {
+            let _turn = self.test.check_turn.lock().await;
             verdict = match run_check(check, self.fork, history, self.test.check_timeout).await? {
                 Some(late) if late.kind == Anomaly::Timeout => {
                     Err(RunStop::Inconclusive(unfinished_check(&late.message)))
@@ -67,6 +68,9 @@ impl TestRun<'_> {
             Err(RunStop::Failed(mut failure)) => {
                 for damage in &unpoisoned(&self.state).damage {
                     failure.message = format!("{}\n{}", failure.message, damage.description);
+                }
+                if let Some(step) = &unpoisoned(&self.state).step_failure {
+                    failure.message = format!("{}\n{}", failure.message, step.message);
                 }
                 result.failure = Some(failure);
                 result.logs = member_logs(self.fork, Some(servers)).await;
@@ -87,16 +91,22 @@ impl TestRun<'_> {
             }));
         }
         let state = unpoisoned(&self.state);
+        result.not_tested.clone_from(&state.not_tested);
         result.unobserved_faults = state.unobserved_faults;
         result.damaged_files = state.damage.iter().map(|damage| damage.path.clone()).collect();
         result
     }
 
-    async fn check_history(&self) -> Result<(), RunStop> {
+    pub(super) async fn check_history(&self) -> Result<(), RunStop> {
         let history = self.clients.history.clone();
         if !self.test.has_register() {
             let final_from = unpoisoned(&self.state).final_from.take().unwrap_or(usize::MAX);
-            return set::check(&history.log(), final_from, self.test.rules)
+            let rules = self.test.rules;
+            // Parallel runs share this thread.
+            let verdict =
+                task::spawn_blocking(move || set::check(&history.log(), final_from, rules)).await;
+            return verdict
+                .map_err(|e| Error::from(std::io::Error::other(e)))?
                 .map_err(RunStop::Failed);
         }
         let deadline = std::time::Instant::now() + self.test.check_timeout;

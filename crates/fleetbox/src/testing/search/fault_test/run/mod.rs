@@ -1,23 +1,28 @@
 //! One run of a fault test, on a fork of its own.
 //!
-//! The servers start, and `formation` waits until they work. `faults` injects the plan under load, with the `quiet` rounds
-//! that a register needs. Then come the `recovery` and the `proof` that each member is back. `judge` gathers what happened,
-//! and `verdict` decides.
+//! The servers are `saved` ones, or they start and get their `preload`. `formation` waits until they work. `faults` injects the
+//! plan under load, with the user's `steps` and the `quiet` rounds that a register needs. Then come the `recovery` and the
+//! `proof` that each member is back. `judge` gathers what happened, and `verdict` decides.
 
 mod faults;
 mod formation;
 mod judge;
+mod preload;
 mod proof;
 mod quiet;
 mod recovery;
+mod saved;
+mod steps;
 mod verdict;
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
+pub(super) use self::saved::SavedRun;
+use self::steps::FailedStep;
 pub(super) use self::verdict::RunStop;
 use super::FaultTest;
 use super::clients::{ClientProgress, Clients};
@@ -33,13 +38,25 @@ use crate::base::mutex::unpoisoned;
 use crate::testing::search::History;
 use crate::testing::search::explore::RunResult;
 use crate::testing::search::forks::SearchPart;
-use crate::testing::search::report::{RunFailure, SearchWarningKind};
+use crate::testing::search::report::{RunFailure, SearchWarning, SearchWarningKind};
 use crate::testing::search::servers::{ServerRules, Servers};
 
 const PREPARATION_TIMEOUT: Duration = Duration::from_mins(5);
 
 #[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
 struct RunState {
+    /// When the servers were started, unless they were forked.
+    started: Option<Instant>,
+    /// The cluster has been ready for its faults.
+    has_settled: bool,
+    disturbance: Option<&'static str>,
+    /// Other than a `run` step.
+    has_had_real_fault: bool,
+    /// Those of the current phase.
+    failed_steps: Vec<FailedStep>,
+    step_failure: Option<SearchWarning>,
+    not_tested: Vec<String>,
     leader: Option<usize>,
     /// Whether writes must succeed during the current phase.
     needs_progress: bool,
@@ -63,9 +80,10 @@ struct AppliedDamage {
 
 pub(super) struct TestRun<'a> {
     test: &'a FaultTest,
-    fork: &'a Cluster,
+    pub fork: &'a Cluster,
     profile: &'a SystemProfile,
     plan: &'a FaultPlan,
+    saved: Option<&'a SavedRun>,
     pub vms: Vec<Vm>,
     pub clients: Clients<'a>,
     witness: Witness,
@@ -82,18 +100,18 @@ impl<'a> TestRun<'a> {
         fork: &'a Cluster,
         profile: &'a SystemProfile,
         plan: &'a FaultPlan,
+        saved: Option<&'a SavedRun>,
     ) -> Result<Self> {
         let vms = test.members_of(fork)?;
-        let history = History::new();
+        let history = saved.map_or_else(History::new, |saved| saved.history.fork());
+        let has_step = |kind| plan.steps().iter().any(|step| step.fault.kind() == kind);
         let rules = ServerRules {
             start: test.start.clone(),
             allowed_exits: test.allowed_exits.clone(),
             allowed_health: AllowedHealth::new(&test.settings.allowed)?,
             profiles: profile.servers.clone(),
-            will_move_clocks: plan
-                .steps()
-                .iter()
-                .any(|step| step.fault.kind() == PlanKind::ClockJump),
+            will_move_clocks: has_step(PlanKind::ClockJump),
+            may_be_upgraded: has_step(PlanKind::Run),
         };
         let servers = Servers::new(fork, &vms, rules, &history);
         let are_guests_real = vms[0].is_able(|can| can.guest);
@@ -108,6 +126,7 @@ impl<'a> TestRun<'a> {
             fork,
             profile,
             plan,
+            saved,
             vms,
             clients: Clients::new(test, servers, history, profile.leader),
             witness,
@@ -119,36 +138,24 @@ impl<'a> TestRun<'a> {
 
     /// With an empty plan, this is the control of the proof: it shows whether a healthy cluster passes that.
     pub(super) async fn run_plan(&self, check: SearchPart<'_>) -> Result<RunResult> {
-        // A power cut must not take the programs and settings that the setup has copied.
-        if self.plan.steps().iter().any(|step| step.fault.kind().cuts_power()) {
-            try_join_all(
-                self.fork
-                    .iter()
-                    .map(async |vm| vm.command("sync").timeout(PREPARATION_TIMEOUT).run().await),
-            )
-            .await?;
-        }
-        self.start_servers().await?;
-        let started = Instant::now();
         let steps = async {
-            self.await_ready().await?;
-            let under_load = self.clients.during(Box::pin(self.inject_and_recover(started)));
+            self.prepare().await?;
+            let under_load = self.clients.during(Box::pin(self.inject_and_recover()));
             self.witness.during(&self.clients.servers, Box::pin(under_load)).await?;
             // Finding the leader may write, and Jepsen's checkers expect the final reads to come last.
             let leader = if self.may_stay_down() { Ok(None) } else { self.find_leader().await };
             self.read_finally().await?;
-            leader.map(drop)
+            leader?;
+            unpoisoned(&self.state)
+                .step_failure
+                .take()
+                .map_or(Ok(()), |why| Err(RunStop::Inconclusive(why)))
         };
         self.judge(self.watched(steps).await.err(), Some(check)).await
     }
 
-    async fn inject_and_recover(&self, started: Instant) -> Result<(), RunStop> {
-        self.form().await?;
-        if self.test.ready.is_none() && started.elapsed() < self.profile.formation_time {
-            // Some systems acknowledge writes long before they could survive a fault.
-            sleep_until(started + self.profile.formation_time).await;
-            self.find_leader().await?;
-        }
+    async fn inject_and_recover(&self) -> Result<(), RunStop> {
+        self.settle().await?;
         for phase in phases(self.plan) {
             self.run_phase(phase).await?;
         }
@@ -170,10 +177,25 @@ impl<'a> TestRun<'a> {
         unpoisoned(&self.state).has_failed_proof
     }
 
+    /// In a fork of the running cluster, it only connects to them.
     pub(super) async fn start_servers(&self) -> Result<()> {
-        try_join_all(self.fork.iter().map(|vm| self.act(vm, ServerAction::StartAfterBoot)))
-            .await
-            .map(drop)
+        if let Some(saved) = self.saved {
+            return self.resume(saved).await;
+        }
+        // A power cut must not take the programs and settings that the setup has copied.
+        if self.can_be_saved()
+            || self.plan.steps().iter().any(|step| step.fault.kind().cuts_power())
+        {
+            try_join_all(
+                self.fork
+                    .iter()
+                    .map(async |vm| vm.command("sync").timeout(PREPARATION_TIMEOUT).run().await),
+            )
+            .await?;
+        }
+        try_join_all(self.fork.iter().map(|vm| self.act(vm, ServerAction::StartAfterBoot))).await?;
+        unpoisoned(&self.state).started = Some(Instant::now());
+        Ok(())
     }
 
     /// Ends the steps early if the history is full, or if a server has trouble, which `judge` then reports.

@@ -85,7 +85,7 @@ impl TestRun<'_> {
         let steps: Vec<_> = labels.clone().map(isolate).collect();
 
         rest(true);
-        self.witness.begin_phase().await;
+        self.witness.begin_phase(true).await;
         let isolations = try_join_all(labels.map(|vm| self.fork.isolate(vm))).await?;
         let began = Instant::now();
         for step in &steps {

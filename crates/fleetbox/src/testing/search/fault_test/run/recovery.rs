@@ -96,7 +96,8 @@ impl TestRun<'_> {
                     self.patience.as_secs()
                 ));
             }
-            sleep(RETRY_INTERVAL).await;
+            let pause = self.clients.progress.borrow().read_pause() / 4;
+            sleep(pause.min(self.patience).max(RETRY_INTERVAL)).await;
         }
     }
 }

@@ -47,6 +47,7 @@ pub(super) fn decide(facts: RunFacts) -> Result<(), RunStop> {
     let trouble = facts.trouble.map(|trouble| match trouble {
         ServerTrouble::Crashed(why) => crash(why),
         ServerTrouble::CannotRun(why) => ServerTrouble::start_error(&why).into(),
+        ServerTrouble::BadClient(why) => ServerTrouble::client_error(&why).into(),
         ServerTrouble::AgentLost(why) => unhealthy(why),
     });
     let missed = (!facts.missed_faults.is_empty()).then(|| {

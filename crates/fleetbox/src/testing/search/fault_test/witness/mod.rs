@@ -154,9 +154,9 @@ impl Witness {
         drop(timeout(EVIDENCE_TIMEOUT, self.evidence.subscribe().wait_for(condition)).await);
     }
 
-    /// Forgets the previous phase. Each VM keeps one sample, which shows it without faults.
-    pub(super) async fn begin_phase(&self) {
-        let calm_since = if self.evidence.borrow().faults.is_empty() {
+    /// Forgets the previous phase. Each VM keeps one sample, which shows it without faults unless the phase cannot wait for that.
+    pub(super) async fn begin_phase(&self, needs_calm: bool) {
+        let calm_since = if !needs_calm || self.evidence.borrow().faults.is_empty() {
             Duration::ZERO
         } else {
             self.history.elapsed()

@@ -1,0 +1,384 @@
+//! The clients of one run. The host starts each operation and records its end, so no guest clock affects the history.
+//!
+//! The loops here decide when a client works, at the speed that `pace` allows. `operations` does the work.
+
+mod operations;
+mod pace;
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use serde_json::json;
+use tokio::sync::{Mutex, Notify, watch};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use self::operations::{exit_code, output_of};
+use self::pace::{OPERATIONS_MAX, VALUES_MAX};
+use super::FaultTest;
+use crate::base::erased::join::join_all;
+use crate::testing::search::agent::MemberRequest;
+use crate::testing::search::check::{CAS, READ};
+use crate::testing::search::history::{History, ReadResult};
+use crate::testing::search::servers::{ServerMember, Servers};
+
+const COMMAND_INTERVAL: Duration = Duration::from_millis(50);
+/// The timeout of an operation until the system has been measured, and while its programs are being loaded.
+const FIRST_TIMEOUT: Duration = Duration::from_secs(30);
+/// After a failure, a client leaves the processor to the servers that are recovering.
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// The same while servers are starting, which takes more work.
+const RETRY_INTERVAL_AT_START: Duration = Duration::from_secs(1);
+const LEADER_INTERVAL: Duration = Duration::from_secs(2);
+/// The client that asks for the leader and makes the final reads.
+const PROBE: usize = 0;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ClientCommand {
+    Write,
+    Read,
+    Leader,
+    Ready,
+    /// A writer also makes some of its writes like this.
+    Cas,
+}
+
+#[derive(Clone, Copy)]
+struct ClientId {
+    member: usize,
+    number: usize,
+}
+
+#[derive(Default)]
+pub(super) struct ClientProgress {
+    pub operations: usize,
+    pub acknowledged: usize,
+    values_read: usize,
+    /// The size of the largest read, and how long it took.
+    set_size: usize,
+    pub read_time: Duration,
+    pub lost_client: Option<LostClient>,
+    /// The writers make no pauses, and the readers rest.
+    pub is_preloading: bool,
+    /// Of the operations that succeeded.
+    pub slowest: Duration,
+    pub has_swapped: bool,
+    /// How many writes of the writers are under way.
+    pub writing: usize,
+    reading: usize,
+    /// The writers start no operation.
+    pub is_quiet: bool,
+    pub members: Vec<MemberProgress>,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct MemberProgress {
+    /// When the latest acknowledged write began.
+    pub written: Option<Instant>,
+    pub has_read: bool,
+    /// Its clients start no operation.
+    pub is_resting: bool,
+    /// Its VM is paused, so its operations do not time out.
+    pub is_paused: bool,
+    /// How the latest run of each [`ClientCommand`] failed.
+    errors: [Option<String>; 5],
+}
+
+impl MemberProgress {
+    pub(super) fn has_failed(&self, command: ClientCommand) -> bool {
+        self.errors[command as usize].is_some()
+    }
+}
+
+impl ClientProgress {
+    pub(super) fn has_write_since(&self, since: Instant) -> bool {
+        self.members.iter().any(|member| member.written >= Some(since))
+    }
+
+    pub(super) fn read_pause(&self) -> Duration {
+        pace::read_pause(self.set_size, self.values_read)
+    }
+
+    fn note_read(&mut self, values: usize, time: Duration) {
+        self.values_read += values;
+        if values >= self.set_size {
+            self.set_size = values;
+            self.read_time = time;
+        }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.operations >= OPERATIONS_MAX || self.values_read >= VALUES_MAX
+    }
+}
+
+/// A request to which a long-lived client has not replied.
+pub(super) struct LostClient {
+    pub began: Instant,
+    pub why: String,
+}
+
+pub(super) struct Clients<'a> {
+    test: &'a FaultTest,
+    pub servers: Servers,
+    pub history: History,
+    pub progress: watch::Sender<ClientProgress>,
+    /// A change also applies to the operations that are under way.
+    pub timeout: watch::Sender<Duration>,
+    /// The command that only succeeds on the leader.
+    leader: Option<ClientCommand>,
+    /// Each member's probe runs one command at a time.
+    probes: Vec<Mutex<()>>,
+    /// Asks a member's probe for one more read.
+    pub extra_reads: Vec<Notify>,
+    next_shell: AtomicUsize,
+    pub next_value: AtomicU32,
+    /// What a compare-and-set expects: the register's latest known value, or 0.
+    latest_value: AtomicU32,
+}
+
+impl<'a> Clients<'a> {
+    pub(super) fn new(
+        test: &'a FaultTest,
+        mut servers: Servers,
+        history: History,
+        leader: Option<ClientCommand>,
+    ) -> Self {
+        servers.define(test.write_function(), &test.write);
+        servers.define(READ, &test.read);
+        servers.define(CAS, test.cas.as_deref().unwrap_or_default());
+        servers.define("leader", test.leader.as_deref().unwrap_or_default());
+        servers.define("ready", test.ready.as_deref().unwrap_or_default());
+        servers.define("client", test.load.client.as_deref().unwrap_or_default());
+        servers.define("preload", test.load.preload_command.as_deref().unwrap_or_default());
+        for (number, step) in test.load.steps.iter().enumerate() {
+            servers.define(&format!("step_{number}"), &step.command);
+        }
+        let members = vec![MemberProgress::default(); servers.members.len()];
+        Self {
+            test,
+            servers,
+            history,
+            leader,
+            probes: members.iter().map(|_| Mutex::default()).collect(),
+            extra_reads: members.iter().map(|_| Notify::new()).collect(),
+            progress: watch::Sender::new(ClientProgress { members, ..ClientProgress::default() }),
+            timeout: watch::Sender::new(
+                test.operation_timeout.unwrap_or(FIRST_TIMEOUT.min(test.recovery_timeout)),
+            ),
+            next_shell: AtomicUsize::new(2 * test.clients + 2),
+            next_value: AtomicU32::new(test.first_value()),
+            latest_value: AtomicU32::new(0),
+        }
+    }
+
+    /// Keeps all writers and readers busy during `work`. The operations that are then under way end as unknown.
+    pub(super) async fn during<T>(&self, work: impl Future<Output = T>) -> T {
+        let numbers = PROBE + 1..=2 * self.test.clients;
+        let clients = (0..self.servers.members.len())
+            .flat_map(|member| numbers.clone().map(move |number| ClientId { member, number }));
+        let probes = (0..self.servers.members.len()).map(|member| self.keep_probing(member));
+        let result = tokio::select! {
+            result = work => result,
+            _ = join_all(clients.map(|client| self.keep_busy(client))) => unreachable!("clients never finish"),
+            _ = join_all(probes) => unreachable!("probes never finish"),
+        };
+        self.progress.send_modify(|progress| {
+            progress.writing = 0;
+            progress.reading = 0;
+        });
+        result
+    }
+
+    /// Makes the extra reads. If only the user's command shows who leads, it also runs that now and then.
+    async fn keep_probing(&self, member: usize) {
+        let extra_reads = async {
+            loop {
+                self.extra_reads[member].notified().await;
+                self.probe_one(member, ClientCommand::Read).await;
+            }
+        };
+        let leader = async {
+            let client = ClientId { member, number: 2 * self.test.clients + 1 };
+            let mut pause = LEADER_INTERVAL;
+            while self.leader == Some(ClientCommand::Leader) {
+                sleep(pause).await;
+                let began = Instant::now();
+                self.run(client, ClientCommand::Leader).await;
+                // A slow command must not take the processor from the workload.
+                pause = LEADER_INTERVAL.max(began.elapsed() * 4);
+            }
+        };
+        tokio::join!(extra_reads, leader);
+    }
+
+    async fn keep_busy(&self, client: ClientId) {
+        if client.number <= self.test.clients {
+            self.keep_writing(client).await;
+        } else {
+            self.keep_reading(client).await;
+        }
+        std::future::pending::<()>().await;
+    }
+
+    async fn keep_writing(&self, client: ClientId) {
+        let mut has_succeeded = true;
+        let mut batch = 1;
+        while !self.progress.borrow().is_full() {
+            self.wait_for(Duration::MAX, |progress| !progress.members[client.member].is_resting)
+                .await;
+            let began = Instant::now();
+            // After an outage, a blind write could overwrite the evidence that a register has lost its value.
+            if self.test.has_register() && !has_succeeded {
+                self.run(client, ClientCommand::Read).await;
+            }
+            self.wait_for(Duration::MAX, |progress| !progress.is_quiet).await;
+            self.progress.send_modify(|progress| progress.writing += 1);
+            has_succeeded = self.run_batch(client, ClientCommand::Write, batch).await;
+            self.progress.send_modify(|progress| progress.writing -= 1);
+
+            let pause = self.pause_after(batch, has_succeeded);
+            // The writes of a batch overlap, and any of them could explain a register's value.
+            let may_batch = self.test.load.client.is_some()
+                && !self.test.has_register()
+                && self.interval().is_zero();
+            batch = if may_batch && has_succeeded {
+                pace::next_batch(batch, began.elapsed())
+            } else {
+                1
+            };
+            sleep_until(began + pause).await;
+        }
+    }
+
+    async fn keep_reading(&self, client: ClientId) {
+        while !self.progress.borrow().is_full() {
+            self.wait_for(Duration::MAX, |progress| {
+                !progress.is_preloading && !progress.members[client.member].is_resting
+            })
+            .await;
+            let began = Instant::now();
+            self.progress.send_modify(|progress| progress.reading += 1);
+            let has_succeeded = self.run(client, ClientCommand::Read).await;
+            self.progress.send_modify(|progress| progress.reading -= 1);
+            let for_size =
+                if has_succeeded { self.progress.borrow().read_pause() } else { Duration::ZERO };
+            sleep_until(began + self.pause_after(1, has_succeeded).max(for_size)).await;
+        }
+    }
+
+    fn interval(&self) -> Duration {
+        match self.test.interval {
+            _ if self.progress.borrow().is_preloading => Duration::ZERO,
+            Some(interval) => interval,
+            None if self.test.load.client.is_some() => Duration::ZERO,
+            None => COMMAND_INTERVAL,
+        }
+    }
+
+    /// The time from the start of these operations to the client's next one.
+    fn pause_after(&self, count: usize, has_succeeded: bool) -> Duration {
+        let mut pause = self.interval();
+        if self.test.load.client.is_some() {
+            let writers = self.test.clients * self.servers.members.len();
+            pause = pause
+                .max(pace::operation_pause(count * writers, self.progress.borrow().operations));
+        }
+        if has_succeeded { pause } else { pause.max(self.retry_interval()) }
+    }
+
+    fn retry_interval(&self) -> Duration {
+        let is_starting = self.progress.borrow().acknowledged == 0
+            && self.history.log().inherited == 0
+            || self.servers.members.iter().any(|member| member.agent().is_none());
+        if is_starting { RETRY_INTERVAL_AT_START } else { RETRY_INTERVAL }
+    }
+
+    /// Runs the command once on every member, and returns those on which it succeeded.
+    pub(super) async fn probe(&self, command: ClientCommand) -> Vec<usize> {
+        let members = 0..self.servers.members.len();
+        let results = join_all(members.clone().map(|member| self.probe_one(member, command))).await;
+        members.filter(|member| results[*member]).collect()
+    }
+
+    pub(super) async fn probe_one(&self, member: usize, command: ClientCommand) -> bool {
+        let _turn = self.probes[member].lock().await;
+        self.run(ClientId { member, number: PROBE }, command).await
+    }
+
+    pub(super) async fn until_probe_is_idle(&self, member: usize) {
+        drop(self.probes[member].lock().await);
+    }
+
+    /// Returns whether the condition came true in time.
+    pub(super) async fn wait_for(
+        &self,
+        limit: Duration,
+        condition: impl FnMut(&ClientProgress) -> bool,
+    ) -> bool {
+        tokio::time::timeout(limit, self.progress.subscribe().wait_for(condition)).await.is_ok()
+    }
+
+    /// A line for each member on which the command's latest run failed.
+    pub(super) fn errors(&self, command: ClientCommand) -> String {
+        let progress = self.progress.borrow();
+        let members = self.servers.members.iter().zip(&progress.members);
+        members
+            .filter_map(|(server, member)| {
+                Some(format!("\n  {}: {}", server.label, member.errors[command as usize].as_ref()?))
+            })
+            .collect()
+    }
+
+    /// Runs one of the user's other commands in a shell of its own. The error says how it failed.
+    pub(super) async fn run_command(
+        &self,
+        member: &ServerMember,
+        name: &str,
+        limit: Duration,
+    ) -> Result<(), String> {
+        let agent = member.agent().ok_or("the VM is off")?;
+        let client = self.next_shell.fetch_add(1, Ordering::Relaxed);
+        tokio::select! {
+            answer = agent.ask(MemberRequest::Run { client, line: name.to_owned() }) => {
+                output_of(answer, exit_code).map(drop).map_err(|error| error.text)
+            }
+            () = member.until_new_agent() => Err("the VM has lost power".to_owned()),
+            () = sleep(limit) => Err(format!("it did not end within {} s", limit.as_secs())),
+        }
+    }
+
+    /// Records the values that the preload command has stored as acknowledged writes. Returns false if no member answers.
+    pub(super) async fn learn_values(&self) -> bool {
+        let reads = join_all((0..self.servers.members.len()).map(|member| self.peek(member))).await;
+        let mut values = BTreeSet::<u64>::new();
+        for read in reads.iter().flatten() {
+            match read {
+                ReadResult::Set(set) => values.extend(set.iter().copied().map(u64::from)),
+                ReadResult::Json(value) => values.extend(value.as_u64()),
+            }
+        }
+        for value in values.range(..u64::from(self.test.first_value())) {
+            self.invoke(
+                ClientId { member: 0, number: PROBE },
+                self.test.write_function(),
+                json!(value),
+            )
+            .ok();
+            self.progress.send_modify(|progress| progress.acknowledged += 1);
+        }
+        reads.iter().any(Option::is_some)
+    }
+
+    /// Lets the operations that are under way end, and starts no others meanwhile.
+    pub(super) async fn drain(&self) {
+        let rest = |is_resting| {
+            self.progress.send_modify(|progress| {
+                progress.members.iter_mut().for_each(|it| it.is_resting = is_resting)
+            });
+        };
+        rest(true);
+        self.wait_for(Duration::MAX, |progress| progress.writing + progress.reading == 0).await;
+        rest(false);
+    }
+}

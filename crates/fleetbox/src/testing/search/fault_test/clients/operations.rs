@@ -1,0 +1,323 @@
+//! Carries out operations, as commands or through a long-lived client, and records them in the history.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::{ClientCommand, ClientId, Clients, LostClient, PROBE};
+use crate::base::error::Result;
+use crate::base::untrusted::console::harmless;
+use crate::testing::search::agent::{MemberAgent, MemberRequest};
+use crate::testing::search::check::{CAS, READ};
+use crate::testing::search::history::{Operation, ReadResult};
+use crate::testing::search::replies::{MemberAnswer, NO_EFFECT};
+
+#[derive(Clone)]
+pub(super) struct ClientError {
+    /// `None` if there was no answer.
+    code: Option<i32>,
+    pub text: String,
+}
+
+impl ClientError {
+    fn timeout(timeout: Duration) -> Self {
+        Self { code: None, text: format!("timed out after {:.1} s", timeout.as_secs_f64()) }
+    }
+}
+
+type ClientOutput = Result<String, ClientError>;
+
+struct ClientRequest {
+    /// The name of the command, and of the operation in the history.
+    function: &'static str,
+    value: u32,
+    expected: u32,
+    operation: Option<Operation>,
+}
+
+impl ClientRequest {
+    fn unrecorded(function: &'static str) -> Self {
+        Self { function, value: 0, expected: 0, operation: None }
+    }
+
+    fn for_shell(&self) -> String {
+        match self {
+            Self { function, value: 0, .. } => (*function).to_owned(),
+            Self { function, value, expected, .. } => format!("{function} {value} {expected}"),
+        }
+    }
+
+    fn for_long_lived(&self) -> String {
+        match self.function {
+            READ => "read".to_owned(),
+            CAS => format!("cas {} {}", self.expected, self.value),
+            _ => format!("write {}", self.value),
+        }
+    }
+}
+
+impl Clients<'_> {
+    pub(super) async fn run(&self, client: ClientId, command: ClientCommand) -> bool {
+        self.run_batch(client, command, 1).await
+    }
+
+    /// Returns whether all have succeeded. Only a long-lived client takes several. They all begin now as far as the history is
+    /// concerned, which can never make a correct system look wrong.
+    pub(super) async fn run_batch(
+        &self,
+        client: ClientId,
+        command: ClientCommand,
+        count: usize,
+    ) -> bool {
+        let server = &self.servers.members[client.member];
+        let Some(agent) = server.agent() else {
+            self.history.note_leader(&server.label, false);
+            return false;
+        };
+        let began = Instant::now();
+        let requests = (0..count).map(|_| self.begin(client, command)).collect();
+        let mut all_succeeded = true;
+        let mut on_output = |request, output: ClientOutput| {
+            all_succeeded &= output.is_ok();
+            self.record(request, &output, began);
+            self.count(client, command, output.err(), began);
+        };
+        self.execute(&agent, client, requests, &mut on_output).await;
+        all_succeeded
+    }
+
+    /// A read that the checkers do not see.
+    pub(super) async fn peek(&self, member: usize) -> Option<ReadResult> {
+        let agent = self.servers.members[member].agent()?;
+        let mut result = None;
+        let mut on_output =
+            |_, output: ClientOutput| result = output.ok().map(|text| self.parse(&text));
+        let requests = vec![ClientRequest::unrecorded(READ)];
+        self.execute(&agent, ClientId { member, number: PROBE }, requests, &mut on_output).await;
+        result
+    }
+
+    pub(super) fn invoke(&self, client: ClientId, function: &str, argument: Value) -> Operation {
+        let label = Arc::clone(&self.servers.members[client.member].label);
+        let number = client.number * self.servers.members.len() + client.member;
+        self.history.invoke_on(Some(label), number as u32, function, argument)
+    }
+
+    fn begin(&self, client: ClientId, command: ClientCommand) -> ClientRequest {
+        match command {
+            ClientCommand::Leader => ClientRequest::unrecorded("leader"),
+            ClientCommand::Ready => ClientRequest::unrecorded("ready"),
+            ClientCommand::Read => ClientRequest {
+                operation: Some(self.invoke(client, READ, Value::Null)),
+                ..ClientRequest::unrecorded(READ)
+            },
+            ClientCommand::Write | ClientCommand::Cas => {
+                let value = self.next_value.fetch_add(1, Ordering::Relaxed);
+                let expected = self.latest_value.load(Ordering::Relaxed);
+                // A probe must only fail if its member cannot write.
+                let wants_cas = command == ClientCommand::Cas
+                    || client.number != PROBE && !value.is_multiple_of(3);
+                let is_cas = wants_cas && self.test.has_cas() && expected != 0;
+                let function = if is_cas { CAS } else { self.test.write_function() };
+                let argument = if is_cas { json!([expected, value]) } else { json!(value) };
+                ClientRequest {
+                    function,
+                    value,
+                    expected,
+                    operation: Some(self.invoke(client, function, argument)),
+                }
+            }
+        }
+    }
+
+    fn is_long_lived(&self, request: &ClientRequest) -> bool {
+        match request.function {
+            CAS => self.test.load.has_client_cas,
+            function => {
+                self.test.load.client.is_some()
+                    && [READ, self.test.write_function()].contains(&function)
+            }
+        }
+    }
+
+    /// The requests share one timeout.
+    async fn execute(
+        &self,
+        agent: &MemberAgent,
+        client: ClientId,
+        mut requests: Vec<ClientRequest>,
+        on_output: &mut (dyn FnMut(ClientRequest, ClientOutput) + Send),
+    ) {
+        let mut time_out = pin!(self.time_out(client.member));
+        if !self.is_long_lived(&requests[0]) {
+            let request = requests.remove(0);
+            let output = tokio::select! {
+                answer = agent.ask(MemberRequest::Run { client: client.number, line: request.for_shell() }) => output_of(answer, exit_code),
+                timeout = time_out => Err(ClientError::timeout(timeout)),
+            };
+            return on_output(request, output);
+        }
+        let lines: Vec<_> = requests.iter().map(ClientRequest::for_long_lived).collect();
+        for (request, pending) in requests.into_iter().zip(agent.send_lines(client.number, &lines))
+        {
+            tokio::select! {
+                biased;
+                answer = pending.answer() => on_output(request, output_of(answer, reply_word)),
+                // Dropping the other requests records their outcomes as unknown.
+                timeout = &mut time_out => return on_output(request, Err(ClientError::timeout(timeout))),
+            }
+        }
+    }
+
+    fn record(&self, request: ClientRequest, output: &ClientOutput, began: Instant) {
+        if let Err(ClientError { code: None, text }) = output
+            && self.is_long_lived(&request)
+        {
+            self.progress.send_modify(|progress| {
+                progress.lost_client = Some(LostClient { began, why: text.clone() })
+            });
+        }
+        let Some(operation) = request.operation else { return };
+        match output {
+            Ok(text) if request.function == READ => {
+                let result = self.parse(text);
+                match &result {
+                    ReadResult::Set(values) => self
+                        .progress
+                        .send_modify(|progress| progress.note_read(values.len(), began.elapsed())),
+                    ReadResult::Json(value) => self
+                        .latest_value
+                        .store(value.as_u64().unwrap_or(0) as u32, Ordering::Relaxed),
+                }
+                operation.returns(result);
+            }
+            Ok(_) => {
+                self.latest_value.store(request.value, Ordering::Relaxed);
+                if request.function == CAS {
+                    self.progress.send_modify(|progress| progress.has_swapped = true);
+                }
+                operation.ok();
+            }
+            Err(error) if request.function == READ || error.code == Some(NO_EFFECT) => {
+                operation.fail()
+            }
+            Err(_) => drop(operation),
+        }
+    }
+
+    fn parse(&self, output: &str) -> ReadResult {
+        if self.test.load.client.is_some() {
+            parse_read(&output.replace([' ', '\t'], "\n"), self.test.has_register())
+        } else {
+            parse_read(output, self.test.has_register())
+        }
+    }
+
+    fn count(
+        &self,
+        client: ClientId,
+        command: ClientCommand,
+        error: Option<ClientError>,
+        began: Instant,
+    ) {
+        let has_succeeded = error.is_none();
+        if self.leader == Some(command) {
+            self.history.note_leader(&self.servers.members[client.member].label, has_succeeded);
+        }
+        self.progress.send_modify(|progress| {
+            let member = &mut progress.members[client.member];
+            member.errors[command as usize] = error.map(|error| error.text);
+            member.has_read |= has_succeeded && command == ClientCommand::Read;
+            progress.operations += 1;
+            if has_succeeded {
+                progress.slowest = progress.slowest.max(began.elapsed());
+            }
+            if has_succeeded && command == ClientCommand::Write {
+                progress.acknowledged += 1;
+                member.written = member.written.max(Some(began));
+            }
+        });
+    }
+
+    /// The time starts again after a pause. What a server answers right after waking up is the point of pausing it.
+    async fn time_out(&self, member: usize) -> Duration {
+        loop {
+            self.wait_for(Duration::MAX, |progress| !progress.members[member].is_paused).await;
+            tokio::select! {
+                timeout = self.time_out_from_now() => return timeout,
+                _ = self.wait_for(Duration::MAX, |progress| progress.members[member].is_paused) => {}
+            }
+        }
+    }
+
+    async fn time_out_from_now(&self) -> Duration {
+        let began = Instant::now();
+        let mut timeouts = self.timeout.subscribe();
+        loop {
+            let timeout = *timeouts.borrow_and_update();
+            if tokio::time::timeout_at(began + timeout, timeouts.changed()).await.is_err() {
+                return timeout;
+            }
+        }
+    }
+}
+
+pub(super) fn exit_code(code: i32) -> String {
+    format!("exit code {code}")
+}
+
+fn reply_word(code: i32) -> String {
+    if code == NO_EFFECT { "fail" } else { "unknown" }.to_owned()
+}
+
+pub(super) fn output_of(
+    answer: Result<MemberAnswer>,
+    name_code: fn(i32) -> String,
+) -> ClientOutput {
+    let answer = answer.map_err(|e| ClientError { code: None, text: e.line() })?;
+    if answer.code == Some(0) {
+        return Ok(answer.output);
+    }
+    let said = if answer.errors.trim().is_empty() { &answer.output } else { &answer.errors };
+    let said = harmless(format!("{:.500}", said.trim()).as_bytes()).replace('\n', " ");
+    let text = match answer.code.map(name_code) {
+        Some(code) if said.is_empty() => code,
+        Some(code) => format!("{code}: {said}"),
+        None => said,
+    };
+    Err(ClientError { code: answer.code, text })
+}
+
+/// Output that is not a list of numbers becomes a JSON string, which the checkers report as unexpected.
+fn parse_read(output: &str, is_register: bool) -> ReadResult {
+    let garbage = |text: &str| ReadResult::Json(harmless(format!("{text:.100}").as_bytes()).into());
+    let lines = output.lines().map(str::trim).filter(|line| !line.is_empty());
+    match lines.map(|line| line.parse().map_err(|_| line)).collect::<Result<Vec<u32>, _>>() {
+        Err(line) => garbage(line),
+        Ok(values) if !is_register => ReadResult::Set(values),
+        Ok(values) if values.len() <= 1 => ReadResult::Json(json!(values.first())),
+        Ok(_) => garbage(output),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blank_lines_are_skipped_and_other_text_is_kept() {
+        for (output, is_register, expected) in [
+            (" 2\r\n\r\n1", false, json!([2, 1])),
+            ("1\nLOADING\n", false, json!("LOADING")),
+            ("\n", true, json!(null)),
+            ("7\n", true, json!(7)),
+            ("7\n8", true, json!("7\n8")),
+        ] {
+            assert_eq!(json!(parse_read(output, is_register)), expected);
+        }
+    }
+}

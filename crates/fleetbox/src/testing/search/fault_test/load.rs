@@ -1,0 +1,142 @@
+//! The settings of a [`FaultTest`] under real load: a long-lived client, aged data, steps of the user's own, and parallel runs.
+
+use std::time::Duration;
+
+use super::FaultTest;
+use crate::api::cluster::{FaultPlan, MemberRole, PlanStep, PlannedFault};
+use crate::base::error::{Error, Result};
+
+/// Each read returns the whole set. The preload command may store the numbers up to this one.
+pub(super) const PRELOAD_MAX: u32 = 100_000;
+const JOBS_MAX: usize = 256;
+
+#[derive(Debug, Default)]
+pub(super) struct LoadSettings {
+    pub client: Option<String>,
+    pub has_client_cas: bool,
+    pub preload: usize,
+    pub preload_command: Option<String>,
+    pub steps: Vec<UserStep>,
+    pub jobs: Option<usize>,
+    pub has_fresh_servers: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct UserStep {
+    pub name: String,
+    pub command: String,
+}
+
+impl FaultTest {
+    /// Creates a test whose operations go to a long-lived program, which is much faster than a process for each.
+    ///
+    /// The program reads the lines `ID write VALUE` and `ID read`, and answers each in turn with one line: `ID ok`, followed by
+    /// the values for a read, `ID fail` if the request definitely had no effect, or `ID unknown`. Each member runs several
+    /// copies. One that hangs or exits during a fault is started again.
+    pub fn with_client(line: impl Into<String>) -> Self {
+        let mut test = Self::new("", "");
+        test.settings.commands.clear();
+        test.load.client = Some(test.settings.show_command("client", line.into()));
+        test
+    }
+
+    /// Also sends `ID cas EXPECTED VALUE` to the [long-lived client](FaultTest::with_client), which implies a
+    /// [register](FaultTest::register).
+    pub fn client_cas(mut self, has_cas: bool) -> Self {
+        self.load.has_client_cas = has_cas;
+        self
+    }
+
+    /// Makes at least this many writes before the cluster is saved, up to 100,000. Every run checks them. Default: 0.
+    pub fn preload(mut self, writes: usize) -> Self {
+        self.load.preload = writes;
+        self
+    }
+
+    /// Runs this command before the cluster is saved, for up to an hour, on a member that accepts writes. It may store any data
+    /// that reads do not show, and numbers up to 100,000, which every run then checks. With [`FaultTest::damage`], they must be
+    /// below 96,000.
+    pub fn preload_command(mut self, line: impl Into<String>) -> Self {
+        self.load.preload_command = Some(self.settings.show_command("preload", line.into()));
+        self
+    }
+
+    /// Names a command, such as a compaction, a membership change or an upgrade. Scenarios and random plans run it on any
+    /// member, and your own plan can say `run MEMBER NAME`. Call it again for further commands.
+    ///
+    /// If the command fails during a fault, it is repeated after the healing. Any other failure makes the test inconclusive.
+    pub fn step(mut self, name: impl Into<String>, line: impl Into<String>) -> Self {
+        let name = name.into();
+        let command = self.settings.show_command(&format!("step {name}"), line.into());
+        self.load.steps.push(UserStep { name, command });
+        self
+    }
+
+    /// Sets how many plans run at once, from 1 to 256. Default: as many as have idle cores here, or one on a remote host.
+    pub fn jobs(mut self, count: usize) -> Self {
+        self.load.jobs = Some(count);
+        self
+    }
+
+    /// Starts the servers again for each run, instead of forking them once they are running.
+    pub fn fresh_servers(mut self, are_fresh: bool) -> Self {
+        self.load.has_fresh_servers = are_fresh;
+        self
+    }
+
+    pub(super) fn validate_load(&self) -> Result<()> {
+        let load = &self.load;
+        if load.preload > PRELOAD_MAX as usize {
+            let hint = "use at most 100,000, and add further data with --preload-command";
+            return Err(Error::refused(format!("cannot preload {} writes", load.preload), hint));
+        }
+        if let Some(jobs) = load.jobs.filter(|jobs| !(1..=JOBS_MAX).contains(jobs)) {
+            return Err(Error::refused(
+                format!("cannot run {jobs} plans at once"),
+                format!("use 1 to {JOBS_MAX}"),
+            ));
+        }
+        if load.has_client_cas && (load.client.is_none() || self.cas.is_some()) {
+            return Err(Error::refused(
+                "--client-cas needs --client, and replaces --cas",
+                "use one kind of client",
+            ));
+        }
+        self.validate_steps()
+    }
+
+    fn validate_steps(&self) -> Result<()> {
+        let hint = "define each step once, with --step NAME=COMMAND";
+        let mut names = Vec::new();
+        for UserStep { name, .. } in &self.load.steps {
+            if names.contains(&name) {
+                return Err(Error::refused(format!("two steps are named {name}"), hint));
+            }
+            names.push(name);
+            let fault = PlannedFault::Run { vm: MemberRole(0).to_string(), name: name.clone() };
+            FaultPlan::of([PlanStep::new(Duration::ZERO, Duration::from_secs(1), fault)])?;
+        }
+        for step in self.settings.plan.iter().flat_map(FaultPlan::steps) {
+            if matches!(&step.fault, PlannedFault::Run { name, .. } if !names.contains(&name)) {
+                return Err(Error::refused(
+                    format!("`{}` names an unknown step", step.fault),
+                    hint,
+                ));
+            }
+        }
+        let Some(chosen) = self.scenarios.as_ref().filter(|_| self.settings.plan.is_none()) else {
+            return Ok(());
+        };
+        if let Some(scenario) = chosen.iter().find(|it| it.needs_steps() && names.is_empty()) {
+            return Err(Error::refused(format!("scenario {scenario} has no step to run"), hint));
+        }
+        if !names.is_empty()
+            && self.settings.plans_max == 0
+            && !chosen.iter().any(|it| it.runs_steps())
+        {
+            let hint = "add step-partition, step-rolling or lagging-follower, or leave out --step";
+            return Err(Error::refused("none of the chosen scenarios runs a step", hint));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,167 @@
+//! A host on which a fault test runs. It saves the running cluster once, and gives each run a fork of that.
+//!
+//! If the VMs cannot be saved, or the system does not survive a fork, a run starts and preloads its own servers instead.
+
+use std::cell::Cell;
+
+use tokio::sync::OnceCell;
+
+use super::FaultTest;
+use super::profile::SystemProfile;
+use super::run::{SavedRun, TestRun};
+use crate::api::cluster::FaultPlan;
+use crate::api::snapshot::Snapshot;
+use crate::base::error::Result;
+use crate::engine::answer::Leased;
+use crate::testing::search::forks::ForkSource;
+use crate::testing::trial;
+
+/// Forking is given up once this many more forks have been disturbed than have worked.
+const DISTURBANCES_MAX: i64 = 2;
+
+pub(super) struct TestSite<'a> {
+    test: &'a FaultTest,
+    /// Of the VMs without running servers.
+    pub forks: ForkSource,
+    saved: OnceCell<Option<SavedCluster>>,
+}
+
+struct SavedCluster {
+    snapshot: Snapshot,
+    run: SavedRun,
+    disturbances: Cell<i64>,
+    _claim: Leased<()>,
+}
+
+impl Drop for SavedCluster {
+    fn drop(&mut self) {
+        trial::discard(&self.snapshot);
+    }
+}
+
+impl<'a> TestSite<'a> {
+    pub(super) fn new(test: &'a FaultTest, forks: ForkSource) -> Self {
+        Self { test, forks, saved: OnceCell::new() }
+    }
+
+    /// Makes this run the origin of all later ones. It cannot go on afterwards.
+    pub(super) async fn save(&self, run: &TestRun<'_>, profile: &SystemProfile) {
+        self.saved
+            .get_or_init(async || self.noting_failure(self.save_run(run, profile).await))
+            .await;
+    }
+
+    async fn save_run(
+        &self,
+        run: &TestRun<'_>,
+        profile: &SystemProfile,
+    ) -> Result<Option<SavedCluster>> {
+        self.test.settings.progress.say("saving the running cluster");
+        let leader = match profile.leader {
+            Some(command) => run.clients.probe(command).await.pop(),
+            None => None,
+        };
+        let (name, claim) = trial::claim(run.fork.engine(), "search").await?;
+        let parked = run.park(leader).await?;
+        let mut snapshot = run.fork.snapshot(name.as_str()).await?;
+        snapshot.may_boot = false;
+        Ok(Some(SavedCluster { snapshot, run: parked, disturbances: Cell::new(0), _claim: claim }))
+    }
+
+    fn noting_failure(&self, saved: Result<Option<SavedCluster>>) -> Option<SavedCluster> {
+        saved.unwrap_or_else(|e| {
+            let why = e.line();
+            self.test.settings.progress.say(&format!(
+                "each run starts its own servers, because they cannot be saved: {why}"
+            ));
+            None
+        })
+    }
+
+    /// A snapshot stays on its host, so each further host makes its own.
+    async fn start_and_save(&self, profile: &SystemProfile) -> Result<Option<SavedCluster>> {
+        let no_faults = FaultPlan::of([])?;
+        self.forks
+            .with(async |fork| {
+                let run = TestRun::new(self.test, fork, profile, &no_faults, None)?;
+                run.start_servers().await?;
+                // The runs that then start their own servers report what is wrong.
+                if run.warm_up().await.is_err() || run.disturbance().is_some() {
+                    return Ok(None);
+                }
+                self.save_run(&run, profile).await
+            })
+            .await
+    }
+
+    /// Calls `work` with a run whose servers are running. If forking has disturbed them, it does so once more with new ones.
+    pub(super) async fn with_run<T>(
+        &self,
+        profile: &SystemProfile,
+        plan: &FaultPlan,
+        mut work: impl AsyncFnMut(&TestRun<'_>) -> Result<T>,
+    ) -> Result<T> {
+        if profile.can_be_saved {
+            self.saved
+                .get_or_init(async || {
+                    self.noting_failure(Box::pin(self.start_and_save(profile)).await)
+                })
+                .await;
+        }
+        let mut saved =
+            self.saved_cluster().filter(|saved| saved.disturbances.get() < DISTURBANCES_MAX);
+        loop {
+            let of_saved =
+                saved.map(|saved| ForkSource::of(self.forks.start.forked(saved.snapshot.clone())));
+            let attempt = of_saved.as_ref().unwrap_or(&self.forks).with(async |fork| {
+                let run =
+                    TestRun::new(self.test, fork, profile, plan, saved.map(|saved| &saved.run))?;
+                run.start_servers().await?;
+                let result = work(&run).await;
+                Ok(RunAttempt { result, disturbance: run.disturbance() })
+            });
+            let attempt = attempt
+                .await
+                .unwrap_or_else(|e| RunAttempt { disturbance: Some(e.line()), result: Err(e) });
+            let Some(used) = saved.take() else { return attempt.result };
+            let Some(why) = attempt.disturbance else {
+                used.disturbances.update(|count| count - 1);
+                return attempt.result;
+            };
+            used.disturbances.update(|count| count + 1);
+            self.test.settings.progress.say(&format!(
+                "starting new servers, because forking has disturbed the cluster: {why}"
+            ));
+        }
+    }
+
+    fn saved_cluster(&self) -> Option<&SavedCluster> {
+        self.saved.get()?.as_ref()
+    }
+
+    /// How many clusters have idle cores on this host. A start waits for its memory by itself.
+    pub(super) fn capacity(&self) -> usize {
+        // VMs that cannot be saved may share something, such as a live mount.
+        let Some(saved) = self.saved_cluster().filter(|saved| saved.snapshot.host().is_none())
+        else {
+            return 1;
+        };
+        let cpus: usize = saved
+            .snapshot
+            .record()
+            .members
+            .iter()
+            .map(|member| member.record.spec.cpus as usize)
+            .sum();
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let load = std::fs::read_to_string("/proc/loadavg")
+            .ok()
+            .and_then(|text| text.split('.').next()?.parse().ok());
+        (cores.saturating_sub(load.unwrap_or(0)) / cpus).max(1)
+    }
+}
+
+struct RunAttempt<T> {
+    result: Result<T>,
+    disturbance: Option<String>,
+}
