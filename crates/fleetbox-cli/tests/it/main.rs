@@ -29,6 +29,8 @@ mod exec;
 mod fault;
 #[cfg(feature = "unstable-fake")]
 mod fault_test;
+#[cfg(all(feature = "unstable-fake", target_os = "linux"))]
+mod fault_test_load;
 #[cfg(feature = "unstable-fake")]
 mod fixture;
 mod guest;

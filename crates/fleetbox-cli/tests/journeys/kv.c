@@ -2,7 +2,8 @@
  *
  *   kv serve BUG    run this member's node, with its files in the current directory; $STORAGE is a format of kv-log.h
  *   kv add BUG N    add N through any node; exit 0 if acknowledged
- *   kv list BUG     print the set as this member has it; fail unless it leads */
+ *   kv list BUG     print the set as this member has it; fail unless it leads
+ *   kv client BUG   do both as a long-lived client */
 #include <arpa/inet.h>
 #include <errno.h>
 #include <fcntl.h>
@@ -217,6 +218,15 @@ static int list(void) {
     for (int i = 0; i < in.count; i++) printf("%d\n", in.values[i]);
     return 1;
 }
+static int client(void) {
+    for (char line[99], id[32]; fgets(line, sizeof line, stdin); puts(""), fflush(stdout)) {
+        int value, is_write = sscanf(line, "%31s write %d", id, &value) == 2;
+        int ok = is_write ? add(value) : ask(me, LIST, 0, 2) == YES;
+        printf("%s %s", id, ok ? "ok" : "unknown");
+        for (int i = 0; ok && i < in.count; i++) printf(" %d", in.values[i]);
+    }
+    return 0;
+}
 
 int main(int count, char **words) {
     char *addresses = getenv("FLEETBOX_ADDRESSES");
@@ -226,6 +236,7 @@ int main(int count, char **words) {
     const char *verb = count > 2 && bug < BUGS ? words[1] : "";
     if (!strcmp(verb, "serve")) serve();
     if (!strcmp(verb, "add") && count > 3) return !add(atoi(words[3]));
+    if (!strcmp(verb, "client")) return client();
     if (!strcmp(verb, "list")) return !list();
     return fputs("usage: see the top of kv.c\n", stderr), 2;
 }

@@ -1,0 +1,106 @@
+//! Long-lived clients, preloads, steps and parallel runs of `fault test`, on the fake backend.
+
+use crate::process::Ran;
+use crate::project::{Project, SOON};
+
+const ONE_KILL: &str = "--scenarios kill-leader --repeats 0";
+
+/// `on_restart` runs before a restarted server, and `on_request` before the client handles a request.
+fn line(on_restart: &str, on_request: &str, options: &str) -> String {
+    format!(
+        r#"fleetbox fault test --vms 1 --max-plans 0 --shrink-runs 0 --operation-timeout 3s --recovery-timeout 6s {options} \
+        --start 'if [ -e pid ]; then {on_restart}; fi; touch data; echo $BASHPID >pid; exec sleep 999' \
+        --client 'while read -r id verb value; do {on_request}
+            if ! {{ read -r pid <pid && read -r _ _ state _ </proc/$pid/stat && [[ $state = [RSD] ]]; }} 2>/dev/null; then echo $id fail
+            elif [ $verb = read ]; then echo $id ok $(<data)
+            else echo $value >>data; echo $id ok; fi
+        done'"#
+    )
+}
+
+fn test(on_restart: &str, on_request: &str, options: &str) -> Ran {
+    let project = Project::new();
+    let ran = project.run(&line(on_restart, on_request, options));
+    project.home.assert_no_cluster_within(SOON);
+    ran
+}
+
+#[track_caller]
+fn says(ran: &Ran, code: i32, words: &[&str]) {
+    let is_said = |word: &&str| ran.stdout.contains(word) || ran.stderr.contains(word);
+    assert!(ran.code == code && words.iter().all(is_said), "{ran:?}");
+}
+
+#[test]
+fn preloaded_values_are_checked() {
+    let options = format!("{ONE_KILL} --preload 50 --preload-command 'seq 100000 >>data'");
+    says(
+        &test("sed -i /^7$/d data", ":", &options),
+        1,
+        &["the final read lacks 7, which", "writes preloaded: 10"],
+    );
+    says(&test(":", ":", "--preload-command 'echo full >&2; exit 3'"), 2, &["exit code 3: full"]);
+}
+
+#[test]
+fn a_client_that_breaks_its_protocol_never_passes() {
+    for (on_request, why) in [
+        ("echo $id fail", "was due"),
+        ("yes", "printed 'y' when"),
+        ("cat /dev/zero", "more than 4 MiB"),
+        ("echo $id fine; continue", "which is no reply"),
+        ("[ $((++count)) -lt 200 ] || { echo oops >&2; exit; }", "the client exited: oops"),
+        ("[ $((++count)) -lt 200 ] || sleep 999", "timed out"),
+        ("[ ! -e restarted ] || echo hello", "printed 'hello'"),
+    ] {
+        says(&test("touch restarted", on_request, ONE_KILL), 2, &[why]);
+    }
+}
+
+#[test]
+fn a_client_may_exit_while_its_server_is_down() {
+    says(
+        &test(":", "kill -0 $(<pid)", &format!("{ONE_KILL} --interval 50ms --strict")),
+        0,
+        &["passed"],
+    );
+}
+
+#[test]
+fn a_step_has_its_effect_or_is_reported() {
+    let with_step = |command: &str, plan: &str| {
+        let test = line(
+            "[ -e upgraded ]",
+            ":",
+            &format!("--interval 50ms --repeats 1 --plan plan --step 'up={command}'"),
+        );
+        Project::new().run(&format!("printf '{plan}' >plan; {test}"))
+    };
+    let alone = "0s +1s run node-1 up";
+    let while_killed = r"0s +1500ms kill node-1\n1s +100ms run node-1 up";
+    says(&with_step("sleep 3; touch upgraded", while_killed), 0, &["faults: 2"]);
+    says(
+        &with_step("touch upgraded; kill -0 $(<pid)", while_killed),
+        0,
+        &["failed until they were healed"],
+    );
+    says(
+        &with_step("echo busy; false", alone),
+        5,
+        &["step up failed on node-1: exit code 1: busy"],
+    );
+    says(&with_step("sleep 999", alone), 5, &["did not end within"]);
+    says(&with_step("true", "0s +1s run node-1 down"), 2, &["names an unknown step"]);
+}
+
+#[test]
+fn an_outage_that_only_happens_in_parallel_is_neither_a_finding_nor_a_pass() {
+    let shared = tempfile::tempdir().unwrap();
+    let once = format!("! mkdir {}/slow || exec sleep 998", shared.path().display());
+    let ran = test(&once, ":", "--interval 50ms --jobs 2 --scenarios kill-leader,kill-leader");
+    says(
+        &ran,
+        5,
+        &["may have overloaded the host", "not in a run by itself", "scenarios: kill-leader"],
+    );
+}

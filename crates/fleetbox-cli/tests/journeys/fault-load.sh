@@ -1,0 +1,47 @@
+# shellcheck shell=bash disable=SC2016 source-path=SCRIPTDIR
+# Fault tests with a long-lived client, preloaded forks and steps. The argument names one of these functions.
+. "$(dirname "$0")/expect.sh"
+
+cc -O1 -static -o aged "$JOURNEYS/aged.c"
+COMPACT='compact=echo 1 compact | ./aged client'
+REPLACE='replace=echo 1 replace 2 | ./aged client'
+
+# test_aged BUG OPTION...
+test_aged() {
+    fleetbox fault test --lean --durable --cpus 1 --memory 256 --strict --shrink-runs 0 --repeats 0 --max-plans 0 \
+        --setup 'for vm in $FLEETBOX_VMS; do fleetbox cp aged $vm:; done' --start "./aged serve $1" --client './aged client' \
+        --leader '[ $FLEETBOX_NUMBER = 1 ]' --allow-stale --availability healed --recovery-timeout 15s "${@:2}"
+}
+
+preloaded_forks() {
+    printf '%s\n' '0s +2s isolate node-2' '500ms +1s run @leader replace' '2s +1s kill node-1' >plan
+    exits 1 test_aged skipped-record --preload 1100 --step "$REPLACE" --plan plan
+    prints 'lost writes' 'runs forked from the running cluster: 1'
+    page_shows 'step replace has succeeded'
+    exits 0 test_aged correct --preload 1100 --step "$REPLACE" --plan plan
+    prints 'writes preloaded: 1' 'runs forked from the running cluster: 1' 'faults: 3'
+}
+
+aged_bugs() {
+    exits 1 test_aged short-snapshot --step "$COMPACT" --scenarios lagging-follower
+    prints 'lost writes in scenario lagging-follower'
+    exits 1 test_aged stale-progress --step "$REPLACE" --scenarios step-partition \
+        --preload-command 'seq -f "1 write %g" 500 | ./aged client >/dev/null'
+    prints 'lost writes in scenario step-partition' 'the final read lacks 1, 2, 3,'
+}
+
+new_scenarios() {
+    exits 0 test_aged correct --preload 3000 --step "$REPLACE" --jobs 2 \
+        --scenarios lagging-follower,repeated-kills,kill-in-recovery,slow-disk,packet-loss,step-partition,step-rolling
+    prints 'min left'
+}
+
+# Some databases end themselves if their wall clock jumps.
+afraid_of_forks() {
+    echo '0s +1s isolate node-3' >plan
+    exits 0 test_aged 'correct & lead() { read -rd . up </proc/uptime; lead=$((EPOCHSECONDS - up)); }; lead; first=$lead
+        while sleep 0.2; do lead; [ $((lead - first)) -lt 3 ] || exit 3; done' --plan plan
+    prints 'forking has disturbed the cluster' 'exited with code 3'
+}
+
+"$1"
