@@ -20,6 +20,16 @@ fn fits(question: &Value) -> bool {
     question.to_string().len() <= QUESTION_BYTES_MAX
 }
 
+/// Whether the guest was saved together with its peers, and keeps all its addresses.
+pub(super) fn rejoins_its_cluster(identity: &Identity) -> bool {
+    let mut nics = identity.nics.iter();
+    !identity.fellows.is_empty()
+        && !identity.has_first_helper
+        && nics.all(|nic| {
+            nic.mac == nic.saved_mac && nic.addresses.iter().all(|own| own.address == own.saved)
+        })
+}
+
 /// The questions in their order, each with the steps that it is for.
 pub(super) fn questions(identity: &Identity) -> Result<Vec<(Value, &'static [&'static str])>> {
     let mut whole = json!(identity);

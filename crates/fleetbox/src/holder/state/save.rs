@@ -241,6 +241,22 @@ impl HolderState {
         let (began, port) = (Instant::now(), ports.first().copied().unwrap_or_default());
         let Identity { token, .. } = &restore.identity;
         let mut line = IdentityLine::open(&self.network, port, token).await.map_err(unheard)?;
+        // The clock comes first, so that no member hears from one that is still in the past.
+        let join = async |line: &mut IdentityLine| {
+            self.set_clock(vm, line).await.map_err(unheard)?;
+            for port in ports {
+                let joined = self.network.join(*port).await;
+                joined
+                    .map_err(|e| failed("connect the restored guest to the network").source(e))?;
+            }
+            log::info!("{vm} has its clock and its network after {:?}", began.elapsed());
+            Ok::<_, Error>(())
+        };
+        // The rest can take an emulated guest a second, in which its peers would elect a new leader.
+        let joins_early = identity::rejoins_its_cluster(&restore.identity);
+        if joins_early {
+            join(&mut line).await?;
+        }
         for (question, steps) in identity::questions(&restore.identity)? {
             let answer = line.ask(&question, IDENTITY_TAKEN).await.map_err(unheard)?;
             let failed = answer["failed"].as_object().ok_or_else(|| {
@@ -269,15 +285,9 @@ impl HolderState {
                 );
             }
         }
-        let became = began.elapsed();
-        self.set_clock(vm, &mut line).await.map_err(unheard)?;
-        log::info!(
-            "{vm} has its identity after {became:?}, the right clock after {:?}",
-            began.elapsed()
-        );
-        for port in ports {
-            let joined = self.network.join(*port).await;
-            joined.map_err(|e| failed("connect the restored guest to the network").source(e))?;
+        log::info!("{vm} has its identity after {:?}", began.elapsed());
+        if !joins_early {
+            join(&mut line).await?;
         }
         // The guest has all it needs; nothing waits for its helper to clean up.
         let (state, vm, reports) = (self.clone(), vm.clone(), !restore.identity.has_first_helper);
