@@ -133,7 +133,37 @@ fn a_fault_test_sees_and_can_allow_an_exit() {
     run_with_arguments("fault-cases.sh", &["exits_of_servers"]);
 }
 
+#[test]
+#[ignore = "./check --part journeys prepares it"]
+fn a_fault_test_with_a_long_lived_client_on_preloaded_forks() {
+    run_with_arguments("fault-load.sh", &["preloaded_forks"]);
+}
+
 mod with_witnesses {
+    #[test]
+    #[ignore = "./check --part fault-cases prepares it"]
+    fn a_member_that_is_only_partly_back_is_found() {
+        super::run_with_arguments("fault-cases.sh", &["partial_returns"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part fault-cases prepares it"]
+    fn compactions_and_membership_changes_show_their_bugs() {
+        super::run_with_arguments("fault-load.sh", &["aged_bugs"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part fault-cases prepares it"]
+    fn a_correct_store_passes_the_scenarios_for_load_in_parallel() {
+        super::run_with_arguments("fault-load.sh", &["load_scenarios"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part fault-cases prepares it"]
+    fn a_server_that_does_not_survive_a_fork_is_started_again() {
+        super::run_with_arguments("fault-load.sh", &["afraid_of_forks"]);
+    }
+
     #[test]
     #[ignore = "./check --part fault-cases prepares it"]
     fn a_read_survives_the_pause_of_its_vm() {

@@ -60,6 +60,16 @@ hidden_exits() {
     prints 'the server on node-3 has exited'
 }
 
+partial_returns() {
+    plan '0s +1s kill node-1'
+    exits 1 lean './quorum serve worker-exits' --vms 1 --plan plan
+    prints 'exited with code 1'
+    exits 1 lean './quorum serve read-only' --plan plan --recovery-timeout 15s
+    prints 'on node-1, which accepted writes before'
+    exits 1 lean './quorum serve ignores-third' --plan plan --recovery-timeout 15s --availability majority
+    prints 'node-1 or node-3 had to take part'
+}
+
 undone_faults() {
     plan '0s +4s kill node-1'
     READ='all || { [ ! -s entries ] || setsid -f ./quorum serve correct >/dev/null 2>&1; false; }' \
@@ -102,11 +112,11 @@ lease_across_a_pause() {
     prints 'a stale read in scenario pause-isolated'
 }
 
-# in_container BUG SCENARIOS
+# in_container BUG SCENARIOS OPTION...
 in_container() {
     BUG=$1 fleetbox fault test --strict --shrink-runs 0 --repeats 0 --max-plans 0 --interval 300ms --cpus 1 --image debian-12-small \
         --disk-slots 1 --compose compose.yaml --setup 'fleetbox cp quorum store:' \
-        --write './quorum put $FLEETBOX_VALUE' --read './quorum all' --scenarios "$2"
+        --write 'in-container /quorum put $FLEETBOX_VALUE' --read 'in-container /quorum all' --scenarios "${@:2}"
 }
 
 compose() {
@@ -119,7 +129,12 @@ services:
     environment: {FLEETBOX_NUMBER: 1, FLEETBOX_ADDRESSES: 127.0.0.1}
     volumes: ["./quorum:/quorum:ro"]
 END
-    exits 0 in_container correct kill-leader,pause-leader,blackout
+    # A client must see what it would see under `podman exec`.
+    exits 0 in_container correct kill-leader,pause-leader,blackout --preload-command '
+        look="cat; id -u; id -G; pwd; umask; env | sort | grep -v ^FLEETBOX_COMMAND; grep ^Cap /proc/self/status; cat /proc/1/comm; exit 7"
+        [ "$(type -t in-container)" = function ]
+        diff <(echo input | in-container sh -c "$look" || echo $?) <(echo input | command in-container sh -c "$look" || echo $?)'
+    prints 'runs forked from the running cluster: 3'
     exits 1 in_container abort-once kill-leader
     prints 'died of signal 6'
 }

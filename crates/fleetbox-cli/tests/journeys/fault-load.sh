@@ -30,7 +30,7 @@ aged_bugs() {
     prints 'lost writes in scenario step-partition' 'the final read lacks 1, 2, 3,'
 }
 
-new_scenarios() {
+load_scenarios() {
     exits 0 test_aged correct --preload 3000 --step "$REPLACE" --jobs 2 \
         --scenarios lagging-follower,repeated-kills,kill-in-recovery,slow-disk,packet-loss,step-partition,step-rolling
     prints 'min left'

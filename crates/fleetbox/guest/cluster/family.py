@@ -96,7 +96,27 @@ class Family:
 
     def programs_since_mark(self) -> "list[dict[str, Any]]":
         steady = [it for it in self.marked if it.commands and processes.stat(it.pid)][:PROGRAMS_MAX]
-        return [{"commands": it.commands, "executable": it.executable, "serves": processes.uses_network(it.pid)} for it in steady]
+        return [self.describe(process) for process in steady]
+
+    def describe(self, program: Process) -> "dict[str, Any]":
+        workers = [it.pid for it in self.workers_of(program.pid) if it in self.marked]
+        return {
+            "commands": program.commands,
+            "executable": program.executable,
+            "serves": processes.uses_network(program.pid),
+            "has_one_worker": len(workers) == 1 and processes.uses_network(workers[0]),
+        }
+
+    def workers_of(self, parent: int) -> "list[Process]":
+        return [it for it in self.members.values() if not it.commands and processes.parent(it.pid) == parent]
+
+    def was_only_worker(self, pid: int, parent: int) -> bool:
+        """Such a worker is the server. Its parent only supervises it, and may have forked its successor already."""
+        master = self.members.get(parent)
+        known = [command for it in self.programs if it["has_one_worker"] for command in it["commands"]]
+        if not master or master.is_excused or not set(master.commands).intersection(known):
+            return False
+        return all(it.pid == pid or time.monotonic() - it.seen_at < STATUS_DELAY_S for it in self.workers_of(parent))
 
     def missing_program(self) -> "str | None":
         """A restart may use other arguments, so this only compares the executables. After an upgrade, it can only count."""

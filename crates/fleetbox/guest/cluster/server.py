@@ -62,6 +62,8 @@ class Server:
         self.has_come_back = False
         self.stalled_until = 0.0
         self.has_failed = False
+        # The processes that are more than a fork of their parent.
+        self.executed: "set[int]" = set()
         self.revive_at: "float | None" = None
         self.ticked_at = 0.0
         self.log = b""
@@ -127,6 +129,7 @@ class Server:
         self.stalled_until = float("inf") if is_stalled else time.monotonic() + WATCHDOG_DELAY_S
 
     def on_exec(self, pid: int) -> None:
+        self.executed.add(pid)
         try:
             is_client = os.getsid(pid) == os.getsid(0)
         except OSError:
@@ -135,6 +138,11 @@ class Server:
             self.scan()
 
     def on_any_exit(self, pid: int, parent: int, status: int) -> None:
+        is_fork = pid not in self.executed
+        self.executed.discard(pid)
+        if status and is_fork and parent not in self.family.members and parent not in self.family.strangers:
+            # A daemon comes from a fork, which causes no scan.
+            self.scan()
         process = self.family.members.get(pid)
         relative = process or self.family.members.get(parent)
         if relative is None:
@@ -146,6 +154,12 @@ class Server:
             # The test may allow this one, so the server is still watched.
             self.report(code, relative.name, "worker")
             is_fatal = False
+        elif is_fork and not is_server and code not in ORDERLY_CODES and parent in self.family.members:
+            name = self.family.members[parent].name
+            if self.family.was_only_worker(pid, parent):
+                self.on_server_exit(code, name)
+            elif process and time.monotonic() - process.seen_at > LAUNCH_S:
+                self.report(code, name, "one_of_workers")
         self.on_exit(pid, code, is_fatal)
 
     def on_exit(self, pid: int, code: "int | None", is_failure: bool) -> None:

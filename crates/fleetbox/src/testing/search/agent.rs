@@ -124,6 +124,8 @@ pub(super) enum ExitCause {
     Crash,
     /// A fatal signal has ended some other process of the server.
     Worker,
+    /// One of several workers has ended with an error, as those of PostgreSQL do when they lose a connection.
+    OneOfWorkers,
     /// One of several programs has ended without an error.
     Orderly,
     Allowed,

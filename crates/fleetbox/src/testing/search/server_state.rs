@@ -69,6 +69,8 @@ pub(super) struct ServerState {
     pub explained_exits: usize,
     /// A program has ended, and nobody knows whether it crashed.
     pub unexplained_exit: Option<String>,
+    /// An exit that is routine in some systems, as a line for the list of what was not tested.
+    pub unjudged_exit: Option<String>,
 }
 
 impl ServerState {
@@ -82,6 +84,7 @@ impl ServerState {
             is_damaged: false,
             explained_exits: 0,
             unexplained_exit: None,
+            unjudged_exit: None,
         }
     }
 
@@ -148,8 +151,16 @@ impl ServerState {
             {
                 "the test allows that"
             }
+            ExitCause::OneOfWorkers => {
+                self.note(&format!("a worker of {what}"));
+                self.unjudged_exit = Some(format!("why a worker of {what}"));
+                return None;
+            }
             ExitCause::Fault => "a fault made its watchdog end it",
-            ExitCause::Orderly if exit.code.is_some() => "that is no error",
+            ExitCause::Orderly if exit.code.is_some() => {
+                self.unjudged_exit = Some(format!("why {what}"));
+                "that is no error"
+            }
             ExitCause::Orderly => {
                 self.note(&what);
                 self.unexplained_exit = Some(what);

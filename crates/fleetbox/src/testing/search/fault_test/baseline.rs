@@ -216,6 +216,7 @@ impl FaultTest {
         clients.during(load).await?;
         let writers = clients.probe(ClientCommand::Write).await;
         let readers = most_readers(run).await;
+        profile.all_accept_writes = writers.len() == run.vms.len();
         profile.all_answer_reads |= readers.len() == run.vms.len();
         profile.leader = profile.leader.or(match (readers.len(), writers.len()) {
             (1, _) => Some(ClientCommand::Read),

@@ -4,11 +4,11 @@ use std::cell::Cell;
 
 use futures_util::FutureExt;
 
-use super::FaultTest;
 use super::baseline::BaselineResult;
 use super::profile::SystemProfile;
 use super::scenarios::{FaultScenario, PlanMaker};
 use super::site::TestSite;
+use super::{Availability, FaultTest};
 use crate::api::cluster::{Cluster, FaultPlan, MemberRole, PlanKind, PlanStep};
 use crate::api::vm::Vm;
 use crate::base::error::{Error, Result};
@@ -159,7 +159,9 @@ impl FaultTest {
         let result = run_once(&plan).await?;
         let blames_a_member = has_failed_proof.get()
             && result.failure.as_ref().is_some_and(|it| it.kind == Anomaly::NoRecovery);
-        if !blames_a_member || profile.works_with_bare_majority.get().is_some() {
+        // The user has promised just this: that any one of three members may be missing.
+        let is_promised = self.availability == Availability::Majority && profile.members.len() == 3;
+        if !blames_a_member || is_promised || profile.works_with_bare_majority.get().is_some() {
             return Ok(result);
         }
         // Five members that keep three copies of a value survive the loss of one, but not of any two.

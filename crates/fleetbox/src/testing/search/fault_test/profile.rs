@@ -23,8 +23,9 @@ pub(super) struct SystemProfile {
     /// How long the servers had been running before their first fault.
     pub formation_time: Duration,
     pub operation_timeout: Option<Duration>,
-    /// If so, they must all do it again after the faults.
+    /// If so, they must all do these again after the faults.
     pub all_answer_reads: bool,
+    pub all_accept_writes: bool,
     /// The command that only succeeds on the leader.
     pub leader: Option<ClientCommand>,
     pub failover: Option<Duration>,

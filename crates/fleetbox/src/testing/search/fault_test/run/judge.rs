@@ -84,6 +84,7 @@ impl TestRun<'_> {
         let mut result = RunResult::of(self.clients.history.clone());
         for member in &self.clients.servers.members {
             let mut server = member.state();
+            result.not_tested.extend(server.unjudged_exit.take());
             result.server_exits += server.explained_exits;
             result.warnings.extend(server.unexplained_exit.take().map(|what| {
                 let hint = "only a kernel with CONFIG_PROC_EVENTS tells whether that was a crash";
@@ -91,7 +92,7 @@ impl TestRun<'_> {
             }));
         }
         let state = unpoisoned(&self.state);
-        result.not_tested.clone_from(&state.not_tested);
+        result.not_tested.extend_from_slice(&state.not_tested);
         result.unobserved_faults = state.unobserved_faults;
         result.damaged_files = state.damage.iter().map(|damage| damage.path.clone()).collect();
         result

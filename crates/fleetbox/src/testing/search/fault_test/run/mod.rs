@@ -141,10 +141,12 @@ impl<'a> TestRun<'a> {
         let steps = async {
             self.prepare().await?;
             let under_load = self.clients.during(Box::pin(self.inject_and_recover()));
-            self.witness.during(&self.clients.servers, Box::pin(under_load)).await?;
+            let healed = self.witness.during(&self.clients.servers, Box::pin(under_load)).await?;
+            let writers = self.require_all_writers(healed).await;
             // Finding the leader may write, and Jepsen's checkers expect the final reads to come last.
             let leader = if self.may_stay_down() { Ok(None) } else { self.find_leader().await };
             self.read_finally().await?;
+            writers?;
             leader?;
             unpoisoned(&self.state)
                 .step_failure
@@ -154,12 +156,14 @@ impl<'a> TestRun<'a> {
         self.judge(self.watched(steps).await.err(), Some(check)).await
     }
 
-    async fn inject_and_recover(&self) -> Result<(), RunStop> {
+    /// Returns when the last fault of the plan was healed.
+    async fn inject_and_recover(&self) -> Result<Instant, RunStop> {
         self.settle().await?;
         for phase in phases(self.plan) {
             self.run_phase(phase).await?;
         }
         self.clients.history.end_faults();
+        let healed = Instant::now();
         self.rejoin(self.plan).await?;
         self.quiet_round(None).await;
         if self.can_prove_members() {
@@ -169,7 +173,7 @@ impl<'a> TestRun<'a> {
             }
             self.prove_members(&affected).await?;
         }
-        Ok(())
+        Ok(healed)
     }
 
     /// Whether a bare majority could not write after the recovery.

@@ -15,7 +15,7 @@ use crate::base::mutex::unpoisoned;
 use crate::testing::search::fault_test::clients::ClientProgress;
 use crate::testing::search::report::Anomaly;
 
-/// The bare majorities that together contain all of `affected`. A leader has shown that it is back by leading.
+/// The bare majorities that together need each link of the `affected` members. With a leader, only its own links carry writes.
 fn bare_majorities(
     size: usize,
     leader: Option<usize>,
@@ -25,16 +25,24 @@ fn bare_majorities(
     if majority == size {
         return Vec::new();
     }
-    let unproven: Vec<_> =
-        affected.iter().copied().filter(|member| Some(*member) != leader).collect();
-    let fill = |needed: &[usize]| {
-        let mut group: BTreeSet<_> = needed.iter().copied().chain(leader).collect();
-        let others: Vec<_> =
-            (0..size).filter(|it| !group.contains(it)).take(majority - group.len()).collect();
-        group.extend(others);
-        group
-    };
-    unproven.chunks(majority - usize::from(leader.is_some())).map(fill).collect()
+    let mut groups: Vec<BTreeSet<usize>> = Vec::new();
+    for hub in leader.map_or_else(|| affected.clone(), |leader| [leader].into()) {
+        let is_unproven = |peer: &usize| {
+            let is_hit = affected.contains(&hub) || affected.contains(peer);
+            *peer != hub
+                && is_hit
+                && !groups.iter().any(|group| group.contains(&hub) && group.contains(peer))
+        };
+        let peers: Vec<_> = (0..size).filter(is_unproven).collect();
+        for needed in peers.chunks(majority - 1) {
+            let mut group: BTreeSet<_> = needed.iter().copied().chain([hub]).collect();
+            let others: Vec<_> =
+                (0..size).filter(|it| !group.contains(it)).take(majority - group.len()).collect();
+            group.extend(others);
+            groups.push(group);
+        }
+    }
+    groups
 }
 
 impl TestRun<'_> {
@@ -48,7 +56,7 @@ impl TestRun<'_> {
         // Without a single leader, the final reads must still get their chance to show why.
         let leader = self.find_leader().await.unwrap_or_default();
         for group in bare_majorities(self.vms.len(), leader, affected) {
-            let needed = group.iter().filter(|it| affected.contains(it) && Some(**it) != leader);
+            let needed = group.iter().filter(|it| Some(**it) != leader);
             let needed: Vec<_> = needed.map(|member| self.vms[*member].label()).collect();
             if !self.can_write_with(&group, &needed.join(" and ")).await? {
                 unpoisoned(&self.state).has_failed_proof = true;
@@ -132,6 +140,9 @@ mod tests {
                     );
                 }
             }
+        }
+        for leader in [None, Some(0)] {
+            assert_eq!(bare_majorities(3, leader, &[0].into()), [[0, 1].into(), [0, 2].into()]);
         }
         assert!(bare_majorities(2, Some(0), &[1].into()).is_empty());
     }

@@ -58,6 +58,27 @@ impl TestRun<'_> {
         self.recover().await
     }
 
+    /// A member may vote and answer reads, and still turn away its own clients' writes. This runs without load.
+    pub(super) async fn require_all_writers(&self, healed: Instant) -> Result<(), RunStop> {
+        if !self.profile.all_accept_writes || !self.damaged_members().is_empty() {
+            return Ok(());
+        }
+        let deadline = Instant::now() + self.patience;
+        for (member, vm) in self.vms.iter().enumerate() {
+            let has_written =
+                self.clients.progress.borrow().members[member].written >= Some(healed);
+            while !has_written && !self.clients.probe_one(member, ClientCommand::Write).await {
+                if Instant::now() >= deadline {
+                    let place =
+                        format!("on {}, which accepted writes before the faults", vm.label());
+                    return Err(RunStop::Failed(self.no_writes(Anomaly::NoRecovery, &place)));
+                }
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+
     pub(super) fn no_writes(&self, kind: Anomaly, when: &str) -> RunFailure {
         let errors = self.clients.errors(ClientCommand::Write);
         RunFailure::new(
