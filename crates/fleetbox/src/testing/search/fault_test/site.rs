@@ -16,8 +16,8 @@ use crate::engine::answer::Leased;
 use crate::testing::search::forks::ForkSource;
 use crate::testing::trial;
 
-/// Forking is given up once this many more forks have been disturbed than have worked.
-const DISTURBANCES_MAX: i64 = 2;
+/// Forking is given up once this many forks in a row have been disturbed.
+const DISTURBANCES_MAX: usize = 3;
 
 pub(super) struct TestSite<'a> {
     test: &'a FaultTest,
@@ -29,7 +29,7 @@ pub(super) struct TestSite<'a> {
 struct SavedCluster {
     snapshot: Snapshot,
     run: SavedRun,
-    disturbances: Cell<i64>,
+    disturbances: Cell<usize>,
     _claim: Leased<()>,
 }
 
@@ -94,7 +94,7 @@ impl<'a> TestSite<'a> {
             .await
     }
 
-    /// Calls `work` with a run whose servers are running. If forking has disturbed them, it does so once more with new ones.
+    /// Calls `work` with a run whose servers are running. If forking has disturbed them, it does so again.
     pub(super) async fn with_run<T>(
         &self,
         profile: &SystemProfile,
@@ -108,9 +108,9 @@ impl<'a> TestSite<'a> {
                 })
                 .await;
         }
-        let mut saved =
-            self.saved_cluster().filter(|saved| saved.disturbances.get() < DISTURBANCES_MAX);
         loop {
+            let saved =
+                self.saved_cluster().filter(|saved| saved.disturbances.get() < DISTURBANCES_MAX);
             let of_saved =
                 saved.map(|saved| ForkSource::of(self.forks.start.forked(saved.snapshot.clone())));
             let attempt = of_saved.as_ref().unwrap_or(&self.forks).with(async |fork| {
@@ -123,15 +123,21 @@ impl<'a> TestSite<'a> {
             let attempt = attempt
                 .await
                 .unwrap_or_else(|e| RunAttempt { disturbance: Some(e.line()), result: Err(e) });
-            let Some(used) = saved.take() else { return attempt.result };
+            let Some(saved) = saved else { return attempt.result };
             let Some(why) = attempt.disturbance else {
-                used.disturbances.update(|count| count - 1);
+                saved.disturbances.set(0);
                 return attempt.result;
             };
-            used.disturbances.update(|count| count + 1);
-            self.test.settings.progress.say(&format!(
-                "starting new servers, because forking has disturbed the cluster: {why}"
-            ));
+            saved.disturbances.update(|count| count + 1);
+            let next = if saved.disturbances.get() < DISTURBANCES_MAX {
+                "trying again"
+            } else {
+                "each run starts its own servers"
+            };
+            self.test
+                .settings
+                .progress
+                .say(&format!("{next}, because forking has disturbed the cluster: {why}"));
         }
     }
 
