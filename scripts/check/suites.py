@@ -104,7 +104,7 @@ SUITES = [
               prefix="with_plugin over_ssh_with_cache", uses=[*CI_GUESTS, "small-containers", "compose", "python-tools"]),
         Tests("pods", ["remote::over_kubernetes", "journeys::over_kubernetes"], without=["remote::*::setup_*"], ignored="all",
               prefix="on_backend fake on_host kubernetes", needs=["micromamba"], uses=["small-guest"], is_light=True),
-        Tests("ssh", [*SCENARIOS_FOR_ALL_HOSTS, "remote::over_ssh"], without=["remote::*::setup_*"], ignored="all",
+        Tests("ssh", [*SCENARIOS_FOR_ALL_HOSTS, "remote::over_ssh", "fault_test_load::with_*"], without=["remote::*::setup_*"], ignored="all",
               prefix="on_backend fake on_host ssh env FLEETBOX_HOST=ssh://lab,ssh://lab2", is_light=True),
         Tests("ssh-one-down", ["conformance"], without=LOCAL_SCENARIOS + SCENARIOS_FOR_ALL_HOSTS,
               prefix="on_backend fake on_host ssh env FLEETBOX_HOST=ssh://down,ssh://lab,ssh://lab2", is_light=True),
@@ -162,7 +162,7 @@ SUITES = [
         Tests("tests", ["crash_modes", "lost-writes/redis::failed_fsync"], ignored="all", prefix='REDIS_6_0="$tools/redis-6.0"',
               uses=["debian-12-stores", "redis-6.0"]),
     ]),
-    Suite("fault-cases", "fault tests with known verdicts", part="images", minutes=30, steps=[
+    Suite("fault-cases", "fault tests with known verdicts", part="images", minutes=45, steps=[
         Tests("tests", ["journeys::with_witnesses"], ignored="all", uses=[*CI_GUESTS, "small-containers", "compose"]),
         Tests("qemu", ["fault_backends"], ignored="all", prefix="on_backend qemu", uses=["default-guest"]),
     ]),

@@ -94,6 +94,21 @@ fn a_step_has_its_effect_or_is_reported() {
 }
 
 #[test]
+#[ignore = "./check --part hosts prepares it"]
+fn with_two_hosts_each_runs_a_scenario() {
+    let project = Project::new();
+    let options = "--interval 50ms --scenarios kill-leader,pause-leader --setup true --check 'fleetbox ssh node-1 pwd >>places'";
+    let mut command = project.command(&line(":", ":", options));
+    says(
+        &command.env("FLEETBOX_HOST", "ssh://lab,ssh://lab2").output().unwrap().into(),
+        0,
+        &["faults: 2"],
+    );
+    let places = project.read("places");
+    assert!(places.contains("/lab/") && places.contains("/lab2/"), "{places}");
+}
+
+#[test]
 fn an_outage_that_only_happens_in_parallel_is_neither_a_finding_nor_a_pass() {
     let shared = tempfile::tempdir().unwrap();
     let once = format!("! mkdir {}/slow || exec sleep 998", shared.path().display());
