@@ -129,8 +129,10 @@ services:
     environment: {FLEETBOX_NUMBER: 1, FLEETBOX_ADDRESSES: 127.0.0.1}
     volumes: ["./quorum:/quorum:ro"]
 END
+    same_machine='fleetbox ssh store "cmp first-id /etc/machine-id && logger mark && sudo journalctl --sync && sudo journalctl -qb -g ^mark"'
     # A client must see what it would see under `podman exec`.
-    exits 0 in_container correct kill-leader,pause-leader,blackout --preload-command '
+    exits 0 in_container correct kill-leader,pause-leader,blackout --check "$same_machine" --preload-command '
+        cp /etc/machine-id first-id; sync
         look="cat; id -u; id -G; pwd; umask; env | sort | grep -v ^FLEETBOX_COMMAND; grep ^Cap /proc/self/status; cat /proc/1/comm; exit 7"
         [ "$(type -t in-container)" = function ]
         diff <(echo input | in-container sh -c "$look" || echo $?) <(echo input | command in-container sh -c "$look" || echo $?)'

@@ -50,8 +50,12 @@ class Agent:
 
     def configure(
         self, variables: "dict[str, str]", scripts: "dict[str, str]", addresses: "list[str]", timers: "str | None",
-        server: "dict[str, Any] | None",
+        server: "dict[str, Any] | None", machine_id: str,
     ) -> None:
+        if machine_id:
+            from .parking import restore_machine_id
+
+            restore_machine_id(machine_id)
         self.login = Login(variables)
         self.prelude = ""
         if "in_container" in scripts and os.path.exists(IN_CONTAINER) and self.login.shell[0] == "/bin/bash":
@@ -66,10 +70,12 @@ class Agent:
             self.server = Server(self.login, server)
             self.server.start()
 
-    def park(self) -> None:
+    def park(self) -> str:
         from .parking import Parking
 
-        self.on_disconnected = Parking(self.on_connected).on_disconnected
+        parking = Parking(self.on_connected)
+        self.on_disconnected = parking.on_disconnected
+        return parking.machine_id
 
     def resume(self, timers: "str | None", server: "dict[str, Any] | None") -> None:
         prepare_clock_jumps(timers)

@@ -31,7 +31,7 @@ class Parking:
     def on_disconnected(self) -> None:
         """A fork closes the old connection right after it has taken on its new identity."""
         events.forget(0)
-        self.restore_machine_id()
+        restore_machine_id(self.machine_id)
 
     def on_call(self, caller: bytes) -> None:
         self.on_disconnected()
@@ -42,17 +42,16 @@ class Parking:
         self.on_connected()
         events.release_messages()
 
-    def restore_machine_id(self) -> None:
-        """A server may know itself by it. With a new one, the snapshot's helper would also freeze the server to restart journald."""
-        of_fork = machine_id()
-        if not self.machine_id or of_fork == self.machine_id:
-            return
-        for path in filter(os.path.exists, MACHINE_ID_FILES):
-            with open(path, "r+") as file:
-                file.write(self.machine_id)
-        for journal in JOURNALS:
-            if os.path.islink(journal + self.machine_id):
-                os.unlink(journal + self.machine_id)
-                os.rename(journal + of_fork, journal + self.machine_id)
-                # journald may have restarted already.
-                os.symlink(self.machine_id, journal + of_fork)
+
+def restore_machine_id(saved: str) -> None:
+    """A server may know itself by it. With a new one, the snapshot's helper would also freeze the server to restart journald."""
+    of_fork = machine_id()
+    if not saved or not of_fork or of_fork == saved:
+        return
+    for path in filter(os.path.exists, MACHINE_ID_FILES):
+        with open(path, "r+") as file:
+            file.write(saved)
+    # journalctl only reads the directory with the current ID.
+    for journal in JOURNALS:
+        if os.path.isdir(journal + of_fork) and not os.path.lexists(journal + saved):
+            os.symlink(of_fork, journal + saved)

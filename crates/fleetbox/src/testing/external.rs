@@ -131,10 +131,10 @@ fn further_starts(
         }) {
             Ok(start) => starts.push(start),
             Err(StartFailure::Setup(why)) => {
-                voice::say(&format!("{}: leaving out {host}: {why}", plan.name))
+                voice::say(&format!("{}: leaving out {host}: {why}", plan.name));
             }
             Err(StartFailure::Vms(e)) => {
-                voice::say(&format!("{}: leaving out {host}: {}", plan.name, e.line()))
+                voice::say(&format!("{}: leaving out {host}: {}", plan.name, e.line()));
             }
         }
     }

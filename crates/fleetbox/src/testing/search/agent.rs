@@ -39,13 +39,15 @@ pub(super) enum MemberRequest {
     Configure {
         variables: BTreeMap<String, String>,
         scripts: BTreeMap<&'static str, String>,
+        /// The ID that the server has known before its VM was forked, or nothing.
+        machine_id: String,
         /// Of all VMs, for their beacons.
         addresses: Vec<String>,
         /// The timers to stop together with the time service, if clocks will jump.
         timers: Option<&'static str>,
         server: Option<ServerSettings>,
     },
-    /// Prepares the agent for a snapshot. From then on, it keeps its events for the next connection.
+    /// Prepares the agent for a snapshot, and returns the machine ID. It keeps later events for the next connection.
     Park,
     /// Takes the place of `Configure` in a fork of that snapshot.
     Resume {

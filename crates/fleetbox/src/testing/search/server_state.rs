@@ -61,6 +61,8 @@ pub(super) struct ServerState {
     /// Each line begins with the time at which it arrived, on the clock of `history`.
     pub output: String,
     history: History,
+    /// That of the saved VM, if this is a fork of a running server.
+    pub machine_id: String,
     pub power_cuts: usize,
     pub is_on: bool,
     /// A server with damaged files may exit, or refuse to start.
@@ -79,6 +81,7 @@ impl ServerState {
             profile,
             output: String::new(),
             history,
+            machine_id: String::new(),
             power_cuts: 0,
             is_on: false,
             is_damaged: false,

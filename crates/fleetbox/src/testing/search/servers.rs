@@ -37,6 +37,11 @@ pub(super) struct ServerRules {
     pub may_be_upgraded: bool,
 }
 
+pub(super) struct ParkedServer {
+    machine_id: String,
+    output: String,
+}
+
 /// A VM and its agent.
 pub(super) struct ServerMember {
     pub label: Arc<str>,
@@ -204,24 +209,22 @@ impl Servers {
         self.member(label).map(|member| member.state().output.clone()).unwrap_or_default()
     }
 
-    /// Prepares the agents for a snapshot. Returns each server's output so far.
-    pub(super) async fn park(&self) -> Result<Vec<String>> {
+    /// Prepares the agents for a snapshot.
+    pub(super) async fn park(&self) -> Result<Vec<ParkedServer>> {
         let park = async |member: &ServerMember| {
-            member
-                .agent()
-                .ok_or_else(|| member.no_server())?
-                .call::<()>(MemberRequest::Park)
-                .await?;
-            Ok(member.state().output.clone())
+            let agent = member.agent().ok_or_else(|| member.no_server())?;
+            let machine_id = agent.call(MemberRequest::Park).await?;
+            Ok(ParkedServer { machine_id, output: member.state().output.clone() })
         };
         answer_within(AGENT_TIMEOUT, try_join_all(self.all().map(park))).await
     }
 
     /// Connects to the agents in a fork of that snapshot.
-    pub(super) async fn resume(&self, fork: &Cluster, outputs: &[String]) -> Result<()> {
+    pub(super) async fn resume(&self, fork: &Cluster, parked: &[ParkedServer]) -> Result<()> {
         let resume = async |(place, member): (usize, &ServerMember)| {
-            member.state().output.clone_from(&outputs[place]);
-            self.connect(member, place, &fork.vm(&*member.label)?, true).await
+            member.state().output.clone_from(&parked[place].output);
+            member.state().machine_id.clone_from(&parked[place].machine_id);
+            self.connect(member, place, &fork.vm(&member.label)?, true).await
         };
         answer_within(AGENT_TIMEOUT, try_join_all(self.all().enumerate().map(resume)))
             .await
@@ -297,6 +300,7 @@ impl Servers {
         MemberRequest::Configure {
             variables,
             scripts,
+            machine_id: state.machine_id.clone(),
             addresses: if is_real_guest { self.addresses.clone() } else { Vec::new() },
             timers,
             server,

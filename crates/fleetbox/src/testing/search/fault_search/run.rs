@@ -128,7 +128,7 @@ impl SearchRuns<'_> {
             }
             Some(ServerTrouble::CannotRun(why)) => return Err(ServerTrouble::start_error(&why)),
             Some(ServerTrouble::AgentLost(why) | ServerTrouble::BadClient(why)) => {
-                result.warnings.push(ForkHealth::warning(why))
+                result.warnings.push(ForkHealth::warning(why));
             }
             None => {}
         }

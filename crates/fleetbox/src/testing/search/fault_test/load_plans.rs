@@ -9,7 +9,8 @@ use crate::model::impairment::Impairment;
 
 const MOMENT: Duration = Duration::from_secs(1);
 const KILLS: usize = 6;
-const FLUSH_DELAY_MAX: Duration = Duration::from_secs(30);
+/// A disk allows no longer delay.
+const FLUSH_DELAY_MAX: Duration = Duration::from_secs(10);
 
 pub(super) struct LoadPlans<'a> {
     pub members: &'a [String],

@@ -339,7 +339,7 @@ mod tests {
                     members: &members,
                     has_leader,
                     kinds: &kinds,
-                    length: Duration::from_secs(7),
+                    length: Duration::from_secs(if has_leader { 7 } else { 121 }),
                     start_time: Duration::ZERO,
                     storage: &storage,
                     steps: &[UserStep { name: "compact".to_owned(), command: String::new() }],

@@ -374,7 +374,7 @@ impl<'a> Clients<'a> {
     pub(super) async fn drain(&self) {
         let rest = |is_resting| {
             self.progress.send_modify(|progress| {
-                progress.members.iter_mut().for_each(|it| it.is_resting = is_resting)
+                progress.members.iter_mut().for_each(|it| it.is_resting = is_resting);
             });
         };
         rest(true);

@@ -178,7 +178,7 @@ impl Clients<'_> {
             && self.is_long_lived(&request)
         {
             self.progress.send_modify(|progress| {
-                progress.lost_client = Some(LostClient { began, why: text.clone() })
+                progress.lost_client = Some(LostClient { began, why: text.clone() });
             });
         }
         let Some(operation) = request.operation else { return };
@@ -203,7 +203,7 @@ impl Clients<'_> {
                 operation.ok();
             }
             Err(error) if request.function == READ || error.code == Some(NO_EFFECT) => {
-                operation.fail()
+                operation.fail();
             }
             Err(_) => drop(operation),
         }

@@ -12,13 +12,14 @@ use crate::testing::search::History;
 use crate::testing::search::agent::ServerCall;
 use crate::testing::search::report::SearchWarningKind;
 use crate::testing::search::server_state::ServerTrouble;
+use crate::testing::search::servers::ParkedServer;
 
 /// What the host knew about a cluster when it was saved.
 pub(in crate::testing::search::fault_test) struct SavedRun {
     pub(super) history: History,
     next_value: u32,
     leader: Option<usize>,
-    server_outputs: Vec<String>,
+    servers: Vec<ParkedServer>,
 }
 
 impl TestRun<'_> {
@@ -33,7 +34,7 @@ impl TestRun<'_> {
         leader: Option<usize>,
     ) -> Result<SavedRun> {
         Ok(SavedRun {
-            server_outputs: self.clients.servers.park().await?,
+            servers: self.clients.servers.park().await?,
             history: self.clients.history.fork(),
             next_value: self.clients.next_value.load(Ordering::Relaxed),
             leader,
@@ -42,7 +43,7 @@ impl TestRun<'_> {
 
     pub(super) async fn resume(&self, saved: &SavedRun) -> Result<()> {
         self.clients.next_value.store(saved.next_value, Ordering::Relaxed);
-        self.clients.servers.resume(self.fork, &saved.server_outputs).await
+        self.clients.servers.resume(self.fork, &saved.servers).await
     }
 
     /// The cluster must have formed again.
