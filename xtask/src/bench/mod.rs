@@ -103,6 +103,8 @@ const FIGURES: &[(&str, &str, Measure)] = &[
     ("fault-storage", "the storage bugs that fault tests find, and their fixes", fault::storage),
     ("fault-rerun", "how often an aimed power cut repeats its finding", fault::rerun),
     ("fault-clients", "a fault test's clients, against a loop of `exec`", fault::clients),
+    ("fault-scenarios", "two scenarios, against a release", fault::scenarios),
+    ("fault-long-lived", "a long-lived client, against commands and a loop", fault::long_lived),
     ("fault-checker", "checking ten times the history of a set", fault::checker),
     ("copy-to-guest", "200 MB into the guest, against scp", ssh::copy_to_guest),
     ("copy-from-guest", "200 MB out of the guest, against scp", ssh::copy_from_guest),

@@ -46,7 +46,7 @@ pub(crate) fn run(root: &Path, task: &Task) -> Outcome<bool> {
 }
 
 /// The command of a commit, as a debug build.
-fn command_of(root: &Path, commit: &str) -> Outcome<PathBuf> {
+pub(crate) fn command_of(root: &Path, commit: &str) -> Outcome<PathBuf> {
     Checkout::of(root, commit)?.build()
 }
 
