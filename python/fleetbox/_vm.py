@@ -303,21 +303,24 @@ class Cluster:
         self.fleetbox("snapshot", "revert", self.name)
 
     def fault_test(
-        self,
-        *,
-        write: str | None = None,
-        read: str | None = None,
-        start: str | None = None,
-        leader: str | None = None,
-        **options: object,
+        self, *, write: str, read: str, start: str | None = None, leader: str | None = None, **options: object
     ) -> dict[str, Any]:
         """Runs `fleetbox fault test` on forks of these VMs, and returns its JSON report. `options` are its other flags.
 
-        It needs `write` and `read`, or `client`. Progress goes to standard error, which `pytest -s` shows at once.
+        Progress goes to standard error, which `pytest -s` shows at once.
         A finding raises `AssertionError`, and an inconclusive test `FleetboxError`. The VMs cannot be reverted afterwards.
         """
         __tracebackhide__ = True
-        flags = to_flags({"start": start, "write": write, "read": read, "leader": leader, **options})
+        return self._fault_test(start=start, write=write, read=read, leader=leader, **options)
+
+    def fault_test_with_client(self, client: str, **options: object) -> dict[str, Any]:
+        """Like `fault_test`, but with a long-lived client in place of `write` and `read`."""
+        __tracebackhide__ = True
+        return self._fault_test(client=client, **options)
+
+    def _fault_test(self, **options: object) -> dict[str, Any]:
+        __tracebackhide__ = True
+        flags = to_flags(options)
         if options.get("scenarios") in ([], ()):
             flags.append("--no-scenarios")
         ended = self._caller.call(["fault", "test", self.name, "--output=json", *flags], shows_progress=True)

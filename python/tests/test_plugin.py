@@ -261,3 +261,25 @@ def test_a_fault_test_passes_fails_or_is_inconclusive(suite):
     """, "--fleetbox-strict")
     result.assert_outcomes(passed=1, failed=2)
     result.stdout.fnmatch_lines(["*AssertionError: failed: lost writes*", "*FleetboxError: inconclusive*"])
+
+
+def test_a_long_lived_client_tests_a_register(suite):
+    result = suite("""
+        CLIENT = '''exec 9>lock; while read -r id verb value new; do
+            flock 9
+            if ! grep -q '^State:.[RSD]' /proc/$(cat pid)/status; then echo $id fail
+            elif [ $verb = read ]; then echo $id ok $(cat data)
+            elif [ $verb = cas ] && [ "$(cat data)" != $value ]; then echo $id fail
+            else echo ${new:-$value} >new; mv new data; echo $id ok; fi
+            flock -u 9
+        done'''
+
+        @pytest.mark.fleetbox(vms=["store"])
+        def test_store(cluster):
+            report = cluster.fault_test_with_client(
+                CLIENT, client_cas=True, preload=30, step={"nothing": "true"}, start="touch data; echo $$ >pid; exec sleep 999",
+                scenarios=["step-rolling"], max_plans=0, interval="100ms",
+            )
+            assert report["preloaded"] >= 30 and report["faults"] == 2
+    """, "--fleetbox-strict")
+    result.assert_outcomes(passed=1)

@@ -8,13 +8,13 @@ const ONE_KILL: &str = "--scenarios kill-leader --repeats 0";
 /// `on_restart` runs before a restarted server, and `on_request` before the client handles a request.
 fn line(on_restart: &str, on_request: &str, options: &str) -> String {
     format!(
-        r#"fleetbox fault test --vms 1 --max-plans 0 --shrink-runs 0 --operation-timeout 3s --recovery-timeout 6s {options} \
+        r"fleetbox fault test --vms 1 --max-plans 0 --shrink-runs 0 {options} \
         --start 'if [ -e pid ]; then {on_restart}; fi; touch data; echo $BASHPID >pid; exec sleep 999' \
         --client 'while read -r id verb value; do {on_request}
             if ! {{ read -r pid <pid && read -r _ _ state _ </proc/$pid/stat && [[ $state = [RSD] ]]; }} 2>/dev/null; then echo $id fail
             elif [ $verb = read ]; then echo $id ok $(<data)
             else echo $value >>data; echo $id ok; fi
-        done'"#
+        done'"
     )
 }
 
@@ -49,12 +49,13 @@ fn a_client_that_breaks_its_protocol_never_passes() {
         ("yes", "printed 'y' when"),
         ("cat /dev/zero", "more than 4 MiB"),
         ("echo $id fine; continue", "which is no reply"),
-        ("[ $((++count)) -lt 200 ] || { echo oops >&2; exit; }", "the client exited: oops"),
-        ("[ $((++count)) -lt 200 ] || sleep 999", "timed out"),
+        ("[ $((++count)) -lt 20 ] || { echo oops >&2; exit; }", "the client exited: oops"),
         ("[ ! -e restarted ] || echo hello", "printed 'hello'"),
     ] {
         says(&test("touch restarted", on_request, ONE_KILL), 2, &[why]);
     }
+    let impatient = format!("{ONE_KILL} --operation-timeout 1s");
+    says(&test(":", "[ $((++count)) -lt 20 ] || sleep 999", &impatient), 2, &["timed out"]);
 }
 
 #[test]
@@ -72,7 +73,9 @@ fn a_step_has_its_effect_or_is_reported() {
         let test = line(
             "[ -e upgraded ]",
             ":",
-            &format!("--interval 50ms --repeats 1 --plan plan --step 'up={command}'"),
+            &format!(
+                "--interval 50ms --recovery-timeout 6s --repeats 1 --plan plan --step 'up={command}'"
+            ),
         );
         Project::new().run(&format!("printf '{plan}' >plan; {test}"))
     };
@@ -112,7 +115,11 @@ fn with_two_hosts_each_runs_a_scenario() {
 fn an_outage_that_only_happens_in_parallel_is_neither_a_finding_nor_a_pass() {
     let shared = tempfile::tempdir().unwrap();
     let once = format!("! mkdir {}/slow || exec sleep 998", shared.path().display());
-    let ran = test(&once, ":", "--interval 50ms --jobs 2 --scenarios kill-leader,kill-leader");
+    let ran = test(
+        &once,
+        ":",
+        "--interval 50ms --recovery-timeout 10s --jobs 2 --scenarios kill-leader,kill-leader",
+    );
     says(
         &ran,
         5,
