@@ -234,6 +234,9 @@ pub(crate) struct MemberStatus {
     /// Where its stub for gdb listens, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gdb: Option<SocketAddr>,
+    /// Whether it is only off for a revert or a planned power cut.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub away: bool,
 }
 
 impl HolderStatus {

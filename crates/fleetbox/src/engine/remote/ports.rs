@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::task::Poll;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -28,6 +29,7 @@ use crate::store::paths::Paths;
 
 /// The most connections to a lent port at once, and the most sources of datagrams.
 const FLOWS_MAX: usize = 256;
+const AWAY_POLL: Duration = Duration::from_millis(200);
 /// The connections to lent ports that wait for their streams, by their source ports.
 static ARRIVED: Mutex<BTreeMap<u16, TcpStream>> = Mutex::new(BTreeMap::new());
 
@@ -81,6 +83,17 @@ impl RemoteEngine {
     }
 }
 
+/// Waits for a member that has ended. After a revert it runs again, and its clients keep their addresses.
+async fn comes_back(client: &Client, vm: &Name) -> bool {
+    while let Ok(Some(status)) = client.find().await {
+        if !status.members.iter().any(|member| member.vm == *vm && member.away) {
+            return status.running(vm).is_some();
+        }
+        tokio::time::sleep(AWAY_POLL).await;
+    }
+    false
+}
+
 async fn forward(
     link: Arc<HostLink>,
     vm: VmId,
@@ -118,8 +131,9 @@ async fn forward(
                     }
                     Err(_) => tokio::time::sleep(timeouts::ACCEPT_PAUSE).await,
                 },
-                ended = hold.next() => if ended.ok().is_none_or(|ended| ended.vm == vm.name) {
-                    return;
+                ended = hold.next() => match ended {
+                    Ok(ended) if ended.vm != vm.name || comes_back(&client, &vm.name).await => {}
+                    _ => return,
                 },
             }
         }

@@ -488,6 +488,7 @@ impl Member {
     fn status(&self, subnet: Option<HostSubnet>) -> MemberStatus {
         MemberStatus {
             vm: self.plan.vm.clone(),
+            away: self.away,
             running: !matches!(self.phase, Phase::Ended(_)),
             paused: self.paused && matches!(self.phase, Phase::Running(_)),
             gdb: if let Phase::Running(machine) = &self.phase { machine.gdb() } else { None },
