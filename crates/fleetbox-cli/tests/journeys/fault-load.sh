@@ -41,7 +41,7 @@ afraid_of_forks() {
     echo '0s +1s isolate node-3' >plan
     exits 0 test_aged 'correct & lead() { read -rd . up </proc/uptime; lead=$((EPOCHSECONDS - up)); }; lead; first=$lead
         while sleep 0.2; do lead; [ $((lead - first)) -lt 3 ] || exit 3; done' --plan plan
-    prints 'forking has disturbed the cluster' 'exited with code 3'
+    prints 'forking has disturbed the cluster' 'exited with code 3' 'not tested: a fork that was discarded'
 }
 
 "$1"

@@ -126,6 +126,7 @@ impl FaultTest {
         let mut report =
             exploration.run_all(&mut scenarios.into_iter().map(Ok).chain(random)).await?;
         report.coverage.not_tested.extend(profile.not_tested(self.availability));
+        report.coverage.not_tested.extend(sites.iter().flat_map(|site| site.discarded.take()));
         match of_failover.filter(|_| report.finding.is_none()) {
             Some(result) => {
                 self.report_measurements(

@@ -2,7 +2,7 @@
 //!
 //! If the VMs cannot be saved, or the system does not survive a fork, a run starts and preloads its own servers instead.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 
 use tokio::sync::OnceCell;
 
@@ -24,6 +24,8 @@ pub(super) struct TestSite<'a> {
     /// Of the VMs without running servers.
     pub forks: ForkSource,
     saved: OnceCell<Option<SavedCluster>>,
+    /// A line of the report for each discarded fork, since a rare bug may look like a disturbance.
+    pub discarded: RefCell<Vec<String>>,
 }
 
 struct SavedCluster {
@@ -41,7 +43,7 @@ impl Drop for SavedCluster {
 
 impl<'a> TestSite<'a> {
     pub(super) fn new(test: &'a FaultTest, forks: ForkSource) -> Self {
-        Self { test, forks, saved: OnceCell::new() }
+        Self { test, forks, saved: OnceCell::new(), discarded: RefCell::default() }
     }
 
     /// Makes this run the origin of all later ones. It cannot go on afterwards.
@@ -128,6 +130,10 @@ impl<'a> TestSite<'a> {
                 saved.disturbances.set(0);
                 return attempt.result;
             };
+            let cause = why.split([';', '\n']).next().unwrap_or_default();
+            self.discarded
+                .borrow_mut()
+                .push(format!("a fork that was discarded before its faults: {cause}"));
             saved.disturbances.update(|count| count + 1);
             let next = if saved.disturbances.get() < DISTURBANCES_MAX {
                 "trying again"
