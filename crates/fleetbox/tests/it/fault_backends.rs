@@ -19,7 +19,7 @@ while True:
 
 fn client(request: &str) -> String {
     format!(
-        r#"exec 4<>/dev/udp/${{FLEETBOX_ADDRESSES%% *}}/7400; echo {request} >&4; values=$(dd bs=64k count=1 <&4); printf '%s\n' $values"#
+        r"exec 4<>/dev/udp/${{FLEETBOX_ADDRESSES%% *}}/7400; echo {request} >&4; values=$(dd bs=64k count=1 <&4); printf '%s\n' $values"
     )
 }
 
