@@ -70,6 +70,15 @@ fn a_restart_does_not_hide_what_a_step_has_broken() {
 }
 
 #[test]
+fn reads_that_only_fail_under_load_cause_no_outage_after_a_step() {
+    let fails_beside_writes = "if [[ $verb = read && -e busy ]]; then
+        before=$(<data); sleep 1; [[ $before = $(<data) ]] || { echo $id fail; continue; }
+    fi";
+    let options = "--interval 50ms --recovery-timeout 6s --repeats 0 --scenarios step-rolling --step 'grow=touch busy'";
+    says(&test("rm busy", fails_beside_writes, options), 0, &["passed"]);
+}
+
+#[test]
 fn compare_and_set_must_recover_too() {
     let register = r"case $verb in
         read) echo $id ok $(tail -n 1 data); continue ;;
