@@ -141,6 +141,18 @@ fn a_fault_test_with_a_long_lived_client_on_preloaded_forks() {
 
 #[test]
 #[ignore = "./check --part journeys prepares it"]
+fn a_fault_test_finds_bugs_with_kills_slow_disks_packet_loss_and_steps() {
+    run_with_arguments("fault-load.sh", &["scenarios_find_bugs"]);
+}
+
+#[test]
+#[ignore = "./check --part journeys prepares it"]
+fn a_fault_test_passes_a_correct_store_with_kills_slow_disks_packet_loss_and_steps() {
+    run_with_arguments("fault-load.sh", &["scenarios_pass"]);
+}
+
+#[test]
+#[ignore = "./check --part journeys prepares it"]
 fn clients_in_a_correct_and_a_broken_container() {
     run_with_arguments("fault-cases.sh", &["compose", "kill-leader", "1"]);
 }
@@ -154,8 +166,8 @@ mod with_witnesses {
 
     #[test]
     #[ignore = "./check --part fault-cases prepares it"]
-    fn compactions_and_membership_changes_show_their_bugs() {
-        super::run_with_arguments("fault-load.sh", &["aged_bugs"]);
+    fn a_lagging_follower_shows_a_broken_snapshot_transfer() {
+        super::run_with_arguments("fault-load.sh", &["snapshot_transfer"]);
     }
 
     #[test]

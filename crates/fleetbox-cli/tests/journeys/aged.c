@@ -1,4 +1,4 @@
-/* A fixed primary and its replicas, with bugs that only appear after a compaction or a membership change.
+/* A fixed primary and its replicas, with bugs that need a compaction, a membership change or a particular fault.
  *
  *   aged serve BUG    the first member is the primary; a write needs one replica, and a read is local
  *   aged client       a long-lived client; it also takes `ID compact`, and `ID replace N` for a new, empty member N
@@ -6,7 +6,11 @@
  *   correct
  *   short-snapshot    a snapshot that is sent to a replica lacks its last value
  *   skipped-record    a recovery from a snapshot skips the first record of the log
- *   stale-progress    the primary believes that a replaced member still has its predecessor's data */
+ *   stale-progress    the primary believes that a replaced member still has its predecessor's data
+ *   unsaved-recovery  a recovery empties the log without writing a snapshot, so the next one finds a gap
+ *   stale-lock        an interrupted recovery leaves its lock file behind
+ *   watchdog          a slow flush kills the server
+ *   skipped-packet    a replica does not notice that one packet is missing */
 #include <arpa/inet.h>
 #include <fcntl.h>
 #include <poll.h>
@@ -57,7 +61,9 @@ static void compact(void) {
 static void append(int *values, int length) {
     static Record records[CHUNK];
     for (int i = 0; i < length; i++, count++) records[i] = (Record){count, state.values[count] = values[i]};
+    alarm(has("watchdog") ? 6 : 0);
     need(write(log_file, records, length * sizeof(Record)) >= 0 && !fdatasync(log_file), "log");
+    alarm(0);
     if (count - state.compacted >= LOG_MAX) compact();
 }
 static void recover(void) {
@@ -65,10 +71,13 @@ static void recover(void) {
     need(file < 0 || read(file, &state, sizeof state) > 0, "snapshot");
     log_file = open("log", O_RDWR | O_CREAT | O_APPEND, 0644);
     count = state.compacted;
-    for (Record record; read(log_file, &record, sizeof record) == sizeof record && record.index == count && record.value; count++)
+    if (has("stale-lock") && file >= 0) need(open("lock", O_CREAT | O_EXCL, 0644) >= 0, "lock"), sleep(4), unlink("lock");
+    Record record = {0};
+    for (; read(log_file, &record, sizeof record) == sizeof record && record.index == count && record.value; count++)
         state.values[count] = has("skipped-record") && count && count == state.compacted ? 0 : record.value;
     committed = count;
-    compact();
+    if (has("unsaved-recovery")) need(record.index <= count && !ftruncate(log_file, 0), "a gap in the log");
+    else compact();
 }
 
 static void replicate(int replica, int index) {
@@ -91,6 +100,7 @@ static void on_take(void) {
         state.generations[me] = packet.generation, count = packet.number;
         compact();
     }
+    if (has("skipped-packet") && count && packet.index == count + 1) count++;
     int known = count - packet.index;
     if (known >= 0 && known < packet.count) append(packet.values + known, packet.count - known), report(packet.count == CHUNK);
 }

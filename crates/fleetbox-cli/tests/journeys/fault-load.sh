@@ -26,12 +26,30 @@ preloaded_forks() {
     prints 'writes preloaded: 1' 'runs forked from the running cluster: 2'
 }
 
-aged_bugs() {
+snapshot_transfer() {
     exits 1 test_aged short-snapshot --step "$COMPACT" --scenarios lagging-follower
     prints 'lost writes in scenario lagging-follower'
-    exits 1 test_aged stale-progress --step "$REPLACE" --scenarios step-partition \
+}
+
+# Each of these scenarios finds a bug of its own. `scenarios_pass` is their control.
+scenarios_find_bugs() {
+    exits 1 test_aged unsaved-recovery --interval 300ms --scenarios repeated-kills
+    prints 'in scenario repeated-kills' 'a gap in the log'
+    exits 1 test_aged stale-lock --interval 300ms --scenarios kill-in-recovery
+    prints 'in scenario kill-in-recovery' 'lock: File exists'
+    exits 1 test_aged watchdog --interval 300ms --scenarios slow-disk
+    prints 'in scenario slow-disk' 'signal 14'
+    exits 1 test_aged skipped-packet --interval 100ms --scenarios packet-loss
+    prints 'lost writes in scenario packet-loss'
+    exits 1 test_aged stale-progress --interval 300ms --step "$REPLACE" --scenarios step-partition \
         --preload-command 'seq -f "1 write %g" 500 | ./aged client >/dev/null'
     prints 'lost writes in scenario step-partition' 'the final read lacks 1, 2, 3,'
+}
+
+scenarios_pass() {
+    exits 0 test_aged correct --interval 300ms --step "$REPLACE" --jobs 2 \
+        --scenarios repeated-kills,kill-in-recovery,slow-disk,packet-loss,step-partition
+    prints 'none of the 6 fault plans failed'
 }
 
 load_scenarios() {
