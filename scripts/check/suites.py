@@ -218,7 +218,7 @@ SUITES = [
         SERVED_FAKE,
         Tests("desktop", ["conformance"], prefix="with_empty_state on_backend fake",
               libtest='scripts/sandbox --desktop "$(library_tests)"', needs=["sandbox"]),
-        Tests("throughput", ["unit/holder::net::linux::plane::tests::throughput"], ignored="all", prefix="NEXTEST_SUCCESS_OUTPUT=final",
+        Tests("throughput", ["unit/holder::net::linux::faults::tests::throughput"], ignored="all", prefix="NEXTEST_SUCCESS_OUTPUT=final",
               needs=["root"]),
     ]),
     Suite("stand-ins", "guests like other distributions", part="root", minutes=30, needs=["sudo", "x86-64"], steps=[

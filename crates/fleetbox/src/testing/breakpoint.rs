@@ -7,7 +7,7 @@ use std::panic::Location;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use super::voice;
+use super::stderr;
 use crate::api::vm::Vm;
 use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -72,7 +72,7 @@ pub(super) enum PauseAt {
 impl PauseAt {
     pub(super) fn from_env() -> Result<Self> {
         match env::text(env::PAUSE)?.as_deref() {
-            None if voice::terminal().is_some() && !env::is_on(env::CI) => Ok(Self::Breakpoint),
+            None if stderr::terminal().is_some() && !env::is_on(env::CI) => Ok(Self::Breakpoint),
             None | Some("no") => Ok(Self::Nowhere),
             Some("breakpoint") => Ok(Self::Breakpoint),
             Some("start") => Ok(Self::Start),
@@ -115,7 +115,7 @@ impl Vm {
                 }
                 Err(e) => e.report(),
             };
-            voice::say(&format!("ignoring the breakpoint at {place}; {why}"));
+            stderr::say(&format!("ignoring the breakpoint at {place}; {why}"));
         }
     }
 
@@ -135,7 +135,7 @@ pub(super) async fn stand_still(vms: &[Vm], headline: &str) {
     let vms: Vec<&Vm> =
         vms.iter().filter(|vm| !matches!(now(vm.engine().record(vm.id())), Ok(None))).collect();
     let Some(first) = vms.first() else {
-        return voice::say("not pausing the test, because its VMs no longer exist");
+        return stderr::say("not pausing the test, because its VMs no longer exist");
     };
     let _standing = Standstill::begin(&first.record().cluster);
     let mut text = format!("\n{headline}\n");
@@ -146,8 +146,8 @@ pub(super) async fn stand_still(vms: &[Vm], headline: &str) {
             writeln!(text, "  {label:8} fleetbox ssh {name}\n  {:8} fleetbox console {name}", "");
     }
     let text = format!("{text}  to continue: fleetbox resume {}", first.record().cluster);
-    let engine = first.engine().telling([ProgressSink::new(move |_| voice::call(&text))]);
+    let engine = first.engine().telling([ProgressSink::new(move |_| stderr::call(&text))]);
     if let Err(e) = engine.stand_still(vms.iter().map(|vm| vm.id()).collect()).await {
-        voice::say(&format!("cannot pause the test: {}", e.report()));
+        stderr::say(&format!("cannot pause the test: {}", e.report()));
     }
 }

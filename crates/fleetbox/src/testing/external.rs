@@ -4,12 +4,12 @@
 use serde::{Deserialize, Serialize};
 
 use super::breakpoint::PauseAt;
-use super::conduct::{BodyRole, Driver, RunningTest, StartFailure, leave_bundle, with_start};
+use super::lifecycle::{BodyRole, Driver, RunningTest, StartFailure, leave_bundle, with_start};
 use super::machines::sealed::Take;
 pub use super::outcome::FailureText;
 use super::plan::TestPlan;
 use super::start::TestStart;
-use super::{Test, voice};
+use super::{Test, stderr};
 use crate::api::cluster::Cluster;
 use crate::api::health::Finding;
 use crate::api::vm::Vm;
@@ -60,7 +60,7 @@ pub fn run_external(
     })
 }
 
-/// Runs the setup if necessary, and starts the VMs for `conduct`.
+/// Runs the setup if necessary, and starts the VMs for `lifecycle`.
 pub(super) fn with_vms<T>(
     test: Test,
     command_line: String,
@@ -80,7 +80,7 @@ pub(super) struct HostSpread {
     pub adds_pods: bool,
 }
 
-/// Also tells `conduct` how to start more such VMs, first on their own host and then on each further one.
+/// Also tells `lifecycle` how to start more such VMs, first on their own host and then on each further one.
 pub(super) fn with_started<T>(
     test: Test,
     command_line: Option<String>,
@@ -132,10 +132,10 @@ fn further_starts(
         }) {
             Ok(start) => starts.push(start),
             Err(StartFailure::Setup(why)) => {
-                voice::say(&format!("{}: leaving out {host}: {why}", plan.name));
+                stderr::say(&format!("{}: leaving out {host}: {why}", plan.name));
             }
             Err(StartFailure::Vms(e)) => {
-                voice::say(&format!("{}: leaving out {host}: {}", plan.name, e.line()));
+                stderr::say(&format!("{}: leaving out {host}: {}", plan.name, e.line()));
             }
         }
     }

@@ -11,14 +11,14 @@
 
 mod breakpoint;
 pub(crate) mod bundle;
-mod conduct;
+mod lifecycle;
 pub(crate) mod crash;
-mod end;
+mod time_limit;
 pub(crate) mod external;
 mod machines;
 pub(crate) mod name;
 mod outcome;
-mod panic_place;
+mod panic_location;
 pub(crate) mod parts;
 mod plan;
 pub(crate) mod search;
@@ -29,7 +29,7 @@ mod skipped;
 mod start;
 mod status;
 mod trial;
-mod voice;
+mod stderr;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -37,12 +37,12 @@ use std::future::Future;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use self::conduct::Driver;
 pub use self::crash::{
     CrashFailure, CrashFinding, CrashOutcome, CrashReplay, CrashReport, CrashTest, CrashWarning,
     CrashWarningKind, DifferingFile, FaultCoverage, FileDifference, FileSystem, LostBlock,
     ModelCoverage, RecoveryCoverage, UnrepeatedFailure,
 };
+use self::lifecycle::Driver;
 pub use self::machines::Machines;
 pub use self::outcome::Outcome;
 pub use self::search::{
@@ -273,7 +273,7 @@ impl Test {
             .unwrap_or_else(|e| panic!("failed to start a runtime for the test: {e}"));
         let driver = Driver::Own(runtime);
         // The body is called inside the runtime, and where its panic is caught.
-        conduct::begin(self, &driver, |limit, machines| {
+        lifecycle::begin(self, &driver, |limit, machines| {
             driver.within(limit, async { body(machines).await })
         })
     }
@@ -299,7 +299,7 @@ impl Test {
         T: Outcome,
     {
         let driver = Driver::Shared(background::runtime());
-        conduct::begin(self, &driver, |limit, machines| {
+        lifecycle::begin(self, &driver, |limit, machines| {
             let outcome = body(machines);
             limit.left().map(|_| outcome)
         })

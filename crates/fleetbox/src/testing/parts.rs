@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot};
 
-use super::conduct::{BodyRole, RunningTest};
 use super::external::with_vms;
+use super::lifecycle::{BodyRole, RunningTest};
 use super::machines::sealed::Take;
 use super::{Test, trial};
 use crate::api::cluster::Cluster;

@@ -7,12 +7,12 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::json;
 
-use super::conduct::{BodyRole, Driver, RunningTest, StartFailure};
+use super::lifecycle::{BodyRole, Driver, RunningTest, StartFailure};
 use super::machines::{Fleet, Machines};
 use super::outcome::FailureText;
 use super::plan::TestPlan;
 use super::setup_call::{SetupCall, SetupEnd, SetupReturn};
-use super::{Outcome, voice};
+use super::{Outcome, stderr};
 use crate::api::inputs::{ProjectView, RecordedInputs, SetupEnvironment, SetupRead, TestSources};
 use crate::api::setup_cache::{SetupIdentity, SetupKey, SetupLookup};
 use crate::api::snapshot::Snapshot;
@@ -222,7 +222,7 @@ impl Setup {
                 SetupAttempt::Overtaken { changed } => {
                     let name = &self.identity.name;
                     let message = format!("{changed} changed while the setup {name} was running");
-                    voice::say(&format!("{}: {message}", plan.name));
+                    stderr::say(&format!("{}: {message}", plan.name));
                     Error::new(ErrorKind::Conflict, message).hint(
                         "if the setup writes that file, exclude it with `setup_exclude` (--setup-exclude)",
                     )
@@ -268,7 +268,7 @@ impl Setup {
         if let Some(failure) = key.failure_since(came)? {
             return Err(StartFailure::Setup(failure));
         }
-        voice::say(&format!("{}: running the setup {name} because {why}", plan.name));
+        stderr::say(&format!("{}: running the setup {name} because {why}", plan.name));
         self.make(key, plan, driver)
     }
 
@@ -346,10 +346,10 @@ impl Setup {
             if self.identity.is_strict {
                 return Err(Error::new(ErrorKind::Conflict, message));
             }
-            voice::say(&format!("warning: {message}"));
+            stderr::say(&format!("warning: {message}"));
         }
         if let Some(notice) = &inputs.notice {
-            voice::say(&format!(
+            stderr::say(&format!(
                 "note: the setup {} {notice}; to avoid that, declare its inputs and set `setup_inputs_complete` \
                  (--setup-inputs-complete)",
                 self.identity.name.lines().next().unwrap_or_default()

@@ -3,8 +3,8 @@
 #![expect(missing_docs, reason = "only `__private` has these")]
 
 use super::Outcome;
-use super::conduct::Driver;
-use super::end::BodyLimit;
+use super::lifecycle::Driver;
+use super::time_limit::BodyLimit;
 use crate::api::cluster::Cluster;
 use crate::api::vm::Vm;
 use crate::base::error::Result;

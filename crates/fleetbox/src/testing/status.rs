@@ -6,7 +6,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use super::voice;
+use super::stderr;
 use crate::base::mutex::unpoisoned;
 use crate::base::progress::{Progress, Stage};
 
@@ -96,11 +96,11 @@ impl StartStatus {
                 let mut last_printed = unpoisoned(&last_printed);
                 if took >= TEST_SILENT && *last_printed != description {
                     *last_printed = description;
-                    voice::say(&format!("{whose}: {description} ({} s)", took.as_secs()));
+                    stderr::say(&format!("{whose}: {description} ({} s)", took.as_secs()));
                 }
             }
             Progress::Ready => *unpoisoned(&began) = None,
-            Progress::Note(note) => voice::say(&format!("{whose}: {note}")),
+            Progress::Note(note) => stderr::say(&format!("{whose}: {note}")),
             _ => {}
         }
     }
@@ -125,22 +125,22 @@ impl StartStatus {
             }
             let is_new = std::mem::replace(&mut said, what.clone()) != *what;
             let state = format!("{what} ({amount}{} s)", began.elapsed().as_secs());
-            if voice::can_redraw() {
+            if stderr::can_redraw() {
                 let mut drawn = unpoisoned(&DRAWN);
                 if is_new && *is_long || drawn.strong_count() == 0 || drawn.ptr_eq(&own) {
                     drawn.clone_from(&own);
                     // A narrow terminal cuts off the line's end.
-                    voice::draw(&format!("{state} {test}"));
+                    stderr::draw(&format!("{state} {test}"));
                 }
             } else if is_new || said_at.elapsed() > TEST_PROGRESS_REPEAT {
                 said_at = Instant::now();
-                voice::say(&format!("{test}: {state}"));
+                stderr::say(&format!("{test}: {state}"));
             }
         }
         let mut drawn = unpoisoned(&DRAWN);
         if drawn.ptr_eq(&own) {
             *drawn = Weak::new();
-            voice::draw("");
+            stderr::draw("");
         }
     }
 }

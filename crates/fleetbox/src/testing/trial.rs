@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 
-use super::{panic_place, voice};
+use super::{panic_location, stderr};
 use crate::api::snapshot::Snapshot;
 use crate::base::error::{ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
@@ -55,7 +55,7 @@ pub(super) async fn failure_of(work: impl Future<Output = Result<()>>) -> Result
             Err(e)
         }
         Ok(done) => Ok(done.err().map(|e| e.report())),
-        Err(panic) => Ok(Some(harmless(panic_place::message(panic.as_ref()).as_bytes()))),
+        Err(panic) => Ok(Some(harmless(panic_location::message(panic.as_ref()).as_bytes()))),
     }
 }
 
@@ -77,7 +77,7 @@ impl ProgressReporter {
     /// Speaks as the test of this thread.
     pub(super) fn of_test() -> Self {
         let test = std::thread::current().name().unwrap_or("test").to_owned();
-        Self::new(move |line| voice::say(&format!("{test}: {line}")))
+        Self::new(move |line| stderr::say(&format!("{test}: {line}")))
     }
 
     pub(super) fn say(&self, line: &str) {

@@ -11,7 +11,7 @@ use super::admission;
 use super::context::{Launch, Siblings};
 use super::destroy::{destroy, stop};
 use super::start::{naming, run};
-use super::trail::Trail;
+use super::undo_log::Trail;
 use crate::base::erased::join::join_all;
 use crate::base::erased::task::TaskSet;
 use crate::base::error::{Error, ErrorKind, Result};

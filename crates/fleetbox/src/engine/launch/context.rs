@@ -6,7 +6,7 @@ use super::admission::{self, GrantedMemory};
 use super::check;
 use super::fixtures::Packed;
 use super::sources::Sources;
-use super::trail::Trail;
+use super::undo_log::Trail;
 use crate::base::error::{Error, Result};
 use crate::base::progress::ProgressSink;
 use crate::control::client::Client;

@@ -10,7 +10,7 @@ use super::destroy::destroy;
 use super::permit::StartPermit;
 use super::prepared::{Prepared, keys_for};
 use super::restore::SavedVm;
-use super::{additions, arrive, boot, boot_cache, create, fixtures};
+use super::{additions, boot, boot_cache, create, finish, fixtures};
 use crate::base::digest::Sha256;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{Progress, ProgressSink, Stage};
@@ -310,7 +310,7 @@ pub(super) async fn bring_up(
 ) -> Result<(VmRecord, Session, Hold), Setback> {
     golden.admit().await?;
     let running = boot::boot(golden, prepared, StartPermit::new(golden).await?).await?;
-    Ok(arrive::wait(golden, running, None).await?)
+    Ok(finish::wait(golden, running, None).await?)
 }
 
 /// Waits until the boot has ended, and its files are on the disk.

@@ -2,7 +2,7 @@
 
 pub(crate) mod additions;
 pub(crate) mod admission;
-mod arrive;
+mod finish;
 mod boot;
 mod boot_cache;
 pub(crate) mod check;
@@ -16,7 +16,7 @@ mod fixtures;
 mod golden;
 mod host_nic;
 mod mount_notes;
-pub(crate) mod offer;
+pub(crate) mod host_suitability;
 mod permit;
 mod plan;
 mod prepared;
@@ -28,5 +28,5 @@ pub(crate) mod revert;
 pub(crate) mod sources;
 mod spawn;
 pub(crate) mod start;
-mod trail;
+mod undo_log;
 mod user_data;

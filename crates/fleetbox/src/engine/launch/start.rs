@@ -6,7 +6,7 @@ use super::boot::{self, RunningVm};
 use super::context::{FailedAt, Launch, Setback};
 use super::permit::StartPermit;
 use super::prepared::{Prepared, prepare};
-use super::{additions, arrive, check, existing, golden, provisioned, restore};
+use super::{additions, check, existing, finish, golden, provisioned, restore};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{Progress, ProgressSink};
 use crate::base::timings::StageClock;
@@ -66,7 +66,7 @@ async fn until_up(launch: &mut Launch) -> Result<(VmRecord, Session, Hold)> {
         let Setback(error, at) = match boot_or_join(launch).await {
             Ok(running) => {
                 let at = if running.accel.is_none() { FailedAt::Join } else { FailedAt::Other };
-                match arrive::wait(launch, running, not_restored.as_ref()).await {
+                match finish::wait(launch, running, not_restored.as_ref()).await {
                     Ok(up) => return Ok(up),
                     Err(error) => Setback(error, at),
                 }

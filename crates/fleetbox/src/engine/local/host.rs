@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::LocalEngine;
 use crate::base::error::Result;
 use crate::engine::answer::{HostOffer, Leased, UnusableEntry};
-use crate::engine::launch::{admission, check, offer};
+use crate::engine::launch::{admission, check, host_suitability};
 use crate::engine::{doctor, keys, prune, unusable};
 use crate::model::check::{Check, Requirement};
 use crate::model::machine::{Backend, Capability};
@@ -65,7 +65,7 @@ impl LocalEngine {
         names: Vec<Name>,
         requests: Vec<StartRequest>,
     ) -> Result<HostOffer> {
-        offer::of(&self.paths.open()?, &names, &requests)
+        host_suitability::of(&self.paths.open()?, &names, &requests)
     }
 
     /// Reserves memory for the life of the lease. Returns false if not enough is free.

@@ -134,7 +134,7 @@ mod tests {
 
     use super::super::budget::Budgets;
     use super::super::host_proxy;
-    use super::super::names::ResolvedNames;
+    use super::super::resolved_names::ResolvedNames;
     use super::*;
 
     #[tokio::test]

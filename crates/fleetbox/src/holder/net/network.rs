@@ -11,12 +11,12 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::mpsc::Receiver;
 
 use super::capture::{FrameSource, MirrorSocket};
+use super::fault_config::WantedNetwork;
 use super::gateway::Ask;
-use super::line::GuestLine;
+use super::identity_channel::GuestLine;
 use super::linux::{KernelNetwork, KernelPlane};
 use super::port::{CapturePoint, Port, PortChange, PortCounts};
 use super::switch::{AnswerSender, Switch};
-use super::wanted::WantedNetwork;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::address::{self, HostSubnet, SSH_PORT};
 use crate::model::machine::NetworkKind;

@@ -10,9 +10,9 @@ use std::path::PathBuf;
 use tokio::net::{TcpStream, UnixStream};
 
 use super::capture::FrameSource;
-use super::line::GuestLine;
+use super::fault_config::WantedNetwork;
+use super::identity_channel::GuestLine;
 use super::port::{CapturePoint, Port, PortChange, PortCounts};
-use super::wanted::WantedNetwork;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::address::HostSubnet;
 

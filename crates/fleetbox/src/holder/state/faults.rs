@@ -1,4 +1,4 @@
-//! Owns the active faults: which are kept, and applying them to the network and the disks. `together` computes what all
+//! Owns the active faults: which are kept, and applying them to the network and the disks. `combined_faults` computes what all
 //! of them amount to. It must not touch frames or requests.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,11 +7,11 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::lent::LentPorts;
-use super::together::{
+use super::combined_faults::{
     ActiveFault, Seat, Seats, errors_conflict, named, on_disk, on_slots, places, rules, unplugged,
     wanted,
 };
+use super::lent_ports::LentPorts;
 use super::{HolderState, Member, Phase};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;

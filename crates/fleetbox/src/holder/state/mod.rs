@@ -1,6 +1,6 @@
 //! Owns the holder's members, their boot and their end. The modules below it own the rest: `power` the buttons,
 //! `nics` and `disks` NICs and disks that come and go,
-//! `sockets` connections to members, `faults` and `together` what is broken, `outage` members that are away, `growth`
+//! `sockets` connections to members, `faults` and `combined_faults` what is broken, `outage` members that are away, `log_limits`
 //! the size of their logs, `holds` who keeps members alive, `timeline` what was done, `save` and `clock` saving and
 //! restoring.
 //! It must not know how requests arrive.
@@ -13,17 +13,17 @@ mod nics;
 mod clock;
 mod disks;
 mod faults;
-mod growth;
+mod log_limits;
 mod holds;
 mod identity;
-mod lent;
+mod lent_ports;
 pub(super) mod outage;
 mod power;
 mod reboot;
 mod save;
 mod sockets;
 mod timeline;
-mod together;
+mod combined_faults;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -83,7 +83,7 @@ struct StateInner {
     /// The number of holds of each member. A member may be held before it is booted.
     holds: BTreeMap<Name, usize>,
     ports_made: u32,
-    lent: BTreeMap<Name, lent::LentPorts>,
+    lent: BTreeMap<Name, lent_ports::LentPorts>,
 }
 
 impl StateInner {
@@ -224,7 +224,7 @@ impl HolderState {
         // A restored VM does not boot.
         let plan = if plan.restore.is_some() { plan } else { self.as_its_disk_asks(plan).await };
         let booted = async {
-            growth::archive(&plan.console, &self.dir.member(&plan.vm).earlier_consoles())?;
+            log_limits::archive(&plan.console, &self.dir.member(&plan.vm).earlier_consoles())?;
             // A member that is to be cut off is cut off before its first frame.
             self.extend_faults().await?;
             forget_last_boot(&plan)?;
@@ -329,7 +329,7 @@ impl HolderState {
                 member.plan.vmm_log.clone(),
                 self.dir.holder_log(),
             ];
-            task::spawn(growth::keep_bounded(files, ended.clone()));
+            task::spawn(log_limits::keep_bounded(files, ended.clone()));
             member.phase = Phase::Running(machine);
         }
         // This wakes those who wait for the end of the boot.

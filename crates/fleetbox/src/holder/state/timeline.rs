@@ -30,7 +30,7 @@ impl HolderState {
 
 /// The member of a fault, if the fault is about exactly one.
 fn only(fault: &FaultKind) -> Option<Name> {
-    match super::together::named(fault)[..] {
+    match super::combined_faults::named(fault)[..] {
         [vm] => Name::new(vm).ok(),
         _ => None,
     }

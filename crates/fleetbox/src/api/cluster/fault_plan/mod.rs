@@ -1,21 +1,21 @@
-//! Owns [`FaultPlan`], a schedule of faults, and its checks. `draw` makes a plan from a seed, `text` writes and reads
+//! Owns [`FaultPlan`], a schedule of faults, and its checks. `random` makes a plan from a seed, `text` writes and reads
 //! it, and `run` carries it out on a cluster. It must not cause a fault.
 
 mod clock;
-mod draw;
+mod random;
 mod fault;
 mod report;
 mod run;
 mod servers;
 mod storage;
-mod suffer;
+mod inject;
 mod text;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-pub use self::draw::FaultPlanBuilder;
 pub use self::fault::{PlanKind, PlannedFault};
+pub use self::random::FaultPlanBuilder;
 pub use self::report::{PlanEvent, PlanOutcome, PlanReport};
 pub(crate) use self::servers::{ClockMover, MemberRole, PlanServers, ServerAction};
 use super::link;

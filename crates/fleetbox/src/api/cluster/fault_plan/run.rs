@@ -1,5 +1,5 @@
 //! Owns carrying out a plan: the checks before it, when each step begins and ends, which steps wait for others, and
-//! that all faults are healed in the end. It must not know how a fault is caused: `suffer` does.
+//! that all faults are healed in the end. It must not know how a fault is caused: `inject` does.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -9,7 +9,7 @@ use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard, 
 use tokio::time::{Instant, sleep_until};
 
 use super::clock::PlanClock;
-use super::suffer::{self, ActivePlanFault};
+use super::inject::{self, ActivePlanFault};
 use super::{
     FaultPlan, PlanEvent, PlanKind, PlanOutcome, PlanReport, PlanServers, PlanStep, PlannedFault,
     ServerAction, storage,
@@ -346,7 +346,7 @@ impl PlanRun<'_> {
             return Ok(ActivePlanFault::Guarded(faults));
         }
         self.tell_servers(step, ServerAction::at_start_of(step.fault.kind())).await?;
-        suffer::begin(self.cluster, &step.fault, clocks).await
+        inject::begin(self.cluster, &step.fault, clocks).await
     }
 
     fn note_applied(&self, step: &PlanStep) {

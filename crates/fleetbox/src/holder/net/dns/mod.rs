@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 
 use super::budget::Budget;
 use super::host_proxy::HostProxy;
-use super::names::ResolvedNames;
+use super::resolved_names::ResolvedNames;
 use super::upstream::{self, Resolved, Transport, read_framed, text, write_framed};
 use crate::model::policy::{Reach, Rules};
 use crate::model::{address, special};

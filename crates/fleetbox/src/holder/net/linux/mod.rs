@@ -8,13 +8,13 @@ mod cut;
 mod forward;
 mod host;
 mod link;
-mod local;
+mod abstract_socket;
 mod nft;
-mod plane;
+mod faults;
 mod port;
 mod relay;
 mod rule;
-mod senders;
+mod source_filter;
 #[cfg(test)]
 mod tests;
 mod translate;
@@ -40,8 +40,8 @@ use crate::sys::linux::{namespace, tun};
 #[cfg(feature = "unstable-fake")]
 use std::net::{SocketAddrV4, TcpListener};
 
+pub(super) use self::faults::KernelPlane;
 pub(crate) use self::host::{check_host_routable, remove_host_links};
-pub(super) use self::plane::KernelPlane;
 
 /// How long a connection to a guest may be silent before the guest is probed.
 const GUEST_PROBE_AFTER: Duration = Duration::from_secs(10);
@@ -235,7 +235,7 @@ fn set_up(netlink: &mut NetlinkSocket) -> Result<(OwnedFd, bool)> {
         link::set_mtu(netlink, bridge, address::MTU)
     };
     small(netlink).map_err(|e| failed("set the MTU of a bridge", e))?;
-    let filters = senders::make(netlink);
+    let filters = source_filter::make(netlink);
     if let Err(e) = &filters {
         log::warn!("no nftables for bridges, so a relay checks who sends: {e}");
     }

@@ -14,9 +14,9 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use netlink_socket2::NetlinkSocket;
 
-use super::{Cut, GATEWAY_TAP, KernelNetwork, cut, link, senders};
+use super::{Cut, GATEWAY_TAP, KernelNetwork, cut, link, source_filter};
 use crate::holder::net::capture::FrameSource;
-use crate::holder::net::line::{ETHERTYPE, GuestLine};
+use crate::holder::net::identity_channel::{ETHERTYPE, GuestLine};
 use crate::holder::net::linux::relay::Taps;
 use crate::holder::net::port::{CapturePoint, Port, PortChange, PortCounts};
 use crate::model::address::{self, GATEWAY_MAC};
@@ -128,7 +128,7 @@ impl KernelNetwork {
             return Ok(());
         }
         self.run(move |netlink| {
-            senders::change(netlink, change, port)?;
+            source_filter::change(netlink, change, port)?;
             // There is no gateway on further networks.
             if change == PortChange::Add && address::network_of(port.tap) == 0 {
                 // A later boot of the member uses the same door, so it is never removed.

@@ -5,15 +5,15 @@ use std::io;
 
 use netlink_bindings::rt_link::{Ifinfomsg, Request};
 
-use super::{KernelNetwork, forward, nft, senders};
+use super::{KernelNetwork, forward, nft, source_filter};
 
 impl KernelNetwork {
     /// Takes away the filter of senders, as on a kernel without nftables for bridges.
     pub(crate) async fn without_filter(&mut self) {
         let removed = self.run(|netlink| {
             let mut batch = nft::begin(netlink, 8)?;
-            let request = batch.request().op_deltable_do(&senders::TABLE.header());
-            drop(request.into_encoder().push_name(senders::TABLE.name));
+            let request = batch.request().op_deltable_do(&source_filter::TABLE.header());
+            drop(request.into_encoder().push_name(source_filter::TABLE.name));
             nft::end(netlink, batch)
         });
         removed.await.unwrap();

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::io::Errno;
 
-use crate::holder::net::line::ETHERTYPE;
+use crate::holder::net::identity_channel::ETHERTYPE;
 use crate::holder::net::port::CapturePoint;
 use crate::model::address::Mac;
 

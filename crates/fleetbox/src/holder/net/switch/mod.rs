@@ -1,7 +1,7 @@
 //! Owns a network without any privilege: a thread that carries frames between guests, each of which is one end of a pair
 //! of sockets, and the gateway. It must not decide what guests may reach.
 
-mod engine;
+mod event_loop;
 mod mirror;
 mod port;
 mod table;
@@ -18,11 +18,11 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc::Receiver;
 use tokio::sync::oneshot;
 
-use self::engine::SwitchEngine;
+use self::event_loop::SwitchEngine;
 use self::port::frame_pair;
+use super::fault_config::WantedNetwork;
 use super::gateway::{ASKS_MAX, Ask, GatewayAnswer, GatewayLink};
 use super::port::{CapturePoint, Port, PortChange, PortCounts};
-use super::wanted::WantedNetwork;
 use crate::model::address;
 use crate::sys::fd::stream_pair;
 

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use crate::holder::net::fault_config::WantedNetwork;
 use crate::holder::net::impairment::{Queue, Sender, Way, take_request};
 use crate::holder::net::port::Port;
-use crate::holder::net::wanted::WantedNetwork;
 use crate::model::address::{self, GATEWAY_MAC, HOST_MAC, Mac, network_of};
 
 /// How many addresses of others are remembered behind members that may send for others.

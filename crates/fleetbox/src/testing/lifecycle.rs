@@ -11,12 +11,12 @@ use std::time::{Duration, SystemTime};
 use tokio::runtime::{Handle, Runtime};
 
 use super::breakpoint::{PauseAt, stand_still};
-use super::end::{BodyLimit, TimeoutWatch, destroy};
 use super::machines::{Fleet, Machines};
 use super::plan::{TestPlan, skips};
 use super::skipped::skip;
 use super::start::TestStart;
-use super::{Outcome, Test, panic_place, voice};
+use super::time_limit::{BodyLimit, TimeoutWatch, destroy};
+use super::{Outcome, Test, panic_location, stderr};
 use crate::api::cluster::Cluster;
 use crate::api::health::Finding;
 use crate::api::health::check::{HealthCheck, health_report};
@@ -87,7 +87,7 @@ pub(super) fn begin<M: Machines, T: Outcome>(
     match started {
         Ok(Some((record, fleet))) => RunningTest { driver, plan, fleet, record }.through(body),
         Ok(None) => {
-            voice::say(&format!("{name}: VMs prepared; the test itself was not run"));
+            stderr::say(&format!("{name}: VMs prepared; the test itself was not run"));
             T::skipped()
         }
         Err(StartFailure::Setup(failure)) => panic!("{failure}"),
@@ -161,8 +161,8 @@ impl<T: Outcome> BodyEnd<T> {
         match self {
             Self::Returned(outcome) => outcome.failure(),
             Self::Panicked(panic) => {
-                let place = panic_place::take().map(|place| place + ": ");
-                Some(place.unwrap_or_default() + &panic_place::message(panic.as_ref()))
+                let place = panic_location::take().map(|place| place + ": ");
+                Some(place.unwrap_or_default() + &panic_location::message(panic.as_ref()))
             }
             Self::Failed(why) => Some(why.clone()),
         }
@@ -174,7 +174,7 @@ impl<T: Outcome> BodyEnd<T> {
             let why = "the test did not panic as expected".to_owned();
             return if let BodyEnd::Returned(_) = self { BodyEnd::Failed(why) } else { self };
         };
-        let said = panic_place::message(panic.as_ref());
+        let said = panic_location::message(panic.as_ref());
         if said.contains(expected) {
             return BodyEnd::Returned(T::skipped());
         }
@@ -218,7 +218,7 @@ impl RunningTest<'_> {
         body: impl FnOnce(&BodyLimit) -> Option<T>,
     ) -> (BodyEnd<T>, Option<String>) {
         self.listen();
-        panic_place::watch();
+        panic_location::watch();
         let started = self.fleet.vms();
         let (ending, mut checks) = match self.driver.block_on(self.watch(&started)) {
             Ok(checks) => match checks.iter().find_map(|check| check.crash_at_boot()) {
@@ -243,7 +243,7 @@ impl RunningTest<'_> {
     /// Records the commands and progress of the VMs from now on.
     pub(super) fn listen(&self) {
         if env::is_on(env::TRACE) {
-            self.record.transcript.echo_to(&self.plan.name, voice::trace);
+            self.record.transcript.echo_to(&self.plan.name, stderr::trace);
         }
         for vm in self.fleet.vms() {
             vm.session().write_down(&self.record.transcript);
@@ -402,7 +402,7 @@ impl RunningTest<'_> {
             return;
         }
         if !self.record.is_quiet {
-            voice::say(&format!("warning: {}: {warning}", self.plan.name));
+            stderr::say(&format!("warning: {}: {warning}", self.plan.name));
         }
         self.record.warnings.push(warning);
     }

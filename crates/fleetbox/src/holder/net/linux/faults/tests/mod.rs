@@ -1,7 +1,7 @@
 //! Owns the tests of the data plane: real taps on a real bridge, real frames, a real clock. No VM runs; a test
-//! plays the guests at both ends. `senders` tests which frames a guest may send.
+//! plays the guests at both ends. `source_filter` tests which frames a guest may send.
 
-mod senders;
+mod source_filter;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,7 +47,7 @@ fn in_network(name: &str, test: impl AsyncFnOnce(KernelNetwork, OwnedFd)) {
                 .arg(std::env::current_exe().unwrap())
                 .args([
                     "--exact",
-                    &format!("holder::net::linux::plane::tests::{name}"),
+                    &format!("holder::net::linux::faults::tests::{name}"),
                     "--nocapture",
                     INSIDE,
                 ])

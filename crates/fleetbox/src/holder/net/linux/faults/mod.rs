@@ -6,9 +6,9 @@ use std::io;
 
 use super::relay::Relay;
 use super::{Cut, KernelNetwork};
+use crate::holder::net::fault_config::WantedNetwork;
 use crate::holder::net::impairment::{Sender, StagePlan};
 use crate::holder::net::port::PortChange;
-use crate::holder::net::wanted::WantedNetwork;
 use crate::model::address;
 use crate::model::impairment::Impairment;
 
