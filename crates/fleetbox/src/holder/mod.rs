@@ -173,7 +173,7 @@ struct HolderParts {
     lock: Lock,
     listener: UnixListener,
     network: Network,
-    requests: net::GuestRequests,
+    requests: net::GatewayRequests,
     timeline: Appender,
 }
 

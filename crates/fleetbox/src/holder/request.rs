@@ -8,7 +8,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::Notify;
 
 use super::state::outage::OutageState;
-use super::state::{HolderState, Holding};
+use super::state::{HoldGuard, HolderState};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::control::frame::Frames;
 use crate::control::message::{MemberAction, Reply, Request};
@@ -141,7 +141,7 @@ async fn act(state: &HolderState, vm: &Name, action: MemberAction) -> Result<()>
 }
 
 /// Sends the ends of members on a hold connection until the peer closes it.
-pub(super) async fn hold(frames: &mut Frames, state: &HolderState, holding: Holding) {
+pub(super) async fn hold(frames: &mut Frames, state: &HolderState, holding: HoldGuard) {
     let (mut ends, mut process) = (state.ends.subscribe(), None);
     if frames.send(&Reply::Done, None).await.is_err() {
         return;

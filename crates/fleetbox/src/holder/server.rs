@@ -17,7 +17,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
 use crate::control::frame::Frames;
 use crate::control::message::Reply;
-use crate::holder::net::{self, Budgets, GuestRequests, Names, Proxy, Resolver};
+use crate::holder::net::{self, Budgets, EgressProxy, GatewayRequests, MemberAddresses, Resolver};
 use crate::model::policy::Rules;
 use crate::model::timeline::TimelineEvent;
 use crate::store::paths::ClusterPaths;
@@ -39,7 +39,7 @@ pub(super) async fn serve(
 ) -> Result<()> {
     let HolderParts { lock, listener, network, requests, timeline } = ready;
     let internal = |e| Error::new(ErrorKind::Internal, "cannot start serving requests").source(e);
-    let names = Names::default();
+    let names = MemberAddresses::default();
     let budgets = Budgets::of(descriptors());
     let incoming = budgets.incoming.clone();
     let state = HolderState::new(dir.clone(), label, network, names.clone(), incoming, timeline);
@@ -94,7 +94,12 @@ fn descriptors() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-fn serve_guests(requests: GuestRequests, names: Names, rules: Rules, budgets: &Budgets) {
+fn serve_guests(
+    requests: GatewayRequests,
+    names: MemberAddresses,
+    rules: Rules,
+    budgets: &Budgets,
+) {
     let resolver = Resolver {
         names,
         rules,
@@ -102,8 +107,8 @@ fn serve_guests(requests: GuestRequests, names: Names, rules: Rules, budgets: &B
         budget: budgets.queries.clone(),
         host_proxy: net::HostProxy::from_env(),
     };
-    let proxy = Proxy { resolver, budget: budgets.outgoing.clone() };
-    task::spawn(net::serve_asks(requests, proxy));
+    let proxy = EgressProxy { resolver, budget: budgets.outgoing.clone() };
+    task::spawn(net::serve_gateway(requests, proxy));
 }
 
 async fn reap_orphans() {

@@ -4,7 +4,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::breakpoint::PauseAt;
-use super::lifecycle::{BodyRole, Driver, RunningTest, StartFailure, leave_bundle, with_start};
+use super::lifecycle::{
+    BodyRole, RunningTest, StartFailure, TestRuntime, leave_bundle, with_start,
+};
 use super::machines::sealed::Take;
 pub use super::outcome::FailureText;
 use super::plan::TestPlan;
@@ -89,7 +91,8 @@ pub(super) fn with_started<T>(
 ) -> Result<T> {
     // A Rust test replaces an argument name that is not a valid label, but these were chosen as labels.
     test.names.iter().try_for_each(|label| Name::new(label).map(drop))?;
-    let driver = &Driver::Own(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
+    let driver =
+        &TestRuntime::Own(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
     let mut plan = TestPlan::of(test, Cluster::VMS)?;
     plan.command_line = command_line;
     let started = with_start(&plan, driver, |start| {
@@ -112,7 +115,7 @@ pub(super) fn with_started<T>(
 /// Runs the setup on the other hosts of the pool. The test does without a host where that fails.
 fn further_starts(
     plan: &mut TestPlan,
-    driver: &Driver,
+    driver: &TestRuntime,
     spread: HostSpread,
 ) -> Result<Vec<TestStart>> {
     let Some(pool) = plan.pool.clone() else { return Ok(Vec::new()) };
@@ -144,7 +147,7 @@ fn further_starts(
 }
 
 /// Only a boot leaves evidence that is worth a failure page.
-fn report_failed_boot(plan: &TestPlan, driver: &Driver, error: Error) -> Error {
+fn report_failed_boot(plan: &TestPlan, driver: &TestRuntime, error: Error) -> Error {
     if error.boot_report().is_none() {
         return error;
     }

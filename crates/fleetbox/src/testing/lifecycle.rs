@@ -32,14 +32,14 @@ use crate::testing::bundle::{self, TestRecord};
 const TEST_DESTROY: Duration = Duration::from_mins(1);
 
 /// The runtime that drives a test's VMs.
-pub(super) enum Driver {
+pub(super) enum TestRuntime {
     /// A runtime on the test's own thread, which makes progress only while the thread waits for it.
     Own(Runtime),
     /// The runtime behind blocking calls, which has a thread of its own.
     Shared(&'static Handle),
 }
 
-impl Driver {
+impl TestRuntime {
     pub(super) fn block_on<F: Future>(&self, future: F) -> F::Output {
         match self {
             Self::Own(runtime) => runtime.block_on(future),
@@ -70,7 +70,7 @@ impl Driver {
 /// nothing if it exceeded the timeout.
 pub(super) fn begin<M: Machines, T: Outcome>(
     test: Test,
-    driver: &Driver,
+    driver: &TestRuntime,
     body: impl FnOnce(&BodyLimit, M) -> Option<T>,
 ) -> T {
     let name = test.name.clone();
@@ -120,7 +120,7 @@ impl From<Error> for StartFailure {
 /// Gives `work` the VMs to start, once their setup is saved. The progress is shown meanwhile.
 pub(super) fn with_start<T>(
     plan: &TestPlan,
-    driver: &Driver,
+    driver: &TestRuntime,
     work: impl Fn(&TestStart) -> Result<T>,
 ) -> Result<T, StartFailure> {
     plan.status.shown(|| match &plan.setup {
@@ -133,7 +133,7 @@ pub(super) fn with_start<T>(
 
 /// A test, or its setup, with running VMs.
 pub(super) struct RunningTest<'a> {
-    pub driver: &'a Driver,
+    pub driver: &'a TestRuntime,
     pub plan: &'a TestPlan,
     pub fleet: Fleet,
     pub record: TestRecord,
@@ -445,7 +445,11 @@ impl RunningTest<'_> {
 }
 
 #[expect(clippy::print_stderr, clippy::print_stdout, reason = "a failed test has no other voice")]
-pub(super) fn leave_bundle(driver: &Driver, record: &TestRecord, failure: &str) -> Option<PathBuf> {
+pub(super) fn leave_bundle(
+    driver: &TestRuntime,
+    record: &TestRecord,
+    failure: &str,
+) -> Option<PathBuf> {
     match driver.block_on(bundle::write(record, failure)) {
         Ok(path) if record.is_quiet => Some(path.join(bundle::PAGE)),
         Ok(path) => {

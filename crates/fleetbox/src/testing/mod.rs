@@ -42,7 +42,7 @@ pub use self::crash::{
     CrashWarningKind, DifferingFile, FaultCoverage, FileDifference, FileSystem, LostBlock,
     ModelCoverage, RecoveryCoverage, UnrepeatedFailure,
 };
-use self::lifecycle::Driver;
+use self::lifecycle::TestRuntime;
 pub use self::machines::Machines;
 pub use self::outcome::Outcome;
 pub use self::search::{
@@ -271,7 +271,7 @@ impl Test {
             .enable_all()
             .build()
             .unwrap_or_else(|e| panic!("failed to start a runtime for the test: {e}"));
-        let driver = Driver::Own(runtime);
+        let driver = TestRuntime::Own(runtime);
         // The body is called inside the runtime, and where its panic is caught.
         lifecycle::begin(self, &driver, |limit, machines| {
             driver.within(limit, async { body(machines).await })
@@ -298,7 +298,7 @@ impl Test {
         M: Machines,
         T: Outcome,
     {
-        let driver = Driver::Shared(background::runtime());
+        let driver = TestRuntime::Shared(background::runtime());
         lifecycle::begin(self, &driver, |limit, machines| {
             let outcome = body(machines);
             limit.left().map(|_| outcome)

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::json;
 
-use super::lifecycle::{BodyRole, Driver, RunningTest, StartFailure};
+use super::lifecycle::{BodyRole, RunningTest, StartFailure, TestRuntime};
 use super::machines::{Fleet, Machines};
 use super::outcome::FailureText;
 use super::plan::TestPlan;
@@ -207,7 +207,7 @@ impl Setup {
     pub(super) fn with_snapshot<T>(
         &self,
         plan: &TestPlan,
-        driver: &Driver,
+        driver: &TestRuntime,
         use_it: impl Fn(Snapshot) -> Result<T>,
     ) -> Result<T, StartFailure> {
         let mut damaged = None;
@@ -249,7 +249,7 @@ impl Setup {
         key: &SetupKey,
         damaged: Option<&Snapshot>,
         plan: &TestPlan,
-        driver: &Driver,
+        driver: &TestRuntime,
     ) -> Result<SetupAttempt, StartFailure> {
         let name = &self.identity.name;
         let came = SystemTime::now();
@@ -276,7 +276,7 @@ impl Setup {
         &self,
         key: &SetupKey,
         plan: &TestPlan,
-        driver: &Driver,
+        driver: &TestRuntime,
     ) -> Result<SetupAttempt, StartFailure> {
         let name = &self.identity.name;
         let recorder = key.record()?;

@@ -3,7 +3,7 @@
 #![expect(missing_docs, reason = "only `__private` has these")]
 
 use super::Outcome;
-use super::lifecycle::Driver;
+use super::lifecycle::TestRuntime;
 use super::time_limit::BodyLimit;
 use crate::api::cluster::Cluster;
 use crate::api::vm::Vm;
@@ -37,7 +37,7 @@ impl SetupArgument<'_, Self> for Cluster {
 
 /// One run of a setup.
 pub struct SetupCall<'a> {
-    pub(super) driver: &'a Driver,
+    pub(super) driver: &'a TestRuntime,
     pub(super) limit: &'a BodyLimit,
 }
 

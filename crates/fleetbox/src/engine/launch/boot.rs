@@ -3,10 +3,10 @@
 
 use std::time::{Duration, Instant};
 
-use super::context::{FailedAt, Launch, Setback};
+use super::context::{AttemptFailure, FailedAt, Launch};
 use super::permit::StartPermit;
 use super::plan::PlannedStart;
-use super::prepared::{Prepared, keys_for};
+use super::prepared::{PreparedLaunch, keys_for};
 use super::{additions, create, existing, fallback, fixtures, host_nic, ready, restore, spawn};
 use crate::base::error::{ErrorKind, Result};
 use crate::base::progress::Stage;
@@ -56,9 +56,9 @@ pub(super) async fn join(launch: &Launch, record: VmRecord, paused: bool) -> Res
 /// Boots the VM, and makes it first if it does not exist. Afterwards another start of the same name finds it running.
 pub(super) async fn boot(
     launch: &Launch,
-    prepared: Prepared,
+    prepared: PreparedLaunch,
     mut permit: StartPermit,
-) -> Result<RunningVm, Setback> {
+) -> Result<RunningVm, AttemptFailure> {
     let Launch { request, cluster, client, .. } = launch;
     let (is_new, holder_lives) = (permit.known.is_none(), permit.holder.is_some());
     launch.progress.begin(Stage::Prepare);
@@ -82,7 +82,7 @@ pub(super) async fn boot(
         Ok(RunningVm { record, hold, accel: Some(accel), restored })
     };
     let mut booted = booted.await;
-    if let Err(Setback(error, at)) = &mut booted {
+    if let Err(AttemptFailure(error, at)) = &mut booted {
         if is_new {
             // The VM never ran. It is removed, so that a second try may have other options.
             optional::remove_whole_dir(launch.member().dir())?;
@@ -101,7 +101,7 @@ pub(super) async fn boot(
 /// Makes a new VM, or renews what an existing one reads from the caller at each boot.
 async fn write_files(
     launch: &Launch,
-    Prepared { image, start, saved, .. }: &Prepared,
+    PreparedLaunch { image, start, saved, .. }: &PreparedLaunch,
     known: Option<VmRecord>,
 ) -> Result<(VmRecord, Option<Restore>)> {
     let spec = known.as_ref().map_or(&launch.request.spec, |record| &record.spec);
@@ -110,7 +110,7 @@ async fn write_files(
     }
     if let Some(record) = known {
         if existing::was_never_up(&launch.member()) {
-            launch.trail.retries();
+            launch.undo_log.retries();
         }
         optional::remove_file(&launch.member().never_up())?;
         let Launch { cluster, siblings, .. } = launch;
@@ -180,7 +180,7 @@ async fn boot_until_alive(
     record: &VmRecord,
     mut start: PlannedStart,
     restore: Option<Restore>,
-) -> Result<(Accel, Backend), Setback> {
+) -> Result<(Accel, Backend), AttemptFailure> {
     let Launch { paths, client, progress, memory, .. } = launch;
     let restored = restore.is_some();
     let mut restore = restore.map(Box::new);
@@ -191,7 +191,7 @@ async fn boot_until_alive(
             granted.give(&mut plan);
         }
         threads::limit(&mut plan).await;
-        launch.trail.boots();
+        launch.undo_log.boots();
         let began = Instant::now();
         let (accel, backend, console) = (plan.accel, plan.backend, plan.console.clone());
         if restored {
@@ -202,7 +202,7 @@ async fn boot_until_alive(
             Err(error) if restored => return Err(restore::unusable(error).into()),
             Err(error) => {
                 let next = start.give_way(paths, &record.spec, error, progress).await;
-                start = next.map_err(|error| Setback(error, FailedAt::Vmm))?;
+                start = next.map_err(|error| AttemptFailure(error, FailedAt::Vmm))?;
                 continue;
             }
         }

@@ -1,7 +1,7 @@
 //! Speeds up the boot of a golden snapshot with the caches that another golden snapshot of the image has compiled.
 
 use super::context::Launch;
-use super::prepared::Prepared;
+use super::prepared::PreparedLaunch;
 use super::restore::SavedVm;
 use crate::base::error::{Error, Result};
 use crate::base::work;
@@ -19,7 +19,7 @@ fn depends_only_on_image(spec: &VmSpec) -> bool {
 /// Gives the boot an initrd with the caches of `source`, if they suit it. The initrd lasts as long as the result.
 pub(super) async fn add(
     Launch { paths, request, .. }: &Launch,
-    prepared: &mut Prepared,
+    prepared: &mut PreparedLaunch,
     source: SavedVm,
 ) -> Result<Option<HalfMade>> {
     let image = &prepared.image.0;

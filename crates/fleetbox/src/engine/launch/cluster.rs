@@ -11,7 +11,7 @@ use super::admission;
 use super::context::{Launch, Siblings};
 use super::destroy::{destroy, stop};
 use super::start::{naming, run};
-use super::undo_log::Trail;
+use super::undo_log::UndoLog;
 use crate::base::erased::join::join_all;
 use crate::base::erased::task::TaskSet;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -44,9 +44,14 @@ pub(crate) async fn start(
     for (place, request) in plan.requests.into_iter().enumerate() {
         let name = request.name.to_string();
         let launch = Launch::new(paths, request, progress.of(place)).map_err(|e| e.vm(name))?;
-        launches.push(Launch { trail: Trail::of_several(), siblings: siblings.clone(), ..launch });
+        launches.push(Launch {
+            undo_log: UndoLog::of_several(),
+            siblings: siblings.clone(),
+            ..launch
+        });
     }
-    let asked: Vec<_> = launches.iter().map(|it| (it.request.clone(), it.trail.clone())).collect();
+    let asked: Vec<_> =
+        launches.iter().map(|it| (it.request.clone(), it.undo_log.clone())).collect();
     // If the members waited for their memory one by one, two clusters could wait for each other.
     let requests: Vec<_> = asked.iter().map(|(request, _)| request).collect();
     let mut granted =
@@ -191,12 +196,12 @@ async fn finish(cluster: &ClusterPaths, asked: &[&StartRequest]) -> Result<()> {
 
 /// Destroys the members that this start created and stops those that it booted, all at the same time. Returns the
 /// errors.
-async fn undo(paths: &Paths, cluster: &Name, asked: &[(StartRequest, Trail)]) -> Vec<Error> {
-    let undone = asked.iter().map(|(StartRequest { name, .. }, trail)| async move {
-        if trail.created() {
+async fn undo(paths: &Paths, cluster: &Name, asked: &[(StartRequest, UndoLog)]) -> Vec<Error> {
+    let undone = asked.iter().map(|(StartRequest { name, .. }, undo_log)| async move {
+        if undo_log.created() {
             let cluster = paths.cluster(cluster);
             destroy(&cluster, &Client::new(cluster.socket()), name).await
-        } else if trail.booted() {
+        } else if undo_log.booted() {
             // This stops the member politely if it is up. One that was not up yet ended with its start.
             let vm = VmId { cluster: cluster.clone(), name: name.clone() };
             stop(paths, &vm, timeouts::STOP_GRACE).await
@@ -209,11 +214,11 @@ async fn undo(paths: &Paths, cluster: &Name, asked: &[(StartRequest, Trail)]) ->
 }
 
 /// Adds to the failed member's error that its VM was removed, and what could not be undone.
-fn explain(mut error: Error, asked: &[(StartRequest, Trail)], failed: &[Error]) -> Error {
+fn explain(mut error: Error, asked: &[(StartRequest, UndoLog)], failed: &[Error]) -> Error {
     let member = asked.iter().find(|(member, _)| {
         error.vm_name() == Some(member.label.as_ref().unwrap_or(&member.name).as_str())
     });
-    if let Some((StartRequest { name, .. }, _)) = member.filter(|(_, trail)| trail.created())
+    if let Some((StartRequest { name, .. }, _)) = member.filter(|(_, undo_log)| undo_log.created())
         && error.kind() == ErrorKind::BootFailed
     {
         error = error.hint(format!(

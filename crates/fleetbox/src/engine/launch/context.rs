@@ -4,9 +4,9 @@ use std::sync::{Arc, Weak};
 
 use super::admission::{self, GrantedMemory};
 use super::check;
-use super::fixtures::Packed;
+use super::fixtures::PackedFixtures;
 use super::sources::Sources;
-use super::undo_log::Trail;
+use super::undo_log::UndoLog;
 use crate::base::error::{Error, Result};
 use crate::base::progress::ProgressSink;
 use crate::control::client::Client;
@@ -24,7 +24,7 @@ pub(super) struct Launch {
     pub paths: Paths,
     pub cluster: ClusterPaths,
     pub client: Client,
-    pub trail: Trail,
+    pub undo_log: UndoLog,
     pub siblings: Siblings,
     pub staged: Option<Arc<StagedKernel>>,
     /// The memory that the start was given.
@@ -36,7 +36,7 @@ pub(super) struct Launch {
 pub(super) struct Siblings {
     /// The cluster's lock, so that none waits for a sibling as for another process.
     pub queue: Arc<tokio::sync::Mutex<Weak<Lock>>>,
-    pub packed: Packed,
+    pub packed: PackedFixtures,
 }
 
 impl Launch {
@@ -51,14 +51,14 @@ impl Launch {
         let cluster = place::cluster_for(paths, &request.name, request.cluster.as_ref())?;
         paths.prepare_root()?;
         let (paths, cluster) = (paths.clone(), paths.cluster(&cluster));
-        let (client, (trail, siblings)) = (Client::new(cluster.socket()), <_>::default());
+        let (client, (undo_log, siblings)) = (Client::new(cluster.socket()), <_>::default());
         Ok(Self {
             request,
             progress,
             paths,
             cluster,
             client,
-            trail,
+            undo_log,
             siblings,
             memory: None,
             staged: None,
@@ -90,7 +90,7 @@ impl Launch {
 }
 
 /// The failure of an attempt to start.
-pub(super) struct Setback(pub Error, pub FailedAt);
+pub(super) struct AttemptFailure(pub Error, pub FailedAt);
 
 /// Where an attempt has failed, as far as another attempt may do better.
 pub(super) enum FailedAt {
@@ -103,7 +103,7 @@ pub(super) enum FailedAt {
     Other,
 }
 
-impl From<Error> for Setback {
+impl From<Error> for AttemptFailure {
     fn from(error: Error) -> Self {
         Self(error, FailedAt::Other)
     }

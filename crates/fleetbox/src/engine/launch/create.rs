@@ -37,7 +37,7 @@ pub(super) async fn create(
     choice: &Choice,
     VmSource { image, keys, saved }: VmSource<'_>,
 ) -> Result<(VmRecord, Option<Restore>)> {
-    let Launch { paths, request, cluster, progress, trail, siblings, .. } = launch;
+    let Launch { paths, request, cluster, progress, undo_log, siblings, .. } = launch;
     let host_key = KeyPair::generate(keys, request.name.as_str())?;
     check_size(image, request.spec.disk_gib)?;
     let mut record = new_record(request, cluster, choice, (image, saved), &host_key)?;
@@ -80,12 +80,12 @@ pub(super) async fn create(
     let known_host = keys::known_hosts_line(&[record.name.as_str()], &record.host_key);
     write_atomic(&member.known_hosts(), known_host.as_bytes())?;
     record.write(&member)?;
-    trail.mark(&member, saved.is_none() && !is_default(&record.spec.user_data))?;
+    undo_log.mark(&member, saved.is_none() && !is_default(&record.spec.user_data))?;
     let target = cluster.member(&record.name);
     let _claim = place::claim(paths, &record.name, &record.cluster)?;
     nofollow::rename(half_made.path(), target.dir())
         .map_err(|e| Error::io("make", target.dir(), e))?;
-    trail.creates();
+    undo_log.creates();
     if packs {
         siblings.packed.note(&launch.sources().staged_fixtures(&record.spec.fixtures), &target);
     }

@@ -62,20 +62,20 @@ pub(super) async fn wait(
 /// Ends the VM that this start has booted in vain, unless the caller wants to look at it. A guest that `is_up`
 /// has failed in its user data.
 async fn give_up(
-    Launch { cluster, client, request, trail, .. }: &Launch,
+    Launch { cluster, client, request, undo_log, .. }: &Launch,
     error: Error,
     is_up: bool,
 ) -> Error {
     let vm = &request.name;
     if request.keep_failed && client.act(vm, MemberAction::Detach).await.is_ok() {
-        trail.keeps(&cluster.member(vm));
+        undo_log.keeps(&cluster.member(vm));
         return error.hint(format!(
             "the VM is still running: inspect it with `fleetbox console {vm}` or `fleetbox dump {vm} FILE`, and \
              remove it with `fleetbox rm -f {vm}`"
         ));
     }
     // cloud-init tries each step once, so a second start would succeed without the steps that failed.
-    if trail.is_first_boot() && is_up {
+    if undo_log.is_first_boot() && is_up {
         if let Err(e) = destroy(cluster, client, vm).await {
             log::warn!("cannot remove {vm} after its failed start: {}", e.report());
         }
@@ -84,7 +84,7 @@ async fn give_up(
     // The VM is removed with its hold in any case, but the caller must find it gone already. If the holder does not
     // answer, there is nothing left to kill.
     drop(client.act(vm, MemberAction::POWER_CUT).await);
-    if trail.is_first_boot()
+    if undo_log.is_first_boot()
         && let Err(e) = write_atomic(&cluster.member(vm).never_up(), b"")
     {
         log::debug!("{vm} keeps the options of its failed boot: {}", e.report());

@@ -35,12 +35,12 @@ const FIXTURE_POLL: Backoff = Backoff::from_millis(20, 250);
 
 /// The fixtures that were packed by the starts which share this. Other members of a cluster get links to them.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Packed(Arc<Mutex<Vec<PackedMember>>>);
+pub(crate) struct PackedFixtures(Arc<Mutex<Vec<PackedMember>>>);
 
 /// Fixtures, and a member that has their drives.
 type PackedMember = (Vec<FixtureSpec>, MemberPaths);
 
-impl Packed {
+impl PackedFixtures {
     /// Notes that the member has the drives of these fixtures.
     pub(super) fn note(&self, fixtures: &[FixtureSpec], member: &MemberPaths) {
         let mut packed = unpoisoned(&self.0);
@@ -61,7 +61,7 @@ pub(super) fn blank(spec: &VmSpec) -> Vec<FixtureSpec> {
 
 /// Packs the fixtures into the directory of a member that is being made.
 pub(super) async fn pack(
-    (sources, packed): (Sources<'_>, &Packed),
+    (sources, packed): (Sources<'_>, &PackedFixtures),
     fixtures: &[FixtureSpec],
     member: &MemberPaths,
 ) -> Result<()> {
@@ -91,7 +91,7 @@ pub(super) async fn pack(
 
 /// Packs the fixtures of an existing VM again before it boots. Each drive is replaced as a whole.
 pub(super) async fn renew(
-    (sources, packed): (Sources<'_>, &Packed),
+    (sources, packed): (Sources<'_>, &PackedFixtures),
     cluster: &ClusterPaths,
     record: &VmRecord,
 ) -> Result<()> {

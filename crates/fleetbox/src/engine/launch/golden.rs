@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::context::{FailedAt, Launch, Setback};
+use super::context::{AttemptFailure, FailedAt, Launch};
 use super::destroy::destroy;
 use super::permit::StartPermit;
-use super::prepared::{Prepared, keys_for};
+use super::prepared::{PreparedLaunch, keys_for};
 use super::restore::SavedVm;
 use super::{additions, boot, boot_cache, create, finish, fixtures};
 use crate::base::digest::Sha256;
@@ -49,7 +49,7 @@ enum Golden {
 }
 
 /// Gives a warm start its golden snapshot, which is made now if there is none. If there cannot be one, the VM boots.
-pub(super) async fn provide(launch: &Launch, prepared: &mut Prepared) -> Result<()> {
+pub(super) async fn provide(launch: &Launch, prepared: &mut PreparedLaunch) -> Result<()> {
     let Launch { paths, request, progress, .. } = launch;
     let saved = loop {
         match Box::pin(find_or_make(launch, prepared)).await? {
@@ -72,7 +72,7 @@ pub(super) async fn provide(launch: &Launch, prepared: &mut Prepared) -> Result<
     Ok(())
 }
 
-async fn find_or_make(launch: &Launch, prepared: &Prepared) -> Result<Golden> {
+async fn find_or_make(launch: &Launch, prepared: &PreparedLaunch) -> Result<Golden> {
     let (Launch { paths, request, progress, .. }, start) = (launch, &prepared.start);
     if !start.choice.can_save() {
         let backend = start.choice.backend;
@@ -127,8 +127,8 @@ async fn find_or_make(launch: &Launch, prepared: &Prepared) -> Result<Golden> {
     let _initrd = with_boot_caches(launch, &mut first_boot).await;
     let up = match bring_up(&mut golden, first_boot).await {
         Ok(up) => up,
-        Err(Setback(error, FailedAt::Vmm)) => return Ok(Golden::VmmFailed(error.vm(name))),
-        Err(Setback(error, _)) => return Err(error.vm(name)),
+        Err(AttemptFailure(error, FailedAt::Vmm)) => return Ok(Golden::VmmFailed(error.vm(name))),
+        Err(AttemptFailure(error, _)) => return Err(error.vm(name)),
     };
     if let Some(refusal) = save(golden, up, &dir).await? {
         progress.note(format!("using a cold boot: {}", refusal.report()));
@@ -146,7 +146,7 @@ async fn find_or_make(launch: &Launch, prepared: &Prepared) -> Result<Golden> {
 }
 
 /// The caches only save time, so a boot goes ahead without them if they cannot be read.
-async fn with_boot_caches(launch: &Launch, prepared: &mut Prepared) -> Option<HalfMade> {
+async fn with_boot_caches(launch: &Launch, prepared: &mut PreparedLaunch) -> Option<HalfMade> {
     let added = async {
         let Some(source) = with_same_root(launch, prepared)? else { return Ok(None) };
         boot_cache::add(launch, prepared, source).await
@@ -158,7 +158,10 @@ async fn with_boot_caches(launch: &Launch, prepared: &mut Prepared) -> Option<Ha
 }
 
 /// Any golden snapshot whose first boot left the root file system that this start's would leave.
-pub(super) fn with_same_root(launch: &Launch, prepared: &Prepared) -> Result<Option<SavedVm>> {
+pub(super) fn with_same_root(
+    launch: &Launch,
+    prepared: &PreparedLaunch,
+) -> Result<Option<SavedVm>> {
     let key = root_key(launch, prepared)?;
     let names = optional::subdirectories(&launch.paths.goldens())?;
     let goldens = names.iter().map(|name| launch.paths.golden(name));
@@ -199,7 +202,7 @@ pub(super) fn usable(dir: &SnapshotPaths, progress: &ProgressSink) -> Option<Sav
 /// The key of the golden snapshot: a hash of everything that shapes it.
 pub(super) async fn key(
     launch: &Launch,
-    Prepared { start, image, .. }: &Prepared,
+    PreparedLaunch { start, image, .. }: &PreparedLaunch,
 ) -> Result<String> {
     let Launch { paths, request, progress, .. } = launch;
     let stamps = additions::stamps(launch.sources(), &request.spec, progress).await?;
@@ -223,7 +226,7 @@ pub(super) async fn key(
 }
 
 /// Why the most recent golden snapshot with the same VM options does not fit. `None` if there is no such snapshot.
-fn miss_reason(launch: &Launch, prepared: &Prepared) -> Result<Option<String>> {
+fn miss_reason(launch: &Launch, prepared: &PreparedLaunch) -> Result<Option<String>> {
     let spec = spec_of(&launch.request);
     let candidates = optional::subdirectories(&launch.paths.goldens())?
         .into_iter()
@@ -306,8 +309,8 @@ pub(super) fn described(launch: &Launch, choice: &Choice) -> Result<Launch> {
 
 pub(super) async fn bring_up(
     golden: &mut Launch,
-    prepared: Prepared,
-) -> Result<(VmRecord, Session, Hold), Setback> {
+    prepared: PreparedLaunch,
+) -> Result<(VmRecord, Session, Hold), AttemptFailure> {
     golden.admit().await?;
     let running = boot::boot(golden, prepared, StartPermit::new(golden).await?).await?;
     Ok(finish::wait(golden, running, None).await?)
@@ -358,7 +361,7 @@ fn is_refusal(error: &Error) -> bool {
 /// A hash of all that shapes the root which a first boot leaves.
 pub(super) fn root_key(
     Launch { paths, request, .. }: &Launch,
-    Prepared { image, .. }: &Prepared,
+    PreparedLaunch { image, .. }: &PreparedLaunch,
 ) -> Result<String> {
     let spec = &request.spec;
     let seed = create::seed_shape(&*keys::installation_key(paths, keys_for(image, spec))?, spec)?;

@@ -49,7 +49,7 @@ pub(super) struct PlannedStart {
 pub(super) fn start_of(
     choice: Choice,
     spec: &VmSpec,
-    (_, source): &Bootable,
+    (_, source): &BootableImage,
     progress: &ProgressSink,
 ) -> Result<PlannedStart> {
     let (choice, boot) = match (source, spec.hardware.firmware) {
@@ -315,7 +315,7 @@ fn drives(record: &VmRecord, member: &MemberPaths) -> Vec<Drive> {
 }
 
 /// An image and what boots it.
-pub(super) type Bootable = (CachedImage, BootSource);
+pub(super) type BootableImage = (CachedImage, BootSource);
 
 #[cfg(test)]
 mod tests {

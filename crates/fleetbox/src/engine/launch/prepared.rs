@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use super::context::Launch;
-use super::plan::{self, Bootable, PlannedStart};
+use super::plan::{self, BootableImage, PlannedStart};
 use super::restore::{self, SavedVm};
 use super::{fallback, host_nic};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -20,8 +20,8 @@ use crate::model::spec::{Arch, VmSpec};
 use crate::ssh::keys::KeyKind;
 
 /// The facts that are needed before a VM is made or booted.
-pub(super) struct Prepared {
-    pub image: Bootable,
+pub(super) struct PreparedLaunch {
+    pub image: BootableImage,
     pub start: PlannedStart,
     /// The snapshot that the VM is restored from, if it is made now.
     pub saved: Option<SavedVm>,
@@ -29,7 +29,7 @@ pub(super) struct Prepared {
     pub root: Option<SavedVm>,
 }
 
-impl Prepared {
+impl PreparedLaunch {
     /// The same image and VMM, for the boot of a golden snapshot.
     pub(super) fn for_golden(&self) -> Self {
         let mut start = self.start.clone();
@@ -40,7 +40,10 @@ impl Prepared {
 }
 
 /// Decides what runs the VM and what it is made from, and fetches or makes what is missing for that.
-pub(super) async fn prepare(launch: &mut Launch, known: Option<&VmRecord>) -> Result<Prepared> {
+pub(super) async fn prepare(
+    launch: &mut Launch,
+    known: Option<&VmRecord>,
+) -> Result<PreparedLaunch> {
     let mut saved = match &launch.request.origin {
         Origin::Snapshot(of, _) if known.is_none() => Some(restore::named(&launch.paths, of)?),
         _ => None,
@@ -75,7 +78,7 @@ pub(super) async fn prepare(launch: &mut Launch, known: Option<&VmRecord>) -> Re
             (_, checked) => checked?,
         }
     }
-    Ok(Prepared { image, start, saved, root: None })
+    Ok(PreparedLaunch { image, start, saved, root: None })
 }
 
 /// Gives the request the spec of the saved VM, because a restored VM is as it was saved.
@@ -140,7 +143,7 @@ async fn choose(
 }
 
 /// The kind of the keys for a new VM that boots this image.
-pub(super) fn keys_for((_, source): &Bootable, spec: &VmSpec) -> KeyKind {
+pub(super) fn keys_for((_, source): &BootableImage, spec: &VmSpec) -> KeyKind {
     match source {
         BootSource::Kernel(files) => {
             KeyKind::for_kernel(&(files.cmdline.clone() + &spec.kernel.args))
@@ -157,7 +160,7 @@ async fn image(
     known: Option<&VmRecord>,
     saved: Option<&SavedVm>,
     choice: &Choice,
-) -> Result<Bootable> {
+) -> Result<BootableImage> {
     let spec = &request.spec;
     let on = |record: &VmRecord, layers: Vec<PathBuf>| -> Result<CachedImage> {
         known.map_or_else(|| record.check_base_image(), VmRecord::check_image)?;

@@ -2,7 +2,7 @@
 //! serves every kernel, and any vCPUs, memory and devices.
 
 use super::context::Launch;
-use super::prepared::{Prepared, prepare};
+use super::prepared::{PreparedLaunch, prepare};
 use super::restore::SavedVm;
 use super::{destroy, golden};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -18,7 +18,7 @@ use crate::store::whole::write_atomic;
 const MEMORY_MIB_MIN: u32 = 512;
 
 /// Puts the provisioned root on top of the image. It is made now if there is none.
-pub(super) async fn provide(launch: &Launch, prepared: &mut Prepared) -> Result<()> {
+pub(super) async fn provide(launch: &Launch, prepared: &mut PreparedLaunch) -> Result<()> {
     if prepared.image.0.is_without_disk() {
         return Ok(());
     }
@@ -83,7 +83,7 @@ async fn make(Launch { paths, request, progress, memory, .. }: &Launch) -> Resul
 
 /// Where memory cannot be saved, this keeps the disk of a stopped VM. It is stored like a golden snapshot, so that the same
 /// budget and cleanup apply, but under a key that no warm start looks up.
-async fn make_without_memory(stock: &Launch, prepared: &Prepared) -> Result<SavedVm> {
+async fn make_without_memory(stock: &Launch, prepared: &PreparedLaunch) -> Result<SavedVm> {
     let Launch { paths, progress, .. } = stock;
     let key = golden::root_key(stock, prepared)?;
     let dir = paths.golden(&key);
@@ -96,7 +96,7 @@ async fn make_without_memory(stock: &Launch, prepared: &Prepared) -> Result<Save
     progress.begin(Stage::Golden);
     let mut launch = golden::described(stock, &prepared.start.choice)?;
     let (record, session, _hold) =
-        golden::bring_up(&mut launch, prepared.for_golden()).await.map_err(|setback| setback.0)?;
+        golden::bring_up(&mut launch, prepared.for_golden()).await.map_err(|failure| failure.0)?;
     golden::until_idle(&record, &session).await?;
     destroy::stop(paths, &record.id(), timeouts::STOP_GRACE).await?;
     snapshot::save_disk(&launch.member(), &record, prepared.start.maker(&record)?, &dir).await?;

@@ -2,7 +2,7 @@
 //! had then. It must not make a VM.
 
 use super::context::Launch;
-use super::prepared::{Prepared, prepare};
+use super::prepared::{PreparedLaunch, prepare};
 use super::restore::{self, SavedVm};
 use super::{admission, ready};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -39,7 +39,7 @@ pub(crate) async fn revert(
     };
     let saved = restore::named(paths, of)?;
     launch.request.network = Some(launch.client.status().await?.network);
-    let Prepared { start, .. } = prepare(&mut launch, Some(&record)).await?;
+    let PreparedLaunch { start, .. } = prepare(&mut launch, Some(&record)).await?;
     let Launch { request, cluster, client, progress, .. } = &launch;
     let mut refusal = saved.check(&start).err();
 

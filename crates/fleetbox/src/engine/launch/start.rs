@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use super::boot::{self, RunningVm};
-use super::context::{FailedAt, Launch, Setback};
+use super::context::{AttemptFailure, FailedAt, Launch};
 use super::permit::StartPermit;
-use super::prepared::{Prepared, prepare};
+use super::prepared::{PreparedLaunch, prepare};
 use super::{additions, check, existing, finish, golden, provisioned, restore};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::progress::{Progress, ProgressSink};
@@ -47,7 +47,7 @@ pub(super) async fn run(mut launch: Launch) -> Result<Launched> {
     }
     launch.admit().await?;
     let started = Box::pin(until_up(&mut launch)).await;
-    let ended = launch.trail.ends(&launch.member(), started.is_ok());
+    let ended = launch.undo_log.ends(&launch.member(), started.is_ok());
     let (record, session, hold) = started?;
     ended?;
     let detached = launch.request.detached;
@@ -63,15 +63,15 @@ pub(super) async fn run(mut launch: Launch) -> Result<Launched> {
 async fn until_up(launch: &mut Launch) -> Result<(VmRecord, Session, Hold)> {
     let mut not_restored = None;
     loop {
-        let Setback(error, at) = match boot_or_join(launch).await {
+        let AttemptFailure(error, at) = match boot_or_join(launch).await {
             Ok(running) => {
                 let at = if running.accel.is_none() { FailedAt::Join } else { FailedAt::Other };
                 match finish::wait(launch, running, not_restored.as_ref()).await {
                     Ok(up) => return Ok(up),
-                    Err(error) => Setback(error, at),
+                    Err(error) => AttemptFailure(error, at),
                 }
             }
-            Err(setback) => setback,
+            Err(failure) => failure,
         };
         let Launch { request, client, progress, .. } = &mut *launch;
         match (at, &mut request.origin) {
@@ -100,7 +100,7 @@ async fn until_up(launch: &mut Launch) -> Result<(VmRecord, Session, Hold)> {
 }
 
 /// Returns when the VM's VMM runs.
-async fn boot_or_join(launch: &mut Launch) -> Result<RunningVm, Setback> {
+async fn boot_or_join(launch: &mut Launch) -> Result<RunningVm, AttemptFailure> {
     loop {
         // A golden snapshot takes long to boot. So a warm start takes its permit afterwards: it holds up nobody, and leaves
         // nothing behind if it is killed.
@@ -113,7 +113,7 @@ async fn boot_or_join(launch: &mut Launch) -> Result<RunningVm, Setback> {
             let holder = permit.as_ref().and_then(|permit| permit.holder.as_ref());
             if let Some(member) = holder.and_then(|holder| holder.running(&record.name)) {
                 let joined = boot::join(launch, record.clone(), member.paused).await;
-                return joined.map_err(|error| Setback(error, FailedAt::Join));
+                return joined.map_err(|error| AttemptFailure(error, FailedAt::Join));
             }
             check::known(launch.sources(), record)?;
         }
@@ -130,7 +130,7 @@ async fn boot_or_join(launch: &mut Launch) -> Result<RunningVm, Setback> {
 }
 
 /// Gets what the VM is made of: backend, image, kernel, and the snapshot or golden snapshot.
-async fn gather(launch: &mut Launch, known: Option<&VmRecord>) -> Result<Prepared> {
+async fn gather(launch: &mut Launch, known: Option<&VmRecord>) -> Result<PreparedLaunch> {
     let is_fork = known.is_none() && matches!(launch.request.origin, Origin::Snapshot(..));
     if !is_fork {
         let spec = known.map_or(&launch.request.spec, |record| &record.spec);

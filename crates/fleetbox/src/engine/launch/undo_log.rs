@@ -11,7 +11,7 @@ use crate::store::paths::MemberPaths;
 
 /// The steps that a start has done so far. The caller can undo them, even if the start was dropped.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Trail(Arc<TrailMarks>);
+pub(crate) struct UndoLog(Arc<TrailMarks>);
 
 #[derive(Debug, Default)]
 struct TrailMarks {
@@ -25,7 +25,7 @@ struct TrailMarks {
     unfinished: Mutex<Option<Lock>>,
 }
 
-impl Trail {
+impl UndoLog {
     /// The trail of one of several VMs that all start or none.
     pub(crate) fn of_several() -> Self {
         Self(Arc::new(TrailMarks { of_several: true, ..TrailMarks::default() }))

@@ -80,7 +80,7 @@ pub(super) async fn is_done(
         }
     };
     // The logs of a VM that has been up are no news, and must not keep it from starting.
-    if !launch.trail.is_first_boot() || matches!(launch.request.origin, Origin::Snapshot(..)) {
+    if !launch.undo_log.is_first_boot() || matches!(launch.request.origin, Origin::Snapshot(..)) {
         outcome = CloudInitOutcome {
             result: outcome.result,
             output: outcome.output,

@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use tokio::sync::oneshot;
 
 use super::pcapng::{self, FRAME_BYTES_MAX};
-use super::wake::Wake;
+use super::wake::ThreadWaker;
 use crate::sys::fd::ReceivedFrame;
 
 /// The largest file that a capture makes. A guest can send frames as fast as it likes, and must not fill the host's disk.
@@ -68,7 +68,7 @@ impl FrameSource for MirrorSocket {
 /// A running capture. It ends when this is dropped.
 #[derive(Debug)]
 pub(crate) struct FrameCapture {
-    stop: Arc<Wake>,
+    stop: Arc<ThreadWaker>,
     thread: Option<JoinHandle<()>>,
     ended: oneshot::Receiver<io::Result<CaptureTotals>>,
 }
@@ -87,7 +87,7 @@ impl FrameCapture {
         let header = pcapng::header(interface);
         file.write_all(&header)?;
         let room = room.saturating_sub(header.len() as u64);
-        let stop = Arc::new(Wake::new()?);
+        let stop = Arc::new(ThreadWaker::new()?);
         let (end, ended) = oneshot::channel();
         let wake = stop.clone();
         let thread = thread::Builder::new().name("capture".into()).spawn(move || {
@@ -125,7 +125,7 @@ impl Drop for FrameCapture {
 /// Writes records of at most `room` bytes together.
 fn run(
     source: &dyn FrameSource,
-    stop: &Wake,
+    stop: &ThreadWaker,
     mut file: std::fs::File,
     mut room: u64,
 ) -> io::Result<CaptureTotals> {

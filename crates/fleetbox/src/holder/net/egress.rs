@@ -23,13 +23,13 @@ const PROBES: u32 = 10;
 
 /// The rules and limits that guests are served by.
 #[derive(Debug, Clone)]
-pub(crate) struct Proxy {
+pub(crate) struct EgressProxy {
     pub resolver: Resolver,
     /// Limits how many connections are served at once.
     pub budget: Budget,
 }
 
-impl Proxy {
+impl EgressProxy {
     /// Waits until the policy refuses a connection. The names that allowed it count as long as it lasts, even after their
     /// records have expired.
     pub(super) async fn refused(
@@ -144,9 +144,9 @@ mod tests {
         let (_rules, rules) = tokio::sync::watch::channel(RuleSet::default());
         let budgets = Budgets::of(1024);
         let (known, budget) = (ResolvedNames::default(), budgets.queries);
-        let names = super::super::Names::default();
+        let names = super::super::MemberAddresses::default();
         let resolver = Resolver { names, rules, known, budget, host_proxy: Some(host_proxy) };
-        let proxy = Proxy { resolver, budget: budgets.outgoing };
+        let proxy = EgressProxy { resolver, budget: budgets.outgoing };
         let mut told = String::new();
         let to = SocketAddr::new(name.into(), 80);
         proxy.dial(to).await.unwrap().read_to_string(&mut told).await.unwrap();

@@ -10,9 +10,11 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::oneshot;
 
 use super::dns::serve_stream;
-use super::egress::{Proxy, refusal};
-use super::gateway::{Asker, GatewayAnswer, Given, Wanted, is_name_server};
-use super::network::GuestRequests;
+use super::egress::{EgressProxy, refusal};
+use super::gateway::{
+    GatewayAnswer, GatewayAnswerKind, GatewayRequestKind, ReplyAddress, is_name_server,
+};
+use super::network::GatewayRequests;
 use super::switch::AnswerSender;
 use super::upstream::Transport;
 use crate::base::erased::task;
@@ -21,12 +23,12 @@ use crate::sys::fd::stream_pair;
 use crate::sys::system::sockets::report_errors;
 
 /// Answers until the gateway ends.
-pub(crate) async fn serve(requests: GuestRequests, proxy: Proxy) {
-    let GuestRequests { mut asks, answers } = requests;
+pub(crate) async fn serve(requests: GatewayRequests, proxy: EgressProxy) {
+    let GatewayRequests { mut asks, answers } = requests;
     // Flows of datagrams stay long after their last use, and must not take the place of connections.
-    let of_datagrams = Proxy { budget: proxy.budget.twin(), ..proxy.clone() };
+    let of_datagrams = EgressProxy { budget: proxy.budget.twin(), ..proxy.clone() };
     while let Some(ask) = asks.recv().await {
-        let is_stream = matches!(ask.wanted, Wanted::Stream);
+        let is_stream = matches!(ask.wanted, GatewayRequestKind::Stream);
         let served = AskServer {
             answers: answers.clone(),
             proxy: if is_stream { &proxy } else { &of_datagrams }.clone(),
@@ -35,18 +37,20 @@ pub(crate) async fn serve(requests: GuestRequests, proxy: Proxy) {
         };
         task::spawn(async move {
             match ask.wanted {
-                Wanted::Names(query) => served.names(&query).await,
-                Wanted::Stream if is_name_server(ask.asker.flow.other) => {
+                GatewayRequestKind::Dns(query) => served.names(&query).await,
+                GatewayRequestKind::Stream if is_name_server(ask.asker.flow.other) => {
                     served.names_by_stream().await;
                 }
-                Wanted::Stream => {
+                GatewayRequestKind::Stream => {
                     let proxy = served.proxy.clone();
                     let reach = async |to| proxy.reach(to).await.and_then(TcpStream::into_std);
-                    served.socket(reach, Given::Stream).await;
+                    served.socket(reach, GatewayAnswerKind::Stream).await;
                 }
-                Wanted::Datagrams => served.socket(datagrams, Given::Datagrams).await,
-                Wanted::Echo => {
-                    served.socket(async |to| echoes(to), Given::Datagrams).await;
+                GatewayRequestKind::Datagrams => {
+                    served.socket(datagrams, GatewayAnswerKind::Datagrams).await
+                }
+                GatewayRequestKind::Echo => {
+                    served.socket(async |to| echoes(to), GatewayAnswerKind::Datagrams).await;
                 }
             }
         });
@@ -56,13 +60,13 @@ pub(crate) async fn serve(requests: GuestRequests, proxy: Proxy) {
 /// Serves one question.
 struct AskServer {
     answers: AnswerSender,
-    proxy: Proxy,
-    ask: Asker,
+    proxy: EgressProxy,
+    ask: ReplyAddress,
     member: Ipv4Addr,
 }
 
 impl AskServer {
-    fn tell(&self, given: Given) {
+    fn tell(&self, given: GatewayAnswerKind) {
         self.answers.give(GatewayAnswer { asker: self.ask, given });
     }
 
@@ -71,7 +75,7 @@ impl AskServer {
         // Queries beyond the limit are dropped, as UDP allows.
         let Some(_share) = resolver.budget.take(self.member) else { return };
         if let Some(answer) = resolver.answer(query, self.member, Transport::Udp).await {
-            self.tell(Given::Names(answer));
+            self.tell(GatewayAnswerKind::Dns(answer));
         }
     }
 
@@ -80,7 +84,7 @@ impl AskServer {
     async fn socket<T>(
         &self,
         reach: impl AsyncFnOnce(SocketAddr) -> io::Result<T>,
-        given: impl FnOnce(io::Result<(T, oneshot::Sender<()>)>) -> Given,
+        given: impl FnOnce(io::Result<(T, oneshot::Sender<()>)>) -> GatewayAnswerKind,
     ) {
         let (member, other) = (self.member, self.ask.flow.other);
         let to = SocketAddr::new(other.ip().to_canonical(), other.port());
@@ -99,7 +103,7 @@ impl AskServer {
         self.tell(given(reached.map(|socket| (socket, guard))));
         if is_open {
             tokio::select! {
-                () = self.proxy.refused(member, to, &names) => self.tell(Given::Nothing),
+                () = self.proxy.refused(member, to, &names) => self.tell(GatewayAnswerKind::Nothing),
                 _ = ended => {}
             }
         }
@@ -109,19 +113,20 @@ impl AskServer {
     async fn names_by_stream(&self) {
         let resolver = &self.proxy.resolver;
         let Some(_share) = resolver.budget.take(self.member) else {
-            return self.tell(Given::Stream(Err(io::ErrorKind::ConnectionReset.into())));
+            return self
+                .tell(GatewayAnswerKind::Stream(Err(io::ErrorKind::ConnectionReset.into())));
         };
         let pair = stream_pair().await;
         let pair = pair.and_then(|(ours, theirs)| Ok((ours, theirs.into_std()?)));
         let (guard, _ended) = oneshot::channel();
         match pair {
             Ok((ours, theirs)) => {
-                self.tell(Given::Stream(Ok((theirs, guard))));
+                self.tell(GatewayAnswerKind::Stream(Ok((theirs, guard))));
                 if let Err(e) = serve_stream(ours, self.member, resolver).await {
                     log::debug!("name queries over TCP ended: {e}");
                 }
             }
-            Err(e) => self.tell(Given::Stream(Err(e))),
+            Err(e) => self.tell(GatewayAnswerKind::Stream(Err(e))),
         }
     }
 }

@@ -11,7 +11,7 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use super::network::Network;
-use super::switch::LineGuard;
+use super::switch::IdentityChannelGuard;
 use crate::base::timeouts;
 use crate::sys::{fd, random};
 
@@ -24,17 +24,17 @@ pub(crate) const QUESTION_BYTES_MAX: usize = FRAME_BYTES_MAX - 80;
 
 /// A socket for the payloads of frames of [`ETHERTYPE`] to and from one guest.
 #[derive(Debug)]
-pub(crate) struct GuestLine {
+pub(crate) struct IdentitySocket {
     pub socket: OwnedFd,
     /// Sends a payload by the socket to the port with that number.
     pub send: fn(BorrowedFd<'_>, u32, &[u8]) -> io::Result<()>,
     pub port: u32,
-    pub guard: Option<LineGuard>,
+    pub guard: Option<IdentityChannelGuard>,
 }
 
 /// An open line.
 #[derive(Debug)]
-pub(crate) struct IdentityLine {
+pub(crate) struct IdentityChannel {
     socket: AsyncFd<OwnedFd>,
     send: fn(BorrowedFd<'_>, u32, &[u8]) -> io::Result<()>,
     port: u32,
@@ -42,13 +42,13 @@ pub(crate) struct IdentityLine {
     token: String,
     /// The number of the last question.
     asked: u64,
-    _guard: Option<LineGuard>,
+    _guard: Option<IdentityChannelGuard>,
 }
 
-impl IdentityLine {
+impl IdentityChannel {
     /// A line into the tap with this number.
     pub(crate) async fn open(network: &Network, tap: u32, token: &str) -> io::Result<Self> {
-        let GuestLine { socket, send, port, guard } = network.line(tap).await?;
+        let IdentitySocket { socket, send, port, guard } = network.line(tap).await?;
         let socket = fd::waited_for(socket)?;
         // All VMs of one snapshot have the same token, and every line receives the answers of all of them. A
         // random first number for each line tells the answers apart.

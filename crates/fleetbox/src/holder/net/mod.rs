@@ -34,18 +34,18 @@ use self::no_kernel as linux;
 
 pub(crate) use self::budget::{Budget, Budgets};
 pub(crate) use self::capture::{CAPTURE_BYTES_MAX, CaptureTotals, FrameCapture};
-pub(crate) use self::dns::{Names, Resolver};
-pub(crate) use self::egress::Proxy;
-pub(crate) use self::fault_config::WantedNetwork;
-pub(crate) use self::gateway_service::serve as serve_asks;
+pub(crate) use self::dns::{MemberAddresses, Resolver};
+pub(crate) use self::egress::EgressProxy;
+pub(crate) use self::fault_config::NetworkFaultConfig;
+pub(crate) use self::gateway_service::serve as serve_gateway;
 pub(crate) use self::host_proxy::HostProxy;
-pub(crate) use self::identity_channel::{IdentityLine, QUESTION_BYTES_MAX};
-pub(crate) use self::impairment::{Sender, StagePlan};
+pub(crate) use self::identity_channel::{IdentityChannel, QUESTION_BYTES_MAX};
+pub(crate) use self::impairment::{LinkStageConfig, SourceAddresses};
 pub(crate) use self::leases::leased_address;
 pub(crate) use self::linux::{
     check_host_routable, is_usable as has_kernel_network, remove_host_links,
 };
-pub(crate) use self::network::{GuestRequests, Network, Plane};
+pub(crate) use self::network::{GatewayRequests, Network, NetworkFaults};
 pub(crate) use self::port::{CapturePoint, Port, PortChange, PortCounts};
 pub(crate) use self::resolved_names::ResolvedNames;
 

@@ -11,10 +11,10 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::mpsc::Receiver;
 
 use super::capture::{FrameSource, MirrorSocket};
-use super::fault_config::WantedNetwork;
-use super::gateway::Ask;
-use super::identity_channel::GuestLine;
-use super::linux::{KernelNetwork, KernelPlane};
+use super::fault_config::NetworkFaultConfig;
+use super::gateway::GatewayRequest;
+use super::identity_channel::IdentitySocket;
+use super::linux::{KernelFaults, KernelNetwork};
 use super::port::{CapturePoint, Port, PortChange, PortCounts};
 use super::switch::{AnswerSender, Switch};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -34,14 +34,14 @@ pub(crate) struct Network {
 
 /// What the gateway asks of the holder, and where the answers go.
 #[derive(Debug)]
-pub(crate) struct GuestRequests {
-    pub asks: Receiver<Ask>,
+pub(crate) struct GatewayRequests {
+    pub asks: Receiver<GatewayRequest>,
     pub answers: AnswerSender,
 }
 
 impl Network {
     /// Takes a few milliseconds.
-    pub(crate) fn start(kind: NetworkKind) -> Result<(Self, GuestRequests)> {
+    pub(crate) fn start(kind: NetworkKind) -> Result<(Self, GatewayRequests)> {
         let (kernel, bridge) = match kind {
             NetworkKind::Kernel => {
                 let (kernel, bridge) = KernelNetwork::start()?;
@@ -53,7 +53,7 @@ impl Network {
             Error::new(ErrorKind::HostUnsupported, "cannot start the gateway").source(e)
         })?;
         let answers = switch.answers();
-        Ok((Self { switch, kernel }, GuestRequests { asks, answers }))
+        Ok((Self { switch, kernel }, GatewayRequests { asks, answers }))
     }
 
     pub(crate) fn kind(&self) -> NetworkKind {
@@ -87,7 +87,7 @@ impl Network {
     }
 
     /// Makes a port that is not connected: until [`Network::join`] its guest gets only the frames of an
-    /// [`IdentityLine`](super::IdentityLine).
+    /// [`IdentityChannel`](super::IdentityLine).
     pub(crate) async fn port_apart(&self, number: u32) -> Result<OwnedFd> {
         match &self.kernel {
             Some(kernel) => kernel.tap_apart(number).await,
@@ -174,7 +174,7 @@ impl Network {
     }
 
     /// A line to the guest at that port.
-    pub(super) async fn line(&self, port: u32) -> io::Result<GuestLine> {
+    pub(super) async fn line(&self, port: u32) -> io::Result<IdentitySocket> {
         if let Some(kernel) = &self.kernel {
             return kernel.line(port).await;
         }
@@ -182,7 +182,7 @@ impl Network {
             rustix::io::write(socket, payload).map(drop).map_err(io::Error::from)
         };
         let (socket, guard) = self.switch.line(port)?;
-        Ok(GuestLine { socket, send, port, guard: Some(guard) })
+        Ok(IdentitySocket { socket, send, port, guard: Some(guard) })
     }
 
     /// Frees a port that stayed apart. A tap goes with its last descriptor.
@@ -261,18 +261,18 @@ fn no_port(source: io::Error) -> Error {
 
 /// Brings about how frames between members are treated.
 #[derive(Debug)]
-pub(crate) struct Plane {
-    kernel: Option<KernelPlane>,
+pub(crate) struct NetworkFaults {
+    kernel: Option<KernelFaults>,
     switch: Switch,
 }
 
-impl Plane {
+impl NetworkFaults {
     pub(crate) fn new(network: Network) -> Self {
-        Self { kernel: network.kernel.map(KernelPlane::new), switch: network.switch }
+        Self { kernel: network.kernel.map(KernelFaults::new), switch: network.switch }
     }
 
     /// Applies what is wanted. After an error it is applied in part; another call tries the rest again.
-    pub(crate) async fn bring_about(&mut self, wanted: &WantedNetwork) -> io::Result<()> {
+    pub(crate) async fn bring_about(&mut self, wanted: &NetworkFaultConfig) -> io::Result<()> {
         // Behind a bridge the switch treats no frames, but its gateway must know which links are impaired.
         self.switch.bring_about(wanted.clone()).await?;
         match &mut self.kernel {

@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use tokio::net::{TcpStream, UnixStream};
 
 use super::capture::FrameSource;
-use super::fault_config::WantedNetwork;
-use super::identity_channel::GuestLine;
+use super::fault_config::NetworkFaultConfig;
+use super::identity_channel::IdentitySocket;
 use super::port::{CapturePoint, Port, PortChange, PortCounts};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::address::HostSubnet;
@@ -40,14 +40,14 @@ pub(crate) fn remove_host_links(_label: &str) -> io::Result<()> {
 pub(crate) enum KernelNetwork {}
 
 #[derive(Debug)]
-pub(crate) enum KernelPlane {}
+pub(crate) enum KernelFaults {}
 
-impl KernelPlane {
+impl KernelFaults {
     #[expect(clippy::needless_pass_by_value, reason = "Linux keeps the network")]
     pub(crate) fn new(network: KernelNetwork) -> Self {
         match network {}
     }
-    pub(crate) async fn bring_about(&mut self, _wanted: &WantedNetwork) -> io::Result<()> {
+    pub(crate) async fn bring_about(&mut self, _wanted: &NetworkFaultConfig) -> io::Result<()> {
         match *self {}
     }
 }
@@ -86,7 +86,7 @@ impl KernelNetwork {
     pub(crate) async fn send_arp(&self, _: u32, _: Vec<u8>) -> io::Result<()> {
         match *self {}
     }
-    pub(crate) async fn line(&self, _: u32) -> io::Result<GuestLine> {
+    pub(crate) async fn line(&self, _: u32) -> io::Result<IdentitySocket> {
         match *self {}
     }
     pub(crate) async fn route_to_host(&self, _: String, _: u8, _: PathBuf) -> Result<HostSubnet> {

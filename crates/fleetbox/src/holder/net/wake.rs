@@ -5,12 +5,12 @@ use std::os::fd::{AsFd, BorrowedFd};
 
 /// A descriptor that one thread waits for and others make readable.
 #[derive(Debug)]
-pub(super) struct Wake {
+pub(super) struct ThreadWaker {
     reader: PipeReader,
     writer: PipeWriter,
 }
 
-impl Wake {
+impl ThreadWaker {
     pub(super) fn new() -> io::Result<Self> {
         let (reader, writer) = io::pipe()?;
         rustix::io::ioctl_fionbio(&reader, true)?;
@@ -30,7 +30,7 @@ impl Wake {
     }
 }
 
-impl AsFd for Wake {
+impl AsFd for ThreadWaker {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.reader.as_fd()
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use crate::holder::net::{Port, Sender, StagePlan, WantedNetwork};
+use crate::holder::net::{LinkStageConfig, NetworkFaultConfig, Port, SourceAddresses};
 use crate::model::address::{Mac, network_of};
 use crate::model::fault::FaultKind;
 use crate::model::impairment::{Direction, DiskImpairment};
@@ -28,7 +28,7 @@ impl ActiveFault<'_> {
 
 /// A member's place in the network.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Seat {
+pub(super) struct MemberPlacement {
     pub address: Ipv4Addr,
     /// The ports of its NICs.
     pub ports: Vec<Port>,
@@ -38,9 +38,9 @@ pub(super) struct Seat {
     pub runs: bool,
 }
 
-pub(super) type Seats = BTreeMap<Name, Seat>;
+pub(super) type MemberPlacements = BTreeMap<Name, MemberPlacement>;
 
-impl Seat {
+impl MemberPlacement {
     /// Its ports, and for each that of the other member on the same network.
     fn with<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = (&'a Port, &'a Port)> {
         let pairs = self.ports.iter().flat_map(|port| other.ports.iter().map(move |to| (port, to)));
@@ -63,23 +63,23 @@ pub(super) fn named(fault: &FaultKind) -> Vec<&str> {
     }
 }
 
-fn sender(port: &Port) -> (u32, Sender) {
-    (port.tap, Sender { mac: port.mac, address: port.address })
+fn sender(port: &Port) -> (u32, SourceAddresses) {
+    (port.tap, SourceAddresses { mac: port.mac, address: port.address })
 }
 
-fn taps(seat: &Seat) -> impl Iterator<Item = u32> {
+fn taps(seat: &MemberPlacement) -> impl Iterator<Item = u32> {
     seat.ports.iter().map(|port| port.tap)
 }
 
 /// The effect of all faults together on frames.
 pub(super) fn wanted<'a>(
     faults: impl Iterator<Item = ActiveFault<'a>>,
-    seats: &Seats,
-) -> WantedNetwork {
-    let mut wanted = WantedNetwork {
+    seats: &MemberPlacements,
+) -> NetworkFaultConfig {
+    let mut wanted = NetworkFaultConfig {
         senders: seats.values().flat_map(|seat| &seat.ports).map(sender).collect(),
         booting: seats.values().filter(|seat| !seat.runs).flat_map(taps).collect(),
-        ..WantedNetwork::default()
+        ..NetworkFaultConfig::default()
     };
     for active in faults {
         let cut = |from: &str, to: &str| {
@@ -134,7 +134,7 @@ pub(super) fn wanted<'a>(
                     {
                         let seed = seed ^ u64::from(u32::from(port.address));
                         let stage =
-                            StagePlan { id: active.id, from, impairment: *impairment, seed };
+                            LinkStageConfig { id: active.id, from, impairment: *impairment, seed };
                         wanted.links.entry(port.tap).or_default().push(stage);
                     }
                 }
@@ -233,7 +233,10 @@ pub(super) fn places<'a>(
 /// The destinations that each member may reach outside. Of several policies of faults the newest applies, and one for a
 /// single member comes before one for all. Without any, the policy with which the member was created applies. An
 /// isolated member reaches nothing.
-pub(super) fn rules<'a>(faults: impl Iterator<Item = ActiveFault<'a>>, seats: &Seats) -> RuleSet {
+pub(super) fn rules<'a>(
+    faults: impl Iterator<Item = ActiveFault<'a>>,
+    seats: &MemberPlacements,
+) -> RuleSet {
     let (mut isolated, mut of_one, mut of_all) = (BTreeSet::new(), BTreeMap::new(), None);
     for active in faults {
         match active.fault {
@@ -259,7 +262,7 @@ pub(super) fn rules<'a>(faults: impl Iterator<Item = ActiveFault<'a>>, seats: &S
             | FaultKind::Disk { .. } => {}
         }
     }
-    let reach = |(vm, seat): (&Name, &Seat)| {
+    let reach = |(vm, seat): (&Name, &MemberPlacement)| {
         let mut reach = seat.reach.clone();
         if isolated.contains(vm.as_str()) {
             reach.egress = CheckedEgress::Deny;
@@ -284,8 +287,8 @@ mod tests {
         Name::new(text).unwrap()
     }
 
-    fn seats() -> Seats {
-        let seat = |n: u8| Seat {
+    fn seats() -> MemberPlacements {
+        let seat = |n: u8| MemberPlacement {
             address: Ipv4Addr::new(10, 213, 77, n),
             ports: vec![Port {
                 tap: u32::from(n),
@@ -308,7 +311,7 @@ mod tests {
         (1..).zip(faults).map(|(id, fault)| ActiveFault { id, fault, network: None })
     }
 
-    fn plan(faults: &[FaultKind]) -> WantedNetwork {
+    fn plan(faults: &[FaultKind]) -> NetworkFaultConfig {
         wanted(active(faults), &seats())
     }
 
@@ -347,7 +350,7 @@ mod tests {
         assert!(there("b", &[of("back")]).is_empty());
     }
 
-    fn pairs(wanted: &WantedNetwork) -> Vec<(u32, u32)> {
+    fn pairs(wanted: &NetworkFaultConfig) -> Vec<(u32, u32)> {
         wanted.cuts.iter().copied().collect()
     }
 

@@ -8,15 +8,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::combined_faults::{
-    ActiveFault, Seat, Seats, errors_conflict, named, on_disk, on_slots, places, rules, unplugged,
-    wanted,
+    ActiveFault, MemberPlacement, MemberPlacements, errors_conflict, named, on_disk, on_slots,
+    places, rules, unplugged, wanted,
 };
 use super::lent_ports::LentPorts;
 use super::{HolderState, Member, Phase};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
 use crate::holder::backend::contract::BackendVm;
-use crate::holder::net::{Network, Plane, Port};
+use crate::holder::net::{Network, NetworkFaults, Port};
 use crate::model::address::{self, MAIN_NETWORK, UNADDRESSED};
 use crate::model::fault::{FaultFilter, FaultInfo, FaultKind};
 use crate::model::impairment::DiskImpairment;
@@ -28,7 +28,7 @@ use crate::model::spec::Name;
 pub(super) struct Faults {
     active: BTreeMap<u64, StartedFault>,
     next: u64,
-    plane: Plane,
+    plane: NetworkFaults,
     /// The state that was last set on the disk and the NICs of each VM.
     devices: Vec<AskedDevices>,
 }
@@ -63,7 +63,12 @@ impl StartedFault {
 
 impl Faults {
     pub(super) fn new(network: Network) -> Self {
-        Self { active: BTreeMap::new(), next: 1, plane: Plane::new(network), devices: Vec::new() }
+        Self {
+            active: BTreeMap::new(),
+            next: 1,
+            plane: NetworkFaults::new(network),
+            devices: Vec::new(),
+        }
     }
 }
 
@@ -311,7 +316,7 @@ impl HolderState {
         inner.members.iter().filter_map(running).collect()
     }
 
-    fn seats(&self) -> Seats {
+    fn seats(&self) -> MemberPlacements {
         let inner = self.lock();
         inner
             .members
@@ -322,7 +327,7 @@ impl HolderState {
 }
 
 impl Member {
-    fn seat(&self, lent: Option<&LentPorts>) -> Option<Seat> {
+    fn seat(&self, lent: Option<&LentPorts>) -> Option<MemberPlacement> {
         let runs = match self.phase {
             Phase::Running(_) => true,
             Phase::Booting => false,
@@ -338,7 +343,7 @@ impl Member {
                     lent.map_or_else(|| planned.clone(), |lent| lent.current(planned))
                 }),
             };
-        Some(Seat { address: self.plan.address, ports: self.all_ports(), reach, runs })
+        Some(MemberPlacement { address: self.plan.address, ports: self.all_ports(), reach, runs })
     }
 }
 
@@ -379,7 +384,7 @@ fn failed(what: &str, source: io::Error) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::holder::net::{Budgets, Names};
+    use crate::holder::net::{Budgets, MemberAddresses};
     use crate::model::egress::Egress;
     use crate::model::machine::{Accel, Backend};
     use crate::store::paths::ClusterPaths;
@@ -394,7 +399,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let paths = ClusterPaths::at(dir.path().to_owned());
         let timeline = Appender::open(&paths).unwrap();
-        let (names, budget) = (Names::default(), Budgets::of(256).incoming);
+        let (names, budget) = (MemberAddresses::default(), Budgets::of(256).incoming);
         let state = HolderState::new(paths, String::new(), network, names, budget, timeline);
         let plan = BootPlan { egress: Egress::Deny, ..BootPlan::sample(Backend::Qemu, Accel::Tcg) };
         let (vm, address) = (plan.vm.clone(), plan.address);

@@ -10,26 +10,26 @@ use crate::model::timeline::TimelineEvent;
 
 /// The counts that decide whether the holder stays alive.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(in crate::holder) struct Life {
+pub(in crate::holder) struct KeepAlive {
     pub holds: usize,
     /// The number of members that run and need no hold.
     pub detached: usize,
     pub closing: bool,
 }
 
-impl Life {
+impl KeepAlive {
     pub(in crate::holder) fn is_over(self) -> bool {
         self.closing || (self.holds == 0 && self.detached == 0)
     }
 }
 
 /// Keeps the holder alive until it is dropped, and the member if it names one.
-pub(in crate::holder) struct Holding {
+pub(in crate::holder) struct HoldGuard {
     state: Arc<HolderState>,
     vm: Option<Name>,
 }
 
-impl Drop for Holding {
+impl Drop for HoldGuard {
     fn drop(&mut self) {
         if let Some(vm) = &self.vm {
             self.state.let_go(vm);
@@ -40,7 +40,7 @@ impl Drop for Holding {
 
 impl HolderState {
     /// Keeps the holder alive, and the member if one is named. `None` if the holder is exiting already.
-    pub(in crate::holder) fn hold(self: &Arc<Self>, vm: Option<Name>) -> Option<Holding> {
+    pub(in crate::holder) fn hold(self: &Arc<Self>, vm: Option<Name>) -> Option<HoldGuard> {
         let held = self.life.send_if_modified(|life| {
             if !life.closing {
                 life.holds += 1;
@@ -51,7 +51,7 @@ impl HolderState {
             if let Some(vm) = &vm {
                 *self.lock().holds.entry(vm.clone()).or_default() += 1;
             }
-            Holding { state: self.clone(), vm }
+            HoldGuard { state: self.clone(), vm }
         })
     }
 

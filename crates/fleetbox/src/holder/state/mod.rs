@@ -33,8 +33,8 @@ use tokio::sync::{broadcast, watch};
 use tokio::task::AbortHandle;
 
 use self::faults::Faults;
-pub(super) use self::holds::Holding;
-use self::holds::Life;
+pub(super) use self::holds::HoldGuard;
+use self::holds::KeepAlive;
 use self::nics::AttachedNic;
 use super::cleanup;
 use crate::base::digest::Sha256;
@@ -44,7 +44,7 @@ use crate::base::mutex::unpoisoned;
 use crate::control::message::{HolderStatus, MemberEnded, MemberStatus};
 use crate::holder::backend;
 use crate::holder::backend::contract::BackendVm;
-use crate::holder::net::{Budget, Names, Network, Port, PortChange, leased_address};
+use crate::holder::net::{Budget, MemberAddresses, Network, Port, PortChange, leased_address};
 use crate::model::address::{self, HostSubnet};
 use crate::model::plan::BootPlan;
 use crate::model::policy::RuleSet;
@@ -62,7 +62,7 @@ pub(super) struct HolderState {
     /// The label that marks the link to the host.
     label: String,
     network: Network,
-    names: Names,
+    names: MemberAddresses,
     inner: Mutex<StateInner>,
     pub(super) ends: broadcast::Sender<MemberEnded>,
     faults: tokio::sync::Mutex<Faults>,
@@ -74,7 +74,7 @@ pub(super) struct HolderState {
     /// The subnet through which the host reaches members, once a caller asked for it.
     host_subnet: tokio::sync::OnceCell<HostSubnet>,
     /// The counts that decide whether the holder stays alive.
-    pub(super) life: watch::Sender<Life>,
+    pub(super) life: watch::Sender<KeepAlive>,
 }
 
 #[derive(Default)]
@@ -131,7 +131,7 @@ impl HolderState {
         dir: ClusterPaths,
         label: String,
         network: Network,
-        names: Names,
+        names: MemberAddresses,
         incoming: Budget,
         timeline: Appender,
     ) -> Arc<Self> {
@@ -147,7 +147,7 @@ impl HolderState {
             incoming,
             inner: Mutex::default(),
             ends: broadcast::channel(64).0,
-            life: watch::channel(Life::default()).0,
+            life: watch::channel(KeepAlive::default()).0,
         })
     }
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{HolderState, Holding, reservation};
+use super::{HoldGuard, HolderState, reservation};
 use crate::base::erased::join::try_join_all;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::splitmix;
@@ -25,7 +25,7 @@ pub(in crate::holder) enum OutageState {
         /// The reservation is kept, so that no other VM gets the memory during the outage.
         memory: Option<Reservation>,
         /// The holder is held, because a holder without VMs would exit.
-        holding: Holding,
+        holding: HoldGuard,
     },
 }
 

@@ -16,7 +16,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::text::hex;
 use crate::holder::backend::contract::{BackendVm, SaveBarrier, SaveOutcome};
 use crate::holder::backend::{self, exit};
-use crate::holder::net::IdentityLine;
+use crate::holder::net::IdentityChannel;
 use crate::model::plan::BootPlan;
 use crate::model::saved::{Identity, Mount, Restore, SavePlan};
 use crate::model::spec::Name;
@@ -164,7 +164,7 @@ impl HolderState {
         }
         let Ok(tap) = self.running(&plan.vm, Member::main_port) else { return };
         let told = async {
-            let mut line = IdentityLine::open(&self.network, tap, &plan.token).await?;
+            let mut line = IdentityChannel::open(&self.network, tap, &plan.token).await?;
             line.ask(&json!({ "what": "stay" }), IDENTITY_KEPT).await.map(|_| line)
         };
         match told.await {
@@ -180,7 +180,7 @@ impl HolderState {
     }
 
     /// Waits until the helper has ended, and records what it could not do. The guest and its users need not wait.
-    async fn hear_the_end(self: Arc<Self>, vm: Name, tap: u32, mut line: IdentityLine) {
+    async fn hear_the_end(self: Arc<Self>, vm: Name, tap: u32, mut line: IdentityChannel) {
         let why = match line.ask(&json!({ "what": "done" }), HELPER_DONE).await {
             Ok(answer) => {
                 let steps = answer["failed"].as_object().into_iter().flatten();
@@ -211,7 +211,7 @@ impl HolderState {
         let mut ended = machine.ended();
         let end = async { ended.wait_for(Option::is_some).await.ok().and_then(|why| why.clone()) };
         let error = tokio::select! {
-            became = self.become_itself(vm, ports, restore) => match became {
+            became = self.apply_identity(vm, ports, restore) => match became {
                 Ok(()) => return Ok(()),
                 Err(error) => error,
             },
@@ -227,7 +227,7 @@ impl HolderState {
     }
 
     /// Gives the restored guest behind those ports its new identity, and lets it into its networks.
-    async fn become_itself(
+    async fn apply_identity(
         self: &Arc<Self>,
         vm: &Name,
         ports: &[u32],
@@ -240,9 +240,9 @@ impl HolderState {
         let unheard = |e| nameless().source(e);
         let (began, port) = (Instant::now(), ports.first().copied().unwrap_or_default());
         let Identity { token, .. } = &restore.identity;
-        let mut line = IdentityLine::open(&self.network, port, token).await.map_err(unheard)?;
+        let mut line = IdentityChannel::open(&self.network, port, token).await.map_err(unheard)?;
         // The clock comes first, so that no member hears from one that is still in the past.
-        let join = async |line: &mut IdentityLine| {
+        let join = async |line: &mut IdentityChannel| {
             if !restore.stays_in_past {
                 self.set_clock(vm, line).await.map_err(unheard)?;
             }
@@ -302,7 +302,7 @@ impl HolderState {
         Ok(())
     }
 
-    async fn set_clock(&self, vm: &Name, line: &mut IdentityLine) -> std::io::Result<()> {
+    async fn set_clock(&self, vm: &Name, line: &mut IdentityChannel) -> std::io::Result<()> {
         let mut setting = ClockSetting::default();
         for _ in 0..CLOCK_TRIES {
             let sent = since_1970();

@@ -22,7 +22,7 @@ pub(super) enum ActivePlanFault {
         vms: Vec<Name>,
         outage: OutageHold,
     },
-    Clock(ClockOff),
+    Clock(ShiftedClock),
 }
 
 /// Causes the fault, and returns when it is active. `clocks` are those of its members.
@@ -78,7 +78,12 @@ pub(super) async fn begin(
             let vm = cluster.vm(vm)?;
             let cuts = clock.cuts();
             clock.jump(&vm, *by_ms, cuts).await?;
-            return Ok(ActivePlanFault::Clock(ClockOff { vm, by_ms: *by_ms, cuts, is_off: true }));
+            return Ok(ActivePlanFault::Clock(ShiftedClock {
+                vm,
+                by_ms: *by_ms,
+                cuts,
+                is_off: true,
+            }));
         }
     };
     Ok(ActivePlanFault::Guarded(vec![network]))
@@ -114,7 +119,7 @@ async fn restart(cluster: &Cluster, vm: &str) -> Result<Vm> {
 }
 
 /// A guest whose clock was moved. Dropping this moves the clock back.
-pub(super) struct ClockOff {
+pub(super) struct ShiftedClock {
     vm: Vm,
     by_ms: i64,
     /// The power cuts before the jump.
@@ -122,7 +127,7 @@ pub(super) struct ClockOff {
     is_off: bool,
 }
 
-impl Drop for ClockOff {
+impl Drop for ShiftedClock {
     fn drop(&mut self) {
         if !self.is_off {
             return;

@@ -32,12 +32,12 @@ const HOST: &str = "host";
 const HOST6: &str = "host.ip6";
 
 /// The members' addresses by their names below the members' domain, shared with the holder.
-pub(crate) type Names = Arc<RwLock<HashMap<String, IpAddr>>>;
+pub(crate) type MemberAddresses = Arc<RwLock<HashMap<String, IpAddr>>>;
 
 /// The sources that queries are answered from.
 #[derive(Debug, Clone)]
 pub(crate) struct Resolver {
-    pub names: Names,
+    pub names: MemberAddresses,
     /// Which members may resolve which names of the world.
     pub rules: Rules,
     /// The addresses of names that are in a policy.
@@ -201,7 +201,7 @@ fn answer_member(
     query: &Packet<'_>,
     question: &Question<'_>,
     asked: &str,
-    names: &Names,
+    names: &MemberAddresses,
 ) -> Option<Vec<u8>> {
     let flags = PacketFlag::RECURSION_AVAILABLE | PacketFlag::AUTHORITATIVE_ANSWER;
     if let Some(address) = reversed(asked).filter(|address| address::is_ours(*address)) {
@@ -232,7 +232,7 @@ fn answer_member(
 }
 
 /// The full name of the member or host with that address.
-fn name_of(address: IpAddr, names: &Names) -> Option<String> {
+fn name_of(address: IpAddr, names: &MemberAddresses) -> Option<String> {
     let relative = if address::is_gateway(address) {
         HOST.to_owned()
     } else {
@@ -341,7 +341,7 @@ fn hint_may_be_told(param: &SVCParam<'_>) -> bool {
 /// Fuzzes queries and answers.
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz(data: &[u8]) {
-    let names = Names::default();
+    let names = MemberAddresses::default();
     if let Ok(mut names) = names.write() {
         names.insert("a".to_owned(), Ipv4Addr::new(10, 213, 77, 10).into());
     }

@@ -7,7 +7,7 @@ use super::super::budget::Budgets;
 use super::*;
 use crate::model::policy::{CheckedEgress, RuleSet};
 
-fn names() -> Names {
+fn names() -> MemberAddresses {
     Arc::new(RwLock::new(HashMap::from([
         ("node-1".to_owned(), Ipv4Addr::new(10, 213, 77, 15).into()),
         ("node-1.ip6".to_owned(), "fdc5:2eca:8db9::15".parse().unwrap()),

@@ -16,10 +16,10 @@ use smoltcp::wire::{IpProtocol, UdpPacket, UdpRepr};
 use tokio::sync::oneshot;
 
 use super::local::{self, Unreachable};
-use super::segment::Carried;
+use super::segment::IpPayload;
 use super::tcp::FlowKey;
 use super::wire::Outbox;
-use super::{Asker, GatewayLink, Hop, Refusal, Wanted, is_name_server};
+use super::{GatewayLink, GatewayRequestKind, GuestRoute, Refusal, ReplyAddress, is_name_server};
 use crate::sys::system::sockets::forget_errors;
 
 /// How long a guest's datagrams to one place are remembered without an answer.
@@ -55,7 +55,7 @@ pub(super) struct Datagrams {
 }
 
 struct DatagramFlow {
-    hop: Hop,
+    hop: GuestRoute,
     /// No other flow has had it, so an answer that comes late does not reach a newer flow.
     token: Token,
     end: DatagramEnd,
@@ -119,11 +119,11 @@ impl Datagrams {
     pub(super) fn take(
         &mut self,
         now: Duration,
-        hop: Hop,
-        carried: &Carried<'_>,
+        hop: GuestRoute,
+        carried: &IpPayload<'_>,
         is_checked: bool,
         out: &mut Outbox,
-    ) -> Option<(Asker, Wanted)> {
+    ) -> Option<(ReplyAddress, GatewayRequestKind)> {
         let (from, to) = (carried.from, carried.to);
         let packet = UdpPacket::new_checked(carried.payload).ok()?;
         let is_right = is_checked || packet.verify_checksum(&from.into(), &to.into());
@@ -135,7 +135,10 @@ impl Datagrams {
         let payload = packet.payload();
         if is_name_server(flow.other) {
             // Each query is a question of its own.
-            return Some((Asker { hop, flow, id: 0 }, Wanted::Names(payload.to_vec())));
+            return Some((
+                ReplyAddress { hop, flow, id: 0 },
+                GatewayRequestKind::Dns(payload.to_vec()),
+            ));
         }
         self.pass(now, hop, flow, carried, payload, out)
     }
@@ -144,12 +147,12 @@ impl Datagrams {
     pub(super) fn pass(
         &mut self,
         now: Duration,
-        hop: Hop,
+        hop: GuestRoute,
         key: FlowKey,
-        carried: &Carried<'_>,
+        carried: &IpPayload<'_>,
         payload: &[u8],
         out: &mut Outbox,
-    ) -> Option<(Asker, Wanted)> {
+    ) -> Option<(ReplyAddress, GatewayRequestKind)> {
         if let Some(flow) = self.flows.get_mut(&key).filter(|flow| flow.until > now) {
             match &mut flow.end {
                 DatagramEnd::Awaited(waiting) if waiting.len() < WAITING_MAX => {
@@ -182,8 +185,9 @@ impl Datagrams {
         }
         let end = DatagramEnd::Awaited(vec![payload.to_vec()]);
         let id = self.insert(key, hop, end, (now, DATAGRAMS_SILENT), carried.quote());
-        let wanted = if key.is_echo() { Wanted::Echo } else { Wanted::Datagrams };
-        Some((Asker { hop, flow: key, id }, wanted))
+        let wanted =
+            if key.is_echo() { GatewayRequestKind::Echo } else { GatewayRequestKind::Datagrams };
+        Some((ReplyAddress { hop, flow: key, id }, wanted))
     }
 
     /// Ends the quarter of a guest's flows that it has not used for the longest time. Nothing tells when a flow is over, and
@@ -206,7 +210,7 @@ impl Datagrams {
         &mut self,
         registry: &Registry,
         now: Duration,
-        Asker { flow: key, id, .. }: &Asker,
+        ReplyAddress { flow: key, id, .. }: &ReplyAddress,
         socket: io::Result<(std::net::UdpSocket, oneshot::Sender<()>)>,
         out: &mut Outbox,
     ) {
@@ -258,7 +262,7 @@ impl Datagrams {
         &mut self,
         registry: &Registry,
         now: Duration,
-        hop: Hop,
+        hop: GuestRoute,
         (from, guest): (SocketAddr, SocketAddr),
         socket: std::net::UdpSocket,
     ) -> io::Result<FlowKey> {
@@ -269,7 +273,7 @@ impl Datagrams {
     }
 
     /// Ends a flow that the guest may not have any more.
-    pub(super) fn close(&mut self, Asker { flow: key, id, .. }: &Asker) {
+    pub(super) fn close(&mut self, ReplyAddress { flow: key, id, .. }: &ReplyAddress) {
         if self.flows.get(key).is_some_and(|flow| flow.token.0 == *id) {
             self.remove(key);
         }
@@ -358,7 +362,7 @@ impl Datagrams {
     fn insert(
         &mut self,
         key: FlowKey,
-        hop: Hop,
+        hop: GuestRoute,
         end: DatagramEnd,
         (used, lifetime): (Duration, Duration),
         quote: Vec<u8>,
@@ -408,7 +412,7 @@ fn refuse(
 /// Sends a datagram or the answer to an echo request from the other end to the guest.
 pub(super) fn deliver(
     link: GatewayLink,
-    hop: Hop,
+    hop: GuestRoute,
     key: &FlowKey,
     payload: &[u8],
     out: &mut Outbox,

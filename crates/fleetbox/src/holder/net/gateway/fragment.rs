@@ -8,7 +8,7 @@ use std::time::Duration;
 use smoltcp::phy::ChecksumCapabilities;
 use smoltcp::wire::{IpProtocol, IpRepr, Ipv4Packet};
 
-use super::segment::Carried;
+use super::segment::IpPayload;
 
 /// How long the rest of a packet may take that a guest sends in parts (RFC 791 and RFC 8200 allow 15 and 60 seconds).
 const FRAGMENTS: Duration = Duration::from_secs(15);
@@ -55,10 +55,10 @@ impl Fragments {
         &mut self,
         now: Duration,
         port: u32,
-        carried: &Carried<'_>,
+        carried: &IpPayload<'_>,
         part: Fragment,
     ) -> Option<Vec<u8>> {
-        let Carried { from, to, protocol, payload, .. } = *carried;
+        let IpPayload { from, to, protocol, payload, .. } = *carried;
         let whole = Whole { port, from, to, protocol: protocol.into(), id: part.id };
         let end = part.offset + payload.len();
         // All parts but the last end where the next can begin.
@@ -152,7 +152,7 @@ mod tests {
         let mut fragments = Fragments::default();
         let mut whole = None;
         for part in parts {
-            let carried = Carried::of(part).unwrap();
+            let carried = IpPayload::of(part).unwrap();
             let joined = fragments.join(Duration::ZERO, 1, &carried, carried.part.unwrap());
             whole = whole.or(joined);
         }
@@ -180,7 +180,7 @@ mod tests {
     fn a_flood_of_parts_is_bounded_and_forgotten() {
         let mut fragments = Fragments::default();
         let carried = |id: u32| Fragment { id, offset: 0, more: true };
-        let part = Carried {
+        let part = IpPayload {
             from: "10.213.77.10".parse().unwrap(),
             to: "192.0.2.1".parse().unwrap(),
             protocol: IpProtocol::Udp,

@@ -9,9 +9,9 @@ use smoltcp::wire::{
     IpProtocol, IpRepr, NdiscNeighborFlags, NdiscRepr,
 };
 
-use super::segment::Carried;
+use super::segment::IpPayload;
 use super::wire::Outbox;
-use super::{GatewayLink, Hop};
+use super::{GatewayLink, GuestRoute};
 use crate::model::address::{self, GATEWAY_MAC, HOST_MAC, Mac};
 
 /// The types of echo messages (RFC 792, RFC 4443).
@@ -48,7 +48,7 @@ impl GatewayLink {
 }
 
 /// Answers an ARP request for an address of the gateway.
-pub(super) fn arp(link: GatewayLink, hop: Hop, packet: &[u8], out: &mut Outbox) {
+pub(super) fn arp(link: GatewayLink, hop: GuestRoute, packet: &[u8], out: &mut Outbox) {
     let asked = ArpPacket::new_checked(packet).ok().and_then(|packet| ArpRepr::parse(&packet).ok());
     let Some(ArpRepr::EthernetIpv4 {
         operation: ArpOperation::Request,
@@ -68,15 +68,15 @@ pub(super) fn arp(link: GatewayLink, hop: Hop, packet: &[u8], out: &mut Outbox) 
         target_hardware_addr: source_hardware_addr,
         target_protocol_addr: source_protocol_addr,
     };
-    let hop = Hop { gateway: mac, ..hop };
+    let hop = GuestRoute { gateway: mac, ..hop };
     out.push(hop, answer.buffer_len(), |bytes| answer.emit(&mut ArpPacket::new_unchecked(bytes)));
 }
 
 /// Answers a neighbour solicitation for an address of the gateway. Returns whether the message was one at all.
 pub(super) fn solicited(
     link: GatewayLink,
-    hop: Hop,
-    carried: &Carried<'_>,
+    hop: GuestRoute,
+    carried: &IpPayload<'_>,
     out: &mut Outbox,
 ) -> bool {
     let (IpAddr::V6(from), IpAddr::V6(to)) = (carried.from, carried.to) else { return false };
@@ -99,7 +99,7 @@ pub(super) fn solicited(
     let bytes = answer.buffer_len();
     let ip = IpRepr::new(target_addr.into(), from.into(), protocol, bytes, FROM_NEIGHBOUR);
     let checksums = ChecksumCapabilities::default();
-    out.push(Hop { gateway: mac, ..hop }, ip.buffer_len(), |room| {
+    out.push(GuestRoute { gateway: mac, ..hop }, ip.buffer_len(), |room| {
         ip.emit(&mut *room, &checksums);
         let mut message = Icmpv6Packet::new_unchecked(&mut room[ip.header_len()..]);
         answer.emit(&target_addr, &from, &mut message, &checksums);
@@ -108,7 +108,7 @@ pub(super) fn solicited(
 }
 
 /// The identifier of an echo request with a right checksum.
-pub(super) fn echo_ident(carried: &Carried<'_>) -> Option<u16> {
+pub(super) fn echo_ident(carried: &IpPayload<'_>) -> Option<u16> {
     let message = carried.payload;
     let is_right = match (carried.from, carried.to) {
         (IpAddr::V6(from), IpAddr::V6(to)) => {
@@ -139,7 +139,7 @@ pub(super) fn echo_reply(received: &[u8], guest: SocketAddr) -> Option<&[u8]> {
 /// an identifier of its own.
 pub(super) fn echo(
     link: GatewayLink,
-    hop: Hop,
+    hop: GuestRoute,
     (from, to): (IpAddr, SocketAddr),
     message: &[u8],
     out: &mut Outbox,
@@ -157,7 +157,7 @@ pub(super) fn echo(
 /// Tells a guest that `to`, to which it sent the quoted packet, cannot be reached.
 pub(super) fn unreachable(
     link: GatewayLink,
-    hop: Hop,
+    hop: GuestRoute,
     (guest, to): (IpAddr, IpAddr),
     quote: &[u8],
     why: Unreachable,
@@ -179,7 +179,7 @@ pub(super) fn unreachable(
 /// Sends an ICMP message, whose checksum is still missing.
 fn send(
     link: GatewayLink,
-    hop: Hop,
+    hop: GuestRoute,
     (from, to): (IpAddr, IpAddr),
     mut message: Vec<u8>,
     out: &mut Outbox,

@@ -24,16 +24,16 @@ use tokio::sync::oneshot;
 use self::datagrams::Datagrams;
 use self::fragment::Fragments;
 use self::local::Unreachable;
-use self::segment::{Carried, Segment};
+use self::segment::{IpPayload, Segment};
 use self::tcp::Connections;
 pub(crate) use self::tcp::FlowKey;
-pub(crate) use self::wire::{BRIDGE, Outbox, SentFrame};
+pub(crate) use self::wire::{BRIDGE, Outbox, OutgoingFrame};
 use self::wire::{ETHERNET_BYTES, TYPE_ARP};
 use crate::model::address::{self, GATEWAY_MAC, HOST_MAC, Mac};
 
 /// The way to a guest: its port, its address on the wire, and the gateway's.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Hop {
+pub(crate) struct GuestRoute {
     pub port: u32,
     pub guest: Mac,
     pub gateway: Mac,
@@ -41,24 +41,24 @@ pub(crate) struct Hop {
 
 /// What the gateway asks of the holder, which knows the policies.
 #[derive(Debug)]
-pub(crate) struct Ask {
+pub(crate) struct GatewayRequest {
     /// The address of the member behind the port that it comes from, whatever address the guest sent from.
     pub member: Ipv4Addr,
-    pub asker: Asker,
-    pub wanted: Wanted,
+    pub asker: ReplyAddress,
+    pub wanted: GatewayRequestKind,
 }
 
 /// The recipient of an answer.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Asker {
+pub(crate) struct ReplyAddress {
     pub flow: FlowKey,
-    hop: Hop,
+    hop: GuestRoute,
     /// Tells the flow from a later one between the same ends.
     id: usize,
 }
 
 #[derive(Debug)]
-pub(crate) enum Wanted {
+pub(crate) enum GatewayRequestKind {
     /// A TCP connection from the host to the other end.
     Stream,
     /// A datagram socket that is connected to the other end.
@@ -66,22 +66,22 @@ pub(crate) enum Wanted {
     /// A socket for echo requests to the other end.
     Echo,
     /// The answer to a name query.
-    Names(Vec<u8>),
+    Dns(Vec<u8>),
 }
 
 #[derive(Debug)]
 pub(crate) struct GatewayAnswer {
-    pub asker: Asker,
-    pub given: Given,
+    pub asker: ReplyAddress,
+    pub given: GatewayAnswerKind,
 }
 
 #[derive(Debug)]
-pub(crate) enum Given {
+pub(crate) enum GatewayAnswerKind {
     /// The connection, and a guard that is dropped with it.
     Stream(io::Result<(std::net::TcpStream, oneshot::Sender<()>)>),
     /// The socket, for datagrams or for echo requests. `QuotaExceeded` says that the guest has too many.
     Datagrams(io::Result<(std::net::UdpSocket, oneshot::Sender<()>)>),
-    Names(Vec<u8>),
+    Dns(Vec<u8>),
     /// The guest may not reach the other end any more.
     Nothing,
 }
@@ -121,12 +121,12 @@ pub(crate) struct GatewayLink {
 
 const NAMES_PORT: u16 = 53;
 /// How many questions wait for the holder. The packet that would cause a further one is lost.
-pub(crate) const ASKS_MAX: usize = 2048;
+pub(crate) const PENDING_REQUESTS_MAX: usize = 2048;
 
 pub(crate) struct Gateway {
     link: GatewayLink,
     registry: Registry,
-    asks: Sender<Ask>,
+    asks: Sender<GatewayRequest>,
     connections: Connections,
     datagrams: Datagrams,
     fragments: Fragments,
@@ -137,7 +137,7 @@ pub(crate) const FIRST_TOKEN: usize = 1 << 32;
 const FIRST_DATAGRAMS: usize = 1 << 48;
 
 impl Gateway {
-    pub(crate) fn new(link: GatewayLink, registry: Registry, asks: Sender<Ask>) -> Self {
+    pub(crate) fn new(link: GatewayLink, registry: Registry, asks: Sender<GatewayRequest>) -> Self {
         Self {
             link,
             registry,
@@ -160,11 +160,11 @@ impl Gateway {
         let Some((header, packet)) = frame.split_first_chunk::<ETHERNET_BYTES>() else { return };
         let guest = [header[6], header[7], header[8], header[9], header[10], header[11]];
         let gateway = if header.starts_with(&HOST_MAC) { HOST_MAC } else { GATEWAY_MAC };
-        let hop = Hop { port, guest, gateway };
+        let hop = GuestRoute { port, guest, gateway };
         if header[12..] == TYPE_ARP {
             return local::arp(self.link, hop, packet, out);
         }
-        let Some(mut carried) = Carried::of(packet) else { return };
+        let Some(mut carried) = IpPayload::of(packet) else { return };
         if header[0] & 1 == 1 {
             // Of what is sent to all, only questions for the gateway's addresses are for it.
             local::solicited(self.link, hop, &carried, out);
@@ -175,7 +175,7 @@ impl Gateway {
         if let Some(part) = carried.part {
             let Some(whole) = self.fragments.join(now, port, &carried, part) else { return };
             joined = whole;
-            carried = Carried { payload: &joined, part: None, ..carried };
+            carried = IpPayload { payload: &joined, part: None, ..carried };
         }
         let asked = match carried.protocol {
             // TCP makes segments that fit, and the stack reads the packet as it came.
@@ -186,16 +186,18 @@ impl Gateway {
             _ => None,
         };
         if let Some((asker, wanted)) = asked
-            && let Err(unasked) = self.asks.try_send(Ask { member, asker, wanted })
+            && let Err(unasked) = self.asks.try_send(GatewayRequest { member, asker, wanted })
         {
             out.count_drop(port);
             match unasked.into_inner().wanted {
-                Wanted::Stream => {
+                GatewayRequestKind::Stream => {
                     let silence = Err(io::ErrorKind::TimedOut.into());
                     self.connections.dialled(&self.registry, &asker, silence, out);
                 }
-                Wanted::Datagrams | Wanted::Echo => self.datagrams.close(&asker),
-                Wanted::Names(_) => {}
+                GatewayRequestKind::Datagrams | GatewayRequestKind::Echo => {
+                    self.datagrams.close(&asker)
+                }
+                GatewayRequestKind::Dns(_) => {}
             }
         }
     }
@@ -204,10 +206,10 @@ impl Gateway {
     fn take_message(
         &mut self,
         now: Duration,
-        hop: Hop,
-        carried: &Carried<'_>,
+        hop: GuestRoute,
+        carried: &IpPayload<'_>,
         out: &mut Outbox,
-    ) -> Option<(Asker, Wanted)> {
+    ) -> Option<(ReplyAddress, GatewayRequestKind)> {
         if local::solicited(self.link, hop, carried, out) {
             return None;
         }
@@ -224,14 +226,16 @@ impl Gateway {
     pub(crate) fn answered(&mut self, now: Duration, answer: GatewayAnswer, out: &mut Outbox) {
         let GatewayAnswer { asker, given } = answer;
         match given {
-            Given::Stream(stream) => self.connections.dialled(&self.registry, &asker, stream, out),
-            Given::Datagrams(socket) => {
+            GatewayAnswerKind::Stream(stream) => {
+                self.connections.dialled(&self.registry, &asker, stream, out)
+            }
+            GatewayAnswerKind::Datagrams(socket) => {
                 self.datagrams.opened(&self.registry, now, &asker, socket, out);
             }
-            Given::Names(answer) => {
+            GatewayAnswerKind::Dns(answer) => {
                 datagrams::deliver(self.link, asker.hop, &asker.flow, &answer, out);
             }
-            Given::Nothing => {
+            GatewayAnswerKind::Nothing => {
                 self.connections.reset(&asker);
                 self.datagrams.close(&asker);
             }
@@ -241,7 +245,7 @@ impl Gateway {
     /// Opens a connection from the host to a guest. `stream` is the caller's end of it on the host.
     pub(crate) fn connect(
         &mut self,
-        hop: Hop,
+        hop: GuestRoute,
         from: SocketAddr,
         guest: SocketAddr,
         stream: std::net::TcpStream,
@@ -253,7 +257,7 @@ impl Gateway {
     pub(crate) fn connect_datagrams(
         &mut self,
         now: Duration,
-        hop: Hop,
+        hop: GuestRoute,
         from: SocketAddr,
         guest: SocketAddr,
         socket: std::net::UdpSocket,
@@ -317,7 +321,7 @@ fn instant(now: Duration) -> Instant {
 pub(crate) fn fuzz(data: &[u8]) {
     const MTU: usize = 1500;
     let Some((kind, mut rest)) = data.split_first() else { return };
-    let (asks, mut asked) = tokio::sync::mpsc::channel(ASKS_MAX);
+    let (asks, mut asked) = tokio::sync::mpsc::channel(PENDING_REQUESTS_MAX);
     let poll = mio::Poll::new().expect("a poller");
     let registry = poll.registry().try_clone().expect("its registry");
     let link = GatewayLink { mtu: MTU, is_bridge: kind & 1 == 1 };
@@ -328,7 +332,7 @@ pub(crate) fn fuzz(data: &[u8]) {
         let (frame, more) = more.split_at(more.len().min(length));
         let port = 1 + u32::from(order & 1);
         gateway.take(now, (port, Ipv4Addr::LOCALHOST), (frame, order & 2 != 0), &mut out);
-        while let Ok(Ask { asker, wanted, .. }) = asked.try_recv() {
+        while let Ok(GatewayRequest { asker, wanted, .. }) = asked.try_recv() {
             assert_eq!(asker.flow.port, port);
             let given = fuzzed_answer(wanted, order >> 4);
             gateway.answered(now, GatewayAnswer { asker, given }, &mut out);
@@ -349,7 +353,7 @@ pub(crate) fn fuzz(data: &[u8]) {
 }
 
 #[cfg(feature = "unstable-fuzz")]
-fn fuzzed_answer(wanted: Wanted, choice: u8) -> Given {
+fn fuzzed_answer(wanted: GatewayRequestKind, choice: u8) -> GatewayAnswerKind {
     use std::os::fd::OwnedFd;
     let (ours, theirs) = std::os::unix::net::UnixStream::pair().expect("two sockets");
     let error = match choice % 4 {
@@ -365,11 +369,13 @@ fn fuzzed_answer(wanted: Wanted, choice: u8) -> Given {
         drop(io::Write::write(&mut &theirs, b"hello"));
     }
     match wanted {
-        _ if choice == 15 => Given::Nothing,
-        Wanted::Names(query) => Given::Names(query),
-        Wanted::Stream => Given::Stream(given.map(|fd| (fd.into(), oneshot::channel().0))),
-        Wanted::Datagrams | Wanted::Echo => {
-            Given::Datagrams(given.map(|fd| (fd.into(), oneshot::channel().0)))
+        _ if choice == 15 => GatewayAnswerKind::Nothing,
+        GatewayRequestKind::Dns(query) => GatewayAnswerKind::Dns(query),
+        GatewayRequestKind::Stream => {
+            GatewayAnswerKind::Stream(given.map(|fd| (fd.into(), oneshot::channel().0)))
+        }
+        GatewayRequestKind::Datagrams | GatewayRequestKind::Echo => {
+            GatewayAnswerKind::Datagrams(given.map(|fd| (fd.into(), oneshot::channel().0)))
         }
     }
 }

@@ -10,11 +10,11 @@ use smoltcp::wire::{
 
 use super::fragment::{Fragment, HEADER6_BYTES};
 use super::wire::Outbox;
-use super::{GatewayLink, Hop};
+use super::{GatewayLink, GuestRoute};
 
 /// What an IP packet carries.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Carried<'a> {
+pub(super) struct IpPayload<'a> {
     pub from: IpAddr,
     pub to: IpAddr,
     pub protocol: IpProtocol,
@@ -23,7 +23,7 @@ pub(super) struct Carried<'a> {
     pub payload: &'a [u8],
 }
 
-impl<'a> Carried<'a> {
+impl<'a> IpPayload<'a> {
     /// Reads the header. An IPv6 packet with other extensions than that of a fragment is refused.
     pub(super) fn of(packet: &'a [u8]) -> Option<Self> {
         match packet.first()? >> 4 {
@@ -87,12 +87,12 @@ pub(super) struct Segment<'a> {
     pub number: u32,
     /// The whole packet.
     pub packet: &'a [u8],
-    pub carried: Carried<'a>,
+    pub carried: IpPayload<'a>,
 }
 
 impl<'a> Segment<'a> {
     /// Reads the header, and checks the checksum unless somebody else has.
-    pub(super) fn of(packet: &'a [u8], carried: Carried<'a>, is_checked: bool) -> Option<Self> {
+    pub(super) fn of(packet: &'a [u8], carried: IpPayload<'a>, is_checked: bool) -> Option<Self> {
         let header = TcpPacket::new_checked(carried.payload).ok()?;
         let sum = |from: &[u8], to: &[u8]| {
             crate::holder::net::vnet::sum_of_tcp(
@@ -122,7 +122,7 @@ impl<'a> Segment<'a> {
     }
 
     /// Answers with a reset, as a host without such a connection does (RFC 9293, 3.10.7.1).
-    pub(super) fn refuse(&self, hop: Hop, link: GatewayLink, out: &mut Outbox) {
+    pub(super) fn refuse(&self, hop: GuestRoute, link: GatewayLink, out: &mut Outbox) {
         let Ok(header) = TcpPacket::new_checked(self.carried.payload) else { return };
         let (seq_number, ack_number) = if header.ack() {
             (header.ack_number(), None)

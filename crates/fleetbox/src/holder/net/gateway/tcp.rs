@@ -13,10 +13,10 @@ use smoltcp::time::{Duration as StackDuration, Instant};
 use smoltcp::wire::HardwareAddress;
 use tokio::sync::oneshot;
 
-use super::flow::{Flow, LARGE_BUFFER_BYTES, SMALL_BUFFER_BYTES, Standing};
+use super::flow::{Flow, FlowState, LARGE_BUFFER_BYTES, SMALL_BUFFER_BYTES};
 use super::segment::Segment;
-use super::wire::{Outbox, Wire};
-use super::{Asker, GatewayLink, Hop, Refusal, Wanted, local};
+use super::wire::{FlowDevice, Outbox};
+use super::{GatewayLink, GatewayRequestKind, GuestRoute, Refusal, ReplyAddress, local};
 
 /// An ended connection is dropped if its next timer is further away than this: that timer only waits for late packets.
 const FLOW_LAST_ANSWER: Duration = Duration::from_secs(1);
@@ -69,7 +69,7 @@ pub(super) struct Connections {
 
 struct Served {
     flow: Flow,
-    hop: Hop,
+    hop: GuestRoute,
     /// No other connection has had it, so an answer that comes late does not reach a newer connection.
     token: Token,
     /// The number in the packet by which the guest opened it.
@@ -88,7 +88,8 @@ impl Connections {
     pub(super) fn new(link: GatewayLink, first_token: usize) -> Self {
         // The stack answers for every address: a guest's packet is for the gateway, whichever destination it has.
         let mut out = Outbox::default();
-        let mut device = Wire { packet: None, hop: Hop::default(), link, out: &mut out };
+        let mut device =
+            FlowDevice { packet: None, hop: GuestRoute::default(), link, out: &mut out };
         let mut config = Config::new(HardwareAddress::Ip);
         config.random_seed = crate::sys::random::bytes::<8>().map_or(0, u64::from_le_bytes);
         let mut stack = Interface::new(config, &mut device, Instant::ZERO);
@@ -112,10 +113,10 @@ impl Connections {
     pub(super) fn take(
         &mut self,
         now: Instant,
-        hop: Hop,
+        hop: GuestRoute,
         segment: &Segment<'_>,
         out: &mut Outbox,
-    ) -> Option<(Asker, Wanted)> {
+    ) -> Option<(ReplyAddress, GatewayRequestKind)> {
         let key = FlowKey { port: hop.port, guest: segment.from, other: segment.to };
         if segment.opens
             && let Some(served) = self.flows.get(&key)
@@ -140,13 +141,13 @@ impl Connections {
                 return None;
             };
             let id = self.insert(key, flow, hop, Some(segment.number), segment.carried.quote());
-            question = Some((Asker { hop, flow: key, id }, Wanted::Stream));
+            question = Some((ReplyAddress { hop, flow: key, id }, GatewayRequestKind::Stream));
         }
         let served = self.flows.get_mut(&key)?;
-        let mut wire = Wire { packet: Some(segment.packet), hop, link: self.link, out };
+        let mut wire = FlowDevice { packet: Some(segment.packet), hop, link: self.link, out };
         served.flow.take(&mut self.stack, now, &mut wire);
         served.flow.note_window(now, segment.has_room);
-        if question.is_some() && served.flow.standing() == Standing::Over {
+        if question.is_some() && served.flow.standing() == FlowState::Over {
             self.remove(&key);
             return None;
         }
@@ -158,7 +159,7 @@ impl Connections {
     pub(super) fn dialled(
         &mut self,
         registry: &Registry,
-        Asker { flow: key, id, .. }: &Asker,
+        ReplyAddress { flow: key, id, .. }: &ReplyAddress,
         stream: io::Result<(std::net::TcpStream, oneshot::Sender<()>)>,
         out: &mut Outbox,
     ) {
@@ -191,7 +192,7 @@ impl Connections {
     }
 
     /// Ends a connection that the guest may not have any more.
-    pub(super) fn reset(&mut self, Asker { flow: key, id, .. }: &Asker) {
+    pub(super) fn reset(&mut self, ReplyAddress { flow: key, id, .. }: &ReplyAddress) {
         if let Some(served) = self.flows.get_mut(key).filter(|served| served.token.0 == *id) {
             served.flow.reset();
             self.wake(key);
@@ -202,7 +203,7 @@ impl Connections {
     pub(super) fn connect(
         &mut self,
         registry: &Registry,
-        hop: Hop,
+        hop: GuestRoute,
         (from, guest): (SocketAddr, SocketAddr),
         stream: std::net::TcpStream,
     ) -> io::Result<FlowKey> {
@@ -297,19 +298,19 @@ impl Connections {
     fn serve_one(&mut self, now: Instant, key: &FlowKey, out: &mut Outbox) {
         let Some(served) = self.flows.get_mut(key) else { return };
         served.is_ready = false;
-        let mut wire = Wire { packet: None, hop: served.hop, link: self.link, out };
+        let mut wire = FlowDevice { packet: None, hop: served.hop, link: self.link, out };
         served.flow.serve(&mut self.stack, now, &mut wire);
         let standing = served.flow.standing();
-        if standing == Standing::Opening
+        if standing == FlowState::Opening
             && served.opened.as_ref().is_some_and(oneshot::Sender::is_closed)
         {
             // The side that opened the connection has given up.
             return self.remove(key);
         }
-        if standing != Standing::Opening
+        if standing != FlowState::Opening
             && let Some(opened) = served.opened.take()
         {
-            let outcome = if standing == Standing::Over {
+            let outcome = if standing == FlowState::Over {
                 Err(io::ErrorKind::ConnectionRefused.into())
             } else {
                 Ok(())
@@ -322,7 +323,7 @@ impl Connections {
         let last_answer = StackDuration::from_millis(FLOW_LAST_ANSWER.as_millis() as u64);
         // A late copy of the guest's last packet is answered by a reset, which harms nobody.
         let has_answered = !is_full && due.is_none_or(|due| due > now + last_answer);
-        if standing == Standing::Over || (standing == Standing::Ended && has_answered) {
+        if standing == FlowState::Over || (standing == FlowState::Ended && has_answered) {
             return self.remove(key);
         }
         if due != served.due {
@@ -375,7 +376,7 @@ impl Connections {
         &mut self,
         key: FlowKey,
         mut flow: Flow,
-        hop: Hop,
+        hop: GuestRoute,
         number: Option<u32>,
         quote: Vec<u8>,
     ) -> usize {

@@ -12,7 +12,7 @@ use smoltcp::phy::{
 use smoltcp::time::Instant;
 use smoltcp::wire::{IpProtocol, IpRepr};
 
-use super::{GatewayLink, Hop, fragment};
+use super::{GatewayLink, GuestRoute, fragment};
 use crate::holder::net::vnet::VnetHeader;
 
 /// The most frames that are sent before anything else is done.
@@ -27,7 +27,7 @@ const TYPE_IPV6: [u8; 2] = [0x86, 0xdd];
 
 /// A frame that is to be sent.
 #[derive(Debug)]
-pub(crate) struct SentFrame {
+pub(crate) struct OutgoingFrame {
     /// The port of the guest that it is for.
     pub port: u32,
     /// How it must be split, and what else a kernel bridge is to do with it.
@@ -38,7 +38,7 @@ pub(crate) struct SentFrame {
 /// The frames that are to be sent.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
-    pub frames: Vec<SentFrame>,
+    pub frames: Vec<OutgoingFrame>,
     /// How many more frames there will be once the switch has split the large ones.
     pub extra_frames: usize,
     /// Ports that take no more now. With [`BRIDGE`] no guest does.
@@ -68,7 +68,7 @@ impl Outbox {
     /// Adds a frame with `bytes` after the Ethernet header, which `fill` writes.
     pub(super) fn push<T>(
         &mut self,
-        hop: Hop,
+        hop: GuestRoute,
         bytes: usize,
         fill: impl FnOnce(&mut [u8]) -> T,
     ) -> T {
@@ -87,14 +87,18 @@ impl Outbox {
             6 => &TYPE_IPV6,
             _ => &TYPE_ARP,
         });
-        self.frames.push(SentFrame { port: hop.port, header: VnetHeader::default(), bytes: frame });
+        self.frames.push(OutgoingFrame {
+            port: hop.port,
+            header: VnetHeader::default(),
+            bytes: frame,
+        });
         filled
     }
 
     /// Sends what an IP packet carries, in as many packets as it takes.
     pub(super) fn send(
         &mut self,
-        hop: Hop,
+        hop: GuestRoute,
         mtu: usize,
         (from, to): (IpAddr, IpAddr),
         protocol: IpProtocol,
@@ -114,45 +118,50 @@ impl Outbox {
 }
 
 /// The way to one guest, for packets of one connection.
-pub(super) struct Wire<'a> {
+pub(super) struct FlowDevice<'a> {
     /// The packet that the stack is to take in.
     pub packet: Option<&'a [u8]>,
-    pub hop: Hop,
+    pub hop: GuestRoute,
     pub link: GatewayLink,
     pub out: &'a mut Outbox,
 }
 
-pub(super) struct Packet<'a>(&'a [u8]);
+pub(super) struct ReceiveToken<'a>(&'a [u8]);
 
-pub(super) struct Room<'a> {
-    hop: Hop,
+pub(super) struct TransmitToken<'a> {
+    hop: GuestRoute,
     is_bridge: bool,
     segment_bytes: u16,
     out: &'a mut Outbox,
 }
 
-impl Wire<'_> {
-    fn room(&mut self) -> Room<'_> {
-        Room { hop: self.hop, is_bridge: self.link.is_bridge, segment_bytes: 0, out: self.out }
+impl FlowDevice<'_> {
+    fn room(&mut self) -> TransmitToken<'_> {
+        TransmitToken {
+            hop: self.hop,
+            is_bridge: self.link.is_bridge,
+            segment_bytes: 0,
+            out: self.out,
+        }
     }
 }
 
-impl Device for Wire<'_> {
+impl Device for FlowDevice<'_> {
     type RxToken<'a>
-        = Packet<'a>
+        = ReceiveToken<'a>
     where
         Self: 'a;
     type TxToken<'a>
-        = Room<'a>
+        = TransmitToken<'a>
     where
         Self: 'a;
 
-    fn receive(&mut self, _: Instant) -> Option<(Packet<'_>, Room<'_>)> {
+    fn receive(&mut self, _: Instant) -> Option<(ReceiveToken<'_>, TransmitToken<'_>)> {
         let packet = self.packet.take()?;
-        Some((Packet(packet), self.room()))
+        Some((ReceiveToken(packet), self.room()))
     }
 
-    fn transmit(&mut self, _: Instant) -> Option<Room<'_>> {
+    fn transmit(&mut self, _: Instant) -> Option<TransmitToken<'_>> {
         (!self.out.is_full(self.hop.port)).then(|| self.room())
     }
 
@@ -169,13 +178,13 @@ impl Device for Wire<'_> {
     }
 }
 
-impl RxToken for Packet<'_> {
+impl RxToken for ReceiveToken<'_> {
     fn consume<R, F: FnOnce(&[u8]) -> R>(self, f: F) -> R {
         f(self.0)
     }
 }
 
-impl TxToken for Room<'_> {
+impl TxToken for TransmitToken<'_> {
     fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, len: usize, f: F) -> R {
         let filled = self.out.push(self.hop, len, f);
         if let Some(frame) = self.out.frames.last_mut() {

@@ -8,7 +8,7 @@ use crate::model::address::{self, DOOR_PREFIX, GATEWAY_MAC, HOST_MAC, Mac};
 
 /// The direction of a frame through the relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum FrameDirection {
     FromGuest,
     ToGuest,
 }
@@ -26,7 +26,7 @@ pub(crate) enum Peer {
 
 /// The MAC and IPv4 addresses of a member. Its IPv6 address follows from the latter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Sender {
+pub(crate) struct SourceAddresses {
     pub mac: Mac,
     pub address: Ipv4Addr,
 }
@@ -64,13 +64,13 @@ const NEIGHBOUR_TARGET: usize = NEIGHBOUR_TYPE + 8;
 const LINK_LOCAL6: u8 = 0xfe;
 
 /// The other end of the traffic that `frame` belongs to.
-pub(crate) fn peer(frame: &[u8], way: Way) -> Peer {
+pub(crate) fn peer(frame: &[u8], way: FrameDirection) -> Peer {
     let (Some(destination), Some(source)) = (mac_at(frame, 0), mac_at(frame, 6)) else {
         return Peer::Member([0; 6]);
     };
     let (other, offset, offset6) = match way {
-        Way::FromGuest => (destination, IPV4_DESTINATION, IPV6_DESTINATION),
-        Way::ToGuest => (source, IPV4_SOURCE, IPV6_SOURCE),
+        FrameDirection::FromGuest => (destination, IPV4_DESTINATION, IPV6_DESTINATION),
+        FrameDirection::ToGuest => (source, IPV4_SOURCE, IPV6_SOURCE),
     };
     if other == HOST_MAC {
         return Peer::Host;
@@ -111,7 +111,7 @@ pub(crate) fn take_request(frame: &mut [u8]) {
     frame[..6].copy_from_slice(&to);
 }
 
-impl Sender {
+impl SourceAddresses {
     /// Whether the frame has no other sender than this one. The checks are those of the bridge's rules if the kernel
     /// filters: by MAC, in IPv4, IPv6 and ARP by address, and for the addresses that it tells its neighbours of, also
     /// behind one VLAN tag. A frame with two tags is refused, and so is one that names a member to the gateway.
@@ -178,10 +178,10 @@ fn address6_at(frame: &[u8], offset: usize) -> Option<Ipv6Addr> {
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz(data: &[u8]) {
     take_request(&mut data.to_vec());
-    for way in [Way::FromGuest, Way::ToGuest] {
+    for way in [FrameDirection::FromGuest, FrameDirection::ToGuest] {
         peer(data, way);
     }
-    let sends = Sender { mac: [2; 6], address: address::GATEWAY }.may_send(data);
+    let sends = SourceAddresses { mac: [2; 6], address: address::GATEWAY }.may_send(data);
     assert!(!sends || data.get(6..12) == Some(&[2; 6][..]));
 }
 
@@ -213,15 +213,18 @@ mod tests {
             (OTHER, [10, 213, 77, 9], Peer::Member(OTHER)),
         ] {
             let bytes = frame(other, GUEST, TYPE_IPV4, IPV4_DESTINATION, &address);
-            assert_eq!(peer(&bytes, Way::FromGuest), expected, "{address:?}");
+            assert_eq!(peer(&bytes, FrameDirection::FromGuest), expected, "{address:?}");
             let bytes = frame(GUEST, other, TYPE_IPV4, IPV4_SOURCE, &address);
-            assert_eq!(peer(&bytes, Way::ToGuest), expected, "{address:?}");
+            assert_eq!(peer(&bytes, FrameDirection::ToGuest), expected, "{address:?}");
         }
         let bytes = frame(door, GUEST, TYPE_IPV4, IPV4_DESTINATION, &[9, 9, 9, 9]);
-        assert_eq!(peer(&bytes, Way::FromGuest), Peer::World);
+        assert_eq!(peer(&bytes, FrameDirection::FromGuest), Peer::World);
         let six = |address: Ipv6Addr| {
             let to = address.octets();
-            peer(&frame(GATEWAY_MAC, GUEST, TYPE_IPV6, IPV6_DESTINATION, &to), Way::FromGuest)
+            peer(
+                &frame(GATEWAY_MAC, GUEST, TYPE_IPV6, IPV6_DESTINATION, &to),
+                FrameDirection::FromGuest,
+            )
         };
         assert_eq!(six(address::GATEWAY6), Peer::Host);
         assert_eq!(six("ff02::1:ff00:1".parse().unwrap()), Peer::Host);
@@ -254,12 +257,12 @@ mod tests {
         assert_eq!(sent_to(solicit("fe80::1".parse().unwrap())), all);
         // A member that asks for the host is not taken for the host.
         let ask = ask(BROADCAST, GATEWAY);
-        assert_eq!(peer(&ask, Way::ToGuest), Peer::Member(GUEST));
+        assert_eq!(peer(&ask, FrameDirection::ToGuest), Peer::Member(GUEST));
     }
 
     #[test]
     fn a_member_sends_as_itself_or_as_nobody_yet() {
-        let sender = Sender { mac: GUEST, address: Ipv4Addr::new(10, 0, 0, 9) };
+        let sender = SourceAddresses { mac: GUEST, address: Ipv4Addr::new(10, 0, 0, 9) };
         let ip = |from, source: [u8; 4]| frame(OTHER, from, TYPE_IPV4, IPV4_SOURCE, &source);
         let ip6 =
             |from, source: Ipv6Addr| frame(OTHER, from, TYPE_IPV6, IPV6_SOURCE, &source.octets());
@@ -315,7 +318,7 @@ mod tests {
     fn a_fragment_of_a_frame_is_no_reason_to_fail() {
         for length in 0..90 {
             let whole = frame(GATEWAY_MAC, GUEST, TYPE_IPV4, IPV4_DESTINATION, &[9, 9, 9, 9]);
-            peer(&whole[..length], Way::FromGuest);
+            peer(&whole[..length], FrameDirection::FromGuest);
             take_request(&mut vec![0xff; length]);
         }
     }

@@ -5,8 +5,8 @@ mod frame;
 mod queue;
 mod stage;
 
-pub(crate) use self::frame::{Sender, Way, take_request};
-pub(crate) use self::queue::Queue;
-pub(crate) use self::stage::StagePlan;
+pub(crate) use self::frame::{FrameDirection, SourceAddresses, take_request};
+pub(crate) use self::queue::DelayQueue;
+pub(crate) use self::stage::LinkStageConfig;
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) use self::{frame::fuzz as fuzz_frame, queue::fuzz as fuzz_queue};

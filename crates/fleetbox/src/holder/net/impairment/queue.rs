@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
-use super::frame::{Peer, Way, peer};
-use super::stage::{LinkStage, StagePlan};
+use super::frame::{FrameDirection, Peer, peer};
+use super::stage::{LinkStage, LinkStageConfig};
 use crate::base::erased::sort::Sort;
 
 /// The bytes that one relay keeps at most; a guest that sends faster than its link loses the rest.
@@ -17,7 +17,7 @@ const FRAME_OVERHEAD_BYTES: usize = 256;
 type Due = (Duration, u64);
 
 #[derive(Debug)]
-pub(crate) struct Queue {
+pub(crate) struct DelayQueue {
     /// The stages, sorted by id.
     stages: Vec<LinkStage>,
     frames: BTreeMap<Due, Frame>,
@@ -29,15 +29,15 @@ pub(crate) struct Queue {
 
 #[derive(Debug, Clone)]
 struct Frame {
-    way: Way,
+    way: FrameDirection,
     peer: Peer,
     bytes: Vec<u8>,
     /// The last stage that the frame has passed.
     stage: u64,
 }
 
-impl Queue {
-    pub(crate) fn new(plans: Vec<StagePlan>) -> Self {
+impl DelayQueue {
+    pub(crate) fn new(plans: Vec<LinkStageConfig>) -> Self {
         let mut queue = Self {
             stages: Vec::new(),
             frames: BTreeMap::new(),
@@ -51,7 +51,7 @@ impl Queue {
 
     /// Changes the stages. A stage that stays keeps its state. A frame under way leaves its present stage at the time
     /// that was set.
-    pub(crate) fn set(&mut self, mut plans: Vec<StagePlan>) {
+    pub(crate) fn set(&mut self, mut plans: Vec<LinkStageConfig>) {
         plans.order_by_key(|plan| plan.id);
         let mut old: HashMap<u64, LinkStage> =
             self.stages.drain(..).map(|stage| (stage.plan.id, stage)).collect();
@@ -65,7 +65,7 @@ impl Queue {
     }
 
     /// Takes a frame in. Returns false if no stage applies to it, so that it can be delivered at once.
-    pub(crate) fn take(&mut self, now: Duration, way: Way, bytes: &[u8]) -> bool {
+    pub(crate) fn take(&mut self, now: Duration, way: FrameDirection, bytes: &[u8]) -> bool {
         let peer = peer(bytes, way);
         if !self.stages.iter().any(|stage| stage.plan.applies(way, peer)) {
             return false;
@@ -80,7 +80,7 @@ impl Queue {
     }
 
     /// The next frame that has left the last stage by `now`.
-    pub(crate) fn leave(&mut self, now: Duration) -> Option<(Way, Vec<u8>)> {
+    pub(crate) fn leave(&mut self, now: Duration) -> Option<(FrameDirection, Vec<u8>)> {
         while self.next_due().is_some_and(|at| at <= now) {
             let (due, frame) = self.frames.pop_first()?;
             // If every frame is held, none overtakes, so a frame that is still held leaves here.
@@ -123,7 +123,7 @@ impl Queue {
     }
 
     /// Lets the frames held in a stage follow the frame that just overtook them.
-    fn overtake(&mut self, stage: u64, way: Way, at: Duration) {
+    fn overtake(&mut self, stage: u64, way: FrameDirection, at: Duration) {
         let follows = |due: &Due| {
             self.frames.get(due).is_some_and(|frame| (frame.stage, frame.way) == (stage, way))
         };
@@ -173,11 +173,11 @@ pub(crate) fn fuzz(data: &[u8]) {
             direction: None,
             bandwidth_kbit_per_s,
         };
-        StagePlan { id, from, impairment, seed: 1 }
+        LinkStageConfig { id, from, impairment, seed: 1 }
     };
     let (halves, _) = head.as_chunks::<8>();
     let plans = vec![plan(1, None, halves[0]), plan(2, Some([6; 6]), halves[1])];
-    let mut queue = Queue::new(plans.clone());
+    let mut queue = DelayQueue::new(plans.clone());
     let (mut now, mut rest, mut left) = (Duration::ZERO, frames, Duration::ZERO);
     while let Some(([length, delay, order], more)) = rest.split_first_chunk::<3>() {
         let (frame, more) = more.split_at(more.len().min(usize::from(*length)));
@@ -187,7 +187,7 @@ pub(crate) fn fuzz(data: &[u8]) {
             1 => queue.set(plans.clone()),
             _ => {}
         }
-        let way = if order & 16 == 0 { Way::FromGuest } else { Way::ToGuest };
+        let way = if order & 16 == 0 { FrameDirection::FromGuest } else { FrameDirection::ToGuest };
         queue.take(now, way, frame);
         while queue.leave(now).is_some() {}
         let sum: usize = queue.frames.values().map(|frame| cost(&frame.bytes)).sum();
@@ -214,8 +214,8 @@ mod tests {
 
     const PEER: Mac = [6; 6];
 
-    fn plan(id: u64, impairment: Impairment) -> StagePlan {
-        StagePlan { id, from: None, impairment, seed: 3 }
+    fn plan(id: u64, impairment: Impairment) -> LinkStageConfig {
+        LinkStageConfig { id, from: None, impairment, seed: 3 }
     }
 
     fn late(by: Duration) -> Impairment {
@@ -234,7 +234,7 @@ mod tests {
     }
 
     /// All frames that leave, each with the time at which it leaves.
-    fn drain(queue: &mut Queue) -> Vec<(Duration, u8)> {
+    fn drain(queue: &mut DelayQueue) -> Vec<(Duration, u8)> {
         let mut left = Vec::new();
         while let Some(at) = queue.next_due() {
             if let Some((_, bytes)) = queue.leave(at) {
@@ -247,26 +247,26 @@ mod tests {
 
     #[test]
     fn delays_of_several_faults_add_up() {
-        let mut queue = Queue::new(vec![plan(2, late(ms(20))), plan(1, late(ms(30)))]);
-        assert!(queue.take(ms(5), Way::ToGuest, &frame_from(PEER, 1)));
+        let mut queue = DelayQueue::new(vec![plan(2, late(ms(20))), plan(1, late(ms(30)))]);
+        assert!(queue.take(ms(5), FrameDirection::ToGuest, &frame_from(PEER, 1)));
         assert!(queue.leave(ms(54)).is_none());
         assert!(queue.leave(ms(55)).is_some());
     }
 
     #[test]
     fn the_hosts_frames_and_those_of_other_pairs_go_at_once() {
-        let only = StagePlan { from: Some(PEER), ..plan(1, late(ms(10))) };
-        let mut queue = Queue::new(vec![only]);
-        assert!(!queue.take(ms(0), Way::ToGuest, &frame_from(HOST_MAC, 1)));
-        assert!(!queue.take(ms(0), Way::ToGuest, &frame_from([8; 6], 1)));
-        assert!(queue.take(ms(0), Way::ToGuest, &frame_from(PEER, 1)));
-        assert!(!queue.take(ms(0), Way::FromGuest, &frame_from(PEER, 1)));
+        let only = LinkStageConfig { from: Some(PEER), ..plan(1, late(ms(10))) };
+        let mut queue = DelayQueue::new(vec![only]);
+        assert!(!queue.take(ms(0), FrameDirection::ToGuest, &frame_from(HOST_MAC, 1)));
+        assert!(!queue.take(ms(0), FrameDirection::ToGuest, &frame_from([8; 6], 1)));
+        assert!(queue.take(ms(0), FrameDirection::ToGuest, &frame_from(PEER, 1)));
+        assert!(!queue.take(ms(0), FrameDirection::FromGuest, &frame_from(PEER, 1)));
     }
 
     #[test]
     fn a_fault_that_ends_delivers_what_is_under_way() {
-        let mut queue = Queue::new(vec![plan(1, late(ms(30))), plan(2, late(ms(500)))]);
-        queue.take(ms(0), Way::ToGuest, &frame_from(PEER, 1));
+        let mut queue = DelayQueue::new(vec![plan(1, late(ms(30))), plan(2, late(ms(500)))]);
+        queue.take(ms(0), FrameDirection::ToGuest, &frame_from(PEER, 1));
         queue.set(vec![]);
         assert_eq!(drain(&mut queue), [(ms(30), 1)]);
     }
@@ -275,12 +275,12 @@ mod tests {
     fn a_fault_that_stays_goes_on_with_its_dice() {
         let lossy = plan(1, Impairment { loss: 0.5, ..Impairment::default() });
         let survivors = |disturb: bool| {
-            let mut queue = Queue::new(vec![lossy.clone()]);
+            let mut queue = DelayQueue::new(vec![lossy.clone()]);
             for n in 0..100 {
                 if disturb && n == 50 {
                     queue.set(vec![lossy.clone(), plan(2, Impairment::default())]);
                 }
-                queue.take(ms(u64::from(n)), Way::ToGuest, &frame_from(PEER, n));
+                queue.take(ms(u64::from(n)), FrameDirection::ToGuest, &frame_from(PEER, n));
             }
             drain(&mut queue).into_iter().map(|(_, n)| n).collect::<Vec<_>>()
         };
@@ -290,9 +290,9 @@ mod tests {
     #[test]
     fn a_reordered_frame_is_overtaken_by_the_next_or_goes_late() {
         let reorder = plan(1, Impairment { reorder: 0.3, ..late(ms(5)) });
-        let mut queue = Queue::new(vec![reorder]);
+        let mut queue = DelayQueue::new(vec![reorder]);
         for n in 0..100 {
-            queue.take(ms(u64::from(n)), Way::ToGuest, &frame_from(PEER, n));
+            queue.take(ms(u64::from(n)), FrameDirection::ToGuest, &frame_from(PEER, n));
         }
         let left = drain(&mut queue);
         assert_eq!(left.len(), 100);
@@ -307,17 +307,17 @@ mod tests {
     #[test]
     fn duplicates_are_there_twice() {
         let twice = plan(1, Impairment { duplicate: 1.0, ..Impairment::default() });
-        let mut queue = Queue::new(vec![twice]);
-        queue.take(ms(0), Way::FromGuest, &frame_from(PEER, 1));
+        let mut queue = DelayQueue::new(vec![twice]);
+        queue.take(ms(0), FrameDirection::FromGuest, &frame_from(PEER, 1));
         assert_eq!(drain(&mut queue), [(ms(0), 1), (ms(0), 1)]);
     }
 
     #[test]
     fn a_flood_does_not_take_all_memory() {
-        let mut queue = Queue::new(vec![plan(1, late(ms(3_600_000)))]);
+        let mut queue = DelayQueue::new(vec![plan(1, late(ms(3_600_000)))]);
         let frame = vec![0; 1_000_000];
         for _ in 0..100 {
-            queue.take(ms(0), Way::FromGuest, &frame);
+            queue.take(ms(0), FrameDirection::FromGuest, &frame);
         }
         assert!(queue.bytes <= BYTES_MAX);
     }
@@ -325,10 +325,10 @@ mod tests {
     #[test]
     fn doubling_a_flood_again_and_again_does_not_take_all_memory() {
         let twice = |id| plan(id, Impairment { duplicate: 1.0, ..late(ms(1)) });
-        let mut queue = Queue::new((1..=5).map(twice).collect());
+        let mut queue = DelayQueue::new((1..=5).map(twice).collect());
         let frame = vec![0; 1_000_000];
         for _ in 0..100 {
-            queue.take(ms(0), Way::FromGuest, &frame);
+            queue.take(ms(0), FrameDirection::FromGuest, &frame);
         }
         while let Some(at) = queue.next_due() {
             queue.leave(at);
@@ -338,9 +338,9 @@ mod tests {
 
     #[test]
     fn frames_that_nothing_overtakes_leave_nothing_behind() {
-        let mut queue = Queue::new(vec![plan(1, Impairment { reorder: 1.0, ..late(ms(1)) })]);
+        let mut queue = DelayQueue::new(vec![plan(1, Impairment { reorder: 1.0, ..late(ms(1)) })]);
         for n in 0..100 {
-            queue.take(ms(u64::from(n)), Way::ToGuest, &frame_from(PEER, n));
+            queue.take(ms(u64::from(n)), FrameDirection::ToGuest, &frame_from(PEER, n));
         }
         assert_eq!(drain(&mut queue).len(), 100);
         assert!(queue.held.is_empty());

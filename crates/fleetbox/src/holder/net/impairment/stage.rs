@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::frame::{Peer, Way};
+use super::frame::{FrameDirection, Peer};
 use crate::base::{splitmix, timeouts};
 use crate::model::address::Mac;
 use crate::model::impairment::{Direction, Impairment};
@@ -14,7 +14,7 @@ const ETHERNET_BYTES: usize = 14;
 
 /// One link fault, at one end of the link.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct StagePlan {
+pub(crate) struct LinkStageConfig {
     /// Frames pass the stages in the order of their ids.
     pub id: u64,
     /// The stage applies only to frames that this member sends to the guest. Without it, the stage applies to all of
@@ -24,16 +24,16 @@ pub(crate) struct StagePlan {
     pub seed: u64,
 }
 
-impl StagePlan {
-    pub(super) fn applies(&self, way: Way, peer: Peer) -> bool {
+impl LinkStageConfig {
+    pub(super) fn applies(&self, way: FrameDirection, peer: Peer) -> bool {
         match (self.from, peer) {
             (_, Peer::Host) | (Some(_), Peer::World) => false,
             (None, _) => match self.impairment.direction {
                 None => true,
-                Some(Direction::Out) => way == Way::FromGuest,
-                Some(Direction::In) => way == Way::ToGuest,
+                Some(Direction::Out) => way == FrameDirection::FromGuest,
+                Some(Direction::In) => way == FrameDirection::ToGuest,
             },
-            (Some(from), Peer::Member(mac)) => way == Way::ToGuest && mac == from,
+            (Some(from), Peer::Member(mac)) => way == FrameDirection::ToGuest && mac == from,
         }
     }
 }
@@ -49,7 +49,7 @@ pub(super) struct Departure {
 /// A stage with its state.
 #[derive(Debug)]
 pub(super) struct LinkStage {
-    pub plan: StagePlan,
+    pub plan: LinkStageConfig,
     ways: [WayState; 2],
 }
 
@@ -74,7 +74,7 @@ enum Dice {
 }
 
 impl LinkStage {
-    pub(super) fn new(plan: StagePlan) -> Self {
+    pub(super) fn new(plan: LinkStageConfig) -> Self {
         Self { plan, ways: Default::default() }
     }
 
@@ -82,7 +82,7 @@ impl LinkStage {
     /// copies.
     pub(super) fn fate(
         &mut self,
-        way: Way,
+        way: FrameDirection,
         frame: &mut [u8],
         now: Duration,
     ) -> [Option<Departure>; 2] {
@@ -156,7 +156,7 @@ fn leave(
 
 /// A number from 0 up to 1 that depends only on its arguments. It must never change, because recorded seeds are
 /// replayed.
-fn roll(seed: u64, way: Way, number: u64, dice: Dice) -> f64 {
+fn roll(seed: u64, way: FrameDirection, number: u64, dice: Dice) -> f64 {
     let stream = (way as u64) << 8 | dice as u64;
     let mixed = splitmix::after(splitmix::after(seed, stream), number);
     #[expect(clippy::cast_precision_loss, reason = "53 bits are what a double has")]
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     fn stage(impairment: Impairment) -> LinkStage {
-        LinkStage::new(StagePlan { id: 1, from: None, impairment, seed: 7 })
+        LinkStage::new(LinkStageConfig { id: 1, from: None, impairment, seed: 7 })
     }
 
     fn ms(count: u64) -> Duration {
@@ -179,10 +179,13 @@ mod tests {
     #[test]
     fn dice_are_even_and_never_change() {
         let count = 10_000;
-        let sum: f64 = (0..count).map(|n| roll(1, Way::ToGuest, n, Dice::Loss)).sum();
+        let sum: f64 = (0..count).map(|n| roll(1, FrameDirection::ToGuest, n, Dice::Loss)).sum();
         assert!((sum / 10_000.0 - 0.5).abs() < 0.01, "{sum}");
         // These values were recorded once: a seed must always mean the same.
-        assert_eq!(roll(42, Way::FromGuest, 0, Dice::Loss).to_bits(), 0x3fef_9323_7943_4354);
+        assert_eq!(
+            roll(42, FrameDirection::FromGuest, 0, Dice::Loss).to_bits(),
+            0x3fef_9323_7943_4354
+        );
     }
 
     #[test]
@@ -191,7 +194,9 @@ mod tests {
             let mut stage = stage(Impairment { loss: 0.1, ..Impairment::default() });
             stage.plan.seed = seed;
             (0..5000)
-                .filter(|_| stage.fate(Way::ToGuest, &mut [0; 100], ms(0)) == [None, None])
+                .filter(|_| {
+                    stage.fate(FrameDirection::ToGuest, &mut [0; 100], ms(0)) == [None, None]
+                })
                 .collect()
         };
         let first = lost(1);
@@ -205,8 +210,9 @@ mod tests {
         let plan = Impairment { loss: 0.5, ..Impairment::default() };
         let (mut quiet, mut busy) = (stage(plan), stage(plan));
         for _ in 0..100 {
-            busy.fate(Way::FromGuest, &mut [0; 100], ms(0));
-            let fate = |stage: &mut LinkStage| stage.fate(Way::ToGuest, &mut [0; 100], ms(0));
+            busy.fate(FrameDirection::FromGuest, &mut [0; 100], ms(0));
+            let fate =
+                |stage: &mut LinkStage| stage.fate(FrameDirection::ToGuest, &mut [0; 100], ms(0));
             assert_eq!(fate(&mut quiet), fate(&mut busy));
         }
     }
@@ -219,7 +225,8 @@ mod tests {
         let mut seen = Vec::new();
         for n in 0..1000 {
             let now = ms(30 * n);
-            let [Some(leave), None] = stage.fate(Way::ToGuest, &mut [0; 100], now) else {
+            let [Some(leave), None] = stage.fate(FrameDirection::ToGuest, &mut [0; 100], now)
+            else {
                 panic!()
             };
             assert!(leave.at >= last && leave.at >= now + ms(40) && leave.at <= now + ms(60));
@@ -235,7 +242,7 @@ mod tests {
         let mut stage =
             stage(Impairment { bandwidth_kbit_per_s: Some(10_000), ..Impairment::default() });
         let leaves: Vec<_> = (0..500)
-            .filter_map(|_| stage.fate(Way::ToGuest, &mut [0; 1250], ms(0))[0])
+            .filter_map(|_| stage.fate(FrameDirection::ToGuest, &mut [0; 1250], ms(0))[0])
             .map(|leave| leave.at)
             .collect();
         // Each frame takes a millisecond; the queue holds 200 of them, and one is on the wire.
@@ -250,7 +257,7 @@ mod tests {
         let mut wrong = 0;
         for _ in 0..1000 {
             let mut frame = [0; 100];
-            assert!(stage.fate(Way::ToGuest, &mut frame, ms(0))[0].is_some());
+            assert!(stage.fate(FrameDirection::ToGuest, &mut frame, ms(0))[0].is_some());
             assert_eq!(frame[..ETHERNET_BYTES], [0; ETHERNET_BYTES]);
             let bits: u32 = frame.iter().map(|byte: &u8| byte.count_ones()).sum();
             assert!(bits <= 1);
@@ -263,15 +270,15 @@ mod tests {
     fn a_packet_above_the_mtu_is_lost_and_one_direction_is_left_alone() {
         let impairment = Impairment { mtu: Some(1400), ..Impairment::default() };
         let mut stage = stage(impairment);
-        assert!(stage.fate(Way::ToGuest, &mut [0; 1414], ms(0))[0].is_some());
-        assert!(stage.fate(Way::ToGuest, &mut [0; 1415], ms(0))[0].is_none());
+        assert!(stage.fate(FrameDirection::ToGuest, &mut [0; 1414], ms(0))[0].is_some());
+        assert!(stage.fate(FrameDirection::ToGuest, &mut [0; 1415], ms(0))[0].is_none());
         let applies = |direction, way| {
             let impairment = Impairment { direction, ..impairment };
-            StagePlan { id: 1, from: None, impairment, seed: 7 }.applies(way, Peer::World)
+            LinkStageConfig { id: 1, from: None, impairment, seed: 7 }.applies(way, Peer::World)
         };
-        assert!(applies(None, Way::ToGuest) && applies(None, Way::FromGuest));
-        assert!(applies(Some(Direction::Out), Way::FromGuest));
-        assert!(!applies(Some(Direction::Out), Way::ToGuest));
-        assert!(!applies(Some(Direction::In), Way::FromGuest));
+        assert!(applies(None, FrameDirection::ToGuest) && applies(None, FrameDirection::FromGuest));
+        assert!(applies(Some(Direction::Out), FrameDirection::FromGuest));
+        assert!(!applies(Some(Direction::Out), FrameDirection::ToGuest));
+        assert!(!applies(Some(Direction::In), FrameDirection::FromGuest));
     }
 }

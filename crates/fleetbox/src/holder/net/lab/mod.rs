@@ -11,7 +11,9 @@ use std::{io, thread};
 use tokio::runtime::Runtime;
 
 use super::network::Network;
-use super::{Budgets, Names, Port, PortChange, Proxy, ResolvedNames, Resolver, serve_asks};
+use super::{
+    Budgets, EgressProxy, MemberAddresses, Port, PortChange, ResolvedNames, Resolver, serve_gateway,
+};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::address;
 use crate::model::machine::NetworkKind;
@@ -80,11 +82,11 @@ impl NetLab {
             let (network, requests) = Network::start(kind)?;
             let (rules, subscribed) = tokio::sync::watch::channel(RuleSet { members });
             let budgets = Budgets::of(1 << 16);
-            let (names, known) = (Names::default(), ResolvedNames::default());
+            let (names, known) = (MemberAddresses::default(), ResolvedNames::default());
             let budget = budgets.queries;
             let resolver = Resolver { names, rules: subscribed, known, budget, host_proxy: None };
             tokio::spawn(async move {
-                serve_asks(requests, Proxy { resolver, budget: budgets.outgoing }).await;
+                serve_gateway(requests, EgressProxy { resolver, budget: budgets.outgoing }).await;
                 drop(rules);
             });
             let mut guests = Vec::new();

@@ -40,7 +40,7 @@ use crate::sys::linux::{namespace, tun};
 #[cfg(feature = "unstable-fake")]
 use std::net::{SocketAddrV4, TcpListener};
 
-pub(super) use self::faults::KernelPlane;
+pub(super) use self::faults::KernelFaults;
 pub(crate) use self::host::{check_host_routable, remove_host_links};
 
 /// How long a connection to a guest may be silent before the guest is probed.
@@ -130,7 +130,7 @@ impl KernelNetwork {
     }
 
     /// Makes a tap that is not connected, and sets it up: until [`KernelNetwork::join`] its guest gets only the frames of an
-    /// [`IdentityLine`](crate::holder::net::IdentityLine). The host itself sends nothing on it.
+    /// [`IdentityChannel`](crate::holder::net::IdentityLine). The host itself sends nothing on it.
     pub(crate) async fn tap_apart(&self, number: u32) -> Result<OwnedFd> {
         self.run(move |netlink| {
             let name = address::tap_name(number);

@@ -16,7 +16,7 @@ use netlink_socket2::NetlinkSocket;
 
 use super::{Cut, GATEWAY_TAP, KernelNetwork, cut, link, source_filter};
 use crate::holder::net::capture::FrameSource;
-use crate::holder::net::identity_channel::{ETHERTYPE, GuestLine};
+use crate::holder::net::identity_channel::{ETHERTYPE, IdentitySocket};
 use crate::holder::net::linux::relay::Taps;
 use crate::holder::net::port::{CapturePoint, Port, PortChange, PortCounts};
 use crate::model::address::{self, GATEWAY_MAC};
@@ -141,9 +141,9 @@ impl KernelNetwork {
     }
 
     /// A line into the tap with this number. It also receives such frames from the bridge that the tap is connected to.
-    pub(crate) async fn line(&self, number: u32) -> io::Result<GuestLine> {
+    pub(crate) async fn line(&self, number: u32) -> io::Result<IdentitySocket> {
         self.run(move |netlink| {
-            Ok(GuestLine {
+            Ok(IdentitySocket {
                 guard: None,
                 socket: packet::of_type(ETHERTYPE)?,
                 send: |socket, tap, payload| packet::send_to_all(socket, tap, ETHERTYPE, payload),

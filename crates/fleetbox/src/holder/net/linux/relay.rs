@@ -11,8 +11,10 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
-use crate::holder::net::impairment::{Queue, Sender, StagePlan, Way, take_request};
-use crate::holder::net::wake::Wake;
+use crate::holder::net::impairment::{
+    DelayQueue, FrameDirection, LinkStageConfig, SourceAddresses, take_request,
+};
+use crate::holder::net::wake::ThreadWaker;
 
 /// The largest frame that a tap delivers.
 const FRAME_BYTES_MAX: usize = 65_536;
@@ -30,13 +32,13 @@ pub(crate) struct Taps {
 #[derive(Debug)]
 pub(crate) struct Relay {
     orders: mpsc::Sender<Order>,
-    wake: Arc<Wake>,
+    wake: Arc<ThreadWaker>,
     thread: Option<JoinHandle<()>>,
 }
 
 /// An order for the relay's thread, with the channel that confirms it.
 enum Order {
-    Set(Vec<StagePlan>, mpsc::Sender<()>),
+    Set(Vec<LinkStageConfig>, mpsc::Sender<()>),
     /// Delivers the frames under way at once.
     Flush(mpsc::Sender<()>),
     End,
@@ -46,10 +48,10 @@ impl Relay {
     /// Starts a relay. It drops frames from the guest that `sender` may not send; without a `sender` it drops none.
     pub(crate) fn start(
         taps: Taps,
-        sender: Option<Sender>,
-        plans: Vec<StagePlan>,
+        sender: Option<SourceAddresses>,
+        plans: Vec<LinkStageConfig>,
     ) -> io::Result<Self> {
-        let wake = Arc::new(Wake::new()?);
+        let wake = Arc::new(ThreadWaker::new()?);
         let (orders, inbox) = mpsc::channel();
         let runner = Runner {
             taps,
@@ -57,14 +59,14 @@ impl Relay {
             sender,
             wake: wake.clone(),
             began: Instant::now(),
-            queue: Queue::new(plans),
+            queue: DelayQueue::new(plans),
         };
         let thread = thread::Builder::new().name("relay".into()).spawn(move || runner.run())?;
         Ok(Self { orders, wake, thread: Some(thread) })
     }
 
     /// Changes the stages. Every frame that comes after this returns passes the new stages.
-    pub(crate) fn set(&self, plans: Vec<StagePlan>) {
+    pub(crate) fn set(&self, plans: Vec<LinkStageConfig>) {
         self.obeyed(|done| Order::Set(plans, done));
     }
 
@@ -101,10 +103,10 @@ impl Drop for Relay {
 struct Runner {
     taps: Taps,
     inbox: Receiver<Order>,
-    sender: Option<Sender>,
-    wake: Arc<Wake>,
+    sender: Option<SourceAddresses>,
+    wake: Arc<ThreadWaker>,
     began: Instant,
-    queue: Queue,
+    queue: DelayQueue,
 }
 
 impl Runner {
@@ -121,7 +123,9 @@ impl Runner {
             if !self.obey() {
                 return;
             }
-            for (way, readable) in [(Way::FromGuest, ready.0), (Way::ToGuest, ready.1)] {
+            for (way, readable) in
+                [(FrameDirection::FromGuest, ready.0), (FrameDirection::ToGuest, ready.1)]
+            {
                 if readable && let Err(e) = self.read(way, &mut buffer) {
                     log::warn!("a relay's tap is gone: {e}");
                     return;
@@ -175,11 +179,11 @@ impl Runner {
         true
     }
 
-    fn read(&mut self, way: Way, buffer: &mut [u8]) -> io::Result<()> {
+    fn read(&mut self, way: FrameDirection, buffer: &mut [u8]) -> io::Result<()> {
         for _ in 0..BURST {
             let tap = match way {
-                Way::FromGuest => &self.taps.guest,
-                Way::ToGuest => &self.taps.bridge,
+                FrameDirection::FromGuest => &self.taps.guest,
+                FrameDirection::ToGuest => &self.taps.bridge,
             };
             let length = match rustix::io::read(tap, &mut *buffer) {
                 Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
@@ -188,7 +192,7 @@ impl Runner {
                 Err(e) => return Err(e.into()),
             };
             let frame = &mut buffer[..length];
-            if way == Way::FromGuest {
+            if way == FrameDirection::FromGuest {
                 if self.sender.is_some_and(|sender| !sender.may_send(frame)) {
                     continue;
                 }
@@ -201,10 +205,10 @@ impl Runner {
         Ok(())
     }
 
-    fn write(&self, way: Way, frame: &[u8]) {
+    fn write(&self, way: FrameDirection, frame: &[u8]) {
         let tap = match way {
-            Way::FromGuest => &self.taps.bridge,
-            Way::ToGuest => &self.taps.guest,
+            FrameDirection::FromGuest => &self.taps.bridge,
+            FrameDirection::ToGuest => &self.taps.guest,
         };
         // A full tap loses the frame, as a NIC does.
         if let Err(e) = rustix::io::write(tap.as_fd(), frame) {

@@ -13,12 +13,13 @@ use tokio::sync::mpsc::Sender;
 
 use super::mirror::Mirrors;
 use super::port::{GuestPort, has_datagrams};
-use super::table::{FrameTarget, Table};
+use super::table::{ForwardingTable, FrameTarget};
 use super::{HostSocket, SwitchOrder};
 use crate::holder::net::gateway::{
-    Ask, BRIDGE, FIRST_TOKEN, FlowKey, Gateway, GatewayLink, Hop, Outbox, SentFrame,
+    BRIDGE, FIRST_TOKEN, FlowKey, Gateway, GatewayLink, GatewayRequest, GuestRoute, Outbox,
+    OutgoingFrame,
 };
-use crate::holder::net::impairment::Way;
+use crate::holder::net::impairment::FrameDirection;
 use crate::holder::net::offload::{SegmentMerger, split_segment};
 use crate::holder::net::port::{PortChange, PortCounts};
 use crate::holder::net::vnet::VnetHeader;
@@ -36,12 +37,12 @@ const FRAME_BYTES_MAX: usize = 65_536 + 14;
 /// The ports of the gateway's own connections (IANA's dynamic ports).
 const FIRST_LOCAL_PORT: u16 = 49_152;
 
-pub(super) struct SwitchEngine {
+pub(super) struct SwitchLoop {
     poll: Poll,
     orders: Receiver<SwitchOrder>,
     began: Instant,
     ports: BTreeMap<u32, GuestPort>,
-    table: Table,
+    table: ForwardingTable,
     mirrors: Mirrors,
     gateway: Gateway,
     out: Outbox,
@@ -51,12 +52,12 @@ pub(super) struct SwitchEngine {
     hears_of_room: bool,
 }
 
-impl SwitchEngine {
+impl SwitchLoop {
     pub(super) fn new(
         link: GatewayLink,
         bridge: Option<OwnedFd>,
         orders: Receiver<SwitchOrder>,
-        asks: Sender<Ask>,
+        asks: Sender<GatewayRequest>,
     ) -> io::Result<(Self, Waker)> {
         let poll = Poll::new()?;
         let waker = Waker::new(poll.registry(), WAKE)?;
@@ -66,7 +67,7 @@ impl SwitchEngine {
             orders,
             began: Instant::now(),
             ports: BTreeMap::new(),
-            table: Table::default(),
+            table: ForwardingTable::default(),
             mirrors: Mirrors::default(),
             gateway,
             out: Outbox::default(),
@@ -109,8 +110,8 @@ impl SwitchEngine {
             self.carry(now, &mut buffer);
             while let Some((port, way, frame)) = self.table.leave(now) {
                 match way {
-                    Way::FromGuest => self.switch(now, port, &frame),
-                    Way::ToGuest => self.deliver(port, &frame),
+                    FrameDirection::FromGuest => self.switch(now, port, &frame),
+                    FrameDirection::ToGuest => self.deliver(port, &frame),
                 }
             }
             self.gateway.serve(now, &mut self.out);
@@ -261,7 +262,7 @@ impl SwitchEngine {
         host: HostSocket,
     ) -> io::Result<FlowKey> {
         let member = self.table.member_at(guest.ip()).ok_or(io::ErrorKind::HostUnreachable)?;
-        let hop = Hop { port: member.tap, guest: member.mac, gateway: HOST_MAC };
+        let hop = GuestRoute { port: member.tap, guest: member.mac, gateway: HOST_MAC };
         let from = SocketAddr::new(address::host_for(guest.ip()), self.next_local_port);
         self.next_local_port = self.next_local_port.checked_add(1).unwrap_or(FIRST_LOCAL_PORT);
         match host {
@@ -337,12 +338,12 @@ impl SwitchEngine {
         if self.mirrors.take(number, frame) || apart || !self.table.admit(number, frame) {
             return;
         }
-        let may_merge = Table::is_for_gateway(number, frame) && self.is_direct(number);
+        let may_merge = ForwardingTable::is_for_gateway(number, frame) && self.is_direct(number);
         if may_merge && self.merger.begin(frame) {
             return;
         }
         self.mirrors.show(number, frame);
-        if !self.table.delays(now, number, Way::FromGuest, frame) {
+        if !self.table.delays(now, number, FrameDirection::FromGuest, frame) {
             self.switch(now, number, frame);
         }
     }
@@ -393,7 +394,9 @@ impl SwitchEngine {
     }
 
     fn pass(&mut self, now: Duration, from: u32, to: u32, frame: &[u8]) {
-        if self.table.passes(from, to) && !self.table.delays(now, to, Way::ToGuest, frame) {
+        if self.table.passes(from, to)
+            && !self.table.delays(now, to, FrameDirection::ToGuest, frame)
+        {
             self.deliver(to, frame);
         }
     }
@@ -419,7 +422,7 @@ impl SwitchEngine {
     fn flush(&mut self, now: Duration) {
         let mut frames = std::mem::take(&mut self.out.frames);
         let is_bridge = self.ports.contains_key(&BRIDGE);
-        for SentFrame { port, header, mut bytes } in frames.drain(..) {
+        for OutgoingFrame { port, header, mut bytes } in frames.drain(..) {
             if is_bridge {
                 self.write(BRIDGE, header, &bytes);
             } else if let Some(segment_bytes) = header.segment_bytes() {
@@ -437,7 +440,7 @@ impl SwitchEngine {
     /// Sends a frame of the gateway to a guest.
     fn send(&mut self, now: Duration, number: u32, frame: &[u8]) {
         self.mirrors.show_all(0, frame);
-        if !self.table.delays(now, number, Way::ToGuest, frame) {
+        if !self.table.delays(now, number, FrameDirection::ToGuest, frame) {
             self.deliver(number, frame);
         }
     }

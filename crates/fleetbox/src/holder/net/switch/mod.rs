@@ -18,10 +18,10 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc::Receiver;
 use tokio::sync::oneshot;
 
-use self::event_loop::SwitchEngine;
+use self::event_loop::SwitchLoop;
 use self::port::frame_pair;
-use super::fault_config::WantedNetwork;
-use super::gateway::{ASKS_MAX, Ask, GatewayAnswer, GatewayLink};
+use super::fault_config::NetworkFaultConfig;
+use super::gateway::{GatewayAnswer, GatewayLink, GatewayRequest, PENDING_REQUESTS_MAX};
 use super::port::{CapturePoint, Port, PortChange, PortCounts};
 use crate::model::address;
 use crate::sys::fd::stream_pair;
@@ -76,9 +76,9 @@ impl AnswerSender {
 
 /// Dropping this closes the switch's end of a line.
 #[derive(Debug)]
-pub(crate) struct LineGuard(Weak<Orders>, usize);
+pub(crate) struct IdentityChannelGuard(Weak<Orders>, usize);
 
-impl Drop for LineGuard {
+impl Drop for IdentityChannelGuard {
     fn drop(&mut self) {
         self.0.upgrade().map(|orders| orders.give(SwitchOrder::CloseLine(self.1)));
     }
@@ -89,7 +89,7 @@ enum SwitchOrder {
     Port(u32, OwnedFd, bool),
     Join(u32, oneshot::Sender<()>),
     Change(PortChange, Port, oneshot::Sender<()>),
-    Want(WantedNetwork, oneshot::Sender<()>),
+    Want(NetworkFaultConfig, oneshot::Sender<()>),
     Answer(GatewayAnswer),
     Connect {
         guest: SocketAddr,
@@ -118,11 +118,11 @@ enum HostSocket {
 impl Switch {
     /// Starts the thread. What its gateway asks must be answered by [`Switch::answers`]. With the tap of a bridge, all
     /// guests are behind that bridge, and the switch only carries frames between it and the gateway.
-    pub(crate) fn start(bridge: Option<OwnedFd>) -> io::Result<(Self, Receiver<Ask>)> {
+    pub(crate) fn start(bridge: Option<OwnedFd>) -> io::Result<(Self, Receiver<GatewayRequest>)> {
         let (sender, orders) = mpsc::channel();
-        let (asks, asked) = tokio::sync::mpsc::channel(ASKS_MAX);
+        let (asks, asked) = tokio::sync::mpsc::channel(PENDING_REQUESTS_MAX);
         let link = GatewayLink { mtu: address::MTU as usize, is_bridge: bridge.is_some() };
-        let (engine, waker) = SwitchEngine::new(link, bridge, orders, asks)?;
+        let (engine, waker) = SwitchLoop::new(link, bridge, orders, asks)?;
         thread::Builder::new().name(THREAD.into()).spawn(move || engine.run())?;
         let switch = Self {
             orders: Arc::new(Orders { sender, waker }),
@@ -161,7 +161,7 @@ impl Switch {
     }
 
     /// Treats frames in this way. Every frame that a guest sends after this returns is treated so.
-    pub(crate) async fn bring_about(&self, wanted: WantedNetwork) -> io::Result<()> {
+    pub(crate) async fn bring_about(&self, wanted: NetworkFaultConfig) -> io::Result<()> {
         self.obeyed(|done| SwitchOrder::Want(wanted, done)).await
     }
 
@@ -229,11 +229,11 @@ impl Switch {
     }
 
     /// A socket for the payloads of identity frames to and from the guest at that port.
-    pub(crate) fn line(&self, port: u32) -> io::Result<(OwnedFd, LineGuard)> {
+    pub(crate) fn line(&self, port: u32) -> io::Result<(OwnedFd, IdentityChannelGuard)> {
         static LINES: AtomicUsize = AtomicUsize::new(0);
         let ((ours, theirs), number) = (frame_pair()?, LINES.fetch_add(1, Ordering::Relaxed));
         self.order(SwitchOrder::Line(number, port, ours))?;
-        Ok((theirs, LineGuard(Arc::downgrade(&self.orders), number)))
+        Ok((theirs, IdentityChannelGuard(Arc::downgrade(&self.orders), number)))
     }
 
     /// Gives an order, and waits until the thread has carried it out.

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::holder::net::fault_config::WantedNetwork;
-use crate::holder::net::impairment::{Queue, Sender, Way, take_request};
+use crate::holder::net::fault_config::NetworkFaultConfig;
+use crate::holder::net::impairment::{DelayQueue, FrameDirection, SourceAddresses, take_request};
 use crate::holder::net::port::Port;
 use crate::model::address::{self, GATEWAY_MAC, HOST_MAC, Mac, network_of};
 
@@ -14,12 +14,12 @@ const LEARNED_MAX: usize = 4096;
 
 /// Where frames go now.
 #[derive(Debug, Default)]
-pub(super) struct Table {
+pub(super) struct ForwardingTable {
     members: BTreeMap<u32, Port>,
     /// The port behind each MAC address of each network.
     ports: HashMap<(u8, Mac), u32>,
-    wanted: WantedNetwork,
-    links: BTreeMap<u32, Queue>,
+    wanted: NetworkFaultConfig,
+    links: BTreeMap<u32, DelayQueue>,
 }
 
 /// The recipients of a frame.
@@ -33,7 +33,7 @@ pub(super) enum FrameTarget {
     Open,
 }
 
-impl Table {
+impl ForwardingTable {
     pub(super) fn add(&mut self, member: Port) {
         self.ports.insert((network_of(member.tap), member.mac), member.tap);
         self.members.insert(member.tap, member);
@@ -58,9 +58,9 @@ impl Table {
     }
 
     /// Changes how frames are treated. Frames that a fault delays arrive when they are due, also after its end.
-    pub(super) fn set(&mut self, wanted: WantedNetwork) {
+    pub(super) fn set(&mut self, wanted: NetworkFaultConfig) {
         for (port, plans) in &wanted.links {
-            let link = self.links.entry(*port).or_insert_with(|| Queue::new(Vec::new()));
+            let link = self.links.entry(*port).or_insert_with(|| DelayQueue::new(Vec::new()));
             link.set(plans.clone());
         }
         for (port, link) in &mut self.links {
@@ -77,7 +77,7 @@ impl Table {
     /// alone.
     pub(super) fn admit(&mut self, port: u32, frame: &mut [u8]) -> bool {
         let Some(member) = self.members.get(&port) else { return false };
-        let sender = Sender { mac: member.mac, address: member.address };
+        let sender = SourceAddresses { mac: member.mac, address: member.address };
         if member.open {
             let Some(from) = frame.get(6..12).and_then(|from| Mac::try_from(from).ok()) else {
                 return false;
@@ -141,17 +141,23 @@ impl Table {
         self.links.contains_key(&port)
     }
 
-    /// Whether the port's link keeps the frame for now. It leaves by [`Table::leave`].
-    pub(super) fn delays(&mut self, now: Duration, port: u32, way: Way, frame: &[u8]) -> bool {
+    /// Whether the port's link keeps the frame for now. It leaves by [`ForwardingTable::leave`].
+    pub(super) fn delays(
+        &mut self,
+        now: Duration,
+        port: u32,
+        way: FrameDirection,
+        frame: &[u8],
+    ) -> bool {
         self.links.get_mut(&port).is_some_and(|link| link.take(now, way, frame))
     }
 
     pub(super) fn next_due(&self) -> Option<Duration> {
-        self.links.values().filter_map(Queue::next_due).min()
+        self.links.values().filter_map(DelayQueue::next_due).min()
     }
 
     /// The next frame that has passed its port's link.
-    pub(super) fn leave(&mut self, now: Duration) -> Option<(u32, Way, Vec<u8>)> {
+    pub(super) fn leave(&mut self, now: Duration) -> Option<(u32, FrameDirection, Vec<u8>)> {
         let mut links = self.links.iter_mut();
         links.find_map(|(port, link)| link.leave(now).map(|(way, frame)| (*port, way, frame)))
     }
@@ -164,7 +170,7 @@ mod tests {
 
     #[test]
     fn an_address_moves_between_the_nics_of_a_bond_and_is_nobody_elses() {
-        let mut table = Table::default();
+        let mut table = ForwardingTable::default();
         let mac = |port: u32| [2, 0, 0, 0, 0, port as u8];
         for port in 1..=3 {
             table.add(Port { tap: port, mac: mac(port), address: UNADDRESSED, open: port < 3 });

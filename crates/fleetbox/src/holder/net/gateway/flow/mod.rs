@@ -69,7 +69,7 @@ struct HostStream {
 
 /// How a connection stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum FlowState {
     /// The guest has not answered yet, or waits for an answer.
     Opening,
     Open,
@@ -217,7 +217,7 @@ impl Flow {
         if matches!(self.host, HostEnd::Awaited) { None } else { stack.poll_at(now, &self.sockets) }
     }
 
-    pub(super) fn standing(&self) -> Standing {
+    pub(super) fn standing(&self) -> FlowState {
         let socket: &Socket<'_> = self.sockets.get(self.handle);
         let is_served = match &self.host {
             HostEnd::Open(host) => host.told_host && !socket.can_recv(),
@@ -225,11 +225,11 @@ impl Flow {
         };
         match socket.state() {
             // The guest gave up before the connection was open, or its first packet was none.
-            State::Listen => Standing::Over,
-            State::SynSent | State::SynReceived => Standing::Opening,
-            State::TimeWait if is_served => Standing::Ended,
-            State::Closed if is_served && socket.remote_endpoint().is_none() => Standing::Over,
-            _ => Standing::Open,
+            State::Listen => FlowState::Over,
+            State::SynSent | State::SynReceived => FlowState::Opening,
+            State::TimeWait if is_served => FlowState::Ended,
+            State::Closed if is_served && socket.remote_endpoint().is_none() => FlowState::Over,
+            _ => FlowState::Open,
         }
     }
 

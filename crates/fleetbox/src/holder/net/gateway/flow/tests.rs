@@ -5,15 +5,15 @@ use std::net::{Ipv4Addr, TcpListener};
 use smoltcp::iface::Config;
 use smoltcp::wire::{HardwareAddress, IpCidr};
 
-use super::super::wire::{ETHERNET_BYTES, Outbox, Wire};
-use super::super::{GatewayLink, Hop};
+use super::super::wire::{ETHERNET_BYTES, FlowDevice, Outbox};
+use super::super::{GatewayLink, GuestRoute};
 use super::*;
 
 const LINK: GatewayLink = GatewayLink { mtu: 1500, is_bridge: false };
 const PATIENCE: Duration = Duration::from_secs(30);
 
-fn wire<'a>(packet: Option<&'a [u8]>, out: &'a mut Outbox) -> Wire<'a> {
-    Wire { packet, hop: Hop::default(), link: LINK, out }
+fn wire<'a>(packet: Option<&'a [u8]>, out: &'a mut Outbox) -> FlowDevice<'a> {
+    FlowDevice { packet, hop: GuestRoute::default(), link: LINK, out }
 }
 
 fn stack(address: Ipv4Addr) -> Interface {
@@ -54,7 +54,7 @@ impl OpenConnection {
         let guest = Flow::new(LARGE_BUFFER_BYTES, true, connect).unwrap();
         let mut new =
             Self { now: Instant::ZERO, flow, gateway: stack(to), guest, guest_stack, peer };
-        new.until(|new| new.flow.standing() == Standing::Open);
+        new.until(|new| new.flow.standing() == FlowState::Open);
         new
     }
 
@@ -105,9 +105,9 @@ fn a_peer_that_reads_late_gets_all_that_the_guest_has_sent() {
     open.until(|open| open.flow.socket().state() == State::TimeWait);
     open.now += StackDuration::from_secs(3600);
     open.turn();
-    assert_eq!(open.flow.standing(), Standing::Open);
+    assert_eq!(open.flow.standing(), FlowState::Open);
     assert_eq!(open.read_to_end(), (BYTES, Ok(())));
-    assert_eq!(open.flow.standing(), Standing::Over);
+    assert_eq!(open.flow.standing(), FlowState::Over);
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn a_guest_that_has_closed_and_forgotten_the_connection_has_sent_all_the_same() 
     // The gateway drops a flow that is over, while the kernel still has its last bytes.
     let mut heard = Vec::new();
     open.until(|open| {
-        let is_over = open.flow.standing() == Standing::Over;
+        let is_over = open.flow.standing() == FlowState::Over;
         if !is_over {
             drop((&open.peer).take(512).read_to_end(&mut heard));
         }

@@ -6,15 +6,15 @@ use std::io;
 
 use super::relay::Relay;
 use super::{Cut, KernelNetwork};
-use crate::holder::net::fault_config::WantedNetwork;
-use crate::holder::net::impairment::{Sender, StagePlan};
+use crate::holder::net::fault_config::NetworkFaultConfig;
+use crate::holder::net::impairment::{LinkStageConfig, SourceAddresses};
 use crate::holder::net::port::PortChange;
 use crate::model::address;
 use crate::model::impairment::Impairment;
 
 /// How the frames are treated now.
 #[derive(Debug)]
-pub(crate) struct KernelPlane {
+pub(crate) struct KernelFaults {
     network: KernelNetwork,
     /// Whether the kernel can cut; `None` until this is first needed.
     kernel_cuts: Option<bool>,
@@ -25,16 +25,16 @@ pub(crate) struct KernelPlane {
 #[derive(Debug)]
 struct Relayed {
     relay: Relay,
-    plans: Vec<StagePlan>,
+    plans: Vec<LinkStageConfig>,
 }
 
-impl KernelPlane {
+impl KernelFaults {
     pub(crate) fn new(network: KernelNetwork) -> Self {
         Self { network, kernel_cuts: None, cuts: BTreeSet::new(), relays: BTreeMap::new() }
     }
 
     /// Applies what is wanted. After an error it is applied in part; another call tries the rest again.
-    pub(crate) async fn bring_about(&mut self, wanted: &WantedNetwork) -> io::Result<()> {
+    pub(crate) async fn bring_about(&mut self, wanted: &NetworkFaultConfig) -> io::Result<()> {
         let cuts = !(wanted.cuts.is_empty() && wanted.isolated.is_empty());
         let kernel_cuts = cuts && self.kernel_can_cut().await;
         let mut links = wanted.links.clone();
@@ -94,8 +94,8 @@ impl KernelPlane {
     async fn relay(
         &mut self,
         tap: u32,
-        sender: Option<&Sender>,
-        plans: &[StagePlan],
+        sender: Option<&SourceAddresses>,
+        plans: &[LinkStageConfig],
     ) -> io::Result<()> {
         if let Some(relayed) = self.relays.get_mut(&tap) {
             if relayed.plans != plans {
@@ -143,7 +143,7 @@ impl KernelPlane {
 }
 
 /// The ports of the bridge that a tap's frames pass: its own, and also its relay's if there is a relay now or will be.
-fn ports(tap: u32, links: &BTreeMap<u32, Vec<StagePlan>>, now: bool) -> Vec<String> {
+fn ports(tap: u32, links: &BTreeMap<u32, Vec<LinkStageConfig>>, now: bool) -> Vec<String> {
     let mut ports = vec![address::tap_name(tap)];
     if now || links.contains_key(&tap) {
         let [_, _, outer] = address::relay_names(tap);
@@ -153,8 +153,8 @@ fn ports(tap: u32, links: &BTreeMap<u32, Vec<StagePlan>>, now: bool) -> Vec<Stri
 }
 
 fn elements(
-    wanted: &WantedNetwork,
-    links: &BTreeMap<u32, Vec<StagePlan>>,
+    wanted: &NetworkFaultConfig,
+    links: &BTreeMap<u32, Vec<LinkStageConfig>>,
     relays: &BTreeMap<u32, Relayed>,
 ) -> BTreeSet<Cut> {
     let ports = |tap: u32| ports(tap, links, relays.contains_key(&tap));
@@ -169,13 +169,13 @@ fn elements(
 }
 
 /// Replaces cuts by links that lose everything.
-fn lose_all(wanted: &WantedNetwork, links: &mut BTreeMap<u32, Vec<StagePlan>>) {
+fn lose_all(wanted: &NetworkFaultConfig, links: &mut BTreeMap<u32, Vec<LinkStageConfig>>) {
     let impairment = Impairment { loss: 1.0, ..Impairment::default() };
-    let lost = |from| StagePlan { id: u64::MAX, from, impairment, seed: 0 };
+    let lost = |from| LinkStageConfig { id: u64::MAX, from, impairment, seed: 0 };
     // A tap that does not exist yet cannot be relayed; when it does, this is called again.
     let is_there = |tap: &u32| !wanted.booting.contains(tap);
     for (from, to) in wanted.cuts.iter().filter(|(_, to)| is_there(to)) {
-        if let Some(Sender { mac, .. }) = wanted.senders.get(from) {
+        if let Some(SourceAddresses { mac, .. }) = wanted.senders.get(from) {
             links.entry(*to).or_default().push(lost(Some(*mac)));
         }
     }

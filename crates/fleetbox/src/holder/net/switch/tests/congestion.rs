@@ -1,7 +1,7 @@
 //! Owns the tests of the gateway's TCP on an impaired link.
 
 use super::*;
-use crate::holder::net::impairment::StagePlan;
+use crate::holder::net::impairment::LinkStageConfig;
 use crate::model::impairment::{Direction, Impairment};
 
 /// Lets a guest download so many bytes over such a link, and checks them. Returns the time from the first to the last.
@@ -9,8 +9,8 @@ fn download(impairment: Impairment, length: usize) -> Duration {
     let lab = Lab::new();
     let mut guest = lab.guest(1);
     let impairment = Impairment { direction: Some(Direction::In), ..impairment };
-    let links = [(1, vec![StagePlan { id: 1, from: None, impairment, seed: 7 }])].into();
-    lab.want(WantedNetwork { links, ..WantedNetwork::default() });
+    let links = [(1, vec![LinkStageConfig { id: 1, from: None, impairment, seed: 7 }])].into();
+    lab.want(NetworkFaultConfig { links, ..NetworkFaultConfig::default() });
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let handle = guest.connect(outside(listener.local_addr().unwrap().port()));
     let bytes: Vec<u8> = (0..length).map(|index| (index % 251) as u8).collect();

@@ -19,10 +19,12 @@ use tokio::sync::mpsc::Receiver;
 use tokio::sync::oneshot;
 
 use self::guest::{FrameDevice, Guest};
-use super::super::gateway::{Ask, GatewayAnswer, Given, Wanted};
-use super::super::network::GuestRequests;
+use super::super::gateway::{GatewayAnswer, GatewayAnswerKind, GatewayRequest, GatewayRequestKind};
+use super::super::network::GatewayRequests;
 use super::*;
-use crate::holder::net::{Budgets, Names, Proxy, ResolvedNames, Resolver, serve_asks};
+use crate::holder::net::{
+    Budgets, EgressProxy, MemberAddresses, ResolvedNames, Resolver, serve_gateway,
+};
 use crate::model::address::{self, GATEWAY, GATEWAY6};
 use crate::model::policy::{CheckedEgress, Reach, RuleSet};
 
@@ -62,16 +64,16 @@ impl Lab {
         };
         let members = members.iter().map(|(member, egress)| (*member, reach(egress))).collect();
         let (_, rules) = tokio::sync::watch::channel(RuleSet { members });
-        let (names, known) = (Names::default(), ResolvedNames::default());
+        let (names, known) = (MemberAddresses::default(), ResolvedNames::default());
         let budget = budgets.queries.clone();
         let resolver = Resolver { names, rules, known, budget, host_proxy: None };
-        let proxy = Proxy { resolver, budget: budgets.outgoing.clone() };
-        let requests = GuestRequests { asks, answers: lab.switch.answers() };
-        lab.runtime.spawn(serve_asks(requests, proxy));
+        let proxy = EgressProxy { resolver, budget: budgets.outgoing.clone() };
+        let requests = GatewayRequests { asks, answers: lab.switch.answers() };
+        lab.runtime.spawn(serve_gateway(requests, proxy));
         lab
     }
 
-    fn start() -> (Self, Receiver<Ask>) {
+    fn start() -> (Self, Receiver<GatewayRequest>) {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
         let (switch, asks) = Switch::start(None).unwrap();
         (Self { runtime, switch }, asks)
@@ -84,23 +86,23 @@ impl Lab {
         Guest::new(number, frames)
     }
 
-    fn want(&self, wanted: WantedNetwork) {
+    fn want(&self, wanted: NetworkFaultConfig) {
         self.runtime.block_on(self.switch.bring_about(wanted)).unwrap();
     }
 }
 
-async fn answer_all(mut asks: Receiver<Ask>, answers: AnswerSender) {
-    while let Some(Ask { asker, wanted, .. }) = asks.recv().await {
+async fn answer_all(mut asks: Receiver<GatewayRequest>, answers: AnswerSender) {
+    while let Some(GatewayRequest { asker, wanted, .. }) = asks.recv().await {
         let to = (Ipv4Addr::LOCALHOST, asker.flow.other.port());
         let given = match wanted {
-            Wanted::Stream => {
+            GatewayRequestKind::Stream => {
                 let stream = tokio::net::TcpStream::connect(to).await;
                 let stream = stream.and_then(tokio::net::TcpStream::into_std);
-                Given::Stream(stream.map(|stream| (stream, oneshot::channel().0)))
+                GatewayAnswerKind::Stream(stream.map(|stream| (stream, oneshot::channel().0)))
             }
-            Wanted::Names(query) => Given::Names(query),
+            GatewayRequestKind::Dns(query) => GatewayAnswerKind::Dns(query),
             // A socket that answers as the other end would.
-            Wanted::Datagrams | Wanted::Echo => {
+            GatewayRequestKind::Datagrams | GatewayRequestKind::Echo => {
                 let echo = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
                 let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
                 socket.connect(echo.local_addr().unwrap()).unwrap();
@@ -112,7 +114,7 @@ async fn answer_all(mut asks: Receiver<Ask>, answers: AnswerSender) {
                     }
                     echo.send_to(&bytes[..length], from).unwrap();
                 });
-                Given::Datagrams(Ok((socket, oneshot::channel().0)))
+                GatewayAnswerKind::Datagrams(Ok((socket, oneshot::channel().0)))
             }
         };
         answers.give(GatewayAnswer { asker, given });
@@ -263,12 +265,15 @@ fn frames_go_to_whom_they_are_for_unless_they_are_cut_or_have_another_sender() {
     sends(1, &frame(3, member(2).mac, 3));
     assert!(!arrives(&guests[1], 3, SILENCE), "a guest passed for another");
 
-    lab.want(WantedNetwork { cuts: BTreeSet::from([(1, 2)]), ..WantedNetwork::default() });
+    lab.want(NetworkFaultConfig {
+        cuts: BTreeSet::from([(1, 2)]),
+        ..NetworkFaultConfig::default()
+    });
     sends(1, &frame(1, [0xff; 6], 4));
     assert!(arrives(&guests[2], 4, PATIENCE) && !arrives(&guests[1], 4, SILENCE));
     sends(2, &frame(2, member(1).mac, 5));
     assert!(arrives(&guests[0], 5, PATIENCE));
-    lab.want(WantedNetwork { isolated: BTreeSet::from([3]), ..WantedNetwork::default() });
+    lab.want(NetworkFaultConfig { isolated: BTreeSet::from([3]), ..NetworkFaultConfig::default() });
     sends(1, &frame(1, [0xff; 6], 6));
     assert!(arrives(&guests[1], 6, PATIENCE) && !arrives(&guests[2], 6, SILENCE));
 }
@@ -406,8 +411,8 @@ fn a_connection_beyond_the_guests_share_is_counted() {
     let mut guest = lab.guest(1);
     let handle = guest.connect(outside(80));
     let is_counted = |_: &mut Socket<'_>| {
-        if let Ok(Ask { asker, .. }) = asks.try_recv() {
-            let given = Given::Stream(Err(io::ErrorKind::QuotaExceeded.into()));
+        if let Ok(GatewayRequest { asker, .. }) = asks.try_recv() {
+            let given = GatewayAnswerKind::Stream(Err(io::ErrorKind::QuotaExceeded.into()));
             lab.switch.answers().give(GatewayAnswer { asker, given });
         }
         lab.runtime.block_on(lab.switch.counts(1)).unwrap().dropped > 0

@@ -65,7 +65,7 @@ fn in_network(name: &str, test: impl AsyncFnOnce(KernelNetwork, OwnedFd)) {
 
 /// Three guests on a bridge, numbered from 1.
 struct Lab {
-    plane: KernelPlane,
+    plane: KernelFaults,
     taps: Vec<OwnedFd>,
     /// The number of the next frame that only tests whether frames arrive.
     sent: Cell<u32>,
@@ -81,19 +81,20 @@ impl Lab {
     async fn new(network: KernelNetwork, open: &[u32]) -> Self {
         let mut taps = Vec::new();
         for number in 1..=3 {
-            let Sender { mac, address } = sender(number);
+            let SourceAddresses { mac, address } = sender(number);
             let port = Port { tap: number, mac, address, open: open.contains(&number) };
             network.change_port(PortChange::Add, port).await.unwrap();
             taps.push(network.tap(number).await.unwrap());
         }
-        let mut lab = Self { plane: KernelPlane::new(network), taps, sent: Cell::new(FIRST_PROBE) };
-        lab.want(WantedNetwork::default()).await;
+        let mut lab =
+            Self { plane: KernelFaults::new(network), taps, sent: Cell::new(FIRST_PROBE) };
+        lab.want(NetworkFaultConfig::default()).await;
         lab
     }
 
-    async fn want(&mut self, wanted: WantedNetwork) {
+    async fn want(&mut self, wanted: NetworkFaultConfig) {
         let senders = (1..=3).map(|number| (number, sender(number))).collect();
-        self.plane.bring_about(&WantedNetwork { senders, ..wanted }).await.unwrap();
+        self.plane.bring_about(&NetworkFaultConfig { senders, ..wanted }).await.unwrap();
         // The kernel sends frames of its own when a tap comes up; a guest's frames are recognized by their type.
         for number in 1..=3 {
             self.drain(number);
@@ -175,19 +176,19 @@ fn mac(number: u32) -> [u8; 6] {
     [0x52, 0x54, 0, 0, 0, number as u8]
 }
 
-fn sender(number: u32) -> Sender {
+fn sender(number: u32) -> SourceAddresses {
     let address = Ipv4Addr::new(10, 213, 77, 9 + number as u8);
-    Sender { mac: mac(number), address }
+    SourceAddresses { mac: mac(number), address }
 }
 
-fn plan(id: u64, impairment: Impairment) -> StagePlan {
-    StagePlan { id, from: None, impairment, seed: 1 }
+fn plan(id: u64, impairment: Impairment) -> LinkStageConfig {
+    LinkStageConfig { id, from: None, impairment, seed: 1 }
 }
 
-fn link(number: u32, impairment: Impairment) -> WantedNetwork {
-    WantedNetwork {
+fn link(number: u32, impairment: Impairment) -> NetworkFaultConfig {
+    NetworkFaultConfig {
         links: BTreeMap::from([(number, vec![plan(1, impairment)])]),
-        ..WantedNetwork::default()
+        ..NetworkFaultConfig::default()
     }
 }
 
@@ -197,8 +198,11 @@ fn cuts_hold_in_their_direction_at_once_and_heal() {
         for kernel in [None, Some(false)] {
             lab.plane.kernel_cuts = kernel;
             assert!(lab.passes(1, 2) && lab.passes(2, 1) && lab.passes(3, 1));
-            lab.want(WantedNetwork { cuts: BTreeSet::from([(1, 2)]), ..WantedNetwork::default() })
-                .await;
+            lab.want(NetworkFaultConfig {
+                cuts: BTreeSet::from([(1, 2)]),
+                ..NetworkFaultConfig::default()
+            })
+            .await;
             // A kernel that filters senders can cut, too, and needs no relay.
             let by_kernel = kernel.is_none() && lab.plane.network.filters();
             assert_eq!(lab.plane.kernel_cuts, Some(by_kernel));
@@ -209,12 +213,15 @@ fn cuts_hold_in_their_direction_at_once_and_heal() {
             lab.send(1, [0xff; 6], 9, 60);
             assert!(lab.receive(3, PATIENCE).is_some());
             assert!(lab.receive(2, Duration::from_millis(50)).is_none());
-            lab.want(WantedNetwork { isolated: BTreeSet::from([3]), ..WantedNetwork::default() })
-                .await;
+            lab.want(NetworkFaultConfig {
+                isolated: BTreeSet::from([3]),
+                ..NetworkFaultConfig::default()
+            })
+            .await;
             assert!(lab.passes(1, 2) && lab.passes(2, 1), "{kernel:?}");
             assert!(lab.loses(1, 3) && lab.loses(2, 3), "{kernel:?}");
             assert!(lab.loses(3, 1) && lab.loses(3, 2), "{kernel:?}");
-            lab.want(WantedNetwork::default()).await;
+            lab.want(NetworkFaultConfig::default()).await;
             assert!(lab.passes(1, 2) && lab.passes(1, 3) && lab.passes(3, 2));
         }
         assert_eq!(lab.plane.kernel_cuts, Some(false));
@@ -326,9 +333,9 @@ fn bandwidth_is_as_asked() {
 fn a_pairs_link_leaves_others_alone_and_counts_broadcasts() {
     with_rights("a_pairs_link_leaves_others_alone_and_counts_broadcasts", async |mut lab| {
         let lost = Impairment { loss: 1.0, ..Impairment::default() };
-        let from = |number| vec![StagePlan { from: Some(mac(number)), ..plan(1, lost) }];
+        let from = |number| vec![LinkStageConfig { from: Some(mac(number)), ..plan(1, lost) }];
         let links = BTreeMap::from([(1, from(2)), (2, from(1))]);
-        lab.want(WantedNetwork { links, ..WantedNetwork::default() }).await;
+        lab.want(NetworkFaultConfig { links, ..NetworkFaultConfig::default() }).await;
         assert!(lab.loses(1, 2) && lab.loses(2, 1));
         assert!(lab.passes(1, 3) && lab.passes(3, 1) && lab.passes(2, 3) && lab.passes(3, 2));
         lab.send(1, [0xff; 6], 9, 60);
@@ -346,7 +353,7 @@ fn what_is_under_way_arrives_when_a_fault_ends() {
             lab.send(1, mac(2), number, 60);
         }
         assert!(lab.receive(2, Duration::from_millis(50)).is_none());
-        lab.plane.bring_about(&WantedNetwork::default()).await.unwrap();
+        lab.plane.bring_about(&NetworkFaultConfig::default()).await.unwrap();
         for number in 0..10 {
             assert_eq!(lab.receive(2, PATIENCE).unwrap().number, number);
         }
@@ -360,7 +367,7 @@ fn what_is_under_way_arrives_when_a_fault_ends() {
 #[test]
 fn a_capture_has_every_frame_once() {
     with_rights("a_capture_has_every_frame_once", async |mut lab| {
-        lab.want(WantedNetwork::default()).await;
+        lab.want(NetworkFaultConfig::default()).await;
         // This lets the bridge learn the port of guest 2.
         assert!(lab.passes(2, 1));
         let captures = [None, Some(2), Some(3)];
@@ -430,7 +437,7 @@ fn throughput() {
     with_rights("throughput", async |mut lab| {
         for relayed in [false, true] {
             let late = Impairment { latency: Duration::from_micros(1), ..Impairment::default() };
-            lab.want(if relayed { link(2, late) } else { WantedNetwork::default() }).await;
+            lab.want(if relayed { link(2, late) } else { NetworkFaultConfig::default() }).await;
             let began = Instant::now();
             let mut arrived = 0u32;
             while began.elapsed() < Duration::from_secs(3) {

@@ -6,7 +6,7 @@ use std::net::{Ipv6Addr, SocketAddr};
 use tokio::sync::mpsc::Receiver;
 
 use super::*;
-use crate::holder::net::gateway::{Ask, Wanted};
+use crate::holder::net::gateway::{GatewayRequest, GatewayRequestKind};
 use crate::holder::net::switch::Switch;
 use crate::model::address::{GATEWAY, GATEWAY_MAC, HOST_MAC};
 
@@ -171,7 +171,7 @@ fn a_guest_sends_as_itself_alone() {
         for links in
             [BTreeMap::new(), BTreeMap::from([(1, vec![plan(1, late)]), (2, vec![plan(2, late)])])]
         {
-            lab.want(WantedNetwork { links, ..WantedNetwork::default() }).await;
+            lab.want(NetworkFaultConfig { links, ..NetworkFaultConfig::default() }).await;
             let (good, bad) = frames();
             for frame in good {
                 assert!(lab.arrives(&frame), "{frame:02x?}");
@@ -193,7 +193,7 @@ fn an_open_port_takes_any_sender_but_the_host() {
         let mut lab = Lab::new(network, &[1]).await;
         let late = Impairment { latency: Duration::from_millis(1), ..Impairment::default() };
         for links in [BTreeMap::new(), BTreeMap::from([(1, vec![plan(1, late)])])] {
-            lab.want(WantedNetwork { links, ..WantedNetwork::default() }).await;
+            lab.want(NetworkFaultConfig { links, ..NetworkFaultConfig::default() }).await;
             let (good, bad) = frames();
             for frame in good.iter().chain(&bad) {
                 assert!(lab.arrives(frame), "{frame:02x?}");
@@ -221,8 +221,11 @@ fn a_relay_checks_senders_where_the_kernel_cannot() {
                 assert!(!lab.arrives(&frame), "{frame:02x?}");
             }
             // Cuts by MAC hold, as no member can send with the MAC of another.
-            lab.want(WantedNetwork { cuts: BTreeSet::from([(1, 2)]), ..WantedNetwork::default() })
-                .await;
+            lab.want(NetworkFaultConfig {
+                cuts: BTreeSet::from([(1, 2)]),
+                ..NetworkFaultConfig::default()
+            })
+            .await;
             assert!(lab.loses(1, 2));
             assert!(lab.passes(2, 1));
             assert!(lab.passes(3, 2));
@@ -238,7 +241,7 @@ fn nothing_comes_by_a_port_before_its_member_does_nor_after() {
     in_network(name, async |network, _gateway| {
         let lab = Lab::new(network.clone(), &[]).await;
         assert!(lab.passes(1, 2));
-        let Sender { mac, address } = sender(1);
+        let SourceAddresses { mac, address } = sender(1);
         let port = Port { tap: 1, mac, address, open: false };
         network.change_port(PortChange::Remove, port).await.unwrap();
         assert!(lab.loses(1, 2));
@@ -266,11 +269,11 @@ fn cuts_and_isolation_hold_against_a_guest_that_changes_its_addresses() {
                 (BTreeSet::from([(1, 2)]), BTreeSet::new()),
                 (BTreeSet::new(), BTreeSet::from([1])),
             ] {
-                lab.want(WantedNetwork {
+                lab.want(NetworkFaultConfig {
                     cuts,
                     isolated,
                     links: links.clone(),
-                    ..WantedNetwork::default()
+                    ..NetworkFaultConfig::default()
                 })
                 .await;
                 for from in [mac(1), mac(3), STRANGER, HOST_MAC] {
@@ -291,7 +294,7 @@ fn cuts_and_isolation_hold_against_a_guest_that_changes_its_addresses() {
                 };
                 assert!(lab.receive_raw(2, ARRIVES, any).is_none());
             }
-            lab.want(WantedNetwork { links, ..WantedNetwork::default() }).await;
+            lab.want(NetworkFaultConfig { links, ..NetworkFaultConfig::default() }).await;
             assert!(lab.passes(1, 2));
         }
     });
@@ -304,8 +307,12 @@ fn a_request_for_the_host_carries_nothing_to_others() {
         let mut lab = Lab::new(network, &[]).await;
         // A relay isolates if the kernel cannot.
         lab.plane.kernel_cuts = Some(false);
-        lab.want(WantedNetwork { isolated: BTreeSet::from([1]), ..WantedNetwork::default() }).await;
-        let Sender { mac: own, address } = sender(1);
+        lab.want(NetworkFaultConfig {
+            isolated: BTreeSet::from([1]),
+            ..NetworkFaultConfig::default()
+        })
+        .await;
+        let SourceAddresses { mac: own, address } = sender(1);
         for (host, to) in [(address::HOST, ALL), (GATEWAY, ALL), (GATEWAY, mac(2))] {
             let request = [arp(1, own, address, host), b"smuggled".to_vec()].concat();
             lab.send_raw(1, &ethernet(to, own, [8, 6], &request));
@@ -323,14 +330,14 @@ fn a_request_for_the_host_carries_nothing_to_others() {
 /// The gateway, and what it asks.
 struct Door {
     _switch: Switch,
-    asks: Receiver<Ask>,
+    asks: Receiver<GatewayRequest>,
 }
 
 impl Door {
     async fn new(gateway: OwnedFd) -> Self {
         let (switch, asks) = Switch::start(Some(gateway)).unwrap();
         for number in 1..=3 {
-            let Sender { mac, address } = sender(number);
+            let SourceAddresses { mac, address } = sender(number);
             let port = Port { tap: number, mac, address, open: false };
             switch.change_port(PortChange::Add, port).await.unwrap();
         }
@@ -338,7 +345,7 @@ impl Door {
     }
 
     /// What the gateway asks after guest 1 has sent that frame, which must reach it.
-    async fn asked(&mut self, lab: &Lab, frame: &[u8]) -> Ask {
+    async fn asked(&mut self, lab: &Lab, frame: &[u8]) -> GatewayRequest {
         lab.send_raw(1, frame);
         let asked = tokio::time::timeout(PATIENCE, self.asks.recv()).await;
         asked.ok().flatten().expect("a question")
@@ -361,14 +368,14 @@ fn the_gateway_knows_a_member_by_its_port_whatever_it_says_it_is() {
         let late = Impairment { latency: Duration::from_millis(1), ..Impairment::default() };
         let mut port = 4000;
         for links in [BTreeMap::new(), BTreeMap::from([(1, vec![plan(1, late)])])] {
-            lab.want(WantedNetwork { links, ..WantedNetwork::default() }).await;
+            lab.want(NetworkFaultConfig { links, ..NetworkFaultConfig::default() }).await;
             let others = [sender(3).address, Ipv4Addr::new(10, 213, 77, 200), GATEWAY];
             for address in [sender(1).address].iter().chain(&others) {
                 port += 1;
                 let query = udp((*address, port), (GATEWAY, 53), b"?");
                 let query = ethernet(GATEWAY_MAC, STRANGER, [8, 0], &query);
                 let ask = door.asked(&lab, &query).await;
-                assert!(matches!(ask.wanted, Wanted::Names(_)));
+                assert!(matches!(ask.wanted, GatewayRequestKind::Dns(_)));
                 assert_eq!(ask.member, sender(1).address, "{address}");
                 let world = (Ipv4Addr::new(9, 9, 9, 9), 443);
                 let opens = tcp((*address, port), world, [7, 0], SYN);
