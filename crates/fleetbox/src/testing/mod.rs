@@ -30,6 +30,7 @@ mod start;
 mod status;
 mod trial;
 mod stderr;
+mod verdict;
 
 use std::collections::BTreeSet;
 use std::fmt;

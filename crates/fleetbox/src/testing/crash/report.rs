@@ -1,4 +1,4 @@
-//! Owns the result of a crash test, and the rule for its outcome.
+//! The result of a crash test.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use super::states::is_crash_point;
 use super::{CrashFailure, CrashFinding};
 use crate::base::words::words;
 use crate::model::crash::{CrashModel, DiskEvent, IoFault};
-use crate::testing::trial::ProgressReporter;
+use crate::testing::verdict::{ReportOutcome, ReportVerdict, WarningText};
 
 const UNREPEATED_LISTED: usize = 20;
 
@@ -198,6 +198,10 @@ impl CrashWarning {
         Self { kind, message: message.into(), hint: hint.to_owned() }
     }
 
+    pub(super) fn text(&self) -> WarningText<'_> {
+        WarningText { message: &self.message, hint: &self.hint }
+    }
+
     pub(super) fn model_failed(model: CrashModel, cause: &str) -> Self {
         Self::new(
             CrashWarningKind::ModelNotCovered,
@@ -265,18 +269,22 @@ impl CrashReport {
         !self.faults.is_empty() && self.faults.iter().all(|coverage| coverage.checked == 0)
     }
 
+    fn verdict(&self) -> ReportVerdict<'_> {
+        ReportVerdict {
+            has_finding: self.finding.is_some(),
+            lacks_evidence: !self.inconclusive.is_empty() || self.lacks_faults(),
+            warnings: self.warnings.iter().map(CrashWarning::text).collect(),
+            is_strict: self.is_strict,
+        }
+    }
+
     /// Returns whether the test passed, failed or was inconclusive.
     #[must_use]
     pub fn outcome(&self) -> CrashOutcome {
-        if self.finding.is_some() {
-            CrashOutcome::Failed
-        } else if !self.inconclusive.is_empty()
-            || self.lacks_faults()
-            || (self.is_strict && !self.warnings.is_empty())
-        {
-            CrashOutcome::Inconclusive
-        } else {
-            CrashOutcome::Passed
+        match self.verdict().outcome() {
+            ReportOutcome::Passed => CrashOutcome::Passed,
+            ReportOutcome::Failed => CrashOutcome::Failed,
+            ReportOutcome::Inconclusive => CrashOutcome::Inconclusive,
         }
     }
 
@@ -296,10 +304,6 @@ impl CrashReport {
     /// Panics with the full report if the test failed or was inconclusive.
     #[track_caller]
     pub fn assert_passed(&self) {
-        assert!(self.outcome() == CrashOutcome::Passed, "{self}");
-        for warning in &self.warnings {
-            ProgressReporter::of_test()
-                .say(&format!("WARNING: {}\n  hint: {}", warning.message, warning.hint));
-        }
+        self.verdict().assert_passed(|| self.to_string());
     }
 }

@@ -1,4 +1,4 @@
-//! The result of a fault search or a fault test, and the rule for its outcome.
+//! The result of a fault search or a fault test.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::History;
 use crate::api::cluster::FaultPlan;
 use crate::base::words::words;
-use crate::testing::trial::ProgressReporter;
+use crate::testing::verdict::{ReportOutcome, ReportVerdict, WarningText};
 
 /// A run with fewer acknowledgements proves too little.
 pub(super) const ACKNOWLEDGEMENTS_MIN: usize = 5;
@@ -222,11 +222,15 @@ impl SearchWarning {
     pub fn new(kind: SearchWarningKind, message: impl Into<String>, hint: &str) -> Self {
         Self { kind, message: message.into(), hint: hint.to_owned() }
     }
+
+    pub(super) fn text(&self) -> WarningText<'_> {
+        WarningText { message: &self.message, hint: &self.hint }
+    }
 }
 
 impl fmt::Display for SearchWarning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}\n  hint: {}", self.message.replace('\n', "\n  "), self.hint)
+        self.text().fmt(f)
     }
 }
 
@@ -266,15 +270,22 @@ impl SearchReport {
         }
     }
 
+    fn verdict(&self) -> ReportVerdict<'_> {
+        ReportVerdict {
+            has_finding: self.finding.is_some(),
+            lacks_evidence: !self.inconclusive.is_empty(),
+            warnings: self.warnings.iter().map(SearchWarning::text).collect(),
+            is_strict: self.is_strict,
+        }
+    }
+
     /// Returns whether the search passed, failed or was inconclusive.
     #[must_use]
     pub fn outcome(&self) -> SearchOutcome {
-        if self.finding.is_some() {
-            SearchOutcome::Failed
-        } else if !self.inconclusive.is_empty() || (self.is_strict && !self.warnings.is_empty()) {
-            SearchOutcome::Inconclusive
-        } else {
-            SearchOutcome::Passed
+        match self.verdict().outcome() {
+            ReportOutcome::Passed => SearchOutcome::Passed,
+            ReportOutcome::Failed => SearchOutcome::Failed,
+            ReportOutcome::Inconclusive => SearchOutcome::Inconclusive,
         }
     }
 
@@ -284,9 +295,6 @@ impl SearchReport {
     /// Panics with the full report if a plan failed or the search was inconclusive.
     #[track_caller]
     pub fn assert_passed(&self) {
-        assert!(self.outcome() == SearchOutcome::Passed, "{self}\n{}", self.summary());
-        for warning in &self.warnings {
-            ProgressReporter::of_test().say(&format!("WARNING: {warning}"));
-        }
+        self.verdict().assert_passed(|| format!("{self}\n{}", self.summary()));
     }
 }
