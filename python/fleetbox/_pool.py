@@ -47,7 +47,7 @@ class PoolEntry:
     # The latest test that used the VMs.
     user: pytest.Item
     # What has been reported for that test.
-    verdict: Verdict = Verdict(failure="")
+    verdict: Verdict = field(default_factory=lambda: Verdict(failure=""))
 
 
 def fixture_names(item: Node) -> list[str]:

@@ -145,7 +145,7 @@ TESTS = [RustTest("a::it", "disks::plain", "a", False), RustTest("a::it", "disks
 def test_the_lint_finds_dead_terms_and_forgotten_tests(terms, options, problems):
     suite = table.Suite("one", "", part="one", minutes=1, steps=[table.Tests("step", terms, **options)])
     found = list(lint(table.Table([suite]), TESTS))
-    assert len(found) == len(problems) and all(problem in text for problem, text in zip(problems, found)), found
+    assert len(found) == len(problems) and all(problem in text for problem, text in zip(problems, found, strict=True)), found
 
 
 def test_the_table_has_every_name_that_it_uses_or_has_offered():

@@ -44,7 +44,7 @@ class SuiteRun:
         return sum(job.has_ended for job in self.jobs) == len(self.steps)
 
     def failed_steps(self) -> list[str]:
-        return [step.name for step, job in zip(self.steps, self.jobs) if job.failure]
+        return [step.name for step, job in zip(self.steps, self.jobs, strict=False) if job.failure]
 
     def result(self) -> str:
         if self.passed:

@@ -25,6 +25,6 @@ def test_testinfra(vm, record_testsuite_property):
     times = {name: [] for name in runners}
     for _ in range(40):
         for name, runner in runners.items():
-            times[name].append(timeit.timeit(lambda: runner.run("true"), number=1))
+            times[name].append(timeit.timeit(lambda runner=runner: runner.run("true"), number=1))
     for name, samples in times.items():
         record_testsuite_property(name, statistics.median(samples))

@@ -17,7 +17,7 @@ NETLINK_CONNECTOR = 11
 CN_IDX_PROC = 1
 SO_RCVBUFFORCE = 33
 # An nlmsghdr of type NLMSG_DONE, a cn_msg, and PROC_CN_MCAST_LISTEN.
-LISTEN = struct.pack("=IHHII" "IIIIHH" "I", 40, 3, 0, 0, 0, CN_IDX_PROC, 1, 0, 0, 4, 0, 1)
+LISTEN = struct.pack("=IHHII IIIIHH I", 40, 3, 0, 0, 0, CN_IDX_PROC, 1, 0, 0, 4, 0, 1)
 # The kind, the thread and its process. An exit also has the wait status and the parent.
 EVENT = struct.Struct("=36xI12xiiI8xi")
 EXEC, EXIT = 2, 0x80000000

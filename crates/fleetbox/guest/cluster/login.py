@@ -45,7 +45,7 @@ def open_fifo(name: str) -> int:
     path = f"{RUN_DIR}/{name}"
     if not os.path.exists(path):
         os.mkfifo(path, 0o600)
-    os.chown(path, int(os.environ.get("SUDO_UID", 0)), -1)
+    os.chown(path, int(os.environ.get("SUDO_UID", "0")), -1)
     return os.open(path, os.O_RDWR)
 
 

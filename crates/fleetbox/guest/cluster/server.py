@@ -108,19 +108,19 @@ class Server:
         self.family.scan(self.supervisor.pid if self.supervisor else None, [pid for pids in services.values() for pid in pids])
         if self.pids_before_fault is not None and self.revive_at is None:
             has_copy = any(map(self.family.is_copy_of_server, self.family.strangers - self.pids_before_fault))
-            self.has_come_back |= has_copy or self.is_killed and bool(self.family.living())
+            self.has_come_back |= has_copy or (self.is_killed and bool(self.family.living()))
 
     def is_active(self) -> bool:
         """Whether the server can answer, unless its watchdog is replacing it because of a fault."""
         self.tick()
         is_awake = self.revive_at is None and any(map(processes.is_awake, self.family.living()))
-        return self.has_come_back or is_awake and not (self.pids_before_fault and self.is_work_of_watchdog())
+        return self.has_come_back or (is_awake and not (self.pids_before_fault and self.is_work_of_watchdog()))
 
     def has_started(self) -> bool:
         """Whether there is a server to kill. systemd would go on with a start whose command has been killed."""
         self.tick()
         is_running = bool(self.family.living()) and not self.family.missing_program()
-        return self.has_failed or is_running and not (self.units and self.supervisor)
+        return self.has_failed or (is_running and not (self.units and self.supervisor))
 
     def is_work_of_watchdog(self) -> bool:
         return time.monotonic() < self.stalled_until and bool(self.units) and units.has_watchdog_fired(self.units)
@@ -166,11 +166,11 @@ class Server:
         """`is_failure` says that this would be wrong for any process of the server."""
         process = self.family.members.pop(pid, None)
         # The supervisor repeats an exit that the kernel has reported.
-        if process is None and self.revive_at is not None or process and process.is_excused and not is_failure:
+        if (process is None and self.revive_at is not None) or (process and process.is_excused and not is_failure):
             return
         process = process or Process(pid)
         is_program = self.family.is_program(process)
-        if is_failure or pid in self.main_pids or is_program and code is not None and code not in ORDERLY_CODES:
+        if is_failure or pid in self.main_pids or (is_program and code is not None and code not in ORDERLY_CODES):
             if not (process.is_excused and self.revive_at is not None):
                 self.on_server_exit(code, process.name)
         elif is_program and time.monotonic() - process.seen_at > LAUNCH_S:
