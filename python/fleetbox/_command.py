@@ -119,7 +119,9 @@ class Caller:
         """Raises for fleetbox's own errors, so the exit code of the result is a guest command's."""
         __tracebackhide__ = True
         if not os.access(self.directory, os.F_OK):
-            raise FleetboxError("the VMs have been removed", "not_found", "use a VM only within the scope of its fixture")
+            raise FleetboxError(
+                "the VMs have been removed", "not_found", "use a VM only within the scope of its fixture"
+            )
         if signal.getsignal(signal.SIGCHLD) == signal.SIG_IGN:
             self.doubt("SIGCHLD is ignored, so every command seems to succeed")
         self.has_open_route |= "port" in arguments[:1]
@@ -128,7 +130,13 @@ class Caller:
             stderr = None if shows_progress else subprocess.PIPE
             try:
                 result = subprocess.run(
-                    command, env=self.environment, input=stdin, stdout=subprocess.PIPE, stderr=stderr, timeout=timeout, check=False
+                    command,
+                    env=self.environment,
+                    input=stdin,
+                    stdout=subprocess.PIPE,
+                    stderr=stderr,
+                    timeout=timeout,
+                    check=False,
                 )
             except subprocess.TimeoutExpired as late:
                 message = f"the command did not finish within {timeout} s: {description}"

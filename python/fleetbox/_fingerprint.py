@@ -118,7 +118,9 @@ class Fingerprint:
         names = set(names_in(function.__code__))
         imported = imports_in(function.__code__, function.__globals__.get("__package__") or "")
         self.gaps += [f"{function.__qualname__} uses `{name}`" for name in sorted(names & INDIRECT_ACCESS)]
-        self.gaps += [f"{function.__qualname__} imports {name}" for name in imported if is_project_module(sys.modules.get(name))]
+        self.gaps += [
+            f"{function.__qualname__} imports {name}" for name in imported if is_project_module(sys.modules.get(name))
+        ]
         self._add_globals(function.__globals__, sorted(names), set(), depth)
         attributes = {name: value for name, value in vars(function).items() if name != "pytestmark"}
         defaults = [function.__defaults__, function.__kwdefaults__]

@@ -9,7 +9,9 @@ import pathlib
 import sys
 from collections.abc import Iterator
 
-MODULES = "builtins datetime glob io json os os.path pathlib shutil socket subprocess tempfile time urllib.request".split()
+MODULES = (
+    "builtins datetime glob io json os os.path pathlib shutil socket subprocess tempfile time urllib.request".split()
+)
 
 
 class RealLibrary:

@@ -51,7 +51,13 @@ class Run:
         # A default timeout would make them non-blocking.
         self._socket.settimeout(None)
         theirs.settimeout(None)
-        command = [str(find_binary()), f"--error-file=/dev/fd/{self._error_file.fileno()}", "test", "--in-parts", *flags]
+        command = [
+            str(find_binary()),
+            f"--error-file=/dev/fd/{self._error_file.fileno()}",
+            "test",
+            "--in-parts",
+            *flags,
+        ]
         environment = {**variables, **BRIDGE_VARIABLES, "PYTEST_FLEETBOX_SOCKET": str(theirs.fileno())}
         with contextlib.closing(theirs):
             self._process = subprocess.Popen(

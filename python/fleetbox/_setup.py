@@ -27,7 +27,12 @@ _before_setup: dict[str, dict[str, str]] = {}
 
 class SetupFunction:
     def __init__(
-        self, given: Callable[..., object], excluded: Sequence[object], test_files: Sequence[str], *, takes_cluster: bool
+        self,
+        given: Callable[..., object],
+        excluded: Sequence[object],
+        test_files: Sequence[str],
+        *,
+        takes_cluster: bool,
     ) -> None:
         function = given.func if isinstance(given, functools.partial) else given
         # The name identifies the snapshot, and all closures of one function have the same name.
@@ -72,7 +77,9 @@ class SetupFunction:
                 message = f"cannot tell whether a setup argument of type {fingerprint.opaque[0]} has changed"
                 raise FleetboxError(message, "usage", "pass plain values, such as strings, numbers and paths")
             self._fingerprint.gaps += fingerprint.gaps
-            flags.append(f"--setup-value=PYTEST_FLEETBOX_ARGUMENTS={fingerprint.digest([arguments, fingerprint.globals])}")
+            flags.append(
+                f"--setup-value=PYTEST_FLEETBOX_ARGUMENTS={fingerprint.digest([arguments, fingerprint.globals])}"
+            )
         return flags
 
     def run(self, caller: Caller) -> None:
@@ -129,7 +136,9 @@ def _parse(file: str) -> ast.Module:
 @functools.cache
 def _source_without_tests(file: str) -> str:
     """If the setup uses a test after all, its fingerprint covers that."""
-    return "".join(ast.dump(node) for node in _parse(file).body if not getattr(node, "name", "").startswith(("test", "Test")))
+    return "".join(
+        ast.dump(node) for node in _parse(file).body if not getattr(node, "name", "").startswith(("test", "Test"))
+    )
 
 
 def _native_modules() -> dict[str, str]:

@@ -98,7 +98,14 @@ class _CommandRunner:
         return self._execute(flags, words, shown=repr(script), check=check, input=input, timeout=timeout)
 
     def _execute(
-        self, flags: list[str], words: Sequence[str], *, shown: str, check: bool, input: str | bytes, timeout: float | None
+        self,
+        flags: list[str],
+        words: Sequence[str],
+        *,
+        shown: str,
+        check: bool,
+        input: str | bytes,
+        timeout: float | None,
     ) -> CommandResult:
         __tracebackhide__ = True
         description = f"{self.label}: {shown}"

@@ -29,7 +29,8 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
-        "markers", "fleetbox(**options): options of `fleetbox test` for the vm and cluster fixtures, such as vms and setup"
+        "markers",
+        "fleetbox(**options): options of `fleetbox test` for the vm and cluster fixtures, such as vms and setup",
     )
     # pytest does not call that hook for a plugin that a conftest.py loads.
     pytest_load_initial_conftests(config)

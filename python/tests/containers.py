@@ -2,7 +2,7 @@
 
 import pytest
 
-AWKWARD = "it's \"$HOME\" %h\n\\ *"
+AWKWARD = 'it\'s "$HOME" %h\n\\ *'
 
 
 @pytest.mark.fleetbox(

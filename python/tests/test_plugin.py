@@ -245,7 +245,8 @@ def test_fixtures_can_use_the_vm_after_ctrl_c(suite):
 
 
 def test_a_fault_test_passes_fails_or_is_inconclusive(suite):
-    result = suite("""
+    result = suite(
+        """
         IS_UP = "grep -q '^State:.[RSD]' /proc/$(cat pid)/status"
 
         @pytest.mark.fleetbox(vms=["store"])
@@ -258,13 +259,16 @@ def test_a_fault_test_passes_fails_or_is_inconclusive(suite):
                 scenarios=["kill-leader"], max_plans=0, shrink_runs=0, repeats=0, interval="200ms", operation_timeout="2s",
             )
             assert report["faults"] == 1
-    """, "--fleetbox-strict")
+    """,
+        "--fleetbox-strict",
+    )
     result.assert_outcomes(passed=1, failed=2)
     result.stdout.fnmatch_lines(["*AssertionError: failed: lost writes*", "*FleetboxError: inconclusive*"])
 
 
 def test_a_long_lived_client_tests_a_register(suite):
-    result = suite("""
+    result = suite(
+        """
         CLIENT = '''exec 9>lock; while read -r id verb value new; do
             flock 9
             if ! grep -q '^State:.[RSD]' /proc/$(cat pid)/status; then echo $id fail
@@ -290,5 +294,7 @@ def test_a_long_lived_client_tests_a_register(suite):
                     client=CLIENT, register=True, vms=1, setup="echo installing", start=": >data; echo $$ >pid; exec sleep 999",
                     scenarios=["kill-leader"], interval="100ms", shrink_runs=0, repeats=0,
                 )
-    """, "--fleetbox-strict")
+    """,
+        "--fleetbox-strict",
+    )
     result.assert_outcomes(passed=2)

@@ -56,7 +56,9 @@ def test_a_setup_depends_on_its_code_files_and_values(suite, pytester, monkeypat
 
 def test_a_file_that_is_saved_during_the_run_does_not_poison_the_cache(suite, pytester):
     # The fingerprint cannot look into this object, so only the file shows the change.
-    pytester.makepyfile(provision="import io\nLINE = io.StringIO('echo good >state')\ndef install(vm): vm.run(LINE.getvalue())")
+    pytester.makepyfile(
+        provision="import io\nLINE = io.StringIO('echo good >state')\ndef install(vm): vm.run(LINE.getvalue())"
+    )
     source = """
         import provision
 
@@ -185,7 +187,9 @@ def test_edited_tests_and_reports_do_not_repeat_a_build(suite):
         def test_late():
             Path("late.out").write_text(str(os.getpid()))
     """
-    suite(source, "--junitxml=report.xml").stdout.fnmatch_lines("note: the setup build depends on the whole project*`make`*")
+    suite(source, "--junitxml=report.xml").stdout.fnmatch_lines(
+        "note: the setup build depends on the whole project*`make`*"
+    )
     Path("test_new.py").write_text("def test_new(): pass")
     for _ in range(2):
         assert reasons(suite(source.replace("grep", "grep -x"), "--junitxml=report.xml")) == []

@@ -56,7 +56,9 @@ class SmallCheck:
         self.ran.write_text("")
         variables = {**os.environ, "CARGO_TARGET_DIR": str(target), "PYTHONPATH": str(ROOT / "scripts/check")}
         command = [sys.executable, "-Bc", SMALL_CHECK, *options]
-        self.process = subprocess.Popen(command, cwd=ROOT, env=variables, text=True, stdout=subprocess.PIPE, start_new_session=True)
+        self.process = subprocess.Popen(
+            command, cwd=ROOT, env=variables, text=True, stdout=subprocess.PIPE, start_new_session=True
+        )
 
     def ends(self, code, steps):
         """Returns the result of each suite. The output only ends when the guard has ended, too."""
@@ -121,7 +123,7 @@ def test_an_interrupt_ends_even_a_daemon_and_passes_nothing(tmp_path, victim, nu
     pids = {"check": check.process.pid, "group": -check.process.pid, "guard": int(guard), "work": int(work)}
     os.kill(pids[victim], number)
     check.ends(code, ALL_STEPS[:3])
-    state = subprocess.run(["ps", "-o", "stat=", daemon], capture_output=True, text=True).stdout
+    state = subprocess.run(["ps", "-o", "stat=", daemon], capture_output=True, text=True, check=False).stdout
     assert state[:1] in ("", "Z") and not Path(scratch).exists()
 
     (tmp_path / "after").unlink()
@@ -138,14 +140,20 @@ TESTS = [RustTest("a::it", "disks::plain", "a", False), RustTest("a::it", "disks
         (["disks", "disk"], {"ignored": "all"}, ['"disk" matches no test']),
         (["disks", "unit/disks"], {"ignored": "all"}, ['"unit/disks" matches no test']),
         (["disks"], {"ignored": "all", "without": ["disks::slwo"]}, ['"disks::slwo" matches no test']),
-        (["disks::pl*", "disks::rare"], {}, ['"disks::rare" selects nothing', "no suite runs the ignored test disks::rare"]),
+        (
+            ["disks::pl*", "disks::rare"],
+            {},
+            ['"disks::rare" selects nothing', "no suite runs the ignored test disks::rare"],
+        ),
         (["disks"], {"ignored": "only"}, ["no suite runs the test disks::plain"]),
     ],
 )
 def test_the_lint_finds_dead_terms_and_forgotten_tests(terms, options, problems):
     suite = table.Suite("one", "", part="one", minutes=1, steps=[table.Tests("step", terms, **options)])
     found = list(lint(table.Table([suite]), TESTS))
-    assert len(found) == len(problems) and all(problem in text for problem, text in zip(problems, found, strict=True)), found
+    assert len(found) == len(problems) and all(
+        problem in text for problem, text in zip(problems, found, strict=True)
+    ), found
 
 
 def test_the_table_has_every_name_that_it_uses_or_has_offered():
@@ -166,7 +174,11 @@ def test_exit_code_0_is_not_enough_for_rust_tests(tmp_path):
     assert job.missing_evidence() == "it reported 0 of its 2 tests"
     passed = "<testcase/>"
     skipped = "<testcase><system-err>disks::rare skipped: no disk</system-err></testcase>"
-    verdicts = {passed: "it reported 1 of its 2 tests", skipped * 2: "all of its tests skipped themselves", passed + skipped: None}
+    verdicts = {
+        passed: "it reported 1 of its 2 tests",
+        skipped * 2: "all of its tests skipped themselves",
+        passed + skipped: None,
+    }
     for cases, verdict in verdicts.items():
         job.junit.write_text(f"<testsuites>{cases}</testsuites>")
         assert job.missing_evidence() == verdict
@@ -195,7 +207,12 @@ def test_the_summary_names_a_failed_scenario_and_one_that_no_guest_ran(tmp_path,
 @pytest.mark.parametrize("command, lock", [("update", "lists/lock"), ("install", "lock-frontend")])
 def test_apt_waits_for_a_lock_but_not_after_another_error(tmp_path, command, lock):
     # This apt has no sources and no packages, and shares no file with the host's.
-    settings = {"Dir::Etc": tmp_path, "Dir::State": tmp_path, "Dir::Cache": tmp_path, "Dir::State::status": tmp_path / "status"}
+    settings = {
+        "Dir::Etc": tmp_path,
+        "Dir::State": tmp_path,
+        "Dir::Cache": tmp_path,
+        "Dir::State::status": tmp_path / "status",
+    }
     (tmp_path / "config").write_text("".join(f'{name} "{path}";\n' for name, path in settings.items()))
     (tmp_path / "status").touch()
     (tmp_path / "lists").mkdir()

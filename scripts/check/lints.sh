@@ -33,6 +33,7 @@ check_sources() {
     shellcheck --external-sources --check-sourced scripts/check/steps.sh
     local -x PYTHONPATH=$tools/linters
     scripts_in python | xargs "$tools/linters/bin/ruff" check --quiet --no-cache
+    scripts_in python | xargs "$tools/linters/bin/ruff" format --diff --quiet --no-cache
     scripts_in python | grep -vE '(^|/)tests/|_test\.py$' |
         xargs python3 -m mypy --strict --scripts-are-modules --no-error-summary --cache-dir "$tools/linters/cache"
 }

@@ -33,7 +33,13 @@ def parse_options(table: Table) -> argparse.Namespace:
     add("--ci", action="store_true", help="run the suites of CI")
     add("--full", action="store_true", help="run all suites, which takes hours")
     add("--resume", action="store_true", help="skip the suites whose latest run has passed, on any commit")
-    add("--only", action="append", default=[], metavar="TEXT", help="run only this step, or the Rust tests with TEXT in their names")
+    add(
+        "--only",
+        action="append",
+        default=[],
+        metavar="TEXT",
+        help="run only this step, or the Rust tests with TEXT in their names",
+    )
     add("--prefetch", action="store_true", help="also get the tools and images for a later --part journeys")
     add("--list", action="store_true", help="print all suites, or the steps of the chosen ones")
     add("--json", action="store_true", help="print the list as JSON")
@@ -72,7 +78,7 @@ def interrupt(*_: object) -> None:
 
 
 def run_suites(suites: list[Suite], options: argparse.Namespace, table: Table) -> int:
-    found = subprocess.run(shell("require_cargo; target_dir"), stdout=subprocess.PIPE, text=True)
+    found = subprocess.run(shell("require_cargo; target_dir"), stdout=subprocess.PIPE, text=True, check=False)
     if found.returncode != 0:
         return found.returncode
     target = Path(found.stdout.strip())

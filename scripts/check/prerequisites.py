@@ -51,7 +51,10 @@ IMAGES = {
         "debian-12-stores",
         "debian-12 --include sqlite3,redis-server,redis-sentinel,git,etcd-server,etcd-client,xfsprogs,btrfs-progs",
     ),
-    **built("debian-12-tools", "debian-12 --include make,linux-headers-cloud-$(dpkg --print-architecture),nftables,curl,dkms"),
+    **built(
+        "debian-12-tools",
+        "debian-12 --include make,linux-headers-cloud-$(dpkg --print-architecture),nftables,curl,dkms",
+    ),
     **built(
         "debian-12-arm",
         "debian-12 --arch aarch64",
@@ -99,24 +102,35 @@ TOOLS = {
     "python-tools": Prerequisite("get_python_linters"),
     "shellcheck": Prerequisite(packages="/usr/bin/shellcheck:shellcheck"),
     "swtpm": Prerequisite(packages="/usr/bin/swtpm:swtpm"),
-    "virtiofsd": Prerequisite("get_virtiofsd", packages="/usr/include/seccomp.h:libseccomp-dev /usr/include/cap-ng.h:libcap-ng-dev"),
+    "virtiofsd": Prerequisite(
+        "get_virtiofsd", packages="/usr/include/seccomp.h:libseccomp-dev /usr/include/cap-ng.h:libcap-ng-dev"
+    ),
     "uefi": Prerequisite(
-        packages=on_x86("/usr/share/OVMF/OVMF_CODE_4M.fd:ovmf /usr/lib/grub/x86_64-efi-signed/grubx64.efi.signed:grub-efi-amd64-signed")
+        packages=on_x86(
+            "/usr/share/OVMF/OVMF_CODE_4M.fd:ovmf /usr/lib/grub/x86_64-efi-signed/grubx64.efi.signed:grub-efi-amd64-signed"
+        )
     ),
     "boot-loaders": Prerequisite(
-        uses=["uefi"], packages="/usr/lib/shim/shimx64.efi.signed:shim-signed /usr/lib/grub/i386-pc/boot.img:grub-pc-bin"
+        uses=["uefi"],
+        packages="/usr/lib/shim/shimx64.efi.signed:shim-signed /usr/lib/grub/i386-pc/boot.img:grub-pc-bin",
     ),
     "other-kernel": Prerequisite("get_other_kernel"),
-    "module-kit": Prerequisite("get_module_kit", uses=["small-guest"], packages="/usr/bin/make:make /usr/include/libelf.h:libelf-dev"),
+    "module-kit": Prerequisite(
+        "get_module_kit", uses=["small-guest"], packages="/usr/bin/make:make /usr/include/libelf.h:libelf-dev"
+    ),
     "small-kernel": Prerequisite("scripts/small-kernel target/small-kernel", uses=["kernel-source"]),
-    "debug-kernel": Prerequisite("scripts/small-kernel target/debug-kernel scripts/debug-kernel.config", uses=["kernel-source"]),
+    "debug-kernel": Prerequisite(
+        "scripts/small-kernel target/debug-kernel scripts/debug-kernel.config", uses=["kernel-source"]
+    ),
     "kernel-source": Prerequisite(
         packages="/usr/share/doc/linux-source:linux-source /usr/bin/flex:flex /usr/bin/bison:bison /usr/bin/bc:bc "
         "/usr/bin/make:make /usr/include/libelf.h:libelf-dev /sbin/depmod:kmod",
     ),
     "small-containers": Prerequisite('scripts/container-images "$TEST_ARCHIVES" tools awkward layers'),
     "all-containers": Prerequisite('scripts/container-images "$TEST_ARCHIVES"'),
-    "registry": Prerequisite(packages="/usr/bin/skopeo:skopeo /usr/bin/podman:podman /usr/bin/docker-registry:docker-registry"),
+    "registry": Prerequisite(
+        packages="/usr/bin/skopeo:skopeo /usr/bin/podman:podman /usr/bin/docker-registry:docker-registry"
+    ),
     # Compose 5 needs a newer daemon than Debian 12's.
     "docker": Prerequisite(
         "get_conda_environment compose-2 docker-compose=2",

@@ -26,7 +26,7 @@ EXIT_INTERRUPTED = 130
 
 @functools.cache
 def succeeds(probe: str) -> bool:
-    return subprocess.run(shell(probe), stdin=subprocess.DEVNULL, capture_output=True).returncode == 0
+    return subprocess.run(shell(probe), stdin=subprocess.DEVNULL, capture_output=True, check=False).returncode == 0
 
 
 @dataclass
@@ -145,7 +145,9 @@ class Run:
                     job = Job(name, step.command, after, self.reports)
                 else:
                     only = [] if step.name in self.only else self.test_texts
-                    job = RustJob(name, after, self.reports, step=step, table=self.table, only=only, in_ci=run.suite.in_ci)
+                    job = RustJob(
+                        name, after, self.reports, step=step, table=self.table, only=only, in_ci=run.suite.in_ci
+                    )
                 run.jobs.append(job)
         jobs_for(self.prefetched)
         return [*jobs.values(), *(job for run in runs for job in run.jobs)]

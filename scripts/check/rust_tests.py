@@ -15,7 +15,15 @@ from table import Table, Tests
 
 class RustJob(Job):
     def __init__(
-        self, name: str, after: Sequence[Job], reports: Path, *, step: Tests, table: Table, only: Sequence[str], in_ci: bool
+        self,
+        name: str,
+        after: Sequence[Job],
+        reports: Path,
+        *,
+        step: Tests,
+        table: Table,
+        only: Sequence[str],
+        in_ci: bool,
     ) -> None:
         # The command depends on the list of tests, which the build writes.
         super().__init__(name, "true", after, reports)

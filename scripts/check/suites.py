@@ -57,7 +57,10 @@ DATAGRAMS = Tests("datagrams", ["unit/holder::net::switch::tests"], prefix="FLEE
 PYTEST = Script("pytest", "run_pytest -n 3 -p pytester python/tests", uses=["python-tools", "make"])
 # The guest programs only run on Linux.
 SCRIPTS = Script(
-    "scripts", "run_pytest scripts/check $(is_mac || echo crates/fleetbox/guest/tests)", uses=["python-tools"], uses_build=False
+    "scripts",
+    "run_pytest scripts/check $(is_mac || echo crates/fleetbox/guest/tests)",
+    uses=["python-tools"],
+    uses_build=False,
 )
 
 # Steps start in this order, as soon as their prerequisites are there.

@@ -49,8 +49,13 @@ class Agent:
         self.server: "Server | None" = None
 
     def configure(
-        self, variables: "dict[str, str]", scripts: "dict[str, str]", addresses: "list[str]", timers: "str | None",
-        server: "dict[str, Any] | None", machine_id: str,
+        self,
+        variables: "dict[str, str]",
+        scripts: "dict[str, str]",
+        addresses: "list[str]",
+        timers: "str | None",
+        server: "dict[str, Any] | None",
+        machine_id: str,
     ) -> None:
         if machine_id:
             from .parking import restore_machine_id
@@ -98,7 +103,10 @@ class Agent:
         return self.server.family.programs_since_mark() if self.server else []
 
     def observe(self, beacon: int, wants_echo: bool) -> "dict[str, object]":
-        return {**self.observer.observe(beacon, wants_echo), "is_server_active": bool(self.server and self.server.is_active())}
+        return {
+            **self.observer.observe(beacon, wants_echo),
+            "is_server_active": bool(self.server and self.server.is_active()),
+        }
 
     def read_clock(self) -> float:
         return time.time()

@@ -42,7 +42,9 @@ class Client:
         self.stderr = events.Pipe(self.on_errors)
         self.status = events.Pipe(self.on_status)
         stdin, self.input = os.pipe()
-        self.pid = start_client(login, script, [stdin, self.stdout.child_end, self.stderr.child_end, self.status.child_end])
+        self.pid = start_client(
+            login, script, [stdin, self.stdout.child_end, self.stderr.child_end, self.status.child_end]
+        )
 
     def run(self, request: int, line: str) -> None:
         self.request = request

@@ -74,7 +74,10 @@ class Family:
             fields = processes.stat(process.pid)
             if not fields:
                 process.gone_since = process.gone_since or time.monotonic()
-            elif not int(fields[processes.FLAGS]) & processes.PF_FORKNOEXEC or int(fields[processes.PARENT]) not in self.members:
+            elif (
+                not int(fields[processes.FLAGS]) & processes.PF_FORKNOEXEC
+                or int(fields[processes.PARENT]) not in self.members
+            ):
                 process.refresh()
 
     def living(self) -> "list[int]":

@@ -38,7 +38,9 @@ def sealed(beacon: bytes) -> bytes:
 def flushes() -> "dict[str, int]":
     """Linux counts them since 5.5."""
     rows = [row.split() for row in processes.read("/proc/diskstats").splitlines()]
-    return {name: sum(int(row[column]) for row in rows if len(row) > 19) for name, column in (("count", 18), ("ms", 19))}
+    return {
+        name: sum(int(row[column]) for row in rows if len(row) > 19) for name, column in (("count", 18), ("ms", 19))
+    }
 
 
 class Observer:
@@ -83,7 +85,9 @@ class Observer:
 
     def on_beacon(self, sender: str, number: int, sent: float, kind: int) -> None:
         if kind == ECHO:
-            self.echoes.append({"beacon": number, "peer": self.addresses.index(sender), "seconds": time.monotonic() - sent})
+            self.echoes.append(
+                {"beacon": number, "peer": self.addresses.index(sender), "seconds": time.monotonic() - sent}
+            )
         else:
             self.heard.append(number)
         if kind == WANTS_ECHO:

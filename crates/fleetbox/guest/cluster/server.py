@@ -20,7 +20,15 @@ if TYPE_CHECKING:
 
 LOG_BYTES_PER_TICK = 16 << 10
 # No process ends by these on purpose, not even a worker.
-FATAL_SIGNALS = signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV, signal.SIGSYS, signal.SIGTRAP
+FATAL_SIGNALS = (
+    signal.SIGABRT,
+    signal.SIGBUS,
+    signal.SIGFPE,
+    signal.SIGILL,
+    signal.SIGSEGV,
+    signal.SIGSYS,
+    signal.SIGTRAP,
+)
 # A manager such as Patroni stops its server like this. That is only wrong if the server is still gone in the end.
 ORDERLY_CODES = 0, 128 + signal.SIGTERM, 128 + signal.SIGINT, 128 + signal.SIGHUP
 # A daemon's launcher has the same command line, and exits within this time.
@@ -105,7 +113,9 @@ class Server:
 
     def scan(self) -> None:
         services = units.running_services(self.units) if self.units else {}
-        self.family.scan(self.supervisor.pid if self.supervisor else None, [pid for pids in services.values() for pid in pids])
+        self.family.scan(
+            self.supervisor.pid if self.supervisor else None, [pid for pids in services.values() for pid in pids]
+        )
         if self.pids_before_fault is not None and self.revive_at is None:
             has_copy = any(map(self.family.is_copy_of_server, self.family.strangers - self.pids_before_fault))
             self.has_come_back |= has_copy or (self.is_killed and bool(self.family.living()))

@@ -43,16 +43,22 @@ def program(hidden: "set[tuple[str, int]]", address_offset: int) -> bytes:
     for address, port in hidden:
         code += instruction(SKIP_UNLESS_EQUAL, TYPE, offset=3, value=socket.SOCK_STREAM)
         code += instruction(SKIP_UNLESS_EQUAL, PORT, offset=2, value=socket.htons(port))
-        code += instruction(SKIP_UNLESS_EQUAL, ADDRESS, offset=1, value=int.from_bytes(socket.inet_aton(address), "little"))
+        code += instruction(
+            SKIP_UNLESS_EQUAL, ADDRESS, offset=1, value=int.from_bytes(socket.inet_aton(address), "little")
+        )
         code += instruction(STORE, CONTEXT, RESULT, PORT_OFFSET)
     return code + instruction(MOVE, RESULT, value=1) + instruction(EXIT)
 
 
 def bpf(command: int, attributes: bytes) -> int:
     buffer = ctypes.create_string_buffer(attributes)
-    result: int = ctypes.CDLL(None, use_errno=True).syscall(SYS_BPF[os.uname().machine], command, buffer, len(attributes))
+    result: int = ctypes.CDLL(None, use_errno=True).syscall(
+        SYS_BPF[os.uname().machine], command, buffer, len(attributes)
+    )
     if result < 0:
-        sys.exit("fleetbox: cannot hide the VM's daemons, which needs CONFIG_CGROUP_BPF: " + os.strerror(ctypes.get_errno()))
+        sys.exit(
+            "fleetbox: cannot hide the VM's daemons, which needs CONFIG_CGROUP_BPF: " + os.strerror(ctypes.get_errno())
+        )
     return result
 
 

@@ -62,7 +62,9 @@ class Comparison:
             try:
                 listing[path] = version._replace(checksum=checksum(path, status, deadline))
                 for extent in extents(path, status) if offsets else []:
-                    owned = offsets[bisect.bisect_left(offsets, extent.start) : bisect.bisect_left(offsets, extent.stop)]
+                    owned = offsets[
+                        bisect.bisect_left(offsets, extent.start) : bisect.bisect_left(offsets, extent.stop)
+                    ]
                     owners.update(dict.fromkeys(owned, printable(path)[:SHOWN_PATH_CHARS]))
             except TimeoutError:
                 return None

@@ -127,8 +127,22 @@ class Scan:
 
     def changes(self) -> Iterator[Change]:
         # find also fails if a file vanishes under it. Its first output shows that it has run.
-        found = run("find", self.root, "-xdev", "(", "-samefile", self.root, "-printf", r"\0", ",",
-                    "-newerct", f"@{self.since}", "-print0", ")", check=False)
+        found = run(
+            "find",
+            self.root,
+            "-xdev",
+            "(",
+            "-samefile",
+            self.root,
+            "-printf",
+            r"\0",
+            ",",
+            "-newerct",
+            f"@{self.since}",
+            "-print0",
+            ")",
+            check=False,
+        )
         if not found:
             yield Change(self.root, OVERFLOW)
         for path in filter(None, found.split("\0")):

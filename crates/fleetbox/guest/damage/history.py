@@ -63,5 +63,11 @@ class History:
             return []
         with open(path, "rb", buffering=0) as file:
             fd = file.fileno()
-            known = [offset for offset in itertools.islice(offsets_from_end(fd), BLOCKS_READ) if offset >= old.known_from]
-            return [offset for offset in reversed(known) if not self.block(path, offset).startswith(os.pread(fd, BLOCK, offset))]
+            known = [
+                offset for offset in itertools.islice(offsets_from_end(fd), BLOCKS_READ) if offset >= old.known_from
+            ]
+            return [
+                offset
+                for offset in reversed(known)
+                if not self.block(path, offset).startswith(os.pread(fd, BLOCK, offset))
+            ]

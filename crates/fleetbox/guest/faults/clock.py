@@ -1,9 +1,9 @@
 """Sets the wall clock. One process reads and sets it, because a busy guest would lose seconds between two.
 
-    move          moves the clock by the seconds in each line of input, and answers with the monotonic time
-    jump TIMERS   the same, after stopping what would undo a jump or be fired by it
-    note-lead     notes how far the clock is ahead of the host's, before a pause
-    restore-lead  sets it that far ahead again
+move          moves the clock by the seconds in each line of input, and answers with the monotonic time
+jump TIMERS   the same, after stopping what would undo a jump or be fired by it
+note-lead     notes how far the clock is ahead of the host's, before a pause
+restore-lead  sets it that far ahead again
 """
 
 import os

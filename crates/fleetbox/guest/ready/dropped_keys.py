@@ -17,7 +17,16 @@ UNENFORCED_RULES = {"format", "pattern", "minItems", "minProperties", "uniqueIte
 TRUE_WORDS = {"true", "yes", "on", "1"}
 FALSE_WORDS = {"false", "no", "off", "0"}
 # cloud-init leaves these options of useradd out unless they are strings.
-STRING_ONLY_USER_KEYS = {"gecos", "homedir", "primary_group", "passwd", "shell", "expiredate", "inactive", "selinux_user"}
+STRING_ONLY_USER_KEYS = {
+    "gecos",
+    "homedir",
+    "primary_group",
+    "passwd",
+    "shell",
+    "expiredate",
+    "inactive",
+    "selinux_user",
+}
 # These keys of a user take both a string and a list.
 STRING_OR_LIST_USER_KEYS = {"sudo", "groups", "ssh_authorized_keys", "ssh_import_id"}
 

@@ -31,7 +31,9 @@ def update(tmp_path):
         url = f"http://127.0.0.1:{server.server_port}"
         (tmp_path / "etc/apt/sources.list").write_text("\n".join(sources).replace("URL", url))
         variables = {"APT_CONFIG": tmp_path / "apt.conf", "PATH": os.defpath}
-        return subprocess.run(["sh", "-c", script, "apt-get", "update", *options], env=variables, capture_output=True)
+        return subprocess.run(
+            ["sh", "-c", script, "apt-get", "update", *options], env=variables, capture_output=True, check=False
+        )
 
     yield run
     server.shutdown()

@@ -211,7 +211,10 @@ class ReadTracker:
 
     def report_command(self, text: str | bytes, directory: Any) -> None:
         self.has_relative_paths |= not os.path.isabs(directory)
-        action = '{"Run": {"command": %s, "directory": %s}}' % (json_bytes(text), json_bytes(absolute(directory) or "/"))
+        action = '{"Run": {"command": %s, "directory": %s}}' % (
+            json_bytes(text),
+            json_bytes(absolute(directory) or "/"),
+        )
         self.send(action)
         # Each start of a program needs its own tracker.
         self.reported.discard(action)
