@@ -21,10 +21,10 @@ const ANSWER_BYTES_MAX: usize = 64;
 #[derive(Default)]
 pub(super) struct PlanClock {
     /// Whether the plan pauses the member, and whether it lets the clock jump.
-    pub pauses: bool,
-    pub jumps: bool,
+    pub has_pauses: bool,
+    pub has_jumps: bool,
     /// How often the plan has cut the power. A boot ends the program and all jumps.
-    cuts: AtomicU64,
+    power_cuts: AtomicU64,
     setter: Mutex<Option<ClockSetter>>,
 }
 
@@ -32,9 +32,9 @@ pub(super) struct PlanClock {
 struct ClockProgram(Mutex<ProgramChannel>);
 
 impl ClockProgram {
-    async fn start(vm: &Vm, jumps: bool) -> Result<Self> {
+    async fn start(vm: &Vm, has_jumps: bool) -> Result<Self> {
         let mut command = vm.python(&CLOCK);
-        command.args(if jumps { &["jump", PACKAGE_TIMERS][..] } else { &["move"] });
+        command.args(if has_jumps { &["jump", PACKAGE_TIMERS][..] } else { &["move"] });
         let channel =
             ProgramChannel::open(&mut command, "the program that sets the clock", ANSWER_BYTES_MAX)
                 .await?;
@@ -55,17 +55,17 @@ impl ClockMover for ClockProgram {
 struct ClockSetter {
     mover: Arc<dyn ClockMover>,
     /// The host's and the guest's monotonic time when the wall clock was last right.
-    right_at: (Instant, f64),
+    last_sync: (Instant, f64),
 }
 
 impl ClockSetter {
-    async fn start(vm: &Vm, jumps: bool, servers: Option<&dyn PlanServers>) -> Result<Self> {
+    async fn start(vm: &Vm, has_jumps: bool, servers: Option<&dyn PlanServers>) -> Result<Self> {
         let mover = match servers.and_then(|servers| servers.clock_of(vm)) {
             Some(running) => running,
-            None => Arc::new(ClockProgram::start(vm, jumps).await?),
+            None => Arc::new(ClockProgram::start(vm, has_jumps).await?),
         };
-        let mut setter = Self { mover, right_at: (Instant::now(), 0.0) };
-        setter.right_at = setter.move_by(0.0).await?;
+        let mut setter = Self { mover, last_sync: (Instant::now(), 0.0) };
+        setter.last_sync = setter.move_by(0.0).await?;
         Ok(setter)
     }
 
@@ -76,7 +76,7 @@ impl ClockSetter {
 
     async fn catch_up(&mut self) -> Result<()> {
         let now = self.move_by(0.0).await?;
-        let (host, guest) = std::mem::replace(&mut self.right_at, now);
+        let (host, guest) = std::mem::replace(&mut self.last_sync, now);
         self.move_by((now.0 - host).as_secs_f64() - (now.1 - guest)).await.map(drop)
     }
 }
@@ -84,35 +84,35 @@ impl ClockSetter {
 impl PlanClock {
     /// Starts the program in a guest that has booted. One that does not answer can still be paused.
     pub(super) async fn prepare(&self, vm: &Vm, servers: Option<&dyn PlanServers>) {
-        if (self.pauses || self.jumps) && vm.is_able(|can| can.clock) {
-            let started = ClockSetter::start(vm, self.jumps, servers);
-            let started = self.or_warning(vm, Instant::now(), started).await;
+        if (self.has_pauses || self.has_jumps) && vm.is_able(|can| can.clock) {
+            let started = ClockSetter::start(vm, self.has_jumps, servers);
+            let started = self.try_or_warn(vm, Instant::now(), started).await;
             *self.setter.lock().await = started;
         }
     }
 
-    pub(super) fn cuts(&self) -> u64 {
-        self.cuts.load(Ordering::Relaxed)
+    pub(super) fn power_cuts(&self) -> u64 {
+        self.power_cuts.load(Ordering::Relaxed)
     }
 
-    pub(super) fn loses_power(&self) {
-        self.cuts.fetch_add(1, Ordering::Relaxed);
+    pub(super) fn note_power_cut(&self) {
+        self.power_cuts.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Makes up for the time that the guest has stood still. It may be paused again until `plan_end`.
     pub(super) async fn catch_up(&self, vm: &Vm, plan_end: Instant) {
         let mut slot = self.setter.lock().await;
         if let Some(setter) = &mut *slot
-            && self.or_warning(vm, plan_end, setter.catch_up()).await.is_none()
+            && self.try_or_warn(vm, plan_end, setter.catch_up()).await.is_none()
         {
             *slot = None;
         }
     }
 
     /// Moves the clock of the boot that follows so many `cuts`, unless that boot is over.
-    pub(super) async fn jump(&self, vm: &Vm, by_ms: i64, cuts: u64) -> Result<()> {
+    pub(super) async fn jump(&self, vm: &Vm, by_ms: i64, power_cuts: u64) -> Result<()> {
         let mut slot = self.setter.lock().await;
-        if self.cuts() != cuts {
+        if self.power_cuts() != power_cuts {
             return Ok(());
         }
         #[expect(clippy::cast_precision_loss, reason = "a hundred years have 42 bits")]
@@ -123,24 +123,25 @@ impl PlanClock {
         // A test may have killed the program.
         let jumped =
             if has_jumped { vm.note_jump(by_ms).await } else { vm.clock_jump(by_ms).await };
-        jumped.or_else(|error| if self.cuts() == cuts { Err(error) } else { Ok(()) })
+        jumped.or_else(|error| if self.power_cuts() == power_cuts { Err(error) } else { Ok(()) })
     }
 
     /// Gives the guest its time to answer, counted from `since` at the earliest.
-    async fn or_warning<T>(
+    async fn try_or_warn<T>(
         &self,
         vm: &Vm,
         since: Instant,
         work: impl Future<Output = Result<T>>,
     ) -> Option<T> {
-        let cuts = self.cuts();
-        let why = match timeout_at(since.max(Instant::now()) + timeouts::CLOCK_ANSWER, work).await {
-            Ok(Ok(done)) => return Some(done),
-            Ok(Err(e)) => e.line(),
-            Err(_) => "timed out".to_owned(),
-        };
-        if self.cuts() == cuts {
-            log::warn!("the clock of {} may be off: {why}", vm.label());
+        let power_cuts = self.power_cuts();
+        let reason =
+            match timeout_at(since.max(Instant::now()) + timeouts::CLOCK_ANSWER, work).await {
+                Ok(Ok(done)) => return Some(done),
+                Ok(Err(e)) => e.line(),
+                Err(_) => "timed out".to_owned(),
+            };
+        if self.power_cuts() == power_cuts {
+            log::warn!("the clock of {} may be off: {reason}", vm.label());
         }
         None
     }

@@ -218,7 +218,7 @@ impl PlanKind {
     }
 
     /// Whether the fault concerns a VM and not the network. A member has at most one such fault at a time.
-    pub(super) fn is_of_machine(self) -> bool {
+    pub(super) fn is_vm_level(self) -> bool {
         self.restarts_server() || matches!(self, Self::Pause | Self::ClockJump | Self::PauseProcess)
     }
 }
@@ -294,7 +294,7 @@ impl PlannedFault {
     }
 
     /// The seed of a power cut with torn writes.
-    pub(super) fn torn(&self) -> Option<u64> {
+    pub(super) fn torn_seed(&self) -> Option<u64> {
         match self {
             Self::TornCut { seed, .. } => Some(*seed),
             Self::CutAtFlush { torn, .. } | Self::CutAfterAck { torn, .. } => *torn,
@@ -303,7 +303,7 @@ impl PlannedFault {
     }
 
     /// Why the fault is impossible, and a hint; `None` if it is possible.
-    pub(super) fn nonsense(&self) -> Option<(String, &'static str)> {
+    pub(super) fn argument_problem(&self) -> Option<(String, &'static str)> {
         let mut names = self.members();
         names.sort_unstable();
         let mut pairs = names.iter().zip(names.iter().skip(1));

@@ -32,7 +32,7 @@ pub(super) async fn begin(
     clocks: &[&PlanClock],
 ) -> Result<ActivePlanFault> {
     let clock = clocks[0];
-    let network = match fault {
+    let network_fault = match fault {
         PlannedFault::Cut { from, to } => cluster.cut(from, to).await?,
         PlannedFault::Partition { groups } => cluster.partition(groups).await?,
         PlannedFault::Isolate { vm } => cluster.isolate(vm).await?,
@@ -46,7 +46,7 @@ pub(super) async fn begin(
             return Ok(ActivePlanFault::Paused(outage));
         }
         PlannedFault::PowerCut { vm } => {
-            clock.loses_power();
+            clock.note_power_cut();
             let vm = cluster.member(vm)?;
             let outage = cluster.client().outage(&vm, Outage::Off).await?;
             return Ok(ActivePlanFault::Off { vms: vec![vm], outage });
@@ -60,8 +60,8 @@ pub(super) async fn begin(
                 .into_iter()
                 .map(|vm| cluster.member(vm))
                 .collect::<Result<Vec<_>>>()?;
-            clocks.iter().copied().for_each(PlanClock::loses_power);
-            let outage = cluster.client().power_cut(vms.clone(), fault.torn(), true).await?;
+            clocks.iter().copied().for_each(PlanClock::note_power_cut);
+            let outage = cluster.client().power_cut(vms.clone(), fault.torn_seed(), true).await?;
             return Ok(ActivePlanFault::Off { vms, outage });
         }
         PlannedFault::SlowFlush { vm, by } => {
@@ -76,17 +76,17 @@ pub(super) async fn begin(
         }
         PlannedFault::ClockJump { vm, by_ms } => {
             let vm = cluster.vm(vm)?;
-            let cuts = clock.cuts();
-            clock.jump(&vm, *by_ms, cuts).await?;
+            let power_cuts = clock.power_cuts();
+            clock.jump(&vm, *by_ms, power_cuts).await?;
             return Ok(ActivePlanFault::Clock(ShiftedClock {
                 vm,
                 by_ms: *by_ms,
-                cuts,
-                is_off: true,
+                power_cuts,
+                is_shifted: true,
             }));
         }
     };
-    Ok(ActivePlanFault::Guarded(vec![network]))
+    Ok(ActivePlanFault::Guarded(vec![network_fault]))
 }
 
 impl ActivePlanFault {
@@ -98,14 +98,14 @@ impl ActivePlanFault {
             }
             Self::Paused(outage) => outage.end().await,
             Self::Off { vms, outage } => {
-                let answers = join_all(vms.iter().map(|vm| restart(cluster, vm.as_str()))).await;
+                let restarts = join_all(vms.iter().map(|vm| restart(cluster, vm.as_str()))).await;
                 // The holder detaches the member again if it was detached before, and boots it if the restart failed.
-                let over = outage.end().await;
-                answers.into_iter().try_for_each(|vm| vm.map(drop)).and(over)
+                let outage_ended = outage.end().await;
+                restarts.into_iter().try_for_each(|vm| vm.map(drop)).and(outage_ended)
             }
-            Self::Clock(mut off) => {
-                clocks[0].jump(&off.vm, -off.by_ms, off.cuts).await?;
-                off.is_off = false;
+            Self::Clock(mut shifted) => {
+                clocks[0].jump(&shifted.vm, -shifted.by_ms, shifted.power_cuts).await?;
+                shifted.is_shifted = false;
                 Ok(())
             }
         }
@@ -123,13 +123,13 @@ pub(super) struct ShiftedClock {
     vm: Vm,
     by_ms: i64,
     /// The power cuts before the jump.
-    cuts: u64,
-    is_off: bool,
+    power_cuts: u64,
+    is_shifted: bool,
 }
 
 impl Drop for ShiftedClock {
     fn drop(&mut self) {
-        if !self.is_off {
+        if !self.is_shifted {
             return;
         }
         // Without a runtime the clock cannot be moved back.

@@ -118,9 +118,9 @@ impl FaultPlan {
         }
         steps.order_by_key(|step| step.at);
         for step in &steps {
-            check(step)?;
+            check_step(step)?;
         }
-        check_together(&steps).map_err(|(_, error)| error)?;
+        check_overlaps(&steps).map_err(|(_, error)| error)?;
         Ok(Self { seed: None, steps })
     }
 
@@ -150,12 +150,12 @@ impl PlanStep {
 }
 
 /// Checks a step by itself.
-fn check(step: &PlanStep) -> Result<()> {
+fn check_step(step: &PlanStep) -> Result<()> {
     for name in step.fault.members() {
         if MemberRole::of(name).is_none() {
-            let for_role =
+            let add_role_hint =
                 |e: Error| if name.starts_with('@') { e.hint(MemberRole::HINT) } else { e };
-            Name::new(name).map_err(for_role)?;
+            Name::new(name).map_err(add_role_hint)?;
         }
     }
     if step.length.is_zero() {
@@ -168,7 +168,7 @@ fn check(step: &PlanStep) -> Result<()> {
             "shorten the plan to a week or less",
         ));
     }
-    if let Some((what, hint)) = step.fault.nonsense() {
+    if let Some((what, hint)) = step.fault.argument_problem() {
         return Err(refused(step, &what, hint));
     }
     match &step.fault {
@@ -182,17 +182,18 @@ fn check(step: &PlanStep) -> Result<()> {
 }
 
 /// Checks that no step, of those in their order, conflicts with an earlier one. The error has the step's place.
-fn check_together(steps: &[PlanStep]) -> Result<(), (usize, Error)> {
-    let mut busy: BTreeMap<&str, &PlanStep> = BTreeMap::new();
-    for (place, step) in steps.iter().enumerate() {
-        let of_machine = step.fault.kind().is_of_machine();
+fn check_overlaps(steps: &[PlanStep]) -> Result<(), (usize, Error)> {
+    let mut last_vm_fault: BTreeMap<&str, &PlanStep> = BTreeMap::new();
+    for (index, step) in steps.iter().enumerate() {
+        let is_vm_level = step.fault.kind().is_vm_level();
         for vm in step.fault.members() {
-            let Some(earlier) = busy.get(vm).filter(|earlier| earlier.end() > step.at) else {
+            let Some(earlier) = last_vm_fault.get(vm).filter(|earlier| earlier.end() > step.at)
+            else {
                 continue;
             };
-            if of_machine || earlier.fault.kind().cuts_power() {
+            if is_vm_level || earlier.fault.kind().cuts_power() {
                 return Err((
-                    place,
+                    index,
                     refused(
                         step,
                         &format!("begins while {vm} is still affected by `{earlier}`"),
@@ -201,8 +202,8 @@ fn check_together(steps: &[PlanStep]) -> Result<(), (usize, Error)> {
                 ));
             }
         }
-        if of_machine {
-            busy.extend(step.fault.members().into_iter().map(|vm| (vm, step)));
+        if is_vm_level {
+            last_vm_fault.extend(step.fault.members().into_iter().map(|vm| (vm, step)));
         }
     }
     Ok(())

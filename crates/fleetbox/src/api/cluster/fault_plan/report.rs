@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{PlanKind, PlanStep};
 
 /// A step of a fault plan that begins so long after its time is reported as late.
-const PLAN_LATE: Duration = Duration::from_secs(1);
+const LATE_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// The result of running a fault plan.
 ///
@@ -51,7 +51,7 @@ impl PlanReport {
     }
 
     pub(crate) fn delayed(&self) -> impl Iterator<Item = &PlanOutcome> {
-        self.outcomes.iter().filter(|outcome| outcome.delay() >= PLAN_LATE)
+        self.outcomes.iter().filter(|outcome| outcome.delay() >= LATE_THRESHOLD)
     }
 }
 

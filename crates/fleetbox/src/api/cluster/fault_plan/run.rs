@@ -103,18 +103,18 @@ impl Cluster {
             cluster: self,
             gates,
             plan,
-            damaged: watch::Sender::new(Vec::new()),
+            applied_steps: watch::Sender::new(Vec::new()),
             start: Instant::now(),
-            failed: watch::Sender::new(None),
-            told: on_event,
+            first_error: watch::Sender::new(None),
+            on_event,
             servers,
         };
         let mut steps = pin!(join_all(
-            plan.steps.iter().zip(prepared).map(|(step, prepared)| run.step(step, prepared))
+            plan.steps.iter().zip(prepared).map(|(step, prepared)| run.run_step(step, prepared))
         ));
         let outcomes = tokio::select! {
             outcomes = &mut steps => outcomes,
-            error = lost(&mut hold) => {
+            error = wait_for_holder_exit(&mut hold) => {
                 run.fail(error);
                 steps.await
             }
@@ -124,14 +124,14 @@ impl Cluster {
         for late in report.late() {
             log::warn!("`{}` began {:.1} s late", late.step, late.delay().as_secs_f64());
         }
-        run.failed.send_replace(None).map_or(Ok(report), Err)
+        run.first_error.send_replace(None).map_or(Ok(report), Err)
     }
 
     /// Returns the kinds in [`PlanKind::ALL`] that every member's backend supports.
     #[must_use]
     pub fn plan_kinds(&self) -> Vec<PlanKind> {
         let vms = self.vms();
-        let can = |kind: &PlanKind| vms.iter().all(|vm| able(vm, *kind).is_ok());
+        let can = |kind: &PlanKind| vms.iter().all(|vm| check_capability(vm, *kind).is_ok());
         PlanKind::ALL.into_iter().filter(can).collect()
     }
 
@@ -141,7 +141,7 @@ impl Cluster {
         for step in &plan.steps {
             for name in step.fault.members() {
                 let vm = self.vm(name)?;
-                able(&vm, step.fault.kind())?;
+                check_capability(&vm, step.fault.kind())?;
                 if let PlannedFault::Damage { kind, .. } = &step.fault {
                     kind.check_backend(&vm)?;
                 }
@@ -178,7 +178,7 @@ impl Cluster {
     }
 }
 
-fn able(vm: &Vm, kind: PlanKind) -> Result<()> {
+fn check_capability(vm: &Vm, kind: PlanKind) -> Result<()> {
     match kind {
         PlanKind::Pause => vm.able("pause", |can| can.pause),
         PlanKind::ClockJump => vm.able("change a guest's clock", |can| can.clock),
@@ -187,7 +187,7 @@ fn able(vm: &Vm, kind: PlanKind) -> Result<()> {
 }
 
 /// Waits until the holder is gone.
-async fn lost(hold: &mut Hold) -> Error {
+async fn wait_for_holder_exit(hold: &mut Hold) -> Error {
     loop {
         if let Err(error) = hold.next().await {
             return error;
@@ -197,28 +197,28 @@ async fn lost(hold: &mut Hold) -> Error {
 
 /// The locks that a member's faults wait for.
 #[derive(Default)]
-struct Gate {
+struct MemberGate {
     /// Held by the VM's current fault. The faults take it in the order of the plan.
-    turn: Mutex<()>,
+    vm_fault: Mutex<()>,
     /// Write-locked while the member is off, read-locked by faults that need the member to run.
-    on: RwLock<()>,
+    power: RwLock<()>,
     clock: PlanClock,
 }
 
-fn gates(plan: &FaultPlan) -> BTreeMap<String, Gate> {
-    let mut gates = BTreeMap::<_, Gate>::new();
+fn gates(plan: &FaultPlan) -> BTreeMap<String, MemberGate> {
+    let mut gates = BTreeMap::<_, MemberGate>::new();
     for PlanStep { fault, .. } in &plan.steps {
         for name in fault.members() {
             let clock = &mut gates.entry(name.to_owned()).or_default().clock;
-            clock.pauses |= fault.kind() == PlanKind::Pause;
-            clock.jumps |= fault.kind() == PlanKind::ClockJump;
+            clock.has_pauses |= fault.kind() == PlanKind::Pause;
+            clock.has_jumps |= fault.kind() == PlanKind::ClockJump;
         }
     }
     gates
 }
 
 /// The locks that a fault holds while it lasts, so that no other fault of the VM comes between.
-type VmTurn<'a> = (MutexGuard<'a, ()>, Option<RwLockWriteGuard<'a, ()>>);
+type VmFaultLocks<'a> = (MutexGuard<'a, ()>, Option<RwLockWriteGuard<'a, ()>>);
 
 struct AppliedStep {
     step: PlanStep,
@@ -228,37 +228,41 @@ struct AppliedStep {
 /// The data that each step of a running plan shares.
 struct PlanRun<'a> {
     cluster: &'a Cluster,
-    gates: BTreeMap<String, Gate>,
+    gates: BTreeMap<String, MemberGate>,
     start: Instant,
     plan: &'a FaultPlan,
     /// When each of the damage steps so far was applied.
-    damaged: watch::Sender<Vec<AppliedStep>>,
+    applied_steps: watch::Sender<Vec<AppliedStep>>,
     /// The first failure, which stops the plan.
-    failed: watch::Sender<Option<Error>>,
-    told: &'a (dyn Fn(&PlanEvent) + Send + Sync),
+    first_error: watch::Sender<Option<Error>>,
+    on_event: &'a (dyn Fn(&PlanEvent) + Send + Sync),
     servers: Option<&'a dyn PlanServers>,
 }
 
 impl PlanRun<'_> {
     /// Causes one fault at its time and heals it at its end. Returns `None` if the plan was stopped before, or if this
     /// step stops it.
-    async fn step(&self, step: &PlanStep, prepared: Option<PreparedDamage>) -> Option<PlanOutcome> {
-        match self.carry_out(step, prepared).await {
+    async fn run_step(
+        &self,
+        step: &PlanStep,
+        prepared: Option<PreparedDamage>,
+    ) -> Option<PlanOutcome> {
+        match self.try_run_step(step, prepared).await {
             Ok(outcome) => outcome,
             Err(error) => {
-                self.fail(explained(error, step));
+                self.fail(with_step_detail(error, step));
                 None
             }
         }
     }
 
     fn fail(&self, error: Error) {
-        self.failed.send_modify(|first| {
+        self.first_error.send_modify(|first| {
             first.get_or_insert(error);
         });
     }
 
-    async fn carry_out(
+    async fn try_run_step(
         &self,
         step: &PlanStep,
         prepared: Option<PreparedDamage>,
@@ -266,25 +270,25 @@ impl PlanRun<'_> {
         if self.wait_until(self.start + step.at).await {
             return Ok(None);
         }
-        let (machine, needed_on) = tokio::select! {
+        let (vm_locks, power_locks) = tokio::select! {
             biased;
             () = self.stopped() => return Ok(None),
-            passed = self.pass(&step.fault) => passed,
+            locks = self.lock_members(&step.fault) => locks,
         };
         // Only the guest can move its clock, and no later fault may wait for that.
-        let machine = (step.fault.kind() != PlanKind::ClockJump).then_some(machine);
+        let vm_locks = (step.fault.kind() != PlanKind::ClockJump).then_some(vm_locks);
         let first = step.fault.members()[0];
         let clocks: Vec<_> =
             step.fault.members().into_iter().map(|name| &self.gates[name].clock).collect();
         let held_disks = tokio::select! {
             () = self.stopped() => return Ok(None),
-            held = Box::pin(storage::aim(self.cluster, &step.fault, self.servers)) => held?,
+            held = Box::pin(storage::wait_for_trigger(self.cluster, &step.fault, self.servers)) => held?,
         };
-        let suffering = Box::pin(self.inject(step, prepared, &clocks)).await?;
+        let active = Box::pin(self.inject(step, prepared, &clocks)).await?;
         drop(held_disks);
-        drop(needed_on);
+        drop(power_locks);
         let began = self.start.elapsed();
-        (self.told)(&PlanEvent::Began { step: step.clone(), at: began });
+        (self.on_event)(&PlanEvent::Began { step: step.clone(), at: began });
         if let (PlannedFault::Run { vm, name }, Some(servers)) = (&step.fault, self.servers) {
             tokio::select! {
                 () = self.stopped() => {}
@@ -294,33 +298,33 @@ impl PlanRun<'_> {
         self.wait_until(self.start + began + step.length).await;
         tokio::select! {
             () = self.stopped() => {}
-            () = self.prolong(step) => {}
+            () = self.delay_heal(step) => {}
         }
-        suffering.heal(self.cluster, &clocks).await?;
+        active.heal(self.cluster, &clocks).await?;
         if !env::are_faults_inert() {
-            self.tell_servers(step, ServerAction::at_end_of(step.fault.kind())).await?;
+            self.act_on_servers(step, ServerAction::at_end_of(step.fault.kind())).await?;
         }
         if step.fault.kind().cuts_power() {
             for (clock, name) in clocks.iter().zip(step.fault.members()) {
                 clock.prepare(&self.cluster.vm(name)?, self.servers).await;
             }
         }
-        drop(machine);
+        drop(vm_locks);
         let healed = self.start.elapsed();
-        (self.told)(&PlanEvent::Healed { step: step.clone(), at: healed });
+        (self.on_event)(&PlanEvent::Healed { step: step.clone(), at: healed });
         if step.fault.kind() == PlanKind::Pause {
             let vm = self.cluster.vm(first)?;
             if let Some(servers) = self.servers {
                 servers.after_pause(step).await;
             }
             // A guest that never answers must not hold up a plan that has failed.
-            let given_up = async {
+            let give_up = async {
                 self.stopped().await;
                 tokio::time::sleep(timeouts::CLOCK_ANSWER).await;
             };
             tokio::select! {
                 () = clocks[0].catch_up(&vm, self.start + self.plan.span()) => {}
-                () = given_up => {}
+                () = give_up => {}
             }
         }
         Ok(Some(PlanOutcome { step: step.clone(), began, healed }))
@@ -345,18 +349,18 @@ impl PlanRun<'_> {
             self.note_applied(step);
             return Ok(ActivePlanFault::Guarded(faults));
         }
-        self.tell_servers(step, ServerAction::at_start_of(step.fault.kind())).await?;
+        self.act_on_servers(step, ServerAction::at_start_of(step.fault.kind())).await?;
         inject::begin(self.cluster, &step.fault, clocks).await
     }
 
     fn note_applied(&self, step: &PlanStep) {
-        self.damaged.send_modify(|applied| {
+        self.applied_steps.send_modify(|applied| {
             applied.push(AppliedStep { step: step.clone(), at: Instant::now() });
         });
     }
 
     /// Nobody knows how long damage takes, so the faults that overlap it end as much later as it is late.
-    async fn prolong(&self, step: &PlanStep) {
+    async fn delay_heal(&self, step: &PlanStep) {
         let overlaps = |other: &&PlanStep| {
             other.fault.kind() == PlanKind::Damage && other.at < step.end() && step.at < other.end()
         };
@@ -364,8 +368,10 @@ impl PlanRun<'_> {
             let time_of = |applied: &[AppliedStep]| {
                 applied.iter().find(|it| it.step == *damage).map(|it| it.at)
             };
-            drop(self.damaged.subscribe().wait_for(|applied| time_of(applied).is_some()).await);
-            let applied = time_of(&self.damaged.borrow()).unwrap_or(self.start);
+            drop(
+                self.applied_steps.subscribe().wait_for(|applied| time_of(applied).is_some()).await,
+            );
+            let applied = time_of(&self.applied_steps.borrow()).unwrap_or(self.start);
             sleep_until(applied + step.end().saturating_sub(damage.at)).await;
         }
         if let Some(servers) = self.servers {
@@ -373,7 +379,7 @@ impl PlanRun<'_> {
         }
     }
 
-    async fn tell_servers(&self, step: &PlanStep, action: Option<ServerAction>) -> Result<()> {
+    async fn act_on_servers(&self, step: &PlanStep, action: Option<ServerAction>) -> Result<()> {
         let (Some(servers), Some(action)) = (self.servers, action) else { return Ok(()) };
         let mut actions = Vec::new();
         for name in step.fault.members() {
@@ -383,22 +389,25 @@ impl PlanRun<'_> {
     }
 
     /// Waits until no other fault of the plan conflicts with this one.
-    async fn pass(&self, fault: &PlannedFault) -> (Vec<VmTurn<'_>>, Vec<RwLockReadGuard<'_, ()>>) {
-        let mut machine = Vec::new();
-        let mut on = Vec::new();
+    async fn lock_members(
+        &self,
+        fault: &PlannedFault,
+    ) -> (Vec<VmFaultLocks<'_>>, Vec<RwLockReadGuard<'_, ()>>) {
+        let mut vm_locks = Vec::new();
+        let mut power_locks = Vec::new();
         // Faults of several members take the locks in one order, so that none waits for another in a circle.
         let members: BTreeSet<_> = fault.members().into_iter().collect();
         for gate in members.into_iter().filter_map(|name| self.gates.get(name)) {
-            if fault.kind().is_of_machine() {
-                let turn = gate.turn.lock().await;
+            if fault.kind().is_vm_level() {
+                let vm_fault = gate.vm_fault.lock().await;
                 let off =
-                    if fault.kind().cuts_power() { Some(gate.on.write().await) } else { None };
-                machine.push((turn, off));
+                    if fault.kind().cuts_power() { Some(gate.power.write().await) } else { None };
+                vm_locks.push((vm_fault, off));
             } else {
-                on.push(gate.on.read().await);
+                power_locks.push(gate.power.read().await);
             }
         }
-        (machine, on)
+        (vm_locks, power_locks)
     }
 
     /// Waits until `at`. Returns whether the plan was stopped before.
@@ -411,13 +420,13 @@ impl PlanRun<'_> {
     }
 
     async fn stopped(&self) {
-        let mut failed = self.failed.subscribe();
+        let mut first_error = self.first_error.subscribe();
         // The sender lives longer than this future, so there is no other error.
-        drop(failed.wait_for(Option::is_some).await);
+        drop(first_error.wait_for(Option::is_some).await);
     }
 }
 
-fn explained(error: Error, step: &PlanStep) -> Error {
+fn with_step_detail(error: Error, step: &PlanStep) -> Error {
     let line = format!("while running plan step `{step}`");
     let detail = match error.detail_text() {
         Some(detail) => format!("{}\n{line}", detail.trim_end()),

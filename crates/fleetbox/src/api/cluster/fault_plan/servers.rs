@@ -18,8 +18,8 @@ impl MemberRole {
     pub(super) const HINT: &str = "the roles are @leader, @follower-1, @follower-2 and so on";
 
     pub(crate) fn of(name: &str) -> Option<Self> {
-        let place = name.strip_prefix("@follower-").map_or(Ok(0), str::parse).ok()?;
-        Some(Self(place)).filter(|role| role.to_string() == name)
+        let index = name.strip_prefix("@follower-").map_or(Ok(0), str::parse).ok()?;
+        Some(Self(index)).filter(|role| role.to_string() == name)
     }
 }
 

@@ -28,7 +28,7 @@ pub(super) struct HeldDisks {
 }
 
 /// Waits for the moment of an aimed cut. Any other fault's moment is now.
-pub(super) async fn aim(
+pub(super) async fn wait_for_trigger(
     cluster: &Cluster,
     fault: &PlannedFault,
     servers: Option<&dyn PlanServers>,

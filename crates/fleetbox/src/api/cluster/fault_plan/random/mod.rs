@@ -11,8 +11,8 @@ use crate::model::impairment::Impairment;
 use crate::model::spec::Name;
 
 /// The length of a fault plan, and the average of its gaps and of its faults, unless the caller sets them.
-const FAULT_PLAN_SPAN: Duration = Duration::from_mins(1);
-const FAULT_PLAN_MEAN: Duration = Duration::from_secs(5);
+const DEFAULT_SPAN: Duration = Duration::from_mins(1);
+const DEFAULT_MEAN: Duration = Duration::from_secs(5);
 
 /// [Generates](FaultPlanBuilder::build) a random fault plan from a seed. Created by [`FaultPlan::builder`].
 ///
@@ -45,7 +45,7 @@ pub struct FaultPlanBuilder {
 impl FaultPlanBuilder {
     pub(super) fn new(seed: u64) -> Self {
         let (members, kinds) = (Vec::new(), PlanKind::ALL.to_vec());
-        let (over, mean) = (FAULT_PLAN_SPAN, FAULT_PLAN_MEAN);
+        let (over, mean) = (DEFAULT_SPAN, DEFAULT_MEAN);
         Self { seed, over, members, kinds, mean_gap: mean, mean_length: mean }
     }
 
@@ -94,23 +94,23 @@ impl FaultPlanBuilder {
             .chain(PlanKind::OF_SERVER)
             .filter(|kind| self.kinds.contains(kind))
             .collect();
-        let mut draw = PlanDraw {
-            dice: RandomNumbers::new(self.seed),
+        let mut generator = PlanGenerator {
+            rng: RandomNumbers::new(self.seed),
             members: &self.members,
             busy_until: BTreeMap::new(),
             off_until: BTreeMap::new(),
         };
         let (over, gap, length) = (ms(self.over), ms(self.mean_gap), ms(self.mean_length));
         let mut steps = Vec::new();
-        let mut at = draw.dice.around(gap);
+        let mut at = generator.rng.around(gap);
         while at < over {
-            let length = draw.dice.around(length).min(over - at);
-            if let Some(fault) = draw.fault(&kinds, at) {
-                draw.note(&fault, at + length);
+            let length = generator.rng.around(length).min(over - at);
+            if let Some(fault) = generator.draw_fault(&kinds, at) {
+                generator.reserve_members(&fault, at + length);
                 let (at, length) = (Duration::from_millis(at), Duration::from_millis(length));
                 steps.push(PlanStep { at, length, fault });
             }
-            at += draw.dice.around(gap);
+            at += generator.rng.around(gap);
         }
         let plan = FaultPlan::of(steps)?;
         Ok(FaultPlan { seed: Some(self.seed), ..plan })
@@ -123,9 +123,9 @@ impl FaultPlanBuilder {
     }
 
     fn check(&self) -> Result<()> {
-        for (place, member) in self.members.iter().enumerate() {
+        for (index, member) in self.members.iter().enumerate() {
             Name::new(member)?;
-            if self.members[..place].contains(member) {
+            if self.members[..index].contains(member) {
                 return Err(Error::refused(
                     format!("the fault plan names {member} twice"),
                     "name each member once",
@@ -182,8 +182,8 @@ fn ms(duration: Duration) -> u64 {
 }
 
 /// The state of a plan that is being drawn.
-struct PlanDraw<'a> {
-    dice: RandomNumbers,
+struct PlanGenerator<'a> {
+    rng: RandomNumbers,
     members: &'a [String],
     /// When the last fault of each VM ends, in milliseconds.
     busy_until: BTreeMap<String, u64>,
@@ -191,86 +191,87 @@ struct PlanDraw<'a> {
     off_until: BTreeMap<String, u64>,
 }
 
-impl PlanDraw<'_> {
+impl PlanGenerator<'_> {
     /// Draws a fault for the time `at`; `None` if no kind is possible then.
-    fn fault(&mut self, kinds: &[PlanKind], at: u64) -> Option<PlannedFault> {
-        let first = self.dice.below(kinds.len() as u64) as usize;
-        (0..kinds.len()).find_map(|turn| self.of_kind(kinds[(first + turn) % kinds.len()], at))
+    fn draw_fault(&mut self, kinds: &[PlanKind], at: u64) -> Option<PlannedFault> {
+        let first = self.rng.below(kinds.len() as u64) as usize;
+        (0..kinds.len())
+            .find_map(|offset| self.draw_of_kind(kinds[(first + offset) % kinds.len()], at))
     }
 
-    fn of_kind(&mut self, kind: PlanKind, at: u64) -> Option<PlannedFault> {
-        let taken = if kind.is_of_machine() { &self.busy_until } else { &self.off_until };
-        let is_free = |vm: &&String| taken.get(*vm).is_none_or(|until| *until <= at);
+    fn draw_of_kind(&mut self, kind: PlanKind, at: u64) -> Option<PlannedFault> {
+        let blocked_until = if kind.is_vm_level() { &self.busy_until } else { &self.off_until };
+        let is_free = |vm: &&String| blocked_until.get(*vm).is_none_or(|until| *until <= at);
         let mut free: Vec<String> = self.members.iter().filter(is_free).cloned().collect();
         if free.len() < if kind.needs_two() { 2 } else { 1 } {
             return None;
         }
         Some(match kind {
             PlanKind::Partition => {
-                self.dice.shuffle(&mut free);
-                let at = 1 + self.dice.below(free.len() as u64 - 1) as usize;
+                self.rng.shuffle(&mut free);
+                let at = 1 + self.rng.below(free.len() as u64 - 1) as usize;
                 let other = free.split_off(at);
                 PlannedFault::Partition { groups: vec![free, other] }
             }
             PlanKind::Cut => {
-                let (from, to) = (self.dice.take(&mut free), self.dice.take(&mut free));
+                let (from, to) = (self.rng.take(&mut free), self.rng.take(&mut free));
                 PlannedFault::Cut { from, to }
             }
-            PlanKind::Isolate => PlannedFault::Isolate { vm: self.dice.take(&mut free) },
-            PlanKind::Link => self.link(free),
+            PlanKind::Isolate => PlannedFault::Isolate { vm: self.rng.take(&mut free) },
+            PlanKind::Link => self.draw_link(free),
             PlanKind::Damage | PlanKind::CutAtFlush | PlanKind::CutAfterAck | PlanKind::Run => {
                 return None;
             }
-            PlanKind::PowerCut => PlannedFault::PowerCut { vm: self.dice.take(&mut free) },
-            PlanKind::Pause => PlannedFault::Pause { vm: self.dice.take(&mut free) },
-            PlanKind::Kill => PlannedFault::Kill { vm: self.dice.take(&mut free) },
-            PlanKind::PauseProcess => PlannedFault::PauseProcess { vm: self.dice.take(&mut free) },
+            PlanKind::PowerCut => PlannedFault::PowerCut { vm: self.rng.take(&mut free) },
+            PlanKind::Pause => PlannedFault::Pause { vm: self.rng.take(&mut free) },
+            PlanKind::Kill => PlannedFault::Kill { vm: self.rng.take(&mut free) },
+            PlanKind::PauseProcess => PlannedFault::PauseProcess { vm: self.rng.take(&mut free) },
             PlanKind::SlowFlush => PlannedFault::SlowFlush {
-                vm: self.dice.take(&mut free),
-                by: Duration::from_millis(100 * (1 + self.dice.below(20))),
+                vm: self.rng.take(&mut free),
+                by: Duration::from_millis(100 * (1 + self.rng.below(20))),
             },
             PlanKind::TornCut => PlannedFault::TornCut {
-                vm: self.dice.take(&mut free),
-                seed: self.dice.below(1 << 32),
+                vm: self.rng.take(&mut free),
+                seed: self.rng.below(1 << 32),
             },
             PlanKind::Blackout => {
-                self.dice.shuffle(&mut free);
-                free.truncate(2 + self.dice.below(free.len() as u64 - 1) as usize);
+                self.rng.shuffle(&mut free);
+                free.truncate(2 + self.rng.below(free.len() as u64 - 1) as usize);
                 PlannedFault::Blackout { vms: free }
             }
             PlanKind::ClockJump => {
-                let vm = self.dice.take(&mut free);
+                let vm = self.rng.take(&mut free);
                 // The clock jumps by a second to an hour.
-                let by_ms = (1 + self.dice.below(3600)).cast_signed() * 1000;
-                let by_ms = if self.dice.below(2) == 0 { by_ms } else { -by_ms };
+                let by_ms = (1 + self.rng.below(3600)).cast_signed() * 1000;
+                let by_ms = if self.rng.below(2) == 0 { by_ms } else { -by_ms };
                 PlannedFault::ClockJump { vm, by_ms }
             }
         })
     }
 
     /// Draws an impaired link, of one member or between two: with latency, loss or little bandwidth.
-    fn link(&mut self, mut free: Vec<String>) -> PlannedFault {
-        let vm = self.dice.take(&mut free);
-        let pair = self.dice.below(2) == 0 && !free.is_empty();
-        let peer = pair.then(|| self.dice.take(&mut free));
+    fn draw_link(&mut self, mut free: Vec<String>) -> PlannedFault {
+        let vm = self.rng.take(&mut free);
+        let has_peer = self.rng.below(2) == 0 && !free.is_empty();
+        let peer = has_peer.then(|| self.rng.take(&mut free));
         let mut impairment = Impairment::default();
-        match self.dice.below(3) {
+        match self.rng.below(3) {
             0 => {
-                let latency_ms = 10 * (1 + self.dice.below(50));
+                let latency_ms = 10 * (1 + self.rng.below(50));
                 impairment.latency = Duration::from_millis(latency_ms);
                 impairment.jitter = Duration::from_millis(latency_ms / 5);
             }
-            1 => impairment.loss = f64::from(1 + self.dice.below(30) as u32) / 100.0,
-            _ => impairment.bandwidth_kbit_per_s = Some(100 * (1 + self.dice.below(100))),
+            1 => impairment.loss = f64::from(1 + self.rng.below(30) as u32) / 100.0,
+            _ => impairment.bandwidth_kbit_per_s = Some(100 * (1 + self.rng.below(100))),
         }
         // The seed is short enough to be read out.
-        let seed = Some(self.dice.below(1 << 32));
+        let seed = Some(self.rng.below(1 << 32));
         PlannedFault::Link { vm, peer, impairment, seed }
     }
 
-    fn note(&mut self, fault: &PlannedFault, end: u64) {
+    fn reserve_members(&mut self, fault: &PlannedFault, end: u64) {
         let kind = fault.kind();
-        if kind.is_of_machine() {
+        if kind.is_vm_level() {
             let ends = fault.members().into_iter().map(|vm| (vm.to_owned(), end));
             if kind.cuts_power() {
                 self.off_until.extend(ends.clone());
@@ -314,8 +315,8 @@ impl RandomNumbers {
 
     fn shuffle(&mut self, all: &mut [String]) {
         for last in (1..all.len()).rev() {
-            let with = self.below(last as u64 + 1) as usize;
-            all.swap(last, with);
+            let other = self.below(last as u64 + 1) as usize;
+            all.swap(last, other);
         }
     }
 }
@@ -332,8 +333,8 @@ mod tests {
     /// The expected numbers are from the paper's reference program for the seed 1234567.
     #[test]
     fn the_dice_are_those_of_the_paper() {
-        let mut dice = RandomNumbers::new(1_234_567);
-        let drawn: Vec<u64> = (0..3).map(|_| dice.next()).collect();
+        let mut rng = RandomNumbers::new(1_234_567);
+        let drawn: Vec<u64> = (0..3).map(|_| rng.next()).collect();
         assert_eq!(
             drawn,
             [6_457_827_717_110_365_317, 3_203_168_211_198_807_973, 9_817_491_932_198_370_423]

@@ -125,7 +125,7 @@ impl FromStr for FaultPlan {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        Self::of_text(text, "the fault plan")
+        Self::parse_text(text, "the fault plan")
     }
 }
 
@@ -142,10 +142,10 @@ impl FaultPlan {
     /// ```
     pub fn from_file(path: impl AsRef<Path>) -> Result<Self> {
         let file = UserFile { path: path.as_ref(), what: "fault plan", bytes_max: BYTES_MAX };
-        Self::of_text(&file.text()?, &file.name())
+        Self::parse_text(&file.text()?, &file.name())
     }
 
-    fn of_text(text: &str, name: &str) -> Result<Self> {
+    fn parse_text(text: &str, name: &str) -> Result<Self> {
         let too_large = |limit: &str| {
             Error::refused(format!("{name} is too large: the limit is {limit}"), "shorten the plan")
         };
@@ -159,8 +159,8 @@ impl FaultPlan {
         let (mut steps, mut seed) = (Vec::new(), None);
         for (number, line) in (1..).zip(text.split(['\n', '\r']).map(str::trim)) {
             if let Some(title) = line.strip_prefix(TITLE) {
-                let told = title.strip_prefix(", seed ").and_then(|seed| seed.parse().ok());
-                seed = seed.or(told);
+                let title_seed = title.strip_prefix(", seed ").and_then(|seed| seed.parse().ok());
+                seed = seed.or(title_seed);
             } else if !line.is_empty() && !line.starts_with('#') {
                 if steps.len() == STEPS_MAX || line.len() > LINE_BYTES_MAX {
                     return Err(at_line(
@@ -172,11 +172,11 @@ impl FaultPlan {
             }
         }
         if steps.is_empty() {
-            return Err(bad(format!("{name} has no steps")));
+            return Err(syntax_error(format!("{name} has no steps")));
         }
         steps.order_by_key(|(step, _)| step.at);
         let (steps, lines): (Vec<_>, Vec<_>) = steps.into_iter().unzip();
-        super::check_together(&steps).map_err(|(place, error)| at_line(lines[place], error))?;
+        super::check_overlaps(&steps).map_err(|(index, error)| at_line(lines[index], error))?;
         Ok(Self { seed, steps })
     }
 }
@@ -187,30 +187,33 @@ impl FromStr for PlanStep {
 
     fn from_str(line: &str) -> Result<Self> {
         let mut words = line.split_whitespace();
-        let at = words.next().map(|at| read(at, time_or_zero)).transpose()?;
-        let length = words.next().map(length).transpose()?;
+        let at = words.next().map(|at| parse_value(at, time_or_zero)).transpose()?;
+        let length = words.next().map(parse_length).transpose()?;
         let kind = words.next().map(str::parse).transpose()?;
         let (Some(at), Some(length), Some(kind)) = (at, length, kind) else {
-            return Err(bad(format!("\"{}\" is incomplete", line.escape_debug())));
+            return Err(syntax_error(format!("\"{}\" is incomplete", line.escape_debug())));
         };
-        let fault = fault(kind, &words.collect::<Vec<_>>())?;
+        let fault = parse_fault(kind, &words.collect::<Vec<_>>())?;
         let step = Self { at, length, fault };
-        super::check(&step)?;
+        super::check_step(&step)?;
         Ok(step)
     }
 }
 
-fn bad(what: String) -> Error {
+fn syntax_error(what: String) -> Error {
     Error::refused(
         what,
         "write a start time, a duration and a fault, as in `1.200s +3.400s isolate node-2`",
     )
 }
 
-fn fault(kind: PlanKind, words: &[&str]) -> Result<PlannedFault> {
+fn parse_fault(kind: PlanKind, words: &[&str]) -> Result<PlannedFault> {
     let name = |name: &str| name.to_owned();
-    let wrong = || {
-        Err(bad(format!("invalid arguments for {kind}: \"{}\"", words.join(" ").escape_debug())))
+    let invalid = || {
+        Err(syntax_error(format!(
+            "invalid arguments for {kind}: \"{}\"",
+            words.join(" ").escape_debug()
+        )))
     };
     Ok(match (kind, words) {
         (PlanKind::Cut, [from, to]) => PlannedFault::Cut { from: name(from), to: name(to) },
@@ -227,32 +230,38 @@ fn fault(kind: PlanKind, words: &[&str]) -> Result<PlannedFault> {
             };
             PlannedFault::Partition { groups: line.split('/').map(members).collect() }
         }
-        (PlanKind::ClockJump, [vm, by @ ..]) => match options(by)?[..] {
-            [("--by", by)] => PlannedFault::ClockJump { vm: name(vm), by_ms: read(by, jump_ms)? },
-            _ => return wrong(),
-        },
-        (PlanKind::SlowFlush, [vm, by @ ..]) => match options(by)?[..] {
-            [("--by", by)] => PlannedFault::SlowFlush { vm: name(vm), by: read(by, time_or_zero)? },
-            _ => return wrong(),
-        },
-        (PlanKind::TornCut, [vm, seed @ ..]) => match options(seed)?[..] {
-            [("--seed", seed)] => {
-                PlannedFault::TornCut { vm: name(vm), seed: plain(seed, "a seed")? }
+        (PlanKind::ClockJump, [vm, by @ ..]) => match parse_options(by)?[..] {
+            [("--by", by)] => {
+                PlannedFault::ClockJump { vm: name(vm), by_ms: parse_value(by, jump_ms)? }
             }
-            _ => return wrong(),
+            _ => return invalid(),
+        },
+        (PlanKind::SlowFlush, [vm, by @ ..]) => match parse_options(by)?[..] {
+            [("--by", by)] => {
+                PlannedFault::SlowFlush { vm: name(vm), by: parse_value(by, time_or_zero)? }
+            }
+            _ => return invalid(),
+        },
+        (PlanKind::TornCut, [vm, seed @ ..]) => match parse_options(seed)?[..] {
+            [("--seed", seed)] => {
+                PlannedFault::TornCut { vm: name(vm), seed: parse_plain(seed, "a seed")? }
+            }
+            _ => return invalid(),
         },
         (PlanKind::Blackout, vms) => PlannedFault::Blackout { vms: member_list(vms) },
-        (PlanKind::Damage, [vm, pattern, rest @ ..]) => damage(vm, pattern, &options(rest)?)?,
-        (PlanKind::CutAtFlush | PlanKind::CutAfterAck, words) => aimed_cut(kind, words)?,
+        (PlanKind::Damage, [vm, pattern, rest @ ..]) => {
+            parse_damage(vm, pattern, &parse_options(rest)?)?
+        }
+        (PlanKind::CutAtFlush | PlanKind::CutAfterAck, words) => parse_aimed_cut(kind, words)?,
         (PlanKind::Link, [vm, rest @ ..]) => {
             let (peer, rest) = match rest {
                 [peer, rest @ ..] if !peer.starts_with("--") => (Some(name(peer)), rest),
                 rest => (None, rest),
             };
-            let (impairment, seed) = link(&options(rest)?)?;
+            let (impairment, seed) = parse_link(&parse_options(rest)?)?;
             PlannedFault::Link { vm: name(vm), peer, impairment, seed }
         }
-        _ => return wrong(),
+        _ => return invalid(),
     })
 }
 
@@ -260,14 +269,14 @@ fn member_list(words: &[&str]) -> Vec<String> {
     words.iter().flat_map(|word| word.split_terminator(',')).map(str::to_owned).collect()
 }
 
-fn damage(vm: &str, pattern: &str, options: &[(&str, &str)]) -> Result<PlannedFault> {
+fn parse_damage(vm: &str, pattern: &str, options: &[(&str, &str)]) -> Result<PlannedFault> {
     let mut kind = DamageKind::FlipBit;
     let mut seed = 0;
     for (option, value) in options {
         match *option {
             "--kind" => kind = value.parse()?,
-            "--seed" => seed = plain(value, "a seed")?,
-            other => return Err(bad(format!("unknown damage option {other:?}"))),
+            "--seed" => seed = parse_plain(value, "a seed")?,
+            other => return Err(syntax_error(format!("unknown damage option {other:?}"))),
         }
     }
     // The same pattern needs quotes on the command line.
@@ -275,19 +284,19 @@ fn damage(vm: &str, pattern: &str, options: &[(&str, &str)]) -> Result<PlannedFa
     Ok(PlannedFault::Damage { vm: vm.to_owned(), pattern, kind, seed })
 }
 
-fn aimed_cut(kind: PlanKind, words: &[&str]) -> Result<PlannedFault> {
+fn parse_aimed_cut(kind: PlanKind, words: &[&str]) -> Result<PlannedFault> {
     let count = words.iter().take_while(|word| !word.starts_with("--")).count();
     let vms = member_list(&words[..count]);
     let is_at_flush = kind == PlanKind::CutAtFlush;
     let mut nth = 1;
     let mut from_kib = 0;
     let mut torn = None;
-    for (option, value) in options(&words[count..])? {
+    for (option, value) in parse_options(&words[count..])? {
         match option {
-            "--nth" if is_at_flush => nth = plain(value, "the number of a flush")?,
-            "--from-kib" if is_at_flush => from_kib = plain(value, "a number of KiB")?,
-            "--torn" => torn = Some(plain(value, "a seed")?),
-            other => return Err(bad(format!("unknown {kind} option {other:?}"))),
+            "--nth" if is_at_flush => nth = parse_plain(value, "the number of a flush")?,
+            "--from-kib" if is_at_flush => from_kib = parse_plain(value, "a number of KiB")?,
+            "--torn" => torn = Some(parse_plain(value, "a seed")?),
+            other => return Err(syntax_error(format!("unknown {kind} option {other:?}"))),
         }
     }
     Ok(if is_at_flush {
@@ -298,17 +307,17 @@ fn aimed_cut(kind: PlanKind, words: &[&str]) -> Result<PlannedFault> {
 }
 
 /// Reads options of the forms `--name value` and `--name=value`.
-fn options<'a>(words: &[&'a str]) -> Result<Vec<(&'a str, &'a str)>> {
+fn parse_options<'a>(words: &[&'a str]) -> Result<Vec<(&'a str, &'a str)>> {
     let mut options = Vec::new();
     let mut words = words.iter();
     while let Some(word) = words.next() {
         let option = word.split_once('=').or_else(|| Some((*word, *words.next()?)));
-        let wrong = |why| Err(bad(format!("\"{}\" {why}", word.escape_debug())));
+        let invalid = |why| Err(syntax_error(format!("\"{}\" {why}", word.escape_debug())));
         match option {
-            _ if !word.starts_with("--") => return wrong("is not expected here"),
-            None | Some((_, "")) => return wrong("has no value"),
+            _ if !word.starts_with("--") => return invalid("is not expected here"),
+            None | Some((_, "")) => return invalid("has no value"),
             Some((name, _)) if options.iter().any(|(known, _)| *known == name) => {
-                return wrong("is given more than once");
+                return invalid("is given more than once");
             }
             Some(option) => options.push(option),
         }
@@ -316,49 +325,56 @@ fn options<'a>(words: &[&'a str]) -> Result<Vec<(&'a str, &'a str)>> {
     Ok(options)
 }
 
-fn link(options: &[(&str, &str)]) -> Result<(Impairment, Option<u64>)> {
+fn parse_link(options: &[(&str, &str)]) -> Result<(Impairment, Option<u64>)> {
     let mut impairment = Impairment::default();
     let mut seed = None;
     for (option, value) in options {
         match *option {
-            "--latency" => impairment.latency = read(value, time_or_zero)?,
-            "--jitter" => impairment.jitter = read(value, time_or_zero)?,
-            "--loss" => impairment.loss = read(value, share)?,
-            "--duplicate" => impairment.duplicate = read(value, share)?,
-            "--reorder" => impairment.reorder = read(value, share)?,
-            "--corrupt" => impairment.corrupt = read(value, share)?,
-            "--mtu" => impairment.mtu = Some(plain(value, "an mtu")?),
+            "--latency" => impairment.latency = parse_value(value, time_or_zero)?,
+            "--jitter" => impairment.jitter = parse_value(value, time_or_zero)?,
+            "--loss" => impairment.loss = parse_value(value, share)?,
+            "--duplicate" => impairment.duplicate = parse_value(value, share)?,
+            "--reorder" => impairment.reorder = parse_value(value, share)?,
+            "--corrupt" => impairment.corrupt = parse_value(value, share)?,
+            "--mtu" => impairment.mtu = Some(parse_plain(value, "an mtu")?),
             "--direction" => {
-                impairment.direction = Some(plain(value, "a direction: use out or in")?);
+                impairment.direction = Some(parse_plain(value, "a direction: use out or in")?);
             }
-            "--bandwidth" => impairment.bandwidth_kbit_per_s = Some(read(value, kbit_per_s)?),
-            "--seed" => seed = Some(plain(value, "a seed")?),
-            other => return Err(bad(format!("unknown link option \"{}\"", other.escape_debug()))),
+            "--bandwidth" => {
+                impairment.bandwidth_kbit_per_s = Some(parse_value(value, kbit_per_s)?);
+            }
+            "--seed" => seed = Some(parse_plain(value, "a seed")?),
+            other => {
+                return Err(syntax_error(format!(
+                    "unknown link option \"{}\"",
+                    other.escape_debug()
+                )));
+            }
         }
     }
     Ok((impairment, seed))
 }
 
 /// Reads a value that has only one form.
-fn plain<T: FromStr>(text: &str, what: &str) -> Result<T> {
-    text.parse().map_err(|_| bad(format!("\"{}\" is not {what}", text.escape_debug())))
+fn parse_plain<T: FromStr>(text: &str, what: &str) -> Result<T> {
+    text.parse().map_err(|_| syntax_error(format!("\"{}\" is not {what}", text.escape_debug())))
 }
 
 /// Reads a value as the command does.
-fn read<T>(text: &str, parse: fn(&str) -> std::result::Result<T, Refused>) -> Result<T> {
+fn parse_value<T>(text: &str, parse: fn(&str) -> std::result::Result<T, Refused>) -> Result<T> {
     parse(text).map_err(|refused| {
-        let error = bad(format!("\"{}\" is {refused}", text.escape_debug()));
+        let error = syntax_error(format!("\"{}\" is {refused}", text.escape_debug()));
         refused.hint.into_iter().fold(error, Error::hint)
     })
 }
 
 /// Reads how long a fault lasts.
-fn length(text: &str) -> Result<Duration> {
+fn parse_length(text: &str) -> Result<Duration> {
     let length = text.strip_prefix('+').filter(|length| !length.is_empty());
     let length = length.ok_or_else(|| {
-        bad(format!("\"{}\" is not a duration starting with +", text.escape_debug()))
+        syntax_error(format!("\"{}\" is not a duration starting with +", text.escape_debug()))
     })?;
-    read(length, time_or_zero)
+    parse_value(length, time_or_zero)
 }
 
 #[cfg(test)]
