@@ -1,5 +1,7 @@
-//! Owns a member's wall clock while a plan runs. A program that was started before the plan moves it, so that a jump costs
-//! one line, and a pause needs nothing of the guest.
+//! Moves a member's wall clock while a plan runs, both for clock jumps and to catch up after a pause.
+//!
+//! Starting a program in a busy guest is slow enough to upset the schedule, so one is started before the plan. A jump
+//! then takes a one-line request, and a pause can begin without waiting for the guest.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,22 +20,27 @@ use crate::ssh::channel::ProgramChannel;
 
 const ANSWER_BYTES_MAX: usize = 64;
 
+/// One member's clock state, shared by all steps of a running plan.
 #[derive(Default)]
 pub(super) struct PlanClock {
-    /// Whether the plan pauses the member, and whether it lets the clock jump.
+    /// Whether the plan pauses the member.
     pub has_pauses: bool,
+    /// Whether the plan contains a clock jump for the member.
     pub has_jumps: bool,
-    /// How often the plan has cut the power. A boot ends the program and all jumps.
+    /// How many times the plan has cut the power. This identifies the current boot: neither the clock program nor a
+    /// jump survives a reboot.
     power_cuts: AtomicU64,
+    /// `None` if no program is needed or supported, or if it failed to start or to catch up.
     setter: Mutex<Option<ClockSetter>>,
 }
 
-/// `guest/faults/clock.py`.
+/// A channel to a running `guest/faults/clock.py`.
 struct ClockProgram(Mutex<ProgramChannel>);
 
 impl ClockProgram {
     async fn start(vm: &Vm, has_jumps: bool) -> Result<Self> {
         let mut command = vm.python(&CLOCK);
+        // `jump` first stops NTP, which would undo a jump, and the package timers, which a jump would fire.
         command.args(if has_jumps { &["jump", PACKAGE_TIMERS][..] } else { &["move"] });
         let channel =
             ProgramChannel::open(&mut command, "the program that sets the clock", ANSWER_BYTES_MAX)
@@ -52,10 +59,18 @@ impl ClockMover for ClockProgram {
     }
 }
 
+/// The host's and the guest's monotonic clocks, read at about the same moment.
+#[derive(Clone, Copy)]
+struct ClockReading {
+    host: Instant,
+    guest_s: f64,
+}
+
+/// Moves a guest's wall clock, and measures how much time it has lost in pauses.
 struct ClockSetter {
     mover: Arc<dyn ClockMover>,
-    /// The host's and the guest's monotonic time when the wall clock was last right.
-    last_sync: (Instant, f64),
+    /// The reading from the start, or from the latest catch-up.
+    last_sync: ClockReading,
 }
 
 impl ClockSetter {
@@ -64,25 +79,30 @@ impl ClockSetter {
             Some(running) => running,
             None => Arc::new(ClockProgram::start(vm, has_jumps).await?),
         };
-        let mut setter = Self { mover, last_sync: (Instant::now(), 0.0) };
-        setter.last_sync = setter.move_by(0.0).await?;
-        Ok(setter)
+        // Moving by zero only reads the clock.
+        let guest_s = mover.move_by(0.0).await?;
+        Ok(Self { mover, last_sync: ClockReading { host: Instant::now(), guest_s } })
     }
 
-    async fn move_by(&self, seconds: f64) -> Result<(Instant, f64)> {
+    async fn move_by(&self, seconds: f64) -> Result<ClockReading> {
         let guest_s = self.mover.move_by(seconds).await?;
-        Ok((Instant::now(), guest_s))
+        Ok(ClockReading { host: Instant::now(), guest_s })
     }
 
     async fn catch_up(&mut self) -> Result<()> {
         let now = self.move_by(0.0).await?;
-        let (host, guest) = std::mem::replace(&mut self.last_sync, now);
-        self.move_by((now.0 - host).as_secs_f64() - (now.1 - guest)).await.map(drop)
+        let host_elapsed_s = (now.host - self.last_sync.host).as_secs_f64();
+        let guest_elapsed_s = now.guest_s - self.last_sync.guest_s;
+        self.last_sync = now;
+        // The difference is the time that the guest missed while paused. Jumps do not affect monotonic clocks, so this
+        // relative move preserves any jump that is active.
+        self.move_by(host_elapsed_s - guest_elapsed_s).await.map(drop)
     }
 }
 
 impl PlanClock {
-    /// Starts the program in a guest that has booted. One that does not answer can still be paused.
+    /// Starts the clock program if the plan needs it. Called before the plan and after each reboot. A failure is only
+    /// logged, because an unresponsive guest can still be paused.
     pub(super) async fn prepare(&self, vm: &Vm, servers: Option<&dyn PlanServers>) {
         if (self.has_pauses || self.has_jumps) && vm.is_able(|can| can.clock) {
             let started = ClockSetter::start(vm, self.has_jumps, servers);
@@ -99,7 +119,8 @@ impl PlanClock {
         self.power_cuts.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Makes up for the time that the guest has stood still. It may be paused again until `plan_end`.
+    /// Advances the wall clock by the time that the guest spent paused. Later steps may pause the guest again before it
+    /// replies, so the timeout does not start until `plan_end`.
     pub(super) async fn catch_up(&self, vm: &Vm, plan_end: Instant) {
         let mut slot = self.setter.lock().await;
         if let Some(setter) = &mut *slot
@@ -109,7 +130,7 @@ impl PlanClock {
         }
     }
 
-    /// Moves the clock of the boot that follows so many `cuts`, unless that boot is over.
+    /// Moves the clock by `by_ms` in the boot that `power_cuts` identifies. Does nothing if that boot has ended.
     pub(super) async fn jump(&self, vm: &Vm, by_ms: i64, power_cuts: u64) -> Result<()> {
         let mut slot = self.setter.lock().await;
         if self.power_cuts() != power_cuts {
@@ -120,13 +141,15 @@ impl PlanClock {
             Some(setter) => setter.move_by(by_ms as f64 / 1000.0).await.is_ok(),
             None => false,
         };
-        // A test may have killed the program.
+        // A test may have killed the program. `clock_jump` starts a new one, and records the jump on the timeline.
         let jumped =
             if has_jumped { vm.note_jump(by_ms).await } else { vm.clock_jump(by_ms).await };
+        // A power cut does not wait for a jump in flight. It also undoes the jump, so that failure does not matter.
         jumped.or_else(|error| if self.power_cuts() == power_cuts { Err(error) } else { Ok(()) })
     }
 
-    /// Gives the guest its time to answer, counted from `since` at the earliest.
+    /// Runs `work` with a timeout that starts at `since` or now, whichever is later. On failure, returns `None` and
+    /// logs a warning, unless the plan cut the power in the meantime.
     async fn try_or_warn<T>(
         &self,
         vm: &Vm,
@@ -134,12 +157,12 @@ impl PlanClock {
         work: impl Future<Output = Result<T>>,
     ) -> Option<T> {
         let power_cuts = self.power_cuts();
-        let reason =
-            match timeout_at(since.max(Instant::now()) + timeouts::CLOCK_ANSWER, work).await {
-                Ok(Ok(done)) => return Some(done),
-                Ok(Err(e)) => e.line(),
-                Err(_) => "timed out".to_owned(),
-            };
+        let deadline = since.max(Instant::now()) + timeouts::CLOCK_ANSWER;
+        let reason = match timeout_at(deadline, work).await {
+            Ok(Ok(done)) => return Some(done),
+            Ok(Err(e)) => e.line(),
+            Err(_) => "timed out".to_owned(),
+        };
         if self.power_cuts() == power_cuts {
             log::warn!("the clock of {} may be off: {reason}", vm.label());
         }

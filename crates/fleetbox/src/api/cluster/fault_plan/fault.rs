@@ -76,7 +76,7 @@ pub enum PlannedFault {
         /// The members.
         vms: Vec<String>,
     },
-    /// Sends SIGKILL to the server of a [fault test](crate::testing::FaultTest), and starts it again when the fault ends.
+    /// Sends SIGKILL to the server of a [fault test](crate::testing::FaultTest), and restarts it when the fault ends.
     Kill {
         /// The member.
         vm: String,
@@ -86,8 +86,8 @@ pub enum PlannedFault {
         /// The member.
         vm: String,
     },
-    /// [`Vm::damage`](crate::Vm::damage). Only a read error is healed when the fault ends. Older content is from the start of
-    /// the plan, or from the step's time if the member has been damaged or off before.
+    /// [`Vm::damage`](crate::Vm::damage). Only a read error is healed when the fault ends. Older content dates from
+    /// the start of the plan, or from the start of the step if the member was damaged or powered off earlier.
     ///
     /// A fault test kills the server first, and starts it again right after the damage.
     /// There, a bit flip with an even seed hits one of the written values, if it can find one.
@@ -113,17 +113,17 @@ pub enum PlannedFault {
         /// The seed for torn writes, if there are to be any.
         torn: Option<u64>,
     },
-    /// Cuts the power as soon as the next write of a [fault test](crate::testing::FaultTest) is acknowledged, and restarts
-    /// the members when the fault ends. Their flushes are slow for up to 20 seconds before the cut, so that a late one
-    /// cannot save the write.
+    /// Cuts the power as soon as the next write of a [fault test](crate::testing::FaultTest) is acknowledged, and
+    /// restarts the members when the fault ends. Their flushes are delayed for up to 20 seconds before the cut, so that
+    /// a flush issued after the acknowledgement cannot save the write.
     CutAfterAck {
         /// The members.
         vms: Vec<String>,
         /// The seed for torn writes, if there are to be any.
         torn: Option<u64>,
     },
-    /// Runs a command of [`FaultTest::step`](crate::testing::FaultTest::step). The step lasts at least until the command has
-    /// ended, and so does each fault that outlasts the step in the plan.
+    /// Runs a command of [`FaultTest::step`](crate::testing::FaultTest::step). The step lasts at least until the
+    /// command has ended, and so does each fault that outlasts the step in the plan.
     Run {
         /// The member.
         vm: String,
@@ -190,13 +190,14 @@ impl PlanKind {
     /// The kinds that need a [fault test](crate::testing::FaultTest), which knows the server's processes.
     pub const OF_SERVER: [Self; 2] = [Self::Kill, Self::PauseProcess];
 
-    /// These need knowledge of the program, which a seed cannot supply.
+    /// The kinds that need knowledge of the program under test, which a seed cannot supply.
     pub(crate) const NOT_GENERATED: [Self; 4] =
         [Self::Damage, Self::CutAtFlush, Self::CutAfterAck, Self::Run];
 
-    /// Returns every kind that can be generated for [`Cluster::run_plan`](crate::Cluster::run_plan), including the opt-in
-    /// kinds that are not in [`PlanKind::ALL`].
+    /// Returns every kind that can be generated for [`Cluster::run_plan`](crate::Cluster::run_plan), including the
+    /// opt-in kinds that are not in [`PlanKind::ALL`].
     pub fn every() -> impl Iterator<Item = Self> {
+        // The generator picks kinds by index, so reordering them here or in `ALL` changes the plan for a seed.
         Self::ALL.into_iter().chain([Self::SlowFlush, Self::TornCut, Self::Blackout])
     }
 
@@ -204,7 +205,7 @@ impl PlanKind {
         matches!(self, Self::PowerCut | Self::TornCut | Self::Blackout) || self.is_aimed()
     }
 
-    /// Whether the fault waits for an event after its step's time.
+    /// Whether this is an aimed power cut: from the step's start time, it waits for a flush or an acknowledged write.
     pub(super) fn is_aimed(self) -> bool {
         matches!(self, Self::CutAtFlush | Self::CutAfterAck)
     }
@@ -217,7 +218,8 @@ impl PlanKind {
         matches!(self, Self::Cut | Self::Partition | Self::Blackout)
     }
 
-    /// Whether the fault concerns a VM and not the network. A member has at most one such fault at a time.
+    /// Whether the fault stops, pauses or restarts a VM or its server, or moves its clock. A plan can schedule only one
+    /// such fault at a time for each member.
     pub(super) fn is_vm_level(self) -> bool {
         self.restarts_server() || matches!(self, Self::Pause | Self::ClockJump | Self::PauseProcess)
     }
@@ -302,7 +304,7 @@ impl PlannedFault {
         }
     }
 
-    /// Why the fault is impossible, and a hint; `None` if it is possible.
+    /// Returns a description and a hint if the arguments are invalid. The description completes "the fault X ...".
     pub(super) fn argument_problem(&self) -> Option<(String, &'static str)> {
         let mut names = self.members();
         names.sort_unstable();

@@ -1,5 +1,7 @@
-//! Owns causing and healing a single planned fault. Dropping an [`ActivePlanFault`] also heals the fault, as far as
-//! that is possible without waiting. It must not know when a fault begins or ends.
+//! Injects and heals a single planned fault. `run` decides when.
+//!
+//! Dropping an [`ActivePlanFault`] also heals the fault, as far as that is possible without waiting, so a cancelled
+//! plan cleans up after itself.
 
 use super::PlannedFault;
 use super::clock::PlanClock;
@@ -13,8 +15,9 @@ use crate::control::client::OutageHold;
 use crate::control::message::Outage;
 use crate::model::spec::Name;
 
-/// A fault that is active.
+/// An injected fault, with the state needed to heal it.
 pub(super) enum ActivePlanFault {
+    /// Network or disk faults. Empty if the step leaves nothing for this module to heal.
     Guarded(Vec<FaultGuard>),
     Paused(OutageHold),
     /// Members whose power is cut. The holder boots them when this is dropped.
@@ -25,7 +28,7 @@ pub(super) enum ActivePlanFault {
     Clock(ShiftedClock),
 }
 
-/// Causes the fault, and returns when it is active. `clocks` are those of its members.
+/// Injects the fault, and returns once it is active. `clocks` has one entry for each of `fault.members()`, in order.
 pub(super) async fn begin(
     cluster: &Cluster,
     fault: &PlannedFault,
@@ -38,7 +41,8 @@ pub(super) async fn begin(
         PlannedFault::Isolate { vm } => cluster.isolate(vm).await?,
         PlannedFault::Link { vm, peer, impairment, seed } => {
             let mut link = Link::new(cluster.clone(), vm, peer.as_deref());
-            (link.impairment, link.seed) = (*impairment, *seed);
+            link.impairment = *impairment;
+            link.seed = *seed;
             link.apply().await?
         }
         PlannedFault::Pause { vm } => {
@@ -46,6 +50,7 @@ pub(super) async fn begin(
             return Ok(ActivePlanFault::Paused(outage));
         }
         PlannedFault::PowerCut { vm } => {
+            // Count the cut first, so that a clock request that it interrupts is not reported as a failure.
             clock.note_power_cut();
             let vm = cluster.member(vm)?;
             let outage = cluster.client().outage(&vm, Outage::Off).await?;
@@ -60,7 +65,9 @@ pub(super) async fn begin(
                 .into_iter()
                 .map(|vm| cluster.member(vm))
                 .collect::<Result<Vec<_>>>()?;
-            clocks.iter().copied().for_each(PlanClock::note_power_cut);
+            for clock in clocks {
+                clock.note_power_cut();
+            }
             let outage = cluster.client().power_cut(vms.clone(), fault.torn_seed(), true).await?;
             return Ok(ActivePlanFault::Off { vms, outage });
         }
@@ -90,7 +97,7 @@ pub(super) async fn begin(
 }
 
 impl ActivePlanFault {
-    /// Heals the fault and returns when that is done. A member that was off then answers again.
+    /// Heals the fault. After a power cut, this waits until the members respond again.
     pub(super) async fn heal(self, cluster: &Cluster, clocks: &[&PlanClock]) -> Result<()> {
         match self {
             Self::Guarded(faults) => {
@@ -99,9 +106,13 @@ impl ActivePlanFault {
             Self::Paused(outage) => outage.end().await,
             Self::Off { vms, outage } => {
                 let restarts = join_all(vms.iter().map(|vm| restart(cluster, vm.as_str()))).await;
-                // The holder detaches the member again if it was detached before, and boots it if the restart failed.
+                // End the outage even if a restart failed, because the holder then boots that member. It also detaches
+                // the members that were detached before the cut.
                 let outage_ended = outage.end().await;
-                restarts.into_iter().try_for_each(|vm| vm.map(drop)).and(outage_ended)
+                for result in restarts {
+                    result?;
+                }
+                outage_ended
             }
             Self::Clock(mut shifted) => {
                 clocks[0].jump(&shifted.vm, -shifted.by_ms, shifted.power_cuts).await?;
@@ -113,7 +124,7 @@ impl ActivePlanFault {
 }
 
 async fn restart(cluster: &Cluster, vm: &str) -> Result<Vm> {
-    // `add` would create a member again that was removed meanwhile.
+    // Fail if the member was removed while it was off, because `add` would recreate it.
     cluster.engine().find(cluster.member(vm)?).await?;
     cluster.add(vm).await
 }
@@ -122,8 +133,9 @@ async fn restart(cluster: &Cluster, vm: &str) -> Result<Vm> {
 pub(super) struct ShiftedClock {
     vm: Vm,
     by_ms: i64,
-    /// The power cuts before the jump.
+    /// The member's power cut count at the time of the jump, which identifies the boot that the jump applies to.
     power_cuts: u64,
+    /// Cleared by `heal`, so that `drop` does not reverse the jump a second time.
     is_shifted: bool,
 }
 
@@ -134,7 +146,8 @@ impl Drop for ShiftedClock {
         }
         // Without a runtime the clock cannot be moved back.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        let (vm, by_ms) = (self.vm.clone(), self.by_ms);
+        let vm = self.vm.clone();
+        let by_ms = self.by_ms;
         runtime.spawn(async move {
             if let Err(e) = vm.clock_jump(-by_ms).await {
                 log::warn!("failed to move the clock back: {}", e.report());

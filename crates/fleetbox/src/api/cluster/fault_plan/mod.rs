@@ -1,5 +1,13 @@
-//! Owns [`FaultPlan`], a schedule of faults, and its checks. `random` makes a plan from a seed, `text` writes and reads
-//! it, and `run` carries it out on a cluster. It must not cause a fault.
+//! Defines [`FaultPlan`], a schedule of faults, and validates its steps.
+//!
+//! A plan is complete before it runs, so it can be printed, edited and replayed. It passes through these files:
+//!
+//! 1. `random` generates it from a seed, or `text` parses it. `fault` defines the faults that it can contain.
+//! 2. This file checks each step, and rejects conflicting steps. That needs no cluster.
+//! 3. `run` checks the plan against a cluster, and decides when each fault begins and ends.
+//! 4. `inject` injects and heals each fault. `storage` handles file damage and the wait before an aimed power cut, and
+//!    `clock` moves guest clocks. In a fault test, the hooks in `servers` kill and restart the servers under test.
+//! 5. The caller receives the events and the final report that `report` defines.
 
 mod clock;
 mod random;
@@ -105,12 +113,14 @@ impl FaultPlan {
     /// use fleetbox::{FaultPlan, PlanStep, PlannedFault};
     ///
     /// let isolate = PlannedFault::Isolate { vm: "node-2".into() };
-    /// let (at, length) = (Duration::from_millis(1200), Duration::from_secs(3));
+    /// let at = Duration::from_millis(1200);
+    /// let length = Duration::from_secs(3);
     /// let plan = FaultPlan::of([PlanStep::new(at, length, isolate)])?;
     /// assert_eq!(plan.to_string(), "# fleetbox fault plan\n1.200s +3.000s isolate node-2\n");
     /// # Ok::<(), fleetbox::Error>(())
     /// ```
     pub fn of(steps: impl IntoIterator<Item = PlanStep>) -> Result<Self> {
+        // One extra step is enough to detect an oversized plan, even if the iterator is endless.
         let mut steps: Vec<PlanStep> = steps.into_iter().take(STEPS_MAX + 1).collect();
         if steps.len() > STEPS_MAX {
             let message = format!("a fault plan can contain at most {STEPS_MAX} faults");
@@ -149,7 +159,7 @@ impl PlanStep {
     }
 }
 
-/// Checks a step by itself.
+/// Validates one step's member names, times and arguments.
 fn check_step(step: &PlanStep) -> Result<()> {
     for name in step.fault.members() {
         if MemberRole::of(name).is_none() {
@@ -181,8 +191,10 @@ fn check_step(step: &PlanStep) -> Result<()> {
     }
 }
 
-/// Checks that no step, of those in their order, conflicts with an earlier one. The error has the step's place.
+/// Checks that no step conflicts with an earlier one. `steps` must be sorted by start time. The error includes the
+/// index of the later step, so that the parser can report its line.
 fn check_overlaps(steps: &[PlanStep]) -> Result<(), (usize, Error)> {
+    // A member's VM-level faults never overlap, so only the latest one can still be active.
     let mut last_vm_fault: BTreeMap<&str, &PlanStep> = BTreeMap::new();
     for (index, step) in steps.iter().enumerate() {
         let is_vm_level = step.fault.kind().is_vm_level();
@@ -191,6 +203,7 @@ fn check_overlaps(steps: &[PlanStep]) -> Result<(), (usize, Error)> {
             else {
                 continue;
             };
+            // Other faults, such as a partition, may begin on a paused member, but not on one that is powered off.
             if is_vm_level || earlier.fault.kind().cuts_power() {
                 return Err((
                     index,

@@ -1,10 +1,10 @@
-//! What a running plan reports.
+//! The events that a running plan emits, and its final report of when each fault was actually active.
 
 use std::time::Duration;
 
 use super::{PlanKind, PlanStep};
 
-/// A step of a fault plan that begins so long after its time is reported as late.
+/// A step that begins at least this far behind schedule is reported as late.
 const LATE_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// The result of running a fault plan.
@@ -50,6 +50,7 @@ impl PlanReport {
         })
     }
 
+    /// Like [`PlanReport::late`], but includes damage and aimed cuts.
     pub(crate) fn delayed(&self) -> impl Iterator<Item = &PlanOutcome> {
         self.outcomes.iter().filter(|outcome| outcome.delay() >= LATE_THRESHOLD)
     }

@@ -1,5 +1,8 @@
-//! Owns carrying out a plan: the checks before it, when each step begins and ends, which steps wait for others, and
-//! that all faults are healed in the end. It must not know how a fault is caused: `inject` does.
+//! Runs a plan on a cluster: checks that the cluster supports it, then calls `inject` for each fault on schedule.
+//!
+//! Each step is a future that sleeps until its start time, and all steps run concurrently. A valid plan has no
+//! conflicts, but a slow boot can make a step overrun, so per-member locks ([`MemberGate`]) hold back later steps.
+//! The first error stops the plan: pending steps are skipped, and active ones heal their faults early.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -95,6 +98,7 @@ impl Cluster {
         let mut hold = self.client().hold(None).await?;
         let gates = gates(plan);
         let vms = gates.keys().map(|name| self.vm(name)).collect::<Result<Vec<_>>>()?;
+        // Guest programs can be slow to start, so start them before the schedule begins.
         join_all(gates.values().zip(&vms).map(|(gate, vm)| gate.clock.prepare(vm, servers))).await;
         let prepared =
             try_join_all(plan.steps.iter().map(|step| storage::prepare_ahead(self, plan, step)))
@@ -116,6 +120,7 @@ impl Cluster {
             outcomes = &mut steps => outcomes,
             error = wait_for_holder_exit(&mut hold) => {
                 run.fail(error);
+                // Let the steps see the error and finish their cleanup.
                 steps.await
             }
         };
@@ -124,7 +129,8 @@ impl Cluster {
         for late in report.late() {
             log::warn!("`{}` began {:.1} s late", late.step, late.delay().as_secs_f64());
         }
-        run.first_error.send_replace(None).map_or(Ok(report), Err)
+        let first_error = run.first_error.send_replace(None);
+        first_error.map_or(Ok(report), Err)
     }
 
     /// Returns the kinds in [`PlanKind::ALL`] that every member's backend supports.
@@ -135,7 +141,7 @@ impl Cluster {
         PlanKind::ALL.into_iter().filter(can).collect()
     }
 
-    /// Checks that every member in the plan exists, runs, and has a backend that can cause the planned faults.
+    /// Checks that every member in the plan exists, is running, and supports its planned faults.
     pub(crate) async fn check_plan(&self, plan: &FaultPlan) -> Result<()> {
         let mut vms: BTreeMap<&str, Vm> = BTreeMap::new();
         for step in &plan.steps {
@@ -148,6 +154,7 @@ impl Cluster {
                 if matches!(step.fault.kind(), PlanKind::SlowFlush | PlanKind::TornCut)
                     || step.fault.kind().is_aimed()
                 {
+                    // This fails if the member has no durable disk.
                     vm.durable_disks(None).await?;
                 }
                 vms.insert(name, vm);
@@ -157,6 +164,7 @@ impl Cluster {
             return Ok(());
         }
         let members = match self.client().status().await {
+            // Without a holder no member is running, which the loop below reports with a member's name.
             Err(e) if matches!(e.kind(), ErrorKind::NotRunning | ErrorKind::HolderDied) => {
                 Vec::new()
             }
@@ -195,12 +203,12 @@ async fn wait_for_holder_exit(hold: &mut Hold) -> Error {
     }
 }
 
-/// The locks that a member's faults wait for.
+/// The locks that order one member's faults, and its clock state.
 #[derive(Default)]
 struct MemberGate {
-    /// Held by the VM's current fault. The faults take it in the order of the plan.
+    /// Held by the active VM-level fault. Tokio's mutex is fair, so faults acquire it in the order in which they ask.
     vm_fault: Mutex<()>,
-    /// Write-locked while the member is off, read-locked by faults that need the member to run.
+    /// Write-locked while the member is off. Faults that are not VM-level hold a read lock while they are injected.
     power: RwLock<()>,
     clock: PlanClock,
 }
@@ -217,21 +225,33 @@ fn gates(plan: &FaultPlan) -> BTreeMap<String, MemberGate> {
     gates
 }
 
-/// The locks that a fault holds while it lasts, so that no other fault of the VM comes between.
-type VmFaultLocks<'a> = (MutexGuard<'a, ()>, Option<RwLockWriteGuard<'a, ()>>);
+/// The guards of one member's [`MemberGate`] that a VM-level fault holds.
+struct VmFaultLocks<'a> {
+    _vm_fault: MutexGuard<'a, ()>,
+    /// Only held for a power cut.
+    _power: Option<RwLockWriteGuard<'a, ()>>,
+}
+
+/// The locks that a step holds on its members. Only one of the lists is used, depending on the kind of fault.
+struct StepLocks<'a> {
+    /// For a VM-level fault: keeps other VM-level faults waiting.
+    vm_locks: Vec<VmFaultLocks<'a>>,
+    /// For any other fault: keeps the members powered on.
+    power_locks: Vec<RwLockReadGuard<'a, ()>>,
+}
 
 struct AppliedStep {
     step: PlanStep,
     at: Instant,
 }
 
-/// The data that each step of a running plan shares.
+/// The state shared by all steps of a running plan.
 struct PlanRun<'a> {
     cluster: &'a Cluster,
     gates: BTreeMap<String, MemberGate>,
     start: Instant,
     plan: &'a FaultPlan,
-    /// When each of the damage steps so far was applied.
+    /// The damage steps applied so far, which `delay_heal` waits for.
     applied_steps: watch::Sender<Vec<AppliedStep>>,
     /// The first failure, which stops the plan.
     first_error: watch::Sender<Option<Error>>,
@@ -240,8 +260,8 @@ struct PlanRun<'a> {
 }
 
 impl PlanRun<'_> {
-    /// Causes one fault at its time and heals it at its end. Returns `None` if the plan was stopped before, or if this
-    /// step stops it.
+    /// Injects one fault on schedule, and heals it. Returns `None` if the plan stopped before the fault began, or if
+    /// this step fails, which stops the plan.
     async fn run_step(
         &self,
         step: &PlanStep,
@@ -270,13 +290,18 @@ impl PlanRun<'_> {
         if self.wait_until(self.start + step.at).await {
             return Ok(None);
         }
-        let (vm_locks, power_locks) = tokio::select! {
+        let StepLocks { vm_locks, power_locks } = tokio::select! {
             biased;
             () = self.stopped() => return Ok(None),
             locks = self.lock_members(&step.fault) => locks,
         };
-        // Only the guest can move its clock, and no later fault may wait for that.
-        let vm_locks = (step.fault.kind() != PlanKind::ClockJump).then_some(vm_locks);
+        // A clock jump needs a reply from the guest, and a busy guest must not delay later faults.
+        let vm_locks = if step.fault.kind() == PlanKind::ClockJump {
+            drop(vm_locks);
+            None
+        } else {
+            Some(vm_locks)
+        };
         let first = step.fault.members()[0];
         let clocks: Vec<_> =
             step.fault.members().into_iter().map(|name| &self.gates[name].clock).collect();
@@ -285,7 +310,9 @@ impl PlanRun<'_> {
             held = Box::pin(storage::wait_for_trigger(self.cluster, &step.fault, self.servers)) => held?,
         };
         let active = Box::pin(self.inject(step, prepared, &clocks)).await?;
+        // An aimed cut has now happened, so the flushes that it held back can no longer save a write.
         drop(held_disks);
+        // The members only had to be on for the injection. A power cut may begin while this fault is active.
         drop(power_locks);
         let began = self.start.elapsed();
         (self.on_event)(&PlanEvent::Began { step: step.clone(), at: began });
@@ -295,6 +322,8 @@ impl PlanRun<'_> {
                 () = servers.run_command(vm, name) => {}
             }
         }
+        // Count from the actual start, so that a late fault still lasts its full duration. If the plan stops, both
+        // waits end early and the fault is still healed.
         self.wait_until(self.start + began + step.length).await;
         tokio::select! {
             () = self.stopped() => {}
@@ -305,6 +334,7 @@ impl PlanRun<'_> {
             self.act_on_servers(step, ServerAction::at_end_of(step.fault.kind())).await?;
         }
         if step.fault.kind().cuts_power() {
+            // The cut killed the clock program. Restart it before `vm_locks` admits the next pause or jump.
             for (clock, name) in clocks.iter().zip(step.fault.members()) {
                 clock.prepare(&self.cluster.vm(name)?, self.servers).await;
             }
@@ -312,9 +342,12 @@ impl PlanRun<'_> {
         drop(vm_locks);
         let healed = self.start.elapsed();
         (self.on_event)(&PlanEvent::Healed { step: step.clone(), at: healed });
+        // Catching up needs a reply from the guest, so it happens after the locks are released.
         if step.fault.kind() == PlanKind::Pause {
             let vm = self.cluster.vm(first)?;
             if let Some(servers) = self.servers {
+                // Let the test read from the server first. Correcting the clock would expire a wall-clock lease, and
+                // hide a stale read.
                 servers.after_pause(step).await;
             }
             // A guest that never answers must not hold up a plan that has failed.
@@ -336,6 +369,8 @@ impl PlanRun<'_> {
         mut prepared: Option<PreparedDamage>,
         clocks: &[&PlanClock],
     ) -> Result<ActivePlanFault> {
+        // fleetbox's own tests disable faults, to check that a fault test notices. `delay_heal` still waits for damage
+        // steps, so they must be recorded.
         if env::are_faults_inert() {
             self.note_applied(step);
             return Ok(ActivePlanFault::Guarded(Vec::new()));
@@ -359,7 +394,10 @@ impl PlanRun<'_> {
         });
     }
 
-    /// Nobody knows how long damage takes, so the faults that overlap it end as much later as it is late.
+    /// Keeps a fault active past its planned end, if overlapping damage was late or the fault test needs more time.
+    ///
+    /// Damage takes an unpredictable time, and could miss a partition that it was planned to coincide with. Faults that
+    /// overlap it are therefore extended by as much as it was late.
     async fn delay_heal(&self, step: &PlanStep) {
         let overlaps = |other: &&PlanStep| {
             other.fault.kind() == PlanKind::Damage && other.at < step.end() && step.at < other.end()
@@ -368,6 +406,7 @@ impl PlanRun<'_> {
             let time_of = |applied: &[AppliedStep]| {
                 applied.iter().find(|it| it.step == *damage).map(|it| it.at)
             };
+            // `wait_for` returns a read guard, which would block `note_applied` if it were kept during the sleep.
             drop(
                 self.applied_steps.subscribe().wait_for(|applied| time_of(applied).is_some()).await,
             );
@@ -388,29 +427,26 @@ impl PlanRun<'_> {
         try_join_all(actions).await.map(drop)
     }
 
-    /// Waits until no other fault of the plan conflicts with this one.
-    async fn lock_members(
-        &self,
-        fault: &PlannedFault,
-    ) -> (Vec<VmFaultLocks<'_>>, Vec<RwLockReadGuard<'_, ()>>) {
+    /// Locks the fault's members, waiting for any conflicting fault to end.
+    async fn lock_members(&self, fault: &PlannedFault) -> StepLocks<'_> {
         let mut vm_locks = Vec::new();
         let mut power_locks = Vec::new();
-        // Faults of several members take the locks in one order, so that none waits for another in a circle.
+        // Lock in name order, so that two faults that share several members cannot deadlock.
         let members: BTreeSet<_> = fault.members().into_iter().collect();
         for gate in members.into_iter().filter_map(|name| self.gates.get(name)) {
             if fault.kind().is_vm_level() {
                 let vm_fault = gate.vm_fault.lock().await;
-                let off =
+                let power =
                     if fault.kind().cuts_power() { Some(gate.power.write().await) } else { None };
-                vm_locks.push((vm_fault, off));
+                vm_locks.push(VmFaultLocks { _vm_fault: vm_fault, _power: power });
             } else {
                 power_locks.push(gate.power.read().await);
             }
         }
-        (vm_locks, power_locks)
+        StepLocks { vm_locks, power_locks }
     }
 
-    /// Waits until `at`. Returns whether the plan was stopped before.
+    /// Waits until `at`. Returns `true` early if the plan stops.
     async fn wait_until(&self, at: Instant) -> bool {
         tokio::select! {
             biased;
@@ -419,9 +455,10 @@ impl PlanRun<'_> {
         }
     }
 
+    /// Completes once an error has stopped the plan.
     async fn stopped(&self) {
         let mut first_error = self.first_error.subscribe();
-        // The sender lives longer than this future, so there is no other error.
+        // `wait_for` only fails if the sender is dropped, and the sender outlives this future.
         drop(first_error.wait_for(Option::is_some).await);
     }
 }

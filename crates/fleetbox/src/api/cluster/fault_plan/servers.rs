@@ -1,4 +1,7 @@
-//! The parts of a plan that concern the servers in its VMs: their roles, and the calls that kill and restart them.
+//! Connects a plan to the servers under test.
+//!
+//! A cluster only knows its VMs. A fault test also knows the server in each VM and which one is the leader, so it
+//! replaces roles with member names, and implements [`PlanServers`] for the running plan to call.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,15 +13,18 @@ use crate::api::vm::Vm;
 use crate::api::vm::damage::{DamagedFile, PreparedDamage};
 use crate::base::error::{Error, Result};
 
-/// A place in the cluster: 0 is the leader, and the followers count from 1.
+/// A role that a step can name instead of a member: 0 is the leader, and followers are numbered from 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct MemberRole(pub usize);
 
 impl MemberRole {
     pub(super) const HINT: &str = "the roles are @leader, @follower-1, @follower-2 and so on";
 
+    /// Parses `@leader` or `@follower-N`. Returns `None` for any other name.
     pub(crate) fn of(name: &str) -> Option<Self> {
         let index = name.strip_prefix("@follower-").map_or(Ok(0), str::parse).ok()?;
+        // Every name without the prefix got index 0. Formatting the role again rejects all of those but `@leader`,
+        // as well as spellings such as `@follower-0` and `@follower-01`.
         Some(Self(index)).filter(|role| role.to_string() == name)
     }
 }
@@ -32,6 +38,7 @@ impl fmt::Display for MemberRole {
     }
 }
 
+/// What a fault test must do about a member's server when a fault begins or ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ServerAction {
     Kill,
@@ -62,15 +69,16 @@ impl ServerAction {
 
 /// A program that is already running in a guest, and can set its wall clock.
 pub(crate) trait ClockMover: Send + Sync {
-    /// Returns the guest's monotonic time in seconds.
+    /// Moves the wall clock, and returns the guest's monotonic time in seconds.
     fn move_by(&self, seconds: f64) -> BoxFuture<'_, Result<f64>>;
 }
 
-/// Looks after the servers while a plan runs.
+/// The hooks through which a running plan controls and observes the servers under test.
 pub(crate) trait PlanServers: Sync {
     fn act(&self, vm: Vm, action: ServerAction) -> BoxFuture<'_, Result<()>>;
 
-    /// A guest under load may need most of a minute to start a program of the plan's own.
+    /// Returns a running program that can set the guest's clock, if there is one. Otherwise the plan starts its own,
+    /// which can take most of a minute in a guest under load.
     fn clock_of(&self, _vm: &Vm) -> Option<Arc<dyn ClockMover>> {
         None
     }
@@ -97,12 +105,12 @@ pub(crate) trait PlanServers: Sync {
         Box::pin(std::future::ready(()))
     }
 
-    /// The VM runs again after a pause. Its wall clock catches up when this returns.
+    /// Called when a paused VM has resumed. Its wall clock catches up when this returns.
     fn after_pause<'a>(&'a self, _step: &'a PlanStep) -> BoxFuture<'a, ()> {
         Box::pin(std::future::ready(()))
     }
 
-    /// The fault has lasted its planned time, and is healed when this returns.
+    /// Called when the fault has lasted its planned duration. It is healed when this returns.
     fn before_heal<'a>(&'a self, _step: &'a PlanStep) -> BoxFuture<'a, ()> {
         Box::pin(std::future::ready(()))
     }
@@ -115,6 +123,7 @@ impl PlanStep {
 }
 
 impl FaultPlan {
+    /// Fails if a step uses a role or a fault that only a fault test supports.
     pub(crate) fn refuse_fault_test_steps(&self) -> Result<()> {
         let needs_servers = |step: &&PlanStep| {
             step.has_roles()

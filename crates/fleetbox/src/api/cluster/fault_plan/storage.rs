@@ -1,4 +1,5 @@
-//! The steps of a plan that work together with the program's storage: damage, and the wait of an aimed power cut.
+//! Implements the storage side of a plan: damaging files, delaying flushes, and waiting for the flush or acknowledged
+//! write that triggers an aimed power cut.
 
 use std::time::Duration;
 
@@ -14,20 +15,21 @@ use crate::base::erased::join::try_join_all;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::control::client::StallHold;
 
-/// The first is longer than an acknowledgement needs to reach the host. A program that does wait for its flushes may then
-/// miss its clients' timeouts, so the delay shrinks until a write succeeds.
+/// The flush delays to try while waiting for an acknowledged write. The first is longer than an acknowledgement takes
+/// to reach the host. It can make clients time out if the server does wait for its flushes, so the delay shrinks until
+/// a write succeeds.
 const FLUSH_DELAYS_BEFORE_ACK: [Duration; 2] =
     [Duration::from_millis(250), Duration::from_millis(40)];
 const TIME_FOR_EACH_DELAY: Duration = Duration::from_secs(10);
 
-/// Keeps the disks from flushing between the moment of an aimed cut and the cut itself.
+/// Stalls or delays flushes between the trigger of an aimed cut and the cut itself. Dropping it releases the disks.
 #[derive(Default)]
 pub(super) struct HeldDisks {
     stall: Option<StallHold>,
     delays: Vec<FaultGuard>,
 }
 
-/// Waits for the moment of an aimed cut. Any other fault's moment is now.
+/// Waits for the event that triggers an aimed cut. Returns immediately for any other fault.
 pub(super) async fn wait_for_trigger(
     cluster: &Cluster,
     fault: &PlannedFault,
@@ -47,13 +49,16 @@ pub(super) async fn wait_for_trigger(
     Ok(held)
 }
 
-/// Returns the slow flushes that are still in force.
+/// Waits for an acknowledged write, and returns the guards of the flush delays that are still active.
+///
+/// Without a delay, a server that acknowledges before it flushes could finish the flush before the power is cut.
 async fn next_acknowledgement(
     cluster: &Cluster,
     vms: &[String],
     servers: &dyn PlanServers,
 ) -> Result<Vec<FaultGuard>> {
     for delay in FLUSH_DELAYS_BEFORE_ACK {
+        // After a timeout these guards are dropped, which heals this round's delay.
         let mut faults = Vec::new();
         for vm in vms {
             faults.extend(slow_flushes(&cluster.vm(vm)?, delay).await?);
@@ -62,26 +67,30 @@ async fn next_acknowledgement(
             return Ok(faults);
         }
     }
+    // Even the shortest delay let no write through, so wait with the disks at full speed.
     timeout(AIM_TIMEOUT, servers.next_acknowledgement()).await.map_err(|_| {
         Error::new(ErrorKind::TimedOut, "no write was acknowledged, so the power was not cut")
     })?;
     Ok(Vec::new())
 }
 
+/// Delays the flushes of all the VM's durable disks.
 pub(super) async fn slow_flushes(vm: &Vm, by: Duration) -> Result<Vec<FaultGuard>> {
     let disks = vm.durable_disks(None).await?;
     try_join_all(disks.iter().map(|disk| vm.disk(disk).flush_delay(by).apply())).await
 }
 
-/// Prepares a member's first damage before the plan starts. A busy guest may need longer for that than the files keep
-/// changing.
+/// Prepares a member's first damage step before the plan starts. Returns `None` for any other step.
+///
+/// Preparation is slow in a busy guest. If it began at the step's start time, the files might have stopped changing by
+/// the time it finished, and `old-block` damage would find no older content.
 pub(super) async fn prepare_ahead(
     cluster: &Cluster,
     plan: &FaultPlan,
     step: &PlanStep,
 ) -> Result<Option<PreparedDamage>> {
     let PlannedFault::Damage { vm, .. } = &step.fault else { return Ok(None) };
-    // A power cut would end the prepared program.
+    // A power cut would kill the guest program that the preparation starts.
     let comes_between = |other: &PlanStep| {
         let kind = other.fault.kind();
         other.at < step.at
@@ -94,7 +103,7 @@ pub(super) async fn prepare_ahead(
     prepare_damage(cluster, &step.fault).await
 }
 
-/// `None` for any other fault.
+/// Starts the guest program that will apply the damage. Returns `None` for any other kind of fault.
 pub(super) async fn prepare_damage(
     cluster: &Cluster,
     fault: &PlannedFault,
@@ -103,12 +112,14 @@ pub(super) async fn prepare_damage(
     Box::pin(cluster.vm(vm)?.damage(pattern, *kind).seed(*seed).prepare()).await.map(Some)
 }
 
-/// Returns the faults that are left to heal.
+/// Applies the damage, and returns the faults to heal when the step ends. Only a read error leaves one.
 pub(super) async fn damage(
     vm: Vm,
     mut prepared: PreparedDamage,
     servers: Option<&dyn PlanServers>,
 ) -> Result<Vec<FaultGuard>> {
+    // Damage that restores older content needs a file to have changed. Wait for that while the server can still
+    // write, because `before_damage` kills it.
     prepared.wait_for_change().await?;
     if let Some(servers) = servers {
         servers.before_damage(vm.clone(), &mut prepared).await?;

@@ -1,5 +1,8 @@
-//! Owns drawing a plan from a seed. It must not change what a seed gives, because recorded seeds are replayed. It
-//! therefore computes with integers only, and a new kind of fault must not change what the existing kinds draw.
+//! Generates a fault plan from a seed.
+//!
+//! Users replay recorded seeds, so a seed must give the same plan in every release and on every host. All draws use
+//! integer arithmetic and come from one sequence: adding, removing or reordering a draw changes the plan, as does
+//! changing its range. A new kind of fault must leave the draws of the existing kinds unchanged.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,9 +13,13 @@ use crate::base::{splitmix, timeouts};
 use crate::model::impairment::Impairment;
 use crate::model::spec::Name;
 
-/// The length of a fault plan, and the average of its gaps and of its faults, unless the caller sets them.
+/// The default duration of a plan.
 const DEFAULT_SPAN: Duration = Duration::from_mins(1);
+/// The default for both the mean gap between faults and their mean duration.
 const DEFAULT_MEAN: Duration = Duration::from_secs(5);
+/// The exclusive bound on the seed of a link fault or torn cut, which keeps it short enough to read out.
+const FAULT_SEED_LIMIT: u64 = 1 << 32;
+const CLOCK_JUMP_SECONDS_MAX: u64 = 3600;
 
 /// [Generates](FaultPlanBuilder::build) a random fault plan from a seed. Created by [`FaultPlan::builder`].
 ///
@@ -44,9 +51,14 @@ pub struct FaultPlanBuilder {
 
 impl FaultPlanBuilder {
     pub(super) fn new(seed: u64) -> Self {
-        let (members, kinds) = (Vec::new(), PlanKind::ALL.to_vec());
-        let (over, mean) = (DEFAULT_SPAN, DEFAULT_MEAN);
-        Self { seed, over, members, kinds, mean_gap: mean, mean_length: mean }
+        Self {
+            seed,
+            over: DEFAULT_SPAN,
+            members: Vec::new(),
+            kinds: PlanKind::ALL.to_vec(),
+            mean_gap: DEFAULT_MEAN,
+            mean_length: DEFAULT_MEAN,
+        }
     }
 
     /// Sets the duration of the plan, up to a week. All faults start and end within it. Default: one minute.
@@ -90,6 +102,7 @@ impl FaultPlanBuilder {
     /// - [`ErrorKind::InvalidName`](crate::ErrorKind::InvalidName) if a name is invalid.
     pub fn build(self) -> Result<FaultPlan> {
         self.check()?;
+        // Put the kinds in a fixed order, so that the caller's order and duplicates do not affect the plan.
         let kinds: Vec<PlanKind> = PlanKind::every()
             .chain(PlanKind::OF_SERVER)
             .filter(|kind| self.kinds.contains(kind))
@@ -100,23 +113,26 @@ impl FaultPlanBuilder {
             busy_until: BTreeMap::new(),
             off_until: BTreeMap::new(),
         };
-        let (over, gap, length) = (ms(self.over), ms(self.mean_gap), ms(self.mean_length));
+        let span_ms = ms(self.over);
+        let mean_gap_ms = ms(self.mean_gap);
+        let mean_length_ms = ms(self.mean_length);
         let mut steps = Vec::new();
-        let mut at = generator.rng.around(gap);
-        while at < over {
-            let length = generator.rng.around(length).min(over - at);
-            if let Some(fault) = generator.draw_fault(&kinds, at) {
-                generator.reserve_members(&fault, at + length);
-                let (at, length) = (Duration::from_millis(at), Duration::from_millis(length));
+        let mut at_ms = generator.rng.around(mean_gap_ms);
+        while at_ms < span_ms {
+            let length_ms = generator.rng.around(mean_length_ms).min(span_ms - at_ms);
+            if let Some(fault) = generator.draw_fault(&kinds, at_ms) {
+                generator.reserve_members(&fault, at_ms + length_ms);
+                let at = Duration::from_millis(at_ms);
+                let length = Duration::from_millis(length_ms);
                 steps.push(PlanStep { at, length, fault });
             }
-            at += generator.rng.around(gap);
+            at_ms += generator.rng.around(mean_gap_ms);
         }
         let plan = FaultPlan::of(steps)?;
         Ok(FaultPlan { seed: Some(self.seed), ..plan })
     }
 
-    /// Draws from the seed that comes so many after this one, for `all` members unless some are named.
+    /// Generates the plan for `seed + number`. Uses `all` as the members if the builder has none.
     pub(crate) fn nth(&self, number: u64, all: &[String]) -> Result<FaultPlan> {
         let members = if self.members.is_empty() { all } else { &self.members }.to_vec();
         Self { seed: self.seed.wrapping_add(number), members, ..self.clone() }.build()
@@ -166,7 +182,7 @@ impl FaultPlanBuilder {
                 ));
             }
         }
-        // A gap is at least half of the average.
+        // Assume that every gap is the minimum, half of the mean, so that the check holds for any seed.
         if ms(self.over) / (ms(self.mean_gap) / 2).max(1) > super::STEPS_MAX as u64 {
             return Err(Error::refused(
                 format!("the fault plan may have more than {} faults", super::STEPS_MAX),
@@ -181,40 +197,45 @@ fn ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The state of a plan that is being drawn.
+/// The state of a plan that is being generated.
 struct PlanGenerator<'a> {
     rng: RandomNumbers,
     members: &'a [String],
-    /// When the last fault of each VM ends, in milliseconds.
+    /// When each member's latest VM-level fault ends, in milliseconds.
     busy_until: BTreeMap<String, u64>,
-    /// When each VM that is off boots again, in milliseconds.
+    /// When each member's latest power cut ends, in milliseconds.
     off_until: BTreeMap<String, u64>,
 }
 
 impl PlanGenerator<'_> {
-    /// Draws a fault for the time `at`; `None` if no kind is possible then.
+    /// Draws a fault that begins `at` milliseconds into the plan. Returns `None` if no kind has enough free members.
     fn draw_fault(&mut self, kinds: &[PlanKind], at: u64) -> Option<PlannedFault> {
         let first = self.rng.below(kinds.len() as u64) as usize;
+        // If the drawn kind lacks free members, try the following kinds. A skipped kind consumes no random numbers.
         (0..kinds.len())
             .find_map(|offset| self.draw_of_kind(kinds[(first + offset) % kinds.len()], at))
     }
 
     fn draw_of_kind(&mut self, kind: PlanKind, at: u64) -> Option<PlannedFault> {
+        // These are the rules of `check_overlaps`: VM-level faults exclude each other, and the rest only need power.
         let blocked_until = if kind.is_vm_level() { &self.busy_until } else { &self.off_until };
         let is_free = |vm: &&String| blocked_until.get(*vm).is_none_or(|until| *until <= at);
         let mut free: Vec<String> = self.members.iter().filter(is_free).cloned().collect();
-        if free.len() < if kind.needs_two() { 2 } else { 1 } {
+        let members_needed = if kind.needs_two() { 2 } else { 1 };
+        if free.len() < members_needed {
             return None;
         }
         Some(match kind {
             PlanKind::Partition => {
                 self.rng.shuffle(&mut free);
-                let at = 1 + self.rng.below(free.len() as u64 - 1) as usize;
-                let other = free.split_off(at);
+                // Leave at least one member on each side.
+                let split = 1 + self.rng.below(free.len() as u64 - 1) as usize;
+                let other = free.split_off(split);
                 PlannedFault::Partition { groups: vec![free, other] }
             }
             PlanKind::Cut => {
-                let (from, to) = (self.rng.take(&mut free), self.rng.take(&mut free));
+                let from = self.rng.take(&mut free);
+                let to = self.rng.take(&mut free);
                 PlannedFault::Cut { from, to }
             }
             PlanKind::Isolate => PlannedFault::Isolate { vm: self.rng.take(&mut free) },
@@ -228,30 +249,33 @@ impl PlanGenerator<'_> {
             PlanKind::PauseProcess => PlannedFault::PauseProcess { vm: self.rng.take(&mut free) },
             PlanKind::SlowFlush => PlannedFault::SlowFlush {
                 vm: self.rng.take(&mut free),
+                // 100 ms to 2 s.
                 by: Duration::from_millis(100 * (1 + self.rng.below(20))),
             },
             PlanKind::TornCut => PlannedFault::TornCut {
                 vm: self.rng.take(&mut free),
-                seed: self.rng.below(1 << 32),
+                seed: self.rng.below(FAULT_SEED_LIMIT),
             },
             PlanKind::Blackout => {
                 self.rng.shuffle(&mut free);
-                free.truncate(2 + self.rng.below(free.len() as u64 - 1) as usize);
+                let count = 2 + self.rng.below(free.len() as u64 - 1) as usize;
+                free.truncate(count);
                 PlannedFault::Blackout { vms: free }
             }
             PlanKind::ClockJump => {
                 let vm = self.rng.take(&mut free);
-                // The clock jumps by a second to an hour.
-                let by_ms = (1 + self.rng.below(3600)).cast_signed() * 1000;
+                let by_ms = (1 + self.rng.below(CLOCK_JUMP_SECONDS_MAX)).cast_signed() * 1000;
                 let by_ms = if self.rng.below(2) == 0 { by_ms } else { -by_ms };
                 PlannedFault::ClockJump { vm, by_ms }
             }
         })
     }
 
-    /// Draws an impaired link, of one member or between two: with latency, loss or little bandwidth.
+    /// Draws a link fault for one member or a pair. It has one impairment: 10 to 500 ms of latency with 20% jitter,
+    /// 1 to 30% loss, or a bandwidth limit of 100 kbit/s to 10 Mbit/s.
     fn draw_link(&mut self, mut free: Vec<String>) -> PlannedFault {
         let vm = self.rng.take(&mut free);
+        // The draw happens even if no peer is free. Swapping the operands would skip it and shift all later draws.
         let has_peer = self.rng.below(2) == 0 && !free.is_empty();
         let peer = has_peer.then(|| self.rng.take(&mut free));
         let mut impairment = Impairment::default();
@@ -264,11 +288,11 @@ impl PlanGenerator<'_> {
             1 => impairment.loss = f64::from(1 + self.rng.below(30) as u32) / 100.0,
             _ => impairment.bandwidth_kbit_per_s = Some(100 * (1 + self.rng.below(100))),
         }
-        // The seed is short enough to be read out.
-        let seed = Some(self.rng.below(1 << 32));
+        let seed = Some(self.rng.below(FAULT_SEED_LIMIT));
         PlannedFault::Link { vm, peer, impairment, seed }
     }
 
+    /// Marks the members of a VM-level fault as busy until `end`, in milliseconds.
     fn reserve_members(&mut self, fault: &PlannedFault, end: u64) {
         let kind = fault.kind();
         if kind.is_vm_level() {
@@ -281,7 +305,7 @@ impl PlanGenerator<'_> {
     }
 }
 
-/// The sequence of random numbers of a seed.
+/// The `SplitMix64` sequence for a seed. A third-party generator could change its sequence between versions.
 struct RandomNumbers {
     seed: u64,
     count: u64,
@@ -297,22 +321,24 @@ impl RandomNumbers {
         splitmix::after(self.seed, self.count - 1)
     }
 
-    /// A number from 0 up to but not including `count`, which must not be 0. It is the upper half of the product
-    /// (Lemire 2019). The paper's correction is left out because the numbers here are small.
+    /// Draws a number in `0..count`, where `count` must not be 0, by multiplying and shifting (Lemire 2019). The
+    /// paper's bias correction is omitted because the ranges here are small.
     fn below(&mut self, count: u64) -> u64 {
         ((u128::from(self.next()) * u128::from(count)) >> 64) as u64
     }
 
-    /// A number between half and one and a half times `mean`, at least 1.
+    /// Draws a number between half and one and a half times `mean`, at least 1.
     fn around(&mut self, mean: u64) -> u64 {
         (mean / 2 + self.below(mean + 1)).max(1)
     }
 
+    /// Removes and returns a random element.
     fn take(&mut self, from: &mut Vec<String>) -> String {
         let at = self.below(from.len() as u64) as usize;
         from.remove(at)
     }
 
+    /// A Fisher-Yates shuffle.
     fn shuffle(&mut self, all: &mut [String]) {
         for last in (1..all.len()).rev() {
             let other = self.below(last as u64 + 1) as usize;
@@ -330,7 +356,7 @@ mod tests {
         FaultPlan::builder(seed).members(["node-1", "node-2", "node-3"])
     }
 
-    /// The expected numbers are from the paper's reference program for the seed 1234567.
+    /// The expected numbers are from the `SplitMix64` reference implementation for the seed 1234567.
     #[test]
     fn the_dice_are_those_of_the_paper() {
         let mut rng = RandomNumbers::new(1_234_567);
@@ -361,7 +387,7 @@ mod tests {
                 .build()
                 .unwrap();
             assert!(plan.span() <= s(120));
-            // A single member is often off, and then nothing more is drawn.
+            // A single member is often powered off, and no fault can begin during that time.
             let least = if seed % 4 == 0 { 20 } else { 60 };
             assert!((least..=240).contains(&plan.steps().len()), "{}", plan.steps().len());
             assert_eq!(plan.to_string().parse::<FaultPlan>().unwrap(), plan);

@@ -1,5 +1,6 @@
-//! Owns a plan's text form. A plan that is written and read again is equal, and errors name the line. It must not carry
-//! out the plan.
+//! Formats and parses the text form of a plan, which has one step per line: `1.200s +3.400s isolate node-2`.
+//!
+//! Parsing a formatted plan gives an equal plan, so a printed plan can be replayed. Parse errors name the line.
 
 use std::fmt;
 use std::path::Path;
@@ -82,6 +83,7 @@ impl fmt::Display for PlannedFault {
             Self::ClockJump { vm, by_ms } => {
                 let by = humantime::format_duration(Duration::from_millis(by_ms.unsigned_abs()));
                 let sign = if *by_ms < 0 { "-" } else { "" };
+                // humantime writes `1h 30m`, but the parser splits a line at white space.
                 write!(f, " {vm} --by={sign}{}", by.to_string().replace(' ', ""))
             }
         }
@@ -93,7 +95,8 @@ struct Seconds(Duration);
 
 impl fmt::Display for Seconds {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (seconds, ns) = (self.0.as_secs(), self.0.subsec_nanos());
+        let seconds = self.0.as_secs();
+        let ns = self.0.subsec_nanos();
         if ns.is_multiple_of(1_000_000) {
             write!(f, "{seconds}.{:03}s", ns / 1_000_000)
         } else {
@@ -145,6 +148,7 @@ impl FaultPlan {
         Self::parse_text(&file.text()?, &file.name())
     }
 
+    /// Parses a whole plan. `name` identifies the text in error messages.
     fn parse_text(text: &str, name: &str) -> Result<Self> {
         let too_large = |limit: &str| {
             Error::refused(format!("{name} is too large: the limit is {limit}"), "shorten the plan")
@@ -155,8 +159,10 @@ impl FaultPlan {
         let at_line = |number: usize, error: Error| {
             error.within(format!("cannot read line {number} of {name}"))
         };
+        // Accept a byte order mark and any line ending. CRLF becomes one separator to keep line numbers correct.
         let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
-        let (mut steps, mut seed) = (Vec::new(), None);
+        let mut steps = Vec::new();
+        let mut seed = None;
         for (number, line) in (1..).zip(text.split(['\n', '\r']).map(str::trim)) {
             if let Some(title) = line.strip_prefix(TITLE) {
                 let title_seed = title.strip_prefix(", seed ").and_then(|seed| seed.parse().ok());
@@ -168,12 +174,14 @@ impl FaultPlan {
                         too_large(&format!("{STEPS_MAX} steps of 32 KiB")),
                     ));
                 }
-                steps.push((line.parse::<PlanStep>().map_err(|e| at_line(number, e))?, number));
+                let step = line.parse::<PlanStep>().map_err(|e| at_line(number, e))?;
+                steps.push((step, number));
             }
         }
         if steps.is_empty() {
             return Err(syntax_error(format!("{name} has no steps")));
         }
+        // The overlap check needs the steps in time order. Each keeps its line number for the error message.
         steps.order_by_key(|(step, _)| step.at);
         let (steps, lines): (Vec<_>, Vec<_>) = steps.into_iter().unzip();
         super::check_overlaps(&steps).map_err(|(index, error)| at_line(lines[index], error))?;
@@ -207,6 +215,7 @@ fn syntax_error(what: String) -> Error {
     )
 }
 
+/// Parses the arguments that follow a fault's keyword.
 fn parse_fault(kind: PlanKind, words: &[&str]) -> Result<PlannedFault> {
     let name = |name: &str| name.to_owned();
     let invalid = || {
@@ -224,6 +233,7 @@ fn parse_fault(kind: PlanKind, words: &[&str]) -> Result<PlannedFault> {
         (PlanKind::PauseProcess, [vm]) => PlannedFault::PauseProcess { vm: name(vm) },
         (PlanKind::Run, [vm, command]) => PlannedFault::Run { vm: name(vm), name: name(command) },
         (PlanKind::Partition, words) => {
+            // Spaces around `/` and `,` are optional, so the word boundaries do not mark the groups.
             let line = words.join(" ");
             let members = |group: &str| {
                 group.split([',', ' ']).filter(|vm| !vm.is_empty()).map(name).collect()
@@ -279,7 +289,7 @@ fn parse_damage(vm: &str, pattern: &str, options: &[(&str, &str)]) -> Result<Pla
             other => return Err(syntax_error(format!("unknown damage option {other:?}"))),
         }
     }
-    // The same pattern needs quotes on the command line.
+    // Accept quotes, because the same pattern needs them on the command line.
     let pattern = pattern.trim_matches(['\'', '"']).to_owned();
     Ok(PlannedFault::Damage { vm: vm.to_owned(), pattern, kind, seed })
 }
@@ -306,12 +316,15 @@ fn parse_aimed_cut(kind: PlanKind, words: &[&str]) -> Result<PlannedFault> {
     })
 }
 
-/// Reads options of the forms `--name value` and `--name=value`.
+/// Parses options of the forms `--name value` and `--name=value`.
 fn parse_options<'a>(words: &[&'a str]) -> Result<Vec<(&'a str, &'a str)>> {
     let mut options = Vec::new();
     let mut words = words.iter();
     while let Some(word) = words.next() {
-        let option = word.split_once('=').or_else(|| Some((*word, *words.next()?)));
+        let option = match word.split_once('=') {
+            Some(option) => Some(option),
+            None => words.next().map(|value| (*word, *value)),
+        };
         let invalid = |why| Err(syntax_error(format!("\"{}\" {why}", word.escape_debug())));
         match option {
             _ if !word.starts_with("--") => return invalid("is not expected here"),
@@ -325,6 +338,7 @@ fn parse_options<'a>(words: &[&'a str]) -> Result<Vec<(&'a str, &'a str)>> {
     Ok(options)
 }
 
+/// Parses a link fault's options into its impairment and seed.
 fn parse_link(options: &[(&str, &str)]) -> Result<(Impairment, Option<u64>)> {
     let mut impairment = Impairment::default();
     let mut seed = None;
@@ -355,20 +369,23 @@ fn parse_link(options: &[(&str, &str)]) -> Result<(Impairment, Option<u64>)> {
     Ok((impairment, seed))
 }
 
-/// Reads a value that has only one form.
+/// Parses a value with `FromStr`. `what` describes the expected value in the error message.
 fn parse_plain<T: FromStr>(text: &str, what: &str) -> Result<T> {
     text.parse().map_err(|_| syntax_error(format!("\"{}\" is not {what}", text.escape_debug())))
 }
 
-/// Reads a value as the command does.
+/// Parses a value with one of the parsers that the CLI also uses.
 fn parse_value<T>(text: &str, parse: fn(&str) -> std::result::Result<T, Refused>) -> Result<T> {
     parse(text).map_err(|refused| {
         let error = syntax_error(format!("\"{}\" is {refused}", text.escape_debug()));
-        refused.hint.into_iter().fold(error, Error::hint)
+        match refused.hint {
+            Some(hint) => error.hint(hint),
+            None => error,
+        }
     })
 }
 
-/// Reads how long a fault lasts.
+/// Parses a fault's duration, such as `+3.400s`.
 fn parse_length(text: &str) -> Result<Duration> {
     let length = text.strip_prefix('+').filter(|length| !length.is_empty());
     let length = length.ok_or_else(|| {

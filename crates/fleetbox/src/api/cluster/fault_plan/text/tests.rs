@@ -1,4 +1,4 @@
-//! Tests of a plan's text form.
+//! Tests that plans survive formatting and parsing, and that invalid text is rejected with its line number.
 
 use super::*;
 use crate::base::error::ErrorKind;
