@@ -66,7 +66,7 @@ pub(super) fn request(envelope: &Envelope, status: &Value) -> Result<Value> {
             let members = status["status"]["members"].as_array().into_iter().flatten();
             let running = members.filter(|member| member["running"] == true);
             let names: Vec<_> = running.filter_map(|member| member["vm"].as_str()).collect();
-            let message = "an earlier release of fleetbox runs the machines of this cluster";
+            let message = "an earlier release of fleetbox is running this cluster's VMs";
             return Err(Error::new(ErrorKind::ProtocolMismatch, message)
                 .hint(format!("`fleetbox down {}`, then start them again", names.join(" "))));
         }

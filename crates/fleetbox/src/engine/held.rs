@@ -44,7 +44,7 @@ impl WatchedHold {
         let noted = tokio::time::timeout(timeouts::HOLDER_REPLY, noted(&self.socket));
         match noted.await {
             Ok(Ok(())) => {}
-            Ok(Err(e)) => log::debug!("let go of a machine: {e}"),
+            Ok(Err(e)) => log::debug!("cannot release a VM: {e}"),
             Err(_) => log::warn!("the holder did not acknowledge the release of a VM"),
         }
     }

@@ -158,7 +158,7 @@ impl fmt::Display for TimelineEvent {
             Self::HelperFailed { why } => write!(f, "the helper in the guest failed: {why}"),
             Self::Unreadable { why } => write!(f, "a line cannot be read: {why}"),
             Self::End { why } => write!(f, "end: {why}"),
-            Self::LetGo => f.write_str("let go: no process holds it"),
+            Self::LetGo => f.write_str("released: no process holds it"),
             Self::StopAsked { grace } => {
                 write!(
                     f,

@@ -51,11 +51,11 @@ pub(crate) trait BackendVm: Send + Sync {
     /// Puts a NIC with that MAC address into a free slot, if the backend is [able](Capabilities) to. `port` is the
     /// end of its port.
     fn attach_nic<'a>(&'a self, _mac: &'a str, _port: OwnedFd) -> VmFuture<'a, ()> {
-        Box::pin(async { Err(unable("attach network cards")) })
+        Box::pin(async { Err(unable("attach NICs")) })
     }
     /// Takes out the attached NIC with that MAC address. Returns once the guest has let it go.
     fn detach_nic<'a>(&'a self, _mac: &'a str) -> VmFuture<'a, ()> {
-        Box::pin(async { Err(unable("detach network cards")) })
+        Box::pin(async { Err(unable("detach NICs")) })
     }
     /// Impairs the extra disks in these slots, and makes all others good again.
     fn set_slots<'a>(&'a self, _slots: &'a BTreeMap<u8, DiskImpairment>) -> VmFuture<'a, ()> {

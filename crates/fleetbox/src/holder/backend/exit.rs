@@ -9,9 +9,9 @@ use crate::base::error::{Error, ErrorKind};
 use crate::base::timeouts;
 use crate::model::spec::Name;
 
-const KILLED_BY: &str = "its monitor was killed by signal";
+const KILLED_BY: &str = "its VMM was killed by signal";
 /// VMMs exit with 0 on SIGTERM and SIGINT.
-const ASKED_TO_QUIT: &str = "its monitor was asked to quit";
+const ASKED_TO_QUIT: &str = "its VMM was asked to quit";
 
 /// Why a VMM that nobody here killed has exited. Only the kernel's count of such kills, in all control groups, tells
 /// whether memory ran out while the VMM ran.
@@ -22,18 +22,17 @@ pub(super) fn describe(
 ) -> String {
     let status = match status {
         Ok(status) => status,
-        Err(e) => return format!("its monitor was lost: {e}"),
+        Err(e) => return format!("its VMM was lost: {e}"),
     };
     match (status.code(), status.signal()) {
         (Some(0), _) if guest_did_it => "the guest shut down".to_owned(),
         (Some(0), _) => ASKED_TO_QUIT.to_owned(),
-        (Some(code), _) => format!("its monitor failed with status {code}"),
+        (Some(code), _) => format!("its VMM failed with status {code}"),
         (None, Some(libc::SIGKILL)) if memory_ran_out => format!(
-            "{KILLED_BY} 9, as the kernel does when memory runs out, which happened while it ran: start fewer or \
-             smaller machines"
+            "{KILLED_BY} 9, and the host ran out of memory while it was running: start fewer or smaller VMs"
         ),
         (None, Some(signal)) => format!("{KILLED_BY} {signal}"),
-        (None, None) => "its monitor ended".to_owned(),
+        (None, None) => "its VMM ended".to_owned(),
     }
 }
 

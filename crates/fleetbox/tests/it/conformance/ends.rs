@@ -25,14 +25,14 @@ async fn a_killed_vmm_is_noticed_and_named(vm: &Vm) -> Result<()> {
     assert!(began.elapsed() < Duration::from_secs(20), "the end was noticed late");
     // The fake's SSH server is part of the holder, which closes the connection before it knows the cause.
     let why = lost.report();
-    assert!(why.contains("its monitor was killed by signal 9") || !is_real, "{why}");
+    assert!(why.contains("its VMM was killed by signal 9") || !is_real, "{why}");
     until("the end", async || vm.state().await.is_ok_and(|state| state == State::Stopped)).await;
     let error = vm.connect(22).await.unwrap_err();
     assert!(began.elapsed() < Duration::from_secs(20), "the end was noticed late");
     for error in [error, vm.ssh("true").await.unwrap_err()] {
         assert_eq!(error.kind(), ErrorKind::NotRunning);
         let report = error.report();
-        assert!(report.contains("its monitor was killed by signal 9"), "{report}");
+        assert!(report.contains("its VMM was killed by signal 9"), "{report}");
     }
     Ok(())
 }

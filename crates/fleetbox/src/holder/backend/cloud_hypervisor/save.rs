@@ -90,7 +90,7 @@ async fn stand_still(
 async fn go_on(machine: &CloudHypervisor, paused: bool) {
     // A VM that was not paused refuses this, which is fine.
     if !paused && let Err(e) = machine.api.put("vm.resume", None).await {
-        log::warn!("a machine that was not saved cannot be resumed: {e}");
+        log::warn!("cannot resume a VM after its save failed: {e}");
     }
     if let Err(e) = clear(&machine.plan.scratch) {
         log::warn!("the files of a failed save cannot be removed: {e}");

@@ -279,7 +279,7 @@ async fn its_death_is_noticed_at_once() {
     rustix::process::kill_process(pid(&plan.disk), rustix::process::Signal::KILL).unwrap();
     let why = tokio::time::timeout(Duration::from_secs(10), ended.wait_for(Option::is_some));
     let why = why.await.unwrap().unwrap().clone();
-    assert_eq!(why.as_deref(), Some("its monitor was killed by signal 9"));
+    assert_eq!(why.as_deref(), Some("its VMM was killed by signal 9"));
 }
 
 #[tokio::test]

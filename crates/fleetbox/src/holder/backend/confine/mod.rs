@@ -155,7 +155,7 @@ fn with(
 ) -> io::Result<Confinement> {
     let namespaces = confine::can_make_root();
     if let Err(why) = &namespaces {
-        log::warn!("a monitor has no root directory and network of its own here: {why}");
+        log::warn!("cannot give the VMM a private root directory and network on this host: {why}");
     }
     let files = match namespaces {
         Ok(()) => Files::Root { stage: stage(plan)?, steps: steps(seen)? },

@@ -21,6 +21,6 @@ pub(super) async fn before(state_dir: &Path, vm: &Name, step: &str) -> Result<()
     let (_end, ended) = watch::channel(Some(exit::describe(Ok(status), false, false)));
     // These are the kinds that real VMMs' refusals have.
     let kind = if step == "save" { ErrorKind::HolderDied } else { ErrorKind::BootFailed };
-    let refusal = || Error::new(kind, format!("cannot {step} the fake machine")).detail(words);
+    let refusal = || Error::new(kind, format!("cannot {step} the fake VM")).detail(words);
     Err(exit::killed(vm, ended).await.unwrap_or_else(refusal))
 }

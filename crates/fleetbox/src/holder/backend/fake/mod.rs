@@ -89,10 +89,8 @@ pub(super) async fn boot(
             Err(e) => log::warn!("the fake guest lacks a tap: {}", e.report()),
         }
     }
-    let child = Command::from(command)
-        .kill_on_drop(true)
-        .spawn()
-        .map_err(failed("run the fake monitor"))?;
+    let child =
+        Command::from(command).kill_on_drop(true).spawn().map_err(failed("run the fake VMM"))?;
 
     let (end, end_asked) = mpsc::channel(1);
     let (ended_sender, ended) = watch::channel(None);

@@ -176,7 +176,7 @@ async fn read_all(
             Ok(0) => break,
             Ok(_) => {}
             Err(e) => {
-                log::warn!("QEMU's messages are not read any more: {e}");
+                log::warn!("stopped reading QEMU's messages: {e}");
                 break;
             }
         }

@@ -308,7 +308,7 @@ async fn go_on(machine: &QemuVm, paused: bool) {
     // A migration that is over cannot be cancelled.
     drop(machine.qmp.execute("migrate_cancel").await);
     if !paused && let Err(e) = machine.ask("cont", json!({})).await {
-        log::warn!("resume a machine that was not saved: {}", e.report());
+        log::warn!("cannot resume a VM after its save failed: {}", e.report());
     }
-    log::info!("the machine runs on {} ms after its save failed", began.elapsed().as_millis());
+    log::info!("the VM resumed {} ms after its save failed", began.elapsed().as_millis());
 }

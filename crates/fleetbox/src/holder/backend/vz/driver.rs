@@ -67,7 +67,7 @@ impl<F: Framework> VzDriver<F> {
         match self.call(VzCall::Stop).await {
             Err(e) if e.kind() == io::ErrorKind::TimedOut => return Err(e),
             // A guest that reboots may have stopped the VM already.
-            Err(e) => log::debug!("a machine is not stopped for its reset: {e}"),
+            Err(e) => log::debug!("cannot stop a VM for its reset: {e}"),
             Ok(()) => {}
         }
         let identifier = state.hardware.identifier.clone();

@@ -98,7 +98,7 @@ async fn converse(
             }
             VzReport::Crashed { why } => {
                 let why = failed(io::ErrorKind::Other, why);
-                log::warn!("Virtualization.framework has stopped a machine: {why}");
+                log::warn!("Virtualization.framework has stopped a VM: {why}");
                 return Err(why);
             }
             VzReport::Hello { .. } => {

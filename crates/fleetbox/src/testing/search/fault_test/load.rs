@@ -87,7 +87,7 @@ impl FaultTest {
     pub(super) fn validate_load(&self) -> Result<()> {
         let load = &self.load;
         if load.preload > PRELOAD_MAX as usize {
-            let hint = "use at most 100,000, and add further data with --preload-command";
+            let hint = "use at most 100,000, and add more data with --preload-command";
             return Err(Error::refused(format!("cannot preload {} writes", load.preload), hint));
         }
         if let Some(jobs) = load.jobs.filter(|jobs| !(1..=JOBS_MAX).contains(jobs)) {
